@@ -43,6 +43,9 @@ fullnameOverride: ""
 
 # How many executors serve clients; null is one for each CPU of the limit, rounded up, else one.
 shards: null
+# The I/O back end: auto, uring or epoll. auto uses io_uring where the pod may, and else epoll; with
+# uring, a member that may not does not start.
+io: auto
 # error, warn, info, debug or trace.
 logLevel: info
 # How log lines look: text or json.
@@ -59,6 +62,8 @@ deadServerTimeoutMs: 600000
 # Whether a pod reads its StatefulSet before it stops: to leave the cluster after a scale-down, and else
 # to wait until the other members are healthy.
 preStopHook: true
+# The earlier name of preStopHook. The hook runs unless one of the two is false.
+leaveOnScaleDown: true
 
 serviceAccount:
   # Whether to make a service account.
@@ -103,9 +108,9 @@ securityContext:
   readOnlyRootFilesystem: true
   capabilities:
     drop: [ALL]
-# The seccomp profile, which must allow io_uring. {} is the kubelet's default: no profile, unless the
-# kubelet has seccompDefault. RuntimeDefault of containerd 2 and later blocks io_uring, so members do not
-# start with it. With type Localhost, localhostProfile is the file below the kubelet's seccomp directory.
+# The members' seccomp profile. {} is the kubelet's default: no profile, unless the kubelet has
+# seccompDefault. RuntimeDefault of containerd 2 and later blocks io_uring, so members use epoll with it.
+# With type Localhost, localhostProfile is the file below the kubelet's seccomp directory.
 seccompProfile: {}
 seccompInstaller:
   # Whether to install a profile that allows io_uring on all nodes, as mokv.json, and to use it.

@@ -54,13 +54,13 @@ class Refused(Exception):
     """Helm did not render the chart; its text is what Helm said."""
 
 
-def render(values=None, helm=HELM):
+def render(values=None, helm=HELM, chart=CHART):
     """The objects of a release `kv` in the namespace `shop`, by their kind and name."""
     with tempfile.NamedTemporaryFile("w", suffix=".yaml") as file:
         yaml.safe_dump(values or {}, file)
         file.flush()
         done = subprocess.run(
-            [helm, "template", "kv", CHART, "--namespace=shop", f"--kube-version={KUBERNETES}"]
+            [helm, "template", "kv", chart, "--namespace=shop", f"--kube-version={KUBERNETES}"]
             + [f"--values={file.name}"],
             capture_output=True,
             text=True,

@@ -47,6 +47,8 @@ REFUSED = [
     ({"minVoters": 0}, "/minVoters"),
     ({"deadServerTimeoutMs": -1}, "/deadServerTimeoutMs"),
     ({"preStopHook": "yes"}, "/preStopHook"),
+    ({"leaveOnScaleDown": "yes"}, "/leaveOnScaleDown"),
+    ({"io": "poll"}, "/io"),
     ({"serviceAccount": {"create": "yes"}}, "/serviceAccount/create"),
     ({"serviceAccount": {"name": None}}, "'name'"),
     ({"serviceAccount": {"annotations": {"a": 1}}}, "/serviceAccount/annotations/a"),

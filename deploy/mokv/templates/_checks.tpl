@@ -11,12 +11,12 @@ statefulset.yaml, which every release renders.
 {{- if and $tls.enabled $tls.certManager.enabled (empty $tls.certManager.issuerRef.name) }}
 {{- fail "tls.certManager.issuerRef: name the Issuer or ClusterIssuer that signs the certificate." }}
 {{- end }}
-{{- if and .Values.backup.enabled (empty .Values.backup.volume) }}
+{{- if and (.Values.backup).enabled (empty .Values.backup.volume) }}
 {{- fail "backup.volume: name a volume for the backups, such as {persistentVolumeClaim: {claimName: backups}}." }}
 {{- end }}
 {{- $grace := .Values.terminationGracePeriodSeconds }}
-{{- if lt (include "mokv.preStopSeconds" . | int) 1 }}
-{{- fail (printf "terminationGracePeriodSeconds: %v s is not longer than drainTimeoutMs, %v ms, and 5 s, so a member that stops could be killed while it drains. Raise the former or lower the latter." $grace .Values.drainTimeoutMs) }}
+{{- if le (mul $grace 1000) (int64 .Values.drainTimeoutMs) }}
+{{- fail (printf "terminationGracePeriodSeconds: %v s is not longer than drainTimeoutMs, %v ms, so a member that stops could be killed while it drains. Raise the former or lower the latter." $grace .Values.drainTimeoutMs) }}
 {{- end }}
 {{- $ports := list .Values.rpcPort .Values.serfPort .Values.metricsPort }}
 {{- if lt ($ports | uniq | len) 3 }}

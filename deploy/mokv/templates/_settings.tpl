@@ -36,9 +36,14 @@ resolve, so a pod that starts before DNS has the others cannot create a second o
 {{- printf "%s:%v" $loopback .Values.rpcPort }}
 {{- end }}
 
+{{/* Returns "true" or "". After helm upgrade --reuse-values, either value may be missing. */}}
+{{- define "mokv.hasPreStopHook" -}}
+{{- if not (has false (list .Values.preStopHook .Values.leaveOnScaleDown)) }}true{{ end }}
+{{- end }}
+
 {{/* The time for the preStop hook: the grace period without the time to drain, and a margin. */}}
 {{- define "mokv.preStopSeconds" -}}
-{{- sub (sub .Values.terminationGracePeriodSeconds 5) (divf .Values.drainTimeoutMs 1000 | ceil) }}
+{{- sub (sub .Values.terminationGracePeriodSeconds 5) (divf .Values.drainTimeoutMs 1000 | ceil) | max 1 }}
 {{- end }}
 
 {{/* One executor for each CPU that the limit begins: 500m is 1, 1.5 is 2. One without a limit. */}}

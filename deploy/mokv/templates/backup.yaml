@@ -1,4 +1,4 @@
-{{- if .Values.backup.enabled }}
+{{- if (.Values.backup).enabled }}
 # Saves the store to a volume, at intervals.
 apiVersion: batch/v1
 kind: CronJob

@@ -1,4 +1,4 @@
-{{- if .Values.preStopHook }}
+{{- if include "mokv.hasPreStopHook" . }}
 # Lets the preStop hook read how many replicas are wanted, and nothing else.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role

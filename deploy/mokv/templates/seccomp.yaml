@@ -1,4 +1,4 @@
-{{- if .Values.seccompInstaller.enabled }}
+{{- if (.Values.seccompInstaller).enabled }}
 # Copies a seccomp profile that allows io_uring to each node. A pod cannot bring a profile of its own.
 apiVersion: apps/v1
 kind: DaemonSet

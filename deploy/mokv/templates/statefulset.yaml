@@ -31,7 +31,7 @@ spec:
     spec:
       serviceAccountName: {{ include "mokv.serviceAccountName" . }}
       # Only the preStop hook uses the token.
-      automountServiceAccountToken: {{ .Values.preStopHook }}
+      automountServiceAccountToken: {{ include "mokv.hasPreStopHook" . | default false }}
       # A service named mokv would set variables such as MOKV_PORT.
       enableServiceLinks: false
       terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
@@ -45,7 +45,7 @@ spec:
         seccompProfile:
           {{- toYaml . | nindent 10 }}
         {{- else }}
-        {{- if .Values.seccompInstaller.enabled }}
+        {{- if (.Values.seccompInstaller).enabled }}
         seccompProfile:
           type: Localhost
           localhostProfile: mokv.json
@@ -69,6 +69,10 @@ spec:
             - --dead-server-timeout-ms={{ int64 .Values.deadServerTimeoutMs }}
             - --drain-timeout-ms={{ int64 .Values.drainTimeoutMs }}
             - --shards={{ include "mokv.shards" . }}
+            {{- /* Older images have no such flag. */}}
+            {{- if ne (.Values.io | default "auto") "auto" }}
+            - --io={{ .Values.io }}
+            {{- end }}
             - --log-level={{ .Values.logLevel }}
             - --log-format={{ .Values.logFormat }}
             {{- if .Values.tls.enabled }}
@@ -77,8 +81,8 @@ spec:
             - --tls-trusted-ca-file=/etc/mokv/tls/ca.crt
             - --tls-gossip-key-file=/etc/mokv/tls/gossip.key
             - --tls-peer-name={{ include "mokv.membersHost" . }}
-            - --tls-client-cert-auth={{ .Values.tls.clientCertAuth }}
-            - --tls-allow-plaintext={{ .Values.tls.allowPlaintext }}
+            - --tls-client-cert-auth={{ .Values.tls.clientCertAuth | default false }}
+            - --tls-allow-plaintext={{ .Values.tls.allowPlaintext | default false }}
             {{- with .Values.tls.adminNames }}
             - --tls-admin-names={{ join "," . }}
             {{- end }}
@@ -99,7 +103,7 @@ spec:
             {{- if .Values.tls.enabled }}
             {{- include "mokv.tlsVariables" . | nindent 12 }}
             {{- end }}
-            {{- if .Values.preStopHook }}
+            {{- if include "mokv.hasPreStopHook" . }}
             - name: POD_NAMESPACE
               valueFrom:
                 fieldRef:
@@ -126,7 +130,7 @@ spec:
           livenessProbe:
             httpGet: {port: metrics, path: /health/liveness}
             {{- toYaml .Values.livenessProbe | nindent 12 }}
-          {{- if .Values.preStopHook }}
+          {{- if include "mokv.hasPreStopHook" . }}
           lifecycle:
             preStop:
               exec:

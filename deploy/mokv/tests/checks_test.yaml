@@ -2,13 +2,16 @@ suite: values that do not fit each other
 templates: [statefulset.yaml]
 tests:
   - it: refuses to kill a member that drains
-    set: {drainTimeoutMs: 30000, terminationGracePeriodSeconds: 35}
+    set: {drainTimeoutMs: 30000, terminationGracePeriodSeconds: 30}
     asserts:
       - failedTemplate:
-          errorPattern: "35 s is not longer than drainTimeoutMs, 30000 ms.*Raise the former"
+          errorPattern: "30 s is not longer than drainTimeoutMs, 30000 ms.*Raise the former"
   - it: is content when a member can drain
-    set: {drainTimeoutMs: 30000, terminationGracePeriodSeconds: 36}
-    asserts: [{notFailedTemplate: {}}]
+    set: {drainTimeoutMs: 30000, terminationGracePeriodSeconds: 31}
+    asserts:
+      - contains:
+          path: spec.template.spec.containers[0].lifecycle.preStop.exec.command
+          content: --wait=1s
   - it: refuses one port for two purposes
     set: {metricsPort: 8400}
     asserts:

@@ -23,3 +23,11 @@ tests:
     set: {replicas: 4}
     asserts:
       - matchRegexRaw: {pattern: An even number of members survives no more failures}
+  - it: does not warn of the runtime's default profile
+    set: {seccompProfile.type: RuntimeDefault}
+    asserts:
+      - notMatchRegexRaw: {pattern: WARNING}
+  - it: warns if that profile blocks the chosen back end
+    set: {seccompProfile.type: RuntimeDefault, io: uring}
+    asserts:
+      - matchRegexRaw: {pattern: "WARNING: io is uring"}

@@ -50,3 +50,9 @@ tests:
       - equal:
           path: spec.template.spec.containers[0].securityContext.readOnlyRootFilesystem
           value: false
+  - it: takes the runtime's default profile and a back end that it allows
+    template: statefulset.yaml
+    set: {seccompProfile.type: RuntimeDefault, io: epoll}
+    asserts:
+      - equal: {path: spec.template.spec.securityContext.seccompProfile, value: {type: RuntimeDefault}}
+      - contains: {path: "spec.template.spec.containers[0].args", content: --io=epoll}

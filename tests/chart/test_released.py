@@ -1,0 +1,47 @@
+"""Checks that the values of released charts still install."""
+
+import shutil
+import tempfile
+import unittest
+from pathlib import Path
+
+import yaml
+
+from rendering import render
+from values import CHART
+
+RELEASED = [CHART / "tests" / "released" / f"{commit}.yaml" for commit in ("45b0ea4", "4694981")]
+
+
+def member(objects):
+    return objects["StatefulSet", "kv-mokv"]["spec"]["template"]["spec"]["containers"][0]
+
+
+def render_reusing(file, values):
+    """Renders like `helm upgrade --reuse-values`, which replaces the chart's defaults with the old ones."""
+    with tempfile.TemporaryDirectory() as directory:
+        chart = shutil.copytree(CHART, Path(directory) / "mokv")
+        shutil.copy(file, chart / "values.yaml")
+        return render(values, chart=chart)
+
+
+class Released(unittest.TestCase):
+    def test_old_values_install_the_same_members(self):
+        for file in RELEASED:
+            with self.subTest(file.stem):
+                old = yaml.safe_load(file.read_text())
+                grace = {"terminationGracePeriodSeconds": old["terminationGracePeriodSeconds"]}
+                self.assertEqual(member(render(old)), member(render(grace)))
+
+    def test_reused_values_need_none_of_the_newer_ones(self):
+        tls = {"tls": {"enabled": True, "existingSecret": "certificate"}}
+        for file in RELEASED:
+            with self.subTest(file.stem):
+                old = yaml.safe_load(file.read_text())
+                self.assertEqual(render_reusing(file, {}), render(old))
+                self.assertEqual(member(render_reusing(file, tls)), member(render(old | tls)))
+
+    def test_leave_on_scale_down_switches_the_hook_off(self):
+        objects = render({"leaveOnScaleDown": False})
+        self.assertNotIn("lifecycle", member(objects))
+        self.assertEqual(objects, render({"preStopHook": False}))
