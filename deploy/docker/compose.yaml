@@ -20,7 +20,8 @@ x-member: &member
   cap_drop: [ALL]
   security_opt:
     - no-new-privileges:true
-    - seccomp=seccomp.json
+    # Docker 25 and later deny io_uring, so the members use epoll. To allow it:
+    # - seccomp=seccomp.json
 
 x-environment: &environment
   MOKV_START_JOIN_ADDRS: mokv:8401

@@ -13,14 +13,9 @@ LABEL = ["--label", os.environ["MOKV_TEST_LABEL"]]
 COMMAND_DEADLINE_S = 60
 
 
-def confined(profile=DEPLOY / "seccomp.json"):
+def confined():
     """The options of `docker run` that leave a container what mökv needs, and nothing else."""
-    return [
-        "--read-only",
-        "--cap-drop=ALL",
-        "--security-opt=no-new-privileges",
-        f"--security-opt=seccomp={profile}",
-    ]
+    return ["--read-only", "--cap-drop=ALL", "--security-opt=no-new-privileges"]
 
 
 def docker(*arguments):

@@ -14,6 +14,9 @@ from docker import DEPLOY, IMAGE, LABEL, attempt, confined, docker, inspect
 # What Docker puts into every container.
 MADE_BY_DOCKER = {"dev", "etc", "proc", "sys", ".dockerenv"}
 MAX_IMAGE_BYTES = 16 << 20
+ALLOW_IO_URING = f"--security-opt=seccomp={DEPLOY / 'seccomp.json'}"
+LITTLE_LOCKED_MEMORY = "--ulimit=memlock=65536"
+FALLBACK = "using epoll"
 
 
 class Image(unittest.TestCase):
@@ -46,17 +49,18 @@ class Image(unittest.TestCase):
 
 
 class Container(unittest.TestCase):
-    def run_confined(self, *arguments, profile=DEPLOY / "seccomp.json", options=()):
-        return attempt("run", "--rm", *LABEL, *confined(profile), *options, IMAGE, *arguments)
+    def run_confined(self, *arguments, options=()):
+        return attempt("run", "--rm", *LABEL, *confined(), *options, IMAGE, *arguments)
 
     def test_confined_it_finds_nothing_in_its_way(self):
-        done = self.run_confined("doctor", "-o", "json")
+        done = self.run_confined("doctor", "-o", "json", options=[ALLOW_IO_URING])
         self.assertEqual(done.returncode, 0, done.stderr)
         outcomes = {check["name"]: check["outcome"] for check in json.loads(done.stdout)}
         self.assertEqual(set(outcomes.values()), {"ok"}, outcomes)
 
-    def test_one_by_itself_serves_whoever_is_inside_or_outside(self):
-        container = docker("run", "--detach", *LABEL, *confined(), "--publish=127.0.0.1::8400", IMAGE, "--bootstrap")
+    def serve(self, *options):
+        """Runs a server, writes from inside its container, reads from outside, and returns its log."""
+        container = docker("run", "--detach", *LABEL, *options, "--publish=127.0.0.1::8400", IMAGE, "--bootstrap")
         # At once: what it has locked counts for the limits of the others.
         self.addCleanup(docker, "rm", "--force", "--volumes", container)
         wait_until(
@@ -65,20 +69,43 @@ class Container(unittest.TestCase):
         )
         answer = client("get", "key", endpoints=docker("port", container, "8400"))
         self.assertEqual(answer.stdout, "value", answer.stderr)
+        return attempt("logs", container).stderr
 
-    def test_without_io_uring_it_says_what_to_allow(self):
+    def deny_io_uring(self):
+        """Returns the option for a profile like the default of Docker 25 and later, on any Docker."""
         profile = json.loads((DEPLOY / "seccomp.json").read_text())
         profile["syscalls"] = [rule for rule in profile["syscalls"] if "io_uring_setup" not in rule["names"]]
-        with tempfile.NamedTemporaryFile("w", suffix=".json") as default:
-            json.dump(profile, default)
-            default.flush()
-            done = self.run_confined(profile=default.name)
+        file = self.enterContext(tempfile.NamedTemporaryFile("w", suffix=".json"))
+        json.dump(profile, file)
+        file.flush()
+        return f"--security-opt=seccomp={file.name}"
+
+    def test_it_serves_without_any_option(self):
+        self.serve()
+
+    def test_with_its_profile_it_serves_on_io_uring(self):
+        self.assertNotIn(FALLBACK, self.serve(*confined(), ALLOW_IO_URING))
+
+    def test_without_io_uring_it_serves_on_epoll(self):
+        log = self.serve(*confined(), self.deny_io_uring())
+        self.assertEqual(log.count(FALLBACK), 1, log)
+
+    def test_with_too_little_locked_memory_it_serves_on_epoll(self):
+        log = self.serve(*confined(), ALLOW_IO_URING, LITTLE_LOCKED_MEMORY)
+        self.assertEqual(log.count(FALLBACK), 1, log)
+
+    def test_without_io_uring_doctor_passes(self):
+        done = self.run_confined("doctor", options=[self.deny_io_uring()])
+        self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
+
+    def test_without_io_uring_it_says_what_to_allow(self):
+        done = self.run_confined("--io=uring", options=[self.deny_io_uring()])
         self.assertEqual(done.returncode, 1, done.stderr)
         for words in ("a seccomp profile forbids it", "io_uring_setup, io_uring_enter and io_uring_register"):
             self.assertIn(words, done.stderr)
 
     def test_with_too_little_locked_memory_it_says_what_to_raise(self):
-        done = self.run_confined(options=["--ulimit=memlock=65536"])
+        done = self.run_confined("--io=uring", options=[ALLOW_IO_URING, LITTLE_LOCKED_MEMORY])
         self.assertEqual(done.returncode, 1, done.stderr)
         for words in ("memlock: the limit is 64 KiB, and 512 KiB are needed", "--ulimit memlock=-1 in Docker"):
             self.assertIn(words, done.stderr)
