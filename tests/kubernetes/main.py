@@ -3,6 +3,7 @@ and read: see README.md. Started by `run`.
 """
 
 import json
+import os
 import sys
 import threading
 import time
@@ -13,6 +14,7 @@ import certificates
 import cluster
 from cluster import NAMESPACE, Failed, Late, helm, kubectl, until
 from load import Load, Security, members, status
+from outages import Outages, Seen
 
 CHART = str(cluster.HERE.parent.parent / "deploy/mokv")
 SET = "kv-mokv"
@@ -22,6 +24,7 @@ WATCH_PERIOD_S = 0.2
 SERVICE = f"{SET}.{NAMESPACE}.svc.cluster.local:{PORT}"
 # The nodes' default seccomp profile blocks io_uring, and the namespace demands a profile.
 VALUES = {"image.repository": "mokv", "image.tag": "one", "seccompInstaller.enabled": "true"}
+FALLBACK = "using epoll"
 
 
 class Wrong(Exception):
@@ -34,15 +37,28 @@ class Watch:
     def __init__(self) -> None:
         self.clusters: set[str] = set()
         self.replicas = 3
-        self.most_down = 0
+        self.most_down: set[str] = set()
+        self._rounds = 0
         threading.Thread(target=self._run, daemon=True).start()
 
+    def catch_up(self) -> None:
+        """Waits for a whole new round. Fails if the observer's thread has ended."""
+        rounds = self._rounds
+        until("the observer makes a round", SETTLE_LIMIT_S, lambda: self._rounds >= rounds + 2)
+
     def _run(self) -> None:
+        outages = Outages()
         while True:
-            found = [status(endpoint) for endpoint in endpoints().values()]
-            serving = [answer for answer in found if answer and answer.leader]
-            self.clusters |= {answer.cluster_id for answer in serving}
-            self.most_down = max(self.most_down, self.replicas - len(serving))
+            seen = {f"{SET}-{ordinal}": Seen.SILENT for ordinal in range(self.replicas)}
+            for name, endpoint in endpoints().items():
+                if answer := status(endpoint):
+                    seen[name] = Seen.WITH_LEADER if answer.leader else Seen.WITHOUT_LEADER
+                    if answer.leader:
+                        self.clusters.add(answer.cluster_id)
+            self.most_down = max(self.most_down, outages.record(seen), key=len)
+            with open(cluster.LOGS / "observer.log", "a") as log:
+                print(time.strftime("%T"), *(f"{name}={state.name}" for name, state in seen.items()), file=log)
+            self._rounds += 1
             time.sleep(WATCH_PERIOD_S)
 
 
@@ -82,20 +98,21 @@ class Release:
         """Prints what happened to clients during a step; `most_down` members may be down at once."""
         began = time.monotonic()
         self.load.begin()
-        self.watch.most_down = 0
+        self.watch.most_down = set()
         yield
         self.settle()
+        self.watch.catch_up()
         load, watch = self.load, self.watch
         print(
             f"{name:<32} {time.monotonic() - began:6.1f} s {load.calls:6} calls {load.retries:4} retries "
-            f"{load.longest_gap_s:6.2f} s without a write, {watch.most_down} members down at once",
+            f"{load.longest_gap_s:6.2f} s without a write, {len(watch.most_down)} members down at once",
             flush=True,
         )
         problems = load.problems[:20]
         if len(watch.clusters) != 1:
             problems.append(f"clusters: {watch.clusters}")
-        if most_down is not None and watch.most_down > most_down:
-            problems.append(f"{watch.most_down} members were down at once")
+        if most_down is not None and len(watch.most_down) > most_down:
+            problems.append(f"down at once: {sorted(watch.most_down)}; see observer.log")
         if problems:
             raise Wrong("\n".join(problems))
 
@@ -139,6 +156,15 @@ def upgrade_twice(release: Release) -> None:
         time.sleep(10)
 
 
+def upgrade_without_hook(release: Release) -> None:
+    """The same without the preStop hook. Kubernetes stops a second member, and the observer must see that."""
+    with release.step("the same without the hook", most_down=None), pod_0_down(release, leaveOnScaleDown="false"):
+        release.upgrade(podAnnotations_change="second")
+        until("two members are down at once", SETTLE_LIMIT_S, lambda: len(release.watch.most_down) >= 2)
+    with release.step("the hook returns"):
+        release.upgrade(leaveOnScaleDown="true")
+
+
 def upgrade_badly(release: Release) -> None:
     """The same, but pod 0 cannot start with the second upgrade. Pod 2 waits for it until the rollback."""
     with release.step("bad upgrade during an upgrade"):
@@ -152,12 +178,12 @@ def upgrade_badly(release: Release) -> None:
 
 
 @contextmanager
-def pod_0_down(release: Release) -> Iterator[None]:
+def pod_0_down(release: Release, **values: str) -> Iterator[None]:
     """Upgrades the release, and keeps pod 0 from its node, on which its volume is, when the rollout has
     come to it."""
     node = node_of(f"{SET}-0")
     kubectl("cordon", node)
-    release.upgrade(podAnnotations_change="first")
+    release.upgrade(podAnnotations_change="first", **values)
     phase = ["get", "pod", f"{SET}-0", "--ignore-not-found", "--output=jsonpath={.status.phase}"]
     until("pod 0 is pending", SETTLE_LIMIT_S, lambda: kubectl(*phase) == "Pending")
     yield
@@ -241,9 +267,53 @@ def reinstall(release: Release) -> None:
     """The volumes outlive the release."""
     with release.step("uninstall and reinstall", most_down=None):
         helm("uninstall", "kv", "--wait")
-        if "FailedPreStopHook" in kubectl("get", "events"):
-            raise Wrong("a preStop hook failed")
+        check_hooks()
         release.upgrade()
+
+
+def check_hooks() -> None:
+    if "FailedPreStopHook" in kubectl("get", "events"):
+        raise Wrong("a preStop hook failed")
+
+
+def runtime_default(release: Release) -> None:
+    """Runs every pod and hook of the chart with containerd's own profile, which blocks io_uring. The
+    namespace enforces `restricted`. During both rollouts, members on epoll and on io_uring form one cluster."""
+    with release.step("to RuntimeDefault"):
+        release.upgrade(seccompInstaller_enabled="false", seccompProfile_type="RuntimeDefault")
+    for replicas in [4, 3]:
+        with release.step(f"RuntimeDefault: scale to {replicas}", most_down=None):
+            release.upgrade(replicas=str(replicas))
+            release.watch.replicas = replicas
+        check_fallbacks(1)
+    with release.step("RuntimeDefault: test, backup", most_down=0):
+        helm("test", "kv", "--hide-notes")
+        back_up(release)
+    with release.step("back to io_uring"):
+        profile = {"seccompProfile_type": "Localhost", "seccompProfile_localhostProfile": "mokv.json"}
+        release.upgrade(seccompInstaller_enabled="true", io="uring", **profile)
+    check_fallbacks(0)
+    check_hooks()
+
+
+def check_fallbacks(expected: int) -> None:
+    for pod in endpoints():
+        if (found := kubectl("logs", pod).count(FALLBACK)) != expected:
+            raise Wrong(f"{pod} logged {FALLBACK!r} {found} times, not {expected}")
+
+
+def back_up(release: Release) -> None:
+    """Runs the chart's backup job once, and verifies the file on its volume."""
+    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "backups"}, "spec": spec}
+    kubectl("apply", "--filename=-", stdin=json.dumps(claim))
+    release.upgrade(backup_enabled="true", backup_volume_persistentVolumeClaim_claimName="backups")
+    kubectl("create", "job", "once", f"--from=cronjob/{SET}-backup")
+    kubectl("wait", "job/once", "--for=condition=Complete", f"--timeout={SETTLE_LIMIT_S}s")
+    [file] = cluster.WORK.glob("node-*/lib/volumes/*/once.mokv")
+    cluster.run(os.environ["MOKV"], "snapshot", "status", str(file))
+    kubectl("delete", "job/once")
+    release.upgrade(backup_enabled="false")
 
 
 def tls(release: Release) -> None:
@@ -294,6 +364,7 @@ STEPS: dict[str, Callable[[Release], None]] = {
     "test": test,
     "upgrade": upgrade,
     "upgrade-twice": upgrade_twice,
+    "upgrade-without-hook": upgrade_without_hook,
     "upgrade-badly": upgrade_badly,
     "restart": restart,
     "scale": scale,
@@ -304,6 +375,7 @@ STEPS: dict[str, Callable[[Release], None]] = {
     "lose-volume": lose_volume,
     "bad-image": bad_image,
     "reinstall": reinstall,
+    "runtime-default": runtime_default,
     "tls": tls,
 }
 
