@@ -86,6 +86,8 @@ class Release:
         if not (
             state.get("observedGeneration") == found["metadata"]["generation"]
             and state.get("updateRevision") == state.get("currentRevision")
+            # After a return to the earlier revision, both are equal while pods are still replaced.
+            and state.get("updatedReplicas") == replicas
             and state.get("replicas") == state.get("readyReplicas") == replicas
         ):
             return False
