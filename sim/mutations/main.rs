@@ -38,8 +38,18 @@ const MIN_CONTROL_SEEDS: u64 = 200;
 const MINUTES: u64 = 2;
 /// The copy of the workspace, and the files that it consists of.
 const COPY: &str = "target/mutations/workspace";
-const SOURCES: &[&str] =
-    &["Cargo.toml", "Cargo.lock", "build.rs", "benches", "client", "deploy", "proto", "sim", "src"];
+const SOURCES: &[&str] = &[
+    "Cargo.toml",
+    "Cargo.lock",
+    "build.rs",
+    "benches",
+    "client",
+    "deploy",
+    "proto",
+    "sim",
+    "src",
+    "tests",
+];
 const SIMULATOR: &str = "target/mutations/release/sim";
 const TABLE: &str = "docs/mutations.md";
 /// The longest text of a failure in the table.

@@ -18,6 +18,7 @@ use tokio::net::TcpSocket;
 use crate::cluster::Cluster;
 use crate::grpc::framed;
 use crate::room::resident_bytes;
+use crate::skip;
 use crate::snapshot::write_all;
 use crate::wire;
 
@@ -119,6 +120,7 @@ async fn no_flood_of_a_client_causes_an_election_or_stalls_writes() {
 
 #[tokio::test]
 async fn a_client_that_holds_all_it_can_get_leaves_room_for_others() {
+    skip::unless!(skip::open_files(2 * HELD_CONNECTIONS));
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("up to the maximum");
     let cluster = Cluster::start(1).await;

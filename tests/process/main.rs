@@ -59,3 +59,5 @@ mod grpc;
 mod ports;
 #[path = "../support/process.rs"]
 mod process;
+#[path = "../support/skip.rs"]
+mod skip;

@@ -11,6 +11,7 @@ use mokv_client::{Client, Error};
 use crate::cluster::Cluster;
 use crate::large::delete_all;
 use crate::poll;
+use crate::skip;
 use crate::snapshot::write_all;
 
 /// The number of writes of one client, each in its own log entry.
@@ -66,6 +67,7 @@ const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
 
 #[tokio::test]
 async fn full_disks_refuse_only_values_until_there_is_space() {
+    skip::unless!(skip::mounts());
     let mut cluster = Cluster::start_on(3, Some(VOLUME_MIB + BALLAST_MIB)).await;
     for number in 0..3 {
         let ballast = vec![1; (BALLAST_MIB << 20) as usize];

@@ -15,6 +15,7 @@
 
 mod clients;
 mod faults;
+mod mutations;
 mod network;
 mod report;
 
@@ -34,11 +35,14 @@ use self::clients::{Clients, Recording};
 use self::faults::{Fault, Nemesis};
 use crate::cluster::Cluster;
 use crate::large::setting;
+use crate::skip;
 
 /// The seed of the first round, unless `MOKV_CHAOS_SEED` is set.
 const SEED: u64 = 1;
-/// The time in which new rounds begin, in minutes, unless `MOKV_CHAOS_MINUTES` is set.
-const MINUTES: u64 = 3;
+/// Two consecutive seeds have both sizes of a cluster. `MOKV_CHAOS_MINUTES` asks for more rounds.
+const MIN_ROUNDS: u64 = 2;
+/// Up to this many rounds run until each fault has taken effect and a recovery was checked.
+const MAX_ROUNDS_TO_COVER: u64 = 6;
 /// The number of faults that overlap.
 const FAULTS_AT_ONCE: usize = 3;
 /// The longest time between two faults.
@@ -51,58 +55,18 @@ const CALM: Duration = Duration::from_secs(5);
 const MAX_LATENESS: Duration = Duration::from_millis(50);
 const TIMER: Duration = Duration::from_millis(5);
 
-/// The mutations of a server built for tests. The faults and checks here must find each of them.
-const MUTATIONS: &[&str] = &[
-    "commits-prior-term",
-    "forgets-vote",
-    "match-assumed",
-    "acknowledges-unverified",
-    "commits-unverified",
-    "heartbeat-commit-beyond-match",
-    "rejection-ignored",
-    "reads-before-term-commit",
-    "follower-serves-reads",
-    "truncates-too-early",
-    "stale-blocks-read",
-    "serves-before-applied",
-    "lost-reads-served",
-    "forwarded-batch-resent",
-    "unknown-called-not-done",
-    "revisions-count-entries",
-    "answers-wrong-revision",
-    "snapshot-cut-too-early",
-    "snapshot-forgets-revision",
-    "install-keeps-revision",
-];
 /// The prefix of the reason why a round failed.
 const FAILURE: &str = "the round failed: ";
+/// The prefix of a reason that the checker gave.
+const WRONG_ANSWER: &str = "wrong answer: ";
 
 #[tokio::test]
 async fn clusters_under_faults_stay_linearizable() {
+    skip::unless!(network::available());
     // Only one cluster runs on this machine at a time.
     let _alone = Cluster::empty();
     let status = rounds().status().expect("unshare can be started");
     assert!(status.success(), "{status}");
-}
-
-#[tokio::test]
-#[ignore = "needs servers built with mutations: make chaos-mutations"]
-async fn mutations_are_found() {
-    let _alone = Cluster::empty();
-    let sound = rounds().status().expect("unshare can be started");
-    assert!(sound.success(), "the checks object to servers without a mutation");
-    let mut missed = Vec::new();
-    for mutation in MUTATIONS {
-        let output =
-            rounds().env("MOKV_MUTATION", mutation).output().expect("unshare can be started");
-        let output = String::from_utf8_lossy(&output.stdout);
-        let failure = output.lines().find_map(|line| line.strip_prefix(FAILURE));
-        println!("{mutation}: {}", failure.unwrap_or("not found"));
-        if failure.is_none() {
-            missed.push(mutation);
-        }
-    }
-    assert!(missed.is_empty(), "not found: {missed:?}");
 }
 
 /// Returns the command that runs the test `in_namespaces` in new namespaces.
@@ -121,13 +85,15 @@ fn rounds() -> Command {
 async fn in_namespaces() {
     network::open();
     let directory = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("../chaos");
-    let end = Instant::now() + Duration::from_secs(60 * setting("MOKV_CHAOS_MINUTES", MINUTES));
+    let end = Instant::now() + Duration::from_secs(60 * setting("MOKV_CHAOS_MINUTES", 0));
     let mut effects: BTreeMap<Fault, usize> = Fault::ALL.map(|fault| (fault, 0)).into();
     let mut recoveries = 0;
-    for seed in setting("MOKV_CHAOS_SEED", SEED).. {
+    for (rounds, seed) in (1..).zip(setting("MOKV_CHAOS_SEED", SEED)..) {
         let is_recovery_checked = round(seed, &directory, &mut effects).await;
         recoveries += usize::from(is_recovery_checked);
-        if Instant::now() > end {
+        let is_covered = recoveries > 0 && effects.values().all(|count| *count > 0);
+        let needed = if is_covered { MIN_ROUNDS } else { MAX_ROUNDS_TO_COVER };
+        if rounds >= needed && Instant::now() > end {
             break;
         }
     }
@@ -154,7 +120,7 @@ async fn round(seed: u64, parent: &Path, effects: &mut BTreeMap<Fault, usize>) -
     let mut history = recorded.history.clone();
     // The upgrade of a new cluster may have come after the first writes.
     history.add_upgrade(None);
-    let error = error.or_else(|| Some(checker::check(&history).err()?.to_string()));
+    let error = checker::check(&history).err().map(|why| format!("{WRONG_ANSWER}{why}")).or(error);
     for event in recorded.faults.iter().filter(|event| event.effect.is_ok()) {
         *effects.entry(event.fault).or_default() += 1;
     }

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use crate::cluster::Cluster;
+use crate::skip::{self, Requirement};
 
 /// The members have the addresses from 1 on in this network, which is reserved for tests (RFC
 /// 2544).
@@ -31,6 +32,18 @@ pub(super) struct Link {
     pub(super) loss_percent: u64,
     /// The limit of the rate at which it sends.
     pub(super) mbits: Option<u64>,
+}
+
+/// Requires the programs and the features of the kernel that this module uses.
+pub(super) fn available() -> Requirement {
+    let probe = |what, script| {
+        let unshare = "unshare --map-root-user --net --mount --pid --fork --mount-proc";
+        skip::succeeds(what, &format!("{unshare} sh -ec '{script}'"))
+    };
+    probe("user namespaces", "mount -t tmpfs tmpfs /run")?;
+    probe("ip, with bridge and veth", "ip link add type bridge; ip link add type veth")?;
+    probe("tc, with tbf", "tc qdisc add dev lo root tbf rate 1mbit burst 32kb latency 1ms")?;
+    probe("nft", "nft add table inet probe")
 }
 
 /// Creates the bridge, with an address for the test's process.
