@@ -1,0 +1,9 @@
+# One server, for clients on this machine. `mokv serve --help` lists all settings.
+data-dir: /var/lib/mokv
+bootstrap: true
+
+# For a cluster, replace `bootstrap` with these lines before the first start, on each machine:
+#
+# bind-addr: kv-1.example.com:8401
+# start-join-addrs: [kv-1.example.com:8401, kv-2.example.com:8401, kv-3.example.com:8401]
+# bootstrap-expect: 3
