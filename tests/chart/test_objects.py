@@ -1,13 +1,11 @@
 """The rendered objects: that Kubernetes would take them, and what an upgrade changes."""
 
 import copy
-import functools
 import json
 import os
-import pathlib
+import subprocess
 import unittest
 
-import jsonschema
 import kubernetes_validate
 import yaml
 
@@ -15,8 +13,8 @@ from rendering import EVERYTHING, NOTHING, render
 from values import CHART
 
 VERSIONS = ["1.29", "1.30", "1.31", "1.32", "1.33", "1.34"]
-# The schemas of the Prometheus operator's objects.
-OPERATOR_SCHEMAS = os.environ["OPERATOR_SCHEMAS"]
+# The program in operator/.
+OPERATOR_DECODER = os.environ["OPERATOR_DECODER"]
 
 # What each object's labels look like.
 RELEASE_LABELS = {
@@ -51,9 +49,17 @@ class Objects(unittest.TestCase):
         objects = render(EVERYTHING)
         for kind in ["ServiceMonitor", "PrometheusRule"]:
             with self.subTest(kind):
-                # The schema itself is not checked: its patterns are Go's, not Python's.
-                validator = jsonschema.Draft202012Validator(operator_schema(kind))
-                validator.validate(objects[kind, "kv-mokv"])
+                done = decode_as_operator(objects[kind, "kv-mokv"])
+                self.assertEqual(done.returncode, 0, done.stderr)
+
+    def test_the_operators_types_find_a_misspelt_field_and_a_wrong_type(self):
+        for field, value in [("intervall", "5s"), ("Interval", "5s"), ("port", 4000)]:
+            with self.subTest(field):
+                monitor = copy.deepcopy(render(EVERYTHING)["ServiceMonitor", "kv-mokv"])
+                monitor["spec"]["endpoints"][0][field] = value
+                done = decode_as_operator(monitor)
+                self.assertEqual(done.returncode, 1)
+                self.assertIn(field, done.stderr)
 
     def test_alerts_and_dashboard_arrive_as_they_are_in_their_files(self):
         objects = render(EVERYTHING)
@@ -103,25 +109,8 @@ class Objects(unittest.TestCase):
         self.assertEqual(before, after)
 
 
-@functools.cache
-def operator_schema(kind):
-    file = f"monitoring.coreos.com_{kind.lower()}s.yaml"
-    definition = yaml.safe_load(pathlib.Path(OPERATOR_SCHEMAS, file).read_text())
-    (version,) = [v for v in definition["spec"]["versions"] if v["name"] == "v1"]
-    return closed(version["schema"]["openAPIV3Schema"])
-
-
-def closed(schema):
-    """The same schema, but with no fields that it does not list: Kubernetes would drop them."""
-    if isinstance(schema, list):
-        return [closed(part) for part in schema]
-    if not isinstance(schema, dict):
-        return schema
-    parts = {key: closed(part) for key, part in schema.items()}
-    if isinstance(schema.get("properties"), dict) and schema.get("type") == "object":
-        # An object without listed fields, such as metadata's, is open.
-        parts.setdefault("additionalProperties", False)
-    return parts
+def decode_as_operator(item):
+    return subprocess.run([OPERATOR_DECODER], input=json.dumps(item), capture_output=True, text=True, check=False)
 
 
 if __name__ == "__main__":
