@@ -7,6 +7,7 @@
 //! Rust's test harness cannot skip at run time, so it counts such a test as passed. The reason goes
 //! to stderr, and to the file that `SKIPPED_TESTS` names. `make test` prints that file at its end,
 //! and `.ci/run` as root fails unless it is empty.
+#![allow(dead_code, reason = "each test program uses only some of the requirements")]
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -56,7 +57,6 @@ pub(crate) fn succeeds(what: &str, script: &str) -> Requirement {
 }
 
 /// Requires root.
-#[allow(dead_code, reason = "not every test program has a test that needs root")]
 pub(crate) fn root() -> Requirement {
     rustix::process::geteuid().is_root().then_some(()).ok_or_else(|| "needs root".to_owned())
 }
