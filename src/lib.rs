@@ -14,4 +14,5 @@ pub mod rpc;
 pub mod server;
 pub mod storage;
 pub mod store;
+mod text;
 pub mod types;

@@ -18,18 +18,19 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("src/types", &["types", "proto"]),
     ("src/prng.rs", &[]),
     ("src/proto.rs", &[]),
+    ("src/text.rs", &[]),
     ("src/raft", &["raft", "types", "prng"]),
     ("src/gossip", &["gossip", "types", "prng"]),
     ("src/storage", &["storage", "types", "proto", "prng"]),
     ("src/store", &["store", "types", "proto"]),
     ("src/replica", &["replica", "store", "storage", "raft", "gossip", "types", "proto", "prng"]),
     ("sim/src", &["replica", "store", "storage", "raft", "gossip", "types", "proto", "prng"]),
-    ("src/rpc", &["rpc", "replica", "store", "raft", "gossip", "types", "proto", "prng"]),
+    ("src/rpc", &["rpc", "text", "replica", "store", "raft", "gossip", "types", "proto", "prng"]),
     (
         "src/server",
         &["server", "rpc", "replica", "store", "storage", "raft", "gossip", "types", "proto"],
     ),
-    ("src/cli", &["cli", "server"]),
+    ("src/cli", &["cli", "text", "server"]),
 ];
 
 /// The paths of pure state machines: inputs and `now` go in, actions come out.

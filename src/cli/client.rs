@@ -9,6 +9,7 @@ use mokv_client::{Certificate, Client, ClientTlsConfig, Identity, Options};
 
 use super::exit::CliError;
 use super::output::Format;
+use super::values;
 
 /// The address of the cluster, the time limit and the output format.
 #[derive(Clone, Debug, clap::Args)]
@@ -19,7 +20,7 @@ pub(crate) struct ClientArgs {
     #[arg(default_value = "127.0.0.1:8400")]
     pub(crate) endpoints: Vec<String>,
     /// Give up after this time: 500ms, 5s, 1m
-    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = values::time_limit)]
     timeout: Duration,
     /// Use TLS, and trust members whose certificate this CA has signed, in PEM
     #[arg(long, value_name = "FILE", env = "MOKV_CACERT")]
@@ -93,37 +94,4 @@ fn on_this_thread(work: impl Future<Output = Result<(), CliError>>) -> Result<()
         .build()
         .map_err(|error| CliError::Failed(format!("cannot start an event loop: {error}")))?;
     runtime.block_on(work)
-}
-
-/// Parses a number with a unit, as in `500ms`, `5s` or `1m`.
-pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let problem = || format!("{text:?} is not a time; write 500ms, 5s or 1m");
-    let unit_at = text.find(|c: char| !c.is_ascii_digit()).ok_or_else(problem)?;
-    let (number, unit) = text.split_at(unit_at);
-    let number: u32 = number.parse().map_err(|_| problem())?;
-    let unit_ms: u64 = match unit {
-        "ms" => 1,
-        "s" => 1_000,
-        "m" => 60_000,
-        _ => return Err(problem()),
-    };
-    if number == 0 {
-        return Err(problem());
-    }
-    Ok(Duration::from_millis(u64::from(number) * unit_ms))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn times_have_a_number_and_a_unit() {
-        assert_eq!(parse_duration("500ms"), Ok(Duration::from_millis(500)));
-        assert_eq!(parse_duration("5s"), Ok(Duration::from_secs(5)));
-        assert_eq!(parse_duration("2m"), Ok(Duration::from_secs(120)));
-        for bad in ["", "5", "s", "5 s", "-5s", "5h", "0s", "99999999999s", "1.5s"] {
-            assert!(parse_duration(bad).is_err(), "{bad:?} must be refused");
-        }
-    }
 }

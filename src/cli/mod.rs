@@ -1,7 +1,7 @@
 //! Parses the command line and runs the command.
 //!
 //! ```text
-//!   mokv [serve]            runs a server                   serve.rs, settings from config.rs
+//!   mokv [serve]            runs a server                   serve.rs, settings from config/
 //!   mokv doctor             checks if a server can start    doctor.rs
 //!   mokv dev                runs a local cluster            dev/
 //!   mokv get|set|...        makes one call to a cluster     kv.rs, members.rs, with mokv-client
@@ -19,6 +19,7 @@ mod client;
 mod config;
 mod dev;
 mod doctor;
+mod environment;
 mod exit;
 mod kubernetes;
 mod kv;
@@ -30,6 +31,7 @@ mod seccomp;
 mod serve;
 mod snapshot;
 mod txn;
+mod values;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
@@ -64,6 +66,8 @@ enum Command {
     Dev(dev::DevArgs),
     /// Check whether a server can start on this machine
     Doctor(doctor::DoctorArgs),
+    /// Print the settings that a server would have, and their sources
+    Config(config::ConfigArgs),
     /// Print a seccomp profile for containers that allows io_uring
     SeccompProfile(seccomp::SeccompArgs),
     /// Print the value of a key
@@ -125,6 +129,7 @@ fn run(cli: Cli) -> Result<(), exit::CliError> {
         Some(Command::Serve(args)) => serve::run(args),
         Some(Command::Dev(args)) => dev::run(args),
         Some(Command::Doctor(args)) => doctor::run(args),
+        Some(Command::Config(args)) => config::print(&args),
         Some(Command::SeccompProfile(args)) => seccomp::run(args),
         Some(Command::Get(args)) => kv::get(args),
         Some(Command::Set(args)) => kv::set(args),

@@ -71,6 +71,21 @@ impl<W: Write> Printer<W> {
         Ok(())
     }
 
+    /// Writes `rows` as a table or as lines with tabs, or else `json`.
+    pub(crate) fn rows<const N: usize>(
+        &mut self,
+        format: Format,
+        header: &[&str; N],
+        mut rows: impl Iterator<Item = [String; N]>,
+        json: &impl Serialize,
+    ) -> Result<(), CliError> {
+        match format {
+            Format::Plain => rows.try_for_each(|row| self.line(format_args!("{}", row.join("\t")))),
+            Format::Table => self.table(header, rows),
+            Format::Json => self.json(json),
+        }
+    }
+
     /// Flushes the buffer. Must be called last, or a failed write goes unnoticed.
     pub(crate) fn finish(mut self) -> Result<(), CliError> {
         self.out.flush().map_err(CliError::stdout)

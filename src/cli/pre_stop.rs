@@ -19,9 +19,10 @@ use std::time::{Duration, Instant};
 use mokv_client::{Client, Error, Server};
 use tokio::time::timeout_at;
 
-use super::client::{ClientArgs, parse_duration};
+use super::client::ClientArgs;
 use super::exit::CliError;
 use super::kubernetes::{Answer, Pod, StatefulSet};
+use super::values::time_limit;
 
 /// After this time a healthy majority is enough: one dead member must not stop a rollout.
 const ALL_HEALTHY_LIMIT: Duration = Duration::from_secs(60);
@@ -50,7 +51,7 @@ the StatefulSet. The Helm chart sets all of that. --endpoints is the member in t
 #[command(after_help = HELP)]
 pub(crate) struct PreStopArgs {
     /// Stop after this time even if other members are not healthy
-    #[arg(long, value_name = "TIME", default_value = "20s", value_parser = parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "20s", value_parser = time_limit)]
     wait: Duration,
     #[command(flatten)]
     client: ClientArgs,

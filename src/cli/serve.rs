@@ -13,6 +13,9 @@ pub(crate) fn run(args: ServeArgs) -> Result<(), CliError> {
     let settings = config::resolve(&args)?;
     parent::end_with_parent()?;
     start_logging(&settings)?;
+    for warning in config::warnings(&settings) {
+        tracing::warn!("{warning}");
+    }
     server::run(settings).map_err(|error| CliError::Failed(error.to_string()))
 }
 

@@ -291,7 +291,7 @@ pub fn restore(
     let member = Member {
         name: settings.node_name.clone(),
         peer_addr: settings.bind_addr.clone(),
-        rpc_addr: settings.rpc_addr(),
+        rpc_addr: settings.advertised_rpc_addr(),
     };
     let configuration = Configuration {
         voters: [identity.node].into(),

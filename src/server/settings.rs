@@ -23,7 +23,8 @@ const MAX_JOIN_ADDRS: usize = 64;
 const MAX_SHARDS: usize = 256;
 
 /// The format of the log on stderr.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::Display, strum::VariantArray)]
+#[strum(serialize_all = "lowercase")]
 pub enum LogFormat {
     /// One line of text per event.
     #[default]
@@ -44,6 +45,8 @@ pub struct Settings {
     pub bind_addr: String,
     /// The TCP port for clients.
     pub rpc_port: u16,
+    /// The `host:port` that clients are told to dial. If empty, it is [`Settings::rpc_addr`].
+    pub advertise_rpc_addr: String,
     /// The TCP port for metrics over HTTP.
     pub metrics_port: u16,
     /// The gossip addresses (`host:port`) of members to join through. May include this server.
@@ -94,6 +97,7 @@ impl Default for Settings {
             node_name: host_name(),
             bind_addr: "127.0.0.1:8401".to_owned(),
             rpc_port: 8400,
+            advertise_rpc_addr: String::new(),
             metrics_port: 4000,
             start_join_addrs: Vec::new(),
             listen_ip: None,
@@ -125,14 +129,12 @@ impl Settings {
         } else if !is_name(&self.node_name) {
             let limit = format!("give 1 to {MAX_NODE_NAME_BYTES} bytes without spaces");
             ("node-name", format!("{:?} is not a name: {limit}", self.node_name))
-        } else if !is_addr(&self.bind_addr) {
-            ("bind-addr", no_addr(&self.bind_addr))
-        } else if let Ok(ip) = self.bind_host().parse::<IpAddr>()
-            && ip.is_unspecified()
+        } else if let Some(problem) = undialable(&self.bind_addr) {
+            ("bind-addr", problem)
+        } else if !self.advertise_rpc_addr.is_empty()
+            && let Some(problem) = undialable(&self.advertise_rpc_addr)
         {
-            let advice =
-                "no address that others can dial; give this node's own address or DNS name";
-            ("bind-addr", format!("{ip} is {advice}"))
+            ("advertise-rpc-addr", problem)
         } else if self.start_join_addrs.len() > MAX_JOIN_ADDRS {
             let problem =
                 format!("more than {MAX_JOIN_ADDRS} addresses; one that answers is enough");
@@ -206,6 +208,15 @@ impl Settings {
     }
 
     /// Returns the `host:port` for clients, which this server announces to the cluster.
+    pub fn advertised_rpc_addr(&self) -> String {
+        if self.advertise_rpc_addr.is_empty() {
+            self.rpc_addr()
+        } else {
+            self.advertise_rpc_addr.clone()
+        }
+    }
+
+    /// Returns the host of `bind_addr` with the port for clients.
     pub fn rpc_addr(&self) -> String {
         self.addr_with_port(self.rpc_port)
     }
@@ -273,6 +284,17 @@ fn is_addr(addr: &str) -> bool {
     let is_port =
         port.bytes().all(|b| b.is_ascii_digit()) && port.parse().is_ok_and(|port: u16| port > 0);
     addr.len() <= MAX_ADDR_BYTES && is_host && is_port
+}
+
+/// Returns the reason why others cannot dial `addr`.
+fn undialable(addr: &str) -> Option<String> {
+    if !is_addr(addr) {
+        return Some(no_addr(addr));
+    }
+    let ip = split_addr(addr).0.parse().ok().filter(IpAddr::is_unspecified)?;
+    Some(format!(
+        "{ip} is no address that others can dial; give this node's own address or DNS name"
+    ))
 }
 
 fn no_addr(addr: &str) -> String {

@@ -77,7 +77,7 @@ fn config(settings: &Settings, identity: Identity, addr: SocketAddr) -> replica:
         cluster: identity.cluster,
         addr,
         peer_addr: settings.bind_addr.clone(),
-        rpc_addr: settings.rpc_addr(),
+        rpc_addr: settings.advertised_rpc_addr(),
         incarnation: unix_ms(),
     };
     let max_memory_bytes = match settings.max_memory_bytes {

@@ -45,7 +45,7 @@ pub(crate) struct DevArgs {
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
     nodes: u16,
     /// Keep data and logs here [default: mokv/dev in the user's data directory]
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = super::values::path())]
     data_dir: Option<PathBuf>,
     /// The client port of node 1
     #[arg(long, value_name = "PORT", default_value_t = 8400)]

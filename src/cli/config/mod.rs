@@ -1,0 +1,530 @@
+//! Reads the settings of a server from three sources.
+//!
+//! ```text
+//!   flag  >  MOKV_* environment  >  YAML file  >  default
+//! ```
+//!
+//! Each source has a text for a row of [`SETTINGS`]. So a value means the same and fails the same
+//! way in all, and an error names the source. The keys of the file are the names of the flags.
+
+mod report;
+mod table;
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use clap::{Arg, ArgAction, ArgMatches};
+use serde_norway::Value;
+
+pub(super) use report::{ConfigArgs, print, warnings};
+pub(super) use table::SETTINGS;
+
+use super::environment::{is_service_link, similar};
+use super::exit::CliError;
+use super::values;
+use crate::server::Settings;
+use table::{Setting, Shape};
+
+/// The most edits between an unknown key and the key that is suggested for it.
+const MAX_TYPO_EDITS: usize = 3;
+const CONFIG_FILE: &str = "config-file";
+const CONFIG_FILE_ENV: &str = "MOKV_CONFIG_FILE";
+/// The heading of these flags in the help.
+pub(super) const HEADING: &str = "Server options";
+
+/// The flags of a server. All are optional, because another source may have the value.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ServeArgs {
+    config_file: Option<PathBuf>,
+    flags: Layer,
+}
+
+impl clap::Args for ServeArgs {
+    fn augment_args(command: clap::Command) -> clap::Command {
+        let help = format!(
+            "Read options from this YAML file; its keys are the names of these flags [env: {CONFIG_FILE_ENV}]"
+        );
+        let file = Arg::new(CONFIG_FILE)
+            .long(CONFIG_FILE)
+            .value_name("FILE")
+            .value_parser(clap::value_parser!(PathBuf))
+            .help(help);
+        command.next_help_heading(HEADING).arg(file).args(SETTINGS.iter().map(flag))
+    }
+
+    fn augment_args_for_update(command: clap::Command) -> clap::Command {
+        Self::augment_args(command)
+    }
+}
+
+impl clap::FromArgMatches for ServeArgs {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<ServeArgs, clap::Error> {
+        let given = |&Setting { name, .. }| {
+            let texts: Vec<String> = matches.get_many(name)?.cloned().collect();
+            Some((name, Given { text: texts.join(","), origin: format!("--{name}") }))
+        };
+        let flags = SETTINGS.iter().filter_map(given).collect();
+        Ok(ServeArgs { config_file: matches.get_one(CONFIG_FILE).cloned(), flags })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        Self::from_arg_matches(matches).map(|args| *self = args)
+    }
+}
+
+fn flag(setting: &Setting) -> Arg {
+    let mut help = format!("{} [env: {}]", setting.help, setting.variable());
+    let default = setting.default_text();
+    if !default.is_empty() {
+        help += &format!(" [default: {default}]");
+    }
+    let flag = Arg::new(setting.name).long(setting.name).value_name(setting.value_name).help(help);
+    match setting.shape {
+        Shape::One => flag,
+        Shape::Switch => flag.num_args(0..=1).require_equals(true).default_missing_value("true"),
+        Shape::List => flag.action(ArgAction::Append),
+    }
+}
+
+/// The value that a source has for a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Given {
+    /// The value. Commas separate the items of a list.
+    text: String,
+    /// The place to correct: `--rpc-port`, `MOKV_RPC_PORT`, `mokv.yaml: rpc-port`.
+    origin: String,
+}
+
+type Layer = BTreeMap<&'static str, Given>;
+
+/// The reason why the settings are invalid.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ConfigError {
+    /// The file cannot be read.
+    #[error("{path}: {source}; give --config-file a file that can be read")]
+    Unreadable {
+        path: String,
+        /// The error of the operating system.
+        source: io::Error,
+    },
+    /// The file is not YAML, or not a list of keys and values.
+    #[error("{path}: {problem}")]
+    Malformed {
+        path: String,
+        /// The error and its position.
+        problem: String,
+    },
+    /// The file has an unknown key.
+    #[error("{path}: unknown key {key}; {hint}")]
+    UnknownKey {
+        path: String,
+        /// The key as written.
+        key: String,
+        /// The closest known key, or where to find all.
+        hint: String,
+    },
+    /// A value is invalid.
+    #[error("{origin}: {problem}")]
+    BadValue {
+        /// The place to correct.
+        origin: String,
+        /// The error and the valid values.
+        problem: String,
+    },
+}
+
+impl From<ConfigError> for CliError {
+    fn from(error: ConfigError) -> CliError {
+        CliError::Usage(error.to_string())
+    }
+}
+
+/// Returns the settings from the flags, the environment, and the config file if one is given.
+pub(crate) fn resolve(args: &ServeArgs) -> Result<Settings, ConfigError> {
+    resolve_with(args, &|name| std::env::var_os(name))
+}
+
+/// Returns the names of all environment variables that a server reads.
+pub(crate) fn env_names() -> impl Iterator<Item = String> {
+    SETTINGS.iter().map(Setting::variable).chain([CONFIG_FILE_ENV.to_owned()])
+}
+
+pub(crate) fn resolve_with(
+    args: &ServeArgs,
+    env: &dyn Fn(&str) -> Option<OsString>,
+) -> Result<Settings, ConfigError> {
+    apply(&merge(args, env)?)
+}
+
+/// Returns the text of each given setting, from the source with the highest precedence.
+fn merge(args: &ServeArgs, env: &dyn Fn(&str) -> Option<OsString>) -> Result<Layer, ConfigError> {
+    let env = |name: &str| env(name).filter(|text| !text.is_empty());
+    let file = args.config_file.clone().or_else(|| env(CONFIG_FILE_ENV).map(PathBuf::from));
+    let mut merged = match file.map(values::expand_home) {
+        Some(Ok(path)) => file_layer(&path)?,
+        Some(Err(problem)) => {
+            return Err(ConfigError::BadValue { origin: CONFIG_FILE.to_owned(), problem });
+        }
+        None => Layer::new(),
+    };
+    merged.extend(env_layer(&env)?);
+    merged.extend(args.flags.clone());
+    Ok(merged)
+}
+
+fn apply(merged: &Layer) -> Result<Settings, ConfigError> {
+    let mut settings = Settings::default();
+    for setting in SETTINGS {
+        if let Some(Given { text, origin }) = merged.get(setting.name) {
+            (setting.set)(&mut settings, text.trim())
+                .map_err(|problem| ConfigError::BadValue { origin: origin.clone(), problem })?;
+        }
+    }
+    settings.validate().map_err(|error| {
+        let by_default = || format!("--{} (not given, this is its default)", error.key);
+        let origin = merged.get(error.key).map_or_else(by_default, |given| given.origin.clone());
+        ConfigError::BadValue { origin, problem: error.problem }
+    })?;
+    Ok(settings)
+}
+
+fn env_layer(env: &dyn Fn(&str) -> Option<OsString>) -> Result<Layer, ConfigError> {
+    let mut layer = Layer::new();
+    for key in SETTINGS {
+        let origin = key.variable();
+        match env(&origin).map(OsString::into_string) {
+            None => {}
+            Some(Ok(text)) if is_service_link(&origin, &text) => {}
+            Some(Ok(text)) => drop(layer.insert(key.name, Given { text, origin })),
+            Some(Err(bytes)) => {
+                let problem = format!("{bytes:?} is not UTF-8");
+                return Err(ConfigError::BadValue { origin, problem });
+            }
+        }
+    }
+    Ok(layer)
+}
+
+fn file_layer(path: &Path) -> Result<Layer, ConfigError> {
+    let shown = path.display().to_string();
+    let text = crate::text::read(path)
+        .map_err(|source| ConfigError::Unreadable { path: shown.clone(), source })?;
+    let malformed = |problem: String| ConfigError::Malformed { path: shown.clone(), problem };
+    let document: Value =
+        serde_norway::from_slice(&text).map_err(|error| malformed(error.to_string()))?;
+    let mapping = match document {
+        Value::Null => return Ok(Layer::new()), // an empty file
+        Value::Mapping(mapping) => mapping,
+        other => {
+            return Err(malformed(format!("expected `key: value` lines, found {}", kind(&other))));
+        }
+    };
+    let mut layer = Layer::new();
+    for (key, value) in &mapping {
+        let Some(key) = key.as_str() else {
+            return Err(malformed(format!("a key is {}, not a name", kind(key))));
+        };
+        let Some(known) = SETTINGS.iter().find(|known| known.name == key) else {
+            let (path, key, hint) = (shown.clone(), key.escape_debug().to_string(), closest(key));
+            return Err(ConfigError::UnknownKey { path, key, hint });
+        };
+        let origin = format!("{shown}: {key}");
+        match text_of(known.shape, value) {
+            Ok(Some(text)) => drop(layer.insert(known.name, Given { text, origin })),
+            Ok(None) => {} // `key:` without a value has no effect
+            Err(problem) => return Err(ConfigError::BadValue { origin, problem }),
+        }
+    }
+    Ok(layer)
+}
+
+/// Returns a YAML value as the text that a flag would have, or `None` if it is empty.
+fn text_of(shape: Shape, value: &Value) -> Result<Option<String>, String> {
+    match value {
+        Value::Null => Ok(None),
+        Value::Sequence(items) if shape == Shape::List => {
+            let texts: Option<Vec<String>> = items.iter().map(scalar).collect();
+            let texts = texts.ok_or("expected a list of texts")?;
+            match texts.iter().find(|text| text.contains(',')) {
+                Some(text) => Err(format!("the item {text:?} must not contain a comma")),
+                None => Ok(Some(texts.join(","))),
+            }
+        }
+        value => match scalar(value) {
+            Some(text) => Ok(Some(text)),
+            None => Err(format!("expected one value, found {}", kind(value))),
+        },
+    }
+}
+
+fn scalar(value: &Value) -> Option<String> {
+    match value {
+        Value::String(text) => Some(text.clone()),
+        Value::Bool(value) => Some(value.to_string()),
+        Value::Number(value) => Some(value.to_string()),
+        Value::Null | Value::Sequence(_) | Value::Mapping(_) | Value::Tagged(_) => None,
+    }
+}
+
+fn kind(value: &Value) -> &'static str {
+    match value {
+        Value::Null => "nothing",
+        Value::Bool(_) => "true or false",
+        Value::Number(_) => "a number",
+        Value::String(_) => "a text",
+        Value::Sequence(_) => "a list",
+        Value::Mapping(_) => "keys of its own",
+        Value::Tagged(_) => "a tagged value",
+    }
+}
+
+fn closest(key: &str) -> String {
+    let names = SETTINGS.iter().map(|setting| setting.name);
+    match similar(&key.to_lowercase().replace('_', "-"), names, MAX_TYPO_EDITS) {
+        Some(known) => format!("did you mean {known}?"),
+        None => "`mokv config` lists the keys".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+    use std::net::IpAddr;
+
+    use super::*;
+    use crate::server::{LogFormat, TlsSettings};
+
+    /// Returns the settings from the text of a file, some variables and a command line.
+    fn settle(yaml: &str, env: &[(&str, &str)], line: &str) -> Result<Settings, String> {
+        #[derive(clap::Parser)]
+        struct Line {
+            #[command(flatten)]
+            serve: ServeArgs,
+        }
+        let mut file = tempfile::NamedTempFile::new().expect("a temporary file");
+        file.write_all(yaml.as_bytes()).expect("it can be written");
+        let words = std::iter::once("mokv").chain(line.split_whitespace());
+        let mut args = <Line as clap::Parser>::try_parse_from(words).expect(line).serve;
+        args.config_file = Some(file.path().to_owned());
+        let lookup = |name: &str| {
+            env.iter().find(|(key, _)| *key == name).map(|(_, value)| OsString::from(value))
+        };
+        let shown = file.path().display().to_string();
+        resolve_with(&args, &lookup).map_err(|error| error.to_string().replace(&shown, "x.yaml"))
+    }
+
+    #[test]
+    fn a_flag_beats_the_environment_beats_the_file_beats_the_default() {
+        let file = "rpc-port: 1001\nnode-name: file";
+        let env: &[_] = &[("MOKV_RPC_PORT", "1002"), ("MOKV_NODE_NAME", "env")];
+        let flag = "--rpc-port 1003 --node-name flag";
+        // file, environment, flag -> the port and the name that win
+        let table = [
+            ("", &[][..], "", 8400, None),
+            (file, &[], "", 1001, Some("file")),
+            (file, env, "", 1002, Some("env")),
+            (file, env, flag, 1003, Some("flag")),
+            (file, &[], flag, 1003, Some("flag")),
+            ("", env, flag, 1003, Some("flag")),
+            ("", env, "", 1002, Some("env")),
+            ("", &[], flag, 1003, Some("flag")),
+        ];
+        for (yaml, env, line, rpc_port, node_name) in table {
+            let settings = settle(yaml, env, line).expect("valid");
+            let default_name = Settings::default().node_name;
+            assert_eq!(settings.rpc_port, rpc_port);
+            assert_eq!(settings.node_name, node_name.unwrap_or(&default_name));
+        }
+    }
+
+    /// A value for each setting.
+    const EXAMPLES: &[(&str, &str)] = &[
+        ("data-dir", "/d"),
+        ("node-name", "n"),
+        ("bind-addr", "10.0.0.1:9401"),
+        ("rpc-port", "9400"),
+        ("advertise-rpc-addr", "kv.example:443"),
+        ("start-join-addrs", "a:1,b:2"),
+        ("listen-ip", "0.0.0.0"),
+        ("bootstrap", "false"), // true is invalid beside the next one
+        ("bootstrap-expect", "5"),
+        ("dead-server-timeout-ms", "1m30s"),
+        ("min-voters", "2"),
+        ("max-memory-bytes", "2Gi"),
+        ("history-bytes", "100"),
+        ("metrics-port", "9000"),
+        ("shards", "0"),
+        ("log-level", "DEBUG"),
+        ("log-format", "json"),
+        ("drain-timeout-ms", "250"),
+        ("tls-cert-file", "/c"),
+        ("tls-key-file", "/k"),
+        ("tls-trusted-ca-file", "/a"),
+        ("tls-gossip-key-file", "/g"),
+        ("tls-client-cert-auth", "true"),
+        ("tls-peer-name", "kv.internal"),
+        ("tls-admin-names", "ops,ci"),
+        ("tls-allow-plaintext", "yes"),
+    ];
+
+    #[test]
+    fn every_key_means_the_same_in_all_three_sources() {
+        let keys = EXAMPLES.iter().map(|(key, _)| *key);
+        assert!(keys.eq(SETTINGS.iter().map(|key| key.name)), "a key has no example");
+        let yaml: String =
+            EXAMPLES.iter().map(|(key, value)| format!("{key}: {value}\n")).collect();
+        let line: String =
+            EXAMPLES.iter().map(|(key, value)| format!(" --{key}={value}")).collect();
+        let names: Vec<String> = SETTINGS.iter().map(Setting::variable).collect();
+        let env: Vec<(&str, &str)> =
+            names.iter().zip(EXAMPLES).map(|(name, (_, value))| (name.as_str(), *value)).collect();
+        let expected = Settings {
+            data_dir: "/d".into(),
+            node_name: "n".to_owned(),
+            bind_addr: "10.0.0.1:9401".to_owned(),
+            rpc_port: 9400,
+            advertise_rpc_addr: "kv.example:443".to_owned(),
+            start_join_addrs: vec!["a:1".to_owned(), "b:2".to_owned()],
+            listen_ip: Some(IpAddr::from([0, 0, 0, 0])),
+            bootstrap: false,
+            bootstrap_expect: 5,
+            dead_server_timeout_ms: 90_000,
+            min_voters: 2,
+            max_memory_bytes: 2 << 30,
+            history_bytes: 100,
+            metrics_port: 9000,
+            shards: 0,
+            log_level: tracing::Level::DEBUG,
+            log_format: LogFormat::Json,
+            drain_timeout_ms: 250,
+            tls: TlsSettings {
+                cert_file: "/c".into(),
+                key_file: "/k".into(),
+                trusted_ca_file: "/a".into(),
+                gossip_key_file: "/g".into(),
+                client_cert_auth: true,
+                peer_name: "kv.internal".to_owned(),
+                admin_names: vec!["ops".to_owned(), "ci".to_owned()],
+                allow_plaintext: true,
+            },
+        };
+        assert_eq!(settle(&yaml, &[], ""), Ok(expected.clone()));
+        assert_eq!(settle("", &env, ""), Ok(expected.clone()));
+        let printed = |key: &Setting| format!("{}: {}\n", key.name, (key.get)(&expected));
+        let printed: String = SETTINGS.iter().map(printed).collect();
+        assert_eq!(settle(&printed, &[], ""), Ok(expected.clone()));
+        assert_eq!(settle("", &[], &line), Ok(expected));
+    }
+
+    #[test]
+    fn addresses_to_join_may_be_a_list_or_one_text() {
+        for (yaml, line) in [
+            ("start-join-addrs: [\"a:1\", \"b:2\"]", ""),
+            ("start-join-addrs:\n  - a:1\n  - b:2", ""),
+            ("start-join-addrs: a:1, b:2", ""),
+            ("", "--start-join-addrs a:1 --start-join-addrs b:2"),
+            ("", "--start-join-addrs a:1,b:2,"),
+            ("\u{feff}shards: 1\r\nstart-join-addrs: a:1,b:2 # both\r\n", ""),
+        ] {
+            let settings = settle(yaml, &[], line).expect("valid");
+            assert_eq!(settings.start_join_addrs, ["a:1", "b:2"], "{yaml} {line}");
+        }
+        let one = settle("start-join-addrs: a:1", &[], "").expect("valid");
+        assert_eq!(one.start_join_addrs, ["a:1"]);
+    }
+
+    #[test]
+    fn bootstrap_needs_no_value_and_can_be_overridden() {
+        assert!(settle("", &[], "--bootstrap").expect("valid").bootstrap);
+        assert!(!settle("bootstrap: true", &[], "--bootstrap=false").expect("valid").bootstrap);
+        assert!(settle("bootstrap: true", &[("MOKV_BOOTSTRAP", "")], "").expect("valid").bootstrap);
+    }
+
+    #[test]
+    fn variables_that_kubernetes_sets_for_services_are_ignored() {
+        let links = [("MOKV_RPC_PORT", "tcp://10.0.0.1:8400"), ("MOKV_SERVICE_HOST", "10.0.0.1")];
+        assert_eq!(settle("", &links, "").expect("valid").rpc_port, 8400);
+    }
+
+    #[test]
+    fn an_error_names_the_place_and_what_would_be_right() {
+        let golden = [
+            ("rpc_port: 1", "", "x.yaml: unknown key rpc_port; did you mean rpc-port?"),
+            ("bootstap: true", "", "x.yaml: unknown key bootstap; did you mean bootstrap?"),
+            ("zebra: 1", "", "x.yaml: unknown key zebra; `mokv config` lists the keys"),
+            (
+                "rpc-port: many",
+                "",
+                "x.yaml: rpc-port: \"many\" is not a port; give a number from 1 to 65535",
+            ),
+            (
+                "rpc-port: 70000",
+                "",
+                "x.yaml: rpc-port: \"70000\" is not a port; give a number from 1 to 65535",
+            ),
+            ("rpc-port: [1, 2]", "", "x.yaml: rpc-port: expected one value, found a list"),
+            ("data-dir: {a: b}", "", "x.yaml: data-dir: expected one value, found keys of its own"),
+            ("bootstrap: maybe", "", "x.yaml: bootstrap: \"maybe\" is neither true nor false"),
+            ("start-join-addrs: [[a]]", "", "x.yaml: start-join-addrs: expected a list of texts"),
+            (
+                "bind-addr: localhost",
+                "",
+                "x.yaml: bind-addr: \"localhost\" is not host:port, such as 127.0.0.1:8401 or \
+                 node-1.kv:8401",
+            ),
+            (
+                "listen-ip: here",
+                "",
+                "x.yaml: listen-ip: \"here\" is not an IP address, such as 0.0.0.0",
+            ),
+            (
+                "",
+                "--bootstrap --bootstrap-expect 3",
+                "--bootstrap-expect: it says the same as bootstrap, for many servers; give one of \
+                 the two",
+            ),
+            ("", "--shards x", "--shards: \"x\" is not a whole number from 0"),
+            (
+                "",
+                "--log-level loud",
+                "--log-level: \"loud\" is not a level; give error, warn, info, debug or trace",
+            ),
+            (
+                "",
+                "--rpc-port 4000",
+                "--metrics-port (not given, this is its default): 4000 is also the rpc-port; \
+                 choose another",
+            ),
+            ("- a\n- b", "", "x.yaml: expected `key: value` lines, found a list"),
+            ("1: 2", "", "x.yaml: a key is a number, not a name"),
+        ];
+        for (yaml, line, message) in golden {
+            assert_eq!(settle(yaml, &[], line), Err(message.to_owned()), "{yaml} {line}");
+        }
+    }
+
+    #[test]
+    fn an_error_in_yaml_names_its_line() {
+        let error = settle("data-dir: d\n  rpc-port: [", &[], "").expect_err("not YAML");
+        assert!(error.starts_with("x.yaml: ") && error.contains("line 2"), "{error}");
+        let twice = settle("rpc-port: 1\nrpc-port: 2", &[], "").expect_err("said twice");
+        assert!(twice.contains("duplicate") && twice.contains("rpc-port"), "{twice}");
+    }
+
+    #[test]
+    fn a_variable_that_is_not_utf8_is_an_error() {
+        use std::os::unix::ffi::OsStringExt;
+        let lookup = |name: &str| (name == "MOKV_DATA_DIR").then(|| OsString::from_vec(vec![0xff]));
+        let error = resolve_with(&ServeArgs::default(), &lookup).expect_err("not UTF-8");
+        assert_eq!(error.to_string(), "MOKV_DATA_DIR: \"\\xFF\" is not UTF-8");
+    }
+
+    #[test]
+    fn a_file_that_cannot_be_read_is_named() {
+        let args = ServeArgs { config_file: Some("no/such.yaml".into()), ..ServeArgs::default() };
+        let error = resolve_with(&args, &|_| None).expect_err("no such file").to_string();
+        assert!(error.starts_with("no/such.yaml: No such file"), "{error}");
+    }
+}

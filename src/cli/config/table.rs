@@ -1,0 +1,206 @@
+//! Declares each setting once. Its flag, variable, YAML key, help, line in `mokv config` and row in
+//! docs/configuration.md all come from [`SETTINGS`]. Its default is that of [`Settings`].
+
+use std::fmt::Display;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::time::Duration;
+
+use tracing::Level;
+
+use crate::cli::values;
+use crate::server::{LogFormat, Settings};
+
+/// One setting of a server.
+pub(in crate::cli) struct Setting {
+    /// The flag without its dashes, which is also the key in the file.
+    pub(in crate::cli) name: &'static str,
+    pub(in crate::cli) help: &'static str,
+    /// The placeholder of the value in the help.
+    pub(in crate::cli) value_name: &'static str,
+    pub(super) shape: Shape,
+    /// A description of the default, if that is empty or depends on the machine.
+    default: Option<&'static str>,
+    pub(super) set: fn(&mut Settings, &str) -> Result<(), String>,
+    /// Returns the value in a form that `set` accepts.
+    pub(super) get: fn(&Settings) -> String,
+}
+
+/// The number of values that a flag takes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Shape {
+    One,
+    /// The flag alone means true.
+    Switch,
+    /// The flag may be repeated, and the file may have a sequence.
+    List,
+}
+
+/// Makes a table of rows `"name" => field: kind, "help"[, default "description"];`.
+macro_rules! settings {
+    ($($name:literal => $($field:ident).+: $kind:expr, $help:literal $(, default $default:literal)?;)*) => {
+        &[$(Setting {
+            name: $name,
+            help: $help,
+            value_name: $kind.value_name,
+            shape: $kind.shape,
+            default: [$(Some($default),)? None][0],
+            set: |settings, text| ($kind.parse)(text).map(|value| settings.$($field).+ = value),
+            get: |settings| ($kind.show)(&settings.$($field).+),
+        }),*]
+    };
+}
+
+pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
+    "data-dir" => data_dir: path("DIR"), "Keep the log, snapshots and identity here",
+        default "\"mokv\" in the temporary directory";
+    "node-name" => node_name: text("NAME"), "Name this node", default "the host name";
+    "bind-addr" => bind_addr: text("HOST:PORT"),
+        "Gossip (UDP) and peers (TCP); the host is what other members dial";
+    "rpc-port" => rpc_port: PORT, "Port for clients";
+    "advertise-rpc-addr" => advertise_rpc_addr: text("HOST:PORT"),
+        "Tell clients to dial this address, behind NAT or a port mapping",
+        default "the host of --bind-addr, and --rpc-port";
+    "start-join-addrs" => start_join_addrs: list("HOST:PORT"),
+        "Join through these members, comma separated or repeated";
+    "listen-ip" => listen_ip: IP, "Listen on this address",
+        default "the address of --bind-addr's host";
+    "bootstrap" => bootstrap: SWITCH,
+        "Make a new cluster unless a member to join or the data directory knows one";
+    "bootstrap-expect" => bootstrap_expect: COUNT,
+        "Make a new cluster once this many servers with this flag know each other; 0 is never";
+    "dead-server-timeout-ms" => dead_server_timeout_ms: MILLISECONDS,
+        "Remove a member that is dead for this long; 0 is never";
+    "min-voters" => min_voters: COUNT, "Remove no voter if fewer would remain, unless forced";
+    "max-memory-bytes" => max_memory_bytes: SIZE,
+        "Refuse new values once keys, history and the log need this much memory, such as 2Gi; 0 is \
+         75% of what this process may have";
+    "history-bytes" => history_bytes: SIZE,
+        "Compact the store once overwritten values need this much memory";
+    "metrics-port" => metrics_port: PORT, "Port for metrics over HTTP";
+    "shards" => shards: COUNT, "Executors that serve clients; 0 is one a core";
+    "log-level" => log_level: LEVEL, "error, warn, info, debug or trace";
+    "log-format" => log_format: choice::<LogFormat>("FORMAT"), "text or json";
+    "drain-timeout-ms" => drain_timeout_ms: MILLISECONDS,
+        "Wait this long for clients when stopping";
+    "tls-cert-file" => tls.cert_file: path("FILE"),
+        "Use TLS, with this certificate in PEM. This file and the next three are read again when \
+         they change",
+        default "none, plaintext";
+    "tls-key-file" => tls.key_file: path("FILE"), "The private key of that certificate";
+    "tls-trusted-ca-file" => tls.trusted_ca_file: path("FILE"),
+        "The CA certificates for members and clients, in PEM";
+    "tls-gossip-key-file" => tls.gossip_key_file: path("FILE"),
+        "The gossip keys, 32 bytes in base64 on each line: the first encrypts, all decrypt";
+    "tls-client-cert-auth" => tls.client_cert_auth: SWITCH, "Refuse clients without a certificate";
+    "tls-peer-name" => tls.peer_name: text("NAME"),
+        "The DNS name that every member's certificate has, and no client's";
+    "tls-admin-names" => tls.admin_names: list("NAME"),
+        "Let only members, and clients with these common names, change the members or the leader; \
+         comma separated or repeated",
+        default "only members";
+    "tls-allow-plaintext" => tls.allow_plaintext: SWITCH,
+        "Also accept plaintext, while a running cluster changes to TLS";
+};
+
+impl Setting {
+    /// Returns the name of the environment variable.
+    pub(in crate::cli) fn variable(&self) -> String {
+        format!("MOKV_{}", self.name.replace('-', "_").to_ascii_uppercase())
+    }
+
+    /// Returns the default for the help. It is the same on every machine, and may be empty.
+    pub(in crate::cli) fn default_text(&self) -> String {
+        self.default.map_or_else(|| (self.get)(&Settings::default()), str::to_owned)
+    }
+}
+
+/// The written form of a type of values.
+struct Kind<T> {
+    value_name: &'static str,
+    shape: Shape,
+    parse: fn(&str) -> Result<T, String>,
+    show: fn(&T) -> String,
+}
+
+const PORT: Kind<u16> =
+    scalar("PORT", |text| parsed(text, "a port; give a number from 1 to 65535"));
+const COUNT: Kind<usize> = scalar("N", |text| parsed(text, "a whole number from 0"));
+const SIZE: Kind<usize> = scalar("SIZE", values::size);
+const SWITCH: Kind<bool> = Kind { shape: Shape::Switch, ..scalar("BOOL", boolean) };
+const LEVEL: Kind<Level> =
+    Kind { show: |level| level.as_str().to_lowercase(), ..scalar("LEVEL", log_level) };
+const MILLISECONDS: Kind<u64> = Kind {
+    show: |ms| humantime::format_duration(Duration::from_millis(*ms)).to_string(),
+    ..scalar("TIME", values::milliseconds)
+};
+const IP: Kind<Option<IpAddr>> = Kind {
+    value_name: "IP",
+    shape: Shape::One,
+    parse: |text| parsed(text, "an IP address, such as 0.0.0.0").map(Some),
+    show: |ip| ip.map(|ip| ip.to_string()).unwrap_or_default(),
+};
+
+const fn scalar<T: Display>(
+    value_name: &'static str,
+    parse: fn(&str) -> Result<T, String>,
+) -> Kind<T> {
+    Kind { value_name, shape: Shape::One, parse, show: T::to_string }
+}
+
+const fn text(value_name: &'static str) -> Kind<String> {
+    scalar(value_name, |text| Ok(text.to_owned()))
+}
+
+/// Returns the kind of an enum. Its variants are written as they are displayed, in any case.
+const fn choice<T: strum::VariantArray + Display + Copy>(value_name: &'static str) -> Kind<T> {
+    scalar(value_name, |text| {
+        let names: Vec<String> = T::VARIANTS.iter().map(T::to_string).collect();
+        let found = names.iter().position(|name| name.eq_ignore_ascii_case(text));
+        found
+            .map(|at| T::VARIANTS[at])
+            .ok_or_else(|| format!("{text:?} is not {}", names.join(" or ")))
+    })
+}
+
+const fn path(value_name: &'static str) -> Kind<PathBuf> {
+    Kind {
+        value_name,
+        shape: Shape::One,
+        parse: |text| values::expand_home(text.into()),
+        show: |path| path.display().to_string(),
+    }
+}
+
+const fn list(value_name: &'static str) -> Kind<Vec<String>> {
+    Kind {
+        value_name,
+        shape: Shape::List,
+        parse: |text| Ok(values::list(text)),
+        show: |items| items.join(","),
+    }
+}
+
+fn parsed<T: FromStr>(text: &str, expected: &str) -> Result<T, String> {
+    text.parse().map_err(|_| format!("{text:?} is not {expected}"))
+}
+
+fn boolean(text: &str) -> Result<bool, String> {
+    match text.to_ascii_lowercase().as_str() {
+        "true" | "yes" | "on" | "1" => Ok(true),
+        "false" | "no" | "off" | "0" => Ok(false),
+        _ => Err(format!("{text:?} is neither true nor false")),
+    }
+}
+
+fn log_level(text: &str) -> Result<Level, String> {
+    match text.to_ascii_lowercase().as_str() {
+        "error" => Ok(Level::ERROR),
+        "warn" | "warning" => Ok(Level::WARN),
+        "info" => Ok(Level::INFO),
+        "debug" => Ok(Level::DEBUG),
+        "trace" => Ok(Level::TRACE),
+        _ => Err(format!("{text:?} is not a level; give error, warn, info, debug or trace")),
+    }
+}

@@ -1,0 +1,111 @@
+//! Parses sizes, durations, lists and paths as people type them, for servers and clients alike.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::builder::{PathBufValueParser, TypedValueParser};
+
+/// The longest duration. A `grpc-timeout` can carry it, and no deadline overflows.
+const MAX_DURATION: Duration = Duration::from_secs(60 << 32);
+
+/// Parses a number of bytes, or a size with a decimal (`MB`, `M`) or binary (`MiB`, `Mi`) unit.
+pub(super) fn size(text: &str) -> Result<usize, String> {
+    // A fraction without a unit would be rounded to a few bytes.
+    let with_unit =
+        || parse_size::parse_size(text).ok().filter(|_| text.ends_with(char::is_alphabetic));
+    let bytes = text.parse().ok().or_else(|| with_unit()?.try_into().ok());
+    bytes.ok_or_else(|| format!("{text:?} is not a size; give bytes, or write 512MB or 2Gi"))
+}
+
+/// Parses a time limit, which needs a unit and is not zero.
+pub(super) fn time_limit(text: &str) -> Result<Duration, String> {
+    let limit = duration(text).filter(|limit| !limit.is_zero());
+    limit.ok_or_else(|| format!("{text:?} is not a time; write 500ms, 1.5s or 1m30s"))
+}
+
+/// Parses a number of milliseconds, or a duration with units.
+pub(super) fn milliseconds(text: &str) -> Result<u64, String> {
+    // Rounding could give 0, which some settings read as "never".
+    let whole = || duration(text).filter(|time| time.subsec_nanos().is_multiple_of(1_000_000));
+    let ms = text.parse().ok().or_else(|| whole()?.as_millis().try_into().ok());
+    ms.ok_or_else(|| {
+        format!("{text:?} is not a time; give whole milliseconds, or write 1.5s or 10m")
+    })
+}
+
+fn duration(text: &str) -> Option<Duration> {
+    // To humantime, `10M` is ten months.
+    humantime::parse_duration(&text.to_ascii_lowercase()).ok().filter(|time| *time <= MAX_DURATION)
+}
+
+/// Splits a list at its commas. Drops spaces and empty items.
+pub(super) fn list(text: &str) -> Vec<String> {
+    text.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect()
+}
+
+/// Returns the parser of a flag that takes a path. Shells do not expand `--flag=~/path`.
+pub(super) fn path() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().try_map(expand_home)
+}
+
+/// Replaces a leading `~` with the home directory, unless the path as written holds data: release
+/// 0.1 created a directory named `~`.
+pub(super) fn expand_home(path: PathBuf) -> Result<PathBuf, String> {
+    let Ok(rest) = path.strip_prefix("~") else { return Ok(path) };
+    if path.read_dir().map_or_else(|_| path.exists(), |mut entries| entries.next().is_some()) {
+        return Ok(path);
+    }
+    let home = std::env::home_dir()
+        .ok_or("the home directory is unknown; set HOME, or give the full path")?;
+    Ok(home.join(rest))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_have_decimal_or_binary_units() {
+        for (text, bytes) in [
+            ("0", 0),
+            ("1000", 1000),
+            ("2Gi", 2 << 30),
+            ("512MB", 512_000_000),
+            ("1.5 GiB", 3 << 29),
+            ("64k", 64_000),
+        ] {
+            assert_eq!(size(text), Ok(bytes), "{text}");
+        }
+        for bad in ["", "Gi", "-1", "-1Gi", "0.75", "75%", "1,5GB", "2Gx", "99999999999GB"] {
+            assert!(size(bad).is_err(), "{bad:?} must be refused");
+        }
+    }
+
+    #[test]
+    fn durations_have_units_and_may_have_fractions_and_several_parts() {
+        for (text, ms) in [
+            ("500ms", 500),
+            ("1.5s", 1_500),
+            ("1m30s", 90_000),
+            ("10m", 600_000),
+            ("10M", 600_000),
+            ("2 h", 7_200_000),
+        ] {
+            assert_eq!(milliseconds(text), Ok(ms), "{text}");
+            assert_eq!(time_limit(text), Ok(Duration::from_millis(ms)), "{text}");
+        }
+        for bad in ["", "s", "-5s", "1.5", "1,5s", "1m30", "9999999999999999s"] {
+            assert!(milliseconds(bad).is_err() && time_limit(bad).is_err(), "{bad:?}");
+        }
+        assert_eq!((milliseconds("250"), milliseconds("0s")), (Ok(250), Ok(0)));
+        assert!(milliseconds("500us").is_err());
+        assert!(time_limit("5").is_err() && time_limit("0s").is_err());
+    }
+
+    #[test]
+    fn only_a_tilde_that_is_the_first_component_is_expanded() {
+        for path in ["a/~/b", "./~/b", "~b"] {
+            assert_eq!(expand_home(path.into()), Ok(path.into()));
+        }
+    }
+}
