@@ -324,7 +324,7 @@ impl Server {
             }
             Input::Stay => replica.stay(None),
             Input::Remove(id) => {
-                // Only the leader accepts this, and only for a dead member.
+                // A server refuses this if it knows no leader, or the member is alive.
                 let _ = replica.remove(id, true, now_ms);
             }
             Input::Stop => {

@@ -1,4 +1,7 @@
 //! Stops this server, and removes members at their own request or an operator's.
+//!
+//! Any member takes an operator's request. A follower checks it against its own view, forwards it,
+//! and watches for the effect. The leader checks it again and sends no reply.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +13,7 @@ use super::message::PeerMessage;
 use super::policy::follows;
 use crate::gossip;
 use crate::raft::TransferError;
-use crate::types::NodeId;
+use crate::types::{NodeId, Term};
 
 /// A request to leave expires after this time unless it is repeated. Its server may have crashed or
 /// lost its connections.
@@ -38,8 +41,8 @@ pub(super) struct LeaveRequest {
 /// The reason why a member is not removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum LeaveError {
-    /// Only the leader can remove another member.
-    #[error("this server does not lead; ask the leader")]
+    /// This server does not lead, and knows no leader to forward the request to.
+    #[error("this server knows no leader; retry later")]
     NotLeader,
     /// Another member can be removed only if it is dead.
     #[error(
@@ -81,6 +84,37 @@ impl<R> Replica<R> {
     ) -> Result<NodeId, TransferError> {
         let leaving: BTreeSet<NodeId> = self.leaving_members.keys().copied().collect();
         self.raft.transfer_leadership(to, &leaving, now_ms)
+    }
+
+    /// Asks the leader, which may be this server, to transfer leadership as
+    /// [`Replica::transfer_leadership`] does. Returns that leader, for [`Replica::is_transferred`].
+    ///
+    /// # Errors
+    /// When no leader is known, or there is no valid target.
+    pub fn request_transfer(
+        &mut self,
+        to: Option<NodeId>,
+        now_ms: u64,
+    ) -> Result<NodeId, TransferError> {
+        let leader = self.leadership.leader.ok_or(TransferError::NotLeader { leader: None })?;
+        match to {
+            Some(to) if to == leader => {}
+            _ if self.is_leader() => _ = self.transfer_leadership(to, now_ms)?,
+            Some(to) if !self.raft.configuration().voters.contains(&to) => {
+                return Err(TransferError::NotAVoter(to));
+            }
+            Some(to) if self.leaving_members.contains_key(&to) => {
+                return Err(TransferError::Leaving(to));
+            }
+            _ => self.send(leader, PeerMessage::Transfer { term: self.leadership.term, to }),
+        }
+        Ok(leader)
+    }
+
+    /// Returns whether `to` leads or, if it is `None`, any member but `from`.
+    #[must_use]
+    pub fn is_transferred(&self, from: NodeId, to: Option<NodeId>) -> bool {
+        self.leadership.leader.is_some_and(|leader| to.map_or(leader != from, |to| leader == to))
     }
 
     /// Refuses new requests and transfers leadership. [`Replica::is_drained`] reports the end.
@@ -130,20 +164,56 @@ impl<R> Replica<R> {
     /// the caller must repeat the call within a second.
     ///
     /// # Errors
-    /// When this server does not lead, the member is alive, or too few voters would remain.
+    /// When no leader is known, the member is alive, or too few voters would remain.
     pub fn remove(&mut self, id: NodeId, is_forced: bool, now_ms: u64) -> Result<bool, LeaveError> {
-        if !self.is_leader() {
-            return Err(LeaveError::NotLeader);
-        }
+        let leader = self.leadership.leader.ok_or(LeaveError::NotLeader)?;
         if self.is_gone(id) {
             return Ok(true);
         }
-        if self.is_alive(id, now_ms) {
+        if id == leader || self.is_alive(id, now_ms) {
             return Err(LeaveError::Alive);
         }
         self.check_removal(id, is_forced)?;
-        self.note_leaving(id, is_forced, now_ms);
+        if self.is_leader() {
+            self.note_leaving(id, is_forced, now_ms);
+        } else {
+            self.send(leader, PeerMessage::Remove { term: self.leadership.term, id, is_forced });
+        }
         Ok(false)
+    }
+
+    /// Handles a forwarded removal. If it is refused, the request times out at the follower.
+    pub(super) fn remove_received(
+        &mut self,
+        from: NodeId,
+        term: Term,
+        id: NodeId,
+        is_forced: bool,
+        now_ms: u64,
+    ) {
+        if self.leads(from, term) {
+            let _ = self.remove(id, is_forced, now_ms);
+        }
+    }
+
+    /// Handles a forwarded transfer. If it is refused, the request times out at the follower.
+    pub(super) fn transfer_received(
+        &mut self,
+        from: NodeId,
+        term: Term,
+        to: Option<NodeId>,
+        now_ms: u64,
+    ) {
+        if self.leads(from, term) {
+            let _ = self.transfer_leadership(to, now_ms);
+        }
+    }
+
+    /// Returns whether this server is the leader of `term`, and `member` is in its cluster.
+    fn leads(&self, member: NodeId, term: Term) -> bool {
+        self.is_leader()
+            && self.leadership.term == term
+            && self.raft.configuration().contains(member)
     }
 
     /// Returns whether `id` is this server, is alive as far as gossip knows, or has lately stored

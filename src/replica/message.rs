@@ -14,7 +14,12 @@
 //!   6      room u8                            LogRoom
 //!   7      id u64, index u64, term u64,       Placed
 //!          position u32
+//!   8      term u64, id u64, is_forced u8     Remove
+//!   9      term u64, to u64                   Transfer; to 0: any voter
 //! ```
+//!
+//! A member logs and drops a message with an unknown tag, and keeps the link. A leader of release
+//! 0.1 does so with tags 8 and 9, and the operator's request times out.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
 use strum::VariantArray;
@@ -22,7 +27,7 @@ use thiserror::Error;
 
 use super::action::Failure;
 use crate::raft;
-use crate::types::{Index, LogRoom, Revision, Term};
+use crate::types::{Index, LogRoom, NodeId, Revision, Term};
 
 /// The place of a batch in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -72,6 +77,22 @@ pub enum PeerMessage {
     Removed,
     /// The sender's disk is full, and its log has this much room left.
     LogRoom(LogRoom),
+    /// A follower forwards an operator's request to remove a dead member.
+    Remove {
+        /// The term of the leader. A later one ignores the request.
+        term: Term,
+        /// The dead member.
+        id: NodeId,
+        /// Allows fewer than `min_voters` voters to remain.
+        is_forced: bool,
+    },
+    /// A follower forwards an operator's request to transfer leadership.
+    Transfer {
+        /// The term of the leader. A later one ignores the request.
+        term: Term,
+        /// The next leader, or `None` for the most up-to-date voter.
+        to: Option<NodeId>,
+    },
 }
 
 /// The reason why bytes are not a message.
@@ -99,6 +120,8 @@ const REMOVED: u8 = 4;
 const STAY: u8 = 5;
 const LOG_ROOM: u8 = 6;
 const PLACED: u8 = 7;
+const REMOVE: u8 = 8;
+const TRANSFER: u8 = 9;
 
 /// The largest batch that a follower may forward.
 const MAX_FORWARDED_BYTES: usize = 4 << 20;
@@ -134,6 +157,17 @@ impl PeerMessage {
             PeerMessage::Leave { is_forced } => {
                 out.put_u8(LEAVE);
                 out.put_u8(u8::from(*is_forced));
+            }
+            PeerMessage::Remove { term, id, is_forced } => {
+                out.put_u8(REMOVE);
+                out.put_u64_le(term.0);
+                out.put_u64_le(id.0);
+                out.put_u8(u8::from(*is_forced));
+            }
+            PeerMessage::Transfer { term, to } => {
+                out.put_u8(TRANSFER);
+                out.put_u64_le(term.0);
+                out.put_u64_le(to.map_or(0, |to| to.0));
             }
             PeerMessage::Removed => out.put_u8(REMOVED),
             PeerMessage::Stay => out.put_u8(STAY),
@@ -175,6 +209,14 @@ impl PeerMessage {
                 PeerMessage::Placed { id, place: Place { index, term, position } }
             }
             LEAVE => PeerMessage::Leave { is_forced: bytes.try_get_u8()? != 0 },
+            REMOVE => {
+                let (term, id) = (Term(bytes.try_get_u64_le()?), NodeId(bytes.try_get_u64_le()?));
+                PeerMessage::Remove { term, id, is_forced: bytes.try_get_u8()? != 0 }
+            }
+            TRANSFER => {
+                let (term, to) = (Term(bytes.try_get_u64_le()?), bytes.try_get_u64_le()?);
+                PeerMessage::Transfer { term, to: (to != 0).then_some(NodeId(to)) }
+            }
             REMOVED => PeerMessage::Removed,
             STAY => PeerMessage::Stay,
             LOG_ROOM => {
@@ -210,6 +252,12 @@ mod tests {
                 PeerMessage::Placed { id, place }
             }),
             any::<bool>().prop_map(|is_forced| PeerMessage::Leave { is_forced }),
+            any::<(u64, u64, bool)>().prop_map(|(term, id, is_forced)| {
+                PeerMessage::Remove { term: Term(term), id: NodeId(id), is_forced }
+            }),
+            (any::<u64>(), proptest::option::of(1..u64::MAX)).prop_map(|(term, to)| {
+                PeerMessage::Transfer { term: Term(term), to: to.map(NodeId) }
+            }),
             Just(PeerMessage::Removed),
             Just(PeerMessage::Stay),
             proptest::sample::select(&ROOMS[..]).prop_map(PeerMessage::LogRoom),

@@ -292,6 +292,12 @@ impl<R> Replica<R> {
             }
             Ok(PeerMessage::Placed { id, place }) => self.forward_placed(from, id, place),
             Ok(PeerMessage::Leave { is_forced }) => self.leave_received(from, is_forced, now_ms),
+            Ok(PeerMessage::Remove { term, id, is_forced }) => {
+                self.remove_received(from, term, id, is_forced, now_ms);
+            }
+            Ok(PeerMessage::Transfer { term, to }) => {
+                self.transfer_received(from, term, to, now_ms)
+            }
             Ok(PeerMessage::Stay) => {
                 self.leaving_members.remove(&from);
             }

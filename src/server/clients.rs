@@ -22,7 +22,7 @@ use crate::proto::etcdserverpb::{
     HashKvResponse, RangeRequest, RangeResponse, ResponseHeader, TxnRequest,
 };
 use crate::raft::TransferError;
-use crate::replica::{Failure, LeaveError};
+use crate::replica::{Failure, LeaveError, Role};
 use crate::rpc::grpc::{
     Backend, Code, HealthService, LargeRange, Reply, ReplyHandle, Request, Share, Status,
     stream_channel,
@@ -121,6 +121,7 @@ impl Driver {
     }
 
     fn handle(self: &Rc<Self>, request: Request, caller: Caller) {
+        let leads = || self.replica().status().role == Role::Leader;
         let reply = match request {
             Request::Get { key, stale: false } => return self.linearizable(Call::Get(key, caller)),
             Request::List { client } => return self.linearizable(Call::List(client, caller)),
@@ -147,7 +148,8 @@ impl Driver {
             Request::Get { key, stale: true } => value(self.replica().get(&key)),
             Request::Servers => self.servers(),
             Request::Status => Reply::Status(Box::new(self.replica().status())),
-            Request::TransferLeadership { to } => return self.transfer(&to, caller),
+            Request::TransferLeadership { may_forward: false, .. } if !leads() => self.not_leader(),
+            Request::TransferLeadership { to, .. } => return self.transfer(&to, caller),
         };
         self.answer(caller, reply);
     }
@@ -504,27 +506,23 @@ impl Driver {
         if !name.is_empty() && to.is_none() {
             return self.answer(caller, no_such_member(name));
         }
-        let reply = match self.tell(|replica, now_ms| replica.transfer_leadership(to, now_ms)) {
-            Ok(to) => {
+        let reply = match self.tell(|replica, now_ms| replica.request_transfer(to, now_ms)) {
+            Ok(from) => {
                 let driver = Rc::clone(self);
                 return self.spawn(async move {
-                    let reply = driver.wait_for_leader(to).await;
+                    let reply = driver.wait_for_leader(from, to).await;
                     driver.answer(caller, reply);
                 });
             }
             Err(TransferError::NotLeader { .. }) => self.not_leader(),
-            // It leads already.
-            Err(TransferError::NotAVoter(id)) if Some(id) == self.replica().status().leader => {
-                Reply::Done
-            }
             Err(error) => refused(error.to_string()),
         };
         self.answer(caller, reply);
     }
 
-    async fn wait_for_leader(&self, id: NodeId) -> Reply {
+    async fn wait_for_leader(&self, from: NodeId, to: Option<NodeId>) -> Reply {
         let started = Instant::now();
-        while self.replica().status().leader != Some(id) {
+        while !self.replica().is_transferred(from, to) {
             if started.elapsed() > MAX_TRANSFER {
                 return Reply::Failed(Status::transfer_unfinished());
             }

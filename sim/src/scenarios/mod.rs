@@ -303,7 +303,7 @@ fn the_leader_removes_a_dead_member_when_an_operator_asks_for_it() {
     let remove = |at: usize, cluster: &mut Cluster, id, is_forced| {
         cluster.tell(at, |replica, now_ms| replica.remove(id, is_forced, now_ms))
     };
-    assert_eq!(remove(follower, &mut cluster, leader_id, true), Err(LeaveError::NotLeader));
+    assert_eq!(remove(follower, &mut cluster, leader_id, true), Err(LeaveError::Alive));
     assert_eq!(remove(leader, &mut cluster, leader_id, true), Err(LeaveError::Alive));
     assert_eq!(remove(leader, &mut cluster, id, true), Err(LeaveError::Alive));
     cluster.stop(follower);
@@ -314,6 +314,24 @@ fn the_leader_removes_a_dead_member_when_an_operator_asks_for_it() {
     assert_eq!(remove(leader, &mut cluster, id, true), Ok(false));
     cluster.run_for(500);
     assert_eq!(remove(leader, &mut cluster, id, true), Ok(true));
+    assert_eq!(cluster.voter_count(), 2);
+}
+
+#[test]
+fn a_follower_forwards_a_transfer_and_a_removal() {
+    let mut cluster = Cluster::settled(3);
+    let (old, asked, next) = (cluster.leader(), cluster.followers()[0], cluster.followers()[1]);
+    let (id, to) = (cluster.id(old), Some(cluster.id(next)));
+    assert_eq!(cluster.tell(asked, |replica, now_ms| replica.request_transfer(to, now_ms)), Ok(id));
+    cluster.run_for(500);
+    assert_eq!(cluster.leader(), next);
+    cluster.world.watch.may_go(id);
+    cluster.stop(old);
+    cluster.run_for(15_000);
+    for is_done in [false, true] {
+        assert_eq!(cluster.tell(asked, |replica, now| replica.remove(id, true, now)), Ok(is_done));
+        cluster.run_for(500);
+    }
     assert_eq!(cluster.voter_count(), 2);
 }
 

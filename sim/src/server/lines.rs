@@ -34,6 +34,8 @@ pub(super) fn message_line(message: &PeerMessage) -> String {
         PeerMessage::ForwardReply { .. }
         | PeerMessage::Placed { .. }
         | PeerMessage::Leave { .. }
+        | PeerMessage::Remove { .. }
+        | PeerMessage::Transfer { .. }
         | PeerMessage::Stay
         | PeerMessage::Removed
         | PeerMessage::LogRoom(_) => format!("{message:?}"),

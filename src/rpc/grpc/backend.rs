@@ -94,6 +94,8 @@ pub enum Request {
     TransferLeadership {
         /// The name or the id of the next leader, a voter. If empty, the most up-to-date voter.
         to: String,
+        /// Lets a follower forward the request. In etcd's API, a follower refuses it.
+        may_forward: bool,
     },
 }
 

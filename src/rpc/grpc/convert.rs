@@ -80,7 +80,7 @@ pub(super) fn decode(method: Method, message: Bytes, client: IpAddr) -> Result<I
         }
         Method::TransferLeadership => {
             let mokv::v1::TransferLeadershipRequest { to } = decoded(message)?;
-            Request::TransferLeadership { to }
+            Request::TransferLeadership { to, may_forward: true }
         }
         Method::HealthCheck => {
             let HealthCheckRequest { service: name } = decoded(message)?;
@@ -119,8 +119,10 @@ pub(super) fn encode(
         }
         (Method::List, Reply::List(receiver)) => Ok(Outgoing::List(receiver)),
         (Method::GetServers, Reply::Servers(_, servers, _)) => {
+            let alive =
+                servers.iter().filter(|it| it.is_alive).map(|it| it.id.to_string()).collect();
             let servers = servers.into_iter().map(server).collect();
-            Ok(message(&api::GetServersResponse { servers }, out))
+            Ok(message(&api::GetServersResponse { servers, alive }, out))
         }
         (Method::Status, Reply::Status(info)) => Ok(message(&status_response(*info), out)),
         (Method::Leave, Reply::Servers(..)) => Ok(message(&mokv::v1::LeaveResponse {}, out)),

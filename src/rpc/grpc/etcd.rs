@@ -66,11 +66,15 @@ pub(super) fn decode(method: Method, bytes: Bytes, client: IpAddr) -> Result<Req
         Method::MemberList => decoded::<pb::MemberListRequest>(bytes).map(|_| Request::Servers),
         Method::MemberRemove => {
             let pb::MemberRemoveRequest { id } = decoded(bytes)?;
-            Ok(Request::Remove { name: NodeId(id).to_string(), is_forced: false })
+            // etcd has no `min-voters`: its operators remove a dead member before they replace it.
+            Ok(Request::Remove { name: NodeId(id).to_string(), is_forced: true })
         }
         Method::MoveLeader => {
             let pb::MoveLeaderRequest { target_id } = decoded(bytes)?;
-            Ok(Request::TransferLeadership { to: NodeId(target_id).to_string() })
+            Ok(Request::TransferLeadership {
+                to: NodeId(target_id).to_string(),
+                may_forward: false,
+            })
         }
         Method::MemberChange => Err(Status::not_done(
             Code::FailedPrecondition,

@@ -96,7 +96,7 @@ impl TestBackend {
                 assert_eq!((name.as_str(), is_forced), ("two", true));
                 servers()
             }
-            Request::TransferLeadership { to } if to == "one" => Reply::Done,
+            Request::TransferLeadership { to, .. } if to == "one" => Reply::Done,
             Request::TransferLeadership { .. } => Reply::Failed(Status::not_leader("two:8400")),
             other => unreachable!("no test sends {other:?}"),
         }
@@ -179,6 +179,7 @@ fn servers() -> Reply {
         id: NodeId(1),
         is_leader: true,
         is_voter: true,
+        is_alive: true,
     };
     Reply::Servers(ResponseHeader::default(), vec![one], "http")
 }
