@@ -26,7 +26,7 @@ const PROTO_FILES: [&str; 8] = [
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=build.rs");
     println!("cargo:rerun-if-changed={PROTO_ROOT}");
-    // src/server/coop_taskrun.rs has the replacement and the reason.
+    // src/runtime/coop_taskrun.rs has the replacement and the reason.
     println!("cargo:rustc-link-arg=-Wl,--wrap=io_uring_queue_init_params");
     let out_dir = PathBuf::from(env::var("OUT_DIR")?);
 

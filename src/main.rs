@@ -1,7 +1,8 @@
 //! The `mokv` program: a server, a local cluster, and the commands of a client.
 
-use std::panic;
 use std::process::{self, ExitCode};
+use std::time::Duration;
+use std::{panic, thread};
 
 use tikv_jemallocator::Jemalloc;
 
@@ -14,6 +15,9 @@ static ALLOCATOR: Jemalloc = Jemalloc;
 #[allow(unsafe_code, reason = "jemalloc reads its options from this symbol")]
 static ALLOCATOR_OPTIONS: &[u8; 20] = b"dirty_decay_ms:1000\0";
 
+/// The longest time between a panic and the end of the process.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+
 fn main() -> ExitCode {
     abort_on_panic();
     mokv::cli::main().into()
@@ -23,6 +27,12 @@ fn main() -> ExitCode {
 fn abort_on_panic() {
     let report = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
+        // The report blocks if stderr does.
+        let _ = thread::Builder::new().spawn(|| {
+            thread::sleep(REPORT_TIMEOUT);
+            process::abort();
+        });
+        mokv::server::logging::flush();
         report(info);
         process::abort();
     }));

@@ -25,10 +25,17 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("src/store", &["store", "types", "proto"]),
     ("src/replica", &["replica", "store", "storage", "raft", "gossip", "types", "proto", "prng"]),
     ("sim/src", &["replica", "store", "storage", "raft", "gossip", "types", "proto", "prng"]),
-    ("src/rpc", &["rpc", "text", "replica", "store", "raft", "gossip", "types", "proto", "prng"]),
+    ("src/runtime", &["runtime"]),
+    (
+        "src/rpc",
+        &["rpc", "text", "runtime", "replica", "store", "raft", "gossip", "types", "proto", "prng"],
+    ),
     (
         "src/server",
-        &["server", "rpc", "replica", "store", "storage", "raft", "gossip", "types", "proto"],
+        &[
+            "server", "rpc", "runtime", "replica", "store", "storage", "raft", "gossip", "types",
+            "proto",
+        ],
     ),
     ("src/cli", &["cli", "text", "server"]),
 ];
@@ -95,8 +102,8 @@ const BANS: &[Ban] = &[
     Ban {
         names: &["glommio"],
         within: &["src", "client/src"],
-        except: &["src/server", "src/rpc"],
-        why: "the runtime is named only by what acts: server and rpc",
+        except: &["src/runtime", "src/server/settings.rs"],
+        why: "`runtime` hides its back ends",
     },
     Ban {
         names: &["tokio"],
@@ -104,13 +111,14 @@ const BANS: &[Ban] = &[
         except: &[
             "src/rpc/grpc",
             "src/rpc/lookup.rs",
+            "src/runtime",
             "src/server/clients.rs",
             "src/server/driver.rs",
             "src/server/mesh.rs",
             "src/server/metrics/endpoint.rs",
             "src/cli",
         ],
-        why: "the server runs on glommio; only h2's traits, channels, a semaphore, the metrics \
+        why: "the server runs on `runtime`; only h2's traits, channels, a semaphore, the metrics \
               endpoint and the command line use tokio",
     },
     Ban {

@@ -14,6 +14,8 @@
 //! `make bench-keys` spreads the calls over many keys: see `keys`. `make failover` kills leaders
 //! instead: see `failover`.
 //!
+//! mökv runs twice: on io_uring, and with `--io epoll`.
+//!
 //! The CPU time is that of the three servers, from `/proc`. The client's is shown apart.
 #![allow(clippy::print_stdout, reason = "printing is what a bench does")]
 
@@ -100,9 +102,13 @@ fn main() -> Result<()> {
         .unzip();
     for round in 1..=rounds {
         for (operation, row) in operations.iter().zip(&mut rows) {
-            let ours = mokv::start("mökv", &binary::mokv(), &data, row.tls)?;
+            let ours = mokv::start_with("mökv", &binary::mokv(), &["--io=uring"], &data, row.tls)?;
             row.ours.push(load::run(&ours, *operation, row.shape, duration)?);
             drop(ours);
+            let on_epoll =
+                mokv::start_with("epoll", &binary::mokv(), &["--io=epoll"], &data, row.tls)?;
+            row.on_epoll.push(load::run(&on_epoll, *operation, row.shape, duration)?);
+            drop(on_epoll);
             let theirs = match &baseline {
                 Some(binary) => mokv::start("baseline", binary, &data, row.tls)?,
                 None => etcd::start(&data, row.tls)?,

@@ -16,6 +16,17 @@ use crate::store::{self, Store};
 /// Starts three members of `binary` with empty directories in `data`, and waits until all vote.
 /// With TLS, they also accept plaintext, for the calls of this bench.
 pub(crate) fn start(name: &'static str, binary: &OsStr, data: &Path, tls: bool) -> Result<Store> {
+    start_with(name, binary, &[], data, tls)
+}
+
+/// Starts them with further flags.
+pub(crate) fn start_with(
+    name: &'static str,
+    binary: &OsStr,
+    flags: &[&str],
+    data: &Path,
+    tls: bool,
+) -> Result<Store> {
     store::empty_directory(data)?;
     let tls = if tls { Some(certificates::local(&data.join("tls"))?) } else { None };
     let ports = free_ports(9);
@@ -24,6 +35,7 @@ pub(crate) fn start(name: &'static str, binary: &OsStr, data: &Path, tls: bool) 
         let mut command = Command::new(binary);
         command
             .args(["serve", "--node-name", &format!("m{i}"), "--log-level", "warn"])
+            .args(flags)
             .arg("--data-dir")
             .arg(data.join(format!("m{i}")))
             .args(["--rpc-port", &own[0].to_string()])

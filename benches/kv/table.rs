@@ -9,12 +9,14 @@ pub(crate) struct Row {
     pub(crate) shape: Shape,
     pub(crate) tls: bool,
     pub(crate) ours: Vec<Measurement>,
+    /// Those of mökv with `--io epoll`, if it was measured.
+    pub(crate) on_epoll: Vec<Measurement>,
     pub(crate) theirs: Vec<Measurement>,
 }
 
 impl Row {
     pub(crate) fn new(name: &'static str, shape: Shape, tls: bool) -> Row {
-        Row { name, shape, tls, ours: Vec::new(), theirs: Vec::new() }
+        Row { name, shape, tls, ours: Vec::new(), on_epoll: Vec::new(), theirs: Vec::new() }
     }
 
     fn label(&self) -> String {
@@ -35,6 +37,9 @@ pub(crate) fn print(rows: &[Row], other: &str) {
         line("  mean latency, us", row, |m| in_flight / m.per_second * 1e6, |o, t| t / o);
         line("  servers' CPU, us/operation", row, |m| m.server_us, |ours, theirs| theirs / ours);
         line("  client's CPU, us/operation", row, |m| m.client_us, |ours, theirs| theirs / ours);
+        if !row.on_epoll.is_empty() {
+            epoll_line(row);
+        }
     }
     println!();
     for row in rows.iter().filter(|row| row.tls) {
@@ -68,6 +73,18 @@ fn line(
         median(&ratios),
         each(&ours),
         each(&theirs),
+    );
+}
+
+fn epoll_line(row: &Row) {
+    let of = |value: fn((&Measurement, &Measurement)) -> f64| {
+        median(&row.on_epoll.iter().zip(&row.ours).map(value).collect::<Vec<_>>())
+    };
+    println!(
+        "  on epoll: {:.0} operations/s, {:.1} us of CPU each, {:.2} times that of io_uring",
+        of(|(epoll, _)| epoll.per_second),
+        of(|(epoll, _)| epoll.server_us),
+        of(|(epoll, uring)| epoll.server_us / uring.server_us),
     );
 }
 

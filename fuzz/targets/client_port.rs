@@ -11,7 +11,7 @@ use std::sync::LazyLock;
 use std::sync::mpsc::Sender;
 use std::time::Duration;
 
-use glommio::net::TcpListener;
+use mokv::runtime::TcpListener;
 use libfuzzer_sys::fuzz_target;
 use mokv::proto::etcdserverpb::{HashKvResponse, ResponseHeader};
 use mokv::rpc::grpc::{
@@ -27,7 +27,7 @@ fuzz_target!(|input: &[u8]| {
 });
 
 async fn run(started: Sender<SocketAddr>) {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let listener = TcpListener::bind(([127, 0, 0, 1], 0).into()).expect("a free port");
     started.send(listener.local_addr().expect("it is bound")).expect("the fuzzer waits");
     let observer = Rc::new(Ignored);
     serve(

@@ -5,16 +5,14 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::sync::mpsc::{self, Sender};
 use std::time::Duration;
 
-use glommio::timer::Timer;
-use glommio::{LocalExecutorBuilder, Placement};
+use mokv::runtime::{self, Io, Timer};
 
 /// Runs `server` on an executor of its own. Returns the address that it sends.
 pub fn start<F: Future<Output = ()> + 'static>(
     server: impl FnOnce(Sender<SocketAddr>) -> F + Send + 'static,
 ) -> SocketAddr {
     let (started, addr) = mpsc::channel();
-    let executor = LocalExecutorBuilder::new(Placement::Unbound);
-    executor.spawn(move || server(started)).expect("io_uring is available");
+    std::thread::spawn(move || runtime::block_on(Io::Auto, server(started)).expect("an executor"));
     addr.recv().expect("the server starts")
 }
 

@@ -17,7 +17,7 @@ pub(crate) struct DoctorArgs {
 
 pub(crate) fn run(args: DoctorArgs) -> Result<(), CliError> {
     let settings = config::resolve(&args.serve)?;
-    let mut checks = preflight::run(&settings);
+    let mut checks = preflight::run_with_disk_io(&settings);
     checks.extend(config::warnings(&settings));
     let mut printer = Printer::stdout();
     match args.output.unwrap_or(Format::Plain) {

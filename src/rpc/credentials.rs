@@ -17,7 +17,6 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use std::{fmt, fs, io, thread};
 
-use glommio::net::TcpStream;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::pem::PemObject;
@@ -32,6 +31,7 @@ use super::grpc;
 use super::peer::KeyRing;
 use super::short_chain::ShortChain;
 use super::stream::Stream;
+use crate::runtime::TcpStream;
 
 /// The interval at which the files are read again.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);

@@ -10,4 +10,3 @@ pub(crate) mod lookup;
 pub mod peer;
 mod short_chain;
 mod stream;
-pub(crate) mod wait;

@@ -4,13 +4,14 @@
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv6Addr, Shutdown};
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::task::{Context, Poll, Waker, ready};
 
 use futures_lite::{AsyncRead, AsyncWrite};
-use glommio::net::TcpStream;
 use rustls::pki_types::CertificateDer;
 use rustls::{Connection, InvalidMessage};
+
+use crate::runtime::TcpStream;
 
 /// The first byte of a TLS connection. No plaintext protocol of this server begins with it.
 pub(super) const TLS_HANDSHAKE: u8 = 0x16;
@@ -193,8 +194,8 @@ impl Stream {
             tls.send_close_notify();
             let _ = flush(tls, &mut Io { socket: &mut self.socket, cx, received_bytes: 0 });
         }
-        // This never waits. It fails if the other end closed the connection first, which is fine.
-        if let Poll::Ready(Err(error)) = pin!(self.socket.shutdown(Shutdown::Both)).poll(cx) {
+        // This fails if the other end closed the connection first, which is fine.
+        if let Err(error) = self.socket.shutdown(Shutdown::Both) {
             tracing::trace!(%error, "the connection was closed already");
         }
         self.security = Security::Closed;

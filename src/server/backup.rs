@@ -18,18 +18,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_lite::future::or;
-use glommio::LocalExecutorBuilder;
-use glommio::timer::Timer;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use serde::Serialize;
 
 use super::clients::{Caller, too_many_reads};
-use super::disk::{GlommioDisk, StdDisk};
+use super::disk::{DataDir, StdDisk};
 use super::driver::Driver;
 use super::startup::random_u64;
 use super::{ServeError, Settings, cannot_open, preflight, runtime_failed};
 use crate::proto::etcdserverpb::SnapshotResponse;
 use crate::rpc::grpc::{BackupChunk, Code, Reply, Status, stream_channel};
+use crate::runtime::{self, Timer};
 use crate::storage::{
     BLOCK_BYTES, Disk, FileName, Identity, SEGMENT_BYTES, SnapshotDecoder, SnapshotEncoder,
     SnapshotPart, SnapshotSource, Storage,
@@ -298,11 +297,8 @@ pub fn restore(
         members: [(identity.node, member)].into(),
         ..Configuration::default()
     };
-    let write = move || async move {
-        write_data_dir(&data_dir, identity, configuration, backup, progress).await
-    };
-    let executor = LocalExecutorBuilder::default().spawn(write).map_err(runtime_failed)?;
-    executor.join().map_err(runtime_failed)??;
+    let write = write_data_dir(&data_dir, identity, configuration, backup, progress);
+    runtime::block_on(settings.io, write).map_err(runtime_failed)??;
     Ok(identity)
 }
 
@@ -315,7 +311,7 @@ async fn write_data_dir(
 ) -> Result<(), ServeError> {
     const SOURCE: SnapshotSource = SnapshotSource::Received;
     let cluster = identity.cluster.expect("a restored server has a cluster");
-    let disk = GlommioDisk::open(dir).await.map_err(cannot_open)?;
+    let disk = DataDir::open(dir).map_err(cannot_open)?;
     let (mut storage, first_ops) = Storage::create(identity, SEGMENT_BYTES);
     // The new cluster has one entry, which is all that was restored.
     let mut meta =

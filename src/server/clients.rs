@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use glommio::timer::Timer;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::driver::Driver;
@@ -27,7 +26,8 @@ use crate::rpc::grpc::{
     Backend, Code, HealthService, LargeRange, Reply, ReplyHandle, Request, Share, Status,
     stream_channel,
 };
-use crate::rpc::wait::within;
+use crate::runtime::wait::within;
+use crate::runtime::{self, Priority, Timer};
 use crate::store::{
     Applied, Effect, MAX_TXN_VISITS, Reading, StateHash, StoreError, Version, View,
 };
@@ -435,7 +435,7 @@ impl Driver {
     }
 
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        glommio::spawn_local_into(task, self.clients).expect("the queue exists").detach();
+        runtime::spawn_at(Priority::Clients, task).detach();
     }
 
     /// Removes `member`, or this server if it is `None`. Gives up when the client stops waiting.
@@ -446,7 +446,7 @@ impl Driver {
         }
         self.removals.set(self.removals.get() + 1);
         let driver = Rc::clone(self);
-        glommio::spawn_local(async move {
+        runtime::spawn(async move {
             let reply = driver.wait_for_removal(member, is_forced, &caller).await;
             if matches!(reply, Reply::Failed(_)) {
                 driver.tell(|replica, _| replica.stay(member));

@@ -11,12 +11,10 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_lite::future::{or, yield_now};
-use glommio::timer::Timer;
-use glommio::{Latency, Shares, TaskQueueHandle};
 use tokio::sync::Semaphore;
 
 use super::clients::{Call, MAX_ENCODING_BYTES, MAX_LARGE_READS, MAX_WAITING_BYTES};
-use super::disk::{GlommioDisk, may_retry};
+use super::disk::{DataDir, may_retry};
 use super::executor::Common;
 use super::mesh::{Mesh, Message};
 use super::shared::Phase;
@@ -26,7 +24,8 @@ use crate::replica::{Action, DiskQueue, FileRead, Replica, Seeds, Status};
 use crate::rpc::grpc::Resource;
 use crate::rpc::lookup;
 use crate::rpc::peer::{PeerConfig, PeerEvents, PeerTransport};
-use crate::rpc::wait::Signal;
+use crate::runtime::wait::Signal;
+use crate::runtime::{self, Timer};
 use crate::storage::DiskOp;
 use crate::store::{Garbage, MAX_TXN_VISITS};
 use crate::types::{ClusterId, Format, NodeId};
@@ -43,9 +42,8 @@ const FULL_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The pause between two checks whether the replica is drained.
 const DRAIN_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The CPU shares of clients' tasks. The replica's tasks have 1000, so no load of clients delays
-/// heartbeats, votes and the disk for long.
-const CLIENT_SHARES: usize = 100;
+/// The pause between two checks whether the files of this server still exist.
+const VERIFY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The replica, and everything that executes its actions.
 pub(super) struct Driver {
@@ -54,7 +52,7 @@ pub(super) struct Driver {
     started: Instant,
     /// Raised when the replica has new inputs.
     has_input: Signal,
-    disk: GlommioDisk,
+    disk: DataDir,
     warned_full_at: Cell<Option<Instant>>,
     /// Clients of other executors that wait for the removal of a member.
     pub(super) awaited: RefCell<BTreeSet<(usize, u64)>>,
@@ -80,8 +78,6 @@ pub(super) struct Driver {
     is_resolving: Cell<bool>,
     /// The gossip address of this server.
     addr: SocketAddr,
-    /// Runs the connections and lists of clients.
-    pub(super) clients: TaskQueueHandle,
 }
 
 impl Driver {
@@ -91,9 +87,8 @@ impl Driver {
         common: &Common,
         mesh: &Rc<Mesh>,
     ) -> Result<Rc<Driver>, ServeError> {
-        let disk = GlommioDisk::open(&plan.data_dir).await.map_err(cannot_open)?;
+        let disk = DataDir::open(&plan.data_dir).map_err(cannot_open)?;
         let addr = plan.config.gossip.identity.addr;
-        let shares = Shares::Static(CLIENT_SHARES);
         let mut driver = Driver {
             replica: RefCell::new(Replica::new(plan.config, plan.storage, plan.recovered, 0)),
             started: Instant::now(),
@@ -113,11 +108,6 @@ impl Driver {
             unresolved: RefCell::default(),
             is_resolving: Cell::new(false),
             addr,
-            clients: glommio::executor().create_task_queue(
-                shares,
-                Latency::NotImportant,
-                "clients",
-            ),
         };
         for op in &plan.first_ops {
             while let Err(error) = driver.disk.execute(op).await {
@@ -173,6 +163,17 @@ impl Driver {
         }
     }
 
+    /// Ends the process once one of its files is gone. Writes to a deleted file succeed, so the
+    /// server would acknowledge data that no restart finds.
+    pub(super) async fn guard_files(self: Rc<Self>) {
+        loop {
+            Timer::new(VERIFY_INTERVAL).await;
+            if let Err(error) = self.disk.verify_files().await {
+                fail_stop::disk_failed(&error);
+            }
+        }
+    }
+
     /// Waits for an input or the replica's next deadline.
     async fn wait(&self) {
         let deadline_ms = self.replica().next_deadline_ms();
@@ -181,10 +182,7 @@ impl Driver {
             // A timer that is due would let no other task run.
             return yield_now().await;
         }
-        let deadline = async {
-            Timer::new(Duration::from_millis(wait_ms)).await;
-        };
-        or(self.has_input.wait(), deadline).await;
+        or(self.has_input.wait(), Timer::new(Duration::from_millis(wait_ms))).await;
     }
 
     /// Hands leadership over and waits until all requests are answered.
@@ -268,7 +266,7 @@ impl Driver {
 
     fn write(self: &Rc<Self>, queue: DiskQueue, op: DiskOp) {
         let driver = Rc::clone(self);
-        glommio::spawn_local(async move {
+        runtime::spawn(async move {
             let started = Instant::now();
             match driver.disk.execute(&op).await {
                 Ok(()) => {
@@ -298,7 +296,7 @@ impl Driver {
 
     fn read(self: &Rc<Self>, read: FileRead) {
         let driver = Rc::clone(self);
-        glommio::spawn_local(async move {
+        runtime::spawn(async move {
             let result = driver.disk.read_at(read.file, read.offset, read.max_bytes).await;
             // A snapshot may be removed while a follower reads it.
             if let Err(error) = &result
@@ -321,7 +319,7 @@ impl Driver {
         let mut seeds = self.seeds.clone();
         seeds.extend(members);
         let reported = self.unresolved.take();
-        glommio::spawn_local(async move {
+        runtime::spawn(async move {
             // Without a thread, all seeds count as unresolved. Otherwise there would seem to be
             // none.
             let none = (Seeds { unresolved: seeds.len(), ..Seeds::default() }, BTreeSet::new());
@@ -380,7 +378,7 @@ pub(super) fn free(mut garbage: Garbage) {
     if !garbage.free_some() {
         return;
     }
-    glommio::spawn_local(async move {
+    runtime::spawn(async move {
         let mut began = Instant::now();
         while garbage.free_some() {
             if began.elapsed() >= FREE_SLICE {

@@ -6,17 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use glommio::TaskQueueHandle;
-use glommio::net::TcpListener;
-use glommio::timer::Timer;
-
 use super::driver::Driver;
 use super::metrics::{Metrics, PUBLISH_INTERVAL, RpcTally};
 use super::shared::{POLL_INTERVAL, Phase, Shared};
-use super::{ServeError, cannot_listen, runtime_failed};
+use super::{ServeError, cannot_listen};
 use crate::rpc::credentials::Credentials;
 use crate::rpc::grpc::{self, Backend};
-use crate::rpc::wait;
+use crate::runtime::{self, Priority, TcpListener, Timer, wait};
 
 /// The context of every executor.
 #[derive(Clone)]
@@ -36,16 +32,17 @@ pub(super) struct Common {
 /// Runs the replica and serves clients until the server closes.
 pub(super) async fn run_replica(driver: Rc<Driver>) -> Result<(), ServeError> {
     let common = &driver.common;
-    glommio::spawn_local(Rc::clone(&driver).run()).detach();
+    runtime::spawn(Rc::clone(&driver).run()).detach();
+    runtime::spawn(Rc::clone(&driver).guard_files()).detach();
     common.shared.enter(Phase::Running);
-    glommio::spawn_local(drain_on_stop(Rc::clone(&driver))).detach();
+    runtime::spawn(drain_on_stop(Rc::clone(&driver))).detach();
     let publisher = Rc::clone(&driver);
     let publish = move || {
         publisher.common.shared.note_running();
         publisher.common.metrics.observe(&publisher.replica(), publisher.now_ms());
     };
-    glommio::spawn_local(every(PUBLISH_INTERVAL, publish)).detach();
-    serve_clients(common, &driver, driver.clients).await?;
+    runtime::spawn(every(PUBLISH_INTERVAL, publish)).detach();
+    serve_clients(common, &driver, Priority::Clients).await?;
     // The other executors need the replica to answer their calls.
     while common.shared.shards.load(Ordering::Acquire) > 0 {
         Timer::new(POLL_INTERVAL).await;
@@ -55,23 +52,23 @@ pub(super) async fn run_replica(driver: Rc<Driver>) -> Result<(), ServeError> {
 }
 
 /// Serves clients on one executor until the server closes and all connections have ended. Their
-/// tasks run in `queue`.
+/// tasks have `priority`.
 pub(super) async fn serve_clients(
     common: &Common,
     backend: &Rc<impl Backend>,
-    queue: TaskQueueHandle,
+    priority: Priority,
 ) -> Result<(), ServeError> {
     let addr = common.rpc_addr;
     let listener = TcpListener::bind(addr).map_err(|error| cannot_listen(addr, error))?;
     let tally = Rc::new(RpcTally::new(&common.metrics));
     let publisher = Rc::clone(&tally);
-    glommio::spawn_local(every(PUBLISH_INTERVAL, move || publisher.publish())).detach();
+    runtime::spawn(every(PUBLISH_INTERVAL, move || publisher.publish())).detach();
     let shared = Arc::clone(&common.shared);
     let closing = async move { shared.reaches(Phase::Closing).await };
     let limits = grpc::Limits { max_connections: common.max_connections, ..Default::default() };
     let credentials = common.credentials.clone();
     let serving = grpc::serve(listener, Rc::clone(backend), tally, credentials, limits, closing);
-    glommio::spawn_local_into(serving, queue).map_err(runtime_failed)?.await;
+    runtime::spawn_at(priority, serving).await;
     Ok(())
 }
 

@@ -6,6 +6,8 @@
 use std::error::Error;
 use std::net::SocketAddr;
 
+use super::logging;
+
 /// The exit code after a disk failure (EX_IOERR of sysexits.h).
 const EXIT_DISK_FAILED: i32 = 74;
 /// The exit code when the data directory is a copy (EX_CONFIG).
@@ -14,7 +16,7 @@ const EXIT_DUPLICATE: i32 = 78;
 /// Ends the process because the disk failed.
 pub(super) fn disk_failed(error: &dyn Error) -> ! {
     tracing::error!(%error, "the disk failed; stopping before anything unsafe is acknowledged");
-    std::process::exit(EXIT_DISK_FAILED);
+    logging::exit(EXIT_DISK_FAILED);
 }
 
 /// Ends the process because another one, at `at`, runs with the same identity.
@@ -24,5 +26,5 @@ pub(super) fn duplicate(at: SocketAddr) -> ! {
         "another server runs with a copy of this data directory; stopping. \
          Start this one with an empty data directory: it joins as a new member"
     );
-    std::process::exit(EXIT_DUPLICATE);
+    logging::exit(EXIT_DUPLICATE);
 }

@@ -9,11 +9,11 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use glommio::timer::Timer;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 
 use crate::rpc::grpc::{Reply, Request};
-use crate::rpc::wait::Signal;
+use crate::runtime::wait::Signal;
+use crate::runtime::{self, Timer};
 use crate::store::Version;
 use crate::types::Slot;
 
@@ -131,7 +131,7 @@ impl Mesh {
         receive: impl Fn(Message) + 'static,
     ) {
         let mesh = Rc::clone(self);
-        glommio::spawn_local(async move {
+        runtime::spawn(async move {
             loop {
                 mesh.has_messages.wait().await;
                 for (batch, sender) in mesh.batches.iter().zip(&senders) {
@@ -144,7 +144,7 @@ impl Mesh {
             }
         })
         .detach();
-        glommio::spawn_local(async move {
+        runtime::spawn(async move {
             while let Some(batch) = receiver.recv().await {
                 batch.into_iter().for_each(&receive);
             }

@@ -12,14 +12,14 @@
 
 pub mod backup;
 mod clients;
-mod coop_taskrun;
 mod decommission;
 mod disk;
 mod driver;
 mod event_log;
 mod executor;
 mod fail_stop;
-mod memory;
+pub mod logging;
+mod machine;
 mod mesh;
 mod metrics;
 mod open_files;
@@ -39,15 +39,13 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use glommio::{
-    ExecutorJoinHandle, LocalExecutorBuilder, Placement, PoolPlacement, TaskQueueHandle,
-};
-
 pub use crate::rpc::certificates;
 pub use crate::rpc::credentials::TlsSettings;
+pub use crate::runtime::Io;
 pub use settings::{LogFormat, Settings, SettingsError};
 
 use crate::rpc::credentials::Credentials;
+use crate::runtime::{self, Priority};
 use driver::Driver;
 use executor::Common;
 use mesh::{Channels, Mesh, REPLICA_EXECUTOR};
@@ -56,13 +54,6 @@ use preflight::Outcome;
 use shards::Shard;
 use shared::{Phase, Shared};
 use startup::Startup;
-
-/// Threads per executor for blocking calls, such as a sync of the data directory.
-const BLOCKING_THREADS: usize = 4;
-/// The longest time for which an executor runs tasks before it looks for new I/O.
-const IO_INTERVAL: Duration = Duration::from_millis(15);
-/// The I/O buffers of an executor. glommio pins them three times, and its default is 10 MiB.
-const IO_MEMORY_BYTES: usize = 2 << 20;
 
 /// The reason why a server cannot start or had to stop. The message says what to do.
 pub type ServeError = Box<dyn Error + Send + Sync>;
@@ -124,8 +115,8 @@ pub fn run(settings: Settings) -> Result<(), ServeError> {
         drain_timeout: Duration::from_millis(settings.drain_timeout_ms),
     };
     tracing::info!(name = settings.node_name, %peer_addr, %rpc_addr, executors, "starting");
-    let handles = start(&settings, executors, &common, plan)?;
-    let result = wait_for_all(handles);
+    let result =
+        run_executors(&settings, preflight::usable_io(settings.io, &checks), &common, plan);
     if shared.removed.load(Ordering::Acquire) {
         let archive = decommission::set_aside(&settings.data_dir, node).map_err(cannot_open)?;
         tracing::info!(archive = %archive.display(), "set this server's data aside");
@@ -145,40 +136,44 @@ fn cannot_open(cause: impl Display) -> String {
     format!("cannot open the data directory: {cause}")
 }
 
-/// Explains that an executor could not be started, or panicked.
+/// Explains that an executor could not be started.
 fn runtime_failed(cause: impl Display) -> String {
     format!("the runtime failed: {cause}; `mokv doctor` checks what it needs")
 }
 
-fn start(
+/// Runs each executor on a thread, until all have ended. Returns early if one cannot start, because
+/// the others would run on without it.
+fn run_executors(
     settings: &Settings,
-    executors: usize,
+    io: Io,
     common: &Common,
     plan: Startup,
-) -> Result<Vec<ExecutorJoinHandle<Result<(), ServeError>>>, ServeError> {
+) -> Result<(), ServeError> {
+    let (executors, is_pinned) = (settings.executor_count(), settings.shards == 0);
     let mut plan = Some(plan);
-    let mut handles = Vec::with_capacity(executors);
+    let (ended, results) = mpsc::channel();
     for (executor, channels) in mesh::channels(executors).into_iter().enumerate() {
-        // Pins executors only if there is one per core. Otherwise the kernel places them better.
-        let placement =
-            if settings.shards == 0 { Placement::Fixed(executor) } else { Placement::Unbound };
         let plan = plan.take_if(|_| executor == REPLICA_EXECUTOR);
-        let common = common.clone();
-        let main = move || async move {
+        let (common, ended) = (common.clone(), ended.clone());
+        let main = async move || {
+            if is_pinned && let Err(error) = machine::pin(executor, executors) {
+                tracing::warn!(executor, %error, "cannot pin an executor to its core");
+            }
             let shared = Arc::clone(&common.shared);
             let result = run_executor(Mesh::new(executor, executors), channels, common, plan).await;
             // If one executor ends, the others must end too.
             shared.enter(Phase::Closing);
             result
         };
-        let builder = LocalExecutorBuilder::new(placement)
-            .name(&format!("mokv-{executor}"))
-            .blocking_thread_pool_placement(PoolPlacement::Unbound(BLOCKING_THREADS))
-            .preempt_timer(IO_INTERVAL)
-            .io_memory(IO_MEMORY_BYTES);
-        handles.push(builder.spawn(main).map_err(runtime_failed)?);
+        let thread = thread::Builder::new().name(format!("mokv-{executor}"));
+        thread.spawn(move || ended.send(runtime::block_on(io, main()))).map_err(runtime_failed)?;
     }
-    Ok(handles)
+    drop(ended);
+    let mut result = Ok(());
+    for ended in results {
+        result = result.and(ended.map_err(runtime_failed)?);
+    }
+    result
 }
 
 /// Runs one executor. The executor with a `plan` runs the replica.
@@ -189,10 +184,6 @@ async fn run_executor(
     plan: Option<Startup>,
 ) -> Result<(), ServeError> {
     if let Some(plan) = plan {
-        // glommio can miss a wake by another thread, such as one that has synced a directory, while
-        // the executor falls asleep. Until the replica's timers run, this one wakes the executor.
-        let shared = Arc::clone(&common.shared);
-        glommio::spawn_local(async move { shared.reaches(Phase::Running).await }).detach();
         let bind = plan.bind;
         let driver = Driver::open(plan, &common, &mesh).await?;
         let receiver = Rc::clone(&driver);
@@ -205,25 +196,7 @@ async fn run_executor(
     mesh.connect(channels, move |message| receiver.receive(message));
     // The store is loaded from the disk first, unless the server stops before.
     common.shared.reaches(Phase::Running).await;
-    let result = executor::serve_clients(&common, &shard, TaskQueueHandle::default()).await;
+    let result = executor::serve_clients(&common, &shard, Priority::Consensus).await;
     common.shared.shards.fetch_sub(1, Ordering::AcqRel);
-    result
-}
-
-/// Waits until all executors have ended. Returns early if one could not start, because the others
-/// run on without it.
-fn wait_for_all(
-    handles: Vec<ExecutorJoinHandle<Result<(), ServeError>>>,
-) -> Result<(), ServeError> {
-    let (sender, results) = mpsc::channel();
-    for handle in handles {
-        let sender = sender.clone();
-        thread::spawn(move || sender.send(handle.join()));
-    }
-    drop(sender);
-    let mut result = Ok(());
-    for ended in results {
-        result = result.and(ended.map_err(runtime_failed)?);
-    }
     result
 }

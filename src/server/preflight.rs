@@ -13,6 +13,7 @@
 //! may take a port after its check. Then the server fails to bind it, with a less clear error.
 
 mod data_dir;
+mod disk_io;
 mod io_uring;
 mod memlock;
 mod network;
@@ -27,6 +28,7 @@ pub use data_dir::lock;
 
 use super::settings::Settings;
 use crate::rpc::credentials::Credentials;
+use crate::runtime::Io;
 
 /// The most times that a failed attempt is repeated.
 const MAX_RETRIES: u32 = 40;
@@ -61,7 +63,7 @@ pub enum Outcome {
 /// the host name does not resolve, because a cluster's DNS may add it late. The ports are not
 /// checked if the address cannot be used.
 pub fn run(settings: &Settings) -> Vec<Check> {
-    let mut checks = vec![io_uring::check(), memlock::check(settings.executor_count())];
+    let mut checks = check_io(settings);
     let (address, ip) = network::check_address(settings);
     checks.push(address);
     checks.extend(data_dir::check(&settings.data_dir));
@@ -70,6 +72,42 @@ pub fn run(settings: &Settings) -> Vec<Check> {
         checks.extend(network::check_ports(settings, settings.listen_ip(ip)));
     }
     checks
+}
+
+/// Runs all checks, and then writes and reads files as a server would.
+pub fn run_with_disk_io(settings: &Settings) -> Vec<Check> {
+    let mut checks = run(settings);
+    checks.push(disk_io::check(&settings.data_dir, usable_io(settings.io, &checks)));
+    checks
+}
+
+/// Returns `wanted`, or epoll if the checks rule io_uring out.
+pub(super) fn usable_io(wanted: Io, checks: &[Check]) -> Io {
+    let mut needs = checks.iter().filter(|it| [io_uring::NAME, memlock::NAME].contains(&it.name));
+    if needs.all(|check| check.outcome == Outcome::Ok) { wanted } else { Io::Epoll }
+}
+
+/// Checks the needs of io_uring. With `--io auto`, the first unmet one is only a warning.
+fn check_io(settings: &Settings) -> Vec<Check> {
+    let mut io = settings.io;
+    let mut run = |name, check: &dyn Fn() -> Check| {
+        // A seccomp filter may kill a process that tries io_uring.
+        if io == Io::Epoll {
+            return Check::ok(name, "not needed with epoll");
+        }
+        let mut check = check();
+        if let Some(fix) = &mut check.fix {
+            if io == Io::Auto {
+                *fix = format!("using epoll; for io_uring, {fix}");
+                (check.outcome, io) = (Outcome::Warn, Io::Epoll);
+            } else {
+                fix.push_str("; or use --io auto");
+            }
+        }
+        check
+    };
+    let memlock = || memlock::check(settings.executor_count());
+    vec![run(io_uring::NAME, &io_uring::check), run(memlock::NAME, &memlock)]
 }
 
 /// Returns one line for each failed check, which prevents a server from starting.

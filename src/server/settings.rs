@@ -12,6 +12,7 @@ use tracing::Level;
 use crate::replica::MAX_MEMBERS;
 use crate::rpc::credentials::TlsSettings;
 use crate::rpc::grpc;
+use crate::runtime::Io;
 
 /// The longest node name, in bytes. It must fit into gossip packets of one MTU.
 const MAX_NODE_NAME_BYTES: usize = 64;
@@ -69,6 +70,8 @@ pub struct Settings {
     pub history_bytes: usize,
     /// The number of executors that serve clients; 0 means one per core.
     pub shards: usize,
+    /// The kernel interface for sockets and files.
+    pub io: Io,
     /// The least severe level that is logged.
     pub log_level: Level,
     /// The format of the log.
@@ -108,6 +111,7 @@ impl Default for Settings {
             max_memory_bytes: 0,
             history_bytes: 64 << 20,
             shards: 1,
+            io: Io::Auto,
             log_level: Level::INFO,
             log_format: LogFormat::Text,
             drain_timeout_ms: 10_000,

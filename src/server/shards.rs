@@ -13,7 +13,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use glommio::timer::Timer;
 use hashbrown::HashMap;
 
 use super::clients::value;
@@ -21,6 +20,7 @@ use super::driver::free;
 use super::mesh::{Mesh, Message, REPLICA_EXECUTOR};
 use super::shared::Shared;
 use crate::rpc::grpc::{Backend, HealthService, Reply, ReplyHandle, Request, Status};
+use crate::runtime::{self, Timer};
 use crate::store::{Table, Version};
 
 /// The pause between two checks whether a client still waits for a removal.
@@ -75,7 +75,7 @@ impl Shard {
     /// Tells the replica's executor when the client of a request stops waiting for the reply.
     fn watch_client(self: &Rc<Self>, call: u64) {
         let shard = Rc::clone(self);
-        glommio::spawn_local(async move {
+        runtime::spawn(async move {
             let is_awaited =
                 || shard.calls.borrow().get(&call).is_some_and(ReplyHandle::is_awaited);
             while is_awaited() {

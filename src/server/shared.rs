@@ -4,9 +4,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use glommio::timer::Timer;
-
 use crate::rpc::grpc::HealthService;
+use crate::runtime::Timer;
 
 /// The interval at which an executor polls this state.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
+use super::logging;
 use super::shared::{Phase, Shared};
 
 /// Watches for SIGTERM and SIGINT on a separate thread.
@@ -19,7 +20,7 @@ pub(super) fn watch(shared: Arc<Shared>) -> io::Result<()> {
         if let Some(signal) = signals.next() {
             tracing::warn!("second signal: stopping at once");
             // Acknowledged writes are durable. The exit code follows the shells' convention.
-            std::process::exit(128 + signal);
+            logging::exit(128 + signal);
         }
     };
     std::thread::Builder::new().name("mokv-signals".to_owned()).spawn(watch)?;

@@ -7,7 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use rustix::rand::{GetRandomFlags, getrandom};
 
 use super::disk::StdDisk;
-use super::{ServeError, Settings, cannot_open, memory};
+use super::{ServeError, Settings, cannot_open, machine};
 use crate::replica::Bootstrap;
 use crate::storage::{DiskOp, Identity, SEGMENT_BYTES, Storage};
 use crate::types::{ClusterId, Format, NodeId};
@@ -81,7 +81,7 @@ fn config(settings: &Settings, identity: Identity, addr: SocketAddr) -> replica:
         incarnation: unix_ms(),
     };
     let max_memory_bytes = match settings.max_memory_bytes {
-        0 => memory::available_bytes() / 4 * 3,
+        0 => machine::memory_bytes() / 4 * 3,
         bytes => bytes,
     };
     let mut snapshots = replica::SnapshotPolicy::default();

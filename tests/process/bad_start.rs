@@ -109,7 +109,7 @@ async fn too_little_locked_memory_is_named() {
     let node = cluster.add_node();
     let config = cluster.nodes[node].config.display().to_string();
     let mut command = Command::new("sh");
-    command.args(["-c", "ulimit -l 64 && exec \"$0\" \"--config-file=$1\""]);
+    command.args(["-c", "ulimit -l 64 && exec \"$0\" --io=uring \"--config-file=$1\""]);
     command.args([mokv(), config.into()]);
     let error = refused(&mut command, None).await;
     assert!(error.contains("memlock") && error.contains("64 KiB"), "{error}");
@@ -123,7 +123,8 @@ async fn a_server_ends_when_one_of_its_executors_cannot_start() {
     // With some of these limits the first executor starts and the second one fails.
     for files in 15..=22 {
         let mut command = Command::new("sh");
-        let script = format!("ulimit -n {files} && exec \"$0\" --shards=2 \"--config-file=$1\"");
+        let script =
+            format!("ulimit -n {files} && exec \"$0\" --io=uring --shards=2 \"--config-file=$1\"");
         command.args(["-c", &script]).args([mokv(), config.clone().into()]);
         let output = timeout(REFUSAL_LIMIT, command.kill_on_drop(true).output()).await;
         let output = output.unwrap_or_else(|_| panic!("it hangs with {files} open files"));

@@ -40,6 +40,7 @@ mod forged;
 mod idle;
 mod large;
 mod logs;
+mod machine;
 mod membership;
 mod pause;
 mod poll;

@@ -294,7 +294,7 @@ mod tests {
     use std::net::IpAddr;
 
     use super::*;
-    use crate::server::{LogFormat, TlsSettings};
+    use crate::server::{Io, LogFormat, TlsSettings};
 
     /// Returns the settings from the text of a file, some variables and a command line.
     fn settle(yaml: &str, env: &[(&str, &str)], line: &str) -> Result<Settings, String> {
@@ -356,6 +356,7 @@ mod tests {
         ("history-bytes", "100"),
         ("metrics-port", "9000"),
         ("shards", "0"),
+        ("io", "epoll"),
         ("log-level", "DEBUG"),
         ("log-format", "json"),
         ("drain-timeout-ms", "250"),
@@ -396,6 +397,7 @@ mod tests {
             history_bytes: 100,
             metrics_port: 9000,
             shards: 0,
+            io: Io::Epoll,
             log_level: tracing::Level::DEBUG,
             log_format: LogFormat::Json,
             drain_timeout_ms: 250,

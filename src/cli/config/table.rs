@@ -10,7 +10,7 @@ use std::time::Duration;
 use tracing::Level;
 
 use crate::cli::values;
-use crate::server::{LogFormat, Settings};
+use crate::server::{Io, LogFormat, Settings};
 
 /// One setting of a server.
 pub(in crate::cli) struct Setting {
@@ -80,6 +80,7 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
         "Compact the store once overwritten values need this much memory";
     "metrics-port" => metrics_port: PORT, "Port for metrics over HTTP";
     "shards" => shards: COUNT, "Executors that serve clients; 0 is one a core";
+    "io" => io: choice::<Io>("KIND"), "uring, epoll, or auto: io_uring where it is allowed";
     "log-level" => log_level: LEVEL, "error, warn, info, debug or trace";
     "log-format" => log_format: choice::<LogFormat>("FORMAT"), "text or json";
     "drain-timeout-ms" => drain_timeout_ms: MILLISECONDS,

@@ -24,8 +24,6 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_lite::FutureExt;
 use futures_lite::future::or;
-use glommio::net::TcpStream;
-use glommio::timer::{Timer, sleep};
 use h2::{Reason, server};
 use thiserror::Error;
 use tokio_util::sync::WaitForCancellationFutureOwned;
@@ -38,6 +36,7 @@ use super::keepalive::{Keepalive, TICK_MS, Verdict};
 use super::server::{Place, Shared};
 use super::turn::Turn;
 use crate::rpc::stream::Stream;
+use crate::runtime::{TcpStream, Timer};
 
 /// The most streams that a client may have open on one connection.
 pub const MAX_CONCURRENT_STREAMS: u32 = 1024;
@@ -115,7 +114,7 @@ pub(super) async fn serve_connection<B: Backend>(
     place: Rc<Place>,
     shared: Rc<Shared<B>>,
 ) -> Result<(), ConnectionEnd> {
-    stream.set_nodelay(true).map_err(|error| ConnectionEnd::Socket(error.into()))?;
+    stream.set_nodelay().map_err(ConnectionEnd::Socket)?;
     let stream = match &shared.credentials {
         Some(credentials) => credentials.accept_client(stream),
         None => Stream::plaintext(stream),
@@ -132,7 +131,7 @@ pub(super) async fn serve_connection<B: Backend>(
                 true => Poll::Ready(()),
                 false => socket.borrow_mut().stream().poll_linger(cx),
             });
-            or(closed, sleep(LINGER)).await;
+            or(closed, Timer::new(LINGER)).await;
             return Err(end);
         }
         shaken => shaken?,

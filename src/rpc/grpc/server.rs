@@ -10,8 +10,6 @@ use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use futures_lite::future::yield_now;
-use glommio::net::{TcpListener, TcpStream};
-use glommio::timer::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::backend::Backend;
@@ -21,7 +19,7 @@ use super::reflection::Registry;
 use super::share::{Resource, Share};
 use crate::rpc::credentials::Credentials;
 use crate::rpc::stream::origin_of;
-use crate::rpc::wait;
+use crate::runtime::{self, TcpListener, TcpStream, Timer, wait};
 
 /// The limits of one executor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,9 +133,7 @@ pub async fn serve<B: Backend>(
         connection_ended: wait::Signal::default(),
         faults: FaultLog::default(),
     });
-    // Accept in a separate task. glommio keeps a waker for each poll of a pending `accept`, 32,767
-    // at most, so `accept` must not be polled when only `shutdown` was woken.
-    let accepting = glommio::spawn_local(accept_all(listener, Rc::clone(&shared)));
+    let accepting = runtime::spawn(accept_all(listener, Rc::clone(&shared)));
     shutdown.await;
     accepting.cancel().await;
     shared.drain.cancel();
@@ -156,7 +152,7 @@ async fn accept_all<B: Backend>(listener: TcpListener, shared: Rc<Shared<B>>) {
             }
             Err(error) => {
                 shared.faults.log(|| format!("a connection could not be accepted: {error}"));
-                sleep(Duration::from_millis(ACCEPT_RETRY_MS)).await;
+                Timer::new(Duration::from_millis(ACCEPT_RETRY_MS)).await;
             }
         }
     }
@@ -174,7 +170,7 @@ fn admit<B: Backend>(stream: TcpStream, shared: &Rc<Shared<B>>) {
     shared.places.borrow_mut().insert(number, Rc::clone(&place));
     shared.observer.connections_changed(1);
     let shared = Rc::clone(shared);
-    glommio::spawn_local(async move {
+    runtime::spawn(async move {
         if let Err(end) = serve_connection(stream, place, Rc::clone(&shared)).await {
             report(peer, &end, &shared.faults);
         }

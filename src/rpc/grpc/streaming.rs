@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_lite::FutureExt;
-use glommio::timer::Timer;
 use prost::Message;
 use tokio::sync::mpsc::Receiver;
 
@@ -21,6 +20,7 @@ use super::respond::{Gone, Outflow};
 use super::share::Share;
 use super::status::Status;
 use crate::proto::grpc::reflection::v1::ServerReflectionRequest;
+use crate::runtime::Timer;
 
 /// The interval at which a health watch looks for a change.
 const HEALTH_INTERVAL: Duration = Duration::from_millis(500);

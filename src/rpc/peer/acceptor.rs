@@ -17,9 +17,6 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use futures_lite::future::{or, yield_now};
-use glommio::net::{TcpListener, TcpStream};
-use glommio::timer::Timer;
-use glommio::{Latency, Shares, TaskQueueHandle};
 
 use super::connection::{Broken, Connection};
 use super::frame::{self, MAX_FRAME_BYTES};
@@ -29,7 +26,8 @@ use super::push_pull;
 use super::retry::FailureLog;
 use super::{HELLO_TIMEOUT, Local};
 use crate::rpc::stream::{Stream, origin_of};
-use crate::rpc::wait::within;
+use crate::runtime::wait::within;
+use crate::runtime::{self, Priority, TcpListener, TcpStream, Timer};
 use crate::types::{Format, NodeId};
 
 /// The most connections without a hello. Beyond it, the oldest one of the address with the most is
@@ -42,9 +40,6 @@ pub const MAX_INBOUND_LINKS: usize = 128;
 /// The most incoming push-pulls at a time. Further ones are refused.
 pub const MAX_INBOUND_PUSH_PULLS: usize = 32;
 
-/// The CPU shares of connections without a hello. The replica's tasks have 1000.
-const HANDSHAKE_SHARES: usize = 100;
-
 /// The pause after a failed accept, usually for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -54,8 +49,6 @@ pub(super) struct Acceptor {
     links: Rc<Links>,
     inbound: RefCell<BTreeMap<ConnectionId, Inbound>>,
     next_id: Cell<ConnectionId>,
-    /// Runs the handshakes.
-    handshakes: TaskQueueHandle,
 }
 
 /// Numbers connections in the order of their arrival.
@@ -76,16 +69,7 @@ enum Role {
 impl Acceptor {
     /// Creates an acceptor. `links` redials a peer at once when that peer connects.
     pub(super) fn new(local: Rc<Local>, links: Rc<Links>) -> Rc<Acceptor> {
-        let shares = Shares::Static(HANDSHAKE_SHARES);
-        let handshakes =
-            glommio::executor().create_task_queue(shares, Latency::NotImportant, "handshakes");
-        Rc::new(Acceptor {
-            local,
-            links,
-            inbound: RefCell::default(),
-            next_id: Cell::new(0),
-            handshakes,
-        })
+        Rc::new(Acceptor { local, links, inbound: RefCell::default(), next_id: Cell::new(0) })
     }
 
     /// Accepts connections until the future is dropped.
@@ -134,7 +118,7 @@ impl Acceptor {
         let inbound = Inbound { connection: Rc::clone(&connection), role: Role::Handshake };
         self.inbound.borrow_mut().insert(id, inbound);
         let acceptor = Rc::clone(self);
-        glommio::spawn_local(async move {
+        runtime::spawn(async move {
             let served = match acceptor.run_handshake(id, &connection).await {
                 Ok(Some(hello)) => acceptor.serve(&hello, &connection).await,
                 Ok(None) => Ok(()),
@@ -158,8 +142,7 @@ impl Acceptor {
     ) -> Result<Option<Hello>, Broken> {
         let (acceptor, connection) = (Rc::clone(self), Rc::clone(connection));
         let handshake = async move { acceptor.shake_hands(id, &connection).await };
-        let handshake = glommio::spawn_local_into(handshake, self.handshakes);
-        handshake.expect("the queue exists as long as the executor").await
+        runtime::spawn_at(Priority::Handshakes, handshake).await
     }
 
     /// Answers the hello of a connection. Returns it, unless the connection was refused.

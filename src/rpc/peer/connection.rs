@@ -13,13 +13,13 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
-use glommio::timer::Timer;
 use thiserror::Error;
 
 use super::frame::{FrameError, FrameReader, KEEPALIVE};
 use super::hello::{HelloError, MAX_HELLO_BYTES};
 use crate::rpc::credentials::Credentials;
 use crate::rpc::stream::Stream;
+use crate::runtime::{self, Timer};
 
 /// The interval between keepalives on an idle connection.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -76,9 +76,9 @@ impl Connection {
     /// # Errors
     /// When the stream is already broken.
     pub(super) fn new(stream: Stream) -> Result<Rc<Connection>, Broken> {
-        let remote = stream.socket().peer_addr().map_err(io::Error::from)?;
+        let remote = stream.socket().peer_addr()?;
         // Frames are already sent in batches, so Nagle's algorithm would only delay them.
-        stream.socket().set_nodelay(true).map_err(io::Error::from)?;
+        stream.socket().set_nodelay()?;
         Ok(Rc::new(Connection {
             stream: RefCell::new(stream),
             inbox: RefCell::new(FrameReader::new(MAX_HELLO_BYTES)),
@@ -112,7 +112,7 @@ impl Connection {
                 return Ok(body);
             }
             // Let other tasks run, even if this peer always has more to send.
-            glommio::yield_if_needed().await;
+            runtime::yield_if_needed().await;
             if poll_fn(|cx| self.poll_receive(cx)).await? == 0 {
                 let amid_frame = self.inbox.borrow().is_amid_frame();
                 return Err(if amid_frame { Broken::CutShort } else { Broken::Closed });

@@ -6,13 +6,12 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use glommio::net::UdpSocket;
-use glommio::timer::Timer;
 
 use super::Local;
 use super::retry::FailureLog;
 use super::seal::{OVERHEAD_BYTES, OpenError};
-use crate::rpc::wait::Signal;
+use crate::runtime::wait::Signal;
+use crate::runtime::{self, Timer, UdpSocket};
 
 /// The longest packet, in bytes. Encrypted, it fits an Ethernet frame without fragmentation.
 pub const MAX_PACKET_BYTES: usize = MAX_DATAGRAM_BYTES - OVERHEAD_BYTES;
@@ -121,7 +120,7 @@ pub(super) async fn receive(local: &Local, socket: &UdpSocket) {
                 Timer::new(RECEIVE_PAUSE).await;
             }
         }
-        glommio::yield_if_needed().await;
+        runtime::yield_if_needed().await;
     }
 }
 

@@ -5,15 +5,14 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::rc::Rc;
 use std::time::Duration;
 
-use glommio::net::TcpStream;
-
 use super::connection::{Broken, Connection};
 use super::frame;
 use super::hello::{Answer, Hello, Purpose};
 use super::{HELLO_TIMEOUT, Local};
 use crate::rpc::lookup;
 use crate::rpc::stream::Stream;
-use crate::rpc::wait::within;
+use crate::runtime::TcpStream;
+use crate::runtime::wait::within;
 use crate::types::{Format, NodeId};
 
 /// The time limit for connecting to one address.
@@ -72,8 +71,7 @@ async fn connect(
     hello: &Hello,
     secure: impl FnOnce(TcpStream) -> Stream,
 ) -> Result<Rc<Connection>, Broken> {
-    let connecting = TcpStream::connect_timeout(addr, CONNECT_TIMEOUT).await;
-    let socket = connecting.map_err(|error| Broken::Connect(error.into()))?;
+    let socket = TcpStream::connect(addr, CONNECT_TIMEOUT).await.map_err(Broken::Connect)?;
     let connection = Connection::new(secure(socket))?;
     let answered = within(HELLO_TIMEOUT, shake_hands(&connection, hello)).await;
     answered.unwrap_or(Err(Broken::TimedOut(HELLO_TIMEOUT)))?;

@@ -25,7 +25,7 @@ use super::dial::{call, resolve};
 use super::hello::Purpose;
 use super::outbox::{Outbox, Pushed};
 use super::retry::{Backoff, FailureLog};
-use crate::rpc::wait::{Signal, within};
+use crate::runtime::wait::{Signal, within};
 use crate::types::NodeId;
 
 /// The time that a removed link has to send its queued messages.

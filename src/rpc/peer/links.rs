@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::BytesMut;
-use glommio::Task;
 
 use super::link::Link;
 use super::{Local, spawn_later};
+use crate::runtime::Task;
 use crate::types::NodeId;
 
 /// All outgoing links of this server.

@@ -35,13 +35,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
-use futures_lite::future::yield_now;
-use glommio::Task;
-use glommio::net::{TcpListener, UdpSocket};
 use thiserror::Error;
 
 use crate::rpc::credentials::Credentials;
-use crate::rpc::wait;
+use crate::runtime::{self, Priority, Task, TcpListener, UdpSocket, wait};
 use crate::types::{ClusterId, Format, NodeId};
 
 mod acceptor;
@@ -176,7 +173,7 @@ struct Local {
 }
 
 impl PeerTransport {
-    /// Binds the port and starts to serve it. Must be called on a glommio executor.
+    /// Binds the port and starts to serve it. Must be called on an executor.
     ///
     /// # Errors
     /// When the port is in use or the address cannot be bound.
@@ -303,13 +300,10 @@ impl PeerTransport {
     }
 }
 
-/// Spawns a task that starts after the caller has returned. glommio would start it at once, and the
-/// task could then call back into the caller of the transport.
+/// Spawns a task that starts after the caller has returned. A task that starts at once could call
+/// back into the caller of the transport.
 fn spawn_later(task: impl Future<Output = ()> + 'static) -> Task<()> {
-    glommio::spawn_local(async move {
-        yield_now().await;
-        task.await;
-    })
+    runtime::spawn_at(Priority::Consensus, task)
 }
 
 /// Binds both sockets to one address, after checking that no other process uses it.
@@ -318,13 +312,7 @@ fn bind(addr: SocketAddr) -> Result<(TcpListener, UdpSocket, SocketAddr), PeerEr
         refuse_if_taken("tcp", addr, port::is_tcp_taken(addr))?;
         refuse_if_taken("udp", addr, port::is_udp_taken(addr))?;
     }
-    let cannot = |protocol| {
-        move |error: glommio::GlommioError<()>| PeerError::Bind {
-            protocol,
-            addr,
-            source: error.into(),
-        }
-    };
+    let cannot = |protocol| move |source| PeerError::Bind { protocol, addr, source };
     let listener = TcpListener::bind(addr).map_err(cannot("tcp"))?;
     let bound = listener.local_addr().map_err(cannot("tcp"))?;
     let socket = UdpSocket::bind(bound).map_err(cannot("udp"))?;

@@ -17,7 +17,7 @@ use futures_lite::future::yield_now;
 
 use super::connection::{Broken, Connection};
 use super::frame::{self, KEEPALIVE};
-use crate::rpc::wait::Signal;
+use crate::runtime::wait::Signal;
 
 /// The most bytes that wait for a slow peer before messages are dropped. A message that finds fewer
 /// is queued whole, so the buffers hold at most this and one frame.

@@ -1,4 +1,4 @@
-//! Executes the ops of the `storage` module on io_uring, and reads a data directory at startup.
+//! Executes the ops of the `storage` module, and reads a data directory at startup.
 //!
 //! # Durable writes
 //! Files whose blocks are acknowledged one by one (segments, term and vote, identity) are opened
@@ -18,22 +18,16 @@
 //! core that started it, and 4 KiB then took 287-3970 us in the median against 127-171. mökv is not
 //! tuned for that case.
 //!
-//! glommio sends direct I/O to a polled ring if a trial read of the executor's first file succeeds
-//! there. The read of a new file always succeeds, because the file is empty, even if the device
-//! cannot poll. The executor would then never sleep while a write is in flight. `GlommioDisk::open`
-//! prevents this.
-//!
 //! # Failures
 //! Every result is checked, also for short writes: on a full disk a direct write may be short while
 //! a later sync reports success. After a failed op the server stops, unless the disk is full and
 //! the op can wait for room. Nothing else is retried: the effect of the failed op is unknown, so
 //! the server recovers from the disk.
 
-mod glommio_disk;
-mod open_file;
+mod data_dir;
 mod std_disk;
 
-pub(super) use glommio_disk::{GlommioDisk, may_retry};
+pub(super) use data_dir::{DataDir, free_bytes, may_retry};
 pub(super) use std_disk::StdDisk;
 
 #[cfg(test)]

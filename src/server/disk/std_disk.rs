@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FallocateFlags, fallocate};
 
-use super::glommio_disk::is_durable;
+use super::data_dir::is_durable;
 use crate::storage::{Disk, FileName};
 
 /// A data directory, read with blocking calls.

@@ -1,14 +1,14 @@
 //! Tests the disk on a real executor, in a temporary directory.
 
+use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
 
 use bytes::Bytes;
-use glommio::LocalExecutorBuilder;
 
-use super::open_file::Transfer;
-use super::{GlommioDisk, StdDisk};
+use super::{DataDir, StdDisk};
 use crate::proto::mvccpb::KeyValue;
+use crate::runtime::{self, Io};
 use crate::storage::{
     DiskOp, FileName, Identity, Recovered, SnapshotEncoder, SnapshotSource, Storage, read_snapshot,
 };
@@ -20,10 +20,8 @@ use crate::types::{
 /// Small, so that a test fills several segments quickly.
 const SEGMENT_BYTES: u64 = 64 << 10;
 
-fn on_executor<F: Future<Output = ()> + 'static>(test: impl FnOnce() -> F + Send + 'static) {
-    let builder = LocalExecutorBuilder::default().io_memory(1 << 20);
-    let handle = builder.spawn(test).expect("an executor");
-    handle.join().expect("the executor ends");
+fn on_executor<F: Future<Output = ()>>(test: impl FnOnce() -> F) {
+    runtime::block_on(Io::Auto, test()).expect("an executor");
 }
 
 fn recover(dir: &Path) -> Recovered {
@@ -43,14 +41,15 @@ fn entries(range: std::ops::Range<u64>, term: u64) -> Vec<Entry> {
     range.map(entry).collect()
 }
 
-async fn run(disk: &GlommioDisk, ops: Vec<DiskOp>) {
+async fn run(disk: &DataDir, ops: Vec<DiskOp>) {
     for op in &ops {
         disk.execute(op).await.expect("the disk works");
+        disk.verify_files().await.expect("the server's own changes are no loss");
     }
 }
 
 /// Fills several segments of a log, takes a snapshot, truncates the log, and reads everything back.
-async fn live_and_restart(disk: GlommioDisk, dir: &Path) {
+async fn live_and_restart(disk: DataDir, dir: &Path) {
     let identity = Identity { node: NodeId(7), cluster: Some(ClusterId(3)) };
     let (mut storage, ops) = Storage::create(identity, SEGMENT_BYTES);
     run(&disk, ops).await;
@@ -101,7 +100,7 @@ async fn live_and_restart(disk: GlommioDisk, dir: &Path) {
 fn what_was_written_is_read_back_after_a_restart() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     on_executor(move || async move {
-        let disk = GlommioDisk::open(dir.path()).await.expect("a disk");
+        let disk = DataDir::open(dir.path()).expect("a disk");
         live_and_restart(disk, dir.path()).await;
     });
 }
@@ -110,25 +109,45 @@ fn what_was_written_is_read_back_after_a_restart() {
 fn the_disk_works_on_tmpfs() {
     let Ok(dir) = tempfile::tempdir_in("/dev/shm") else { return };
     on_executor(move || async move {
-        let disk = GlommioDisk::open(dir.path()).await.expect("a disk");
+        let disk = DataDir::open(dir.path()).expect("a disk");
         live_and_restart(disk, dir.path()).await;
     });
 }
 
 #[test]
-fn the_disk_works_without_direct_io() {
+fn the_disk_works_on_epoll() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    on_executor(move || async move {
-        let disk = GlommioDisk::with_transfer(dir.path(), Transfer::Buffered).expect("a disk");
-        live_and_restart(disk, dir.path()).await;
-    });
+    let disk = DataDir::open(dir.path()).expect("a disk");
+    runtime::block_on(Io::Epoll, live_and_restart(disk, dir.path())).expect("an executor");
+}
+
+#[test]
+fn a_file_that_is_deleted_emptied_or_replaced_is_noticed() {
+    let damages: [fn(&Path) -> std::io::Result<()>; 3] = [
+        |path| fs::remove_file(path),
+        |path| fs::write(path, ""),
+        |path| fs::remove_file(path).and_then(|()| fs::write(path, "another file")),
+    ];
+    for damage in damages {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        on_executor(async || {
+            let disk = DataDir::open(dir.path()).expect("a disk");
+            let identity = Identity { node: NodeId(7), cluster: None };
+            let (mut storage, ops) = Storage::create(identity, SEGMENT_BYTES);
+            run(&disk, ops).await;
+            run(&disk, storage.append(Some(HardState { term: Term(1), vote: None }), &[])).await;
+            damage(&dir.path().join("hard-state")).expect("the file exists");
+            let error = disk.verify_files().await.expect_err("the file is gone").to_string();
+            assert!(error.contains("hard-state was deleted, moved or replaced"), "{error}");
+        });
+    }
 }
 
 #[test]
 fn empty_and_large_files_can_be_removed() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     on_executor(move || async move {
-        let disk = GlommioDisk::open(dir.path()).await.expect("a disk");
+        let disk = DataDir::open(dir.path()).expect("a disk");
         for (number, len_bytes) in [(1, 0), (2, 40 << 20)] {
             let file = FileName::Spare(number);
             let create = DiskOp::Create { file, len_bytes };
@@ -143,7 +162,7 @@ fn empty_and_large_files_can_be_removed() {
 fn the_error_of_a_failed_op_names_the_file() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     on_executor(move || async move {
-        let disk = GlommioDisk::open(dir.path()).await.expect("a disk");
+        let disk = DataDir::open(dir.path()).expect("a disk");
         let file = FileName::Spare(1);
         let error =
             disk.execute(&DiskOp::Remove { file }).await.expect_err("there is no such file");
@@ -156,7 +175,7 @@ fn the_error_of_a_failed_op_names_the_file() {
 fn a_file_too_large_for_the_disk_is_not_created_and_can_be_retried() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     on_executor(move || async move {
-        let disk = GlommioDisk::open(dir.path()).await.expect("a disk");
+        let disk = DataDir::open(dir.path()).expect("a disk");
         let file = FileName::Spare(1);
         let too_large = DiskOp::Create { file, len_bytes: 1 << 62 };
         let error = disk.execute(&too_large).await.expect_err("no disk is that large");
@@ -172,7 +191,7 @@ fn a_file_too_large_for_the_disk_is_not_created_and_can_be_retried() {
 fn a_failed_read_does_not_poison_the_disk() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     on_executor(move || async move {
-        let disk = GlommioDisk::open(dir.path()).await.expect("a disk");
+        let disk = DataDir::open(dir.path()).expect("a disk");
         let gone = disk.read_at(FileName::Snapshot(Index(1)), 0, 4096).await;
         assert_eq!(gone.expect_err("there is no such file").kind(), ErrorKind::NotFound);
         run(&disk, vec![DiskOp::SyncDir]).await;

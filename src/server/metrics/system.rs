@@ -10,6 +10,7 @@ use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
 
 use super::Metrics;
+use crate::server::logging;
 
 impl Metrics {
     pub(super) fn set_start_time(&self) {
@@ -19,6 +20,7 @@ impl Metrics {
 
     /// Updates the metrics of the system. If a measurement fails, the last value remains.
     pub(super) fn measure_system(&self) {
+        self.mokv_log_lines_dropped_total.inc_by(logging::take_dropped_lines());
         let cpu = clock_gettime(ClockId::ProcessCPUTime);
         let cpu_seconds = cpu.tv_sec as f64 + cpu.tv_nsec as f64 / 1e9;
         let counted = &self.process_cpu_seconds_total;

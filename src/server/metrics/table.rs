@@ -146,6 +146,8 @@ metrics! {
     mokv_disk_size_bytes: IntGauge,
     /// Space available to this server on the data directory's filesystem
     mokv_disk_available_bytes: IntGauge,
+    /// Log lines that were dropped because stderr was closed, full or too slow.
+    mokv_log_lines_dropped_total: IntCounter,
 
     /// Known servers, this one included, by state
     mokv_gossip_members: IntGaugeVec["state"],

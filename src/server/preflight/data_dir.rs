@@ -11,6 +11,7 @@ use std::time::Duration;
 use rustix::fs::{Access, access, statfs};
 
 use super::{Check, retry};
+use crate::server::disk;
 
 const NAME: &str = "data directory";
 const LOCK_FILE: &str = "LOCK";
@@ -51,9 +52,14 @@ pub fn lock(dir: &Path) -> Result<File, Check> {
 
 /// Checks `dir` without creating it: the right user could not use a directory of the wrong user.
 pub(super) fn check(dir: &Path) -> [Check; 2] {
-    // If no part of a relative path exists, it starts in the working directory.
-    let existing = dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
+    let existing = closest_existing(dir);
     [check_usable(dir, existing), check_room(existing)]
+}
+
+/// Returns `dir` or its closest existing ancestor.
+pub(super) fn closest_existing(dir: &Path) -> &Path {
+    // If no part of a relative path exists, it starts in the working directory.
+    dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."))
 }
 
 /// Checks that `dir` can be used. `existing` is `dir` or its closest existing ancestor.
@@ -90,7 +96,6 @@ fn check_room(dir: &Path) -> Check {
             return Check::warn(NAME, cause, "see whether the disk is healthy");
         }
     };
-    let free_bytes = space.f_bavail * u64::try_from(space.f_bsize).unwrap_or(0);
     if VOLATILE_FILE_SYSTEMS.contains(&space.f_type) {
         return Check::warn(
             NAME,
@@ -98,6 +103,9 @@ fn check_room(dir: &Path) -> Check {
             "choose a --data-dir on a disk",
         );
     }
+    let Some(free_bytes) = disk::free_bytes(dir) else {
+        return Check::ok(NAME, "the filesystem reports no size");
+    };
     let free_mib = free_bytes >> 20;
     if free_bytes < COMFORTABLE_BYTES {
         return Check::warn(

@@ -3,16 +3,14 @@
 use std::fs::read_to_string;
 use std::io;
 
-use io_uring::IoUring;
 use rustix::io::Errno;
 
 use super::Check;
+use crate::runtime;
 
-const NAME: &str = "io_uring";
+pub(super) const NAME: &str = "io_uring";
 /// The first kernel with every operation that glommio needs.
 const NEEDED_KERNEL: (u32, u32) = (5, 8);
-/// The size of the temporary ring.
-const RING_ENTRIES: u32 = 8;
 
 pub(super) fn check() -> Check {
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
@@ -21,7 +19,7 @@ pub(super) fn check() -> Check {
         let fix = format!("run Linux {major}.{minor} or newer");
         return Check::fail(NAME, format!("Linux {release} is too old"), fix);
     }
-    let Err(error) = IoUring::new(RING_ENTRIES) else {
+    let Err(error) = runtime::probe_uring() else {
         return Check::ok(NAME, format!("usable, Linux {release}"));
     };
     // 0 permits all processes, 1 only some, 2 none. The file exists since Linux 6.6.

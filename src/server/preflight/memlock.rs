@@ -4,7 +4,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::Check;
 
-const NAME: &str = "memlock";
+pub(super) const NAME: &str = "memlock";
 /// The limit per executor. glommio refuses to run with less than this, even as root.
 const KIB_PER_EXECUTOR: u64 = 512;
 

@@ -12,6 +12,7 @@ use super::super::{
 };
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::replica::{self, Role, ServerView};
+use crate::runtime;
 use crate::store::{Effect, Item, Version};
 use crate::types::{ClusterId, Command, Index, NodeId, Revision, Term};
 
@@ -129,7 +130,7 @@ impl TestBackend {
         let (endless, broken) = (has(ENDLESS), has(BROKEN));
         let (sender, receiver) = stream_channel();
         let counters = Rc::clone(&self.counters);
-        glommio::spawn_local(async move {
+        runtime::spawn(async move {
             if produce(&sender, &items, endless, broken, &counters).await.is_none() {
                 counters.lists_cancelled.set(counters.lists_cancelled.get() + 1);
             }

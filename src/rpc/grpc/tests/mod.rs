@@ -15,11 +15,10 @@ use std::future::Future;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use futures_lite::future::yield_now;
-use glommio::net::TcpListener;
-use glommio::{ExecutorJoinHandle, LocalExecutorBuilder, Placement};
 use tokio::sync::oneshot;
 
 use super::{Limits, serve};
@@ -28,6 +27,7 @@ use census::{Census, Told};
 use client::Client;
 
 use crate::rpc::credentials::Credentials;
+use crate::runtime::{self, Io, TcpListener};
 
 /// The time after which a test counts as hung.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -36,7 +36,7 @@ const PATIENCE: Duration = Duration::from_secs(20);
 struct Server {
     addr: SocketAddr,
     stop: oneshot::Sender<()>,
-    executor: ExecutorJoinHandle<Told>,
+    executor: JoinHandle<Told>,
 }
 
 impl Server {
@@ -48,24 +48,20 @@ impl Server {
     fn start_with(limits: Limits, wakes: usize, credentials: Option<Arc<Credentials>>) -> Server {
         let (stop, stopped) = oneshot::channel();
         let (bound, addr) = std::sync::mpsc::channel();
-        let executor = LocalExecutorBuilder::new(Placement::Unbound)
-            .io_memory(1 << 20)
-            .spawn(move || async move {
-                let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-                bound.send(listener.local_addr().unwrap()).unwrap();
-                let stopped = async {
-                    for _ in 0..wakes {
-                        yield_now().await;
-                    }
-                    let _ = stopped.await;
-                };
-                let (backend, census) =
-                    (Rc::new(TestBackend::default()), Rc::new(Census::default()));
-                serve(listener, backend, Rc::clone(&census) as _, credentials, limits, stopped)
-                    .await;
-                census.close()
-            })
-            .expect("the test machine has io_uring");
+        let main = async move || {
+            let listener = TcpListener::bind(([127, 0, 0, 1], 0).into()).expect("a free port");
+            bound.send(listener.local_addr().unwrap()).unwrap();
+            let stopped = async {
+                for _ in 0..wakes {
+                    yield_now().await;
+                }
+                let _ = stopped.await;
+            };
+            let (backend, census) = (Rc::new(TestBackend::default()), Rc::new(Census::default()));
+            serve(listener, backend, Rc::clone(&census) as _, credentials, limits, stopped).await;
+            census.close()
+        };
+        let executor = thread::spawn(|| runtime::block_on(Io::Auto, main()).expect("an executor"));
         Server { addr: addr.recv().unwrap(), stop, executor }
     }
 

@@ -3,10 +3,10 @@
 use bytes::Buf;
 use futures_lite::future::or;
 use futures_lite::io::{self, AsyncReadExt, AsyncWriteExt};
-use glommio::net::TcpStream;
 
 use super::*;
 use crate::prng::Prng;
+use crate::runtime::{self, TcpStream};
 
 #[test]
 fn messages_of_all_sizes_arrive_whole_and_in_order() {
@@ -40,7 +40,7 @@ fn each_direction_has_a_link_of_its_own() {
 #[test]
 fn messages_of_one_turn_leave_in_one_write() {
     run(async {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let listener = TcpListener::bind(([127, 0, 0, 1], 0).into()).expect("a free port");
         let a = Node::member(A);
         a.transport.set_peer(B, listener.local_addr().expect("it is bound").to_string());
         let mut stream = listener.accept().await.expect("a dialer comes");
@@ -84,7 +84,7 @@ fn a_link_recovers_after_a_restart_of_the_peer_without_old_messages() {
 /// Forwards one connection, and cuts it after `cut_bytes` from the dialer.
 async fn pass_on(listener: &TcpListener, to: SocketAddr, cut_bytes: u64) {
     let dialer = listener.accept().await.expect("a dialer comes");
-    let acceptor = TcpStream::connect(to).await.expect("it listens");
+    let acceptor = TcpStream::connect(to, DEADLINE).await.expect("it listens");
     let ((from_dialer, to_dialer), (from_acceptor, to_acceptor)) =
         (io::split(dialer), io::split(acceptor));
     let there = io::copy(from_dialer.take(cut_bytes), to_acceptor);
@@ -96,11 +96,11 @@ async fn pass_on(listener: &TcpListener, to: SocketAddr, cut_bytes: u64) {
 fn a_cut_connection_loses_messages_but_never_damages_or_reorders_them() {
     run(async {
         let (a, b) = (Node::member(A), Node::member(B));
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let listener = TcpListener::bind(([127, 0, 0, 1], 0).into()).expect("a free port");
         a.transport.set_peer(B, listener.local_addr().expect("it is bound").to_string());
         let cutter = {
             let to = b.addr();
-            glommio::spawn_local(async move {
+            runtime::spawn(async move {
                 let mut prng = Prng::new(4);
                 for _ in 0..5 {
                     pass_on(&listener, to, 40 + prng.below(200_000)).await;
@@ -152,7 +152,7 @@ fn a_link_comes_up_once_both_ends_have_joined_the_cluster() {
 #[test]
 fn a_peer_that_does_not_read_uses_bounded_memory_and_does_not_block_others() {
     run(async {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let listener = TcpListener::bind(([127, 0, 0, 1], 0).into()).expect("a free port");
         let (a, c) = (Node::member(A), Node::member(C));
         a.transport.set_peer(B, listener.local_addr().expect("it is bound").to_string());
         let _never_read = accept_by_hand(&listener, B).await;

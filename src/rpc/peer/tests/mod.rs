@@ -3,14 +3,13 @@
 use std::time::Instant;
 
 use bytes::BufMut;
-use glommio::timer::Timer;
-use glommio::{LocalExecutorBuilder, Placement};
 
 use super::connection::{Broken, Connection};
 use super::dial::call;
 use super::hello::{Answer, Hello, PROTOCOL_VERSION, Purpose};
 use super::*;
 use crate::rpc::stream::Stream;
+use crate::runtime::{self, Io, Timer};
 
 mod delivery;
 mod gossip;
@@ -134,11 +133,7 @@ impl Node {
 }
 
 fn run<T>(story: impl Future<Output = T>) -> T {
-    LocalExecutorBuilder::new(Placement::Unbound)
-        .io_memory(1 << 20)
-        .make()
-        .expect("io_uring is available")
-        .run(story)
+    runtime::block_on(Io::Auto, story).expect("an executor")
 }
 
 async fn until(what: &str, condition: impl Fn() -> bool) {

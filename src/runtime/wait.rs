@@ -6,7 +6,8 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use futures_lite::future::or;
-use glommio::timer::Timer;
+
+use super::Timer;
 
 /// A flag for one waiter. It stays raised until the waiter sees it, so no event is missed.
 #[derive(Debug, Default)]

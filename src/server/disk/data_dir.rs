@@ -1,9 +1,10 @@
-//! Executes [`DiskOp`]s with glommio.
+//! Executes [`DiskOp`]s on an executor.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::mpsc::{self, Sender};
@@ -13,8 +14,9 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use rustix::fs::{OFlags, statvfs};
 
-use super::open_file::{OpenFile, Transfer};
-use crate::storage::{BlockWrite, DiskOp, FileName};
+use super::StdDisk;
+use crate::runtime;
+use crate::storage::{BlockWrite, Disk, DiskOp, FileName};
 
 /// The most files that are kept open. The least used one is closed first, and reopened when needed.
 const MAX_OPEN_FILES: usize = 32;
@@ -27,46 +29,47 @@ const FREE_PAUSE_FACTOR: u32 = 4;
 /// The longest such pause. It is short because the space may be needed.
 const MAX_FREE_PAUSE: Duration = Duration::from_millis(50);
 
-/// A temporary file that shows at startup whether the filesystem supports direct I/O.
-const PROBE: &str = "probe.tmp";
+/// The size of one write of zeros. Between two writes the executor does other work.
+const ZERO_CHUNK_BYTES: usize = 256 << 10;
 
 /// The data directory of one server. Only one executor writes it.
-pub(crate) struct GlommioDisk {
+pub(crate) struct DataDir {
     dir: PathBuf,
-    transfer: Transfer,
-    open: RefCell<BTreeMap<FileName, Rc<OpenFile>>>,
+    /// The files that a restart needs, except those that an op is changing.
+    needed: RefCell<BTreeSet<FileName>>,
+    open: RefCell<BTreeMap<FileName, Rc<runtime::File>>>,
     /// Passes removed files to the thread that frees their blocks.
     removed: Sender<File>,
 }
 
-impl GlommioDisk {
-    /// Opens the existing directory `dir` and detects whether its filesystem supports direct I/O.
+impl DataDir {
+    /// Opens the existing directory `dir`.
     ///
     /// # Errors
-    /// When a file cannot be created there.
-    pub(crate) async fn open(dir: &Path) -> io::Result<GlommioDisk> {
-        let probe = dir.join(PROBE);
-        // glommio reads from an executor's first direct file to decide whether to poll the device,
-        // and a polling executor never sleeps. The read succeeds on any empty file, but fails on
-        // one that is open for writing only. Nothing is written, because a server must start on a
-        // full disk to free space.
-        let mut options = glommio::io::OpenOptions::new();
-        options.write(true).create(true).truncate(true).mode(0o600);
-        let transfer = match options.dma_open(&probe).await.map_err(io::Error::from) {
-            Ok(_) => Transfer::Direct,
-            Err(error) if error.kind() == ErrorKind::InvalidInput => {
-                tracing::warn!(dir = %dir.display(), "no direct I/O here: using the page cache");
-                Transfer::Buffered
-            }
-            Err(error) => return Err(failed("create", &probe)(error)),
-        };
-        glommio::io::remove(&probe).await.map_err(|e| failed("remove", &probe)(e.into()))?;
-        GlommioDisk::with_transfer(dir, transfer)
+    /// When it cannot be read.
+    pub(crate) fn open(dir: &Path) -> io::Result<DataDir> {
+        let names = StdDisk::new(dir).list().map_err(failed("list", dir))?;
+        let needed = names.iter().filter_map(|name| FileName::parse(name)).filter(is_needed);
+        let needed = RefCell::new(needed.collect());
+        let removed = start_freeing().map_err(failed("start a thread for", dir))?;
+        Ok(DataDir { dir: dir.to_owned(), needed, open: RefCell::default(), removed })
     }
 
-    pub(super) fn with_transfer(dir: &Path, transfer: Transfer) -> io::Result<GlommioDisk> {
-        let removed = start_freeing().map_err(failed("start a thread for", dir))?;
-        Ok(GlommioDisk { dir: dir.to_owned(), transfer, open: RefCell::default(), removed })
+    /// Checks that a restart would find the files that this server has written.
+    ///
+    /// # Errors
+    /// When another program has deleted, emptied, moved or replaced one.
+    pub(crate) async fn verify_files(&self) -> io::Result<()> {
+        let expected = |file: &FileName| (*file, self.path(*file), self.id(*file));
+        let files: Vec<_> = self.needed.borrow().iter().map(expected).collect();
+        let find = || files.into_iter().find(|(_, path, id)| is_gone(path, *id));
+        let Some((file, path, id)) = runtime::unblock(find).await else { return Ok(()) };
+        // An op may have changed the file meanwhile. None can during this second look.
+        if !self.needed.borrow().contains(&file) || id != self.id(file) || !is_gone(&path, id) {
+            return Ok(());
+        }
+        let path = path.display();
+        Err(io::Error::other(format!("{path} was deleted, moved or replaced while the server ran")))
     }
 
     /// Executes `op`. Several ops may be in flight at once, as `storage` says.
@@ -109,18 +112,18 @@ impl GlommioDisk {
     async fn create(&self, file: FileName, len_bytes: u64) -> io::Result<()> {
         let path = self.path(file);
         // Checked first: filling the disk could prevent a snapshot, which would free space.
-        let free_bytes = statvfs(&self.dir).map(|disk| disk.f_bavail * disk.f_frsize);
-        if free_bytes.is_ok_and(|free_bytes| free_bytes < len_bytes) {
+        if free_bytes(&self.dir).is_some_and(|free_bytes| free_bytes < len_bytes) {
             return Err(failed("create", &path)(io::ErrorKind::StorageFull.into()));
         }
-        let made = OpenFile::open(&path, OFlags::CREATE | OFlags::TRUNC, self.transfer).await;
+        self.forget(&[file]);
+        let made = runtime::File::open(&path, OFlags::CREATE | OFlags::TRUNC).await;
         let made = made.map_err(failed("create", &path))?;
-        if let Err(error) = made.zero(len_bytes).await {
+        if let Err(error) = zero(&made, len_bytes).await {
             drop(made);
             self.remove(file).await?;
             return Err(failed("fill", &path)(error));
         }
-        self.forget(&[file]);
+        self.remember(file);
         if !is_durable(&file) {
             self.keep_open(file, Rc::new(made));
         }
@@ -140,12 +143,16 @@ impl GlommioDisk {
 
     async fn rename(&self, from: FileName, to: FileName) -> io::Result<()> {
         self.forget(&[from, to]);
-        let renamed = glommio::io::rename(self.path(from), self.path(to)).await;
-        renamed.map_err(|error| failed("rename", &self.path(from))(error.into()))
+        let paths = (self.path(from), self.path(to));
+        let renamed = runtime::unblock(|| fs::rename(paths.0, paths.1)).await;
+        renamed.map_err(failed("rename", &self.path(from)))?;
+        self.remember(to);
+        Ok(())
     }
 
     async fn remove(&self, file: FileName) -> io::Result<()> {
         let path = self.path(file);
+        self.needed.borrow_mut().remove(&file);
         let unlink = {
             let path = path.clone();
             move || {
@@ -154,7 +161,7 @@ impl GlommioDisk {
                 io::Result::Ok(open)
             }
         };
-        let removed = glommio::executor().spawn_blocking(unlink).await;
+        let removed = runtime::unblock(unlink).await;
         self.forget(&[file]);
         let removed = removed.map_err(failed("remove", &path))?;
         self.removed.send(removed).expect("the thread runs as long as the disk is there");
@@ -162,28 +169,27 @@ impl GlommioDisk {
     }
 
     async fn sync_dir(&self) -> io::Result<()> {
-        // `fdatasync`, which glommio has for directories, does not cover a new name on every
-        // filesystem. `fsync` blocks, so another thread calls it.
+        // `fdatasync` does not cover a new name on every filesystem.
         let dir = self.dir.clone();
-        let synced = glommio::executor().spawn_blocking(move || File::open(dir)?.sync_all()).await;
+        let synced = runtime::unblock(move || File::open(dir)?.sync_all()).await;
         synced.map_err(failed("sync", &self.dir))
     }
 
     /// Returns the open file. Opens it if necessary.
-    async fn opened(&self, file: FileName) -> io::Result<Rc<OpenFile>> {
+    async fn opened(&self, file: FileName) -> io::Result<Rc<runtime::File>> {
         if let Some(open) = self.open.borrow().get(&file) {
             return Ok(Rc::clone(open));
         }
         let path = self.path(file);
         // With `O_DSYNC`, a write completes when it is durable.
         let flags = if is_durable(&file) { OFlags::DSYNC } else { OFlags::empty() };
-        let open = OpenFile::open(&path, flags, self.transfer).await;
+        let open = runtime::File::open(&path, flags).await;
         let open = Rc::new(open.map_err(failed("open", &path))?);
         self.keep_open(file, Rc::clone(&open));
         Ok(open)
     }
 
-    fn keep_open(&self, file: FileName, open: Rc<OpenFile>) {
+    fn keep_open(&self, file: FileName, open: Rc<runtime::File>) {
         let mut files = self.open.borrow_mut();
         if files.len() >= MAX_OPEN_FILES {
             // The smallest name is used least: records that seldom change, then old segments.
@@ -196,11 +202,52 @@ impl GlommioDisk {
         let mut open = self.open.borrow_mut();
         for file in files {
             open.remove(file);
+            self.needed.borrow_mut().remove(file);
         }
+    }
+
+    /// Notes that the name `file` stands for a new file.
+    fn remember(&self, file: FileName) {
+        self.open.borrow_mut().remove(&file);
+        self.needed.borrow_mut().extend(Some(file).filter(is_needed));
+    }
+
+    /// Returns the device and inode of an open file. Some filesystems renumber closed ones.
+    fn id(&self, file: FileName) -> Option<(u64, u64)> {
+        self.open.borrow().get(&file).map(|open| open.id)
     }
 
     fn path(&self, file: FileName) -> PathBuf {
         self.dir.join(file.to_string())
+    }
+}
+
+/// Returns the free space at `dir`, or `None` if its filesystem reports no size, as ramfs does.
+pub(crate) fn free_bytes(dir: &Path) -> Option<u64> {
+    let disk = statvfs(dir).ok().filter(|disk| disk.f_blocks > 0)?;
+    Some(disk.f_bavail.saturating_mul(disk.f_frsize))
+}
+
+/// Writes zeros from the start of the file to `len_bytes`.
+async fn zero(file: &runtime::File, len_bytes: u64) -> io::Result<()> {
+    for offset in (0..len_bytes).step_by(ZERO_CHUNK_BYTES) {
+        file.write(offset, &[], ZERO_CHUNK_BYTES.min((len_bytes - offset) as usize)).await?;
+    }
+    Ok(())
+}
+
+fn is_needed(file: &FileName) -> bool {
+    is_durable(file) || matches!(file, FileName::Snapshot(_))
+}
+
+/// Returns whether `path` is missing, empty, or another file than `id`.
+fn is_gone(path: &Path, id: Option<(u64, u64)>) -> bool {
+    match fs::metadata(path) {
+        Ok(found) => found.len() == 0 || id.is_some_and(|id| id != (found.dev(), found.ino())),
+        Err(error) => matches!(
+            error.kind(),
+            ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::StaleNetworkFileHandle
+        ),
     }
 }
 

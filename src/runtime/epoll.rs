@@ -1,0 +1,137 @@
+//! The epoll back end: tokio's sockets, timers and blocking threads, under a scheduler with
+//! priorities.
+//!
+//! tokio runs tasks in the order of their wakes, so a heartbeat would wait for thousands of
+//! connections. Here each priority has a run queue. One tokio task serves the queues in rounds,
+//! each until it is empty or has used its time slice.
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::{Poll, Waker};
+use std::time::{Duration, Instant};
+use std::{io, panic};
+
+use async_task::{Runnable, Task};
+use futures_lite::future::or;
+
+use super::{DISK_THREADS, Priority};
+
+/// The time slice of a run queue, for each of its CPU shares.
+const SLICE_PER_SHARE: Duration = Duration::from_micros(15);
+/// No further round begins after this time before the scheduler has looked for new I/O.
+const IO_INTERVAL: Duration = Duration::from_millis(1);
+
+thread_local! {
+    static SCHEDULER: RefCell<Option<Arc<Scheduler>>> = const { RefCell::new(None) };
+    /// The priority of the running task, and the end of its queue's time slice.
+    static SLICE: Cell<Option<(Priority, Instant)>> = const { Cell::new(None) };
+}
+
+/// Has a lock because other threads wake tasks, too.
+#[derive(Default)]
+struct Scheduler(Mutex<Queues>);
+
+#[derive(Default)]
+struct Queues {
+    runnable: [VecDeque<Runnable>; Priority::ALL.len()],
+    /// Set while the scheduler waits for a task.
+    idle: Option<Waker>,
+}
+
+pub(super) fn run<T>(main: impl Future<Output = T>) -> io::Result<T> {
+    let tokio = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .max_blocking_threads(DISK_THREADS)
+        .thread_name("mokv-disk")
+        .build()?;
+    let scheduler = Arc::new(Scheduler::default());
+    SCHEDULER.set(Some(Arc::clone(&scheduler)));
+    // The time slices replace tokio's budget of operations.
+    let scheduling = tokio.spawn(tokio::task::unconstrained(scheduler.run()));
+    let panicked = async {
+        let error = scheduling.await.expect_err("only a panic ends the scheduler");
+        panic::resume_unwind(error.into_panic())
+    };
+    let output = tokio.block_on(or(main, panicked));
+    SCHEDULER.set(None);
+    Ok(output)
+}
+
+/// Returns whether this thread's executor has this back end.
+pub(super) fn is_current() -> bool {
+    SCHEDULER.with_borrow(Option::is_some)
+}
+
+/// Returns the priority of the running task.
+pub(super) fn priority() -> Priority {
+    SLICE.get().map_or(Priority::Consensus, |(priority, _)| priority)
+}
+
+pub(super) fn is_slice_over() -> bool {
+    SLICE.get().is_some_and(|(_, end)| Instant::now() >= end)
+}
+
+pub(super) fn spawn<T: 'static>(
+    priority: Priority,
+    future: impl Future<Output = T> + 'static,
+) -> Task<T> {
+    let scheduler = SCHEDULER.with_borrow(Clone::clone).expect("this thread is an executor");
+    let (runnable, task) = async_task::spawn_local(future, move |runnable| {
+        let mut queues = scheduler.queues();
+        queues.runnable[priority as usize].push_back(runnable);
+        let idle = queues.idle.take();
+        drop(queues);
+        idle.into_iter().for_each(Waker::wake);
+    });
+    runnable.schedule();
+    task
+}
+
+impl Scheduler {
+    async fn run(self: Arc<Self>) {
+        let mut polled_at = Instant::now();
+        loop {
+            if self.wait_for_tasks().await {
+                polled_at = Instant::now();
+            } else if polled_at.elapsed() >= IO_INTERVAL {
+                // tokio polls sockets and timers before it resumes a task that has yielded.
+                tokio::task::yield_now().await;
+                polled_at = Instant::now();
+            }
+            Priority::ALL.into_iter().for_each(|priority| self.run_slice(priority));
+        }
+    }
+
+    /// Waits until a task can run. Returns whether it had to wait.
+    async fn wait_for_tasks(&self) -> bool {
+        let mut has_waited = false;
+        poll_fn(|cx| {
+            let mut queues = self.queues();
+            if !queues.runnable.iter().all(VecDeque::is_empty) {
+                return Poll::Ready(has_waited);
+            }
+            has_waited = true;
+            queues.idle = Some(cx.waker().clone());
+            Poll::Pending
+        })
+        .await
+    }
+
+    fn run_slice(&self, priority: Priority) {
+        let next = || self.queues().runnable[priority as usize].pop_front();
+        SLICE.set(Some((priority, Instant::now() + SLICE_PER_SHARE * priority.shares().into())));
+        while let Some(runnable) = next() {
+            runnable.run();
+            if is_slice_over() {
+                break;
+            }
+        }
+        SLICE.set(None);
+    }
+
+    fn queues(&self) -> MutexGuard<'_, Queues> {
+        self.0.lock().expect("no task runs under this lock")
+    }
+}

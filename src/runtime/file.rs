@@ -1,0 +1,120 @@
+//! Reads and writes one open file, with direct I/O if its filesystem and device support it.
+
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::path::Path;
+use std::sync::{Arc, Once};
+use std::{fs, io};
+
+use bytes::{Buf, Bytes, BytesMut};
+use glommio::io::DmaFile;
+use rustix::fs::{AtFlags, OFlags, StatxFlags, fcntl_setfl, statx};
+
+use super::{epoll, unblock, uring};
+
+/// The alignment of the address, offset and length of every transfer.
+const ALIGN_BYTES: usize = 4096;
+
+/// An open file. Both back ends open it with the same flags, so its writes are equally durable.
+pub(crate) struct File {
+    file: Arc<fs::File>,
+    /// The device and the inode.
+    pub(crate) id: (u64, u64),
+    /// Takes the writes if the executor has a ring. Otherwise a disk thread does.
+    ring: Option<DmaFile>,
+}
+
+impl File {
+    /// Opens a file for reading and writing. `flags` are added to those of `open`.
+    pub(crate) async fn open(path: &Path, flags: OFlags) -> io::Result<File> {
+        let path = path.to_owned();
+        let open = move || {
+            let mut options = fs::File::options();
+            options.read(true).write(true).mode(0o600).custom_flags(flags.bits().cast_signed());
+            let file = options.open(&path)?;
+            if !enable_direct_io(&file) {
+                static REPORTED: Once = Once::new();
+                let file = path.display();
+                REPORTED.call_once(|| tracing::warn!(%file, "no direct I/O: using the page cache"));
+            }
+            io::Result::Ok((file.metadata()?, file))
+        };
+        let (metadata, file) = unblock(open).await?;
+        let ring = if epoll::is_current() { None } else { uring::adopt(&file).await.ok() };
+        Ok(File { file: Arc::new(file), id: (metadata.dev(), metadata.ino()), ring })
+    }
+
+    /// Writes `parts`, then zeros up to `padded_bytes`. `offset` and `padded_bytes` must be
+    /// multiples of 4096. A short write is an error.
+    pub(crate) async fn write(
+        &self,
+        offset: u64,
+        parts: &[Bytes],
+        padded_bytes: usize,
+    ) -> io::Result<()> {
+        let written = match &self.ring {
+            Some(ring) => {
+                let mut buffer = ring.alloc_dma_buffer(padded_bytes);
+                gather(parts, buffer.as_bytes_mut()).fill(0);
+                ring.write_at(buffer, offset).await?
+            }
+            None => {
+                let (file, mut buffer) = (Arc::clone(&self.file), aligned_zeros(padded_bytes));
+                gather(parts, &mut buffer);
+                unblock(move || file.write_at(&buffer, offset)).await?
+            }
+        };
+        if written == padded_bytes {
+            return Ok(());
+        }
+        // A full disk cuts a write short without an error.
+        let message = format!("only {written} of {padded_bytes} bytes at {offset} were written");
+        Err(io::Error::new(io::ErrorKind::WriteZero, message))
+    }
+
+    /// Makes the file's data and length durable.
+    pub(crate) async fn sync(&self) -> io::Result<()> {
+        let file = Arc::clone(&self.file);
+        unblock(move || file.sync_data()).await
+    }
+
+    /// Reads up to `len_bytes` at any offset, fewer only at the end of the file.
+    pub(crate) async fn read_at(&self, offset: u64, len_bytes: usize) -> io::Result<Bytes> {
+        let skipped = (offset % ALIGN_BYTES as u64) as usize;
+        let file = Arc::clone(&self.file);
+        let mut buffer = aligned_zeros((skipped + len_bytes).next_multiple_of(ALIGN_BYTES));
+        unblock(move || {
+            let read = file.read_at(&mut buffer, offset - skipped as u64)?;
+            Ok(buffer.freeze().slice(skipped.min(read)..read.min(skipped + len_bytes)))
+        })
+        .await
+    }
+
+    #[cfg(test)]
+    pub(super) fn uses_ring(&self) -> bool {
+        self.ring.is_some()
+    }
+}
+
+/// Sets `O_DIRECT`, unless the kernel refuses it or reports sectors above [`ALIGN_BYTES`].
+fn enable_direct_io(file: &fs::File) -> bool {
+    // The alignments are 0 before Linux 6.1, whose sectors are never larger than a page.
+    let status = statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN);
+    let needed = status.map_or(0, |it| it.stx_dio_offset_align.max(it.stx_dio_mem_align));
+    needed as usize <= ALIGN_BYTES && fcntl_setfl(file, OFlags::DIRECT).is_ok()
+}
+
+fn aligned_zeros(len_bytes: usize) -> BytesMut {
+    let mut buffer = BytesMut::zeroed(len_bytes + ALIGN_BYTES);
+    buffer.advance(buffer.as_ptr().align_offset(ALIGN_BYTES));
+    buffer.truncate(len_bytes);
+    buffer
+}
+
+/// Copies `parts` to the front of `buffer`, and returns the rest of it.
+fn gather<'a>(parts: &[Bytes], buffer: &'a mut [u8]) -> &'a mut [u8] {
+    parts.iter().fold(buffer, |rest, part| {
+        let (now, later) = rest.split_at_mut(part.len());
+        now.copy_from_slice(part);
+        later
+    })
+}

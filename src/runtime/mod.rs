@@ -1,0 +1,67 @@
+//! Tasks, timers, sockets and files of one thread, on io_uring or on epoll.
+//!
+//! ```text
+//!              io_uring (glommio)                epoll (tokio)
+//!   tasks      task queues with CPU shares       run queues with time slices
+//!   sockets    readiness through the ring        readiness through epoll
+//!   files      direct writes through the ring    direct writes on a disk thread
+//! ```
+//!
+//! [`block_on`] turns a thread into an executor. Everything else in this module must be called on
+//! one, and uses its back end. io_uring is the tuned path. epoll serves where io_uring is denied,
+//! as in a default container.
+
+mod coop_taskrun;
+mod epoll;
+mod file;
+mod net;
+mod task;
+mod uring;
+pub(crate) mod wait;
+
+use std::io;
+use std::sync::Once;
+
+pub(crate) use file::File;
+pub use net::{TcpListener, TcpStream, UdpSocket};
+pub use task::Timer;
+pub(crate) use task::{Priority, Task, spawn, spawn_at, unblock, yield_if_needed};
+pub(crate) use uring::probe as probe_uring;
+
+/// Threads per executor for blocking calls. With several, the sync of a snapshot does not delay a
+/// write of the log.
+const DISK_THREADS: usize = 4;
+
+/// The kernel interface for sockets and files.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::Display, strum::VariantArray)]
+#[strum(serialize_all = "lowercase")]
+pub enum Io {
+    /// io_uring if the process may use it, and otherwise epoll.
+    #[default]
+    Auto,
+    /// io_uring.
+    Uring,
+    /// epoll, with threads for the disk.
+    Epoll,
+}
+
+/// Runs `main`, and the tasks that it spawns, on this thread until `main` ends.
+///
+/// # Errors
+/// When the executor cannot be created.
+pub fn block_on<T>(io: Io, main: impl Future<Output = T>) -> io::Result<T> {
+    if io != Io::Epoll {
+        match uring::executor() {
+            Ok(executor) => return Ok(uring::run(&executor, main)),
+            Err(error) if io == Io::Uring => return Err(error),
+            Err(error) => {
+                static REPORTED: Once = Once::new();
+                REPORTED.call_once(|| tracing::warn!(%error, "cannot use io_uring; using epoll"));
+            }
+        }
+    }
+    epoll::run(main)
+}
+
+#[cfg(test)]
+mod tests;

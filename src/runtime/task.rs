@@ -1,0 +1,138 @@
+//! Tasks, their priorities, and timers.
+
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures_lite::FutureExt;
+use futures_lite::future::yield_now;
+
+use super::{epoll, uring};
+
+/// A class of tasks. A busy executor divides its time among the classes, so that no load of clients
+/// delays heartbeats, votes and the disk for long.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Priority {
+    /// The replica, its disk and its peer links. The first task of an executor has this priority.
+    Consensus,
+    /// The connections of clients.
+    Clients,
+    /// Handshakes on the peer port. With TLS they are expensive, and anyone can ask for them.
+    Handshakes,
+}
+
+impl Priority {
+    pub(super) const ALL: [Priority; 3] =
+        [Priority::Consensus, Priority::Clients, Priority::Handshakes];
+
+    pub(super) fn shares(self) -> u16 {
+        match self {
+            Priority::Consensus => 1000,
+            Priority::Clients => 100,
+            Priority::Handshakes => 100,
+        }
+    }
+}
+
+/// A running task. Awaiting it returns its output.
+#[must_use = "dropping a task cancels it"]
+pub(crate) enum Task<T> {
+    Uring(glommio::Task<T>),
+    Epoll(async_task::Task<T>),
+}
+
+/// Starts a task with the priority of the caller. The task may run before this function returns.
+pub(crate) fn spawn<T: 'static>(future: impl Future<Output = T> + 'static) -> Task<T> {
+    match epoll::is_current() {
+        true => Task::Epoll(epoll::spawn(epoll::priority(), future)),
+        false => Task::Uring(glommio::spawn_local(future)),
+    }
+}
+
+/// Starts a task with `priority`. The task runs after the caller has yielded.
+pub(crate) fn spawn_at<T: 'static>(
+    priority: Priority,
+    future: impl Future<Output = T> + 'static,
+) -> Task<T> {
+    if epoll::is_current() {
+        return Task::Epoll(epoll::spawn(priority, future));
+    }
+    let task = glommio::spawn_local_into(future, uring::queue(priority));
+    Task::Uring(task.expect("a queue exists as long as its executor"))
+}
+
+/// Runs a blocking call on a disk thread.
+pub(crate) async fn unblock<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> T {
+    match epoll::is_current() {
+        true => tokio::task::spawn_blocking(call).await.expect("the call does not panic"),
+        false => uring::unblock(call).await,
+    }
+}
+
+/// Lets other tasks run if the caller has used its time slice.
+pub(crate) async fn yield_if_needed() {
+    if !epoll::is_current() {
+        glommio::yield_if_needed().await;
+    } else if epoll::is_slice_over() {
+        yield_now().await;
+    }
+}
+
+impl<T> Task<T> {
+    /// Lets the task run on without this handle.
+    pub(crate) fn detach(self) {
+        match self {
+            Task::Uring(task) => drop(task.detach()),
+            Task::Epoll(task) => task.detach(),
+        }
+    }
+
+    /// Stops the task, and waits until its future is dropped.
+    pub(crate) async fn cancel(self) {
+        match self {
+            Task::Uring(task) => task.cancel().await,
+            Task::Epoll(task) => task.cancel().await,
+        };
+    }
+}
+
+impl<T> Future for Task<T> {
+    type Output = T;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
+        match self.get_mut() {
+            Task::Uring(task) => task.poll(cx),
+            Task::Epoll(task) => task.poll(cx),
+        }
+    }
+}
+
+/// A future that completes after a time.
+#[must_use = "a timer does nothing unless it is awaited"]
+pub enum Timer {
+    /// Has a resolution of microseconds.
+    Uring(glommio::timer::Timer),
+    /// Rounds up to a millisecond.
+    Epoll(Pin<Box<tokio::time::Sleep>>),
+}
+
+impl Timer {
+    /// Starts a timer.
+    pub fn new(after: Duration) -> Timer {
+        match epoll::is_current() {
+            true => Timer::Epoll(Box::pin(tokio::time::sleep(after))),
+            false => Timer::Uring(glommio::timer::Timer::new(after)),
+        }
+    }
+}
+
+impl Future for Timer {
+    type Output = ();
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        match self.get_mut() {
+            Timer::Uring(timer) => timer.poll(cx).map(drop),
+            Timer::Epoll(timer) => timer.poll(cx),
+        }
+    }
+}

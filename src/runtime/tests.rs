@@ -1,0 +1,95 @@
+//! Tests that both back ends behave alike.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_lite::future::{pending, yield_now};
+use futures_lite::{AsyncReadExt, AsyncWriteExt};
+use rustix::fs::OFlags;
+
+use super::*;
+
+fn on_both(test: impl AsyncFn()) {
+    for io in [Io::Auto, Io::Epoll] {
+        block_on(io, test()).expect("an executor");
+    }
+}
+
+#[test]
+fn a_file_is_read_at_any_offset() {
+    on_both(async || {
+        let dir = tempfile::tempdir().unwrap();
+        let file = File::open(&dir.path().join("file"), OFlags::CREATE).await.unwrap();
+        assert_eq!(file.uses_ring(), !epoll::is_current());
+        let data: Bytes = (0..5000).map(|at| (at % 251) as u8).collect();
+        file.write(0, &[data.slice(..7), data.slice(7..)], 8192).await.unwrap();
+        file.sync().await.unwrap();
+        assert_eq!(std::fs::read(dir.path().join("file")).unwrap()[..5000], data);
+        assert_eq!(file.read_at(513, 4000).await.unwrap(), data.slice(513..4513));
+        assert_eq!(file.read_at(5000, 1 << 20).await.unwrap(), [0; 3192][..]);
+        assert!(file.read_at(9000, 10).await.unwrap().is_empty());
+    });
+}
+
+#[test]
+fn sockets_carry_bytes() {
+    on_both(async || {
+        let listener = TcpListener::bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let addr = listener.local_addr().unwrap();
+        let sending = spawn(async move {
+            let mut stream = TcpStream::connect(addr, Duration::from_secs(30)).await.unwrap();
+            stream.write_all(&vec![7; 16 << 20]).await.unwrap();
+            stream.close().await.unwrap();
+        });
+        let mut received = Vec::new();
+        listener.accept().await.unwrap().read_to_end(&mut received).await.unwrap();
+        sending.await;
+        assert!(received == vec![7; 16 << 20]);
+
+        let socket = UdpSocket::bind(addr).unwrap();
+        socket.send_to(b"ping", addr).await.unwrap();
+        assert_eq!(socket.recv_from(&mut [0; 8]).await.unwrap(), (4, addr));
+    });
+}
+
+#[test]
+fn a_cancelled_task_drops_its_future() {
+    on_both(async || {
+        let owner = Rc::new(());
+        let held = Rc::clone(&owner);
+        let task = spawn(async move {
+            pending::<()>().await;
+            drop(held);
+        });
+        task.cancel().await;
+        assert_eq!(Rc::strong_count(&owner), 1);
+    });
+}
+
+#[test]
+fn a_timer_of_consensus_overtakes_waiting_clients() {
+    const CLIENTS: usize = 2000;
+    on_both(async || {
+        let (turns, is_over) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(false)));
+        let client = |_| {
+            let (turns, is_over) = (Rc::clone(&turns), Rc::clone(&is_over));
+            spawn_at(Priority::Clients, async move {
+                while !is_over.get() {
+                    // Stands for a millisecond of work.
+                    std::thread::sleep(Duration::from_millis(1));
+                    turns.set(turns.get() + 1);
+                    yield_now().await;
+                }
+            })
+        };
+        let clients: Vec<_> = (0..CLIENTS).map(client).collect();
+        spawn(Timer::new(Duration::from_millis(5))).await;
+        is_over.set(true);
+        assert!(turns.get() < CLIENTS, "{} clients ran first", turns.get());
+        for client in clients {
+            client.await;
+        }
+    });
+}

@@ -1,0 +1,59 @@
+//! Checks that the disk takes each kind of operation, through the code that a server uses.
+
+use std::io::{self, ErrorKind};
+use std::path::Path;
+use std::time::{Duration, Instant};
+use std::{fs, process};
+
+use bytes::Bytes;
+
+use super::Check;
+use super::data_dir::closest_existing;
+use crate::runtime::{self, Io};
+use crate::server::disk::DataDir;
+use crate::storage::{BLOCK_BYTES, BlockWrite, DiskOp, FileName};
+
+const NAME: &str = "disk io";
+
+/// Works in a temporary directory on the filesystem of `data_dir`.
+pub(super) fn check(data_dir: &Path, io: Io) -> Check {
+    let dir = closest_existing(data_dir).join(format!(".mokv-doctor-{}", process::id()));
+    let result = fs::create_dir(&dir).and_then(|()| {
+        let result = runtime::block_on(io, exercise(&dir)).flatten();
+        fs::remove_dir_all(&dir).and(result)
+    });
+    match result {
+        Ok(took) => Check::ok(NAME, format!("a durable write took {took:.1?} and was read back")),
+        // A server starts on a full disk, so that keys can be deleted.
+        Err(error) if error.kind() == ErrorKind::StorageFull => {
+            Check::warn(NAME, error.to_string(), "free some space, or enlarge the volume")
+        }
+        Err(error) => Check::fail(NAME, error.to_string(), "choose another --data-dir"),
+    }
+}
+
+/// Returns the duration of a durable write.
+async fn exercise(dir: &Path) -> io::Result<Duration> {
+    let disk = DataDir::open(dir)?;
+    let (spare, file) = (FileName::Spare(0), FileName::HardState);
+    let block: Bytes = (0..BLOCK_BYTES).map(|at| (at % 251) as u8).collect();
+    let (offset, parts) = (BLOCK_BYTES as u64, vec![block.clone()]);
+    let write = BlockWrite { file, offset, parts, padded_bytes: BLOCK_BYTES, kept_bytes: 0 };
+    let write = DiskOp::WriteDurable(write);
+    disk.execute(&DiskOp::Create { file: spare, len_bytes: 2 * offset }).await?;
+    disk.execute(&DiskOp::Sync { file: spare }).await?;
+    disk.execute(&DiskOp::Rename { from: spare, to: file }).await?;
+    disk.execute(&DiskOp::SyncDir).await?;
+    // The first write includes opening the file.
+    disk.execute(&write).await?;
+    let started = Instant::now();
+    disk.execute(&write).await?;
+    let took = started.elapsed();
+    // Snapshots are sent from offsets that are not aligned.
+    if disk.read_at(file, offset + 600, 1000).await? != block[600..1600] {
+        return Err(io::Error::other("the disk returned other bytes than were written"));
+    }
+    disk.verify_files().await?;
+    disk.execute(&DiskOp::Remove { file }).await?;
+    Ok(took)
+}
