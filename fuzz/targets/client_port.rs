@@ -91,7 +91,7 @@ impl Member {
 
 fn new_store() -> Store {
     let mut store = Store::new(0, false, MAX_KEYS);
-    store.apply(&Command::Upgrade(Format::VERSIONED));
+    store.apply(&Command::Upgrade(Format::LATEST));
     store.apply(&Command::Set { key: "key".into(), value: "value".into() });
     store
 }

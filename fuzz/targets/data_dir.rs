@@ -12,8 +12,8 @@ use mokv::storage::{
     CrashDisk, DiskOp, FileName, Identity, SnapshotEncoder, SnapshotSource, Storage, read_snapshot,
 };
 use mokv::types::{
-    ClusterId, Command, Configuration, Entry, EntryBuilder, EntryKind, HardState, Index, NodeId,
-    Revision, SnapshotMeta, Term,
+    ClusterId, Command, Configuration, Entry, EntryBuilder, EntryKind, Format, HardState,
+    HistoryStart, Index, NodeId, Revision, SnapshotMeta, Term,
 };
 
 const SEGMENT_BYTES: u64 = 16 << 10;
@@ -73,7 +73,8 @@ fn sound_directory() -> CrashDisk {
             SnapshotMeta { index: Index(2), term: Term(1), revision: Revision(2), configuration };
         let source = SnapshotSource::Local;
         execute(&mut disk, storage.snapshot_begin(source, meta.index));
-        let mut snapshot = SnapshotEncoder::new(CLUSTER, &meta, Some(Revision(1)));
+        let start = HistoryStart { format: Format::LATEST, revision: Revision(1) };
+        let mut snapshot = SnapshotEncoder::new(CLUSTER, &meta, Some(start));
         let (key, value) = ("key".into(), "value".into());
         let early = snapshot.push(&KeyValue { key, value, mod_revision: 2, ..KeyValue::default() });
         assert!(early.is_none(), "one item fills no piece");

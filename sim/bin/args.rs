@@ -121,6 +121,8 @@ impl Args {
 impl Overrides {
     fn apply(&self, drawn: Plan) -> Plan {
         Plan {
+            max_memory_bytes: drawn.max_memory_bytes,
+            history_ms: drawn.history_ms,
             seed: drawn.seed,
             duration_ms: drawn.duration_ms,
             servers: self.servers.unwrap_or(drawn.servers),

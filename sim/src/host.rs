@@ -161,7 +161,8 @@ impl Host {
         // from the beginning.
         let is_founder = plan.founding == Founding::Together && self.number < plan.servers;
         let is_old = plan.has(Fault::Upgrade) && is_founder && self.life == 1;
-        if is_old { Format::FIRST } else { Format::LATEST }
+        let old = if plan.seed.is_multiple_of(3) { Format::VERSIONED } else { Format::FIRST };
+        if is_old { old } else { Format::LATEST }
     }
 
     /// Returns its server, if one runs.
@@ -304,13 +305,16 @@ impl Host {
                 dead_after_ms: plan.dead_after_ms,
                 min_voters: MIN_VOTERS,
             },
-            max_memory_bytes: usize::MAX,
+            max_memory_bytes: plan.max_memory_bytes,
             history_bytes: plan.snapshot_log_bytes as usize / 8,
+            history_ms: plan.history_ms,
+            apply_work: 1 << self.prng.below(8),
             trim_steps: 1 + self.prng.below(8) as usize,
             latest_format: self.latest_format(plan),
             hash_seed: 1,
             publishes_changes: true,
             traces: true,
         }
+        .scaled_to_memory()
     }
 }

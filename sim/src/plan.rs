@@ -154,6 +154,10 @@ pub struct Plan {
     pub founding: Founding,
     /// The time after which dead voters are removed, in ms; 0: never.
     pub dead_after_ms: u64,
+    /// The memory limit of each server.
+    pub max_memory_bytes: usize,
+    /// The time for which history is kept, in ms; 0: only its size counts.
+    pub history_ms: u64,
 }
 
 impl Fault {
@@ -281,6 +285,8 @@ impl Plan {
             appends: 1 << (4 * prng.below(3)),
             founding: if prng.below(2) == 0 { Founding::One } else { Founding::Together },
             dead_after_ms: DEAD_AFTER_MS * prng.below(2),
+            max_memory_bytes: usize::MAX,
+            history_ms: 1_000 * prng.below(2),
         }
     }
 

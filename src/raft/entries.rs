@@ -70,7 +70,7 @@ impl Entries {
     /// Appends `entry`, which must follow the last one.
     pub(super) fn push(&mut self, entry: Entry) {
         let is_full = self.recent_bytes + entry.len_bytes() > MAX_RECENT_BYTES;
-        if is_full && !self.recent.is_empty() || self.recent.len() >= MAX_RECENT {
+        if is_full || self.recent.len() >= MAX_RECENT {
             self.pack();
         }
         self.recent_bytes += entry.len_bytes();
@@ -90,10 +90,18 @@ impl Entries {
         }
     }
 
-    /// Drops entries before `first_kept`. Entries in the same pack as `first_kept` may remain.
+    /// Drops entries before `first_kept`.
     pub(super) fn drop_before(&mut self, first_kept: Index) {
         while let Some(pack) = self.packs.pop_front_if(|pack| pack.end() <= first_kept) {
             self.packed_bytes -= pack.records.len();
+        }
+        if let Some(pack) = self.packs.front_mut().filter(|pack| pack.first < first_kept) {
+            let dropped =
+                pack.ends.drain(..(first_kept.0 - pack.first.0) as usize).next_back().unwrap_or(0);
+            pack.ends.iter_mut().for_each(|end| *end -= dropped);
+            pack.records = Bytes::copy_from_slice(&pack.records[dropped as usize..]);
+            pack.first = first_kept;
+            self.packed_bytes -= dropped as usize;
         }
         if self.packs.is_empty() {
             let dropped = self.recent.partition_point(|entry| entry.index() < first_kept);
@@ -101,8 +109,9 @@ impl Entries {
         }
     }
 
-    fn pack(&mut self) {
-        let first = self.recent[0].index();
+    /// Copies the recent entries into a pack.
+    pub(super) fn pack(&mut self) {
+        let Some(first) = self.recent.first().map(Entry::index) else { return };
         let mut records = Vec::with_capacity(self.recent_bytes);
         let mut ends = Vec::with_capacity(self.recent.len());
         for entry in self.recent.drain(..) {

@@ -61,6 +61,8 @@ impl Log {
         for entry in entries.into_iter().skip_while(|entry| entry.index() <= base_index) {
             log.append(entry);
         }
+        // The last entries would keep their whole segment in memory.
+        log.entries.pack();
         log.handed = log.last_index();
         log
     }
@@ -265,7 +267,6 @@ impl Log {
     }
 
     fn get(&self, index: Index) -> Option<Entry> {
-        // Compacted entries may remain in the buffer of the first one kept.
         if index > self.base.index { self.entries.from(index).next() } else { None }
     }
 

@@ -125,6 +125,8 @@ pub struct Raft {
     incoming: Option<Incoming>,
     /// No snapshot chunk is accepted before this time.
     ignore_chunks_until_ms: u64,
+    /// The driver takes no committed entries for now.
+    holds_committed: bool,
     /// Reads that this server forwards to the leader.
     forwarded: ForwardedReads,
     /// The number of the last Ready taken.
@@ -182,6 +184,7 @@ impl Raft {
             log,
             incoming: None,
             ignore_chunks_until_ms: 0,
+            holds_committed: false,
             forwarded: ForwardedReads::new(prng.next_u64()),
             taken: ReadyNumber(0),
             outbox: Ready::default(),
@@ -288,7 +291,9 @@ impl Raft {
         if !self.is_installing() {
             // These entries would change the state that the snapshot is about to replace.
             let durable = self.durability.index();
-            self.outbox.committed = self.log.take_committed(durable, MAX_COMMITTED_BYTES);
+            if !self.holds_committed {
+                self.outbox.committed = self.log.take_committed(durable, MAX_COMMITTED_BYTES);
+            }
         }
         if self.outbox.is_empty() {
             return None;
@@ -300,6 +305,11 @@ impl Raft {
             self.durability.hand_over(ready.number, ready.hard_state, last, self.now_ms);
         }
         Some(ready)
+    }
+
+    /// Keeps committed entries out of further Readys while the driver still applies earlier ones.
+    pub fn hold_committed(&mut self, holds: bool) {
+        self.holds_committed = holds;
     }
 
     /// Records that every Ready up to `number` is durable.

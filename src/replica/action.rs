@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use strum::{IntoStaticStr, VariantArray};
 
+use super::alarms::Alarms;
 use super::disk::DiskQueue;
 use super::joining::Bootstrap;
 use super::log::Rejection;
@@ -210,6 +211,13 @@ pub enum Event {
     SnapshotRejected(Rejection),
     /// A snapshot from the leader is damaged and will be dropped.
     DamagedSnapshot(String),
+    /// The alarms changed.
+    Alarms {
+        /// Those that are raised now.
+        alarms: Alarms,
+        /// The memory limit of this server.
+        max_memory_bytes: usize,
+    },
     /// The room left in the log changed.
     LogRoom(LogRoom),
     /// A server wants to join with the name of a living member.

@@ -1,15 +1,122 @@
 //! Applies committed entries to the store, and answers requests.
+//!
+//! ```text
+//!   raft ──> backlog ── a budget of work each millisecond ──> store ──> Changed, Written, Serve
+//! ```
+//!
+//! Apply pauses when its budget is spent, within an entry or a command if need be, so that Raft and
+//! reads run in between. The applied index and snapshots cover only whole entries.
 
-use super::Replica;
+use std::collections::VecDeque;
+
 use super::action::{Action, Event, Failure};
 use super::message::PeerMessage;
 use super::writes::Waiter;
+use super::{Replica, Step};
 use crate::store::{Applied, Effect};
-use crate::types::{Configuration, Entry, EntryKind, Format, Revision};
+use crate::types::{Commands, Configuration, Entry, EntryKind, Format, Index, Revision};
+
+/// The length of the backlog at which further committed entries stay in the log.
+const MAX_BACKLOG: usize = 16;
+
+/// The committed entries that are not completely applied.
+#[derive(Debug)]
+pub(super) struct Backlog<R> {
+    entries: VecDeque<Committed<R>>,
+    /// The size of the entries.
+    pub(super) len_bytes: usize,
+    /// The work of the store at which apply pauses.
+    until: u64,
+    /// The time at which apply gets its next budget.
+    pub(super) resume_at_ms: u64,
+}
+
+#[derive(Debug)]
+struct Committed<R> {
+    entry: Entry,
+    /// The commands that have not begun.
+    commands: Commands,
+    /// The number of commands that are applied.
+    done: u32,
+    /// The requesters, each with the number of its first command.
+    waiters: VecDeque<(u32, Waiter<R>)>,
+}
+
+impl<R> Backlog<R> {
+    pub(super) fn new() -> Backlog<R> {
+        Backlog { entries: VecDeque::new(), len_bytes: 0, until: 0, resume_at_ms: 0 }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.entries.len() >= MAX_BACKLOG
+    }
+
+    pub(super) fn has_waiters(&self) -> bool {
+        self.entries.iter().any(|committed| !committed.waiters.is_empty())
+    }
+}
 
 impl<R> Replica<R> {
-    /// Applies the next committed entry to the store, and answers the requests that wait for it.
-    pub(super) fn deliver(&mut self, entry: &Entry) {
+    /// Adds the next committed entry to the backlog.
+    pub(super) fn deliver(&mut self, entry: Entry) {
+        self.trace(|_| Step::Applied(entry.clone()));
+        let waiters = self.writes.committed(entry.index(), entry.term()).collect();
+        self.backlog.len_bytes += entry.len_bytes();
+        self.backlog.entries.push_back(Committed {
+            commands: entry.commands(),
+            entry,
+            done: 0,
+            waiters,
+        });
+    }
+
+    /// Returns the last entry that is applied or in the backlog.
+    pub(super) fn delivered(&self) -> Index {
+        self.backlog.entries.back().map_or(self.applied.index, |last| last.entry.index())
+    }
+
+    /// Returns whether the store has a part of an entry.
+    pub(super) fn is_within_entry(&self) -> bool {
+        self.store.is_paused() || self.backlog.entries.front().is_some_and(|first| first.done > 0)
+    }
+
+    /// Applies the backlog as far as the budget goes, and answers the requests that waited for it.
+    pub(super) fn apply_backlog(&mut self, now_ms: u64) {
+        let budget = self.config.apply_work;
+        if now_ms >= self.backlog.resume_at_ms {
+            self.backlog.resume_at_ms = now_ms + 1;
+            self.backlog.until = self.store.work().saturating_add(budget);
+        }
+        // A backup can begin only between two entries, so apply prefers to pause there.
+        while self.store.work() < self.backlog.until - budget / 4
+            && !self.waits_for_snapshot()
+            && let Some(mut committed) = self.backlog.entries.pop_front()
+        {
+            let written = self.apply(&mut committed);
+            self.publish_changes();
+            self.answer_written(written);
+            if committed.done < committed.entry.count() {
+                return self.backlog.entries.push_front(committed);
+            }
+            assert!(committed.commands.next().is_none(), "an entry has more commands than it says");
+            self.entry_applied(&committed.entry);
+            self.cut_snapshot(now_ms);
+        }
+    }
+
+    /// Discards the backlog, because a snapshot replaces the store.
+    pub(super) fn discard_backlog(&mut self) {
+        let entries = std::mem::replace(&mut self.backlog, Backlog::new()).entries;
+        let waiters = entries.into_iter().flat_map(|committed| committed.waiters);
+        self.fail(waiters.map(|(_, waiter)| waiter).collect(), Failure::OutcomeUnknown);
+    }
+
+    fn entry_applied(&mut self, entry: &Entry) {
+        self.backlog.len_bytes -= entry.len_bytes();
         assert!(entry.index() == self.applied.index.next(), "committed entries come without a gap");
         assert!(entry.term() >= self.applied.term, "terms in the log never decrease");
         self.applied.index = entry.index();
@@ -24,21 +131,27 @@ impl<R> Replica<R> {
                 self.event(Event::Configured(configuration));
             }
         }
-        let written = self.apply(entry);
-        self.publish_changes();
         self.trace_applied(entry);
-        self.answer_written(written);
     }
 
-    /// Applies the commands of an entry. Returns the results that clients of this server wait for.
-    fn apply(&mut self, entry: &Entry) -> Vec<(R, Applied)> {
-        let mut waiting = self.writes.committed(entry.index(), entry.term()).peekable();
+    /// Applies further commands of an entry. Returns the results that clients of this server wait for.
+    fn apply(&mut self, committed: &mut Committed<R>) -> Vec<(R, Applied)> {
+        let Committed { entry, commands, done, waiters } = committed;
+        let (began, until) = (self.store.work(), self.backlog.until);
         let mut written = Vec::new();
-        let mut count = 0;
-        for command in entry.commands() {
-            let command = command.expect("an entry's commands were checked before it was proposed");
-            let applied = self.store.apply(&command);
-            match waiting.next_if(|(at, _)| *at == count) {
+        while *done < entry.count() && self.store.work() < until {
+            let applied = if self.store.is_paused() {
+                self.store.resume(until)
+            } else {
+                let command = commands.next().and_then(Result::ok);
+                let command =
+                    command.expect("an entry's commands were checked before it was proposed");
+                let responds =
+                    matches!(waiters.front(), Some((at, Waiter::Local(_))) if at == done);
+                self.store.begin(command, responds, until)
+            };
+            let Some(applied) = applied else { break };
+            match waiters.pop_front_if(|(at, _)| at == done) {
                 Some((_, Waiter::Local(reply))) => written.push((reply, applied)),
                 Some((_, Waiter::Forwarded { from, id, is_placed: false, .. })) => {
                     // The follower numbers the commands from this revision on. That is wrong after
@@ -52,9 +165,9 @@ impl<R> Replica<R> {
                 Some((_, Waiter::Upkeep)) => self.upkeep.is_busy = false,
                 Some((_, Waiter::Forwarded { is_placed: true, .. })) | None => {}
             }
-            count += 1;
+            *done += 1;
         }
-        assert!(count == entry.count(), "an entry holds as many commands as it says");
+        self.snapshots.worked(self.store.work() - began);
         written
     }
 
@@ -120,6 +233,7 @@ impl<R> Replica<R> {
     pub(super) fn serve_reads(&mut self) {
         // While a snapshot is being installed, the store holds only a part of it.
         if !self.raft.is_installing()
+            && !self.upkeep.is_founding
             && let Some(replies) = self.reads.ready(self.applied.index)
         {
             self.caught_up_in = Some(self.leadership);

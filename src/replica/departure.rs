@@ -130,7 +130,10 @@ impl<R> Replica<R> {
     #[must_use]
     pub fn is_drained(&self) -> bool {
         let alone = self.raft.configuration().voters.len() <= 1;
-        self.writes.is_empty() && self.reads.is_empty() && (alone || !self.is_leader())
+        self.writes.is_empty()
+            && !self.backlog.has_waiters()
+            && self.reads.is_empty()
+            && (alone || !self.is_leader())
     }
 
     /// Asks to be removed from the cluster for good. Returns whether that is done. Until then, the

@@ -39,6 +39,13 @@ pub(super) struct Disk {
     refused: Vec<(u64, DiskQueue, DiskOp)>,
 }
 
+impl Disk {
+    /// Returns whether a write of `queue` found the disk full and waits to be retried.
+    pub(super) fn waits_for_room(&self, queue: DiskQueue) -> bool {
+        self.refused.iter().any(|(_, refused, _)| *refused == queue)
+    }
+}
+
 impl<R> Replica<R> {
     /// Begins writes in an idle queue.
     pub(super) fn write(&mut self, queue: DiskQueue, ops: Vec<DiskOp>) {

@@ -16,6 +16,7 @@
 //!          position u32
 //!   8      term u64, id u64, is_forced u8     Remove
 //!   9      term u64, to u64                   Transfer; to 0: any voter
+//!   10     memory u8, disk u8                 Alarms, from format 2 on
 //! ```
 //!
 //! A member logs and drops a message with an unknown tag, and keeps the link. A leader of release
@@ -26,6 +27,7 @@ use strum::VariantArray;
 use thiserror::Error;
 
 use super::action::Failure;
+use super::alarms::Alarms;
 use crate::raft;
 use crate::types::{Index, LogRoom, NodeId, Revision, Term};
 
@@ -93,6 +95,8 @@ pub enum PeerMessage {
         /// The next leader, or `None` for the most up-to-date voter.
         to: Option<NodeId>,
     },
+    /// The leader refuses new values for these reasons.
+    Alarms(Alarms),
 }
 
 /// The reason why bytes are not a message.
@@ -122,6 +126,7 @@ const LOG_ROOM: u8 = 6;
 const PLACED: u8 = 7;
 const REMOVE: u8 = 8;
 const TRANSFER: u8 = 9;
+const ALARMS: u8 = 10;
 
 /// The largest batch that a follower may forward.
 const MAX_FORWARDED_BYTES: usize = 4 << 20;
@@ -171,6 +176,9 @@ impl PeerMessage {
             }
             PeerMessage::Removed => out.put_u8(REMOVED),
             PeerMessage::Stay => out.put_u8(STAY),
+            PeerMessage::Alarms(Alarms { memory, disk }) => {
+                out.put_slice(&[ALARMS, u8::from(*memory), u8::from(*disk)])
+            }
             PeerMessage::LogRoom(room) => {
                 out.put_u8(LOG_ROOM);
                 out.put_u8(*room as u8);
@@ -219,6 +227,10 @@ impl PeerMessage {
             }
             REMOVED => PeerMessage::Removed,
             STAY => PeerMessage::Stay,
+            ALARMS => PeerMessage::Alarms(Alarms {
+                memory: bytes.try_get_u8()? != 0,
+                disk: bytes.try_get_u8()? != 0,
+            }),
             LOG_ROOM => {
                 let room = bytes.try_get_u8()?;
                 let known = ROOMS.get(usize::from(room)).ok_or(PeerMessageError::Tag(room))?;
@@ -260,6 +272,8 @@ mod tests {
             }),
             Just(PeerMessage::Removed),
             Just(PeerMessage::Stay),
+            any::<(bool, bool)>()
+                .prop_map(|(memory, disk)| PeerMessage::Alarms(Alarms { memory, disk })),
             proptest::sample::select(&ROOMS[..]).prop_map(PeerMessage::LogRoom),
         ]
     }

@@ -22,7 +22,7 @@
 //! | `snapshot_schedule`, `snapshot_writer`, `snapshot_reader` | time, write and read snapshots |
 //! | `joining`, `membership`, `policy` | find or create a cluster; decide on its members |
 //! | `departure` | stops this server, and removes members |
-//! | `room` | refuses writes while disks or the memory are full |
+//! | `room`, `memory`, `alarms` | make room on disks and in memory, refuse writes without it, and report that |
 //! | `upkeep` | compacts the store, and upgrades its format |
 //! | `action`, `message`, `status`, `trace` | define actions, peer messages, the status, and the steps that the simulator checks |
 //!
@@ -30,6 +30,7 @@
 //! a write that found no memory.
 
 mod action;
+mod alarms;
 mod completion;
 mod deliver;
 mod departure;
@@ -37,6 +38,7 @@ mod disk;
 mod joining;
 mod log;
 mod membership;
+mod memory;
 mod message;
 mod policy;
 mod reads;
@@ -57,6 +59,7 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 
 pub use action::{Action, Event, Failure};
+pub use alarms::Alarms;
 pub use departure::LeaveError;
 pub use disk::DiskQueue;
 pub use joining::{Bootstrap, Seeds};
@@ -72,7 +75,8 @@ use crate::gossip::{self, Gossip, PacketError};
 use crate::raft::{self, Raft, Ready, ReadyNumber};
 use crate::storage::Storage;
 use crate::store::Store;
-use crate::types::{ClusterId, Format, Index, NodeId, SnapshotMeta, Term};
+use crate::types::{ClusterId, Format, Index, LogRoom, NodeId, SnapshotMeta, Term};
+use deliver::Backlog;
 use disk::Disk;
 use joining::Joining;
 use log::{LogRequest, LogWriter};
@@ -111,11 +115,15 @@ pub struct Config {
     pub snapshots: SnapshotPolicy,
     /// The rules for removing dead members.
     pub membership: MembershipPolicy,
-    /// The memory of keys, history and the log at which new values are refused.
+    /// The memory of the process at which new values are refused.
     pub max_memory_bytes: usize,
-    /// The memory of overwritten versions at which the leader compacts the store.
+    /// The memory of overwritten versions that is kept at any age.
     pub history_bytes: usize,
-    /// The number of versions that the store makes or frees at once.
+    /// The time for which more history is kept, up to a quarter of the memory.
+    pub history_ms: u64,
+    /// The [work](Store::work) after which apply pauses until the next millisecond. At least 1.
+    pub apply_work: u64,
+    /// The number of versions that the store frees at once.
     pub trim_steps: usize,
     /// The latest format that this server knows.
     pub latest_format: Format,
@@ -156,6 +164,7 @@ pub struct Replica<R> {
     forward_after_ms: u64,
 
     store: Store,
+    backlog: Backlog<R>,
     upkeep: Upkeep,
     /// The last entry that was applied to the store, which never exceeds the commit index, and the
     /// configuration as of that entry. The revision is that of the last snapshot.
@@ -168,6 +177,8 @@ pub struct Replica<R> {
     snapshot_writer: Option<SnapshotWriter>,
     snapshot_reader: Option<SnapshotReader>,
     room: Room,
+    memory: memory::Memory,
+    reports: alarms::Reports,
 
     leadership: Leadership,
     /// Messages to send once a `Ready` is durable, in the order of their numbers.
@@ -225,6 +236,9 @@ impl<R> Replica<R> {
             snapshot_writer: None,
             snapshot_reader: None,
             room: Room::default(),
+            memory: memory::Memory::default(),
+            reports: alarms::Reports::default(),
+            backlog: Backlog::new(),
             leadership: Leadership::default(),
             after_persist: VecDeque::new(),
             links: BTreeMap::new(),
@@ -243,6 +257,7 @@ impl<R> Replica<R> {
         if replica.applied.index > Index(0) {
             replica.load_snapshot(replica.applied.index);
         }
+        replica.notice_founding(now_ms);
         replica
     }
 
@@ -252,9 +267,10 @@ impl<R> Replica<R> {
         let consensus_ms = self.raft.next_deadline_ms().min(self.gossip.next_deadline_ms());
         let snapshot_ms =
             self.snapshot_writer.as_ref().map_or(u64::MAX, |writer| writer.continue_at_ms);
-        let is_trimming = self.has_garbage || self.store.is_erasing();
+        let is_trimming = self.has_garbage || self.memory.defragment_from.is_some();
+        let apply_ms = if self.backlog.is_empty() { u64::MAX } else { self.backlog.resume_at_ms };
         let trim_ms = if is_trimming { self.trim_at_ms() } else { u64::MAX };
-        consensus_ms.min(self.housekeeping_at_ms).min(trim_ms).min(snapshot_ms)
+        consensus_ms.min(self.housekeeping_at_ms).min(trim_ms).min(snapshot_ms).min(apply_ms)
     }
 
     /// Runs the timers that are due.
@@ -270,7 +286,10 @@ impl<R> Replica<R> {
             self.update_membership(now_ms);
             self.notify_removed(now_ms);
             self.report_log_room(now_ms);
+            self.relieve_memory(now_ms);
             self.maintain_store(now_ms);
+            self.report_alarms(now_ms);
+            self.continue_loading();
             self.retry_writes(now_ms);
             self.cut_snapshot(now_ms);
         }
@@ -279,6 +298,7 @@ impl<R> Replica<R> {
     /// Handles a message from the peer `from`.
     pub fn message(&mut self, from: NodeId, body: Bytes, now_ms: u64) {
         match PeerMessage::decode(body) {
+            Ok(PeerMessage::Raft(message)) if self.defers(&message) => {}
             Ok(PeerMessage::Raft(message)) => {
                 if let Err(error) = self.raft.step(from, message, now_ms) {
                     self.refuse_message(from, &error, now_ms);
@@ -302,6 +322,7 @@ impl<R> Replica<R> {
                 self.leaving_members.remove(&from);
             }
             Ok(PeerMessage::LogRoom(room)) => self.log_room_received(from, room, now_ms),
+            Ok(PeerMessage::Alarms(alarms)) => self.alarms_received(from, alarms, now_ms),
             Ok(PeerMessage::Removed) => self.removal_received(from, now_ms),
             Err(error) => self.refuse_message(from, &error, now_ms),
         }
@@ -401,16 +422,18 @@ impl<R> Replica<R> {
     /// Processes the inputs since the last call. Returns whether it must be called again, once the
     /// actions are executed.
     pub fn advance(&mut self, now_ms: u64) -> bool {
-        // Changes that are published now come before the reads that must see them.
         if now_ms >= self.trim_at_ms() {
             self.trimmed_at_ms = now_ms;
             self.has_garbage = self.store.trim();
-            self.publish_changes();
+            self.defragment();
         }
+        self.apply_backlog(now_ms);
         self.cut_snapshot(now_ms);
         self.drain_gossip();
         self.take_readies(now_ms);
-        self.notice_leadership();
+        self.notice_leadership(now_ms);
+        self.notice_founding(now_ms);
+        self.serve_reads();
         self.start_writes(now_ms);
         self.start_reads(now_ms);
         let has_more = self.take_readies(now_ms);
@@ -419,7 +442,9 @@ impl<R> Replica<R> {
 
     /// Returns the time of the next step of trimming. Writes may be waiting for memory.
     fn trim_at_ms(&self) -> u64 {
-        self.trimmed_at_ms + if self.is_memory_full() { 0 } else { TRIM_INTERVAL_MS }
+        let is_urgent = self.has_garbage
+            && (self.is_memory_scarce() || self.storage.log_room() < LogRoom::Enough);
+        self.trimmed_at_ms + if is_urgent { 0 } else { TRIM_INTERVAL_MS }
     }
 
     /// Returns the next action to execute.
@@ -430,6 +455,7 @@ impl<R> Replica<R> {
     /// Returns true if the limit of actions was reached before the end.
     fn take_readies(&mut self, now_ms: u64) -> bool {
         while self.actions.len() < MAX_ACTIONS {
+            self.raft.hold_committed(self.backlog.is_full());
             let Some(ready) = self.raft.ready() else { return false };
             self.take_ready(ready, now_ms);
         }
@@ -452,8 +478,9 @@ impl<R> Replica<R> {
             self.log.queue.push_back(LogRequest::Persist(persist));
         }
         for entry in ready.committed {
-            self.deliver(&entry);
+            self.deliver(entry);
         }
+        self.apply_backlog(now_ms);
         for read in ready.read_states {
             self.reads.round_ended(read.result.ok());
         }
@@ -464,16 +491,16 @@ impl<R> Replica<R> {
             self.event(Event::SteppedDown(reason));
         }
         self.serve_reads();
-        self.cut_snapshot(now_ms);
     }
 
     /// Handles a new term or leader.
-    fn notice_leadership(&mut self) {
+    fn notice_leadership(&mut self, now_ms: u64) {
         let (term, leader) = self.raft.leadership();
         let before = std::mem::replace(&mut self.leadership, Leadership { term, leader });
         if before != self.leadership {
             self.give_up_writes();
             self.reads.leader_changed();
+            self.upkeep.led_since_ms = now_ms;
             self.forward_after_ms = 0;
             self.event(Event::Leader { term: term.0, leader });
         }

@@ -6,8 +6,9 @@ use super::Replica;
 use super::action::{Action, Failure};
 use super::departure::Departure;
 use super::message::{PeerMessage, Place};
-use super::room::{frees_space, only_frees_space};
+use super::room::{needed_room, needed_room_of_batch};
 use super::writes::{Batch, MAX_FORWARDED, Proposed, Waiter};
+use crate::store::is_known_in;
 use crate::types::{Command, Commands, Format, LogRoom, NodeId, Revision};
 
 /// The time after which an unanswered request fails.
@@ -20,10 +21,9 @@ const READ_ROUND: u64 = 0;
 impl<R> Replica<R> {
     /// Handles a client's write.
     pub fn request_write(&mut self, reply: R, command: Command, now_ms: u64) {
-        let is_known = matches!(command, Command::Set { .. } | Command::Delete { .. })
-            || self.store.format() > Format::FIRST;
+        let is_known = self.upkeep.is_founding || is_known_in(self.store.format(), &command);
         let is_old = || (!is_known).then_some(Failure::NotUpgraded);
-        match self.refuses_write(|| frees_space(&command), now_ms).or_else(is_old) {
+        match self.refuses_write(|| needed_room(&self.store, &command), now_ms).or_else(is_old) {
             Some(Failure::MemoryFull) => {
                 self.actions.push_back(Action::NoMemory { reply, command });
             }
@@ -42,15 +42,18 @@ impl<R> Replica<R> {
 
     /// Proposes the queued writes, or forwards them to the leader.
     pub(super) fn start_writes(&mut self, now_ms: u64) {
+        let is_upkeep = |batch: &Batch<R>| matches!(batch.waiters[..], [Waiter::Upkeep]);
         while self.raft.accepts_proposals()
+            && (!self.upkeep.is_founding || self.writes.queue.front().is_some_and(is_upkeep))
             && let Some(Batch { builder, waiters, since_ms }) = self.writes.next_to_propose()
         {
-            let term = self.leadership.term;
+            let (term, len_bytes) = (self.leadership.term, builder.len_bytes());
             match self.raft.propose(builder) {
                 Ok(index) => {
                     let place = Place { index, term, position: 0 };
                     let waiters = self.tell_places(waiters, place);
-                    let proposed = self.writes.proposed(Proposed { place, waiters, since_ms });
+                    let proposed =
+                        self.writes.proposed(Proposed { place, len_bytes, waiters, since_ms });
                     assert!(proposed.is_ok(), "proposals get ascending indexes");
                 }
                 // The leader accepts proposals, so too many bytes are uncommitted.
@@ -59,6 +62,7 @@ impl<R> Replica<R> {
         }
         if let Some(leader) = self.leadership.leader
             && self.connected.contains(&leader)
+            && !self.upkeep.is_founding
             && now_ms >= self.forward_after_ms
         {
             // After a refusal, a single batch tests whether the leader accepts writes again.
@@ -106,7 +110,7 @@ impl<R> Replica<R> {
         now_ms: u64,
     ) {
         let failure = match self.is_leader() {
-            true => self.refuses_write(|| only_frees_space(commands), now_ms),
+            true => self.refuses_write(|| needed_room_of_batch(&self.store, commands), now_ms),
             false => Some(Failure::NoLeader),
         };
         if let Some(failure) = failure {
@@ -121,16 +125,17 @@ impl<R> Replica<R> {
         if self.leadership.leader != Some(from) {
             return;
         }
-        let Some(Batch { waiters, since_ms, .. }) = self.writes.forwarded.remove(&id) else {
+        let Some(Batch { builder, waiters, since_ms }) = self.writes.forwarded.remove(&id) else {
             return;
         };
         self.forward_after_ms = 0;
-        if place.term != self.leadership.term || place.index <= self.applied.index {
+        if place.term != self.leadership.term || place.index <= self.delivered() {
             return self.fail(waiters, Failure::OutcomeUnknown);
         }
         // A former leader forwards what followers sent to it.
         let waiters = self.tell_places(waiters, place);
-        if let Err(late) = self.writes.proposed(Proposed { place, waiters, since_ms }) {
+        let len_bytes = builder.len_bytes();
+        if let Err(late) = self.writes.proposed(Proposed { place, len_bytes, waiters, since_ms }) {
             self.fail(late.waiters, Failure::OutcomeUnknown);
         }
     }
@@ -151,12 +156,21 @@ impl<R> Replica<R> {
         match outcome {
             Ok(first_revision) => self.answer_numbered(batch.waiters, first_revision),
             Err(Failure::DiskFull) => {
-                // The leader may still accept deletes.
-                self.log_room_received(from, LogRoom::Deletes, now_ms);
-                self.fail(batch.waiters, Failure::DiskFull);
+                // The leader may still accept the writes that need less room.
+                let commands = Bytes::copy_from_slice(batch.builder.body());
+                let room = match needed_room_of_batch(&self.store, &commands) {
+                    LogRoom::Reserved => return self.fail(batch.waiters, Failure::DiskFull),
+                    LogRoom::Deletes => LogRoom::Reserved,
+                    LogRoom::Short | LogRoom::Enough => LogRoom::Deletes,
+                };
+                self.log_room_received(from, room, now_ms);
+                self.request_again(batch, Failure::DiskFull, now_ms);
             }
             Err(Failure::OutcomeUnknown) => self.fail(batch.waiters, Failure::OutcomeUnknown),
-            Err(Failure::MemoryFull) => self.request_again(batch, now_ms),
+            Err(Failure::MemoryFull) => {
+                self.memory.leader_full_until_ms = now_ms + REFUSED_PAUSE_MS;
+                self.request_again(batch, Failure::MemoryFull, now_ms);
+            }
             Err(_) => {
                 // It was not proposed, so it may be sent again.
                 self.writes.push_refused(batch);
@@ -165,17 +179,16 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Requests the writes of a batch again. The leader has no memory for its new values, so only the
-    /// deletes are sent to it.
-    fn request_again(&mut self, batch: Batch<R>, now_ms: u64) {
-        self.room.leader_full_until_ms = now_ms + REFUSED_PAUSE_MS;
+    /// Admits the writes of this server's clients in a batch again, one by one. Those of others get
+    /// `failure`.
+    pub(super) fn request_again(&mut self, batch: Batch<R>, failure: Failure, now_ms: u64) {
         let mut commands = Commands::decode(Bytes::copy_from_slice(batch.builder.body()));
         for waiter in batch.waiters {
             let command = commands.nth(waiter.count() as usize - 1).expect("each has a command");
             if let Waiter::Local(reply) = waiter {
                 self.request_write(reply, command.expect("this server encoded it"), now_ms);
             } else {
-                self.fail(vec![waiter], Failure::MemoryFull);
+                self.fail(vec![waiter], failure);
             }
         }
     }
@@ -199,10 +212,9 @@ impl<R> Replica<R> {
     }
 
     /// Returns the failure with which a new write is refused, if any.
-    fn refuses_write(&self, frees_space: impl Fn() -> bool, now_ms: u64) -> Option<Failure> {
-        let is_full = || self.is_full_for(false) && self.is_full_for(frees_space());
-        let is_memory_full = || now_ms < self.room.leader_full_until_ms || self.is_memory_full();
-        let lacks_memory = || is_memory_full() && !frees_space();
+    fn refuses_write(&self, needed: impl Fn() -> LogRoom, now_ms: u64) -> Option<Failure> {
+        let is_full = || self.is_full_for(LogRoom::Short) && self.is_full_for(needed());
+        let lacks_memory = || self.lacks_memory(now_ms) && needed() >= LogRoom::Short;
         self.refuses_request(self.writes.is_full())
             .or_else(|| is_full().then_some(Failure::DiskFull))
             .or_else(|| lacks_memory().then_some(Failure::MemoryFull))

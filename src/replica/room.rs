@@ -1,4 +1,4 @@
-//! Refuses writes while disks or the memory are full, and reports a full disk to the leader.
+//! Refuses writes while disks are full, and reports a full disk to the leader.
 //!
 //! ```text
 //!   storage ── LogRoom ──> follower ── PeerMessage::LogRoom ──> leader: the room of a majority
@@ -9,20 +9,25 @@
 //! others: its log waits for room, and catches up later. Until then it refuses its own clients. A
 //! leader that alone is full transfers leadership.
 //!
-//! New values are also refused while the memory is full. The driver may request them again: if not the
-//! keys fill it but the log and the history, the next snapshot makes room.
+//! Deletes of single keys can use up the room for deletes. The delete of a large range may then use
+//! the reserve, so that a full cluster can always be emptied.
 
 use std::collections::BTreeMap;
 
 use super::message::PeerMessage;
 use super::{Event, Replica};
-use crate::store::has_puts;
+use crate::store::{Store, has_puts};
 use crate::types::{Command, Commands, LogRoom, NodeId};
 
 /// The interval at which a member reports its full disk to the leader.
 const TELL_INTERVAL_MS: u64 = 500;
 /// The time for which the leader relies on a report.
 const RELY_MS: u64 = 4 * TELL_INTERVAL_MS;
+/// A delete may use the reserve of the log if it removes at least one key in this many. About a
+/// thousand such deletes empty any store.
+const RESERVE_SHARE: usize = 64;
+/// The largest such delete.
+const RESERVE_BYTES: usize = 1 << 10;
 
 /// The room left in the logs of the cluster.
 #[derive(Debug, Default)]
@@ -33,8 +38,6 @@ pub(super) struct Room {
     /// the leader, by its refusals.
     others: BTreeMap<NodeId, (LogRoom, u64)>,
     tell_at_ms: u64,
-    /// Until then, the leader is taken to have no memory for new values.
-    pub(super) leader_full_until_ms: u64,
 }
 
 impl<R> Replica<R> {
@@ -45,59 +48,43 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Returns whether a write of this kind must be refused: this server's log, the leader's or
+    /// Returns whether a write that needs this room must be refused: this server's log, the leader's or
     /// those of half the voters lack the room. A server answers a write when it applies it. A
     /// follower refuses new values, too, once the leader did. Otherwise they would share batches
     /// with deletes, which the leader could then not accept.
-    pub(super) fn is_full_for(&self, is_delete: bool) -> bool {
-        let needed = if is_delete { LogRoom::Deletes } else { LogRoom::Short };
-        let lacks_room = |(room, _): &(LogRoom, u64)| *room < needed;
-        let is_full = |id: &NodeId| self.room.others.get(id).is_some_and(lacks_room);
-        if self.storage.log_room() < needed {
-            return true;
+    pub(super) fn is_full_for(&self, needed: LogRoom) -> bool {
+        if needed == LogRoom::Reserved {
+            // Writes in flight may delete the same keys.
+            return self.is_full_for(LogRoom::Deletes) && self.writes.len_bytes() > RESERVE_BYTES;
         }
-        if !self.is_leader() {
-            return self.leadership.leader.as_ref().is_some_and(is_full);
-        }
+        self.room_of(self.id) < needed
+            || match self.is_leader() {
+                true => self.quorum_lacks(needed),
+                false => self.leadership.leader.is_some_and(|leader| self.room_of(leader) < needed),
+            }
+    }
+
+    /// Returns whether every reachable majority has a voter with less than this room.
+    pub(super) fn quorum_lacks(&self, needed: LogRoom) -> bool {
         let voters = &self.raft.configuration().voters;
-        2 * voters.iter().filter(|id| is_full(id)).count() >= voters.len()
+        let is_full = |id: &NodeId| self.room_of(*id) < needed;
+        let is_away = |id: &NodeId| *id != self.id && !self.connected.contains(id);
+        voters.iter().any(is_full)
+            && 2 * voters.iter().filter(|id| is_full(id) || is_away(id)).count() >= voters.len()
     }
 
-    /// Returns whether new values are refused for lack of memory.
-    pub(super) fn is_memory_full(&self) -> bool {
-        // After a delete of all keys, only the next value lets their memory be freed.
-        let needed_bytes = self.memory_bytes() + self.writes.queued_bytes();
-        needed_bytes - self.store.released_bytes() > self.config.max_memory_bytes
-    }
-
-    /// Returns whether the keys leave memory for the log and the history. If those fill it, the next
-    /// snapshot or compaction makes room.
-    #[must_use]
-    pub fn keys_fit(&self) -> bool {
-        self.store.present_bytes() <= self.config.max_memory_bytes / 4 * 3
-    }
-
-    /// Returns whether new values will soon be refused for lack of memory.
-    pub(super) fn is_memory_scarce(&self) -> bool {
-        self.memory_bytes() > self.config.max_memory_bytes / 8 * 7
-    }
-
-    /// Returns the room for more log on the disk and in memory. Snapshots make room.
-    pub(super) fn log_room(&self) -> LogRoom {
-        let is_short = self.is_memory_full() || self.is_memory_scarce() && self.keys_fit();
-        let in_memory = if is_short { LogRoom::Short } else { LogRoom::Enough };
-        self.storage.log_room().min(in_memory)
-    }
-
-    /// Returns whether this server's log, or that of another member, has less than enough room.
-    pub(super) fn is_any_disk_full(&self) -> bool {
-        self.storage.log_room() < LogRoom::Enough || !self.room.others.is_empty()
+    fn room_of(&self, id: NodeId) -> LogRoom {
+        let told = || self.room.others.get(&id).map_or(LogRoom::Enough, |(room, _)| *room);
+        if id == self.id { self.storage.log_room() } else { told() }
     }
 
     /// Reports a full disk to the leader. A full leader transfers leadership to a voter with room.
     pub(super) fn report_log_room(&mut self, now_ms: u64) {
         self.room.others.retain(|_, (_, until_ms)| now_ms < *until_ms);
         let room = self.storage.log_room();
+        if room < LogRoom::Enough {
+            self.drop_retained_log(false);
+        }
         if std::mem::replace(&mut self.room.known, room) != room {
             self.event(Event::LogRoom(room));
         } else if now_ms < self.room.tell_at_ms {
@@ -119,17 +106,26 @@ impl<R> Replica<R> {
     }
 }
 
-/// Returns whether a command frees space. A transaction does if it can only delete and read.
-pub(super) fn frees_space(command: &Command) -> bool {
-    match command {
-        Command::Delete { .. } | Command::Compact(_) => true,
-        Command::Txn(request) => !has_puts(request),
-        Command::Set { .. } | Command::Upgrade(_) => false,
-    }
+/// Returns the room that the log must have for a command. New values need [`LogRoom::Short`].
+pub(super) fn needed_room(store: &Store, command: &Command) -> LogRoom {
+    let deleted = match command {
+        Command::Txn(request) if !has_puts(request) => store.deleted_keys(request),
+        Command::Delete { key } => usize::from(store.get(key).is_some()),
+        Command::Compact(_) => 0,
+        Command::Txn(_) | Command::Set { .. } | Command::Upgrade(_) => return LogRoom::Short,
+    };
+    let is_large = deleted > store.len() / RESERVE_SHARE && command.len_bytes() <= RESERVE_BYTES;
+    if is_large { LogRoom::Reserved } else { LogRoom::Deletes }
 }
 
-/// Returns whether all commands of a forwarded batch free space.
-pub(super) fn only_frees_space(commands: &bytes::Bytes) -> bool {
+/// Returns the most room that a command of an encoded batch needs.
+pub(super) fn needed_room_of_batch(store: &Store, commands: &bytes::Bytes) -> LogRoom {
+    let mut most = LogRoom::Reserved;
     let mut commands = Commands::decode(commands.clone());
-    commands.all(|command| command.is_ok_and(|command| frees_space(&command)))
+    while most < LogRoom::Short
+        && let Some(command) = commands.next()
+    {
+        most = most.max(command.map_or(LogRoom::Short, |command| needed_room(store, &command)));
+    }
+    most
 }

@@ -47,6 +47,8 @@ pub(super) struct SnapshotReader {
     offset: u64,
     /// The expected snapshot, to check the file; `None` while the store is loaded from it.
     expected: Option<SnapshotMeta>,
+    /// The next piece is not requested yet.
+    is_paused: bool,
 }
 
 impl<R> Replica<R> {
@@ -59,16 +61,30 @@ impl<R> Replica<R> {
 
     /// Begins to replace the store with the durable snapshot at `index`.
     pub(super) fn load_snapshot(&mut self, index: Index) {
+        self.discard_backlog();
         let decoder = SnapshotDecoder::new();
         let file = FileName::Snapshot(index);
-        self.read_on(SnapshotReader { file, decoder, offset: 0, expected: None });
+        self.read_on(SnapshotReader { file, decoder, offset: 0, expected: None, is_paused: false });
     }
 
     /// Begins to check a snapshot from the leader.
     pub(super) fn check_snapshot(&mut self, meta: SnapshotMeta) {
         let decoder = SnapshotDecoder::new();
         let file = FileName::SnapshotTemp(SnapshotSource::Received, meta.index);
-        self.read_on(SnapshotReader { file, decoder, offset: 0, expected: Some(meta) });
+        self.read_on(SnapshotReader {
+            file,
+            decoder,
+            offset: 0,
+            expected: Some(meta),
+            is_paused: false,
+        });
+    }
+
+    /// Requests the next piece of a snapshot whose loading has paused for lack of memory.
+    pub(super) fn continue_loading(&mut self) {
+        if let Some(reader) = self.snapshot_reader.take_if(|reader| reader.is_paused) {
+            self.read_on(SnapshotReader { is_paused: false, ..reader });
+        }
     }
 
     fn read_on(&mut self, reader: SnapshotReader) {
@@ -106,7 +122,7 @@ impl<R> Replica<R> {
         match (self.take_piece(reader, result), expected) {
             (Ok(None), _) => return,
             (Ok(Some(found)), Some(expected)) => self.log.verified(found == expected),
-            (Ok(Some(_)), None) => {}
+            (Ok(Some(_)), None) => self.store.loaded(),
             (Err(error), Some(_)) => {
                 self.event(Event::DamagedSnapshot(error.to_string()));
                 self.log.verified(false);
@@ -146,7 +162,12 @@ impl<R> Replica<R> {
                 SnapshotPart::Header { .. } | SnapshotPart::Items(_) | SnapshotPart::Footer => {}
             }
         }
-        self.read_on(reader);
+        // The replaced store is freed meanwhile, and loading must not outrun that.
+        if is_loading && self.raft.is_installing() && self.is_memory_full() {
+            self.snapshot_reader = Some(SnapshotReader { is_paused: true, ..reader });
+        } else {
+            self.read_on(reader);
+        }
         Ok(None)
     }
 }

@@ -8,12 +8,14 @@
 //! Servers that apply the same log would take their snapshots, and load their disks, at once. So
 //! each takes its own up to a quarter earlier, depending on its id.
 //!
-//! If the disk or the memory is nearly full, a snapshot is taken early and no log before it is retained.
+//! A few bytes of log can cause much work, which a restart would repeat. So work counts as log, too.
+//!
+//! If the disk is nearly full, a snapshot is taken early and no log before it is retained.
 
 use std::collections::VecDeque;
 
 use crate::raft::MAX_SNAPSHOT_CHUNK_BYTES;
-use crate::types::{Index, LogRoom, NodeId};
+use crate::types::{Index, LogRoom, NodeId, SnapshotMeta};
 
 /// The amount of log between snapshots, and the amount retained before one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +44,8 @@ impl Default for SnapshotPolicy {
 
 /// The approximate number of places at which the retained log may begin.
 const MAX_MARKS: u64 = 256;
+/// The log that a unit of the store's work counts as. 32 MiB are then about a second of replay.
+const WORK_BYTES: u64 = 32;
 
 /// The sizes of the log and of the last snapshot, which decide when the next one is due.
 #[derive(Debug)]
@@ -55,6 +59,14 @@ pub(super) struct SnapshotSchedule {
     cut_bytes: u64,
     /// The value of `cut_bytes` before that, for a snapshot that is dropped.
     previous_cut_bytes: u64,
+    /// The work of the store since the last cut, in bytes of log.
+    work_bytes: u64,
+    /// The largest size of the store since the last snapshot was saved, and its present size.
+    store_bytes: (u64, u64),
+    /// The size of the store at the last cut.
+    cut_store_bytes: u64,
+    /// The last snapshot and the first entry of the log, if that is retained from before it.
+    pub(super) retained: Option<(SnapshotMeta, Index)>,
     /// The size of the last snapshot. The next one is due after about half as much log.
     last_bytes: u64,
     /// Entries at which the retained log may begin, oldest first, and `applied_bytes` before each.
@@ -71,6 +83,10 @@ impl SnapshotSchedule {
             cut_bytes: 0,
             previous_cut_bytes: 0,
             last_bytes: 0,
+            work_bytes: 0,
+            store_bytes: (0, 0),
+            cut_store_bytes: 0,
+            retained: None,
             marks: VecDeque::new(),
         }
     }
@@ -91,13 +107,30 @@ impl SnapshotSchedule {
         self.applied_bytes = after_bytes;
     }
 
+    /// Counts work of the store.
+    pub(super) fn worked(&mut self, work: u64) {
+        self.work_bytes += work * WORK_BYTES;
+    }
+
+    /// Notes the size of the keys and their history.
+    pub(super) fn store_has(&mut self, bytes: u64) {
+        self.store_bytes = (self.store_bytes.0.max(bytes), bytes);
+    }
+
+    /// Returns the size of the log that a snapshot would replace.
+    pub(super) fn uncut_bytes(&self) -> u64 {
+        self.applied_bytes - self.cut_bytes
+    }
+
     /// Returns whether a snapshot is due while the log has this much room.
     pub(super) fn is_due(&self, room: LogRoom) -> bool {
-        let enough_bytes = match room {
-            LogRoom::Enough => self.enough_bytes(),
-            LogRoom::Short | LogRoom::Deletes | LogRoom::Reserved => self.policy.min_log_bytes / 8,
-        };
-        self.applied_bytes - self.cut_bytes >= enough_bytes
+        if room == LogRoom::Enough {
+            return self.uncut_bytes().max(self.work_bytes) >= self.enough_bytes();
+        }
+        // A store that has shrunk has a smaller snapshot.
+        let (largest_bytes, bytes) = self.store_bytes;
+        let freed_bytes = self.uncut_bytes() + (largest_bytes - bytes);
+        self.uncut_bytes() > 0 && freed_bytes >= self.policy.min_log_bytes / 8
     }
 
     /// Returns the amount of log after which a snapshot is due.
@@ -109,6 +142,7 @@ impl SnapshotSchedule {
 
     /// Notes that a snapshot is cut here.
     pub(super) fn cut(&mut self) {
+        (self.work_bytes, self.cut_store_bytes) = (0, self.store_bytes.1);
         self.previous_cut_bytes = std::mem::replace(&mut self.cut_bytes, self.applied_bytes);
     }
 
@@ -119,6 +153,7 @@ impl SnapshotSchedule {
 
     /// Notes that a snapshot from the leader replaced the log and the store.
     pub(super) fn installed(&mut self) {
+        (self.work_bytes, self.retained) = (0, None);
         self.cut_bytes = self.applied_bytes;
         self.previous_cut_bytes = self.applied_bytes;
         self.marks.clear();
@@ -134,6 +169,7 @@ impl SnapshotSchedule {
         room: LogRoom,
     ) -> Index {
         self.last_bytes = len_bytes;
+        self.store_bytes.0 = self.cut_store_bytes.max(self.store_bytes.1);
         let after = index.next();
         let Some((oldest, _)) = self.marks.front().filter(|_| room == LogRoom::Enough) else {
             return after;
@@ -169,6 +205,32 @@ mod tests {
         assert!(!snapshots.is_due(LogRoom::Enough));
         snapshots.applied(Index(33), 32 * MIB);
         assert!(snapshots.is_due(LogRoom::Enough));
+    }
+
+    #[test]
+    fn a_snapshot_is_due_after_enough_work() {
+        let mut snapshots = unstaggered();
+        snapshots.applied(Index(1), 100);
+        snapshots.worked(1_000_000);
+        assert!(!snapshots.is_due(LogRoom::Enough));
+        snapshots.worked(100_000);
+        assert!(snapshots.is_due(LogRoom::Enough));
+        snapshots.cut();
+        assert!(!snapshots.is_due(LogRoom::Enough));
+    }
+
+    #[test]
+    fn on_a_full_disk_a_snapshot_is_due_once_the_store_has_shrunk() {
+        let mut snapshots = unstaggered();
+        snapshots.store_has(100 << 20);
+        snapshots.applied(Index(1), 100);
+        assert!(!snapshots.is_due(LogRoom::Deletes));
+        snapshots.store_has(1 << 20);
+        assert!(snapshots.is_due(LogRoom::Deletes));
+        snapshots.cut();
+        snapshots.saved(Index(1), 1 << 20, None, LogRoom::Deletes);
+        snapshots.applied(Index(2), 100);
+        assert!(!snapshots.is_due(LogRoom::Deletes));
     }
 
     #[test]

@@ -11,7 +11,7 @@ use super::log::LogRequest;
 use super::{DiskQueue, Event, Replica};
 use crate::storage::{DiskOp, SnapshotEncoder, SnapshotSource};
 use crate::store::{Reader, View, messages};
-use crate::types::SnapshotMeta;
+use crate::types::{LogRoom, SnapshotMeta};
 
 const SOURCE: SnapshotSource = SnapshotSource::Local;
 /// The payload of one page of the view. Encoding it takes some tenths of a millisecond.
@@ -58,10 +58,12 @@ enum Stage {
 impl<R> Replica<R> {
     /// Begins to write the store as of the last applied entry to a snapshot, if one is due.
     pub(super) fn cut_snapshot(&mut self, now_ms: u64) {
-        let is_due = self.snapshots.is_due(self.log_room());
+        self.snapshots.store_has(self.store.memory_bytes() as u64);
+        let is_due = self.snapshots.is_due(self.storage.log_room()) || self.log_takes_memory();
         if !is_due || self.snapshot_writer.is_some() {
             return;
         }
+        self.shed_deletes();
         let Some((view, encoder)) = self.open_snapshot(Reader::Server) else { return };
         self.snapshots.cut();
         self.trace_hash();
@@ -83,7 +85,7 @@ impl<R> Replica<R> {
     /// Opens a view of the store as of the last applied entry, and an encoder for its pages. Returns
     /// `None` if that is not possible in this moment.
     pub fn open_snapshot(&mut self, reader: Reader) -> Option<(View, SnapshotEncoder)> {
-        if self.raft.is_installing() || self.store.is_erasing() {
+        if self.raft.is_installing() || self.is_within_entry() {
             return None;
         }
         self.applied.revision = self.store.revision();
@@ -165,12 +167,42 @@ impl<R> Replica<R> {
         self.event(Event::SnapshotTaken { index, len_bytes, took_ms });
         // A snapshot from the leader that was installed meanwhile has restarted the log.
         if index > self.storage.snapshot_index() {
-            let (first_needed, room) = (self.raft.first_needed(), self.log_room());
+            let (first_needed, room) = (self.raft.first_needed(), self.storage.log_room());
             let first_retained = self.snapshots.saved(index, len_bytes, first_needed, room);
             self.raft.compact(writer.meta.clone(), first_retained);
             self.log.queue.push_back(LogRequest::Truncate(first_retained));
+            self.snapshots.retained =
+                (first_retained <= index).then(|| (writer.meta.clone(), first_retained));
         }
-        self.storage.snapshot_durable(SOURCE)
+        let mut ops = self.storage.snapshot_durable(SOURCE);
+        if self.storage.log_room() < LogRoom::Enough {
+            ops.extend(self.storage.snapshot_abandon());
+        }
+        ops
+    }
+
+    /// Returns whether a snapshot is being written, which will cut the log and release its view.
+    pub(super) fn is_snapshotting(&self) -> bool {
+        let is_writing =
+            |writer: &SnapshotWriter| !matches!(writer.stage, Stage::Saved | Stage::Abandoned);
+        self.snapshot_writer.as_ref().is_some_and(is_writing)
+            && !self.disk.waits_for_room(DiskQueue::Snapshot)
+    }
+
+    /// Drops the log that is retained before the last snapshot. With `spares_followers`, keeps the
+    /// part that a follower needs.
+    pub(super) fn drop_retained_log(&mut self, spares_followers: bool) {
+        if self.raft.is_installing() {
+            return;
+        }
+        let Some((meta, before)) = self.snapshots.retained.take() else { return };
+        let needed = self.raft.first_needed().filter(|_| spares_followers);
+        let first = needed.unwrap_or(meta.index.next()).clamp(before, meta.index.next());
+        if first > before {
+            self.raft.compact(meta.clone(), first);
+            self.log.queue.push_back(LogRequest::Truncate(first));
+        }
+        self.snapshots.retained = (first <= meta.index).then_some((meta, first));
     }
 
     /// Drops the snapshot, because the disk is full.

@@ -16,7 +16,7 @@ pub enum Step {
     Persist(Persist),
     /// Everything up to this number is durable, and Raft is notified.
     Persisted(ReadyNumber),
-    /// An entry was applied to the store.
+    /// A committed entry is passed on to be applied.
     Applied(Entry),
     /// After the entry at this index, the keys and the history of the store had these hashes.
     Hashed(Index, StateHash, StateHash),
@@ -33,10 +33,9 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Publishes that an entry was applied and, at intervals, the hashes of the store.
+    /// Publishes the hashes of the store after some of the applied entries.
     pub(super) fn trace_applied(&mut self, entry: &Entry) {
-        self.trace(|_| Step::Applied(entry.clone()));
-        if entry.index().0.is_multiple_of(HASH_INTERVAL) && !self.store.is_erasing() {
+        if entry.index().0.is_multiple_of(HASH_INTERVAL) {
             self.trace_hash();
         }
     }

@@ -1,17 +1,27 @@
 //! Keeps the store in order: bounds its history, and upgrades its format.
 //!
-//! While a disk is full, no history is kept: snapshots contain it, and only a snapshot frees space.
-//! Neither is any kept while the memory is nearly full.
+//! The leader logs both as commands, so all members do them at the same revision.
 //!
-//! The leader logs both as commands, so all members do them at the same revision. An upgrade waits
-//! until each member has said that it knows the format.
+//! History is kept for [`history_ms`](super::Config::history_ms), unless it exceeds a quarter of the
+//! memory limit or the room that the keys leave. Up to `history_bytes` stay longer. None is kept
+//! while the disks of a quorum are full: snapshots contain it, and only a snapshot frees space.
+//!
+//! An upgrade waits until each member has said that it knows the format. A new cluster answers no
+//! request before its upgrade.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
-use super::Replica;
-use super::writes::Waiter;
+use super::{Failure, Replica};
 use crate::store::Reader;
-use crate::types::{Command, Format, NodeId};
+use crate::types::{Command, Format, LogRoom, NodeId, Revision};
+
+/// The age of a revision is known to this part of the time for which history is kept.
+const AGE_PARTS: u64 = 60;
+/// The time for which the leader of a new cluster waits to learn the formats of the other founders.
+/// Those that stay silent must know the leader's format, like any server that joins later.
+const FOUNDERS_WAIT_MS: u64 = 1_000;
+/// The time for which a follower waits for that upgrade. The leader may know of an older founder.
+const UPGRADE_WAIT_MS: u64 = 3_000;
 
 /// The upkeep of the store.
 #[derive(Debug, Default)]
@@ -20,44 +30,109 @@ pub(super) struct Upkeep {
     pub(super) formats: BTreeMap<NodeId, Format>,
     /// A command of this server is queued or in flight.
     pub(super) is_busy: bool,
+    /// Requests wait for the first upgrade of a new cluster.
+    pub(super) is_founding: bool,
+    /// The time of the last change of the leader.
+    pub(super) led_since_ms: u64,
+    /// Times and the revisions of the store then, oldest first.
+    revisions: VecDeque<(u64, Revision)>,
+    /// The last revision that is older than the time for which history is kept.
+    expired: Revision,
 }
 
 impl<R> Replica<R> {
     /// Logs a compaction or an upgrade, if one is due.
     pub(super) fn maintain_store(&mut self, now_ms: u64) {
-        let limit = self.config.history_bytes;
+        self.age_history(now_ms);
         // Backups may keep more history, as long as there is memory.
-        let last = if self.is_memory_scarce() { Reader::Backup } else { Reader::Client };
-        let max_bytes = if self.is_memory_full() { 0 } else { 2 * limit };
-        self.store.end_views(last, max_bytes);
-        if !self.is_leader() || self.upkeep.is_busy {
+        self.store.end_views(Reader::Client, self.config.max_memory_bytes / 4);
+        self.shed_deletes();
+        // The store of a new leader may be far behind its log.
+        if !self.is_leader() || self.upkeep.is_busy || self.applied.term < self.leadership.term {
             return;
         }
-        let is_room_scarce = self.is_memory_scarce() || self.is_any_disk_full();
-        let (limit, target) = match is_room_scarce {
-            true => (0, self.store.revision()),
-            false => (limit, self.store.middle_revision()),
-        };
-        let command = if self.store.format() < self.config.latest_format && self.all_know_format() {
-            Command::Upgrade(self.config.latest_format)
-        } else if self.store.format() > Format::FIRST
-            && self.store.history_bytes() > limit
+        let is_overdue =
+            self.upkeep.is_founding && now_ms >= self.upkeep.led_since_ms + FOUNDERS_WAIT_MS;
+        let format = self.common_format(if is_overdue { Format::LATEST } else { Format::FIRST });
+        let command = if format > self.store.format() {
+            Command::Upgrade(format)
+        } else if let target = self.compaction_target()
             && target > self.store.compacted()
-            && (is_room_scarce || self.store.is_trimmed())
         {
             Command::Compact(target)
         } else {
             return;
         };
         self.upkeep.is_busy = true;
-        self.writes.push(Waiter::Upkeep, &command, now_ms);
+        self.writes.push_first(&command, now_ms);
     }
 
-    fn all_know_format(&self) -> bool {
-        let knows = |id: &NodeId| {
-            let known = self.upkeep.formats.get(id);
-            *id == self.id || known.is_some_and(|known| *known >= self.config.latest_format)
+    /// Decides whether requests wait for the first upgrade.
+    pub(super) fn notice_founding(&mut self, now_ms: u64) {
+        let follows = self.leadership.leader.is_some() && !self.is_leader();
+        let is_founding = self.store.revision() == Revision(0)
+            && self.common_format(Format::LATEST) > Format::FIRST
+            && !(follows && now_ms >= self.upkeep.led_since_ms + UPGRADE_WAIT_MS);
+        let was_founding = std::mem::replace(&mut self.upkeep.is_founding, is_founding);
+        if was_founding && !is_founding && self.store.format() < self.config.latest_format {
+            // These were admitted without a check of the format.
+            for batch in std::mem::take(&mut self.writes.queue) {
+                self.request_again(batch, Failure::NoLeader, now_ms);
+            }
+        }
+    }
+
+    /// Gives up the events of a compacted delete if their room is needed.
+    pub(super) fn shed_deletes(&mut self) {
+        if self.storage.log_room() < LogRoom::Enough
+            || self.store.history_bytes() > self.max_history_bytes()
+        {
+            self.store.forget_deletes();
+        }
+    }
+
+    /// Returns the first revision that should be readable.
+    fn compaction_target(&self) -> Revision {
+        if self.quorum_lacks(LogRoom::Enough) {
+            return self.store.revision();
+        }
+        let (bytes, max_bytes) = (self.store.readable_history_bytes(), self.max_history_bytes());
+        if bytes > max_bytes {
+            let eighths = if self.config.history_ms == 0 { 4 } else { 7 };
+            self.store.revision_keeping(max_bytes / 8 * eighths)
+        } else if bytes > self.config.history_bytes {
+            self.store.revision_keeping(self.config.history_bytes).min(self.upkeep.expired)
+        } else {
+            self.store.compacted()
+        }
+    }
+
+    fn max_history_bytes(&self) -> usize {
+        let max_bytes = match self.config.history_ms {
+            0 => self.config.history_bytes,
+            _ => self.config.max_memory_bytes / 4,
         };
-        self.raft.configuration().members.keys().all(knows)
+        max_bytes.min(self.history_room_bytes())
+    }
+
+    /// Notes the present revision, and which one has expired. After a restart, all count as new.
+    fn age_history(&mut self, now_ms: u64) {
+        let (Upkeep { revisions, expired, .. }, keep_ms) =
+            (&mut self.upkeep, self.config.history_ms);
+        if revisions.back().is_none_or(|(at_ms, _)| now_ms > at_ms + keep_ms / AGE_PARTS) {
+            revisions.push_back((now_ms, self.store.revision()));
+        }
+        while let Some((_, revision)) =
+            revisions.pop_front_if(|(at_ms, _)| now_ms >= *at_ms + keep_ms)
+        {
+            *expired = revision;
+        }
+    }
+
+    /// Returns the latest format that all members know. Those that have not said count as `silent`.
+    fn common_format(&self, silent: Format) -> Format {
+        let others = self.raft.configuration().members.keys().filter(|id| **id != self.id);
+        let formats = others.map(|id| self.upkeep.formats.get(id).copied().unwrap_or(silent));
+        formats.fold(self.config.latest_format, Format::min)
     }
 }

@@ -76,6 +76,7 @@ pub(super) struct Batch<R> {
 #[derive(Debug)]
 pub(super) struct Proposed<R> {
     pub(super) place: Place,
+    pub(super) len_bytes: usize,
     pub(super) waiters: Vec<Waiter<R>>,
     pub(super) since_ms: u64,
 }
@@ -110,8 +111,23 @@ impl<R> Writes<R> {
     }
 
     /// Returns the size of the writes that were neither proposed nor forwarded.
-    pub(super) fn queued_bytes(&self) -> usize {
+    fn queued_bytes(&self) -> usize {
         self.queue.iter().map(|batch| batch.builder.len_bytes()).sum()
+    }
+
+    /// Returns the size of all writes.
+    pub(super) fn len_bytes(&self) -> usize {
+        let forwarded = self.forwarded.values().map(|batch| batch.builder.len_bytes());
+        let proposed = self.proposed.iter().map(|proposed| proposed.len_bytes);
+        self.queued_bytes() + forwarded.chain(proposed).sum::<usize>()
+    }
+
+    /// Adds a command of this server before all others.
+    pub(super) fn push_first(&mut self, command: &Command, now_ms: u64) {
+        let mut builder = EntryBuilder::new(EntryKind::Commands, command.len_bytes());
+        builder.push(command);
+        let since_ms = self.queue.front().map_or(now_ms, |first| first.since_ms);
+        self.queue.push_front(Batch { builder, waiters: vec![Waiter::Upkeep], since_ms });
     }
 
     /// Adds the command of a client or of this server.
@@ -262,7 +278,9 @@ mod tests {
 
     fn propose(writes: &mut Writes<u64>, index: u64, position: u32, waiters: Vec<Waiter<u64>>) {
         let place = Place { index: Index(index), position, term: Term(1) };
-        writes.proposed(Proposed { place, waiters, since_ms: 0 }).expect("places ascend");
+        writes
+            .proposed(Proposed { place, waiters, since_ms: 0, len_bytes: 0 })
+            .expect("places ascend");
     }
 
     /// Returns the number and the ticket of each command of an entry that has a waiter.
@@ -279,7 +297,7 @@ mod tests {
         propose(&mut writes, 8, 0, vec![Waiter::Local(4)]);
         let late = Place { index: Index(8), position: 0, term: Term(1) };
         writes
-            .proposed(Proposed { place: late, waiters: Vec::new(), since_ms: 0 })
+            .proposed(Proposed { place: late, waiters: Vec::new(), since_ms: 0, len_bytes: 0 })
             .expect_err("another batch has this place");
         assert_eq!(committed(&mut writes, 6), []);
         assert_eq!(committed(&mut writes, 7), [(2, 1), (3, 2), (9, 3)]);

@@ -34,7 +34,7 @@ use crate::storage::{
     SnapshotPart, SnapshotSource, Storage,
 };
 use crate::store::{Reader, Store, Version, messages};
-use crate::types::{ClusterId, Configuration, Index, Member, NodeId, SnapshotMeta, Term};
+use crate::types::{ClusterId, Configuration, Entry, Index, Member, NodeId, SnapshotMeta, Term};
 
 /// A client that takes nothing for this time gets no more of the backup. The view of the store keeps
 /// memory from being freed.
@@ -238,6 +238,10 @@ pub fn copy_stopped(data_dir: &Path, out: &mut impl Write) -> Result<(), ServeEr
     let found = found.ok_or("no server has run in this data directory")?;
     let cluster = found.identity.cluster.ok_or("this server was in no cluster, and has no data")?;
     let mut meta = found.snapshot.unwrap_or_default();
+    // The recovered entries keep whole segments in memory.
+    let copy = |entry: Entry| Entry::from_copy(Bytes::copy_from_slice(entry.record()));
+    let entries: Vec<Entry> = found.entries.into_iter().map(copy).collect();
+    super::memory::purge();
     let mut store = Store::new(random_u64(), false, usize::MAX);
     if meta.index > Index(0) {
         let file = FileName::Snapshot(meta.index).to_string();
@@ -246,13 +250,13 @@ pub fn copy_stopped(data_dir: &Path, out: &mut impl Write) -> Result<(), ServeEr
             match part {
                 SnapshotPart::Header { compacted, .. } => store.restore(meta.revision, compacted),
                 SnapshotPart::Items(items) => items.iter().for_each(|item| store.load(item)),
-                SnapshotPart::Footer => {}
+                SnapshotPart::Footer => store.loaded(),
             }
         }
     }
-    for entry in &found.entries {
+    for entry in entries {
         for command in entry.commands() {
-            store.apply(&command?);
+            store.replay(command?);
         }
         meta.index = entry.index();
     }

@@ -214,10 +214,7 @@ impl Driver {
     pub(super) fn serve(self: &Rc<Self>, call: Call) {
         match call {
             Call::Get(key, caller) => match (self.mesh.owner(&key), caller) {
-                // The copies have not heard of a range that is being erased.
-                (owner, Caller::Remote { executor, call, .. })
-                    if owner != REPLICA_EXECUTOR && !self.replica().store().is_erasing() =>
-                {
+                (owner, Caller::Remote { executor, call, .. }) if owner != REPLICA_EXECUTOR => {
                     self.mesh.send(owner, Message::Get { key, executor, call, is_stale: false });
                 }
                 (_, caller) => {

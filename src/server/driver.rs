@@ -16,6 +16,7 @@ use tokio::sync::Semaphore;
 use super::clients::{Call, MAX_ENCODING_BYTES, MAX_LARGE_READS, MAX_WAITING_BYTES};
 use super::disk::{DataDir, may_retry};
 use super::executor::Common;
+use super::memory::Resident;
 use super::mesh::{Mesh, Message};
 use super::shared::Phase;
 use super::startup::Startup;
@@ -53,6 +54,7 @@ pub(super) struct Driver {
     /// Raised when the replica has new inputs.
     has_input: Signal,
     disk: DataDir,
+    resident: Resident,
     warned_full_at: Cell<Option<Instant>>,
     /// Clients of other executors that wait for the removal of a member.
     pub(super) awaited: RefCell<BTreeSet<(usize, u64)>>,
@@ -94,6 +96,7 @@ impl Driver {
             started: Instant::now(),
             has_input: Signal::default(),
             disk,
+            resident: Resident::open(),
             warned_full_at: Cell::new(None),
             awaited: RefCell::default(),
             large_reads: Resource::new(MAX_LARGE_READS),
@@ -126,6 +129,7 @@ impl Driver {
     /// Loads the store from the disk, then opens the peer links.
     pub(super) async fn recover(self: &Rc<Self>, bind: SocketAddr) -> Result<(), ServeError> {
         while self.replica().is_loading() {
+            self.resident.report(&mut self.replica.borrow_mut(), self.now_ms());
             self.execute_actions();
             self.mesh.has_room().await;
             self.has_input.wait().await;
@@ -211,6 +215,7 @@ impl Driver {
 
     /// Advances the replica and executes its actions. Returns whether it has more to do.
     fn advance(self: &Rc<Self>) -> bool {
+        self.resident.report(&mut self.replica.borrow_mut(), self.now_ms());
         let has_more = self.replica.borrow_mut().advance(self.now_ms());
         self.execute_actions();
         let replica = self.replica();

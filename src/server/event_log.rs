@@ -3,7 +3,7 @@
 use tracing::{debug, error, info, warn};
 
 use crate::raft::StepDown;
-use crate::replica::{Bootstrap, Event, Rejection};
+use crate::replica::{Alarms, Bootstrap, Event, Rejection};
 use crate::types::{Configuration, LogRoom, NodeId};
 
 /// Logs `event` as one line.
@@ -66,12 +66,28 @@ pub(super) fn record(event: &Event) {
             warn!(%rejection, "dropped a snapshot from the leader; it starts over");
         }
         Event::DamagedSnapshot(error) => warn!(error, "a received snapshot is damaged"),
+        Event::Alarms { alarms, max_memory_bytes } => record_alarms(*alarms, *max_memory_bytes),
         Event::LogRoom(LogRoom::Enough) => info!("the disk has room for the log again"),
         Event::LogRoom(room) => warn!(?room, "disk full: the log cannot grow much more"),
         Event::NameTaken { name, id } => error!(
             name, %id,
             "a server wants to join with the name of a living member; give it another node-name"
         ),
+    }
+}
+
+fn record_alarms(alarms: Alarms, max_memory_bytes: usize) {
+    if alarms.memory {
+        warn!(
+            max_memory_bytes,
+            "memory full: refusing new values; delete keys or raise max-memory-bytes"
+        );
+    }
+    if alarms.disk {
+        warn!("disk full: refusing new values; delete keys or enlarge the volumes");
+    }
+    if !alarms.any() {
+        info!("accepting new values again");
     }
 }
 

@@ -20,6 +20,7 @@ mod executor;
 mod fail_stop;
 pub mod logging;
 mod machine;
+mod memory;
 mod mesh;
 mod metrics;
 mod open_files;

@@ -63,11 +63,12 @@ pub struct Settings {
     pub dead_server_timeout_ms: u64,
     /// Unless it is forced, a voter is removed only if at least this many voters remain.
     pub min_voters: usize,
-    /// The memory of keys, history and the log at which new values are refused, in bytes; 0 means
+    /// The resident memory at which new values are refused, in bytes; 0 means
     /// 75% of the memory that this process may have.
     pub max_memory_bytes: usize,
     /// The memory of overwritten versions at which the leader compacts the store, in bytes.
-    pub history_bytes: usize,
+    /// Without it, history is kept for ten minutes.
+    pub history_bytes: Option<usize>,
     /// The number of executors that serve clients; 0 means one per core.
     pub shards: usize,
     /// The kernel interface for sockets and files.
@@ -109,7 +110,7 @@ impl Default for Settings {
             dead_server_timeout_ms: 600_000,
             min_voters: 3,
             max_memory_bytes: 0,
-            history_bytes: 64 << 20,
+            history_bytes: None,
             shards: 1,
             io: Io::Auto,
             log_level: Level::INFO,

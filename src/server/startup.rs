@@ -13,9 +13,15 @@ use crate::storage::{DiskOp, Identity, SEGMENT_BYTES, Storage};
 use crate::types::{ClusterId, Format, NodeId};
 use crate::{gossip, raft, replica};
 
-/// The least number of versions that the store makes or frees at once. That takes a fraction of a
+/// The least number of versions that the store frees at once. That takes a fraction of a
 /// millisecond.
 const TRIM_STEPS: usize = 128;
+/// The work after which apply pauses. That takes a few milliseconds.
+const APPLY_WORK: u64 = 4 << 10;
+/// The history that is kept at any age, unless `history-bytes` is set.
+const HISTORY_BYTES: usize = 64 << 20;
+/// The time for which more is kept then. Kubernetes expects five minutes.
+const HISTORY_MS: u64 = 10 * 60 * 1_000;
 
 /// Everything that a server needs to run.
 pub(super) struct Startup {
@@ -84,12 +90,6 @@ fn config(settings: &Settings, identity: Identity, addr: SocketAddr) -> replica:
         0 => machine::memory_bytes() / 4 * 3,
         bytes => bytes,
     };
-    let mut snapshots = replica::SnapshotPolicy::default();
-    // The log and the history must not fill the memory of a small server.
-    let share_bytes = max_memory_bytes as u64 / 8;
-    snapshots.min_log_bytes = snapshots.min_log_bytes.min(share_bytes);
-    snapshots.retained_bytes = snapshots.retained_bytes.min(share_bytes);
-    let history_bytes = settings.history_bytes.min(max_memory_bytes / 4);
     replica::Config {
         raft: raft::Config::lan(identity.node, random_u64()),
         gossip: gossip::Config::lan(member, random_u64()),
@@ -99,19 +99,22 @@ fn config(settings: &Settings, identity: Identity, addr: SocketAddr) -> replica:
             expected => Bootstrap::Together(expected),
         },
         fresh_cluster: ClusterId(random_u64()),
-        snapshots,
+        snapshots: replica::SnapshotPolicy::default(),
         membership: replica::MembershipPolicy {
             dead_after_ms: settings.dead_server_timeout_ms,
             min_voters: settings.min_voters,
         },
         max_memory_bytes,
-        history_bytes,
+        history_bytes: settings.history_bytes.unwrap_or(HISTORY_BYTES),
+        history_ms: if settings.history_bytes.is_some() { 0 } else { HISTORY_MS },
+        apply_work: APPLY_WORK,
         trim_steps: TRIM_STEPS,
         latest_format: Format::LATEST,
         hash_seed: random_u64(),
         publishes_changes: settings.executor_count() > 1,
         traces: false,
     }
+    .scaled_to_memory()
 }
 
 /// Returns the wall-clock time. As an incarnation it exceeds those of earlier runs (SWIM §4.2).

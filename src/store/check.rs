@@ -11,7 +11,7 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
-use crate::types::MAX_KEY_BYTES;
+use crate::types::{Command, Format, MAX_KEY_BYTES};
 
 /// The most operations or compares in one list of a transaction.
 const MAX_OPERATIONS: usize = 128;
@@ -33,10 +33,40 @@ pub fn check_txn(request: &TxnRequest) -> Result<(), StoreError> {
 /// # Errors
 /// When the key or the order is invalid.
 pub fn check_range(request: &RangeRequest) -> Result<(), StoreError> {
-    check_key(&request.key)?;
+    check_start(&request.key, &request.range_end)?;
     let is_known = SortOrder::try_from(request.sort_order).is_ok()
         && SortTarget::try_from(request.sort_target).is_ok();
     if is_known { Ok(()) } else { Err(StoreError::InvalidSort) }
+}
+
+/// Returns whether members of this format can apply a command that a client sent.
+#[must_use]
+pub fn is_known_in(format: Format, command: &Command) -> bool {
+    match command {
+        Command::Set { .. } | Command::Delete { .. } => true,
+        Command::Txn(request) if format == Format::VERSIONED => {
+            longest_start(request) <= MAX_KEY_BYTES
+        }
+        Command::Txn(_) | Command::Compact(_) | Command::Upgrade(_) => format > Format::FIRST,
+    }
+}
+
+/// Returns the length of the longest key at which a range of a transaction begins.
+pub(super) fn longest_start(request: &TxnRequest) -> usize {
+    let operations = request.success.iter().chain(&request.failure);
+    let starts = operations.map(|operation| match &operation.request {
+        Some(Request::RequestRange(range)) => range.key.len(),
+        Some(Request::RequestDeleteRange(delete)) => delete.key.len(),
+        Some(Request::RequestTxn(txn)) => longest_start(txn),
+        Some(Request::RequestPut(_)) | None => 0,
+    });
+    starts.chain(request.compare.iter().map(|compare| compare.key.len())).max().unwrap_or(0)
+}
+
+/// Checks the start of a range. It may be longer than any key: the next page of a list begins at
+/// the last key and a zero byte.
+fn check_start(key: &[u8], range_end: &[u8]) -> Result<(), StoreError> {
+    if key.is_empty() || range_end.is_empty() { check_key(key) } else { Ok(()) }
 }
 
 fn check_key(key: &[u8]) -> Result<(), StoreError> {
@@ -66,12 +96,12 @@ fn check_operations(request: &TxnRequest, left: &mut usize) -> Result<(), StoreE
             return Err(StoreError::TooManyOperations);
         }
     }
-    compare.iter().try_for_each(|compare| check_key(&compare.key))?;
+    compare.iter().try_for_each(|compare| check_start(&compare.key, &compare.range_end))?;
     for RequestOp { request } in success.iter().chain(failure) {
         match request.as_ref().ok_or(StoreError::KeyNotFound)? {
             Request::RequestRange(range) => check_range(range)?,
             Request::RequestPut(put) => check_put(put)?,
-            Request::RequestDeleteRange(delete) => check_key(&delete.key)?,
+            Request::RequestDeleteRange(delete) => check_start(&delete.key, &delete.range_end)?,
             Request::RequestTxn(txn) => check_operations(txn, left)?,
         }
     }

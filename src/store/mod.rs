@@ -12,14 +12,16 @@
 //! store can be read as it was at any revision since the last compaction (`view`, `range`).
 //!
 //! A compaction decides what may be read, on all members alike. [`Store::trim`] frees the rest, a
-//! little at a time, and keeps what an open view needs. It also carries out the deletes of ranges,
-//! which take effect at once (`erasure`).
+//! little at a time, and keeps what an open view needs (`history`).
 //!
-//! The store interprets etcd's requests (`range`, `txn`, `check`): the log has them as clients sent
-//! them, and each member decides their outcome when it applies them.
+//! The store interprets etcd's requests (`range`, `check`, `decide`, `txn`): the log has them as
+//! clients sent them, and each member decides their outcome when it applies them. A command may pause
+//! after some [work](Store::work). That never changes its outcome.
 
 mod check;
-mod erasure;
+mod decide;
+mod history;
+mod memory;
 mod order;
 mod range;
 mod table;
@@ -30,36 +32,36 @@ mod version;
 mod view;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::mem::size_of;
 
 use hashbrown::HashTable;
 use strum::IntoStaticStr;
 use thiserror::Error;
 
-pub use check::{check_range, check_txn};
+pub use check::{check_range, check_txn, is_known_in};
+pub use decide::MAX_TXN_VISITS;
 pub use range::Reading;
 pub use table::{Keyed, Table};
-pub use txn::{MAX_TXN_VISITS, has_puts, is_read_only};
+pub use txn::{has_puts, is_read_only};
 pub use version::{Item, StateHash, Version, messages};
 pub use view::{Page, Reader, View};
 
-use crate::proto::etcdserverpb::TxnResponse;
+use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
 use crate::proto::mvccpb::KeyValue;
-use crate::types::{Command, Format, Revision};
-use erasure::Erasures;
+use crate::types::{Command, Format, HistoryStart, MAX_KEY_BYTES, Revision};
+use decide::VISIT_BYTES;
+use history::Older;
+use memory::Sizes;
 use order::Order;
+use txn::Execution;
 use view::Pin;
-
-/// The memory that a key needs beside its bytes and its value, in the table, the order and the
-/// allocator.
-const KEY_OVERHEAD_BYTES: usize = 80;
 
 /// The keys, their versions and the revision of a cluster.
 #[derive(Debug)]
 pub struct Store {
     format: Format,
-    /// Deletes of more keys are carried out in steps of about this size.
+    /// The least number of events that one trim visits.
     steps: usize,
+    /// The last whole revision. The versions of a paused transaction have the next one.
     revision: Revision,
     /// The first revision that may be read.
     compacted: Revision,
@@ -67,10 +69,21 @@ pub struct Store {
     newest: Table<Version>,
     older: Table<Older>,
     order: Order,
-    /// In ascending order of their revisions. All from `compacted` on are here.
+    /// In ascending order of their revisions. All from `first_event` on are here.
     events: VecDeque<Version>,
-    /// Deletes whose versions and events are being made.
-    erasures: Erasures,
+    /// The number of first events whose replaced versions are freed.
+    released: usize,
+    /// The events before this revision are given up, even if they have the compacted revision.
+    forgotten_before: Revision,
+    /// The revision of the last put.
+    last_put: Revision,
+    /// Some revisions in ascending order, with `recorded_bytes` after each.
+    marks: VecDeque<(Revision, usize)>,
+    paused: Option<Execution>,
+    /// See [`work`](Store::work).
+    work: u64,
+    /// The store holds only a part of a snapshot.
+    is_loading: bool,
     /// The number of events that were trimmed.
     trimmed: u64,
     /// The number of events that were recorded since the last trim.
@@ -79,7 +92,7 @@ pub struct Store {
     pins: BTreeMap<u64, Pin>,
     last_pin: u64,
     /// The size of the keys that have a value, and of their values.
-    payload_bytes: usize,
+    sizes: Sizes,
     /// The memory that compaction can free.
     history_bytes: usize,
     /// The size of all history that was ever recorded.
@@ -88,10 +101,6 @@ pub struct Store {
     /// published.
     changes: Option<Vec<Version>>,
 }
-
-/// The replaced versions of a key, oldest first. There is at least one.
-#[derive(Debug)]
-struct Older(VecDeque<Version>);
 
 /// The result of a command.
 #[derive(Clone, Debug, PartialEq)]
@@ -121,7 +130,7 @@ pub enum StoreError {
     /// A key is empty.
     #[error("etcdserver: key is not provided")]
     EmptyKey,
-    /// A key exceeds [`MAX_KEY_BYTES`](crate::types::MAX_KEY_BYTES).
+    /// A key exceeds [`MAX_KEY_BYTES`].
     #[error("etcdserver: key of {0} bytes is too long, 4096 are allowed")]
     LongKey(usize),
     /// An operation is missing, or needs the present value of a key without one.
@@ -137,10 +146,7 @@ pub enum StoreError {
     #[error("etcdserver: too many operations in txn request")]
     TooManyOperations,
     /// A transaction visits too many keys.
-    #[error(
-        "etcdserver: a transaction may read about {MAX_TXN_VISITS} keys or 32 MiB, and delete 127 \
-         large ranges; split it"
-    )]
+    #[error("etcdserver: a transaction may read about {MAX_TXN_VISITS} keys or 32 MiB; split it")]
     LargeTxn,
     /// A transaction writes a key twice.
     #[error("etcdserver: duplicate key given in txn request")]
@@ -171,16 +177,10 @@ pub struct Garbage {
     events: VecDeque<Version>,
 }
 
-impl table::Keyed for Older {
-    fn key(&self) -> &[u8] {
-        self.0[0].key()
-    }
-}
-
 impl Store {
     /// Creates an empty store. `hash_seed` determines where keys lie in memory. With
     /// `publishes_changes`, it collects its changes for copies. `steps` is the number of versions
-    /// that it makes or frees at once.
+    /// that it frees at once.
     #[must_use]
     pub fn new(hash_seed: u64, publishes_changes: bool, steps: usize) -> Store {
         Store {
@@ -192,52 +192,126 @@ impl Store {
             older: Table::new(0, 1, hash_seed),
             order: Order::new(),
             events: VecDeque::new(),
-            erasures: Erasures::default(),
+            released: 0,
+            forgotten_before: Revision(0),
+            last_put: Revision(0),
+            marks: VecDeque::from([(Revision(0), 0)]),
+            paused: None,
+            work: 0,
+            is_loading: false,
             trimmed: 0,
             recorded: 0,
             pins: BTreeMap::new(),
             last_pin: 0,
-            payload_bytes: 0,
+            sizes: Sizes::default(),
             history_bytes: 0,
             recorded_bytes: 0,
             changes: publishes_changes.then(Vec::new),
         }
     }
 
-    /// Applies a command of the log.
+    /// Applies a command of the log without a pause.
     pub fn apply(&mut self, command: &Command) -> Applied {
-        let next = Revision(self.revision.0 + 1);
+        self.begin(command.clone(), true, u64::MAX).expect("the work is not limited")
+    }
+
+    /// Applies a command whose result is not needed, and frees what it has compacted.
+    pub fn replay(&mut self, command: Command) {
+        self.begin(command, false, u64::MAX);
+        while self.trim() {}
+    }
+
+    /// Applies a command until the store's [work](Store::work) reaches `until`. Returns `None` if
+    /// it must be [resumed](Store::resume). Unless it `responds`, a transaction's response is empty.
+    ///
+    /// # Panics
+    /// When another command is paused.
+    pub fn begin(&mut self, command: Command, responds: bool, until: u64) -> Option<Applied> {
+        assert!(self.paused.is_none(), "commands are applied one after another");
+        let (next, work) = (self.next_revision(), self.work);
         let result = match command {
             Command::Set { key, value } => {
-                self.put(key, value, 0, next);
+                self.put(&key, &value, 0, next);
+                self.revision = next;
                 Ok(Effect::Changed)
             }
-            Command::Delete { key } => Ok(self.apply_delete(key, next)),
-            Command::Txn(request) => {
-                // A faulty peer may have logged it.
-                let response = check_txn(request).and_then(|()| self.txn(request));
-                response.map(|response| Effect::Txn(Box::new(response)))
-            }
-            Command::Compact(revision) => self.compact(*revision).map(|()| Effect::Unchanged),
+            Command::Delete { key } => Ok(self.apply_delete(&key, next)),
+            Command::Txn(request) => match self.begin_txn(*request, responds) {
+                Ok(execution) => return self.continue_txn(execution, until),
+                Err(error) => Err(error),
+            },
+            Command::Compact(revision) => self.compact(revision).map(|()| Effect::Unchanged),
             Command::Upgrade(format) => {
-                self.upgrade(*format);
+                self.upgrade(format);
                 Ok(Effect::Unchanged)
             }
         };
+        self.work = self.work.max(work + 1);
+        Some(self.finish(result))
+    }
+
+    /// Continues the paused command, as [`begin`](Store::begin) does.
+    ///
+    /// # Panics
+    /// When no command is paused.
+    pub fn resume(&mut self, until: u64) -> Option<Applied> {
+        let execution = self.paused.take().expect("a command is paused");
+        self.continue_txn(execution, until)
+    }
+
+    /// Returns whether a command waits to be resumed.
+    #[must_use]
+    pub fn is_paused(&self) -> bool {
+        self.paused.is_some()
+    }
+
+    /// Returns the work of all commands so far. A unit is a key or 512 bytes, read or written.
+    #[must_use]
+    pub fn work(&self) -> u64 {
+        self.work
+    }
+
+    fn begin_txn(&mut self, request: TxnRequest, responds: bool) -> Result<Execution, StoreError> {
+        // A faulty peer may have logged it.
+        check_txn(&request)?;
+        if self.format < Format::METERED
+            && let longest = check::longest_start(&request)
+            && longest > MAX_KEY_BYTES
+        {
+            return Err(StoreError::LongKey(longest));
+        }
+        let (decision, visits) = self.decide(&request);
+        self.work += (1 + visits + request.compare.len()) as u64;
+        Ok(self.execution(request, decision?, responds))
+    }
+
+    fn continue_txn(&mut self, mut execution: Execution, until: u64) -> Option<Applied> {
+        let Some(response) = self.execute(&mut execution, until) else {
+            self.paused = Some(execution);
+            return None;
+        };
+        Some(self.finish(Ok(Effect::Txn(Box::new(response)))))
+    }
+
+    fn finish(&mut self, result: Result<Effect, StoreError>) -> Applied {
         if self.format == Format::FIRST {
             self.compacted = self.revision;
         }
+        self.mark(self.revision);
         Applied { revision: self.revision, result }
     }
 
+    fn next_revision(&self) -> Revision {
+        Revision(self.revision.0 + 1)
+    }
+
     fn apply_delete(&mut self, key: &[u8], next: Revision) -> Effect {
-        if self.delete(key, next) {
-            return Effect::Changed;
-        }
-        if self.format > Format::FIRST {
+        if self.get(key).is_some() {
+            self.record(Version::new(&Item::deleted(key, next)));
+        } else if self.format > Format::FIRST {
             return Effect::Unchanged;
         }
-        // The first release counts every command.
+        // The first release also counts the delete of a missing key.
         self.revision = next;
         Effect::Changed
     }
@@ -255,9 +329,6 @@ impl Store {
 
     /// Sets the value of a key at revision `at`.
     fn put(&mut self, key: &[u8], value: &[u8], lease: i64, at: Revision) {
-        if self.is_erasing() {
-            self.erase_now(key);
-        }
         // Snapshots of the first format do not count writes.
         let is_counted = self.format > Format::FIRST;
         let (created, writes) = match self.get(key).filter(|_| is_counted).map(Version::item) {
@@ -268,18 +339,12 @@ impl Store {
         self.record(Version::new(&item));
     }
 
-    /// Deletes a key at revision `at`. Returns false if it has no value.
-    fn delete(&mut self, key: &[u8], at: Revision) -> bool {
-        let has_value = self.get(key).is_some();
-        if has_value {
-            self.record(Version::new(&Item::deleted(key, at)));
-        }
-        has_value
-    }
-
-    /// Makes a version the newest of its key, and of the store.
+    /// Makes a version the newest of its key, and the last event.
     fn record(&mut self, version: Version) {
-        self.revision = version.revision();
+        if !version.is_deleted() {
+            self.last_put = version.revision();
+        }
+        self.work += 1 + (version.payload_bytes() / VISIT_BYTES) as u64;
         self.events.push_back(version.clone());
         self.recorded += 1;
         self.add_history(version.event_bytes());
@@ -290,16 +355,12 @@ impl Store {
         if let Some(changes) = &mut self.changes {
             changes.push(version.clone());
         }
-        if !version.is_deleted() {
-            self.payload_bytes += version.payload_bytes();
-        }
+        self.sizes.add(&version);
         let Some(old) = self.newest.insert(version.clone()) else {
-            return self.order.insert(version, |version| self.erasures.is_live(version));
+            return self.order.insert(version);
         };
-        self.order.replace(&old, version.clone(), self.erasures.is_live(&old));
-        if !old.is_deleted() {
-            self.payload_bytes -= old.payload_bytes();
-        }
+        self.order.replace(&old, version.clone());
+        self.sizes.subtract(&old);
         // No revision shows a version that its own transaction replaced.
         if old.revision() == version.revision() {
             return;
@@ -308,26 +369,16 @@ impl Store {
         if !old.is_deleted() {
             self.add_history(old.memory_bytes());
         }
-        if !self.has_reader_before(version.revision()) {
-            self.history_bytes -= old.memory_bytes();
-        } else if let Some(older) = self.older.get_mut(old.key()) {
-            older.0.push_back(old);
-        } else {
-            self.older.insert(Older(VecDeque::from([old])));
+        match self.older.get_mut(old.key()) {
+            Some(older) => older.push(old),
+            None => drop(self.older.insert(Older::One(old))),
         }
-    }
-
-    /// Returns whether the store may be read as it was before `revision`. It may not while the
-    /// versions of a large delete are made after a compaction. They would need memory otherwise, and
-    /// keys are deleted when that is full.
-    fn has_reader_before(&self, revision: Revision) -> bool {
-        revision > self.compacted || self.pins.values().any(|pin| pin.from <= revision)
     }
 
     /// Returns the newest version of a key that has a value.
     #[must_use]
     pub fn get(&self, key: &[u8]) -> Option<&Version> {
-        self.newest.get(key).filter(|version| self.erasures.is_live(version))
+        self.at(self.newest.get(key)?, self.revision)
     }
 
     /// Returns the version of a key at a revision, if it had a value then. `newest` is its newest
@@ -336,12 +387,9 @@ impl Store {
         let found = if newest.revision() <= revision {
             newest
         } else {
-            let older = &self.older.get(newest.key())?.0;
-            let after = older.partition_point(|version| version.revision() <= revision);
-            older.get(after.checked_sub(1)?)?
+            self.older.get(newest.key())?.at(revision)?
         };
-        let is_erased = self.erasures.deleted(found).is_some_and(|at| at <= revision);
-        (!found.is_deleted() && !is_erased).then_some(found)
+        (!found.is_deleted()).then_some(found)
     }
 
     /// Forgets what was overwritten before `revision`. That revision stays readable.
@@ -356,67 +404,12 @@ impl Store {
         Ok(())
     }
 
-    /// Makes some versions of deleted ranges, and frees some that no reader may ask for. Returns
-    /// whether any are left. The more was recorded since the last call and the more deletes wait, the
-    /// more it does, so that it keeps up with any load.
-    pub fn trim(&mut self) -> bool {
-        let steps = self.steps.saturating_mul(self.erasures.len().max(1));
-        let max_steps = steps.saturating_add(2 * std::mem::take(&mut self.recorded));
-        let mut made = 0;
-        while self.is_erasing() && made < max_steps {
-            made += self.continue_erasure();
-        }
-        let floor = self.pins.values().fold(self.compacted, |floor, pin| floor.min(pin.from));
-        let floor = self.erasures.first_revision().map_or(floor, |first| floor.min(first));
-        for _ in 0..max_steps {
-            let Some(event) = self.events.pop_front_if(|event| event.revision() < floor) else {
-                return self.is_erasing();
-            };
-            self.trimmed += 1;
-            self.history_bytes -= size_of::<Version>();
-            self.forget_before(&event);
-        }
-        true
-    }
-
-    /// Returns whether the last compaction has freed all that it can.
-    #[must_use]
-    pub fn is_trimmed(&self) -> bool {
-        self.events.front().is_none_or(|event| event.revision() >= self.compacted)
-    }
-
-    fn add_history(&mut self, bytes: usize) {
-        self.history_bytes += bytes;
-        self.recorded_bytes += bytes;
-    }
-
-    /// Frees the versions that a version replaced, and the version itself if it is a delete.
-    fn forget_before(&mut self, event: &Version) {
-        let (key, at) = (event.key(), event.revision());
-        let is_gone = |version: &Version| {
-            version.revision() < at || version.revision() == at && version.is_deleted()
-        };
-        if let Some(Older(versions)) = self.older.get_mut(key) {
-            let gone = versions.partition_point(is_gone);
-            self.history_bytes -= versions.range(..gone).map(Version::memory_bytes).sum::<usize>();
-            if gone == versions.len() {
-                self.older.remove(key);
-            } else {
-                versions.drain(..gone);
-            }
-        }
-        if event.is_deleted() && self.newest.get(key).is_some_and(|newest| newest.revision() == at)
-        {
-            self.history_bytes -= event.memory_bytes();
-            self.newest.remove(key);
-            self.order.remove(key);
-        }
-    }
-
-    /// Removes everything. Open views end.
+    /// Removes everything. Open views end, and a paused command is discarded.
     pub fn clear(&mut self) -> Garbage {
-        (self.payload_bytes, self.history_bytes) = (0, 0);
-        self.events.extend(self.erasures.clear());
+        (self.sizes, self.history_bytes, self.released) = (Sizes::default(), 0, 0);
+        self.marks = VecDeque::from([(Revision(0), self.recorded_bytes)]);
+        self.paused = None;
+        self.take_changes();
         self.trimmed += self.events.len() as u64;
         self.pins.clear();
         Garbage {
@@ -428,27 +421,42 @@ impl Store {
     }
 
     /// Prepares the empty store to [`load`](Store::load) the keys of a snapshot.
-    pub fn restore(&mut self, revision: Revision, compacted: Option<Revision>) {
+    pub fn restore(&mut self, revision: Revision, history: Option<HistoryStart>) {
         assert!(self.is_empty() && self.events.is_empty(), "a snapshot replaces the whole store");
-        self.format = if compacted.is_some() { Format::VERSIONED } else { Format::FIRST };
-        (self.revision, self.compacted) = (revision, compacted.unwrap_or(revision));
+        let start = history.unwrap_or(HistoryStart { format: Format::FIRST, revision });
+        (self.format, self.revision, self.compacted) = (start.format, revision, start.revision);
+        self.is_loading = true;
     }
 
-    /// Adds a key of a snapshot: first the keys as they were before the compacted revision, then
-    /// all later versions.
+    /// Adds a key of a snapshot: first the versions from before the compacted revision, then all
+    /// later ones.
     pub fn load(&mut self, message: &KeyValue) {
-        let (version, revision) = (Version::from(message), self.revision);
-        if self.format > Format::FIRST && version.revision() >= self.compacted {
-            self.record(version);
-            self.revision = revision;
-        } else {
-            self.replace(version);
+        let version = Version::from(message);
+        if self.format == Format::FIRST || version.revision() < self.compacted {
+            return self.replace(version);
         }
+        if let Some(last) = self.events.back().map(Version::revision)
+            && last < version.revision()
+        {
+            self.mark(last);
+        }
+        self.record(version);
     }
 
-    /// Returns the changes since the last call, if they are published.
+    /// Notes that all keys of the snapshot are loaded.
+    pub fn loaded(&mut self) {
+        (self.is_loading, self.recorded) = (false, 0);
+        self.mark(self.revision);
+    }
+
+    /// Returns the changes of whole revisions since the last call, if they are published.
     pub fn take_changes(&mut self) -> Vec<Version> {
-        self.changes.as_mut().map(std::mem::take).unwrap_or_default()
+        let Some(changes) = &mut self.changes else { return Vec::new() };
+        if self.paused.is_none() {
+            return std::mem::take(changes);
+        }
+        let whole = changes.partition_point(|change| change.revision() <= self.revision);
+        changes.drain(..whole).collect()
     }
 
     /// Returns the format that all members know.
@@ -469,10 +477,11 @@ impl Store {
         self.compacted
     }
 
-    /// Returns the same, or `None` in the first format, which has no history.
+    /// Returns the same with the format, or `None` in the first format, which has no history.
     #[must_use]
-    pub fn history_start(&self) -> Option<Revision> {
-        (self.format > Format::FIRST).then_some(self.compacted)
+    pub fn history_start(&self) -> Option<HistoryStart> {
+        (self.format > Format::FIRST)
+            .then_some(HistoryStart { format: self.format, revision: self.compacted })
     }
 
     /// Returns the number of keys that have a value.
@@ -487,58 +496,22 @@ impl Store {
         self.len() == 0
     }
 
-    /// Returns the size of all keys and values in bytes.
-    #[must_use]
-    pub fn payload_bytes(&self) -> usize {
-        self.payload_bytes
-    }
-
-    /// Returns the memory that compaction can free.
-    #[must_use]
-    pub fn history_bytes(&self) -> usize {
-        self.history_bytes
-    }
-
-    /// Returns the memory that is free after the next change: what the last one replaced or deleted.
-    #[must_use]
-    pub fn released_bytes(&self) -> usize {
-        let is_history = self.compacted < self.revision || !self.pins.is_empty();
-        if is_history { 0 } else { self.history_bytes }
-    }
-
-    /// Returns the memory that all keys and their values need.
-    #[must_use]
-    pub fn present_bytes(&self) -> usize {
-        self.payload_bytes + self.len() * KEY_OVERHEAD_BYTES
-    }
-
-    /// Returns the memory that all keys and their history need.
-    #[must_use]
-    pub fn memory_bytes(&self) -> usize {
-        self.present_bytes() + self.history_bytes
-    }
-
-    /// Returns the revision that about halves the history if the store is compacted to it.
-    #[must_use]
-    pub fn middle_revision(&self) -> Revision {
-        let middle = || self.events.get(self.events.len() / 2).map(Version::revision);
-        // What large deletes replace is most of the history.
-        let middle = self.erasures.last_revision().or_else(middle).unwrap_or(self.revision);
-        // A large transaction can be more than half of the history, and is forgotten as a whole.
-        middle.max(Revision(self.compacted.0 + 1)).min(self.revision)
-    }
-
     /// Returns the hash of all keys with a value. Reads every byte.
     #[must_use]
     pub fn state_hash(&self) -> StateHash {
         self.newest.state_hash()
     }
 
-    /// Returns the hash of all versions since the compacted revision.
+    /// Returns the hash of all versions since the compacted revision, without the deletes at that
+    /// revision: a member may [forget](Store::forget_deletes) those.
     #[must_use]
     pub fn history_hash(&self) -> StateHash {
         let start = self.history_start();
-        let is_kept = |event: &&Version| start.is_some_and(|start| event.revision() >= start);
+        let is_kept = |event: &&Version| {
+            start.is_some_and(|start| {
+                event.revision().0 >= start.revision.0 + u64::from(event.is_deleted())
+            })
+        };
         self.events.iter().filter(is_kept).map(Version::state_hash).sum()
     }
 }

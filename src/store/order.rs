@@ -8,13 +8,13 @@
 //!
 //! A deleted key stays until its delete is compacted, because earlier revisions still have it.
 
-use std::cell::Cell;
-use std::collections::{BTreeMap, VecDeque, btree_map};
+use std::collections::{BTreeMap, btree_map};
 use std::ops::Bound;
 
 use smallvec::SmallVec;
 
 use super::version::Version;
+use crate::types::Revision;
 
 /// The most keys in a chunk. Inserting a key moves half of them on average.
 const MAX_CHUNK_KEYS: usize = 256;
@@ -24,15 +24,14 @@ const GROWTH_KEYS: usize = 32;
 /// A key. Short ones need no allocation.
 pub(super) type Key = SmallVec<[u8; 16]>;
 
-/// The first and the last key of a chunk.
-pub(super) type Part = (Key, Key);
-
 /// A part of the sorted versions.
 #[derive(Debug, Default)]
 pub(super) struct Chunk {
     versions: Vec<Version>,
     /// The number of versions that have a value.
-    live: Cell<usize>,
+    live: usize,
+    /// No key was created or deleted after this revision, so `live` holds from it on.
+    counted_from: Revision,
 }
 
 /// The newest versions of all keys, in the order of the keys.
@@ -54,8 +53,8 @@ impl Order {
         self.live
     }
 
-    /// Adds the first version of a key. `is_live` tells which others have a value.
-    pub(super) fn insert(&mut self, version: Version, is_live: impl Fn(&Version) -> bool) {
+    /// Adds the first version of a key.
+    pub(super) fn insert(&mut self, version: Version) {
         let is_last =
             self.chunks.last_key_value().is_some_and(|(bound, _)| **bound <= *version.key());
         let added = usize::from(!version.is_deleted());
@@ -64,26 +63,30 @@ impl Order {
         if chunk.versions.len() == chunk.versions.capacity() {
             chunk.versions.reserve_exact(GROWTH_KEYS);
         }
+        chunk.counted_from = chunk.counted_from.max(version.revision());
         chunk.versions.insert(position, version);
-        chunk.live.update(|live| live + added);
+        chunk.live += added;
         if chunk.versions.len() > MAX_CHUNK_KEYS {
             let is_appended = is_last && position + 1 == chunk.versions.len();
-            let (bound, upper) = chunk.split(is_appended, is_live);
+            let (bound, upper) = chunk.split(is_appended);
             self.chunks.insert(bound, upper);
         }
         self.live += added;
     }
 
-    /// Replaces the version of a key. `was_live` tells whether the key had a value.
-    pub(super) fn replace(&mut self, old: &Version, version: Version, was_live: bool) {
-        let is_live = !version.is_deleted();
+    /// Replaces the version of a key.
+    pub(super) fn replace(&mut self, old: &Version, version: Version) {
+        let (was_live, is_live) = (!old.is_deleted(), !version.is_deleted());
         let chunk = self.chunk_mut(version.key());
         // Comparing keys would load versions from all over the memory.
         let position = chunk.versions.iter().position(|other| other.is(old));
         let position = position.expect("the key is in the store");
+        if is_live != was_live {
+            chunk.counted_from = chunk.counted_from.max(version.revision());
+        }
         chunk.versions[position] = version;
         let changed = |live: usize| live + usize::from(is_live) - usize::from(was_live);
-        chunk.live.update(changed);
+        chunk.live = changed(chunk.live);
         self.live = changed(self.live);
     }
 
@@ -92,6 +95,9 @@ impl Order {
         let chunk = self.chunk_mut(key);
         let position = chunk.position(key).expect("the key is in the store");
         chunk.versions.remove(position);
+        if chunk.versions.capacity() > 4 * chunk.versions.len() + GROWTH_KEYS {
+            chunk.versions.shrink_to_fit();
+        }
         if chunk.versions.is_empty() {
             let bound = self.chunk_of(key).clone();
             if !bound.is_empty() {
@@ -106,65 +112,50 @@ impl Order {
         start: &'a [u8],
         end: Option<&'a [u8]>,
     ) -> impl Iterator<Item = &'a Version> {
-        versions_of(self.chunks_from(start).map(|(_, chunk)| chunk), start, end)
+        versions_of(self.chunks_of(start, end).map(|(_, chunk)| chunk), start, end)
     }
 
-    /// Returns the same, without chunks in which no key has a value.
-    pub(super) fn range_live<'a>(
+    /// Returns the same, without chunks in which no key has had a value since `revision`.
+    pub(super) fn range_at<'a>(
         &'a self,
         start: &'a [u8],
         end: Option<&'a [u8]>,
+        revision: Revision,
     ) -> impl Iterator<Item = &'a Version> {
-        let chunks = self.chunks_from(start).map(|(_, chunk)| chunk);
-        versions_of(chunks.filter(|chunk| chunk.live.get() > 0), start, end)
+        let chunks = self.chunks_of(start, end).map(|(_, chunk)| chunk);
+        versions_of(
+            chunks.filter(move |chunk| chunk.live > 0 || chunk.counted_from > revision),
+            start,
+            end,
+        )
     }
 
-    /// Notes that all keys from `start` on, and before `end`, lost their values. Returns where those
-    /// are that had one.
-    pub(super) fn erase(
-        &mut self,
-        start: &[u8],
-        end: Option<&[u8]>,
-        is_live: impl Fn(&Version) -> bool,
-    ) -> VecDeque<Part> {
-        let mut parts = VecDeque::new();
-        let subtract = |chunk: &Chunk, count: usize| {
-            let versions = &chunk.versions[..];
-            if let ([first, ..], [.., last], 1..) = (versions, versions, count) {
-                chunk.live.update(|live| live - count);
-                parts.push_back((Key::from_slice(first.key()), Key::from_slice(last.key())));
-            }
-        };
-        self.live -= self.count(start, end, is_live, subtract);
-        parts
-    }
-
-    /// Returns the number of keys from `start` on, and before `end`, that have a value. `is_live`
-    /// is asked only about keys at the ends of the range. Calls `each` with the count of each chunk.
+    /// Counts the keys from `start` on, and before `end`, that had a value at `revision`. Calls
+    /// `was_live` for the keys of chunks that have changed since. After about `max_keys` of those,
+    /// it stops, and also returns the key at which to continue.
     pub(super) fn count(
         &self,
-        start: &[u8],
-        end: Option<&[u8]>,
-        is_live: impl Fn(&Version) -> bool,
-        mut each: impl FnMut(&Chunk, usize),
-    ) -> usize {
-        let mut chunks = self.chunks_from(start).peekable();
-        let mut count = 0;
-        while let Some((bound, chunk)) = chunks.next() {
-            if end.is_some_and(|end| &bound[..] >= end) {
-                break;
+        (start, end): (&[u8], Option<&[u8]>),
+        revision: Revision,
+        was_live: impl Fn(&Version) -> bool,
+        max_keys: usize,
+    ) -> (usize, Option<&[u8]>) {
+        let mut chunks = self.chunks_of(start, end).enumerate().peekable();
+        let (mut count, mut visited) = (0, 0);
+        while let Some((number, (bound, chunk))) = chunks.next() {
+            if visited > max_keys {
+                return (count, Some(bound));
             }
-            let next = chunks.peek().map(|(next, _)| &next[..]);
-            let is_inside =
-                &bound[..] >= start && end.is_none_or(|end| next.is_some_and(|next| next <= end));
-            let live = match is_inside {
-                true => chunk.live.get(),
-                false => chunk.count(start, end, &is_live),
+            let is_inside = number > 0 && chunks.peek().is_some();
+            let versions = if is_inside { &chunk.versions } else { chunk.between(start, end) };
+            count += if chunk.counted_from > revision {
+                visited += versions.len();
+                versions.iter().filter(|version| was_live(version)).count()
+            } else {
+                chunk.count_live(versions)
             };
-            each(chunk, live);
-            count += live;
         }
-        count
+        (count, None)
     }
 
     /// Removes all keys. Returns their chunks.
@@ -172,10 +163,11 @@ impl Order {
         std::mem::replace(self, Order::new()).chunks
     }
 
-    /// Returns the chunk that has or would have a key, and all later ones.
-    fn chunks_from(&self, key: &[u8]) -> btree_map::Range<'_, Key, Chunk> {
-        let first = self.chunk_of(key);
-        self.chunks.range::<[u8], _>((Bound::Included(&first[..]), Bound::Unbounded))
+    /// Returns the chunks that have or would have the keys from `start` on, and before `end`.
+    fn chunks_of(&self, start: &[u8], end: Option<&[u8]>) -> btree_map::Range<'_, Key, Chunk> {
+        let first = &self.chunk_of(start)[..];
+        let end = end.map_or(Bound::Unbounded, |end| Bound::Excluded(end.max(first)));
+        self.chunks.range::<[u8], _>((Bound::Included(first), end))
     }
 
     /// Returns the bound of the chunk that has or would have a key.
@@ -210,24 +202,31 @@ fn versions_of<'a>(
 impl Chunk {
     /// Moves the upper half of the versions to a new chunk, or only the last one if that was appended
     /// to the last chunk: keys that come in ascending order then fill their chunks.
-    fn split(&mut self, is_appended: bool, is_live: impl Fn(&Version) -> bool) -> (Key, Chunk) {
+    fn split(&mut self, is_appended: bool) -> (Key, Chunk) {
         let count = self.versions.len();
         let middle = if is_appended { count - 1 } else { count / 2 };
-        let live = self.count(self.versions[middle].key(), None, is_live);
-        self.live.update(|all| all - live);
+        let live = self.count_live(&self.versions[middle..]);
+        self.live -= live;
         let versions = self.versions.split_off(middle);
         self.versions.shrink_to(middle.next_multiple_of(GROWTH_KEYS));
-        (Key::from_slice(versions[0].key()), Chunk { versions, live: Cell::new(live) })
+        (
+            Key::from_slice(versions[0].key()),
+            Chunk { versions, live, counted_from: self.counted_from },
+        )
     }
 
-    /// Returns the number of keys from `start` on, and before `end`, that have a value.
-    fn count(&self, start: &[u8], end: Option<&[u8]>, is_live: impl Fn(&Version) -> bool) -> usize {
+    /// Returns the versions of the keys from `start` on, and before `end`.
+    fn between(&self, start: &[u8], end: Option<&[u8]>) -> &[Version] {
         let to = end.map_or(self.versions.len(), |end| self.first_from(end));
-        let versions = self.versions.get(self.first_from(start)..to).unwrap_or_default();
-        match self.live.get() == self.versions.len() {
-            true => versions.len(),
-            false => versions.iter().filter(|version| is_live(version)).count(),
+        self.versions.get(self.first_from(start)..to).unwrap_or_default()
+    }
+
+    /// Counts the versions with a value in a part of this chunk.
+    fn count_live(&self, part: &[Version]) -> usize {
+        if self.live == self.versions.len() || part.len() == self.versions.len() {
+            return self.live.min(part.len());
         }
+        part.iter().filter(|version| !version.is_deleted()).count()
     }
 
     /// Returns the position of the first key that is not before `key`.
@@ -248,7 +247,6 @@ mod tests {
 
     use super::super::Item;
     use super::*;
-    use crate::types::Revision;
 
     fn key(number: u16) -> Vec<u8> {
         number.to_string().repeat(1 + usize::from(number % 7)).into_bytes()
@@ -267,7 +265,7 @@ mod tests {
     fn keys_in_ascending_order_fill_their_chunks() {
         let mut order = Order::new();
         for number in 0..10_000u16 {
-            order.insert(version(&number.to_be_bytes(), true), is_live);
+            order.insert(version(&number.to_be_bytes(), true));
         }
         assert_eq!(order.chunks.len(), 10_000usize.div_ceil(MAX_CHUNK_KEYS));
     }
@@ -278,7 +276,7 @@ mod tests {
         // The first chunk is full when the others come.
         let first = 0..MAX_CHUNK_KEYS as u16;
         for number in first.chain((1_000..10_000).rev()) {
-            order.insert(version(&number.to_be_bytes(), true), is_live);
+            order.insert(version(&number.to_be_bytes(), true));
         }
         assert!(order.chunks.len() < 4 * 10_000 / MAX_CHUNK_KEYS, "{} chunks", order.chunks.len());
     }
@@ -296,13 +294,13 @@ mod tests {
                 let new = version(&key, step != 0);
                 match model.get(&key) {
                     None if step == 0 => continue,
-                    None => order.insert(new.clone(), is_live),
+                    None => order.insert(new.clone()),
                     Some(old) if old.is_deleted() && step == 1 => {
                         order.remove(&key);
                         model.remove(&key);
                         continue;
                     }
-                    Some(old) => order.replace(old, new.clone(), is_live(old)),
+                    Some(old) => order.replace(old, new.clone()),
                 }
                 model.insert(key, new);
             }
@@ -313,7 +311,7 @@ mod tests {
                 let inside = model.iter().filter(|(key, _)| is_inside(key));
                 let found = order.range(&start, end.as_deref());
                 prop_assert!(found.eq(inside.clone().map(|(_, version)| version)));
-                let count = order.count(&start, end.as_deref(), is_live, |_, _| {});
+                let (count, _) = order.count((&start, end.as_deref()), Revision(1), is_live, 0);
                 prop_assert_eq!(count, inside.filter(|(_, version)| is_live(version)).count());
             }
         }

@@ -7,7 +7,7 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeSet, VecDeque};
 
-use super::{Reader, Store, StoreError, Version, messages};
+use super::{Item, Reader, Store, StoreError, Version, messages};
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use crate::types::Revision;
@@ -18,7 +18,9 @@ pub(super) const MAX_RESPONSE_BYTES: usize = 256 << 20;
 /// The most bytes of an encoded key or header beside the key and its value: tags, lengths, revisions.
 const MAX_NUMBERS_BYTES: usize = 64;
 /// Counting the keys of a range takes as long as visiting one in so many.
-const COUNTED_KEYS: usize = 128;
+const COUNTED_KEYS: usize = 1024;
+/// Checking this many events takes about as long as visiting a key and encoding it.
+const COUNTED_EVENTS: usize = 32;
 
 /// A range that is being read.
 #[derive(Debug)]
@@ -83,24 +85,10 @@ impl Store {
     /// # Errors
     /// When the revision is not kept or does not exist yet.
     pub fn read(&self, request: RangeRequest) -> Result<Reading, StoreError> {
-        let revision = match request.revision {
-            ..=0 => self.revision,
-            revision => Revision(revision.cast_unsigned()),
-        };
-        self.check_revision(revision)?;
-        // One more than the limit shows that there are more.
-        let most = if request.count_only { 0 } else { limit(&request).saturating_add(1) };
-        Ok(Reading {
-            revision,
-            begun_at: self.revision,
-            next: None,
-            found: Found { most, ..Found::default() },
-            count: 0,
-            more: false,
-            is_answered: false,
-            pin: None,
-            request,
-        })
+        if request.revision > 0 {
+            self.check_revision(Revision(request.revision.cast_unsigned()))?;
+        }
+        Ok(Reading::new(request, self.revision))
     }
 
     /// Returns an error if a client may not read at `revision`.
@@ -113,12 +101,16 @@ impl Store {
 
     /// Visits up to `max_keys` further keys. Returns true once all are visited, and the response can be
     /// taken. A read that is not continued to its end must be [given up](Store::give_up).
+    /// The read starts over if its versions were freed or a snapshot replaced the store.
     ///
     /// # Errors
-    /// When the store dropped the revision meanwhile, or the response is too large.
+    /// When the request names a revision that was dropped meanwhile, or the response is too large.
     pub fn read_on(&mut self, reading: &mut Reading, max_keys: usize) -> Result<bool, StoreError> {
         if reading.pin.is_some_and(|pin| !self.pins.contains_key(&pin)) {
-            return Err(StoreError::Compacted);
+            if self.is_loading {
+                return Ok(false);
+            }
+            *reading = self.read(reading.request.clone())?;
         }
         reading.next = self.visit(reading, max_keys, MAX_RESPONSE_BYTES);
         if reading.max_encoded_bytes() > MAX_RESPONSE_BYTES {
@@ -141,24 +133,29 @@ impl Store {
         }
     }
 
-    /// Returns how many keys a read of a range visits, or more than `max`.
+    /// Returns how many keys a read of a range visits, or more than `max`. The number is the same on
+    /// all members: it depends neither on chunks nor on versions that wait to be freed.
     pub(super) fn visits(&self, request: &RangeRequest, max: usize) -> usize {
-        let RangeRequest { key, range_end, .. } = request;
-        match self.read(request.clone()) {
-            Err(StoreError::Compacted) => 0,
-            Ok(reading) if request.revision <= 0 => {
-                let all = self.count(key, upper_bound(range_end));
-                let ends_early = needs_first(request) && !has_filters(request);
-                all / COUNTED_KEYS + if ends_early { all.min(reading.found.most) } else { all }
-            }
-            // A past or future revision may have the keys that are deleted now.
-            _ => self.order.range(key, upper_bound(range_end)).take(max + 1).count(),
+        let Ok(reading) = self.read(request.clone()) else { return 0 };
+        let (start, end) = (&request.key, upper_bound(&request.range_end));
+        let all = self.count(start, end);
+        let ends_early = request.count_only || needs_first(request) && !has_filters(request);
+        let visits =
+            all / COUNTED_KEYS + if ends_early { all.min(reading.found.most) } else { all };
+        if reading.revision == self.revision {
+            return visits;
         }
+        // Each later event may have created or deleted a key of the range.
+        let most = visits + self.events_after(reading.revision).len();
+        let is_kept =
+            |newest: &&Version| !newest.is_deleted() || newest.revision() > self.compacted;
+        self.order.range(start, end).filter(is_kept).take(most.min(max.saturating_add(1))).count()
     }
 
-    /// Reads a range at once. Its revision was checked.
-    pub(super) fn range(&self, request: &RangeRequest) -> RangeResponse {
-        let mut reading = self.read(request.clone()).expect("the revision is readable");
+    /// Reads a range at once, for a transaction that sees revision `present`. The revision of the
+    /// request was checked.
+    pub(super) fn range(&self, request: RangeRequest, present: Revision) -> RangeResponse {
+        let mut reading = Reading::new(request, present);
         self.visit(&mut reading, usize::MAX, usize::MAX);
         reading.finish();
         reading.response()
@@ -179,7 +176,36 @@ impl Store {
 
     /// Returns the number of keys from `start` on, and before `end`, that have a value.
     pub(super) fn count(&self, start: &[u8], end: Option<&[u8]>) -> usize {
-        self.order.count(start, end, |version| self.erasures.is_live(version), |_, _| {})
+        self.count_at((start, end), self.revision, usize::MAX).0
+    }
+
+    /// Counts the keys of a range that had a value at `revision`. If that takes longer than visiting
+    /// `max_keys`, it counts the first ones, and also returns the key at which to continue.
+    fn count_at(
+        &self,
+        range: (&[u8], Option<&[u8]>),
+        revision: Revision,
+        max_keys: usize,
+    ) -> (usize, Option<&[u8]>) {
+        let was_live = |newest: &Version| self.at(newest, revision).is_some();
+        let later = self.events_after(revision);
+        // Events of the first format do not tell whether they created their key.
+        let has_events = self.history_start().is_some_and(|start| start.revision <= revision);
+        let may_undo = has_events && later.len() / COUNTED_EVENTS <= max_keys;
+        let max_keys = if may_undo { max_keys.min(later.len()) } else { max_keys };
+        let counted = self.order.count(range, revision, was_live, max_keys);
+        if counted.1.is_none() || !may_undo {
+            return counted;
+        }
+        // The changes are spread over many chunks, so it is faster to undo them in the newest count.
+        let (mut count, _) = self.order.count(range, Revision(u64::MAX), was_live, 0);
+        let (start, end) = range;
+        for Item { key, value, writes, .. } in later.rev().map(Version::item) {
+            if writes <= 1 && start <= key && end.is_none_or(|end| key < end) {
+                count = if value.is_some() { count - 1 } else { count + 1 };
+            }
+        }
+        (count, None)
     }
 
     /// Returns all keys of a range that have a value, in their order.
@@ -189,8 +215,9 @@ impl Store {
         range_end: &'a [u8],
     ) -> impl Iterator<Item = &'a Version> {
         let is_range = !range_end.is_empty();
-        let range = is_range.then(|| self.order.range_live(start, upper_bound(range_end)));
-        let range = range.into_iter().flatten().filter(|version| self.erasures.is_live(version));
+        let range =
+            is_range.then(|| self.order.range_at(start, upper_bound(range_end), self.revision));
+        let range = range.into_iter().flatten().filter_map(|newest| self.at(newest, self.revision));
         let single = if is_range { None } else { self.get(start) };
         single.into_iter().chain(range)
     }
@@ -209,15 +236,11 @@ impl Store {
         }
         let (start, end) =
             (next.as_deref().unwrap_or(&request.key), upper_bound(&request.range_end));
-        let is_present = *revision == self.revision;
-        let versions: Box<dyn Iterator<Item = &Version>> = match is_present {
-            true => Box::new(self.order.range_live(start, end)),
-            false => Box::new(self.order.range(start, end)),
-        };
-        for (visited, newest) in versions.enumerate() {
-            if is_present && found.is_full(request) {
-                *count += self.count(newest.key(), end);
-                return None;
+        for (visited, newest) in self.order.range_at(start, end, *revision).enumerate() {
+            if found.is_full(request) {
+                let (rest, next) = self.count_at((newest.key(), end), *revision, max_keys);
+                *count += rest;
+                return next.map(<[u8]>::to_vec);
             }
             if visited == max_keys || found.encoded_bytes > max_bytes {
                 return Some(newest.key().to_vec());
@@ -232,6 +255,26 @@ impl Store {
 }
 
 impl Reading {
+    fn new(request: RangeRequest, present: Revision) -> Reading {
+        let revision = match request.revision {
+            ..=0 => present,
+            revision => Revision(revision.cast_unsigned()),
+        };
+        // One more than the limit shows that there are more.
+        let most = if request.count_only { 0 } else { limit(&request).saturating_add(1) };
+        Reading {
+            revision,
+            begun_at: present,
+            next: None,
+            found: Found { most, ..Found::default() },
+            count: 0,
+            more: false,
+            is_answered: false,
+            pin: None,
+            request,
+        }
+    }
+
     /// Returns the response. All keys have been visited.
     pub fn response(&mut self) -> RangeResponse {
         self.next_part(usize::MAX).expect("the response was not taken")

@@ -86,8 +86,12 @@ impl<T: Keyed> Table<T> {
 
     pub(super) fn remove(&mut self, key: &[u8]) -> Option<T> {
         let (hash, position) = (self.hasher.hash_one(key), self.position(key));
-        let found = self.slots[position].find_entry(hash, |element| element.key() == key);
-        Some(found.ok()?.remove().0)
+        let slot = &mut self.slots[position];
+        let (removed, _) = slot.find_entry(hash, |element| element.key() == key).ok()?.remove();
+        if slot.capacity() > 8 * (slot.len() + 1) {
+            slot.shrink_to(2 * slot.len(), |other| self.hasher.hash_one(other.key()));
+        }
+        Some(removed)
     }
 
     /// Removes all elements. Returns the slots that had some.

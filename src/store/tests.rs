@@ -1,5 +1,7 @@
 //! Properties of the store. The simulator compares its answers with those of a simple model.
 
+mod limits;
+
 use bytes::Bytes;
 use proptest::prelude::*;
 use prost::Message;
@@ -60,6 +62,7 @@ fn restored(store: &mut Store) -> Store {
         messages(&page.versions, true).iter().for_each(|message| copy.load(message));
         if page.is_last {
             store.close(&view);
+            copy.loaded();
             return copy;
         }
     }
@@ -113,9 +116,9 @@ fn a_large_delete_is_forgotten_after_the_next_write_and_ends_no_view_of_the_pres
     store.apply(&delete_range(b'a', b'e'));
     while store.trim() {}
     let compact =
-        |store: &mut Store| store.apply(&Command::Compact(store.middle_revision())).result;
+        |store: &mut Store| store.apply(&Command::Compact(store.revision_keeping(0))).result;
     assert_eq!(compact(&mut store), Ok(Effect::Unchanged));
-    assert_eq!(store.middle_revision(), store.revision());
+    assert_eq!(store.compacted(), store.revision());
     let mut view = store.open_view(None).expect("the present can be read");
     store.end_views(Reader::Client, 0);
     assert!(store.next_page(&mut view, 1).is_some());
@@ -165,21 +168,18 @@ fn a_transaction_may_not_visit_all_keys_again_and_again() {
             RangeRequest { key, range_end, count_only, revision, ..RangeRequest::default() };
         Request::RequestRange(range)
     };
-    assert_eq!(cost(&store, read(true, 0), 1_000), Some(16_000), "counts are known");
+    assert_eq!(cost(&store, read(true, 0), 1_000), Some(2_000), "counts are known");
     assert_eq!(cost(&store, read(false, 0), 1_000), None);
-    assert_eq!(cost(&store, read(false, 0), 20), Some(20 * (16 + 2_000)));
+    assert_eq!(cost(&store, read(false, 0), 20), Some(20 * (2 + 2_000)));
     let delete = |prev_kv| {
         let (key, range_end) = ("0".into(), "9".into());
         Request::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv })
     };
-    assert_eq!(cost(&store, delete(false), 100), Some(100 * 513));
-    assert_eq!(cost(&store, delete(false), 1_000), None);
+    assert_eq!(cost(&store, delete(false), 1_000), Some(0), "a delete can pause");
     assert_eq!(cost(&store, delete(true), 100), None);
 
     store.apply(&delete_range(b'0', b'9'));
-    for revision in [1_500, 9_000] {
-        assert_eq!(cost(&store, read(true, revision), 1_000), None);
-    }
+    assert_eq!(cost(&store, read(true, 1_500), 1_000), None);
     assert_eq!(cost(&store, read(false, 0), 1_000), Some(1_000), "no key is left");
 
     let get = RangeRequest { key: "key".into(), ..RangeRequest::default() };
@@ -211,25 +211,11 @@ fn a_transaction_may_not_read_what_it_puts_again_and_again() {
         let mut requests = vec![Request::RequestRange(range); times];
         requests[0] = Request::RequestPut(put.clone());
         let success = requests.into_iter().map(|request| RequestOp { request: Some(request) });
-        store.txn(&TxnRequest { success: success.collect(), ..TxnRequest::default() }).map(|_| ())
+        let request = TxnRequest { success: success.collect(), ..TxnRequest::default() };
+        store.apply(&Command::Txn(Box::new(request))).result.map(|_| ())
     };
-    assert_eq!(read_after_put(300), Err(StoreError::LargeResponse));
+    assert_eq!(read_after_put(100), Err(StoreError::LargeTxn));
     assert_eq!(read_after_put(3), Ok(()));
-}
-
-#[test]
-fn the_versions_of_a_large_delete_replace_the_old_ones_after_a_compaction() {
-    let mut store = upgraded();
-    for key in 0..2_000 {
-        store.apply(&set(&format!("{key:04}"), "v"));
-    }
-    let before_bytes = store.memory_bytes();
-    store.apply(&delete_range(b'0', b'9'));
-    store.apply(&Command::Compact(store.revision()));
-    while store.trim() {
-        assert!(store.memory_bytes() < before_bytes);
-    }
-    assert!(store.older.take_slots().is_empty());
 }
 
 #[test]
@@ -310,9 +296,6 @@ proptest! {
         for command in [Command::Upgrade(Format::LATEST)].iter().chain(&later) {
             store.apply(command);
         }
-        while store.is_erasing() {
-            store.trim();
-        }
         store.steps = trimmed;
         store.trim();
         let mut copy = restored(&mut store);
@@ -323,28 +306,27 @@ proptest! {
     }
 
     #[test]
-    fn a_range_is_deleted_at_once_however_slowly_its_versions_are_made(
-        steps in proptest::collection::vec((any_command(), 0usize..4), 0..80),
+    fn a_pause_changes_no_outcome_and_shows_no_part_of_a_revision(
+        steps in proptest::collection::vec((any_command(), 1u64..4), 0..80),
     ) {
         let (mut eager, mut lazy) = (upgraded(), upgraded());
-        (eager.steps, lazy.steps) = (usize::MAX, 1);
-        for (command, trimmed) in steps {
-            prop_assert_eq!(lazy.apply(&command), eager.apply(&command));
-            while eager.trim() {}
-            if trimmed > 0 {
+        lazy.changes = Some(Vec::new());
+        for (command, work) in steps {
+            let mut applied = lazy.begin(command.clone(), true, lazy.work() + work);
+            while applied.is_none() {
                 lazy.trim();
+                prop_assert_eq!(all_at(&mut lazy, 0), all_at(&mut eager, 0));
+                prop_assert_eq!(lazy.get(b"c"), eager.get(b"c"));
+                prop_assert_eq!(lazy.count(b"c", Some(b"h")), eager.live(b"c", b"h").count());
+                let changes = lazy.take_changes();
+                prop_assert!(changes.iter().all(|change| change.revision() <= eager.revision()));
+                applied = lazy.resume(lazy.work() + work);
             }
-            let newest = |version: &Version| lazy.newest.get(version.key()).is_some_and(|it| it.is(version));
-            prop_assert!(lazy.order.range(&[], None).all(newest));
-            prop_assert_eq!(lazy.count(b"c", Some(b"h")), eager.live(b"c", b"h").count());
-            prop_assert_eq!(lazy.len(), eager.len());
-            for revision in eager.compacted().0..=eager.revision().0 {
-                prop_assert_eq!(all_at(&mut lazy, revision), all_at(&mut eager, revision));
-            }
+            prop_assert_eq!(applied, Some(eager.apply(&command)));
         }
-        while lazy.trim() {}
+        while lazy.trim() || eager.trim() {}
         prop_assert!(lazy.events.iter().eq(&eager.events));
-        prop_assert!(lazy.memory_bytes() <= eager.memory_bytes());
+        prop_assert_eq!(lazy.memory_bytes(), eager.memory_bytes());
     }
 
     #[test]

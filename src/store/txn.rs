@@ -1,45 +1,56 @@
-//! Executes etcd's transactions.
+//! Executes etcd's transactions, once they are decided (`decide`). Execution cannot fail.
 //!
-//! ```text
-//!   compare, in nested transactions too ──> check what will be executed ──> execute
-//!        on the state before                  refuses before any write        all writes have one revision
-//! ```
+//! It may pause between two operations, and within the delete of a range. All writes have the next
+//! revision, and the store moves to it after the last one. So readers see all of them or none.
 
-use std::cmp::Ordering;
+use std::vec;
 
-use super::erasure::MAX_ERASURES;
-use super::range::{MAX_RESPONSE_BYTES, upper_bound};
-use super::{Store, StoreError, Version, messages};
-use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use bytes::Bytes;
+
+use super::decide::Decision;
+use super::range::upper_bound;
+use super::{Item, Store, StoreError, Version, messages};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest,
-    RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
+    DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RequestOp, ResponseHeader,
+    ResponseOp, TxnRequest, TxnResponse,
 };
 use crate::types::Revision;
 
-/// The most keys that a transaction may visit. All members wait while they are read.
-pub const MAX_TXN_VISITS: usize = 1 << 16;
-/// Reading so many bytes counts as visiting a key.
-const VISIT_BYTES: usize = 512;
-/// Deleting many keys at once counts as visiting so many. More such deletes would wait for each other.
-const ERASURE_VISITS: usize = MAX_TXN_VISITS / MAX_ERASURES;
+/// The most keys that one step of a delete visits.
+const DELETE_KEYS: u64 = 256;
 
-/// The bytes of a transaction's operations, at most.
-#[derive(Default)]
-struct Volume {
-    /// Those that it reads.
-    read: usize,
-    /// Those that it puts. Its later operations may read them.
-    put: usize,
+/// A transaction that is being executed.
+#[derive(Debug)]
+pub(super) struct Execution {
+    /// The revision that its reads see: that of its writes, after the first one.
+    revision: Revision,
+    /// False if no client waits for the response on this member. Reads are then skipped.
+    responds: bool,
+    branch: Branch,
+    /// The branches that contain `branch`, outermost first.
+    outer: Vec<Branch>,
+    /// The rest of a range to delete, and the response so far.
+    deleting: Option<(DeleteRangeRequest, DeleteRangeResponse)>,
 }
 
-/// The results of all compares.
-struct Decision {
-    succeeded: bool,
-    /// Those of the transactions in the list that will be executed.
-    inner: Vec<Decision>,
+/// The remaining operations of a transaction or of one in it, and the response so far.
+#[derive(Debug)]
+struct Branch {
+    operations: vec::IntoIter<RequestOp>,
+    inner: vec::IntoIter<Decision>,
+    response: TxnResponse,
+}
+
+impl Branch {
+    fn new(request: TxnRequest, Decision { succeeded, inner }: Decision) -> Branch {
+        let operations = if succeeded { request.success } else { request.failure };
+        // As in etcd, the header of an inner transaction has no revision.
+        let response =
+            TxnResponse { header: header(Revision(0)), succeeded, responses: Vec::new() };
+        Branch { operations: operations.into_iter(), inner: inner.into_iter(), response }
+    }
 }
 
 /// Returns whether a transaction only reads, whatever the result of its compares.
@@ -61,158 +72,72 @@ pub fn has_puts(request: &TxnRequest) -> bool {
 }
 
 impl Store {
-    /// Executes a transaction that was [checked](super::check_txn).
+    /// Executes a [checked](super::check_txn) transaction that only reads.
     ///
     /// # Errors
-    /// When an operation cannot be executed. Then none is.
+    /// When an operation cannot be executed.
     pub fn txn(&mut self, request: &TxnRequest) -> Result<TxnResponse, StoreError> {
-        let decision = self.decide(request);
-        self.check_executed(request, &decision, &mut Volume::default())?;
-        Ok(self.execute(request, &decision, Revision(self.revision.0 + 1)))
+        let decision = self.decide(request).0?;
+        let mut execution = self.execution(request.clone(), decision, true);
+        Ok(self.execute(&mut execution, u64::MAX).expect("the work is not limited"))
     }
 
-    /// Returns the number of keys that a transaction visits, or `None` if there are more than `max`.
-    /// Large values and deletes count as several keys, and single small ones as none. The members'
-    /// stores may differ in this moment, so the number is limited before the transaction is logged,
-    /// and not when it is applied.
-    #[must_use]
-    pub fn visited_keys(&self, request: &TxnRequest, max: usize) -> Option<usize> {
-        self.visit_less(request, max).map(|left| max - left)
-    }
-
-    /// Subtracts the keys that a transaction visits from `left`.
-    fn visit_less(&self, request: &TxnRequest, mut left: usize) -> Option<usize> {
-        let TxnRequest { compare, success, failure } = request;
-        for Compare { key, range_end, .. } in compare.iter().filter(|it| !it.range_end.is_empty()) {
-            left = left.checked_sub(1)?.checked_sub(self.count(key, upper_bound(range_end)))?;
-        }
-        for operation in success.iter().chain(failure) {
-            left = match &operation.request {
-                Some(Request::RequestRange(range)) => self.read_less(range, left)?,
-                Some(Request::RequestPut(PutRequest { key, prev_kv, ignore_value, .. }))
-                    if *prev_kv || *ignore_value =>
-                {
-                    let read_bytes = self.get(key).map_or(0, Version::payload_bytes);
-                    left.checked_sub(read_bytes / VISIT_BYTES)?
-                }
-                Some(Request::RequestDeleteRange(delete)) => self.delete_less(delete, left)?,
-                Some(Request::RequestTxn(txn)) => self.visit_less(txn, left)?,
-                Some(Request::RequestPut(_)) | None => left,
-            };
-        }
-        Some(left)
-    }
-
-    fn read_less(&self, range: &RangeRequest, left: usize) -> Option<usize> {
-        let mut visits = 0;
-        if !range.range_end.is_empty() {
-            visits = 1 + self.visits(range, left.checked_sub(1)?);
-            left.checked_sub(visits)?;
-        }
-        // A read of a revision that is not kept fails.
-        let read_bytes = self.measure(range.clone(), (left + 1) * VISIT_BYTES).unwrap_or(0);
-        left.checked_sub(visits.max(read_bytes / VISIT_BYTES))
-    }
-
-    fn delete_less(&self, delete: &DeleteRangeRequest, mut left: usize) -> Option<usize> {
-        let DeleteRangeRequest { key, range_end, prev_kv } = delete.clone();
-        if !range_end.is_empty() {
-            left = left.checked_sub(1)?;
-            let deleted = self.count(&key, upper_bound(&range_end));
-            left = left.checked_sub(if deleted > self.steps { ERASURE_VISITS } else { deleted })?;
-        }
-        let range = RangeRequest { key, range_end, ..RangeRequest::default() };
-        if prev_kv { self.read_less(&range, left) } else { Some(left) }
-    }
-
-    fn decide(&self, request: &TxnRequest) -> Decision {
-        let succeeded = request.compare.iter().all(|compare| self.holds(compare));
-        let operations = operations(request, succeeded).iter();
-        let inner = operations.filter_map(|operation| match &operation.request {
-            Some(Request::RequestTxn(txn)) => Some(self.decide(txn)),
-            _ => None,
-        });
-        Decision { succeeded, inner: inner.collect() }
-    }
-
-    /// Returns whether a compare holds for the key, or for all keys of the range.
-    fn holds(&self, compare: &Compare) -> bool {
-        let mut versions = self.live(&compare.key, &compare.range_end).peekable();
-        if versions.peek().is_none() {
-            // A missing value is not the empty one.
-            return compare.target() != CompareTarget::Value && matches(compare, None);
-        }
-        versions.all(|version| matches(compare, Some(version)))
-    }
-
-    /// Checks the operations that will be executed. `volume` is that of the operations before.
-    fn check_executed(
+    pub(super) fn execution(
         &self,
-        request: &TxnRequest,
-        decision: &Decision,
-        volume: &mut Volume,
-    ) -> Result<(), StoreError> {
-        let mut inner = decision.inner.iter();
-        for operation in operations(request, decision.succeeded) {
-            match &operation.request {
-                Some(Request::RequestRange(range)) => {
-                    volume.read += self.measure(range.clone(), MAX_RESPONSE_BYTES)? + volume.put;
-                }
-                Some(Request::RequestPut(put)) => {
-                    if put.lease != 0 {
-                        return Err(StoreError::LeaseNotFound);
-                    }
-                    let present = self.get(&put.key);
-                    if (put.ignore_value || put.ignore_lease) && present.is_none() {
-                        return Err(StoreError::KeyNotFound);
-                    }
-                    let is_read = put.prev_kv || put.ignore_value;
-                    let read = present.filter(|_| is_read).map_or(0, Version::payload_bytes);
-                    volume.read += read;
-                    volume.put += put.key.len() + put.value.len() + read;
-                }
-                Some(Request::RequestTxn(txn)) => {
-                    let decision = inner.next().expect("each transaction is decided");
-                    self.check_executed(txn, decision, volume)?;
-                }
-                Some(Request::RequestDeleteRange(delete)) if delete.prev_kv => {
-                    let DeleteRangeRequest { key, range_end, .. } = delete.clone();
-                    let range = RangeRequest { key, range_end, ..RangeRequest::default() };
-                    volume.read += self.measure(range, MAX_RESPONSE_BYTES)?;
-                }
-                Some(Request::RequestDeleteRange(_)) | None => {}
-            }
-            if volume.read > MAX_RESPONSE_BYTES {
-                return Err(StoreError::LargeResponse);
-            }
-        }
-        Ok(())
+        request: TxnRequest,
+        decision: Decision,
+        responds: bool,
+    ) -> Execution {
+        let branch = Branch::new(request, decision);
+        Execution { revision: self.revision, responds, branch, outer: Vec::new(), deleting: None }
     }
 
-    fn execute(&mut self, request: &TxnRequest, decision: &Decision, at: Revision) -> TxnResponse {
-        let mut inner = decision.inner.iter();
-        let mut responses = Vec::new();
-        for operation in operations(request, decision.succeeded) {
-            let response = match &operation.request {
-                Some(Request::RequestRange(range)) => Response::ResponseRange(self.range(range)),
-                Some(Request::RequestPut(put)) => Response::ResponsePut(self.execute_put(put, at)),
-                Some(Request::RequestDeleteRange(delete)) => {
-                    Response::ResponseDeleteRange(self.delete_range(delete, at))
-                }
-                Some(Request::RequestTxn(txn)) => {
-                    let decision = inner.next().expect("each transaction is decided");
-                    Response::ResponseTxn(self.execute(txn, decision, at))
-                }
-                None => continue,
+    /// Continues a transaction until the store's work reaches `until`. Returns the response at
+    /// its end.
+    pub(super) fn execute(&mut self, execution: &mut Execution, until: u64) -> Option<TxnResponse> {
+        while self.work < until {
+            let response = if execution.deleting.is_some() {
+                self.continue_delete(execution, DELETE_KEYS.min(until - self.work) as usize)
+            } else if let Some(RequestOp { request }) = execution.branch.operations.next() {
+                request.and_then(|request| self.begin_operation(execution, request))
+            } else if let Some(outer) = execution.outer.pop() {
+                Some(Response::ResponseTxn(
+                    std::mem::replace(&mut execution.branch, outer).response,
+                ))
+            } else {
+                self.revision = execution.revision;
+                return Some(std::mem::take(&mut execution.branch.response));
             };
-            responses.push(ResponseOp { response: Some(response) });
+            if execution.responds && response.is_some() {
+                execution.branch.response.responses.push(ResponseOp { response });
+            }
         }
-        // As in etcd, that of an inner transaction has no revision.
-        let header = Some(ResponseHeader::default());
-        TxnResponse { header, succeeded: decision.succeeded, responses }
+        None
     }
 
-    fn execute_put(&mut self, request: &PutRequest, at: Revision) -> PutResponse {
+    /// Begins an operation. Returns its response if it takes one step.
+    fn begin_operation(&mut self, execution: &mut Execution, request: Request) -> Option<Response> {
+        let Execution { revision, responds, branch, outer, deleting } = execution;
+        match request {
+            Request::RequestRange(range) => {
+                return responds.then(|| Response::ResponseRange(self.range(range, *revision)));
+            }
+            Request::RequestPut(put) => {
+                *revision = self.next_revision();
+                return Some(Response::ResponsePut(self.execute_put(&put, *revision, *responds)));
+            }
+            Request::RequestDeleteRange(delete) => {
+                *deleting = Some((delete, DeleteRangeResponse::default()))
+            }
+            Request::RequestTxn(txn) => {
+                let decision = branch.inner.next().expect("each transaction is decided");
+                outer.push(std::mem::replace(branch, Branch::new(txn, decision)));
+            }
+        }
+        None
+    }
+
+    fn execute_put(&mut self, request: &PutRequest, at: Revision, responds: bool) -> PutResponse {
         let PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease } = request;
         let previous = self.get(key).cloned();
         let kept = previous.as_ref().map(Version::item);
@@ -222,75 +147,43 @@ impl Store {
         };
         let lease = kept.filter(|_| *ignore_lease).map_or(*lease, |kept| kept.lease);
         self.put(key, value, lease, at);
-        let previous = previous.filter(|_| *prev_kv);
-        PutResponse { header: self.header(), prev_kv: messages(previous.as_slice(), true).pop() }
+        let previous = previous.filter(|_| *prev_kv && responds);
+        PutResponse { header: header(at), prev_kv: messages(previous.as_slice(), true).pop() }
     }
 
-    fn delete_range(&mut self, request: &DeleteRangeRequest, at: Revision) -> DeleteRangeResponse {
-        let DeleteRangeRequest { key, range_end, prev_kv } = request;
-        let deleted = match range_end.is_empty() {
-            true => usize::from(self.get(key).is_some()),
-            false => self.count(key, upper_bound(range_end)),
+    /// Deletes up to `max_keys` further keys of a range. Returns the response after the last one.
+    fn continue_delete(&mut self, execution: &mut Execution, max_keys: usize) -> Option<Response> {
+        let (mut request, mut response) = execution.deleting.take()?;
+        let at = self.next_revision();
+        let mut found: Vec<Version> = match &request.range_end[..] {
+            [] => self.newest.get(&request.key).into_iter().cloned().collect(),
+            end => self
+                .order
+                .range_at(&request.key, upper_bound(end), at)
+                .take(max_keys + 1)
+                .cloned()
+                .collect(),
         };
-        let is_large = deleted > self.steps;
-        let found: Vec<Version> = match is_large && !prev_kv {
-            true => Vec::new(),
-            false => self.live(key, range_end).take(deleted).cloned().collect(),
+        let next = if found.len() > max_keys { found.pop() } else { None };
+        self.work += 1 + found.extract_if(.., |version| version.is_deleted()).count() as u64;
+        for version in &found {
+            self.record(Version::new(&Item::deleted(version.key(), at)));
+            execution.revision = at;
+        }
+        response.deleted += found.len() as i64;
+        if request.prev_kv && execution.responds {
+            response.prev_kvs.extend(messages(&found, true));
+        }
+        let Some(next) = next else {
+            response.header = header(execution.revision);
+            return Some(Response::ResponseDeleteRange(response));
         };
-        if is_large {
-            self.erase(key, upper_bound(range_end), at);
-        } else {
-            for version in &found {
-                self.delete(version.key(), at);
-            }
-        }
-        let previous = if *prev_kv { &found[..] } else { &[] };
-        DeleteRangeResponse {
-            header: self.header(),
-            deleted: deleted as i64,
-            prev_kvs: messages(previous, true),
-        }
-    }
-
-    fn header(&self) -> Option<ResponseHeader> {
-        let revision = self.revision.0.cast_signed();
-        Some(ResponseHeader { revision, ..ResponseHeader::default() })
+        request.key = Bytes::copy_from_slice(next.key());
+        execution.deleting = Some((request, response));
+        None
     }
 }
 
-fn operations(request: &TxnRequest, succeeded: bool) -> &[RequestOp] {
-    if succeeded { &request.success } else { &request.failure }
-}
-
-/// Compares a key with the expected value. A key without a value has 0 as its numbers.
-fn matches(compare: &Compare, version: Option<&Version>) -> bool {
-    let item = version.map(Version::item);
-    let number = |of: fn(&super::Item<'_>) -> i64| item.as_ref().map_or(0, of);
-    // An expected value of another kind than the target counts as 0 or empty.
-    let expected = match (compare.target(), &compare.target_union) {
-        (CompareTarget::Version, Some(TargetUnion::Version(expected)))
-        | (CompareTarget::Create, Some(TargetUnion::CreateRevision(expected)))
-        | (CompareTarget::Mod, Some(TargetUnion::ModRevision(expected)))
-        | (CompareTarget::Lease, Some(TargetUnion::Lease(expected))) => *expected,
-        _ => 0,
-    };
-    let order = match compare.target() {
-        CompareTarget::Version => number(|item| item.writes.cast_signed()).cmp(&expected),
-        CompareTarget::Create => number(|item| item.created.0.cast_signed()).cmp(&expected),
-        CompareTarget::Mod => number(|item| item.revision.0.cast_signed()).cmp(&expected),
-        CompareTarget::Lease => number(|item| item.lease).cmp(&expected),
-        CompareTarget::Value => {
-            let expected = match &compare.target_union {
-                Some(TargetUnion::Value(expected)) => &expected[..],
-                _ => &[],
-            };
-            item.and_then(|item| item.value).unwrap_or_default().cmp(expected)
-        }
-    };
-    match compare.result() {
-        CompareResult::Equal => order == Ordering::Equal,
-        CompareResult::NotEqual => order != Ordering::Equal,
-        CompareResult::Greater => order == Ordering::Greater,
-        CompareResult::Less => order == Ordering::Less,
-    }
+fn header(revision: Revision) -> Option<ResponseHeader> {
+    Some(ResponseHeader { revision: revision.0.cast_signed(), ..ResponseHeader::default() })
 }

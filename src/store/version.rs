@@ -30,6 +30,13 @@ const _: () = assert!(MAX_KEY_BYTES < 1 << KEY_BITS);
 /// The size of the reference count, the length and the header of an allocation.
 const OVERHEAD_BYTES: usize = 3 * size_of::<u64>();
 
+/// The allocator gives whole pages to allocations of this size. Smaller ones share pages.
+pub(super) const LARGE_BYTES: usize = 16 << 10;
+/// The size of a page of memory.
+const PAGE_BYTES: usize = 4 << 10;
+/// Messages share values of this size with the store, and copy smaller ones.
+const SHARED_BYTES: usize = 512;
+
 /// A version of a key: a value, or the fact that a write deleted the key. Clones share it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Version(ThinArc<u64, u8>);
@@ -148,10 +155,12 @@ impl Version {
         self.0.slice.len() - self.key_start()
     }
 
-    /// Returns the size of the allocation.
+    /// Returns the size of the allocation. The allocator has four sizes between two powers of two.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
-        OVERHEAD_BYTES + self.0.slice.len()
+        let bytes = OVERHEAD_BYTES + self.0.slice.len();
+        let mask = (bytes.next_power_of_two() / 8).clamp(16, PAGE_BYTES) - 1;
+        (bytes + mask) & !mask
     }
 
     /// Returns the memory that its event needs until it is trimmed.
@@ -200,11 +209,23 @@ impl std::iter::Sum for StateHash {
     }
 }
 
-/// Converts versions to messages. Their bytes are copied into one buffer, which is much faster than
-/// one allocation each. Without `has_values`, the values are omitted.
+/// The value of a version, as the owner of [`Bytes`].
+struct SharedValue(Version);
+
+impl AsRef<[u8]> for SharedValue {
+    fn as_ref(&self) -> &[u8] {
+        self.0.value()
+    }
+}
+
+/// Converts versions to messages. Keys and small values are copied into one buffer, which is much
+/// faster than one allocation each. Without `has_values`, the values are omitted.
 #[must_use]
 pub fn messages(versions: &[Version], has_values: bool) -> Vec<KeyValue> {
-    let value_bytes = |version: &Version| if has_values { version.value().len() } else { 0 };
+    let is_shared = |version: &Version| version.value().len() >= SHARED_BYTES;
+    let value_bytes = |version: &Version| {
+        if has_values && !is_shared(version) { version.value().len() } else { 0 }
+    };
     let size = |version: &Version| version.key().len() + value_bytes(version);
     let mut buffer = BytesMut::with_capacity(versions.iter().map(size).sum());
     for version in versions {
@@ -215,7 +236,11 @@ pub fn messages(versions: &[Version], has_values: bool) -> Vec<KeyValue> {
     let mut message = |version: &Version| {
         let item = version.item();
         let key = buffer.split_to(item.key.len());
-        message(&item, key, buffer.split_to(value_bytes(version)))
+        let value = match has_values && is_shared(version) {
+            true => Bytes::from_owner(SharedValue(version.clone())),
+            false => buffer.split_to(value_bytes(version)),
+        };
+        message(&item, key, value)
     };
     versions.iter().map(&mut message).collect()
 }
@@ -293,15 +318,15 @@ mod tests {
 
     #[test]
     fn a_small_version_has_24_bytes_of_overhead() {
-        let version = Version::new(&first(&[1; 16], &[2; 64], 1));
-        assert_eq!((version.memory_bytes(), version.payload_bytes()), (104, 80));
+        let version = Version::new(&first(&[1; 16], &[2; 72], 1));
+        assert_eq!((version.memory_bytes(), version.payload_bytes()), (112, 88));
     }
 
     proptest! {
         #[test]
         fn an_item_reads_back_and_so_does_its_message(
             key in proptest::collection::vec(any::<u8>(), 1..40),
-            value in proptest::option::of(proptest::collection::vec(any::<u8>(), 0..80)),
+            value in proptest::option::of(proptest::collection::vec(any::<u8>(), 0..2 * SHARED_BYTES)),
             revision in 1u64..1 << 48,
             past in proptest::option::of((1u64..1 << 48, 1u64..u64::MAX)),
             lease: i64,

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   a list       keys at revision r
-//!   a snapshot   keys before the compacted revision, then all events up to r
+//!   a snapshot   keys at the compacted revision that no event has, then all events up to r
 //! ```
 //!
 //! A view copies nothing: it keeps the store from trimming versions that it has yet to read.
@@ -49,10 +49,12 @@ pub enum Reader {
 /// Keeps versions from being trimmed.
 #[derive(Debug)]
 pub(super) struct Pin {
-    /// All versions from this revision on are needed, and the newest before it.
+    /// The keys as they were at this revision are needed.
     pub(super) from: Revision,
+    /// The events from this revision on are needed.
+    pub(super) first_event: Revision,
     reader: Reader,
-    /// The history that had been recorded when the view was opened.
+    /// The history that had been recorded up to `from`.
     since_bytes: usize,
 }
 
@@ -80,19 +82,19 @@ impl Store {
     /// Opens a view of all that a snapshot needs, so that it can be read at the same revisions as
     /// this store.
     pub fn open_snapshot(&mut self, reader: Reader) -> View {
-        assert!(!self.is_erasing(), "the events of a delete are missing");
+        assert!(self.paused.is_none(), "a snapshot has whole transactions");
         if self.format == Format::FIRST {
             // The first format has no history.
             let revision = self.revision;
             let pin = self.pin(revision, reader);
             return View { pin, revision, next: Some(Vec::new()), events: None };
         }
-        let before = self.events.partition_point(|event| event.revision() < self.compacted);
+        let before = self.events.partition_point(|event| event.revision() < self.first_event());
         // Without a compaction, the events have everything.
         let has_earlier_keys = self.compacted > Revision(1);
         View {
             pin: self.pin(self.compacted, reader),
-            revision: Revision(self.compacted.0.saturating_sub(1)),
+            revision: self.compacted,
             next: has_earlier_keys.then(Vec::new),
             events: Some((self.trimmed + before as u64, self.revision)),
         }
@@ -103,20 +105,22 @@ impl Store {
         self.unpin(view.pin);
     }
 
-    /// Ends the views of readers up to `last` that keep versions from being trimmed, if more than
-    /// `max_bytes` of history have been recorded since they were opened.
+    /// Ends the views of readers up to `last` that keep at least `max_bytes` of compacted history.
     pub fn end_views(&mut self, last: Reader, max_bytes: usize) {
-        let recorded_bytes = self.recorded_bytes;
+        let compacted_bytes = self.recorded_until(self.compacted);
         self.pins.retain(|_, pin| {
             pin.reader > last
                 || pin.from >= self.compacted
-                || recorded_bytes - pin.since_bytes <= max_bytes
+                || compacted_bytes.saturating_sub(pin.since_bytes) < max_bytes
         });
     }
 
     pub(super) fn pin(&mut self, from: Revision, reader: Reader) -> u64 {
+        let has_events = reader != Reader::Client && self.format > Format::FIRST;
+        let first_event = if has_events { self.first_event() } else { Revision(from.0 + 1) };
+        let pin = Pin { from, first_event, reader, since_bytes: self.recorded_until(from) };
         self.last_pin += 1;
-        self.pins.insert(self.last_pin, Pin { from, reader, since_bytes: self.recorded_bytes });
+        self.pins.insert(self.last_pin, pin);
         self.last_pin
     }
 
@@ -127,10 +131,10 @@ impl Store {
     /// Returns the next versions of a view, or `None` if it was ended. A page ends after
     /// `max_bytes` of keys and values.
     pub fn next_page(&self, view: &mut View, max_bytes: usize) -> Option<Page> {
-        self.pins.get(&view.pin)?;
+        let pin = self.pins.get(&view.pin)?;
         let mut page = Page::default();
         match view.next.take() {
-            Some(start) => view.next = self.read_keys(view.revision, &start, max_bytes, &mut page),
+            Some(start) => view.next = self.read_keys(pin, &start, max_bytes, &mut page),
             None => self.read_events(&mut view.events, max_bytes, &mut page),
         }
         page.is_last = view.next.is_none() && view.events.is_none();
@@ -140,7 +144,7 @@ impl Store {
     /// Returns the key at which the next page begins.
     fn read_keys(
         &self,
-        revision: Revision,
+        pin: &Pin,
         start: &[u8],
         max_bytes: usize,
         page: &mut Page,
@@ -150,7 +154,9 @@ impl Store {
             if bytes >= max_bytes.max(1) || visited >= MAX_PAGE_KEYS {
                 return Some(newest.key().to_vec());
             }
-            if let Some(version) = self.at(newest, revision) {
+            if let Some(version) = self.at(newest, pin.from)
+                && version.revision() < pin.first_event
+            {
                 bytes += version.payload_bytes();
                 page.versions.push(version.clone());
             }

@@ -39,8 +39,10 @@ impl Format {
     pub const FIRST: Format = Format(0);
     /// Keys have versions. There are transactions and compaction.
     pub const VERSIONED: Format = Format(1);
+    /// Apply limits the work of a transaction. A range may begin at a key of any length.
+    pub const METERED: Format = Format(2);
     /// The latest format that this release knows.
-    pub const LATEST: Format = Format::VERSIONED;
+    pub const LATEST: Format = Format::METERED;
 }
 
 impl Index {

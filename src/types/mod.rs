@@ -42,6 +42,15 @@ pub enum LogRoom {
     Enough,
 }
 
+/// The start of the history in a snapshot. The first format has none.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HistoryStart {
+    /// The format by which the entries after the snapshot are applied.
+    pub format: Format,
+    /// The first revision that can be read.
+    pub revision: Revision,
+}
+
 /// The position of a snapshot in the log, and the state that must survive truncation (Raft §7).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct SnapshotMeta {

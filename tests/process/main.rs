@@ -18,6 +18,7 @@
 //! | `snapshot`     | a million keys: snapshot, truncation, catching up, restart              |
 //! | `backup`       | a backup under load holds one revision; a lost cluster is recovered     |
 //! | `room`         | small writes take little memory and disk; full disks refuse only writes |
+//! | `memory`       | no member's resident memory passes 4/3 of its limit                     |
 //! | `shutdown`     | SIGTERM transfers leadership and drains                                 |
 //! | `tls`          | a cluster changes to TLS and rotates certificates; strangers stay out   |
 //! | `forged`       | messages of members that others send have no effect with TLS            |
@@ -42,6 +43,7 @@ mod large;
 mod logs;
 mod machine;
 mod membership;
+mod memory;
 mod pause;
 mod poll;
 mod room;

@@ -12,7 +12,6 @@ use crate::cluster::Cluster;
 use crate::large::delete_all;
 use crate::poll;
 use crate::skip;
-use crate::snapshot::write_all;
 
 /// The number of writes of one client, each in its own log entry.
 const WRITES: u64 = 20_000;
@@ -58,8 +57,6 @@ const WRITERS: u64 = 32;
 const KEYS_OF_WRITER: u64 = 24;
 /// The overwrites of each client. All together need 1 GiB.
 const OVERWRITES: u64 = 512;
-/// With values of 64 bytes, they need about 90 MB.
-const MANY_KEYS: u64 = 500_000;
 /// The number of writes that may fail for other reasons than a full disk.
 const MAX_FAILURES: u32 = 8;
 /// The time limit for servers to use disk space that was freed.
@@ -84,7 +81,8 @@ async fn full_disks_refuse_only_values_until_there_is_space() {
     wait_for_room(&client).await;
 
     let written = fill(&client, written, "disk full").await;
-    delete(&client, 0..written).await;
+    delete(&client, 0..written / 100).await;
+    delete_all(&client).await;
     wait_for_room(&client).await;
     for number in 0..3 {
         assert!(cluster.is_running(number), "node-{number} ended");
@@ -133,29 +131,6 @@ async fn overwrites_wait_while_the_log_and_the_history_fill_the_memory() {
     for task in (0..WRITERS).map(overwrite).collect::<Vec<_>>() {
         task.await.expect("all values are taken");
     }
-}
-
-#[tokio::test]
-async fn deleting_all_keys_needs_little_memory() {
-    let mut cluster = Cluster::empty();
-    cluster.settings = "history-bytes: 8000000\n".to_owned();
-    let cluster = cluster.grow(1).await;
-    let client = cluster.client();
-    write_all(&client, MANY_KEYS).await;
-    let resident = || resident_bytes(cluster.nodes[0].id());
-    let full = resident();
-    delete_all(&client).await;
-    let mut most = full;
-    poll::until("the memory is free", RECOVERY_LIMIT, async || {
-        most = most.max(resident());
-        // Only a later write lets the delete be forgotten.
-        client.set("0", "").await.map_err(|error| error.to_string())?;
-        let now = resident();
-        poll::ensure(now < full / 4 * 3, format!("{now} bytes, {full} before, {most} at most"))
-    })
-    .await;
-    println!("{full} bytes before, {most} at most");
-    assert!(most < full / 4 * 5, "{most} of {full} bytes");
 }
 
 /// Sets keys from `first` on until a value is refused for lack of `what`, and returns that key.
@@ -209,8 +184,13 @@ async fn write(client: &Client, count: u64) {
 
 /// Returns the resident memory of a process.
 pub(crate) fn resident_bytes(pid: u32) -> u64 {
+    status_bytes(pid, "VmRSS:")
+}
+
+/// Returns a size in the status of a process.
+pub(crate) fn status_bytes(pid: u32, field: &str) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the process runs");
-    let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+    let resident = status.lines().find_map(|line| line.strip_prefix(field));
     let kib = resident.and_then(|text| text.trim().strip_suffix(" kB")).expect("Linux tells it");
     kib.parse::<u64>().expect("a number") << 10
 }

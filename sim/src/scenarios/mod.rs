@@ -1,6 +1,8 @@
 //! Scenarios with whole clusters: requests, leadership, membership, full disks, snapshots.
 
 mod cluster;
+mod founding;
+mod room;
 mod snapshots;
 
 use std::collections::BTreeSet;

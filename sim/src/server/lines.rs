@@ -6,6 +6,7 @@ use mokv::types::Configuration;
 /// Formats an event.
 pub(super) fn event_line(event: &Event) -> String {
     match event {
+        Event::Alarms { alarms, .. } => format!("has {alarms:?}"),
         Event::Leader { term, leader: Some(leader) } => format!("follows {leader} in term {term}"),
         Event::Leader { term, leader: None } => format!("knows no leader in term {term}"),
         Event::Proposed { target, reason } => format!("proposes {}: {reason}", members(target)),
@@ -29,6 +30,7 @@ pub(super) fn event_line(event: &Event) -> String {
 /// Formats a message.
 pub(super) fn message_line(message: &PeerMessage) -> String {
     match message {
+        PeerMessage::Alarms(alarms) => format!("{alarms:?}"),
         PeerMessage::Raft(message) => message.to_string(),
         PeerMessage::Forward { id, commands } => format!("batch {id}, {} bytes", commands.len()),
         PeerMessage::ForwardReply { .. }

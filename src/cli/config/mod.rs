@@ -394,7 +394,7 @@ mod tests {
             dead_server_timeout_ms: 90_000,
             min_voters: 2,
             max_memory_bytes: 2 << 30,
-            history_bytes: 100,
+            history_bytes: Some(100),
             metrics_port: 9000,
             shards: 0,
             io: Io::Epoll,

@@ -74,10 +74,11 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
         "Remove a member that is dead for this long; 0 is never";
     "min-voters" => min_voters: COUNT, "Remove no voter if fewer would remain, unless forced";
     "max-memory-bytes" => max_memory_bytes: SIZE,
-        "Refuse new values once keys, history and the log need this much memory, such as 2Gi; 0 is \
+        "Refuse new values once the process needs this much memory, such as 2Gi; 0 is \
          75% of what this process may have";
-    "history-bytes" => history_bytes: SIZE,
-        "Compact the store once overwritten values need this much memory";
+    "history-bytes" => history_bytes: OPTIONAL_SIZE,
+        "Compact the store once overwritten values need this much memory",
+        default "ten minutes of history, up to a quarter of the memory limit";
     "metrics-port" => metrics_port: PORT, "Port for metrics over HTTP";
     "shards" => shards: COUNT, "Executors that serve clients; 0 is one a core";
     "io" => io: choice::<Io>("KIND"), "uring, epoll, or auto: io_uring where it is allowed";
@@ -129,6 +130,12 @@ const PORT: Kind<u16> =
     scalar("PORT", |text| parsed(text, "a port; give a number from 1 to 65535"));
 const COUNT: Kind<usize> = scalar("N", |text| parsed(text, "a whole number from 0"));
 const SIZE: Kind<usize> = scalar("SIZE", values::size);
+const OPTIONAL_SIZE: Kind<Option<usize>> = Kind {
+    value_name: "SIZE",
+    shape: Shape::One,
+    parse: |text| values::size(text).map(Some),
+    show: |size| size.map(|size| size.to_string()).unwrap_or_default(),
+};
 const SWITCH: Kind<bool> = Kind { shape: Shape::Switch, ..scalar("BOOL", boolean) };
 const LEVEL: Kind<Level> =
     Kind { show: |level| level.as_str().to_lowercase(), ..scalar("LEVEL", log_level) };

@@ -9,7 +9,8 @@ use crate::proto::mvccpb::KeyValue;
 use crate::storage::op::{Disk, FileName};
 use crate::storage::recovery::RecoveryError;
 use crate::types::{
-    ClusterId, Configuration, Index, MAX_KEY_BYTES, MAX_TXN_BYTES, Revision, SnapshotMeta, Term,
+    ClusterId, Configuration, Format, HistoryStart, Index, MAX_KEY_BYTES, MAX_TXN_BYTES, Revision,
+    SnapshotMeta, Term,
 };
 
 /// The number of bytes read from a file at a time.
@@ -40,7 +41,7 @@ pub enum SnapshotPart {
         /// The snapshot's index, term, revision and configuration.
         meta: SnapshotMeta,
         /// The first revision that can be read. Version 1 has no history.
-        compacted: Option<Revision>,
+        compacted: Option<HistoryStart>,
     },
     /// Some items.
     Items(Vec<KeyValue>),
@@ -180,7 +181,7 @@ impl SnapshotDecoder {
     ) -> Result<SnapshotPart, SnapshotError> {
         let mut payload = frame.payload;
         let version = payload.try_get_u32_le().map_err(|_| nonsense)?;
-        if ![FIRST_VERSION, VERSION].contains(&version) {
+        if !(FIRST_VERSION..=VERSION).contains(&version) {
             return Err(SnapshotError::Version(version));
         }
         self.version = version;
@@ -188,7 +189,10 @@ impl SnapshotDecoder {
         let cluster = ClusterId(number()?);
         let (index, term) = (Index(number()?), Term(number()?));
         let revision = Revision(number()?);
-        let compacted = if version == VERSION { Some(Revision(number()?)) } else { None };
+        let compacted = match Format((version - FIRST_VERSION) as u8) {
+            Format::FIRST => None,
+            format => Some(HistoryStart { format, revision: Revision(number()?) }),
+        };
         let configuration = Configuration::decode(payload).map_err(|_| nonsense)?;
         let meta = SnapshotMeta { index, term, revision, configuration };
         self.header = Some((cluster, meta.clone()));

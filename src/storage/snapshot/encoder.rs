@@ -3,10 +3,10 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 
+use super::FIRST_VERSION;
 use super::frame::{FULL_PAYLOAD_BYTES, FrameKind, FrameWriter};
-use super::{FIRST_VERSION, VERSION};
 use crate::proto::mvccpb::KeyValue;
-use crate::types::{ClusterId, MAX_KEY_BYTES, MAX_TXN_BYTES, Revision, SnapshotMeta};
+use crate::types::{ClusterId, HistoryStart, MAX_KEY_BYTES, MAX_TXN_BYTES, SnapshotMeta};
 
 /// Encodes a snapshot, one frame at a time. The returned pieces, in order, are the file. Each piece
 /// has whole blocks.
@@ -28,9 +28,9 @@ impl SnapshotEncoder {
     pub fn new(
         cluster: ClusterId,
         meta: &SnapshotMeta,
-        compacted: Option<Revision>,
+        compacted: Option<HistoryStart>,
     ) -> SnapshotEncoder {
-        let version = if compacted.is_some() { VERSION } else { FIRST_VERSION };
+        let version = FIRST_VERSION + compacted.map_or(0, |start| u32::from(start.format.0));
         let mut header = BytesMut::new();
         header.put_u32_le(version);
         header.put_u64_le(cluster.0);
@@ -38,7 +38,7 @@ impl SnapshotEncoder {
         header.put_u64_le(meta.term.0);
         header.put_u64_le(meta.revision.0);
         if let Some(compacted) = compacted {
-            header.put_u64_le(compacted.0);
+            header.put_u64_le(compacted.revision.0);
         }
         meta.configuration.encode(&mut header);
         let mut frames = FrameWriter::new();

@@ -30,7 +30,8 @@
 //!                      u16        u32         u64
 //! ```
 //!
-//! It is written until all members know version 2 ([`Format`](crate::types::Format)).
+//! The version is one more than the [`Format`](crate::types::Format) of the store. Versions 2 and 3
+//! have the same layout.
 //!
 //! `number` counts the frames from 0. `crc32` covers a frame from byte 4 to its payload's end and
 //! begins with the checksum of the frame before (the first one with 0). So each checksum covers all
@@ -52,8 +53,8 @@ pub use self::frame::MAX_FRAME_BYTES;
 
 /// Single keys, without history.
 const FIRST_VERSION: u32 = 1;
-/// Keys with versions and history.
-const VERSION: u32 = 2;
+/// The latest version. Each format of the log has its own.
+const VERSION: u32 = FIRST_VERSION + crate::types::Format::LATEST.0 as u32;
 
 /// The size of an item's header in version 1.
 const ITEM_HEADER_BYTES: usize = 14;
@@ -76,7 +77,7 @@ pub enum SnapshotError {
         number: u32,
     },
     /// The format version is unknown.
-    #[error("the snapshot has format version {0}, this version of mokv reads 1 and 2")]
+    #[error("the snapshot has format version {0}, this version of mokv reads 1 to {VERSION}")]
     Version(u32),
     /// The bytes end before the footer.
     #[error("the snapshot ends in the middle, after {frames} frames")]
@@ -128,13 +129,15 @@ mod tests {
     use crate::proto::mvccpb::KeyValue;
     use crate::storage::op::BLOCK_BYTES;
     use crate::types::{
-        ClusterId, Configuration, Index, Member, NodeId, Revision, SnapshotMeta, Term,
+        ClusterId, Configuration, Format, HistoryStart, Index, Member, NodeId, Revision,
+        SnapshotMeta, Term,
     };
 
     type Items = Vec<KeyValue>;
 
     /// The compacted revision of snapshots with history.
-    const COMPACTED: Option<Revision> = Some(Revision(5));
+    const COMPACTED: Option<HistoryStart> =
+        Some(HistoryStart { format: Format::LATEST, revision: Revision(5) });
 
     fn meta() -> SnapshotMeta {
         let member = Member {
@@ -158,7 +161,7 @@ mod tests {
         encode_as(items, COMPACTED)
     }
 
-    fn encode_as(items: &Items, compacted: Option<Revision>) -> Vec<u8> {
+    fn encode_as(items: &Items, compacted: Option<HistoryStart>) -> Vec<u8> {
         let mut encoder = SnapshotEncoder::new(ClusterId(3), &meta(), compacted);
         let mut file = Vec::new();
         for item in items {

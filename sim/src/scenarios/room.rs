@@ -1,0 +1,154 @@
+//! Scenarios with little memory or disk space, and the history that is kept then.
+
+use super::cluster::Cluster;
+use crate::history::{Call, Key, Return};
+use mokv::replica::Alarms;
+use mokv::types::{LogRoom, Revision};
+
+const MEMORY_BYTES: usize = 4 << 20;
+const VALUE_BYTES: usize = 20_000;
+const HISTORY_MS: u64 = 60_000;
+/// The history that is kept at any age.
+const HISTORY_BYTES: usize = 128 << 10;
+/// The time in which members learn of each other's room, in ms.
+const REPORT_MS: u64 = 1_000;
+
+fn limited(max_memory_bytes: usize) -> Cluster {
+    let cluster = Cluster::planned(3, |plan| {
+        (plan.max_memory_bytes, plan.history_ms) = (max_memory_bytes, HISTORY_MS);
+        plan.snapshot_log_bytes = 8 * HISTORY_BYTES as u64;
+        plan.appends = 256;
+    });
+    let mut cluster = cluster.settle();
+    cluster.world.workload.set_value_bytes(VALUE_BYTES);
+    cluster
+}
+
+/// Writes a key through the leader. Returns false if that is refused.
+fn try_write(cluster: &mut Cluster, key: u16) -> bool {
+    let write = cluster.set(cluster.leader(), key);
+    matches!(cluster.answer(write), Return::Written(_))
+}
+
+/// Writes new keys until `is_done` holds. Returns their number.
+fn fill(cluster: &mut Cluster, is_done: impl Fn(&Cluster) -> bool) -> u16 {
+    let keys = (0..2_000).find(|key| {
+        try_write(cluster, *key);
+        is_done(cluster)
+    });
+    1 + keys.expect("it is filled")
+}
+
+fn all_have(cluster: &Cluster, alarms: Alarms) -> bool {
+    (0..3).all(|at| cluster.replica(at).alarms() == alarms)
+}
+
+#[test]
+fn full_memory_raises_an_alarm_until_keys_are_deleted() {
+    let mut cluster = limited(MEMORY_BYTES);
+    let keys =
+        fill(&mut cluster, |cluster| all_have(cluster, Alarms { memory: true, disk: false }));
+    let bytes = cluster.replica(0).store().payload_bytes();
+    assert!((MEMORY_BYTES / 4 * 3..MEMORY_BYTES / 10 * 9).contains(&bytes), "{bytes} bytes");
+    for key in 0..keys {
+        let delete = cluster.ask(usize::from(key % 3), Call::Delete { key: Key(key) });
+        assert!(matches!(cluster.answer(delete), Return::Written(_) | Return::Read(None)));
+    }
+    cluster.run_until("the alarm clears", |cluster| all_have(cluster, Alarms::default()));
+    assert!(try_write(&mut cluster, 0));
+}
+
+#[test]
+fn the_resident_memory_of_the_leader_counts_on_every_member() {
+    let mut cluster = limited(MEMORY_BYTES);
+    fill(&mut cluster, |cluster| cluster.replica(0).store().payload_bytes() > MEMORY_BYTES / 4);
+    for (bytes, memory) in [(2 * MEMORY_BYTES, true), (0, false)] {
+        cluster.tell(cluster.leader(), |replica, _| replica.resident_memory(bytes));
+        cluster
+            .run_until("all know it", |cluster| all_have(cluster, Alarms { memory, disk: false }));
+        assert_eq!(try_write(&mut cluster, 0), !memory);
+    }
+}
+
+#[test]
+fn a_follower_without_memory_falls_behind_and_catches_up() {
+    let mut cluster = limited(MEMORY_BYTES);
+    let (leader, short) = (cluster.leader(), cluster.followers()[0]);
+    fill(&mut cluster, |cluster| cluster.replica(0).store().payload_bytes() > MEMORY_BYTES / 4);
+    cluster.tell(short, |replica, _| replica.resident_memory(2 * MEMORY_BYTES));
+    cluster.world.hosts[short].disk.set_slow(10);
+    cluster.world.workload.set_value_bytes(VALUE_BYTES / 20);
+    let mut most_behind = 0;
+    for _ in 0..100 {
+        cluster.write(leader, 0);
+        let last = |at| cluster.replica(at).status().last_index.0;
+        most_behind = most_behind.max(last(leader) - last(short));
+    }
+    assert!(most_behind > 2, "it takes no entries while it writes a snapshot");
+    assert_eq!(cluster.read(short, 0), cluster.read(leader, 0));
+}
+
+#[test]
+fn history_is_kept_for_its_time_and_a_little_of_it_longer() {
+    let mut cluster = limited(MEMORY_BYTES);
+    assert!((0..30).all(|_| try_write(&mut cluster, 0)));
+    cluster.run_for(HISTORY_MS * 9 / 10);
+    assert_eq!(cluster.replica(0).store().compacted(), Revision(0));
+    cluster.run_for(HISTORY_MS / 5);
+    let bytes = cluster.replica(0).store().history_bytes();
+    assert!((HISTORY_BYTES / 2..=HISTORY_BYTES).contains(&bytes), "{bytes} bytes");
+}
+
+#[test]
+fn a_half_full_store_keeps_a_quarter_of_its_memory_as_history() {
+    let mut cluster = limited(MEMORY_BYTES);
+    let keys =
+        fill(&mut cluster, |cluster| cluster.replica(0).store().payload_bytes() > MEMORY_BYTES / 2);
+    for number in 0..500 {
+        try_write(&mut cluster, number % keys);
+        let bytes = cluster.replica(0).store().readable_history_bytes();
+        assert!(
+            number < 200 || (MEMORY_BYTES / 5..MEMORY_BYTES / 3).contains(&bytes),
+            "{bytes} bytes"
+        );
+    }
+}
+
+#[test]
+fn one_full_disk_costs_the_others_no_history() {
+    let mut cluster = limited(usize::MAX);
+    let full = cluster.followers()[0];
+    cluster.world.hosts[full].disk.set_full(true);
+    fill(&mut cluster, |cluster| cluster.replica(full).alarms().disk);
+    cluster.run_for(REPORT_MS);
+    let leader = cluster.replica(cluster.leader());
+    assert_eq!((leader.store().compacted(), leader.alarms()), (Revision(0), Alarms::default()));
+}
+
+#[test]
+fn a_delete_in_a_refused_batch_gets_through() {
+    // Requests that are sent together arrive together.
+    let mut cluster = Cluster::planned(5, |plan| plan.latency_us = (500, 500)).settle();
+    cluster.world.workload.set_value_bytes(VALUE_BYTES);
+    let (follower, full) = (cluster.followers()[0], cluster.followers().split_off(1));
+    full.iter().for_each(|at| cluster.world.hosts[*at].disk.set_full(true));
+    fill(&mut cluster, |cluster| cluster.replica(follower).alarms().disk);
+    let write = cluster.set(follower, 0);
+    let delete = cluster.ask(follower, Call::Delete { key: Key(1) });
+    assert_eq!(cluster.answer(write), Return::NotDone);
+    assert!(matches!(cluster.answer(delete), Return::Written(_)));
+}
+
+#[test]
+fn a_delete_of_many_of_the_keys_may_use_the_reserve_of_the_log() {
+    let mut cluster = Cluster::planned(1, |plan| plan.segment_bytes = 64 << 10).settle();
+    cluster.write(0, 0);
+    cluster.world.hosts[0].disk.set_full(true);
+    let delete = |cluster: &mut Cluster, key| {
+        let delete = cluster.ask(0, Call::Delete { key: Key(key) });
+        cluster.answer(delete)
+    };
+    assert!((0..5_000).any(|_| delete(&mut cluster, 1) == Return::NotDone));
+    assert_eq!(cluster.replica(0).storage().log_room(), LogRoom::Reserved);
+    assert!(matches!(delete(&mut cluster, 0), Return::Written(_)));
+}

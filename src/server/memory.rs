@@ -1,0 +1,63 @@
+//! Measures the resident memory of this process for the replica.
+
+use std::cell::Cell;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::ptr::null_mut;
+
+use rustix::param::page_size;
+use tikv_jemalloc_sys::mallctl;
+
+use crate::replica::Replica;
+
+/// The least interval between two measurements of the resident memory.
+const MEASURE_INTERVAL_MS: u64 = 10;
+/// The memory of a busy server without keys. No more than an eighth of the limit is charged for it,
+/// so that a small limit leaves room for keys.
+const BASE_BYTES: usize = 32 << 20;
+
+/// The source of the measurements, and the time of the next one.
+pub(super) struct Resident {
+    statm: Option<File>,
+    measure_at_ms: Cell<u64>,
+}
+
+impl Resident {
+    pub(super) fn open() -> Resident {
+        let statm = File::open("/proc/self/statm").inspect_err(|error| {
+            tracing::warn!(%error, "cannot open /proc/self/statm; the memory limit counts only data");
+        });
+        Resident { statm: statm.ok(), measure_at_ms: Cell::new(0) }
+    }
+
+    /// Reports the resident memory to the replica, if that is due. Near the limit, it first returns
+    /// freed pages to the kernel.
+    pub(super) fn report<R>(&self, replica: &mut Replica<R>, now_ms: u64) {
+        if now_ms < self.measure_at_ms.get() {
+            return;
+        }
+        self.measure_at_ms.set(now_ms + MEASURE_INTERVAL_MS);
+        let eighth_bytes = replica.max_memory_bytes() / 8;
+        let uncharged_bytes = BASE_BYTES.saturating_sub(eighth_bytes);
+        let charged = || self.bytes().unwrap_or(0).saturating_sub(uncharged_bytes);
+        replica.resident_memory(charged());
+        if replica.is_memory_scarce() {
+            purge();
+            replica.resident_memory(charged());
+        }
+    }
+
+    fn bytes(&self) -> Option<usize> {
+        let mut text = [0; 128];
+        let len = self.statm.as_ref()?.read_at(&mut text, 0).ok()?;
+        let pages: usize = str::from_utf8(&text[..len]).ok()?.split(' ').nth(1)?.parse().ok()?;
+        Some(pages * page_size())
+    }
+}
+
+/// Returns all freed pages to the kernel. The allocator does that by itself only while it is busy.
+#[allow(unsafe_code, reason = "the safe wrapper of jemalloc has no call without a value")]
+pub(super) fn purge() {
+    // SAFETY: the name ends with a zero byte, and this command takes no buffers. 4096 is all arenas.
+    unsafe { mallctl(c"arena.4096.purge".as_ptr(), null_mut(), null_mut(), null_mut(), 0) };
+}

@@ -1,0 +1,174 @@
+//! Keeps replaced versions, measures them, and frees them after a compaction.
+//!
+//! ```text
+//!                       before F     at F      after F        F: the compacted revision
+//!   events              freed        kept      kept
+//!   what they replaced  freed        freed     kept
+//! ```
+
+use std::collections::{VecDeque, vec_deque};
+use std::mem::size_of;
+
+use super::{Keyed, Store, Version};
+use crate::types::Revision;
+
+/// The size of the history is known to one part in this many.
+const MARK_PARTS: usize = 64;
+/// The number of events for which memory stays reserved.
+const MIN_EVENT_CAPACITY: usize = 1 << 10;
+
+/// The replaced versions of a key, oldest first. There is at least one.
+#[derive(Debug)]
+pub(super) enum Older {
+    One(Version),
+    #[allow(clippy::box_collection, reason = "halves the table that a large delete fills")]
+    Many(Box<VecDeque<Version>>),
+}
+
+impl Keyed for Older {
+    fn key(&self) -> &[u8] {
+        self.first().key()
+    }
+}
+
+impl Older {
+    pub(super) fn push(&mut self, version: Version) {
+        match self {
+            Older::One(first) => *self = Older::Many(Box::new([first.clone(), version].into())),
+            Older::Many(versions) => versions.push_back(version),
+        }
+    }
+
+    /// Returns the last version up to `revision`.
+    pub(super) fn at(&self, revision: Revision) -> Option<&Version> {
+        let is_visible = |version: &Version| version.revision() <= revision;
+        match self {
+            Older::One(version) => is_visible(version).then_some(version),
+            Older::Many(versions) => {
+                versions.get(versions.partition_point(is_visible).checked_sub(1)?)
+            }
+        }
+    }
+
+    fn first(&self) -> &Version {
+        match self {
+            Older::One(version) => version,
+            Older::Many(versions) => &versions[0],
+        }
+    }
+}
+
+impl Store {
+    /// Frees some versions that no reader may ask for. Returns whether any are left. The more was
+    /// recorded since the last call, the more it frees, so that it keeps up with any load.
+    pub fn trim(&mut self) -> bool {
+        let floor = self.pins.values().fold(self.compacted, |floor, pin| floor.min(pin.from));
+        let first =
+            self.pins.values().fold(self.first_event(), |first, pin| first.min(pin.first_event));
+        for _ in 0..self.steps.saturating_add(2 * std::mem::take(&mut self.recorded)) {
+            if let Some(event) = self.events.pop_front_if(|event| event.revision() < first) {
+                self.forget(&event);
+            } else if let Some(event) = self.events.get(self.released)
+                && event.revision() <= floor
+            {
+                let event = event.clone();
+                self.free_older(event.key(), event.revision());
+                self.released += 1;
+            } else {
+                if self.events.capacity() > 4 * (self.events.len() + MIN_EVENT_CAPACITY) {
+                    self.events.shrink_to(2 * self.events.len());
+                }
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Gives up the events of the last revision, if that is compacted and has only deletes. They can
+    /// be as large as the deleted keys, and a full store accepts no write that would outdate them.
+    pub fn forget_deletes(&mut self) {
+        if self.compacted == self.revision && self.last_put < self.revision {
+            self.forgotten_before = self.next_revision();
+        }
+    }
+
+    /// Returns the memory of the history that is not compacted.
+    #[must_use]
+    pub fn readable_history_bytes(&self) -> usize {
+        self.recorded_until(self.revision) - self.recorded_until(self.compacted)
+    }
+
+    /// Returns the revision to compact to so that about `bytes` of history stay, and no more.
+    #[must_use]
+    pub fn revision_keeping(&self, bytes: usize) -> Revision {
+        let all_bytes = self.recorded_until(self.revision);
+        let first = self.marks.partition_point(|(_, at_bytes)| all_bytes - at_bytes > bytes);
+        self.marks.get(first).map_or(self.revision, |(revision, _)| *revision)
+    }
+
+    /// Returns the first revision whose events are kept.
+    pub(super) fn first_event(&self) -> Revision {
+        self.compacted.max(self.forgotten_before)
+    }
+
+    pub(super) fn events_after(&self, revision: Revision) -> vec_deque::Iter<'_, Version> {
+        if self.events.back().is_none_or(|last| last.revision() <= revision) {
+            return vec_deque::Iter::default();
+        }
+        self.events.range(self.events.partition_point(|event| event.revision() <= revision)..)
+    }
+
+    /// Returns the size of the history that was recorded up to a readable revision, or a bit less.
+    pub(super) fn recorded_until(&self, revision: Revision) -> usize {
+        if revision == self.revision && self.paused.is_none() {
+            return self.recorded_bytes;
+        }
+        let after = self.marks.partition_point(|(marked, _)| *marked <= revision);
+        self.marks[after.saturating_sub(1)].1
+    }
+
+    /// Notes that all versions up to `revision` are recorded, and no later one.
+    pub(super) fn mark(&mut self, revision: Revision) {
+        let since = |at: usize| self.recorded_bytes - self.marks[at].1;
+        let step_bytes = if revision == self.compacted { 0 } else { since(0) / MARK_PARTS };
+        if since(self.marks.len() - 1) > step_bytes {
+            self.marks.push_back((revision, self.recorded_bytes));
+        }
+        while self.marks.get(1).is_some_and(|(marked, _)| *marked <= self.compacted) {
+            self.marks.pop_front();
+        }
+    }
+
+    pub(super) fn add_history(&mut self, bytes: usize) {
+        self.history_bytes += bytes;
+        self.recorded_bytes += bytes;
+    }
+
+    /// Frees the versions that a trimmed event replaced, and its own version if it is a delete.
+    fn forget(&mut self, event: &Version) {
+        self.trimmed += 1;
+        self.released = self.released.saturating_sub(1);
+        self.history_bytes -= size_of::<Version>();
+        let (key, at) = (event.key(), event.revision());
+        self.free_older(key, Revision(at.0 + u64::from(event.is_deleted())));
+        if event.is_deleted() && self.newest.get(key).is_some_and(|newest| newest.revision() == at)
+        {
+            self.history_bytes -= event.memory_bytes();
+            self.newest.remove(key);
+            self.order.remove(key);
+        }
+    }
+
+    /// Frees the replaced versions of a key from before revision `at`.
+    fn free_older(&mut self, key: &[u8], at: Revision) {
+        let Some(older) = self.older.get_mut(key) else { return };
+        while older.first().revision() < at {
+            self.history_bytes -= older.first().memory_bytes();
+            let Older::Many(versions) = older else { return drop(self.older.remove(key)) };
+            versions.pop_front();
+            if versions.len() == 1 {
+                *older = Older::One(versions[0].clone());
+            }
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! Measures the memory of the store, and defragments it.
+
+use super::version::LARGE_BYTES;
+use super::{Store, Version};
+
+/// The memory of a key in the table and the order.
+const INDEX_BYTES: usize = 24;
+/// The memory of a delete beside its key: the version, the event, and an entry among older versions.
+const DELETE_BYTES: usize = 72;
+/// The keys that one step of defragmentation visits. The allocator reuses the last 200 freed
+/// allocations of a size first, so a step must move many more.
+const MOVED_KEYS: usize = 2 << 10;
+/// The most bytes that one step of defragmentation copies.
+const MOVED_BYTES: usize = 2 << 20;
+
+/// The sums over all keys that have a value.
+#[derive(Debug, Default)]
+pub(super) struct Sizes {
+    keys: usize,
+    payloads: usize,
+    allocations: usize,
+}
+
+impl Sizes {
+    pub(super) fn add(&mut self, version: &Version) {
+        if !version.is_deleted() {
+            self.keys += version.key().len();
+            self.payloads += version.payload_bytes();
+            self.allocations += version.memory_bytes();
+        }
+    }
+
+    pub(super) fn subtract(&mut self, version: &Version) {
+        if !version.is_deleted() {
+            self.keys -= version.key().len();
+            self.payloads -= version.payload_bytes();
+            self.allocations -= version.memory_bytes();
+        }
+    }
+}
+
+impl Store {
+    /// Returns the size of all keys and values in bytes.
+    #[must_use]
+    pub fn payload_bytes(&self) -> usize {
+        self.sizes.payloads
+    }
+
+    /// Returns the memory that all keys and their values need.
+    #[must_use]
+    pub fn present_bytes(&self) -> usize {
+        self.sizes.allocations + self.len() * INDEX_BYTES
+    }
+
+    /// Returns the memory of the history, with the compacted part that is not freed yet.
+    #[must_use]
+    pub fn history_bytes(&self) -> usize {
+        self.history_bytes
+    }
+
+    /// Returns the memory that all keys and their history need.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        self.present_bytes() + self.history_bytes
+    }
+
+    /// Returns the additional memory that a delete of all keys needs until it is compacted.
+    #[must_use]
+    pub fn delete_bytes(&self) -> usize {
+        self.sizes.keys / 4 * 5 + self.len() * DELETE_BYTES
+    }
+
+    /// Returns the size of all history that was ever freed.
+    #[must_use]
+    pub fn freed_bytes(&self) -> usize {
+        self.recorded_bytes - self.history_bytes
+    }
+
+    /// Copies the values of some keys from `start` on to new allocations. These fill the gaps that
+    /// deleted values left, so that whole pages become free. Returns the key at which to continue.
+    ///
+    /// # Panics
+    /// When a command is paused.
+    pub fn defragment(&mut self, start: &[u8]) -> Option<Vec<u8>> {
+        assert!(self.paused.is_none(), "changes are published in the order of their revisions");
+        let (mut moves, mut bytes, mut next) = (Vec::new(), 0, None);
+        for (visited, old) in self.order.range(start, None).enumerate() {
+            if visited == MOVED_KEYS || bytes >= MOVED_BYTES {
+                next = Some(old.key().to_vec());
+                break;
+            }
+            if !old.is_deleted() && old.memory_bytes() < LARGE_BYTES {
+                bytes += old.memory_bytes();
+                moves.push((old.clone(), Version::new(&old.item())));
+            }
+        }
+        for (old, new) in moves {
+            let first = self.events.partition_point(|event| event.revision() < old.revision());
+            if self.events.get(first).is_some_and(|event| event.revision() == old.revision()) {
+                let mut events = self.events.range_mut(first..).take(MOVED_KEYS);
+                let Some(event) = events.find(|event| event.is(&old)) else { continue };
+                *event = new.clone();
+            }
+            if let Some(changes) = &mut self.changes {
+                changes.push(new.clone());
+            }
+            self.order.replace(&old, new.clone());
+            self.newest.insert(new);
+        }
+        next
+    }
+}

@@ -1,0 +1,165 @@
+//! Tests the work and the memory that requests cost.
+
+use super::*;
+use crate::proto::etcdserverpb::Compare;
+use crate::proto::etcdserverpb::compare::CompareResult;
+
+fn filled(format: Format, keys: usize, value: &str) -> Store {
+    let mut store = Store::new(1, false, 128);
+    store.apply(&Command::Upgrade(format));
+    (0..keys).for_each(|key| store.replay(set(&format!("k{key:06}"), value)));
+    store
+}
+
+fn prefix() -> RangeRequest {
+    RangeRequest { key: "k".into(), range_end: "l".into(), ..RangeRequest::default() }
+}
+
+fn reads(range: RangeRequest) -> TxnRequest {
+    let success = vec![RequestOp { request: Some(Request::RequestRange(range)) }];
+    TxnRequest { success, ..TxnRequest::default() }
+}
+
+fn outcome(store: &mut Store, request: &TxnRequest, responds: bool) -> Result<usize, StoreError> {
+    let applied = store.begin(Command::Txn(Box::new(request.clone())), responds, u64::MAX);
+    match applied.expect("it does not pause").result? {
+        Effect::Txn(response) => Ok(response.responses.len()),
+        other => panic!("a transaction has the effect {other:?}"),
+    }
+}
+
+#[test]
+fn a_transaction_is_charged_for_what_it_visits_from_format_2_on() {
+    let is_empty = Compare { key: "k".into(), range_end: "l".into(), ..Compare::default() };
+    let all_exist = Compare { result: CompareResult::Greater.into(), ..is_empty.clone() };
+    let cheap = TxnRequest { compare: vec![is_empty], ..reads(prefix()) };
+    let costly =
+        [reads(prefix()), TxnRequest { compare: vec![all_exist], ..TxnRequest::default() }];
+
+    let mut store = filled(Format::VERSIONED, 70_000, "");
+    assert_eq!(store.visited_keys(&cheap, MAX_TXN_VISITS), None);
+    assert_eq!(outcome(&mut store, &costly[0], true), Ok(1), "old logs have no limit");
+    assert_eq!(outcome(&mut store, &costly[0], false), Ok(0), "no client waits");
+
+    store.apply(&Command::Upgrade(Format::METERED));
+    assert_eq!(store.visited_keys(&cheap, MAX_TXN_VISITS), Some(1));
+    assert_eq!(outcome(&mut store, &cheap, true), Ok(0));
+    for request in &costly {
+        for responds in [true, false] {
+            assert_eq!(outcome(&mut store, request, responds), Err(StoreError::LargeTxn));
+        }
+    }
+}
+
+#[test]
+fn the_charge_does_not_depend_on_what_a_member_has_freed() {
+    let mut store = filled(Format::LATEST, 2_000, "");
+    store.apply(&delete_range(b'k', b'l'));
+    store.apply(&set("k", ""));
+    let revision = store.revision();
+    store.apply(&Command::Compact(revision));
+    (0..100).for_each(|_| drop(store.apply(&set("other", ""))));
+    let request = reads(RangeRequest { revision: revision.0.cast_signed(), ..prefix() });
+    assert_eq!(store.visited_keys(&request, MAX_TXN_VISITS), Some(2));
+    assert_eq!(restored(&mut store).visited_keys(&request, MAX_TXN_VISITS), Some(2));
+}
+
+#[test]
+fn a_range_may_begin_after_the_longest_key() {
+    let longest = "k".repeat(MAX_KEY_BYTES);
+    let range = RangeRequest { key: format!("{longest}\0").into(), ..prefix() };
+    let mut store = filled(Format::VERSIONED, 0, "");
+    store.apply(&set(&longest, ""));
+    store.apply(&set("kz", ""));
+    assert_eq!(check_range(&range), Ok(()));
+    assert_eq!(keys(&store.range(range.clone(), store.revision())), [b"kz"]);
+
+    let command = Command::Txn(Box::new(reads(range)));
+    assert!(!is_known_in(store.format(), &command));
+    assert_eq!(store.apply(&command).result, Err(StoreError::LongKey(MAX_KEY_BYTES + 1)));
+    store.apply(&Command::Upgrade(Format::METERED));
+    assert!(is_known_in(store.format(), &command));
+    assert!(store.apply(&command).result.is_ok());
+}
+
+#[test]
+fn a_page_at_a_recent_revision_takes_one_step() {
+    let mut store = filled(Format::LATEST, 50_000, "");
+    let request =
+        RangeRequest { limit: 10, revision: store.revision().0.cast_signed(), ..prefix() };
+    let steps = |store: &mut Store, max_keys| {
+        let mut reading = store.read(request.clone()).expect("the revision is kept");
+        let steps = (1..1_000).find(|_| store.read_on(&mut reading, max_keys) == Ok(true));
+        assert_eq!(reading.response().count, 50_000);
+        steps
+    };
+    (0..50_000).for_each(|key| store.replay(set(&format!("k{key:06}"), "overwritten")));
+    assert_eq!(steps(&mut store, 20), Some(1));
+    for key in (0..50_000).step_by(100) {
+        store.apply(&delete(&format!("k{key:06}")));
+        store.apply(&set(&format!("k{key:06}a"), ""));
+        store.apply(&set(&format!("k{key:06}b"), ""));
+        store.apply(&set(&format!("z{key:06}"), ""));
+    }
+    assert_eq!(steps(&mut store, 2_000), Some(1));
+    assert!(steps(&mut store, 20) > Some(100), "a count that takes long pauses");
+}
+
+#[test]
+fn a_read_of_the_present_starts_over_when_its_versions_are_gone() {
+    let mut store = filled(Format::LATEST, 10, "");
+    let [mut present, mut past] = [0, 11].map(|revision| {
+        let mut reading = store.read(RangeRequest { revision, ..prefix() }).expect("it is kept");
+        assert_eq!(store.read_on(&mut reading, 2), Ok(false));
+        reading
+    });
+    store.replay(delete("k000000"));
+    store.replay(Command::Compact(store.revision()));
+    store.end_views(Reader::Client, 0);
+    assert_eq!(store.read_on(&mut past, 100), Err(StoreError::Compacted));
+    assert_eq!(store.read_on(&mut present, 100), Ok(true));
+    assert_eq!(Ok(present.response()), all_at(&mut store, 0));
+}
+
+#[test]
+fn what_is_deleted_and_compacted_is_gone_from_memory_and_from_snapshots() {
+    let mut store = filled(Format::LATEST, 100, &"v".repeat(10_000));
+    store.apply(&delete_range(b'k', b'l'));
+    store.apply(&Command::Compact(store.revision()));
+    let copy = restored(&mut store);
+    while store.trim() {}
+    for store in [&store, &copy] {
+        assert_eq!((store.events.len(), store.memory_bytes()), (100, 100 * (32 + 8)));
+    }
+    store.forget_deletes();
+    assert_eq!(restored(&mut store).memory_bytes(), 0);
+    while store.trim() {}
+    assert_eq!(store.memory_bytes(), 0);
+}
+
+#[test]
+fn a_compaction_keeps_about_the_history_that_is_asked_for() {
+    let mut store = filled(Format::LATEST, 1_000, "");
+    (0..1_000).for_each(|_| store.replay(set("k", &"v".repeat(1_000))));
+    for mut store in [restored(&mut store), store] {
+        store.replay(Command::Compact(store.revision_keeping(500_000)));
+        for bytes in [store.readable_history_bytes(), store.history_bytes()] {
+            assert!((480_000..=500_008).contains(&bytes), "{bytes} bytes");
+        }
+    }
+}
+
+#[test]
+fn defragmentation_moves_values_and_changes_nothing() {
+    let mut store = filled(Format::LATEST, 5_000, "v");
+    store.replay(Command::Compact(Revision(2_000)));
+    let state = |store: &mut Store| (all_at(store, 0), store.history_hash(), store.memory_bytes());
+    let (before, old) = (state(&mut store), store.get(b"k004999").cloned().expect("it is set"));
+    let mut next = Some(Vec::new());
+    while let Some(start) = next {
+        next = store.defragment(&start);
+    }
+    assert_eq!(state(&mut store), before);
+    let new = store.get(b"k004999").expect("it is set");
+    assert!(!new.is(&old) && store.events.back().is_some_and(|event| event.is(new)));
+}

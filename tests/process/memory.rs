@@ -1,0 +1,204 @@
+//! Checks that no member's resident memory passes 4/3 of its limit: the size of a container in which
+//! that limit is the default. `MOKV_MEMORY_MIB` selects another limit than 192 MiB.
+
+use std::ops::Range;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use mokv_client::etcdserverpb::request_op::Request;
+use mokv_client::etcdserverpb::{
+    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
+use mokv_client::{Client, Error};
+use tokio::task::JoinSet;
+
+use crate::binary::mokv;
+use crate::cluster::Cluster;
+use crate::large::{delete_all, setting};
+use crate::poll::{self, ensure};
+use crate::room::status_bytes;
+use crate::snapshot::key;
+
+const WRITERS: u64 = 8;
+/// The operations of one transaction.
+const BATCH: u64 = 100;
+const KIB: u64 = 1 << 10;
+/// The number of concurrent large reads, and the most keys of each.
+const READS: (usize, i64) = (4, 100_000);
+/// The time limit for a cluster to make room, and for a member to catch up.
+const LIMIT: Duration = Duration::from_secs(120);
+
+#[tokio::test]
+async fn the_limit_holds_through_fill_overwrites_a_transfer_and_a_restart() {
+    let mut cluster = limited(3).await;
+    let keys = limit_bytes().div_ceil(2 * KIB);
+    write(&cluster, 0..keys, KIB).await;
+    check_peaks(&cluster, "half full");
+
+    // This member misses so much that a snapshot replaces its store.
+    let behind = (cluster.leader().await + 1) % 3;
+    write(&cluster, 0..keys, KIB).await;
+    check_peaks(&cluster, "overwritten");
+    cluster.kill(behind);
+    write(&cluster, 0..keys, KIB).await;
+    cluster.start_node(behind);
+    poll::until("it installs a snapshot", LIMIT, async || {
+        let output = cluster.nodes[behind].output();
+        let since_start = output.rsplit_once("recovered").unwrap_or_default().1;
+        ensure(since_start.contains("installed a snapshot"), "not yet".to_owned())
+    })
+    .await;
+    cluster.wait_until_ready().await;
+    check_peaks(&cluster, "transferred");
+
+    fill(&cluster, keys, KIB).await;
+    check_peaks(&cluster, "full");
+    cluster.kill_all();
+    (0..3).for_each(|number| cluster.start_node(number));
+    cluster.wait_until_ready().await;
+    check_peaks(&cluster, "restarted");
+}
+
+#[tokio::test]
+#[ignore = "fails while a response is encoded as a whole"]
+async fn the_limit_holds_through_large_reads_of_a_full_store() {
+    let cluster = limited(1).await;
+    fill(&cluster, 0, KIB).await;
+    read_large(&cluster.client()).await;
+    check_peaks(&cluster, "read");
+}
+
+#[tokio::test]
+async fn the_gaps_that_deletes_leave_are_used_for_values_of_another_size() {
+    let cluster = limited(1).await;
+    let client = cluster.client();
+    let keys = fill(&cluster, 0, 600).await;
+    for first in (0..keys).step_by(10 * BATCH as usize) {
+        let nine_of_ten = (0..BATCH).map(|number| {
+            let [key, range_end] = [1, 10].map(|at| key(first + 10 * number + at).into());
+            Request::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false })
+        });
+        client.txn(txn(nine_of_ten)).await.expect("deletes always get through");
+    }
+    write(&cluster, keys..keys + limit_bytes() / 2 / 3_000, 3_000).await;
+    check_peaks(&cluster, "refilled");
+}
+
+#[tokio::test]
+async fn a_store_that_is_full_of_small_keys_has_the_memory_to_delete_them() {
+    let cluster = limited(1).await;
+    fill(&cluster, 0, 1).await;
+    delete_all(&cluster.client()).await;
+    write(&cluster, 0..limit_bytes() / 2 / KIB, KIB).await;
+    check_peaks(&cluster, "emptied and refilled");
+}
+
+#[tokio::test]
+async fn a_short_log_that_makes_much_history_is_replayed_within_the_limit() {
+    let mut cluster = limited(1).await;
+    let client = cluster.client();
+    client.set("k", vec![0; 1 << 20]).await.expect("there is room");
+    let again = PutRequest { key: "k".into(), ignore_value: true, ..PutRequest::default() };
+    for _ in 0..3 * (limit_bytes() >> 20) / 2 {
+        send(&client, txn([Request::RequestPut(again.clone())]), false).await;
+    }
+    check_peaks(&cluster, "running");
+    cluster.kill(0);
+    // A process that exceeds its limit of data fails to allocate.
+    let script = format!("ulimit -d {} && exec \"$@\"", limit_bytes() / 3 * 4 / KIB);
+    let mut save = Command::new("sh");
+    save.args(["-c", &script, "sh"]).arg(mokv()).args(["snapshot", "save", "--data-dir"]);
+    save.arg(&cluster.nodes[0].data_dir).arg(cluster.directory().join("backup"));
+    let output = save.output().expect("there is a shell");
+    assert!(output.status.success(), "{output:?}");
+    cluster.start_node(0);
+    cluster.wait_until_ready().await;
+    check_peaks(&cluster, "restarted");
+}
+
+fn limit_bytes() -> u64 {
+    setting("MOKV_MEMORY_MIB", 192u64) << 20
+}
+
+async fn limited(size: usize) -> Cluster {
+    let mut cluster = Cluster::empty();
+    cluster.settings = format!("max-memory-bytes: {}\n", limit_bytes());
+    (cluster.options.timeout, cluster.options.try_timeout) = (LIMIT, LIMIT);
+    cluster.grow(size).await
+}
+
+fn check_peaks(cluster: &Cluster, step: &str) {
+    let peaks = cluster.nodes.iter().map(|node| status_bytes(node.id(), "VmHWM:") >> 20);
+    let peaks: Vec<u64> = peaks.collect();
+    println!("{step}: peaks of {peaks:?} MiB");
+    assert!(peaks.iter().all(|mib| mib << 20 < limit_bytes() / 3 * 4), "{step}: {peaks:?} MiB");
+}
+
+/// Writes all of these keys.
+async fn write(cluster: &Cluster, keys: Range<u64>, value_bytes: u64) {
+    write_some(cluster, keys, value_bytes, false).await;
+}
+
+/// Writes keys from `first` on until the memory is full. Returns the first unused one.
+async fn fill(cluster: &Cluster, first: u64, value_bytes: u64) -> u64 {
+    let end = first + limit_bytes() / value_bytes.max(32);
+    let next = write_some(cluster, first..end, value_bytes, true).await;
+    assert!(next < end, "no value was refused");
+    next
+}
+
+async fn write_some(cluster: &Cluster, keys: Range<u64>, value_bytes: u64, may_fill: bool) -> u64 {
+    let mut writers = JoinSet::new();
+    for writer in 0..WRITERS {
+        let (client, value) = (cluster.client(), Bytes::from(vec![b'v'; value_bytes as usize]));
+        let put = move |number| {
+            let (key, value) = (key(number).into(), value.clone());
+            Request::RequestPut(PutRequest { key, value, ..PutRequest::default() })
+        };
+        writers.spawn(async move {
+            for first in (keys.start + writer * BATCH..keys.end).step_by((WRITERS * BATCH) as usize)
+            {
+                if !send(&client, txn((first..first + BATCH).map(&put)), may_fill).await {
+                    return first;
+                }
+            }
+            keys.end
+        });
+    }
+    writers.join_all().await.into_iter().fold(0, u64::max)
+}
+
+/// Sends a write until it is acknowledged. With `may_fill`, returns false if the memory is full.
+async fn send(client: &Client, request: TxnRequest, may_fill: bool) -> bool {
+    let began = Instant::now();
+    loop {
+        match client.txn(request.clone()).await {
+            Ok(_) => return true,
+            Err(Error::Other { code, .. }) if may_fill && code == "RESOURCE_EXHAUSTED" => {
+                return false;
+            }
+            // On a busy machine the leader may change, and a snapshot may take long.
+            Err(error) => assert!(began.elapsed() < LIMIT, "{error}"),
+        }
+    }
+}
+
+async fn read_large(client: &Client) {
+    let (count, limit) = READS;
+    let request =
+        RangeRequest { key: "k".into(), range_end: "l".into(), limit, ..RangeRequest::default() };
+    let mut reads = JoinSet::new();
+    for _ in 0..count {
+        let (client, request) = (client.clone(), request.clone());
+        reads.spawn(async move { client.range(request).await.expect("a read waits its turn") });
+    }
+    for response in reads.join_all().await {
+        assert_eq!(response.kvs.len() as i64, limit.min(response.count));
+    }
+}
+
+fn txn(requests: impl IntoIterator<Item = Request>) -> TxnRequest {
+    let success = requests.into_iter().map(|request| RequestOp { request: Some(request) });
+    TxnRequest { success: success.collect(), ..TxnRequest::default() }
+}
