@@ -1,16 +1,13 @@
-//! The calls of the client, and the loop that retries them.
+//! The calls of the client.
 
-use std::future::Future;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::Instant;
 use tonic::transport::Channel;
-use tonic::{Request, Response, Streaming};
+use tonic::{Response, Streaming};
 
 use crate::etcd::MAX_RESPONSE_BYTES;
-use crate::failure::{Error, Failure, Intent};
+use crate::failure::{Error, Intent};
 use crate::list::{Backup, List, Messages};
 use crate::options::Options;
 use crate::pool::Pool;
@@ -29,18 +26,10 @@ use crate::proto::v1::{
 /// The longest value that can be written, in bytes.
 pub const MAX_VALUE_BYTES: usize = 1 << 20;
 
-/// The pause before the second try of a call. It doubles with each try.
-const FIRST_PAUSE: Duration = Duration::from_millis(5);
-/// The longest pause between two tries. An election takes a few hundred milliseconds, and a client
-/// should notice its end soon.
-const LONGEST_PAUSE: Duration = Duration::from_millis(100);
-/// The time limit of a request for the members during another call.
-const REFRESH_TIMEOUT: Duration = Duration::from_millis(250);
-
 /// A client of a cluster. Clones share its connections. It is cheap to clone, also across tasks.
 #[derive(Clone, Debug)]
 pub struct Client {
-    pool: Arc<Pool>,
+    pub(crate) pool: Arc<Pool>,
 }
 
 /// The result of a delete.
@@ -84,6 +73,14 @@ impl Client {
     {
         let client = Client::new(endpoints, options)?;
         client.servers().await?;
+        let verifications = client.verify_in_background();
+        let verified = async {
+            for verification in verifications {
+                let _ = verification.await;
+            }
+        };
+        // Until a member is verified, its calls go to the others.
+        let _ = tokio::time::timeout(client.pool.options().connect_timeout, verified).await;
         Ok(client)
     }
 
@@ -181,9 +178,16 @@ impl Client {
     /// # Errors
     /// When no member answered in time.
     pub async fn servers(&self) -> Result<Vec<Server>, Error> {
-        let servers = self.try_until_answered(Intent::Read, get_servers).await?;
-        self.pool.learn(&servers);
-        Ok(servers)
+        Ok(self.try_until_answered(Intent::Read, |this| self.learn_members(this)).await?.servers)
+    }
+
+    /// Returns the node ids of the members that are alive, according to the gossip of the member
+    /// that answers. A member of release 0.1 reports none.
+    ///
+    /// # Errors
+    /// When no member answered in time.
+    pub async fn alive_members(&self) -> Result<Vec<String>, Error> {
+        Ok(self.try_until_answered(Intent::Read, |this| self.learn_members(this)).await?.alive)
     }
 
     /// Returns the status of the member at `endpoint`.
@@ -205,10 +209,10 @@ impl Client {
     /// # Errors
     /// When that member does not answer in time or does not know the service.
     pub async fn health(&self, endpoint: &str, service: &str) -> Result<bool, Error> {
-        let message = HealthCheckRequest { service: service.to_owned() };
+        let message = &HealthCheckRequest { service: service.to_owned() };
         let reply = self
             .call_one(endpoint, Intent::Read, |this| async move {
-                let request = this.request(message);
+                let request = this.request(message.clone());
                 Ok(HealthClient::new(this.channel).check(request).await?.into_inner())
             })
             .await?;
@@ -231,46 +235,51 @@ impl Client {
     }
 
     /// Removes the dead member `name` from the cluster for good. With `force` it is removed even if
-    /// fewer voters remain than the cluster's `min-voters`. The request is sent to the leader once.
+    /// fewer voters remain than the cluster's `min-voters`.
     ///
     /// # Errors
     /// [`Error::Unavailable`] when there is no leader; [`Error::Invalid`] when it refuses, as for a
-    /// member that is alive; [`Error::OutcomeUnknown`] when the member was not removed in time.
+    /// member that is alive; [`Error::OutcomeUnknown`] when the member was not removed in time;
+    /// [`Error::NotFound`] when no member has this name.
     pub async fn remove(&self, name: &str, force: bool) -> Result<(), Error> {
-        let leader = self.leader().await?;
-        let message = RemoveRequest { name: name.to_owned(), force };
-        self.call_one(&leader, Intent::Write, |this| async move {
-            let request = this.request(message);
+        self.find_leader().await?;
+        let message = &RemoveRequest { name: name.to_owned(), force };
+        self.try_until_answered(Intent::Write, |this| async move {
+            let request = this.request(message.clone());
             AdminClient::new(this.channel).remove(request).await?;
             Ok(())
         })
         .await
     }
 
-    /// Transfers leadership to the voter `to`, or to the most advanced one if `to` is empty. The
-    /// request is sent to the leader once.
+    /// Transfers leadership to the voter `to`, or to the most advanced one if `to` is empty.
     ///
     /// # Errors
     /// [`Error::Unavailable`] when there is no leader; [`Error::Invalid`] when the leader refuses;
-    /// [`Error::OutcomeUnknown`] when the voter did not take over in time.
+    /// [`Error::OutcomeUnknown`] when the voter did not take over in time; [`Error::NotFound`]
+    /// when no member has this name.
     pub async fn transfer_leadership(&self, to: &str) -> Result<(), Error> {
-        let leader = self.leader().await?;
-        let message = TransferLeadershipRequest { to: to.to_owned() };
-        self.call_one(&leader, Intent::Write, |this| async move {
-            let request = this.request(message);
+        self.find_leader().await?;
+        let message = &TransferLeadershipRequest { to: to.to_owned() };
+        self.try_until_answered(Intent::Write, |this| async move {
+            let request = this.request(message.clone());
             AdminClient::new(this.channel).transfer_leadership(request).await?;
             Ok(())
         })
         .await
     }
 
-    /// Asks the cluster for the leader's address.
-    async fn leader(&self) -> Result<String, Error> {
-        self.servers().await?;
-        self.pool.leader().ok_or_else(|| {
+    /// Connects to the leader, if its address leads to it. Otherwise a follower must forward the
+    /// next request, which members of release 0.1 do only for writes of keys.
+    async fn find_leader(&self) -> Result<(), Error> {
+        if !self.servers().await?.iter().any(|server| server.is_leader) {
             let message = "the cluster has no leader now; try again".to_owned();
-            Error::Unavailable { message }
-        })
+            return Err(Error::Unavailable { message });
+        }
+        if let Some(leader) = self.pool.leader() {
+            self.verify(&leader).await;
+        }
+        Ok(())
     }
 
     async fn read_key(&self, key: String, stale: bool) -> Result<Value, Error> {
@@ -283,128 +292,13 @@ impl Client {
             .await?;
         Ok(Value { value: reply.value, revision: reply.revision })
     }
-
-    /// Makes a call. Refreshes the list of members in the background if it is old.
-    pub(crate) async fn call<T, F, Fut>(&self, intent: Intent, send: F) -> Result<T, Error>
-    where
-        F: Fn(Try) -> Fut,
-        Fut: Future<Output = Result<T, tonic::Status>>,
-    {
-        self.refresh_in_background();
-        self.try_until_answered(intent, send).await
-    }
-
-    /// Tries `send` on one member after the other until it succeeds, may not be retried, or times
-    /// out.
-    async fn try_until_answered<T, F, Fut>(&self, intent: Intent, send: F) -> Result<T, Error>
-    where
-        F: Fn(Try) -> Fut,
-        Fut: Future<Output = Result<T, tonic::Status>>,
-    {
-        let options = self.pool.options();
-        let deadline = Instant::now() + options.timeout;
-        let mut pause = FIRST_PAUSE;
-        let mut failed_at: Option<String> = None;
-        loop {
-            let addr = self.pool.choose(intent, failed_at.as_deref());
-            let remaining = deadline.saturating_duration_since(Instant::now());
-            let budget = match intent {
-                Intent::Read => remaining.min(options.try_timeout),
-                Intent::Write => remaining,
-            };
-            let failure = match self.try_once(&addr, budget, &send).await? {
-                Ok(answer) => return Ok(answer),
-                Err(failure) => failure,
-            };
-            let remaining = deadline.saturating_duration_since(Instant::now());
-            if !failure.allows_retry(intent) || remaining <= pause {
-                return Err(failure.into_error(intent));
-            }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(LONGEST_PAUSE);
-            if options.discover {
-                self.refresh(Some(&addr), remaining.min(REFRESH_TIMEOUT)).await;
-            }
-            failed_at = Some(addr);
-        }
-    }
-
-    /// Calls one given member, once.
-    async fn call_one<T, F, Fut>(&self, endpoint: &str, intent: Intent, send: F) -> Result<T, Error>
-    where
-        F: FnOnce(Try) -> Fut,
-        Fut: Future<Output = Result<T, tonic::Status>>,
-    {
-        let answer = self.try_once(endpoint, self.pool.options().timeout, send).await?;
-        answer.map_err(|failure| failure.into_error(intent))
-    }
-
-    /// Makes one try. The outer error means that `addr` is not a valid address.
-    async fn try_once<T, F, Fut>(
-        &self,
-        addr: &str,
-        budget: Duration,
-        send: F,
-    ) -> Result<Result<T, Failure>, Error>
-    where
-        F: FnOnce(Try) -> Fut,
-        Fut: Future<Output = Result<T, tonic::Status>>,
-    {
-        let channel = self.pool.channel(addr)?;
-        let this = Try { addr: addr.to_owned(), channel, budget };
-        let failure = match tokio::time::timeout(budget, send(this)).await {
-            Ok(Ok(answer)) => return Ok(Ok(answer)),
-            Ok(Err(status)) => Failure::judge(addr, &status),
-            Err(_elapsed) => Failure::timed_out(addr),
-        };
-        if failure.connection_lost {
-            self.pool.cool(addr);
-        }
-        Ok(Err(failure))
-    }
-
-    /// Asks any member but `failed` for the list of members. Ignores a failure: the call that needs
-    /// the list continues with the known members and reports its own error.
-    async fn refresh(&self, failed: Option<&str>, budget: Duration) {
-        let addr = self.pool.choose(Intent::Read, failed);
-        let answer = self.try_once(&addr, budget, get_servers).await;
-        if let Ok(Ok(servers)) = answer {
-            self.pool.learn(&servers);
-        }
-    }
-
-    /// Refreshes the list of members in the background if it is old. No call waits for it.
-    fn refresh_in_background(&self) {
-        if self.pool.claim_refresh() {
-            let client = self.clone();
-            tokio::spawn(async move { client.refresh(None, REFRESH_TIMEOUT).await });
-        }
-    }
-}
-
-/// The parameters of one try.
-pub(crate) struct Try {
-    addr: String,
-    pub(crate) channel: Channel,
-    budget: Duration,
-}
-
-impl Try {
-    /// Returns a request with a `grpc-timeout`, after which the client no longer waits.
-    pub(crate) fn request<M>(&self, message: M) -> Request<M> {
-        let mut request = Request::new(message);
-        request.set_timeout(self.budget);
-        request
-    }
-}
-
-async fn get_servers(this: Try) -> Result<Vec<Server>, tonic::Status> {
-    let request = this.request(());
-    Ok(KvClient::new(this.channel).get_servers(request).await?.into_inner().servers)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use tokio::time::Instant;
     use tonic::Code;
 
     use super::*;
@@ -417,6 +311,11 @@ mod tests {
     async fn client_of(members: &[Fake]) -> Client {
         let seed = members[0].addr.clone();
         Client::connect([seed], options()).await.expect("the seed answers")
+    }
+
+    fn trailers_only(code: Code) -> http::Response<()> {
+        let response = http::Response::builder().header("content-type", "application/grpc");
+        response.header("grpc-status", code as i32).body(()).expect("a valid response")
     }
 
     fn calls(members: &[Fake]) -> Vec<usize> {
@@ -505,8 +404,8 @@ mod tests {
     #[tokio::test]
     async fn a_write_to_a_dead_leader_reaches_the_cluster_through_a_follower() {
         let mut members = Fake::cluster(3).await;
-        let client = client_of(&members[1..]).await;
         members.remove(0).kill().await;
+        let client = client_of(&members).await;
         // The followers still name the dead leader. It refuses the connection, so the write had no
         // effect there, and the client may try any other member.
         client.set("k", "v").await.expect("a follower forwards it");
@@ -551,13 +450,19 @@ mod tests {
 
     #[tokio::test]
     async fn a_connection_lost_under_a_write_leaves_its_outcome_unknown() {
-        // A server that accepts one HTTP/2 connection and drops it at the first request.
+        // A server that accepts one HTTP/2 connection and drops it at the first write.
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let addr = listener.local_addr().expect("bound").to_string();
         tokio::spawn(async move {
             let (socket, _) = listener.accept().await.expect("a connection");
             let mut connection = h2::server::handshake(socket).await.expect("HTTP/2");
-            let _request = connection.accept().await;
+            while let Some(Ok((request, mut respond))) = connection.accept().await
+                && request.uri().path() != "/api.KV/Set"
+            {
+                respond
+                    .send_response(trailers_only(Code::Unimplemented), true)
+                    .expect("it is open");
+            }
         });
         let client = Client::new([addr], options()).expect("a valid address");
         let error = client.set("k", "v").await.expect_err("the connection broke");
@@ -581,12 +486,9 @@ mod tests {
                         continue;
                     }
                 }
-                let trailers_only = http::Response::builder()
-                    .header("content-type", "application/grpc")
-                    .header("grpc-status", "3")
-                    .body(())
-                    .expect("a valid response");
-                respond.send_response(trailers_only, true).expect("the stream is open");
+                respond
+                    .send_response(trailers_only(Code::InvalidArgument), true)
+                    .expect("it is open");
             }
         });
         let client = Client::new([addr], options()).expect("a valid address");

@@ -9,7 +9,8 @@ use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUn
 use crate::proto::etcdserverpb::kv_client::KvClient;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
-    Compare, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
+    TxnResponse,
 };
 
 /// The longest response that a server sends, with room for its keys.
@@ -54,17 +55,42 @@ impl Client {
         revision: u64,
     ) -> Result<Option<u64>, Error> {
         let (key, value) = (Bytes::from(key.into()), value.into());
+        let put = PutRequest { key: key.clone(), value, ..PutRequest::default() };
+        self.write_if_revision(key, revision, Request::RequestPut(put)).await
+    }
+
+    /// Removes one key if `revision` is that of its last write, or 0 and the key has no value.
+    /// Returns the revision of the delete, or `None` if the key has another one.
+    ///
+    /// # Errors
+    /// [`Error::OutcomeUnknown`] when the write may have happened. Any other error means it did
+    /// not.
+    pub async fn delete_if_revision(
+        &self,
+        key: impl Into<String>,
+        revision: u64,
+    ) -> Result<Option<u64>, Error> {
+        let key = Bytes::from(key.into());
+        let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
+        self.write_if_revision(key, revision, Request::RequestDeleteRange(delete)).await
+    }
+
+    async fn write_if_revision(
+        &self,
+        key: Bytes,
+        revision: u64,
+        write: Request,
+    ) -> Result<Option<u64>, Error> {
         let is_unchanged = Compare {
             result: CompareResult::Equal.into(),
             target: CompareTarget::Mod.into(),
-            key: key.clone(),
+            key,
             target_union: Some(TargetUnion::ModRevision(revision.cast_signed())),
             ..Compare::default()
         };
-        let put = PutRequest { key, value, ..PutRequest::default() };
         let request = TxnRequest {
             compare: vec![is_unchanged],
-            success: vec![RequestOp { request: Some(Request::RequestPut(put)) }],
+            success: vec![RequestOp { request: Some(write) }],
             failure: Vec::new(),
         };
         let response = self.txn(request).await?;

@@ -3,7 +3,7 @@
 //! ```text
 //!   evidence                                       outcome    retriable
 //!   ─────────────────────────────────────────────  ─────────  ─────────────────
-//!   could not connect                              not done   yes
+//!   could not connect, or the handshake failed     not done   yes
 //!   REFUSED_STREAM (HTTP/2 §8.7)                   not done   yes
 //!   ErrorInfo.metadata["outcome"]                  as stated  by code and RetryInfo
 //!   NOT_FOUND, INVALID_ARGUMENT, ... (a refusal)   not done   no, unless RetryInfo
@@ -20,10 +20,45 @@ use tonic::{Code, ConnectError};
 
 use crate::details::Details;
 
+/// Parts of the texts of TLS errors, with their cause and remedy. h2 keeps only the text of an error.
+const TLS_CAUSES: &[(&[&str], &str)] = &[
+    (
+        &["UnknownIssuer", "BadSignature"],
+        "the server's certificate is from another CA; give that CA in Options::tls, or --cacert",
+    ),
+    (
+        &["not valid for name", "NotValidForName"],
+        "the server's certificate lacks this host; add it as a subjectAltName, or give a name \
+         that it has in Options::tls, or --tls-server-name",
+    ),
+    (
+        &["certificate expired", "not valid yet"],
+        "the server's certificate is not valid now; renew it, or correct the clock",
+    ),
+    (
+        &["InvalidContentType", "handshake eof"],
+        "the server does not answer in TLS; if it serves plaintext, omit Options::tls, or --cacert",
+    ),
+    (
+        &["CertificateRequired"],
+        "the server requires a client certificate; give one in Options::tls, or --cert and --key",
+    ),
+    (
+        &["UnknownCA", "DecryptError"],
+        "the server does not trust the client certificate; use one that its tls-trusted-ca-file signed",
+    ),
+    (&["CertificateExpired"], "the client certificate is not valid now; renew it"),
+    (
+        &["UnsupportedCertificate", "BadCertificate", "CertificateUnknown"],
+        "the server refused the client certificate; it must be X.509 version 3, allow clientAuth \
+         and not be a CA",
+    ),
+];
+
 /// The reason why a call failed, and whether the data may have changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The key has no value.
+    /// The key has no value or, for a call that names a member, there is no such member.
     #[error("the key has no value")]
     NotFound,
     /// The request is invalid. Nothing was changed, and a retry does not help.
@@ -114,6 +149,34 @@ impl Failure {
         Failure { code: status.code(), message, outcome, transient, connection_lost: local }
     }
 
+    /// Returns the failure of a connection on which the request was not sent yet.
+    pub(crate) fn cannot_connect(addr: &str, status: &tonic::Status, has_tls: bool) -> Failure {
+        let mut failure = Failure::judge(addr, status).not_done();
+        let cause = root_cause(status);
+        let known = TLS_CAUSES.iter().find(|(parts, _)| parts.iter().any(|it| cause.contains(it)));
+        if let Some((_, advice)) = known {
+            failure.message = format!("{addr}: TLS handshake failed: {advice}");
+        } else if !never_sent(status) && !has_reason(status, h2::Reason::FRAME_SIZE_ERROR) {
+            // The connection may close before the server's alert is read.
+            failure.message += match has_tls {
+                true => "; the server may need another client certificate, see its log",
+                false => "; if the server requires TLS, set Options::tls, or --cacert",
+            };
+        }
+        failure
+    }
+
+    /// Returns the failure of a learned address at which no member of this cluster answers.
+    pub(crate) fn foreign(addr: &str) -> Failure {
+        let message = format!("the server at {addr} is not a member of this cluster");
+        Failure { code: Code::Unavailable, message, ..Failure::timed_out(addr).not_done() }
+    }
+
+    /// Notes that the try ended before its request was sent.
+    pub(crate) fn not_done(self) -> Failure {
+        Failure { outcome: Outcome::NotDone, ..self }
+    }
+
     /// Returns the failure of a try that got no response from `addr` in time.
     pub(crate) fn timed_out(addr: &str) -> Failure {
         Failure {
@@ -152,7 +215,7 @@ impl Failure {
 }
 
 /// Returns whether the transport guarantees that the server did not process the request.
-fn never_sent(status: &tonic::Status) -> bool {
+pub(crate) fn never_sent(status: &tonic::Status) -> bool {
     let could_not_connect = |source| chain(source).any(|cause| cause.is::<ConnectError>());
     status.source().is_some_and(could_not_connect) || has_reason(status, h2::Reason::REFUSED_STREAM)
 }

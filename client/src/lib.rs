@@ -2,7 +2,9 @@
 //!
 //! Every member of a cluster serves every call, so one reachable address is enough. The client
 //! learns the others from `GetServers`. It sends writes to the leader, which must see them anyway,
-//! and distributes reads over the other voters.
+//! and distributes reads over the other voters. It uses a learned address only while it has a
+//! connection on which the server reported the same cluster id. So it also works through a tunnel,
+//! where those addresses lead nowhere or to another cluster.
 //!
 //! ```text
 //!   set, delete, txn ─────────► leader        another member only if the leader is unreachable
@@ -32,6 +34,7 @@
 //! ```
 
 mod client;
+mod connection;
 mod details;
 mod etcd;
 mod failure;
@@ -39,6 +42,7 @@ mod list;
 mod options;
 mod pool;
 mod proto;
+mod tries;
 
 #[cfg(test)]
 mod fake;

@@ -5,9 +5,9 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use tonic::transport::{Channel, Endpoint};
 
-use crate::failure::{Error, Intent, innermost};
+use crate::connection::Connection;
+use crate::failure::{Error, Intent};
 use crate::options::Options;
 use crate::proto::api::Server;
 
@@ -27,12 +27,18 @@ pub(crate) struct Pool {
 
 #[derive(Debug, Default)]
 struct State {
+    /// The cluster of the member that sent the last response to `GetServers`.
+    cluster: Option<String>,
     /// The leader's address in the last response to `GetServers`.
     leader: Option<String>,
     /// The other voters' addresses.
     followers: Vec<String>,
     /// The connection of each used address. `learn` drops those that are neither seeds nor members.
-    channels: BTreeMap<String, Channel>,
+    connections: BTreeMap<String, Connection>,
+    /// True if members were learned, or a try failed, since [`Pool::claim_unverified`] was called.
+    is_verification_due: bool,
+    /// The addresses whose cluster id is being requested in the background.
+    verifying: BTreeSet<String>,
     /// Addresses whose connection failed, and when each becomes an ordinary candidate again.
     cooling: BTreeMap<String, Instant>,
     /// Counts the choices, for the rotation.
@@ -69,26 +75,58 @@ impl Pool {
         let now = Instant::now();
         state.cooling.retain(|_, until| *until > now);
         let mut candidates = state.candidates(intent, &self.seeds);
+        candidates.retain(|addr| self.seeds.contains(addr) || state.is_verified(addr));
         // The sort is stable: members without a recent failure stay in the order of preference.
         candidates
             .sort_by_key(|addr| (failed == Some(addr.as_str()), state.cooling.contains_key(addr)));
         candidates.into_iter().next().expect("a pool has at least one seed")
     }
 
-    /// Returns the connection to `addr`, which opens at its first use and reconnects by itself.
-    pub(crate) fn channel(&self, addr: &str) -> Result<Channel, Error> {
+    /// Returns the connection to `addr`. Replaces one that is closed.
+    pub(crate) fn connection(&self, addr: &str) -> Result<Connection, Error> {
         let addr = normalize(addr)?;
         let mut state = self.lock();
-        if let Some(channel) = state.channels.get(&addr) {
-            return Ok(channel.clone());
+        if let Some(connection) = state.connections.get(&addr).filter(|it| !it.is_closed()) {
+            return Ok(connection.clone());
         }
-        let channel = self.endpoint(&addr)?.connect_lazy();
-        state.channels.insert(addr, channel.clone());
-        Ok(channel)
+        let connection = Connection::new(&addr, &self.options)?;
+        state.connections.insert(addr, connection.clone());
+        Ok(connection)
     }
 
-    /// Stores the response to `GetServers`, unless it has no member with a valid address.
-    pub(crate) fn learn(&self, servers: &[Server]) {
+    /// Returns whether `addr` is a seed, or its connection leads to the cluster of the seeds.
+    pub(crate) fn trusts(&self, addr: &str, connection: &Connection) -> bool {
+        self.seeds.iter().any(|seed| seed == addr) || self.lock().is_of_cluster(connection)
+    }
+
+    /// Returns the voters whose cluster id the caller must request now. The caller then calls
+    /// [`Pool::end_verification`] for each.
+    pub(crate) fn claim_unverified(&self) -> Vec<String> {
+        let mut state = self.lock();
+        if !std::mem::take(&mut state.is_verification_due) {
+            return Vec::new();
+        }
+        let mut addrs: Vec<String> = state.leader.iter().chain(&state.followers).cloned().collect();
+        addrs.retain(|addr| {
+            !self.seeds.contains(addr)
+                && !state.is_verified(addr)
+                && state.verifying.insert(addr.clone())
+        });
+        addrs
+    }
+
+    /// Drops the connection to `addr` unless it leads to this cluster. A member may take the
+    /// address later.
+    pub(crate) fn end_verification(&self, addr: &str) {
+        let mut state = self.lock();
+        state.verifying.remove(addr);
+        if !state.is_verified(addr) {
+            state.connections.remove(addr);
+        }
+    }
+
+    /// Stores the members of `cluster`, unless none has a valid address.
+    pub(crate) fn learn(&self, cluster: &str, servers: &[Server]) {
         let usable = |server: &&Server| normalize(&server.rpc_addr).is_ok();
         let servers: Vec<&Server> = servers.iter().filter(usable).collect();
         if servers.is_empty() || !self.options.discover {
@@ -96,6 +134,8 @@ impl Pool {
         }
         let mut state = self.lock();
         state.asked_at = Some(Instant::now());
+        state.cluster = Some(cluster.to_owned());
+        state.is_verification_due = true;
         state.leader = servers.iter().find(|s| s.is_leader).map(|s| s.rpc_addr.clone());
         state.followers = servers
             .iter()
@@ -104,7 +144,7 @@ impl Pool {
             .collect();
         let known: BTreeSet<&String> =
             servers.iter().map(|server| &server.rpc_addr).chain(&self.seeds).collect();
-        state.channels.retain(|addr, _| known.contains(addr));
+        state.connections.retain(|addr, _| known.contains(addr));
     }
 
     /// Returns the leader's address, if it is known.
@@ -114,7 +154,9 @@ impl Pool {
 
     /// Notes that the connection to `addr` failed.
     pub(crate) fn cool(&self, addr: &str) {
-        self.lock().cooling.insert(addr.to_owned(), Instant::now() + COOL_DOWN);
+        let mut state = self.lock();
+        state.is_verification_due = true;
+        state.cooling.insert(addr.to_owned(), Instant::now() + COOL_DOWN);
     }
 
     /// Returns `true` to one caller per interval, which must then request the list of members.
@@ -129,31 +171,20 @@ impl Pool {
         due
     }
 
-    fn endpoint(&self, addr: &str) -> Result<Endpoint, Error> {
-        let invalid = |error: tonic::transport::Error| Error::Invalid {
-            message: format!("endpoint {addr:?}: {}", innermost(&error)),
-        };
-        let endpoint = match &self.options.tls {
-            Some(tls) => Endpoint::from_shared(format!("https://{addr}")).and_then(|endpoint| {
-                endpoint.tls_config(tls.clone().timeout(self.options.connect_timeout))
-            }),
-            None => Endpoint::from_shared(format!("http://{addr}")),
-        };
-        Ok(endpoint
-            .map_err(invalid)?
-            .connect_timeout(self.options.connect_timeout)
-            .tcp_nodelay(true)
-            .http2_keep_alive_interval(self.options.keepalive_interval)
-            .keep_alive_timeout(self.options.keepalive_timeout)
-            .keep_alive_while_idle(true))
-    }
-
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().expect("no code panics while it holds the pool's lock")
     }
 }
 
 impl State {
+    fn is_verified(&self, addr: &str) -> bool {
+        self.connections.get(addr).is_some_and(|connection| self.is_of_cluster(connection))
+    }
+
+    fn is_of_cluster(&self, connection: &Connection) -> bool {
+        self.cluster.is_some() && connection.cluster() == self.cluster.as_deref()
+    }
+
     /// Returns all addresses, the best first: for a write the leader, for a read the next follower.
     /// The seeds come last, because all known members may have been replaced.
     fn candidates(&mut self, intent: Intent, seeds: &[String]) -> Vec<String> {
@@ -206,19 +237,30 @@ mod tests {
         Server { rpc_addr: addr.to_owned(), is_leader, is_voter, ..Server::default() }
     }
 
+    fn learn(pool: &Pool, servers: &[Server]) {
+        pool.learn("ours", servers);
+        for addr in pool.claim_unverified() {
+            pool.connection(&addr).expect("valid").assume_cluster("ours");
+            pool.end_verification(&addr);
+        }
+    }
+
     fn pool_of_three() -> Pool {
         let pool = Pool::new(vec!["seed:1".to_owned()], Options::default()).expect("valid");
-        pool.learn(&[
-            server("a:1", false, true),
-            server("b:1", true, true),
-            server("c:1", false, true),
-            server("learner:1", false, false),
-        ]);
+        learn(
+            &pool,
+            &[
+                server("a:1", false, true),
+                server("b:1", true, true),
+                server("c:1", false, true),
+                server("learner:1", false, false),
+            ],
+        );
         pool
     }
 
-    #[test]
-    fn writes_go_to_the_leader_and_reads_take_turns_among_the_followers() {
+    #[tokio::test]
+    async fn writes_go_to_the_leader_and_reads_take_turns_among_the_followers() {
         let pool = pool_of_three();
         for _ in 0..3 {
             assert_eq!(pool.choose(Intent::Write, None), "b:1");
@@ -228,6 +270,16 @@ mod tests {
         let mut both = [first, second];
         both.sort();
         assert_eq!(both, ["a:1", "c:1"]);
+    }
+
+    #[tokio::test]
+    async fn a_learned_address_is_not_chosen_unless_it_has_shown_the_same_cluster_id() {
+        let pool = Pool::new(vec!["seed:1".to_owned()], Options::default()).expect("valid");
+        pool.learn("ours", &[server("foreign:1", true, true), server("silent:1", false, true)]);
+        pool.connection("foreign:1").expect("valid").assume_cluster("theirs");
+        for intent in [Intent::Read, Intent::Write] {
+            assert_eq!(pool.choose(intent, Some("seed:1")), "seed:1");
+        }
     }
 
     #[test]
@@ -246,18 +298,18 @@ mod tests {
         assert_eq!(pool.choose(Intent::Write, None), "b:1");
     }
 
-    #[test]
-    fn the_member_that_just_failed_is_not_chosen_again_while_there_is_another() {
+    #[tokio::test]
+    async fn the_member_that_just_failed_is_not_chosen_again_while_there_is_another() {
         let pool = pool_of_three();
         assert_ne!(pool.choose(Intent::Write, Some("b:1")), "b:1");
     }
 
-    #[test]
-    fn a_member_without_a_usable_address_is_passed_over() {
+    #[tokio::test]
+    async fn a_member_without_a_usable_address_is_passed_over() {
         let pool = pool_of_three();
-        pool.learn(&[server("", true, true), server("d:1", false, true)]);
+        learn(&pool, &[server("", true, true), server("d:1", false, true)]);
         assert_eq!(pool.choose(Intent::Write, None), "d:1");
-        pool.learn(&[server("nowhere", true, true)]);
+        learn(&pool, &[server("nowhere", true, true)]);
         assert_eq!(pool.choose(Intent::Write, None), "d:1");
     }
 

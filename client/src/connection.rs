@@ -1,0 +1,118 @@
+//! One connection to a server, and the cluster that the server belongs to.
+//!
+//! The first call on a connection is `Admin.Status`. It tells the cluster id, and it completes the
+//! TLS handshake, so no write is in flight when a server refuses the client's certificate.
+//!
+//! tonic reconnects a channel by itself, possibly to another server. An identified connection
+//! forbids that: it counts as closed, and the pool makes a new one.
+
+use std::error::Error as StdError;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use hyper_util::client::legacy::connect::HttpConnector;
+use tokio::sync::OnceCell;
+use tonic::Code;
+use tonic::transport::{Channel, Endpoint};
+use tower::{BoxError, ServiceExt};
+
+use crate::failure::{Error, innermost};
+use crate::options::Options;
+use crate::proto::v1::StatusRequest;
+use crate::proto::v1::admin_client::AdminClient;
+
+/// A connection, which opens at its first use. Clones share it.
+#[derive(Clone, Debug)]
+pub(crate) struct Connection {
+    pub(crate) channel: Channel,
+    state: Arc<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// Empty for a server or proxy that does not serve `Admin.Status`.
+    cluster: OnceCell<String>,
+    is_closed: AtomicBool,
+}
+
+impl Connection {
+    pub(crate) fn new(addr: &str, options: &Options) -> Result<Connection, Error> {
+        let endpoint = endpoint(addr, options).map_err(|error| Error::Invalid {
+            message: format!("endpoint {addr:?}: {}", innermost(&error)),
+        })?;
+        let mut tcp = HttpConnector::new();
+        tcp.enforce_http(false);
+        tcp.set_nodelay(true);
+        tcp.set_connect_timeout(Some(options.connect_timeout));
+        let state = Arc::new(State::default());
+        let shared = Arc::clone(&state);
+        let dial = tower::service_fn(move |uri| {
+            let (tcp, state) = (tcp.clone(), Arc::clone(&shared));
+            async move {
+                if state.cluster.initialized() {
+                    state.is_closed.store(true, Ordering::Release);
+                    return Err(BoxError::from("the connection was closed"));
+                }
+                Ok(tcp.oneshot(uri).await?)
+            }
+        });
+        Ok(Connection { channel: endpoint.connect_with_connector_lazy(dial), state })
+    }
+
+    /// Asks the server for its cluster id, unless that is known. The id stays unknown if the server
+    /// has not joined a cluster or is too busy.
+    ///
+    /// # Errors
+    /// When the connection fails.
+    pub(crate) async fn identify(&self) -> Result<(), tonic::Status> {
+        let ask = || async {
+            match AdminClient::new(self.channel.clone()).status(StatusRequest {}).await {
+                Ok(status) if status.get_ref().cluster_id.is_empty() => Err(None),
+                Ok(status) => Ok(status.into_inner().cluster_id),
+                Err(status) if status.source().is_some() => Err(Some(status)),
+                Err(status)
+                    if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) =>
+                {
+                    Ok(String::new())
+                }
+                Err(_) => Err(None),
+            }
+        };
+        self.state.cluster.get_or_try_init(ask).await.err().flatten().map_or(Ok(()), Err)
+    }
+
+    /// Returns the cluster id, if it is known.
+    pub(crate) fn cluster(&self) -> Option<&str> {
+        self.state.cluster.get().map(String::as_str)
+    }
+
+    /// Returns whether a call found the connection closed. No later call is sent on it.
+    pub(crate) fn is_closed(&self) -> bool {
+        self.state.is_closed.load(Ordering::Acquire)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn assume_cluster(&self, id: &str) {
+        self.state.cluster.set(id.to_owned()).expect("the connection is new");
+    }
+}
+
+fn endpoint(addr: &str, options: &Options) -> Result<Endpoint, tonic::transport::Error> {
+    let endpoint = match &options.tls {
+        Some(tls) => {
+            let endpoint = Endpoint::from_shared(format!("https://{addr}"))?;
+            let tls = tls.clone().timeout(options.connect_timeout);
+            // Unless the caller gave a name, tonic uses the host, and fails on the brackets of IPv6.
+            let host = endpoint.uri().host().unwrap_or_default().replace(['[', ']'], "");
+            endpoint
+                .clone()
+                .tls_config(tls.clone())
+                .or_else(|_| endpoint.tls_config(tls.domain_name(host)))?
+        }
+        None => Endpoint::from_shared(format!("http://{addr}"))?,
+    };
+    Ok(endpoint
+        .http2_keep_alive_interval(options.keepalive_interval)
+        .keep_alive_timeout(options.keepalive_timeout)
+        .keep_alive_while_idle(true))
+}

@@ -1,0 +1,229 @@
+//! Sends a call to a member, retries it on others, and keeps the list of members current.
+
+use std::time::Duration;
+
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, timeout_at};
+use tonic::Request;
+use tonic::transport::Channel;
+
+use crate::client::Client;
+use crate::connection::Connection;
+use crate::failure::{Error, Failure, Intent, never_sent};
+use crate::proto::api::GetServersResponse;
+use crate::proto::api::kv_client::KvClient;
+
+/// The pause before the second try of a call. It doubles with each try.
+const FIRST_PAUSE: Duration = Duration::from_millis(5);
+/// The longest pause between two tries. An election takes a few hundred milliseconds, and a client
+/// should notice its end soon.
+const LONGEST_PAUSE: Duration = Duration::from_millis(100);
+/// The time limit of a request for the members during another call.
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// The origin of an address.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Target {
+    /// The caller named it, whatever its cluster is.
+    Named,
+    /// The pool chose it.
+    Chosen,
+}
+
+impl Client {
+    /// Makes a call. Refreshes the list of members in the background if it is old.
+    pub(crate) async fn call<T, F, Fut>(&self, intent: Intent, send: F) -> Result<T, Error>
+    where
+        F: Fn(Try) -> Fut,
+        Fut: Future<Output = Result<T, tonic::Status>>,
+    {
+        self.refresh_in_background();
+        self.try_until_answered(intent, send).await
+    }
+
+    /// Tries `send` on one member after the other until it succeeds, may not be retried, or times
+    /// out.
+    pub(crate) async fn try_until_answered<T, F, Fut>(
+        &self,
+        intent: Intent,
+        send: F,
+    ) -> Result<T, Error>
+    where
+        F: Fn(Try) -> Fut,
+        Fut: Future<Output = Result<T, tonic::Status>>,
+    {
+        let options = self.pool.options();
+        let deadline = Instant::now() + options.timeout;
+        let mut pause = FIRST_PAUSE;
+        let mut failed_at: Option<String> = None;
+        loop {
+            self.verify_in_background();
+            let addr = self.pool.choose(intent, failed_at.as_deref());
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let budget = match intent {
+                Intent::Read => remaining.min(options.try_timeout),
+                Intent::Write => remaining,
+            };
+            let failure = match self.try_once(&addr, Target::Chosen, budget, &send).await? {
+                Ok(answer) => return Ok(answer),
+                Err(failure) => failure,
+            };
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if !failure.allows_retry(intent) || remaining <= pause {
+                return Err(failure.into_error(intent));
+            }
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(LONGEST_PAUSE);
+            if options.discover {
+                self.refresh(Some(&addr), remaining.min(REFRESH_TIMEOUT)).await;
+            }
+            // A try without time would replace the cause with a timeout.
+            if Instant::now() + pause >= deadline {
+                return Err(failure.into_error(intent));
+            }
+            failed_at = Some(addr);
+        }
+    }
+
+    /// Calls one given member, once.
+    pub(crate) async fn call_one<T, F, Fut>(
+        &self,
+        endpoint: &str,
+        intent: Intent,
+        send: F,
+    ) -> Result<T, Error>
+    where
+        F: Fn(Try) -> Fut,
+        Fut: Future<Output = Result<T, tonic::Status>>,
+    {
+        let answer =
+            self.try_once(endpoint, Target::Named, self.pool.options().timeout, send).await?;
+        answer.map_err(|failure| failure.into_error(intent))
+    }
+
+    /// Makes one try. The outer error means that `addr` is not a valid address.
+    async fn try_once<T, F, Fut>(
+        &self,
+        addr: &str,
+        target: Target,
+        budget: Duration,
+        send: F,
+    ) -> Result<Result<T, Failure>, Error>
+    where
+        F: Fn(Try) -> Fut,
+        Fut: Future<Output = Result<T, tonic::Status>>,
+    {
+        let deadline = Instant::now() + budget;
+        let failure = loop {
+            let connection = self.pool.connection(addr)?;
+            if let Err(failure) = self.identify(addr, &connection, deadline).await {
+                break failure;
+            }
+            if target == Target::Chosen && !self.pool.trusts(addr, &connection) {
+                break Failure::foreign(addr);
+            }
+            let this = Try {
+                addr: addr.to_owned(),
+                channel: connection.channel.clone(),
+                cluster: connection.cluster().map(str::to_owned),
+                budget: deadline.saturating_duration_since(Instant::now()),
+            };
+            match timeout_at(deadline, send(this)).await {
+                Ok(Ok(answer)) => return Ok(Ok(answer)),
+                // The pool makes a new connection.
+                Ok(Err(status)) if connection.is_closed() && never_sent(&status) => {}
+                Ok(Err(status)) => break Failure::judge(addr, &status),
+                Err(_elapsed) => break Failure::timed_out(addr),
+            }
+        };
+        if failure.connection_lost {
+            self.pool.cool(addr);
+        }
+        Ok(Err(failure))
+    }
+
+    /// Opens a connection and learns its cluster id, unless that is known.
+    async fn identify(
+        &self,
+        addr: &str,
+        connection: &Connection,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        if connection.cluster().is_some() {
+            return Ok(());
+        }
+        let has_tls = self.pool.options().tls.is_some();
+        // The box keeps this rare step out of the future of every call.
+        match timeout_at(deadline, Box::pin(connection.identify())).await {
+            Ok(answer) => answer.map_err(|status| Failure::cannot_connect(addr, &status, has_tls)),
+            Err(_elapsed) => Err(Failure::timed_out(addr).not_done()),
+        }
+    }
+
+    /// Requests the cluster id at a learned address. After a failure, the pool does not choose it.
+    pub(crate) async fn verify(&self, addr: &str) {
+        let options = self.pool.options();
+        let limit =
+            options.connect_timeout.saturating_add(options.try_timeout).min(options.timeout);
+        if let Ok(connection) = self.pool.connection(addr) {
+            let _ = self.identify(addr, &connection, Instant::now() + limit).await;
+        }
+    }
+
+    /// Verifies the learned addresses that are due, each in a task of its own.
+    pub(crate) fn verify_in_background(&self) -> Vec<JoinHandle<()>> {
+        let spawn = |addr: String| {
+            let client = self.clone();
+            tokio::spawn(async move {
+                client.verify(&addr).await;
+                client.pool.end_verification(&addr);
+            })
+        };
+        self.pool.claim_unverified().into_iter().map(spawn).collect()
+    }
+
+    /// Calls `GetServers`, and stores the members in the pool.
+    pub(crate) async fn learn_members(
+        &self,
+        this: Try,
+    ) -> Result<GetServersResponse, tonic::Status> {
+        let request = this.request(());
+        let response = KvClient::new(this.channel).get_servers(request).await?.into_inner();
+        if let Some(cluster) = &this.cluster {
+            self.pool.learn(cluster, &response.servers);
+        }
+        Ok(response)
+    }
+
+    /// Asks any member but `failed` for the list of members. Ignores a failure: the call that needs
+    /// the list continues with the known members and reports its own error.
+    async fn refresh(&self, failed: Option<&str>, budget: Duration) {
+        let addr = self.pool.choose(Intent::Read, failed);
+        let _ = self.try_once(&addr, Target::Chosen, budget, |this| self.learn_members(this)).await;
+    }
+
+    /// Refreshes the list of members in the background if it is old. No call waits for it.
+    fn refresh_in_background(&self) {
+        if self.pool.claim_refresh() {
+            let client = self.clone();
+            tokio::spawn(async move { client.refresh(None, REFRESH_TIMEOUT).await });
+        }
+    }
+}
+
+/// The parameters of one try.
+pub(crate) struct Try {
+    pub(crate) addr: String,
+    pub(crate) channel: Channel,
+    cluster: Option<String>,
+    budget: Duration,
+}
+
+impl Try {
+    /// Returns a request with a `grpc-timeout`, after which the client no longer waits.
+    pub(crate) fn request<M>(&self, message: M) -> Request<M> {
+        let mut request = Request::new(message);
+        request.set_timeout(self.budget);
+        request
+    }
+}
