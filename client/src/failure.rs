@@ -155,7 +155,7 @@ impl Failure {
         let cause = root_cause(status);
         let known = TLS_CAUSES.iter().find(|(parts, _)| parts.iter().any(|it| cause.contains(it)));
         if let Some((_, advice)) = known {
-            failure.message = format!("{addr}: TLS handshake failed: {advice}");
+            failure.message = format!("{addr}: TLS handshake failed: {advice} ({cause})");
         } else if !never_sent(status) && !has_reason(status, h2::Reason::FRAME_SIZE_ERROR) {
             // The connection may close before the server's alert is read.
             failure.message += match has_tls {

@@ -14,7 +14,8 @@ use super::output::{Format, Printer};
 
 const CHECK_HELP: &str = "\
 A value of its own is written to the key through each endpoint, and read back through all of them. \
-The key is removed at the end.
+The key is removed at the end. A key with a value that this command did not write is refused. \
+Without --cert, --key KEY also names the key.
 
 Output:
   table  ENDPOINT, WRITTEN IN, READ IN; a line an endpoint (the default)
@@ -24,13 +25,17 @@ Output:
 Exits with 4 when an endpoint does not serve, and with 1 when one reads anything but what was \
 written.";
 
+const DEFAULT_KEY: &str = "mokv-check";
+/// The start of each written value. The endpoint follows.
+const MARK: &str = "written through ";
+
 /// Writes and reads a key through every endpoint.
 #[derive(Debug, clap::Args)]
 #[command(after_help = CHECK_HELP)]
 pub(crate) struct CheckArgs {
-    /// The key to write, whatever it holds
-    #[arg(value_name = "KEY", default_value = "mokv-check")]
-    key: String,
+    /// The key to write [default: mokv-check]
+    #[arg(value_name = "KEY")]
+    key: Option<String>,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -45,17 +50,39 @@ struct Checked<'a> {
     read_in_ms: f64,
 }
 
-pub(crate) fn run(args: CheckArgs) -> Result<(), CliError> {
+pub(crate) fn run(mut args: CheckArgs) -> Result<(), CliError> {
+    let key = args.key.or_else(|| args.client.take_lone_key());
+    let key = key.as_deref().unwrap_or(DEFAULT_KEY);
     let format = args.client.output.unwrap_or(Format::Table);
     args.client.run_at_each(|clients| async move {
+        // The endpoints may belong to different clusters.
+        for (_, client) in &clients {
+            refuse_used_key(client, key).await?;
+        }
         let mut checked = Vec::new();
         for (endpoint, client) in &clients {
-            checked.push(check_one(endpoint, client, &clients, &args.key).await?);
+            checked.push(check_one(endpoint, client, &clients, key).await?);
         }
         let (_, last) = clients.last().expect("there is a default endpoint");
-        last.delete(args.key.as_str()).await?;
+        last.delete(key).await?;
         print(format, &checked)
     })
+}
+
+/// Fails if the key has a value, unless an interrupted check left it.
+async fn refuse_used_key(client: &Client, key: &str) -> Result<(), CliError> {
+    let port_in = |value: &[u8]| {
+        let endpoint = str::from_utf8(value).ok()?.strip_prefix(MARK)?.trim();
+        let (_, port) = endpoint.rsplit_once(':').filter(|(host, _)| !host.contains(' '))?;
+        port.trim_end_matches('/').parse::<u16>().ok()
+    };
+    match client.get(key).await {
+        Ok(found) if port_in(&found.value).is_none() => Err(CliError::Failed(format!(
+            "{key:?} has a value that `mokv check` did not write; name an unused key"
+        ))),
+        Ok(_) | Err(mokv_client::Error::NotFound) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Writes through one endpoint, then reads through all of them, beginning with the same one.
@@ -65,7 +92,7 @@ async fn check_one<'a>(
     clients: &[(String, Client)],
     key: &str,
 ) -> Result<Checked<'a>, CliError> {
-    let value = format!("written through {endpoint}");
+    let value = format!("{MARK}{endpoint}");
     let began = Instant::now();
     client.set(key, value.clone()).await?;
     let written_in_ms = ms_since(began);
@@ -102,14 +129,12 @@ fn print(format: Format, checked: &[Checked<'_>]) -> Result<(), CliError> {
     let row = |line: &Checked<'_>| {
         [line.endpoint.to_owned(), ms(line.written_in_ms), ms(line.read_in_ms)]
     };
-    let mut rows = checked.iter().map(row);
     let mut printer = Printer::stdout();
-    match format {
-        Format::Table => printer.table(&["ENDPOINT", "WRITTEN IN", "READ IN"], rows)?,
-        Format::Plain => {
-            rows.try_for_each(|row| printer.line(format_args!("{}", row.join("\t"))))?;
-        }
-        Format::Json => printer.json(&checked)?,
-    }
+    printer.rows(
+        format,
+        &["ENDPOINT", "WRITTEN IN", "READ IN"],
+        checked.iter().map(row),
+        &checked,
+    )?;
     printer.finish()
 }

@@ -1,27 +1,32 @@
 //! The options that all commands of a client share, and their runtime.
 
-use std::fs;
 use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mokv_client::{Certificate, Client, ClientTlsConfig, Identity, Options};
 
-use super::exit::CliError;
+use super::environment::{self, Unknown};
+use super::exit::{CliError, tell};
 use super::output::Format;
 use super::values;
+use crate::server::pem;
+
+/// The heading of these flags in the help.
+pub(super) const HEADING: &str = "Client options";
+const KEY_ENV: &str = "MOKV_KEY";
 
 /// The address of the cluster, the time limit and the output format.
 #[derive(Clone, Debug, clap::Args)]
-#[command(next_help_heading = "Client options")]
+#[command(next_help_heading = HEADING)]
 pub(crate) struct ClientArgs {
     /// Members to talk to, comma separated; the others are found through them
-    #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', env = "MOKV_ENDPOINTS")]
+    #[arg(long, value_name = "HOST:PORT", env = "MOKV_ENDPOINTS")]
     #[arg(default_value = "127.0.0.1:8400")]
-    pub(crate) endpoints: Vec<String>,
-    /// Give up after this time: 500ms, 5s, 1m
+    endpoints: Vec<String>,
+    /// Give up after this time: 500ms, 1.5s, 1m30s
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = values::time_limit)]
-    timeout: Duration,
+    pub(super) timeout: Duration,
     /// Use TLS, and trust members whose certificate this CA has signed, in PEM
     #[arg(long, value_name = "FILE", env = "MOKV_CACERT")]
     cacert: Option<PathBuf>,
@@ -29,14 +34,29 @@ pub(crate) struct ClientArgs {
     #[arg(long, value_name = "FILE", env = "MOKV_CERT", requires_all = ["cacert", "key_file"])]
     cert: Option<PathBuf>,
     /// The private key of that certificate
-    #[arg(long = "key", value_name = "FILE", env = "MOKV_KEY", requires = "cert")]
+    #[arg(long = "key", value_name = "FILE", env = KEY_ENV)]
     key_file: Option<PathBuf>,
+    /// Expect this name in the members' certificates instead of the host, as through a tunnel
+    #[arg(long, value_name = "NAME", env = "MOKV_TLS_SERVER_NAME", requires = "cacert")]
+    tls_server_name: Option<String>,
     /// plain, table or json; each is described below
     #[arg(short, long, value_name = "FORMAT", value_enum, hide_possible_values = true)]
     pub(crate) output: Option<Format>,
 }
 
 impl ClientArgs {
+    /// Returns the given endpoints.
+    pub(super) fn endpoints(&self) -> Vec<String> {
+        values::list(&self.endpoints.join(","))
+    }
+
+    /// Removes and returns the value of the flag `--key`, if there is no certificate for it.
+    pub(super) fn take_lone_key(&mut self) -> Option<String> {
+        let of_variable = std::env::var_os(KEY_ENV).map(PathBuf::from);
+        let is_lone = self.cert.is_none() && self.key_file != of_variable;
+        self.key_file.take_if(|_| is_lone).map(|key| key.to_string_lossy().into_owned())
+    }
+
     /// Runs `work` with a client. All tasks run on this thread.
     pub(crate) fn run<F, Fut>(&self, work: F) -> Result<(), CliError>
     where
@@ -45,17 +65,30 @@ impl ClientArgs {
     {
         let options = self.options()?;
         on_this_thread(async {
-            let client = Client::new(self.endpoints.iter().cloned(), options)
+            let client = Client::new(self.endpoints(), options)
                 .map_err(|error| CliError::Usage(error.to_string()))?;
             work(client).await
         })
     }
 
     fn options(&self) -> Result<Options, CliError> {
+        // Other unknown variables may belong to the user's scripts.
+        for Unknown { name, similar } in environment::unknown() {
+            if let Some(similar) = similar {
+                tell(&format!("mokv: unknown variable {name} is ignored; did you mean {similar}?"));
+            }
+        }
+        if self.endpoints().is_empty() {
+            return Err(CliError::Usage("--endpoints is empty; give HOST:PORT".to_owned()));
+        }
         let mut tls = self.cacert.as_deref().map(trusting).transpose()?;
-        if let (Some(cert), Some(key)) = (&self.cert, &self.key_file) {
-            let identity = Identity::from_pem(read(cert)?, read(key)?);
+        if let Some(key) = &self.key_file {
+            let lone = || CliError::Usage("--key needs its certificate; give --cert".to_owned());
+            let identity = identity(self.cert.as_deref().ok_or_else(lone)?, key)?;
             tls = tls.map(|tls| tls.identity(identity));
+        }
+        if let Some(name) = &self.tls_server_name {
+            tls = tls.map(|tls| tls.domain_name(name));
         }
         Ok(Options { timeout: self.timeout, tls, ..Options::default() })
     }
@@ -73,7 +106,7 @@ impl ClientArgs {
                     .map_err(|error| CliError::Usage(error.to_string()))?;
                 Ok((endpoint.clone(), client))
             };
-            let clients: Result<_, CliError> = self.endpoints.iter().map(client_at).collect();
+            let clients: Result<_, CliError> = self.endpoints().iter().map(client_at).collect();
             work(clients?).await
         })
     }
@@ -81,11 +114,25 @@ impl ClientArgs {
 
 /// Returns the TLS configuration of a client that trusts the authority in the file `cacert`.
 pub(super) fn trusting(cacert: &Path) -> Result<ClientTlsConfig, CliError> {
-    Ok(ClientTlsConfig::new().ca_certificate(Certificate::from_pem(read(cacert)?)))
+    let text = read(cacert)?;
+    pem::certificates(&text).map_err(|problem| unusable(cacert, &problem))?;
+    Ok(ClientTlsConfig::new().ca_certificate(Certificate::from_pem(text)))
+}
+
+fn identity(cert_file: &Path, key_file: &Path) -> Result<Identity, CliError> {
+    let (cert, key) = (read(cert_file)?, read(key_file)?);
+    let parsed = pem::private_key(&key).map_err(|problem| unusable(key_file, &problem))?;
+    pem::check_pair(&cert, parsed).map_err(|problem| unusable(cert_file, &problem))?;
+    Ok(Identity::from_pem(cert, key))
+}
+
+fn unusable(path: &Path, problem: &str) -> CliError {
+    CliError::Failed(format!("{}: {problem}", path.display()))
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, CliError> {
-    fs::read(path).map_err(|error| CliError::Usage(format!("{}: {error}", path.display())))
+    let path = values::expand_home(path.to_owned()).map_err(CliError::Usage)?;
+    pem::read(&path).map_err(|error| CliError::Usage(format!("{}: {error}", path.display())))
 }
 
 fn on_this_thread(work: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
@@ -93,5 +140,8 @@ fn on_this_thread(work: impl Future<Output = Result<(), CliError>>) -> Result<()
         .enable_all()
         .build()
         .map_err(|error| CliError::Failed(format!("cannot start an event loop: {error}")))?;
-    runtime.block_on(work)
+    let result = runtime.block_on(work);
+    // A DNS lookup of another member may still block a thread.
+    runtime.shutdown_background();
+    result
 }

@@ -15,7 +15,7 @@ pub enum Exit {
     Failure = 1,
     /// The command line, the environment or the config file is invalid.
     Usage = 2,
-    /// The key has no value.
+    /// The key has no value, or there is no such member.
     NotFound = 3,
     /// No member served the call in time, or the outcome of a write is unknown. Stderr says which.
     Unavailable = 4,
@@ -27,7 +27,7 @@ Exit codes:
   0  done
   1  failed; stderr says why and what to do
   2  the command line, the environment or the config file is wrong
-  3  the key has no value
+  3  the key has no value, or there is no such member
   4  unavailable, or the outcome of a write is unknown; stderr says which
  74  a server's disk failed under it; it must not go on
  78  another server runs with a copy of this one's data directory";
@@ -38,6 +38,9 @@ pub(crate) enum CliError {
     /// The call failed or got no response.
     #[error("{0}{hint}", hint = hint(.0))]
     Client(#[from] ClientError),
+    /// The cluster has no member with this name.
+    #[error("the cluster has no member named {0:?}; `mokv servers` lists the members")]
+    NoMember(String),
     /// No member responded.
     #[error("{0}")]
     Unreachable(String),
@@ -68,6 +71,7 @@ impl CliError {
         match self {
             CliError::Stream { source, .. } => source.kind() == io::ErrorKind::BrokenPipe,
             CliError::Client(_)
+            | CliError::NoMember(_)
             | CliError::Unreachable(_)
             | CliError::Usage(_)
             | CliError::Failed(_) => false,
@@ -112,6 +116,7 @@ impl From<&CliError> for Exit {
         match error {
             CliError::Client(error) => Exit::from(error),
             CliError::Unreachable(_) => Exit::Unavailable,
+            CliError::NoMember(_) => Exit::NotFound,
             CliError::Usage(_) => Exit::Usage,
             CliError::Failed(_) | CliError::Stream { .. } => Exit::Failure,
         }

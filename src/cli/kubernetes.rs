@@ -56,6 +56,21 @@ pub(crate) struct Metadata {
 pub(crate) struct Spec {
     #[serde(default = "one")]
     pub(crate) replicas: u32,
+    #[serde(default)]
+    ordinals: Ordinals,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+struct Ordinals {
+    start: u32,
+}
+
+impl Spec {
+    /// Returns the ordinal after that of the last pod.
+    pub(crate) fn end(&self) -> u32 {
+        self.ordinals.start.saturating_add(self.replicas)
+    }
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -226,6 +241,26 @@ mod tests {
         assert!(matches!(answer("403 Forbidden"), Ok(Answer::Forbidden)));
         assert!(matches!(answer("401 Unauthorized"), Ok(Answer::Forbidden)));
         assert!(answer("503 Service Unavailable").is_err());
+    }
+
+    #[test]
+    fn leave_if_scaled_down_leaves_only_if_the_api_says_so() {
+        for (status, body, expected) in [
+            ("200 OK", r#"{"metadata": {}, "spec": {"replicas": 3}}"#, Some(true)),
+            ("200 OK", r#"{"metadata": {}, "spec": {"replicas": 4}}"#, Some(false)),
+            ("200 OK", r#"{"metadata": {}, "spec": {"replicas": 0}}"#, Some(false)),
+            (
+                "200 OK",
+                r#"{"metadata": {}, "spec": {"replicas": 3, "ordinals": {"start": 1}}}"#,
+                Some(false),
+            ),
+            ("404 Not Found", "{}", Some(false)),
+            ("403 Forbidden", "{}", None),
+        ] {
+            let dir = tempfile::tempdir().expect("a directory");
+            let pod = api(status, body, dir.path());
+            assert_eq!(crate::cli::pre_stop::is_scaled_down(&pod).ok(), expected, "{body}");
+        }
     }
 
     #[test]

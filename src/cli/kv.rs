@@ -1,4 +1,4 @@
-//! The commands `mokv get`, `set`, `delete` and `list`.
+//! The commands `mokv get`, `set` and `delete`.
 
 use std::io::{self, IsTerminal, Read, Write};
 
@@ -10,12 +10,8 @@ use serde::Serialize;
 
 use super::client::ClientArgs;
 use super::exit::{CliError, tell};
+use super::list;
 use super::output::{Format, Printer, escape, json_value};
-
-/// The most rows of a table. All rows are held in memory to align the columns.
-const MAX_TABLE_ROWS: usize = 10_000;
-/// The keys that are read at once. The largest values just fit into one response.
-const PAGE_KEYS: i64 = 128;
 
 const GET_HELP: &str = "\
 Output:
@@ -23,7 +19,7 @@ Output:
   table  KEY, VALUE, REVISION; unprintable bytes as \\n, \\t, \\xNN
   json   {\"key\", \"value\", \"encoding\", \"revision\"}; encoding is utf8, or base64 for other values
 
-Exits with 3 when the key has no value.";
+With --prefix, the output is that of `mokv list`. Exits with 3 when no key has a value.";
 
 /// Prints the value of a key.
 #[derive(Debug, clap::Args)]
@@ -31,6 +27,9 @@ Exits with 3 when the key has no value.";
 pub(crate) struct GetArgs {
     /// The key
     key: String,
+    /// Print all keys that begin with KEY, and their values
+    #[arg(long)]
+    prefix: bool,
     /// Read from any member, even if its data is old; works without a quorum
     #[arg(long)]
     stale: bool,
@@ -88,25 +87,9 @@ pub(crate) struct DeleteArgs {
     /// Remove all keys that begin with KEY
     #[arg(long)]
     prefix: bool,
-    #[command(flatten)]
-    client: ClientArgs,
-}
-
-const LIST_HELP: &str = "\
-All keys are shown as they were at one moment, in their order.
-
-Output:
-  plain  a line a key: KEY, tab, VALUE; unprintable bytes as \\n, \\t, \\xNN (the default)
-  table  KEY, VALUE, REVISION, sorted by key; at most 10000 keys
-  json   a line a key: {\"key\", \"value\", \"encoding\", \"revision\"}";
-
-/// Prints all keys and values.
-#[derive(Debug, clap::Args)]
-#[command(after_help = LIST_HELP)]
-pub(crate) struct ListArgs {
-    /// Only keys that begin with this
-    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
-    prefix: String,
+    /// Remove one key only if this is the revision of its last write
+    #[arg(long, value_name = "N", conflicts_with = "prefix")]
+    if_revision: Option<u64>,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -128,6 +111,9 @@ struct Written<'a> {
 }
 
 pub(crate) fn get(args: GetArgs) -> Result<(), CliError> {
+    if args.prefix {
+        return get_prefix(&args);
+    }
     args.client.run(|client| async move {
         let found = match args.revision {
             Some(revision) => read_at(&client, &args.key, revision).await?,
@@ -146,6 +132,28 @@ pub(crate) fn get(args: GetArgs) -> Result<(), CliError> {
             Format::Json => print_json_pair(&mut printer, &item_of(args.key, found))?,
         }
         printer.finish()
+    })
+}
+
+fn get_prefix(args: &GetArgs) -> Result<(), CliError> {
+    let revision = args.revision.unwrap_or(0).cast_signed();
+    let request =
+        RangeRequest { revision, serializable: args.stale, ..list::with_prefix(&args.key) };
+    let print = |client| async move {
+        let count = list::print(&client, request, u64::MAX, args.client.output).await?;
+        if count == 0 { Err(Error::NotFound.into()) } else { Ok(()) }
+    };
+    if !args.stale {
+        return args.client.run(print);
+    }
+    // Another member may not have the revision of the first page yet, so one endpoint serves all.
+    args.client.run_at_each(|mut clients| async move {
+        loop {
+            let (endpoint, client) = clients.remove(0);
+            if clients.is_empty() || client.status(&endpoint).await.is_ok() {
+                return print(client).await;
+            }
+        }
     })
 }
 
@@ -172,36 +180,22 @@ pub(crate) fn set(args: SetArgs) -> Result<(), CliError> {
 
 pub(crate) fn delete(args: DeleteArgs) -> Result<(), CliError> {
     args.client.run(|client| async move {
-        let revision = match &args.keys[..] {
-            [key] if !args.prefix => client.delete(key.as_str()).await?.revision,
-            keys => delete_all(&client, keys, args.prefix).await?,
+        let revision = match (&args.keys[..], args.if_revision) {
+            ([key], Some(expected)) => {
+                let deleted = client.delete_if_revision(key.as_str(), expected).await?;
+                deleted.ok_or_else(|| changed(key, expected))?
+            }
+            (_, Some(_)) => {
+                return Err(CliError::Usage(
+                    "--if-revision takes one key; for more, use `mokv txn`".to_owned(),
+                ));
+            }
+            ([key], None) if !args.prefix => client.delete(key.as_str()).await?.revision,
+            (keys, None) => delete_all(&client, keys, args.prefix).await?,
         };
         let deleted: Vec<_> = args.keys.into_iter().map(|key| (key, revision)).collect();
         let mut printer = Printer::stdout();
         print_written(&mut printer, args.client.output, &deleted)?;
-        printer.finish()
-    })
-}
-
-pub(crate) fn list(args: ListArgs) -> Result<(), CliError> {
-    args.client.run(|client| async move {
-        let mut printer = Printer::stdout();
-        match args.client.output.unwrap_or(Format::Plain) {
-            Format::Plain => {
-                each_item(&client, &args.prefix, |item| print_plain_pair(&mut printer, &item))
-                    .await?;
-            }
-            Format::Json => {
-                each_item(&client, &args.prefix, |item| print_json_pair(&mut printer, &item))
-                    .await?;
-            }
-            Format::Table => {
-                let mut rows = Vec::new();
-                each_item(&client, &args.prefix, |item| keep_row(&mut rows, &item)).await?;
-                rows.sort();
-                printer.table(&PAIR_HEADER, rows)?;
-            }
-        }
         printer.finish()
     })
 }
@@ -226,7 +220,7 @@ fn changed(key: &str, expected: u64) -> CliError {
 /// Removes keys, or all that begin with them, in one transaction. Returns its revision.
 async fn delete_all(client: &Client, keys: &[String], prefix: bool) -> Result<u64, CliError> {
     let operation = |key: &String| {
-        let (key, range_end) = range_of(key, prefix);
+        let (key, range_end) = range_of(key.as_bytes(), prefix);
         let delete = DeleteRangeRequest { key, range_end, prev_kv: false };
         RequestOp { request: Some(Request::RequestDeleteRange(delete)) }
     };
@@ -236,10 +230,10 @@ async fn delete_all(client: &Client, keys: &[String], prefix: bool) -> Result<u6
 }
 
 /// Returns the range of one key, or of all that begin with it.
-pub(super) fn range_of(key: &str, is_prefix: bool) -> (Bytes, Bytes) {
-    let end = if is_prefix { prefix_end(key.as_bytes()) } else { Bytes::new() };
+pub(super) fn range_of(key: &[u8], is_prefix: bool) -> (Bytes, Bytes) {
+    let end = if is_prefix { prefix_end(key) } else { Bytes::new() };
     // An empty prefix means all keys, from the least one on.
-    let start = if is_prefix && key.is_empty() { "\0" } else { key };
+    let start = if is_prefix && key.is_empty() { b"\0" } else { key };
     (Bytes::from(start.to_owned()), end)
 }
 
@@ -261,53 +255,9 @@ pub(super) fn read_stdin(what: &str, max_bytes: usize) -> Result<Vec<u8>, CliErr
     Ok(bytes)
 }
 
-async fn each_item(
-    client: &Client,
-    prefix: &str,
-    mut show: impl FnMut(Item) -> Result<(), CliError>,
-) -> Result<(), CliError> {
-    if prefix.is_empty() {
-        let mut list = client.list().await?;
-        while let Some(item) = list.next().await? {
-            show(item)?;
-        }
-        return Ok(());
-    }
-    let (key, range_end) = (prefix.to_owned().into(), prefix_end(prefix.as_bytes()));
-    let mut request = RangeRequest { key, range_end, limit: PAGE_KEYS, ..RangeRequest::default() };
-    loop {
-        let page = client.range(request.clone()).await?;
-        if request.revision == 0 {
-            request.revision = page.header.unwrap_or_default().revision;
-        }
-        if let Some(last) = page.kvs.last() {
-            request.key = [&last.key[..], &[0]].concat().into();
-        }
-        for found in page.kvs {
-            // As in a list, only keys that are text are shown.
-            if let Ok(key) = String::from_utf8(found.key.into()) {
-                let revision = found.mod_revision.cast_unsigned();
-                show(Item { key, value: found.value, revision })?;
-            }
-        }
-        if !page.more {
-            return Ok(());
-        }
-    }
-}
+pub(super) const PAIR_HEADER: [&str; 3] = ["KEY", "VALUE", "REVISION"];
 
-fn keep_row(rows: &mut Vec<[String; 3]>, item: &Item) -> Result<(), CliError> {
-    if rows.len() == MAX_TABLE_ROWS {
-        let problem = format!("more than {MAX_TABLE_ROWS} keys; use -o plain or -o json");
-        return Err(CliError::Failed(problem));
-    }
-    rows.push(pair_row(item));
-    Ok(())
-}
-
-const PAIR_HEADER: [&str; 3] = ["KEY", "VALUE", "REVISION"];
-
-fn pair_row(item: &Item) -> [String; 3] {
+pub(super) fn pair_row(item: &Item) -> [String; 3] {
     let key = escape(item.key.as_bytes()).into_owned();
     [key, escape(&item.value).into_owned(), item.revision.to_string()]
 }
@@ -316,12 +266,18 @@ fn item_of(key: String, found: Value) -> Item {
     Item { key, value: found.value, revision: found.revision }
 }
 
-fn print_plain_pair(printer: &mut Printer<impl Write>, item: &Item) -> Result<(), CliError> {
+pub(super) fn print_plain_pair(
+    printer: &mut Printer<impl Write>,
+    item: &Item,
+) -> Result<(), CliError> {
     let (key, value) = (escape(item.key.as_bytes()), escape(&item.value));
     printer.line(format_args!("{key}\t{value}"))
 }
 
-fn print_json_pair(printer: &mut Printer<impl Write>, item: &Item) -> Result<(), CliError> {
+pub(super) fn print_json_pair(
+    printer: &mut Printer<impl Write>,
+    item: &Item,
+) -> Result<(), CliError> {
     let (value, encoding) = json_value(&item.value);
     let Item { key, revision, .. } = item;
     printer.json(&Pair { key, value: &value, encoding, revision: *revision })
@@ -379,13 +335,6 @@ mod tests {
             printed(|p| print_written(p, Some(Format::Json), &written)),
             "{\"key\":\"k\",\"revision\":7}\n{\"key\":\"l\",\"revision\":8}\n"
         );
-    }
-
-    #[test]
-    fn a_table_that_would_not_fit_in_memory_is_refused() {
-        let mut rows = vec![pair_row(&item(b"v")); MAX_TABLE_ROWS - 1];
-        keep_row(&mut rows, &item(b"v")).expect("the last one that fits");
-        assert!(keep_row(&mut rows, &item(b"v")).is_err());
     }
 
     #[test]

@@ -1,13 +1,13 @@
-//! The commands `mokv servers`, `status`, `leave`, `remove` and `transfer-leadership`.
+//! The commands `mokv servers`, `leave`, `remove` and `transfer-leadership`.
 
-use std::collections::BTreeSet;
 use std::io::{self, IsTerminal, Write};
 
-use mokv_client::{Client, Server, Status};
+use mokv_client::{Client, Server};
 use serde::Serialize;
 
 use super::client::ClientArgs;
 use super::exit::CliError;
+use super::kubernetes::Pod;
 use super::output::{Format, Printer, escape};
 
 const SERVERS_HELP: &str = "\
@@ -20,26 +20,6 @@ Output:
 #[derive(Debug, clap::Args)]
 #[command(after_help = SERVERS_HELP)]
 pub(crate) struct ServersArgs {
-    #[command(flatten)]
-    client: ClientArgs,
-}
-
-const STATUS_HELP: &str = "\
-Asks every endpoint, and every member those know of.
-
-Output:
-  table  a line a member; one that does not answer says so (the default)
-  plain  the same without a header, with tabs between the fields
-  json   a list of {\"endpoint\", \"error\", \"status\"}, where either error or status is null; status
-         has name, node_id, cluster_id, role, leader, term, commit_index, applied_index, last_index,
-         snapshot_index, revision, keys and version
-
-Exits with 1 when a member does not answer, and with 4 when none does.";
-
-/// Prints the status of every member.
-#[derive(Debug, clap::Args)]
-#[command(after_help = STATUS_HELP)]
-pub(crate) struct StatusArgs {
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -59,6 +39,10 @@ pub(crate) struct LeaveArgs {
     /// Leave even if fewer voters remain than the servers' --min-voters
     #[arg(long)]
     force: bool,
+    /// Leave only if this pod's StatefulSet was scaled down below it; implies --yes and --force.
+    /// `mokv pre-stop` also waits for the other members
+    #[arg(long)]
+    if_scaled_down: bool,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -100,34 +84,6 @@ struct ServerLine<'a> {
     node_id: &'a str,
 }
 
-/// The status of a member, or the error of the request, in JSON.
-#[derive(Serialize)]
-struct StatusLine<'a> {
-    endpoint: &'a str,
-    error: Option<String>,
-    status: Option<StatusFields<'a>>,
-}
-
-#[derive(Serialize)]
-struct StatusFields<'a> {
-    name: &'a str,
-    node_id: &'a str,
-    cluster_id: &'a str,
-    role: &'a str,
-    leader: &'a str,
-    term: u64,
-    commit_index: u64,
-    applied_index: u64,
-    last_index: u64,
-    snapshot_index: u64,
-    revision: u64,
-    keys: u64,
-    version: &'a str,
-}
-
-/// The address of a member and its response.
-type Answer = (String, Result<Status, mokv_client::Error>);
-
 pub(crate) fn servers(args: ServersArgs) -> Result<(), CliError> {
     let format = args.client.output.unwrap_or(Format::Table);
     args.client.run(|client| async move {
@@ -139,29 +95,20 @@ pub(crate) fn servers(args: ServersArgs) -> Result<(), CliError> {
     })
 }
 
-pub(crate) fn status(args: StatusArgs) -> Result<(), CliError> {
-    let format = args.client.output.unwrap_or(Format::Table);
-    let endpoints = args.client.endpoints.clone();
-    args.client.run(|client| async move {
-        let answers = ask_everyone(&client, endpoints).await?;
-        let mut printer = Printer::stdout();
-        print_status(&mut printer, format, &answers)?;
-        printer.finish()?;
-        judge_silence(&answers)
-    })
-}
-
 pub(crate) fn leave(args: LeaveArgs) -> Result<(), CliError> {
-    let [endpoint] = args.client.endpoints.as_slice() else {
+    let [endpoint] = &args.client.endpoints()[..] else {
         let problem = "name the one member that shall leave: --endpoints HOST:PORT";
         return Err(CliError::Usage(problem.to_owned()));
     };
+    if args.if_scaled_down && !super::pre_stop::is_scaled_down(&Pod::from_env()?)? {
+        return super::print(b"not scaled down: this member stays one\n");
+    }
     args.client.run(|client| async move {
-        if !args.yes {
+        if !args.yes && !args.if_scaled_down {
             confirm_leave(&client, endpoint, args.force).await?;
         }
-        client.leave(endpoint, args.force).await?;
-        print_ok()
+        client.leave(endpoint, args.force || args.if_scaled_down).await?;
+        super::print(b"OK\n")
     })
 }
 
@@ -188,59 +135,29 @@ async fn confirm_leave(client: &Client, endpoint: &str, force: bool) -> Result<(
 
 pub(crate) fn remove(args: RemoveArgs) -> Result<(), CliError> {
     args.client.run(|client| async move {
-        client.remove(&args.name, args.force).await?;
-        print_ok()
+        client
+            .remove(&args.name, args.force)
+            .await
+            .map_err(|error| about_member(&args.name, error))?;
+        super::print(b"OK\n")
     })
 }
 
 pub(crate) fn transfer_leadership(args: TransferLeadershipArgs) -> Result<(), CliError> {
     args.client.run(|client| async move {
-        client.transfer_leadership(&args.name).await?;
-        print_ok()
+        client
+            .transfer_leadership(&args.name)
+            .await
+            .map_err(|error| about_member(&args.name, error))?;
+        super::print(b"OK\n")
     })
 }
 
-/// Requests the status of all endpoints and members concurrently. Sorts the responses by address.
-async fn ask_everyone(client: &Client, endpoints: Vec<String>) -> Result<Vec<Answer>, CliError> {
-    let mut addrs: BTreeSet<String> = endpoints.into_iter().collect();
-    match client.servers().await {
-        Ok(servers) => addrs.extend(servers.into_iter().map(|server| server.rpc_addr)),
-        // Without the list of members, the output has the errors of the endpoints.
-        Err(
-            mokv_client::Error::Unavailable { .. } | mokv_client::Error::DeadlineExceeded { .. },
-        ) => {}
-        Err(error) => return Err(error.into()),
-    }
-    let asked: Vec<_> = addrs
-        .into_iter()
-        .map(|addr| {
-            let client = client.clone();
-            tokio::spawn(async move {
-                let answer = client.status(&addr).await;
-                (addr, answer)
-            })
-        })
-        .collect();
-    let mut answers = Vec::with_capacity(asked.len());
-    for task in asked {
-        answers.push(task.await.expect("asking for a status does not panic"));
-    }
-    Ok(answers)
-}
-
-/// Returns an error if a member did not respond, so that scripts can check the exit code.
-fn judge_silence(answers: &[Answer]) -> Result<(), CliError> {
-    let total = answers.len();
-    let silent: Vec<_> = answers.iter().filter_map(|(_, answer)| answer.as_ref().err()).collect();
-    match silent.as_slice() {
-        [] => Ok(()),
-        [first, ..] if silent.len() == total => Err(CliError::Unreachable(format!(
-            "no member answered ({first}); `mokv dev` starts a cluster on this machine"
-        ))),
-        [first, ..] => {
-            let count = silent.len();
-            Err(CliError::Failed(format!("{count} of {total} members did not answer ({first})")))
-        }
+/// Returns the error of a call that names a member.
+fn about_member(name: &str, error: mokv_client::Error) -> CliError {
+    match error {
+        mokv_client::Error::NotFound => CliError::NoMember(name.to_owned()),
+        error => error.into(),
     }
 }
 
@@ -254,23 +171,8 @@ fn print_servers(
         fields.map(|field| escape(field.as_bytes()).into_owned())
     };
     let header = ["NAME", "ADDRESS", "ROLE", "NODE ID"];
-    match format {
-        Format::Json => printer.json(&servers.iter().map(server_line).collect::<Vec<_>>()),
-        Format::Table => printer.table(&header, servers.iter().map(row)),
-        Format::Plain => print_plain(printer, servers.iter().map(row)),
-    }
-}
-
-fn print_status(
-    printer: &mut Printer<impl Write>,
-    format: Format,
-    answers: &[Answer],
-) -> Result<(), CliError> {
-    match format {
-        Format::Json => printer.json(&answers.iter().map(status_line).collect::<Vec<_>>()),
-        Format::Table => printer.table(&STATUS_HEADER, answers.iter().map(status_row)),
-        Format::Plain => print_plain(printer, answers.iter().map(status_row)),
-    }
+    let lines: Vec<_> = servers.iter().map(server_line).collect();
+    printer.rows(format, &header, servers.iter().map(row), &lines)
 }
 
 fn role(server: &Server) -> &'static str {
@@ -288,72 +190,6 @@ fn server_line(server: &Server) -> ServerLine<'_> {
         role: role(server),
         node_id: &server.node_id,
     }
-}
-
-const STATUS_HEADER: [&str; 9] =
-    ["ENDPOINT", "NAME", "ROLE", "LEADER", "TERM", "COMMIT", "APPLIED", "KEYS", "VERSION"];
-
-fn status_row((endpoint, answer): &Answer) -> [String; 9] {
-    let dash = || "-".to_owned();
-    match answer {
-        Ok(s) => [
-            endpoint.clone(),
-            escape(s.name.as_bytes()).into_owned(),
-            escape(s.role.as_bytes()).into_owned(),
-            if s.leader.is_empty() { dash() } else { escape(s.leader.as_bytes()).into_owned() },
-            s.term.to_string(),
-            s.commit_index.to_string(),
-            s.applied_index.to_string(),
-            s.keys.to_string(),
-            escape(s.version.as_bytes()).into_owned(),
-        ],
-        Err(_) => {
-            let mut row: [String; 9] = std::array::from_fn(|_| dash());
-            row[0] = endpoint.clone();
-            row[2] = "unreachable".to_owned();
-            row
-        }
-    }
-}
-
-fn status_line((endpoint, answer): &Answer) -> StatusLine<'_> {
-    match answer {
-        Ok(s) => {
-            let fields = StatusFields {
-                name: &s.name,
-                node_id: &s.node_id,
-                cluster_id: &s.cluster_id,
-                role: &s.role,
-                leader: &s.leader,
-                term: s.term,
-                commit_index: s.commit_index,
-                applied_index: s.applied_index,
-                last_index: s.last_index,
-                snapshot_index: s.snapshot_index,
-                revision: s.revision,
-                keys: s.keys,
-                version: &s.version,
-            };
-            StatusLine { endpoint, error: None, status: Some(fields) }
-        }
-        Err(error) => StatusLine { endpoint, error: Some(error.to_string()), status: None },
-    }
-}
-
-fn print_plain<const N: usize>(
-    printer: &mut Printer<impl Write>,
-    rows: impl Iterator<Item = [String; N]>,
-) -> Result<(), CliError> {
-    for row in rows {
-        printer.line(format_args!("{}", row.join("\t")))?;
-    }
-    Ok(())
-}
-
-fn print_ok() -> Result<(), CliError> {
-    let mut printer = Printer::stdout();
-    printer.line(format_args!("OK"))?;
-    printer.finish()
 }
 
 #[cfg(test)]
@@ -376,26 +212,6 @@ mod tests {
         ]
     }
 
-    fn answers() -> [Answer; 2] {
-        let status = Status {
-            version: "0.1.0".to_owned(),
-            name: "node-1".to_owned(),
-            node_id: "a1".to_owned(),
-            cluster_id: "c1".to_owned(),
-            role: "candidate".to_owned(),
-            term: 3,
-            commit_index: 10,
-            applied_index: 9,
-            last_index: 12,
-            snapshot_index: 4,
-            revision: 8,
-            keys: 5,
-            ..Status::default()
-        };
-        let silent = mokv_client::Error::Unavailable { message: "it is down".to_owned() };
-        [("a:1".to_owned(), Ok(status)), ("b:1".to_owned(), Err(silent))]
-    }
-
     #[test]
     fn members_are_shown_with_their_roles() {
         assert_eq!(
@@ -411,33 +227,5 @@ mod tests {
             "[{\"name\":\"node-2\",\"rpc_addr\":\"127.0.0.1:8410\",\"role\":\"leader\",\
              \"node_id\":\"00000000000000a1\"}]\n"
         );
-    }
-
-    #[test]
-    fn a_silent_member_has_a_line_of_its_own() {
-        assert_eq!(
-            printed(|p| print_status(p, Format::Plain, &answers())),
-            "a:1\tnode-1\tcandidate\t-\t3\t10\t9\t5\t0.1.0\n\
-             b:1\t-\tunreachable\t-\t-\t-\t-\t-\t-\n"
-        );
-        assert_eq!(
-            printed(|p| print_status(p, Format::Json, &answers())),
-            "[{\"endpoint\":\"a:1\",\"error\":null,\"status\":{\"name\":\"node-1\",\"node_id\":\"a1\",\
-             \"cluster_id\":\"c1\",\"role\":\"candidate\",\"leader\":\"\",\"term\":3,\"commit_index\":10,\
-             \"applied_index\":9,\"last_index\":12,\"snapshot_index\":4,\"revision\":8,\"keys\":5,\
-             \"version\":\"0.1.0\"}},{\"endpoint\":\"b:1\",\
-             \"error\":\"unavailable, nothing was changed: it is down\",\"status\":null}]\n"
-        );
-    }
-
-    #[test]
-    fn the_exit_code_tells_whether_some_or_all_members_are_unreachable() {
-        use crate::cli::exit::Exit;
-        let [one, other] = answers();
-        assert!(judge_silence(std::slice::from_ref(&one)).is_ok());
-        let some = judge_silence(&[one, other.clone()]).expect_err("one is silent");
-        assert_eq!(Exit::from(&some), Exit::Failure);
-        let all = judge_silence(&[other]).expect_err("all are silent");
-        assert_eq!(Exit::from(&all), Exit::Unavailable);
     }
 }

@@ -5,6 +5,8 @@
 //!   mokv doctor             checks if a server can start    doctor.rs
 //!   mokv dev                runs a local cluster            dev/
 //!   mokv get|set|...        makes one call to a cluster     kv.rs, members.rs, with mokv-client
+//!   mokv list|export|import reads or writes many keys       list.rs, export.rs
+//!   mokv status             judges the health of a cluster  status.rs
 //!   mokv snapshot           saves and restores backups      snapshot.rs
 //!   mokv check              checks each endpoint            check.rs
 //!   mokv seccomp-profile    prints a profile for containers seccomp.rs
@@ -14,6 +16,7 @@
 //! Verbs and flags follow etcdctl where it has them. Results go to stdout. Everything else goes to
 //! stderr, one line per error. `exit.rs` defines the exit codes.
 
+mod arguments;
 mod check;
 mod client;
 mod config;
@@ -21,8 +24,12 @@ mod dev;
 mod doctor;
 mod environment;
 mod exit;
+mod export;
 mod kubernetes;
 mod kv;
+mod list;
+#[cfg(test)]
+mod manual;
 mod members;
 mod output;
 mod parent;
@@ -30,13 +37,16 @@ mod pre_stop;
 mod seccomp;
 mod serve;
 mod snapshot;
+mod status;
 mod txn;
 mod values;
+mod words;
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 
 pub use exit::Exit;
+pub use txn::parse as parse_txn;
 
 const ABOUT: &str = "A replicated in-memory key-value store";
 
@@ -80,9 +90,13 @@ enum Command {
     Delete(kv::DeleteArgs),
     /// Print all keys and values
     #[command(visible_alias = "ls")]
-    List(kv::ListArgs),
+    List(list::ListArgs),
     /// Compare keys, and write, read or remove others at the same moment
     Txn(txn::TxnArgs),
+    /// Write keys and values as JSON Lines
+    Export(export::ExportArgs),
+    /// Set the keys and values of an export
+    Import(export::ImportArgs),
     /// Save the store to a file, or restore it in a new cluster
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
@@ -90,8 +104,8 @@ enum Command {
     Check(check::CheckArgs),
     /// Print the members of the cluster
     Servers(members::ServersArgs),
-    /// Print the status of every member
-    Status(members::StatusArgs),
+    /// Print the status of every member, and check that they are one healthy cluster
+    Status(status::StatusArgs),
     /// Remove one member from its cluster for good
     Leave(members::LeaveArgs),
     /// Remove a dead member from its cluster for good
@@ -111,7 +125,9 @@ enum Command {
 
 /// Runs the program with the arguments of this process.
 pub fn main() -> Exit {
-    match Cli::try_parse() {
+    let command = arguments::without_empty_variables(Cli::command());
+    let words = arguments::command_first(&command, std::env::args_os().collect());
+    match command.try_get_matches_from(words).and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => Exit::report(run(cli)),
         Err(error) => {
             let exit = if error.use_stderr() { Exit::Usage } else { Exit::Success };
@@ -134,12 +150,14 @@ fn run(cli: Cli) -> Result<(), exit::CliError> {
         Some(Command::Get(args)) => kv::get(args),
         Some(Command::Set(args)) => kv::set(args),
         Some(Command::Delete(args)) => kv::delete(args),
-        Some(Command::List(args)) => kv::list(args),
+        Some(Command::List(args)) => list::run(&args),
+        Some(Command::Export(args)) => export::export(&args),
+        Some(Command::Import(args)) => export::import(&args),
         Some(Command::Txn(args)) => txn::txn(&args),
         Some(Command::Snapshot(command)) => snapshot::run(command),
         Some(Command::Check(args)) => check::run(args),
         Some(Command::Servers(args)) => members::servers(args),
-        Some(Command::Status(args)) => members::status(args),
+        Some(Command::Status(args)) => status::run(&args),
         Some(Command::Leave(args)) => members::leave(args),
         Some(Command::Remove(args)) => members::remove(args),
         Some(Command::PreStop(args)) => pre_stop::run(args),

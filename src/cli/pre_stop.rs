@@ -92,7 +92,7 @@ struct Hook {
 }
 
 pub(crate) fn run(args: PreStopArgs) -> Result<(), CliError> {
-    let [endpoint] = args.client.endpoints.as_slice() else {
+    let [endpoint] = &args.client.endpoints()[..] else {
         let problem = "--endpoints must be the one address of the member in this pod";
         return Err(CliError::Usage(problem.to_owned()));
     };
@@ -116,6 +116,17 @@ pub(crate) fn run(args: PreStopArgs) -> Result<(), CliError> {
         }
         Ok(())
     })
+}
+
+/// Returns whether the StatefulSet no longer includes this pod, for `mokv leave --if-scaled-down`.
+pub(super) fn is_scaled_down(pod: &Pod) -> Result<bool, CliError> {
+    match pod.stateful_set()? {
+        Answer::Found(set) => Ok(fate(pod.ordinal, &set) == Fate::Removed),
+        Answer::Deleted => Ok(false),
+        Answer::Forbidden => {
+            Err(CliError::Failed("this pod may not read its StatefulSet; not leaving".to_owned()))
+        }
+    }
 }
 
 impl Hook {
@@ -224,7 +235,7 @@ impl Hook {
 
     /// Returns the state of the other voters, or `None` if no member answers.
     async fn others(&self) -> Option<Others> {
-        let replicas = self.set.as_ref().map_or(u32::MAX, |set| set.spec.replicas);
+        let end = self.set.as_ref().map_or(u32::MAX, |set| set.spec.end());
         let servers = self.client.servers().await.ok()?;
         // A server that lost its disk has the name of its old self, which may still be a voter.
         let own = self.client.status(&self.endpoint).await.map(|status| status.node_id);
@@ -235,10 +246,13 @@ impl Hook {
         let mut others = Others::default();
         for voter in servers.into_iter().filter(|server| server.is_voter && !is_own(server)) {
             others.total += 1;
-            if self.pod.ordinal_of(&voter.id).is_some_and(|ordinal| ordinal >= replicas) {
+            if self.pod.ordinal_of(&voter.id).is_some_and(|ordinal| ordinal >= end) {
                 others.leaving.push(voter.id.clone());
             }
-            if !self.client.health(&voter.rpc_addr, "").await.unwrap_or(false) {
+            // Another server may have taken the address.
+            let status = self.client.status(&voter.rpc_addr).await;
+            let is_there = status.is_ok_and(|status| status.node_id == voter.node_id);
+            if !is_there || !self.client.health(&voter.rpc_addr, "").await.unwrap_or(false) {
                 others.unhealthy.push(voter.id);
             }
         }
@@ -283,7 +297,7 @@ impl Hook {
 fn fate(ordinal: u32, StatefulSet { metadata, spec, .. }: &StatefulSet) -> Fate {
     if spec.replicas == 0 || metadata.deletion_timestamp.is_some() {
         Fate::Stopped
-    } else if ordinal >= spec.replicas {
+    } else if ordinal >= spec.end() {
         Fate::Removed
     } else {
         Fate::Restarted

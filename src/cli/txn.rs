@@ -1,6 +1,6 @@
 //! Runs a transaction that is written as text: `mokv txn`.
 
-use std::io::Write;
+use std::io::{self, Write};
 
 use bytes::Bytes;
 use mokv_client::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -11,16 +11,17 @@ use mokv_client::etcdserverpb::{
 };
 
 use super::client::ClientArgs;
-use super::exit::CliError;
+use super::exit::{CliError, tell};
 use super::kv::{Pair, range_of, read_stdin};
 use super::output::{Format, Printer, escape, json_value};
+use super::words::{split, unquote};
 
 /// More than the text of any transaction that a server accepts.
 const MAX_TEXT_BYTES: usize = 8 << 20;
 
 const HELP: &str = "\
 Stdin has three parts, with an empty line between them: comparisons, what to do if all are true, and \
-what to do otherwise. It looks as in etcdctl, with the quotes of a shell:
+what to do otherwise. It looks as in etcdctl:
 
   mod(\"stock/7\") = \"12\"          also value, version, create, lease; = != < >
 
@@ -28,6 +29,10 @@ what to do otherwise. It looks as in etcdctl, with the quotes of a shell:
   del reserved/7 --prefix
 
   get stock/7
+
+A word is stored as written, unless it begins with a quote. Double quotes know \\n, \\t, \\\", \\\\, \
+\\xNN and the other escapes of Go; single quotes know none. A # begins a comment at the start of a \
+line, and after its last word.
 
 Output:
   plain  SUCCESS or FAILURE, then a line for each operation and each key that was read (the default)
@@ -48,9 +53,13 @@ pub(crate) fn txn(args: &TxnArgs) -> Result<(), CliError> {
             "there is no table of a transaction; use plain or json".into(),
         ));
     }
-    let text = String::from_utf8(read_stdin("transaction", MAX_TEXT_BYTES)?);
+    let bytes = read_stdin("transaction", MAX_TEXT_BYTES)?;
+    let text = io::read_to_string(crate::text::decoded(&bytes[..]));
     let text = text.map_err(|_| CliError::Usage("the transaction is not UTF-8".into()))?;
     let request = parse(&text).map_err(CliError::Usage)?;
+    if request.compare.is_empty() && !request.failure.is_empty() {
+        tell("mokv: without a comparison, nothing after the second empty line is done");
+    }
     args.client.run(|client| async move {
         let response = client.txn(request).await?;
         let mut printer = Printer::stdout();
@@ -70,13 +79,17 @@ pub(crate) fn txn(args: &TxnArgs) -> Result<(), CliError> {
     })
 }
 
-/// Parses a transaction. Returns an error that names the wrong line.
-fn parse(text: &str) -> Result<TxnRequest, String> {
+/// Parses the input of `mokv txn`.
+///
+/// # Errors
+/// Names the first invalid line.
+pub fn parse(text: &str) -> Result<TxnRequest, String> {
     let mut request = TxnRequest::default();
     let mut part = 0;
     for line in text.lines().map(str::trim) {
         let wrong = |problem: &str| format!("{line:?}: {problem}");
         match part {
+            _ if line.starts_with('#') => {}
             _ if line.is_empty() => part += 1,
             0 => request.compare.push(comparison(line).map_err(|problem| wrong(&problem))?),
             1 => request.success.push(operation(line).map_err(wrong)?),
@@ -90,19 +103,32 @@ fn parse(text: &str) -> Result<TxnRequest, String> {
 fn comparison(line: &str) -> Result<Compare, String> {
     let form = || "write a comparison as mod(\"KEY\") = \"NUMBER\"".to_owned();
     let (target, rest) = line.split_once('(').ok_or_else(form)?;
-    let words = shlex::split(rest).ok_or_else(form)?;
-    let [key, sign, expected] = &words[..] else { return Err(form()) };
-    let key = key.strip_suffix(')').ok_or_else(form)?.to_owned();
-    let number = || expected.parse().map_err(|_| format!("{expected:?} is not a number"));
+    let mut words = split(rest, b"\"'`");
+    let [Some(key), Some(sign), Some(expected), comment] = std::array::from_fn(|_| words.next())
+    else {
+        return Err(form());
+    };
+    if comment.is_some_and(|word| !word.starts_with('#')) {
+        return Err(form());
+    }
+    // etcdctl reads the raw strings of Go only here.
+    let operand = |word: &str| match word.strip_prefix('`').and_then(|it| it.strip_suffix('`')) {
+        Some(raw) => Ok(raw.into()),
+        None => unquote(word),
+    };
+    let (key, value) = (operand(key.strip_suffix(')').ok_or_else(form)?)?, operand(expected)?);
+    let number = || {
+        String::from_utf8_lossy(&value).parse().map_err(|_| format!("{expected:?} is not a number"))
+    };
     let (target, expected) = match target {
-        "value" | "val" => (CompareTarget::Value, TargetUnion::Value(expected.clone().into())),
+        "value" | "val" => (CompareTarget::Value, TargetUnion::Value(value.into())),
         "version" | "ver" => (CompareTarget::Version, TargetUnion::Version(number()?)),
         "create" | "c" => (CompareTarget::Create, TargetUnion::CreateRevision(number()?)),
         "mod" | "m" => (CompareTarget::Mod, TargetUnion::ModRevision(number()?)),
         "lease" => (CompareTarget::Lease, TargetUnion::Lease(number()?)),
         _ => return Err(format!("{target:?} is not value, version, create, mod or lease")),
     };
-    let result = match &sign[..] {
+    let result = match sign.trim_matches(['"', '\'']) {
         "=" => CompareResult::Equal,
         "!=" => CompareResult::NotEqual,
         "<" => CompareResult::Less,
@@ -119,24 +145,57 @@ fn comparison(line: &str) -> Result<Compare, String> {
 }
 
 fn operation(line: &str) -> Result<RequestOp, &'static str> {
-    let words = shlex::split(line).ok_or("a quote is not closed")?;
-    let words: Vec<&str> = words.iter().map(String::as_str).collect();
-    let request = match words[..] {
-        ["put", key, value] => {
-            let (key, value) = (key.to_owned().into(), value.to_owned().into());
-            Request::RequestPut(PutRequest { key, value, ..PutRequest::default() })
-        }
-        ["get", key, ref options @ ..] if matches!(options, [] | ["--prefix"]) => {
-            let (key, range_end) = range_of(key, !options.is_empty());
+    let (words, flags) = arguments(line)?;
+    let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
+    let bytes = Bytes::copy_from_slice;
+    let range = || match (&words[1..], &flags[..]) {
+        ([key], [] | ["--prefix"]) => Ok(range_of(key, !flags.is_empty())),
+        ([key], ["--from-key"]) => Ok((range_of(key, true).0, bytes(b"\0"))),
+        // An unknown flag must not become the end of a range.
+        ([key, end], []) if !end.starts_with(b"-") => Ok((bytes(key), bytes(end))),
+        _ => Err("after get or del, write KEY, KEY --prefix, KEY --from-key or KEY END"),
+    };
+    let request = match (&words[..], &flags[..]) {
+        ([b"put", key, value], []) => Request::RequestPut(PutRequest {
+            key: bytes(key),
+            value: bytes(value),
+            ..PutRequest::default()
+        }),
+        ([b"put", key], ["--ignore-value"]) => Request::RequestPut(PutRequest {
+            key: bytes(key),
+            ignore_value: true,
+            ..PutRequest::default()
+        }),
+        ([b"put", ..], _) => return Err("write put KEY VALUE, and a value with spaces in quotes"),
+        ([b"get", ..], _) => {
+            let (key, range_end) = range()?;
             Request::RequestRange(RangeRequest { key, range_end, ..RangeRequest::default() })
         }
-        ["del", key, ref options @ ..] if matches!(options, [] | ["--prefix"]) => {
-            let (key, range_end) = range_of(key, !options.is_empty());
+        ([b"del", ..], _) => {
+            let (key, range_end) = range()?;
             Request::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false })
         }
         _ => return Err("write put KEY VALUE, get KEY [--prefix] or del KEY [--prefix]"),
     };
     Ok(RequestOp { request: Some(request) })
+}
+
+/// Returns the verb and operands of an operation, and its flags. No flag follows `--`.
+fn arguments(line: &str) -> Result<(Vec<Vec<u8>>, Vec<&str>), &'static str> {
+    let (required, known) = match line.starts_with("put") {
+        true => (3, &["--ignore-value"][..]),
+        false => (2, &["--prefix", "--from-key"][..]),
+    };
+    let (mut words, mut flags, mut takes_flags) = (Vec::new(), Vec::new(), true);
+    for word in split(line, b"\"'") {
+        match word {
+            "--" if takes_flags => takes_flags = false,
+            _ if takes_flags && known.contains(&word) => flags.push(word),
+            _ if word.starts_with('#') && words.len() >= required => break,
+            _ => words.push(unquote(word)?),
+        }
+    }
+    Ok((words, flags))
 }
 
 fn print_plain(
@@ -196,6 +255,50 @@ mod tests {
         assert_eq!((&delete.key[..], &delete.range_end[..]), (&b"d"[..], &b"e"[..]));
     }
 
+    fn request(line: &str) -> Request {
+        operation(line).expect(line).request.expect("it has a request")
+    }
+
+    #[test]
+    fn a_value_has_the_same_bytes_as_in_etcdctl() {
+        for (written, stored) in [
+            (r#"{"x":"y"}"#, &br#"{"x":"y"}"#[..]),
+            (r#"'{"x": "y\n"}'"#, br#"{"x": "y\n"}"#),
+            (r#""{\"x\": 1}""#, br#"{"x": 1}"#),
+            (r#""a\n\t\\\xff\101\u00f6ö""#, b"a\n\t\\\xffA\xc3\xb6\xc3\xb6"),
+            (r"C:\new\dir", br"C:\new\dir"),
+            ("it's", b"it's"),
+            ("#fff", b"#fff"),
+            ("v # it's a comment", b"v"),
+            ("\"\"", b""),
+            ("-- -5", b"-5"),
+            // etcdctl refuses or truncates these.
+            ("-5", b"-5"),
+            (r"'it'\''s so'", b"it's so"),
+            (r#""C:\dir""#, br"C:\dir"),
+        ] {
+            let put = PutRequest { key: "k".into(), value: stored.into(), ..PutRequest::default() };
+            assert_eq!(request(&format!("put k {written}")), Request::RequestPut(put), "{written}");
+        }
+    }
+
+    #[test]
+    fn ranges_and_comparisons_are_written_as_in_etcdctl() {
+        for (line, end) in [
+            ("del --prefix a", "b"),
+            ("del a c", "c"),
+            ("del a --from-key", "\0"),
+            ("del a # c", ""),
+        ] {
+            let delete =
+                DeleteRangeRequest { key: "a".into(), range_end: end.into(), prev_kv: false };
+            assert_eq!(request(line), Request::RequestDeleteRange(delete), "{line}");
+        }
+        let compare = comparison(r#"val("a) \x41") = `b \n` # why"#).expect("it is valid");
+        assert_eq!(compare.key, "a) A");
+        assert_eq!(compare.target_union, Some(TargetUnion::Value(r"b \n".into())));
+    }
+
     #[test]
     fn an_error_names_the_line() {
         for line in [
@@ -204,6 +307,8 @@ mod tests {
             "size(a) = 1",
             "mod(a) ~ 1",
             "\nput a",
+            "\nput a {\"x\":\"y z\"}",
+            "\ndel a --prefx",
             "\nget 'a",
             "\n\n\nget a",
         ] {

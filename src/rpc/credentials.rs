@@ -15,22 +15,21 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
-use std::{fmt, fs, io, thread};
+use std::{fmt, io, thread};
 
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection};
 use x509_parser::extensions::GeneralName;
 use x509_parser::time::ASN1Time;
 
-use super::grpc;
 use super::peer::KeyRing;
 use super::short_chain::ShortChain;
 use super::stream::Stream;
+use super::{grpc, pem};
 use crate::runtime::TcpStream;
 
 /// The interval at which the files are read again.
@@ -256,7 +255,7 @@ impl Credentials {
 impl Files {
     fn read(settings: &TlsSettings) -> Result<Files, String> {
         let [cert, key, trusted_ca, gossip_key] = settings.files().map(|(key, path)| {
-            fs::read(path).map_err(|error| {
+            pem::read(path).map_err(|error| {
                 settings.fault(key, format!("{error}; give a file that this user can read"))
             })
         });
@@ -272,14 +271,15 @@ impl fmt::Debug for Files {
 
 impl Loaded {
     fn new(settings: &TlsSettings, files: Files) -> Result<Loaded, String> {
-        let chain = certificates(&files.cert).map_err(|error| settings.fault(CERT_FILE, error))?;
-        let key = PrivateKeyDer::from_pem_slice(&files.key).map_err(|error| {
-            settings.fault(KEY_FILE, format!("{error}; give a private key in PEM"))
-        })?;
+        let chain =
+            pem::certificates(&files.cert).map_err(|error| settings.fault(CERT_FILE, error))?;
+        let key = pem::private_key(&files.key).map_err(|error| settings.fault(KEY_FILE, error))?;
+        pem::check_pair(&files.cert, key.clone_key())
+            .map_err(|error| settings.fault(CERT_FILE, error))?;
         let in_ca = |error: &dyn Display| settings.fault(TRUSTED_CA_FILE, error);
         let mut roots = RootCertStore::empty();
-        for authority in certificates(&files.trusted_ca).map_err(|error| in_ca(&error))? {
-            roots.add(authority).map_err(|error| in_ca(&error))?;
+        for authority in pem::certificates(&files.trusted_ca).map_err(|error| in_ca(&error))? {
+            roots.add(authority).map_err(|error| in_ca(&pem::explain(&error)))?;
         }
         let roots = Arc::new(roots);
         let key_ring = KeyRing::parse(&files.gossip_key)
@@ -360,21 +360,12 @@ fn check_chain(
         .and_then(|_| as_client.verify_client_cert(first, rest, now))
         .map(drop)
         .map_err(|error| {
+let error = pem::explain(&error);
             format!(
                 "peers would refuse it: {error}; it must be signed by tls-trusted-ca-file, for servers and \
                  for clients"
             )
         })
-}
-
-/// Returns the certificates in a PEM file; at least one.
-fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    match found {
-        Ok(found) if found.is_empty() => Err("it has no certificate; give one in PEM".to_owned()),
-        Ok(found) => Ok(found),
-        Err(error) => Err(format!("{error}; give certificates in PEM")),
-    }
 }
 
 /// Returns whether a certificate has exactly this DNS name. A wildcard does not count.

@@ -8,5 +8,6 @@ pub mod credentials;
 pub mod grpc;
 pub(crate) mod lookup;
 pub mod peer;
+pub mod pem;
 mod short_chain;
 mod stream;

@@ -255,7 +255,7 @@ fn process(tls: &mut Connection, io: &mut Io<'_, '_>) -> io::Result<()> {
         rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
             io::Error::other("the other end does not use TLS")
         }
-        other => io::Error::other(other),
+        other => io::Error::other(super::pem::explain(&other)),
     })
 }
 

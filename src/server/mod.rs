@@ -40,8 +40,8 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
-pub use crate::rpc::certificates;
 pub use crate::rpc::credentials::TlsSettings;
+pub use crate::rpc::{certificates, pem};
 pub use crate::runtime::Io;
 pub use settings::{LogFormat, Settings, SettingsError};
 

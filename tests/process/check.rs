@@ -6,6 +6,7 @@ use mokv_client::Error;
 use tokio::process::Command;
 
 use crate::binary::mokv;
+use crate::cli::at;
 use crate::cluster::Cluster;
 
 /// The exit code for a member that does not serve.
@@ -35,6 +36,20 @@ async fn a_member_that_does_not_serve_is_named_though_the_others_do() {
     assert_eq!(output.status.code(), Some(UNAVAILABLE), "{errors}");
     assert!(errors.contains(&cluster.nodes[follower].rpc_addr), "{errors}");
     cluster.client().set("k", "v").await.expect("the others serve");
+}
+
+#[tokio::test]
+async fn a_value_is_overwritten_only_if_an_earlier_check_left_it() {
+    let cluster = Cluster::start(1).await;
+    let (client, addr) = (cluster.client(), &cluster.nodes[0].rpc_addr);
+    for line in ["check k", "check --key k"] {
+        client.set("k", "written through the night").await.expect("the server serves");
+        at(addr, line).await.says(1, "did not write");
+        assert_eq!(client.get("k").await.expect("it stays").value, "written through the night");
+        client.set("k", "written through old:8400").await.expect("the server serves");
+        at(addr, line).await.ok();
+        assert_eq!(client.get("k").await, Err(Error::NotFound));
+    }
 }
 
 async fn check(cluster: &Cluster) -> Output {

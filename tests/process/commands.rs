@@ -1,11 +1,10 @@
 //! Tests the commands for keys on a real server.
 
-use std::process::Stdio;
+use std::fs;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::process::Command;
+use mokv_client::etcdserverpb::RangeRequest;
 
-use crate::binary::mokv;
+use crate::cli::{self, at, command};
 use crate::cluster::Cluster;
 
 /// The exit code for a failed command.
@@ -24,6 +23,11 @@ async fn a_key_is_written_only_at_the_revision_that_was_read() {
     assert_eq!(run(&format!("set k 4 --if-revision {revision}")).await.0, Some(FAILED));
     assert_eq!(run("get k").await, (Some(0), "3".to_owned()));
     assert_eq!(run(&format!("get k --revision {revision}")).await, (Some(0), "1".to_owned()));
+    assert_eq!(run(&format!("get k --prefix --revision {revision}")).await.1, "k\t1\n");
+    assert_eq!(run(&format!("delete k --if-revision {revision}")).await.0, Some(FAILED));
+    let revision = cluster.client().get("k").await.expect("it was not removed").revision;
+    assert_eq!(run(&format!("delete k --if-revision {revision}")).await.0, Some(0));
+    assert_eq!(run("get k").await.0, Some(NOT_FOUND));
 }
 
 #[tokio::test]
@@ -38,6 +42,11 @@ async fn keys_with_a_prefix_are_listed_and_removed() {
     let (_, listed) = run("list --prefix a").await;
     let expected: String = (0..300).map(|number| format!("a{number:03}\tv\n")).collect();
     assert_eq!(listed, expected);
+    assert_eq!(run("get --prefix a").await.1, expected);
+    assert_eq!(run("get --prefix a --stale").await.1, expected);
+    assert_eq!(run("get --prefix c").await, (Some(NOT_FOUND), String::new()));
+    assert_eq!(run("list --keys-only --limit 2").await.1, "a000\na001\n");
+    assert_eq!(run("list --limit 1").await.1, "a000\tv\n");
     assert_eq!(run("delete --prefix a").await, (Some(0), "OK\n".to_owned()));
     assert_eq!(run("list").await, (Some(0), "b\tv\n".to_owned()));
     assert_eq!(run("delete b missing").await, (Some(0), "OK\nOK\n".to_owned()));
@@ -48,17 +57,8 @@ async fn keys_with_a_prefix_are_listed_and_removed() {
 async fn a_transaction_is_read_from_stdin() {
     let cluster = Cluster::start(1).await;
     let run = async |text: &str| {
-        let mut command = Command::new(mokv());
-        command.args(["txn", "--endpoints", &cluster.nodes[0].rpc_addr]);
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
-        let child = child.as_mut().expect("mokv can be started");
-        let mut stdin = child.stdin.take().expect("it is a pipe");
-        stdin.write_all(text.as_bytes()).await.expect("mokv reads it");
-        drop(stdin);
-        let mut output = String::new();
-        let mut stdout = child.stdout.take().expect("it is a pipe");
-        stdout.read_to_string(&mut output).await.expect("it prints text");
-        output
+        let mut txn = command(&format!("txn --endpoints {}", cluster.nodes[0].rpc_addr));
+        cli::run(&mut txn, text.as_bytes()).await.ok()
     };
     let create = "mod(\"k\") = \"0\"\n\nput k 'the value'\n\nget k\n";
     assert_eq!(run(create).await, "SUCCESS\nOK\n");
@@ -67,10 +67,40 @@ async fn a_transaction_is_read_from_stdin() {
     assert_eq!(run("\nget k\n").await, "SUCCESS\nk\tthe value\n");
 }
 
+#[tokio::test]
+async fn an_import_of_an_export_has_the_same_bytes() {
+    let cluster = Cluster::start(1).await;
+    let run = async |line: &str, input: &str| {
+        let mut command = command(&format!("{line} --endpoints {}", cluster.nodes[0].rpc_addr));
+        cli::run(command.current_dir(cluster.directory()), input.as_bytes()).await
+    };
+    let contents = async || {
+        let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
+        let found = cluster.client().range(all).await.expect("the server serves").kvs;
+        found.into_iter().map(|pair| (pair.key, pair.value)).collect::<Vec<_>>()
+    };
+    // The longest keys, each twice.
+    let line = |n: usize| format!("{{\"key\":\"{:04096}\",\"value\":\"{n}\"}}\n", n / 2);
+    assert_eq!(run("import", &(0..400).map(line).collect::<String>()).await.ok(), "400\n");
+    run("txn", "\nput \"\\xff\\n\" \"\\x00\\xfe\"\nput empty ''").await.ok();
+    for key in ["large-1", "large-2"] {
+        cluster.client().set(key, vec![0; 1 << 20]).await.expect("the server serves");
+    }
+    let before = contents().await;
+    assert_eq!(before[0].1, "1");
+    run("export keys.jsonl", "").await.says(0, "exported 204 keys");
+    let text = fs::read_to_string(cluster.directory().join("keys.jsonl")).expect("it was written");
+    assert!(run("export -", "").await.ok() == text);
+    run("txn", "\ndel '' --prefix").await.ok();
+    fs::write(cluster.directory().join("cut.jsonl"), &text[..text.len() - 9]).expect("writable");
+    run("import cut.jsonl", "").await.says(FAILED, "cut.jsonl: line 204");
+    assert!(contents().await.is_empty());
+    assert_eq!(run("import keys.jsonl", "").await.ok(), "204\n");
+    assert!(contents().await == before);
+}
+
 /// Runs a command. Returns its exit code and what it prints.
 async fn run(cluster: &Cluster, args: &str) -> (Option<i32>, String) {
-    let mut command = Command::new(mokv());
-    command.args(args.split(' ')).args(["--endpoints", &cluster.nodes[0].rpc_addr]);
-    let output = command.output().await.expect("mokv can be started");
-    (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned())
+    let ran = at(&cluster.nodes[0].rpc_addr, args).await;
+    (ran.code, ran.stdout)
 }

@@ -9,6 +9,8 @@
 //! | `dev`          | `mokv dev` and the commands that it proposes                            |
 //! | `config_files` | config files of the Go program form one cluster, never two              |
 //! | `check`        | `mokv check` tells a member that serves from one that does not          |
+//! | `endpoints`    | clients stay with the cluster of their endpoints; `mokv status`         |
+//! | `typed_input`  | flags, variables and files as people write them                         |
 //! | `crash`        | `kill -9` loses no acknowledged write and applies none twice            |
 //! | `chaos`        | a cluster under faults stays linearizable                               |
 //! | `pause`        | a leader that was paused serves no stale read                           |
@@ -31,11 +33,13 @@ mod bad_input;
 mod bad_start;
 mod chaos;
 mod check;
+mod cli;
 mod cluster;
 mod commands;
 mod config_files;
 mod crash;
 mod dev;
+mod endpoints;
 mod flood;
 mod forged;
 mod idle;
@@ -51,6 +55,7 @@ mod same_flags;
 mod shutdown;
 mod snapshot;
 mod tls;
+mod typed_input;
 mod wire;
 mod workload;
 

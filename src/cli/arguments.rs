@@ -1,0 +1,68 @@
+//! Accepts what clap does not: client flags before the command, and empty variables.
+
+use std::ffi::OsString;
+
+use clap::{Args, Command};
+
+use super::client::ClientArgs;
+
+/// Moves client flags behind the command: `mokv -o json get k` becomes `mokv get -o json k`.
+/// clap's global flags would also be accepted, and ignored, by commands that are no clients.
+pub(super) fn command_first(mut command: &Command, mut words: Vec<OsString>) -> Vec<OsString> {
+    let client = ClientArgs::augment_args(Command::new("client"));
+    let (mut first_flag, mut at) = (1, 1);
+    while let Some(word) = words.get(at).map(|word| word.to_string_lossy()) {
+        if let Some(count) = flag_words(&client, &word) {
+            at += count;
+        } else if let Some(inner) = command.find_subcommand(&*word) {
+            words[first_flag..=at].rotate_right(1);
+            (command, first_flag, at) = (inner, first_flag + 1, at + 1);
+        } else {
+            break;
+        }
+    }
+    words
+}
+
+/// Returns the number of words of the flag that begins with `word`, if `command` has that flag.
+fn flag_words(command: &Command, word: &str) -> Option<usize> {
+    command.get_arguments().find_map(|flag| {
+        let value = match word.strip_prefix("--") {
+            Some(long) => long
+                .strip_prefix(flag.get_long()?)
+                .filter(|it| it.is_empty() || it.starts_with('='))?,
+            None => word.strip_prefix('-')?.strip_prefix(flag.get_short()?)?,
+        };
+        Some(if value.is_empty() && flag.get_action().takes_values() { 2 } else { 1 })
+    })
+}
+
+/// Makes all commands treat an empty variable as one that is not set.
+pub(super) fn without_empty_variables(command: Command) -> Command {
+    command.mut_subcommands(without_empty_variables).mut_args(|flag| {
+        let is_empty = flag.get_env().and_then(std::env::var_os).is_some_and(|it| it.is_empty());
+        if is_empty { flag.env(None) } else { flag }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    use super::*;
+    use crate::cli::Cli;
+
+    #[test]
+    fn only_client_flags_before_the_command_are_moved() {
+        let words = |line: &str| line.split(' ').map(OsString::from).collect::<Vec<_>>();
+        for (typed, moved) in [
+            ("mokv --endpoints a:1 -ojson put get v", "mokv put --endpoints a:1 -ojson get v"),
+            ("mokv --key=k snapshot -o json save f", "mokv snapshot save --key=k -o json f"),
+            ("mokv --cacert list get k", "mokv get --cacert list k"),
+            ("mokv --node-name get", "mokv --node-name get"),
+            ("mokv --timeout", "mokv --timeout"),
+        ] {
+            assert_eq!(command_first(&Cli::command(), words(typed)), words(moved));
+        }
+    }
+}

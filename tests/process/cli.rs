@@ -1,0 +1,53 @@
+//! Runs one command of `mokv` to its end.
+
+use std::process::Stdio;
+
+use tokio::io::AsyncWriteExt;
+use tokio::process::Command;
+
+use crate::binary::mokv;
+
+/// The result of a command.
+#[derive(Debug)]
+pub(crate) struct Ran {
+    pub(crate) code: Option<i32>,
+    pub(crate) stdout: String,
+    pub(crate) stderr: String,
+}
+
+impl Ran {
+    /// Asserts that the command succeeded. Returns its output.
+    #[track_caller]
+    pub(crate) fn ok(self) -> String {
+        assert_eq!(self.code, Some(0), "{self:?}");
+        self.stdout
+    }
+
+    /// Asserts the exit code, and a part of stderr.
+    #[track_caller]
+    pub(crate) fn says(&self, code: i32, text: &str) {
+        assert!(self.code == Some(code) && self.stderr.contains(text), "no {text:?} in {self:?}");
+    }
+}
+
+/// Returns a command with the words of `line`, and without the variables of the test.
+pub(crate) fn command(line: &str) -> Command {
+    let mut command = Command::new(mokv());
+    command.args(line.split(' ')).env_clear().kill_on_drop(true);
+    command
+}
+
+/// Runs `line` with these endpoints.
+pub(crate) async fn at(endpoints: &str, line: &str) -> Ran {
+    run(command(line).args(["--endpoints", endpoints]), b"").await
+}
+
+pub(crate) async fn run(command: &mut Command, input: &[u8]) -> Ran {
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn().expect("mokv can be started");
+    child.stdin.take().expect("it is a pipe").write_all(input).await.expect("mokv reads it");
+    let output = child.wait_with_output().await.expect("mokv ends");
+    let [stdout, stderr] =
+        [output.stdout, output.stderr].map(|it| String::from_utf8_lossy(&it).into_owned());
+    Ran { code: output.status.code(), stdout, stderr }
+}

@@ -1,0 +1,92 @@
+//! Tests flags, variables and files as people write them, and the messages about their mistakes.
+
+use std::fs;
+
+use mokv::rpc::certificates::Authority;
+use mokv_client::Identity;
+
+use crate::cli::{command, run};
+use crate::cluster::Cluster;
+use crate::tls::{Files, trusting};
+
+#[tokio::test]
+async fn the_effective_settings_have_their_sources_and_a_tilde_is_home_unless_it_holds_data() {
+    let dir = tempfile::tempdir().expect("a directory");
+    fs::write(dir.path().join("x.yaml"), "\u{feff}data-dir: ~/mokv # here\r\n").expect("writable");
+    let mut config = command("config -o plain --config-file x.yaml --max-memory-bytes 2Gi");
+    config.current_dir(&dir).env("HOME", "/h").env("MOKV_DRAIN_TIMEOUT_MS", "90s");
+    let printed = run(&mut config, b"").await.ok();
+    for line in [
+        "data-dir\t/h/mokv\tx.yaml: data-dir\n",
+        "max-memory-bytes\t2147483648\t--max-memory-bytes\n",
+        "drain-timeout-ms\t1m 30s\tMOKV_DRAIN_TIMEOUT_MS\n",
+        "rpc-port\t8400\tdefault\n",
+    ] {
+        assert!(printed.contains(line), "{printed}");
+    }
+    fs::create_dir_all(dir.path().join("~/mokv")).expect("writable");
+    assert_eq!(run(&mut config, b"").await.ok(), printed);
+    fs::write(dir.path().join("~/mokv/identity"), "data").expect("writable");
+    let kept = run(&mut config, b"").await;
+    kept.says(0, "the data directory is ./~/mokv");
+    assert!(kept.stdout.contains("data-dir\t~/mokv\t"), "{kept:?}");
+}
+
+#[tokio::test]
+async fn a_server_warns_about_a_mistyped_variable_and_the_temporary_directory() {
+    let dir = tempfile::tempdir().expect("a directory");
+    // The server ends at once, because the address is not one of this machine.
+    let mut serve = command("serve --bind-addr 192.0.2.1:8401");
+    let ran = run(serve.env("TMPDIR", dir.path()).env("MOKV_DATADIR", "/d"), b"").await;
+    ran.says(1, "MOKV_DATADIR is ignored; did you mean MOKV_DATA_DIR?");
+    ran.says(1, "is temporary");
+}
+
+#[tokio::test]
+async fn flags_may_come_first_lists_may_end_in_a_comma_and_variables_may_be_empty() {
+    let cluster = Cluster::start(1).await;
+    let addr = &cluster.nodes[0].rpc_addr;
+    let mut txn = command(&format!("--endpoints {addr}, --timeout 1m30s txn"));
+    txn.envs([("MOKV_CACERT", ""), ("MOKV_CERT", ""), ("MOKV_KEY", ""), ("MOKV_ENDPOINT", "a:1")]);
+    let text = "\u{feff}# no comparison\r\n\r\nput a {\"x\":\"y\"}\r\n";
+    run(&mut txn, text.as_bytes()).await.says(0, "did you mean MOKV_ENDPOINTS?");
+    assert_eq!(cluster.client().get("a").await.expect("it was written").value, r#"{"x":"y"}"#);
+    run(&mut command("get a --endpoints ,"), b"").await.says(2, "--endpoints is empty");
+}
+
+#[tokio::test]
+async fn tls_files_may_have_marks_and_comments_and_a_failed_handshake_names_its_cause() {
+    let mut cluster = Cluster::empty();
+    let [ours, other] = ["ours", "other"].map(|name| Authority::new(name).expect("an authority"));
+    cluster.settings = Files::new(&cluster, &ours).settings() + "tls-client-cert-auth: true\n";
+    let dir = cluster.directory().join("tls");
+    for path in ["ca.crt", "tls.crt", "tls.key", "gossip.key"].map(|name| dir.join(name)) {
+        let text = fs::read_to_string(&path).expect("it was written").replace('\n', "\r\n");
+        fs::write(path, format!("\u{feff}{text}# renewed in May")).expect("writable");
+    }
+    let (cert, key) = other.sign("user", &["user"]).expect("valid names");
+    for (name, text) in [("other.crt", other.pem()), ("user.crt", cert), ("user.key", key)] {
+        fs::write(dir.join(name), text).expect("writable");
+    }
+    let (cert, key) = ours.sign("user", &["user"]).expect("valid names");
+    cluster.options.tls = Some(trusting(&[&ours]).identity(Identity::from_pem(cert, key)));
+    let cluster = cluster.grow(1).await;
+    let set = async |flags: &str| {
+        let line = format!("set k v --endpoints {} {flags}", cluster.nodes[0].rpc_addr);
+        run(command(&line).current_dir(&dir), b"").await
+    };
+    set("--cacert ca.crt --cert tls.crt --key tls.key --tls-server-name peer.mokv").await.ok();
+    set("--cacert ca.crt --cert tls.crt --key user.key").await.says(1, "another key");
+    set("--cacert tls.key").await.says(1, "tls.key: it has no certificate");
+    for (flags, cause) in [
+        ("-o plain", "requires TLS"),
+        ("--cacert other.crt", "from another CA"),
+        ("--cacert ca.crt --tls-server-name elsewhere", "lacks this host"),
+        ("--cacert ca.crt", "client certificate"),
+        ("--cacert ca.crt --cert user.crt --key user.key", "client certificate"),
+    ] {
+        let ran = set(&format!("{flags} --timeout 500ms")).await;
+        ran.says(4, "nothing was changed");
+        ran.says(4, cause);
+    }
+}
