@@ -1,8 +1,8 @@
 //! mökv: a replicated in-memory key-value store.
 //!
-//! The modules `types`, `raft`, `gossip`, `storage`, `store` and `replica` do no I/O: inputs and
-//! the time go in, actions come out. The modules `runtime`, `rpc`, `server` and `cli` do all
-//! I/O. ARCHITECTURE.md describes the layers.
+//! The modules `types`, `raft`, `gossip`, `storage`, `store`, `replica` and `service` do no I/O:
+//! inputs and the time go in, actions come out. The modules `runtime`, `rpc`, `server` and `cli` do
+//! all I/O. ARCHITECTURE.md describes the layers.
 
 pub mod cli;
 pub mod gossip;
@@ -13,6 +13,7 @@ pub mod replica;
 pub mod rpc;
 pub mod runtime;
 pub mod server;
+pub mod service;
 pub mod storage;
 pub mod store;
 mod text;

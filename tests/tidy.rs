@@ -24,17 +24,24 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("src/storage", &["storage", "types", "proto", "prng"]),
     ("src/store", &["store", "types", "proto"]),
     ("src/replica", &["replica", "store", "storage", "raft", "gossip", "types", "proto", "prng"]),
-    ("sim/src", &["replica", "store", "storage", "raft", "gossip", "types", "proto", "prng"]),
+    ("src/service", &["service", "replica", "store", "storage", "raft", "types", "proto"]),
+    (
+        "sim/src",
+        &["service", "replica", "store", "storage", "raft", "gossip", "types", "proto", "prng"],
+    ),
     ("src/runtime", &["runtime"]),
     (
         "src/rpc",
-        &["rpc", "text", "runtime", "replica", "store", "raft", "gossip", "types", "proto", "prng"],
+        &[
+            "rpc", "text", "runtime", "service", "replica", "store", "raft", "gossip", "types",
+            "proto", "prng",
+        ],
     ),
     (
         "src/server",
         &[
-            "server", "rpc", "runtime", "replica", "store", "storage", "raft", "gossip", "types",
-            "proto",
+            "server", "rpc", "runtime", "service", "replica", "store", "storage", "raft", "gossip",
+            "types", "proto",
         ],
     ),
     ("src/cli", &["cli", "text", "server"]),
@@ -49,6 +56,7 @@ const PURE: &[&str] = &[
     "src/storage",
     "src/store",
     "src/replica",
+    "src/service",
     "sim/src",
 ];
 
@@ -112,20 +120,24 @@ const BANS: &[Ban] = &[
             "src/rpc/grpc",
             "src/rpc/lookup.rs",
             "src/runtime",
-            "src/server/clients.rs",
-            "src/server/driver.rs",
             "src/server/mesh.rs",
             "src/server/metrics/endpoint.rs",
             "src/cli",
         ],
-        why: "the server runs on `runtime`; only h2's traits, channels, a semaphore, the metrics \
+        why: "the server runs on `runtime`; only h2's traits, channels, the metrics \
               endpoint and the command line use tokio",
     },
     Ban {
         names: &["prost"],
         within: &["src"],
-        except: &["src/rpc/grpc", "src/types/command.rs", "src/storage/snapshot"],
-        why: "only the log, snapshots and the gRPC server encode messages",
+        except: &["src/rpc/grpc", "src/service", "src/types/command.rs", "src/storage/snapshot"],
+        why: "only the log, snapshots, the service and gRPC encode messages",
+    },
+    Ban {
+        names: &["etcdserverpb", "proto::api", "proto::mokv", "proto::grpc"],
+        within: &["src/rpc", "src/server"],
+        except: &[],
+        why: "only the service knows the messages of a method",
     },
     Ban {
         names: &["h2"],
@@ -166,6 +178,28 @@ fn imports_point_down() {
         }
     }
     assert_none(&faults);
+}
+
+#[test]
+fn the_files_of_the_service_and_of_grpc_import_each_other_in_no_circle() {
+    for directory in ["src/service", "src/rpc/grpc"] {
+        let mut files: Vec<(String, Vec<String>)> = Vec::new();
+        for source in Source::all().iter().filter(|source| source.is_within(directory)) {
+            let name = Path::new(&source.path).file_stem().expect("a file").display().to_string();
+            let code = source.code();
+            let imports = modules_named("super::", &code).map(|(_, it)| it.to_owned());
+            files.push((name, imports.collect()));
+        }
+        assert!(files.iter().any(|(_, imports)| !imports.is_empty()));
+        // Removes the files that import only removed ones. An import through `mod.rs` remains.
+        let mut removed = BTreeSet::new();
+        while let Some(leaf) =
+            files.iter().position(|(_, imports)| imports.iter().all(|it| removed.contains(it)))
+        {
+            removed.insert(files.swap_remove(leaf).0);
+        }
+        assert!(files.is_empty(), "{directory} has a circle among: {files:?}");
+    }
 }
 
 #[test]

@@ -359,9 +359,6 @@ impl Server {
                     self.answer(request.id, result_of(&applied), turn);
                 }
             }
-            Do::NoMemory { reply, .. } => {
-                self.answer(reply.id, failed(Failure::MemoryFull), turn);
-            }
             Do::Failed(requests, failure) => {
                 requests.into_iter().for_each(|it| self.answer(it.id, failed(failure), turn));
             }

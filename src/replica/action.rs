@@ -16,7 +16,7 @@ use super::trace::Step;
 use crate::raft::StepDown;
 use crate::storage::{DiskOp, RecoveryError};
 use crate::store::{Applied, Garbage, Version};
-use crate::types::{ClusterId, Command, Configuration, Index, LogRoom, NodeId, SnapshotMeta};
+use crate::types::{ClusterId, Configuration, Index, LogRoom, NodeId, SnapshotMeta};
 
 /// One action. `R` is the driver's handle for the reply to a client.
 #[derive(Debug)]
@@ -45,13 +45,6 @@ pub enum Action<R> {
     Written(Vec<(R, Applied)>),
     /// Answer these requests with a failure.
     Failed(Vec<R>, Failure),
-    /// Answer a write with [`Failure::MemoryFull`], or request it again after a moment.
-    NoMemory {
-        /// The requester.
-        reply: R,
-        /// The write.
-        command: Command,
-    },
     /// Apply these changes to the other executors' copies of the store.
     Changed(Vec<Version>),
     /// Remove all keys from the other executors' copies of the store.
@@ -154,6 +147,10 @@ pub enum Event {
         /// The reason, in words.
         reason: String,
     },
+    /// A client asked for the removal of this member, or of this server.
+    RemovalAsked(Option<NodeId>),
+    /// That client stopped waiting before the member was removed.
+    RemovalUnfinished,
     /// A new configuration was committed.
     Configured(Configuration),
     /// This server was removed from its cluster without a pending request to leave.

@@ -68,13 +68,6 @@ impl<R> Replica<R> {
         self.memory.other_bytes = bytes.saturating_sub(self.memory_bytes());
     }
 
-    /// Returns whether a write that got [`Action::NoMemory`](super::Action::NoMemory) should be
-    /// requested again. Otherwise only deletes make room for it.
-    #[must_use]
-    pub fn keys_fit(&self) -> bool {
-        !self.alarms().memory
-    }
-
     /// Returns whether this server has no memory for new values until keys are deleted.
     pub(super) fn is_memory_exhausted(&self) -> bool {
         self.store.present_bytes() + self.reserved_bytes() > self.sixteenths(14)
@@ -97,7 +90,9 @@ impl<R> Replica<R> {
         self.used_bytes() > self.sixteenths(14)
     }
 
-    pub(super) fn is_memory_full(&self) -> bool {
+    /// Returns whether the memory is at its limit.
+    #[must_use]
+    pub fn is_memory_full(&self) -> bool {
         self.used_bytes() > self.sixteenths(16)
     }
 

@@ -26,8 +26,7 @@
 //! | `upkeep` | compacts the store, and upgrades its format |
 //! | `action`, `message`, `status`, `trace` | define actions, peer messages, the status, and the steps that the simulator checks |
 //!
-//! `R` is the driver's reply handle of a request. A replica returns it with the answer, or with
-//! a write that found no memory.
+//! `R` is the driver's reply handle of a request. A replica returns it with the answer.
 
 mod action;
 mod alarms;
@@ -526,7 +525,8 @@ impl<R> Replica<R> {
         self.actions.push_back(Action::Send { to, message });
     }
 
-    fn event(&mut self, event: Event) {
+    /// Queues an event for the log.
+    pub fn event(&mut self, event: Event) {
         self.actions.push_back(Action::Event(event));
     }
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::Replica;
-use super::action::{Action, Failure};
+use super::action::Failure;
 use super::departure::Departure;
 use super::message::{PeerMessage, Place};
 use super::room::{needed_room, needed_room_of_batch};
@@ -24,9 +24,6 @@ impl<R> Replica<R> {
         let is_known = self.upkeep.is_founding || is_known_in(self.store.format(), &command);
         let is_old = || (!is_known).then_some(Failure::NotUpgraded);
         match self.refuses_write(|| needed_room(&self.store, &command), now_ms).or_else(is_old) {
-            Some(Failure::MemoryFull) => {
-                self.actions.push_back(Action::NoMemory { reply, command });
-            }
             Some(failure) => self.fail_all(vec![reply], failure),
             None => self.writes.push(Waiter::Local(reply), &command, now_ms),
         }

@@ -25,7 +25,7 @@ use std::sync::Once;
 pub(crate) use file::File;
 pub use net::{TcpListener, TcpStream, UdpSocket};
 pub use task::Timer;
-pub(crate) use task::{Priority, Task, spawn, spawn_at, unblock, yield_if_needed};
+pub(crate) use task::{Priority, Task, spawn, spawn_at, unblock, yield_if_needed, yield_to_io};
 pub(crate) use uring::probe as probe_uring;
 
 /// Threads per executor for blocking calls. With several, the sync of a snapshot does not delay a

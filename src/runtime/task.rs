@@ -78,6 +78,15 @@ pub(crate) async fn yield_if_needed() {
     }
 }
 
+/// Lets other tasks run, including those whose I/O has completed meanwhile.
+pub(crate) async fn yield_to_io() {
+    match epoll::is_current() {
+        true => yield_now().await,
+        // glommio looks for I/O only when no task can run, or after many milliseconds.
+        false => Timer::new(Duration::from_micros(20)).await,
+    }
+}
+
 impl<T> Task<T> {
     /// Lets the task run on without this handle.
     pub(crate) fn detach(self) {

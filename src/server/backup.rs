@@ -6,132 +6,32 @@
 //!   data directory of a stopped member ──────┘                        the only member of a new cluster
 //! ```
 //!
-//! The file is a snapshot as members write it to their disks (`storage/snapshot`), and then its
-//! SHA-256, as `etcdctl snapshot save` expects.
+//! `service/backup.rs` defines the file.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
-use std::net::IpAddr;
 use std::path::Path;
-use std::rc::Rc;
-use std::time::Duration;
 
 use bytes::Bytes;
-use futures_lite::future::or;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use serde::Serialize;
 
-use super::clients::{Caller, too_many_reads};
 use super::disk::{DataDir, StdDisk};
-use super::driver::Driver;
 use super::startup::random_u64;
 use super::{ServeError, Settings, cannot_open, preflight, runtime_failed};
-use crate::proto::etcdserverpb::SnapshotResponse;
-use crate::rpc::grpc::{BackupChunk, Code, Reply, Status, stream_channel};
-use crate::runtime::{self, Timer};
+use crate::runtime;
+use crate::service::BackupEncoder;
 use crate::storage::{
     BLOCK_BYTES, Disk, FileName, Identity, SEGMENT_BYTES, SnapshotDecoder, SnapshotEncoder,
     SnapshotPart, SnapshotSource, Storage,
 };
-use crate::store::{Reader, Store, Version, messages};
+use crate::store::{Reader, Store};
 use crate::types::{ClusterId, Configuration, Entry, Index, Member, NodeId, SnapshotMeta, Term};
 
-/// A client that takes nothing for this time gets no more of the backup. The view of the store keeps
-/// memory from being freed.
-const MAX_STALL: Duration = Duration::from_secs(30);
-/// The pause before the next try to open a view of the store.
-const BUSY_PAUSE: Duration = Duration::from_millis(100);
 /// The number of bytes that are read from a file at once.
 const PIECE_BYTES: u64 = 1 << 20;
 /// The payload of one page of a view.
 const PAGE_BYTES: usize = 1 << 20;
-
-impl Driver {
-    /// Sends the store as a file. Works without a leader, so that the data of a lost cluster can be
-    /// saved.
-    pub(super) fn send_backup(self: &Rc<Self>, client: IpAddr, caller: Caller) {
-        let Some(place) = self.place(client) else { return self.answer(caller, too_many_reads()) };
-        let (sender, receiver) = stream_channel::<BackupChunk>();
-        self.answer(caller, Reply::Backup(receiver));
-        let driver = Rc::clone(self);
-        self.spawn(async move {
-            let send = async |chunk| {
-                let sent = async { sender.send(chunk).await.is_ok() };
-                let stalled = async {
-                    Timer::new(MAX_STALL).await;
-                    false
-                };
-                or(sent, stalled).await
-            };
-            if !driver.send_pages(&send).await {
-                let why = "too much was overwritten during the backup for the member's memory, or the \
-                           client was too slow; try again, or raise max-memory-bytes";
-                send(Err(Status::not_done(Code::Unavailable, "BACKUP_ENDED", why))).await;
-            }
-            drop(place);
-        });
-    }
-
-    /// Passes the file to `send` in chunks. Returns false if it is incomplete.
-    async fn send_pages(&self, send: &impl AsyncFn(BackupChunk) -> bool) -> bool {
-        let (mut view, mut file) = loop {
-            let opened = self.replica.borrow_mut().open_snapshot(Reader::Backup);
-            if let Some((view, snapshot)) = opened {
-                break (view, Encoder::new(snapshot));
-            }
-            // A large delete takes seconds. An empty message shows the client that it is served.
-            if !send(Ok(SnapshotResponse::default())).await {
-                return false;
-            }
-            Timer::new(BUSY_PAUSE).await;
-        };
-        let header = self.replica().header();
-        let mut left = self.replica().store().payload_bytes() as u64;
-        let mut send_bytes = async |blob: Bytes| {
-            left = left.saturating_sub(blob.len() as u64);
-            send(Ok(SnapshotResponse { header: Some(header), remaining_bytes: left, blob })).await
-        };
-        let mut is_taken = true;
-        let is_whole = self
-            .read_pages(&mut view, async |versions| {
-                for piece in file.push(&versions) {
-                    is_taken = is_taken && send_bytes(piece).await;
-                }
-                is_taken
-            })
-            .await;
-        let [end, digest] = file.finish();
-        is_whole && is_taken && send_bytes(end).await && send_bytes(digest).await
-    }
-}
-
-/// Encodes a backup.
-struct Encoder {
-    snapshot: SnapshotEncoder,
-    digest: Context,
-}
-
-impl Encoder {
-    fn new(snapshot: SnapshotEncoder) -> Encoder {
-        Encoder { snapshot, digest: Context::new(&SHA256) }
-    }
-
-    /// Adds versions. Returns the next pieces of the file.
-    fn push(&mut self, versions: &[Version]) -> Vec<Bytes> {
-        let messages = messages(versions, true);
-        let pieces: Vec<Bytes> =
-            messages.iter().filter_map(|message| self.snapshot.push(message)).collect();
-        pieces.iter().for_each(|piece| self.digest.update(piece));
-        pieces
-    }
-
-    /// Returns the last piece of the snapshot, and the SHA-256.
-    fn finish(mut self) -> [Bytes; 2] {
-        let end = self.snapshot.finish();
-        self.digest.update(&end);
-        [end, Bytes::copy_from_slice(self.digest.finish().as_ref())]
-    }
-}
 
 /// A backup that is read from a file, and verified.
 pub struct Backup {
@@ -261,7 +161,7 @@ pub fn copy_stopped(data_dir: &Path, out: &mut impl Write) -> Result<(), ServeEr
         meta.index = entry.index();
     }
     meta.revision = store.revision();
-    let mut file = Encoder::new(SnapshotEncoder::new(cluster, &meta, store.history_start()));
+    let mut file = BackupEncoder::new(SnapshotEncoder::new(cluster, &meta, store.history_start()));
     let mut view = store.open_snapshot(Reader::Server);
     loop {
         let page = store.next_page(&mut view, PAGE_BYTES).expect("the view is open");

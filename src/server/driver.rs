@@ -1,19 +1,16 @@
-//! Runs the replica: passes inputs to it and executes its actions.
+//! Runs the service and its replica: passes inputs to them and executes their actions.
 
 use std::cell::{Cell, OnceCell, Ref, RefCell};
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::rc::Rc;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_lite::future::{or, yield_now};
-use tokio::sync::Semaphore;
 
-use super::clients::{Call, MAX_ENCODING_BYTES, MAX_LARGE_READS, MAX_WAITING_BYTES};
 use super::disk::{DataDir, may_retry};
 use super::executor::Common;
 use super::memory::Resident;
@@ -22,13 +19,14 @@ use super::shared::Phase;
 use super::startup::Startup;
 use super::{ServeError, cannot_open, event_log, fail_stop};
 use crate::replica::{Action, DiskQueue, FileRead, Replica, Seeds, Status};
-use crate::rpc::grpc::Resource;
+use crate::rpc::grpc::Router;
 use crate::rpc::lookup;
 use crate::rpc::peer::{PeerConfig, PeerEvents, PeerTransport};
 use crate::runtime::wait::Signal;
 use crate::runtime::{self, Timer};
+use crate::service::{self, CallId, Service};
 use crate::storage::DiskOp;
-use crate::store::{Garbage, MAX_TXN_VISITS};
+use crate::store::Garbage;
 use crate::types::{ClusterId, Format, NodeId};
 
 /// The longest time for which garbage is freed without a pause.
@@ -48,26 +46,17 @@ const VERIFY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The replica, and everything that executes its actions.
 pub(super) struct Driver {
-    pub(super) replica: RefCell<Replica<Call>>,
+    pub(super) service: RefCell<Service>,
     /// The zero of the replica's clock.
     started: Instant,
     /// Raised when the replica has new inputs.
-    has_input: Signal,
+    pub(super) has_input: Signal,
+    /// Raised when a call is ready for its turn.
+    pub(super) has_work: Signal,
+    pub(super) router: Router,
     disk: DataDir,
     resident: Resident,
     warned_full_at: Cell<Option<Instant>>,
-    /// Clients of other executors that wait for the removal of a member.
-    pub(super) awaited: RefCell<BTreeSet<(usize, u64)>>,
-    /// Places for large reads.
-    pub(super) large_reads: Rc<Resource>,
-    /// The memory that is left for encoding their responses.
-    pub(super) encoding_bytes: Semaphore,
-    /// The size of the writes that may still wait for memory.
-    pub(super) waiting_bytes: Arc<Semaphore>,
-    /// The keys that transactions may visit until one in flight is answered.
-    pub(super) visits: Arc<Semaphore>,
-    /// The number of removals that clients wait for.
-    pub(super) removals: Cell<usize>,
     /// Set once, before the replica sends a message.
     transport: OnceCell<PeerTransport>,
     pub(super) common: Common,
@@ -91,19 +80,19 @@ impl Driver {
     ) -> Result<Rc<Driver>, ServeError> {
         let disk = DataDir::open(&plan.data_dir).map_err(cannot_open)?;
         let addr = plan.config.gossip.identity.addr;
+        let replica = Replica::new(plan.config, plan.storage, plan.recovered, 0);
+        let has_tls = common.credentials.is_some();
+        let config =
+            service::Config { limits: common.limits, executors: mesh.executors(), has_tls };
         let mut driver = Driver {
-            replica: RefCell::new(Replica::new(plan.config, plan.storage, plan.recovered, 0)),
+            service: RefCell::new(Service::new(replica, config)),
+            has_work: Signal::default(),
+            router: Router::new(mesh.local),
             started: Instant::now(),
             has_input: Signal::default(),
             disk,
             resident: Resident::open(),
             warned_full_at: Cell::new(None),
-            awaited: RefCell::default(),
-            large_reads: Resource::new(MAX_LARGE_READS),
-            encoding_bytes: Semaphore::new(MAX_ENCODING_BYTES),
-            waiting_bytes: Arc::new(Semaphore::new(MAX_WAITING_BYTES)),
-            visits: Arc::new(Semaphore::new(MAX_TXN_VISITS)),
-            removals: Cell::new(0),
             transport: OnceCell::new(),
             common: common.clone(),
             mesh: Rc::clone(mesh),
@@ -129,7 +118,7 @@ impl Driver {
     /// Loads the store from the disk, then opens the peer links.
     pub(super) async fn recover(self: &Rc<Self>, bind: SocketAddr) -> Result<(), ServeError> {
         while self.replica().is_loading() {
-            self.resident.report(&mut self.replica.borrow_mut(), self.now_ms());
+            self.resident.report(&mut self.service.borrow_mut().replica, self.now_ms());
             self.execute_actions();
             self.mesh.has_room().await;
             self.has_input.wait().await;
@@ -159,11 +148,7 @@ impl Driver {
             } else {
                 self.wait().await;
             }
-            let now_ms = self.now_ms();
-            let mut replica = self.replica.borrow_mut();
-            if now_ms >= replica.next_deadline_ms() {
-                replica.tick(now_ms);
-            }
+            self.service.borrow_mut().tick(self.now_ms());
         }
     }
 
@@ -180,7 +165,7 @@ impl Driver {
 
     /// Waits for an input or the replica's next deadline.
     async fn wait(&self) {
-        let deadline_ms = self.replica().next_deadline_ms();
+        let deadline_ms = self.service.borrow().next_deadline_ms();
         let wait_ms = deadline_ms.saturating_sub(self.now_ms());
         if wait_ms == 0 {
             // A timer that is due would let no other task run.
@@ -189,23 +174,23 @@ impl Driver {
         or(self.has_input.wait(), Timer::new(Duration::from_millis(wait_ms))).await;
     }
 
-    /// Hands leadership over and waits until all requests are answered.
-    pub(super) async fn drain(&self) {
+    /// Stops the replica, and waits until it has no requests and does not lead.
+    pub(super) async fn stop(&self) {
         self.tell(Replica::stop);
-        while !self.replica().is_drained() || self.removals.get() > 0 {
+        while !self.replica().is_drained() {
             Timer::new(DRAIN_INTERVAL).await;
         }
     }
 
     /// Passes an input to the replica, which processes it before this turn of the executor ends.
-    pub(super) fn tell<T>(&self, input: impl FnOnce(&mut Replica<Call>, u64) -> T) -> T {
-        let result = input(&mut self.replica.borrow_mut(), self.now_ms());
+    pub(super) fn tell<T>(&self, input: impl FnOnce(&mut Replica<CallId>, u64) -> T) -> T {
+        let result = input(&mut self.service.borrow_mut().replica, self.now_ms());
         self.has_input.raise();
         result
     }
 
-    pub(super) fn replica(&self) -> Ref<'_, Replica<Call>> {
-        self.replica.borrow()
+    pub(super) fn replica(&self) -> Ref<'_, Replica<CallId>> {
+        Ref::map(self.service.borrow(), |service| &service.replica)
     }
 
     pub(super) fn now_ms(&self) -> u64 {
@@ -215,25 +200,27 @@ impl Driver {
 
     /// Advances the replica and executes its actions. Returns whether it has more to do.
     fn advance(self: &Rc<Self>) -> bool {
-        self.resident.report(&mut self.replica.borrow_mut(), self.now_ms());
-        let has_more = self.replica.borrow_mut().advance(self.now_ms());
+        self.resident.report(&mut self.service.borrow_mut().replica, self.now_ms());
+        let has_more = self.service.borrow_mut().replica.advance(self.now_ms());
         self.execute_actions();
-        let replica = self.replica();
-        self.common.shared.serving.store(replica.is_serving(), Ordering::Relaxed);
-        self.mesh.set_caught_up(replica.has_caught_up());
+        self.execute_service_actions();
+        let service = self.service.borrow();
+        self.common.shared.serving.store(service.is_ready(), Ordering::Relaxed);
+        self.mesh.set_caught_up(service.replica.has_caught_up());
         has_more
     }
 
     fn execute_actions(self: &Rc<Self>) {
         loop {
-            let action = self.replica.borrow_mut().poll();
+            let action = self.service.borrow_mut().replica.poll();
             let Some(action) = action else { return };
             self.common.metrics.count(&action);
             self.execute(action);
         }
     }
 
-    fn execute(self: &Rc<Self>, action: Action<Call>) {
+    fn execute(self: &Rc<Self>, action: Action<CallId>) {
+        let service = || self.service.borrow_mut();
         match action {
             Action::Send { to, message } => {
                 // If the queue is full, the message is lost. Raft sends it again.
@@ -241,12 +228,14 @@ impl Driver {
             }
             Action::Write { queue, op } => self.write(queue, op),
             Action::Read(read) => self.read(read),
-            Action::Serve(calls) => calls.into_iter().for_each(|call| self.serve(call)),
-            Action::Written(calls) => self.answer_writes(calls),
-            Action::Failed(calls, failure) => self.answer_failed(calls, failure),
-            Action::NoMemory { reply, command } => self.write_later(reply, command),
+            Action::Serve(calls) => service().serve(calls, self.now_ms()),
+            Action::Written(calls) => service().written(calls, self.now_ms()),
+            Action::Failed(calls, failure) => service().failed(calls, failure, self.now_ms()),
             Action::Changed(changes) => self.mesh.publish(changes),
-            Action::Cleared => self.mesh.send_others(|| Message::Clear),
+            Action::Cleared => {
+                self.mesh.set_caught_up(false);
+                self.mesh.send_others(|| Message::Clear);
+            }
             Action::Free(garbage) => free(garbage),
             Action::SendPacket { to, bytes } => self.transport().send_packet(to, bytes),
             Action::PushPull { to, bytes } => self.transport().push_pull(to, bytes),

@@ -65,6 +65,8 @@ pub(super) fn record(event: &Event) {
         Event::SnapshotRejected(rejection) => {
             warn!(%rejection, "dropped a snapshot from the leader; it starts over");
         }
+        Event::RemovalAsked(member) => info!(?member, "asking for the removal of a member"),
+        Event::RemovalUnfinished => info!("removal not finished in time; it may still complete"),
         Event::DamagedSnapshot(error) => warn!(error, "a received snapshot is damaged"),
         Event::Alarms { alarms, max_memory_bytes } => record_alarms(*alarms, *max_memory_bytes),
         Event::LogRoom(LogRoom::Enough) => info!("the disk has room for the log again"),

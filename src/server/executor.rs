@@ -13,6 +13,7 @@ use super::{ServeError, cannot_listen};
 use crate::rpc::credentials::Credentials;
 use crate::rpc::grpc::{self, Backend};
 use crate::runtime::{self, Priority, TcpListener, Timer, wait};
+use crate::service::Limits;
 
 /// The context of every executor.
 #[derive(Clone)]
@@ -20,8 +21,7 @@ pub(super) struct Common {
     pub(super) shared: Arc<Shared>,
     pub(super) metrics: Arc<Metrics>,
     pub(super) rpc_addr: SocketAddr,
-    /// The most connections of clients on one executor.
-    pub(super) max_connections: usize,
+    pub(super) limits: Limits,
     /// `None` for plaintext.
     pub(super) credentials: Option<Arc<Credentials>>,
     /// Seeds the hash of the keys. It is secret, so that clients cannot cause collisions.
@@ -35,6 +35,7 @@ pub(super) async fn run_replica(driver: Rc<Driver>) -> Result<(), ServeError> {
     runtime::spawn(Rc::clone(&driver).run()).detach();
     runtime::spawn(Rc::clone(&driver).guard_files()).detach();
     common.shared.enter(Phase::Running);
+    runtime::spawn_at(Priority::Clients, Rc::clone(&driver).work()).detach();
     runtime::spawn(drain_on_stop(Rc::clone(&driver))).detach();
     let publisher = Rc::clone(&driver);
     let publish = move || {
@@ -46,6 +47,9 @@ pub(super) async fn run_replica(driver: Rc<Driver>) -> Result<(), ServeError> {
     // The other executors need the replica to answer their calls.
     while common.shared.shards.load(Ordering::Acquire) > 0 {
         Timer::new(POLL_INTERVAL).await;
+    }
+    if wait::within(common.drain_timeout, driver.stop()).await.is_none() {
+        tracing::warn!("drain timeout: some requests were not answered");
     }
     driver.transport().shutdown().await;
     Ok(())
@@ -64,22 +68,19 @@ pub(super) async fn serve_clients(
     let publisher = Rc::clone(&tally);
     runtime::spawn(every(PUBLISH_INTERVAL, move || publisher.publish())).detach();
     let shared = Arc::clone(&common.shared);
-    let closing = async move { shared.reaches(Phase::Closing).await };
-    let limits = grpc::Limits { max_connections: common.max_connections, ..Default::default() };
+    let closing = async move { shared.reaches(Phase::Draining).await };
     let credentials = common.credentials.clone();
-    let serving = grpc::serve(listener, Rc::clone(backend), tally, credentials, limits, closing);
+    let serving =
+        grpc::serve(listener, Rc::clone(backend), tally, credentials, common.limits, closing);
     runtime::spawn_at(priority, serving).await;
     Ok(())
 }
 
-/// Drains the replica after a signal or the removal of this server, then closes the server.
+/// Hands leadership over after a signal or the removal of this server.
 async fn drain_on_stop(driver: Rc<Driver>) {
-    let Common { shared, drain_timeout, .. } = &driver.common;
-    shared.reaches(Phase::Draining).await;
-    if wait::within(*drain_timeout, driver.drain()).await.is_none() {
-        tracing::warn!("drain timeout: some requests were not answered");
-    }
-    shared.enter(Phase::Closing);
+    driver.common.shared.reaches(Phase::Draining).await;
+    driver.service.borrow_mut().drain(driver.now_ms());
+    driver.has_input.raise();
 }
 
 async fn every(interval: Duration, act: impl Fn()) {

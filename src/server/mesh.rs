@@ -6,19 +6,14 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 
-use crate::rpc::grpc::{Reply, Request};
 use crate::runtime::wait::Signal;
 use crate::runtime::{self, Timer};
+use crate::service::{CallId, Head, Input, Output, Request, Shard};
 use crate::store::Version;
-use crate::types::Slot;
-
-/// The executor that runs the replica, the disk and the peer links.
-pub(super) const REPLICA_EXECUTOR: usize = 0;
 
 /// The most batches on their way from all executors to one.
 const MAX_BATCHES: usize = 1 << 10;
@@ -27,22 +22,20 @@ const MAX_WAITING: usize = 64 << 10;
 /// The pause between two checks whether they are fewer.
 const ROOM_INTERVAL: Duration = Duration::from_millis(1);
 
-/// A message between executors. Each executor numbers its own requests.
+/// A message between executors.
 pub(super) enum Message {
-    /// A request for the replica, and the last moment for the reply.
-    Request { request: Request, executor: usize, call: u64, answer_by: Option<Instant> },
-    /// A read from the receiver's part of the store.
-    Get { key: Bytes, executor: usize, call: u64, is_stale: bool },
-    /// The reply to a request of the receiver.
-    Answer { call: u64, reply: Reply },
+    /// An event of a call, for the service.
+    Input(CallId, Input),
+    /// An event of a call, for the executor of its connection.
+    Output(CallId, Output),
+    /// A read for the receiver's shard, or one that a shard returns to the service.
+    Read(CallId, Head, Request),
     /// A change to the receiver's part of the store.
     Change(Version),
     /// The receiver's part of the store is empty now.
     Clear,
     /// True if the receiver's part of the store may answer stale reads.
     CaughtUp(bool),
-    /// The client of a request for a removal no longer waits.
-    Abandoned { executor: usize, call: u64 },
 }
 
 /// The ends of the channels that one executor has: to all executors, and from them.
@@ -82,11 +75,6 @@ impl Mesh {
         self.batches.len()
     }
 
-    /// Returns the executor whose part of the store contains `key`.
-    pub(super) fn owner(&self, key: &[u8]) -> usize {
-        usize::from(Slot::of(key).0) % self.executors()
-    }
-
     /// Sends a message to another executor.
     pub(super) fn send(&self, to: usize, message: Message) {
         assert!(to != self.local, "an executor sends nothing to itself");
@@ -104,7 +92,7 @@ impl Mesh {
     /// Sends changes of the replica's store to the executors that have copies of those parts.
     pub(super) fn publish(&self, changes: Vec<Version>) {
         for change in changes {
-            let owner = self.owner(change.key());
+            let owner = Shard::owner(change.key(), self.executors());
             if owner != self.local {
                 self.send(owner, Message::Change(change));
             }

@@ -3,15 +3,15 @@
 //! ```text
 //!  executor 0                                      executor 1 ..., with --shards
 //!  +-----------------------------------------+     +------------------------------+
-//!  | driver    replica <-> disk, peer links  | <-> | shards   a part of the keys  |
-//!  | clients   gRPC connections              |     |          gRPC connections    |
+//!  | driver    service <-> disk, peer links  | <-> | shards   a part of the keys  |
+//!  | calls     gRPC connections              |     |          gRPC connections    |
 //!  +-----------------------------------------+     +------------------------------+
 //! ```
 //!
 //! By default there is one executor, and no request crosses cores.
 
 pub mod backup;
-mod clients;
+mod calls;
 mod decommission;
 mod disk;
 mod driver;
@@ -47,12 +47,13 @@ pub use settings::{LogFormat, Settings, SettingsError};
 
 use crate::rpc::credentials::Credentials;
 use crate::runtime::{self, Priority};
+use crate::service::{Limits, SERVICE_EXECUTOR};
 use driver::Driver;
 use executor::Common;
-use mesh::{Channels, Mesh, REPLICA_EXECUTOR};
+use mesh::{Channels, Mesh};
 use metrics::Metrics;
 use preflight::Outcome;
-use shards::Shard;
+use shards::ShardDriver;
 use shared::{Phase, Shared};
 use startup::Startup;
 
@@ -110,7 +111,10 @@ pub fn run(settings: Settings) -> Result<(), ServeError> {
         shared: Arc::clone(&shared),
         metrics,
         rpc_addr,
-        max_connections: open_files::max_connections(executors),
+        limits: Limits {
+            max_connections: open_files::max_connections(executors),
+            ..Limits::new(plan.config.max_memory_bytes, executors)
+        },
         credentials,
         hash_seed: startup::random_u64(),
         drain_timeout: Duration::from_millis(settings.drain_timeout_ms),
@@ -154,7 +158,7 @@ fn run_executors(
     let mut plan = Some(plan);
     let (ended, results) = mpsc::channel();
     for (executor, channels) in mesh::channels(executors).into_iter().enumerate() {
-        let plan = plan.take_if(|_| executor == REPLICA_EXECUTOR);
+        let plan = plan.take_if(|_| executor == SERVICE_EXECUTOR);
         let (common, ended) = (common.clone(), ended.clone());
         let main = async move || {
             if is_pinned && let Err(error) = machine::pin(executor, executors) {
@@ -163,7 +167,7 @@ fn run_executors(
             let shared = Arc::clone(&common.shared);
             let result = run_executor(Mesh::new(executor, executors), channels, common, plan).await;
             // If one executor ends, the others must end too.
-            shared.enter(Phase::Closing);
+            shared.enter(Phase::Draining);
             result
         };
         let thread = thread::Builder::new().name(format!("mokv-{executor}"));
@@ -192,7 +196,7 @@ async fn run_executor(
         driver.recover(bind).await?;
         return executor::run_replica(driver).await;
     }
-    let shard = Shard::new(&mesh, &common.shared, common.hash_seed);
+    let shard = ShardDriver::new(&mesh, common.limits, common.hash_seed);
     let receiver = Rc::clone(&shard);
     mesh.connect(channels, move |message| receiver.receive(message));
     // The store is loaded from the disk first, unless the server stops before.

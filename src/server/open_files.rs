@@ -2,7 +2,7 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::rpc::grpc::Limits;
+use crate::service::Limits;
 
 /// The descriptors for the disk, the peers, the metrics and the executors.
 const RESERVED: u64 = 512;

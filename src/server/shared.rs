@@ -4,8 +4,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::rpc::grpc::HealthService;
 use crate::runtime::Timer;
+use crate::service::Probe;
 
 /// The interval at which an executor polls this state.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -20,10 +20,8 @@ pub(super) enum Phase {
     Loading,
     /// The server serves requests.
     Running,
-    /// The server hands leadership over and answers the open calls.
+    /// The server hands leadership over, sends its clients away, and answers the open calls.
     Draining,
-    /// The server closes its connections.
-    Closing,
 }
 
 /// State that all executors share. Any thread may advance the phase.
@@ -70,15 +68,9 @@ impl Shared {
     }
 
     /// Returns whether a health service is serving: never while the replica's executor hangs.
-    pub(super) fn health(&self, service: HealthService) -> bool {
+    pub(super) fn health(&self, probe: Probe) -> bool {
         let seen = *self.seen_running.lock().expect("no code panics while it holds this lock");
         let is_running = seen.is_some_and(|seen| seen.elapsed() < MAX_UNRESPONSIVE);
-        is_running
-            && match service {
-                HealthService::Liveness | HealthService::Startup => true,
-                HealthService::Overall | HealthService::Readiness => {
-                    self.serving.load(Ordering::Relaxed)
-                }
-            }
+        is_running && (probe == Probe::Running || self.serving.load(Ordering::Relaxed))
     }
 }

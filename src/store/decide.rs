@@ -22,7 +22,7 @@ use crate::types::Format;
 /// The most keys that a transaction may read. They are read without a pause.
 pub const MAX_TXN_VISITS: usize = 1 << 16;
 /// Reading or copying this many bytes counts as visiting a key.
-pub(super) const VISIT_BYTES: usize = 512;
+pub const VISIT_BYTES: usize = 512;
 
 /// The bytes of a transaction's operations, at most.
 #[derive(Default)]

@@ -38,7 +38,7 @@ use strum::IntoStaticStr;
 use thiserror::Error;
 
 pub use check::{check_range, check_txn, is_known_in};
-pub use decide::MAX_TXN_VISITS;
+pub use decide::{MAX_TXN_VISITS, VISIT_BYTES};
 pub use range::Reading;
 pub use table::{Keyed, Table};
 pub use txn::{has_puts, is_read_only};
@@ -48,7 +48,6 @@ pub use view::{Page, Reader, View};
 use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
 use crate::proto::mvccpb::KeyValue;
 use crate::types::{Command, Format, HistoryStart, MAX_KEY_BYTES, Revision};
-use decide::VISIT_BYTES;
 use history::Older;
 use memory::Sizes;
 use order::Order;

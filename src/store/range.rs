@@ -2,7 +2,7 @@
 //! sorting, then the limit.
 //!
 //! A large range is read in steps ([`Store::read_on`]), and so is its response
-//! ([`Reading::next_part`]), so that the executor does other work in between.
+//! ([`Reading::take`]), so that the executor does other work in between.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeSet, VecDeque};
@@ -36,8 +36,6 @@ pub struct Reading {
     count: usize,
     /// There are more than the limit.
     more: bool,
-    /// The response is complete.
-    is_answered: bool,
     /// Keeps the versions while the read pauses.
     pin: Option<u64>,
 }
@@ -269,7 +267,6 @@ impl Reading {
             found: Found { most, ..Found::default() },
             count: 0,
             more: false,
-            is_answered: false,
             pin: None,
             request,
         }
@@ -277,7 +274,8 @@ impl Reading {
 
     /// Returns the response. All keys have been visited.
     pub fn response(&mut self) -> RangeResponse {
-        self.next_part(usize::MAX).expect("the response was not taken")
+        let kvs = messages(&self.take(usize::MAX), !self.request.keys_only);
+        RangeResponse { kvs, ..self.summary(ResponseHeader::default()) }
     }
 
     /// Returns the size that its encoded response has at most.
@@ -286,20 +284,17 @@ impl Reading {
         self.found.encoded_bytes + MAX_NUMBERS_BYTES
     }
 
-    /// Returns the next part of the response, which ends when it needs `max_bytes`, or `None` after the
-    /// last one. The encoded parts in a row are the encoded response.
-    pub fn next_part(&mut self, max_bytes: usize) -> Option<RangeResponse> {
-        if self.is_answered {
-            return None;
-        }
-        let kvs = messages(&self.found.take(max_bytes, &self.request), !self.request.keys_only);
-        if self.found.len() > 0 {
-            return Some(RangeResponse { kvs, ..RangeResponse::default() });
-        }
-        self.is_answered = true;
-        let revision = self.begun_at.0.cast_signed();
-        let header = Some(ResponseHeader { revision, ..ResponseHeader::default() });
-        Some(RangeResponse { header, kvs, more: self.more, count: self.count as i64 })
+    /// Takes the next versions of the response, until they need `max_bytes`. None are left after
+    /// the last one.
+    pub fn take(&mut self, max_bytes: usize) -> Vec<Version> {
+        self.found.take(max_bytes, &self.request)
+    }
+
+    /// Returns the response without its keys. `header` gets the revision of the read.
+    #[must_use]
+    pub fn summary(&self, header: ResponseHeader) -> RangeResponse {
+        let header = Some(ResponseHeader { revision: self.begun_at.0.cast_signed(), ..header });
+        RangeResponse { header, kvs: Vec::new(), more: self.more, count: self.count as i64 }
     }
 
     fn finish(&mut self) {

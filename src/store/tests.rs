@@ -251,12 +251,12 @@ fn a_response_is_the_same_in_parts_and_with_a_limit_only_the_first_keys_are_kept
             assert!(limit == 0 || reading.max_encoded_bytes() < 2_000, "it keeps few keys");
         }
         let max_bytes = reading.max_encoded_bytes();
-        let mut encoded = Vec::new();
-        while let Some(part) = reading.next_part(keys.saturating_mul(100)) {
-            part.encode(&mut encoded).expect("a vector grows");
+        let mut response = reading.summary(Default::default());
+        while let part @ [_, ..] = &reading.take(keys.saturating_mul(100))[..] {
+            response.kvs.extend(messages(part, true));
         }
-        assert!(encoded.len() <= max_bytes);
-        RangeResponse::decode(&encoded[..]).expect("the parts are a response")
+        assert!(response.encoded_len() <= max_bytes);
+        response
     };
     for limit in [0, 3] {
         for order in [SortOrder::None, SortOrder::Descend] {

@@ -21,6 +21,8 @@ pub(super) fn event_line(event: &Event) -> String {
         | Event::SnapshotAbandoned(_)
         | Event::SnapshotInstalled(_)
         | Event::SnapshotRejected(_)
+        | Event::RemovalAsked(_)
+        | Event::RemovalUnfinished
         | Event::DamagedSnapshot(_)
         | Event::LogRoom(_)
         | Event::NameTaken { .. } => format!("{event:?}"),

@@ -1,104 +1,166 @@
-//! Makes the `:authority` of clients that were given several addresses acceptable to `h2`.
+//! Replaces the `:authority` of requests before `h2` reads it.
 //!
-//! gRPC's C core (Python, C++, Ruby, PHP) sends the whole list of a channel to
-//! `ipv4:10.0.0.1:8400,10.0.0.2:8400` as `:authority`. `h2` resets each stream whose authority is
-//! not a single host, and has no setting for it. This server ignores the authority, so the filter
-//! replaces the bytes from the first comma on before `h2` reads them. Lengths stay the same, so
-//! frames and the HPACK state stay valid.
+//! `h2` resets each stream whose authority is not a single host, and has no setting for it. gRPC's C
+//! core sends a list such as `10.0.0.1:8400,10.0.0.2:8400`, and etcd's Go client 3.5.0 sends
+//! `#initially=[http://10.0.0.1:8400]`. This server ignores the authority, so the filter overwrites
+//! each with a valid one.
 //!
-//! ```text
-//!  HEADERS frame:  length (3)  type = 1  flags (1)  stream (4)  field block
-//!  field block:    ...  0x40 0x0a ":authority"  length  "10.0.0.1:8400,10.0.0.2:8400"  ...
-//! ```
-//!
-//! The C core sends this field as a literal with a literal name, without Huffman coding. No other
-//! literal can contain the pattern, because no valid field contains the line feed 0x0a.
+//! The filter follows the fields of HPACK (RFC 7541, section 6) without decoding strings. The
+//! replacement has the same encoded length, so frames stay valid. It decodes to fewer bytes, so the
+//! server's dynamic table keeps every entry that the client's has, at the same index.
 
-use super::frames::{HEADERS, Part};
+use super::frames::{CONTINUATION, HEADERS, Part};
 
-/// The start of the field: a literal with a literal name of 10 bytes.
-const NAME: &[u8] = b"\x40\x0a:authority";
+const NAME: &[u8] = b":authority";
+/// The index of [`NAME`] in the static table.
+const NAME_INDEX: usize = 1;
+const PADDED: u8 = 0x08;
+const PRIORITY: u8 = 0x20;
+const PRIORITY_BYTES: usize = 5;
+const HUFFMAN: u8 = 0x80;
+/// `~+` in the Huffman code, which needs 13 and 11 bits for them.
+const LONG_CODES: [u8; 3] = [0xff, 0xef, 0xfb];
+/// `X` in the Huffman code.
+const BYTE_CODE: u8 = 0xfc;
 
-/// Replaces the list in `:authority` in the bytes that one client sends.
+/// The position in the header blocks that one client sends.
 #[derive(Debug, Default)]
 pub(super) struct AuthorityFilter {
-    is_headers: bool,
-    field: Field,
-    has_list: bool,
+    /// The bytes left of a frame with header fields, without its padding.
+    frame_bytes: usize,
+    /// The next byte is the length of the padding.
+    is_padded: bool,
+    /// The bytes of the frame's priority that precede its fields.
+    skipped_bytes: usize,
+    state: State,
 }
 
-/// The position within a field block.
 #[derive(Clone, Copy, Debug)]
-enum Field {
-    /// The next byte may be byte `.0` of [`NAME`].
-    Name(usize),
-    /// The value's length follows.
-    Length,
-    /// More of the length follows, as an HPACK integer of several bytes.
-    LongLength { bytes: usize, shift: u32 },
-    /// `bytes` bytes of the value are left.
-    Value { bytes: usize, is_past_comma: bool },
+enum State {
+    /// Before the first byte of an integer.
+    Before(Integer),
+    /// In an integer that did not fit its first byte.
+    Within {
+        integer: Integer,
+        value: usize,
+        shift: u32,
+    },
+    /// In a name. `matches` says that it may be [`NAME`].
+    Name {
+        left: usize,
+        matches: bool,
+    },
+    Value {
+        left: usize,
+        len: usize,
+        is_authority: bool,
+    },
 }
 
-impl Default for Field {
-    fn default() -> Field {
-        Field::Name(0)
+/// The meaning of an integer.
+#[derive(Clone, Copy, Debug)]
+enum Integer {
+    /// An indexed field, or a new size of the table. Any field begins as this.
+    Field,
+    NameIndex,
+    NameLength,
+    ValueLength {
+        is_authority: bool,
+    },
+}
+
+impl Default for State {
+    fn default() -> State {
+        State::Before(Integer::Field)
     }
 }
 
 impl AuthorityFilter {
-    /// Rewrites the next part of the connection in place. Returns false once the first request has
-    /// shown that this client sends no list; the caller can then drop the filter.
-    pub(super) fn rewrite(&mut self, part: Part<'_>) -> bool {
+    /// Rewrites the next part of the connection in place.
+    pub(super) fn rewrite(&mut self, part: Part<'_>) {
         match part {
-            Part::Head { kind } => {
-                self.is_headers = kind == HEADERS;
-                self.field = Field::Name(0);
-                true
+            Part::Head { kind, flags, len } => {
+                let has = |flag: u8| kind == HEADERS && flags & flag != 0;
+                self.frame_bytes = if matches!(kind, HEADERS | CONTINUATION) { len } else { 0 };
+                self.is_padded = has(PADDED);
+                self.skipped_bytes = if has(PRIORITY) { PRIORITY_BYTES } else { 0 };
             }
-            Part::Payload { bytes, is_last } if self.is_headers => {
-                bytes.iter_mut().for_each(|byte| self.rewrite_field_byte(byte));
-                !is_last || self.has_list
+            Part::Payload(bytes) => {
+                for byte in bytes {
+                    let Some(left) = self.frame_bytes.checked_sub(1) else { return };
+                    self.frame_bytes = left;
+                    if std::mem::take(&mut self.is_padded) {
+                        self.frame_bytes = left.saturating_sub(usize::from(*byte));
+                    } else if self.skipped_bytes > 0 {
+                        self.skipped_bytes -= 1;
+                    } else {
+                        self.state = self.state.after(byte);
+                    }
+                }
             }
-            Part::Payload { .. } => true,
+        }
+    }
+}
+
+impl State {
+    fn after(self, byte: &mut u8) -> State {
+        match self {
+            State::Before(integer) => {
+                let (integer, mask) = match (integer, *byte) {
+                    (Integer::Field, 0x40..0x80) => (Integer::NameIndex, 0x3f),
+                    (Integer::Field, 0x20..0x40) => (Integer::Field, 0x1f),
+                    (Integer::Field, 0..0x20) => (Integer::NameIndex, 0x0f),
+                    _ => (integer, 0x7f),
+                };
+                if let Integer::ValueLength { is_authority: true } = integer {
+                    *byte |= HUFFMAN;
+                }
+                match usize::from(*byte) & mask {
+                    value if value < mask => integer.ends_with(value),
+                    value => State::Within { integer, value, shift: 0 },
+                }
+            }
+            State::Within { integer, value, shift } => {
+                // `h2` ends the connection of a client that sends huge numbers.
+                let value = value.saturating_add(usize::from(*byte & 0x7f) << shift);
+                match *byte {
+                    ..0x80 => integer.ends_with(value),
+                    0x80.. => State::Within { integer, value, shift: (shift + 7).min(28) },
+                }
+            }
+            State::Name { left, matches } => {
+                State::name(left - 1, matches && *byte == NAME[NAME.len() - left])
+            }
+            State::Value { left, len, is_authority } => {
+                if is_authority {
+                    *byte = if left > len % 3 { LONG_CODES[(len - left) % 3] } else { BYTE_CODE };
+                }
+                State::value(left - 1, len, is_authority)
+            }
         }
     }
 
-    fn rewrite_field_byte(&mut self, byte: &mut u8) {
-        self.field = match self.field {
-            Field::Name(next) if *byte != NAME[next] => Field::Name(usize::from(*byte == NAME[0])),
-            Field::Name(next) if next + 1 < NAME.len() => Field::Name(next + 1),
-            Field::Name(_) => Field::Length,
-            Field::Length => match *byte {
-                0x7f => Field::LongLength { bytes: 0x7f, shift: 0 },
-                bytes @ 0..0x7f => Field::Value { bytes: bytes.into(), is_past_comma: false },
-                // Huffman-coded, so not from the C core.
-                0x80.. => Field::Name(0),
-            },
-            // Longer than any header that `h2` accepts.
-            Field::LongLength { shift: 21.., .. } => Field::Name(0),
-            Field::LongLength { bytes, shift } => {
-                let bytes = bytes + (usize::from(*byte & 0x7f) << shift);
-                if *byte & 0x80 == 0 {
-                    Field::Value { bytes, is_past_comma: false }
-                } else {
-                    Field::LongLength { bytes, shift: shift + 7 }
-                }
-            }
-            Field::Value { bytes, mut is_past_comma } => {
-                if is_past_comma {
-                    *byte = b'.';
-                } else if *byte == b',' {
-                    is_past_comma = true;
-                    self.has_list = true;
-                }
-                if bytes > 1 {
-                    Field::Value { bytes: bytes - 1, is_past_comma }
-                } else {
-                    Field::Name(0)
-                }
-            }
-        };
+    fn name(left: usize, matches: bool) -> State {
+        match left {
+            0 => State::Before(Integer::ValueLength { is_authority: matches }),
+            _ => State::Name { left, matches },
+        }
+    }
+
+    fn value(left: usize, len: usize, is_authority: bool) -> State {
+        if left == 0 { State::default() } else { State::Value { left, len, is_authority } }
+    }
+}
+
+impl Integer {
+    fn ends_with(self, value: usize) -> State {
+        match self {
+            Integer::Field => State::default(),
+            Integer::NameIndex if value == 0 => State::Before(Integer::NameLength),
+            Integer::NameIndex => State::name(0, value == NAME_INDEX),
+            Integer::NameLength => State::name(value, value == NAME.len()),
+            Integer::ValueLength { is_authority } => State::value(value, value, is_authority),
+        }
     }
 }
 
@@ -107,70 +169,45 @@ mod tests {
     use super::*;
     use crate::rpc::grpc::frames::Frames;
 
-    /// Rewrites bytes as the socket does. Returns false once the filter is no longer needed.
-    fn rewrite(frames: &mut Frames, filter: &mut AuthorityFilter, mut bytes: &mut [u8]) -> bool {
-        while let Some(part) = frames.next(&mut bytes) {
-            if !filter.rewrite(part) {
-                return false;
-            }
-        }
-        true
+    fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
+        let [high, low] = (payload.len() as u16).to_be_bytes();
+        [&[0, high, low, kind, flags, 0, 0, 0, 1], payload].concat()
     }
 
-    /// Returns the first bytes that Python's grpcio sends, without irrelevant header fields.
-    fn first_request(authority: &str) -> Vec<u8> {
-        let mut fields = b"\x40\x05:path\x0b/api.KV/Get\x40\x0a:authority".to_vec();
-        match authority.len() {
-            bytes @ 0..0x7f => fields.push(bytes as u8),
-            bytes => {
-                fields.extend([0x7f, (bytes - 0x7f) as u8 | 0x80, ((bytes - 0x7f) >> 7) as u8])
-            }
-        }
-        fields.extend(authority.as_bytes());
-        fields.extend(b"\x83\x86\x40\x02te\x08trailers");
-        let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
-        bytes.extend(b"\0\0\x06\x04\0\0\0\0\0\0\x03\0\0\0\x0a");
-        bytes.extend([0, (fields.len() >> 8) as u8, fields.len() as u8, HEADERS, 4, 0, 0, 0, 1]);
-        bytes.extend(fields);
-        bytes
+    /// Returns a request with `field` across two frames. Everything else only resembles the field.
+    fn request(field: &[u8]) -> Vec<u8> {
+        const DECOY: &[u8] = b"\x41\x03a,b";
+        let (first, second) = field.split_at(3);
+        let others = b"\x3f\xe1\x1f\x83\x0f\x10\x05\x41\x03a,b\x40\x0a:authoritx\x01,";
+        [
+            b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(),
+            frame(HEADERS, PADDED | PRIORITY, &[&[5], DECOY, others, first, DECOY].concat()),
+            frame(CONTINUATION, 4, &[second, b"\x86"].concat()),
+            frame(0, 1, DECOY),
+        ]
+        .concat()
     }
 
     #[test]
-    fn only_the_first_address_of_a_list_remains_however_reads_split_it() {
-        let long = format!("127.0.0.1:8400{}", ",127.0.0.1:8410".repeat(20));
-        for list in ["127.0.0.1:8400,127.0.0.1:8410,127.0.0.1:8420", "[::1]:8400,[::1]:8410", &long]
-        {
-            let (first, rest) = list.split_once(',').unwrap();
-            let single = format!("{first},{}", ".".repeat(rest.len()));
-            single.parse::<http::uri::Authority>().expect("h2 accepts it");
-            let (sent, expected) = (first_request(list), first_request(&single));
-            for cut in 0..sent.len() {
+    fn only_the_authority_is_replaced_however_reads_split_it() {
+        let list = [b"\x40\x0a:authority\x7f\x02".as_slice(), &[b','; 129]].concat();
+        let long = [b"\x40\x0a:authority\xff\x02".as_slice(), &LONG_CODES.repeat(43)].concat();
+        let pairs: [(&[u8], &[u8]); 3] = [
+            (b"\x41\x04#a=[", b"\x41\x84\xff\xef\xfb\xfc"),
+            (b"\x11\x82\xff\xaf", b"\x11\x82\xfc\xfc"),
+            (&list, &long),
+        ];
+        for (sent, expected) in pairs {
+            for piece_bytes in 1..100 {
                 let (mut frames, mut filter) = (Frames::default(), AuthorityFilter::default());
-                let mut bytes = sent.clone();
-                for part in [0..cut, cut..sent.len()] {
-                    assert!(rewrite(&mut frames, &mut filter, &mut bytes[part]));
+                let mut bytes = request(sent);
+                for mut piece in bytes.chunks_mut(piece_bytes) {
+                    while let Some(part) = frames.next(&mut piece) {
+                        filter.rewrite(part);
+                    }
                 }
-                assert_eq!(bytes, expected, "cut at {cut}");
+                assert_eq!(bytes, request(expected), "pieces of {piece_bytes}");
             }
         }
-    }
-
-    #[test]
-    fn a_client_with_one_address_needs_no_filter_after_its_first_request() {
-        let sent = first_request("127.0.0.1:8400");
-        let mut bytes = sent.clone();
-        assert!(!rewrite(&mut Frames::default(), &mut AuthorityFilter::default(), &mut bytes));
-        assert_eq!(bytes, sent);
-    }
-
-    #[test]
-    fn payloads_are_never_changed() {
-        let mut data = b"\0\0\x20\0\0\0\0\0\x01\x40\x0a:authority\x13a:1,b:2,c:3,d:4,e:5".to_vec();
-        data[2] = (data.len() - 9) as u8;
-        let (mut frames, mut filter) = (Frames::default(), AuthorityFilter::default());
-        assert!(rewrite(&mut frames, &mut filter, &mut first_request("a:1,b:2")));
-        let sent = data.clone();
-        assert!(rewrite(&mut frames, &mut filter, &mut data));
-        assert_eq!(data, sent);
     }
 }

@@ -1,187 +1,123 @@
-//! The interface between the gRPC server and the store: requests and replies without HTTP.
+//! The interface to the service: passes inputs to it, and routes its outputs to their connections.
 //!
 //! ```text
-//!  connection task ----- Backend::submit(Request, ReplyHandle) -----> server
-//!         ^                                                              |
-//!         +------------ reply queue <---- ReplyHandle::send(Reply) <-----+
+//!   connection ── Backend::send(CallId, Input) ──> service, on this executor or another one
+//!       ^                                             |
+//!       +── Inbox <── Router::deliver(CallId, Output) +
 //! ```
+//!
+//! All outputs that arrive before a connection's task runs again wake it once, and are sent together.
 
-use std::net::IpAddr;
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
 use std::rc::Rc;
+use std::task::Waker;
 
-use bytes::Bytes;
-use tokio::sync::mpsc::{self, Receiver, Sender};
+use crate::service::{CallId, Input, Output, Permit};
 
-use super::etcd::LargeRange;
-use super::reply::ReplyHandle;
-use super::status::Status;
-use crate::proto::etcdserverpb::{
-    HashKvResponse, RangeRequest, RangeResponse, ResponseHeader, SnapshotResponse, TxnRequest,
-};
-use crate::replica::{self, ServerView};
-use crate::store::{Effect, Version};
-use crate::types::{Command, Revision};
-
-/// The store, as the gRPC server calls it. Each executor has one.
+/// The service, as the connections of one executor reach it.
 pub trait Backend: 'static {
-    /// Starts a request. Never blocks. Every result, errors included, is sent through `reply`,
-    /// either during this call or later.
-    ///
-    /// Keys and values are within the limits of [`crate::types`]. Their bytes may share a large
-    /// receive buffer, so an implementation that stores them must copy them.
-    fn submit(self: &Rc<Self>, request: Request, reply: ReplyHandle);
+    /// Passes an event of a call on. Never blocks. Outputs come during this call or later.
+    fn send(&self, call: CallId, input: Input);
 
-    /// Returns true if `service` is serving. Called often, so it must be cheap.
-    fn health(&self, service: HealthService) -> bool;
-}
+    /// Returns the router of this executor.
+    fn router(&self) -> &Router;
 
-/// A client's request to the store.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Request {
-    /// Reads one key. The reply is [`Reply::Value`] or [`Status::not_found`].
-    Get {
-        /// 1 to [`crate::types::MAX_KEY_BYTES`] bytes of UTF-8.
-        key: Bytes,
-        /// Allows a stale read: the server answers from its own state, however old. It refuses if
-        /// it has not caught up since it started.
-        stale: bool,
-    },
-    /// Changes the store. The reply is [`Reply::Written`], even if a deleted key had no value.
-    Write(Command),
-    /// Reads a range of keys. The reply is [`Reply::Range`] or [`Reply::LargeRange`].
-    Range {
-        /// The range and its options.
-        request: Box<RangeRequest>,
-        /// The address by which the client is known.
-        client: IpAddr,
-    },
-    /// Reads a transaction without writes. The reply is [`Reply::Written`].
-    ReadTxn(Box<TxnRequest>),
-    /// Hashes all keys. The reply is [`Reply::Hash`].
-    Hash {
-        /// The revision at which they are read, or `None` for the latest.
-        revision: Option<Revision>,
-        /// The address by which the client is known.
-        client: IpAddr,
-    },
-    /// Reads all keys at one log index. The reply is [`Reply::List`].
-    List {
-        /// The address by which the client is known.
-        client: IpAddr,
-    },
-    /// Copies the store of this server. The reply is [`Reply::Backup`].
-    Backup {
-        /// The address by which the client is known.
-        client: IpAddr,
-    },
-    /// Lists the members. The reply is [`Reply::Servers`].
-    Servers,
-    /// Reads the status of this server, without contacting others. The reply is [`Reply::Status`].
-    Status,
-    /// Removes this server from the cluster permanently. The reply is [`Reply::Servers`].
-    Leave {
-        /// Allows fewer than `min-voters` voters to remain.
-        is_forced: bool,
-    },
-    /// Removes another member, which must not run, permanently. The reply is [`Reply::Servers`].
-    Remove {
-        /// The name or the id of the member.
-        name: String,
-        /// Allows fewer than `min-voters` voters to remain.
-        is_forced: bool,
-    },
-    /// Transfers leadership. The reply is [`Reply::Done`].
-    TransferLeadership {
-        /// The name or the id of the next leader, a voter. If empty, the most up-to-date voter.
-        to: String,
-        /// Lets a follower forward the request. In etcd's API, a follower refuses it.
-        may_forward: bool,
-    },
-}
-
-/// The result of a [`Request`].
-pub enum Reply {
-    /// The value of a key.
-    Value {
-        /// The value.
-        value: Bytes,
-        /// The revision of the write that set it.
-        revision: u64,
-    },
-    /// The write is committed and durable.
-    Written {
-        /// The revision of this write, and the member that answers.
-        header: ResponseHeader,
-        /// The effect of the write, or the result of a transaction.
-        effect: Effect,
-    },
-    /// The keys of a range.
-    Range(Box<RangeResponse>),
-    /// The same, if there are many.
-    LargeRange(LargeRange),
-    /// The hash of all keys.
-    Hash(HashKvResponse),
-    /// The members of the cluster, and the scheme of their URLs: `http`, or `https` with TLS.
-    Servers(ResponseHeader, Vec<ServerView>, &'static str),
-    /// The status of this server.
-    Status(Box<replica::Status>),
-    /// The keys and values, in chunks.
-    List(Receiver<ListChunk>),
-    /// A file with all keys and their history, in chunks.
-    Backup(Receiver<BackupChunk>),
-    /// The request succeeded and has no result.
-    Done,
-    /// The request failed or its outcome is unknown; [`Status::outcome`] says which.
-    Failed(Status),
-}
-
-/// Some keys of a list, or the error that ends it.
-pub type ListChunk = Result<Vec<Version>, Status>;
-
-/// A part of a backup, or the error that ends it.
-pub type BackupChunk = Result<SnapshotResponse, Status>;
-
-/// The number of chunks buffered for a slow client before the producer must wait.
-pub const CHUNKS_WAITING: usize = 2;
-
-/// Returns the two ends of a streamed reply. Dropping the sender ends it successfully. Sending fails
-/// once the receiver is dropped.
-#[must_use]
-pub fn stream_channel<T>() -> (Sender<T>, Receiver<T>) {
-    mpsc::channel(CHUNKS_WAITING)
-}
-
-/// A service name of the gRPC health protocol.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum HealthService {
-    /// `""`, or the name of any service of this port: this server can serve calls.
-    Overall,
-    /// `"liveness"`: the process works. Does not depend on a quorum.
-    Liveness,
-    /// `"readiness"`: clients should be sent to this server.
-    Readiness,
-    /// `"startup"`: recovery is complete.
-    Startup,
-}
-
-impl HealthService {
-    /// Returns the service for the name in a `grpc.health.v1.HealthCheckRequest`.
-    #[must_use]
-    pub fn by_name(name: &str) -> Option<HealthService> {
-        match name {
-            ""
-            | "api.KV"
-            | "mokv.v1.Admin"
-            | "etcdserverpb.KV"
-            | "etcdserverpb.Cluster"
-            | "etcdserverpb.Maintenance"
-            | "grpc.health.v1.Health"
-            | "grpc.reflection.v1.ServerReflection"
-            | "grpc.reflection.v1alpha.ServerReflection" => Some(HealthService::Overall),
-            "liveness" => Some(HealthService::Liveness),
-            "readiness" => Some(HealthService::Readiness),
-            "startup" => Some(HealthService::Startup),
-            _ => None,
+    /// Delivers an output of the service to its connection.
+    fn deliver(&self, call: CallId, output: Output) {
+        if !self.router().deliver(call, output) {
+            // The first `Close` may have overtaken a call that came by way of a shard.
+            self.send(call, Input::Close);
         }
+    }
+}
+
+/// The calls of one executor that the service has not ended.
+pub struct Router {
+    executor: u16,
+    generation: Cell<u32>,
+    routes: RefCell<slab::Slab<Route>>,
+}
+
+struct Route {
+    generation: u32,
+    inbox: Rc<Inbox>,
+    /// The number of the call in its connection, or `None` once the call is closed.
+    token: Option<u64>,
+    /// The memory of the request, which the service keeps even if its client is gone.
+    _request_bytes: Option<Permit>,
+}
+
+/// The outputs that wait for the next turn of one connection: at most two for each call.
+pub(super) struct Inbox {
+    waker: Waker,
+    outputs: RefCell<VecDeque<(u64, Output)>>,
+}
+
+impl Router {
+    /// Creates the router of an executor.
+    #[must_use]
+    pub fn new(executor: usize) -> Router {
+        let executor = u16::try_from(executor).expect("the settings allow few executors");
+        Router { executor, generation: Cell::new(0), routes: RefCell::default() }
+    }
+
+    pub(super) fn open(&self, inbox: &Rc<Inbox>, token: u64, request: Option<Permit>) -> CallId {
+        let generation = self.generation.replace(self.generation.get().wrapping_add(1));
+        let (inbox, token) = (Rc::clone(inbox), Some(token));
+        let route = Route { generation, inbox, token, _request_bytes: request };
+        let slot = self.routes.borrow_mut().insert(route) as u32;
+        CallId { executor: self.executor, slot, generation }
+    }
+
+    /// Drops the further outputs of a call. Returns whether the service must be told.
+    pub(super) fn close(&self, call: CallId) -> bool {
+        let mut routes = self.routes.borrow_mut();
+        let route =
+            routes.get_mut(call.slot as usize).filter(|it| it.generation == call.generation);
+        route.is_some_and(|route| route.token.take().is_some())
+    }
+
+    /// Returns false if the output expects an input, and the call is closed.
+    fn deliver(&self, call: CallId, output: Output) -> bool {
+        let mut routes = self.routes.borrow_mut();
+        let Route { generation, inbox, token, .. } = &routes[call.slot as usize];
+        assert_eq!(*generation, call.generation, "a call ends once");
+        let (is_open, is_end) = (token.is_some(), matches!(output, Output::End(_)));
+        if let Some(token) = token {
+            inbox.push(*token, output);
+        }
+        if is_end {
+            routes.remove(call.slot as usize);
+        }
+        is_open || is_end
+    }
+}
+
+impl Inbox {
+    pub(super) fn new(waker: Waker) -> Rc<Inbox> {
+        Rc::new(Inbox { waker, outputs: RefCell::default() })
+    }
+
+    /// Returns the number of calls that the service has not ended, including closed ones.
+    pub(super) fn expected(self: &Rc<Self>) -> usize {
+        // Each route holds the inbox, and so does the connection.
+        Rc::strong_count(self) - 1
+    }
+
+    /// Takes the oldest output, with the token of its call.
+    pub(super) fn pop(&self) -> Option<(u64, Output)> {
+        self.outputs.borrow_mut().pop_front()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.outputs.borrow().is_empty()
+    }
+
+    fn push(&self, token: u64, output: Output) {
+        if self.is_empty() {
+            self.waker.wake_by_ref();
+        }
+        self.outputs.borrow_mut().push_back((token, output));
     }
 }

@@ -1,135 +1,152 @@
-//! Reads the messages of a request body.
+//! Reads the messages of a request body, within the budgets of its client.
+//!
+//! The prefix of a message announces its size. A large one then waits for admission, and its stream
+//! gets no further window meanwhile. So a burst of large requests waits in its client.
 
+use std::io::Read;
+use std::net::IpAddr;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use flate2::bufread::MultiGzDecoder;
 use h2::RecvStream;
-use thiserror::Error;
 
-use super::framing::{Assembler, FrameError, MAX_MESSAGE_BYTES};
-use super::share::Share;
-use super::status::Status;
+use super::framing::{Announced, Assembler, FrameError, PREFIX_BYTES};
+use super::respond::Abort;
+use crate::service::{Budget, Error, Limits, Permit};
 
 pub(super) struct Body {
     stream: RecvStream,
     assembler: Assembler,
-    /// The message of a call with only one, kept until the body ends.
-    only: Option<Bytes>,
-    /// `only` has a buffer of its own. At first it shares one, which may be much larger.
-    is_copied: bool,
-    /// The bytes that are buffered while the body waits for more. HTTP/2 flow control does not
-    /// limit them: the server reads all of a message before it answers.
-    buffered_bytes: Share,
+    is_gzip: bool,
+    /// The bytes that were received and not returned to the client's window.
+    withheld_bytes: usize,
+    /// Covers the buffered bytes that `admission` does not.
+    buffered: Option<Permit>,
+    /// Covers a large message.
+    pub(super) admission: Option<Permit>,
 }
 
-/// The reason why a body has no next message.
-#[derive(Debug, Error)]
-pub(super) enum BodyError {
-    /// The client violated the message framing.
-    #[error(transparent)]
-    Frame(#[from] FrameError),
-    /// The client's share of the memory for incomplete messages is used up.
-    #[error("too many bytes of unfinished messages")]
-    Budget,
-    /// The client cancelled the call or disconnected, so no status can be sent.
-    #[error("the client is gone")]
-    Gone,
+/// The means of one connection for reading bodies.
+pub(super) struct Intake {
+    pub(super) client: IpAddr,
+    pub(super) request_bytes: Budget,
+    pub(super) buffer_bytes: Budget,
+    pub(super) small_request_bytes: usize,
+    /// The bytes that were decompressed in this turn.
+    pub(super) inflated_bytes: usize,
 }
 
 impl Body {
-    pub(super) fn new(stream: RecvStream, buffered_bytes: Share) -> Body {
-        Body {
-            stream,
-            assembler: Assembler::default(),
-            only: None,
-            is_copied: false,
-            buffered_bytes,
-        }
+    pub(super) fn new(stream: RecvStream, is_gzip: bool) -> Body {
+        let assembler = Assembler::default();
+        Body { stream, assembler, is_gzip, withheld_bytes: 0, buffered: None, admission: None }
     }
 
-    /// Returns the only message of a call once the body has ended.
-    pub(super) fn poll_only_message(
+    /// Returns the next message, or `None` after the last one. With `is_only`, waits for the end of
+    /// the body, which must have no other message.
+    pub(super) fn poll_message(
         &mut self,
+        is_only: bool,
+        intake: &mut Intake,
         cx: &mut Context<'_>,
-    ) -> Poll<Result<Bytes, BodyError>> {
-        loop {
-            if self.only.is_none() {
-                self.only = self.assembler.next_message()?;
-            }
-            if self.only.is_some() && self.assembler.buffered_bytes() > 0 {
-                return Poll::Ready(Err(FrameError::Surplus.into()));
-            }
-            // END_STREAM nearly always comes with the message.
-            if self.stream.is_end_stream() || !ready!(self.poll_frame(cx))? {
-                return Poll::Ready(self.only.take().ok_or_else(|| self.missing()));
-            }
-        }
-    }
-
-    /// Returns the next message of a client stream, or `None` after the last one.
-    pub(super) fn poll_next_message(
-        &mut self,
-        cx: &mut Context<'_>,
-    ) -> Poll<Result<Option<Bytes>, BodyError>> {
-        loop {
-            if let Some(message) = self.assembler.next_message()? {
-                return Poll::Ready(Ok(Some(message)));
-            }
-            if !ready!(self.poll_frame(cx))? {
-                return Poll::Ready(match self.assembler.buffered_bytes() {
-                    0 => Ok(None),
-                    _ => Err(FrameError::Truncated.into()),
-                });
-            }
-        }
-    }
-
-    /// Reads the next DATA frame. Returns false at the end of the body.
-    fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, BodyError>> {
-        let polled = self.stream.poll_data(cx);
+    ) -> Poll<Result<Option<Bytes>, Abort>> {
+        let polled = self.poll_admitted(is_only, intake, cx);
         if polled.is_pending() {
             self.assembler.wait();
-            if let Some(only) = self.only.as_mut().filter(|_| !self.is_copied) {
-                *only = Bytes::copy_from_slice(only);
-                self.is_copied = true;
+            let is_admitted = self.admission.as_ref().is_some_and(|permit| !permit.is_waiting());
+            let bytes = if is_admitted { 0 } else { self.assembler.buffered_bytes() };
+            let permit = || intake.buffer_bytes.permit(intake.client);
+            if !self.buffered.get_or_insert_with(permit).resize(bytes) {
+                return Poll::Ready(Err(Error::Overloaded("too many large requests wait").into()));
             }
-            self.charge()?;
         }
-        let Some(data) = ready!(polled) else { return Poll::Ready(Ok(false)) };
-        let data = data.map_err(|_| BodyError::Gone)?;
-        // Release the window at once for every frame: a message may be larger than the rest of the
-        // window. The share limits what is buffered.
-        self.stream.flow_control().release_capacity(data.len()).map_err(|_| BodyError::Gone)?;
-        self.assembler.push(data);
-        Poll::Ready(Ok(true))
+        polled
     }
 
-    /// Counts the buffered bytes while the body waits for more.
-    fn charge(&mut self) -> Result<(), BodyError> {
-        let kept_bytes = self.assembler.buffered_bytes() + self.only.as_ref().map_or(0, Bytes::len);
-        if self.buffered_bytes.resize(kept_bytes) { Ok(()) } else { Err(BodyError::Budget) }
+    fn poll_admitted(
+        &mut self,
+        is_only: bool,
+        intake: &mut Intake,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Option<Bytes>, Abort>> {
+        let is_complete = self.read_frames(is_only, cx)?;
+        let Some(Announced { bytes, is_compressed }) = self.assembler.announced()? else {
+            return if is_complete { Poll::Ready(Ok(None)) } else { Poll::Pending };
+        };
+        if is_compressed && !self.is_gzip {
+            return Poll::Ready(Err(FrameError::Compressed.into()));
+        }
+        let needed_bytes = if is_compressed { Limits::MAX_MESSAGE_BYTES } else { bytes };
+        if needed_bytes > intake.small_request_bytes {
+            let permit = || intake.request_bytes.permit(intake.client);
+            let permit = self.admission.get_or_insert_with(permit);
+            if !permit.acquire(needed_bytes) {
+                let waker = cx.waker().clone();
+                permit.enqueue(needed_bytes, || waker.wake());
+                return Poll::Pending;
+            }
+            self.assembler.reserve(bytes);
+        }
+        self.stream.flow_control().release_capacity(std::mem::take(&mut self.withheld_bytes))?;
+        if !is_complete {
+            return Poll::Pending;
+        }
+        let message = match is_compressed {
+            true => Some(ready!(self.poll_inflate(intake, cx))?),
+            false => self.assembler.next_message()?,
+        };
+        Poll::Ready(Ok(message))
     }
 
-    fn missing(&self) -> BodyError {
-        match self.assembler.buffered_bytes() {
-            0 => FrameError::Missing.into(),
-            _ => FrameError::Truncated.into(),
+    /// Reads the DATA frames that have arrived, up to the end of a message. Returns whether that
+    /// message is complete, or the body has ended without one.
+    fn read_frames(&mut self, is_only: bool, cx: &mut Context<'_>) -> Result<bool, Abort> {
+        loop {
+            let buffered = self.assembler.buffered_bytes();
+            let needed =
+                self.assembler.announced()?.map_or(usize::MAX, |it| PREFIX_BYTES + it.bytes);
+            if is_only && buffered > needed {
+                return Err(FrameError::Surplus.into());
+            }
+            // END_STREAM nearly always comes with the message.
+            if buffered >= needed && (!is_only || self.stream.is_end_stream()) {
+                return Ok(true);
+            }
+            match self.stream.poll_data(cx)? {
+                Poll::Ready(Some(data)) => {
+                    self.withheld_bytes += data.len();
+                    self.assembler.push(data);
+                }
+                Poll::Ready(None) if buffered == 0 || buffered == needed => return Ok(true),
+                Poll::Ready(None) => return Err(FrameError::Truncated.into()),
+                Poll::Pending => return Ok(false),
+            }
         }
     }
-}
 
-impl BodyError {
-    /// Returns the status to send, or `None` if the client has disconnected.
-    pub(super) fn into_status(self) -> Option<Status> {
-        match self {
-            BodyError::Frame(FrameError::TooLarge(message_bytes)) => {
-                Some(Status::message_too_large(message_bytes, MAX_MESSAGE_BYTES))
-            }
-            BodyError::Frame(error) => Some(Status::protocol_violation(error)),
-            BodyError::Budget => {
-                Some(Status::overloaded("too many large messages come in at once"))
-            }
-            BodyError::Gone => None,
+    /// Decompresses the complete next message. A turn does only so much of that: two kilobytes can
+    /// hold the largest message.
+    fn poll_inflate(
+        &mut self,
+        intake: &mut Intake,
+        cx: &Context<'_>,
+    ) -> Poll<Result<Bytes, Abort>> {
+        if intake.inflated_bytes >= Limits::MAX_MESSAGE_BYTES {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
         }
+        let compressed = self.assembler.next_message()?.expect("the message is complete");
+        let mut decoder =
+            MultiGzDecoder::new(&*compressed).take(Limits::MAX_MESSAGE_BYTES as u64 + 1);
+        let mut message = Vec::new();
+        let result = decoder.read_to_end(&mut message);
+        intake.inflated_bytes += message.len();
+        result.map_err(|error| Error::MalformedMessage(format!("gzip: {error}")))?;
+        if message.len() > Limits::MAX_MESSAGE_BYTES {
+            return Poll::Ready(Err(Error::MessageTooLarge(message.len()).into()));
+        }
+        self.admission.iter_mut().for_each(|permit| permit.charge(message.capacity()));
+        Poll::Ready(Ok(message.into()))
     }
 }

@@ -1,23 +1,19 @@
 //! The open calls of one connection.
 //!
 //! ```text
-//!             message complete            Reply
-//!  Receiving ------------------> Waiting -------> response sent
-//!      |                            |
-//!      | Watch                      | Reply::List, or the client's window is closed
-//!      +----------> Streaming <-----+
-//!                       |
-//!  reflection ----------+--> finished
+//!             request complete            a response that fits the window
+//!  Receiving ------------------> Waiting ---------------------------------> ended
+//!                                   | any other output                        ^
+//!                                   v                                         |
+//!  a two-way stream -----------> Sending -------------------------------------+
 //! ```
 //!
-//! A call ends with its response, at its deadline, or with the connection. A cancelled call ends at
-//! once, or with the reply if the store has its request. Later replies are dropped.
+//! A call also ends when it is cancelled, at its deadline, or with the connection.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use foldhash::fast::FixedState;
@@ -25,55 +21,45 @@ use h2::RecvStream;
 use h2::server::SendResponse;
 use hashbrown::HashMap;
 
-use super::backend::{Backend, HealthService, Reply, Request};
-use super::body::Body;
+use super::backend::{Backend, Inbox};
+use super::body::{Body, Intake};
 use super::call_memory::CallMemory;
-use super::convert::{self, Incoming, Outgoing};
+use super::framing::{FrameError, PREFIX_BYTES, put_prefix};
 use super::observe::CallEnd;
-use super::reflection::Registry;
-use super::reply::ReplyQueue;
-use super::respond::{self, Gone, Outflow};
-use super::route::{Method, read_head};
-use super::server::{Place, Shared, Usage};
-use super::status::{Outcome, Status};
-use super::streaming::{End, Reflection, Streaming, Watch};
-
-/// The most open calls of one connection. This is more than the streams that HTTP/2 allows, because
-/// a cancelled call stays open until the store replies.
-pub(super) const MAX_CALLS: usize = 2 * super::connection::MAX_CONCURRENT_STREAMS as usize;
-
-/// The largest response to a write that waits for a client whose share of the memory is used up.
-const MAX_UNCOUNTED_BYTES: usize = 8 << 10;
-
-/// The most health watches of a connection. Each has a timer.
-const MAX_WATCHES: usize = 8;
+use super::respond::{self, Abort, Outflow};
+use super::route::{Route, read_head};
+use super::shared::{Shared, Slot, Usage};
+use super::streaming::{Streaming, Then};
+use crate::service::{
+    Access, CallId, Encode, Error, Head, Input, Method, Outcome, Output, Permit, Shape,
+};
 
 /// The size of the buffer that small responses are written into.
 const ANSWER_BLOCK_BYTES: usize = 4 << 10;
 
 /// All open calls of a connection. A token is in exactly one of the three tables.
-pub(super) struct Calls<B> {
+pub(super) struct Calls<B: Backend> {
     shared: Rc<Shared<B>>,
-    /// The address by which the client is known.
-    client: IpAddr,
-    /// The client may change the members and the leader.
-    is_admin: bool,
-    replies: Rc<ReplyQueue>,
+    access: Access,
+    inbox: Rc<Inbox>,
+    pub(super) intake: Intake,
     pub(super) memory: CallMemory,
     /// Responses are encoded here and then split off.
     out: BytesMut,
     next_token: u64,
     receiving: BTreeMap<u64, Receiving>,
     waiting: HashMap<u64, Waiting, FixedState>,
-    streaming: BTreeMap<u64, Sending>,
+    sending: BTreeMap<u64, Box<Sending>>,
     /// The deadlines of the calls that have one, earliest first.
     deadlines: BTreeSet<(Instant, u64)>,
-    draining: bool,
+    watches: usize,
+    /// Ends the calls that would last as long as their client wants.
+    pub(super) is_draining: bool,
     /// The bytes that the socket has room for in this pass. Responses beyond them wait in
-    /// `streaming`.
+    /// `sending`.
     room_bytes: usize,
-    /// A stream was not continued, because the socket had no room.
-    is_held_back: bool,
+    /// A response was not continued, because the socket had no room.
+    pub(super) is_held_back: bool,
     /// The start of this pass. One clock reading serves all calls that begin or end in it.
     now: Instant,
     /// The time when a call last ended, or when the connection was accepted.
@@ -84,80 +70,86 @@ pub(super) struct Calls<B> {
 struct Call {
     token: u64,
     method: Method,
+    requires_leader: bool,
     began: Instant,
     deadline: Option<Instant>,
+    /// `None` until the service has the request.
+    id: Option<CallId>,
 }
 
-/// A call whose request is not complete.
+/// A call whose request is incomplete, or waits for admission.
 struct Receiving {
     call: Call,
     body: Body,
     respond: SendResponse<Bytes>,
 }
 
-/// A call that waits for the store's reply.
+/// A call that waits for the first output of the service.
 struct Waiting {
     call: Call,
-    /// The key of a `Get`, which the response repeats. Empty for other methods.
-    key: Bytes,
     respond: SendResponse<Bytes>,
 }
 
-/// A call whose response is a stream.
+/// A call whose response has begun.
 struct Sending {
     call: Call,
     streaming: Streaming,
-    outflow: Outflow,
 }
 
 impl<B: Backend> Calls<B> {
     pub(super) fn new(
         shared: Rc<Shared<B>>,
-        place: &Place,
-        is_admin: bool,
+        slot: &Slot,
+        access: Access,
         waker: Waker,
     ) -> Calls<B> {
         Calls {
-            client: place.client,
-            is_admin,
-            replies: ReplyQueue::new(waker),
-            memory: CallMemory::new(&shared.receiving_bytes, &shared.sending_bytes, place.client),
+            access,
+            inbox: Inbox::new(waker),
+            intake: Intake {
+                client: slot.client,
+                request_bytes: shared.request_bytes.clone(),
+                buffer_bytes: shared.buffer_bytes.clone(),
+                small_request_bytes: shared.limits.small_request_bytes,
+                inflated_bytes: 0,
+            },
+            memory: CallMemory::new(&shared.buffer_bytes, slot.client),
             out: BytesMut::with_capacity(ANSWER_BLOCK_BYTES),
             next_token: 0,
             receiving: BTreeMap::new(),
             waiting: HashMap::default(),
-            streaming: BTreeMap::new(),
+            sending: BTreeMap::new(),
             deadlines: BTreeSet::new(),
-            draining: false,
+            watches: 0,
+            is_draining: false,
             room_bytes: 0,
             is_held_back: false,
             now: Instant::now(),
-            last_used: place.usage.get().last,
+            last_used: slot.usage.get().last,
             shared,
         }
     }
 
-    /// Returns true if replies wait to be written.
-    pub(super) fn has_replies(&self) -> bool {
-        !self.replies.is_empty()
+    /// Returns true if outputs of the service wait to be written.
+    pub(super) fn has_outputs(&self) -> bool {
+        !self.inbox.is_empty()
     }
 
     pub(super) fn usage(&self) -> Usage {
         let is_busy = !self.receiving.is_empty()
             || !self.waiting.is_empty()
-            || self.streaming.values().any(|sending| !sending.call.method.is_endless());
+            || self.sending.values().any(|sending| !sending.call.method.is_endless());
         Usage { is_established: true, is_busy, last: self.last_used }
     }
 
-    /// Returns the number of open calls, also those that were cancelled and that the store works
-    /// on.
-    fn open_calls(&self) -> usize {
-        self.receiving.len() + self.replies.expected() + self.streaming.len()
-    }
-
-    /// Returns true if streams wait until the socket has room.
-    pub(super) fn is_held_back(&self) -> bool {
-        self.is_held_back
+    /// Returns true if the socket should not be read: requests wait for admission, further ones
+    /// would soon be refused, and no call needs the client's frames to free its budget.
+    pub(super) fn is_congested(&self) -> bool {
+        let admissions = || self.receiving.values().filter_map(|it| it.body.admission.as_ref());
+        admissions().next().is_some()
+            && self.shared.buffer_bytes.used() > self.shared.limits.buffer_bytes / 8
+            && admissions().all(Permit::is_waiting)
+            && self.sending.values().all(|sending| sending.call.method.row().shape == Shape::Watch)
     }
 
     /// Returns the earliest deadline of all calls.
@@ -180,44 +172,32 @@ impl<B: Backend> Calls<B> {
         cx: &mut Context<'_>,
     ) {
         let (parts, stream) = request.into_parts();
-        let head = match read_head(&parts) {
-            Ok(head) => head,
+        let Route { method, timeout, is_gzip, requires_leader } = match read_head(&parts) {
+            Ok(route) => route,
             Err(refusal) => {
                 self.shared.observer.call_refused();
-                return note_gone(respond::refuse(respond, &refusal));
+                // The client may be gone.
+                return drop(respond::refuse(respond, &refusal));
             }
         };
         let token = self.next_token;
         self.next_token += 1;
-        let began = self.now;
-        let deadline = head.timeout.and_then(|timeout| Instant::now().checked_add(timeout));
-        let call = Call { token, method: head.method, began, deadline };
+        let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+        let call = Call { token, method, requires_leader, began: self.now, deadline, id: None };
+        self.deadlines.extend(deadline.map(|deadline| (deadline, token)));
         self.shared.observer.call_began();
-        let open = self.open_calls();
-        if open >= MAX_CALLS || !self.memory.admits(open) {
-            let status = Status::overloaded("too many calls are open on this connection");
-            return self.fail(&call, respond, &status);
+        let shape = method.row().shape;
+        self.watches += usize::from(shape == Shape::Watch);
+        if self.watches > self.shared.limits.max_watches || !self.memory.admits(self.open_calls()) {
+            let error = Error::Overloaded("too many calls of this client are open");
+            return self.fail(&call, respond, error.into());
         }
-        if head.method.is_admin() && !self.is_admin {
-            return self.fail(&call, respond, &Status::not_admin());
+        let receiving = Receiving { call, body: Body::new(stream, is_gzip), respond };
+        if shape == Shape::Duplex {
+            self.open_duplex(receiving)
+        } else {
+            self.receive(receiving, cx)
         }
-        if let Some(deadline) = deadline {
-            self.deadlines.insert((deadline, token));
-        }
-        let body = Body::new(stream, self.shared.receiving_bytes.share(self.client));
-        if head.method == Method::Reflection {
-            let registry: Rc<Registry> = Rc::clone(&self.shared.registry);
-            let unread_bytes = self.shared.sending_bytes.share(self.client);
-            // `h2` keeps the requests that come while the client does not read.
-            let mut window = self.shared.receiving_bytes.share(self.client);
-            if !window.resize(super::connection::STREAM_WINDOW_BYTES as usize) {
-                let status = Status::overloaded("too many streams of this client are open");
-                return self.fail(&call, respond, &status);
-            }
-            let reflection = Reflection { requests: body, registry, unread_bytes, _window: window };
-            return self.stream(call, respond, Streaming::Reflection(reflection));
-        }
-        self.receive(Receiving { call, body, respond }, cx);
     }
 
     /// Continues the calls whose request is incomplete.
@@ -227,38 +207,54 @@ impl<B: Backend> Calls<B> {
         }
     }
 
-    /// Writes the responses for all replies that have arrived.
-    pub(super) fn write_replies(&mut self) {
-        while let Some((token, reply)) = self.replies.pop() {
+    /// Handles the outputs of the service that have arrived.
+    pub(super) fn take_outputs(&mut self) {
+        while let Some((token, output)) = self.inbox.pop() {
             if let Some(waiting) = self.waiting.remove(&token) {
-                self.answer(waiting, reply);
+                self.answer(waiting, output);
+            } else if let Some(sending) = self.sending.remove(&token) {
+                self.queue(sending, output);
             }
         }
     }
 
-    /// Continues the calls whose response is a stream.
-    pub(super) fn poll_streaming(&mut self, cx: &mut Context<'_>) {
-        for (token, mut sending) in std::mem::take(&mut self.streaming) {
-            if self.room_bytes == 0 {
+    /// Continues the responses that have begun.
+    pub(super) fn poll_sending(&mut self, cx: &mut Context<'_>) {
+        for (token, mut sending) in std::mem::take(&mut self.sending) {
+            let Sending { call, streaming } = &mut *sending;
+            let moved_before = streaming.outflow.moved_bytes();
+            let polled = if self.is_draining && call.method.is_endless() {
+                Poll::Ready(Err(Error::ShuttingDown.into()))
+            } else if streaming.outflow.is_reset(cx) {
+                Poll::Ready(Err(Abort::Gone))
+            } else if self.room_bytes == 0 {
                 self.is_held_back = true;
-                self.streaming.insert(token, sending);
-                continue;
-            }
-            let moved_before = sending.outflow.moved_bytes();
-            let Sending { call, streaming, outflow } = &mut sending;
-            let end = match self.draining && call.method.is_endless() {
-                true => Poll::Ready(End::Finished(Err(Status::shutting_down()))),
-                false => streaming.poll(outflow, &*self.shared.backend, &mut self.out, cx),
+                Poll::Pending
+            } else {
+                streaming.poll(call.method, &mut self.intake, cx)
             };
-            let moved_bytes = sending.outflow.moved_bytes() - moved_before;
+            let moved_bytes = streaming.outflow.moved_bytes() - moved_before;
             self.room_bytes = self.room_bytes.saturating_sub(moved_bytes);
-            match end {
-                Poll::Pending => {
-                    self.streaming.insert(token, sending);
+            match polled {
+                Poll::Pending => drop(self.sending.insert(token, sending)),
+                Poll::Ready(Ok(Some(input))) => {
+                    self.shared.backend.send(call.id.expect("the service has the call"), input);
+                    self.sending.insert(token, sending);
                 }
-                Poll::Ready(End::Finished(result)) => self.finish(sending, result),
-                Poll::Ready(End::Gone) => self.end(&sending.call, CallEnd::Cancelled, Ok(())),
+                Poll::Ready(end) => self.finish(*sending, end.map(drop)),
             }
+        }
+    }
+
+    /// Ends the calls that the client has cancelled before their response began.
+    pub(super) fn end_cancelled(&mut self, cx: &mut Context<'_>) {
+        let receiving = self.receiving.iter_mut().map(|(token, it)| (*token, &mut it.respond));
+        let waiting = self.waiting.iter_mut().map(|(token, it)| (*token, &mut it.respond));
+        let cancelled = receiving
+            .chain(waiting)
+            .filter_map(|(token, respond)| respond.poll_reset(cx).is_ready().then_some(token));
+        for token in cancelled.collect::<Vec<_>>() {
+            self.abort(token, |_| Abort::Gone);
         }
     }
 
@@ -267,210 +263,187 @@ impl<B: Backend> Calls<B> {
         while let Some((deadline, token)) = self.deadlines.first().copied()
             && deadline <= now
         {
-            self.deadlines.pop_first();
-            if let Some(receiving) = self.receiving.remove(&token) {
-                // The request never reached the store, whatever the method.
-                let status = Status::deadline_exceeded(Outcome::NotDone);
-                self.fail(&receiving.call, receiving.respond, &status);
-            } else if let Some(waiting) = self.waiting.remove(&token) {
-                let status = late(&waiting.call);
-                self.fail(&waiting.call, waiting.respond, &status);
-            } else if let Some(sending) = self.streaming.remove(&token) {
-                let status = late(&sending.call);
-                self.finish(sending, Err(status));
-            }
+            self.abort(token, |call| match call.id {
+                Some(_) => call.method.late().into(),
+                None => Error::DeadlineExceeded(Outcome::NotDone).into(),
+            });
         }
     }
 
-    /// Fails the streams whose client has taken nothing for too long. Called at each tick.
-    pub(super) fn end_unread(&mut self) {
-        if self.open_calls() == 0 {
-            self.memory.all_ended();
-        }
-        let max_unread_ms = self.shared.limits.max_unread_stream_ms;
-        let is_unread = |_: &u64, sending: &mut Sending| sending.outflow.tick() > max_unread_ms;
-        let unread: Vec<_> = self.streaming.extract_if(.., is_unread).collect();
-        for (_, sending) in unread {
-            let status = match sending.call.method.outcome_if_late() {
-                Outcome::Unknown => late(&sending.call),
-                Outcome::NotDone => Status::unread(),
-            };
-            self.finish(sending, Err(status));
+    /// Fails the calls that have waited too long for their client. Called at each tick.
+    pub(super) fn end_stalled(&mut self) {
+        self.memory.shrink(self.open_calls());
+        let limits = &self.shared.limits;
+        let max_receiving = Duration::from_millis(limits.max_receiving_ms);
+        let unfinished = self.receiving.values().map(|receiving| &receiving.call);
+        let unfinished = unfinished.filter(|call| call.began + max_receiving < self.now);
+        let unread = self.sending.iter_mut().filter_map(|(token, sending)| {
+            (sending.streaming.outflow.tick() > limits.max_unread_stream_ms).then_some(*token)
+        });
+        for token in unfinished.map(|call| call.token).chain(unread).collect::<Vec<_>>() {
+            self.abort(token, |call| match call.id {
+                Some(_) => call.method.unsent(Error::Unread).into(),
+                None => Error::Overloaded("timed out waiting for the request").into(),
+            });
         }
     }
 
-    /// Makes [`poll_streaming`](Calls::poll_streaming) end health watches and reflection.
-    pub(super) fn begin_drain(&mut self) {
-        self.draining = true;
+    /// Returns at least the number of open calls, with cancelled ones that the service works on.
+    fn open_calls(&self) -> usize {
+        self.receiving.len() + self.inbox.expected() + self.sending.len()
     }
 }
 
 /// The transitions between the tables.
 impl<B: Backend> Calls<B> {
     fn receive(&mut self, mut receiving: Receiving, cx: &mut Context<'_>) {
-        let message = match receiving.body.poll_only_message(cx) {
-            Poll::Pending => {
-                self.receiving.insert(receiving.call.token, receiving);
-                return;
-            }
-            Poll::Ready(message) => message,
+        let Poll::Ready(message) = receiving.body.poll_message(true, &mut self.intake, cx) else {
+            self.receiving.insert(receiving.call.token, receiving);
+            return;
         };
-        let Receiving { call, respond, body } = receiving;
-        drop(body);
-        let incoming = match message {
-            Ok(message) => convert::decode(call.method, message, self.client),
-            Err(error) => match error.into_status() {
-                Some(status) => Err(status),
-                None => return self.end(&call, CallEnd::Cancelled, Ok(())),
-            },
-        };
-        match incoming {
-            Ok(Incoming::Backend(request)) => self.submit(call, respond, request),
-            Ok(Incoming::Check { name, service }) => self.check(call, respond, &name, service),
-            Ok(Incoming::Watch(service)) => {
-                let watches = self.streaming.values().map(|sending| sending.call.method);
-                if watches.filter(|method| *method == Method::HealthWatch).count() >= MAX_WATCHES {
-                    let status = Status::overloaded("this connection watches its health already");
-                    return self.fail(&call, respond, &status);
-                }
-                self.stream(call, respond, Streaming::Watch(Watch::new(service)));
-            }
-            Err(status) => self.fail(&call, respond, &status),
+        let Receiving { mut call, body, respond } = receiving;
+        let message = message.and_then(|message| Ok(message.ok_or(FrameError::Missing)?));
+        match message.and_then(|message| self.submit(&mut call, message, body.admission)) {
+            Ok(()) => drop(self.waiting.insert(call.token, Waiting { call, respond })),
+            Err(abort) => self.fail(&call, respond, abort),
         }
     }
 
-    fn submit(&mut self, call: Call, respond: SendResponse<Bytes>, request: Request) {
-        let key = match &request {
-            Request::Get { key, .. } => key.clone(),
-            _ => Bytes::new(),
+    fn open_duplex(&mut self, Receiving { call, body, respond }: Receiving) {
+        let Ok(outflow) = Outflow::start(respond) else {
+            return self.end(&call, CallEnd::Cancelled);
         };
-        let handle = self.replies.handle(call.token, call.method.outcome_if_late(), call.deadline);
-        self.waiting.insert(call.token, Waiting { call, key, respond });
-        self.shared.backend.submit(request, handle);
+        let mut sending = self.begin_sending(call, outflow, Some(body));
+        // `h2` keeps the messages that come before the service asks for them.
+        let window_bytes = self.shared.limits.stream_window_bytes as usize;
+        let submitted = match sending.streaming.buffer.resize(window_bytes) {
+            true => self.submit(&mut sending.call, Bytes::new(), None),
+            false => Err(Error::Overloaded("too many streams of this client are open").into()),
+        };
+        match submitted {
+            Ok(()) => drop(self.sending.insert(sending.call.token, sending)),
+            failed => self.finish(*sending, failed),
+        }
     }
 
-    fn answer(&mut self, waiting: Waiting, reply: Reply) {
-        let Waiting { call, key, respond } = waiting;
-        match convert::encode(call.method, &key, reply, &mut self.out) {
-            Ok(Outgoing::Message { head, shared }) => self.succeed(call, respond, head, shared),
-            Ok(Outgoing::List(receiver)) => self.stream(call, respond, Streaming::List(receiver)),
-            Ok(Outgoing::Backup(receiver)) => {
-                self.stream(call, respond, Streaming::Backup(receiver));
+    fn submit(&self, call: &mut Call, message: Bytes, permit: Option<Permit>) -> Result<(), Abort> {
+        let request = call.method.decode(message)?;
+        let head = Head {
+            client: self.intake.client,
+            access: self.access,
+            timeout_ms: call.deadline.map(|deadline| (deadline - self.now).as_millis() as u64),
+            requires_leader: call.requires_leader,
+        };
+        let id =
+            *call.id.insert(self.shared.backend.router().open(&self.inbox, call.token, permit));
+        self.shared.backend.send(id, Input::Open(head, request));
+        Ok(())
+    }
+
+    /// Begins a response. Most fit the client's window, and are sent whole.
+    fn answer(&mut self, Waiting { call, respond }: Waiting, output: Output) {
+        if let Output::End(Err(error)) = output {
+            return self.fail(&call, respond, error.into());
+        }
+        let Ok(mut outflow) = Outflow::start(respond) else {
+            return self.end(&call, CallEnd::Cancelled);
+        };
+        if let Output::End(Ok(Some(response))) | Output::Last(response) = &output
+            && call.method.row().shape == Shape::Unary
+            && let bytes = PREFIX_BYTES + response.len_bytes()
+            && bytes <= self.room_bytes
+            && outflow.admits(bytes)
+        {
+            self.room_bytes -= bytes;
+            self.out.reserve(bytes);
+            response.put(&mut self.out, put_prefix);
+            let sent = outflow.finish_with(self.out.split().freeze());
+            return self.end(&call, sent.map_or(CallEnd::Cancelled, |()| CallEnd::Succeeded));
+        }
+        self.queue(self.begin_sending(call, outflow, None), output);
+    }
+
+    fn begin_sending(&self, call: Call, outflow: Outflow, requests: Option<Body>) -> Box<Sending> {
+        let buffer = self.shared.buffer_bytes.permit(self.intake.client);
+        let streaming = Streaming { outflow, response: None, then: Then::Wait, requests, buffer };
+        Box::new(Sending { call, streaming })
+    }
+
+    /// Queues an output for [`poll_sending`](Calls::poll_sending).
+    fn queue(&mut self, mut sending: Box<Sending>, output: Output) {
+        let streaming = &mut sending.streaming;
+        (streaming.response, streaming.then) = match output {
+            Output::More(response) => (Some(response), Then::Credit),
+            Output::Last(response) => (Some(response), Then::Finish),
+            Output::Receive => {
+                // The service is done with the message before.
+                streaming.requests.iter_mut().for_each(|body| body.admission = None);
+                (None, Then::Receive)
             }
-            Err(status) => self.fail(&call, respond, &status),
-        }
+            Output::End(Ok(response)) => {
+                // It is small. If the client leaves too many unread, its next calls are refused.
+                streaming.buffer.charge(response.as_ref().map_or(0, Encode::len_bytes));
+                (response, Then::Finish)
+            }
+            Output::End(Err(error)) => return self.finish(*sending, Err(error.into())),
+        };
+        self.sending.insert(sending.call.token, sending);
     }
 
-    fn check(
-        &mut self,
-        call: Call,
-        respond: SendResponse<Bytes>,
-        name: &str,
-        service: Option<HealthService>,
-    ) {
-        let Some(service) = service else {
-            return self.fail(&call, respond, &Status::unknown_health_service(name));
-        };
-        let serving = self.shared.backend.health(service);
-        let message = convert::health_message(Some(serving), &mut self.out);
-        self.succeed(call, respond, message, Bytes::new());
-    }
-
-    /// Sends a response with one message in two parts. If the client's window or the socket does
-    /// not admit it now, its bytes count against the client's share until they do.
-    fn succeed(&mut self, call: Call, respond: SendResponse<Bytes>, head: Bytes, shared: Bytes) {
-        let mut outflow = match Outflow::start(respond) {
-            Ok(outflow) => outflow,
-            Err(gone) => return self.end(&call, CallEnd::Cancelled, Err(gone)),
-        };
-        let message_bytes = head.len() + shared.len();
-        if message_bytes <= self.room_bytes && outflow.admits(message_bytes) {
-            self.room_bytes -= message_bytes;
-            let written = outflow.finish_with(head, shared);
-            return self.end(&call, CallEnd::Succeeded, written);
-        }
-        let mut unread_bytes = self.shared.sending_bytes.share(self.client);
-        // A write that has happened must not be reported as refused.
-        let is_write = call.method.outcome_if_late() == Outcome::Unknown;
-        let is_admitted =
-            unread_bytes.resize(message_bytes) || is_write && message_bytes <= MAX_UNCOUNTED_BYTES;
-        // `head` shares a block with other responses, which would stay in memory.
-        let parts = vec![shared, Bytes::copy_from_slice(&head)];
-        let streaming = Streaming::Answer { parts, _unread_bytes: unread_bytes };
-        let sending = Sending { call, streaming, outflow };
-        if is_admitted {
-            self.streaming.insert(sending.call.token, sending);
+    /// Ends the open call `token`, in whichever table it is.
+    fn abort(&mut self, token: u64, cause: impl FnOnce(&Call) -> Abort) {
+        if let Some(Receiving { call, respond, .. }) = self.receiving.remove(&token) {
+            self.fail(&call, respond, cause(&call));
+        } else if let Some(Waiting { call, respond }) = self.waiting.remove(&token) {
+            self.fail(&call, respond, cause(&call));
         } else {
-            let status = match is_write {
-                true => Status::unsent(),
-                false => Status::overloaded("too many responses wait for this client"),
-            };
-            self.finish(sending, Err(status));
+            let sending = self.sending.remove(&token).expect("the call is open");
+            let abort = cause(&sending.call);
+            self.finish(*sending, Err(abort));
         }
     }
 
-    /// Begins a streamed response. Its first messages are sent in the same turn.
-    fn stream(&mut self, call: Call, respond: SendResponse<Bytes>, streaming: Streaming) {
-        match Outflow::start(respond) {
-            Ok(outflow) => {
-                self.streaming.insert(call.token, Sending { call, streaming, outflow });
-            }
-            Err(gone) => self.end(&call, CallEnd::Cancelled, Err(gone)),
-        }
-    }
-
-    fn fail(&mut self, call: &Call, respond: SendResponse<Bytes>, status: &Status) {
+    /// Ends a call whose response has not begun.
+    fn fail(&mut self, call: &Call, respond: SendResponse<Bytes>, abort: Abort) {
+        let Abort::Failed(error) = abort else { return self.end(call, CallEnd::Cancelled) };
         if self.room_bytes == 0 {
             self.memory.keep_failure();
         }
-        let written = respond::fail(respond, status);
-        self.end(call, CallEnd::Failed(status.code), written);
+        let status = error.status(call.method.row().api);
+        let sent = respond::fail(respond, &status);
+        self.end(call, sent.map_or(CallEnd::Cancelled, |()| CallEnd::Failed(status.code)));
     }
 
-    fn finish(&mut self, sending: Sending, result: Result<(), Status>) {
+    /// Ends a call whose response has begun.
+    fn finish(&mut self, Sending { call, streaming }: Sending, result: Result<(), Abort>) {
+        let result = match result {
+            Ok(()) => Ok(()),
+            Err(Abort::Failed(error)) => Err(error.status(call.method.row().api)),
+            Err(Abort::Gone) => return self.end(&call, CallEnd::Cancelled),
+        };
         let end = CallEnd::of(&result);
-        let written = sending.outflow.finish(result);
-        self.end(&sending.call, end, written);
+        self.end(&call, streaming.outflow.finish(result).map_or(CallEnd::Cancelled, |()| end));
     }
 
-    /// Counts a call that has left its table, answered or cancelled.
-    fn end(&mut self, call: &Call, end: CallEnd, written: Result<(), Gone>) {
+    /// Closes and counts a call that has left its table.
+    fn end(&mut self, call: &Call, end: CallEnd) {
         if let Some(deadline) = call.deadline {
             self.deadlines.remove(&(deadline, call.token));
         }
-        self.last_used = self.now;
-        let end = if written.is_ok() { end } else { CallEnd::Cancelled };
-        note_gone(written);
-        self.count_end(call, end);
-    }
-}
-
-impl<B> Calls<B> {
-    fn count_end(&self, call: &Call, end: CallEnd) {
-        let took = self.now.saturating_duration_since(call.began);
-        self.shared.observer.call_ended(call.method, end, took);
-    }
-}
-
-impl<B> Drop for Calls<B> {
-    fn drop(&mut self) {
-        self.replies.close();
-        let receiving = self.receiving.values().map(|receiving| &receiving.call);
-        let waiting = self.waiting.values().map(|waiting| &waiting.call);
-        let streaming = self.streaming.values().map(|sending| &sending.call);
-        for call in receiving.chain(waiting).chain(streaming) {
-            self.count_end(call, CallEnd::Cancelled);
+        if let Some(id) = call.id.filter(|id| self.shared.backend.router().close(*id)) {
+            self.shared.backend.send(id, Input::Close);
         }
+        self.watches -= usize::from(call.method.row().shape == Shape::Watch);
+        self.last_used = self.now;
+        self.shared.observer.call_ended(call.method, end, self.now - call.began);
     }
 }
 
-fn late(call: &Call) -> Status {
-    Status::deadline_exceeded(call.method.outcome_if_late())
-}
-
-/// Ignores clients that disconnect before the response.
-fn note_gone(result: Result<(), Gone>) {
-    if let Err(Gone) = result {
-        tracing::trace!("a client disconnected before the response");
+impl<B: Backend> Drop for Calls<B> {
+    fn drop(&mut self) {
+        let open = self.receiving.keys().chain(self.waiting.keys()).chain(self.sending.keys());
+        for token in open.copied().collect::<Vec<_>>() {
+            self.abort(token, |_| Abort::Gone);
+        }
     }
 }

@@ -28,23 +28,16 @@ use h2::{Reason, server};
 use thiserror::Error;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
-use super::Limits;
 use super::backend::Backend;
 use super::calls::Calls;
 use super::io::{CorkedIo, Socket};
 use super::keepalive::{Keepalive, TICK_MS, Verdict};
-use super::server::{Place, Shared};
+use super::shared::{Shared, Slot};
 use super::turn::Turn;
 use crate::rpc::stream::Stream;
 use crate::runtime::{TcpStream, Timer};
+use crate::service::{Access, Limits};
 
-/// The most streams that a client may have open on one connection.
-pub const MAX_CONCURRENT_STREAMS: u32 = 1024;
-
-/// The flow-control window of one request, in bytes.
-pub(super) const STREAM_WINDOW_BYTES: u32 = 1 << 20;
-/// The flow-control window of a connection, in bytes.
-const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 /// The largest header list of a request, as HTTP/2 counts it.
 const MAX_HEADER_LIST_BYTES: u32 = 16 << 10;
 /// The bytes of one response that `h2` buffers for a slow client.
@@ -78,7 +71,7 @@ pub(super) enum ConnectionEnd {
     #[error("the client sends too many frames that belong to no call, such as PING")]
     Flood,
     #[error("closed to make room for another one: too many are open")]
-    GaveWay,
+    Evicted,
     #[error("shutting down before the handshake finished")]
     Draining,
     #[error("open calls did not finish before the drain timeout")]
@@ -91,11 +84,11 @@ type H2Connection = server::Connection<CorkedIo, Bytes>;
 type Drain = Pin<Box<WaitForCancellationFutureOwned>>;
 
 /// The state of a connection after its handshake.
-struct Connection<B> {
+struct Connection<B: Backend> {
     h2: H2Connection,
     socket: Rc<RefCell<Socket>>,
     calls: Calls<B>,
-    place: Rc<Place>,
+    slot: Rc<Slot>,
     keepalive: Keepalive,
     drain: Drain,
     drain_ms: u64,
@@ -111,7 +104,7 @@ struct Connection<B> {
 /// Serves one client until it disconnects, violates the protocol, or has been drained.
 pub(super) async fn serve_connection<B: Backend>(
     stream: TcpStream,
-    place: Rc<Place>,
+    slot: Rc<Slot>,
     shared: Rc<Shared<B>>,
 ) -> Result<(), ConnectionEnd> {
     stream.set_nodelay().map_err(ConnectionEnd::Socket)?;
@@ -123,11 +116,11 @@ pub(super) async fn serve_connection<B: Backend>(
     let mut drain = Box::pin(shared.drain.clone().cancelled_owned());
     // One task polls all of this function, so its waker does not change.
     let task = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
-    *place.task.borrow_mut() = Some(task.clone());
-    let h2 = match handshake(&socket, shared.credentials.is_none(), &place, &mut drain).await {
+    *slot.task.borrow_mut() = Some(task.clone());
+    let h2 = match handshake(&socket, &shared, &slot, &mut drain).await {
         Err(end @ ConnectionEnd::Handshake(_)) => {
             // The client can read the TLS alert, which says what is wrong.
-            let closed = poll_fn(|cx| match place.gives_way() {
+            let closed = poll_fn(|cx| match slot.is_evicted() {
                 true => Poll::Ready(()),
                 false => socket.borrow_mut().stream().poll_linger(cx),
             });
@@ -136,20 +129,27 @@ pub(super) async fn serve_connection<B: Backend>(
         }
         shaken => shaken?,
     };
-    let mut connection = Connection::new(h2, socket, drain, place, shared, task);
+    let mut connection = Connection::new(h2, socket, drain, slot, shared, task);
     poll_fn(|_| connection.poll()).await
 }
 
-async fn handshake(
+async fn handshake<B>(
     socket: &Rc<RefCell<Socket>>,
-    is_plaintext: bool,
-    place: &Place,
+    shared: &Shared<B>,
+    slot: &Slot,
     drain: &mut Drain,
 ) -> Result<H2Connection, ConnectionEnd> {
+    let Limits { stream_window_bytes, max_streams, .. } = shared.limits;
+    let is_plaintext = shared.credentials.is_none();
     let mut shaking = server::Builder::new()
-        .initial_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .max_concurrent_streams(MAX_CONCURRENT_STREAMS)
+        .initial_window_size(stream_window_bytes)
+        // Requests that wait for admission must leave some of this window to the admitted ones.
+        .initial_connection_window_size(stream_window_bytes * (max_streams + max_streams / 2))
+        .max_concurrent_streams(max_streams)
+        // These guards of `h2` would end a client that cancels many calls. The socket bounds the
+        // memory instead: a turn accepts all that it reads, and reads wait while answers do.
+        .max_pending_accept_reset_streams(usize::MAX)
+        .max_local_error_reset_streams(None)
         .max_header_list_size(MAX_HEADER_LIST_BYTES)
         .max_send_buffer_size(SEND_BUFFER_BYTES)
         .handshake::<_, Bytes>(CorkedIo(Rc::clone(socket)));
@@ -158,8 +158,8 @@ async fn handshake(
         if drain.as_mut().poll(cx).is_ready() {
             return Poll::Ready(Err(ConnectionEnd::Draining));
         }
-        if place.gives_way() {
-            return Poll::Ready(Err(ConnectionEnd::GaveWay));
+        if slot.is_evicted() {
+            return Poll::Ready(Err(ConnectionEnd::Evicted));
         }
         socket.borrow_mut().begin_turn();
         let shaken = Pin::new(&mut shaking).poll(cx);
@@ -184,7 +184,7 @@ impl<B: Backend> Connection<B> {
         mut h2: H2Connection,
         socket: Rc<RefCell<Socket>>,
         drain: Drain,
-        place: Rc<Place>,
+        slot: Rc<Slot>,
         shared: Rc<Shared<B>>,
         task: Waker,
     ) -> Self {
@@ -194,11 +194,12 @@ impl<B: Backend> Connection<B> {
         let Limits { drain_ms, max_unread_ms, .. } = shared.limits;
         let credentials = shared.credentials.as_ref();
         let is_admin = credentials.is_none_or(|it| it.is_admin(socket.borrow_mut().stream()));
+        let access = if is_admin { Access::Admin } else { Access::Client };
         Connection {
             h2,
             socket,
-            calls: Calls::new(shared, &place, is_admin, waker.clone()),
-            place,
+            calls: Calls::new(shared, &slot, access, waker.clone()),
+            slot,
             keepalive: Keepalive::new(ping, max_unread_ms),
             drain,
             drain_ms,
@@ -218,6 +219,7 @@ impl<B: Backend> Connection<B> {
         let cx = &mut Context::from_waker(&waker);
         self.turn.begin();
         self.socket.borrow_mut().begin_turn();
+        self.calls.intake.inflated_bytes = 0;
         let end = self.run_turn(cx);
         if end.is_pending() && self.socket.borrow().wants_turn() {
             waker.wake_by_ref();
@@ -228,24 +230,27 @@ impl<B: Backend> Connection<B> {
 
     fn run_turn(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), ConnectionEnd>> {
         // Before new calls are read, so that the client knows that it may retry them.
-        if self.place.gives_way() {
+        if self.slot.is_evicted() {
             self.close(Reason::NO_ERROR, cx);
-            return Poll::Ready(Err(ConnectionEnd::GaveWay));
+            return Poll::Ready(Err(ConnectionEnd::Evicted));
         }
         self.poll_drain(cx);
         self.poll_alarm(cx)?;
         let mut is_quiet = false;
         for _ in 0..MAX_PASSES {
             self.calls.begin_pass(Instant::now(), self.socket.borrow().room_bytes());
-            self.calls.write_replies();
+            self.calls.take_outputs();
             // The steps below handle every wake that has come so far.
             self.turn.take_woken();
             if self.poll_h2(cx)?.is_ready() {
                 return Poll::Ready(Ok(()));
             }
+            if self.socket.borrow_mut().take_reset() {
+                self.calls.end_cancelled(cx);
+            }
             self.calls.poll_receiving(cx);
-            self.calls.poll_streaming(cx);
-            is_quiet = !self.turn.take_woken() && !self.calls.has_replies();
+            self.calls.poll_sending(cx);
+            is_quiet = !self.turn.take_woken() && !self.calls.has_outputs();
             if is_quiet {
                 break;
             }
@@ -253,7 +258,8 @@ impl<B: Backend> Connection<B> {
         if !is_quiet {
             cx.waker().wake_by_ref();
         }
-        self.place.usage.set(self.calls.usage());
+        self.socket.borrow_mut().set_paused(self.calls.is_congested());
+        self.slot.usage.set(self.calls.usage());
         if self.socket.borrow().is_flooded() {
             self.close(Reason::ENHANCE_YOUR_CALM, cx);
             return Poll::Ready(Err(ConnectionEnd::Flood));
@@ -266,7 +272,7 @@ impl<B: Backend> Connection<B> {
         if let Poll::Ready(Err(error)) = self.socket.borrow_mut().poll_send(cx) {
             return Poll::Ready(Err(ConnectionEnd::Socket(error)));
         }
-        if self.calls.is_held_back() && self.socket.borrow().room_bytes() > 0 {
+        if self.calls.is_held_back && self.socket.borrow().room_bytes() > 0 {
             cx.waker().wake_by_ref();
         }
         self.set_alarm(cx);
@@ -296,7 +302,7 @@ impl<B: Backend> Connection<B> {
     fn poll_drain(&mut self, cx: &mut Context<'_>) {
         if self.drain_deadline.is_none() && self.drain.as_mut().poll(cx).is_ready() {
             self.h2.graceful_shutdown();
-            self.calls.begin_drain();
+            self.calls.is_draining = true;
             self.drain_deadline = Some(Instant::now() + Duration::from_millis(self.drain_ms));
         }
     }
@@ -308,7 +314,7 @@ impl<B: Backend> Connection<B> {
         self.calls.expire(now);
         if now >= self.next_tick {
             self.next_tick = now + TICK;
-            self.calls.end_unread();
+            self.calls.end_stalled();
             let activity = self.socket.borrow_mut().tick();
             match self.keepalive.tick(activity, cx) {
                 Verdict::Alive => {}

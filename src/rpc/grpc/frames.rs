@@ -6,6 +6,8 @@ const HEAD_BYTES: usize = 9;
 
 /// The kind of the frame that begins a call.
 pub(super) const HEADERS: u8 = 1;
+/// The kind of the frames that continue its header fields.
+pub(super) const CONTINUATION: u8 = 9;
 
 /// The position in the stream of frames.
 #[derive(Debug)]
@@ -20,10 +22,10 @@ pub(super) struct Frames {
 /// The next part of the received bytes.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Part<'a> {
-    /// The head of a frame of this kind is complete.
-    Head { kind: u8 },
-    /// Some of the payload, and whether it ends the frame.
-    Payload { bytes: &'a mut [u8], is_last: bool },
+    /// The head of a frame is complete.
+    Head { kind: u8, flags: u8, len: usize },
+    /// Some of the payload.
+    Payload(&'a mut [u8]),
 }
 
 impl Default for Frames {
@@ -38,8 +40,7 @@ impl Frames {
         if self.payload_bytes > 0 {
             let taken = bytes.split_off_mut(..self.payload_bytes.min(bytes.len()))?;
             self.payload_bytes -= taken.len();
-            let is_last = self.payload_bytes == 0;
-            return (!taken.is_empty()).then_some(Part::Payload { bytes: taken, is_last });
+            return (!taken.is_empty()).then_some(Part::Payload(taken));
         }
         let missing = &mut self.head[self.head_bytes..];
         let taken = bytes.split_off_mut(..missing.len().min(bytes.len()))?;
@@ -49,9 +50,9 @@ impl Frames {
             return None;
         }
         self.head_bytes = 0;
-        let [high, middle, low, kind, ..] = self.head;
+        let [high, middle, low, kind, flags, ..] = self.head;
         self.payload_bytes = u32::from_be_bytes([0, high, middle, low]) as usize;
-        Some(Part::Head { kind })
+        Some(Part::Head { kind, flags, len: self.payload_bytes })
     }
 }
 
@@ -72,8 +73,8 @@ mod tests {
                 let mut rest = piece;
                 while let Some(part) = frames.next(&mut rest) {
                     match part {
-                        Part::Head { kind } => kinds.push(kind),
-                        Part::Payload { bytes, .. } => payload.extend_from_slice(bytes),
+                        Part::Head { kind, .. } => kinds.push(kind),
+                        Part::Payload(bytes) => payload.extend_from_slice(bytes),
                     }
                 }
             }

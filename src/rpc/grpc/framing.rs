@@ -12,26 +12,29 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use thiserror::Error;
 
-use crate::types::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use crate::service::{self, Limits};
 
 /// The length of the prefix of each message.
 pub(super) const PREFIX_BYTES: usize = 5;
 
-/// The largest message that is accepted: twice the longest key and value, which leaves space for
-/// fields of later versions.
-pub const MAX_MESSAGE_BYTES: usize = 2 * (MAX_KEY_BYTES + MAX_VALUE_BYTES);
+/// The prefix of a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Announced {
+    pub(super) bytes: usize,
+    pub(super) is_compressed: bool,
+}
 
 /// The reason why a request body is invalid.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub(super) enum FrameError {
-    /// The length in the prefix is over [`MAX_MESSAGE_BYTES`]. The message was not read.
-    #[error("the message has {0} bytes, {MAX_MESSAGE_BYTES} are allowed")]
+    /// The length in the prefix is over [`Limits::MAX_MESSAGE_BYTES`]. The message was not read.
+    #[error("the message has {0} bytes")]
     TooLarge(usize),
     /// The compressed flag is set, but the call has no `grpc-encoding`.
     #[error("the message is marked compressed, and the call names no grpc-encoding")]
     Compressed,
     /// The flag byte is neither 0 nor 1.
-    #[error("the message begins with the flag byte {0}, it must be 0")]
+    #[error("the message begins with the flag byte {0}, it must be 0 or 1")]
     Flag(u8),
     /// The body ended inside a message.
     #[error("the body ends inside a message")]
@@ -42,6 +45,15 @@ pub(super) enum FrameError {
     /// The body has more than one message, and the call takes one.
     #[error("the body holds more than one message, this call takes one")]
     Surplus,
+}
+
+impl From<FrameError> for service::Error {
+    fn from(error: FrameError) -> service::Error {
+        match error {
+            FrameError::TooLarge(bytes) => service::Error::MessageTooLarge(bytes),
+            other => service::Error::ProtocolViolation(other.to_string()),
+        }
+    }
 }
 
 /// Collects the bytes of a body and splits them into messages.
@@ -70,12 +82,20 @@ impl Assembler {
         self.partial.extend_from_slice(&std::mem::take(&mut self.fresh));
     }
 
+    /// Allocates the buffer of an incomplete message once, in its final size.
+    pub(super) fn reserve(&mut self, message_bytes: usize) {
+        let framed_bytes = PREFIX_BYTES + message_bytes;
+        if self.buffered_bytes() < framed_bytes {
+            self.partial.reserve(framed_bytes - self.partial.len());
+        }
+    }
+
     /// Returns the next message without its prefix, or `None` if more bytes are needed.
     ///
     /// # Errors
     /// When the prefix is invalid. The rest of the body cannot be read then.
     pub(super) fn next_message(&mut self) -> Result<Option<Bytes>, FrameError> {
-        let Some(length) = self.announced_bytes()? else { return Ok(None) };
+        let Some(Announced { bytes: length, .. }) = self.announced()? else { return Ok(None) };
         if self.buffered_bytes() < PREFIX_BYTES + length {
             return Ok(None);
         }
@@ -97,22 +117,21 @@ impl Assembler {
         self.fresh.len() + self.partial.len()
     }
 
-    /// Returns the length in the current prefix, or `None` if the prefix is incomplete.
-    fn announced_bytes(&self) -> Result<Option<usize>, FrameError> {
+    /// Returns the current prefix, or `None` if the prefix is incomplete.
+    pub(super) fn announced(&self) -> Result<Option<Announced>, FrameError> {
         let mut bytes: &[u8] = if self.partial.is_empty() { &self.fresh } else { &self.partial };
         if bytes.len() < PREFIX_BYTES {
             return Ok(None);
         }
-        match bytes.get_u8() {
-            0 => {}
-            1 => return Err(FrameError::Compressed),
+        let is_compressed = match bytes.get_u8() {
+            flag @ (0 | 1) => flag == 1,
             flag => return Err(FrameError::Flag(flag)),
-        }
+        };
         let length = bytes.get_u32() as usize;
-        if length > MAX_MESSAGE_BYTES {
+        if length > Limits::MAX_MESSAGE_BYTES {
             Err(FrameError::TooLarge(length))
         } else {
-            Ok(Some(length))
+            Ok(Some(Announced { bytes: length, is_compressed }))
         }
     }
 }
@@ -161,10 +180,10 @@ mod tests {
     }
 
     #[test]
-    fn a_compressed_message_is_refused() {
+    fn an_unknown_flag_is_refused() {
         let mut assembler = Assembler::default();
-        assembler.push(Bytes::from_static(&[1, 0, 0, 0, 0]));
-        assert_eq!(assembler.next_message(), Err(FrameError::Compressed));
+        assembler.push(Bytes::from_static(&[2, 0, 0, 0, 0]));
+        assert_eq!(assembler.next_message(), Err(FrameError::Flag(2)));
     }
 
     proptest! {

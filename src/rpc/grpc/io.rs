@@ -44,6 +44,7 @@ const MAX_UNPAID_BYTES: usize = 256 << 10;
 /// more.
 const MAX_SETTINGS: usize = 100;
 const DATA: u8 = 0;
+const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;
 
 /// A socket with its read and write buffers.
@@ -53,15 +54,21 @@ pub(super) struct Socket {
     read_ahead: Vec<u8>,
     /// The range of `read_ahead` that `h2` has not taken yet.
     unread: std::ops::Range<usize>,
-    /// `None` once the filter is no longer needed.
-    authority_filter: Option<AuthorityFilter>,
+    authority_filter: AuthorityFilter,
     cork: BytesMut,
     /// The bytes that came from the socket in this turn. After [`READ_AHEAD_BYTES`], the next read
     /// waits for the next turn, so that a busy client does not block the executor.
     turn_bytes: usize,
     /// A read was postponed because of `turn_bytes`. The socket will not wake the task for it.
     wants_turn: bool,
+    /// Reads wait, so that further requests stay in the client.
+    is_paused: bool,
+    /// The bytes that came since the client last took any, while the cork was full. Each frame may
+    /// make `h2` queue an answer, so reads wait after [`READ_AHEAD_BYTES`].
+    unanswered_bytes: usize,
     frames: Frames,
+    /// The client has cancelled a call.
+    has_reset: bool,
     /// The cost of received frames that sent bytes have not paid for since the last tick.
     unpaid_bytes: usize,
     /// The SETTINGS frames since the last tick.
@@ -88,11 +95,14 @@ impl Socket {
             stream,
             read_ahead: Vec::new(),
             unread: 0..0,
-            authority_filter: Some(AuthorityFilter::default()),
+            authority_filter: AuthorityFilter::default(),
             cork: BytesMut::new(),
             turn_bytes: 0,
             wants_turn: false,
+            is_paused: false,
+            unanswered_bytes: 0,
             frames: Frames::default(),
+            has_reset: false,
             unpaid_bytes: 0,
             settings: 0,
             activity: Activity::default(),
@@ -120,6 +130,18 @@ impl Socket {
         self.wants_turn
     }
 
+    /// Stops or resumes reading.
+    pub(super) fn set_paused(&mut self, is_paused: bool) {
+        self.wants_turn |= self.is_paused && !is_paused;
+        self.is_paused = is_paused;
+    }
+
+    /// Returns true if the client has cancelled a call since the last time.
+    pub(super) fn take_reset(&mut self) -> bool {
+        // `h2` may not have read the frame yet.
+        self.unread.is_empty() && std::mem::take(&mut self.has_reset)
+    }
+
     /// Sends the corked bytes. Ready when none are left.
     pub(super) fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.cork.is_empty() {
@@ -129,6 +151,7 @@ impl Socket {
             }
             self.cork.advance(sent);
             self.activity.has_read = true;
+            self.wants_turn |= std::mem::take(&mut self.unanswered_bytes) >= READ_AHEAD_BYTES;
         }
         self.stream.poll_flush(cx)
     }
@@ -138,6 +161,7 @@ impl Socket {
     pub(super) fn tick(&mut self) -> Activity {
         (self.unpaid_bytes, self.settings) = (0, 0);
         let mut activity = std::mem::take(&mut self.activity);
+        activity.has_received |= self.is_paused;
         activity.has_read |= self.cork.is_empty() && !self.stream.has_unsent();
         if !activity.has_received && self.unread.is_empty() && self.cork.is_empty() {
             (self.read_ahead, self.unread) = (Vec::new(), 0..0);
@@ -157,6 +181,9 @@ impl Socket {
     }
 
     fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.is_paused || self.unanswered_bytes >= READ_AHEAD_BYTES {
+            return Poll::Pending;
+        }
         if self.turn_bytes >= READ_AHEAD_BYTES {
             self.wants_turn = true;
             return Poll::Pending;
@@ -170,21 +197,21 @@ impl Socket {
         let polled = self.stream.poll_read(cx, &mut self.read_ahead);
         self.turn_bytes += self.stream.received_bytes() - before_bytes;
         let read = ready!(polled)?;
+        if self.room_bytes() == 0 {
+            self.unanswered_bytes += read;
+        }
         let mut received = &mut self.read_ahead[..read];
         while let Some(part) = self.frames.next(&mut received) {
-            self.settings += usize::from(matches!(part, Part::Head { kind: SETTINGS }));
+            self.settings += usize::from(matches!(part, Part::Head { kind: SETTINGS, .. }));
+            self.has_reset |= matches!(part, Part::Head { kind: RST_STREAM, .. });
             self.unpaid_bytes = match part {
-                Part::Payload { .. } | Part::Head { kind: DATA } => self.unpaid_bytes,
-                Part::Head { kind: HEADERS } => {
+                Part::Payload(_) | Part::Head { kind: DATA, .. } => self.unpaid_bytes,
+                Part::Head { kind: HEADERS, .. } => {
                     self.unpaid_bytes.saturating_sub(FRAMES_PER_CALL * FRAME_COST_BYTES)
                 }
                 Part::Head { .. } => self.unpaid_bytes + FRAME_COST_BYTES,
             };
-            if let Some(filter) = &mut self.authority_filter
-                && !filter.rewrite(part)
-            {
-                self.authority_filter = None;
-            }
+            self.authority_filter.rewrite(part);
         }
         if self.is_flooded() {
             // The connection ends with this turn, before `h2` spends time on these frames.

@@ -9,8 +9,7 @@ use std::time::Duration;
 
 use strum::VariantArray;
 
-use super::route::Method;
-use super::status::{Code, Status};
+use crate::service::{Code, Method, Status};
 
 /// Counts connections and calls. Each executor has one. It is called for every call, so it must be
 /// cheap.

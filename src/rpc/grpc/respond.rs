@@ -11,36 +11,55 @@ use h2::server::SendResponse;
 use http::header::{ALLOW, HeaderValue};
 use http::{Response, StatusCode};
 
+use super::framing::FrameError;
 use super::keepalive::TICK_MS;
 use super::route::Refusal;
-use super::status::{Code, Status};
 use super::trailers::{GRPC_ACCEPT_ENCODING, ok_trailers, put_status, response_headers};
+use crate::service::{Api, Code, Error, Status};
 
-/// The client cancelled the call or disconnected.
+/// The reason why a call ends without success.
 #[derive(Debug)]
-pub(super) struct Gone;
+pub(super) enum Abort {
+    Failed(Error),
+    /// The client cancelled the call or disconnected, so no status can be sent.
+    Gone,
+}
 
-impl From<h2::Error> for Gone {
-    fn from(_: h2::Error) -> Gone {
-        Gone
+impl From<h2::Error> for Abort {
+    fn from(_: h2::Error) -> Abort {
+        Abort::Gone
+    }
+}
+
+impl From<Error> for Abort {
+    fn from(error: Error) -> Abort {
+        Abort::Failed(error)
+    }
+}
+
+impl From<FrameError> for Abort {
+    fn from(error: FrameError) -> Abort {
+        Abort::Failed(error.into())
     }
 }
 
 /// Sends a failure as a single HEADERS frame ("Trailers-Only").
-pub(super) fn fail(mut respond: SendResponse<Bytes>, status: &Status) -> Result<(), Gone> {
+pub(super) fn fail(mut respond: SendResponse<Bytes>, status: &Status) -> Result<(), Abort> {
     let mut response = ok_response();
     put_status(status, response.headers_mut());
     if status.code == Code::Unimplemented {
-        response.headers_mut().insert(GRPC_ACCEPT_ENCODING, HeaderValue::from_static("identity"));
+        response
+            .headers_mut()
+            .insert(GRPC_ACCEPT_ENCODING, HeaderValue::from_static("identity,gzip"));
     }
     respond.send_response(response, true)?;
     Ok(())
 }
 
 /// Refuses a call because of its head.
-pub(super) fn refuse(mut respond: SendResponse<Bytes>, refusal: &Refusal) -> Result<(), Gone> {
+pub(super) fn refuse(mut respond: SendResponse<Bytes>, refusal: &Refusal) -> Result<(), Abort> {
     match refusal {
-        Refusal::Grpc(status) => fail(respond, status),
+        Refusal::Grpc(error) => fail(respond, &error.status(Api::Native)),
         Refusal::Http(code) => {
             let mut response = Response::new(());
             *response.status_mut() = *code;
@@ -66,7 +85,7 @@ pub(super) struct Outflow {
 
 impl Outflow {
     /// Sends the headers.
-    pub(super) fn start(mut respond: SendResponse<Bytes>) -> Result<Outflow, Gone> {
+    pub(super) fn start(mut respond: SendResponse<Bytes>) -> Result<Outflow, Abort> {
         let stream = respond.send_response(ok_response(), false)?;
         Ok(Outflow { stream, waiting: Bytes::new(), moved_bytes: 0, unread_ms: 0 })
     }
@@ -77,13 +96,9 @@ impl Outflow {
         self.stream.capacity() >= message_bytes
     }
 
-    /// Ends the response with one message in two parts, which the window
-    /// [`admits`](Outflow::admits).
-    pub(super) fn finish_with(mut self, head: Bytes, shared: Bytes) -> Result<(), Gone> {
-        self.stream.send_data(head, false)?;
-        if !shared.is_empty() {
-            self.stream.send_data(shared, false)?;
-        }
+    /// Ends the response with one message, which the window [`admits`](Outflow::admits).
+    pub(super) fn finish_with(mut self, message: Bytes) -> Result<(), Abort> {
+        self.stream.send_data(message, false)?;
         self.finish(Ok(()))
     }
 
@@ -97,14 +112,14 @@ impl Outflow {
     }
 
     /// Sends queued bytes as far as the client's window admits them. Ready when none are left.
-    pub(super) fn poll_sent(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Gone>> {
+    pub(super) fn poll_sent(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Abort>> {
         while !self.waiting.is_empty() {
             self.stream.reserve_capacity(self.waiting.len());
             let capacity = self.stream.capacity();
             if capacity == 0 {
                 match ready!(self.stream.poll_capacity(cx)) {
                     Some(Ok(_)) => continue,
-                    Some(Err(_)) | None => return Poll::Ready(Err(Gone)),
+                    Some(Err(_)) | None => return Poll::Ready(Err(Abort::Gone)),
                 }
             }
             let part = self.waiting.split_to(capacity.min(self.waiting.len()));
@@ -127,13 +142,13 @@ impl Outflow {
         self.moved_bytes
     }
 
-    /// Waits until the client cancels the call.
-    pub(super) fn poll_gone(&mut self, cx: &mut Context<'_>) -> Poll<Gone> {
-        self.stream.poll_reset(cx).map(|_| Gone)
+    /// Returns true if the client has cancelled the call.
+    pub(super) fn is_reset(&mut self, cx: &mut Context<'_>) -> bool {
+        self.stream.poll_reset(cx).is_ready()
     }
 
     /// Ends the response with a success or a failure. Drops unsent messages.
-    pub(super) fn finish(mut self, end: Result<(), Status>) -> Result<(), Gone> {
+    pub(super) fn finish(mut self, end: Result<(), Status>) -> Result<(), Abort> {
         let trailers = match end {
             Ok(()) => ok_trailers(),
             Err(status) => {

@@ -1,177 +1,62 @@
-//! Streamed responses: `List`, `Snapshot`, `Watch` of the health service, and reflection.
+//! A call whose response takes several turns: a stream, a large message, or a slow client.
 //!
-//! Each call sends its next message only when the client's window has admitted the last one. So a
-//! slow client makes the server buffer a few chunks, and the producer waits.
+//! The service gets credit for the next response only when the client's window has admitted the
+//! last one. So a slow client makes the server hold one response, and the producer waits.
 
-use std::rc::Rc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
-use futures_lite::FutureExt;
-use prost::Message;
-use tokio::sync::mpsc::Receiver;
+use bytes::BytesMut;
 
-use super::backend::{Backend, BackupChunk, HealthService, ListChunk};
-use super::body::Body;
-use super::convert::{framed, health_message, put_list_item};
-use super::reflection::Registry;
-use super::respond::{Gone, Outflow};
-use super::share::Share;
-use super::status::Status;
-use crate::proto::grpc::reflection::v1::ServerReflectionRequest;
-use crate::runtime::Timer;
+use super::body::{Body, Intake};
+use super::framing::{PREFIX_BYTES, put_prefix};
+use super::respond::{Abort, Outflow};
+use crate::service::{Encode, Input, Method, Permit, Response};
 
-/// The interval at which a health watch looks for a change.
-const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
-
-/// A call with a streamed response.
-pub(super) enum Streaming {
-    List(Receiver<ListChunk>),
-    Backup(Receiver<BackupChunk>),
-    /// One message that the client's window or the socket did not admit at once.
-    Answer {
-        /// The parts that are left, the last one first.
-        parts: Vec<Bytes>,
-        _unread_bytes: Share,
-    },
-    Watch(Watch),
-    Reflection(Reflection),
+pub(super) struct Streaming {
+    pub(super) outflow: Outflow,
+    /// The next response. It is encoded when the socket has room.
+    pub(super) response: Option<Response>,
+    pub(super) then: Then,
+    /// The client's messages, in a two-way stream.
+    pub(super) requests: Option<Body>,
+    /// Covers the memory that the service does not count.
+    pub(super) buffer: Permit,
 }
 
-/// Sends the health of one service, now and at each change.
-pub(super) struct Watch {
-    /// `None` if the service does not exist. The call stays open: a later version may have it.
-    service: Option<HealthService>,
-    /// The last state sent to the client, or `None` before the first.
-    told: Option<Option<bool>>,
-    next_look: Timer,
-}
-
-/// Responds to reflection requests one by one.
-pub(super) struct Reflection {
-    pub(super) requests: Body,
-    pub(super) registry: Rc<Registry>,
-    /// The size of the last answer, which repeats its request.
-    pub(super) unread_bytes: Share,
-    pub(super) _window: Share,
-}
-
-/// The end of a stream.
-pub(super) enum End {
-    /// The stream ends with these trailers.
-    Finished(Result<(), Status>),
-    /// The client has disconnected, so there are no trailers.
-    Gone,
-}
-
-impl From<Gone> for End {
-    fn from(_: Gone) -> End {
-        End::Gone
-    }
+/// The step after all responses so far are sent.
+pub(super) enum Then {
+    Wait,
+    Credit,
+    Receive,
+    Finish,
 }
 
 impl Streaming {
-    /// Sends as much as the client's window and the producer allow. Ready at the end of the stream.
-    pub(super) fn poll<B: Backend>(
+    /// Sends as much as the client's window allows. Returns the next input for the service, or
+    /// `None` when the response is complete.
+    pub(super) fn poll(
         &mut self,
-        outflow: &mut Outflow,
-        backend: &B,
-        out: &mut BytesMut,
+        method: Method,
+        intake: &mut Intake,
         cx: &mut Context<'_>,
-    ) -> Poll<End> {
-        if outflow.poll_gone(cx).is_ready() {
-            return Poll::Ready(End::Gone);
+    ) -> Poll<Result<Option<Input>, Abort>> {
+        if let Some(response) = self.response.take() {
+            let mut out = BytesMut::with_capacity(PREFIX_BYTES + response.len_bytes());
+            response.put(&mut out, put_prefix);
+            self.outflow.push(out.freeze());
         }
-        loop {
-            if let Err(gone) = ready!(outflow.poll_sent(cx)) {
-                return Poll::Ready(gone.into());
+        ready!(self.outflow.poll_sent(cx))?;
+        let input = match self.then {
+            Then::Wait => return Poll::Pending,
+            Then::Finish => return Poll::Ready(Ok(None)),
+            Then::Credit => Input::Credit,
+            Then::Receive => {
+                let requests = self.requests.as_mut().expect("only a two-way stream receives");
+                let message = ready!(requests.poll_message(false, intake, cx))?;
+                Input::Message(message.map(|message| method.decode(message)).transpose()?)
             }
-            let next = match self {
-                Streaming::Answer { parts, .. } => Poll::Ready(
-                    parts.pop().map_or(Next::End(End::Finished(Ok(()))), Next::Messages),
-                ),
-                Streaming::List(receiver) => poll_chunk(receiver, cx, |items| {
-                    items.iter().for_each(|item| put_list_item(item, out));
-                    out.split().freeze()
-                }),
-                Streaming::Backup(receiver) => {
-                    poll_chunk(receiver, cx, |response| framed(&response, out))
-                }
-                Streaming::Watch(watch) => watch.poll(backend, out, cx),
-                Streaming::Reflection(reflection) => reflection.poll(out, cx),
-            };
-            match ready!(next) {
-                Next::Messages(messages) => outflow.push(messages),
-                Next::End(end) => return Poll::Ready(end),
-            }
-        }
-    }
-}
-
-/// The next step of a stream.
-enum Next {
-    /// Send these framed messages.
-    Messages(Bytes),
-    End(End),
-}
-
-fn poll_chunk<T>(
-    receiver: &mut Receiver<Result<T, Status>>,
-    cx: &mut Context<'_>,
-    encode: impl FnOnce(T) -> Bytes,
-) -> Poll<Next> {
-    Poll::Ready(match ready!(receiver.poll_recv(cx)) {
-        Some(Ok(chunk)) => Next::Messages(encode(chunk)),
-        Some(Err(status)) => Next::End(End::Finished(Err(status))),
-        None => Next::End(End::Finished(Ok(()))),
-    })
-}
-
-impl Watch {
-    pub(super) fn new(service: Option<HealthService>) -> Watch {
-        Watch { service, told: None, next_look: Timer::new(HEALTH_INTERVAL) }
-    }
-
-    fn poll<B: Backend>(
-        &mut self,
-        backend: &B,
-        out: &mut BytesMut,
-        cx: &mut Context<'_>,
-    ) -> Poll<Next> {
-        loop {
-            let serving = self.service.map(|service| backend.health(service));
-            if self.told != Some(serving) {
-                self.told = Some(serving);
-                return Poll::Ready(Next::Messages(health_message(serving, out)));
-            }
-            ready!(self.next_look.poll(cx));
-            self.next_look = Timer::new(HEALTH_INTERVAL);
-        }
-    }
-}
-
-impl Reflection {
-    fn poll(&mut self, out: &mut BytesMut, cx: &mut Context<'_>) -> Poll<Next> {
-        let end = match ready!(self.requests.poll_next_message(cx)) {
-            Ok(Some(message)) => match ServerReflectionRequest::decode(message) {
-                Ok(request) => {
-                    let answer = framed(&self.registry.answer(request), out);
-                    if self.unread_bytes.resize(answer.len()) {
-                        return Poll::Ready(Next::Messages(answer));
-                    }
-                    End::Finished(Err(Status::overloaded(
-                        "too many responses wait for this client",
-                    )))
-                }
-                Err(error) => End::Finished(Err(Status::malformed_message(error))),
-            },
-            Ok(None) => End::Finished(Ok(())),
-            Err(error) => match error.into_status() {
-                Some(status) => End::Finished(Err(status)),
-                None => End::Gone,
-            },
         };
-        Poll::Ready(Next::End(end))
+        self.then = Then::Wait;
+        Poll::Ready(Ok(Some(input)))
     }
 }

@@ -14,8 +14,8 @@ use http::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use prost::Message;
 use prost_types::{Any, Duration};
 
-use super::status::Status;
 use crate::proto::google::rpc;
+use crate::service::Status;
 
 /// The domain of every `ErrorInfo` of this server.
 pub(super) const ERROR_DOMAIN: &str = "mokv";
@@ -65,7 +65,7 @@ fn header_value(text: String) -> HeaderValue {
 fn details(status: &Status, message: &str) -> rpc::Status {
     let mut metadata: BTreeMap<String, String> =
         status.metadata.iter().map(|(key, value)| ((*key).to_owned(), value.clone())).collect();
-    metadata.insert("outcome".to_owned(), status.outcome.as_str().to_owned());
+    metadata.insert("outcome".to_owned(), <&str>::from(status.outcome).to_owned());
     let info = rpc::ErrorInfo {
         reason: status.reason.to_owned(),
         domain: ERROR_DOMAIN.to_owned(),
@@ -112,7 +112,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::rpc::grpc::status::Outcome;
+    use crate::service::{Api, Error};
 
     fn percent_decoded(text: &str) -> Vec<u8> {
         let mut bytes = text.bytes();
@@ -127,14 +127,14 @@ mod tests {
     #[test]
     fn a_failure_has_a_code_details_and_a_retry_delay() {
         let mut trailers = HeaderMap::new();
-        put_status(&Status::outcome_unknown(), &mut trailers);
+        put_status(&Error::OutcomeUnknown.status(Api::Native), &mut trailers);
         assert_eq!(trailers[GRPC_STATUS], "14");
         let details = STANDARD_NO_PAD.decode(&trailers[GRPC_STATUS_DETAILS]).unwrap();
         let details = rpc::Status::decode(details.as_slice()).unwrap();
         assert_eq!(details.code, 14);
         let info = rpc::ErrorInfo::decode(details.details[0].value.as_slice()).unwrap();
         assert_eq!((info.reason.as_str(), info.domain.as_str()), ("OUTCOME_UNKNOWN", "mokv"));
-        assert_eq!(info.metadata["outcome"], Outcome::Unknown.as_str());
+        assert_eq!(info.metadata["outcome"], "unknown");
         let retry = rpc::RetryInfo::decode(details.details[1].value.as_slice()).unwrap();
         assert_eq!(retry.retry_delay, Some(Duration { seconds: 0, nanos: 100_000_000 }));
     }
@@ -142,7 +142,7 @@ mod tests {
     #[test]
     fn a_message_that_quotes_a_huge_input_is_cut_at_a_character() {
         let mut trailers = HeaderMap::new();
-        put_status(&Status::unknown_method(&"ö".repeat(5_000)), &mut trailers);
+        put_status(&Error::UnknownMethod("ö".repeat(5_000)).status(Api::Native), &mut trailers);
         let message = percent_decoded(trailers[GRPC_MESSAGE].to_str().unwrap());
         assert!(message.len() <= MAX_STATUS_MESSAGE_BYTES);
         assert!(String::from_utf8(message).unwrap().ends_with('ö'));

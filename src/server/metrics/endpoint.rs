@@ -21,8 +21,8 @@ use tokio::task::{JoinHandle, yield_now};
 use tokio::time::{sleep, timeout};
 
 use super::Metrics;
-use crate::rpc::grpc::HealthService;
 use crate::server::shared::Shared;
+use crate::service::Probe;
 
 /// The most open connections. One more closes the oldest, so that scrapes succeed during a flood.
 const MAX_CONNECTIONS: usize = 64;
@@ -98,7 +98,7 @@ fn respond(
     shared: &Shared,
     path: &str,
 ) -> Result<Response<String>, prometheus::Error> {
-    if let Some(service) = path.strip_prefix("/health/").and_then(HealthService::by_name) {
+    if let Some(service) = path.strip_prefix("/health/").and_then(Probe::by_name) {
         let mut response = Response::new(String::new());
         if !shared.health(service) {
             *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;

@@ -11,7 +11,8 @@ use prometheus::local::{LocalHistogram, LocalIntCounter};
 use strum::VariantArray;
 
 use super::Metrics;
-use crate::rpc::grpc::{CallEnd, Method, Observer};
+use crate::rpc::grpc::{CallEnd, Observer};
+use crate::service::Method;
 
 /// The counts of one executor.
 pub(in crate::server) struct RpcTally {

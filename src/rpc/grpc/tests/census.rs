@@ -3,7 +3,8 @@
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
-use super::super::{CallEnd, Method, Observer};
+use super::super::{CallEnd, Observer};
+use crate::service::Method;
 
 #[derive(Default)]
 pub(super) struct Census {

@@ -1,11 +1,11 @@
 //! Tests of the shutdown.
 
-use super::super::Limits;
 use super::backend::{HELD, HELD_CALLS};
 use super::client::{Client, framed, get_request};
 use super::{Server, eventually, run};
 use crate::proto::api;
 use crate::proto::grpc::health::v1::HealthCheckRequest;
+use crate::service::Limits;
 
 const UNAVAILABLE: u16 = 14;
 

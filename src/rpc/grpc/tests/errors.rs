@@ -3,12 +3,11 @@
 use bytes::Bytes;
 use http::Request;
 
-use super::super::{MAX_CONCURRENT_STREAMS, MAX_MESSAGE_BYTES};
-use super::backend::{FORGOTTEN, HELD, HELD_CALLS, RELEASE};
+use super::backend::{HELD, HELD_CALLS, RELEASE};
 use super::client::{Client, framed, get_request};
 use super::{eventually, with_limits, with_server};
 use crate::proto::api;
-use crate::rpc::grpc::Limits;
+use crate::service::Limits;
 
 const INVALID_ARGUMENT: u16 = 3;
 const DEADLINE_EXCEEDED: u16 = 4;
@@ -48,7 +47,7 @@ fn the_refusal_of_a_compressed_request_lists_the_supported_encodings() {
         let answer = call.finish(framed(&get_request("key"))).await;
         assert_eq!(answer.grpc_status(), UNIMPLEMENTED);
         assert!(answer.grpc_message().contains("zstd"));
-        assert_eq!(answer.headers["grpc-accept-encoding"], "identity");
+        assert_eq!(answer.headers["grpc-accept-encoding"], "identity,gzip");
     });
 }
 
@@ -73,7 +72,7 @@ fn a_message_over_the_limit_is_refused_after_its_prefix() {
         let client = Client::connect(addr).await;
         let mut call = client.open("/api.KV/Set", &[]).await;
         let mut prefix = vec![0];
-        prefix.extend((MAX_MESSAGE_BYTES as u32 + 1).to_be_bytes());
+        prefix.extend((Limits::MAX_MESSAGE_BYTES as u32 + 1).to_be_bytes());
         call.body.send_data(prefix.into(), false).unwrap();
         assert_eq!(call.answer().await.grpc_status(), RESOURCE_EXHAUSTED);
     });
@@ -130,20 +129,12 @@ fn a_call_with_a_timeout_of_zero_fails_at_once() {
 }
 
 #[test]
-fn a_reply_that_the_store_never_sends_is_reported_as_lost() {
-    with_server(|addr| async move {
+fn cancelled_calls_count_until_the_service_ends_them() {
+    with_limits(Limits { buffer_bytes: 8195 << 10, ..Limits::default() }, |addr| async move {
         let client = Client::connect(addr).await;
-        let answer = client.set(FORGOTTEN, "value").await;
-        assert_eq!(answer.grpc_status(), INTERNAL);
-        assert!(answer.grpc_message().contains("may or may not"));
-    });
-}
-
-#[test]
-fn cancelled_calls_count_until_the_store_replies() {
-    with_server(|addr| async move {
-        let client = Client::connect(addr).await;
-        let round = u64::from(MAX_CONCURRENT_STREAMS) / 2;
+        let round = 512;
+        // The first client is at its limit in the end.
+        let other = Client::connect_from([127, 0, 0, 2].into(), addr).await;
         for rounds in 1..=4 {
             let mut calls = Vec::new();
             for _ in 0..round {
@@ -151,22 +142,21 @@ fn cancelled_calls_count_until_the_store_replies() {
                 call.body.send_data(framed(&get_request(HELD)), true).unwrap();
                 calls.push(call);
             }
-            // Use a second connection, because the first one is at its limit.
-            eventually(&Client::connect(addr).await, HELD_CALLS, rounds * round).await;
+            eventually(&other, HELD_CALLS, rounds * round).await;
             for call in &mut calls {
                 call.body.send_reset(h2::Reason::CANCEL);
             }
         }
         let refused = client.get("key").await;
         assert_eq!(refused.grpc_status(), RESOURCE_EXHAUSTED, "{}", refused.grpc_message());
-        Client::connect(addr).await.set(RELEASE, "").await;
+        other.set(RELEASE, "").await;
         assert_eq!(client.get("key").await.grpc_status(), NOT_FOUND);
     });
 }
 
 #[test]
 fn unfinished_messages_are_kept_within_a_budget() {
-    let limits = Limits { max_receiving_bytes: 190 << 10, ..Limits::default() };
+    let limits = Limits { request_bytes: 190 << 10, buffer_bytes: 50 << 10, ..Limits::default() };
     with_limits(limits, |addr| async move {
         let client = Client::connect(addr).await;
         let message = framed(&api::SetRequest { key: "k".into(), value: vec![0; 60 << 10].into() });
@@ -174,6 +164,7 @@ fn unfinished_messages_are_kept_within_a_budget() {
         first.body.send_data(message.slice(..message.len() - 1), false).unwrap();
         let mut second = client.open("/api.KV/Set", &[]).await;
         second.body.send_data(message.slice(..message.len() - 1), false).unwrap();
+        // It waits for the first one, and no budget is left for what it has sent meanwhile.
         let refused = second.answer().await;
         assert_eq!(refused.grpc_status(), RESOURCE_EXHAUSTED);
         // The first call still succeeds and then releases its part of the budget.

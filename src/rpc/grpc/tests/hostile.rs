@@ -5,14 +5,14 @@ use std::net::SocketAddr;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::super::Limits;
-use super::backend::{ENDLESS, LISTS_CANCELLED};
+use super::backend::{CLOSED_CALLS, ENDLESS};
 use super::client::{Client, framed, get_request};
 use super::{eventually, with_limits, with_server};
 use crate::prng::Prng;
+use crate::service::Limits;
 
 /// The start of a connection: the magic bytes and empty settings.
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
 async fn connect_and_send(addr: SocketAddr, bytes: &[u8]) -> TcpStream {
     let mut socket = TcpStream::connect(addr).await.unwrap();
@@ -216,23 +216,16 @@ fn a_flood_of_pings_ends_with_enhance_your_calm() {
 
 #[test]
 fn responses_that_a_client_does_not_take_are_limited() {
-    let limits = Limits { max_sending_bytes: 200_000, ..Limits::default() };
+    let limits = Limits { response_bytes: 200_000, ..Limits::default() };
     with_limits(limits, |addr| async move {
         let client = Client::connect(addr).await;
         // A stream's window does not admit this value.
         client.set("key", vec![0; 70_000]).await;
-        let mut unread = Vec::new();
-        for _ in 0..2 {
-            let mut call = client.open("/api.KV/Get", &[]).await;
-            call.body.send_data(framed(&get_request("key")), true).unwrap();
-            unread.push(call);
-        }
-        let (_, _, mut last) = unread.pop().unwrap().messages().await;
-        assert!(last.next().await.is_none());
-        assert_eq!(last.grpc_status().await, 8, "RESOURCE_EXHAUSTED");
-        for call in unread {
-            call.answer().await;
-        }
+        let mut unread = client.open("/api.KV/Get", &[]).await;
+        unread.body.send_data(framed(&get_request("key")), true).unwrap();
+        let late = client.open("/api.KV/Get", &[("grpc-timeout", "100m")]).await;
+        assert!(late.finish(framed(&get_request("key"))).await.messages.is_empty());
+        assert_eq!(unread.answer().await.grpc_status(), 0);
         assert_eq!(client.get("key").await.grpc_status(), 0);
     });
 }
@@ -255,7 +248,7 @@ fn a_client_that_reads_nothing_holds_its_lists_for_a_limited_time() {
         frames.extend(fields);
         frames.extend(b"\0\0\x05\0\x01\0\0\0\x01\0\0\0\0\0");
         let socket = connect_and_send(addr, &frames).await;
-        eventually(&client, LISTS_CANCELLED, 2).await;
+        eventually(&client, CLOSED_CALLS, 2).await;
         drop((unread, socket));
     });
 }

@@ -3,6 +3,7 @@
 mod backend;
 mod census;
 mod client;
+mod clients;
 mod drain;
 mod errors;
 mod hostile;
@@ -21,7 +22,8 @@ use std::time::Duration;
 use futures_lite::future::yield_now;
 use tokio::sync::oneshot;
 
-use super::{Limits, serve};
+use super::serve;
+use crate::service::Limits;
 use backend::TestBackend;
 use census::{Census, Told};
 use client::Client;
@@ -57,7 +59,7 @@ impl Server {
                 }
                 let _ = stopped.await;
             };
-            let (backend, census) = (Rc::new(TestBackend::default()), Rc::new(Census::default()));
+            let (backend, census) = (TestBackend::start(limits), Rc::new(Census::default()));
             serve(listener, backend, Rc::clone(&census) as _, credentials, limits, stopped).await;
             census.close()
         };

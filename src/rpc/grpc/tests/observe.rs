@@ -1,8 +1,9 @@
 //! Tests of the observer. `Census::close` checks in all tests that every call ended.
 
-use super::super::{CallEnd, Code, Limits, Method};
+use super::super::CallEnd;
 use super::client::Client;
 use super::{Server, run};
+use crate::service::{Code, Limits, Method};
 
 #[test]
 fn each_call_is_counted_once_with_its_method_and_code() {

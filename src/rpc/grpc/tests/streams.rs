@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use prost::Message;
 
-use super::backend::{BROKEN, CHUNKS_SENT, ENDLESS, HEALTH, LISTS_CANCELLED};
+use super::backend::{BROKEN, CHUNKS_SENT, CLOSED_CALLS, DRAIN, ENDLESS};
 use super::client::{Client, Messages, framed};
 use super::{eventually, with_server};
 use crate::proto::api;
@@ -29,7 +29,7 @@ fn a_list_holds_every_key_with_its_value_and_revision() {
             let item = api::GetResponse::decode(message).unwrap();
             assert_eq!(item.key, format!("key-{number:03}"));
             assert_eq!(item.value, vec![number as u8; number]);
-            assert_eq!(item.revision, number as u64 + 1);
+            assert_eq!(item.revision, number as u64 + 2);
         }
     });
 }
@@ -50,14 +50,13 @@ fn a_slow_client_makes_the_producer_wait_and_a_cancel_stops_it() {
         let mut call = client.open("/api.KV/List", &[]).await;
         call.body.send_data(framed(&()), true).unwrap();
         let response = call.response.await.unwrap();
-        // The client's window is 64 KiB, so no chunk of 100 KiB passes until the client reads. One
-        // chunk is being sent, and the channel holds two.
-        eventually(&client, CHUNKS_SENT, 3).await;
+        // The client's window is 64 KiB, so no chunk of 100 KiB passes until the client reads.
+        eventually(&client, CHUNKS_SENT, 1).await;
         for _ in 0..100 {
-            assert_eq!(client.counter(CHUNKS_SENT).await, 3);
+            assert_eq!(client.counter(CHUNKS_SENT).await, 1);
         }
         drop((call.body, response));
-        eventually(&client, LISTS_CANCELLED, 1).await;
+        eventually(&client, CLOSED_CALLS, 1).await;
     });
 }
 
@@ -65,6 +64,7 @@ fn a_slow_client_makes_the_producer_wait_and_a_cancel_stops_it() {
 fn a_list_that_fails_sends_its_status_after_the_first_items() {
     with_server(|addr| async move {
         let client = Client::connect(addr).await;
+        client.set(ENDLESS, "value").await;
         client.set(BROKEN, "value").await;
         let answer = client.call("/api.KV/List", &()).await;
         assert_eq!((answer.grpc_status(), answer.messages.len()), (14, 1));
@@ -79,7 +79,7 @@ fn a_deadline_ends_a_list() {
         client.set(ENDLESS, "value").await;
         let call = client.open("/api.KV/List", &[("grpc-timeout", "50m")]).await;
         assert_eq!(call.finish(framed(&())).await.grpc_status(), 4);
-        eventually(&client, LISTS_CANCELLED, 1).await;
+        eventually(&client, CLOSED_CALLS, 1).await;
     });
 }
 
@@ -110,7 +110,7 @@ fn a_health_check_tells_the_state_of_each_service() {
         for service in ["", "liveness", "readiness", "startup"] {
             assert_eq!(check(&client, service).await, Ok(SERVING), "{service:?}");
         }
-        client.set(HEALTH, "down").await;
+        client.set(DRAIN, "").await;
         assert_eq!(check(&client, "").await, Ok(NOT_SERVING));
         assert_eq!(check(&client, "liveness").await, Ok(SERVING));
         assert_eq!(check(&client, "api.KV").await, Ok(NOT_SERVING));
@@ -124,10 +124,8 @@ fn a_health_watch_tells_the_state_now_and_each_change() {
         let client = Client::connect(addr).await;
         let mut readiness = watch(&client, "readiness").await;
         assert_eq!(next_health(&mut readiness).await, SERVING);
-        for (value, status) in [("down", NOT_SERVING), ("up", SERVING), ("down", NOT_SERVING)] {
-            client.set(HEALTH, value).await;
-            assert_eq!(next_health(&mut readiness).await, status);
-        }
+        client.set(DRAIN, "").await;
+        assert_eq!(next_health(&mut readiness).await, NOT_SERVING);
         // The call stays open, because a later version may have this service.
         assert_eq!(next_health(&mut watch(&client, "nothing").await).await, SERVICE_UNKNOWN);
     });

@@ -102,7 +102,8 @@ fn only_administrators_may_change_the_members_or_the_leader() {
                     let error = client.leave(&addr.to_string(), false).await.unwrap_err();
                     assert!(error.to_string().contains("--tls-admin-names"), "{error}");
                 }
-                admin.leave(&addr.to_string(), false).await.unwrap();
+                let error = admin.leave(&addr.to_string(), false).await.unwrap_err();
+                assert!(error.to_string().contains("only voter"), "{error}");
             }
         },
     );
@@ -120,7 +121,8 @@ fn members_alone_may_change_the_members_by_default() {
             async move {
                 let error = user.leave(&addr.to_string(), false).await.unwrap_err();
                 assert!(error.to_string().contains("--tls-admin-names"), "{error}");
-                member.leave(&addr.to_string(), false).await.unwrap();
+                let error = member.leave(&addr.to_string(), false).await.unwrap_err();
+                assert!(error.to_string().contains("only voter"), "{error}");
             }
         },
     );

@@ -4,21 +4,61 @@
 //! `build.rs` embeds the descriptors of all files.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
 
 use bytes::Bytes;
 use prost::Message;
 use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorProto, FileDescriptorSet};
 
-use super::status::Code;
+use super::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
+use super::error::Code;
 use crate::proto::grpc::reflection::v1 as wire;
 use wire::server_reflection_request::MessageRequest;
 use wire::server_reflection_response::MessageResponse;
 
 const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
+static REGISTRY: LazyLock<Registry> = LazyLock::new(Registry::of_server);
+
+pub(super) fn info(
+    _: &wire::ServerReflectionRequest,
+    _: &mut Context<'_>,
+) -> Handled<Reply<wire::ServerReflectionRequest, wire::ServerReflectionResponse>> {
+    Ok(Reply::Stream(Box::new(Session::Idle)))
+}
+
+/// Returns whether this server has a gRPC service with this full name.
+pub(super) fn has_service(name: &str) -> bool {
+    REGISTRY.services.iter().any(|service| service == name)
+}
+
+/// Answers requests one by one.
+enum Session {
+    Idle,
+    Asked(wire::ServerReflectionRequest),
+    Ended,
+}
+
+impl Stream<wire::ServerReflectionRequest, wire::ServerReflectionResponse> for Session {
+    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<wire::ServerReflectionResponse>> {
+        let response = match self {
+            Session::Idle => return Err(Halt::Message),
+            Session::Asked(request) => REGISTRY.answer(request.clone()),
+            Session::Ended => return Ok(Next::End),
+        };
+        cx.reserve(Resource::ResponseBytes, response.encoded_len())?;
+        *self = Session::Idle;
+        Ok(Next::More(response))
+    }
+
+    fn receive(&mut self, message: Option<wire::ServerReflectionRequest>) {
+        *self = message.map_or(Session::Ended, Session::Asked);
+    }
+}
+
 /// The descriptors of all services of this server.
-pub(super) struct Registry {
-    files: BTreeMap<String, File>,
+struct Registry {
+    files: BTreeMap<String, ProtoFile>,
     /// The file that defines each service, method, message, field and enum, by full name.
     file_of_symbol: BTreeMap<String, String>,
     /// The full names of all messages.
@@ -27,14 +67,14 @@ pub(super) struct Registry {
     services: Vec<String>,
 }
 
-struct File {
+struct ProtoFile {
     descriptor: Bytes,
     imports: Vec<String>,
 }
 
 impl Registry {
     /// Returns the registry of the embedded descriptors.
-    pub(super) fn of_server() -> Registry {
+    fn of_server() -> Registry {
         let set = FileDescriptorSet::decode(DESCRIPTORS)
             .expect("the build embedded what it had just encoded");
         Registry::new(set)
@@ -55,10 +95,7 @@ impl Registry {
     }
 
     /// Returns the response to one request of a stream.
-    pub(super) fn answer(
-        &self,
-        request: wire::ServerReflectionRequest,
-    ) -> wire::ServerReflectionResponse {
+    fn answer(&self, request: wire::ServerReflectionRequest) -> wire::ServerReflectionResponse {
         let answer = match &request.message_request {
             Some(MessageRequest::ListServices(_)) => Ok(self.list_services()),
             Some(MessageRequest::FileByFilename(name)) => self.file(name),
@@ -142,7 +179,8 @@ impl Registry {
             self.services.push(full_name);
         }
         let descriptor = Bytes::from(file.encode_to_vec());
-        self.files.insert(name.to_owned(), File { descriptor, imports: file.dependency.clone() });
+        self.files
+            .insert(name.to_owned(), ProtoFile { descriptor, imports: file.dependency.clone() });
     }
 
     /// Adds a message. The recursion is as deep as our own proto files nest messages.
@@ -228,6 +266,21 @@ mod tests {
                 "mokv.v1.Admin",
             ]
         );
+    }
+
+    #[test]
+    fn every_method_of_the_protos_has_a_row_of_its_shape() {
+        use crate::service::{Method, Shape};
+        for file in FileDescriptorSet::decode(DESCRIPTORS).unwrap().file {
+            for service in &file.service {
+                for method in &service.method {
+                    let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
+                    let shape = Method::by_path(&path).expect(&path).row().shape;
+                    assert_eq!(method.client_streaming(), shape == Shape::Duplex, "{path}");
+                    assert_eq!(method.server_streaming(), shape != Shape::Unary, "{path}");
+                }
+            }
+        }
     }
 
     #[test]

@@ -1,0 +1,119 @@
+//! Tests of what the client libraries of etcd send: bursts, cancels, gzip and odd authorities.
+
+use std::io::Write;
+use std::net::SocketAddr;
+
+use bytes::Bytes;
+use flate2::write::GzEncoder;
+use prost::Message;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+
+use super::backend::{CLOSED_CALLS, HELD, HELD_CALLS};
+use super::client::{Client, framed, get_request};
+use super::hostile::PREFACE;
+use super::{eventually, with_limits, with_server};
+use crate::proto::api;
+use crate::service::Limits;
+
+const DATA: u8 = 0;
+const RST_STREAM: u8 = 3;
+const GOAWAY: u8 = 7;
+
+fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+    [&[0, 0, payload.len() as u8, kind, flags], &stream.to_be_bytes()[..], payload].concat()
+}
+
+/// Returns the frames of a call of `GetServers`, with an encoded `:authority` field.
+fn call(stream: u32, authority: &[u8]) -> Vec<u8> {
+    let fields = b"\x83\x86\x04\x12/api.KV/GetServers\x0f\x10\x10application/grpc";
+    [frame(1, 4, stream, &[authority, fields].concat()), frame(DATA, 1, stream, &[0; 5])].concat()
+}
+
+/// Sends `frames` at once, and waits for a response on `stream`.
+async fn expect_response(addr: SocketAddr, frames: &[u8], stream: u32) {
+    let mut socket = TcpStream::connect(addr).await.unwrap();
+    socket.write_all(&[PREFACE, frames].concat()).await.unwrap();
+    loop {
+        let (len_and_kind, _flags) = (socket.read_u32().await.unwrap(), socket.read_u8().await);
+        let (kind, is_ours) = (len_and_kind as u8, socket.read_u32().await.unwrap() == stream);
+        let mut payload = vec![0; len_and_kind as usize >> 8];
+        socket.read_exact(&mut payload).await.unwrap();
+        assert!(kind != GOAWAY && !(is_ours && kind == RST_STREAM), "{}", payload.escape_ascii());
+        if is_ours && kind == DATA {
+            return;
+        }
+    }
+}
+
+#[test]
+fn cancelled_calls_do_not_end_their_connection() {
+    with_server(|addr| async move {
+        let cancelled = |stream| [call(stream, b""), frame(RST_STREAM, 0, stream, &[0, 0, 0, 8])];
+        let frames: Vec<u8> = (1..20_000).step_by(2).flat_map(cancelled).flatten().collect();
+        expect_response(addr, &[frames, call(20_001, b"")].concat(), 20_001).await;
+    });
+}
+
+#[test]
+fn the_service_learns_of_a_cancel() {
+    with_server(|addr| async move {
+        let client = Client::connect(addr).await;
+        let mut call = client.open("/api.KV/Get", &[]).await;
+        call.body.send_data(framed(&get_request(HELD)), true).unwrap();
+        eventually(&client, HELD_CALLS, 1).await;
+        call.body.send_reset(h2::Reason::CANCEL);
+        eventually(&client, CLOSED_CALLS, 1).await;
+    });
+}
+
+#[test]
+fn any_authority_is_accepted_also_from_the_dynamic_table() {
+    with_server(|addr| async move {
+        for authority in ["#initially=[http://127.0.0.1:1]", "a:1,b:2", "/run/etcd.sock"] {
+            let literal = [&[0x41, authority.len() as u8], authority.as_bytes()].concat();
+            expect_response(addr, &[call(1, &literal), call(3, &[0xbe])].concat(), 3).await;
+        }
+    });
+}
+
+#[test]
+fn a_compressed_request_is_limited_by_its_decompressed_size() {
+    with_server(|addr| async move {
+        let client = Client::connect(addr).await;
+        let set = async |value_bytes, cut_bytes: usize, encoding| {
+            let request = api::SetRequest { key: "key".into(), value: vec![7; value_bytes].into() };
+            let mut encoder = GzEncoder::new(Vec::new(), flate2::Compression::fast());
+            encoder.write_all(&request.encode_to_vec()).unwrap();
+            let gzip = encoder.finish().unwrap();
+            let len = gzip.len() - cut_bytes;
+            let body = [&[1], &(len as u32).to_be_bytes()[..], &gzip[..len]].concat();
+            let call = client.open("/api.KV/Set", &[("grpc-encoding", encoding)]).await;
+            call.finish(body.into()).await.grpc_status()
+        };
+        assert_eq!(set(500_000, 0, "gzip").await, 0);
+        assert_eq!(set(Limits::MAX_MESSAGE_BYTES, 0, "gzip").await, 8);
+        assert_eq!(set(10, 3, "gzip").await, 3);
+        assert_eq!(set(10, 0, "identity").await, 13);
+        assert!(client.get("key").await.only::<api::GetResponse>().value == vec![7; 500_000]);
+    });
+}
+
+#[test]
+fn bursts_beyond_the_budgets_of_a_small_server_wait_their_turn() {
+    with_limits(Limits::new(0, 1), |addr| async move {
+        let client = Client::connect(addr).await;
+        for (count, value_bytes) in [(60, 1 << 20), (1000, 5000)] {
+            let (value, mut calls) = (Bytes::from(vec![7; value_bytes]), JoinSet::new());
+            for _ in 0..count {
+                let (client, value) = (client.clone(), value.clone());
+                calls.spawn(async move {
+                    client.set("key", value.clone()).await.only::<api::SetResponse>();
+                    assert!(client.get("key").await.only::<api::GetResponse>().value == value);
+                });
+            }
+            calls.join_all().await;
+        }
+    });
+}

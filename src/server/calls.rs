@@ -1,0 +1,81 @@
+//! Carries calls between the service and the connections, on this executor and the others.
+
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use super::driver::Driver;
+use super::mesh::Message;
+use crate::rpc::grpc::{Backend, Router};
+use crate::runtime;
+use crate::service::{Action, CallId, Input, Mode};
+
+/// The time after which calls that take turns let the executor look for new I/O.
+const WORK_SLICE: Duration = Duration::from_millis(1);
+
+impl Backend for Driver {
+    fn send(&self, call: CallId, input: Input) {
+        self.service.borrow_mut().input(call, input, self.now_ms());
+        self.has_input.raise();
+        self.execute_service_actions();
+    }
+
+    fn router(&self) -> &Router {
+        &self.router
+    }
+}
+
+impl Driver {
+    /// Handles a message from another executor.
+    pub(super) fn receive(&self, message: Message) {
+        let (mut service, now_ms) = (self.service.borrow_mut(), self.now_ms());
+        match message {
+            Message::Input(call, input) => service.input(call, input, now_ms),
+            Message::Read(call, head, request) => service.resume(call, head, request, now_ms),
+            Message::Output(..) | Message::Change(_) | Message::Clear | Message::CaughtUp(_) => {
+                unreachable!("the service's executor has no shard")
+            }
+        }
+        self.has_input.raise();
+    }
+
+    /// Gives calls their turns until the process ends.
+    pub(super) async fn work(self: Rc<Self>) {
+        loop {
+            self.has_work.wait().await;
+            let (began, now_ms) = (Instant::now(), self.now_ms());
+            let has_more = {
+                let mut service = self.service.borrow_mut();
+                while service.has_work() && began.elapsed() < WORK_SLICE {
+                    service.work(now_ms);
+                }
+                service.has_work()
+            };
+            self.has_input.raise();
+            self.execute_service_actions();
+            if has_more {
+                runtime::yield_to_io().await;
+            }
+        }
+    }
+
+    pub(super) fn execute_service_actions(&self) {
+        let next = || self.service.borrow_mut().poll();
+        while let Some(action) = next() {
+            match action {
+                Action::Output(call, output) => match usize::from(call.executor) {
+                    executor if executor == self.mesh.local => self.deliver(call, output),
+                    executor => self.mesh.send(executor, Message::Output(call, output)),
+                },
+                Action::Delegate(owner, call, head, request) => {
+                    self.mesh.send(owner, Message::Read(call, head, request));
+                }
+                Action::Failed(mode, failure) => {
+                    self.common.metrics.count_failure(mode == Mode::Write, failure);
+                }
+            }
+        }
+        if self.service.borrow().has_work() {
+            self.has_work.raise();
+        }
+    }
+}

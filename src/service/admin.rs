@@ -1,0 +1,159 @@
+//! `mokv.v1.Admin`: the status of a member, removals, and transfers of leadership.
+
+use super::context::{CallId, Context, Halt, Handled, Next, POLL_MS, Reply, Stream};
+use super::error::Error;
+use crate::proto::mokv::v1;
+use crate::raft::TransferError;
+use crate::replica::{Event, LeaveError, Replica};
+use crate::types::NodeId;
+
+/// The interval at which the request for a removal is repeated.
+const REMOVAL_INTERVAL_MS: u64 = 100;
+/// The longest wait for a new leader. The old one gives a transfer up before.
+const MAX_TRANSFER_MS: u64 = 1_000;
+
+pub(super) fn status(
+    _: &v1::StatusRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Box<v1::StatusResponse>> {
+    let status = cx.replica.status();
+    Ok(Box::new(v1::StatusResponse {
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        name: status.name,
+        node_id: status.id.to_string(),
+        cluster_id: status.cluster.map(|id| id.to_string()).unwrap_or_default(),
+        role: status.role.as_ref().to_owned(),
+        leader: status.leader_name,
+        term: status.term.0,
+        commit_index: status.commit.0,
+        applied_index: status.applied.0,
+        last_index: status.last_index.0,
+        snapshot_index: status.snapshot_index.0,
+        revision: status.revision.0,
+        keys: status.keys,
+    }))
+}
+
+pub(super) fn leave(
+    request: &v1::LeaveRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<v1::LeaveRequest, v1::LeaveResponse>> {
+    removal(None, request.force, |_| v1::LeaveResponse {}, cx)
+}
+
+pub(super) fn remove(
+    request: &v1::RemoveRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<v1::RemoveRequest, v1::RemoveResponse>> {
+    // A server that lost its disk has the name of its dead member.
+    let member = named(&request.name, cx).min_by_key(|id| cx.replica.is_alive(*id, cx.now_ms));
+    let member = Some(member.ok_or_else(|| Error::NoSuchMember(request.name.clone()))?);
+    removal(member, request.force, |_| v1::RemoveResponse {}, cx)
+}
+
+pub(super) fn transfer_leadership(
+    request: &v1::TransferLeadershipRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<v1::TransferLeadershipRequest, v1::TransferLeadershipResponse>> {
+    let to = named(&request.to, cx).next();
+    if to.is_none() && !request.to.is_empty() {
+        return Err(Error::NoSuchMember(request.to.clone()).into());
+    }
+    transfer(to, cx)
+}
+
+/// Returns the members with this name or id.
+fn named(name: &str, cx: &Context<'_>) -> impl Iterator<Item = NodeId> {
+    cx.replica.servers().into_iter().filter(|server| server.is_called(name)).map(|server| server.id)
+}
+
+/// Returns the error for a call that only the leader serves.
+pub(super) fn not_leader(cx: &Context<'_>) -> Halt {
+    let leader = cx.replica.servers().into_iter().find(|server| server.is_leader);
+    Error::NotLeader(leader.map(|server| server.rpc_addr).unwrap_or_default()).into()
+}
+
+/// Asks for the removal of `member`, or of this server, for as long as the client waits. With
+/// `is_forced`, fewer than `min-voters` voters may remain.
+pub(super) fn removal<Q, R: 'static>(
+    member: Option<NodeId>,
+    is_forced: bool,
+    respond: fn(&Context<'_>) -> R,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<Q, R>> {
+    cx.replica.event(Event::RemovalAsked(member));
+    let removal = Removal { member, is_forced, respond, is_finished: false };
+    match removal.ask(cx) {
+        Ok(_) => Ok(Reply::Stream(Box::new(removal))),
+        Err(LeaveError::NotLeader) => Err(not_leader(cx)),
+        Err(error) => Err(Error::Refused(error.to_string()).into()),
+    }
+}
+
+struct Removal<R> {
+    member: Option<NodeId>,
+    is_forced: bool,
+    respond: fn(&Context<'_>) -> R,
+    is_finished: bool,
+}
+
+impl<R> Removal<R> {
+    /// Returns whether the member is removed.
+    fn ask(&self, cx: &mut Context<'_>) -> Result<bool, LeaveError> {
+        match self.member {
+            Some(id) => cx.replica.remove(id, self.is_forced, cx.now_ms),
+            None => cx.replica.leave(self.is_forced, cx.now_ms),
+        }
+    }
+}
+
+impl<Q, R> Stream<Q, R> for Removal<R> {
+    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<R>> {
+        let may_wait = cx.now_ms < cx.progress.give_up_ms && cx.shared.draining_since_ms.is_none();
+        match self.ask(cx) {
+            Ok(true) => {
+                self.is_finished = true;
+                Ok(Next::Last((self.respond)(cx)))
+            }
+            Ok(false) if may_wait => Err(Halt::Sleep(REMOVAL_INTERVAL_MS)),
+            // The leader may have proposed the removal already.
+            Ok(false) | Err(_) => Err(Error::LeaveUnfinished.into()),
+        }
+    }
+
+    fn close(&mut self, replica: &mut Replica<CallId>) {
+        if !self.is_finished {
+            replica.stay(self.member);
+            replica.event(Event::RemovalUnfinished);
+        }
+    }
+}
+
+/// Transfers leadership to `to`, or to the most up-to-date voter. Responds once that member leads.
+pub(super) fn transfer<Q, R: Default>(
+    to: Option<NodeId>,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<Q, R>> {
+    let until_ms = cx.now_ms + MAX_TRANSFER_MS;
+    match cx.replica.request_transfer(to, cx.now_ms) {
+        Ok(from) => Ok(Reply::Stream(Box::new(Transfer { from, to, until_ms }))),
+        Err(TransferError::NotLeader { .. }) => Err(not_leader(cx)),
+        Err(error) => Err(Error::Refused(error.to_string()).into()),
+    }
+}
+
+struct Transfer {
+    from: NodeId,
+    to: Option<NodeId>,
+    until_ms: u64,
+}
+
+impl<Q, R: Default> Stream<Q, R> for Transfer {
+    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<R>> {
+        match cx.replica.is_transferred(self.from, self.to) {
+            true => Ok(Next::Last(R::default())),
+            false if cx.now_ms < self.until_ms => Err(Halt::Sleep(POLL_MS)),
+            false => Err(Error::TransferUnfinished.into()),
+        }
+    }
+}

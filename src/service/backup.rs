@@ -1,0 +1,97 @@
+//! `etcdserverpb.Maintenance/Snapshot`: sends the store as a file.
+//!
+//! The file is a snapshot as members write it to their disks (`storage/snapshot`), and then its
+//! SHA-256, as `etcdctl snapshot save` expects.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use ring::digest::{self, SHA256};
+
+use super::context::{CallId, Context, Halt, Handled, Next, Reply, Resource, Stream};
+use super::error::Error;
+use super::limits::Limits;
+use crate::proto::etcdserverpb::{ResponseHeader, SnapshotRequest, SnapshotResponse};
+use crate::replica::Replica;
+use crate::storage::SnapshotEncoder;
+use crate::store::{Reader, Version, View, messages};
+
+/// Works without a leader, so that the data of a lost cluster can be saved.
+pub(super) fn snapshot(
+    _: &SnapshotRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<SnapshotRequest, SnapshotResponse>> {
+    cx.read(true)?;
+    // One piece is in the encoder, and one on its way.
+    cx.reserve(Resource::ResponseBytes, 2 * Limits::MAX_MESSAGE_BYTES)?;
+    let Some((view, snapshot)) = cx.replica.open_snapshot(Reader::Backup) else {
+        return Err(cx.poll_or(Error::Overloaded("the member is applying a large write")));
+    };
+    Ok(Reply::Stream(Box::new(Sending {
+        view,
+        encoder: Some(BackupEncoder::new(snapshot)),
+        pieces: VecDeque::new(),
+        header: cx.replica.header(),
+        remaining_bytes: cx.replica.store().payload_bytes() as u64,
+    })))
+}
+
+struct Sending {
+    view: View,
+    /// `None` after the last page.
+    encoder: Option<BackupEncoder>,
+    pieces: VecDeque<Bytes>,
+    header: ResponseHeader,
+    /// An estimate, for progress bars.
+    remaining_bytes: u64,
+}
+
+impl Stream<SnapshotRequest, SnapshotResponse> for Sending {
+    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<SnapshotResponse>> {
+        if let Some(blob) = self.pieces.pop_front() {
+            self.remaining_bytes = self.remaining_bytes.saturating_sub(blob.len() as u64);
+            let (header, remaining_bytes) = (Some(self.header), self.remaining_bytes);
+            return Ok(Next::More(SnapshotResponse { header, remaining_bytes, blob }));
+        }
+        let Some(encoder) = &mut self.encoder else { return Ok(Next::End) };
+        let page = cx.replica.store().next_page(&mut self.view, cx.shared.limits.part_bytes);
+        let page = page.ok_or(Error::BackupEnded)?;
+        self.pieces.extend(encoder.push(&page.versions));
+        if let Some(encoder) = self.encoder.take_if(|_| page.is_last) {
+            self.pieces.extend(encoder.finish());
+        }
+        Err(Halt::Turn)
+    }
+
+    fn close(&mut self, replica: &mut Replica<CallId>) {
+        replica.reader().close(&self.view);
+    }
+}
+
+/// Encodes a backup.
+pub(crate) struct BackupEncoder {
+    snapshot: SnapshotEncoder,
+    digest: digest::Context,
+}
+
+impl BackupEncoder {
+    pub(crate) fn new(snapshot: SnapshotEncoder) -> BackupEncoder {
+        BackupEncoder { snapshot, digest: digest::Context::new(&SHA256) }
+    }
+
+    /// Adds versions. Returns the next pieces of the file.
+    pub(crate) fn push(&mut self, versions: &[Version]) -> Vec<Bytes> {
+        let messages = messages(versions, true);
+        let pieces: Vec<Bytes> =
+            messages.iter().filter_map(|message| self.snapshot.push(message)).collect();
+        pieces.iter().for_each(|piece| self.digest.update(piece));
+        pieces
+    }
+
+    /// Returns the last piece of the snapshot, and the SHA-256.
+    pub(crate) fn finish(mut self) -> [Bytes; 2] {
+        let end = self.snapshot.finish();
+        self.digest.update(&end);
+        [end, Bytes::copy_from_slice(self.digest.finish().as_ref())]
+    }
+}

@@ -1,0 +1,119 @@
+//! The protocol between a transport and the service, and the state of an open call.
+//!
+//! ```text
+//!   transport                service
+//!      Open ───────────────>
+//!            <───────────── More(response)     any number; each waits for the Credit before it
+//!      Credit ─────────────>
+//!            <───────────── Receive            two-way streams only
+//!      Message ────────────>
+//!            <───────────── Last(response)     a large last response keeps its budget until
+//!      Close ──────────────>                   Close, which also cancels a call at any time
+//!            <───────────── End                exactly once; the slot is free again
+//! ```
+
+use std::net::IpAddr;
+
+use super::context::{CallId, Progress, Stream};
+use super::error::Error;
+use super::methods::{Access, Request, Response};
+
+/// The caller of a method, and the options of the call.
+#[derive(Clone, Copy, Debug)]
+pub struct Head {
+    /// The address of the client's account.
+    pub client: IpAddr,
+    /// The rights of the client.
+    pub access: Access,
+    /// The time until the client's deadline. The transport enforces it.
+    pub timeout_ms: Option<u64>,
+    /// Fails the call at once if no leader is known: etcd's `hasleader`.
+    pub requires_leader: bool,
+}
+
+/// An event of a call, for the service. Those of ended calls are ignored.
+#[derive(Debug)]
+pub enum Input {
+    /// A call begins.
+    Open(Head, Request),
+    /// The client's next message, or `None` after its last one.
+    Message(Option<Request>),
+    /// The client has taken the response of [`Output::More`].
+    Credit,
+    /// The client has taken the last response, or no longer waits for it.
+    Close,
+}
+
+/// An event of a call, for the transport.
+#[derive(Debug)]
+pub enum Output {
+    /// Send this, then answer with [`Input::Credit`].
+    More(Response),
+    /// Answer with [`Input::Message`].
+    Receive,
+    /// Send this and report success, then answer with [`Input::Close`].
+    Last(Response),
+    /// The call has ended. Unless it was closed, send the response, if any, and report the result.
+    End(Result<Option<Response>, Error>),
+}
+
+pub(super) struct Call {
+    pub(super) generation: u32,
+    pub(super) head: Head,
+    pub(super) request: Request,
+    /// Runs in place of the request's handler.
+    pub(super) stream: Option<Box<dyn Stream<Request, Response>>>,
+    pub(super) progress: Progress,
+    pub(super) wait: Wait,
+    /// The time of its timer, if the wait has one.
+    pub(super) timer_ms: Option<u64>,
+    /// The transport has closed the call, which ends when its wait does.
+    pub(super) is_closed: bool,
+}
+
+/// The event that a call waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Wait {
+    ReadIndex,
+    Commit,
+    Budget,
+    Turn,
+    Sleep,
+    Message,
+    Credit,
+    Close,
+}
+
+/// The open calls, by executor and slot.
+#[derive(Default)]
+pub(super) struct Calls(Vec<Vec<Option<Call>>>);
+
+impl Calls {
+    pub(super) fn insert(&mut self, id: CallId, call: Call) {
+        let (executor, slot) = (usize::from(id.executor), id.slot as usize);
+        if executor >= self.0.len() {
+            self.0.resize_with(executor + 1, Vec::new);
+        }
+        let slots = &mut self.0[executor];
+        if slot >= slots.len() {
+            slots.resize_with(slot + 1, || None);
+        }
+        assert!(slots[slot].is_none(), "the slot of {id:?} is in use");
+        slots[slot] = Some(call);
+    }
+
+    /// Returns a call, unless it has ended.
+    pub(super) fn get(&mut self, id: CallId) -> Option<&mut Call> {
+        let slot = self.0.get_mut(usize::from(id.executor))?.get_mut(id.slot as usize)?;
+        slot.as_mut().filter(|call| call.generation == id.generation)
+    }
+
+    /// Returns a call that is known to be open.
+    pub(super) fn open(&mut self, id: CallId) -> &mut Call {
+        self.get(id).expect("the call is open")
+    }
+
+    pub(super) fn remove(&mut self, id: CallId) {
+        self.0[usize::from(id.executor)][id.slot as usize] = None;
+    }
+}

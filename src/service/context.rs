@@ -1,0 +1,202 @@
+//! The interface between a handler and the service.
+//!
+//! A handler is a function from its request to its response. To wait, it returns a [`Halt`] with
+//! `?`. The service runs it again from the start when the wait is over, and the same step then
+//! succeeds:
+//!
+//! ```text
+//!   fn get(request, cx) -> Handled<Values> {
+//!       cx.read(request.stale)?;          first run: waits for a read index
+//!       cx.replica.get(&request.key) ...  second run
+//!   }
+//! ```
+//!
+//! So a handler needs no state besides its request, and must have no effect before its last wait.
+//! A call that needs state returns a [`Stream`].
+
+use std::net::IpAddr;
+
+use super::budget::{Budget, Permit};
+use super::error::Error;
+use super::limits::Limits;
+use crate::proto::etcdserverpb::ResponseHeader;
+use crate::replica::Replica;
+use crate::store::{Applied, Effect};
+use crate::types::Command;
+
+/// The interval at which a waiting call checks the state of the replica.
+pub(super) const POLL_MS: u64 = 20;
+
+/// Names a call. The executor of its connection chooses the slot, and may use it for the next
+/// generation once the call has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CallId {
+    /// The executor of the call's connection.
+    pub executor: u16,
+    /// A small number that no other open call of that executor has.
+    pub slot: u32,
+    /// Tells the call from earlier ones in its slot.
+    pub generation: u32,
+}
+
+/// The result of one run of a handler.
+pub(super) type Handled<T> = Result<T, Halt>;
+
+/// The reason why a handler has no response.
+pub(super) enum Halt {
+    Fail(Error),
+    /// Waits until the store has all writes that were committed before now.
+    ReadIndex,
+    /// Waits until the command is applied.
+    Commit(Command),
+    /// Waits for this amount of a budget.
+    Budget(Resource, usize),
+    /// Waits until consensus and other clients have had their turn.
+    Turn,
+    /// Waits for this many milliseconds.
+    Sleep(u64),
+    /// Waits for the client's next message.
+    Message,
+}
+
+impl<E: Into<Error>> From<E> for Halt {
+    fn from(error: E) -> Halt {
+        Halt::Fail(error.into())
+    }
+}
+
+/// A budget of the service. A call takes them in this order, so that calls cannot deadlock.
+#[derive(Clone, Copy)]
+pub(super) enum Resource {
+    TxnKeys,
+    ResponseBytes,
+}
+
+/// A response, or the stream that produces it. `Q` is the type of the client's messages.
+pub(super) enum Reply<Q, R> {
+    Done(R),
+    Stream(Box<dyn Stream<Q, R>>),
+}
+
+impl<Q, R> From<R> for Reply<Q, R> {
+    fn from(response: R) -> Reply<Q, R> {
+        Reply::Done(response)
+    }
+}
+
+/// The state of a call that takes several turns.
+pub(super) trait Stream<Q, R> {
+    /// Does one turn of work. It is called only when the client has taken the last response.
+    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<R>>;
+
+    /// Takes the message that [`Halt::Message`] asked for, or `None` after the client's last one.
+    fn receive(&mut self, _message: Option<Q>) {}
+
+    /// Releases what the stream holds in the replica. It is called once, however the call ends.
+    fn close(&mut self, _replica: &mut Replica<CallId>) {}
+}
+
+/// The result of a stream's turn.
+pub(super) enum Next<R> {
+    More(R),
+    Last(R),
+    End,
+}
+
+/// The state of the service that handlers share.
+pub(super) struct Shared {
+    pub(super) limits: Limits,
+    /// By [`Resource`].
+    pub(super) budgets: [Budget; 2],
+    /// The scheme of the members' URLs: `http`, or `https` with TLS.
+    pub(super) scheme: &'static str,
+    /// The time when the shutdown began.
+    pub(super) draining_since_ms: Option<u64>,
+}
+
+/// The waits that a call has behind it.
+pub(super) struct Progress {
+    pub(super) client: IpAddr,
+    /// The time when the call stops waiting, so that its client gets a definite answer.
+    pub(super) give_up_ms: u64,
+    pub(super) has_read_index: bool,
+    pub(super) applied: Option<Applied>,
+    /// By [`Resource`]. Most calls need none.
+    pub(super) permits: Option<Box<[Permit; 2]>>,
+}
+
+/// Everything that a handler may use.
+pub(super) struct Context<'a> {
+    pub(super) replica: &'a mut Replica<CallId>,
+    pub(super) shared: &'a Shared,
+    pub(super) progress: &'a mut Progress,
+    pub(super) has_turn: bool,
+    pub(super) now_ms: u64,
+}
+
+impl Shared {
+    /// Returns whether clients should be sent to this server.
+    pub(super) fn is_ready(&self, replica: &Replica<CallId>) -> bool {
+        replica.is_serving() && self.draining_since_ms.is_none()
+    }
+}
+
+impl Progress {
+    pub(super) fn permit(&mut self, resource: Resource, shared: &Shared) -> &mut Permit {
+        let empty = || Box::new(shared.budgets.each_ref().map(|budget| budget.permit(self.client)));
+        &mut self.permits.get_or_insert_with(empty)[resource as usize]
+    }
+}
+
+impl Context<'_> {
+    /// Waits until the store may be read. A stale read does not wait, and needs no quorum.
+    pub(super) fn read(&mut self, is_stale: bool) -> Handled<()> {
+        if is_stale {
+            return self.replica.has_caught_up().then_some(()).ok_or(Error::NotCaughtUp.into());
+        }
+        if !self.progress.has_read_index {
+            return Err(Halt::ReadIndex);
+        }
+        self.whole_store()
+    }
+
+    /// Waits while a snapshot replaces the store. That may begin between two runs of a handler.
+    pub(super) fn whole_store(&self) -> Handled<()> {
+        if self.replica.has_caught_up() { Ok(()) } else { Err(self.poll_or(Error::NotCaughtUp)) }
+    }
+
+    /// Waits until a command is applied. `command` is called again if the replica had no room.
+    pub(super) fn commit(
+        &mut self,
+        command: impl FnOnce(&mut Self) -> Handled<Command>,
+    ) -> Handled<(ResponseHeader, Effect)> {
+        let Some(Applied { revision, result }) = self.progress.applied.take() else {
+            return Err(Halt::Commit(command(self)?));
+        };
+        let revision = revision.0.cast_signed();
+        Ok((ResponseHeader { revision, ..self.replica.header() }, result?))
+    }
+
+    /// Waits for a turn. A handler needs one before it visits more than a few keys.
+    pub(super) fn turn(&self) -> Handled<()> {
+        if self.has_turn { Ok(()) } else { Err(Halt::Turn) }
+    }
+
+    /// Waits for a part of a budget, which the call then holds until its client has the response.
+    /// A call waits only once for each budget. Later amounts replace the first one.
+    pub(super) fn reserve(&mut self, resource: Resource, amount: usize) -> Handled<()> {
+        let exempt = match resource {
+            Resource::TxnKeys => self.shared.limits.small_txn_keys,
+            Resource::ResponseBytes => self.shared.limits.small_response_bytes,
+        };
+        if amount <= exempt || self.progress.permit(resource, self.shared).acquire(amount) {
+            return Ok(());
+        }
+        Err(Halt::Budget(resource, amount))
+    }
+
+    /// Returns a short wait, or `error` if the call has no time left.
+    pub(super) fn poll_or(&self, error: Error) -> Halt {
+        if self.now_ms < self.progress.give_up_ms { Halt::Sleep(POLL_MS) } else { error.into() }
+    }
+}

@@ -1,0 +1,308 @@
+//! Every failure of a call, and the table that says how clients see it.
+//!
+//! A client gets the remedy for people (`message`), the cause for programs (`code`, `reason`), the
+//! time to wait before a retry, and whether the call took effect (`outcome`). It may retry blindly
+//! only if the outcome is [`Outcome::NotDone`].
+
+use strum::{IntoStaticStr, VariantArray};
+
+use super::limits::Limits;
+use crate::replica::Failure;
+use crate::store::StoreError;
+use crate::types::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+
+/// The retry delay when an election or a full queue is the cause, in milliseconds.
+const SOON: Option<u64> = Some(100);
+/// The retry delay when a server must first come back.
+const LATER: Option<u64> = Some(1_000);
+
+/// The reason why a call failed. The name of the variant is the `reason` that clients get.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, IntoStaticStr)]
+#[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum Error {
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error("the key has no value")]
+    KeyNotFound,
+    #[error("the key has {0} bytes; a key has 1 to {MAX_KEY_BYTES}. Nothing was done")]
+    InvalidKey(usize),
+    #[error("the value has {0} bytes; a value has at most {MAX_VALUE_BYTES}. Nothing was done")]
+    ValueTooLarge(usize),
+    #[error("etcdserver: request is too large")]
+    RequestTooLarge,
+
+    #[error("no leader answered in time; nothing was done. Try again shortly")]
+    NoLeader,
+    /// Has the client address of the leader, which is empty if none is known.
+    #[error("this member does not lead; nothing was done. {}", leader_hint(.0))]
+    NotLeader(String),
+    #[error(
+        "the leader changed before the answer came; the write may or may not have been done. Read \
+         the key before writing it again"
+    )]
+    OutcomeUnknown,
+    #[error("{0}; nothing was done. Send fewer at once, or try again shortly")]
+    Overloaded(&'static str),
+    #[error(
+        "disk full on the leader or on a majority of the members; nothing was done. Delete keys, \
+         or make room on the disks"
+    )]
+    DiskFull,
+    #[error("memory limit reached; nothing was done. Delete keys, or raise max-memory-bytes")]
+    MemoryFull,
+    #[error("this member is shutting down; nothing was done. Ask another member")]
+    ShuttingDown,
+    #[error("this member belongs to no cluster yet; nothing was done. Ask another member")]
+    NotAMember,
+    #[error("some members run an older version; nothing was done. Finish the upgrade, and retry")]
+    NotUpgraded,
+    #[error(
+        "this member has not caught up with a leader yet, so its data may be incomplete; nothing \
+         was read. Try again later, or ask another member"
+    )]
+    NotCaughtUp,
+    #[error(
+        "too much was overwritten during the backup for the member's memory; try again, or raise \
+         max-memory-bytes"
+    )]
+    BackupEnded,
+    #[error(
+        "too much was overwritten during the read, or a snapshot replaced this member's data; the \
+         response is incomplete. Start again"
+    )]
+    ReadEnded,
+
+    #[error("the cluster has no member named {0:?}")]
+    NoSuchMember(String),
+    #[error("{0}")]
+    Refused(String),
+    #[error("etcdserver: bad leader transferee")]
+    BadTransferee,
+    #[error(
+        "members join by themselves: start a server with --start-join-addrs; it becomes a voter \
+         once it has caught up"
+    )]
+    MembersJoinThemselves,
+    #[error(
+        "the member was not removed in time; that takes a leader and a majority of the other \
+         voters. It stays, unless its removal is under way: see `mokv servers`"
+    )]
+    LeaveUnfinished,
+    #[error(
+        "the member did not take over leadership in time; see `mokv servers`, and try again or \
+         name another member"
+    )]
+    TransferUnfinished,
+    #[error(
+        "only members, and clients named in --tls-admin-names, may change the members or the \
+         leader; use such a certificate"
+    )]
+    NotAdmin,
+
+    #[error("the call's deadline passed; {}", deadline_hint(*.0))]
+    DeadlineExceeded(Outcome),
+    #[error(
+        "the client read too slowly; the response is incomplete. Start again, and read while it \
+         comes"
+    )]
+    Unread,
+    #[error(
+        "the request was executed, but too many responses wait for this client. Read them, or ask \
+         for less"
+    )]
+    Unsent,
+    #[error("this server has no method {0}")]
+    UnknownMethod(String),
+    #[error("the grpc-encoding {0:?} is not supported; use gzip or identity")]
+    UnsupportedEncoding(String),
+    #[error(
+        "the message has {0} bytes or more, {max} are allowed. Nothing was done",
+        max = Limits::MAX_MESSAGE_BYTES
+    )]
+    MessageTooLarge(usize),
+    #[error("the message cannot be decoded: {0}. Nothing was done")]
+    MalformedMessage(String),
+    #[error("{0}")]
+    MalformedHeader(String),
+    #[error("{0}. Nothing was done")]
+    ProtocolViolation(String),
+    #[error(
+        "unknown health service {0:?}; ask for \"\", \"liveness\", \"readiness\", \"startup\" or a \
+         service of this server"
+    )]
+    UnknownHealthService(String),
+}
+
+/// A gRPC status code that this server sends, with its number in the protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
+#[allow(missing_docs, reason = "gRPC defines them")]
+pub enum Code {
+    InvalidArgument = 3,
+    DeadlineExceeded = 4,
+    NotFound = 5,
+    PermissionDenied = 7,
+    ResourceExhausted = 8,
+    FailedPrecondition = 9,
+    OutOfRange = 11,
+    Unimplemented = 12,
+    Internal = 13,
+    Unavailable = 14,
+}
+
+/// Says whether a failed call took effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub enum Outcome {
+    /// The call did not take effect and never will.
+    NotDone,
+    /// The call may have taken effect, or may still do so.
+    Unknown,
+}
+
+/// The API of a method, which determines the texts of its errors.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Api {
+    /// `api.KV`, `mokv.v1` and the standard services of gRPC.
+    Native,
+    /// etcd's v3 API, whose clients compare codes and texts.
+    Etcd,
+}
+
+/// An error as a client gets it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Status {
+    /// The class of failure.
+    pub code: Code,
+    /// The cause and the remedy, for people.
+    pub message: String,
+    /// The cause, for programs: the `reason` of `google.rpc.ErrorInfo`.
+    pub reason: &'static str,
+    /// Says whether the call took effect.
+    pub outcome: Outcome,
+    /// The time to wait before a retry, or `None` if a retry does not help.
+    pub retry_after_ms: Option<u64>,
+    /// A further fact, for the `metadata` of `google.rpc.ErrorInfo`.
+    pub metadata: Option<(&'static str, String)>,
+}
+
+impl Error {
+    /// Returns the code, the outcome, the retry delay, and the text that etcd has for the error.
+    #[rustfmt::skip]
+    fn row(&self) -> (Code, Outcome, Option<u64>, Option<&'static str>) {
+        use Code::*;
+        use Outcome::{NotDone, Unknown};
+        const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
+        const LEADER_FAILED: &str =
+            "etcdserver: request timed out, possibly due to previous leader failure";
+        match self {
+            Error::Store(error)            => (store_code(*error), NotDone, None,  None),
+            Error::KeyNotFound             => (NotFound,           NotDone, None,  None),
+            Error::InvalidKey(_)           => (InvalidArgument,    NotDone, None,  None),
+            Error::ValueTooLarge(_)        => (InvalidArgument,    NotDone, None,  None),
+            Error::RequestTooLarge         => (InvalidArgument,    NotDone, None,  None),
+            Error::NoLeader                => (Unavailable,        NotDone, SOON,  Some("etcdserver: no leader")),
+            Error::NotLeader(_)            => (FailedPrecondition, NotDone, None,  Some("etcdserver: not leader")),
+            Error::OutcomeUnknown          => (Unavailable,        Unknown, SOON,  Some(LEADER_FAILED)),
+            Error::Overloaded(_)           => (ResourceExhausted,  NotDone, SOON,  Some("etcdserver: too many requests")),
+            Error::DiskFull                => (ResourceExhausted,  NotDone, None,  Some(NO_SPACE)),
+            Error::MemoryFull              => (ResourceExhausted,  NotDone, None,  Some(NO_SPACE)),
+            Error::ShuttingDown            => (Unavailable,        NotDone, LATER, Some("etcdserver: server stopped")),
+            Error::NotAMember              => (Unavailable,        NotDone, LATER, Some("etcdserver: no leader")),
+            Error::NotUpgraded             => (FailedPrecondition, NotDone, LATER, Some("etcdserver: not capable")),
+            Error::NotCaughtUp             => (Unavailable,        NotDone, LATER, Some("etcdserver: no leader")),
+            Error::BackupEnded             => (Unavailable,        NotDone, None,  None),
+            Error::ReadEnded               => (Unavailable,        NotDone, SOON,  None),
+            Error::NoSuchMember(_)         => (NotFound,           NotDone, None,  Some("etcdserver: member not found")),
+            Error::Refused(_)              => (FailedPrecondition, NotDone, None,  None),
+            Error::BadTransferee           => (FailedPrecondition, NotDone, None,  None),
+            Error::MembersJoinThemselves   => (FailedPrecondition, NotDone, None,  None),
+            Error::LeaveUnfinished         => (DeadlineExceeded,   Unknown, None,  None),
+            Error::TransferUnfinished      => (DeadlineExceeded,   Unknown, None,  None),
+            Error::NotAdmin                => (PermissionDenied,   NotDone, None,  Some("etcdserver: permission denied")),
+            Error::DeadlineExceeded(it)    => (DeadlineExceeded,   *it,     None,  Some("context deadline exceeded")),
+            Error::Unread                  => (DeadlineExceeded,   NotDone, None,  None),
+            Error::Unsent                  => (ResourceExhausted,  Unknown, None,  None),
+            Error::UnknownMethod(_)        => (Unimplemented,      NotDone, None,  None),
+            Error::UnsupportedEncoding(_)  => (Unimplemented,      NotDone, None,  None),
+            Error::MessageTooLarge(_)      => (ResourceExhausted,  NotDone, None,  Some("grpc: received message larger than max")),
+            Error::MalformedMessage(_)     => (InvalidArgument,    NotDone, None,  None),
+            Error::MalformedHeader(_)      => (InvalidArgument,    NotDone, None,  None),
+            Error::ProtocolViolation(_)    => (Internal,           NotDone, None,  None),
+            Error::UnknownHealthService(_) => (NotFound,           NotDone, None,  None),
+        }
+    }
+
+    /// Returns whether the call took effect.
+    #[must_use]
+    pub fn outcome(&self) -> Outcome {
+        self.row().1
+    }
+
+    /// Returns the error as a client of `api` gets it.
+    #[must_use]
+    pub fn status(&self, api: Api) -> Status {
+        let (code, outcome, retry_after_ms, etcd_text) = self.row();
+        let etcd_text = etcd_text.filter(|_| api == Api::Etcd);
+        let message = etcd_text.map_or_else(|| self.to_string(), str::to_owned);
+        let reason = if let Error::Store(error) = self { error.into() } else { self.into() };
+        let metadata = match self {
+            Error::InvalidKey(_) => Some(("max_key_bytes", MAX_KEY_BYTES.to_string())),
+            Error::ValueTooLarge(_) => Some(("max_value_bytes", MAX_VALUE_BYTES.to_string())),
+            Error::MessageTooLarge(_) => {
+                Some(("max_message_bytes", Limits::MAX_MESSAGE_BYTES.to_string()))
+            }
+            Error::NotLeader(addr) => Some(("leader_rpc_addr", addr.clone())),
+            _ => None,
+        };
+        Status { code, message, reason, outcome, retry_after_ms, metadata }
+    }
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Error {
+        match failure {
+            Failure::NoLeader => Error::NoLeader,
+            Failure::OutcomeUnknown => Error::OutcomeUnknown,
+            Failure::Overloaded => {
+                Error::Overloaded("too many requests wait for the disk or the network")
+            }
+            Failure::DiskFull => Error::DiskFull,
+            Failure::NotJoined => Error::NotAMember,
+            Failure::ShuttingDown => Error::ShuttingDown,
+            Failure::NotUpgraded => Error::NotUpgraded,
+            Failure::MemoryFull => Error::MemoryFull,
+        }
+    }
+}
+
+fn store_code(error: StoreError) -> Code {
+    match error {
+        StoreError::LeaseNotFound => Code::NotFound,
+        StoreError::Compacted | StoreError::FutureRevision => Code::OutOfRange,
+        StoreError::LargeResponse => Code::ResourceExhausted,
+        StoreError::EmptyKey
+        | StoreError::LongKey(_)
+        | StoreError::KeyNotFound
+        | StoreError::ValueProvided
+        | StoreError::LeaseProvided
+        | StoreError::TooManyOperations
+        | StoreError::LargeTxn
+        | StoreError::DuplicateKey
+        | StoreError::InvalidSort => Code::InvalidArgument,
+    }
+}
+
+fn leader_hint(addr: &str) -> String {
+    if addr.is_empty() { "Ask the leader".to_owned() } else { format!("The leader is at {addr}") }
+}
+
+fn deadline_hint(outcome: Outcome) -> &'static str {
+    match outcome {
+        Outcome::NotDone => "nothing was changed. Allow more time",
+        Outcome::Unknown => {
+            "the write may or may not be done. Read the key before writing it again"
+        }
+    }
+}

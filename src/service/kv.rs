@@ -1,0 +1,128 @@
+//! `etcdserverpb.KV`, except for `Range`.
+//!
+//! Every write of this API is a transaction. Plain puts and deletes are logged as those of `api.KV`,
+//! which are smaller.
+
+use prost::Message;
+
+use super::context::{Context, Handled, Resource};
+use super::error::Error;
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::etcdserverpb::response_op::Response;
+use crate::proto::etcdserverpb::{self as pb, RequestOp, TxnRequest, TxnResponse};
+use crate::store::{Effect, MAX_TXN_VISITS, StoreError, VISIT_BYTES, check_txn, is_read_only};
+use crate::types::{Command, MAX_KEY_BYTES, MAX_TXN_BYTES, MAX_VALUE_BYTES, Revision};
+
+pub(super) fn put(request: &pb::PutRequest, cx: &mut Context<'_>) -> Handled<pb::PutResponse> {
+    let (header, effect) = cx.commit(|cx| {
+        let pb::PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease } = request;
+        let has_options = *lease != 0 || *prev_kv || *ignore_value || *ignore_lease;
+        if has_options || !is_storable(key) || value.len() > MAX_VALUE_BYTES {
+            return single(Request::RequestPut(request.clone()), cx);
+        }
+        Ok(Command::Set { key: key.clone(), value: value.clone() })
+    })?;
+    let prev_kv = match only_response(effect) {
+        Some(Response::ResponsePut(response)) => response.prev_kv,
+        _ => None,
+    };
+    Ok(pb::PutResponse { header: Some(header), prev_kv })
+}
+
+pub(super) fn delete_range(
+    request: &pb::DeleteRangeRequest,
+    cx: &mut Context<'_>,
+) -> Handled<pb::DeleteRangeResponse> {
+    let (header, effect) = cx.commit(|cx| {
+        if request.prev_kv || !request.range_end.is_empty() || !is_storable(&request.key) {
+            return single(Request::RequestDeleteRange(request.clone()), cx);
+        }
+        Ok(Command::Delete { key: request.key.clone() })
+    })?;
+    let deleted = i64::from(effect == Effect::Changed);
+    let response = match only_response(effect) {
+        Some(Response::ResponseDeleteRange(response)) => response,
+        _ => pb::DeleteRangeResponse { deleted, ..pb::DeleteRangeResponse::default() },
+    };
+    Ok(pb::DeleteRangeResponse { header: Some(header), ..response })
+}
+
+pub(super) fn txn(request: &TxnRequest, cx: &mut Context<'_>) -> Handled<TxnResponse> {
+    if is_read_only(request) {
+        check(request)?;
+        cx.read(is_serializable(request))?;
+        admit(request, cx)?;
+        let response = cx.replica.reader().txn(request)?;
+        return Ok(TxnResponse { header: Some(cx.replica.header()), ..response });
+    }
+    let (header, Effect::Txn(response)) = cx.commit(|cx| command(request.clone(), cx))? else {
+        unreachable!("a transaction has a response");
+    };
+    Ok(TxnResponse { header: Some(header), ..*response })
+}
+
+pub(super) fn compact(
+    request: &pb::CompactionRequest,
+    cx: &mut Context<'_>,
+) -> Handled<pb::CompactionResponse> {
+    let revision = Revision(u64::try_from(request.revision).unwrap_or(0));
+    let (header, _) = cx.commit(|_| Ok(Command::Compact(revision)))?;
+    Ok(pb::CompactionResponse { header: Some(header) })
+}
+
+/// Returns the command of a transaction with one operation.
+fn single(operation: Request, cx: &mut Context<'_>) -> Handled<Command> {
+    let success = vec![RequestOp { request: Some(operation) }];
+    command(TxnRequest { success, ..TxnRequest::default() }, cx)
+}
+
+fn command(request: TxnRequest, cx: &mut Context<'_>) -> Handled<Command> {
+    check(&request)?;
+    if !cx.replica.has_caught_up() {
+        // The cost of a transaction depends on the data.
+        cx.read(false)?;
+    }
+    admit(&request, cx)?;
+    Ok(Command::Txn(Box::new(request)))
+}
+
+fn check(request: &TxnRequest) -> Result<(), Error> {
+    check_txn(request)?;
+    // This may be more than the client sent: some numbers have several encodings.
+    if request.encoded_len() > MAX_TXN_BYTES { Err(Error::RequestTooLarge) } else { Ok(()) }
+}
+
+/// Waits until the budgets cover the keys that a transaction would visit now, and its response.
+fn admit(request: &TxnRequest, cx: &mut Context<'_>) -> Handled<()> {
+    let keys = match cx.replica.store().visited_keys(request, cx.shared.limits.small_txn_keys) {
+        Some(keys) => keys,
+        None => {
+            cx.turn()?;
+            cx.replica.store().visited_keys(request, MAX_TXN_VISITS).ok_or(StoreError::LargeTxn)?
+        }
+    };
+    cx.reserve(Resource::TxnKeys, keys)?;
+    cx.reserve(Resource::ResponseBytes, keys * VISIT_BYTES)
+}
+
+/// Returns whether all operations are serializable ranges. etcd answers those without a quorum.
+/// Compares alone stay linearizable here.
+fn is_serializable(request: &TxnRequest) -> bool {
+    let mut operations = request.success.iter().chain(&request.failure).peekable();
+    operations.peek().is_some()
+        && operations.all(|operation| {
+            matches!(&operation.request, Some(Request::RequestRange(range)) if range.serializable)
+        })
+}
+
+fn is_storable(key: &[u8]) -> bool {
+    (1..=MAX_KEY_BYTES).contains(&key.len())
+}
+
+/// Returns the response of a transaction with one operation.
+fn only_response(effect: Effect) -> Option<Response> {
+    match effect {
+        Effect::Txn(mut response) => response.responses.pop()?.response,
+        Effect::Changed | Effect::Unchanged => None,
+    }
+}

@@ -1,0 +1,102 @@
+//! Every limit for clients. `docs/limits.md` lists them for users.
+//!
+//! The limits of keys, values and transactions are part of the log's format, so `types` and `store`
+//! define them.
+
+use crate::types::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+
+const KIB: usize = 1 << 10;
+const MIB: usize = 1 << 20;
+
+/// The limits of a server. Each budget is divided among the clients: see [`Budget`](super::Budget).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Limits {
+    /// The most open connections of an executor. A further one replaces an unfinished handshake, a
+    /// connection of the client with the most, or an idle one.
+    pub max_connections: usize,
+    /// The time after which a connection counts as idle.
+    pub min_idle_ms: u64,
+    /// The most open calls of a connection. The client's library queues further ones.
+    pub max_streams: u32,
+    /// The most watches of a connection. Each has a timer.
+    pub max_watches: usize,
+    /// The bytes that a client may send of a request that waits for admission.
+    pub stream_window_bytes: u32,
+
+    /// An executor's budget for requests, from their first byte until their answer. A request
+    /// waits for it.
+    pub request_bytes: usize,
+    /// Requests up to this size skip admission, so that deletes and reads pass waiting values.
+    pub small_request_bytes: usize,
+    /// The budget for responses, until the client has taken them. A call waits for it.
+    pub response_bytes: usize,
+    /// Responses up to this size skip admission.
+    pub small_response_bytes: usize,
+    /// An executor's budget for open calls, waiting requests and small unread responses. That
+    /// memory is already in use, so a call beyond it is refused.
+    pub buffer_bytes: usize,
+    /// The key budget of transactions in flight. It bounds the delay of the writes behind them.
+    pub txn_keys: usize,
+    /// Transactions up to this many keys skip admission. Those of Kubernetes read one.
+    pub small_txn_keys: usize,
+
+    /// The most keys that a read visits in one turn. That takes a fraction of a millisecond.
+    pub turn_keys: usize,
+    /// The payload of one part of a streamed or large response.
+    pub part_bytes: usize,
+
+    /// The longest wait of a call without a deadline, for a budget or for memory.
+    pub max_wait_ms: u64,
+    /// The longest time from the head of a call to the end of its request.
+    pub max_receiving_ms: u64,
+    /// The longest time for which a client may read nothing from its socket.
+    pub max_unread_ms: u64,
+    /// The same for one response. A slow client reads a part of its window first.
+    pub max_unread_stream_ms: u64,
+    /// The same while other calls need the memory that the response holds.
+    pub max_unread_contended_ms: u64,
+    /// The time that open calls have to finish after a shutdown begins.
+    pub drain_ms: u64,
+}
+
+impl Limits {
+    /// The largest request, before and after decompression: twice the longest key and value, which
+    /// leaves space for fields of later versions.
+    pub const MAX_MESSAGE_BYTES: usize = 2 * (MAX_KEY_BYTES + MAX_VALUE_BYTES);
+
+    /// Derives the limits from a server's memory limit. Each executor gets its own part of the
+    /// transport's budgets, so that no call touches a shared counter.
+    #[must_use]
+    pub fn new(memory_bytes: usize, executors: usize) -> Limits {
+        let buffer_bytes = (memory_bytes / 8 / executors).clamp(16 * MIB, 512 * MIB);
+        Limits {
+            max_connections: 4096,
+            min_idle_ms: 30_000,
+            max_streams: 1024,
+            max_watches: 8,
+            stream_window_bytes: (buffer_bytes / 4096).clamp(64 * KIB, MIB) as u32,
+            request_bytes: (memory_bytes / 16 / executors).clamp(8 * MIB, 128 * MIB),
+            small_request_bytes: 2 * KIB,
+            response_bytes: (memory_bytes / 16).clamp(8 * MIB, 512 * MIB),
+            small_response_bytes: 8 * KIB,
+            buffer_bytes,
+            txn_keys: 3 * crate::store::MAX_TXN_VISITS,
+            small_txn_keys: 32,
+            turn_keys: 1024,
+            part_bytes: 128 * KIB,
+            max_wait_ms: 60_000,
+            max_receiving_ms: 120_000,
+            max_unread_ms: 60_000,
+            max_unread_stream_ms: 600_000,
+            max_unread_contended_ms: 10_000,
+            drain_ms: 5_000,
+        }
+    }
+}
+
+impl Default for Limits {
+    /// Returns the limits of a server with ample memory.
+    fn default() -> Limits {
+        Limits::new(usize::MAX, 1)
+    }
+}

@@ -1,0 +1,129 @@
+//! `etcdserverpb.Maintenance`, except for `Snapshot`.
+
+use super::admin::{not_leader, transfer};
+use super::context::{CallId, Context, Halt, Handled, Next, Reply, Resource, Stream};
+use super::error::Error;
+use crate::proto::etcdserverpb::alarm_request::AlarmAction;
+use crate::proto::etcdserverpb::{self as pb, AlarmType};
+use crate::replica::{Replica, Role};
+use crate::store::{StateHash, Version, View};
+use crate::types::{NodeId, Revision};
+
+/// The version of etcd whose API this is. Kubernetes asks for at least 3.5.13.
+const ETCD_VERSION: &str = "3.6.0";
+
+/// Lists NOSPACE while new values are refused. It cannot be set or disarmed, and clears by itself.
+pub(super) fn alarm(
+    request: &pb::AlarmRequest,
+    cx: &mut Context<'_>,
+) -> Handled<pb::AlarmResponse> {
+    let header = cx.replica.header();
+    let is_asked = request.action() == AlarmAction::Get && request.alarm() != AlarmType::Corrupt;
+    let alarm = pb::AlarmMember { member_id: header.member_id, alarm: AlarmType::Nospace.into() };
+    let alarms = if is_asked && cx.replica.alarms().any() { vec![alarm] } else { Vec::new() };
+    Ok(pb::AlarmResponse { header: Some(header), alarms })
+}
+
+pub(super) fn status(
+    _: &pb::StatusRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Box<pb::StatusResponse>> {
+    let status = cx.replica.status();
+    let errors = [
+        status.leader.is_none().then(|| "etcdserver: no leader".to_owned()),
+        cx.replica.alarms().any().then(|| format!("memberID:{} alarm:NOSPACE", status.id.0)),
+    ];
+    // etcdctl divides by this size.
+    let db_size = status.payload_bytes.max(1) as i64;
+    Ok(Box::new(pb::StatusResponse {
+        header: Some(cx.replica.header()),
+        version: ETCD_VERSION.to_owned(),
+        db_size,
+        leader: status.leader.map_or(0, |leader| leader.0),
+        raft_index: status.commit.0,
+        raft_term: status.term.0,
+        raft_applied_index: status.applied.0,
+        errors: errors.into_iter().flatten().collect(),
+        db_size_in_use: db_size,
+        is_learner: status.role == Role::Learner,
+        storage_version: ETCD_VERSION.to_owned(),
+        db_size_quota: i64::try_from(cx.replica.max_memory_bytes()).unwrap_or(i64::MAX),
+    }))
+}
+
+/// Does nothing: there is no database file.
+pub(super) fn defragment(
+    _: &pb::DefragmentRequest,
+    cx: &mut Context<'_>,
+) -> Handled<pb::DefragmentResponse> {
+    Ok(pb::DefragmentResponse { header: Some(cx.replica.header()) })
+}
+
+pub(super) fn hash(
+    _: &pb::HashRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<pb::HashRequest, pb::HashResponse>> {
+    begin_hash(None, |it| pb::HashResponse { header: it.header, hash: it.hash }, cx)
+}
+
+pub(super) fn hash_kv(
+    request: &pb::HashKvRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<pb::HashKvRequest, pb::HashKvResponse>> {
+    let revision = u64::try_from(request.revision).ok().filter(|revision| *revision > 0);
+    begin_hash(revision.map(Revision), |response| response, cx)
+}
+
+pub(super) fn move_leader(
+    request: &pb::MoveLeaderRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<pb::MoveLeaderRequest, pb::MoveLeaderResponse>> {
+    let to = NodeId(request.target_id);
+    if cx.replica.status().role != Role::Leader {
+        return Err(not_leader(cx));
+    }
+    if !cx.replica.raft().configuration().voters.contains(&to) {
+        return Err(Error::BadTransferee.into());
+    }
+    transfer(Some(to), cx)
+}
+
+fn begin_hash<Q, R: 'static>(
+    revision: Option<Revision>,
+    respond: fn(pb::HashKvResponse) -> R,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<Q, R>> {
+    cx.read(true)?;
+    cx.reserve(Resource::ResponseBytes, cx.shared.limits.part_bytes)?;
+    let view = cx.replica.reader().open_view(revision)?;
+    Ok(Reply::Stream(Box::new(Hashing { view, hash: StateHash::default(), respond })))
+}
+
+/// Hashes all keys of one revision, a page in each turn.
+struct Hashing<R> {
+    view: View,
+    hash: StateHash,
+    respond: fn(pb::HashKvResponse) -> R,
+}
+
+impl<Q, R> Stream<Q, R> for Hashing<R> {
+    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<R>> {
+        let store = cx.replica.store();
+        let page = store.next_page(&mut self.view, cx.shared.limits.part_bytes);
+        let page = page.ok_or(Error::ReadEnded)?;
+        self.hash = self.hash.plus(page.versions.iter().map(Version::state_hash).sum());
+        if !page.is_last {
+            return Err(Halt::Turn);
+        }
+        Ok(Next::Last((self.respond)(pb::HashKvResponse {
+            header: Some(cx.replica.header()),
+            hash: (self.hash.0 ^ self.hash.0 >> 32) as u32,
+            compact_revision: store.compacted().0.cast_signed(),
+            hash_revision: self.view.revision().0.cast_signed(),
+        })))
+    }
+
+    fn close(&mut self, replica: &mut Replica<CallId>) {
+        replica.reader().close(&self.view);
+    }
+}

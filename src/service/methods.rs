@@ -1,0 +1,267 @@
+//! The table of methods. A call is its proto, one row here, and one handler.
+
+use bytes::{Bytes, BytesMut};
+use prost::Message;
+use strum::{AsRefStr, VariantArray};
+
+use super::context::{CallId, Context, Handled, Next, Reply, Stream};
+use super::error::{Api, Error, Outcome};
+use super::response::{Encode, Prefix, RangePart, Values};
+use super::{admin, backup, cluster, health, kv, maintenance, native, range, reflection};
+use crate::proto::grpc::health::v1::{HealthCheckRequest, HealthCheckResponse};
+use crate::proto::grpc::reflection::v1::{ServerReflectionRequest, ServerReflectionResponse};
+use crate::proto::mokv::v1;
+use crate::proto::{api, etcdserverpb as pb};
+use crate::replica::Replica;
+
+/// Defines [`Method`], [`Request`] and [`Response`], each with a variant for each row.
+macro_rules! methods {
+    ($(
+        $name:ident: $api:ident $access:ident $mode:ident $shape:ident $($path:literal)|+
+            => $handler:path, $request:ty, $response:ty;
+    )+) => {
+        /// A method of this server. The metrics have the name of the variant.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, AsRefStr, VariantArray)]
+        pub enum Method { $($(#[doc = $path])+ $name),+ }
+
+        /// A decoded message of a client.
+        #[derive(Clone, Debug)]
+        pub enum Request { $($(#[doc = $path])+ $name($request)),+ }
+
+        /// A response, or a part of one.
+        #[derive(Debug)]
+        pub enum Response { $($(#[doc = $path])+ $name($response)),+ }
+
+        impl Method {
+            /// Returns the method at a gRPC path.
+            #[must_use]
+            pub fn by_path(path: &str) -> Option<Method> {
+                match path {
+                    $($($path)|+ => Some(Method::$name),)+
+                    _ => None,
+                }
+            }
+
+            /// Returns the method's row of the table.
+            #[must_use]
+            pub fn row(self) -> Row {
+                match self {
+                    $(Method::$name => Row {
+                        api: Api::$api,
+                        access: Access::$access,
+                        mode: Mode::$mode,
+                        shape: Shape::$shape,
+                    }),+
+                }
+            }
+
+            /// Decodes a request.
+            ///
+            /// # Errors
+            /// When the bytes are no request of this method.
+            pub fn decode(self, message: Bytes) -> Result<Request, Error> {
+                match self { $(Method::$name => Message::decode(message).map(Request::$name)),+ }
+                    .map_err(|error| Error::MalformedMessage(error.to_string()))
+            }
+        }
+
+        impl Request {
+            /// Returns the method of this request.
+            #[must_use]
+            pub fn method(&self) -> Method {
+                match self { $(Request::$name(_) => Method::$name),+ }
+            }
+
+            pub(super) fn handle(&self, cx: &mut Context<'_>) -> Handled<Reply<Request, Response>> {
+                Ok(match self {
+                    $(Request::$name(request) => {
+                        let unwrap = |message| match message {
+                            Request::$name(message) => message,
+                            _ => unreachable!("the messages of a call have one type"),
+                        };
+                        erase($handler(request, cx)?.into(), unwrap, Response::$name)
+                    })+
+                })
+            }
+        }
+
+        impl Encode for Response {
+            fn len_bytes(&self) -> usize {
+                match self { $(Response::$name(response) => response.len_bytes()),+ }
+            }
+
+            fn put(&self, out: &mut BytesMut, prefix: Prefix) {
+                match self { $(Response::$name(response) => response.put(out, prefix)),+ }
+            }
+        }
+    };
+}
+
+methods! {
+    Get:                Native Client Read  Unary  "/api.KV/Get"
+        => native::get, api::GetRequest, Values;
+    Set:                Native Client Write Unary  "/api.KV/Set"
+        => native::set, api::SetRequest, api::SetResponse;
+    Delete:             Native Client Write Unary  "/api.KV/Delete"
+        => native::delete, api::DeleteRequest, api::DeleteResponse;
+    List:               Native Client Read  Stream "/api.KV/List"
+        => native::list, (), Values;
+    GetServers:         Native Client Read  Unary  "/api.KV/GetServers"
+        => native::get_servers, (), api::GetServersResponse;
+
+    Range:              Etcd   Client Read  Unary  "/etcdserverpb.KV/Range"
+        => range::range, pb::RangeRequest, RangePart;
+    Put:                Etcd   Client Write Unary  "/etcdserverpb.KV/Put"
+        => kv::put, pb::PutRequest, pb::PutResponse;
+    DeleteRange:        Etcd   Client Write Unary  "/etcdserverpb.KV/DeleteRange"
+        => kv::delete_range, pb::DeleteRangeRequest, pb::DeleteRangeResponse;
+    Txn:                Etcd   Client Write Unary  "/etcdserverpb.KV/Txn"
+        => kv::txn, pb::TxnRequest, pb::TxnResponse;
+    Compact:            Etcd   Client Write Unary  "/etcdserverpb.KV/Compact"
+        => kv::compact, pb::CompactionRequest, pb::CompactionResponse;
+
+    MemberList:         Etcd   Client Read  Unary  "/etcdserverpb.Cluster/MemberList"
+        => cluster::member_list, pb::MemberListRequest, pb::MemberListResponse;
+    MemberRemove:       Etcd   Admin  Write Unary  "/etcdserverpb.Cluster/MemberRemove"
+        => cluster::member_remove, pb::MemberRemoveRequest, pb::MemberRemoveResponse;
+    MemberChange:       Etcd   Client Read  Unary  "/etcdserverpb.Cluster/MemberAdd"
+                                                 | "/etcdserverpb.Cluster/MemberUpdate"
+                                                 | "/etcdserverpb.Cluster/MemberPromote"
+        => cluster::member_change, (), ();
+
+    Alarm:              Etcd   Client Read  Unary  "/etcdserverpb.Maintenance/Alarm"
+        => maintenance::alarm, pb::AlarmRequest, pb::AlarmResponse;
+    EtcdStatus:         Etcd   Client Read  Unary  "/etcdserverpb.Maintenance/Status"
+        => maintenance::status, pb::StatusRequest, Box<pb::StatusResponse>;
+    Defragment:         Etcd   Client Read  Unary  "/etcdserverpb.Maintenance/Defragment"
+        => maintenance::defragment, pb::DefragmentRequest, pb::DefragmentResponse;
+    Hash:               Etcd   Client Read  Unary  "/etcdserverpb.Maintenance/Hash"
+        => maintenance::hash, pb::HashRequest, pb::HashResponse;
+    HashKv:             Etcd   Client Read  Unary  "/etcdserverpb.Maintenance/HashKV"
+        => maintenance::hash_kv, pb::HashKvRequest, pb::HashKvResponse;
+    Snapshot:           Etcd   Client Read  Stream "/etcdserverpb.Maintenance/Snapshot"
+        => backup::snapshot, pb::SnapshotRequest, pb::SnapshotResponse;
+    MoveLeader:         Etcd   Admin  Write Unary  "/etcdserverpb.Maintenance/MoveLeader"
+        => maintenance::move_leader, pb::MoveLeaderRequest, pb::MoveLeaderResponse;
+
+    Status:             Native Client Read  Unary  "/mokv.v1.Admin/Status"
+        => admin::status, v1::StatusRequest, Box<v1::StatusResponse>;
+    Leave:              Native Admin  Write Unary  "/mokv.v1.Admin/Leave"
+        => admin::leave, v1::LeaveRequest, v1::LeaveResponse;
+    Remove:             Native Admin  Write Unary  "/mokv.v1.Admin/Remove"
+        => admin::remove, v1::RemoveRequest, v1::RemoveResponse;
+    TransferLeadership: Native Admin  Write Unary  "/mokv.v1.Admin/TransferLeadership"
+        => admin::transfer_leadership, v1::TransferLeadershipRequest, v1::TransferLeadershipResponse;
+
+    HealthCheck:        Native Client Read  Unary  "/grpc.health.v1.Health/Check"
+        => health::check, HealthCheckRequest, HealthCheckResponse;
+    HealthWatch:        Native Client Read  Watch  "/grpc.health.v1.Health/Watch"
+        => health::watch, HealthCheckRequest, HealthCheckResponse;
+    Reflection:         Native Client Read  Duplex "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
+                                                 | "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"
+        => reflection::info, ServerReflectionRequest, ServerReflectionResponse;
+}
+
+/// The properties of a method.
+#[derive(Clone, Copy, Debug)]
+pub struct Row {
+    /// The API that it belongs to.
+    pub api: Api,
+    /// The least right that a caller needs.
+    pub access: Access,
+    /// Says whether it can change anything.
+    pub mode: Mode,
+    /// The number of its messages.
+    pub shape: Shape,
+}
+
+/// The rights of a caller, in ascending order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Access {
+    /// May read and write keys.
+    Client,
+    /// May also change the members and the leader.
+    Admin,
+}
+
+/// Says whether a method can change anything.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
+    /// It changes nothing.
+    Read,
+    /// It may change keys, members or the leader.
+    Write,
+}
+
+/// The messages of a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Shape {
+    /// One request and one response.
+    Unary,
+    /// One request and a finite number of responses.
+    Stream,
+    /// One request, and responses until the client ends the call.
+    Watch,
+    /// Messages in both directions until the client ends the call. It opens with an empty request.
+    Duplex,
+}
+
+impl Method {
+    /// Returns whether the client decides how long a call lasts. Its duration is then no latency.
+    #[must_use]
+    pub fn is_endless(self) -> bool {
+        matches!(self.row().shape, Shape::Watch | Shape::Duplex)
+    }
+
+    /// Returns the error of a call whose deadline passed after the service had its request.
+    #[must_use]
+    pub fn late(self) -> Error {
+        Error::DeadlineExceeded(match self.row().mode {
+            Mode::Read => Outcome::NotDone,
+            Mode::Write => Outcome::Unknown,
+        })
+    }
+
+    /// Returns the error of a call whose response is dropped for `cause`. An executed write must
+    /// not be reported as refused.
+    #[must_use]
+    pub fn unsent(self, cause: Error) -> Error {
+        if self.row().mode == Mode::Write { Error::Unsent } else { cause }
+    }
+}
+
+/// A stream of one method, with the message types that all methods share.
+struct Erased<Q, R> {
+    stream: Box<dyn Stream<Q, R>>,
+    unwrap: fn(Request) -> Q,
+    wrap: fn(R) -> Response,
+}
+
+fn erase<Q: 'static, R: 'static>(
+    reply: Reply<Q, R>,
+    unwrap: fn(Request) -> Q,
+    wrap: fn(R) -> Response,
+) -> Reply<Request, Response> {
+    match reply {
+        Reply::Done(response) => Reply::Done(wrap(response)),
+        Reply::Stream(stream) => Reply::Stream(Box::new(Erased { stream, unwrap, wrap })),
+    }
+}
+
+impl<Q, R> Stream<Request, Response> for Erased<Q, R> {
+    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<Response>> {
+        Ok(match self.stream.next(cx)? {
+            Next::More(response) => Next::More((self.wrap)(response)),
+            Next::Last(response) => Next::Last((self.wrap)(response)),
+            Next::End => Next::End,
+        })
+    }
+
+    fn receive(&mut self, message: Option<Request>) {
+        self.stream.receive(message.map(self.unwrap));
+    }
+
+    fn close(&mut self, replica: &mut Replica<CallId>) {
+        self.stream.close(replica);
+    }
+}

@@ -1,0 +1,52 @@
+//! Decides what each call means, who may make it, and what it may use.
+//!
+//! The service is a pure state machine that owns the replica. The server and the simulator pass it
+//! the same inputs. It has no task, timer or lock.
+//!
+//! ```text
+//!   dispatch    runs the calls and their waits                 call, turns, shard
+//!   methods     one row for each method
+//!   handlers    native, kv, range, cluster, maintenance, backup, admin, health, reflection
+//!   context     the waits of a handler, and streams            response
+//!   budget, limits, error
+//! ```
+//!
+//! Imports point down. `context.rs` explains how a handler is written, and `call.rs` what a
+//! transport must do.
+
+mod admin;
+mod backup;
+mod budget;
+mod call;
+mod cluster;
+mod context;
+mod dispatch;
+mod error;
+mod health;
+mod kv;
+mod limits;
+mod maintenance;
+mod methods;
+mod native;
+mod range;
+mod reflection;
+mod response;
+mod shard;
+mod turns;
+
+pub(crate) use backup::BackupEncoder;
+pub use budget::{Budget, Permit};
+pub use call::{Head, Input, Output};
+pub use context::CallId;
+pub use dispatch::{Action, Config, Service};
+pub use error::{Api, Code, Error, Outcome, Status};
+pub use health::Probe;
+pub use limits::Limits;
+pub use methods::{Access, Method, Mode, Request, Response, Row, Shape};
+pub use response::{Encode, Prefix, RangePart, Values};
+pub use shard::{SERVICE_EXECUTOR, Shard};
+
+#[cfg(test)]
+pub(crate) mod testing;
+#[cfg(test)]
+mod tests;

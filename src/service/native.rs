@@ -1,0 +1,85 @@
+//! `api.KV`: the five calls of the Go program that mökv replaces.
+
+use bytes::Bytes;
+
+use super::context::{CallId, Context, Handled, Next, Reply, Resource, Stream};
+use super::error::Error;
+use super::response::Values;
+use crate::proto::api;
+use crate::replica::{Replica, ServerView};
+use crate::store::{Effect, View};
+use crate::types::{Command, MAX_KEY_BYTES, MAX_TXN_BYTES, MAX_VALUE_BYTES};
+
+pub(super) fn get(request: &api::GetRequest, cx: &mut Context<'_>) -> Handled<Values> {
+    let key = checked_key(&request.key)?;
+    cx.read(request.stale)?;
+    let version = cx.replica.get(key).ok_or(Error::KeyNotFound)?.clone();
+    cx.reserve(Resource::ResponseBytes, version.payload_bytes())?;
+    Ok(Values([version].into()))
+}
+
+pub(super) fn set(request: &api::SetRequest, cx: &mut Context<'_>) -> Handled<api::SetResponse> {
+    let (header, _) = cx.commit(|_| {
+        if request.value.len() > MAX_VALUE_BYTES {
+            return Err(Error::ValueTooLarge(request.value.len()).into());
+        }
+        let key = Bytes::copy_from_slice(checked_key(&request.key)?);
+        Ok(Command::Set { key, value: request.value.clone() })
+    })?;
+    Ok(api::SetResponse { ok: true, revision: header.revision.cast_unsigned() })
+}
+
+pub(super) fn delete(
+    request: &api::DeleteRequest,
+    cx: &mut Context<'_>,
+) -> Handled<api::DeleteResponse> {
+    let key = checked_key(&request.key)?;
+    let (header, effect) = cx.commit(|_| Ok(Command::Delete { key: key.to_vec().into() }))?;
+    let revision = header.revision.cast_unsigned();
+    Ok(api::DeleteResponse { ok: true, revision, deleted: effect == Effect::Changed })
+}
+
+pub(super) fn list((): &(), cx: &mut Context<'_>) -> Handled<Reply<(), Values>> {
+    cx.read(false)?;
+    // A page ends with the value that fills it.
+    cx.reserve(Resource::ResponseBytes, cx.shared.limits.part_bytes + MAX_TXN_BYTES)?;
+    Ok(Reply::Stream(Box::new(Listing(cx.replica.reader().open_view(None)?))))
+}
+
+pub(super) fn get_servers((): &(), cx: &mut Context<'_>) -> Handled<api::GetServersResponse> {
+    let server = |server: ServerView| api::Server {
+        id: server.name,
+        rpc_addr: server.rpc_addr,
+        is_leader: server.is_leader,
+        node_id: server.id.to_string(),
+        is_voter: server.is_voter,
+    };
+    let servers = cx.replica.servers();
+    let alive = servers.iter().filter(|it| it.is_alive).map(|it| it.id.to_string()).collect();
+    Ok(api::GetServersResponse { servers: servers.into_iter().map(server).collect(), alive })
+}
+
+pub(super) fn checked_key(key: &str) -> Result<&[u8], Error> {
+    match key.len() {
+        1..=MAX_KEY_BYTES => Ok(key.as_bytes()),
+        len => Err(Error::InvalidKey(len)),
+    }
+}
+
+/// Sends all keys of one revision, a page in each turn.
+struct Listing(View);
+
+impl Stream<(), Values> for Listing {
+    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<Values>> {
+        let page = cx.replica.store().next_page(&mut self.0, cx.shared.limits.part_bytes);
+        let mut page = page.ok_or(Error::ReadEnded)?;
+        // Keys are strings in this API. Only etcd's can write others.
+        page.versions.retain(|version| str::from_utf8(version.key()).is_ok());
+        let values = Values(page.versions.into());
+        Ok(if page.is_last { Next::Last(values) } else { Next::More(values) })
+    }
+
+    fn close(&mut self, replica: &mut Replica<CallId>) {
+        replica.reader().close(&self.0);
+    }
+}

@@ -1,0 +1,204 @@
+//! Responses that share their keys and values with the store.
+//!
+//! The connection's executor encodes them straight into its buffer, so a value is copied once, and
+//! a large range only as fast as its client reads.
+
+use bytes::{BufMut, BytesMut};
+use prost::Message;
+use prost::encoding::{encode_varint, encoded_len_varint};
+use smallvec::SmallVec;
+
+use crate::proto::etcdserverpb::RangeResponse;
+use crate::store::Version;
+
+/// Appends what the transport puts before a message of the given length.
+pub type Prefix = fn(&mut BytesMut, usize);
+
+/// A response in protobuf's encoding: one message, several, or a part of one.
+pub trait Encode {
+    /// Returns the size of the encoding, without prefixes.
+    fn len_bytes(&self) -> usize;
+
+    /// Appends the encoding, and calls `prefix` at the start of each message.
+    fn put(&self, out: &mut BytesMut, prefix: Prefix);
+}
+
+impl<M: Message> Encode for M {
+    fn len_bytes(&self) -> usize {
+        self.encoded_len()
+    }
+
+    fn put(&self, out: &mut BytesMut, prefix: Prefix) {
+        prefix(out, self.encoded_len());
+        self.encode_raw(out);
+    }
+}
+
+/// One `api.GetResponse` for each version.
+#[derive(Debug)]
+pub struct Values(pub SmallVec<[Version; 1]>);
+
+impl Encode for Values {
+    fn len_bytes(&self) -> usize {
+        self.0.iter().map(|version| len_of(&get_response(version))).sum()
+    }
+
+    fn put(&self, out: &mut BytesMut, prefix: Prefix) {
+        for fields in self.0.iter().map(get_response) {
+            prefix(out, len_of(&fields));
+            put_fields(&fields, out);
+        }
+    }
+}
+
+/// A part of a `RangeResponse`. The encoded parts in a row are the encoded message.
+#[derive(Debug)]
+pub struct RangePart {
+    /// In the first part: the size of all parts, and the fields other than `kvs`.
+    head: Option<(usize, RangeResponse)>,
+    versions: SmallVec<[Version; 1]>,
+    keys_only: bool,
+    len_bytes: usize,
+}
+
+impl RangePart {
+    pub(super) fn new(versions: SmallVec<[Version; 1]>, keys_only: bool) -> RangePart {
+        let field_bytes = |version| delimited_len(len_of(&key_value(version, keys_only)));
+        let len_bytes = versions.iter().map(field_bytes).sum();
+        RangePart { head: None, versions, keys_only, len_bytes }
+    }
+
+    /// Makes this the first part of a response whose other parts have `later_bytes`.
+    pub(super) fn first(mut self, summary: RangeResponse, later_bytes: usize) -> RangePart {
+        self.len_bytes += summary.encoded_len();
+        self.head = Some((self.len_bytes + later_bytes, summary));
+        self
+    }
+}
+
+impl Encode for RangePart {
+    fn len_bytes(&self) -> usize {
+        self.len_bytes
+    }
+
+    fn put(&self, out: &mut BytesMut, prefix: Prefix) {
+        const KVS: u8 = 2;
+        if let Some((message_bytes, summary)) = &self.head {
+            prefix(out, *message_bytes);
+            summary.encode_raw(out);
+        }
+        for version in &self.versions {
+            let fields = key_value(version, self.keys_only);
+            put_delimiter(KVS, len_of(&fields), out);
+            put_fields(&fields, out);
+        }
+    }
+}
+
+/// A field of a message whose fields are numbered from 1. Zero and empty are omitted.
+enum Field<'a> {
+    Bytes(&'a [u8]),
+    Number(u64),
+}
+
+fn get_response(version: &Version) -> [Field<'_>; 3] {
+    [
+        Field::Bytes(version.key()),
+        Field::Bytes(version.value()),
+        Field::Number(version.revision().0),
+    ]
+}
+
+/// Returns the fields of an `mvccpb.KeyValue`.
+fn key_value(version: &Version, keys_only: bool) -> [Field<'_>; 6] {
+    let item = version.item();
+    [
+        Field::Bytes(item.key),
+        Field::Number(item.created.0),
+        Field::Number(item.revision.0),
+        Field::Number(item.writes),
+        Field::Bytes(item.value.filter(|_| !keys_only).unwrap_or_default()),
+        Field::Number(item.lease.cast_unsigned()),
+    ]
+}
+
+fn len_of(fields: &[Field<'_>]) -> usize {
+    let len = |field: &Field<'_>| match field {
+        Field::Bytes([]) | Field::Number(0) => 0,
+        Field::Bytes(bytes) => delimited_len(bytes.len()),
+        Field::Number(number) => 1 + encoded_len_varint(*number),
+    };
+    fields.iter().map(len).sum()
+}
+
+fn put_fields(fields: &[Field<'_>], out: &mut BytesMut) {
+    for (tag, field) in (1..).zip(fields) {
+        match field {
+            Field::Bytes([]) | Field::Number(0) => {}
+            Field::Bytes(bytes) => {
+                put_delimiter(tag, bytes.len(), out);
+                out.put_slice(bytes);
+            }
+            Field::Number(number) => {
+                out.put_u8(tag << 3);
+                encode_varint(*number, out);
+            }
+        }
+    }
+}
+
+fn delimited_len(len_bytes: usize) -> usize {
+    1 + encoded_len_varint(len_bytes as u64) + len_bytes
+}
+
+fn put_delimiter(tag: u8, len_bytes: usize, out: &mut BytesMut) {
+    const LENGTH_DELIMITED: u8 = 2;
+    out.put_u8(tag << 3 | LENGTH_DELIMITED);
+    encode_varint(len_bytes as u64, out);
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Buf;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::proto::api::GetResponse;
+    use crate::store::{Item, messages};
+    use crate::types::Revision;
+
+    fn decoded<M: Message + Default>(parts: &[impl Encode]) -> M {
+        let mut out = BytesMut::new();
+        parts.iter().for_each(|part| part.put(&mut out, |out, len| out.put_u64(len as u64)));
+        assert_eq!(out.get_u64() as usize, out.len());
+        assert_eq!(parts.iter().map(Encode::len_bytes).sum::<usize>(), out.len());
+        M::decode(out).unwrap()
+    }
+
+    proptest! {
+        #[test]
+        fn shared_versions_decode_as_their_messages(
+            key in ".{1,40}",
+            value in proptest::collection::vec(any::<u8>(), 0..300),
+            (revision, writes, lease) in (1..1u64 << 48, 1..300u64, -1..2i64),
+            keys_only in any::<bool>(),
+        ) {
+            let version = Version::new(&Item {
+                key: key.as_bytes(),
+                value: Some(&value),
+                revision: Revision(revision),
+                created: Revision(1),
+                writes,
+                lease,
+            });
+            let response: GetResponse = decoded(&[Values([version.clone()].into())]);
+            prop_assert_eq!(response, GetResponse { key, value: value.into(), revision });
+
+            let summary = RangeResponse { count: 7, more: true, ..RangeResponse::default() };
+            let part = || RangePart::new([version.clone()].into(), keys_only);
+            let parts = [part().first(summary.clone(), part().len_bytes()), part()];
+            let kvs = messages(&[version.clone(), version], !keys_only);
+            prop_assert_eq!(decoded::<RangeResponse>(&parts), RangeResponse { kvs, ..summary });
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! A cluster of one member whose disk completes every write at once, for tests and the fuzzer.
+
+use crate::replica::{self, Action, Bootstrap, Replica};
+use crate::service::{self, CallId, Limits, Output, Service};
+use crate::storage::{Identity, SEGMENT_BYTES, Storage};
+use crate::types::{ClusterId, Format, NodeId};
+use crate::{gossip, raft};
+
+pub(crate) struct Solo {
+    pub(crate) service: Service,
+    pub(crate) now_ms: u64,
+}
+
+impl Solo {
+    /// Returns a server that has not created its cluster yet.
+    pub(crate) fn new(limits: Limits, max_memory_bytes: usize) -> Solo {
+        let id = NodeId(1);
+        let member = gossip::Identity {
+            id,
+            name: "one".to_owned(),
+            cluster: None,
+            addr: ([127, 0, 0, 1], 8401).into(),
+            peer_addr: "127.0.0.1:8401".to_owned(),
+            rpc_addr: "127.0.0.1:8400".to_owned(),
+            incarnation: 1,
+        };
+        let config = replica::Config {
+            raft: raft::Config::lan(id, 1),
+            gossip: gossip::Config::lan(member, 1),
+            bootstrap: Bootstrap::Alone,
+            fresh_cluster: ClusterId(2),
+            snapshots: replica::SnapshotPolicy::default(),
+            membership: replica::MembershipPolicy { dead_after_ms: 0, min_voters: 1 },
+            max_memory_bytes,
+            history_bytes: 1 << 20,
+            history_ms: 0,
+            apply_work: 1 << 10,
+            trim_steps: 128,
+            latest_format: Format::LATEST,
+            hash_seed: 1,
+            publishes_changes: false,
+            traces: false,
+        };
+        let (storage, _) = Storage::create(Identity { node: id, cluster: None }, SEGMENT_BYTES);
+        let replica =
+            Replica::new(config.scaled_to_memory(), storage, raft::Recovered::default(), 0);
+        let config = service::Config { limits, executors: 1, has_tls: false };
+        Solo { service: Service::new(replica, config), now_ms: 0 }
+    }
+
+    /// Runs until the server leads its cluster.
+    pub(crate) fn ready(mut self) -> Solo {
+        while !self.service.is_ready() || self.service.replica.store().format() < Format::LATEST {
+            assert!(self.run(10).is_empty() && self.now_ms < 60_000, "it does not become ready");
+        }
+        self
+    }
+
+    /// Advances the clock, does all work that needs no further input, and returns the outputs.
+    pub(crate) fn run(&mut self, elapsed_ms: u64) -> Vec<(CallId, Output)> {
+        self.now_ms += elapsed_ms;
+        let (service, now_ms) = (&mut self.service, self.now_ms);
+        service.tick(now_ms);
+        let mut is_busy = true;
+        while is_busy {
+            service.work(now_ms);
+            is_busy = service.replica.advance(now_ms) || service.has_work();
+            while let Some(action) = service.replica.poll() {
+                is_busy = true;
+                match action {
+                    Action::Write { queue, .. } => service.replica.disk_done(queue, now_ms),
+                    Action::ResolveSeeds { .. } => {
+                        service.replica.seeds(Default::default(), now_ms)
+                    }
+                    Action::Serve(reads) => service.serve(reads, now_ms),
+                    Action::Written(writes) => service.written(writes, now_ms),
+                    Action::Failed(calls, failure) => service.failed(calls, failure, now_ms),
+                    _ => {}
+                }
+            }
+        }
+        let output = |action| match action {
+            service::Action::Output(call, output) => Some((call, output)),
+            _ => None,
+        };
+        std::iter::from_fn(|| service.poll()).filter_map(output).collect()
+    }
+}

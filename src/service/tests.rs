@@ -1,0 +1,240 @@
+//! Tests of calls on a cluster of one, without a transport.
+
+use bytes::{Bytes, BytesMut};
+use prost::Message;
+use strum::VariantArray;
+
+use super::testing::Solo;
+use super::*;
+use crate::proto::api;
+use crate::proto::etcdserverpb::request_op::Request as Operation;
+use crate::proto::etcdserverpb::{self as pb, RangeRequest, RangeResponse};
+use crate::types::{MAX_KEY_BYTES, MAX_TXN_BYTES, MAX_VALUE_BYTES};
+
+const HEAD: Head = Head {
+    client: std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST),
+    access: Access::Client,
+    timeout_ms: None,
+    requires_leader: false,
+};
+
+fn id(slot: usize) -> CallId {
+    CallId { executor: 0, slot: slot as u32, generation: 0 }
+}
+
+fn ready(limits: Limits) -> Solo {
+    Solo::new(limits, 1 << 30).ready()
+}
+
+impl Solo {
+    fn input(&mut self, slot: usize, input: Input) {
+        self.service.input(id(slot), input, self.now_ms);
+    }
+
+    /// Opens all calls at once, and returns their encoded responses.
+    fn call_all(&mut self, head: Head, requests: Vec<Request>) -> Vec<Result<BytesMut, Error>> {
+        let mut results: Vec<Result<_, Error>> = vec![Ok(BytesMut::new()); requests.len()];
+        let mut open = requests.len();
+        for (slot, request) in requests.into_iter().enumerate() {
+            self.input(slot, Input::Open(head, request));
+        }
+        while open > 0 {
+            for (call, output) in self.run(1) {
+                let slot = call.slot as usize;
+                let (response, input) = match output {
+                    Output::More(response) => (Ok(Some(response)), Input::Credit),
+                    Output::Last(response) => (Ok(Some(response)), Input::Close),
+                    Output::Receive => (Ok(None), Input::Message(None)),
+                    Output::End(result) => {
+                        open -= 1;
+                        (result, Input::Close)
+                    }
+                };
+                match response {
+                    Ok(Some(response)) => response.put(results[slot].as_mut().unwrap(), |_, _| {}),
+                    Ok(None) => {}
+                    Err(error) => results[slot] = Err(error),
+                }
+                self.input(slot, input);
+            }
+        }
+        assert!(self.service.is_at_rest());
+        results
+    }
+
+    fn call<M: Message + Default>(&mut self, request: Request) -> Result<M, Error> {
+        self.call_all(HEAD, vec![request]).remove(0).map(|bytes| M::decode(bytes).unwrap())
+    }
+
+    fn fill(&mut self, keys: usize, value_bytes: usize) {
+        let puts = (0..keys).map(|key| Request::Put(put(key, value_bytes))).collect();
+        assert!(self.call_all(HEAD, puts).iter().all(Result::is_ok));
+    }
+}
+
+fn put(key: usize, value_bytes: usize) -> pb::PutRequest {
+    let (key, value) = (format!("k{key:05}").into(), vec![7; value_bytes].into());
+    pb::PutRequest { key, value, ..Default::default() }
+}
+
+fn all_keys() -> RangeRequest {
+    RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() }
+}
+
+fn txn(operation: Operation) -> Request {
+    let success = vec![pb::RequestOp { request: Some(operation) }];
+    Request::Txn(pb::TxnRequest { success, ..Default::default() })
+}
+
+#[test]
+fn only_administrators_change_the_members_or_the_leader() {
+    let mut solo = ready(Limits::default());
+    let methods = Method::VARIANTS.iter().filter(|method| method.row().shape != Shape::Watch);
+    let refused = methods.filter(|method| {
+        solo.call::<()>(method.decode(Bytes::new()).unwrap()) == Err(Error::NotAdmin)
+    });
+    let refused: Vec<&str> = refused.map(AsRef::as_ref).collect();
+    assert_eq!(refused, ["MemberRemove", "MoveLeader", "Leave", "Remove", "TransferLeadership"]);
+}
+
+#[test]
+fn requests_are_accepted_up_to_their_limits() {
+    let mut solo = ready(Limits::default());
+    let mut set = |key_bytes, value_bytes| {
+        let (key, value) = ("k".repeat(key_bytes), vec![0; value_bytes].into());
+        solo.call::<()>(Request::Set(api::SetRequest { key, value }))
+    };
+    assert_eq!((set(1, 0), set(MAX_KEY_BYTES, MAX_VALUE_BYTES)), (Ok(()), Ok(())));
+    assert_eq!(set(0, 0), Err(Error::InvalidKey(0)));
+    assert_eq!(set(MAX_KEY_BYTES + 1, 0), Err(Error::InvalidKey(MAX_KEY_BYTES + 1)));
+    assert_eq!(set(1, MAX_VALUE_BYTES + 1), Err(Error::ValueTooLarge(MAX_VALUE_BYTES + 1)));
+    // The transaction around this delete is too large to be logged.
+    let range_end = vec![b'x'; MAX_TXN_BYTES - 8].into();
+    let delete = pb::DeleteRangeRequest { key: "a".into(), range_end, prev_kv: false };
+    assert_eq!(solo.call::<()>(Request::DeleteRange(delete)), Err(Error::RequestTooLarge));
+    let not_utf8 = Method::Get.decode(Bytes::from_static(&[0x0a, 1, 0xff])).unwrap_err();
+    assert_eq!(not_utf8.status(Api::Native).reason, "MALFORMED_MESSAGE");
+}
+
+#[test]
+fn concurrent_large_reads_wait_their_turn_and_are_whole() {
+    let limits =
+        Limits { response_bytes: 100_000, part_bytes: 9000, turn_keys: 64, ..Limits::default() };
+    let mut solo = ready(limits);
+    solo.fill(600, 100);
+    let sort_order = pb::range_request::SortOrder::Descend.into();
+    let ranges = [
+        all_keys(),
+        RangeRequest { limit: 500, revision: 551, ..all_keys() },
+        RangeRequest { sort_order, keys_only: true, ..all_keys() },
+        RangeRequest { min_mod_revision: 9999, ..all_keys() },
+    ];
+    for (range, expected) in ranges.into_iter().zip([(600, 600), (500, 550), (600, 600), (0, 600)])
+    {
+        let store = solo.service.replica.reader();
+        let mut at_once = store.read(range.clone()).unwrap();
+        assert!(store.read_on(&mut at_once, usize::MAX).unwrap());
+        let kvs = at_once.response().kvs;
+        for result in solo.call_all(HEAD, vec![Request::Range(range); 100]) {
+            let response = RangeResponse::decode(result.unwrap()).unwrap();
+            assert_eq!((response.kvs.len(), response.count), expected);
+            assert!(response.kvs == kvs);
+        }
+    }
+}
+
+#[test]
+fn a_stalled_reader_keeps_its_budget_only_until_others_need_it() {
+    let limits = Limits { response_bytes: 100_000, part_bytes: 9000, ..Limits::default() };
+    let mut solo = ready(limits);
+    solo.fill(600, 100);
+    solo.input(0, Input::Open(HEAD, Request::List(())));
+    assert!(matches!(solo.run(0)[..], [(_, Output::More(_))]));
+    assert!(solo.run(limits.max_unread_contended_ms).is_empty());
+
+    solo.input(1, Input::Open(Head { timeout_ms: Some(1000), ..HEAD }, Request::List(())));
+    solo.input(2, Input::Open(HEAD, Request::List(())));
+    assert!(solo.run(0).is_empty());
+    let early = solo.run(900);
+    assert!(matches!(early[..], [(call, Output::End(Err(Error::Overloaded(_))))] if call == id(1)));
+    let late = solo.run(limits.max_unread_contended_ms);
+    assert!(matches!(late[..], [(_, Output::End(Err(Error::Unread))), (_, Output::More(_))]));
+    solo.input(2, Input::Close);
+    assert!(solo.service.is_at_rest());
+}
+
+#[test]
+fn large_updates_wait_for_memory() {
+    let mut solo = Solo::new(Limits::default(), 16 << 20).ready();
+    solo.fill(110, 100_000);
+    let update =
+        |key| txn(Operation::RequestPut(pb::PutRequest { prev_kv: true, ..put(key, 100_000) }));
+    let results = solo.call_all(HEAD, (0..400).map(|number| update(number % 110)).collect());
+    assert_eq!(results.into_iter().find_map(Result::err), None);
+}
+
+#[test]
+fn a_full_store_raises_an_alarm_that_clears_after_a_delete() {
+    let mut solo = Solo::new(Limits::default(), 16 << 20).ready();
+    let signs = |solo: &mut Solo| {
+        let list: pb::AlarmResponse = solo.call(Request::Alarm(Default::default())).unwrap();
+        let status: pb::StatusResponse =
+            solo.call(Request::EtcdStatus(Default::default())).unwrap();
+        assert!(status.db_size > 0 && status.db_size_quota == 16 << 20);
+        (list.alarms.iter().map(pb::AlarmMember::alarm).collect::<Vec<_>>(), status.errors.concat())
+    };
+    assert_eq!(signs(&mut solo), (vec![], String::new()));
+    let refusal = (0..200).find_map(|key| solo.call::<()>(Request::Put(put(key, 100_000))).err());
+    assert_eq!(refusal, Some(Error::MemoryFull));
+    assert_eq!(signs(&mut solo), (vec![pb::AlarmType::Nospace], "memberID:1 alarm:NOSPACE".into()));
+    let delete = pb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false };
+    solo.call::<()>(Request::DeleteRange(delete)).unwrap();
+    solo.fill(10, 100_000);
+    assert_eq!(signs(&mut solo), (vec![], String::new()));
+}
+
+#[test]
+fn a_server_without_a_cluster_lists_no_members_and_honours_hasleader() {
+    let mut solo = Solo::new(Limits::default(), 1 << 30);
+    let refused = solo.call::<()>(Request::MemberList(Default::default())).unwrap_err();
+    assert_eq!(refused.status(Api::Native).reason, "NOT_A_MEMBER");
+    let mut solo = Solo::new(Limits::default(), 1 << 30);
+    let status = vec![Request::EtcdStatus(Default::default())];
+    let results = solo.call_all(Head { requires_leader: true, ..HEAD }, status);
+    assert_eq!(results, [Err(Error::NoLeader)]);
+}
+
+#[test]
+fn only_a_serializable_transaction_is_answered_without_a_read_index() {
+    let mut solo = ready(Limits::default());
+    for serializable in [true, false] {
+        let range = RangeRequest { serializable, ..all_keys() };
+        solo.input(0, Input::Open(HEAD, txn(Operation::RequestRange(range))));
+        let action = solo.service.poll();
+        assert_eq!(matches!(action, Some(Action::Output(_, Output::End(Ok(_))))), serializable);
+    }
+}
+
+#[test]
+fn a_draining_server_is_not_ready_and_still_takes_writes() {
+    let mut solo = ready(Limits::default());
+    solo.service.drain(solo.now_ms);
+    assert!(!solo.service.is_ready());
+    solo.fill(3, 1);
+}
+
+#[test]
+fn errors_of_membership_have_the_codes_and_texts_of_etcd() {
+    let requests = vec![
+        Request::MemberRemove(pb::MemberRemoveRequest { id: 9 }),
+        Request::MoveLeader(pb::MoveLeaderRequest { target_id: 9 }),
+    ];
+    let results =
+        ready(Limits::default()).call_all(Head { access: Access::Admin, ..HEAD }, requests);
+    let statuses = results.into_iter().map(|result| result.unwrap_err().status(Api::Etcd));
+    let expected = [
+        (Code::NotFound, "etcdserver: member not found".to_owned()),
+        (Code::FailedPrecondition, "etcdserver: bad leader transferee".to_owned()),
+    ];
+    assert_eq!(statuses.map(|status| (status.code, status.message)).collect::<Vec<_>>(), expected);
+}
