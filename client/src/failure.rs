@@ -204,6 +204,8 @@ impl Failure {
         }
         match self.code {
             Code::NotFound => Error::NotFound,
+            // An unfinished upgrade, in the code that etcd has for it.
+            Code::FailedPrecondition if self.transient => Error::Unavailable { message },
             Code::InvalidArgument | Code::OutOfRange | Code::FailedPrecondition => {
                 Error::Invalid { message }
             }

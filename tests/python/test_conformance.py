@@ -167,14 +167,18 @@ class Refusals(Conformance):
         huge = pb.SetRequest(key="huge", value=bytes(32 << 20))
         self.assertFails(grpc.StatusCode.RESOURCE_EXHAUSTED, self.members[0].Set, huge)
 
-    def test_compressed_requests_are_refused_by_name(self):
+    def test_a_gzip_request_is_stored(self):
+        self.members[0].Set(pb.SetRequest(key="gzip", value=b"v" * 1000), compression=grpc.Compression.Gzip)
+        self.assertEqual(self.members[0].Get(pb.GetRequest(key="gzip")).value, b"v" * 1000)
+
+    def test_other_compressions_are_refused_by_name(self):
         details = self.assertFails(
             grpc.StatusCode.UNIMPLEMENTED,
             self.members[0].Set,
-            pb.SetRequest(key="gzip", value=b"v" * 1000),
-            compression=grpc.Compression.Gzip,
+            pb.SetRequest(key="deflate", value=b"v" * 1000),
+            compression=grpc.Compression.Deflate,
         )
-        self.assertIn("gzip", details)
+        self.assertIn("deflate", details)
 
     def test_an_unknown_method_is_unimplemented(self):
         call = self.channels[0].unary_unary("/api.KV/Rename", pb.GetRequest.SerializeToString)
