@@ -56,7 +56,8 @@ pub(super) fn txn(request: &TxnRequest, cx: &mut Context<'_>) -> Handled<TxnResp
         return Ok(TxnResponse { header: Some(cx.replica.header()), ..response });
     }
     let (header, Effect::Txn(response)) = cx.commit(|cx| command(request.clone(), cx))? else {
-        unreachable!("a transaction has a response");
+        // Only a faulty leader reports a transaction as a write of the first format.
+        return Err(Error::OutcomeUnknown.into());
     };
     Ok(TxnResponse { header: Some(header), ..*response })
 }
