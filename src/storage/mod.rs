@@ -51,4 +51,4 @@ pub use snapshot::{
     MAX_FRAME_BYTES, SnapshotDecoder, SnapshotEncoder, SnapshotError, SnapshotPart,
     SnapshotSummary, SnapshotWriteError, read_snapshot,
 };
-pub use wal::{SEGMENT_BYTES, SegmentId};
+pub use wal::{SEGMENT_BYTES, SegmentId, WAL_VERSION};

@@ -59,6 +59,8 @@ pub struct RecoveryReport {
     pub discarded_entries: usize,
     /// Whether the two copies of term and vote differed, as after a crash between their writes.
     pub hard_state_repaired: bool,
+    /// The version of the newest segment. The repairs continue an older log in a new segment.
+    pub wal_version: u32,
 }
 
 /// The reason why a data directory cannot be used. Recovery has changed nothing in it.
@@ -189,6 +191,7 @@ pub(super) fn recover(
         torn_block: replay.torn,
         discarded_entries: 0,
         hard_state_repaired: hard_state_record.differed,
+        wal_version: replay.version,
     };
     let mut repairs = tidy(&files, &snapshots);
     repairs.extend(identity_record.repairs);

@@ -35,8 +35,8 @@ pub(super) const ALIGN_BYTES: usize = 8;
 /// The size of the largest block. It fits any one entry, and bounds the buffer of a write.
 pub(super) const MAX_BLOCK_BYTES: usize = MAX_ENTRY_BYTES + BLOCK_BYTES;
 
-const ENTRIES: u32 = 0x6e65_6b6d; // "mken"
-const RESTART: u32 = 0x6572_6b6d; // "mkre"
+pub(super) const ENTRIES: u32 = 0x6e65_6b6d; // "mken"
+pub(super) const RESTART: u32 = 0x6572_6b6d; // "mkre"
 /// The bytes of a record that the tags cover: its checksum and its length.
 const TAG_BYTES: usize = 8;
 
@@ -56,9 +56,11 @@ pub(super) struct BlockHeader {
     pub(super) sequence: u64,
     /// The index before the first record, or the snapshot's index for a restart.
     pub(super) base: Index,
-    length_bytes: u32,
-    tags: u32,
-    kind: u32,
+    /// The size of the header, which depends on the version of the segment.
+    pub(super) header_bytes: usize,
+    pub(super) length_bytes: u32,
+    pub(super) tags: u32,
+    pub(super) kind: u32,
 }
 
 /// The content of a sound block.
@@ -90,6 +92,7 @@ pub(super) fn encode_entries(place: Place, sequence: u64, entries: &[Entry]) -> 
     let header = BlockHeader {
         sequence,
         base,
+        header_bytes: HEADER_BYTES,
         length_bytes: u32::try_from(length).expect("a block is bounded by MAX_BLOCK_BYTES"),
         tags: tags(&records),
         kind: ENTRIES,
@@ -99,7 +102,8 @@ pub(super) fn encode_entries(place: Place, sequence: u64, entries: &[Entry]) -> 
 
 /// Encodes a block that restarts the log after `base`.
 pub(super) fn encode_restart(place: Place, sequence: u64, base: Index) -> Bytes {
-    BlockHeader { sequence, base, length_bytes: 0, tags: tags(&[]), kind: RESTART }.encode(place)
+    let (header_bytes, tags) = (HEADER_BYTES, tags(&[]));
+    BlockHeader { sequence, base, header_bytes, length_bytes: 0, tags, kind: RESTART }.encode(place)
 }
 
 impl BlockHeader {
@@ -128,12 +132,13 @@ impl BlockHeader {
             return None;
         }
         let (sequence, base) = (u64_at(8), Index(u64_at(16)));
-        Some(BlockHeader { sequence, base, length_bytes: u32_at(24), tags: u32_at(28), kind })
+        let (length_bytes, tags) = (u32_at(24), u32_at(28));
+        Some(BlockHeader { sequence, base, header_bytes: HEADER_BYTES, length_bytes, tags, kind })
     }
 
     /// Returns the size of the block, header included.
     pub(super) fn len_bytes(&self) -> usize {
-        HEADER_BYTES + self.length_bytes as usize
+        self.header_bytes + self.length_bytes as usize
     }
 
     /// Decodes the records after the header. Returns `None` unless all are as they were written.
@@ -145,7 +150,7 @@ impl BlockHeader {
         if self.kind != ENTRIES || block.len() < end {
             return None;
         }
-        let mut rest = block.slice(HEADER_BYTES..end);
+        let mut rest = block.slice(self.header_bytes..end);
         let mut entries = Vec::new();
         let mut index = self.base;
         while !rest.is_empty() {
@@ -263,7 +268,7 @@ mod tests {
             bytes in proptest::collection::vec(any::<u8>(), 0..300),
         ) {
             let (base, kind) = (Index(base), if is_restart { RESTART } else { ENTRIES });
-            let header = BlockHeader { sequence: 1, base, length_bytes, tags: 0, kind };
+            let header = BlockHeader { sequence: 1, base, header_bytes: HEADER_BYTES, length_bytes, tags: 0, kind };
             let mut block = header.encode(PLACE).to_vec();
             block.extend(bytes);
             let _ = decode(PLACE, &Bytes::from(block));

@@ -43,9 +43,10 @@
 //! after it. All older segments are retired once that block is durable, not before. Otherwise a
 //! crash could leave the end of the old log without its beginning.
 //!
-//! [`mod@replay`] describes recovery.
+//! [`mod@replay`] describes recovery, and [`first_version`] the logs of the first release.
 
 mod block;
+mod first_version;
 mod replay;
 mod segment;
 
@@ -59,7 +60,7 @@ use super::op::{BLOCK_BYTES, BlockWrite, DiskOp, FileName};
 use crate::types::{Entry, Index, LOG_HEADER_BYTES, LogRoom, MAX_ENTRY_BYTES, NodeId};
 
 pub(super) use self::replay::{Replay, replay};
-pub use self::segment::SegmentId;
+pub use self::segment::{SegmentId, VERSION as WAL_VERSION};
 
 /// The default length of a segment in bytes.
 pub const SEGMENT_BYTES: u64 = 32 << 20;
@@ -324,7 +325,8 @@ impl Wal {
         });
         let (from, to) = (FileName::Spare(spare), FileName::Segment(id));
         let first_sequence = self.next_sequence;
-        let header = SegmentHeader { node: self.node, id, file_bytes, first_sequence };
+        let header =
+            SegmentHeader { version: WAL_VERSION, node: self.node, id, file_bytes, first_sequence };
         ops.push(DiskOp::Write(BlockWrite::new(from, 0, vec![header.encode()])));
         ops.push(DiskOp::Sync { file: from });
         ops.push(DiskOp::Rename { from, to });

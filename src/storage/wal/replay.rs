@@ -40,7 +40,10 @@ use bytes::Bytes;
 
 use super::block::{ALIGN_BYTES, BlockHeader, Content, Place};
 use super::segment::{HeaderError, SegmentHeader};
-use super::{MAX_SEGMENT_BYTES, MAX_SPARES, Segment, SegmentId, Spares, Wal, check_segment_bytes};
+use super::{
+    MAX_SEGMENT_BYTES, MAX_SPARES, Segment, SegmentId, Spares, WAL_VERSION, Wal,
+    check_segment_bytes, first_version,
+};
 use crate::storage::op::{BLOCK_BYTES, Disk, DiskOp, FileName};
 use crate::storage::recovery::{Damage, RecoveryError};
 use crate::types::{Entry, Index, NodeId};
@@ -54,6 +57,8 @@ pub(in crate::storage) struct Replay {
     pub(in crate::storage) entries: Vec<Entry>,
     /// The file and offset of a torn block.
     pub(in crate::storage) torn: Option<(FileName, u64)>,
+    /// The version of the newest segment, before the repairs.
+    pub(in crate::storage) version: u32,
     /// Makes the log that was read durable, and cleans up. Comes before any other op of the log.
     pub(in crate::storage) repairs: Vec<DiskOp>,
 }
@@ -74,8 +79,8 @@ pub(in crate::storage) fn replay(
         reader.read_segment(image, images.get(at + 1).map(|next| next.header.first_sequence))?;
     }
     let first = &reader.segments[0];
-    if first.first.is_none() && first.id != SegmentId(1) {
-        // Older segments are retired only when this one has a block, so one is missing.
+    if reader.run.base.is_none() && first.id != SegmentId(1) {
+        // Older segments are retired only when a later one has a block, so one is missing.
         let file = FileName::Segment(SegmentId(first.id.0 - 1));
         return Err(RecoveryError::Missing { file });
     }
@@ -85,7 +90,7 @@ pub(in crate::storage) fn replay(
     let unfilled = &images[images.len() - 1].bytes[tail / BLOCK_BYTES * BLOCK_BYTES..tail];
     // A block that a killed process wrote may have been read from a cache, so sync it.
     repairs.push(DiskOp::Sync { file: FileName::Segment(*active) });
-    let wal = Wal {
+    let mut wal = Wal {
         node,
         segment_bytes,
         segments: reader.segments.into(),
@@ -96,8 +101,12 @@ pub(in crate::storage) fn replay(
         last: reader.run.last(),
         spares,
     };
+    let version = images[images.len() - 1].header.version;
+    if version != WAL_VERSION {
+        wal.add_segment(active.next(), &mut repairs);
+    }
     let Run { base, entries } = reader.run;
-    Ok(Replay { wal, base, entries, torn: reader.torn, repairs })
+    Ok(Replay { wal, base, entries, torn: reader.torn, version, repairs })
 }
 
 /// Returns the ids of the log's segments in order, and of those that were being retired.
@@ -172,7 +181,7 @@ impl Image {
         let file = FileName::Segment(id);
         let damaged = |damage| RecoveryError::Damaged { file, offset: 0, damage };
         let file_bytes = length_of(disk, file)?;
-        if file_bytes > MAX_SEGMENT_BYTES {
+        if file_bytes > MAX_SEGMENT_BYTES || !file_bytes.is_multiple_of(BLOCK_BYTES as u64) {
             return Err(damaged(Damage::Length(file_bytes)));
         }
         let bytes = disk
@@ -199,7 +208,17 @@ impl Image {
     }
 
     fn block(&self, offset: u64) -> Option<BlockHeader> {
-        BlockHeader::decode(self.place(offset), self.bytes.get(offset as usize..)?)
+        let (place, bytes) = (self.place(offset), self.bytes.get(offset as usize..)?);
+        match self.header.version {
+            first_version::VERSION => first_version::decode(place, bytes),
+            _ => BlockHeader::decode(place, bytes),
+        }
+    }
+
+    /// Returns the first offset from `offset` on at which a block may begin.
+    fn align(&self, offset: u64) -> u64 {
+        let is_packed = self.header.version != first_version::VERSION;
+        offset.next_multiple_of(if is_packed { ALIGN_BYTES } else { BLOCK_BYTES } as u64)
     }
 
     fn has_block_from(&self, offset: u64) -> bool {
@@ -323,6 +342,7 @@ impl Reader {
                 Verdict::Replay => {
                     let (block, content) = block.zip(content).expect("only sound blocks replay");
                     self.replay(block, content).map_err(|damage| corrupt(offset, damage))?;
+                    self.position = image.align(offset + block.len_bytes() as u64);
                 }
                 Verdict::End => return Ok(()),
                 Verdict::Torn => {
@@ -366,8 +386,6 @@ impl Reader {
         }
         let segment = self.segments.last_mut().expect("a segment is being read");
         segment.first.get_or_insert(block.base.next());
-        let end = self.position + block.len_bytes() as u64;
-        self.position = end.next_multiple_of(ALIGN_BYTES as u64);
         self.next_sequence += 1;
         Ok(())
     }
@@ -416,6 +434,7 @@ mod tests {
     /// Reads a segment of two blocks, of which the second has this sequence number.
     fn second_block_is(sequence: u64) -> Result<Reader, RecoveryError> {
         let header = SegmentHeader {
+            version: WAL_VERSION,
             node: NodeId(1),
             id: SegmentId(1),
             file_bytes: 4 * BLOCK_BYTES as u64,

@@ -16,6 +16,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
+use super::first_version;
 use crate::types::NodeId;
 
 /// The id of a segment. Ids are consecutive and never reused, but files are.
@@ -23,12 +24,15 @@ use crate::types::NodeId;
 pub struct SegmentId(pub u64);
 
 const MAGIC: u32 = 0x6773_6b6d; // "mksg"
-const VERSION: u32 = 2;
+/// The version of new segments. All earlier ones are read.
+pub const VERSION: u32 = 2;
 const HEADER_BYTES: usize = 48;
 
 /// The header of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SegmentHeader {
+    /// The layout of its blocks.
+    pub(super) version: u32,
     /// The server that wrote it.
     pub(super) node: NodeId,
     pub(super) id: SegmentId,
@@ -56,7 +60,7 @@ impl SegmentHeader {
         let mut header = BytesMut::with_capacity(HEADER_BYTES);
         header.put_u32_le(0);
         header.put_u32_le(MAGIC);
-        header.put_u32_le(VERSION);
+        header.put_u32_le(self.version);
         header.put_u32_le(0);
         header.put_u64_le(self.node.0);
         header.put_u64_le(self.id.0);
@@ -74,10 +78,11 @@ impl SegmentHeader {
         if u32_at(0) != crc32fast::hash(&header[4..]) || u32_at(4) != MAGIC {
             return Err(HeaderError::Damaged);
         }
-        if u32_at(8) != VERSION {
+        if !(first_version::VERSION..=VERSION).contains(&u32_at(8)) {
             return Err(HeaderError::Version(u32_at(8)));
         }
         Ok(SegmentHeader {
+            version: u32_at(8),
             node: NodeId(u64_at(16)),
             id: SegmentId(u64_at(24)),
             file_bytes: u64_at(32),
@@ -93,6 +98,7 @@ mod tests {
     use super::*;
 
     const HEADER: SegmentHeader = SegmentHeader {
+        version: VERSION,
         node: NodeId(5),
         id: SegmentId(2),
         file_bytes: 1 << 20,

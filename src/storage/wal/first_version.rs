@@ -1,0 +1,170 @@
+//! Reads the blocks of version 1 of the log, which is never written.
+//!
+//! ```text
+//!  0       4       8         16         24       32           40       44     48      52     56
+//!  +-------+-------+---------+----------+--------+------------+--------+------+-------+------+
+//!  | crc32 | magic | segment | sequence | offset | base index | length | tags | count | kind |
+//!  +-------+-------+---------+----------+--------+------------+--------+------+-------+------+
+//! ```
+//!
+//! Each block begins at a multiple of 4 KiB. `crc32` covers the server's id and the header from
+//! byte 4 on. The records and `tags` are those of [`block`](super::block).
+//!
+//! Nothing is converted. Recovery continues the log in a new segment with an ordinary roll, which
+//! is safe against a crash at any step. Snapshots retire the old segments as they do any other.
+
+use super::block::{BlockHeader, ENTRIES, Place, RESTART};
+use crate::types::{Index, NodeId};
+
+pub(super) const VERSION: u32 = 1;
+
+const HEADER_BYTES: usize = 56;
+const MAGIC: u32 = 0x6c62_6b6d; // "mkbl"
+
+/// Decodes the header at the start of `bytes`. Returns `None` unless it is sound at `place`.
+pub(super) fn decode(place: Place, bytes: &[u8]) -> Option<BlockHeader> {
+    let header = bytes.first_chunk::<HEADER_BYTES>()?;
+    let u32_at = |at: usize| u32::from_le_bytes(*header[at..].first_chunk().expect("inside"));
+    let u64_at = |at: usize| u64::from_le_bytes(*header[at..].first_chunk().expect("inside"));
+    let is_here = u32_at(4) == MAGIC && u64_at(8) == place.segment.0 && u64_at(24) == place.offset;
+    if !is_here || u32_at(0) != checksum(place.node, &header[4..]) {
+        return None;
+    }
+    let kind = match u32_at(52) {
+        1 => ENTRIES,
+        2 => RESTART,
+        _ => return None,
+    };
+    Some(BlockHeader {
+        sequence: u64_at(16),
+        base: Index(u64_at(32)),
+        header_bytes: HEADER_BYTES,
+        length_bytes: u32_at(40),
+        tags: u32_at(44),
+        kind,
+    })
+}
+
+fn checksum(node: NodeId, covered: &[u8]) -> u32 {
+    let mut hasher = crc32fast::Hasher::new();
+    hasher.update(&node.0.to_le_bytes());
+    hasher.update(covered);
+    hasher.finalize()
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::BufMut;
+
+    use super::super::segment::{self, SegmentHeader};
+    use super::super::{Replay, SegmentId, replay};
+    use super::*;
+    use crate::prng::Prng;
+    use crate::storage::{BLOCK_BYTES, CrashDisk, Damage, DiskOp, FileName, RecoveryError};
+    use crate::types::{Entry, EntryBuilder, EntryKind, Term};
+
+    const NODE: NodeId = NodeId(7);
+    const FILE_BYTES: u64 = 4 * BLOCK_BYTES as u64;
+    const FIRST_FILE: FileName = FileName::Segment(SegmentId(1));
+
+    fn entry(index: u64) -> Entry {
+        EntryBuilder::new(EntryKind::Noop, 0).seal(Index(index), Term(1))
+    }
+
+    /// Encodes block number `index`, which has that entry.
+    fn block(segment: SegmentId, offset: usize, index: u64) -> Vec<u8> {
+        let record = entry(index).record().clone();
+        let mut header = MAGIC.to_le_bytes().to_vec();
+        for field in [segment.0, index, offset as u64, index - 1] {
+            header.put_u64_le(field);
+        }
+        for field in [record.len() as u32, crc32fast::hash(&record[..8]), 1, 1] {
+            header.put_u32_le(field);
+        }
+        [&checksum(NODE, &header).to_le_bytes(), &header[..], &record].concat()
+    }
+
+    /// Returns a log of version 1 with so many blocks in each segment.
+    fn old_log(blocks: &[usize]) -> CrashDisk {
+        let (mut disk, mut index) = (CrashDisk::default(), 1);
+        for (count, id) in blocks.iter().zip((1..).map(SegmentId)) {
+            let (file, file_bytes, first_sequence) = (FileName::Segment(id), FILE_BYTES, index);
+            let header =
+                SegmentHeader { version: VERSION, node: NODE, id, file_bytes, first_sequence };
+            let mut image = header.encode().to_vec();
+            for offset in (1..=*count).map(|at| at * BLOCK_BYTES) {
+                image.resize(offset, 0);
+                image.extend(block(id, offset, index));
+                index += 1;
+            }
+            image.resize(FILE_BYTES as usize, 0);
+            let create = DiskOp::Create { file, len_bytes: FILE_BYTES };
+            execute(&mut disk, &[create, DiskOp::Sync { file }, DiskOp::SyncDir]);
+            disk.corrupt(file, |bytes| *bytes = image);
+        }
+        disk
+    }
+
+    fn execute(disk: &mut CrashDisk, ops: &[DiskOp]) {
+        for op in ops {
+            disk.begin(op);
+            disk.finish(op);
+        }
+    }
+
+    fn read(disk: &CrashDisk) -> Result<Replay, RecoveryError> {
+        replay(disk, NODE, FILE_BYTES, &disk.files().collect::<Vec<_>>())
+    }
+
+    /// Upgrades a log, appends, and retires the old segments, with a power loss at every op.
+    fn crash_at_every_op(old: impl Fn() -> CrashDisk, last: u64) {
+        let Replay { mut wal, repairs: mut ops, .. } = read(&old()).expect("the log is sound");
+        wal.append(&[entry(last + 1)], &mut ops);
+        let durable_at = ops.len();
+        wal.truncate_before(Index(last + 1), &mut ops);
+        for (crash_at, seed) in (0..ops.len()).flat_map(|at| (0..16).map(move |seed| (at, seed))) {
+            let mut disk = old();
+            execute(&mut disk, &ops[..crash_at]);
+            disk.begin(&ops[crash_at]);
+            disk.lose_power(&mut Prng::new(seed));
+            let mut found = read(&disk).expect("a crash damages nothing");
+            if crash_at < durable_at {
+                assert!(found.entries.starts_with(&(1..=last).map(entry).collect::<Vec<_>>()));
+            } else {
+                assert_eq!(found.entries.last(), Some(&entry(last + 1)));
+            }
+            let next = [entry(found.wal.last().0 + 1)];
+            found.wal.append(&next, &mut found.repairs);
+            execute(&mut disk, &found.repairs);
+            disk.lose_power(&mut Prng::new(seed));
+            let again = read(&disk).expect("the log is sound");
+            assert_eq!(again.entries, [&found.entries[..], &next].concat());
+            assert_eq!(again.version, segment::VERSION);
+        }
+    }
+
+    #[test]
+    fn a_crash_at_any_step_of_the_upgrade_loses_nothing() {
+        for blocks in [&[0][..], &[2], &[3], &[3, 0], &[3, 3, 1]] {
+            crash_at_every_op(|| old_log(blocks), blocks.iter().sum::<usize>() as u64);
+        }
+    }
+
+    #[test]
+    fn a_torn_block_ends_the_log_and_a_damaged_one_is_an_error() {
+        let flipped = |offset: usize| {
+            let mut disk = old_log(&[3]);
+            disk.corrupt(FIRST_FILE, |bytes| bytes[offset] ^= 1);
+            disk
+        };
+        crash_at_every_op(|| flipped(3 * BLOCK_BYTES + HEADER_BYTES), 2);
+        for at in 0..HEADER_BYTES + entry(2).len_bytes() {
+            let expected = if at < HEADER_BYTES { Damage::Lost } else { Damage::Block };
+            let error = read(&flipped(2 * BLOCK_BYTES + at)).err();
+            assert!(
+                matches!(error, Some(RecoveryError::Damaged { damage, .. }) if damage == expected),
+                "byte {at}: {error:?}"
+            );
+        }
+    }
+}
