@@ -73,7 +73,7 @@ impl PacketQueue {
                 self.send(socket, to, &packet).await;
                 continue;
             };
-            let sealed = credentials.key_ring().seal(local.node, &local.timestamps, &packet);
+            let sealed = credentials.key_ring().seal(&local.timestamps, &packet);
             self.send(socket, to, &sealed).await;
             if credentials.allow_plaintext() {
                 // The receiver may have no key yet.

@@ -3,16 +3,19 @@
 //! ```text
 //!  0       12       20      28                    -16
 //!  +-------+--------+-------+---------------------+-----+
-//!  | nonce | sender | time  | packet              | tag |     AES-256-GCM
+//!  | nonce | series | time  | packet              | tag |     AES-256-GCM
 //!  +-------+--------+-------+---------------------+-----+
 //!  random   \------------ encrypted -------------/
 //! ```
 //!
-//! The time is the sender's clock in µs, and at least one more than that of its last packet. A
-//! receiver drops packets that are not newer than the last one of their sender, or that are more
-//! than five minutes from its own clock. So a recorded packet has an effect only for five minutes,
-//! and only on a server that has received no later one since the sender's last link. Gossip drops
-//! the old news in it.
+//! The time is the sender's clock in µs, and rises within a series. A receiver drops packets that
+//! are not newer than the last one of their series, or that are more than five minutes from its own
+//! clock. So a recorded packet has an effect only for five minutes, and only on a server that has
+//! received no later one. Gossip drops the old news in it.
+//!
+//! A series is a random number. A sender begins a new one when it starts, and when its clock is set
+//! back. Receivers remember where the old series ended, so its packets stay invalid when the clocks
+//! reach their time again. Release 0.1 accepts any series, and sends its node id as its only one.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -32,6 +35,10 @@ const HEADER_BYTES: usize = 16;
 
 /// The largest difference between the clocks of two servers, in µs.
 const MAX_SKEW_US: u64 = 300_000_000;
+/// A clock that is set back by more than this begins a new series, in µs.
+const MAX_LEAD_US: u64 = 1_000_000;
+/// The most series that a receiver remembers. Beyond it, the one that ended first is forgotten.
+const MAX_SERIES: usize = 4096;
 /// The most keys of a ring. A rotation needs two.
 const MAX_KEYS: usize = 16;
 
@@ -41,9 +48,10 @@ pub(in crate::rpc) struct KeyRing(Vec<LessSafeKey>);
 /// The timestamps of sent and received packets.
 #[derive(Debug, Default)]
 pub(super) struct Timestamps {
-    sent: Cell<u64>,
-    /// The last timestamp of each sender. Those that are too old to be repeated are removed.
-    received: RefCell<BTreeMap<NodeId, u64>>,
+    /// The series and timestamp of the last packet sent.
+    sent: Cell<Option<(u64, u64)>>,
+    /// The last timestamp of each series.
+    received: RefCell<BTreeMap<u64, u64>>,
 }
 
 /// The reason why a packet is dropped.
@@ -80,13 +88,13 @@ impl KeyRing {
         }
     }
 
-    /// Returns the sealed packet of server `from`.
-    pub(super) fn seal(&self, from: NodeId, timestamps: &Timestamps, packet: &[u8]) -> Vec<u8> {
-        let mut nonce = [0; NONCE_LEN];
-        SystemRandom::new().fill(&mut nonce).expect("the system has randomness");
+    /// Returns the sealed packet.
+    pub(super) fn seal(&self, timestamps: &Timestamps, packet: &[u8]) -> Vec<u8> {
+        let nonce: [u8; NONCE_LEN] = random();
+        let (series, timestamp) = timestamps.next(now_us());
         let mut sealed = Vec::with_capacity(packet.len() + OVERHEAD_BYTES);
-        sealed.extend(from.0.to_le_bytes());
-        sealed.extend(timestamps.next(now_us()).to_le_bytes());
+        sealed.extend(series.to_le_bytes());
+        sealed.extend(timestamp.to_le_bytes());
         sealed.extend(packet);
         self.0[0]
             .seal_in_place_append_tag(
@@ -113,11 +121,10 @@ impl KeyRing {
             let mut bytes = sealed.to_vec();
             let nonce = Nonce::assume_unique_for_key(*nonce);
             let Ok(opened) = key.open_in_place(nonce, Aad::empty(), &mut bytes) else { continue };
-            let (from, rest) = opened.split_first_chunk().ok_or(OpenError::Key)?;
+            let (series, rest) = opened.split_first_chunk().ok_or(OpenError::Key)?;
             let (timestamp, packet) = rest.split_first_chunk().ok_or(OpenError::Key)?;
-            let (from, timestamp) =
-                (NodeId(u64::from_le_bytes(*from)), u64::from_le_bytes(*timestamp));
-            timestamps.check(from, timestamp, now_us())?;
+            let (series, timestamp) = (u64::from_le_bytes(*series), u64::from_le_bytes(*timestamp));
+            timestamps.check(series, timestamp, now_us())?;
             return Ok(packet.to_vec());
         }
         Err(OpenError::Key)
@@ -131,34 +138,45 @@ impl std::fmt::Debug for KeyRing {
 }
 
 impl Timestamps {
-    /// Forgets the packets of a peer. Its clock may have been set back.
+    /// Forgets the packets of a peer of release 0.1. It may have restarted with an earlier clock.
     pub(super) fn forget(&self, peer: NodeId) {
-        self.received.borrow_mut().remove(&peer);
+        self.received.borrow_mut().remove(&peer.0);
     }
 
-    fn next(&self, now_us: u64) -> u64 {
-        // The clock may have been set back. Receivers drop packets that are further ahead than
-        // this.
-        let last = Some(self.sent.get()).filter(|last| *last <= now_us.saturating_add(MAX_SKEW_US));
-        self.sent.set(now_us.max(last.unwrap_or(0) + 1));
-        self.sent.get()
+    /// Returns the series and timestamp of the next packet.
+    fn next(&self, now_us: u64) -> (u64, u64) {
+        let next = match self.sent.get() {
+            Some((series, last)) if last.saturating_sub(now_us) <= MAX_LEAD_US => {
+                (series, now_us.max(last + 1))
+            }
+            _ => (u64::from_le_bytes(random()), now_us),
+        };
+        self.sent.set(Some(next));
+        next
     }
 
-    fn check(&self, from: NodeId, timestamp: u64, now_us: u64) -> Result<(), OpenError> {
+    fn check(&self, series: u64, timestamp: u64, now_us: u64) -> Result<(), OpenError> {
         let skew_us = timestamp.abs_diff(now_us);
         if skew_us > MAX_SKEW_US {
             return Err(OpenError::Skew(skew_us / 1_000_000));
         }
         let mut received = self.received.borrow_mut();
-        if received.get(&from).is_some_and(|last| timestamp <= *last) {
+        if received.get(&series).is_some_and(|last| timestamp <= *last) {
             return Err(OpenError::Old);
         }
-        if !received.contains_key(&from) {
-            received.retain(|_, last| last.abs_diff(now_us) <= MAX_SKEW_US);
+        if received.len() == MAX_SERIES && !received.contains_key(&series) {
+            let oldest = received.values().min().copied();
+            received.retain(|_, last| Some(*last) != oldest);
         }
-        received.insert(from, timestamp);
+        received.insert(series, timestamp);
         Ok(())
     }
+}
+
+fn random<const BYTES: usize>() -> [u8; BYTES] {
+    let mut bytes = [0; BYTES];
+    SystemRandom::new().fill(&mut bytes).expect("the system has randomness");
+    bytes
 }
 
 fn now_us() -> u64 {
@@ -170,8 +188,8 @@ fn now_us() -> u64 {
 mod tests {
     use super::*;
 
-    const A: NodeId = NodeId(1);
-    const B: NodeId = NodeId(2);
+    const A: u64 = 1;
+    const SECOND_US: u64 = 1_000_000;
 
     fn ring(keys: &[u8]) -> KeyRing {
         let lines = keys.iter().map(|key| BASE64.encode([*key; 32]));
@@ -181,7 +199,7 @@ mod tests {
     #[test]
     fn a_packet_opens_once_and_only_unchanged() {
         let (ring, sender, receiver) = (ring(&[1]), Timestamps::default(), Timestamps::default());
-        let sealed = ring.seal(A, &sender, b"ping");
+        let sealed = ring.seal(&sender, b"ping");
         assert_eq!(sealed.len(), 4 + OVERHEAD_BYTES);
         assert!(!sealed.windows(4).any(|part| part == b"ping"));
         for at in 0..sealed.len() {
@@ -192,7 +210,7 @@ mod tests {
         }
         assert_eq!(ring.open(&receiver, &sealed), Ok(b"ping".to_vec()));
         assert_eq!(ring.open(&receiver, &sealed), Err(OpenError::Old));
-        assert_eq!(ring.open(&receiver, &ring.seal(B, &sender, b"pong")), Ok(b"pong".to_vec()));
+        assert_eq!(ring.open(&receiver, &ring.seal(&sender, b"pong")), Ok(b"pong".to_vec()));
     }
 
     #[test]
@@ -200,11 +218,11 @@ mod tests {
         let steps = [ring(&[1]), ring(&[1, 2]), ring(&[2, 1]), ring(&[2])];
         for neighbours in steps.windows(2) {
             for (from, to) in [(0, 1), (1, 0)] {
-                let sealed = neighbours[from].seal(A, &Timestamps::default(), b"x");
+                let sealed = neighbours[from].seal(&Timestamps::default(), b"x");
                 assert!(neighbours[to].open(&Timestamps::default(), &sealed).is_ok());
             }
         }
-        let sealed = steps[0].seal(A, &Timestamps::default(), b"x");
+        let sealed = steps[0].seal(&Timestamps::default(), b"x");
         assert_eq!(steps[3].open(&Timestamps::default(), &sealed), Err(OpenError::Key));
     }
 
@@ -214,18 +232,50 @@ mod tests {
         let restarted = Timestamps::default();
         assert_eq!(restarted.check(A, now_us - MAX_SKEW_US - 1, now_us), Err(OpenError::Skew(300)));
         assert_eq!(restarted.check(A, now_us - MAX_SKEW_US, now_us), Ok(()));
-        assert_eq!(restarted.check(B, 6 * now_us, 6 * now_us), Ok(()));
-        assert_eq!(restarted.received.borrow().len(), 1, "A cannot be repeated any more");
     }
 
     #[test]
-    fn timestamps_rise_even_if_the_clock_is_set_back() {
+    fn gossip_resumes_after_clocks_are_set_back_and_no_packet_is_accepted_twice() {
+        // The seconds by which the clocks of sender and receiver are ahead before the correction.
+        for ahead in [(1, 1), (10, 10), (299, 299), (301, 301), (3600, 3600), (290, 0), (400, 200)]
+        {
+            let (sender, receiver) = (Timestamps::default(), Timestamps::default());
+            let mut recorded = Vec::new();
+            for second in 0..20 {
+                let ahead = if second < 10 { ahead } else { (0, 0) };
+                let (series, timestamp) = sender.next((second + ahead.0) * SECOND_US);
+                let now_us = (second + ahead.1) * SECOND_US;
+                assert_eq!(receiver.check(series, timestamp, now_us), Ok(()), "second {second}");
+                recorded.push((series, timestamp));
+            }
+            for (series, timestamp) in recorded {
+                assert_eq!(receiver.check(series, timestamp, timestamp), Err(OpenError::Old));
+            }
+        }
+    }
+
+    #[test]
+    fn timestamps_rise_within_a_series() {
         let timestamps = Timestamps::default();
-        assert_eq!(
-            [timestamps.next(5), timestamps.next(5), timestamps.next(1), timestamps.next(9)],
-            [5, 6, 7, 9]
-        );
-        assert_eq!([timestamps.next(3 * MAX_SKEW_US), timestamps.next(8)], [3 * MAX_SKEW_US, 8]);
+        let sent = [5, 5, 1, 9].map(|now_us| timestamps.next(now_us));
+        assert_eq!(sent, [5, 6, 7, 9].map(|timestamp| (sent[0].0, timestamp)));
+    }
+
+    #[test]
+    fn a_released_peer_is_heard_again_after_its_next_link() {
+        let receiver = Timestamps::default();
+        assert_eq!([9, 5].map(|at| receiver.check(A, at, at)), [Ok(()), Err(OpenError::Old)]);
+        receiver.forget(NodeId(A));
+        assert_eq!(receiver.check(A, 5, 5), Ok(()));
+    }
+
+    #[test]
+    fn only_the_newest_series_are_remembered() {
+        let receiver = Timestamps::default();
+        for series in 0..=MAX_SERIES as u64 {
+            assert_eq!(receiver.check(series, series, 0), Ok(()));
+        }
+        assert!(receiver.received.borrow().keys().copied().eq(1..=MAX_SERIES as u64));
     }
 
     #[test]
