@@ -16,7 +16,7 @@ use super::trace::Step;
 use crate::raft::StepDown;
 use crate::storage::{DiskOp, RecoveryError};
 use crate::store::{Applied, Garbage, Version};
-use crate::types::{ClusterId, Configuration, Index, LogRoom, NodeId, SnapshotMeta};
+use crate::types::{ClusterId, Configuration, Format, Index, LogRoom, NodeId, SnapshotMeta};
 
 /// One action. `R` is the driver's handle for the reply to a client.
 #[derive(Debug)]
@@ -217,6 +217,22 @@ pub enum Event {
     },
     /// The room left in the log changed.
     LogRoom(LogRoom),
+    /// A server cannot join, because it does not know the cluster's format.
+    TooOld {
+        /// Its name.
+        name: String,
+        /// The latest format that it knows.
+        known: Format,
+        /// The format that it must know.
+        required: Format,
+    },
+    /// Another living server has this server's name.
+    Namesake {
+        /// The name.
+        name: String,
+        /// The address of the other server.
+        at: SocketAddr,
+    },
     /// A server wants to join with the name of a living member.
     NameTaken {
         /// The name.

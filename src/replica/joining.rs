@@ -66,6 +66,8 @@ pub(super) struct DiscoveryView {
     pub(super) searching: BTreeSet<NodeId>,
     /// Whether two of them have the same address. One of them is dead and was replaced.
     pub(super) has_replaced: bool,
+    /// Whether two of them have the same name. Neither could replace a lost disk later.
+    pub(super) has_namesakes: bool,
     /// Whether every seed is resolved and alive.
     pub(super) seeds_answer: bool,
 }
@@ -175,7 +177,8 @@ impl Joining {
             Bootstrap::Together(expected) => {
                 let all_search = view.searching.len() >= expected;
                 let is_first = view.searching.first() == Some(&self.local);
-                let is_ready = view.seeds_answer && all_search && is_first && !view.has_replaced;
+                let are_distinct = !view.has_replaced && !view.has_namesakes;
+                let is_ready = view.seeds_answer && all_search && is_first && are_distinct;
                 is_ready.then(|| view.searching.iter().copied().take(MAX_MEMBERS).collect())
             }
         }
@@ -193,6 +196,7 @@ mod tests {
             searching: searching.iter().copied().map(NodeId).collect(),
             seeds_answer,
             has_replaced: false,
+            has_namesakes: false,
         }
     }
 
@@ -248,6 +252,13 @@ mod tests {
         let unsure = DiscoveryView { has_replaced: true, ..view(&[1, 2, 3], true, &[]) };
         assert_eq!(joining.decide(&unsure, 0), None);
         assert_eq!(joining.decide(&view(&[1, 2, 3], true, &[]), 1), founders(&[1, 2, 3]));
+    }
+
+    #[test]
+    fn no_cluster_is_created_of_servers_that_share_a_name() {
+        let clones = DiscoveryView { has_namesakes: true, ..view(&[1, 2, 3], true, &[]) };
+        assert_eq!(joining(Bootstrap::Together(3)).decide(&clones, 100_000), None);
+        assert_eq!(joining(Bootstrap::Alone).decide(&clones, 0), founders(&[1]));
     }
 
     #[test]

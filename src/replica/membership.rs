@@ -55,6 +55,7 @@ impl<R> Replica<R> {
                 }
                 gossip::Effect::Changed(member) => {
                     changed = true;
+                    self.report_namesake(&member);
                     let (name, id, state) = (member.name, member.id, member.state);
                     self.event(Event::Member { name, id, state });
                 }
@@ -62,6 +63,15 @@ impl<R> Replica<R> {
         }
         if changed {
             self.refresh_links();
+        }
+    }
+
+    /// Reports a living server with this server's name. One at the same address is its predecessor.
+    fn report_namesake(&mut self, other: &gossip::Member) {
+        let local = &self.config.gossip.identity;
+        let is_other = other.id != self.id && other.peer_addr != local.peer_addr;
+        if is_other && other.state == State::Alive && other.name == local.name {
+            self.event(Event::Namesake { name: other.name.clone(), at: other.addr });
         }
     }
 
@@ -93,9 +103,11 @@ impl<R> Replica<R> {
             |member: &&gossip::Member| member.state == State::Alive && member.cluster.is_none();
         let searching: Vec<_> = self.gossip.members().filter(searches).collect();
         let searching_addrs: BTreeSet<_> = searching.iter().map(|member| member.addr).collect();
+        let names: BTreeSet<_> = searching.iter().map(|member| &member.name).collect();
         DiscoveryView {
             clusters: self.gossip.members().filter_map(|member| member.cluster).collect(),
             has_replaced: searching_addrs.len() < searching.len(),
+            has_namesakes: names.len() < searching.len(),
             searching: searching.into_iter().map(|member| member.id).collect(),
             seeds_answer: *unresolved == 0 && addrs.iter().all(|at| self.gossip.is_alive_at(*at)),
         }
@@ -137,11 +149,21 @@ impl<R> Replica<R> {
             followers: &status.progress,
             gossip: self.gossip.members().map(|member| (member.id, member)).collect(),
             leaving: &self.leaving_members,
+            format: self.store.format(),
+            latest_format: self.config.latest_format,
+            formats: &self.upkeep.formats,
         };
         for server in view.name_conflicts() {
             if self.reported_conflicts.insert(server.id) {
                 let (name, id) = (server.name.clone(), server.id);
                 self.actions.push_back(Action::Event(Event::NameTaken { name, id }));
+            }
+        }
+        self.reported_too_old.retain(|id| view.too_old().any(|(server, _)| server.id == *id));
+        for (server, known) in view.too_old() {
+            if self.reported_too_old.insert(server.id) {
+                let (name, required) = (server.name.clone(), view.required_format());
+                self.actions.push_back(Action::Event(Event::TooOld { name, known, required }));
             }
         }
         // Raft refuses it until the term's first entry is committed. The next call tries again.

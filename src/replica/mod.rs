@@ -192,6 +192,8 @@ pub struct Replica<R> {
     notify_removed_at_ms: u64,
     /// Servers whose name conflict was reported.
     reported_conflicts: BTreeSet<NodeId>,
+    /// Living servers that were reported as too old to join.
+    reported_too_old: BTreeSet<NodeId>,
     /// No refused message is reported before this time.
     report_refusal_at_ms: u64,
     departure: departure::Departure,
@@ -245,6 +247,7 @@ impl<R> Replica<R> {
             leaving_members: BTreeMap::new(),
             notify_removed_at_ms: now_ms,
             reported_conflicts: BTreeSet::new(),
+            reported_too_old: BTreeSet::new(),
             report_refusal_at_ms: now_ms,
             departure: departure::Departure::Staying,
             housekeeping_at_ms: now_ms,

@@ -10,6 +10,8 @@
 //! Only the leader proposes changes, one at a time. Gossip alone changes nothing.
 //! - A new server is a learner first, so adding it cannot cost a quorum. It becomes a voter once
 //!   the quorum does not depend on it, or in place of a voter that has been dead for long.
+//! - A server joins only if it knows the format that the members use, or are about to use.
+//! - No server joins with the name of a living member, and no member takes the name of another.
 //! - A server that restarts or crashes stays a voter.
 //! - A member that has been dead for [`MembershipPolicy::dead_after_ms`] is removed, one at a time.
 //!   If it is a voter, enough voters must remain, with a healthy majority before and after.
@@ -25,7 +27,7 @@ use std::collections::BTreeMap;
 use super::departure::LeaveRequest;
 use crate::gossip;
 use crate::raft::PeerStatus;
-use crate::types::{ClusterId, Configuration, Index, Member, NodeId};
+use crate::types::{ClusterId, Configuration, Format, Index, Member, NodeId};
 
 /// The most entries that a learner may lack when it is promoted.
 const MAX_PROMOTION_LAG: u64 = 64;
@@ -62,6 +64,12 @@ pub(super) struct View<'a> {
     pub(super) gossip: BTreeMap<NodeId, &'a gossip::Member>,
     /// Members with a request to be removed.
     pub(super) leaving: &'a BTreeMap<NodeId, LeaveRequest>,
+    /// The format of the leader's store.
+    pub(super) format: Format,
+    /// The latest format that the leader knows.
+    pub(super) latest_format: Format,
+    /// The latest format of each server that has made a link to the leader.
+    pub(super) formats: &'a BTreeMap<NodeId, Format>,
 }
 
 /// A change that the leader should propose.
@@ -81,9 +89,25 @@ impl View<'_> {
             .or_else(|| self.admission())
     }
 
-    /// Returns the non-members that cannot join because a living member has their name.
+    /// Returns the servers that cannot join, or change their name, because a member has that name.
     pub(super) fn name_conflicts(&self) -> impl Iterator<Item = &gossip::Member> {
-        self.non_members().filter(|server| self.living_namesake(server))
+        let renamed =
+            self.gossip.values().copied().filter(|server| self.kept_name(server).is_some());
+        self.non_members().filter(|server| self.living_namesake(server)).chain(renamed)
+    }
+
+    /// Returns the non-members that are too old to join, with the latest format that each knows.
+    pub(super) fn too_old(&self) -> impl Iterator<Item = (&gossip::Member, Format)> {
+        self.non_members()
+            .filter_map(|server| Some((server, *self.formats.get(&server.id)?)))
+            .filter(|(_, known)| *known < self.required_format())
+    }
+
+    /// Returns the format that a new member must know. The log may already have an upgrade to any
+    /// format that no member is known to lack.
+    pub(super) fn required_format(&self) -> Format {
+        let known = self.configuration.members.keys().filter_map(|id| self.formats.get(id));
+        known.copied().fold(self.latest_format, Format::min).max(self.format)
     }
 
     fn removal(&self) -> Option<Change> {
@@ -188,7 +212,11 @@ impl View<'_> {
         if self.configuration.members.len() >= MAX_MEMBERS {
             return None;
         }
-        let server = self.non_members().find(|server| !self.living_namesake(server))?;
+        let server = self.non_members().find(|server| {
+            let known = self.formats.get(&server.id);
+            known.is_some_and(|known| *known >= self.required_format())
+                && !self.living_namesake(server)
+        })?;
         let mut target = self.configuration.clone();
         let old_learners: Vec<NodeId> = self
             .namesakes(&server.name, server.id)
@@ -203,14 +231,25 @@ impl View<'_> {
     }
 
     fn address_change(&self) -> Option<Change> {
-        let moved = |(id, member): &(&NodeId, &Member)| {
-            let known = self.gossip.get(id).filter(|known| known.state == gossip::State::Alive);
-            known.filter(|known| to_member(known) != **member).copied()
-        };
-        let known = self.configuration.members.iter().find_map(|entry| moved(&entry))?;
+        let (id, moved) = self.configuration.members.iter().find_map(|(id, member)| {
+            let known = self.gossip.get(id).filter(|known| known.state == gossip::State::Alive)?;
+            let mut moved = to_member(known);
+            if let Some(name) = self.kept_name(known) {
+                moved.name.clone_from(name);
+            }
+            (moved != *member).then_some((*id, moved))
+        })?;
+        let reason = format!("{} has a new address", moved.name);
         let mut target = self.configuration.clone();
-        target.members.insert(known.id, to_member(known));
-        Some(Change { target, reason: format!("{} has a new address", known.name) })
+        target.members.insert(id, moved);
+        Some(Change { target, reason })
+    }
+
+    /// Returns the name that a member keeps, if it was restarted with the name of another member.
+    fn kept_name(&self, server: &gossip::Member) -> Option<&String> {
+        let name = &self.configuration.members.get(&server.id)?.name;
+        let is_taken = || self.namesakes(&server.name, server.id).next().is_some();
+        (*name != server.name && is_taken()).then_some(name)
     }
 
     /// Returns the living servers of this cluster that are non-members and may join.
@@ -288,6 +327,8 @@ mod tests {
         followers: BTreeMap<NodeId, PeerStatus>,
         leaving: BTreeMap<NodeId, LeaveRequest>,
         policy: MembershipPolicy,
+        format: Format,
+        formats: BTreeMap<NodeId, Format>,
     }
 
     impl Scene {
@@ -298,6 +339,8 @@ mod tests {
                 followers: BTreeMap::new(),
                 leaving: BTreeMap::new(),
                 policy: MembershipPolicy { dead_after_ms: 5_000, min_voters: 3 },
+                format: Format::LATEST,
+                formats: BTreeMap::new(),
             };
             for id in ids {
                 let member = scene.hear_of(*id, &format!("n{id}"), gossip::State::Alive);
@@ -322,6 +365,7 @@ mod tests {
             };
             let labels = to_member(&member);
             self.gossip.retain(|known| known.id != member.id);
+            self.formats.insert(member.id, Format::LATEST);
             self.gossip.push(member);
             labels
         }
@@ -354,6 +398,9 @@ mod tests {
                 followers: &self.followers,
                 gossip: self.gossip.iter().map(|member| (member.id, member)).collect(),
                 leaving: &self.leaving,
+                format: self.format,
+                latest_format: Format::LATEST,
+                formats: &self.formats,
             }
         }
 
@@ -562,6 +609,57 @@ mod tests {
         assert_eq!(scene.change(), None, "3 was counted as in contact when 1 was elected");
         scene.follower(3, 100, NOW_MS);
         assert_eq!(ids(&scene.change().expect("a change is due").voters), [1, 3]);
+    }
+
+    #[test]
+    fn a_server_joins_only_once_it_is_known_to_have_the_format() {
+        let mut scene = Scene::of_voters(&[1, 2, 3]);
+        scene.hear_of(4, "n4", gossip::State::Alive);
+        scene.formats.remove(&NodeId(4));
+        assert_eq!((scene.change(), scene.view().too_old().count()), (None, 0));
+        for older in 0..Format::LATEST.0 {
+            scene.formats.insert(NodeId(4), Format(older));
+            assert_eq!((scene.change(), scene.view().too_old().count()), (None, 1));
+        }
+        scene.hear_of(5, "n5", gossip::State::Alive);
+        assert_eq!(ids(&scene.change().expect("others still join").learners), [5]);
+    }
+
+    #[test]
+    fn an_old_server_joins_only_while_an_old_member_prevents_the_upgrade() {
+        let mut scene = Scene::of_voters(&[1, 2, 3]);
+        scene.format = Format::FIRST;
+        scene.hear_of(4, "n4", gossip::State::Alive);
+        scene.formats.insert(NodeId(4), Format::FIRST);
+        assert_eq!(scene.change(), None, "the upgrade may be in the log");
+        scene.formats.remove(&NodeId(3));
+        assert_eq!(scene.change(), None, "an earlier leader may have logged it");
+        scene.formats.insert(NodeId(3), Format::FIRST);
+        assert_eq!(ids(&scene.change().expect("a change is due").learners), [4]);
+        scene.format = Format::LATEST;
+        assert_eq!(scene.change(), None, "a member was downgraded after the upgrade");
+    }
+
+    #[test]
+    fn a_member_that_restarts_with_the_name_of_another_keeps_its_own() {
+        let mut scene = Scene::of_voters(&[1, 2, 3]);
+        scene.gossip[2].name = "n2".to_owned();
+        assert_eq!((scene.change(), scene.view().name_conflicts().count()), (None, 1));
+        scene.gossip[2].rpc_addr = "elsewhere:8400".to_owned();
+        let member = &scene.change().expect("a change is due").members[&NodeId(3)];
+        assert_eq!((&*member.name, &*member.rpc_addr), ("n3", "elsewhere:8400"));
+    }
+
+    #[test]
+    fn members_that_already_share_a_name_stay_and_can_be_renamed() {
+        let mut scene = Scene::of_voters(&[1, 2, 3]);
+        for id in 1..=3 {
+            let member = scene.hear_of(id, "clone", gossip::State::Alive);
+            scene.configuration.members.insert(NodeId(id), member);
+        }
+        assert_eq!(scene.change(), None);
+        scene.hear_of(3, "n3", gossip::State::Alive);
+        assert_eq!(scene.change().expect("a change is due").members[&NodeId(3)].name, "n3");
     }
 
     #[test]

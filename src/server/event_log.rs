@@ -33,20 +33,7 @@ pub(super) fn record(event: &Event) {
         Event::Member { name, id, state } => info!(name, %id, ?state, "gossip"),
         Event::BadGossip { from, cause } => debug!(%from, cause, "refused a gossip message"),
         Event::NoCluster { bootstrap, seeds, searching, invitations, clusters } => {
-            let advice = if invitations.len() > 1 {
-                "the servers in --start-join-addrs belong to more than one cluster; name only \
-                 members of one"
-            } else if !clusters.is_empty() {
-                "members of a cluster contact this server, but none of --start-join-addrs belongs \
-                 to it. One address now belongs to another server: correct it, here or on those \
-                 members, and restart this server"
-            } else if matches!(bootstrap, Bootstrap::Together(_)) {
-                "it needs the number of servers in --bootstrap-expect, and an answer from each of \
-                 --start-join-addrs"
-            } else {
-                "name a member with --start-join-addrs; or make a new cluster: start one server \
-                 with --bootstrap, or all with --bootstrap-expect"
-            };
+            let advice = waiting_advice(*bootstrap, invitations.len(), clusters.len());
             warn!(?bootstrap, seeds, searching, ?clusters, "waiting for a cluster: {advice}");
         }
         Event::SnapshotTaken { index, len_bytes, .. } => {
@@ -71,6 +58,17 @@ pub(super) fn record(event: &Event) {
         Event::Alarms { alarms, max_memory_bytes } => record_alarms(*alarms, *max_memory_bytes),
         Event::LogRoom(LogRoom::Enough) => info!("the disk has room for the log again"),
         Event::LogRoom(room) => warn!(?room, "disk full: the log cannot grow much more"),
+        Event::TooOld { name, known, required } => error!(
+            name,
+            known_format = known.0,
+            required_format = required.0,
+            "refused a server that is too old for this cluster; upgrade it to the members' version"
+        ),
+        Event::Namesake { name, at } => warn!(
+            name, %at,
+            "another server has this server's name; unless this one replaces it, give each its own \
+             node-name"
+        ),
         Event::NameTaken { name, id } => error!(
             name, %id,
             "a server wants to join with the name of a living member; give it another node-name"
@@ -90,6 +88,24 @@ fn record_alarms(alarms: Alarms, max_memory_bytes: usize) {
     }
     if !alarms.any() {
         info!("accepting new values again");
+    }
+}
+
+/// Returns the advice for a server without a cluster, which may enter and knows so many.
+fn waiting_advice(bootstrap: Bootstrap, invitations: usize, clusters: usize) -> &'static str {
+    if invitations > 1 {
+        "the servers in --start-join-addrs belong to more than one cluster; name only \
+         members of one"
+    } else if clusters > 0 {
+        "members of a cluster contact this server, but none of --start-join-addrs belongs \
+         to it. One address now belongs to another server: correct it, here or on those \
+         members, and restart this server"
+    } else if matches!(bootstrap, Bootstrap::Together(_)) {
+        "it needs the number of servers in --bootstrap-expect, each with its own \
+         --node-name, and an answer from each of --start-join-addrs"
+    } else {
+        "name a member with --start-join-addrs; or make a new cluster: start one server \
+         with --bootstrap, or all with --bootstrap-expect"
     }
 }
 

@@ -33,6 +33,33 @@ async fn servers_that_expect_each_other_form_one_cluster_once_all_run() {
 }
 
 #[tokio::test]
+async fn founders_with_one_name_are_refused_until_each_has_its_own() {
+    let mut cluster = told_the_same(3, "bootstrap-expect: 3\n");
+    let mut configs = Vec::new();
+    for number in 0..3 {
+        let path = &cluster.nodes[number].config;
+        configs.push(fs::read_to_string(path).expect("it was written"));
+        let clone = configs[number].replace(&format!("name: node-{number}"), "name: node-0");
+        fs::write(path, clone).expect("it can be written");
+        cluster.start_node(number);
+    }
+    for node in &cluster.nodes {
+        poll::until("each explains why it waits", READY_LIMIT, async || {
+            let lines = ["another server has this server's name", "waiting for a cluster"];
+            ensure(lines.iter().all(|line| node.output().contains(line)), node.output())
+        })
+        .await;
+    }
+    for number in [1, 2] {
+        assert_eq!(cluster.status(number).await.expect("it answers").cluster_id, "");
+        cluster.kill(number);
+        fs::write(&cluster.nodes[number].config, &configs[number]).expect("it can be written");
+        cluster.start_node(number);
+    }
+    cluster.wait_for_voters(&[0, 1, 2]).await;
+}
+
+#[tokio::test]
 async fn a_server_that_was_removed_while_it_was_dead_comes_back_as_a_new_one() {
     let mut cluster =
         told_the_same(3, "bootstrap-expect: 3\nmin-voters: 2\ndead-server-timeout-ms: 1000\n");

@@ -25,6 +25,8 @@ pub(super) fn event_line(event: &Event) -> String {
         | Event::RemovalUnfinished
         | Event::DamagedSnapshot(_)
         | Event::LogRoom(_)
+        | Event::TooOld { .. }
+        | Event::Namesake { .. }
         | Event::NameTaken { .. } => format!("{event:?}"),
     }
 }
