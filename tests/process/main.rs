@@ -19,6 +19,7 @@
 //! | `large`        | snapshots of ten million keys delay no write; only with `make large`    |
 //! | `snapshot`     | a million keys: snapshot, truncation, catching up, restart              |
 //! | `backup`       | a backup under load holds one revision; a lost cluster is recovered     |
+//! | `releases`     | the data and the interfaces of each release keep working                |
 //! | `room`         | small writes take little memory and disk; full disks refuse only writes |
 //! | `memory`       | no member's resident memory passes 4/3 of its limit                     |
 //! | `shutdown`     | SIGTERM transfers leadership and drains                                 |
@@ -50,6 +51,7 @@ mod membership;
 mod memory;
 mod pause;
 mod poll;
+mod releases;
 mod room;
 mod same_flags;
 mod shutdown;

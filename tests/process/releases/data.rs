@@ -1,0 +1,279 @@
+//! Opens the data directories and backups of each release, and compares every key and revision.
+//!
+//! An archive has the data directory `node-0` or the file `backup.mokv`, and `expected.json` with
+//! the answers of the released server.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use bytes::Bytes;
+use mokv_client::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use mokv_client::etcdserverpb::kv_client::KvClient;
+use mokv_client::etcdserverpb::request_op::Request;
+use mokv_client::etcdserverpb::{
+    CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
+use mokv_client::{Client, prefix_end};
+use rustix::process::Signal;
+use serde::{Deserialize, Serialize};
+
+use super::{FIRST, client_of, fixtures, releases, run};
+use crate::binary::mokv;
+use crate::cluster::{Cluster, STOP_LIMIT};
+use crate::poll;
+
+/// Stopped without a snapshot; stopped with one; killed after a restart and several snapshots.
+const DIRECTORIES: [(&str, usize); 3] = [("log", 0), ("snapshot", 1), ("killed", 2)];
+const BACKUP: &str = "backup.mokv";
+const EXPECTED: &str = "expected.json";
+
+/// Everything that a client can read.
+#[derive(Deserialize, Serialize)]
+struct Contents {
+    /// The revision of the last write.
+    revision: u64,
+    /// The answer to `api.KV/List`.
+    listed: Vec<String>,
+    /// All keys at each revision that is not compacted.
+    history: BTreeMap<u64, Vec<String>>,
+}
+
+#[tokio::test]
+async fn released_data_directories_open_and_take_writes() {
+    for release in releases() {
+        for (name, _) in DIRECTORIES {
+            let (mut cluster, expected) = unpack(&release, name);
+            let client = start(&mut cluster).await;
+            compare(&client, &expected).await;
+            let revision = client.set("new", "value").await.expect("the server takes writes");
+            assert!(revision > expected.revision);
+            cluster.kill(0);
+            let client = start(&mut cluster).await;
+            assert_eq!(client.get("new").await.expect("it is durable").revision, revision);
+            client.delete("new").await.expect("the server takes writes");
+            compare(&client, &expected).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn released_data_directories_are_saved_as_backups() {
+    for release in releases() {
+        for (name, _) in DIRECTORIES {
+            let (mut cluster, expected) = unpack(&release, name);
+            run(snapshot(&cluster, "save").arg("--data-dir").arg(&cluster.nodes[0].data_dir));
+            fs::remove_dir_all(&cluster.nodes[0].data_dir).expect("it was unpacked");
+            restore_and_compare(&mut cluster, &expected).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn released_backups_are_restored() {
+    for release in releases().iter().filter(|release| *release != FIRST) {
+        let (mut cluster, expected) = unpack(release, "backup");
+        restore_and_compare(&mut cluster, &expected).await;
+    }
+}
+
+async fn restore_and_compare(cluster: &mut Cluster, expected: &Contents) {
+    let status = run(&mut snapshot(cluster, "status"));
+    assert!(status.starts_with(&format!("revision {},", expected.revision)), "{status}");
+    run(snapshot(cluster, "restore").arg("--config-file").arg(&cluster.nodes[0].config));
+    compare(&start(cluster).await, expected).await;
+}
+
+async fn compare(client: &Client, expected: &Contents) {
+    assert_eq!(list(client).await, expected.listed);
+    for (revision, keys) in &expected.history {
+        assert_eq!(keys_at(client, *revision).await.as_ref(), Some(keys), "revision {revision}");
+    }
+    if let Some(first) = expected.history.keys().next() {
+        assert_eq!(keys_at(client, first - 1).await, None, "the compaction is kept");
+    }
+}
+
+/// Returns a stopped cluster of one member with the files of an archive.
+fn unpack(release: &str, name: &str) -> (Cluster, Contents) {
+    println!("{name} of {release}");
+    let mut cluster = Cluster::empty();
+    cluster.add_node();
+    run(&mut tar(&cluster, "-xozf", release, name));
+    let expected = fs::read(cluster.directory().join(EXPECTED)).expect("it was unpacked");
+    (cluster, serde_json::from_slice(&expected).expect("it was recorded"))
+}
+
+fn tar(cluster: &Cluster, mode: &str, release: &str, name: &str) -> Command {
+    let mut command = Command::new("tar");
+    command.arg(mode).arg(fixtures().join(format!("{release}/{name}.tar.gz")));
+    command.current_dir(cluster.directory());
+    command
+}
+
+fn snapshot(cluster: &Cluster, verb: &str) -> Command {
+    let mut command = Command::new(mokv());
+    command.args(["snapshot", verb]).arg(cluster.directory().join(BACKUP));
+    command
+}
+
+async fn start(cluster: &mut Cluster) -> Client {
+    cluster.start_node(0);
+    cluster.wait_until_ready().await;
+    client_of(cluster, 0)
+}
+
+/// Returns a sorted line for each key, with its value and revision.
+pub(super) async fn list(client: &Client) -> Vec<String> {
+    let mut items = client.list().await.expect("the server serves");
+    let mut lines = Vec::new();
+    while let Some(item) = items.next().await.expect("the list is whole") {
+        lines.push(format!("{} = {} at {}", item.key, item.value.escape_ascii(), item.revision));
+    }
+    lines.sort_unstable();
+    lines
+}
+
+/// Returns a line for each key at `revision`, or `None` if that is compacted.
+async fn keys_at(client: &Client, revision: u64) -> Option<Vec<String>> {
+    let (key, range_end, revision) = ("\0".into(), "\0".into(), revision.cast_signed());
+    let request = RangeRequest { key, range_end, revision, ..RangeRequest::default() };
+    let pairs = match client.range(request).await {
+        Err(error) if error.to_string().contains("compacted") => return None,
+        response => response.expect("the server serves").kvs,
+    };
+    let lines = pairs.iter().map(|pair| {
+        let (key, value) = (pair.key.escape_ascii(), pair.value.escape_ascii());
+        let (at, created, version) = (pair.mod_revision, pair.create_revision, pair.version);
+        format!("{key} = {value} at {at}, created at {created}, version {version}")
+    });
+    Some(lines.collect())
+}
+
+/// Writes the archives of a release.
+pub(super) async fn record(release: &str) {
+    let has_history = release != FIRST;
+    for (name, snapshots) in DIRECTORIES {
+        let mut cluster = Cluster::start(1).await;
+        let mut client = client_of(&cluster, 0);
+        let mut revision = 0;
+        for round in 0..3 {
+            revision = write_keys(&client, round).await;
+            if has_history {
+                revision = write_transactions(&client, round).await;
+                // The last compaction leaves revisions from before the last snapshot.
+                compact(&cluster, revision / 3).await;
+            }
+            while round == 1 && count_snapshots(&cluster.nodes[0].data_dir) < snapshots {
+                fill_log(&client, has_history).await;
+            }
+            if round == 1 && name == "killed" {
+                cluster.kill(0);
+                client = start(&mut cluster).await;
+            }
+        }
+        let mut history = BTreeMap::new();
+        for at in (1..=revision).filter(|_| has_history) {
+            history.extend(keys_at(&client, at).await.map(|keys| (at, keys)));
+        }
+        let contents = Contents { revision, listed: list(&client).await, history };
+        let json = serde_json::to_vec_pretty(&contents).expect("it is text");
+        fs::write(cluster.directory().join(EXPECTED), json).expect("the directory is writable");
+        if has_history && name == "snapshot" {
+            run(snapshot(&cluster, "save").args(["--endpoints", &cluster.nodes[0].rpc_addr]));
+            run(tar(&cluster, "-czf", release, "backup").args([EXPECTED, BACKUP]));
+        }
+        cluster.signal(0, if name == "killed" { Signal::KILL } else { Signal::TERM });
+        poll::until_exit(&mut cluster.take_process(0), STOP_LIMIT).await;
+        // Segments are mostly zeros, which a sparse archive leaves out.
+        run(Command::new("find")
+            .arg(&cluster.nodes[0].data_dir)
+            .args("-type f -exec fallocate --dig-holes {} ;".split(' ')));
+        run(tar(&cluster, "-cSzf", release, name).args([EXPECTED, "node-0"]));
+    }
+}
+
+/// Creates, overwrites and deletes single keys. Returns the last revision.
+async fn write_keys(client: &Client, round: usize) -> u64 {
+    let set = async |key: &str, value: &[u8]| {
+        client.set(key, value.to_vec()).await.expect("the server takes writes")
+    };
+    for number in 0..5 {
+        set(&format!("key/{round}/{number}"), format!("value {number}").as_bytes()).await;
+    }
+    // Concurrent writes share an entry.
+    tokio::join!(set("empty", b""), set("binary", b"\0\xff\n"), set("mökv", b"text"));
+    set(&format!("long/{round}"), &[b'x'; 5000]).await;
+    for key in [&format!("key/0/{round}"), "missing", "again"] {
+        client.delete(key).await.expect("the server takes writes");
+    }
+    set("again", round.to_string().as_bytes()).await
+}
+
+/// Runs both branches of a transaction, a nested one, and deletes of a small and a large range.
+/// Returns the last revision.
+async fn write_transactions(client: &Client, round: usize) -> u64 {
+    let put = |key: &str| put(key, round.to_string().into());
+    let delete = |prefix: &str| {
+        let (key, range_end) = (prefix.to_owned().into(), prefix_end(prefix.as_bytes()));
+        Request::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false })
+    };
+    let always = |requests| if_missing("missing", requests, vec![]);
+    let many = |part| always((0..100).map(|at| put(&format!("many/{part}/{at}"))).collect());
+    let nested = Request::RequestTxn(if_missing("once", vec![put("never")], vec![put("nested")]));
+    let mut revision = 0;
+    for request in [
+        if_missing("once", vec![put("once"), put("txn/a")], vec![put("txn/b"), delete("txn/a")]),
+        always(vec![nested, put("few/1"), put("few/2")]),
+        many(0),
+        many(1),
+        always(vec![delete("many/")]),
+        always(vec![delete("nothing/")]),
+        always(vec![delete("few/"), put("many/0/7")]),
+    ] {
+        let response = client.txn(request).await.expect("the server takes transactions");
+        revision = response.header.expect("a response has a header").revision;
+    }
+    revision.cast_unsigned()
+}
+
+/// Adds 1 MiB to the log, and nothing to the keys or their history.
+pub(super) async fn fill_log(client: &Client, has_history: bool) {
+    let value = Bytes::from(vec![0; 1 << 20]);
+    if has_history {
+        let request = if_missing("missing", vec![], vec![put("filler", value)]);
+        client.txn(request).await.expect("the server takes transactions");
+    } else {
+        client.set("filler", value).await.expect("the server takes writes");
+        client.delete("filler").await.expect("the server takes writes");
+    }
+}
+
+async fn compact(cluster: &Cluster, revision: u64) {
+    let client = KvClient::connect(format!("http://{}", cluster.nodes[0].rpc_addr)).await;
+    let request = CompactionRequest { revision: revision.cast_signed(), physical: false };
+    client.expect("the server serves").compact(request).await.expect("the revision exists");
+}
+
+pub(super) fn count_snapshots(data_dir: &Path) -> usize {
+    let entries = fs::read_dir(data_dir).expect("the server made it").flatten();
+    let names = entries.map(|entry| entry.file_name().display().to_string());
+    names.filter(|name| name.starts_with("snapshot-") && !name.contains('.')).count()
+}
+
+fn put(key: &str, value: Bytes) -> Request {
+    Request::RequestPut(PutRequest { key: key.to_owned().into(), value, ..PutRequest::default() })
+}
+
+fn if_missing(key: &'static str, success: Vec<Request>, failure: Vec<Request>) -> TxnRequest {
+    let is_missing = Compare {
+        target: CompareTarget::Mod.into(),
+        key: key.into(),
+        target_union: Some(TargetUnion::ModRevision(0)),
+        ..Compare::default()
+    };
+    let [success, failure] = [success, failure]
+        .map(|requests| requests.into_iter().map(|it| RequestOp { request: Some(it) }).collect());
+    TxnRequest { compare: vec![is_missing], success, failure }
+}

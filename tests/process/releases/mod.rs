@@ -1,0 +1,59 @@
+//! Tests that the data and the interfaces of each release keep working.
+//!
+//! `tests/releases/COMMIT/` has what the binary of that release wrote and answered. [`record`]
+//! makes these files once; they never change afterwards.
+
+mod data;
+mod interfaces;
+
+use std::env;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use mokv_client::{Client, Options};
+
+use crate::cluster::Cluster;
+
+/// The first release. It has single keys, without history or backups.
+const FIRST: &str = "45b0ea4";
+
+#[tokio::test]
+#[ignore = "writes the fixtures of the commit RELEASE, whose executable is MOKV_BINARY"]
+async fn record() {
+    let release = env::var("RELEASE").expect("RELEASE names a commit");
+    assert!(env::var_os("MOKV_BINARY").is_some(), "MOKV_BINARY names the released executable");
+    fs::create_dir(fixtures().join(&release)).expect("the release has no fixtures yet");
+    data::record(&release).await;
+    interfaces::record(&release).await;
+}
+
+fn root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+}
+
+fn fixtures() -> PathBuf {
+    root().join("tests/releases")
+}
+
+/// Returns the commits that have fixtures.
+fn releases() -> Vec<String> {
+    let entries = fs::read_dir(fixtures()).expect("the fixtures exist").flatten();
+    let directories = entries.filter(|entry| entry.path().is_dir());
+    let releases: Vec<_> = directories.map(|it| it.file_name().display().to_string()).collect();
+    assert!(!releases.is_empty(), "there are no fixtures");
+    releases
+}
+
+/// Returns a client that calls only this member.
+fn client_of(cluster: &Cluster, number: usize) -> Client {
+    let options = Options { discover: false, ..cluster.options.clone() };
+    Client::new([&cluster.nodes[number].rpc_addr], options).expect("the address is well formed")
+}
+
+/// Runs a command that must succeed. Returns what it prints.
+fn run(command: &mut Command) -> String {
+    let output = command.output().expect("the program can be started");
+    assert!(output.status.success(), "{command:?}: {output:?}");
+    String::from_utf8(output.stdout).expect("it prints text")
+}
