@@ -10,6 +10,7 @@ use libfuzzer_sys::fuzz_target;
 use mokv::proto::mvccpb::KeyValue;
 use mokv::storage::{
     CrashDisk, DiskOp, FileName, Identity, SnapshotEncoder, SnapshotSource, Storage, read_snapshot,
+    salvage,
 };
 use mokv::types::{
     ClusterId, Command, Configuration, Entry, EntryBuilder, EntryKind, Format, HardState,
@@ -45,6 +46,9 @@ fuzz_target!(|damages: Vec<Damage<'_>>| {
             }
             Damage::Lost { file } => drop(named(file).map(|file| disk.lose(file))),
         }
+    }
+    if let Ok(found) = salvage(&disk, true) {
+        assert!(found.entries.is_sorted_by(|a, b| a.index() < b.index()), "entries ascend");
     }
     let Ok(Some(recovered)) = Storage::recover(&disk, SEGMENT_BYTES) else { return };
     for entry in &recovered.entries {

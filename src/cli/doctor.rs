@@ -19,6 +19,7 @@ pub(crate) fn run(args: DoctorArgs) -> Result<(), CliError> {
     let settings = config::resolve(&args.serve)?;
     let mut checks = preflight::run_with_disk_io(&settings);
     checks.extend(config::warnings(&settings));
+    checks.push(preflight::check_data(&settings.data_dir));
     let mut printer = Printer::stdout();
     match args.output.unwrap_or(Format::Plain) {
         Format::Plain => {

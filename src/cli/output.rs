@@ -35,6 +35,11 @@ impl Printer<BufWriter<StdoutLock<'static>>> {
 }
 
 impl<W: Write> Printer<W> {
+    /// Returns a printer to `out`.
+    pub(crate) fn new(out: W) -> Self {
+        Printer { out }
+    }
+
     /// Writes bytes as they are.
     pub(crate) fn bytes(&mut self, bytes: &[u8]) -> Result<(), CliError> {
         self.out.write_all(bytes).map_err(CliError::stdout)

@@ -8,11 +8,16 @@
 //!
 //! `service/backup.rs` defines the file.
 
-use std::fs::{self, File};
-use std::io::{Read, Write};
+mod stopped;
+mod verifier;
+
+pub use stopped::{copy_stopped, salvage};
+pub use verifier::Verifier;
+
+use std::fs::File;
+use std::io::Read;
 use std::path::Path;
 
-use bytes::Bytes;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use serde::Serialize;
 
@@ -20,18 +25,14 @@ use super::disk::{DataDir, StdDisk};
 use super::startup::random_u64;
 use super::{ServeError, Settings, cannot_open, preflight, runtime_failed};
 use crate::runtime;
-use crate::service::BackupEncoder;
 use crate::storage::{
     BLOCK_BYTES, Disk, FileName, Identity, SEGMENT_BYTES, SnapshotDecoder, SnapshotEncoder,
     SnapshotPart, SnapshotSource, Storage,
 };
-use crate::store::{Reader, Store};
-use crate::types::{ClusterId, Configuration, Entry, Index, Member, NodeId, SnapshotMeta, Term};
+use crate::types::{ClusterId, Configuration, Index, Member, NodeId, SnapshotMeta, Term};
 
 /// The number of bytes that are read from a file at once.
 const PIECE_BYTES: u64 = 1 << 20;
-/// The payload of one page of a view.
-const PAGE_BYTES: usize = 1 << 20;
 
 /// A backup that is read from a file, and verified.
 pub struct Backup {
@@ -125,55 +126,6 @@ pub struct Summary {
     pub cluster: String,
 }
 
-/// Writes the store of a stopped server to `out`: its newest snapshot, with all entries of its log.
-/// The last ones may not have been acknowledged.
-///
-/// # Errors
-/// When a server runs in the data directory, or its data is damaged.
-pub fn copy_stopped(data_dir: &Path, out: &mut impl Write) -> Result<(), ServeError> {
-    // The lock would create the directory.
-    fs::metadata(data_dir)?;
-    let _lock = preflight::lock(data_dir).map_err(|failure| failure.to_string())?;
-    let found = Storage::recover(&StdDisk::new(data_dir), SEGMENT_BYTES)?;
-    let found = found.ok_or("no server has run in this data directory")?;
-    let cluster = found.identity.cluster.ok_or("this server was in no cluster, and has no data")?;
-    let mut meta = found.snapshot.unwrap_or_default();
-    // The recovered entries keep whole segments in memory.
-    let copy = |entry: Entry| Entry::from_copy(Bytes::copy_from_slice(entry.record()));
-    let entries: Vec<Entry> = found.entries.into_iter().map(copy).collect();
-    super::memory::purge();
-    let mut store = Store::new(random_u64(), false, usize::MAX);
-    if meta.index > Index(0) {
-        let file = FileName::Snapshot(meta.index).to_string();
-        let mut snapshot = Backup::open(&data_dir.join(file))?;
-        while let Some(part) = snapshot.next_part()? {
-            match part {
-                SnapshotPart::Header { compacted, .. } => store.restore(meta.revision, compacted),
-                SnapshotPart::Items(items) => items.iter().for_each(|item| store.load(item)),
-                SnapshotPart::Footer => store.loaded(),
-            }
-        }
-    }
-    for entry in entries {
-        for command in entry.commands() {
-            store.replay(command?);
-        }
-        meta.index = entry.index();
-    }
-    meta.revision = store.revision();
-    let mut file = BackupEncoder::new(SnapshotEncoder::new(cluster, &meta, store.history_start()));
-    let mut view = store.open_snapshot(Reader::Server);
-    loop {
-        let page = store.next_page(&mut view, PAGE_BYTES).expect("the view is open");
-        file.push(&page.versions).iter().try_for_each(|piece| out.write_all(piece))?;
-        if page.is_last {
-            break;
-        }
-    }
-    file.finish().iter().try_for_each(|piece| out.write_all(piece))?;
-    Ok(())
-}
-
 /// Restores a backup in an empty data directory. The server that starts there is the only member of
 /// a new cluster, which others can join. `progress` gets the number of bytes that are left.
 ///
@@ -188,7 +140,7 @@ pub fn restore(
     let _lock = preflight::lock(&data_dir).map_err(|failure| failure.to_string())?;
     if StdDisk::new(&data_dir).list()?.iter().any(|name| FileName::parse(name).is_some()) {
         let dir = data_dir.display();
-        return Err(format!("{dir} has data; remove it, or choose another --data-dir").into());
+        return Err(format!("{dir} has data; move it aside, or choose another --data-dir").into());
     }
     let identity = Identity { node: NodeId(random_u64()), cluster: Some(ClusterId(random_u64())) };
     let member = Member {

@@ -13,6 +13,7 @@
 //! may take a port after its check. Then the server fails to bind it, with a less clear error.
 
 mod data_dir;
+mod data_format;
 mod disk_io;
 mod io_uring;
 mod memlock;
@@ -24,7 +25,8 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
-pub use data_dir::lock;
+pub use data_dir::{lock, lock_to_read};
+pub use data_format::{check_data, known_formats};
 
 use super::settings::Settings;
 use crate::rpc::credentials::Credentials;

@@ -28,7 +28,8 @@
 //!
 //! # Not here
 //! Storage has no clock and no retries, and it does not repair damaged logs or snapshots: recovery
-//! reports a [`RecoveryError`], and the server gets its data back from its peers.
+//! reports a [`RecoveryError`], and the server gets its data back from its peers. Without peers, an
+//! operator can [`salvage()`] what is intact.
 
 mod crash_disk;
 mod data_dir;
@@ -37,6 +38,7 @@ mod hard_state;
 mod identity;
 mod op;
 mod recovery;
+mod salvage;
 mod snapshot;
 #[cfg(test)]
 mod testing;
@@ -46,9 +48,11 @@ pub use crash_disk::{CrashDisk, Replaced, SECTOR_BYTES};
 pub use data_dir::Storage;
 pub use identity::Identity;
 pub use op::{BLOCK_BYTES, BlockWrite, Disk, DiskOp, FileName, SnapshotSource};
-pub use recovery::{Damage, Recovered, RecoveryError, RecoveryReport};
+pub use recovery::{Damage, Recovered, RecoveryError, RecoveryReport, file_versions};
+pub use salvage::{Finding, Salvage, salvage};
 pub use snapshot::{
     MAX_FRAME_BYTES, SnapshotDecoder, SnapshotEncoder, SnapshotError, SnapshotPart,
-    SnapshotSummary, SnapshotWriteError, read_snapshot,
+    SnapshotSummary, SnapshotWriteError, VERSION as SNAPSHOT_VERSION, read_intact_parts,
+    read_parts, read_snapshot,
 };
 pub use wal::{SEGMENT_BYTES, SegmentId, WAL_VERSION};

@@ -130,8 +130,24 @@ pub enum RecoveryError {
     },
 }
 
-const ADVICE: &str = "Nothing was changed. If the disk cannot be repaired, remove the data \
-    directory and start again: the server joins as a new member and gets its data from its peers";
+const ADVICE: &str = "Nothing was changed. Keep this directory: it may be the last copy. If the \
+    other members serve (`mokv status`), move it aside and start again to get their data. \
+    Otherwise restore a backup, or save what is intact: `mokv snapshot save FILE --data-dir DIR \
+    --salvage`";
+
+impl RecoveryError {
+    /// Tells a snapshot of a later release from a damaged one.
+    pub(super) fn of_snapshot(file: FileName, source: SnapshotError) -> RecoveryError {
+        match source {
+            SnapshotError::Version(version) => RecoveryError::Version { file, version },
+            source => RecoveryError::Snapshot { file, source },
+        }
+    }
+
+    pub(super) fn without_advice(&self) -> String {
+        self.to_string().replace(&format!(". {ADVICE}"), "")
+    }
+}
 
 /// A kind of damage.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
@@ -213,7 +229,23 @@ pub(super) fn recover(
     Ok(Some(Recovered { storage, identity, hard_state, snapshot, entries, repairs, report }))
 }
 
-fn list(disk: &impl Disk) -> Result<Vec<FileName>, RecoveryError> {
+/// Returns the version of each segment and snapshot whose header can be read.
+///
+/// # Errors
+/// When the directory cannot be listed.
+pub fn file_versions(disk: &impl Disk) -> Result<Vec<(FileName, u32)>, RecoveryError> {
+    let version = |file| {
+        let version_of = match file {
+            FileName::Segment(_) => wal::version_of,
+            FileName::Snapshot(_) => snapshot::version_of,
+            _ => return None,
+        };
+        Some((file, version_of(&disk.read_at(file, 0, MAX_FRAME_BYTES).ok()?)?))
+    };
+    Ok(list(disk)?.into_iter().filter_map(version).collect())
+}
+
+pub(super) fn list(disk: &impl Disk) -> Result<Vec<FileName>, RecoveryError> {
     let names = disk.list().map_err(RecoveryError::List)?;
     let mut files: Vec<FileName> = names.iter().filter_map(|name| FileName::parse(name)).collect();
     files.sort_unstable();
@@ -239,7 +271,7 @@ fn has_seen_a_term(disk: &impl Disk) -> bool {
         .is_ok_and(|(hard_state, _)| hard_state != HardState::default())
 }
 
-fn read_dual_record<T>(
+pub(super) fn read_dual_record<T>(
     disk: &impl Disk,
     file: FileName,
     kind: RecordKind,
@@ -267,7 +299,7 @@ fn read_meta(
         .read_at(file, 0, MAX_FRAME_BYTES)
         .map_err(|source| RecoveryError::Read { file, source })?;
     let (cluster, meta) =
-        snapshot::read_header(&bytes).map_err(|source| RecoveryError::Snapshot { file, source })?;
+        snapshot::read_header(&bytes).map_err(|source| RecoveryError::of_snapshot(file, source))?;
     if identity.cluster.is_some_and(|ours| ours != cluster) {
         return Err(RecoveryError::Foreign { file });
     }

@@ -75,6 +75,28 @@ async fn only_the_last_backups_are_kept() {
 }
 
 #[tokio::test]
+async fn a_backup_goes_to_standard_output() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.client().set("k", "v").await.expect("the server serves");
+    let file = backup_of(&cluster).display().to_string();
+    let endpoint = cluster.nodes[0].rpc_addr.clone();
+    for source in [["--endpoints", &endpoint], ["--data-dir", "node-0"]] {
+        let mut command = std::process::Command::new(mokv());
+        command.args(["snapshot", "save", "-"]).args(source).current_dir(cluster.directory());
+        let output = command.output().expect("mokv can be started");
+        assert!(output.status.success(), "{output:?}");
+        fs::write(&file, output.stdout).expect("the directory is writable");
+        let status = run(&["snapshot", "status", &file]).await;
+        assert!(status.contains(" 1 versions") && output.stderr.ends_with(status.as_bytes()));
+        let (_, closed) = std::io::pipe().expect("a pipe can be made");
+        let cut = command.stdout(closed).output().expect("mokv can be started");
+        assert_eq!(cut.status.code(), Some(1), "a backup that nothing reads is a failure");
+        cluster.kill_all();
+    }
+    assert!(!cluster.directory().join("-").exists());
+}
+
+#[tokio::test]
 async fn a_damaged_backup_is_refused() {
     let cluster = Cluster::start(1).await;
     cluster.client().set("k", "v").await.expect("the server serves");

@@ -20,6 +20,7 @@
 //! | `snapshot`     | a million keys: snapshot, truncation, catching up, restart              |
 //! | `backup`       | a backup under load holds one revision; a lost cluster is recovered     |
 //! | `releases`     | the data and the interfaces of each release keep working                |
+//! | `salvage`      | the intact keys of a damaged last copy are saved                        |
 //! | `room`         | small writes take little memory and disk; full disks refuse only writes |
 //! | `memory`       | no member's resident memory passes 4/3 of its limit                     |
 //! | `shutdown`     | SIGTERM transfers leadership and drains                                 |
@@ -53,6 +54,7 @@ mod pause;
 mod poll;
 mod releases;
 mod room;
+mod salvage;
 mod same_flags;
 mod shutdown;
 mod snapshot;

@@ -50,6 +50,19 @@ pub fn lock(dir: &Path) -> Result<File, Check> {
     })
 }
 
+/// Locks `dir` without writing to it, because its disk may be full or read-only. Returns `None` if
+/// it has no lock file, which a server would have made.
+///
+/// # Errors
+/// Returns a failed check if a server uses `dir`.
+pub fn lock_to_read(dir: &Path) -> Result<Option<File>, Check> {
+    match File::open(dir.join(LOCK_FILE)) {
+        Ok(file) if file.try_lock_shared().is_ok() => Ok(Some(file)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        _ => lock(dir).map(Some),
+    }
+}
+
 /// Checks `dir` without creating it: the right user could not use a directory of the wrong user.
 pub(super) fn check(dir: &Path) -> [Check; 2] {
     let existing = closest_existing(dir);

@@ -6,8 +6,9 @@ use prost::Message;
 use super::frame::{Frame, FrameKind, FrameReader};
 use super::{FIRST_VERSION, ITEM_HEADER_BYTES, SnapshotError, VERSION};
 use crate::proto::mvccpb::KeyValue;
-use crate::storage::op::{Disk, FileName};
+use crate::storage::op::{BLOCK_BYTES, Disk, FileName};
 use crate::storage::recovery::RecoveryError;
+use crate::storage::salvage::read_or_zeros;
 use crate::types::{
     ClusterId, Configuration, Format, HistoryStart, Index, MAX_KEY_BYTES, MAX_TXN_BYTES, Revision,
     SnapshotMeta, Term,
@@ -69,7 +70,23 @@ pub fn read_snapshot(
     file: FileName,
     mut each: impl FnMut(KeyValue),
 ) -> Result<SnapshotSummary, RecoveryError> {
-    let damaged = |source| RecoveryError::Snapshot { file, source };
+    read_parts(disk, file, |part| {
+        if let SnapshotPart::Items(items) = part {
+            items.into_iter().for_each(&mut each);
+        }
+    })
+}
+
+/// Reads and verifies a whole snapshot file, and passes each part to `each`.
+///
+/// # Errors
+/// Returns an error if the file is damaged or cannot be read. `each` may have received some parts.
+pub fn read_parts(
+    disk: &impl Disk,
+    file: FileName,
+    mut each: impl FnMut(SnapshotPart),
+) -> Result<SnapshotSummary, RecoveryError> {
+    let damaged = |source| RecoveryError::of_snapshot(file, source);
     let mut decoder = SnapshotDecoder::new();
     let mut offset = 0;
     loop {
@@ -82,12 +99,46 @@ pub fn read_snapshot(
         offset += piece.len() as u64;
         decoder.feed(&piece);
         while let Some(part) = decoder.next_part().map_err(damaged)? {
-            match part {
-                SnapshotPart::Items(items) => items.into_iter().for_each(&mut each),
-                SnapshotPart::Header { .. } | SnapshotPart::Footer => {}
-            }
+            each(part);
         }
     }
+}
+
+/// Passes the intact parts of a snapshot to `each`, and skips damaged frames. Without the header,
+/// there are none. Returns the number of missing items, or `None` if the footer is lost.
+pub fn read_intact_parts(
+    disk: &impl Disk,
+    file: FileName,
+    mut each: impl FnMut(SnapshotPart),
+) -> Option<u64> {
+    let mut decoder = SnapshotDecoder::new();
+    let (mut offset, mut chain, end) = (0, 0, disk.len_bytes(file).ok()?);
+    while offset < end {
+        let mut step_bytes = BLOCK_BYTES;
+        let front = read_or_zeros(disk, file, offset, BLOCK_BYTES);
+        if let Some((crc, len_bytes)) = decoder.frames.resume(&front, chain) {
+            chain = crc;
+            decoder.feed(&read_or_zeros(disk, file, offset, len_bytes));
+            match decoder.next_part() {
+                Ok(Some(SnapshotPart::Footer)) => return Some(0),
+                Err(SnapshotError::Count { said, found }) => return said.checked_sub(found),
+                Ok(Some(part)) => {
+                    each(part);
+                    step_bytes = len_bytes;
+                }
+                Ok(None) | Err(_) => {}
+            }
+        }
+        offset += step_bytes as u64;
+    }
+    None
+}
+
+/// Returns the version of the snapshot that begins with `front`, unless its header is damaged.
+pub(in crate::storage) fn version_of(front: &[u8]) -> Option<u32> {
+    let mut frames = FrameReader::new();
+    frames.feed(front);
+    frames.next_frame().ok()??.payload.try_get_u32_le().ok()
 }
 
 /// Reads the header at the start of a snapshot file.

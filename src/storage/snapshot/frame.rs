@@ -92,6 +92,16 @@ impl FrameReader {
         FrameReader { buffer: BytesMut::new(), number: 0, chain: 0 }
     }
 
+    /// Continues at the frame that seems to begin with `front`, after one with the checksum `chain`.
+    /// Returns its checksum and its size, which are not verified yet.
+    pub(super) fn resume(&mut self, front: &[u8], chain: u32) -> Option<(u32, usize)> {
+        let header = front.first_chunk::<FRAME_HEADER_BYTES>()?;
+        let u32_at = |at: usize| u32::from_le_bytes(*header[at..].first_chunk().expect("inside"));
+        *self = FrameReader { buffer: BytesMut::new(), number: u32_at(12), chain };
+        let padded = (FRAME_HEADER_BYTES + u32_at(16) as usize).next_multiple_of(BLOCK_BYTES);
+        (u32_at(4) == MAGIC).then_some((u32_at(0), padded.min(MAX_FRAME_BYTES)))
+    }
+
     /// Returns the number of the next frame.
     pub(super) fn number(&self) -> u32 {
         self.number

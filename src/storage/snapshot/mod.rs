@@ -46,15 +46,17 @@ mod frame;
 
 use thiserror::Error;
 
-pub(super) use self::decoder::read_header;
-pub use self::decoder::{SnapshotDecoder, SnapshotPart, SnapshotSummary, read_snapshot};
+pub use self::decoder::{
+    SnapshotDecoder, SnapshotPart, SnapshotSummary, read_intact_parts, read_parts, read_snapshot,
+};
+pub(super) use self::decoder::{read_header, version_of};
 pub use self::encoder::SnapshotEncoder;
 pub use self::frame::MAX_FRAME_BYTES;
 
 /// Single keys, without history.
 const FIRST_VERSION: u32 = 1;
 /// The latest version. Each format of the log has its own.
-const VERSION: u32 = FIRST_VERSION + crate::types::Format::LATEST.0 as u32;
+pub const VERSION: u32 = FIRST_VERSION + crate::types::Format::LATEST.0 as u32;
 
 /// The size of an item's header in version 1.
 const ITEM_HEADER_BYTES: usize = 14;

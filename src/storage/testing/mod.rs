@@ -7,6 +7,7 @@
 mod crash_tests;
 mod damage_tests;
 mod model;
+mod salvage_tests;
 mod scripts;
 mod server;
 

@@ -48,6 +48,7 @@
 mod block;
 mod first_version;
 mod replay;
+mod salvage;
 mod segment;
 
 use std::collections::VecDeque;
@@ -59,7 +60,9 @@ use self::segment::SegmentHeader;
 use super::op::{BLOCK_BYTES, BlockWrite, DiskOp, FileName};
 use crate::types::{Entry, Index, LOG_HEADER_BYTES, LogRoom, MAX_ENTRY_BYTES, NodeId};
 
-pub(super) use self::replay::{Replay, replay};
+pub(super) use self::replay::{Replay, Run, replay};
+pub(super) use self::salvage::intact_runs;
+pub(super) use self::segment::version_of;
 pub use self::segment::{SegmentId, VERSION as WAL_VERSION};
 
 /// The default length of a segment in bytes.

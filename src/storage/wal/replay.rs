@@ -171,9 +171,9 @@ fn length_of(disk: &impl Disk, file: FileName) -> Result<u64, RecoveryError> {
 }
 
 /// A whole segment in memory.
-struct Image {
-    header: SegmentHeader,
-    bytes: Bytes,
+pub(super) struct Image {
+    pub(super) header: SegmentHeader,
+    pub(super) bytes: Bytes,
 }
 
 impl Image {
@@ -207,7 +207,7 @@ impl Image {
         Place { node: self.header.node, segment: self.header.id, offset }
     }
 
-    fn block(&self, offset: u64) -> Option<BlockHeader> {
+    pub(super) fn block(&self, offset: u64) -> Option<BlockHeader> {
         let (place, bytes) = (self.place(offset), self.bytes.get(offset as usize..)?);
         match self.header.version {
             first_version::VERSION => first_version::decode(place, bytes),
@@ -216,7 +216,7 @@ impl Image {
     }
 
     /// Returns the first offset from `offset` on at which a block may begin.
-    fn align(&self, offset: u64) -> u64 {
+    pub(super) fn align(&self, offset: u64) -> u64 {
         let is_packed = self.header.version != first_version::VERSION;
         offset.next_multiple_of(if is_packed { ALIGN_BYTES } else { BLOCK_BYTES } as u64)
     }
@@ -270,18 +270,18 @@ fn verdict(found: Found, in_order: bool, follows: Follows) -> Verdict {
 
 /// The entries that result from the blocks read so far.
 #[derive(Default)]
-struct Run {
-    base: Option<Index>,
-    entries: Vec<Entry>,
+pub(in crate::storage) struct Run {
+    pub(in crate::storage) base: Option<Index>,
+    pub(in crate::storage) entries: Vec<Entry>,
 }
 
 impl Run {
-    fn last(&self) -> Index {
+    pub(in crate::storage) fn last(&self) -> Index {
         Index(self.base.unwrap_or_default().0 + self.entries.len() as u64)
     }
 
     /// Applies a block. Returns false if it would leave a gap.
-    fn apply(&mut self, block_base: Index, content: Content) -> bool {
+    pub(super) fn apply(&mut self, block_base: Index, content: Content) -> bool {
         match content {
             Content::Restart => {
                 self.base = Some(block_base);

@@ -91,6 +91,14 @@ impl SegmentHeader {
     }
 }
 
+/// Returns the version of the segment that begins with `front`, unless its header is damaged.
+pub(in crate::storage) fn version_of(front: &[u8]) -> Option<u32> {
+    match SegmentHeader::decode(front) {
+        Ok(SegmentHeader { version, .. }) | Err(HeaderError::Version(version)) => Some(version),
+        Err(HeaderError::Damaged) => None,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

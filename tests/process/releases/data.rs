@@ -64,9 +64,29 @@ async fn released_data_directories_are_saved_as_backups() {
         for (name, _) in DIRECTORIES {
             let (mut cluster, expected) = unpack(&release, name);
             run(snapshot(&cluster, "save").arg("--data-dir").arg(&cluster.nodes[0].data_dir));
+            if name == "killed" {
+                // Salvage needs no identity, and then finds all the data.
+                fs::remove_file(cluster.directory().join(BACKUP)).expect("it was saved");
+                fs::remove_file(cluster.nodes[0].data_dir.join("identity")).expect("it exists");
+                let mut salvage = snapshot(&cluster, "save");
+                run(salvage.args(["--salvage", "--data-dir"]).arg(&cluster.nodes[0].data_dir));
+            }
             fs::remove_dir_all(&cluster.nodes[0].data_dir).expect("it was unpacked");
             restore_and_compare(&mut cluster, &expected).await;
         }
+    }
+}
+
+#[test]
+fn doctor_reports_the_format_of_released_data() {
+    for (release, version) in [(FIRST, 1), ("4694981", 2)] {
+        let (cluster, _) = unpack(release, "snapshot");
+        let report = run(Command::new(mokv())
+            .args(["doctor", "--config-file"])
+            .arg(&cluster.nodes[0].config));
+        let line =
+            format!("data format: WAL version {version}, snapshot version {version}; intact");
+        assert!(report.contains(&line), "{report}");
     }
 }
 

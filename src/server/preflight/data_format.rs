@@ -1,0 +1,61 @@
+//! Reports the formats of a data directory and of this program.
+//!
+//! Only `mokv doctor` runs this check. A starting server finds the same faults in recovery.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use super::{Check, Outcome, data_dir};
+use crate::server::disk::StdDisk;
+use crate::storage::{
+    FileName, RecoveryError, SEGMENT_BYTES, SNAPSHOT_VERSION, Storage, WAL_VERSION, file_versions,
+    read_snapshot,
+};
+use crate::types::Format;
+
+const NAME: &str = "data format";
+
+/// Returns the name of each format, with the first and the last version that this program reads.
+#[must_use]
+pub fn known_formats() -> [(&'static str, u32, u32); 3] {
+    let store = ("store", Format::FIRST.0.into(), Format::LATEST.0.into());
+    [("WAL", 1, WAL_VERSION), ("snapshot", 1, SNAPSHOT_VERSION), store]
+}
+
+/// Reports the versions of the files in `dir`, and verifies them unless a server uses them.
+#[must_use]
+pub fn check_data(dir: &Path) -> Check {
+    if !dir.is_dir() {
+        return Check::ok(NAME, "no data yet");
+    }
+    describe(dir).unwrap_or_else(|error| Check {
+        outcome: Outcome::Fail,
+        ..Check::ok(NAME, error.to_string())
+    })
+}
+
+fn describe(dir: &Path) -> Result<Check, RecoveryError> {
+    let disk = StdDisk::new(dir);
+    let names = file_versions(&disk)?.into_iter().map(|(file, version)| match file {
+        FileName::Segment(_) => format!("WAL version {version}"),
+        _ => format!("snapshot version {version}"),
+    });
+    let versions = Vec::from_iter(names.collect::<BTreeSet<_>>()).join(", ");
+    if data_dir::lock_to_read(dir).is_err() {
+        return Ok(Check::ok(NAME, format!("{versions}; in use, so not verified")));
+    }
+    let Some(found) = Storage::recover(&disk, SEGMENT_BYTES)? else {
+        return Ok(Check::ok(NAME, "no data yet"));
+    };
+    if let Some(meta) = found.snapshot {
+        read_snapshot(&disk, FileName::Snapshot(meta.index), drop)?;
+    }
+    if found.report.wal_version < WAL_VERSION {
+        return Ok(Check::warn(
+            NAME,
+            format!("{versions}; intact, and continued in WAL version {WAL_VERSION} at the start"),
+            "copy the directory first if you may go back to the release that wrote it",
+        ));
+    }
+    Ok(Check::ok(NAME, format!("{versions}; intact")))
+}

@@ -1,0 +1,199 @@
+//! Chooses what can be saved from a damaged data directory, and reports what cannot.
+//!
+//! ```text
+//!               newest intact snapshot | entries | damage | intact entries
+//!  consistent   <-------------------------------->
+//!  all          <-------------------------------->        <-------------->
+//! ```
+//!
+//! Salvage only reads, and only at an operator's request. Its result is never a member's state: a
+//! server that lost acknowledged entries must not vote.
+
+use bytes::Bytes;
+use thiserror::Error;
+
+use super::identity::Identity;
+use super::op::{BLOCK_BYTES, Disk, FileName};
+use super::recovery::{self, RecoveryError};
+use super::snapshot::{SnapshotPart, read_intact_parts, read_snapshot};
+use super::wal::{self, Run, SEGMENT_BYTES};
+use crate::types::{ClusterId, Entry, Index, SnapshotMeta};
+
+/// The data that a backup of a damaged directory is made of.
+#[derive(Debug, Default)]
+pub struct Salvage {
+    /// The cluster, unless the identity is lost.
+    pub cluster: Option<ClusterId>,
+    /// The snapshot to load with [`read_intact_parts`]. Its index is 0 if there is none.
+    pub snapshot: SnapshotMeta,
+    /// The number of versions that the snapshot lacks, if it is known.
+    pub missing_versions: Option<u64>,
+    /// The entries to apply afterwards, in ascending order.
+    pub entries: Vec<Entry>,
+    /// The damage, and the data that is missing.
+    pub findings: Vec<Finding>,
+}
+
+/// A line of the report of a salvage.
+#[derive(Clone, Debug, Error, PartialEq, Eq)]
+pub enum Finding {
+    /// A file is damaged. Other files may have its data.
+    #[error("{0}")]
+    Damage(String),
+    /// The entries from the first to the second index are not saved.
+    #[error("missing: the writes of log entries {0} to {1}")]
+    Entries(Index, Index),
+    /// So many versions in a snapshot are not saved.
+    #[error("missing: {1} versions of keys in {0}")]
+    Versions(FileName, u64),
+    /// A snapshot lacks its footer, which has the number of its versions.
+    #[error("missing: an unknown number of keys in {0}")]
+    UnknownVersions(FileName),
+    /// Intact data follows the damage.
+    #[error("left out: intact data behind the damage; --salvage=all includes it")]
+    LeftOut,
+    /// The end of a log can be lost without a trace.
+    #[error("the last log entry found is {0}; later ones, if there were any, are missing")]
+    End(Index),
+}
+
+/// Finds the last state before any damage. With `skips_damage`, adds the intact data behind it.
+///
+/// # Errors
+/// When the directory cannot be listed, or a later release wrote it.
+pub fn salvage(disk: &impl Disk, skips_damage: bool) -> Result<Salvage, RecoveryError> {
+    let files = recovery::list(disk)?;
+    let identity =
+        recovery::read_dual_record(disk, Identity::FILE, Identity::KIND, Identity::decode);
+    let identity = identity.ok().map(|(identity, _)| identity);
+    let mut found = Salvage { cluster: identity.and_then(|it| it.cluster), ..Salvage::default() };
+    match recovery::recover(disk, SEGMENT_BYTES) {
+        Ok(recovered) => {
+            if let Some((file, offset)) = recovered.and_then(|it| it.report.torn_block) {
+                let text = format!("{file} ends with a torn or damaged block at byte {offset}");
+                found.findings.push(Finding::Damage(text));
+            }
+        }
+        Err(error) => found.note(error)?,
+    }
+    let damaged = found.choose_snapshot(disk, &files)?;
+    let runs = wal::intact_runs(disk, identity.map(|it| it.node), &files);
+    let joined = runs.iter().rev().find_map(|run| continuation(run, &found.snapshot));
+    found.entries = joined.unwrap_or_default().to_vec();
+
+    let reached = found.last();
+    let mut later = damaged.iter().filter(|index| **index > reached);
+    let partial = later.find_map(|index| partial_snapshot(disk, *index));
+    let intact = || runs.iter().flat_map(|run| &run.entries);
+    let has_more = partial.is_some() || intact().any(|entry| entry.index() > reached);
+    if skips_damage {
+        if let Some((meta, missing)) = partial {
+            let file = FileName::Snapshot(meta.index);
+            found
+                .findings
+                .push(missing.map_or(Finding::UnknownVersions(file), |count| {
+                    Finding::Versions(file, count)
+                }));
+            (found.snapshot, found.missing_versions) = (meta, missing);
+            found.entries.clear();
+        }
+        intact().for_each(|entry| found.push(entry));
+    }
+    let known = runs.iter().map(Run::last).chain(damaged.iter().copied()).max().unwrap_or_default();
+    let last = found.last();
+    if known > last {
+        found.findings.push(Finding::Entries(last.next(), known));
+        found.findings.extend((has_more && !skips_damage).then_some(Finding::LeftOut));
+    }
+    found.findings.push(Finding::End(known.max(last)));
+    Ok(found)
+}
+
+impl Salvage {
+    /// Returns the index of the last entry that is saved.
+    #[must_use]
+    pub fn last(&self) -> Index {
+        self.entries.last().map_or(self.snapshot.index, Entry::index)
+    }
+
+    /// Chooses the newest intact snapshot. Returns the damaged ones after it, newest first.
+    fn choose_snapshot(
+        &mut self,
+        disk: &impl Disk,
+        files: &[FileName],
+    ) -> Result<Vec<Index>, RecoveryError> {
+        let mut damaged = Vec::new();
+        for &file in files.iter().rev() {
+            let FileName::Snapshot(index) = file else { continue };
+            match read_snapshot(disk, file, drop) {
+                Ok(it)
+                    if it.meta.index == index && self.cluster.is_none_or(|c| c == it.cluster) =>
+                {
+                    (self.snapshot, self.missing_versions) = (it.meta, Some(0));
+                    break;
+                }
+                Ok(_) => self.note(RecoveryError::Foreign { file })?,
+                Err(error) => {
+                    self.note(error)?;
+                    damaged.push(index);
+                }
+            }
+        }
+        Ok(damaged)
+    }
+
+    /// Adds an entry, unless it is saved already or a later leader has replaced it.
+    fn push(&mut self, entry: &Entry) {
+        let next = self.last().next();
+        let term = self.entries.last().map_or(self.snapshot.term, Entry::term);
+        if entry.index() < next || entry.term() < term {
+            return;
+        }
+        if entry.index() > next {
+            self.findings.push(Finding::Entries(next, entry.index().prev()));
+        }
+        self.entries.push(entry.clone());
+    }
+
+    fn note(&mut self, error: RecoveryError) -> Result<(), RecoveryError> {
+        if matches!(error, RecoveryError::Version { .. }) {
+            return Err(error);
+        }
+        self.findings.push(Finding::Damage(error.without_advice()));
+        self.findings.dedup();
+        Ok(())
+    }
+}
+
+/// Returns the entries of `run` after a snapshot, if it has the same history.
+fn continuation<'a>(run: &'a Run, snapshot: &SnapshotMeta) -> Option<&'a [Entry]> {
+    let covered = snapshot.index.0.checked_sub(run.base?.0)?;
+    let (before, after) = run.entries.split_at_checked(covered as usize)?;
+    before.last().is_none_or(|entry| entry.term() == snapshot.term).then_some(after)
+}
+
+/// Returns the header of a damaged snapshot, if that is intact, and the number of lost versions.
+fn partial_snapshot(disk: &impl Disk, index: Index) -> Option<(SnapshotMeta, Option<u64>)> {
+    let (file, mut header) = (FileName::Snapshot(index), None);
+    let missing = read_intact_parts(disk, file, |part| {
+        if let SnapshotPart::Header { meta, .. } = part {
+            header = Some(meta);
+        }
+    });
+    Some((header.filter(|meta| meta.index == index)?, missing))
+}
+
+/// Reads up to `len_bytes`, with zeros for each block that the disk cannot read.
+pub(super) fn read_or_zeros(
+    disk: &impl Disk,
+    file: FileName,
+    offset: u64,
+    len_bytes: usize,
+) -> Bytes {
+    let by_block = |_| {
+        let end = disk.len_bytes(file).unwrap_or(0).min(offset + len_bytes as u64);
+        let block = |at| disk.read_at(file, at, BLOCK_BYTES).unwrap_or(vec![0; BLOCK_BYTES]);
+        (offset..end).step_by(BLOCK_BYTES).flat_map(block).collect()
+    };
+    disk.read_at(file, offset, len_bytes).unwrap_or_else(by_block).into()
+}

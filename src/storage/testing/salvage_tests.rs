@@ -1,0 +1,123 @@
+//! Salvages directories with each kind of damage.
+
+use std::io;
+
+use super::{CLUSTER, IDENTITY, SEGMENT_BYTES, entry, meta};
+use crate::proto::mvccpb::KeyValue;
+use crate::storage::{
+    CrashDisk, Disk, DiskOp, FileName, Finding, SegmentId, SnapshotEncoder, SnapshotSource,
+    Storage, salvage,
+};
+use crate::types::Index;
+
+/// Has the entries 4 to 6.
+const MIDDLE: FileName = FileName::Segment(SegmentId(2));
+/// An offset in the second entry of a segment.
+const SECOND_ENTRY: usize = 13_000;
+
+/// Returns a directory with nine entries, three a segment, and snapshots with three frames of one
+/// version each.
+fn directory(snapshots: &[u64]) -> (CrashDisk, Storage) {
+    let (mut storage, mut ops) = Storage::create(IDENTITY, SEGMENT_BYTES);
+    ops.extend((1..=9).flat_map(|index| storage.append(None, &[entry(index, 1, 5000)])));
+    for index in snapshots {
+        let mut encoder = SnapshotEncoder::new(CLUSTER, &meta(*index, 1), None);
+        let (key, value) = ("key".into(), vec![1; 300_000].into());
+        let item = KeyValue { key, value, mod_revision: 1, ..KeyValue::default() };
+        let mut pieces: Vec<_> = (0..3).filter_map(|_| encoder.push(&item)).collect();
+        pieces.push(encoder.finish());
+        let source = SnapshotSource::Local;
+        ops.extend(storage.snapshot_begin(source, Index(*index)));
+        ops.extend(storage.snapshot_write(source, 0, pieces.concat().into()).expect("it is begun"));
+        ops.extend(storage.snapshot_finish(source));
+        ops.extend(storage.snapshot_durable(source));
+    }
+    let mut disk = CrashDisk::default();
+    execute(&mut disk, &ops);
+    (disk, storage)
+}
+
+fn execute(disk: &mut CrashDisk, ops: &[DiskOp]) {
+    for op in ops {
+        disk.begin(op);
+        disk.finish(op);
+    }
+}
+
+/// Returns the index of the snapshot and of each entry that is saved, and what is missing.
+fn saved(disk: &impl Disk, skips_damage: bool) -> (Vec<u64>, Vec<Finding>) {
+    let mut found = salvage(disk, skips_damage).expect("the format is known");
+    assert!(matches!(found.findings[0], Finding::Damage(_)), "{:?}", found.findings);
+    found.findings.retain(|it| !matches!(it, Finding::Damage(_) | Finding::End(_)));
+    let entries = found.entries.iter().map(|entry| entry.index().0);
+    ([found.snapshot.index.0].into_iter().chain(entries).collect(), found.findings)
+}
+
+fn missing(first: u64, last: u64) -> Finding {
+    Finding::Entries(Index(first), Index(last))
+}
+
+#[test]
+fn salvage_ends_before_a_damaged_block_or_skips_it() {
+    let (mut disk, _) = directory(&[2]);
+    disk.corrupt(MIDDLE, |bytes| bytes[SECOND_ENTRY] ^= 1);
+    assert_eq!(saved(&disk, false), (vec![2, 3, 4], vec![missing(5, 9), Finding::LeftOut]));
+    assert_eq!(saved(&disk, true), (vec![2, 3, 4, 6, 7, 8, 9], vec![missing(5, 5)]));
+    disk.lose(MIDDLE);
+    assert_eq!(saved(&disk, true), (vec![2, 3, 7, 8, 9], vec![missing(4, 6)]));
+}
+
+#[test]
+fn damage_to_what_other_files_have_loses_nothing() {
+    let (mut disk, _) = directory(&[3, 8]);
+    disk.lose(FileName::Identity);
+    disk.lose(FileName::HardState);
+    disk.corrupt(MIDDLE, |bytes| bytes[..4096].fill(0));
+    disk.corrupt(FileName::Segment(SegmentId(1)), |bytes| bytes[SECOND_ENTRY] ^= 1);
+    disk.corrupt(FileName::Snapshot(Index(8)), |bytes| bytes[5000] ^= 1);
+    for skips_damage in [false, true] {
+        assert_eq!(saved(&disk, skips_damage), ((3..=9).collect(), vec![]));
+    }
+}
+
+#[test]
+fn the_intact_frames_of_a_snapshot_are_saved_if_the_log_before_it_is_gone() {
+    let ((mut disk, mut storage), file) = (directory(&[2, 8]), FileName::Snapshot(Index(8)));
+    execute(&mut disk, &storage.truncate_before(Index(9)));
+    disk.corrupt(file, |bytes| bytes[5000] ^= 1);
+    assert_eq!(saved(&disk, false), (vec![2], vec![missing(3, 9), Finding::LeftOut]));
+    assert_eq!(saved(&disk, true), (vec![8, 9], vec![Finding::Versions(file, 1)]));
+    disk.corrupt(file, |bytes| bytes.truncate(700_000));
+    assert_eq!(saved(&disk, true), (vec![8, 9], vec![Finding::UnknownVersions(file)]));
+}
+
+#[test]
+fn entries_that_a_leader_replaced_are_not_saved() {
+    let (mut disk, mut storage) = directory(&[]);
+    execute(&mut disk, &storage.append(None, &[entry(3, 2, 1)]));
+    disk.corrupt(MIDDLE, |bytes| bytes[SECOND_ENTRY] ^= 1);
+    let found = salvage(&disk, true).expect("the format is known");
+    assert_eq!(found.entries, [entry(1, 1, 5000), entry(2, 1, 5000), entry(3, 2, 1)]);
+    assert_eq!(saved(&disk, true).1, []);
+}
+
+#[test]
+fn an_unreadable_sector_costs_only_its_entries() {
+    struct BadSector(CrashDisk);
+    impl Disk for BadSector {
+        fn list(&self) -> io::Result<Vec<String>> {
+            self.0.list()
+        }
+        fn len_bytes(&self, file: FileName) -> io::Result<u64> {
+            self.0.len_bytes(file)
+        }
+        fn read_at(&self, file: FileName, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>> {
+            if file == MIDDLE && (offset..offset + len_bytes as u64).contains(&5000) {
+                return Err(io::Error::other("bad sector"));
+            }
+            self.0.read_at(file, offset, len_bytes)
+        }
+    }
+    let disk = BadSector(directory(&[2]).0);
+    assert_eq!(saved(&disk, true), (vec![2, 3, 5, 6, 7, 8, 9], vec![missing(4, 4)]));
+}
