@@ -1,5 +1,6 @@
 //! A cluster of server processes that a test can start, kill, restart and call.
 
+use std::ffi::OsString;
 use std::fmt::Write;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -51,6 +52,8 @@ pub(crate) struct Cluster {
     volume_mib: Option<u64>,
     /// Lines for the config files of new members.
     pub(crate) settings: String,
+    /// The executable of the members that start next.
+    pub(crate) binary: OsString,
     /// The options of all clients.
     pub(crate) options: Options,
     // Dropped after the nodes, because the servers use the directory.
@@ -91,6 +94,7 @@ impl Cluster {
             nodes: Vec::new(),
             volume_mib: None,
             settings: String::new(),
+            binary: mokv(),
             options: Options::default(),
             directory: Some(directory),
             _alone: alone,
@@ -153,7 +157,7 @@ impl Cluster {
                 command.args(["netns", "exec", namespace]).arg(mokv());
                 command
             }
-            (None, None) => Command::new(mokv()),
+            (None, None) => Command::new(&self.binary),
         };
         command.arg(format!("--config-file={}", node.config.display()));
         node.process = Some(Process::spawn(&mut command, &node.log).expect("mokv can be started"));

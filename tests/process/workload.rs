@@ -38,6 +38,8 @@ pub(crate) struct Ledger {
     unknown: BTreeSet<String>,
     /// Writes that did not happen.
     refused: BTreeSet<String>,
+    /// The number of revisions that the test made without writers.
+    pub(crate) other_revisions: u64,
     /// Errors that no write should return.
     faults: Vec<String>,
     /// A moment, and the time of the first acknowledgement of a write that began after it.
@@ -187,7 +189,7 @@ impl Ledger {
         self.check(&items);
         for number in cluster.running() {
             let status = cluster.status(number).await.expect("a member that lists knows its state");
-            let revision = 1 + items.len() as u64;
+            let revision = 1 + self.other_revisions + items.len() as u64;
             assert_eq!(status.revision, revision, "revision and writes of node-{number}");
         }
     }
@@ -204,7 +206,8 @@ impl Ledger {
         }
         let revisions: BTreeSet<u64> = items.values().map(|(_, revision)| *revision).collect();
         // The empty store has revision 1.
-        let whole = revisions.iter().copied().eq(2..=1 + items.len() as u64);
+        let last = 1 + self.other_revisions + items.len() as u64;
+        let whole = revisions.iter().filter(|it| (2..=last).contains(*it)).count() == items.len();
         assert!(whole, "a revision is missing: some write was applied twice");
     }
 }

@@ -145,7 +145,7 @@ async fn start(cluster: &mut Cluster) -> Client {
 }
 
 /// Returns a sorted line for each key, with its value and revision.
-pub(super) async fn list(client: &Client) -> Vec<String> {
+async fn list(client: &Client) -> Vec<String> {
     let mut items = client.list().await.expect("the server serves");
     let mut lines = Vec::new();
     while let Some(item) = items.next().await.expect("the list is whole") {

@@ -5,6 +5,7 @@
 
 mod data;
 mod interfaces;
+mod rolling;
 
 use std::env;
 use std::fs;
