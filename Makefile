@@ -76,7 +76,7 @@ clear-skipped:
 interop: deny lint-scripts scripts conformance etcd-compat monitoring chart ## The suites that need other programs, which they install
 	$(call step,interop passed)
 
-interop-full: interop install-test porcupine chart-both ## The same, and the suites that take too long for CI
+interop-full: interop install-test upgrade porcupine chart-both ## The same, and the suites that take too long for CI
 	$(call step,interop-full passed)
 
 setup: ## Install the Debian packages without which `make test` skips tests
@@ -180,6 +180,9 @@ chart: binaries ## Test the Helm chart: lint, unit tests, bad values, and Kubern
 
 install-test: dist ## Install from the archive, the packaged crates and a git URL, and run `mokv dev` of each
 	tests/install/run $(TOOLS) target/dist
+
+upgrade: ## Upgrade running clusters of each release under load; builds them the first time (some minutes)
+	tests/releases/run $(TOOLS) $(CARGO) test $(CHECKED) --test process releases::rolling -- --ignored --nocapture
 
 HISTORIES := $(CURDIR)/target/porcupine
 porcupine: ## Have the Go checker porcupine judge 2,000 histories that ours has judged
