@@ -79,13 +79,17 @@ async fn released_data_directories_are_saved_as_backups() {
 
 #[test]
 fn doctor_reports_the_format_of_released_data() {
-    for (release, version) in [(FIRST, 1), ("4694981", 2)] {
-        let (cluster, _) = unpack(release, "snapshot");
+    for release in releases() {
+        let (wal, snapshot) = match &*release {
+            FIRST => (1, 1),
+            "4694981" => (2, 2),
+            _ => (2, 3),
+        };
+        let (cluster, _) = unpack(&release, "snapshot");
         let report = run(Command::new(mokv())
             .args(["doctor", "--config-file"])
             .arg(&cluster.nodes[0].config));
-        let line =
-            format!("data format: WAL version {version}, snapshot version {version}; intact");
+        let line = format!("data format: WAL version {wal}, snapshot version {snapshot}; intact");
         assert!(report.contains(&line), "{report}");
     }
 }
