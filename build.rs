@@ -1,5 +1,6 @@
 //! Compiles `proto/` without protoc: Rust types for the server, and the descriptors for gRPC
-//! reflection. Also makes the linker wrap one function of liburing.
+//! reflection. Also makes the linker wrap one function of liburing, and finds the commit of a
+//! packaged crate.
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -28,6 +29,12 @@ fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed={PROTO_ROOT}");
     // src/runtime/coop_taskrun.rs has the replacement and the reason.
     println!("cargo:rustc-link-arg=-Wl,--wrap=io_uring_queue_init_params");
+    // Sources without a repository may lie in that of another project.
+    if !fs::exists(".git")? {
+        let info = fs::read_to_string(".cargo_vcs_info.json").unwrap_or_default();
+        let commit = info.split('"').skip_while(|word| *word != "sha1").nth(2);
+        println!("cargo:rustc-env=PACKAGED_COMMIT={}", commit.unwrap_or("unknown"));
+    }
     let out_dir = PathBuf::from(env::var("OUT_DIR")?);
 
     let mut compiler = Compiler::new([PROTO_ROOT])?;

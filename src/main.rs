@@ -4,6 +4,7 @@ use std::process::{self, ExitCode};
 use std::time::Duration;
 use std::{panic, thread};
 
+use git_version::git_version;
 use tikv_jemallocator::Jemalloc;
 
 /// The C library's allocator needs more time for large buffers, and more memory for small versions.
@@ -18,9 +19,15 @@ static ALLOCATOR_OPTIONS: &[u8; 20] = b"dirty_decay_ms:1000\0";
 /// The longest time between a panic and the end of the process.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The commit of the sources. It is here so that a new commit does not compile the library again.
+const COMMIT: &str = match option_env!("PACKAGED_COMMIT") {
+    Some(commit) => commit,
+    None => git_version!(args = ["--always", "--abbrev=40", "--exclude=*"], fallback = "unknown"),
+};
+
 fn main() -> ExitCode {
     abort_on_panic();
-    mokv::cli::main().into()
+    mokv::cli::main(COMMIT).into()
 }
 
 /// Aborts the process when any thread panics: a server must not run on with a broken invariant.

@@ -120,15 +120,19 @@ enum Command {
         shell: Shell,
     },
     /// Print the version of this program; `mokv status` has those of the members
-    Version,
+    Version {
+        /// Also print the commit, and the data formats that this program reads
+        #[arg(short, long)]
+        verbose: bool,
+    },
 }
 
-/// Runs the program with the arguments of this process.
-pub fn main() -> Exit {
+/// Runs the program with the arguments of this process. It was built from `commit`.
+pub fn main(commit: &str) -> Exit {
     let command = arguments::without_empty_variables(Cli::command());
     let words = arguments::command_first(&command, std::env::args_os().collect());
     match command.try_get_matches_from(words).and_then(|matches| Cli::from_arg_matches(&matches)) {
-        Ok(cli) => Exit::report(run(cli)),
+        Ok(cli) => Exit::report(run(cli, commit)),
         Err(error) => {
             let exit = if error.use_stderr() { Exit::Usage } else { Exit::Success };
             match error.print() {
@@ -139,7 +143,7 @@ pub fn main() -> Exit {
     }
 }
 
-fn run(cli: Cli) -> Result<(), exit::CliError> {
+fn run(cli: Cli, commit: &str) -> Result<(), exit::CliError> {
     match cli.command {
         None => serve::run(cli.serve),
         Some(Command::Serve(args)) => serve::run(args),
@@ -163,8 +167,19 @@ fn run(cli: Cli) -> Result<(), exit::CliError> {
         Some(Command::PreStop(args)) => pre_stop::run(args),
         Some(Command::TransferLeadership(args)) => members::transfer_leadership(args),
         Some(Command::Completion { shell }) => completion(shell),
-        Some(Command::Version) => print(Cli::command().render_version().as_bytes()),
+        Some(Command::Version { verbose }) => version(verbose, commit),
     }
+}
+
+fn version(is_verbose: bool, commit: &str) -> Result<(), exit::CliError> {
+    let mut text = Cli::command().render_version();
+    if is_verbose {
+        text += &format!("commit: {commit}\n");
+        for (name, first, last) in crate::server::preflight::known_formats() {
+            text += &format!("{name} formats: {first} to {last}\n");
+        }
+    }
+    print(text.as_bytes())
 }
 
 fn completion(shell: Shell) -> Result<(), exit::CliError> {

@@ -14,6 +14,7 @@ use std::process::Command;
 
 use mokv_client::{Client, Options};
 
+use crate::binary::mokv;
 use crate::cluster::Cluster;
 
 /// The first release. It has single keys, without history or backups.
@@ -27,6 +28,22 @@ async fn record() {
     fs::create_dir(fixtures().join(&release)).expect("the release has no fixtures yet");
     data::record(&release).await;
     interfaces::record(&release).await;
+}
+
+#[test]
+fn the_version_has_the_commit_and_the_formats_on_request() {
+    let short = run(Command::new(mokv()).arg("version"));
+    assert_eq!(short, concat!("mokv ", env!("CARGO_PKG_VERSION"), "\n"));
+    let long = run(Command::new(mokv()).args(["version", "--verbose"]));
+    let rest = long.strip_prefix(&format!("{short}commit: ")).and_then(|it| it.split_once('\n'));
+    let (commit, formats) = rest.expect("the second line has the commit");
+    assert!(formats.starts_with("WAL formats: 1 to 2\nsnapshot formats: 1 to "), "{long}");
+    let head = Command::new("git").args(["rev-parse", "HEAD"]).output();
+    if root().join(".git").exists() && head.is_ok_and(|head| head.status.success()) {
+        assert_eq!(run(Command::new("git").args(["cat-file", "-t", commit])), "commit\n");
+    } else {
+        assert_eq!(commit, "unknown");
+    }
 }
 
 fn root() -> &'static Path {
