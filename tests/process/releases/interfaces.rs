@@ -11,7 +11,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use super::{client_of, fixtures, releases, root, run};
+use super::{UNRELEASED, client_of, fixtures, releases, root, run};
 use crate::binary::mokv;
 use crate::cluster::{Cluster, READY_LIMIT};
 use crate::poll::{self, ensure};
@@ -68,7 +68,7 @@ pub(super) async fn record(release: &str) {
 /// Returns the released lines of these kinds that are not `present`.
 fn gone(kinds: &[&str], present: &Lines) -> Lines {
     let mut released = Lines::new();
-    for release in releases() {
+    for release in releases().into_iter().filter(|release| release != UNRELEASED) {
         let text = fs::read_to_string(fixtures().join(&release).join(FILE)).expect("it is text");
         for kind in kinds {
             let mut lines = text.lines().filter(|line| line.starts_with(kind)).peekable();

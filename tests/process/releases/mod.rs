@@ -20,6 +20,9 @@ use crate::cluster::Cluster;
 /// The first release. It has single keys, without history or backups.
 const FIRST: &str = "45b0ea4";
 
+/// The fixtures of formats that no release has yet. They have data, but no interfaces.
+const UNRELEASED: &str = "unreleased";
+
 #[tokio::test]
 #[ignore = "writes the fixtures of the commit RELEASE, whose executable is MOKV_BINARY"]
 async fn record() {
@@ -27,7 +30,9 @@ async fn record() {
     assert!(env::var_os("MOKV_BINARY").is_some(), "MOKV_BINARY names the released executable");
     fs::create_dir(fixtures().join(&release)).expect("the release has no fixtures yet");
     data::record(&release).await;
-    interfaces::record(&release).await;
+    if release != UNRELEASED {
+        interfaces::record(&release).await;
+    }
 }
 
 #[test]
