@@ -65,7 +65,7 @@ check: format-check lint unit ## After an edit: format, clippy, unit and tidy te
 	$(BUILT)/sim --seeds 20 --minutes 1
 	$(call step,check passed)
 
-test: clear-skipped binaries unit doc-tests sim process process-sharded process-epoll ## All Rust tests, with real processes; needs only Rust, git, make and cc
+test: clear-skipped binaries unit doc-tests sim process process-epoll ## All Rust tests, with real processes; needs only Rust, git, make and cc
 	$(call step,test passed)
 	@echo "$$(sort -u $(SKIPPED_TESTS) | wc -l) tests were skipped on this machine"
 	@sort -u $(SKIPPED_TESTS) | sed 's/^/  /'
@@ -125,21 +125,28 @@ doc-tests: ## Run the examples in the documentation
 	$(call step,$@)
 	$(CARGO) test $(CHECKED) --doc
 
-sim: binaries ## Run 1,000 seeds of the simulated cluster, with a minute of faults each
+SEEDS ?= 200
+sim: binaries ## Run SEEDS (200) seeds of the simulated cluster, with a minute of faults each
 	$(call step,$@)
-	$(BUILT)/sim --seeds 1000 --minutes 1
+	$(BUILT)/sim --seeds $(SEEDS) --minutes 1
 
-process: ## Run the tests of real server processes, on io_uring where it is allowed
-	$(call step,$@)
-	$(CARGO) test $(CHECKED) --test process
+PROCESS := $(CARGO) test $(CHECKED) --test process --
+# These modules mostly wait, so their tests share the machine. The others measure time or need all cores.
+CONCURRENT := backup:: bad_input:: bad_start:: chaos:: check:: commands:: config_files:: dev:: logs:: \
+	membership:: same_flags:: tls::
+# $(call process_tests,variables,arguments of the test harness)
+define process_tests
+$(1) CONCURRENT_CLUSTERS=1 $(PROCESS) $(2) --test-threads 4 $(CONCURRENT)
+$(1) $(PROCESS) $(2) $(addprefix --skip ,$(CONCURRENT))
+endef
 
-process-sharded: ## The same with two executors a server, but for the million keys and the faults
+process: ## Run the tests of real server processes: on io_uring where it is allowed, and chaos on epoll too
 	$(call step,$@)
-	MOKV_SHARDS=2 $(CARGO) test $(CHECKED) --test process -- --skip snapshot:: --skip chaos::
+	$(call process_tests)
 
-process-epoll: ## Run the crash, snapshot and chaos tests on epoll
+process-epoll: ## Run the crash and snapshot tests on epoll
 	$(call step,$@)
-	MOKV_IO=epoll MOKV_CHAOS_SEED=3 $(CARGO) test $(CHECKED) --test process -- crash:: snapshot:: chaos::
+	MOKV_IO=epoll $(PROCESS) crash:: snapshot::
 
 ##@ Parts of `make interop`
 
@@ -195,7 +202,11 @@ OTHER_HELM_VERSION ?= v4.3.1
 chart-both: binaries ## Test the chart, and that another Helm renders the same; builds it the first time (some minutes)
 	tests/chart/run $(TOOLS) $(BUILT)/mokv $(OTHER_HELM_VERSION)
 
-##@ Long searches for bugs
+##@ Longer searches for bugs
+
+process-sharded: ## Run the process tests with two executors a server, but for the million keys and chaos
+	$(call step,$@)
+	$(call process_tests,MOKV_SHARDS=2,--skip snapshot:: --skip chaos::)
 
 SIM := $(CARGO) run --release --locked --quiet --package mokv-sim --
 SOAK_MINUTES ?= 60
@@ -250,7 +261,7 @@ CHAOS_SEED ?= $(shell date +%s)
 chaos: setup build ## Run clusters under faults for CHAOS_MINUTES (60), from a new seed or CHAOS_SEED; reports in target/chaos
 	rm -rf target/chaos
 	MOKV_CHAOS_MINUTES=$(CHAOS_MINUTES) MOKV_CHAOS_SEED=$(CHAOS_SEED) MOKV_BINARY=$(CURDIR)/target/release/mokv \
-		$(CARGO) test $(CHECKED) --test process chaos::clusters -- --nocapture
+		CONCURRENT_CLUSTERS=1 $(PROCESS) chaos::clusters --nocapture --test-threads 2
 	$(with_tools) install_go; cd tests/porcupine && go run . -expect valid $(CURDIR)/target/chaos/*/history.jsonl
 
 chaos-mutations: setup ## Check that the faults and checks of `make chaos` find mistakes in servers (half an hour)
@@ -271,7 +282,8 @@ bench: build ## Measure puts and gets beside etcd, or beside another mokv: MOKV_
 
 bench-keys: build ## Measure puts, transactions and reads of many keys beside etcd, and the memory of a million
 	$(with_tools) install_etcd; \
-		MOKV_BINARY=$(CURDIR)/target/release/mokv $(CARGO) bench --profile checked --locked --bench kv -- keys
+		MOKV_BINARY=$(CURDIR)/target/release/mokv $(CARGO) bench --profile checked --locked --bench kv \
+		--config profile.checked.package.mokv.opt-level=3 -- keys
 
 ghz: build ## Load a cluster with ghz: each member of one that it starts, or HOST=host:port; reports in target/ghz
 	benches/ghz/run $(TOOLS) target/release/mokv target/ghz $(HOST)

@@ -58,7 +58,7 @@ pub(crate) struct Cluster {
     pub(crate) options: Options,
     // Dropped after the nodes, because the servers use the directory.
     directory: Option<TempDir>,
-    _alone: MutexGuard<'static, ()>,
+    _alone: Option<MutexGuard<'static, ()>>,
 }
 
 impl Cluster {
@@ -85,9 +85,12 @@ impl Cluster {
         self
     }
 
-    /// Waits until no other test has a cluster, and returns one without members.
+    /// Returns a cluster without members. Waits until no other test has one, unless
+    /// `CONCURRENT_CLUSTERS` is set.
     pub(crate) fn empty() -> Cluster {
-        let alone = ONE_CLUSTER_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
+        let alone = std::env::var_os("CONCURRENT_CLUSTERS")
+            .is_none()
+            .then(|| ONE_CLUSTER_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner));
         let directory = TempDir::with_prefix_in("cluster-", env!("CARGO_TARGET_TMPDIR"))
             .expect("the target directory is writable");
         Cluster {

@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::process;
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::Mutex;
 
 /// The ports are below those that Linux gives to outgoing connections (32768 and up), so that they
 /// are still free when a server restarts.
@@ -11,11 +11,14 @@ const LAST: u16 = 31_999;
 
 /// Returns ports without a listener on TCP and UDP. Each port is returned only once per process.
 pub(crate) fn free_ports(count: usize) -> Vec<u16> {
-    static TAKEN: AtomicU16 = AtomicU16::new(0);
+    static TAKEN: Mutex<u16> = Mutex::new(0);
+    // The lock keeps other threads out of a range of ports, which `mokv dev` needs.
+    let mut taken = TAKEN.lock().expect("no thread panics with the lock");
     // Concurrent test runs begin at different ports.
     let start = process::id().wrapping_mul(97) as u16;
     let candidates = std::iter::repeat_with(|| {
-        FIRST + start.wrapping_add(TAKEN.fetch_add(1, Ordering::Relaxed)) % (LAST - FIRST)
+        *taken = taken.wrapping_add(1);
+        FIRST + start.wrapping_add(*taken) % (LAST - FIRST)
     });
     candidates.filter(|port| is_free(*port)).take(count).collect()
 }

@@ -7,7 +7,7 @@
 //!              |
 //!              v
 //!            checker: an order of all calls explains all responses     mokv_sim::checker
-//!            target/chaos/SEED: report.html, history.jsonl, the logs   report
+//!            target/chaos/SEED-IO: report.html, history.jsonl, logs    report
 //! ```
 //!
 //! `make test` runs some rounds, and `make chaos` new seeds for an hour. A seed repeats the faults
@@ -60,12 +60,21 @@ const FAILURE: &str = "the round failed: ";
 /// The prefix of a reason that the checker gave.
 const WRONG_ANSWER: &str = "wrong answer: ";
 
-#[tokio::test]
-async fn clusters_under_faults_stay_linearizable() {
+#[test]
+fn clusters_under_faults_stay_linearizable_on_io_uring() {
+    skip::unless!(network::available(), skip::io_uring());
+    run_rounds("uring");
+}
+
+#[test]
+fn clusters_under_faults_stay_linearizable_on_epoll() {
     skip::unless!(network::available());
-    // Only one cluster runs on this machine at a time.
-    let _alone = Cluster::empty();
-    let status = rounds().status().expect("unshare can be started");
+    run_rounds("epoll");
+}
+
+fn run_rounds(io: &str) {
+    let _turn = Cluster::empty();
+    let status = rounds().env("MOKV_IO", io).status().expect("unshare can be started");
     assert!(status.success(), "{status}");
 }
 
@@ -105,7 +114,8 @@ async fn in_namespaces() {
 /// Runs a cluster under each fault, then checks and reports the calls of its clients. Returns
 /// whether the machine was idle enough to check the recovery.
 async fn round(seed: u64, parent: &Path, effects: &mut BTreeMap<Fault, usize>) -> bool {
-    let directory = parent.join(seed.to_string());
+    let io = env::var("MOKV_IO").unwrap_or_else(|_| "auto".to_owned());
+    let directory = parent.join(format!("{seed}-{io}"));
     remove(&directory);
     fs::create_dir_all(&directory).expect("the target directory is writable");
     let recording = Arc::new(Recording::new());
