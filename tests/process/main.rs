@@ -27,10 +27,12 @@
 //! | `shutdown`     | SIGTERM transfers leadership and drains                                 |
 //! | `tls`          | a cluster changes to TLS and rotates certificates; strangers stay out   |
 //! | `forged`       | messages of members that others send have no effect with TLS            |
+//! | `back_end`     | a server uses io_uring, or falls back to epoll where that is denied     |
 //! | `bad_start`    | a server that cannot start reports the reason                           |
 //! | `bad_input`    | a server survives invalid input on every port                           |
 #![allow(clippy::print_stdout, reason = "tests print what they measured")]
 
+mod back_end;
 mod backup;
 mod bad_input;
 mod bad_start;
@@ -72,5 +74,7 @@ mod grpc;
 mod ports;
 #[path = "../support/process.rs"]
 mod process;
+#[path = "../support/seccomp.rs"]
+mod seccomp;
 #[path = "../support/skip.rs"]
 mod skip;
