@@ -14,6 +14,9 @@ pub mod rpc;
 pub mod runtime;
 pub mod server;
 pub mod service;
+#[cfg(test)]
+#[path = "../tests/support/skip.rs"]
+mod skip;
 pub mod storage;
 pub mod store;
 mod text;

@@ -66,6 +66,7 @@ mod tests {
     use glommio::LocalExecutorBuilder;
 
     use super::IORING_SETUP_COOP_TASKRUN;
+    use crate::skip;
 
     thread_local! {
         /// The flags that the kernel accepted for each ring made on this thread.
@@ -74,6 +75,11 @@ mod tests {
 
     #[test]
     fn rings_of_an_executor_have_the_flag() {
+        let ring = <io_uring::IoUring>::builder().setup_coop_taskrun().build(1);
+        skip::unless!(
+            skip::io_uring(),
+            ring.map_err(|error| format!("needs Linux 5.19 ({error})"))
+        );
         let _executor = LocalExecutorBuilder::default().make().expect("an executor");
         let flags = FLAGS_OF_RINGS.take();
         assert!(!flags.is_empty(), "the linker did not redirect glommio's calls");

@@ -50,6 +50,7 @@ pub enum Io {
 /// # Errors
 /// When the executor cannot be created.
 pub fn block_on<T>(io: Io, main: impl Future<Output = T>) -> io::Result<T> {
+    tracing::trace!(%io, "starting an executor");
     if io != Io::Epoll {
         match uring::executor() {
             Ok(executor) => return Ok(uring::run(&executor, main)),
