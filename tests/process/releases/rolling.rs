@@ -26,13 +26,18 @@ async fn members_are_upgraded_one_at_a_time() {
         cluster.binary = released();
         let mut cluster = cluster.grow(3).await;
         let ledger = Arc::new(Mutex::new(Ledger::default()));
+        let fill = async |cluster: &Cluster| {
+            fill_log(&cluster.client(), false).await;
+            ledger.lock().expect("no writer panics").other_revisions += 2;
+        };
+        // The first release gives revision 1 to a write, which the ledger does not expect.
+        fill(&cluster).await;
         // Each member gets writes, so that each release forwards to the other.
         let writers = [0, 1, 2].map(|number| {
             Writers::start(&ledger, &client_of(&cluster, number), &format!("at-{number}"), WRITERS)
         });
         while cluster.nodes.iter().any(|node| count_snapshots(&node.data_dir) == 0) {
-            fill_log(&cluster.client(), false).await;
-            ledger.lock().expect("no writer panics").other_revisions += 2;
+            fill(&cluster).await;
         }
         cluster.binary = mokv();
         for number in 0..3 {
