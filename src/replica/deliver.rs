@@ -146,8 +146,9 @@ impl<R> Replica<R> {
                 let command = commands.next().and_then(Result::ok);
                 let command =
                     command.expect("an entry's commands were checked before it was proposed");
-                let responds =
-                    matches!(waiters.front(), Some((at, Waiter::Local(_))) if at == done);
+                let responds = waiters.front().is_some_and(|(at, waiter)| {
+                    at == done && matches!(waiter, Waiter::Local(_) | Waiter::Delegated { .. })
+                });
                 self.store.begin(command, responds, until)
             };
             let Some(applied) = applied else { break };
@@ -162,6 +163,7 @@ impl<R> Replica<R> {
                     };
                     self.send(from, PeerMessage::ForwardReply { id, outcome });
                 }
+                Some((_, Waiter::Delegated { from, id })) => self.send_outcome(from, id, applied),
                 Some((_, Waiter::Upkeep)) => self.upkeep.is_busy = false,
                 Some((_, Waiter::Forwarded { is_placed: true, .. })) | None => {}
             }
@@ -214,7 +216,7 @@ impl<R> Replica<R> {
         for waiter in waiters {
             match waiter {
                 Waiter::Local(reply) => replies.push(reply),
-                Waiter::Forwarded { from, id, .. } => {
+                Waiter::Forwarded { from, id, .. } | Waiter::Delegated { from, id } => {
                     self.send(from, PeerMessage::ForwardReply { id, outcome: Err(failure) });
                 }
                 Waiter::Upkeep => self.upkeep.is_busy = false,

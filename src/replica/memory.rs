@@ -145,7 +145,8 @@ impl<R> Replica<R> {
             return;
         }
         self.drop_retained_log(!is_stuck && !self.is_memory_exceeded());
-        if self.memory.stuck_ms >= LAST_RESORT_MS || self.is_memory_exceeded() {
+        // Slow readers lose their views before all clients lose the history.
+        if self.memory.stuck_ms >= LAST_RESORT_MS / 2 || self.is_memory_exceeded() {
             self.store.end_views(Reader::Backup, self.sixteenths(1) / 8);
         }
         let has_gaps = self.memory.other_bytes > self.sixteenths(if is_stuck { 1 } else { 4 });

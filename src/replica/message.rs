@@ -17,6 +17,9 @@
 //!   8      term u64, id u64, is_forced u8     Remove
 //!   9      term u64, to u64                   Transfer; to 0: any voter
 //!   10     memory u8, disk u8                 Alarms, from format 2 on
+//!   11     id u64, command ...                Delegate, from format 2 on
+//!   12     id u64, revision u64, result u8,   Outcome; result 0: a transaction's response follows
+//!          response ...
 //! ```
 //!
 //! A member logs and drops a message with an unknown tag, and keeps the link. A leader of release
@@ -29,7 +32,10 @@ use thiserror::Error;
 use super::action::Failure;
 use super::alarms::Alarms;
 use crate::raft;
-use crate::types::{Index, LogRoom, NodeId, Revision, Term};
+use crate::store::{Applied, Effect, StoreError};
+use crate::types::{
+    CommandError, Index, LogRoom, NodeId, Revision, Term, decode_response, encode_response,
+};
 
 /// The place of a batch in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -97,6 +103,20 @@ pub enum PeerMessage {
     },
     /// The leader refuses new values for these reasons.
     Alarms(Alarms),
+    /// A follower whose log is full asks the leader to commit a command and to send its result.
+    Delegate {
+        /// The follower's number for the command, as in [`PeerMessage::Forward`].
+        id: u64,
+        /// The command, encoded as in the body of an entry.
+        command: Bytes,
+    },
+    /// The result of a delegated command.
+    Outcome {
+        /// The number of the command.
+        id: u64,
+        /// The result.
+        applied: Applied,
+    },
 }
 
 /// The reason why bytes are not a message.
@@ -111,6 +131,9 @@ pub enum PeerMessageError {
     /// This version does not know the tag or code.
     #[error("a peer's message has the unknown tag {0}")]
     Tag(u8),
+    /// The response to a transaction does not decode.
+    #[error("a peer's response to a transaction is malformed")]
+    Response(#[from] CommandError),
     /// The Raft message does not decode.
     #[error("a peer's Raft message is malformed: {0}")]
     Raft(#[from] raft::wire::WireError),
@@ -127,6 +150,18 @@ const PLACED: u8 = 7;
 const REMOVE: u8 = 8;
 const TRANSFER: u8 = 9;
 const ALARMS: u8 = 10;
+const DELEGATE: u8 = 11;
+const OUTCOME: u8 = 12;
+
+/// The other results of a checked command without puts, by their code from 1 on.
+const RESULTS: [Result<Effect, StoreError>; 6] = [
+    Ok(Effect::Changed),
+    Ok(Effect::Unchanged),
+    Err(StoreError::Compacted),
+    Err(StoreError::FutureRevision),
+    Err(StoreError::LargeTxn),
+    Err(StoreError::LargeResponse),
+];
 
 /// The largest batch that a follower may forward.
 const MAX_FORWARDED_BYTES: usize = 4 << 20;
@@ -176,6 +211,12 @@ impl PeerMessage {
             }
             PeerMessage::Removed => out.put_u8(REMOVED),
             PeerMessage::Stay => out.put_u8(STAY),
+            PeerMessage::Delegate { id, command } => {
+                out.put_u8(DELEGATE);
+                out.put_u64_le(*id);
+                out.put_slice(command);
+            }
+            PeerMessage::Outcome { id, applied } => encode_outcome(*id, applied, out),
             PeerMessage::Alarms(Alarms { memory, disk }) => {
                 out.put_slice(&[ALARMS, u8::from(*memory), u8::from(*disk)])
             }
@@ -227,6 +268,10 @@ impl PeerMessage {
             }
             REMOVED => PeerMessage::Removed,
             STAY => PeerMessage::Stay,
+            DELEGATE => {
+                return Ok(PeerMessage::Delegate { id: bytes.try_get_u64_le()?, command: bytes });
+            }
+            OUTCOME => decode_outcome(&mut bytes)?,
             ALARMS => PeerMessage::Alarms(Alarms {
                 memory: bytes.try_get_u8()? != 0,
                 disk: bytes.try_get_u8()? != 0,
@@ -240,6 +285,29 @@ impl PeerMessage {
         };
         if bytes.is_empty() { Ok(message) } else { Err(PeerMessageError::Long(bytes.len())) }
     }
+}
+
+fn encode_outcome(id: u64, Applied { revision, result }: &Applied, out: &mut BytesMut) {
+    out.put_u8(OUTCOME);
+    out.put_u64_le(id);
+    out.put_u64_le(revision.0);
+    if let Ok(Effect::Txn(response)) = result {
+        out.put_u8(0);
+        out.put_slice(&encode_response(response));
+    } else {
+        // Only the command of a faulty peer has a result without a code.
+        let known = RESULTS.iter().position(|known| known == result);
+        out.put_u8(known.map_or(u8::MAX, |at| 1 + at as u8));
+    }
+}
+
+fn decode_outcome(bytes: &mut Bytes) -> Result<PeerMessage, PeerMessageError> {
+    let (id, revision) = (bytes.try_get_u64_le()?, Revision(bytes.try_get_u64_le()?));
+    let result = match bytes.try_get_u8()? {
+        0 => Ok(Effect::Txn(decode_response(bytes)?)),
+        code => RESULTS.get(usize::from(code - 1)).cloned().ok_or(PeerMessageError::Tag(code))?,
+    };
+    Ok(PeerMessage::Outcome { id, applied: Applied { revision, result } })
 }
 
 #[cfg(test)]
@@ -272,6 +340,11 @@ mod tests {
             }),
             Just(PeerMessage::Removed),
             Just(PeerMessage::Stay),
+            any::<u64>().prop_map(|id| PeerMessage::Delegate { id, command: "command".into() }),
+            (any::<u64>(), 0..=RESULTS.len()).prop_map(|(id, at)| {
+                let result = RESULTS.get(at).cloned().unwrap_or(Ok(Effect::Txn(Box::default())));
+                PeerMessage::Outcome { id, applied: Applied { revision: Revision(7), result } }
+            }),
             any::<(bool, bool)>()
                 .prop_map(|(memory, disk)| PeerMessage::Alarms(Alarms { memory, disk })),
             proptest::sample::select(&ROOMS[..]).prop_map(PeerMessage::LogRoom),

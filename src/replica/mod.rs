@@ -15,7 +15,7 @@
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `requests`, `writes`, `reads` | handle client requests from arrival to answer |
+//! | `requests`, `writes`, `reads`, `delegate` | handle client requests from arrival to answer |
 //! | `deliver` | applies committed entries and answers their requests |
 //! | `log/` | orders and groups the writes of the log |
 //! | `disk`, `completion` | queue disk writes, and act on what has become durable |
@@ -31,6 +31,7 @@
 mod action;
 mod alarms;
 mod completion;
+mod delegate;
 mod deliver;
 mod departure;
 mod disk;
@@ -324,6 +325,10 @@ impl<R> Replica<R> {
                 self.leaving_members.remove(&from);
             }
             Ok(PeerMessage::LogRoom(room)) => self.log_room_received(from, room, now_ms),
+            Ok(PeerMessage::Delegate { id, command }) => {
+                self.delegate_received(from, id, command, now_ms)
+            }
+            Ok(PeerMessage::Outcome { id, applied }) => self.outcome_received(from, id, applied),
             Ok(PeerMessage::Alarms(alarms)) => self.alarms_received(from, alarms, now_ms),
             Ok(PeerMessage::Removed) => self.removal_received(from, now_ms),
             Err(error) => self.refuse_message(from, &error, now_ms),

@@ -21,6 +21,10 @@ const READ_ROUND: u64 = 0;
 impl<R> Replica<R> {
     /// Handles a client's write.
     pub fn request_write(&mut self, reply: R, command: Command, now_ms: u64) {
+        if let Some(leader) = self.delegate_for(&command) {
+            let (id, command) = self.writes.delegate(reply, &command, now_ms);
+            return self.send(leader, PeerMessage::Delegate { id, command });
+        }
         let is_known = self.upkeep.is_founding || is_known_in(self.store.format(), &command);
         let is_old = || (!is_known).then_some(Failure::NotUpgraded);
         match self.refuses_write(|| needed_room(&self.store, &command), now_ms).or_else(is_old) {
@@ -209,7 +213,11 @@ impl<R> Replica<R> {
     }
 
     /// Returns the failure with which a new write is refused, if any.
-    fn refuses_write(&self, needed: impl Fn() -> LogRoom, now_ms: u64) -> Option<Failure> {
+    pub(super) fn refuses_write(
+        &self,
+        needed: impl Fn() -> LogRoom,
+        now_ms: u64,
+    ) -> Option<Failure> {
         let is_full = || self.is_full_for(LogRoom::Short) && self.is_full_for(needed());
         let lacks_memory = || self.lacks_memory(now_ms) && needed() >= LogRoom::Short;
         self.refuses_request(self.writes.is_full())
@@ -218,7 +226,7 @@ impl<R> Replica<R> {
     }
 
     /// Returns the failure with which a new request is refused, if any.
-    fn refuses_request(&self, is_overloaded: bool) -> Option<Failure> {
+    pub(super) fn refuses_request(&self, is_overloaded: bool) -> Option<Failure> {
         if self.departure != Departure::Staying {
             Some(Failure::ShuttingDown)
         } else if self.cluster.is_none() {

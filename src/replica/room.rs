@@ -6,8 +6,8 @@
 //!
 //! All members append the same entries, so equal disks fill up together. The leader accepts only
 //! writes that fit on its own disk and on those of a majority. One full member does not block the
-//! others: its log waits for room, and catches up later. Until then it refuses its own clients. A
-//! leader that alone is full transfers leadership.
+//! others: its log waits for room, and catches up later. Until then it refuses new values, and the
+//! leader answers its deletes (`delegate`). A leader that alone is full transfers leadership.
 //!
 //! Deletes of single keys can use up the room for deletes. The delete of a large range may then use
 //! the reserve, so that a full cluster can always be emptied.
@@ -73,7 +73,7 @@ impl<R> Replica<R> {
             && 2 * voters.iter().filter(|id| is_full(id) || is_away(id)).count() >= voters.len()
     }
 
-    fn room_of(&self, id: NodeId) -> LogRoom {
+    pub(super) fn room_of(&self, id: NodeId) -> LogRoom {
         let told = || self.room.others.get(&id).map_or(LogRoom::Enough, |(room, _)| *room);
         if id == self.id { self.storage.log_room() } else { told() }
     }

@@ -48,6 +48,13 @@ pub(super) enum Waiter<R> {
         /// The follower knows their place in the log, and answers its clients itself.
         is_placed: bool,
     },
+    /// A follower that cannot apply its one command, and waits for the result.
+    Delegated {
+        /// The follower.
+        from: NodeId,
+        /// The follower's number for the command.
+        id: u64,
+    },
     /// This server itself, with one command.
     Upkeep,
 }
@@ -56,7 +63,7 @@ impl<R> Waiter<R> {
     /// Returns the number of its commands.
     pub(super) fn count(&self) -> u32 {
         match self {
-            Waiter::Local(_) | Waiter::Upkeep => 1,
+            Waiter::Local(_) | Waiter::Delegated { .. } | Waiter::Upkeep => 1,
             Waiter::Forwarded { count, .. } => *count,
         }
     }
@@ -70,6 +77,14 @@ pub(super) struct Batch<R> {
     pub(super) waiters: Vec<Waiter<R>>,
     /// The time when the first command arrived.
     pub(super) since_ms: u64,
+}
+
+impl<R> Batch<R> {
+    fn of(waiter: Waiter<R>, command: &Command, since_ms: u64) -> Batch<R> {
+        let mut builder = EntryBuilder::new(EntryKind::Commands, command.len_bytes());
+        builder.push(command);
+        Batch { builder, waiters: vec![waiter], since_ms }
+    }
 }
 
 /// A batch that has a place in the log. This server proposed it, or the leader did.
@@ -124,10 +139,8 @@ impl<R> Writes<R> {
 
     /// Adds a command of this server before all others.
     pub(super) fn push_first(&mut self, command: &Command, now_ms: u64) {
-        let mut builder = EntryBuilder::new(EntryKind::Commands, command.len_bytes());
-        builder.push(command);
         let since_ms = self.queue.front().map_or(now_ms, |first| first.since_ms);
-        self.queue.push_front(Batch { builder, waiters: vec![Waiter::Upkeep], since_ms });
+        self.queue.push_front(Batch::of(Waiter::Upkeep, command, since_ms));
     }
 
     /// Adds the command of a client or of this server.
@@ -182,12 +195,20 @@ impl<R> Writes<R> {
         if self.forwarded.len() + self.proposed.len() >= max_forwarded {
             return None;
         }
-        let batch = self.queue.pop_front()?;
+        self.queue.pop_front().map(|batch| self.forward(batch))
+    }
+
+    /// Records a command that the leader will answer. Returns its number and its encoding.
+    pub(super) fn delegate(&mut self, reply: R, command: &Command, now_ms: u64) -> (u64, Bytes) {
+        self.forward(Batch::of(Waiter::Local(reply), command, now_ms))
+    }
+
+    fn forward(&mut self, batch: Batch<R>) -> (u64, Bytes) {
         let id = self.next_forward_id;
         self.next_forward_id = id.wrapping_add(1);
         let commands = Bytes::copy_from_slice(batch.builder.body());
         self.forwarded.insert(id, batch);
-        Some((id, commands))
+        (id, commands)
     }
 
     /// Takes the waiters of the committed entry at `index`, each with the number of its first
@@ -270,7 +291,7 @@ mod tests {
     fn tickets(waiters: &[Waiter<u64>]) -> Vec<u64> {
         let ticket = |waiter: &Waiter<u64>| match waiter {
             Waiter::Local(ticket) => *ticket,
-            Waiter::Forwarded { id, .. } => 1000 + id,
+            Waiter::Forwarded { id, .. } | Waiter::Delegated { id, .. } => 1000 + id,
             Waiter::Upkeep => 0,
         };
         waiters.iter().map(ticket).collect()

@@ -18,7 +18,7 @@ use prost::Message;
 use thiserror::Error;
 
 use super::{Entry, EntryBuilder, EntryKind, Format, Revision};
-use crate::proto::etcdserverpb::TxnRequest;
+use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
 
 /// The maximum length of a key, in bytes. The minimum is one byte.
 pub const MAX_KEY_BYTES: usize = 4 << 10;
@@ -155,6 +155,26 @@ pub fn check_commands(mut body: &[u8]) -> Result<u32, CommandError> {
         count += 1;
     }
     Ok(count)
+}
+
+/// Encodes the response to a transaction for another member.
+#[must_use]
+pub fn encode_response(response: &TxnResponse) -> Vec<u8> {
+    response.encode_to_vec()
+}
+
+/// Returns the size of an [encoded](encode_response) response.
+#[must_use]
+pub fn response_bytes(response: &TxnResponse) -> usize {
+    response.encoded_len()
+}
+
+/// Decodes all of `bytes` as the response to a transaction.
+///
+/// # Errors
+/// When they are no such response.
+pub fn decode_response(bytes: &mut Bytes) -> Result<Box<TxnResponse>, CommandError> {
+    Message::decode(bytes).map_err(|_| CommandError::Txn)
 }
 
 /// The header of a command in an entry's body.

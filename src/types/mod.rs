@@ -11,6 +11,7 @@ mod id;
 
 pub use command::{
     Command, CommandError, Commands, MAX_KEY_BYTES, MAX_TXN_BYTES, MAX_VALUE_BYTES, check_commands,
+    decode_response, encode_response, response_bytes,
 };
 pub use configuration::{Configuration, ConfigurationError, Member};
 pub use entry::{

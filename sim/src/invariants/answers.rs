@@ -138,7 +138,10 @@ impl Answers {
                     return Err(format!("{id} answers write {number} with {revision}, {detail}"));
                 }
             }
-            Return::Read(_) | Return::Listed(_) if applied < asked.committed.0 => {
+            // The leader answers the deletes of a member whose log is full.
+            Return::Read(_) | Return::Listed(_)
+                if asked.command.is_none() && applied < asked.committed.0 =>
+            {
                 let committed = asked.committed.0;
                 return Err(format!(
                     "{id} answers read {number} from entry {applied}; {committed} was committed before"

@@ -126,6 +126,27 @@ fn one_full_disk_costs_the_others_no_history() {
 }
 
 #[test]
+fn a_member_whose_log_is_full_answers_deletes() {
+    let mut cluster = limited(usize::MAX);
+    let (leader, full) = (cluster.leader(), cluster.followers()[0]);
+    cluster.world.hosts[full].disk.set_full(true);
+    fill(&mut cluster, |cluster| {
+        cluster.replica(leader).store().len() > cluster.replica(full).store().len() + 20
+    });
+    let next = Revision(cluster.replica(leader).store().revision().0 + 1);
+    for expected in [Return::Written(next), Return::Read(None)] {
+        let delete = cluster.ask(full, Call::Delete { key: Key(0) });
+        assert_eq!(cluster.answer(delete), expected);
+    }
+    // The model checks the responses to those without puts.
+    let answers = [(); 40].map(|()| {
+        let txn = cluster.ask(full, Call::Txn);
+        cluster.answer(txn)
+    });
+    assert!(answers.contains(&Return::Read(None)) && !answers.contains(&Return::Unknown));
+}
+
+#[test]
 fn a_delete_in_a_refused_batch_gets_through() {
     // Requests that are sent together arrive together.
     let mut cluster = Cluster::planned(5, |plan| plan.latency_us = (500, 500)).settle();

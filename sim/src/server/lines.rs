@@ -34,6 +34,8 @@ pub(super) fn event_line(event: &Event) -> String {
 /// Formats a message.
 pub(super) fn message_line(message: &PeerMessage) -> String {
     match message {
+        PeerMessage::Delegate { id, .. } => format!("delegates command {id}"),
+        PeerMessage::Outcome { id, applied } => format!("command {id} at {}", applied.revision),
         PeerMessage::Alarms(alarms) => format!("{alarms:?}"),
         PeerMessage::Raft(message) => message.to_string(),
         PeerMessage::Forward { id, commands } => format!("batch {id}, {} bytes", commands.len()),
