@@ -31,7 +31,7 @@ impl Driver {
         match message {
             Message::Input(call, input) => service.input(call, input, now_ms),
             Message::Read(call, head, request) => service.resume(call, head, request, now_ms),
-            Message::Output(..) | Message::Change(_) | Message::Clear | Message::CaughtUp(_) => {
+            Message::Output(..) | Message::Changes(_) | Message::Clear | Message::CaughtUp(_) => {
                 unreachable!("the service's executor has no shard")
             }
         }

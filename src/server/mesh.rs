@@ -30,8 +30,8 @@ pub(super) enum Message {
     Output(CallId, Output),
     /// A read for the receiver's shard, or one that a shard returns to the service.
     Read(CallId, Head, Request),
-    /// A change to the receiver's part of the store.
-    Change(Version),
+    /// Changes to the receiver's part of the store. A large delete has millions, of 8 bytes each.
+    Changes(Vec<Version>),
     /// The receiver's part of the store is empty now.
     Clear,
     /// True if the receiver's part of the store may answer stale reads.
@@ -84,7 +84,15 @@ impl Mesh {
 
     /// Waits until no executor is far behind.
     pub(super) async fn has_room(&self) {
-        while self.batches.iter().any(|batch| batch.borrow().len() >= MAX_WAITING) {
+        let weight = |message: &Message| match message {
+            Message::Changes(changes) => changes.len(),
+            _ => 1,
+        };
+        while self
+            .batches
+            .iter()
+            .any(|batch| batch.borrow().iter().map(weight).sum::<usize>() >= MAX_WAITING)
+        {
             Timer::new(ROOM_INTERVAL).await;
         }
     }
@@ -93,8 +101,10 @@ impl Mesh {
     pub(super) fn publish(&self, changes: Vec<Version>) {
         for change in changes {
             let owner = Shard::owner(change.key(), self.executors());
-            if owner != self.local {
-                self.send(owner, Message::Change(change));
+            if let Some(Message::Changes(last)) = self.batches[owner].borrow_mut().last_mut() {
+                last.push(change);
+            } else if owner != self.local {
+                self.send(owner, Message::Changes(vec![change]));
             }
         }
     }

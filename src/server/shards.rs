@@ -33,7 +33,10 @@ impl ShardDriver {
     /// Handles a message for this executor.
     pub(super) fn receive(&self, message: Message) {
         match message {
-            Message::Change(version) => self.shard.borrow_mut().keys.copy(version),
+            Message::Changes(changes) => {
+                let keys = &mut self.shard.borrow_mut().keys;
+                changes.into_iter().for_each(|change| keys.copy(change));
+            }
             Message::Clear => free(self.shard.borrow_mut().keys.clear()),
             Message::CaughtUp(has_caught_up) => {
                 self.shard.borrow_mut().has_caught_up = has_caught_up

@@ -61,7 +61,6 @@ async fn the_limit_holds_through_fill_overwrites_a_transfer_and_a_restart() {
 }
 
 #[tokio::test]
-#[ignore = "fails while a response is encoded as a whole"]
 async fn the_limit_holds_through_large_reads_of_a_full_store() {
     let cluster = limited(1).await;
     fill(&cluster, 0, KIB).await;
