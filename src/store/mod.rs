@@ -34,6 +34,7 @@ mod view;
 use std::collections::{BTreeMap, VecDeque};
 
 use hashbrown::HashTable;
+use hashbrown::hash_table::Entry;
 use strum::IntoStaticStr;
 use thiserror::Error;
 
@@ -340,6 +341,25 @@ impl Store {
 
     /// Makes a version the newest of its key, and the last event.
     fn record(&mut self, version: Version) {
+        self.add_event(&version);
+        self.replace(version);
+    }
+
+    /// Deletes keys at revision `at`, given their newest versions in order. One index after another
+    /// is faster than one key after another.
+    fn delete_all(&mut self, olds: Vec<Version>, at: Revision) {
+        let deletes: Vec<_> =
+            olds.iter().map(|old| Version::new(&Item::deleted(old.key(), at))).collect();
+        deletes.iter().for_each(|delete| self.add_event(delete));
+        deletes.iter().for_each(|delete| drop(self.newest.insert(delete.clone())));
+        if let Some(changes) = &mut self.changes {
+            changes.extend_from_slice(&deletes);
+        }
+        self.order.delete_all(&olds, deletes);
+        olds.into_iter().for_each(|old| self.retire(old, at));
+    }
+
+    fn add_event(&mut self, version: &Version) {
         if !version.is_deleted() {
             self.last_put = version.revision();
         }
@@ -347,7 +367,6 @@ impl Store {
         self.events.push_back(version.clone());
         self.recorded += 1;
         self.add_history(version.event_bytes());
-        self.replace(version);
     }
 
     fn replace(&mut self, version: Version) {
@@ -358,19 +377,25 @@ impl Store {
         let Some(old) = self.newest.insert(version.clone()) else {
             return self.order.insert(version);
         };
-        self.order.replace(&old, version.clone());
+        let at = version.revision();
+        self.order.replace(&old, version);
+        self.retire(old, at);
+    }
+
+    /// Moves a version that was replaced at revision `at` to the history.
+    fn retire(&mut self, old: Version, at: Revision) {
         self.sizes.subtract(&old);
         // No revision shows a version that its own transaction replaced.
-        if old.revision() == version.revision() {
+        if old.revision() == at {
             return;
         }
         // A deleted version was counted with its event.
         if !old.is_deleted() {
             self.add_history(old.memory_bytes());
         }
-        match self.older.get_mut(old.key()) {
-            Some(older) => older.push(old),
-            None => drop(self.older.insert(Older::One(old))),
+        match self.older.entry(old.key()) {
+            Entry::Occupied(older) => older.into_mut().push(old),
+            Entry::Vacant(vacant) => drop(vacant.insert(Older::One(old))),
         }
     }
 

@@ -90,6 +90,23 @@ impl Order {
         self.live = changed(self.live);
     }
 
+    /// Replaces versions that have a value, in the order of their keys, with their deletes.
+    pub(super) fn delete_all(&mut self, olds: &[Version], deletes: Vec<Version>) {
+        self.live -= olds.len();
+        let mut pairs = olds.iter().zip(deletes).peekable();
+        while let Some((first, _)) = pairs.peek() {
+            let chunk = self.chunk_mut(first.key());
+            let live = chunk.live;
+            for version in &mut chunk.versions {
+                if let Some((_, delete)) = pairs.next_if(|(old, _)| old.is(version)) {
+                    (chunk.live, chunk.counted_from) = (chunk.live - 1, delete.revision());
+                    *version = delete;
+                }
+            }
+            assert!(chunk.live < live, "the key is in the store");
+        }
+    }
+
     /// Removes a key that has no value.
     pub(super) fn remove(&mut self, key: &[u8]) {
         let chunk = self.chunk_mut(key);

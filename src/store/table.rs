@@ -71,16 +71,28 @@ impl<T: Keyed> Table<T> {
 
     /// Adds an element, and returns the one that its key had before.
     pub(super) fn insert(&mut self, element: T) -> Option<T> {
-        let key = element.key();
-        let (hash, position) = (self.hasher.hash_one(key), self.position(key));
-        let is_same = |other: &T| other.key() == key;
-        let rehash = |other: &T| self.hasher.hash_one(other.key());
-        match self.slots[position].entry(hash, is_same, rehash) {
+        match self.entry(element.key()) {
             Entry::Occupied(mut occupied) => Some(std::mem::replace(occupied.get_mut(), element)),
             Entry::Vacant(vacant) => {
                 vacant.insert(element);
                 None
             }
+        }
+    }
+
+    pub(super) fn entry(&mut self, key: &[u8]) -> Entry<'_, T> {
+        let (hash, position) = (self.hasher.hash_one(key), self.position(key));
+        let rehash = |other: &T| self.hasher.hash_one(other.key());
+        self.slots[position].entry(hash, |other| other.key() == key, rehash)
+    }
+
+    /// Prepares the empty slots for many elements. A slot that grows reads all of its keys again.
+    pub(super) fn reserve(&mut self, elements: usize) {
+        let each = elements / self.slots.len();
+        if each > 1 {
+            let small =
+                self.slots.iter_mut().filter(|slot| slot.is_empty() && slot.capacity() < each);
+            small.for_each(|slot| *slot = HashTable::with_capacity(each));
         }
     }
 

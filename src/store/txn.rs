@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::decide::Decision;
 use super::range::upper_bound;
-use super::{Item, Store, StoreError, Version, messages};
+use super::{Store, StoreError, Version, messages};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{
@@ -127,6 +127,9 @@ impl Store {
                 return Some(Response::ResponsePut(self.execute_put(&put, *revision, *responds)));
             }
             Request::RequestDeleteRange(delete) => {
+                if !delete.range_end.is_empty() {
+                    self.older.reserve(self.count(&delete.key, upper_bound(&delete.range_end)));
+                }
                 *deleting = Some((delete, DeleteRangeResponse::default()))
             }
             Request::RequestTxn(txn) => {
@@ -166,14 +169,14 @@ impl Store {
         };
         let next = if found.len() > max_keys { found.pop() } else { None };
         self.work += 1 + found.extract_if(.., |version| version.is_deleted()).count() as u64;
-        for version in &found {
-            self.record(Version::new(&Item::deleted(version.key(), at)));
+        if !found.is_empty() {
             execution.revision = at;
         }
         response.deleted += found.len() as i64;
         if request.prev_kv && execution.responds {
             response.prev_kvs.extend(messages(&found, true));
         }
+        self.delete_all(found, at);
         let Some(next) = next else {
             response.header = header(execution.revision);
             return Some(Response::ResponseDeleteRange(response));
