@@ -13,7 +13,7 @@ use super::message::PeerMessage;
 use super::policy::follows;
 use crate::gossip;
 use crate::raft::TransferError;
-use crate::types::{NodeId, Term};
+use crate::types::{Format, NodeId, Term};
 
 /// A request to leave expires after this time unless it is repeated. Its server may have crashed or
 /// lost its connections.
@@ -42,7 +42,7 @@ pub(super) struct LeaveRequest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum LeaveError {
     /// This server does not lead, and knows no leader to forward the request to.
-    #[error("this server knows no leader; retry later")]
+    #[error("this server cannot forward the request; ask the leader")]
     NotLeader,
     /// Another member can be removed only if it is dead.
     #[error(
@@ -90,13 +90,15 @@ impl<R> Replica<R> {
     /// [`Replica::transfer_leadership`] does. Returns that leader, for [`Replica::is_transferred`].
     ///
     /// # Errors
-    /// When no leader is known, or there is no valid target.
+    /// When no leader takes the request, or there is no valid target.
     pub fn request_transfer(
         &mut self,
         to: Option<NodeId>,
         now_ms: u64,
     ) -> Result<NodeId, TransferError> {
-        let leader = self.leadership.leader.ok_or(TransferError::NotLeader { leader: None })?;
+        let leader = self
+            .admin_leader()
+            .ok_or(TransferError::NotLeader { leader: self.leadership.leader })?;
         match to {
             Some(to) if to == leader => {}
             _ if self.is_leader() => _ = self.transfer_leadership(to, now_ms)?,
@@ -167,9 +169,9 @@ impl<R> Replica<R> {
     /// the caller must repeat the call within a second.
     ///
     /// # Errors
-    /// When no leader is known, the member is alive, or too few voters would remain.
+    /// When no leader takes the request, the member is alive, or too few voters would remain.
     pub fn remove(&mut self, id: NodeId, is_forced: bool, now_ms: u64) -> Result<bool, LeaveError> {
-        let leader = self.leadership.leader.ok_or(LeaveError::NotLeader)?;
+        let leader = self.admin_leader().ok_or(LeaveError::NotLeader)?;
         if self.is_gone(id) {
             return Ok(true);
         }
@@ -183,6 +185,12 @@ impl<R> Replica<R> {
             self.send(leader, PeerMessage::Remove { term: self.leadership.term, id, is_forced });
         }
         Ok(false)
+    }
+
+    /// Returns the leader, unless it is of release 0.1, which takes no forwarded request of an operator.
+    fn admin_leader(&self) -> Option<NodeId> {
+        let is_new = |id| self.upkeep.formats.get(&id).is_some_and(|it| *it > Format::VERSIONED);
+        self.leadership.leader.filter(|leader| *leader == self.id || is_new(*leader))
     }
 
     /// Handles a forwarded removal. If it is refused, the request times out at the follower.

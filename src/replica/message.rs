@@ -22,8 +22,7 @@
 //!          response ...
 //! ```
 //!
-//! A member logs and drops a message with an unknown tag, and keeps the link. A leader of release
-//! 0.1 does so with tags 8 and 9, and the operator's request times out.
+//! Tags 8 and 9 are not sent to members of release 0.1.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
 use strum::VariantArray;
