@@ -52,7 +52,7 @@ pub(crate) enum SnapshotCommand {
 #[derive(Debug, clap::Args)]
 pub(crate) struct Source {
     /// Read this data directory of a stopped server, instead of asking a member
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = super::values::path())]
     data_dir: Option<PathBuf>,
     /// Save what is intact in a damaged data directory, and report what is missing: the last state
     /// before the damage (consistent, the default), or also the data behind it (all)
