@@ -1,11 +1,14 @@
 //! The io_uring back end: a glommio executor.
 
+use std::task::Poll;
+use std::future::poll_fn;
 use std::cell::Cell;
 use std::mem::ManuallyDrop;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::time::Duration;
 use std::{fs, io};
 
+use futures_lite::FutureExt;
 use glommio::io::DmaFile;
 use glommio::{
     Latency, LocalExecutor, LocalExecutorBuilder, PoolPlacement, Shares, TaskQueueHandle,
@@ -22,6 +25,8 @@ const IO_INTERVAL: Duration = Duration::from_millis(15);
 const IO_MEMORY_BYTES: usize = 2 << 20;
 /// The longest sleep of an executor that waits for a disk thread.
 const WAKE_INTERVAL: Duration = Duration::from_millis(10);
+/// The longest sleep of any executor.
+const MAX_SLEEP: Duration = Duration::from_millis(100);
 
 thread_local! {
     /// The task queues of this thread's executor, by priority.
@@ -58,8 +63,24 @@ pub(super) fn run<T>(executor: &LocalExecutor, main: impl Future<Output = T>) ->
                 &format!("{priority:?}"),
             ),
         }));
+        let _waking = glommio::spawn_local(keep_waking());
         main.await
     })
+}
+
+/// Bounds each sleep of the executor.
+///
+/// If the thread loses its CPU just after it has polled for I/O, glommio sleeps although tasks can
+/// run, until the next timer. This task may be one of them, so it also arms later timers.
+async fn keep_waking() {
+    loop {
+        let mut timers = [1, 2, 4, 16, 64, 1024].map(|factor| Timer::new(MAX_SLEEP * factor));
+        poll_fn(|cx| match timers.iter_mut().any(|timer| timer.poll(cx).is_ready()) {
+            true => Poll::Ready(()),
+            false => Poll::Pending,
+        })
+        .await;
+    }
 }
 
 pub(super) fn queue(priority: Priority) -> TaskQueueHandle {
