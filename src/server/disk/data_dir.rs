@@ -258,7 +258,9 @@ fn start_freeing() -> io::Result<Sender<File>> {
     let (sender, removed) = mpsc::channel::<File>();
     let free = move || {
         for file in removed {
-            let mut len_bytes = file.metadata().map_or(0, |metadata| metadata.len());
+            // A hard link elsewhere may be a backup.
+            let unlinked = file.metadata().ok().filter(|metadata| metadata.nlink() == 0);
+            let mut len_bytes = unlinked.map_or(0, |metadata| metadata.len());
             while len_bytes > 0 {
                 let started = Instant::now();
                 len_bytes = len_bytes.saturating_sub(FREE_CHUNK_BYTES);
