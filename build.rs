@@ -13,8 +13,10 @@ use protox::prost::Message;
 const PROTO_ROOT: &str = "proto";
 
 /// The files whose services or messages the server uses. Their imports are compiled as well.
-const PROTO_FILES: [&str; 8] = [
+const PROTO_FILES: [&str; 10] = [
     "etcd/rpc.proto",
+    "etcd/lock.proto",
+    "etcd/election.proto",
     "kv.proto",
     "mokv/v1/admin.proto",
     "grpc/health/v1/health.proto",

@@ -38,6 +38,7 @@ impl Model {
     /// Applies a command, and returns the expected result.
     pub(super) fn apply(&mut self, command: &Command) -> Applied {
         let result = match command {
+            Command::Lease(_) => unreachable!("no simulated client uses leases"),
             Command::Set { key, value } => {
                 self.revision += 1;
                 self.put(&PutRequest {

@@ -507,7 +507,7 @@ impl Turn<'_> {
 
 fn result_of(applied: &Applied) -> Return {
     match &applied.result {
-        Ok(Effect::Changed) => Return::Written(applied.revision),
+        Ok(Effect::Granted(_)) | Ok(Effect::Changed) => Return::Written(applied.revision),
         Ok(Effect::Txn(response)) if has_written(response) => Return::Written(applied.revision),
         Ok(Effect::Unchanged | Effect::Txn(_)) | Err(_) => Return::Read(None),
     }
@@ -528,6 +528,7 @@ fn failed(failure: Failure) -> Return {
         Failure::OutcomeUnknown => Return::Unknown,
         Failure::NoLeader
         | Failure::Overloaded
+        | Failure::Superseded
         | Failure::DiskFull
         | Failure::NotJoined
         | Failure::NotUpgraded

@@ -126,6 +126,8 @@ pub enum Failure {
     NotUpgraded,
     /// The store needs as much memory as it may have. The write had no effect.
     MemoryFull,
+    /// A new leader replaced the entry of the write, which had no effect. Peers never send this.
+    Superseded,
 }
 
 /// An event to log.

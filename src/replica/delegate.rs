@@ -13,7 +13,8 @@ use super::writes::Waiter;
 use super::{Action, Failure, PeerMessage, Replica};
 use crate::store::{Applied, Effect};
 use crate::types::{
-    Command, CommandError, Commands, Format, LogRoom, MAX_TXN_BYTES, NodeId, response_bytes,
+    Command, CommandError, Commands, Format, LeaseCommand, LogRoom, MAX_TXN_BYTES, NodeId,
+    response_bytes,
 };
 
 /// The most delegated commands in flight.
@@ -25,6 +26,10 @@ impl<R> Replica<R> {
     /// Returns the leader if it must answer this command.
     pub(super) fn delegate_for(&self, command: &Command) -> Option<NodeId> {
         if self.storage.log_room() >= LogRoom::Deletes || self.store.format() < Format::METERED {
+            return None;
+        }
+        if let Command::Lease(LeaseCommand::Renew(_)) = command {
+            // Its response comes from the store of this member.
             return None;
         }
         let leader = self.leadership.leader.filter(|leader| self.connected.contains(leader))?;
@@ -64,10 +69,7 @@ impl<R> Replica<R> {
 
     /// Answers the client of a delegated command.
     pub(super) fn outcome_received(&mut self, from: NodeId, id: u64, applied: Applied) {
-        if self.leadership.leader != Some(from) {
-            return;
-        }
-        let Some(batch) = self.writes.forwarded.remove(&id) else { return };
+        let Some(batch) = self.writes.answered(from, id) else { return };
         match <[Waiter<R>; 1]>::try_from(batch.waiters) {
             Ok([Waiter::Local(reply)]) => {
                 self.actions.push_back(Action::Written(vec![(reply, applied)]))

@@ -64,6 +64,8 @@ impl<R> Replica<R> {
     /// Adds the next committed entry to the backlog.
     pub(super) fn deliver(&mut self, entry: Entry) {
         self.trace(|_| Step::Applied(entry.clone()));
+        let superseded = self.writes.superseded(entry.index(), entry.term());
+        self.fail(superseded, Failure::Superseded);
         let waiters = self.writes.committed(entry.index(), entry.term()).collect();
         self.backlog.len_bytes += entry.len_bytes();
         self.backlog.entries.push_back(Committed {
@@ -103,6 +105,9 @@ impl<R> Replica<R> {
                 return self.backlog.entries.push_front(committed);
             }
             assert!(committed.commands.next().is_none(), "an entry has more commands than it says");
+            // Only a faulty leader names a place that its entry does not have.
+            let misplaced = committed.waiters.into_iter().map(|(_, waiter)| waiter).collect();
+            self.fail(misplaced, Failure::OutcomeUnknown);
             self.entry_applied(&committed.entry);
             self.cut_snapshot(now_ms);
         }
@@ -216,7 +221,11 @@ impl<R> Replica<R> {
         for waiter in waiters {
             match waiter {
                 Waiter::Local(reply) => replies.push(reply),
+                // The follower sees the outcome in its own log.
+                Waiter::Forwarded { is_placed: true, .. } => {}
                 Waiter::Forwarded { from, id, .. } | Waiter::Delegated { from, id } => {
+                    let failure =
+                        if failure == Failure::Superseded { Failure::NoLeader } else { failure };
                     self.send(from, PeerMessage::ForwardReply { id, outcome: Err(failure) });
                 }
                 Waiter::Upkeep => self.upkeep.is_busy = false,

@@ -135,6 +135,7 @@ impl<R> Replica<R> {
         self.writes.is_empty()
             && !self.backlog.has_waiters()
             && self.reads.is_empty()
+            && !self.is_handing_over
             && (alone || !self.is_leader())
     }
 

@@ -75,7 +75,8 @@ impl<R> Replica<R> {
     }
 
     /// Returns whether new values are refused in this moment.
-    pub(super) fn lacks_memory(&self, now_ms: u64) -> bool {
+    #[must_use]
+    pub fn lacks_memory(&self, now_ms: u64) -> bool {
         let pending_bytes = self.writes.len_bytes() + self.backlog.len_bytes;
         let free_bytes = self.sixteenths(17).saturating_sub(self.used_bytes());
         now_ms < self.memory.leader_full_until_ms

@@ -153,13 +153,14 @@ const DELEGATE: u8 = 11;
 const OUTCOME: u8 = 12;
 
 /// The other results of a checked command without puts, by their code from 1 on.
-const RESULTS: [Result<Effect, StoreError>; 6] = [
+const RESULTS: [Result<Effect, StoreError>; 7] = [
     Ok(Effect::Changed),
     Ok(Effect::Unchanged),
     Err(StoreError::Compacted),
     Err(StoreError::FutureRevision),
     Err(StoreError::LargeTxn),
     Err(StoreError::LargeResponse),
+    Err(StoreError::LeaseNotFound),
 ];
 
 /// The largest batch that a follower may forward.

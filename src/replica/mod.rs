@@ -23,7 +23,7 @@
 //! | `joining`, `membership`, `policy` | find or create a cluster; decide on its members |
 //! | `departure` | stops this server, and removes members |
 //! | `room`, `memory`, `alarms` | make room on disks and in memory, refuse writes without it, and report that |
-//! | `upkeep` | compacts the store, and upgrades its format |
+//! | `upkeep`, `lease_clock` | compact the store, upgrade its format, and log the time by which leases expire |
 //! | `action`, `message`, `status`, `trace` | define actions, peer messages, the status, and the steps that the simulator checks |
 //!
 //! `R` is the driver's reply handle of a request. A replica returns it with the answer.
@@ -36,6 +36,7 @@ mod deliver;
 mod departure;
 mod disk;
 mod joining;
+mod lease_clock;
 mod log;
 mod membership;
 mod memory;
@@ -162,10 +163,13 @@ pub struct Replica<R> {
     caught_up_in: Option<Leadership>,
     /// After the leader refused a forwarded batch, none is sent before this time. 0 if it did not.
     forward_after_ms: u64,
+    /// This server has just ceased to lead, so forwarded writes may be on their way to it.
+    is_handing_over: bool,
 
     store: Store,
     backlog: Backlog<R>,
     upkeep: Upkeep,
+    lease_clock: lease_clock::LeaseClock,
     /// The last entry that was applied to the store, which never exceeds the commit index, and the
     /// configuration as of that entry. The revision is that of the last snapshot.
     applied: SnapshotMeta,
@@ -230,8 +234,10 @@ impl<R> Replica<R> {
             reads: Reads::default(),
             caught_up_in: None,
             forward_after_ms: 0,
+            is_handing_over: false,
             store: Store::new(config.hash_seed, config.publishes_changes, config.trim_steps),
             upkeep: Upkeep::default(),
+            lease_clock: lease_clock::LeaseClock::default(),
             storage,
             log: LogWriter::default(),
             disk: Disk::default(),
@@ -291,6 +297,7 @@ impl<R> Replica<R> {
             self.report_log_room(now_ms);
             self.relieve_memory(now_ms);
             self.maintain_store(now_ms);
+            self.tick_leases(now_ms);
             self.report_alarms(now_ms);
             self.continue_loading();
             self.retry_writes(now_ms);
@@ -363,9 +370,8 @@ impl<R> Replica<R> {
 
     fn messages_lost(&mut self, peer: NodeId) {
         self.raft.link_broke(peer);
-        if self.leadership.leader == Some(peer) {
-            self.give_up_writes();
-        }
+        let lost = self.writes.give_up_forwarded(|to| to == peer);
+        self.fail(lost, Failure::OutcomeUnknown);
     }
 
     /// Notes that a member of `cluster` dialed this replica, so its configuration has this id.
@@ -505,7 +511,11 @@ impl<R> Replica<R> {
         let (term, leader) = self.raft.leadership();
         let before = std::mem::replace(&mut self.leadership, Leadership { term, leader });
         if before != self.leadership {
-            self.give_up_writes();
+            if before.leader == Some(self.id) {
+                // Followers send their writes to the next leader themselves.
+                self.request_queued_again(now_ms);
+                self.is_handing_over = true;
+            }
             self.reads.leader_changed();
             self.upkeep.led_since_ms = now_ms;
             self.forward_after_ms = 0;
@@ -513,7 +523,7 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Fails the writes in flight. What the old leader did with them stays unknown.
+    /// Fails the writes in flight. Their outcome stays unknown.
     fn give_up_writes(&mut self) {
         let lost = self.writes.give_up();
         self.fail(lost, Failure::OutcomeUnknown);

@@ -15,6 +15,10 @@ use crate::types::{Command, Commands, Format, LogRoom, NodeId, Revision};
 const REQUEST_TIMEOUT_MS: u64 = 5_000;
 /// The pause of a follower after the leader refused a forwarded batch.
 const REFUSED_PAUSE_MS: u64 = 50;
+/// The time after a change of the leader in which the old one still answers forwarded writes.
+const HANDOVER_MS: u64 = 200;
+/// The time for which writes in the log wait for a new leader, whose entries show their outcome.
+const ELECTION_WAIT_MS: u64 = 500;
 /// The number under which Raft reports the result of a read round. Only one runs at a time.
 const READ_ROUND: u64 = 0;
 
@@ -22,7 +26,7 @@ impl<R> Replica<R> {
     /// Handles a client's write.
     pub fn request_write(&mut self, reply: R, command: Command, now_ms: u64) {
         if let Some(leader) = self.delegate_for(&command) {
-            let (id, command) = self.writes.delegate(reply, &command, now_ms);
+            let (id, command) = self.writes.delegate(leader, reply, &command, now_ms);
             return self.send(leader, PeerMessage::Delegate { id, command });
         }
         let is_known = self.upkeep.is_founding || is_known_in(self.store.format(), &command);
@@ -53,9 +57,7 @@ impl<R> Replica<R> {
                 Ok(index) => {
                     let place = Place { index, term, position: 0 };
                     let waiters = self.tell_places(waiters, place);
-                    let proposed =
-                        self.writes.proposed(Proposed { place, len_bytes, waiters, since_ms });
-                    assert!(proposed.is_ok(), "proposals get ascending indexes");
+                    self.writes.proposed(Proposed { place, len_bytes, waiters, since_ms });
                 }
                 // The leader accepts proposals, so too many bytes are uncommitted.
                 Err(_) => self.fail(waiters, Failure::Overloaded),
@@ -68,7 +70,7 @@ impl<R> Replica<R> {
         {
             // After a refusal, a single batch tests whether the leader accepts writes again.
             let max_forwarded = if self.forward_after_ms > 0 { 1 } else { MAX_FORWARDED };
-            while let Some((id, commands)) = self.writes.next_to_forward(max_forwarded) {
+            while let Some((id, commands)) = self.writes.next_to_forward(leader, max_forwarded) {
                 self.send(leader, PeerMessage::Forward { id, commands });
             }
         }
@@ -123,25 +125,17 @@ impl<R> Replica<R> {
 
     /// Handles the place of a forwarded batch in the log.
     pub(super) fn forward_placed(&mut self, from: NodeId, id: u64, place: Place) {
-        if self.leadership.leader != Some(from) {
-            return;
-        }
-        let Some(Batch { builder, waiters, since_ms }) = self.writes.forwarded.remove(&id) else {
+        let Some(Batch { builder, waiters, since_ms }) = self.writes.answered(from, id) else {
             return;
         };
         self.forward_after_ms = 0;
-        if place.term != self.leadership.term || place.index <= self.delivered() {
+        if place.index <= self.delivered() {
             return self.fail(waiters, Failure::OutcomeUnknown);
         }
-        // A former leader forwards what followers sent to it.
-        let waiters = self.tell_places(waiters, place);
-        let len_bytes = builder.len_bytes();
-        if let Err(late) = self.writes.proposed(Proposed { place, len_bytes, waiters, since_ms }) {
-            self.fail(late.waiters, Failure::OutcomeUnknown);
-        }
+        self.writes.proposed(Proposed { place, len_bytes: builder.len_bytes(), waiters, since_ms });
     }
 
-    /// Handles the answer to a forwarded batch. The batches of a former leader have failed already.
+    /// Handles the answer to a forwarded batch.
     pub(super) fn forward_answered(
         &mut self,
         from: NodeId,
@@ -149,10 +143,7 @@ impl<R> Replica<R> {
         outcome: Result<Revision, Failure>,
         now_ms: u64,
     ) {
-        if self.leadership.leader != Some(from) {
-            return;
-        }
-        let Some(batch) = self.writes.forwarded.remove(&id) else { return };
+        let Some(batch) = self.writes.answered(from, id) else { return };
         self.forward_after_ms = 0;
         match outcome {
             Ok(first_revision) => self.answer_numbered(batch.waiters, first_revision),
@@ -175,14 +166,23 @@ impl<R> Replica<R> {
             Err(_) => {
                 // It was not proposed, so it may be sent again.
                 self.writes.push_refused(batch);
-                self.forward_after_ms = now_ms + REFUSED_PAUSE_MS;
+                if self.leadership.leader == Some(from) {
+                    self.forward_after_ms = now_ms + REFUSED_PAUSE_MS;
+                }
             }
+        }
+    }
+
+    /// Admits the queued writes of this server's clients again, and refuses those of others.
+    pub(super) fn request_queued_again(&mut self, now_ms: u64) {
+        for batch in std::mem::take(&mut self.writes.queue) {
+            self.request_again(batch, Failure::NoLeader, now_ms);
         }
     }
 
     /// Admits the writes of this server's clients in a batch again, one by one. Those of others get
     /// `failure`.
-    pub(super) fn request_again(&mut self, batch: Batch<R>, failure: Failure, now_ms: u64) {
+    fn request_again(&mut self, batch: Batch<R>, failure: Failure, now_ms: u64) {
         let mut commands = Commands::decode(Bytes::copy_from_slice(batch.builder.body()));
         for waiter in batch.waiters {
             let command = commands.nth(waiter.count() as usize - 1).expect("each has a command");
@@ -194,8 +194,17 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Fails the requests that have waited longer than [`REQUEST_TIMEOUT_MS`].
+    /// Fails the requests that have waited too long.
     pub(super) fn expire_requests(&mut self, now_ms: u64) {
+        let (leader, since_ms) = (self.leadership.leader, self.upkeep.led_since_ms);
+        if now_ms >= since_ms + HANDOVER_MS {
+            self.is_handing_over = false;
+            let unanswered = self.writes.give_up_forwarded(|to| Some(to) != leader);
+            self.fail(unanswered, Failure::OutcomeUnknown);
+        }
+        if leader.is_none() && now_ms >= since_ms + ELECTION_WAIT_MS {
+            self.give_up_writes();
+        }
         let cutoff_ms = now_ms.saturating_sub(REQUEST_TIMEOUT_MS);
         let (not_done, unknown) = self.writes.expire(cutoff_ms);
         self.fail(not_done, Failure::NoLeader);

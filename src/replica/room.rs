@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use super::message::PeerMessage;
 use super::{Event, Replica};
 use crate::store::{Store, has_puts};
-use crate::types::{Command, Commands, LogRoom, NodeId};
+use crate::types::{Command, Commands, LeaseCommand, LogRoom, NodeId};
 
 /// The interval at which a member reports its full disk to the leader.
 const TELL_INTERVAL_MS: u64 = 500;
@@ -111,7 +111,8 @@ pub(super) fn needed_room(store: &Store, command: &Command) -> LogRoom {
     let deleted = match command {
         Command::Txn(request) if !has_puts(request) => store.deleted_keys(request),
         Command::Delete { key } => usize::from(store.get(key).is_some()),
-        Command::Compact(_) => 0,
+        Command::Lease(LeaseCommand::Grant { .. }) => return LogRoom::Short,
+        Command::Compact(_) | Command::Lease(_) => 0,
         Command::Txn(_) | Command::Set { .. } | Command::Upgrade(_) => return LogRoom::Short,
     };
     let is_large = deleted > store.len() / RESERVE_SHARE && command.len_bytes() <= RESERVE_BYTES;

@@ -159,7 +159,8 @@ impl<R> Replica<R> {
                     items.iter().for_each(|item| self.store.load(item));
                     self.publish_changes();
                 }
-                SnapshotPart::Header { .. } | SnapshotPart::Items(_) | SnapshotPart::Footer => {}
+                SnapshotPart::Leases(leases) if is_loading => self.store.load_leases(&leases),
+                _ => {}
             }
         }
         // The replaced store is freed meanwhile, and loading must not outrun that.

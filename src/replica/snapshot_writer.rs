@@ -138,7 +138,7 @@ impl<R> Replica<R> {
             // A snapshot from the leader replaced the store.
             return (Stage::Abandoned, self.storage.snapshot_abandon());
         };
-        let mut pieces = Vec::new();
+        let mut pieces = Vec::from_iter(encoder.push_leases(&page.leases));
         for item in messages(&page.versions, true) {
             pieces.extend(encoder.push(&item));
         }

@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::{Failure, Replica};
+use super::Replica;
 use crate::store::Reader;
 use crate::types::{Command, Format, LogRoom, NodeId, Revision};
 
@@ -76,9 +76,7 @@ impl<R> Replica<R> {
         let was_founding = std::mem::replace(&mut self.upkeep.is_founding, is_founding);
         if was_founding && !is_founding && self.store.format() < self.config.latest_format {
             // These were admitted without a check of the format.
-            for batch in std::mem::take(&mut self.writes.queue) {
-                self.request_again(batch, Failure::NoLeader, now_ms);
-            }
+            self.request_queued_again(now_ms);
         }
     }
 

@@ -8,7 +8,8 @@
 //! Batches are not timed. Writes that arrive while earlier batches are in flight form the next one,
 //! so batches are small when the store is idle and large when it is busy. A batch with an unknown
 //! outcome is never sent again: its writes fail as
-//! [`Failure::OutcomeUnknown`](super::Failure::OutcomeUnknown).
+//! [`Failure::OutcomeUnknown`](super::Failure::OutcomeUnknown). A change of the leader alone leaves no
+//! outcome unknown: the term of the entry that is committed in a batch's place shows it.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -102,9 +103,9 @@ pub(super) struct Writes<R> {
     /// Writes join the last batch, unless it is closed.
     pub(super) queue: VecDeque<Batch<R>>,
     /// In ascending order of their places.
-    proposed: VecDeque<Proposed<R>>,
-    /// Batches that the current leader has not answered, by their number.
-    pub(super) forwarded: BTreeMap<u64, Batch<R>>,
+    proposed: Vec<Proposed<R>>,
+    /// Batches that a leader has not answered, by that leader and their number.
+    pub(super) forwarded: BTreeMap<(NodeId, u64), Batch<R>>,
     next_forward_id: u64,
 }
 
@@ -114,7 +115,7 @@ impl<R> Writes<R> {
     pub(super) fn new(first_forward_id: u64) -> Writes<R> {
         Writes {
             queue: VecDeque::new(),
-            proposed: VecDeque::new(),
+            proposed: Vec::new(),
             forwarded: BTreeMap::new(),
             next_forward_id: first_forward_id,
         }
@@ -180,35 +181,57 @@ impl<R> Writes<R> {
         if self.proposed.len() >= MAX_PROPOSED { None } else { self.queue.pop_front() }
     }
 
-    /// Records the place of a batch. Gives the batch back if it is not after all others.
-    pub(super) fn proposed(&mut self, proposed: Proposed<R>) -> Result<(), Proposed<R>> {
-        if self.proposed.back().is_some_and(|last| last.place >= proposed.place) {
-            return Err(proposed);
-        }
-        self.proposed.push_back(proposed);
-        Ok(())
+    /// Records the place of a batch.
+    pub(super) fn proposed(&mut self, proposed: Proposed<R>) {
+        let position = self.proposed.partition_point(|other| other.place <= proposed.place);
+        self.proposed.insert(position, proposed);
+    }
+
+    /// Takes a forwarded batch that its receiver has answered.
+    pub(super) fn answered(&mut self, from: NodeId, id: u64) -> Option<Batch<R>> {
+        self.forwarded.remove(&(from, id))
     }
 
     /// Takes the next batch to forward, unless `max_forwarded` are in flight. Returns its number
     /// and commands.
-    pub(super) fn next_to_forward(&mut self, max_forwarded: usize) -> Option<(u64, Bytes)> {
-        if self.forwarded.len() + self.proposed.len() >= max_forwarded {
+    pub(super) fn next_to_forward(
+        &mut self,
+        to: NodeId,
+        max_forwarded: usize,
+    ) -> Option<(u64, Bytes)> {
+        if self.forwarded.range((to, 0)..=(to, u64::MAX)).count() + self.proposed.len()
+            >= max_forwarded
+        {
             return None;
         }
-        self.queue.pop_front().map(|batch| self.forward(batch))
+        self.queue.pop_front().map(|batch| self.forward(to, batch))
     }
 
     /// Records a command that the leader will answer. Returns its number and its encoding.
-    pub(super) fn delegate(&mut self, reply: R, command: &Command, now_ms: u64) -> (u64, Bytes) {
-        self.forward(Batch::of(Waiter::Local(reply), command, now_ms))
+    pub(super) fn delegate(
+        &mut self,
+        to: NodeId,
+        reply: R,
+        command: &Command,
+        now_ms: u64,
+    ) -> (u64, Bytes) {
+        self.forward(to, Batch::of(Waiter::Local(reply), command, now_ms))
     }
 
-    fn forward(&mut self, batch: Batch<R>) -> (u64, Bytes) {
+    fn forward(&mut self, to: NodeId, batch: Batch<R>) -> (u64, Bytes) {
         let id = self.next_forward_id;
         self.next_forward_id = id.wrapping_add(1);
         let commands = Bytes::copy_from_slice(batch.builder.body());
-        self.forwarded.insert(id, batch);
+        self.forwarded.insert((to, id), batch);
         (id, commands)
+    }
+
+    /// Takes the waiters of the batches that can never be committed, now that this entry is.
+    pub(super) fn superseded(&mut self, index: Index, term: Term) -> Vec<Waiter<R>> {
+        let is_superseded = |Proposed { place, .. }: &mut Proposed<R>| {
+            place.term < term || place.index == index && place.term != term
+        };
+        self.proposed.extract_if(.., is_superseded).flat_map(|proposed| proposed.waiters).collect()
     }
 
     /// Takes the waiters of the committed entry at `index`, each with the number of its first
@@ -223,7 +246,7 @@ impl<R> Writes<R> {
         let batches: Vec<Proposed<R>> = self.proposed.drain(..after).collect();
         batches.into_iter().flat_map(move |Proposed { place, waiters, .. }| {
             assert!(place.index == index, "an entry was committed twice or out of order");
-            assert!(place.term == term, "batches of an earlier term are given up when it ends");
+            assert!(place.term == term, "superseded batches are taken first");
             let mut next = place.position;
             waiters.into_iter().map(move |waiter| {
                 let at = next;
@@ -233,12 +256,17 @@ impl<R> Writes<R> {
         })
     }
 
-    /// Takes the waiters of all writes in flight. Their outcome stays unknown, because the leader
-    /// changed or its link broke.
+    /// Takes the waiters of all writes in flight. Their outcome stays unknown.
     pub(super) fn give_up(&mut self) -> Vec<Waiter<R>> {
         let proposed = self.proposed.drain(..).flat_map(|proposed| proposed.waiters);
         let forwarded = std::mem::take(&mut self.forwarded).into_values();
         proposed.chain(forwarded.flat_map(|batch| batch.waiters)).collect()
+    }
+
+    /// Takes the waiters of the batches whose receiver will not answer.
+    pub(super) fn give_up_forwarded(&mut self, is_lost: impl Fn(NodeId) -> bool) -> Vec<Waiter<R>> {
+        let lost = self.forwarded.extract_if(.., |(to, _), _| is_lost(*to));
+        lost.flat_map(|(_, batch)| batch.waiters).collect()
     }
 
     /// Takes the waiters since before `cutoff_ms`: first those whose commands were neither proposed
@@ -299,9 +327,7 @@ mod tests {
 
     fn propose(writes: &mut Writes<u64>, index: u64, position: u32, waiters: Vec<Waiter<u64>>) {
         let place = Place { index: Index(index), position, term: Term(1) };
-        writes
-            .proposed(Proposed { place, waiters, since_ms: 0, len_bytes: 0 })
-            .expect("places ascend");
+        writes.proposed(Proposed { place, waiters, since_ms: 0, len_bytes: 0 });
     }
 
     /// Returns the number and the ticket of each command of an entry that has a waiter.
@@ -316,13 +342,21 @@ mod tests {
         propose(&mut writes, 7, 2, vec![Waiter::Local(1), Waiter::Local(2)]);
         propose(&mut writes, 7, 9, vec![Waiter::Local(3)]);
         propose(&mut writes, 8, 0, vec![Waiter::Local(4)]);
-        let late = Place { index: Index(8), position: 0, term: Term(1) };
-        writes
-            .proposed(Proposed { place: late, waiters: Vec::new(), since_ms: 0, len_bytes: 0 })
-            .expect_err("another batch has this place");
+
         assert_eq!(committed(&mut writes, 6), []);
         assert_eq!(committed(&mut writes, 7), [(2, 1), (3, 2), (9, 3)]);
         assert_eq!(committed(&mut writes, 8), [(0, 4)]);
+    }
+
+    #[test]
+    fn an_entry_of_a_later_term_supersedes_the_batches_from_its_index_on() {
+        let mut writes: Writes<u64> = Writes::new(0);
+        for index in 7..10 {
+            propose(&mut writes, index, 0, vec![Waiter::Local(index)]);
+        }
+        assert!(writes.superseded(Index(7), Term(1)).is_empty());
+        assert_eq!(committed(&mut writes, 7), [(0, 7)]);
+        assert_eq!(tickets(&writes.superseded(Index(8), Term(2))), [8, 9]);
     }
 
     #[test]
@@ -351,7 +385,7 @@ mod tests {
         let (mut follower, mut leader): (Writes<u64>, Writes<u64>) =
             (Writes::new(0), Writes::new(0));
         follower.push(Waiter::Local(1), &set("a", MAX_BATCH_BYTES / 2), 0);
-        let (id, commands) = follower.next_to_forward(1).expect("a batch");
+        let (id, commands) = follower.next_to_forward(NodeId(1), 1).expect("a batch");
         for from in 1..=3 {
             leader.push_forwarded(NodeId(from), id, &commands, 0).expect("a valid batch");
         }
@@ -366,7 +400,7 @@ mod tests {
             writes.push(Waiter::Local(ticket), &set("a", MAX_BATCH_BYTES), ticket);
         }
         for id in 0..2 {
-            writes.next_to_forward(MAX_FORWARDED).expect("a batch");
+            writes.next_to_forward(NodeId(1), MAX_FORWARDED).expect("a batch");
             assert_eq!(writes.forwarded.len(), 1 + id);
         }
         for (_, batch) in std::mem::take(&mut writes.forwarded) {
@@ -425,7 +459,7 @@ mod tests {
     fn writes_in_flight_are_given_up_and_queued_ones_are_not() {
         let mut writes: Writes<u64> = Writes::new(0);
         writes.push(Waiter::Local(1), &set("a", 1), 0);
-        writes.next_to_forward(MAX_FORWARDED).expect("a batch");
+        writes.next_to_forward(NodeId(1), MAX_FORWARDED).expect("a batch");
         writes.push(Waiter::Local(2), &set("b", 1), 0);
         assert_eq!(tickets(&writes.give_up()), [1]);
         assert_eq!(tickets(&writes.next_to_propose().expect("it was queued").waiters), [2]);
@@ -436,7 +470,7 @@ mod tests {
     fn expired_writes_are_separated_by_whether_they_were_forwarded() {
         let mut writes: Writes<u64> = Writes::new(0);
         writes.push(Waiter::Local(1), &set("a", 1), 0);
-        writes.next_to_forward(MAX_FORWARDED).expect("a batch");
+        writes.next_to_forward(NodeId(1), MAX_FORWARDED).expect("a batch");
         writes.push(Waiter::Local(2), &set("b", 1), 5);
         let (not_done, unknown) = writes.expire(6);
         assert_eq!((tickets(&not_done), tickets(&unknown)), (vec![2], vec![1]));

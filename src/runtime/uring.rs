@@ -1,10 +1,10 @@
 //! The io_uring back end: a glommio executor.
 
-use std::task::Poll;
-use std::future::poll_fn;
 use std::cell::Cell;
+use std::future::poll_fn;
 use std::mem::ManuallyDrop;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::task::Poll;
 use std::time::Duration;
 use std::{fs, io};
 

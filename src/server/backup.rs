@@ -81,7 +81,7 @@ impl Backup {
                     summary.cluster = cluster.to_string();
                 }
                 SnapshotPart::Items(items) => summary.versions += items.len() as u64,
-                SnapshotPart::Footer => {}
+                SnapshotPart::Leases(_) | SnapshotPart::Footer => {}
             }
             progress(self.left_bytes);
         }
@@ -184,7 +184,10 @@ async fn write_data_dir(
             (SnapshotPart::Items(items), Some(encoder)) => {
                 pieces.extend(items.iter().filter_map(|item| encoder.push(item)));
             }
-            (SnapshotPart::Items(_), None) => unreachable!("a snapshot begins with its header"),
+            (SnapshotPart::Leases(leases), Some(encoder)) => {
+                pieces.extend(encoder.push_leases(&leases))
+            }
+            (_, None) => unreachable!("a snapshot begins with its header"),
             (SnapshotPart::Footer, _) => pieces.extend(encoder.take().map(SnapshotEncoder::finish)),
         }
         for piece in pieces {

@@ -113,6 +113,7 @@ pub fn run(settings: Settings) -> Result<(), ServeError> {
         rpc_addr,
         limits: Limits {
             max_connections: open_files::max_connections(executors),
+            progress_interval_ms: settings.watch_progress_ms.max(Limits::MIN_PROGRESS_INTERVAL_MS),
             ..Limits::new(plan.config.max_memory_bytes, executors)
         },
         credentials,

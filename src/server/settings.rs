@@ -69,6 +69,8 @@ pub struct Settings {
     /// The memory of overwritten versions at which the leader compacts the store, in bytes.
     /// Without it, history is kept for ten minutes.
     pub history_bytes: Option<usize>,
+    /// The interval of progress notifications for idle watches, in milliseconds.
+    pub watch_progress_ms: u64,
     /// The number of executors that serve clients; 0 means one per core.
     pub shards: usize,
     /// The kernel interface for sockets and files.
@@ -111,6 +113,7 @@ impl Default for Settings {
             min_voters: 3,
             max_memory_bytes: 0,
             history_bytes: None,
+            watch_progress_ms: crate::service::Limits::default().progress_interval_ms,
             shards: 1,
             io: Io::Auto,
             log_level: Level::INFO,

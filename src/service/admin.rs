@@ -1,10 +1,10 @@
 //! `mokv.v1.Admin`: the status of a member, removals, and transfers of leadership.
 
-use super::context::{CallId, Context, Halt, Handled, Next, POLL_MS, Reply, Stream};
+use super::context::{Context, Halt, Handled, Next, POLL_MS, Reply, Stream};
 use super::error::Error;
 use crate::proto::mokv::v1;
 use crate::raft::TransferError;
-use crate::replica::{Event, LeaveError, Replica};
+use crate::replica::{Event, LeaveError};
 use crate::types::NodeId;
 
 /// The interval at which the request for a removal is repeated.
@@ -121,10 +121,10 @@ impl<Q, R> Stream<Q, R> for Removal<R> {
         }
     }
 
-    fn close(&mut self, replica: &mut Replica<CallId>) {
+    fn close(&mut self, cx: &mut Context<'_>) {
         if !self.is_finished {
-            replica.stay(self.member);
-            replica.event(Event::RemovalUnfinished);
+            cx.replica.stay(self.member);
+            cx.replica.event(Event::RemovalUnfinished);
         }
     }
 }

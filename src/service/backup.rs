@@ -8,13 +8,12 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use ring::digest::{self, SHA256};
 
-use super::context::{CallId, Context, Halt, Handled, Next, Reply, Resource, Stream};
+use super::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
 use super::error::Error;
-use super::limits::Limits;
+
 use crate::proto::etcdserverpb::{ResponseHeader, SnapshotRequest, SnapshotResponse};
-use crate::replica::Replica;
 use crate::storage::SnapshotEncoder;
-use crate::store::{Reader, Version, View, messages};
+use crate::store::{Page, Reader, View, messages};
 
 /// Works without a leader, so that the data of a lost cluster can be saved.
 pub(super) fn snapshot(
@@ -22,8 +21,7 @@ pub(super) fn snapshot(
     cx: &mut Context<'_>,
 ) -> Handled<Reply<SnapshotRequest, SnapshotResponse>> {
     cx.read(true)?;
-    // One piece is in the encoder, and one on its way.
-    cx.reserve(Resource::ResponseBytes, 2 * Limits::MAX_MESSAGE_BYTES)?;
+    cx.reserve(Resource::Backups, 1)?;
     let Some((view, snapshot)) = cx.replica.open_snapshot(Reader::Backup) else {
         return Err(cx.poll_or(Error::Overloaded("the member is applying a large write")));
     };
@@ -56,15 +54,15 @@ impl Stream<SnapshotRequest, SnapshotResponse> for Sending {
         let Some(encoder) = &mut self.encoder else { return Ok(Next::End) };
         let page = cx.replica.store().next_page(&mut self.view, cx.shared.limits.part_bytes);
         let page = page.ok_or(Error::BackupEnded)?;
-        self.pieces.extend(encoder.push(&page.versions));
+        self.pieces.extend(encoder.push(&page));
         if let Some(encoder) = self.encoder.take_if(|_| page.is_last) {
             self.pieces.extend(encoder.finish());
         }
         Err(Halt::Turn)
     }
 
-    fn close(&mut self, replica: &mut Replica<CallId>) {
-        replica.reader().close(&self.view);
+    fn close(&mut self, cx: &mut Context<'_>) {
+        cx.replica.reader().close(&self.view);
     }
 }
 
@@ -79,11 +77,12 @@ impl BackupEncoder {
         BackupEncoder { snapshot, digest: digest::Context::new(&SHA256) }
     }
 
-    /// Adds versions. Returns the next pieces of the file.
-    pub(crate) fn push(&mut self, versions: &[Version]) -> Vec<Bytes> {
-        let messages = messages(versions, true);
-        let pieces: Vec<Bytes> =
-            messages.iter().filter_map(|message| self.snapshot.push(message)).collect();
+    /// Adds a page. Returns the next pieces of the file.
+    pub(crate) fn push(&mut self, page: &Page) -> Vec<Bytes> {
+        let mut pieces = Vec::from_iter(self.snapshot.push_leases(&page.leases));
+        pieces.extend(
+            messages(&page.versions, true).iter().filter_map(|message| self.snapshot.push(message)),
+        );
         pieces.iter().for_each(|piece| self.digest.update(piece));
         pieces
     }

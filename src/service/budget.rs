@@ -136,6 +136,12 @@ impl Permit {
         self.amount
     }
 
+    /// Returns whether it holds a part of a budget that others wait for.
+    #[must_use]
+    pub fn is_wanted(&self) -> bool {
+        self.amount > 0 && !self.is_waiting() && !self.accounts.borrow().queues.is_empty()
+    }
+
     /// Returns whether its claim is in the queue.
     #[must_use]
     pub fn is_waiting(&self) -> bool {

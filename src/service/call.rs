@@ -5,8 +5,8 @@
 //!      Open ───────────────>
 //!            <───────────── More(response)     any number; each waits for the Credit before it
 //!      Credit ─────────────>
-//!            <───────────── Receive            two-way streams only
-//!      Message ────────────>
+//!            <───────────── Receive            two-way streams only, independent of More and Credit
+//!      Messages ───────────>
 //!            <───────────── Last(response)     a large last response keeps its budget until
 //!      Close ──────────────>                   Close, which also cancels a call at any time
 //!            <───────────── End                exactly once; the slot is free again
@@ -36,8 +36,8 @@ pub struct Head {
 pub enum Input {
     /// A call begins.
     Open(Head, Request),
-    /// The client's next message, or `None` after its last one.
-    Message(Option<Request>),
+    /// The client's next messages, or none after its last one.
+    Messages(Vec<Request>),
     /// The client has taken the response of [`Output::More`].
     Credit,
     /// The client has taken the last response, or no longer waits for it.
@@ -49,7 +49,7 @@ pub enum Input {
 pub enum Output {
     /// Send this, then answer with [`Input::Credit`].
     More(Response),
-    /// Answer with [`Input::Message`].
+    /// Answer with [`Input::Messages`].
     Receive,
     /// Send this and report success, then answer with [`Input::Close`].
     Last(Response),
@@ -69,6 +69,9 @@ pub(super) struct Call {
     pub(super) timer_ms: Option<u64>,
     /// The transport has closed the call, which ends when its wait does.
     pub(super) is_closed: bool,
+    /// [`Output::Receive`] is unanswered, or the client has sent its last message.
+    pub(super) is_receiving: bool,
+    pub(super) opened_ms: u64,
 }
 
 /// The event that a call waits for.
@@ -79,7 +82,9 @@ pub(super) enum Wait {
     Budget,
     Turn,
     Sleep,
-    Message,
+    /// The replica has memory for new values again.
+    Memory,
+    Idle,
     Credit,
     Close,
 }
@@ -111,6 +116,15 @@ impl Calls {
     /// Returns a call that is known to be open.
     pub(super) fn open(&mut self, id: CallId) -> &mut Call {
         self.get(id).expect("the call is open")
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (CallId, &Call)> {
+        (0..).zip(&self.0).flat_map(|(executor, slots)| {
+            let open = (0..).zip(slots).filter_map(|(slot, call)| Some((slot, call.as_ref()?)));
+            open.map(move |(slot, call)| {
+                (CallId { executor, slot, generation: call.generation }, call)
+            })
+        })
     }
 
     pub(super) fn remove(&mut self, id: CallId) {

@@ -19,10 +19,11 @@ use std::net::IpAddr;
 use super::budget::{Budget, Permit};
 use super::error::Error;
 use super::limits::Limits;
+use super::watchers::Watchers;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::replica::Replica;
 use crate::store::{Applied, Effect};
-use crate::types::Command;
+use crate::types::{Command, Revision};
 
 /// The interval at which a waiting call checks the state of the replica.
 pub(super) const POLL_MS: u64 = 20;
@@ -55,8 +56,8 @@ pub(super) enum Halt {
     Turn,
     /// Waits for this many milliseconds.
     Sleep(u64),
-    /// Waits for the client's next message.
-    Message,
+    /// Waits for a message of the client, a woken watcher, or this time. The call keeps no budget.
+    Idle(Option<u64>),
 }
 
 impl<E: Into<Error>> From<E> for Halt {
@@ -68,9 +69,14 @@ impl<E: Into<Error>> From<E> for Halt {
 /// A budget of the service. A call takes them in this order, so that calls cannot deadlock.
 #[derive(Clone, Copy)]
 pub(super) enum Resource {
+    HealthWatches,
+    Backups,
     TxnKeys,
+    EventBytes,
     ResponseBytes,
 }
+
+const RESOURCES: usize = Resource::ResponseBytes as usize + 1;
 
 /// A response, or the stream that produces it. `Q` is the type of the client's messages.
 pub(super) enum Reply<Q, R> {
@@ -89,11 +95,17 @@ pub(super) trait Stream<Q, R> {
     /// Does one turn of work. It is called only when the client has taken the last response.
     fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<R>>;
 
-    /// Takes the message that [`Halt::Message`] asked for, or `None` after the client's last one.
-    fn receive(&mut self, _message: Option<Q>) {}
+    /// Returns whether the stream takes further messages of its client. Once true, it stays so until
+    /// they come.
+    fn is_receptive(&self) -> bool {
+        false
+    }
 
-    /// Releases what the stream holds in the replica. It is called once, however the call ends.
-    fn close(&mut self, _replica: &mut Replica<CallId>) {}
+    /// Takes messages of the client, or none after its last one.
+    fn receive(&mut self, _messages: Vec<Q>) {}
+
+    /// Releases what the stream holds. It is called once, however the call ends.
+    fn close(&mut self, _cx: &mut Context<'_>) {}
 }
 
 /// The result of a stream's turn.
@@ -107,7 +119,9 @@ pub(super) enum Next<R> {
 pub(super) struct Shared {
     pub(super) limits: Limits,
     /// By [`Resource`].
-    pub(super) budgets: [Budget; 2],
+    pub(super) budgets: [Budget; RESOURCES],
+    /// See [`Limits::watcher_bytes`].
+    pub(super) watcher_bytes: Budget,
     /// The scheme of the members' URLs: `http`, or `https` with TLS.
     pub(super) scheme: &'static str,
     /// The time when the shutdown began.
@@ -122,19 +136,37 @@ pub(super) struct Progress {
     pub(super) has_read_index: bool,
     pub(super) applied: Option<Applied>,
     /// By [`Resource`]. Most calls need none.
-    pub(super) permits: Option<Box<[Permit; 2]>>,
+    pub(super) permits: Option<Box<[Permit; RESOURCES]>>,
 }
 
 /// Everything that a handler may use.
 pub(super) struct Context<'a> {
     pub(super) replica: &'a mut Replica<CallId>,
+    pub(super) watchers: &'a mut Watchers<CallId>,
     pub(super) shared: &'a Shared,
+    pub(super) id: CallId,
     pub(super) progress: &'a mut Progress,
     pub(super) has_turn: bool,
     pub(super) now_ms: u64,
 }
 
 impl Shared {
+    pub(super) fn new(limits: Limits, has_tls: bool) -> Shared {
+        let Limits { health_watches, backups, txn_keys, event_bytes, response_bytes, .. } = limits;
+        Shared {
+            limits,
+            budgets: [health_watches, backups, txn_keys, event_bytes, response_bytes]
+                .map(Budget::new),
+            watcher_bytes: Budget::new(limits.watcher_bytes),
+            scheme: if has_tls { "https" } else { "http" },
+            draining_since_ms: None,
+        }
+    }
+
+    pub(super) fn budget(&self, resource: Resource) -> &Budget {
+        &self.budgets[resource as usize]
+    }
+
     /// Returns whether clients should be sent to this server.
     pub(super) fn is_ready(&self, replica: &Replica<CallId>) -> bool {
         replica.is_serving() && self.draining_since_ms.is_none()
@@ -173,8 +205,11 @@ impl Context<'_> {
         let Some(Applied { revision, result }) = self.progress.applied.take() else {
             return Err(Halt::Commit(command(self)?));
         };
-        let revision = revision.0.cast_signed();
-        Ok((ResponseHeader { revision, ..self.replica.header() }, result?))
+        Ok((self.header_at(revision), result?))
+    }
+
+    pub(super) fn header_at(&self, revision: Revision) -> ResponseHeader {
+        ResponseHeader { revision: revision.0.cast_signed(), ..self.replica.header() }
     }
 
     /// Waits for a turn. A handler needs one before it visits more than a few keys.
@@ -187,12 +222,22 @@ impl Context<'_> {
     pub(super) fn reserve(&mut self, resource: Resource, amount: usize) -> Handled<()> {
         let exempt = match resource {
             Resource::TxnKeys => self.shared.limits.small_txn_keys,
-            Resource::ResponseBytes => self.shared.limits.small_response_bytes,
+            Resource::HealthWatches | Resource::Backups => 0,
+            Resource::EventBytes | Resource::ResponseBytes => {
+                self.shared.limits.small_response_bytes
+            }
         };
         if amount <= exempt || self.progress.permit(resource, self.shared).acquire(amount) {
             return Ok(());
         }
         Err(Halt::Budget(resource, amount))
+    }
+
+    /// Returns the call's part of a budget. A stream then waits its turn again for its next response.
+    pub(super) fn release(&mut self, resource: Resource) {
+        if let Some(permits) = &mut self.progress.permits {
+            permits[resource as usize].charge(0);
+        }
     }
 
     /// Returns a short wait, or `error` if the call has no time left.

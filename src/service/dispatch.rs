@@ -7,7 +7,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 
-use super::budget::Budget;
+use super::budget::{Budget, Permit};
 use super::call::{Call, Calls, Head, Input, Output, Wait};
 use super::context::{CallId, Context, Halt, Next, POLL_MS, Progress, Reply, Resource, Shared};
 use super::error::Error;
@@ -16,6 +16,7 @@ use super::methods::{Mode, Request, Response};
 use super::response::Encode;
 use super::shard::{SERVICE_EXECUTOR, Shard};
 use super::turns::Turns;
+use super::watchers::Watchers;
 use crate::replica::{Failure, Replica};
 use crate::store::Applied;
 
@@ -56,6 +57,11 @@ pub struct Service {
     /// Shared with the budgets, which add the calls that they admit.
     turns: Rc<RefCell<Turns>>,
     timers: BTreeSet<(u64, CallId)>,
+    /// The writes that wait for memory, by the time when they opened.
+    lacking_memory: BTreeSet<(u64, CallId)>,
+    watchers: Watchers<CallId>,
+    /// The last time when a leader was known. `None` once that is longer ago than an election takes.
+    led_at_ms: Option<u64>,
     actions: VecDeque<Action>,
 }
 
@@ -65,19 +71,17 @@ impl Service {
     #[must_use]
     pub fn new(replica: Replica<CallId>, config: Config) -> Service {
         let Config { limits, executors, has_tls } = config;
-        let shared = Shared {
-            limits,
-            budgets: [limits.txn_keys, limits.response_bytes].map(Budget::new),
-            scheme: if has_tls { "https" } else { "http" },
-            draining_since_ms: None,
-        };
+
         Service {
             replica,
-            shared,
+            shared: Shared::new(limits, has_tls),
             executors,
             calls: Calls::default(),
             turns: Rc::default(),
             timers: BTreeSet::new(),
+            lacking_memory: BTreeSet::new(),
+            watchers: Watchers::new(),
+            led_at_ms: None,
             actions: VecDeque::new(),
         }
     }
@@ -86,21 +90,19 @@ impl Service {
     pub fn input(&mut self, id: CallId, input: Input, now_ms: u64) {
         match (input, self.calls.get(id)) {
             (Input::Open(head, request), _) => self.open(id, head, request, false, now_ms),
-            (Input::Message(message), Some(call)) if call.wait == Wait::Message => {
-                call.stream.as_mut().expect("only a stream receives").receive(message);
-                call.progress.give_up_ms = now_ms + self.shared.limits.max_wait_ms;
-                self.wait(id, Wait::Turn, None);
+            (Input::Messages(messages), Some(call)) if call.is_receiving => {
+                call.is_receiving = messages.is_empty();
+                call.stream.as_mut().expect("only a stream receives").receive(messages);
+                self.wake(id, Wait::Idle, now_ms);
             }
-            (Input::Credit, Some(call)) if call.wait == Wait::Credit => {
-                self.wait(id, Wait::Turn, None);
-            }
+            (Input::Credit, Some(_)) => self.wake(id, Wait::Credit, now_ms),
             // A proposed write keeps its budgets: cancelling it saves no work. A call that waits
             // for a turn keeps its slot, which bounds the queue.
             (Input::Close, Some(call)) if matches!(call.wait, Wait::Commit | Wait::Turn) => {
                 call.is_closed = true;
             }
-            (Input::Close, Some(_)) => self.end(id, Ok(None)),
-            (Input::Message(_) | Input::Credit | Input::Close, _) => {}
+            (Input::Close, Some(_)) => self.end(id, Ok(None), now_ms),
+            (Input::Messages(_) | Input::Credit | Input::Close, _) => {}
         }
     }
 
@@ -133,28 +135,37 @@ impl Service {
     /// Continues writes that were applied.
     pub fn written(&mut self, writes: Vec<(CallId, Applied)>, now_ms: u64) {
         for (id, applied) in writes {
-            self.calls.open(id).progress.applied = Some(applied);
+            // A stream may write when it closes.
+            let Some(call) = self.calls.get(id) else { continue };
+            call.progress.applied = Some(applied);
             self.run(id, false, now_ms);
         }
+        self.admit_writes(now_ms);
     }
 
-    /// Handles calls that the replica did not serve. Those that only lacked room try again.
+    /// Handles calls that the replica did not serve. Those that may succeed soon try again.
     pub fn failed(&mut self, calls: Vec<CallId>, failure: Failure, now_ms: u64) {
-        let is_transient = match failure {
-            Failure::Overloaded => true,
-            Failure::MemoryFull => !self.replica.alarms().memory,
-            _ => false,
-        };
+        let is_exhausted = self.replica.alarms().memory;
         for id in calls {
             let Some(call) = self.calls.get(id) else { continue };
-            if is_transient && now_ms < call.progress.give_up_ms {
+            let is_transient = match failure {
+                Failure::Overloaded | Failure::Superseded => true,
+                Failure::MemoryFull => !is_exhausted,
+                Failure::OutcomeUnknown => call.request.method().row().mode == Mode::Renew,
+                _ => false,
+            };
+            let give_up_ms = call.progress.give_up_ms;
+            if is_transient && now_ms < give_up_ms && !call.is_closed {
                 // A delete may need these budgets to make the room.
                 call.progress.permits = None;
-                self.wait(id, Wait::Sleep, Some((now_ms + 1).next_multiple_of(POLL_MS)));
+                match failure {
+                    Failure::MemoryFull => self.wait(id, Wait::Memory, Some(give_up_ms)),
+                    _ => self.wait(id, Wait::Sleep, Some((now_ms + 1).next_multiple_of(POLL_MS))),
+                }
             } else {
                 let mode = if call.wait == Wait::Commit { Mode::Write } else { Mode::Read };
                 self.actions.push_back(Action::Failed(mode, failure));
-                self.end(id, Err(failure.into()));
+                self.end(id, Err(failure.into()), now_ms);
             }
         }
     }
@@ -162,16 +173,22 @@ impl Service {
     /// Returns whether a call is ready for a turn.
     #[must_use]
     pub fn has_work(&self) -> bool {
-        !self.turns.borrow().is_empty()
+        !self.turns.borrow().is_empty() || self.must_scan()
     }
 
     /// Gives the next ready call its turn.
     pub fn work(&mut self, now_ms: u64) {
+        if self.must_scan() {
+            for id in self.watchers.scan(self.replica.store()) {
+                self.wake(id, Wait::Idle, now_ms);
+            }
+        }
         let next = self.turns.borrow_mut().pop();
         // A call may end between the grant of its budget and its turn.
         if let Some(id) = next.filter(|id| self.calls.get(*id).is_some()) {
             self.run(id, true, now_ms);
         }
+        self.keep_watched_history();
     }
 
     /// Returns the time by which [`tick`](Service::tick) must be called.
@@ -185,6 +202,9 @@ impl Service {
     pub fn tick(&mut self, now_ms: u64) {
         if now_ms >= self.replica.next_deadline_ms() {
             self.replica.tick(now_ms);
+            self.keep_watched_history();
+            self.notice_leader(now_ms);
+            self.admit_writes(now_ms);
             self.hand_over(now_ms);
         }
         while let Some((at_ms, id)) = self.timers.first().copied()
@@ -212,11 +232,21 @@ impl Service {
         self.shared.is_ready(&self.replica)
     }
 
-    /// Returns whether no budget or timer is in use, as must be the case without open calls.
+    /// Returns the number of watchers, and of those among them that have events to read.
+    #[must_use]
+    pub fn watchers(&self) -> (usize, usize) {
+        (self.watchers.len(), self.watchers.behind())
+    }
+
+    /// Returns whether no budget, watcher or timer is in use, as must be the case without open calls.
     #[must_use]
     pub fn is_at_rest(&self) -> bool {
         let is_unused = |budget: &Budget| budget.used() == 0 && !budget.is_contended();
-        self.timers.is_empty() && self.shared.budgets.iter().all(is_unused)
+        self.timers.is_empty()
+            && self.lacking_memory.is_empty()
+            && self.watchers.len() == 0
+            && is_unused(&self.shared.watcher_bytes)
+            && self.shared.budgets.iter().all(is_unused)
     }
 }
 
@@ -233,7 +263,11 @@ impl Service {
         if head.access < request.method().row().access {
             return self.output(id, Output::End(Err(Error::NotAdmin)));
         }
-        if head.requires_leader && !self.has_leader() {
+        if head.requires_leader {
+            self.notice_leader(now_ms);
+        }
+        let outlasts_election = || request.method().is_endless() && self.led_at_ms.is_some();
+        if head.requires_leader && !self.has_leader() && !outlasts_election() {
             return self.output(id, Output::End(Err(Error::NoLeader)));
         }
         let patience_ms = match head.timeout_ms {
@@ -256,6 +290,8 @@ impl Service {
             wait: Wait::Turn,
             timer_ms: None,
             is_closed: false,
+            is_receiving: false,
+            opened_ms: now_ms,
         };
         self.calls.insert(id, call);
         self.run(id, false, now_ms);
@@ -263,16 +299,12 @@ impl Service {
 
     /// Runs the handler or the stream of a call until it responds or waits.
     fn run(&mut self, id: CallId, has_turn: bool, now_ms: u64) {
-        let has_leader = self.has_leader();
-        let Call { head, request, stream, progress, is_closed, .. } = self.calls.open(id);
+        let Call { is_receiving, request, stream, progress, is_closed, .. } = self.calls.open(id);
         if *is_closed {
-            return self.end(id, Ok(None));
+            return self.end(id, Ok(None), now_ms);
         }
-        if head.requires_leader && !has_leader && request.method().is_endless() {
-            return self.end(id, Err(Error::NoLeader));
-        }
-        let (replica, shared) = (&mut self.replica, &self.shared);
-        let cx = &mut Context { replica, shared, progress, has_turn, now_ms };
+        let Service { replica, watchers, shared, .. } = self;
+        let cx = &mut Context { replica, watchers, shared, id, progress, has_turn, now_ms };
         let next = match stream {
             Some(stream) => stream.next(cx),
             None => request.handle(cx).and_then(|reply| match reply {
@@ -283,20 +315,25 @@ impl Service {
                 }
             }),
         };
+        if stream.as_ref().is_some_and(|it| it.is_receptive())
+            && !std::mem::replace(is_receiving, true)
+        {
+            self.output(id, Output::Receive);
+        }
         match next {
             Ok(Next::More(response)) => {
                 self.output(id, Output::More(response));
                 self.wait_for_client(id, Wait::Credit, now_ms);
             }
             Ok(Next::Last(response)) => self.respond(id, response, now_ms),
-            Ok(Next::End) => self.end(id, Ok(None)),
+            Ok(Next::End) => self.end(id, Ok(None), now_ms),
             Err(halt) => self.halt(id, halt, now_ms),
         }
     }
 
     fn halt(&mut self, id: CallId, halt: Halt, now_ms: u64) {
         match halt {
-            Halt::Fail(error) => self.end(id, Err(error)),
+            Halt::Fail(error) => self.end(id, Err(error), now_ms),
             Halt::ReadIndex => {
                 self.wait(id, Wait::ReadIndex, None);
                 self.replica.request_read(id, now_ms);
@@ -317,10 +354,9 @@ impl Service {
             }
             Halt::Turn => self.wait(id, Wait::Turn, None),
             Halt::Sleep(for_ms) => self.wait(id, Wait::Sleep, Some(now_ms + for_ms)),
-            Halt::Message => {
+            Halt::Idle(until_ms) => {
                 self.calls.open(id).progress.permits = None;
-                self.output(id, Output::Receive);
-                self.wait(id, Wait::Message, None);
+                self.wait(id, Wait::Idle, until_ms);
             }
         }
     }
@@ -329,15 +365,15 @@ impl Service {
     fn respond(&mut self, id: CallId, response: Response, now_ms: u64) {
         let (bytes, limits) = (response.len_bytes(), &self.shared.limits);
         if bytes <= limits.small_response_bytes {
-            return self.end(id, Ok(Some(response)));
+            return self.end(id, Ok(Some(response)), now_ms);
         }
         let Call { progress, wait, .. } = self.calls.open(id);
         progress.permit(Resource::TxnKeys, &self.shared).charge(0);
         // A write's response exceeds its reservation if the data changed before it was applied.
         progress.permit(Resource::ResponseBytes, &self.shared).charge(bytes);
-        let held = self.shared.budgets[Resource::ResponseBytes as usize].held_by(progress.client);
+        let held = self.shared.budget(Resource::ResponseBytes).held_by(progress.client);
         if *wait == Wait::Commit && held > 2 * limits.response_bytes {
-            return self.end(id, Err(Error::Unsent));
+            return self.end(id, Err(Error::Unsent), now_ms);
         }
         self.output(id, Output::Last(response));
         self.wait_for_client(id, Wait::Close, now_ms);
@@ -345,15 +381,25 @@ impl Service {
 
     /// Handles the timer of a call.
     fn expire(&mut self, id: CallId, now_ms: u64) {
-        let is_contended =
-            self.shared.budgets.iter().any(Budget::is_contended) || self.replica.is_memory_full();
         let call = self.calls.open(id);
+        let is_wanted = |permit: &Permit| {
+            permit.is_wanted() || permit.amount() > 0 && self.replica.is_memory_full()
+        };
+        let is_contended =
+            call.progress.permits.as_ref().is_some_and(|permits| permits.iter().any(is_wanted));
         match call.wait {
+            Wait::Idle => self.wake(id, Wait::Idle, now_ms),
+            Wait::Memory => self.end(id, Err(Error::MemoryFull), now_ms),
+            Wait::Budget if call.request.method().is_endless() => {
+                self.end(id, Err(Error::Stalled), now_ms)
+            }
             Wait::Sleep => self.wait(id, Wait::Turn, None),
-            Wait::Budget => self.end(id, Err(Error::Overloaded("timed out waiting for admission"))),
-            Wait::Credit | Wait::Close if is_contended && call.progress.permits.is_some() => {
+            Wait::Budget => {
+                self.end(id, Err(Error::Overloaded("timed out waiting for admission")), now_ms)
+            }
+            Wait::Credit | Wait::Close if is_contended => {
                 let error = call.request.method().unsent(Error::Unread);
-                self.end(id, Err(error));
+                self.end(id, Err(error), now_ms);
             }
             wait @ (Wait::Credit | Wait::Close) => self.wait_for_client(id, wait, now_ms),
             wait => unreachable!("a wait for {wait:?} has no timer"),
@@ -361,29 +407,53 @@ impl Service {
     }
 
     fn wait_for_client(&mut self, id: CallId, wait: Wait, now_ms: u64) {
-        self.wait(id, wait, Some(now_ms + self.shared.limits.max_unread_contended_ms));
+        let has_budget = self.calls.open(id).progress.permits.is_some();
+        self.wait(
+            id,
+            wait,
+            has_budget.then_some(now_ms + self.shared.limits.max_unread_contended_ms),
+        );
+    }
+
+    /// Gives a stream its next turn if it has this wait. Its next response may wait as long as the first.
+    fn wake(&mut self, id: CallId, from: Wait, now_ms: u64) {
+        let Call { wait, progress, .. } = self.calls.open(id);
+        if *wait == from {
+            progress.give_up_ms = progress.give_up_ms.max(now_ms + self.shared.limits.max_wait_ms);
+            self.wait(id, Wait::Turn, None);
+        }
     }
 
     /// Replaces the wait and the timer of a call.
     fn wait(&mut self, id: CallId, wait: Wait, timer_ms: Option<u64>) {
         let call = self.calls.open(id);
-        call.wait = wait;
+        if std::mem::replace(&mut call.wait, wait) == Wait::Memory {
+            self.lacking_memory.remove(&(call.opened_ms, id));
+        }
         if let Some(at_ms) = std::mem::replace(&mut call.timer_ms, timer_ms) {
             self.timers.remove(&(at_ms, id));
         }
         self.timers.extend(timer_ms.map(|at_ms| (at_ms, id)));
         if wait == Wait::Turn {
             self.turns.borrow_mut().push(call.head.client, id);
+        } else if wait == Wait::Memory {
+            self.lacking_memory.insert((call.opened_ms, id));
         }
     }
 
-    fn end(&mut self, id: CallId, result: Result<Option<Response>, Error>) {
-        let call = self.calls.open(id);
-        if let Some(at_ms) = call.timer_ms {
-            self.timers.remove(&(at_ms, id));
-        }
-        if let Some(stream) = &mut call.stream {
-            stream.close(&mut self.replica);
+    fn end(&mut self, id: CallId, result: Result<Option<Response>, Error>, now_ms: u64) {
+        self.wait(id, Wait::Close, None);
+        if let Call { stream: Some(stream), progress, .. } = self.calls.open(id) {
+            let Service { replica, watchers, shared, .. } = self;
+            stream.close(&mut Context {
+                replica,
+                watchers,
+                shared,
+                id,
+                progress,
+                has_turn: false,
+                now_ms,
+            });
         }
         self.calls.remove(id);
         self.output(id, Output::End(result));
@@ -391,6 +461,41 @@ impl Service {
 
     fn output(&mut self, id: CallId, output: Output) {
         self.actions.push_back(Action::Output(id, output));
+    }
+
+    /// Continues the writes that wait for memory, oldest first, as far as there is room.
+    fn admit_writes(&mut self, now_ms: u64) {
+        while let Some((_, id)) = self.lacking_memory.first().copied()
+            && (!self.replica.lacks_memory(now_ms) || self.replica.alarms().memory)
+        {
+            self.run(id, false, now_ms);
+        }
+    }
+
+    fn must_scan(&self) -> bool {
+        self.watchers.must_scan(self.replica.store()) && self.replica.has_caught_up()
+    }
+
+    fn keep_watched_history(&mut self) {
+        let share = if self.replica.is_memory_scarce() { 4 } else { 1 };
+        let watched = self
+            .watchers
+            .watched(self.replica.store(), self.shared.limits.watched_history_bytes / share);
+        self.replica.reader().set_watched(watched);
+    }
+
+    /// Ends the streams that require a leader once there has been none for long.
+    fn notice_leader(&mut self, now_ms: u64) {
+        let is_old = |at_ms: &mut u64| now_ms >= *at_ms + self.shared.limits.max_leaderless_ms;
+        if self.has_leader() {
+            self.led_at_ms = Some(now_ms);
+        } else if self.led_at_ms.take_if(is_old).is_some() {
+            let must_end =
+                |call: &Call| call.head.requires_leader && call.request.method().is_endless();
+            let ids: Vec<_> =
+                self.calls.iter().filter_map(|(id, call)| must_end(call).then_some(id)).collect();
+            ids.into_iter().for_each(|id| self.end(id, Err(Error::NoLeader), now_ms));
+        }
     }
 
     /// Continues a shutdown. Without a leader, calls fail instead of delaying it.

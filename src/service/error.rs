@@ -73,6 +73,24 @@ pub enum Error {
     )]
     ReadEnded,
 
+    #[error("responses to this client were not read for too long; resume the stream")]
+    Stalled,
+    #[error("RangeStream does not support {0}")]
+    NotStreamable(&'static str),
+    #[error("etcdserver: too large lease TTL")]
+    TtlTooLarge,
+    #[error("limit of {} leases reached; nothing was done. Share leases", Limits::MAX_LEASES)]
+    TooManyLeases,
+    #[error("the lease has too many keys to list; read their range instead")]
+    TooManyLeasedKeys,
+    #[error("mutex: session is expired")]
+    SessionExpired,
+    #[error("election: not leader")]
+    NotElected,
+    #[error("election: no leader")]
+    NoElectedLeader,
+    #[error("\"leader\" field must be provided")]
+    MissingLeaderKey,
     #[error("the cluster has no member named {0:?}")]
     NoSuchMember(String),
     #[error("{0}")]
@@ -139,6 +157,7 @@ pub enum Error {
 #[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
 #[allow(missing_docs, reason = "gRPC defines them")]
 pub enum Code {
+    Unknown = 2,
     InvalidArgument = 3,
     DeadlineExceeded = 4,
     NotFound = 5,
@@ -214,6 +233,15 @@ impl Error {
             Error::NotCaughtUp             => (Unavailable,        NotDone, LATER, Some("etcdserver: no leader")),
             Error::BackupEnded             => (Unavailable,        NotDone, None,  None),
             Error::ReadEnded               => (Unavailable,        NotDone, SOON,  None),
+            Error::Stalled                 => (Unavailable,        NotDone, SOON,  None),
+            Error::NotStreamable(_)        => (Unimplemented,      NotDone, None,  None),
+            Error::TtlTooLarge             => (OutOfRange,         NotDone, None,  None),
+            Error::TooManyLeases           => (ResourceExhausted,  NotDone, None,  None),
+            Error::TooManyLeasedKeys       => (ResourceExhausted,  NotDone, None,  None),
+            Error::SessionExpired          => (Code::Unknown,      NotDone, None,  None),
+            Error::NotElected              => (Code::Unknown,      NotDone, None,  None),
+            Error::NoElectedLeader         => (Code::Unknown,      NotDone, None,  None),
+            Error::MissingLeaderKey        => (Code::Unknown,      NotDone, None,  None),
             Error::NoSuchMember(_)         => (NotFound,           NotDone, None,  Some("etcdserver: member not found")),
             Error::Refused(_)              => (FailedPrecondition, NotDone, None,  None),
             Error::BadTransferee           => (FailedPrecondition, NotDone, None,  None),
@@ -263,7 +291,7 @@ impl Error {
 impl From<Failure> for Error {
     fn from(failure: Failure) -> Error {
         match failure {
-            Failure::NoLeader => Error::NoLeader,
+            Failure::NoLeader | Failure::Superseded => Error::NoLeader,
             Failure::OutcomeUnknown => Error::OutcomeUnknown,
             Failure::Overloaded => {
                 Error::Overloaded("too many requests wait for the disk or the network")
@@ -280,6 +308,7 @@ impl From<Failure> for Error {
 fn store_code(error: StoreError) -> Code {
     match error {
         StoreError::LeaseNotFound => Code::NotFound,
+        StoreError::LeaseExists => Code::FailedPrecondition,
         StoreError::Compacted | StoreError::FutureRevision => Code::OutOfRange,
         StoreError::LargeResponse => Code::ResourceExhausted,
         StoreError::EmptyKey

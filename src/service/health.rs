@@ -1,6 +1,6 @@
 //! `grpc.health.v1.Health`.
 
-use super::context::{Context, Halt, Handled, Next, Reply, Stream};
+use super::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
 use super::error::Error;
 use super::reflection;
 use crate::proto::grpc::health::v1::health_check_response::ServingStatus;
@@ -42,8 +42,11 @@ pub(super) fn check(
 
 pub(super) fn watch(
     request: &HealthCheckRequest,
-    _: &mut Context<'_>,
+    cx: &mut Context<'_>,
 ) -> Handled<Reply<HealthCheckRequest, HealthCheckResponse>> {
+    if !cx.progress.permit(Resource::HealthWatches, cx.shared).resize(1) {
+        return Err(Error::Overloaded("too many health watches are open").into());
+    }
     Ok(Reply::Stream(Box::new(Watch { probe: Probe::by_name(&request.service), sent: None })))
 }
 

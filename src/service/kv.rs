@@ -93,13 +93,14 @@ fn check(request: &TxnRequest) -> Result<(), Error> {
     if request.encoded_len() > MAX_TXN_BYTES { Err(Error::RequestTooLarge) } else { Ok(()) }
 }
 
-/// Waits until the budgets cover the keys that a transaction would visit now, and its response.
+/// Waits until the budgets cover the keys that a transaction may visit, and its response.
 fn admit(request: &TxnRequest, cx: &mut Context<'_>) -> Handled<()> {
-    let keys = match cx.replica.store().visited_keys(request, cx.shared.limits.small_txn_keys) {
+    let keys = match cx.replica.store().possible_keys(request, cx.shared.limits.small_txn_keys) {
         Some(keys) => keys,
         None => {
             cx.turn()?;
-            cx.replica.store().visited_keys(request, MAX_TXN_VISITS).ok_or(StoreError::LargeTxn)?
+            cx.replica.store().visited_keys(request, MAX_TXN_VISITS).ok_or(StoreError::LargeTxn)?;
+            cx.replica.store().possible_keys(request, MAX_TXN_VISITS).unwrap_or(MAX_TXN_VISITS)
         }
     };
     cx.reserve(Resource::TxnKeys, keys)?;
@@ -124,6 +125,6 @@ fn is_storable(key: &[u8]) -> bool {
 fn only_response(effect: Effect) -> Option<Response> {
     match effect {
         Effect::Txn(mut response) => response.responses.pop()?.response,
-        Effect::Changed | Effect::Unchanged => None,
+        Effect::Changed | Effect::Unchanged | Effect::Granted(_) => None,
     }
 }

@@ -18,9 +18,22 @@ pub struct Limits {
     pub min_idle_ms: u64,
     /// The most open calls of a connection. The client's library queues further ones.
     pub max_streams: u32,
-    /// The most watches of a connection. Each has a timer.
-    pub max_watches: usize,
-    /// The bytes that a client may send of a request that waits for admission.
+    /// The most health watches. Each has a timer.
+    pub health_watches: usize,
+    /// The most backups that are sent at once. Further ones wait.
+    pub backups: usize,
+    /// The budget for the watches of keys. One beyond it is refused.
+    pub watcher_bytes: usize,
+    /// The budget for events, until the client has taken them. A stream waits for it.
+    pub event_bytes: usize,
+    /// The compacted history that is kept for watchers that have not read it.
+    pub watched_history_bytes: usize,
+    /// The interval of progress notifications.
+    pub progress_interval_ms: u64,
+    /// The time without a leader after which streams with `hasleader` end. Elections take less.
+    pub max_leaderless_ms: u64,
+    /// The bytes that a client may send of a request that waits for admission. The windows of one
+    /// connection fit into its client's half of `buffer_bytes`.
     pub stream_window_bytes: u32,
 
     /// An executor's budget for requests, from their first byte until their answer. A request
@@ -63,6 +76,18 @@ impl Limits {
     /// The largest request, before and after decompression: twice the longest key and value, which
     /// leaves space for fields of later versions.
     pub const MAX_MESSAGE_BYTES: usize = 2 * (MAX_KEY_BYTES + MAX_VALUE_BYTES);
+    /// The most messages of one [`Input::Messages`](super::Input::Messages).
+    pub const MAX_BATCHED_MESSAGES: usize = crate::types::MAX_RENEWALS;
+    /// The least interval of progress notifications, as in etcd.
+    pub const MIN_PROGRESS_INTERVAL_MS: u64 = 100;
+    /// The least time to live of a lease, in seconds, as in etcd. A shorter one is raised to it.
+    pub const MIN_TTL_S: i64 = 2;
+    /// The longest time to live of a lease, in seconds, as in etcd.
+    pub const MAX_TTL_S: i64 = 9_000_000_000;
+    /// The most leases. A snapshot and a list copy all of them without a pause.
+    pub const MAX_LEASES: usize = 2_000_000;
+    /// The most memory of a list of the keys of a lease, which is copied without a pause.
+    pub const MAX_LISTED_BYTES: usize = 32 * MIB;
 
     /// Derives the limits from a server's memory limit. Each executor gets its own part of the
     /// transport's budgets, so that no call touches a shared counter.
@@ -73,8 +98,14 @@ impl Limits {
             max_connections: 4096,
             min_idle_ms: 30_000,
             max_streams: 1024,
-            max_watches: 8,
-            stream_window_bytes: (buffer_bytes / 4096).clamp(64 * KIB, MIB) as u32,
+            health_watches: 32 << 10,
+            backups: 4,
+            watcher_bytes: (memory_bytes / 8).clamp(8 * MIB, 1024 * MIB),
+            event_bytes: (memory_bytes / 32).clamp(8 * MIB, 256 * MIB),
+            watched_history_bytes: memory_bytes / 16,
+            progress_interval_ms: 600_000,
+            max_leaderless_ms: 2_500,
+            stream_window_bytes: (buffer_bytes / 3072).min(128 * KIB) as u32,
             request_bytes: (memory_bytes / 16 / executors).clamp(8 * MIB, 128 * MIB),
             small_request_bytes: 2 * KIB,
             response_bytes: (memory_bytes / 16).clamp(8 * MIB, 512 * MIB),

@@ -1,11 +1,11 @@
 //! `etcdserverpb.Maintenance`, except for `Snapshot`.
 
 use super::admin::{not_leader, transfer};
-use super::context::{CallId, Context, Halt, Handled, Next, Reply, Resource, Stream};
+use super::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
 use super::error::Error;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::{self as pb, AlarmType};
-use crate::replica::{Replica, Role};
+use crate::replica::Role;
 use crate::store::{StateHash, Version, View};
 use crate::types::{NodeId, Revision};
 
@@ -17,6 +17,9 @@ pub(super) fn alarm(
     request: &pb::AlarmRequest,
     cx: &mut Context<'_>,
 ) -> Handled<pb::AlarmResponse> {
+    if request.action() == AlarmAction::Activate && request.alarm() != AlarmType::None {
+        return Err(Error::Refused("alarms cannot be raised by hand".to_owned()).into());
+    }
     let header = cx.replica.header();
     let is_asked = request.action() == AlarmAction::Get && request.alarm() != AlarmType::Corrupt;
     let alarm = pb::AlarmMember { member_id: header.member_id, alarm: AlarmType::Nospace.into() };
@@ -123,7 +126,7 @@ impl<Q, R> Stream<Q, R> for Hashing<R> {
         })))
     }
 
-    fn close(&mut self, replica: &mut Replica<CallId>) {
-        replica.reader().close(&self.view);
+    fn close(&mut self, cx: &mut Context<'_>) {
+        cx.replica.reader().close(&self.view);
     }
 }

@@ -4,15 +4,17 @@ use bytes::{Bytes, BytesMut};
 use prost::Message;
 use strum::{AsRefStr, VariantArray};
 
-use super::context::{CallId, Context, Handled, Next, Reply, Stream};
+use super::context::{Context, Handled, Next, Reply, Stream};
 use super::error::{Api, Error, Outcome};
-use super::response::{Encode, Prefix, RangePart, Values};
-use super::{admin, backup, cluster, health, kv, maintenance, native, range, reflection};
+use super::response::{Encode, Prefix, RangePart, Several, Values, WatchPart};
+use super::{
+    admin, backup, cluster, election, health, kv, lease, lock, maintenance, native, range,
+    range_stream, reflection, watch,
+};
 use crate::proto::grpc::health::v1::{HealthCheckRequest, HealthCheckResponse};
 use crate::proto::grpc::reflection::v1::{ServerReflectionRequest, ServerReflectionResponse};
 use crate::proto::mokv::v1;
-use crate::proto::{api, etcdserverpb as pb};
-use crate::replica::Replica;
+use crate::proto::{api, etcdserverpb as pb, v3electionpb, v3lockpb};
 
 /// Defines [`Method`], [`Request`] and [`Response`], each with a variant for each row.
 macro_rules! methods {
@@ -111,6 +113,8 @@ methods! {
 
     Range:              Etcd   Client Read  Unary  "/etcdserverpb.KV/Range"
         => range::range, pb::RangeRequest, RangePart;
+    RangeStream:        Etcd   Client Read  Stream "/etcdserverpb.KV/RangeStream"
+        => range_stream::range_stream, pb::RangeRequest, pb::RangeStreamResponse;
     Put:                Etcd   Client Write Unary  "/etcdserverpb.KV/Put"
         => kv::put, pb::PutRequest, pb::PutResponse;
     DeleteRange:        Etcd   Client Write Unary  "/etcdserverpb.KV/DeleteRange"
@@ -119,6 +123,35 @@ methods! {
         => kv::txn, pb::TxnRequest, pb::TxnResponse;
     Compact:            Etcd   Client Write Unary  "/etcdserverpb.KV/Compact"
         => kv::compact, pb::CompactionRequest, pb::CompactionResponse;
+
+    Watch:              Etcd   Client Read  Duplex "/etcdserverpb.Watch/Watch"
+        => watch::watch, pb::WatchRequest, Several<WatchPart>;
+
+    LeaseGrant:         Etcd   Client Write Unary  "/etcdserverpb.Lease/LeaseGrant"
+        => lease::grant, pb::LeaseGrantRequest, pb::LeaseGrantResponse;
+    LeaseRevoke:        Etcd   Client Write Unary  "/etcdserverpb.Lease/LeaseRevoke"
+        => lease::revoke, pb::LeaseRevokeRequest, pb::LeaseRevokeResponse;
+    LeaseKeepAlive:     Etcd   Client Renew Duplex "/etcdserverpb.Lease/LeaseKeepAlive"
+        => lease::keep_alive, pb::LeaseKeepAliveRequest, Several<pb::LeaseKeepAliveResponse>;
+    LeaseTimeToLive:    Etcd   Client Read  Unary  "/etcdserverpb.Lease/LeaseTimeToLive"
+        => lease::time_to_live, pb::LeaseTimeToLiveRequest, pb::LeaseTimeToLiveResponse;
+    LeaseLeases:        Etcd   Client Read  Unary  "/etcdserverpb.Lease/LeaseLeases"
+        => lease::leases, pb::LeaseLeasesRequest, pb::LeaseLeasesResponse;
+
+    Lock:               Etcd   Client Write Wait   "/v3lockpb.Lock/Lock"
+        => lock::lock, v3lockpb::LockRequest, v3lockpb::LockResponse;
+    Unlock:             Etcd   Client Write Unary  "/v3lockpb.Lock/Unlock"
+        => lock::unlock, v3lockpb::UnlockRequest, v3lockpb::UnlockResponse;
+    Campaign:           Etcd   Client Write Wait   "/v3electionpb.Election/Campaign"
+        => election::campaign, v3electionpb::CampaignRequest, v3electionpb::CampaignResponse;
+    Proclaim:           Etcd   Client Write Unary  "/v3electionpb.Election/Proclaim"
+        => election::proclaim, v3electionpb::ProclaimRequest, v3electionpb::ProclaimResponse;
+    Leader:             Etcd   Client Read  Unary  "/v3electionpb.Election/Leader"
+        => election::leader, v3electionpb::LeaderRequest, v3electionpb::LeaderResponse;
+    Observe:            Etcd   Client Read  Watch  "/v3electionpb.Election/Observe"
+        => election::observe, v3electionpb::LeaderRequest, v3electionpb::LeaderResponse;
+    Resign:             Etcd   Client Write Unary  "/v3electionpb.Election/Resign"
+        => election::resign, v3electionpb::ResignRequest, v3electionpb::ResignResponse;
 
     MemberList:         Etcd   Client Read  Unary  "/etcdserverpb.Cluster/MemberList"
         => cluster::member_list, pb::MemberListRequest, pb::MemberListResponse;
@@ -189,6 +222,8 @@ pub enum Access {
 pub enum Mode {
     /// It changes nothing.
     Read,
+    /// It renews leases. That is safe to repeat, so the service does if the outcome is unknown.
+    Renew,
     /// It may change keys, members or the leader.
     Write,
 }
@@ -198,6 +233,8 @@ pub enum Mode {
 pub enum Shape {
     /// One request and one response.
     Unary,
+    /// One request, and one response that may wait for other clients without a limit.
+    Wait,
     /// One request and a finite number of responses.
     Stream,
     /// One request, and responses until the client ends the call.
@@ -210,7 +247,7 @@ impl Method {
     /// Returns whether the client decides how long a call lasts. Its duration is then no latency.
     #[must_use]
     pub fn is_endless(self) -> bool {
-        matches!(self.row().shape, Shape::Watch | Shape::Duplex)
+        matches!(self.row().shape, Shape::Wait | Shape::Watch | Shape::Duplex)
     }
 
     /// Returns the error of a call whose deadline passed after the service had its request.
@@ -218,15 +255,19 @@ impl Method {
     pub fn late(self) -> Error {
         Error::DeadlineExceeded(match self.row().mode {
             Mode::Read => Outcome::NotDone,
-            Mode::Write => Outcome::Unknown,
+            Mode::Renew | Mode::Write => Outcome::Unknown,
         })
     }
 
     /// Returns the error of a call whose response is dropped for `cause`. An executed write must
-    /// not be reported as refused.
+    /// not be reported as refused, and the client of an endless stream should resume it.
     #[must_use]
     pub fn unsent(self, cause: Error) -> Error {
-        if self.row().mode == Mode::Write { Error::Unsent } else { cause }
+        match self.row().mode {
+            Mode::Write => Error::Unsent,
+            _ if self.is_endless() => Error::Stalled,
+            _ => cause,
+        }
     }
 }
 
@@ -257,11 +298,15 @@ impl<Q, R> Stream<Request, Response> for Erased<Q, R> {
         })
     }
 
-    fn receive(&mut self, message: Option<Request>) {
-        self.stream.receive(message.map(self.unwrap));
+    fn is_receptive(&self) -> bool {
+        self.stream.is_receptive()
     }
 
-    fn close(&mut self, replica: &mut Replica<CallId>) {
-        self.stream.close(replica);
+    fn receive(&mut self, messages: Vec<Request>) {
+        self.stream.receive(messages.into_iter().map(self.unwrap).collect());
+    }
+
+    fn close(&mut self, cx: &mut Context<'_>) {
+        self.stream.close(cx);
     }
 }

@@ -6,8 +6,9 @@
 //! ```text
 //!   dispatch    runs the calls and their waits                 call, turns, shard
 //!   methods     one row for each method
-//!   handlers    native, kv, range, cluster, maintenance, backup, admin, health, reflection
-//!   context     the waits of a handler, and streams            response
+//!   handlers    native, kv, range, range_stream, watch, lease, lock, election, queue, cluster,
+//!               maintenance, backup, admin, health, reflection
+//!   context     the waits of a handler, and streams            response, watchers
 //!   budget, limits, error
 //! ```
 //!
@@ -21,18 +22,25 @@ mod call;
 mod cluster;
 mod context;
 mod dispatch;
+mod election;
 mod error;
 mod health;
 mod kv;
+mod lease;
 mod limits;
+mod lock;
 mod maintenance;
 mod methods;
 mod native;
+mod queue;
 mod range;
+mod range_stream;
 mod reflection;
 mod response;
 mod shard;
 mod turns;
+mod watch;
+mod watchers;
 
 pub(crate) use backup::BackupEncoder;
 pub use budget::{Budget, Permit};
@@ -43,7 +51,7 @@ pub use error::{Api, Code, Error, Outcome, Status};
 pub use health::Probe;
 pub use limits::Limits;
 pub use methods::{Access, Method, Mode, Request, Response, Row, Shape};
-pub use response::{Encode, Prefix, RangePart, Values};
+pub use response::{Encode, Prefix, RangePart, Several, Values, WatchPart};
 pub use shard::{SERVICE_EXECUTOR, Shard};
 
 #[cfg(test)]

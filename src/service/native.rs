@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 
-use super::context::{CallId, Context, Handled, Next, Reply, Resource, Stream};
+use super::context::{Context, Handled, Next, Reply, Resource, Stream};
 use super::error::Error;
 use super::response::Values;
 use crate::proto::api;
-use crate::replica::{Replica, ServerView};
-use crate::store::{Effect, View};
-use crate::types::{Command, MAX_KEY_BYTES, MAX_TXN_BYTES, MAX_VALUE_BYTES};
+use crate::replica::ServerView;
+use crate::store::{Effect, Page, Version, View};
+use crate::types::{Command, MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
 pub(super) fn get(request: &api::GetRequest, cx: &mut Context<'_>) -> Handled<Values> {
     let key = checked_key(&request.key)?;
@@ -41,9 +41,11 @@ pub(super) fn delete(
 
 pub(super) fn list((): &(), cx: &mut Context<'_>) -> Handled<Reply<(), Values>> {
     cx.read(false)?;
-    // A page ends with the value that fills it.
-    cx.reserve(Resource::ResponseBytes, cx.shared.limits.part_bytes + MAX_TXN_BYTES)?;
-    Ok(Reply::Stream(Box::new(Listing(cx.replica.reader().open_view(None)?))))
+
+    Ok(Reply::Stream(Box::new(Listing {
+        view: cx.replica.reader().open_view(None)?,
+        page: Page::default(),
+    })))
 }
 
 pub(super) fn get_servers((): &(), cx: &mut Context<'_>) -> Handled<api::GetServersResponse> {
@@ -67,19 +69,31 @@ pub(super) fn checked_key(key: &str) -> Result<&[u8], Error> {
 }
 
 /// Sends all keys of one revision, a page in each turn.
-struct Listing(View);
+struct Listing {
+    view: View,
+    /// The page that waits for its budget.
+    page: Page,
+}
 
 impl Stream<(), Values> for Listing {
     fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<Values>> {
-        let page = cx.replica.store().next_page(&mut self.0, cx.shared.limits.part_bytes);
-        let mut page = page.ok_or(Error::ReadEnded)?;
-        // Keys are strings in this API. Only etcd's can write others.
-        page.versions.retain(|version| str::from_utf8(version.key()).is_ok());
+        if self.page.versions.is_empty() {
+            cx.release(Resource::ResponseBytes);
+            let page = cx.replica.store().next_page(&mut self.view, cx.shared.limits.part_bytes);
+            self.page = page.ok_or(Error::ReadEnded)?;
+            // Keys are strings in this API. Only etcd's can write others.
+            self.page.versions.retain(|version| str::from_utf8(version.key()).is_ok());
+        }
+        cx.reserve(
+            Resource::ResponseBytes,
+            self.page.versions.iter().map(Version::memory_bytes).sum(),
+        )?;
+        let page = std::mem::take(&mut self.page);
         let values = Values(page.versions.into());
         Ok(if page.is_last { Next::Last(values) } else { Next::More(values) })
     }
 
-    fn close(&mut self, replica: &mut Replica<CallId>) {
-        replica.reader().close(&self.0);
+    fn close(&mut self, cx: &mut Context<'_>) {
+        cx.replica.reader().close(&self.view);
     }
 }

@@ -5,11 +5,12 @@
 
 use std::collections::VecDeque;
 
-use super::context::{CallId, Context, Halt, Handled, Next, Reply, Resource, Stream};
+use super::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
+use super::error::Error;
 use super::response::{Encode, RangePart};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse};
-use crate::replica::Replica;
 use crate::store::{Reading, check_range};
+use crate::types::MAX_TXN_BYTES;
 
 /// The memory of a collected version in a sorted range, without its key and value.
 const COLLECTED_BYTES: usize = 48;
@@ -27,7 +28,7 @@ pub(super) fn range(
     let limits = &cx.shared.limits;
     let mut reading = cx.replica.store().read(request.clone())?;
     let is_collected = cx.replica.reader().read_on(&mut reading, limits.turn_keys)?;
-    let mut bytes = reading.max_encoded_bytes();
+    let mut bytes = sending_bytes(&reading, cx);
     if !is_collected {
         let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
         let most_keys = cx.replica.store().len().min(limit.unwrap_or(usize::MAX));
@@ -42,9 +43,16 @@ pub(super) fn range(
         let part = RangePart::new(reading.take(usize::MAX).into(), request.keys_only);
         return Ok(Reply::Done(part.first(reading.summary(cx.replica.header()), 0)));
     }
+    cx.replica.reader().hold(&mut reading);
     let phase = if is_collected { Phase::Dividing } else { Phase::Collecting };
     let (keys_only, parts) = (request.keys_only, VecDeque::new());
     Ok(Reply::Stream(Box::new(LargeRange { reading, keys_only, phase, parts })))
+}
+
+/// Returns the memory of a response that is sent in parts. The store counts its keys and values.
+fn sending_bytes(reading: &Reading, cx: &Context<'_>) -> usize {
+    let largest_part_bytes = cx.shared.limits.part_bytes + MAX_TXN_BYTES;
+    reading.max_encoded_bytes().min(reading.found() * COLLECTED_BYTES + largest_part_bytes)
 }
 
 /// Returns whether a request reads the present version of one key, without a filter.
@@ -88,9 +96,13 @@ impl Stream<RangeRequest, RangePart> for LargeRange {
                 cx.whole_store()?;
                 if cx.replica.reader().read_on(&mut self.reading, cx.shared.limits.turn_keys)? {
                     self.phase = Phase::Dividing;
-                    cx.reserve(Resource::ResponseBytes, self.reading.max_encoded_bytes())?;
+                    cx.replica.reader().hold(&mut self.reading);
+                    cx.reserve(Resource::ResponseBytes, sending_bytes(&self.reading, cx))?;
                 }
                 return Err(Halt::Turn);
+            }
+            _ if !cx.replica.reader().hold(&mut self.reading) => {
+                return Err(Error::ReadEnded.into());
             }
             Phase::Dividing => {
                 let versions = self.reading.take(cx.shared.limits.part_bytes);
@@ -109,7 +121,7 @@ impl Stream<RangeRequest, RangePart> for LargeRange {
         Ok(if self.parts.is_empty() { Next::Last(part) } else { Next::More(part) })
     }
 
-    fn close(&mut self, replica: &mut Replica<CallId>) {
-        replica.reader().give_up(&mut self.reading);
+    fn close(&mut self, cx: &mut Context<'_>) {
+        cx.replica.reader().give_up(&mut self.reading);
     }
 }

@@ -3,7 +3,7 @@
 //! The messages of v1 and v1alpha are the same on the wire, so one implementation serves both.
 //! `build.rs` embeds the descriptors of all files.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::LazyLock;
 
 use bytes::Bytes;
@@ -24,7 +24,7 @@ pub(super) fn info(
     _: &wire::ServerReflectionRequest,
     _: &mut Context<'_>,
 ) -> Handled<Reply<wire::ServerReflectionRequest, wire::ServerReflectionResponse>> {
-    Ok(Reply::Stream(Box::new(Session::Idle)))
+    Ok(Reply::Stream(Box::<Session>::default()))
 }
 
 /// Returns whether this server has a gRPC service with this full name.
@@ -33,26 +33,29 @@ pub(super) fn has_service(name: &str) -> bool {
 }
 
 /// Answers requests one by one.
-enum Session {
-    Idle,
-    Asked(wire::ServerReflectionRequest),
-    Ended,
+#[derive(Default)]
+struct Session {
+    requests: VecDeque<wire::ServerReflectionRequest>,
+    has_ended: bool,
 }
 
 impl Stream<wire::ServerReflectionRequest, wire::ServerReflectionResponse> for Session {
     fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<wire::ServerReflectionResponse>> {
-        let response = match self {
-            Session::Idle => return Err(Halt::Message),
-            Session::Asked(request) => REGISTRY.answer(request.clone()),
-            Session::Ended => return Ok(Next::End),
+        let Some(request) = self.requests.front() else {
+            return if self.has_ended { Ok(Next::End) } else { Err(Halt::Idle(None)) };
         };
+        let response = REGISTRY.answer(request.clone());
         cx.reserve(Resource::ResponseBytes, response.encoded_len())?;
-        *self = Session::Idle;
+        self.requests.pop_front();
         Ok(Next::More(response))
     }
 
-    fn receive(&mut self, message: Option<wire::ServerReflectionRequest>) {
-        *self = message.map_or(Session::Ended, Session::Asked);
+    fn is_receptive(&self) -> bool {
+        self.requests.is_empty()
+    }
+
+    fn receive(&mut self, messages: Vec<wire::ServerReflectionRequest>) {
+        *self = Session { has_ended: messages.is_empty(), requests: messages.into() };
     }
 }
 

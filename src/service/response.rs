@@ -8,8 +8,8 @@ use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
 use smallvec::SmallVec;
 
-use crate::proto::etcdserverpb::RangeResponse;
-use crate::store::Version;
+use crate::proto::etcdserverpb::{RangeResponse, WatchResponse};
+use crate::store::{Event, Events, Version};
 
 /// Appends what the transport puts before a message of the given length.
 pub type Prefix = fn(&mut BytesMut, usize);
@@ -88,9 +88,68 @@ impl Encode for RangePart {
             summary.encode_raw(out);
         }
         for version in &self.versions {
-            let fields = key_value(version, self.keys_only);
-            put_delimiter(KVS, len_of(&fields), out);
-            put_fields(&fields, out);
+            put_message(KVS, &key_value(version, self.keys_only), out);
+        }
+    }
+}
+
+/// Responses of a stream that are sent together.
+#[derive(Debug)]
+pub struct Several<R>(pub Vec<R>);
+
+impl<R: Encode> Encode for Several<R> {
+    fn len_bytes(&self) -> usize {
+        self.0.iter().map(Encode::len_bytes).sum()
+    }
+
+    fn put(&self, out: &mut BytesMut, prefix: Prefix) {
+        self.0.iter().for_each(|response| response.put(out, prefix));
+    }
+}
+
+/// A `WatchResponse`, or a part of one.
+#[derive(Debug)]
+pub struct WatchPart {
+    /// In the first part: the size of all parts, and the fields other than `events`.
+    head: Option<(usize, WatchResponse)>,
+    events: Events,
+    len_bytes: usize,
+}
+
+impl WatchPart {
+    pub(super) fn new(events: Events) -> WatchPart {
+        let len_bytes = events.iter().map(|event| delimited_len(event_len(event))).sum();
+        WatchPart { head: None, events, len_bytes }
+    }
+
+    /// Makes this the first part of a response whose other parts have `later_bytes`.
+    pub(super) fn first(mut self, head: WatchResponse, later_bytes: usize) -> WatchPart {
+        self.len_bytes += head.encoded_len();
+        self.head = Some((self.len_bytes + later_bytes, head));
+        self
+    }
+}
+
+impl Encode for WatchPart {
+    fn len_bytes(&self) -> usize {
+        self.len_bytes
+    }
+
+    fn put(&self, out: &mut BytesMut, prefix: Prefix) {
+        const EVENTS: u8 = 11;
+        const KV: u8 = 2;
+        const PREV_KV: u8 = 3;
+        if let Some((message_bytes, head)) = &self.head {
+            prefix(out, *message_bytes);
+            head.encode_raw(out);
+        }
+        for event in &self.events {
+            put_delimiter(EVENTS, event_len(event), out);
+            put_fields(&event_type(event), out);
+            put_message(KV, &key_value(&event.version, false), out);
+            if let Some(previous) = &event.previous {
+                put_message(PREV_KV, &key_value(previous, false), out);
+            }
         }
     }
 }
@@ -120,6 +179,20 @@ fn key_value(version: &Version, keys_only: bool) -> [Field<'_>; 6] {
         Field::Bytes(item.value.filter(|_| !keys_only).unwrap_or_default()),
         Field::Number(item.lease.cast_unsigned()),
     ]
+}
+
+fn event_type(event: &Event) -> [Field<'_>; 1] {
+    [Field::Number(event.version.is_deleted().into())]
+}
+
+fn event_len(event: &Event) -> usize {
+    let len = |version| delimited_len(len_of(&key_value(version, false)));
+    len_of(&event_type(event)) + len(&event.version) + event.previous.as_ref().map_or(0, len)
+}
+
+fn put_message(tag: u8, fields: &[Field<'_>], out: &mut BytesMut) {
+    put_delimiter(tag, len_of(fields), out);
+    put_fields(fields, out);
 }
 
 fn len_of(fields: &[Field<'_>]) -> usize {

@@ -44,7 +44,7 @@ impl Solo {
                 let (response, input) = match output {
                     Output::More(response) => (Ok(Some(response)), Input::Credit),
                     Output::Last(response) => (Ok(Some(response)), Input::Close),
-                    Output::Receive => (Ok(None), Input::Message(None)),
+                    Output::Receive => (Ok(None), Input::Messages(Vec::new())),
                     Output::End(result) => {
                         open -= 1;
                         (result, Input::Close)
@@ -89,7 +89,7 @@ fn txn(operation: Operation) -> Request {
 #[test]
 fn only_administrators_change_the_members_or_the_leader() {
     let mut solo = ready(Limits::default());
-    let methods = Method::VARIANTS.iter().filter(|method| method.row().shape != Shape::Watch);
+    let methods = Method::VARIANTS.iter().filter(|method| !method.is_endless());
     let refused = methods.filter(|method| {
         solo.call::<()>(method.decode(Bytes::new()).unwrap()) == Err(Error::NotAdmin)
     });

@@ -33,7 +33,7 @@ pub fn check_txn(request: &TxnRequest) -> Result<(), StoreError> {
 /// # Errors
 /// When the key or the order is invalid.
 pub fn check_range(request: &RangeRequest) -> Result<(), StoreError> {
-    check_start(&request.key, &request.range_end)?;
+    check_start(&request.key)?;
     let is_known = SortOrder::try_from(request.sort_order).is_ok()
         && SortTarget::try_from(request.sort_target).is_ok();
     if is_known { Ok(()) } else { Err(StoreError::InvalidSort) }
@@ -48,6 +48,7 @@ pub fn is_known_in(format: Format, command: &Command) -> bool {
             longest_start(request) <= MAX_KEY_BYTES
         }
         Command::Txn(_) | Command::Compact(_) | Command::Upgrade(_) => format > Format::FIRST,
+        Command::Lease(_) => format >= Format::LEASED,
     }
 }
 
@@ -65,8 +66,8 @@ pub(super) fn longest_start(request: &TxnRequest) -> usize {
 
 /// Checks the start of a range. It may be longer than any key: the next page of a list begins at
 /// the last key and a zero byte.
-fn check_start(key: &[u8], range_end: &[u8]) -> Result<(), StoreError> {
-    if key.is_empty() || range_end.is_empty() { check_key(key) } else { Ok(()) }
+fn check_start(key: &[u8]) -> Result<(), StoreError> {
+    if key.is_empty() { Err(StoreError::EmptyKey) } else { Ok(()) }
 }
 
 fn check_key(key: &[u8]) -> Result<(), StoreError> {
@@ -96,12 +97,12 @@ fn check_operations(request: &TxnRequest, left: &mut usize) -> Result<(), StoreE
             return Err(StoreError::TooManyOperations);
         }
     }
-    compare.iter().try_for_each(|compare| check_start(&compare.key, &compare.range_end))?;
+    compare.iter().try_for_each(|compare| check_start(&compare.key))?;
     for RequestOp { request } in success.iter().chain(failure) {
         match request.as_ref().ok_or(StoreError::KeyNotFound)? {
             Request::RequestRange(range) => check_range(range)?,
             Request::RequestPut(put) => check_put(put)?,
-            Request::RequestDeleteRange(delete) => check_start(&delete.key, &delete.range_end)?,
+            Request::RequestDeleteRange(delete) => check_start(&delete.key)?,
             Request::RequestTxn(txn) => check_operations(txn, left)?,
         }
     }

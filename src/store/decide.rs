@@ -46,8 +46,10 @@ pub(super) struct Decision {
 struct Meter<'a> {
     visits: usize,
     max: usize,
-    /// Also counts what would be visited if the compares had other results.
+    /// Counts all keys of a compared range, not only those up to the first mismatch.
     is_worst_case: bool,
+    /// Also counts what would be visited if the compares had other results.
+    has_both_branches: bool,
     /// The keys that earlier operations put, with their sizes.
     puts: SmallVec<[(&'a [u8], usize); 4]>,
     deletes: SmallVec<[&'a DeleteRangeRequest; 4]>,
@@ -67,8 +69,24 @@ impl Store {
     /// apply has no limit need the worst case, because the compares may have other results by then.
     #[must_use]
     pub fn visited_keys(&self, request: &TxnRequest, max: usize) -> Option<usize> {
+        self.meter(request, max, false)
+    }
+
+    /// Returns the same with the operations of both branches: earlier writes may change the result of
+    /// the compares.
+    #[must_use]
+    pub fn possible_keys(&self, request: &TxnRequest, max: usize) -> Option<usize> {
+        self.meter(request, max, true)
+    }
+
+    fn meter(&self, request: &TxnRequest, max: usize, has_both_branches: bool) -> Option<usize> {
         let is_worst_case = self.format < Format::METERED;
-        let mut meter = Meter { max, is_worst_case, ..Meter::default() };
+        let mut meter = Meter {
+            max,
+            is_worst_case,
+            has_both_branches: has_both_branches || is_worst_case,
+            ..Meter::default()
+        };
         self.choose(request, &mut meter).map(|_| meter.visits)
     }
 
@@ -109,7 +127,7 @@ impl Store {
                 succeeded = succeeded && self.holds(compare, meter)?;
             }
         }
-        let others = if meter.is_worst_case { operations(request, !succeeded) } else { &[] };
+        let others = if meter.has_both_branches { operations(request, !succeeded) } else { &[] };
         let mut inner = Vec::new();
         for operation in operations(request, succeeded).iter().chain(others) {
             match &operation.request {
@@ -200,7 +218,7 @@ impl Store {
                     volume.read += self.measure(range.clone(), MAX_RESPONSE_BYTES)? + volume.put;
                 }
                 Some(Request::RequestPut(put)) => {
-                    if put.lease != 0 {
+                    if put.lease != 0 && self.lease(put.lease).is_none() {
                         return Err(StoreError::LeaseNotFound);
                     }
                     let present = self.get(&put.key);

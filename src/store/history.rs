@@ -9,13 +9,15 @@
 use std::collections::{VecDeque, vec_deque};
 use std::mem::size_of;
 
-use super::{Keyed, Store, Version};
+use super::{Keyed, Store, Version, Watched};
 use crate::types::Revision;
 
 /// The size of the history is known to one part in this many.
 const MARK_PARTS: usize = 64;
 /// The number of events for which memory stays reserved.
 const MIN_EVENT_CAPACITY: usize = 1 << 10;
+/// The number of last events that a search tries first.
+const RECENT_EVENTS: usize = 16;
 
 /// The replaced versions of a key, oldest first. There is at least one.
 #[derive(Debug)]
@@ -50,6 +52,16 @@ impl Older {
         }
     }
 
+    /// Returns the first version from `revision` on.
+    pub(super) fn first_from(&self, revision: Revision) -> Option<&Version> {
+        match self {
+            Older::One(version) => Some(version).filter(|_| version.revision() >= revision),
+            Older::Many(versions) => {
+                versions.get(versions.partition_point(|version| version.revision() < revision))
+            }
+        }
+    }
+
     fn first(&self) -> &Version {
         match self {
             Older::One(version) => version,
@@ -65,6 +77,8 @@ impl Store {
         let floor = self.pins.values().fold(self.compacted, |floor, pin| floor.min(pin.from));
         let first =
             self.pins.values().fold(self.first_event(), |first, pin| first.min(pin.first_event));
+        let watched = self.first_watched();
+        let (floor, first) = (floor.min(watched.prev()), first.min(watched));
         for _ in 0..self.steps.saturating_add(2 * std::mem::take(&mut self.recorded)) {
             if let Some(event) = self.events.pop_front_if(|event| event.revision() < first) {
                 self.forget(&event);
@@ -74,6 +88,7 @@ impl Store {
                 let event = event.clone();
                 self.free_older(event.key(), event.revision());
                 self.released += 1;
+                self.last_released = self.last_released.max(event.revision());
             } else {
                 if self.events.capacity() > 4 * (self.events.len() + MIN_EVENT_CAPACITY) {
                     self.events.shrink_to(2 * self.events.len());
@@ -82,6 +97,15 @@ impl Store {
             }
         }
         true
+    }
+
+    /// Returns the first revision whose events are kept for watchers.
+    fn first_watched(&self) -> Revision {
+        let Some(Watched { needed, wanted, max_bytes }) = self.watched else {
+            return self.next_revision();
+        };
+        let compacted_bytes = self.history_bytes.saturating_sub(self.readable_history_bytes());
+        if compacted_bytes < max_bytes { needed.min(wanted) } else { needed }
     }
 
     /// Gives up the events of the last revision, if that is compacted and has only deletes. They can
@@ -106,16 +130,20 @@ impl Store {
         self.marks.get(first).map_or(self.revision, |(revision, _)| *revision)
     }
 
-    /// Returns the first revision whose events are kept.
-    pub(super) fn first_event(&self) -> Revision {
+    /// Returns the first revision at which a watch may start.
+    #[must_use]
+    pub fn first_event(&self) -> Revision {
         self.compacted.max(self.forgotten_before)
     }
 
     pub(super) fn events_after(&self, revision: Revision) -> vec_deque::Iter<'_, Version> {
-        if self.events.back().is_none_or(|last| last.revision() <= revision) {
-            return vec_deque::Iter::default();
-        }
-        self.events.range(self.events.partition_point(|event| event.revision() <= revision)..)
+        // Most readers are near the end, and each comparison may miss the cache.
+        let is_earlier = |event: &Version| event.revision() <= revision;
+        let first = match self.events.iter().rev().take(RECENT_EVENTS).position(is_earlier) {
+            Some(later) => self.events.len() - later,
+            None => self.events.partition_point(is_earlier),
+        };
+        self.events.range(first..)
     }
 
     /// Returns the size of the history that was recorded up to a readable revision, or a bit less.
@@ -147,6 +175,7 @@ impl Store {
     /// Frees the versions that a trimmed event replaced, and its own version if it is a delete.
     fn forget(&mut self, event: &Version) {
         self.trimmed += 1;
+        self.last_trimmed = self.last_trimmed.max(event.revision());
         self.released = self.released.saturating_sub(1);
         self.history_bytes -= size_of::<Version>();
         let (key, at) = (event.key(), event.revision());

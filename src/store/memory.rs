@@ -46,10 +46,10 @@ impl Store {
         self.sizes.payloads
     }
 
-    /// Returns the memory that all keys and their values need.
+    /// Returns the memory that all keys, their values and the leases need.
     #[must_use]
     pub fn present_bytes(&self) -> usize {
-        self.sizes.allocations + self.len() * INDEX_BYTES
+        self.sizes.allocations + self.len() * INDEX_BYTES + self.leases.memory_bytes()
     }
 
     /// Returns the memory of the history, with the compacted part that is not freed yet.
@@ -104,6 +104,7 @@ impl Store {
             if let Some(changes) = &mut self.changes {
                 changes.push(new.clone());
             }
+            self.leases.attach(&new);
             self.order.replace(&old, new.clone());
             self.newest.insert(new);
         }

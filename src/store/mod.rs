@@ -4,7 +4,8 @@
 //!   newest   table    key -> its newest version                     table, version
 //!   older    table    key -> versions that it replaced, oldest first
 //!   order    chunks   the newest versions, by key, with counts      order
-//!   events   queue    all versions by revision
+//!   events   queue    all versions by revision                      events
+//!   leases   trees    by id and by expiry, and their keys           lease
 //! ```
 //!
 //! Every change has a revision, which is one more than that of the change before. A transaction
@@ -20,7 +21,9 @@
 
 mod check;
 mod decide;
+mod events;
 mod history;
+mod lease;
 mod memory;
 mod order;
 mod range;
@@ -40,7 +43,8 @@ use thiserror::Error;
 
 pub use check::{check_range, check_txn, is_known_in};
 pub use decide::{MAX_TXN_VISITS, VISIT_BYTES};
-pub use range::Reading;
+pub use events::{Allowance, Cursor, Event, Events, Filter, Watched};
+pub use range::{Reading, has_filters, is_by_key};
 pub use table::{Keyed, Table};
 pub use txn::{has_puts, is_read_only};
 pub use version::{Item, StateHash, Version, messages};
@@ -50,6 +54,7 @@ use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
 use crate::proto::mvccpb::KeyValue;
 use crate::types::{Command, Format, HistoryStart, MAX_KEY_BYTES, Revision};
 use history::Older;
+use lease::Leases;
 use memory::Sizes;
 use order::Order;
 use txn::Execution;
@@ -75,11 +80,17 @@ pub struct Store {
     released: usize,
     /// The events before this revision are given up, even if they have the compacted revision.
     forgotten_before: Revision,
+    /// The last revision of which an event was freed.
+    last_trimmed: Revision,
+    /// The last revision of which a replaced version was freed.
+    last_released: Revision,
+    watched: Option<Watched>,
+    leases: Leases,
     /// The revision of the last put.
     last_put: Revision,
     /// Some revisions in ascending order, with `recorded_bytes` after each.
     marks: VecDeque<(Revision, usize)>,
-    paused: Option<Execution>,
+    paused: Option<Paused>,
     /// See [`work`](Store::work).
     work: u64,
     /// The store holds only a part of a snapshot.
@@ -102,6 +113,13 @@ pub struct Store {
     changes: Option<Vec<Version>>,
 }
 
+/// A command that is partly applied.
+#[derive(Debug)]
+enum Paused {
+    Txn(Box<Execution>),
+    Sweep { is_tick: bool },
+}
+
 /// The result of a command.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Applied {
@@ -115,12 +133,14 @@ pub struct Applied {
 /// The effect of a command.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
-    /// It changed a key.
+    /// It changed a key or a lease.
     Changed,
     /// It changed no key: it deleted a missing one, or was no write.
     Unchanged,
     /// It was a transaction, with this response.
     Txn(Box<TxnResponse>),
+    /// It created the lease with this id.
+    Granted(i64),
 }
 
 /// The reason why a request is refused. The texts are etcd's, because clients compare them.
@@ -157,6 +177,9 @@ pub enum StoreError {
     /// There is no such lease.
     #[error("etcdserver: requested lease not found")]
     LeaseNotFound,
+    /// A lease has this id already.
+    #[error("etcdserver: lease already exists")]
+    LeaseExists,
     /// The revision is not kept any more.
     #[error("etcdserver: mvcc: required revision has been compacted")]
     Compacted,
@@ -174,6 +197,7 @@ pub struct Garbage {
     newest: Vec<HashTable<Version>>,
     older: Vec<HashTable<Older>>,
     order: BTreeMap<order::Key, order::Chunk>,
+    leases: Leases,
     events: VecDeque<Version>,
 }
 
@@ -194,6 +218,10 @@ impl Store {
             events: VecDeque::new(),
             released: 0,
             forgotten_before: Revision(0),
+            last_trimmed: Revision(0),
+            last_released: Revision(0),
+            watched: None,
+            leases: Leases::default(),
             last_put: Revision(0),
             marks: VecDeque::from([(Revision(0), 0)]),
             paused: None,
@@ -240,6 +268,7 @@ impl Store {
                 Ok(execution) => return self.continue_txn(execution, until),
                 Err(error) => Err(error),
             },
+            Command::Lease(command) => return self.begin_lease(command, until),
             Command::Compact(revision) => self.compact(revision).map(|()| Effect::Unchanged),
             Command::Upgrade(format) => {
                 self.upgrade(format);
@@ -255,8 +284,10 @@ impl Store {
     /// # Panics
     /// When no command is paused.
     pub fn resume(&mut self, until: u64) -> Option<Applied> {
-        let execution = self.paused.take().expect("a command is paused");
-        self.continue_txn(execution, until)
+        match self.paused.take().expect("a command is paused") {
+            Paused::Txn(execution) => self.continue_txn(*execution, until),
+            Paused::Sweep { is_tick } => self.sweep(is_tick, until),
+        }
     }
 
     /// Returns whether a command waits to be resumed.
@@ -287,7 +318,7 @@ impl Store {
 
     fn continue_txn(&mut self, mut execution: Execution, until: u64) -> Option<Applied> {
         let Some(response) = self.execute(&mut execution, until) else {
-            self.paused = Some(execution);
+            self.paused = Some(Paused::Txn(Box::new(execution)));
             return None;
         };
         Some(self.finish(Ok(Effect::Txn(Box::new(response)))))
@@ -302,7 +333,7 @@ impl Store {
     }
 
     fn next_revision(&self) -> Revision {
-        Revision(self.revision.0 + 1)
+        self.revision.next()
     }
 
     fn apply_delete(&mut self, key: &[u8], next: Revision) -> Effect {
@@ -356,6 +387,7 @@ impl Store {
             changes.extend_from_slice(&deletes);
         }
         self.order.delete_all(&olds, deletes);
+        olds.iter().for_each(|old| self.leases.detach(old));
         olds.into_iter().for_each(|old| self.retire(old, at));
     }
 
@@ -374,7 +406,10 @@ impl Store {
             changes.push(version.clone());
         }
         self.sizes.add(&version);
-        let Some(old) = self.newest.insert(version.clone()) else {
+        let old = self.newest.insert(version.clone());
+        old.iter().for_each(|old| self.leases.detach(old));
+        self.leases.attach(&version);
+        let Some(old) = old else {
             return self.order.insert(version);
         };
         let at = version.revision();
@@ -439,6 +474,7 @@ impl Store {
         Garbage {
             older: self.older.take_slots(),
             order: self.order.clear(),
+            leases: self.leases.clear(),
             events: std::mem::take(&mut self.events),
             ..self.newest.clear()
         }
@@ -470,6 +506,13 @@ impl Store {
     /// Notes that all keys of the snapshot are loaded.
     pub fn loaded(&mut self) {
         (self.is_loading, self.recorded) = (false, 0);
+        // The member that wrote the snapshot may have given up the events of the compacted revision.
+        let has_events =
+            self.events.front().is_some_and(|first| first.revision() == self.compacted);
+        if !has_events && self.compacted > Revision(1) {
+            self.forgotten_before = self.compacted.next();
+        }
+        (self.last_trimmed, self.last_released) = (self.first_event().prev(), self.compacted);
         self.mark(self.revision);
     }
 
@@ -526,8 +569,8 @@ impl Store {
         self.newest.state_hash()
     }
 
-    /// Returns the hash of all versions since the compacted revision, without the deletes at that
-    /// revision: a member may [forget](Store::forget_deletes) those.
+    /// Returns the hash of the leases and of all versions since the compacted revision, without the
+    /// deletes at that revision: a member may [forget](Store::forget_deletes) those.
     #[must_use]
     pub fn history_hash(&self) -> StateHash {
         let start = self.history_start();
@@ -536,7 +579,7 @@ impl Store {
                 event.revision().0 >= start.revision.0 + u64::from(event.is_deleted())
             })
         };
-        self.events.iter().filter(is_kept).map(Version::state_hash).sum()
+        self.events.iter().filter(is_kept).map(Version::state_hash).chain([self.lease_hash()]).sum()
     }
 }
 
@@ -550,6 +593,7 @@ impl Garbage {
             self.older.pop().is_some(),
             self.order.pop_first().is_some(),
             !self.events.is_empty(),
+            (0..EVENTS).all(|_| self.leases.free_one()),
         ];
         parts.contains(&true)
     }

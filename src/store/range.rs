@@ -124,6 +124,13 @@ impl Store {
         Ok(true)
     }
 
+    /// Counts the versions of a complete read as history, until it is [given up](Store::give_up).
+    /// Returns false once their memory is needed.
+    pub fn hold(&mut self, reading: &mut Reading) -> bool {
+        let pin = *reading.pin.get_or_insert_with(|| self.pin(reading.revision, Reader::Client));
+        self.pins.contains_key(&pin)
+    }
+
     /// Ends a read.
     pub fn give_up(&mut self, reading: &mut Reading) {
         if let Some(pin) = reading.pin.take() {
@@ -278,6 +285,18 @@ impl Reading {
         RangeResponse { kvs, ..self.summary(ResponseHeader::default()) }
     }
 
+    /// Returns the revision at which the keys are read.
+    #[must_use]
+    pub fn revision(&self) -> Revision {
+        self.revision
+    }
+
+    /// Returns the number of versions that are found and not taken.
+    #[must_use]
+    pub fn found(&self) -> usize {
+        self.found.len()
+    }
+
     /// Returns the size that its encoded response has at most.
     #[must_use]
     pub fn max_encoded_bytes(&self) -> usize {
@@ -406,7 +425,8 @@ fn limit(request: &RangeRequest) -> usize {
 }
 
 /// Returns whether the keys of a response are in ascending order.
-fn is_by_key(request: &RangeRequest) -> bool {
+#[must_use]
+pub fn is_by_key(request: &RangeRequest) -> bool {
     request.sort_target() == SortTarget::Key && request.sort_order() != SortOrder::Descend
 }
 
@@ -416,7 +436,9 @@ fn needs_first(request: &RangeRequest) -> bool {
     is_by_key(request) || request.sort_order() == SortOrder::None && !has_filters(request)
 }
 
-fn has_filters(request: &RangeRequest) -> bool {
+/// Returns whether a request selects keys by their revisions.
+#[must_use]
+pub fn has_filters(request: &RangeRequest) -> bool {
     let bounds = [
         request.min_mod_revision,
         request.max_mod_revision,

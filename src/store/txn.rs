@@ -19,7 +19,7 @@ use crate::proto::etcdserverpb::{
 use crate::types::Revision;
 
 /// The most keys that one step of a delete visits.
-const DELETE_KEYS: u64 = 256;
+pub(super) const DELETE_KEYS: u64 = 256;
 
 /// A transaction that is being executed.
 #[derive(Debug)]

@@ -130,6 +130,11 @@ impl Version {
         &self.0.slice[self.key_start() + self.key_bytes()..]
     }
 
+    /// Returns the lease that the key is attached to.
+    pub(super) fn lease(&self) -> Option<i64> {
+        self.has(HAS_LEASE).then(|| self.item().lease)
+    }
+
     /// Returns all fields.
     #[must_use]
     pub fn item(&self) -> Item<'_> {
@@ -196,6 +201,10 @@ impl Version {
 }
 
 impl StateHash {
+    pub(super) fn of(numbers: &[u64]) -> StateHash {
+        StateHash(numbers.iter().fold(0, |hash, number| mix(hash ^ number)))
+    }
+
     /// Returns the hash of both sets together.
     #[must_use]
     pub fn plus(self, other: StateHash) -> StateHash {

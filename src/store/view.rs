@@ -2,18 +2,20 @@
 //!
 //! ```text
 //!   a list       keys at revision r
-//!   a snapshot   keys at the compacted revision that no event has, then all events up to r
+//!   a snapshot   leases, keys at the compacted revision that no event has, then all events up to r
 //! ```
 //!
-//! A view copies nothing: it keeps the store from trimming versions that it has yet to read.
+//! A view copies no key: it keeps the store from trimming versions that it has yet to read.
 
 use std::mem::size_of;
 
 use super::{Store, StoreError, Version};
-use crate::types::{Format, Revision};
+use crate::types::{Format, Lease, Revision};
 
 /// The most keys that one page visits. That takes some tenths of a millisecond.
 const MAX_PAGE_KEYS: usize = 1 << 10;
+/// The most leases of one page.
+const MAX_PAGE_LEASES: usize = 8 << 10;
 
 /// A read of all keys. Close it with [`Store::close`].
 #[derive(Debug)]
@@ -25,9 +27,17 @@ pub struct View {
     next: Option<Vec<u8>>,
     /// The events that follow the keys: the number of the next one, and the last revision.
     events: Option<(u64, Revision)>,
+    /// The leases that come before the keys.
+    leases: Vec<Lease>,
 }
 
 impl View {
+    /// Omits the keys before `key`.
+    #[must_use]
+    pub fn starting_at(self, key: &[u8]) -> View {
+        View { next: Some(key.to_vec()), ..self }
+    }
+
     /// Returns the revision at which the keys are read.
     #[must_use]
     pub fn revision(&self) -> Revision {
@@ -63,6 +73,8 @@ pub(super) struct Pin {
 pub struct Page {
     /// In ascending order of their keys, and then of their revisions.
     pub versions: Vec<Version>,
+    /// Leases of a snapshot.
+    pub leases: Vec<Lease>,
     /// True for the last page of the view.
     pub is_last: bool,
 }
@@ -76,7 +88,7 @@ impl Store {
         let revision = revision.unwrap_or(self.revision);
         self.check_revision(revision)?;
         let pin = self.pin(revision, Reader::Client);
-        Ok(View { pin, revision, next: Some(Vec::new()), events: None })
+        Ok(View { pin, revision, next: Some(Vec::new()), events: None, leases: Vec::new() })
     }
 
     /// Opens a view of all that a snapshot needs, so that it can be read at the same revisions as
@@ -87,7 +99,13 @@ impl Store {
             // The first format has no history.
             let revision = self.revision;
             let pin = self.pin(revision, reader);
-            return View { pin, revision, next: Some(Vec::new()), events: None };
+            return View {
+                pin,
+                revision,
+                next: Some(Vec::new()),
+                events: None,
+                leases: Vec::new(),
+            };
         }
         let before = self.events.partition_point(|event| event.revision() < self.first_event());
         // Without a compaction, the events have everything.
@@ -97,7 +115,14 @@ impl Store {
             revision: self.compacted,
             next: has_earlier_keys.then(Vec::new),
             events: Some((self.trimmed + before as u64, self.revision)),
+            leases: self.leases().collect(),
         }
+    }
+
+    /// Returns whether a view was neither closed nor ended.
+    #[must_use]
+    pub fn is_open(&self, view: &View) -> bool {
+        self.pins.contains_key(&view.pin)
     }
 
     /// Closes a view.
@@ -133,9 +158,13 @@ impl Store {
     pub fn next_page(&self, view: &mut View, max_bytes: usize) -> Option<Page> {
         let pin = self.pins.get(&view.pin)?;
         let mut page = Page::default();
+        if !view.leases.is_empty() {
+            page.leases = view.leases.split_off(view.leases.len().saturating_sub(MAX_PAGE_LEASES));
+            return Some(page);
+        }
         match view.next.take() {
             Some(start) => view.next = self.read_keys(pin, &start, max_bytes, &mut page),
-            None => self.read_events(&mut view.events, max_bytes, &mut page),
+            None => self.read_history(&mut view.events, max_bytes, &mut page),
         }
         page.is_last = view.next.is_none() && view.events.is_none();
         Some(page)
@@ -164,7 +193,12 @@ impl Store {
         None
     }
 
-    fn read_events(&self, events: &mut Option<(u64, Revision)>, max_bytes: usize, page: &mut Page) {
+    fn read_history(
+        &self,
+        events: &mut Option<(u64, Revision)>,
+        max_bytes: usize,
+        page: &mut Page,
+    ) {
         let Some((mut next, last)) = events.take() else { return };
         let mut bytes = 0;
         let first = (next - self.trimmed) as usize;

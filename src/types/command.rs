@@ -9,9 +9,13 @@
 //!  kind 1  sets a key            kind 4  compacts: the value is a revision, u64
 //!  kind 2  deletes a key         kind 5  upgrades: the value is a format, u8
 //!  kind 3  a transaction: the value is an `etcdserverpb.TxnRequest`
+//!
+//!  The values of the commands of leases are numbers of 64 bits:
+//!  kind 6  grants: id, seconds   kind 8  renews: any number of ids
+//!  kind 7  revokes: id           kind 9  ticks: milliseconds
 //! ```
 //!
-//! Kinds 3 to 5 are logged only once all members know them.
+//! Kinds 3 to 9 are logged only once all members know them.
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
@@ -28,12 +32,18 @@ pub const MAX_VALUE_BYTES: usize = 1 << 20;
 
 /// The maximum size of an encoded transaction. No value in it is larger.
 pub const MAX_TXN_BYTES: usize = 3 << 19;
+/// The most leases that one command renews.
+pub const MAX_RENEWALS: usize = 1 << 10;
 
 const SET: u8 = 1;
 const DELETE: u8 = 2;
 const TXN: u8 = 3;
 const COMPACT: u8 = 4;
 const UPGRADE: u8 = 5;
+const GRANT: u8 = 6;
+const REVOKE: u8 = 7;
+const RENEW: u8 = 8;
+const TICK: u8 = 9;
 const COMMAND_HEADER_BYTES: usize = 7;
 
 /// A change of the store.
@@ -57,6 +67,49 @@ pub enum Command {
     Compact(Revision),
     /// Changes the format of the log and of snapshots.
     Upgrade(Format),
+    /// Changes leases.
+    Lease(LeaseCommand),
+}
+
+/// A change of leases.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LeaseCommand {
+    /// Creates a lease.
+    Grant {
+        /// Its id.
+        id: i64,
+        /// Its time to live, in seconds.
+        ttl_s: u64,
+    },
+    /// Ends a lease, and deletes its keys.
+    Revoke(i64),
+    /// Restarts the time to live of those leases that exist. At most [`MAX_RENEWALS`].
+    Renew(Vec<i64>),
+    /// States that at least this many milliseconds have passed since the last tick.
+    Tick(u64),
+}
+
+impl LeaseCommand {
+    /// Returns the kind, and the numbers of the value.
+    fn encoding(&self) -> (u8, Vec<i64>) {
+        match self {
+            LeaseCommand::Grant { id, ttl_s } => (GRANT, vec![*id, ttl_s.cast_signed()]),
+            LeaseCommand::Revoke(id) => (REVOKE, vec![*id]),
+            LeaseCommand::Renew(ids) => (RENEW, ids.clone()),
+            LeaseCommand::Tick(elapsed_ms) => (TICK, vec![elapsed_ms.cast_signed()]),
+        }
+    }
+
+    fn decode(kind: u8, mut value: Bytes) -> LeaseCommand {
+        match kind {
+            GRANT => LeaseCommand::Grant { id: value.get_i64_le(), ttl_s: value.get_u64_le() },
+            REVOKE => LeaseCommand::Revoke(value.get_i64_le()),
+            RENEW => {
+                LeaseCommand::Renew(std::iter::from_fn(|| value.try_get_i64_le().ok()).collect())
+            }
+            _ => LeaseCommand::Tick(value.get_u64_le()),
+        }
+    }
 }
 
 /// The reason why a body is not a batch of commands.
@@ -91,6 +144,7 @@ impl Command {
             Command::Txn(request) => request.encoded_len(),
             Command::Compact(_) => size_of::<u64>(),
             Command::Upgrade(_) => size_of::<u8>(),
+            Command::Lease(command) => size_of_val(&command.encoding().1[..]),
         };
         COMMAND_HEADER_BYTES + content_bytes
     }
@@ -114,6 +168,11 @@ impl EntryBuilder {
             Command::Upgrade(to) => {
                 format = [to.0];
                 (UPGRADE, &[][..], &format[..])
+            }
+            Command::Lease(command) => {
+                let (kind, numbers) = command.encoding();
+                self.begin_command(kind, 0, size_of_val(&numbers[..]));
+                return numbers.into_iter().for_each(|number| self.body_mut().put_i64_le(number));
             }
         };
         self.begin_command(kind, key.len(), value.len());
@@ -193,7 +252,7 @@ impl Header {
         let kind = body.get_u8();
         let key_bytes = body.get_u16_le() as usize;
         let value_bytes = body.get_u32_le() as usize;
-        if !(SET..=UPGRADE).contains(&kind) {
+        if !(SET..=TICK).contains(&kind) {
             return Err(CommandError::Kind(kind));
         }
         if !within_limits(kind, key_bytes, value_bytes) {
@@ -243,7 +302,8 @@ impl Commands {
                 Command::Txn(Box::new(request))
             }
             COMPACT => Command::Compact(Revision(value.get_u64_le())),
-            _ => Command::Upgrade(Format(value.get_u8())),
+            UPGRADE => Command::Upgrade(Format(value.get_u8())),
+            kind => Command::Lease(LeaseCommand::decode(kind, value)),
         })
     }
 }
@@ -269,7 +329,9 @@ fn within_limits(kind: u8, key_bytes: usize, value_bytes: usize) -> bool {
         SET => has_key && value_bytes <= MAX_VALUE_BYTES,
         DELETE => has_key && value_bytes == 0,
         TXN => key_bytes == 0 && value_bytes <= MAX_TXN_BYTES,
-        COMPACT => key_bytes == 0 && value_bytes == size_of::<u64>(),
+        COMPACT | REVOKE | TICK => key_bytes == 0 && value_bytes == size_of::<u64>(),
+        GRANT => key_bytes == 0 && value_bytes == size_of::<[u64; 2]>(),
+        RENEW => key_bytes == 0 && value_bytes <= size_of::<[i64; MAX_RENEWALS]>(),
         _ => key_bytes == 0 && value_bytes == size_of::<u8>(),
     }
 }

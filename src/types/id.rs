@@ -41,8 +41,24 @@ impl Format {
     pub const VERSIONED: Format = Format(1);
     /// Apply limits the work of a transaction. A range may begin at a key of any length.
     pub const METERED: Format = Format(2);
+    /// There are leases.
+    pub const LEASED: Format = Format(2);
     /// The latest format that this release knows.
-    pub const LATEST: Format = Format::METERED;
+    pub const LATEST: Format = Format::LEASED;
+}
+
+impl Revision {
+    /// Returns the next revision.
+    #[must_use]
+    pub fn next(self) -> Revision {
+        Revision(self.0 + 1)
+    }
+
+    /// Returns the previous revision, or 0 for revision 0.
+    #[must_use]
+    pub fn prev(self) -> Revision {
+        Revision(self.0.saturating_sub(1))
+    }
 }
 
 impl Index {

@@ -10,8 +10,8 @@ mod entry;
 mod id;
 
 pub use command::{
-    Command, CommandError, Commands, MAX_KEY_BYTES, MAX_TXN_BYTES, MAX_VALUE_BYTES, check_commands,
-    decode_response, encode_response, response_bytes,
+    Command, CommandError, Commands, LeaseCommand, MAX_KEY_BYTES, MAX_RENEWALS, MAX_TXN_BYTES,
+    MAX_VALUE_BYTES, check_commands, decode_response, encode_response, response_bytes,
 };
 pub use configuration::{Configuration, ConfigurationError, Member};
 pub use entry::{
@@ -41,6 +41,18 @@ pub enum LogRoom {
     /// For all writes.
     #[default]
     Enough,
+}
+
+/// A lease at one position of the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Lease {
+    /// Its id.
+    pub id: i64,
+    /// The time to live after a grant or a renewal, in seconds.
+    pub ttl_s: u64,
+    /// The time that was left at the last [tick](LeaseCommand::Tick). `None` if the lease was granted
+    /// or renewed since.
+    pub left_ms: Option<u64>,
 }
 
 /// The start of the history in a snapshot. The first format has none.

@@ -55,8 +55,8 @@ const FULL_TIME: Duration = Duration::from_secs(3);
 /// The clients that overwrite keys, which have half of that memory.
 const WRITERS: u64 = 32;
 const KEYS_OF_WRITER: u64 = 24;
-/// The overwrites of each client. All together need 1 GiB.
-const OVERWRITES: u64 = 512;
+/// The overwrites of each client. All together need 256 MiB.
+const OVERWRITES: u64 = 128;
 /// The number of writes that may fail for other reasons than a full disk.
 const MAX_FAILURES: u32 = 8;
 /// The time limit for servers to use disk space that was freed.

@@ -79,6 +79,8 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
     "history-bytes" => history_bytes: OPTIONAL_SIZE,
         "Compact the store once overwritten values need this much memory",
         default "ten minutes of history, up to a quarter of the memory limit";
+    "watch-progress-notify-interval" => watch_progress_ms: MILLISECONDS,
+        "Interval of the progress notifications that idle watches ask for; at least 100ms";
     "metrics-port" => metrics_port: PORT, "Port for metrics over HTTP";
     "shards" => shards: COUNT, "Executors that serve clients; 0 is one a core";
     "io" => io: choice::<Io>("KIND"), "uring, epoll, or auto: io_uring where it is allowed";

@@ -48,7 +48,7 @@ struct Route {
     _request_bytes: Option<Permit>,
 }
 
-/// The outputs that wait for the next turn of one connection: at most two for each call.
+/// The outputs that wait for the next turn of one connection: at most three for each call.
 pub(super) struct Inbox {
     waker: Waker,
     outputs: RefCell<VecDeque<(u64, Output)>>,

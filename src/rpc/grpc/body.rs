@@ -15,6 +15,11 @@ use super::framing::{Announced, Assembler, FrameError, PREFIX_BYTES};
 use super::respond::Abort;
 use crate::service::{Budget, Error, Limits, Permit};
 
+/// The memory of a decoded message beside its bytes.
+const MESSAGE_BYTES: usize = 128;
+/// The most bytes to which gzip expands one.
+const MAX_INFLATION: usize = 1032;
+
 pub(super) struct Body {
     stream: RecvStream,
     assembler: Assembler,
@@ -23,6 +28,12 @@ pub(super) struct Body {
     withheld_bytes: usize,
     /// Covers the buffered bytes that `admission` does not.
     buffered: Option<Permit>,
+    /// The memory of the messages that the service has not finished.
+    delivered_bytes: usize,
+    /// The last of them has the admission.
+    is_admission_used: bool,
+    /// The client has got further window since the last tick.
+    has_moved: bool,
     /// Covers a large message.
     pub(super) admission: Option<Permit>,
 }
@@ -40,28 +51,92 @@ pub(super) struct Intake {
 impl Body {
     pub(super) fn new(stream: RecvStream, is_gzip: bool) -> Body {
         let assembler = Assembler::default();
-        Body { stream, assembler, is_gzip, withheld_bytes: 0, buffered: None, admission: None }
+        Body {
+            stream,
+            assembler,
+            is_gzip,
+            withheld_bytes: 0,
+            buffered: None,
+            delivered_bytes: 0,
+            is_admission_used: false,
+            has_moved: true,
+            admission: None,
+        }
     }
 
-    /// Returns the next message, or `None` after the last one. With `is_only`, waits for the end of
-    /// the body, which must have no other message.
+    /// Returns the only message of the body, if it has one.
     pub(super) fn poll_message(
         &mut self,
-        is_only: bool,
         intake: &mut Intake,
         cx: &mut Context<'_>,
     ) -> Poll<Result<Option<Bytes>, Abort>> {
-        let polled = self.poll_admitted(is_only, intake, cx);
+        let polled = self.poll_admitted(true, intake, cx);
         if polled.is_pending() {
-            self.assembler.wait();
-            let is_admitted = self.admission.as_ref().is_some_and(|permit| !permit.is_waiting());
-            let bytes = if is_admitted { 0 } else { self.assembler.buffered_bytes() };
-            let permit = || intake.buffer_bytes.permit(intake.client);
-            if !self.buffered.get_or_insert_with(permit).resize(bytes) {
-                return Poll::Ready(Err(Error::Overloaded("too many large requests wait").into()));
-            }
+            self.charge(intake)?;
         }
         polled
+    }
+
+    /// Returns the messages of a two-way stream that have arrived, or none after the last one.
+    pub(super) fn poll_messages(
+        &mut self,
+        intake: &mut Intake,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Vec<Bytes>, Abort>> {
+        if std::mem::take(&mut self.is_admission_used) {
+            self.admission = None;
+        }
+        self.delivered_bytes = 0;
+        let mut messages = Vec::new();
+        while messages.len() < Limits::MAX_BATCHED_MESSAGES && !self.is_admission_used {
+            match self.poll_admitted(false, intake, cx)? {
+                Poll::Ready(Some(message)) => {
+                    self.is_admission_used = self.admission.is_some();
+                    self.delivered_bytes +=
+                        MESSAGE_BYTES + message.len().min(intake.small_request_bytes);
+                    messages.push(message);
+                }
+                Poll::Pending if messages.is_empty() => {
+                    self.charge(intake)?;
+                    return Poll::Pending;
+                }
+                Poll::Ready(None) | Poll::Pending => break,
+            }
+        }
+        Poll::Ready(Ok(messages))
+    }
+
+    /// Buffers the bytes of a two-way stream that come before the service asks for them. The client
+    /// gets no further window meanwhile.
+    pub(super) fn hold(&mut self, intake: &Intake, cx: &mut Context<'_>) -> Result<(), Abort> {
+        while let Poll::Ready(Some(data)) = self.stream.poll_data(cx)? {
+            self.push(data);
+        }
+        self.charge(intake)
+    }
+
+    /// Returns whether an admitted message has made no progress since the last call, while others wait.
+    pub(super) fn blocks_others(&mut self) -> bool {
+        !std::mem::take(&mut self.has_moved)
+            && self.admission.as_ref().is_some_and(Permit::is_wanted)
+    }
+
+    fn charge(&mut self, intake: &Intake) -> Result<(), Abort> {
+        self.assembler.wait();
+        let is_admitted = self.admission.as_ref().is_some_and(|permit| !permit.is_waiting());
+        let bytes =
+            self.delivered_bytes + if is_admitted { 0 } else { self.assembler.buffered_bytes() };
+        let permit = self.buffered.get_or_insert_with(|| intake.buffer_bytes.permit(intake.client));
+        if permit.resize(bytes) {
+            Ok(())
+        } else {
+            Err(Error::Overloaded("too many large requests wait").into())
+        }
+    }
+
+    fn push(&mut self, data: Bytes) {
+        self.withheld_bytes += data.len();
+        self.assembler.push(data);
     }
 
     fn poll_admitted(
@@ -77,7 +152,11 @@ impl Body {
         if is_compressed && !self.is_gzip {
             return Poll::Ready(Err(FrameError::Compressed.into()));
         }
-        let needed_bytes = if is_compressed { Limits::MAX_MESSAGE_BYTES } else { bytes };
+        let needed_bytes = if is_compressed {
+            Limits::MAX_MESSAGE_BYTES.min(bytes * MAX_INFLATION)
+        } else {
+            bytes
+        };
         if needed_bytes > intake.small_request_bytes {
             let permit = || intake.request_bytes.permit(intake.client);
             let permit = self.admission.get_or_insert_with(permit);
@@ -88,7 +167,12 @@ impl Body {
             }
             self.assembler.reserve(bytes);
         }
-        self.stream.flow_control().release_capacity(std::mem::take(&mut self.withheld_bytes))?;
+        // The bytes of later messages stay withheld.
+        let later_bytes = self.assembler.buffered_bytes().saturating_sub(PREFIX_BYTES + bytes);
+        let released_bytes = self.withheld_bytes.saturating_sub(later_bytes);
+        self.stream.flow_control().release_capacity(released_bytes)?;
+        self.withheld_bytes -= released_bytes;
+        self.has_moved |= released_bytes > 0;
         if !is_complete {
             return Poll::Pending;
         }
@@ -114,10 +198,7 @@ impl Body {
                 return Ok(true);
             }
             match self.stream.poll_data(cx)? {
-                Poll::Ready(Some(data)) => {
-                    self.withheld_bytes += data.len();
-                    self.assembler.push(data);
-                }
+                Poll::Ready(Some(data)) => self.push(data),
                 Poll::Ready(None) if buffered == 0 || buffered == needed => return Ok(true),
                 Poll::Ready(None) => return Err(FrameError::Truncated.into()),
                 Poll::Pending => return Ok(false),

@@ -12,6 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
@@ -26,6 +27,7 @@ use super::body::{Body, Intake};
 use super::call_memory::CallMemory;
 use super::framing::{FrameError, PREFIX_BYTES, put_prefix};
 use super::observe::CallEnd;
+use super::ready::ReadyStreams;
 use super::respond::{self, Abort, Outflow};
 use super::route::{Route, read_head};
 use super::shared::{Shared, Slot, Usage};
@@ -49,17 +51,16 @@ pub(super) struct Calls<B: Backend> {
     next_token: u64,
     receiving: BTreeMap<u64, Receiving>,
     waiting: HashMap<u64, Waiting, FixedState>,
-    sending: BTreeMap<u64, Box<Sending>>,
+    sending: HashMap<u64, Box<Sending>, FixedState>,
+    /// Those of `sending` that can make progress.
+    ready: Arc<ReadyStreams>,
     /// The deadlines of the calls that have one, earliest first.
     deadlines: BTreeSet<(Instant, u64)>,
-    watches: usize,
-    /// Ends the calls that would last as long as their client wants.
-    pub(super) is_draining: bool,
+    is_draining: bool,
     /// The bytes that the socket has room for in this pass. Responses beyond them wait in
     /// `sending`.
     room_bytes: usize,
-    /// A response was not continued, because the socket had no room.
-    pub(super) is_held_back: bool,
+
     /// The start of this pass. One clock reading serves all calls that begin or end in it.
     now: Instant,
     /// The time when a call last ended, or when the connection was accepted.
@@ -94,6 +95,7 @@ struct Waiting {
 struct Sending {
     call: Call,
     streaming: Streaming,
+    waker: Waker,
 }
 
 impl<B: Backend> Calls<B> {
@@ -105,6 +107,7 @@ impl<B: Backend> Calls<B> {
     ) -> Calls<B> {
         Calls {
             access,
+            ready: ReadyStreams::new(waker.clone()),
             inbox: Inbox::new(waker),
             intake: Intake {
                 client: slot.client,
@@ -118,12 +121,12 @@ impl<B: Backend> Calls<B> {
             next_token: 0,
             receiving: BTreeMap::new(),
             waiting: HashMap::default(),
-            sending: BTreeMap::new(),
+            sending: HashMap::default(),
             deadlines: BTreeSet::new(),
-            watches: 0,
+
             is_draining: false,
             room_bytes: 0,
-            is_held_back: false,
+
             now: Instant::now(),
             last_used: slot.usage.get().last,
             shared,
@@ -135,10 +138,28 @@ impl<B: Backend> Calls<B> {
         !self.inbox.is_empty()
     }
 
+    /// Returns true if responses wait for room in the socket.
+    pub(super) fn is_held_back(&self) -> bool {
+        self.ready.len() > 0
+    }
+
+    /// Ends the calls that would last as long as their client wants, so that it resumes them elsewhere.
+    pub(super) fn drain(&mut self) {
+        self.is_draining = true;
+        let calls = self
+            .waiting
+            .values()
+            .map(|it| &it.call)
+            .chain(self.sending.values().map(|it| &it.call));
+        let endless = calls.filter(|call| call.method.is_endless()).map(|call| call.token);
+        for token in endless.collect::<Vec<_>>() {
+            self.abort(token, |_| Error::ShuttingDown.into());
+        }
+    }
+
     pub(super) fn usage(&self) -> Usage {
-        let is_busy = !self.receiving.is_empty()
-            || !self.waiting.is_empty()
-            || self.sending.values().any(|sending| !sending.call.method.is_endless());
+        let is_busy =
+            !self.receiving.is_empty() || !self.waiting.is_empty() || !self.sending.is_empty();
         Usage { is_established: true, is_busy, last: self.last_used }
     }
 
@@ -161,7 +182,6 @@ impl<B: Backend> Calls<B> {
     pub(super) fn begin_pass(&mut self, now: Instant, room_bytes: usize) {
         self.now = now;
         self.room_bytes = room_bytes;
-        self.is_held_back = false;
     }
 
     /// Accepts a new call and processes as much of its body as has arrived.
@@ -187,8 +207,7 @@ impl<B: Backend> Calls<B> {
         self.deadlines.extend(deadline.map(|deadline| (deadline, token)));
         self.shared.observer.call_began();
         let shape = method.row().shape;
-        self.watches += usize::from(shape == Shape::Watch);
-        if self.watches > self.shared.limits.max_watches || !self.memory.admits(self.open_calls()) {
+        if !self.memory.admits(self.open_calls()) {
             let error = Error::Overloaded("too many calls of this client are open");
             return self.fail(&call, respond, error.into());
         }
@@ -218,42 +237,32 @@ impl<B: Backend> Calls<B> {
         }
     }
 
-    /// Continues the responses that have begun.
-    pub(super) fn poll_sending(&mut self, cx: &mut Context<'_>) {
-        for (token, mut sending) in std::mem::take(&mut self.sending) {
-            let Sending { call, streaming } = &mut *sending;
-            let moved_before = streaming.outflow.moved_bytes();
-            let polled = if self.is_draining && call.method.is_endless() {
-                Poll::Ready(Err(Error::ShuttingDown.into()))
-            } else if streaming.outflow.is_reset(cx) {
-                Poll::Ready(Err(Abort::Gone))
-            } else if self.room_bytes == 0 {
-                self.is_held_back = true;
-                Poll::Pending
-            } else {
-                streaming.poll(call.method, &mut self.intake, cx)
-            };
-            let moved_bytes = streaming.outflow.moved_bytes() - moved_before;
-            self.room_bytes = self.room_bytes.saturating_sub(moved_bytes);
-            match polled {
-                Poll::Pending => drop(self.sending.insert(token, sending)),
-                Poll::Ready(Ok(Some(input))) => {
-                    self.shared.backend.send(call.id.expect("the service has the call"), input);
-                    self.sending.insert(token, sending);
-                }
-                Poll::Ready(end) => self.finish(*sending, end.map(drop)),
+    /// Continues the responses that are ready, while the socket has room.
+    pub(super) fn poll_sending(&mut self) {
+        for _ in 0..self.ready.len() {
+            if self.room_bytes == 0 {
+                return;
+            }
+            if let Some(sending) = self.ready.pop().and_then(|token| self.sending.remove(&token)) {
+                self.send(sending);
             }
         }
     }
 
-    /// Ends the calls that the client has cancelled before their response began.
+    /// Ends the calls that the client has cancelled.
     pub(super) fn end_cancelled(&mut self, cx: &mut Context<'_>) {
         let receiving = self.receiving.iter_mut().map(|(token, it)| (*token, &mut it.respond));
         let waiting = self.waiting.iter_mut().map(|(token, it)| (*token, &mut it.respond));
+        // The others are woken, unless the socket has no room.
+        let sending =
+            self.sending.iter_mut().take(if self.room_bytes == 0 { usize::MAX } else { 0 });
+        let sending = sending.filter_map(|(token, it)| {
+            it.streaming.outflow.is_reset(&mut Context::from_waker(&it.waker)).then_some(*token)
+        });
         let cancelled = receiving
             .chain(waiting)
             .filter_map(|(token, respond)| respond.poll_reset(cx).is_ready().then_some(token));
-        for token in cancelled.collect::<Vec<_>>() {
+        for token in cancelled.chain(sending).collect::<Vec<_>>() {
             self.abort(token, |_| Abort::Gone);
         }
     }
@@ -275,12 +284,15 @@ impl<B: Backend> Calls<B> {
         self.memory.shrink(self.open_calls());
         let limits = &self.shared.limits;
         let max_receiving = Duration::from_millis(limits.max_receiving_ms);
-        let unfinished = self.receiving.values().map(|receiving| &receiving.call);
-        let unfinished = unfinished.filter(|call| call.began + max_receiving < self.now);
-        let unread = self.sending.iter_mut().filter_map(|(token, sending)| {
-            (sending.streaming.outflow.tick() > limits.max_unread_stream_ms).then_some(*token)
+        let unfinished = self.receiving.iter_mut().filter_map(|(token, it)| {
+            (it.body.blocks_others() || it.call.began + max_receiving < self.now).then_some(*token)
         });
-        for token in unfinished.map(|call| call.token).chain(unread).collect::<Vec<_>>() {
+        let unread = self.sending.iter_mut().filter_map(|(token, sending)| {
+            let Streaming { outflow, requests, .. } = &mut sending.streaming;
+            let blocks_others = requests.as_mut().is_some_and(Body::blocks_others);
+            (outflow.tick() > limits.max_unread_stream_ms || blocks_others).then_some(*token)
+        });
+        for token in unfinished.chain(unread).collect::<Vec<_>>() {
             self.abort(token, |call| match call.id {
                 Some(_) => call.method.unsent(Error::Unread).into(),
                 None => Error::Overloaded("timed out waiting for the request").into(),
@@ -297,7 +309,7 @@ impl<B: Backend> Calls<B> {
 /// The transitions between the tables.
 impl<B: Backend> Calls<B> {
     fn receive(&mut self, mut receiving: Receiving, cx: &mut Context<'_>) {
-        let Poll::Ready(message) = receiving.body.poll_message(true, &mut self.intake, cx) else {
+        let Poll::Ready(message) = receiving.body.poll_message(&mut self.intake, cx) else {
             self.receiving.insert(receiving.call.token, receiving);
             return;
         };
@@ -314,19 +326,39 @@ impl<B: Backend> Calls<B> {
             return self.end(&call, CallEnd::Cancelled);
         };
         let mut sending = self.begin_sending(call, outflow, Some(body));
-        // `h2` keeps the messages that come before the service asks for them.
-        let window_bytes = self.shared.limits.stream_window_bytes as usize;
-        let submitted = match sending.streaming.buffer.resize(window_bytes) {
-            true => self.submit(&mut sending.call, Bytes::new(), None),
-            false => Err(Error::Overloaded("too many streams of this client are open").into()),
-        };
-        match submitted {
+        match self.submit(&mut sending.call, Bytes::new(), None) {
             Ok(()) => drop(self.sending.insert(sending.call.token, sending)),
             failed => self.finish(*sending, failed),
         }
     }
 
+    fn send(&mut self, mut sending: Box<Sending>) {
+        let Sending { call, streaming, waker } = &mut *sending;
+        let cx = &mut Context::from_waker(waker);
+        if streaming.outflow.is_reset(cx) {
+            return self.finish(*sending, Err(Abort::Gone));
+        }
+        let moved_before = streaming.outflow.moved_bytes();
+        let polled = loop {
+            match streaming.poll(call.method, &mut self.intake, cx) {
+                Poll::Ready(Ok(Some(input))) => {
+                    self.shared.backend.send(call.id.expect("the service has the call"), input)
+                }
+                polled => break polled,
+            }
+        };
+        let moved_bytes = streaming.outflow.moved_bytes() - moved_before;
+        self.room_bytes = self.room_bytes.saturating_sub(moved_bytes);
+        match polled {
+            Poll::Pending => drop(self.sending.insert(call.token, sending)),
+            Poll::Ready(end) => self.finish(*sending, end.map(drop)),
+        }
+    }
+
     fn submit(&self, call: &mut Call, message: Bytes, permit: Option<Permit>) -> Result<(), Abort> {
+        if self.is_draining && call.method.is_endless() {
+            return Err(Error::ShuttingDown.into());
+        }
         let request = call.method.decode(message)?;
         let head = Head {
             client: self.intake.client,
@@ -365,8 +397,17 @@ impl<B: Backend> Calls<B> {
 
     fn begin_sending(&self, call: Call, outflow: Outflow, requests: Option<Body>) -> Box<Sending> {
         let buffer = self.shared.buffer_bytes.permit(self.intake.client);
-        let streaming = Streaming { outflow, response: None, then: Then::Wait, requests, buffer };
-        Box::new(Sending { call, streaming })
+        let streaming = Streaming {
+            outflow,
+            response: None,
+            then: Then::Wait,
+            requests,
+            is_receiving: false,
+            buffer,
+        };
+        let waker = self.ready.waker(call.token);
+        waker.wake_by_ref();
+        Box::new(Sending { call, streaming, waker })
     }
 
     /// Queues an output for [`poll_sending`](Calls::poll_sending).
@@ -376,17 +417,20 @@ impl<B: Backend> Calls<B> {
             Output::More(response) => (Some(response), Then::Credit),
             Output::Last(response) => (Some(response), Then::Finish),
             Output::Receive => {
-                // The service is done with the message before.
-                streaming.requests.iter_mut().for_each(|body| body.admission = None);
-                (None, Then::Receive)
+                streaming.is_receiving = true;
+                (streaming.response.take(), streaming.then)
             }
-            Output::End(Ok(response)) => {
-                // It is small. If the client leaves too many unread, its next calls are refused.
-                streaming.buffer.charge(response.as_ref().map_or(0, Encode::len_bytes));
-                (response, Then::Finish)
-            }
+            Output::End(Ok(response)) => (response, Then::Finish),
             Output::End(Err(error)) => return self.finish(*sending, Err(error.into())),
         };
+        // The service counts only large responses. If the client leaves too many small ones unread, its
+        // next calls are refused.
+        let bytes = streaming.response.as_ref().map(Encode::len_bytes);
+        if let Some(bytes) = bytes.filter(|bytes| *bytes <= self.shared.limits.small_response_bytes)
+        {
+            streaming.buffer.charge(bytes);
+        }
+        sending.waker.wake_by_ref();
         self.sending.insert(sending.call.token, sending);
     }
 
@@ -415,7 +459,7 @@ impl<B: Backend> Calls<B> {
     }
 
     /// Ends a call whose response has begun.
-    fn finish(&mut self, Sending { call, streaming }: Sending, result: Result<(), Abort>) {
+    fn finish(&mut self, Sending { call, streaming, .. }: Sending, result: Result<(), Abort>) {
         let result = match result {
             Ok(()) => Ok(()),
             Err(Abort::Failed(error)) => Err(error.status(call.method.row().api)),
@@ -433,7 +477,7 @@ impl<B: Backend> Calls<B> {
         if let Some(id) = call.id.filter(|id| self.shared.backend.router().close(*id)) {
             self.shared.backend.send(id, Input::Close);
         }
-        self.watches -= usize::from(call.method.row().shape == Shape::Watch);
+
         self.last_used = self.now;
         self.shared.observer.call_ended(call.method, end, self.now - call.began);
     }

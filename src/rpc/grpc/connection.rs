@@ -249,7 +249,7 @@ impl<B: Backend> Connection<B> {
                 self.calls.end_cancelled(cx);
             }
             self.calls.poll_receiving(cx);
-            self.calls.poll_sending(cx);
+            self.calls.poll_sending();
             is_quiet = !self.turn.take_woken() && !self.calls.has_outputs();
             if is_quiet {
                 break;
@@ -272,7 +272,7 @@ impl<B: Backend> Connection<B> {
         if let Poll::Ready(Err(error)) = self.socket.borrow_mut().poll_send(cx) {
             return Poll::Ready(Err(ConnectionEnd::Socket(error)));
         }
-        if self.calls.is_held_back && self.socket.borrow().room_bytes() > 0 {
+        if self.calls.is_held_back() && self.socket.borrow().room_bytes() > 0 {
             cx.waker().wake_by_ref();
         }
         self.set_alarm(cx);
@@ -302,7 +302,7 @@ impl<B: Backend> Connection<B> {
     fn poll_drain(&mut self, cx: &mut Context<'_>) {
         if self.drain_deadline.is_none() && self.drain.as_mut().poll(cx).is_ready() {
             self.h2.graceful_shutdown();
-            self.calls.is_draining = true;
+            self.calls.drain();
             self.drain_deadline = Some(Instant::now() + Duration::from_millis(self.drain_ms));
         }
     }

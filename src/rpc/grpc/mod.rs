@@ -3,7 +3,7 @@
 //! ```text
 //!   server       accepts and drains connections
 //!   connection   one task per connection, runs in turns     io, frames, authority, turn, keepalive
-//!   calls        the open calls of a connection             route, timeout, call_memory
+//!   calls        the open calls of a connection             route, timeout, call_memory, ready
 //!   streaming, body, respond                                framing, trailers
 //!   shared       the budgets and the connection slots of an executor
 //!   backend      the interface to the service
@@ -35,6 +35,7 @@ mod framing;
 mod io;
 mod keepalive;
 mod observe;
+mod ready;
 mod respond;
 mod route;
 mod server;

@@ -50,7 +50,7 @@ pub(super) struct Slot {
 pub(super) struct Usage {
     /// The handshakes of TLS and HTTP/2 are finished.
     pub(super) is_established: bool,
-    /// A call is open that will end by itself.
+    /// A call is open.
     pub(super) is_busy: bool,
     /// The time when a call last ended, or when the connection was accepted.
     pub(super) last: Instant,

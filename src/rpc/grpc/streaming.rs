@@ -19,15 +19,17 @@ pub(super) struct Streaming {
     pub(super) then: Then,
     /// The client's messages, in a two-way stream.
     pub(super) requests: Option<Body>,
+    /// The service waits for them.
+    pub(super) is_receiving: bool,
     /// Covers the memory that the service does not count.
     pub(super) buffer: Permit,
 }
 
 /// The step after all responses so far are sent.
+#[derive(Clone, Copy)]
 pub(super) enum Then {
     Wait,
     Credit,
-    Receive,
     Finish,
 }
 
@@ -40,23 +42,27 @@ impl Streaming {
         intake: &mut Intake,
         cx: &mut Context<'_>,
     ) -> Poll<Result<Option<Input>, Abort>> {
+        if let Some(requests) = &mut self.requests {
+            if !self.is_receiving {
+                requests.hold(intake, cx)?;
+            } else if let Poll::Ready(messages) = requests.poll_messages(intake, cx)? {
+                self.is_receiving = false;
+                let requests: Result<_, _> =
+                    messages.into_iter().map(|it| method.decode(it)).collect();
+                return Poll::Ready(Ok(Some(Input::Messages(requests?))));
+            }
+        }
         if let Some(response) = self.response.take() {
             let mut out = BytesMut::with_capacity(PREFIX_BYTES + response.len_bytes());
             response.put(&mut out, put_prefix);
             self.outflow.push(out.freeze());
         }
         ready!(self.outflow.poll_sent(cx))?;
-        let input = match self.then {
-            Then::Wait => return Poll::Pending,
-            Then::Finish => return Poll::Ready(Ok(None)),
-            Then::Credit => Input::Credit,
-            Then::Receive => {
-                let requests = self.requests.as_mut().expect("only a two-way stream receives");
-                let message = ready!(requests.poll_message(false, intake, cx))?;
-                Input::Message(message.map(|message| method.decode(message)).transpose()?)
-            }
-        };
-        self.then = Then::Wait;
-        Poll::Ready(Ok(Some(input)))
+        self.buffer.charge(0);
+        match std::mem::replace(&mut self.then, Then::Wait) {
+            Then::Wait => Poll::Pending,
+            Then::Finish => Poll::Ready(Ok(None)),
+            Then::Credit => Poll::Ready(Ok(Some(Input::Credit))),
+        }
     }
 }

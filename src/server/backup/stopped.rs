@@ -100,6 +100,7 @@ impl State {
                 (self.cluster, self.meta) = (cluster, meta);
             }
             SnapshotPart::Items(items) => items.iter().for_each(|item| self.store.load(item)),
+            SnapshotPart::Leases(leases) => self.store.load_leases(&leases),
             SnapshotPart::Footer => {}
         }
     }
@@ -124,7 +125,7 @@ impl State {
         let mut view = store.open_snapshot(Reader::Server);
         loop {
             let page = store.next_page(&mut view, PAGE_BYTES).expect("the view is open");
-            file.push(&page.versions).iter().try_for_each(|piece| out.write_all(piece))?;
+            file.push(&page).iter().try_for_each(|piece| out.write_all(piece))?;
             if page.is_last {
                 break;
             }

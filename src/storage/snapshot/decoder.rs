@@ -10,8 +10,8 @@ use crate::storage::op::{BLOCK_BYTES, Disk, FileName};
 use crate::storage::recovery::RecoveryError;
 use crate::storage::salvage::read_or_zeros;
 use crate::types::{
-    ClusterId, Configuration, Format, HistoryStart, Index, MAX_KEY_BYTES, MAX_TXN_BYTES, Revision,
-    SnapshotMeta, Term,
+    ClusterId, Configuration, Format, HistoryStart, Index, Lease, MAX_KEY_BYTES, MAX_TXN_BYTES,
+    Revision, SnapshotMeta, Term,
 };
 
 /// The number of bytes read from a file at a time.
@@ -29,6 +29,7 @@ pub struct SnapshotDecoder {
     version: u32,
     header: Option<(ClusterId, SnapshotMeta)>,
     items: u64,
+    leases: u64,
     finished: bool,
 }
 
@@ -46,6 +47,8 @@ pub enum SnapshotPart {
     },
     /// Some items.
     Items(Vec<KeyValue>),
+    /// Some leases.
+    Leases(Vec<Lease>),
     /// The last part.
     Footer,
 }
@@ -149,9 +152,7 @@ pub(in crate::storage) fn read_header(
     decoder.feed(front);
     match decoder.next_part()? {
         Some(SnapshotPart::Header { cluster, meta, .. }) => Ok((cluster, meta)),
-        Some(SnapshotPart::Items(_) | SnapshotPart::Footer) => {
-            Err(SnapshotError::Content { number: 0 })
-        }
+        Some(_) => Err(SnapshotError::Content { number: 0 }),
         None => Err(SnapshotError::Unfinished { frames: 0 }),
     }
 }
@@ -171,6 +172,7 @@ impl SnapshotDecoder {
             version: VERSION,
             header: None,
             items: 0,
+            leases: 0,
             finished: false,
         }
     }
@@ -205,6 +207,11 @@ impl SnapshotDecoder {
                 let items = items(frame).ok_or(nonsense)?;
                 self.items += items.len() as u64;
                 SnapshotPart::Items(items)
+            }
+            FrameKind::Leases => {
+                let leases = read_leases(frame).ok_or(nonsense)?;
+                self.leases += leases.len() as u64;
+                SnapshotPart::Leases(leases)
             }
             FrameKind::Footer => self.read_footer(frame, nonsense)?,
         };
@@ -257,8 +264,9 @@ impl SnapshotDecoder {
     ) -> Result<SnapshotPart, SnapshotError> {
         let said: &[u8; 8] = frame.payload[..].try_into().map_err(|_| nonsense)?;
         let said = u64::from_le_bytes(*said);
-        if said != self.items {
-            return Err(SnapshotError::Count { said, found: self.items });
+        let found = self.items + self.leases;
+        if said != found {
+            return Err(SnapshotError::Count { said, found });
         }
         self.finished = true;
         Ok(SnapshotPart::Footer)
@@ -280,6 +288,16 @@ fn read_items(frame: Frame) -> Option<Vec<KeyValue>> {
         items.push(item);
     }
     (items.len() == frame.count as usize).then_some(items)
+}
+
+fn read_leases(Frame { mut payload, count, .. }: Frame) -> Option<Vec<Lease>> {
+    let is_whole = payload.len() == count as usize * size_of::<[u64; 3]>();
+    let lease = |_| Lease {
+        id: payload.get_i64_le(),
+        ttl_s: payload.get_u64_le(),
+        left_ms: Some(payload.get_u64_le()).filter(|left_ms| *left_ms > 0),
+    };
+    is_whole.then(|| (0..count).map(lease).collect())
 }
 
 /// Decodes the items of a frame of version 1.

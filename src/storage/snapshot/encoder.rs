@@ -6,7 +6,7 @@ use prost::Message;
 use super::FIRST_VERSION;
 use super::frame::{FULL_PAYLOAD_BYTES, FrameKind, FrameWriter};
 use crate::proto::mvccpb::KeyValue;
-use crate::types::{ClusterId, HistoryStart, MAX_KEY_BYTES, MAX_TXN_BYTES, SnapshotMeta};
+use crate::types::{ClusterId, HistoryStart, Lease, MAX_KEY_BYTES, MAX_TXN_BYTES, SnapshotMeta};
 
 /// Encodes a snapshot, one frame at a time. The returned pieces, in order, are the file. Each piece
 /// has whole blocks.
@@ -67,6 +67,23 @@ impl SnapshotEncoder {
             return None;
         }
         self.close_frame();
+        Some(self.ready.split().freeze())
+    }
+
+    /// Adds up to 65,536 leases. Returns a piece of the file if there are any.
+    #[must_use]
+    pub fn push_leases(&mut self, leases: &[Lease]) -> Option<Bytes> {
+        if leases.is_empty() {
+            return None;
+        }
+        let numbers = |it: &Lease| [it.id.cast_unsigned(), it.ttl_s, it.left_ms.unwrap_or(0)];
+        let payload: Vec<u8> = leases.iter().flat_map(numbers).flat_map(u64::to_le_bytes).collect();
+        self.items += leases.len() as u64;
+        self.ready.extend_from_slice(&self.frames.write(
+            FrameKind::Leases,
+            leases.len() as u32,
+            &payload,
+        ));
         Some(self.ready.split().freeze())
     }
 

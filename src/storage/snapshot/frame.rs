@@ -30,6 +30,7 @@ pub(super) enum FrameKind {
     Header = 1,
     Items = 2,
     Footer = 3,
+    Leases = 4,
 }
 
 /// A frame whose checksum is correct.
@@ -140,6 +141,7 @@ impl FrameReader {
             1 => FrameKind::Header,
             2 => FrameKind::Items,
             3 => FrameKind::Footer,
+            4 => FrameKind::Leases,
             _ => return Err(SnapshotError::Content { number: self.number }),
         };
         self.chain = crc;

@@ -1,7 +1,7 @@
 //! Stores all keys at one index in a file that is written once and sent to peers unchanged.
 //!
 //! A snapshot is a sequence of frames, each padded with zeros to whole blocks of 4 KiB: one header,
-//! any number of frames of items, and one footer.
+//! any number of frames of leases and of items, and one footer.
 //!
 //! ```text
 //!  0        4       8      12       16       20      24
@@ -15,6 +15,8 @@
 //!                   +---------+---------+-------+------+----------+-----------+-------------------+
 //!                       u32       u64      u64     u64      u64        u64
 //!  items   kind 2   `count` times the length of an `mvccpb.KeyValue`, a varint, and the message
+//!  leases  kind 4   `count` times the id, the time to live in seconds, and the milliseconds that are
+//!                   left or 0, each of 64 bits. The footer counts them as items
 //!  footer  kind 3   +-------+
 //!                   | items |
 //!                   +-------+
@@ -30,8 +32,8 @@
 //!                      u16        u32         u64
 //! ```
 //!
-//! The version is one more than the [`Format`](crate::types::Format) of the store. Versions 2 and 3
-//! have the same layout.
+//! The version is one more than the [`Format`](crate::types::Format) of the store. Version 2 has no
+//! leases.
 //!
 //! `number` counts the frames from 0. `crc32` covers a frame from byte 4 to its payload's end and
 //! begins with the checksum of the frame before (the first one with 0). So each checksum covers all

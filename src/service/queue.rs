@@ -1,0 +1,242 @@
+//! The queue of keys behind a lock or an election, in the layout of etcd's client libraries.
+//!
+//! Each candidate creates the key `NAME/LEASE`. The key that was created first holds the lock. Every
+//! other candidate waits for the delete of the key before its own, so a release wakes one.
+
+use bytes::Bytes;
+
+use super::context::{Context, Halt, Handled, Next, Stream};
+use super::error::Error;
+use super::watchers::Slot;
+use super::{kv, lease};
+use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::etcdserverpb::response_op::Response;
+use crate::proto::etcdserverpb::{self as pb, Compare, RangeRequest, RequestOp, TxnRequest};
+use crate::proto::v3electionpb::LeaderKey;
+use crate::store::{Filter, Reading, Version};
+use crate::types::Command;
+
+/// The time to live of the lease that a candidate without one gets, in seconds.
+const DEFAULT_TTL_S: i64 = 60;
+
+/// Searches a queue, and waits for changes of it.
+pub(super) struct Queue {
+    prefix: Bytes,
+    end: Bytes,
+    search: Option<Reading>,
+    watchers: Vec<Slot>,
+}
+
+impl Queue {
+    pub(super) fn new(name: &[u8]) -> Queue {
+        let [prefix, end] = [b"/", b"0"].map(|last| [name, last].concat().into());
+        Queue { prefix, end, search: None, watchers: Vec::new() }
+    }
+
+    /// Finds the first key, or the last one that was created before revision `before`.
+    pub(super) fn find(
+        &mut self,
+        before: Option<i64>,
+        cx: &mut Context<'_>,
+    ) -> Handled<Option<Version>> {
+        cx.turn()?;
+        cx.whole_store()?;
+        let search = match &mut self.search {
+            Some(search) => search,
+            none => none.insert(cx.replica.store().read(RangeRequest {
+                key: self.prefix.clone(),
+                range_end: self.end.clone(),
+                limit: 1,
+                sort_target: SortTarget::Create.into(),
+                sort_order: before.map_or(SortOrder::Ascend, |_| SortOrder::Descend).into(),
+                max_create_revision: before.map_or(0, |before| before - 1),
+                ..RangeRequest::default()
+            })?),
+        };
+        if !cx.replica.reader().read_on(search, cx.shared.limits.turn_keys)? {
+            return Err(Halt::Turn);
+        }
+        Ok(self.search.take().and_then(|mut search| search.take(1).pop()))
+    }
+
+    /// Wakes the call at the next change of a key, or of any key of the queue.
+    pub(super) fn watch(&mut self, key: Option<&[u8]>, cx: &mut Context<'_>) {
+        let (key, end) = key.map_or((&self.prefix[..], &self.end[..]), |key| (key, &[]));
+        let (filter, store) = (
+            Filter { key: key.into(), range_end: end.into(), ..Filter::default() },
+            cx.replica.store(),
+        );
+        self.watchers.push(cx.watchers.add(cx.id, filter, store.revision().next(), store));
+    }
+
+    pub(super) fn is_searching(&self) -> bool {
+        self.search.is_some()
+    }
+
+    /// Ends the search and the watches.
+    pub(super) fn reset(&mut self, cx: &mut Context<'_>) {
+        cx.watchers.remove_all(cx.id, self.watchers.drain(..));
+        if let Some(mut search) = self.search.take() {
+            cx.replica.reader().give_up(&mut search);
+        }
+    }
+}
+
+/// A call that joins a queue, and responds once it is the first.
+pub(super) struct Candidate<R> {
+    queue: Queue,
+    own: LeaderKey,
+    /// `None` keeps the value of a key that is in the queue already.
+    value: Option<Bytes>,
+    stage: Stage,
+    respond: fn(pb::ResponseHeader, LeaderKey) -> R,
+}
+
+enum Stage {
+    Joining,
+    Searching { has_waited: bool },
+    Behind(Version),
+    First { has_waited: bool },
+}
+
+impl<R> Candidate<R> {
+    pub(super) fn new(
+        name: Bytes,
+        lease: i64,
+        value: Option<Bytes>,
+        respond: fn(pb::ResponseHeader, LeaderKey) -> R,
+    ) -> Candidate<R> {
+        let (queue, own) = (Queue::new(&name), LeaderKey { name, lease, ..LeaderKey::default() });
+        Candidate { queue, own, value, stage: Stage::Joining, respond }
+    }
+
+    /// Creates the candidate's key. One that exists keeps its position.
+    fn join(&mut self, cx: &mut Context<'_>) -> Handled<()> {
+        let own = &mut self.own;
+        if own.lease == 0 {
+            own.lease = lease::grant(&pb::LeaseGrantRequest { ttl: DEFAULT_TTL_S, id: 0 }, cx)?.id;
+        }
+        let id = format!("{}{:x}", if own.lease < 0 { "-" } else { "" }, own.lease.unsigned_abs());
+        own.key = [&self.queue.prefix, id.as_bytes()].concat().into();
+        let is_present = match self.value.clone() {
+            Some(value) => Compare {
+                target: CompareTarget::Value.into(),
+                target_union: Some(TargetUnion::Value(value)),
+                ..is_current(own)
+            },
+            None => Compare { result: CompareResult::Greater.into(), ..is_current(own) },
+        };
+        let get = RangeRequest { key: own.key.clone(), keys_only: true, ..RangeRequest::default() };
+        let get = RequestOp { request: Some(Request::RequestRange(get)) };
+        let failure = vec![put(own, self.value.clone().unwrap_or_default()), get.clone()];
+        let mut response =
+            kv::txn(&TxnRequest { compare: vec![is_present], success: vec![get], failure }, cx)?;
+        if let Some(Response::ResponseRange(range)) =
+            response.responses.pop().and_then(|it| it.response)
+        {
+            own.rev = range.kvs.first().map_or(0, |own| own.create_revision);
+        }
+        self.stage = Stage::Searching { has_waited: false };
+        Ok(())
+    }
+
+    /// Returns the command that deletes the candidate's key unless it is the first: a retry of the
+    /// call may hold the lock by then.
+    fn withdrawal(&self) -> Command {
+        let is_first = Compare {
+            range_end: self.queue.end.clone(),
+            result: CompareResult::Greater.into(),
+            ..created_at(&self.queue.prefix, self.own.rev - 1)
+        };
+        let resign = RequestOp { request: Some(Request::RequestTxn(resignation(&self.own))) };
+        Command::Txn(Box::new(TxnRequest {
+            compare: vec![is_first],
+            success: Vec::new(),
+            failure: vec![resign],
+        }))
+    }
+}
+
+impl<Q, R> Stream<Q, R> for Candidate<R> {
+    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<R>> {
+        match self.stage {
+            Stage::Joining => self.join(cx)?,
+            // The lease may have expired while this member was cut off.
+            Stage::First { has_waited: true } => cx.read(false)?,
+            _ => {}
+        }
+        cx.whole_store()?;
+        let created = |key: &[u8]| cx.replica.get(key).map(|version| version.item().created);
+        if created(&self.own.key).is_none_or(|at| at.0.cast_signed() != self.own.rev) {
+            return Err(Error::SessionExpired.into());
+        }
+        self.stage = match &self.stage {
+            Stage::First { .. } => {
+                return Ok(Next::Last((self.respond)(cx.replica.header(), self.own.clone())));
+            }
+            Stage::Behind(other) if created(other.key()) == Some(other.item().created) => {
+                self.queue.reset(cx);
+                self.queue.watch(Some(other.key()), cx);
+                self.queue.watch(Some(&self.own.key), cx);
+                cx.progress.has_read_index = false;
+                return Err(Halt::Idle(None));
+            }
+            Stage::Joining | Stage::Behind(_) => Stage::Searching { has_waited: true },
+            &Stage::Searching { has_waited } => self
+                .queue
+                .find(Some(self.own.rev), cx)?
+                .map_or(Stage::First { has_waited }, Stage::Behind),
+        };
+        Err(Halt::Turn)
+    }
+
+    fn close(&mut self, cx: &mut Context<'_>) {
+        self.queue.reset(cx);
+        if cx.progress.applied.is_some() {
+            // The call was cancelled while it joined.
+            let _ = self.join(cx);
+        }
+        if matches!(self.stage, Stage::Searching { .. } | Stage::Behind(_)) {
+            cx.replica.request_write(cx.id, self.withdrawal(), cx.now_ms);
+        }
+    }
+}
+
+/// Returns the transaction that deletes a candidate's key.
+pub(super) fn resignation(own: &LeaderKey) -> TxnRequest {
+    let delete = pb::DeleteRangeRequest { key: own.key.clone(), ..Default::default() };
+    let success = vec![RequestOp { request: Some(Request::RequestDeleteRange(delete)) }];
+    TxnRequest { compare: vec![is_current(own)], success, failure: Vec::new() }
+}
+
+/// Returns the transaction that changes a candidate's value.
+pub(super) fn proclamation(own: &LeaderKey, value: Bytes) -> TxnRequest {
+    TxnRequest {
+        compare: vec![is_current(own)],
+        success: vec![put(own, value)],
+        failure: Vec::new(),
+    }
+}
+
+/// Without a lease, the key keeps the one that it has.
+fn put(own: &LeaderKey, value: Bytes) -> RequestOp {
+    let (key, lease) = (own.key.clone(), own.lease);
+    let put = pb::PutRequest { key, value, lease, ignore_lease: lease == 0, ..Default::default() };
+    RequestOp { request: Some(Request::RequestPut(put)) }
+}
+
+fn is_current(own: &LeaderKey) -> Compare {
+    created_at(&own.key, own.rev)
+}
+
+fn created_at(key: &Bytes, revision: i64) -> Compare {
+    let target_union = Some(TargetUnion::CreateRevision(revision));
+    Compare {
+        key: key.clone(),
+        target: CompareTarget::Create.into(),
+        target_union,
+        ..Compare::default()
+    }
+}

@@ -1,0 +1,347 @@
+//! `etcdserverpb.Watch`.
+//!
+//! In each turn, a stream answers its requests, and its woken watchers read their events up to the
+//! stream's horizon. The horizon follows the scan (`watchers.rs`). It stands still while a progress
+//! request waits, so that the answer names a revision that all watchers have reached and none passed.
+//!
+//! The events of a revision are one message, whose length comes first. So a large revision is read
+//! twice: to measure it, and to send it as fast as the client reads.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::budget::Permit;
+use super::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
+use super::error::Error;
+use super::response::{Encode, Several, WatchPart};
+use super::watchers::{Options, Slot};
+use crate::proto::etcdserverpb::watch_create_request::FilterType;
+use crate::proto::etcdserverpb::watch_request::RequestUnion;
+use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
+use crate::store::{Allowance, Cursor, Events, Filter, StoreError};
+use crate::types::{Format, MAX_TXN_BYTES, Revision};
+
+/// The id of a response that belongs to no single watch.
+const NO_WATCH: i64 = -1;
+/// The memory of a watcher beside its keys.
+const WATCHER_BYTES: usize = 192;
+/// The most bytes of a response beside its events.
+const RESPONSE_BYTES: usize = 64;
+/// The largest message that gRPC's libraries accept.
+const MAX_MESSAGE_BYTES: usize = i32::MAX as usize - RESPONSE_BYTES;
+
+pub(super) fn watch(
+    _: &WatchRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<WatchRequest, Several<WatchPart>>> {
+    cx.whole_store()?;
+    if cx.replica.store().format() == Format::FIRST {
+        return Err(Error::NotUpgraded.into());
+    }
+    Ok(Reply::Stream(Box::new(Watches {
+        requests: VecDeque::new(),
+        slots: BTreeMap::new(),
+        next_id: 0,
+        memory: cx.shared.watcher_bytes.permit(cx.progress.client),
+        ready: VecDeque::new(),
+        horizon: Revision(0),
+        progress_asked: None,
+        notify_at_ms: cx.now_ms.saturating_add(cx.shared.limits.progress_interval_ms),
+        large: None,
+        out: Several(Vec::new()),
+    })))
+}
+
+/// The watches of one stream.
+struct Watches {
+    requests: VecDeque<RequestUnion>,
+    /// By their id.
+    slots: BTreeMap<i64, Slot>,
+    next_id: i64,
+    memory: Permit,
+    /// The watchers that have not read up to the horizon. They take turns.
+    ready: VecDeque<Slot>,
+    horizon: Revision,
+    /// The revision of the store at an unanswered progress request. Later requests wait.
+    progress_asked: Option<Revision>,
+    notify_at_ms: u64,
+    large: Option<Box<LargeRevision>>,
+    /// The responses that wait for their budget.
+    out: Several<WatchPart>,
+}
+
+/// A revision that the first ready watcher reads in several turns. Nothing else is sent meanwhile.
+struct LargeRevision {
+    cursor: Cursor,
+    /// The size of the watcher's events.
+    len_bytes: usize,
+    /// `None` while they are measured.
+    sent_bytes: Option<usize>,
+}
+
+impl Stream<WatchRequest, Several<WatchPart>> for Watches {
+    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<Several<WatchPart>>> {
+        if self.out.0.is_empty() {
+            cx.release(Resource::EventBytes);
+            cx.whole_store()?;
+            self.turn(cx)?;
+        }
+        if !self.out.0.is_empty() {
+            cx.reserve(Resource::EventBytes, self.out.len_bytes())?;
+            return Ok(Next::More(Several(std::mem::take(&mut self.out.0))));
+        }
+        let is_idle = self.requests.is_empty()
+            && self.ready.is_empty()
+            && self.progress_asked.is_none()
+            && !cx.watchers.has_woken(cx.id);
+        Err(if is_idle { Halt::Idle(Some(self.notify_at_ms)) } else { Halt::Turn })
+    }
+
+    fn is_receptive(&self) -> bool {
+        self.requests.is_empty()
+    }
+
+    /// The watches outlive the client's last message.
+    fn receive(&mut self, messages: Vec<WatchRequest>) {
+        self.requests = messages.into_iter().filter_map(|message| message.request_union).collect();
+    }
+
+    fn close(&mut self, cx: &mut Context<'_>) {
+        cx.watchers.remove_all(cx.id, self.slots.values().chain(&self.ready).copied());
+    }
+}
+
+impl Watches {
+    /// Produces the responses of one turn.
+    fn turn(&mut self, cx: &mut Context<'_>) -> Result<(), Error> {
+        let limits = &cx.shared.limits;
+        // Small responses need no budget, so they pass the streams that wait for it.
+        let is_contended = cx.shared.budget(Resource::EventBytes).is_contended();
+        let bytes = if is_contended { limits.small_response_bytes } else { limits.part_bytes } / 2;
+        let allowance = &mut Allowance { visits: 4 * limits.turn_keys, bytes };
+        if let Some(large) = self.large.take() {
+            return self.continue_large(large, allowance, cx);
+        }
+        if cx.now_ms >= self.notify_at_ms {
+            self.begin_notifications(cx);
+        }
+        let is_frozen = self.progress_asked.is_some_and(|asked| self.horizon >= asked);
+        self.answer_requests(allowance, cx);
+        if !is_frozen {
+            self.horizon = cx.watchers.scanned();
+            self.ready.extend(cx.watchers.take_woken(cx.id));
+        }
+        while !allowance.is_spent()
+            && let Some(slot) = self.ready.pop_front()
+        {
+            self.read(slot, allowance, cx);
+        }
+        self.answer_progress(cx);
+        Ok(())
+    }
+
+    fn answer_requests(&mut self, allowance: &mut Allowance, cx: &mut Context<'_>) {
+        while !allowance.is_spent() && self.progress_asked.is_none() {
+            allowance.spend(4, RESPONSE_BYTES);
+            let revision = cx.replica.store().revision();
+            match self.requests.pop_front() {
+                Some(RequestUnion::CreateRequest(request)) => {
+                    if let Err(cancel_reason) = self.create(&request, cx) {
+                        let refusal = response(NO_WATCH, revision, cx);
+                        self.send(WatchResponse {
+                            created: true,
+                            canceled: true,
+                            cancel_reason,
+                            ..refusal
+                        });
+                    }
+                }
+                Some(RequestUnion::CancelRequest(request)) => {
+                    self.cancel(request.watch_id, Revision(0), cx)
+                }
+                Some(RequestUnion::ProgressRequest(_)) => self.progress_asked = Some(revision),
+                None => return self.requests.shrink_to_fit(),
+            }
+        }
+    }
+
+    /// Creates a watch, or returns the reason for its refusal.
+    fn create(&mut self, request: &WatchCreateRequest, cx: &mut Context<'_>) -> Result<(), String> {
+        let store = cx.replica.store();
+        let start = u64::try_from(request.start_revision)
+            .map(Revision)
+            .map_err(|_| StoreError::Compacted.to_string())?;
+        let filter = Filter {
+            key: if request.key.is_empty() { [0].into() } else { request.key[..].into() },
+            range_end: request.range_end[..].into(),
+            omits_puts: request.filters().any(|filter| filter == FilterType::Noput),
+            omits_deletes: request.filters().any(|filter| filter == FilterType::Nodelete),
+            previous_after: request.prev_kv.then_some(store.compacted()),
+        };
+        if !matches!(*filter.range_end, [] | [0]) && filter.key >= filter.range_end {
+            return Err("mvcc: watcher range is empty".into());
+        }
+        let id = match request.watch_id {
+            0 => self.choose_id(),
+            id if !self.slots.contains_key(&id) => id,
+            _ => return Err("mvcc: duplicate watch ID provided on the WatchStream".into()),
+        };
+        if !self.memory.resize(self.memory.amount() + memory_bytes(&filter)) {
+            return Err("too many watches; cancel some, or raise max-memory-bytes".into());
+        }
+        let next = if start == Revision(0) { store.revision().next() } else { start };
+        let slot = cx.watchers.add(cx.id, filter, next, store);
+        let (takes_fragments, takes_progress) = (request.fragment, request.progress_notify);
+        cx.watchers[slot].options =
+            Options { id, start, takes_fragments, takes_progress, ..Options::default() };
+        self.slots.insert(id, slot);
+        self.send(WatchResponse { created: true, ..response(id, store.revision(), cx) });
+        if next < store.first_event() {
+            self.cancel(id, store.first_event(), cx);
+        }
+        Ok(())
+    }
+
+    fn choose_id(&mut self) -> i64 {
+        let id =
+            (self.next_id..).find(|id| !self.slots.contains_key(id)).expect("few ids are taken");
+        self.next_id = id + 1;
+        id
+    }
+
+    /// Ends a watch, which is removed in its next turn. `compacted` is 0 if the client asks for it.
+    fn cancel(&mut self, id: i64, compacted: Revision, cx: &mut Context<'_>) {
+        let Some(slot) = self.slots.remove(&id) else { return };
+        cx.watchers[slot].options.is_cancelled = true;
+        cx.watchers.wake(slot);
+        // As in etcd, the response to a compacted watch has no revision.
+        let revision =
+            if compacted == Revision(0) { cx.replica.store().revision() } else { Revision(0) };
+        let compact_revision = compacted.0.cast_signed();
+        self.send(WatchResponse { canceled: true, compact_revision, ..response(id, revision, cx) });
+    }
+
+    /// Gives a ready watcher its turn.
+    fn read(&mut self, slot: Slot, allowance: &mut Allowance, cx: &mut Context<'_>) {
+        allowance.spend(4, 0);
+        let Options { id, start, is_cancelled, owes_progress, .. } = cx.watchers[slot].options;
+        if is_cancelled {
+            let freed_bytes = memory_bytes(&cx.watchers.remove(slot));
+            let _fits = self.memory.resize(self.memory.amount() - freed_bytes);
+            return;
+        }
+        let (store, mut cursor) = (cx.replica.store(), Cursor::at(cx.watchers.next(slot)));
+        let Ok(events) =
+            store.read_events(&cx.watchers[slot].filter, &mut cursor, self.horizon, allowance)
+        else {
+            self.ready.push_front(slot);
+            return self.cancel(id, store.first_event(), cx);
+        };
+        if cursor.offset > 0 {
+            // The allowance is spent. The next turn may have enough, unless this one had all of it.
+            let large = LargeRevision {
+                cursor: Cursor::at(cursor.revision),
+                len_bytes: 0,
+                sent_bytes: None,
+            };
+            self.large = self.out.0.is_empty().then(|| Box::new(large));
+            return self.ready.push_front(slot);
+        }
+        let reached = cursor.revision.prev();
+        if !events.is_empty() || owes_progress && reached == self.horizon && start <= reached {
+            let options = &mut cx.watchers[slot].options;
+            (options.was_active, options.owes_progress) = (!events.is_empty(), false);
+            allowance.spend(0, RESPONSE_BYTES);
+            self.out.0.push(WatchPart::new(events).first(response(id, reached, cx), 0));
+        }
+        cx.watchers.advance(slot, cursor.revision);
+        if reached < self.horizon { self.ready.push_back(slot) } else { cx.watchers.release(slot) }
+    }
+
+    fn continue_large(
+        &mut self,
+        mut large: Box<LargeRevision>,
+        allowance: &mut Allowance,
+        cx: &mut Context<'_>,
+    ) -> Result<(), Error> {
+        let (slot, revision) = (self.ready[0], large.cursor.revision);
+        let watcher = &cx.watchers[slot];
+        let part = match cx.replica.store().read_events(
+            &watcher.filter,
+            &mut large.cursor,
+            revision,
+            allowance,
+        ) {
+            Ok(events) => WatchPart::new(events),
+            // Its next turn ends the watch as compacted.
+            Err(_) if large.sent_bytes.is_none() => return Ok(()),
+            Err(_) => return Err(Error::ReadEnded),
+        };
+        let Some(sent_bytes) = large.sent_bytes else {
+            large.len_bytes += part.len_bytes();
+            if large.cursor.revision > revision {
+                (large.cursor, large.sent_bytes) = (Cursor::at(revision), Some(0));
+            }
+            self.large = Some(large);
+            return Ok(());
+        };
+        let later_bytes = large.len_bytes - sent_bytes - part.len_bytes();
+        let head = response(watcher.options.id, revision, cx);
+        match part.len_bytes() {
+            0 => {}
+            _ if watcher.options.takes_fragments && large.len_bytes > MAX_TXN_BYTES => {
+                self.out.0.push(part.first(WatchResponse { fragment: later_bytes > 0, ..head }, 0));
+            }
+            _ if large.len_bytes > MAX_MESSAGE_BYTES => {
+                return Err(StoreError::LargeResponse.into());
+            }
+            _ if sent_bytes == 0 => self.out.0.push(part.first(head, later_bytes)),
+            _ => self.out.0.push(part),
+        }
+        if later_bytes == 0 {
+            cx.watchers.advance(slot, revision.next());
+            self.ready.rotate_left(1);
+        } else {
+            large.sent_bytes = Some(large.len_bytes - later_bytes);
+            self.large = Some(large);
+        }
+        Ok(())
+    }
+
+    /// Wakes the watchers that take progress notifications and have had no event since the last ones.
+    fn begin_notifications(&mut self, cx: &mut Context<'_>) {
+        self.notify_at_ms = cx.now_ms.saturating_add(cx.shared.limits.progress_interval_ms);
+        for slot in self.slots.values() {
+            let options = &mut cx.watchers[*slot].options;
+            if options.takes_progress && !std::mem::take(&mut options.was_active) {
+                options.owes_progress = true;
+                cx.watchers.wake(*slot);
+            }
+        }
+    }
+
+    /// As in etcd, a stream without watches, or with one of a future revision, gets no answer.
+    fn answer_progress(&mut self, cx: &Context<'_>) {
+        let is_due = |asked: &mut Revision| {
+            self.slots.is_empty() || self.ready.is_empty() && self.horizon >= *asked
+        };
+        if self.progress_asked.take_if(is_due).is_some()
+            && let Some(start) =
+                self.slots.values().map(|slot| cx.watchers[*slot].options.start).max()
+            && start <= self.horizon
+        {
+            self.send(response(NO_WATCH, self.horizon, cx));
+        }
+    }
+
+    fn send(&mut self, response: WatchResponse) {
+        self.out.0.push(WatchPart::new(Events::new()).first(response, 0));
+    }
+}
+
+fn response(watch_id: i64, revision: Revision, cx: &Context<'_>) -> WatchResponse {
+    WatchResponse { header: Some(cx.header_at(revision)), watch_id, ..WatchResponse::default() }
+}
+
+fn memory_bytes(filter: &Filter) -> usize {
+    WATCHER_BYTES + filter.key.len() + filter.range_end.len()
+}

@@ -1,0 +1,269 @@
+//! Wakes the calls that wait for changes of keys.
+//!
+//! ```text
+//!   parked in an index ── the scan finds its event ──> woken ── its call reads the store ──> parked
+//! ```
+//!
+//! One scan follows the events of the store. A watcher is only a revision: it reads past and new
+//! events in the same way, and has no queue. One whose client does not read stays out of the index,
+//! so it costs writes nothing.
+//!
+//! The index has each range under the longest prefix of all its keys. An event looks up its key, and
+//! those prefixes of it whose length is in use.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Index, IndexMut};
+
+use slab::Slab;
+
+use crate::store::{Cursor, Filter, Store, Version, Watched};
+use crate::types::Revision;
+
+/// The events and watchers that one step of the scan visits.
+const SCAN_VISITS: usize = 4 << 10;
+
+/// All watchers of a server. `C` names a call.
+pub(super) struct Watchers<C> {
+    all: Slab<Watcher<C>>,
+    /// The parked watchers, by the hash of their prefix.
+    parked: BTreeSet<(u32, Slot)>,
+    /// The number of ranges, by the length of their prefix.
+    prefix_lengths: BTreeMap<usize, usize>,
+    /// The number of watchers that are not parked, by their next revision.
+    behind: BTreeMap<Revision, usize>,
+    /// The woken watchers that their call has not taken.
+    woken: BTreeMap<C, Vec<Slot>>,
+    scan: Cursor,
+}
+
+/// Names a watcher.
+pub(super) type Slot = u32;
+
+pub(super) struct Watcher<C> {
+    pub(super) filter: Filter,
+    pub(super) options: Options,
+    call: C,
+    /// It needs no event before this revision. While it is parked, it needs none before the scan.
+    next: Revision,
+    prefix_hash: u32,
+    is_parked: bool,
+}
+
+/// The state that `etcdserverpb.Watch` keeps for a watcher.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Options {
+    pub(super) id: i64,
+    /// The revision that the client named, or 0.
+    pub(super) start: Revision,
+    pub(super) takes_fragments: bool,
+    pub(super) takes_progress: bool,
+    /// It got events since the last progress notifications.
+    pub(super) was_active: bool,
+    pub(super) owes_progress: bool,
+    pub(super) is_cancelled: bool,
+}
+
+impl<C: Copy + Ord> Watchers<C> {
+    pub(super) fn new() -> Watchers<C> {
+        Watchers {
+            all: Slab::new(),
+            parked: BTreeSet::new(),
+            prefix_lengths: BTreeMap::new(),
+            behind: BTreeMap::new(),
+            woken: BTreeMap::new(),
+            scan: Cursor::default(),
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.all.len()
+    }
+
+    /// Returns the number of watchers that have events to read.
+    pub(super) fn behind(&self) -> usize {
+        self.all.len() - self.parked.len()
+    }
+
+    /// Returns the last revision whose events have woken their watchers.
+    pub(super) fn scanned(&self) -> Revision {
+        self.scan.revision.prev()
+    }
+
+    /// Returns the first revision that a woken watcher must read.
+    pub(super) fn next(&self, slot: Slot) -> Revision {
+        self[slot].next
+    }
+
+    /// Adds a watcher of the events from revision `next` on.
+    pub(super) fn add(&mut self, call: C, filter: Filter, next: Revision, store: &Store) -> Slot {
+        if self.all.is_empty() {
+            self.scan = Cursor::at(store.revision().next());
+        }
+        let prefix = range_prefix(&filter);
+        prefix.inspect(|prefix| count_up(&mut self.prefix_lengths, prefix.len()));
+        let (prefix_hash, options) =
+            (crc32fast::hash(prefix.unwrap_or(&filter.key)), Options::default());
+        let slot =
+            self.all.insert(Watcher { filter, options, call, next, prefix_hash, is_parked: false })
+                as Slot;
+        count_up(&mut self.behind, next);
+        self.release(slot);
+        slot
+    }
+
+    /// Notes that a taken watcher has read all events before `next`.
+    pub(super) fn advance(&mut self, slot: Slot, next: Revision) {
+        let before = std::mem::replace(&mut self[slot].next, next);
+        count_up(&mut self.behind, next);
+        count_down(&mut self.behind, before);
+    }
+
+    /// Parks a taken watcher, or wakes it again if the scan has passed it.
+    pub(super) fn release(&mut self, slot: Slot) {
+        let Watcher { call, next, prefix_hash, .. } = self[slot];
+        if (next, 0) < (self.scan.revision, self.scan.offset) {
+            return self.woken.entry(call).or_default().push(slot);
+        }
+        count_down(&mut self.behind, next);
+        self.parked.insert((prefix_hash, slot));
+        self[slot].is_parked = true;
+    }
+
+    /// Wakes a watcher if it is parked.
+    pub(super) fn wake(&mut self, slot: Slot) {
+        if self.unpark(slot) {
+            self.woken.entry(self[slot].call).or_default().push(slot);
+        }
+    }
+
+    /// Takes the woken watchers of a call, which must release or remove each.
+    pub(super) fn take_woken(&mut self, call: C) -> Vec<Slot> {
+        self.woken.remove(&call).unwrap_or_default()
+    }
+
+    pub(super) fn has_woken(&self, call: C) -> bool {
+        self.woken.contains_key(&call)
+    }
+
+    /// Removes a parked or taken watcher.
+    pub(super) fn remove(&mut self, slot: Slot) -> Filter {
+        self.unpark(slot);
+        let Watcher { filter, next, .. } = self.all.remove(slot as usize);
+        count_down(&mut self.behind, next);
+        range_prefix(&filter).inspect(|prefix| count_down(&mut self.prefix_lengths, prefix.len()));
+        if self.all.is_empty() {
+            self.all = Slab::new();
+        }
+        filter
+    }
+
+    /// Removes all watchers of a call: the woken ones, and `others`.
+    pub(super) fn remove_all(&mut self, call: C, others: impl Iterator<Item = Slot>) {
+        for slot in BTreeSet::from_iter(others.chain(self.take_woken(call))) {
+            self.remove(slot);
+        }
+    }
+
+    /// Returns whether the store has events that may wake a watcher.
+    pub(super) fn must_scan(&self, store: &Store) -> bool {
+        !self.all.is_empty() && self.scanned() < store.revision()
+    }
+
+    /// Continues the scan. Returns the calls that have woken watchers now, and had none before.
+    pub(super) fn scan(&mut self, store: &Store) -> Vec<C> {
+        let mut calls = Vec::new();
+        if self.scan.revision < store.first_kept_event() {
+            // A snapshot has replaced the store. Any watcher may have lost events.
+            self.wake_all(self.parked.iter().map(|(_, slot)| *slot).collect(), &mut calls);
+        }
+        let mut visits = 0;
+        for event in store.events_from(self.scan) {
+            if event.revision() > store.revision() || self.parked.is_empty() {
+                break;
+            }
+            self.scan.reach(event.revision());
+            if visits >= SCAN_VISITS {
+                return calls;
+            }
+            let wants = |slot: &Slot| {
+                self[*slot].next <= event.revision() && self[*slot].filter.matches(event)
+            };
+            let slots = self.candidates(event).inspect(|_| visits += 1).filter(wants).collect();
+            self.wake_all(slots, &mut calls);
+            self.scan.offset += 1;
+            visits += 1 + self.prefix_lengths.len() / 4;
+        }
+        self.scan.reach(store.revision().next());
+        calls
+    }
+
+    /// Returns the history that the store should keep. Watchers that have lost events need no more.
+    pub(super) fn watched(&self, store: &Store, max_bytes: usize) -> Option<Watched> {
+        let needed = self.scan.revision;
+        let wanted =
+            self.behind.range(store.first_kept_event()..).next().map_or(needed, |(next, _)| *next);
+        (!self.all.is_empty()).then_some(Watched { needed, wanted, max_bytes })
+    }
+
+    fn candidates(&self, event: &Version) -> impl Iterator<Item = Slot> {
+        let key = event.key();
+        let prefixes = self.prefix_lengths.range(..key.len()).map(|(len, _)| &key[..*len]);
+        prefixes.chain([key]).map(crc32fast::hash).flat_map(|hash| {
+            let later = self.parked.range((hash, 0)..);
+            later.map_while(move |(other, slot)| (*other == hash).then_some(*slot))
+        })
+    }
+
+    fn wake_all(&mut self, slots: Vec<Slot>, calls: &mut Vec<C>) {
+        for slot in slots {
+            calls.extend(Some(self[slot].call).filter(|call| !self.has_woken(*call)));
+            self.wake(slot);
+        }
+    }
+
+    /// Takes a watcher out of the index. Returns false if it was not parked.
+    fn unpark(&mut self, slot: Slot) -> bool {
+        let watcher = &mut self.all[slot as usize];
+        let was_parked = std::mem::take(&mut watcher.is_parked);
+        if was_parked {
+            watcher.next = watcher.next.max(self.scan.revision);
+            self.parked.remove(&(watcher.prefix_hash, slot));
+            count_up(&mut self.behind, watcher.next);
+        }
+        was_parked
+    }
+}
+
+impl<C> Index<Slot> for Watchers<C> {
+    type Output = Watcher<C>;
+
+    fn index(&self, slot: Slot) -> &Watcher<C> {
+        &self.all[slot as usize]
+    }
+}
+
+impl<C> IndexMut<Slot> for Watchers<C> {
+    fn index_mut(&mut self, slot: Slot) -> &mut Watcher<C> {
+        &mut self.all[slot as usize]
+    }
+}
+
+/// Returns a prefix of all keys of a range, or `None` for a single key.
+fn range_prefix(Filter { key, range_end, .. }: &Filter) -> Option<&[u8]> {
+    let (last, front) = range_end.split_last()?;
+    // Every key before "ac" that is not before "ab" begins with "ab".
+    let below_end = front.iter().copied().chain(last.checked_sub(1));
+    Some(&key[..key.iter().zip(below_end).take_while(|(start, end)| *start == end).count()])
+}
+
+fn count_up<K: Ord>(counts: &mut BTreeMap<K, usize>, key: K) {
+    *counts.entry(key).or_default() += 1;
+}
+
+fn count_down<K: Ord>(counts: &mut BTreeMap<K, usize>, key: K) {
+    let count = counts.get_mut(&key).expect("it was counted");
+    *count -= 1;
+    if *count == 0 {
+        counts.remove(&key);
+    }
+}

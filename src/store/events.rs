@@ -1,0 +1,257 @@
+//! Reads the changes of a range of keys in the order of their revisions, for watches.
+//!
+//! A reader is a [`Cursor`], which copies nothing and stays valid when a snapshot replaces the store.
+
+use std::collections::vec_deque;
+
+use smallvec::SmallVec;
+
+use super::range::{contains, upper_bound};
+use super::{Store, StoreError, Version};
+use crate::types::Revision;
+
+/// A range of up to this many keys finds its next event by the versions of these keys.
+const FEW_KEYS: usize = 256;
+/// The most bytes of an encoded version beside its key and value.
+const NUMBERS_BYTES: usize = 64;
+
+/// The position of the next event.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Cursor {
+    /// Its revision. The events of earlier ones were read.
+    pub revision: Revision,
+    /// The number of the events of that revision that were passed.
+    pub offset: usize,
+}
+
+/// The events that a watcher wants.
+#[derive(Debug, Default)]
+pub struct Filter {
+    /// The first key.
+    pub key: Box<[u8]>,
+    /// The end of the range, as in a `RangeRequest`.
+    pub range_end: Box<[u8]>,
+    /// Omits puts.
+    pub omits_puts: bool,
+    /// Omits deletes.
+    pub omits_deletes: bool,
+    /// Events after this revision come with the version that they replaced.
+    pub previous_after: Option<Revision>,
+}
+
+/// A put or a delete.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Event {
+    /// The version that it wrote.
+    pub version: Version,
+    /// The value that it replaced, if the filter asks for it.
+    pub previous: Option<Version>,
+}
+
+/// Events in the order of their revisions. A watcher that keeps up usually gets one.
+pub type Events = SmallVec<[Event; 1]>;
+
+/// The work that is left for a turn. A read makes progress even without any.
+#[derive(Clone, Copy, Debug)]
+pub struct Allowance {
+    /// The number of events and keys to visit.
+    pub visits: usize,
+    /// The size of the events to return.
+    pub bytes: usize,
+}
+
+/// The history that watchers have yet to read. It outlives a compaction.
+#[derive(Clone, Copy, Debug)]
+pub struct Watched {
+    /// The events from this revision on are kept in any case.
+    pub needed: Revision,
+    /// Those from this one on are kept while the compacted history is below `max_bytes`.
+    pub wanted: Revision,
+    /// The limit of the compacted history.
+    pub max_bytes: usize,
+}
+
+impl Cursor {
+    /// Returns the position before the events of a revision.
+    #[must_use]
+    pub fn at(revision: Revision) -> Cursor {
+        Cursor { revision, offset: 0 }
+    }
+
+    /// Moves to the next event, which has this revision.
+    pub fn reach(&mut self, revision: Revision) {
+        if revision > self.revision {
+            *self = Cursor::at(revision);
+        }
+    }
+}
+
+impl Filter {
+    /// Returns whether the watcher wants the event that wrote this version.
+    #[must_use]
+    pub fn matches(&self, version: &Version) -> bool {
+        let is_omitted = if version.is_deleted() { self.omits_deletes } else { self.omits_puts };
+        !is_omitted && contains(&self.key, &self.range_end, version.key())
+    }
+}
+
+impl Allowance {
+    /// Returns whether the turn is over.
+    #[must_use]
+    pub fn is_spent(self) -> bool {
+        self.visits == 0 || self.bytes == 0
+    }
+
+    /// Counts work.
+    pub fn spend(&mut self, visits: usize, bytes: usize) {
+        self.visits = self.visits.saturating_sub(visits);
+        self.bytes = self.bytes.saturating_sub(bytes);
+    }
+}
+
+impl Store {
+    /// Notes the history that watchers have yet to read, if there are any.
+    pub fn set_watched(&mut self, watched: Option<Watched>) {
+        self.watched = watched;
+    }
+
+    /// Returns the first revision from which on no event has been freed.
+    #[must_use]
+    pub fn first_kept_event(&self) -> Revision {
+        self.last_trimmed.next()
+    }
+
+    /// Returns the kept events from a cursor on, with those of a paused command.
+    pub fn events_from(&self, cursor: Cursor) -> vec_deque::Iter<'_, Version> {
+        let later = self.events_after(cursor.revision.prev()).len();
+        self.events.range(self.events.len() - later.saturating_sub(cursor.offset)..)
+    }
+
+    /// Returns the first kept version of a key from `revision` on.
+    #[must_use]
+    pub fn version_from(&self, key: &[u8], revision: Revision) -> Option<&Version> {
+        self.first_from(self.newest.get(key)?, revision)
+    }
+
+    /// Reads the next events up to revision `last`, and moves the cursor behind them. They are whole
+    /// revisions, or a part of one that exceeds the allowance.
+    ///
+    /// # Errors
+    /// When an event or a replaced value that the filter may want was freed.
+    pub fn read_events(
+        &self,
+        filter: &Filter,
+        cursor: &mut Cursor,
+        last: Revision,
+        allowance: &mut Allowance,
+    ) -> Result<Events, StoreError> {
+        let first_previous = filter.previous_after.map(|after| after.next().max(cursor.revision));
+        if cursor.revision <= self.last_trimmed
+            || first_previous.is_some_and(|first| first <= self.last_released)
+        {
+            return Err(StoreError::Compacted);
+        }
+        let mut found = Events::new();
+        let is_complete = match filter.range_end.is_empty() {
+            true => self.read_key(filter, cursor, last, allowance, &mut found),
+            false => self.read_range(filter, cursor, last, allowance, &mut found),
+        };
+        if is_complete {
+            cursor.reach(last.next());
+        }
+        Ok(found)
+    }
+
+    fn read_key(
+        &self,
+        filter: &Filter,
+        cursor: &mut Cursor,
+        last: Revision,
+        allowance: &mut Allowance,
+        found: &mut Events,
+    ) -> bool {
+        let Some(newest) = self.newest.get(&filter.key) else { return true };
+        while let Some(version) = self.first_from(newest, cursor.revision)
+            && version.revision() <= last
+        {
+            found.extend(self.event(version, filter, allowance));
+            cursor.reach(version.revision().next());
+            if allowance.is_spent() {
+                return false;
+            }
+        }
+        true
+    }
+
+    fn read_range(
+        &self,
+        filter: &Filter,
+        cursor: &mut Cursor,
+        last: Revision,
+        allowance: &mut Allowance,
+        found: &mut Events,
+    ) -> bool {
+        self.skip_others(filter, cursor, last, allowance);
+        let start = *cursor;
+        for version in self.events_from(start).take_while(|event| event.revision() <= last) {
+            cursor.reach(version.revision());
+            if allowance.is_spent() && *cursor != start {
+                if cursor.revision > start.revision {
+                    // The next read begins this revision again.
+                    found.retain(|event| event.version.revision() < cursor.revision);
+                    cursor.offset = 0;
+                }
+                return false;
+            }
+            found.extend(self.event(version, filter, allowance));
+            cursor.offset += 1;
+        }
+        true
+    }
+
+    /// Moves the cursor to the next change of a range with few keys. After a failover, thousands of
+    /// quiet watchers resume from old revisions, and each would visit all events since.
+    fn skip_others(
+        &self,
+        filter: &Filter,
+        cursor: &mut Cursor,
+        last: Revision,
+        allowance: &mut Allowance,
+    ) {
+        let max_keys = FEW_KEYS.min(self.events_from(*cursor).len() / 8);
+        if max_keys == 0 || cursor.offset > 0 {
+            return;
+        }
+        let mut keys = self.order.range(&filter.key, upper_bound(&filter.range_end));
+        let visited = keys.by_ref().take(max_keys).inspect(|_| allowance.spend(1, 0));
+        let changes = visited.filter_map(|newest| self.first_from(newest, cursor.revision));
+        let next = changes.map(Version::revision).fold(last.next(), Revision::min);
+        if keys.next().is_none() {
+            cursor.reach(next);
+        }
+    }
+
+    fn first_from<'a>(&'a self, newest: &'a Version, revision: Revision) -> Option<&'a Version> {
+        if newest.revision() <= revision {
+            return Some(newest).filter(|_| newest.revision() == revision);
+        }
+        self.older.get(newest.key()).and_then(|older| older.first_from(revision)).or(Some(newest))
+    }
+
+    fn event(
+        &self,
+        version: &Version,
+        filter: &Filter,
+        allowance: &mut Allowance,
+    ) -> Option<Event> {
+        allowance.spend(1, 0);
+        if !filter.matches(version) {
+            return None;
+        }
+        let asked = filter.previous_after.filter(|after| version.revision() > *after);
+        let previous = asked.and_then(|_| self.at(version, version.revision().prev()));
+        let size = |version: &Version| version.payload_bytes() + NUMBERS_BYTES;
+        allowance.spend(0, size(version) + previous.map_or(0, size));
+        Some(Event { version: version.clone(), previous: previous.cloned() })
+    }
+}

@@ -1,0 +1,226 @@
+//! Leases, and the keys that are attached to them.
+//!
+//! Apply reads no clock. The leader logs the time that passes as ticks (`replica/lease_clock.rs`), so
+//! all members expire the same leases at the same position of the log.
+//!
+//! ```text
+//!   Grant, Renew ──> renewed ── next Tick ──> running ── Tick after the TTL, Revoke ──> keys deleted
+//!                       ^                        |
+//!                       +──────── Renew ─────────+
+//! ```
+//!
+//! The time to live runs from the tick after a renewal, which the leader measured after the client
+//! had sent its request. So a lease never expires early.
+
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::txn::DELETE_KEYS;
+use super::{Applied, Effect, Item, Paused, StateHash, Store, StoreError, Version};
+use crate::types::{Format, Lease, LeaseCommand, Revision};
+
+/// The expiry of a lease that waits for the next tick.
+const RENEWED: u64 = u64::MAX;
+/// The expiry of a lease that is being revoked.
+const REVOKED: u64 = 0;
+/// The memory of a lease in both indexes, and in the view of a snapshot.
+const LEASE_BYTES: usize = 112;
+/// The memory of an attached key in its index.
+const ATTACHED_BYTES: usize = 32;
+
+#[derive(Debug, Default)]
+pub(super) struct Leases {
+    /// The sum of all ticks. Its origin differs between members.
+    time_ms: u64,
+    by_id: BTreeMap<i64, Lifetime>,
+    by_expiry: BTreeSet<(u64, i64)>,
+    /// The newest versions that have a lease, by its id.
+    keys: BTreeSet<(i64, ByKey)>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Lifetime {
+    ttl_s: u64,
+    expires_ms: u64,
+}
+
+#[derive(Debug)]
+struct ByKey(Version);
+
+impl Leases {
+    /// Notes the newest version of a key.
+    pub(super) fn attach(&mut self, version: &Version) {
+        if let Some(id) = version.lease() {
+            self.keys.replace((id, ByKey(version.clone())));
+        }
+    }
+
+    pub(super) fn detach(&mut self, version: &Version) {
+        if let Some(id) = version.lease() {
+            self.keys.remove(&(id, ByKey(version.clone())));
+        }
+    }
+
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.by_id.len() * LEASE_BYTES + self.keys.len() * ATTACHED_BYTES
+    }
+
+    /// Removes all leases. The time changes, because the snapshot that follows may contain ticks.
+    pub(super) fn clear(&mut self) -> Leases {
+        std::mem::replace(self, Leases { time_ms: self.after(1), ..Leases::default() })
+    }
+
+    /// Frees a part of removed leases. Returns false if nothing was left.
+    pub(super) fn free_one(&mut self) -> bool {
+        self.by_expiry.pop_last();
+        self.by_id.pop_last().is_some() | self.keys.pop_last().is_some()
+    }
+
+    fn insert(&mut self, Lease { id, ttl_s, left_ms }: Lease) {
+        self.by_id.entry(id).or_insert(Lifetime { ttl_s, expires_ms: RENEWED });
+        self.reschedule(id, left_ms.map_or(RENEWED, |left_ms| self.after(left_ms)));
+    }
+
+    /// Returns false if there is no such lease.
+    fn reschedule(&mut self, id: i64, expires_ms: u64) -> bool {
+        let Some(lifetime) = self.by_id.get_mut(&id) else { return false };
+        self.by_expiry.remove(&(std::mem::replace(&mut lifetime.expires_ms, expires_ms), id));
+        self.by_expiry.insert((expires_ms, id))
+    }
+
+    fn after(&self, duration_ms: u64) -> u64 {
+        self.time_ms.saturating_add(duration_ms).min(RENEWED / 2)
+    }
+
+    fn describe(&self, id: i64, Lifetime { ttl_s, expires_ms }: Lifetime) -> Lease {
+        let left_ms = (expires_ms != RENEWED).then(|| expires_ms.saturating_sub(self.time_ms));
+        Lease { id, ttl_s, left_ms }
+    }
+}
+
+impl Store {
+    /// Returns a lease.
+    #[must_use]
+    pub fn lease(&self, id: i64) -> Option<Lease> {
+        self.leases.by_id.get(&id).map(|lifetime| self.leases.describe(id, *lifetime))
+    }
+
+    /// Returns all leases, by id.
+    pub fn leases(&self) -> impl ExactSizeIterator<Item = Lease> {
+        self.leases.by_id.iter().map(|(id, lifetime)| self.leases.describe(*id, *lifetime))
+    }
+
+    /// Returns the ids of all leases. The first one expires first.
+    pub fn lease_ids(&self) -> impl DoubleEndedIterator<Item = i64> {
+        self.leases.by_expiry.iter().map(|(_, id)| *id)
+    }
+
+    /// Returns the keys of a lease in their order, with the changes of a paused command.
+    pub fn leased_keys(&self, id: i64) -> impl Iterator<Item = &Version> {
+        let first = (id, ByKey(Version::new(&Item::deleted(&[], Revision(0)))));
+        self.leases.keys.range(first..).take_while(move |(of, _)| *of == id).map(|(_, key)| &key.0)
+    }
+
+    /// Returns a time that each tick advances.
+    #[must_use]
+    pub fn lease_time_ms(&self) -> u64 {
+        self.leases.time_ms
+    }
+
+    /// Adds leases of a snapshot.
+    pub fn load_leases(&mut self, leases: &[Lease]) {
+        leases.iter().for_each(|lease| self.leases.insert(*lease));
+    }
+
+    pub(super) fn lease_hash(&self) -> StateHash {
+        let numbers = |it: Lease| [it.id.cast_unsigned(), it.ttl_s, it.left_ms.unwrap_or(RENEWED)];
+        let keys = self.leases.keys.iter().map(|(_, key)| key.0.state_hash());
+        self.leases().map(|lease| StateHash::of(&numbers(lease))).chain(keys).sum()
+    }
+
+    /// Applies a command of leases, as [`Store::begin`] does.
+    pub(super) fn begin_lease(&mut self, command: LeaseCommand, until: u64) -> Option<Applied> {
+        self.work += 1;
+        let result = match command {
+            // A faulty peer may have logged it.
+            _ if self.format < Format::LEASED => Err(StoreError::LeaseNotFound),
+            LeaseCommand::Grant { id, .. } if self.lease(id).is_some() => {
+                Err(StoreError::LeaseExists)
+            }
+            LeaseCommand::Grant { id, ttl_s } => {
+                self.leases.insert(Lease { id, ttl_s, left_ms: None });
+                Ok(Effect::Granted(id))
+            }
+            LeaseCommand::Renew(ids) => {
+                self.work += ids.len() as u64 / 4;
+                ids.into_iter().for_each(|id| _ = self.leases.reschedule(id, RENEWED));
+                Ok(Effect::Unchanged)
+            }
+            LeaseCommand::Revoke(id) => match self.leases.reschedule(id, REVOKED) {
+                true => return self.sweep(false, until),
+                false => Err(StoreError::LeaseNotFound),
+            },
+            LeaseCommand::Tick(elapsed_ms) => {
+                self.leases.time_ms = self.leases.after(elapsed_ms);
+                return self.sweep(true, until);
+            }
+        };
+        Some(self.finish(result))
+    }
+
+    /// Removes the leases that have ended. A tick also starts the time of the renewed ones.
+    pub(super) fn sweep(&mut self, is_tick: bool, until: u64) -> Option<Applied> {
+        while self.work < until {
+            let leases = &mut self.leases;
+            if let Some(&(expires_ms, id)) = leases.by_expiry.first()
+                && expires_ms <= leases.time_ms
+            {
+                self.continue_revoke(id, DELETE_KEYS.min(until - self.work) as usize);
+            } else if is_tick && let Some(&(RENEWED, id)) = leases.by_expiry.last() {
+                leases.reschedule(id, leases.after(leases.by_id[&id].ttl_s.saturating_mul(1000)));
+            } else {
+                return Some(self.finish(Ok(Effect::Changed)));
+            }
+            self.work += 1;
+        }
+        self.paused = Some(Paused::Sweep { is_tick });
+        None
+    }
+
+    /// Deletes further keys of the first lease to expire, all at one revision, and then the lease.
+    fn continue_revoke(&mut self, id: i64, max_keys: usize) {
+        let at = self.next_revision();
+        let delete = |old: &Version| Version::new(&Item::deleted(old.key(), at));
+        let deletes: Vec<Version> = self.leased_keys(id).take(max_keys).map(delete).collect();
+        let is_last = deletes.len() < max_keys;
+        deletes.into_iter().for_each(|delete| self.record(delete));
+        if is_last {
+            self.leases.by_id.remove(&id);
+            self.leases.by_expiry.pop_first();
+            if self.events_after(self.revision).len() > 0 {
+                self.revision = at;
+                self.mark(at);
+            }
+        }
+    }
+}
+
+impl Ord for ByKey {
+    fn cmp(&self, other: &ByKey) -> Ordering {
+        self.0.key().cmp(other.0.key())
+    }
+}
+
+impl PartialOrd for ByKey {
+    fn partial_cmp(&self, other: &ByKey) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for ByKey {
+    fn eq(&self, other: &ByKey) -> bool {
+        self.cmp(other).is_eq()
+    }
+}
+
+impl Eq for ByKey {}
