@@ -270,27 +270,27 @@ chaos-mutations: setup ## Check that the faults and checks of `make chaos` find 
 		chaos::mutations:: -- --ignored --nocapture
 
 JEPSEN_ARGS ?=
-jepsen: build ## Run the Jepsen tests on five nodes on this machine; needs root, Java and Leiningen (45 minutes)
+jepsen: build ## Run the Jepsen tests on five nodes on this machine; needs root, Java and Leiningen (50 minutes)
 	jepsen/run target/release/mokv target/jepsen $(JEPSEN_ARGS)
 
 ##@ Measure
 
+BENCH := MOKV_BINARY=$(CURDIR)/target/release/mokv $(CARGO) bench $(CHECKED) --bench kv
 bench: build ## Measure puts and gets beside etcd, or beside another mokv: MOKV_BASELINE=/path/to/mokv
 	@$(with_tools) install_programs h2load:nghttp2-client
-	$(with_tools) [[ -n $${MOKV_BASELINE:-} ]] || install_etcd; \
-		MOKV_BINARY=$(CURDIR)/target/release/mokv $(CARGO) bench --profile dev --locked --bench kv
+	$(with_tools) [[ -n $${MOKV_BASELINE:-} ]] || install_etcd; $(BENCH)
 
 bench-keys: build ## Measure puts, transactions and reads of many keys beside etcd, and the memory of a million
-	$(with_tools) install_etcd; \
-		MOKV_BINARY=$(CURDIR)/target/release/mokv $(CARGO) bench --profile checked --locked --bench kv \
-		--config profile.checked.package.mokv.opt-level=3 -- keys
+	$(with_tools) install_etcd; $(BENCH) -- keys
+
+bench-watch: build ## Measure watchers and leases beside etcd; PARTS selects of: latency watchers idle leases expiry
+	$(with_tools) install_etcd; $(BENCH) -- watch $(PARTS)
 
 ghz: build ## Load a cluster with ghz: each member of one that it starts, or HOST=host:port; reports in target/ghz
 	benches/ghz/run $(TOOLS) target/release/mokv target/ghz $(HOST)
 
 failover: build ## Kill 200 leaders of mökv and of etcd: how long writes wait, and whether any is lost (20 minutes)
-	$(with_tools) install_etcd; \
-		MOKV_BINARY=$(CURDIR)/target/release/mokv $(CARGO) bench --profile dev --locked --bench kv -- failover
+	$(with_tools) install_etcd; $(BENCH) -- failover
 
 idle: build ## Leave a cluster with 3 million keys alone for half an hour, then load it for as long
 	MOKV_BINARY=$(CURDIR)/target/release/mokv $(CARGO) test $(CHECKED) --test process idle -- --ignored --nocapture --test-threads 1

@@ -1,8 +1,11 @@
 //! Makes gRPC calls with little CPU, because the load shares the machine with the servers.
 //!
-//! It speaks only the HTTP/2 that they answer to unary calls. All requests of a connection have the
-//! same headers, which HPACK shortens to six bytes after the first one.
+//! It speaks only the HTTP/2 that they answer with. It ignores their windows, so few request bytes
+//! may be unanswered. All requests of a connection have the same headers, which HPACK shortens to
+//! six bytes after the first one.
 
+use bytes::{Buf, BytesMut};
+use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -17,6 +20,8 @@ const WINDOW_BYTES: u32 = (1 << 31) - 1;
 const RENEWAL_BYTES: u32 = 1 << 30;
 /// The number of the setting for the window of each stream.
 const STREAM_WINDOW: u16 = 4;
+/// The read buffer of a [`Stream`].
+const INPUT_BYTES: usize = 64 << 10;
 
 // The frames and flags of RFC 9113.
 const DATA: u8 = 0;
@@ -108,6 +113,71 @@ pub(crate) async fn call(
         }
     }
     Ok(made)
+}
+
+/// A call that streams in both directions, on a connection of its own. It receives up to 2 GiB.
+pub(crate) struct Stream {
+    socket: TcpStream,
+    requests: Requests,
+    input: Vec<u8>,
+    /// The received messages, with their prefixes.
+    messages: BytesMut,
+}
+
+impl Stream {
+    const ID: u32 = 1;
+
+    pub(crate) async fn open(addr: &str, path: &str) -> Result<Stream> {
+        let socket = TcpStream::connect(addr).await?;
+        socket.set_nodelay(true)?;
+        let mut requests = Requests::new(addr, path);
+        let headers = std::mem::take(&mut requests.headers);
+        requests.write(HEADERS, END_HEADERS, Stream::ID, &headers);
+        let input = Vec::with_capacity(INPUT_BYTES);
+        Ok(Stream { socket, requests, input, messages: BytesMut::new() })
+    }
+
+    /// Queues a message in a frame of its own, as Go's gRPC does. The next wait sends it.
+    pub(crate) fn send(&mut self, message: &impl Message) {
+        self.requests.write(DATA, 0, Stream::ID, &grpc::framed(&message.encode_to_vec()));
+    }
+
+    /// Waits for the next message. The end of the call is an error.
+    pub(crate) async fn receive<M: Message + Default>(&mut self) -> Result<M> {
+        loop {
+            if let Some(mut prefix) = self.messages.get(1..5)
+                && let end = 5 + prefix.get_u32() as usize
+                && end <= self.messages.len()
+            {
+                self.messages.advance(5);
+                return Ok(M::decode(self.messages.split_to(end - 5).freeze())?);
+            }
+            self.exchange().await?;
+        }
+    }
+
+    async fn exchange(&mut self) -> Result<()> {
+        self.socket.write_all(&self.requests.output).await?;
+        self.requests.output.clear();
+        if self.socket.read_buf(&mut self.input).await? == 0 {
+            return Err("a member closed the connection of a stream".into());
+        }
+        let mut rest = &self.input[..];
+        while let Some(frame) = Frame::read(&mut rest) {
+            match frame.kind {
+                DATA => self.messages.extend_from_slice(frame.payload),
+                HEADERS if frame.flags & END_STREAM == 0 => {}
+                SETTINGS | PING if frame.flags & ACK == 0 => self.requests.acknowledge(&frame),
+                SETTINGS | PING | WINDOW_UPDATE => {}
+                kind => {
+                    let payload = frame.payload.escape_ascii();
+                    return Err(format!("a frame of type {kind} ended a stream: {payload}").into());
+                }
+            }
+        }
+        self.input.drain(..self.input.len() - rest.len());
+        Ok(())
+    }
 }
 
 impl<'a> Frame<'a> {

@@ -47,8 +47,9 @@ const REST: Duration = Duration::from_secs(10);
 /// The transactions in flight while the keys are created.
 const FILLERS: usize = 8;
 
+pub(crate) const PUT: &str = "/etcdserverpb.KV/Put";
 const TXN: &str = "/etcdserverpb.KV/Txn";
-const RANGE: &str = "/etcdserverpb.KV/Range";
+pub(crate) const RANGE: &str = "/etcdserverpb.KV/Range";
 
 #[derive(Clone, Copy, Debug)]
 enum Workload {
@@ -73,7 +74,7 @@ impl Workload {
 
     fn path(self) -> &'static str {
         match self {
-            Workload::Put => "/etcdserverpb.KV/Put",
+            Workload::Put => PUT,
             Workload::Update => TXN,
             Workload::Get | Workload::Prefix => RANGE,
         }
@@ -267,11 +268,11 @@ fn update(key: usize, revision: i64) -> TxnRequest {
     }
 }
 
-fn name(key: usize) -> String {
+pub(crate) fn name(key: usize) -> String {
     format!("{key:016}")
 }
 
-fn put(key: usize) -> PutRequest {
+pub(crate) fn put(key: usize) -> PutRequest {
     PutRequest { key: name(key).into(), value: vec![b'v'; 64].into(), ..PutRequest::default() }
 }
 
@@ -283,7 +284,7 @@ fn operation(request: Request) -> RequestOp {
     RequestOp { request: Some(request) }
 }
 
-fn decode<M: Message + Default>(message: &[u8]) -> M {
+pub(crate) fn decode<M: Message + Default>(message: &[u8]) -> M {
     M::decode(message).expect("a store sends valid messages")
 }
 

@@ -12,11 +12,11 @@
 //!   A single failed request ends the bench.
 //!
 //! `make bench-keys` spreads the calls over many keys: see `keys`. `make failover` kills leaders
-//! instead: see `failover`.
+//! instead: see `failover`. `make bench-watch` measures watchers and leases: see `watch`.
 //!
 //! mökv runs twice: on io_uring, and with `--io epoll`.
 //!
-//! The CPU time is that of the three servers, from `/proc`. The client's is shown apart.
+//! The CPU time is that of the three servers. The client's is shown apart.
 #![allow(clippy::print_stdout, reason = "printing is what a bench does")]
 
 mod etcd;
@@ -28,6 +28,7 @@ mod machine;
 mod mokv;
 mod store;
 mod table;
+mod watch;
 
 #[path = "../../tests/support/binary.rs"]
 mod binary;
@@ -81,6 +82,9 @@ fn main() -> Result<()> {
     let (rounds, duration) = (rounds.unwrap_or(ROUNDS).max(1), Duration::from_secs(seconds));
     if env::args().any(|argument| argument == "keys") {
         return keys::run(&data, rounds, duration);
+    }
+    if env::args().any(|argument| argument == "watch") {
+        return watch::run(&data, rounds, duration);
     }
     println!("h2load   {}", machine::version("h2load".as_ref())?);
     let baseline = env::var_os("MOKV_BASELINE");

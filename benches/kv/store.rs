@@ -6,6 +6,8 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use nix::time::ClockId;
+use nix::unistd::Pid;
 use prost::Message;
 
 use crate::Result;
@@ -114,7 +116,15 @@ impl Store {
 
     /// Returns the CPU time that the servers have used so far.
     pub(crate) fn cpu(&self) -> Result<Duration> {
-        self.servers.iter().map(|server| cpu_of(&server.process.id().to_string(), UTIME)).sum()
+        // The ticks in `/proc` are too coarse for a phase of some milliseconds.
+        let ids =
+            self.servers.iter().map(|server| Pid::from_raw(server.process.id().cast_signed()));
+        ids.map(|id| Ok(Duration::from(ClockId::pid_cpu_clock_id(id)?.now()?))).sum()
+    }
+
+    /// Returns the resident memory of all servers.
+    pub(crate) fn memory(&self) -> Result<usize> {
+        self.servers.iter().map(|server| memory_of(server.process.id())).sum()
     }
 
     /// Returns the process id of the leader.

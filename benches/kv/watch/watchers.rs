@@ -1,0 +1,178 @@
+//! Measures the delay of events, the cost of watchers, and puts beside idle watchers.
+
+use std::time::{Duration, Instant};
+
+use mokv::proto::etcdserverpb::watch_request::RequestUnion;
+use mokv::proto::etcdserverpb::{PutResponse, WatchCreateRequest, WatchRequest, WatchResponse};
+use prost::Message;
+use tokio::try_join;
+
+use super::{COUNT, PER_STREAM, Trial, call_all, join, millis};
+use crate::http2::Stream;
+use crate::keys::{PUT, name, put};
+use crate::store::Store;
+use crate::table::median;
+use crate::{Result, grpc};
+
+/// The puts of a key that all watchers share.
+const SHARED_PUTS: usize = 10;
+
+/// The watchers of one stream.
+pub(super) struct Watchers {
+    pub(super) stream: Stream,
+    /// The key of each watcher and the revision of its last event, by its id.
+    watched: Vec<(bytes::Bytes, i64)>,
+}
+
+impl Watchers {
+    /// Opens a stream, and waits until the member has confirmed each watcher.
+    pub(super) async fn create(
+        member: String,
+        requests: Vec<WatchCreateRequest>,
+    ) -> Result<Watchers> {
+        let mut stream = Stream::open(&member, "/etcdserverpb.Watch/Watch").await?;
+        let watched: Vec<_> = requests.iter().map(|request| (request.key.clone(), 0)).collect();
+        for request in requests {
+            stream
+                .send(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) });
+        }
+        for _ in &watched {
+            let response: WatchResponse = stream.receive().await?;
+            assert!(response.created && !response.canceled, "a watch was refused: {response:?}");
+        }
+        Ok(Watchers { stream, watched })
+    }
+
+    /// Receives and checks one event for each watcher.
+    async fn receive(mut self) -> Result<Watchers> {
+        let (mut missing, value) = (self.watched.len(), put(0).value);
+        while missing > 0 {
+            let response: WatchResponse = self.stream.receive().await?;
+            assert!(!response.canceled, "a watch ended: {response:?}");
+            let (key, revision) = &mut self.watched[response.watch_id as usize];
+            missing = missing.checked_sub(response.events.len()).ok_or("too many events")?;
+            for event in response.events {
+                let pair = event.kv.ok_or("an event without a key")?;
+                assert!(pair.key == *key && pair.value == value, "a wrong event: {pair:?}");
+                assert!(pair.mod_revision > *revision, "a repeated event: {pair:?}");
+                *revision = pair.mod_revision;
+            }
+        }
+        Ok(self)
+    }
+}
+
+/// Measures the time from the sending of a put until the last watcher has its event.
+pub(super) async fn latency(trial: &mut Trial<'_>) -> Result<()> {
+    let store = trial.store;
+    let (leader, followers): (Vec<_>, Vec<_>) =
+        store.members.iter().cloned().partition(|member| *member == store.leader);
+    let cases = [
+        ("1 watcher at the leader", &leader, 1, 1),
+        ("1 watcher at a follower", &followers, 1, 1),
+        ("last of 1,000 on 50 connections", &store.members, 1000, 20),
+    ];
+    // Unlike `http2::call`, this connection can pause between two calls.
+    let socket = tokio::net::TcpStream::connect(&store.leader).await?;
+    socket.set_nodelay(true)?;
+    let (writer, connection) = h2::client::handshake(socket).await?;
+    tokio::spawn(connection);
+    for (key, (case, members, count, per_stream)) in cases.into_iter().enumerate() {
+        let mut streams = create(members, count, per_stream, |_| watch(key)).await?;
+        let body = grpc::framed(&put(key).encode_to_vec());
+        let call = grpc::Call { path: PUT, headers: &[], body };
+        let (end, mut delays) = (Instant::now() + trial.duration / 4, Vec::new());
+        while Instant::now() < end {
+            let began = Instant::now();
+            let write = async {
+                let answer = grpc::exchange(writer.clone(), &store.leader, &call).await?;
+                assert_eq!(answer.status, Some(0), "a put failed: {}", answer.message);
+                Result::Ok(())
+            };
+            let events = async { Ok((receive(streams).await?, began.elapsed())) };
+            let ((), (idle, delay)) = try_join!(write, events)?;
+            streams = idle;
+            delays.push(delay.as_secs_f64() * 1e6);
+        }
+        delays.sort_by(f64::total_cmp);
+        trial.record(&format!("{case}: median, us"), median(&delays));
+        trial.record(&format!("{case}: 90%, us"), delays[delays.len() * 9 / 10]);
+    }
+    Ok(())
+}
+
+/// Measures watchers with a key each, and then as many of one key. The cost includes the puts.
+pub(super) async fn cost(trial: &mut Trial<'_>) -> Result<()> {
+    let Trial { store, count, .. } = *trial;
+    let empty = store.memory()?;
+    let own = trial.record_cpu("create", create(&store.members, count, PER_STREAM, watch)).await?;
+    trial.record_memory("create", empty)?;
+    let events = async { try_join!(put_all(store, 0..count), receive(own)) };
+    let _open = trial.record_cpu("a put for each", events).await?;
+    trial.record_memory("a put for each", empty)?;
+
+    let mut shared = create(&store.members, count, PER_STREAM, |_| watch(count)).await?;
+    let events = async {
+        // One at a time, so that no store can send several events in one response.
+        for _ in 0..SHARED_PUTS {
+            (_, shared) = try_join!(put_all(store, count..count + 1), receive(shared))?;
+        }
+        Ok(shared)
+    };
+    trial.record_cpu(&format!("{SHARED_PUTS} puts that all receive"), events).await?;
+    Ok(())
+}
+
+/// Measures puts, and then the same beside watchers of keys and ranges between the written keys.
+pub(super) async fn idle(trial: &mut Trial<'_>) -> Result<()> {
+    let Trial { store, count, duration, .. } = *trial;
+    put_all(store, 0..COUNT).await?;
+    let without = put_for(store, duration / 4).await?;
+    let unwritten = |number: usize| {
+        let key = format!("{}/{number}/", name(number % COUNT));
+        let end = if number.is_multiple_of(2) { format!("{key}~") } else { String::new() };
+        WatchCreateRequest { key: key.into(), range_end: end.into(), ..Default::default() }
+    };
+    let _open = create(&store.members, count, PER_STREAM, unwritten).await?;
+    let with = put_for(store, duration / 4).await?;
+    for (i, figure) in ["puts/s", "CPU a put, us"].into_iter().enumerate() {
+        trial.record(&format!("{figure}: without watchers"), without[i]);
+        trial.record(&format!("{figure}: with idle watchers"), with[i]);
+        trial.record(&format!("{figure}: with / without"), with[i] / without[i]);
+    }
+    Ok(())
+}
+
+/// Creates `count` watchers, on streams to each of `members` in turn.
+async fn create(
+    members: &[String],
+    count: usize,
+    per_stream: usize,
+    request: impl Fn(usize) -> WatchCreateRequest,
+) -> Result<Vec<Watchers>> {
+    let streams = (0..count).step_by(per_stream).zip(members.iter().cycle());
+    join(streams.map(|(first, member)| {
+        Watchers::create(member.clone(), (first..first + per_stream).map(&request).collect())
+    }))
+    .await
+}
+
+async fn receive(streams: Vec<Watchers>) -> Result<Vec<Watchers>> {
+    join(streams.into_iter().map(Watchers::receive)).await
+}
+
+pub(super) fn watch(key: usize) -> WatchCreateRequest {
+    WatchCreateRequest { key: name(key).into(), ..WatchCreateRequest::default() }
+}
+
+async fn put_all(store: &Store, keys: impl Iterator<Item = usize>) -> Result<u64> {
+    call_all(store, PUT, keys.map(put), |_: PutResponse| {}).await
+}
+
+/// Puts [`COUNT`] keys in turn. Returns the puts a second, and the microseconds of CPU for each.
+async fn put_for(store: &Store, duration: Duration) -> Result<[f64; 2]> {
+    let (began, cpu) = (Instant::now(), store.cpu()?);
+    let keys = (0..COUNT).cycle().take_while(|_| began.elapsed() < duration);
+    let puts = put_all(store, keys).await? as f64;
+    Ok([puts / began.elapsed().as_secs_f64(), millis(store.cpu()? - cpu) * 1e3 / puts])
+}
