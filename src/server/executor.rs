@@ -40,7 +40,7 @@ pub(super) async fn run_replica(driver: Rc<Driver>) -> Result<(), ServeError> {
     let publisher = Rc::clone(&driver);
     let publish = move || {
         publisher.common.shared.note_running();
-        publisher.common.metrics.observe(&publisher.replica(), publisher.now_ms());
+        publisher.common.metrics.observe(&publisher.service.borrow(), publisher.now_ms());
     };
     runtime::spawn(every(PUBLISH_INTERVAL, publish)).detach();
     serve_clients(common, &driver, Priority::Clients).await?;

@@ -16,7 +16,7 @@ use super::methods::{Mode, Request, Response};
 use super::response::Encode;
 use super::shard::{SERVICE_EXECUTOR, Shard};
 use super::turns::Turns;
-use super::watchers::Watchers;
+use super::watchers::{WatchCounts, Watchers};
 use crate::replica::{Failure, Replica};
 use crate::store::Applied;
 
@@ -232,10 +232,10 @@ impl Service {
         self.shared.is_ready(&self.replica)
     }
 
-    /// Returns the number of watchers, and of those among them that have events to read.
+    /// Returns the numbers for the metrics of watches.
     #[must_use]
-    pub fn watchers(&self) -> (usize, usize) {
-        (self.watchers.len(), self.watchers.behind())
+    pub fn watch_counts(&self) -> WatchCounts {
+        self.watchers.counts()
     }
 
     /// Returns whether no budget, watcher or timer is in use, as must be the case without open calls.
@@ -244,7 +244,7 @@ impl Service {
         let is_unused = |budget: &Budget| budget.used() == 0 && !budget.is_contended();
         self.timers.is_empty()
             && self.lacking_memory.is_empty()
-            && self.watchers.len() == 0
+            && self.watchers.counts().open == 0
             && is_unused(&self.shared.watcher_bytes)
             && self.shared.budgets.iter().all(is_unused)
     }

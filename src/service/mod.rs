@@ -53,6 +53,7 @@ pub use limits::Limits;
 pub use methods::{Access, Method, Mode, Request, Response, Row, Shape};
 pub use response::{Encode, Prefix, RangePart, Several, Values, WatchPart};
 pub use shard::{SERVICE_EXECUTOR, Shard};
+pub use watchers::WatchCounts;
 
 #[cfg(test)]
 pub(crate) mod testing;

@@ -112,7 +112,7 @@ impl<R: Encode> Encode for Several<R> {
 pub struct WatchPart {
     /// In the first part: the size of all parts, and the fields other than `events`.
     head: Option<(usize, WatchResponse)>,
-    events: Events,
+    pub(super) events: Events,
     len_bytes: usize,
 }
 

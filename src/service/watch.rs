@@ -87,6 +87,8 @@ impl Stream<WatchRequest, Several<WatchPart>> for Watches {
         }
         if !self.out.0.is_empty() {
             cx.reserve(Resource::EventBytes, self.out.len_bytes())?;
+            cx.watchers.sent_events +=
+                self.out.0.iter().map(|part| part.events.len() as u64).sum::<u64>();
             return Ok(Next::More(Several(std::mem::take(&mut self.out.0))));
         }
         let is_idle = self.requests.is_empty()
@@ -216,6 +218,7 @@ impl Watches {
         // As in etcd, the response to a compacted watch has no revision.
         let revision =
             if compacted == Revision(0) { cx.replica.store().revision() } else { Revision(0) };
+        cx.watchers.compacted += u64::from(compacted > Revision(0));
         let compact_revision = compacted.0.cast_signed();
         self.send(WatchResponse { canceled: true, compact_revision, ..response(id, revision, cx) });
     }

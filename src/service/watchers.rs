@@ -34,6 +34,21 @@ pub(super) struct Watchers<C> {
     /// The woken watchers that their call has not taken.
     woken: BTreeMap<C, Vec<Slot>>,
     scan: Cursor,
+    pub(super) sent_events: u64,
+    pub(super) compacted: u64,
+}
+
+/// The numbers for the metrics of watches.
+#[derive(Clone, Copy, Debug)]
+pub struct WatchCounts {
+    /// The watchers.
+    pub open: usize,
+    /// Those that have events to read.
+    pub behind: usize,
+    /// The events that were sent since the start.
+    pub events: u64,
+    /// The watches that have ended as compacted since the start.
+    pub compacted: u64,
 }
 
 /// Names a watcher.
@@ -72,16 +87,14 @@ impl<C: Copy + Ord> Watchers<C> {
             behind: BTreeMap::new(),
             woken: BTreeMap::new(),
             scan: Cursor::default(),
+            sent_events: 0,
+            compacted: 0,
         }
     }
 
-    pub(super) fn len(&self) -> usize {
-        self.all.len()
-    }
-
-    /// Returns the number of watchers that have events to read.
-    pub(super) fn behind(&self) -> usize {
-        self.all.len() - self.parked.len()
+    pub(super) fn counts(&self) -> WatchCounts {
+        let (open, events, compacted) = (self.all.len(), self.sent_events, self.compacted);
+        WatchCounts { open, behind: open - self.parked.len(), events, compacted }
     }
 
     /// Returns the last revision whose events have woken their watchers.

@@ -36,6 +36,8 @@ pub(super) struct Leases {
     by_expiry: BTreeSet<(u64, i64)>,
     /// The newest versions that have a lease, by its id.
     keys: BTreeSet<(i64, ByKey)>,
+    /// The number of leases that this process has expired.
+    expired: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -67,7 +69,10 @@ impl Leases {
 
     /// Removes all leases. The time changes, because the snapshot that follows may contain ticks.
     pub(super) fn clear(&mut self) -> Leases {
-        std::mem::replace(self, Leases { time_ms: self.after(1), ..Leases::default() })
+        std::mem::replace(
+            self,
+            Leases { time_ms: self.after(1), expired: self.expired, ..Leases::default() },
+        )
     }
 
     /// Frees a part of removed leases. Returns false if nothing was left.
@@ -125,6 +130,12 @@ impl Store {
     #[must_use]
     pub fn lease_time_ms(&self) -> u64 {
         self.leases.time_ms
+    }
+
+    /// Returns the number of leases that this process has expired.
+    #[must_use]
+    pub fn expired_leases(&self) -> u64 {
+        self.leases.expired
     }
 
     /// Adds leases of a snapshot.
@@ -196,7 +207,8 @@ impl Store {
         deletes.into_iter().for_each(|delete| self.record(delete));
         if is_last {
             self.leases.by_id.remove(&id);
-            self.leases.by_expiry.pop_first();
+            self.leases.expired +=
+                u64::from(self.leases.by_expiry.pop_first() != Some((REVOKED, id)));
             if self.events_after(self.revision).len() > 0 {
                 self.revision = at;
                 self.mark(at);

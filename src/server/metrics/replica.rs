@@ -9,7 +9,8 @@ use strum::VariantArray;
 use super::Metrics;
 use crate::gossip::State;
 use crate::raft::{PeerStatus, Status};
-use crate::replica::{Action, Event, Failure, Replica, Role};
+use crate::replica::{Action, Event, Failure, Role};
+use crate::service::{Service, WatchCounts};
 use crate::storage::DiskOp;
 use crate::types::{Configuration, NodeId};
 
@@ -67,9 +68,10 @@ impl Metrics {
     }
 
     /// Updates the metrics from the replica's status at `now_ms` of its clock.
-    pub(in crate::server) fn observe<R>(&self, replica: &Replica<R>, now_ms: u64) {
+    pub(in crate::server) fn observe(&self, service: &Service, now_ms: u64) {
         // An executor does not wait for a scrape. The next update follows soon.
         let Ok(_updating) = self.gauges.try_lock() else { return };
+        let replica = &service.replica;
         let status = replica.status();
         for role in Role::VARIANTS {
             self.mokv_raft_role.with_label_values(&[role]).set(i64::from(*role == status.role));
@@ -98,6 +100,13 @@ impl Metrics {
         self.mokv_store_compacted_revision.set(replica.store().compacted().0 as i64);
         self.mokv_store_memory_bytes.set(replica.memory_bytes() as i64);
         self.mokv_store_memory_limit_bytes.set(replica.max_memory_bytes() as i64);
+        let WatchCounts { open, behind, events, compacted } = service.watch_counts();
+        self.mokv_watchers.set(open as i64);
+        self.mokv_watchers_behind.set(behind as i64);
+        raise(&self.mokv_watch_events_total, events);
+        raise(&self.mokv_watches_compacted_total, compacted);
+        self.mokv_leases.set(replica.store().leases().len() as i64);
+        raise(&self.mokv_leases_expired_total, replica.store().expired_leases());
     }
 
     fn observe_members(&self, raft: &Status<'_>, is_leader: bool, now_ms: u64) {

@@ -142,6 +142,18 @@ metrics! {
     mokv_store_memory_bytes: IntGauge,
     /// The memory at which new values are refused
     mokv_store_memory_limit_bytes: IntGauge,
+    /// Open watches, and those of waiting locks and election observers
+    mokv_watchers: IntGauge,
+    /// Watchers with events that are not sent yet
+    mokv_watchers_behind: IntGauge,
+    /// Events sent to watchers
+    mokv_watch_events_total: IntCounter,
+    /// Watches that ended because their events were compacted
+    mokv_watches_compacted_total: IntCounter,
+    /// Leases of the cluster
+    mokv_leases: IntGauge,
+    /// Leases that expired, including those in the log that a start replays
+    mokv_leases_expired_total: IntCounter,
     /// Size of the data directory's filesystem
     mokv_disk_size_bytes: IntGauge,
     /// Space available to this server on the data directory's filesystem
