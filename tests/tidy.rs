@@ -187,7 +187,9 @@ fn the_files_of_the_service_and_of_grpc_import_each_other_in_no_circle() {
         for source in Source::all().iter().filter(|source| source.is_within(directory)) {
             let name = Path::new(&source.path).file_stem().expect("a file").display().to_string();
             let code = source.code();
-            let imports = modules_named("super::", &code).map(|(_, it)| it.to_owned());
+            let imports = modules_named("super::", &code)
+                .map(|(_, it)| it.to_owned())
+                .filter(|it| !it.is_empty());
             files.push((name, imports.collect()));
         }
         assert!(files.iter().any(|(_, imports)| !imports.is_empty()));

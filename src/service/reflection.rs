@@ -262,11 +262,15 @@ mod tests {
                 "api.KV",
                 "etcdserverpb.Cluster",
                 "etcdserverpb.KV",
+                "etcdserverpb.Lease",
                 "etcdserverpb.Maintenance",
+                "etcdserverpb.Watch",
                 "grpc.health.v1.Health",
                 "grpc.reflection.v1.ServerReflection",
                 "grpc.reflection.v1alpha.ServerReflection",
                 "mokv.v1.Admin",
+                "v3electionpb.Election",
+                "v3lockpb.Lock",
             ]
         );
     }
@@ -280,7 +284,11 @@ mod tests {
                     let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
                     let shape = Method::by_path(&path).expect(&path).row().shape;
                     assert_eq!(method.client_streaming(), shape == Shape::Duplex, "{path}");
-                    assert_eq!(method.server_streaming(), shape != Shape::Unary, "{path}");
+                    assert_eq!(
+                        method.server_streaming(),
+                        !matches!(shape, Shape::Unary | Shape::Wait),
+                        "{path}"
+                    );
                 }
             }
         }

@@ -1,5 +1,8 @@
 //! Tests of calls on a cluster of one, without a transport.
 
+mod leases;
+mod watches;
+
 use bytes::{Bytes, BytesMut};
 use prost::Message;
 use strum::VariantArray;
@@ -17,6 +20,9 @@ const HEAD: Head = Head {
     timeout_ms: None,
     requires_leader: false,
 };
+
+/// A slot that [`Solo::call_all`] does not use.
+const STREAM: usize = 9999;
 
 fn id(slot: usize) -> CallId {
     CallId { executor: 0, slot: slot as u32, generation: 0 }
@@ -64,6 +70,29 @@ impl Solo {
 
     fn call<M: Message + Default>(&mut self, request: Request) -> Result<M, Error> {
         self.call_all(HEAD, vec![request]).remove(0).map(|bytes| M::decode(bytes).unwrap())
+    }
+
+    /// Reads the stream in slot [`STREAM`] until it is idle or has ended. Returns its messages.
+    fn read<M: Message + Default>(&mut self, elapsed_ms: u64) -> Vec<M> {
+        let (mut bytes, mut outputs) = (BytesMut::new(), self.run(elapsed_ms));
+        while !outputs.is_empty() {
+            for (_, output) in outputs.into_iter().filter(|(call, _)| *call == id(STREAM)) {
+                let response = match output {
+                    Output::More(response) | Output::Last(response) => Some(response),
+                    Output::End(result) => result.unwrap(),
+                    Output::Receive => None,
+                };
+                response.inspect(|it| {
+                    it.put(&mut bytes, |out, len| prost::encode_length_delimiter(len, out).unwrap())
+                });
+            }
+            self.input(STREAM, Input::Credit);
+            outputs = self.run(1);
+        }
+        std::iter::from_fn(|| {
+            (!bytes.is_empty()).then(|| M::decode_length_delimited(&mut bytes).unwrap())
+        })
+        .collect()
     }
 
     fn fill(&mut self, keys: usize, value_bytes: usize) {
@@ -145,7 +174,7 @@ fn concurrent_large_reads_wait_their_turn_and_are_whole() {
 
 #[test]
 fn a_stalled_reader_keeps_its_budget_only_until_others_need_it() {
-    let limits = Limits { response_bytes: 100_000, part_bytes: 9000, ..Limits::default() };
+    let limits = Limits { response_bytes: 30_000, part_bytes: 9000, ..Limits::default() };
     let mut solo = ready(limits);
     solo.fill(600, 100);
     solo.input(0, Input::Open(HEAD, Request::List(())));
@@ -237,4 +266,30 @@ fn errors_of_membership_have_the_codes_and_texts_of_etcd() {
         (Code::FailedPrecondition, "etcdserver: bad leader transferee".to_owned()),
     ];
     assert_eq!(statuses.map(|status| (status.code, status.message)).collect::<Vec<_>>(), expected);
+}
+
+#[test]
+fn the_parts_of_a_streamed_range_add_up_to_its_response() {
+    let mut solo = ready(Limits { part_bytes: 9000, turn_keys: 64, ..Limits::default() });
+    solo.fill(600, 100);
+    for range in [
+        all_keys(),
+        RangeRequest { limit: 500, revision: 551, ..all_keys() },
+        RangeRequest { range_end: "k00300".into(), keys_only: true, limit: 300, ..all_keys() },
+        RangeRequest { count_only: true, limit: 1, ..all_keys() },
+        RangeRequest { range_end: "".into(), ..all_keys() },
+        RangeRequest { revision: 9999, ..all_keys() },
+    ] {
+        let streamed = solo.call::<pb::RangeStreamResponse>(Request::RangeStream(range.clone()));
+        assert_eq!(streamed.map(|it| it.range_response.unwrap()), solo.call(Request::Range(range)));
+    }
+}
+
+#[test]
+fn an_unread_backup_delays_no_large_read() {
+    let mut solo = ready(Limits::new(0, 1));
+    solo.fill(8, 1 << 20);
+    solo.input(0, Input::Open(HEAD, Request::Snapshot(Default::default())));
+    solo.input(STREAM, Input::Open(HEAD, Request::Range(all_keys())));
+    assert_eq!(solo.read::<RangeResponse>(0)[0].kvs.len(), 8);
 }

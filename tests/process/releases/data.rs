@@ -11,9 +11,11 @@ use std::process::Command;
 use bytes::Bytes;
 use mokv_client::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use mokv_client::etcdserverpb::kv_client::KvClient;
+use mokv_client::etcdserverpb::lease_client::LeaseClient;
 use mokv_client::etcdserverpb::request_op::Request;
 use mokv_client::etcdserverpb::{
-    CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    self as pb, CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest,
+    RequestOp, TxnRequest,
 };
 use mokv_client::{Client, prefix_end};
 use rustix::process::Signal;
@@ -38,6 +40,9 @@ struct Contents {
     listed: Vec<String>,
     /// All keys at each revision that is not compacted.
     history: BTreeMap<u64, Vec<String>>,
+    /// The leases, with their keys.
+    #[serde(default)]
+    leases: Vec<String>,
 }
 
 #[tokio::test]
@@ -46,14 +51,14 @@ async fn released_data_directories_open_and_take_writes() {
         for (name, _) in DIRECTORIES {
             let (mut cluster, expected) = unpack(&release, name);
             let client = start(&mut cluster).await;
-            compare(&client, &expected).await;
+            compare(&cluster, &expected).await;
             let revision = client.set("new", "value").await.expect("the server takes writes");
             assert!(revision > expected.revision);
             cluster.kill(0);
             let client = start(&mut cluster).await;
             assert_eq!(client.get("new").await.expect("it is durable").revision, revision);
             client.delete("new").await.expect("the server takes writes");
-            compare(&client, &expected).await;
+            compare(&cluster, &expected).await;
         }
     }
 }
@@ -106,10 +111,13 @@ async fn restore_and_compare(cluster: &mut Cluster, expected: &Contents) {
     let status = run(&mut snapshot(cluster, "status"));
     assert!(status.starts_with(&format!("revision {},", expected.revision)), "{status}");
     run(snapshot(cluster, "restore").arg("--config-file").arg(&cluster.nodes[0].config));
-    compare(&start(cluster).await, expected).await;
+    start(cluster).await;
+    compare(cluster, expected).await;
 }
 
-async fn compare(client: &Client, expected: &Contents) {
+async fn compare(cluster: &Cluster, expected: &Contents) {
+    let client = &client_of(cluster, 0);
+    assert_eq!(leases(cluster).await, expected.leases);
     assert_eq!(list(client).await, expected.listed);
     for (revision, keys) in &expected.history {
         assert_eq!(keys_at(client, *revision).await.as_ref(), Some(keys), "revision {revision}");
@@ -178,11 +186,15 @@ async fn keys_at(client: &Client, revision: u64) -> Option<Vec<String>> {
 /// Writes the archives of a release.
 pub(super) async fn record(release: &str) {
     let has_history = release != FIRST;
+    let has_leases = has_history && release != "4694981";
     for (name, snapshots) in DIRECTORIES {
         let mut cluster = Cluster::start(1).await;
         let mut client = client_of(&cluster, 0);
         let mut revision = 0;
         for round in 0..3 {
+            if has_leases {
+                write_leases(&cluster, round as i64).await;
+            }
             revision = write_keys(&client, round).await;
             if has_history {
                 revision = write_transactions(&client, round).await;
@@ -201,7 +213,8 @@ pub(super) async fn record(release: &str) {
         for at in (1..=revision).filter(|_| has_history) {
             history.extend(keys_at(&client, at).await.map(|keys| (at, keys)));
         }
-        let contents = Contents { revision, listed: list(&client).await, history };
+        let leases = if has_leases { leases(&cluster).await } else { Vec::new() };
+        let contents = Contents { revision, listed: list(&client).await, history, leases };
         let json = serde_json::to_vec_pretty(&contents).expect("it is text");
         fs::write(cluster.directory().join(EXPECTED), json).expect("the directory is writable");
         if has_history && name == "snapshot" {
@@ -262,6 +275,54 @@ async fn write_transactions(client: &Client, round: usize) -> u64 {
     revision.cast_unsigned()
 }
 
+/// Makes three leases with a key each: one is renewed, one revoked, and one expires.
+pub(super) async fn write_leases(cluster: &Cluster, round: i64) {
+    let (client, mut leases) = (
+        client_of(cluster, 0),
+        LeaseClient::connect(url(cluster)).await.expect("the server serves"),
+    );
+    let [renewed, revoked, expiring] = [1, 2, 3].map(|number| 3 * round + number);
+    for (id, ttl) in [(renewed, 3600), (revoked, 3600), (expiring, 2)] {
+        leases.lease_grant(pb::LeaseGrantRequest { id, ttl }).await.expect("the id is new");
+        let put =
+            PutRequest { key: format!("leased/{id}").into(), lease: id, ..PutRequest::default() };
+        client
+            .txn(if_missing("missing", vec![Request::RequestPut(put)], vec![]))
+            .await
+            .expect("the lease exists");
+    }
+    let renewal = futures_lite::stream::once(pb::LeaseKeepAliveRequest { id: renewed });
+    let mut responses =
+        leases.lease_keep_alive(renewal).await.expect("the server serves").into_inner();
+    assert_eq!(responses.message().await.expect("it is renewed").map(|it| it.ttl), Some(3600));
+    leases.lease_revoke(pb::LeaseRevokeRequest { id: revoked }).await.expect("the lease exists");
+    poll::until("the lease expires", STOP_LIMIT, async || {
+        poll::ensure(!list(&client).await.concat().contains(&format!("leased/{expiring}")), ())
+    })
+    .await;
+}
+
+/// Returns a sorted line for each lease.
+async fn leases(cluster: &Cluster) -> Vec<String> {
+    let mut client = LeaseClient::connect(url(cluster)).await.expect("the server serves");
+    let list = client.lease_leases(pb::LeaseLeasesRequest {}).await.expect("the server serves");
+    let mut lines = Vec::new();
+    for pb::LeaseStatus { id } in list.into_inner().leases {
+        let lease = client
+            .lease_time_to_live(pb::LeaseTimeToLiveRequest { id, keys: true })
+            .await
+            .expect("the server serves")
+            .into_inner();
+        lines.push(format!(
+            "{id} for {} s: {}",
+            lease.granted_ttl,
+            lease.keys.join(&b' ').escape_ascii()
+        ));
+    }
+    lines.sort_unstable();
+    lines
+}
+
 /// Adds 1 MiB to the log, and nothing to the keys or their history.
 pub(super) async fn fill_log(client: &Client, has_history: bool) {
     let value = Bytes::from(vec![0; 1 << 20]);
@@ -275,9 +336,13 @@ pub(super) async fn fill_log(client: &Client, has_history: bool) {
 }
 
 async fn compact(cluster: &Cluster, revision: u64) {
-    let client = KvClient::connect(format!("http://{}", cluster.nodes[0].rpc_addr)).await;
+    let client = KvClient::connect(url(cluster)).await;
     let request = CompactionRequest { revision: revision.cast_signed(), physical: false };
     client.expect("the server serves").compact(request).await.expect("the revision exists");
+}
+
+fn url(cluster: &Cluster) -> String {
+    format!("http://{}", cluster.nodes[0].rpc_addr)
 }
 
 pub(super) fn count_snapshots(data_dir: &Path) -> usize {

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use rustix::process::Signal;
 
 use super::client_of;
-use super::data::{count_snapshots, fill_log};
+use super::data::{count_snapshots, fill_log, write_leases};
 use crate::binary::mokv;
 use crate::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
 use crate::poll::{self, ensure};
@@ -63,6 +63,7 @@ async fn members_are_upgraded_one_at_a_time() {
         verify(&ledger, &cluster).await;
         let written = cluster.client().set_if_revision("new", "v", 0).await;
         assert!(written.expect("the cluster takes transactions").is_some());
+        write_leases(&cluster, 0).await;
     }
 }
 

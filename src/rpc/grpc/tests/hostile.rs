@@ -167,8 +167,8 @@ fn an_idle_connection_makes_room_where_each_client_has_one() {
 }
 
 #[test]
-fn a_connection_has_few_health_watches() {
-    with_server(|addr| async move {
+fn a_client_gets_half_of_the_health_watches() {
+    with_limits(Limits { health_watches: 16, ..Limits::default() }, |addr| async move {
         let client = Client::connect(addr).await;
         let mut refused = 0;
         let mut open = Vec::new();

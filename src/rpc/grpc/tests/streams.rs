@@ -5,10 +5,12 @@ use prost::Message;
 
 use super::backend::{BROKEN, CHUNKS_SENT, CLOSED_CALLS, DRAIN, ENDLESS};
 use super::client::{Client, Messages, framed};
-use super::{eventually, with_server};
+use super::{eventually, with_limits, with_server};
 use crate::proto::api;
+use crate::proto::etcdserverpb::{self as pb, watch_request::RequestUnion};
 use crate::proto::grpc::health::v1::{HealthCheckRequest, HealthCheckResponse};
 use crate::proto::grpc::reflection::v1 as reflection;
+use crate::service::Limits;
 use reflection::server_reflection_request::MessageRequest;
 use reflection::server_reflection_response::MessageResponse;
 
@@ -156,7 +158,7 @@ fn reflection_answers_each_request_of_a_stream_in_both_versions() {
             let Some(MessageResponse::ListServicesResponse(list)) = answer.message_response else {
                 panic!("{answer:?}")
             };
-            assert_eq!(list.service.len(), 8);
+            assert_eq!(list.service.len(), 12);
             for service in list.service {
                 assert_eq!(check(&client, &service.name).await, Ok(SERVING), "{}", service.name);
             }
@@ -172,5 +174,40 @@ fn reflection_answers_each_request_of_a_stream_in_both_versions() {
             assert_eq!(files.file_descriptor_proto.len(), 2);
             assert_eq!((messages.next().await, messages.grpc_status().await), (None, 0));
         }
+    });
+}
+
+#[test]
+fn a_two_way_stream_takes_many_windows_of_small_and_large_messages() {
+    with_limits(Limits::new(0, 1), |addr| async move {
+        let mut call = Client::connect(addr).await.open("/etcdserverpb.Watch/Watch", &[]).await;
+        for number in 0..3000 {
+            let key = vec![b'k'; if number % 500 == 1 { 20_000 } else { 1 }].into();
+            let create =
+                RequestUnion::CreateRequest(pb::WatchCreateRequest { key, ..Default::default() });
+            call.body
+                .send_data(
+                    framed(&pb::WatchRequest { request_union: Some(create) }),
+                    number == 2999,
+                )
+                .unwrap();
+        }
+        let mut messages = call.messages().await.2;
+        for id in 0..3000 {
+            let response = pb::WatchResponse::decode(messages.next().await.unwrap()).unwrap();
+            assert_eq!((response.watch_id, response.created), (id, true));
+        }
+    });
+}
+
+#[test]
+fn a_burst_of_large_requests_waits_in_its_client_when_memory_is_small() {
+    with_limits(Limits::new(0, 1), |addr| async move {
+        let (client, value) = (Client::connect(addr).await, Bytes::from(vec![0; 100_000]));
+        let mut calls = tokio::task::JoinSet::new();
+        for (client, value) in std::iter::repeat_n((client, value), 400) {
+            calls.spawn(async move { client.set("k", value).await.grpc_status() });
+        }
+        assert_eq!(calls.join_all().await, [0; 400]);
     });
 }

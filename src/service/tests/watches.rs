@@ -1,0 +1,118 @@
+//! Tests of watches. The simulator checks their events under faults.
+
+use super::*;
+use crate::proto::etcdserverpb::watch_request::RequestUnion;
+use crate::proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
+
+fn all_from(start_revision: i64) -> WatchCreateRequest {
+    WatchCreateRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        start_revision,
+        prev_kv: true,
+        ..Default::default()
+    }
+}
+
+impl Solo {
+    fn watch(
+        &mut self,
+        requests: impl IntoIterator<Item = WatchCreateRequest>,
+    ) -> Vec<WatchResponse> {
+        self.input(STREAM, Input::Open(HEAD, Request::Watch(Default::default())));
+        self.run(0);
+        let message = |it| {
+            Request::Watch(pb::WatchRequest {
+                request_union: Some(RequestUnion::CreateRequest(it)),
+            })
+        };
+        self.input(STREAM, Input::Messages(requests.into_iter().map(message).collect()));
+        self.read(0)
+    }
+
+    fn write(&mut self, request: Request) -> Vec<WatchResponse> {
+        self.input(0, Input::Open(HEAD, request));
+        self.read(1)
+    }
+}
+
+#[test]
+fn an_event_wakes_exactly_the_ranges_that_have_its_key() {
+    let keys: [&[u8]; 9] = [b"\0", b"a", b"a\0", b"ab", b"abc", b"ac", b"a\xff", b"b", b"\xff\xff"];
+    let ends = |key| keys.into_iter().filter(move |end| *end > key).chain([&b""[..], b"\0"]);
+    let ranges: Vec<_> =
+        keys.into_iter().flat_map(|key| ends(key).map(move |end| (key, end))).collect();
+    let mut solo = ready(Limits::default());
+    solo.watch(ranges.iter().map(|&(key, end)| WatchCreateRequest {
+        key: key.into(),
+        range_end: end.into(),
+        ..all_from(0)
+    }));
+    for key in keys {
+        let responses = solo.write(Request::Put(pb::PutRequest { key: key.into(), ..put(0, 0) }));
+        let mut woken: Vec<_> = responses.iter().map(|it| it.watch_id as usize).collect();
+        woken.sort_unstable();
+        let has_key = |id: &usize| match ranges[*id] {
+            (start, b"") => start == key,
+            (start, end) => start <= key && (end == b"\0" || key < end),
+        };
+        assert_eq!(woken, (0..ranges.len()).filter(has_key).collect::<Vec<_>>(), "{key:?}");
+    }
+}
+
+#[test]
+fn a_large_revision_is_one_response_unless_the_watch_takes_fragments() {
+    let mut solo = ready(Limits::default());
+    solo.fill(200, 10_000);
+    solo.watch([all_from(0), WatchCreateRequest { fragment: true, ..all_from(0) }]);
+    let delete = pb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false };
+    let responses = solo.write(Request::DeleteRange(delete));
+    let (whole, fragments): (Vec<_>, Vec<_>) = responses.iter().partition(|it| it.watch_id == 0);
+    assert_eq!((whole.len(), whole[0].events.len(), whole[0].fragment), (1, 200, false));
+    assert!(fragments.iter().flat_map(|it| &it.events).eq(&whole[0].events));
+    assert!(fragments.len() > 1);
+    assert_eq!(fragments.iter().position(|it| !it.fragment), Some(fragments.len() - 1));
+}
+
+#[test]
+fn a_compaction_overtakes_a_slow_watcher_only_beyond_the_history_that_is_kept_for_it() {
+    for (watched_history_bytes, expected) in [(1 << 20, (49, 0)), (0, (0, 51))] {
+        let mut solo = ready(Limits { watched_history_bytes, ..Limits::default() });
+        solo.watch([all_from(0)]);
+        let compact = Request::Compact(pb::CompactionRequest { revision: 51, physical: false });
+        // The client leaves the first event unread.
+        for request in vec![Request::Put(put(0, 100)); 50].into_iter().chain([compact]) {
+            solo.input(0, Input::Open(HEAD, request));
+            solo.run(1);
+        }
+        solo.run(10);
+        solo.input(STREAM, Input::Credit);
+        let response = solo.read::<WatchResponse>(0).remove(0);
+        assert_eq!((response.events.len(), response.compact_revision), expected);
+        assert!(response.events.iter().all(|event| event.prev_kv.is_some()));
+    }
+}
+
+#[test]
+fn watches_beyond_the_budget_are_refused_and_a_closed_stream_returns_it() {
+    let mut solo = ready(Limits { watcher_bytes: 2000, ..Limits::default() });
+    let responses = solo.watch(vec![all_from(0); 6]);
+    assert!(responses.iter().map(|it| it.watch_id).eq([0, 1, 2, 3, 4, -1]));
+    assert!(responses[5].canceled && responses[5].cancel_reason.starts_with("too many watches"));
+    solo.input(STREAM, Input::Close);
+    assert!(solo.service.is_at_rest());
+}
+
+#[test]
+fn only_idle_watches_that_have_started_get_progress_notifications() {
+    let mut solo = ready(Limits { progress_interval_ms: 200, ..Limits::default() });
+    let notified = |key: &'static str, start| WatchCreateRequest {
+        key: key.into(),
+        progress_notify: true,
+        ..all_from(start)
+    };
+    solo.watch([notified("k", 0), notified("kz", 0), notified("kz", 9), all_from(0)]);
+    solo.write(Request::Put(put(0, 0)));
+    let responses = solo.read::<WatchResponse>(200);
+    assert!(responses.iter().map(|it| (it.watch_id, it.header.unwrap().revision)).eq([(1, 2)]));
+}
