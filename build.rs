@@ -1,6 +1,6 @@
 //! Compiles `proto/` without protoc: Rust types for the server, and the descriptors for gRPC
-//! reflection. Also makes the linker wrap one function of liburing, and finds the commit of a
-//! packaged crate.
+//! reflection and JSON. Also makes the linker wrap one function of liburing, and finds the commit
+//! of a packaged crate.
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -13,8 +13,9 @@ use protox::prost::Message;
 const PROTO_ROOT: &str = "proto";
 
 /// The files whose services or messages the server uses. Their imports are compiled as well.
-const PROTO_FILES: [&str; 10] = [
+const PROTO_FILES: [&str; 11] = [
     "etcd/rpc.proto",
+    "etcd/auth.proto",
     "etcd/lock.proto",
     "etcd/election.proto",
     "kv.proto",
@@ -43,12 +44,14 @@ fn main() -> Result<(), Box<dyn Error>> {
     compiler.include_imports(true).include_source_info(true).open_files(PROTO_FILES)?;
     // Only the Rust types need the comments of the proto files. The served descriptors omit them.
     let mut descriptors = compiler.file_descriptor_set();
+    let mut types = descriptors.clone();
+    // prost would turn `peerURLs` into `peer_ur_ls`.
+    let messages = types.file.iter_mut().flat_map(|file| &mut file.message_type);
+    for field in messages.flat_map(|message| &mut message.field) {
+        field.name = Some(field.name().replace("URLs", "_urls"));
+    }
     let mut config = Config::new();
-    config
-        .bytes(["."])
-        .btree_map(["."])
-        .include_file("proto.rs")
-        .compile_fds(descriptors.clone())?;
+    config.bytes(["."]).btree_map(["."]).include_file("proto.rs").compile_fds(types)?;
     for file in &mut descriptors.file {
         file.source_code_info = None;
     }

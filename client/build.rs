@@ -17,7 +17,12 @@ const PROTO_FILES: [&str; 7] = [
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed={PROTO_ROOT}");
-    let descriptors = protox::compile(PROTO_FILES, [PROTO_ROOT])?;
+    let mut descriptors = protox::compile(PROTO_FILES, [PROTO_ROOT])?;
+    // prost would turn `peerURLs` into `peer_ur_ls`.
+    let messages = descriptors.file.iter_mut().flat_map(|file| &mut file.message_type);
+    for field in messages.flat_map(|message| &mut message.field) {
+        field.name = Some(field.name().replace("URLs", "_urls"));
+    }
     let mut config = Config::new();
     config.enable_type_names();
     tonic_prost_build::configure()

@@ -118,20 +118,27 @@ const BANS: &[Ban] = &[
         within: &["src"],
         except: &[
             "src/rpc/grpc",
+            "src/rpc/http",
             "src/rpc/lookup.rs",
             "src/runtime",
             "src/server/mesh.rs",
             "src/server/metrics/endpoint.rs",
             "src/cli",
         ],
-        why: "the server runs on `runtime`; only h2's traits, channels, the metrics \
+        why: "the server runs on `runtime`; only HTTP's traits, channels, the metrics \
               endpoint and the command line use tokio",
     },
     Ban {
         names: &["prost"],
         within: &["src"],
-        except: &["src/rpc/grpc", "src/service", "src/types/command.rs", "src/storage/snapshot"],
-        why: "only the log, snapshots, the service and gRPC encode messages",
+        except: &[
+            "src/rpc/grpc",
+            "src/rpc/http",
+            "src/service",
+            "src/types/command.rs",
+            "src/storage/snapshot",
+        ],
+        why: "only the log, snapshots, the service and its transports encode messages",
     },
     Ban {
         names: &["etcdserverpb", "proto::api", "proto::mokv", "proto::grpc"],
@@ -182,7 +189,7 @@ fn imports_point_down() {
 
 #[test]
 fn the_files_of_the_service_and_of_grpc_import_each_other_in_no_circle() {
-    for directory in ["src/service", "src/rpc/grpc"] {
+    for directory in ["src/service", "src/rpc/grpc", "src/rpc/http"] {
         let mut files: Vec<(String, Vec<String>)> = Vec::new();
         for source in Source::all().iter().filter(|source| source.is_within(directory)) {
             let name = Path::new(&source.path).file_stem().expect("a file").display().to_string();

@@ -29,7 +29,7 @@ use x509_parser::time::ASN1Time;
 use super::peer::KeyRing;
 use super::short_chain::ShortChain;
 use super::stream::Stream;
-use super::{grpc, pem};
+use super::{grpc, http, pem};
 use crate::runtime::TcpStream;
 
 /// The interval at which the files are read again.
@@ -312,7 +312,8 @@ impl Loaded {
         };
         let mut accept_clients =
             server(if settings.client_cert_auth { Arc::clone(&required) } else { optional })?;
-        accept_clients.alpn_protocols = vec![grpc::ALPN.to_vec()];
+        accept_clients.alpn_protocols =
+            [grpc::ALPN].into_iter().chain(http::ALPN).map(Vec::from).collect();
         let dial_peers = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
             .map(|builder| builder.dangerous().with_custom_certificate_verifier(Arc::new(of_peers)))

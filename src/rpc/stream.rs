@@ -73,6 +73,11 @@ impl Stream {
         self.received_bytes
     }
 
+    /// Returns whether the connection uses TLS. Valid after the first read.
+    pub(super) fn is_encrypted(&self) -> bool {
+        matches!(self.security, Security::Tls(_))
+    }
+
     /// Returns the certificate of the other end, if it has shown one.
     pub(super) fn certificate(&self) -> Option<&CertificateDer<'static>> {
         let Security::Tls(tls) = &self.security else { return None };

@@ -2,12 +2,14 @@
 
 use std::io;
 use std::net::{Shutdown, SocketAddr};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures_lite::{AsyncRead, AsyncWrite};
-use socket2::{Domain, SockRef, Socket, Type};
+use nix::poll::{PollFd, PollFlags, poll};
+use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
 
 use super::epoll;
@@ -82,6 +84,27 @@ impl TcpStream {
     /// Turns Nagle's algorithm off.
     pub(crate) fn set_nodelay(&self) -> io::Result<()> {
         on_either!(&self.0, |stream| stream.set_nodelay(true))
+    }
+
+    /// Makes TCP probe the other end after `silence`, and then at `interval` until it gives up.
+    pub(crate) fn set_keepalive(&self, silence: Duration, interval: Duration) -> io::Result<()> {
+        let keepalive = TcpKeepalive::new().with_time(silence).with_interval(interval);
+        SockRef::from(&self.fd()).set_tcp_keepalive(&keepalive)
+    }
+
+    /// Returns whether the connection has failed or the other end has closed it. Reads nothing.
+    pub(crate) fn is_closed_by_peer(&self) -> bool {
+        let closed = PollFlags::from_bits_retain(nix::libc::POLLRDHUP);
+        poll(&mut [PollFd::new(&self.fd(), closed)], 0) == Ok(1)
+    }
+
+    #[allow(unsafe_code, reason = "glommio's sockets lack `AsFd`")]
+    fn fd(&self) -> BorrowedFd<'_> {
+        match &self.0 {
+            // SAFETY: the stream owns the descriptor, and closes it only when it is dropped.
+            Backend::Uring(stream) => unsafe { BorrowedFd::borrow_raw(stream.as_raw_fd()) },
+            Backend::Epoll(stream) => stream.as_fd(),
+        }
     }
 
     pub(crate) fn shutdown(&self, how: Shutdown) -> io::Result<()> {

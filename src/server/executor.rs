@@ -24,6 +24,8 @@ pub(super) struct Common {
     pub(super) limits: Limits,
     /// `None` for plaintext.
     pub(super) credentials: Option<Arc<Credentials>>,
+    /// See [`grpc::Security::hosts`].
+    pub(super) hosts: Vec<String>,
     /// Seeds the hash of the keys. It is secret, so that clients cannot cause collisions.
     pub(super) hash_seed: u64,
     pub(super) drain_timeout: Duration,
@@ -69,9 +71,10 @@ pub(super) async fn serve_clients(
     runtime::spawn(every(PUBLISH_INTERVAL, move || publisher.publish())).detach();
     let shared = Arc::clone(&common.shared);
     let closing = async move { shared.reaches(Phase::Draining).await };
-    let credentials = common.credentials.clone();
+    let security =
+        grpc::Security { credentials: common.credentials.clone(), hosts: common.hosts.clone() };
     let serving =
-        grpc::serve(listener, Rc::clone(backend), tally, credentials, common.limits, closing);
+        grpc::serve(listener, Rc::clone(backend), tally, security, common.limits, closing);
     runtime::spawn_at(priority, serving).await;
     Ok(())
 }

@@ -117,6 +117,7 @@ pub fn run(settings: Settings) -> Result<(), ServeError> {
             ..Limits::new(plan.config.max_memory_bytes, executors)
         },
         credentials,
+        hosts: settings.browser_hosts(),
         hash_seed: startup::random_u64(),
         drain_timeout: Duration::from_millis(settings.drain_timeout_ms),
     };

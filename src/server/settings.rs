@@ -48,6 +48,8 @@ pub struct Settings {
     pub rpc_port: u16,
     /// The `host:port` that clients are told to dial. If empty, it is [`Settings::rpc_addr`].
     pub advertise_rpc_addr: String,
+    /// Further names by which a browser may reach the client port in plaintext.
+    pub host_whitelist: Vec<String>,
     /// The TCP port for metrics over HTTP.
     pub metrics_port: u16,
     /// The gossip addresses (`host:port`) of members to join through. May include this server.
@@ -104,6 +106,7 @@ impl Default for Settings {
             bind_addr: "127.0.0.1:8401".to_owned(),
             rpc_port: 8400,
             advertise_rpc_addr: String::new(),
+            host_whitelist: Vec::new(),
             metrics_port: 4000,
             start_join_addrs: Vec::new(),
             listen_ip: None,
@@ -125,6 +128,12 @@ impl Default for Settings {
 }
 
 impl Settings {
+    /// Returns the names by which a browser may reach the client port in plaintext, some with a port.
+    pub(super) fn browser_hosts(&self) -> Vec<String> {
+        let own = [&self.node_name, &self.bind_addr, &self.advertise_rpc_addr];
+        own.into_iter().chain(&self.host_whitelist).cloned().collect()
+    }
+
     /// Checks everything that can be checked without system calls.
     ///
     /// # Errors

@@ -117,6 +117,8 @@ pub enum Error {
          leader; use such a certificate"
     )]
     NotAdmin,
+    #[error("etcdserver: authentication is not enabled")]
+    AuthNotEnabled,
 
     #[error("the call's deadline passed; {}", deadline_hint(*.0))]
     DeadlineExceeded(Outcome),
@@ -249,6 +251,7 @@ impl Error {
             Error::LeaveUnfinished         => (DeadlineExceeded,   Unknown, None,  None),
             Error::TransferUnfinished      => (DeadlineExceeded,   Unknown, None,  None),
             Error::NotAdmin                => (PermissionDenied,   NotDone, None,  Some("etcdserver: permission denied")),
+            Error::AuthNotEnabled          => (FailedPrecondition, NotDone, None,  None),
             Error::DeadlineExceeded(it)    => (DeadlineExceeded,   *it,     None,  Some("context deadline exceeded")),
             Error::Unread                  => (DeadlineExceeded,   NotDone, None,  None),
             Error::Unsent                  => (ResourceExhausted,  Unknown, None,  None),
@@ -285,6 +288,23 @@ impl Error {
             _ => None,
         };
         Status { code, message, reason, outcome, retry_after_ms, metadata }
+    }
+}
+
+impl Code {
+    /// Returns the status of an HTTP response with this code, as in etcd's gateway.
+    #[must_use]
+    pub fn http_status(self) -> u16 {
+        match self {
+            Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => 400,
+            Code::PermissionDenied => 403,
+            Code::NotFound => 404,
+            Code::ResourceExhausted => 429,
+            Code::Unknown | Code::Internal => 500,
+            Code::Unimplemented => 501,
+            Code::Unavailable => 503,
+            Code::DeadlineExceeded => 504,
+        }
     }
 }
 

@@ -8,7 +8,7 @@ use super::context::{Context, Handled, Next, Reply, Stream};
 use super::error::{Api, Error, Outcome};
 use super::response::{Encode, Prefix, RangePart, Several, Values, WatchPart};
 use super::{
-    admin, backup, cluster, election, health, kv, lease, lock, maintenance, native, range,
+    admin, auth, backup, cluster, election, health, kv, lease, lock, maintenance, native, range,
     range_stream, reflection, watch,
 };
 use crate::proto::grpc::health::v1::{HealthCheckRequest, HealthCheckResponse};
@@ -17,9 +17,11 @@ use crate::proto::mokv::v1;
 use crate::proto::{api, etcdserverpb as pb, v3electionpb, v3lockpb};
 
 /// Defines [`Method`], [`Request`] and [`Response`], each with a variant for each row.
+///
+/// A row has its gRPC paths, and in brackets its HTTP paths below `/v3/`.
 macro_rules! methods {
     ($(
-        $name:ident: $api:ident $access:ident $mode:ident $shape:ident $($path:literal)|+
+        $name:ident: $api:ident $access:ident $mode:ident $shape:ident $($path:literal)|+ [$($http:literal),*]
             => $handler:path, $request:ty, $response:ty;
     )+) => {
         /// A method of this server. The metrics have the name of the variant.
@@ -42,6 +44,21 @@ macro_rules! methods {
                     $($($path)|+ => Some(Method::$name),)+
                     _ => None,
                 }
+            }
+
+            /// Returns the method at an HTTP path below `/v3/`.
+            #[must_use]
+            pub fn by_http_path(path: &str) -> Option<Method> {
+                match path {
+                    $($($http => Some(Method::$name),)*)+
+                    _ => None,
+                }
+            }
+
+            /// Returns the method's first gRPC path.
+            #[must_use]
+            pub fn path(self) -> &'static str {
+                match self { $(Method::$name => [$($path),+][0]),+ }
             }
 
             /// Returns the method's row of the table.
@@ -100,98 +117,105 @@ macro_rules! methods {
 }
 
 methods! {
-    Get:                Native Client Read  Unary  "/api.KV/Get"
+    Get:                Native Client Read  Unary  "/api.KV/Get" []
         => native::get, api::GetRequest, Values;
-    Set:                Native Client Write Unary  "/api.KV/Set"
+    Set:                Native Client Write Unary  "/api.KV/Set" []
         => native::set, api::SetRequest, api::SetResponse;
-    Delete:             Native Client Write Unary  "/api.KV/Delete"
+    Delete:             Native Client Write Unary  "/api.KV/Delete" []
         => native::delete, api::DeleteRequest, api::DeleteResponse;
-    List:               Native Client Read  Stream "/api.KV/List"
+    List:               Native Client Read  Stream "/api.KV/List" []
         => native::list, (), Values;
-    GetServers:         Native Client Read  Unary  "/api.KV/GetServers"
+    GetServers:         Native Client Read  Unary  "/api.KV/GetServers" []
         => native::get_servers, (), api::GetServersResponse;
 
-    Range:              Etcd   Client Read  Unary  "/etcdserverpb.KV/Range"
+    Range:              Etcd   Client Read  Unary  "/etcdserverpb.KV/Range" ["kv/range"]
         => range::range, pb::RangeRequest, RangePart;
-    RangeStream:        Etcd   Client Read  Stream "/etcdserverpb.KV/RangeStream"
+    RangeStream:        Etcd   Client Read  Stream "/etcdserverpb.KV/RangeStream" []
         => range_stream::range_stream, pb::RangeRequest, pb::RangeStreamResponse;
-    Put:                Etcd   Client Write Unary  "/etcdserverpb.KV/Put"
+    Put:                Etcd   Client Write Unary  "/etcdserverpb.KV/Put" ["kv/put"]
         => kv::put, pb::PutRequest, pb::PutResponse;
-    DeleteRange:        Etcd   Client Write Unary  "/etcdserverpb.KV/DeleteRange"
+    DeleteRange:        Etcd   Client Write Unary  "/etcdserverpb.KV/DeleteRange" ["kv/deleterange"]
         => kv::delete_range, pb::DeleteRangeRequest, pb::DeleteRangeResponse;
-    Txn:                Etcd   Client Write Unary  "/etcdserverpb.KV/Txn"
+    Txn:                Etcd   Client Write Unary  "/etcdserverpb.KV/Txn" ["kv/txn"]
         => kv::txn, pb::TxnRequest, pb::TxnResponse;
-    Compact:            Etcd   Client Write Unary  "/etcdserverpb.KV/Compact"
+    Compact:            Etcd   Client Write Unary  "/etcdserverpb.KV/Compact" ["kv/compaction"]
         => kv::compact, pb::CompactionRequest, pb::CompactionResponse;
 
-    Watch:              Etcd   Client Read  Duplex "/etcdserverpb.Watch/Watch"
+    Watch:              Etcd   Client Read  Duplex "/etcdserverpb.Watch/Watch" ["watch"]
         => watch::watch, pb::WatchRequest, Several<WatchPart>;
 
-    LeaseGrant:         Etcd   Client Write Unary  "/etcdserverpb.Lease/LeaseGrant"
+    LeaseGrant:         Etcd   Client Write Unary  "/etcdserverpb.Lease/LeaseGrant" ["lease/grant"]
         => lease::grant, pb::LeaseGrantRequest, pb::LeaseGrantResponse;
     LeaseRevoke:        Etcd   Client Write Unary  "/etcdserverpb.Lease/LeaseRevoke"
+                                                   ["lease/revoke", "kv/lease/revoke"]
         => lease::revoke, pb::LeaseRevokeRequest, pb::LeaseRevokeResponse;
-    LeaseKeepAlive:     Etcd   Client Renew Duplex "/etcdserverpb.Lease/LeaseKeepAlive"
+    LeaseKeepAlive:     Etcd   Client Renew Duplex "/etcdserverpb.Lease/LeaseKeepAlive" ["lease/keepalive"]
         => lease::keep_alive, pb::LeaseKeepAliveRequest, Several<pb::LeaseKeepAliveResponse>;
     LeaseTimeToLive:    Etcd   Client Read  Unary  "/etcdserverpb.Lease/LeaseTimeToLive"
+                                                   ["lease/timetolive", "kv/lease/timetolive"]
         => lease::time_to_live, pb::LeaseTimeToLiveRequest, pb::LeaseTimeToLiveResponse;
     LeaseLeases:        Etcd   Client Read  Unary  "/etcdserverpb.Lease/LeaseLeases"
+                                                   ["lease/leases", "kv/lease/leases"]
         => lease::leases, pb::LeaseLeasesRequest, pb::LeaseLeasesResponse;
 
-    Lock:               Etcd   Client Write Wait   "/v3lockpb.Lock/Lock"
+    Lock:               Etcd   Client Write Wait   "/v3lockpb.Lock/Lock" ["lock/lock"]
         => lock::lock, v3lockpb::LockRequest, v3lockpb::LockResponse;
-    Unlock:             Etcd   Client Write Unary  "/v3lockpb.Lock/Unlock"
+    Unlock:             Etcd   Client Write Unary  "/v3lockpb.Lock/Unlock" ["lock/unlock"]
         => lock::unlock, v3lockpb::UnlockRequest, v3lockpb::UnlockResponse;
-    Campaign:           Etcd   Client Write Wait   "/v3electionpb.Election/Campaign"
+    Campaign:           Etcd   Client Write Wait   "/v3electionpb.Election/Campaign" ["election/campaign"]
         => election::campaign, v3electionpb::CampaignRequest, v3electionpb::CampaignResponse;
-    Proclaim:           Etcd   Client Write Unary  "/v3electionpb.Election/Proclaim"
+    Proclaim:           Etcd   Client Write Unary  "/v3electionpb.Election/Proclaim" ["election/proclaim"]
         => election::proclaim, v3electionpb::ProclaimRequest, v3electionpb::ProclaimResponse;
-    Leader:             Etcd   Client Read  Unary  "/v3electionpb.Election/Leader"
+    Leader:             Etcd   Client Read  Unary  "/v3electionpb.Election/Leader" ["election/leader"]
         => election::leader, v3electionpb::LeaderRequest, v3electionpb::LeaderResponse;
-    Observe:            Etcd   Client Read  Watch  "/v3electionpb.Election/Observe"
+    Observe:            Etcd   Client Read  Watch  "/v3electionpb.Election/Observe" ["election/observe"]
         => election::observe, v3electionpb::LeaderRequest, v3electionpb::LeaderResponse;
-    Resign:             Etcd   Client Write Unary  "/v3electionpb.Election/Resign"
+    Resign:             Etcd   Client Write Unary  "/v3electionpb.Election/Resign" ["election/resign"]
         => election::resign, v3electionpb::ResignRequest, v3electionpb::ResignResponse;
 
-    MemberList:         Etcd   Client Read  Unary  "/etcdserverpb.Cluster/MemberList"
+    MemberList:         Etcd   Client Read  Unary  "/etcdserverpb.Cluster/MemberList" ["cluster/member/list"]
         => cluster::member_list, pb::MemberListRequest, pb::MemberListResponse;
-    MemberRemove:       Etcd   Admin  Write Unary  "/etcdserverpb.Cluster/MemberRemove"
+    MemberRemove:       Etcd   Admin  Write Unary  "/etcdserverpb.Cluster/MemberRemove" ["cluster/member/remove"]
         => cluster::member_remove, pb::MemberRemoveRequest, pb::MemberRemoveResponse;
     MemberChange:       Etcd   Client Read  Unary  "/etcdserverpb.Cluster/MemberAdd"
                                                  | "/etcdserverpb.Cluster/MemberUpdate"
                                                  | "/etcdserverpb.Cluster/MemberPromote"
+                                                   ["cluster/member/add", "cluster/member/update", "cluster/member/promote"]
         => cluster::member_change, (), ();
 
-    Alarm:              Etcd   Client Read  Unary  "/etcdserverpb.Maintenance/Alarm"
+    Alarm:              Etcd   Client Read  Unary  "/etcdserverpb.Maintenance/Alarm" ["maintenance/alarm"]
         => maintenance::alarm, pb::AlarmRequest, pb::AlarmResponse;
-    EtcdStatus:         Etcd   Client Read  Unary  "/etcdserverpb.Maintenance/Status"
+    EtcdStatus:         Etcd   Client Read  Unary  "/etcdserverpb.Maintenance/Status" ["maintenance/status"]
         => maintenance::status, pb::StatusRequest, Box<pb::StatusResponse>;
-    Defragment:         Etcd   Client Read  Unary  "/etcdserverpb.Maintenance/Defragment"
+    Defragment:         Etcd   Client Read  Unary  "/etcdserverpb.Maintenance/Defragment" ["maintenance/defragment"]
         => maintenance::defragment, pb::DefragmentRequest, pb::DefragmentResponse;
-    Hash:               Etcd   Client Read  Unary  "/etcdserverpb.Maintenance/Hash"
+    Hash:               Etcd   Client Read  Unary  "/etcdserverpb.Maintenance/Hash" ["maintenance/hash"]
         => maintenance::hash, pb::HashRequest, pb::HashResponse;
-    HashKv:             Etcd   Client Read  Unary  "/etcdserverpb.Maintenance/HashKV"
+    HashKv:             Etcd   Client Read  Unary  "/etcdserverpb.Maintenance/HashKV" ["maintenance/hashkv"]
         => maintenance::hash_kv, pb::HashKvRequest, pb::HashKvResponse;
-    Snapshot:           Etcd   Client Read  Stream "/etcdserverpb.Maintenance/Snapshot"
+    Snapshot:           Etcd   Client Read  Stream "/etcdserverpb.Maintenance/Snapshot" ["maintenance/snapshot"]
         => backup::snapshot, pb::SnapshotRequest, pb::SnapshotResponse;
-    MoveLeader:         Etcd   Admin  Write Unary  "/etcdserverpb.Maintenance/MoveLeader"
+    MoveLeader:         Etcd   Admin  Write Unary  "/etcdserverpb.Maintenance/MoveLeader" ["maintenance/transfer-leadership"]
         => maintenance::move_leader, pb::MoveLeaderRequest, pb::MoveLeaderResponse;
 
-    Status:             Native Client Read  Unary  "/mokv.v1.Admin/Status"
+    Authenticate:       Etcd   Client Read  Unary  "/etcdserverpb.Auth/Authenticate" ["auth/authenticate"]
+        => auth::authenticate, pb::AuthenticateRequest, pb::AuthenticateResponse;
+
+    Status:             Native Client Read  Unary  "/mokv.v1.Admin/Status" []
         => admin::status, v1::StatusRequest, Box<v1::StatusResponse>;
-    Leave:              Native Admin  Write Unary  "/mokv.v1.Admin/Leave"
+    Leave:              Native Admin  Write Unary  "/mokv.v1.Admin/Leave" []
         => admin::leave, v1::LeaveRequest, v1::LeaveResponse;
-    Remove:             Native Admin  Write Unary  "/mokv.v1.Admin/Remove"
+    Remove:             Native Admin  Write Unary  "/mokv.v1.Admin/Remove" []
         => admin::remove, v1::RemoveRequest, v1::RemoveResponse;
-    TransferLeadership: Native Admin  Write Unary  "/mokv.v1.Admin/TransferLeadership"
+    TransferLeadership: Native Admin  Write Unary  "/mokv.v1.Admin/TransferLeadership" []
         => admin::transfer_leadership, v1::TransferLeadershipRequest, v1::TransferLeadershipResponse;
 
-    HealthCheck:        Native Client Read  Unary  "/grpc.health.v1.Health/Check"
+    HealthCheck:        Native Client Read  Unary  "/grpc.health.v1.Health/Check" []
         => health::check, HealthCheckRequest, HealthCheckResponse;
-    HealthWatch:        Native Client Read  Watch  "/grpc.health.v1.Health/Watch"
+    HealthWatch:        Native Client Read  Watch  "/grpc.health.v1.Health/Watch" []
         => health::watch, HealthCheckRequest, HealthCheckResponse;
     Reflection:         Native Client Read  Duplex "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
-                                                 | "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"
+                                                 | "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo" []
         => reflection::info, ServerReflectionRequest, ServerReflectionResponse;
 }
 

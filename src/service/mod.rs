@@ -5,9 +5,10 @@
 //!
 //! ```text
 //!   dispatch    runs the calls and their waits                 call, turns, shard
+//!   pages       the checks of /health and the like
 //!   methods     one row for each method
 //!   handlers    native, kv, range, range_stream, watch, lease, lock, election, queue, cluster,
-//!               maintenance, backup, admin, health, reflection
+//!               maintenance, backup, auth, admin, health, reflection
 //!   context     the waits of a handler, and streams            response, watchers
 //!   budget, limits, error
 //! ```
@@ -16,6 +17,7 @@
 //! transport must do.
 
 mod admin;
+mod auth;
 mod backup;
 mod budget;
 mod call;
@@ -32,6 +34,7 @@ mod lock;
 mod maintenance;
 mod methods;
 mod native;
+mod pages;
 mod queue;
 mod range;
 mod range_stream;
@@ -51,6 +54,7 @@ pub use error::{Api, Code, Error, Outcome, Status};
 pub use health::Probe;
 pub use limits::Limits;
 pub use methods::{Access, Method, Mode, Request, Response, Row, Shape};
+pub use pages::Page;
 pub use response::{Encode, Prefix, RangePart, Several, Values, WatchPart};
 pub use shard::{SERVICE_EXECUTOR, Shard};
 pub use watchers::WatchCounts;

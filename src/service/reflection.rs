@@ -12,11 +12,10 @@ use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorProto, Fil
 
 use super::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
 use super::error::Code;
+use crate::proto::DESCRIPTORS;
 use crate::proto::grpc::reflection::v1 as wire;
 use wire::server_reflection_request::MessageRequest;
 use wire::server_reflection_response::MessageResponse;
-
-const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
 static REGISTRY: LazyLock<Registry> = LazyLock::new(Registry::of_server);
 
@@ -260,6 +259,7 @@ mod tests {
             names,
             [
                 "api.KV",
+                "etcdserverpb.Auth",
                 "etcdserverpb.Cluster",
                 "etcdserverpb.KV",
                 "etcdserverpb.Lease",

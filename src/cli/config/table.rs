@@ -81,6 +81,9 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
         default "ten minutes of history, up to a quarter of the memory limit";
     "watch-progress-notify-interval" => watch_progress_ms: MILLISECONDS,
         "Interval of the progress notifications that idle watches ask for; at least 100ms";
+    "host-whitelist" => host_whitelist: list("HOST"),
+        "Let browsers also use these names for the client port without TLS; * allows all",
+        default "IP addresses, localhost and this server's names";
     "metrics-port" => metrics_port: PORT, "Port for metrics over HTTP";
     "shards" => shards: COUNT, "Executors that serve clients; 0 is one a core";
     "io" => io: choice::<Io>("KIND"), "uring, epoll, or auto: io_uring where it is allowed";

@@ -22,19 +22,17 @@ use h2::RecvStream;
 use h2::server::SendResponse;
 use hashbrown::HashMap;
 
-use super::backend::{Backend, Inbox};
 use super::body::{Body, Intake};
 use super::call_memory::CallMemory;
 use super::framing::{FrameError, PREFIX_BYTES, put_prefix};
-use super::observe::CallEnd;
+use super::handover::hand_over;
 use super::ready::ReadyStreams;
 use super::respond::{self, Abort, Outflow};
-use super::route::{Route, read_head};
-use super::shared::{Shared, Slot, Usage};
+use super::route::{Refusal, Route, read_head};
 use super::streaming::{Streaming, Then};
-use crate::service::{
-    Access, CallId, Encode, Error, Head, Input, Method, Outcome, Output, Permit, Shape,
-};
+use crate::rpc::http::Gateway;
+use crate::rpc::port::{Backend, CallEnd, Inbox, Shared, Slot, Usage};
+use crate::service::{CallId, Encode, Error, Head, Input, Method, Outcome, Output, Permit, Shape};
 
 /// The size of the buffer that small responses are written into.
 const ANSWER_BLOCK_BYTES: usize = 4 << 10;
@@ -42,7 +40,7 @@ const ANSWER_BLOCK_BYTES: usize = 4 << 10;
 /// All open calls of a connection. A token is in exactly one of the three tables.
 pub(super) struct Calls<B: Backend> {
     shared: Rc<Shared<B>>,
-    access: Access,
+    gateway: Rc<Gateway<B>>,
     inbox: Rc<Inbox>,
     pub(super) intake: Intake,
     pub(super) memory: CallMemory,
@@ -102,11 +100,11 @@ impl<B: Backend> Calls<B> {
     pub(super) fn new(
         shared: Rc<Shared<B>>,
         slot: &Slot,
-        access: Access,
+        gateway: Rc<Gateway<B>>,
         waker: Waker,
     ) -> Calls<B> {
         Calls {
-            access,
+            gateway,
             ready: ReadyStreams::new(waker.clone()),
             inbox: Inbox::new(waker),
             intake: Intake {
@@ -194,6 +192,9 @@ impl<B: Backend> Calls<B> {
         let (parts, stream) = request.into_parts();
         let Route { method, timeout, is_gzip, requires_leader } = match read_head(&parts) {
             Ok(route) => route,
+            Err(Refusal::Http(_)) if Method::by_path(parts.uri.path()).is_none() => {
+                return hand_over(&self.gateway, &parts, stream, respond);
+            }
             Err(refusal) => {
                 self.shared.observer.call_refused();
                 // The client may be gone.
@@ -362,7 +363,7 @@ impl<B: Backend> Calls<B> {
         let request = call.method.decode(message)?;
         let head = Head {
             client: self.intake.client,
-            access: self.access,
+            access: self.gateway.access,
             timeout_ms: call.deadline.map(|deadline| (deadline - self.now).as_millis() as u64),
             requires_leader: call.requires_leader,
         };

@@ -28,22 +28,18 @@ use h2::{Reason, server};
 use thiserror::Error;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
-use super::backend::Backend;
 use super::calls::Calls;
 use super::io::{CorkedIo, Socket};
 use super::keepalive::{Keepalive, TICK_MS, Verdict};
-use super::shared::{Shared, Slot};
 use super::turn::Turn;
+use crate::rpc::http::{self, Gateway};
+use crate::rpc::port::{Backend, HANDSHAKE_TIMEOUT_MS, MAX_HEAD_BYTES, Shared, Slot};
 use crate::rpc::stream::Stream;
 use crate::runtime::{TcpStream, Timer};
-use crate::service::{Access, Limits};
+use crate::service::Limits;
 
-/// The largest header list of a request, as HTTP/2 counts it.
-const MAX_HEADER_LIST_BYTES: u32 = 16 << 10;
 /// The bytes of one response that `h2` buffers for a slow client.
 const SEND_BUFFER_BYTES: usize = 64 << 10;
-/// The time limit for a client's HTTP/2 preface.
-const HANDSHAKE_TIMEOUT_MS: u64 = 10_000;
 /// The longest time for which a client may read why its handshake failed.
 const LINGER: Duration = Duration::from_secs(1);
 /// The interval between checks for silent clients.
@@ -54,10 +50,14 @@ const MAX_PASSES: usize = 16;
 /// The reason why a connection ended.
 #[derive(Debug, Error)]
 pub(super) enum ConnectionEnd {
-    #[error("no HTTP/2 preface came within {HANDSHAKE_TIMEOUT_MS} ms")]
+    #[error("no request or HTTP/2 preface came within {HANDSHAKE_TIMEOUT_MS} ms")]
     HandshakeTimeout,
     #[error("the client uses TLS, but this port serves plaintext gRPC")]
     Tls,
+    #[error("the handshake failed: {0}")]
+    FirstRead(io::Error),
+    #[error("HTTP/1: {0}")]
+    Http1(io::Error),
     #[error("the HTTP/2 handshake failed: {0}")]
     Handshake(h2::Error),
     #[error("HTTP/2 protocol error: {0}")]
@@ -76,6 +76,17 @@ pub(super) enum ConnectionEnd {
     Draining,
     #[error("open calls did not finish before the drain timeout")]
     DrainTimeout,
+}
+
+impl ConnectionEnd {
+    fn of_first_read(error: io::Error) -> ConnectionEnd {
+        use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+        match error.kind() {
+            // A TCP probe or a cancelled dial is no fault.
+            BrokenPipe | ConnectionReset | UnexpectedEof => ConnectionEnd::Socket(error),
+            _ => ConnectionEnd::FirstRead(error),
+        }
+    }
 }
 
 type H2Connection = server::Connection<CorkedIo, Bytes>;
@@ -101,24 +112,44 @@ struct Connection<B: Backend> {
     waker: Waker,
 }
 
-/// Serves one client until it disconnects, violates the protocol, or has been drained.
+/// Serves one client until it disconnects, violates the protocol, or has been drained. Its first
+/// bytes decide between HTTP/2 and the HTTP/1 of the gateway.
 pub(super) async fn serve_connection<B: Backend>(
     stream: TcpStream,
     slot: Rc<Slot>,
     shared: Rc<Shared<B>>,
 ) -> Result<(), ConnectionEnd> {
     stream.set_nodelay().map_err(ConnectionEnd::Socket)?;
-    let stream = match &shared.credentials {
+    let stream = match &shared.security.credentials {
         Some(credentials) => credentials.accept_client(stream),
         None => Stream::plaintext(stream),
     };
-    let socket = Rc::new(RefCell::new(Socket::new(stream)));
+    let mut socket = Socket::new(stream);
     let mut drain = Box::pin(shared.drain.clone().cancelled_owned());
     // One task polls all of this function, so its waker does not change.
     let task = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
     *slot.task.borrow_mut() = Some(task.clone());
-    let h2 = match handshake(&socket, &shared, &slot, &mut drain).await {
-        Err(end @ ConnectionEnd::Handshake(_)) => {
+    let mut interrupted = Box::pin(interruption(&slot, &mut drain));
+    let first_read = poll_fn(|cx| socket.poll_is_http1(cx).map_err(ConnectionEnd::of_first_read));
+    let is_http1 = or(async { Err(interrupted.as_mut().await) }, first_read).await;
+    if let Ok(true) = is_http1 {
+        drop(interrupted);
+        let (stream, received) = socket.into_parts();
+        let gateway = Gateway::new(&shared, &slot, &stream);
+        let served = Box::pin(http::serve_connection(gateway, stream, received)).await;
+        return served.map_err(|error| match slot.is_evicted() {
+            true => ConnectionEnd::Evicted,
+            false => ConnectionEnd::Http1(error),
+        });
+    }
+    let socket = Rc::new(RefCell::new(socket));
+    let shaken = match is_http1 {
+        Ok(_) => or(async { Err(interrupted.as_mut().await) }, handshake(&socket, &shared)).await,
+        Err(end) => Err(end),
+    };
+    drop(interrupted);
+    let h2 = match shaken {
+        Err(end @ (ConnectionEnd::FirstRead(_) | ConnectionEnd::Handshake(_))) => {
             // The client can read the TLS alert, which says what is wrong.
             let closed = poll_fn(|cx| match slot.is_evicted() {
                 true => Poll::Ready(()),
@@ -133,14 +164,27 @@ pub(super) async fn serve_connection<B: Backend>(
     poll_fn(|_| connection.poll()).await
 }
 
+/// Waits for a reason to give up on a client's handshake.
+async fn interruption(slot: &Slot, drain: &mut Drain) -> ConnectionEnd {
+    let mut timeout = Timer::new(Duration::from_millis(HANDSHAKE_TIMEOUT_MS));
+    poll_fn(|cx| {
+        if drain.as_mut().poll(cx).is_ready() {
+            return Poll::Ready(ConnectionEnd::Draining);
+        }
+        if slot.is_evicted() {
+            return Poll::Ready(ConnectionEnd::Evicted);
+        }
+        timeout.poll(cx).map(|()| ConnectionEnd::HandshakeTimeout)
+    })
+    .await
+}
+
 async fn handshake<B>(
     socket: &Rc<RefCell<Socket>>,
     shared: &Shared<B>,
-    slot: &Slot,
-    drain: &mut Drain,
 ) -> Result<H2Connection, ConnectionEnd> {
     let Limits { stream_window_bytes, max_streams, .. } = shared.limits;
-    let is_plaintext = shared.credentials.is_none();
+    let is_plaintext = shared.security.credentials.is_none();
     let mut shaking = server::Builder::new()
         .initial_window_size(stream_window_bytes)
         // Requests that wait for admission must leave some of this window to the admitted ones.
@@ -150,17 +194,10 @@ async fn handshake<B>(
         // memory instead: a turn accepts all that it reads, and reads wait while answers do.
         .max_pending_accept_reset_streams(usize::MAX)
         .max_local_error_reset_streams(None)
-        .max_header_list_size(MAX_HEADER_LIST_BYTES)
+        .max_header_list_size(MAX_HEAD_BYTES)
         .max_send_buffer_size(SEND_BUFFER_BYTES)
         .handshake::<_, Bytes>(CorkedIo(Rc::clone(socket)));
-    let mut timeout = Timer::new(Duration::from_millis(HANDSHAKE_TIMEOUT_MS));
     poll_fn(|cx| {
-        if drain.as_mut().poll(cx).is_ready() {
-            return Poll::Ready(Err(ConnectionEnd::Draining));
-        }
-        if slot.is_evicted() {
-            return Poll::Ready(Err(ConnectionEnd::Evicted));
-        }
         socket.borrow_mut().begin_turn();
         let shaken = Pin::new(&mut shaking).poll(cx);
         // Send the server's settings without waiting for the client's.
@@ -173,7 +210,7 @@ async fn handshake<B>(
                 Poll::Ready(Err(ConnectionEnd::Tls))
             }
             Poll::Ready(Err(error)) => Poll::Ready(Err(ConnectionEnd::Handshake(error))),
-            Poll::Pending => timeout.poll(cx).map(|_| Err(ConnectionEnd::HandshakeTimeout)),
+            Poll::Pending => Poll::Pending,
         }
     })
     .await
@@ -192,13 +229,11 @@ impl<B: Backend> Connection<B> {
         let turn = Arc::new(Turn::new(task));
         let waker = Waker::from(Arc::clone(&turn));
         let Limits { drain_ms, max_unread_ms, .. } = shared.limits;
-        let credentials = shared.credentials.as_ref();
-        let is_admin = credentials.is_none_or(|it| it.is_admin(socket.borrow_mut().stream()));
-        let access = if is_admin { Access::Admin } else { Access::Client };
+        let gateway = Gateway::new(&shared, &slot, socket.borrow_mut().stream());
         Connection {
             h2,
             socket,
-            calls: Calls::new(shared, &slot, access, waker.clone()),
+            calls: Calls::new(shared, &slot, gateway, waker.clone()),
             slot,
             keepalive: Keepalive::new(ping, max_unread_ms),
             drain,

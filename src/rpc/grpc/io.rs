@@ -16,7 +16,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
-use bytes::{Buf, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::authority::AuthorityFilter;
@@ -107,6 +107,30 @@ impl Socket {
             settings: 0,
             activity: Activity::default(),
         }
+    }
+
+    /// Reads the client's first bytes, and returns whether they begin an HTTP/1 request.
+    pub(super) fn poll_is_http1(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
+        const HTTP2: &[u8] = b"PRI ";
+        self.read_ahead.resize(FIRST_READ_BYTES, 0);
+        while HTTP2.starts_with(&self.read_ahead[..self.unread.end]) {
+            match ready!(self.stream.poll_read(cx, &mut self.read_ahead[self.unread.end..]))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
+                read => self.unread.end += read,
+            }
+        }
+        let is_http1 =
+            self.read_ahead[0].is_ascii_uppercase() && !self.read_ahead.starts_with(HTTP2);
+        if !is_http1 {
+            self.inspect(self.unread.end);
+            self.activity.has_received = true;
+        }
+        Poll::Ready(Ok(is_http1))
+    }
+
+    /// Returns the connection below, and the bytes that were read ahead.
+    pub(super) fn into_parts(self) -> (Stream, Bytes) {
+        (self.stream, Bytes::copy_from_slice(&self.read_ahead[self.unread]))
     }
 
     /// Returns the connection below.
@@ -200,6 +224,18 @@ impl Socket {
         if self.room_bytes() == 0 {
             self.unanswered_bytes += read;
         }
+        self.inspect(read);
+        if self.is_flooded() {
+            // The connection ends with this turn, before `h2` spends time on these frames.
+            return Poll::Pending;
+        }
+        self.unread = 0..read;
+        self.activity.has_received = true;
+        Poll::Ready(Ok(()))
+    }
+
+    /// Counts the frames in the bytes that were just read, and rewrites their authority.
+    fn inspect(&mut self, read: usize) {
         let mut received = &mut self.read_ahead[..read];
         while let Some(part) = self.frames.next(&mut received) {
             self.settings += usize::from(matches!(part, Part::Head { kind: SETTINGS, .. }));
@@ -213,13 +249,6 @@ impl Socket {
             };
             self.authority_filter.rewrite(part);
         }
-        if self.is_flooded() {
-            // The connection ends with this turn, before `h2` spends time on these frames.
-            return Poll::Pending;
-        }
-        self.unread = 0..read;
-        self.activity.has_received = true;
-        Poll::Ready(Ok(()))
     }
 }
 

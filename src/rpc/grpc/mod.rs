@@ -3,11 +3,9 @@
 //! ```text
 //!   server       accepts and drains connections
 //!   connection   one task per connection, runs in turns     io, frames, authority, turn, keepalive
-//!   calls        the open calls of a connection             route, timeout, call_memory, ready
+//!   calls        the open calls of a connection             route, call_memory, ready
 //!   streaming, body, respond                                framing, trailers
-//!   shared       the budgets and the connection slots of an executor
-//!   backend      the interface to the service
-//!   observe      the interface to the metrics
+//!   handover     passes streams that are not gRPC to the JSON gateway
 //! ```
 //!
 //! The protocol is gRPC over HTTP/2 (`PROTOCOL-HTTP2.md` of the gRPC project). A call is a stream.
@@ -25,23 +23,20 @@
 //! Missing on purpose: compressed responses, and a task for each call.
 
 mod authority;
-mod backend;
 mod body;
 mod call_memory;
 mod calls;
 mod connection;
 mod frames;
 mod framing;
+mod handover;
 mod io;
 mod keepalive;
-mod observe;
 mod ready;
 mod respond;
 mod route;
 mod server;
-mod shared;
 mod streaming;
-mod timeout;
 mod trailers;
 mod turn;
 
@@ -51,9 +46,8 @@ pub(super) const ALPN: &[u8] = b"h2";
 /// The log filter of this module: any client can cause the warnings of `h2`, as often as it likes.
 pub(crate) const LOG_FILTER: &str = "h2=error";
 
-pub use backend::{Backend, Router};
-pub use observe::{CallEnd, Observer};
+pub use super::port::{Backend, CallEnd, Observer, Router, Security};
 pub use server::serve;
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -6,7 +6,7 @@ use http::header::CONTENT_TYPE;
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, Method as HttpMethod, StatusCode};
 
-use super::timeout::parse_timeout;
+use crate::rpc::port::parse_timeout;
 use crate::service::{Error, Method};
 
 const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");

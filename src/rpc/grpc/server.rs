@@ -4,17 +4,13 @@ use std::cell::{Cell, RefCell};
 use std::future::Future;
 use std::net::SocketAddr;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_lite::future::yield_now;
 use tokio_util::sync::CancellationToken;
 
-use super::backend::Backend;
 use super::connection::{ConnectionEnd, serve_connection};
-use super::observe::Observer;
-use super::shared::Shared;
-use crate::rpc::credentials::Credentials;
+use crate::rpc::port::{Backend, Observer, Security, Shared};
 use crate::rpc::stream::origin_of;
 use crate::runtime::{self, TcpListener, TcpStream, Timer, wait};
 use crate::service::{Budget, Limits};
@@ -31,14 +27,14 @@ pub async fn serve<B: Backend>(
     listener: TcpListener,
     backend: Rc<B>,
     observer: Rc<dyn Observer>,
-    credentials: Option<Arc<Credentials>>,
+    security: Security,
     limits: Limits,
     shutdown: impl Future<Output = ()>,
 ) {
     let shared = Rc::new(Shared {
         backend,
         observer,
-        credentials,
+        security,
         limits,
         request_bytes: Budget::new(limits.request_bytes),
         buffer_bytes: Budget::new(limits.buffer_bytes),
@@ -85,9 +81,10 @@ fn admit<B: Backend>(stream: TcpStream, number: u64, shared: &Rc<Shared<B>>, fau
     shared.observer.connections_changed(1);
     let shared = Rc::clone(shared);
     runtime::spawn(async move {
-        if let Err(end) = serve_connection(stream, slot, Rc::clone(&shared)).await {
+        if let Err(end) = serve_connection(stream, Rc::clone(&slot), Rc::clone(&shared)).await {
             report(peer, &end, &faults);
         }
+        slot.close().await;
         shared.slots.borrow_mut().remove(&number);
         shared.observer.connections_changed(-1);
         shared.connection_ended.raise();
@@ -99,11 +96,15 @@ fn admit<B: Backend>(stream: TcpStream, number: u64, shared: &Rc<Shared<B>>, fau
 /// rate-limited warnings, all others at debug level.
 fn report(peer: SocketAddr, end: &ConnectionEnd, faults: &FaultLog) {
     match end {
-        ConnectionEnd::Protocol(_) | ConnectionEnd::Socket(_) | ConnectionEnd::Draining => {
+        ConnectionEnd::Protocol(_)
+        | ConnectionEnd::Http1(_)
+        | ConnectionEnd::Socket(_)
+        | ConnectionEnd::Draining => {
             tracing::debug!("the connection of {peer} ended: {end}");
         }
         ConnectionEnd::HandshakeTimeout
         | ConnectionEnd::Tls
+        | ConnectionEnd::FirstRead(_)
         | ConnectionEnd::Handshake(_)
         | ConnectionEnd::Dead
         | ConnectionEnd::Unread

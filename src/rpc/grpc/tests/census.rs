@@ -15,9 +15,9 @@ pub(super) struct Census {
 }
 
 /// The records of a [`Census`].
-pub(super) struct Told {
-    pub(super) refused: usize,
-    pub(super) ends: Vec<(Method, CallEnd)>,
+pub(crate) struct Told {
+    pub(crate) refused: usize,
+    pub(crate) ends: Vec<(Method, CallEnd)>,
 }
 
 impl Observer for Census {

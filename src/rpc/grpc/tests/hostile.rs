@@ -49,7 +49,7 @@ fn garbage_ends_its_connection_and_no_other() {
             [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".as_slice(), &[0xff; 64]].concat();
         for bytes in [
             tls_client_hello.as_slice(),
-            b"GET / HTTP/1.1\r\nhost: server\r\n\r\n",
+            b"GET / HTTP/1.1\r\nno header\r\n\r\n",
             &[0x01; 100],
             &[0; 100],
             &after_the_preface,

@@ -22,7 +22,7 @@ use std::time::Duration;
 use futures_lite::future::yield_now;
 use tokio::sync::oneshot;
 
-use super::serve;
+use super::{Security, serve};
 use crate::service::Limits;
 use backend::TestBackend;
 use census::{Census, Told};
@@ -32,22 +32,26 @@ use crate::rpc::credentials::Credentials;
 use crate::runtime::{self, Io, TcpListener};
 
 /// The time after which a test counts as hung.
-const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 
 /// A server on its own executor.
-struct Server {
-    addr: SocketAddr,
+pub(crate) struct Server {
+    pub(crate) addr: SocketAddr,
     stop: oneshot::Sender<()>,
     executor: JoinHandle<Told>,
 }
 
 impl Server {
-    fn start(limits: Limits) -> Server {
+    pub(crate) fn start(limits: Limits) -> Server {
         Server::start_with(limits, 0, None)
     }
 
     /// Starts a server whose task is woken `wakes` times before it waits for [`Server::stop`].
-    fn start_with(limits: Limits, wakes: usize, credentials: Option<Arc<Credentials>>) -> Server {
+    pub(crate) fn start_with(
+        limits: Limits,
+        wakes: usize,
+        credentials: Option<Arc<Credentials>>,
+    ) -> Server {
         let (stop, stopped) = oneshot::channel();
         let (bound, addr) = std::sync::mpsc::channel();
         let main = async move || {
@@ -60,7 +64,8 @@ impl Server {
                 let _ = stopped.await;
             };
             let (backend, census) = (TestBackend::start(limits), Rc::new(Census::default()));
-            serve(listener, backend, Rc::clone(&census) as _, credentials, limits, stopped).await;
+            let security = Security { credentials, hosts: vec!["kv.example:8400".to_owned()] };
+            serve(listener, backend, Rc::clone(&census) as _, security, limits, stopped).await;
             census.close()
         };
         let executor = thread::spawn(|| runtime::block_on(Io::Auto, main()).expect("an executor"));
@@ -68,7 +73,7 @@ impl Server {
     }
 
     /// Stops the server and returns the records of its observer.
-    fn stop(self) -> Told {
+    pub(crate) fn stop(self) -> Told {
         drop(self.stop);
         self.executor.join().unwrap()
     }
@@ -85,7 +90,7 @@ fn with_limits<S: Future<Output = ()>>(limits: Limits, story: impl FnOnce(Socket
     server.stop();
 }
 
-fn run<T>(story: impl Future<Output = T>) -> T {
+pub(crate) fn run<T>(story: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

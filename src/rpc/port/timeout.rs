@@ -15,13 +15,13 @@ const MAX_DIGITS: usize = 8;
 /// The header value is not a valid timeout.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[error("grpc-timeout must be 1 to 8 digits and one of the units H, M, S, m, u, n")]
-pub(super) struct TimeoutError;
+pub(crate) struct TimeoutError;
 
 /// Parses the value of a `grpc-timeout` header.
 ///
 /// # Errors
 /// When the value does not have the form above.
-pub(super) fn parse_timeout(value: &[u8]) -> Result<Duration, TimeoutError> {
+pub(crate) fn parse_timeout(value: &[u8]) -> Result<Duration, TimeoutError> {
     let (unit, digits) = value.split_last().ok_or(TimeoutError)?;
     if digits.is_empty() || digits.len() > MAX_DIGITS {
         return Err(TimeoutError);

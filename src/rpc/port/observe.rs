@@ -24,8 +24,8 @@ pub trait Observer: 'static {
     /// or its client had cancelled it or disconnected.
     fn call_ended(&self, method: Method, end: CallEnd, took: Duration);
 
-    /// Notes that a call was refused because of its head: it is not gRPC, or its method, its
-    /// encoding or a header is not supported.
+    /// Notes that a call was refused because of its head: its method, its encoding or a header is
+    /// not supported, or a web page sent it.
     fn call_refused(&self);
 }
 
@@ -57,7 +57,7 @@ impl CallEnd {
         }
     }
 
-    pub(super) fn of(result: &Result<(), Status>) -> CallEnd {
+    pub(crate) fn of(result: &Result<(), Status>) -> CallEnd {
         match result {
             Ok(()) => CallEnd::Succeeded,
             Err(status) => CallEnd::Failed(status.code),

@@ -49,7 +49,7 @@ struct Route {
 }
 
 /// The outputs that wait for the next turn of one connection: at most three for each call.
-pub(super) struct Inbox {
+pub(crate) struct Inbox {
     waker: Waker,
     outputs: RefCell<VecDeque<(u64, Output)>>,
 }
@@ -62,7 +62,7 @@ impl Router {
         Router { executor, generation: Cell::new(0), routes: RefCell::default() }
     }
 
-    pub(super) fn open(&self, inbox: &Rc<Inbox>, token: u64, request: Option<Permit>) -> CallId {
+    pub(crate) fn open(&self, inbox: &Rc<Inbox>, token: u64, request: Option<Permit>) -> CallId {
         let generation = self.generation.replace(self.generation.get().wrapping_add(1));
         let (inbox, token) = (Rc::clone(inbox), Some(token));
         let route = Route { generation, inbox, token, _request_bytes: request };
@@ -71,7 +71,7 @@ impl Router {
     }
 
     /// Drops the further outputs of a call. Returns whether the service must be told.
-    pub(super) fn close(&self, call: CallId) -> bool {
+    pub(crate) fn close(&self, call: CallId) -> bool {
         let mut routes = self.routes.borrow_mut();
         let route =
             routes.get_mut(call.slot as usize).filter(|it| it.generation == call.generation);
@@ -95,22 +95,22 @@ impl Router {
 }
 
 impl Inbox {
-    pub(super) fn new(waker: Waker) -> Rc<Inbox> {
+    pub(crate) fn new(waker: Waker) -> Rc<Inbox> {
         Rc::new(Inbox { waker, outputs: RefCell::default() })
     }
 
     /// Returns the number of calls that the service has not ended, including closed ones.
-    pub(super) fn expected(self: &Rc<Self>) -> usize {
+    pub(crate) fn expected(self: &Rc<Self>) -> usize {
         // Each route holds the inbox, and so does the connection.
         Rc::strong_count(self) - 1
     }
 
     /// Takes the oldest output, with the token of its call.
-    pub(super) fn pop(&self) -> Option<(u64, Output)> {
+    pub(crate) fn pop(&self) -> Option<(u64, Output)> {
         self.outputs.borrow_mut().pop_front()
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.outputs.borrow().is_empty()
     }
 

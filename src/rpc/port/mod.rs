@@ -1,0 +1,20 @@
+//! The parts of the client port that gRPC and the JSON gateway share.
+//!
+//! ```text
+//!   shared       the budgets and the connection slots of an executor
+//!   backend      the interface to the service
+//!   observe      the interface to the metrics
+//!   timeout      the header with a call's deadline
+//! ```
+
+mod backend;
+mod observe;
+mod shared;
+mod timeout;
+
+pub(super) use backend::Inbox;
+pub use backend::{Backend, Router};
+pub use observe::{CallEnd, Observer};
+pub use shared::Security;
+pub(super) use shared::{HANDSHAKE_TIMEOUT_MS, MAX_HEAD_BYTES, Shared, Slot, Usage};
+pub(super) use timeout::parse_timeout;
