@@ -94,6 +94,17 @@ module_directory() {
     go mod download -json "$1" | sed -n 's/^\t"Dir": "\(.*\)",$/\1/p'
 }
 
+# Replaces a directory by a writable copy of a Go module: copy_module MODULE@VERSION DIRECTORY
+copy_module() {
+    quietly go mod download "$1" && rm -rf "$2" && mkdir -p "$(dirname "$2")" &&
+        cp -r --no-preserve=mode "$(module_directory "$1")" "$2"
+}
+
+# Prints the counts in files with the verbose output of Go tests.
+count_go_tests() {
+    awk '$1 == "---" { n[$2]++ } END { printf "%d passed, %d failed, %d skipped", n["PASS:"], n["FAIL:"], n["SKIP:"] }' "$@"
+}
+
 # Sets UNITTEST. `go install` refuses modules that replace others. It is built with HELM_VERSION, so that
 # Helm and Kubernetes' client are compiled once.
 install_unittest() {
@@ -118,23 +129,26 @@ install_etcd() {
         quietly go -C "$directory" build -o etcd go.etcd.io/etcd/server/v3
 }
 
-# Sets ETCD_TESTS, a directory with the tests of etcd (common.test, and their source), etcdctl, and the
-# tests of python-etcd3: install_etcd_tests FILE, a Go file to add to etcd's. It needs install_python
-# python-etcd.
+# Sets ETCD_TESTS, a directory with the tests of etcd (common.test, and their source), etcdctl, restarts, and
+# the tests of python-etcd3: install_etcd_tests SUITE, the directory with the Go files to add to etcd's. It
+# needs install_python python-etcd.
 install_etcd_tests() {
     export ETCD_TESTS=$tools/etcd-tests-$ETCD_VERSION
-    if [[ -x $ETCD_TESTS/etcdctl ]] && cmp -s "$1" "$ETCD_TESTS/source/tests/common/$(basename "$1")"; then return; fi
-    local module=go.etcd.io/etcd/tests/v3@$ETCD_VERSION source=$ETCD_TESTS/source/tests
-    install_go && rm -rf "$ETCD_TESTS" && mkdir -p "$ETCD_TESTS/source" && quietly go mod download "$module" &&
-        cp -r --no-preserve=mode "$(module_directory "$module")" "$source" && cp "$1" "$source/common/" &&
+    local source=$ETCD_TESTS/source/tests added=("$1"/{.,cluster,restarts}/*.go)
+    if cat "${added[@]}" | cmp -s - "$ETCD_TESTS/installed.txt"; then return; fi
+    install_go && copy_module "go.etcd.io/etcd/tests/v3@$ETCD_VERSION" "$source" &&
+        mkdir -p "$source/mokv" "$ETCD_TESTS/python" &&
+        cp "$1"/*.go "$source/common" && cp -r "$1"/{cluster,restarts} "$source/mokv" &&
         # The module replaces others by directories that only etcd's repository has.
         sed -i '/^replace (/,/^)/d; /^toolchain /d' "$source/go.mod" &&
-        quietly env GOFLAGS=-mod=mod go -C "$source" test -tags e2e -c -o "$ETCD_TESTS/common.test" ./common &&
+        sed -i 's/^const EtcdProcessBasePort/var EtcdProcessBasePort/' "$source/framework/e2e/cluster.go" &&
+        quietly go -C "$source" test -mod=mod -vet=off -tags e2e -c -o "$ETCD_TESTS/common.test" ./common &&
+        quietly go -C "$source" build -mod=mod -o "$ETCD_TESTS" go.etcd.io/etcd/etcdctl/v3 ./mokv/restarts &&
+        quietly go -C "$source" vet ./mokv/... &&
         quietly "$tools/python-etcd/bin/pip" download --disable-pip-version-check --no-deps --no-binary :all: \
             --dest "$ETCD_TESTS" "etcd3==$PYTHON_ETCD_VERSION" &&
-        mkdir "$ETCD_TESTS/python" &&
         tar -xzf "$ETCD_TESTS/etcd3-$PYTHON_ETCD_VERSION.tar.gz" -C "$ETCD_TESTS/python" --strip-components 1 &&
-        quietly env GOFLAGS=-mod=mod go -C "$source" build -o "$ETCD_TESTS/etcdctl" go.etcd.io/etcd/etcdctl/v3
+        cat "${added[@]}" >"$ETCD_TESTS/installed.txt"
 }
 
 # Sets PROMETHEUS and PROMTOOL: what is installed, or else Debian's package unpacked, which starts no
