@@ -76,7 +76,7 @@ clear-skipped:
 interop: deny lint-scripts scripts conformance etcd-compat monitoring chart ## The suites that need other programs, which they install
 	$(call step,interop passed)
 
-interop-full: interop install-test upgrade porcupine chart-both ## The same, and the suites that take too long for CI
+interop-full: interop install-test upgrade porcupine chart-both kubernetes-storage ## The same, and the suites that take too long for CI
 	$(call step,interop-full passed)
 
 setup: ## Install the Debian packages without which `make test` skips tests
@@ -171,7 +171,7 @@ conformance: binaries ## Drive a cluster with stock gRPC clients: Python's grpci
 	$(call step,$@)
 	tests/python/run $(TOOLS) $(BUILT)/mokv
 
-etcd-compat: binaries ## Run etcd's own tests and those of python-etcd3 against real servers
+etcd-compat: binaries ## Run the tests of etcd and python-etcd3, a comparison with etcd, and its client during restarts
 	$(call step,$@)
 	tests/etcd/run $(TOOLS) $(BUILT)/mokv
 
@@ -197,6 +197,9 @@ porcupine: ## Have the Go checker porcupine judge 2,000 histories that ours has 
 	MOKV_HISTORIES=$(HISTORIES) $(CARGO) test --locked --package mokv-sim --lib histories_for_porcupine -- --ignored
 	$(with_tools) install_go; cd tests/porcupine && go run . -expect valid $(HISTORIES)/linearizable $(HISTORIES)/fault-across-keys
 	$(with_tools) install_go; cd tests/porcupine && go run . -expect invalid $(HISTORIES)/fault-of-a-key
+
+kubernetes-storage: binaries ## Run the storage tests of Kubernetes against real servers; builds them the first time (some minutes)
+	tests/etcd/kubernetes/run $(TOOLS) $(BUILT)/mokv
 
 OTHER_HELM_VERSION ?= v4.3.1
 chart-both: binaries ## Test the chart, and that another Helm renders the same; builds it the first time (some minutes)
