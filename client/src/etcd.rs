@@ -35,7 +35,15 @@ impl Client {
     /// # Errors
     /// [`Error::OutcomeUnknown`] when it may have been executed. Any other error means it was not.
     pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Error> {
-        self.call(Intent::Write, |this| {
+        self.txn_as(Intent::Write, request).await
+    }
+
+    pub(crate) async fn txn_as(
+        &self,
+        intent: Intent,
+        request: TxnRequest,
+    ) -> Result<TxnResponse, Error> {
+        self.call(intent, |this| {
             let request = this.request(request.clone());
             async move { Ok(connect(this.channel).txn(request).await?.into_inner()) }
         })
@@ -54,8 +62,40 @@ impl Client {
         value: impl Into<Bytes>,
         revision: u64,
     ) -> Result<Option<u64>, Error> {
+        self.set_with_lease_if_revision(key, value, 0, revision).await
+    }
+
+    /// Writes one key that is removed when `lease` ends. Returns the write's revision.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] when there is no such lease; [`Error::OutcomeUnknown`] when the write may
+    /// have happened.
+    pub async fn set_with_lease(
+        &self,
+        key: impl Into<String>,
+        value: impl Into<Bytes>,
+        lease: i64,
+    ) -> Result<u64, Error> {
+        let put =
+            PutRequest { key: key.into().into(), value: value.into(), lease, ..Default::default() };
+        let success = vec![RequestOp { request: Some(Request::RequestPut(put)) }];
+        let response = self.txn(TxnRequest { success, ..TxnRequest::default() }).await?;
+        Ok(response.header.unwrap_or_default().revision.cast_unsigned())
+    }
+
+    /// Writes one key as [`Client::set_if_revision`] does, and attaches it to `lease` unless that is 0.
+    ///
+    /// # Errors
+    /// Those of [`Client::set_with_lease`].
+    pub async fn set_with_lease_if_revision(
+        &self,
+        key: impl Into<String>,
+        value: impl Into<Bytes>,
+        lease: i64,
+        revision: u64,
+    ) -> Result<Option<u64>, Error> {
         let (key, value) = (Bytes::from(key.into()), value.into());
-        let put = PutRequest { key: key.clone(), value, ..PutRequest::default() };
+        let put = PutRequest { key: key.clone(), value, lease, ..PutRequest::default() };
         self.write_if_revision(key, revision, Request::RequestPut(put)).await
     }
 
@@ -99,7 +139,7 @@ impl Client {
     }
 }
 
-fn connect(channel: Channel) -> KvClient<Channel> {
+pub(crate) fn connect(channel: Channel) -> KvClient<Channel> {
     KvClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
 }
 

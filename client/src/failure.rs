@@ -58,7 +58,7 @@ const TLS_CAUSES: &[(&[&str], &str)] = &[
 /// The reason why a call failed, and whether the data may have changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The key has no value or, for a call that names a member, there is no such member.
+    /// The key has no value or, for a call that names a member or a lease, there is no such one.
     #[error("the key has no value")]
     NotFound,
     /// The request is invalid. Nothing was changed, and a retry does not help.
@@ -95,11 +95,20 @@ pub enum Error {
     },
 }
 
+impl Error {
+    /// Returns whether a read may succeed later.
+    pub(crate) fn is_transient(&self) -> bool {
+        matches!(self, Error::Unavailable { .. } | Error::DeadlineExceeded { .. })
+    }
+}
+
 /// The effect of a call on the data. It decides where the call goes and whether it is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Intent {
     Read,
     Write,
+    /// A write that does no harm if it is applied twice. It is retried like a read.
+    Repeatable,
 }
 
 /// The effect of a failed try on the data.
@@ -118,6 +127,8 @@ pub(crate) struct Failure {
     message: String,
     outcome: Outcome,
     transient: bool,
+    /// The outcome of an earlier try of the call is unknown.
+    follows_unknown: bool,
     /// The member could not be reached, or the connection to it broke.
     pub(crate) connection_lost: bool,
 }
@@ -146,7 +157,14 @@ impl Failure {
         } else {
             format!("{addr}: {}", status.message())
         };
-        Failure { code: status.code(), message, outcome, transient, connection_lost: local }
+        Failure {
+            code: status.code(),
+            message,
+            outcome,
+            transient,
+            follows_unknown: false,
+            connection_lost: local,
+        }
     }
 
     /// Returns the failure of a connection on which the request was not sent yet.
@@ -166,10 +184,16 @@ impl Failure {
         failure
     }
 
-    /// Returns the failure of a learned address at which no member of this cluster answers.
+    /// Returns the failure of an address at which no member of this cluster answers.
     pub(crate) fn foreign(addr: &str) -> Failure {
         let message = format!("the server at {addr} is not a member of this cluster");
         Failure { code: Code::Unavailable, message, ..Failure::timed_out(addr).not_done() }
+    }
+
+    /// Notes the failure of the call's previous try.
+    pub(crate) fn after(self, previous: Option<Failure>) -> Failure {
+        let is_unknown = |it: Failure| it.follows_unknown || it.outcome == Outcome::Unknown;
+        Failure { follows_unknown: previous.is_some_and(is_unknown), ..self }
     }
 
     /// Notes that the try ended before its request was sent.
@@ -184,6 +208,7 @@ impl Failure {
             message: format!("{addr} did not answer"),
             outcome: Outcome::Unknown,
             transient: true,
+            follows_unknown: false,
             connection_lost: true,
         }
     }
@@ -191,7 +216,7 @@ impl Failure {
     /// Returns whether a call with this intent may be sent again.
     pub(crate) fn allows_retry(&self, intent: Intent) -> bool {
         match intent {
-            Intent::Read => self.transient,
+            Intent::Read | Intent::Repeatable => self.transient,
             Intent::Write => self.transient && self.outcome == Outcome::NotDone,
         }
     }
@@ -199,7 +224,9 @@ impl Failure {
     /// Returns the error for the caller after the last try.
     pub(crate) fn into_error(self, intent: Intent) -> Error {
         let message = self.message;
-        if intent == Intent::Write && self.outcome == Outcome::Unknown {
+        // An earlier try of a repeatable write may have had an effect.
+        let was_repeated = intent == Intent::Repeatable && self.follows_unknown && self.transient;
+        if intent != Intent::Read && self.outcome == Outcome::Unknown || was_repeated {
             return Error::OutcomeUnknown { message };
         }
         match self.code {
@@ -331,6 +358,14 @@ mod tests {
         let failure = Failure::timed_out("a:1");
         assert!(failure.allows_retry(Intent::Read));
         assert!(!failure.allows_retry(Intent::Write));
+    }
+
+    #[test]
+    fn a_repeated_write_is_unknown_if_any_of_its_tries_is() {
+        let refused = |previous| Failure::foreign("a:1").after(previous);
+        let error = |first| refused(Some(refused(first))).into_error(Intent::Repeatable);
+        assert!(matches!(error(None), Error::Unavailable { .. }));
+        assert!(matches!(error(Some(Failure::timed_out("b:1"))), Error::OutcomeUnknown { .. }));
     }
 
     #[test]

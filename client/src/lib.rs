@@ -12,6 +12,12 @@
 //!   status, leave, health ────► the member named by the caller
 //! ```
 //!
+//! A client stays with the first cluster that answers. It changes to another one only if all its
+//! endpoints lead there and no known member of the old one answers, as after a restore.
+//!
+//! [`Client::watch`], [`Client::keep_alive`], [`Client::lock`] and [`Client::observe`] continue on
+//! another member when theirs fails.
+//!
 //! # Errors and retries
 //!
 //! An [`Error`] shows whether the data may have changed:
@@ -38,11 +44,14 @@ mod connection;
 mod details;
 mod etcd;
 mod failure;
+mod lease;
 mod list;
+mod lock;
 mod options;
 mod pool;
 mod proto;
 mod tries;
+mod watch;
 
 #[cfg(test)]
 mod fake;
@@ -50,10 +59,13 @@ mod fake;
 pub use client::{Client, Deleted, MAX_VALUE_BYTES, Value};
 pub use etcd::prefix_end;
 pub use failure::Error;
+pub use lease::{KeepAlive, Lease};
 pub use list::{Backup, Item, List};
+pub use lock::{Candidate, Observer};
 pub use options::Options;
 pub use proto::api::Server;
 pub use proto::etcdserverpb;
 pub use proto::mvccpb;
 pub use proto::v1::StatusResponse as Status;
 pub use tonic::transport::{Certificate, ClientTlsConfig, Identity};
+pub use watch::{Watch, WatchError};

@@ -15,7 +15,7 @@ use crate::proto::api::Server;
 /// it.
 const COOL_DOWN: Duration = Duration::from_secs(1);
 /// The age at which the list of members is requested again.
-const MEMBERS_FRESH_FOR: Duration = Duration::from_secs(5);
+pub(crate) const MEMBERS_FRESH_FOR: Duration = Duration::from_secs(5);
 
 /// The addresses, connections and recent failures, shared by all clones of a client.
 #[derive(Debug)]
@@ -27,8 +27,9 @@ pub(crate) struct Pool {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The cluster of the member that sent the last response to `GetServers`.
+    /// The cluster of the first seed that answered. Only [`Pool::end_survey`] gives it up.
     cluster: Option<String>,
+    is_surveying: bool,
     /// The leader's address in the last response to `GetServers`.
     leader: Option<String>,
     /// The other voters' addresses.
@@ -71,10 +72,20 @@ impl Pool {
 
     /// Returns the address for the next try. `failed` is the address of the last try, if it failed.
     pub(crate) fn choose(&self, intent: Intent, failed: Option<&str>) -> String {
+        self.best(intent, failed, 1)
+    }
+
+    /// Returns the same without taking a turn, so that the tries of a call reach every member.
+    pub(crate) fn peek(&self, intent: Intent, failed: Option<&str>) -> String {
+        self.best(intent, failed, 0)
+    }
+
+    fn best(&self, intent: Intent, failed: Option<&str>, turns: usize) -> String {
         let mut state = self.lock();
         let now = Instant::now();
         state.cooling.retain(|_, until| *until > now);
         let mut candidates = state.candidates(intent, &self.seeds);
+        state.turn = state.turn.wrapping_add(turns);
         candidates.retain(|addr| self.seeds.contains(addr) || state.is_verified(addr));
         // The sort is stable: members without a recent failure stay in the order of preference.
         candidates
@@ -94,9 +105,41 @@ impl Pool {
         Ok(connection)
     }
 
-    /// Returns whether `addr` is a seed, or its connection leads to the cluster of the seeds.
-    pub(crate) fn trusts(&self, addr: &str, connection: &Connection) -> bool {
-        self.seeds.iter().any(|seed| seed == addr) || self.lock().is_of_cluster(connection)
+    /// Returns whether the connection to `addr` leads to this client's cluster, and drops it if not.
+    pub(crate) fn admit(&self, addr: &str, connection: &Connection) -> bool {
+        let mut state = self.lock();
+        let is_seed = self.seeds.iter().any(|seed| seed == addr);
+        if is_seed && state.cluster.as_deref().is_none_or(str::is_empty) {
+            state.cluster = connection.cluster().map(str::to_owned);
+            return true;
+        }
+        // A proxy may hide the id.
+        let is_admitted =
+            state.is_of_cluster(connection) || is_seed && connection.cluster() == Some("");
+        if !is_admitted {
+            state.connections.remove(addr);
+        }
+        is_admitted
+    }
+
+    /// Returns all known addresses to one caller at a time, which then calls [`Pool::end_survey`].
+    pub(crate) fn claim_survey(&self) -> Option<BTreeSet<String>> {
+        let mut state = self.lock();
+        let is_claimed = std::mem::replace(&mut state.is_surveying, true);
+        (!is_claimed).then(|| state.candidates(Intent::Read, &self.seeds).into_iter().collect())
+    }
+
+    /// Changes to another cluster if all seeds lead there, and no address leads to the present one.
+    /// `clusters` has the id at each address that answered.
+    pub(crate) fn end_survey(&self, clusters: &BTreeMap<String, String>) {
+        let mut state = self.lock();
+        state.is_surveying = false;
+        if let Some(new) = clusters.get(&self.seeds[0])
+            && self.seeds.iter().all(|seed| clusters.get(seed) == Some(new))
+            && clusters.values().all(|cluster| Some(cluster) != state.cluster.as_ref())
+        {
+            *state = State { cluster: Some(new.clone()), ..State::default() };
+        }
     }
 
     /// Returns the voters whose cluster id the caller must request now. The caller then calls
@@ -125,7 +168,7 @@ impl Pool {
         }
     }
 
-    /// Stores the members of `cluster`, unless none has a valid address.
+    /// Stores the members of `cluster`, unless it is another cluster or none has a valid address.
     pub(crate) fn learn(&self, cluster: &str, servers: &[Server]) {
         let usable = |server: &&Server| normalize(&server.rpc_addr).is_ok();
         let servers: Vec<&Server> = servers.iter().filter(usable).collect();
@@ -133,8 +176,10 @@ impl Pool {
             return;
         }
         let mut state = self.lock();
+        if state.cluster.get_or_insert_with(|| cluster.to_owned()) != cluster {
+            return;
+        }
         state.asked_at = Some(Instant::now());
-        state.cluster = Some(cluster.to_owned());
         state.is_verification_due = true;
         state.leader = servers.iter().find(|s| s.is_leader).map(|s| s.rpc_addr.clone());
         state.followers = servers
@@ -187,7 +232,7 @@ impl State {
 
     /// Returns all addresses, the best first: for a write the leader, for a read the next follower.
     /// The seeds come last, because all known members may have been replaced.
-    fn candidates(&mut self, intent: Intent, seeds: &[String]) -> Vec<String> {
+    fn candidates(&self, intent: Intent, seeds: &[String]) -> Vec<String> {
         let mut order: Vec<String> = Vec::with_capacity(self.followers.len() + seeds.len() + 1);
         let mut followers = self.followers.clone();
         if !followers.is_empty() {
@@ -197,9 +242,8 @@ impl State {
         let mut seeds = seeds.to_vec();
         let turn = self.turn % seeds.len();
         seeds.rotate_left(turn);
-        self.turn = self.turn.wrapping_add(1);
         match intent {
-            Intent::Write => order.extend(self.leader.clone()),
+            Intent::Write | Intent::Repeatable => order.extend(self.leader.clone()),
             Intent::Read => {}
         }
         order.extend(followers);
@@ -279,6 +323,23 @@ mod tests {
         pool.connection("foreign:1").expect("valid").assume_cluster("theirs");
         for intent in [Intent::Read, Intent::Write] {
             assert_eq!(pool.choose(intent, Some("seed:1")), "seed:1");
+        }
+    }
+
+    #[tokio::test]
+    async fn another_cluster_is_admitted_only_if_it_has_all_seeds_and_the_old_one_is_gone() {
+        let pool = Pool::new(vec!["a:1".into(), "b:1".into()], Options::default()).expect("valid");
+        learn(&pool, &[server("a:1", true, true), server("c:1", false, true)]);
+        for (answers, is_admitted) in [
+            (&[("b:1", "new")][..], false),
+            (&[("a:1", "third"), ("b:1", "new")], false),
+            (&[("a:1", "new"), ("b:1", "new"), ("c:1", "ours")], false),
+            (&[("a:1", "new"), ("b:1", "new")], true),
+        ] {
+            pool.end_survey(&answers.iter().map(|&(addr, id)| (addr.into(), id.into())).collect());
+            let connection = pool.connection("b:1").expect("valid");
+            connection.assume_cluster("new");
+            assert_eq!(pool.admit("b:1", &connection), is_admitted, "{answers:?}");
         }
     }
 

@@ -1,8 +1,9 @@
 //! Sends a call to a member, retries it on others, and keeps the list of members current.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, timeout_at};
 use tonic::Request;
 use tonic::transport::Channel;
@@ -10,6 +11,8 @@ use tonic::transport::Channel;
 use crate::client::Client;
 use crate::connection::Connection;
 use crate::failure::{Error, Failure, Intent, never_sent};
+use crate::options::Options;
+use crate::pool::MEMBERS_FRESH_FOR;
 use crate::proto::api::GetServersResponse;
 use crate::proto::api::kv_client::KvClient;
 
@@ -17,7 +20,7 @@ use crate::proto::api::kv_client::KvClient;
 const FIRST_PAUSE: Duration = Duration::from_millis(5);
 /// The longest pause between two tries. An election takes a few hundred milliseconds, and a client
 /// should notice its end soon.
-const LONGEST_PAUSE: Duration = Duration::from_millis(100);
+pub(crate) const LONGEST_PAUSE: Duration = Duration::from_millis(100);
 /// The time limit of a request for the members during another call.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(250);
 
@@ -37,8 +40,10 @@ impl Client {
         F: Fn(Try) -> Fut,
         Fut: Future<Output = Result<T, tonic::Status>>,
     {
+        let result = self.try_until_answered(intent, send).await;
+        // An earlier refresh would race with the first call for the choice of the cluster.
         self.refresh_in_background();
-        self.try_until_answered(intent, send).await
+        result
     }
 
     /// Tries `send` on one member after the other until it succeeds, may not be retried, or times
@@ -55,18 +60,18 @@ impl Client {
         let options = self.pool.options();
         let deadline = Instant::now() + options.timeout;
         let mut pause = FIRST_PAUSE;
-        let mut failed_at: Option<String> = None;
+        let (mut failed_at, mut previous) = (None::<String>, None);
         loop {
             self.verify_in_background();
             let addr = self.pool.choose(intent, failed_at.as_deref());
             let remaining = deadline.saturating_duration_since(Instant::now());
             let budget = match intent {
-                Intent::Read => remaining.min(options.try_timeout),
+                Intent::Read | Intent::Repeatable => remaining.min(options.try_timeout),
                 Intent::Write => remaining,
             };
             let failure = match self.try_once(&addr, Target::Chosen, budget, &send).await? {
                 Ok(answer) => return Ok(answer),
-                Err(failure) => failure,
+                Err(failure) => failure.after(previous),
             };
             let remaining = deadline.saturating_duration_since(Instant::now());
             if !failure.allows_retry(intent) || remaining <= pause {
@@ -81,7 +86,7 @@ impl Client {
             if Instant::now() + pause >= deadline {
                 return Err(failure.into_error(intent));
             }
-            failed_at = Some(addr);
+            (failed_at, previous) = (Some(addr), Some(failure));
         }
     }
 
@@ -119,7 +124,8 @@ impl Client {
             if let Err(failure) = self.identify(addr, &connection, deadline).await {
                 break failure;
             }
-            if target == Target::Chosen && !self.pool.trusts(addr, &connection) {
+            if target == Target::Chosen && !self.pool.admit(addr, &connection) {
+                self.survey_in_background();
                 break Failure::foreign(addr);
             }
             let this = Try {
@@ -162,12 +168,38 @@ impl Client {
 
     /// Requests the cluster id at a learned address. After a failure, the pool does not choose it.
     pub(crate) async fn verify(&self, addr: &str) {
+        if let Ok(connection) = self.pool.connection(addr) {
+            self.cluster_at(addr, connection).await;
+        }
+    }
+
+    async fn cluster_at(&self, addr: &str, connection: Connection) -> Option<String> {
         let options = self.pool.options();
         let limit =
             options.connect_timeout.saturating_add(options.try_timeout).min(options.timeout);
-        if let Ok(connection) = self.pool.connection(addr) {
-            let _ = self.identify(addr, &connection, Instant::now() + limit).await;
-        }
+        self.identify(addr, &connection, Instant::now() + limit).await.ok()?;
+        connection.cluster().map(str::to_owned)
+    }
+
+    /// Requests the cluster id at all known addresses anew: a restore may have replaced the cluster.
+    fn survey_in_background(&self) {
+        let Some(addrs) = self.pool.claim_survey() else { return };
+        let ask = |addr: String| {
+            let client = self.clone();
+            async move {
+                let connection = Connection::new(&addr, client.pool.options()).ok()?;
+                client.cluster_at(&addr, connection).await.map(|cluster| (addr, cluster))
+            }
+        };
+        let (mut asked, client) =
+            (addrs.into_iter().map(ask).collect::<JoinSet<_>>(), self.clone());
+        tokio::spawn(async move {
+            let mut clusters = BTreeMap::new();
+            while let Some(answer) = asked.join_next().await {
+                clusters.extend(answer.ok().flatten());
+            }
+            client.pool.end_survey(&clusters);
+        });
     }
 
     /// Verifies the learned addresses that are due, each in a task of its own.
@@ -198,15 +230,25 @@ impl Client {
     /// Asks any member but `failed` for the list of members. Ignores a failure: the call that needs
     /// the list continues with the known members and reports its own error.
     async fn refresh(&self, failed: Option<&str>, budget: Duration) {
-        let addr = self.pool.choose(Intent::Read, failed);
+        let addr = self.pool.peek(Intent::Read, failed);
         let _ = self.try_once(&addr, Target::Chosen, budget, |this| self.learn_members(this)).await;
+    }
+
+    /// Keeps the list of members current for a stream, which may outlast all of them. Never returns.
+    pub(crate) async fn keep_members_current(&self) {
+        loop {
+            tokio::time::sleep(MEMBERS_FRESH_FOR).await;
+            self.verify_in_background();
+            self.refresh_in_background();
+        }
     }
 
     /// Refreshes the list of members in the background if it is old. No call waits for it.
     fn refresh_in_background(&self) {
         if self.pool.claim_refresh() {
             let client = self.clone();
-            tokio::spawn(async move { client.refresh(None, REFRESH_TIMEOUT).await });
+            let Options { timeout, try_timeout, .. } = *self.pool.options();
+            tokio::spawn(async move { client.refresh(None, try_timeout.min(timeout)).await });
         }
     }
 }

@@ -1,0 +1,179 @@
+//! Leases, and their renewal in the background.
+
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+
+use crate::client::Client;
+use crate::etcd::MAX_RESPONSE_BYTES;
+use crate::failure::{Error, Intent};
+use crate::proto::etcdserverpb as pb;
+use crate::proto::etcdserverpb::lease_client::LeaseClient;
+use crate::tries::{LONGEST_PAUSE, Try};
+
+/// The number of renewals within one time to live.
+const RENEWALS_PER_TTL: u32 = 4;
+
+/// A lease after its grant or a renewal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Lease {
+    /// The id, which attaches keys to the lease.
+    pub id: i64,
+    /// The time to live that the cluster granted.
+    pub ttl: Duration,
+    /// The earliest expiry: `ttl` after the request was sent.
+    pub valid_until: Instant,
+}
+
+impl Lease {
+    fn new(id: i64, ttl_s: i64, sent_at: Instant) -> Lease {
+        let ttl = Duration::from_secs(ttl_s.max(0).cast_unsigned());
+        Lease { id, ttl, valid_until: sent_at + ttl }
+    }
+}
+
+/// Renews a lease until it is dropped or the lease is gone. It outlasts any outage.
+#[derive(Debug)]
+pub struct KeepAlive {
+    /// Closed once the lease is gone.
+    renewals: watch::Receiver<Lease>,
+}
+
+impl Client {
+    /// Creates a lease. `ttl` is rounded up to whole seconds, and to the cluster's minimum. A retry
+    /// may leave another lease without keys, which expires.
+    ///
+    /// # Errors
+    /// When no member answered in time, or the cluster has too many leases.
+    pub async fn grant(&self, ttl: Duration) -> Result<Lease, Error> {
+        let ttl = ttl.as_secs_f64().ceil() as i64;
+        self.call(Intent::Repeatable, |this| async move {
+            let (request, sent_at) =
+                (this.request(pb::LeaseGrantRequest { ttl, id: 0 }), Instant::now());
+            let granted = connect(this).lease_grant(request).await?.into_inner();
+            Ok(Lease::new(granted.id, granted.ttl, sent_at))
+        })
+        .await
+    }
+
+    /// Ends a lease, and removes its keys at one revision.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] when there is no such lease; [`Error::OutcomeUnknown`] when it may have
+    /// been revoked.
+    pub async fn revoke(&self, id: i64) -> Result<(), Error> {
+        self.revoke_as(Intent::Write, id).await
+    }
+
+    pub(crate) async fn revoke_as(&self, intent: Intent, id: i64) -> Result<(), Error> {
+        self.call(intent, |this| async move {
+            let request = this.request(pb::LeaseRevokeRequest { id });
+            connect(this).lease_revoke(request).await.map(drop)
+        })
+        .await
+    }
+
+    /// Restarts the time to live of a lease.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] when there is no such lease.
+    pub async fn renew(&self, id: i64) -> Result<Lease, Error> {
+        let renew = |this: Try| async move {
+            let request = this.request(tokio_stream::once(pb::LeaseKeepAliveRequest { id }));
+            let sent_at = Instant::now();
+            let mut responses = connect(this).lease_keep_alive(request).await?.into_inner();
+            let unanswered = || tonic::Status::unavailable("the stream ended before the renewal");
+            Ok(Lease::new(id, responses.message().await?.ok_or_else(unanswered)?.ttl, sent_at))
+        };
+        let lease = self.call(Intent::Repeatable, renew).await?;
+        if lease.ttl.is_zero() { Err(Error::NotFound) } else { Ok(lease) }
+    }
+
+    /// Renews a lease in the background, four times in its time to live.
+    #[must_use = "dropping it ends the renewals"]
+    pub fn keep_alive(&self, mut lease: Lease) -> KeepAlive {
+        let (client, (sender, renewals)) = (self.clone(), watch::channel(lease));
+        tokio::spawn(async move {
+            let renew = async {
+                loop {
+                    sleep_until(lease.valid_until - lease.ttl + lease.ttl / RENEWALS_PER_TTL).await;
+                    match client.renew(lease.id).await {
+                        Ok(renewed) => {
+                            lease = renewed;
+                            sender.send_replace(lease);
+                        }
+                        Err(Error::NotFound) => return,
+                        Err(_) => sleep(LONGEST_PAUSE).await,
+                    }
+                }
+            };
+            tokio::select! {
+                () = sender.closed() => {}
+                () = renew => {}
+            }
+        });
+        KeepAlive { renewals }
+    }
+
+    /// Returns the seconds that a lease has left and, with `keys`, its keys.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] when there is no such lease.
+    pub async fn time_to_live(
+        &self,
+        id: i64,
+        keys: bool,
+    ) -> Result<pb::LeaseTimeToLiveResponse, Error> {
+        let ask = |this: Try| async move {
+            let request = this.request(pb::LeaseTimeToLiveRequest { id, keys });
+            Ok(connect(this).lease_time_to_live(request).await?.into_inner())
+        };
+        let found = self.call(Intent::Read, ask).await?;
+        if found.ttl < 0 { Err(Error::NotFound) } else { Ok(found) }
+    }
+
+    /// Returns the ids of all leases.
+    ///
+    /// # Errors
+    /// When no member answered in time.
+    pub async fn leases(&self) -> Result<Vec<i64>, Error> {
+        self.call(Intent::Read, |this| async move {
+            let request = this.request(pb::LeaseLeasesRequest {});
+            let found = connect(this).lease_leases(request).await?.into_inner();
+            Ok(found.leases.iter().map(|lease| lease.id).collect())
+        })
+        .await
+    }
+}
+
+impl KeepAlive {
+    /// Returns the lease as of its last renewal.
+    #[must_use]
+    pub fn lease(&self) -> Lease {
+        *self.renewals.borrow()
+    }
+
+    /// Waits for the next renewal. Returns `None` if the lease is gone.
+    pub async fn renewed(&self) -> Option<Lease> {
+        let mut renewals = self.renewals.clone();
+        renewals.mark_unchanged();
+        renewals.changed().await.ok().map(|()| self.lease())
+    }
+
+    /// Waits until the lease is gone, or may expire within `margin`. Keep that below half of the
+    /// time to live.
+    pub async fn expiring(&self, margin: Duration) {
+        let mut renewals = self.renewals.clone();
+        loop {
+            let lease = *renewals.borrow_and_update();
+            let due = lease.valid_until - margin.min(lease.ttl);
+            let Ok(Ok(())) = timeout_at(due, renewals.changed()).await else { return };
+        }
+    }
+}
+
+fn connect(this: Try) -> LeaseClient<tonic::transport::Channel> {
+    LeaseClient::new(this.channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
+}

@@ -1,0 +1,228 @@
+//! Watches that move to another member when theirs fails.
+//!
+//! A task reads the stream, and knows the first revision that it has not seen. A response has whole
+//! revisions, so a stream that starts there has no gap and no duplicate.
+//!
+//! A member that is frozen, cut off or unable to apply its log sends nothing, like one whose keys do
+//! not change. So the task probes a quiet member with a linearizable read. It also asks for the
+//! watch's progress, or it would later resume from a compacted revision.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Channel;
+use tonic::{Code, Status, Streaming};
+
+use crate::client::Client;
+use crate::etcd::{self, MAX_RESPONSE_BYTES};
+use crate::failure::{Error, Failure, Intent};
+use crate::proto::etcdserverpb::watch_client::WatchClient;
+use crate::proto::etcdserverpb::watch_request::RequestUnion;
+use crate::proto::etcdserverpb::{
+    RangeRequest, ResponseHeader, WatchCreateRequest, WatchProgressRequest, WatchRequest,
+    WatchResponse,
+};
+use crate::proto::mvccpb::Event;
+use crate::tries::{LONGEST_PAUSE, Try};
+
+/// The time without a response after which a member is probed.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+
+type Batch = Result<Vec<Event>, WatchError>;
+
+/// The changes of a range of keys. Dropping it ends the watch.
+#[derive(Debug)]
+pub struct Watch {
+    batches: mpsc::Receiver<Batch>,
+}
+
+/// The reason why a watch has no next events.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum WatchError {
+    /// No member served the watch within [`Options::timeout`](crate::Options::timeout). The watch
+    /// continues, and misses nothing.
+    #[error(transparent)]
+    Interrupted(Error),
+    /// The watch has ended, because its next events were compacted, or the cluster was restored.
+    #[error("the changes before revision {revision} were compacted; read the keys again")]
+    Compacted {
+        /// The first revision at which a watch can start.
+        revision: u64,
+    },
+    /// The watch has ended, because a member refused it.
+    #[error(transparent)]
+    Refused(Error),
+}
+
+impl Client {
+    /// Watches keys from `start_revision` on, or from now on if that is 0. Ignores `fragment`.
+    ///
+    /// # Errors
+    /// When no member created the watch in time, or the request is invalid.
+    pub async fn watch(&self, request: WatchCreateRequest) -> Result<Watch, Error> {
+        let key = if request.key.is_empty() { Bytes::from_static(&[0]) } else { request.key };
+        let request = WatchCreateRequest { key, fragment: false, ..request };
+        let mut reader = Reader { client: self.clone(), request };
+        let stream = reader.open().await?;
+        reader.request.start_revision = stream.start_revision;
+        let (client, (sender, batches)) = (self.clone(), mpsc::channel(1));
+        tokio::spawn(async move {
+            tokio::select! {
+                () = sender.closed() => {}
+                () = client.keep_members_current() => {}
+                end = reader.run(stream, &sender) => {
+                    while sender.send(Err(end.clone())).await.is_ok() {}
+                }
+            }
+        });
+        Ok(Watch { batches })
+    }
+}
+
+impl Watch {
+    /// Waits for the events of one or more whole revisions. Cancelling the call loses none.
+    ///
+    /// # Errors
+    /// Call it again after [`WatchError::Interrupted`]. The other errors repeat.
+    pub async fn next(&mut self) -> Result<Vec<Event>, WatchError> {
+        self.batches.recv().await.unwrap_or_else(|| {
+            let message = "the runtime of the watch has shut down".to_owned();
+            Err(WatchError::Refused(Error::Invalid { message }))
+        })
+    }
+}
+
+struct Reader {
+    client: Client,
+    /// Starts at the first revision that was not seen.
+    request: WatchCreateRequest,
+}
+
+impl Reader {
+    async fn open(&self) -> Result<Stream, Error> {
+        self.client.call(Intent::Read, |this| Stream::open(this, self.request.clone())).await
+    }
+
+    /// Passes on the events of one stream after another. Returns the reason for the watch's end.
+    async fn run(&mut self, mut stream: Stream, sender: &mpsc::Sender<Batch>) -> WatchError {
+        let cluster = stream.header.cluster_id;
+        while stream.header.cluster_id == cluster {
+            if let Err(end) = self.read(stream, sender).await {
+                return end;
+            }
+            stream = loop {
+                sleep(LONGEST_PAUSE).await;
+                match self.open().await {
+                    Ok(stream) => break stream,
+                    Err(error) if error.is_transient() => {
+                        let _ = sender.try_send(Err(WatchError::Interrupted(error)));
+                    }
+                    Err(error) => return WatchError::Refused(error),
+                }
+            };
+        }
+        WatchError::Compacted { revision: stream.header.revision.cast_unsigned() + 1 }
+    }
+
+    /// Passes on events until the member fails.
+    async fn read(
+        &mut self,
+        mut stream: Stream,
+        sender: &mpsc::Sender<Batch>,
+    ) -> Result<(), WatchError> {
+        let limit = self.client.pool.options().keepalive_timeout;
+        while let Some(response) = stream.next(&self.request.key, limit).await? {
+            if response.compact_revision > 0 {
+                return Err(WatchError::Compacted {
+                    revision: response.compact_revision.cast_unsigned(),
+                });
+            }
+            if response.canceled {
+                return Err(WatchError::Refused(Error::Invalid {
+                    message: response.cancel_reason,
+                }));
+            }
+            let last = response.events.last().and_then(|event| event.kv.as_ref());
+            let seen =
+                last.map_or(response.header.unwrap_or_default().revision, |kv| kv.mod_revision);
+            self.request.start_revision = self.request.start_revision.max(seen + 1);
+            if !response.events.is_empty() {
+                let _ = sender.send(Ok(response.events)).await;
+            }
+        }
+        self.client.pool.cool(&stream.member.addr);
+        Ok(())
+    }
+}
+
+/// A watch on one member.
+struct Stream {
+    member: Try,
+    /// The header of a linearizable read just before the creation.
+    header: ResponseHeader,
+    start_revision: i64,
+    requests: mpsc::Sender<WatchRequest>,
+    responses: Streaming<WatchResponse>,
+}
+
+impl Stream {
+    async fn open(member: Try, mut request: WatchCreateRequest) -> Result<Stream, Status> {
+        let header = probe(member.channel.clone(), request.key.clone()).await?;
+        if request.start_revision == 0 {
+            request.start_revision = header.revision + 1;
+        }
+        let start_revision = request.start_revision;
+        let (requests, receiver) = mpsc::channel(1);
+        let request_union = Some(RequestUnion::CreateRequest(request));
+        requests.try_send(WatchRequest { request_union }).expect("the channel is empty");
+        let mut client =
+            WatchClient::new(member.channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
+        let mut responses = client.watch(ReceiverStream::new(receiver)).await?.into_inner();
+        match responses.message().await? {
+            Some(refusal) if refusal.canceled => {
+                Err(Status::invalid_argument(refusal.cancel_reason))
+            }
+            Some(_created) => Ok(Stream { member, header, start_revision, requests, responses }),
+            None => Err(Status::unavailable("the watch ended before it was created")),
+        }
+    }
+
+    /// Returns the next response, or `None` if the stream ends or a probe fails within `limit`.
+    async fn next(
+        &mut self,
+        key: &Bytes,
+        limit: Duration,
+    ) -> Result<Option<WatchResponse>, WatchError> {
+        let failed_probe = async {
+            loop {
+                sleep(PROBE_INTERVAL).await;
+                let answer = timeout(limit, probe(self.member.channel.clone(), key.clone())).await;
+                let Ok(Ok(_)) = answer else { return };
+                let request_union = Some(RequestUnion::ProgressRequest(WatchProgressRequest {}));
+                let _ = self.requests.try_send(WatchRequest { request_union });
+            }
+        };
+        let message = tokio::select! {
+            message = self.responses.message() => message,
+            () = failed_probe => Ok(None),
+        };
+        message.or_else(|status| {
+            let failure = Failure::judge(&self.member.addr, &status);
+            // A revision that is too large for one message is so on every member.
+            let is_too_large = matches!(status.code(), Code::OutOfRange | Code::ResourceExhausted);
+            match is_too_large && !failure.allows_retry(Intent::Read) {
+                true => Err(WatchError::Refused(failure.into_error(Intent::Read))),
+                false => Ok(None),
+            }
+        })
+    }
+}
+
+/// Succeeds once the member has applied all that is committed.
+async fn probe(channel: Channel, key: Bytes) -> Result<ResponseHeader, Status> {
+    let request = RangeRequest { key, count_only: true, ..RangeRequest::default() };
+    Ok(etcd::connect(channel).range(request).await?.into_inner().header.unwrap_or_default())
+}
