@@ -8,6 +8,7 @@ use mokv_client::{Certificate, Client, ClientTlsConfig, Identity, Options};
 
 use super::environment::{self, Unknown};
 use super::exit::{CliError, tell};
+use super::file::about;
 use super::output::Format;
 use super::values;
 use crate::server::pem;
@@ -48,6 +49,16 @@ impl ClientArgs {
     /// Returns the given endpoints.
     pub(super) fn endpoints(&self) -> Vec<String> {
         values::list(&self.endpoints.join(","))
+    }
+
+    /// Returns whether an endless output is JSON. Refuses a table, which needs all rows first.
+    pub(super) fn streams_json(&self) -> Result<bool, CliError> {
+        if self.output == Some(Format::Table) {
+            return Err(CliError::Usage(
+                "this command prints no table; use -o plain or -o json".to_owned(),
+            ));
+        }
+        Ok(self.output == Some(Format::Json))
     }
 
     /// Removes and returns the value of the flag `--key`, if there is no certificate for it.
@@ -115,19 +126,15 @@ impl ClientArgs {
 /// Returns the TLS configuration of a client that trusts the authority in the file `cacert`.
 pub(super) fn trusting(cacert: &Path) -> Result<ClientTlsConfig, CliError> {
     let text = read(cacert)?;
-    pem::certificates(&text).map_err(|problem| unusable(cacert, &problem))?;
+    pem::certificates(&text).map_err(|problem| about(cacert, &problem))?;
     Ok(ClientTlsConfig::new().ca_certificate(Certificate::from_pem(text)))
 }
 
 fn identity(cert_file: &Path, key_file: &Path) -> Result<Identity, CliError> {
     let (cert, key) = (read(cert_file)?, read(key_file)?);
-    let parsed = pem::private_key(&key).map_err(|problem| unusable(key_file, &problem))?;
-    pem::check_pair(&cert, parsed).map_err(|problem| unusable(cert_file, &problem))?;
+    let parsed = pem::private_key(&key).map_err(|problem| about(key_file, &problem))?;
+    pem::check_pair(&cert, parsed).map_err(|problem| about(cert_file, &problem))?;
     Ok(Identity::from_pem(cert, key))
-}
-
-fn unusable(path: &Path, problem: &str) -> CliError {
-    CliError::Failed(format!("{}: {problem}", path.display()))
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, CliError> {

@@ -15,7 +15,7 @@ pub enum Exit {
     Failure = 1,
     /// The command line, the environment or the config file is invalid.
     Usage = 2,
-    /// The key has no value, or there is no such member.
+    /// The key has no value, or there is no such member or lease.
     NotFound = 3,
     /// No member served the call in time, or the outcome of a write is unknown. Stderr says which.
     Unavailable = 4,
@@ -27,9 +27,10 @@ Exit codes:
   0  done
   1  failed; stderr says why and what to do
   2  the command line, the environment or the config file is wrong
-  3  the key has no value, or there is no such member
+  3  the key has no value, or there is no such member or lease
   4  unavailable, or the outcome of a write is unknown; stderr says which
  74  a server's disk failed under it; it must not go on
+ 75  the lock of `mokv lock` or `mokv elect` is or may be lost
  78  another server runs with a copy of this one's data directory";
 
 /// The reason why a command failed.
@@ -41,6 +42,9 @@ pub(crate) enum CliError {
     /// The cluster has no member with this name.
     #[error("the cluster has no member named {0:?}; `mokv servers` lists the members")]
     NoMember(String),
+    /// The cluster has no lease with this id.
+    #[error("there is no lease {0:016x}; it may have expired")]
+    NoLease(i64),
     /// No member responded.
     #[error("{0}")]
     Unreachable(String),
@@ -72,6 +76,7 @@ impl CliError {
             CliError::Stream { source, .. } => source.kind() == io::ErrorKind::BrokenPipe,
             CliError::Client(_)
             | CliError::NoMember(_)
+            | CliError::NoLease(_)
             | CliError::Unreachable(_)
             | CliError::Usage(_)
             | CliError::Failed(_) => false,
@@ -116,7 +121,7 @@ impl From<&CliError> for Exit {
         match error {
             CliError::Client(error) => Exit::from(error),
             CliError::Unreachable(_) => Exit::Unavailable,
-            CliError::NoMember(_) => Exit::NotFound,
+            CliError::NoMember(_) | CliError::NoLease(_) => Exit::NotFound,
             CliError::Usage(_) => Exit::Usage,
             CliError::Failed(_) | CliError::Stream { .. } => Exit::Failure,
         }

@@ -1,7 +1,6 @@
 //! Copies keys and values out of a cluster and into one, as JSON Lines: `mokv export` and `import`.
 
 use std::collections::BTreeMap;
-use std::fmt::Display;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, IsTerminal, Read, Seek, Write};
 use std::path::{Path, PathBuf};
@@ -14,17 +13,16 @@ use mokv_client::etcdserverpb::request_op::Request;
 use mokv_client::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
 use mokv_client::{Client, MAX_VALUE_BYTES};
 use serde::{Deserialize, Serialize};
-use tempfile::NamedTempFile;
 
 use super::client::ClientArgs;
 use super::exit::{CliError, tell};
+use super::file::{self, about};
 use super::list::{Pages, with_prefix};
 use super::output::{Format, Printer, escape};
+use crate::server::MAX_KEY_BYTES;
 
 /// More than the longest key and value, with each byte escaped as `\u0000`.
 const MAX_LINE_BYTES: usize = 8 << 20;
-/// The longest key that a server accepts.
-const MAX_KEY_BYTES: usize = 4 << 10;
 /// The most operations that a server accepts in a transaction.
 const BATCH_KEYS: usize = 128;
 /// A batch is sent once it has this size. With one more value it still fits into a transaction.
@@ -100,17 +98,13 @@ enum Encoding {
 pub(crate) fn export(args: &ExportArgs) -> Result<(), CliError> {
     let path = &args.file;
     let failed = |error| about(path, error);
-    if path == Path::new("-") {
+    if path == Path::new("-") || path == Path::new("/dev/stdout") {
         return write_lines(args, io::stdout().lock(), CliError::stdout);
     }
-    // A rename would replace a device, a pipe or a link.
-    if path.symlink_metadata().is_ok_and(|found| !found.is_file()) {
-        return write_lines(args, File::create(path).map_err(failed)?, failed);
+    match file::regular_target(path).map_err(failed)? {
+        Some(target) => file::replace(&target, |part| write_lines(args, part.as_file(), failed)),
+        None => write_lines(args, File::options().append(true).open(path).map_err(failed)?, failed),
     }
-    let part = NamedTempFile::new_in(path.parent().unwrap_or(path)).map_err(failed)?;
-    write_lines(args, part.as_file(), failed)?;
-    part.as_file().sync_all().map_err(failed)?;
-    part.persist(path).map(drop).map_err(|error| failed(error.error))
 }
 
 fn write_lines(
@@ -276,10 +270,6 @@ fn progress(total: Option<u64>) -> ProgressBar {
     bar.with_style(ProgressStyle::with_template(template).expect("the template is valid"))
 }
 
-fn about(path: &Path, problem: impl Display) -> CliError {
-    CliError::Failed(format!("{}: {problem}", path.display()))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -311,8 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limits_are_those_of_the_server() {
-        assert_eq!(MAX_KEY_BYTES, crate::types::MAX_KEY_BYTES);
+    fn a_batch_fits_into_a_transaction() {
         const { assert!(BATCH_BYTES + MAX_KEY_BYTES + MAX_VALUE_BYTES < crate::types::MAX_TXN_BYTES) };
     }
 }

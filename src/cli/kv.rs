@@ -1,17 +1,19 @@
 //! The commands `mokv get`, `set` and `delete`.
 
 use std::io::{self, IsTerminal, Read, Write};
+use std::time::Duration;
 
 use bytes::Bytes;
 use mokv_client::etcdserverpb::request_op::Request;
+use mokv_client::etcdserverpb::response_op::Response;
 use mokv_client::etcdserverpb::{DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest};
 use mokv_client::{Client, Error, Item, MAX_VALUE_BYTES, Value, prefix_end};
 use serde::Serialize;
 
 use super::client::ClientArgs;
 use super::exit::{CliError, tell};
-use super::list;
 use super::output::{Format, Printer, escape, json_value};
+use super::{lease, list, values};
 
 const GET_HELP: &str = "\
 Output:
@@ -65,12 +67,19 @@ pub(crate) struct SetArgs {
     /// Write only if this is the revision of the key's last write; 0: only if it has no value
     #[arg(long, value_name = "N")]
     if_revision: Option<u64>,
+    /// Remove the key after this time, at least 2 seconds, unless it is set again: 60, 90s, 1h
+    #[arg(long, value_name = "TIME", value_parser = values::ttl)]
+    ttl: Option<Duration>,
+    /// Remove the key when this lease ends
+    #[arg(long, value_name = "ID", value_parser = values::lease_id, conflicts_with = "ttl")]
+    lease: Option<i64>,
     #[command(flatten)]
     client: ClientArgs,
 }
 
 const DELETE_HELP: &str = "\
-Removing a key that has no value succeeds. All keys, at most 128, are removed at one moment.
+Removing a key that has no value succeeds. All keys, at most 128, are removed at one moment. \
+With --prefix, stderr has the number of removed keys. An empty prefix removes all keys.
 
 Output, for each key:
   plain  OK (the default)
@@ -165,13 +174,21 @@ pub(crate) fn set(args: SetArgs) -> Result<(), CliError> {
     let key = args.key;
     let format = args.client.output;
     args.client.run(|client| async move {
-        let revision = match args.if_revision {
-            None => client.set(key.as_str(), value).await?,
-            Some(expected) => {
-                let written = client.set_if_revision(key.as_str(), value, expected).await?;
-                written.ok_or_else(|| changed(&key, expected))?
-            }
+        let lease = match args.ttl {
+            Some(ttl) => client.grant(ttl).await?.id,
+            None => args.lease.unwrap_or(0),
         };
+        let written = match args.if_revision {
+            None if lease == 0 => client.set(&key, value).await.map(Some),
+            None => client.set_with_lease(&key, value, lease).await.map(Some),
+            Some(expected) => client.set_with_lease_if_revision(&key, value, lease, expected).await,
+        };
+        if args.ttl.is_some() && matches!(written, Ok(None) | Err(Error::Invalid { .. })) {
+            // If this fails, the unused lease expires.
+            let _ = client.revoke(lease).await;
+        }
+        let written = written.map_err(lease::about(lease))?;
+        let revision = written.ok_or_else(|| changed(&key, args.if_revision.unwrap_or(0)))?;
         let mut printer = Printer::stdout();
         print_written(&mut printer, format, &[(key, revision)])?;
         printer.finish()
@@ -226,6 +243,18 @@ async fn delete_all(client: &Client, keys: &[String], prefix: bool) -> Result<u6
     };
     let success = keys.iter().map(operation).collect();
     let response = client.txn(TxnRequest { success, ..TxnRequest::default() }).await?;
+    if prefix {
+        let counts = response.responses.iter().map(|it| match &it.response {
+            Some(Response::ResponseDeleteRange(range)) => range.deleted,
+            _ => 0,
+        });
+        let note = if keys.iter().any(String::is_empty) {
+            "; the empty prefix matches all keys"
+        } else {
+            ""
+        };
+        tell(&format!("mokv: removed {} keys{note}", counts.sum::<i64>()));
+    }
     Ok(response.header.unwrap_or_default().revision.cast_unsigned())
 }
 

@@ -32,7 +32,7 @@ fn the_page_of_commands_is_current() {
     text += &table(shared.get_arguments());
     let mut root = Cli::command().disable_help_subcommand(true).disable_help_flag(true);
     root.build();
-    text.extend(root.get_subcommands().map(section));
+    text.extend(root.get_subcommands().filter(|it| !it.is_hide_set()).map(section));
     compare("cli.md", &text);
 }
 

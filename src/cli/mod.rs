@@ -6,6 +6,8 @@
 //!   mokv dev                runs a local cluster            dev/
 //!   mokv get|set|...        makes one call to a cluster     kv.rs, members.rs, with mokv-client
 //!   mokv list|export|import reads or writes many keys       list.rs, export.rs
+//!   mokv watch|lease        follows keys, or expires them   watch.rs, lease.rs
+//!   mokv lock|elect         runs a command under a lock     lock.rs, job.rs
 //!   mokv status             judges the health of a cluster  status.rs
 //!   mokv snapshot           saves and restores backups      snapshot.rs
 //!   mokv check              checks each endpoint            check.rs
@@ -25,9 +27,13 @@ mod doctor;
 mod environment;
 mod exit;
 mod export;
+mod file;
+mod job;
 mod kubernetes;
 mod kv;
+mod lease;
 mod list;
+mod lock;
 #[cfg(test)]
 mod manual;
 mod members;
@@ -36,10 +42,12 @@ mod parent;
 mod pre_stop;
 mod seccomp;
 mod serve;
+mod signals;
 mod snapshot;
 mod status;
 mod txn;
 mod values;
+mod watch;
 mod words;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -93,6 +101,18 @@ enum Command {
     List(list::ListArgs),
     /// Compare keys, and write, read or remove others at the same moment
     Txn(txn::TxnArgs),
+    /// Print the changes of keys as they happen
+    Watch(watch::WatchArgs),
+    /// Manage leases, which remove their keys when they expire
+    #[command(subcommand)]
+    Lease(lease::LeaseCommand),
+    /// Run a command while holding a lock
+    Lock(lock::LockArgs),
+    /// Become the leader of an election, or observe it
+    Elect(lock::ElectArgs),
+    /// Stop the command of a `mokv lock` that was killed
+    #[command(hide = true)]
+    Guard,
     /// Write keys and values as JSON Lines
     Export(export::ExportArgs),
     /// Set the keys and values of an export
@@ -158,6 +178,11 @@ fn run(cli: Cli, commit: &str) -> Result<(), exit::CliError> {
         Some(Command::Export(args)) => export::export(&args),
         Some(Command::Import(args)) => export::import(&args),
         Some(Command::Txn(args)) => txn::txn(&args),
+        Some(Command::Watch(args)) => watch::run(&args),
+        Some(Command::Lease(command)) => lease::run(&command),
+        Some(Command::Lock(args)) => lock::lock(&args),
+        Some(Command::Elect(args)) => lock::elect(&args),
+        Some(Command::Guard) => job::guard(),
         Some(Command::Snapshot(command)) => snapshot::run(command),
         Some(Command::Check(args)) => check::run(args),
         Some(Command::Servers(args)) => members::servers(args),

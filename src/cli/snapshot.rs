@@ -1,19 +1,17 @@
 //! Saves and restores backups: `mokv snapshot save`, `restore` and `status`.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs;
 use std::io::{self, IsTerminal, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use indicatif::{ProgressBar, ProgressStyle};
-use rustix::fs::OFlags;
 
 use super::client::ClientArgs;
 use super::config::{self, ServeArgs};
 use super::exit::CliError;
+use super::file::{self, about, directory_of};
 use super::output::{Format, Printer};
-use crate::server::ServeError;
 use crate::server::backup::{self, Backup, Summary, Verifier};
 
 /// The commands for backups.
@@ -25,7 +23,7 @@ pub(crate) enum SnapshotCommand {
         file: PathBuf,
         #[command(flatten)]
         source: Source,
-        /// Then remove the oldest files beside it with the same extension, and keep this many
+        /// Then remove the oldest backups of this cluster beside it with the same extension, and keep this many
         #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
         keep: Option<u32>,
         #[command(flatten)]
@@ -35,6 +33,12 @@ pub(crate) enum SnapshotCommand {
     Restore {
         /// The backup
         file: PathBuf,
+        /// Add this to the revision, so that none repeats: more than the writes since the backup
+        #[arg(long, value_name = "N", default_value_t = 0)]
+        bump_revision: u64,
+        /// Drop the history, so that watchers read the keys again; goes with --bump-revision
+        #[arg(long)]
+        mark_compacted: bool,
         #[command(flatten)]
         serve: Box<ServeArgs>,
     },
@@ -52,7 +56,7 @@ pub(crate) enum SnapshotCommand {
 #[derive(Debug, clap::Args)]
 pub(crate) struct Source {
     /// Read this data directory of a stopped server, instead of asking a member
-    #[arg(long, value_name = "DIR", value_parser = super::values::path())]
+    #[arg(long, value_name = "DIR", value_parser = super::values::data_dir())]
     data_dir: Option<PathBuf>,
     /// Save what is intact in a damaged data directory, and report what is missing: the last state
     /// before the damage (consistent, the default), or also the data behind it (all)
@@ -82,7 +86,7 @@ pub(crate) fn run(command: SnapshotCommand) -> Result<(), CliError> {
                 return Err(CliError::Usage(why));
             }
             // Another kind of file, such as a device, would be replaced.
-            if file.exists() && !file.is_file() {
+            if file::regular_target(&file).map_err(|error| about(&file, error))?.is_none() {
                 let why = format!("{} is not a file; give another name", file.display());
                 return Err(CliError::Usage(why));
             }
@@ -90,44 +94,24 @@ pub(crate) fn run(command: SnapshotCommand) -> Result<(), CliError> {
                 let why = "--keep finds other backups by their extension; give the file one";
                 return Err(CliError::Usage(why.to_owned()));
             }
-            save(&file, &source, &client)?;
-            keep.map_or(Ok(()), |keep| remove_older(&file, keep as usize))
+            let summary = file::replace(&file, |part| {
+                copy(&source, &client, &mut part.as_file(), &file)?;
+                verify(part.path())
+            })?;
+            print(Printer::stdout(), &summary, client.output)?;
+            keep.map_or(Ok(()), |keep| remove_older(&file, &summary.cluster, keep as usize))
         }
-        SnapshotCommand::Restore { file, serve } => restore(&file, &serve),
+        SnapshotCommand::Restore { file, bump_revision, mark_compacted, serve } => {
+            if mark_compacted != (bump_revision > 0) {
+                let why = "--bump-revision above 0 and --mark-compacted need each other; give both";
+                return Err(CliError::Usage(why.to_owned()));
+            }
+            restore(&file, bump_revision, &serve)
+        }
         SnapshotCommand::Status { file, output } => {
             print(Printer::stdout(), &verify(&file)?, output)
         }
     }
-}
-
-/// Writes to another name first, so that the file is complete if it exists.
-fn save(path: &Path, source: &Source, client: &ClientArgs) -> Result<(), CliError> {
-    let mut name = path.as_os_str().to_owned();
-    name.push(".part");
-    let part = PathBuf::from(name);
-    let saved = write(&part, source, client).and_then(|()| verify(&part));
-    let renamed = saved.and_then(|summary| {
-        // The new name must be durable before older backups are removed.
-        let sync = |()| File::open(directory_of(path)).map_or(Ok(()), |dir| dir.sync_all());
-        fs::rename(&part, path).and_then(sync).map_err(|error| about(path, error.into()))?;
-        Ok(summary)
-    });
-    if renamed.is_err() {
-        // The first error says more than one about the removal.
-        let _ = fs::remove_file(&part);
-    }
-    print(Printer::stdout(), &renamed?, client.output)
-}
-
-fn write(part: &Path, source: &Source, client: &ClientArgs) -> Result<(), CliError> {
-    let failed = |error: io::Error| about(part, error.into());
-    // Anyone may have made a link of that name in a shared directory.
-    let flags = OFlags::NOFOLLOW.bits().cast_signed();
-    let mut options = OpenOptions::new();
-    let options = options.write(true).create(true).truncate(true).mode(0o600).custom_flags(flags);
-    let mut file = options.open(part).map_err(failed)?;
-    copy(source, client, &mut file, part)?;
-    file.sync_all().map_err(failed)
 }
 
 fn save_to_stdout(source: &Source, client: &ClientArgs) -> Result<(), CliError> {
@@ -148,7 +132,7 @@ fn copy(
     out: &mut impl Write,
     name: &Path,
 ) -> Result<(), CliError> {
-    let failed = |error: io::Error| about(name, error.into());
+    let failed = |error: io::Error| about(name, error);
     match (&source.data_dir, source.salvage) {
         (Some(dir), None) => backup::copy_stopped(dir, out).map_err(|error| about(dir, error)),
         (Some(dir), Some(extent)) => {
@@ -171,20 +155,20 @@ fn copy(
     }
 }
 
-fn directory_of(path: &Path) -> &Path {
-    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
-}
-
-/// Removes the oldest backups beside a new one, which is always kept.
-fn remove_older(path: &Path, keep: usize) -> Result<(), CliError> {
+/// Removes the oldest backups of `cluster` beside a new one, which is always kept.
+fn remove_older(path: &Path, cluster: &str, keep: usize) -> Result<(), CliError> {
     let dir = directory_of(path);
-    let failed = |error: io::Error| about(dir, error.into());
+    let failed = |error: io::Error| about(dir, error);
     let mut backups = Vec::new();
     for entry in fs::read_dir(dir).map_err(failed)? {
         let other = entry.map_err(failed)?.path();
         let metadata = fs::symlink_metadata(&other).map_err(failed)?;
         let is_new = other.file_name() == path.file_name();
-        if metadata.is_file() && !is_new && other.extension() == path.extension() {
+        if metadata.is_file()
+            && !is_new
+            && other.extension() == path.extension()
+            && backup::cluster_of(&other).is_some_and(|id| id == cluster)
+        {
             backups.push((metadata.modified().map_err(failed)?, other));
         }
     }
@@ -193,11 +177,17 @@ fn remove_older(path: &Path, keep: usize) -> Result<(), CliError> {
     backups[..older].iter().try_for_each(|(_, backup)| fs::remove_file(backup)).map_err(failed)
 }
 
-fn restore(path: &Path, serve: &ServeArgs) -> Result<(), CliError> {
+fn restore(path: &Path, bump: u64, serve: &ServeArgs) -> Result<(), CliError> {
     let settings = config::resolve(serve)?;
     // A damaged backup must leave the data directory empty.
-    verify(path)?;
-    let backup = Backup::open(path).map_err(|error| about(path, error))?;
+    let max_bump = backup::MAX_BUMPED_REVISION.saturating_sub(verify(path)?.revision);
+    if bump > max_bump {
+        return Err(CliError::Usage(format!(
+            "--bump-revision {bump} is too large; give at most {max_bump}"
+        )));
+    }
+    let backup = if bump > 0 { Backup::open_bumped(path, bump) } else { Backup::open(path) };
+    let backup = backup.map_err(|error| about(path, error))?;
     let bar = progress("restoring");
     let len_bytes = backup.left_bytes();
     bar.set_length(len_bytes);
@@ -248,8 +238,4 @@ fn print(
 fn progress(what: &'static str) -> ProgressBar {
     let style = ProgressStyle::with_template("{msg} {bar:40} {bytes} of {total_bytes}, {eta} left");
     ProgressBar::new(0).with_message(what).with_style(style.expect("the template is valid"))
-}
-
-fn about(path: &Path, error: ServeError) -> CliError {
-    CliError::Failed(format!("{}: {error}", path.display()))
 }

@@ -1,9 +1,11 @@
 //! Parses sizes, durations, lists and paths as people type them, for servers and clients alike.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::builder::{PathBufValueParser, TypedValueParser};
+
+use crate::server::preflight::has_data;
 
 /// The longest duration. A `grpc-timeout` can carry it, and no deadline overflows.
 const MAX_DURATION: Duration = Duration::from_secs(60 << 32);
@@ -21,6 +23,22 @@ pub(super) fn size(text: &str) -> Result<usize, String> {
 pub(super) fn time_limit(text: &str) -> Result<Duration, String> {
     let limit = duration(text).filter(|limit| !limit.is_zero());
     limit.ok_or_else(|| format!("{text:?} is not a time; write 500ms, 1.5s or 1m30s"))
+}
+
+/// Parses a time to live: a number of seconds, or a duration of whole seconds with units.
+pub(super) fn ttl(text: &str) -> Result<Duration, String> {
+    let ttl = text.parse().ok().map(Duration::from_secs).or_else(|| duration(text));
+    ttl.filter(|ttl| !ttl.is_zero() && ttl.subsec_nanos() == 0).ok_or_else(|| {
+        format!("{text:?} is not a time to live; give whole seconds, or write 90s or 1h")
+    })
+}
+
+/// Parses the id of a lease, in hexadecimal.
+pub(super) fn lease_id(text: &str) -> Result<i64, String> {
+    let id =
+        u64::from_str_radix(text.trim().trim_start_matches("0x"), 16).ok().filter(|id| *id != 0);
+    id.map(u64::cast_signed)
+        .ok_or_else(|| format!("{text:?} is not the id of a lease; `mokv lease list` has them"))
 }
 
 /// Parses a number of milliseconds, or a duration with units.
@@ -43,18 +61,36 @@ pub(super) fn list(text: &str) -> Vec<String> {
     text.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect()
 }
 
-/// Returns the parser of a flag that takes a path. Shells do not expand `--flag=~/path`.
-pub(super) fn path() -> impl TypedValueParser<Value = PathBuf> {
-    PathBufValueParser::new().try_map(expand_home)
+/// Returns the parser of a data directory. Shells do not expand `--flag=~/path`.
+pub(super) fn data_dir() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().try_map(expand_data_dir)
 }
 
-/// Replaces a leading `~` with the home directory, unless the path as written holds data: release
-/// 0.1 created a directory named `~`.
+/// Returns the parser of the directory of a dev cluster.
+pub(super) fn dev_dir() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().try_map(|path| {
+        let mut nodes = path.read_dir().into_iter().flatten().flatten();
+        match path.starts_with("~") && nodes.any(|node| has_data(&node.path())) {
+            // A new node must not expand it either.
+            true => Ok(Path::new(".").join(path)),
+            false => below_home(path),
+        }
+    })
+}
+
+/// Replaces a leading `~` with the home directory, unless the path as written holds a server's data:
+/// release 0.1 created a directory named `~`.
+pub(super) fn expand_data_dir(path: PathBuf) -> Result<PathBuf, String> {
+    if path.starts_with("~") && has_data(&path) { Ok(path) } else { below_home(path) }
+}
+
+/// Replaces a leading `~` with the home directory, unless the path as written is a file.
 pub(super) fn expand_home(path: PathBuf) -> Result<PathBuf, String> {
+    if path.is_file() { Ok(path) } else { below_home(path) }
+}
+
+fn below_home(path: PathBuf) -> Result<PathBuf, String> {
     let Ok(rest) = path.strip_prefix("~") else { return Ok(path) };
-    if path.read_dir().map_or_else(|_| path.exists(), |mut entries| entries.next().is_some()) {
-        return Ok(path);
-    }
     let home = std::env::home_dir()
         .ok_or("the home directory is unknown; set HOME, or give the full path")?;
     Ok(home.join(rest))

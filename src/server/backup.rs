@@ -8,6 +8,7 @@
 //!
 //! `service/backup.rs` defines the file.
 
+mod bump;
 mod stopped;
 mod verifier;
 
@@ -30,9 +31,13 @@ use crate::storage::{
     SnapshotPart, SnapshotSource, Storage,
 };
 use crate::types::{ClusterId, Configuration, Index, Member, NodeId, SnapshotMeta, Term};
+use bump::Bump;
 
 /// The number of bytes that are read from a file at once.
 const PIECE_BYTES: u64 = 1 << 20;
+
+/// The highest revision after a bump. Revisions have 48 bits, and half of them are left for writes.
+pub const MAX_BUMPED_REVISION: u64 = 1 << 47;
 
 /// A backup that is read from a file, and verified.
 pub struct Backup {
@@ -42,6 +47,7 @@ pub struct Backup {
     has_digest: bool,
     digest: Context,
     decoder: SnapshotDecoder,
+    bump: Option<Bump>,
 }
 
 impl Backup {
@@ -59,7 +65,17 @@ impl Backup {
         }
         let left_bytes = if has_digest { len_bytes - rest } else { len_bytes };
         let (digest, decoder) = (Context::new(&SHA256), SnapshotDecoder::new());
-        Ok(Backup { file, left_bytes, has_digest, digest, decoder })
+        Ok(Backup { file, left_bytes, has_digest, digest, decoder, bump: None })
+    }
+
+    /// Opens a backup as if its store had advanced by `revisions` without a change, and were then
+    /// compacted. Reads the whole file first, and holds its keys in memory meanwhile.
+    ///
+    /// # Errors
+    /// When the file cannot be read, or is damaged.
+    pub fn open_bumped(path: &Path, revisions: u64) -> Result<Backup, ServeError> {
+        let bump = Bump::plan(Backup::open(path)?, revisions)?;
+        Ok(Backup { bump: Some(bump), ..Backup::open(path)? })
     }
 
     /// Returns the size of the part that was not read.
@@ -91,7 +107,10 @@ impl Backup {
     /// Returns the next part, or `None` once the whole file is verified.
     fn next_part(&mut self) -> Result<Option<SnapshotPart>, ServeError> {
         loop {
-            if let Some(part) = self.decoder.next_part()? {
+            if let Some(mut part) = self.decoder.next_part()? {
+                if let Some(bump) = &mut self.bump {
+                    bump.apply(&mut part);
+                }
                 return Ok(Some(part));
             }
             if self.left_bytes == 0 {
@@ -110,6 +129,15 @@ impl Backup {
             return Err("the file does not have the SHA-256 at its end".into());
         }
         Ok(None)
+    }
+}
+
+/// Returns the cluster in the header of a backup, or `None` for any other file.
+#[must_use]
+pub fn cluster_of(path: &Path) -> Option<String> {
+    match Backup::open(path).ok().filter(|backup| backup.has_digest)?.next_part() {
+        Ok(Some(SnapshotPart::Header { cluster, .. })) => Some(cluster.to_string()),
+        _ => None,
     }
 }
 

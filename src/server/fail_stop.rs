@@ -13,9 +13,13 @@ const EXIT_DISK_FAILED: i32 = 74;
 /// The exit code when the data directory is a copy (EX_CONFIG).
 const EXIT_DUPLICATE: i32 = 78;
 
-/// Ends the process because the disk failed.
+/// Ends the process because the disk failed. Deleted files are noticed only after a while.
 pub(super) fn disk_failed(error: &dyn Error) -> ! {
-    tracing::error!(%error, "the disk failed; stopping before anything unsafe is acknowledged");
+    tracing::error!(
+        %error,
+        "the disk failed; stopping. If files were deleted or replaced, this member may have lost \
+         writes that it acknowledged, also after that; only other members or a backup can have them"
+    );
     logging::exit(EXIT_DISK_FAILED);
 }
 

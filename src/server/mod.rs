@@ -43,6 +43,7 @@ use std::time::Duration;
 pub use crate::rpc::credentials::TlsSettings;
 pub use crate::rpc::{certificates, pem};
 pub use crate::runtime::Io;
+pub use crate::types::MAX_KEY_BYTES;
 pub use settings::{LogFormat, Settings, SettingsError};
 
 use crate::rpc::credentials::Credentials;

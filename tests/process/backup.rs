@@ -5,14 +5,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use mokv_client::Client;
-use mokv_client::etcdserverpb::RangeRequest;
+use mokv_client::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use mokv_client::mvccpb::KeyValue;
+use mokv_client::{Client, WatchError};
 use tokio::process::Command;
 
 use crate::binary::mokv;
-use crate::cluster::Cluster;
+use crate::cli::{self, at, command};
+use crate::cluster::{Cluster, READY_LIMIT};
 use crate::large::overwrite;
+use crate::poll::{self, ensure};
 use crate::snapshot::write_all;
 
 const KEYS: u64 = 20_000;
@@ -39,7 +41,7 @@ async fn a_backup_under_load_holds_one_revision_and_is_restored_elsewhere() {
     assert_eq!(run(&["snapshot", "status", file]).await, saved);
 
     cluster.kill_all();
-    start_from(&mut cluster, file).await;
+    start_from(&mut cluster, file, &[]).await;
     for number in 0..3 {
         let client = Client::new([&cluster.nodes[number].rpc_addr], cluster.options.clone());
         let restored = all(&client.expect("the address is well formed"), 0).await;
@@ -58,20 +60,94 @@ async fn the_data_of_a_lost_cluster_is_recovered_from_one_member() {
     let file = file.to_str().expect("the path is text");
     let data_dir = cluster.nodes[last].data_dir.display().to_string();
     run(&["snapshot", "save", file, "--data-dir", &data_dir]).await;
-    start_from(&mut cluster, file).await;
+    start_from(&mut cluster, file, &[]).await;
     assert!(all(&cluster.client(), 0).await == expected, "the restored data differs");
 }
 
 #[tokio::test]
-async fn only_the_last_backups_are_kept() {
-    let cluster = Cluster::start(1).await;
-    let path = |name: &str| cluster.directory().join(name).display().to_string();
+async fn a_bump_keeps_present_keys_and_leases_and_ends_all_history() {
+    let mut cluster = Cluster::start(3).await;
+    let (client, addr) =
+        (cluster.client(), &cluster.nodes[cluster.leader().await].rpc_addr.clone());
+    let lease = client.grant(Duration::from_secs(600)).await.expect("the cluster serves").id;
+    for key in ["deleted", "overwritten", "again", "leased"] {
+        client.set_with_lease(key, "old", lease).await.expect("the cluster serves");
+    }
+    for line in
+        ["delete deleted again", "set overwritten new", "set again new", "set short v --ttl 3"]
+    {
+        at(addr, line).await.ok();
+    }
+    let (expected, file) = (all(&client, 0).await, &backup_of(&cluster).display().to_string());
+    assert!(run(&["snapshot", "save", file, "--endpoints", addr]).await.starts_with("revision 9,"));
+    let watch = client.watch(WatchCreateRequest { key: "again".into(), ..Default::default() });
+    let mut watch = watch.await.expect("the cluster serves");
+    cluster.kill_all();
+    for flags in [
+        "--bump-revision 1",
+        "--mark-compacted",
+        "--mark-compacted --bump-revision 18446744073709551615",
+    ] {
+        let mut restore = command(&format!("snapshot restore 1.mokv --data-dir new {flags}"));
+        cli::run(restore.current_dir(cluster.directory()), b"").await.says(2, "--bump-revision");
+    }
+    start_from(&mut cluster, file, &["--bump-revision=1000", "--mark-compacted"]).await;
+
+    // The client and its watch are those of the old cluster.
+    assert_eq!(all(&client, 1009).await, expected);
+    poll::until("the watch ends", READY_LIMIT, async || {
+        let next = tokio::time::timeout(READY_LIMIT, watch.next()).await;
+        ensure(matches!(next, Ok(Err(WatchError::Compacted { .. }))), next)
+    })
+    .await;
+    at(addr, "get again --revision 1008").await.says(1, "compacted");
+    at(addr, "watch again --revision 10").await.says(1, "were compacted");
+    let files = fs::read_dir(&cluster.nodes[0].data_dir).expect("it was restored").flatten();
+    let snapshot = files
+        .filter(|it| it.file_name().to_string_lossy().contains("snap"))
+        .map(|it| it.path())
+        .min();
+    let status =
+        run(&["snapshot", "status", &snapshot.expect("it has one").to_string_lossy()]).await;
+    assert!(status.starts_with("revision 1009, 4 versions"), "{status}");
+    assert_eq!(client.time_to_live(lease, true).await.expect("it is kept").keys, ["leased"]);
+    until_expired(&client, "short").await;
+    assert_eq!(client.set("k", "v").await, Ok(1011));
+}
+
+#[tokio::test]
+async fn a_lease_of_a_stopped_server_is_restored_and_then_expires() {
+    let mut cluster = Cluster::start(1).await;
+    at(&cluster.nodes[0].rpc_addr, "set short v --ttl 2").await.ok();
+    let leases = cluster.client().leases().await.expect("the server serves");
+    cluster.kill_all();
+    let file = &backup_of(&cluster).display().to_string();
+    run(&["snapshot", "save", file, "--data-dir", &cluster.nodes[0].data_dir.to_string_lossy()])
+        .await;
+    start_from(&mut cluster, file, &[]).await;
+    let client = cluster.client();
+    assert_eq!(client.time_to_live(leases[0], true).await.expect("it is kept").keys, ["short"]);
+    until_expired(&client, "short").await;
+}
+
+#[tokio::test]
+async fn only_the_last_backups_of_the_cluster_and_all_other_files_are_kept() {
+    let mut cluster = Cluster::start(1).await;
+    let dir = cluster.directory().to_owned();
+    let path = |name: &str| dir.join(name).display().to_string();
+    run(&["snapshot", "save", &path("former.mokv"), "--endpoints", &cluster.nodes[0].rpc_addr])
+        .await;
+    cluster.kill_all();
+    start_from(&mut cluster, &path("former.mokv"), &[]).await;
+    // A backup of etcd has such a size, too.
+    fs::write(path("other.mokv"), [1; 4096 + 32]).expect("the directory is writable");
     for name in ["1.mokv", "2.mokv", "3.mokv"] {
         let endpoint = &cluster.nodes[0].rpc_addr;
         run(&["snapshot", "save", &path(name), "--endpoints", endpoint, "--keep", "2"]).await;
     }
     let exist = ["1.mokv", "2.mokv", "3.mokv"].map(|name| Path::new(&path(name)).exists());
     assert_eq!(exist, [false, true, true]);
+    assert!(dir.join("former.mokv").exists() && dir.join("other.mokv").exists());
 }
 
 #[tokio::test]
@@ -120,17 +196,25 @@ async fn a_damaged_backup_is_refused() {
 }
 
 /// Restores a backup as the first member, and starts all members with empty data directories.
-async fn start_from(cluster: &mut Cluster, file: &str) {
+async fn start_from(cluster: &mut Cluster, file: &str, flags: &[&str]) {
     for node in &cluster.nodes {
         fs::remove_dir_all(&node.data_dir).expect("it was a member");
     }
     let config = cluster.nodes[0].config.display().to_string();
-    run(&["snapshot", "restore", file, "--config-file", &config]).await;
+    run(&[&["snapshot", "restore", file, "--config-file", &config], flags].concat()).await;
     for number in 0..cluster.nodes.len() {
         cluster.start_node(number);
     }
     cluster.wait_until_ready().await;
-    cluster.wait_for_voters(&[0, 1, 2]).await;
+    cluster.wait_for_voters(&cluster.running()).await;
+}
+
+async fn until_expired(client: &Client, key: &str) {
+    poll::until("the key expires", READY_LIMIT, async || {
+        let found = client.get(key).await;
+        ensure(found == Err(mokv_client::Error::NotFound), found)
+    })
+    .await;
 }
 
 fn backup_of(cluster: &Cluster) -> PathBuf {

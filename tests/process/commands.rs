@@ -51,6 +51,45 @@ async fn keys_with_a_prefix_are_listed_and_removed() {
     assert_eq!(run("list").await, (Some(0), "b\tv\n".to_owned()));
     assert_eq!(run("delete b missing").await, (Some(0), "OK\nOK\n".to_owned()));
     assert_eq!(run("get b").await, (Some(NOT_FOUND), String::new()));
+    for key in ["c", "d"] {
+        client.set(key, "v").await.expect("the server serves");
+    }
+    let all = at(&cluster.nodes[0].rpc_addr, "delete --prefix ").await;
+    all.says(0, "removed 2 keys; the empty prefix matches all keys");
+    assert_eq!(all.stdout, "OK\n");
+}
+
+#[tokio::test]
+async fn a_failed_export_or_backup_changes_no_file() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.client().set("k", "v").await.expect("the server serves");
+    let (dir, addr) = (cluster.directory().join("out"), cluster.nodes[0].rpc_addr.clone());
+    fs::create_dir(&dir).expect("writable");
+    for (link, target) in [("link", "file"), ("output", "/proc/self/fd/1")] {
+        std::os::unix::fs::symlink(target, dir.join(link)).expect("writable");
+    }
+    let in_dir = |line: &str| {
+        let mut command = command(&format!("{line} --endpoints {addr}"));
+        command.current_dir(&dir);
+        command
+    };
+    cli::run(&mut in_dir("export link"), b"").await.ok();
+    let exported = fs::read_to_string(dir.join("file")).expect("the link was followed");
+    assert_eq!(exported.lines().count(), 1);
+    cluster.kill_all();
+    for (line, code) in [
+        ("export link", 4),
+        ("export output", 4),
+        ("export /dev/stdout", 4),
+        ("snapshot save link", 4),
+        ("snapshot save output", 2),
+    ] {
+        let output = fs::File::options().append(true).open(dir.join("file")).expect("it exists");
+        let status = in_dir(line).arg("--timeout=50ms").stdout(output).status().await;
+        assert_eq!(status.expect("mokv can be started").code(), Some(code), "{line}");
+        assert_eq!(fs::read_to_string(dir.join("link")).expect(line), exported, "{line}");
+        assert_eq!(fs::read_dir(&dir).expect("readable").count(), 3, "{line}");
+    }
 }
 
 #[tokio::test]

@@ -72,6 +72,8 @@ async fn a_client_stops_using_an_address_that_another_cluster_has_taken() {
     let client = Client::connect([&cluster.nodes[leader].rpc_addr], Options::default()).await;
     let client = client.expect("it answers");
     client.set("k", "ours").await.expect("the cluster serves");
+    let seeded = cluster.client();
+    seeded.servers().await.expect("the cluster serves");
     let (follower, stranger) = ((leader + 1) % 3, cluster.add_node());
     let addr = cluster.nodes[follower].rpc_addr.clone();
     let port = |addr: &str| format!("rpc-port: {}", addr.rsplit(':').next().expect("a port"));
@@ -83,6 +85,8 @@ async fn a_client_stops_using_an_address_that_another_cluster_has_taken() {
     until_says(&addr, "set k theirs", 0, "").await;
     for _ in 0..10 {
         assert_eq!(client.get("k").await.expect("two members serve").value, "ours");
+        assert_eq!(seeded.servers().await.expect("two members serve").len(), 3);
+        assert_eq!(seeded.get("k").await.expect("two members serve").value, "ours");
     }
 }
 

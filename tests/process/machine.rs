@@ -104,6 +104,7 @@ async fn a_member_whose_files_are_gone_stops_and_says_why() {
         // The second cause is that of a member that was creating a file at that moment.
         let causes = ["was deleted, moved or replaced", "No such file or directory"];
         assert!(causes.iter().any(|cause| output.contains(cause)), "{output}");
+        assert!(output.contains("may have lost writes that it acknowledged"), "{output}");
     }
 }
 

@@ -12,6 +12,7 @@
 //! | `check`        | `mokv check` tells a member that serves from one that does not          |
 //! | `endpoints`    | clients stay with the cluster of their endpoints; `mokv status`         |
 //! | `typed_input`  | flags, variables and files as people write them                         |
+//! | `coordination` | `mokv watch`, `lease`, `lock` and `elect`, also while members fail      |
 //! | `crash`        | `kill -9` loses no acknowledged write and applies none twice            |
 //! | `chaos`        | a cluster under faults stays linearizable                               |
 //! | `pause`        | a leader that was paused serves no stale read                           |
@@ -42,6 +43,7 @@ mod cli;
 mod cluster;
 mod commands;
 mod config_files;
+mod coordination;
 mod crash;
 mod dev;
 mod endpoints;

@@ -25,6 +25,9 @@ async fn the_effective_settings_have_their_sources_and_a_tilde_is_home_unless_it
         assert!(printed.contains(line), "{printed}");
     }
     fs::create_dir_all(dir.path().join("~/mokv")).expect("writable");
+    for leftover in ["LOCK", "notes.txt"] {
+        fs::write(dir.path().join("~/mokv").join(leftover), "1").expect("writable");
+    }
     assert_eq!(run(&mut config, b"").await.ok(), printed);
     fs::write(dir.path().join("~/mokv/identity"), "data").expect("writable");
     let kept = run(&mut config, b"").await;

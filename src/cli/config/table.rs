@@ -53,7 +53,7 @@ macro_rules! settings {
 }
 
 pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
-    "data-dir" => data_dir: path("DIR"), "Keep the log, snapshots and identity here",
+    "data-dir" => data_dir: DATA_DIR, "Keep the log, snapshots and identity here",
         default "\"mokv\" in the temporary directory";
     "node-name" => node_name: text("NAME"), "Name this node", default "the host name";
     "bind-addr" => bind_addr: text("HOST:PORT"),
@@ -176,6 +176,9 @@ const fn choice<T: strum::VariantArray + Display + Copy>(value_name: &'static st
             .ok_or_else(|| format!("{text:?} is not {}", names.join(" or ")))
     })
 }
+
+const DATA_DIR: Kind<PathBuf> =
+    Kind { parse: |text| values::expand_data_dir(text.into()), ..path("DIR") };
 
 const fn path(value_name: &'static str) -> Kind<PathBuf> {
     Kind {

@@ -13,7 +13,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use rustix::process::Signal;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
@@ -22,6 +22,7 @@ use self::plan::NodePlan;
 use self::screen::Screen;
 use self::supervisor::{Event, News, Order, keep_running};
 use super::exit::CliError;
+use super::signals::Signals;
 use crate::server::{certificates, preflight};
 
 /// The time limit for all nodes to become ready.
@@ -45,7 +46,7 @@ pub(crate) struct DevArgs {
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
     nodes: u16,
     /// Keep data and logs here [default: mokv/dev in the user's data directory]
-    #[arg(long, value_name = "DIR", value_parser = super::values::path())]
+    #[arg(long, value_name = "DIR", value_parser = super::values::dev_dir())]
     data_dir: Option<PathBuf>,
     /// The client port of node 1
     #[arg(long, value_name = "PORT", default_value_t = 8400)]
@@ -105,7 +106,7 @@ fn check(plans: &[NodePlan]) -> Result<(), CliError> {
 async fn supervise(plans: Vec<NodePlan>, data_dir: &Path) -> Result<(), CliError> {
     let (orders, order) = watch::channel(Order::Run);
     let (sender, events) = mpsc::channel(EVENT_QUEUE);
-    let mut signals = Signals::new()?;
+    let mut signals = Signals::new(&[Signal::INT, Signal::TERM, Signal::HUP])?;
     let mut nodes = JoinSet::new();
     for (node, plan) in plans.iter().enumerate() {
         nodes.spawn(keep_running(node, plan.clone(), order.clone(), sender.clone()));
@@ -123,7 +124,7 @@ async fn supervise(plans: Vec<NodePlan>, data_dir: &Path) -> Result<(), CliError
                 Some(Ok(Err(error))) => screen.trouble(&error.to_string()),
                 Some(Err(panic)) => screen.trouble(&panic.to_string()),
             },
-            () = signals.next() => drop(orders.send_replace(Order::Kill)),
+            _ = signals.next() => drop(orders.send_replace(Order::Kill)),
         }
     }
     screen.stopped(data_dir);
@@ -143,7 +144,7 @@ async fn watch_over(
     loop {
         let started = waiting.is_empty();
         tokio::select! {
-            () = signals.next() => return Ok(()),
+            _ = signals.next() => return Ok(()),
             () = sleep_until(deadline), if !started => {
                 let names: Vec<&str> = waiting.iter().map(|n| name(&plans[*n])).collect();
                 let logs = screen::tail(&plans[*waiting.first().expect("a node is not ready")].log_path);
@@ -179,34 +180,6 @@ async fn watch_over(
 
 fn name(plan: &NodePlan) -> &str {
     &plan.settings.node_name
-}
-
-/// The signals that stop the cluster: SIGINT (Ctrl-C), SIGTERM, and SIGHUP (a closed terminal).
-struct Signals {
-    interrupt: Signal,
-    terminate: Signal,
-    hangup: Signal,
-}
-
-impl Signals {
-    fn new() -> Result<Signals, CliError> {
-        let listen = |kind| {
-            signal(kind).map_err(|error| CliError::Failed(format!("no signal handler: {error}")))
-        };
-        Ok(Signals {
-            interrupt: listen(SignalKind::interrupt())?,
-            terminate: listen(SignalKind::terminate())?,
-            hangup: listen(SignalKind::hangup())?,
-        })
-    }
-
-    async fn next(&mut self) {
-        tokio::select! {
-            _ = self.interrupt.recv() => {}
-            _ = self.terminate.recv() => {}
-            _ = self.hangup.recv() => {}
-        }
-    }
 }
 
 #[cfg(test)]

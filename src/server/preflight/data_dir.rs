@@ -12,6 +12,7 @@ use rustix::fs::{Access, access, statfs};
 
 use super::{Check, retry};
 use crate::server::disk;
+use crate::storage::FileName;
 
 const NAME: &str = "data directory";
 const LOCK_FILE: &str = "LOCK";
@@ -22,6 +23,17 @@ const LOCK_PATIENCE: Duration = Duration::from_millis(500);
 const COMFORTABLE_BYTES: u64 = 256 << 20;
 /// Filesystems that lose their data at a reboot: `TMPFS_MAGIC`, `RAMFS_MAGIC`.
 const VOLATILE_FILE_SYSTEMS: [i64; 2] = [0x0102_1994, 0x8584_58f6];
+
+/// Returns whether `dir` has a file that a server would recover, or may have one that cannot be listed.
+#[must_use]
+pub fn has_data(dir: &Path) -> bool {
+    let is_data = |entry: fs::DirEntry| {
+        use FileName::{HardState, Identity, Segment, Snapshot};
+        let name = FileName::parse(&entry.file_name().to_string_lossy());
+        matches!(name, Some(Identity | HardState | Segment(_) | Snapshot(_)))
+    };
+    dir.read_dir().map_or_else(|_| dir.is_dir(), |entries| entries.flatten().any(is_data))
+}
 
 /// Locks `dir` until the returned file is dropped, and creates `dir` if it does not exist.
 ///

@@ -107,6 +107,24 @@ async fn released_backups_are_restored() {
     }
 }
 
+#[tokio::test]
+async fn backups_of_every_format_are_restored_with_a_bump() {
+    for release in releases() {
+        let (mut cluster, expected) =
+            unpack(&release, if release == FIRST { "snapshot" } else { "backup" });
+        if release == FIRST {
+            run(snapshot(&cluster, "save").arg("--data-dir").arg(&cluster.nodes[0].data_dir));
+            fs::remove_dir_all(&cluster.nodes[0].data_dir).expect("it was unpacked");
+        }
+        let flags = ["--bump-revision=1000", "--mark-compacted", "--config-file"];
+        run(snapshot(&cluster, "restore").args(flags).arg(&cluster.nodes[0].config));
+        let client = start(&mut cluster).await;
+        assert_eq!(list(&client).await, expected.listed);
+        assert_eq!(keys_at(&client, expected.revision + 999).await, None);
+        assert!(client.set("new", "value").await.expect("it serves") > expected.revision + 1000);
+    }
+}
+
 async fn restore_and_compare(cluster: &mut Cluster, expected: &Contents) {
     let status = run(&mut snapshot(cluster, "status"));
     assert!(status.starts_with(&format!("revision {},", expected.revision)), "{status}");
