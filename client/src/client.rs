@@ -20,7 +20,8 @@ use crate::proto::health::health_check_response::ServingStatus;
 use crate::proto::health::health_client::HealthClient;
 use crate::proto::v1::admin_client::AdminClient;
 use crate::proto::v1::{
-    LeaveRequest, RemoveRequest, StatusRequest, StatusResponse, TransferLeadershipRequest,
+    LeaveRequest, MemberProgress, ProgressRequest, RemoveRequest, StatusRequest, StatusResponse,
+    TransferLeadershipRequest,
 };
 
 /// The longest value that can be written, in bytes.
@@ -181,13 +182,16 @@ impl Client {
         Ok(self.try_until_answered(Intent::Read, |this| self.learn_members(this)).await?.servers)
     }
 
-    /// Returns the node ids of the members that are alive, according to the gossip of the member
-    /// that answers. A member of release 0.1 reports none.
+    /// Returns what the leader knows of each member.
     ///
     /// # Errors
-    /// When no member answered in time.
-    pub async fn alive_members(&self) -> Result<Vec<String>, Error> {
-        Ok(self.try_until_answered(Intent::Read, |this| self.learn_members(this)).await?.alive)
+    /// When no leader answered in time, or members still run release 0.1.
+    pub async fn progress(&self) -> Result<Vec<MemberProgress>, Error> {
+        self.call(Intent::Read, |this| async move {
+            let request = this.request(ProgressRequest {});
+            Ok(AdminClient::new(this.channel).progress(request).await?.into_inner().members)
+        })
+        .await
     }
 
     /// Returns the status of the member at `endpoint`.

@@ -200,6 +200,6 @@ impl Kv for Service {
         _request: Request<()>,
     ) -> Result<Response<GetServersResponse>, Status> {
         let servers = self.with(|script| script.servers.clone());
-        Ok(Response::new(GetServersResponse { servers, alive: Vec::new() }))
+        Ok(Response::new(GetServersResponse { servers }))
     }
 }

@@ -66,6 +66,6 @@ pub use options::Options;
 pub use proto::api::Server;
 pub use proto::etcdserverpb;
 pub use proto::mvccpb;
-pub use proto::v1::StatusResponse as Status;
+pub use proto::v1::{MemberProgress, StatusResponse as Status};
 pub use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 pub use watch::{Watch, WatchError};

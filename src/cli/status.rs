@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::time::{Duration, Instant};
 
-use mokv_client::{Client, Error, Server, Status};
+use mokv_client::{Client, Error, MemberProgress, Server, Status};
 use serde::Serialize;
 use tokio::task::JoinSet;
 
@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 const STATUS_HELP: &str = "\
 Asks every endpoint, and every member those know of. Through a tunnel or port-forward, a member that \
-cannot be reached from here counts as healthy if the endpoint reports it as alive.
+cannot be reached from here counts as healthy if it answers the leader and has stored the committed log.
 
 Output:
   table  a line a member; one that does not answer says so (the default)
@@ -92,7 +92,7 @@ pub(crate) fn run(args: &StatusArgs) -> Result<(), CliError> {
             let (count, total) = (beyond_tunnel.len(), shown.len());
             tell(&format!(
                 "mokv: {count} of {total} members are alive but cannot be reached from here; \
-                 their progress is not checked"
+                 the leader reports that they have stored its log"
             ));
         }
         judge(&answers, faults)
@@ -115,7 +115,7 @@ fn answered(answers: &[Answer]) -> impl Iterator<Item = (&String, &Status)> + Cl
 }
 
 /// Adds the other members that `source`, the endpoint of `client`, knows. If that endpoint is a
-/// tunnel, returns the living members that cannot be reached instead of adding them.
+/// tunnel, returns the members that follow the leader but cannot be reached instead of adding them.
 async fn discover(
     client: &Client,
     source: &Status,
@@ -135,12 +135,12 @@ async fn discover(
     let asked: JoinSet<_> = members.iter().filter(|it| !is_asked(it)).map(ask_one).collect();
     let found = asked.join_all().await;
     let mut alive = Vec::new();
-    // Gossip notices a crash late, so it counts only where the advertised addresses do not work.
+    // Where the advertised addresses work, a member must also answer clients.
     if found.iter().any(|(answer, _)| answer.is_err())
         && let Some(own) = members.iter().find(|member| member.node_id == source.node_id)
         && ask_member(client, own, &source.cluster_id).await.is_err()
     {
-        alive = client.alive_members().await?;
+        alive = following(client, source.commit_index).await;
     }
     let mut beyond_tunnel = Vec::new();
     for (answer, member) in found {
@@ -150,6 +150,28 @@ async fn discover(
         }
     }
     Ok(beyond_tunnel)
+}
+
+/// Returns the node ids of the members that have stored `committed`, and answer the leader from now on.
+async fn following(client: &Client, committed: u64) -> Vec<String> {
+    let start = Instant::now();
+    loop {
+        let waited = start.elapsed();
+        let Ok(mut members) = client.progress().await else { return Vec::new() };
+        let count = members.len();
+        members.retain(|member| follows(member, committed, waited));
+        if members.len() == count || waited >= SETTLE_LIMIT {
+            return members.into_iter().map(|member| member.node_id).collect();
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Counts only a message from the second half of the wait: an earlier one may have been in flight.
+fn follows(member: &MemberProgress, committed: u64, waited: Duration) -> bool {
+    member.match_index >= committed
+        && waited >= POLL_INTERVAL
+        && Duration::from_millis(member.silent_ms) < waited / 2
 }
 
 /// Requests the status at an advertised address. Fails if another server answers there.
@@ -345,6 +367,15 @@ mod tests {
             let found = faults(&answers, 10);
             assert_eq!(found.concat(), expected);
             assert_eq!(judge(&answers, found).is_ok(), expected.is_empty());
+        }
+    }
+
+    #[test]
+    fn a_member_beyond_a_tunnel_must_answer_the_leader_and_have_its_log() {
+        for (match_index, silent_ms, expected) in [(10, 40, true), (9, 40, false), (10, 990, false)]
+        {
+            let member = MemberProgress { match_index, silent_ms, ..MemberProgress::default() };
+            assert_eq!(follows(&member, 10, SETTLE_LIMIT), expected, "{member:?}");
         }
     }
 

@@ -20,6 +20,8 @@
 //!   11     id u64, command ...                Delegate, from format 2 on
 //!   12     id u64, revision u64, result u8,   Outcome; result 0: a transaction's response follows
 //!          response ...
+//!   13                                        AskProgress, from format 2 on
+//!   14     (id u64, index u64, ms u64) ...    Progress
 //! ```
 //!
 //! Tags 8 and 9 are not sent to members of release 0.1.
@@ -30,6 +32,8 @@ use thiserror::Error;
 
 use super::action::Failure;
 use super::alarms::Alarms;
+use super::policy::MAX_MEMBERS;
+use super::progress::MemberProgress;
 use crate::raft;
 use crate::store::{Applied, Effect, StoreError};
 use crate::types::{
@@ -116,6 +120,10 @@ pub enum PeerMessage {
         /// The result.
         applied: Applied,
     },
+    /// A follower asks the leader for [`PeerMessage::Progress`].
+    AskProgress,
+    /// The leader's knowledge of all members.
+    Progress(Vec<MemberProgress>),
 }
 
 /// The reason why bytes are not a message.
@@ -151,6 +159,8 @@ const TRANSFER: u8 = 9;
 const ALARMS: u8 = 10;
 const DELEGATE: u8 = 11;
 const OUTCOME: u8 = 12;
+const ASK_PROGRESS: u8 = 13;
+const PROGRESS: u8 = 14;
 
 /// The other results of a checked command without puts, by their code from 1 on.
 const RESULTS: [Result<Effect, StoreError>; 7] = [
@@ -209,6 +219,8 @@ impl PeerMessage {
                 out.put_u64_le(term.0);
                 out.put_u64_le(to.map_or(0, |to| to.0));
             }
+            PeerMessage::AskProgress => out.put_u8(ASK_PROGRESS),
+            PeerMessage::Progress(members) => encode_progress(members, out),
             PeerMessage::Removed => out.put_u8(REMOVED),
             PeerMessage::Stay => out.put_u8(STAY),
             PeerMessage::Delegate { id, command } => {
@@ -266,6 +278,8 @@ impl PeerMessage {
                 let (term, to) = (Term(bytes.try_get_u64_le()?), bytes.try_get_u64_le()?);
                 PeerMessage::Transfer { term, to: (to != 0).then_some(NodeId(to)) }
             }
+            ASK_PROGRESS => PeerMessage::AskProgress,
+            PROGRESS => decode_progress(&mut bytes),
             REMOVED => PeerMessage::Removed,
             STAY => PeerMessage::Stay,
             DELEGATE => {
@@ -285,6 +299,22 @@ impl PeerMessage {
         };
         if bytes.is_empty() { Ok(message) } else { Err(PeerMessageError::Long(bytes.len())) }
     }
+}
+
+fn encode_progress(members: &[MemberProgress], out: &mut BytesMut) {
+    out.put_u8(PROGRESS);
+    let numbers = members.iter().flat_map(|it| [it.id.0, it.match_index.0, it.silent_ms]);
+    numbers.for_each(|number| out.put_u64_le(number));
+}
+
+fn decode_progress(bytes: &mut Bytes) -> PeerMessage {
+    let count = MAX_MEMBERS.min(bytes.len() / size_of::<[u64; 3]>());
+    let member = |_| MemberProgress {
+        id: NodeId(bytes.get_u64_le()),
+        match_index: Index(bytes.get_u64_le()),
+        silent_ms: bytes.get_u64_le(),
+    };
+    PeerMessage::Progress((0..count).map(member).collect())
 }
 
 fn encode_outcome(id: u64, Applied { revision, result }: &Applied, out: &mut BytesMut) {
@@ -340,6 +370,11 @@ mod tests {
             }),
             Just(PeerMessage::Removed),
             Just(PeerMessage::Stay),
+            Just(PeerMessage::AskProgress),
+            (any::<[u64; 3]>(), 0..=MAX_MEMBERS).prop_map(|([id, index, silent_ms], count)| {
+                let (id, match_index) = (NodeId(id), Index(index));
+                PeerMessage::Progress(vec![MemberProgress { id, match_index, silent_ms }; count])
+            }),
             any::<u64>().prop_map(|id| PeerMessage::Delegate { id, command: "command".into() }),
             (any::<u64>(), 0..=RESULTS.len()).prop_map(|(id, at)| {
                 let result = RESULTS.get(at).cloned().unwrap_or(Ok(Effect::Txn(Box::default())));

@@ -42,6 +42,7 @@ mod membership;
 mod memory;
 mod message;
 mod policy;
+mod progress;
 mod reads;
 mod requests;
 mod room;
@@ -67,6 +68,7 @@ pub use joining::{Bootstrap, Seeds};
 pub use log::{Persist, Rejection};
 pub use message::{PeerMessage, PeerMessageError};
 pub use policy::{MAX_MEMBERS, MembershipPolicy};
+pub use progress::MemberProgress;
 pub use snapshot_reader::FileRead;
 pub use snapshot_schedule::SnapshotPolicy;
 pub use status::{Role, ServerView, Status};
@@ -183,6 +185,7 @@ pub struct Replica<R> {
     room: Room,
     memory: memory::Memory,
     reports: alarms::Reports,
+    inquiry: progress::Inquiry,
 
     leadership: Leadership,
     /// Messages to send once a `Ready` is durable, in the order of their numbers.
@@ -246,6 +249,7 @@ impl<R> Replica<R> {
             room: Room::default(),
             memory: memory::Memory::default(),
             reports: alarms::Reports::default(),
+            inquiry: progress::Inquiry::default(),
             backlog: Backlog::new(),
             leadership: Leadership::default(),
             after_persist: VecDeque::new(),
@@ -337,6 +341,8 @@ impl<R> Replica<R> {
             }
             Ok(PeerMessage::Outcome { id, applied }) => self.outcome_received(from, id, applied),
             Ok(PeerMessage::Alarms(alarms)) => self.alarms_received(from, alarms, now_ms),
+            Ok(PeerMessage::AskProgress) => self.progress_asked(from, now_ms),
+            Ok(PeerMessage::Progress(members)) => self.progress_received(from, members, now_ms),
             Ok(PeerMessage::Removed) => self.removal_received(from, now_ms),
             Err(error) => self.refuse_message(from, &error, now_ms),
         }

@@ -80,8 +80,6 @@ pub struct ServerView {
     /// Whether it has a vote in every majority. In a joint configuration, a server may vote in one
     /// majority and not in the other.
     pub is_voter: bool,
-    /// True if it is this server, or gossip reports it as alive.
-    pub is_alive: bool,
 }
 
 impl ServerView {
@@ -211,8 +209,6 @@ impl<R> Replica<R> {
             rpc_addr: member.rpc_addr.clone(),
             is_leader: self.leadership.leader == Some(*id),
             is_voter: voters.contains(id) && (outgoing.is_empty() || outgoing.contains(id)),
-            is_alive: *id == self.id
-                || self.gossip.member(*id).is_some_and(|it| it.state == gossip::State::Alive),
         };
         members.iter().map(view).collect()
     }

@@ -34,6 +34,20 @@ pub(super) fn status(
     }))
 }
 
+pub(super) fn progress(
+    _: &v1::ProgressRequest,
+    cx: &mut Context<'_>,
+) -> Handled<v1::ProgressResponse> {
+    let members =
+        cx.replica.member_progress(cx.now_ms).ok_or_else(|| cx.poll_or(Error::NoLeader))?;
+    let members = members.iter().map(|member| v1::MemberProgress {
+        node_id: member.id.to_string(),
+        match_index: member.match_index.0,
+        silent_ms: member.silent_ms,
+    });
+    Ok(v1::ProgressResponse { members: members.collect() })
+}
+
 pub(super) fn leave(
     request: &v1::LeaveRequest,
     cx: &mut Context<'_>,

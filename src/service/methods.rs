@@ -203,6 +203,8 @@ methods! {
 
     Status:             Native Client Read  Unary  "/mokv.v1.Admin/Status" []
         => admin::status, v1::StatusRequest, Box<v1::StatusResponse>;
+    MemberProgress:     Native Client Read  Unary  "/mokv.v1.Admin/Progress" []
+        => admin::progress, v1::ProgressRequest, v1::ProgressResponse;
     Leave:              Native Admin  Write Unary  "/mokv.v1.Admin/Leave" []
         => admin::leave, v1::LeaveRequest, v1::LeaveResponse;
     Remove:             Native Admin  Write Unary  "/mokv.v1.Admin/Remove" []

@@ -56,9 +56,7 @@ pub(super) fn get_servers((): &(), cx: &mut Context<'_>) -> Handled<api::GetServ
         node_id: server.id.to_string(),
         is_voter: server.is_voter,
     };
-    let servers = cx.replica.servers();
-    let alive = servers.iter().filter(|it| it.is_alive).map(|it| it.id.to_string()).collect();
-    Ok(api::GetServersResponse { servers: servers.into_iter().map(server).collect(), alive })
+    Ok(api::GetServersResponse { servers: cx.replica.servers().into_iter().map(server).collect() })
 }
 
 pub(super) fn checked_key(key: &str) -> Result<&[u8], Error> {

@@ -58,9 +58,11 @@ async fn every_command_works_through_a_follower_if_the_advertised_addresses_lead
     until_says(far, "transfer-leadership node-3", 0, "").await;
     assert_eq!(cluster.status(3).await.expect("it answers").role, "leader");
     at(far, "remove node-1 --force").await.says(1, "is alive");
+    cluster.signal(1, rustix::process::Signal::STOP);
+    at(far, "status").await.says(1, "the address of node-1");
     cluster.kill(1);
-    until_says(far, "status", 1, "the address of node-1").await;
-    at(far, "remove node-1").await.says(1, "min-voters");
+    at(&cluster.nodes[3].rpc_addr, "status").await.says(1, "the address of node-1");
+    until_says(far, "remove node-1", 1, "min-voters").await;
     at(far, "remove node-1 --force --timeout 20s").await.ok();
     cluster.wait_for_voters(&[2, 3]).await;
 }

@@ -45,6 +45,8 @@ pub(super) fn message_line(message: &PeerMessage) -> String {
         | PeerMessage::Remove { .. }
         | PeerMessage::Transfer { .. }
         | PeerMessage::Stay
+        | PeerMessage::AskProgress
+        | PeerMessage::Progress(_)
         | PeerMessage::Removed
         | PeerMessage::LogRoom(_) => format!("{message:?}"),
     }
