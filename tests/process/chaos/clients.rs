@@ -14,9 +14,16 @@ use tokio::task::JoinSet;
 
 use super::RECOVERY_LIMIT;
 use super::faults::{self, Fault};
+use super::leases::{self, Leases};
+use super::watches::{self, Watches};
 use crate::cluster::Cluster;
+use crate::poll;
 
 const CLIENTS_OF_A_MEMBER: usize = 4;
+const LEASE_HOLDERS: usize = 8;
+/// The time limit for the last leases to expire, and for the watchers to catch up. Only a busy
+/// machine needs any of it.
+const SETTLE_LIMIT: Duration = Duration::from_secs(30);
 const KEYS: u64 = 24;
 /// One of this many values is large, so that the log of a minute leads to snapshots.
 const LARGE_EVERY: u64 = 4;
@@ -40,6 +47,8 @@ pub(super) struct FaultEvent {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Recorded {
     pub(super) history: History,
+    pub(super) watches: Watches,
+    pub(super) leases: Leases,
     pub(super) faults: Vec<FaultEvent>,
     /// A time, and the leader at that time, if there was one.
     pub(super) leaders: Vec<(u64, Option<usize>)>,
@@ -82,6 +91,8 @@ impl Recording {
         let calm_us = healed_us + RECOVERY_LIMIT.as_micros() as u64;
         let calls = recorded.history.operations.iter().filter(|call| call.invoked_us > calm_us);
         let (answered, failed): (Vec<_>, Vec<_>) = calls
+            // The holders of leases are stopped in the middle of their transactions.
+            .filter(|call| call.call != Call::Txn)
             .partition(|call| call.answer().is_some_and(|(_, answer)| *answer != Return::NotDone));
         assert!(!answered.is_empty(), "there was no call after the recovery");
         let first = failed.first();
@@ -98,18 +109,19 @@ pub(super) struct Clients {
     stopping: Arc<AtomicBool>,
     /// Dropping the set ends the tasks.
     tasks: JoinSet<()>,
+    watchers: JoinSet<()>,
+    holders: JoinSet<()>,
+    addrs: Vec<String>,
 }
 
 impl Clients {
-    /// Starts some clients of each member.
+    /// Starts some clients of each member, the watchers, and the holders of leases.
     pub(super) fn start(cluster: &Cluster, recording: &Arc<Recording>, prng: &mut Prng) -> Clients {
         let stopping = Arc::new(AtomicBool::new(false));
         let mut tasks = JoinSet::new();
         for node in &cluster.nodes {
             for _ in 0..CLIENTS_OF_A_MEMBER {
-                // With discovery, calls to other members would hide the faults of this one.
-                let options = Options { discover: false, ..Options::default() };
-                let client = Client::new([&node.rpc_addr], options).expect("a valid address");
+                let client = client_of(&node.rpc_addr);
                 let (recording, stopping) = (recording.clone(), stopping.clone());
                 let (number, mut prng) = (tasks.len() as u32, Prng::new(prng.next_u64()));
                 tasks.spawn(async move {
@@ -120,16 +132,57 @@ impl Clients {
                 });
             }
         }
-        let addrs = cluster.nodes.iter().map(|node| node.rpc_addr.clone()).collect();
-        tasks.spawn(record_leaders(recording.clone(), addrs, stopping.clone()));
-        Clients { stopping, tasks }
+        let addrs: Vec<_> = cluster.nodes.iter().map(|node| node.rpc_addr.clone()).collect();
+        tasks.spawn(record_leaders(recording.clone(), addrs.clone(), stopping.clone()));
+        let watchers = (0..watches::WATCHED.len())
+            .map(|number| watches::run(number, recording.clone(), addrs.clone(), prng.next_u64()))
+            .collect();
+        let holders = (tasks.len() as u32..)
+            .take(LEASE_HOLDERS)
+            .map(|number| leases::run(number, recording.clone(), addrs.clone(), prng.next_u64()))
+            .collect();
+        Clients { stopping, tasks, watchers, holders, addrs }
     }
 
-    /// Waits until every client has the response to its last call.
-    pub(super) async fn stop(self) {
+    /// Stops the holders of leases.
+    pub(super) fn abandon_leases(&mut self) {
+        abort(&mut self.holders);
+    }
+
+    /// Waits until every client has the response to its last call, the leases have expired, and the
+    /// watchers have reached the last revision.
+    pub(super) async fn stop(mut self, recording: &Recording) {
         self.stopping.store(true, Ordering::Relaxed);
         self.tasks.join_all().await;
+        let (end, mut last) = (Instant::now() + SETTLE_LIMIT, 0);
+        for addr in &self.addrs {
+            let (remaining, revision) =
+                poll::until("a member lists its leases", 2 * SETTLE_LIMIT, async || {
+                    let found = leases::remaining(addr).await;
+                    found.filter(|(left, _)| left.is_empty() || Instant::now() > end).ok_or(addr)
+                })
+                .await;
+            recording.now().1.leases.remaining.extend(remaining);
+            last = revision;
+        }
+        poll::until("the watchers reach the last revision", SETTLE_LIMIT, async || {
+            let reached = recording.now().1.watches.each_ref().map(|it| watches::reached(it));
+            reached.iter().all(|it| *it >= last).then_some(()).ok_or((reached, last))
+        })
+        .await;
+        abort(&mut self.watchers);
     }
+}
+
+/// Ends tasks that run for ever, and passes on a panic of theirs.
+fn abort(tasks: &mut JoinSet<()>) {
+    tasks.try_join_next().transpose().expect("no client panics");
+    tasks.abort_all();
+}
+
+/// Returns a client of one member. With discovery, calls to others would hide its faults.
+pub(super) fn client_of(addr: &str) -> Client {
+    Client::new([addr], Options { discover: false, ..Options::default() }).expect("a valid address")
 }
 
 async fn record_leaders(recording: Arc<Recording>, addrs: Vec<String>, stopping: Arc<AtomicBool>) {
@@ -179,6 +232,9 @@ async fn ask(client: &Client, call: Call) -> Result<Return, Error> {
             let mut list = client.list().await?;
             let mut items = BTreeMap::new();
             while let Some(item) = list.next().await? {
+                if leases::lease_of(&item.key).is_some() {
+                    continue;
+                }
                 let key = item.key.strip_prefix('k').and_then(|number| number.parse().ok());
                 let key = Key(key.expect("only these clients write"));
                 items.insert(key, (value_of(&item.value), Revision(item.revision)));
@@ -193,14 +249,17 @@ fn found(read: mokv_client::Value) -> Return {
 }
 
 /// Returns the text that is stored for a value.
-fn text_of(value: Value) -> String {
+pub(super) fn text_of(value: Value) -> String {
     let bytes = if value.0.is_multiple_of(LARGE_EVERY) { LARGE_BYTES } else { 0 };
-    format!("{:<bytes$}", value.0)
+    let digits = value.0.to_string();
+    let padding = " ".repeat(bytes.saturating_sub(digits.len()));
+    digits + &padding
 }
 
-fn value_of(text: &[u8]) -> Value {
+pub(super) fn value_of(text: &[u8]) -> Value {
     let text = str::from_utf8(text).expect("only these clients write");
-    let value = Value(text.trim_end().parse().expect("only these clients write"));
+    let digits = text.split_once(' ').map_or(text, |(digits, _)| digits);
+    let value = Value(digits.parse().expect("only these clients write"));
     assert!(text == text_of(value), "{value:?} came back with {} bytes", text.len());
     value
 }

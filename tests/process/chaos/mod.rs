@@ -4,9 +4,11 @@
 //!   seed ──> faults, up to three at a time; then all are healed        faults
 //!            members, each with its own network and volume             network
 //!            clients, each at one member, record calls and responses   clients
+//!            watchers and holders of leases move between members        watches, leases
 //!              |
 //!              v
 //!            checker: an order of all calls explains all responses     mokv_sim::checker
+//!            the events match the writes; leases end, and not early     watches, leases
 //!            target/chaos/SEED-IO: report.html, history.jsonl, logs    report
 //! ```
 //!
@@ -15,9 +17,11 @@
 
 mod clients;
 mod faults;
+mod leases;
 mod mutations;
 mod network;
 mod report;
+mod watches;
 
 use std::collections::BTreeMap;
 use std::env;
@@ -31,8 +35,9 @@ use mokv::prng::Prng;
 use mokv_sim::checker;
 use tokio::task::LocalSet;
 
-use self::clients::{Clients, Recording};
+use self::clients::{Clients, Recorded, Recording};
 use self::faults::{Fault, Nemesis};
+use self::watches::Response;
 use crate::cluster::Cluster;
 use crate::large::setting;
 use crate::skip;
@@ -127,10 +132,7 @@ async fn round(seed: u64, parent: &Path, effects: &mut BTreeMap<Fault, usize>) -
         Ok(is_recovery_checked) => (is_recovery_checked, None),
     };
     let recorded = recording.take();
-    let mut history = recorded.history.clone();
-    // The upgrade of a new cluster may have come after the first writes.
-    history.add_upgrade(None);
-    let error = checker::check(&history).err().map(|why| format!("{WRONG_ANSWER}{why}")).or(error);
+    let error = check(&recorded).err().map(|why| format!("{WRONG_ANSWER}{why}")).or(error);
     for event in recorded.faults.iter().filter(|event| event.effect.is_ok()) {
         *effects.entry(event.fault).or_default() += 1;
     }
@@ -138,6 +140,7 @@ async fn round(seed: u64, parent: &Path, effects: &mut BTreeMap<Fault, usize>) -
     let operations = recorded.history.operations.len();
     let Some(error) = error else {
         println!("seed {seed}: {operations} operations, {}", report_in(&directory));
+        check_coverage(&recorded);
         return is_recovery_checked;
     };
     // The next run clears the directory.
@@ -148,6 +151,32 @@ async fn round(seed: u64, parent: &Path, effects: &mut BTreeMap<Fault, usize>) -
     assert!(operations > 0, "the cluster did not start: {error}");
     println!("{FAILURE}{error}");
     panic!("{error}\nrepeat these faults with: make chaos CHAOS_MINUTES=0 CHAOS_SEED={seed}");
+}
+
+fn check(recorded: &Recorded) -> Result<(), String> {
+    let mut history = recorded.history.clone();
+    leases::add_expiries(&mut history);
+    // The upgrade of a new cluster may have come after the first writes.
+    history.add_upgrade(None);
+    checker::check(&history).map_err(|violation| violation.to_string())?;
+    watches::check(&recorded.history, &recorded.watches)?;
+    leases::check(&recorded.leases, &recorded.watches)
+}
+
+/// Prints how much the checks of watches and leases had to judge, which must be something.
+fn check_coverage(Recorded { watches, .. }: &Recorded) {
+    let responses = || watches.iter().flatten().map(|received| &received.response);
+    let events: usize = responses().map(|response| response.events().len()).sum();
+    let progress = responses().filter(|it| matches!(it, Response::Progress(_))).count();
+    let compacted = responses().filter(|it| matches!(it, Response::Compacted(_))).count();
+    let pairs = watches.iter().flat_map(|watch| watch.windows(2));
+    let moves = pairs.filter(|pair| pair[0].member != pair[1].member).count();
+    let expired = leases::deletes(watches).collect::<BTreeMap<_, _>>().len();
+    println!(
+        "{events} events, {progress} progress responses, {moves} watches resumed at another member, \
+         {compacted} compacted, {expired} leases expired"
+    );
+    assert!(![events, progress, moves, expired].contains(&0), "a check had nothing to judge");
 }
 
 fn remove(directory: &Path) {
@@ -167,7 +196,7 @@ async fn run_cluster(seed: u64, directory: PathBuf, recording: Arc<Recording>) -
     let size = if seed.is_multiple_of(2) { 3 } else { 5 };
     let executors = if seed % 4 < 2 { 1 } else { 2 };
     let cluster = network::start_cluster(size, executors, &directory).await;
-    let clients = Clients::start(&cluster, &recording, &mut prng);
+    let mut clients = Clients::start(&cluster, &recording, &mut prng);
     let mut nemesis = Nemesis::new(cluster, recording.clone());
     let mut faults = Fault::ALL;
     prng.shuffle(&mut faults);
@@ -180,11 +209,12 @@ async fn run_cluster(seed: u64, directory: PathBuf, recording: Arc<Recording>) -
         nemesis.heal().await;
     }
     tokio::time::sleep(RECOVERY_LIMIT).await;
+    clients.abandon_leases();
     let before = nemesis.terms().await;
     let late = latest_timer(CALM).await;
     let after = nemesis.terms().await;
     nemesis.check_ends();
-    clients.stop().await;
+    clients.stop(&recording).await;
     if late > MAX_LATENESS {
         println!("recovery is not checked: the machine was too busy, timers were {late:?} late");
         return false;

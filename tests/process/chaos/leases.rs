@@ -1,0 +1,183 @@
+//! Runs clients that hold leases and abandon them, and checks when the leases end.
+//!
+//! A lease lives for its TTL from the sending of its last acknowledged renewal. A client learns of
+//! the end only after it, so a slow machine cannot make an expiry look early. At the end of a round,
+//! all leases and their keys must be gone.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mokv::prng::Prng;
+use mokv::types::Revision;
+use mokv_client::Error;
+use mokv_client::etcdserverpb::{self as pb, request_op::Request};
+use mokv_sim::history::{Call, History, Operation, Return, Value};
+use prost::Message;
+use tokio::time::{sleep, timeout};
+
+use super::clients::{Recording, client_of, text_of};
+use super::watches::Watches;
+use crate::grpc;
+
+pub(super) const KEYS: Range<&str> = "lease/".."lease0";
+/// Longer than a new leader's grace period, and shorter than the calm at the end of a round.
+const TTL: Duration = Duration::from_secs(3);
+const MAX_RENEWALS: u64 = 5;
+/// The longest pause before a renewal. Some renewals race with the expiry.
+const MAX_PAUSE_MS: u64 = 3500;
+const CALL_LIMIT: Duration = Duration::from_secs(2);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Lease {
+    /// The sending of the grant, or of the last acknowledged renewal.
+    renewed_us: u64,
+    /// The arrival of a response that said that the lease had ended.
+    refused_us: Option<u64>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Leases {
+    /// By the position in the history of the transaction that writes the keys.
+    pub(super) granted: BTreeMap<usize, Lease>,
+    /// The leases and keys that exist at the end of the round.
+    pub(super) remaining: Vec<String>,
+}
+
+/// Returns the keys of a lease. There are two, so that its revisions can be torn.
+pub(super) fn keys_of(lease: usize) -> Vec<String> {
+    ["a", "b"].map(|name| format!("{}{lease}/{name}", KEYS.start)).into()
+}
+
+pub(super) fn lease_of(key: &str) -> Option<usize> {
+    key.strip_prefix(KEYS.start)?.split_once('/')?.0.parse().ok()
+}
+
+/// Holds one lease after another until its task is dropped. Each call goes to a random member.
+pub(super) async fn run(client: u32, recording: Arc<Recording>, addrs: Vec<String>, seed: u64) {
+    let mut prng = Prng::new(seed);
+    let any = |prng: &mut Prng| &addrs[prng.below(addrs.len() as u64) as usize];
+    loop {
+        sleep(RETRY_PAUSE).await;
+        let mut lease = Lease { renewed_us: recording.now().0, refused_us: None };
+        let grant = pb::LeaseGrantRequest { ttl: TTL.as_secs().cast_signed(), id: 0 };
+        let granted = call(any(&mut prng), "Lease/LeaseGrant", grant).await;
+        let Some(pb::LeaseGrantResponse { id, .. }) = granted else { continue };
+        let number = attach_keys(client, &recording, any(&mut prng), id).await;
+        recording.now().1.leases.granted.insert(number, lease);
+        for _ in 0..prng.below(MAX_RENEWALS + 1) {
+            sleep(Duration::from_millis(prng.below(MAX_PAUSE_MS))).await;
+            let (sent_us, renewal) = (recording.now().0, pb::LeaseKeepAliveRequest { id });
+            match call(any(&mut prng), "Lease/LeaseKeepAlive", renewal).await {
+                Some(pb::LeaseKeepAliveResponse { ttl: 1.., .. }) => lease.renewed_us = sent_us,
+                Some(_) => lease.refused_us = lease.refused_us.or(Some(recording.now().0)),
+                None => {}
+            }
+            recording.now().1.leases.granted.insert(number, lease);
+        }
+    }
+}
+
+/// Writes the keys of a lease. Returns the position of the transaction in the history.
+async fn attach_keys(client: u32, recording: &Recording, addr: &str, lease: i64) -> usize {
+    let id = {
+        let (now_us, mut recorded) = recording.now();
+        recorded.history.begin(client, Call::Txn, now_us)
+    };
+    let puts = keys_of(id.0).into_iter().map(|key| {
+        let value = text_of(Value(id.0 as u64)).into();
+        let put = pb::PutRequest { key: key.into(), value, lease, ..Default::default() };
+        pb::RequestOp { request: Some(Request::RequestPut(put)) }
+    });
+    let txn = pb::TxnRequest { success: puts.collect(), ..Default::default() };
+    let answer = match client_of(addr).txn(txn).await {
+        Ok(done) => Return::Written(Revision(done.header.unwrap_or_default().revision as u64)),
+        Err(Error::OutcomeUnknown { .. }) => Return::Unknown,
+        Err(_) => Return::NotDone,
+    };
+    let (now_us, mut recorded) = recording.now();
+    recorded.history.finish(id, answer, now_us);
+    id.0
+}
+
+/// Returns a member's leases and leased keys, and its revision.
+pub(super) async fn remaining(addr: &str) -> Option<(Vec<String>, u64)> {
+    let listed: pb::LeaseLeasesResponse = call(addr, "Lease/LeaseLeases", ()).await?;
+    let (key, range_end) = (KEYS.start.into(), KEYS.end.into());
+    let range = pb::RangeRequest { key, range_end, keys_only: true, ..Default::default() };
+    let found: pb::RangeResponse = call(addr, "KV/Range", range).await?;
+    let leases = listed.leases.iter().map(|lease| format!("lease {:x} at {addr}", lease.id));
+    let keys = found.kvs.iter().map(|pair| format!("{} at {addr}", pair.key.escape_ascii()));
+    Some((leases.chain(keys).collect(), found.header?.revision.cast_unsigned()))
+}
+
+/// Sends one message without a retry, and returns the response if there is one.
+async fn call<M: Message + Default>(addr: &str, method: &str, request: impl Message) -> Option<M> {
+    let (path, body) = (&format!("/etcdserverpb.{method}"), grpc::framed(&request.encode_to_vec()));
+    let call = grpc::Call { path, headers: &[], body };
+    let answer = timeout(CALL_LIMIT, grpc::call(addr, &call)).await.ok()?.ok()?;
+    Some(M::decode(answer.body.get(5..)?).expect("a member sends valid messages"))
+}
+
+/// Adds the expiry of each lease's keys to a history: it has a revision, and no client sent it.
+pub(super) fn add_expiries(history: &mut History) {
+    let puts = history.operations.iter().filter(|it| it.call == Call::Txn && it.may_have_written());
+    let expiries: Vec<_> = puts.map(|put| Operation { returned: None, ..put.clone() }).collect();
+    history.operations.extend(expiries);
+    history.operations.sort_by_key(|operation| operation.invoked_us);
+}
+
+/// Checks that no lease ended early, and that none remains.
+pub(super) fn check(leases: &Leases, watches: &Watches) -> Result<(), String> {
+    let refusals = leases.granted.iter().filter_map(|(number, it)| Some((*number, it.refused_us?)));
+    for (number, ended_us) in refusals.chain(deletes(watches)) {
+        if let Some(Lease { renewed_us, .. }) = leases.granted.get(&number)
+            && ended_us < renewed_us + TTL.as_micros() as u64
+        {
+            return Err(format!(
+                "lease {number} ended early: renewed for {TTL:?} at {renewed_us} us, gone at {ended_us} us"
+            ));
+        }
+    }
+    if !leases.remaining.is_empty() {
+        return Err(format!("abandoned leases never expired: {:?}", leases.remaining));
+    }
+    Ok(())
+}
+
+/// Returns the lease and the time of arrival of each event that deletes a leased key.
+pub(super) fn deletes(watches: &Watches) -> impl Iterator<Item = (usize, u64)> {
+    watches.iter().flatten().flat_map(|received| {
+        let deletes = received.response.events().iter().filter(|(_, _, value)| value.is_none());
+        deletes.filter_map(|(_, key, _)| Some((lease_of(key)?, received.at_us)))
+    })
+}
+
+mod tests {
+    use super::super::watches::{Received, Response};
+    use super::*;
+
+    const RENEWED_US: u64 = 1000;
+    const DUE_US: u64 = RENEWED_US + TTL.as_micros() as u64;
+
+    fn verdict(deleted_us: u64, refused_us: u64, remaining: Vec<String>) -> Result<(), String> {
+        let lease = Lease { renewed_us: RENEWED_US, refused_us: Some(refused_us) };
+        let response = Response::Events(keys_of(7).into_iter().map(|key| (9, key, None)).collect());
+        let watch = vec![Received { at_us: deleted_us, member: 0, response }];
+        check(&Leases { granted: [(7, lease)].into(), remaining }, &[vec![], vec![], watch])
+    }
+
+    #[test]
+    fn an_end_before_the_ttl_is_found() {
+        assert_eq!(verdict(DUE_US, DUE_US, vec![]), Ok(()));
+        assert!(verdict(DUE_US - 1, DUE_US, vec![]).unwrap_err().contains("ended early"));
+        assert!(verdict(DUE_US, DUE_US - 1, vec![]).unwrap_err().contains("ended early"));
+    }
+
+    #[test]
+    fn a_forgotten_lease_is_found() {
+        assert!(verdict(DUE_US, DUE_US, keys_of(8)).unwrap_err().contains("never expired"));
+    }
+}
