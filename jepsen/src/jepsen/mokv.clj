@@ -12,11 +12,13 @@
             [jepsen.mokv [append :as append]
                          [db :as db]
                          [list :as list]
+                         [lock :as lock]
                          [nemesis :as nemesis]
                          [recovery :as recovery]
                          [register :as register]
                          [set :as set]
-                         [txn :as txn]]))
+                         [txn :as txn]
+                         [watch :as watch]]))
 
 (def workloads
   "Each has a client, a checker, and a generator: a function that returns operations which write no key
@@ -28,7 +30,9 @@
    :set      set/workload
    :list     list/workload
    :txn      txn/workload
-   :append   append/workload})
+   :append   append/workload
+   :watch    watch/workload
+   :lock     lock/workload})
 
 (def faults (map :name nemesis/faults))
 

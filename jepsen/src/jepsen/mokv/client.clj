@@ -1,7 +1,7 @@
 (ns jepsen.mokv.client
   "Calls one member over gRPC.
 
-  proto/kv.proto, proto/etcd/rpc.proto and proto/mokv/v1/admin.proto describe the calls. Their messages
+  proto/kv.proto, proto/etcd/*.proto and proto/mokv/v1/admin.proto describe the calls. Their messages
   are small, so this file reads and writes the fields by number, and nothing has to be generated."
   (:require [clojure.string :as str])
   (:import (com.google.protobuf Any CodedInputStream CodedOutputStream WireFormat)
@@ -10,7 +10,7 @@
                     MethodDescriptor$Marshaller MethodDescriptor$MethodType Status$Code
                     StatusRuntimeException)
            (io.grpc.protobuf StatusProto)
-           (io.grpc.stub ClientCalls)
+           (io.grpc.stub ClientCalls StreamObserver)
            (java.io ByteArrayInputStream ByteArrayOutputStream InputStream)
            (java.net ConnectException NoRouteToHostException)
            (java.util.concurrent TimeUnit)))
@@ -24,6 +24,14 @@
 (def unreachable-pause-ms
   "The pause after a call that reached no member."
   1000)
+
+(def progress-interval-ms
+  "The interval at which a watch asks for progress."
+  200)
+
+(def compare-creation
+  "Has a compare of etcd's Txn look at the revision that created a key."
+  1)
 
 (def compare-revision
   "Has a compare of etcd's Txn look at the revision of a key."
@@ -148,10 +156,23 @@
             (let [found (or (first (messages range 2)) {})]
               {:value (text found 5), :revision (number found 3)}))))
 
+(defn- revision
+  "Returns the revision in the header of a response of etcd's API."
+  [response]
+  (number (first (messages response 1)) 3))
+
+(defn- puts [values]
+  (for [[key value] values] {2 {1 key, 2 value}}))
+
+(defn put-all!
+  "Writes pairs of a key and a value in one revision, and returns it."
+  [channel values]
+  (revision (txn channel {2 (puts values)})))
+
 (defn- put-if!
   "Writes `values`, a map of keys, if all compares hold. Returns whether they did."
   [channel compares values]
-  (= 1 (number (txn channel {1 compares, 2 (for [[key value] values] {2 {1 key, 2 value}})}) 2)))
+  (= 1 (number (txn channel {1 compares, 2 (puts values)}) 2)))
 
 (defn put-if-equal!
   "Writes a key if its value is `old`. Returns whether it was."
@@ -163,6 +184,60 @@
   they had."
   [channel revisions values]
   (put-if! channel (for [[key revision] revisions] {2 compare-revision, 3 key, 6 revision}) values))
+
+(defn put-if-created!
+  "Writes `values`, a map of keys, if `key` has existed since `revision`. Returns whether it has."
+  [channel key revision values]
+  (put-if! channel [{2 compare-creation, 3 key, 5 revision}] values))
+
+(defn grant!
+  "Returns the id of a new lease."
+  [channel ttl-s]
+  (number (call channel "etcdserverpb.Lease/LeaseGrant" {1 ttl-s}) 2))
+
+(defn revoke! [channel lease]
+  (call channel "etcdserverpb.Lease/LeaseRevoke" {1 lease}))
+
+(defn lock!
+  "Waits for a lock. Returns its key and the revision that created it, or nil if the lease has expired."
+  [channel name lease]
+  (try (let [key (text (call channel "v3lockpb.Lock/Lock" {1 name, 2 lease}) 2)]
+         (when-let [found (first (messages (call channel "etcdserverpb.KV/Range" {1 key}) 2))]
+           {:key key, :token (number found 2)}))
+       (catch StatusRuntimeException e
+         (when-not (re-find #"session is expired|lease not found" (.getMessage e))
+           (throw e)))))
+
+(defn- watch-response [response]
+  (cond (response 4)  {:compacted (number response 5)}
+        (response 11) {:events (vec (for [event (messages response 11)
+                                          pair  (messages event 2)]
+                                      [(number pair 3) (text pair 1) (text pair 5)]))}
+        :else         {:progress (revision response)}))
+
+(defn watch
+  "Watches a range of keys from revision `start` on, until `duration-ms` after the watch was created or until
+  its stream fails. Returns the responses: `:events` of a revision, a key and a value, `:progress`, or
+  `:compacted`."
+  [^ManagedChannel channel key end start duration-ms]
+  (let [responses (atom [])
+        refusal   (promise)
+        stream    (.newCall channel
+                            (method MethodDescriptor$MethodType/BIDI_STREAMING "etcdserverpb.Watch/Watch")
+                            (.withDeadlineAfter CallOptions/DEFAULT timeout-ms TimeUnit/MILLISECONDS))
+        requests  (ClientCalls/asyncBidiStreamingCall
+                    stream
+                    (reify StreamObserver
+                      (onNext [_ response] (swap! responses conj response) (deliver refusal nil))
+                      (onError [_ error] (deliver refusal error))
+                      (onCompleted [_] (deliver refusal (IllegalStateException. "no watch was created")))))]
+    (try (.onNext requests {1 {1 key, 2 end, 3 start}})
+         (some-> @refusal throw)
+         (dotimes [_ (quot duration-ms progress-interval-ms)]
+           (.onNext requests {3 {}})
+           (Thread/sleep (long progress-interval-ms)))
+         (mapv watch-response (rest @responses))
+         (finally (.cancel stream "the operation is over" nil)))))
 
 (defn status
   "Returns the role and the term of a member, and the names of the voters that it knows."
