@@ -106,8 +106,8 @@ pub(super) async fn expiry(trial: &mut Trial<'_>) -> Result<()> {
         println!("the expiry raised the term from {term} to {last_term}");
     }
     let ended = ended.get().expect("all deletes have arrived");
-    trial.record("first deadline to last deadline, ms", millis(last_due - first_due));
-    trial.record("last deadline to last event, ms", millis(ended - last_due));
+    trial.record("all deadlines lie within, ms", millis(last_due - first_due));
+    trial.record("first deadline to last event, ms", millis(ended - first_due));
     trial.record("longest put meanwhile, ms", millis(longest));
     trial.record("elections", (last_term - term) as f64);
     Ok(())
