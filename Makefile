@@ -38,7 +38,7 @@ with_tools := tools=$(CURDIR)/$(TOOLS); source tests/tools.sh;
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^##@/ { printf "\n%s\n", substr($$0, 5) } \
-		/^[a-z-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+		/^[a-z-]+:.*## / { printf "  make %-19s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 dev: build ## Build and run a three-node cluster on this machine
 	target/release/mokv dev
@@ -73,10 +73,10 @@ test: clear-skipped binaries unit doc-tests sim process process-epoll ## All Rus
 clear-skipped:
 	@mkdir -p target && : >$(SKIPPED_TESTS)
 
-interop: deny lint-scripts scripts conformance etcd-compat monitoring chart ## The suites that need other programs, which they install
+interop: deny lint-scripts scripts conformance etcd-compat control-plane-slice monitoring chart ## The suites that need other programs, which they install
 	$(call step,interop passed)
 
-interop-full: interop install-test upgrade porcupine chart-both kubernetes-storage ## The same, and the suites that take too long for CI
+interop-full: interop install-test upgrade porcupine chart-both kubernetes-storage patroni traefik ## The same, and the suites that take too long for CI
 	$(call step,interop-full passed)
 
 setup: ## Install the Debian packages without which `make test` skips tests
@@ -175,6 +175,10 @@ etcd-compat: binaries ## Run the tests of etcd and python-etcd3, a comparison wi
 	$(call step,$@)
 	tests/etcd/run $(TOOLS) $(BUILT)/mokv
 
+control-plane-slice: binaries ## Roll 200 pods over on a real Kubernetes control plane, and kill the leader once
+	$(call step,$@)
+	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
+
 monitoring: binaries ## Check metrics, alerts and dashboard with promtool and a real cluster
 	$(call step,$@)
 	tests/monitoring/run $(TOOLS) $(BUILT)/mokv
@@ -200,6 +204,12 @@ porcupine: ## Have the Go checker porcupine judge 2,000 histories that ours has 
 
 kubernetes-storage: binaries ## Run the storage tests of Kubernetes against real servers; builds them the first time (some minutes)
 	tests/etcd/kubernetes/run $(TOOLS) $(BUILT)/mokv
+
+patroni: binaries ## Check that Patroni fails PostgreSQL over, but not when only mökv's leader dies
+	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
+
+traefik: binaries ## Check that Traefik follows a changed key, also while a member is down
+	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
 
 OTHER_HELM_VERSION ?= v4.3.1
 chart-both: binaries ## Test the chart, and that another Helm renders the same; builds it the first time (some minutes)
@@ -317,8 +327,12 @@ containers: ## Test the image: confined, and as three members that are cut off, 
 	$(call need,python3,Debian package python3)
 	tests/containers/run
 
+CONTROL_PLANE_ARGS ?=
+control-plane: build ## Run Kubernetes with 500 kwok nodes and 5,000 pods: under leader kills, and beside etcd
+	tests/programs/run $(TOOLS) target/release/mokv $@ $(CONTROL_PLANE_ARGS)
+
 NODES_ARGS ?=
-nodes: setup build ## Run the Helm chart on three real Kubernetes nodes, in namespaces; needs root (the first time 20 minutes)
+nodes: setup build ## Run the Helm chart on three real Kubernetes nodes, in namespaces; needs root
 	tests/kubernetes/run $(TOOLS) target/release/mokv $(NODES_ARGS)
 
 kind: ## Run mökv on a local Kubernetes: make the cluster if it is missing, build, load, install, wait

@@ -16,6 +16,7 @@ ETCD_VERSION=v3.7.4
 PYTHON_ETCD_VERSION=0.12.0
 HELM_VERSION=v3.22.0
 UNITTEST_VERSION=v1.1.2
+export KUBERNETES_VERSION=1.34.3
 
 # Prints a command and runs it; shows its output only if it fails.
 quietly() {
@@ -59,6 +60,17 @@ install_python() {
     create_venv "$venv" &&
         quietly "$venv/bin/pip" install --disable-pip-version-check "${requirements[@]/#/--requirement=}" &&
         cat "${requirements[@]}" >"$venv/installed.txt"
+}
+
+# Puts the programs of a conda-forge package first in PATH: install_conda PACKAGE VERSION
+install_conda() {
+    local prefix=$tools/$1-$2
+    PATH=$prefix/bin:$PATH
+    if [[ -e $prefix/complete ]]; then return; fi
+    command -v micromamba >/dev/null || { echo "$1 comes from conda-forge; install micromamba" >&2; return 1; }
+    rm -rf "$prefix" &&
+        quietly micromamba create --yes --prefix "$prefix" --override-channels --channel conda-forge "$1=$2" &&
+        touch "$prefix/complete"
 }
 
 # Uses the installed Go if it is new enough, or else PyPI's.

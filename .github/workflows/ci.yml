@@ -14,5 +14,6 @@ jobs:
       - uses: dtolnay/rust-toolchain@stable
         with:
           components: clippy, rustfmt
+      - uses: mamba-org/setup-micromamba@v2
       # It installs Debian packages, and makes namespaces for the tests.
       - run: sudo --preserve-env=HOME,PATH .ci/run

@@ -1,0 +1,135 @@
+"""Three members of mökv or of etcd, with mutual TLS and otherwise default settings."""
+
+import base64
+import os
+import secrets
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import grpc
+from etcd import rpc_pb2, rpc_pb2_grpc
+from google.protobuf.json_format import MessageToDict
+
+from sandbox import HOST, Sandbox, flags
+
+MEMBERS = ["member-1", "member-2", "member-3"]
+CALL_LIMIT_S = 10
+CHANNEL_OPTIONS = [("grpc.enable_http_proxy", 0), ("grpc.max_receive_message_length", 256 << 20)]
+
+
+class Usage(NamedTuple):
+    """The sums over all members since their start."""
+
+    cpu_s: float
+    peak_mib: float
+    # Resident now, without mapped files such as etcd's database.
+    anonymous_mib: float
+
+
+class Store:
+    def __init__(self, box: Sandbox, etcd: bool = False) -> None:
+        self._box = box
+        self.certificate, self.key = box.sign("client")
+        self._member_files = box.sign("member", f"IP:{HOST},DNS:peer.mokv")
+        self._gossip_key = box.write("gossip.key", base64.b64encode(secrets.token_bytes(32)).decode())
+        self.endpoints = {name: f"{HOST}:{next(box.ports)}" for name in MEMBERS}
+        self._peers = {name: f"{HOST}:{next(box.ports)}" for name in MEMBERS}
+        self._commands = {name: self._etcd(name) if etcd else self._mokv(name) for name in MEMBERS}
+        for name in MEMBERS:
+            self.start(name)
+        box.until("all members vote", self._all_vote)
+
+    def _mokv(self, name: str) -> list[str]:
+        return [os.environ["MOKV"]] + flags(
+            node_name=name,
+            data_dir=name,
+            bind_addr=self._peers[name],
+            rpc_port=self.endpoints[name].split(":")[1],
+            metrics_port=next(self._box.ports),
+            start_join_addrs=",".join(self._peers.values()),
+            bootstrap_expect=len(MEMBERS),
+            tls_cert_file=self._member_files[0],
+            tls_key_file=self._member_files[1],
+            tls_trusted_ca_file=self._box.ca,
+            tls_gossip_key_file=self._gossip_key,
+            tls_client_cert_auth="true",
+        )
+
+    def _etcd(self, name: str) -> list[str]:
+        certificate, key = self._member_files
+        tls = {"cert_file": certificate, "key_file": key, "trusted_ca_file": self._box.ca, "client_cert_auth": "true"}
+        return [os.environ["ETCD"]] + flags(
+            name=name,
+            data_dir=name,
+            listen_client_urls=f"https://{self.endpoints[name]}",
+            advertise_client_urls=f"https://{self.endpoints[name]}",
+            # Without a port for HTTP, etcd serves gRPC over TLS through Go's slower HTTP server.
+            listen_client_http_urls=f"https://{HOST}:{next(self._box.ports)}",
+            listen_peer_urls=f"https://{self._peers[name]}",
+            initial_advertise_peer_urls=f"https://{self._peers[name]}",
+            initial_cluster=",".join(f"{peer}=https://{address}" for peer, address in self._peers.items()),
+            log_level="error",
+            **tls,
+            **{f"peer_{flag}": value for flag, value in tls.items()},
+        )
+
+    def start(self, name: str) -> None:
+        self._box.start(name, self._commands[name])
+
+    def _running(self) -> list[str]:
+        return [name for name in MEMBERS if name in self._box.processes]
+
+    def call(self, service: str, method: str, member: str | None = None, **fields: object) -> Any:
+        """Calls etcd's API on a member, by default on the first that runs."""
+        member = member or self._running()[0]
+        files = [Path(path).read_bytes() for path in (self._box.ca, self.key, self.certificate)]
+        credentials = grpc.ssl_channel_credentials(*files)
+        with grpc.secure_channel(self.endpoints[member], credentials, CHANNEL_OPTIONS) as channel:
+            call = getattr(getattr(rpc_pb2_grpc, f"{service}Stub")(channel), method)
+            try:
+                return call(getattr(rpc_pb2, f"{method}Request")(**fields), timeout=CALL_LIMIT_S)
+            except grpc.RpcError as error:
+                raise ConnectionError(f"{method} on {member}: {error.details()}") from None
+
+    def _all_vote(self) -> bool:
+        lists = [self.call("Cluster", "MemberList", name, linearizable=True).members for name in MEMBERS]
+        return all(sum("isLearner" not in MessageToDict(member) for member in seen) == len(MEMBERS) for seen in lists)
+
+    def _leader(self) -> str | None:
+        """Returns the leader if it runs and all running members follow it."""
+        statuses = {name: self.call("Maintenance", "Status", name) for name in self._running()}
+        leaders = {status.leader for status in statuses.values()}
+        return next((name for name, status in statuses.items() if leaders == {status.header.member_id}), None)
+
+    def wait_for_leader(self) -> str:
+        return self._box.until("the members follow one leader", self._leader)
+
+    def term(self) -> int:
+        return int(self.call("Maintenance", "Status", self.wait_for_leader()).header.raft_term)
+
+    def kill_leader(self) -> str:
+        """Kills the leader with SIGKILL, waits for the next one, and returns the killed member."""
+        leader = self.wait_for_leader()
+        self._box.kill(leader)
+        self.wait_for_leader()
+        return leader
+
+    def revisions(self, member: str, directory: str, revision: int) -> dict[str, int]:
+        """Returns the names below `directory/` at a revision, with their modification revisions."""
+        start, end = f"{directory}/".encode(), f"{directory}0".encode()
+        response = self._box.until(
+            f"{member} lists {directory}",
+            lambda: self.call("KV", "Range", member, key=start, range_end=end, revision=revision, keys_only=True),
+        )
+        return {kv.key.removeprefix(start).decode(): kv.mod_revision for kv in response.kvs}
+
+    def usage(self) -> Usage:
+        ticks = peak_kib = anonymous_kib = 0
+        for name in MEMBERS:
+            process = Path(f"/proc/{self._box.processes[name].pid}")
+            user, system = (process / "stat").read_text().rpartition(")")[2].split()[11:13]
+            status = dict(line.split(":", 1) for line in (process / "status").read_text().splitlines())
+            ticks += int(user) + int(system)
+            peak_kib += int(status["VmHWM"].split()[0])
+            anonymous_kib += int(status["RssAnon"].split()[0])
+        return Usage(ticks / os.sysconf("SC_CLK_TCK"), peak_kib / 1024, anonymous_kib / 1024)
