@@ -267,17 +267,31 @@ def bad_image(release: Release) -> None:
 
 def reinstall(release: Release) -> None:
     """The volumes outlive the release."""
-    with release.step("uninstall and reinstall", most_down=None):
+    with hooks_succeed(), release.step("uninstall and reinstall", most_down=None):
         helm("uninstall", "kv", "--wait")
-        check_hooks()
         release.upgrade()
 
 
-def check_hooks() -> None:
-    if "FailedPreStopHook" in kubectl("get", "events"):
-        raise Wrong("a preStop hook failed")
+@contextmanager
+def hooks_succeed(leaving: str = "") -> Iterator[None]:
+    """Fails if a preStop hook fails within the block, except in the pod whose member is `leaving`.
+
+    A server exits once it has left. It is its container's first process, so the kernel then kills a hook
+    that has not returned yet (exit code 137). `Release.settle` checks that the member has left.
+    """
+    before = failed_hooks()
+    yield
+    if pods := {pod for pod, _ in failed_hooks() - before} - {leaving}:
+        raise Wrong(f"the preStop hook failed in {sorted(pods)}")
 
 
+def failed_hooks() -> set[tuple[str, str]]:
+    """Returns the pod and the resource version of each event of a failed preStop hook."""
+    events = cluster.get(f"/api/v1/namespaces/{NAMESPACE}/events?fieldSelector=reason=FailedPreStopHook")["items"]
+    return {(event["involvedObject"]["name"], event["metadata"]["resourceVersion"]) for event in events}
+
+
+@hooks_succeed(leaving=f"{SET}-3")
 def runtime_default(release: Release) -> None:
     """Runs every pod and hook of the chart with containerd's own profile, which blocks io_uring. The
     namespace enforces `restricted`. During both rollouts, members on epoll and on io_uring form one cluster."""
@@ -295,7 +309,6 @@ def runtime_default(release: Release) -> None:
         profile = {"seccompProfile_type": "Localhost", "seccompProfile_localhostProfile": "mokv.json"}
         release.upgrade(seccompInstaller_enabled="true", io="uring", **profile)
     check_fallbacks(0)
-    check_hooks()
 
 
 def check_fallbacks(expected: int) -> None:
