@@ -143,7 +143,6 @@ impl Watches {
 
     fn answer_requests(&mut self, allowance: &mut Allowance, cx: &mut Context<'_>) {
         while !allowance.is_spent() && self.progress_asked.is_none() {
-            allowance.spend(4, RESPONSE_BYTES);
             let revision = cx.replica.store().revision();
             match self.requests.pop_front() {
                 Some(RequestUnion::CreateRequest(request)) => {
@@ -163,6 +162,7 @@ impl Watches {
                 Some(RequestUnion::ProgressRequest(_)) => self.progress_asked = Some(revision),
                 None => return self.requests.shrink_to_fit(),
             }
+            allowance.spend(4, RESPONSE_BYTES);
         }
     }
 
