@@ -247,7 +247,7 @@ coverage: ## Write target/coverage/report.md: the lines of the deciding modules 
 	done
 	$(LLVM)/llvm-profdata merge -sparse $(COVERAGE)/*.profraw -o $(COVERAGE)/sim.profdata
 	$(LLVM)/llvm-cov export -format=lcov -instr-profile=$(COVERAGE)/sim.profdata \
-		$(COVERAGE)/release/sim src/raft src/gossip src/replica src/storage src/store > $(COVERAGE)/sim.lcov
+		$(COVERAGE)/release/sim src/raft src/gossip src/replica src/storage src/store src/service > $(COVERAGE)/sim.lcov
 	tests/coverage/report $(COVERAGE)/sim.lcov $(COVERAGE_SEEDS) > target/coverage/report.md
 
 model: ## Explore Raft exhaustively within larger bounds than `make unit` does (some minutes)

@@ -102,6 +102,21 @@ struct Overrides {
     /// Dead voters are removed after this time; 0: never
     #[arg(long)]
     dead_after_ms: Option<u64>,
+    /// The time for which history is kept; 0: only its size counts
+    #[arg(long)]
+    history_ms: Option<u64>,
+    /// The memory limit of each server
+    #[arg(long)]
+    max_memory_bytes: Option<usize>,
+    /// The size of a part of a response, which also scales the budgets
+    #[arg(long)]
+    part_bytes: Option<usize>,
+    /// The number of clients with watches
+    #[arg(long)]
+    watchers: Option<usize>,
+    /// The number of clients with leases and locks
+    #[arg(long)]
+    holders: Option<usize>,
 }
 
 impl Args {
@@ -121,8 +136,6 @@ impl Args {
 impl Overrides {
     fn apply(&self, drawn: Plan) -> Plan {
         Plan {
-            max_memory_bytes: drawn.max_memory_bytes,
-            history_ms: drawn.history_ms,
             seed: drawn.seed,
             duration_ms: drawn.duration_ms,
             servers: self.servers.unwrap_or(drawn.servers),
@@ -142,6 +155,11 @@ impl Overrides {
             appends: self.appends.unwrap_or(drawn.appends),
             founding: self.founding.unwrap_or(drawn.founding),
             dead_after_ms: self.dead_after_ms.unwrap_or(drawn.dead_after_ms),
+            history_ms: self.history_ms.unwrap_or(drawn.history_ms),
+            max_memory_bytes: self.max_memory_bytes.unwrap_or(drawn.max_memory_bytes),
+            part_bytes: self.part_bytes.unwrap_or(drawn.part_bytes),
+            watchers: self.watchers.unwrap_or(drawn.watchers),
+            holders: self.holders.unwrap_or(drawn.holders),
         }
     }
 }
@@ -172,6 +190,11 @@ pub(crate) fn options_for(plan: &Plan) -> String {
     number_differs("append-bytes", drawn.append_bytes as u64, plan.append_bytes as u64);
     number_differs("appends", drawn.appends as u64, plan.appends as u64);
     number_differs("dead-after-ms", drawn.dead_after_ms, plan.dead_after_ms);
+    number_differs("history-ms", drawn.history_ms, plan.history_ms);
+    number_differs("max-memory-bytes", drawn.max_memory_bytes as u64, plan.max_memory_bytes as u64);
+    number_differs("part-bytes", drawn.part_bytes as u64, plan.part_bytes as u64);
+    number_differs("watchers", drawn.watchers as u64, plan.watchers as u64);
+    number_differs("holders", drawn.holders as u64, plan.holders as u64);
     differs("founding", format!("{:?}", drawn.founding), format!("{:?}", plan.founding));
     differs("latency-us", range(drawn.latency_us), range(plan.latency_us));
     differs("minutes", minutes(drawn.duration_ms), minutes(plan.duration_ms));

@@ -57,7 +57,7 @@ pub(crate) fn summary(totals: &Totals, wall: Duration) {
 }
 
 /// Returns the counters of a tally with their names.
-pub(crate) fn counts(tally: &Tally) -> [(&'static str, u64); 9] {
+pub(crate) fn counts(tally: &Tally) -> [(&'static str, u64); 12] {
     [
         ("events", tally.events),
         ("starts of a process", tally.starts),
@@ -68,6 +68,9 @@ pub(crate) fn counts(tally: &Tally) -> [(&'static str, u64); 9] {
         ("requests", tally.requests),
         ("requests of unknown outcome", tally.unknown),
         ("entries committed", tally.entries),
+        ("events watched", tally.watched),
+        ("leases granted or renewed", tally.renewals),
+        ("locks acquired", tally.locks),
     ]
 }
 

@@ -18,6 +18,15 @@ const MAX_DRIFT_PPM: u64 = 250_000;
 /// The largest offset of a wall clock. Operators may set it to a wrong time.
 const MAX_SKEW_MS: u64 = 600_000;
 
+/// The error of a sum of a few times that were measured in whole milliseconds.
+const ROUNDING_MS: u64 = 3;
+
+/// Returns the least simulated time in which any clocks can measure `duration_ms`, in µs.
+pub(super) fn shortest_us(duration_ms: u64, drifts: bool) -> u64 {
+    let fastest = Clock { drift_ppm: if drifts { MAX_DRIFT_PPM as i64 } else { 0 }, skew_ms: 0 };
+    fastest.true_us(duration_ms - ROUNDING_MS)
+}
+
 impl Clock {
     /// Draws a clock with a drift, a skew, or neither.
     pub(super) fn draw(drifts: bool, is_skewed: bool, prng: &mut Prng) -> Clock {

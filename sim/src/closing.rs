@@ -10,13 +10,16 @@
 //! servers heals, the core. The others stay down, cut off, or half connected so that they disturb.
 //! The core must soon elect a leader and commit. Then all servers heal, and the cluster must
 //! converge: all voters are up to date, no live member is considered dead, and no learner is left.
+//! Watches get their last events, leases expire, full memory is freed by deletes, and all calls end.
 
 mod calm;
 mod core;
+mod service;
 mod whole;
 
 use super::checker;
-use super::history::{Call, Key, OperationId, Return};
+use super::history::{Call, Key, Operation, OperationId, Return};
+use super::sessions::Phase;
 use super::violation::{Property, Violation};
 use super::world::World;
 use mokv::types::Revision;
@@ -29,9 +32,16 @@ const LOOK_US: u64 = 10_000;
 /// Runs the liveness phase.
 pub(super) fn close(world: &mut World) -> Result<(), Violation> {
     world.workload.stop(world.now_us);
+    world.sessions.phase = Phase::Settling;
     let core = core::recovers(world)?;
     core::finds_the_dead(world, &core)?;
     whole::heal(world);
+    whole::agrees(world)?;
+    service::sessions_are_served(world)?;
+    if world.plan.limits_memory() {
+        read_all(world)?;
+        service::recovers_from_full_memory(world)?;
+    }
     whole::agrees(world)?;
     calm::leader_stays(world)?;
     whole::agrees(world)?;
@@ -39,7 +49,15 @@ pub(super) fn close(world: &mut World) -> Result<(), Violation> {
     whole::agrees(world)?;
     calm::transfer_is_given_up(world)?;
     read_all(world)?;
+    service::sessions_are_served(world)?;
+    service::comes_to_rest(world)?;
     let mut history = world.workload.history().clone();
+    // Each revision needs a write. These changed no key of the history, and may have any time.
+    let unrecorded = world.watch.unrecorded().iter().map(|at| {
+        let returned = Some((world.now_us, Return::Written(*at)));
+        Operation { client: u32::MAX, call: Call::Txn, invoked_us: 0, returned }
+    });
+    history.operations.splice(..0, unrecorded);
     match world.watch.upgrade() {
         Some(at) => history.add_upgrade(Some((world.now_us, Return::Written(at)))),
         None => history.upgraded_at = Revision(u64::MAX),

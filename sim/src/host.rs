@@ -21,6 +21,7 @@ use mokv::gossip;
 use mokv::prng::Prng;
 use mokv::raft;
 use mokv::replica::{self, Action, Replica};
+use mokv::service::Limits;
 use mokv::storage::{Disk, DiskOp, Identity, RecoveryError, Storage};
 use mokv::store::Table;
 use mokv::types::{ClusterId, Entry, Format, HardState, NodeId, SnapshotMeta};
@@ -266,7 +267,7 @@ impl Host {
                 other => panic!("a server that starts only fills its store: {other:?}"),
             }
         }
-        self.process = Process::Running(Box::new(Server::new(id, replica, copy)));
+        self.process = Process::Running(Box::new(Server::new(id, replica, copy, limits(plan))));
         Ok(())
     }
 
@@ -316,5 +317,26 @@ impl Host {
             traces: true,
         }
         .scaled_to_memory()
+    }
+}
+
+/// Returns limits at which a few small keys need several turns and parts, and exhaust the budgets.
+fn limits(plan: &Plan) -> Limits {
+    let part_bytes = plan.part_bytes;
+    Limits {
+        part_bytes,
+        turn_keys: part_bytes.div_ceil(128),
+        small_response_bytes: part_bytes / 4,
+        response_bytes: 3 * part_bytes,
+        // Each response counts as one byte, so one or two streams exhaust it.
+        event_bytes: 1 + plan.servers % 2,
+        watched_history_bytes: 4 * part_bytes,
+        txn_keys: part_bytes.div_ceil(8),
+        small_txn_keys: part_bytes / 64,
+        // The timer of frequent notifications would hide a lost wake-up.
+        progress_interval_ms: if plan.seed.is_multiple_of(2) { 1_500 } else { 3_600_000 },
+        max_wait_ms: 6_000,
+        max_unread_contended_ms: 1_000,
+        ..Limits::default()
     }
 }

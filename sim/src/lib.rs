@@ -1,6 +1,6 @@
 //! A deterministic simulator of whole clusters in one thread. One seed determines a run.
 //!
-//! The state machines of mökv (`raft`, `gossip`, `storage`, `replica`) are the production code.
+//! The state machines of mökv (from `raft` and `storage` up to `service`) are the production code.
 //! Only the drivers around them, and the clock, the network and the disks, are replaced. So a
 //! failing seed shows a bug in the product, and running it again reproduces the same events.
 //!
@@ -12,6 +12,7 @@
 //!              |── machines: a process each, disks that fail and corrupt       host, server, disk
 //!              |── network: links that break, datagrams that get lost          network, stranger
 //!              |── clients: their requests and the answers                     workload, requests, history
+//!              |── sessions: watches, leases and locks                         sessions
 //!              |── faults: crashes, partitions, pauses, lost volumes, rollouts nemesis
 //!              |── invariants, after every turn of a process                   invariants, model
 //!              v
@@ -26,7 +27,8 @@
 //!
 //! # Not simulated
 //! The simulator executes actions in the simplest way. Tests with real processes cover glommio,
-//! gRPC, the framing of peer links and their flow control. Each server has one executor.
+//! gRPC, the framing of peer links and their flow control. The executors of a server share its
+//! thread, and pass calls to each other without delay.
 
 pub mod checker;
 mod clock;
@@ -43,9 +45,11 @@ mod queue;
 mod requests;
 mod run;
 mod server;
+mod sessions;
 pub mod shrink;
 mod stranger;
 pub mod trace;
+mod values;
 mod violation;
 mod workload;
 mod world;

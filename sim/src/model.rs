@@ -3,6 +3,8 @@
 //! It keeps every version for ever, has no index, and visits all keys for every request. So it
 //! shares neither data structures nor code with the store.
 
+mod leases;
+
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
@@ -11,34 +13,98 @@ use mokv::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUni
 use mokv::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use mokv::proto::etcdserverpb::request_op::Request;
 use mokv::proto::etcdserverpb::response_op::Response;
+use mokv::proto::etcdserverpb::watch_create_request::FilterType;
 use mokv::proto::etcdserverpb::{
     Compare, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
-    ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
+    ResponseHeader, ResponseOp, TxnRequest, TxnResponse, WatchCreateRequest,
 };
-use mokv::proto::mvccpb::KeyValue;
+use mokv::proto::mvccpb::event::EventType;
+use mokv::proto::mvccpb::{Event, KeyValue};
 use mokv::store::{Applied, Effect, StoreError};
-use mokv::types::{Command, Revision};
+use mokv::types::{Command, Lease, Revision};
 
 /// All keys and their history.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 pub(super) struct Model {
     revision: i64,
     compacted: i64,
     is_upgraded: bool,
     /// The versions of each key in order. A delete has version 0.
     keys: BTreeMap<Bytes, Vec<KeyValue>>,
+    /// All versions, in the order of their writes.
+    changes: Vec<KeyValue>,
+    pub(super) leases: BTreeMap<i64, Lease>,
+    /// The leases that ticks have ended, until the invariants take them.
+    pub(super) expired: Vec<i64>,
 }
 
 impl Model {
     /// Returns the revision of the last change.
-    pub(super) fn revision(&self) -> Revision {
-        Revision(self.revision.cast_unsigned())
+    pub(super) fn revision(&self) -> i64 {
+        self.revision
+    }
+
+    pub(super) fn compacted(&self) -> i64 {
+        self.compacted
+    }
+
+    /// Returns whether the store has a history.
+    pub(super) fn is_upgraded(&self) -> bool {
+        self.is_upgraded
+    }
+
+    /// Returns the first revision whose events all members must have. They may give up those of the
+    /// compacted revision if it has no put.
+    pub(super) fn first_sure_event(&self) -> i64 {
+        let has_put =
+            self.changes.iter().any(|it| it.mod_revision == self.compacted && it.version > 0);
+        self.compacted + i64::from(!has_put)
+    }
+
+    /// Returns the events of a watch up to revision `last`.
+    pub(super) fn events(&self, watch: &WatchCreateRequest, last: i64) -> Vec<Event> {
+        let event = |kv: &KeyValue| {
+            let (kind, filter) = match kv.version {
+                0 => (EventType::Delete, FilterType::Nodelete),
+                _ => (EventType::Put, FilterType::Noput),
+            };
+            let is_wanted = is_inside(&kv.key, &watch.key, &watch.range_end)
+                && watch.filters().all(|it| it != filter);
+            is_wanted.then(|| {
+                let prev_kv = self.get(&kv.key, kv.mod_revision - 1).filter(|_| watch.prev_kv);
+                Event { r#type: kind.into(), kv: Some(kv.clone()), prev_kv: prev_kv.cloned() }
+            })
+        };
+        let first = self.changes.partition_point(|it| it.mod_revision < watch.start_revision);
+        self.changes[first..]
+            .iter()
+            .take_while(|it| it.mod_revision <= last)
+            .filter_map(event)
+            .collect()
+    }
+
+    /// Returns whether a transaction without writes could have this result at revision `at`.
+    pub(super) fn may_read(
+        &mut self,
+        request: &TxnRequest,
+        result: &Result<TxnResponse, StoreError>,
+        at: i64,
+    ) -> bool {
+        let present = (self.revision, self.compacted);
+        self.revision = at;
+        if *result != Err(StoreError::Compacted) {
+            // The member may not have applied the last compactions.
+            self.compacted = 0;
+        }
+        let expected = self.execute(request, at);
+        (self.revision, self.compacted) = present;
+        expected == *result
     }
 
     /// Applies a command, and returns the expected result.
     pub(super) fn apply(&mut self, command: &Command) -> Applied {
         let result = match command {
-            Command::Lease(_) => unreachable!("no simulated client uses leases"),
+            Command::Lease(command) => self.apply_lease(command),
             Command::Set { key, value } => {
                 self.revision += 1;
                 self.put(&PutRequest {
@@ -70,7 +136,7 @@ impl Model {
         if !self.is_upgraded {
             self.compacted = self.revision;
         }
-        Applied { revision: self.revision(), result }
+        Applied { revision: Revision(self.revision.cast_unsigned()), result }
     }
 
     /// Checks the response to a range that was read when the store had revision `at`.
@@ -83,7 +149,7 @@ impl Model {
         let is_right = match response {
             Ok(response) => *response == self.range(request, at),
             Err(StoreError::FutureRevision) => request.revision > at,
-            Err(StoreError::Compacted) => request.revision < self.compacted,
+            Err(StoreError::Compacted) => (1..self.compacted).contains(&request.revision),
             Err(_) => false,
         };
         if is_right {
@@ -121,24 +187,28 @@ impl Model {
             value: if *ignore_value { kept.value } else { value.clone() },
             lease: if *ignore_lease { kept.lease } else { *lease },
         };
-        self.keys.entry(key.clone()).or_default().push(after);
+        self.record(after);
         before
     }
 
     fn delete(&mut self, key: &Bytes) {
         if self.get(key, i64::MAX).is_some() {
-            let deleted = KeyValue { mod_revision: self.revision, ..KeyValue::default() };
-            self.keys.entry(key.clone()).or_default().push(deleted);
+            self.record(KeyValue {
+                key: key.clone(),
+                mod_revision: self.revision,
+                ..KeyValue::default()
+            });
         }
     }
 
-    fn within(&self, start: &[u8], end: &[u8], at: i64) -> Vec<KeyValue> {
-        let is_inside = |key: &[u8]| match end {
-            [] => key == start,
-            [0] => key >= start,
-            end => key >= start && key < end,
-        };
-        let keys = self.keys.keys().filter(|key| is_inside(key));
+    fn record(&mut self, version: KeyValue) {
+        self.keys.entry(version.key.clone()).or_default().push(version.clone());
+        self.changes.push(version);
+    }
+
+    /// Returns the keys of a range that had a value at a revision.
+    pub(super) fn within(&self, start: &[u8], end: &[u8], at: i64) -> Vec<KeyValue> {
+        let keys = self.keys.keys().filter(|key| is_inside(key, start, end));
         keys.filter_map(|key| self.get(key, at)).cloned().collect()
     }
 
@@ -183,27 +253,26 @@ impl Model {
     }
 
     fn txn(&mut self, request: &TxnRequest) -> Result<TxnResponse, StoreError> {
-        let before = self.clone();
-        let next = self.revision + 1;
-        let response = self.execute(request, &before, next);
+        let (before, changes) = (self.revision, self.changes.len());
+        let response = self.execute(request, before);
         if response.is_err() {
-            *self = before;
+            self.revision = before;
+            for undone in self.changes.drain(changes..) {
+                self.keys.entry(undone.key).or_default().pop();
+            }
         }
         response
     }
 
-    fn execute(
-        &mut self,
-        request: &TxnRequest,
-        before: &Model,
-        next: i64,
-    ) -> Result<TxnResponse, StoreError> {
-        let succeeded = request.compare.iter().all(|compare| before.holds(compare));
+    /// Executes a transaction that began at revision `before`.
+    fn execute(&mut self, request: &TxnRequest, before: i64) -> Result<TxnResponse, StoreError> {
+        let next = before + 1;
+        let succeeded = request.compare.iter().all(|compare| self.holds(compare, before));
         let operations = if succeeded { &request.success } else { &request.failure };
         let mut responses = Vec::new();
         for operation in operations {
             let response = match operation.request.as_ref().ok_or(StoreError::KeyNotFound)? {
-                Request::RequestRange(range) if range.revision > before.revision => {
+                Request::RequestRange(range) if range.revision > before => {
                     return Err(StoreError::FutureRevision);
                 }
                 Request::RequestRange(range)
@@ -216,10 +285,10 @@ impl Model {
                 }
                 Request::RequestPut(put) => {
                     let needs_value = put.ignore_value || put.ignore_lease;
-                    if put.lease != 0 {
+                    if put.lease != 0 && !self.leases.contains_key(&put.lease) {
                         return Err(StoreError::LeaseNotFound);
                     }
-                    if needs_value && before.get(&put.key, i64::MAX).is_none() {
+                    if needs_value && self.get(&put.key, before).is_none() {
                         return Err(StoreError::KeyNotFound);
                     }
                     self.revision = next;
@@ -238,20 +307,28 @@ impl Model {
                         prev_kvs: if delete.prev_kv { gone } else { Vec::new() },
                     })
                 }
-                Request::RequestTxn(txn) => Response::ResponseTxn(self.execute(txn, before, next)?),
+                Request::RequestTxn(txn) => Response::ResponseTxn(self.execute(txn, before)?),
             };
             responses.push(ResponseOp { response: Some(response) });
         }
         Ok(TxnResponse { header: header(0), succeeded, responses })
     }
 
-    fn holds(&self, compare: &Compare) -> bool {
-        let found = self.within(&compare.key, &compare.range_end, i64::MAX);
+    fn holds(&self, compare: &Compare, at: i64) -> bool {
+        let found = self.within(&compare.key, &compare.range_end, at);
         if found.is_empty() {
             return compare.target() != CompareTarget::Value
                 && matches(compare, &KeyValue::default());
         }
         found.iter().all(|it| matches(compare, it))
+    }
+}
+
+fn is_inside(key: &[u8], start: &[u8], end: &[u8]) -> bool {
+    match end {
+        [] => key == start,
+        [0] => key >= start,
+        end => key >= start && key < end,
     }
 }
 
@@ -271,6 +348,7 @@ fn matches(compare: &Compare, found: &KeyValue) -> bool {
     }
 }
 
-fn header(revision: i64) -> Option<ResponseHeader> {
+/// Returns a header that names no member.
+pub(super) fn header(revision: i64) -> Option<ResponseHeader> {
     Some(ResponseHeader { revision, ..ResponseHeader::default() })
 }

@@ -158,6 +158,12 @@ pub struct Plan {
     pub max_memory_bytes: usize,
     /// The time for which history is kept, in ms; 0: only its size counts.
     pub history_ms: u64,
+    /// The size of a part of a response. The budgets of the service are proportional to it.
+    pub part_bytes: usize,
+    /// The number of clients with watches.
+    pub watchers: usize,
+    /// The number of clients with leases and locks.
+    pub holders: usize,
 }
 
 impl Fault {
@@ -285,8 +291,16 @@ impl Plan {
             appends: 1 << (4 * prng.below(3)),
             founding: if prng.below(2) == 0 { Founding::One } else { Founding::Together },
             dead_after_ms: DEAD_AFTER_MS * prng.below(2),
-            max_memory_bytes: usize::MAX,
             history_ms: 1_000 * prng.below(2),
+            max_memory_bytes: if prng.below(4) == 0 {
+                (8 << 10) << prng.below(4)
+            } else {
+                usize::MAX
+            },
+            part_bytes: 64 << prng.below(7),
+            watchers: prng.below(4) as usize,
+            // Leases keep the log busy, and some faults need a quiet one.
+            holders: (prng.below(2) * (1 + prng.below(3))) as usize,
         }
     }
 
@@ -294,6 +308,12 @@ impl Plan {
     #[must_use]
     pub fn spares(&self) -> Option<usize> {
         (self.dead_after_ms > 0).then_some(MIN_VOTERS)
+    }
+
+    /// Returns whether the servers have a memory limit.
+    #[must_use]
+    pub fn limits_memory(&self) -> bool {
+        self.max_memory_bytes < usize::MAX
     }
 
     /// Returns whether `fault` is enabled.
@@ -322,6 +342,12 @@ impl fmt::Display for Plan {
             self.keys,
             self.max_requests,
             requests.join(" ")
+        )?;
+        let Plan { watchers, holders, part_bytes, .. } = self;
+        let memory = self.limits_memory().then_some(self.max_memory_bytes);
+        writeln!(
+            f,
+            "{watchers} watchers, {holders} lease holders, parts of {part_bytes} bytes, memory limit {memory:?}"
         )?;
         let dead_after_ms = self.dead_after_ms;
         writeln!(

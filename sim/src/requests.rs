@@ -1,20 +1,28 @@
-//! Draws requests of etcd's API: transactions, ranges and compactions.
+//! Draws the requests for the calls of the history, and watches.
 //!
-//! They write keys of their own, so that the history of the other keys stays simple. They read all
+//! Transactions write keys of their own, so that the history of the others stays simple. They read all
 //! keys, at present and earlier revisions. Many are refused: the answer to those is checked, too.
 
 use bytes::Bytes;
 use mokv::prng::Prng;
+use mokv::proto::api;
 use mokv::proto::etcdserverpb::compare::TargetUnion;
 use mokv::proto::etcdserverpb::request_op::Request;
 use mokv::proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp,
+    TxnRequest, WatchCreateRequest,
 };
-use mokv::store::check_txn;
-use mokv::types::{Command, Revision};
+use mokv::service;
+use mokv::store::{check_txn, has_filters, is_by_key};
+
+use crate::history::{Call, Key};
+use crate::model::Model;
+use crate::values::encode_value;
 
 /// The number of keys that transactions write: `t0`, `t1` and so on.
 const KEYS: u64 = 12;
+/// The start of the key in the first compare of each transaction.
+const MARK: &str = "request";
 
 /// Draws requests from a seed.
 #[derive(Debug)]
@@ -24,19 +32,82 @@ pub(super) struct Requests {
     number: u64,
     /// A recent revision of the store.
     revision: i64,
+    /// A recent lease, or 0.
+    lease: i64,
     value_bytes: usize,
 }
 
+/// Returns whether a transaction was drawn here, and not made by the service.
+pub(super) fn is_drawn(request: &TxnRequest) -> bool {
+    request.compare.first().is_some_and(|first| first.key.starts_with(MARK.as_bytes()))
+}
+
 impl Requests {
-    pub(super) fn new(seed: u64, number: u64, revision: Revision, value_bytes: usize) -> Requests {
+    pub(super) fn new(seed: u64, number: u64, model: &Model, value_bytes: usize) -> Requests {
         let prng = Prng::new(seed ^ (number << 20) ^ 0x7265_7173);
-        Requests { prng, number, revision: revision.0.cast_signed(), value_bytes }
+        let lease = model.leases.keys().next().copied().unwrap_or(0);
+        Requests { prng, number, revision: model.revision(), lease, value_bytes }
+    }
+
+    /// Draws a request for a call. Most calls have two methods.
+    pub(super) fn request(&mut self, call: Call) -> service::Request {
+        use service::Request as To;
+        let (key, stale) = (
+            call.key().as_ref().map(Key::to_string).unwrap_or_default(),
+            matches!(call, Call::StaleGet { .. }),
+        );
+        match (call, self.prng.below(2) == 0) {
+            (Call::Set { value, .. }, true) => {
+                To::Set(api::SetRequest { key, value: encode_value(value, self.value_bytes) })
+            }
+            (Call::Set { value, .. }, false) => {
+                let value = encode_value(value, self.value_bytes);
+                To::Put(PutRequest { key: key.into(), value, ..Default::default() })
+            }
+            (Call::Delete { .. }, true) => To::Delete(api::DeleteRequest { key }),
+            (Call::Delete { .. }, false) => {
+                To::DeleteRange(DeleteRangeRequest { key: key.into(), ..Default::default() })
+            }
+            (Call::Get { .. } | Call::StaleGet { .. }, true) => {
+                To::Get(api::GetRequest { key, stale })
+            }
+            (Call::Get { .. } | Call::StaleGet { .. }, false) => To::Range(RangeRequest {
+                key: key.into(),
+                serializable: stale,
+                ..Default::default()
+            }),
+            (Call::List, _) => To::List(()),
+            (Call::Txn, _) => self.write(),
+            (Call::Range, streams) => match self.range() {
+                range if streams && is_by_key(&range) && !has_filters(&range) => {
+                    To::RangeStream(range)
+                }
+                range => To::Range(range),
+            },
+        }
+    }
+
+    /// Draws a watch.
+    pub(super) fn watch(&mut self) -> WatchCreateRequest {
+        let (key, range_end) = self.bounds(b"kt");
+        WatchCreateRequest {
+            range_end: if range_end > key || *range_end == [0] { range_end } else { Bytes::new() },
+            key,
+            start_revision: if self.prng.below(3) == 0 { 0 } else { self.earlier() },
+            filters: (0..2).filter(|_| self.prng.below(6) == 0).collect(),
+            prev_kv: self.prng.below(2) == 0,
+            progress_notify: self.prng.below(4) == 0,
+            ..WatchCreateRequest::default()
+        }
     }
 
     /// Draws a transaction or a compaction.
-    pub(super) fn write(&mut self) -> Command {
+    fn write(&mut self) -> service::Request {
         if self.prng.below(12) == 0 {
-            return Command::Compact(Revision(self.earlier().cast_unsigned()));
+            return service::Request::Compact(CompactionRequest {
+                revision: self.earlier(),
+                physical: false,
+            });
         }
         loop {
             let mut request = self.txn(2);
@@ -44,19 +115,19 @@ impl Requests {
             request.compare.insert(
                 0,
                 Compare {
-                    key: Bytes::from(format!("request {}", self.number)),
+                    key: Bytes::from(format!("{MARK} {}", self.number)),
                     target_union: Some(TargetUnion::Version(0)),
                     ..Compare::default()
                 },
             );
             if check_txn(&request).is_ok() {
-                return Command::Txn(Box::new(request));
+                return service::Request::Txn(request);
             }
         }
     }
 
     /// Draws a range read.
-    pub(super) fn range(&mut self) -> RangeRequest {
+    fn range(&mut self) -> RangeRequest {
         let (key, range_end) = self.bounds(b"kt");
         let is_rare = |prng: &mut Prng| prng.below(4) == 0;
         let prng = &mut self.prng;
@@ -85,7 +156,8 @@ impl Requests {
         (self.revision + 2 - back).max(1)
     }
 
-    fn key(&mut self) -> Bytes {
+    /// Draws a key that is not in the history.
+    pub(super) fn key(&mut self) -> Bytes {
         Bytes::from(format!("t{}", self.prng.below(KEYS)))
     }
 
@@ -127,13 +199,18 @@ impl Requests {
                 let ignore_value = self.prng.below(8) == 0;
                 let value = vec![b'v'; self.prng.below(1 + self.value_bytes as u64) as usize];
                 let value = [&self.number.to_le_bytes()[..], &value].concat();
+                let lease = match self.prng.below(50) {
+                    0 => 1,
+                    1..16 => self.lease,
+                    _ => 0,
+                };
                 Request::RequestPut(PutRequest {
                     key: self.key(),
                     value: if ignore_value { Bytes::new() } else { value.into() },
-                    lease: i64::from(self.prng.below(50) == 0),
+                    lease,
                     prev_kv: self.prng.below(4) == 0,
                     ignore_value,
-                    ignore_lease: false,
+                    ignore_lease: lease == 0 && self.prng.below(16) == 0,
                 })
             }
         }
@@ -146,7 +223,7 @@ impl Requests {
             1 => (1, TargetUnion::CreateRevision(self.earlier())),
             2 => (2, TargetUnion::ModRevision(self.earlier())),
             3 => (3, TargetUnion::Value(Bytes::from(self.number.to_le_bytes().to_vec()))),
-            _ => (4, TargetUnion::Lease(0)),
+            _ => (4, TargetUnion::Lease(self.lease)),
         };
         let result = self.prng.below(4) as i32;
         Compare { result, target, key, range_end, target_union: Some(target_union) }

@@ -1,45 +1,50 @@
-//! One running process: the real replica, with a simulated disk, network and clients.
+//! One running process: the real service and replica, with a simulated disk, network and transport.
 //!
 //! ```text
-//!   inbox ──> replica ──> actions ──┬─> network, clients          (executed by the world)
-//!     ^                             └─> disk ──┐
+//!   inbox ──> service ──> actions ──┬─> network, clients          (executed by the world)
+//!     ^       replica               └─> disk ──┐
 //!     +────────────── completed reads, writes <┘
 //! ```
 //!
 //! This is the simulator's counterpart of `server/driver.rs`: it executes actions and decides
 //! nothing.
 
+mod calls;
 mod lines;
-mod values;
 
-use std::collections::VecDeque;
-use std::io;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
+use std::{fmt, io};
 
 use bytes::{Bytes, BytesMut};
 
+#[cfg(test)]
+pub(super) use self::calls::Pace;
+use self::calls::{EXECUTORS, Open, request_of};
+pub(super) use self::calls::{Reply, Rpc};
 use self::lines::{event_line, message_line};
-pub(super) use self::values::{encode_key, encode_value};
 use super::disk::{DiskFault, SimDisk, Submitted};
-use super::history::{Key, Return};
+use super::history::Return;
 use super::invariants::Watch;
 use super::trace::Trace;
 use super::violation::Property;
 use super::workload::RequestId;
-use mokv::proto::etcdserverpb::response_op::Response;
-use mokv::proto::etcdserverpb::{RangeRequest, RangeResponse, TxnResponse};
-use mokv::replica::{self, DiskQueue, Event, Failure, FileRead, PeerMessage, Replica, Seeds, Step};
+use mokv::prng::Prng;
+use mokv::replica::{self, DiskQueue, Event, FileRead, PeerMessage, Replica, Seeds, Step};
+use mokv::service::{self, CallId, Limits, Request, Service, Shard};
 use mokv::storage::DiskOp;
-use mokv::store::{Applied, Effect, Reading, StoreError, Table, Version};
-use mokv::types::{ClusterId, Command, Format, NodeId};
+use mokv::store::{Table, Version};
+use mokv::types::{ClusterId, Format, NodeId};
 
 /// The time to load one KiB of a snapshot into the store, in µs. A few items stand for millions.
 const LOAD_KIB_US: u64 = 20_000;
 
-/// The most keys of a range that are visited at once.
-const RANGE_KEYS: usize = 5;
-/// The pause before the next ones, in µs.
-const RANGE_PAUSE_US: u64 = 2_000;
+/// The most turns that calls get before other inputs are handled.
+const WORK_TURNS: u64 = 8;
+/// The longest pause before their next turns, in µs.
+const WORK_PAUSE_US: u64 = 3_000;
+/// The time in which clients learn that a server drains, in µs. It accepts calls until then.
+const GOAWAY_US: u64 = 5_000;
 
 /// An input of a process.
 #[derive(Debug)]
@@ -71,32 +76,21 @@ pub(super) enum Input {
     /// A write has completed or failed.
     Written(DiskQueue, DiskOp),
     FileRead(Box<FileRead>, io::Result<Bytes>),
-    Write(RequestId, Command),
-    Read(RequestId, Read),
-    StaleGet(RequestId, Key),
-    /// Continue to read a range.
-    ReadOn(RequestId, Box<(RangeRequest, Reading)>),
+    Open(RequestId, Box<Rpc>),
+    /// A client sends a further message, or cancels its call.
+    Continue(RequestId, Option<Box<Request>>),
+    /// A client has read a response.
+    Taken(CallId),
+    Deadline(CallId),
+    /// The pause between the turns of calls is over.
+    Work,
+    /// All clients know that the server drains.
+    StopListening,
     Transfer,
     Leave,
     Stay,
     Remove(NodeId),
     Stop,
-}
-
-/// A linearizable read.
-#[derive(Clone, Debug)]
-pub(super) enum Read {
-    Get(Key),
-    List,
-    Range(Box<RangeRequest>),
-}
-
-/// A request that the replica has not answered.
-#[derive(Debug)]
-pub(super) struct Request {
-    id: RequestId,
-    /// `None` for a write.
-    read: Option<Read>,
 }
 
 /// The process that waits for a reply: its host, and its number among the processes of that host.
@@ -109,7 +103,7 @@ pub(super) struct Origin {
 impl Input {
     /// Returns whether a client sent this input.
     fn is_request(&self) -> bool {
-        matches!(self, Input::Write(..) | Input::Read(..) | Input::StaleGet(..))
+        matches!(self, Input::Open(..))
     }
 }
 
@@ -152,6 +146,10 @@ pub(super) enum Action {
         request: RequestId,
         answer: Return,
     },
+    Reply {
+        request: RequestId,
+        reply: Reply,
+    },
     /// Returns this input to the process after a delay.
     Later {
         after_us: u64,
@@ -178,6 +176,9 @@ pub(super) struct Turn<'a> {
     pub(super) disk: &'a mut SimDisk,
     pub(super) watch: &'a mut Watch,
     pub(super) trace: &'a mut Trace,
+    pub(super) prng: &'a mut Prng,
+    /// True if all clients read fast.
+    pub(super) is_calm: bool,
     pub(super) now_us: u64,
     /// The monotonic clock of the machine.
     pub(super) now_ms: u64,
@@ -189,12 +190,18 @@ pub(super) struct Turn<'a> {
 }
 
 /// A running process.
-#[derive(Debug)]
 pub(super) struct Server {
     pub(super) id: NodeId,
-    pub(super) replica: Replica<Request>,
+    pub(super) service: Service,
+    limits: Limits,
     /// A copy of the store, like those of the other executors in production.
-    copy: Table<Version>,
+    shard: Shard,
+    calls: BTreeMap<CallId, Open>,
+    /// True until [`Input::Work`] arrives.
+    is_work_paused: bool,
+    is_listening: bool,
+    /// True once the replica takes no more requests.
+    is_stopped: bool,
     inbox: VecDeque<Input>,
     is_stopping: bool,
     /// The reason why it will exit once it is drained.
@@ -203,13 +210,32 @@ pub(super) struct Server {
     is_fenced: bool,
 }
 
+impl fmt::Debug for Server {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Server").field("id", &self.id).finish_non_exhaustive()
+    }
+}
+
 impl Server {
     /// Creates a process after recovery. The stores hold the data of the snapshot.
-    pub(super) fn new(id: NodeId, replica: Replica<Request>, copy: Table<Version>) -> Server {
+    pub(super) fn new(
+        id: NodeId,
+        replica: Replica<CallId>,
+        keys: Table<Version>,
+        limits: Limits,
+    ) -> Server {
         Server {
             id,
-            replica,
-            copy,
+            service: Service::new(
+                replica,
+                service::Config { limits, executors: EXECUTORS, has_tls: false },
+            ),
+            limits,
+            shard: Shard { keys, has_caught_up: false },
+            calls: BTreeMap::new(),
+            is_work_paused: false,
+            is_listening: true,
+            is_stopped: false,
             inbox: VecDeque::new(),
             is_stopping: false,
             why: Exit::Drained,
@@ -224,7 +250,7 @@ impl Server {
 
     /// Returns the cluster that it is a member of.
     pub(super) fn cluster(&self) -> Option<ClusterId> {
-        self.replica.storage().identity().cluster
+        self.service.replica.storage().identity().cluster
     }
 
     /// Returns whether it was told to stop, or is about to exit because it was removed.
@@ -245,7 +271,13 @@ impl Server {
         } else {
             self.handle_all(inbox, turn);
         }
-        if self.is_stopping && !self.is_fenced && self.replica.is_drained() {
+        if !self.is_listening
+            && self.calls.is_empty()
+            && !std::mem::replace(&mut self.is_stopped, true)
+        {
+            self.service.replica.stop(turn.now_ms);
+        }
+        if self.is_stopped && !self.is_fenced && self.service.replica.is_drained() {
             turn.actions.push(Action::Exit(self.why.clone()));
         }
     }
@@ -257,24 +289,43 @@ impl Server {
             }
             self.handle(input, turn);
         }
-        if turn.now_ms >= self.replica.next_deadline_ms() {
-            self.replica.tick(turn.now_ms);
-        }
+        self.service.tick(turn.now_ms);
         let mut has_more = true;
         while has_more && !self.is_fenced {
-            has_more = self.replica.advance(turn.now_ms);
-            while let Some(action) = self.replica.poll() {
+            has_more = self.service.replica.advance(turn.now_ms);
+            while let Some(action) = self.service.replica.poll() {
                 self.execute(action, turn);
                 if self.is_fenced {
                     return;
                 }
             }
-            turn.watch.stepped(self.id, &self.replica);
+            turn.watch.stepped(self.id, &self.service.replica);
+            has_more |= self.work(turn) | self.execute_calls(turn);
         }
     }
 
+    /// Gives a few calls their turns. Returns whether any had one.
+    fn work(&mut self, turn: &mut Turn<'_>) -> bool {
+        if self.is_work_paused || !self.service.has_work() {
+            return false;
+        }
+        for _ in 0..turn.prng.below(WORK_TURNS + 1) {
+            if self.service.has_work() {
+                self.service.work(turn.now_ms);
+            }
+        }
+        if self.service.has_work() {
+            self.is_work_paused = true;
+            turn.actions.push(Action::Later {
+                after_us: turn.prng.below(WORK_PAUSE_US),
+                input: Input::Work,
+            });
+        }
+        true
+    }
+
     fn handle(&mut self, input: Input, turn: &mut Turn<'_>) {
-        let (replica, now_ms) = (&mut self.replica, turn.now_ms);
+        let (replica, now_ms) = (&mut self.service.replica, turn.now_ms);
         match input {
             Input::Message { from, body } => replica.message(from, body, now_ms),
             Input::LinkUp(peer) => replica.link_up(peer),
@@ -296,24 +347,14 @@ impl Server {
                 Err(fault) => self.fence(fault.to_string(), turn),
             },
             Input::FileRead(read, result) => replica.file_read(*read, result, now_ms),
-            Input::Write(id, command) => {
-                turn.watch.asks(self.id, id, Some(command.clone()));
-                replica.request_write(Request { id, read: None }, command, now_ms);
+            Input::Open(request, rpc) => self.open(request, *rpc, turn),
+            Input::Continue(request, message) => {
+                self.continue_call(request, message.map(|it| *it), now_ms)
             }
-            Input::Read(id, read) => {
-                turn.watch.asks(self.id, id, None);
-                replica.request_read(Request { id, read: Some(read) }, now_ms);
-            }
-            Input::StaleGet(request, key) => {
-                let is_known = replica.has_caught_up();
-                let answer = if is_known {
-                    Return::Read(values::get(replica, key))
-                } else {
-                    Return::NotDone
-                };
-                turn.actions.push(Action::Answer { request, answer });
-            }
-            Input::ReadOn(id, read) => self.read_on(id, *read, turn),
+            Input::Taken(id) => self.taken(id, now_ms),
+            Input::Deadline(id) => self.cancel(id, now_ms),
+            Input::Work => self.is_work_paused = false,
+            Input::StopListening => self.stop_listening(now_ms),
             Input::Transfer => {
                 // Only the leader accepts this; the operator asks all servers.
                 let _ = replica.transfer_leadership(None, now_ms);
@@ -328,44 +369,32 @@ impl Server {
                 let _ = replica.remove(id, true, now_ms);
             }
             Input::Stop => {
-                replica.stop(now_ms);
+                self.service.drain(now_ms);
+                turn.actions
+                    .push(Action::Later { after_us: GOAWAY_US, input: Input::StopListening });
                 self.is_stopping = true;
             }
         }
     }
 
-    fn execute(&mut self, action: replica::Action<Request>, turn: &mut Turn<'_>) {
+    fn execute(&mut self, action: replica::Action<CallId>, turn: &mut Turn<'_>) {
         use replica::Action as Do;
         match action {
             Do::Send { to, message } => self.send(to, &message, turn),
             Do::Write { queue, op } => turn.write(queue, op),
             Do::Read(read) => self.read(read, turn),
-            Do::Serve(requests) => {
-                for Request { id, read } in requests {
-                    let answer = match read.expect("only reads are served from the store") {
-                        Read::Get(key) => Return::Read(values::get(&self.replica, key)),
-                        Read::List => Return::Listed(values::list(&mut self.replica)),
-                        Read::Range(request) => {
-                            self.read_range(id, *request, turn);
-                            continue;
-                        }
-                    };
-                    self.answer(id, answer, turn);
-                }
+            Do::Serve(calls) => {
+                calls
+                    .iter()
+                    .for_each(|id| turn.watch.serves(request_of(*id), &self.service.replica));
+                self.service.serve(calls, turn.now_ms);
             }
-            Do::Written(written) => {
-                for (request, applied) in written {
-                    turn.watch.writes(self.id, request.id, &applied);
-                    self.answer(request.id, result_of(&applied), turn);
-                }
-            }
-            Do::Failed(requests, failure) => {
-                requests.into_iter().for_each(|it| self.answer(it.id, failed(failure), turn));
-            }
+            Do::Written(calls) => self.service.written(calls, turn.now_ms),
+            Do::Failed(calls, failure) => self.service.failed(calls, failure, turn.now_ms),
             Do::Changed(changes) => {
-                changes.into_iter().for_each(|change| self.copy.copy(change));
+                changes.into_iter().for_each(|change| self.shard.keys.copy(change));
             }
-            Do::Cleared => drop(self.copy.clear()),
+            Do::Cleared => drop(self.shard.keys.clear()),
             Do::Free(garbage) => drop(garbage),
             Do::SendPacket { to, bytes } => turn.actions.push(Action::Packet { to, bytes }),
             Do::PushPull { to, bytes } => turn.actions.push(Action::PushPull { to, bytes }),
@@ -374,7 +403,7 @@ impl Server {
             Do::ResolveSeeds { members } => turn.actions.push(Action::Resolve { members }),
             Do::EnterCluster { cluster } => turn.watch.enters(self.id, cluster),
             Do::Leave => {
-                self.is_stopping = true;
+                (self.is_stopping, self.is_stopped) = (true, true);
                 if self.why == Exit::Drained {
                     self.why = Exit::Left;
                 }
@@ -389,44 +418,8 @@ impl Server {
         }
     }
 
-    fn read_range(&mut self, id: RequestId, request: RangeRequest, turn: &mut Turn<'_>) {
-        match self.replica.store().read(request.clone()) {
-            Ok(reading) => self.read_on(id, (request, reading), turn),
-            Err(error) => self.range_read(id, &request, Err(error), turn),
-        }
-    }
-
-    /// Visits a few keys of a range. Other inputs are handled before the next ones.
-    fn read_on(
-        &mut self,
-        id: RequestId,
-        (request, mut reading): (RangeRequest, Reading),
-        turn: &mut Turn<'_>,
-    ) {
-        match self.replica.reader().read_on(&mut reading, RANGE_KEYS) {
-            Ok(false) => {
-                let input = Input::ReadOn(id, Box::new((request, reading)));
-                turn.actions.push(Action::Later { after_us: RANGE_PAUSE_US, input });
-            }
-            Ok(true) => self.range_read(id, &request, Ok(reading.response()), turn),
-            // The store was replaced, or has too much history.
-            Err(_) => self.answer(id, Return::NotDone, turn),
-        }
-    }
-
-    fn range_read(
-        &self,
-        id: RequestId,
-        request: &RangeRequest,
-        response: Result<RangeResponse, StoreError>,
-        turn: &mut Turn<'_>,
-    ) {
-        turn.watch.reads_range(self.id, id, request, &response, self.replica.store().revision());
-        self.answer(id, Return::Read(None), turn);
-    }
-
     fn send(&self, to: NodeId, message: &PeerMessage, turn: &mut Turn<'_>) {
-        turn.watch.sends(self.id, to, message, &self.replica);
+        turn.watch.sends(self.id, to, message, &self.service.replica);
         let is_consensus = matches!(message, PeerMessage::Raft(_));
         turn.say(|| format!("to {to}: {}", message_line(message)), self.id);
         let mut bytes = BytesMut::new();
@@ -437,7 +430,7 @@ impl Server {
     fn read(&self, read: FileRead, turn: &mut Turn<'_>) {
         let result = turn.disk.read(read.file, read.offset, read.max_bytes);
         let mut after_us = turn.disk.read_delay_us();
-        if self.replica.is_loading() {
+        if self.service.replica.is_loading() {
             let len_bytes = result.as_ref().map_or(0, Bytes::len) as u64;
             after_us += LOAD_KIB_US * len_bytes / 1024;
         }
@@ -453,8 +446,12 @@ impl Server {
                 turn.watch.report(Property::Messages, detail);
             }
             Event::Member { id, .. } => {
-                if let Some(member) = self.replica.gossip().member(*id) {
-                    turn.watch.hears(self.id, member, self.replica.status().cluster.is_some());
+                if let Some(member) = self.service.replica.gossip().member(*id) {
+                    turn.watch.hears(
+                        self.id,
+                        member,
+                        self.service.replica.status().cluster.is_some(),
+                    );
                 }
             }
             Event::SnapshotInstalled(meta) => turn.watch.installs(self.id, meta),
@@ -466,12 +463,14 @@ impl Server {
 
     fn check(&self, step: &Step, turn: &mut Turn<'_>) {
         match step {
-            Step::Persist(persist) => turn.watch.persists(self.id, persist, &self.replica),
+            Step::Persist(persist) => turn.watch.persists(self.id, persist, &self.service.replica),
             Step::Persisted(number) => turn.watch.persisted(self.id, *number),
-            Step::Applied(entry) => turn.watch.applies(self.id, entry, &self.replica),
+            Step::Applied(entry) => {
+                turn.watch.applies(self.id, entry, &self.service.replica, turn.now_us)
+            }
             Step::Hashed(index, keys, history) => {
                 turn.watch.reaches(self.id, *index, keys.plus(*history));
-                if *keys != self.copy.state_hash() {
+                if *keys != self.shard.keys.state_hash() {
                     let detail = format!("the copy of the store of {} differs from it", self.id);
                     turn.watch.report(Property::StateMachineSafety, detail);
                 }
@@ -480,11 +479,6 @@ impl Server {
                 turn.watch.founds(self.id, *hard_state, entry.clone());
             }
         }
-    }
-
-    fn answer(&self, request: RequestId, answer: Return, turn: &mut Turn<'_>) {
-        turn.watch.answers(self.id, request, &answer, &self.replica);
-        turn.actions.push(Action::Answer { request, answer });
     }
 
     fn fence(&mut self, cause: String, turn: &mut Turn<'_>) {
@@ -502,37 +496,5 @@ impl Turn<'_> {
 
     fn say(&mut self, text: impl FnOnce() -> String, id: NodeId) {
         self.trace.line(self.now_us, || format!("{id} {}", text()));
-    }
-}
-
-fn result_of(applied: &Applied) -> Return {
-    match &applied.result {
-        Ok(Effect::Granted(_)) | Ok(Effect::Changed) => Return::Written(applied.revision),
-        Ok(Effect::Txn(response)) if has_written(response) => Return::Written(applied.revision),
-        Ok(Effect::Unchanged | Effect::Txn(_)) | Err(_) => Return::Read(None),
-    }
-}
-
-/// Returns whether a transaction changed the store: its revision is then that of the change.
-fn has_written(response: &TxnResponse) -> bool {
-    response.responses.iter().any(|operation| match &operation.response {
-        Some(Response::ResponsePut(_)) => true,
-        Some(Response::ResponseDeleteRange(deleted)) => deleted.deleted > 0,
-        Some(Response::ResponseTxn(inner)) => has_written(inner),
-        Some(Response::ResponseRange(_)) | None => false,
-    })
-}
-
-fn failed(failure: Failure) -> Return {
-    match failure {
-        Failure::OutcomeUnknown => Return::Unknown,
-        Failure::NoLeader
-        | Failure::Overloaded
-        | Failure::Superseded
-        | Failure::DiskFull
-        | Failure::NotJoined
-        | Failure::NotUpgraded
-        | Failure::MemoryFull
-        | Failure::ShuttingDown => Return::NotDone,
     }
 }

@@ -111,7 +111,10 @@ fn fewer_servers(plan: &Plan) -> Vec<Plan> {
 
 fn fewer_clients(plan: &Plan) -> Vec<Plan> {
     let cuts = smaller_numbers(plan.clients as u64, 1).into_iter();
-    cuts.map(|clients| Plan { clients: clients as usize, ..plan.clone() }).collect()
+    let clients = cuts.map(|clients| Plan { clients: clients as usize, ..plan.clone() });
+    let watchers = (0..plan.watchers).map(|watchers| Plan { watchers, ..plan.clone() });
+    let holders = (0..plan.holders).map(|holders| Plan { holders, ..plan.clone() });
+    clients.chain(watchers).chain(holders).collect()
 }
 
 fn fewer_keys(plan: &Plan) -> Vec<Plan> {

@@ -30,6 +30,10 @@ fn a_few_seeds_inject_every_fault_and_find_no_violation() {
         assert!(seen.contains(&fault) && is_struck, "{fault:?} never happens: choose other seeds");
     }
     assert!(all.entries > 500 && all.unknown > 0, "the clients are at work: {all:?}");
+    assert!(
+        all.watched > 500 && all.renewals > 100 && all.locks > 10,
+        "so are the sessions: {all:?}"
+    );
 }
 
 #[test]

@@ -29,8 +29,16 @@ pub enum Property {
     OneCluster,
     /// Recovery succeeds if the data directory is undamaged, and reports damage otherwise.
     Recovery,
-    /// Each request is answered at most once, and truthfully.
+    /// Each request is answered truthfully.
     Answers,
+    /// Each call ends exactly once, and then holds no budget, watcher, timer or history.
+    Calls,
+    /// A watch gets its events in order, once and in whole revisions, or learns of their compaction.
+    Watches,
+    /// A lease lives for its TTL after each renewal, and ends once it is abandoned.
+    Leases,
+    /// A lock has one holder at a time, and passes to the next candidate.
+    Locks,
     /// The history of the clients is linearizable (Herlihy and Wing 1990).
     Linearizability,
     /// A healthy majority commits, and a healthy cluster converges.
@@ -70,6 +78,10 @@ impl Property {
             Property::OneCluster => "one cluster",
             Property::Recovery => "recovery",
             Property::Answers => "true answers",
+            Property::Calls => "calls end",
+            Property::Watches => "watches",
+            Property::Leases => "leases",
+            Property::Locks => "locks",
             Property::Linearizability => "linearizability",
             Property::Liveness => "liveness",
             Property::Membership => "membership",

@@ -162,8 +162,7 @@ impl Workload {
 
     /// Sends a given request of an idle client.
     pub(super) fn send(&mut self, client: usize, call: Call, host: usize, now_us: u64) -> Sent {
-        self.next_request += 1;
-        let request = RequestId(self.next_request);
+        let request = self.request();
         let operation = self.history.begin(self.clients[client].name, call, now_us);
         self.open.insert(request, Open { client, operation });
         self.clients[client].waits_for = Some(request);
@@ -226,6 +225,12 @@ impl Workload {
     #[cfg(test)]
     pub(super) fn set_value_bytes(&mut self, value_bytes: usize) {
         self.value_bytes = value_bytes;
+    }
+
+    /// Returns the number of a new request.
+    pub(super) fn request(&mut self) -> RequestId {
+        self.next_request += 1;
+        RequestId(self.next_request)
     }
 
     /// Returns a new value.

@@ -14,6 +14,7 @@
 mod clients;
 mod links;
 mod processes;
+mod sessions;
 mod strangers;
 mod summary;
 
@@ -27,7 +28,8 @@ use super::invariants::Watch;
 use super::network::Network;
 use super::plan::{Fault, Plan};
 use super::queue::Queue;
-use super::server::{Action, Exit, Input, Turn};
+use super::server::{Action, Exit, Input, Reply, Turn};
+use super::sessions::{Phase, Sessions};
 use super::stranger::Stranger;
 use super::trace::Trace;
 use super::violation::{Property, Violation};
@@ -64,6 +66,10 @@ enum Event {
     GraceEnds { host: usize, life: u32 },
     /// A step of a client is due.
     Client(workload::Step),
+    /// A step of a session is due.
+    Session(usize),
+    /// A reply reaches a client outside of the history.
+    Reply { request: RequestId, reply: Reply },
     /// The member of another cluster sends messages.
     Stranger,
     /// An answer reaches its client.
@@ -91,6 +97,12 @@ pub struct Tally {
     pub unknown: u64,
     /// Entries committed.
     pub entries: u64,
+    /// Events that watches received.
+    pub watched: u64,
+    /// Acknowledged grants and renewals of leases.
+    pub renewals: u64,
+    /// Locks acquired.
+    pub locks: u64,
 }
 
 impl AddAssign for Tally {
@@ -105,6 +117,9 @@ impl AddAssign for Tally {
             requests,
             unknown,
             entries,
+            watched,
+            renewals,
+            locks,
         } = other;
         self.events += events;
         self.starts += starts;
@@ -115,6 +130,9 @@ impl AddAssign for Tally {
         self.requests += requests;
         self.unknown += unknown;
         self.entries += entries;
+        self.watched += watched;
+        self.renewals += renewals;
+        self.locks += locks;
     }
 }
 
@@ -126,6 +144,7 @@ pub(super) struct World {
     pub(super) hosts: Vec<Host>,
     pub(super) network: Network,
     pub(super) workload: Workload,
+    pub(super) sessions: Sessions,
     pub(super) watch: Watch,
     pub(super) trace: Trace,
     pub(super) tally: Tally,
@@ -148,6 +167,7 @@ impl World {
             hosts: Vec::new(),
             network: Network::new(&plan),
             workload: Workload::new(&plan, BEGIN_US),
+            sessions: Sessions::new(&plan),
             watch: Watch::new(plan.spares()),
             trace,
             tally: Tally::default(),
@@ -165,6 +185,9 @@ impl World {
         for client in 0..world.plan.clients {
             let (at_us, step) = world.workload.plan(client, world.now_us);
             world.queue.push(at_us, Event::Client(step));
+        }
+        for number in 0..world.sessions.all.len() {
+            world.queue.push(BEGIN_US, Event::Session(number));
         }
         world.queue.push(BEGIN_US, Event::Stranger);
         world
@@ -214,6 +237,8 @@ impl World {
                 }
             }
             Event::Client(step) => self.client(step),
+            Event::Session(number) => self.session_acts(number),
+            Event::Reply { request, reply } => self.replied(request, reply),
             Event::Stranger => self.stranger_acts(),
             Event::Answer { request, answer } => self.answered(request, answer),
         }
@@ -280,11 +305,13 @@ impl World {
             now_ms: host.clock.steady_ms(self.now_us),
             clients_first: self.prng.below(4) == 0,
             timers_first: std::mem::take(&mut host.wakes_by_timer),
+            prng: &mut self.prng,
+            is_calm: self.sessions.phase != Phase::Active,
             actions: Vec::new(),
         };
         server.run(&mut turn);
         let actions = turn.actions;
-        let deadline_us = host.clock.true_us(server.replica.next_deadline_ms());
+        let deadline_us = host.clock.true_us(server.service.next_deadline_ms());
         let deadline_us = deadline_us.max(self.now_us + 1);
         if deadline_us < host.timer_at_us {
             host.timer_at_us = deadline_us;
@@ -318,6 +345,12 @@ impl World {
                 self.hosts[host].asked.remove(&request);
                 let after_us = self.network.delay_us();
                 self.plan_event(after_us, Event::Answer { request, answer });
+            }
+            Action::Reply { request, reply } => {
+                if let Reply::End(_) = reply {
+                    self.hosts[host].asked.remove(&request);
+                }
+                self.plan_event(0, Event::Reply { request, reply });
             }
             Action::Later { after_us, input } => {
                 self.plan_event(after_us, Event::Arrive { host, life: Some(life), input });
@@ -358,7 +391,8 @@ impl World {
 
     /// Returns the leader; if several servers claim to lead, the one of the latest term.
     pub(super) fn leader(&self) -> Option<usize> {
-        let outline = |host: &Host| host.server().map(|server| server.replica.raft().outline());
+        let outline =
+            |host: &Host| host.server().map(|server| server.service.replica.raft().outline());
         let leads = self.hosts.iter().filter_map(|host| Some((host.number, outline(host)?)));
         let leaders = leads.filter(|(_, outline)| outline.role == RoleName::Leader);
         leaders.max_by_key(|(_, outline)| outline.hard_state.term).map(|(at, _)| at)

@@ -127,7 +127,7 @@ pub(super) fn decides(configuration: &Configuration, ids: &BTreeSet<NodeId>) -> 
 fn still_decides(world: &World, core: &[usize]) -> bool {
     let servers = || core.iter().filter_map(|at| world.hosts[*at].server());
     let ids: BTreeSet<NodeId> = servers().map(|server| server.id).collect();
-    servers().all(|server| decides(server.replica.raft().configuration(), &ids))
+    servers().all(|server| decides(server.service.replica.raft().configuration(), &ids))
 }
 
 /// Returns whether the core commits a write within the limit for elections.
@@ -148,10 +148,16 @@ fn commits(world: &mut World, core: &[usize]) -> Result<bool, Violation> {
         }
         let value = world.workload.value();
         let client = world.workload.add_client();
-        asked.push(world.ask(client, Call::Set { key: Key(0), value }, *host));
+        // A full cluster commits only deletes. This one is of a key that no client writes.
+        let call = match world.plan.limits_memory() {
+            true => Call::Delete { key: Key(world.plan.keys) },
+            false => Call::Set { key: Key(0), value },
+        };
+        asked.push(world.ask(client, call, *host));
         world.run_for(PROBE_US)?;
-        let is_written =
-            |id: &OperationId| matches!(world.workload.answer_of(*id), Some(Return::Written(_)));
+        let is_written = |id: &OperationId| {
+            matches!(world.workload.answer_of(*id), Some(Return::Written(_) | Return::Read(None)))
+        };
         if asked.iter().any(is_written) {
             return Ok(true);
         }
@@ -162,7 +168,7 @@ fn commits(world: &mut World, core: &[usize]) -> Result<bool, Violation> {
 /// Returns the most entries that a leader may have to send to a server.
 fn backlog(world: &World, core: &[usize]) -> u64 {
     let servers = core.iter().filter_map(|at| world.hosts[*at].server());
-    let outlines: Vec<_> = servers.map(|server| server.replica.raft().outline()).collect();
+    let outlines: Vec<_> = servers.map(|server| server.service.replica.raft().outline()).collect();
     let known = outlines.iter().map(|outline| outline.commit.0).min();
     let last = outlines.iter().map(|outline| outline.last.index.0).max();
     last.unwrap_or(0) - known.unwrap_or(0)
@@ -171,7 +177,7 @@ fn backlog(world: &World, core: &[usize]) -> u64 {
 fn nothing_committed(world: &World, core: &[usize]) -> Violation {
     let outline = |at: &usize| {
         let host = &world.hosts[*at];
-        let outline = host.server().map(|server| server.replica.raft().outline());
+        let outline = host.server().map(|server| server.service.replica.raft().outline());
         format!("{}: {outline:?}", host.name())
     };
     let outlines: Vec<String> = core.iter().map(outline).collect();
@@ -197,7 +203,7 @@ pub(super) fn finds_the_dead(world: &mut World, core: &[usize]) -> Result<(), Vi
 /// Returns a host of the core that considers one of `dead` alive or suspect.
 fn believed_alive(world: &World, core: &[usize], dead: &[NodeId]) -> Option<(usize, NodeId)> {
     core.iter().find_map(|host| {
-        let gossip = world.hosts[*host].server()?.replica.gossip();
+        let gossip = world.hosts[*host].server()?.service.replica.gossip();
         let state = |id: &NodeId| gossip.member(*id).map(|member| member.state);
         let wrong = |id: &&NodeId| matches!(state(id), Some(State::Alive | State::Suspect));
         dead.iter().find(wrong).map(|id| (*host, *id))

@@ -11,6 +11,7 @@ mod election;
 mod floor;
 mod history;
 mod leader_votes;
+mod leases;
 mod log_matching;
 mod monotonic;
 mod one_change;
@@ -21,7 +22,10 @@ mod state_machine;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::history::Return;
+use bytes::Bytes;
+
+use super::history::{Call, Return};
+use super::model::Model;
 use super::stranger::STRANGER;
 use super::violation::{Property, Violation};
 use super::workload::RequestId;
@@ -30,15 +34,15 @@ use durability::Durability;
 use election::Elections;
 use floor::Floor;
 use history::Configurations;
+use leases::Lifetimes;
 use log_matching::LogMatching;
 use mokv::gossip::Member;
-use mokv::proto::etcdserverpb::{RangeRequest, RangeResponse};
 use mokv::raft::{Message, Outline, ReadyNumber, RoleName};
 use mokv::replica::{PeerMessage, Persist, Replica};
-use mokv::store::{Applied, StateHash, StoreError};
+use mokv::service::{Error, Request};
+use mokv::store::StateHash;
 use mokv::types::{
-    ClusterId, Command, Configuration, Entry, EntryKind, HardState, Index, NodeId, Revision,
-    SnapshotMeta,
+    ClusterId, Configuration, Entry, EntryKind, HardState, Index, NodeId, Revision, SnapshotMeta,
 };
 use monotonic::Monotonic;
 use one_cluster::OneCluster;
@@ -65,6 +69,7 @@ pub(super) struct Watch {
     floor: Floor,
     one_cluster: OneCluster,
     answers: Answers,
+    lifetimes: Lifetimes,
     removed: Removed,
     seen: BTreeMap<NodeId, Outline>,
     /// Every server that has ever started.
@@ -99,7 +104,6 @@ impl Watch {
     ) {
         self.seen.remove(&id);
         self.existing.insert(id);
-        self.answers.forget(id);
         let kept = self.durability.recovers(id, hard_state, snapshot, entries);
         // A crash may undo the creation of a cluster: no other server knows of it yet.
         if self.founding.remove(&id).is_none() {
@@ -223,7 +227,13 @@ impl Watch {
     }
 
     /// Checks an entry that server `id` applies.
-    pub(super) fn applies<R>(&mut self, id: NodeId, entry: &Entry, replica: &Replica<R>) {
+    pub(super) fn applies<R>(
+        &mut self,
+        id: NodeId,
+        entry: &Entry,
+        replica: &Replica<R>,
+        now_us: u64,
+    ) {
         let stamp = Stamp::of(entry);
         let term = replica.raft().outline().hard_state.term;
         let (same, is_first) = self.state_machine.applies(id, term, entry);
@@ -231,6 +241,10 @@ impl Watch {
         if is_first {
             let once = self.answers.commits(entry);
             self.hold(Property::Answers, once);
+            for lease in std::mem::take(&mut self.answers.model.expired) {
+                let in_time = self.lifetimes.expires(lease, now_us);
+                self.hold(Property::Leases, in_time);
+            }
             let configuration = self.deciding_configuration(replica);
             let durable = self.durability.is_committed(entry.index(), stamp, &configuration);
             self.hold(Property::Durability, durable);
@@ -285,50 +299,54 @@ impl Watch {
         self.configurations.forget(id);
     }
 
-    /// Notes that server `id` received a request: a write if there is a command.
-    pub(super) fn asks(&mut self, id: NodeId, request: RequestId, command: Option<Command>) {
-        self.answers.asks(id, request, command, self.state_machine.last());
+    /// Notes that a server received a request.
+    pub(super) fn asks(&mut self, request: RequestId) {
+        self.answers.asks(request, self.state_machine.last());
     }
 
-    /// Checks an answer of server `id` to a request.
+    /// Checks that a replica may serve a linearizable read.
+    pub(super) fn serves<R>(&mut self, request: RequestId, replica: &Replica<R>) {
+        let is_current = self.answers.serves(request, replica.status().applied);
+        self.hold(Property::Answers, is_current);
+    }
+
+    /// Checks the result of a call of the history, and returns its answer.
     pub(super) fn answers<R>(
         &mut self,
-        id: NodeId,
-        request: RequestId,
-        answer: &Return,
+        id: RequestId,
+        call: Call,
+        request: &Request,
+        result: Result<Vec<Bytes>, Error>,
         replica: &Replica<R>,
-    ) {
-        let true_once = self.answers.answers(id, request, answer, replica.status().applied);
-        self.hold(Property::Answers, true_once);
+    ) -> Return {
+        if result.is_ok() && matches!(call, Call::Get { .. } | Call::List | Call::Range) {
+            self.serves(id, replica);
+        }
+        self.answers.answers(id, call, request, result).unwrap_or_else(|detail| {
+            self.report(Property::Answers, format!("call {}: {detail}", id.0));
+            Return::Unknown
+        })
     }
 
-    /// Checks the result of a write that server `id` is about to answer.
-    pub(super) fn writes(&mut self, id: NodeId, request: RequestId, applied: &Applied) {
-        let is_right = self.answers.writes(id, request, applied);
-        self.hold(Property::Answers, is_right);
+    /// Notes that a client may rely on a lease until this time.
+    pub(super) fn promises(&mut self, lease: i64, until_us: u64) {
+        let in_time = self.lifetimes.promises(lease, until_us);
+        self.hold(Property::Leases, in_time);
     }
 
-    /// Checks the response to a range read of server `id`, whose store has this revision.
-    pub(super) fn reads_range(
-        &mut self,
-        id: NodeId,
-        request: RequestId,
-        range: &RangeRequest,
-        response: &Result<RangeResponse, StoreError>,
-        revision: Revision,
-    ) {
-        let is_right = self.answers.reads_range(id, request, range, response, revision);
-        self.hold(Property::Answers, is_right);
+    /// Returns the model, which has all committed commands.
+    pub(super) fn model(&self) -> &Model {
+        &self.answers.model
     }
 
-    /// Returns the revision of the last committed change.
-    pub(super) fn revision(&self) -> Revision {
-        self.answers.revision()
+    /// Returns the revisions that neither a call of the history nor the upgrade made.
+    pub(super) fn unrecorded(&self) -> &[Revision] {
+        &self.answers.unrecorded
     }
 
     /// Returns the revision of the cluster's upgrade, if there was one.
     pub(super) fn upgrade(&self) -> Option<Revision> {
-        self.answers.upgrade()
+        self.answers.upgrade
     }
 
     /// Returns the number of committed entries.

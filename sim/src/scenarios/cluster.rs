@@ -5,10 +5,11 @@ use bytes::Bytes;
 use crate::history::{Call, Key, OperationId, Return, Value};
 use crate::host::Process;
 use crate::plan::{Founding, Plan};
-use crate::server::{Input, Request};
+use crate::server::Input;
 use crate::trace::Trace;
 use crate::world::World;
 use mokv::replica::{PeerMessage, Replica, Role};
+use mokv::service::CallId;
 use mokv::types::{NodeId, Revision};
 
 /// The time after which dead voters are removed, if enough voters remain.
@@ -36,6 +37,11 @@ impl Cluster {
         let mut plan = Plan {
             servers: size,
             clients: 0,
+            max_requests: 0,
+            watchers: 0,
+            holders: 0,
+            max_memory_bytes: usize::MAX,
+            part_bytes: 128 << 10,
             faults: [].into(),
             value_bytes: 16,
             latency_us: (200, 1_000),
@@ -66,20 +72,20 @@ impl Cluster {
     }
 
     /// Returns the replica of a machine whose process runs.
-    pub(super) fn replica(&self, at: usize) -> &Replica<Request> {
-        &self.world.hosts[at].server().expect("the server runs").replica
+    pub(super) fn replica(&self, at: usize) -> &Replica<CallId> {
+        &self.world.hosts[at].server().expect("the server runs").service.replica
     }
 
     /// Passes an input to a replica.
     pub(super) fn tell<T>(
         &mut self,
         at: usize,
-        input: impl FnOnce(&mut Replica<Request>, u64) -> T,
+        input: impl FnOnce(&mut Replica<CallId>, u64) -> T,
     ) -> T {
         let host = &mut self.world.hosts[at];
         let now_ms = host.clock.steady_ms(self.world.now_us);
         let Process::Running(server) = &mut host.process else { panic!("the server runs") };
-        let result = input(&mut server.replica, now_ms);
+        let result = input(&mut server.service.replica, now_ms);
         self.world.plan_turn(at);
         result
     }

@@ -3,6 +3,7 @@
 mod cluster;
 mod founding;
 mod room;
+mod service;
 mod snapshots;
 
 use std::collections::BTreeSet;

@@ -84,7 +84,7 @@ fn a_follower_without_memory_falls_behind_and_catches_up() {
         let last = |at| cluster.replica(at).status().last_index.0;
         most_behind = most_behind.max(last(leader) - last(short));
     }
-    assert!(most_behind > 2, "it takes no entries while it writes a snapshot");
+    assert!(most_behind > 2, "it takes no entries during a snapshot: {most_behind}");
     assert_eq!(cluster.read(short, 0), cluster.read(leader, 0));
 }
 

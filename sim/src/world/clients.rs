@@ -3,9 +3,12 @@
 use super::{Event, World};
 use crate::history::{Call, OperationId, Return};
 use crate::requests::Requests;
-use crate::server::{Input, Read, encode_key, encode_value};
+use crate::server::{Input, Reply, Rpc};
 use crate::workload::{RequestId, Sent, Step};
-use mokv::types::Command;
+use mokv::service::Error;
+
+/// The number of addresses of the clients. Those with one address share their budgets.
+const ADDRESSES: u64 = 3;
 
 impl World {
     /// Begins a burst of requests, many of them to machine `focus`.
@@ -19,7 +22,7 @@ impl World {
     pub(crate) fn ask(&mut self, client: usize, call: Call, host: usize) -> OperationId {
         let sent = self.workload.send(client, call, host, self.now_us);
         let operation = self.workload.operation(sent.request).expect("it was just sent");
-        self.post(sent);
+        self.post(sent, false);
         operation
     }
 
@@ -28,12 +31,14 @@ impl World {
         let Some((at_us, next, sent)) = self.workload.act(step, hosts, self.now_us) else { return };
         self.queue.push(at_us, Event::Client(next));
         if let Some(sent) = sent {
-            self.post(sent);
+            self.post(sent, true);
         }
     }
 
     pub(super) fn answered(&mut self, request: RequestId, answer: Return) {
         self.trace.note(request.0);
+        // A call outside of the history gets an answer only if its connection fails.
+        self.replied(request, Reply::End(Err(Error::OutcomeUnknown)));
         if let Some(client) = self.workload.answered(request, answer, self.now_us) {
             // A client must call later than it was answered.
             let (at_us, step) = self.workload.plan(client, self.now_us + 1);
@@ -41,42 +46,26 @@ impl World {
         }
     }
 
-    fn post(&mut self, sent: Sent) {
+    /// Sends a request. If it `varies`, its client may read slowly or cancel it.
+    fn post(&mut self, sent: Sent, varies: bool) {
         let Sent { request, call, value_bytes, host } = sent;
         self.tally.requests += 1;
-        let input = match call {
-            Call::Set { key, value } => {
-                let (key, value) = (encode_key(key), encode_value(value, value_bytes));
-                Input::Write(request, Command::Set { key, value })
-            }
-            Call::Delete { key } => Input::Write(request, Command::Delete { key: encode_key(key) }),
-            Call::Get { key } => Input::Read(request, Read::Get(key)),
-            Call::List => Input::Read(request, Read::List),
-            Call::StaleGet { key } => Input::StaleGet(request, key),
-            Call::Txn => Input::Write(request, self.requests(request, value_bytes).write()),
-            Call::Range => {
-                let range = self.requests(request, value_bytes).range();
-                Input::Read(request, Read::Range(Box::new(range)))
-            }
-        };
+        let message = self.requests(request.0, value_bytes).request(call);
+        let rpc = Rpc { recorded: Some(call), ..Rpc::new((request.0 % ADDRESSES) as u8, message) };
+        let input =
+            Input::Open(request, Box::new(if varies { rpc.vary(&mut self.prng) } else { rpc }));
         self.hosts[host].asked.insert(request);
         let after_us = self.network.delay_us();
         self.plan_event(after_us, Event::Arrive { host, life: None, input });
     }
 
-    fn requests(&self, request: RequestId, value_bytes: usize) -> Requests {
-        Requests::new(self.plan.seed, request.0, self.watch.revision(), value_bytes)
+    pub(crate) fn requests(&self, number: u64, value_bytes: usize) -> Requests {
+        Requests::new(self.plan.seed, number, self.watch.model(), value_bytes)
     }
 
     /// Rejects an input of a process that does not run. Clients learn that nothing was done.
     pub(super) fn refuse(&mut self, host: usize, input: Input) {
-        let request = match input {
-            Input::Write(request, _)
-            | Input::Read(request, _)
-            | Input::ReadOn(request, _)
-            | Input::StaleGet(request, _) => request,
-            _ => return,
-        };
+        let Input::Open(request, _) = input else { return };
         self.hosts[host].asked.remove(&request);
         let after_us = self.network.delay_us();
         self.plan_event(after_us, Event::Answer { request, answer: Return::NotDone });

@@ -24,9 +24,12 @@ fn state_of(host: &Host) -> String {
 }
 
 fn running_state(server: &Server) -> String {
-    let (status, storage, gossip) =
-        (server.replica.status(), server.replica.storage(), server.replica.gossip());
-    let voters = server.replica.servers().into_iter().filter(|member| member.is_voter);
+    let (status, storage, gossip) = (
+        server.service.replica.status(),
+        server.service.replica.storage(),
+        server.service.replica.gossip(),
+    );
+    let voters = server.service.replica.servers().into_iter().filter(|member| member.is_voter);
     let voters: Vec<String> = voters.map(|member| member.name).collect();
     format!(
         "is a {:?} in term {} with voters {}: {} of {} entries applied, {} bytes of log in {} segments \

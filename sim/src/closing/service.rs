@@ -1,0 +1,147 @@
+//! Checks that a healed cluster serves its sessions, recovers from full memory, and comes to rest.
+
+use bytes::Bytes;
+
+use crate::history::{Call, Return};
+use crate::host::Host;
+use crate::sessions::Phase;
+use crate::values::decode_key;
+use crate::violation::{Property, Violation};
+use crate::world::World;
+use mokv::proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest};
+use mokv::service::{Error, Request};
+
+/// The limit for each condition, in µs. The leases of a lock's queue expire one after another.
+const LIMIT_US: u64 = 60_000_000;
+/// The interval between two checks, in µs.
+const LOOK_US: u64 = 100_000;
+/// The number of values whose size is the memory limit.
+const FILLERS: usize = 8;
+
+/// Waits until all watches have their events, no candidate waits, and all leases have expired.
+pub(super) fn sessions_are_served(world: &mut World) -> Result<(), Violation> {
+    eventually(world, |world| {
+        world.sessions.all.iter().try_for_each(|session| session.is_served(world))?;
+        match world.watch.model().leases.values().next() {
+            Some(lease) => {
+                fail(Property::Leases, format!("an abandoned lease never expires: {lease:?}"))
+            }
+            None => Ok(()),
+        }
+    })
+}
+
+/// Fills the memory, and deletes all keys through any members. Then each must accept values again.
+pub(super) fn recovers_from_full_memory(world: &mut World) -> Result<(), Violation> {
+    world.say(|| "=== the memory is filled".to_owned());
+    let (members, len_bytes) = (members(world), world.plan.max_memory_bytes / FILLERS);
+    for (number, host) in members.iter().cycle().enumerate() {
+        match world.call(*host, put(format!("f{number}"), len_bytes))? {
+            Err(Error::MemoryFull) => break,
+            Ok(_) if number <= FILLERS => {}
+            other => {
+                return fail(
+                    Property::Liveness,
+                    format!("value {number} of {FILLERS} that fill the memory: {other:?}"),
+                );
+            }
+        }
+    }
+    let all = world.watch.model().within(&[0], &[0], i64::MAX);
+    for (found, host) in all.into_iter().zip(members.iter().cycle()) {
+        delete(world, *host, found.key)?;
+    }
+    eventually(world, |world| {
+        match world
+            .hosts
+            .iter()
+            .filter_map(Host::server)
+            .find(|it| it.service.replica.alarms().any())
+        {
+            Some(server) => {
+                fail(Property::Liveness, format!("{} has an alarm without any key", server.id))
+            }
+            None => Ok(()),
+        }
+    })?;
+    members.into_iter().try_for_each(|host| succeeds(world, host, put("f".to_owned(), len_bytes)))
+}
+
+/// Closes the sessions. Then all calls must end, and none may keep history from being freed.
+pub(super) fn comes_to_rest(world: &mut World) -> Result<(), Violation> {
+    world.sessions.phase = Phase::Closed;
+    let host = members(world)[0];
+    // A compaction frees the event of the first write.
+    (0..2).try_for_each(|_| succeeds(world, host, put("f".to_owned(), 0)))?;
+    let revision = world.watch.model().revision();
+    // It is refused if the cluster has compacted by itself.
+    let _ = world.call(host, Request::Compact(CompactionRequest { revision, physical: false }))?;
+    eventually(world, |world| {
+        for server in world.hosts.iter().filter_map(Host::server) {
+            let (id, first) = (server.id, server.service.replica.store().first_kept_event());
+            if let Some(request) = server.open_call() {
+                return fail(Property::Calls, format!("{id} never ends {request:?}"));
+            }
+            if first.0.cast_signed() < revision {
+                return fail(
+                    Property::Calls,
+                    format!("{id} keeps revision {first} without a call; {revision} is compacted"),
+                );
+            }
+        }
+        Ok(())
+    })
+}
+
+fn delete(world: &mut World, host: usize, key: Bytes) -> Result<(), Violation> {
+    let Some(key) = decode_key(&key) else {
+        return succeeds(
+            world,
+            host,
+            Request::DeleteRange(DeleteRangeRequest { key, ..Default::default() }),
+        );
+    };
+    let client = world.workload.add_client();
+    let asked = world.ask(client, Call::Delete { key }, host);
+    match super::all_succeed(world, vec![asked], |it| matches!(it, Return::Written(_)), LIMIT_US)? {
+        true => Ok(()),
+        false => fail(Property::Liveness, format!("a full cluster does not delete {key}")),
+    }
+}
+
+fn put(key: String, len_bytes: usize) -> Request {
+    Request::Put(PutRequest {
+        key: key.into(),
+        value: vec![0; len_bytes].into(),
+        ..Default::default()
+    })
+}
+
+fn succeeds(world: &mut World, host: usize, request: Request) -> Result<(), Violation> {
+    let method = request.method();
+    match world.call(host, request)? {
+        Ok(_) => Ok(()),
+        Err(error) => {
+            fail(Property::Liveness, format!("a healed cluster fails a {method:?}: {error:?}"))
+        }
+    }
+}
+
+fn members(world: &World) -> Vec<usize> {
+    world.hosts.iter().filter(|host| !host.is_retired).map(|host| host.number).collect()
+}
+
+fn eventually(
+    world: &mut World,
+    check: impl Fn(&World) -> Result<(), Violation>,
+) -> Result<(), Violation> {
+    let end_us = world.now_us + LIMIT_US;
+    while check(world).is_err() && world.now_us < end_us {
+        world.run_for(LOOK_US)?;
+    }
+    check(world)
+}
+
+fn fail(property: Property, detail: String) -> Result<(), Violation> {
+    Err(Violation { property, detail })
+}

@@ -1,0 +1,150 @@
+//! Scenarios in which calls must succeed, or end at the right time.
+
+use super::cluster::Cluster;
+use crate::history::Return;
+use crate::server::{Input, Pace, Reply, Rpc};
+use crate::values::decode;
+use crate::workload::RequestId;
+use mokv::proto::etcdserverpb::watch_request::RequestUnion;
+use mokv::proto::etcdserverpb::{self as pb, WatchRequest, WatchResponse};
+use mokv::service::{Error, Request};
+
+fn put(key: &'static str, len_bytes: usize) -> Request {
+    Request::Put(pb::PutRequest {
+        key: key.into(),
+        value: vec![0; len_bytes].into(),
+        ..Default::default()
+    })
+}
+
+fn finish(cluster: &mut Cluster, call: RequestId) -> Result<(), Error> {
+    cluster.world.finish(call).expect("all invariants hold").map(drop)
+}
+
+fn call(cluster: &mut Cluster, at: usize, request: Request) {
+    cluster.world.call(at, request).expect("all invariants hold").expect("the call succeeds");
+}
+
+/// Opens a stream that requires a leader, with a watch of one key.
+fn watch(cluster: &mut Cluster, at: usize, key: &'static str) -> RequestId {
+    let mut rpc = Rpc::new(0, Request::Watch(WatchRequest::default()));
+    rpc.head.requires_leader = true;
+    let stream = cluster.world.open(at, rpc);
+    let create = RequestUnion::CreateRequest(pb::WatchCreateRequest {
+        key: key.into(),
+        ..Default::default()
+    });
+    let message = Request::Watch(WatchRequest { request_union: Some(create) });
+    cluster.world.tell(at, Input::Continue(stream, Some(Box::new(message))));
+    cluster
+        .run_until("it is created", |cluster| cluster.world.sessions.scripted[&stream].len() == 1);
+    stream
+}
+
+/// Sends a write to each server in each millisecond, while `hand_over` changes the leader.
+fn fails_no_write(hand_over: fn(&mut Cluster, usize)) {
+    for seed in 0..8 {
+        let mut cluster =
+            Cluster::planned(3, |plan| (plan.seed, plan.appends) = (seed, 256)).settle();
+        // Writes in flight have an unknown outcome when a link is established.
+        cluster.run_for(1_000);
+        let (leader, mut writes) = (cluster.leader(), Vec::new());
+        for elapsed_ms in 0..80 {
+            for at in 0..3 {
+                if cluster.world.hosts[at].server().is_some_and(|server| !server.is_stopping()) {
+                    writes.push(cluster.set(at, 0));
+                }
+            }
+            if elapsed_ms == 20 {
+                hand_over(&mut cluster, leader);
+            }
+            cluster.run_for(1);
+        }
+        for write in writes {
+            let answer = cluster.answer(write);
+            assert!(matches!(answer, Return::Written(_)), "seed {seed}: a write is {answer}");
+        }
+        assert_ne!(cluster.leader(), leader, "seed {seed}");
+    }
+}
+
+#[test]
+fn draining_the_leader_under_load_fails_no_write() {
+    fails_no_write(|cluster, leader| cluster.world.stop(leader));
+}
+
+#[test]
+fn a_transfer_under_load_fails_no_write() {
+    fails_no_write(|cluster, leader| cluster.world.tell(leader, Input::Transfer));
+}
+
+#[test]
+fn a_stalled_reader_gives_way_to_other_calls() {
+    let mut cluster = Cluster::planned(1, |plan| plan.part_bytes = 256).settle();
+    call(&mut cluster, 0, put("large", 4 << 10));
+    let get = || Request::Range(pb::RangeRequest { key: "large".into(), ..Default::default() });
+    let stalled = cluster.world.open(0, Rpc { pace: Pace::Stalled, ..Rpc::new(0, get()) });
+    cluster.run_for(10_000);
+    assert_eq!(cluster.world.sessions.scripted[&stalled].len(), 1, "no call needs its budget yet");
+    call(&mut cluster, 0, get());
+    assert_eq!(finish(&mut cluster, stalled), Err(Error::Unread));
+}
+
+#[test]
+fn writes_wait_for_memory() {
+    let mut cluster = Cluster::planned(3, |plan| plan.max_memory_bytes = 256 << 10).settle();
+    // Together they exceed the limit.
+    let writes: Vec<_> =
+        (0..36).map(|at| cluster.world.open(at % 3, Rpc::new(0, put("large", 8 << 10)))).collect();
+    for write in writes {
+        finish(&mut cluster, write).expect("the write gets its turn");
+    }
+}
+
+#[test]
+fn a_quiet_watch_outlasts_compactions() {
+    let mut cluster = Cluster::settled(3);
+    let stream = watch(&mut cluster, 1, "quiet");
+    for key in ["other", "other", "other", "quiet"] {
+        call(&mut cluster, 0, put(key, 1));
+        let revision = cluster.world.watch.model().revision();
+        call(
+            &mut cluster,
+            0,
+            Request::Compact(pb::CompactionRequest { revision, physical: false }),
+        );
+        cluster.run_for(100);
+    }
+    let [_, Reply::Message(message)] = &cluster.world.sessions.scripted[&stream][..] else {
+        panic!("the watch gets one response")
+    };
+    assert!(
+        decode(message).is_ok_and(|it: WatchResponse| it.events.len() == 1),
+        "it has the event"
+    );
+}
+
+#[test]
+fn a_stream_that_requires_a_leader_outlasts_an_election_but_no_partition() {
+    let mut cluster = Cluster::settled(3);
+    let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
+    let stream = watch(&mut cluster, follower, "quiet");
+    cluster.stop(leader);
+    cluster.run_for(5_000);
+    assert_eq!(cluster.world.sessions.scripted[&stream].len(), 1, "the stream is open");
+    cluster.cut_off(follower, true);
+    assert_eq!(finish(&mut cluster, stream), Err(Error::NoLeader));
+}
+
+#[test]
+fn a_new_leader_neither_restarts_a_ttl_nor_ends_it_at_once() {
+    let mut cluster = Cluster::settled(3);
+    call(&mut cluster, 0, Request::LeaseGrant(pb::LeaseGrantRequest { id: 1, ttl: 10 }));
+    cluster.run_for(9_800);
+    cluster.stop(cluster.leader());
+    cluster.run_until("another leads", |cluster| cluster.world.leader().is_some());
+    let elected_us = cluster.world.now_us;
+    cluster.run_until("the lease expires", |cluster| cluster.world.watch.model().leases.is_empty());
+    let after_ms = (cluster.world.now_us - elected_us) / 1_000;
+    assert!((1_900..2_200).contains(&after_ms), "it expires {after_ms} ms after the election");
+}

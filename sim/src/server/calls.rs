@@ -1,0 +1,281 @@
+//! The transport of a process: carries calls to the service, and their encoded responses back.
+//!
+//! It follows the protocol of `service/call.rs`, and checks that the service does: one response at
+//! a time, whole messages, one end for each call, and nothing in use once all calls have ended.
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+
+use super::{Action, Input, Server, Turn};
+use crate::history::{Call, Return};
+use crate::violation::Property;
+use crate::workload::RequestId;
+use mokv::prng::Prng;
+use mokv::service::{self, Access, CallId, Encode, Error, Head, Output, Request, Response};
+
+/// The number of executors. The second one has a shard.
+pub(super) const EXECUTORS: usize = 2;
+
+/// A call, and the behaviour of its client.
+#[derive(Debug)]
+pub(crate) struct Rpc {
+    pub(crate) head: Head,
+    pub(crate) request: Request,
+    pub(crate) pace: Pace,
+    /// Its entry in the history. Without one, the client gets each [`Reply`].
+    pub(crate) recorded: Option<Call>,
+}
+
+/// The speed at which a client reads.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Pace {
+    Fast,
+    Slow,
+    /// Some responses stay unread for seconds.
+    Stalling,
+    /// It reads nothing.
+    #[cfg(test)]
+    Stalled,
+}
+
+/// An event of a call, for its client.
+#[derive(Debug)]
+pub(crate) enum Reply {
+    Message(Bytes),
+    End(Result<(), Error>),
+}
+
+/// A call that has not ended.
+#[derive(Debug)]
+pub(super) struct Open {
+    rpc: Rpc,
+    /// The encoded responses that the client does not have, each message behind its length.
+    buffer: BytesMut,
+    /// The input that follows once the client has read the last response.
+    unread: Option<service::Input>,
+    /// Messages of the client that the service has not asked for.
+    unsent: Vec<Request>,
+    is_receiving: bool,
+    is_cancelled: bool,
+}
+
+impl Rpc {
+    /// Returns a call without a deadline, of a fast client at the address with this number.
+    pub(crate) fn new(client: u8, request: Request) -> Rpc {
+        let client = [10, 1, 0, client].into();
+        let head =
+            Head { client, access: Access::Client, timeout_ms: None, requires_leader: false };
+        Rpc { head, request, pace: Pace::Fast, recorded: None }
+    }
+
+    /// Draws the pace of the client, whether it requires a leader, and its deadline.
+    pub(crate) fn vary(mut self, prng: &mut Prng) -> Rpc {
+        let is_endless = self.request.method().is_endless();
+        self.pace = match prng.below(if is_endless { 4 } else { 12 }) {
+            0 => Pace::Stalling,
+            1 => Pace::Slow,
+            _ => Pace::Fast,
+        };
+        self.head.requires_leader = prng.below(8) == 0;
+        self.head.timeout_ms = (prng.below(8) == 0).then(|| 1 << prng.below(13));
+        self
+    }
+}
+
+impl Pace {
+    fn read_us(self, turn: &mut Turn<'_>) -> u64 {
+        let most_us = match self {
+            #[cfg(test)]
+            Pace::Stalled => return u64::MAX / 2,
+            Pace::Stalling if !turn.is_calm && turn.prng.below(3) == 0 => 4_000_000,
+            Pace::Slow if !turn.is_calm => 50_000,
+            _ => 200,
+        };
+        turn.prng.below(most_us)
+    }
+}
+
+impl Open {
+    fn append(&mut self, response: &Response) {
+        response.put(&mut self.buffer, |out, len_bytes| out.put_u32(len_bytes as u32));
+    }
+
+    /// Takes the next whole message.
+    fn message(&mut self) -> Option<Bytes> {
+        let len_bytes = u32::from_be_bytes(*self.buffer.first_chunk()?) as usize;
+        (self.buffer.len() >= 4 + len_bytes).then(|| {
+            self.buffer.advance(4);
+            self.buffer.split_to(len_bytes).freeze()
+        })
+    }
+
+    /// Passes on the whole messages, unless the client takes all at the end.
+    fn stream(&mut self, request: RequestId, turn: &mut Turn<'_>) {
+        while self.rpc.recorded.is_none()
+            && let Some(message) = self.message()
+        {
+            turn.actions.push(Action::Reply { request, reply: Reply::Message(message) });
+        }
+    }
+}
+
+impl Server {
+    /// Returns the request of an open call, if there is one.
+    pub(crate) fn open_call(&self) -> Option<&Request> {
+        self.calls.values().next().map(|open| &open.rpc.request)
+    }
+
+    pub(super) fn open(&mut self, request: RequestId, rpc: Rpc, turn: &mut Turn<'_>) {
+        if !self.is_listening {
+            return turn.actions.push(Action::Answer { request, answer: Return::NotDone });
+        }
+        let executor = turn.prng.below(EXECUTORS as u64) as u16;
+        let is_free =
+            |slot: &u32| self.calls.keys().all(|id| (id.executor, id.slot) != (executor, *slot));
+        let slot = (0..).find(is_free).expect("few slots are taken");
+        let id = CallId { executor, slot, generation: request.0 as u32 };
+        turn.say(|| format!("opens call {}: {:?}", request.0, rpc.request.method()), self.id);
+        turn.watch.asks(request);
+        if let Some(timeout_ms) = rpc.head.timeout_ms {
+            turn.actions
+                .push(Action::Later { after_us: timeout_ms * 1_000, input: Input::Deadline(id) });
+        }
+        self.service.input(id, service::Input::Open(rpc.head, rpc.request.clone()), turn.now_ms);
+        let (buffer, unsent) = (BytesMut::new(), Vec::new());
+        self.calls.insert(
+            id,
+            Open { rpc, buffer, unread: None, unsent, is_receiving: false, is_cancelled: false },
+        );
+    }
+
+    /// Passes a client's message to its stream. Without a message, cancels the call.
+    pub(super) fn continue_call(
+        &mut self,
+        request: RequestId,
+        message: Option<Request>,
+        now_ms: u64,
+    ) {
+        let Some((&id, open)) = self.calls.iter_mut().find(|(id, _)| request_of(**id) == request)
+        else {
+            return;
+        };
+        let Some(message) = message else { return self.cancel(id, now_ms) };
+        open.unsent.push(message);
+        self.pass_messages(id, now_ms);
+    }
+
+    /// Cancels a call. If it has ended, the service must ignore this.
+    pub(super) fn cancel(&mut self, id: CallId, now_ms: u64) {
+        self.calls.entry(id).and_modify(|open| open.is_cancelled = true);
+        self.service.input(id, service::Input::Close, now_ms);
+    }
+
+    /// Tells the service that a client has read its response.
+    pub(super) fn taken(&mut self, id: CallId, now_ms: u64) {
+        let input = self.calls.get_mut(&id).and_then(|open| open.unread.take());
+        self.service.input(id, input.unwrap_or(service::Input::Credit), now_ms);
+    }
+
+    /// Refuses new calls, and ends those that could last for ever.
+    pub(super) fn stop_listening(&mut self, now_ms: u64) {
+        self.is_listening = false;
+        let endless = self.calls.iter().filter(|(_, open)| open.rpc.request.method().is_endless());
+        for id in endless.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.cancel(id, now_ms);
+        }
+    }
+
+    /// Executes the actions of the service. Returns whether it had any.
+    pub(super) fn execute_calls(&mut self, turn: &mut Turn<'_>) -> bool {
+        let mut had_any = false;
+        while let Some(action) = self.service.poll() {
+            had_any = true;
+            match action {
+                service::Action::Output(id, output) => self.output(id, output, turn),
+                service::Action::Delegate(_, id, head, request) => {
+                    self.shard.has_caught_up = self.service.replica.has_caught_up();
+                    match self.shard.answer(&request, &self.limits) {
+                        Some(result) => self.output(id, Output::End(result.map(Some)), turn),
+                        None => self.service.resume(id, head, request, turn.now_ms),
+                    }
+                }
+                service::Action::Failed(..) => {}
+            }
+        }
+        if had_any && self.calls.is_empty() && !self.service.is_at_rest() {
+            let detail =
+                format!("{} has no call, but a budget, a watcher or a timer is in use", self.id);
+            turn.watch.report(Property::Calls, detail);
+        }
+        had_any
+    }
+
+    fn output(&mut self, id: CallId, output: Output, turn: &mut Turn<'_>) {
+        let Some(open) = self.calls.get_mut(&id) else {
+            let detail = format!("{} continues call {} after its end", self.id, id.generation);
+            return turn.watch.report(Property::Calls, detail);
+        };
+        let (response, next) = match output {
+            Output::More(response) => (response, service::Input::Credit),
+            Output::Last(response) => (response, service::Input::Close),
+            Output::Receive => {
+                open.is_receiving = true;
+                return self.pass_messages(id, turn.now_ms);
+            }
+            Output::End(result) => {
+                let result = result.map(|last| last.iter().for_each(|last| open.append(last)));
+                return self.end(id, result, turn);
+            }
+        };
+        if open.unread.replace(next).is_some() {
+            let detail = format!("{} responds to call {} without credit", self.id, id.generation);
+            turn.watch.report(Property::Calls, detail);
+        }
+        open.append(&response);
+        open.stream(request_of(id), turn);
+        let after_us = open.rpc.pace.read_us(turn);
+        turn.actions.push(Action::Later { after_us, input: Input::Taken(id) });
+    }
+
+    fn pass_messages(&mut self, id: CallId, now_ms: u64) {
+        let open = self.calls.get_mut(&id).expect("the call is open");
+        if !open.unsent.is_empty() && std::mem::take(&mut open.is_receiving) {
+            self.service.input(
+                id,
+                service::Input::Messages(std::mem::take(&mut open.unsent)),
+                now_ms,
+            );
+        }
+    }
+
+    fn end(&mut self, id: CallId, result: Result<(), Error>, turn: &mut Turn<'_>) {
+        let (request, mut open) =
+            (request_of(id), self.calls.remove(&id).expect("the call is open"));
+        let result = if open.is_cancelled { Err(open.rpc.request.method().late()) } else { result };
+        turn.say(|| format!("ends call {}: {result:?}", request.0), self.id);
+        open.stream(request, turn);
+        let messages: Vec<Bytes> = std::iter::from_fn(|| open.message()).collect();
+        if result.is_ok() && !open.buffer.is_empty() {
+            let detail = format!("{} ends call {} within a message", self.id, request.0);
+            turn.watch.report(Property::Answers, detail);
+        }
+        turn.actions.push(match open.rpc.recorded {
+            Some(call) => {
+                let result = result.map(|()| messages);
+                let answer = turn.watch.answers(
+                    request,
+                    call,
+                    &open.rpc.request,
+                    result,
+                    &self.service.replica,
+                );
+                Action::Answer { request, answer }
+            }
+            None => Action::Reply { request, reply: Reply::End(result) },
+        });
+    }
+}
+
+/// Returns the request of a call, whose number is its generation.
+pub(super) fn request_of(id: CallId) -> RequestId {
+    RequestId(id.generation.into())
+}

@@ -1,0 +1,219 @@
+//! A client with a few watches on one stream. When the stream ends, it resumes them on any member.
+//!
+//! Each watch has the next revision that it needs. A response must have exactly the model's events
+//! from there up to its last revision. So events are ordered, complete, unique and in whole
+//! revisions, and a progress notification is a response without any.
+
+use std::collections::BTreeMap;
+
+use super::{Phase, Session};
+use crate::model::Model;
+use crate::server::{Input, Reply};
+use crate::values::decode;
+use crate::violation::{Property, Violation};
+use crate::workload::RequestId;
+use crate::world::World;
+use mokv::prng::Prng;
+use mokv::proto::etcdserverpb::watch_request::RequestUnion;
+use mokv::proto::etcdserverpb::{
+    WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+};
+use mokv::proto::mvccpb::Event;
+use mokv::service::Request;
+
+/// The most watches of a stream.
+const MAX_WATCHES: usize = 4;
+/// The longest pause between two steps, in µs.
+const PAUSE_US: u64 = 2_000_000;
+
+#[derive(Debug)]
+pub(super) struct Watcher {
+    number: usize,
+    prng: Prng,
+    /// The machine and the call.
+    stream: Option<(usize, RequestId)>,
+    watches: BTreeMap<i64, Watched>,
+    last_id: i64,
+}
+
+#[derive(Debug)]
+struct Watched {
+    /// Its start revision is the next one that the watch needs.
+    request: WatchCreateRequest,
+    /// The compacted revision when this stream confirmed the watch. Events up to it may lack their
+    /// previous values.
+    created: Option<i64>,
+    is_cancelled: bool,
+}
+
+impl Session for Watcher {
+    fn act(&mut self, world: &mut World) -> u64 {
+        match (world.sessions.phase, self.stream, self.prng.below(16)) {
+            (Phase::Closed, Some((host, call)), _) | (Phase::Active, Some((host, call)), 0) => {
+                world.tell(host, Input::Continue(call, None));
+            }
+            (Phase::Closed, None, _) | (Phase::Settling, Some(_), _) => {}
+            (_, None, _) => self.connect(world),
+            (_, _, 1..4) => self.cancel(world),
+            (_, _, 4..12) if self.watches.len() < MAX_WATCHES => {
+                let request = world.requests(self.prng.next_u64(), 0).watch();
+                self.create(request, world);
+            }
+            _ => {}
+        }
+        if world.sessions.phase == Phase::Active && self.prng.below(3) == 0 {
+            self.send(RequestUnion::ProgressRequest(WatchProgressRequest {}), world);
+        }
+        self.prng.below(PAUSE_US)
+    }
+
+    fn receive(&mut self, _: RequestId, reply: Reply, world: &mut World) {
+        let Reply::Message(message) = reply else {
+            self.stream = None;
+            return;
+        };
+        if let Err(detail) = decode(&message).and_then(|response| self.check(&response, world)) {
+            world.report(Property::Watches, detail);
+        }
+    }
+
+    fn is_served(&self, world: &World) -> Result<(), Violation> {
+        let model = world.watch.model();
+        for (id, watched) in self.watches.iter().filter(|_| model.is_upgraded()) {
+            let missing = model.events(&watched.request, model.revision());
+            if watched.created.is_none() || watched.is_cancelled || !missing.is_empty() {
+                let detail = format!(
+                    "watch {id} waits for a response, with events {}: {watched:?}",
+                    outline(&missing)
+                );
+                return Err(Violation { property: Property::Watches, detail });
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Watcher {
+    pub(super) fn new(number: usize, prng: Prng) -> Watcher {
+        Watcher { number, prng, stream: None, watches: BTreeMap::new(), last_id: 0 }
+    }
+
+    fn connect(&mut self, world: &mut World) {
+        self.stream = Some(world.open_for(self.number, Request::Watch(WatchRequest::default())));
+        for watched in std::mem::take(&mut self.watches).into_values().filter(|it| !it.is_cancelled)
+        {
+            self.create(watched.request, world);
+        }
+    }
+
+    fn create(&mut self, request: WatchCreateRequest, world: &mut World) {
+        self.last_id += 1;
+        let request = WatchCreateRequest { watch_id: self.last_id, ..request };
+        self.send(RequestUnion::CreateRequest(request.clone()), world);
+        self.watches.insert(self.last_id, Watched { request, created: None, is_cancelled: false });
+    }
+
+    fn cancel(&mut self, world: &mut World) {
+        let at = self.prng.below(MAX_WATCHES as u64) as usize;
+        if let Some((&watch_id, watched)) = self.watches.iter_mut().nth(at) {
+            watched.is_cancelled = true;
+            self.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }), world);
+        }
+    }
+
+    fn send(&self, request: RequestUnion, world: &mut World) {
+        let Some((host, call)) = self.stream else { return };
+        world.say(|| format!("session {} sends {request:?}", self.number));
+        let message = Request::Watch(WatchRequest { request_union: Some(request) });
+        world.tell(host, Input::Continue(call, Some(Box::new(message))));
+    }
+
+    fn check(&mut self, response: &WatchResponse, world: &mut World) -> Result<(), String> {
+        let WatchResponse { watch_id, created, canceled, compact_revision, ref events, .. } =
+            *response;
+        let at = response.header.unwrap_or_default().revision;
+        world.say(|| {
+            format!("session {}, watch {watch_id} at {at}: {}", self.number, outline(events))
+        });
+        world.tally.watched += events.len() as u64;
+        let model = world.watch.model();
+        if at > model.revision() {
+            return Err(format!("watch {watch_id} reports revision {at}, which does not exist"));
+        }
+        if watch_id == -1 && !canceled {
+            let mut confirmed = self.watches.values_mut().filter(|it| it.created.is_some());
+            return confirmed.try_for_each(|watched| watched.advance(&[], at, model));
+        }
+        let watched = self.watches.get_mut(&watch_id).filter(|it| it.created.is_none() == created);
+        let watched = watched.ok_or_else(|| format!("no watch expects {response:?}"))?;
+        if created {
+            watched.created = Some(model.compacted());
+            if watched.request.start_revision == 0 {
+                watched.request.start_revision = at + 1;
+            }
+        } else if !canceled {
+            watched.advance(events, events.last().map_or(at, revision_of), model)?;
+        } else if watched.is_cancelled {
+            self.watches.remove(&watch_id);
+        } else {
+            watched.is_compacted(compact_revision, model)?;
+            let request =
+                WatchCreateRequest { start_revision: compact_revision, ..watched.request.clone() };
+            self.watches.remove(&watch_id);
+            self.create(request, world);
+        }
+        Ok(())
+    }
+}
+
+impl Watched {
+    /// Checks that `events` are all events up to revision `last`.
+    fn advance(&mut self, events: &[Event], last: i64, model: &Model) -> Result<(), String> {
+        let WatchCreateRequest { watch_id, start_revision: next, .. } = self.request;
+        if last + 1 < next {
+            return Err(format!(
+                "watch {watch_id} needs revision {next}, and is set back to {last}"
+            ));
+        }
+        let mut expected = model.events(&self.request, last);
+        for (expected, event) in expected.iter_mut().zip(events) {
+            expected
+                .prev_kv
+                .take_if(|_| event.prev_kv.is_none() && Some(revision_of(event)) <= self.created);
+        }
+        if events != expected {
+            let (got, expected) = (outline(events), outline(&expected));
+            return Err(format!(
+                "watch {watch_id} gets {got} for revisions {next} to {last}, not {expected}"
+            ));
+        }
+        self.request.start_revision = last + 1;
+        Ok(())
+    }
+
+    /// Checks that the watch needs history from before revision `first`, and that this may be gone.
+    fn is_compacted(&self, first: i64, model: &Model) -> Result<(), String> {
+        let WatchCreateRequest { watch_id, start_revision: next, prev_kv, .. } = self.request;
+        if next - i64::from(prev_kv) < first && first <= model.first_sure_event() {
+            return Ok(());
+        }
+        let compacted = model.compacted();
+        Err(format!(
+            "watch {watch_id} needs revision {next}, and ends as compacted at {first}; {compacted} is compacted"
+        ))
+    }
+}
+
+fn revision_of(event: &Event) -> i64 {
+    event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
+}
+
+/// Formats events as their keys and revisions, each with the revision that it replaced.
+fn outline(events: &[Event]) -> String {
+    let one = |event: &Event| {
+        let key = event.kv.clone().unwrap_or_default().key;
+        let previous = event.prev_kv.as_ref().map(|it| format!(" after {}", it.mod_revision));
+        format!("{}@{}{}", key.escape_ascii(), revision_of(event), previous.unwrap_or_default())
+    };
+    format!("[{}]", events.iter().map(one).collect::<Vec<_>>().join(", "))
+}

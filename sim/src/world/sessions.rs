@@ -1,0 +1,100 @@
+//! Carries the calls that are not in the history: those of sessions, and scripted ones.
+
+use bytes::Bytes;
+
+use super::{Event, World};
+use crate::server::{Input, Reply, Rpc};
+use crate::sessions::{Phase, Session};
+use crate::violation::{Property, Violation};
+use crate::workload::RequestId;
+use mokv::service::{Error, Request};
+
+/// The limit for a scripted call to end, in µs.
+const CALL_US: u64 = 30_000_000;
+/// The interval between two checks for that, in µs.
+const LOOK_US: u64 = 2_000;
+
+impl World {
+    /// Opens a call of a session on any machine. Returns both.
+    pub(crate) fn open_for(&mut self, session: usize, request: Request) -> (usize, RequestId) {
+        let host = self.prng.below(self.hosts.len() as u64) as usize;
+        let rpc = Rpc::new(session as u8, request);
+        let rpc = if self.sessions.phase == Phase::Active { rpc.vary(&mut self.prng) } else { rpc };
+        let call = self.connect(host, rpc);
+        self.sessions.owners.insert(call, session);
+        (host, call)
+    }
+
+    /// Opens a scripted call, whose replies are kept.
+    pub(crate) fn open(&mut self, host: usize, rpc: Rpc) -> RequestId {
+        let call = self.connect(host, rpc);
+        self.sessions.scripted.insert(call, Vec::new());
+        call
+    }
+
+    /// Runs until a scripted call ends. Returns its first message, or its error.
+    pub(crate) fn finish(&mut self, call: RequestId) -> Result<Result<Bytes, Error>, Violation> {
+        for _ in 0..CALL_US / LOOK_US {
+            match &self.sessions.scripted[&call][..] {
+                [.., Reply::End(Err(error))] => return Ok(Err(error.clone())),
+                [Reply::Message(message), .., Reply::End(Ok(()))] => {
+                    return Ok(Ok(message.clone()));
+                }
+                _ => self.run_for(LOOK_US)?,
+            }
+        }
+        Err(Violation {
+            property: Property::Calls,
+            detail: format!("call {} gets no response", call.0),
+        })
+    }
+
+    /// Opens and finishes a scripted call.
+    pub(crate) fn call(
+        &mut self,
+        host: usize,
+        request: Request,
+    ) -> Result<Result<Bytes, Error>, Violation> {
+        let call = self.open(host, Rpc::new(0, request));
+        self.finish(call)
+    }
+
+    pub(super) fn session_acts(&mut self, number: usize) {
+        let after_us = self.with_session(number, |session, world| session.act(world));
+        self.plan_event(after_us, Event::Session(number));
+    }
+
+    /// Passes a reply to its session or script, if it has one.
+    pub(super) fn replied(&mut self, request: RequestId, reply: Reply) {
+        let owner = match &reply {
+            Reply::Message(message) => {
+                self.trace.note_bytes(message);
+                self.sessions.owners.get(&request).copied()
+            }
+            Reply::End(_) => self.sessions.owners.remove(&request),
+        };
+        if let Some(number) = owner {
+            self.with_session(number, |session, world| session.receive(request, reply, world));
+        } else if let Some(replies) = self.sessions.scripted.get_mut(&request) {
+            replies.push(reply);
+        }
+    }
+
+    fn connect(&mut self, host: usize, rpc: Rpc) -> RequestId {
+        let request = self.workload.request();
+        self.hosts[host].asked.insert(request);
+        self.tell(host, Input::Open(request, Box::new(rpc)));
+        request
+    }
+
+    fn with_session<T>(
+        &mut self,
+        number: usize,
+        step: impl FnOnce(&mut dyn Session, &mut World) -> T,
+    ) -> T {
+        let mut all = std::mem::take(&mut self.sessions.all);
+        let result = step(&mut *all[number], self);
+        self.sessions.all = all;
+        result
+    }
+}
