@@ -74,7 +74,7 @@ impl<R> Replica<R> {
             && self.common_format(Format::LATEST) > Format::FIRST
             && !(follows && now_ms >= self.upkeep.led_since_ms + UPGRADE_WAIT_MS);
         let was_founding = std::mem::replace(&mut self.upkeep.is_founding, is_founding);
-        if was_founding && !is_founding && self.store.format() < self.config.latest_format {
+        if was_founding && !is_founding && self.store.format() < Format::LATEST {
             // These were admitted without a check of the format.
             self.request_queued_again(now_ms);
         }
