@@ -76,7 +76,7 @@ fn a_follower_without_memory_falls_behind_and_catches_up() {
     let (leader, short) = (cluster.leader(), cluster.followers()[0]);
     fill(&mut cluster, |cluster| cluster.replica(0).store().payload_bytes() > MEMORY_BYTES / 4);
     cluster.tell(short, |replica, _| replica.resident_memory(2 * MEMORY_BYTES));
-    cluster.world.hosts[short].disk.set_slow(10);
+    cluster.world.hosts[short].disk.set_slow(50);
     cluster.world.workload.set_value_bytes(VALUE_BYTES / 20);
     let mut most_behind = 0;
     for _ in 0..100 {

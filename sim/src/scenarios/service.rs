@@ -25,10 +25,10 @@ fn call(cluster: &mut Cluster, at: usize, request: Request) {
     cluster.world.call(at, request).expect("all invariants hold").expect("the call succeeds");
 }
 
-/// Opens a stream that requires a leader, with a watch of one key.
-fn watch(cluster: &mut Cluster, at: usize, key: &'static str) -> RequestId {
+/// Opens a stream with a watch of one key.
+fn watch(cluster: &mut Cluster, at: usize, key: &'static str, requires_leader: bool) -> RequestId {
     let mut rpc = Rpc::new(0, Request::Watch(WatchRequest::default()));
-    rpc.head.requires_leader = true;
+    rpc.head.requires_leader = requires_leader;
     let stream = cluster.world.open(at, rpc);
     let create = RequestUnion::CreateRequest(pb::WatchCreateRequest {
         key: key.into(),
@@ -104,7 +104,7 @@ fn writes_wait_for_memory() {
 #[test]
 fn a_quiet_watch_outlasts_compactions() {
     let mut cluster = Cluster::settled(3);
-    let stream = watch(&mut cluster, 1, "quiet");
+    let stream = watch(&mut cluster, 1, "quiet", false);
     for key in ["other", "other", "other", "quiet"] {
         call(&mut cluster, 0, put(key, 1));
         let revision = cluster.world.watch.model().revision();
@@ -125,10 +125,28 @@ fn a_quiet_watch_outlasts_compactions() {
 }
 
 #[test]
+fn a_watch_ends_as_compacted_if_a_snapshot_skips_its_event() {
+    let mut cluster = super::snapshots::with_short_logs(3);
+    let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
+    let stream = watch(&mut cluster, follower, "quiet", false);
+    cluster.cut_off(follower, true);
+    call(&mut cluster, leader, put("quiet", 1));
+    for _ in 0..20 {
+        cluster.write(leader, 0);
+        cluster.run_for(200);
+    }
+    cluster.cut_off(follower, false);
+    let [_, Reply::Message(message)] = &cluster.world.sessions.scripted[&stream][..] else {
+        panic!("the watch gets one response")
+    };
+    assert!(decode(message).is_ok_and(|it: WatchResponse| it.canceled && it.compact_revision > 2));
+}
+
+#[test]
 fn a_stream_that_requires_a_leader_outlasts_an_election_but_no_partition() {
     let mut cluster = Cluster::settled(3);
     let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
-    let stream = watch(&mut cluster, follower, "quiet");
+    let stream = watch(&mut cluster, follower, "quiet", true);
     cluster.stop(leader);
     cluster.run_for(5_000);
     assert_eq!(cluster.world.sessions.scripted[&stream].len(), 1, "the stream is open");
@@ -147,4 +165,25 @@ fn a_new_leader_neither_restarts_a_ttl_nor_ends_it_at_once() {
     cluster.run_until("the lease expires", |cluster| cluster.world.watch.model().leases.is_empty());
     let after_ms = (cluster.world.now_us - elected_us) / 1_000;
     assert!((1_900..2_200).contains(&after_ms), "it expires {after_ms} ms after the election");
+}
+
+#[test]
+fn leases_expire_under_a_leader_whose_earlier_tick_was_lost() {
+    let mut cluster = Cluster::settled(3);
+    let old = cluster.leader();
+    call(&mut cluster, old, Request::LeaseGrant(pb::LeaseGrantRequest { id: 1, ttl: 2 }));
+    cluster.run_for(1_900);
+    cluster.cut_off(old, true);
+    // The new leader has no lease, so it logs no tick.
+    cluster
+        .run_until("another leads", |cluster| cluster.world.leader().is_some_and(|at| at != old));
+    let (new, id) = (cluster.leader(), cluster.id(old));
+    call(&mut cluster, new, Request::LeaseRevoke(pb::LeaseRevokeRequest { id: 1 }));
+    cluster.cut_off(old, false);
+    cluster
+        .tell(new, |replica, now_ms| replica.request_transfer(Some(id), now_ms))
+        .expect("it leads");
+    cluster.run_until("the first leads again", |cluster| cluster.world.leader() == Some(old));
+    call(&mut cluster, old, Request::LeaseGrant(pb::LeaseGrantRequest { id: 2, ttl: 2 }));
+    cluster.run_until("the lease expires", |cluster| cluster.world.watch.model().leases.is_empty());
 }

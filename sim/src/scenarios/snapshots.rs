@@ -6,7 +6,7 @@ use super::cluster::Cluster;
 const LOG_BYTES: u64 = 1 << 8;
 
 /// Starts `size` servers that retain almost no log.
-fn with_short_logs(size: usize) -> Cluster {
+pub(super) fn with_short_logs(size: usize) -> Cluster {
     let cluster = Cluster::planned(size, |plan| {
         plan.snapshot_log_bytes = LOG_BYTES;
         plan.retained_log_bytes = 0;
