@@ -17,6 +17,9 @@ const LIMIT_US: u64 = 60_000_000;
 const LOOK_US: u64 = 100_000;
 /// The number of values whose size is the memory limit.
 const FILLERS: usize = 8;
+/// The most tries of a write. A member without memory may fall behind, and the snapshot that it then
+/// gets leaves the outcome of its writes unknown.
+const TRIES: usize = 3;
 
 /// Waits until all watches have their events, no candidate waits, and all leases have expired.
 pub(super) fn sessions_are_served(world: &mut World) -> Result<(), Violation> {
@@ -36,7 +39,7 @@ pub(super) fn recovers_from_full_memory(world: &mut World) -> Result<(), Violati
     world.say(|| "=== the memory is filled".to_owned());
     let (members, len_bytes) = (members(world), world.plan.max_memory_bytes / FILLERS);
     for (number, host) in members.iter().cycle().enumerate() {
-        match world.call(*host, put(format!("f{number}"), len_bytes))? {
+        match write(world, *host, put(format!("f{number}"), len_bytes))? {
             Err(Error::MemoryFull) => break,
             Ok(_) if number <= FILLERS => {}
             other => {
@@ -101,12 +104,32 @@ fn delete(world: &mut World, host: usize, key: Bytes) -> Result<(), Violation> {
             Request::DeleteRange(DeleteRangeRequest { key, ..Default::default() }),
         );
     };
-    let client = world.workload.add_client();
-    let asked = world.ask(client, Call::Delete { key }, host);
-    match super::all_succeed(world, vec![asked], |it| matches!(it, Return::Written(_)), LIMIT_US)? {
-        true => Ok(()),
-        false => fail(Property::Liveness, format!("a full cluster does not delete {key}")),
+    for _ in 0..TRIES {
+        let client = world.workload.add_client();
+        let asked = world.ask(client, Call::Delete { key }, host);
+        if super::all_succeed(world, vec![asked], |_| true, super::READ_US)? {
+            if world.workload.answer_of(asked) == Some(&Return::NotDone) {
+                break;
+            }
+            return Ok(());
+        }
     }
+    fail(Property::Liveness, format!("a full cluster does not delete {key}"))
+}
+
+/// Repeats a write while its outcome is unknown.
+fn write(
+    world: &mut World,
+    host: usize,
+    request: Request,
+) -> Result<Result<Bytes, Error>, Violation> {
+    for _ in 1..TRIES {
+        let result = world.call(host, request.clone())?;
+        if result != Err(Error::OutcomeUnknown) {
+            return Ok(result);
+        }
+    }
+    world.call(host, request)
 }
 
 fn put(key: String, len_bytes: usize) -> Request {
@@ -119,7 +142,7 @@ fn put(key: String, len_bytes: usize) -> Request {
 
 fn succeeds(world: &mut World, host: usize, request: Request) -> Result<(), Violation> {
     let method = request.method();
-    match world.call(host, request)? {
+    match write(world, host, request)? {
         Ok(_) => Ok(()),
         Err(error) => {
             fail(Property::Liveness, format!("a healed cluster fails a {method:?}: {error:?}"))
