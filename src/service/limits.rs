@@ -16,7 +16,8 @@ pub struct Limits {
     pub max_connections: usize,
     /// The time after which a connection counts as idle.
     pub min_idle_ms: u64,
-    /// The most open calls of a connection. The client's library queues further ones.
+    /// The most open calls of a connection. The client's library queues further ones. Some libraries
+    /// use one for each watch.
     pub max_streams: u32,
     /// The most health watches. Each has a timer.
     pub health_watches: usize,
@@ -32,8 +33,8 @@ pub struct Limits {
     pub progress_interval_ms: u64,
     /// The time without a leader after which streams with `hasleader` end. Elections take less.
     pub max_leaderless_ms: u64,
-    /// The bytes that a client may send of a request that waits for admission. The windows of one
-    /// connection fit into its client's half of `buffer_bytes`.
+    /// The bytes that a client may send of a request that waits for admission. The windows of 1024
+    /// calls fit into its client's half of `buffer_bytes`.
     pub stream_window_bytes: u32,
 
     /// An executor's budget for requests, from their first byte until their answer. A request
@@ -97,7 +98,7 @@ impl Limits {
         Limits {
             max_connections: 4096,
             min_idle_ms: 30_000,
-            max_streams: 1024,
+            max_streams: (buffer_bytes / (32 * KIB)).max(1024) as u32,
             health_watches: 32 << 10,
             backups: 4,
             watcher_bytes: (memory_bytes / 8).clamp(8 * MIB, 1024 * MIB),
@@ -105,7 +106,7 @@ impl Limits {
             watched_history_bytes: memory_bytes / 16,
             progress_interval_ms: 600_000,
             max_leaderless_ms: 2_500,
-            stream_window_bytes: (buffer_bytes / 3072).min(128 * KIB) as u32,
+            stream_window_bytes: (buffer_bytes / 3072).min(64 * KIB) as u32,
             request_bytes: (memory_bytes / 16 / executors).clamp(8 * MIB, 128 * MIB),
             small_request_bytes: 2 * KIB,
             response_bytes: (memory_bytes / 16).clamp(8 * MIB, 512 * MIB),
