@@ -441,8 +441,8 @@ mod tests {
         };
         assert!(decoded(forged(|_| {})).is_ok());
         assert_eq!(decoded(forged(|record| record[24] = 7)), Err(WireError::Count(Index(5))));
-        let unknown = WireError::Commands(CommandError::Kind(9));
-        assert_eq!(decoded(forged(|record| record[HEADER_BYTES] = 9)), Err(unknown));
+        let unknown = WireError::Commands(CommandError::Kind(99));
+        assert_eq!(decoded(forged(|record| record[HEADER_BYTES] = 99)), Err(unknown));
     }
 
     #[test]
