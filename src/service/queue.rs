@@ -91,6 +91,8 @@ pub(super) struct Candidate<R> {
     /// `None` keeps the value of a key that is in the queue already.
     value: Option<Bytes>,
     stage: Stage,
+    /// An earlier call created the key, and its withdrawal may still delete it.
+    is_retry: bool,
     respond: fn(pb::ResponseHeader, LeaderKey) -> R,
 }
 
@@ -109,7 +111,7 @@ impl<R> Candidate<R> {
         respond: fn(pb::ResponseHeader, LeaderKey) -> R,
     ) -> Candidate<R> {
         let (queue, own) = (Queue::new(&name), LeaderKey { name, lease, ..LeaderKey::default() });
-        Candidate { queue, own, value, stage: Stage::Joining, respond }
+        Candidate { queue, own, value, stage: Stage::Joining, is_retry: false, respond }
     }
 
     /// Creates the candidate's key. One that exists keeps its position.
@@ -139,6 +141,7 @@ impl<R> Candidate<R> {
             own.rev = range.kvs.first().map_or(0, |own| own.create_revision);
         }
         self.stage = Stage::Searching { has_waited: false };
+        self.is_retry = response.succeeded;
         Ok(())
     }
 
@@ -170,7 +173,12 @@ impl<Q, R> Stream<Q, R> for Candidate<R> {
         cx.whole_store()?;
         let created = |key: &[u8]| cx.replica.get(key).map(|version| version.item().created);
         if created(&self.own.key).is_none_or(|at| at.0.cast_signed() != self.own.rev) {
-            return Err(Error::SessionExpired.into());
+            if !self.is_retry || cx.replica.store().lease(self.own.lease).is_none() {
+                return Err(Error::SessionExpired.into());
+            }
+            self.queue.reset(cx);
+            (self.stage, self.own.rev) = (Stage::Joining, 0);
+            return Err(Halt::Turn);
         }
         self.stage = match &self.stage {
             Stage::First { .. } => {

@@ -94,3 +94,16 @@ fn an_observer_gets_each_value_of_each_leader() {
     }
     assert_eq!(seen, ["x", "y", "z"]);
 }
+
+#[test]
+fn a_retried_lock_survives_the_cancellation_of_its_first_call() {
+    let mut solo = ready(Limits::default());
+    (1..=2).for_each(|id| solo.grant(id, 60));
+    for (lease, slot) in [(1, 1), (2, 2), (2, STREAM)] {
+        solo.input(slot, Input::Open(HEAD, Request::Lock(LockRequest { name: "a".into(), lease })));
+    }
+    solo.run(1);
+    solo.input(2, Input::Close);
+    solo.input(0, revoke(1));
+    assert_eq!(solo.read::<LockResponse>(1)[0].key, "a/2");
+}
