@@ -66,6 +66,12 @@ impl Budget {
         self.0.borrow().held_by(client)
     }
 
+    /// Returns whether a client would get this amount without waiting.
+    #[must_use]
+    pub fn has_room(&self, client: IpAddr, amount: usize) -> bool {
+        !self.is_contended() && self.0.borrow().admits(client, amount)
+    }
+
     /// Returns whether a claim waits.
     #[must_use]
     pub fn is_contended(&self) -> bool {

@@ -29,6 +29,8 @@ pub struct Head {
     pub timeout_ms: Option<u64>,
     /// Fails the call at once if no leader is known: etcd's `hasleader`.
     pub requires_leader: bool,
+    /// The transport cannot [share](super::Encode::put_sharing) values with the store.
+    pub copies_values: bool,
 }
 
 /// An event of a call, for the service. Those of ended calls are ignored.

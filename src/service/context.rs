@@ -134,6 +134,7 @@ pub(super) struct Progress {
     /// The time when the call stops waiting, so that its client gets a definite answer.
     pub(super) give_up_ms: u64,
     pub(super) has_read_index: bool,
+    pub(super) copies_values: bool,
     pub(super) applied: Option<Applied>,
     /// By [`Resource`]. Most calls need none.
     pub(super) permits: Option<Box<[Permit; RESOURCES]>>,

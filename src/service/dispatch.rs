@@ -278,6 +278,7 @@ impl Service {
             client: head.client,
             give_up_ms: now_ms.saturating_add(patience_ms),
             has_read_index,
+            copies_values: head.copies_values,
             applied: None,
             permits: None,
         };

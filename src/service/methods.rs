@@ -1,5 +1,7 @@
 //! The table of methods. A call is its proto, one row here, and one handler.
 
+use std::collections::VecDeque;
+
 use bytes::{Bytes, BytesMut};
 use prost::Message;
 use strum::{AsRefStr, VariantArray};
@@ -111,6 +113,18 @@ macro_rules! methods {
 
             fn put(&self, out: &mut BytesMut, prefix: Prefix) {
                 match self { $(Response::$name(response) => response.put(out, prefix)),+ }
+            }
+
+            fn put_sharing(&self, out: &mut BytesMut, prefix: Prefix, chunks: &mut VecDeque<Bytes>) {
+                match self {
+                    $(Response::$name(response) => response.put_sharing(out, prefix, chunks)),+
+                }
+            }
+
+            fn shared_bytes(&self) -> usize {
+                match self {
+                    $(Response::$name(response) => response.shared_bytes()),+
+                }
             }
         }
     };

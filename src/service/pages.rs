@@ -175,6 +175,7 @@ mod tests {
             access: Access::Client,
             timeout_ms: None,
             requires_leader,
+            copies_values: true,
         };
         let id = CallId { executor: 0, slot: 0, generation: 0 };
         solo.service.input(id, Input::Open(head, request), solo.now_ms);

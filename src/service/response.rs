@@ -3,13 +3,18 @@
 //! The connection's executor encodes them straight into its buffer, so a value is copied once, and
 //! a large range only as fast as its client reads.
 
-use bytes::{BufMut, BytesMut};
+use std::collections::VecDeque;
+
+use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
 use smallvec::SmallVec;
 
 use crate::proto::etcdserverpb::{RangeResponse, WatchResponse};
 use crate::store::{Event, Events, Version};
+
+/// The size from which the values of events are sent without a copy.
+const SHARED_VALUE_BYTES: usize = 4 << 10;
 
 /// Appends what the transport puts before a message of the given length.
 pub type Prefix = fn(&mut BytesMut, usize);
@@ -21,6 +26,16 @@ pub trait Encode {
 
     /// Appends the encoding, and calls `prefix` at the start of each message.
     fn put(&self, out: &mut BytesMut, prefix: Prefix);
+
+    /// Does the same without copying large values. The encoding is `chunks`, followed by `out`.
+    fn put_sharing(&self, out: &mut BytesMut, prefix: Prefix, _chunks: &mut VecDeque<Bytes>) {
+        self.put(out, prefix);
+    }
+
+    /// Returns the size of the values that [`put_sharing`](Encode::put_sharing) does not copy.
+    fn shared_bytes(&self) -> usize {
+        0
+    }
 }
 
 impl<M: Message> Encode for M {
@@ -105,6 +120,14 @@ impl<R: Encode> Encode for Several<R> {
     fn put(&self, out: &mut BytesMut, prefix: Prefix) {
         self.0.iter().for_each(|response| response.put(out, prefix));
     }
+
+    fn put_sharing(&self, out: &mut BytesMut, prefix: Prefix, chunks: &mut VecDeque<Bytes>) {
+        self.0.iter().for_each(|response| response.put_sharing(out, prefix, chunks));
+    }
+
+    fn shared_bytes(&self) -> usize {
+        self.0.iter().map(Encode::shared_bytes).sum()
+    }
 }
 
 /// A `WatchResponse`, or a part of one.
@@ -128,14 +151,13 @@ impl WatchPart {
         self.head = Some((self.len_bytes + later_bytes, head));
         self
     }
-}
 
-impl Encode for WatchPart {
-    fn len_bytes(&self) -> usize {
-        self.len_bytes
-    }
-
-    fn put(&self, out: &mut BytesMut, prefix: Prefix) {
+    fn put_with(
+        &self,
+        out: &mut BytesMut,
+        prefix: Prefix,
+        mut put_version: impl FnMut(u8, &Version, &mut BytesMut),
+    ) {
         const EVENTS: u8 = 11;
         const KV: u8 = 2;
         const PREV_KV: u8 = 3;
@@ -146,11 +168,46 @@ impl Encode for WatchPart {
         for event in &self.events {
             put_delimiter(EVENTS, event_len(event), out);
             put_fields(&event_type(event), out);
-            put_message(KV, &key_value(&event.version, false), out);
+            put_version(KV, &event.version, out);
             if let Some(previous) = &event.previous {
-                put_message(PREV_KV, &key_value(previous, false), out);
+                put_version(PREV_KV, previous, out);
             }
         }
+    }
+}
+
+impl Encode for WatchPart {
+    fn len_bytes(&self) -> usize {
+        self.len_bytes
+    }
+
+    fn put(&self, out: &mut BytesMut, prefix: Prefix) {
+        self.put_with(out, prefix, |tag, version, out| {
+            put_message(tag, &key_value(version, false), out)
+        });
+    }
+
+    fn put_sharing(&self, out: &mut BytesMut, prefix: Prefix, chunks: &mut VecDeque<Bytes>) {
+        const VALUE: u8 = 5;
+        self.put_with(out, prefix, |tag, version, out| {
+            let (fields, value_bytes) = (key_value(version, false), version.value().len());
+            if value_bytes < SHARED_VALUE_BYTES {
+                return put_message(tag, &fields, out);
+            }
+            put_delimiter(tag, len_of(&fields), out);
+            put_fields(&key_value(version, true), out);
+            put_delimiter(VALUE, value_bytes, out);
+            chunks.extend([out.split().freeze(), version.shared_value()]);
+        });
+    }
+
+    fn shared_bytes(&self) -> usize {
+        let versions =
+            self.events.iter().flat_map(|event| event.previous.iter().chain([&event.version]));
+        versions
+            .map(|version| version.value().len())
+            .filter(|bytes| *bytes >= SHARED_VALUE_BYTES)
+            .sum()
     }
 }
 

@@ -19,6 +19,7 @@ const HEAD: Head = Head {
     access: Access::Client,
     timeout_ms: None,
     requires_leader: false,
+    copies_values: false,
 };
 
 /// A slot that [`Solo::call_all`] does not use.
@@ -82,9 +83,10 @@ impl Solo {
                     Output::End(result) => result.unwrap(),
                     Output::Receive => None,
                 };
-                response.inspect(|it| {
-                    it.put(&mut bytes, |out, len| prost::encode_length_delimiter(len, out).unwrap())
-                });
+                let (mut chunks, mut rest) = Default::default();
+                let prefix: Prefix = |out, len| prost::encode_length_delimiter(len, out).unwrap();
+                response.inspect(|it| it.put_sharing(&mut rest, prefix, &mut chunks));
+                bytes.extend(chunks.into_iter().chain([rest.freeze()]));
             }
             self.input(STREAM, Input::Credit);
             outputs = self.run(1);

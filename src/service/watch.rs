@@ -86,7 +86,15 @@ impl Stream<WatchRequest, Several<WatchPart>> for Watches {
             self.turn(cx)?;
         }
         if !self.out.0.is_empty() {
-            cx.reserve(Resource::EventBytes, self.out.len_bytes())?;
+            let bytes = self.out.len_bytes();
+            if cx.progress.copies_values {
+                cx.reserve(Resource::EventBytes, bytes)?;
+            } else if bytes > cx.shared.limits.small_response_bytes {
+                // The turn has kept the copied part within the budget, or small.
+                cx.progress
+                    .permit(Resource::EventBytes, cx.shared)
+                    .charge(bytes - self.out.shared_bytes());
+            }
             cx.watchers.sent_events +=
                 self.out.0.iter().map(|part| part.events.len() as u64).sum::<u64>();
             return Ok(Next::More(Several(std::mem::take(&mut self.out.0))));
@@ -116,9 +124,10 @@ impl Watches {
     /// Produces the responses of one turn.
     fn turn(&mut self, cx: &mut Context<'_>) -> Result<(), Error> {
         let limits = &cx.shared.limits;
-        // Small responses need no budget, so they pass the streams that wait for it.
-        let is_contended = cx.shared.budget(Resource::EventBytes).is_contended();
-        let bytes = if is_contended { limits.small_response_bytes } else { limits.part_bytes } / 2;
+        // Small responses need no budget, so they pass the streams whose clients do not read.
+        let has_room =
+            cx.shared.budget(Resource::EventBytes).has_room(cx.progress.client, limits.part_bytes);
+        let bytes = if has_room { limits.part_bytes } else { limits.small_response_bytes } / 2;
         let allowance = &mut Allowance { visits: 4 * limits.turn_keys, bytes };
         if let Some(large) = self.large.take() {
             return self.continue_large(large, allowance, cx);
@@ -301,6 +310,7 @@ impl Watches {
             _ => self.out.0.push(part),
         }
         if later_bytes == 0 {
+            cx.watchers[slot].options.was_active |= large.len_bytes > 0;
             cx.watchers.advance(slot, revision.next());
             self.ready.rotate_left(1);
         } else {

@@ -130,6 +130,12 @@ impl Version {
         &self.0.slice[self.key_start() + self.key_bytes()..]
     }
 
+    /// Returns the value without a copy.
+    #[must_use]
+    pub fn shared_value(&self) -> Bytes {
+        Bytes::from_owner(SharedValue(self.clone()))
+    }
+
     /// Returns the lease that the key is attached to.
     pub(super) fn lease(&self) -> Option<i64> {
         self.has(HAS_LEASE).then(|| self.item().lease)
@@ -246,7 +252,7 @@ pub fn messages(versions: &[Version], has_values: bool) -> Vec<KeyValue> {
         let item = version.item();
         let key = buffer.split_to(item.key.len());
         let value = match has_values && is_shared(version) {
-            true => Bytes::from_owner(SharedValue(version.clone())),
+            true => version.shared_value(),
             false => buffer.split_to(value_bytes(version)),
         };
         message(&item, key, value)

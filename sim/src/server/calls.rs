@@ -61,9 +61,14 @@ pub(super) struct Open {
 impl Rpc {
     /// Returns a call without a deadline, of a fast client at the address with this number.
     pub(crate) fn new(client: u8, request: Request) -> Rpc {
-        let client = [10, 1, 0, client].into();
-        let head =
-            Head { client, access: Access::Client, timeout_ms: None, requires_leader: false };
+        let (client, copies_values) = ([10, 1, 0, client].into(), client.is_multiple_of(2));
+        let head = Head {
+            client,
+            access: Access::Client,
+            timeout_ms: None,
+            requires_leader: false,
+            copies_values,
+        };
         Rpc { head, request, pace: Pace::Fast, recorded: None }
     }
 

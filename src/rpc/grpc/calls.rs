@@ -366,6 +366,7 @@ impl<B: Backend> Calls<B> {
             access: self.gateway.access,
             timeout_ms: call.deadline.map(|deadline| (deadline - self.now).as_millis() as u64),
             requires_leader: call.requires_leader,
+            copies_values: false,
         };
         let id =
             *call.id.insert(self.shared.backend.router().open(&self.inbox, call.token, permit));

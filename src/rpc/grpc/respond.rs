@@ -3,6 +3,7 @@
 //! An error of `h2` always means here that the client cancelled the call or disconnected. It ends
 //! this response and nothing else.
 
+use std::collections::VecDeque;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -75,8 +76,8 @@ pub(super) fn refuse(mut respond: SendResponse<Bytes>, refusal: &Refusal) -> Res
 /// A successful response, sent no faster than the client reads.
 pub(super) struct Outflow {
     stream: SendStream<Bytes>,
-    /// Bytes that exceed the client's window.
-    waiting: Bytes,
+    /// Bytes that exceed the client's window. No chunk is empty.
+    pub(super) waiting: VecDeque<Bytes>,
     /// The number of bytes that the window has admitted since the last tick.
     moved_bytes: usize,
     /// The time for which bytes have waited while the window admitted none.
@@ -87,7 +88,7 @@ impl Outflow {
     /// Sends the headers.
     pub(super) fn start(mut respond: SendResponse<Bytes>) -> Result<Outflow, Abort> {
         let stream = respond.send_response(ok_response(), false)?;
-        Ok(Outflow { stream, waiting: Bytes::new(), moved_bytes: 0, unread_ms: 0 })
+        Ok(Outflow { stream, waiting: VecDeque::new(), moved_bytes: 0, unread_ms: 0 })
     }
 
     /// Returns true if the client's window admits a message of this size now.
@@ -102,19 +103,10 @@ impl Outflow {
         self.finish(Ok(()))
     }
 
-    /// Queues framed messages.
-    ///
-    /// # Panics
-    /// When earlier messages are still waiting. Call [`poll_sent`](Outflow::poll_sent) first.
-    pub(super) fn push(&mut self, messages: Bytes) {
-        assert!(self.waiting.is_empty(), "messages were pushed before the last ones were sent");
-        self.waiting = messages;
-    }
-
     /// Sends queued bytes as far as the client's window admits them. Ready when none are left.
     pub(super) fn poll_sent(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Abort>> {
-        while !self.waiting.is_empty() {
-            self.stream.reserve_capacity(self.waiting.len());
+        while let Some(chunk) = self.waiting.front_mut() {
+            self.stream.reserve_capacity(chunk.len());
             let capacity = self.stream.capacity();
             if capacity == 0 {
                 match ready!(self.stream.poll_capacity(cx)) {
@@ -122,7 +114,8 @@ impl Outflow {
                     Some(Err(_)) | None => return Poll::Ready(Err(Abort::Gone)),
                 }
             }
-            let part = self.waiting.split_to(capacity.min(self.waiting.len()));
+            let part = chunk.split_to(capacity.min(chunk.len()));
+            self.waiting.pop_front_if(|chunk| chunk.is_empty());
             self.moved_bytes += part.len();
             self.stream.send_data(part, false)?;
         }

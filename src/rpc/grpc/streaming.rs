@@ -53,9 +53,11 @@ impl Streaming {
             }
         }
         if let Some(response) = self.response.take() {
-            let mut out = BytesMut::with_capacity(PREFIX_BYTES + response.len_bytes());
-            response.put(&mut out, put_prefix);
-            self.outflow.push(out.freeze());
+            let mut out = BytesMut::with_capacity(
+                PREFIX_BYTES + response.len_bytes() - response.shared_bytes(),
+            );
+            response.put_sharing(&mut out, put_prefix, &mut self.outflow.waiting);
+            self.outflow.waiting.extend(Some(out.freeze()).filter(|rest| !rest.is_empty()));
         }
         ready!(self.outflow.poll_sent(cx))?;
         self.buffer.charge(0);

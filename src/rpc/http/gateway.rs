@@ -233,6 +233,7 @@ impl<B: Backend> Exchange<B> {
             access: self.gateway.access,
             timeout_ms,
             requires_leader,
+            copies_values: true,
         }
     }
 

@@ -19,15 +19,19 @@ impl Solo {
         &mut self,
         requests: impl IntoIterator<Item = WatchCreateRequest>,
     ) -> Vec<WatchResponse> {
-        self.input(STREAM, Input::Open(HEAD, Request::Watch(Default::default())));
+        self.watch_in(STREAM, requests);
+        self.read(0)
+    }
+
+    fn watch_in(&mut self, slot: usize, requests: impl IntoIterator<Item = WatchCreateRequest>) {
+        self.input(slot, Input::Open(HEAD, Request::Watch(Default::default())));
         self.run(0);
         let message = |it| {
             Request::Watch(pb::WatchRequest {
                 request_union: Some(RequestUnion::CreateRequest(it)),
             })
         };
-        self.input(STREAM, Input::Messages(requests.into_iter().map(message).collect()));
-        self.read(0)
+        self.input(slot, Input::Messages(requests.into_iter().map(message).collect()));
     }
 
     fn write(&mut self, request: Request) -> Vec<WatchResponse> {
@@ -115,4 +119,17 @@ fn only_idle_watches_that_have_started_get_progress_notifications() {
     solo.write(Request::Put(put(0, 0)));
     let responses = solo.read::<WatchResponse>(200);
     assert!(responses.iter().map(|it| (it.watch_id, it.header.unwrap().revision)).eq([(1, 2)]));
+}
+
+#[test]
+fn watchers_that_do_not_read_delay_no_other_of_their_client() {
+    for (keys, value_bytes) in [(3, 1 << 20), (100, 3000)] {
+        let mut solo = ready(Limits::new(0, 1));
+        solo.fill(keys, value_bytes);
+        (0..100).for_each(|slot| solo.watch_in(slot, [all_from(1)]));
+        let events = solo.watch([all_from(1)]).into_iter().flat_map(|response| response.events);
+        assert!(
+            events.map(|event| event.kv.unwrap().value).eq(vec![put(0, value_bytes).value; keys])
+        );
+    }
 }
