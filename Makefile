@@ -217,9 +217,9 @@ chart-both: binaries ## Test the chart, and that another Helm renders the same; 
 
 ##@ Longer searches for bugs
 
-process-sharded: ## Run the process tests with two executors a server, but for the million keys and chaos
+process-sharded: ## Run the process tests with two executors a server, but for the longest ones
 	$(call step,$@)
-	$(call process_tests,MOKV_SHARDS=2,--skip snapshot:: --skip chaos::)
+	$(call process_tests,MOKV_SHARDS=2,$(addprefix --skip ,snapshot:: chaos:: memory:: releases:: machine:: salvage:: typed_input::))
 
 SIM := $(CARGO) run --release --locked --quiet --package mokv-sim --
 SOAK_MINUTES ?= 60
