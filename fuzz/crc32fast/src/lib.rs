@@ -27,6 +27,12 @@ impl Hasher {
     /// Ignores the bytes.
     pub fn update(&mut self, _bytes: &[u8]) {}
 
+    /// Does nothing.
+    pub fn reset(&mut self) {}
+
+    /// Ignores the other hasher.
+    pub fn combine(&mut self, _other: &Hasher) {}
+
     /// Returns 0.
     #[must_use]
     pub fn finalize(self) -> u32 {
