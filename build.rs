@@ -1,5 +1,5 @@
 //! Compiles `proto/` without protoc: Rust types for the server, and the descriptors for gRPC
-//! reflection and JSON. Also makes the linker wrap one function of liburing, and finds the commit
+//! reflection and JSON. Also makes the linker wrap two functions of liburing, and finds the commit
 //! of a packaged crate.
 
 use std::error::Error;
@@ -30,7 +30,8 @@ const PROTO_FILES: [&str; 11] = [
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=build.rs");
     println!("cargo:rerun-if-changed={PROTO_ROOT}");
-    // src/runtime/coop_taskrun.rs has the replacement and the reason.
+    // src/runtime/coop_taskrun.rs and sleep.rs have the replacements and the reasons.
+    println!("cargo:rustc-link-arg=-Wl,--wrap=io_uring_wait_cqes");
     println!("cargo:rustc-link-arg=-Wl,--wrap=io_uring_queue_init_params");
     // Sources without a repository may lie in that of another project.
     if !fs::exists(".git")? {

@@ -15,6 +15,7 @@ mod coop_taskrun;
 mod epoll;
 mod file;
 mod net;
+mod sleep;
 mod task;
 mod uring;
 pub(crate) mod wait;

@@ -1,14 +1,11 @@
 //! The io_uring back end: a glommio executor.
 
 use std::cell::Cell;
-use std::future::poll_fn;
 use std::mem::ManuallyDrop;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
-use std::task::Poll;
 use std::time::Duration;
 use std::{fs, io};
 
-use futures_lite::FutureExt;
 use glommio::io::DmaFile;
 use glommio::{
     Latency, LocalExecutor, LocalExecutorBuilder, PoolPlacement, Shares, TaskQueueHandle,
@@ -17,7 +14,7 @@ use io_uring::{IoUring, Probe};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::{DupFlags, dup3};
 
-use super::{DISK_THREADS, Priority, Timer};
+use super::{DISK_THREADS, Priority, Timer, sleep};
 
 /// The longest time for which an executor runs tasks before it looks for new I/O.
 const IO_INTERVAL: Duration = Duration::from_millis(15);
@@ -25,8 +22,6 @@ const IO_INTERVAL: Duration = Duration::from_millis(15);
 const IO_MEMORY_BYTES: usize = 2 << 20;
 /// The longest sleep of an executor that waits for a disk thread.
 const WAKE_INTERVAL: Duration = Duration::from_millis(10);
-/// The longest sleep of any executor.
-const MAX_SLEEP: Duration = Duration::from_millis(100);
 
 thread_local! {
     /// The task queues of this thread's executor, by priority.
@@ -53,7 +48,7 @@ pub(super) fn executor() -> io::Result<LocalExecutor> {
 }
 
 pub(super) fn run<T>(executor: &LocalExecutor, main: impl Future<Output = T>) -> T {
-    executor.run(async {
+    sleep::run_bounded(executor, async {
         QUEUES.set(Priority::ALL.map(|priority| match priority {
             // glommio gives its default queue 1000 shares.
             Priority::Consensus => TaskQueueHandle::default(),
@@ -63,24 +58,8 @@ pub(super) fn run<T>(executor: &LocalExecutor, main: impl Future<Output = T>) ->
                 &format!("{priority:?}"),
             ),
         }));
-        let _waking = glommio::spawn_local(keep_waking());
         main.await
     })
-}
-
-/// Bounds each sleep of the executor.
-///
-/// If the thread loses its CPU just after it has polled for I/O, glommio sleeps although tasks can
-/// run, until the next timer. This task may be one of them, so it also arms later timers.
-async fn keep_waking() {
-    loop {
-        let mut timers = [1, 2, 4, 16, 64, 1024].map(|factor| Timer::new(MAX_SLEEP * factor));
-        poll_fn(|cx| match timers.iter_mut().any(|timer| timer.poll(cx).is_ready()) {
-            true => Poll::Ready(()),
-            false => Poll::Pending,
-        })
-        .await;
-    }
 }
 
 pub(super) fn queue(priority: Priority) -> TaskQueueHandle {
