@@ -207,6 +207,13 @@ impl Cluster {
         (0..self.nodes.len()).filter(|number| self.nodes[*number].process.is_some()).collect()
     }
 
+    /// Lets clients wait for calls whose duration depends on the speed of the machine.
+    pub(crate) fn patient(mut self) -> Cluster {
+        self.options.timeout = Duration::from_secs(120);
+        self.options.try_timeout = self.options.timeout;
+        self
+    }
+
     /// Returns a client with the addresses of all running members.
     pub(crate) fn client(&self) -> Client {
         let endpoints =

@@ -54,7 +54,7 @@ const MAX_HELD_BYTES: u64 = 600 << 20;
 
 #[tokio::test]
 async fn no_number_of_large_transactions_causes_an_election() {
-    let cluster = Cluster::start(3).await;
+    let cluster = Cluster::start(3).await.patient();
     let client = Arc::new(cluster.client());
     write_all(&client, COMPARED_KEYS).await;
     let before = cluster.status(0).await.expect("it serves");

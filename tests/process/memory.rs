@@ -123,8 +123,7 @@ fn limit_bytes() -> u64 {
 async fn limited(size: usize) -> Cluster {
     let mut cluster = Cluster::empty();
     cluster.settings = format!("max-memory-bytes: {}\n", limit_bytes());
-    (cluster.options.timeout, cluster.options.try_timeout) = (LIMIT, LIMIT);
-    cluster.grow(size).await
+    cluster.patient().grow(size).await
 }
 
 fn check_peaks(cluster: &Cluster, step: &str) {
