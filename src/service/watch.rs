@@ -1,7 +1,7 @@
 //! `etcdserverpb.Watch`.
 //!
 //! In each turn, a stream answers its requests, and its woken watchers read their events up to the
-//! stream's horizon. The horizon follows the scan (`watchers.rs`). It stands still while a progress
+//! stream's horizon. The horizon follows the scan (`watchers.rs`). It is fixed while a progress
 //! request waits, so that the answer names a revision that all watchers have reached and none passed.
 //!
 //! The events of a revision are one message, whose length comes first. So a large revision is read
