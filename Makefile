@@ -288,13 +288,14 @@ jepsen: build ## Run the Jepsen tests on five nodes on this machine; needs root,
 
 ##@ Measure
 
-BENCH := MOKV_BINARY=$(CURDIR)/target/release/mokv $(CARGO) bench $(CHECKED) --bench kv
-bench: build ## Measure puts and gets beside etcd, or beside another mokv: MOKV_BASELINE=/path/to/mokv
-	@$(with_tools) install_programs h2load:nghttp2-client
-	$(with_tools) [[ -n $${MOKV_BASELINE:-} ]] || install_etcd; $(BENCH)
+# MOKV_BINARY names another binary than that of `make build`, such as that of `make dist`.
+BENCH := MOKV_BINARY=$(or $(MOKV_BINARY),$(CURDIR)/target/release/mokv) $(CARGO) bench $(CHECKED) --bench kv
+BENCH_ARGS ?=
+bench: $(if $(MOKV_BINARY),,build) ## Measure mökv beside etcd or MOKV_BASELINE=/path/to/mokv (8 minutes); PARTS selects, BENCH_ARGS=--help explains
+	@$(with_tools) install_programs nghttpd:nghttp2-server
+	$(with_tools) [[ -n $${MOKV_BASELINE:-} ]] || install_etcd; $(BENCH) -- $(PARTS) $(BENCH_ARGS)
 
-bench-keys: build ## Measure puts, transactions and reads of many keys beside etcd, and the memory of a million
-	$(with_tools) install_etcd; $(BENCH) -- keys
+bench-keys: bench
 
 bench-watch: build ## Measure watchers and leases beside etcd; PARTS selects of: latency watchers idle leases expiry
 	$(with_tools) install_etcd; $(BENCH) -- watch $(PARTS)

@@ -12,7 +12,7 @@ use ::mokv::rpc::credentials::TlsSettings;
 use crate::Result;
 use crate::grpc::Answer;
 use crate::ports::free_ports;
-use crate::store::{self, Operation, Server, Store};
+use crate::store::{self, Server, Store};
 
 /// Returns the program in `ETCD`, which `make bench` sets to the newest, or else the installed one.
 pub(crate) fn program() -> OsString {
@@ -73,7 +73,6 @@ pub(crate) fn start(data: &Path, tls: bool) -> Result<Store> {
         leader: first,
         put_path: "/etcdserverpb.KV/Put",
         get_path: "/etcdserverpb.KV/Range",
-        revision,
         ask_leader: leader,
         value,
     })
@@ -90,11 +89,4 @@ fn leader(member: &str) -> Result<Option<String>> {
 fn value(answer: &Answer) -> Result<Vec<u8>> {
     let item = store::decode::<RangeResponse>(answer)?.kvs.pop();
     Ok(item.ok_or("the key has no value")?.value.into())
-}
-
-fn revision(addr: &str) -> Result<u64> {
-    let answer = store::call(addr, "/etcdserverpb.KV/Range", &store::request(Operation::Get))?;
-    let response: RangeResponse = store::decode(&answer)?;
-    let header = response.header.ok_or("a response without a header")?;
-    Ok(u64::try_from(header.revision)?)
 }

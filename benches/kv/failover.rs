@@ -92,7 +92,7 @@ async fn write(
             break;
         }
         let key = format!("{prefix}-{number}");
-        if call(path, member, &store::put_request(key.clone(), key.clone())).await.is_ok() {
+        if call(path, member, &store::request(&[&key, &key])).await.is_ok() {
             acknowledged.push(key);
         }
     }
@@ -107,7 +107,7 @@ async fn read(store: &Store, keys: &[String]) -> Result<()> {
         let (path, value) = (store.get_path, store.value);
         readers.spawn(async move {
             for (key, member) in keys.iter().zip(members.iter().cycle()) {
-                let answer = call(path, member, &store::get_request(key)).await;
+                let answer = call(path, member, &store::request(&[key])).await;
                 let found = answer.and_then(|it| value(&it).map_err(|error| error.to_string()));
                 if found.as_deref() != Ok(key.as_bytes()) {
                     return Err(format!(
@@ -127,7 +127,7 @@ async fn first_acknowledged(path: &'static str, members: &[String]) -> Duration 
     let mut writes = JoinSet::new();
     for member in members.iter().cycle() {
         let member = member.clone();
-        let probe = store::put_request(PROBE.to_owned(), String::new());
+        let probe = store::request(&[PROBE]);
         writes.spawn(async move { call(path, &member, &probe).await });
         let pause = tokio::time::sleep(PROBE_INTERVAL);
         tokio::pin!(pause);

@@ -1,15 +1,20 @@
 //! Makes gRPC calls with little CPU, because the load shares the machine with the servers.
 //!
-//! It speaks only the HTTP/2 that they answer with. It ignores their windows, so few request bytes
-//! may be unanswered. All requests of a connection have the same headers, which HPACK shortens to
-//! six bytes after the first one.
+//! It speaks only the HTTP/2 that they answer with. A request must fit in one frame, and in the
+//! window of its stream. All requests of a connection have the same headers, which HPACK shortens
+//! to a byte each after the first request.
+
+use std::collections::VecDeque;
+use std::mem;
+use std::ops::Range;
 
 use bytes::{Buf, BytesMut};
 use prost::Message;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
 
-use crate::{Result, grpc};
+use crate::Result;
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// The window of a connection before any update.
@@ -17,11 +22,14 @@ const FIRST_WINDOW_BYTES: u32 = (1 << 16) - 1;
 /// The largest window that flow control allows.
 const WINDOW_BYTES: u32 = (1 << 31) - 1;
 /// The received bytes after which the server's window is renewed.
-const RENEWAL_BYTES: u32 = 1 << 30;
+const RENEWAL_BYTES: usize = 1 << 30;
 /// The number of the setting for the window of each stream.
 const STREAM_WINDOW: u16 = 4;
-/// The read buffer of a [`Stream`].
+/// The least room for a read.
 const INPUT_BYTES: usize = 64 << 10;
+/// The bytes before the payload of a frame, and before a message of gRPC.
+const FRAME_PREFIX: usize = 9;
+const MESSAGE_PREFIX: usize = 5;
 
 // The frames and flags of RFC 9113.
 const DATA: u8 = 0;
@@ -33,28 +41,255 @@ const END_STREAM: u8 = 1;
 const ACK: u8 = 1;
 const END_HEADERS: u8 = 4;
 
-/// A received frame.
-struct Frame<'a> {
-    kind: u8,
-    flags: u8,
-    stream: u32,
-    payload: &'a [u8],
+/// A server, and how to call it.
+#[derive(Clone)]
+pub(crate) struct Endpoint {
+    pub(crate) addr: String,
+    pub(crate) tls: Option<TlsConnector>,
+    /// The token of etcd's `Auth` service.
+    pub(crate) token: Option<String>,
 }
 
-/// The requests of a connection.
-struct Requests {
-    /// The frames to write.
-    output: Vec<u8>,
-    headers: Vec<u8>,
-    next_stream: u32,
+impl Endpoint {
+    pub(crate) fn plain(addr: &str) -> Endpoint {
+        Endpoint { addr: addr.to_owned(), tls: None, token: None }
+    }
+}
+
+trait Socket: AsyncRead + AsyncWrite + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Unpin> Socket for T {}
+
+/// A received frame of a call.
+struct Frame {
+    kind: u8,
+    is_last: bool,
+    stream: u32,
+    /// The position in the input.
+    payload: Range<usize>,
 }
 
 /// A call in flight.
 struct Call {
-    /// 0 if the caller has ended.
-    stream: u32,
+    tag: u64,
     /// The received part of the response, with its prefix.
     response: Vec<u8>,
+}
+
+/// A connection for calls of one method.
+pub(crate) struct Connection {
+    socket: Box<dyn Socket>,
+    /// The method and the address, for errors.
+    name: String,
+    /// The headers of the first request, and of all others.
+    headers: [Vec<u8>; 2],
+    output: Vec<u8>,
+    /// The bytes that the server accepts.
+    window: usize,
+    /// The DATA frames that wait for the window.
+    held: VecDeque<Vec<u8>>,
+    input: Vec<u8>,
+    /// The bytes of the input that were handled.
+    parsed: usize,
+    /// The bytes of DATA frames since the server's window was renewed.
+    received: usize,
+    /// The pings without an answer.
+    pings: usize,
+    /// The calls by stream, from the oldest in flight on.
+    calls: VecDeque<Option<Call>>,
+    next_stream: u32,
+    /// The buffers of ended calls.
+    spare: Vec<Vec<u8>>,
+}
+
+impl Connection {
+    /// Connects, and waits until the server has answered.
+    pub(crate) async fn open(endpoint: &Endpoint, path: &str) -> Result<Connection> {
+        let socket = TcpStream::connect(&endpoint.addr).await?;
+        socket.set_nodelay(true)?;
+        let socket: Box<dyn Socket> = match &endpoint.tls {
+            Some(tls) => Box::new(tls.connect("localhost".try_into()?, socket).await?),
+            None => Box::new(socket),
+        };
+        let mut output = PREFACE.to_vec();
+        write(
+            &mut output,
+            SETTINGS,
+            0,
+            0,
+            &[&STREAM_WINDOW.to_be_bytes(), &WINDOW_BYTES.to_be_bytes()],
+        );
+        write(
+            &mut output,
+            WINDOW_UPDATE,
+            0,
+            0,
+            &[&(WINDOW_BYTES - FIRST_WINDOW_BYTES).to_be_bytes()],
+        );
+        let mut connection = Connection {
+            socket,
+            name: format!("{path} on {}", endpoint.addr),
+            headers: headers(endpoint, path),
+            output,
+            window: FIRST_WINDOW_BYTES as usize,
+            held: VecDeque::new(),
+            input: Vec::new(),
+            parsed: 0,
+            received: 0,
+            pings: 0,
+            calls: VecDeque::new(),
+            next_stream: 1,
+            spare: Vec::new(),
+        };
+        connection.flush().await?;
+        connection.read().await?;
+        connection.frame()?;
+        Ok(connection)
+    }
+
+    /// Sends pings while no call is in flight, and waits for their answers.
+    pub(crate) async fn ping(&mut self, count: usize) -> Result<()> {
+        (0..count).for_each(|_| write(&mut self.output, PING, 0, 0, &[&[0; 8]]));
+        self.pings = count;
+        while self.pings > 0 {
+            self.flush().await?;
+            self.read().await?;
+            self.frame()?;
+        }
+        Ok(())
+    }
+
+    /// Makes a call while no other is in flight, and returns its response.
+    pub(crate) async fn call(&mut self, message: &[u8]) -> Result<Vec<u8>> {
+        self.send(0, message);
+        loop {
+            self.flush().await?;
+            self.read().await?;
+            if let Some((_, response)) = self.response()? {
+                return Ok(response.to_vec());
+            }
+        }
+    }
+
+    /// Queues a request. Its response has the same `tag`.
+    pub(crate) fn send(&mut self, tag: u64, message: &[u8]) {
+        let stream = self.begin();
+        self.data(stream, END_STREAM, message);
+        let mut response = self.spare.pop().unwrap_or_default();
+        response.clear();
+        self.calls.push_back(Some(Call { tag, response }));
+    }
+
+    /// Returns the number of calls since the oldest that is in flight.
+    pub(crate) fn backlog(&self) -> usize {
+        self.calls.len()
+    }
+
+    /// Writes all that is queued.
+    pub(crate) async fn flush(&mut self) -> Result<()> {
+        self.socket.write_all(&self.output).await?;
+        self.output.clear();
+        Ok(self.socket.flush().await?)
+    }
+
+    /// Waits for more input. Nothing is lost if the future is dropped.
+    pub(crate) async fn read(&mut self) -> Result<()> {
+        self.input.drain(..mem::take(&mut self.parsed));
+        self.input.reserve(INPUT_BYTES);
+        match self.socket.read_buf(&mut self.input).await? {
+            0 => Err(format!("{}: the server closed the connection", self.name).into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the next complete response in the input, and its tag. A failed call is an error.
+    pub(crate) fn response(&mut self) -> Result<Option<(u64, &[u8])>> {
+        while let Some(frame) = self.frame()? {
+            let age = (self.next_stream - frame.stream) as usize / 2;
+            let slot = self.calls.len().checked_sub(age).and_then(|at| self.calls.get_mut(at));
+            let slot = slot.ok_or("a response has no request")?;
+            let payload = &self.input[frame.payload];
+            if let (DATA, Some(call)) = (frame.kind, &mut *slot) {
+                call.response.extend_from_slice(payload);
+            }
+            if let Some(Call { tag, response }) = slot.take_if(|_| frame.is_last) {
+                while self.calls.pop_front_if(|call| call.is_none()).is_some() {}
+                // An error comes without a message.
+                if response.len() < MESSAGE_PREFIX {
+                    return Err(format!("{} failed: {}", self.name, payload.escape_ascii()).into());
+                }
+                self.spare.push(response);
+                return Ok(self.spare.last().map(|it| (tag, &it[MESSAGE_PREFIX..])));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the next frame of a call in the input, and handles the frames before it.
+    fn frame(&mut self) -> Result<Option<Frame>> {
+        while let Some(&[high, middle, low, kind, flags, a, b, c, d]) =
+            self.input[self.parsed..].first_chunk()
+        {
+            let start = self.parsed + FRAME_PREFIX;
+            let end = start + u32::from_be_bytes([0, high, middle, low]) as usize;
+            let Some(mut payload) = self.input.get(start..end) else { break };
+            let stream = u32::from_be_bytes([a, b, c, d]);
+            self.parsed = end;
+            match kind {
+                DATA | HEADERS => {
+                    self.received += if kind == DATA { payload.len() } else { 0 };
+                    if self.received >= RENEWAL_BYTES {
+                        let bytes = mem::take(&mut self.received) as u32;
+                        write(&mut self.output, WINDOW_UPDATE, 0, 0, &[&bytes.to_be_bytes()]);
+                    }
+                    let is_last = flags & END_STREAM != 0;
+                    return Ok(Some(Frame { kind, is_last, stream, payload: start..end }));
+                }
+                SETTINGS if flags & ACK == 0 => write(&mut self.output, SETTINGS, ACK, 0, &[]),
+                PING if flags & ACK == 0 => write(&mut self.output, PING, ACK, 0, &[payload]),
+                PING => self.pings -= 1,
+                WINDOW_UPDATE if stream == 0 => {
+                    self.window += payload.get_u32() as usize;
+                    while let Some(frame) =
+                        self.held.pop_front_if(|it| it.len() - FRAME_PREFIX <= self.window)
+                    {
+                        self.window -= frame.len() - FRAME_PREFIX;
+                        self.output.extend_from_slice(&frame);
+                    }
+                }
+                SETTINGS | WINDOW_UPDATE => {}
+                kind => {
+                    let payload = payload.escape_ascii();
+                    return Err(format!("{}: frame of type {kind}: {payload}", self.name).into());
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Queues the headers of a request, and returns its stream.
+    fn begin(&mut self) -> u32 {
+        let stream = self.next_stream;
+        self.next_stream += 2;
+        let headers = &self.headers[usize::from(stream > 1)];
+        write(&mut self.output, HEADERS, END_HEADERS, stream, &[headers]);
+        stream
+    }
+
+    /// Queues a message in a frame of its own, as Go's gRPC does.
+    fn data(&mut self, stream: u32, flags: u8, message: &[u8]) {
+        let parts = [&[0][..], &(message.len() as u32).to_be_bytes(), message];
+        match self.window.checked_sub(MESSAGE_PREFIX + message.len()) {
+            Some(rest) if self.held.is_empty() => {
+                self.window = rest;
+                write(&mut self.output, DATA, flags, stream, &parts);
+            }
+            _ => {
+                let mut frame = Vec::new();
+                write(&mut frame, DATA, flags, stream, &parts);
+                self.held.push_back(frame);
+            }
+        }
+    }
 }
 
 /// Calls a method over a new connection, with `callers` calls at a time. `next` gets the number of a
@@ -66,50 +301,21 @@ pub(crate) async fn call(
     callers: usize,
     mut next: impl FnMut(usize, Option<&[u8]>) -> Option<Vec<u8>>,
 ) -> Result<u64> {
-    let mut socket = TcpStream::connect(addr).await?;
-    socket.set_nodelay(true)?;
-    let mut requests = Requests::new(addr, path);
-    let mut calls = Vec::with_capacity(callers);
+    let mut connection = Connection::open(&Endpoint::plain(addr), path).await?;
     for caller in 0..callers {
-        calls.push(Call { stream: requests.add(next(caller, None)), response: Vec::new() });
+        if let Some(request) = next(caller, None) {
+            connection.send(caller as u64, &request);
+        }
     }
-    let (mut input, mut received, mut made) = (Vec::new(), 0, 0);
-    while calls.iter().any(|call| call.stream != 0) {
-        socket.write_all(&requests.output).await?;
-        requests.output.clear();
-        if socket.read_buf(&mut input).await? == 0 {
-            return Err(format!("{addr} closed a connection").into());
-        }
-        let mut rest = &input[..];
-        while let Some(frame) = Frame::read(&mut rest) {
-            match frame.kind {
-                DATA | HEADERS => {
-                    let caller = calls.iter().position(|call| call.stream == frame.stream);
-                    let caller = caller.ok_or("a response has no request")?;
-                    let call = &mut calls[caller];
-                    if frame.kind == DATA {
-                        received += frame.payload.len() as u32;
-                        call.response.extend_from_slice(frame.payload);
-                    }
-                    if frame.flags & END_STREAM != 0 {
-                        // An error comes without a message.
-                        let message = call.response.get(5..).ok_or_else(|| {
-                            format!("{path} on {addr}: {}", frame.payload.escape_ascii())
-                        })?;
-                        call.stream = requests.add(next(caller, Some(message)));
-                        call.response.clear();
-                        made += 1;
-                    }
-                }
-                SETTINGS | PING if frame.flags & ACK == 0 => requests.acknowledge(&frame),
-                SETTINGS | PING | WINDOW_UPDATE => {}
-                kind => return Err(format!("{addr} sent a frame of type {kind}").into()),
+    let mut made = 0;
+    while connection.backlog() > 0 {
+        connection.flush().await?;
+        connection.read().await?;
+        while let Some((caller, response)) = connection.response()? {
+            made += 1;
+            if let Some(request) = next(caller as usize, Some(response)) {
+                connection.send(caller, &request);
             }
-        }
-        let parsed = input.len() - rest.len();
-        input.drain(..parsed);
-        if received >= RENEWAL_BYTES {
-            requests.renew_window(std::mem::take(&mut received));
         }
     }
     Ok(made)
@@ -117,128 +323,79 @@ pub(crate) async fn call(
 
 /// A call that streams in both directions, on a connection of its own. It receives up to 2 GiB.
 pub(crate) struct Stream {
-    socket: TcpStream,
-    requests: Requests,
-    input: Vec<u8>,
+    connection: Connection,
+    id: u32,
     /// The received messages, with their prefixes.
     messages: BytesMut,
 }
 
 impl Stream {
-    const ID: u32 = 1;
-
     pub(crate) async fn open(addr: &str, path: &str) -> Result<Stream> {
-        let socket = TcpStream::connect(addr).await?;
-        socket.set_nodelay(true)?;
-        let mut requests = Requests::new(addr, path);
-        let headers = std::mem::take(&mut requests.headers);
-        requests.write(HEADERS, END_HEADERS, Stream::ID, &headers);
-        let input = Vec::with_capacity(INPUT_BYTES);
-        Ok(Stream { socket, requests, input, messages: BytesMut::new() })
+        Ok(Stream::on(Connection::open(&Endpoint::plain(addr), path).await?))
     }
 
-    /// Queues a message in a frame of its own, as Go's gRPC does. The next wait sends it.
+    pub(crate) fn on(mut connection: Connection) -> Stream {
+        Stream { id: connection.begin(), connection, messages: BytesMut::new() }
+    }
+
+    /// Queues a message. The next wait sends it.
     pub(crate) fn send(&mut self, message: &impl Message) {
-        self.requests.write(DATA, 0, Stream::ID, &grpc::framed(&message.encode_to_vec()));
+        self.connection.data(self.id, 0, &message.encode_to_vec());
     }
 
     /// Waits for the next message. The end of the call is an error.
     pub(crate) async fn receive<M: Message + Default>(&mut self) -> Result<M> {
         loop {
-            if let Some(mut prefix) = self.messages.get(1..5)
-                && let end = 5 + prefix.get_u32() as usize
-                && end <= self.messages.len()
+            if let Some(mut prefix) = self.messages.get(1..MESSAGE_PREFIX)
+                && let length = prefix.get_u32() as usize
+                && MESSAGE_PREFIX + length <= self.messages.len()
             {
-                self.messages.advance(5);
-                return Ok(M::decode(self.messages.split_to(end - 5).freeze())?);
+                self.messages.advance(MESSAGE_PREFIX);
+                return Ok(M::decode(self.messages.split_to(length).freeze())?);
             }
-            self.exchange().await?;
-        }
-    }
-
-    async fn exchange(&mut self) -> Result<()> {
-        self.socket.write_all(&self.requests.output).await?;
-        self.requests.output.clear();
-        if self.socket.read_buf(&mut self.input).await? == 0 {
-            return Err("a member closed the connection of a stream".into());
-        }
-        let mut rest = &self.input[..];
-        while let Some(frame) = Frame::read(&mut rest) {
-            match frame.kind {
-                DATA => self.messages.extend_from_slice(frame.payload),
-                HEADERS if frame.flags & END_STREAM == 0 => {}
-                SETTINGS | PING if frame.flags & ACK == 0 => self.requests.acknowledge(&frame),
-                SETTINGS | PING | WINDOW_UPDATE => {}
-                kind => {
-                    let payload = frame.payload.escape_ascii();
-                    return Err(format!("a frame of type {kind} ended a stream: {payload}").into());
+            self.connection.flush().await?;
+            self.connection.read().await?;
+            while let Some(frame) = self.connection.frame()? {
+                let Connection { input, name, .. } = &self.connection;
+                let payload = &input[frame.payload];
+                if frame.is_last {
+                    return Err(format!("{name} ended: {}", payload.escape_ascii()).into());
+                } else if frame.kind == DATA {
+                    self.messages.extend_from_slice(payload);
                 }
             }
         }
-        self.input.drain(..self.input.len() - rest.len());
-        Ok(())
     }
 }
 
-impl<'a> Frame<'a> {
-    /// Removes a frame from received bytes, unless a part of it is missing.
-    fn read(input: &mut &'a [u8]) -> Option<Frame<'a>> {
-        let (&[high, middle, low, kind, flags, a, b, c, d], rest) = input.split_first_chunk()?;
-        let length = u32::from_be_bytes([0, high, middle, low]);
-        let (payload, rest) = rest.split_at_checked(length as usize)?;
-        *input = rest;
-        Some(Frame { kind, flags, stream: u32::from_be_bytes([a, b, c, d]), payload })
-    }
+/// Returns the headers of the first request, which enter HPACK's table, and of all later ones.
+fn headers(endpoint: &Endpoint, path: &str) -> [Vec<u8>; 2] {
+    /// The number of the newest entry of the table, with the mark of an indexed field.
+    const NEWEST: u8 = 0x80 | 62;
+    let text = |text: &str| {
+        let mut bytes = vec![text.len().min(127) as u8];
+        if let Some(rest) = text.len().checked_sub(127) {
+            prost::encoding::encode_varint(rest as u64, &mut bytes);
+        }
+        [&bytes, text.as_bytes()].concat()
+    };
+    // `:method: POST` and `:scheme` have numbers. So have the first three names.
+    let fixed = vec![0x83, if endpoint.tls.is_some() { 0x87 } else { 0x86 }];
+    let mut added = vec![
+        [vec![0x44], text(path)].concat(),
+        [vec![0x41], text(&endpoint.addr)].concat(),
+        [vec![0x5f], text("application/grpc")].concat(),
+        [vec![0x40], text("te"), text("trailers")].concat(),
+    ];
+    added.extend(endpoint.token.iter().map(|it| [vec![0x40], text("token"), text(it)].concat()));
+    let numbers = (0..added.len() as u8).rev().map(|age| NEWEST + age).collect();
+    [[fixed.clone(), added.concat()].concat(), [fixed, numbers].concat()]
 }
 
-impl Requests {
-    fn new(addr: &str, path: &str) -> Requests {
-        let text = |text: &str| [&[text.len() as u8], text.as_bytes()].concat();
-        // `:method: POST` and `:scheme: http` have numbers. The others get one.
-        let headers = [
-            &[0x83, 0x86, 0x44][..],
-            &text(path),
-            &[0x41],
-            &text(addr),
-            &[0x5f],
-            &text("application/grpc"),
-            &[0x40],
-            &text("te"),
-            &text("trailers"),
-        ];
-        let (output, headers) = (PREFACE.to_vec(), headers.concat());
-        let mut requests = Requests { output, headers, next_stream: 1 };
-        let setting = [&STREAM_WINDOW.to_be_bytes()[..], &WINDOW_BYTES.to_be_bytes()].concat();
-        requests.write(SETTINGS, 0, 0, &setting);
-        requests.renew_window(WINDOW_BYTES - FIRST_WINDOW_BYTES);
-        requests
-    }
-
-    /// Sends a request, if there is one. Returns its stream, or 0.
-    fn add(&mut self, message: Option<Vec<u8>>) -> u32 {
-        let Some(message) = message else { return 0 };
-        let stream = self.next_stream;
-        self.next_stream += 2;
-        let known = vec![0x83, 0x86, 0xc1, 0xc0, 0xbf, 0xbe];
-        let headers = std::mem::replace(&mut self.headers, known);
-        self.write(HEADERS, END_HEADERS, stream, &headers);
-        self.write(DATA, END_STREAM, stream, &grpc::framed(&message));
-        stream
-    }
-
-    fn acknowledge(&mut self, frame: &Frame<'_>) {
-        let payload = if frame.kind == PING { frame.payload } else { &[] };
-        self.write(frame.kind, ACK, 0, payload);
-    }
-
-    fn renew_window(&mut self, bytes: u32) {
-        self.write(WINDOW_UPDATE, 0, 0, &bytes.to_be_bytes());
-    }
-
-    fn write(&mut self, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
-        self.output.extend_from_slice(&(payload.len() as u32).to_be_bytes()[1..]);
-        self.output.extend_from_slice(&[kind, flags]);
-        self.output.extend_from_slice(&stream.to_be_bytes());
-        self.output.extend_from_slice(payload);
-    }
+fn write(output: &mut Vec<u8>, kind: u8, flags: u8, stream: u32, payload: &[&[u8]]) {
+    let length: usize = payload.iter().map(|part| part.len()).sum();
+    output.extend_from_slice(&(length as u32).to_be_bytes()[1..]);
+    output.extend_from_slice(&[kind, flags]);
+    output.extend_from_slice(&stream.to_be_bytes());
+    payload.iter().for_each(|part| output.extend_from_slice(part));
 }

@@ -1,121 +1,286 @@
-//! Runs h2load against the leader, and checks its report against the store.
+//! Generates load on one thread: in a closed loop, or at a fixed rate.
+//!
+//! A measurement begins and ends with no call in flight, so all CPU time belongs to counted calls.
 
-use std::fs;
-use std::process::Command;
-use std::time::Duration;
+use std::cell::Cell;
+use std::fmt;
+use std::rc::Rc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use mokv::prng::Prng;
+use nix::time::ClockId;
+use tokio::task::{JoinSet, LocalSet};
 
 use crate::Result;
-use crate::grpc;
-use crate::store::{self, Operation, Store};
+use crate::http2::{Connection, Endpoint};
+use crate::keys::{self, KEYS, Workload};
+use crate::store::Store;
 
-/// The requests per stream of the first run, which finds the number of requests for the duration.
-const CALIBRATION_REQUESTS_A_STREAM: u64 = 50;
+/// The time by which work may exceed its planned duration. A lost response would be awaited for ever.
+const GRACE: Duration = Duration::from_secs(120);
+/// The warm-up takes this part of the duration of a measurement.
+const WARM_UP_DIVISOR: u32 = 10;
+/// The most calls in flight on a connection of an open loop. mökv allows 1,024 streams.
+const MAX_BACKLOG: usize = 1000;
 
-/// The requests in flight: the number of connections, and of streams on each.
+/// Calls of one kind for uniformly chosen keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Shape {
-    pub(crate) connections: u64,
-    pub(crate) streams: u64,
+pub(crate) struct Load {
+    pub(crate) workload: Workload,
+    pub(crate) connections: usize,
+    /// The calls in flight on each connection.
+    pub(crate) calls: usize,
+    pub(crate) keys: usize,
 }
 
-/// The result of one run.
+/// The result of a closed loop.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Measurement {
-    /// Successful requests per second.
+pub(crate) struct Measurement<const CLOCKS: usize> {
     pub(crate) per_second: f64,
-    /// CPU time of the three servers, in microseconds per request.
-    pub(crate) server_us: f64,
-    /// CPU time of the client, in microseconds per request.
+    pub(crate) p99_ms: f64,
+    /// The CPU time of a call on each of the given clocks, and in this process.
+    pub(crate) cpu_us: [f64; CLOCKS],
     pub(crate) client_us: f64,
+    /// The number of calls, with those of the warm-up.
+    calls: usize,
 }
 
-/// The part of h2load's output that is read.
-#[derive(Debug, PartialEq)]
-struct Report {
-    per_second: f64,
-    succeeded: u64,
-    /// The received bytes of DATA frames.
-    data_bytes: u64,
+/// The calls of one connection.
+struct Client {
+    connection: Connection,
+    number: usize,
+    load: Load,
+    prng: Prng,
+    revisions: Rc<[Cell<i64>]>,
+    message: Vec<u8>,
+    latencies: Vec<Duration>,
 }
 
-impl Shape {
-    pub(crate) fn in_flight(self) -> u64 {
-        self.connections * self.streams
+impl Load {
+    pub(crate) const fn new(workload: Workload, connections: usize, calls: usize) -> Load {
+        Load { workload, connections, calls, keys: KEYS }
+    }
+
+    /// Opens the connections, to each of `endpoints` in turn.
+    pub(crate) async fn connect(self, endpoints: &[Endpoint]) -> Result<Vec<Connection>> {
+        let mut connections = Vec::new();
+        for endpoint in endpoints.iter().cycle().take(self.connections) {
+            connections.push(Connection::open(endpoint, self.workload.path()).await?);
+        }
+        Ok(connections)
+    }
+
+    /// Measures the CPU time of all servers under a closed loop at `endpoints`. Checks that the
+    /// store has applied each write once.
+    pub(crate) fn measure(
+        self,
+        store: &Store,
+        endpoints: &[Endpoint],
+        duration: Duration,
+    ) -> Result<Measurement<1>> {
+        store.settle()?;
+        block_on(duration, async {
+            let updated = if self.workload == Workload::Update { self.keys } else { 0 };
+            let (before, revisions) = keys::revisions(&endpoints[0], updated).await?;
+            let clients = self.clients(self.connect(endpoints).await?, revisions.into());
+            let measured = closed_loop(clients, duration, || Ok([store.cpu()?])).await?;
+            let written = keys::revisions(&endpoints[0], 0).await?.0 - before;
+            let answered = if self.workload.writes() { measured.calls } else { 0 };
+            if written != answered as i64 {
+                return Err(format!("{answered} writes were answered, {written} applied").into());
+            }
+            Ok(measured)
+        })
+    }
+
+    /// Measures other `clocks` under a closed loop on open connections.
+    pub(crate) async fn measure_on<const CLOCKS: usize>(
+        self,
+        connections: Vec<Connection>,
+        duration: Duration,
+        clocks: impl Fn() -> Result<[Duration; CLOCKS]>,
+    ) -> Result<Measurement<CLOCKS>> {
+        closed_loop(self.clients(connections, Rc::default()), duration, clocks).await
+    }
+
+    /// Makes calls at even intervals until `end` completes, whether or not earlier ones have been
+    /// answered. Returns their latencies from the planned times.
+    pub(crate) async fn open_loop(
+        self,
+        endpoints: &[Endpoint],
+        per_second: f64,
+        end: impl Future<Output = Result<()>>,
+    ) -> Result<Vec<Duration>> {
+        let clients = self.clients(self.connect(endpoints).await?, Rc::default());
+        let (began, ended) = (Instant::now(), Rc::new(Cell::new(None)));
+        let loops =
+            join(clients.into_iter().map(|it| it.open_loop(began, per_second, ended.clone())));
+        let end = async { end.await.map(|()| ended.set(Some(Instant::now()))) };
+        Ok(tokio::try_join!(loops, end)?.0.concat())
+    }
+
+    fn clients(self, connections: Vec<Connection>, revisions: Rc<[Cell<i64>]>) -> Vec<Client> {
+        // With the same seeds, a measurement would find the keys of the last one in the caches.
+        static SEED: AtomicU64 = AtomicU64::new(0);
+        let client = |(number, connection)| Client {
+            connection,
+            number,
+            load: self,
+            prng: Prng::new(SEED.fetch_add(1, Ordering::Relaxed)),
+            revisions: revisions.clone(),
+            message: Vec::new(),
+            latencies: Vec::new(),
+        };
+        connections.into_iter().enumerate().map(client).collect()
     }
 }
 
-/// Runs `operation` in `shape` for about `duration`, after a short run that warms up.
-pub(crate) fn run(
-    store: &Store,
-    operation: Operation,
-    shape: Shape,
+impl Measurement<1> {
+    /// Returns the figures with their names in the report.
+    pub(crate) fn figures(self) -> [(&'static str, f64); 4] {
+        let Measurement { per_second, p99_ms, cpu_us: [cpu_us], client_us, .. } = self;
+        [
+            ("per_second", per_second),
+            ("p99_ms", p99_ms),
+            ("cpu_us", cpu_us),
+            ("client_cpu_us", client_us),
+        ]
+    }
+}
+
+/// Writes the shape, such as `24x40`.
+impl fmt::Display for Load {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}x{}", self.connections, self.calls)
+    }
+}
+
+async fn closed_loop<const CLOCKS: usize>(
+    clients: Vec<Client>,
     duration: Duration,
-) -> Result<Measurement> {
-    // Creates the key that reads need.
-    store.call_once(Operation::Put)?;
-    let warm_up =
-        h2load(store, operation, shape, shape.in_flight() * CALIBRATION_REQUESTS_A_STREAM)?;
-    let requests = (warm_up.per_second * duration.as_secs_f64()) as u64;
-    let requests = requests.max(shape.in_flight());
+    clocks: impl Fn() -> Result<[Duration; CLOCKS]>,
+) -> Result<Measurement<CLOCKS>> {
+    let run =
+        |clients: Vec<Client>, end| join(clients.into_iter().map(move |it| it.closed_loop(end)));
+    let own = || ClockId::CLOCK_PROCESS_CPUTIME_ID.now().map(Duration::from);
+    let mut clients = run(clients, Instant::now() + duration / WARM_UP_DIVISOR).await?;
+    let warm_up: usize = clients.iter_mut().map(|it| it.latencies.drain(..).len()).sum();
 
-    let answer_bytes = store.call_once(operation)?.body.len() as u64;
-    let revision = (store.revision)(&store.leader)?;
-    let (servers, client) = (store.cpu()?, store::cpu_of("self", store::CHILDREN_UTIME)?);
-    let report = h2load(store, operation, shape, requests)?;
-    let servers = store.cpu()? - servers;
-    let client = store::cpu_of("self", store::CHILDREN_UTIME)? - client;
-    let written = (store.revision)(&store.leader)? - revision;
+    let (before, own_before, began) = (clocks()?, own()?, Instant::now());
+    let clients = run(clients, began + duration).await?;
+    let (elapsed, own_after, after) = (began.elapsed(), own()?, clocks()?);
 
-    let (name, expected) = (store.name, if operation == Operation::Put { requests } else { 0 });
-    assert_eq!(written, expected, "{name} counts another number of writes than were answered");
-    assert_eq!(report.succeeded, requests, "{name} did not answer every request");
-    if operation == Operation::Get {
-        let bytes = requests * answer_bytes;
-        assert_eq!(report.data_bytes, bytes, "{name} answered some reads with something else");
-    }
-    let each = |time: Duration| time.as_secs_f64() * 1e6 / requests as f64;
+    let mut latencies: Vec<_> = clients.into_iter().flat_map(|it| it.latencies).collect();
+    let calls = latencies.len();
     Ok(Measurement {
-        per_second: report.per_second,
-        server_us: each(servers),
-        client_us: each(client),
+        per_second: calls as f64 / elapsed.as_secs_f64(),
+        p99_ms: quantile_ms(&mut latencies, 0.99),
+        cpu_us: std::array::from_fn(|i| micros_each(after[i] - before[i], calls)),
+        client_us: micros_each(own_after - own_before, calls),
+        calls: warm_up + calls,
     })
 }
 
-fn h2load(store: &Store, operation: Operation, shape: Shape, requests: u64) -> Result<Report> {
-    let body = store.data.join("body");
-    fs::write(&body, grpc::framed(&store::request(operation)))?;
-    let output = Command::new("h2load")
-        .args(["--clients", &shape.connections.to_string()])
-        .args(["--max-concurrent-streams", &shape.streams.to_string()])
-        .args(["--requests", &requests.to_string()])
-        .args(["--header", "content-type: application/grpc", "--header", "te: trailers"])
-        .arg("--data")
-        .arg(&body)
-        .arg(store.url(operation))
-        .output()
-        .map_err(|error| format!("h2load (Debian package nghttp2-client): {error}"))?;
-    let text = String::from_utf8_lossy(&output.stdout);
-    parse(&text).ok_or_else(|| format!("h2load printed something else:\n{text}").into())
+impl Client {
+    /// Follows each response with a request, until `end`.
+    async fn closed_loop(mut self, end: Instant) -> Result<Client> {
+        let now = Instant::now();
+        let mut sent: Vec<_> = (0..self.load.calls).map(|it| (self.send(it as u64), now)).collect();
+        while self.connection.backlog() > 0 {
+            self.connection.flush().await?;
+            self.connection.read().await?;
+            let now = Instant::now();
+            while let Some((caller, response)) = self.connection.response()? {
+                let (key, began) = sent[caller as usize];
+                self.load.workload.check(key, &self.revisions, response)?;
+                self.latencies.push(now - began);
+                if now < end {
+                    sent[caller as usize] = (self.send(caller), now);
+                }
+            }
+        }
+        Ok(self)
+    }
+
+    /// Makes this connection's share of the calls that are planned before `ended`.
+    async fn open_loop(
+        mut self,
+        began: Instant,
+        per_second: f64,
+        ended: Rc<Cell<Option<Instant>>>,
+    ) -> Result<Vec<Duration>> {
+        let planned = |call: u64| began + Duration::from_secs_f64(call as f64 / per_second);
+        let is_wanted = |call| ended.get().is_none_or(|end| planned(call) < end);
+        let mut next = self.number as u64;
+        while is_wanted(next) || self.connection.backlog() > 0 {
+            let may_send = |call, it: &Connection| is_wanted(call) && it.backlog() < MAX_BACKLOG;
+            while may_send(next, &self.connection) && planned(next) <= Instant::now() {
+                self.send(next);
+                next += self.load.connections as u64;
+            }
+            self.connection.flush().await?;
+            let has_next = may_send(next, &self.connection);
+            if !has_next && self.connection.backlog() == 0 {
+                break;
+            }
+            tokio::select! {
+                read = self.connection.read() => read?,
+                () = tokio::time::sleep_until(planned(next).into()), if has_next => {}
+            }
+            let now = Instant::now();
+            while let Some((call, _)) = self.connection.response()? {
+                self.latencies.push(now - planned(call));
+            }
+        }
+        Ok(self.latencies)
+    }
+
+    /// Queues a request, and returns its key. In a closed loop, `tag` is the number of the caller.
+    fn send(&mut self, tag: u64) -> usize {
+        let Load { workload, connections, calls, keys } = self.load;
+        let mut below = |bound: usize| self.prng.below(bound as u64) as usize;
+        let callers = connections * calls;
+        let key = match workload {
+            // No two callers update the same key.
+            Workload::Update => {
+                below(keys / callers) * callers + self.number * calls + tag as usize
+            }
+            _ => below(keys),
+        };
+        workload.request(key, &self.revisions, &mut self.message);
+        self.connection.send(tag, &self.message);
+        key
+    }
 }
 
-/// Reads these lines:
-///
-/// ```text
-/// finished in 3.98s, 12542.61 req/s, 1.21MB/s
-/// requests: 50000 total, 50000 started, 50000 done, 50000 succeeded, 0 failed, 0 errored, 0 timeout
-/// traffic: 4.82MB (5050729) total, 1.05MB (1100225) headers (space savings 90.00%), 1.66MB (1750000) data
-/// ```
-fn parse(text: &str) -> Option<Report> {
-    let line = |start: &str| text.lines().find_map(|line| line.strip_prefix(start));
-    let before = |line: &str, unit: &str| -> Option<String> {
-        let part = line.split(',').find_map(|part| part.trim().strip_suffix(unit))?;
-        Some(part.trim().to_owned())
-    };
-    let data = line("traffic:").and_then(|line| before(line, "data"))?;
-    let data = data.split_once('(')?.1.trim_end_matches(')').to_owned();
-    Some(Report {
-        per_second: before(line("finished in")?, "req/s")?.parse().ok()?,
-        succeeded: before(line("requests:")?, "succeeded")?.parse().ok()?,
-        data_bytes: data.parse().ok()?,
-    })
+/// Runs `work` on this thread. Fails if it takes much longer than `planned`.
+pub(crate) fn block_on<T>(planned: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    LocalSet::new()
+        .block_on(&runtime, async { tokio::time::timeout(planned + GRACE, work).await })?
+}
+
+/// Runs tasks concurrently until one fails. Returns their outputs in any order.
+pub(crate) async fn join<T: 'static>(
+    tasks: impl Iterator<Item = impl Future<Output = Result<T>> + 'static>,
+) -> Result<Vec<T>> {
+    let (mut running, mut outputs) = (JoinSet::new(), Vec::new());
+    for task in tasks {
+        running.spawn_local(task);
+    }
+    while let Some(output) = running.join_next().await {
+        outputs.push(output??);
+    }
+    Ok(outputs)
+}
+
+/// Returns the least latency that `share` of all do not exceed, in milliseconds.
+pub(crate) fn quantile_ms(latencies: &mut [Duration], share: f64) -> f64 {
+    let rank = (latencies.len() as f64 * share).ceil() as usize;
+    latencies.select_nth_unstable(rank - 1).1.as_secs_f64() * 1e3
+}
+
+pub(crate) fn micros_each(time: Duration, count: usize) -> f64 {
+    time.as_secs_f64() * 1e6 / count as f64
 }

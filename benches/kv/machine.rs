@@ -8,13 +8,16 @@ use std::thread;
 
 use crate::Result;
 
-/// Prints the processor, the kernel and the file system of `data`.
-pub(crate) fn describe(data: &Path) -> Result<()> {
+/// Returns the processor, the kernel and the file system of `data`.
+pub(crate) fn describe(data: &Path) -> Result<String> {
     fs::create_dir_all(data)?;
-    println!("machine  {} cores, {}", thread::available_parallelism()?, processor()?);
-    println!("kernel   {}", fs::read_to_string("/proc/sys/kernel/osrelease")?.trim());
-    println!("data     on {}", file_system(data)?);
-    Ok(())
+    let (cores, processor) = (thread::available_parallelism()?, processor()?);
+    let kernel = fs::read_to_string("/proc/sys/kernel/osrelease")?;
+    Ok(format!(
+        "{cores} cores, {processor}; Linux {}; data on {}",
+        kernel.trim(),
+        file_system(data)?
+    ))
 }
 
 fn processor() -> Result<String> {

@@ -1,22 +1,15 @@
-//! Compares mökv with etcd or with another build: three members each, the same load on the leader.
+//! Compares mökv with etcd or with another build, three members each, on this machine.
 //!
-//! `make bench` runs it, and `make bench MOKV_BASELINE=/path/to/mokv` compares with that binary.
-//! The load comes from `h2load` in a closed loop: each response is followed by the next request.
-//! The stores take turns, and each measurement begins with empty data directories. To be fair:
+//! `make bench` runs the `parts`, and docs/performance.md has the method. To be fair:
 //!
-//! - Both get the same bytes: a key of 16 and a value of 64, which both APIs encode alike. A run
-//!   has only one key, because h2load sends one body.
+//! - Both stores get the same bytes from the same load generator.
 //! - Both use their defaults: puts are durable on a majority, and reads are linearizable.
 //! - With TLS, their members authenticate each other, too.
-//! - The counts are checked: puts by the store's own revision, reads by the bytes of the responses.
-//!   A single failed request ends the bench.
+//! - Writes are checked against the store's revision, and reads by the size of the responses. A
+//!   single failed call ends its part.
 //!
-//! `make bench-keys` spreads the calls over many keys: see `keys`. `make failover` kills leaders
-//! instead: see `failover`. `make bench-watch` measures watchers and leases: see `watch`.
-//!
-//! mökv runs twice: on io_uring, and with `--io epoll`.
-//!
-//! The CPU time is that of the three servers. The client's is shown apart.
+//! `make failover` kills leaders instead: see `failover`. `make bench-watch` measures watchers and
+//! leases: see `watch`.
 #![allow(clippy::print_stdout, reason = "printing is what a bench does")]
 
 mod etcd;
@@ -26,8 +19,9 @@ mod keys;
 mod load;
 mod machine;
 mod mokv;
+mod parts;
+mod report;
 mod store;
-mod table;
 mod watch;
 
 #[path = "../../tests/support/binary.rs"]
@@ -41,95 +35,76 @@ mod process;
 
 use std::env;
 use std::error::Error;
-use std::path::PathBuf;
+use std::fs::File;
+use std::num::NonZeroUsize;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
 use std::time::Duration;
 
-use load::Shape;
-use store::Operation;
-use table::Row;
+use clap::Parser;
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-/// The number of rounds, unless `MOKV_BENCH_ROUNDS` is set.
-const ROUNDS: usize = 3;
-/// The number of leaders that `make failover` kills per store, unless `MOKV_BENCH_ROUNDS` is set.
-const FAILOVERS: usize = 200;
-/// The length of a measurement in seconds, unless `MOKV_BENCH_SECONDS` is set.
-const SECONDS: u64 = 4;
-
-const SHAPES: [Shape; 4] = [
-    Shape { connections: 1, streams: 1 },
-    Shape { connections: 50, streams: 1 },
-    Shape { connections: 1000, streams: 1 },
-    Shape { connections: 25, streams: 40 },
-];
-
-/// The load that is also measured with TLS.
-const TLS_SHAPE: Shape = SHAPES[3];
-
-fn main() -> Result<()> {
-    // `cargo test --benches` runs this program and asks for its tests. It has none.
-    if env::args().any(|argument| argument == "--list" || argument == "--test") {
-        return Ok(());
-    }
-    let rounds = setting("MOKV_BENCH_ROUNDS")?;
-    let seconds = setting("MOKV_BENCH_SECONDS")?.unwrap_or(SECONDS as usize).max(1) as u64;
-    let data = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("bench");
-    machine::describe(&data)?;
-    if env::args().any(|argument| argument == "failover") {
-        return failover::run(&data, rounds.unwrap_or(FAILOVERS).max(1));
-    }
-    let (rounds, duration) = (rounds.unwrap_or(ROUNDS).max(1), Duration::from_secs(seconds));
-    if env::args().any(|argument| argument == "keys") {
-        return keys::run(&data, rounds, duration);
-    }
-    if env::args().any(|argument| argument == "watch") {
-        return watch::run(&data, rounds, duration);
-    }
-    println!("h2load   {}", machine::version("h2load".as_ref())?);
-    let baseline = env::var_os("MOKV_BASELINE");
-    println!("mökv     {}", binary::mokv().display());
-    match &baseline {
-        Some(binary) => println!("baseline {}", binary.display()),
-        None => println!("etcd     {}", machine::version(&etcd::program())?),
-    }
-    println!("{rounds} rounds, {seconds} s a measurement; key 16 bytes, value 64 bytes");
-
-    let mut shapes: Vec<(Shape, bool)> = SHAPES.into_iter().map(|shape| (shape, false)).collect();
-    if baseline.is_none() {
-        shapes.push((TLS_SHAPE, true));
-    }
-    let operations = [(Operation::Put, "put"), (Operation::Get, "linearizable get")];
-    let (operations, mut rows): (Vec<Operation>, Vec<Row>) = shapes
-        .into_iter()
-        .flat_map(|(shape, tls)| operations.map(|(it, name)| (it, Row::new(name, shape, tls))))
-        .unzip();
-    for round in 1..=rounds {
-        for (operation, row) in operations.iter().zip(&mut rows) {
-            let ours = mokv::start_with("mökv", &binary::mokv(), &["--io=uring"], &data, row.tls)?;
-            row.ours.push(load::run(&ours, *operation, row.shape, duration)?);
-            drop(ours);
-            let on_epoll =
-                mokv::start_with("epoll", &binary::mokv(), &["--io=epoll"], &data, row.tls)?;
-            row.on_epoll.push(load::run(&on_epoll, *operation, row.shape, duration)?);
-            drop(on_epoll);
-            let theirs = match &baseline {
-                Some(binary) => mokv::start("baseline", binary, &data, row.tls)?,
-                None => etcd::start(&data, row.tls)?,
-            };
-            row.theirs.push(load::run(&theirs, *operation, row.shape, duration)?);
-        }
-        println!("round {round} of {rounds} done");
-    }
-    table::print(&rows, if baseline.is_some() { "baseline" } else { "etcd" });
-    Ok(())
+/// Measures mökv beside etcd.
+#[derive(Parser)]
+#[command(bin_name = "make bench", after_help = parts::help())]
+struct Options {
+    /// Parts and rows to measure [default: all but restart]
+    names: Vec<String>,
+    /// Number of rounds [default: 5; watch: 3; failover: 200]
+    #[arg(long, env = "MOKV_BENCH_ROUNDS")]
+    rounds: Option<NonZeroUsize>,
+    /// Length of a measurement [default: 1; watch: 4]
+    #[arg(long, env = "MOKV_BENCH_SECONDS", value_parser = seconds)]
+    seconds: Option<Duration>,
+    /// Another binary of mökv, which takes the place of etcd
+    #[arg(long, env = "MOKV_BASELINE")]
+    baseline: Option<PathBuf>,
+    /// Measures mökv only
+    #[arg(long)]
+    alone: bool,
+    /// Number of keys of memory and tail [default: 1000000], and of restart [default: 10000000]
+    #[arg(long)]
+    keys: Option<NonZeroUsize>,
+    /// Directory for the results [default: target/bench]
+    #[arg(long)]
+    output: Option<PathBuf>,
+    /// `cargo bench` passes this.
+    #[arg(long, hide = true)]
+    bench: bool,
 }
 
-fn setting(name: &str) -> Result<Option<usize>> {
-    match env::var(name) {
-        Ok(text) => {
-            Ok(Some(text.parse().map_err(|error| format!("{name}={text} is no number: {error}"))?))
-        }
-        Err(_) => Ok(None),
+fn main() -> ExitCode {
+    // `cargo test --benches` runs this program and asks for its tests. It has none.
+    if env::args().any(|argument| argument == "--list" || argument == "--test") {
+        return ExitCode::SUCCESS;
     }
+    let result = run(&Options::parse()).inspect_err(|error| eprintln!("error: {error}"));
+    if result.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn run(options: &Options) -> Result<()> {
+    let temporary = Path::new(env!("CARGO_TARGET_TMPDIR"));
+    let lock = File::create(temporary.join("bench.lock"))?;
+    lock.try_lock().map_err(|_| "another bench uses this directory; wait for its end")?;
+    let data = temporary.join("bench");
+    let machine = machine::describe(&data)?;
+    println!("{machine}");
+    let rounds = |default| options.rounds.map_or(default, NonZeroUsize::get);
+    let duration = |default| options.seconds.unwrap_or(Duration::from_secs(default));
+    match options.names.split_first() {
+        Some((first, _)) if first == "failover" => failover::run(&data, rounds(200)),
+        Some((first, parts)) if first == "watch" => {
+            watch::run(&data, parts, rounds(3), duration(4))
+        }
+        _ => {
+            let output = options.output.clone().unwrap_or(temporary.with_file_name("bench"));
+            parts::Bench::new(options, data, output, rounds(5), duration(1)).run(&machine)
+        }
+    }
+}
+
+fn seconds(text: &str) -> std::result::Result<Duration, &'static str> {
+    let seconds = text.parse().ok().filter(|it| (0.01..=3600.0).contains(it));
+    seconds.map(Duration::from_secs_f64).ok_or("give a number from 0.01 to 3600")
 }

@@ -5,7 +5,6 @@ use std::path::Path;
 use std::process::Command;
 
 use ::mokv::proto::api::{GetResponse, GetServersResponse};
-use ::mokv::proto::mokv::v1::StatusResponse;
 use ::mokv::rpc::certificates;
 
 use crate::Result;
@@ -65,7 +64,6 @@ pub(crate) fn start_with(
         leader: first,
         put_path: "/api.KV/Set",
         get_path: "/api.KV/Get",
-        revision,
         ask_leader: leader,
         value,
     })
@@ -83,9 +81,4 @@ fn leader(member: &str) -> Result<Option<String>> {
 
 fn value(answer: &Answer) -> Result<Vec<u8>> {
     Ok(store::decode::<GetResponse>(answer)?.value.into())
-}
-
-fn revision(addr: &str) -> Result<u64> {
-    let answer = store::call(addr, "/mokv.v1.Admin/Status", &[])?;
-    Ok(store::decode::<StatusResponse>(&answer)?.revision)
 }

@@ -1,32 +1,35 @@
 //! A running store, with the same interface for mökv and etcd.
 
+use std::env;
 use std::fs;
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use mokv::rpc::certificates;
 use nix::time::ClockId;
 use nix::unistd::Pid;
 use prost::Message;
+use rustix::process::Signal;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use rustls::{ClientConfig, RootCertStore};
+use tokio_rustls::TlsConnector;
 
-use crate::Result;
 use crate::grpc::{self, Answer, Call};
+use crate::http2::Endpoint;
 use crate::process::Process;
+use crate::{Result, keys};
 
-/// The time limit for the election of the first leader.
-const START_LIMIT: Duration = Duration::from_secs(30);
+/// The time limit for the start of a member, with all its keys.
+const START_LIMIT: Duration = Duration::from_secs(120);
+/// The longest wait for servers to become idle.
+const SETTLE_LIMIT: Duration = Duration::from_secs(3);
 /// The interval between two checks of a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// The measured operation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Operation {
-    /// A durable write.
-    Put,
-    /// A linearizable read.
-    Get,
-}
 
 /// Three servers, their leader, and the functions that call them. Dropping it ends the servers.
 pub(crate) struct Store {
@@ -42,8 +45,6 @@ pub(crate) struct Store {
     pub(crate) encrypted: Option<Vec<String>>,
     pub(crate) put_path: &'static str,
     pub(crate) get_path: &'static str,
-    /// Returns the number of writes that the store has applied, from the member at an address.
-    pub(crate) revision: fn(&str) -> Result<u64>,
     /// Asks a member for the address of the leader.
     pub(crate) ask_leader: fn(&str) -> Result<Option<String>>,
     /// Returns the value in the response to a read.
@@ -53,8 +54,9 @@ pub(crate) struct Store {
 /// A server that can be killed and started again.
 pub(crate) struct Server {
     command: Command,
+    /// The data directory has the same name, without the extension.
     log: PathBuf,
-    process: Process,
+    pub(crate) process: Process,
 }
 
 impl Server {
@@ -74,63 +76,78 @@ impl Server {
     }
 }
 
-/// `api.SetRequest` of mökv and `etcdserverpb.PutRequest` of etcd, field for field.
-#[derive(Clone, PartialEq, Message)]
-struct PutRequest {
-    #[prost(bytes = "vec", tag = "1")]
-    key: Vec<u8>,
-    #[prost(bytes = "vec", tag = "2")]
-    value: Vec<u8>,
-}
-
-/// `api.GetRequest` of mökv and `etcdserverpb.RangeRequest` of etcd, only the fields that are set.
-#[derive(Clone, PartialEq, Message)]
-struct GetRequest {
-    #[prost(bytes = "vec", tag = "1")]
-    key: Vec<u8>,
-}
-
 impl Store {
-    /// Returns the gRPC path of an operation.
-    pub(crate) fn path(&self, operation: Operation) -> &'static str {
-        match operation {
-            Operation::Put => self.put_path,
-            Operation::Get => self.get_path,
+    /// Returns the members for a load, the leader first.
+    pub(crate) fn endpoints(&self) -> Result<Vec<Endpoint>> {
+        let tls = self.encrypted.is_some().then(|| connector(&self.data)).transpose()?;
+        let addrs = self.encrypted.as_ref().unwrap_or(&self.members).iter().cloned();
+        let mut all: Vec<_> =
+            addrs.map(|addr| Endpoint { addr, tls: tls.clone(), token: None }).collect();
+        all.rotate_left(self.leader_index()?);
+        Ok(all)
+    }
+
+    /// Waits until the servers have done the work that earlier calls left, such as a snapshot.
+    pub(crate) fn settle(&self) -> Result<()> {
+        let end = Instant::now() + SETTLE_LIMIT;
+        loop {
+            let before = self.cpu()?;
+            thread::sleep(POLL_INTERVAL);
+            if self.cpu()? - before < POLL_INTERVAL / 4 || Instant::now() > end {
+                return Ok(());
+            }
         }
     }
 
-    /// Returns the URL of an operation, for the load.
-    pub(crate) fn url(&self, operation: Operation) -> String {
-        let path = self.path(operation);
-        let leader = self.members.iter().position(|member| *member == self.leader);
-        match (&self.encrypted, leader) {
-            (Some(encrypted), Some(leader)) => format!("https://{}{path}", encrypted[leader]),
-            _ => format!("http://{}{path}", self.leader),
-        }
+    /// Stops all servers until [`Store::resume`], so that they disturb no measurement.
+    pub(crate) fn pause(&mut self) {
+        self.servers.iter_mut().for_each(|server| server.process.signal(Signal::STOP));
     }
 
-    /// Makes one call to the leader and returns the response.
-    pub(crate) fn call_once(&self, operation: Operation) -> Result<Answer> {
-        call(&self.leader, self.path(operation), &request(operation))
+    /// Continues all servers, and waits until each serves. They may elect another leader.
+    pub(crate) fn resume(&mut self) -> Result<()> {
+        self.servers.iter_mut().for_each(|server| server.process.signal(Signal::CONT));
+        self.settle()?;
+        for member in &self.members {
+            retry(|| call(member, keys::RANGE, &request(&["any"])))?;
+        }
+        self.leader = self.wait_for_leader()?;
+        Ok(())
+    }
+
+    /// Returns the name of each member's newest complete snapshot. Names are in the order of age.
+    pub(crate) fn newest_snapshots(&self) -> Result<Vec<Option<String>>> {
+        let newest = |server: &Server| {
+            let directory = server.log.with_extension("");
+            let of_etcd = directory.join("member/snap");
+            let files = fs::read_dir(if of_etcd.exists() { of_etcd } else { directory })?;
+            let names = files.filter_map(|file| file.ok()?.file_name().into_string().ok());
+            let is_complete = |name: &String| {
+                name.ends_with(".snap") || (name.starts_with("snapshot-") && !name.contains('.'))
+            };
+            Ok(names.filter(is_complete).max())
+        };
+        self.servers.iter().map(newest).collect()
     }
 
     /// Returns the CPU time that the servers have used so far.
     pub(crate) fn cpu(&self) -> Result<Duration> {
-        // The ticks in `/proc` are too coarse for a phase of some milliseconds.
-        let ids =
-            self.servers.iter().map(|server| Pid::from_raw(server.process.id().cast_signed()));
-        ids.map(|id| Ok(Duration::from(ClockId::pid_cpu_clock_id(id)?.now()?))).sum()
+        self.servers.iter().map(|server| cpu_of(server.process.id())).sum()
     }
 
     /// Returns the resident memory of all servers.
     pub(crate) fn memory(&self) -> Result<usize> {
-        self.servers.iter().map(|server| memory_of(server.process.id())).sum()
+        self.servers.iter().map(|server| memory_of(server.process.id(), "VmRSS")).sum()
     }
 
     /// Returns the process id of the leader.
     pub(crate) fn leader_process(&self) -> Result<u32> {
+        Ok(self.servers[self.leader_index()?].process.id())
+    }
+
+    pub(crate) fn leader_index(&self) -> Result<usize> {
         let leader = self.members.iter().position(|member| *member == self.leader);
-        Ok(self.servers[leader.ok_or("the leader is no member")?].process.id())
+        Ok(leader.ok_or("the leader is no member")?)
     }
 
     /// Waits until a member knows the leader, and returns the leader's address.
@@ -140,43 +157,60 @@ impl Store {
 
     /// Reads a key at one member. Retries while the member starts.
     pub(crate) fn wait_for_value(&self, member: &str, key: &str) -> Result<String> {
-        let request = get_request(key);
-        let end = Instant::now() + START_LIMIT;
-        loop {
-            match call(member, self.get_path, &request) {
-                Ok(answer) => return Ok(String::from_utf8((self.value)(&answer)?)?),
-                Err(error) if Instant::now() > end => return Err(error),
-                Err(_) => thread::sleep(POLL_INTERVAL),
-            }
-        }
+        let answer = retry(|| call(member, self.get_path, &request(&[key])))?;
+        Ok(String::from_utf8((self.value)(&answer)?)?)
     }
 }
 
 impl Drop for Store {
     fn drop(&mut self) {
+        // A build that records a profile writes it when it exits.
+        if env::var_os("LLVM_PROFILE_FILE").is_some() {
+            self.servers.iter_mut().for_each(|server| server.process.signal(Signal::TERM));
+            let end = Instant::now() + START_LIMIT;
+            while self.servers.iter_mut().any(|server| server.process.exit_status().is_none())
+                && Instant::now() < end
+            {
+                thread::sleep(POLL_INTERVAL);
+            }
+        }
         self.servers.clear();
         // The next start removes what remains, so a failure here does not matter.
         let _ = fs::remove_dir_all(&self.data);
     }
 }
 
-/// Returns the request of a write.
-pub(crate) fn put_request(key: String, value: String) -> Vec<u8> {
-    PutRequest { key: key.into(), value: value.into() }.encode_to_vec()
-}
-
-/// Returns the request of a read.
-pub(crate) fn get_request(key: &str) -> Vec<u8> {
-    GetRequest { key: key.into() }.encode_to_vec()
-}
-
-/// Returns the request of an operation: 16 bytes of key, 64 of value.
-pub(crate) fn request(operation: Operation) -> Vec<u8> {
-    let key = b"bench-key-000001".to_vec();
-    match operation {
-        Operation::Put => PutRequest { key, value: vec![b'v'; 64] }.encode_to_vec(),
-        Operation::Get => GetRequest { key }.encode_to_vec(),
+/// Repeats `attempt` while a server starts.
+fn retry<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
+    let end = Instant::now() + START_LIMIT;
+    loop {
+        match attempt() {
+            Err(_) if Instant::now() < end => thread::sleep(POLL_INTERVAL),
+            result => return result,
+        }
     }
+}
+
+/// Connects to a server that is starting.
+pub(crate) fn wait_for_port(addr: &str) -> Result<TcpStream> {
+    retry(|| Ok(TcpStream::connect(addr)?))
+}
+
+/// Returns a TLS client that trusts the servers in `data`.
+fn connector(data: &Path) -> Result<TlsConnector> {
+    let mut roots = RootCertStore::empty();
+    let authority = certificates::local(&data.join("tls"))?.trusted_ca_file;
+    roots.add(CertificateDer::from_pem_file(authority)?)?;
+    let mut config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+    config.alpn_protocols = vec![b"h2".to_vec()];
+    Ok(Arc::new(config).into())
+}
+
+/// Returns a message whose first fields are these texts: a key for a read, and a value for a write.
+pub(crate) fn request(texts: &[&str]) -> Vec<u8> {
+    let mut message = Vec::new();
+    keys::fields(&texts.iter().map(|text| text.as_bytes()).collect::<Vec<_>>(), &mut message);
+    message
 }
 
 /// Makes one call. Returns an error for any status but OK.
@@ -234,25 +268,15 @@ pub(crate) fn wait_for_leader(
     }
 }
 
-/// Returns the resident memory of a process.
-pub(crate) fn memory_of(process: u32) -> Result<usize> {
+/// Returns the bytes in a `field` of a process's status: `VmRSS` are resident, `VmHWM` is their peak.
+pub(crate) fn memory_of(process: u32, field: &str) -> Result<usize> {
     let status = fs::read_to_string(format!("/proc/{process}/status"))?;
-    let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let kib = resident.and_then(|it| it.trim().strip_suffix(" kB")).ok_or("no VmRSS in /proc")?;
+    let value = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
+    let kib = value.and_then(|it| it.trim().strip_suffix(" kB")).ok_or("no memory in /proc")?;
     Ok(kib.parse::<usize>()? << 10)
 }
 
-/// The position of the user time in `/proc/PID/stat`, after the name. The system time follows it.
-pub(crate) const UTIME: usize = 11;
-/// The same for the children that have ended and were waited for.
-pub(crate) const CHILDREN_UTIME: usize = 13;
-
-/// Returns the user and system time of a process, from the clock ticks in `/proc`.
-pub(crate) fn cpu_of(process: &str, utime: usize) -> Result<Duration> {
-    let stat = fs::read_to_string(format!("/proc/{process}/stat"))?;
-    let after_name = stat.rsplit_once(") ").ok_or("/proc/PID/stat has no name")?.1;
-    let fields: Vec<&str> = after_name.split_whitespace().collect();
-    let ticks = fields[utime].parse::<u64>()? + fields[utime + 1].parse::<u64>()?;
-    let ticks_per_second = rustix::param::clock_ticks_per_second();
-    Ok(Duration::from_micros(ticks * 1_000_000 / ticks_per_second))
+/// Returns the CPU time of all threads of a process, from its clock. Ticks would be too coarse.
+pub(crate) fn cpu_of(process: u32) -> Result<Duration> {
+    Ok(ClockId::pid_cpu_clock_id(Pid::from_raw(process.cast_signed()))?.now()?.into())
 }

@@ -14,10 +14,11 @@ use prost::Message;
 use tokio::time::sleep_until;
 
 use super::watchers::{Watchers, watch};
-use super::{PER_STREAM, Trial, call_all, join, millis};
+use super::{PER_STREAM, Trial, call_all, millis};
 use crate::Result;
 use crate::http2::{self, Stream};
 use crate::keys::{PUT, RANGE, name, put};
+use crate::load::join;
 use crate::store::Store;
 
 /// The TTL of leases that must not expire, in seconds.

@@ -6,18 +6,16 @@
 //! and memory are the sums of the three servers. A missing or wrong response ends the bench.
 
 mod leases;
-mod watchers;
+pub(crate) mod watchers;
 
-use std::env;
 use std::path::Path;
 use std::time::Duration;
 
 use prost::Message;
-use tokio::task::{JoinSet, LocalSet};
 
-use crate::keys::decode;
+use crate::load;
+use crate::report::median;
 use crate::store::Store;
-use crate::table::median;
 use crate::{Result, binary, etcd, http2, machine, mokv};
 
 /// The number of watchers or leases on both stores.
@@ -60,11 +58,10 @@ struct Trial<'a> {
     rows: &'a mut Vec<Row>,
 }
 
-/// Runs the parts that the command line names, or all.
-pub(crate) fn run(data: &Path, rounds: usize, duration: Duration) -> Result<()> {
-    let arguments = env::args().skip_while(|argument| argument != "watch").skip(1);
+/// Runs the parts that have `names`, or all.
+pub(crate) fn run(data: &Path, names: &[String], rounds: usize, duration: Duration) -> Result<()> {
     let mut parts = Vec::new();
-    for name in arguments.filter(|argument| argument != "--bench") {
+    for name in names {
         let unknown = || format!("unknown part {name}; use some of {:?}", PARTS.map(|part| part.0));
         parts.push(PARTS.into_iter().find(|part| part.0 == name).ok_or_else(unknown)?);
     }
@@ -101,8 +98,7 @@ impl Trial<'_> {
                 _ => unreachable!("{part} is not in PARTS"),
             }
         };
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        LocalSet::new().block_on(&runtime, async { tokio::time::timeout(limit, work).await })?
+        load::block_on(limit, work)
     }
 
     fn record(&mut self, name: &str, value: f64) {
@@ -143,25 +139,11 @@ async fn call_all<M: Message + Default>(
 ) -> Result<u64> {
     let next = |_, response: Option<&[u8]>| {
         if let Some(response) = response {
-            receive(decode(response));
+            receive(M::decode(response).expect("a store sends valid messages"));
         }
         Some(requests.next()?.encode_to_vec())
     };
     http2::call(&store.leader, path, CALLERS, next).await
-}
-
-/// Runs tasks concurrently until one fails. Returns their outputs in any order.
-async fn join<T: 'static>(
-    tasks: impl Iterator<Item = impl Future<Output = Result<T>> + 'static>,
-) -> Result<Vec<T>> {
-    let (mut running, mut outputs) = (JoinSet::new(), Vec::new());
-    for task in tasks {
-        running.spawn_local(task);
-    }
-    while let Some(output) = running.join_next().await {
-        outputs.push(output??);
-    }
-    Ok(outputs)
 }
 
 fn millis(time: Duration) -> f64 {

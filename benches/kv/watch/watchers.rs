@@ -7,18 +7,19 @@ use mokv::proto::etcdserverpb::{PutResponse, WatchCreateRequest, WatchRequest, W
 use prost::Message;
 use tokio::try_join;
 
-use super::{COUNT, PER_STREAM, Trial, call_all, join, millis};
-use crate::http2::Stream;
+use super::{COUNT, PER_STREAM, Trial, call_all, millis};
+use crate::Result;
+use crate::http2::{Connection, Endpoint, Stream};
 use crate::keys::{PUT, name, put};
+use crate::load::{join, quantile_ms};
 use crate::store::Store;
-use crate::table::median;
-use crate::{Result, grpc};
 
+pub(crate) const WATCH: &str = "/etcdserverpb.Watch/Watch";
 /// The puts of a key that all watchers share.
 const SHARED_PUTS: usize = 10;
 
 /// The watchers of one stream.
-pub(super) struct Watchers {
+pub(crate) struct Watchers {
     pub(super) stream: Stream,
     /// The key of each watcher and the revision of its last event, by its id.
     watched: Vec<(bytes::Bytes, i64)>,
@@ -26,11 +27,18 @@ pub(super) struct Watchers {
 
 impl Watchers {
     /// Opens a stream, and waits until the member has confirmed each watcher.
-    pub(super) async fn create(
+    pub(crate) async fn create(
         member: String,
         requests: Vec<WatchCreateRequest>,
     ) -> Result<Watchers> {
-        let mut stream = Stream::open(&member, "/etcdserverpb.Watch/Watch").await?;
+        Watchers::on(Stream::open(&member, WATCH).await?, requests).await
+    }
+
+    /// Creates the watchers on a new stream.
+    pub(crate) async fn on(
+        mut stream: Stream,
+        requests: Vec<WatchCreateRequest>,
+    ) -> Result<Watchers> {
         let watched: Vec<_> = requests.iter().map(|request| (request.key.clone(), 0)).collect();
         for request in requests {
             stream
@@ -72,33 +80,34 @@ pub(super) async fn latency(trial: &mut Trial<'_>) -> Result<()> {
         ("1 watcher at a follower", &followers, 1, 1),
         ("last of 1,000 on 50 connections", &store.members, 1000, 20),
     ];
-    // Unlike `http2::call`, this connection can pause between two calls.
-    let socket = tokio::net::TcpStream::connect(&store.leader).await?;
-    socket.set_nodelay(true)?;
-    let (writer, connection) = h2::client::handshake(socket).await?;
-    tokio::spawn(connection);
     for (key, (case, members, count, per_stream)) in cases.into_iter().enumerate() {
-        let mut streams = create(members, count, per_stream, |_| watch(key)).await?;
-        let body = grpc::framed(&put(key).encode_to_vec());
-        let call = grpc::Call { path: PUT, headers: &[], body };
-        let (end, mut delays) = (Instant::now() + trial.duration / 4, Vec::new());
-        while Instant::now() < end {
-            let began = Instant::now();
-            let write = async {
-                let answer = grpc::exchange(writer.clone(), &store.leader, &call).await?;
-                assert_eq!(answer.status, Some(0), "a put failed: {}", answer.message);
-                Result::Ok(())
-            };
-            let events = async { Ok((receive(streams).await?, began.elapsed())) };
-            let ((), (idle, delay)) = try_join!(write, events)?;
-            streams = idle;
-            delays.push(delay.as_secs_f64() * 1e6);
-        }
-        delays.sort_by(f64::total_cmp);
-        trial.record(&format!("{case}: median, us"), median(&delays));
-        trial.record(&format!("{case}: 90%, us"), delays[delays.len() * 9 / 10]);
+        let streams = create(members, count, per_stream, |_| watch(key)).await?;
+        let mut delays = delays(store, streams, key, trial.duration / 4).await?;
+        trial.record(&format!("{case}: median, us"), quantile_ms(&mut delays, 0.5) * 1e3);
+        trial.record(&format!("{case}: 90%, us"), quantile_ms(&mut delays, 0.9) * 1e3);
     }
     Ok(())
+}
+
+/// Puts `key` at the leader for `duration`, one call at a time. Returns the time from the sending
+/// of each put until all watchers have its event.
+pub(crate) async fn delays(
+    store: &Store,
+    mut streams: Vec<Watchers>,
+    key: usize,
+    duration: Duration,
+) -> Result<Vec<Duration>> {
+    let mut writer = Connection::open(&Endpoint::plain(&store.leader), PUT).await?;
+    let (end, request, mut delays) =
+        (Instant::now() + duration, put(key).encode_to_vec(), Vec::new());
+    while delays.is_empty() || Instant::now() < end {
+        let began = Instant::now();
+        let events = async { Ok((receive(streams).await?, began.elapsed())) };
+        let (_, (idle, delay)) = try_join!(writer.call(&request), events)?;
+        streams = idle;
+        delays.push(delay);
+    }
+    Ok(delays)
 }
 
 /// Measures watchers with a key each, and then as many of one key. The cost includes the puts.
@@ -161,7 +170,7 @@ async fn receive(streams: Vec<Watchers>) -> Result<Vec<Watchers>> {
     join(streams.into_iter().map(Watchers::receive)).await
 }
 
-pub(super) fn watch(key: usize) -> WatchCreateRequest {
+pub(crate) fn watch(key: usize) -> WatchCreateRequest {
     WatchCreateRequest { key: name(key).into(), ..WatchCreateRequest::default() }
 }
 

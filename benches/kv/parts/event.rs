@@ -1,0 +1,43 @@
+//! Measures the time from the sending of a put to the leader until one watcher has its event.
+
+use super::{Bench, ETCD, Part};
+use crate::Result;
+use crate::load::{self, quantile_ms};
+use crate::report::{Target, number, pair};
+use crate::watch::watchers::{self, Watchers, watch};
+
+pub(super) const PART: Part =
+    Part { name: "event", rows: || ROWS.map(|it| it.0.to_owned()).into(), run };
+
+/// The rows, in the order of the members with the leader first.
+const ROWS: [(&str, &str); 2] = [("event-leader", "the leader"), ("event-follower", "a follower")];
+
+fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
+    let rows = || ROWS.iter().enumerate().filter(|(_, row)| names.iter().any(|it| it == row.0));
+    let duration = bench.duration / 2;
+    bench.alternate(
+        &bench.measured(),
+        |_, _| Ok(()),
+        |bench, store| {
+            for (number, (row, _)) in rows() {
+                let member = store.endpoints()?.swap_remove(number).addr;
+                let mut delays = load::block_on(duration, async {
+                    let watcher = Watchers::create(member, vec![watch(number)]).await?;
+                    watchers::delays(store, vec![watcher], number, duration).await
+                })?;
+                bench.report.record(row, store.name, &[("p50_ms", quantile_ms(&mut delays, 0.5))]);
+            }
+            Ok(())
+        },
+    )?;
+    let line = |(_, (row, member)): (usize, &(&str, &str))| {
+        let delay = bench.medians(row, "p50_ms");
+        let ratio = delay[0] / delay[1];
+        let verdict = bench.judge(ETCD, Target::AtMost(0.5), ratio);
+        vec![(*member).to_owned(), pair(delay), number(ratio), verdict]
+    };
+    let lines: Vec<_> = rows().map(line).collect();
+    let title = format!("From a put to its event, {}:", bench.legend());
+    bench.report.table(&title, "one watcher at | p50, ms | ratio | target", &lines);
+    Ok(())
+}

@@ -1,0 +1,139 @@
+//! Measures stores with a million keys: their memory, and the tail latency of puts across snapshots.
+
+use std::fs;
+use std::io::{BufRead, BufReader, Write};
+use std::process::Command;
+use std::time::Duration;
+
+use super::{Bench, ETCD, Part};
+use crate::Result;
+use crate::keys::{self, PAYLOAD_BYTES, VALUE, Workload};
+use crate::load::{self, Load, quantile_ms};
+use crate::ports::free_ports;
+use crate::process::Process;
+use crate::report::{Target, number, pair};
+use crate::store::{self, Store};
+
+pub(super) const PART: Part =
+    Part { name: "million", rows: || vec![MEMORY.into(), TAIL.into()], run };
+
+const MEMORY: &str = "memory";
+const TAIL: &str = "tail";
+const REDIS: &str = "Redis";
+/// The pause before memory is measured, in measurements. Garbage is collected, and a snapshot ends.
+const REST: u32 = 10;
+/// The least length of the open loop, in measurements.
+const OPEN_LOOP: u32 = 4;
+/// The longest wait for a snapshot of every member.
+const SNAPSHOT_LIMIT: Duration = Duration::from_secs(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The keys that are sent to Redis together.
+const BATCH: usize = 100;
+
+fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
+    let count = bench.options.keys.map_or(1_000_000, usize::from);
+    let [memory, tail] = [MEMORY, TAIL].map(|row| names.iter().any(|it| it == row));
+    let each = |bytes: usize| [("bytes_a_key", bytes as f64 / count as f64)];
+    bench.alternate(
+        &bench.measured(),
+        |bench, store| {
+            let resident = || store::memory_of(store.leader_process()?, "VmRSS");
+            let before = resident()?;
+            keys::fill(store, count)?;
+            if memory {
+                std::thread::sleep(REST * bench.duration);
+                bench.report.record(MEMORY, store.name, &each(resident()?.saturating_sub(before)));
+            }
+            Ok(())
+        },
+        |bench, store| if tail { measure_tail(bench, store, count) } else { Ok(()) },
+    )?;
+    let count_text = number(count as f64);
+    if memory {
+        match (!bench.options.alone).then(|| redis_memory(bench, count)) {
+            Some(Ok(bytes)) => bench.report.record(MEMORY, REDIS, &each(bytes)),
+            Some(Err(error)) => {
+                eprintln!("no figure of Redis (Debian package redis-server): {error}")
+            }
+            None => {}
+        }
+        let [ours, theirs] = bench.stores;
+        let bytes =
+            [ours, theirs, REDIS].map(|it| number(bench.report.median(MEMORY, it, "bytes_a_key")));
+        let title = format!("Memory of the leader with {count_text} keys:");
+        let line = [vec![format!("bytes for an item of {PAYLOAD_BYTES}")], bytes.into()].concat();
+        bench.report.table(&title, &format!("memory | {ours} | {theirs} | {REDIS}"), &[line]);
+    }
+    if tail {
+        let [rate, snapshots, p50, p99, p999] =
+            ["per_second", "snapshots", "p50_ms", "p99_ms", "p999_ms"]
+                .map(|it| bench.medians(TAIL, it));
+        let ratio = p999[0] / p999[1];
+        let verdict = bench.judge(ETCD, Target::AtMost(0.2), ratio);
+        let figures = [rate, snapshots, p50, p99, p999].map(pair).into();
+        bench.report.table(
+            &format!(
+                "Open loop at half of the saturated rate, {count_text} keys, {}:",
+                bench.legend()
+            ),
+            "call | calls/s | snapshots | p50, ms | p99, ms | p99.9, ms | ratio | target",
+            &[[vec!["put".to_owned()], figures, vec![number(ratio), verdict]].concat()],
+        );
+    }
+    Ok(())
+}
+
+/// Finds the saturated rate, and puts at half of it until every member has taken a snapshot.
+fn measure_tail(bench: &mut Bench<'_>, store: &mut Store, keys: usize) -> Result<()> {
+    let (load, endpoints) = (Load { keys, ..Load::new(Workload::Put, 24, 40) }, store.endpoints()?);
+    let rate = load.measure(store, &endpoints, bench.duration)?.per_second / 2.0;
+    store.settle()?;
+    let (mut newest, mut taken) = (store.newest_snapshots()?, vec![0; store.servers.len()]);
+    let end = async {
+        let end = tokio::time::Instant::now() + OPEN_LOOP * bench.duration;
+        while taken.contains(&0) || tokio::time::Instant::now() < end {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let before = std::mem::replace(&mut newest, store.newest_snapshots()?);
+            for (taken, (before, now)) in taken.iter_mut().zip(before.iter().zip(&newest)) {
+                *taken += u32::from(before != now);
+            }
+        }
+        Ok(())
+    };
+    let planned = OPEN_LOOP * bench.duration + SNAPSHOT_LIMIT;
+    let mut latencies = load::block_on(planned, load.open_loop(&endpoints, rate, end))
+        .map_err(|error| format!("{} after {taken:?} snapshots: {error}", store.name))?;
+    let mut figures = vec![("per_second", rate), ("calls", latencies.len() as f64)];
+    figures.push(("snapshots", f64::from(taken.iter().sum::<u32>())));
+    for (figure, share) in [("p50_ms", 0.5), ("p99_ms", 0.99), ("p999_ms", 0.999)] {
+        figures.push((figure, quantile_ms(&mut latencies, share)));
+    }
+    bench.report.record(TAIL, store.name, &figures);
+    Ok(())
+}
+
+/// Returns the memory that Redis needs for the same keys.
+fn redis_memory(bench: &Bench<'_>, count: usize) -> Result<usize> {
+    let data = bench.data.join("redis");
+    store::empty_directory(&data)?;
+    let port = free_ports(1)[0].to_string();
+    let mut command = Command::new("redis-server");
+    command.args(["--bind", "127.0.0.1", "--port", &port, "--save", ""]).current_dir(&data);
+    let redis = Process::spawn(&mut command, &data.join("log"))?;
+    let mut socket = store::wait_for_port(&format!("127.0.0.1:{port}"))?;
+    let before = store::memory_of(redis.id(), "VmRSS")?;
+    let (mut answers, value) =
+        (BufReader::new(socket.try_clone()?).lines(), str::from_utf8(&VALUE)?);
+    for first in (0..count).step_by(BATCH) {
+        let batch = first..(first + BATCH).min(count);
+        let sets = batch.clone().map(|key| format!("SET {} {value}\r\n", keys::name(key)));
+        socket.write_all(String::from_iter(sets).as_bytes())?;
+        for _ in batch {
+            answers.next().transpose()?.filter(|it| it == "+OK").ok_or("Redis refused a key")?;
+        }
+    }
+    let bytes = store::memory_of(redis.id(), "VmRSS")? - before;
+    drop(redis);
+    fs::remove_dir_all(data)?;
+    Ok(bytes)
+}

@@ -1,0 +1,195 @@
+//! Runs the parts of `make bench`, and writes their results.
+
+mod auth;
+mod event;
+mod limit;
+mod million;
+mod plot;
+mod rest;
+mod shards;
+mod table;
+
+use std::fs;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use serde_json::json;
+
+use crate::keys::{self, KEYS};
+use crate::report::{Report, Target};
+use crate::store::Store;
+use crate::{Options, Result, binary, etcd, machine, mokv};
+
+const MOKV: &str = "mökv";
+const ETCD: &str = "etcd";
+const BASELINE: &str = "baseline";
+
+/// A group of rows that share their servers.
+struct Part {
+    name: &'static str,
+    rows: fn() -> Vec<String>,
+    /// Measures the given rows, and prints them.
+    run: fn(&mut Bench<'_>, &[String]) -> Result<()>,
+}
+
+const PARTS: &[Part] = &[
+    table::PART,
+    limit::PART,
+    event::PART,
+    shards::PART,
+    auth::PART,
+    rest::IDLE,
+    million::PART,
+    rest::RESTART,
+];
+
+/// The part that runs only if it is named.
+const OPTIONAL: &str = "restart";
+
+/// The settings and the results of a run.
+pub(crate) struct Bench<'a> {
+    options: &'a Options,
+    data: PathBuf,
+    output: PathBuf,
+    rounds: usize,
+    /// The length of a measurement.
+    duration: Duration,
+    /// mökv, and the store that it is compared with.
+    stores: [&'static str; 2],
+    report: Report,
+}
+
+/// Lists the parts and their rows.
+pub(crate) fn help() -> String {
+    let parts = PARTS.iter().map(|part| format!("\n  {:9}{}", part.name, (part.rows)().join(" ")));
+    format!("Parts and their rows:{}", String::from_iter(parts))
+}
+
+impl<'a> Bench<'a> {
+    pub(crate) fn new(
+        options: &'a Options,
+        data: PathBuf,
+        output: PathBuf,
+        rounds: usize,
+        duration: Duration,
+    ) -> Bench<'a> {
+        let stores = [MOKV, if options.baseline.is_some() { BASELINE } else { ETCD }];
+        Bench { options, data, output, rounds, duration, stores, report: Report::default() }
+    }
+
+    /// Runs the selected parts. A part that fails does not stop the others.
+    pub(crate) fn run(mut self, machine: &str) -> Result<()> {
+        let names = &self.options.names;
+        let is_known = |name| PARTS.iter().any(|it| name == it.name || (it.rows)().contains(name));
+        if let Some(name) = names.iter().find(|name| !is_known(*name)) {
+            return Err(format!("unknown part or row {name}\n{}", help()).into());
+        }
+        let mut programs = vec![machine::version(&binary::mokv())?];
+        match &self.options.baseline {
+            _ if self.options.alone => {}
+            Some(path) => programs.push(format!("baseline {}", machine::version(path.as_ref())?)),
+            None => programs.push(machine::version(&etcd::program())?),
+        }
+        let (rounds, seconds) = (self.rounds, self.duration.as_secs_f64());
+        let method = format!("{}; medians of {rounds} rounds of {seconds} s", programs.join("; "));
+        println!("{method}");
+        fs::create_dir_all(&self.output)?;
+        let (began, mut failed) = (Instant::now(), Vec::new());
+        for part in PARTS {
+            let is_whole = names.iter().any(|name| name == part.name)
+                || (names.is_empty() && part.name != OPTIONAL);
+            let mut rows = (part.rows)();
+            rows.retain(|row| is_whole || names.contains(row));
+            if rows.is_empty() {
+                continue;
+            }
+            eprintln!("\n== {} (at {} s)", part.name, began.elapsed().as_secs());
+            if let Err(error) = (part.run)(&mut self, &rows) {
+                eprintln!("error: {}: {error}", part.name);
+                failed.push(part.name);
+            }
+            let results = json!({
+                "machine": machine, "programs": programs, "rounds": rounds, "seconds": seconds,
+                "failed": failed, "figures": self.report.json(),
+            });
+            fs::write(self.output.join("bench.json"), format!("{results:#}\n"))?;
+            let markdown = format!("{machine}\n\n{method}\n{}", self.report.markdown);
+            fs::write(self.output.join("bench.md"), markdown)?;
+        }
+        eprintln!("\nresults in {} after {} s", self.output.display(), began.elapsed().as_secs());
+        if failed.is_empty() {
+            Ok(())
+        } else {
+            Err(format!("failed: {}", failed.join(", ")).into())
+        }
+    }
+
+    /// Returns the stores that are measured.
+    fn measured(&self) -> Vec<&'static str> {
+        self.stores[..if self.options.alone { 1 } else { 2 }].to_vec()
+    }
+
+    /// Returns each of `sides` once a round. Every other round has the reverse order.
+    fn turns<T: Copy>(&self, sides: &[T]) -> Vec<T> {
+        let both_ways = sides.iter().chain(sides.iter().rev());
+        both_ways.cycle().take(self.rounds * sides.len()).copied().collect()
+    }
+
+    /// Starts three empty members. Only mökv takes `flags`.
+    fn start(&self, name: &'static str, flags: &[&str], tls: bool) -> Result<Store> {
+        let data = self.data.join(if name == MOKV { "mokv" } else { name });
+        let store = match (name, &self.options.baseline) {
+            (ETCD, _) => etcd::start(&data, tls)?,
+            (BASELINE, Some(path)) => mokv::start_with(name, path.as_ref(), flags, &data, tls)?,
+            _ => mokv::start_with(name, &binary::mokv(), flags, &data, tls)?,
+        };
+        let pids: Vec<_> = store.servers.iter().map(|it| it.process.id().to_string()).collect();
+        eprintln!("{name}: pids {}, leader {}", pids.join(","), store.leader_process()?);
+        Ok(store)
+    }
+
+    /// Starts three members, and gives them [`KEYS`] keys.
+    fn start_filled(&self, name: &'static str, flags: &[&str], tls: bool) -> Result<Store> {
+        let store = self.start(name, flags, tls)?;
+        keys::fill(&store, KEYS)?;
+        Ok(store)
+    }
+
+    /// Starts and prepares `stores`, and measures them in turns. The others are paused meanwhile.
+    fn alternate(
+        &mut self,
+        stores: &[&'static str],
+        prepare: impl Fn(&mut Self, &Store) -> Result<()>,
+        measure: impl Fn(&mut Self, &mut Store) -> Result<()>,
+    ) -> Result<()> {
+        let mut started: Vec<Store> = Vec::new();
+        for name in stores {
+            started.iter_mut().for_each(Store::pause);
+            started.push(self.start(name, &[], false)?);
+            prepare(self, &started[started.len() - 1])?;
+        }
+        for name in self.turns(stores) {
+            started.iter_mut().filter(|it| it.name != name).for_each(Store::pause);
+            for store in started.iter_mut().filter(|it| it.name == name) {
+                store.resume()?;
+                measure(self, store)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a figure of both stores.
+    fn medians(&self, row: &str, figure: &str) -> [f64; 2] {
+        self.stores.map(|store| self.report.median(row, store, figure))
+    }
+
+    /// Returns the stores in the order of the figures of a cell.
+    fn legend(&self) -> String {
+        self.measured().join(" / ")
+    }
+
+    /// Judges a ratio, if the other store is the one for which the target is set.
+    fn judge(&self, other: &str, target: Target, ratio: f64) -> String {
+        if self.stores[1] == other { target.judge(ratio) } else { String::new() }
+    }
+}

@@ -1,0 +1,76 @@
+//! Measures members without load: the CPU time of idle ones, and the restart of one with many keys.
+
+use std::thread;
+use std::time::Instant;
+
+use super::{BASELINE, Bench, ETCD, Part};
+use crate::keys::{self, VALUE};
+use crate::report::{Target, number, pair};
+use crate::{Result, store};
+
+pub(super) const IDLE: Part = Part { name: "idle", rows: || vec!["idle".into()], run: idle };
+pub(super) const RESTART: Part =
+    Part { name: super::OPTIONAL, rows: || vec![super::OPTIONAL.into()], run: restart };
+
+fn idle(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
+    for name in bench.measured() {
+        let store = bench.start(name, &[], false)?;
+        // Gossip about the new members ends first.
+        thread::sleep(2 * bench.duration);
+        for _ in 0..bench.rounds {
+            let (before, began) = (store.cpu()?, Instant::now());
+            thread::sleep(bench.duration);
+            let share = (store.cpu()? - before).div_duration_f64(began.elapsed());
+            bench.report.record(IDLE.name, name, &[("percent_of_a_core", share * 100.0)]);
+        }
+    }
+    let line = line(bench, IDLE.name, "percent_of_a_core", "CPU, % of a core", 0.5);
+    let header = format!("three idle members | {} | ratio | target beside 4694981", bench.legend());
+    bench.report.table("Without load:", &header, &[line]);
+    Ok(())
+}
+
+/// Kills a follower, and measures from its start until it answers a linearizable get.
+fn restart(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
+    let count = bench.options.keys.map_or(10_000_000, usize::from);
+    // With its default quota, etcd cannot hold these keys.
+    let stores: Vec<_> = bench.measured().into_iter().filter(|it| *it != ETCD).collect();
+    bench.alternate(
+        &stores,
+        |_, store| keys::fill(store, count),
+        |bench, store| {
+            let (at, last) =
+                ((store.leader_index()? + 1) % store.members.len(), keys::name(count - 1));
+            store.wait_for_value(&store.members[at], &last)?;
+            store.settle()?;
+            store.servers[at].kill();
+            let began = Instant::now();
+            store.servers[at].start()?;
+            if store.wait_for_value(&store.members[at], &last)?.as_bytes() != VALUE {
+                return Err("a restarted member has a wrong value".into());
+            }
+            let seconds = began.elapsed().as_secs_f64();
+            store.settle()?;
+            let peak = store::memory_of(store.servers[at].process.id(), "VmHWM")? >> 20;
+            let figures = [("seconds", seconds), ("peak_mib", peak as f64)];
+            bench.report.record(RESTART.name, store.name, &figures);
+            Ok(())
+        },
+    )?;
+    let lines = [
+        line(bench, RESTART.name, "seconds", "until it serves, s", 1.0 / 3.0),
+        line(bench, RESTART.name, "peak_mib", "peak memory, MiB", 1.0),
+    ];
+    let title = format!("A member with {} keys:", number(count as f64));
+    let header = format!("restart | {} | ratio | target beside 4694981", stores.join(" / "));
+    bench.report.table(&title, &header, &lines);
+    Ok(())
+}
+
+/// Returns the cells of a figure. The `target` holds for release 4694981 as the baseline.
+fn line(bench: &Bench<'_>, row: &str, figure: &str, title: &str, target: f64) -> Vec<String> {
+    let values = bench.medians(row, figure);
+    let ratio = values[0] / values[1];
+    let verdict = bench.judge(BASELINE, Target::AtMost(target), ratio);
+    vec![title.to_owned(), pair(values), number(ratio), verdict]
+}

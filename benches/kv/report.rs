@@ -1,0 +1,113 @@
+//! Collects the figures of all rounds, and shows their medians as Markdown and JSON.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+/// The figures of a run, by row, figure and store. A figure that was not measured is NaN, and so is
+/// all that is computed from it. Its cell stays empty.
+#[derive(Default)]
+pub(crate) struct Report {
+    rounds: BTreeMap<String, BTreeMap<String, BTreeMap<String, Vec<f64>>>>,
+    /// The tables so far.
+    pub(crate) markdown: String,
+}
+
+/// A bound for a ratio.
+#[derive(Clone, Copy)]
+pub(crate) enum Target {
+    AtLeast(f64),
+    AtMost(f64),
+}
+
+impl Report {
+    /// Adds the figures of one round.
+    pub(crate) fn record(&mut self, row: &str, store: &str, figures: &[(&str, f64)]) {
+        let shown: Vec<_> = figures.iter().map(|it| format!("{} {}", it.0, number(it.1))).collect();
+        eprintln!("  {row}, {store}: {}", shown.join(", "));
+        for (figure, value) in figures {
+            let stores = self.rounds.entry(row.into()).or_default().entry((*figure).into());
+            stores.or_default().entry(store.into()).or_default().push(*value);
+        }
+    }
+
+    pub(crate) fn median(&self, row: &str, store: &str, figure: &str) -> f64 {
+        let rounds = self.rounds.get(row).and_then(|it| it.get(figure)?.get(store));
+        rounds.map_or(f64::NAN, |it| median(it))
+    }
+
+    /// Prints a table, without its empty columns. `header` has the titles between bars.
+    pub(crate) fn table(&mut self, title: &str, header: &str, rows: &[Vec<String>]) {
+        if rows.is_empty() {
+            return;
+        }
+        let header: Vec<_> = header.split(" | ").map(str::to_owned).collect();
+        let columns: Vec<_> =
+            (0..header.len()).filter(|i| rows.iter().any(|row| !row[*i].is_empty())).collect();
+        let line = |row: &Vec<String>| {
+            columns.iter().map(|i| format!("| {} ", row[*i])).collect::<String>() + "|\n"
+        };
+        let (rule, body) = ("---:|".repeat(columns.len() - 1), rows.iter().map(line));
+        let text =
+            format!("\n{title}\n\n{}|---|{rule}\n{}", line(&header), String::from_iter(body));
+        print!("{text}");
+        self.markdown += &text;
+    }
+
+    /// Returns an object for each figure of each store, with its rounds and their median.
+    pub(crate) fn json(&self) -> Vec<Value> {
+        let mut objects = Vec::new();
+        for (row, figures) in &self.rounds {
+            for (figure, stores) in figures {
+                objects.extend(stores.iter().map(|(store, rounds)| {
+                    let median = median(rounds);
+                    json!({"row": row, "figure": figure, "store": store, "median": median, "rounds": rounds})
+                }));
+            }
+        }
+        objects
+    }
+}
+
+impl Target {
+    /// Returns the cell with the bound, and whether `ratio` meets it.
+    pub(crate) fn judge(self, ratio: f64) -> String {
+        let (sign, bound, is_met) = match self {
+            _ if ratio.is_nan() => return String::new(),
+            Target::AtLeast(bound) => ('≥', bound, ratio >= bound),
+            Target::AtMost(bound) => ('≤', bound, ratio <= bound),
+        };
+        format!(
+            "{sign} {}, {}",
+            (bound * 100.0).round() / 100.0,
+            if is_met { "met" } else { "missed" }
+        )
+    }
+}
+
+/// Formats a figure with at least three digits, or two decimals.
+pub(crate) fn number(value: f64) -> String {
+    match value {
+        _ if value.is_nan() => String::new(),
+        ..9.995 => format!("{value:.2}"),
+        ..99.95 => format!("{value:.1}"),
+        ..999.5 => format!("{value:.0}"),
+        _ => {
+            let digits = format!("{value:.0}");
+            let groups = digits.as_bytes().rchunks(3).rev().map(String::from_utf8_lossy);
+            groups.collect::<Vec<_>>().join(",")
+        }
+    }
+}
+
+/// Formats the figures of two stores for one cell.
+pub(crate) fn pair(values: [f64; 2]) -> String {
+    let measured = values.into_iter().filter(|it| !it.is_nan());
+    measured.map(number).collect::<Vec<_>>().join(" / ")
+}
+
+pub(crate) fn median(values: &[f64]) -> f64 {
+    let mut sorted = values.to_vec();
+    sorted.sort_by(f64::total_cmp);
+    (sorted[(sorted.len() - 1) / 2] + sorted[sorted.len() / 2]) / 2.0
+}
