@@ -27,6 +27,15 @@ const PROTO_FILES: [&str; 11] = [
     "google/rpc/error_details.proto",
 ];
 
+/// The messages with a password, a hash or a token. `src/types/auth.rs` implements their `Debug`.
+const SECRET_MESSAGES: [&str; 5] = [
+    ".authpb.User",
+    ".etcdserverpb.AuthenticateRequest",
+    ".etcdserverpb.AuthenticateResponse",
+    ".etcdserverpb.AuthUserAddRequest",
+    ".etcdserverpb.AuthUserChangePasswordRequest",
+];
+
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=build.rs");
     println!("cargo:rerun-if-changed={PROTO_ROOT}");
@@ -52,6 +61,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         field.name = Some(field.name().replace("URLs", "_urls"));
     }
     let mut config = Config::new();
+    config.skip_debug(SECRET_MESSAGES);
     config.bytes(["."]).btree_map(["."]).include_file("proto.rs").compile_fds(types)?;
     for file in &mut descriptors.file {
         file.source_code_info = None;

@@ -135,6 +135,7 @@ const BANS: &[Ban] = &[
             "src/rpc/grpc",
             "src/rpc/http",
             "src/service",
+            "src/types/auth.rs",
             "src/types/command.rs",
             "src/storage/snapshot",
         ],

@@ -104,6 +104,8 @@ impl Model {
     /// Applies a command, and returns the expected result.
     pub(super) fn apply(&mut self, command: &Command) -> Applied {
         let result = match command {
+            Command::By(_, command) => return self.apply(command),
+            Command::Auth(_) | Command::SetBy { .. } => unreachable!("no client has a user"),
             Command::Lease(command) => self.apply_lease(command),
             Command::Set { key, value } => {
                 self.revision += 1;

@@ -28,7 +28,8 @@ impl<R> Replica<R> {
         if self.storage.log_room() >= LogRoom::Deletes || self.store.format() < Format::METERED {
             return None;
         }
-        if let Command::Lease(LeaseCommand::Renew(_)) = command {
+        let inner = if let Command::By(_, command) = command { &**command } else { command };
+        if let Command::Lease(LeaseCommand::Renew(_)) | Command::Auth(_) = inner {
             // Its response comes from the store of this member.
             return None;
         }

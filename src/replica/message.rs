@@ -35,7 +35,7 @@ use super::alarms::Alarms;
 use super::policy::MAX_MEMBERS;
 use super::progress::MemberProgress;
 use crate::raft;
-use crate::store::{Applied, Effect, StoreError};
+use crate::store::{Applied, AuthError, Effect, StoreError};
 use crate::types::{
     CommandError, Index, LogRoom, NodeId, Revision, Term, decode_response, encode_response,
 };
@@ -163,7 +163,7 @@ const ASK_PROGRESS: u8 = 13;
 const PROGRESS: u8 = 14;
 
 /// The other results of a checked command without puts, by their code from 1 on.
-const RESULTS: [Result<Effect, StoreError>; 7] = [
+const RESULTS: [Result<Effect, StoreError>; 10] = [
     Ok(Effect::Changed),
     Ok(Effect::Unchanged),
     Err(StoreError::Compacted),
@@ -171,6 +171,9 @@ const RESULTS: [Result<Effect, StoreError>; 7] = [
     Err(StoreError::LargeTxn),
     Err(StoreError::LargeResponse),
     Err(StoreError::LeaseNotFound),
+    Err(StoreError::Auth(AuthError::UserEmpty)),
+    Err(StoreError::Auth(AuthError::InvalidAuthToken)),
+    Err(StoreError::Auth(AuthError::PermissionDenied)),
 ];
 
 /// The largest batch that a follower may forward.

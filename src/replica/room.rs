@@ -112,8 +112,12 @@ pub(super) fn needed_room(store: &Store, command: &Command) -> LogRoom {
         Command::Txn(request) if !has_puts(request) => store.deleted_keys(request),
         Command::Delete { key } => usize::from(store.get(key).is_some()),
         Command::Lease(LeaseCommand::Grant { .. }) => return LogRoom::Short,
-        Command::Compact(_) | Command::Lease(_) => 0,
-        Command::Txn(_) | Command::Set { .. } | Command::Upgrade(_) => return LogRoom::Short,
+        Command::By(_, command) => return needed_room(store, command),
+        // A full store must not keep an operator from logging in, or from revoking a permission.
+        Command::Compact(_) | Command::Lease(_) | Command::Auth(_) => 0,
+        Command::Txn(_) | Command::Set { .. } | Command::SetBy { .. } | Command::Upgrade(_) => {
+            return LogRoom::Short;
+        }
     };
     let is_large = deleted > store.len() / RESERVE_SHARE && command.len_bytes() <= RESERVE_BYTES;
     if is_large { LogRoom::Reserved } else { LogRoom::Deletes }

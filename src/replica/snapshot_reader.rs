@@ -160,6 +160,7 @@ impl<R> Replica<R> {
                     self.publish_changes();
                 }
                 SnapshotPart::Leases(leases) if is_loading => self.store.load_leases(&leases),
+                SnapshotPart::Auth(part) if is_loading => self.store.load_auth(part),
                 _ => {}
             }
         }

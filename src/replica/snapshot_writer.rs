@@ -139,6 +139,7 @@ impl<R> Replica<R> {
             return (Stage::Abandoned, self.storage.snapshot_abandon());
         };
         let mut pieces = Vec::from_iter(encoder.push_leases(&page.leases));
+        pieces.extend(page.auth.map(|part| encoder.push_auth(&part)));
         for item in messages(&page.versions, true) {
             pieces.extend(encoder.push(&item));
         }

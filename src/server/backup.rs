@@ -97,7 +97,7 @@ impl Backup {
                     summary.cluster = cluster.to_string();
                 }
                 SnapshotPart::Items(items) => summary.versions += items.len() as u64,
-                SnapshotPart::Leases(_) | SnapshotPart::Footer => {}
+                SnapshotPart::Leases(_) | SnapshotPart::Auth(_) | SnapshotPart::Footer => {}
             }
             progress(self.left_bytes);
         }
@@ -215,6 +215,7 @@ async fn write_data_dir(
             (SnapshotPart::Leases(leases), Some(encoder)) => {
                 pieces.extend(encoder.push_leases(&leases))
             }
+            (SnapshotPart::Auth(part), Some(encoder)) => pieces.push(encoder.push_auth(&part)),
             (_, None) => unreachable!("a snapshot begins with its header"),
             (SnapshotPart::Footer, _) => pieces.extend(encoder.take().map(SnapshotEncoder::finish)),
         }

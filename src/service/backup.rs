@@ -14,6 +14,7 @@ use super::error::Error;
 use crate::proto::etcdserverpb::{ResponseHeader, SnapshotRequest, SnapshotResponse};
 use crate::storage::SnapshotEncoder;
 use crate::store::{Page, Reader, View, messages};
+use crate::types::AuthPart;
 
 /// Works without a leader, so that the data of a lost cluster can be saved.
 pub(super) fn snapshot(
@@ -80,6 +81,10 @@ impl BackupEncoder {
     /// Adds a page. Returns the next pieces of the file.
     pub(crate) fn push(&mut self, page: &Page) -> Vec<Bytes> {
         let mut pieces = Vec::from_iter(self.snapshot.push_leases(&page.leases));
+        if let Some(part) = page.auth.clone() {
+            // With the key, the reader of a backup could make tokens for the running cluster.
+            pieces.push(self.snapshot.push_auth(&AuthPart { token_key: Bytes::new(), ..*part }));
+        }
         pieces.extend(
             messages(&page.versions, true).iter().filter_map(|message| self.snapshot.push(message)),
         );

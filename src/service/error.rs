@@ -328,6 +328,7 @@ impl From<Failure> for Error {
 fn store_code(error: StoreError) -> Code {
     match error {
         StoreError::LeaseNotFound => Code::NotFound,
+        StoreError::Auth(_) => Code::PermissionDenied,
         StoreError::LeaseExists => Code::FailedPrecondition,
         StoreError::Compacted | StoreError::FutureRevision => Code::OutOfRange,
         StoreError::LargeResponse => Code::ResourceExhausted,

@@ -49,6 +49,7 @@ pub fn is_known_in(format: Format, command: &Command) -> bool {
         }
         Command::Txn(_) | Command::Compact(_) | Command::Upgrade(_) => format > Format::FIRST,
         Command::Lease(_) => format >= Format::LEASED,
+        Command::Auth(_) | Command::By(..) | Command::SetBy { .. } => format >= Format::GUARDED,
     }
 }
 

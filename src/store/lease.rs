@@ -122,7 +122,16 @@ impl Store {
 
     /// Returns the keys of a lease in their order, with the changes of a paused command.
     pub fn leased_keys(&self, id: i64) -> impl Iterator<Item = &Version> {
-        let first = (id, ByKey(Version::new(&Item::deleted(&[], Revision(0)))));
+        self.leased_keys_from(id, &[])
+    }
+
+    /// Returns the same from `key` on.
+    pub(super) fn leased_keys_from(
+        &self,
+        id: i64,
+        key: &[u8],
+    ) -> impl Iterator<Item = &Version> + use<'_> {
+        let first = (id, ByKey(Version::new(&Item::deleted(key, Revision(0)))));
         self.leases.keys.range(first..).take_while(move |(of, _)| *of == id).map(|(_, key)| &key.0)
     }
 

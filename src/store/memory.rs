@@ -46,10 +46,13 @@ impl Store {
         self.sizes.payloads
     }
 
-    /// Returns the memory that all keys, their values and the leases need.
+    /// Returns the memory that all keys, their values, the leases and the users need.
     #[must_use]
     pub fn present_bytes(&self) -> usize {
-        self.sizes.allocations + self.len() * INDEX_BYTES + self.leases.memory_bytes()
+        self.sizes.allocations
+            + self.len() * INDEX_BYTES
+            + self.leases.memory_bytes()
+            + self.auth.memory_bytes()
     }
 
     /// Returns the memory of the history, with the compacted part that is not freed yet.

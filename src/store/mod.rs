@@ -6,6 +6,7 @@
 //!   order    chunks   the newest versions, by key, with counts      order
 //!   events   queue    all versions by revision                      events
 //!   leases   trees    by id and by expiry, and their keys           lease
+//!   auth     trees    users and roles                               auth
 //! ```
 //!
 //! Every change has a revision, which is one more than that of the change before. A transaction
@@ -19,6 +20,7 @@
 //! clients sent them, and each member decides their outcome when it applies them. A command may pause
 //! after some [work](Store::work). That never changes its outcome.
 
+mod auth;
 mod check;
 mod decide;
 mod events;
@@ -41,6 +43,7 @@ use hashbrown::hash_table::Entry;
 use strum::IntoStaticStr;
 use thiserror::Error;
 
+pub use auth::{Auth, AuthError, ROOT, Rights, Use, check_change};
 pub use check::{check_range, check_txn, is_known_in};
 pub use decide::{MAX_TXN_VISITS, VISIT_BYTES};
 pub use events::{Allowance, Cursor, Event, Events, Filter, Watched};
@@ -52,7 +55,7 @@ pub use view::{Page, Reader, View};
 
 use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
 use crate::proto::mvccpb::KeyValue;
-use crate::types::{Command, Format, HistoryStart, MAX_KEY_BYTES, Revision};
+use crate::types::{AuthPart, Command, Format, HistoryStart, MAX_KEY_BYTES, Revision};
 use history::Older;
 use lease::Leases;
 use memory::Sizes;
@@ -86,6 +89,7 @@ pub struct Store {
     last_released: Revision,
     watched: Option<Watched>,
     leases: Leases,
+    auth: Auth,
     /// The revision of the last put.
     last_put: Revision,
     /// Some revisions in ascending order, with `recorded_bytes` after each.
@@ -189,6 +193,9 @@ pub enum StoreError {
     /// The response would be too large.
     #[error("etcdserver: response is too large; set a limit or read a smaller range")]
     LargeResponse,
+    /// Access control refuses the request.
+    #[error(transparent)]
+    Auth(#[from] AuthError),
 }
 
 /// The removed contents of a store. Freeing millions of versions at once takes too long.
@@ -222,6 +229,7 @@ impl Store {
             last_released: Revision(0),
             watched: None,
             leases: Leases::default(),
+            auth: Auth::default(),
             last_put: Revision(0),
             marks: VecDeque::from([(Revision(0), 0)]),
             paused: None,
@@ -257,8 +265,15 @@ impl Store {
     pub fn begin(&mut self, command: Command, responds: bool, until: u64) -> Option<Applied> {
         assert!(self.paused.is_none(), "commands are applied one after another");
         let (next, work) = (self.next_revision(), self.work);
+        if self.auth.is_enabled()
+            && let Err(refusal) = self.check_rights(&command)
+        {
+            self.work += 1;
+            return Some(self.finish(Err(refusal.into())));
+        }
+        let command = if let Command::By(_, command) = command { *command } else { command };
         let result = match command {
-            Command::Set { key, value } => {
+            Command::Set { key, value } | Command::SetBy { key, value, .. } => {
                 self.put(&key, &value, 0, next);
                 self.revision = next;
                 Ok(Effect::Changed)
@@ -270,6 +285,13 @@ impl Store {
             },
             Command::Lease(command) => return self.begin_lease(command, until),
             Command::Compact(revision) => self.compact(revision).map(|()| Effect::Unchanged),
+            Command::By(..) => unreachable!("a command has one user"),
+            // A faulty peer may have logged it.
+            Command::Auth(_) if self.format < Format::GUARDED => Ok(Effect::Unchanged),
+            Command::Auth(change) => self.auth.apply(*change).map_err(Into::into).map(|visits| {
+                self.work += visits as u64;
+                Effect::Unchanged
+            }),
             Command::Upgrade(format) => {
                 self.upgrade(format);
                 Ok(Effect::Unchanged)
@@ -467,7 +489,7 @@ impl Store {
     pub fn clear(&mut self) -> Garbage {
         (self.sizes, self.history_bytes, self.released) = (Sizes::default(), 0, 0);
         self.marks = VecDeque::from([(Revision(0), self.recorded_bytes)]);
-        self.paused = None;
+        (self.paused, self.auth) = (None, Auth::default());
         self.take_changes();
         self.trimmed += self.events.len() as u64;
         self.pins.clear();
@@ -501,6 +523,17 @@ impl Store {
             self.mark(last);
         }
         self.record(version);
+    }
+
+    /// Adds users and roles of a snapshot.
+    pub fn load_auth(&mut self, part: AuthPart) {
+        self.auth.load(part);
+    }
+
+    /// Returns the users and roles.
+    #[must_use]
+    pub fn auth(&self) -> &Auth {
+        &self.auth
     }
 
     /// Notes that all keys of the snapshot are loaded.
@@ -569,7 +602,7 @@ impl Store {
         self.newest.state_hash()
     }
 
-    /// Returns the hash of the leases and of all versions since the compacted revision, without the
+    /// Returns the hash of the leases, the users and all versions since the compacted revision, without the
     /// deletes at that revision: a member may [forget](Store::forget_deletes) those.
     #[must_use]
     pub fn history_hash(&self) -> StateHash {
@@ -579,7 +612,12 @@ impl Store {
                 event.revision().0 >= start.revision.0 + u64::from(event.is_deleted())
             })
         };
-        self.events.iter().filter(is_kept).map(Version::state_hash).chain([self.lease_hash()]).sum()
+        self.events
+            .iter()
+            .filter(is_kept)
+            .map(Version::state_hash)
+            .chain([self.lease_hash(), self.auth.state_hash()])
+            .sum()
     }
 }
 

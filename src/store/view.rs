@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   a list       keys at revision r
-//!   a snapshot   leases, keys at the compacted revision that no event has, then all events up to r
+//!   a snapshot   users, leases, keys at the compacted revision that no event has, then all events up to r
 //! ```
 //!
 //! A view copies no key: it keeps the store from trimming versions that it has yet to read.
@@ -10,7 +10,7 @@
 use std::mem::size_of;
 
 use super::{Store, StoreError, Version};
-use crate::types::{Format, Lease, Revision};
+use crate::types::{AuthPart, Format, Lease, Revision};
 
 /// The most keys that one page visits. That takes some tenths of a millisecond.
 const MAX_PAGE_KEYS: usize = 1 << 10;
@@ -29,6 +29,8 @@ pub struct View {
     events: Option<(u64, Revision)>,
     /// The leases that come before the keys.
     leases: Vec<Lease>,
+    /// The users and roles that come first.
+    auth: Vec<AuthPart>,
 }
 
 impl View {
@@ -69,12 +71,14 @@ pub(super) struct Pin {
 }
 
 /// The next versions of a view.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq)]
 pub struct Page {
     /// In ascending order of their keys, and then of their revisions.
     pub versions: Vec<Version>,
     /// Leases of a snapshot.
     pub leases: Vec<Lease>,
+    /// Users and roles of a snapshot.
+    pub auth: Option<Box<AuthPart>>,
     /// True for the last page of the view.
     pub is_last: bool,
 }
@@ -88,7 +92,14 @@ impl Store {
         let revision = revision.unwrap_or(self.revision);
         self.check_revision(revision)?;
         let pin = self.pin(revision, Reader::Client);
-        Ok(View { pin, revision, next: Some(Vec::new()), events: None, leases: Vec::new() })
+        Ok(View {
+            pin,
+            revision,
+            next: Some(Vec::new()),
+            events: None,
+            leases: Vec::new(),
+            auth: Vec::new(),
+        })
     }
 
     /// Opens a view of all that a snapshot needs, so that it can be read at the same revisions as
@@ -105,6 +116,7 @@ impl Store {
                 next: Some(Vec::new()),
                 events: None,
                 leases: Vec::new(),
+                auth: Vec::new(),
             };
         }
         let before = self.events.partition_point(|event| event.revision() < self.first_event());
@@ -116,6 +128,7 @@ impl Store {
             next: has_earlier_keys.then(Vec::new),
             events: Some((self.trimmed + before as u64, self.revision)),
             leases: self.leases().collect(),
+            auth: self.auth.parts(),
         }
     }
 
@@ -158,6 +171,9 @@ impl Store {
     pub fn next_page(&self, view: &mut View, max_bytes: usize) -> Option<Page> {
         let pin = self.pins.get(&view.pin)?;
         let mut page = Page::default();
+        if let Some(part) = view.auth.pop() {
+            return Some(Page { auth: Some(Box::new(part)), ..page });
+        }
         if !view.leases.is_empty() {
             page.leases = view.leases.split_off(view.leases.len().saturating_sub(MAX_PAGE_LEASES));
             return Some(page);

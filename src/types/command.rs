@@ -13,15 +13,21 @@
 //!  The values of the commands of leases are numbers of 64 bits:
 //!  kind 6  grants: id, seconds   kind 8  renews: any number of ids
 //!  kind 7  revokes: id           kind 9  ticks: milliseconds
+//!
+//!  kind 10 changes users or roles: the value is an `AuthChange`
+//!
+//!  If 128 is added to the kind, the id of the command's user follows the value's length, u64.
 //! ```
 //!
-//! Kinds 3 to 9 are logged only once all members know them.
+//! Kinds from 3 on are logged only once all members know them.
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
 use thiserror::Error;
 
-use super::{Entry, EntryBuilder, EntryKind, Format, Revision};
+use super::{
+    AuthChange, Entry, EntryBuilder, EntryKind, Format, MAX_AUTH_CHANGE_BYTES, Revision, UserId,
+};
 use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
 
 /// The maximum length of a key, in bytes. The minimum is one byte.
@@ -44,6 +50,8 @@ const GRANT: u8 = 6;
 const REVOKE: u8 = 7;
 const RENEW: u8 = 8;
 const TICK: u8 = 9;
+const AUTH: u8 = 10;
+const HAS_USER: u8 = 128;
 const COMMAND_HEADER_BYTES: usize = 7;
 
 /// A change of the store.
@@ -69,6 +77,19 @@ pub enum Command {
     Upgrade(Format),
     /// Changes leases.
     Lease(LeaseCommand),
+    /// Changes users or roles.
+    Auth(Box<AuthChange>),
+    /// Applies a command if the user may. [`Command::by`] makes it.
+    By(UserId, Box<Command>),
+    /// The same for [`Command::Set`], without an allocation.
+    SetBy {
+        /// The user.
+        user: UserId,
+        /// 1 to [`MAX_KEY_BYTES`] bytes.
+        key: Bytes,
+        /// 0 to [`MAX_VALUE_BYTES`] bytes.
+        value: Bytes,
+    },
 }
 
 /// A change of leases.
@@ -124,6 +145,9 @@ pub enum CommandError {
     /// The transaction does not decode.
     #[error("a transaction is malformed")]
     Txn,
+    /// The change of users or roles does not decode.
+    #[error("a change of users or roles is malformed")]
+    Auth,
     /// The length of the key or value is outside the limits.
     #[error("a command's key has {key_bytes} bytes and its value {value_bytes}")]
     Size {
@@ -135,6 +159,18 @@ pub enum CommandError {
 }
 
 impl Command {
+    /// Returns the command as one of `user`.
+    #[must_use]
+    pub fn by(self, user: UserId) -> Command {
+        match self {
+            Command::Set { key, value } | Command::SetBy { key, value, .. } => {
+                Command::SetBy { user, key, value }
+            }
+            Command::By(_, command) => Command::By(user, command),
+            command => Command::By(user, Box::new(command)),
+        }
+    }
+
     /// Returns the command's size in an entry's body.
     #[must_use]
     pub fn len_bytes(&self) -> usize {
@@ -145,6 +181,9 @@ impl Command {
             Command::Compact(_) => size_of::<u64>(),
             Command::Upgrade(_) => size_of::<u8>(),
             Command::Lease(command) => size_of_val(&command.encoding().1[..]),
+            Command::Auth(change) => change.encoded_len(),
+            Command::By(_, command) => return size_of::<UserId>() + command.len_bytes(),
+            Command::SetBy { key, value, .. } => size_of::<UserId>() + key.len() + value.len(),
         };
         COMMAND_HEADER_BYTES + content_bytes
     }
@@ -153,12 +192,24 @@ impl Command {
 impl EntryBuilder {
     /// Appends a command to the batch. The caller has checked the limits of key and value.
     pub fn push(&mut self, command: &Command) {
+        let (user, command) = match command {
+            Command::By(user, command) => (Some(*user), &**command),
+            Command::SetBy { user, .. } => (Some(*user), command),
+            _ => (None, command),
+        };
         let (compacted, format);
         let (kind, key, value) = match command {
-            Command::Set { key, value } => (SET, &key[..], value.as_ref()),
+            Command::Set { key, value } | Command::SetBy { key, value, .. } => {
+                (SET, &key[..], value.as_ref())
+            }
+            Command::By(..) => unreachable!("a command has one user"),
+            Command::Auth(change) => {
+                self.begin_command(AUTH, user, 0, change.encoded_len());
+                return change.encode(self.body_mut());
+            }
             Command::Delete { key } => (DELETE, &key[..], &[][..]),
             Command::Txn(request) => {
-                self.begin_command(TXN, 0, request.encoded_len());
+                self.begin_command(TXN, user, 0, request.encoded_len());
                 return request.encode(self.body_mut()).expect("the buffer grows");
             }
             Command::Compact(revision) => {
@@ -171,23 +222,32 @@ impl EntryBuilder {
             }
             Command::Lease(command) => {
                 let (kind, numbers) = command.encoding();
-                self.begin_command(kind, 0, size_of_val(&numbers[..]));
+                self.begin_command(kind, user, 0, size_of_val(&numbers[..]));
                 return numbers.into_iter().for_each(|number| self.body_mut().put_i64_le(number));
             }
         };
-        self.begin_command(kind, key.len(), value.len());
+        self.begin_command(kind, user, key.len(), value.len());
         self.body_mut().put_slice(key);
         self.body_mut().put_slice(value);
     }
 
     /// Appends the header of a command, which its key and its value must follow.
-    fn begin_command(&mut self, kind: u8, key_bytes: usize, value_bytes: usize) {
+    fn begin_command(
+        &mut self,
+        kind: u8,
+        user: Option<UserId>,
+        key_bytes: usize,
+        value_bytes: usize,
+    ) {
         assert!(within_limits(kind, key_bytes, value_bytes), "a command is outside the limits");
         self.count_commands(1);
         let body = self.body_mut();
-        body.put_u8(kind);
+        body.put_u8(user.map_or(kind, |_| kind | HAS_USER));
         body.put_u16_le(key_bytes as u16);
         body.put_u32_le(value_bytes as u32);
+        if let Some(user) = user {
+            body.put_u64_le(user.0);
+        }
     }
 
     /// Appends `count` encoded commands. The caller has [checked](check_commands) them.
@@ -205,10 +265,12 @@ pub fn check_commands(mut body: &[u8]) -> Result<u32, CommandError> {
     let mut count = 0;
     while !body.is_empty() {
         let header = Header::read(body)?;
-        let (command, rest) =
-            body.split_at(COMMAND_HEADER_BYTES + header.key_bytes + header.value_bytes);
+        let (value, rest) =
+            body[header.len_bytes() + header.key_bytes..].split_at(header.value_bytes);
         if header.kind == TXN {
-            TxnRequest::decode(&command[COMMAND_HEADER_BYTES..]).map_err(|_| CommandError::Txn)?;
+            TxnRequest::decode(value).map_err(|_| CommandError::Txn)?;
+        } else if header.kind == AUTH {
+            AuthChange::decode(value).ok_or(CommandError::Auth)?;
         }
         body = rest;
         count += 1;
@@ -239,6 +301,7 @@ pub fn decode_response(bytes: &mut Bytes) -> Result<Box<TxnResponse>, CommandErr
 /// The header of a command in an entry's body.
 struct Header {
     kind: u8,
+    user: Option<UserId>,
     key_bytes: usize,
     value_bytes: usize,
 }
@@ -249,19 +312,26 @@ impl Header {
         if body.len() < COMMAND_HEADER_BYTES {
             return Err(CommandError::Short);
         }
-        let kind = body.get_u8();
+        let first = body.get_u8();
+        let kind = first & !HAS_USER;
         let key_bytes = body.get_u16_le() as usize;
         let value_bytes = body.get_u32_le() as usize;
-        if !(SET..=TICK).contains(&kind) {
-            return Err(CommandError::Kind(kind));
+        if !(SET..=AUTH).contains(&kind) {
+            return Err(CommandError::Kind(first));
         }
+        let user = (first != kind).then(|| body.try_get_u64_le().map(UserId));
+        let user = user.transpose().map_err(|_| CommandError::Short)?;
         if !within_limits(kind, key_bytes, value_bytes) {
             return Err(CommandError::Size { key_bytes, value_bytes });
         }
         if body.len() < key_bytes + value_bytes {
             return Err(CommandError::Short);
         }
-        Ok(Header { kind, key_bytes, value_bytes })
+        Ok(Header { kind, user, key_bytes, value_bytes })
+    }
+
+    fn len_bytes(&self) -> usize {
+        COMMAND_HEADER_BYTES + self.user.map_or(0, |user| size_of_val(&user))
     }
 }
 
@@ -291,10 +361,10 @@ impl Commands {
 
     fn read(&mut self) -> Result<Command, CommandError> {
         let header = Header::read(&self.rest)?;
-        self.rest.advance(COMMAND_HEADER_BYTES);
+        self.rest.advance(header.len_bytes());
         let key = self.rest.split_to(header.key_bytes);
         let mut value = self.rest.split_to(header.value_bytes);
-        Ok(match header.kind {
+        let command = match header.kind {
             SET => Command::Set { key, value },
             DELETE => Command::Delete { key },
             TXN => {
@@ -303,7 +373,12 @@ impl Commands {
             }
             COMPACT => Command::Compact(Revision(value.get_u64_le())),
             UPGRADE => Command::Upgrade(Format(value.get_u8())),
+            AUTH => Command::Auth(Box::new(AuthChange::decode(&value).ok_or(CommandError::Auth)?)),
             kind => Command::Lease(LeaseCommand::decode(kind, value)),
+        };
+        Ok(match header.user {
+            Some(user) => command.by(user),
+            None => command,
         })
     }
 }
@@ -331,6 +406,7 @@ fn within_limits(kind: u8, key_bytes: usize, value_bytes: usize) -> bool {
         TXN => key_bytes == 0 && value_bytes <= MAX_TXN_BYTES,
         COMPACT | REVOKE | TICK => key_bytes == 0 && value_bytes == size_of::<u64>(),
         GRANT => key_bytes == 0 && value_bytes == size_of::<[u64; 2]>(),
+        AUTH => key_bytes == 0 && value_bytes <= MAX_AUTH_CHANGE_BYTES,
         RENEW => key_bytes == 0 && value_bytes <= size_of::<[i64; MAX_RENEWALS]>(),
         _ => key_bytes == 0 && value_bytes == size_of::<u8>(),
     }
@@ -346,7 +422,7 @@ mod tests {
 
     fn any_command() -> impl Strategy<Value = Command> {
         let bytes = |range| proptest::collection::vec(any::<u8>(), range).prop_map(Bytes::from);
-        prop_oneof![
+        let command = prop_oneof![
             (bytes(1..32), bytes(0..64)).prop_map(|(key, value)| Command::Set { key, value }),
             bytes(1..32).prop_map(|key| Command::Delete { key }),
             bytes(1..32).prop_map(|key| {
@@ -358,7 +434,11 @@ mod tests {
             }),
             any::<u64>().prop_map(|revision| Command::Compact(Revision(revision))),
             any::<u8>().prop_map(|format| Command::Upgrade(Format(format))),
-        ]
+            bytes(0..32).prop_map(|key| Command::Auth(Box::new(AuthChange::Enable(key)))),
+            Just(Command::Auth(Box::new(AuthChange::Disable(())))),
+        ];
+        (command, any::<Option<u64>>())
+            .prop_map(|(command, user)| user.map(UserId).into_iter().fold(command, Command::by))
     }
 
     proptest! {
@@ -370,6 +450,8 @@ mod tests {
             }
             let entry = builder.seal(Index(9), Term(2));
             prop_assert_eq!(entry.count() as usize, commands.len());
+            prop_assert_eq!(check_commands(&entry.body()), Ok(entry.count()));
+            prop_assert_eq!(entry.body().len(), commands.iter().map(Command::len_bytes).sum::<usize>());
             let read: Result<Vec<_>, _> = entry.commands().collect();
             prop_assert_eq!(read, Ok(commands));
         }

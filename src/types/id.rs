@@ -43,6 +43,8 @@ impl Format {
     pub const METERED: Format = Format(2);
     /// There are leases.
     pub const LEASED: Format = Format(2);
+    /// There are users and roles, and a command may name its user.
+    pub const GUARDED: Format = Format(2);
     /// The latest format that this release knows.
     pub const LATEST: Format = Format::LEASED;
 }

@@ -4,11 +4,13 @@
 //! `raft` orders the [`Entry`]s that `storage` writes, and `storage` keeps the [`HardState`] and
 //! [`SnapshotMeta`] that `raft` reads after a restart.
 
+mod auth;
 mod command;
 mod configuration;
 mod entry;
 mod id;
 
+pub use auth::{AuthChange, AuthPart, MAX_AUTH_CHANGE_BYTES, NameHash, Role, User, UserId};
 pub use command::{
     Command, CommandError, Commands, LeaseCommand, MAX_KEY_BYTES, MAX_RENEWALS, MAX_TXN_BYTES,
     MAX_VALUE_BYTES, check_commands, decode_response, encode_response, response_bytes,

@@ -14,7 +14,7 @@ use crate::storage::{
     read_intact_parts, read_parts,
 };
 use crate::store::{Reader, Store};
-use crate::types::{ClusterId, Command, Entry, Format, Index, SnapshotMeta};
+use crate::types::{ClusterId, Command, Entry, Format, Index, SnapshotMeta, UserId};
 
 /// The payload of one page of a view.
 const PAGE_BYTES: usize = 1 << 20;
@@ -64,6 +64,7 @@ pub fn salvage(
         let file = FileName::Snapshot(found.snapshot.index);
         let missing = read_intact_parts(&disk, file, |part| state.load(part));
         state.store.loaded();
+        state.has_gap = missing != Some(0);
         if missing != found.missing_versions {
             return Err(format!("two reads of {file} differ; copy it to a healthy disk").into());
         }
@@ -85,12 +86,14 @@ struct State {
     cluster: ClusterId,
     meta: SnapshotMeta,
     store: Store,
+    /// Entries or parts of the snapshot are lost.
+    has_gap: bool,
 }
 
 impl State {
     fn new(cluster: ClusterId) -> State {
         let store = Store::new(random_u64(), false, usize::MAX);
-        State { cluster, meta: SnapshotMeta::default(), store }
+        State { cluster, meta: SnapshotMeta::default(), store, has_gap: false }
     }
 
     fn load(&mut self, part: SnapshotPart) {
@@ -101,6 +104,7 @@ impl State {
             }
             SnapshotPart::Items(items) => items.iter().for_each(|item| self.store.load(item)),
             SnapshotPart::Leases(leases) => self.store.load_leases(&leases),
+            SnapshotPart::Auth(part) => self.store.load_auth(part),
             SnapshotPart::Footer => {}
         }
     }
@@ -109,16 +113,18 @@ impl State {
         if entry.index() > self.meta.index.next() {
             // The lost entries may have had the upgrade that later commands need.
             self.store.replay(Command::Upgrade(Format::VERSIONED));
+            self.has_gap = true;
         }
         for command in entry.commands() {
-            self.store.replay(command?);
+            // The user of a write, or the grant that allowed it, may be among the lost data.
+            self.store.replay(if self.has_gap { command?.by(UserId::SERVER) } else { command? });
         }
         self.meta.index = entry.index();
         Ok(())
     }
 
     fn write(self, out: &mut impl Write) -> Result<(), ServeError> {
-        let State { cluster, mut meta, mut store } = self;
+        let State { cluster, mut meta, mut store, .. } = self;
         meta.revision = store.revision();
         let mut file =
             BackupEncoder::new(SnapshotEncoder::new(cluster, &meta, store.history_start()));

@@ -10,8 +10,8 @@ use crate::storage::op::{BLOCK_BYTES, Disk, FileName};
 use crate::storage::recovery::RecoveryError;
 use crate::storage::salvage::read_or_zeros;
 use crate::types::{
-    ClusterId, Configuration, Format, HistoryStart, Index, Lease, MAX_KEY_BYTES, MAX_TXN_BYTES,
-    Revision, SnapshotMeta, Term,
+    AuthPart, ClusterId, Configuration, Format, HistoryStart, Index, Lease, MAX_KEY_BYTES,
+    MAX_TXN_BYTES, Revision, SnapshotMeta, Term,
 };
 
 /// The number of bytes read from a file at a time.
@@ -29,12 +29,13 @@ pub struct SnapshotDecoder {
     version: u32,
     header: Option<(ClusterId, SnapshotMeta)>,
     items: u64,
-    leases: u64,
+    /// The number of leases, and of frames of users.
+    others: u64,
     finished: bool,
 }
 
 /// A verified part of a snapshot.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum SnapshotPart {
     /// The first part.
     Header {
@@ -49,6 +50,8 @@ pub enum SnapshotPart {
     Items(Vec<KeyValue>),
     /// Some leases.
     Leases(Vec<Lease>),
+    /// Some users and roles.
+    Auth(AuthPart),
     /// The last part.
     Footer,
 }
@@ -172,7 +175,7 @@ impl SnapshotDecoder {
             version: VERSION,
             header: None,
             items: 0,
-            leases: 0,
+            others: 0,
             finished: false,
         }
     }
@@ -210,8 +213,14 @@ impl SnapshotDecoder {
             }
             FrameKind::Leases => {
                 let leases = read_leases(frame).ok_or(nonsense)?;
-                self.leases += leases.len() as u64;
+                self.others += leases.len() as u64;
                 SnapshotPart::Leases(leases)
+            }
+            FrameKind::Auth => {
+                // Decoding from a slice copies, so that no user keeps the frame in memory.
+                let part = AuthPart::decode(&frame.payload[..]).map_err(|_| nonsense)?;
+                self.others += 1;
+                SnapshotPart::Auth(part)
             }
             FrameKind::Footer => self.read_footer(frame, nonsense)?,
         };
@@ -264,7 +273,7 @@ impl SnapshotDecoder {
     ) -> Result<SnapshotPart, SnapshotError> {
         let said: &[u8; 8] = frame.payload[..].try_into().map_err(|_| nonsense)?;
         let said = u64::from_le_bytes(*said);
-        let found = self.items + self.leases;
+        let found = self.items + self.others;
         if said != found {
             return Err(SnapshotError::Count { said, found });
         }

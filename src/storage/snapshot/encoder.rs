@@ -6,7 +6,9 @@ use prost::Message;
 use super::FIRST_VERSION;
 use super::frame::{FULL_PAYLOAD_BYTES, FrameKind, FrameWriter};
 use crate::proto::mvccpb::KeyValue;
-use crate::types::{ClusterId, HistoryStart, Lease, MAX_KEY_BYTES, MAX_TXN_BYTES, SnapshotMeta};
+use crate::types::{
+    AuthPart, ClusterId, HistoryStart, Lease, MAX_KEY_BYTES, MAX_TXN_BYTES, SnapshotMeta,
+};
 
 /// Encodes a snapshot, one frame at a time. The returned pieces, in order, are the file. Each piece
 /// has whole blocks.
@@ -85,6 +87,14 @@ impl SnapshotEncoder {
             &payload,
         ));
         Some(self.ready.split().freeze())
+    }
+
+    /// Adds users and roles. Returns a piece of the file.
+    #[must_use]
+    pub fn push_auth(&mut self, part: &AuthPart) -> Bytes {
+        self.items += 1;
+        self.ready.extend_from_slice(&self.frames.write(FrameKind::Auth, 1, &part.encode_to_vec()));
+        self.ready.split().freeze()
     }
 
     /// Returns the last piece of the file.

@@ -31,6 +31,7 @@ pub(super) enum FrameKind {
     Items = 2,
     Footer = 3,
     Leases = 4,
+    Auth = 5,
 }
 
 /// A frame whose checksum is correct.
@@ -142,6 +143,7 @@ impl FrameReader {
             2 => FrameKind::Items,
             3 => FrameKind::Footer,
             4 => FrameKind::Leases,
+            5 => FrameKind::Auth,
             _ => return Err(SnapshotError::Content { number: self.number }),
         };
         self.chain = crc;

@@ -1,7 +1,7 @@
 //! Stores all keys at one index in a file that is written once and sent to peers unchanged.
 //!
 //! A snapshot is a sequence of frames, each padded with zeros to whole blocks of 4 KiB: one header,
-//! any number of frames of leases and of items, and one footer.
+//! any number of frames of users, of leases and of items, and one footer.
 //!
 //! ```text
 //!  0        4       8      12       16       20      24
@@ -17,6 +17,7 @@
 //!  items   kind 2   `count` times the length of an `mvccpb.KeyValue`, a varint, and the message
 //!  leases  kind 4   `count` times the id, the time to live in seconds, and the milliseconds that are
 //!                   left or 0, each of 64 bits. The footer counts them as items
+//!  users   kind 5   an `AuthPart`. The footer counts the frame as one item
 //!  footer  kind 3   +-------+
 //!                   | items |
 //!                   +-------+
@@ -33,7 +34,7 @@
 //! ```
 //!
 //! The version is one more than the [`Format`](crate::types::Format) of the store. Version 2 has no
-//! leases.
+//! leases and no users.
 //!
 //! `number` counts the frames from 0. `crc32` covers a frame from byte 4 to its payload's end and
 //! begins with the checksum of the frame before (the first one with 0). So each checksum covers all
@@ -296,7 +297,7 @@ mod tests {
 
         #[test]
         fn garbage_with_a_right_checksum_never_panics(
-            kind in 0u32..5, count in 0u32..4, payload in some_bytes(0..80),
+            kind in 0u32..7, count in 0u32..4, payload in some_bytes(0..80),
         ) {
             let mut writer = frame::FrameWriter::new();
             let header = encode(&Items::new());

@@ -1,0 +1,82 @@
+//! Does for access control what the service cannot: runs bcrypt, reads the wall clock, and logs.
+
+use std::cell::Cell;
+use std::sync::{Arc, Mutex, mpsc};
+use std::time::{SystemTime, UNIX_EPOCH};
+use std::{io, thread};
+
+use ring::rand::{SecureRandom, SystemRandom};
+use tokio::sync::oneshot;
+
+use crate::service::{Job, JobResult, Service};
+
+/// The increase of the nice value of the threads. Beside a busy executor they get a quarter of a core.
+const NICENESS: i32 = 5;
+
+/// The threads that run bcrypt. The service has at most one job for each.
+#[derive(Clone)]
+pub(super) struct Hashers(mpsc::Sender<(Job, oneshot::Sender<JobResult>)>);
+
+impl Hashers {
+    /// Returns the number of threads: one for four cores, and at most four.
+    pub(super) fn count() -> usize {
+        thread::available_parallelism().map_or(1, |cores| cores.get() / 4).clamp(1, 4)
+    }
+
+    /// Starts the threads. An executor must not do that: they would be pinned to its core.
+    pub(super) fn start(count: usize) -> io::Result<Hashers> {
+        let (sender, jobs) = mpsc::channel::<(Job, oneshot::Sender<JobResult>)>();
+        let jobs = Arc::new(Mutex::new(jobs));
+        for jobs in std::iter::repeat_n(jobs, count) {
+            thread::Builder::new().name("mokv-bcrypt".to_owned()).spawn(move || {
+                // On Linux this applies to one thread. Without it, hashing merely competes more.
+                let _ = rustix::process::nice(NICENESS);
+                let next = || jobs.lock().ok()?.recv().ok();
+                while let Some((job, result)) = next() {
+                    let mut random = [0; 48];
+                    SystemRandom::new().fill(&mut random).expect("the system has randomness");
+                    // The server may be stopping.
+                    let _ = result.send(job.run(random));
+                }
+            })?;
+        }
+        Ok(Hashers(sender))
+    }
+
+    /// Runs a job on one of the threads.
+    pub(super) async fn run(&self, job: Job) -> JobResult {
+        let (sender, result) = oneshot::channel();
+        self.0.send((job, sender)).ok().expect("the threads run as long as the server");
+        result.await.expect("a job does not panic")
+    }
+}
+
+/// Keeps the service's wall clock right, and logs when access control is turned on or off.
+pub(super) struct Monitor {
+    /// The peer port accepts plaintext.
+    peers_are_open: bool,
+    was_enabled: Cell<bool>,
+}
+
+impl Monitor {
+    pub(super) fn new(peers_are_open: bool) -> Monitor {
+        Monitor { peers_are_open, was_enabled: Cell::new(false) }
+    }
+
+    /// Must be called before the first call, and then regularly.
+    pub(super) fn observe(&self, service: &mut Service, now_ms: u64) {
+        let unix_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        service.set_wall_clock(unix_time.as_millis() as u64, now_ms);
+        let enabled = service.replica.store().auth().is_enabled();
+        if !service.replica.has_caught_up() || self.was_enabled.replace(enabled) == enabled {
+            return;
+        }
+        tracing::info!(enabled, "access control");
+        if enabled && self.peers_are_open {
+            tracing::warn!(
+                "access control is on, but the peer port is open: without TLS between members, \
+                 anyone who reaches it can read and change all data; see --tls-cert-file"
+            );
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! Decides whether a caller may make a call, while access control is on.
+//!
+//! The check runs before the handler, and again before any later run if users or roles have changed
+//! meanwhile. So a linearizable read is checked as of its read index, and a stream ends with its
+//! permission. Each member checks a write again when it applies it (`store/auth`).
+
+use super::context::{Caller, Context, Halt, Handled};
+use super::error::Error;
+use super::methods::{Access, Request, Right};
+use super::queue::Queue;
+use super::token::Credential;
+use crate::proto::etcdserverpb::alarm_request::AlarmAction;
+use crate::proto::v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest};
+use crate::proto::v3lockpb::LockRequest;
+use crate::store::{Applied, AuthError, Rights, StoreError, Use};
+use crate::types::UserId;
+
+/// Waits until the caller is known to have the right for a request. `has_begun` is true once the
+/// call has a stream.
+pub(super) fn admit(
+    request: &Request,
+    credential: &Credential,
+    has_begun: bool,
+    cx: &mut Context<'_>,
+) -> Handled<()> {
+    let (auth, row) = (cx.replica.store().auth(), request.method().row());
+    if cx.progress.caller.checked == Some(auth.version()) || row.right == Right::Public {
+        return Ok(());
+    }
+    match cx.progress.applied {
+        // The write had no effect. This member may have logged it with an outdated user.
+        Some(Applied { result: Err(StoreError::Auth(error)), .. }) if error.is_refusal() => {
+            cx.progress.applied = None;
+        }
+        Some(_) => return Ok(()),
+        None => {}
+    }
+    let may_catch_up = !has_begun && !cx.progress.has_read_index;
+    if may_catch_up && credential.is_newer_than(auth) {
+        return Err(Halt::ReadIndex);
+    }
+    // A member that has just started does not know whether access control is on. Reads and writes
+    // wait for that by themselves. Changes of members take no effect without a leader.
+    let is_unsure = row.access == Access::Admin && !cx.replica.has_caught_up();
+    if is_unsure && cx.has_leader() {
+        return Err(cx.poll_or(Error::NotCaughtUp));
+    }
+    let was_valid = cx.progress.caller.was_valid;
+    let user = match credential {
+        _ if !auth.is_enabled() => Ok(UserId::NOBODY),
+        Credential::None => Err(AuthError::UserEmpty),
+        Credential::Malformed => Err(AuthError::InvalidAuthToken),
+        Credential::Token(token) => {
+            cx.shared.tokens.borrow_mut().verify(token, auth, was_valid, cx.now_ms)
+        }
+        Credential::Name(name) => auth.id_of(*name).ok_or(AuthError::PermissionDenied),
+        Credential::Server => Ok(UserId::SERVER),
+    };
+    if auth.is_enabled()
+        && let Err(refusal) = user.and_then(|user| check(request, row.right, auth.rights(user)?))
+    {
+        if may_catch_up && cx.has_leader() {
+            // Another member may have confirmed the grant already.
+            return Err(Halt::ReadIndex);
+        }
+        // As in etcd, the stream of watches stays open, and refuses each watch.
+        if !matches!(request, Request::Watch(_)) {
+            return Err(refusal.into());
+        }
+    }
+    let was_valid = was_valid || auth.is_enabled() && user.is_ok();
+    cx.progress.caller = Caller { user, was_valid, checked: (!is_unsure).then(|| auth.version()) };
+    Ok(())
+}
+
+/// Checks what a request shows. The keys of a lease are checked when they are used.
+fn check(request: &Request, right: Right, rights: Rights<'_>) -> Result<(), AuthError> {
+    let check_both = |key: &[u8]| rights.check(Use::Read, key, &[]).and(rights.check(Use::Write, key, &[]));
+    match request {
+        Request::Get(get) => rights.check(Use::Read, get.key.as_bytes(), &[]),
+        Request::Set(set) => rights.check(Use::Write, set.key.as_bytes(), &[]),
+        Request::Delete(delete) => rights.check(Use::Write, delete.key.as_bytes(), &[]),
+        Request::List(()) => rights.check(Use::Read, &[0], &[0]),
+        Request::Range(range) | Request::RangeStream(range) => {
+            rights.check(Use::Read, &range.key, &range.range_end)
+        }
+        Request::Put(put) => rights.check_put(put),
+        Request::DeleteRange(delete) => rights.check_delete(delete),
+        Request::Txn(txn) => rights.check_txn(txn, &mut |_| Ok(())),
+        Request::Lock(LockRequest { name, .. })
+        | Request::Campaign(CampaignRequest { name, .. })
+        | Request::Leader(LeaderRequest { name })
+        | Request::Observe(LeaderRequest { name }) => {
+            let [prefix, end] = Queue::range(name);
+            rights.check(Use::Read, &prefix, &end)
+        }
+        Request::Unlock(unlock) => rights.check(Use::Write, &unlock.key, &[]),
+        Request::Proclaim(ProclaimRequest { leader, .. })
+        | Request::Resign(ResignRequest { leader }) => {
+            leader.iter().try_for_each(|leader| check_both(&leader.key))
+        }
+        Request::UserGet(get) => rights.check_name(&get.name),
+        Request::RoleGet(get) => rights.check_role(&get.role),
+        Request::Alarm(alarm) if alarm.action() != AlarmAction::Get => rights.check_root(),
+        // A method of keys that is missing above is left to root.
+        _ if right >= Right::Keys => rights.check_root(),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,75 @@
+//! Hashes and checks passwords with bcrypt. That takes tens of milliseconds, so a handler returns
+//! a [`Job`], and the driver runs it on another thread.
+
+use std::fmt;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use bcrypt::{HashParts, Version};
+use bytes::Bytes;
+
+use crate::store::AuthError;
+
+/// bcrypt ignores the bytes of a password after these.
+pub(super) const MAX_PASSWORD_BYTES: usize = 72;
+/// The length of a bcrypt hash.
+const HASH_BYTES: usize = 60;
+
+/// Work that needs much time, or randomness.
+pub struct Job(pub(super) Box<Task>);
+
+pub(super) enum Task {
+    Hash { password: Vec<u8>, cost: u32 },
+    Verify { password: Vec<u8>, hash: Bytes },
+    MakeKey,
+}
+
+/// The result of a [`Job`].
+pub struct JobResult {
+    /// The hash that was made or compared.
+    pub(super) hash: Bytes,
+    /// True if the password matches the hash.
+    pub(super) matches: bool,
+    /// A new key for tokens. Every job makes one.
+    pub(super) key: Bytes,
+}
+
+impl Job {
+    /// Does the work. `random` must be secret, and new for each job.
+    ///
+    /// # Panics
+    /// When the cost in the limits is not from 4 to 31.
+    #[must_use]
+    pub fn run(self, random: [u8; 48]) -> JobResult {
+        let (salt, key) = random.split_first_chunk().expect("16 of 48 bytes");
+        let (hash, matches) = match *self.0 {
+            Task::Hash { password, cost } => {
+                let parts = bcrypt::hash_with_salt(password, cost, *salt).expect("a valid cost");
+                (parts.format_for_version(Version::TwoA).into(), true)
+            }
+            Task::Verify { password, hash } => {
+                let verify = |hash| bcrypt::verify(password, hash).unwrap_or(false);
+                let matches = str::from_utf8(&hash).is_ok_and(verify);
+                (hash, matches)
+            }
+            Task::MakeKey => (Bytes::new(), false),
+        };
+        JobResult { hash, matches, key: Bytes::copy_from_slice(key) }
+    }
+}
+
+impl fmt::Debug for Job {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_struct("Job").finish_non_exhaustive()
+    }
+}
+
+/// Decodes the `hashedPassword` of a request.
+pub(super) fn decode_hash(text: &str) -> Result<Bytes, AuthError> {
+    let is_hash = |hash: &Vec<u8>| {
+        hash.len() == HASH_BYTES
+            && hash.is_ascii()
+            && str::from_utf8(hash).is_ok_and(|hash| hash.parse::<HashParts>().is_ok())
+    };
+    BASE64.decode(text).ok().filter(is_hash).map(Bytes::from).ok_or(AuthError::InvalidPasswordHash)
+}

@@ -1,0 +1,179 @@
+//! Applies changes of users and roles. A change that fails has no effect.
+
+use bytes::Bytes;
+
+use super::{Auth, AuthError, ROOT, check_name, has_role, role_bytes, user_bytes};
+use crate::proto::authpb::Permission;
+use crate::proto::authpb::permission::Type;
+use crate::types::{AuthChange, MAX_KEY_BYTES, NameHash, Role, User};
+
+/// Checks a change before it is logged. What passes fits into a command.
+///
+/// # Errors
+/// When a name or a permission is invalid.
+pub fn check_change(change: &AuthChange) -> Result<(), AuthError> {
+    let check_range = |key: &[u8], end: &[u8]| {
+        let fits = key.len() <= MAX_KEY_BYTES && end.len() <= MAX_KEY_BYTES + 1;
+        if fits { Ok(()) } else { Err(AuthError::LongPermission) }
+    };
+    match change {
+        AuthChange::Enable(_) | AuthChange::Disable(()) | AuthChange::SetTokenKey(_) => Ok(()),
+        AuthChange::AddUser(user) if user.name.is_empty() => Err(AuthError::UserEmpty),
+        AuthChange::AddRole(name) if name.is_empty() => Err(AuthError::RoleEmpty),
+        AuthChange::AddUser(User { name, .. })
+        | AuthChange::SetPassword(User { name, .. })
+        | AuthChange::DeleteUser(name)
+        | AuthChange::AddRole(name)
+        | AuthChange::DeleteRole(name) => check_name(name),
+        AuthChange::GrantRole(grant) => check_name(&grant.user).and(check_name(&grant.role)),
+        AuthChange::RevokeRole(revoke) => check_name(&revoke.name).and(check_name(&revoke.role)),
+        AuthChange::GrantPermission(grant) => {
+            let Permission { key, range_end, perm_type } =
+                grant.perm.as_ref().ok_or(AuthError::PermissionNotGiven)?;
+            let has_keys = !key.is_empty() && (matches!(**range_end, [] | [0]) || key < range_end);
+            if !has_keys || Type::try_from(*perm_type).is_err() {
+                return Err(AuthError::InvalidAuthManagement);
+            }
+            check_name(&grant.name).and(check_range(key, range_end))
+        }
+        AuthChange::RevokePermission(revoke) => {
+            check_name(&revoke.role).and(check_range(&revoke.key, &revoke.range_end))
+        }
+    }
+}
+
+impl Auth {
+    /// Applies a change. Returns the number of users and permissions that it has visited.
+    pub(in crate::store) fn apply(&mut self, change: AuthChange) -> Result<usize, AuthError> {
+        // A faulty peer may have logged it.
+        check_change(&change)?;
+        let (is_enabled, id) = (self.is_enabled(), self.head.version.saturating_add(1));
+        let is_counted = !matches!(change, AuthChange::Enable(_) | AuthChange::SetTokenKey(_));
+        let mut visits = 1;
+        match change {
+            AuthChange::Enable(_) if is_enabled => return Ok(visits),
+            AuthChange::Disable(()) if !is_enabled => return Ok(visits),
+            AuthChange::SetTokenKey(_) if !is_enabled || self.token_key().is_some() => {
+                return Ok(visits);
+            }
+            AuthChange::Enable(key) | AuthChange::SetTokenKey(key) => {
+                self.check_root_user()?;
+                self.head.is_enabled = true;
+                (self.head.token_key, self.head.token_key_version) = (key, id);
+            }
+            AuthChange::Disable(()) => {
+                (self.head.is_enabled, self.head.token_key) = (false, Bytes::new());
+            }
+            AuthChange::AddUser(user) if self.user(&user.name).is_some() => {
+                return Err(AuthError::UserExists);
+            }
+            AuthChange::AddUser(user) => self.set_user(User { id, roles: Vec::new(), ..user })?,
+            AuthChange::DeleteUser(name) => self.delete_user(&name)?,
+            AuthChange::SetPassword(User { name, password, .. }) => {
+                let user = self.copy_of_user(&name)?;
+                let password = if user.no_password { Bytes::new() } else { password };
+                self.set_user(User { id, password, ..user })?;
+            }
+            AuthChange::GrantRole(grant) => {
+                if !self.grant_role(&grant.user, grant.role)? {
+                    return Ok(visits);
+                }
+            }
+            AuthChange::RevokeRole(revoke) => self.revoke_role(&revoke.name, &revoke.role)?,
+            AuthChange::AddRole(name) if self.role(&name).is_some() => {
+                return Err(AuthError::RoleExists);
+            }
+            AuthChange::AddRole(name) => self.set_role(Role { name, permissions: Vec::new() })?,
+            AuthChange::DeleteRole(name) => visits += self.delete_role(&name)?,
+            AuthChange::GrantPermission(grant) => {
+                let granted = grant.perm.unwrap_or_default();
+                let (key, end) = (granted.key.clone(), granted.range_end.clone());
+                visits += self.set_permission(&grant.name, &key, &end, Some(granted))?;
+            }
+            AuthChange::RevokePermission(revoke) => {
+                visits +=
+                    self.set_permission(&revoke.role, &revoke.key, &revoke.range_end, None)?;
+            }
+        }
+        self.head.revision = self.revision().saturating_add(is_counted.into());
+        self.head.version = id;
+        Ok(visits)
+    }
+
+    fn copy_of_user(&self, name: &str) -> Result<User, AuthError> {
+        self.user(name).cloned().ok_or(AuthError::UserNotFound)
+    }
+
+    /// Refuses a change that would leave no administrator.
+    fn keep_root(&self, name: &str) -> Result<(), AuthError> {
+        if self.is_enabled() && name == ROOT {
+            Err(AuthError::InvalidAuthManagement)
+        } else {
+            Ok(())
+        }
+    }
+
+    fn delete_user(&mut self, name: &str) -> Result<(), AuthError> {
+        self.keep_root(name)?;
+        let user = self.ids.remove(&NameHash::of(name)).and_then(|id| self.users.remove(&id));
+        self.resize(user_bytes(&user.ok_or(AuthError::UserNotFound)?), 0)
+    }
+
+    /// Returns false if the user has the role already. The role `root` need not exist.
+    fn grant_role(&mut self, name: &str, role: String) -> Result<bool, AuthError> {
+        let mut user = self.copy_of_user(name)?;
+        if role != ROOT && self.role(&role).is_none() {
+            return Err(AuthError::RoleNotFound);
+        }
+        let Err(position) = user.roles.binary_search(&role) else { return Ok(false) };
+        user.roles.insert(position, role);
+        self.set_user(user).map(|()| true)
+    }
+
+    fn revoke_role(&mut self, name: &str, role: &str) -> Result<(), AuthError> {
+        if role == ROOT {
+            self.keep_root(name)?;
+        }
+        let mut user = self.copy_of_user(name)?;
+        if !has_role(&user, role) {
+            return Err(AuthError::RoleNotGranted);
+        }
+        user.roles.retain(|it| it != role);
+        self.set_user(user)
+    }
+
+    /// Returns the number of users.
+    fn delete_role(&mut self, name: &str) -> Result<usize, AuthError> {
+        self.keep_root(name)?;
+        let mut freed_bytes =
+            role_bytes(&self.roles.remove(name).ok_or(AuthError::RoleNotFound)?.role);
+        for user in self.users.values_mut().filter(|user| has_role(user, name)) {
+            freed_bytes += user_bytes(user);
+            user.roles.retain(|role| role != name);
+            freed_bytes -= user_bytes(user);
+        }
+        self.resize(freed_bytes, 0).map(|()| self.users.len())
+    }
+
+    /// Replaces or revokes the permission for a range. Returns the number of the role's permissions.
+    fn set_permission(
+        &mut self,
+        role: &str,
+        key: &[u8],
+        end: &[u8],
+        granted: Option<Permission>,
+    ) -> Result<usize, AuthError> {
+        let mut role = self.role(role).cloned().ok_or(AuthError::RoleNotFound)?;
+        let count = role.permissions.len();
+        role.permissions.retain(|it| it.key != key || it.range_end != end);
+        match granted {
+            Some(granted) => {
+                let position = role.permissions.partition_point(|it| it.key <= key);
+                role.permissions.insert(position, granted);
+            }
+            None if role.permissions.len() == count => return Err(AuthError::PermissionNotGranted),
+            None => {}
+        }
+        self.set_role(role).map(|()| count)
+    }
+}

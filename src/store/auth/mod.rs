@@ -1,0 +1,334 @@
+//! Users, roles and their permissions, with the rules of etcd's access control.
+//!
+//! ```text
+//!   name ──> id ──> user ──> roles ──> merged ranges to read, and to write        rights
+//! ```
+//!
+//! The state is replicated like the keys, but its changes have no revision of the store. A write in
+//! the log names its user, and each member checks it against the state at that position. So no
+//! write follows the revocation of its permission.
+
+mod change;
+mod rights;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use ring::digest::{self, SHA256};
+use strum::IntoStaticStr;
+use thiserror::Error;
+
+pub use change::check_change;
+use rights::Ranges;
+pub use rights::{Rights, Use};
+
+use super::StateHash;
+use crate::proto::authpb::{self, Permission};
+use crate::types::{AuthPart, NameHash, Role, User, UserId};
+
+/// The name of the user that must exist while access control is on, and of the role with all rights.
+pub const ROOT: &str = "root";
+/// The longest name of a user or a role, in bytes.
+const MAX_NAME_BYTES: usize = 512;
+/// The most memory of one user or role. A frame of a snapshot holds it.
+const MAX_RECORD_BYTES: usize = 1 << 20;
+/// The most memory of all users and roles. A snapshot copies them without a pause.
+const MAX_AUTH_BYTES: usize = 32 << 20;
+/// The most roles of a user. A check of a key may visit each.
+const MAX_USER_ROLES: usize = 1024;
+/// The memory of a user or a role, beside its strings.
+const RECORD_BYTES: usize = 256;
+/// The memory of a permission, or of a user's role, beside its strings.
+const ITEM_BYTES: usize = 64;
+/// The size at which a part of a snapshot is closed.
+const PART_BYTES: usize = 256 << 10;
+
+/// The users and roles of a cluster.
+#[derive(Debug, Default)]
+pub struct Auth {
+    /// All but the users and roles.
+    head: AuthPart,
+    users: BTreeMap<UserId, User>,
+    ids: BTreeMap<NameHash, UserId>,
+    roles: BTreeMap<String, IndexedRole>,
+    memory_bytes: usize,
+}
+
+#[derive(Debug)]
+struct IndexedRole {
+    role: Role,
+    /// By [`Use`].
+    ranges: [Ranges; 2],
+}
+
+/// The reason why access control refuses a call. The texts are etcd's, because clients compare them.
+#[derive(Clone, Copy, Debug, Error, IntoStaticStr, PartialEq, Eq)]
+#[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum AuthError {
+    /// The caller has no credentials, or a new user has no name.
+    #[error("etcdserver: user name is empty")]
+    UserEmpty,
+    #[error("etcdserver: invalid auth token")]
+    InvalidAuthToken,
+    #[error("etcdserver: permission denied")]
+    PermissionDenied,
+    #[error("etcdserver: authentication failed, invalid user ID or password")]
+    AuthFailed,
+    #[error("etcdserver: authentication is not enabled")]
+    AuthNotEnabled,
+    #[error("etcdserver: root user does not exist")]
+    RootUserMissing,
+    #[error("etcdserver: root user does not have root role")]
+    RootRoleMissing,
+    #[error("etcdserver: user name already exists")]
+    UserExists,
+    #[error("etcdserver: user name not found")]
+    UserNotFound,
+    #[error("etcdserver: role name already exists")]
+    RoleExists,
+    #[error("etcdserver: role name not found")]
+    RoleNotFound,
+    #[error("etcdserver: role name is empty")]
+    RoleEmpty,
+    #[error("etcdserver: role is not granted to the user")]
+    RoleNotGranted,
+    #[error("etcdserver: permission not given")]
+    PermissionNotGiven,
+    #[error("etcdserver: permission is not granted to the role")]
+    PermissionNotGranted,
+    #[error("etcdserver: invalid auth management")]
+    InvalidAuthManagement,
+    #[error("the name of a user or a role has at most {MAX_NAME_BYTES} bytes")]
+    LongName,
+    #[error("the key of a permission has at most 4096 bytes, and its range end 4097")]
+    LongPermission,
+    #[error("bcrypt: password length exceeds 72 bytes")]
+    LongPassword,
+    #[error("the hashed password is not a bcrypt hash in base64")]
+    InvalidPasswordHash,
+    #[error("a user has at most {MAX_USER_ROLES} roles; merge some")]
+    TooManyRoles,
+    #[error("the permissions of a role take at most 1 MiB; grant prefixes, or use several roles")]
+    TooManyPermissions,
+    #[error("all users and roles take at most 32 MiB; delete some")]
+    TooManyUsers,
+}
+
+impl AuthError {
+    /// Returns whether the caller was refused, whatever it asked for.
+    #[must_use]
+    pub fn is_refusal(self) -> bool {
+        matches!(self, Self::UserEmpty | Self::InvalidAuthToken | Self::PermissionDenied)
+    }
+}
+
+impl Auth {
+    /// Converts the users and roles that etcd has stored.
+    ///
+    /// # Errors
+    /// When they exceed a limit. The text names the user or the role.
+    pub fn import(
+        is_enabled: bool,
+        revision: u64,
+        users: Vec<authpb::User>,
+        roles: Vec<authpb::Role>,
+    ) -> Result<Auth, String> {
+        let text = |kind: &str, name: &Bytes| {
+            let invalid = |_| format!("the name of the {kind} {name:?} is not UTF-8");
+            String::from_utf8(name.to_vec()).map_err(invalid)
+        };
+        let mut auth = Auth::default();
+        for (id, authpb::User { name, password, mut roles, options }) in (1..).zip(users) {
+            roles.sort_unstable();
+            roles.dedup();
+            let no_password = options.is_some_and(|options| options.no_password);
+            let user = User { name: text("user", &name)?, password, roles, no_password, id };
+            auth.set_user(user).map_err(|error| format!("user {name:?}: {error}"))?;
+            auth.head.version = id;
+        }
+        for authpb::Role { name, key_permission: mut permissions } in roles {
+            permissions.sort_by(|one, other| one.key.cmp(&other.key));
+            let role = Role { name: text("role", &name)?, permissions };
+            auth.set_role(role).map_err(|error| format!("role {name:?}: {error}"))?;
+        }
+        if is_enabled {
+            auth.check_root_user().map_err(|error| format!("auth is on, but {error}"))?;
+        }
+        auth.head.version += u64::from(revision > 1 || !auth.roles.is_empty());
+        (auth.head.is_enabled, auth.head.revision) = (is_enabled, revision);
+        Ok(auth)
+    }
+
+    /// Returns the parts for a snapshot. There are none before the first change.
+    #[must_use]
+    pub fn parts(&self) -> Vec<AuthPart> {
+        if self.head.version == 0 {
+            return Vec::new();
+        }
+        let (mut parts, mut part, mut bytes) = (Vec::new(), self.head.clone(), 0);
+        let mut make_room = |part: &mut AuthPart, record_bytes: usize| {
+            if bytes >= PART_BYTES {
+                parts.push(std::mem::replace(part, self.head.clone()));
+                bytes = 0;
+            }
+            bytes += record_bytes;
+        };
+        for user in self.users.values() {
+            make_room(&mut part, user_bytes(user));
+            part.users.push(user.clone());
+        }
+        for IndexedRole { role, .. } in self.roles.values() {
+            make_room(&mut part, role_bytes(role));
+            part.roles.push(role.clone());
+        }
+        parts.push(part);
+        parts
+    }
+
+    /// Adds a part of a snapshot.
+    pub(super) fn load(&mut self, mut part: AuthPart) {
+        // Only a faulty member writes a snapshot that exceeds the limits.
+        std::mem::take(&mut part.users).into_iter().for_each(|user| _ = self.set_user(user));
+        std::mem::take(&mut part.roles).into_iter().for_each(|role| _ = self.set_role(role));
+        self.head = part;
+    }
+
+    /// Returns whether access control is on.
+    #[must_use]
+    pub fn is_enabled(&self) -> bool {
+        self.head.is_enabled
+    }
+
+    /// Returns the revision as etcd counts it: from 1, and without `auth enable`.
+    #[must_use]
+    pub fn revision(&self) -> u64 {
+        self.head.revision.max(1)
+    }
+
+    /// Returns a number that each change raises.
+    #[must_use]
+    pub fn version(&self) -> u64 {
+        self.head.version
+    }
+
+    /// Returns the key that signs tokens, and the version from which on it is in use.
+    #[must_use]
+    pub fn token_key(&self) -> Option<(&[u8], u64)> {
+        let AuthPart { token_key, token_key_version, .. } = &self.head;
+        (!token_key.is_empty()).then_some((token_key, *token_key_version))
+    }
+
+    /// Returns the user with this name.
+    #[must_use]
+    pub fn user(&self, name: &str) -> Option<&User> {
+        self.users.get(&self.id_of(NameHash::of(name))?)
+    }
+
+    /// Returns the id of the user with this name.
+    #[must_use]
+    pub fn id_of(&self, name: NameHash) -> Option<UserId> {
+        self.ids.get(&name).copied()
+    }
+
+    /// Returns all users, in the order of their ids.
+    pub fn users(&self) -> impl Iterator<Item = &User> {
+        self.users.values()
+    }
+
+    /// Returns the role with this name.
+    #[must_use]
+    pub fn role(&self, name: &str) -> Option<&Role> {
+        self.roles.get(name).map(|indexed| &indexed.role)
+    }
+
+    /// Returns all roles, in the order of their names.
+    pub fn roles(&self) -> impl Iterator<Item = &Role> {
+        self.roles.values().map(|indexed| &indexed.role)
+    }
+
+    /// Returns an estimate of the memory of all users and roles.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        self.memory_bytes
+    }
+
+    /// Returns the hash of the state without its secrets.
+    pub(super) fn state_hash(&self) -> StateHash {
+        if self.head.version == 0 {
+            return StateHash::default();
+        }
+        let mut hash = digest::Context::new(&SHA256);
+        let permissions = self.roles().flat_map(|role| &role.permissions);
+        permissions.for_each(|it| hash.update(&[&it.key[..], &it.range_end].concat()));
+        let names = self.users().flat_map(|user| user.roles.iter().chain([&user.name]));
+        names.for_each(|name| hash.update(name.as_bytes()));
+        let content = u64::from_le_bytes(*hash.finish().as_ref().first_chunk().expect("32 bytes"));
+        StateHash::of(&[self.head.version, self.head.is_enabled.into(), content])
+    }
+
+    fn check_root_user(&self) -> Result<(), AuthError> {
+        let root = self.user(ROOT).ok_or(AuthError::RootUserMissing)?;
+        if has_role(root, ROOT) { Ok(()) } else { Err(AuthError::RootRoleMissing) }
+    }
+
+    /// Adds a user, or replaces the one with its name.
+    fn set_user(&mut self, user: User) -> Result<(), AuthError> {
+        check_name(&user.name)?;
+        user.roles.iter().try_for_each(|role| check_name(role))?;
+        if user.roles.len() > MAX_USER_ROLES {
+            return Err(AuthError::TooManyRoles);
+        }
+        if user_bytes(&user) > MAX_RECORD_BYTES {
+            return Err(AuthError::InvalidPasswordHash);
+        }
+        self.resize(self.user(&user.name).map_or(0, user_bytes), user_bytes(&user))?;
+        if let Some(old) = self.ids.insert(NameHash::of(&user.name), UserId(user.id)) {
+            self.users.remove(&old);
+        }
+        self.users.insert(UserId(user.id), user);
+        Ok(())
+    }
+
+    /// Adds a role, or replaces the one with its name.
+    fn set_role(&mut self, role: Role) -> Result<(), AuthError> {
+        check_name(&role.name)?;
+        if role_bytes(&role) > MAX_RECORD_BYTES {
+            return Err(AuthError::TooManyPermissions);
+        }
+        self.resize(self.role(&role.name).map_or(0, role_bytes), role_bytes(&role))?;
+        let ranges = [Use::Read, Use::Write].map(|it| Ranges::new(&role.permissions, it));
+        self.roles.insert(role.name.clone(), IndexedRole { role, ranges });
+        Ok(())
+    }
+
+    /// Counts the new size of a record.
+    fn resize(&mut self, old_bytes: usize, new_bytes: usize) -> Result<(), AuthError> {
+        let bytes = (self.memory_bytes + new_bytes).saturating_sub(old_bytes);
+        if bytes > MAX_AUTH_BYTES {
+            return Err(AuthError::TooManyUsers);
+        }
+        self.memory_bytes = bytes;
+        Ok(())
+    }
+}
+
+fn has_role(user: &User, role: &str) -> bool {
+    user.roles.binary_search_by(|it| it.as_str().cmp(role)).is_ok()
+}
+
+fn check_name(name: &str) -> Result<(), AuthError> {
+    if name.len() > MAX_NAME_BYTES { Err(AuthError::LongName) } else { Ok(()) }
+}
+
+fn user_bytes(user: &User) -> usize {
+    let roles: usize = user.roles.iter().map(|role| ITEM_BYTES + role.len()).sum();
+    RECORD_BYTES + user.name.len() + user.password.len() + roles
+}
+
+fn role_bytes(role: &Role) -> usize {
+    let bytes = |it: &Permission| ITEM_BYTES + it.key.len() + it.range_end.len();
+    RECORD_BYTES + role.name.len() + role.permissions.iter().map(bytes).sum::<usize>()
+}

@@ -1,0 +1,227 @@
+//! Decides whether a user may read or write keys. A check of keys allocates nothing.
+
+use bytes::Bytes;
+
+use super::{Auth, AuthError, ROOT, has_role};
+use crate::proto::authpb::Permission;
+use crate::proto::authpb::permission::Type;
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
+use crate::store::Store;
+use crate::types::{AuthChange, Command, LeaseCommand, User, UserId};
+
+/// The use of a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Use {
+    /// Reads, watches or compares it.
+    Read,
+    /// Puts or deletes it.
+    Write,
+}
+
+/// The end of a range, which is not in it.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum End {
+    Before(Bytes),
+    Open,
+}
+
+/// Ranges of keys in ascending order. None touches another.
+#[derive(Debug)]
+pub(super) struct Ranges(Vec<(Bytes, End)>);
+
+/// The rights of one user.
+#[derive(Clone, Copy)]
+pub struct Rights<'a> {
+    auth: &'a Auth,
+    /// `None` if everything is allowed.
+    limited: Option<&'a User>,
+}
+
+impl End {
+    fn is_after(&self, key: &[u8]) -> bool {
+        !matches!(self, End::Before(end) if **end <= *key)
+    }
+}
+
+impl Ranges {
+    /// Merges the permissions for one use. They are in ascending order of their keys.
+    pub(super) fn new(permissions: &[Permission], usage: Use) -> Ranges {
+        let wanted = if usage == Use::Read { Type::Read } else { Type::Write };
+        let is_wanted =
+            |it: &&Permission| [wanted.into(), Type::Readwrite.into()].contains(&it.perm_type);
+        let mut ranges: Vec<(Bytes, End)> = Vec::new();
+        for Permission { key, range_end, .. } in permissions.iter().filter(is_wanted) {
+            let end = match **range_end {
+                [] => End::Before([key, &[0][..]].concat().into()),
+                [0] => End::Open,
+                _ => End::Before(range_end.clone()),
+            };
+            match ranges.last_mut() {
+                Some((_, last)) if *last >= End::Before(key.clone()) => {
+                    *last = end.max(last.clone())
+                }
+                _ => ranges.push((key.clone(), end)),
+            }
+        }
+        Ranges(ranges)
+    }
+
+    /// Returns the end of the range that has `key`.
+    fn end_after(&self, key: &[u8]) -> Option<&End> {
+        let after = self.0.partition_point(|(start, _)| **start <= *key);
+        self.0[..after].last().map(|(_, end)| end).filter(|end| end.is_after(key))
+    }
+}
+
+impl Auth {
+    /// Returns the rights of a user. Without access control, everyone has all.
+    ///
+    /// # Errors
+    /// When there is no such user.
+    pub fn rights(&self, id: UserId) -> Result<Rights<'_>, AuthError> {
+        let limited = match id {
+            _ if !self.is_enabled() => None,
+            UserId::SERVER => None,
+            UserId::NOBODY => return Err(AuthError::UserEmpty),
+            id => Some(self.users.get(&id).ok_or(AuthError::InvalidAuthToken)?),
+        };
+        Ok(Rights { auth: self, limited: limited.filter(|user| !has_role(user, ROOT)) })
+    }
+}
+
+/// Each check fails with [`AuthError::PermissionDenied`].
+impl<'a> Rights<'a> {
+    /// Checks that the user has the role `root`.
+    pub fn check_root(self) -> Result<(), AuthError> {
+        allow_if(self.limited.is_none())
+    }
+
+    /// Checks that the user has this name, or the role `root`.
+    pub fn check_name(self, name: &str) -> Result<(), AuthError> {
+        allow_if(self.limited.is_none_or(|user| user.name == name))
+    }
+
+    /// Checks that the user has this role, or the role `root`.
+    pub fn check_role(self, role: &str) -> Result<(), AuthError> {
+        allow_if(self.limited.is_none_or(|user| has_role(user, role)))
+    }
+
+    /// Checks all keys of a range, whether they exist or not. Several roles may cover it together.
+    pub fn check(self, usage: Use, key: &[u8], range_end: &[u8]) -> Result<(), AuthError> {
+        let mut next = key;
+        while let End::Before(end) = self.end_after(usage, next)? {
+            if range_end != [0] && **end >= *range_end {
+                break;
+            }
+            next = end;
+        }
+        Ok(())
+    }
+
+    /// Checks a put, without the other keys of its lease.
+    pub fn check_put(self, put: &PutRequest) -> Result<(), AuthError> {
+        self.check_write(&put.key, &[], put.prev_kv)
+    }
+
+    /// Checks a delete.
+    pub fn check_delete(self, delete: &DeleteRangeRequest) -> Result<(), AuthError> {
+        self.check_write(&delete.key, &delete.range_end, delete.prev_kv)
+    }
+
+    /// Checks the compares and both branches of a transaction and those in it, and passes the lease
+    /// of each put to `check_lease`.
+    pub fn check_txn(
+        self,
+        txn: &TxnRequest,
+        check_lease: &mut impl FnMut(i64) -> Result<(), AuthError>,
+    ) -> Result<(), AuthError> {
+        if self.limited.is_none() {
+            return Ok(());
+        }
+        txn.compare.iter().try_for_each(|it| self.check(Use::Read, &it.key, &it.range_end))?;
+        txn.success.iter().chain(&txn.failure).try_for_each(|operation| match &operation.request {
+            Some(Request::RequestRange(it)) => self.check(Use::Read, &it.key, &it.range_end),
+            Some(Request::RequestPut(put)) if put.lease == 0 => self.check_put(put),
+            Some(Request::RequestPut(put)) => {
+                self.check_put(put).and_then(|()| check_lease(put.lease))
+            }
+            Some(Request::RequestDeleteRange(delete)) => self.check_delete(delete),
+            Some(Request::RequestTxn(txn)) => self.check_txn(txn, check_lease),
+            None => Ok(()),
+        })
+    }
+
+    /// Checks all keys of a lease. It visits one key for each range of the user's permissions.
+    pub fn check_lease(self, usage: Use, id: i64, store: &Store) -> Result<(), AuthError> {
+        let mut next = &[][..];
+        while self.limited.is_some()
+            && let Some(version) = store.leased_keys_from(id, next).next()
+            && let End::Before(end) = self.end_after(usage, version.key())?
+        {
+            next = end;
+        }
+        Ok(())
+    }
+
+    fn check_write(self, key: &[u8], range_end: &[u8], reads: bool) -> Result<(), AuthError> {
+        self.check(Use::Write, key, range_end)?;
+        if reads { self.check(Use::Read, key, range_end) } else { Ok(()) }
+    }
+
+    /// Returns the end of a permitted range that has `key`.
+    fn end_after(self, usage: Use, key: &[u8]) -> Result<&'a End, AuthError> {
+        let Some(user) = self.limited else { return Ok(&End::Open) };
+        let mut roles = user.roles.iter().filter_map(|name| self.auth.roles.get(name));
+        let end = roles.find_map(|role| role.ranges[usage as usize].end_after(key));
+        end.ok_or(AuthError::PermissionDenied)
+    }
+}
+
+impl Store {
+    /// Checks that the user of a command may have it applied now.
+    pub(in crate::store) fn check_rights(&self, command: &Command) -> Result<(), AuthError> {
+        match command {
+            Command::SetBy { user, key, .. } => {
+                self.auth.rights(*user)?.check(Use::Write, key, &[])
+            }
+            Command::By(user, command) => self.check_command(*user, command),
+            // The leader logs these for itself.
+            Command::Compact(_) | Command::Upgrade(_) | Command::Lease(LeaseCommand::Tick(_)) => {
+                Ok(())
+            }
+            command => self.check_command(UserId::NOBODY, command),
+        }
+    }
+
+    fn check_command(&self, user: UserId, command: &Command) -> Result<(), AuthError> {
+        if matches!(command, Command::Auth(change) if matches!(**change, AuthChange::SetTokenKey(_)))
+        {
+            return Ok(());
+        }
+        let rights = self.auth.rights(user)?;
+        // Whoever holds a lease can delete its keys, or keep them from expiring.
+        let mut check_lease = |id| rights.check_lease(Use::Write, id, self);
+        match command {
+            Command::Set { key, .. } | Command::Delete { key } => {
+                rights.check(Use::Write, key, &[])
+            }
+            Command::Txn(txn) => rights.check_txn(txn, &mut check_lease),
+            Command::Lease(LeaseCommand::Grant { .. }) => Ok(()),
+            Command::Lease(LeaseCommand::Revoke(id)) => check_lease(*id),
+            Command::Lease(LeaseCommand::Renew(ids)) => {
+                ids.iter().copied().try_for_each(check_lease)
+            }
+            Command::Lease(LeaseCommand::Tick(_))
+            | Command::Compact(_)
+            | Command::Upgrade(_)
+            | Command::Auth(_)
+            | Command::SetBy { .. }
+            | Command::By(..) => rights.check_root(),
+        }
+    }
+}
+
+fn allow_if(is_allowed: bool) -> Result<(), AuthError> {
+    if is_allowed { Ok(()) } else { Err(AuthError::PermissionDenied) }
+}
