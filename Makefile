@@ -132,7 +132,7 @@ sim: binaries ## Run SEEDS (200) seeds of the simulated cluster, with a minute o
 
 PROCESS := $(CARGO) test $(CHECKED) --test process --
 # These modules mostly wait, so their tests share the machine. The others measure time or need all cores.
-CONCURRENT := backup:: bad_input:: bad_start:: chaos:: check:: commands:: config_files:: dev:: logs:: \
+CONCURRENT := auth:: backup:: bad_input:: bad_start:: chaos:: check:: commands:: config_files:: dev:: logs:: \
 	coordination:: membership:: same_flags:: tls::
 # $(call process_tests,variables,arguments of the test harness)
 define process_tests

@@ -121,6 +121,7 @@ const BANS: &[Ban] = &[
             "src/rpc/http",
             "src/rpc/lookup.rs",
             "src/runtime",
+            "src/server/auth.rs",
             "src/server/mesh.rs",
             "src/server/metrics/endpoint.rs",
             "src/cli",

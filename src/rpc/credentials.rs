@@ -238,6 +238,11 @@ impl Credentials {
         stream.certificate().map_or(self.settings.allow_plaintext, is_named)
     }
 
+    /// Returns the common name of the client of `stream`, if all clients must have a certificate.
+    pub(super) fn user_name(&self, stream: &Stream) -> Option<String> {
+        common_name(stream.certificate().filter(|_| self.settings.client_cert_auth)?)
+    }
+
     fn accept(&self, socket: TcpStream, config: &Arc<ServerConfig>) -> Stream {
         let accepting = ServerConnection::new(Arc::clone(config));
         let accepting = accepting.expect("the configuration is valid").into();

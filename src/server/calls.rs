@@ -58,6 +58,19 @@ impl Driver {
         }
     }
 
+    /// Passes the jobs of calls to the threads that hash passwords.
+    pub(super) fn start_jobs(self: &Rc<Self>) {
+        for (call, job) in self.jobs.take() {
+            let driver = Rc::clone(self);
+            runtime::spawn(async move {
+                let result = driver.common.hashers.run(job).await;
+                driver.service.borrow_mut().job_done(call, result, driver.now_ms());
+                driver.has_input.raise();
+            })
+            .detach();
+        }
+    }
+
     pub(super) fn execute_service_actions(&self) {
         let next = || self.service.borrow_mut().poll();
         while let Some(action) = next() {
@@ -68,6 +81,10 @@ impl Driver {
                 },
                 Action::Delegate(owner, call, head, request) => {
                     self.mesh.send(owner, Message::Read(call, head, request));
+                }
+                Action::Run(call, job) => {
+                    self.jobs.borrow_mut().push((call, job));
+                    self.has_input.raise();
                 }
                 Action::Failed(mode, failure) => {
                     self.common.metrics.count_failure(mode == Mode::Write, failure);

@@ -24,7 +24,7 @@ use crate::rpc::lookup;
 use crate::rpc::peer::{PeerConfig, PeerEvents, PeerTransport};
 use crate::runtime::wait::Signal;
 use crate::runtime::{self, Timer};
-use crate::service::{self, CallId, Service};
+use crate::service::{self, CallId, Job, Service};
 use crate::storage::DiskOp;
 use crate::store::Garbage;
 use crate::types::{ClusterId, Format, NodeId};
@@ -54,6 +54,8 @@ pub(super) struct Driver {
     /// Raised when a call is ready for its turn.
     pub(super) has_work: Signal,
     pub(super) router: Router,
+    /// The jobs of calls that have not started.
+    pub(super) jobs: RefCell<Vec<(CallId, Job)>>,
     disk: DataDir,
     resident: Resident,
     warned_full_at: Cell<Option<Instant>>,
@@ -88,6 +90,7 @@ impl Driver {
             service: RefCell::new(Service::new(replica, config)),
             has_work: Signal::default(),
             router: Router::new(mesh.local),
+            jobs: RefCell::default(),
             started: Instant::now(),
             has_input: Signal::default(),
             disk,
@@ -204,9 +207,10 @@ impl Driver {
         let has_more = self.service.borrow_mut().replica.advance(self.now_ms());
         self.execute_actions();
         self.execute_service_actions();
+        self.start_jobs();
         let service = self.service.borrow();
         self.common.shared.serving.store(service.is_ready(), Ordering::Relaxed);
-        self.mesh.set_caught_up(service.replica.has_caught_up());
+        self.mesh.set_caught_up(service.may_shards_answer());
         has_more
     }
 
@@ -231,7 +235,13 @@ impl Driver {
             Action::Serve(calls) => service().serve(calls, self.now_ms()),
             Action::Written(calls) => service().written(calls, self.now_ms()),
             Action::Failed(calls, failure) => service().failed(calls, failure, self.now_ms()),
-            Action::Changed(changes) => self.mesh.publish(changes),
+            Action::Changed(changes) => {
+                // No shard may answer with a value that was written under access control.
+                if self.replica().store().auth().is_enabled() {
+                    self.mesh.set_caught_up(false);
+                }
+                self.mesh.publish(changes);
+            }
             Action::Cleared => {
                 self.mesh.set_caught_up(false);
                 self.mesh.send_others(|| Message::Clear);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use super::auth::{Hashers, Monitor};
 use super::driver::Driver;
 use super::metrics::{Metrics, PUBLISH_INTERVAL, RpcTally};
 use super::shared::{POLL_INTERVAL, Phase, Shared};
@@ -29,11 +30,16 @@ pub(super) struct Common {
     /// Seeds the hash of the keys. It is secret, so that clients cannot cause collisions.
     pub(super) hash_seed: u64,
     pub(super) drain_timeout: Duration,
+    pub(super) hashers: Hashers,
+    /// The peer port accepts plaintext.
+    pub(super) peers_are_open: bool,
 }
 
 /// Runs the replica and serves clients until the server closes.
 pub(super) async fn run_replica(driver: Rc<Driver>) -> Result<(), ServeError> {
     let common = &driver.common;
+    let monitor = Monitor::new(common.peers_are_open);
+    monitor.observe(&mut driver.service.borrow_mut(), driver.now_ms());
     runtime::spawn(Rc::clone(&driver).run()).detach();
     runtime::spawn(Rc::clone(&driver).guard_files()).detach();
     common.shared.enter(Phase::Running);
@@ -42,6 +48,7 @@ pub(super) async fn run_replica(driver: Rc<Driver>) -> Result<(), ServeError> {
     let publisher = Rc::clone(&driver);
     let publish = move || {
         publisher.common.shared.note_running();
+        monitor.observe(&mut publisher.service.borrow_mut(), publisher.now_ms());
         publisher.common.metrics.observe(&publisher.service.borrow(), publisher.now_ms());
     };
     runtime::spawn(every(PUBLISH_INTERVAL, publish)).detach();

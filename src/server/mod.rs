@@ -10,6 +10,7 @@
 //!
 //! By default there is one executor, and no request crosses cores.
 
+mod auth;
 pub mod backup;
 mod calls;
 mod decommission;
@@ -108,13 +109,19 @@ pub fn run(settings: Settings) -> Result<(), ServeError> {
     decommission::finish(&settings.data_dir).map_err(cannot_open)?;
     let plan = startup::prepare(&settings, peer_addr)?;
     let node = plan.config.raft.id;
+    let password_jobs = auth::Hashers::count();
     let common = Common {
+        hashers: auth::Hashers::start(password_jobs).map_err(runtime_failed)?,
+        peers_are_open: accepts_plaintext,
         shared: Arc::clone(&shared),
         metrics,
         rpc_addr,
         limits: Limits {
             max_connections: open_files::max_connections(executors),
             progress_interval_ms: settings.watch_progress_ms.max(Limits::MIN_PROGRESS_INTERVAL_MS),
+            password_jobs,
+            bcrypt_cost: settings.bcrypt_cost,
+            token_ttl_ms: settings.auth_token_ttl_s.saturating_mul(1000),
             ..Limits::new(plan.config.max_memory_bytes, executors)
         },
         credentials,

@@ -73,6 +73,10 @@ pub struct Settings {
     pub history_bytes: Option<usize>,
     /// The interval of progress notifications for idle watches, in milliseconds.
     pub watch_progress_ms: u64,
+    /// The time after its issue or its last use at which a token ends, in seconds.
+    pub auth_token_ttl_s: u64,
+    /// The bcrypt cost of new passwords.
+    pub bcrypt_cost: u32,
     /// The number of executors that serve clients; 0 means one per core.
     pub shards: usize,
     /// The kernel interface for sockets and files.
@@ -117,6 +121,8 @@ impl Default for Settings {
             max_memory_bytes: 0,
             history_bytes: None,
             watch_progress_ms: crate::service::Limits::default().progress_interval_ms,
+            auth_token_ttl_s: crate::service::Limits::default().token_ttl_ms / 1000,
+            bcrypt_cost: crate::service::Limits::default().bcrypt_cost,
             shards: 1,
             io: Io::Auto,
             log_level: Level::INFO,
@@ -169,6 +175,10 @@ impl Settings {
             let problem =
                 "servers that expect each other find each other through it; give addresses";
             ("start-join-addrs", problem.to_owned())
+        } else if self.auth_token_ttl_s == 0 {
+            ("auth-token-ttl", "no token would be valid; give at least 1s".to_owned())
+        } else if !(4..=31).contains(&self.bcrypt_cost) {
+            ("bcrypt-cost", format!("{} is no cost of bcrypt; give 4 to 31", self.bcrypt_cost))
         } else if self.min_voters == 0 {
             ("min-voters", "a cluster needs a voter; give at least 1".to_owned())
         } else if let Some((key, _)) = ports.iter().find(|(_, port)| *port == 0) {

@@ -63,7 +63,8 @@ impl Backend for ShardDriver {
         let executors = self.mesh.executors();
         match input {
             Input::Open(head, request)
-                if let Some(owner) = Shard::serving(&head, &request, false, executors) =>
+                if self.shard.borrow().has_caught_up
+                    && let Some(owner) = Shard::serving(&head, &request, false, executors) =>
             {
                 self.pass(owner, Message::Read(call, head, request));
             }

@@ -50,7 +50,11 @@ pub(super) fn status(
 ) -> Handled<pb::AuthStatusResponse> {
     cx.read(false)?;
     let (header, auth) = (Some(cx.replica.header()), cx.replica.store().auth());
-    Ok(pb::AuthStatusResponse { header, enabled: auth.is_enabled(), auth_revision: auth.revision() })
+    Ok(pb::AuthStatusResponse {
+        header,
+        enabled: auth.is_enabled(),
+        auth_revision: auth.revision(),
+    })
 }
 
 /// Also works without a leader, so that the data of a lost cluster can be saved. If access control
@@ -100,7 +104,11 @@ pub(super) fn user_change_password(
             ("", "") => Bytes::new(),
             (password, hashed) => hash(password, hashed, cx)?,
         };
-        Ok(AuthChange::SetPassword(User { name: request.name.clone(), password, ..User::default() }))
+        Ok(AuthChange::SetPassword(User {
+            name: request.name.clone(),
+            password,
+            ..User::default()
+        }))
     })?;
     Ok(pb::AuthUserChangePasswordResponse { header })
 }

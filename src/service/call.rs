@@ -17,6 +17,7 @@ use std::net::IpAddr;
 use super::context::{CallId, Progress, Stream};
 use super::error::Error;
 use super::methods::{Access, Request, Response};
+use super::token::Credential;
 
 /// The caller of a method, and the options of the call.
 #[derive(Clone, Copy, Debug)]
@@ -25,6 +26,8 @@ pub struct Head {
     pub client: IpAddr,
     /// The rights of the client.
     pub access: Access,
+    /// The proof of the client's identity.
+    pub credential: Credential,
     /// The time until the client's deadline. The transport enforces it.
     pub timeout_ms: Option<u64>,
     /// Fails the call at once if no leader is known: etcd's `hasleader`.
@@ -81,6 +84,7 @@ pub(super) struct Call {
 pub(super) enum Wait {
     ReadIndex,
     Commit,
+    Job,
     Budget,
     Turn,
     Sleep,

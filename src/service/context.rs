@@ -14,16 +14,19 @@
 //! So a handler needs no state besides its request, and must have no effect before its last wait.
 //! A call that needs state returns a [`Stream`].
 
+use std::cell::RefCell;
 use std::net::IpAddr;
 
 use super::budget::{Budget, Permit};
 use super::error::Error;
 use super::limits::Limits;
+use super::password::{Job, JobResult};
+use super::token::Tokens;
 use super::watchers::Watchers;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::replica::Replica;
-use crate::store::{Applied, Effect};
-use crate::types::{Command, Revision};
+use crate::store::{Applied, AuthError, Effect, Rights};
+use crate::types::{Command, Revision, UserId};
 
 /// The interval at which a waiting call checks the state of the replica.
 pub(super) const POLL_MS: u64 = 20;
@@ -50,6 +53,8 @@ pub(super) enum Halt {
     ReadIndex,
     /// Waits until the command is applied.
     Commit(Command),
+    /// Waits until the driver has run the job.
+    Job(Job),
     /// Waits for this amount of a budget.
     Budget(Resource, usize),
     /// Waits until consensus and other clients have had their turn.
@@ -69,6 +74,7 @@ impl<E: Into<Error>> From<E> for Halt {
 /// A budget of the service. A call takes them in this order, so that calls cannot deadlock.
 #[derive(Clone, Copy)]
 pub(super) enum Resource {
+    PasswordJobs,
     HealthWatches,
     Backups,
     TxnKeys,
@@ -126,6 +132,23 @@ pub(super) struct Shared {
     pub(super) scheme: &'static str,
     /// The time when the shutdown began.
     pub(super) draining_since_ms: Option<u64>,
+    pub(super) tokens: RefCell<Tokens>,
+}
+
+/// The result of the last check of a call's credential.
+#[derive(Clone, Copy)]
+pub(super) struct Caller {
+    /// [`UserId::NOBODY`] without access control. Only a stream of watches runs with an error.
+    pub(super) user: Result<UserId, AuthError>,
+    /// The credential has passed a check.
+    pub(super) was_valid: bool,
+    /// The version of the users and roles at the check.
+    pub(super) checked: Option<u64>,
+}
+
+impl Caller {
+    pub(super) const UNCHECKED: Caller =
+        Caller { user: Ok(UserId::NOBODY), was_valid: false, checked: None };
 }
 
 /// The waits that a call has behind it.
@@ -136,6 +159,8 @@ pub(super) struct Progress {
     pub(super) has_read_index: bool,
     pub(super) copies_values: bool,
     pub(super) applied: Option<Applied>,
+    pub(super) job: Option<Box<JobResult>>,
+    pub(super) caller: Caller,
     /// By [`Resource`]. Most calls need none.
     pub(super) permits: Option<Box<[Permit; RESOURCES]>>,
 }
@@ -156,11 +181,19 @@ impl Shared {
         let Limits { health_watches, backups, txn_keys, event_bytes, response_bytes, .. } = limits;
         Shared {
             limits,
-            budgets: [health_watches, backups, txn_keys, event_bytes, response_bytes]
-                .map(Budget::new),
+            budgets: [
+                limits.password_jobs,
+                health_watches,
+                backups,
+                txn_keys,
+                event_bytes,
+                response_bytes,
+            ]
+            .map(Budget::new),
             watcher_bytes: Budget::new(limits.watcher_bytes),
             scheme: if has_tls { "https" } else { "http" },
             draining_since_ms: None,
+            tokens: RefCell::new(Tokens::new(limits.token_ttl_ms)),
         }
     }
 
@@ -204,9 +237,21 @@ impl Context<'_> {
         command: impl FnOnce(&mut Self) -> Handled<Command>,
     ) -> Handled<(ResponseHeader, Effect)> {
         let Some(Applied { revision, result }) = self.progress.applied.take() else {
-            return Err(Halt::Commit(command(self)?));
+            return Err(Halt::Commit(match (command(self)?, self.progress.caller.user?) {
+                (command, UserId::NOBODY) => command,
+                (command, user) => command.by(user),
+            }));
         };
         Ok((self.header_at(revision), result?))
+    }
+
+    /// Returns the rights of the caller.
+    pub(super) fn rights(&self) -> Result<Rights<'_>, AuthError> {
+        self.replica.store().auth().rights(self.progress.caller.user?)
+    }
+
+    pub(super) fn has_leader(&self) -> bool {
+        self.replica.raft().leadership().1.is_some()
     }
 
     pub(super) fn header_at(&self, revision: Revision) -> ResponseHeader {
@@ -223,7 +268,7 @@ impl Context<'_> {
     pub(super) fn reserve(&mut self, resource: Resource, amount: usize) -> Handled<()> {
         let exempt = match resource {
             Resource::TxnKeys => self.shared.limits.small_txn_keys,
-            Resource::HealthWatches | Resource::Backups => 0,
+            Resource::PasswordJobs | Resource::HealthWatches | Resource::Backups => 0,
             Resource::EventBytes | Resource::ResponseBytes => {
                 self.shared.limits.small_response_bytes
             }

@@ -9,10 +9,14 @@ use std::rc::Rc;
 
 use super::budget::{Budget, Permit};
 use super::call::{Call, Calls, Head, Input, Output, Wait};
-use super::context::{CallId, Context, Halt, Next, POLL_MS, Progress, Reply, Resource, Shared};
+use super::context::{
+    CallId, Caller, Context, Halt, Next, POLL_MS, Progress, Reply, Resource, Shared,
+};
 use super::error::Error;
+use super::guard;
 use super::limits::Limits;
 use super::methods::{Mode, Request, Response};
+use super::password::{Job, JobResult};
 use super::response::Encode;
 use super::shard::{SERVICE_EXECUTOR, Shard};
 use super::turns::Turns;
@@ -43,6 +47,8 @@ pub enum Action {
     Output(CallId, Output),
     /// Pass the call to the [`Shard`] of this executor, behind the changes published so far.
     Delegate(usize, CallId, Head, Request),
+    /// Run the job on another thread, and pass its result to [`Service::job_done`].
+    Run(CallId, Job),
     /// Count a read or a write that the replica did not serve.
     Failed(Mode, Failure),
 }
@@ -62,6 +68,8 @@ pub struct Service {
     watchers: Watchers<CallId>,
     /// The last time when a leader was known. `None` once that is longer ago than an election takes.
     led_at_ms: Option<u64>,
+    /// The version of the users and roles that idle streams were last checked against.
+    auth_version: u64,
     actions: VecDeque<Action>,
 }
 
@@ -82,6 +90,7 @@ impl Service {
             lacking_memory: BTreeSet::new(),
             watchers: Watchers::new(),
             led_at_ms: None,
+            auth_version: 0,
             actions: VecDeque::new(),
         }
     }
@@ -96,9 +105,11 @@ impl Service {
                 self.wake(id, Wait::Idle, now_ms);
             }
             (Input::Credit, Some(_)) => self.wake(id, Wait::Credit, now_ms),
-            // A proposed write keeps its budgets: cancelling it saves no work. A call that waits
+            // A proposed write or a job keeps its budgets: cancelling it saves no work. A call that waits
             // for a turn keeps its slot, which bounds the queue.
-            (Input::Close, Some(call)) if matches!(call.wait, Wait::Commit | Wait::Turn) => {
+            (Input::Close, Some(call))
+                if matches!(call.wait, Wait::Commit | Wait::Job | Wait::Turn) =>
+            {
                 call.is_closed = true;
             }
             (Input::Close, Some(_)) => self.end(id, Ok(None), now_ms),
@@ -116,6 +127,7 @@ impl Service {
         for id in reads {
             let Some(call) = self.calls.get(id) else { continue };
             if usize::from(id.executor) != SERVICE_EXECUTOR
+                && !self.replica.store().auth().is_enabled()
                 && let Some(owner) = Shard::serving(&call.head, &call.request, true, self.executors)
             {
                 self.actions.push_back(Action::Delegate(
@@ -141,6 +153,24 @@ impl Service {
             self.run(id, false, now_ms);
         }
         self.admit_writes(now_ms);
+    }
+
+    /// Continues a call whose job has run.
+    pub fn job_done(&mut self, id: CallId, result: JobResult, now_ms: u64) {
+        let Some(Call { progress, .. }) = self.calls.get(id) else { return };
+        (progress.job, progress.permits) = (Some(Box::new(result)), None);
+        self.run(id, false, now_ms);
+    }
+
+    /// Notes the Unix time at `now_ms`. Tokens expire by it.
+    pub fn set_wall_clock(&mut self, unix_ms: u64, now_ms: u64) {
+        self.shared.tokens.get_mut().epoch_ms = unix_ms.saturating_sub(now_ms);
+    }
+
+    /// Returns whether shards may answer reads. They know no users.
+    #[must_use]
+    pub fn may_shards_answer(&self) -> bool {
+        self.replica.has_caught_up() && !self.replica.store().auth().is_enabled()
     }
 
     /// Handles calls that the replica did not serve. Those that may succeed soon try again.
@@ -173,11 +203,19 @@ impl Service {
     /// Returns whether a call is ready for a turn.
     #[must_use]
     pub fn has_work(&self) -> bool {
-        !self.turns.borrow().is_empty() || self.must_scan()
+        !self.turns.borrow().is_empty()
+            || self.must_scan()
+            || self.auth_version != self.replica.store().auth().version()
     }
 
     /// Gives the next ready call its turn.
     pub fn work(&mut self, now_ms: u64) {
+        let version = self.replica.store().auth().version();
+        if std::mem::replace(&mut self.auth_version, version) != version {
+            // A stream is checked again in its next turn.
+            let ids: Vec<_> = self.calls.iter().map(|(id, _)| id).collect();
+            ids.into_iter().for_each(|id| self.wake(id, Wait::Idle, now_ms));
+        }
         if self.must_scan() {
             for id in self.watchers.scan(self.replica.store()) {
                 self.wake(id, Wait::Idle, now_ms);
@@ -280,6 +318,8 @@ impl Service {
             has_read_index,
             copies_values: head.copies_values,
             applied: None,
+            job: None,
+            caller: Caller::UNCHECKED,
             permits: None,
         };
         let call = Call {
@@ -300,13 +340,15 @@ impl Service {
 
     /// Runs the handler or the stream of a call until it responds or waits.
     fn run(&mut self, id: CallId, has_turn: bool, now_ms: u64) {
-        let Call { is_receiving, request, stream, progress, is_closed, .. } = self.calls.open(id);
+        let Call { is_receiving, head, request, stream, progress, is_closed, .. } =
+            self.calls.open(id);
         if *is_closed {
             return self.end(id, Ok(None), now_ms);
         }
         let Service { replica, watchers, shared, .. } = self;
         let cx = &mut Context { replica, watchers, shared, id, progress, has_turn, now_ms };
-        let next = match stream {
+        let admitted = guard::admit(request, &head.credential, stream.is_some(), cx);
+        let next = admitted.and_then(|()| match stream {
             Some(stream) => stream.next(cx),
             None => request.handle(cx).and_then(|reply| match reply {
                 Reply::Done(response) => Ok(Next::Last(response)),
@@ -315,7 +357,7 @@ impl Service {
                     Err(Halt::Turn)
                 }
             }),
-        };
+        });
         if stream.as_ref().is_some_and(|it| it.is_receptive())
             && !std::mem::replace(is_receiving, true)
         {
@@ -342,6 +384,10 @@ impl Service {
             Halt::Commit(command) => {
                 self.wait(id, Wait::Commit, None);
                 self.replica.request_write(id, command, now_ms);
+            }
+            Halt::Job(job) => {
+                self.wait(id, Wait::Job, None);
+                self.actions.push_back(Action::Run(id, job));
             }
             Halt::Budget(resource, amount) => {
                 let progress = &mut self.calls.open(id).progress;

@@ -8,7 +8,7 @@ use strum::{IntoStaticStr, VariantArray};
 
 use super::limits::Limits;
 use crate::replica::Failure;
-use crate::store::StoreError;
+use crate::store::{AuthError, StoreError};
 use crate::types::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
 /// The retry delay when an election or a full queue is the cause, in milliseconds.
@@ -170,6 +170,7 @@ pub enum Code {
     Unimplemented = 12,
     Internal = 13,
     Unavailable = 14,
+    Unauthenticated = 16,
 }
 
 /// Says whether a failed call took effect.
@@ -277,7 +278,11 @@ impl Error {
         let (code, outcome, retry_after_ms, etcd_text) = self.row();
         let etcd_text = etcd_text.filter(|_| api == Api::Etcd);
         let message = etcd_text.map_or_else(|| self.to_string(), str::to_owned);
-        let reason = if let Error::Store(error) = self { error.into() } else { self.into() };
+        let reason = match self {
+            Error::Store(StoreError::Auth(error)) => error.into(),
+            Error::Store(error) => error.into(),
+            _ => self.into(),
+        };
         let metadata = match self {
             Error::InvalidKey(_) => Some(("max_key_bytes", MAX_KEY_BYTES.to_string())),
             Error::ValueTooLarge(_) => Some(("max_value_bytes", MAX_VALUE_BYTES.to_string())),
@@ -297,6 +302,7 @@ impl Code {
     pub fn http_status(self) -> u16 {
         match self {
             Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => 400,
+            Code::Unauthenticated => 401,
             Code::PermissionDenied => 403,
             Code::NotFound => 404,
             Code::ResourceExhausted => 429,
@@ -305,6 +311,12 @@ impl Code {
             Code::Unavailable => 503,
             Code::DeadlineExceeded => 504,
         }
+    }
+}
+
+impl From<AuthError> for Error {
+    fn from(error: AuthError) -> Error {
+        Error::Store(error.into())
     }
 }
 
@@ -328,7 +340,7 @@ impl From<Failure> for Error {
 fn store_code(error: StoreError) -> Code {
     match error {
         StoreError::LeaseNotFound => Code::NotFound,
-        StoreError::Auth(_) => Code::PermissionDenied,
+        StoreError::Auth(error) => auth_code(error),
         StoreError::LeaseExists => Code::FailedPrecondition,
         StoreError::Compacted | StoreError::FutureRevision => Code::OutOfRange,
         StoreError::LargeResponse => Code::ResourceExhausted,
@@ -341,6 +353,26 @@ fn store_code(error: StoreError) -> Code {
         | StoreError::LargeTxn
         | StoreError::DuplicateKey
         | StoreError::InvalidSort => Code::InvalidArgument,
+    }
+}
+
+fn auth_code(error: AuthError) -> Code {
+    use AuthError::*;
+    match error {
+        InvalidAuthToken => Code::Unauthenticated,
+        PermissionDenied => Code::PermissionDenied,
+        RootUserMissing | RootRoleMissing | UserExists | UserNotFound | RoleExists
+        | RoleNotFound | RoleNotGranted | PermissionNotGranted => Code::FailedPrecondition,
+        UserEmpty
+        | RoleEmpty
+        | AuthFailed
+        | PermissionNotGiven
+        | InvalidAuthManagement
+        | LongName
+        | LongPermission
+        | LongPassword
+        | InvalidPasswordHash => Code::InvalidArgument,
+        TooManyRoles | TooManyPermissions | TooManyUsers => Code::ResourceExhausted,
     }
 }
 

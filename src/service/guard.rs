@@ -40,9 +40,13 @@ pub(super) fn admit(
         return Err(Halt::ReadIndex);
     }
     // A member that has just started does not know whether access control is on. Reads and writes
-    // wait for that by themselves. Changes of members take no effect without a leader.
+    // wait for that by themselves. Without a leader, only a member's own leave can take effect.
     let is_unsure = row.access == Access::Admin && !cx.replica.has_caught_up();
-    if is_unsure && cx.has_leader() {
+    let may_leave = || {
+        matches!(request, Request::Leave(_) | Request::MemberRemove(_))
+            && cx.replica.header().cluster_id != 0
+    };
+    if is_unsure && (cx.has_leader() || may_leave()) {
         return Err(cx.poll_or(Error::NotCaughtUp));
     }
     let was_valid = cx.progress.caller.was_valid;
@@ -75,7 +79,8 @@ pub(super) fn admit(
 
 /// Checks what a request shows. The keys of a lease are checked when they are used.
 fn check(request: &Request, right: Right, rights: Rights<'_>) -> Result<(), AuthError> {
-    let check_both = |key: &[u8]| rights.check(Use::Read, key, &[]).and(rights.check(Use::Write, key, &[]));
+    let check_both =
+        |key: &[u8]| rights.check(Use::Read, key, &[]).and(rights.check(Use::Write, key, &[]));
     match request {
         Request::Get(get) => rights.check(Use::Read, get.key.as_bytes(), &[]),
         Request::Set(set) => rights.check(Use::Write, set.key.as_bytes(), &[]),

@@ -11,7 +11,9 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{self as pb, RequestOp, TxnRequest, TxnResponse};
 use crate::store::{Effect, MAX_TXN_VISITS, StoreError, VISIT_BYTES, check_txn, is_read_only};
-use crate::types::{Command, MAX_KEY_BYTES, MAX_TXN_BYTES, MAX_VALUE_BYTES, Revision};
+use crate::types::{
+    Command, Format, MAX_KEY_BYTES, MAX_TXN_BYTES, MAX_VALUE_BYTES, Revision, UserId,
+};
 
 pub(super) fn put(request: &pb::PutRequest, cx: &mut Context<'_>) -> Handled<pb::PutResponse> {
     let (header, effect) = cx.commit(|cx| {
@@ -67,7 +69,15 @@ pub(super) fn compact(
     cx: &mut Context<'_>,
 ) -> Handled<pb::CompactionResponse> {
     let revision = Revision(u64::try_from(request.revision).unwrap_or(0));
-    let (header, _) = cx.commit(|_| Ok(Command::Compact(revision)))?;
+    let (header, _) = cx.commit(|cx| {
+        if !cx.replica.has_caught_up() {
+            cx.read(false)?;
+        }
+        // Without a user, it would pass as the leader's own compaction, which needs no right.
+        let (command, has_users) =
+            (Command::Compact(revision), cx.replica.store().format() >= Format::GUARDED);
+        Ok(if has_users { command.by(UserId::NOBODY) } else { command })
+    })?;
     Ok(pb::CompactionResponse { header: Some(header) })
 }
 

@@ -9,7 +9,7 @@ use super::error::Error;
 use super::limits::Limits;
 use super::response::Several;
 use crate::proto::etcdserverpb::{self as pb, LeaseKeepAliveRequest, LeaseKeepAliveResponse};
-use crate::store::{Effect, Version};
+use crate::store::{Effect, Use, Version};
 use crate::types::{Command, LeaseCommand};
 
 /// The most responses of one turn. Together they are small.
@@ -68,7 +68,11 @@ pub(super) fn leases(
 ) -> Handled<pb::LeaseLeasesResponse> {
     cx.read(false)?;
     cx.turn()?;
-    let count = cx.replica.store().leases().len();
+    let (rights, store) = (cx.rights()?, cx.replica.store());
+    if rights.check(Use::Read, &[0], &[0]).is_err() {
+        store.lease_ids().try_for_each(|id| rights.check_lease(Use::Read, id, store))?;
+    }
+    let count = store.leases().len();
     cx.reserve(Resource::ResponseBytes, count * LISTED_BYTES)?;
     let leases = cx.replica.store().lease_ids().map(|id| pb::LeaseStatus { id }).collect();
     Ok(pb::LeaseLeasesResponse { header: Some(cx.replica.header()), leases })
@@ -86,6 +90,7 @@ fn keys(id: i64, cx: &mut Context<'_>) -> Handled<Vec<Bytes>> {
     if cx.replica.store().is_paused() {
         return Err(cx.poll_or(Error::Overloaded("the member is applying a large write")));
     }
+    cx.rights()?.check_lease(Use::Read, id, cx.replica.store())?;
     let mut bytes = 0;
     for version in cx.replica.store().leased_keys(id) {
         bytes += LISTED_BYTES + version.key().len();

@@ -23,6 +23,12 @@ pub struct Limits {
     pub health_watches: usize,
     /// The most backups that are sent at once. Further ones wait.
     pub backups: usize,
+    /// The most passwords that are hashed at once. Further calls wait.
+    pub password_jobs: usize,
+    /// The bcrypt cost of new passwords, from 4 to 31.
+    pub bcrypt_cost: u32,
+    /// The time after its issue or its last use at which a token ends.
+    pub token_ttl_ms: u64,
     /// The budget for the watches of keys. One beyond it is refused.
     pub watcher_bytes: usize,
     /// The budget for events, until the client has taken them. A stream waits for it.
@@ -101,6 +107,9 @@ impl Limits {
             max_streams: (buffer_bytes / (32 * KIB)).max(1024) as u32,
             health_watches: 32 << 10,
             backups: 4,
+            password_jobs: 1,
+            bcrypt_cost: 10,
+            token_ttl_ms: 300_000,
             watcher_bytes: (memory_bytes / 8).clamp(8 * MIB, 1024 * MIB),
             event_bytes: (memory_bytes / 32).clamp(8 * MIB, 256 * MIB),
             watched_history_bytes: memory_bytes / 16,

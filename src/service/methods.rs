@@ -23,7 +23,7 @@ use crate::proto::{api, etcdserverpb as pb, v3electionpb, v3lockpb};
 /// A row has its gRPC paths, and in brackets its HTTP paths below `/v3/`.
 macro_rules! methods {
     ($(
-        $name:ident: $api:ident $access:ident $mode:ident $shape:ident $($path:literal)|+ [$($http:literal),*]
+        $name:ident: $api:ident $access:ident $right:ident $mode:ident $shape:ident $($path:literal)|+ [$($http:literal),*]
             => $handler:path, $request:ty, $response:ty;
     )+) => {
         /// A method of this server. The metrics have the name of the variant.
@@ -63,6 +63,12 @@ macro_rules! methods {
                 match self { $(Method::$name => [$($path),+][0]),+ }
             }
 
+            /// Returns the method's HTTP paths below `/v3/`.
+            #[must_use]
+            pub fn http_paths(self) -> &'static [&'static str] {
+                match self { $(Method::$name => &[$($http),*]),+ }
+            }
+
             /// Returns the method's row of the table.
             #[must_use]
             pub fn row(self) -> Row {
@@ -70,6 +76,7 @@ macro_rules! methods {
                     $(Method::$name => Row {
                         api: Api::$api,
                         access: Access::$access,
+                        right: Right::$right,
                         mode: Mode::$mode,
                         shape: Shape::$shape,
                     }),+
@@ -131,107 +138,139 @@ macro_rules! methods {
 }
 
 methods! {
-    Get:                Native Client Read  Unary  "/api.KV/Get" []
+    Get:                Native Client Keys   Read  Unary  "/api.KV/Get" []
         => native::get, api::GetRequest, Values;
-    Set:                Native Client Write Unary  "/api.KV/Set" []
+    Set:                Native Client Keys   Write Unary  "/api.KV/Set" []
         => native::set, api::SetRequest, api::SetResponse;
-    Delete:             Native Client Write Unary  "/api.KV/Delete" []
+    Delete:             Native Client Keys   Write Unary  "/api.KV/Delete" []
         => native::delete, api::DeleteRequest, api::DeleteResponse;
-    List:               Native Client Read  Stream "/api.KV/List" []
+    List:               Native Client Keys   Read  Stream "/api.KV/List" []
         => native::list, (), Values;
-    GetServers:         Native Client Read  Unary  "/api.KV/GetServers" []
+    GetServers:         Native Client Public Read  Unary  "/api.KV/GetServers" []
         => native::get_servers, (), api::GetServersResponse;
 
-    Range:              Etcd   Client Read  Unary  "/etcdserverpb.KV/Range" ["kv/range"]
+    Range:              Etcd   Client Keys   Read  Unary  "/etcdserverpb.KV/Range" ["kv/range"]
         => range::range, pb::RangeRequest, RangePart;
-    RangeStream:        Etcd   Client Read  Stream "/etcdserverpb.KV/RangeStream" []
+    RangeStream:        Etcd   Client Keys   Read  Stream "/etcdserverpb.KV/RangeStream" []
         => range_stream::range_stream, pb::RangeRequest, pb::RangeStreamResponse;
-    Put:                Etcd   Client Write Unary  "/etcdserverpb.KV/Put" ["kv/put"]
+    Put:                Etcd   Client Keys   Write Unary  "/etcdserverpb.KV/Put" ["kv/put"]
         => kv::put, pb::PutRequest, pb::PutResponse;
-    DeleteRange:        Etcd   Client Write Unary  "/etcdserverpb.KV/DeleteRange" ["kv/deleterange"]
+    DeleteRange:        Etcd   Client Keys   Write Unary  "/etcdserverpb.KV/DeleteRange" ["kv/deleterange"]
         => kv::delete_range, pb::DeleteRangeRequest, pb::DeleteRangeResponse;
-    Txn:                Etcd   Client Write Unary  "/etcdserverpb.KV/Txn" ["kv/txn"]
+    Txn:                Etcd   Client Keys   Write Unary  "/etcdserverpb.KV/Txn" ["kv/txn"]
         => kv::txn, pb::TxnRequest, pb::TxnResponse;
-    Compact:            Etcd   Client Write Unary  "/etcdserverpb.KV/Compact" ["kv/compaction"]
+    Compact:            Etcd   Client Root   Write Unary  "/etcdserverpb.KV/Compact" ["kv/compaction"]
         => kv::compact, pb::CompactionRequest, pb::CompactionResponse;
 
-    Watch:              Etcd   Client Read  Duplex "/etcdserverpb.Watch/Watch" ["watch"]
+    Watch:              Etcd   Client User   Read  Duplex "/etcdserverpb.Watch/Watch" ["watch"]
         => watch::watch, pb::WatchRequest, Several<WatchPart>;
 
-    LeaseGrant:         Etcd   Client Write Unary  "/etcdserverpb.Lease/LeaseGrant" ["lease/grant"]
+    LeaseGrant:         Etcd   Client User   Write Unary  "/etcdserverpb.Lease/LeaseGrant" ["lease/grant"]
         => lease::grant, pb::LeaseGrantRequest, pb::LeaseGrantResponse;
-    LeaseRevoke:        Etcd   Client Write Unary  "/etcdserverpb.Lease/LeaseRevoke"
-                                                   ["lease/revoke", "kv/lease/revoke"]
+    LeaseRevoke:        Etcd   Client User   Write Unary  "/etcdserverpb.Lease/LeaseRevoke"
+                                                          ["lease/revoke", "kv/lease/revoke"]
         => lease::revoke, pb::LeaseRevokeRequest, pb::LeaseRevokeResponse;
-    LeaseKeepAlive:     Etcd   Client Renew Duplex "/etcdserverpb.Lease/LeaseKeepAlive" ["lease/keepalive"]
+    LeaseKeepAlive:     Etcd   Client User   Renew Duplex "/etcdserverpb.Lease/LeaseKeepAlive" ["lease/keepalive"]
         => lease::keep_alive, pb::LeaseKeepAliveRequest, Several<pb::LeaseKeepAliveResponse>;
-    LeaseTimeToLive:    Etcd   Client Read  Unary  "/etcdserverpb.Lease/LeaseTimeToLive"
-                                                   ["lease/timetolive", "kv/lease/timetolive"]
+    LeaseTimeToLive:    Etcd   Client User   Read  Unary  "/etcdserverpb.Lease/LeaseTimeToLive"
+                                                          ["lease/timetolive", "kv/lease/timetolive"]
         => lease::time_to_live, pb::LeaseTimeToLiveRequest, pb::LeaseTimeToLiveResponse;
-    LeaseLeases:        Etcd   Client Read  Unary  "/etcdserverpb.Lease/LeaseLeases"
-                                                   ["lease/leases", "kv/lease/leases"]
+    LeaseLeases:        Etcd   Client User   Read  Unary  "/etcdserverpb.Lease/LeaseLeases"
+                                                          ["lease/leases", "kv/lease/leases"]
         => lease::leases, pb::LeaseLeasesRequest, pb::LeaseLeasesResponse;
 
-    Lock:               Etcd   Client Write Wait   "/v3lockpb.Lock/Lock" ["lock/lock"]
+    Lock:               Etcd   Client Keys   Write Wait   "/v3lockpb.Lock/Lock" ["lock/lock"]
         => lock::lock, v3lockpb::LockRequest, v3lockpb::LockResponse;
-    Unlock:             Etcd   Client Write Unary  "/v3lockpb.Lock/Unlock" ["lock/unlock"]
+    Unlock:             Etcd   Client Keys   Write Unary  "/v3lockpb.Lock/Unlock" ["lock/unlock"]
         => lock::unlock, v3lockpb::UnlockRequest, v3lockpb::UnlockResponse;
-    Campaign:           Etcd   Client Write Wait   "/v3electionpb.Election/Campaign" ["election/campaign"]
+    Campaign:           Etcd   Client Keys   Write Wait   "/v3electionpb.Election/Campaign" ["election/campaign"]
         => election::campaign, v3electionpb::CampaignRequest, v3electionpb::CampaignResponse;
-    Proclaim:           Etcd   Client Write Unary  "/v3electionpb.Election/Proclaim" ["election/proclaim"]
+    Proclaim:           Etcd   Client Keys   Write Unary  "/v3electionpb.Election/Proclaim" ["election/proclaim"]
         => election::proclaim, v3electionpb::ProclaimRequest, v3electionpb::ProclaimResponse;
-    Leader:             Etcd   Client Read  Unary  "/v3electionpb.Election/Leader" ["election/leader"]
+    Leader:             Etcd   Client Keys   Read  Unary  "/v3electionpb.Election/Leader" ["election/leader"]
         => election::leader, v3electionpb::LeaderRequest, v3electionpb::LeaderResponse;
-    Observe:            Etcd   Client Read  Watch  "/v3electionpb.Election/Observe" ["election/observe"]
+    Observe:            Etcd   Client Keys   Read  Watch  "/v3electionpb.Election/Observe" ["election/observe"]
         => election::observe, v3electionpb::LeaderRequest, v3electionpb::LeaderResponse;
-    Resign:             Etcd   Client Write Unary  "/v3electionpb.Election/Resign" ["election/resign"]
+    Resign:             Etcd   Client Keys   Write Unary  "/v3electionpb.Election/Resign" ["election/resign"]
         => election::resign, v3electionpb::ResignRequest, v3electionpb::ResignResponse;
 
-    MemberList:         Etcd   Client Read  Unary  "/etcdserverpb.Cluster/MemberList" ["cluster/member/list"]
+    MemberList:         Etcd   Client User   Read  Unary  "/etcdserverpb.Cluster/MemberList" ["cluster/member/list"]
         => cluster::member_list, pb::MemberListRequest, pb::MemberListResponse;
-    MemberRemove:       Etcd   Admin  Write Unary  "/etcdserverpb.Cluster/MemberRemove" ["cluster/member/remove"]
+    MemberRemove:       Etcd   Admin  Root   Write Unary  "/etcdserverpb.Cluster/MemberRemove" ["cluster/member/remove"]
         => cluster::member_remove, pb::MemberRemoveRequest, pb::MemberRemoveResponse;
-    MemberChange:       Etcd   Client Read  Unary  "/etcdserverpb.Cluster/MemberAdd"
-                                                 | "/etcdserverpb.Cluster/MemberUpdate"
-                                                 | "/etcdserverpb.Cluster/MemberPromote"
-                                                   ["cluster/member/add", "cluster/member/update", "cluster/member/promote"]
+    MemberChange:       Etcd   Client Root   Read  Unary  "/etcdserverpb.Cluster/MemberAdd"
+                                                        | "/etcdserverpb.Cluster/MemberUpdate"
+                                                        | "/etcdserverpb.Cluster/MemberPromote"
+                                                          ["cluster/member/add", "cluster/member/update", "cluster/member/promote"]
         => cluster::member_change, (), ();
 
-    Alarm:              Etcd   Client Read  Unary  "/etcdserverpb.Maintenance/Alarm" ["maintenance/alarm"]
+    Alarm:              Etcd   Client User   Read  Unary  "/etcdserverpb.Maintenance/Alarm" ["maintenance/alarm"]
         => maintenance::alarm, pb::AlarmRequest, pb::AlarmResponse;
-    EtcdStatus:         Etcd   Client Read  Unary  "/etcdserverpb.Maintenance/Status" ["maintenance/status"]
+    EtcdStatus:         Etcd   Client User   Read  Unary  "/etcdserverpb.Maintenance/Status" ["maintenance/status"]
         => maintenance::status, pb::StatusRequest, Box<pb::StatusResponse>;
-    Defragment:         Etcd   Client Read  Unary  "/etcdserverpb.Maintenance/Defragment" ["maintenance/defragment"]
+    Defragment:         Etcd   Client Root   Read  Unary  "/etcdserverpb.Maintenance/Defragment" ["maintenance/defragment"]
         => maintenance::defragment, pb::DefragmentRequest, pb::DefragmentResponse;
-    Hash:               Etcd   Client Read  Unary  "/etcdserverpb.Maintenance/Hash" ["maintenance/hash"]
+    Hash:               Etcd   Client Root   Read  Unary  "/etcdserverpb.Maintenance/Hash" ["maintenance/hash"]
         => maintenance::hash, pb::HashRequest, pb::HashResponse;
-    HashKv:             Etcd   Client Read  Unary  "/etcdserverpb.Maintenance/HashKV" ["maintenance/hashkv"]
+    HashKv:             Etcd   Client Root   Read  Unary  "/etcdserverpb.Maintenance/HashKV" ["maintenance/hashkv"]
         => maintenance::hash_kv, pb::HashKvRequest, pb::HashKvResponse;
-    Snapshot:           Etcd   Client Read  Stream "/etcdserverpb.Maintenance/Snapshot" ["maintenance/snapshot"]
+    Snapshot:           Etcd   Client Root   Read  Stream "/etcdserverpb.Maintenance/Snapshot" ["maintenance/snapshot"]
         => backup::snapshot, pb::SnapshotRequest, pb::SnapshotResponse;
-    MoveLeader:         Etcd   Admin  Write Unary  "/etcdserverpb.Maintenance/MoveLeader" ["maintenance/transfer-leadership"]
+    MoveLeader:         Etcd   Admin  Root   Write Unary  "/etcdserverpb.Maintenance/MoveLeader" ["maintenance/transfer-leadership"]
         => maintenance::move_leader, pb::MoveLeaderRequest, pb::MoveLeaderResponse;
 
-    Authenticate:       Etcd   Client Read  Unary  "/etcdserverpb.Auth/Authenticate" ["auth/authenticate"]
+    Authenticate:       Etcd   Client Public Read  Unary  "/etcdserverpb.Auth/Authenticate" ["auth/authenticate"]
         => auth::authenticate, pb::AuthenticateRequest, pb::AuthenticateResponse;
+    AuthEnable:         Etcd   Client Root   Write Unary  "/etcdserverpb.Auth/AuthEnable" ["auth/enable"]
+        => auth::enable, pb::AuthEnableRequest, pb::AuthEnableResponse;
+    AuthDisable:        Etcd   Client Root   Write Unary  "/etcdserverpb.Auth/AuthDisable" ["auth/disable"]
+        => auth::disable, pb::AuthDisableRequest, pb::AuthDisableResponse;
+    AuthStatus:         Etcd   Client Public Read  Unary  "/etcdserverpb.Auth/AuthStatus" ["auth/status"]
+        => auth::status, pb::AuthStatusRequest, pb::AuthStatusResponse;
+    UserAdd:            Etcd   Client Root   Write Unary  "/etcdserverpb.Auth/UserAdd" ["auth/user/add"]
+        => auth::user_add, pb::AuthUserAddRequest, pb::AuthUserAddResponse;
+    UserGet:            Etcd   Client User   Read  Unary  "/etcdserverpb.Auth/UserGet" ["auth/user/get"]
+        => auth::user_get, pb::AuthUserGetRequest, pb::AuthUserGetResponse;
+    UserList:           Etcd   Client Root   Read  Unary  "/etcdserverpb.Auth/UserList" ["auth/user/list"]
+        => auth::user_list, pb::AuthUserListRequest, pb::AuthUserListResponse;
+    UserDelete:         Etcd   Client Root   Write Unary  "/etcdserverpb.Auth/UserDelete" ["auth/user/delete"]
+        => auth::user_delete, pb::AuthUserDeleteRequest, pb::AuthUserDeleteResponse;
+    UserChangePassword: Etcd   Client Root   Write Unary  "/etcdserverpb.Auth/UserChangePassword" ["auth/user/changepw"]
+        => auth::user_change_password, pb::AuthUserChangePasswordRequest, pb::AuthUserChangePasswordResponse;
+    UserGrantRole:      Etcd   Client Root   Write Unary  "/etcdserverpb.Auth/UserGrantRole" ["auth/user/grant"]
+        => auth::user_grant_role, pb::AuthUserGrantRoleRequest, pb::AuthUserGrantRoleResponse;
+    UserRevokeRole:     Etcd   Client Root   Write Unary  "/etcdserverpb.Auth/UserRevokeRole" ["auth/user/revoke"]
+        => auth::user_revoke_role, pb::AuthUserRevokeRoleRequest, pb::AuthUserRevokeRoleResponse;
+    RoleAdd:            Etcd   Client Root   Write Unary  "/etcdserverpb.Auth/RoleAdd" ["auth/role/add"]
+        => auth::role_add, pb::AuthRoleAddRequest, pb::AuthRoleAddResponse;
+    RoleGet:            Etcd   Client User   Read  Unary  "/etcdserverpb.Auth/RoleGet" ["auth/role/get"]
+        => auth::role_get, pb::AuthRoleGetRequest, pb::AuthRoleGetResponse;
+    RoleList:           Etcd   Client Root   Read  Unary  "/etcdserverpb.Auth/RoleList" ["auth/role/list"]
+        => auth::role_list, pb::AuthRoleListRequest, pb::AuthRoleListResponse;
+    RoleDelete:         Etcd   Client Root   Write Unary  "/etcdserverpb.Auth/RoleDelete" ["auth/role/delete"]
+        => auth::role_delete, pb::AuthRoleDeleteRequest, pb::AuthRoleDeleteResponse;
+    RoleGrantPermission: Etcd   Client Root   Write Unary  "/etcdserverpb.Auth/RoleGrantPermission" ["auth/role/grant"]
+        => auth::role_grant, pb::AuthRoleGrantPermissionRequest, pb::AuthRoleGrantPermissionResponse;
+    RoleRevokePermission: Etcd   Client Root   Write Unary  "/etcdserverpb.Auth/RoleRevokePermission" ["auth/role/revoke"]
+        => auth::role_revoke, pb::AuthRoleRevokePermissionRequest, pb::AuthRoleRevokePermissionResponse;
 
-    Status:             Native Client Read  Unary  "/mokv.v1.Admin/Status" []
+    Status:             Native Client Public Read  Unary  "/mokv.v1.Admin/Status" []
         => admin::status, v1::StatusRequest, Box<v1::StatusResponse>;
-    MemberProgress:     Native Client Read  Unary  "/mokv.v1.Admin/Progress" []
+    MemberProgress:     Native Client User   Read  Unary  "/mokv.v1.Admin/Progress" []
         => admin::progress, v1::ProgressRequest, v1::ProgressResponse;
-    Leave:              Native Admin  Write Unary  "/mokv.v1.Admin/Leave" []
+    Leave:              Native Admin  Root   Write Unary  "/mokv.v1.Admin/Leave" []
         => admin::leave, v1::LeaveRequest, v1::LeaveResponse;
-    Remove:             Native Admin  Write Unary  "/mokv.v1.Admin/Remove" []
+    Remove:             Native Admin  Root   Write Unary  "/mokv.v1.Admin/Remove" []
         => admin::remove, v1::RemoveRequest, v1::RemoveResponse;
-    TransferLeadership: Native Admin  Write Unary  "/mokv.v1.Admin/TransferLeadership" []
+    TransferLeadership: Native Admin  Root   Write Unary  "/mokv.v1.Admin/TransferLeadership" []
         => admin::transfer_leadership, v1::TransferLeadershipRequest, v1::TransferLeadershipResponse;
 
-    HealthCheck:        Native Client Read  Unary  "/grpc.health.v1.Health/Check" []
+    HealthCheck:        Native Client Public Read  Unary  "/grpc.health.v1.Health/Check" []
         => health::check, HealthCheckRequest, HealthCheckResponse;
-    HealthWatch:        Native Client Read  Watch  "/grpc.health.v1.Health/Watch" []
+    HealthWatch:        Native Client Public Read  Watch  "/grpc.health.v1.Health/Watch" []
         => health::watch, HealthCheckRequest, HealthCheckResponse;
-    Reflection:         Native Client Read  Duplex "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
-                                                 | "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo" []
+    Reflection:         Native Client Public Read  Duplex "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
+                                                        | "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo" []
         => reflection::info, ServerReflectionRequest, ServerReflectionResponse;
 }
 
@@ -240,21 +279,36 @@ methods! {
 pub struct Row {
     /// The API that it belongs to.
     pub api: Api,
-    /// The least right that a caller needs.
+    /// The certificate that a caller needs.
     pub access: Access,
+    /// The least right that a caller needs while access control is on.
+    pub right: Right,
     /// Says whether it can change anything.
     pub mode: Mode,
     /// The number of its messages.
     pub shape: Shape,
 }
 
-/// The rights of a caller, in ascending order.
+/// The rights that a certificate gives, in ascending order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Access {
     /// May read and write keys.
     Client,
     /// May also change the members and the leader.
     Admin,
+}
+
+/// The right that a method needs, in ascending order. `guard.rs` checks it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Right {
+    /// None. Credentials are ignored.
+    Public,
+    /// Any user. Some requests need more: for the keys of a watch or a lease, or about other users.
+    User,
+    /// Permissions for the keys of the request.
+    Keys,
+    /// The role `root`.
+    Root,
 }
 
 /// Says whether a method can change anything.

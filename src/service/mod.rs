@@ -4,12 +4,12 @@
 //! the same inputs. It has no task, timer or lock.
 //!
 //! ```text
-//!   dispatch    runs the calls and their waits                 call, turns, shard
+//!   dispatch    runs the calls and their waits                 call, turns, shard, guard
 //!   pages       the checks of /health and the like
 //!   methods     one row for each method
 //!   handlers    native, kv, range, range_stream, watch, lease, lock, election, queue, cluster,
 //!               maintenance, backup, auth, admin, health, reflection
-//!   context     the waits of a handler, and streams            response, watchers
+//!   context     the waits of a handler, and streams            response, watchers, token, password
 //!   budget, limits, error
 //! ```
 //!
@@ -26,6 +26,7 @@ mod context;
 mod dispatch;
 mod election;
 mod error;
+mod guard;
 mod health;
 mod kv;
 mod lease;
@@ -35,12 +36,14 @@ mod maintenance;
 mod methods;
 mod native;
 mod pages;
+mod password;
 mod queue;
 mod range;
 mod range_stream;
 mod reflection;
 mod response;
 mod shard;
+mod token;
 mod turns;
 mod watch;
 mod watchers;
@@ -53,10 +56,12 @@ pub use dispatch::{Action, Config, Service};
 pub use error::{Api, Code, Error, Outcome, Status};
 pub use health::Probe;
 pub use limits::Limits;
-pub use methods::{Access, Method, Mode, Request, Response, Row, Shape};
+pub use methods::{Access, Method, Mode, Request, Response, Right, Row, Shape};
 pub use pages::Page;
+pub use password::{Job, JobResult};
 pub use response::{Encode, Prefix, RangePart, Several, Values, WatchPart};
 pub use shard::{SERVICE_EXECUTOR, Shard};
+pub use token::{Credential, Token};
 pub use watchers::WatchCounts;
 
 #[cfg(test)]

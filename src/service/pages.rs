@@ -162,7 +162,7 @@ impl Check {
 #[cfg(test)]
 mod tests {
     use super::super::testing::Solo;
-    use super::super::{Access, CallId, Head, Input, Limits, Output};
+    use super::super::{Access, CallId, Credential, Head, Input, Limits, Output};
     use super::*;
 
     fn call(
@@ -173,6 +173,7 @@ mod tests {
         let head = Head {
             client: [127, 0, 0, 1].into(),
             access: Access::Client,
+            credential: Credential::Server,
             timeout_ms: None,
             requires_leader,
             copies_values: true,

@@ -49,7 +49,7 @@ impl Job {
             }
             Task::Verify { password, hash } => {
                 let verify = |hash| bcrypt::verify(password, hash).unwrap_or(false);
-                let matches = str::from_utf8(&hash).is_ok_and(verify);
+                let matches = as_text(&hash).is_some_and(verify);
                 (hash, matches)
             }
             Task::MakeKey => (Bytes::new(), false),
@@ -66,10 +66,12 @@ impl fmt::Debug for Job {
 
 /// Decodes the `hashedPassword` of a request.
 pub(super) fn decode_hash(text: &str) -> Result<Bytes, AuthError> {
-    let is_hash = |hash: &Vec<u8>| {
-        hash.len() == HASH_BYTES
-            && hash.is_ascii()
-            && str::from_utf8(hash).is_ok_and(|hash| hash.parse::<HashParts>().is_ok())
-    };
-    BASE64.decode(text).ok().filter(is_hash).map(Bytes::from).ok_or(AuthError::InvalidPasswordHash)
+    let hash = BASE64.decode(text).ok().filter(|hash| as_text(hash).is_some());
+    hash.map(Bytes::from).ok_or(AuthError::InvalidPasswordHash)
+}
+
+/// Returns a hash as text, if it has the form of bcrypt's.
+fn as_text(hash: &[u8]) -> Option<&str> {
+    let text = str::from_utf8(hash).ok().filter(|text| text.is_ascii() && text.len() == HASH_BYTES);
+    text.filter(|text| text.parse::<HashParts>().is_ok())
 }

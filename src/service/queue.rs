@@ -16,7 +16,7 @@ use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{self as pb, Compare, RangeRequest, RequestOp, TxnRequest};
 use crate::proto::v3electionpb::LeaderKey;
 use crate::store::{Filter, Reading, Version};
-use crate::types::Command;
+use crate::types::{Command, UserId};
 
 /// The time to live of the lease that a candidate without one gets, in seconds.
 const DEFAULT_TTL_S: i64 = 60;
@@ -31,8 +31,13 @@ pub(super) struct Queue {
 
 impl Queue {
     pub(super) fn new(name: &[u8]) -> Queue {
-        let [prefix, end] = [b"/", b"0"].map(|last| [name, last].concat().into());
+        let [prefix, end] = Queue::range(name);
         Queue { prefix, end, search: None, watchers: Vec::new() }
+    }
+
+    /// Returns the start and the end of the keys of a queue.
+    pub(super) fn range(name: &[u8]) -> [Bytes; 2] {
+        [b"/", b"0"].map(|last| [name, last].concat().into())
     }
 
     /// Finds the first key, or the last one that was created before revision `before`.
@@ -207,7 +212,12 @@ impl<Q, R> Stream<Q, R> for Candidate<R> {
             let _ = self.join(cx);
         }
         if matches!(self.stage, Stage::Searching { .. } | Stage::Behind(_)) {
-            cx.replica.request_write(cx.id, self.withdrawal(), cx.now_ms);
+            // The caller may have lost its rights, and its key would then block the queue.
+            let command = match cx.replica.store().auth().is_enabled() {
+                true => self.withdrawal().by(UserId::SERVER),
+                false => self.withdrawal(),
+            };
+            cx.replica.request_write(cx.id, command, cx.now_ms);
         }
     }
 }

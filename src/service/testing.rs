@@ -79,10 +79,16 @@ impl Solo {
                 }
             }
         }
-        let output = |action| match action {
-            service::Action::Output(call, output) => Some((call, output)),
-            _ => None,
-        };
-        std::iter::from_fn(|| service.poll()).filter_map(output).collect()
+        let mut outputs = Vec::new();
+        while let Some(action) = service.poll() {
+            match action {
+                service::Action::Output(call, output) => outputs.push((call, output)),
+                service::Action::Run(call, job) => {
+                    service.job_done(call, job.run([now_ms as u8; 48]), now_ms)
+                }
+                service::Action::Delegate(..) | service::Action::Failed(..) => {}
+            }
+        }
+        outputs
     }
 }

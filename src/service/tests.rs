@@ -1,5 +1,6 @@
 //! Tests of calls on a cluster of one, without a transport.
 
+mod auth;
 mod leases;
 mod watches;
 
@@ -17,6 +18,7 @@ use crate::types::{MAX_KEY_BYTES, MAX_TXN_BYTES, MAX_VALUE_BYTES};
 const HEAD: Head = Head {
     client: std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST),
     access: Access::Client,
+    credential: Credential::None,
     timeout_ms: None,
     requires_leader: false,
     copies_values: false,

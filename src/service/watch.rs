@@ -11,13 +11,13 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::budget::Permit;
 use super::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
-use super::error::Error;
+use super::error::{Api, Error};
 use super::response::{Encode, Several, WatchPart};
 use super::watchers::{Options, Slot};
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
-use crate::store::{Allowance, Cursor, Events, Filter, StoreError};
+use crate::store::{Allowance, Cursor, Events, Filter, StoreError, Use};
 use crate::types::{Format, MAX_TXN_BYTES, Revision};
 
 /// The id of a response that belongs to no single watch.
@@ -47,6 +47,7 @@ pub(super) fn watch(
         progress_asked: None,
         notify_at_ms: cx.now_ms.saturating_add(cx.shared.limits.progress_interval_ms),
         large: None,
+        auth_version: cx.replica.store().auth().version(),
         out: Several(Vec::new()),
     })))
 }
@@ -65,6 +66,8 @@ struct Watches {
     progress_asked: Option<Revision>,
     notify_at_ms: u64,
     large: Option<Box<LargeRevision>>,
+    /// The version of the users and roles that the watches were checked against.
+    auth_version: u64,
     /// The responses that wait for their budget.
     out: Several<WatchPart>,
 }
@@ -132,6 +135,7 @@ impl Watches {
         if let Some(large) = self.large.take() {
             return self.continue_large(large, allowance, cx);
         }
+        self.cancel_forbidden(cx);
         if cx.now_ms >= self.notify_at_ms {
             self.begin_notifications(cx);
         }
@@ -166,7 +170,7 @@ impl Watches {
                     }
                 }
                 Some(RequestUnion::CancelRequest(request)) => {
-                    self.cancel(request.watch_id, Revision(0), cx)
+                    self.cancel(request.watch_id, Revision(0), String::new(), cx)
                 }
                 Some(RequestUnion::ProgressRequest(_)) => self.progress_asked = Some(revision),
                 None => return self.requests.shrink_to_fit(),
@@ -188,6 +192,7 @@ impl Watches {
             omits_deletes: request.filters().any(|filter| filter == FilterType::Nodelete),
             previous_after: request.prev_kv.then_some(store.compacted()),
         };
+        check_rights(&filter, cx)?;
         if !matches!(*filter.range_end, [] | [0]) && filter.key >= filter.range_end {
             return Err("mvcc: watcher range is empty".into());
         }
@@ -207,7 +212,7 @@ impl Watches {
         self.slots.insert(id, slot);
         self.send(WatchResponse { created: true, ..response(id, store.revision(), cx) });
         if next < store.first_event() {
-            self.cancel(id, store.first_event(), cx);
+            self.cancel(id, store.first_event(), String::new(), cx);
         }
         Ok(())
     }
@@ -219,8 +224,27 @@ impl Watches {
         id
     }
 
-    /// Ends a watch, which is removed in its next turn. `compacted` is 0 if the client asks for it.
-    fn cancel(&mut self, id: i64, compacted: Revision, cx: &mut Context<'_>) {
+    /// Ends the watches whose permission is gone.
+    fn cancel_forbidden(&mut self, cx: &mut Context<'_>) {
+        let version = cx.replica.store().auth().version();
+        if std::mem::replace(&mut self.auth_version, version) == version {
+            return;
+        }
+        for (id, slot) in self.slots.clone() {
+            if let Err(reason) = check_rights(&cx.watchers[slot].filter, cx) {
+                self.cancel(id, Revision(0), reason, cx);
+            }
+        }
+    }
+
+    /// Ends a watch, which is removed in its next turn. `compacted` is 0 unless that is the cause.
+    fn cancel(
+        &mut self,
+        id: i64,
+        compacted: Revision,
+        cancel_reason: String,
+        cx: &mut Context<'_>,
+    ) {
         let Some(slot) = self.slots.remove(&id) else { return };
         cx.watchers[slot].options.is_cancelled = true;
         cx.watchers.wake(slot);
@@ -229,7 +253,12 @@ impl Watches {
             if compacted == Revision(0) { cx.replica.store().revision() } else { Revision(0) };
         cx.watchers.compacted += u64::from(compacted > Revision(0));
         let compact_revision = compacted.0.cast_signed();
-        self.send(WatchResponse { canceled: true, compact_revision, ..response(id, revision, cx) });
+        self.send(WatchResponse {
+            canceled: true,
+            compact_revision,
+            cancel_reason,
+            ..response(id, revision, cx)
+        });
     }
 
     /// Gives a ready watcher its turn.
@@ -246,7 +275,7 @@ impl Watches {
             store.read_events(&cx.watchers[slot].filter, &mut cursor, self.horizon, allowance)
         else {
             self.ready.push_front(slot);
-            return self.cancel(id, store.first_event(), cx);
+            return self.cancel(id, store.first_event(), String::new(), cx);
         };
         if cursor.offset > 0 {
             // The allowance is spent. The next turn may have enough, unless this one had all of it.
@@ -353,6 +382,15 @@ impl Watches {
 
 fn response(watch_id: i64, revision: Revision, cx: &Context<'_>) -> WatchResponse {
     WatchResponse { header: Some(cx.header_at(revision)), watch_id, ..WatchResponse::default() }
+}
+
+/// Returns the reason why the caller may not watch a range, as etcd words it.
+fn check_rights(filter: &Filter, cx: &Context<'_>) -> Result<(), String> {
+    let checked = cx.rights().and_then(|it| it.check(Use::Read, &filter.key, &filter.range_end));
+    checked.map_err(|error| {
+        let status = Error::from(error).status(Api::Etcd);
+        format!("rpc error: code = {:?} desc = {}", status.code, status.message)
+    })
 }
 
 fn memory_bytes(filter: &Filter) -> usize {

@@ -14,10 +14,11 @@
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 
 use super::txn::DELETE_KEYS;
 use super::{Applied, Effect, Item, Paused, StateHash, Store, StoreError, Version};
-use crate::types::{Format, Lease, LeaseCommand, Revision};
+use crate::types::{Format, Lease, LeaseCommand, MAX_KEY_BYTES, Revision};
 
 /// The expiry of a lease that waits for the next tick.
 const RENEWED: u64 = u64::MAX;
@@ -131,8 +132,15 @@ impl Store {
         id: i64,
         key: &[u8],
     ) -> impl Iterator<Item = &Version> + use<'_> {
-        let first = (id, ByKey(Version::new(&Item::deleted(key, Revision(0)))));
-        self.leases.keys.range(first..).take_while(move |(of, _)| *of == id).map(|(_, key)| &key.0)
+        // The end of a range may be longer than any key.
+        let start = &key[..key.len().min(MAX_KEY_BYTES)];
+        let first = (id, ByKey(Version::new(&Item::deleted(start, Revision(0)))));
+        let first = if start == key { Bound::Included(first) } else { Bound::Excluded(first) };
+        self.leases
+            .keys
+            .range((first, Bound::Unbounded))
+            .take_while(move |(of, _)| *of == id)
+            .map(|(_, key)| &key.0)
     }
 
     /// Returns a time that each tick advances.

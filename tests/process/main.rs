@@ -27,12 +27,14 @@
 //! | `memory`       | no member's resident memory passes 4/3 of its limit                     |
 //! | `shutdown`     | SIGTERM transfers leadership and drains                                 |
 //! | `tls`          | a cluster changes to TLS and rotates certificates; strangers stay out   |
+//! | `auth`         | each method needs its right; users and tokens reach every member        |
 //! | `forged`       | messages of members that others send have no effect with TLS            |
 //! | `back_end`     | a server uses io_uring, or falls back to epoll where that is denied     |
 //! | `bad_start`    | a server that cannot start reports the reason                           |
 //! | `bad_input`    | a server survives invalid input on every port                           |
 #![allow(clippy::print_stdout, reason = "tests print what they measured")]
 
+mod auth;
 mod back_end;
 mod backup;
 mod bad_input;

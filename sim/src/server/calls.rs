@@ -65,6 +65,7 @@ impl Rpc {
         let head = Head {
             client,
             access: Access::Client,
+            credential: service::Credential::None,
             timeout_ms: None,
             requires_leader: false,
             copies_values,
@@ -203,6 +204,7 @@ impl Server {
                         None => self.service.resume(id, head, request, turn.now_ms),
                     }
                 }
+                service::Action::Run(..) => unreachable!("no client has a password"),
                 service::Action::Failed(..) => {}
             }
         }

@@ -81,6 +81,9 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
         default "ten minutes of history, up to a quarter of the memory limit";
     "watch-progress-notify-interval" => watch_progress_ms: MILLISECONDS,
         "Interval of the progress notifications that idle watches ask for; at least 100ms";
+    "auth-token-ttl" => auth_token_ttl_s: SECONDS,
+        "End a token that was not used for this long; a plain number is seconds";
+    "bcrypt-cost" => bcrypt_cost: COST, "The bcrypt cost of new passwords, from 4 to 31";
     "host-whitelist" => host_whitelist: list("HOST"),
         "Let browsers also use these names for the client port without TLS; * allows all",
         default "IP addresses, localhost and this server's names";
@@ -148,6 +151,13 @@ const MILLISECONDS: Kind<u64> = Kind {
     show: |ms| humantime::format_duration(Duration::from_millis(*ms)).to_string(),
     ..scalar("TIME", values::milliseconds)
 };
+const SECONDS: Kind<u64> = Kind {
+    show: |seconds| humantime::format_duration(Duration::from_secs(*seconds)).to_string(),
+    ..scalar("TIME", |text| {
+        text.parse().or_else(|_| values::milliseconds(text).map(|ms| ms / 1000))
+    })
+};
+const COST: Kind<u32> = scalar("COST", |text| parsed(text, "a cost; give a number from 4 to 31"));
 const IP: Kind<Option<IpAddr>> = Kind {
     value_name: "IP",
     shape: Shape::One,

@@ -31,8 +31,10 @@ use super::respond::{self, Abort, Outflow};
 use super::route::{Refusal, Route, read_head};
 use super::streaming::{Streaming, Then};
 use crate::rpc::http::Gateway;
-use crate::rpc::port::{Backend, CallEnd, Inbox, Shared, Slot, Usage};
-use crate::service::{CallId, Encode, Error, Head, Input, Method, Outcome, Output, Permit, Shape};
+use crate::rpc::port::{Backend, CallEnd, Inbox, Shared, Slot, Usage, credential};
+use crate::service::{
+    CallId, Credential, Encode, Error, Head, Input, Method, Outcome, Output, Permit, Shape,
+};
 
 /// The size of the buffer that small responses are written into.
 const ANSWER_BLOCK_BYTES: usize = 4 << 10;
@@ -70,6 +72,7 @@ struct Call {
     token: u64,
     method: Method,
     requires_leader: bool,
+    credential: Credential,
     began: Instant,
     deadline: Option<Instant>,
     /// `None` until the service has the request.
@@ -204,7 +207,16 @@ impl<B: Backend> Calls<B> {
         let token = self.next_token;
         self.next_token += 1;
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
-        let call = Call { token, method, requires_leader, began: self.now, deadline, id: None };
+        let credential = credential::of_grpc(&parts.headers, self.gateway.user);
+        let call = Call {
+            token,
+            method,
+            requires_leader,
+            credential,
+            began: self.now,
+            deadline,
+            id: None,
+        };
         self.deadlines.extend(deadline.map(|deadline| (deadline, token)));
         self.shared.observer.call_began();
         let shape = method.row().shape;
@@ -364,6 +376,7 @@ impl<B: Backend> Calls<B> {
         let head = Head {
             client: self.intake.client,
             access: self.gateway.access,
+            credential: call.credential,
             timeout_ms: call.deadline.map(|deadline| (deadline - self.now).as_millis() as u64),
             requires_leader: call.requires_leader,
             copies_values: false,

@@ -21,7 +21,10 @@ use crate::rpc::port::{Backend, CallEnd, MAX_HEAD_BYTES, Shared, Slot};
 use crate::rpc::stream::Stream;
 use crate::runtime::wait::within;
 use crate::runtime::{self, Timer};
-use crate::service::{Access, Api, Code, Error, Head, Input, Method, Page, Permit, Shape};
+use crate::service::{
+    Access, Api, Code, Credential, Error, Head, Input, Method, Page, Permit, Shape,
+};
+use crate::types::NameHash;
 
 /// The memory of an exchange without its messages.
 const EXCHANGE_BYTES: usize = 6 << 10;
@@ -31,6 +34,8 @@ pub(crate) struct Gateway<B> {
     pub(super) shared: Rc<Shared<B>>,
     pub(super) slot: Rc<Slot>,
     pub(crate) access: Access,
+    /// The common name of the client's certificate. It counts only for gRPC.
+    pub(crate) user: Option<NameHash>,
     is_encrypted: bool,
 }
 
@@ -52,6 +57,7 @@ impl<B: Backend> Gateway<B> {
             shared: Rc::clone(shared),
             slot: Rc::clone(slot),
             access: shared.security.access(stream),
+            user: shared.security.user(stream),
             is_encrypted: stream.is_encrypted(),
         })
     }
@@ -132,7 +138,11 @@ impl<B: Backend> Exchange<B> {
         let timeout = Duration::from_millis(Page::TIMEOUT_MS);
         while let Some((request, requires_leader)) = page.next_request() {
             let late = request.method().late();
-            let head = self.head(Options { timeout: Some(timeout), requires_leader });
+            let head = self.head(Options {
+                timeout: Some(timeout),
+                requires_leader,
+                credential: Credential::Server,
+            });
             let call = Call::open(&*self.gateway.shared.backend, head, request, None).await;
             let response = call.drive(async { Ok(call.next_response().await.0) });
             page.record(within(timeout, response).await.unwrap_or(Err(late)));
@@ -225,12 +235,13 @@ impl<B: Backend> Exchange<B> {
         Err(or(deadline, drain).await)
     }
 
-    fn head(&self, Options { timeout, requires_leader }: Options) -> Head {
+    fn head(&self, Options { timeout, requires_leader, credential }: Options) -> Head {
         let timeout_ms =
             timeout.map(|it| it.saturating_sub(self.began.elapsed()).as_millis() as u64);
         Head {
             client: self.gateway.slot.client,
             access: self.gateway.access,
+            credential,
             timeout_ms,
             requires_leader,
             copies_values: true,

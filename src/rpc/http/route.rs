@@ -7,8 +7,8 @@ use http::{Method as Verb, StatusCode};
 
 use super::browser::{has_allowed_host, is_browser, is_cross_origin};
 use super::writer::Reply;
-use crate::rpc::port::parse_timeout;
-use crate::service::{Code, Method, Page};
+use crate::rpc::port::{credential, parse_timeout};
+use crate::service::{Code, Credential, Method, Page};
 
 /// The head of an accepted request.
 pub(super) enum Route {
@@ -20,6 +20,7 @@ pub(super) enum Route {
 pub(super) struct Options {
     pub(super) timeout: Option<Duration>,
     pub(super) requires_leader: bool,
+    pub(super) credential: Credential,
 }
 
 /// Returns the route of a request, or its refusal.
@@ -59,7 +60,11 @@ pub(super) fn read_head(
     // In etcd's gateway, zero means no deadline.
     Ok(Route::Method(
         method,
-        Options { timeout: timeout.filter(|it| !it.is_zero()), requires_leader },
+        Options {
+            timeout: timeout.filter(|it| !it.is_zero()),
+            requires_leader,
+            credential: credential::of_http(headers),
+        },
     ))
 }
 

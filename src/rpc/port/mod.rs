@@ -4,10 +4,12 @@
 //!   shared       the budgets and the connection slots of an executor
 //!   backend      the interface to the service
 //!   observe      the interface to the metrics
+//!   credential   the headers with a call's token
 //!   timeout      the header with a call's deadline
 //! ```
 
 mod backend;
+pub(super) mod credential;
 mod observe;
 mod shared;
 mod timeout;

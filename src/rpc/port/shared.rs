@@ -15,6 +15,7 @@ use crate::rpc::credentials::Credentials;
 use crate::rpc::stream::Stream;
 use crate::runtime::wait::Signal;
 use crate::service::{Access, Budget, Limits, Permit};
+use crate::types::NameHash;
 
 /// The largest head of a request.
 pub(crate) const MAX_HEAD_BYTES: u32 = 16 << 10;
@@ -82,6 +83,11 @@ impl Security {
     pub(crate) fn access(&self, stream: &Stream) -> Access {
         let is_admin = self.credentials.as_ref().is_none_or(|it| it.is_admin(stream));
         if is_admin { Access::Admin } else { Access::Client }
+    }
+
+    /// Returns the user that the certificate of such a client names.
+    pub(crate) fn user(&self, stream: &Stream) -> Option<NameHash> {
+        Some(NameHash::of(&self.credentials.as_ref()?.user_name(stream)?))
     }
 }
 

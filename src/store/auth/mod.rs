@@ -77,8 +77,6 @@ pub enum AuthError {
     PermissionDenied,
     #[error("etcdserver: authentication failed, invalid user ID or password")]
     AuthFailed,
-    #[error("etcdserver: authentication is not enabled")]
-    AuthNotEnabled,
     #[error("etcdserver: root user does not exist")]
     RootUserMissing,
     #[error("etcdserver: root user does not have root role")]

@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use super::{FIRST, client_of, fixtures, releases, run};
 use crate::binary::mokv;
 use crate::cluster::{Cluster, STOP_LIMIT};
-use crate::poll;
+use crate::{auth, poll};
 
 /// Stopped without a snapshot; stopped with one; killed after a restart and several snapshots.
 const DIRECTORIES: [(&str, usize); 3] = [("log", 0), ("snapshot", 1), ("killed", 2)];
@@ -43,6 +43,9 @@ struct Contents {
     /// The leases, with their keys.
     #[serde(default)]
     leases: Vec<String>,
+    /// Access control is on, with the users of [`auth::add_users`].
+    #[serde(default)]
+    has_users: bool,
 }
 
 #[tokio::test]
@@ -51,6 +54,7 @@ async fn released_data_directories_open_and_take_writes() {
         for (name, _) in DIRECTORIES {
             let (mut cluster, expected) = unpack(&release, name);
             let client = start(&mut cluster).await;
+            unlock(&cluster, &expected).await;
             compare(&cluster, &expected).await;
             let revision = client.set("new", "value").await.expect("the server takes writes");
             assert!(revision > expected.revision);
@@ -119,6 +123,7 @@ async fn backups_of_every_format_are_restored_with_a_bump() {
         let flags = ["--bump-revision=1000", "--mark-compacted", "--config-file"];
         run(snapshot(&cluster, "restore").args(flags).arg(&cluster.nodes[0].config));
         let client = start(&mut cluster).await;
+        unlock(&cluster, &expected).await;
         assert_eq!(list(&client).await, expected.listed);
         assert_eq!(keys_at(&client, expected.revision + 999).await, None);
         assert!(client.set("new", "value").await.expect("it serves") > expected.revision + 1000);
@@ -130,7 +135,29 @@ async fn restore_and_compare(cluster: &mut Cluster, expected: &Contents) {
     assert!(status.starts_with(&format!("revision {},", expected.revision)), "{status}");
     run(snapshot(cluster, "restore").arg("--config-file").arg(&cluster.nodes[0].config));
     start(cluster).await;
+    unlock(cluster, expected).await;
     compare(cluster, expected).await;
+}
+
+/// Checks the users, if there are any, and turns access control off.
+async fn unlock(cluster: &Cluster, expected: &Contents) {
+    if expected.has_users {
+        let addr = &cluster.nodes[0].rpc_addr;
+        auth::assert_guarded(addr, &auth::login(addr, "alice").await).await;
+        auth::disable(addr).await;
+    }
+}
+
+/// Logs a write that the user may make, and one that is refused, while access control is on.
+async fn write_as_user(addr: &str, round: usize) {
+    if round == 0 {
+        auth::add_users(addr).await;
+    }
+    auth::enable(addr).await;
+    let alice = auth::login(addr, "alice").await;
+    assert_eq!(auth::put(addr, &alice, &format!("app/{round}")).await, None);
+    auth::assert_lease_is_refused(addr, &alice, 3 * round as i64 + 1).await;
+    auth::disable(addr).await;
 }
 
 async fn compare(cluster: &Cluster, expected: &Contents) {
@@ -212,6 +239,7 @@ pub(super) async fn record(release: &str) {
         for round in 0..3 {
             if has_leases {
                 write_leases(&cluster, round as i64).await;
+                write_as_user(&cluster.nodes[0].rpc_addr, round).await;
             }
             revision = write_keys(&client, round).await;
             if has_history {
@@ -232,11 +260,17 @@ pub(super) async fn record(release: &str) {
             history.extend(keys_at(&client, at).await.map(|keys| (at, keys)));
         }
         let leases = if has_leases { leases(&cluster).await } else { Vec::new() };
-        let contents = Contents { revision, listed: list(&client).await, history, leases };
+        let listed = list(&client).await;
+        let contents = Contents { revision, listed, history, leases, has_users: has_leases };
         let json = serde_json::to_vec_pretty(&contents).expect("it is text");
         fs::write(cluster.directory().join(EXPECTED), json).expect("the directory is writable");
+        let addr = &cluster.nodes[0].rpc_addr;
+        if contents.has_users {
+            auth::enable(addr).await;
+        }
         if has_history && name == "snapshot" {
-            run(snapshot(&cluster, "save").args(["--endpoints", &cluster.nodes[0].rpc_addr]));
+            let login = contents.has_users.then(|| format!("--user=root:{}", auth::PASSWORD));
+            run(snapshot(&cluster, "save").args(["--endpoints", addr]).args(login));
             run(tar(&cluster, "-czf", release, "backup").args([EXPECTED, BACKUP]));
         }
         cluster.signal(0, if name == "killed" { Signal::KILL } else { Signal::TERM });
@@ -342,7 +376,7 @@ async fn leases(cluster: &Cluster) -> Vec<String> {
 }
 
 /// Adds 1 MiB to the log, and nothing to the keys or their history.
-pub(super) async fn fill_log(client: &Client, has_history: bool) {
+pub(crate) async fn fill_log(client: &Client, has_history: bool) {
     let value = Bytes::from(vec![0; 1 << 20]);
     if has_history {
         let request = if_missing("missing", vec![], vec![put("filler", value)]);
@@ -363,7 +397,7 @@ fn url(cluster: &Cluster) -> String {
     format!("http://{}", cluster.nodes[0].rpc_addr)
 }
 
-pub(super) fn count_snapshots(data_dir: &Path) -> usize {
+pub(crate) fn count_snapshots(data_dir: &Path) -> usize {
     let entries = fs::read_dir(data_dir).expect("the server made it").flatten();
     let names = entries.map(|entry| entry.file_name().display().to_string());
     names.filter(|name| name.starts_with("snapshot-") && !name.contains('.')).count()

@@ -3,7 +3,7 @@
 //! `tests/releases/COMMIT/` has what the binary of that release wrote and answered. [`record`]
 //! makes these files once; they never change afterwards.
 
-mod data;
+pub(crate) mod data;
 mod interfaces;
 mod rolling;
 

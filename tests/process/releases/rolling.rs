@@ -9,6 +9,7 @@ use rustix::process::Signal;
 
 use super::client_of;
 use super::data::{count_snapshots, fill_log, write_leases};
+use crate::auth;
 use crate::binary::mokv;
 use crate::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
 use crate::poll::{self, ensure};
@@ -41,6 +42,9 @@ async fn members_are_upgraded_one_at_a_time() {
         }
         cluster.binary = mokv();
         for number in 0..3 {
+            if number > 0 {
+                auth::assert_not_capable(&cluster.nodes[0].rpc_addr).await;
+            }
             cluster.signal(number, signal);
             poll::until_exit(&mut cluster.take_process(number), STOP_LIMIT).await;
             writers[0].wait_for_acks(ACKS).await;
@@ -64,6 +68,17 @@ async fn members_are_upgraded_one_at_a_time() {
         let written = cluster.client().set_if_revision("new", "v", 0).await;
         assert!(written.expect("the cluster takes transactions").is_some());
         write_leases(&cluster, 0).await;
+        let addr = &cluster.nodes[0].rpc_addr.clone();
+        auth::add_users(addr).await;
+        auth::enable(addr).await;
+        let alice = auth::login(addr, "alice").await;
+        for number in 0..3 {
+            cluster.signal(number, signal);
+            poll::until_exit(&mut cluster.take_process(number), STOP_LIMIT).await;
+            cluster.start_node(number);
+            cluster.wait_until_ready().await;
+            auth::assert_guarded(&cluster.nodes[number].rpc_addr, &alice).await;
+        }
     }
 }
 

@@ -1,0 +1,264 @@
+//! Tests of access control. `tests/process/auth.rs` walks all methods on real servers.
+
+use super::*;
+use crate::proto::authpb::permission::Type;
+use crate::proto::authpb::{Permission, UserAddOptions};
+use crate::proto::etcdserverpb::watch_request::RequestUnion;
+use crate::proto::v3lockpb::LockRequest;
+use crate::store::AuthError::{self, AuthFailed, InvalidAuthToken, PermissionDenied};
+use crate::types::NameHash;
+
+const TTL_MS: u64 = 5_000;
+const ROOT: Credential = Credential::Server;
+
+fn head(credential: Credential) -> Head {
+    Head { credential, ..HEAD }
+}
+
+fn grant(kind: Type, key: &'static str, end: &'static str) -> Request {
+    let perm = Some(Permission { perm_type: kind.into(), key: key.into(), range_end: end.into() });
+    Request::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest { name: "app".into(), perm })
+}
+
+fn revoke(key: &'static str, end: &'static str) -> Request {
+    let (role, key, range_end) = ("app".into(), key.into(), end.into());
+    Request::RoleRevokePermission(pb::AuthRoleRevokePermissionRequest { role, key, range_end })
+}
+
+fn login(name: &str, password: &str) -> Request {
+    Request::Authenticate(pb::AuthenticateRequest { name: name.into(), password: password.into() })
+}
+
+fn new_password(password: &str) -> Request {
+    let (name, password) = ("alice".into(), password.into());
+    Request::UserChangePassword(pb::AuthUserChangePasswordRequest {
+        name,
+        password,
+        ..Default::default()
+    })
+}
+
+fn refused(error: AuthError) -> Result<(), Error> {
+    Err(error.into())
+}
+
+/// Returns a server with access control, and the token of alice, who may use all keys from k to l.
+fn guarded() -> (Solo, Credential) {
+    let mut solo = ready(Limits { bcrypt_cost: 4, token_ttl_ms: TTL_MS, ..Limits::default() });
+    solo.root(Request::RoleAdd(pb::AuthRoleAddRequest { name: "app".into() }));
+    solo.root(grant(Type::Readwrite, "k", "l"));
+    for (name, role) in [("root", "root"), ("alice", "app")] {
+        let (user, role, password) = (name.to_owned(), role.into(), "secret".into());
+        let add = pb::AuthUserAddRequest { name: name.into(), password, ..Default::default() };
+        solo.root(Request::UserAdd(add));
+        solo.root(Request::UserGrantRole(pb::AuthUserGrantRoleRequest { user, role }));
+    }
+    solo.root(Request::AuthEnable(Default::default()));
+    let alice = solo.login("alice", "secret").unwrap();
+    (solo, alice)
+}
+
+impl Solo {
+    fn call_as(&mut self, credential: Credential, request: Request) -> Result<(), Error> {
+        self.call_all(head(credential), vec![request]).remove(0).map(drop)
+    }
+
+    fn root(&mut self, request: Request) {
+        self.call_as(ROOT, request).unwrap();
+    }
+
+    fn login(&mut self, name: &str, password: &str) -> Result<Credential, Error> {
+        let response: pb::AuthenticateResponse = self.call(login(name, password))?;
+        Ok(Credential::of_header(response.token.as_bytes()))
+    }
+
+    fn range_as(&mut self, credential: Credential) -> Result<(), Error> {
+        self.call_as(credential, Request::Range(all_keys()))
+    }
+}
+
+#[test]
+fn a_token_ends_when_it_is_not_used_and_with_its_password_its_user_or_access_control() {
+    let (mut solo, alice) = guarded();
+    let unused = solo.login("root", "secret").unwrap();
+    for _ in 0..4 {
+        solo.run(TTL_MS / 2);
+        assert_eq!(solo.range_as(alice), Ok(()));
+    }
+    assert_eq!(solo.range_as(unused), refused(InvalidAuthToken));
+    solo.run(TTL_MS);
+    assert_eq!(solo.range_as(alice), refused(InvalidAuthToken));
+
+    let restart =
+        vec![Request::AuthDisable(Default::default()), Request::AuthEnable(Default::default())];
+    let delete = Request::UserDelete(pb::AuthUserDeleteRequest { name: "alice".into() });
+    for changes in [vec![new_password("secret")], restart, vec![delete]] {
+        let alice = solo.login("alice", "secret").unwrap();
+        assert_eq!(solo.range_as(alice), Ok(()));
+        changes.into_iter().for_each(|change| solo.root(change));
+        assert_eq!(solo.range_as(alice), refused(InvalidAuthToken));
+    }
+}
+
+#[test]
+fn a_token_with_any_change_is_refused() {
+    let (mut solo, _) = guarded();
+    let token = solo.call::<pb::AuthenticateResponse>(login("alice", "secret")).unwrap().token;
+    assert_eq!(solo.range_as(Credential::of_header(format!("Bearer {token}").as_bytes())), Ok(()));
+    for at in 0..token.len() {
+        let mut changed = token.clone().into_bytes();
+        changed[at] = if changed[at] == b'A' { b'Q' } else { b'A' };
+        assert_eq!(
+            solo.range_as(Credential::of_header(&changed)),
+            refused(InvalidAuthToken),
+            "{at}"
+        );
+    }
+}
+
+#[test]
+fn only_the_present_password_logs_in() {
+    let (mut solo, _) = guarded();
+    let options = Some(UserAddOptions { no_password: true });
+    solo.root(Request::UserAdd(pb::AuthUserAddRequest {
+        name: "cert".into(),
+        options,
+        ..Default::default()
+    }));
+    // The Go library that etcd uses has made this hash.
+    let (name, hashed_password) = ("moved".into(), "@HASH@".into());
+    solo.root(Request::UserAdd(pb::AuthUserAddRequest {
+        name,
+        hashed_password,
+        ..Default::default()
+    }));
+    solo.root(new_password("new"));
+    for (name, password) in
+        [("alice", "secret"), ("alice", ""), ("nobody", "secret"), ("cert", "secret"), ("cert", "")]
+    {
+        assert_eq!(solo.login(name, password).map(drop), refused(AuthFailed), "{name}:{password}");
+    }
+    assert!(solo.login("alice", "new").is_ok() && solo.login("moved", "pässword").is_ok());
+    assert_eq!(solo.call_as(ROOT, new_password(&"x".repeat(73))), refused(AuthError::LongPassword));
+    assert!(!format!("{:?} {:?}", login("a", "secret"), new_password("secret")).contains("secret"));
+}
+
+#[test]
+fn passwords_are_hashed_one_at_a_time_while_other_calls_go_on() {
+    let (mut solo, alice) = guarded();
+    for slot in 0..3 {
+        solo.input(slot, Input::Open(HEAD, login("alice", "guess")));
+        solo.service.serve(vec![id(slot)], solo.now_ms);
+    }
+    solo.input(0, Input::Close);
+    let stale = RangeRequest { serializable: true, range_end: "".into(), ..all_keys() };
+    solo.input(3, Input::Open(head(alice), Request::Range(stale)));
+    solo.service.work(solo.now_ms);
+    let actions: Vec<_> = std::iter::from_fn(|| solo.service.poll()).collect();
+    let [Action::Run(..), Action::Output(_, Output::End(Ok(_)))] = actions[..] else {
+        panic!("{actions:?}")
+    };
+}
+
+#[test]
+fn every_part_of_a_transaction_needs_its_permission() {
+    let (mut solo, alice) = guarded();
+    solo.root(grant(Type::Write, "w", "x"));
+    solo.root(grant(Type::Read, "r", "s"));
+    let put = |key: &'static str, prev_kv| {
+        Operation::RequestPut(pb::PutRequest { key: key.into(), prev_kv, ..Default::default() })
+    };
+    let delete = |end: &'static str, prev_kv| {
+        Operation::RequestDeleteRange(pb::DeleteRangeRequest {
+            key: "w".into(),
+            range_end: end.into(),
+            prev_kv,
+        })
+    };
+    let range = |key: &'static str| {
+        Operation::RequestRange(RangeRequest { key: key.into(), ..Default::default() })
+    };
+    let compare = |key: &'static str| {
+        let compare = vec![pb::Compare { key: key.into(), ..Default::default() }];
+        Operation::RequestTxn(pb::TxnRequest { compare, ..Default::default() })
+    };
+    let never_run = |operation| {
+        let failure = vec![pb::RequestOp { request: Some(operation) }];
+        txn(Operation::RequestTxn(pb::TxnRequest { failure, ..Default::default() }))
+    };
+    for (allowed, forbidden) in [
+        (put("w", false), put("r", false)),
+        (put("k", true), put("w", true)),
+        (delete("x", false), delete("x\0", false)),
+        (delete("", false), delete("", true)),
+        (range("r"), range("w")),
+        (compare("r"), compare("w")),
+    ] {
+        assert_eq!(solo.call_as(alice, never_run(allowed)), Ok(()));
+        assert_eq!(solo.call_as(alice, never_run(forbidden.clone())), refused(PermissionDenied));
+        assert_eq!(solo.call_as(alice, txn(forbidden)), refused(PermissionDenied));
+    }
+    assert_eq!(solo.range_as(Credential::Name(NameHash::of("alice"))), Ok(()));
+    assert_eq!(solo.range_as(Credential::Name(NameHash::of("mallory"))), refused(PermissionDenied));
+}
+
+#[test]
+fn a_write_behind_a_revocation_in_the_log_has_no_effect() {
+    let (mut solo, alice) = guarded();
+    solo.input(0, Input::Open(head(ROOT), revoke("k", "l")));
+    solo.input(1, Input::Open(head(alice), Request::Put(put(1, 1))));
+    let outputs: Vec<_> = (0..5).flat_map(|_| solo.run(1)).collect();
+    let [(_, Output::End(Ok(_))), (_, Output::End(Err(error)))] = &outputs[..] else {
+        panic!("{outputs:?}")
+    };
+    assert_eq!((error, solo.service.replica.store().len()), (&PermissionDenied.into(), 0));
+}
+
+#[test]
+fn a_watch_outlives_the_time_of_its_token_but_not_its_permission() {
+    let (mut solo, alice) = guarded();
+    solo.root(grant(Type::Read, "r", ""));
+    solo.input(STREAM, Input::Open(head(alice), Request::Watch(Default::default())));
+    solo.run(0);
+    let create = |key: &'static str| {
+        let create = pb::WatchCreateRequest { key: key.into(), ..Default::default() };
+        Request::Watch(pb::WatchRequest {
+            request_union: Some(RequestUnion::CreateRequest(create)),
+        })
+    };
+    solo.input(STREAM, Input::Messages(vec![create("k00001"), create("r"), create("x")]));
+    let seen = |solo: &mut Solo, elapsed_ms| -> Vec<String> {
+        let line = |it: pb::WatchResponse| {
+            format!("{} {} {}", it.watch_id, it.events.len(), it.cancel_reason)
+        };
+        solo.read(elapsed_ms).into_iter().map(line).collect()
+    };
+    let denied = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
+    assert_eq!(seen(&mut solo, 0), ["0 0 ", "1 0 ", &format!("-1 0 {denied}")]);
+    assert!(seen(&mut solo, 2 * TTL_MS).is_empty());
+
+    solo.input(0, Input::Open(head(ROOT), revoke("k", "l")));
+    solo.input(1, Input::Open(head(ROOT), Request::Put(put(1, 1))));
+    assert_eq!(seen(&mut solo, 1), [format!("0 0 {denied}")]);
+    solo.input(
+        0,
+        Input::Open(head(ROOT), Request::Put(pb::PutRequest { key: "r".into(), ..put(0, 0) })),
+    );
+    assert_eq!(seen(&mut solo, 1), ["1 1 "]);
+    solo.input(0, Input::Open(head(ROOT), new_password("")));
+    let ended = "1 0 rpc error: code = Unauthenticated desc = etcdserver: invalid auth token";
+    assert_eq!(seen(&mut solo, 1), [ended]);
+}
+
+#[test]
+fn a_wait_for_a_lock_ends_with_its_permission_and_leaves_the_queue() {
+    let (mut solo, alice) = guarded();
+    let lock = || Request::Lock(LockRequest { name: "k".into(), lease: 0 });
+    assert_eq!(solo.call_as(alice, lock()), Ok(()));
+    solo.input(STREAM, Input::Open(head(alice), lock()));
+    assert!((0..5).all(|_| solo.run(1).is_empty()) && solo.service.replica.store().len() == 2);
+    solo.input(0, Input::Open(head(ROOT), revoke("k", "l")));
+    let outputs: Vec<_> = (0..5).flat_map(|_| solo.run(1)).collect();
+    let [_, (_, Output::End(Err(error)))] = &outputs[..] else { panic!("{outputs:?}") };
+    assert_eq!((error, solo.service.replica.store().len()), (&PermissionDenied.into(), 1));
+}

@@ -1,0 +1,378 @@
+//! Tests access control: the right of each method, tokens on all members, and certificates.
+
+use std::fs;
+use std::sync::Arc;
+
+use bytes::{Buf, Bytes, BytesMut};
+use mokv::proto::authpb::Permission;
+use mokv::proto::authpb::permission::Type;
+use mokv::proto::etcdserverpb::watch_request::RequestUnion;
+use mokv::proto::v3electionpb::{LeaderKey, ResignRequest};
+use mokv::proto::{api, etcdserverpb as pb};
+use mokv::rpc::certificates::Authority;
+use mokv::service::{Method, Right};
+use mokv_client::{Client, Identity, Options};
+use prost::Message;
+use rustix::process::Signal;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use strum::VariantArray;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use crate::bad_input::http_get;
+use crate::cluster::{Cluster, READY_LIMIT};
+use crate::grpc::framed;
+use crate::poll::{self, ensure};
+use crate::releases::data::{count_snapshots, fill_log};
+use crate::tls::{Files, trusting};
+
+/// The methods that need no credentials.
+const PUBLIC: [Method; 7] = [
+    Method::GetServers,
+    Method::Authenticate,
+    Method::AuthStatus,
+    Method::Status,
+    Method::HealthCheck,
+    Method::HealthWatch,
+    Method::Reflection,
+];
+/// The methods that a user without a role may call.
+const ANY_USER: &[Method] =
+    &[Method::LeaseGrant, Method::MemberList, Method::EtcdStatus, Method::MemberProgress];
+
+const NO_USER: &str = "user name is empty";
+const BAD_TOKEN: &str = "invalid auth token";
+const DENIED: &str = "permission denied";
+/// The password of all users.
+pub(crate) const PASSWORD: &str = "correct-horse";
+const SETTINGS: &str = "bcrypt-cost: 4\n";
+
+/// Makes a gRPC call. Returns its first message, or the text of its error.
+async fn call(addr: &str, method: Method, token: &str, message: &[u8]) -> Result<Bytes, String> {
+    let socket = TcpStream::connect(addr).await.expect("the port is open");
+    let (sender, connection) = h2::client::handshake(socket).await.expect("it speaks HTTP/2");
+    // It ends when the handles of the call are dropped.
+    tokio::spawn(connection);
+    let request = http::Request::post(format!("http://{addr}{}", method.path()));
+    let request = request.header("content-type", "application/grpc");
+    let request = if token.is_empty() { request } else { request.header("token", token) };
+    let request = request.body(()).expect("the headers are well formed");
+    let mut sender = sender.ready().await.expect("the connection is open");
+    let (response, mut stream) = sender.send_request(request, false).expect("it is open");
+    // A refusal may come before the body is sent.
+    let _ = stream.send_data(framed(message), true);
+    let (head, mut body) = response.await.expect("the server answers").into_parts();
+    let mut bytes = BytesMut::new();
+    while let Some(Ok(data)) = body.data().await {
+        bytes.extend(data);
+        if bytes.len() >= 5 && bytes.len() - 5 >= (&bytes[1..]).get_u32() as usize {
+            return Ok(bytes.split_off(5).freeze());
+        }
+    }
+    let trailers = body.trailers().await.ok().flatten().unwrap_or(head.headers);
+    let text = trailers.get("grpc-message").map(|text| text.to_str().expect("it is ASCII"));
+    Err(text.unwrap_or_default().replace("%20", " "))
+}
+
+/// Makes a call that must succeed. It is repeated only if it had no effect for lack of a leader.
+async fn send(addr: &str, method: Method, token: &str, request: impl Message) -> Bytes {
+    poll::until("the cluster has a leader", READY_LIMIT, async || {
+        match call(addr, method, token, &request.encode_to_vec()).await {
+            Err(text) if text.contains("no leader") || text.contains("not capable") => Err(text),
+            result => Ok(result.unwrap_or_else(|text| panic!("{method:?}: {text}"))),
+        }
+    })
+    .await
+}
+
+fn post_text(path: &str, token: &str, json: &str) -> String {
+    let token =
+        if token.is_empty() { String::new() } else { format!("Authorization: {token}\r\n") };
+    let head = format!("Host: localhost\r\nConnection: close\r\nContent-Length: {}", json.len());
+    format!("POST /v3/{path} HTTP/1.1\r\n{token}{head}\r\n\r\n{json}")
+}
+
+/// Calls the gateway. Returns the response, or that of a watch up to its first line.
+async fn post(addr: &str, path: &str, token: &str, json: &str) -> String {
+    let mut socket = TcpStream::connect(addr).await.expect("the port is open");
+    socket.write_all(post_text(path, token, json).as_bytes()).await.expect("the server reads");
+    let mut answer = Vec::new();
+    while !answer.windows(2).any(|pair| pair == b"}\n")
+        && let read = timeout(READY_LIMIT, socket.read_buf(&mut answer)).await
+        && read.expect("the server answers in time").is_ok_and(|count| count > 0)
+    {}
+    String::from_utf8(answer).expect("it is text")
+}
+
+pub(crate) async fn login(addr: &str, name: &str) -> String {
+    let request = pb::AuthenticateRequest { name: name.into(), password: PASSWORD.into() };
+    let response = send(addr, Method::Authenticate, "", request).await;
+    pb::AuthenticateResponse::decode(response).expect("it decodes").token
+}
+
+/// Adds root, the user `nobody` without a role, and alice, who may use the keys below `app/`.
+pub(crate) async fn add_users(addr: &str) {
+    send(addr, Method::RoleAdd, "", pb::AuthRoleAddRequest { name: "app".into() }).await;
+    let (key, range_end) = ("app/".into(), "app0".into());
+    let perm = Some(Permission { perm_type: Type::Readwrite.into(), key, range_end });
+    let grant = pb::AuthRoleGrantPermissionRequest { name: "app".into(), perm };
+    send(addr, Method::RoleGrantPermission, "", grant).await;
+    for (name, role) in [("root", Some("root")), ("alice", Some("app")), ("nobody", None)] {
+        let user = pb::AuthUserAddRequest {
+            name: name.into(),
+            password: PASSWORD.into(),
+            ..Default::default()
+        };
+        send(addr, Method::UserAdd, "", user).await;
+        if let Some(role) = role {
+            let grant = pb::AuthUserGrantRoleRequest { user: name.into(), role: role.into() };
+            send(addr, Method::UserGrantRole, "", grant).await;
+        }
+    }
+}
+
+pub(crate) async fn enable(addr: &str) {
+    send(addr, Method::AuthEnable, "", ()).await;
+}
+
+/// Asserts that access control cannot be turned on, because a member is too old.
+pub(crate) async fn assert_not_capable(addr: &str) {
+    assert_eq!(
+        call(addr, Method::AuthEnable, "", &[]).await,
+        Err("etcdserver: not capable".into())
+    );
+}
+
+pub(crate) async fn disable(addr: &str) {
+    send(addr, Method::AuthDisable, &login(addr, "root").await, ()).await;
+}
+
+/// Writes a key, and returns the text of the error.
+pub(crate) async fn put(addr: &str, token: &str, key: &str) -> Option<String> {
+    let put = pb::PutRequest { key: key.to_owned().into(), ..Default::default() };
+    call(addr, Method::Put, token, &put.encode_to_vec()).await.err()
+}
+
+/// Asserts that a user cannot revoke a lease. The log has that attempt.
+pub(crate) async fn assert_lease_is_refused(addr: &str, token: &str, id: i64) {
+    let revoke = pb::LeaseRevokeRequest { id }.encode_to_vec();
+    assert!(
+        call(addr, Method::LeaseRevoke, token, &revoke).await.is_err_and(|it| it.contains(DENIED))
+    );
+}
+
+/// Asserts that access control is on, and that alice has the rights that [`add_users`] gave her.
+pub(crate) async fn assert_guarded(addr: &str, alice: &str) {
+    let get = async |token, key: &str| {
+        let range = pb::RangeRequest { key: key.to_owned().into(), ..Default::default() };
+        poll::until("the cluster has a leader", READY_LIMIT, async || {
+            let text = call(addr, Method::Range, token, &range.encode_to_vec()).await.err();
+            let text = text.unwrap_or_default().replace("etcdserver: ", "");
+            ensure(text != "no leader", "no leader").map(|()| text)
+        })
+        .await
+    };
+    let texts = [get(alice, "app/1").await, get(alice, "other").await, get("", "app/1").await];
+    assert_eq!(texts, ["", DENIED, NO_USER]);
+}
+
+async fn start(size: usize, settings: &str) -> (Cluster, String) {
+    let mut cluster = Cluster::empty();
+    cluster.settings = format!("{SETTINGS}{settings}");
+    let cluster = cluster.grow(size).await;
+    let addr = cluster.nodes[0].rpc_addr.clone();
+    add_users(&addr).await;
+    (cluster, addr)
+}
+
+/// Returns a request that needs the method's right, for gRPC and as JSON. Lease 7 has a key.
+fn request_of(method: Method) -> (Vec<u8>, &'static str) {
+    match method {
+        Method::Txn => {
+            let compare = vec![pb::Compare { key: "a".into(), ..Default::default() }];
+            let txn = pb::TxnRequest { compare, ..Default::default() };
+            (txn.encode_to_vec(), r#"{"compare":[{"key":"YQ=="}]}"#)
+        }
+        Method::Watch => {
+            let request_union = Some(RequestUnion::CreateRequest(Default::default()));
+            (pb::WatchRequest { request_union }.encode_to_vec(), r#"{"create_request":{}}"#)
+        }
+        Method::LeaseRevoke | Method::LeaseKeepAlive => {
+            (pb::LeaseRevokeRequest { id: 7 }.encode_to_vec(), r#"{"ID":7}"#)
+        }
+        Method::LeaseTimeToLive => (
+            pb::LeaseTimeToLiveRequest { id: 7, keys: true }.encode_to_vec(),
+            r#"{"ID":7,"keys":true}"#,
+        ),
+        Method::Proclaim | Method::Resign => {
+            let leader = Some(LeaderKey { key: "a".into(), ..Default::default() });
+            (ResignRequest { leader }.encode_to_vec(), r#"{"leader":{"key":"YQ=="}}"#)
+        }
+        Method::Alarm => {
+            let disarm = pb::AlarmRequest { action: 2, ..Default::default() };
+            (disarm.encode_to_vec(), r#"{"action":"DEACTIVATE"}"#)
+        }
+        _ => (Vec::new(), "{}"),
+    }
+}
+
+#[tokio::test]
+async fn each_method_refuses_a_caller_without_its_right_or_is_public() {
+    let (cluster, addr) = &start(1, "log-level: trace\n").await;
+    send(addr, Method::LeaseGrant, "", pb::LeaseGrantRequest { id: 7, ttl: 600 }).await;
+    send(addr, Method::Put, "", pb::PutRequest { key: "a".into(), lease: 7, ..Default::default() })
+        .await;
+    enable(addr).await;
+    let nobody = login(addr, "nobody").await;
+    for method in Method::VARIANTS.iter().copied() {
+        let is_public = PUBLIC.contains(&method);
+        assert_eq!(method.row().right == Right::Public, is_public, "{method:?}");
+        let (message, json) = request_of(method);
+        for (token, refusal) in [("", NO_USER), ("forged", BAD_TOKEN), (&nobody, DENIED)] {
+            let is_allowed = is_public || token == nobody && ANY_USER.contains(&method);
+            let answer = call(addr, method, token, &message).await;
+            let mut answers =
+                vec![answer.map_or_else(|text| text, |it| it.escape_ascii().to_string())];
+            for path in method.http_paths() {
+                answers.push(post(addr, path, token, json).await);
+            }
+            for answer in answers {
+                let found = [NO_USER, BAD_TOKEN, DENIED].into_iter().find(|it| answer.contains(it));
+                assert_eq!(found, (!is_allowed).then_some(refusal), "{method:?}: {answer}");
+            }
+        }
+    }
+    assert!(post(addr, "kv/range", "forged", "{}").await.starts_with("HTTP/1.1 401"));
+    for page in ["/health", "/livez", "/readyz", "/version"] {
+        assert!(http_get(addr, page).await.starts_with("HTTP/1.1 200"), "{page}");
+    }
+    let log = poll::until("the server warns", READY_LIMIT, async || {
+        let log = cluster.nodes[0].output();
+        ensure(log.contains("the peer port is open"), ()).map(|()| log)
+    })
+    .await;
+    assert!([PASSWORD, &nobody, "$2a$"].iter().all(|secret| !log.contains(secret)));
+}
+
+#[tokio::test]
+async fn no_executor_answers_a_read_without_the_right() {
+    let (_cluster, addr) = &start(1, "shards: 2\n").await;
+    // Each call has a new connection, so both executors get calls for the keys of both.
+    let keys: Vec<_> = (0..16).map(|number| format!("app/{number}")).collect();
+    for key in &keys {
+        assert_eq!(put(addr, "", key).await, None);
+    }
+    enable(addr).await;
+    let [alice, nobody] = [login(addr, "alice").await, login(addr, "nobody").await];
+    for (key, stale) in keys.iter().flat_map(|key| [(key, true), (key, false)]) {
+        let get = api::GetRequest { key: key.clone(), stale }.encode_to_vec();
+        let range =
+            pb::RangeRequest { key: key.clone().into(), serializable: stale, ..Default::default() };
+        for (method, message) in [(Method::Get, get), (Method::Range, range.encode_to_vec())] {
+            assert!(call(addr, method, &alice, &message).await.is_ok());
+            assert!(
+                call(addr, method, &nobody, &message).await.is_err_and(|it| it.contains(DENIED))
+            );
+            assert!(call(addr, method, "", &message).await.is_err_and(|it| it.contains(NO_USER)));
+        }
+    }
+}
+
+#[tokio::test]
+async fn users_and_tokens_reach_every_member_and_survive_snapshots_restarts_and_a_restore() {
+    let (mut cluster, addr) = start(3, "max-memory-bytes: 256Mi\n").await;
+    let client = cluster.client();
+    while cluster.nodes.iter().any(|node| count_snapshots(&node.data_dir) == 0) {
+        fill_log(&client, true).await;
+    }
+    // A follower gets a token before it knows that access control is on.
+    let leader = cluster.leader().await;
+    let [ahead, behind] = [leader, (leader + 1) % 3].map(|it| cluster.nodes[it].rpc_addr.clone());
+    cluster.signal((leader + 1) % 3, Signal::STOP);
+    enable(&ahead).await;
+    let alice = login(&ahead, "alice").await;
+    let wake = async { cluster.signal((leader + 1) % 3, Signal::CONT) };
+    tokio::join!(assert_guarded(&behind, &alice), wake);
+
+    let fresh = cluster.add_node();
+    cluster.start_node(fresh);
+    cluster.wait_for_voters(&cluster.running()).await;
+    assert!(cluster.status(fresh).await.expect("it answers").snapshot_index > 0);
+    assert_guarded(&cluster.nodes[fresh].rpc_addr, &alice).await;
+    cluster.kill_all();
+    (0..4).for_each(|number| cluster.start_node(number));
+    cluster.wait_until_ready().await;
+    for node in &cluster.nodes {
+        assert_guarded(&node.rpc_addr, &alice).await;
+    }
+
+    cluster.kill_all();
+    let (file, node) = (cluster.directory().join("backup"), &cluster.nodes[0]);
+    let snapshot = |verb, flag, path| {
+        let mut command = std::process::Command::new(&cluster.binary);
+        let output = command.args(["snapshot", verb]).arg(&file).arg(flag).arg(path).output();
+        assert!(output.as_ref().is_ok_and(|it| it.status.success()), "{output:?}");
+    };
+    snapshot("save", "--data-dir", &node.data_dir);
+    fs::remove_dir_all(&node.data_dir).expect("it was a member");
+    snapshot("restore", "--config-file", &node.config);
+    cluster.start_node(0);
+    cluster.wait_until_ready().await;
+    assert_guarded(&addr, &login(&addr, "alice").await).await;
+    let refusal = put(&addr, &alice, "app/1").await;
+    assert!(refusal.is_some_and(|it| it.contains(BAD_TOKEN)), "a backup has no key for tokens");
+}
+
+#[tokio::test]
+async fn a_common_name_is_a_user_of_grpc_but_not_of_the_gateway() {
+    let mut cluster = Cluster::empty();
+    let authority = Authority::new("authority").expect("an authority");
+    let tls = Files::new(&cluster, &authority).settings();
+    cluster.settings =
+        format!("{SETTINGS}{tls}tls-client-cert-auth: true\ntls-admin-names: alice\n");
+    cluster.settings += "tls-allow-plaintext: true\n";
+    let cluster = cluster.grow(1).await;
+    let addr = &cluster.nodes[0].rpc_addr;
+    add_users(addr).await;
+    enable(addr).await;
+    let sign = |name| authority.sign(name, &["client.example"]).expect("valid names");
+    let client = |name| {
+        let (cert, key) = sign(name);
+        let tls = Some(trusting(&[&authority]).identity(Identity::from_pem(cert, key)));
+        Client::new([addr], Options { discover: false, tls, ..Options::default() }).expect("valid")
+    };
+    client("alice").set("app/1", "value").await.expect("alice may write the key");
+    for (name, key) in [("alice", "other"), ("mallory", "app/1")] {
+        let refusal = client(name).set(key, "value").await.expect_err("the right is missing");
+        assert!(refusal.to_string().contains(DENIED), "{refusal}");
+    }
+    for (name, text) in [("alice", DENIED), ("root", "tls-admin-names")] {
+        let refusal = client(name).leave(addr, true).await.expect_err("a leave needs both");
+        assert!(refusal.to_string().contains(text), "{refusal}");
+    }
+    let answer = post_with_certificate(addr, &authority.pem(), &sign("root"));
+    assert!(answer.contains(NO_USER), "{answer}");
+}
+
+/// Asks the gateway for the list of users.
+fn post_with_certificate(addr: &str, authority: &str, (cert, key): &(String, String)) -> String {
+    use std::io::{Read, Write};
+
+    let parse = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).expect("a certificate");
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(parse(authority)).expect("an authority");
+    let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).expect("a key");
+    let config = rustls::ClientConfig::builder().with_root_certificates(roots);
+    let config = config.with_client_auth_cert(vec![parse(cert)], key).expect("they match");
+    let name = "127.0.0.1".try_into().expect("an address");
+    let tls = rustls::ClientConnection::new(Arc::new(config), name).expect("valid");
+    let socket = std::net::TcpStream::connect(addr).expect("the port is open");
+    socket.set_read_timeout(Some(READY_LIMIT)).expect("the time is not zero");
+    let (mut stream, mut answer) = (rustls::StreamOwned::new(tls, socket), Vec::new());
+    stream.write_all(post_text("auth/user/list", "", "{}").as_bytes()).expect("the server reads");
+    // The server may close without notice.
+    let _ = stream.read_to_end(&mut answer);
+    String::from_utf8(answer).expect("it is text")
+}
