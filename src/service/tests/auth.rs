@@ -126,7 +126,10 @@ fn only_the_present_password_logs_in() {
         ..Default::default()
     }));
     // The Go library that etcd uses has made this hash.
-    let (name, hashed_password) = ("moved".into(), "@HASH@".into());
+    let (name, hashed_password) = (
+        "moved".into(),
+        "JDJhJDA0JDNlWDZ3ZVBNeENNTk8vTmlZRS9qaU8uZjZ6b2l6LkdCSXNEV3FXcDBUcnZCNW42Z2JRZm15".into(),
+    );
     solo.root(Request::UserAdd(pb::AuthUserAddRequest {
         name,
         hashed_password,

@@ -2,6 +2,7 @@
 
 import http.client
 import json
+import random
 import re
 from typing import Any
 
@@ -28,15 +29,16 @@ def parse(text: bytes, *varying: str) -> Any:
         return text
 
 
-def begin(server: Server, path: str, body: object, method: str = "POST") -> http.client.HTTPResponse:
+def begin(server: Server, path: str, body: object, method: str = "POST", token: str = "") -> http.client.HTTPResponse:
     connection = http.client.HTTPConnection(server.address, timeout=DEADLINE_S)
-    connection.request(method, path, body if isinstance(body, str) else json.dumps(body))
+    headers = {"Authorization": token} if token else {}
+    connection.request(method, path, body if isinstance(body, str) else json.dumps(body), headers)
     return connection.getresponse()
 
 
-def fetch(server: Server, path: str, body: object, *varying: str, method: str = "POST") -> Any:
+def fetch(server: Server, path: str, body: object, *varying: str, method: str = "POST", token: str = "") -> Any:
     """Records a whole response, and returns its lines. A relative path is below /v3."""
-    with begin(server, path if path.startswith("/") else f"/v3/{path}", body, method) as response:
+    with begin(server, path if path.startswith("/") else f"/v3/{path}", body, method, token) as response:
         lines = [parse(line, *varying) for line in response]
         server.record((method, path, str(body)[:1000]), (response.status, response.headers["content-type"], lines))
         return lines
@@ -129,3 +131,66 @@ def compare_leases_and_locks(server: Server) -> None:
     for action in ("proclaim", "resign", "proclaim"):
         fetch(server, f"election/{action}", {"leader": won["leader"], "value": KEY})
         fetch(server, "election/leader", {"name": KEY})
+
+
+def compare_access_control(server: Server) -> None:
+    def login(name: str, password: str) -> str:
+        return fetch(server, "auth/authenticate", {"name": name, "password": password}, "token")[0].get("token", "")
+
+    for name in ("", "alice", "alice", "root"):
+        fetch(server, "auth/enable", {})
+        fetch(server, "auth/user/add", {"name": name, "password": "p"})
+    fetch(server, "auth/enable", {})
+    fetch(server, "auth/user/grant", {"user": "root", "role": "root"})
+    fetch(server, "auth/enable", {})
+    root, alice, _, _ = login("root", "p"), login("alice", "p"), login("alice", "q"), login("nobody", "p")
+    fetch(server, "lease/grant", {"ID": 5, "TTL": 1000}, token=alice)
+    choose = random.Random(1).choice
+    keys = ["YQ==", "YQA=", "Yg==", "Yw==", "ZA=="]
+    for _ in range(600):
+        # alice never gets the role root.
+        user, role = choose(["alice", "alice", "nobody"]), choose(["one", "two", "one", "two", ""])
+        key = choose(keys)
+        span = {"key": key, "range_end": choose(["", "", "AA==", *keys[keys.index(key) + 1 :]])}
+        permission = {"name": role, "perm": span | {"permType": choose(["READ", "WRITE", "READWRITE"])}}
+        put = {"key": key, "prev_kv": choose([True, False]), "lease": choose([0, 0, 5])}
+        delete = span | {"prev_kv": choose([True, False])}
+        inner = choose([{"compare": [span]}, {"failure": [{"request_put": put}]}])
+        changes = [
+            ("auth/role/add", {"name": role}),
+            ("auth/role/grant", permission),
+            ("auth/user/grant", {"user": user, "role": role}),
+        ]
+        removals = [
+            ("auth/role/revoke", {"role": role, **span}),
+            ("auth/role/delete", {"role": choose([role, "root"])}),
+            ("auth/user/revoke", choose([{"name": user, "role": role}, {"name": "root", "role": "root"}])),
+        ]
+        reads = [
+            ("auth/role/get", {"role": role}),
+            ("auth/user/get", {"name": choose([user, "root"])}),
+            (choose(["auth/role/list", "auth/user/list", "lease/leases"]), {}),
+        ]
+        uses = [
+            ("kv/range", span),
+            ("kv/put", put),
+            ("kv/deleterange", delete),
+            ("kv/txn", {"success": [{"request_txn": inner}]}),
+            ("lease/timetolive", {"ID": 5, "keys": True}),
+        ]
+        path, body = choose(2 * changes + removals + reads + 3 * uses)
+        tokens = [root] * 5 if path.startswith("auth/") else [alice] * 5
+        if path in ("auth/role/get", "lease/timetolive"):
+            # Their lists have no fixed order.
+            with begin(server, f"/v3/{path}", body, token=choose([root, alice])) as response:
+                answer = parse(response.read(), "TTL")
+                lists = {name: sorted(map(str, answer.get(name, []))) for name in ("perm", "keys")}
+                server.record((path, body), answer | lists)
+        else:
+            fetch(server, path, body, token=choose([*tokens, alice, "", "forged"]))
+    fetch(server, "auth/status", {})
+    fetch(server, "auth/user/changepw", {"name": "alice", "password": "q"}, token=root)
+    fetch(server, "lease/leases", {}, token=alice)
+    fetch(server, "auth/user/delete", {"name": "root"}, token=root)
+    fetch(server, "auth/disable", {}, token=root)
+    fetch(server, "auth/status", {}, token=root)
