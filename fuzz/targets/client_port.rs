@@ -14,7 +14,7 @@ use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 use libfuzzer_sys::fuzz_target;
-use mokv::rpc::grpc::{Backend, CallEnd, Observer, Router, Security, serve};
+use mokv::rpc::grpc::{Backend, CallEnd, Observer, Offer, Router, Security, serve};
 use mokv::runtime::TcpListener;
 use mokv::service::{CallId, Input, Limits, Method};
 use mokv::{gossip, raft, replica, service, storage, types};
@@ -35,7 +35,8 @@ async fn run(started: Sender<SocketAddr>) {
     let limits = Limits::new(MEMORY_BYTES, 1);
     let solo = RefCell::new(Solo::new(limits, MEMORY_BYTES).ready());
     let member = Rc::new(Member { solo, router: Router::new(0) });
-    serve(listener, member, Rc::new(Ignored), Security::default(), limits, port::tick()).await;
+    let listeners = vec![(listener, Offer::default())];
+    serve(listeners, member, Rc::new(Ignored), Security::default(), limits, port::tick()).await;
 }
 
 /// The real service, on a cluster of one without a disk.

@@ -23,7 +23,8 @@ fuzz_target!(|input: &[u8]| {
 
 async fn run(started: Sender<SocketAddr>) {
     let bind = SocketAddr::from(([127, 0, 0, 1], 0));
-    let config = PeerConfig { bind, node: NodeId(1), seed: 1, credentials: None };
+    let config =
+        PeerConfig { bind, node: NodeId(1), seed: 1, credentials: None, tunnel_from: None };
     let transport = PeerTransport::start(config, Rc::new(Ignored)).expect("a free port");
     transport.set_cluster(ClusterId(7));
     started.send(transport.local_addr()).expect("the fuzzer waits");

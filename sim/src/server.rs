@@ -228,7 +228,12 @@ impl Server {
             id,
             service: Service::new(
                 replica,
-                service::Config { limits, executors: EXECUTORS, has_tls: false },
+                service::Config {
+                    limits,
+                    executors: EXECUTORS,
+                    has_tls: false,
+                    has_peer_tls: false,
+                },
             ),
             limits,
             shard: Shard { keys, has_caught_up: false },

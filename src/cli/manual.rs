@@ -1,4 +1,5 @@
-//! Generates the reference parts of docs/configuration.md and docs/cli.md, and fails if they are stale.
+//! Generates the reference parts of docs/configuration.md, docs/cli.md and docs/etcd-flags.md, and
+//! fails if they are stale.
 
 use std::fs;
 use std::path::Path;
@@ -7,7 +8,7 @@ use clap::{Arg, Args, Command, CommandFactory};
 
 use super::client::{self, ClientArgs};
 use super::config::{self, SETTINGS};
-use super::{Cli, exit};
+use super::{Cli, etcd, exit};
 
 /// The line of a page after which everything is generated.
 const MARK: &str = "<!-- Generated from here on: UPDATE_DOCS=1 cargo test --lib cli::manual -->\n";
@@ -34,6 +35,11 @@ fn the_page_of_commands_is_current() {
     root.build();
     text.extend(root.get_subcommands().filter(|it| !it.is_hide_set()).map(section));
     compare("cli.md", &text);
+}
+
+#[test]
+fn the_page_of_etcds_flags_is_current() {
+    compare("etcd-flags.md", &etcd::manual());
 }
 
 fn section(command: &Command) -> String {

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   mokv [serve]            runs a server                   serve.rs, settings from config/
+//!   mokv etcd               runs one with etcd's flags      etcd/
 //!   mokv doctor             checks if a server can start    doctor.rs
 //!   mokv dev                runs a local cluster            dev/
 //!   mokv get|set|...        makes one call to a cluster     kv.rs, members.rs, with mokv-client
@@ -25,6 +26,7 @@ mod config;
 mod dev;
 mod doctor;
 mod environment;
+mod etcd;
 mod exit;
 mod export;
 mod file;
@@ -50,9 +52,12 @@ mod values;
 mod watch;
 mod words;
 
+use std::ffi::OsString;
+
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 
+pub use etcd::check as check_etcd_flags;
 pub use exit::Exit;
 pub use txn::parse as parse_txn;
 
@@ -80,6 +85,13 @@ struct Cli {
 enum Command {
     /// Start a server
     Serve(config::ServeArgs),
+    /// Start a server with the flags of etcd, as this program does under the name `etcd`
+    #[command(disable_help_flag = true)]
+    Etcd {
+        /// The flags; `mokv etcd --help` and docs/etcd-flags.md list them
+        #[arg(allow_hyphen_values = true, trailing_var_arg = true)]
+        flags: Vec<OsString>,
+    },
     /// Run a local cluster until Ctrl-C; its data stays for the next time
     Dev(dev::DevArgs),
     /// Check whether a server can start on this machine
@@ -149,8 +161,12 @@ enum Command {
 
 /// Runs the program with the arguments of this process. It was built from `commit`.
 pub fn main(commit: &str) -> Exit {
+    let words: Vec<OsString> = std::env::args_os().collect();
+    if let Some(flags) = etcd::arguments(&words) {
+        return Exit::report(etcd::run(flags, commit));
+    }
     let command = arguments::without_empty_variables(Cli::command());
-    let words = arguments::command_first(&command, std::env::args_os().collect());
+    let words = arguments::command_first(&command, words);
     match command.try_get_matches_from(words).and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => Exit::report(run(cli, commit)),
         Err(error) => {
@@ -167,6 +183,7 @@ fn run(cli: Cli, commit: &str) -> Result<(), exit::CliError> {
     match cli.command {
         None => serve::run(cli.serve),
         Some(Command::Serve(args)) => serve::run(args),
+        Some(Command::Etcd { flags }) => etcd::run(&flags, commit),
         Some(Command::Dev(args)) => dev::run(args),
         Some(Command::Doctor(args)) => doctor::run(args),
         Some(Command::Config(args)) => config::print(&args),

@@ -3,14 +3,19 @@
 use super::config::{self, ServeArgs};
 use super::exit::{CliError, Exit};
 use super::parent;
-use crate::server::{self, logging};
+use crate::server::{self, Settings, logging};
 
 pub(crate) fn run(args: ServeArgs) -> Result<(), CliError> {
-    let settings = config::resolve(&args)?;
+    start(config::resolve(&args)?, None)
+}
+
+/// Starts the log, with `warning` as its first line, and runs the server.
+pub(super) fn start(settings: Settings, warning: Option<String>) -> Result<(), CliError> {
     parent::end_with_parent()?;
     logging::start(&settings)
         .map_err(|error| CliError::Failed(format!("cannot start logging: {error}")))?;
-    for warning in config::warnings(&settings) {
+    let of_settings = config::warnings(&settings).into_iter().map(|check| check.to_string());
+    for warning in warning.into_iter().chain(of_settings) {
         tracing::warn!("{warning}");
     }
     if let Err(error) = server::run(settings) {

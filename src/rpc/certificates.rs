@@ -1,9 +1,10 @@
-//! Makes certificates and keys: for `mokv dev --tls`, and for tests.
+//! Makes certificates and keys: for `mokv dev --tls`, for etcd's `--auto-tls`, and for tests.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -12,8 +13,11 @@ use rcgen::{
     KeyUsagePurpose,
 };
 use ring::rand::{SecureRandom, SystemRandom};
+use x509_parser::time::ASN1Time;
 
-use super::credentials::TlsSettings;
+use super::credentials::{PortTls, TlsSettings};
+
+const HOUR: Duration = Duration::from_secs(60 * 60);
 
 /// An authority with a new key, which exists only in memory.
 pub struct Authority(CertifiedIssuer<'static, KeyPair>);
@@ -88,9 +92,39 @@ pub fn local(dir: &Path) -> io::Result<TlsSettings> {
         (&settings.key_file, key),
         (&settings.gossip_key_file, gossip_key()),
     ] {
-        let mut file = OpenOptions::new();
-        file.write(true).create(true).truncate(true).mode(0o600);
-        file.open(path)?.write_all(text.as_bytes())?;
+        write_secret(path, &text)?;
     }
     Ok(settings)
+}
+
+/// Writes the certificate and the key of a port that signs its own, unless they exist.
+///
+/// # Errors
+/// When a file cannot be written.
+pub fn self_sign(tls: &PortTls) -> io::Result<()> {
+    let (cert_file, key_file) = (&tls.cert.path, &tls.key.path);
+    let Some(years) = tls.self_signed_years.filter(|_| !cert_file.exists() || !key_file.exists())
+    else {
+        return Ok(());
+    };
+    let mut params = CertificateParams::new(tls.hosts.clone()).map_err(io::Error::other)?;
+    let now = ASN1Time::now().to_datetime();
+    // The clock of a client may be behind.
+    (params.not_before, params.not_after) = (now - HOUR, now + HOUR * 24 * 365 * u32::from(years));
+    params.distinguished_name.push(DnType::CommonName, "mokv");
+    let key = KeyPair::generate().map_err(io::Error::other)?;
+    let cert = params.self_signed(&key).map_err(io::Error::other)?;
+    fs::create_dir_all(cert_file.parent().unwrap_or(cert_file))?;
+    // The certificate appears last and whole, so a crash leaves no broken pair.
+    let part = cert_file.with_extension("part");
+    write_secret(key_file, &key.serialize_pem())?;
+    write_secret(&part, &cert.pem())?;
+    fs::rename(part, cert_file)
+}
+
+fn write_secret(path: &Path, text: &str) -> io::Result<()> {
+    let mut file =
+        OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+    file.write_all(text.as_bytes())?;
+    file.sync_all()
 }

@@ -9,8 +9,13 @@
 //!
 //! A client may have a certificate of the same authority. It does not open the peer port, because
 //! only the certificates of members have `peer_name`.
+//!
+//! A server with etcd's flags has other rules, and separate credentials for each port: [`PortTls`].
+
+mod port;
 
 use std::fmt::Display;
+use std::net::IpAddr;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -25,6 +30,8 @@ use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection};
 use x509_parser::extensions::GeneralName;
 use x509_parser::time::ASN1Time;
+
+pub use port::{NamedFile, PortTls};
 
 use super::peer::KeyRing;
 use super::short_chain::ShortChain;
@@ -68,8 +75,15 @@ pub struct TlsSettings {
 /// The current credentials, shared by all executors.
 #[derive(Debug)]
 pub struct Credentials {
-    settings: TlsSettings,
+    source: Source,
     current: Mutex<Arc<Loaded>>,
+}
+
+#[derive(Debug)]
+enum Source {
+    /// One certificate for all ports.
+    Server(TlsSettings),
+    Port(Box<PortTls>),
 }
 
 #[derive(Debug)]
@@ -80,19 +94,15 @@ struct Loaded {
     accept_clients: Arc<ServerConfig>,
     accept_peers: Arc<ServerConfig>,
     dial_peers: Arc<ClientConfig>,
-    key_ring: Arc<KeyRing>,
+    /// `None` if gossip has no key, and needs tunnels.
+    key_ring: Option<Arc<KeyRing>>,
     /// The lifetime of the certificate, in Unix seconds.
     valid: Range<u64>,
 }
 
 /// The contents of the files.
 #[derive(PartialEq, Eq)]
-struct Files {
-    cert: Vec<u8>,
-    key: Vec<u8>,
-    trusted_ca: Vec<u8>,
-    gossip_key: Vec<u8>,
-}
+struct Files(Vec<Vec<u8>>);
 
 impl Default for TlsSettings {
     fn default() -> TlsSettings {
@@ -141,8 +151,20 @@ impl Credentials {
     /// # Errors
     /// When a file cannot be read or does not fit the others: the problem, and what to do.
     pub fn load(settings: TlsSettings) -> Result<Credentials, String> {
-        let loaded = Loaded::new(&settings, Files::read(&settings)?)?;
-        Ok(Credentials { settings, current: Mutex::new(Arc::new(loaded)) })
+        Credentials::new(Source::Server(settings))
+    }
+
+    /// Reads the files of one port.
+    ///
+    /// # Errors
+    /// As for [`load`](Credentials::load).
+    pub fn load_port(tls: PortTls) -> Result<Credentials, String> {
+        Credentials::new(Source::Port(Box::new(tls)))
+    }
+
+    fn new(source: Source) -> Result<Credentials, String> {
+        let loaded = source.load(source.read()?)?;
+        Ok(Credentials { source, current: Mutex::new(Arc::new(loaded)) })
     }
 
     /// Reads the files again every few seconds, on a thread that runs as long as the process. New
@@ -182,23 +204,23 @@ impl Credentials {
 
     /// Reads the files again. Returns whether they have changed.
     fn reload(&self) -> Result<bool, String> {
-        let files = Files::read(&self.settings)?;
+        let files = self.source.read()?;
         if files == self.current().files {
             return Ok(false);
         }
-        let loaded = Arc::new(Loaded::new(&self.settings, files)?);
+        let loaded = Arc::new(self.source.load(files)?);
         *self.current.lock().expect("no code panics while it holds this lock") = loaded;
         Ok(true)
     }
 
     /// Returns the stream of a client that has connected.
-    pub(super) fn accept_client(&self, socket: TcpStream) -> Stream {
-        self.accept(socket, &self.current().accept_clients)
+    pub(super) fn accept_client(&self, socket: TcpStream, allows_plaintext: bool) -> Stream {
+        accept(socket, &self.current().accept_clients, allows_plaintext || self.allow_plaintext())
     }
 
     /// Returns the stream of a peer that has connected.
     pub(super) fn accept_peer(&self, socket: TcpStream) -> Stream {
-        self.accept(socket, &self.current().accept_peers)
+        accept(socket, &self.current().accept_peers, self.allow_plaintext())
     }
 
     /// Returns the stream to a peer that was dialed.
@@ -210,46 +232,49 @@ impl Credentials {
     }
 
     /// Returns the gossip keys.
-    pub(super) fn key_ring(&self) -> Arc<KeyRing> {
-        Arc::clone(&self.current().key_ring)
+    pub(super) fn key_ring(&self) -> Option<Arc<KeyRing>> {
+        self.current().key_ring.clone()
     }
 
     /// Returns whether plaintext is accepted.
     pub(super) fn allow_plaintext(&self) -> bool {
-        self.settings.allow_plaintext
+        matches!(&self.source, Source::Server(settings) if settings.allow_plaintext)
     }
 
-    /// Returns whether the other end of `stream` is a member. Valid after the first read.
-    pub(super) fn is_peer(&self, stream: &Stream) -> bool {
-        match stream.certificate() {
-            Some(certificate) => has_name(certificate, &self.settings.peer_name),
-            None => self.settings.allow_plaintext,
+    /// Returns whether the other end of a connection is a member. It has shown `certificate`.
+    pub(super) async fn is_peer(
+        &self,
+        certificate: Option<CertificateDer<'static>>,
+        ip: IpAddr,
+        was_dialed: bool,
+    ) -> bool {
+        match (&self.source, certificate) {
+            (Source::Server(settings), Some(shown)) => has_name(&shown, &settings.peer_name),
+            (Source::Server(settings), None) => settings.allow_plaintext,
+            (Source::Port(tls), shown) => tls.is_of_peer_at(shown, ip, was_dialed).await,
         }
     }
 
     /// Returns whether the client of `stream` may change the members and the leader. Valid after
     /// the first read.
     pub(super) fn is_admin(&self, stream: &Stream) -> bool {
-        let names = &self.settings.admin_names;
+        // etcd restricts that by its users only.
+        let Source::Server(settings) = &self.source else { return true };
+        let names = &settings.admin_names;
         let is_named = |certificate: &CertificateDer<'_>| {
             common_name(certificate).is_some_and(|name| names.contains(&name))
-                || has_name(certificate, &self.settings.peer_name)
+                || has_name(certificate, &settings.peer_name)
         };
-        stream.certificate().map_or(self.settings.allow_plaintext, is_named)
+        stream.certificate().map_or(settings.allow_plaintext, is_named)
     }
 
     /// Returns the common name of the client of `stream`, if all clients must have a certificate.
     pub(super) fn user_name(&self, stream: &Stream) -> Option<String> {
-        common_name(stream.certificate().filter(|_| self.settings.client_cert_auth)?)
-    }
-
-    fn accept(&self, socket: TcpStream, config: &Arc<ServerConfig>) -> Stream {
-        let accepting = ServerConnection::new(Arc::clone(config));
-        let accepting = accepting.expect("the configuration is valid").into();
-        match self.settings.allow_plaintext {
-            true => Stream::either(socket, accepting),
-            false => Stream::encrypted(socket, accepting),
-        }
+        let names_users = match &self.source {
+            Source::Server(settings) => settings.client_cert_auth,
+            Source::Port(tls) => tls.names_users,
+        };
+        common_name(stream.certificate().filter(|_| names_users)?)
     }
 
     fn current(&self) -> Arc<Loaded> {
@@ -257,38 +282,46 @@ impl Credentials {
     }
 }
 
-impl Files {
-    fn read(settings: &TlsSettings) -> Result<Files, String> {
-        let [cert, key, trusted_ca, gossip_key] = settings.files().map(|(key, path)| {
+impl Source {
+    fn read(&self) -> Result<Files, String> {
+        let settings = match self {
+            Source::Server(settings) => settings,
+            Source::Port(tls) => return tls.read(),
+        };
+        let read = |(key, path)| {
             pem::read(path).map_err(|error| {
                 settings.fault(key, format!("{error}; give a file that this user can read"))
             })
-        });
-        Ok(Files { cert: cert?, key: key?, trusted_ca: trusted_ca?, gossip_key: gossip_key? })
+        };
+        settings.files().into_iter().map(read).collect::<Result<_, _>>().map(Files)
+    }
+
+    fn load(&self, files: Files) -> Result<Loaded, String> {
+        match self {
+            Source::Server(settings) => Loaded::new(settings, files),
+            Source::Port(tls) => tls.load(files),
+        }
     }
 }
 
 impl fmt::Debug for Files {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Files { .. }")
+        f.write_str("Files(..)")
     }
 }
 
 impl Loaded {
     fn new(settings: &TlsSettings, files: Files) -> Result<Loaded, String> {
-        let chain =
-            pem::certificates(&files.cert).map_err(|error| settings.fault(CERT_FILE, error))?;
-        let key = pem::private_key(&files.key).map_err(|error| settings.fault(KEY_FILE, error))?;
-        pem::check_pair(&files.cert, key.clone_key())
-            .map_err(|error| settings.fault(CERT_FILE, error))?;
+        let [cert, key, trusted_ca, gossip_key] = &files.0[..] else {
+            unreachable!("read() returns these files");
+        };
+        let chain = pem::certificates(cert).map_err(|error| settings.fault(CERT_FILE, error))?;
+        let key = pem::private_key(key).map_err(|error| settings.fault(KEY_FILE, error))?;
+        pem::check_pair(cert, key.clone_key()).map_err(|error| settings.fault(CERT_FILE, error))?;
         let in_ca = |error: &dyn Display| settings.fault(TRUSTED_CA_FILE, error);
-        let mut roots = RootCertStore::empty();
-        for authority in pem::certificates(&files.trusted_ca).map_err(|error| in_ca(&error))? {
-            roots.add(authority).map_err(|error| in_ca(&pem::explain(&error)))?;
-        }
-        let roots = Arc::new(roots);
-        let key_ring = KeyRing::parse(&files.gossip_key)
-            .map_err(|error| settings.fault(GOSSIP_KEY_FILE, error))?;
+        let roots = roots(trusted_ca).map_err(|error| in_ca(&error))?;
+        let key_ring =
+            KeyRing::parse(gossip_key).map_err(|error| settings.fault(GOSSIP_KEY_FILE, error))?;
 
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let verifier = || {
@@ -305,20 +338,15 @@ impl Loaded {
             .map_err(|error| settings.fault(CERT_FILE, error))?;
 
         let server = |verifier: Arc<ShortChain<_>>| {
-            let mut config = ServerConfig::builder_with_provider(Arc::clone(&provider))
+            ServerConfig::builder_with_provider(Arc::clone(&provider))
                 .with_safe_default_protocol_versions()
                 .map(|builder| builder.with_client_cert_verifier(verifier))
                 .and_then(|builder| builder.with_single_cert(chain.clone(), key.clone_key()))
-                .map_err(|error| settings.fault(CERT_FILE, error))?;
-            // A resumed session would not check the certificate again.
-            config.session_storage = Arc::new(NoServerSessionStorage {});
-            config.send_tls13_tickets = 0;
-            Ok::<_, String>(config)
+                .map(without_resumption)
+                .map_err(|error| settings.fault(CERT_FILE, error))
         };
-        let mut accept_clients =
-            server(if settings.client_cert_auth { Arc::clone(&required) } else { optional })?;
-        accept_clients.alpn_protocols =
-            [grpc::ALPN].into_iter().chain(http::ALPN).map(Vec::from).collect();
+        let of_clients = if settings.client_cert_auth { Arc::clone(&required) } else { optional };
+        let accept_clients = for_clients(server(of_clients)?);
         let dial_peers = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
             .map(|builder| builder.dangerous().with_custom_certificate_verifier(Arc::new(of_peers)))
@@ -330,8 +358,8 @@ impl Loaded {
             accept_clients: Arc::new(accept_clients),
             accept_peers: Arc::new(server(required)?),
             dial_peers: Arc::new(dial_peers),
-            key_ring: Arc::new(key_ring),
-            valid: lifetime(&chain[0]),
+            key_ring: Some(Arc::new(key_ring)),
+            valid: lifetime(&chain[0]).map_err(|error| settings.fault(CERT_FILE, error))?,
         })
     }
 
@@ -343,6 +371,37 @@ impl Loaded {
         let is_soon = left < (self.valid.end - self.valid.start) / 10;
         is_soon.then_some(Duration::from_secs(left))
     }
+}
+
+fn accept(socket: TcpStream, config: &Arc<ServerConfig>, allows_plaintext: bool) -> Stream {
+    let accepting = ServerConnection::new(Arc::clone(config));
+    let accepting = accepting.expect("the configuration is valid").into();
+    match allows_plaintext {
+        true => Stream::either(socket, accepting),
+        false => Stream::encrypted(socket, accepting),
+    }
+}
+
+/// Returns the authorities in a PEM file.
+fn roots(file: &[u8]) -> Result<Arc<RootCertStore>, String> {
+    let mut roots = RootCertStore::empty();
+    for authority in pem::certificates(file)? {
+        roots.add(authority).map_err(|error| pem::explain(&error))?;
+    }
+    Ok(Arc::new(roots))
+}
+
+/// Disables resumed sessions, which would not check the certificate again.
+fn without_resumption(mut config: ServerConfig) -> ServerConfig {
+    config.session_storage = Arc::new(NoServerSessionStorage {});
+    config.send_tls13_tickets = 0;
+    config
+}
+
+/// Offers the protocols of the client port.
+fn for_clients(mut config: ServerConfig) -> ServerConfig {
+    config.alpn_protocols = [grpc::ALPN].into_iter().chain(http::ALPN).map(Vec::from).collect();
+    config
 }
 
 /// Checks that peers will accept the certificate of this server, when they dial it and when it
@@ -384,12 +443,12 @@ fn has_name(certificate: &CertificateDer<'_>, name: &str) -> bool {
     names.is_some_and(|names| names.value.general_names.iter().any(is_same))
 }
 
-fn lifetime(certificate: &CertificateDer<'_>) -> Range<u64> {
-    let (_, certificate) =
-        x509_parser::parse_x509_certificate(certificate).expect("its chain was verified");
+fn lifetime(certificate: &CertificateDer<'_>) -> Result<Range<u64>, &'static str> {
+    let (_, certificate) = x509_parser::parse_x509_certificate(certificate)
+        .map_err(|_| "the certificate is damaged; copy it again")?;
     let unix = |time: ASN1Time| u64::try_from(time.timestamp()).unwrap_or(0);
     let (start, end) = (certificate.validity().not_before, certificate.validity().not_after);
-    unix(start)..unix(end)
+    Ok(unix(start)..unix(end).max(unix(start)))
 }
 
 fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {

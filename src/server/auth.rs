@@ -75,7 +75,8 @@ impl Monitor {
         if enabled && self.peers_are_open {
             tracing::warn!(
                 "access control is on, but the peer port is open: without TLS between members, \
-                 anyone who reaches it can read and change all data; see --tls-cert-file"
+                 anyone who reaches it can read and change all data; see --tls-cert-file, or \
+                 --peer-trusted-ca-file among etcd's flags"
             );
         }
     }

@@ -19,7 +19,7 @@ use super::shared::Phase;
 use super::startup::Startup;
 use super::{ServeError, cannot_open, event_log, fail_stop};
 use crate::replica::{Action, DiskQueue, FileRead, Replica, Seeds, Status};
-use crate::rpc::grpc::Router;
+use crate::rpc::grpc::{Offer, Router, Scheme};
 use crate::rpc::lookup;
 use crate::rpc::peer::{PeerConfig, PeerEvents, PeerTransport};
 use crate::runtime::wait::Signal;
@@ -83,9 +83,16 @@ impl Driver {
         let disk = DataDir::open(&plan.data_dir).map_err(cannot_open)?;
         let addr = plan.config.gossip.identity.addr;
         let replica = Replica::new(plan.config, plan.storage, plan.recovered, 0);
-        let has_tls = common.credentials.is_some();
-        let config =
-            service::Config { limits: common.limits, executors: mesh.executors(), has_tls };
+        let is_encrypted =
+            |(_, offer): &(_, Offer)| offer.grpc && offer.scheme != Scheme::Plaintext;
+        let has_tls = common.tls.clients.is_some() && common.client_addrs.iter().any(is_encrypted);
+        let has_peer_tls = common.tls.peers.is_some();
+        let config = service::Config {
+            limits: common.limits,
+            executors: mesh.executors(),
+            has_tls,
+            has_peer_tls,
+        };
         let mut driver = Driver {
             service: RefCell::new(Service::new(replica, config)),
             has_work: Signal::default(),
@@ -131,7 +138,8 @@ impl Driver {
             bind,
             node,
             seed: self.common.hash_seed,
-            credentials: self.common.credentials.clone(),
+            credentials: self.common.tls.peers.clone(),
+            tunnel_from: self.common.tunnels_gossip.then_some(self.addr),
         };
         let transport = PeerTransport::start(config, Rc::clone(self) as _)?;
         if let Some(cluster) = cluster {

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use super::auth::{Hashers, Monitor};
 use super::driver::Driver;
+use super::listeners::Tls;
 use super::metrics::{Metrics, PUBLISH_INTERVAL, RpcTally};
 use super::shared::{POLL_INTERVAL, Phase, Shared};
-use super::{ServeError, cannot_listen};
-use crate::rpc::credentials::Credentials;
-use crate::rpc::grpc::{self, Backend};
+use super::{ServeError, cannot_listen, readiness};
+use crate::rpc::grpc::{self, Backend, Offer};
 use crate::runtime::{self, Priority, TcpListener, Timer, wait};
 use crate::service::Limits;
 
@@ -21,10 +21,11 @@ use crate::service::Limits;
 pub(super) struct Common {
     pub(super) shared: Arc<Shared>,
     pub(super) metrics: Arc<Metrics>,
-    pub(super) rpc_addr: SocketAddr,
+    pub(super) client_addrs: Vec<(SocketAddr, Offer)>,
     pub(super) limits: Limits,
-    /// `None` for plaintext.
-    pub(super) credentials: Option<Arc<Credentials>>,
+    pub(super) tls: Tls,
+    /// Sends gossip over TCP.
+    pub(super) tunnels_gossip: bool,
     /// See [`grpc::Security::hosts`].
     pub(super) hosts: Vec<String>,
     /// Seeds the hash of the keys. It is secret, so that clients cannot cause collisions.
@@ -52,7 +53,9 @@ pub(super) async fn run_replica(driver: Rc<Driver>) -> Result<(), ServeError> {
         publisher.common.metrics.observe(&publisher.service.borrow(), publisher.now_ms());
     };
     runtime::spawn(every(PUBLISH_INTERVAL, publish)).detach();
-    serve_clients(common, &driver, Priority::Clients).await?;
+    let listeners = listen(common)?;
+    runtime::spawn(readiness::announce(Arc::clone(&common.shared))).detach();
+    serve_clients(common, listeners, &driver, Priority::Clients).await;
     // The other executors need the replica to answer their calls.
     while common.shared.shards.load(Ordering::Acquire) > 0 {
         Timer::new(POLL_INTERVAL).await;
@@ -64,26 +67,32 @@ pub(super) async fn run_replica(driver: Rc<Driver>) -> Result<(), ServeError> {
     Ok(())
 }
 
+/// Binds the addresses for clients on this executor.
+pub(super) fn listen(common: &Common) -> Result<Vec<(TcpListener, Offer)>, ServeError> {
+    let bind = |&(addr, offer)| {
+        Ok((TcpListener::bind(addr).map_err(|error| cannot_listen(addr, error))?, offer))
+    };
+    common.client_addrs.iter().map(bind).collect()
+}
+
 /// Serves clients on one executor until the server closes and all connections have ended. Their
 /// tasks have `priority`.
 pub(super) async fn serve_clients(
     common: &Common,
+    listeners: Vec<(TcpListener, Offer)>,
     backend: &Rc<impl Backend>,
     priority: Priority,
-) -> Result<(), ServeError> {
-    let addr = common.rpc_addr;
-    let listener = TcpListener::bind(addr).map_err(|error| cannot_listen(addr, error))?;
+) {
     let tally = Rc::new(RpcTally::new(&common.metrics));
     let publisher = Rc::clone(&tally);
     runtime::spawn(every(PUBLISH_INTERVAL, move || publisher.publish())).detach();
     let shared = Arc::clone(&common.shared);
     let closing = async move { shared.reaches(Phase::Draining).await };
     let security =
-        grpc::Security { credentials: common.credentials.clone(), hosts: common.hosts.clone() };
+        grpc::Security { credentials: common.tls.clients.clone(), hosts: common.hosts.clone() };
     let serving =
-        grpc::serve(listener, Rc::clone(backend), tally, security, common.limits, closing);
+        grpc::serve(listeners, Rc::clone(backend), tally, security, common.limits, closing);
     runtime::spawn_at(priority, serving).await;
-    Ok(())
 }
 
 /// Hands leadership over after a signal or the removal of this server.

@@ -19,6 +19,7 @@ mod driver;
 mod event_log;
 mod executor;
 mod fail_stop;
+mod listeners;
 pub mod logging;
 mod machine;
 mod memory;
@@ -26,6 +27,7 @@ mod mesh;
 mod metrics;
 mod open_files;
 pub mod preflight;
+mod readiness;
 mod settings;
 mod shards;
 mod shared;
@@ -41,17 +43,20 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
-pub use crate::rpc::credentials::TlsSettings;
+pub use crate::rpc::credentials::{NamedFile, PortTls, TlsSettings};
+pub use crate::rpc::grpc::{Offer, Scheme};
 pub use crate::rpc::{certificates, pem};
 pub use crate::runtime::Io;
+pub use crate::service::ETCD_VERSION;
 pub use crate::types::MAX_KEY_BYTES;
-pub use settings::{LogFormat, Settings, SettingsError};
+pub use listeners::Listeners;
+pub use settings::{LogFormat, MAX_NODE_NAME_BYTES, Settings, SettingsError};
 
-use crate::rpc::credentials::Credentials;
 use crate::runtime::{self, Priority};
 use crate::service::{Limits, SERVICE_EXECUTOR};
 use driver::Driver;
 use executor::Common;
+use listeners::{Addrs, Tls};
 use mesh::{Channels, Mesh};
 use metrics::Metrics;
 use preflight::Outcome;
@@ -85,37 +90,25 @@ pub fn run(settings: Settings) -> Result<(), ServeError> {
         format!("bind-addr {addr}: {error}; give an address of this machine as host:port")
     })?;
     let peer_addr = SocketAddr::new(ip, settings.bind_port());
-    let rpc_addr = SocketAddr::new(settings.listen_ip(ip), settings.rpc_port);
-    let metrics_addr = SocketAddr::new(settings.listen_ip(ip), settings.metrics_port);
-    let credentials = match settings.tls.is_enabled() {
-        true => Some(Arc::new(Credentials::load(settings.tls.clone())?)),
-        false => None,
-    };
-    if let Some(credentials) = &credentials {
-        Arc::clone(credentials).keep_current().map_err(runtime_failed)?;
-    }
-    let accepts_plaintext = credentials.is_none() || settings.tls.allow_plaintext;
-    if accepts_plaintext && !(peer_addr.ip().is_loopback() && rpc_addr.ip().is_loopback()) {
-        tracing::warn!(
-            "plaintext is accepted: anyone who reaches port {} or {} can read and change all data; see \
-             --tls-cert-file and --tls-allow-plaintext",
-            settings.rpc_port,
-            settings.bind_port()
-        );
-    }
+    let addrs = Addrs::new(&settings, ip);
+    let (rpc_addr, _) = addrs.clients[0];
+    let tls = Tls::start(&settings)?;
+    addrs.warn_of_plaintext(&settings);
     let metrics = Arc::new(Metrics::new(&settings.data_dir));
-    metrics::serve(Arc::clone(&metrics), Arc::clone(&shared), metrics_addr)
-        .map_err(|error| cannot_listen(metrics_addr, error))?;
+    if let Some(addr) = addrs.metrics {
+        metrics::serve(Arc::clone(&metrics), Arc::clone(&shared), addr)
+            .map_err(|error| cannot_listen(addr, error))?;
+    }
     decommission::finish(&settings.data_dir).map_err(cannot_open)?;
-    let plan = startup::prepare(&settings, peer_addr)?;
+    let plan = startup::prepare(&settings, peer_addr, addrs.peer)?;
     let node = plan.config.raft.id;
     let password_jobs = auth::Hashers::count();
     let common = Common {
         hashers: auth::Hashers::start(password_jobs).map_err(runtime_failed)?,
-        peers_are_open: accepts_plaintext,
+        peers_are_open: settings.are_peers_open(),
         shared: Arc::clone(&shared),
         metrics,
-        rpc_addr,
+        client_addrs: addrs.clients,
         limits: Limits {
             max_connections: open_files::max_connections(executors),
             progress_interval_ms: settings.watch_progress_ms.max(Limits::MIN_PROGRESS_INTERVAL_MS),
@@ -124,7 +117,8 @@ pub fn run(settings: Settings) -> Result<(), ServeError> {
             token_ttl_ms: settings.auth_token_ttl_s.saturating_mul(1000),
             ..Limits::new(plan.config.max_memory_bytes, executors)
         },
-        credentials,
+        tls,
+        tunnels_gossip: settings.listeners.is_some(),
         hosts: settings.browser_hosts(),
         hash_seed: startup::random_u64(),
         drain_timeout: Duration::from_millis(settings.drain_timeout_ms),
@@ -211,7 +205,12 @@ async fn run_executor(
     mesh.connect(channels, move |message| receiver.receive(message));
     // The store is loaded from the disk first, unless the server stops before.
     common.shared.reaches(Phase::Running).await;
-    let result = executor::serve_clients(&common, &shard, Priority::Consensus).await;
+    let serve = async {
+        let listeners = executor::listen(&common)?;
+        executor::serve_clients(&common, listeners, &shard, Priority::Consensus).await;
+        Ok(())
+    };
+    let result = serve.await;
     common.shared.shards.fetch_sub(1, Ordering::AcqRel);
     result
 }

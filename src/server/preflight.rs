@@ -69,9 +69,10 @@ pub fn run(settings: &Settings) -> Vec<Check> {
     let (address, ip) = network::check_address(settings);
     checks.push(address);
     checks.extend(data_dir::check(&settings.data_dir));
-    checks.extend(settings.tls.is_enabled().then(|| check_credentials(settings)));
+    checks.extend(data_dir::check_for_etcd(settings));
+    checks.extend(check_credentials(settings));
     if let Some(ip) = ip {
-        checks.extend(network::check_ports(settings, settings.listen_ip(ip)));
+        checks.extend(network::check_ports(settings, ip));
     }
     checks
 }
@@ -118,11 +119,16 @@ pub fn failures(checks: &[Check]) -> Vec<String> {
     failed.map(|check| format!("{}: {check}", check.name)).collect()
 }
 
-fn check_credentials(settings: &Settings) -> Check {
-    match Credentials::load(settings.tls.clone()) {
+fn check_credentials(settings: &Settings) -> Vec<Check> {
+    let own = settings.tls.is_enabled().then(|| Credentials::load(settings.tls.clone()));
+    let ports = settings.listeners.iter().flat_map(|it| [&it.client_tls, &it.peer_tls]).flatten();
+    // A self-signed certificate is made later.
+    let ports = ports.filter(|tls| tls.self_signed_years.is_none()).cloned();
+    let check = |loaded: Result<Credentials, String>| match loaded {
         Ok(_) => Check::ok("tls", "the certificates and keys can be used"),
         Err(problem) => Check { outcome: Outcome::Fail, ..Check::ok("tls", problem) },
-    }
+    };
+    own.into_iter().chain(ports.map(Credentials::load_port)).map(check).collect()
 }
 
 impl Check {

@@ -9,13 +9,14 @@ use std::thread::available_parallelism;
 use rustls::pki_types::ServerName;
 use tracing::Level;
 
+use super::Listeners;
 use crate::replica::MAX_MEMBERS;
 use crate::rpc::credentials::TlsSettings;
 use crate::rpc::grpc;
 use crate::runtime::Io;
 
 /// The longest node name, in bytes. It must fit into gossip packets of one MTU.
-const MAX_NODE_NAME_BYTES: usize = 64;
+pub const MAX_NODE_NAME_BYTES: usize = 64;
 /// The longest `host:port`, in bytes. A DNS name has at most 253, and a member's address 255.
 const MAX_ADDR_BYTES: usize = 255;
 /// The most addresses to join. One that answers is enough.
@@ -69,8 +70,10 @@ pub struct Settings {
     /// 75% of the memory that this process may have.
     pub max_memory_bytes: usize,
     /// The memory of overwritten versions at which the leader compacts the store, in bytes.
-    /// Without it, history is kept for ten minutes.
+    /// Without it, history is kept for `history_ms`.
     pub history_bytes: Option<usize>,
+    /// The time for which history is kept, in milliseconds. Only etcd's flags change it.
+    pub history_ms: u64,
     /// The interval of progress notifications for idle watches, in milliseconds.
     pub watch_progress_ms: u64,
     /// The time after its issue or its last use at which a token ends, in seconds.
@@ -90,6 +93,8 @@ pub struct Settings {
     pub drain_timeout_ms: u64,
     /// The certificates and keys.
     pub tls: TlsSettings,
+    /// The ports, if etcd's flags define them.
+    pub listeners: Option<Listeners>,
 }
 
 /// A setting with an invalid value.
@@ -120,6 +125,8 @@ impl Default for Settings {
             min_voters: 3,
             max_memory_bytes: 0,
             history_bytes: None,
+            // Kubernetes expects five minutes.
+            history_ms: 10 * 60 * 1_000,
             watch_progress_ms: crate::service::Limits::default().progress_interval_ms,
             auth_token_ttl_s: crate::service::Limits::default().token_ttl_ms / 1000,
             bcrypt_cost: crate::service::Limits::default().bcrypt_cost,
@@ -129,6 +136,7 @@ impl Default for Settings {
             log_format: LogFormat::Text,
             drain_timeout_ms: 10_000,
             tls: TlsSettings::default(),
+            listeners: None,
         }
     }
 }
@@ -138,6 +146,14 @@ impl Settings {
     pub(super) fn browser_hosts(&self) -> Vec<String> {
         let own = [&self.node_name, &self.bind_addr, &self.advertise_rpc_addr];
         own.into_iter().chain(&self.host_whitelist).cloned().collect()
+    }
+
+    /// Returns whether the peer port accepts a server without a trusted certificate.
+    pub(super) fn are_peers_open(&self) -> bool {
+        match &self.listeners {
+            Some(ports) => ports.peer_tls.as_ref().is_none_or(|tls| !tls.trusted_ca.is_given()),
+            None => !self.tls.is_enabled() || self.tls.allow_plaintext,
+        }
     }
 
     /// Checks everything that can be checked without system calls.
@@ -181,6 +197,8 @@ impl Settings {
             ("bcrypt-cost", format!("{} is no cost of bcrypt; give 4 to 31", self.bcrypt_cost))
         } else if self.min_voters == 0 {
             ("min-voters", "a cluster needs a voter; give at least 1".to_owned())
+        } else if self.listeners.is_some() {
+            return Ok(());
         } else if let Some((key, _)) = ports.iter().find(|(_, port)| *port == 0) {
             (*key, "0 is not a port; give one from 1 to 65535".to_owned())
         } else if let Some((key, port)) = ports.iter().find(|(_, port)| *port == self.bind_port()) {

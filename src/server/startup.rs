@@ -20,8 +20,6 @@ const TRIM_STEPS: usize = 128;
 const APPLY_WORK: u64 = 4 << 10;
 /// The history that is kept at any age, unless `history-bytes` is set.
 const HISTORY_BYTES: usize = 64 << 20;
-/// The time for which more is kept then. Kubernetes expects five minutes.
-const HISTORY_MS: u64 = 10 * 60 * 1_000;
 
 /// Everything that a server needs to run.
 pub(super) struct Startup {
@@ -36,8 +34,12 @@ pub(super) struct Startup {
     pub(super) bind: SocketAddr,
 }
 
-/// Recovers the data directory, or plans a new one if it is empty.
-pub(super) fn prepare(settings: &Settings, addr: SocketAddr) -> Result<Startup, ServeError> {
+/// Recovers the data directory, or plans a new one if it is empty. Others dial `addr`.
+pub(super) fn prepare(
+    settings: &Settings,
+    addr: SocketAddr,
+    bind: SocketAddr,
+) -> Result<Startup, ServeError> {
     let disk = StdDisk::new(&settings.data_dir);
     disk.settle().map_err(cannot_open)?;
     let (identity, storage, first_ops, recovered) = match Storage::recover(&disk, SEGMENT_BYTES)? {
@@ -72,7 +74,7 @@ pub(super) fn prepare(settings: &Settings, addr: SocketAddr) -> Result<Startup, 
         config: config(settings, identity, addr),
         recovered,
         seeds: settings.start_join_addrs.clone(),
-        bind: SocketAddr::new(settings.listen_ip(addr.ip()), addr.port()),
+        bind,
     })
 }
 
@@ -106,7 +108,7 @@ fn config(settings: &Settings, identity: Identity, addr: SocketAddr) -> replica:
         },
         max_memory_bytes,
         history_bytes: settings.history_bytes.unwrap_or(HISTORY_BYTES),
-        history_ms: if settings.history_bytes.is_some() { 0 } else { HISTORY_MS },
+        history_ms: if settings.history_bytes.is_some() { 0 } else { settings.history_ms },
         apply_work: APPLY_WORK,
         trim_steps: TRIM_STEPS,
         latest_format: Format::LATEST,

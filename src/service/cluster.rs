@@ -44,11 +44,11 @@ pub(super) fn member_change((): &(), _: &mut Context<'_>) -> Handled<()> {
 }
 
 fn members(cx: &Context<'_>) -> Vec<pb::Member> {
-    let scheme = cx.shared.scheme;
+    let (scheme, peer_scheme) = (cx.shared.scheme, cx.shared.peer_scheme);
     let member = |server: ServerView| pb::Member {
         id: server.id.0,
         name: server.name,
-        peer_urls: vec![format!("{scheme}://{}", server.peer_addr)],
+        peer_urls: vec![format!("{peer_scheme}://{}", server.peer_addr)],
         client_urls: vec![format!("{scheme}://{}", server.rpc_addr)],
         is_learner: !server.is_voter,
     };

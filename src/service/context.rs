@@ -128,8 +128,10 @@ pub(super) struct Shared {
     pub(super) budgets: [Budget; RESOURCES],
     /// See [`Limits::watcher_bytes`].
     pub(super) watcher_bytes: Budget,
-    /// The scheme of the members' URLs: `http`, or `https` with TLS.
+    /// The scheme of the members' client URLs: `http`, or `https` with TLS.
     pub(super) scheme: &'static str,
+    /// The scheme of their peer URLs.
+    pub(super) peer_scheme: &'static str,
     /// The time when the shutdown began.
     pub(super) draining_since_ms: Option<u64>,
     pub(super) tokens: RefCell<Tokens>,
@@ -177,7 +179,7 @@ pub(super) struct Context<'a> {
 }
 
 impl Shared {
-    pub(super) fn new(limits: Limits, has_tls: bool) -> Shared {
+    pub(super) fn new(limits: Limits, has_tls: bool, has_peer_tls: bool) -> Shared {
         let Limits { health_watches, backups, txn_keys, event_bytes, response_bytes, .. } = limits;
         Shared {
             limits,
@@ -192,6 +194,7 @@ impl Shared {
             .map(Budget::new),
             watcher_bytes: Budget::new(limits.watcher_bytes),
             scheme: if has_tls { "https" } else { "http" },
+            peer_scheme: if has_peer_tls { "https" } else { "http" },
             draining_since_ms: None,
             tokens: RefCell::new(Tokens::new(limits.token_ttl_ms)),
         }

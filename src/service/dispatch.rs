@@ -38,6 +38,8 @@ pub struct Config {
     pub executors: usize,
     /// True if the members' URLs begin with `https`.
     pub has_tls: bool,
+    /// Whether the links between members use TLS.
+    pub has_peer_tls: bool,
 }
 
 /// One action of the service.
@@ -78,11 +80,11 @@ impl Service {
     /// Creates a service without calls.
     #[must_use]
     pub fn new(replica: Replica<CallId>, config: Config) -> Service {
-        let Config { limits, executors, has_tls } = config;
+        let Config { limits, executors, has_tls, has_peer_tls } = config;
 
         Service {
             replica,
-            shared: Shared::new(limits, has_tls),
+            shared: Shared::new(limits, has_tls, has_peer_tls),
             executors,
             calls: Calls::default(),
             turns: Rc::default(),

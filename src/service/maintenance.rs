@@ -10,7 +10,7 @@ use crate::store::{StateHash, Version, View};
 use crate::types::{NodeId, Revision};
 
 /// The version of etcd whose API this is. Kubernetes asks for at least 3.5.13.
-pub(super) const ETCD_VERSION: &str = "3.6.0";
+pub const ETCD_VERSION: &str = "3.6.0";
 
 /// Lists NOSPACE while new values are refused. It cannot be set or disarmed, and clears by itself.
 pub(super) fn alarm(

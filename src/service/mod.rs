@@ -56,6 +56,7 @@ pub use dispatch::{Action, Config, Service};
 pub use error::{Api, Code, Error, Outcome, Status};
 pub use health::Probe;
 pub use limits::Limits;
+pub use maintenance::ETCD_VERSION;
 pub use methods::{Access, Method, Mode, Request, Response, Right, Row, Shape};
 pub use pages::Page;
 pub use password::{Job, JobResult};

@@ -44,7 +44,7 @@ impl Solo {
         let (storage, _) = Storage::create(Identity { node: id, cluster: None }, SEGMENT_BYTES);
         let replica =
             Replica::new(config.scaled_to_memory(), storage, raft::Recovered::default(), 0);
-        let config = service::Config { limits, executors: 1, has_tls: false };
+        let config = service::Config { limits, executors: 1, has_tls: false, has_peer_tls: false };
         Solo { service: Service::new(replica, config), now_ms: 0 }
     }
 

@@ -34,18 +34,19 @@ def paused(members: list[subprocess.Popen[bytes]]) -> Iterator[None]:
 
 @pytest.fixture(scope="module", autouse=True)
 def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    peers = [f"127.0.0.1:{port + 1}" for port in PORTS]
+    peers = {f"pifpaf{number}": f"http://127.0.0.1:{port + 1}" for number, port in enumerate(PORTS)}
+    initial_cluster = ",".join(f"{name}={url}" for name, url in peers.items())
     with contextlib.ExitStack() as stack:
         members = []
-        for number, port in enumerate(PORTS):
+        for (name, peer), port in zip(peers.items(), PORTS, strict=True):
             command = [
                 "etcd",
-                f"--name=pifpaf{number}",
+                f"--name={name}",
                 f"--data-dir={tmp_path_factory.mktemp('member')}",
-                f"--listen-client-urls=127.0.0.1:{port}",
-                f"--listen-peer-urls={peers[number]}",
-                f"--initial-cluster={','.join(peers)}",
-                "--initial-cluster-state=new",
+                f"--listen-client-urls=http://127.0.0.1:{port}",
+                f"--listen-peer-urls={peer}",
+                f"--initial-cluster={initial_cluster}",
+                "--log-outputs=stdout",
             ]
             members.append(stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE)))
             stack.callback(members[-1].kill)

@@ -12,6 +12,7 @@
 //! | `check`        | `mokv check` tells a member that serves from one that does not          |
 //! | `endpoints`    | clients stay with the cluster of their endpoints; `mokv status`         |
 //! | `typed_input`  | flags, variables and files as people write them                         |
+//! | `etcd_flags`   | a member and a static cluster start with the flags of etcd              |
 //! | `coordination` | `mokv watch`, `lease`, `lock` and `elect`, also while members fail      |
 //! | `crash`        | `kill -9` loses no acknowledged write and applies none twice            |
 //! | `chaos`        | a cluster under faults stays linearizable                               |
@@ -49,6 +50,7 @@ mod coordination;
 mod crash;
 mod dev;
 mod endpoints;
+mod etcd_flags;
 mod flood;
 mod forged;
 mod idle;

@@ -16,7 +16,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgAction, ArgMatches};
-use serde_norway::Value;
+use serde_norway::{Mapping, Value};
 
 pub(super) use report::{ConfigArgs, print, warnings};
 pub(super) use table::SETTINGS;
@@ -90,14 +90,14 @@ fn flag(setting: &Setting) -> Arg {
 
 /// The value that a source has for a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Given {
+pub(super) struct Given {
     /// The value. Commas separate the items of a list.
-    text: String,
+    pub(super) text: String,
     /// The place to correct: `--rpc-port`, `MOKV_RPC_PORT`, `mokv.yaml: rpc-port`.
-    origin: String,
+    pub(super) origin: String,
 }
 
-type Layer = BTreeMap<&'static str, Given>;
+pub(super) type Layer = BTreeMap<&'static str, Given>;
 
 /// The reason why the settings are invalid.
 #[derive(Debug, thiserror::Error)]
@@ -155,7 +155,21 @@ pub(crate) fn resolve_with(
     args: &ServeArgs,
     env: &dyn Fn(&str) -> Option<OsString>,
 ) -> Result<Settings, ConfigError> {
-    apply(&merge(args, env)?)
+    apply(Settings::default(), &merge(args, env)?)
+}
+
+/// Returns the settings from those that etcd's flags decide, the other sources, and `defaults`.
+pub(super) fn resolve_for_etcd(
+    defaults: Settings,
+    flags: Layer,
+    env: &dyn Fn(&str) -> Option<OsString>,
+) -> Result<Settings, ConfigError> {
+    let merged = merge(&ServeArgs { config_file: None, flags }, env)?;
+    if let Some((_, given)) = merged.iter().find(|(name, _)| name.starts_with("tls-")) {
+        let problem = "it has no effect with etcd's flags, which decide TLS; remove it".to_owned();
+        return Err(ConfigError::BadValue { origin: given.origin.clone(), problem });
+    }
+    apply(defaults, &merged)
 }
 
 /// Returns the text of each given setting, from the source with the highest precedence.
@@ -174,8 +188,7 @@ fn merge(args: &ServeArgs, env: &dyn Fn(&str) -> Option<OsString>) -> Result<Lay
     Ok(merged)
 }
 
-fn apply(merged: &Layer) -> Result<Settings, ConfigError> {
-    let mut settings = Settings::default();
+fn apply(mut settings: Settings, merged: &Layer) -> Result<Settings, ConfigError> {
     for setting in SETTINGS {
         if let Some(Given { text, origin }) = merged.get(setting.name) {
             (setting.set)(&mut settings, text.trim())
@@ -212,15 +225,7 @@ fn file_layer(path: &Path) -> Result<Layer, ConfigError> {
     let text = crate::text::read(path)
         .map_err(|source| ConfigError::Unreadable { path: shown.clone(), source })?;
     let malformed = |problem: String| ConfigError::Malformed { path: shown.clone(), problem };
-    let document: Value =
-        serde_norway::from_slice(&text).map_err(|error| malformed(error.to_string()))?;
-    let mapping = match document {
-        Value::Null => return Ok(Layer::new()), // an empty file
-        Value::Mapping(mapping) => mapping,
-        other => {
-            return Err(malformed(format!("expected `key: value` lines, found {}", kind(&other))));
-        }
-    };
+    let mapping = mapping(&text).map_err(malformed)?;
     let mut layer = Layer::new();
     for (key, value) in &mapping {
         let Some(key) = key.as_str() else {
@@ -238,6 +243,20 @@ fn file_layer(path: &Path) -> Result<Layer, ConfigError> {
         }
     }
     Ok(layer)
+}
+
+/// Returns the keys and values of a YAML file.
+pub(super) fn mapping(yaml: &[u8]) -> Result<Mapping, String> {
+    match serde_norway::from_slice(yaml).map_err(|error| error.to_string())? {
+        Value::Null => Ok(Mapping::new()), // an empty file
+        Value::Mapping(mapping) => Ok(mapping),
+        other => Err(format!("expected `key: value` lines, found {}", kind(&other))),
+    }
+}
+
+/// Returns a YAML value or list as the text that a flag would have.
+pub(super) fn list_text(value: &Value) -> Result<String, String> {
+    text_of(Shape::List, value).map(Option::unwrap_or_default)
 }
 
 /// Returns a YAML value as the text that a flag would have, or `None` if it is empty.
@@ -399,6 +418,8 @@ mod tests {
             min_voters: 2,
             max_memory_bytes: 2 << 30,
             history_bytes: Some(100),
+            history_ms: 600_000,
+            listeners: None,
             watch_progress_ms: 5000,
             auth_token_ttl_s: 90,
             bcrypt_cost: 12,

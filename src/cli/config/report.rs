@@ -37,7 +37,7 @@ struct Line<'a> {
 
 pub(crate) fn print(args: &ConfigArgs) -> Result<(), CliError> {
     let given = merge(&args.serve, &|name| std::env::var_os(name))?;
-    let mut settings = apply(&given)?;
+    let mut settings = apply(Settings::default(), &given)?;
     settings.advertise_rpc_addr = settings.advertised_rpc_addr();
     for warning in warnings(&settings) {
         tell(&format!("mokv: {warning}"));

@@ -194,6 +194,9 @@ impl<B: Backend> Calls<B> {
     ) {
         let (parts, stream) = request.into_parts();
         let Route { method, timeout, is_gzip, requires_leader } = match read_head(&parts) {
+            _ if !self.gateway.slot.offer.grpc => {
+                return hand_over(&self.gateway, &parts, stream, respond);
+            }
             Ok(route) => route,
             Err(Refusal::Http(_)) if Method::by_path(parts.uri.path()).is_none() => {
                 return hand_over(&self.gateway, &parts, stream, respond);

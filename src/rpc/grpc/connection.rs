@@ -33,7 +33,7 @@ use super::io::{CorkedIo, Socket};
 use super::keepalive::{Keepalive, TICK_MS, Verdict};
 use super::turn::Turn;
 use crate::rpc::http::{self, Gateway};
-use crate::rpc::port::{Backend, HANDSHAKE_TIMEOUT_MS, MAX_HEAD_BYTES, Shared, Slot};
+use crate::rpc::port::{Backend, HANDSHAKE_TIMEOUT_MS, MAX_HEAD_BYTES, Scheme, Shared, Slot};
 use crate::rpc::stream::Stream;
 use crate::runtime::{TcpStream, Timer};
 use crate::service::Limits;
@@ -120,8 +120,11 @@ pub(super) async fn serve_connection<B: Backend>(
     shared: Rc<Shared<B>>,
 ) -> Result<(), ConnectionEnd> {
     stream.set_nodelay().map_err(ConnectionEnd::Socket)?;
-    let stream = match &shared.security.credentials {
-        Some(credentials) => credentials.accept_client(stream),
+    let scheme = slot.offer.scheme;
+    let credentials = shared.security.credentials.as_ref().filter(|_| scheme != Scheme::Plaintext);
+    let is_plaintext = credentials.is_none();
+    let stream = match credentials {
+        Some(credentials) => credentials.accept_client(stream, scheme == Scheme::Either),
         None => Stream::plaintext(stream),
     };
     let mut socket = Socket::new(stream);
@@ -144,7 +147,10 @@ pub(super) async fn serve_connection<B: Backend>(
     }
     let socket = Rc::new(RefCell::new(socket));
     let shaken = match is_http1 {
-        Ok(_) => or(async { Err(interrupted.as_mut().await) }, handshake(&socket, &shared)).await,
+        Ok(_) => {
+            or(async { Err(interrupted.as_mut().await) }, handshake(&socket, &shared, is_plaintext))
+                .await
+        }
         Err(end) => Err(end),
     };
     drop(interrupted);
@@ -182,9 +188,9 @@ async fn interruption(slot: &Slot, drain: &mut Drain) -> ConnectionEnd {
 async fn handshake<B>(
     socket: &Rc<RefCell<Socket>>,
     shared: &Shared<B>,
+    is_plaintext: bool,
 ) -> Result<H2Connection, ConnectionEnd> {
     let Limits { stream_window_bytes, max_streams, .. } = shared.limits;
-    let is_plaintext = shared.security.credentials.is_none();
     let mut shaking = server::Builder::new()
         .initial_window_size(stream_window_bytes)
         // Requests that wait for admission must leave some of this window to the admitted ones.

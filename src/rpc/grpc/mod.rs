@@ -46,7 +46,7 @@ pub(super) const ALPN: &[u8] = b"h2";
 /// The log filter of this module: any client can cause the warnings of `h2`, as often as it likes.
 pub(crate) const LOG_FILTER: &str = "h2=error";
 
-pub use crate::rpc::port::{Backend, CallEnd, Observer, Router, Security};
+pub use crate::rpc::port::{Backend, CallEnd, Observer, Offer, Router, Scheme, Security};
 pub use server::serve;
 
 #[cfg(test)]

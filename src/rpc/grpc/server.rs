@@ -10,7 +10,7 @@ use futures_lite::future::yield_now;
 use tokio_util::sync::CancellationToken;
 
 use super::connection::{ConnectionEnd, serve_connection};
-use crate::rpc::port::{Backend, Observer, Security, Shared};
+use crate::rpc::port::{Backend, Observer, Offer, Security, Shared};
 use crate::rpc::stream::origin_of;
 use crate::runtime::{self, TcpListener, TcpStream, Timer, wait};
 use crate::service::{Budget, Limits};
@@ -21,10 +21,10 @@ const ACCEPT_RETRY_MS: u64 = 100;
 /// The shortest interval between log lines about faults that any client can cause.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Serves `backend` on `listener` until `shutdown` is ready. Then drains open calls for at most
+/// Serves `backend` on `listeners` until `shutdown` is ready. Then drains open calls for at most
 /// `limits.drain_ms`, and returns when the last connection is closed.
 pub async fn serve<B: Backend>(
-    listener: TcpListener,
+    listeners: Vec<(TcpListener, Offer)>,
     backend: Rc<B>,
     observer: Rc<dyn Observer>,
     security: Security,
@@ -43,21 +43,39 @@ pub async fn serve<B: Backend>(
         slots: RefCell::default(),
         connection_ended: wait::Signal::default(),
     });
-    let accepting = runtime::spawn(accept_all(listener, Rc::clone(&shared)));
+    let numbers = Rc::new(Cell::new(0));
+    let accept = |(listener, offer)| {
+        runtime::spawn(accept_all(listener, offer, Rc::clone(&numbers), Rc::clone(&shared)))
+    };
+    let accepting: Vec<_> = listeners.into_iter().map(accept).collect();
     shutdown.await;
-    accepting.cancel().await;
+    for task in accepting {
+        task.cancel().await;
+    }
     shared.drain.cancel();
     while !shared.slots.borrow().is_empty() {
         shared.connection_ended.wait().await;
     }
 }
 
-async fn accept_all<B: Backend>(listener: TcpListener, shared: Rc<Shared<B>>) {
+/// Accepts the connections of one listener. `numbers` counts those of all.
+async fn accept_all<B: Backend>(
+    listener: TcpListener,
+    offer: Offer,
+    numbers: Rc<Cell<u64>>,
+    shared: Rc<Shared<B>>,
+) {
     let faults = Rc::new(FaultLog::default());
-    for number in 0.. {
+    loop {
         match listener.accept().await {
             Ok(stream) => {
-                admit(stream, number, &shared, Rc::clone(&faults));
+                admit(
+                    stream,
+                    offer,
+                    numbers.replace(numbers.get() + 1),
+                    &shared,
+                    Rc::clone(&faults),
+                );
                 // `accept` never waits during a flood of connections, so let other tasks run.
                 yield_now().await;
             }
@@ -70,9 +88,15 @@ async fn accept_all<B: Backend>(listener: TcpListener, shared: Rc<Shared<B>>) {
 }
 
 /// Starts the task of a connection, or closes the connection if there are too many.
-fn admit<B: Backend>(stream: TcpStream, number: u64, shared: &Rc<Shared<B>>, faults: Rc<FaultLog>) {
+fn admit<B: Backend>(
+    stream: TcpStream,
+    offer: Offer,
+    number: u64,
+    shared: &Rc<Shared<B>>,
+    faults: Rc<FaultLog>,
+) {
     let Ok(peer) = stream.peer_addr() else { return };
-    let Some(slot) = shared.slot(origin_of(peer.ip())) else {
+    let Some(slot) = shared.slot(origin_of(peer.ip()), offer) else {
         let open = shared.slots.borrow().len();
         faults.log(|| format!("{peer} was refused: {open} connections are open already"));
         return;

@@ -14,7 +14,7 @@ use http::{StatusCode, Version};
 use super::call::Call;
 use super::encoder::Encoder;
 use super::reader::{Reader, Source};
-use super::route::{Options, Route, read_head};
+use super::route::{Options, Route, not_found, read_head};
 use super::schema::describe;
 use super::writer::{JSON, Reply, Sink, Writer};
 use crate::rpc::port::{Backend, CallEnd, MAX_HEAD_BYTES, Shared, Slot};
@@ -28,11 +28,13 @@ use crate::types::NameHash;
 
 /// The memory of an exchange without its messages.
 const EXCHANGE_BYTES: usize = 6 << 10;
+/// The content type of Prometheus' text format.
+const METRICS: &str = "text/plain; version=0.0.4";
 
 /// The gateway, as the client of one connection reaches it.
 pub(crate) struct Gateway<B> {
     pub(super) shared: Rc<Shared<B>>,
-    pub(super) slot: Rc<Slot>,
+    pub(crate) slot: Rc<Slot>,
     pub(crate) access: Access,
     /// The common name of the client's certificate. It counts only for gRPC.
     pub(crate) user: Option<NameHash>,
@@ -66,7 +68,8 @@ impl<B: Backend> Gateway<B> {
     pub(crate) fn open(self: &Rc<Self>, head: &Parts, source: Box<dyn Source>, sink: Rc<dyn Sink>) {
         let Shared { security, observer, limits, .. } = &*self.shared;
         let mut writer = Writer::new(Rc::clone(&sink), self.buffer());
-        let route = match read_head(head, self.is_encrypted, &security.hosts) {
+        let route = read_head(head, self.is_encrypted, &security.hosts);
+        let route = match route.and_then(|route| route.offered(self.slot.offer)) {
             Ok(route) => route,
             Err(refusal) => {
                 observer.call_refused();
@@ -120,6 +123,12 @@ impl<B: Backend> Exchange<B> {
         let Shared { limits, request_bytes, .. } = &*self.gateway.shared;
         match route {
             Route::Page(page) => writer.reply(self.check(page).await),
+            Route::Metrics => {
+                self.end.set(CallEnd::Succeeded);
+                let text = self.gateway.shared.observer.metrics_text();
+                let found = |body| Reply { status: StatusCode::OK, content_type: METRICS, body };
+                writer.reply(text.map_or_else(not_found, found));
+            }
             Route::Method(method, options) => {
                 let admission = request_bytes.permit(self.gateway.slot.client);
                 let reader = Reader::new(method, limits, source, admission);

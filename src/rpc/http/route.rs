@@ -7,13 +7,30 @@ use http::{Method as Verb, StatusCode};
 
 use super::browser::{has_allowed_host, is_browser, is_cross_origin};
 use super::writer::Reply;
-use crate::rpc::port::{credential, parse_timeout};
+use crate::rpc::port::{Offer, credential, parse_timeout};
 use crate::service::{Code, Credential, Method, Page};
 
 /// The head of an accepted request.
 pub(super) enum Route {
     Method(Method, Options),
     Page(Page),
+    Metrics,
+}
+
+impl Route {
+    /// Refuses a route that a listener does not serve.
+    pub(super) fn offered(self, offer: Offer) -> Result<Route, Reply> {
+        let is_offered = match self {
+            Route::Page(_) => true,
+            Route::Metrics => offer.metrics,
+            _ => offer.gateway,
+        };
+        if is_offered { Ok(self) } else { Err(not_found()) }
+    }
+}
+
+pub(super) fn not_found() -> Reply {
+    Reply::text(StatusCode::NOT_FOUND, "404 page not found\n")
 }
 
 #[derive(Clone, Copy)]
@@ -45,7 +62,8 @@ pub(super) fn read_head(
         return match Page::at(uri.path(), uri.query().unwrap_or_default()) {
             Some(page) if verb == Verb::GET => Ok(Route::Page(page)),
             Some(_) => Err(Reply::text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n")),
-            None => Err(Reply::text(StatusCode::NOT_FOUND, "404 page not found\n")),
+            None if verb == Verb::GET && uri.path() == "/metrics" => Ok(Route::Metrics),
+            None => Err(not_found()),
         };
     };
     let method =

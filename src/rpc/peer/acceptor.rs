@@ -3,6 +3,7 @@
 //! ```text
 //!   accepted --> [handshake] --hello--> [link]       messages, until it breaks
 //!                    |           \----> [push-pull]  one request, one reply
+//!                    |            \---> [tunnel]     gossip packets, until it breaks
 //!                    +--no hello in time, invalid, refused--> closed
 //! ```
 //!
@@ -24,6 +25,7 @@ use super::hello::{Answer, Hello, HelloError, PROTOCOL_VERSION, Purpose, Refusal
 use super::links::Links;
 use super::push_pull;
 use super::retry::FailureLog;
+use super::tunnel::{self, MAX_TUNNELS};
 use super::{HELLO_TIMEOUT, Local};
 use crate::rpc::stream::{Stream, origin_of};
 use crate::runtime::wait::within;
@@ -64,6 +66,7 @@ enum Role {
     Handshake,
     Link(NodeId),
     PushPull,
+    Tunnel,
 }
 
 impl Acceptor {
@@ -160,8 +163,10 @@ impl Acceptor {
             }
             Err(error @ (HelloError::Foreign | HelloError::Code(_))) => return Err(error.into()),
         };
-        let credentials = self.local.credentials.as_ref();
-        let is_peer = credentials.is_none_or(|credentials| connection.is_peer(credentials));
+        let is_peer = match &self.local.credentials {
+            Some(credentials) => connection.is_peer(credentials, false).await,
+            None => true,
+        };
         let refusal = match is_peer {
             true => self.assign_role(id, &hello).err(),
             false => Some(Refusal::Certificate),
@@ -184,6 +189,7 @@ impl Acceptor {
                 Ok(())
             }
             Purpose::PushPull => push_pull::serve(&self.local, connection).await,
+            Purpose::Tunnel => tunnel::serve(&self.local, connection).await,
         }
     }
 
@@ -207,6 +213,9 @@ impl Acceptor {
             Purpose::PushPull => {
                 let taken = count(&inbound, |role| role == Role::PushPull);
                 (Role::PushPull, taken, MAX_INBOUND_PUSH_PULLS)
+            }
+            Purpose::Tunnel => {
+                (Role::Tunnel, count(&inbound, |role| role == Role::Tunnel), MAX_TUNNELS)
             }
         };
         if taken >= limit {

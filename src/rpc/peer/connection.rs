@@ -53,7 +53,9 @@ pub(super) enum Broken {
     NoAddress,
     #[error("this node belongs to no cluster yet")]
     NoCluster,
-    #[error("the certificate of the other end does not have the name in tls-peer-name")]
+    #[error(
+        "the certificate of the other end does not have the name in tls-peer-name (with etcd's flags: its address)"
+    )]
     Certificate,
     #[error("the peer refuses: {0}")]
     Refused(String),
@@ -88,8 +90,9 @@ impl Connection {
     }
 
     /// Returns whether the other end has the certificate of a member. Valid after the first frame.
-    pub(super) fn is_peer(&self, credentials: &Credentials) -> bool {
-        credentials.is_peer(&self.stream.borrow())
+    pub(super) async fn is_peer(&self, credentials: &Credentials, was_dialed: bool) -> bool {
+        let certificate = self.stream.borrow().certificate().cloned();
+        credentials.is_peer(certificate, self.remote.ip(), was_dialed).await
     }
 
     pub(super) fn remote(&self) -> SocketAddr {

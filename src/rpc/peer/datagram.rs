@@ -73,7 +73,8 @@ impl PacketQueue {
                 self.send(socket, to, &packet).await;
                 continue;
             };
-            let sealed = credentials.key_ring().seal(&local.timestamps, &packet);
+            let Some(key_ring) = credentials.key_ring() else { continue };
+            let sealed = key_ring.seal(&local.timestamps, &packet);
             self.send(socket, to, &sealed).await;
             if credentials.allow_plaintext() {
                 // The receiver may have no key yet.
@@ -127,7 +128,7 @@ pub(super) async fn receive(local: &Local, socket: &UdpSocket) {
 /// Returns the gossip in a datagram.
 fn opened(local: &Local, bytes: &[u8]) -> Result<Vec<u8>, OpenError> {
     let Some(credentials) = &local.credentials else { return Ok(bytes.to_vec()) };
-    match credentials.key_ring().open(&local.timestamps, bytes) {
+    match credentials.key_ring().ok_or(OpenError::Key)?.open(&local.timestamps, bytes) {
         Err(OpenError::Key) if credentials.allow_plaintext() => Ok(bytes.to_vec()),
         opened => opened,
     }

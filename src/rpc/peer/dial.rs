@@ -54,7 +54,10 @@ pub(super) async fn call(
         None => connect(addr, &hello, Stream::plaintext).await,
         Some(credentials) => {
             match connect(addr, &hello, |socket| credentials.dial_peer(socket)).await {
-                Ok(connection) if !connection.is_peer(credentials) => Err(Broken::Certificate),
+                Ok(connection) => match connection.is_peer(credentials, true).await {
+                    true => Ok(connection),
+                    false => Err(Broken::Certificate),
+                },
                 Err(cause @ (Broken::Io(_) | Broken::Closed)) if credentials.allow_plaintext() => {
                     // The peer may not have been restarted with TLS yet.
                     tracing::info!(%addr, %cause, "TLS failed; trying plaintext");

@@ -44,6 +44,8 @@ pub(super) enum Purpose {
     Link,
     /// One request and one reply.
     PushPull,
+    /// A long-lived connection that carries gossip packets from the dialer.
+    Tunnel,
 }
 
 /// The first frame of every connection.
@@ -112,6 +114,7 @@ impl Hello {
         out.put_u8(match self.purpose {
             Purpose::Link => 1,
             Purpose::PushPull => 2,
+            Purpose::Tunnel => 3,
         });
         out.put_u8(self.latest.0);
         out.put_u64_le(self.cluster.map_or(0, |cluster| cluster.0));
@@ -134,6 +137,7 @@ impl Hello {
         let purpose = match bytes.get_u8() {
             1 => Purpose::Link,
             2 => Purpose::PushPull,
+            3 => Purpose::Tunnel,
             other => return Err(HelloError::Code(other)),
         };
         let latest = Format(bytes.get_u8());
@@ -146,7 +150,7 @@ impl Hello {
     /// Checks that server `node` of `cluster` may serve this dialer.
     ///
     /// A link carries Raft, so both ends must be in one cluster. New servers learn of their cluster
-    /// by a push-pull, so that is refused only between two different clusters.
+    /// by gossip, so that is refused only between two different clusters.
     ///
     /// # Errors
     /// The refusal to answer with.
@@ -156,7 +160,7 @@ impl Hello {
         }
         match (self.purpose, cluster, self.cluster) {
             (_, Some(ours), Some(theirs)) if ours != theirs => Err(Refusal::Cluster),
-            (_, Some(_), Some(_)) | (Purpose::PushPull, _, _) => Ok(()),
+            (_, Some(_), Some(_)) | (Purpose::PushPull | Purpose::Tunnel, _, _) => Ok(()),
             (Purpose::Link, None, _) => Err(Refusal::NotMember),
             (Purpose::Link, Some(_), None) => Err(Refusal::Cluster),
         }
@@ -210,7 +214,8 @@ impl Answer {
             Refusal::NotMember => "it is not a member of a cluster yet".to_owned(),
             Refusal::Busy => "it serves as many peers as it may".to_owned(),
             Refusal::Certificate => {
-                "the certificate of this node does not have the name in its tls-peer-name"
+                "the certificate of this node does not have the name in its tls-peer-name (with \
+                 etcd's flags: the address that this node dials from)"
                     .to_owned()
             }
         }

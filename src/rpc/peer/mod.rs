@@ -22,7 +22,7 @@
 //!
 //! With [`Credentials`], connections use mutual TLS, and packets are encrypted with a shared key
 //! (`seal`). Without them there is no encryption and no authentication: only members may reach the
-//! port.
+//! port. A server without a gossip key sends its packets over TCP (`tunnel`).
 //!
 //! The transport runs on the executor that started it.
 
@@ -54,6 +54,7 @@ mod port;
 mod push_pull;
 mod retry;
 mod seal;
+mod tunnel;
 
 pub use acceptor::{MAX_HANDSHAKES, MAX_INBOUND_LINKS, MAX_INBOUND_PUSH_PULLS};
 pub use datagram::{MAX_PACKET_BYTES, MAX_QUEUED_PACKETS};
@@ -68,6 +69,7 @@ use datagram::PacketQueue;
 use links::Links;
 use retry::FailureLogs;
 use seal::Timestamps;
+use tunnel::Tunnels;
 
 /// The time limit for each side of a handshake.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
@@ -86,6 +88,8 @@ pub struct PeerConfig {
     pub seed: u64,
     /// `None` for plaintext.
     pub credentials: Option<Arc<Credentials>>,
+    /// Sends packets over TCP instead of UDP, with this address as their sender.
+    pub tunnel_from: Option<SocketAddr>,
 }
 
 /// Receives the events of the transport. No method may block or panic. The transport never calls
@@ -148,6 +152,7 @@ pub struct PeerTransport {
     links: Rc<Links>,
     acceptor: Rc<Acceptor>,
     packets: Rc<PacketQueue>,
+    tunnels: Option<Rc<Tunnels>>,
     outgoing_push_pulls: Rc<Cell<usize>>,
     push_pull_failures: Rc<RefCell<FailureLogs>>,
     /// `None` after the shutdown.
@@ -204,6 +209,7 @@ impl PeerTransport {
         };
         let accepting = spawn_later(Rc::clone(&acceptor).run(listener));
         Ok(PeerTransport {
+            tunnels: config.tunnel_from.map(|sender| Tunnels::new(Rc::clone(&local), sender)),
             local,
             addr,
             links,
@@ -254,12 +260,15 @@ impl PeerTransport {
         self.links.send(to, write)
     }
 
-    /// Queues a UDP packet. Drops it if [`MAX_QUEUED_PACKETS`] are waiting.
+    /// Queues a packet. Drops it if [`MAX_QUEUED_PACKETS`] are waiting.
     ///
     /// # Panics
     /// When it is over [`MAX_PACKET_BYTES`].
     pub fn send_packet(&self, to: SocketAddr, bytes: Bytes) {
-        self.packets.push(to, bytes);
+        match &self.tunnels {
+            Some(tunnels) => tunnels.send(to, &bytes),
+            None => self.packets.push(to, bytes),
+        }
     }
 
     /// Starts a push-pull with the server at `to`. `push_pull_reply` always reports the result.
@@ -293,7 +302,13 @@ impl PeerTransport {
         tasks.receiving.cancel().await;
         self.links.close().await;
         self.packets.close();
-        if wait::within(PACKET_FLUSH_TIMEOUT, tasks.sending).await.is_none() {
+        let flushed = async {
+            tasks.sending.await;
+            if let Some(tunnels) = &self.tunnels {
+                tunnels.close().await;
+            }
+        };
+        if wait::within(PACKET_FLUSH_TIMEOUT, flushed).await.is_none() {
             tracing::debug!("some packets were not sent before the end");
         }
         self.acceptor.close_all();

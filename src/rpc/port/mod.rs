@@ -17,6 +17,6 @@ mod timeout;
 pub(super) use backend::Inbox;
 pub use backend::{Backend, Router};
 pub use observe::{CallEnd, Observer};
-pub use shared::Security;
 pub(super) use shared::{HANDSHAKE_TIMEOUT_MS, MAX_HEAD_BYTES, Shared, Slot, Usage};
+pub use shared::{Offer, Scheme, Security};
 pub(super) use timeout::parse_timeout;

@@ -27,6 +27,11 @@ pub trait Observer: 'static {
     /// Notes that a call was refused because of its head: its method, its encoding or a header is
     /// not supported, or a web page sent it.
     fn call_refused(&self);
+
+    /// Returns the metrics of the server in Prometheus' text format, if it has any.
+    fn metrics_text(&self) -> Option<String> {
+        None
+    }
 }
 
 /// The result of a call, for the metrics.

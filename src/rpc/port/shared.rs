@@ -31,6 +31,36 @@ pub struct Security {
     pub hosts: Vec<String>,
 }
 
+/// The protocols of one listener. Every listener serves the health pages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Offer {
+    /// The use of TLS.
+    pub scheme: Scheme,
+    /// Serves gRPC.
+    pub grpc: bool,
+    /// Serves the JSON gateway.
+    pub gateway: bool,
+    /// Serves `/metrics`.
+    pub metrics: bool,
+}
+
+/// The use of [`Security::credentials`] on one listener. Without them, all are plaintext.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scheme {
+    /// Clients must use TLS.
+    Tls,
+    /// Clients must not use TLS.
+    Plaintext,
+    /// Clients may use TLS.
+    Either,
+}
+
+impl Default for Offer {
+    fn default() -> Offer {
+        Offer { scheme: Scheme::Tls, grpc: true, gateway: true, metrics: false }
+    }
+}
+
 pub(crate) struct Shared<B> {
     pub(crate) backend: Rc<B>,
     pub(crate) observer: Rc<dyn Observer>,
@@ -53,6 +83,8 @@ pub(crate) struct Shared<B> {
 pub(crate) struct Slot {
     /// The address of the client's accounts.
     pub(crate) client: IpAddr,
+    /// The protocols of the connection's listener.
+    pub(crate) offer: Offer,
     /// Without the exchanges.
     pub(crate) usage: Cell<Usage>,
     /// The number of requests that the gateway answers, each in a task of its own.
@@ -93,7 +125,7 @@ impl Security {
 
 impl<B> Shared<B> {
     /// Returns the slot for a new connection of `client`, or `None` if none can be freed.
-    pub(crate) fn slot(&self, client: IpAddr) -> Option<Rc<Slot>> {
+    pub(crate) fn slot(&self, client: IpAddr, offer: Offer) -> Option<Rc<Slot>> {
         let now = Instant::now();
         if self.connections.used() >= self.limits.max_connections {
             let largest = self.connections.largest_holder(client);
@@ -119,6 +151,7 @@ impl<B> Shared<B> {
         permit.charge(1);
         Some(Rc::new(Slot {
             client,
+            offer,
             usage: Cell::new(Usage { is_established: false, is_busy: false, last: now }),
             exchanges: Cell::new(0),
             last_exchange: Cell::new(now),

@@ -78,6 +78,10 @@ impl Observer for RpcTally {
     fn call_refused(&self) {
         self.metrics.mokv_rpc_refused_total.inc();
     }
+
+    fn metrics_text(&self) -> Option<String> {
+        self.metrics.text().ok()
+    }
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use rustix::fs::{Access, access, statfs};
 
-use super::{Check, retry};
+use super::{Check, Settings, retry};
 use crate::server::disk;
 use crate::storage::FileName;
 
@@ -79,6 +79,31 @@ pub fn lock_to_read(dir: &Path) -> Result<Option<File>, Check> {
 pub(super) fn check(dir: &Path) -> [Check; 2] {
     let existing = closest_existing(dir);
     [check_usable(dir, existing), check_room(existing)]
+}
+
+/// Fails if the directory has etcd's data, and none of this program. A server would start empty there.
+pub(super) fn check_for_etcd(settings: &Settings) -> Option<Check> {
+    let dir = &settings.data_dir;
+    let database = dir.join("member/snap/db");
+    if !(database.exists() || dir.join("member/wal").exists()) || has_data(dir) {
+        return None;
+    }
+    let quoted = |word: &str| shlex::try_quote(word).map_or_else(|_| word.into(), String::from);
+    let options = [
+        ("data-dir", &*dir.to_string_lossy()),
+        ("node-name", &settings.node_name),
+        ("bind-addr", &settings.bind_addr),
+        ("advertise-rpc-addr", &settings.advertised_rpc_addr()),
+    ]
+    .map(|(flag, value)| format!("--{flag} {}", quoted(value)));
+    let fix = format!(
+        "import it with `mokv snapshot restore {} --skip-hash-check {}`, or better from a file of \
+         `etcdctl snapshot save`; in a cluster, import on one member and start the others with \
+         empty directories",
+        quoted(&database.to_string_lossy()),
+        options.join(" ")
+    );
+    Some(Check::fail(NAME, format!("{} has etcd's data", dir.display()), fix))
 }
 
 /// Returns `dir` or its closest existing ancestor.

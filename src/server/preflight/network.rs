@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::{Check, Settings, retry};
 use crate::rpc::peer;
+use crate::server::listeners::Addrs;
 
 /// The longest wait for a host name. A pod's own name enters the cluster's DNS only some seconds
 /// after the pod has started.
@@ -23,11 +24,20 @@ pub(super) fn check_address(settings: &Settings) -> (Check, Option<IpAddr>) {
     let fail = |cause: String| (Check::fail(NAME, cause, FIX), None);
     let ip = match retry(RESOLVE_PATIENCE, || settings.resolve_bind_ip()) {
         Ok(ip) => ip,
+        Err(error) if settings.listeners.is_some() => {
+            let cause =
+                format!("the host of this member's peer URL, {host}, does not resolve: {error}");
+            return (Check::fail(NAME, cause, "correct --initial-advertise-peer-urls"), None);
+        }
         Err(error) => {
             return fail(format!("the host of bind-addr, {host}, does not resolve: {error}"));
         }
     };
     let shown = if host == ip.to_string() { host.to_owned() } else { format!("{host}, {ip},") };
+    if settings.listeners.is_some() {
+        // The server listens elsewhere, so this may be the address of a proxy.
+        return (Check::ok(NAME, format!("{shown} is advertised")), Some(ip));
+    }
     match TcpListener::bind((ip, 0)) {
         Ok(_) => (Check::ok(NAME, format!("{shown} is of this machine")), Some(ip)),
         Err(error) if error.kind() == ErrorKind::AddrNotAvailable => {
@@ -39,13 +49,13 @@ pub(super) fn check_address(settings: &Settings) -> (Check, Option<IpAddr>) {
 
 /// Checks each of the server's ports. The server's own sockets share their ports (SO_REUSEPORT), so
 /// a later bind would not fail if another process used one.
-pub(super) fn check_ports(settings: &Settings, ip: IpAddr) -> [Check; 4] {
-    [
-        check_port("rpc port", "tcp", SocketAddr::new(ip, settings.rpc_port)),
-        check_port("peer port", "tcp", SocketAddr::new(ip, settings.bind_port())),
-        check_port("gossip port", "udp", SocketAddr::new(ip, settings.bind_port())),
-        check_port("metrics port", "tcp", SocketAddr::new(ip, settings.metrics_port)),
-    ]
+pub(super) fn check_ports(settings: &Settings, ip: IpAddr) -> Vec<Check> {
+    let Addrs { clients, peer, metrics } = Addrs::new(settings, ip);
+    let clients = clients.into_iter().map(|(addr, _)| ("rpc port", "tcp", addr));
+    let ports = clients
+        .chain([("peer port", "tcp", peer), ("gossip port", "udp", peer)])
+        .chain(metrics.map(|addr| ("metrics port", "tcp", addr)));
+    ports.map(|(name, protocol, addr)| check_port(name, protocol, addr)).collect()
 }
 
 fn check_port(name: &'static str, protocol: &str, addr: SocketAddr) -> Check {
@@ -65,6 +75,10 @@ fn check_port(name: &'static str, protocol: &str, addr: SocketAddr) -> Check {
                 &protocol[..1],
                 addr.port()
             ),
+        ),
+        ErrorKind::AddrNotAvailable => (
+            "is not an address of this machine".to_owned(),
+            "listen on one that is, or on 0.0.0.0".to_owned(),
         ),
         ErrorKind::PermissionDenied => (
             format!("is not allowed to this user: {error}"),

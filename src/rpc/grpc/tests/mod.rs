@@ -22,7 +22,7 @@ use std::time::Duration;
 use futures_lite::future::yield_now;
 use tokio::sync::oneshot;
 
-use super::{Security, serve};
+use super::{Offer, Security, serve};
 use crate::service::Limits;
 use backend::TestBackend;
 use census::{Census, Told};
@@ -65,7 +65,8 @@ impl Server {
             };
             let (backend, census) = (TestBackend::start(limits), Rc::new(Census::default()));
             let security = Security { credentials, hosts: vec!["kv.example:8400".to_owned()] };
-            serve(listener, backend, Rc::clone(&census) as _, security, limits, stopped).await;
+            let listeners = vec![(listener, Offer::default())];
+            serve(listeners, backend, Rc::clone(&census) as _, security, limits, stopped).await;
             census.close()
         };
         let executor = thread::spawn(|| runtime::block_on(Io::Auto, main()).expect("an executor"));

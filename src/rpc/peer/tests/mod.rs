@@ -101,7 +101,7 @@ impl Node {
     }
 
     fn at(node: NodeId, bind: SocketAddr) -> Result<Node, PeerError> {
-        Node::with(PeerConfig { bind, node, seed: node.0, credentials: None })
+        Node::with(PeerConfig { bind, node, seed: node.0, credentials: None, tunnel_from: None })
     }
 
     fn with(config: PeerConfig) -> Result<Node, PeerError> {

@@ -36,7 +36,7 @@ impl Files {
 
 fn member(node: NodeId, credentials: Option<Arc<Credentials>>) -> Node {
     let bind = SocketAddr::from(([127, 0, 0, 1], 0));
-    let config = PeerConfig { bind, node, seed: node.0, credentials };
+    let config = PeerConfig { bind, node, seed: node.0, credentials, tunnel_from: None };
     let node = Node::with(config).expect("a free port");
     node.transport.set_cluster(CLUSTER);
     node

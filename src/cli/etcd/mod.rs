@@ -1,0 +1,141 @@
+//! Runs a server with the flags of etcd: `mokv etcd`, or this program under the name `etcd`.
+//!
+//! ```text
+//!   words, ETCD_* variables, file ──sources──> flags ──translate, tls, url──> settings
+//! ```
+//!
+//! `table` says what becomes of each flag. A flag for security is honoured or refused.
+
+mod sources;
+mod table;
+#[cfg(test)]
+mod tests;
+mod tls;
+mod translate;
+mod url;
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd;
+use std::path::Path;
+
+use nix::unistd::dup2;
+
+use super::exit::CliError;
+use super::{print, serve};
+use crate::server::ETCD_VERSION;
+use sources::Flags;
+use translate::{Plan, translate};
+
+/// The width to which the help is wrapped.
+const HELP_COLUMNS: usize = 110;
+
+/// Returns the arguments for etcd, if the command line begins with `etcd` or `mokv etcd`.
+pub(super) fn arguments(words: &[OsString]) -> Option<&[OsString]> {
+    match words {
+        [program, rest @ ..] if Path::new(program).file_name() == Some("etcd".as_ref()) => {
+            Some(rest)
+        }
+        [_, command, rest @ ..] if command == "etcd" => Some(rest),
+        _ => None,
+    }
+}
+
+pub(super) fn run(words: &[OsString], commit: &str) -> Result<(), CliError> {
+    let Some(flags) = Flags::from_words(words).map_err(CliError::Usage)? else {
+        return print(help().as_bytes());
+    };
+    if flags.on("version").is_some() {
+        let own = env!("CARGO_PKG_VERSION");
+        let text =
+            format!("etcd Version: {ETCD_VERSION}\nGit SHA: {commit}\nmokv Version: {own}\n");
+        return print(text.as_bytes());
+    }
+    let env: Vec<_> = std::env::vars_os().collect();
+    let Plan { settings, log_output, ignored } =
+        plan(flags, &env, crate::text::read).map_err(CliError::Usage)?;
+    if let Some(output) = log_output {
+        redirect_log(&output).map_err(|error| {
+            CliError::Usage(format!(
+                "--log-outputs {output}: {error}; give a file that can be written"
+            ))
+        })?;
+    }
+    let warning = (!ignored.is_empty()).then(|| format!("ignored: {}", ignored.join(", ")));
+    serve::start(settings, warning)
+}
+
+/// Translates a command line, variables and the text of a config file, and starts nothing. This is
+/// for the fuzzer.
+///
+/// # Errors
+/// When they are invalid.
+pub fn check(words: &[OsString], env: &[(OsString, OsString)], file: &[u8]) -> Result<(), String> {
+    let Some(flags) = Flags::from_words(words)? else { return Ok(()) };
+    plan(flags, env, |_| Ok(file.to_vec())).map(drop)
+}
+
+fn plan(
+    mut flags: Flags,
+    env: &[(OsString, OsString)],
+    read: impl FnOnce(&Path) -> io::Result<Vec<u8>>,
+) -> Result<Plan, String> {
+    flags.add_variables(env)?;
+    if let Some(path) = flags.get("config-file").map(|given| given.text.clone()) {
+        let yaml = read(Path::new(&path)).map_err(|error| {
+            format!("{path}: {error}; give --config-file a file that can be read")
+        })?;
+        flags = flags.replaced_by_file(&path, &yaml)?;
+    }
+    translate(&flags, env)
+}
+
+/// Makes stderr, which the log is written to, lead to stdout or to a file.
+fn redirect_log(output: &str) -> io::Result<()> {
+    let stderr = io::stderr().as_raw_fd();
+    match output {
+        "stdout" => dup2(io::stdout().as_raw_fd(), stderr)?,
+        path => dup2(File::options().append(true).create(true).open(path)?.as_raw_fd(), stderr)?,
+    };
+    Ok(())
+}
+
+fn help() -> String {
+    let wrapped = |names| {
+        let mut lines = vec![String::new()];
+        for name in table::dashed(names) {
+            match lines.last_mut().filter(|line| line.len() + name.len() < HELP_COLUMNS) {
+                Some(line) => *line += &format!(" {name}"),
+                None => lines.push(format!(" {name}")),
+            }
+        }
+        lines.iter().map(|line| format!(" {line}\n")).collect::<String>()
+    };
+    let rows = |rows: &[(&'static str, &str)]| {
+        rows.iter().map(|(names, text)| format!("{}      {text}\n", wrapped(names))).collect()
+    };
+    let [mapped, security, refused]: [String; 3] =
+        [table::MAPPED, table::SECURITY, table::REFUSED].map(rows);
+    format!(
+        "Start a server with the flags of etcd. Each flag has a variable, such as ETCD_DATA_DIR.\n\n\
+         Usage: mokv etcd [FLAGS]\n\nMapped:\n{mapped}\nSecurity:\n{security}\nRefused:\n{refused}\n\
+         Ignored, with a warning:\n{}",
+        wrapped(table::IGNORED)
+    )
+}
+
+/// Returns the reference part of docs/etcd-flags.md.
+#[cfg(test)]
+pub(super) fn manual() -> String {
+    let names = |names| Vec::from_iter(table::dashed(names).map(|it| format!("`{it}`"))).join(", ");
+    let section = |title, column, rows: &[(&'static str, &str)]| {
+        let rows: String =
+            rows.iter().map(|it| format!("| {} | {} |\n", names(it.0), it.1)).collect();
+        format!("\n## {title}\n\n| flag | {column} |\n|---|---|\n{rows}")
+    };
+    section("Mapped", "meaning", table::MAPPED)
+        + &section("Mapped, for security", "meaning", table::SECURITY)
+        + &section("Refused", "instead", table::REFUSED)
+        + &format!("\n## Ignored, with a warning\n\n{}.\n", names(table::IGNORED))
+}

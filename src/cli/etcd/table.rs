@@ -1,0 +1,137 @@
+//! Lists the flags of etcd 3.4 to 3.7, and what becomes of each. The help and docs/etcd-flags.md
+//! come from these lists.
+
+/// One flag, without its dashes.
+#[derive(Clone, Copy)]
+pub(super) struct Flag {
+    pub(super) name: &'static str,
+    /// The flag alone means true.
+    pub(super) is_switch: bool,
+    pub(super) effect: Effect,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Effect {
+    Mapped,
+    /// Mapped, and never dropped: a flag that cannot take effect is an error.
+    Security,
+    /// Named in a warning.
+    Ignored,
+    /// An error with this remedy, unless the value is empty, `false` or `off`.
+    Refused(&'static str),
+}
+
+/// Rows of names and their meaning here. A name that ends with `?` is a switch.
+type Rows = &'static [(&'static str, &'static str)];
+
+pub(super) const MAPPED: Rows = &[
+    ("config-file", "etcd's YAML file; other flags and variables then have no effect"),
+    ("name", "the node name, shortened to 64 bytes; default `default`"),
+    ("data-dir", "the data directory; default `NAME.etcd`"),
+    ("listen-client-urls", "serve clients at each URL; default `http://localhost:2379`"),
+    ("listen-client-http-urls", "serve JSON at these URLs, and not at those above"),
+    ("listen-metrics-urls", "serve only `/metrics`, `/health`, `/livez`, `/readyz` and `/version`"),
+    ("listen-peer-urls", "serve peers at one of these; default `http://localhost:2380`"),
+    ("advertise-client-urls", "one of these is in the member list; default the listening URL"),
+    ("initial-advertise-peer-urls", "other members dial one of these; default the listening URL"),
+    ("initial-cluster", "the members, as `NAME=URL,...`; default this member alone"),
+    ("initial-cluster-state", "`new` waits for all members and forms a cluster; `existing` joins"),
+    (
+        "auto-compaction-retention auto-compaction-mode",
+        "`periodic`: the time for which history is kept; `revision` is ignored",
+    ),
+    ("watch-progress-notify-interval", "the interval of progress notifications"),
+    ("log-level debug?", "the level; `panic` and `fatal` mean `error`"),
+    ("log-format", "`json`, the default, or `console`"),
+    ("log-outputs", "the first of `stderr`, `stdout` or a file"),
+    ("version?", "print the version of etcd's API and that of mökv"),
+];
+
+pub(super) const SECURITY: Rows = &[
+    ("cert-file key-file", "the certificate of the `https` URLs for clients and metrics"),
+    ("trusted-ca-file", "clients need a certificate of this CA"),
+    ("client-cert-auth?", "the common name of that certificate is the client's user"),
+    ("client-cert-allowed-hostname", "that certificate must be valid for one of these hosts"),
+    ("peer-cert-file peer-key-file", "the certificate for peers"),
+    ("peer-client-cert-file peer-client-key-file", "another certificate for dialing peers"),
+    (
+        "peer-trusted-ca-file peer-client-cert-auth?",
+        "peers need a certificate of this CA that names their address",
+    ),
+    ("peer-skip-client-san-verification?", "do not check the address of a peer that dials"),
+    ("peer-cert-allowed-cn peer-cert-allowed-hostname", "peers need one of these names"),
+    ("client-crl-file peer-crl-file", "refuse the certificates in this revocation list"),
+    (
+        "auto-tls? peer-auto-tls? self-signed-cert-validity",
+        "encrypt with a self-signed certificate in `DATA_DIR/auto-tls`",
+    ),
+    ("tls-min-version tls-max-version", "`TLS1.2` or `TLS1.3`"),
+    ("cipher-suites", "limit TLS 1.2 to those of these that use ECDHE with GCM or ChaCha20"),
+    ("host-whitelist", "further names that browsers may use without TLS"),
+    ("enable-grpc-gateway?", "`false` turns JSON and the console off"),
+    ("auth-token", "`simple`; `jwt` is refused"),
+    ("auth-token-ttl bcrypt-cost", "as for `mokv serve`"),
+];
+
+pub(super) const REFUSED: Rows = &[
+    (
+        "discovery discovery-srv discovery-srv-name discovery-endpoints discovery-token \
+         discovery-proxy discovery-cert discovery-key discovery-cacert discovery-user \
+         discovery-password discovery-insecure-skip-tls-verify?",
+        "there is no discovery service; list the members in `--initial-cluster`",
+    ),
+    (
+        "force-new-cluster?",
+        "save the data with `mokv snapshot save --data-dir`, and restore it with `mokv snapshot restore`",
+    ),
+    ("proxy", "there is no proxy mode; let clients connect to the members"),
+    ("cors", "web pages of other origins are always refused; serve them through one proxy"),
+    ("client-cert-file client-key-file", "the server never dials its client port; remove the flag"),
+];
+
+/// The flags without a meaning here. Each may also begin with `experimental-`.
+pub(super) const IGNORED: &str = "\
+    backend-batch-interval backend-batch-limit backend-bbolt-freelist-type \
+    bootstrap-defrag-threshold-megabytes compact-hash-check-enabled? compact-hash-check-time \
+    compaction-batch-limit compaction-sleep-interval corrupt-check-time discovery-dial-timeout \
+    discovery-fallback discovery-insecure-transport? discovery-keepalive-time \
+    discovery-keepalive-timeout discovery-request-timeout distributed-tracing-address \
+    distributed-tracing-instance-id distributed-tracing-sampling-rate \
+    distributed-tracing-service-name downgrade-check-time election-timeout \
+    enable-distributed-tracing? enable-lease-checkpoint? enable-lease-checkpoint-persist? \
+    enable-log-rotation? enable-pprof? enable-v2? enable-v2v3 feature-gates grpc-keepalive-interval \
+    grpc-keepalive-min-time grpc-keepalive-timeout heartbeat-interval initial-cluster-token \
+    initial-corrupt-check? initial-election-tick-advance? log-output log-package-levels \
+    log-rotation-config-json logger max-concurrent-streams max-learners max-request-bytes \
+    max-snapshots max-txn-ops max-wals memory-mlock? metrics next-cluster-version-compatible? \
+    pre-vote? proxy-dial-timeout proxy-failure-wait proxy-read-timeout proxy-refresh-interval \
+    proxy-write-timeout quota-backend-bytes raft-read-timeout raft-write-timeout \
+    snapshot-catchup-entries snapshot-count socket-reuse-address? socket-reuse-port? \
+    stop-grpc-service-on-defrag? strict-reconfig-check? txn-mode-write-with-shared-buffer? \
+    unsafe-no-fsync? v2-deprecation wal-dir warning-apply-duration warning-unary-request-duration";
+
+/// Returns all flags.
+pub(super) fn flags() -> impl Iterator<Item = Flag> {
+    let mapped = MAPPED.iter().map(|(names, _)| (*names, Effect::Mapped));
+    let security = SECURITY.iter().map(|(names, _)| (*names, Effect::Security));
+    let refused = REFUSED.iter().map(|(names, remedy)| (*names, Effect::Refused(remedy)));
+    let rows = mapped.chain(security).chain(refused).chain([(IGNORED, Effect::Ignored)]);
+    rows.flat_map(|(names, effect)| {
+        names.split(' ').map(move |name| Flag {
+            name: name.trim_end_matches('?'),
+            is_switch: name.ends_with('?'),
+            effect,
+        })
+    })
+}
+
+/// Returns the flag with this name. Many had the prefix `experimental-` until etcd 3.6.
+pub(super) fn find(name: &str) -> Option<Flag> {
+    let name = name.strip_prefix("experimental-").unwrap_or(name);
+    flags().find(|flag| flag.name == name)
+}
+
+/// Returns the names of a row as they are typed.
+pub(super) fn dashed(names: &str) -> impl Iterator<Item = String> {
+    names.split(' ').map(|name| format!("--{}", name.trim_end_matches('?')))
+}

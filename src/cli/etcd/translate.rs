@@ -1,0 +1,328 @@
+//! Translates etcd's flags into the settings of a server.
+
+use std::ffi::OsString;
+use std::net::SocketAddr;
+
+use super::sources::Flags;
+use super::table::Effect;
+use super::tls;
+use super::url::Url;
+use crate::cli::config::{self, Given, Layer};
+use crate::cli::values;
+use crate::server::{Listeners, LogFormat, MAX_NODE_NAME_BYTES, Offer, Scheme, Settings};
+
+const CLIENT_PORT: u16 = 2379;
+const PEER_PORT: u16 = 2380;
+/// The value with which sample files say that the member is alone, whatever its name.
+const DEFAULT_CLUSTER: &str = "default=http://localhost:2380";
+
+/// The flags that mean the same as a setting with their name.
+const SAME: [&str; 4] = ["data-dir", "host-whitelist", "auth-token-ttl", "bcrypt-cost"];
+
+/// A server to run.
+#[derive(Debug)]
+pub(super) struct Plan {
+    pub(super) settings: Settings,
+    /// `stdout` or a file. Otherwise the log goes to stderr.
+    pub(super) log_output: Option<String>,
+    /// The flags, variables and values without an effect.
+    pub(super) ignored: Vec<String>,
+}
+
+struct Translation<'a> {
+    flags: &'a Flags,
+    /// The settings that the flags decide. The `MOKV_*` variables may change the others.
+    layer: Layer,
+    ignored: Vec<String>,
+}
+
+/// Returns the server that `flags` describe. `env` has the `MOKV_*` variables.
+pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<Plan, String> {
+    let mut it = Translation { flags, layer: Layer::new(), ignored: flags.unused.clone() };
+    it.check_effects()?;
+    let name = flags.get("name").map_or("default", |given| &given.text);
+    it.set("node-name", "name", node_name(name));
+    for (setting, given) in SAME.iter().filter_map(|name| Some((*name, flags.get(name)?))) {
+        it.layer.insert(setting, given.clone());
+    }
+    let (clients, client_hosts) = it.clients()?;
+    let (peer, peer_hosts) = it.peers(name)?;
+    let has_https = clients.iter().any(|(_, offer)| offer.scheme != Scheme::Plaintext);
+    let listeners = Listeners {
+        clients,
+        peer: peer.to_bind().map_err(|problem| flags.fault("listen-peer-urls", problem))?,
+        client_tls: tls::CLIENT.tls(flags, has_https, client_hosts)?,
+        peer_tls: tls::PEER.tls(flags, peer.is_https, peer_hosts)?,
+    };
+    let mut defaults = Settings {
+        data_dir: format!("{name}.etcd").into(),
+        // etcd removes a member only on request, and down to the last.
+        dead_server_timeout_ms: 0,
+        min_voters: 1,
+        log_format: LogFormat::Json,
+        listeners: Some(listeners),
+        ..Settings::default()
+    };
+    it.times(&mut defaults)?;
+    let log_output = it.logging()?;
+    let variable = |name: &str| env.iter().find(|it| it.0 == name).map(|it| it.1.clone());
+    let mut settings =
+        config::resolve_for_etcd(defaults, it.layer, &variable).map_err(|it| it.to_string())?;
+    let ports = settings.listeners.iter_mut().flat_map(|it| [&mut it.client_tls, &mut it.peer_tls]);
+    for tls in ports.flatten().filter(|tls| tls.self_signed_years.is_some()) {
+        tls.cert.path = settings.data_dir.join(&tls.cert.path);
+        tls.key.path = settings.data_dir.join(&tls.key.path);
+    }
+    Ok(Plan { settings, log_output, ignored: it.ignored })
+}
+
+impl Translation<'_> {
+    /// Gives a setting a value. An error about it names `flag`.
+    fn set(&mut self, setting: &'static str, flag: &str, text: impl ToString) {
+        self.layer
+            .insert(setting, Given { text: text.to_string(), origin: self.flags.origin(flag) });
+    }
+
+    fn check_effects(&mut self) -> Result<(), String> {
+        for (flag, Given { text, origin }) in self.flags.iter() {
+            match flag.effect {
+                Effect::Refused(remedy) if !matches!(&**text, "false" | "off") => {
+                    return Err(format!("{origin} is not supported: {remedy}"));
+                }
+                Effect::Ignored => self.ignored.push(origin.clone()),
+                Effect::Mapped | Effect::Security | Effect::Refused(_) => {}
+            }
+        }
+        match self.flags.get("auth-token").filter(|given| given.text != "simple") {
+            Some(_) => Err(self.flags.fault(
+                "auth-token",
+                "only `simple` is supported, whose tokens work on every member; remove the flag",
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the listeners for clients and scrapers, and the hosts by which they are reached.
+    fn clients(&mut self) -> Result<(Vec<(SocketAddr, Offer)>, Vec<String>), String> {
+        let flags = self.flags;
+        let grpc = Url::list_or(flags, "listen-client-urls", CLIENT_PORT)?;
+        let http = Url::list(flags, "listen-client-http-urls")?;
+        let metrics = Url::list(flags, "listen-metrics-urls")?;
+        let gateway = flags.get("enable-grpc-gateway").is_none_or(|given| given.text == "true");
+        let mut listeners: Vec<(SocketAddr, Offer)> = Vec::new();
+        for (name, urls, grpc, gateway) in [
+            ("listen-client-urls", &grpc, true, gateway && http.is_empty()),
+            ("listen-client-http-urls", &http, false, gateway),
+            ("listen-metrics-urls", &metrics, false, false),
+        ] {
+            let earlier = listeners.len();
+            for url in urls {
+                let addr = url.to_bind().map_err(|problem| flags.fault(name, problem))?;
+                let scheme = if url.is_https { Scheme::Tls } else { Scheme::Plaintext };
+                if addr.port() == 0 {
+                    return Err(flags.fault(name, format!("{url} has port 0; give another")));
+                }
+                match listeners.iter().position(|(known, _)| overlap(*known, addr)) {
+                    None => listeners.push((addr, Offer { scheme, grpc, gateway, metrics: true })),
+                    Some(at) if at < earlier || listeners[at].0 != addr => {
+                        return Err(flags.fault(name, taken(url)));
+                    }
+                    Some(at) if listeners[at].1.scheme == scheme => {}
+                    Some(at) => listeners[at].1.scheme = Scheme::Either,
+                }
+            }
+        }
+        let peers = Url::list_or(flags, "listen-peer-urls", PEER_PORT)?;
+        let is_taken = |url: &&Url| {
+            url.to_bind().is_ok_and(|addr| listeners.iter().any(|it| overlap(it.0, addr)))
+        };
+        if let Some(url) = peers.iter().find(is_taken) {
+            return Err(flags.fault("listen-peer-urls", taken(url)));
+        }
+        let advertised = Url::list(flags, "advertise-client-urls")?;
+        let urls = if advertised.is_empty() { &grpc } else { &advertised };
+        // The member list says https if any of the listeners is.
+        let is_https = grpc.iter().any(|url| url.is_https);
+        let best = Url::best(urls.iter().filter(|url| url.is_https == is_https));
+        self.set("advertise-rpc-addr", "advertise-client-urls", best.unwrap_or(&urls[0]).to_dial());
+        Ok((listeners, hosts([&grpc[..], &http, &metrics, &advertised].concat())))
+    }
+
+    /// Sets the addresses of all members. Returns the URL to listen on, and the members' hosts.
+    fn peers(&mut self, name: &str) -> Result<(Url, Vec<String>), String> {
+        const ADVERTISE: &str = "initial-advertise-peer-urls";
+        let flags = self.flags;
+        let listening = Url::list_or(flags, "listen-peer-urls", PEER_PORT)?;
+        let advertised = Url::list(flags, ADVERTISE)?;
+        let mut members = members(flags)?;
+        let listed = match members.iter().position(|(member, _)| member == name) {
+            Some(at) => members.remove(at).1,
+            None if members.is_empty() => Vec::new(),
+            None => {
+                let problem = format!("it has no member {name:?}; add it, or correct --name");
+                return Err(flags.fault("initial-cluster", problem));
+            }
+        };
+        let others = members.iter().flat_map(|(_, urls)| urls.clone()).collect::<Vec<_>>();
+        let all = [&listening[..], &advertised, &listed, &others].concat();
+        if let Some(url) = all.iter().find(|url| url.is_https != listening[0].is_https) {
+            let problem =
+                format!("{} and {url} differ in their scheme; use one for all peers", all[0]);
+            return Err(flags.fault("listen-peer-urls", problem));
+        }
+        let (flag, own) = match (Url::best(&listed), Url::best(&advertised)) {
+            (Some(url), None) => ("initial-cluster", url.clone()),
+            (Some(url), _) if advertised.contains(url) => ("initial-cluster", url.clone()),
+            (Some(url), Some(other)) if !members.is_empty() && !may_be_same(url, other) => {
+                let problem =
+                    format!("{other} is not {url}, as in --initial-cluster; give the same");
+                return Err(flags.fault(ADVERTISE, problem));
+            }
+            (_, Some(url)) => (ADVERTISE, url.clone()),
+            (None, None) => ("listen-peer-urls", Url::best(&listening).unwrap_or(&all[0]).clone()),
+        };
+        // No other member dials a member that is alone.
+        let port = if own.port == 0 && members.is_empty() { PEER_PORT } else { own.port };
+        self.set("bind-addr", flag, Url { port, ..own.clone() }.to_peer_addr());
+        let seeds = members.iter().filter_map(|(_, urls)| Url::best(urls)).map(Url::to_peer_addr);
+        self.set("start-join-addrs", "initial-cluster", seeds.collect::<Vec<_>>().join(","));
+        self.bootstrap(members.len() + 1)?;
+        let matching = listening.iter().find(|url| url.ip() == own.ip() && url.port == own.port);
+        let listen = matching.or(Url::best(&listening)).unwrap_or(&listening[0]);
+        let unused = listening.iter().filter(|url| *url != listen);
+        self.ignored
+            .extend(unused.map(|url| format!("{url} in {}", flags.origin("listen-peer-urls"))));
+        Ok((listen.clone(), hosts(all)))
+    }
+
+    fn bootstrap(&mut self, members: usize) -> Result<(), String> {
+        const STATE: &str = "initial-cluster-state";
+        let is_new = match self.flags.get(STATE).map(|given| &*given.text) {
+            None | Some("new") => true,
+            Some("existing") => false,
+            Some(text) => {
+                return Err(self.flags.fault(STATE, format!("{text:?} is not new or existing")));
+            }
+        };
+        self.set("bootstrap", STATE, is_new && members == 1);
+        let expected = if is_new && members > 1 { members } else { 0 };
+        self.set("bootstrap-expect", "initial-cluster", expected);
+        Ok(())
+    }
+
+    fn times(&mut self, settings: &mut Settings) -> Result<(), String> {
+        const RETENTION: &str = "auto-compaction-retention";
+        const PROGRESS: &str = "watch-progress-notify-interval";
+        let flags = self.flags;
+        // Zero means the default. A number without a unit gets `unit`.
+        let milliseconds = |name, unit| {
+            let Some(Given { text, .. }) = flags.get(name) else { return Ok(None) };
+            if text.trim_end_matches(char::is_alphabetic) == "0" {
+                return Ok(None);
+            }
+            let unit = if text.bytes().all(|byte| byte.is_ascii_digit()) { unit } else { "" };
+            let time = values::time_limit(&format!("{text}{unit}"));
+            let time = time.map_err(|problem| flags.fault(name, problem))?;
+            Ok::<_, String>(Some((time.as_millis() as u64).max(1)))
+        };
+        if let Some(ms) = milliseconds(PROGRESS, "")? {
+            self.set(PROGRESS, PROGRESS, ms);
+        }
+        match flags.get("auto-compaction-mode").map(|given| &*given.text) {
+            None | Some("periodic") => {
+                settings.history_ms = milliseconds(RETENTION, "h")?.unwrap_or(settings.history_ms);
+            }
+            Some("revision") => {
+                self.ignored.extend(flags.get(RETENTION).map(|it| it.origin.clone()))
+            }
+            Some(text) => {
+                let problem = format!("{text:?} is not periodic or revision");
+                return Err(flags.fault("auto-compaction-mode", problem));
+            }
+        }
+        Ok(())
+    }
+
+    /// Sets the level and the format of the log, and returns its destination.
+    fn logging(&mut self) -> Result<Option<String>, String> {
+        let flags = self.flags;
+        match flags.get("log-level").map(|given| &*given.text) {
+            _ if flags.on("debug").is_some() => self.set("log-level", "debug", "debug"),
+            Some("dpanic" | "panic" | "fatal") => self.set("log-level", "log-level", "error"),
+            Some(level) => self.set("log-level", "log-level", level),
+            None => {}
+        }
+        match flags.get("log-format").map(|given| &*given.text) {
+            Some("console") => self.set("log-format", "log-format", LogFormat::Text),
+            Some("json") => self.set("log-format", "log-format", LogFormat::Json),
+            Some(text) => {
+                return Err(flags.fault("log-format", format!("{text:?} is not json or console")));
+            }
+            None => {}
+        }
+        let mut outputs = flags.list("log-outputs").into_iter();
+        let first = outputs.next();
+        let origin = flags.origin("log-outputs");
+        self.ignored.extend(outputs.map(|output| format!("{output:?} in {origin}")));
+        // systemd passes stderr on to the journal.
+        Ok(first.filter(|it| !matches!(&**it, "default" | "stderr" | "systemd/journal")))
+    }
+}
+
+/// Returns the members in `--initial-cluster`, each with its URLs.
+fn members(flags: &Flags) -> Result<Vec<(String, Vec<Url>)>, String> {
+    const NAME: &str = "initial-cluster";
+    let mut members: Vec<(String, Vec<Url>)> = Vec::new();
+    if flags.get(NAME).is_some_and(|given| given.text == DEFAULT_CLUSTER) {
+        return Ok(members);
+    }
+    for item in flags.list(NAME) {
+        let (name, url) = item
+            .split_once('=')
+            .ok_or_else(|| flags.fault(NAME, format!("{item:?} is not NAME=URL")))?;
+        let url = Url::parse(url).map_err(|problem| flags.fault(NAME, problem))?;
+        if members.iter().any(|(other, urls)| other != name && urls.contains(&url)) {
+            return Err(flags.fault(NAME, format!("two members have {url}; give each its own")));
+        }
+        match members.iter_mut().find(|(known, _)| known == name) {
+            Some((_, urls)) => urls.push(url),
+            None => members.push((name.to_owned(), vec![url])),
+        }
+    }
+    Ok(members)
+}
+
+/// Returns whether two URLs can resolve to one address.
+fn may_be_same(a: &Url, b: &Url) -> bool {
+    a.port == b.port && a.ip().zip(b.ip()).is_none_or(|(a, b)| a == b)
+}
+
+/// Returns whether two listeners would get the same connections. Their sockets may share a port,
+/// so the kernel would not refuse that.
+fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
+    // `[::]` also accepts IPv4.
+    let covers =
+        |a: SocketAddr, b: SocketAddr| a.ip().is_unspecified() && (a.is_ipv6() || b.is_ipv4());
+    a.port() == b.port() && (a.ip() == b.ip() || covers(a, b) || covers(b, a))
+}
+
+fn taken(url: &Url) -> String {
+    format!("another URL has the address of {url}; choose another port")
+}
+
+fn hosts(urls: Vec<Url>) -> Vec<String> {
+    let with_ip = |url: Url| url.ip().map(|ip| ip.to_string()).into_iter().chain([url.host]);
+    let hosts: std::collections::BTreeSet<String> = urls.into_iter().flat_map(with_ip).collect();
+    hosts.into_iter().collect()
+}
+
+/// Returns a valid node name. Names that differ stay different.
+fn node_name(name: &str) -> String {
+    let valid = name.replace(|c: char| c.is_whitespace() || c.is_control(), "-");
+    if valid == name && name.len() <= MAX_NODE_NAME_BYTES {
+        return valid;
+    }
+    let checksum = format!("-{:08x}", crc32fast::hash(name.as_bytes()));
+    let kept = valid.floor_char_boundary(MAX_NODE_NAME_BYTES - checksum.len());
+    format!("{}{checksum}", &valid[..kept])
+}

@@ -1,0 +1,97 @@
+//! Parses the URLs in etcd's flags, and chooses one where a server has a single address.
+
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use super::sources::Flags;
+
+/// The most URLs of one flag.
+const MAX_URLS: usize = 128;
+
+/// `http://host:port` or `https://host:port`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Url {
+    pub(super) is_https: bool,
+    /// Without the brackets of an IPv6 address.
+    pub(super) host: String,
+    pub(super) port: u16,
+}
+
+impl Url {
+    pub(super) fn parse(text: &str) -> Result<Url, String> {
+        if text.starts_with("unix") {
+            return Err(format!("{text:?}: Unix sockets are not supported; give http://host:port"));
+        }
+        let parse = || {
+            let (scheme, rest) = text.split_once("://")?;
+            let is_https = scheme.eq_ignore_ascii_case("https");
+            let uri: http::uri::Authority = rest.trim_end_matches('/').parse().ok()?;
+            let host = uri.host().trim_matches(['[', ']']).to_owned();
+            let is_valid = (is_https || scheme.eq_ignore_ascii_case("http"))
+                && !host.is_empty()
+                && !rest.contains('@');
+            is_valid.then_some(Url { is_https, host, port: uri.port_u16()? })
+        };
+        parse().ok_or_else(|| format!("{text:?} is not http://host:port or https://host:port"))
+    }
+
+    /// Returns the URLs of a flag.
+    pub(super) fn list(flags: &Flags, name: &str) -> Result<Vec<Url>, String> {
+        let texts = flags.list(name);
+        if texts.len() > MAX_URLS {
+            return Err(flags.fault(name, format!("give at most {MAX_URLS} URLs")));
+        }
+        texts.iter().map(|text| Url::parse(text).map_err(|it| flags.fault(name, it))).collect()
+    }
+
+    /// Returns the URLs of a flag, or else etcd's default with this port.
+    pub(super) fn list_or(flags: &Flags, name: &str, port: u16) -> Result<Vec<Url>, String> {
+        let urls = Url::list(flags, name)?;
+        let default = Url { is_https: false, host: "localhost".to_owned(), port };
+        Ok(if urls.is_empty() { vec![default] } else { urls })
+    }
+
+    /// Returns the first URL that other machines can reach, or else the first.
+    pub(super) fn best<'a>(urls: impl IntoIterator<Item = &'a Url>) -> Option<&'a Url> {
+        urls.into_iter().min_by_key(|url| url.ip().is_some_and(|ip| ip.is_loopback()))
+    }
+
+    /// Returns the address of the host, unless that needs a lookup. Like Go, this prefers IPv4.
+    pub(super) fn ip(&self) -> Option<IpAddr> {
+        let is_localhost = self.host.eq_ignore_ascii_case("localhost");
+        if is_localhost { Some(Ipv4Addr::LOCALHOST.into()) } else { self.host.parse().ok() }
+    }
+
+    /// Returns the address to listen on.
+    pub(super) fn to_bind(&self) -> Result<SocketAddr, String> {
+        let problem =
+            || format!("{self} has no IP address; give one, such as 0.0.0.0, or localhost");
+        Ok(SocketAddr::new(self.ip().ok_or_else(problem)?, self.port))
+    }
+
+    /// Returns the `host:port` to dial. To dial an unspecified address is to dial this machine.
+    pub(super) fn to_dial(&self) -> String {
+        match self.host.parse::<IpAddr>() {
+            Ok(ip) if ip.is_unspecified() => format!("127.0.0.1:{}", self.port),
+            Ok(ip) => SocketAddr::new(ip, self.port).to_string(),
+            Err(_) => format!("{}:{}", self.host, self.port),
+        }
+    }
+
+    /// Returns the `host:port` of a peer. `localhost` may have two addresses, and a peer has one.
+    pub(super) fn to_peer_addr(&self) -> String {
+        let host = self.ip().map_or_else(|| self.host.clone(), |ip| ip.to_string());
+        Url { host, ..self.clone() }.to_dial()
+    }
+}
+
+impl fmt::Display for Url {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Url { is_https, host, port } = self;
+        let scheme = if *is_https { "https" } else { "http" };
+        match host.contains(':') {
+            true => write!(f, "{scheme}://[{host}]:{port}"),
+            false => write!(f, "{scheme}://{host}:{port}"),
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! Carries gossip packets over TCP. Servers with etcd's flags need that: they share no gossip key,
+//! and their firewalls need not pass UDP.
+//!
+//! ```text
+//!   dialer    --hello-->             --its gossip address-->  --packet-->  --packet--> ...
+//!   acceptor             <--answer--                   <--keepalives--
+//! ```
+//!
+//! A packet opens the tunnel to its address. Like UDP, a tunnel may lose packets: those that wait
+//! when it breaks, and those that do not fit.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use bytes::{BufMut, BytesMut};
+use futures_lite::future::or;
+
+use super::connection::{Broken, Connection};
+use super::dial::call;
+use super::hello::Purpose;
+use super::{Local, MAX_PACKET_BYTES, frame, spawn_later};
+use crate::runtime::wait::Signal;
+
+/// The most tunnels in each direction.
+pub(super) const MAX_TUNNELS: usize = 128;
+/// The most bytes that wait for one tunnel.
+const MAX_QUEUED_BYTES: usize = 64 << 10;
+/// The time without a packet after which a tunnel is closed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The outgoing tunnels.
+pub(super) struct Tunnels {
+    local: Rc<Local>,
+    /// The address to which others answer.
+    sender: SocketAddr,
+    open: RefCell<BTreeMap<SocketAddr, Rc<Tunnel>>>,
+    /// Raised whenever a tunnel has ended.
+    ended: Signal,
+    is_closing: Cell<bool>,
+}
+
+struct Tunnel {
+    frames: RefCell<BytesMut>,
+    filled: Signal,
+    last_packet: Cell<Instant>,
+}
+
+impl Tunnels {
+    pub(super) fn new(local: Rc<Local>, sender: SocketAddr) -> Rc<Tunnels> {
+        let (open, ended, is_closing) = Default::default();
+        Rc::new(Tunnels { local, sender, open, ended, is_closing })
+    }
+
+    /// Queues a packet, or drops it if a limit is reached.
+    pub(super) fn send(self: &Rc<Self>, to: SocketAddr, packet: &[u8]) {
+        let known = self.open.borrow().get(&to).cloned();
+        let Some(tunnel) = known.or_else(|| self.dial(to)) else { return };
+        tunnel.last_packet.set(Instant::now());
+        tunnel.push(packet);
+    }
+
+    /// Sends the queued packets, and waits until all tunnels have ended.
+    pub(super) async fn close(&self) {
+        self.is_closing.set(true);
+        self.open.borrow().values().for_each(|tunnel| tunnel.filled.raise());
+        while !self.open.borrow().is_empty() {
+            self.ended.wait().await;
+        }
+    }
+
+    fn dial(self: &Rc<Self>, to: SocketAddr) -> Option<Rc<Tunnel>> {
+        if self.is_closing.get() || self.open.borrow().len() >= MAX_TUNNELS {
+            return None;
+        }
+        let (frames, filled) = Default::default();
+        let tunnel = Rc::new(Tunnel { frames, filled, last_packet: Cell::new(Instant::now()) });
+        tunnel.push(self.sender.to_string().as_bytes());
+        self.open.borrow_mut().insert(to, Rc::clone(&tunnel));
+        let (tunnels, served) = (Rc::clone(self), Rc::clone(&tunnel));
+        spawn_later(async move {
+            // Links and push-pulls to this address report the same causes as warnings.
+            if let Err(cause) = tunnels.run(to, &served).await {
+                tracing::debug!(%to, %cause, "a tunnel for gossip ended");
+            }
+            tunnels.open.borrow_mut().remove(&to);
+            tunnels.ended.raise();
+        })
+        .detach();
+        Some(tunnel)
+    }
+
+    async fn run(&self, to: SocketAddr, tunnel: &Tunnel) -> Result<(), Broken> {
+        let connection = call(&self.local, to, Purpose::Tunnel, None).await?;
+        let write = async {
+            loop {
+                let frames = tunnel.frames.take();
+                if !frames.is_empty() {
+                    connection.write_all(frames).await?;
+                } else if self.is_closing.get() || tunnel.last_packet.get().elapsed() > IDLE_TIMEOUT
+                {
+                    return Ok(());
+                } else {
+                    tunnel.filled.wait().await;
+                }
+            }
+        };
+        let read = async {
+            while connection.next_frame().await?.is_empty() {}
+            Err(Broken::WrongWay)
+        };
+        let keep_alive = || {
+            tunnel.push(&[]);
+            Ok(())
+        };
+        or(or(write, read), async { Err(connection.watch(keep_alive).await) }).await
+    }
+}
+
+impl Tunnel {
+    /// Queues a frame. An empty one is a keepalive.
+    fn push(&self, body: &[u8]) {
+        let mut frames = self.frames.borrow_mut();
+        if body.is_empty() && frames.is_empty() {
+            frames.put_slice(&frame::KEEPALIVE);
+        } else if !body.is_empty() && frames.len() < MAX_QUEUED_BYTES {
+            frame::append(&mut frames, |out| out.put_slice(body));
+        }
+        drop(frames);
+        self.filled.raise();
+    }
+}
+
+/// Passes on the packets of a connection whose hello was accepted, until it breaks.
+pub(super) async fn serve(local: &Local, connection: &Connection) -> Result<(), Broken> {
+    connection.allow(MAX_PACKET_BYTES);
+    let read = async {
+        let sender = connection.next_frame().await?;
+        let sender = str::from_utf8(&sender).ok().and_then(|text| text.parse().ok());
+        let sender: SocketAddr = sender.ok_or(Broken::WrongWay)?;
+        loop {
+            let packet = connection.next_frame().await?;
+            if !packet.is_empty() {
+                local.events.packet(sender, &packet);
+            }
+        }
+    };
+    or(read, async { Err(connection.watch(|| connection.send_keepalive()).await) }).await
+}

@@ -1,0 +1,182 @@
+//! Servers that are started with the flags of etcd.
+
+use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::os::unix::fs::symlink;
+use std::os::unix::net::UnixDatagram;
+use std::process::Command;
+
+use mokv::rpc::certificates::Authority;
+use mokv_client::{Client, ClientTlsConfig, Identity, Options};
+use rustix::process::Signal;
+use tempfile::TempDir;
+
+use crate::bad_input::http_get;
+use crate::binary::mokv;
+use crate::cli;
+use crate::cluster::{READY_LIMIT, STOP_LIMIT};
+use crate::poll::{self, ensure};
+use crate::ports::free_ports;
+use crate::process::Process;
+use crate::tls::trusting;
+
+/// A working directory that has the program under the name `etcd`.
+struct Machine(TempDir);
+
+impl Machine {
+    fn new() -> Machine {
+        let dir = tempfile::tempdir().expect("a directory");
+        symlink(fs::canonicalize(mokv()).expect("it exists"), dir.path().join("etcd"))
+            .expect("a link");
+        Machine(dir)
+    }
+
+    /// Writes `NAME.crt`, `NAME.key` and `NAME-ca.crt`, and returns the new CA.
+    fn sign(&self, name: &str, host: &str) -> Authority {
+        let authority = Authority::new(&format!("{name} CA")).expect("a key");
+        let (cert, key) = authority.sign(name, &[host]).expect("a valid host");
+        for (end, text) in [(".crt", cert), (".key", key), ("-ca.crt", authority.pem())] {
+            fs::write(self.0.path().join(format!("{name}{end}")), text).expect("a file");
+        }
+        authority
+    }
+
+    fn start(&self, name: &str, flags: &str) -> Process {
+        let dir = self.0.path();
+        let mut command = Command::new(dir.join("etcd"));
+        command.current_dir(dir).args(flags.split_whitespace());
+        command.env("ETCD_NAME", name).env("NOTIFY_SOCKET", dir.join("notify"));
+        let log =
+            tempfile::Builder::new().tempfile_in(dir).expect("a file").keep().expect("kept").1;
+        Process::spawn(&mut command, &log).expect("it starts")
+    }
+}
+
+async fn until_ready(server: &Process) {
+    poll::until("the server is ready", READY_LIMIT, async || {
+        let output = server.output();
+        ensure(output.contains("ready to serve client requests"), output)
+    })
+    .await;
+}
+
+fn client(port: u16, tls: Option<ClientTlsConfig>) -> Client {
+    let options = Options { tls, timeout: READY_LIMIT, ..Options::default() };
+    Client::new([format!("127.0.0.1:{port}")], options).expect("a valid address")
+}
+
+#[tokio::test]
+async fn a_member_like_that_of_kubeadm_serves_each_url_as_its_flags_say() {
+    let machine = Machine::new();
+    let authority = machine.sign("server", "127.0.0.1");
+    let systemd = UnixDatagram::bind(machine.0.path().join("notify")).expect("a socket");
+    systemd.set_read_timeout(Some(READY_LIMIT)).expect("a timeout");
+    let [first, second, metrics] = free_ports(3)[..] else { panic!("three ports") };
+    let flags = format!(
+        "--listen-client-urls=https://127.0.0.1:{first},https://localhost:{second} \
+         --listen-metrics-urls http://127.0.0.1:{metrics} -listen-peer-urls http://localhost:0 \
+         --cert-file server.crt --key-file server.key --trusted-ca-file server-ca.crt \
+         --client-cert-auth --snapshot-count=10000 --experimental-initial-corrupt-check"
+    );
+    let mut server = machine.start("one", &flags);
+    until_ready(&server).await;
+    let mut notice = [0; 7];
+    systemd.recv(&mut notice).expect("systemd is notified");
+    assert_eq!(&notice, b"READY=1");
+    assert!(
+        server.output().contains("ignored: --experimental-initial-corrupt-check, --snapshot-count")
+    );
+
+    let (cert, key) = authority.sign("client", &[]).expect("a certificate");
+    let tls = trusting(&[&authority]).identity(Identity::from_pem(cert, key));
+    client(first, Some(tls.clone())).set("key", "value").await.expect("a write");
+    let metrics = format!("127.0.0.1:{metrics}");
+    for path in ["/health?serializable=true", "/livez", "/readyz", "/metrics"] {
+        let answer = http_get(&metrics, path).await;
+        assert!(answer.starts_with("HTTP/1.1 200"), "{path}: {answer}");
+    }
+    // Neither the port for metrics nor a client without a certificate gets at the data.
+    for request in ["POST /v3/kv/range", "GET /ui"] {
+        let (mut socket, mut answer) = (TcpStream::connect(&metrics).expect("open"), String::new());
+        write!(socket, "{request} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
+            .expect("it reads");
+        socket.read_to_string(&mut answer).expect("it answers");
+        assert!(answer.starts_with("HTTP/1.1 404"), "{request}: {answer}");
+    }
+    let ca = machine.0.path().join("server-ca.crt");
+    let anonymous = format!("get key --timeout 1s --cacert {}", ca.display());
+    for (addr, line) in
+        [(metrics, "get key --timeout 1s"), (format!("127.0.0.1:{first}"), &anonymous)]
+    {
+        let ran = cli::at(&addr, line).await;
+        assert!(ran.code != Some(0) && ran.stdout.is_empty(), "{ran:?}");
+    }
+
+    server.signal(Signal::TERM);
+    assert!(poll::until_exit(&mut server, STOP_LIMIT).await.success());
+    let server = machine.start("one", &flags);
+    until_ready(&server).await;
+    assert_eq!(client(second, Some(tls)).get("key").await.expect("it was kept").value, "value");
+    assert!(machine.0.path().join("one.etcd").is_dir());
+}
+
+#[tokio::test]
+async fn a_static_cluster_with_peer_tls_forms_grows_and_survives_a_member() {
+    let machine = Machine::new();
+    machine.sign("peer", "localhost");
+    let (clients, peers) = (free_ports(4), free_ports(4));
+    let start = |number: usize, size: usize, state: &str| {
+        let members = (0..size).map(|it| format!("m{it}=https://localhost:{}", peers[it]));
+        let flags = format!(
+            "--listen-client-urls http://127.0.0.1:{} --listen-peer-urls https://localhost:{} \
+             --initial-cluster {} --initial-cluster-state {state} --peer-cert-allowed-cn peer \
+             --peer-cert-file peer.crt --peer-key-file peer.key --peer-trusted-ca-file peer-ca.crt",
+            clients[number],
+            peers[number],
+            members.collect::<Vec<_>>().join(",")
+        );
+        machine.start(&format!("m{number}"), &flags)
+    };
+    let mut servers: Vec<Process> = (0..3).map(|number| start(number, 3, "new")).collect();
+    for server in &servers {
+        until_ready(server).await;
+    }
+    client(clients[0], None).set("key", "value").await.expect("a write");
+    servers.push(start(3, 4, "existing"));
+    until_ready(&servers[3]).await;
+    servers[0].kill();
+    let last = client(clients[3], None);
+    let value = poll::until("a read succeeds", READY_LIMIT, async || last.get("key").await).await;
+    assert_eq!(value.value, "value");
+    assert_eq!(last.servers().await.expect("the members").len(), 4);
+}
+
+#[tokio::test]
+async fn a_directory_of_etcd_is_refused_and_stays_as_it_is() {
+    let dir = tempfile::tempdir().expect("a directory");
+    fs::create_dir_all(dir.path().join("member/snap")).expect("a directory");
+    fs::write(dir.path().join("member/snap/db"), "data").expect("a file");
+    let [client, peer, metrics] = free_ports(3)[..] else { panic!("three ports") };
+    for line in [
+        format!(
+            "etcd --listen-client-urls http://127.0.0.1:{client} --listen-peer-urls http://127.0.0.1:{peer}"
+        ),
+        format!(
+            "--rpc-port {client} --bind-addr 127.0.0.1:{peer} --metrics-port {metrics} --bootstrap"
+        ),
+    ] {
+        let ran = cli::run(cli::command(&line).arg("--data-dir").arg(dir.path()), b"").await;
+        let database = dir.path().join("member/snap/db");
+        ran.says(1, &format!("mokv snapshot restore {} --skip-hash-check", database.display()));
+        assert_eq!(dir.path().read_dir().expect("it exists").count(), 1);
+    }
+}
+
+#[tokio::test]
+async fn the_version_and_the_help_are_where_tools_look_for_them() {
+    let version = cli::run(&mut cli::command("etcd -version"), b"").await.ok();
+    assert!(version.starts_with("etcd Version: 3."), "{version}");
+    let help = cli::run(&mut cli::command("etcd --help"), b"").await.ok();
+    assert!(help.contains("\n  --listen-client-urls\n"), "{help}");
+}
