@@ -135,7 +135,9 @@ def compare_leases_and_locks(server: Server) -> None:
 
 def compare_access_control(server: Server) -> None:
     def login(name: str, password: str) -> str:
-        return fetch(server, "auth/authenticate", {"name": name, "password": password}, "token")[0].get("token", "")
+        text = begin(server, "/v3/auth/authenticate", {"name": name, "password": password}).read()
+        server.record(("login", name, password), parse(text, "token"))
+        return json.loads(text).get("token", "")
 
     for name in ("", "alice", "alice", "root"):
         fetch(server, "auth/enable", {})
@@ -144,7 +146,8 @@ def compare_access_control(server: Server) -> None:
     fetch(server, "auth/user/grant", {"user": "root", "role": "root"})
     fetch(server, "auth/enable", {})
     root, alice, _, _ = login("root", "p"), login("alice", "p"), login("alice", "q"), login("nobody", "p")
-    fetch(server, "lease/grant", {"ID": 5, "TTL": 1000}, token=alice)
+    (lease,) = fetch(server, "lease/grant", {"ID": 5, "TTL": 1000}, token=alice)
+    assert lease["ID"] == "5"
     choose = random.Random(1).choice
     keys = ["YQ==", "YQA=", "Yg==", "Yw==", "ZA=="]
     for _ in range(600):
