@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tonic::transport::Channel;
 use tonic::{Response, Streaming};
 
 use crate::etcd::MAX_RESPONSE_BYTES;
 use crate::failure::{Error, Intent};
 use crate::list::{Backup, List, Messages};
+use crate::login::{Credentials, Login};
 use crate::options::Options;
 use crate::pool::Pool;
 use crate::proto::api::kv_client::KvClient;
@@ -23,6 +23,7 @@ use crate::proto::v1::{
     LeaveRequest, MemberProgress, ProgressRequest, RemoveRequest, StatusRequest, StatusResponse,
     TransferLeadershipRequest,
 };
+use crate::tries::Try;
 
 /// The longest value that can be written, in bytes.
 pub const MAX_VALUE_BYTES: usize = 1 << 20;
@@ -31,6 +32,7 @@ pub const MAX_VALUE_BYTES: usize = 1 << 20;
 #[derive(Clone, Debug)]
 pub struct Client {
     pub(crate) pool: Arc<Pool>,
+    pub(crate) login: Option<Arc<Login>>,
 }
 
 /// The result of a delete.
@@ -60,7 +62,7 @@ impl Client {
         S: Into<String>,
     {
         let endpoints = endpoints.into_iter().map(Into::into).collect();
-        Ok(Client { pool: Arc::new(Pool::new(endpoints, options)?) })
+        Ok(Client { pool: Arc::new(Pool::new(endpoints, options)?), login: None })
     }
 
     /// Creates a client as [`Client::new`] does, and learns the members of the cluster.
@@ -83,6 +85,34 @@ impl Client {
         // Until a member is verified, its calls go to the others.
         let _ = tokio::time::timeout(client.pool.options().connect_timeout, verified).await;
         Ok(client)
+    }
+
+    /// Returns a client that shares these connections, and makes its calls as a user. Does no I/O.
+    ///
+    /// The first call logs in. When a member refuses the token, the client logs in again and repeats
+    /// the call once. While access control is off, calls need no token and any password works.
+    /// [`Client::servers`], [`Client::status`] and [`Client::health`] never need a user.
+    #[must_use]
+    pub fn with_credentials(&self, credentials: Credentials) -> Client {
+        Client { pool: Arc::clone(&self.pool), login: Some(Arc::new(Login::new(credentials))) }
+    }
+
+    /// Logs in now instead of at the first call, unless the client has done so or has no credentials.
+    ///
+    /// # Errors
+    /// When the name or the password is wrong ([`Error::is_unauthenticated`]), or no member answered
+    /// in time.
+    pub async fn log_in(&self) -> Result<(), Error> {
+        if self.login.is_none() {
+            return Ok(());
+        }
+        self.call(Intent::Read, |_| async { Ok(()) }).await
+    }
+
+    /// Returns a client without credentials, for public calls. Their address may lead to another
+    /// cluster, which must get no password.
+    fn anonymous(&self) -> Client {
+        Client { pool: Arc::clone(&self.pool), login: None }
     }
 
     /// Reads one key linearizably: the result reflects every write acknowledged before the call.
@@ -143,7 +173,10 @@ impl Client {
     /// # Errors
     /// When no member began to respond in time.
     pub async fn list(&self) -> Result<List, Error> {
-        let open = async |channel| KvClient::new(channel).list(()).await;
+        let open = async |this: Try| {
+            let request = this.stream_request(());
+            KvClient::new(this.channel).list(request).await
+        };
         Ok(List(self.stream(open).await?))
     }
 
@@ -152,24 +185,25 @@ impl Client {
     /// # Errors
     /// When no member began to respond in time.
     pub async fn backup(&self) -> Result<Backup, Error> {
-        let open = async |channel| {
-            let client = MaintenanceClient::new(channel);
+        let open = async |this: Try| {
+            let request = this.stream_request(SnapshotRequest {});
+            let client = MaintenanceClient::new(this.channel);
             let mut client = client.max_decoding_message_size(MAX_RESPONSE_BYTES);
-            client.snapshot(SnapshotRequest {}).await
+            client.snapshot(request).await
         };
         Ok(Backup(self.stream(open).await?))
     }
 
-    /// Makes a read with a streamed response. It has no grpc-timeout, because that would limit the
-    /// whole stream and not one message.
+    /// Makes a read with a streamed response.
     async fn stream<M>(
         &self,
-        open: impl AsyncFn(Channel) -> Result<Response<Streaming<M>>, tonic::Status>,
+        open: impl AsyncFn(Try) -> Result<Response<Streaming<M>>, tonic::Status>,
     ) -> Result<Messages<M>, Error> {
         let (open, options) = (&open, self.pool.options());
         self.call(Intent::Read, |this| async move {
-            let stream = open(this.channel).await?.into_inner();
-            Messages::start(this.addr, options.clone(), stream).await
+            let addr = this.addr.clone();
+            let stream = open(this).await?.into_inner();
+            Messages::start(addr, options.clone(), stream).await
         })
         .await
     }
@@ -179,7 +213,8 @@ impl Client {
     /// # Errors
     /// When no member answered in time.
     pub async fn servers(&self) -> Result<Vec<Server>, Error> {
-        Ok(self.try_until_answered(Intent::Read, |this| self.learn_members(this)).await?.servers)
+        let learn = |this| self.learn_members(this);
+        Ok(self.anonymous().try_until_answered(Intent::Read, learn).await?.servers)
     }
 
     /// Returns what the leader knows of each member.
@@ -199,11 +234,12 @@ impl Client {
     /// # Errors
     /// When that member does not answer in time. The client asks no other member.
     pub async fn status(&self, endpoint: &str) -> Result<StatusResponse, Error> {
-        self.call_one(endpoint, Intent::Read, |this| async move {
-            let request = this.request(StatusRequest {});
-            Ok(AdminClient::new(this.channel).status(request).await?.into_inner())
-        })
-        .await
+        self.anonymous()
+            .call_one(endpoint, Intent::Read, |this| async move {
+                let request = this.request(StatusRequest {});
+                Ok(AdminClient::new(this.channel).status(request).await?.into_inner())
+            })
+            .await
     }
 
     /// Returns whether the member at `endpoint` reports SERVING for a `grpc.health.v1` service: the
@@ -215,6 +251,7 @@ impl Client {
     pub async fn health(&self, endpoint: &str, service: &str) -> Result<bool, Error> {
         let message = &HealthCheckRequest { service: service.to_owned() };
         let reply = self
+            .anonymous()
             .call_one(endpoint, Intent::Read, |this| async move {
                 let request = this.request(message.clone());
                 Ok(HealthClient::new(this.channel).check(request).await?.into_inner())

@@ -10,6 +10,8 @@ use crate::proto::rpc::{ErrorInfo, RetryInfo, Status};
 pub(crate) struct Details {
     /// `ErrorInfo.metadata["outcome"]`: `not_done` or `unknown`.
     pub(crate) outcome: Option<String>,
+    /// `ErrorInfo.reason`, such as `USER_EMPTY`.
+    pub(crate) reason: String,
     /// Whether there is a `RetryInfo`, with which the server asks for a retry.
     pub(crate) retry: bool,
 }
@@ -25,6 +27,7 @@ impl Details {
             if full_name == ErrorInfo::full_name() {
                 if let Ok(mut info) = ErrorInfo::decode(any.value.as_slice()) {
                     found.outcome = info.metadata.remove("outcome");
+                    found.reason = info.reason;
                 }
             } else if full_name == RetryInfo::full_name() {
                 found.retry = true;

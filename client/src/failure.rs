@@ -55,6 +55,9 @@ const TLS_CAUSES: &[(&[&str], &str)] = &[
     ),
 ];
 
+/// The reasons for which a server refuses the caller's identity with INVALID_ARGUMENT, as etcd does.
+const UNAUTHENTICATED_REASONS: [&str; 2] = ["AUTH_FAILED", "USER_EMPTY"];
+
 /// The reason why a call failed, and whether the data may have changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
@@ -85,7 +88,8 @@ pub enum Error {
         /// The error of the last member that was tried.
         message: String,
     },
-    /// The server failed, and a retry does not help.
+    /// The server failed or refused the caller, and a retry does not help. See
+    /// [`Error::is_unauthenticated`] and [`Error::is_permission_denied`].
     #[error("{code}: {message}")]
     Other {
         /// The name of the gRPC status code, such as `INTERNAL`.
@@ -96,6 +100,19 @@ pub enum Error {
 }
 
 impl Error {
+    /// Returns whether the call needs a user, or the name or the password is wrong. Nothing was
+    /// changed.
+    #[must_use]
+    pub fn is_unauthenticated(&self) -> bool {
+        matches!(self, Error::Other { code, .. } if code == "UNAUTHENTICATED")
+    }
+
+    /// Returns whether the caller lacks the right to make the call. Nothing was changed.
+    #[must_use]
+    pub fn is_permission_denied(&self) -> bool {
+        matches!(self, Error::Other { code, .. } if code == "PERMISSION_DENIED")
+    }
+
     /// Returns whether a read may succeed later.
     pub(crate) fn is_transient(&self) -> bool {
         matches!(self, Error::Unavailable { .. } | Error::DeadlineExceeded { .. })
@@ -157,8 +174,9 @@ impl Failure {
         } else {
             format!("{addr}: {}", status.message())
         };
+        let is_unauthenticated = UNAUTHENTICATED_REASONS.contains(&details.reason.as_str());
         Failure {
-            code: status.code(),
+            code: if is_unauthenticated { Code::Unauthenticated } else { status.code() },
             message,
             outcome,
             transient,
@@ -188,6 +206,17 @@ impl Failure {
     pub(crate) fn foreign(addr: &str) -> Failure {
         let message = format!("the server at {addr} is not a member of this cluster");
         Failure { code: Code::Unavailable, message, ..Failure::timed_out(addr).not_done() }
+    }
+
+    /// Returns the failure of a try whose address is not valid.
+    pub(crate) fn invalid(error: &Error) -> Failure {
+        let refusal = Failure::judge("", &tonic::Status::invalid_argument(""));
+        Failure { message: error.to_string(), ..refusal }
+    }
+
+    /// Returns whether the server refused the try with this code, before it had any effect.
+    pub(crate) fn is_refusal(&self, code: Code) -> bool {
+        self.code == code && self.outcome == Outcome::NotDone
     }
 
     /// Notes the failure of the call's previous try.

@@ -34,7 +34,8 @@ impl Lease {
     }
 }
 
-/// Renews a lease until it is dropped or the lease is gone. It outlasts any outage.
+/// Renews a lease until it is dropped or the lease is gone. It outlasts any outage. If the cluster
+/// refuses the user until the lease may have expired, the lease counts as gone.
 #[derive(Debug)]
 pub struct KeepAlive {
     /// Closed once the lease is gone.
@@ -105,6 +106,14 @@ impl Client {
                             sender.send_replace(lease);
                         }
                         Err(Error::NotFound) => return,
+                        Err(error)
+                            if error.is_unauthenticated() || error.is_permission_denied() =>
+                        {
+                            if Instant::now() >= lease.valid_until {
+                                return;
+                            }
+                            sleep(lease.ttl / RENEWALS_PER_TTL / 2).await;
+                        }
                         Err(_) => sleep(LONGEST_PAUSE).await,
                     }
                 }

@@ -18,6 +18,8 @@
 //! [`Client::watch`], [`Client::keep_alive`], [`Client::lock`] and [`Client::observe`] continue on
 //! another member when theirs fails.
 //!
+//! With access control on, [`Client::with_credentials`] makes the calls as a user.
+//!
 //! # Errors and retries
 //!
 //! An [`Error`] shows whether the data may have changed:
@@ -47,6 +49,7 @@ mod failure;
 mod lease;
 mod list;
 mod lock;
+mod login;
 mod options;
 mod pool;
 mod proto;
@@ -62,8 +65,10 @@ pub use failure::Error;
 pub use lease::{KeepAlive, Lease};
 pub use list::{Backup, Item, List};
 pub use lock::{Candidate, Observer};
+pub use login::Credentials;
 pub use options::Options;
 pub use proto::api::Server;
+pub use proto::authpb;
 pub use proto::etcdserverpb;
 pub use proto::mvccpb;
 pub use proto::v1::{MemberProgress, StatusResponse as Status};

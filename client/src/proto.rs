@@ -5,6 +5,10 @@ pub(crate) mod api {
     tonic::include_proto!("api");
 }
 
+pub mod authpb {
+    tonic::include_proto!("authpb");
+}
+
 pub mod etcdserverpb {
     tonic::include_proto!("etcdserverpb");
 }

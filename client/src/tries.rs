@@ -1,16 +1,19 @@
 //! Sends a call to a member, retries it on others, and keeps the list of members current.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, timeout_at};
 use tonic::Request;
+use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 
 use crate::client::Client;
 use crate::connection::Connection;
 use crate::failure::{Error, Failure, Intent, never_sent};
+use crate::login::{Login, Session};
 use crate::options::Options;
 use crate::pool::MEMBERS_FRESH_FOR;
 use crate::proto::api::GetServersResponse;
@@ -23,6 +26,9 @@ const FIRST_PAUSE: Duration = Duration::from_millis(5);
 pub(crate) const LONGEST_PAUSE: Duration = Duration::from_millis(100);
 /// The time limit of a request for the members during another call.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// The metadata with the token of a user, as in etcd.
+const TOKEN_KEY: &str = "token";
 
 /// The origin of an address.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -64,12 +70,12 @@ impl Client {
         loop {
             self.verify_in_background();
             let addr = self.pool.choose(intent, failed_at.as_deref());
-            let remaining = deadline.saturating_duration_since(Instant::now());
-            let budget = match intent {
-                Intent::Read | Intent::Repeatable => remaining.min(options.try_timeout),
-                Intent::Write => remaining,
+            let limit = match intent {
+                Intent::Read | Intent::Repeatable => options.try_timeout,
+                Intent::Write => options.timeout,
             };
-            let failure = match self.try_once(&addr, Target::Chosen, budget, &send).await? {
+            let tried = self.try_as_user(&addr, Target::Chosen, limit, deadline, &send);
+            let failure = match tried.await? {
                 Ok(answer) => return Ok(answer),
                 Err(failure) => failure.after(previous),
             };
@@ -101,9 +107,70 @@ impl Client {
         F: Fn(Try) -> Fut,
         Fut: Future<Output = Result<T, tonic::Status>>,
     {
-        let answer =
-            self.try_once(endpoint, Target::Named, self.pool.options().timeout, send).await?;
-        answer.map_err(|failure| failure.into_error(intent))
+        let limit = self.pool.options().timeout;
+        let tried = self.try_as_user(endpoint, Target::Named, limit, Instant::now() + limit, send);
+        tried.await?.map_err(|failure| failure.into_error(intent))
+    }
+
+    /// Makes one try of at most `limit`, and another one if the member refuses the token. Logins
+    /// count only towards `deadline`. The outer error means that `addr` is not a valid address.
+    async fn try_as_user<T, F, Fut>(
+        &self,
+        addr: &str,
+        target: Target,
+        limit: Duration,
+        deadline: Instant,
+        send: F,
+    ) -> Result<Result<T, Failure>, Error>
+    where
+        F: Fn(Try) -> Fut,
+        Fut: Future<Output = Result<T, tonic::Status>>,
+    {
+        let mut ended = None;
+        loop {
+            let session = match &self.login {
+                Some(login) => {
+                    match self.session(login, ended.as_ref(), addr, target, deadline).await {
+                        Ok(session) => Some(session),
+                        Err(failure) => return Ok(Err(failure.not_done())),
+                    }
+                }
+                None => None,
+            };
+            let token = session.as_ref().and_then(|session| session.token.clone());
+            let with_token = |this| send(Try { token: token.clone(), ..this });
+            let budget = limit.min(deadline.saturating_duration_since(Instant::now()));
+            match (self.try_once(addr, target, budget, with_token).await?, session) {
+                (Err(failure), Some(it)) if ended.is_none() && it.is_ended_by(&failure) => {
+                    ended = Some(it);
+                }
+                (answer, _) => return Ok(answer),
+            }
+        }
+    }
+
+    /// Returns a session other than the `ended` one. Logs in at `addr` if needed.
+    async fn session(
+        &self,
+        login: &Login,
+        ended: Option<&Arc<Session>>,
+        addr: &str,
+        target: Target,
+        deadline: Instant,
+    ) -> Result<Arc<Session>, Failure> {
+        // The box keeps this rare step out of the future of every call.
+        let log_in = || {
+            Box::pin(async {
+                // A password hash is slow by design. Half of the time is left for other members.
+                let remaining = deadline.saturating_duration_since(Instant::now());
+                let budget = (remaining / 2).max(self.pool.options().try_timeout).min(remaining);
+                let exchange = |this| login.credentials.exchange(this);
+                let answer = self.try_once(addr, target, budget, exchange).await;
+                answer.unwrap_or_else(|error| Err(Failure::invalid(&error)))
+            })
+        };
+        let session = timeout_at(deadline, login.session(ended, log_in)).await;
+        session.unwrap_or_else(|_elapsed| Err(Failure::timed_out(addr)))
     }
 
     /// Makes one try. The outer error means that `addr` is not a valid address.
@@ -133,6 +200,7 @@ impl Client {
                 channel: connection.channel.clone(),
                 cluster: connection.cluster().map(str::to_owned),
                 budget: deadline.saturating_duration_since(Instant::now()),
+                token: None,
             };
             match timeout_at(deadline, send(this)).await {
                 Ok(Ok(answer)) => return Ok(Ok(answer)),
@@ -259,13 +327,23 @@ pub(crate) struct Try {
     pub(crate) channel: Channel,
     cluster: Option<String>,
     budget: Duration,
+    token: Option<AsciiMetadataValue>,
 }
 
 impl Try {
     /// Returns a request with a `grpc-timeout`, after which the client no longer waits.
     pub(crate) fn request<M>(&self, message: M) -> Request<M> {
-        let mut request = Request::new(message);
+        let mut request = self.stream_request(message);
         request.set_timeout(self.budget);
+        request
+    }
+
+    /// Returns a request without a `grpc-timeout`, which would limit a whole stream.
+    pub(crate) fn stream_request<M>(&self, message: M) -> Request<M> {
+        let mut request = Request::new(message);
+        if let Some(token) = &self.token {
+            request.metadata_mut().insert(TOKEN_KEY, token.clone());
+        }
         request
     }
 }

@@ -6,6 +6,8 @@
 //! A member that is frozen, cut off or unable to apply its log sends nothing, like one whose keys do
 //! not change. So the task probes a quiet member with a linearizable read. It also asks for the
 //! watch's progress, or it would later resume from a compacted revision.
+//!
+//! A stream whose token has ended fails its probe, or is cancelled. The next one logs in again.
 
 use std::time::Duration;
 
@@ -13,7 +15,6 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
 use crate::client::Client;
@@ -141,6 +142,11 @@ impl Reader {
                 });
             }
             if response.canceled {
+                let refusal = refusal(&response.cancel_reason);
+                // The next stream logs in again, or reports that the right is gone.
+                if matches!(refusal.code(), Code::Unauthenticated | Code::PermissionDenied) {
+                    return Ok(());
+                }
                 return Err(WatchError::Refused(Error::Invalid {
                     message: response.cancel_reason,
                 }));
@@ -170,7 +176,7 @@ struct Stream {
 
 impl Stream {
     async fn open(member: Try, mut request: WatchCreateRequest) -> Result<Stream, Status> {
-        let header = probe(member.channel.clone(), request.key.clone()).await?;
+        let header = probe(&member, request.key.clone()).await?;
         if request.start_revision == 0 {
             request.start_revision = header.revision + 1;
         }
@@ -180,11 +186,10 @@ impl Stream {
         requests.try_send(WatchRequest { request_union }).expect("the channel is empty");
         let mut client =
             WatchClient::new(member.channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
-        let mut responses = client.watch(ReceiverStream::new(receiver)).await?.into_inner();
+        let request = member.stream_request(ReceiverStream::new(receiver));
+        let mut responses = client.watch(request).await?.into_inner();
         match responses.message().await? {
-            Some(refusal) if refusal.canceled => {
-                Err(Status::invalid_argument(refusal.cancel_reason))
-            }
+            Some(response) if response.canceled => Err(refusal(&response.cancel_reason)),
             Some(_created) => Ok(Stream { member, header, start_revision, requests, responses }),
             None => Err(Status::unavailable("the watch ended before it was created")),
         }
@@ -199,7 +204,7 @@ impl Stream {
         let failed_probe = async {
             loop {
                 sleep(PROBE_INTERVAL).await;
-                let answer = timeout(limit, probe(self.member.channel.clone(), key.clone())).await;
+                let answer = timeout(limit, probe(&self.member, key.clone())).await;
                 let Ok(Ok(_)) = answer else { return };
                 let request_union = Some(RequestUnion::ProgressRequest(WatchProgressRequest {}));
                 let _ = self.requests.try_send(WatchRequest { request_union });
@@ -222,7 +227,20 @@ impl Stream {
 }
 
 /// Succeeds once the member has applied all that is committed.
-async fn probe(channel: Channel, key: Bytes) -> Result<ResponseHeader, Status> {
+async fn probe(member: &Try, key: Bytes) -> Result<ResponseHeader, Status> {
     let request = RangeRequest { key, count_only: true, ..RangeRequest::default() };
-    Ok(etcd::connect(channel).range(request).await?.into_inner().header.unwrap_or_default())
+    let mut client = etcd::connect(member.channel.clone());
+    Ok(client.range(member.stream_request(request)).await?.into_inner().header.unwrap_or_default())
+}
+
+/// Returns the status that the reason for a cancelled watch stands for. For a refused caller, the
+/// reason is a status as Go prints it: `rpc error: code = NAME desc = TEXT`.
+fn refusal(reason: &str) -> Status {
+    match reason.split_once(" desc = ").map_or(reason, |(_, text)| text) {
+        text @ "etcdserver: permission denied" => Status::permission_denied(text),
+        text @ ("etcdserver: invalid auth token" | "etcdserver: user name is empty") => {
+            Status::unauthenticated(text)
+        }
+        _ => Status::invalid_argument(reason),
+    }
 }

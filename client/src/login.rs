@@ -1,0 +1,216 @@
+//! Exchanges a user's password for a token, which all clones of a client share.
+//!
+//! ```text
+//!   the first call ──> Authenticate ──> the call with the token ──> the answer
+//!                           ^                     │ refused for its token
+//!                           └───── once a try ────┘
+//! ```
+//!
+//! The client does not know when a token expires. It logs in again when a member refuses one. Such
+//! a call had no effect, so a write is sent again, too.
+
+use std::fmt;
+use std::panic::RefUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+use tonic::metadata::AsciiMetadataValue;
+use tonic::{Code, Status};
+
+use crate::failure::{Failure, Intent};
+use crate::proto::etcdserverpb::AuthenticateRequest;
+use crate::proto::etcdserverpb::auth_client::AuthClient;
+use crate::tries::Try;
+
+/// For this time after a refused login, calls fail without another one. Each costs a password hash.
+const REFUSAL_KEPT_FOR: Duration = Duration::from_secs(1);
+const NOT_ENABLED: &str = "etcdserver: authentication is not enabled";
+
+/// The name and password of a user. `Debug` omits the password.
+#[derive(Clone)]
+pub struct Credentials {
+    user: String,
+    password: String,
+}
+
+impl Credentials {
+    /// Creates the credentials for [`Client::with_credentials`](crate::Client::with_credentials).
+    pub fn new(user: impl Into<String>, password: impl Into<String>) -> Credentials {
+        Credentials { user: user.into(), password: password.into() }
+    }
+
+    /// Calls `Authenticate`.
+    pub(crate) async fn exchange(&self, this: Try) -> Result<Session, Status> {
+        let Credentials { user: name, password } = self.clone();
+        let request = this.request(AuthenticateRequest { name, password });
+        match AuthClient::new(this.channel).authenticate(request).await {
+            Ok(response) => {
+                let malformed = |_| Status::internal("the server's token is not valid in a header");
+                let mut token: AsciiMetadataValue =
+                    response.into_inner().token.parse().map_err(malformed)?;
+                // Keeps it out of HPACK's tables and of `Debug`.
+                token.set_sensitive(true);
+                Ok(Session { token: Some(token) })
+            }
+            // Release 0.1 may lack the call.
+            Err(status)
+                if status.message() == NOT_ENABLED || status.code() == Code::Unimplemented =>
+            {
+                Ok(Session { token: None })
+            }
+            Err(status) => Err(status),
+        }
+    }
+}
+
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Credentials").field("user", &self.user).finish_non_exhaustive()
+    }
+}
+
+/// The result of one login.
+pub(crate) struct Session {
+    /// `None` if access control was off.
+    pub(crate) token: Option<AsciiMetadataValue>,
+}
+
+impl Session {
+    /// Returns whether another login may cure the failure of a call in this session.
+    pub(crate) fn is_ended_by(&self, failure: &Failure) -> bool {
+        // Once access control is on, a call without a token has the rights of its certificate.
+        failure.is_refusal(Code::Unauthenticated)
+            || self.token.is_none() && failure.is_refusal(Code::PermissionDenied)
+    }
+}
+
+/// A user, and the result of the last login.
+pub(crate) struct Login {
+    pub(crate) credentials: Credentials,
+    /// Locked during a login, so that concurrent calls share it.
+    state: Mutex<State>,
+}
+
+enum State {
+    LoggedOut,
+    LoggedIn(Arc<Session>),
+    Refused { failure: Failure, until: Instant },
+}
+
+// Each change of the state is one assignment. Without this, `Client` would not be `UnwindSafe`.
+impl RefUnwindSafe for Login {}
+
+impl Login {
+    pub(crate) fn new(credentials: Credentials) -> Login {
+        Login { credentials, state: Mutex::new(State::LoggedOut) }
+    }
+
+    /// Returns the present session. Runs `log_in` if there is none, or it is the `ended` one.
+    pub(crate) async fn session<F: Future<Output = Result<Session, Failure>>>(
+        &self,
+        ended: Option<&Arc<Session>>,
+        log_in: impl FnOnce() -> F,
+    ) -> Result<Arc<Session>, Failure> {
+        let mut state = self.state.lock().await;
+        match &*state {
+            State::LoggedIn(session) if ended.is_none_or(|it| !Arc::ptr_eq(it, session)) => {
+                return Ok(Arc::clone(session));
+            }
+            State::Refused { failure, until } if Instant::now() < *until => {
+                return Err(failure.clone());
+            }
+            State::LoggedOut | State::LoggedIn(_) | State::Refused { .. } => {}
+        }
+        *state = State::LoggedOut;
+        let result = log_in().await.map(Arc::new);
+        *state = match &result {
+            Ok(session) => State::LoggedIn(Arc::clone(session)),
+            Err(failure) if failure.allows_retry(Intent::Read) => State::LoggedOut,
+            Err(failure) => State::Refused {
+                failure: failure.clone(),
+                until: Instant::now() + REFUSAL_KEPT_FOR,
+            },
+        };
+        result
+    }
+}
+
+impl fmt::Debug for Login {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.credentials.fmt(f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+    use crate::fake::status;
+    use crate::{Client, Options};
+
+    /// Counts the logins, which end with `code`.
+    async fn session(
+        login: &Login,
+        ended: Option<&Arc<Session>>,
+        code: Code,
+        count: &Cell<usize>,
+    ) -> Option<Arc<Session>> {
+        let log_in = || async {
+            count.set(count.get() + 1);
+            tokio::task::yield_now().await;
+            match code {
+                Code::Ok => Ok(Session { token: None }),
+                code => Err(Failure::judge("a:1", &status(code, None))),
+            }
+        };
+        login.session(ended, log_in).await.ok()
+    }
+
+    fn login() -> (Login, Cell<usize>) {
+        (Login::new(Credentials::new("ann", "secret")), Cell::new(0))
+    }
+
+    #[tokio::test]
+    async fn concurrent_calls_share_a_login_and_its_renewal() {
+        let (login, count) = login();
+        let ask = |ended| session(&login, ended, Code::Ok, &count);
+        let (first, _) = tokio::join!(ask(None), ask(None));
+        assert_eq!(count.get(), 1);
+        let (second, _) = tokio::join!(ask(first.as_ref()), ask(first.as_ref()));
+        assert!(second.is_some());
+        assert_eq!(count.get(), 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_refusal_is_kept_for_a_while_and_an_outage_is_not() {
+        let (login, count) = login();
+        assert!(session(&login, None, Code::Unavailable, &count).await.is_none());
+        assert!(session(&login, None, Code::Unauthenticated, &count).await.is_none());
+        assert!(session(&login, None, Code::Ok, &count).await.is_none());
+        assert_eq!(count.get(), 2);
+        tokio::time::advance(REFUSAL_KEPT_FOR).await;
+        assert!(session(&login, None, Code::Ok, &count).await.is_some());
+    }
+
+    #[test]
+    fn only_a_call_without_effect_is_sent_again_after_a_login() {
+        let session = Session { token: Some(AsciiMetadataValue::from_static("token")) };
+        let ends = |session: &Session, code, outcome| {
+            session.is_ended_by(&Failure::judge("a:1", &status(code, outcome)))
+        };
+        assert!(ends(&session, Code::Unauthenticated, None));
+        assert!(!ends(&session, Code::Unauthenticated, Some("unknown")));
+        assert!(!ends(&session, Code::PermissionDenied, None));
+        assert!(ends(&Session { token: None }, Code::PermissionDenied, None));
+    }
+
+    #[test]
+    fn debug_shows_the_user_and_no_password() {
+        let client = Client::new(["a:1"], Options::default()).expect("a valid address");
+        let text = format!("{:?}", client.with_credentials(Credentials::new("ann", "secret")));
+        assert!(text.contains("ann") && !text.contains("secret"), "{text}");
+    }
+}
