@@ -4,12 +4,13 @@ use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use mokv_client::{Certificate, Client, ClientTlsConfig, Identity, Options};
+use mokv_client::{Certificate, Client, ClientTlsConfig, Credentials, Identity, Options};
 
 use super::environment::{self, Unknown};
 use super::exit::{CliError, tell};
 use super::file::about;
 use super::output::Format;
+use super::user::UserArgs;
 use super::values;
 use crate::server::pem;
 
@@ -17,7 +18,7 @@ use crate::server::pem;
 pub(super) const HEADING: &str = "Client options";
 const KEY_ENV: &str = "MOKV_KEY";
 
-/// The address of the cluster, the time limit and the output format.
+/// The address of the cluster, the caller's identity, the time limit and the output format.
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = HEADING)]
 pub(crate) struct ClientArgs {
@@ -40,6 +41,8 @@ pub(crate) struct ClientArgs {
     /// Expect this name in the members' certificates instead of the host, as through a tunnel
     #[arg(long, value_name = "NAME", env = "MOKV_TLS_SERVER_NAME", requires = "cacert")]
     tls_server_name: Option<String>,
+    #[command(flatten)]
+    user: UserArgs,
     /// plain, table or json; each is described below
     #[arg(short, long, value_name = "FORMAT", value_enum, hide_possible_values = true)]
     pub(crate) output: Option<Format>,
@@ -75,11 +78,12 @@ impl ClientArgs {
         Fut: Future<Output = Result<(), CliError>>,
     {
         let options = self.options()?;
-        on_this_thread(async {
-            let client = Client::new(self.endpoints(), options)
-                .map_err(|error| CliError::Usage(error.to_string()))?;
-            work(client).await
-        })
+        let credentials = self.credentials()?;
+        on_this_thread(async { work(client(self.endpoints(), options, credentials)?).await })
+    }
+
+    fn credentials(&self) -> Result<Option<Credentials>, CliError> {
+        self.user.credentials(&self.endpoints().join(","))
     }
 
     fn options(&self) -> Result<Options, CliError> {
@@ -111,15 +115,35 @@ impl ClientArgs {
         Fut: Future<Output = Result<(), CliError>>,
     {
         let options = Options { discover: false, ..self.options()? };
+        let credentials = self.credentials()?;
         on_this_thread(async {
             let client_at = |endpoint: &String| {
-                let client = Client::new([endpoint], options.clone())
-                    .map_err(|error| CliError::Usage(error.to_string()))?;
+                let client = client(vec![endpoint.clone()], options.clone(), credentials.clone())?;
                 Ok((endpoint.clone(), client))
             };
             let clients: Result<_, CliError> = self.endpoints().iter().map(client_at).collect();
             work(clients?).await
         })
+    }
+}
+
+fn client(
+    endpoints: Vec<String>,
+    options: Options,
+    credentials: Option<Credentials>,
+) -> Result<Client, CliError> {
+    let client = Client::new(endpoints, options).map_err(|it| CliError::Usage(it.to_string()))?;
+    Ok(match credentials {
+        Some(credentials) => client.with_credentials(credentials),
+        None => client,
+    })
+}
+
+/// Fails if the cluster refuses the credentials. For commands whose calls need no user.
+pub(super) async fn check_credentials(client: &Client) -> Result<(), CliError> {
+    match client.log_in().await {
+        Err(error) if error.is_unauthenticated() => Err(error.into()),
+        Ok(()) | Err(_) => Ok(()),
     }
 }
 

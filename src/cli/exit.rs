@@ -19,6 +19,10 @@ pub enum Exit {
     NotFound = 3,
     /// No member served the call in time, or the outcome of a write is unknown. Stderr says which.
     Unavailable = 4,
+    /// The call needs a user, or the name or the password is wrong.
+    Unauthenticated = 5,
+    /// The user lacks the right to make the call.
+    Denied = 6,
 }
 
 /// The exit codes, for the end of `--help`.
@@ -29,6 +33,8 @@ Exit codes:
   2  the command line, the environment or the config file is wrong
   3  the key has no value, or there is no such member or lease
   4  unavailable, or the outcome of a write is unknown; stderr says which
+  5  the cluster needs a user, or the name or the password is wrong
+  6  the user lacks the permission
  74  a server's disk failed under it; it must not go on
  75  the lock of `mokv lock` or `mokv elect` is or may be lost
  78  another server runs with a copy of this one's data directory";
@@ -106,6 +112,10 @@ pub(crate) fn tell(text: &str) {
 /// Returns the advice that the client library cannot give, because it does not know the commands.
 fn hint(error: &ClientError) -> &'static str {
     match error {
+        _ if error.is_unauthenticated() => "; give a valid --user and its password",
+        _ if is_denied_to_user(error) => {
+            "; give a --user whose role allows this, or grant it with `etcdctl role grant-permission`"
+        }
         ClientError::Unavailable { .. } | ClientError::DeadlineExceeded { .. } => {
             "; `mokv status` shows who answers"
         }
@@ -114,6 +124,11 @@ fn hint(error: &ClientError) -> &'static str {
         | ClientError::OutcomeUnknown { .. }
         | ClientError::Other { .. } => "",
     }
+}
+
+/// Returns whether a role is missing. A certificate that is not an administrator's is a plain failure.
+fn is_denied_to_user(error: &ClientError) -> bool {
+    error.is_permission_denied() && !error.to_string().contains("--tls-admin-names")
 }
 
 impl From<&CliError> for Exit {
@@ -131,6 +146,8 @@ impl From<&CliError> for Exit {
 impl From<&ClientError> for Exit {
     fn from(error: &ClientError) -> Exit {
         match error {
+            _ if error.is_unauthenticated() => Exit::Unauthenticated,
+            _ if is_denied_to_user(error) => Exit::Denied,
             ClientError::NotFound => Exit::NotFound,
             ClientError::Unavailable { .. }
             | ClientError::OutcomeUnknown { .. }
@@ -153,7 +170,14 @@ mod tests {
     #[test]
     fn scripts_can_tell_a_missing_key_from_a_missing_cluster() {
         let message = || "it is gone".to_owned();
+        let refusal = |code: &str, message: &str| ClientError::Other {
+            code: code.to_owned(),
+            message: message.to_owned(),
+        };
         let cases = [
+            (refusal("UNAUTHENTICATED", "no user"), Exit::Unauthenticated),
+            (refusal("PERMISSION_DENIED", "no role"), Exit::Denied),
+            (refusal("PERMISSION_DENIED", "not in --tls-admin-names"), Exit::Failure),
             (ClientError::NotFound, Exit::NotFound),
             (ClientError::Unavailable { message: message() }, Exit::Unavailable),
             (ClientError::OutcomeUnknown { message: message() }, Exit::Unavailable),

@@ -183,7 +183,9 @@ pub(crate) fn set(args: SetArgs) -> Result<(), CliError> {
             None => client.set_with_lease(&key, value, lease).await.map(Some),
             Some(expected) => client.set_with_lease_if_revision(&key, value, lease, expected).await,
         };
-        if args.ttl.is_some() && matches!(written, Ok(None) | Err(Error::Invalid { .. })) {
+        let is_refused =
+            matches!(written, Ok(None) | Err(Error::Invalid { .. } | Error::Other { .. }));
+        if args.ttl.is_some() && is_refused {
             // If this fails, the unused lease expires.
             let _ = client.revoke(lease).await;
         }

@@ -117,7 +117,10 @@ async fn keep_alive(client: Client, target: &Target, is_once: bool) -> Result<()
                 renewals.renewed().await
             }
         };
-        renewed.ok_or(CliError::NoLease(id))?;
+        if renewed.is_none() {
+            // The renewals also end if the user is refused. Another one tells the cause.
+            return Err(client.renew(id).await.map_or_else(about(id), |_| CliError::NoLease(id)));
+        }
     }
 }
 

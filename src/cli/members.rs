@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal, Write};
 use mokv_client::{Client, Server};
 use serde::Serialize;
 
-use super::client::ClientArgs;
+use super::client::{ClientArgs, check_credentials};
 use super::exit::CliError;
 use super::kubernetes::Pod;
 use super::output::{Format, Printer, escape};
@@ -91,7 +91,8 @@ pub(crate) fn servers(args: ServersArgs) -> Result<(), CliError> {
         servers.sort_by(|a, b| (&a.id, &a.node_id).cmp(&(&b.id, &b.node_id)));
         let mut printer = Printer::stdout();
         print_servers(&mut printer, format, &servers)?;
-        printer.finish()
+        printer.finish()?;
+        check_credentials(&client).await
     })
 }
 

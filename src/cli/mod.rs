@@ -48,6 +48,7 @@ mod signals;
 mod snapshot;
 mod status;
 mod txn;
+mod user;
 mod values;
 mod watch;
 mod words;

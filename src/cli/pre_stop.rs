@@ -44,7 +44,8 @@ const CONTAINER_LOG: &str = "/proc/1/fd/2";
 
 const HELP: &str = "\
 Needs the variables POD_NAME, POD_NAMESPACE and STATEFULSET_NAME, and a service account that may get \
-the StatefulSet. The Helm chart sets all of that. --endpoints is the member in this pod.";
+the StatefulSet. The Helm chart sets all of that. --endpoints is the member in this pod. With access \
+control on, leaving needs a --user with the role root.";
 
 /// Prepares the cluster for the end of this pod; for its preStop hook.
 #[derive(Debug, clap::Args)]
@@ -88,6 +89,8 @@ struct Hook {
     set: Option<StatefulSet>,
     /// The time since which the cluster can spare the member.
     spared_since: Option<Instant>,
+    /// The error of the last call that failed.
+    last_error: Option<Error>,
     last_line: String,
 }
 
@@ -106,6 +109,7 @@ pub(crate) fn run(args: PreStopArgs) -> Result<(), CliError> {
             deadline: began + args.wait,
             set: None,
             spared_since: None,
+            last_error: None,
             last_line: String::new(),
         };
         while !timeout_at(hook.deadline.into(), hook.may_stop()).await.unwrap_or(false) {
@@ -184,9 +188,8 @@ impl Hook {
                 true
             }
             Err(error) => {
-                self.log(&format!(
-                    "the StatefulSet was scaled down, but {endpoint} cannot leave: {error}"
-                ));
+                let what = format!("the StatefulSet was scaled down, but {endpoint} cannot leave");
+                self.log_error(&what, error);
                 false
             }
         }
@@ -202,7 +205,7 @@ impl Hook {
                 // The leader runs an older version.
                 Err(Error::Other { code, .. }) if code == "UNIMPLEMENTED" => {}
                 Err(error) => {
-                    self.log(&format!("cannot remove {name} from the cluster: {error}"));
+                    self.log_error(&format!("cannot remove {name} from the cluster"), error);
                     return false;
                 }
             }
@@ -261,7 +264,12 @@ impl Hook {
 
     /// Ends the hook at its deadline.
     fn give_up(&mut self) -> Result<(), CliError> {
+        let refusal = self
+            .last_error
+            .take()
+            .filter(|it| it.is_unauthenticated() || it.is_permission_denied());
         match self.fate() {
+            Some(Fate::Removed) if let Some(refusal) = refusal => Err(refusal.into()),
             Some(Fate::Removed) => Err(CliError::Failed(format!(
                 "the StatefulSet was scaled down, but {} did not leave the cluster in time. Scale up to the \
                  old number of replicas, and down again when all members are healthy",
@@ -274,6 +282,11 @@ impl Hook {
                 Ok(())
             }
         }
+    }
+
+    fn log_error(&mut self, what: &str, error: Error) {
+        self.log(&format!("{what}: {}", CliError::from(error.clone())));
+        self.last_error = Some(error);
     }
 
     /// Writes a line to the log of the container, unless it repeats the last one. Kubernetes shows

@@ -7,7 +7,7 @@ use mokv_client::{Client, Error, MemberProgress, Server, Status};
 use serde::Serialize;
 use tokio::task::JoinSet;
 
-use super::client::ClientArgs;
+use super::client::{ClientArgs, check_credentials};
 use super::exit::{CliError, tell};
 use super::output::{Format, Printer, escape};
 
@@ -95,7 +95,8 @@ pub(crate) fn run(args: &StatusArgs) -> Result<(), CliError> {
                  the leader reports that they have stored its log"
             ));
         }
-        judge(&answers, faults)
+        judge(&answers, faults)?;
+        check_credentials(client).await
     })
 }
 

@@ -67,6 +67,7 @@ pub(crate) fn run(args: &WatchArgs) -> Result<(), CliError> {
                     printer.finish()?;
                 }
                 Err(WatchError::Interrupted(error)) => tell(&format!("mokv: {error}; retrying")),
+                Err(WatchError::Refused(error)) => return Err(error.into()),
                 Err(end) => return Err(CliError::Failed(end.to_string())),
             }
         }

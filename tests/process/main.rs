@@ -14,6 +14,7 @@
 //! | `typed_input`  | flags, variables and files as people write them                         |
 //! | `etcd_flags`   | a member and a static cluster start with the flags of etcd              |
 //! | `coordination` | `mokv watch`, `lease`, `lock` and `elect`, also while members fail      |
+//! | `credentials`  | commands and the client crate log in, and renew their tokens            |
 //! | `crash`        | `kill -9` loses no acknowledged write and applies none twice            |
 //! | `chaos`        | a cluster under faults stays linearizable                               |
 //! | `pause`        | a leader that was paused serves no stale read                           |
@@ -48,6 +49,7 @@ mod commands;
 mod config_files;
 mod coordination;
 mod crash;
+mod credentials;
 mod dev;
 mod endpoints;
 mod etcd_flags;

@@ -1,0 +1,237 @@
+//! Tests the commands and the client crate as users of a cluster with access control.
+
+use std::fs;
+use std::process::Stdio;
+use std::time::Duration;
+
+use mokv::proto::authpb::{Permission, permission};
+use mokv::proto::etcdserverpb as pb;
+use mokv_client::etcdserverpb::WatchCreateRequest;
+use mokv_client::{Client, Credentials, WatchError};
+use prost::Message;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::process::Command;
+use tokio::time::timeout;
+
+use crate::binary::mokv;
+use crate::cli::{self, at, command};
+use crate::cluster::{Cluster, READY_LIMIT};
+use crate::grpc::{self, Call};
+use crate::{skip, wire};
+
+const ROOT_PASSWORD: &str = "secret:of-root";
+const ANN_PASSWORD: &str = "secret-of-ann";
+const UNAUTHENTICATED: i32 = 5;
+const DENIED: i32 = 6;
+
+/// Starts a cluster with the users root and ann, who has the prefix `ann/`. Access control is off.
+async fn start(size: usize) -> Cluster {
+    let mut cluster = Cluster::empty().patient();
+    cluster.settings = "bcrypt-cost: 4\n".to_owned();
+    let cluster = cluster.grow(size).await;
+    for (name, password) in [("root", ROOT_PASSWORD), ("ann", ANN_PASSWORD)] {
+        let (name, password) = (|| name.to_owned(), password.to_owned());
+        let user = pb::AuthUserAddRequest { name: name(), password, ..Default::default() };
+        manage(&cluster, "UserAdd", user).await;
+        manage(&cluster, "RoleAdd", pb::AuthRoleAddRequest { name: name() }).await;
+        let grant = pb::AuthUserGrantRoleRequest { user: name(), role: name() };
+        manage(&cluster, "UserGrantRole", grant).await;
+    }
+    let perm_type = permission::Type::Readwrite.into();
+    let perm = Some(Permission { perm_type, key: "ann/".into(), range_end: "ann0".into() });
+    let grant = pb::AuthRoleGrantPermissionRequest { name: "ann".to_owned(), perm };
+    manage(&cluster, "RoleGrantPermission", grant).await;
+    cluster
+}
+
+/// Makes a call of the Auth service as root.
+async fn manage(cluster: &Cluster, method: &str, request: impl Message) {
+    let addr = &cluster.nodes[0].rpc_addr;
+    let login = pb::AuthenticateRequest { name: "root".into(), password: ROOT_PASSWORD.into() };
+    let login = wire::call(addr, "/etcdserverpb.Auth/Authenticate", &login).await.expect("it runs");
+    // There is no token while access control is off.
+    let login = (login.status == Some(0)).then(|| wire::decode::<pb::AuthenticateResponse>(&login));
+    let headers: Vec<_> = login.iter().map(|it| ("token", it.token.as_str())).collect();
+    let (path, body) = (format!("/etcdserverpb.Auth/{method}"), request.encode_to_vec());
+    let call = Call { path: &path, headers: &headers, body: grpc::framed(&body) };
+    let answer = grpc::call(addr, &call).await.expect("it runs");
+    assert_eq!(answer.status, Some(0), "{method}: {}", answer.message);
+}
+
+async fn enable(cluster: &Cluster) {
+    manage(cluster, "AuthEnable", pb::AuthEnableRequest {}).await;
+}
+
+/// Sets a password, which ends the user's tokens even if it is the same.
+async fn set_password(cluster: &Cluster, name: &str, password: &str) {
+    let (name, password) = (name.to_owned(), password.to_owned());
+    let change = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
+    manage(cluster, "UserChangePassword", change).await;
+}
+
+fn client_of(cluster: &Cluster, name: &str, password: &str) -> Client {
+    cluster.client().with_credentials(Credentials::new(name, password))
+}
+
+fn watch_of(key: &'static str) -> WatchCreateRequest {
+    WatchCreateRequest { key: key.into(), ..WatchCreateRequest::default() }
+}
+
+#[tokio::test]
+async fn a_client_goes_on_when_access_control_begins_and_when_its_token_ends() {
+    let cluster = start(3).await;
+    goes_on_after(&cluster, enable(&cluster)).await;
+    goes_on_after(&cluster, async {
+        set_password(&cluster, "ann", ANN_PASSWORD).await;
+        set_password(&cluster, "root", ROOT_PASSWORD).await;
+    })
+    .await;
+}
+
+/// Checks each kind of call after `change`. Each has its own client, so each has to log in.
+async fn goes_on_after(cluster: &Cluster, change: impl Future<Output = ()>) {
+    let (ann, ttl) = (|| client_of(cluster, "ann", ANN_PASSWORD), Duration::from_secs(600));
+    let (writer, renewer, root) = (ann(), ann(), client_of(cluster, "root", ROOT_PASSWORD));
+    writer.delete("ann/k").await.expect("ann may");
+    root.log_in().await.expect("the password is right");
+    let lease = renewer.grant(ttl).await.expect("any user may");
+    let mut watch = ann().watch(watch_of("ann/k")).await.expect("ann may");
+    let holder = ann().lock("ann/lock", ttl).await.expect("it is free");
+    let waiter = ann().campaign("ann/lock", "", ttl).await.expect("it queues");
+    let calls = async {
+        change.await;
+        let revision = writer.set("ann/k", "v").await.expect("the write logs in");
+        let events = watch.next().await.expect("the watch logs in");
+        let written = events.iter().flat_map(|event| &event.kv);
+        let seen: Vec<_> = written.map(|it| (it.mod_revision, it.version)).collect();
+        assert_eq!(seen, [(revision.cast_signed(), 1)]);
+        renewer.renew(lease.id).await.expect("the renewal logs in");
+        root.backup().await.expect("the backup logs in");
+        holder.release().await.expect("the release logs in");
+    };
+    let both = timeout(4 * READY_LIMIT, async { tokio::join!(calls, waiter.elected()) });
+    both.await.expect("nothing hangs").1.expect("the waiter keeps its position");
+    waiter.release().await.expect("ann may");
+}
+
+#[tokio::test]
+async fn a_client_reports_a_wrong_password_and_a_missing_right() {
+    let cluster = start(1).await;
+    enable(&cluster).await;
+    let (nobody, ann) = (cluster.client(), client_of(&cluster, "ann", ANN_PASSWORD));
+    assert!(nobody.set("ann/k", "v").await.expect_err("no user").is_unauthenticated());
+    let wrong = client_of(&cluster, "ann", "wrong").log_in().await;
+    assert!(wrong.expect_err("it is wrong").is_unauthenticated());
+    assert!(ann.set("other", "v").await.expect_err("no right").is_permission_denied());
+    assert!(ann.watch(watch_of("other")).await.expect_err("no right").is_permission_denied());
+
+    let mut watch = ann.watch(watch_of("ann/k")).await.expect("ann may");
+    let (role, key, range_end) = ("ann".to_owned(), "ann/".into(), "ann0".into());
+    let revoke = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
+    manage(&cluster, "RoleRevokePermission", revoke).await;
+    let end = timeout(READY_LIMIT, watch.next()).await.expect("the watch ends");
+    assert!(matches!(&end, Err(WatchError::Refused(it)) if it.is_permission_denied()), "{end:?}");
+
+    let renewals = ann.keep_alive(ann.grant(Duration::from_secs(2)).await.expect("any user may"));
+    set_password(&cluster, "ann", "another").await;
+    let ended = async { while renewals.renewed().await.is_some() {} };
+    timeout(READY_LIMIT, ended).await.expect("the renewals end with the lease");
+    assert!(ann.get("ann/k").await.expect_err("it has changed").is_unauthenticated());
+}
+
+#[tokio::test]
+async fn every_command_takes_a_user_and_tells_a_wrong_password_from_a_missing_right() {
+    let cluster = start(1).await;
+    let (addr, backup) = (&cluster.nodes[0].rpc_addr, cluster.directory().join("backup"));
+    let run = async |line: &str, user: &str| at(addr, &format!("{user}--timeout=30s {line}")).await;
+    run("set k v", "--user=nobody:ignored ").await.ok();
+    enable(&cluster).await;
+    let (root, ann) =
+        (format!("--user=root:{ROOT_PASSWORD} "), format!("--user=ann:{ANN_PASSWORD} "));
+    let save = format!("snapshot save {}", backup.display());
+    let of_root =
+        ["set k v", "get k", "get k --stale", "list", "export", "check", "delete k", &save];
+    let of_all = ["status", "servers", "lease grant 60s", "check ann/check"];
+    let endless =
+        ["watch k", "lock l", "elect --listen e", "leave --yes", "remove x", "transfer-leadership"];
+    for line in of_root.iter().chain(&of_all).chain(&endless) {
+        match run(line, "").await {
+            public if ["status", "servers"].contains(line) => drop(public.ok()),
+            refused => refused.says(UNAUTHENTICATED, "--user"),
+        }
+        let wrong = run(line, "--user=root:secret-but-wrong ").await;
+        wrong.says(UNAUTHENTICATED, "authentication failed");
+        assert!(!wrong.stderr.contains("secret"), "{wrong:?}");
+    }
+    for line in of_root.iter().chain(&endless) {
+        run(line, &ann).await.says(DENIED, "permission");
+    }
+    for line in of_root {
+        run(line, &root).await.ok();
+    }
+    for line in of_all {
+        run(line, &ann).await.ok();
+    }
+}
+
+#[tokio::test]
+async fn a_password_comes_from_a_flag_a_variable_or_a_file() {
+    let cluster = start(1).await;
+    enable(&cluster).await;
+    let file = cluster.directory().join("password");
+    fs::write(&file, format!("\u{feff}{ANN_PASSWORD}\r\n")).expect("the directory is writable");
+    let (file, both) = (file.display().to_string(), format!("ann:{ANN_PASSWORD}"));
+    for (flags, variables) in [
+        (format!("--user ann --password {ANN_PASSWORD} "), &[][..]),
+        (format!("--user ann --password-file {file} "), &[("MOKV_PASSWORD", "wrong")]),
+        (format!("--user {both} "), &[("MOKV_USER", "root"), ("MOKV_PASSWORD_FILE", "/missing")]),
+        (String::new(), &[("MOKV_USER", "ann"), ("MOKV_PASSWORD", ANN_PASSWORD)]),
+        (String::new(), &[("MOKV_USER", "ann"), ("MOKV_PASSWORD_FILE", &file)]),
+        (String::new(), &[("MOKV_USER", &both)]),
+    ] {
+        let mut set = command(&format!("{flags}set ann/k --timeout=30s"));
+        set.env("MOKV_ENDPOINTS", &cluster.nodes[0].rpc_addr).envs(variables.iter().copied());
+        cli::run(&mut set, b"v").await.ok();
+    }
+    let mut help = command("get --help");
+    help.env("MOKV_USER", &both).env("MOKV_PASSWORD", ANN_PASSWORD);
+    assert!(!cli::run(&mut help, b"").await.ok().contains(ANN_PASSWORD));
+    let missing = at(&cluster.nodes[0].rpc_addr, "get k --user ann --password-file /missing").await;
+    missing.says(2, "/missing: No such file");
+}
+
+#[tokio::test]
+async fn a_terminal_is_asked_for_the_password_and_shows_none_of_it() {
+    skip::unless!(skip::succeeds(
+        "script and setsid",
+        "setsid script -qec true /dev/null </dev/null"
+    ));
+    let cluster = start(1).await;
+    enable(&cluster).await;
+    let addr = &cluster.nodes[0].rpc_addr;
+    let set = format!("echo v | \"$MOKV\" set ann/k --user ann --timeout 30s --endpoints {addr}");
+    for (typed, said) in
+        [(format!("{ANN_PASSWORD}\n"), "exit 0"), ("secret\x03".to_owned(), "exit 2")]
+    {
+        let mut script = Command::new("script");
+        script.args(["-qec", &format!("{set}; echo exit $?; stty -a"), "/dev/null"]);
+        script.env("MOKV", mokv()).env("SHELL", "/bin/sh").kill_on_drop(true);
+        let mut child =
+            script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("it exists");
+        let (mut keys, mut screen) = child.stdin.take().zip(child.stdout.take()).expect("pipes");
+        let mut shown = String::new();
+        let talk = async {
+            while !shown.ends_with(&format!("Password of ann at {addr}: ")) {
+                shown.push(screen.read_u8().await.expect("the prompt comes").into());
+            }
+            keys.write_all(typed.as_bytes()).await.expect("it reads");
+            screen.read_to_string(&mut shown).await.expect("it is text");
+        };
+        timeout(2 * READY_LIMIT, talk).await.expect("the command ends");
+        let has_echo = shown.split_whitespace().any(|word| word == "echo");
+        assert!(shown.contains(said) && !shown.contains("secret") && has_echo, "{shown}");
+    }
+    let mut detached = Command::new("setsid");
+    detached.args(["--wait", "sh", "-c", &set]).env("MOKV", mokv());
+    cli::run(&mut detached, b"").await.says(2, "no terminal to ask at");
+}
