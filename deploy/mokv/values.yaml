@@ -213,3 +213,12 @@ tls:
     enabled: false
     # Who issues the certificate, as {name, kind, group}.
     issuerRef: {}
+
+auth:
+  # An existing secret with the password for the preStop hook, backups and `helm test`; empty is no user. It
+  # does not turn access control on.
+  existingSecret: ""
+  # The key of the password in that secret.
+  passwordKey: password
+  # The user with that password. The hook and backups need the role root.
+  user: root

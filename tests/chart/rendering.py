@@ -25,6 +25,7 @@ EVERYTHING = {
         "clients": [{"podSelector": {"matchLabels": {"app": "shop"}}}],
         "metrics": [{"namespaceSelector": {}}],
     },
+    "auth": {"existingSecret": "root"},
     "antiAffinity": "required",
     "nodeSelector": {"disk": "fast"},
     "tolerations": [{"key": "store", "operator": "Exists"}],

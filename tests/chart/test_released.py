@@ -41,6 +41,12 @@ class Released(unittest.TestCase):
                 self.assertEqual(render_reusing(file, {}), render(old))
                 self.assertEqual(member(render_reusing(file, tls)), member(render(old | tls)))
 
+    def test_reused_values_need_only_the_secret_for_a_user(self):
+        auth = {"auth": {"existingSecret": "root"}}
+        for file in RELEASED:
+            with self.subTest(file.stem):
+                self.assertEqual(render_reusing(file, auth), render(yaml.safe_load(file.read_text()) | auth))
+
     def test_leave_on_scale_down_switches_the_hook_off(self):
         objects = render({"leaveOnScaleDown": False})
         self.assertNotIn("lifecycle", member(objects))

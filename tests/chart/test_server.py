@@ -21,7 +21,7 @@ def help_of(*command):
 class Server(unittest.TestCase):
     def setUp(self):
         volume = {"persistentVolumeClaim": {"claimName": "backups"}}
-        objects = render({"backup": {"enabled": True, "volume": volume}})
+        objects = render({"backup": {"enabled": True, "volume": volume}, "auth": {"existingSecret": "root"}})
         (self.member,) = objects["StatefulSet", "kv-mokv"]["spec"]["template"]["spec"]["containers"]
         test = objects["Pod", "kv-mokv-test"]["spec"]
         job = objects["CronJob", "kv-mokv-backup"]["spec"]["jobTemplate"]["spec"]["template"]["spec"]

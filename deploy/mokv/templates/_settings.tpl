@@ -95,8 +95,12 @@ resolve, so a pod that starts before DNS has the others cannot create a second o
 {{- else if $enabled }}true{{ end }}
 {{- end }}
 
-{{/* The volume with the certificate, its key, the CA and the gossip key. */}}
-{{- define "mokv.tlsVolume" -}}
+{{/*
+The volumes with secrets: the certificate, its key, the CA and the gossip key; and the password. That is
+a file, because a variable would keep its old value until the pod restarts.
+*/}}
+{{- define "mokv.secretVolumes" -}}
+{{- if .Values.tls.enabled }}
 - name: tls
   projected:
     defaultMode: 0440
@@ -111,6 +115,23 @@ resolve, so a pod that starts before DNS has the others cannot create a second o
       - secret:
           name: {{ default (printf "%s-gossip" (include "mokv.fullname" .)) .Values.tls.gossipKeySecret }}
           items: [{key: gossip.key, path: gossip.key}]
+{{- end }}
+{{- if (.Values.auth).existingSecret }}
+- name: auth
+  secret:
+    secretName: {{ .Values.auth.existingSecret | quote }}
+    defaultMode: 0440
+    items: [{key: {{ .Values.auth.passwordKey | default "password" | quote }}, path: password}]
+{{- end }}
+{{- end }}
+
+{{/* The mounts of those volumes. */}}
+{{- define "mokv.secretMounts" -}}
+{{- range include "mokv.secretVolumes" . | fromYamlArray }}
+- name: {{ .name }}
+  mountPath: /etc/mokv/{{ .name }}
+  readOnly: true
+{{- end }}
 {{- end }}
 
 {{/* What the pods of clients have in common. */}}
@@ -128,14 +149,23 @@ securityContext:
     type: RuntimeDefault
 {{- end }}
 
-{{/* The variables for the commands of a client in a pod with that volume. */}}
-{{- define "mokv.tlsVariables" -}}
+{{/* The variables for the commands of a client in a pod with those volumes. */}}
+{{- define "mokv.clientVariables" -}}
+{{- if .Values.tls.enabled }}
 - name: MOKV_CACERT
   value: /etc/mokv/tls/ca.crt
 - name: MOKV_CERT
   value: /etc/mokv/tls/tls.crt
 - name: MOKV_KEY
   value: /etc/mokv/tls/tls.key
+{{- end }}
+{{- if (.Values.auth).existingSecret }}
+- name: MOKV_USER
+  {{- /* Kubernetes expands $(NAME) and $$ in values. */}}
+  value: {{ .Values.auth.user | default "root" | replace "$" "$$" | quote }}
+- name: MOKV_PASSWORD_FILE
+  value: /etc/mokv/auth/password
+{{- end }}
 {{- end }}
 
 {{/* The DNS names of the members' certificate. */}}

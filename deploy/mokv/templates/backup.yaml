@@ -37,23 +37,21 @@ spec:
                   valueFrom:
                     fieldRef:
                       fieldPath: metadata.labels['job-name']
-                {{- if .Values.tls.enabled }}
-                {{- include "mokv.tlsVariables" . | nindent 16 }}
+                {{- with include "mokv.clientVariables" . | trim }}
+                {{- . | nindent 16 }}
                 {{- end }}
               securityContext:
                 {{- toYaml .Values.securityContext | nindent 16 }}
               volumeMounts:
                 - name: backup
                   mountPath: /backup
-                {{- if .Values.tls.enabled }}
-                - name: tls
-                  mountPath: /etc/mokv/tls
-                  readOnly: true
+                {{- with include "mokv.secretMounts" . | trim }}
+                {{- . | nindent 16 }}
                 {{- end }}
           volumes:
             - name: backup
               {{- toYaml .Values.backup.volume | nindent 14 }}
-            {{- if .Values.tls.enabled }}
-            {{- include "mokv.tlsVolume" . | nindent 12 }}
+            {{- with include "mokv.secretVolumes" . | trim }}
+            {{- . | nindent 12 }}
             {{- end }}
 {{- end }}

@@ -100,8 +100,8 @@ spec:
             # For the preStop hook, and for `kubectl exec POD -- /mokv ...`.
             - name: MOKV_ENDPOINTS
               value: {{ include "mokv.ownEndpoint" . | quote }}
-            {{- if .Values.tls.enabled }}
-            {{- include "mokv.tlsVariables" . | nindent 12 }}
+            {{- with include "mokv.clientVariables" . | trim }}
+            {{- . | nindent 12 }}
             {{- end }}
             {{- if include "mokv.hasPreStopHook" . }}
             - name: POD_NAMESPACE
@@ -143,14 +143,12 @@ spec:
           volumeMounts:
             - name: data
               mountPath: /var/lib/mokv
-            {{- if .Values.tls.enabled }}
-            - name: tls
-              mountPath: /etc/mokv/tls
-              readOnly: true
+            {{- with include "mokv.secretMounts" . | trim }}
+            {{- . | nindent 12 }}
             {{- end }}
-      {{- if .Values.tls.enabled }}
+      {{- with include "mokv.secretVolumes" . | trim }}
       volumes:
-        {{- include "mokv.tlsVolume" . | nindent 8 }}
+        {{- . | nindent 8 }}
       {{- end }}
       {{- with include "mokv.affinity" . }}
       affinity:

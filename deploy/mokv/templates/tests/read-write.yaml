@@ -26,13 +26,15 @@ spec:
         - {{ include "mokv.podEndpoints" . }}
       securityContext:
         {{- toYaml .Values.securityContext | nindent 8 }}
-      {{- if .Values.tls.enabled }}
+      {{- with include "mokv.clientVariables" . | trim }}
       env:
-        {{- include "mokv.tlsVariables" . | nindent 8 }}
-      volumeMounts:
-        - name: tls
-          mountPath: /etc/mokv/tls
-          readOnly: true
-  volumes:
-    {{- include "mokv.tlsVolume" . | nindent 4 }}
+        {{- . | nindent 8 }}
       {{- end }}
+      {{- with include "mokv.secretMounts" . | trim }}
+      volumeMounts:
+        {{- . | nindent 8 }}
+      {{- end }}
+  {{- with include "mokv.secretVolumes" . | trim }}
+  volumes:
+    {{- . | nindent 4 }}
+  {{- end }}
