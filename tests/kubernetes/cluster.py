@@ -30,7 +30,7 @@ LOGS = WORK / "logs"
 CONTROL = WORK / "control-plane"
 
 NODES = [1, 2, 3]
-VOLUMES_PER_NODE = 6
+VOLUMES_PER_NODE = 8
 HOST = "10.97.0.1"
 URL = f"https://{HOST}:6443"
 ETCD = "http://127.0.0.1:2379"

@@ -14,6 +14,7 @@ from typing import Any
 import grpc
 import kv_pb2
 import kv_pb2_grpc
+import users
 from google.protobuf import empty_pb2
 from mokv.v1 import admin_pb2, admin_pb2_grpc
 
@@ -25,6 +26,7 @@ PERIOD_S = 0.05
 CALL_LIMIT_S = 30
 ATTEMPT_LIMIT_S = 2
 BACK_OFF_S = 0.1
+LOGIN_LIMIT_S = 10
 STATUS_LIMIT_S = 1
 LIST_LIMIT_S = 60
 # A client may repeat a call after these errors.
@@ -50,7 +52,7 @@ def connect(endpoint: str) -> grpc.Channel:
 
 
 class Load:
-    """The clients, from the creation of this object to `stop`."""
+    """The clients. They run from the creation of this object or `start` to `stop`."""
 
     def __init__(self, endpoint: str) -> None:
         self.endpoint = endpoint
@@ -58,12 +60,15 @@ class Load:
         self.problems: list[str] = []
         self.calls = self.retries = self.reconnects = 0
         self.longest_gap_s = 0.0
+        self._numbers = itertools.count()
+        self.start()
+
+    def start(self) -> None:
         self._last_write = time.monotonic()
         self._stopped = threading.Event()
         acts = [self._write] * WRITERS + [self._read] * READERS
         self._threads = [
-            threading.Thread(target=self._repeat, args=(act, number), daemon=True)
-            for number, act in enumerate(acts)
+            threading.Thread(target=self._repeat, args=(act, next(self._numbers)), daemon=True) for act in acts
         ]
         for thread in self._threads:
             thread.start()
@@ -85,7 +90,8 @@ class Load:
     def check(self, endpoint: str) -> None:
         """Reads everything through one member."""
         with connect(endpoint) as channel:
-            items = kv_pb2_grpc.KVStub(channel).List(empty_pb2.Empty(), timeout=LIST_LIMIT_S)
+            root = users.log_in(channel, users.ROOT)
+            items = kv_pb2_grpc.KVStub(channel).List(empty_pb2.Empty(), timeout=LIST_LIMIT_S, metadata=root)
             found = {item.key: item.value for item in items}
         lost = [key for key in self.written if found.get(key) != value_of(key)]
         if lost:
@@ -97,7 +103,7 @@ class Load:
             if self._stopped.wait(PERIOD_S):
                 break
             try:
-                act(client, f"{number}-{sequence}")
+                act(client, f"{users.PREFIX}{number}-{sequence}")
             except Exception as error:
                 self.problems.append(f"a client's call failed: {error!r}")
 
@@ -118,10 +124,11 @@ class Load:
 
 
 class Client:
-    """A connection to the service, and a new one after an error."""
+    """A connection to the service, and a new one after an error. It logs in when a member demands that."""
 
     def __init__(self, load: Load) -> None:
         self._load = load
+        self._token: users.Metadata | None = []
         self._connect()
 
     def _connect(self) -> None:
@@ -137,16 +144,34 @@ class Client:
             self._connect()
         while True:
             try:
-                return getattr(kv_pb2_grpc.KVStub(self._channel), method)(request, timeout=ATTEMPT_LIMIT_S)
+                if self._token is None:
+                    self._token = users.log_in(self._channel, users.CLIENT, LOGIN_LIMIT_S)
+                send = getattr(kv_pb2_grpc.KVStub(self._channel), method)
+                return send(request, timeout=ATTEMPT_LIMIT_S, metadata=self._token)
             except grpc.RpcError as error:
                 if error.code() == grpc.StatusCode.NOT_FOUND:
                     return None
-                if error.code() not in RETRIED or time.monotonic() > deadline:
+                if time.monotonic() > deadline:
+                    raise
+                if users.needs_login(error):
+                    self._token = None
+                elif error.code() not in RETRIED:
                     raise
             self._load.retries += 1
             self._channel.close()
             time.sleep(BACK_OFF_S)
             self._connect()
+
+
+def write_as(endpoint: str, user: str | None, key: str) -> str:
+    """Writes a key once. Returns `OK`, `NEEDS_LOGIN`, or the name of another code."""
+    with connect(endpoint) as channel:
+        token = users.log_in(channel, user) if user else []
+        try:
+            kv_pb2_grpc.KVStub(channel).Set(kv_pb2.SetRequest(key=key), timeout=CALL_LIMIT_S, metadata=token)
+        except grpc.RpcError as error:
+            return "NEEDS_LOGIN" if users.needs_login(error) else error.code().name
+    return "OK"
 
 
 def status(endpoint: str) -> admin_pb2.StatusResponse | None:

@@ -5,6 +5,7 @@ and read: see README.md. Started by `run`.
 import json
 import os
 import sys
+import textwrap
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -12,11 +13,14 @@ from contextlib import contextmanager
 
 import certificates
 import cluster
+import kv_pb2
+import users
 from cluster import NAMESPACE, Failed, Late, helm, kubectl, until
-from load import Load, Security, members, status
+from load import Client, Load, Security, connect, members, status, write_as
 from outages import Outages, Seen
 
 CHART = str(cluster.HERE.parent.parent / "deploy/mokv")
+MANUAL = cluster.HERE.parent.parent / "docs/backup.md"
 SET = "kv-mokv"
 PORT = 8400
 SETTLE_LIMIT_S = 180
@@ -65,6 +69,8 @@ class Watch:
 class Release:
     def __init__(self) -> None:
         self._values = VALUES.copy()
+        self.authorities = certificates.Authority("old"), certificates.Authority("new")
+        self.has_users = False
         self.upgrade()
         self.settle()
         self.load = Load(SERVICE)
@@ -317,12 +323,16 @@ def check_fallbacks(expected: int) -> None:
             raise Wrong(f"{pod} logged {FALLBACK!r} {found} times, not {expected}")
 
 
-def back_up(release: Release) -> None:
-    """Runs the chart's backup job once, and verifies the file on its volume."""
+def enable_backups(release: Release, **values: str) -> None:
     spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
     claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "backups"}, "spec": spec}
     kubectl("apply", "--filename=-", stdin=json.dumps(claim))
-    release.upgrade(backup_enabled="true", backup_volume_persistentVolumeClaim_claimName="backups")
+    release.upgrade(backup_enabled="true", backup_volume_persistentVolumeClaim_claimName="backups", **values)
+
+
+def back_up(release: Release) -> None:
+    """Runs the chart's backup job once, and verifies the file on its volume."""
+    enable_backups(release)
     kubectl("create", "job", "once", f"--from=cronjob/{SET}-backup")
     kubectl("wait", "job/once", "--for=condition=Complete", f"--timeout={SETTLE_LIMIT_S}s")
     [file] = cluster.WORK.glob("node-*/lib/volumes/*/once.mokv")
@@ -332,8 +342,8 @@ def back_up(release: Release) -> None:
 
 
 def tls(release: Release) -> None:
-    """From plaintext to TLS, and then to another certificate, CA and gossip key."""
-    old, new = certificates.Authority("old"), certificates.Authority("new")
+    """From plaintext to TLS."""
+    old, new = release.authorities
     certificates.create(old)
     with release.step("TLS beside plaintext"):
         release.upgrade(tls_enabled="true", tls_existingSecret=certificates.SECRET, tls_allowPlaintext="true")
@@ -341,7 +351,11 @@ def tls(release: Release) -> None:
     release.load.reconnect()
     with release.step("TLS alone"):
         release.upgrade(tls_allowPlaintext="false")
-    for done, name in enumerate(certificates.rotations(old, new), start=1):
+
+
+def rotate(release: Release) -> None:
+    """To another certificate, CA and gossip key. It needs the step `tls`."""
+    for done, name in enumerate(certificates.rotations(*release.authorities), start=1):
         with release.step(name):
             # The kubelet reads the secrets of a changed pod at once.
             kubectl("annotate", "pods", "--all", "--overwrite", f"rotation={done}")
@@ -353,6 +367,73 @@ def has_reloaded(times: int) -> bool:
     return all(kubectl("logs", pod).count(certificates.RELOADED) >= times for pod in endpoints())
 
 
+def auth(release: Release) -> None:
+    """Turns access control on as the chart's README says. Then the test and the hook need their user."""
+    users.create_secret()
+    with release.step("the chart gets a password"):
+        release.upgrade(auth_existingSecret=users.SECRET)
+    with release.step("access control on"):
+        with connect(SERVICE) as channel:
+            users.enable(channel)
+        release.has_users = True
+        helm("test", "kv", "--hide-notes")
+        check_rights()
+    with hooks_succeed(leaving=f"{SET}-3"):
+        for replicas in [4, 3]:
+            with release.step(f"with users: scale to {replicas}", most_down=None):
+                release.upgrade(replicas=str(replicas))
+                release.watch.replicas = replicas
+
+
+def check_rights() -> None:
+    """Every member refuses a caller without a user, and the clients' user outside of its keys."""
+    for pod, endpoint in endpoints().items():
+        found = [write_as(endpoint, user, "other") for user in [None, users.CLIENT, users.ROOT]]
+        if found != ["NEEDS_LOGIN", "PERMISSION_DENIED", "OK"]:
+            raise Wrong(f"{pod} answers nobody, a client and root with {found}")
+
+
+def restore(release: Release) -> None:
+    """Waits for a scheduled backup, deletes the volumes of all members, and restores it as the manual says."""
+    load, watch, later = release.load, release.watch, f"{users.PREFIX}after-the-backup"
+    with release.step("scheduled backup"):
+        load.stop()
+        enable_backups(release, backup_schedule="* * * * *")
+        done = "--output=jsonpath={.items[?(@.status.succeeded==1)].metadata.name}"
+        job = until("the CronJob saves a backup", SETTLE_LIMIT_S, lambda: kubectl("get", "jobs", done).split())[0]
+        kubectl("patch", f"cronjob/{SET}-backup", '--patch={"spec": {"suspend": true}}')
+        revision = Client(load).call("Set", kv_pb2.SetRequest(key=later)).revision
+    with release.step("restore", most_down=None):
+        kubectl("scale", f"statefulset/{SET}", "--replicas=0")
+        kubectl("delete", "pvc", "--selector=app.kubernetes.io/component=member")
+        watch.catch_up()
+        old, watch.clusters = watch.clusters, set()
+        objects = textwrap.dedent(MANUAL.read_text().split("```yaml\n")[1].split("```")[0])
+        objects = objects.replace("IMAGE", "mokv:one").replace("BACKUP", f"{job}.mokv")
+        kubectl("apply", "--filename=-", stdin=objects)
+        phase = ["get", "pod/restore", "--output=jsonpath={.status.phase}"]
+        until("the restore ends", SETTLE_LIMIT_S, lambda: kubectl(*phase) in {"Succeeded", "Failed"})
+        if "restored" not in (said := kubectl("logs", "restore")):
+            raise Wrong(f"the restore failed: {said}")
+        kubectl("delete", "pod/restore")
+        for replicas in [1, 3]:
+            kubectl("scale", f"statefulset/{SET}", f"--replicas={replicas}")
+            release.settle()
+        for endpoint in endpoints().values():
+            load.check(endpoint)
+        client = Client(load)
+        if old & watch.clusters or client.call("Get", kv_pb2.GetRequest(key=later)):
+            raise Wrong("the old cluster has survived")
+        if client.call("Set", kv_pb2.SetRequest(key=later)).revision <= revision:
+            raise Wrong("a revision repeats")
+        if release.has_users:
+            check_rights()
+        print(f"{len(load.written)} acknowledged writes are back from {job}.mokv", flush=True)
+        load.start()
+        release.upgrade(backup_enabled="false")
+        helm("test", "kv", "--hide-notes")
+
+
 def check_network_policy(release: Release) -> None:
     """Only the pods that the release names reach its members."""
     release.upgrade(**{"networkPolicy.clients[0].podSelector.matchLabels.app": "web"})
@@ -360,6 +441,8 @@ def check_network_policy(release: Release) -> None:
         context = {"runAsUser": 65532, "runAsNonRoot": True, "allowPrivilegeEscalation": False}
         context |= {"capabilities": {"drop": ["ALL"]}, "seccompProfile": {"type": "RuntimeDefault"}}
         command = ["/mokv", "check", f"--endpoints={SERVICE}"]
+        if release.has_users:
+            command += [f"--user={users.ROOT}:{users.PASSWORDS[users.ROOT]}"]
         container = {"name": "client", "image": "mokv:one", "command": command, "securityContext": context}
         if Security.trusted:
             container |= {"env": [{"name": "MOKV_CACERT", "value": "/tls/ca.crt"}]}
@@ -392,12 +475,18 @@ STEPS: dict[str, Callable[[Release], None]] = {
     "reinstall": reinstall,
     "runtime-default": runtime_default,
     "tls": tls,
+    "rotate": rotate,
+    "auth": auth,
+    "restore": restore,
 }
 
 
 def main() -> int:
     began = time.monotonic()
     names = sys.argv[1:] or list(STEPS)
+    if unknown := [name for name in names if name not in STEPS]:
+        print(f"unknown steps: {' '.join(unknown)}; choose from: {' '.join(STEPS)}", file=sys.stderr)
+        return 2
     try:
         cluster.start()
         print(f"{len(cluster.NODES)} nodes are ready after {time.monotonic() - began:.1f} s", flush=True)
