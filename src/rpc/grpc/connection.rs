@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_lite::FutureExt;
 use futures_lite::future::or;
-use h2::{Reason, server};
+use h2::{FlowControl, Reason, server};
 use thiserror::Error;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
@@ -46,6 +46,9 @@ const LINGER: Duration = Duration::from_secs(1);
 const TICK: Duration = Duration::from_millis(TICK_MS);
 /// The most passes of one turn before other tasks may run.
 const MAX_PASSES: usize = 16;
+/// The most calls in [`Connection::early_windows`]. Clients assume a limit of 100 until they have the
+/// settings.
+const MAX_EARLY_CALLS: usize = 256;
 
 /// The reason why a connection ended.
 #[derive(Debug, Error)]
@@ -99,6 +102,8 @@ struct Connection<B: Backend> {
     h2: H2Connection,
     socket: Rc<RefCell<Socket>>,
     calls: Calls<B>,
+    /// The windows of the calls that began before the client acknowledged the settings. `None` after it.
+    early_windows: Option<Vec<FlowControl>>,
     slot: Rc<Slot>,
     keepalive: Keepalive,
     drain: Drain,
@@ -240,6 +245,7 @@ impl<B: Backend> Connection<B> {
             h2,
             socket,
             calls: Calls::new(shared, &slot, gateway, waker.clone()),
+            early_windows: Some(Vec::new()),
             slot,
             keepalive: Keepalive::new(ping, max_unread_ms),
             drain,
@@ -286,6 +292,7 @@ impl<B: Backend> Connection<B> {
             if self.poll_h2(cx)?.is_ready() {
                 return Poll::Ready(Ok(()));
             }
+            self.renew_early_windows();
             if self.socket.borrow_mut().take_reset() {
                 self.calls.end_cancelled(cx);
             }
@@ -331,11 +338,27 @@ impl<B: Backend> Connection<B> {
     fn poll_h2(&mut self, cx: &mut Context<'_>) -> Result<Poll<()>, ConnectionEnd> {
         loop {
             match self.h2.poll_accept(cx) {
-                Poll::Ready(Some(Ok((request, respond)))) => self.calls.open(request, respond, cx),
+                Poll::Ready(Some(Ok((mut request, respond)))) => {
+                    if let Some(windows) = &mut self.early_windows
+                        && windows.len() < MAX_EARLY_CALLS
+                    {
+                        windows.push(request.body_mut().flow_control().clone());
+                    }
+                    self.calls.open(request, respond, cx);
+                }
                 Poll::Ready(Some(Err(error))) => return Err(ConnectionEnd::Protocol(error)),
                 Poll::Ready(None) => return Ok(Poll::Ready(())),
                 Poll::Pending => return Ok(Poll::Pending),
             }
+        }
+    }
+
+    /// Sends the window updates that the settings have made due. They may shrink a window below what the
+    /// client has sent, but `h2` considers an update only when capacity is released.
+    fn renew_early_windows(&mut self) {
+        let windows = self.early_windows.take_if(|_| self.socket.borrow().has_settled());
+        for mut window in windows.into_iter().flatten() {
+            window.release_capacity(0).expect("no capacity is too little");
         }
     }
 

@@ -46,6 +46,7 @@ const MAX_SETTINGS: usize = 100;
 const DATA: u8 = 0;
 const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;
+const ACK: u8 = 1;
 
 /// A socket with its read and write buffers.
 pub(super) struct Socket {
@@ -69,6 +70,8 @@ pub(super) struct Socket {
     frames: Frames,
     /// The client has cancelled a call.
     has_reset: bool,
+    /// The client has acknowledged the server's settings.
+    has_settled: bool,
     /// The cost of received frames that sent bytes have not paid for since the last tick.
     unpaid_bytes: usize,
     /// The SETTINGS frames since the last tick.
@@ -103,6 +106,7 @@ impl Socket {
             unanswered_bytes: 0,
             frames: Frames::default(),
             has_reset: false,
+            has_settled: false,
             unpaid_bytes: 0,
             settings: 0,
             activity: Activity::default(),
@@ -164,6 +168,11 @@ impl Socket {
     pub(super) fn take_reset(&mut self) -> bool {
         // `h2` may not have read the frame yet.
         self.unread.is_empty() && std::mem::take(&mut self.has_reset)
+    }
+
+    /// Returns true if `h2` has read the client's acknowledgement of the settings.
+    pub(super) fn has_settled(&self) -> bool {
+        self.unread.is_empty() && self.has_settled
     }
 
     /// Sends the corked bytes. Ready when none are left.
@@ -240,6 +249,7 @@ impl Socket {
         while let Some(part) = self.frames.next(&mut received) {
             self.settings += usize::from(matches!(part, Part::Head { kind: SETTINGS, .. }));
             self.has_reset |= matches!(part, Part::Head { kind: RST_STREAM, .. });
+            self.has_settled |= matches!(part, Part::Head { kind: SETTINGS, flags: ACK, .. });
             self.unpaid_bytes = match part {
                 Part::Payload(_) | Part::Head { kind: DATA, .. } => self.unpaid_bytes,
                 Part::Head { kind: HEADERS, .. } => {

@@ -2,9 +2,12 @@
 
 use bytes::Bytes;
 use prost::Message;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 
 use super::backend::{BROKEN, CHUNKS_SENT, CLOSED_CALLS, DRAIN, ENDLESS};
 use super::client::{Client, Messages, framed};
+use super::hostile::PREFACE;
 use super::{eventually, with_limits, with_server};
 use crate::proto::api;
 use crate::proto::etcdserverpb::{self as pb, watch_request::RequestUnion};
@@ -197,6 +200,35 @@ fn a_two_way_stream_takes_many_windows_of_small_and_large_messages() {
             let response = pb::WatchResponse::decode(messages.next().await.unwrap()).unwrap();
             assert_eq!((response.watch_id, response.created), (id, true));
         }
+    });
+}
+
+#[test]
+fn a_call_that_begins_before_the_settings_gets_further_window() {
+    const WINDOW_UPDATE: u8 = 8;
+    fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
+        let [.., high, low] = payload.len().to_be_bytes();
+        [&[0, high, low, kind, flags, 0, 0, 0, stream], payload].concat()
+    }
+    async fn await_frame(socket: &mut TcpStream, kind: u8) {
+        let mut head = [0; 9];
+        while (head[3], head[8]) != (kind, 1) {
+            socket.read_exact(&mut head).await.unwrap();
+            let len = u16::from_be_bytes([head[1], head[2]]);
+            socket.read_exact(&mut vec![0; len.into()]).await.unwrap();
+        }
+    }
+    with_limits(Limits::new(0, 1), |addr| async move {
+        let headers = b"\x83\x86\x04\x19/etcdserverpb.Watch/Watch\x0f\x10\x10application/grpc";
+        // More than the window of the settings, and too little for an update of the default one.
+        let create = pb::WatchCreateRequest { key: vec![b'k'; 9_000].into(), ..Default::default() };
+        let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let call = [PREFACE, &frame(1, 4, 1, headers), &frame(0, 0, 1, &framed(&request))].concat();
+        let mut socket = TcpStream::connect(addr).await.unwrap();
+        socket.write_all(&call).await.unwrap();
+        await_frame(&mut socket, 0).await;
+        socket.write_all(&frame(4, 1, 0, &[])).await.unwrap();
+        await_frame(&mut socket, WINDOW_UPDATE).await;
     });
 }
 
