@@ -134,7 +134,7 @@ impl Raft {
         if self.now_ms >= leader.heartbeat_deadline_ms {
             leader.heartbeat_deadline_ms = self.now_ms + self.config.heartbeat_interval_ms;
             leader.reads.next_heartbeat();
-            self.broadcast_heartbeat();
+            self.send_heartbeats(|_| true);
         }
     }
 

@@ -203,7 +203,10 @@ impl Raft {
     #[must_use]
     pub fn next_deadline_ms(&self) -> u64 {
         match &self.role {
-            Role::Leader(leader) => leader.heartbeat_deadline_ms,
+            Role::Leader(leader) => {
+                let notices = leader.progress.values().filter_map(|it| it.notice_ms(&self.log));
+                notices.fold(leader.heartbeat_deadline_ms, u64::min)
+            }
             Role::Follower | Role::PreCandidate(_) | Role::Candidate(_) => {
                 let expiry_ms = self.forwarded.expiry_ms(self.read_timeout_ms());
                 expiry_ms.map_or(self.election_deadline_ms, |ms| ms.min(self.election_deadline_ms))
@@ -350,6 +353,7 @@ impl Raft {
             && let Some(progress) = leader.progress.get_mut(&peer)
         {
             progress.lost(self.now_ms);
+            leader.reads.forget_quickest();
         }
     }
 

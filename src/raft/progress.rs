@@ -30,6 +30,12 @@ pub(super) struct Progress {
     next_index: Index,
     /// The commit index last sent to the follower in `Replicate`.
     told_commit: Index,
+    /// The time at which `told_commit` last rose.
+    told_ms: u64,
+    /// The follower has no watchers, so a commit notice may wait for the next append.
+    pub(super) is_patient: bool,
+    /// The last entry whose commit a client of the follower waits for.
+    pub(super) awaited: Index,
     /// The latest heartbeat that the follower answered.
     round: u64,
     /// The time of the follower's last message in this term.
@@ -88,6 +94,9 @@ enum Wait {
 
 /// The smallest chunk size, except for the last chunk.
 const MIN_CHUNK_BYTES: usize = 64 << 10;
+/// The least interval between two commit notices to a patient follower. Its stale reads lag by at most
+/// this much more.
+const NOTICE_INTERVAL_MS: u64 = 3;
 
 /// An output for one follower.
 #[derive(Debug, PartialEq, Eq)]
@@ -118,6 +127,9 @@ impl Progress {
             match_index: Index(0),
             next_index,
             told_commit: Index(0),
+            told_ms: 0,
+            is_patient: false,
+            awaited: Index(0),
             round: 0,
             contact_ms: now_ms,
             state: State::Probe { sent_ms: None },
@@ -171,7 +183,9 @@ impl Progress {
             }
             State::Replicate(pipeline) => {
                 if self.next_index > log.last_index() {
-                    return self.tell_commit(log);
+                    self.notice_ms(log).filter(|due_ms| *due_ms <= now_ms)?;
+                    self.told(log.commit().min(self.match_index), now_ms);
+                    return Some(Outgoing::Commit(self.told_commit));
                 }
                 let Some(prev) = log.position(self.next_index.prev()) else {
                     return Some(self.start_snapshot(log));
@@ -181,10 +195,19 @@ impl Progress {
                 let last = entries.last().expect("there is an entry to send").index();
                 pipeline.depart(last, entries.iter().map(Entry::len_bytes).sum(), now_ms);
                 self.next_index = last.next();
-                self.told_commit = self.told_commit.max(log.commit().min(last));
+                self.told(log.commit().min(last), now_ms);
                 Some(Outgoing::Entries { prev, entries })
             }
         }
+    }
+
+    /// Returns when a commit notice is due, if the follower lacks one and no append will carry it.
+    pub(super) fn notice_ms(&self, log: &Log) -> Option<u64> {
+        let is_needed = matches!(self.state, State::Replicate(_))
+            && self.next_index > log.last_index()
+            && log.commit().min(self.match_index) > self.told_commit;
+        let may_wait = self.is_patient && self.awaited <= self.told_commit;
+        is_needed.then_some(if may_wait { self.told_ms + NOTICE_INTERVAL_MS } else { 0 })
     }
 
     /// Returns an append without entries that follows all entries sent. Its answer shows whether an
@@ -265,6 +288,7 @@ impl Progress {
 
     /// Handles a broken link: all messages in flight are lost.
     pub(super) fn lost(&mut self, now_ms: u64) {
+        self.is_patient = false;
         match &mut self.state {
             State::Probe { .. } | State::Replicate(_) => {
                 self.probe(self.match_index.next(), Some(now_ms));
@@ -360,13 +384,10 @@ impl Progress {
         read
     }
 
-    fn tell_commit(&mut self, log: &Log) -> Option<Outgoing> {
-        let known = log.commit().min(self.match_index);
-        if known <= self.told_commit {
-            return None;
+    fn told(&mut self, commit: Index, now_ms: u64) {
+        if commit > self.told_commit {
+            (self.told_commit, self.told_ms) = (commit, now_ms);
         }
-        self.told_commit = known;
-        Some(Outgoing::Commit(known))
     }
 
     fn transfer_waiting_for_disk(

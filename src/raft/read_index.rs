@@ -15,6 +15,12 @@
 //! term and replies of other terms are dropped, so a reply never confirms a round that began after
 //! it was sent. A follower forwards its reads to the leader in batches. Its batch numbers begin at
 //! a random number in each incarnation, so a reply to an earlier incarnation confirms nothing.
+//!
+//! Two rules save messages:
+//! - A round goes only to the majority that answered the last one first. If one of these fails, the
+//!   next periodic heartbeat, which goes to all, confirms the round.
+//! - A follower sends a batch after its reads began, so the batch proves what its answer to a round
+//!   would. If it and the leader are a majority, the leader replies without a round.
 
 use std::collections::VecDeque;
 
@@ -47,6 +53,10 @@ pub enum ReadError {
 pub(super) struct ReadRounds {
     /// The number of the latest heartbeat. It rises with each round and heartbeat interval.
     latest: u64,
+    /// The latest heartbeat that a majority has answered.
+    confirmed: u64,
+    /// The followers whose answers confirmed it.
+    quickest: Vec<NodeId>,
     /// Rounds that are not confirmed by a majority yet, oldest first.
     in_flight: VecDeque<Round>,
     /// Reads for the next round.
@@ -108,19 +118,18 @@ impl Raft {
     /// Starts a round for the waiting reads, unless the limit of rounds is reached or the leader
     /// has not committed an entry of its own term.
     pub(super) fn start_read_round(&mut self) {
+        let Some(index) = self.readable_commit() else { return };
         let Role::Leader(leader) = &mut self.role else { return };
-        // Before the leader commits an entry of its own term, its commit index may be behind what
-        // the previous leader committed and acknowledged.
-        let commit = self.log.commit();
-        if commit >= leader.term_start && leader.reads.start(commit) {
-            self.broadcast_heartbeat();
+        if leader.reads.start(index) {
+            let quickest = leader.reads.quickest.clone();
+            let is_enough = self.is_majority_with(&quickest);
+            self.send_heartbeats(|peer| !is_enough || quickest.contains(&peer));
             self.finish_read_rounds();
         }
     }
 
     /// Answers the reads of rounds that a majority has confirmed.
     pub(super) fn finish_read_rounds(&mut self) {
-        let term = self.term();
         let Role::Leader(leader) = &mut self.role else { return };
         let confirmed = quorum::agreed(self.log.configuration(), |voter| {
             if voter == self.config.id {
@@ -129,24 +138,55 @@ impl Raft {
                 leader.progress.get(&voter).map_or(0, Progress::round)
             }
         });
-        for (reader, index) in leader.reads.finish(confirmed.unwrap_or(0)) {
-            match reader {
-                Reader::Local { context } => {
-                    self.outbox.read_states.push(ReadState { context, result: Ok(index) });
-                }
-                Reader::Follower { id, batch } => {
-                    self.outbox.send(id, Message::ReadIndexReply { term, batch, index });
-                }
-            }
+        let confirmed = confirmed.unwrap_or(0).min(leader.reads.latest);
+        if std::mem::replace(&mut leader.reads.confirmed, confirmed) < confirmed {
+            let answered = leader.progress.iter().filter(|(_, it)| it.round() >= confirmed);
+            leader.reads.quickest.clear();
+            leader.reads.quickest.extend(answered.map(|(peer, _)| peer));
+        }
+        for (reader, index) in leader.reads.finish(confirmed) {
+            self.confirm_read(reader, index);
         }
     }
 
     pub(super) fn on_read_index(&mut self, from: NodeId, batch: u64) {
-        let Role::Leader(leader) = &mut self.role else { return };
-        if leader.progress.contains_key(&from) {
+        let reader = Reader::Follower { id: from, batch };
+        if let Some(index) = self.readable_commit()
+            && self.is_majority_with(&[from])
+        {
+            self.confirm_read(reader, index);
+        } else if let Role::Leader(leader) = &mut self.role
+            && leader.progress.contains_key(&from)
+        {
             // At the limit the leader sends no reply, and the follower's batch times out.
-            let _ = leader.reads.add(Reader::Follower { id: from, batch });
+            let _ = leader.reads.add(reader);
         }
+    }
+
+    fn confirm_read(&mut self, reader: Reader, index: Index) {
+        match reader {
+            Reader::Local { context } => {
+                self.outbox.read_states.push(ReadState { context, result: Ok(index) });
+            }
+            Reader::Follower { id, batch } => {
+                self.await_commit(id, index);
+                self.send(id, Message::ReadIndexReply { term: self.term(), batch, index });
+            }
+        }
+    }
+
+    /// Returns the commit index of a leader that has committed an entry of its own term. Before that,
+    /// it may be behind what the previous leader committed and acknowledged.
+    fn readable_commit(&self) -> Option<Index> {
+        let Role::Leader(leader) = &self.role else { return None };
+        let commit = self.log.commit();
+        (commit >= leader.term_start).then_some(commit)
+    }
+
+    /// Returns whether this server and `peers` are a majority of the voters, in both sets if joint.
+    fn is_majority_with(&self, peers: &[NodeId]) -> bool {
+        let is_among = |member| member == self.config.id || peers.contains(&member);
+        quorum::agreed(self.log.configuration(), is_among) == Some(true)
     }
 
     /// Forwards the waiting reads to the leader.
@@ -185,6 +225,11 @@ impl ReadRounds {
     /// Returns the number of the latest heartbeat.
     pub(super) fn round(&self) -> u64 {
         self.latest
+    }
+
+    /// Sends the next round to all followers.
+    pub(super) fn forget_quickest(&mut self) {
+        self.quickest.clear();
     }
 
     /// Assigns a new number to the next heartbeat.

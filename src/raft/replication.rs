@@ -102,12 +102,32 @@ impl Raft {
         }
     }
 
-    /// Sends a heartbeat to every follower.
-    pub(super) fn broadcast_heartbeat(&mut self) {
+    /// Records whether the follower `peer` can wait a moment for new commit indexes, which then travel
+    /// with the next append. This is only a hint, and ends with the term or the link.
+    pub fn set_patient(&mut self, peer: NodeId, is_patient: bool) {
+        if let Some(progress) = self.progress_of(peer) {
+            progress.is_patient = is_patient;
+        }
+    }
+
+    /// Records that a client of the follower `peer` waits until `index` is committed.
+    pub fn await_commit(&mut self, peer: NodeId, index: Index) {
+        if let Some(progress) = self.progress_of(peer) {
+            progress.awaited = progress.awaited.max(index);
+        }
+    }
+
+    fn progress_of(&mut self, peer: NodeId) -> Option<&mut Progress> {
+        let Role::Leader(leader) = &mut self.role else { return None };
+        leader.progress.get_mut(&peer)
+    }
+
+    /// Sends a heartbeat to the followers that `is_chosen` accepts.
+    pub(super) fn send_heartbeats(&mut self, is_chosen: impl Fn(NodeId) -> bool) {
         let term = self.term();
         let Role::Leader(leader) = &self.role else { return };
         let round = leader.reads.round();
-        for (&peer, progress) in &leader.progress {
+        for (&peer, progress) in leader.progress.iter().filter(|(peer, _)| is_chosen(**peer)) {
             // A follower's log may conflict beyond its match index, so it must not commit there.
             let commit = self.log.commit().min(progress.match_index());
             self.outbox.send(peer, Message::Heartbeat { term, commit, round });

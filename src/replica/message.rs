@@ -22,6 +22,7 @@
 //!          response ...
 //!   13                                        AskProgress, from format 2 on
 //!   14     (id u64, index u64, ms u64) ...    Progress
+//!   15     is_patient u8                      Patient, from format 2 on
 //! ```
 //!
 //! Tags 8 and 9 are not sent to members of release 0.1.
@@ -124,6 +125,8 @@ pub enum PeerMessage {
     AskProgress,
     /// The leader's knowledge of all members.
     Progress(Vec<MemberProgress>),
+    /// A follower says whether commit notices may wait for the next append.
+    Patient(bool),
 }
 
 /// The reason why bytes are not a message.
@@ -161,6 +164,7 @@ const DELEGATE: u8 = 11;
 const OUTCOME: u8 = 12;
 const ASK_PROGRESS: u8 = 13;
 const PROGRESS: u8 = 14;
+const PATIENT: u8 = 15;
 
 /// The other results of a checked command without puts, by their code from 1 on.
 const RESULTS: [Result<Effect, StoreError>; 10] = [
@@ -210,6 +214,10 @@ impl PeerMessage {
             PeerMessage::Leave { is_forced } => {
                 out.put_u8(LEAVE);
                 out.put_u8(u8::from(*is_forced));
+            }
+            PeerMessage::Patient(is_patient) => {
+                out.put_u8(PATIENT);
+                out.put_u8(u8::from(*is_patient));
             }
             PeerMessage::Remove { term, id, is_forced } => {
                 out.put_u8(REMOVE);
@@ -273,6 +281,7 @@ impl PeerMessage {
                 PeerMessage::Placed { id, place: Place { index, term, position } }
             }
             LEAVE => PeerMessage::Leave { is_forced: bytes.try_get_u8()? != 0 },
+            PATIENT => PeerMessage::Patient(bytes.try_get_u8()? != 0),
             REMOVE => {
                 let (term, id) = (Term(bytes.try_get_u64_le()?), NodeId(bytes.try_get_u64_le()?));
                 PeerMessage::Remove { term, id, is_forced: bytes.try_get_u8()? != 0 }
@@ -374,6 +383,7 @@ mod tests {
             Just(PeerMessage::Removed),
             Just(PeerMessage::Stay),
             Just(PeerMessage::AskProgress),
+            any::<bool>().prop_map(PeerMessage::Patient),
             (any::<[u64; 3]>(), 0..=MAX_MEMBERS).prop_map(|([id, index, silent_ms], count)| {
                 let (id, match_index) = (NodeId(id), Index(index));
                 PeerMessage::Progress(vec![MemberProgress { id, match_index, silent_ms }; count])

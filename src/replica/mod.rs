@@ -167,6 +167,8 @@ pub struct Replica<R> {
     forward_after_ms: u64,
     /// This server has just ceased to lead, so forwarded writes may be on their way to it.
     is_handing_over: bool,
+    /// The leadership in which the leader was told that commit notices may wait.
+    patient_in: Option<Leadership>,
 
     store: Store,
     backlog: Backlog<R>,
@@ -238,6 +240,7 @@ impl<R> Replica<R> {
             caught_up_in: None,
             forward_after_ms: 0,
             is_handing_over: false,
+            patient_in: None,
             store: Store::new(config.hash_seed, config.publishes_changes, config.trim_steps),
             upkeep: Upkeep::default(),
             lease_clock: lease_clock::LeaseClock::default(),
@@ -343,6 +346,7 @@ impl<R> Replica<R> {
             Ok(PeerMessage::Alarms(alarms)) => self.alarms_received(from, alarms, now_ms),
             Ok(PeerMessage::AskProgress) => self.progress_asked(from, now_ms),
             Ok(PeerMessage::Progress(members)) => self.progress_received(from, members, now_ms),
+            Ok(PeerMessage::Patient(is_patient)) => self.raft.set_patient(from, is_patient),
             Ok(PeerMessage::Removed) => self.removal_received(from, now_ms),
             Err(error) => self.refuse_message(from, &error, now_ms),
         }
@@ -376,6 +380,7 @@ impl<R> Replica<R> {
 
     fn messages_lost(&mut self, peer: NodeId) {
         self.raft.link_broke(peer);
+        self.patient_in.take_if(|told| told.leader == Some(peer));
         let lost = self.writes.give_up_forwarded(|to| to == peer);
         self.fail(lost, Failure::OutcomeUnknown);
     }
@@ -455,6 +460,7 @@ impl<R> Replica<R> {
         self.serve_reads();
         self.start_writes(now_ms);
         self.start_reads(now_ms);
+        self.report_patience();
         let has_more = self.take_readies(now_ms);
         self.continue_log(now_ms) || has_more
     }

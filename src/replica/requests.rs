@@ -86,6 +86,7 @@ impl<R> Replica<R> {
                 let common = known.min(self.config.latest_format).max(self.store.format());
                 *is_placed = common > Format::FIRST;
                 if *is_placed {
+                    self.raft.await_commit(*from, place.index);
                     self.send(*from, PeerMessage::Placed { id: *id, place });
                 }
             }
@@ -101,6 +102,17 @@ impl<R> Replica<R> {
             && self.raft.read_index(READ_ROUND, now_ms).is_err()
         {
             self.reads.round_ended(None);
+        }
+    }
+
+    /// Tells the leader whether commit notices may wait, if that has changed. Watchers need them at once.
+    pub(super) fn report_patience(&mut self) {
+        let is_patient = self.store.format() >= Format::METERED && !self.store.is_watched();
+        if is_patient != (self.patient_in == Some(self.leadership))
+            && let Some(leader) = self.leadership.leader.filter(|it| self.connected.contains(it))
+        {
+            self.patient_in = is_patient.then_some(self.leadership);
+            self.send(leader, PeerMessage::Patient(is_patient));
         }
     }
 

@@ -1,13 +1,14 @@
 //! The state that the executors and the thread for signals share.
 
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::runtime::Timer;
+use tokio_util::sync::CancellationToken;
+
 use crate::service::Probe;
 
-/// The interval at which an executor polls this state.
+/// The interval at which an executor polls this state while the server starts or stops.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The replica's executor counts as hung if it has not run for this long.
@@ -16,9 +17,7 @@ const MAX_UNRESPONSIVE: Duration = Duration::from_secs(5);
 /// The phase of the server's life. It only advances.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Phase {
-    /// The replica's executor loads the store from the disk.
-    Loading,
-    /// The server serves requests.
+    /// The server has loaded the store from the disk, and serves requests.
     Running,
     /// The server hands leadership over, sends its clients away, and answers the open calls.
     Draining,
@@ -31,7 +30,8 @@ pub(super) struct Shared {
     pub(super) serving: AtomicBool,
     /// True once this server was removed from its cluster.
     pub(super) removed: AtomicBool,
-    phase: AtomicU8,
+    /// By [`Phase`]. Each is cancelled when its phase or a later one begins.
+    phases: [CancellationToken; 2],
     /// The executors beside the replica's that have not ended.
     pub(super) shards: AtomicUsize,
     /// The last time when the replica's executor ran. `None` before it serves.
@@ -43,7 +43,7 @@ impl Shared {
         Shared {
             serving: AtomicBool::new(false),
             removed: AtomicBool::new(false),
-            phase: AtomicU8::new(Phase::Loading as u8),
+            phases: Default::default(),
             shards: AtomicUsize::new(executors - 1),
             seen_running: Mutex::default(),
         }
@@ -51,14 +51,12 @@ impl Shared {
 
     /// Advances to `phase`. Does nothing if the server is in a later one.
     pub(super) fn enter(&self, phase: Phase) {
-        self.phase.fetch_max(phase as u8, Ordering::AcqRel);
+        self.phases[..=phase as usize].iter().for_each(CancellationToken::cancel);
     }
 
     /// Waits until the server is in `phase` or a later one.
     pub(super) async fn reaches(&self, phase: Phase) {
-        while self.phase.load(Ordering::Acquire) < phase as u8 {
-            Timer::new(POLL_INTERVAL).await;
-        }
+        self.phases[phase as usize].cancelled().await;
     }
 
     /// Notes that the replica's executor runs.

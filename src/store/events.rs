@@ -115,6 +115,12 @@ impl Store {
         self.watched = watched;
     }
 
+    /// Returns whether there are watchers.
+    #[must_use]
+    pub fn is_watched(&self) -> bool {
+        self.watched.is_some()
+    }
+
     /// Returns the first revision from which on no event has been freed.
     #[must_use]
     pub fn first_kept_event(&self) -> Revision {

@@ -47,6 +47,7 @@ pub(super) fn message_line(message: &PeerMessage) -> String {
         | PeerMessage::Stay
         | PeerMessage::AskProgress
         | PeerMessage::Progress(_)
+        | PeerMessage::Patient(_)
         | PeerMessage::Removed
         | PeerMessage::LogRoom(_) => format!("{message:?}"),
     }
