@@ -250,7 +250,7 @@ impl Host {
         };
         let now_ms = self.clock.steady_ms(now_us);
         let mut replica = Replica::new(config, storage, recovered, now_ms);
-        let mut copy = Table::new(0, 1, 2);
+        let mut copy = Table::new(2);
         let disk = self.disk.view();
         while let Some(action) = replica.poll() {
             match action {

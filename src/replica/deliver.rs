@@ -13,7 +13,7 @@ use super::action::{Action, Event, Failure};
 use super::message::PeerMessage;
 use super::writes::Waiter;
 use super::{Replica, Step};
-use crate::store::{Applied, Effect};
+use crate::store::{Applied, Effect, PREFETCH_KEYS};
 use crate::types::{Commands, Configuration, Entry, EntryKind, Format, Index, Revision};
 
 /// The length of the backlog at which further committed entries stay in the log.
@@ -143,11 +143,14 @@ impl<R> Replica<R> {
     fn apply(&mut self, committed: &mut Committed<R>) -> Vec<(R, Applied)> {
         let Committed { entry, commands, done, waiters } = committed;
         let (began, until) = (self.store.work(), self.backlog.until);
-        let mut written = Vec::new();
+        let mut written = Vec::with_capacity(waiters.len());
         while *done < entry.count() && self.store.work() < until {
             let applied = if self.store.is_paused() {
                 self.store.resume(until)
             } else {
+                if (*done as usize).is_multiple_of(PREFETCH_KEYS) {
+                    self.store.prefetch_writes(commands.keys(PREFETCH_KEYS));
+                }
                 let command = commands.next().and_then(Result::ok);
                 let command =
                     command.expect("an entry's commands were checked before it was proposed");

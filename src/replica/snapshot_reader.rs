@@ -13,6 +13,7 @@ use bytes::Bytes;
 use super::{Action, Event, Replica};
 use crate::raft::SnapshotRead;
 use crate::storage::{FileName, RecoveryError, SnapshotDecoder, SnapshotPart, SnapshotSource};
+use crate::store::PREFETCH_KEYS;
 use crate::types::{Index, SnapshotMeta};
 
 /// The size of the pieces of a whole file. Loading one into the store takes some milliseconds.
@@ -156,7 +157,10 @@ impl<R> Replica<R> {
                     self.store.restore(meta.revision, compacted);
                 }
                 SnapshotPart::Items(items) if is_loading => {
-                    items.iter().for_each(|item| self.store.load(item));
+                    for items in items.chunks(PREFETCH_KEYS) {
+                        self.store.prefetch_writes(items.iter().map(|item| &item.key[..]));
+                        items.iter().for_each(|item| self.store.load(item));
+                    }
                     self.publish_changes();
                 }
                 SnapshotPart::Leases(leases) if is_loading => self.store.load_leases(&leases),

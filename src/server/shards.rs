@@ -20,11 +20,9 @@ pub(super) struct ShardDriver {
 
 impl ShardDriver {
     pub(super) fn new(mesh: &Rc<Mesh>, limits: Limits, hash_seed: u64) -> Rc<ShardDriver> {
-        let number = |n: usize| u16::try_from(n).expect("there are fewer executors than slots");
-        let keys = Table::new(number(mesh.local), number(mesh.executors()), hash_seed);
         Rc::new(ShardDriver {
             mesh: Rc::clone(mesh),
-            shard: RefCell::new(Shard { keys, has_caught_up: false }),
+            shard: RefCell::new(Shard { keys: Table::new(hash_seed), has_caught_up: false }),
             router: Router::new(mesh.local),
             limits,
         })

@@ -9,7 +9,7 @@
 use std::collections::{VecDeque, vec_deque};
 use std::mem::size_of;
 
-use super::{Keyed, Store, Version, Watched};
+use super::{Keyed, PREFETCH_KEYS, Store, Version, Watched};
 use crate::types::Revision;
 
 /// The size of the history is known to one part in this many.
@@ -79,7 +79,11 @@ impl Store {
             self.pins.values().fold(self.first_event(), |first, pin| first.min(pin.first_event));
         let watched = self.first_watched();
         let (floor, first) = (floor.min(watched.prev()), first.min(watched));
-        for _ in 0..self.steps.saturating_add(2 * std::mem::take(&mut self.recorded)) {
+        for step in 0..self.steps.saturating_add(2 * std::mem::take(&mut self.recorded)) {
+            if step.is_multiple_of(PREFETCH_KEYS) {
+                let next = self.events.iter().take_while(|event| event.revision() < first);
+                self.older.prefetch(next.map(Version::key));
+            }
             if let Some(event) = self.events.pop_front_if(|event| event.revision() < first) {
                 self.forget(&event);
             } else if let Some(event) = self.events.get(self.released)

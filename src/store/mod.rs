@@ -48,7 +48,7 @@ pub use check::{check_range, check_txn, is_known_in};
 pub use decide::{MAX_TXN_VISITS, VISIT_BYTES};
 pub use events::{Allowance, Cursor, Event, Events, Filter, Watched};
 pub use range::{Reading, has_filters, is_by_key};
-pub use table::{Keyed, Table};
+pub use table::{Keyed, PREFETCH_KEYS, Table};
 pub use txn::{has_puts, is_read_only};
 pub use version::{Item, StateHash, Version, messages};
 pub use view::{Page, Reader, View};
@@ -219,8 +219,8 @@ impl Store {
             format: Format::FIRST,
             revision: Revision(0),
             compacted: Revision(0),
-            newest: Table::new(0, 1, hash_seed),
-            older: Table::new(0, 1, hash_seed),
+            newest: Table::new(hash_seed),
+            older: Table::new(hash_seed),
             order: Order::new(),
             events: VecDeque::new(),
             released: 0,
@@ -460,6 +460,17 @@ impl Store {
     #[must_use]
     pub fn get(&self, key: &[u8]) -> Option<&Version> {
         self.at(self.newest.get(key)?, self.revision)
+    }
+
+    /// Speeds up reads of the first [`PREFETCH_KEYS`] keys that follow soon.
+    pub fn prefetch_reads<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
+        self.newest.prefetch(keys);
+    }
+
+    /// Does the same for writes.
+    pub fn prefetch_writes<'a>(&self, keys: impl Iterator<Item = &'a [u8]> + Clone) {
+        self.newest.prefetch(keys.clone());
+        self.older.prefetch(keys);
     }
 
     /// Returns the version of a key at a revision, if it had a value then. `newest` is its newest

@@ -1,22 +1,27 @@
-//! Implements a hash table of 16,384 slots, each a separate table.
+//! Implements a hash table of many slots, each a separate table.
 //!
 //! ```text
-//!  key --crc32--> slot --slot % parts--> part --slot / parts--> table --foldhash--> element
+//!  key --foldhash--> hash --its middle bits--> slot --its other bits--> element
 //! ```
 //!
-//! A single table of seven million keys would block the executor for seconds when it grows. A key's
-//! slot is the same on every server. The store has all slots. Other executors have
-//! copies of a part.
+//! A single table of seven million keys would block the executor for seconds when it grows.
 
 use std::hash::BuildHasher;
+use std::hint::black_box;
 
 use foldhash::fast::FixedState;
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
+use smallvec::SmallVec;
 
 use super::Garbage;
 use super::version::{StateHash, Version};
-use crate::types::{SLOT_COUNT, Slot};
+
+/// Few enough to stay in the processor's cache. With ten million keys, a slot grows in a fraction of
+/// a millisecond.
+const SLOTS: usize = 2 << 10;
+/// The most keys of one [`prefetch`](Table::prefetch): about as many loads as a core can have in flight.
+pub const PREFETCH_KEYS: usize = 32;
 
 /// An element of a [`Table`].
 pub trait Keyed {
@@ -24,13 +29,10 @@ pub trait Keyed {
     fn key(&self) -> &[u8];
 }
 
-/// The elements whose slot modulo `parts` is `part`, by key.
+/// Elements by their keys.
 #[derive(Debug)]
 pub struct Table<T> {
-    part: u16,
-    parts: u16,
-    /// Slot `i * parts + part` is at position `i`.
-    slots: Vec<HashTable<T>>,
+    slots: Box<[HashTable<T>; SLOTS]>,
     hasher: FixedState,
 }
 
@@ -43,30 +45,34 @@ impl Keyed for Version {
 impl<T: Keyed> Table<T> {
     /// Creates an empty table. `hash_seed` only affects the places of elements in memory. A seed
     /// that clients don't know keeps them from causing collisions.
-    ///
-    /// # Panics
-    /// When `part` is not below `parts`, or `parts` exceeds [`SLOT_COUNT`].
     #[must_use]
-    pub fn new(part: u16, parts: u16, hash_seed: u64) -> Table<T> {
-        assert!(part < parts && parts <= SLOT_COUNT, "part {part} of {parts}");
-        let slots = (part..SLOT_COUNT).step_by(usize::from(parts));
-        let slots = slots.map(|_| HashTable::new()).collect();
-        Table { part, parts, slots, hasher: FixedState::with_seed(hash_seed) }
+    pub fn new(hash_seed: u64) -> Table<T> {
+        let slots = Box::new([const { HashTable::new() }; SLOTS]);
+        Table { slots, hasher: FixedState::with_seed(hash_seed) }
     }
 
     /// Returns the element of a key.
-    ///
-    /// # Panics
-    /// When the key belongs to another part.
     #[must_use]
     pub fn get(&self, key: &[u8]) -> Option<&T> {
         let hash = self.hasher.hash_one(key);
-        self.slots[self.position(key)].find(hash, |element| element.key() == key)
+        self.slots[slot_of(hash)].find(hash, |element| element.key() == key)
     }
 
     pub(super) fn get_mut(&mut self, key: &[u8]) -> Option<&mut T> {
-        let (hash, position) = (self.hasher.hash_one(key), self.position(key));
-        self.slots[position].find_mut(hash, |element| element.key() == key)
+        let hash = self.hasher.hash_one(key);
+        self.slots[slot_of(hash)].find_mut(hash, |element| element.key() == key)
+    }
+
+    /// Brings the elements of the first [`PREFETCH_KEYS`] keys into the cache.
+    ///
+    /// A look-up is a chain of cache misses. Here each loop takes one step for all keys, so that the
+    /// processor waits for their misses at once.
+    pub fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
+        let hashes: SmallVec<[u64; PREFETCH_KEYS]> =
+            keys.take(PREFETCH_KEYS).map(|key| self.hasher.hash_one(key)).collect();
+        let candidate = |hash: &u64| self.slots[slot_of(*hash)].find(*hash, |_| true);
+        let found: SmallVec<[&T; PREFETCH_KEYS]> = hashes.iter().filter_map(candidate).collect();
+        black_box(found.iter().map(|element| element.key().len()).sum::<usize>());
     }
 
     /// Adds an element, and returns the one that its key had before.
@@ -81,9 +87,9 @@ impl<T: Keyed> Table<T> {
     }
 
     pub(super) fn entry(&mut self, key: &[u8]) -> Entry<'_, T> {
-        let (hash, position) = (self.hasher.hash_one(key), self.position(key));
+        let hash = self.hasher.hash_one(key);
         let rehash = |other: &T| self.hasher.hash_one(other.key());
-        self.slots[position].entry(hash, |other| other.key() == key, rehash)
+        self.slots[slot_of(hash)].entry(hash, |other| other.key() == key, rehash)
     }
 
     /// Prepares the empty slots for many elements. A slot that grows reads all of its keys again.
@@ -97,8 +103,8 @@ impl<T: Keyed> Table<T> {
     }
 
     pub(super) fn remove(&mut self, key: &[u8]) -> Option<T> {
-        let (hash, position) = (self.hasher.hash_one(key), self.position(key));
-        let slot = &mut self.slots[position];
+        let hash = self.hasher.hash_one(key);
+        let slot = &mut self.slots[slot_of(hash)];
         let (removed, _) = slot.find_entry(hash, |element| element.key() == key).ok()?.remove();
         if slot.capacity() > 8 * (slot.len() + 1) {
             slot.shrink_to(2 * slot.len(), |other| self.hasher.hash_one(other.key()));
@@ -111,16 +117,10 @@ impl<T: Keyed> Table<T> {
         let filled = self.slots.iter_mut().filter(|slot| !slot.is_empty());
         filled.map(std::mem::take).collect()
     }
-
-    fn position(&self, key: &[u8]) -> usize {
-        let slot = Slot::of(key);
-        assert!(slot.0 % self.parts == self.part, "slot {slot} belongs to another part");
-        usize::from(slot.0 / self.parts)
-    }
 }
 
 impl Table<Version> {
-    /// Applies a change of the store to a copy of this part.
+    /// Applies a change of the store to a copy of a part of it.
     pub fn copy(&mut self, version: Version) {
         match version.is_deleted() {
             true => drop(self.remove(version.key())),
@@ -141,16 +141,7 @@ impl Table<Version> {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_slot_has_a_place_in_one_part() {
-        for parts in [1, 2, 3, 7, SLOT_COUNT] {
-            let tables = (0..parts).map(|part| Table::<Version>::new(part, parts, 1));
-            let slots: usize = tables.map(|table| table.slots.len()).sum();
-            assert_eq!(slots, usize::from(SLOT_COUNT), "{parts} parts");
-        }
-    }
+/// hashbrown uses the lowest and the highest bits of a hash.
+fn slot_of(hash: u64) -> usize {
+    (hash >> 40) as usize % SLOTS
 }

@@ -359,6 +359,18 @@ impl Commands {
         Commands { rest: body }
     }
 
+    /// Returns the keys of the next `count` commands, as far as these set or delete one.
+    pub fn keys(&self, count: usize) -> impl Iterator<Item = &[u8]> + Clone {
+        let mut rest = &self.rest[..];
+        let next = move || {
+            let Header { key_bytes, value_bytes, .. } = Header::read(rest).ok()?;
+            let (key, later) = rest[COMMAND_HEADER_BYTES..].split_at(key_bytes);
+            rest = &later[value_bytes..];
+            Some(key)
+        };
+        std::iter::from_fn(next).take(count).filter(|key| !key.is_empty())
+    }
+
     fn read(&mut self) -> Result<Command, CommandError> {
         let header = Header::read(&self.rest)?;
         self.rest.advance(header.len_bytes());
