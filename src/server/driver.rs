@@ -151,13 +151,14 @@ impl Driver {
 
     /// Runs the replica until the process ends.
     pub(super) async fn run(self: Rc<Self>) {
+        let mut alarm = None;
         loop {
             self.mesh.has_room().await;
             if self.advance() {
                 // Other tasks run during a long replay, too.
                 yield_now().await;
             } else {
-                self.wait().await;
+                self.wait(&mut alarm).await;
             }
             self.service.borrow_mut().tick(self.now_ms());
         }
@@ -174,15 +175,19 @@ impl Driver {
         }
     }
 
-    /// Waits for an input or the replica's next deadline.
-    async fn wait(&self) {
+    /// Waits for an input or the replica's next deadline. `alarm` keeps the timer of that deadline,
+    /// which outlasts many inputs.
+    async fn wait(&self, alarm: &mut Option<(u64, Timer)>) {
         let deadline_ms = self.service.borrow().next_deadline_ms();
         let wait_ms = deadline_ms.saturating_sub(self.now_ms());
         if wait_ms == 0 {
             // A timer that is due would let no other task run.
             return yield_now().await;
         }
-        or(self.has_input.wait(), Timer::new(Duration::from_millis(wait_ms))).await;
+        alarm.take_if(|(at_ms, _)| *at_ms != deadline_ms);
+        let (_, timer) =
+            alarm.get_or_insert_with(|| (deadline_ms, Timer::new(Duration::from_millis(wait_ms))));
+        or(self.has_input.wait(), timer).await;
     }
 
     /// Stops the replica, and waits until it has no requests and does not lead.

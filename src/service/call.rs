@@ -119,6 +119,12 @@ impl Calls {
         slot.as_mut().filter(|call| call.generation == id.generation)
     }
 
+    /// Returns the request of a call, unless it has ended.
+    pub(super) fn request(&self, id: CallId) -> Option<&Request> {
+        let call = self.0.get(usize::from(id.executor))?.get(id.slot as usize)?.as_ref()?;
+        (call.generation == id.generation).then_some(&call.request)
+    }
+
     /// Returns a call that is known to be open.
     pub(super) fn open(&mut self, id: CallId) -> &mut Call {
         self.get(id).expect("the call is open")

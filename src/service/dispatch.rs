@@ -18,11 +18,11 @@ use super::limits::Limits;
 use super::methods::{Mode, Request, Response};
 use super::password::{Job, JobResult};
 use super::response::Encode;
-use super::shard::{SERVICE_EXECUTOR, Shard};
+use super::shard::{SERVICE_EXECUTOR, Shard, point_key};
 use super::turns::Turns;
 use super::watchers::{WatchCounts, Watchers};
 use crate::replica::{Failure, Replica};
-use crate::store::Applied;
+use crate::store::{Applied, PREFETCH_KEYS};
 
 /// The assumed time for an answer to reach its client.
 const ANSWER_MS: u64 = 200;
@@ -126,7 +126,12 @@ impl Service {
 
     /// Continues reads whose read index the store has reached.
     pub fn serve(&mut self, reads: Vec<CallId>, now_ms: u64) {
-        for id in reads {
+        for (number, &id) in reads.iter().enumerate() {
+            if number.is_multiple_of(PREFETCH_KEYS) {
+                let calls = reads[number..].iter().take(PREFETCH_KEYS);
+                let keys = calls.filter_map(|id| point_key(self.calls.request(*id)?));
+                self.replica.store().prefetch_reads(keys);
+            }
             let Some(call) = self.calls.get(id) else { continue };
             if usize::from(id.executor) != SERVICE_EXECUTOR
                 && !self.replica.store().auth().is_enabled()

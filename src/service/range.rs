@@ -56,7 +56,7 @@ fn sending_bytes(reading: &Reading, cx: &Context<'_>) -> usize {
 }
 
 /// Returns whether a request reads the present version of one key, without a filter.
-fn is_plain_get(request: &RangeRequest) -> bool {
+pub(super) fn is_plain_get(request: &RangeRequest) -> bool {
     let revisions = [
         request.revision,
         request.min_mod_revision,

@@ -13,6 +13,7 @@ use super::error::Error;
 use super::limits::Limits;
 use super::methods::{Request, Response};
 use super::native::checked_key;
+use super::range::is_plain_get;
 use super::response::Values;
 use crate::store::{Table, Version};
 use crate::types::Slot;
@@ -62,5 +63,14 @@ impl Shard {
             Some(version) => Some(Ok(Response::Get(Values([version.clone()].into())))),
             None => Some(Err(Error::KeyNotFound)),
         }
+    }
+}
+
+/// Returns the key of a request that reads the present version of one key.
+pub(super) fn point_key(request: &Request) -> Option<&[u8]> {
+    match request {
+        Request::Get(get) => Some(get.key.as_bytes()),
+        Request::Range(range) if is_plain_get(range) => Some(&range.key),
+        _ => None,
     }
 }

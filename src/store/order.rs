@@ -58,8 +58,15 @@ impl Order {
         let is_last =
             self.chunks.last_key_value().is_some_and(|(bound, _)| **bound <= *version.key());
         let added = usize::from(!version.is_deleted());
-        let chunk = self.chunk_mut(version.key());
-        let position = chunk.position(version.key()).expect_err("the key is new");
+        let chunk = match is_last {
+            true => self.chunks.last_entry().expect("there is a last chunk").into_mut(),
+            false => self.chunk_mut(version.key()),
+        };
+        // A snapshot has its keys in ascending order.
+        let position = match chunk.versions.last() {
+            Some(last) if is_last && last.key() < version.key() => chunk.versions.len(),
+            _ => chunk.position(version.key()).expect_err("the key is new"),
+        };
         if chunk.versions.len() == chunk.versions.capacity() {
             chunk.versions.reserve_exact(GROWTH_KEYS);
         }
