@@ -25,14 +25,19 @@ impl Backend for Driver {
 }
 
 impl Driver {
-    /// Handles a message from another executor.
-    pub(super) fn receive(&self, message: Message) {
+    /// Handles messages from another executor.
+    pub(super) fn receive(&self, messages: Vec<Message>) {
         let (mut service, now_ms) = (self.service.borrow_mut(), self.now_ms());
-        match message {
-            Message::Input(call, input) => service.input(call, input, now_ms),
-            Message::Read(call, head, request) => service.resume(call, head, request, now_ms),
-            Message::Output(..) | Message::Changes(_) | Message::Clear | Message::CaughtUp(_) => {
-                unreachable!("the service's executor has no shard")
+        for message in messages {
+            match message {
+                Message::Input(call, input) => service.input(call, input, now_ms),
+                Message::Read(read) => service.resume(read, now_ms),
+                Message::Output(..)
+                | Message::Changes(_)
+                | Message::Clear
+                | Message::CaughtUp(_) => {
+                    unreachable!("the service's executor has no shard")
+                }
             }
         }
         self.has_input.raise();
@@ -79,9 +84,7 @@ impl Driver {
                     executor if executor == self.mesh.local => self.deliver(call, output),
                     executor => self.mesh.send(executor, Message::Output(call, output)),
                 },
-                Action::Delegate(owner, call, head, request) => {
-                    self.mesh.send(owner, Message::Read(call, head, request));
-                }
+                Action::Delegate(owner, read) => self.mesh.send(owner, Message::Read(read)),
                 Action::Run(call, job) => {
                     self.jobs.borrow_mut().push((call, job));
                     self.has_input.raise();

@@ -12,7 +12,7 @@ use tokio::sync::mpsc::{Receiver, Sender, channel};
 
 use crate::runtime::wait::Signal;
 use crate::runtime::{self, Timer};
-use crate::service::{CallId, Head, Input, Output, Request, Shard};
+use crate::service::{CallId, Input, Output, Shard, ShardRead};
 use crate::store::Version;
 
 /// The most batches on their way from all executors to one.
@@ -29,7 +29,7 @@ pub(super) enum Message {
     /// An event of a call, for the executor of its connection.
     Output(CallId, Output),
     /// A read for the receiver's shard, or one that a shard returns to the service.
-    Read(CallId, Head, Request),
+    Read(ShardRead),
     /// Changes to the receiver's part of the store. A large delete has millions, of 8 bytes each.
     Changes(Vec<Version>),
     /// The receiver's part of the store is empty now.
@@ -122,11 +122,11 @@ impl Mesh {
         others.for_each(|to| self.send(to, message()));
     }
 
-    /// Starts the exchange of batches with the other executors. `receive` gets each message.
+    /// Starts the exchange of batches with the other executors. `receive` gets each batch.
     pub(super) fn connect(
         self: &Rc<Mesh>,
         (senders, mut receiver): Channels,
-        receive: impl Fn(Message) + 'static,
+        receive: impl Fn(Vec<Message>) + 'static,
     ) {
         let mesh = Rc::clone(self);
         runtime::spawn(async move {
@@ -144,7 +144,7 @@ impl Mesh {
         .detach();
         runtime::spawn(async move {
             while let Some(batch) = receiver.recv().await {
-                batch.into_iter().for_each(&receive);
+                receive(batch);
             }
         })
         .detach();

@@ -196,13 +196,13 @@ async fn run_executor(
         let bind = plan.bind;
         let driver = Driver::open(plan, &common, &mesh).await?;
         let receiver = Rc::clone(&driver);
-        mesh.connect(channels, move |message| receiver.receive(message));
+        mesh.connect(channels, move |batch| receiver.receive(batch));
         driver.recover(bind).await?;
         return executor::run_replica(driver).await;
     }
     let shard = ShardDriver::new(&mesh, common.limits, common.hash_seed);
     let receiver = Rc::clone(&shard);
-    mesh.connect(channels, move |message| receiver.receive(message));
+    mesh.connect(channels, move |batch| receiver.receive(batch));
     // The store is loaded from the disk first, unless the server stops before.
     common.shared.reaches(Phase::Running).await;
     let serve = async {

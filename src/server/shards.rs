@@ -7,8 +7,10 @@ use std::rc::Rc;
 use super::driver::free;
 use super::mesh::{Mesh, Message};
 use crate::rpc::grpc::{Backend, Router};
-use crate::service::{CallId, Input, Limits, Output, SERVICE_EXECUTOR, Shard};
-use crate::store::Table;
+use crate::service::{
+    CallId, Input, Limits, Output, SERVICE_EXECUTOR, Shard, ShardRead, point_key,
+};
+use crate::store::{PREFETCH_KEYS, Table, Version};
 
 /// Connects one executor's shard and connections to the other executors.
 pub(super) struct ShardDriver {
@@ -28,23 +30,38 @@ impl ShardDriver {
         })
     }
 
-    /// Handles a message for this executor.
-    pub(super) fn receive(&self, message: Message) {
+    /// Handles messages from another executor.
+    pub(super) fn receive(&self, messages: Vec<Message>) {
+        let mut messages = messages.into_iter();
+        while messages.len() > 0 {
+            let next = messages.as_slice().iter().take(PREFETCH_KEYS);
+            self.shard.borrow().keys.prefetch(next.filter_map(|message| match message {
+                Message::Read(read) => point_key(&read.request),
+                _ => None,
+            }));
+            messages.by_ref().take(PREFETCH_KEYS).for_each(|message| self.handle(message));
+        }
+    }
+
+    fn handle(&self, message: Message) {
         match message {
             Message::Changes(changes) => {
                 let keys = &mut self.shard.borrow_mut().keys;
-                changes.into_iter().for_each(|change| keys.copy(change));
+                for changes in changes.chunks(PREFETCH_KEYS) {
+                    keys.prefetch(changes.iter().map(Version::key));
+                    changes.iter().for_each(|change| keys.copy(change.clone()));
+                }
             }
             Message::Clear => free(self.shard.borrow_mut().keys.clear()),
             Message::CaughtUp(has_caught_up) => {
                 self.shard.borrow_mut().has_caught_up = has_caught_up
             }
-            Message::Read(call, head, request) => {
-                let Some(result) = self.shard.borrow().answer(&request, &self.limits) else {
-                    return self.mesh.send(SERVICE_EXECUTOR, Message::Read(call, head, request));
+            Message::Read(read) => {
+                let Some(result) = self.shard.borrow().answer(&read, &self.limits) else {
+                    return self.mesh.send(SERVICE_EXECUTOR, Message::Read(read));
                 };
                 let output = Output::End(result.map(Some));
-                self.pass(call.executor.into(), Message::Output(call, output));
+                self.pass(read.id.executor.into(), Message::Output(read.id, output));
             }
             Message::Output(call, output) => self.deliver(call, output),
             Message::Input(..) => unreachable!("inputs go to the service's executor"),
@@ -52,7 +69,7 @@ impl ShardDriver {
     }
 
     fn pass(&self, to: usize, message: Message) {
-        if to == self.mesh.local { self.receive(message) } else { self.mesh.send(to, message) }
+        if to == self.mesh.local { self.handle(message) } else { self.mesh.send(to, message) }
     }
 }
 
@@ -64,7 +81,10 @@ impl Backend for ShardDriver {
                 if self.shard.borrow().has_caught_up
                     && let Some(owner) = Shard::serving(&head, &request, false, executors) =>
             {
-                self.pass(owner, Message::Read(call, head, request));
+                self.pass(
+                    owner,
+                    Message::Read(ShardRead { id: call, head, request, header: None }),
+                );
             }
             input => self.mesh.send(SERVICE_EXECUTOR, Message::Input(call, input)),
         }

@@ -139,7 +139,7 @@ impl Calls {
         })
     }
 
-    pub(super) fn remove(&mut self, id: CallId) {
-        self.0[usize::from(id.executor)][id.slot as usize] = None;
+    pub(super) fn remove(&mut self, id: CallId) -> Call {
+        self.0[usize::from(id.executor)][id.slot as usize].take().expect("the call is open")
     }
 }

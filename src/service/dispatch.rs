@@ -18,7 +18,7 @@ use super::limits::Limits;
 use super::methods::{Mode, Request, Response};
 use super::password::{Job, JobResult};
 use super::response::Encode;
-use super::shard::{SERVICE_EXECUTOR, Shard, point_key};
+use super::shard::{SERVICE_EXECUTOR, Shard, ShardRead, point_key};
 use super::turns::Turns;
 use super::watchers::{WatchCounts, Watchers};
 use crate::replica::{Failure, Replica};
@@ -48,7 +48,7 @@ pub enum Action {
     /// Pass this to the transport of the call.
     Output(CallId, Output),
     /// Pass the call to the [`Shard`] of this executor, behind the changes published so far.
-    Delegate(usize, CallId, Head, Request),
+    Delegate(usize, ShardRead),
     /// Run the job on another thread, and pass its result to [`Service::job_done`].
     Run(CallId, Job),
     /// Count a read or a write that the replica did not serve.
@@ -120,35 +120,37 @@ impl Service {
     }
 
     /// Takes over a call that a [`Shard`] could not answer.
-    pub fn resume(&mut self, id: CallId, head: Head, request: Request, now_ms: u64) {
+    pub fn resume(&mut self, ShardRead { id, head, request, .. }: ShardRead, now_ms: u64) {
         self.open(id, head, request, true, now_ms);
     }
 
     /// Continues reads whose read index the store has reached.
-    pub fn serve(&mut self, reads: Vec<CallId>, now_ms: u64) {
-        for (number, &id) in reads.iter().enumerate() {
-            if number.is_multiple_of(PREFETCH_KEYS) {
-                let calls = reads[number..].iter().take(PREFETCH_KEYS);
-                let keys = calls.filter_map(|id| point_key(self.calls.request(*id)?));
-                self.replica.store().prefetch_reads(keys);
-            }
-            let Some(call) = self.calls.get(id) else { continue };
-            if usize::from(id.executor) != SERVICE_EXECUTOR
-                && !self.replica.store().auth().is_enabled()
-                && let Some(owner) = Shard::serving(&call.head, &call.request, true, self.executors)
-            {
-                self.actions.push_back(Action::Delegate(
-                    owner,
-                    id,
-                    call.head,
-                    call.request.clone(),
-                ));
-                self.calls.remove(id);
-            } else {
+    pub fn serve(&mut self, mut reads: Vec<CallId>, now_ms: u64) {
+        reads.retain(|id| !self.delegate(*id));
+        for reads in reads.chunks(PREFETCH_KEYS) {
+            let keys = reads.iter().filter_map(|id| point_key(self.calls.request(*id)?));
+            self.replica.store().prefetch_reads(keys);
+            for &id in reads {
+                let Some(call) = self.calls.get(id) else { continue };
                 call.progress.has_read_index = true;
                 self.run(id, false, now_ms);
             }
         }
+    }
+
+    /// Passes a read of another executor's connection to a shard. Returns false if none may answer it.
+    fn delegate(&mut self, id: CallId) -> bool {
+        if usize::from(id.executor) != SERVICE_EXECUTOR
+            && !self.replica.store().auth().is_enabled()
+            && let Some(call) = self.calls.get(id)
+            && let Some(owner) = Shard::serving(&call.head, &call.request, true, self.executors)
+        {
+            let Call { head, request, .. } = self.calls.remove(id);
+            let read = ShardRead { id, head, request, header: Some(self.replica.header()) };
+            self.actions.push_back(Action::Delegate(owner, read));
+            return true;
+        }
+        false
     }
 
     /// Continues writes that were applied.

@@ -61,7 +61,7 @@ pub use methods::{Access, Method, Mode, Request, Response, Right, Row, Shape};
 pub use pages::Page;
 pub use password::{Job, JobResult};
 pub use response::{Encode, Prefix, RangePart, Several, Values, WatchPart};
-pub use shard::{SERVICE_EXECUTOR, Shard};
+pub use shard::{SERVICE_EXECUTOR, Shard, ShardRead, point_key};
 pub use token::{Credential, Token};
 pub use watchers::WatchCounts;
 

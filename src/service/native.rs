@@ -59,7 +59,7 @@ pub(super) fn get_servers((): &(), cx: &mut Context<'_>) -> Handled<api::GetServ
     Ok(api::GetServersResponse { servers: cx.replica.servers().into_iter().map(server).collect() })
 }
 
-pub(super) fn checked_key(key: &str) -> Result<&[u8], Error> {
+fn checked_key(key: &str) -> Result<&[u8], Error> {
     match key.len() {
         1..=MAX_KEY_BYTES => Ok(key.as_bytes()),
         len => Err(Error::InvalidKey(len)),

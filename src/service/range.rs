@@ -8,8 +8,8 @@ use std::collections::VecDeque;
 use super::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
 use super::error::Error;
 use super::response::{Encode, RangePart};
-use crate::proto::etcdserverpb::{RangeRequest, RangeResponse};
-use crate::store::{Reading, check_range};
+use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
+use crate::store::{Reading, Version, check_range};
 use crate::types::MAX_TXN_BYTES;
 
 /// The memory of a collected version in a sorted range, without its key and value.
@@ -69,11 +69,20 @@ pub(super) fn is_plain_get(request: &RangeRequest) -> bool {
 
 fn get(request: &RangeRequest, cx: &mut Context<'_>) -> Handled<RangePart> {
     let found = cx.replica.get(&request.key).cloned();
-    let (header, count) = (Some(cx.replica.header()), i64::from(found.is_some()));
-    let summary = RangeResponse { header, count, ..RangeResponse::default() };
-    let response = RangePart::new(found.into_iter().collect(), request.keys_only).first(summary, 0);
+    let response = point_response(request, found, cx.replica.header());
     cx.reserve(Resource::ResponseBytes, response.len_bytes())?;
     Ok(response)
+}
+
+/// Returns the response to a [plain get](is_plain_get).
+pub(super) fn point_response(
+    request: &RangeRequest,
+    found: Option<Version>,
+    header: ResponseHeader,
+) -> RangePart {
+    let (header, count) = (Some(header), i64::from(found.is_some()));
+    let summary = RangeResponse { header, count, ..RangeResponse::default() };
+    RangePart::new(found.into_iter().collect(), request.keys_only).first(summary, 0)
 }
 
 struct LargeRange {

@@ -197,11 +197,11 @@ impl Server {
             had_any = true;
             match action {
                 service::Action::Output(id, output) => self.output(id, output, turn),
-                service::Action::Delegate(_, id, head, request) => {
+                service::Action::Delegate(_, read) => {
                     self.shard.has_caught_up = self.service.replica.has_caught_up();
-                    match self.shard.answer(&request, &self.limits) {
-                        Some(result) => self.output(id, Output::End(result.map(Some)), turn),
-                        None => self.service.resume(id, head, request, turn.now_ms),
+                    match self.shard.answer(&read, &self.limits) {
+                        Some(result) => self.output(read.id, Output::End(result.map(Some)), turn),
+                        None => self.service.resume(read, turn.now_ms),
                     }
                 }
                 service::Action::Run(..) => unreachable!("no client has a password"),
