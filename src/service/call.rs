@@ -121,8 +121,8 @@ impl Calls {
 
     /// Returns the request of a call, unless it has ended.
     pub(super) fn request(&self, id: CallId) -> Option<&Request> {
-        let call = self.0.get(usize::from(id.executor))?.get(id.slot as usize)?.as_ref()?;
-        (call.generation == id.generation).then_some(&call.request)
+        let slot = self.0.get(usize::from(id.executor))?.get(id.slot as usize)?;
+        Some(&slot.as_ref().filter(|it| it.generation == id.generation)?.request)
     }
 
     /// Returns a call that is known to be open.

@@ -151,6 +151,8 @@ enum Command {
     Restart(u64),
     /// Tells a server that its link to another broke.
     BreakLink { id: u64, peer: u64 },
+    /// Tells a leader that a follower can wait for commit notices.
+    Patient { id: u64, peer: u64 },
     /// Shows a server's state.
     Status(u64),
     /// Shows the terms of a server's log.
@@ -230,6 +232,9 @@ impl Script {
             Command::Crash(id) => cluster.crash(NodeId(*id), 0, 0),
             Command::Restart(id) => cluster.start(NodeId(*id)),
             Command::BreakLink { id, peer } => cluster.break_link(NodeId(*id), NodeId(*peer)),
+            Command::Patient { id, peer } => {
+                cluster.with(NodeId(*id), |raft, _| raft.set_patient(NodeId(*peer), true));
+            }
             Command::Status(id) => self.show_status(*id)?,
             Command::Log(id) => self.show_log(*id)?,
         }
