@@ -333,6 +333,9 @@ impl Store {
         {
             return Err(StoreError::LongKey(longest));
         }
+        for operations in request.success.chunks(PREFETCH_KEYS) {
+            self.prefetch_writes(operations.iter().filter_map(txn::put_key));
+        }
         let (decision, visits) = self.decide(&request);
         self.work += (1 + visits + request.compare.len()) as u64;
         Ok(self.execution(request, decision?, responds))

@@ -72,7 +72,7 @@ impl<T: Keyed> Table<T> {
             keys.take(PREFETCH_KEYS).map(|key| self.hasher.hash_one(key)).collect();
         let candidate = |hash: &u64| self.slots[slot_of(*hash)].find(*hash, |_| true);
         let found: SmallVec<[&T; PREFETCH_KEYS]> = hashes.iter().filter_map(candidate).collect();
-        black_box(found.iter().map(|element| element.key().len()).sum::<usize>());
+        touch(found.into_iter());
     }
 
     /// Adds an element, and returns the one that its key had before.
@@ -89,10 +89,15 @@ impl<T: Keyed> Table<T> {
     pub(super) fn entry(&mut self, key: &[u8]) -> Entry<'_, T> {
         let hash = self.hasher.hash_one(key);
         let rehash = |other: &T| self.hasher.hash_one(other.key());
-        self.slots[slot_of(hash)].entry(hash, |other| other.key() == key, rehash)
+        let slot = &mut self.slots[slot_of(hash)];
+        if slot.len() == slot.capacity() {
+            // A slot that grows reads all of its keys again.
+            touch(slot.iter());
+        }
+        slot.entry(hash, |other| other.key() == key, rehash)
     }
 
-    /// Prepares the empty slots for many elements. A slot that grows reads all of its keys again.
+    /// Prepares the empty slots for many elements.
     pub(super) fn reserve(&mut self, elements: usize) {
         let each = elements / self.slots.len();
         if each > 1 {
@@ -139,6 +144,11 @@ impl Table<Version> {
         let versions = self.slots.iter().flatten().filter(|version| !version.is_deleted());
         versions.map(Version::state_hash).sum()
     }
+}
+
+/// Brings the keys of elements into the cache.
+fn touch<'a, T: Keyed + 'a>(elements: impl Iterator<Item = &'a T>) {
+    black_box(elements.map(|element| element.key().len()).sum::<usize>());
 }
 
 /// hashbrown uses the lowest and the highest bits of a hash.

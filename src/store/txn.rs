@@ -71,6 +71,12 @@ pub fn has_puts(request: &TxnRequest) -> bool {
     })
 }
 
+/// Returns the key of an operation that is a put.
+pub(super) fn put_key(operation: &RequestOp) -> Option<&[u8]> {
+    let Some(Request::RequestPut(put)) = &operation.request else { return None };
+    Some(&put.key)
+}
+
 impl Store {
     /// Executes a [checked](super::check_txn) transaction that only reads.
     ///

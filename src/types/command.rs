@@ -363,9 +363,9 @@ impl Commands {
     pub fn keys(&self, count: usize) -> impl Iterator<Item = &[u8]> + Clone {
         let mut rest = &self.rest[..];
         let next = move || {
-            let Header { key_bytes, value_bytes, .. } = Header::read(rest).ok()?;
-            let (key, later) = rest[COMMAND_HEADER_BYTES..].split_at(key_bytes);
-            rest = &later[value_bytes..];
+            let header = Header::read(rest).ok()?;
+            let (key, later) = rest[header.len_bytes()..].split_at(header.key_bytes);
+            rest = &later[header.value_bytes..];
             Some(key)
         };
         std::iter::from_fn(next).take(count).filter(|key| !key.is_empty())
