@@ -1,5 +1,6 @@
 //! Tests of calls on a cluster of one, without a transport.
 
+mod allocations;
 mod auth;
 mod leases;
 mod watches;

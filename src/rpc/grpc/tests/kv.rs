@@ -3,8 +3,9 @@
 use bytes::Bytes;
 
 use super::client::{Client, framed, get_request};
-use super::with_server;
+use super::{Server, run, with_server};
 use crate::proto::{api, mokv};
+use crate::service::Limits;
 
 #[test]
 fn a_written_key_reads_back_and_a_deleted_one_is_not_found() {
@@ -94,4 +95,24 @@ fn more_calls_than_a_connection_may_have_open_are_all_answered_in_time() {
         revisions.sort_unstable();
         assert!(revisions.into_iter().eq(2..=3_001), "each write happened once");
     });
+}
+
+#[test]
+fn a_single_get_makes_few_allocations_from_socket_to_socket() {
+    const CALLS: u64 = 2_000;
+    /// The header maps of the request, the response and the trailers, and the vectors of a read round.
+    const PER_CALL: u64 = 25;
+    let allocations = |calls| {
+        let server = Server::start(Limits::default());
+        run(async {
+            let client = Client::connect(server.addr).await;
+            client.set("key", "value").await;
+            for _ in 0..calls {
+                assert_eq!(client.get("key").await.grpc_status(), 0);
+            }
+        });
+        server.stop_counting().1
+    };
+    let each = (allocations(CALLS) - allocations(0)) / CALLS;
+    assert!(each <= PER_CALL, "{each}");
 }

@@ -38,7 +38,7 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 pub(crate) struct Server {
     pub(crate) addr: SocketAddr,
     stop: oneshot::Sender<()>,
-    executor: JoinHandle<Told>,
+    executor: JoinHandle<(Told, u64)>,
 }
 
 impl Server {
@@ -69,12 +69,22 @@ impl Server {
             serve(listeners, backend, Rc::clone(&census) as _, security, limits, stopped).await;
             census.close()
         };
-        let executor = thread::spawn(|| runtime::block_on(Io::Auto, main()).expect("an executor"));
+        let executor = thread::spawn(|| {
+            let mut told = None;
+            let counted =
+                allocation_counter::measure(|| told = runtime::block_on(Io::Auto, main()).ok());
+            (told.expect("an executor"), counted.count_total)
+        });
         Server { addr: addr.recv().unwrap(), stop, executor }
     }
 
     /// Stops the server and returns the records of its observer.
     pub(crate) fn stop(self) -> Told {
+        self.stop_counting().0
+    }
+
+    /// Does the same, and also returns the number of the server's allocations.
+    fn stop_counting(self) -> (Told, u64) {
         drop(self.stop);
         self.executor.join().unwrap()
     }

@@ -1,0 +1,46 @@
+//! Counts the allocations of the hot paths, from the decoded request to the response.
+
+use super::*;
+
+const CALLS: usize = 500;
+/// A batch has a few vectors that grow by doubling.
+const BATCH_ALLOCATIONS: u64 = 80;
+
+/// Returns the number of allocations of a batch of calls, on a server that has seen them before.
+fn allocations(solo: &mut Solo, request: impl Fn(usize) -> Request) -> u64 {
+    let mut count = 0;
+    // The list of a key's older versions doubles, but not for the sixth.
+    for _ in 0..7 {
+        let requests: Vec<_> = (0..CALLS).map(&request).collect();
+        let counted = allocation_counter::measure(|| {
+            for (slot, request) in requests.into_iter().enumerate() {
+                solo.input(slot, Input::Open(HEAD, request));
+            }
+            let outputs = solo.run(1);
+            let succeeded = outputs.iter().filter(|(_, it)| matches!(it, Output::End(Ok(_))));
+            assert_eq!(succeeded.count(), CALLS);
+        });
+        count = counted.count_total;
+    }
+    count
+}
+
+#[test]
+fn a_put_allocates_only_its_version() {
+    // As after decoding, the buffers are shared already.
+    let puts: Vec<_> = (0..CALLS).map(|key| put(key, 64)).collect();
+    let count = allocations(&mut ready(Limits::default()), |key| Request::Put(puts[key].clone()));
+    assert!(count <= CALLS as u64 + BATCH_ALLOCATIONS, "{count}");
+}
+
+#[test]
+fn a_get_allocates_nothing() {
+    let mut solo = ready(Limits::default());
+    solo.fill(CALLS, 64);
+    let range = |key| RangeRequest { key: put(key, 0).key, ..Default::default() };
+    let count = allocations(&mut solo, |key| Request::Range(range(key)));
+    assert!(count <= BATCH_ALLOCATIONS, "{count}");
+    let get = |key| api::GetRequest { key: format!("k{key:05}"), stale: false };
+    let count = allocations(&mut solo, |key| Request::Get(get(key)));
+    assert!(count <= BATCH_ALLOCATIONS, "{count}");
+}
