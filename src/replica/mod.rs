@@ -95,6 +95,8 @@ use writes::Writes;
 const REFUSAL_INTERVAL_MS: u64 = 1_000;
 /// The interval of the timers that belong neither to Raft nor to gossip.
 const HOUSEKEEPING_INTERVAL_MS: u64 = 25;
+/// The same while nothing happens. Waking up is most of the work of an idle server.
+const IDLE_INTERVAL_MS: u64 = 200;
 
 /// The least interval between two steps of trimming the store. The rest of the time is for clients.
 const TRIM_INTERVAL_MS: u64 = 2;
@@ -207,7 +209,8 @@ pub struct Replica<R> {
     /// No refused message is reported before this time.
     report_refusal_at_ms: u64,
     departure: departure::Departure,
-    housekeeping_at_ms: u64,
+    /// The time of the last housekeeping, and the applied index then.
+    housekept: Option<(u64, Index)>,
     /// The time when the store was last trimmed.
     trimmed_at_ms: u64,
     /// True if the last trim stopped before the end.
@@ -264,7 +267,7 @@ impl<R> Replica<R> {
             reported_too_old: BTreeSet::new(),
             report_refusal_at_ms: now_ms,
             departure: departure::Departure::Staying,
-            housekeeping_at_ms: now_ms,
+            housekept: None,
             trimmed_at_ms: now_ms,
             has_garbage: false,
             actions: VecDeque::new(),
@@ -286,7 +289,21 @@ impl<R> Replica<R> {
         let is_trimming = self.has_garbage || self.memory.defragment_from.is_some();
         let apply_ms = if self.backlog.is_empty() { u64::MAX } else { self.backlog.resume_at_ms };
         let trim_ms = if is_trimming { self.trim_at_ms() } else { u64::MAX };
-        consensus_ms.min(self.housekeeping_at_ms).min(trim_ms).min(snapshot_ms).min(apply_ms)
+        consensus_ms.min(self.housekeeping_ms()).min(trim_ms).min(snapshot_ms).min(apply_ms)
+    }
+
+    /// Returns the time of the next housekeeping.
+    fn housekeeping_ms(&self) -> u64 {
+        let Some((at_ms, applied)) = self.housekept else { return 0 };
+        let is_idle = applied == self.applied.index
+            && self.is_serving()
+            && self.writes.is_empty()
+            && self.reads.is_empty()
+            && self.store.leases().len() == 0
+            && self.leaving_members.is_empty()
+            && !self.is_memory_scarce()
+            && self.storage.log_room() == LogRoom::Enough;
+        at_ms + if is_idle { IDLE_INTERVAL_MS } else { HOUSEKEEPING_INTERVAL_MS }
     }
 
     /// Runs the timers that are due.
@@ -294,8 +311,8 @@ impl<R> Replica<R> {
         self.raft.tick(now_ms);
         self.gossip.tick(now_ms);
         self.continue_snapshot(now_ms);
-        if now_ms >= self.housekeeping_at_ms {
-            self.housekeeping_at_ms = now_ms + HOUSEKEEPING_INTERVAL_MS;
+        if now_ms >= self.housekeeping_ms() {
+            self.housekept = Some((now_ms, self.applied.index));
             self.expire_requests(now_ms);
             self.look_for_cluster(now_ms);
             self.depart(now_ms);

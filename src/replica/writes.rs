@@ -32,6 +32,9 @@ const MAX_QUEUED_BYTES: usize = 64 << 20;
 pub(super) const MAX_FORWARDED: usize = 8;
 /// The most uncommitted entries that the leader has in flight.
 const MAX_PROPOSED: usize = 4;
+/// The number of batches in flight from which the open batch waits for further writes. Each batch costs
+/// every member messages and a disk write, and a disk takes one at a time anyway.
+const ENOUGH_IN_FLIGHT: usize = 2;
 
 /// The requester of consecutive commands in a batch.
 #[derive(Debug)]
@@ -178,7 +181,12 @@ impl<R> Writes<R> {
 
     /// Takes the next batch to propose, unless too many entries are in flight.
     pub(super) fn next_to_propose(&mut self) -> Option<Batch<R>> {
-        if self.proposed.len() >= MAX_PROPOSED { None } else { self.queue.pop_front() }
+        self.next_batch(self.proposed.len(), MAX_PROPOSED)
+    }
+
+    fn next_batch(&mut self, in_flight: usize, max: usize) -> Option<Batch<R>> {
+        let is_closed = self.queue.len() > 1;
+        self.queue.pop_front_if(|_| in_flight < max && (is_closed || in_flight < ENOUGH_IN_FLIGHT))
     }
 
     /// Records the place of a batch.
@@ -199,12 +207,9 @@ impl<R> Writes<R> {
         to: NodeId,
         max_forwarded: usize,
     ) -> Option<(u64, Bytes)> {
-        if self.forwarded.range((to, 0)..=(to, u64::MAX)).count() + self.proposed.len()
-            >= max_forwarded
-        {
-            return None;
-        }
-        self.queue.pop_front().map(|batch| self.forward(to, batch))
+        let in_flight =
+            self.forwarded.range((to, 0)..=(to, u64::MAX)).count() + self.proposed.len();
+        self.next_batch(in_flight, max_forwarded).map(|batch| self.forward(to, batch))
     }
 
     /// Records a command that the leader will answer. Returns its number and its encoding.
@@ -416,9 +421,15 @@ mod tests {
         for index in 1..=MAX_PROPOSED as u64 {
             propose(&mut writes, index, 0, vec![Waiter::Local(index)]);
         }
+        writes.push(Waiter::Local(98), &set("a", MAX_BATCH_BYTES), 0);
         writes.push(Waiter::Local(99), &set("a", 1), 0);
         assert!(writes.next_to_propose().is_none());
         assert_eq!(committed(&mut writes, 1), [(0, 1)]);
+        assert!(writes.next_to_propose().is_some(), "the first batch is full");
+        for index in 2..=3 {
+            assert!(writes.next_to_propose().is_none(), "the second one may grow");
+            committed(&mut writes, index);
+        }
         assert!(writes.next_to_propose().is_some());
     }
 

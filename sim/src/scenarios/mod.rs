@@ -17,8 +17,8 @@ use mokv::types::Revision;
 
 /// The factor by which the operations of a slow disk take longer.
 const SLOW_DISK: u64 = 100;
-/// The number of entries that a leader proposes before one is committed.
-const MAX_PROPOSED: usize = 4;
+/// The number of small entries that a leader proposes before one is committed.
+const MAX_PROPOSED: usize = 2;
 
 #[test]
 fn a_write_is_answered_with_its_revision_and_read_everywhere() {

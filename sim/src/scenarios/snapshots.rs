@@ -22,9 +22,10 @@ fn a_snapshot_replaces_the_entries_of_an_earlier_leader() {
     let mut cluster = with_short_logs(3);
     let old = cluster.leader();
     cluster.cut_off(old, true);
-    for _ in 0..4 {
+    // The third and the fourth batch are proposed once their age has closed them.
+    for pause_ms in [2, 2, 101, 101, 2] {
         cluster.set(old, 0);
-        cluster.run_for(2);
+        cluster.run_for(pause_ms);
     }
     let last = cluster.replica(old).status().last_index;
     cluster.run_until("another one leads", |cluster| {
