@@ -76,7 +76,7 @@ clear-skipped:
 interop: deny lint-scripts scripts conformance etcd-compat control-plane-slice monitoring chart ## The suites that need other programs, which they install
 	$(call step,interop passed)
 
-interop-full: interop install-test upgrade porcupine chart-both kubernetes-storage envtest patroni traefik ## The same, and the suites that take too long for CI
+interop-full: interop install-test upgrade porcupine chart-both kubernetes-storage envtest patroni traefik console ## The same, and the suites that take too long for CI
 	$(call step,interop-full passed)
 
 setup: ## Install the Debian packages without which `make test` skips tests
@@ -158,7 +158,7 @@ $(CARGO_DENY):
 	CARGO_PROFILE_DEV_DEBUG=false CARGO_INCREMENTAL=0 $(CARGO) install cargo-deny --version $(CARGO_DENY_VERSION) --locked --debug \
 		--root $(dir $(@D)) --target-dir $(TOOLS)/build
 
-lint-scripts: ## Run shellcheck, ruff, mypy and go vet
+lint-scripts: ## Run shellcheck, ruff, mypy, go vet, eslint and tsc
 	$(call step,$@)
 	tests/lint/run $(TOOLS)
 
@@ -213,6 +213,9 @@ patroni: binaries ## Check that Patroni fails PostgreSQL over, but not when only
 
 traefik: binaries ## Check that Traefik follows a changed key, also while a member is down
 	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
+
+console: binaries ## Use the console in headless Chromium against three members; screenshots in target/console
+	tests/console/run $(TOOLS) $(BUILT)/mokv
 
 OTHER_HELM_VERSION ?= v4.3.1
 chart-both: binaries ## Test the chart, and that another Helm renders the same; builds it the first time (some minutes)

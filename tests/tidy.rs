@@ -326,7 +326,8 @@ fn the_rules_cover_every_module() {
     for entry in fs::read_dir(root().join("src")).expect("src/ can be listed") {
         let path = entry.expect("src/ can be listed").path();
         let name = path.file_stem().expect("an entry has a name").to_string_lossy().into_owned();
-        let is_module = name != "lib" && name != "main";
+        // The console is a web page.
+        let is_module = !["lib", "main", "console"].contains(&&*name);
         assert!(
             !is_module || covered.contains(&*name),
             "add src/{name} to LAYERS in tests/tidy.rs"
@@ -427,7 +428,7 @@ fn collect_rust_files(path: &Path, found: &mut Vec<PathBuf>) {
     let Ok(entries) = fs::read_dir(path) else { return };
     for entry in entries {
         let path = entry.expect("a directory of the checkout can be listed").path();
-        if path.file_name().is_some_and(|name| name != "target") {
+        if path.file_name().is_some_and(|name| name != "target" && name != "node_modules") {
             collect_rust_files(&path, found);
         }
     }

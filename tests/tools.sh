@@ -11,6 +11,8 @@ export PATH=$tools/bin:$PATH:/usr/sbin
 # What the programs below need, and the version to install where it is missing.
 GO_NEEDED=1.26
 GO_BIN_VERSION=1.26.6
+NODE_NEEDED=20
+NODE_VERSION=22
 GHZ_VERSION=v0.120.0
 ETCD_VERSION=v3.7.4
 PYTHON_ETCD_VERSION=0.12.0
@@ -84,6 +86,21 @@ install_go() {
         mkdir -p "$tools/bin" &&
         ln -sf ../go/go/bin/go "$tools/bin/go" &&
         hash -r
+}
+
+# Installs what a directory's package-lock.json lists, and links its node_modules there. Uses the
+# installed Node if it is new enough, or else conda-forge's.
+install_npm() {
+    local directory found
+    directory=$tools/npm-$(basename "$1")
+    found=$(command -v npm >/dev/null && node --version) || found=0
+    printf '%s\n' "$NODE_NEEDED" "${found#v}" | sort -CV || install_conda nodejs "$NODE_VERSION" || return
+    ln -sfn "$directory/node_modules" "$1/node_modules"
+    PATH=$directory/node_modules/.bin:$PATH
+    if cmp -s "$1/package-lock.json" "$directory/installed.txt"; then return; fi
+    install -D -m 644 -t "$directory" "$1"/package{,-lock}.json &&
+        (cd -P "$directory" && quietly npm ci --ignore-scripts --no-audit --no-fund) &&
+        cp "$1/package-lock.json" "$directory/installed.txt"
 }
 
 # Sets GHZ.

@@ -68,6 +68,11 @@ impl<R> Replica<R> {
         self.memory.other_bytes = bytes.saturating_sub(self.memory_bytes());
     }
 
+    /// Returns the memory of the process, as of the driver's last report.
+    pub(super) fn process_bytes(&self) -> usize {
+        self.memory_bytes() + self.memory.other_bytes
+    }
+
     /// Returns whether this server has no memory for new values until keys are deleted.
     pub(super) fn is_memory_exhausted(&self) -> bool {
         self.store.present_bytes() + self.reserved_bytes() > self.sixteenths(14)

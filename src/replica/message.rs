@@ -23,6 +23,9 @@
 //!   13                                        AskProgress, from format 2 on
 //!   14     (id u64, index u64, ms u64) ...    Progress
 //!   15     is_patient u8                      Patient, from format 2 on
+//!   16                                        AskReport, from format 2 on
+//!   17     role u8, memory u8, disk u8,       Report; the numbers: applied, memory, its limit, ms,
+//!          buckets u8, u64 ..., version ...   then us, reads and writes of each bucket
 //! ```
 //!
 //! Tags 8 and 9 are not sent to members of release 0.1.
@@ -35,6 +38,8 @@ use super::action::Failure;
 use super::alarms::Alarms;
 use super::policy::MAX_MEMBERS;
 use super::progress::MemberProgress;
+use super::report::{Bucket, Report, Traffic};
+use super::status::Role;
 use crate::raft;
 use crate::store::{Applied, AuthError, Effect, StoreError};
 use crate::types::{
@@ -127,6 +132,10 @@ pub enum PeerMessage {
     Progress(Vec<MemberProgress>),
     /// A follower says whether commit notices may wait for the next append.
     Patient(bool),
+    /// A member asks another one for [`PeerMessage::Report`].
+    AskReport,
+    /// The state of the sender.
+    Report(Box<Report>),
 }
 
 /// The reason why bytes are not a message.
@@ -165,6 +174,8 @@ const OUTCOME: u8 = 12;
 const ASK_PROGRESS: u8 = 13;
 const PROGRESS: u8 = 14;
 const PATIENT: u8 = 15;
+const ASK_REPORT: u8 = 16;
+const REPORT: u8 = 17;
 
 /// The other results of a checked command without puts, by their code from 1 on.
 const RESULTS: [Result<Effect, StoreError>; 10] = [
@@ -232,6 +243,8 @@ impl PeerMessage {
             }
             PeerMessage::AskProgress => out.put_u8(ASK_PROGRESS),
             PeerMessage::Progress(members) => encode_progress(members, out),
+            PeerMessage::AskReport => out.put_u8(ASK_REPORT),
+            PeerMessage::Report(report) => encode_report(report, out),
             PeerMessage::Removed => out.put_u8(REMOVED),
             PeerMessage::Stay => out.put_u8(STAY),
             PeerMessage::Delegate { id, command } => {
@@ -292,6 +305,8 @@ impl PeerMessage {
             }
             ASK_PROGRESS => PeerMessage::AskProgress,
             PROGRESS => decode_progress(&mut bytes),
+            ASK_REPORT => PeerMessage::AskReport,
+            REPORT => decode_report(&mut bytes)?,
             REMOVED => PeerMessage::Removed,
             STAY => PeerMessage::Stay,
             DELEGATE => {
@@ -329,6 +344,37 @@ fn decode_progress(bytes: &mut Bytes) -> PeerMessage {
     PeerMessage::Progress((0..count).map(member).collect())
 }
 
+fn encode_report(report: &Report, out: &mut BytesMut) {
+    let Report { role, alarms, applied, memory_bytes, max_memory_bytes, traffic, version } = report;
+    let buckets = &traffic.buckets[..traffic.buckets.len().min(u8::MAX.into())];
+    out.put_slice(&[REPORT, *role as u8, alarms.memory.into(), alarms.disk.into()]);
+    out.put_u8(buckets.len() as u8);
+    let numbers = [applied.0, *memory_bytes, *max_memory_bytes, traffic.at_ms].into_iter();
+    let counts = buckets.iter().flat_map(|it| [it.max_us, it.reads, it.writes]);
+    numbers.chain(counts).for_each(|number| out.put_u64_le(number));
+    out.put_slice(version.as_bytes());
+}
+
+fn decode_report(bytes: &mut Bytes) -> Result<PeerMessage, PeerMessageError> {
+    let [role, memory, disk, count] = bytes.try_get_u32()?.to_be_bytes();
+    let mut number = || bytes.try_get_u64_le();
+    let (applied, memory_bytes, max_memory_bytes) = (Index(number()?), number()?, number()?);
+    let mut traffic = Traffic { at_ms: number()?, buckets: Vec::new() };
+    for _ in 0..count {
+        traffic.buckets.push(Bucket { max_us: number()?, reads: number()?, writes: number()? });
+    }
+    let version = bytes.split_to(bytes.len().min(u8::MAX.into()));
+    Ok(PeerMessage::Report(Box::new(Report {
+        role: *Role::VARIANTS.get(usize::from(role)).ok_or(PeerMessageError::Tag(role))?,
+        alarms: Alarms { memory: memory != 0, disk: disk != 0 },
+        applied,
+        memory_bytes,
+        max_memory_bytes,
+        traffic,
+        version: String::from_utf8_lossy(&version).into_owned(),
+    })))
+}
+
 fn encode_outcome(id: u64, Applied { revision, result }: &Applied, out: &mut BytesMut) {
     out.put_u8(OUTCOME);
     out.put_u64_le(id);
@@ -358,6 +404,22 @@ mod tests {
 
     use super::*;
 
+    fn any_report() -> impl Strategy<Value = PeerMessage> {
+        let parts = (proptest::sample::select(Role::VARIANTS), any::<([u64; 7], [bool; 2])>());
+        (parts, 0..20usize, ".{0,8}").prop_map(|((role, (numbers, alarms)), count, version)| {
+            let [applied, memory_bytes, max_memory_bytes, at_ms, max_us, reads, writes] = numbers;
+            PeerMessage::Report(Box::new(Report {
+                role,
+                alarms: Alarms { memory: alarms[0], disk: alarms[1] },
+                applied: Index(applied),
+                memory_bytes,
+                max_memory_bytes,
+                traffic: Traffic { at_ms, buckets: vec![Bucket { max_us, reads, writes }; count] },
+                version,
+            }))
+        })
+    }
+
     fn any_message() -> impl Strategy<Value = PeerMessage> {
         let outcome = prop_oneof![
             any::<u64>().prop_map(|revision| Ok(Revision(revision))),
@@ -384,6 +446,8 @@ mod tests {
             Just(PeerMessage::Stay),
             Just(PeerMessage::AskProgress),
             any::<bool>().prop_map(PeerMessage::Patient),
+            Just(PeerMessage::AskReport),
+            any_report(),
             (any::<[u64; 3]>(), 0..=MAX_MEMBERS).prop_map(|([id, index, silent_ms], count)| {
                 let (id, match_index) = (NodeId(id), Index(index));
                 PeerMessage::Progress(vec![MemberProgress { id, match_index, silent_ms }; count])

@@ -24,6 +24,7 @@
 //! | `departure` | stops this server, and removes members |
 //! | `room`, `memory`, `alarms` | make room on disks and in memory, refuse writes without it, and report that |
 //! | `upkeep`, `lease_clock` | compact the store, upgrade its format, and log the time by which leases expire |
+//! | `progress`, `report` | ask the leader and the other members for their state |
 //! | `action`, `message`, `status`, `trace` | define actions, peer messages, the status, and the steps that the simulator checks |
 //!
 //! `R` is the driver's reply handle of a request. A replica returns it with the answer.
@@ -44,6 +45,7 @@ mod message;
 mod policy;
 mod progress;
 mod reads;
+mod report;
 mod requests;
 mod room;
 mod snapshot_reader;
@@ -69,6 +71,7 @@ pub use log::{Persist, Rejection};
 pub use message::{PeerMessage, PeerMessageError};
 pub use policy::{MAX_MEMBERS, MembershipPolicy};
 pub use progress::MemberProgress;
+pub use report::{Bucket, Report, Traffic};
 pub use snapshot_reader::FileRead;
 pub use snapshot_schedule::SnapshotPolicy;
 pub use status::{Role, ServerView, Status};
@@ -190,6 +193,7 @@ pub struct Replica<R> {
     memory: memory::Memory,
     reports: alarms::Reports,
     inquiry: progress::Inquiry,
+    survey: report::Survey,
 
     leadership: Leadership,
     /// Messages to send once a `Ready` is durable, in the order of their numbers.
@@ -256,6 +260,7 @@ impl<R> Replica<R> {
             memory: memory::Memory::default(),
             reports: alarms::Reports::default(),
             inquiry: progress::Inquiry::default(),
+            survey: report::Survey::default(),
             backlog: Backlog::new(),
             leadership: Leadership::default(),
             after_persist: VecDeque::new(),
@@ -364,6 +369,8 @@ impl<R> Replica<R> {
             Ok(PeerMessage::AskProgress) => self.progress_asked(from, now_ms),
             Ok(PeerMessage::Progress(members)) => self.progress_received(from, members, now_ms),
             Ok(PeerMessage::Patient(is_patient)) => self.raft.set_patient(from, is_patient),
+            Ok(PeerMessage::AskReport) => self.report_asked(from),
+            Ok(PeerMessage::Report(report)) => self.report_received(from, *report, now_ms),
             Ok(PeerMessage::Removed) => self.removal_received(from, now_ms),
             Err(error) => self.refuse_message(from, &error, now_ms),
         }

@@ -11,7 +11,7 @@ use crate::types::{ClusterId, Configuration, Index, Member, NodeId, Revision, Te
 use crate::{gossip, raft};
 
 /// The role of a server in its cluster. `mokv.v1.StatusResponse` and the metrics have its name in
-/// lower case.
+/// lower case. A [`Report`](super::Report) has its position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, AsRefStr, VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub enum Role {

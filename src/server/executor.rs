@@ -28,6 +28,7 @@ pub(super) struct Common {
     pub(super) tunnels_gossip: bool,
     /// See [`grpc::Security::hosts`].
     pub(super) hosts: Vec<String>,
+    pub(super) has_console: bool,
     /// Seeds the hash of the keys. It is secret, so that clients cannot cause collisions.
     pub(super) hash_seed: u64,
     pub(super) drain_timeout: Duration,
@@ -51,6 +52,8 @@ pub(super) async fn run_replica(driver: Rc<Driver>) -> Result<(), ServeError> {
         publisher.common.shared.note_running();
         monitor.observe(&mut publisher.service.borrow_mut(), publisher.now_ms());
         publisher.common.metrics.observe(&publisher.service.borrow(), publisher.now_ms());
+        let traffic = publisher.common.metrics.traffic(publisher.now_ms());
+        publisher.service.borrow_mut().replica.traffic(traffic);
     };
     runtime::spawn(every(PUBLISH_INTERVAL, publish)).detach();
     let listeners = listen(common)?;
@@ -88,8 +91,11 @@ pub(super) async fn serve_clients(
     runtime::spawn(every(PUBLISH_INTERVAL, move || publisher.publish())).detach();
     let shared = Arc::clone(&common.shared);
     let closing = async move { shared.reaches(Phase::Draining).await };
-    let security =
-        grpc::Security { credentials: common.tls.clients.clone(), hosts: common.hosts.clone() };
+    let security = grpc::Security {
+        credentials: common.tls.clients.clone(),
+        hosts: common.hosts.clone(),
+        has_console: common.has_console,
+    };
     let serving =
         grpc::serve(listeners, Rc::clone(backend), tally, security, common.limits, closing);
     runtime::spawn_at(priority, serving).await;

@@ -120,6 +120,7 @@ pub fn run(settings: Settings) -> Result<(), ServeError> {
         tls,
         tunnels_gossip: settings.listeners.is_some(),
         hosts: settings.browser_hosts(),
+        has_console: settings.console,
         hash_seed: startup::random_u64(),
         drain_timeout: Duration::from_millis(settings.drain_timeout_ms),
     };

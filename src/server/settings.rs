@@ -51,6 +51,8 @@ pub struct Settings {
     pub advertise_rpc_addr: String,
     /// Further names by which a browser may reach the client port in plaintext.
     pub host_whitelist: Vec<String>,
+    /// Serves the console at `/ui` on the client port.
+    pub console: bool,
     /// The TCP port for metrics over HTTP.
     pub metrics_port: u16,
     /// The gossip addresses (`host:port`) of members to join through. May include this server.
@@ -116,6 +118,7 @@ impl Default for Settings {
             rpc_port: 8400,
             advertise_rpc_addr: String::new(),
             host_whitelist: Vec::new(),
+            console: true,
             metrics_port: 4000,
             start_join_addrs: Vec::new(),
             listen_ip: None,

@@ -85,7 +85,7 @@ fn check(request: &Request, right: Right, rights: Rights<'_>) -> Result<(), Auth
         Request::Get(get) => rights.check(Use::Read, get.key.as_bytes(), &[]),
         Request::Set(set) => rights.check(Use::Write, set.key.as_bytes(), &[]),
         Request::Delete(delete) => rights.check(Use::Write, delete.key.as_bytes(), &[]),
-        Request::List(()) => rights.check(Use::Read, &[0], &[0]),
+        Request::List(()) | Request::Leases(_) => rights.check(Use::Read, &[0], &[0]),
         Request::Range(range) | Request::RangeStream(range) => {
             rights.check(Use::Read, &range.key, &range.range_end)
         }

@@ -10,8 +10,8 @@ use super::context::{Context, Handled, Next, Reply, Stream};
 use super::error::{Api, Error, Outcome};
 use super::response::{Encode, Prefix, RangePart, Several, Values, WatchPart};
 use super::{
-    admin, auth, backup, cluster, election, health, kv, lease, lock, maintenance, native, range,
-    range_stream, reflection, watch,
+    admin, auth, backup, cluster, election, health, kv, lease, lock, maintenance, native, overview,
+    range, range_stream, reflection, watch,
 };
 use crate::proto::grpc::health::v1::{HealthCheckRequest, HealthCheckResponse};
 use crate::proto::grpc::reflection::v1::{ServerReflectionRequest, ServerReflectionResponse};
@@ -258,6 +258,10 @@ methods! {
         => admin::status, v1::StatusRequest, Box<v1::StatusResponse>;
     MemberProgress:     Native Client User   Read  Unary  "/mokv.v1.Admin/Progress" []
         => admin::progress, v1::ProgressRequest, v1::ProgressResponse;
+    Overview:           Native Client User   Read  Unary  "/mokv.v1.Admin/Overview" ["mokv/overview"]
+        => overview::overview, v1::OverviewRequest, v1::OverviewResponse;
+    Leases:             Native Client Keys   Read  Unary  "/mokv.v1.Admin/Leases" ["mokv/leases"]
+        => overview::leases, v1::LeasesRequest, v1::LeasesResponse;
     Leave:              Native Admin  Root   Write Unary  "/mokv.v1.Admin/Leave" []
         => admin::leave, v1::LeaveRequest, v1::LeaveResponse;
     Remove:             Native Admin  Root   Write Unary  "/mokv.v1.Admin/Remove" []

@@ -8,7 +8,7 @@
 //!   pages       the checks of /health and the like
 //!   methods     one row for each method
 //!   handlers    native, kv, range, range_stream, watch, lease, lock, election, queue, cluster,
-//!               maintenance, backup, auth, admin, health, reflection
+//!               maintenance, backup, auth, admin, overview, health, reflection
 //!   context     the waits of a handler, and streams            response, watchers, token, password
 //!   budget, limits, error
 //! ```
@@ -35,6 +35,7 @@ mod lock;
 mod maintenance;
 mod methods;
 mod native;
+mod overview;
 mod pages;
 mod password;
 mod queue;

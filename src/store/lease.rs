@@ -116,6 +116,14 @@ impl Store {
         self.leases.by_id.iter().map(|(id, lifetime)| self.leases.describe(*id, *lifetime))
     }
 
+    /// Returns the leases from `first` on, in the order of their ids as unsigned numbers.
+    pub fn leases_from(&self, first: i64) -> impl Iterator<Item = Lease> {
+        let by_id = &self.leases.by_id;
+        let positive = by_id.range(first..).take_while(move |_| first >= 0);
+        let negative = by_id.range(if first < 0 { first } else { i64::MIN }..0);
+        positive.chain(negative).map(|(id, lifetime)| self.leases.describe(*id, *lifetime))
+    }
+
     /// Returns the ids of all leases. The first one expires first.
     pub fn lease_ids(&self) -> impl DoubleEndedIterator<Item = i64> {
         self.leases.by_expiry.iter().map(|(_, id)| *id)

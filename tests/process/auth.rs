@@ -39,8 +39,13 @@ const PUBLIC: [Method; 7] = [
     Method::Reflection,
 ];
 /// The methods that a user without a role may call.
-const ANY_USER: &[Method] =
-    &[Method::LeaseGrant, Method::MemberList, Method::EtcdStatus, Method::MemberProgress];
+const ANY_USER: &[Method] = &[
+    Method::LeaseGrant,
+    Method::MemberList,
+    Method::EtcdStatus,
+    Method::MemberProgress,
+    Method::Overview,
+];
 
 const NO_USER: &str = "user name is empty";
 const BAD_TOKEN: &str = "invalid auth token";

@@ -88,6 +88,7 @@ async fn dev_with_tls_serves_those_who_trust_its_authority() {
     })
     .await;
     let endpoint = format!("127.0.0.1:{clients}");
+    assert!(dev.output().contains(&format!("https://{endpoint}/ui")), "{}", dev.output());
     let cacert = directory.join("tls/ca.crt").display().to_string();
     run(&["set", "greeting", "hello", "--endpoints", &endpoint, "--cacert", &cacert], 0).await;
     run(&["get", "greeting", "--endpoints", &endpoint, "--timeout", "1s"], 4).await;

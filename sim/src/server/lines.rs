@@ -48,6 +48,8 @@ pub(super) fn message_line(message: &PeerMessage) -> String {
         | PeerMessage::AskProgress
         | PeerMessage::Progress(_)
         | PeerMessage::Patient(_)
+        | PeerMessage::AskReport
+        | PeerMessage::Report(_)
         | PeerMessage::Removed
         | PeerMessage::LogRoom(_) => format!("{message:?}"),
     }

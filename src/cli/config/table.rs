@@ -87,6 +87,8 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
     "host-whitelist" => host_whitelist: list("HOST"),
         "Let browsers also use these names for the client port without TLS; * allows all",
         default "IP addresses, localhost and this server's names";
+    "console" => console: SWITCH,
+        "Serve the console at /ui on the client port; --console=false turns it off";
     "metrics-port" => metrics_port: PORT, "Port for metrics over HTTP";
     "shards" => shards: COUNT, "Executors that serve clients; 0 is one a core";
     "io" => io: choice::<Io>("KIND"), "uring, epoll, or auto: io_uring where it is allowed";

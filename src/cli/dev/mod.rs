@@ -57,6 +57,11 @@ pub(crate) struct DevArgs {
     /// Use TLS, with certificates that it makes itself
     #[arg(long)]
     tls: bool,
+    /// Serve the console at /ui; --console=false turns it off
+    #[arg(long, value_name = "BOOL", default_value = "true", default_missing_value = "true")]
+    #[arg(action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true)]
+    #[arg(value_parser = clap::builder::BoolishValueParser::new(), hide_possible_values = true)]
+    console: bool,
 }
 
 pub(crate) fn run(args: DevArgs) -> Result<(), CliError> {
@@ -73,6 +78,7 @@ pub(crate) fn run(args: DevArgs) -> Result<(), CliError> {
         let tls = certificates::local(&data_dir.join("tls")).map_err(unwritable)?;
         plans.iter_mut().for_each(|plan| plan.settings.tls = tls.clone());
     }
+    plans.iter_mut().for_each(|plan| plan.settings.console = args.console);
     check(&plans)?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

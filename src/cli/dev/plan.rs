@@ -44,6 +44,7 @@ impl NodePlan {
             arguments.extend([flag.into(), value.into()]);
         }
         arguments.push(format!("--bootstrap={}", settings.bootstrap).into());
+        arguments.push(format!("--console={}", settings.console).into());
         if settings.tls.is_enabled() {
             for (key, path) in settings.tls.files() {
                 arguments.extend([format!("--{key}").into(), path.into()]);
@@ -152,6 +153,7 @@ mod tests {
         };
         let mut plans = plan(3, Path::new("/d"), 8400, 4000).expect("no collision");
         plans[1].settings.tls = tls;
+        plans[2].settings.console = false;
         for plan in plans {
             let words = std::iter::once("mokv".into()).chain(plan.arguments());
             let line = <Line as clap::Parser>::try_parse_from(words).expect("valid flags");

@@ -94,7 +94,10 @@ impl Screen {
         }
         let rows: Vec<String> =
             table.lines().map(|line| format!("  {}", line.trim_end())).collect();
-        say(&self.lines, &format!("\n{}\n\n{}", rows.join("\n"), commands(plans)));
+        say(
+            &self.lines,
+            &format!("\n{}\n\n{}{}", rows.join("\n"), console(plans), commands(plans)),
+        );
     }
 
     /// Shows that the cluster stops.
@@ -136,6 +139,16 @@ fn read_tail(path: &Path) -> io::Result<String> {
     let mut bytes = Vec::new();
     file.take(TAIL_BYTES).read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// Returns the paragraph with the address of the console, if that is served.
+fn console(plans: &[NodePlan]) -> String {
+    let settings = &plans[0].settings;
+    let scheme = if settings.tls.is_enabled() { "https" } else { "http" };
+    match settings.console {
+        true => format!("  console: {scheme}://{}/ui\n\n", settings.rpc_addr()),
+        false => String::new(),
+    }
 }
 
 /// Returns commands to try in another terminal. They have all addresses, so any node may be down.

@@ -25,8 +25,13 @@ pub(super) fn is_cross_origin(headers: &HeaderMap, is_encrypted: bool) -> bool {
     !authority.is_some_and(|authority| authority.eq_ignore_ascii_case(host))
 }
 
+/// Returns whether a browser uses a name that another site may have pointed at this server.
+pub(super) fn is_misdirected(headers: &HeaderMap, is_encrypted: bool, allowed: &[String]) -> bool {
+    !is_encrypted && is_browser(headers) && !has_allowed_host(headers, allowed)
+}
+
 /// Returns whether the request is a browser's. A POST of a browser always has an `Origin`.
-pub(super) fn is_browser(headers: &HeaderMap) -> bool {
+fn is_browser(headers: &HeaderMap) -> bool {
     headers.contains_key("origin")
         || headers.contains_key("sec-fetch-site")
         // All browsers have this word. Some programs have "Mozilla".
@@ -34,7 +39,7 @@ pub(super) fn is_browser(headers: &HeaderMap) -> bool {
 }
 
 /// Returns whether the `Host` is an IP address, `localhost`, or one of `allowed`. Ignores ports.
-pub(super) fn has_allowed_host(headers: &HeaderMap, allowed: &[String]) -> bool {
+fn has_allowed_host(headers: &HeaderMap, allowed: &[String]) -> bool {
     let is_allowed = |host: String| {
         host == "localhost"
             || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()

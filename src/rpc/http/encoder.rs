@@ -195,7 +195,10 @@ mod tests {
     fn every_response_has_the_json_of_the_library() {
         let (mut prng, options) =
             (Prng::new(1), SerializeOptions::new().use_proto_field_name(true));
-        for method in Method::VARIANTS.iter().filter(|method| method.row().api == Api::Etcd) {
+        let has_json = |method: &&Method| {
+            method.row().api == Api::Etcd || matches!(method, Method::Overview | Method::Leases)
+        };
+        for method in Method::VARIANTS.iter().filter(has_json) {
             let descriptor = describe(*method).output();
             let mut encoder = Encoder::new(descriptor.clone(), false);
             for _ in 0..50 {

@@ -9,9 +9,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_lite::future::or;
 use http::request::Parts;
-use http::{StatusCode, Version};
+use http::{Response, StatusCode, Version};
 
+use super::browser::is_misdirected;
 use super::call::Call;
+use super::console;
 use super::encoder::Encoder;
 use super::reader::{Reader, Source};
 use super::route::{Options, Route, not_found, read_head};
@@ -67,6 +69,15 @@ impl<B: Backend> Gateway<B> {
     /// Starts to answer a request.
     pub(crate) fn open(self: &Rc<Self>, head: &Parts, source: Box<dyn Source>, sink: Rc<dyn Sink>) {
         let Shared { security, observer, limits, .. } = &*self.shared;
+        if security.has_console
+            && self.slot.offer.gateway
+            && let Some((response, body)) = console::respond(head).map(Response::into_parts)
+            && !is_misdirected(&head.headers, self.is_encrypted, &security.hosts)
+        {
+            // The body is static, so it needs no budget and no task.
+            sink.begin(Response::from_parts(response, ()));
+            return sink.send(body, true);
+        }
         let mut writer = Writer::new(Rc::clone(&sink), self.buffer());
         let route = read_head(head, self.is_encrypted, &security.hosts);
         let route = match route.and_then(|route| route.offered(self.slot.offer)) {

@@ -3,6 +3,7 @@
 //! ```text
 //!   connection   HTTP/1.1, over hyper. For HTTP/2, `grpc` hands over the streams that are not gRPC
 //!   gateway      one task for each request                  route, browser
+//!   console      the files of the page at /ui
 //!   call         the call of a request in the service
 //!   reader       request body -> JSON messages -> protobuf
 //!   encoder      protobuf -> JSON, a part at a time         schema
@@ -16,6 +17,7 @@
 mod browser;
 mod call;
 mod connection;
+mod console;
 mod encoder;
 mod gateway;
 mod reader;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use http::request::Parts;
 use http::{Method as Verb, StatusCode};
 
-use super::browser::{has_allowed_host, is_browser, is_cross_origin};
+use super::browser::{is_cross_origin, is_misdirected};
 use super::writer::Reply;
 use crate::rpc::port::{Offer, credential, parse_timeout};
 use crate::service::{Code, Credential, Method, Page};
@@ -53,7 +53,7 @@ pub(super) fn read_head(
             "requests from other origins are refused",
         ));
     }
-    if !is_encrypted && is_browser(headers) && !has_allowed_host(headers, hosts) {
+    if is_misdirected(headers, is_encrypted, hosts) {
         let message = "browsers may not use this host name; add it to host-whitelist, or use TLS";
         let refusal = Reply::error(Code::PermissionDenied, message);
         return Err(Reply { status: StatusCode::MISDIRECTED_REQUEST, ..refusal });

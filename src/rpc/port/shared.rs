@@ -29,6 +29,8 @@ pub struct Security {
     pub credentials: Option<Arc<Credentials>>,
     /// The names by which a browser may reach the server in plaintext. `*` allows all.
     pub hosts: Vec<String>,
+    /// Serves the files of the console wherever the gateway is offered.
+    pub has_console: bool,
 }
 
 /// The protocols of one listener. Every listener serves the health pages.

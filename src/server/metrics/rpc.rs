@@ -7,12 +7,20 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
+use prometheus::core::Metric;
 use prometheus::local::{LocalHistogram, LocalIntCounter};
 use strum::VariantArray;
 
 use super::Metrics;
+use super::table::CALL_BOUNDS;
+use crate::replica::{Bucket, Traffic};
 use crate::rpc::grpc::{CallEnd, Observer};
 use crate::service::Method;
+
+/// The calls that the console plots as reads, and as writes.
+const READS: [Method; 4] = [Method::Get, Method::List, Method::Range, Method::RangeStream];
+const WRITES: [Method; 5] =
+    [Method::Set, Method::Delete, Method::Put, Method::DeleteRange, Method::Txn];
 
 /// The counts of one executor.
 pub(in crate::server) struct RpcTally {
@@ -53,6 +61,35 @@ impl RpcTally {
         self.requests.iter().flatten().for_each(|(_, counter)| counter.flush());
         self.durations.iter().flatten().for_each(LocalHistogram::flush);
         self.metrics.mokv_rpc_in_flight.add(self.in_flight.take());
+    }
+}
+
+impl Metrics {
+    /// Returns the reads and writes of keys that all executors have published.
+    pub(in crate::server) fn traffic(&self, at_ms: u64) -> Traffic {
+        let (reads, writes) = (self.calls_by_duration(&READS), self.calls_by_duration(&WRITES));
+        let bucket = |(at, bound): (usize, &f64)| Bucket {
+            max_us: (bound * 1e6).round() as u64,
+            reads: reads[at],
+            writes: writes[at],
+        };
+        Traffic { at_ms, buckets: CALL_BOUNDS.iter().enumerate().map(bucket).collect() }
+    }
+
+    /// Returns the number of calls in each bucket. The last one also has the slower calls.
+    fn calls_by_duration(&self, methods: &[Method]) -> [u64; CALL_BOUNDS.len()] {
+        let mut counts = [0; CALL_BOUNDS.len()];
+        for method in methods {
+            let metric =
+                self.mokv_rpc_request_duration_seconds.with_label_values(&[method]).metric();
+            let (histogram, mut faster) = (metric.get_histogram(), 0);
+            for (count, bucket) in counts.iter_mut().zip(histogram.get_bucket()) {
+                *count += bucket.cumulative_count() - faster;
+                faster = bucket.cumulative_count();
+            }
+            counts[CALL_BOUNDS.len() - 1] += histogram.get_sample_count().saturating_sub(faster);
+        }
+        counts
     }
 }
 
@@ -104,5 +141,20 @@ mod tests {
         assert_eq!(metrics.mokv_rpc_in_flight.get(), 3);
         let durations = metrics.mokv_rpc_request_duration_seconds.with_label_values(&["Set"]);
         assert_eq!(durations.get_sample_count(), 3);
+    }
+
+    #[test]
+    fn the_traffic_has_the_calls_of_keys_by_duration() {
+        let metrics = Arc::new(Metrics::new(&std::env::temp_dir()));
+        let tally = RpcTally::new(&metrics);
+        for (method, ms) in
+            [(Method::Set, 2), (Method::Txn, 2), (Method::Range, 60_000), (Method::Overview, 2)]
+        {
+            tally.call_ended(method, CallEnd::Succeeded, Duration::from_millis(ms));
+        }
+        tally.publish();
+        let buckets = metrics.traffic(0).buckets.into_iter().filter(|it| it.reads + it.writes > 0);
+        let counts: Vec<_> = buckets.map(|it| (it.max_us, it.reads, it.writes)).collect();
+        assert_eq!(counts, [(2_500, 0, 2), (10_000_000, 1, 0)]);
     }
 }

@@ -10,7 +10,7 @@ use prometheus::{
 
 /// In seconds. A call takes one durable write and one round trip, so the bounds begin below the
 /// fastest disk and end where clients time out.
-const CALL_BOUNDS: [f64; 16] = [
+pub(super) const CALL_BOUNDS: [f64; 16] = [
     0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5,
     5.0, 10.0,
 ];

@@ -64,7 +64,8 @@ impl Server {
                 let _ = stopped.await;
             };
             let (backend, census) = (TestBackend::start(limits), Rc::new(Census::default()));
-            let security = Security { credentials, hosts: vec!["kv.example:8400".to_owned()] };
+            let hosts = vec!["kv.example:8400".to_owned()];
+            let security = Security { credentials, hosts, has_console: true };
             let listeners = vec![(listener, Offer::default())];
             serve(listeners, backend, Rc::clone(&census) as _, security, limits, stopped).await;
             census.close()

@@ -3,6 +3,7 @@
 mod access;
 mod calls;
 mod client;
+mod console;
 mod http2;
 mod limits;
 

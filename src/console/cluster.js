@@ -1,0 +1,143 @@
+// Shows the members and their traffic, and the state of the connection.
+
+import { byId, describe, emptyRow, fact, h, nameLabel, numberCell, show } from "./dom.js";
+import { count, duration, int, latency, rate, size } from "./format.js";
+import { call, Code, hasCode, repeat } from "./gateway.js";
+import { plot } from "./plot.js";
+import { percentile, total, Traffic } from "./traffic.js";
+
+/** @import { Member, Overview, Report } from "./gateway.js" */
+/** @import { Kind, Rates } from "./traffic.js" */
+
+const INTERVAL_MS = 1_000;
+/** Keys may take this share of the memory limit. */
+const SCARCE = 7 / 8;
+/** @type {Record<string, string>} */
+const ROLE_TONES = { leader: "accent", follower: "good" };
+
+const traffic = new Traffic();
+/** @type {Overview | undefined} */
+let latest;
+
+/**
+ * Links to the console of another member. An address that is no URL of HTTP stays text.
+ * @type {(member: Member, label: Node | string) => Node | string}
+ */
+function consoleLink({ client_url }, label) {
+  return /^https?:\/\/[\w.:[\]-]+$/.test(client_url) ? h("a", { href: `${client_url}/ui/` }, label) : label;
+}
+
+/** @param {Report} report */
+function memory({ memory_bytes = "0", max_memory_bytes = "0" }) {
+  const [used, limit] = [Number(memory_bytes), Number(max_memory_bytes)];
+  return [
+    h("progress", { value: used, max: limit, class: used > limit * SCARCE && "warn", "aria-hidden": "true" }),
+    h("span", {}, size(used), h("span", { class: "muted" }, ` of ${size(limit)}`)),
+  ];
+}
+
+/** @type {(member: Member, overview: Overview, leader: Member | undefined) => Element} */
+function memberRow(member, overview, leader) {
+  const { node_id, report, progress } = member;
+  const rates = traffic.members.get(node_id)?.rates;
+  // A new leader knows nothing of a member's log until the member has answered.
+  const known = [progress?.match_index, report?.applied_index].flatMap((index) => (index ? [int(index)] : []));
+  const lags = leader?.progress ? known.map((index) => int(leader.progress?.match_index) - index) : [];
+  const lag = lags.length ? lags.reduce((a, b) => (a < b ? a : b)) : undefined;
+  const role = report?.role ?? "unreachable";
+  const alarms = report?.alarms?.map((alarm) => h("span", { class: "tag bad" }, `${alarm} full`));
+  const silence = progress && `no message to the present leader for ${duration(Number(progress.silent_ms ?? 0) / 1000)}`;
+  const own = report && [
+    numberCell(count(report.applied_index)),
+    numberCell(rates ? rate(total(rates, "reads")) : "–"),
+    numberCell(rates ? rate(total(rates, "writes")) : "–"),
+    h("td", {}, ...memory(report)),
+    h("td", {}, ...(alarms ?? [h("span", { class: "muted" }, "none")])),
+    numberCell(duration(Number(report.uptime_ms ?? 0) / 1000)),
+    numberCell(nameLabel(report.version), "muted"),
+  ];
+  return h(
+    "tr",
+    {},
+    h("td", { title: `ID ${node_id}` }, nameLabel(member.name), node_id === overview.node_id && h("span", { class: "tag" }, "this page")),
+    h("td", {}, h("span", { class: `state ${report ? (ROLE_TONES[role] ?? "warn") : "bad"}` }, role)),
+    h("td", { class: "mono" }, consoleLink(member, nameLabel(member.client_url.replace(/^\w+:\/\//, "")))),
+    numberCell(lag === undefined ? "–" : count(lag > 0n ? lag : 0n)),
+    ...(own ?? [h("td", { colspan: 3 }), h("td", { class: "muted", colspan: 4 }, silence)]),
+  );
+}
+
+function showPlots() {
+  const nowMs = performance.now();
+  /** @type {(name: string, tone: string, of: (buckets: Rates[]) => number | undefined) => import("./plot.js").Series} */
+  const series = (name, tone, of) => ({ name, tone, points: traffic.samples.map((it) => ({ atMs: it.atMs, value: of(it.buckets) })) });
+  /** @type {(title: string, kind: Kind, tone: string) => Element} */
+  const latencies = (title, kind, tone) =>
+    plot(
+      title,
+      [series("p50", tone, (it) => percentile(it, kind, 0.5)), series("p99", "warn", (it) => percentile(it, kind, 0.99))],
+      { format: latency, minStep: 100, nowMs },
+    );
+  const rates = [series("reads", "accent", (it) => total(it, "reads")), series("writes", "good", (it) => total(it, "writes"))];
+  show(
+    "plots",
+    plot("Calls per second", rates, { format: rate, minStep: 1, nowMs }),
+    latencies("Read latency", "reads", "accent"),
+    latencies("Write latency", "writes", "good"),
+  );
+}
+
+/** @type {(tone: string, label: Node | string, ...banner: (Node | string)[]) => void} */
+function showConnection(tone, label, ...banner) {
+  byId("connection", Element).className = `state ${tone}`;
+  show("connection", label);
+  show("banner", ...banner);
+}
+
+/** @param {Overview} overview */
+function showOverview(overview) {
+  const members = (overview.members ?? []).toSorted((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
+  const leader = members.find((member) => member.node_id === overview.leader_id);
+  const own = members.find((member) => member.node_id === overview.node_id);
+  const answering = members.filter((member) => member.report);
+  latest = { ...overview, members };
+  traffic.add(members, performance.now());
+  show(
+    "summary",
+    leader ? fact("Leader", nameLabel(leader.name)) : fact("Leader", "none", "bad"),
+    fact("Members up", `${answering.length} of ${members.length}`, answering.length < members.length ? "warn" : ""),
+    fact("Term", count(overview.term)),
+    fact("Revision", count(overview.revision)),
+    fact("Oldest revision", count(int(overview.compacted_revision) || 1n)),
+    fact("Keys", count(overview.keys)),
+    fact("Leases", count(overview.leases)),
+  );
+  show("cluster-id", overview.cluster_id && h("span", { class: "mono" }, `cluster ${overview.cluster_id}`));
+  const rows = members.map((member) => memberRow(member, overview, leader));
+  show("members", ...(rows.length ? rows : [emptyRow(11, "This server has not joined a cluster yet.")]));
+  showPlots();
+  byId("cluster", Element).classList.remove("stale");
+  const name = nameLabel(own?.name ?? "joining");
+  const alarms = [...new Set(answering.flatMap((member) => member.report?.alarms ?? []))].join(" and ");
+  if (!leader) showConnection("bad", name, "This member knows no leader. Reads and writes wait until a majority has elected one.");
+  else if (alarms) showConnection("warn", name, `New values are refused: ${alarms} full. Delete keys, or give the members more room.`);
+  else showConnection("good", name);
+}
+
+/** @param {unknown} error */
+function showFailure(error) {
+  byId("cluster", Element).classList.add("stale");
+  if (hasCode(error, Code.DENIED)) {
+    show("members", emptyRow(11, "This user may not see the members."));
+    return showConnection("good", location.host);
+  }
+  const others = latest?.members?.filter((member) => member.node_id !== latest?.node_id) ?? [];
+  const links = others.map((member) => consoleLink(member, nameLabel(member.name)));
+  showConnection("bad", "disconnected", `${describe(error)} The page keeps trying.`, links.length ? " Other members:" : "", ...links);
+}
+
+/** Follows the cluster while the page is open, so that the plots go on behind other views. */
+export function followCluster() {
+  const step = async () => showOverview(await call("mokv/overview", {}));
+  void repeat(INTERVAL_MS, new AbortController().signal, step, showFailure);
+}

@@ -1,0 +1,194 @@
+// Shows one key: its value, and its past revisions.
+
+import { indentJson, isText, keyText, toArray, valuePieces } from "./bytes.js";
+import { button, describe, fact, h, keyLabel, marked, numberCell, onAction, rowLink, setTabStops, show } from "./dom.js";
+import { edit } from "./editor.js";
+import { count, int, leaseId, size } from "./format.js";
+import { call, Code, hasCode } from "./gateway.js";
+import { address, here } from "./place.js";
+
+/** @import { Bytes, Notation } from "./bytes.js" */
+/** @import { KeyValue } from "./gateway.js" */
+
+/**
+ * The key, the revision of the whole view, and that of the shown value. A revision of "0" is the newest.
+ * @typedef {{ key: Bytes, revision: string, at: string }} Selection
+ * @typedef {object} Detail
+ * @property {Selection} selection
+ * @property {{ kv: KeyValue, at: string }[]} history  Newest first, without values. `at` can be read.
+ * @property {"created" | "compacted" | "more"} end  What comes after the history.
+ * @property {KeyValue | undefined} shown
+ * @property {string} [lastSeen]  A revision at which a deleted key existed.
+ */
+
+/** The most bytes of a value on the screen. */
+const MAX_SHOWN_BYTES = 64 << 10;
+/** The revisions that are read at once. Each takes a call. */
+const HISTORY_STEP = 10;
+
+/** @type {Detail | undefined} */
+let detail;
+let depth = HISTORY_STEP;
+/** @type {string | undefined} */
+let chosenFormat;
+/** The address whose settings the links on the screen have. */
+let renderedFor = "";
+/** Reads the selected key again. */
+let reload = () => {};
+
+/** @type {(key: Bytes, revision: string, keys_only: boolean, signal: AbortSignal) => Promise<import("./gateway.js").RangeResponse>} */
+const readKey = (key, revision, keys_only, signal) => call("kv/range", { key: btoa(key), revision, keys_only }, signal);
+
+/**
+ * Walks back from a version: the previous one is the key just before its revision.
+ * @type {(key: Bytes, newest: KeyValue, signal: AbortSignal) => Promise<Pick<Detail, "history" | "end">>}
+ */
+async function readHistory(key, newest, signal) {
+  const history = [{ kv: newest, at: "0" }];
+  for (let kv = newest; kv.version !== "1"; ) {
+    if (history.length >= depth) return { history, end: "more" };
+    const at = String(int(kv.mod_revision) - 1n);
+    let earlier = detail?.history.find((it) => it.at === at)?.kv;
+    try {
+      earlier ??= (await readKey(key, at, true, signal)).kvs?.[0];
+    } catch (error) {
+      if (!hasCode(error, Code.OUT_OF_RANGE)) throw error;
+    }
+    if (!earlier) return { history, end: "compacted" };
+    history.push({ kv: (kv = earlier), at });
+  }
+  return { history, end: "created" };
+}
+
+/** @param {Bytes} value */
+function valuePart(value) {
+  const isPlain = isText(value);
+  const json = isPlain && value.length <= MAX_SHOWN_BYTES ? indentJson(value) : undefined;
+  const formats = [...(json ? ["JSON"] : []), isPlain ? "Text" : "Escaped", "Hex"];
+  const format = formats.find((it) => it === chosenFormat) ?? formats[0];
+  const notation = /** @type {Notation} */ (format === "JSON" ? "text" : format?.toLowerCase());
+  const bytes = format === "JSON" && json ? json : value.slice(0, MAX_SHOWN_BYTES);
+  return [
+    h(
+      "div",
+      { class: "part" },
+      h("h3", {}, "Value"),
+      ...formats.map((it) => button(it, `format ${it}`, { class: "quiet", "aria-pressed": String(it === format) })),
+      button("Download", "download", { class: "quiet" }),
+    ),
+    h("pre", { id: "value", tabindex: 0, role: "region", "aria-label": "Value" }, marked(valuePieces(bytes, notation))),
+    value.length > MAX_SHOWN_BYTES && h("p", { class: "remark" }, `These are the first ${size(MAX_SHOWN_BYTES)}. The editor and the download have all.`),
+  ];
+}
+
+/** @param {Detail} it */
+function historyPart({ history, end, shown }) {
+  const rows = history.map(({ kv, at }) =>
+    h(
+      "tr",
+      {},
+      rowLink(kv.mod_revision, here({ at: at === "0" ? "" : at }), kv.mod_revision === shown?.mod_revision, `Revision ${count(kv.mod_revision)}`),
+      numberCell(kv.version === "1" ? "created" : `version ${count(kv.version)}`, "muted"),
+    ),
+  );
+  return [
+    h("div", { class: "part" }, h("h3", {}, "History"), end === "more" && button("Show older", "older", { class: "quiet" })),
+    h("table", { class: "list", "aria-label": "History" }, h("tbody", {}, ...rows)),
+    end === "compacted" && h("p", { class: "remark" }, "Earlier revisions are compacted."),
+  ];
+}
+
+/** @type {(key: Bytes, ...buttons: (Element | false)[]) => Element} */
+const titleBar = (key, ...buttons) => h("div", { class: "bar" }, h("h2", { class: "title grow" }, keyLabel(key)), ...buttons);
+
+function render() {
+  if (!detail) return;
+  const { selection, history, shown, lastSeen } = detail;
+  const mayEdit = selection.revision === "0";
+  if (!shown) {
+    const past = lastSeen && h("a", { href: here({ revision: lastSeen, at: "" }) }, `Show it at revision ${count(lastSeen)}`);
+    const text = mayEdit ? "This key does not exist. " : "This key did not exist at this revision. ";
+    return show("key-detail", titleBar(selection.key, mayEdit && button("Create", "create")), h("p", { class: "empty" }, text, past));
+  }
+  const value = atob(shown.value ?? "");
+  const isNewest = shown.mod_revision === history[0]?.kv.mod_revision;
+  const lease = shown.lease && h("a", { class: "mono", href: address("leases", { lease: leaseId(shown.lease) }) }, leaseId(shown.lease));
+  const facts = [
+    fact("Revision", count(shown.mod_revision)),
+    fact("Created", count(shown.create_revision)),
+    fact("Version", count(shown.version)),
+    fact("Size", size(value.length)),
+    fact("Lease", lease || "none"),
+  ];
+  show(
+    "key-detail",
+    titleBar(selection.key, mayEdit && button(isNewest ? "Edit" : "Restore", "edit"), mayEdit && isNewest && button("Delete", "delete")),
+    h("div", { class: "scroll" }, h("dl", { class: "facts" }, ...facts), h("div", {}, ...valuePart(value)), h("div", {}, ...historyPart(detail))),
+  );
+  setTabStops(document);
+}
+
+/**
+ * Reads and shows a key. Returns the revision of the store, if the key could be read.
+ * @param {Selection} selection
+ * @param {AbortSignal} signal
+ */
+export async function showDetail(selection, signal) {
+  const { key, revision, at } = selection;
+  reload = () => void showDetail(selection, signal).catch(() => {});
+  if (detail?.selection.key !== key) [detail, depth] = [undefined, HISTORY_STEP];
+  if (!key) return void show("key-detail", h("p", { class: "empty" }, "Select a key to see its value and history."));
+  try {
+    const { header, kvs: [newest] = [] } = await readKey(key, revision, true, signal);
+    const lastSeen = detail?.history[0]?.kv.mod_revision ?? detail?.lastSeen;
+    /** @type {Detail} */
+    const next = { selection, history: [], end: "created", shown: undefined, lastSeen };
+    if (newest) {
+      Object.assign(next, await readHistory(key, newest, signal));
+      const wanted = next.history.find((it) => it.at === at)?.kv.mod_revision;
+      const valueAt = at !== "0" ? at : revision !== "0" ? revision : header.revision;
+      const isKnown = wanted && wanted === detail?.shown?.mod_revision;
+      next.shown = isKnown ? detail?.shown : (await readKey(key, valueAt, false, signal)).kvs?.[0];
+    }
+    signal.throwIfAborted();
+    const isSame = JSON.stringify([detail?.selection, detail?.history, detail?.end]) === JSON.stringify([selection, next.history, next.end]);
+    detail = next;
+    if (!isSame || renderedFor !== location.hash) render();
+    renderedFor = location.hash;
+    return int(header.revision);
+  } catch (error) {
+    if (signal.aborted) return undefined;
+    detail = undefined;
+    const present = at !== "0" && h("a", { href: here({ at: "" }) }, "Show the newest value");
+    show("key-detail", titleBar(key), h("p", { class: "empty" }, `${describe(error)} `, present));
+    // The caller tries again.
+    if (!hasCode(error, Code.DENIED, Code.OUT_OF_RANGE)) throw error;
+    return undefined;
+  }
+}
+
+/** @type {(key: Bytes, value: Bytes) => void} */
+function download(key, value) {
+  const link = document.createElement("a");
+  link.href = URL.createObjectURL(new Blob([toArray(value)], { type: "application/octet-stream" }));
+  link.download = `${key.replace(/[^\w-]+/g, "_").slice(-64)}.bin`;
+  link.click();
+  URL.revokeObjectURL(link.href);
+}
+
+onAction("key-detail", (action) => {
+  if (!detail) return;
+  const { selection, history, shown } = detail;
+  const value = atob(shown?.value ?? "");
+  if (action === "create" || action === "edit" || action === "delete") {
+    edit({ action, keyText: keyText(selection.key), value, base: history[0]?.kv });
+  } else if (action === "download") {
+    download(selection.key, value);
+  } else if (action === "older") {
+    depth += HISTORY_STEP;
+    reload();
+  } else {
+    chosenFormat = action.replace("format ", "");
+    render();
+  }
+});

@@ -1,0 +1,144 @@
+// Builds and updates the page. Strings only ever become text nodes.
+
+import { keyPieces } from "./bytes.js";
+
+/** @import { Bytes, Piece } from "./bytes.js" */
+/** @typedef {Node | string | false | undefined} Child */
+/** @typedef {Record<string, string | number | false | undefined>} Attributes */
+
+/**
+ * Returns an element of `index.html`.
+ * @template {Element} T
+ * @param {string} id
+ * @param {new () => T} type
+ */
+export function byId(id, type) {
+  const element = document.getElementById(id);
+  if (!(element instanceof type)) throw new TypeError(`the page lacks #${id}`);
+  return element;
+}
+
+/**
+ * Creates an element.
+ * @param {string} tag
+ * @param {Attributes} attributes
+ * @param {Child[]} children
+ */
+export function h(tag, attributes, ...children) {
+  const isSvg = tag === "svg" || tag === "path";
+  const element = isSvg ? document.createElementNS("http://www.w3.org/2000/svg", tag) : document.createElement(tag);
+  for (const [name, value] of Object.entries(attributes)) {
+    if (value !== false && value !== undefined) element.setAttribute(name, String(value));
+  }
+  for (const child of children) if (child) element.append(child);
+  return element;
+}
+
+/**
+ * Replaces the children of an element. It reuses their nodes, so that focus, selection and scrolling
+ * survive live updates. The focus follows a link that has moved.
+ * @param {Element | string} target  An element, or its id.
+ * @param {Child[]} children
+ */
+export function show(target, ...children) {
+  const parent = typeof target === "string" ? byId(target, Element) : target;
+  const focused = parent.contains(document.activeElement) ? document.activeElement : null;
+  const id = focused?.getAttribute("data-id");
+  morph(parent, h("div", {}, ...children));
+  if (id && document.activeElement?.getAttribute("data-id") !== id) {
+    [...parent.querySelectorAll("a")].find((link) => link.dataset.id === id)?.focus({ preventScroll: true });
+  }
+}
+
+/** @type {(target: Node, source: Node) => void} */
+function morph(target, source) {
+  const wanted = [...source.childNodes];
+  const present = [...target.childNodes];
+  present.slice(wanted.length).forEach((node) => node.remove());
+  wanted.forEach((node, at) => {
+    const old = present[at];
+    if (!old) {
+      target.appendChild(node);
+    } else if (old.nodeName !== node.nodeName) {
+      old.replaceWith(node);
+    } else if (old instanceof Element && node instanceof Element) {
+      for (const name of old.getAttributeNames()) if (!node.hasAttribute(name)) old.removeAttribute(name);
+      for (const { name, value } of node.attributes) if (old.getAttribute(name) !== value) old.setAttribute(name, value);
+      morph(old, node);
+    } else if (old.nodeValue !== node.nodeValue) {
+      old.nodeValue = node.nodeValue;
+    }
+  });
+}
+
+/**
+ * Creates a button for `onAction`. A disabled one keeps the focus.
+ * @param {string} label
+ * @param {string} action
+ * @param {Attributes} [attributes]
+ */
+export const button = (label, action, attributes) => h("button", { "data-action": action, ...attributes }, label);
+
+/**
+ * Handles the buttons within an element.
+ * @param {string} id
+ * @param {(action: string) => void} handle
+ */
+export function onAction(id, handle) {
+  byId(id, Element).addEventListener("click", ({ target }) => {
+    if (target instanceof HTMLElement && target.dataset.action && target.ariaDisabled !== "true") {
+      handle(target.dataset.action);
+    }
+  });
+}
+
+/** @param {Piece[]} pieces */
+export function marked(pieces) {
+  const nodes = document.createDocumentFragment();
+  for (const { text, isEscape } of pieces) nodes.append(isEscape ? h("span", { class: "escape" }, text) : text);
+  return nodes;
+}
+
+/** @param {Bytes} key */
+export const keyLabel = (key) => h("span", { class: "bytes" }, marked(keyPieces(key)));
+
+/**
+ * Shows a name that a member or a user has chosen.
+ * @param {string} name
+ */
+export const nameLabel = (name) => h("bdi", {}, name.replace(/\p{C}/gu, "\ufffd"));
+
+/** @type {(term: string, value: Child, tone?: string) => Element} */
+export const fact = (term, value, tone) => h("div", {}, h("dt", {}, term), h("dd", { class: tone }, value));
+
+/** @type {(text: Child, kind?: string) => Element} */
+export const numberCell = (text, kind = "") => h("td", { class: `number ${kind}` }, text);
+
+/** @type {(columns: number, text: string) => Element} */
+export const emptyRow = (columns, text) => h("tr", {}, h("td", { class: "empty", colspan: columns }, text));
+
+/**
+ * Creates the link of a row in a list.
+ * @type {(id: string, href: string, isCurrent: boolean, label: Child) => Element}
+ */
+export function rowLink(id, href, isCurrent, label) {
+  return h("td", {}, h("a", { href, "data-id": id, "aria-current": isCurrent && "true" }, label));
+}
+
+/**
+ * Makes one row of each list a tab stop. The arrow keys reach the others.
+ * @param {ParentNode} root
+ */
+export function setTabStops(root) {
+  for (const list of root.querySelectorAll("table.list")) {
+    const links = [...list.querySelectorAll("a")];
+    const stop = links.find((it) => it === document.activeElement) ?? links.find((it) => it.ariaCurrent) ?? links[0];
+    links.forEach((link) => (link.tabIndex = link === stop ? 0 : -1));
+  }
+}
+
+/** @param {unknown} error */
+export function describe(error) {
+  const text = (error instanceof Error ? error.message : String(error)).replace(/^etcdserver: (mvcc: )?/, "");
+  return `${text.charAt(0).toUpperCase()}${text.slice(1)}.`;
+}

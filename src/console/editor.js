@@ -1,0 +1,157 @@
+// Creates, changes and deletes a key. Each write is a transaction that compares the revision that
+// the user has seen, so it never overwrites a change unnoticed.
+
+import { isText, keyText, read, valuePieces, write } from "./bytes.js";
+import { byId, describe, h, marked, show } from "./dom.js";
+import { count, leaseId, size } from "./format.js";
+import { call, Code, hasCode } from "./gateway.js";
+import { here, place } from "./place.js";
+
+/** @import { Bytes, Notation } from "./bytes.js" */
+/** @import { KeyValue } from "./gateway.js" */
+/** @typedef {"create" | "edit" | "delete"} Action */
+
+const TITLES = { create: "New key", edit: "Edit key", delete: "Delete key" };
+/** The most bytes of a conflicting value on the screen. */
+const MAX_SHOWN_BYTES = 64 << 10;
+
+const dialog = byId("editor", HTMLDialogElement);
+const form = byId("editor-form", HTMLFormElement);
+const keyInput = byId("editor-key", HTMLInputElement);
+const valueInput = byId("editor-value", HTMLTextAreaElement);
+const notationInput = byId("editor-notation", HTMLSelectElement);
+const saveButton = byId("editor-save", HTMLButtonElement);
+const cancelButton = byId("editor-cancel", HTMLButtonElement);
+
+const draft = {
+  action: /** @type {Action} */ ("create"),
+  notation: /** @type {Notation} */ ("text"),
+  /** The version that the write replaces. Without one, the key must not exist. */
+  base: /** @type {KeyValue | undefined} */ (undefined),
+  isChanged: false,
+  isSaving: false,
+};
+
+/** @type {(base: KeyValue | undefined, label: string) => void} */
+function setGuard(base, label) {
+  draft.base = base;
+  const lease = base?.lease && draft.action !== "delete" ? ` It keeps lease ${leaseId(base.lease)}.` : "";
+  show("editor-guard", base ? `Only if the key is still at revision ${count(base.mod_revision)}.${lease}` : "Only if the key does not exist.");
+  show(saveButton, label);
+}
+
+/** @type {(value: Bytes, notation: Notation) => void} */
+function setValue(value, notation) {
+  valueInput.value = write(value, notation);
+  notationInput.value = draft.notation = notation;
+}
+
+/**
+ * Opens the editor.
+ * @param {{ action: Action, keyText: string, value?: Bytes, base?: KeyValue | undefined }} start
+ */
+export function edit({ action, keyText, value = "", base }) {
+  Object.assign(draft, { action, isChanged: false });
+  show("editor-title", TITLES[action]);
+  show("editor-error");
+  show("editor-theirs");
+  keyInput.value = keyText;
+  keyInput.readOnly = action !== "create";
+  byId("editor-fields", HTMLElement).hidden = action === "delete";
+  saveButton.classList.toggle("bad", action === "delete");
+  setValue(action === "delete" ? "" : value, isText(value) ? "text" : "escaped");
+  setGuard(base, action === "delete" ? "Delete" : "Save");
+  dialog.showModal();
+  ({ create: keyInput, edit: valueInput, delete: cancelButton })[action].focus();
+}
+
+/**
+ * Shows the version that the write did not expect. The next attempt replaces that one.
+ * @param {KeyValue | undefined} theirs
+ */
+function showConflict(theirs) {
+  if (!theirs) {
+    const lease = draft.base?.lease ? ", without its lease" : "";
+    show("editor-error", `Nothing was written: the key was deleted meanwhile. You can create it again${lease}.`);
+    return setGuard(undefined, "Create again");
+  }
+  const value = atob(theirs.value ?? "");
+  const what = draft.base ? "was changed meanwhile" : "already exists";
+  const part = value.length > MAX_SHOWN_BYTES ? `, the first ${size(MAX_SHOWN_BYTES)}` : "";
+  show("editor-error", `Nothing was ${draft.action === "delete" ? "deleted" : "written"}: the key ${what}.`);
+  show(
+    "editor-theirs",
+    h("h3", {}, `Value at revision ${count(theirs.mod_revision)}${part}`),
+    h("pre", { tabindex: 0 }, marked(valuePieces(value.slice(0, MAX_SHOWN_BYTES), isText(value) ? "text" : "escaped"))),
+  );
+  setGuard(theirs, draft.action === "delete" ? "Delete anyway" : "Overwrite");
+  // A repeated key press must not confirm this.
+  if (document.activeElement !== valueInput) (draft.action === "delete" ? cancelButton : valueInput).focus();
+}
+
+async function save() {
+  const [key, value] = [btoa(read(keyInput.value, "escaped")), btoa(read(valueInput.value, draft.notation))];
+  if (!key) throw new SyntaxError("the key is empty; type one");
+  const isDelete = draft.action === "delete";
+  const { succeeded, responses } = await call("kv/txn", {
+    compare: [{ key, target: "MOD", result: "EQUAL", mod_revision: draft.base?.mod_revision ?? "0" }],
+    success: [isDelete ? { request_delete_range: { key } } : { request_put: { key, value, ignore_lease: Boolean(draft.base) } }],
+    failure: [{ request_range: { key } }],
+  });
+  const theirs = responses?.[0]?.response_range?.kvs?.[0];
+  // The key may be as wanted already, through an earlier attempt whose response was lost.
+  if (!succeeded && (isDelete ? theirs : !theirs || (theirs.value ?? "") !== value)) return showConflict(theirs);
+  dialog.close();
+  if (place().view === "keys") location.hash = here({ key: keyText(atob(key)), at: "", revision: "" });
+}
+
+form.addEventListener("submit", async (event) => {
+  event.preventDefault();
+  if (draft.isSaving) return;
+  draft.isSaving = true;
+  saveButton.ariaBusy = "true";
+  show("editor-error");
+  show("editor-theirs");
+  try {
+    await save();
+  } catch (error) {
+    const isOpen = hasCode(error, Code.UNKNOWN, Code.DEADLINE, Code.UNAVAILABLE);
+    show("editor-error", describe(error), isOpen && " The write may have been applied. It is safe to try again.");
+  }
+  draft.isSaving = false;
+  saveButton.ariaBusy = "false";
+});
+
+form.addEventListener("input", () => (draft.isChanged = true));
+
+// A conflict with one key says nothing about another.
+keyInput.addEventListener("input", () => {
+  show("editor-error");
+  show("editor-theirs");
+  setGuard(undefined, "Save");
+});
+
+notationInput.addEventListener("change", () => {
+  try {
+    setValue(read(valueInput.value, draft.notation), /** @type {Notation} */ (notationInput.value));
+    show("editor-error");
+  } catch (error) {
+    notationInput.value = draft.notation;
+    show("editor-error", describe(error));
+  }
+});
+
+dialog.addEventListener("keydown", (event) => {
+  if (event.key === "Enter" && (event.ctrlKey || event.metaKey) && !event.repeat) {
+    event.preventDefault();
+    form.requestSubmit();
+  } else if (event.key === "Escape" && (draft.isChanged || draft.isSaving)) {
+    event.preventDefault();
+    cancelButton.focus();
+  }
+});
+
+// The second click of a double click must not confirm a conflict.
+saveButton.addEventListener("click", (event) => event.detail > 1 && event.preventDefault());
+cancelButton.addEventListener("click", () => draft.isSaving || dialog.close());
+addEventListener("beforeunload", (event) => dialog.open && draft.isChanged && event.preventDefault());

@@ -1,0 +1,164 @@
+// Calls the JSON gateway of the member that served the page.
+
+import { toFields } from "./ranges.js";
+
+/** @import { Int64 } from "./format.js" */
+/** @import { KeyRange } from "./ranges.js" */
+
+/**
+ * @typedef {{ key: string, value?: string, create_revision: string, mod_revision: string, version: string,
+ *   lease?: Int64 }} KeyValue
+ * @typedef {{ header: { revision: string }, kvs?: KeyValue[], count?: Int64, more?: boolean }} RangeResponse
+ * @typedef {{ max_us: string, reads?: Int64, writes?: Int64 }} Bucket
+ * @typedef {{ version: string, role: string, alarms?: string[], applied_index?: Int64, memory_bytes?: Int64,
+ *   max_memory_bytes?: Int64, uptime_ms?: Int64, calls?: Bucket[] }} Report
+ * @typedef {{ node_id: string, name: string, client_url: string, is_voter?: boolean, report?: Report,
+ *   progress?: { match_index?: Int64, silent_ms?: Int64 } }} Member
+ * @typedef {{ cluster_id?: string, node_id: string, leader_id?: string, term?: Int64, revision?: Int64,
+ *   compacted_revision?: Int64, keys?: Int64, leases?: Int64, members?: Member[] }} Overview
+ * @typedef {{ id: string, granted_ttl?: Int64, left_ms?: Int64, keys?: number }} Lease
+ * @typedef {{ TTL?: Int64, grantedTTL?: Int64, keys?: string[] }} TimeToLive
+ * @typedef {{
+ *   "auth/authenticate": { token: string },
+ *   "auth/role/get": { perm?: { permType?: string, key?: string, range_end?: string }[] },
+ *   "auth/user/get": { roles?: string[] },
+ *   "kv/range": RangeResponse,
+ *   "kv/txn": { succeeded?: boolean, responses?: { response_range?: RangeResponse }[] },
+ *   "lease/timetolive": TimeToLive,
+ *   "mokv/leases": { leases?: Lease[], next?: Int64, count?: Int64 },
+ *   "mokv/overview": Overview,
+ * }} Responses
+ */
+
+/** The gRPC codes that the console tells apart. */
+export const Code = { UNKNOWN: 2, DEADLINE: 4, DENIED: 7, PRECONDITION: 9, OUT_OF_RANGE: 11, UNAVAILABLE: 14, NO_LOGIN: 16 };
+
+/** The time for a response. A member waits 5 s for a leader. */
+const TIMEOUT_MS = 20_000;
+/** The time after which a watch is opened anew, because a dead connection is silent too. */
+const WATCH_MS = 30_000;
+/** The time between two attempts after an error. */
+const RETRY_MS = 1_000;
+
+export class CallError extends Error {
+  /**
+   * @param {number} code
+   * @param {string} message
+   */
+  constructor(code, message) {
+    super(message);
+    this.code = code;
+  }
+}
+
+/** @type {(error: unknown, ...codes: number[]) => boolean} */
+export const hasCode = (error, ...codes) => error instanceof CallError && codes.includes(error.code);
+
+/** The token of the calls, and the function that gets a new one. */
+export const credentials = { token: "", renew: async () => {} };
+
+/** @type {(path: string, body: string, token: string, signal: AbortSignal, headers?: object) => Promise<Response>} */
+function post(path, body, token, signal, headers) {
+  const authorization = token ? { Authorization: token } : undefined;
+  return fetch(`../v3/${path}`, { method: "POST", body, signal, headers: { ...authorization, ...headers } });
+}
+
+/**
+ * Makes one call.
+ * @template {keyof Responses} P
+ * @param {P} path
+ * @param {object} request
+ * @param {string} token
+ * @param {AbortSignal} [signal]
+ * @returns {Promise<Responses[P]>}
+ */
+export async function callOnce(path, request, token, signal) {
+  const limit = AbortSignal.any([AbortSignal.timeout(TIMEOUT_MS), ...(signal ? [signal] : [])]);
+  let response, message;
+  try {
+    response = await post(path, JSON.stringify(request), token, limit);
+    message = await response.json();
+  } catch {
+    // A proxy answers with a page of its own.
+    const status = response && !response.ok ? ` (HTTP ${response.status})` : "";
+    throw new CallError(Code.UNAVAILABLE, `the member does not answer${status}`);
+  } finally {
+    signal?.throwIfAborted();
+  }
+  if (!response.ok) throw new CallError(message.code ?? Code.UNKNOWN, message.message ?? `HTTP ${response.status}`);
+  return message;
+}
+
+/**
+ * Makes a call as the user. If the member refuses it for lack of a login, it is repeated after one.
+ * @template {keyof Responses} P
+ * @param {P} path
+ * @param {object} request
+ * @param {AbortSignal} [signal]
+ * @returns {Promise<Responses[P]>}
+ */
+export async function call(path, request, signal) {
+  for (;;) {
+    const { token } = credentials;
+    try {
+      return await callOnce(path, request, token, signal);
+    } catch (error) {
+      const isAnonymous = error instanceof CallError && /user name is empty|auth store is old/.test(error.message);
+      if (!isAnonymous && !hasCode(error, Code.NO_LOGIN)) throw error;
+      if (token === credentials.token) await credentials.renew();
+    }
+  }
+}
+
+/**
+ * Waits until a key may have changed after a revision. The watch ends at its first event, so a busy
+ * store cannot flood the page. It also ends when the page is hidden: a browser has few connections.
+ * @param {KeyRange[]} ranges
+ * @param {bigint} revision
+ * @param {AbortSignal} signal
+ */
+export async function changed(ranges, revision, signal) {
+  const end = new AbortController();
+  const timer = setTimeout(() => end.abort(), WATCH_MS);
+  document.addEventListener("visibilitychange", () => end.abort(), { signal: end.signal });
+  const start_revision = String(revision + 1n);
+  const body = ranges.map((range) => JSON.stringify({ create_request: { ...toFields(range), start_revision } }));
+  try {
+    const limit = AbortSignal.any([signal, end.signal]);
+    if (!ranges.length) return await new Promise((resolve) => limit.addEventListener("abort", resolve));
+    const response = await post("watch", body.join("\n"), credentials.token, limit, { "Grpc-Metadata-hasleader": "true" });
+    const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();
+    for (let text = ""; reader && !/"(events|canceled|error)"/.test(text); ) {
+      const { done, value } = await reader.read();
+      if (done) break;
+      text = text.slice(-16) + value;
+    }
+  } catch {
+    // The next read reports the cause.
+  } finally {
+    clearTimeout(timer);
+    end.abort();
+  }
+}
+
+/**
+ * Runs `step` until `signal` aborts, at most once in each interval, and only while the page is visible.
+ * @param {number} intervalMs
+ * @param {AbortSignal} signal
+ * @param {() => Promise<void>} step
+ * @param {(error: unknown) => void} fail
+ */
+export async function repeat(intervalMs, signal, step, fail) {
+  /** @param {number} ms */
+  const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
+  while (!signal.aborted) {
+    const interval = sleep(intervalMs);
+    try {
+      if (!document.hidden) await step();
+    } catch (error) {
+      if (!signal.aborted) fail(error);
+      await sleep(RETRY_MS);
+    }
+    await interval;
+  }
+}

@@ -1,0 +1,85 @@
+// Lists the leases, a page at a time, and the keys of one.
+
+import { keyText } from "./bytes.js";
+import { byId, describe, emptyRow, fact, h, keyLabel, numberCell, rowLink, setTabStops, show } from "./dom.js";
+import { count, duration, leaseId } from "./format.js";
+import { call, repeat } from "./gateway.js";
+import { address, here, Pager, place } from "./place.js";
+
+/** @import { Lease } from "./gateway.js" */
+
+const PAGE_LEASES = 50;
+/** The server counts the keys of a lease up to this number, and the page lists as many. */
+const MAX_KEYS = 100;
+const INTERVAL_MS = 1_000;
+
+const rows = byId("lease-rows", Element);
+const pager = new Pager("lease-pager");
+
+/** @param {string} hex */
+function readId(hex) {
+  if (!/^[\da-f]{1,16}$/i.test(hex)) throw new SyntaxError("the id of a lease has up to 16 hex digits");
+  return String(BigInt.asIntN(64, BigInt(`0x${hex}`)));
+}
+
+/** @type {(lease: Lease, selected: string | undefined) => Element} */
+function leaseRow({ id, granted_ttl = "0", left_ms = "0", keys = 0 }, selected) {
+  const [hex, granted, left] = [leaseId(id), Number(granted_ttl), Number(left_ms) / 1000];
+  return h(
+    "tr",
+    {},
+    rowLink(hex, here({ lease: hex }), hex === selected, h("span", { class: "mono" }, hex)),
+    numberCell(keys < MAX_KEYS ? count(keys) : `${MAX_KEYS}+`),
+    numberCell(duration(granted), "muted"),
+    numberCell(duration(left)),
+    numberCell(h("progress", { value: left, max: granted, "aria-hidden": "true" })),
+  );
+}
+
+/**
+ * Shows a lease until `signal` aborts.
+ * @param {string} hex
+ * @param {AbortSignal} signal
+ */
+function followLease(hex, signal) {
+  const title = () => h("div", { class: "bar" }, h("h2", { class: "title" }, "Lease ", h("span", { class: "bytes" }, hex.replace(/\W/g, "?"))));
+  /** @type {string[]} */
+  let keys = [];
+  let keyCount = 0;
+  const step = async () => {
+    // The call has no limit for the keys, so a long list is read only once.
+    const readsKeys = keyCount <= MAX_KEYS;
+    const lease = await call("lease/timetolive", { ID: readId(hex), keys: readsKeys }, signal);
+    if (lease.TTL === "-1") return show("lease-detail", title(), h("p", { class: "empty" }, "This lease has expired, or was revoked."));
+    if (readsKeys) [keys, keyCount] = [lease.keys?.slice(0, MAX_KEYS) ?? [], lease.keys?.length ?? 0];
+    const facts = [fact("Granted", duration(Number(lease.grantedTTL ?? 0))), fact("Left", duration(Number(lease.TTL ?? 0))), fact("Keys", count(keyCount))];
+    const keyRows = keys.map((key) => h("tr", {}, rowLink(key, address("keys", { key: keyText(atob(key)) }), false, keyLabel(atob(key)))));
+    const list = h("table", { class: "list", "aria-label": "Keys of the lease" }, h("tbody", {}, ...keyRows));
+    const remark = keyCount > MAX_KEYS && h("p", { class: "remark" }, `These are the first ${MAX_KEYS} keys.`);
+    show("lease-detail", title(), h("dl", { class: "facts" }, ...facts), h("div", { class: "scroll" }, list, remark));
+    setTabStops(document);
+  };
+  void repeat(INTERVAL_MS, signal, step, (error) => show("lease-detail", title(), h("p", { class: "empty" }, describe(error))));
+}
+
+/**
+ * Shows the view until `signal` aborts.
+ * @param {AbortSignal} signal
+ */
+export function showLeases(signal) {
+  const { from = "0", lease: selected } = place().settings;
+  if (selected) followLease(selected, signal);
+  else show("lease-detail", h("p", { class: "empty" }, "Select a lease to see its keys."));
+  const step = async () => {
+    const { leases = [], next, count: all } = await call("mokv/leases", { from: readId(from), limit: PAGE_LEASES }, signal);
+    show(rows, ...(leases.length ? leases.map((it) => leaseRow(it, selected)) : [emptyRow(5, `There are no ${all ? "further " : ""}leases.`)]));
+    setTabStops(document);
+    pager.show(`${count(all)} ${all === "1" ? "lease" : "leases"}`, next ? leaseId(next) : "");
+    show("leases-error");
+    rows.classList.remove("stale");
+  };
+  void repeat(INTERVAL_MS, signal, step, (error) => {
+    show("leases-error", describe(error));
+    rows.classList.add("stale");
+  });
+}

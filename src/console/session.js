@@ -1,0 +1,109 @@
+// Signs the user in when the gateway asks for it, and finds the keys that the user may read.
+
+import { byId, describe, nameLabel, show } from "./dom.js";
+import { call, callOnce, Code, credentials, hasCode } from "./gateway.js";
+import { below, fromFields } from "./ranges.js";
+
+/** @import { KeyRange } from "./ranges.js" */
+
+/** The time for which the user's rights are remembered. */
+const RIGHTS_MS = 20_000;
+
+const dialog = byId("login", HTMLDialogElement);
+const name = byId("login-name", HTMLInputElement);
+const password = byId("login-password", HTMLInputElement);
+const signOut = byId("sign-out", HTMLButtonElement);
+
+let user = "";
+/** @type {PromiseWithResolvers<void> | undefined} */
+let login;
+/** @type {{ ranges: KeyRange[], untilMs: number } | undefined} */
+let rights;
+
+/**
+ * Keeps a login until the tab closes.
+ * @param {string} newUser
+ * @param {string} token
+ */
+function remember(newUser, token) {
+  [user, credentials.token, rights] = [newUser, token, undefined];
+  try {
+    sessionStorage.setItem("mokv-login", JSON.stringify([user, token]));
+  } catch {
+    // Without storage, a reload asks again.
+  }
+  show("user", user && nameLabel(user));
+  signOut.hidden = !user;
+}
+
+async function submit() {
+  const before = user;
+  try {
+    const { token } = await callOnce("auth/authenticate", { name: name.value, password: password.value }, "");
+    remember(name.value, token);
+  } catch (error) {
+    // That code says that authentication was turned off meanwhile.
+    if (!hasCode(error, Code.PRECONDITION)) {
+      password.select();
+      return show("login-error", describe(error));
+    }
+    remember("", "");
+  }
+  // The page still shows what the previous user could read.
+  if (before && user && before !== user) return location.reload();
+  password.value = "";
+  login?.resolve();
+  login = undefined;
+  dialog.close();
+}
+
+function ask() {
+  if (!login) {
+    login = Promise.withResolvers();
+    name.value = user;
+    show("login-error", user && "The login has ended. Sign in again.");
+    dialog.showModal();
+    (user ? password : name).focus();
+  }
+  return login.promise;
+}
+
+export function startSession() {
+  credentials.renew = ask;
+  try {
+    const [storedUser = "", token = ""] = JSON.parse(sessionStorage.getItem("mokv-login") ?? "[]");
+    remember(storedUser, token);
+  } catch {
+    remember("", "");
+  }
+  byId("login-form", HTMLFormElement).addEventListener("submit", (event) => {
+    event.preventDefault();
+    void submit();
+  });
+  // Calls wait for the login, so Escape must not close it.
+  dialog.addEventListener("close", () => login && dialog.showModal());
+  signOut.addEventListener("click", () => {
+    remember("", "");
+    location.hash = "";
+    location.reload();
+  });
+}
+
+/**
+ * Returns the ranges that the user's roles may read.
+ * @param {boolean} isOutdated  A read was refused, so the roles have changed.
+ * @param {AbortSignal} signal
+ */
+export async function readableRanges(isOutdated, signal) {
+  if (!user) return [below("")];
+  if (isOutdated || !rights || performance.now() > rights.untilMs) {
+    const { roles = [] } = await call("auth/user/get", { name: user }, signal);
+    let ranges = [below("")];
+    if (!roles.includes("root")) {
+      const answers = await Promise.all(roles.map((role) => call("auth/role/get", { role }, signal)));
+      ranges = answers.flatMap(({ perm = [] }) => perm.filter((it) => it.permType !== "WRITE")).map(fromFields);
+    }
+    rights = { ranges, untilMs: performance.now() + RIGHTS_MS };
+  }
+  return rights.ranges;
+}
