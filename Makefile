@@ -76,7 +76,7 @@ clear-skipped:
 interop: deny lint-scripts scripts conformance etcd-compat control-plane-slice monitoring chart ## The suites that need other programs, which they install
 	$(call step,interop passed)
 
-interop-full: interop install-test upgrade porcupine chart-both kubernetes-storage envtest patroni traefik console ## The same, and the suites that take too long for CI
+interop-full: interop install-test upgrade porcupine chart-both kubernetes-storage envtest import-kubernetes import-keys patroni traefik console ## The same, and the suites that take too long for CI
 	$(call step,interop-full passed)
 
 setup: ## Install the Debian packages without which `make test` skips tests
@@ -133,7 +133,7 @@ sim: binaries ## Run SEEDS (200) seeds of the simulated cluster, with a minute o
 PROCESS := $(CARGO) test $(CHECKED) --test process --
 # These modules mostly wait, so their tests share the machine. The others measure time or need all cores.
 CONCURRENT := auth:: backup:: bad_input:: bad_start:: chaos:: check:: commands:: config_files:: dev:: logs:: \
-	coordination:: credentials:: etcd_flags:: membership:: same_flags:: tls::
+	coordination:: credentials:: etcd_flags:: import:: membership:: same_flags:: tls::
 # $(call process_tests,variables,arguments of the test harness)
 define process_tests
 $(1) CONCURRENT_CLUSTERS=1 $(PROCESS) $(2) --test-threads 4 $(CONCURRENT)
@@ -207,6 +207,12 @@ kubernetes-storage: binaries ## Run the storage tests of Kubernetes against real
 
 envtest: binaries ## Start controller-runtime's envtest with mökv as its etcd; builds it the first time (some minutes)
 	tests/etcd/envtest/run $(TOOLS) $(BUILT)/mokv
+
+import-kubernetes: binaries ## Move a real Kubernetes control plane from etcd to three members, by a snapshot
+	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
+
+import-keys: binaries ## Import 100,000 and 1,000,000 keys, compare them with etcd's, and mirror keys back
+	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
 
 patroni: binaries ## Check that Patroni fails PostgreSQL over, but not when only mökv's leader dies
 	tests/programs/run $(TOOLS) $(BUILT)/mokv $@

@@ -139,6 +139,7 @@ const BANS: &[Ban] = &[
             "src/types/auth.rs",
             "src/types/command.rs",
             "src/storage/snapshot",
+            "src/server/backup/etcd",
         ],
         why: "only the log, snapshots, the service and its transports encode messages",
     },
@@ -356,8 +357,7 @@ struct Source {
 impl Source {
     /// Returns all Rust files of the project, sorted by path.
     fn all() -> Vec<Source> {
-        let root = root();
-        let mut paths = Vec::new();
+        let (root, mut paths) = (root(), Vec::new());
         for top in ["src", "client", "sim", "tests", "benches", "build.rs"] {
             collect_rust_files(&root.join(top), &mut paths);
         }

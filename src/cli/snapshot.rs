@@ -9,10 +9,10 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use super::client::ClientArgs;
 use super::config::{self, ServeArgs};
-use super::exit::CliError;
+use super::exit::{CliError, tell};
 use super::file::{self, about, directory_of};
 use super::output::{Format, Printer};
-use crate::server::backup::{self, Backup, Summary, Verifier};
+use crate::server::backup::{self, Progress, Summary, Verified, Verifier};
 
 /// The commands for backups.
 #[derive(Debug, Subcommand)]
@@ -31,8 +31,8 @@ pub(crate) enum SnapshotCommand {
     },
     /// Restore a backup in an empty data directory, for the first member of a new cluster
     Restore {
-        /// The backup
-        file: PathBuf,
+        #[command(flatten)]
+        input: Input,
         /// Add this to the revision, so that none repeats: more than the writes since the backup
         #[arg(long, value_name = "N", default_value_t = 0)]
         bump_revision: u64,
@@ -44,12 +44,22 @@ pub(crate) enum SnapshotCommand {
     },
     /// Verify a backup, and print its revision and size
     Status {
-        /// The backup
-        file: PathBuf,
+        #[command(flatten)]
+        input: Input,
         /// plain, table or json [default: plain]
         #[arg(short, long, value_name = "FORMAT", value_enum, hide_possible_values = true)]
         output: Option<Format>,
     },
+}
+
+// A file to verify or restore.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Input {
+    /// The backup, or a snapshot of etcd 3.4 to 3.7
+    file: PathBuf,
+    /// Accept a file of etcd without a valid SHA-256, such as member/snap/db of a stopped member
+    #[arg(long)]
+    skip_hash_check: bool,
 }
 
 // The origin of a backup, if it is not a running member.
@@ -96,20 +106,20 @@ pub(crate) fn run(command: SnapshotCommand) -> Result<(), CliError> {
             }
             let summary = file::replace(&file, |part| {
                 copy(&source, &client, &mut part.as_file(), &file)?;
-                verify(part.path())
+                Ok(verify(part.path(), false)?.summary)
             })?;
             print(Printer::stdout(), &summary, client.output)?;
             keep.map_or(Ok(()), |keep| remove_older(&file, &summary.cluster, keep as usize))
         }
-        SnapshotCommand::Restore { file, bump_revision, mark_compacted, serve } => {
+        SnapshotCommand::Restore { input, bump_revision, mark_compacted, serve } => {
             if mark_compacted != (bump_revision > 0) {
                 let why = "--bump-revision above 0 and --mark-compacted need each other; give both";
                 return Err(CliError::Usage(why.to_owned()));
             }
-            restore(&file, bump_revision, &serve)
+            restore(&input, bump_revision, &serve)
         }
-        SnapshotCommand::Status { file, output } => {
-            print(Printer::stdout(), &verify(&file)?, output)
+        SnapshotCommand::Status { input, output } => {
+            print(Printer::stdout(), &verify(&input.file, input.skip_hash_check)?.summary, output)
         }
     }
 }
@@ -144,11 +154,11 @@ fn copy(
         }
         (None, _) => client.run(|client| async move {
             let mut backup = client.backup().await?;
-            let bar = progress("saving");
+            let (progress, mut saved) = (progress(), 0);
             while let Some((bytes, left)) = backup.next().await? {
                 out.write_all(&bytes).map_err(failed)?;
-                bar.inc(bytes.len() as u64);
-                bar.set_length(bar.position() + left);
+                saved += bytes.len() as u64;
+                progress("saving", saved, saved + left);
             }
             Ok(())
         }),
@@ -177,24 +187,21 @@ fn remove_older(path: &Path, cluster: &str, keep: usize) -> Result<(), CliError>
     backups[..older].iter().try_for_each(|(_, backup)| fs::remove_file(backup)).map_err(failed)
 }
 
-fn restore(path: &Path, bump: u64, serve: &ServeArgs) -> Result<(), CliError> {
+fn restore(input: &Input, bump: u64, serve: &ServeArgs) -> Result<(), CliError> {
     let settings = config::resolve(serve)?;
     // A damaged backup must leave the data directory empty.
-    let max_bump = backup::MAX_BUMPED_REVISION.saturating_sub(verify(path)?.revision);
+    let backup = verify(&input.file, input.skip_hash_check)?;
+    let max_bump = backup::MAX_BUMPED_REVISION.saturating_sub(backup.summary.revision);
     if bump > max_bump {
         return Err(CliError::Usage(format!(
             "--bump-revision {bump} is too large; give at most {max_bump}"
         )));
     }
-    let backup = if bump > 0 { Backup::open_bumped(path, bump) } else { Backup::open(path) };
-    let backup = backup.map_err(|error| about(path, error))?;
-    let bar = progress("restoring");
-    let len_bytes = backup.left_bytes();
-    bar.set_length(len_bytes);
-    let identity =
-        backup::restore(&settings, backup, move |left| bar.set_position(len_bytes - left))
-            .map_err(|error| about(path, error))?;
+    let etcd = backup.summary.etcd.clone();
+    let identity = backup::restore(&settings, backup, bump, progress())
+        .map_err(|error| about(&input.file, error))?;
     let mut printer = Printer::stdout();
+    etcd.iter().try_for_each(|contents| printer.line(format_args!("{contents}")))?;
     printer.line(format_args!(
         "restored in {} as {} ({}); start it with the same options, and others with empty data \
          directories",
@@ -205,13 +212,13 @@ fn restore(path: &Path, bump: u64, serve: &ServeArgs) -> Result<(), CliError> {
     printer.finish()
 }
 
-fn verify(path: &Path) -> Result<Summary, CliError> {
-    let backup = Backup::open(path).map_err(|error| about(path, error))?;
-    let bar = progress("verifying");
-    let len_bytes = backup.left_bytes();
-    bar.set_length(len_bytes);
-    let verified = backup.verify(|left| bar.set_position(len_bytes - left));
-    verified.map_err(|error| about(path, error))
+fn verify(path: &Path, skips_hash: bool) -> Result<Verified, CliError> {
+    let backup =
+        backup::verify(path, skips_hash, &progress()).map_err(|error| about(path, error))?;
+    for warning in &backup.warnings {
+        tell(&format!("mokv: warning: {}: {warning}", path.display()));
+    }
+    Ok(backup)
 }
 
 fn print(
@@ -219,11 +226,12 @@ fn print(
     summary: &Summary,
     format: Option<Format>,
 ) -> Result<(), CliError> {
-    let Summary { revision, versions, bytes, cluster } = summary;
+    let Summary { revision, versions, bytes, cluster, etcd } = summary;
     match format.unwrap_or(Format::Plain) {
         Format::Plain => {
             printer
                 .line(format_args!("revision {revision}, {versions} versions, {bytes} bytes"))?;
+            etcd.iter().try_for_each(|contents| printer.line(format_args!("{contents}")))?;
         }
         Format::Table => printer.table(
             &["REVISION", "VERSIONS", "BYTES", "CLUSTER"],
@@ -235,7 +243,15 @@ fn print(
 }
 
 /// Returns a bar on stderr, which is only visible in a terminal.
-fn progress(what: &'static str) -> ProgressBar {
+fn progress() -> impl Progress {
     let style = ProgressStyle::with_template("{msg} {bar:40} {bytes} of {total_bytes}, {eta} left");
-    ProgressBar::new(0).with_message(what).with_style(style.expect("the template is valid"))
+    let bar = ProgressBar::new(0).with_style(style.expect("the template is valid"));
+    move |stage, done, total| {
+        if bar.message() != stage {
+            bar.reset();
+            bar.set_message(stage);
+        }
+        bar.set_length(total);
+        bar.set_position(done);
+    }
 }

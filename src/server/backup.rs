@@ -3,28 +3,32 @@
 //! ```text
 //!   running member ── Maintenance.Snapshot ──┐
 //!                                            +──> file ── restore ──> data directory of a new server,
-//!   data directory of a stopped member ──────┘                        the only member of a new cluster
+//!   data directory of a stopped member ──────+                        the only member of a new cluster
+//!   etcd ────────────────────────────────────┘
 //! ```
 //!
-//! `service/backup.rs` defines the file.
+//! `service/backup.rs` defines the file, and `etcd` converts that of etcd.
 
+mod bolt;
 mod bump;
+pub mod etcd;
 mod stopped;
 mod verifier;
 
+pub use bolt::BoltError;
 pub use stopped::{copy_stopped, salvage};
 pub use verifier::Verifier;
 
-use std::fs::File;
-use std::io::Read;
-use std::path::Path;
+use std::fs::{self, File, TryLockError};
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
 
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use serde::Serialize;
 
 use super::disk::{DataDir, StdDisk};
 use super::startup::random_u64;
-use super::{ServeError, Settings, cannot_open, preflight, runtime_failed};
+use super::{ServeError, Settings, cannot_open, machine, preflight, runtime_failed};
 use crate::runtime;
 use crate::storage::{
     BLOCK_BYTES, Disk, FileName, Identity, SEGMENT_BYTES, SnapshotDecoder, SnapshotEncoder,
@@ -32,6 +36,7 @@ use crate::storage::{
 };
 use crate::types::{ClusterId, Configuration, Index, Member, NodeId, SnapshotMeta, Term};
 use bump::Bump;
+use etcd::Import;
 
 /// The number of bytes that are read from a file at once.
 const PIECE_BYTES: u64 = 1 << 20;
@@ -39,8 +44,85 @@ const PIECE_BYTES: u64 = 1 << 20;
 /// The highest revision after a bump. Revisions have 48 bits, and half of them are left for writes.
 pub const MAX_BUMPED_REVISION: u64 = 1 << 47;
 
+/// Gets the name of a stage, the bytes that it has read, and the size of the file.
+pub trait Progress: Fn(&'static str, u64, u64) + Send + 'static {}
+impl<F: Fn(&'static str, u64, u64) + Send + 'static> Progress for F {}
+
+/// A file that can be restored.
+pub struct Verified {
+    /// What the file has.
+    pub summary: Summary,
+    /// What the user should know before relying on the data.
+    pub warnings: Vec<String>,
+    source: Source,
+}
+
+enum Source {
+    Backup(PathBuf),
+    Etcd(Box<Import<File>>),
+}
+
+/// Returns the next part of a file or `None` at its end, and the number of bytes that were read.
+type Parts = Box<dyn FnMut() -> Result<(Option<SnapshotPart>, u64), ServeError> + Send>;
+
+/// Reads a whole backup, or a snapshot of etcd. With `skips_hash`, the latter needs no valid SHA-256.
+///
+/// # Errors
+/// When the file is damaged, incomplete, beyond the limits, or neither of these kinds.
+pub fn verify(
+    path: &Path,
+    skips_hash: bool,
+    progress: &impl Progress,
+) -> Result<Verified, ServeError> {
+    // Opening a pipe would wait for a writer.
+    if !path.metadata()?.is_file() {
+        let hint = if path.join("member").is_dir() { ", such as member/snap/db in it" } else { "" };
+        return Err(format!("this is not a regular file; name one{hint}").into());
+    }
+    let mut file = File::open(path)?;
+    if !bolt::is_bolt(&mut file) {
+        let summary = Backup::open(path)?.verify(progress)?;
+        return Ok(Verified { summary, warnings: Vec::new(), source: Source::Backup(path.into()) });
+    }
+    // etcd locks its database, and overwrites its pages while it runs.
+    if let Err(TryLockError::WouldBlock) = file.try_lock_shared() {
+        return Err("etcd is using this file; stop it, or use `etcdctl snapshot save`".into());
+    }
+    let (len_bytes, memory_bytes) = (file.metadata()?.len(), machine::memory_limit_bytes(0));
+    let import = Import::scan(file, len_bytes, skips_hash, memory_bytes, progress)?;
+    let summary = Summary {
+        revision: import.revision,
+        versions: import.contents.keys + import.deletes,
+        bytes: import.bytes,
+        cluster: "etcd".to_owned(),
+        etcd: Some(import.contents.clone()),
+    };
+    Ok(Verified { summary, warnings: import.warnings.clone(), source: Source::Etcd(import.into()) })
+}
+
+impl Verified {
+    /// Reads the file again, for a member with these settings.
+    fn into_parts(self, settings: &Settings, bump: u64) -> Result<Parts, ServeError> {
+        match self.source {
+            Source::Backup(path) => {
+                let mut backup = Backup::open(&path)?;
+                if bump > 0 {
+                    backup.bump = Some(Bump::plan(Backup::open(&path)?, bump)?);
+                }
+                let len_bytes = backup.left_bytes;
+                Ok(Box::new(move || Ok((backup.next_part()?, len_bytes - backup.left_bytes))))
+            }
+            Source::Etcd(mut import) => {
+                import.check_memory(machine::memory_limit_bytes(settings.max_memory_bytes))?;
+                import.bump(bump);
+                Ok(Box::new(move || Ok((import.next_part()?, import.read_bytes()))))
+            }
+        }
+    }
+}
+
 /// A backup that is read from a file, and verified.
-pub struct Backup {
+struct Backup {
     file: File,
     /// The size of the part that was not read, without the SHA-256.
     left_bytes: u64,
@@ -52,10 +134,7 @@ pub struct Backup {
 
 impl Backup {
     /// Opens a backup, or a snapshot in a data directory, which has no SHA-256.
-    ///
-    /// # Errors
-    /// When the file cannot be read.
-    pub fn open(path: &Path) -> Result<Backup, ServeError> {
+    fn open(path: &Path) -> Result<Backup, ServeError> {
         let file = File::open(path)?;
         let len_bytes = file.metadata()?.len();
         let rest = len_bytes % BLOCK_BYTES as u64;
@@ -68,27 +147,8 @@ impl Backup {
         Ok(Backup { file, left_bytes, has_digest, digest, decoder, bump: None })
     }
 
-    /// Opens a backup as if its store had advanced by `revisions` without a change, and were then
-    /// compacted. Reads the whole file first, and holds its keys in memory meanwhile.
-    ///
-    /// # Errors
-    /// When the file cannot be read, or is damaged.
-    pub fn open_bumped(path: &Path, revisions: u64) -> Result<Backup, ServeError> {
-        let bump = Bump::plan(Backup::open(path)?, revisions)?;
-        Ok(Backup { bump: Some(bump), ..Backup::open(path)? })
-    }
-
-    /// Returns the size of the part that was not read.
-    #[must_use]
-    pub fn left_bytes(&self) -> u64 {
-        self.left_bytes
-    }
-
-    /// Reads the whole file. `progress` gets the number of bytes that are left.
-    ///
-    /// # Errors
-    /// When the file is damaged, incomplete or no backup.
-    pub fn verify(mut self, progress: impl Fn(u64)) -> Result<Summary, ServeError> {
+    /// Reads the whole file.
+    fn verify(mut self, progress: &impl Progress) -> Result<Summary, ServeError> {
         let mut summary = Summary { bytes: self.left_bytes, ..Summary::default() };
         while let Some(part) = self.next_part()? {
             match part {
@@ -99,7 +159,7 @@ impl Backup {
                 SnapshotPart::Items(items) => summary.versions += items.len() as u64,
                 SnapshotPart::Leases(_) | SnapshotPart::Auth(_) | SnapshotPart::Footer => {}
             }
-            progress(self.left_bytes);
+            progress("verifying", summary.bytes - self.left_bytes, summary.bytes);
         }
         Ok(summary)
     }
@@ -150,26 +210,61 @@ pub struct Summary {
     pub versions: u64,
     /// The size of the file without its SHA-256.
     pub bytes: u64,
-    /// The cluster that it was taken from.
+    /// The cluster that it was taken from, or `etcd`, whose snapshots name none.
     pub cluster: String,
+    /// What a snapshot of etcd has.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub etcd: Option<etcd::Contents>,
 }
 
 /// Restores a backup in an empty data directory. The server that starts there is the only member of
-/// a new cluster, which others can join. `progress` gets the number of bytes that are left.
+/// a new cluster, which others can join. With a `bump` above 0, the store advances by that many
+/// revisions without a change, and is then compacted.
 ///
 /// # Errors
-/// When the data directory has data, or the backup is damaged. Then no server can start there.
+/// When the data directory has data or cannot be written, or the keys do not fit in the member's
+/// memory. Then nothing is left of the attempt.
 pub fn restore(
     settings: &Settings,
-    backup: Backup,
-    progress: impl Fn(u64) + Send + 'static,
+    backup: Verified,
+    bump: u64,
+    progress: impl Progress,
 ) -> Result<Identity, ServeError> {
-    let data_dir = settings.data_dir.clone();
-    let _lock = preflight::lock(&data_dir).map_err(|failure| failure.to_string())?;
-    if StdDisk::new(&data_dir).list()?.iter().any(|name| FileName::parse(name).is_some()) {
-        let dir = data_dir.display();
+    let (dir, len_bytes) = (&settings.data_dir, backup.summary.bytes);
+    let mut parts = backup.into_parts(settings, bump)?;
+    let next_part = move || {
+        let (part, read_bytes) = parts()?;
+        progress("restoring", read_bytes, len_bytes);
+        Ok(part)
+    };
+    let new_dirs: Vec<_> = dir.ancestors().take_while(|dir| !dir.exists()).collect();
+    let _lock = preflight::lock(dir).map_err(|failure| failure.to_string())?;
+    if preflight::has_data(dir) {
+        let dir = dir.display();
         return Err(format!("{dir} has data; move it aside, or choose another --data-dir").into());
     }
+    // A restore that was killed leaves an unfinished snapshot.
+    remove_files(dir)?;
+    let restored = create_member(settings, next_part);
+    if restored.is_err() {
+        // The first error names the cause.
+        let _ = remove_files(dir).and(fs::remove_file(dir.join(preflight::LOCK_FILE)));
+        new_dirs.iter().for_each(|dir| _ = fs::remove_dir(dir));
+    }
+    restored
+}
+
+/// Removes the files that a server would use. Those of other programs stay.
+fn remove_files(dir: &Path) -> io::Result<()> {
+    let names = StdDisk::new(dir).list()?;
+    let mut own = names.iter().filter(|name| FileName::parse(name).is_some());
+    own.try_for_each(|name| fs::remove_file(dir.join(name)))
+}
+
+fn create_member(
+    settings: &Settings,
+    next_part: impl FnMut() -> Result<Option<SnapshotPart>, ServeError>,
+) -> Result<Identity, ServeError> {
     let identity = Identity { node: NodeId(random_u64()), cluster: Some(ClusterId(random_u64())) };
     let member = Member {
         name: settings.node_name.clone(),
@@ -181,7 +276,7 @@ pub fn restore(
         members: [(identity.node, member)].into(),
         ..Configuration::default()
     };
-    let write = write_data_dir(&data_dir, identity, configuration, backup, progress);
+    let write = write_data_dir(&settings.data_dir, identity, configuration, next_part);
     runtime::block_on(settings.io, write).map_err(runtime_failed)??;
     Ok(identity)
 }
@@ -190,8 +285,7 @@ async fn write_data_dir(
     dir: &Path,
     identity: Identity,
     configuration: Configuration,
-    mut backup: Backup,
-    progress: impl Fn(u64),
+    mut next_part: impl FnMut() -> Result<Option<SnapshotPart>, ServeError>,
 ) -> Result<(), ServeError> {
     const SOURCE: SnapshotSource = SnapshotSource::Received;
     let cluster = identity.cluster.expect("a restored server has a cluster");
@@ -202,7 +296,7 @@ async fn write_data_dir(
         SnapshotMeta { index: Index(1), term: Term(1), configuration, ..SnapshotMeta::default() };
     let mut ops = storage.snapshot_begin(SOURCE, meta.index);
     let (mut encoder, mut offset) = (None, 0);
-    while let Some(part) = backup.next_part()? {
+    while let Some(part) = next_part()? {
         let mut pieces = Vec::new();
         match (part, &mut encoder) {
             (SnapshotPart::Header { meta: saved, compacted, .. }, _) => {
@@ -227,7 +321,6 @@ async fn write_data_dir(
         for op in ops.drain(..) {
             disk.execute(&op).await?;
         }
-        progress(backup.left_bytes());
     }
     // The identity comes last. Without it, no server starts here.
     for op in storage.snapshot_finish(SOURCE).iter().chain(&first_ops) {

@@ -19,6 +19,11 @@ pub(super) fn memory_bytes() -> usize {
     limits.flat_map(usize::try_from).fold(machine_bytes, usize::min)
 }
 
+/// Returns the limit that a value of `max-memory-bytes` stands for.
+pub(super) fn memory_limit_bytes(setting: usize) -> usize {
+    if setting == 0 { memory_bytes() / 4 * 3 } else { setting }
+}
+
 /// Pins this thread to the `executor`th core of its affinity mask, if the mask has one core for
 /// each executor. Otherwise, as under a CPU quota, the kernel places the executors better.
 pub(super) fn pin(executor: usize, executors: usize) -> nix::Result<()> {

@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
-pub use data_dir::{has_data, lock, lock_to_read};
+pub use data_dir::{LOCK_FILE, has_data, lock, lock_to_read};
 pub use data_format::{check_data, known_formats};
 
 use super::settings::Settings;

@@ -88,10 +88,7 @@ fn config(settings: &Settings, identity: Identity, addr: SocketAddr) -> replica:
         rpc_addr: settings.advertised_rpc_addr(),
         incarnation: unix_ms(),
     };
-    let max_memory_bytes = match settings.max_memory_bytes {
-        0 => machine::memory_bytes() / 4 * 3,
-        bytes => bytes,
-    };
+    let max_memory_bytes = machine::memory_limit_bytes(settings.max_memory_bytes);
     replica::Config {
         raft: raft::Config::lan(identity.node, random_u64()),
         gossip: gossip::Config::lan(member, random_u64()),

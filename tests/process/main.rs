@@ -23,6 +23,7 @@
 //! | `large`        | snapshots of ten million keys delay no write; only with `make large`    |
 //! | `snapshot`     | a million keys: snapshot, truncation, catching up, restart              |
 //! | `backup`       | a backup under load holds one revision; a lost cluster is recovered     |
+//! | `import`       | a restored snapshot of etcd answers as that etcd; bad ones are refused  |
 //! | `releases`     | the data and the interfaces of each release keep working                |
 //! | `salvage`      | the intact keys of a damaged last copy are saved                        |
 //! | `room`         | small writes take little memory and disk; full disks refuse only writes |
@@ -56,6 +57,7 @@ mod etcd_flags;
 mod flood;
 mod forged;
 mod idle;
+mod import;
 mod large;
 mod logs;
 mod machine;

@@ -13,7 +13,7 @@ from typing import Any
 from kubelets import READY, Kwok, Poller
 from kubernetes import METADATA_ONLY, NODES, PODS, Kubernetes
 from sandbox import Failed, Sandbox, sandbox
-from store import MEMBERS, Store, Usage
+from store import Store, Usage
 
 PHASES = ["kills", "mokv", "etcd"]
 DEPLOYMENTS = "/apis/apps/v1/namespaces/default/deployments"
@@ -58,13 +58,7 @@ class Phase:
         self._report("the control plane is ready")
         self._create_nodes()
         term = self._store.term()
-        spec = {
-            "replicas": 0,
-            "selector": {"matchLabels": {"app": "web"}},
-            "strategy": {"rollingUpdate": {"maxSurge": "50%", "maxUnavailable": "50%"}},
-            "template": template("1"),
-        }
-        self._create(DEPLOYMENTS, "web", spec=spec)
+        self._create_deployment()
         self._roll_out("1")
         self._roll_out("2")
         usage = self._store.usage()
@@ -94,6 +88,15 @@ class Phase:
             "all nodes are ready", lambda: not any("taints" in node["spec"] for node in self._api.get(NODES)["items"])
         )
         self._report(f"{self._options.nodes} nodes are ready")
+
+    def _create_deployment(self) -> None:
+        spec = {
+            "replicas": 0,
+            "selector": {"matchLabels": {"app": "web"}},
+            "strategy": {"rollingUpdate": {"maxSurge": "50%", "maxUnavailable": "50%"}},
+            "template": template("1"),
+        }
+        self._create(DEPLOYMENTS, "web", spec=spec)
 
     def _roll_out(self, version: str) -> None:
         change = {"spec": {"replicas": self._options.pods, "template": template(version)}}
@@ -138,7 +141,7 @@ class Phase:
             revision = int(cache["metadata"]["resourceVersion"])
             objects = [item["metadata"] for item in cache["items"] or []]
             cached = {item["name"]: int(item["resourceVersion"]) for item in objects}
-            for member in MEMBERS:
+            for member in self._store.members:
                 if different := cached.items() ^ self._store.revisions(member, directory, revision).items():
                     raise Failed(f"{member} and the API server differ in {directory}: {sorted(different)[:10]}")
             if collection == PODS and len(objects) != self._options.pods:

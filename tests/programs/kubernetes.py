@@ -36,8 +36,8 @@ class ApiError(OSError):
 class Kubernetes:
     def __init__(self, box: Sandbox, store: Store, heartbeats: bool) -> None:
         """Waits until all components work. Nodes need to send `heartbeats` only if that is set."""
-        self._box = box
-        port = next(box.ports)
+        self._box, self._heartbeats = box, heartbeats
+        self._port = port = next(box.ports)
         certificate, key = box.sign("admin", group="system:masters")
         tls = ssl.create_default_context(cafile=box.ca)
         tls.load_cert_chain(certificate, key)
@@ -50,8 +50,10 @@ class Kubernetes:
             "current-context": "test",
         }
         self.kubeconfig = box.write("kubeconfig", json.dumps(config))
-        self._start_api_server(store, port)
-        self.get("/readyz")
+        self.start_api_server(store)
+        self.start_controllers()
+
+    def start_controllers(self) -> None:
         self._start_scheduler()
         self._start(
             "kube-controller-manager",
@@ -60,15 +62,15 @@ class Kubernetes:
             leader_elect="true",
             kube_api_qps=QPS,
             kube_api_burst=QPS,
-            flex_volume_plugin_dir=box.directory / "plugins",
-            **({} if heartbeats else {"node_monitor_grace_period": "24h"}),
+            flex_volume_plugin_dir=self._box.directory / "plugins",
+            **({} if self._heartbeats else {"node_monitor_grace_period": "24h"}),
         )
         self.get("/api/v1/namespaces/default/serviceaccounts/default")
 
     def _start(self, program: str, **options: object) -> None:
         self._box.start(program, [program, *flags(**options)], GOGC=GOGC)
 
-    def _start_api_server(self, store: Store, port: int) -> None:
+    def start_api_server(self, store: Store) -> None:
         certificate, key = self._box.sign("kube-apiserver")
         self._start(
             "kube-apiserver",
@@ -80,16 +82,17 @@ class Kubernetes:
             advertise_address=HOST,
             # A service's endpoint may not be a loopback address.
             endpoint_reconciler_type="none",
-            secure_port=port,
+            secure_port=self._port,
             tls_cert_file=certificate,
             tls_private_key_file=key,
             client_ca_file=self._box.ca,
             authorization_mode="RBAC",
             service_account_key_file=certificate,
             service_account_signing_key_file=key,
-            service_account_issuer=f"https://{HOST}:{port}",
+            service_account_issuer=f"https://{HOST}:{self._port}",
             service_cluster_ip_range="10.96.0.0/24",
         )
+        self.get("/readyz")
 
     def _start_scheduler(self) -> None:
         off = {"disabled": [{"name": "*"}]}

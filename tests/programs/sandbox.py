@@ -15,7 +15,7 @@ from typing import TypeVar
 from cluster import free_ports
 
 HOST = "127.0.0.1"
-MAX_PORTS = 16
+MAX_PORTS = 32
 POLL_INTERVAL_S = 0.25
 WAIT_LIMIT_S = 120
 LOG_TAIL_LINES = 8
@@ -47,7 +47,7 @@ class Sandbox:
         return str(self.directory / name)
 
     def sign(self, name: str, names: str = f"IP:{HOST}", group: str = "test") -> tuple[str, str]:
-        """Returns the paths of a new certificate and its key."""
+        """Returns the paths of a certificate and its key. Each name gets only one."""
         issuer = ["-CA", self.ca, "-CAkey", self._ca_key]
         extensions = ["-addext", "basicConstraints=critical,CA:FALSE", "-addext", f"subjectAltName={names}"]
         return self._create_certificate(name, f"/O={group}/CN={name}", *issuer, *extensions)
@@ -56,7 +56,8 @@ class Sandbox:
         certificate, key = f"{self.directory}/{name}.crt", f"{self.directory}/{name}.key"
         command = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"]
         command += ["-subj", subject, "-keyout", key, "-out", certificate, *options]
-        subprocess.run(command, check=True, capture_output=True)
+        if not Path(certificate).exists():
+            subprocess.run(command, check=True, capture_output=True)
         return certificate, key
 
     def log(self, name: str) -> Path:

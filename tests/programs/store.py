@@ -1,8 +1,10 @@
-"""Three members of mökv or of etcd, with mutual TLS and otherwise default settings."""
+"""A cluster of mökv or of etcd, with mutual TLS and otherwise default settings."""
 
 import base64
 import os
 import secrets
+import subprocess
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -10,7 +12,7 @@ import grpc
 from etcd import rpc_pb2, rpc_pb2_grpc
 from google.protobuf.json_format import MessageToDict
 
-from sandbox import HOST, Sandbox, flags
+from sandbox import HOST, Failed, Sandbox, flags
 
 MEMBERS = ["member-1", "member-2", "member-3"]
 CALL_LIMIT_S = 10
@@ -27,15 +29,24 @@ class Usage(NamedTuple):
 
 
 class Store:
-    def __init__(self, box: Sandbox, etcd: bool = False) -> None:
-        self._box = box
+    def __init__(
+        self,
+        box: Sandbox,
+        etcd: bool = False,
+        members: Sequence[str] = MEMBERS,
+        restore: Callable[[list[str]], None] | None = None,
+    ) -> None:
+        """Starts all members. Before that, `restore` gets the options of the first one."""
+        self._box, self.members = box, members
         self.certificate, self.key = box.sign("client")
         self._member_files = box.sign("member", f"IP:{HOST},DNS:peer.mokv")
         self._gossip_key = box.write("gossip.key", base64.b64encode(secrets.token_bytes(32)).decode())
-        self.endpoints = {name: f"{HOST}:{next(box.ports)}" for name in MEMBERS}
-        self._peers = {name: f"{HOST}:{next(box.ports)}" for name in MEMBERS}
-        self._commands = {name: self._etcd(name) if etcd else self._mokv(name) for name in MEMBERS}
-        for name in MEMBERS:
+        self.endpoints = {name: f"{HOST}:{next(box.ports)}" for name in self.members}
+        self._peers = {name: f"{HOST}:{next(box.ports)}" for name in self.members}
+        self._commands = {name: self._etcd(name) if etcd else self._mokv(name) for name in self.members}
+        if restore:
+            restore(self._commands[members[0]][1:])
+        for name in self.members:
             self.start(name)
         box.until("all members vote", self._all_vote)
 
@@ -47,7 +58,7 @@ class Store:
             rpc_port=self.endpoints[name].split(":")[1],
             metrics_port=next(self._box.ports),
             start_join_addrs=",".join(self._peers.values()),
-            bootstrap_expect=len(MEMBERS),
+            bootstrap_expect=len(self.members),
             tls_cert_file=self._member_files[0],
             tls_key_file=self._member_files[1],
             tls_trusted_ca_file=self._box.ca,
@@ -76,8 +87,26 @@ class Store:
     def start(self, name: str) -> None:
         self._box.start(name, self._commands[name])
 
+    def stop(self) -> None:
+        for name in self._running():
+            self._box.kill(name)
+
+    def etcdctl(self) -> list[str]:
+        """Returns the start of a command that calls the first member."""
+        endpoint = f"https://{self.endpoints[self.members[0]]}"
+        options = flags(endpoints=endpoint, cacert=self._box.ca, cert=self.certificate, key=self.key)
+        return [os.environ["ETCDCTL"], *options]
+
+    def save(self, name: str) -> Path:
+        """Saves a snapshot with etcdctl."""
+        file = self._box.directory / name
+        ran = subprocess.run([*self.etcdctl(), "snapshot", "save", file], capture_output=True, text=True, check=False)
+        if ran.returncode:
+            raise Failed(f"etcdctl cannot save {name}: {ran.stderr}")
+        return file
+
     def _running(self) -> list[str]:
-        return [name for name in MEMBERS if name in self._box.processes]
+        return [name for name in self.members if name in self._box.processes]
 
     def call(self, service: str, method: str, member: str | None = None, **fields: object) -> Any:
         """Calls etcd's API on a member, by default on the first that runs."""
@@ -92,8 +121,9 @@ class Store:
                 raise ConnectionError(f"{method} on {member}: {error.details()}") from None
 
     def _all_vote(self) -> bool:
-        lists = [self.call("Cluster", "MemberList", name, linearizable=True).members for name in MEMBERS]
-        return all(sum("isLearner" not in MessageToDict(member) for member in seen) == len(MEMBERS) for seen in lists)
+        lists = [self.call("Cluster", "MemberList", name, linearizable=True).members for name in self.members]
+        voters = [sum("isLearner" not in MessageToDict(member) for member in seen) for seen in lists]
+        return set(voters) == {len(self.members)}
 
     def _leader(self) -> str | None:
         """Returns the leader if it runs and all running members follow it."""
@@ -125,7 +155,7 @@ class Store:
 
     def usage(self) -> Usage:
         ticks = peak_kib = anonymous_kib = 0
-        for name in MEMBERS:
+        for name in self.members:
             process = Path(f"/proc/{self._box.processes[name].pid}")
             user, system = (process / "stat").read_text().rpartition(")")[2].split()[11:13]
             status = dict(line.split(":", 1) for line in (process / "status").read_text().splitlines())

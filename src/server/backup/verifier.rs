@@ -36,7 +36,7 @@ impl<W: Write> Verifier<W> {
             return Err("the backup does not have the SHA-256 at its end".into());
         }
         let (revision, cluster) = (meta.revision.0, cluster.to_string());
-        Ok(Summary { revision, versions, bytes: self.bytes, cluster })
+        Ok(Summary { revision, versions, bytes: self.bytes, cluster, etcd: None })
     }
 }
 

@@ -15,7 +15,8 @@ use crate::server::disk;
 use crate::storage::FileName;
 
 const NAME: &str = "data directory";
-const LOCK_FILE: &str = "LOCK";
+/// The file on which a server holds its lock.
+pub const LOCK_FILE: &str = "LOCK";
 /// The longest wait for the lock. A preflight check holds it for a moment, and the kernel releases
 /// the lock of a killed server only after it has torn down the process.
 const LOCK_PATIENCE: Duration = Duration::from_millis(500);

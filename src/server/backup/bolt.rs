@@ -1,0 +1,387 @@
+//! Reads the buckets of a bbolt file, the database of etcd.
+//!
+//! The file is an array of pages. The first two describe the last two commits. A bucket is a B+ tree,
+//! and the values of the root bucket describe the others. Numbers are little-endian.
+//!
+//! ```text
+//!  page     id u64, kind u16, count u16, further pages u32, then one of:
+//!  meta     magic u32, version u32, page size u32, flags u32, root u64, sequence u64,
+//!           free list u64, pages u64, transaction u64, FNV-1a of these fields u64
+//!  branch   `count` times: offset u32, key length u32, child u64;                   the keys
+//!  leaf     `count` times: flags u32, offset u32, key length u32, value length u32; keys and values
+//!
+//!  bucket   root u64, sequence u64; if the root is 0, its only page follows
+//! ```
+//!
+//! Only the first two pages have a checksum, so every number is checked before it is used. A cursor
+//! holds one path of its tree, and reads no more pages than the file has.
+//!
+//! The crates for this format do not suit a file that may be damaged or large: bbolt-rs reads a mapping
+//! of it through unsafe code and panics on a bad page, and bolt-lite reads all of it into memory.
+
+use std::io::{self, Read, Seek, SeekFrom};
+
+use bytes::{Buf, Bytes};
+use thiserror::Error;
+
+const MAGIC: u32 = 0xed0c_daed;
+const VERSION: u32 = 2;
+const BRANCH: u16 = 1;
+const LEAF: u16 = 2;
+/// The flag of a leaf's element whose value is a bucket.
+const BUCKET: u32 = 1;
+
+/// The size of the header of a page, of an element, and of the header of a bucket.
+const HEADER_BYTES: usize = 16;
+/// The size of the fields of a meta page that its checksum covers.
+const META_BYTES: usize = 56;
+/// etcd uses the page size of its machine.
+const PAGE_SIZES: [u64; 5] = [4 << 10, 8 << 10, 16 << 10, 32 << 10, 64 << 10];
+/// The most bytes of a node. bbolt keeps up to four values in one, however large they are.
+const MAX_NODE_BYTES: u64 = 256 << 20;
+/// The most levels of a tree. A branch has at least two children.
+const MAX_DEPTH: usize = 40;
+
+/// The reason why a bbolt file cannot be read.
+#[derive(Debug, Error)]
+pub enum BoltError {
+    /// The operating system failed.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// The file ends before its last page.
+    #[error(
+        "the file is truncated: it has {found} bytes, and needs at least {needed}; copy or save it again"
+    )]
+    Truncated {
+        /// The size of the file.
+        found: u64,
+        /// The size that it states.
+        needed: u64,
+    },
+    /// A page has invalid content.
+    #[error("the file is damaged: page {0} {1}; copy or save it again")]
+    Page(u64, &'static str),
+    /// The format version is unknown.
+    #[error("the file has version {0} of bbolt's format, and mokv reads version {VERSION}")]
+    Version(u32),
+    /// A node is too large to be read.
+    #[error(
+        "page {0} is too large: its values exceed {MAX_NODE_BYTES} bytes; delete them, and compact etcd"
+    )]
+    LargeNode(u64),
+}
+
+/// Returns whether one of the first two pages has bbolt's magic number.
+pub(super) fn is_bolt(file: &mut (impl Read + Seek)) -> bool {
+    let mut has = |offset: u64, expected: [u8; 4]| {
+        let mut found = [0; 4];
+        read_at(file, offset, &mut found).is_ok() && found == expected
+    };
+    let (magic, at) = (MAGIC.to_le_bytes(), HEADER_BYTES as u64);
+    // A value in a backup of mökv may look like the second page. Such a file has no zeros at 4.
+    has(at, magic) || has(4, [0; 4]) && PAGE_SIZES.iter().any(|page| has(page + at, magic))
+}
+
+/// The last commit of a bbolt file.
+pub(super) struct Bolt<R> {
+    file: R,
+    meta: Meta,
+}
+
+#[derive(Clone, Copy)]
+struct Meta {
+    page_bytes: u64,
+    root: u64,
+    pages: u64,
+    transaction: u64,
+}
+
+/// A position in a bucket.
+pub(super) struct Cursor {
+    /// The remaining elements of each node on the path from the root.
+    path: Vec<Node>,
+    /// The key of the last element of a leaf.
+    last_key: Bytes,
+    /// The pages that were read.
+    pages: u64,
+}
+
+struct Node {
+    page: u64,
+    elements: std::vec::IntoIter<(Bytes, Target)>,
+}
+
+enum Target {
+    Child(u64),
+    Value(Bytes),
+    Bucket(Bytes),
+}
+
+impl<R: Read + Seek> Bolt<R> {
+    /// Opens a file of `len_bytes`.
+    pub(super) fn open(mut file: R, len_bytes: u64) -> Result<Bolt<R>, BoltError> {
+        let first = read_meta(&mut file, 0, 0, len_bytes)?;
+        // bbolt would use the other page, and lose a commit without a word.
+        let second = read_meta(&mut file, 1, first.page_bytes, len_bytes)?;
+        let meta = if second.transaction > first.transaction { second } else { first };
+        let needed = meta.pages.saturating_mul(meta.page_bytes);
+        if len_bytes < needed {
+            return Err(BoltError::Truncated { found: len_bytes, needed });
+        }
+        Ok(Bolt { file, meta })
+    }
+
+    pub(super) fn file(&mut self) -> &mut R {
+        &mut self.file
+    }
+
+    /// Returns the size of the pages that a cursor has read.
+    pub(super) fn read_bytes(&self, cursor: &Cursor) -> u64 {
+        cursor.pages * self.meta.page_bytes
+    }
+
+    /// Returns a cursor before the first key of a top-level bucket, if that exists.
+    pub(super) fn bucket(&mut self, name: &str) -> Result<Option<Cursor>, BoltError> {
+        let mut root = Cursor::new();
+        self.descend(&mut root, self.meta.root)?;
+        while let Some((page, key, target)) = self.next_element(&mut root)? {
+            if key != name.as_bytes() {
+                continue;
+            }
+            let mut header = match target {
+                Target::Bucket(header) if header.len() >= HEADER_BYTES => header,
+                _ => return Err(BoltError::Page(page, "has an invalid bucket")),
+            };
+            let (inline, mut cursor) = (header.split_off(HEADER_BYTES), Cursor::new());
+            match header.get_u64_le() {
+                0 => cursor.path.push(Node::parse(page, &inline)?),
+                root => self.descend(&mut cursor, root)?,
+            }
+            return Ok(Some(cursor));
+        }
+        Ok(None)
+    }
+
+    /// Returns the next key of a bucket and its value. Both share the memory of their node.
+    pub(super) fn next(
+        &mut self,
+        cursor: &mut Cursor,
+    ) -> Result<Option<(Bytes, Bytes)>, BoltError> {
+        match self.next_element(cursor)? {
+            None => Ok(None),
+            Some((_, key, Target::Value(value))) => Ok(Some((key, value))),
+            Some((page, ..)) => Err(BoltError::Page(page, "has a bucket in place of a value")),
+        }
+    }
+
+    /// Returns the next element of a leaf, and its page.
+    fn next_element(
+        &mut self,
+        cursor: &mut Cursor,
+    ) -> Result<Option<(u64, Bytes, Target)>, BoltError> {
+        while let Some(node) = cursor.path.last_mut() {
+            let Some((key, target)) = node.elements.next() else {
+                cursor.path.pop();
+                continue;
+            };
+            let page = node.page;
+            if key <= cursor.last_key {
+                return Err(BoltError::Page(page, "has keys out of order"));
+            }
+            if let Target::Child(child) = target {
+                self.descend(cursor, child)?;
+            } else {
+                cursor.last_key = key.clone();
+                return Ok(Some((page, key, target)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Reads the node at `page`, and adds it to the path of a cursor.
+    fn descend(&mut self, cursor: &mut Cursor, page: u64) -> Result<(), BoltError> {
+        let Meta { page_bytes, pages, .. } = self.meta;
+        if !(2..pages).contains(&page) {
+            return Err(BoltError::Page(page, "is in a tree, but not among the data pages"));
+        }
+        let mut bytes = vec![0; page_bytes as usize];
+        read_at(&mut self.file, page * page_bytes, &mut bytes)?;
+        let (id, node_pages) = ((&bytes[..]).get_u64_le(), (&bytes[12..]).get_u32_le());
+        let node_pages = u64::from(node_pages) + 1;
+        if id != page || node_pages > pages - page {
+            return Err(BoltError::Page(page, "has an invalid header"));
+        }
+        if node_pages * page_bytes > MAX_NODE_BYTES {
+            return Err(BoltError::LargeNode(page));
+        }
+        cursor.pages += node_pages;
+        if cursor.pages > pages
+            || cursor.path.len() == MAX_DEPTH
+            || cursor.path.iter().any(|node| node.page == page)
+        {
+            return Err(BoltError::Page(page, "is in a tree that repeats pages"));
+        }
+        bytes.resize((node_pages * page_bytes) as usize, 0);
+        self.file.read_exact(&mut bytes[page_bytes as usize..])?;
+        cursor.path.push(Node::parse(page, &bytes.into())?);
+        Ok(())
+    }
+}
+
+impl Cursor {
+    fn new() -> Cursor {
+        Cursor { path: Vec::new(), last_key: Bytes::new(), pages: 0 }
+    }
+}
+
+impl Node {
+    fn parse(page: u64, bytes: &Bytes) -> Result<Node, BoltError> {
+        let elements = elements(bytes).ok_or(BoltError::Page(page, "is no valid node"))?;
+        Ok(Node { page, elements: elements.into_iter() })
+    }
+}
+
+/// Splits a node. bbolt writes keys and values without gaps, directly after the elements.
+fn elements(node: &Bytes) -> Option<Vec<(Bytes, Target)>> {
+    let mut header = node.get(size_of::<u64>()..HEADER_BYTES)?;
+    let (kind, count) = (header.get_u16_le(), usize::from(header.get_u16_le()));
+    if kind != LEAF && (kind != BRANCH || count == 0) {
+        return None;
+    }
+    let mut end = HEADER_BYTES * (1 + count);
+    let table = node.get(HEADER_BYTES..end)?;
+    let element = |(number, mut fields): (usize, &[u8])| {
+        let flags = if kind == LEAF { fields.get_u32_le() } else { 0 };
+        if HEADER_BYTES * (1 + number) + fields.get_u32_le() as usize != end {
+            return None;
+        }
+        let mut take = |len_bytes: u32| {
+            let range = end..end + len_bytes as usize;
+            end = range.end;
+            (end <= node.len()).then(|| node.slice(range))
+        };
+        let key = take(fields.get_u32_le())?;
+        let target = match (kind, flags) {
+            (BRANCH, _) => Target::Child(fields.get_u64_le()),
+            (_, 0) => Target::Value(take(fields.get_u32_le())?),
+            (_, BUCKET) => Target::Bucket(take(fields.get_u32_le())?),
+            _ => return None,
+        };
+        Some((key, target))
+    };
+    table.chunks_exact(HEADER_BYTES).enumerate().map(element).collect()
+}
+
+fn read_meta(
+    file: &mut (impl Read + Seek),
+    page: u64,
+    offset: u64,
+    len_bytes: u64,
+) -> Result<Meta, BoltError> {
+    let needed = offset + PAGE_SIZES[0];
+    if len_bytes < needed {
+        return Err(BoltError::Truncated { found: len_bytes, needed });
+    }
+    let mut bytes = [0; META_BYTES + size_of::<u64>()];
+    read_at(file, offset + HEADER_BYTES as u64, &mut bytes)?;
+    let (mut fields, checksum) = bytes.split_at(META_BYTES);
+    if fnv1a(fields).to_le_bytes() != checksum || fields.get_u32_le() != MAGIC {
+        return Err(BoltError::Page(page, "has a wrong checksum"));
+    }
+    let [version, page_bytes, _flags] = [(); 3].map(|()| fields.get_u32_le());
+    let [root, _sequence, _free_list, pages, transaction] = [(); 5].map(|()| fields.get_u64_le());
+    if version != VERSION {
+        return Err(BoltError::Version(version));
+    }
+    if !PAGE_SIZES.contains(&page_bytes.into()) {
+        return Err(BoltError::Page(page, "states an invalid page size"));
+    }
+    Ok(Meta { page_bytes: page_bytes.into(), root, pages, transaction })
+}
+
+fn fnv1a(bytes: &[u8]) -> u64 {
+    let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
+    bytes.iter().fold(0xcbf2_9ce4_8422_2325, step)
+}
+
+fn read_at(file: &mut (impl Read + Seek), offset: u64, bytes: &mut [u8]) -> io::Result<()> {
+    file.seek(SeekFrom::Start(offset))?;
+    file.read_exact(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::BufMut;
+
+    use super::*;
+
+    /// Returns a node of keys with their children, or with their values if it is a leaf.
+    fn node(id: u64, kind: u16, elements: &[(&str, u64)]) -> Vec<u8> {
+        let (mut page, mut data) = (id.to_le_bytes().to_vec(), Vec::new());
+        page.put_u16_le(kind);
+        page.put_u16_le(elements.len() as u16);
+        page.put_u32_le(0);
+        for (number, (key, target)) in elements.iter().enumerate() {
+            let offset = (HEADER_BYTES * (elements.len() - number) + data.len()) as u32;
+            data.put_slice(key.as_bytes());
+            if kind == BRANCH {
+                page.extend([offset, key.len() as u32].map(u32::to_le_bytes).concat());
+                page.put_u64_le(*target);
+            } else {
+                let flags = u32::from(*key == "bucket");
+                page.extend([flags, offset, key.len() as u32, 16].map(u32::to_le_bytes).concat());
+                data.put_u128_le((*target).into());
+            }
+        }
+        [page, data].concat()
+    }
+
+    /// Returns the keys of a bucket whose nodes begin at page 3. Page 1 has the last commit.
+    fn keys(page_bytes: u32, nodes: &[Vec<u8>]) -> Result<Vec<Bytes>, BoltError> {
+        let meta = |id: u64, root: u64| {
+            let mut fields = [MAGIC, VERSION, page_bytes, 0].map(u32::to_le_bytes).concat();
+            fields.extend([root, 0, 0, 3 + nodes.len() as u64, id].map(u64::to_le_bytes).concat());
+            fields.put_u64_le(fnv1a(&fields));
+            [node(id, 4, &[]), fields].concat()
+        };
+        let mut file = Vec::new();
+        for page in [meta(0, 0), meta(1, 2), node(2, LEAF, &[("bucket", 3)])].iter().chain(nodes) {
+            file.extend(page);
+            file.resize(file.len().next_multiple_of(page_bytes as usize), 0);
+        }
+        let mut bolt = Bolt::open(io::Cursor::new(&file), file.len() as u64)?;
+        assert!(is_bolt(bolt.file()) && bolt.bucket("other")?.is_none());
+        let mut cursor = bolt.bucket("bucket")?.expect("the root has it");
+        std::iter::from_fn(|| bolt.next(&mut cursor).transpose()).map(|it| Ok(it?.0)).collect()
+    }
+
+    #[test]
+    fn the_last_commit_is_read_with_pages_of_any_size() {
+        let tree = [
+            node(3, BRANCH, &[("a", 5), ("c", 4)]),
+            node(4, LEAF, &[("c", 0)]),
+            node(5, LEAF, &[("a", 0), ("b", 0)]),
+        ];
+        for page_bytes in PAGE_SIZES {
+            assert_eq!(keys(page_bytes as u32, &tree).expect("it is intact"), ["a", "b", "c"]);
+        }
+    }
+
+    #[test]
+    fn a_tree_that_is_none_is_refused() {
+        // Each level doubles the paths to the empty leaf.
+        let level = |id| node(id, BRANCH, &[("a", id + 1), ("b", id + 1)]);
+        let shared: Vec<_> = (3..40).map(level).chain([node(40, LEAF, &[])]).collect();
+        for (nodes, cause) in [
+            (shared, "repeats pages"),
+            (vec![node(3, BRANCH, &[("a", 3)])], "repeats pages"),
+            (vec![level(3), node(4, LEAF, &[("c", 0)])], "out of order"),
+            (vec![node(3, BRANCH, &[("a", u64::MAX)])], "not among the data pages"),
+            (vec![node(4, LEAF, &[])], "invalid header"),
+            (vec![node(3, LEAF, &[("bucket", 0)])], "in place of a value"),
+        ] {
+            let error = keys(4096, &nodes).expect_err(cause).to_string();
+            assert!(error.contains(cause), "{error}");
+        }
+    }
+}

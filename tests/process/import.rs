@@ -1,0 +1,266 @@
+//! Tests the import of etcd's snapshots. `tests/import/record` made them, and has etcd's answers.
+
+use std::fs::{self, File};
+use std::io::{Cursor, Read};
+use std::path::Path;
+
+use flate2::read::GzDecoder;
+use mokv::server::backup::etcd::{Import, ImportError};
+use mokv::storage::SnapshotPart;
+use serde_json::{Value, json};
+
+use crate::binary::mokv;
+use crate::cli::{self, Ran, at, command};
+use crate::cluster::Cluster;
+use crate::skip;
+
+const PAGE_BYTES: usize = 4096;
+const HASH_BYTES: usize = 32;
+
+#[tokio::test]
+async fn a_snapshot_of_each_version_answers_as_its_etcd_with_the_old_passwords_and_rights() {
+    for name in ["users-3.4", "users-3.5", "users-3.6", "users-3.7", "disabled"] {
+        compare(name, &start_from(name, "").await);
+    }
+}
+
+#[tokio::test]
+async fn the_status_names_what_would_be_imported() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    fs::write(dir.path().join("db"), fixture("users-3.4.db")).expect("it is writable");
+    let plain = snapshot(dir.path(), "status db").await.ok();
+    assert!(plain.starts_with("revision 17, 118 versions"), "{plain}");
+    assert!(
+        plain.ends_with("from etcd: 117 keys, 3 leases, 3 users, 4 roles, auth on\n"),
+        "{plain}"
+    );
+    let json = snapshot(dir.path(), "status db -o json").await.ok();
+    let json: Value = serde_json::from_str(&json).expect("it is JSON");
+    assert_eq!((&json["revision"], &json["etcd"]["auth_enabled"]), (&json!(17), &json!(true)));
+}
+
+#[tokio::test]
+async fn the_revision_is_kept_without_a_key_that_has_it() {
+    for name in ["deleted", "compacted", "empty"] {
+        compare(name, &start_from(name, "").await);
+    }
+}
+
+#[tokio::test]
+async fn the_db_of_a_member_needs_a_flag_and_a_stopped_etcd() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    fs::write(dir.path().join("db"), fixture("member.db")).expect("it is writable");
+    refused(dir.path(), "", "add --skip-hash-check").await;
+    let status = snapshot(dir.path(), "status db --skip-hash-check").await;
+    status.says(0, "may also lack the last writes");
+    assert!(status.stdout.contains("from etcd: 117 keys, 3 leases"), "{status:?}");
+    let held = File::open(dir.path().join("db")).expect("it was written");
+    held.lock().expect("no other process has it");
+    refused(dir.path(), " --skip-hash-check", "etcd is using this file").await;
+    snapshot(dir.path(), "status .").await.says(1, "not a regular file");
+    compare("member", &start_from("member", " --skip-hash-check").await);
+}
+
+#[tokio::test]
+async fn a_watch_gets_the_whole_last_revision_and_nothing_earlier() {
+    let cluster = start_from("member", " --skip-hash-check").await;
+    let addr = &cluster.nodes[0].rpc_addr;
+    let request = |start_revision| mokv_client::etcdserverpb::WatchCreateRequest {
+        key: "app/".into(),
+        range_end: "app0".into(),
+        start_revision,
+        ..Default::default()
+    };
+    let mut watch = cluster.client().watch(request(17)).await.expect("the server serves");
+    let events = watch.next().await.expect("the revision is kept");
+    let changes = events.iter().map(|it| (it.r#type, it.kv.clone().expect("it has a key").key));
+    assert_eq!(changes.collect::<Vec<_>>(), [(0, "app/txn".into()), (1, "app/last".into())]);
+    at(addr, "watch app/txn --revision 16").await.says(1, "were compacted");
+}
+
+#[tokio::test]
+async fn a_bump_raises_the_revision_and_keeps_the_keys() {
+    let cluster = start_from("deleted", " --bump-revision 1000 --mark-compacted").await;
+    let addr = &cluster.nodes[0].rpc_addr;
+    let all = call(addr, &Value::Null, "kv/range", &json!({"key": "AA==", "range_end": "AA=="}));
+    assert_eq!(all["kvs"], recorded("deleted")[0].3["kvs"]);
+    assert_eq!(all["header"]["revision"], "1005");
+    at(addr, "get kept --revision 1004").await.says(1, "compacted");
+    at(addr, "watch kept --revision 1005").await.says(1, "were compacted");
+    assert_eq!(cluster.client().set("k", "v").await, Ok(1006));
+}
+
+#[tokio::test]
+async fn a_bad_file_is_refused_with_its_cause_and_leaves_nothing() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let whole = fixture("users-3.7.db");
+    let bare = &whole[..whole.len() - HASH_BYTES];
+    let flipped = |file: &[u8], at: usize| [&file[..at], &[!file[at]], &file[at + 1..]].concat();
+    let zeroed = [&bare[..2 * PAGE_BYTES], &vec![0; bare.len() - 2 * PAGE_BYTES]].concat();
+    // Changes the last byte of a text, on pages that are in use and on free ones.
+    let replaced = |text: &[u8], last: u8| {
+        let mut file = bare.to_vec();
+        let found = bare.windows(text.len()).enumerate().filter(|(_, it)| *it == text);
+        found.for_each(|(at, _)| file[at + text.len() - 1] = last);
+        file
+    };
+    let renamed = |name: &[u8]| replaced(name, b'z');
+    let skip = " --skip-hash-check";
+    for (file, flags, cause) in [
+        (flipped(&whole, whole.len() / 2), "", "does not match the SHA-256"),
+        (flipped(&whole, whole.len() - 1), "", "does not match the SHA-256"),
+        (flipped(&whole, 16), "", "page 0 has a wrong checksum"),
+        (flipped(bare, PAGE_BYTES + 40), skip, "page 1 has a wrong checksum"),
+        (zeroed, skip, "has an invalid header"),
+        (whole[..100].to_vec(), "", "truncated"),
+        (whole[..whole.len() - 1].to_vec(), skip, "truncated"),
+        (bare[..bare.len() - PAGE_BYTES].to_vec(), skip, "truncated"),
+        (whole[..whole.len() - PAGE_BYTES].to_vec(), "", "truncated"),
+        (renamed(b"authEnabled"), skip, "bucket `auth` has an invalid record"),
+        (renamed(b"authUsers"), skip, "no bucket `authUsers`"),
+        (replaced(b"storageVersion3.7", b'8'), skip, "from etcd 3.8"),
+        (fixture("long-key.db"), "", r#"key "x\x1b[2Jkkk"#),
+        (fixture("long-key.db"), "", "it has 4097 bytes, and the limit is 4096"),
+        (fixture("large-value.db"), "", r#"the value of "x-large" is too large"#),
+    ] {
+        fs::write(dir.path().join("db"), file).expect("the directory is writable");
+        refused(dir.path(), flags, cause).await;
+    }
+}
+
+#[tokio::test]
+async fn a_restore_keeps_other_files_and_replaces_only_an_unfinished_one() {
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let path = |name| dir.path().join(name);
+    fs::create_dir_all(path("member/snap")).expect("the directory is writable");
+    fs::write(path("member/snap/db"), fixture("member.db")).expect("the directory is writable");
+    let unfinished = mokv::storage::FileName::SnapshotTemp(
+        mokv::storage::SnapshotSource::Received,
+        mokv::types::Index(1),
+    );
+    fs::write(dir.path().join(unfinished.to_string()), vec![1; 1 << 20]).expect("it is writable");
+    let line = "restore member/snap/db --skip-hash-check --data-dir .";
+    snapshot(dir.path(), line).await.ok();
+    snapshot(dir.path(), line).await.says(1, "has data");
+    let saved = snapshot(dir.path(), "save copy.mokv --data-dir .").await.ok();
+    assert!(saved.starts_with("revision 17, 118 versions"), "{saved}");
+    assert!(fs::read(path("member/snap/db")).expect("it stays") == fixture("member.db"));
+}
+
+#[tokio::test]
+async fn a_restore_on_a_full_disk_leaves_nothing() {
+    skip::unless!(skip::mounts());
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    fs::write(dir.path().join("db"), fixture("users-3.7.db")).expect("it is writable");
+    let script = "mkdir small && mount -t tmpfs -o size=16k none small && \
+                  \"$0\" snapshot restore db --data-dir small/new/data; code=$?; ls -A small; exit $code";
+    let mut unshare = tokio::process::Command::new("unshare");
+    unshare.args(["--map-root-user", "--mount", "sh", "-c", script]).arg(mokv());
+    let ran = cli::run(unshare.current_dir(dir.path()), b"").await;
+    ran.says(1, "No space left");
+    assert_eq!(ran.stdout, "");
+}
+
+#[test]
+fn keys_beyond_the_memory_are_refused() {
+    let error = convert(&fixture("member.db"), 10 << 10).expect_err("there are 117 keys");
+    assert!(error.to_string().contains("the file is too large"), "{error}");
+    let file = fixture("member.db");
+    let import = Import::scan(Cursor::new(&file), file.len() as u64, true, 1 << 20, &|_, _, _| {});
+    let import = import.expect("it is intact");
+    let error = import.check_memory(16 << 10).expect_err("one value and its key have 13 KB");
+    assert!(error.to_string().contains("raise --max-memory-bytes"), "{error}");
+    import.check_memory(32 << 10).expect("the keys fit");
+}
+
+#[test]
+fn no_damage_to_the_start_of_a_page_panics_or_loses_a_key_silently() {
+    let mut file = fixture("users-3.7.db");
+    file.truncate(file.len() - HASH_BYTES);
+    let count = |parts: &[SnapshotPart]| {
+        let items = |part: &_| if let SnapshotPart::Items(items) = part { items.len() } else { 0 };
+        parts.iter().map(items).sum::<usize>()
+    };
+    let (intact, mut refusals) = (count(&convert(&file, usize::MAX).expect("it is intact")), 0);
+    for at in (0..file.len()).filter(|at| at % PAGE_BYTES < 32) {
+        file[at] ^= 0x81;
+        match convert(&file, usize::MAX) {
+            Ok(parts) => assert_eq!(count(&parts), intact, "byte {at}"),
+            Err(_) => refusals += 1,
+        }
+        file[at] ^= 0x81;
+    }
+    assert!(refusals > 100, "{refusals}");
+}
+
+fn convert(file: &[u8], max_memory_bytes: usize) -> Result<Vec<SnapshotPart>, ImportError> {
+    let len_bytes = file.len() as u64;
+    let mut import =
+        Import::scan(Cursor::new(file), len_bytes, true, max_memory_bytes, &|_, _, _| {})?;
+    std::iter::from_fn(|| import.next_part().transpose()).collect()
+}
+
+fn fixture(name: &str) -> Vec<u8> {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/import/{name}.gz"));
+    let mut bytes = Vec::new();
+    GzDecoder::new(File::open(path).expect(name)).read_to_end(&mut bytes).expect(name);
+    bytes
+}
+
+async fn snapshot(dir: &Path, line: &str) -> Ran {
+    cli::run(command(&format!("snapshot {line}")).current_dir(dir), b"").await
+}
+
+/// Asserts that both commands refuse the file `db`.
+async fn refused(dir: &Path, flags: &str, cause: &str) {
+    for line in ["status db", "restore db --data-dir new/data"] {
+        snapshot(dir, &format!("{line}{flags}")).await.says(1, cause);
+    }
+    assert_eq!(fs::read_dir(dir).expect("it exists").count(), 1, "{cause}");
+}
+
+/// Restores a fixture, and starts its member.
+async fn start_from(name: &str, flags: &str) -> Cluster {
+    let mut cluster = Cluster::empty();
+    let dir = cluster.directory().to_owned();
+    fs::write(dir.join("db"), fixture(&format!("{name}.db"))).expect("the directory is writable");
+    cluster.add_node();
+    snapshot(&dir, &format!("restore db --config-file node-0.yaml{flags}")).await.ok();
+    cluster.start_node(0);
+    cluster.wait_until_ready().await;
+    cluster
+}
+
+/// Returns the login, path and body of each call, and etcd's answer.
+fn recorded(name: &str) -> Vec<(Value, String, Value, Value)> {
+    serde_json::from_slice(&fixture(&format!("{name}.json"))).expect("it is a list of calls")
+}
+
+fn compare(name: &str, cluster: &Cluster) {
+    let comparable = |mut answer: Value| {
+        answer["header"] = answer["header"]["revision"].take();
+        // Only the gateways before 3.6 repeat the message.
+        answer["error"].take();
+        answer["TTL"] =
+            answer["TTL"].as_str().map(|ttl| ttl.parse::<i64>().is_ok_and(|it| it > 3000)).into();
+        if let Some(keys) = answer["keys"].as_array_mut() {
+            keys.sort_by_key(Value::to_string);
+        }
+        answer
+    };
+    for (login, path, body, expected) in recorded(name) {
+        let answer = call(&cluster.nodes[0].rpc_addr, &login, &path, &body);
+        assert_eq!(comparable(answer), comparable(expected), "{name}: {login} {path} {body}");
+    }
+}
+
+fn call(addr: &str, login: &Value, path: &str, body: &Value) -> Value {
+    let config = ureq::Agent::config_builder().proxy(None).http_status_as_error(false).build();
+    let mut request = config.new_agent().post(format!("http://{addr}/v3/{path}"));
+    if !login.is_null() {
+        let answer = call(addr, &Value::Null, "auth/authenticate", login);
+        let token = answer["token"].as_str().unwrap_or_else(|| panic!("{login}: {answer}"));
+        request = request.header("Authorization", token);
+    }
+    request.send_json(body).expect("the server serves").body_mut().read_json().expect("it is JSON")
+}
