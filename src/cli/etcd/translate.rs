@@ -19,6 +19,8 @@ const DEFAULT_CLUSTER: &str = "default=http://localhost:2380";
 /// The flags that mean the same as a setting with their name.
 const SAME: [&str; 4] = ["data-dir", "host-whitelist", "auth-token-ttl", "bcrypt-cost"];
 
+type Listener = (SocketAddr, Offer);
+
 /// A server to run.
 #[derive(Debug)]
 pub(super) struct Plan {
@@ -103,13 +105,13 @@ impl Translation<'_> {
     }
 
     /// Returns the listeners for clients and scrapers, and the hosts by which they are reached.
-    fn clients(&mut self) -> Result<(Vec<(SocketAddr, Offer)>, Vec<String>), String> {
+    fn clients(&mut self) -> Result<(Vec<Listener>, Vec<String>), String> {
         let flags = self.flags;
         let grpc = Url::list_or(flags, "listen-client-urls", CLIENT_PORT)?;
         let http = Url::list(flags, "listen-client-http-urls")?;
         let metrics = Url::list(flags, "listen-metrics-urls")?;
         let gateway = flags.get("enable-grpc-gateway").is_none_or(|given| given.text == "true");
-        let mut listeners: Vec<(SocketAddr, Offer)> = Vec::new();
+        let mut listeners: Vec<Listener> = Vec::new();
         for (name, urls, grpc, gateway) in [
             ("listen-client-urls", &grpc, true, gateway && http.is_empty()),
             ("listen-client-http-urls", &http, false, gateway),
