@@ -31,7 +31,8 @@ use super::respond::{self, Abort, Outflow};
 use super::route::{Refusal, Route, read_head};
 use super::streaming::{Streaming, Then};
 use crate::rpc::http::Gateway;
-use crate::rpc::port::{Backend, CallEnd, Inbox, Shared, Slot, Usage, credential};
+use crate::rpc::port::credential::CredentialReader;
+use crate::rpc::port::{Backend, CallEnd, Inbox, Shared, Slot, Usage};
 use crate::service::{
     CallId, Credential, Encode, Error, Head, Input, Method, Outcome, Output, Permit, Shape,
 };
@@ -43,6 +44,7 @@ const ANSWER_BLOCK_BYTES: usize = 4 << 10;
 pub(super) struct Calls<B: Backend> {
     shared: Rc<Shared<B>>,
     gateway: Rc<Gateway<B>>,
+    credentials: CredentialReader,
     inbox: Rc<Inbox>,
     pub(super) intake: Intake,
     pub(super) memory: CallMemory,
@@ -107,6 +109,7 @@ impl<B: Backend> Calls<B> {
         waker: Waker,
     ) -> Calls<B> {
         Calls {
+            credentials: CredentialReader::new(gateway.user),
             gateway,
             ready: ReadyStreams::new(waker.clone()),
             inbox: Inbox::new(waker),
@@ -210,7 +213,7 @@ impl<B: Backend> Calls<B> {
         let token = self.next_token;
         self.next_token += 1;
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
-        let credential = credential::of_grpc(&parts.headers, self.gateway.user);
+        let credential = self.credentials.read(&parts.headers);
         let call = Call {
             token,
             method,

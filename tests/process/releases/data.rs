@@ -264,17 +264,15 @@ pub(super) async fn record(release: &str) {
         let contents = Contents { revision, listed, history, leases, has_users: has_leases };
         let json = serde_json::to_vec_pretty(&contents).expect("it is text");
         fs::write(cluster.directory().join(EXPECTED), json).expect("the directory is writable");
-        let addr = &cluster.nodes[0].rpc_addr;
         if contents.has_users {
-            auth::enable(addr).await;
-        }
-        if has_history && name == "snapshot" {
-            let login = contents.has_users.then(|| format!("--user=root:{}", auth::PASSWORD));
-            run(snapshot(&cluster, "save").args(["--endpoints", addr]).args(login));
-            run(tar(&cluster, "-czf", release, "backup").args([EXPECTED, BACKUP]));
+            auth::enable(&cluster.nodes[0].rpc_addr).await;
         }
         cluster.signal(0, if name == "killed" { Signal::KILL } else { Signal::TERM });
         poll::until_exit(&mut cluster.take_process(0), STOP_LIMIT).await;
+        if has_history && name == "snapshot" {
+            run(snapshot(&cluster, "save").arg("--data-dir").arg(&cluster.nodes[0].data_dir));
+            run(tar(&cluster, "-czf", release, "backup").args([EXPECTED, BACKUP]));
+        }
         // Segments are mostly zeros, which a sparse archive leaves out.
         run(Command::new("find")
             .arg(&cluster.nodes[0].data_dir)
