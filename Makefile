@@ -48,9 +48,10 @@ build: ## Build target/release/mokv
 	$(call need,git,Debian package git)
 	$(CARGO) build --release --locked --bin mokv
 
-dist: ## Write a release to target/dist: static binary, completions, systemd unit, chart, checksums
+dist: ## Write a release to target/dist: static binary, completions, systemd unit, chart, checksums; PGO=off is quicker
 	rm -rf target/dist
-	packaging/dist target/dist
+	$(with_tools) [[ $${PGO:-} == off || -x $(LLVM)/llvm-profdata ]] || \
+		install_conda llvm-tools "$$(rustc -vV | sed -n 's/^LLVM version: //p')" || true; packaging/dist target/dist
 
 fmt: ## Format the sources
 	$(CARGO) fmt --all

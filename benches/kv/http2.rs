@@ -215,7 +215,7 @@ impl Connection {
                 while self.calls.pop_front_if(|call| call.is_none()).is_some() {}
                 // An error comes without a message.
                 if response.len() < MESSAGE_PREFIX {
-                    return Err(format!("{} failed: {}", self.name, payload.escape_ascii()).into());
+                    return Err(format!("{} failed", self.name).into());
                 }
                 self.spare.push(response);
                 return Ok(self.spare.last().map(|it| (tag, &it[MESSAGE_PREFIX..])));
@@ -359,7 +359,7 @@ impl Stream {
                 let Connection { input, name, .. } = &self.connection;
                 let payload = &input[frame.payload];
                 if frame.is_last {
-                    return Err(format!("{name} ended: {}", payload.escape_ascii()).into());
+                    return Err(format!("{name} ended").into());
                 } else if frame.kind == DATA {
                     self.messages.extend_from_slice(payload);
                 }

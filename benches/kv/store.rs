@@ -54,7 +54,6 @@ pub(crate) struct Store {
 /// A server that can be killed and started again.
 pub(crate) struct Server {
     command: Command,
-    /// The data directory has the same name, without the extension.
     log: PathBuf,
     pub(crate) process: Process,
 }
@@ -63,6 +62,11 @@ impl Server {
     pub(crate) fn spawn(mut command: Command, log: PathBuf) -> Result<Server> {
         let process = Process::spawn(&mut command, &log)?;
         Ok(Server { command, log, process })
+    }
+
+    /// Returns the data directory, which is named like the log.
+    fn directory(&self) -> PathBuf {
+        self.log.with_extension("")
     }
 
     /// Starts the server again after `kill`.
@@ -118,7 +122,7 @@ impl Store {
     /// Returns the name of each member's newest complete snapshot. Names are in the order of age.
     pub(crate) fn newest_snapshots(&self) -> Result<Vec<Option<String>>> {
         let newest = |server: &Server| {
-            let directory = server.log.with_extension("");
+            let directory = server.directory();
             let of_etcd = directory.join("member/snap");
             let files = fs::read_dir(if of_etcd.exists() { of_etcd } else { directory })?;
             let names = files.filter_map(|file| file.ok()?.file_name().into_string().ok());
@@ -174,9 +178,11 @@ impl Drop for Store {
                 thread::sleep(POLL_INTERVAL);
             }
         }
-        self.servers.clear();
-        // The next start removes what remains, so a failure here does not matter.
-        let _ = fs::remove_dir_all(&self.data);
+        for mut server in self.servers.drain(..) {
+            server.kill();
+            // The logs remain. The next start removes all, so a failure here does not matter.
+            let _ = fs::remove_dir_all(server.directory());
+        }
     }
 }
 

@@ -17,7 +17,7 @@ use serde_json::json;
 
 use crate::keys::{self, KEYS};
 use crate::report::{Report, Target};
-use crate::store::Store;
+use crate::store::{self, Store};
 use crate::{Options, Result, binary, etcd, machine, mokv};
 
 const MOKV: &str = "mökv";
@@ -104,8 +104,16 @@ impl<'a> Bench<'a> {
                 continue;
             }
             eprintln!("\n== {} (at {} s)", part.name, began.elapsed().as_secs());
+            store::empty_directory(&self.data)?;
             if let Err(error) = (part.run)(&mut self, &rows) {
-                eprintln!("error: {}: {error}", part.name);
+                let logs = self.data.with_file_name(format!("bench-{}", part.name));
+                store::empty_directory(&logs)?;
+                fs::rename(&self.data, &logs)?;
+                eprintln!(
+                    "error: {}: {error}; the servers' logs are in {}",
+                    part.name,
+                    logs.display()
+                );
                 failed.push(part.name);
             }
             let results = json!({
