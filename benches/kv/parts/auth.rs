@@ -1,6 +1,11 @@
 //! Measures the cost of access control: the same calls with it off, and with the token of a user who
 //! may read and write the prefix of the keys.
 
+use mokv::proto::authpb::Permission;
+use mokv::proto::authpb::permission::Type;
+use mokv::proto::etcdserverpb::{AuthRoleGrantPermissionRequest, AuthenticateResponse};
+use prost::Message;
+
 use super::{Bench, MOKV, Part};
 use crate::Result;
 use crate::http2::{Connection, Endpoint};
@@ -8,9 +13,6 @@ use crate::keys::{self, Workload};
 use crate::load::{self, Load};
 use crate::report::{number, pair};
 use crate::store::request;
-
-use mokv::proto::etcdserverpb::AuthenticateResponse;
-use prost::Message;
 
 pub(super) const PART: Part =
     Part { name: "auth", rows: || ROWS.map(|it| format!("auth-{}", it.0)).into(), run };
@@ -59,9 +61,9 @@ async fn add_users(leader: &Endpoint) -> Result<()> {
         call(leader, "RoleAdd", &request(&[name])).await?;
         call(leader, "UserGrantRole", &request(&[name, name])).await?;
     }
-    // `authpb.Permission`: READWRITE, from the key "0" to before "1".
-    let (permission, mut grant) = (b"\x08\x02\x12\x010\x1a\x011", Vec::new());
-    keys::fields(&[USER.as_bytes(), permission], &mut grant);
+    let perm_type = Type::Readwrite.into();
+    let perm = Some(Permission { perm_type, key: "0".into(), range_end: "1".into() });
+    let grant = AuthRoleGrantPermissionRequest { name: USER.into(), perm }.encode_to_vec();
     call(leader, "RoleGrantPermission", &grant).await.map(drop)
 }
 
