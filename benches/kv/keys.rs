@@ -24,10 +24,10 @@ const LARGE_VALUE: [u8; 4096] = [b'v'; 4096];
 /// The bytes of a key and its value.
 pub(crate) const PAYLOAD_BYTES: usize = 16 + VALUE.len();
 const PAGE_KEYS: usize = 100;
-/// The keys that are created together. etcd allows no more in a transaction.
-const BATCH: usize = 128;
+/// The keys that are created together. They fit in mökv's smallest window for a stream.
+const BATCH: usize = 32;
 /// The transactions in flight while the keys are created.
-const FILLERS: usize = 8;
+const FILLERS: usize = 16;
 /// The time limit for the creation of a key.
 const FILL_LIMIT: Duration = Duration::from_millis(1);
 
