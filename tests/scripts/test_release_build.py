@@ -2,6 +2,7 @@
 are stand-ins: `make install-test` builds and runs the release itself."""
 
 import subprocess
+from typing import ClassVar
 
 from stand_ins import STAND_IN, ScriptTest
 
@@ -23,7 +24,7 @@ fi
 class ReleaseBuild(ScriptTest):
     script = "packaging/build"
     system = ("cp", "dirname", "mkdir", "realpath", "rm", "sed")
-    stand_ins = {
+    stand_ins: ClassVar[dict[str, str]] = {
         "cargo": CARGO,
         "llvm-profdata": 'echo "LLVM version 22.1.0"',
         "rustc": 'if [[ $1 == -vV ]]; then echo "LLVM version: 22.1.2"; else echo "$HOME/rust"; fi',
