@@ -134,7 +134,14 @@ spec:
           lifecycle:
             preStop:
               exec:
-                command: ["/mokv", "pre-stop", "--wait={{ include "mokv.preStopSeconds" . }}s"]
+                command:
+                  - /mokv
+                  - pre-stop
+                  - --wait={{ include "mokv.preStopSeconds" . }}s
+                  {{- /* A login hashes the password at a low priority, which is slow on a busy node. */}}
+                  {{- if (.Values.auth).existingSecret }}
+                  - --timeout=30s
+                  {{- end }}
           {{- end }}
           resources:
             {{- toYaml .Values.resources | nindent 12 }}

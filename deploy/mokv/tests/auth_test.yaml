@@ -19,6 +19,7 @@ tests:
           content: &volume
             name: auth
             secret: {secretName: kv-root, defaultMode: 0440, items: [{key: password, path: password}]}
+      - contains: {path: "spec.template.spec.containers[0].lifecycle.preStop.exec.command", content: --timeout=30s}
   - it: is given to backups
     template: backup.yaml
     asserts:
