@@ -25,6 +25,7 @@ SET = "kv-mokv"
 PORT = 8400
 SETTLE_LIMIT_S = 180
 WATCH_PERIOD_S = 0.2
+MIN_BACKED_UP_KEYS = 100
 SERVICE = f"{SET}.{NAMESPACE}.svc.cluster.local:{PORT}"
 # The nodes' default seccomp profile blocks io_uring, and the namespace demands a profile.
 VALUES = {"image.repository": "mokv", "image.tag": "one", "seccompInstaller.enabled": "true"}
@@ -397,6 +398,7 @@ def restore(release: Release) -> None:
     """Waits for a scheduled backup, deletes the volumes of all members, and restores it as the manual says."""
     load, watch, later = release.load, release.watch, f"{users.PREFIX}after-the-backup"
     with release.step("scheduled backup"):
+        until("the clients have written", SETTLE_LIMIT_S, lambda: len(load.written) >= MIN_BACKED_UP_KEYS)
         load.stop()
         enable_backups(release, backup_schedule="* * * * *")
         done = "--output=jsonpath={.items[?(@.status.succeeded==1)].metadata.name}"
