@@ -52,6 +52,10 @@ macro_rules! checks_signatures {
 }
 
 impl ClientCertVerifier for ShortChain<dyn ClientCertVerifier> {
+    fn offer_client_auth(&self) -> bool {
+        self.0.offer_client_auth()
+    }
+
     fn client_auth_mandatory(&self) -> bool {
         self.0.client_auth_mandatory()
     }
