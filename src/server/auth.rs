@@ -46,7 +46,7 @@ impl Hashers {
     /// Runs a job on one of the threads.
     pub(super) async fn run(&self, job: Job) -> JobResult {
         let (sender, result) = oneshot::channel();
-        self.0.send((job, sender)).ok().expect("the threads run as long as the server");
+        self.0.send((job, sender)).expect("the threads run as long as the server");
         result.await.expect("a job does not panic")
     }
 }

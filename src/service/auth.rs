@@ -4,11 +4,12 @@ use bytes::Bytes;
 
 use super::context::{Context, Halt, Handled, Resource};
 use super::error::Error;
-use super::password::{Job, MAX_PASSWORD_BYTES, Task, decode_hash};
+use super::password::{Job, JobResult, MAX_PASSWORD_BYTES, Task, decode_hash};
+use super::token::Tokens;
 use crate::proto::authpb::Permission;
 use crate::proto::authpb::permission::Type;
 use crate::proto::etcdserverpb as pb;
-use crate::store::{AuthError, ROOT, check_change};
+use crate::store::{Auth, AuthError, ROOT, check_change};
 use crate::types::{AuthChange, Command, User, UserId};
 
 /// Defines handlers that log a change, and respond with a header.
@@ -67,15 +68,32 @@ pub(super) fn authenticate(
     if !cx.replica.store().auth().is_enabled() {
         return Err(Error::AuthNotEnabled.into());
     }
-    let password = &request.password.as_bytes()[..request.password.len().min(MAX_PASSWORD_BYTES)];
-    let user = verify(&request.name, password, cx)?;
+    let user = verify(&request.name, password_of(request), cx)?;
     if cx.replica.store().auth().token_key().is_none() {
         commit(cx, |cx| new_key(cx).map(AuthChange::SetTokenKey))?;
     }
-    let (auth, mut tokens) = (cx.replica.store().auth(), cx.shared.tokens.borrow_mut());
-    tokens.remember_password(auth, user, password);
+    let (auth, tokens) = (cx.replica.store().auth(), cx.shared.tokens.borrow());
     let token = tokens.issue(auth, user, cx.now_ms).ok_or(Error::AuthNotEnabled)?;
     Ok(pb::AuthenticateResponse { header: Some(cx.replica.header()), token })
+}
+
+/// Remembers the password of a login if it was right, even if the client has given up. Otherwise a
+/// client whose deadline is shorter than a hash would never get in.
+pub(super) fn remember(
+    request: &pb::AuthenticateRequest,
+    result: &JobResult,
+    auth: &Auth,
+    tokens: &mut Tokens,
+) {
+    let is_proven = |user: &&User| result.matches && user.password == result.hash;
+    if let Some(user) = auth.user(&request.name).filter(is_proven) {
+        tokens.remember_password(auth, UserId(user.id), password_of(request));
+    }
+}
+
+/// Returns the bytes of a login's password that bcrypt compares.
+fn password_of(request: &pb::AuthenticateRequest) -> &[u8] {
+    &request.password.as_bytes()[..request.password.len().min(MAX_PASSWORD_BYTES)]
 }
 
 pub(super) fn user_add(

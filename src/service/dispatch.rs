@@ -13,7 +13,6 @@ use super::context::{
     CallId, Caller, Context, Halt, Next, POLL_MS, Progress, Reply, Resource, Shared,
 };
 use super::error::Error;
-use super::guard;
 use super::limits::Limits;
 use super::methods::{Mode, Request, Response};
 use super::password::{Job, JobResult};
@@ -21,6 +20,7 @@ use super::response::Encode;
 use super::shard::{SERVICE_EXECUTOR, Shard, ShardRead, point_key};
 use super::turns::Turns;
 use super::watchers::{WatchCounts, Watchers};
+use super::{auth, guard};
 use crate::replica::{Failure, Replica};
 use crate::store::{Applied, PREFETCH_KEYS};
 
@@ -166,7 +166,11 @@ impl Service {
 
     /// Continues a call whose job has run.
     pub fn job_done(&mut self, id: CallId, result: JobResult, now_ms: u64) {
-        let Some(Call { progress, .. }) = self.calls.get(id) else { return };
+        let Some(Call { request, progress, .. }) = self.calls.get(id) else { return };
+        if let Request::Authenticate(login) = request {
+            let tokens = self.shared.tokens.get_mut();
+            auth::remember(login, &result, self.replica.store().auth(), tokens);
+        }
         (progress.job, progress.permits) = (Some(Box::new(result)), None);
         self.run(id, false, now_ms);
     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::{Buf, Bytes, BytesMut};
 use mokv::proto::authpb::Permission;
 use mokv::proto::authpb::permission::Type;
+use mokv::proto::etcdserverpb::request_op::Request;
 use mokv::proto::etcdserverpb::watch_request::RequestUnion;
 use mokv::proto::v3electionpb::{LeaderKey, ResignRequest};
 use mokv::proto::{api, etcdserverpb as pb};
@@ -25,7 +26,7 @@ use crate::bad_input::http_get;
 use crate::cluster::{Cluster, READY_LIMIT};
 use crate::grpc::framed;
 use crate::poll::{self, ensure};
-use crate::releases::data::{count_snapshots, fill_log};
+use crate::releases::data::count_snapshots;
 use crate::tls::{Files, trusting};
 
 /// The methods that need no credentials.
@@ -288,10 +289,16 @@ async fn no_executor_answers_a_read_without_the_right() {
 #[tokio::test]
 async fn users_and_tokens_reach_every_member_and_survive_snapshots_restarts_and_a_restore() {
     let (mut cluster, addr) = start(3, "max-memory-bytes: 256Mi\n").await;
-    let client = cluster.client();
-    while cluster.nodes.iter().any(|node| count_snapshots(&node.data_dir) == 0) {
-        fill_log(&client, true).await;
-    }
+    // A branch that never runs fills the log, but not the store. Its outcome does not matter.
+    let filler =
+        pb::PutRequest { key: "a".into(), value: vec![0; 1 << 20].into(), ..Default::default() };
+    let failure = vec![pb::RequestOp { request: Some(Request::RequestPut(filler)) }];
+    let filler = pb::TxnRequest { failure, ..Default::default() }.encode_to_vec();
+    poll::until("each member has a snapshot", 10 * READY_LIMIT, async || {
+        let failure = call(&addr, Method::Txn, "", &filler).await.err();
+        ensure(cluster.nodes.iter().all(|node| count_snapshots(&node.data_dir) > 0), failure)
+    })
+    .await;
     // A follower gets a token before it knows that access control is on.
     let leader = cluster.leader().await;
     let [ahead, behind] = [leader, (leader + 1) % 3].map(|it| cluster.nodes[it].rpc_addr.clone());

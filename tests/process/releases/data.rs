@@ -374,7 +374,7 @@ async fn leases(cluster: &Cluster) -> Vec<String> {
 }
 
 /// Adds 1 MiB to the log, and nothing to the keys or their history.
-pub(crate) async fn fill_log(client: &Client, has_history: bool) {
+pub(super) async fn fill_log(client: &Client, has_history: bool) {
     let value = Bytes::from(vec![0; 1 << 20]);
     if has_history {
         let request = if_missing("missing", vec![], vec![put("filler", value)]);
