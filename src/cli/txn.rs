@@ -18,6 +18,8 @@ use super::words::{split, unquote};
 
 /// More than the text of any transaction that a server accepts.
 const MAX_TEXT_BYTES: usize = 8 << 20;
+/// The flag of a put, which its lease follows.
+const LEASE: &str = "--lease=";
 
 const HELP: &str = "\
 Stdin has three parts, with an empty line between them: comparisons, what to do if all are true, and \
@@ -145,7 +147,11 @@ fn comparison(line: &str) -> Result<Compare, String> {
 }
 
 fn operation(line: &str) -> Result<RequestOp, &'static str> {
-    let (words, flags) = arguments(line)?;
+    let (words, mut flags) = arguments(line)?;
+    let keys_only = flags.extract_if(.., |flag| *flag == "--keys-only").count() > 0;
+    let lease = flags.extract_if(.., |flag| flag.starts_with(LEASE)).last();
+    let lease = lease.map_or(Ok(0), |flag| u64::from_str_radix(&flag[LEASE.len()..], 16));
+    let lease = lease.map_err(|_| "the id of a lease is hexadecimal")?.cast_signed();
     let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
     let bytes = Bytes::copy_from_slice;
     let range = || match (&words[1..], &flags[..]) {
@@ -159,17 +165,21 @@ fn operation(line: &str) -> Result<RequestOp, &'static str> {
         ([b"put", key, value], []) => Request::RequestPut(PutRequest {
             key: bytes(key),
             value: bytes(value),
+            lease,
             ..PutRequest::default()
         }),
         ([b"put", key], ["--ignore-value"]) => Request::RequestPut(PutRequest {
             key: bytes(key),
             ignore_value: true,
+            lease,
             ..PutRequest::default()
         }),
-        ([b"put", ..], _) => return Err("write put KEY VALUE, and a value with spaces in quotes"),
+        ([b"put", ..], _) => {
+            return Err("write put KEY VALUE [--lease=ID], and a value with spaces in quotes");
+        }
         ([b"get", ..], _) => {
             let (key, range_end) = range()?;
-            Request::RequestRange(RangeRequest { key, range_end, ..RangeRequest::default() })
+            Request::RequestRange(RangeRequest { key, range_end, keys_only, ..Default::default() })
         }
         ([b"del", ..], _) => {
             let (key, range_end) = range()?;
@@ -182,15 +192,17 @@ fn operation(line: &str) -> Result<RequestOp, &'static str> {
 
 /// Returns the verb and operands of an operation, and its flags. No flag follows `--`.
 fn arguments(line: &str) -> Result<(Vec<Vec<u8>>, Vec<&str>), &'static str> {
-    let (required, known) = match line.starts_with("put") {
-        true => (3, &["--ignore-value"][..]),
-        false => (2, &["--prefix", "--from-key"][..]),
+    let required = if line.starts_with("put") { 3 } else { 2 };
+    let is_flag = |word: &str| match word {
+        _ if line.starts_with("put") => word == "--ignore-value" || word.starts_with(LEASE),
+        "--keys-only" => line.starts_with("get"),
+        _ => word == "--prefix" || word == "--from-key",
     };
     let (mut words, mut flags, mut takes_flags) = (Vec::new(), Vec::new(), true);
     for word in split(line, b"\"'") {
         match word {
             "--" if takes_flags => takes_flags = false,
-            _ if takes_flags && known.contains(&word) => flags.push(word),
+            _ if takes_flags && is_flag(word) => flags.push(word),
             _ if word.starts_with('#') && words.len() >= required => break,
             _ => words.push(unquote(word)?),
         }
@@ -294,6 +306,13 @@ mod tests {
                 DeleteRangeRequest { key: "a".into(), range_end: end.into(), prev_kv: false };
             assert_eq!(request(line), Request::RequestDeleteRange(delete), "{line}");
         }
+        assert!(
+            matches!(request("put a b --lease=1f"), Request::RequestPut(put) if put.lease == 31)
+        );
+        let keys = request("get a --prefix --keys-only");
+        assert!(
+            matches!(keys, Request::RequestRange(get) if get.keys_only && get.range_end == "b")
+        );
         let compare = comparison(r#"val("a) \x41") = `b \n` # why"#).expect("it is valid");
         assert_eq!(compare.key, "a) A");
         assert_eq!(compare.target_union, Some(TargetUnion::Value(r"b \n".into())));
@@ -308,6 +327,8 @@ mod tests {
             "mod(a) ~ 1",
             "\nput a",
             "\nput a {\"x\":\"y z\"}",
+            "\nput a \"{\"x\":\"y\"}\"",
+            "\nput a b --lease=xyz",
             "\ndel a --prefx",
             "\nget 'a",
             "\n\n\nget a",

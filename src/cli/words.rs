@@ -35,6 +35,15 @@ pub(super) fn unquote(word: &str) -> Result<Vec<u8>, &'static str> {
     if !word.starts_with(['"', '\'']) {
         return Ok(word.into());
     }
+    // A shell would drop the inner quotes of `"{"x":"y"}"`, and etcdctl all but the brace.
+    let unescaped = word.replace("\\\\", "").replace("\\\"", "");
+    if unescaped
+        .strip_prefix('"')
+        .and_then(|it| it.split_once('"'))
+        .is_some_and(|it| !it.1.is_empty())
+    {
+        return Err("text follows a closing quote; write a quote within double quotes as \\\"");
+    }
     let of_shell = || <[String; 1]>::try_from(shlex::split(word)?).ok().map(|[word]| word.into());
     go_string(word).or_else(of_shell).ok_or("a quote is not closed")
 }
