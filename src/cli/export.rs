@@ -116,10 +116,11 @@ fn write_lines(
     let bar = if is_on_screen { ProgressBar::hidden() } else { progress(Some(0)) };
     let mut out = BufWriter::new(out);
     args.client.run(|client| async move {
-        let mut pages = Pages::new(&client, with_prefix(&args.prefix));
+        let (mut pages, mut leased) = (Pages::new(&client, with_prefix(&args.prefix)), 0);
         while let Some(page) = pages.next().await? {
             bar.set_length(pages.count);
             bar.inc(page.len() as u64);
+            leased += page.iter().filter(|pair| pair.lease != 0).count();
             for pair in page {
                 let ((key, key_encoding), (value, encoding)) =
                     (encode(&pair.key), encode(&pair.value));
@@ -138,6 +139,11 @@ fn write_lines(
         out.flush().map_err(failed)?;
         bar.finish_and_clear();
         tell(&format!("mokv: exported {} keys", bar.position()));
+        if leased > 0 {
+            tell(&format!(
+                "mokv: {leased} of them have a lease, and will not expire after an import"
+            ));
+        }
         Ok(())
     })
 }
