@@ -150,14 +150,15 @@ impl Raft {
     }
 
     pub(super) fn on_read_index(&mut self, from: NodeId, batch: u64) {
+        if self.progress_of(from).is_none() {
+            return;
+        }
         let reader = Reader::Follower { id: from, batch };
         if let Some(index) = self.readable_commit()
             && self.is_majority_with(&[from])
         {
             self.confirm_read(reader, index);
-        } else if let Role::Leader(leader) = &mut self.role
-            && leader.progress.contains_key(&from)
-        {
+        } else if let Role::Leader(leader) = &mut self.role {
             // At the limit the leader sends no reply, and the follower's batch times out.
             let _ = leader.reads.add(reader);
         }

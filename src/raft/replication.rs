@@ -117,7 +117,7 @@ impl Raft {
         }
     }
 
-    fn progress_of(&mut self, peer: NodeId) -> Option<&mut Progress> {
+    pub(super) fn progress_of(&mut self, peer: NodeId) -> Option<&mut Progress> {
         let Role::Leader(leader) = &mut self.role else { return None };
         leader.progress.get_mut(&peer)
     }
