@@ -18,7 +18,7 @@ use super::range::{is_plain_get, point_response};
 use super::response::Values;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::store::{Table, Version};
-use crate::types::{MAX_KEY_BYTES, Slot};
+use crate::types::MAX_KEY_BYTES;
 
 /// The executor that runs the service. It has the whole store, and needs no copy.
 pub const SERVICE_EXECUTOR: usize = 0;
@@ -48,7 +48,7 @@ impl Shard {
     /// Returns the executor whose part of the store contains `key`.
     #[must_use]
     pub fn owner(key: &[u8], executors: usize) -> usize {
-        usize::from(Slot::of(key).0) % executors
+        crc32fast::hash(key) as usize % executors
     }
 
     /// Returns the executor whose shard may answer a request now, if any.

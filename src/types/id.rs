@@ -2,9 +2,6 @@
 
 use std::fmt;
 
-/// The number of slots of the key space. The slot of a key never changes.
-pub const SLOT_COUNT: u16 = 16_384;
-
 /// A server's id: random, created at its first start, kept in its data directory. Never zero.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub u64);
@@ -24,10 +21,6 @@ pub struct Index(pub u64);
 /// The number of a change of the store. The empty store has revision 1, and the first change 2.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Revision(pub u64);
-
-/// One of the [`SLOT_COUNT`] parts of the key space.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Slot(pub u16);
 
 /// The features that all members of a cluster know. It only increases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -85,17 +78,6 @@ impl Term {
     }
 }
 
-impl Slot {
-    /// Returns the slot of `key`. It depends only on the bytes of the key, so it is the same on
-    /// every server, in every version and after every restart.
-    #[must_use]
-    pub fn of(key: &[u8]) -> Slot {
-        const MASK: u32 = SLOT_COUNT as u32 - 1;
-        const { assert!(SLOT_COUNT.is_power_of_two()) }
-        Slot((crc32fast::hash(key) & MASK) as u16)
-    }
-}
-
 macro_rules! display_hex {
     ($($name:ident),*) => {$(
         impl fmt::Display for $name {
@@ -122,18 +104,11 @@ macro_rules! display_number {
 }
 
 display_hex!(NodeId, ClusterId);
-display_number!(Term, Index, Revision, Slot);
+display_number!(Term, Index, Revision);
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn slots_are_stable_across_versions() {
-        assert_eq!(Slot::of(b""), Slot(0));
-        assert_eq!(Slot::of(b"greeting"), Slot((crc32fast::hash(b"greeting") % 16_384) as u16));
-        assert_eq!(Slot::of(b"123456789"), Slot((0xcbf4_3926_u32 % 16_384) as u16));
-    }
 
     #[test]
     fn ids_print_as_sixteen_hex_digits() {

@@ -19,7 +19,7 @@ pub use configuration::{Configuration, ConfigurationError, Member};
 pub use entry::{
     Entry, EntryBuilder, EntryError, EntryKind, HEADER_BYTES, LOG_HEADER_BYTES, MAX_ENTRY_BYTES,
 };
-pub use id::{ClusterId, Format, Index, NodeId, Revision, SLOT_COUNT, Slot, Term};
+pub use id::{ClusterId, Format, Index, NodeId, Revision, Term};
 
 /// Raft's term and vote. A server must persist them before it answers (Raft §5.1).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
