@@ -77,7 +77,7 @@ clear-skipped:
 interop: deny lint-scripts scripts conformance etcd-compat control-plane-slice monitoring chart ## The suites that need other programs, which they install
 	$(call step,interop passed)
 
-interop-full: interop install-test upgrade porcupine chart-both kubernetes-storage envtest import-kubernetes import-keys patroni traefik console ## The same, and the suites that take too long for CI
+interop-full: interop install-test upgrade porcupine chart-both kubernetes-storage etcd-auto-tls envtest import-kubernetes import-keys patroni traefik console ## The same, and the suites that take too long for CI
 	$(call step,interop-full passed)
 
 setup: ## Install the Debian packages without which `make test` skips tests
@@ -206,6 +206,9 @@ porcupine: ## Have the Go checker porcupine judge 2,000 histories that ours has 
 kubernetes-storage: binaries ## Run the storage tests of Kubernetes against real servers; builds them the first time (some minutes)
 	tests/etcd/kubernetes/run $(TOOLS) $(BUILT)/mokv
 
+etcd-auto-tls: binaries ## Run etcd's tests also on clusters with self-signed certificates
+	E2E_TEST_MINIMAL=false tests/etcd/run $(TOOLS) $(BUILT)/mokv '^go-'
+
 envtest: binaries ## Start controller-runtime's envtest with mökv as its etcd; builds it the first time (some minutes)
 	tests/etcd/envtest/run $(TOOLS) $(BUILT)/mokv
 
@@ -274,6 +277,7 @@ fuzz: $(CARGO_FUZZ) ## Fuzz each decoder that reads the network or the disk for 
 	mkdir -p target/fuzz-corpus
 	tar -xzf fuzz/corpus.tar.gz -C target/fuzz-corpus
 	for target in $$($(CARGO_FUZZ) list); do \
+		mkdir -p target/fuzz-corpus/$$target; \
 		$(CARGO_FUZZ) run --sanitizer none --target-dir target/fuzz $$target \
 			$(CURDIR)/target/fuzz-corpus/$$target -- -max_total_time=$(FUZZ_SECONDS) -timeout=90; \
 	done

@@ -33,11 +33,15 @@ const HELP_COLUMNS: usize = 110;
 
 /// Returns the arguments for etcd, if the command line begins with `etcd` or `mokv etcd`.
 pub(super) fn arguments(words: &[OsString]) -> Option<&[OsString]> {
+    // A container's command follows the image's entry point, and may be a path.
+    let is_etcd = |word| Path::new(word).file_name() == Some("etcd".as_ref());
     match words {
-        [program, rest @ ..] if Path::new(program).file_name() == Some("etcd".as_ref()) => {
+        [first, rest @ ..] if is_etcd(first) => Some(rest),
+        [_, second, rest @ ..]
+            if is_etcd(second) && !second.as_encoded_bytes().starts_with(b"-") =>
+        {
             Some(rest)
         }
-        [_, command, rest @ ..] if command == "etcd" => Some(rest),
         _ => None,
     }
 }

@@ -50,8 +50,11 @@ fn no_flag_is_listed_twice() {
 fn the_name_of_the_program_or_the_command_selects_etcd() {
     let count =
         |line: &str| arguments(&Vec::from_iter(line.split(' ').map(Into::into))).map(<[_]>::len);
-    assert_eq!(["/bin/etcd -a", "mokv etcd -a -b", "etcd"].map(count), [Some(1), Some(2), Some(0)]);
-    assert_eq!(["mokv get etcd", "/etcd/mokv", "etcdctl"].map(count), [None; 3]);
+    assert_eq!(
+        ["/bin/etcd -a", "mokv /bin/etcd -a -b", "etcd"].map(count),
+        [Some(1), Some(2), Some(0)]
+    );
+    assert_eq!(["mokv get etcd", "/etcd/mokv", "mokv --data-dir=/a/etcd"].map(count), [None; 3]);
 }
 
 #[test]
@@ -240,10 +243,7 @@ fn an_error_names_the_flag_and_the_remedy() {
             &format!("{clients} --auto-tls --client-cert-auth"),
             "--client-cert-auth needs --trusted-ca",
         ),
-        (
-            &format!("{clients} --auto-tls --tls-min-version 1.1"),
-            "--tls-min-version: \"1.1\" is not",
-        ),
+        ("--tls-min-version 1.1", "--tls-min-version: \"1.1\" is not"),
         (
             &format!("{peers} --peer-cert-file c --peer-key-file k"),
             "--peer-cert-file needs --peer-trusted",

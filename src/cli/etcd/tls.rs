@@ -50,6 +50,7 @@ impl Port {
         let with_ca = [&[&*auth, self.crl, self.allowed_hosts], self.own].concat();
         let first_on = |names: &[&str]| names.iter().find_map(|name| flags.on(name));
         let port = self.name;
+        let protocols = protocols(flags)?;
         if !has_https {
             return match first_on(&[&cert, &key, &ca, &auto]).or(first_on(&with_ca)) {
                 Some(given) => Err(format!(
@@ -77,7 +78,7 @@ impl Port {
             allowed_hosts: flags.list(self.allowed_hosts),
             names_users: flags.on("client-cert-auth").is_some(),
             hosts,
-            ..protocols(flags)?
+            ..protocols
         };
         if self.name == PEER.name {
             needs(flags.on(&cert), &ca)?;

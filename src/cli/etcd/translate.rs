@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use super::sources::Flags;
 use super::table::Effect;
 use super::tls;
-use super::url::Url;
+use super::url::{MAX_URLS, Url};
 use crate::cli::config::{self, Given, Layer};
 use crate::cli::values;
 use crate::server::{Listeners, LogFormat, MAX_NODE_NAME_BYTES, Offer, Scheme, Settings};
@@ -278,7 +278,11 @@ fn members(flags: &Flags) -> Result<Vec<(String, Vec<Url>)>, String> {
     if flags.get(NAME).is_some_and(|given| given.text == DEFAULT_CLUSTER) {
         return Ok(members);
     }
-    for item in flags.list(NAME) {
+    let items = flags.list(NAME);
+    if items.len() > MAX_URLS {
+        return Err(flags.fault(NAME, format!("give at most {MAX_URLS} URLs")));
+    }
+    for item in items {
         let (name, url) = item
             .split_once('=')
             .ok_or_else(|| flags.fault(NAME, format!("{item:?} is not NAME=URL")))?;

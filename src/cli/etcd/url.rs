@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use super::sources::Flags;
 
 /// The most URLs of one flag.
-const MAX_URLS: usize = 128;
+pub(super) const MAX_URLS: usize = 128;
 
 /// `http://host:port` or `https://host:port`.
 #[derive(Clone, Debug, PartialEq, Eq)]
