@@ -68,14 +68,27 @@ class Watch:
 
 
 class Release:
-    def __init__(self) -> None:
+    def __init__(self, is_secure: bool) -> None:
+        """Installs the chart; if `is_secure`, with TLS and users from the start."""
         self._values = VALUES.copy()
         self.authorities = certificates.Authority("old"), certificates.Authority("new")
-        self.has_users = False
-        self.upgrade()
+        self.has_users = is_secure
+        if is_secure:
+            certificates.create(self.authorities[0])
+            self.dial_with_tls()
+            users.create_secret()
+            self.upgrade(tls_enabled="true", tls_existingSecret=certificates.SECRET, auth_existingSecret=users.SECRET)
+        else:
+            self.upgrade()
         self.settle()
+        if is_secure:
+            with connect(endpoints()[f"{SET}-0"]) as channel:
+                users.enable(channel)
         self.load = Load(SERVICE)
         self.watch = Watch()
+
+    def dial_with_tls(self) -> None:
+        Security.trusted, Security.name = "".join(it.pem for it in self.authorities), certificates.SERVICE
 
     def upgrade(self, **values: str) -> None:
         """Installs or upgrades the release with these values and those from before."""
@@ -344,18 +357,17 @@ def back_up(release: Release) -> None:
 
 def tls(release: Release) -> None:
     """From plaintext to TLS."""
-    old, new = release.authorities
-    certificates.create(old)
+    certificates.create(release.authorities[0])
     with release.step("TLS beside plaintext"):
         release.upgrade(tls_enabled="true", tls_existingSecret=certificates.SECRET, tls_allowPlaintext="true")
-    Security.trusted, Security.name = old.pem + new.pem, certificates.SERVICE
+    release.dial_with_tls()
     release.load.reconnect()
     with release.step("TLS alone"):
         release.upgrade(tls_allowPlaintext="false")
 
 
 def rotate(release: Release) -> None:
-    """To another certificate, CA and gossip key. It needs the step `tls`."""
+    """To another certificate, CA and gossip key. It needs TLS."""
     for done, name in enumerate(certificates.rotations(*release.authorities), start=1):
         with release.step(name):
             # The kubelet reads the secrets of a changed pod at once.
@@ -407,7 +419,7 @@ def restore(release: Release) -> None:
         revision = Client(load).call("Set", kv_pb2.SetRequest(key=later)).revision
     with release.step("restore", most_down=None):
         kubectl("scale", f"statefulset/{SET}", "--replicas=0")
-        kubectl("delete", "pvc", "--selector=app.kubernetes.io/component=member")
+        kubectl("delete", *(it for it in kubectl("get", "pvc", "--output=name").split() if f"/data-{SET}-" in it))
         watch.catch_up()
         old, watch.clusters = watch.clusters, set()
         objects = textwrap.dedent(MANUAL.read_text().split("```yaml\n")[1].split("```")[0])
@@ -485,14 +497,16 @@ STEPS: dict[str, Callable[[Release], None]] = {
 
 def main() -> int:
     began = time.monotonic()
-    names = sys.argv[1:] or list(STEPS)
-    if unknown := [name for name in names if name not in STEPS]:
-        print(f"unknown steps: {' '.join(unknown)}; choose from: {' '.join(STEPS)}", file=sys.stderr)
+    is_secure = "--secure" in sys.argv
+    steps = [name for name in STEPS if not (is_secure and name in {"tls", "auth"})]
+    names = [name for name in sys.argv[1:] if name != "--secure"] or steps
+    if unknown := [name for name in names if name not in steps]:
+        print(f"cannot run: {' '.join(unknown)}; choose from: {' '.join(steps)}", file=sys.stderr)
         return 2
     try:
         cluster.start()
         print(f"{len(cluster.NODES)} nodes are ready after {time.monotonic() - began:.1f} s", flush=True)
-        release = Release()
+        release = Release(is_secure)
         print(f"the release is ready after {time.monotonic() - began:.1f} s", flush=True)
         for name in names:
             STEPS[name](release)
