@@ -27,7 +27,7 @@ pub(crate) enum SnapshotCommand {
         #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
         keep: Option<u32>,
         #[command(flatten)]
-        client: ClientArgs,
+        client: Box<ClientArgs>,
     },
     /// Restore a backup in an empty data directory, for the first member of a new cluster
     Restore {
