@@ -2,7 +2,7 @@
 
 use std::io;
 use std::net::{Shutdown, SocketAddr};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, IntoRawFd};
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -43,12 +43,17 @@ macro_rules! on_either {
 
 impl TcpListener {
     /// Listens on `addr`.
+    #[allow(unsafe_code, reason = "glommio adopts a socket only by the number of its descriptor")]
     pub fn bind(addr: SocketAddr) -> io::Result<TcpListener> {
-        if !epoll::is_current() {
-            return Ok(TcpListener(Backend::Uring(glommio::net::TcpListener::bind(addr)?)));
-        }
         let socket = bound(addr, Type::STREAM)?;
         socket.listen(BACKLOG)?;
+        if !epoll::is_current() {
+            // glommio's own listeners block.
+            socket.set_nonblocking(false)?;
+            // SAFETY: the descriptor is that of a listening socket, and has no other owner.
+            let listener = unsafe { glommio::net::TcpListener::from_raw_fd(socket.into_raw_fd()) };
+            return Ok(TcpListener(Backend::Uring(listener)));
+        }
         Ok(TcpListener(Backend::Epoll(tokio::net::TcpListener::from_std(socket.into())?)))
     }
 
@@ -172,10 +177,12 @@ impl UdpSocket {
     }
 }
 
-/// Binds a socket for tokio, with the options that glommio gives its own.
+/// Binds a socket that does not block.
 fn bound(addr: SocketAddr, kind: Type) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(addr), kind, None)?;
     rustix::net::sockopt::set_socket_reuseport(&socket, true)?;
+    // The connections of another program that had this port, such as etcd, linger for a minute.
+    socket.set_reuse_address(kind == Type::STREAM)?;
     socket.set_nonblocking(true)?;
     socket.bind(&addr.into())?;
     Ok(socket)

@@ -18,6 +18,17 @@ fn on_both(test: impl AsyncFn()) {
 }
 
 #[test]
+fn a_port_is_bound_while_the_connections_of_another_program_linger() {
+    on_both(async || {
+        let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let addr = other.local_addr().unwrap();
+        let _client = std::net::TcpStream::connect(addr).unwrap();
+        drop((other.accept().unwrap(), other));
+        TcpListener::bind(addr).expect("the port is free");
+    });
+}
+
+#[test]
 fn a_file_is_read_at_any_offset() {
     on_both(async || {
         let dir = tempfile::tempdir().unwrap();
