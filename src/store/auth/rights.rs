@@ -207,6 +207,10 @@ impl Store {
                 rights.check(Use::Write, key, &[])
             }
             Command::Txn(txn) => rights.check_txn(txn, &mut check_lease),
+            // An imported key may name a lease that does not exist.
+            Command::Lease(LeaseCommand::Grant { id, .. }) if self.lease(*id).is_none() => {
+                check_lease(*id)
+            }
             Command::Lease(LeaseCommand::Grant { .. }) => Ok(()),
             Command::Lease(LeaseCommand::Revoke(id)) => check_lease(*id),
             Command::Lease(LeaseCommand::Renew(ids)) => {
