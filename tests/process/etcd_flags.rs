@@ -167,10 +167,17 @@ async fn a_directory_of_etcd_is_refused_and_stays_as_it_is() {
         ),
     ] {
         let ran = cli::run(cli::command(&line).arg("--data-dir").arg(dir.path()), b"").await;
-        let database = dir.path().join("member/snap/db");
-        ran.says(1, &format!("mokv snapshot restore {} --skip-hash-check", database.display()));
+        ran.says(1, &format!("mokv snapshot restore etcd.db --data-dir {}", dir.path().display()));
         assert_eq!(dir.path().read_dir().expect("it exists").count(), 1);
     }
+    // etcd ran again after an import.
+    let identity = std::fs::File::create(dir.path().join("identity")).expect("it is created");
+    identity.set_modified(std::time::UNIX_EPOCH).expect("it has a time");
+    std::fs::create_dir_all(dir.path().join("member/wal")).expect("it is created");
+    std::fs::write(dir.path().join("member/wal/0.wal"), "").expect("it is written");
+    let line = format!("--rpc-port {client} --bind-addr 127.0.0.1:{peer} --metrics-port {metrics}");
+    let ran = cli::run(cli::command(&line).arg("--data-dir").arg(dir.path()), b"").await;
+    ran.says(1, "since the import");
 }
 
 #[tokio::test]

@@ -82,12 +82,21 @@ pub(super) fn check(dir: &Path) -> [Check; 2] {
     [check_usable(dir, existing), check_room(existing)]
 }
 
-/// Fails if the directory has etcd's data, and none of this program. A server would start empty there.
+/// Fails if the directory has data of etcd that was not imported. A server would start without it.
 pub(super) fn check_for_etcd(settings: &Settings) -> Option<Check> {
     let dir = &settings.data_dir;
-    let database = dir.join("member/snap/db");
-    if !(database.exists() || dir.join("member/wal").exists()) || has_data(dir) {
+    let etcd_log = dir.join("member/wal");
+    if !(dir.join("member/snap/db").exists() || etcd_log.exists()) {
         return None;
+    }
+    if has_data(dir) {
+        let modified = |path: &Path| path.metadata().and_then(|it| it.modified()).ok();
+        let imported = modified(&dir.join(FileName::Identity.to_string()))?;
+        let written = etcd_log.read_dir().ok()?.flatten().filter_map(|it| modified(&it.path()));
+        let finding = format!("etcd has written to {} since the import", dir.display());
+        let fix = "to keep those writes, move all but `member` out of it and import again; to \
+                   keep the data of mokv, move `member` out of it";
+        return (written.max()? > imported).then(|| Check::fail(NAME, finding, fix));
     }
     let quoted = |word: &str| shlex::try_quote(word).map_or_else(|_| word.into(), String::from);
     let options = [
@@ -98,10 +107,9 @@ pub(super) fn check_for_etcd(settings: &Settings) -> Option<Check> {
     ]
     .map(|(flag, value)| format!("--{flag} {}", quoted(value)));
     let fix = format!(
-        "import it with `mokv snapshot restore {} --skip-hash-check {}`, or better from a file of \
-         `etcdctl snapshot save`; in a cluster, import on one member and start the others with \
-         empty directories",
-        quoted(&database.to_string_lossy()),
+        "import it on one member only, because each import makes a cluster of its own, and start the \
+         others with empty directories: `etcdctl snapshot save etcd.db`, then `mokv snapshot restore \
+         etcd.db {}`; docs/migrate.md shows how to import without a running etcd",
         options.join(" ")
     );
     Some(Check::fail(NAME, format!("{} has etcd's data", dir.display()), fix))
