@@ -14,6 +14,7 @@ use crate::runtime::{self, Io, Timer};
 mod delivery;
 mod gossip;
 mod hostile;
+mod port_tls;
 mod tls;
 
 const CLUSTER: ClusterId = ClusterId(7);
