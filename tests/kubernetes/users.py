@@ -3,8 +3,9 @@
 import secrets
 
 import grpc
-from cluster import kubectl
 from etcd import auth_pb2, auth_pb2_grpc
+
+from cluster import kubectl
 
 SECRET = "kv-root"
 ROOT = "root"
