@@ -50,9 +50,9 @@ impl<F: Fn(&'static str, u64, u64) + Send + 'static> Progress for F {}
 
 /// A file that can be restored.
 pub struct Verified {
-    /// What the file has.
+    /// The contents of the file.
     pub summary: Summary,
-    /// What the user should know before relying on the data.
+    /// Warnings about the data, for the user.
     pub warnings: Vec<String>,
     source: Source,
 }
@@ -212,7 +212,7 @@ pub struct Summary {
     pub bytes: u64,
     /// The cluster that it was taken from, or `etcd`, whose snapshots name none.
     pub cluster: String,
-    /// What a snapshot of etcd has.
+    /// The contents of a snapshot of etcd.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub etcd: Option<etcd::Contents>,
 }

@@ -38,7 +38,7 @@ pub struct Config {
     pub executors: usize,
     /// True if the members' URLs begin with `https`.
     pub has_tls: bool,
-    /// Whether the links between members use TLS.
+    /// True if the links between members use TLS.
     pub has_peer_tls: bool,
 }
 

@@ -118,9 +118,9 @@ impl fmt::Display for Contents {
 /// A verified file of etcd.
 pub struct Import<R> {
     bolt: Bolt<R>,
-    /// What the file has.
+    /// The contents of the file.
     pub contents: Contents,
-    /// What the user should know before relying on the data.
+    /// Warnings about the data, for the user.
     pub warnings: Vec<String>,
     /// The size of the file without its SHA-256.
     pub(super) bytes: u64,

@@ -200,7 +200,7 @@ impl Store {
             return Ok(());
         }
         let rights = self.auth.rights(user)?;
-        // Whoever holds a lease can delete its keys, or keep them from expiring.
+        // The holder of a lease can delete its keys, or keep them from expiring.
         let mut check_lease = |id| rights.check_lease(Use::Write, id, self);
         match command {
             Command::Set { key, .. } | Command::Delete { key } => {
