@@ -2,6 +2,7 @@
 
 mod cluster;
 mod founding;
+mod reads;
 mod room;
 mod service;
 mod snapshots;

@@ -1,0 +1,41 @@
+//! Scenarios in which a leader does not know yet that another one has taken over.
+
+use super::cluster::Cluster;
+use crate::history::{Call, Key, Return};
+use mokv::replica::Role;
+
+/// Deposes the leader of five servers, unknown to it and to one follower, and overwrites a key. Then
+/// `reader` chooses between these two, and the chosen one must not answer with the old value.
+fn read_in_a_minority(reader: fn(usize, usize) -> usize) {
+    let mut cluster = Cluster::settled(5);
+    let (old, followers) = (cluster.leader(), cluster.followers());
+    let (follower, new) = (followers[0], followers[1]);
+    cluster.write(old, 0);
+    cluster.run_for(100);
+    for from in &followers[1..] {
+        cluster.world.network.block((*from, old));
+        cluster.world.network.block((*from, follower));
+    }
+    // An election by timeout would take as long as the old leader needs to step down.
+    let to = Some(cluster.id(new));
+    cluster.tell(old, |replica, now_ms| replica.request_transfer(to, now_ms)).expect("it leads");
+    cluster.run_until("another one leads", |cluster| cluster.leader() == new);
+    let revision = cluster.write(new, 0);
+    assert_eq!(cluster.replica(old).status().role, Role::Leader);
+
+    let read = cluster.ask(reader(old, follower), Call::Get { key: Key(0) });
+    cluster.run_for(50);
+    cluster.world.network.heal();
+    let Return::Read(Some((_, found))) = cluster.answer(read) else { panic!("it is not read") };
+    assert_eq!(found, revision, "the read has missed an acknowledged write");
+}
+
+#[test]
+fn a_deposed_leader_reads_no_old_value() {
+    read_in_a_minority(|leader, _| leader);
+}
+
+#[test]
+fn a_follower_of_a_deposed_leader_reads_no_old_value() {
+    read_in_a_minority(|_, follower| follower);
+}
