@@ -33,7 +33,7 @@ fuzz_target!(|input: (u16, Vec<(u32, &[u8])>)| {
     while let Some(part) = import.next_part().expect("the first pass has accepted the file") {
         match part {
             SnapshotPart::Header { meta, compacted, .. } => store.restore(meta.revision, compacted),
-            SnapshotPart::Items(items) => items.iter().for_each(|item| store.load(item)),
+            SnapshotPart::Items(items) => store.load(&items),
             SnapshotPart::Leases(leases) => store.load_leases(&leases),
             SnapshotPart::Auth(part) => store.load_auth(part),
             SnapshotPart::Footer => {}

@@ -13,11 +13,13 @@ use bytes::Bytes;
 use super::{Action, Event, Replica};
 use crate::raft::SnapshotRead;
 use crate::storage::{FileName, RecoveryError, SnapshotDecoder, SnapshotPart, SnapshotSource};
-use crate::store::PREFETCH_KEYS;
 use crate::types::{Index, SnapshotMeta};
 
 /// The size of the pieces of a whole file. Loading one into the store takes some milliseconds.
 const PIECE_BYTES: usize = 1 << 20;
+/// The memory limit allows a reservation for one key in this many bytes. The replaced store may still
+/// take most of it.
+const RESERVED_KEY_BYTES: usize = 256;
 
 /// A part of a file to read.
 #[derive(Debug)]
@@ -37,6 +39,13 @@ impl FileRead {
     #[must_use]
     pub fn begins_transfer(&self) -> bool {
         self.offset == 0 && self.request.is_some()
+    }
+
+    /// Returns whether this read is one of those that go through a complete file from its start,
+    /// without a gap. Only one file at a time is read that way.
+    #[must_use]
+    pub fn is_sequential(&self) -> bool {
+        self.request.is_none()
     }
 }
 
@@ -155,12 +164,11 @@ impl<R> Replica<R> {
                 SnapshotPart::Header { meta, compacted, .. } if is_loading => {
                     self.clear_store();
                     self.store.restore(meta.revision, compacted);
+                    let max_keys = self.config.max_memory_bytes / RESERVED_KEY_BYTES;
+                    self.store.reserve(reader.decoder.announced_keys().min(max_keys));
                 }
                 SnapshotPart::Items(items) if is_loading => {
-                    for items in items.chunks(PREFETCH_KEYS) {
-                        self.store.prefetch_writes(items.iter().map(|item| &item.key[..]));
-                        items.iter().for_each(|item| self.store.load(item));
-                    }
+                    self.store.load(&items);
                     self.publish_changes();
                 }
                 SnapshotPart::Leases(leases) if is_loading => self.store.load_leases(&leases),

@@ -21,6 +21,9 @@ const PAGE_PAUSE_MS: u64 = 1;
 /// The pause after a write, as a multiple of the time that it took. The slower the disk, the more
 /// of its time the log needs.
 const WRITE_PAUSE_FACTOR: u64 = 2;
+/// The longest such pause. A write may stall for seconds, and new values may be waiting for the memory
+/// that the snapshot frees.
+const MAX_WRITE_PAUSE_MS: u64 = 100;
 /// The delay before the next snapshot after one was dropped because the disk is full.
 const ABANDONED_PAUSE_MS: u64 = 5_000;
 /// Above this size of the log, or while memory is scarce, the writer does not pause: only a snapshot
@@ -51,8 +54,9 @@ enum Stage {
     Named,
     /// Older snapshots are being removed.
     Saved,
-    /// The disk was full or the store was replaced, and the incomplete file is being removed.
-    Abandoned,
+    /// The disk was full or the store was replaced, and the incomplete file is being removed. The next
+    /// snapshot waits for `pause_ms` after that.
+    Abandoned { pause_ms: u64 },
 }
 
 impl<R> Replica<R> {
@@ -89,8 +93,8 @@ impl<R> Replica<R> {
             return None;
         }
         self.applied.revision = self.store.revision();
-        let encoder =
-            SnapshotEncoder::new(self.cluster?, &self.applied, self.store.history_start());
+        let (start, keys) = (self.store.history_start(), self.store.len());
+        let encoder = SnapshotEncoder::with_keys(self.cluster?, &self.applied, start, keys);
         Some((self.store.open_snapshot(reader), encoder))
     }
 
@@ -99,11 +103,12 @@ impl<R> Replica<R> {
         let is_paced = self.storage.log_bytes() <= MAX_PACED_LOG_BYTES && !self.is_memory_scarce();
         let Some(writer) = &mut self.snapshot_writer else { return };
         let took_ms = now_ms.saturating_sub(writer.write_began_ms);
-        writer.continue_at_ms = match writer.stage {
-            Stage::Abandoned => now_ms + ABANDONED_PAUSE_MS,
-            Stage::Writing(_) if is_paced => now_ms + WRITE_PAUSE_FACTOR * took_ms,
-            Stage::Writing(_) | Stage::Written | Stage::Named | Stage::Saved => now_ms,
+        let pause_ms = match writer.stage {
+            Stage::Abandoned { pause_ms } => pause_ms,
+            Stage::Writing(_) if is_paced => MAX_WRITE_PAUSE_MS.min(WRITE_PAUSE_FACTOR * took_ms),
+            Stage::Writing(_) | Stage::Written | Stage::Named | Stage::Saved => 0,
         };
+        writer.continue_at_ms = now_ms + pause_ms;
         self.continue_snapshot(now_ms);
     }
 
@@ -117,7 +122,7 @@ impl<R> Replica<R> {
             }
             Stage::Written => (Stage::Named, self.storage.snapshot_finish(SOURCE)),
             Stage::Named => (Stage::Saved, self.snapshot_saved(&writer, now_ms)),
-            Stage::Saved | Stage::Abandoned => return,
+            Stage::Saved | Stage::Abandoned { .. } => return,
         };
         writer.stage = stage;
         writer.write_began_ms = now_ms;
@@ -136,7 +141,7 @@ impl<R> Replica<R> {
     ) -> (Stage, Vec<DiskOp>) {
         let Some(page) = self.store.next_page(view, PAGE_BYTES) else {
             // A snapshot from the leader replaced the store.
-            return (Stage::Abandoned, self.storage.snapshot_abandon());
+            return (Stage::Abandoned { pause_ms: 0 }, self.storage.snapshot_abandon());
         };
         let mut pieces = Vec::from_iter(encoder.push_leases(&page.leases));
         pieces.extend(page.auth.map(|part| encoder.push_auth(&part)));
@@ -184,8 +189,9 @@ impl<R> Replica<R> {
 
     /// Returns whether a snapshot is being written, which will cut the log and release its view.
     pub(super) fn is_snapshotting(&self) -> bool {
-        let is_writing =
-            |writer: &SnapshotWriter| !matches!(writer.stage, Stage::Saved | Stage::Abandoned);
+        let is_writing = |writer: &SnapshotWriter| {
+            !matches!(writer.stage, Stage::Saved | Stage::Abandoned { .. })
+        };
         self.snapshot_writer.as_ref().is_some_and(is_writing)
             && !self.disk.waits_for_room(DiskQueue::Snapshot)
     }
@@ -209,7 +215,7 @@ impl<R> Replica<R> {
     /// Drops the snapshot, because the disk is full.
     pub(super) fn abandon_snapshot(&mut self) {
         let writer = self.snapshot_writer.as_mut().expect("a snapshot is being written");
-        writer.stage = Stage::Abandoned;
+        writer.stage = Stage::Abandoned { pause_ms: ABANDONED_PAUSE_MS };
         self.store.close(&writer.view);
         let index = writer.meta.index;
         self.event(Event::SnapshotAbandoned(index));

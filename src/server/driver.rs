@@ -23,7 +23,7 @@ use crate::rpc::grpc::{Offer, Router, Scheme};
 use crate::rpc::lookup;
 use crate::rpc::peer::{PeerConfig, PeerEvents, PeerTransport};
 use crate::runtime::wait::Signal;
-use crate::runtime::{self, Timer};
+use crate::runtime::{self, Task, Timer};
 use crate::service::{self, CallId, Job, Service};
 use crate::storage::DiskOp;
 use crate::store::Garbage;
@@ -57,6 +57,8 @@ pub(super) struct Driver {
     /// The jobs of calls that have not started.
     pub(super) jobs: RefCell<Vec<(CallId, Job)>>,
     disk: DataDir,
+    /// The next piece of the file that the replica reads sequentially.
+    read_ahead: Cell<Option<Task<io::Result<Bytes>>>>,
     resident: Resident,
     warned_full_at: Cell<Option<Instant>>,
     /// Set once, before the replica sends a message.
@@ -101,6 +103,7 @@ impl Driver {
             started: Instant::now(),
             has_input: Signal::default(),
             disk,
+            read_ahead: Cell::new(None),
             resident: Resident::open(),
             warned_full_at: Cell::new(None),
             transport: OnceCell::new(),
@@ -314,7 +317,10 @@ impl Driver {
     fn read(self: &Rc<Self>, read: FileRead) {
         let driver = Rc::clone(self);
         runtime::spawn(async move {
-            let result = driver.disk.read_at(read.file, read.offset, read.max_bytes).await;
+            let result = match read.is_sequential() {
+                true => driver.read_on(&read).await,
+                false => driver.disk.read_at(read.file, read.offset, read.max_bytes).await,
+            };
             // A snapshot may be removed while a follower reads it.
             if let Err(error) = &result
                 && error.kind() != ErrorKind::NotFound
@@ -324,6 +330,22 @@ impl Driver {
             driver.tell(|replica, now_ms| replica.file_read(read, result, now_ms));
         })
         .detach();
+    }
+
+    /// Returns a piece of a file, and reads the next one while the replica works on this one.
+    async fn read_on(self: &Rc<Self>, read: &FileRead) -> io::Result<Bytes> {
+        let FileRead { file, offset, max_bytes, .. } = *read;
+        let piece = match self.read_ahead.take().filter(|_| offset > 0) {
+            Some(begun) => begun.await?,
+            None => self.disk.read_at(file, offset, max_bytes).await?,
+        };
+        if !piece.is_empty() {
+            let (driver, offset) = (Rc::clone(self), offset + piece.len() as u64);
+            let next = async move { driver.disk.read_at(file, offset, max_bytes).await };
+            self.read_ahead.set(Some(runtime::spawn(next)));
+            yield_now().await;
+        }
+        Ok(piece)
     }
 
     /// Resolves the seeds on a separate thread, because a lookup may block for seconds. Does

@@ -36,7 +36,11 @@ impl Keyed for Older {
 impl Older {
     pub(super) fn push(&mut self, version: Version) {
         match self {
-            Older::One(first) => *self = Older::Many(Box::new([first.clone(), version].into())),
+            Older::One(first) => {
+                let mut versions = VecDeque::with_capacity(4);
+                versions.extend([first.clone(), version]);
+                *self = Older::Many(Box::new(versions));
+            }
             Older::Many(versions) => versions.push_back(version),
         }
     }

@@ -26,6 +26,7 @@ mod decide;
 mod events;
 mod history;
 mod lease;
+mod load;
 mod memory;
 mod order;
 mod range;
@@ -43,7 +44,7 @@ use hashbrown::hash_table::Entry;
 use strum::IntoStaticStr;
 use thiserror::Error;
 
-pub use auth::{Auth, AuthError, ROOT, Rights, Use, check_change};
+pub use auth::{Auth, AuthError, MAX_AUTH_BYTES, ROOT, Rights, Use, check_change};
 pub use check::{check_range, check_txn, is_known_in};
 pub use decide::{MAX_TXN_VISITS, VISIT_BYTES};
 pub use events::{Allowance, Cursor, Event, Events, Filter, Watched};
@@ -54,8 +55,7 @@ pub use version::{Item, StateHash, Version, messages};
 pub use view::{Page, Reader, View};
 
 use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
-use crate::proto::mvccpb::KeyValue;
-use crate::types::{AuthPart, Command, Format, HistoryStart, MAX_KEY_BYTES, Revision};
+use crate::types::{Command, Format, HistoryStart, MAX_KEY_BYTES, Revision};
 use history::Older;
 use lease::Leases;
 use memory::Sizes;
@@ -398,7 +398,8 @@ impl Store {
     /// Makes a version the newest of its key, and the last event.
     fn record(&mut self, version: Version) {
         self.add_event(&version);
-        self.replace(version);
+        let old = self.newest.insert(version.clone());
+        self.replaced(old, version);
     }
 
     /// Deletes keys at revision `at`, given their newest versions in order. One index after another
@@ -426,12 +427,12 @@ impl Store {
         self.add_history(version.event_bytes());
     }
 
-    fn replace(&mut self, version: Version) {
+    /// Updates all but the table, in which `version` has taken the place of `old`.
+    fn replaced(&mut self, old: Option<Version>, version: Version) {
         if let Some(changes) = &mut self.changes {
             changes.push(version.clone());
         }
         self.sizes.add(&version);
-        let old = self.newest.insert(version.clone());
         old.iter().for_each(|old| self.leases.detach(old));
         self.leases.attach(&version);
         let Some(old) = old else {
@@ -516,51 +517,10 @@ impl Store {
         }
     }
 
-    /// Prepares the empty store to [`load`](Store::load) the keys of a snapshot.
-    pub fn restore(&mut self, revision: Revision, history: Option<HistoryStart>) {
-        assert!(self.is_empty() && self.events.is_empty(), "a snapshot replaces the whole store");
-        let start = history.unwrap_or(HistoryStart { format: Format::FIRST, revision });
-        (self.format, self.revision, self.compacted) = (start.format, revision, start.revision);
-        self.is_loading = true;
-    }
-
-    /// Adds a key of a snapshot: first the versions from before the compacted revision, then all
-    /// later ones.
-    pub fn load(&mut self, message: &KeyValue) {
-        let version = Version::from(message);
-        if self.format == Format::FIRST || version.revision() < self.compacted {
-            return self.replace(version);
-        }
-        if let Some(last) = self.events.back().map(Version::revision)
-            && last < version.revision()
-        {
-            self.mark(last);
-        }
-        self.record(version);
-    }
-
-    /// Adds users and roles of a snapshot.
-    pub fn load_auth(&mut self, part: AuthPart) {
-        self.auth.load(part);
-    }
-
     /// Returns the users and roles.
     #[must_use]
     pub fn auth(&self) -> &Auth {
         &self.auth
-    }
-
-    /// Notes that all keys of the snapshot are loaded.
-    pub fn loaded(&mut self) {
-        (self.is_loading, self.recorded) = (false, 0);
-        // The member that wrote the snapshot may have given up the events of the compacted revision.
-        let has_events =
-            self.events.front().is_some_and(|first| first.revision() == self.compacted);
-        if !has_events && self.compacted > Revision(1) {
-            self.forgotten_before = self.compacted.next();
-        }
-        (self.last_trimmed, self.last_released) = (self.first_event().prev(), self.compacted);
-        self.mark(self.revision);
     }
 
     /// Returns the changes of whole revisions since the last call, if they are published.

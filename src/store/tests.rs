@@ -59,7 +59,7 @@ fn restored(store: &mut Store) -> Store {
     let mut view = store.open_snapshot(Reader::Server);
     loop {
         let page = store.next_page(&mut view, 20).expect("the view is open");
-        messages(&page.versions, true).iter().for_each(|message| copy.load(message));
+        copy.load(&messages(&page.versions, true));
         if page.is_last {
             store.close(&view);
             copy.loaded();

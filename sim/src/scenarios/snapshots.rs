@@ -55,3 +55,21 @@ fn a_server_recovers_at_any_time_between_two_snapshots() {
         cluster.write(0, 0);
     }
 }
+
+#[test]
+fn a_snapshot_goes_on_soon_after_a_write_that_stalled() {
+    let mut cluster = with_short_logs(1);
+    let snapshot = |cluster: &Cluster| cluster.replica(0).status().snapshot_index;
+    cluster.run_for(1_000);
+    let before = snapshot(&cluster);
+    // The snapshot begins when the write is applied, and the machine stalls in its first op.
+    cluster.set(0, 0);
+    while cluster.replica(0).store().is_empty() {
+        cluster.world.run_for(10).expect("all invariants hold");
+    }
+    cluster.world.hosts[0].stalled_until_us = cluster.world.now_us + 5_000_000;
+    cluster.run_for(5_000);
+    assert_eq!(snapshot(&cluster), before);
+    cluster.run_for(500);
+    assert!(snapshot(&cluster) > before, "the snapshot still pauses");
+}

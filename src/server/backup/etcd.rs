@@ -32,7 +32,7 @@ use crate::proto::authpb::{Role, User};
 use crate::proto::mvccpb::KeyValue;
 use crate::service::Limits;
 use crate::storage::SnapshotPart;
-use crate::store::{Auth, Version};
+use crate::store::{Auth, MAX_AUTH_BYTES, Version};
 use crate::types::{
     ClusterId, Format, HistoryStart, Lease, MAX_KEY_BYTES, MAX_TXN_BYTES, Revision, SnapshotMeta,
 };
@@ -47,8 +47,6 @@ const PART_LEASES: usize = 8 << 10;
 const SCANNED_KEY_BYTES: usize = 160;
 /// The memory of a key in the indexes of a store.
 const INDEXED_KEY_BYTES: usize = 24;
-/// The most bytes of users, or of roles, that are read. A store accepts fewer.
-const MAX_AUTH_BYTES: usize = 32 << 20;
 /// The most bytes of a key that an error shows.
 const SHOWN_KEY_BYTES: usize = 80;
 

@@ -102,7 +102,7 @@ impl State {
                 self.store.restore(meta.revision, compacted);
                 (self.cluster, self.meta) = (cluster, meta);
             }
-            SnapshotPart::Items(items) => items.iter().for_each(|item| self.store.load(item)),
+            SnapshotPart::Items(items) => self.store.load(&items),
             SnapshotPart::Leases(leases) => self.store.load_leases(&leases),
             SnapshotPart::Auth(part) => self.store.load_auth(part),
             SnapshotPart::Footer => {}

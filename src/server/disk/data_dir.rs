@@ -133,7 +133,7 @@ impl DataDir {
     async fn write(&self, write: &BlockWrite) -> io::Result<()> {
         let open = self.opened(write.file).await?;
         let written = open.write(write.offset, &write.parts, write.padded_bytes).await;
-        written.map_err(failed("write", &self.path(write.file)))
+        written.map_err(|error| failed("write", &self.path(write.file))(error))
     }
 
     async fn sync(&self, file: FileName) -> io::Result<()> {

@@ -28,6 +28,7 @@ pub struct SnapshotDecoder {
     frames: FrameReader,
     version: u32,
     header: Option<(ClusterId, SnapshotMeta)>,
+    keys: usize,
     items: u64,
     /// The number of leases, and of frames of users.
     others: u64,
@@ -174,6 +175,7 @@ impl SnapshotDecoder {
             frames: FrameReader::new(),
             version: VERSION,
             header: None,
+            keys: 0,
             items: 0,
             others: 0,
             finished: false,
@@ -227,6 +229,12 @@ impl SnapshotDecoder {
         Ok(Some(part))
     }
 
+    /// Returns the number of keys that the header announces, or 0. Nothing verifies it.
+    #[must_use]
+    pub fn announced_keys(&self) -> usize {
+        self.keys
+    }
+
     /// Checks that the whole snapshot was read, and returns its summary.
     ///
     /// # Errors
@@ -251,7 +259,7 @@ impl SnapshotDecoder {
         if !(FIRST_VERSION..=VERSION).contains(&version) {
             return Err(SnapshotError::Version(version));
         }
-        self.version = version;
+        (self.version, self.keys) = (version, frame.count as usize);
         let mut number = || payload.try_get_u64_le().map_err(|_| nonsense);
         let cluster = ClusterId(number()?);
         let (index, term) = (Index(number()?), Term(number()?));

@@ -4,7 +4,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 
 use super::FIRST_VERSION;
-use super::frame::{FULL_PAYLOAD_BYTES, FrameKind, FrameWriter};
+use super::frame::{FRAME_HEADER_BYTES, FULL_PAYLOAD_BYTES, FrameKind, FrameWriter, open_frame};
 use crate::proto::mvccpb::KeyValue;
 use crate::types::{
     AuthPart, ClusterId, HistoryStart, Lease, MAX_KEY_BYTES, MAX_TXN_BYTES, SnapshotMeta,
@@ -17,8 +17,9 @@ pub struct SnapshotEncoder {
     version: u32,
     frames: FrameWriter,
     /// The header, until the first piece is returned.
-    ready: BytesMut,
-    payload: BytesMut,
+    header: Option<Bytes>,
+    /// The open frame of items, and their number.
+    frame: BytesMut,
     count: u32,
     items: u64,
 }
@@ -32,6 +33,17 @@ impl SnapshotEncoder {
         meta: &SnapshotMeta,
         compacted: Option<HistoryStart>,
     ) -> SnapshotEncoder {
+        SnapshotEncoder::with_keys(cluster, meta, compacted, 0)
+    }
+
+    /// Does the same, and tells the reader how many keys to prepare for.
+    #[must_use]
+    pub fn with_keys(
+        cluster: ClusterId,
+        meta: &SnapshotMeta,
+        compacted: Option<HistoryStart>,
+        keys: usize,
+    ) -> SnapshotEncoder {
         let version = FIRST_VERSION + compacted.map_or(0, |start| u32::from(start.format.0));
         let mut header = BytesMut::new();
         header.put_u32_le(version);
@@ -44,8 +56,8 @@ impl SnapshotEncoder {
         }
         meta.configuration.encode(&mut header);
         let mut frames = FrameWriter::new();
-        let ready = BytesMut::from(&frames.write(FrameKind::Header, 0, &header)[..]);
-        SnapshotEncoder { version, frames, ready, payload: BytesMut::new(), count: 0, items: 0 }
+        let header = Some(frames.write(FrameKind::Header, keys.try_into().unwrap_or(0), &header));
+        SnapshotEncoder { version, frames, header, frame: open_frame(0), count: 0, items: 0 }
     }
 
     /// Adds an item. Returns a piece of the file about every 256 KiB.
@@ -55,21 +67,22 @@ impl SnapshotEncoder {
         let within = (1..=MAX_KEY_BYTES).contains(&key.len()) && value.len() <= MAX_TXN_BYTES;
         assert!(within, "an item outside the limits is in the store");
         if self.version == FIRST_VERSION {
-            self.payload.put_u16_le(key.len() as u16);
-            self.payload.put_u32_le(value.len() as u32);
-            self.payload.put_i64_le(*mod_revision);
-            self.payload.put_slice(key);
-            self.payload.put_slice(value);
+            self.frame.put_u16_le(key.len() as u16);
+            self.frame.put_u32_le(value.len() as u32);
+            self.frame.put_i64_le(*mod_revision);
+            self.frame.put_slice(key);
+            self.frame.put_slice(value);
         } else {
-            item.encode_length_delimited(&mut self.payload).expect("the buffer grows");
+            item.encode_length_delimited(&mut self.frame).expect("the buffer grows");
         }
         self.count += 1;
         self.items += 1;
-        if self.payload.len() < FULL_PAYLOAD_BYTES {
+        if self.frame.len() < FRAME_HEADER_BYTES + FULL_PAYLOAD_BYTES {
             return None;
         }
-        self.close_frame();
-        Some(self.ready.split().freeze())
+        // The last item of a frame takes it beyond the full size.
+        let frame = self.close_frame(FULL_PAYLOAD_BYTES / 8 * 9);
+        Some(self.piece(frame))
     }
 
     /// Adds up to 65,536 leases. Returns a piece of the file if there are any.
@@ -81,37 +94,37 @@ impl SnapshotEncoder {
         let numbers = |it: &Lease| [it.id.cast_unsigned(), it.ttl_s, it.left_ms.unwrap_or(0)];
         let payload: Vec<u8> = leases.iter().flat_map(numbers).flat_map(u64::to_le_bytes).collect();
         self.items += leases.len() as u64;
-        self.ready.extend_from_slice(&self.frames.write(
-            FrameKind::Leases,
-            leases.len() as u32,
-            &payload,
-        ));
-        Some(self.ready.split().freeze())
+        let frame = self.frames.write(FrameKind::Leases, leases.len() as u32, &payload);
+        Some(self.piece(frame))
     }
 
     /// Adds users and roles. Returns a piece of the file.
     #[must_use]
     pub fn push_auth(&mut self, part: &AuthPart) -> Bytes {
         self.items += 1;
-        self.ready.extend_from_slice(&self.frames.write(FrameKind::Auth, 1, &part.encode_to_vec()));
-        self.ready.split().freeze()
+        let frame = self.frames.write(FrameKind::Auth, 1, &part.encode_to_vec());
+        self.piece(frame)
     }
 
     /// Returns the last piece of the file.
     #[must_use]
     pub fn finish(mut self) -> Bytes {
-        if self.count > 0 {
-            self.close_frame();
-        }
+        let items = if self.count > 0 { self.close_frame(0) } else { Bytes::new() };
         let footer = self.frames.write(FrameKind::Footer, 0, &self.items.to_le_bytes());
-        self.ready.extend_from_slice(&footer);
-        self.ready.freeze()
+        [self.piece(items), footer].concat().into()
     }
 
-    fn close_frame(&mut self) {
-        let frame = self.frames.write(FrameKind::Items, self.count, &self.payload);
-        self.ready.extend_from_slice(&frame);
-        self.payload.clear();
-        self.count = 0;
+    /// Returns the frame of items, and opens one with capacity for `next_bytes`.
+    fn close_frame(&mut self, next_bytes: usize) -> Bytes {
+        let frame = std::mem::replace(&mut self.frame, open_frame(next_bytes));
+        self.frames.close(FrameKind::Items as u32, std::mem::take(&mut self.count), frame)
+    }
+
+    /// Puts the header before the first frame.
+    fn piece(&mut self, frame: Bytes) -> Bytes {
+        match self.header.take() {
+            Some(header) => [header, frame].concat().into(),
+            None => frame,
+        }
     }
 }

@@ -38,7 +38,7 @@ pub(super) enum FrameKind {
 #[derive(Debug)]
 pub(super) struct Frame {
     pub(super) kind: FrameKind,
-    /// The number of items in a frame of items.
+    /// The number of items in a frame of items, and of keys in the header.
     pub(super) count: u32,
     pub(super) payload: Bytes,
 }
@@ -70,17 +70,20 @@ impl FrameWriter {
 
     /// Writes a frame. Tests also write frames of unknown kinds with it.
     pub(super) fn write_raw(&mut self, kind: u32, count: u32, payload: &[u8]) -> Bytes {
-        let len = FRAME_HEADER_BYTES + payload.len();
+        let mut frame = open_frame(payload.len());
+        frame.put_slice(payload);
+        self.close(kind, count, frame)
+    }
+
+    /// Completes an [open](open_frame) frame, to which its payload was appended.
+    pub(super) fn close(&mut self, kind: u32, count: u32, mut frame: BytesMut) -> Bytes {
+        let len = frame.len();
         let padded = len.next_multiple_of(BLOCK_BYTES);
         assert!(padded <= MAX_FRAME_BYTES, "a frame of {padded} bytes is over the limit");
-        let mut frame = BytesMut::with_capacity(padded);
-        frame.put_u32_le(0);
-        frame.put_u32_le(MAGIC);
-        frame.put_u32_le(kind);
-        frame.put_u32_le(self.number);
-        frame.put_u32_le(payload.len() as u32);
-        frame.put_u32_le(count);
-        frame.put_slice(payload);
+        let mut header = &mut frame[4..FRAME_HEADER_BYTES];
+        for number in [MAGIC, kind, self.number, (len - FRAME_HEADER_BYTES) as u32, count] {
+            header.put_u32_le(number);
+        }
         self.chain = chained(self.chain, &frame[4..]);
         frame[0..4].copy_from_slice(&self.chain.to_le_bytes());
         frame.put_bytes(0, padded - len);
@@ -150,6 +153,14 @@ impl FrameReader {
         self.number = self.number.checked_add(1).ok_or(damaged)?;
         Ok(Some(Frame { kind, count, payload: frame.slice(FRAME_HEADER_BYTES..len) }))
     }
+}
+
+/// Returns a frame with a blank header, and capacity for a payload of this size.
+pub(super) fn open_frame(payload_bytes: usize) -> BytesMut {
+    let padded = (FRAME_HEADER_BYTES + payload_bytes).next_multiple_of(BLOCK_BYTES);
+    let mut frame = BytesMut::with_capacity(padded);
+    frame.put_bytes(0, FRAME_HEADER_BYTES);
+    frame
 }
 
 fn chained(before: u32, bytes: &[u8]) -> u32 {

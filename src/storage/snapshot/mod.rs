@@ -14,6 +14,7 @@
 //!                   | version | cluster | index | term | revision | compacted | configuration ... |
 //!                   +---------+---------+-------+------+----------+-----------+-------------------+
 //!                       u32       u64      u64     u64      u64        u64
+//!                   `count` is the number of keys, or 0. It only helps the reader to reserve memory
 //!  items   kind 2   `count` times the length of an `mvccpb.KeyValue`, a varint, and the message
 //!  leases  kind 4   `count` times the id, the time to live in seconds, and the milliseconds that are
 //!                   left or 0, each of 64 bits. The footer counts them as items

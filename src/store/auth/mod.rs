@@ -35,7 +35,7 @@ const MAX_NAME_BYTES: usize = 512;
 /// The most memory of one user or role. A frame of a snapshot holds it.
 const MAX_RECORD_BYTES: usize = 1 << 20;
 /// The most memory of all users and roles. A snapshot copies them without a pause.
-const MAX_AUTH_BYTES: usize = 32 << 20;
+pub const MAX_AUTH_BYTES: usize = 32 << 20;
 /// The most roles of a user. A check of a key may visit each.
 const MAX_USER_ROLES: usize = 1024;
 /// The memory of a user or a role, beside its strings.

@@ -1,0 +1,71 @@
+//! Fills an empty store with the parts of a snapshot.
+
+use smallvec::SmallVec;
+
+use super::{PREFETCH_KEYS, Store, Version};
+use crate::proto::mvccpb::KeyValue;
+use crate::types::{AuthPart, Format, HistoryStart, Revision};
+
+type Batch<T> = SmallVec<[T; PREFETCH_KEYS]>;
+
+impl Store {
+    /// Prepares the empty store to [`load`](Store::load) the keys of a snapshot.
+    pub fn restore(&mut self, revision: Revision, history: Option<HistoryStart>) {
+        assert!(self.is_empty() && self.events.is_empty(), "a snapshot replaces the whole store");
+        let start = history.unwrap_or(HistoryStart { format: Format::FIRST, revision });
+        (self.format, self.revision, self.compacted) = (start.format, revision, start.revision);
+        self.is_loading = true;
+    }
+
+    /// Prepares the empty store for this many keys. A table that grows reads all its keys again.
+    pub fn reserve(&mut self, keys: usize) {
+        self.newest.reserve(keys);
+    }
+
+    /// Adds keys of a snapshot: first the versions from before the compacted revision, then all
+    /// later ones.
+    pub fn load(&mut self, messages: &[KeyValue]) {
+        for messages in messages.chunks(PREFETCH_KEYS) {
+            self.prefetch_writes(messages.iter().map(|message| &message.key[..]));
+            let versions: Batch<Version> = messages.iter().map(Version::from).collect();
+            // Each insert misses the cache. In a loop of their own, they wait for the memory together.
+            let copies = versions.clone().into_iter();
+            let olds: Batch<_> = copies.map(|version| self.newest.insert(version)).collect();
+            for (old, version) in olds.into_iter().zip(versions) {
+                self.load_event(&version);
+                self.replaced(old, version);
+            }
+        }
+    }
+
+    /// Adds the event of a version, unless that is compacted.
+    fn load_event(&mut self, version: &Version) {
+        if self.format == Format::FIRST || version.revision() < self.compacted {
+            return;
+        }
+        if let Some(last) = self.events.back().map(Version::revision)
+            && last < version.revision()
+        {
+            self.mark(last);
+        }
+        self.add_event(version);
+    }
+
+    /// Adds users and roles of a snapshot.
+    pub fn load_auth(&mut self, part: AuthPart) {
+        self.auth.load(part);
+    }
+
+    /// Notes that all keys of the snapshot are loaded.
+    pub fn loaded(&mut self) {
+        (self.is_loading, self.recorded) = (false, 0);
+        // The member that wrote the snapshot may have given up the events of the compacted revision.
+        let has_events =
+            self.events.front().is_some_and(|first| first.revision() == self.compacted);
+        if !has_events && self.compacted > Revision(1) {
+            self.forgotten_before = self.compacted.next();
+        }
+        (self.last_trimmed, self.last_released) = (self.first_event().prev(), self.compacted);
+        self.mark(self.revision);
+    }
+}
