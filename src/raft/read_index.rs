@@ -24,6 +24,7 @@
 
 use std::collections::VecDeque;
 
+use smallvec::SmallVec;
 use thiserror::Error;
 
 use super::config::MAX_PENDING_READS;
@@ -121,7 +122,7 @@ impl Raft {
         let Some(index) = self.readable_commit() else { return };
         let Role::Leader(leader) = &mut self.role else { return };
         if leader.reads.start(index) {
-            let quickest = leader.reads.quickest.clone();
+            let quickest = SmallVec::<[NodeId; 8]>::from_slice(&leader.reads.quickest);
             let is_enough = self.is_majority_with(&quickest);
             self.send_heartbeats(|peer| !is_enough || quickest.contains(&peer));
             self.finish_read_rounds();

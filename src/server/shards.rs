@@ -47,9 +47,10 @@ impl ShardDriver {
         match message {
             Message::Changes(changes) => {
                 let keys = &mut self.shard.borrow_mut().keys;
-                for changes in changes.chunks(PREFETCH_KEYS) {
-                    keys.prefetch(changes.iter().map(Version::key));
-                    changes.iter().for_each(|change| keys.copy(change.clone()));
+                let mut changes = changes.into_iter();
+                while changes.len() > 0 {
+                    keys.prefetch(changes.as_slice().iter().map(Version::key));
+                    changes.by_ref().take(PREFETCH_KEYS).for_each(|change| keys.copy(change));
                 }
             }
             Message::Clear => free(self.shard.borrow_mut().keys.clear()),

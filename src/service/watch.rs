@@ -145,12 +145,17 @@ impl Watches {
             self.horizon = cx.watchers.scanned();
             self.ready.extend(cx.watchers.take_woken(cx.id));
         }
+        self.out.0.reserve(self.ready.len().min(allowance.bytes / RESPONSE_BYTES));
         while !allowance.is_spent()
             && let Some(slot) = self.ready.pop_front()
         {
             self.read(slot, allowance, cx);
         }
         self.answer_progress(cx);
+        if self.out.0.is_empty() {
+            // An idle stream keeps no buffer.
+            self.out.0 = Vec::new();
+        }
         Ok(())
     }
 

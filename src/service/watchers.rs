@@ -11,10 +11,12 @@
 //! The index has each range under the longest prefix of all its keys. An event looks up its key, and
 //! those prefixes of it whose length is in use.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Index, IndexMut};
 
 use slab::Slab;
+use smallvec::SmallVec;
 
 use crate::store::{Cursor, Filter, Store, Version, Watched};
 use crate::types::Revision;
@@ -26,7 +28,7 @@ const SCAN_VISITS: usize = 4 << 10;
 pub(super) struct Watchers<C> {
     all: Slab<Watcher<C>>,
     /// The parked watchers, by the hash of their prefix.
-    parked: BTreeSet<(u32, Slot)>,
+    parked: BTreeMap<u32, SmallVec<[Slot; 4]>>,
     /// The number of ranges, by the length of their prefix.
     prefix_lengths: BTreeMap<usize, usize>,
     /// The number of watchers that are not parked, by their next revision.
@@ -61,7 +63,8 @@ pub(super) struct Watcher<C> {
     /// It needs no event before this revision. While it is parked, it needs none before the scan.
     next: Revision,
     prefix_hash: u32,
-    is_parked: bool,
+    /// Its position among the parked watchers of this hash, if it is parked.
+    parked_at: Option<u32>,
 }
 
 /// The state that `etcdserverpb.Watch` keeps for a watcher.
@@ -82,7 +85,7 @@ impl<C: Copy + Ord> Watchers<C> {
     pub(super) fn new() -> Watchers<C> {
         Watchers {
             all: Slab::new(),
-            parked: BTreeSet::new(),
+            parked: BTreeMap::new(),
             prefix_lengths: BTreeMap::new(),
             behind: BTreeMap::new(),
             woken: BTreeMap::new(),
@@ -94,7 +97,7 @@ impl<C: Copy + Ord> Watchers<C> {
 
     pub(super) fn counts(&self) -> WatchCounts {
         let (open, events, compacted) = (self.all.len(), self.sent_events, self.compacted);
-        WatchCounts { open, behind: open - self.parked.len(), events, compacted }
+        WatchCounts { open, behind: self.behind.values().sum(), events, compacted }
     }
 
     /// Returns the last revision whose events have woken their watchers.
@@ -117,7 +120,7 @@ impl<C: Copy + Ord> Watchers<C> {
         let (prefix_hash, options) =
             (crc32fast::hash(prefix.unwrap_or(&filter.key)), Options::default());
         let slot =
-            self.all.insert(Watcher { filter, options, call, next, prefix_hash, is_parked: false })
+            self.all.insert(Watcher { filter, options, call, next, prefix_hash, parked_at: None })
                 as Slot;
         count_up(&mut self.behind, next);
         self.release(slot);
@@ -138,15 +141,19 @@ impl<C: Copy + Ord> Watchers<C> {
             return self.woken.entry(call).or_default().push(slot);
         }
         count_down(&mut self.behind, next);
-        self.parked.insert((prefix_hash, slot));
-        self[slot].is_parked = true;
+        let parked = self.parked.entry(prefix_hash).or_default();
+        self.all[slot as usize].parked_at = Some(parked.len() as u32);
+        parked.push(slot);
     }
 
-    /// Wakes a watcher if it is parked.
-    pub(super) fn wake(&mut self, slot: Slot) {
-        if self.unpark(slot) {
-            self.woken.entry(self[slot].call).or_default().push(slot);
+    /// Wakes a watcher if it is parked. Returns whether it is now the only woken one of its call.
+    pub(super) fn wake(&mut self, slot: Slot) -> bool {
+        if !self.unpark(slot) {
+            return false;
         }
+        let woken = self.woken.entry(self[slot].call).or_default();
+        woken.push(slot);
+        woken.len() == 1
     }
 
     /// Takes the woken watchers of a call, which must release or remove each.
@@ -187,7 +194,7 @@ impl<C: Copy + Ord> Watchers<C> {
         let mut calls = Vec::new();
         if self.scan.revision < store.first_kept_event() {
             // A snapshot has replaced the store. Any watcher may have lost events.
-            self.wake_all(self.parked.iter().map(|(_, slot)| *slot).collect(), &mut calls);
+            self.wake_all(self.parked.values().flatten().copied().collect(), &mut calls);
         }
         let mut visits = 0;
         for event in store.events_from(self.scan) {
@@ -221,29 +228,33 @@ impl<C: Copy + Ord> Watchers<C> {
     fn candidates(&self, event: &Version) -> impl Iterator<Item = Slot> {
         let key = event.key();
         let prefixes = self.prefix_lengths.range(..key.len()).map(|(len, _)| &key[..*len]);
-        prefixes.chain([key]).map(crc32fast::hash).flat_map(|hash| {
-            let later = self.parked.range((hash, 0)..);
-            later.map_while(move |(other, slot)| (*other == hash).then_some(*slot))
-        })
+        let hashes = prefixes.chain([key]).map(crc32fast::hash);
+        hashes.filter_map(|hash| self.parked.get(&hash)).flatten().copied()
     }
 
     fn wake_all(&mut self, slots: Vec<Slot>, calls: &mut Vec<C>) {
         for slot in slots {
-            calls.extend(Some(self[slot].call).filter(|call| !self.has_woken(*call)));
-            self.wake(slot);
+            let is_first = self.wake(slot);
+            calls.extend(is_first.then(|| self[slot].call));
         }
     }
 
     /// Takes a watcher out of the index. Returns false if it was not parked.
     fn unpark(&mut self, slot: Slot) -> bool {
         let watcher = &mut self.all[slot as usize];
-        let was_parked = std::mem::take(&mut watcher.is_parked);
-        if was_parked {
-            watcher.next = watcher.next.max(self.scan.revision);
-            self.parked.remove(&(watcher.prefix_hash, slot));
-            count_up(&mut self.behind, watcher.next);
+        let Some(at) = watcher.parked_at.take() else { return false };
+        watcher.next = watcher.next.max(self.scan.revision);
+        count_up(&mut self.behind, watcher.next);
+        let Entry::Occupied(mut parked) = self.parked.entry(watcher.prefix_hash) else {
+            unreachable!("a parked watcher is in the index")
+        };
+        parked.get_mut().swap_remove(at as usize);
+        if let Some(moved) = parked.get().get(at as usize) {
+            self.all[*moved as usize].parked_at = Some(at);
+        } else if parked.get().is_empty() {
+            parked.remove();
         }
-        was_parked
+        true
     }
 }
 
