@@ -17,8 +17,8 @@ use crate::types::{Index, SnapshotMeta};
 
 /// The size of the pieces of a whole file. Loading one into the store takes some milliseconds.
 const PIECE_BYTES: usize = 1 << 20;
-/// The memory limit allows a reservation for one key in this many bytes. The replaced store may still
-/// take most of it.
+/// At most one key is reserved for this many bytes of the memory limit: the replaced store may still take
+/// most of the memory.
 const RESERVED_KEY_BYTES: usize = 256;
 
 /// A part of a file to read.
@@ -161,11 +161,11 @@ impl<R> Replica<R> {
         reader.decoder.feed(&piece);
         while let Some(part) = reader.decoder.next_part().map_err(damaged)? {
             match part {
-                SnapshotPart::Header { meta, compacted, .. } if is_loading => {
+                SnapshotPart::Header { meta, compacted, keys, .. } if is_loading => {
                     self.clear_store();
                     self.store.restore(meta.revision, compacted);
                     let max_keys = self.config.max_memory_bytes / RESERVED_KEY_BYTES;
-                    self.store.reserve(reader.decoder.announced_keys().min(max_keys));
+                    self.store.reserve(keys.min(max_keys));
                 }
                 SnapshotPart::Items(items) if is_loading => {
                     self.store.load(&items);

@@ -299,9 +299,9 @@ async fn write_data_dir(
     while let Some(part) = next_part()? {
         let mut pieces = Vec::new();
         match (part, &mut encoder) {
-            (SnapshotPart::Header { meta: saved, compacted, .. }, _) => {
+            (SnapshotPart::Header { meta: saved, compacted, keys, .. }, _) => {
                 meta.revision = saved.revision;
-                encoder = Some(SnapshotEncoder::new(cluster, &meta, compacted));
+                encoder = Some(SnapshotEncoder::with_keys(cluster, &meta, compacted, keys));
             }
             (SnapshotPart::Items(items), Some(encoder)) => {
                 pieces.extend(items.iter().filter_map(|item| encoder.push(item)));

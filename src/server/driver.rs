@@ -318,7 +318,7 @@ impl Driver {
         let driver = Rc::clone(self);
         runtime::spawn(async move {
             let result = match read.is_sequential() {
-                true => driver.read_on(&read).await,
+                true => driver.read_in_sequence(&read).await,
                 false => driver.disk.read_at(read.file, read.offset, read.max_bytes).await,
             };
             // A snapshot may be removed while a follower reads it.
@@ -333,7 +333,7 @@ impl Driver {
     }
 
     /// Returns a piece of a file, and reads the next one while the replica works on this one.
-    async fn read_on(self: &Rc<Self>, read: &FileRead) -> io::Result<Bytes> {
+    async fn read_in_sequence(self: &Rc<Self>, read: &FileRead) -> io::Result<Bytes> {
         let FileRead { file, offset, max_bytes, .. } = *read;
         let piece = match self.read_ahead.take().filter(|_| offset > 0) {
             Some(begun) => begun.await?,

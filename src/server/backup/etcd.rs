@@ -404,6 +404,7 @@ fn header(revision: u64) -> SnapshotPart {
     // A store that was never written has no compaction.
     let compacted = Revision(if revision > 1 { revision } else { 0 });
     SnapshotPart::Header {
+        keys: 0,
         cluster: ClusterId(0),
         meta: SnapshotMeta { revision: Revision(revision), ..SnapshotMeta::default() },
         compacted: Some(HistoryStart { format: Format::LATEST, revision: compacted }),

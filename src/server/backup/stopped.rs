@@ -98,7 +98,7 @@ impl State {
 
     fn load(&mut self, part: SnapshotPart) {
         match part {
-            SnapshotPart::Header { cluster, meta, compacted } => {
+            SnapshotPart::Header { cluster, meta, compacted, .. } => {
                 self.store.restore(meta.revision, compacted);
                 (self.cluster, self.meta) = (cluster, meta);
             }
@@ -126,8 +126,12 @@ impl State {
     fn write(self, out: &mut impl Write) -> Result<(), ServeError> {
         let State { cluster, mut meta, mut store, .. } = self;
         meta.revision = store.revision();
-        let mut file =
-            BackupEncoder::new(SnapshotEncoder::new(cluster, &meta, store.history_start()));
+        let mut file = BackupEncoder::new(SnapshotEncoder::with_keys(
+            cluster,
+            &meta,
+            store.history_start(),
+            store.len(),
+        ));
         let mut view = store.open_snapshot(Reader::Server);
         loop {
             let page = store.next_page(&mut view, PAGE_BYTES).expect("the view is open");

@@ -28,7 +28,6 @@ pub struct SnapshotDecoder {
     frames: FrameReader,
     version: u32,
     header: Option<(ClusterId, SnapshotMeta)>,
-    keys: usize,
     items: u64,
     /// The number of leases, and of frames of users.
     others: u64,
@@ -46,6 +45,8 @@ pub enum SnapshotPart {
         meta: SnapshotMeta,
         /// The first revision that can be read. Version 1 has no history.
         compacted: Option<HistoryStart>,
+        /// The number of keys to prepare for, or 0. Nothing verifies it.
+        keys: usize,
     },
     /// Some items.
     Items(Vec<KeyValue>),
@@ -175,7 +176,6 @@ impl SnapshotDecoder {
             frames: FrameReader::new(),
             version: VERSION,
             header: None,
-            keys: 0,
             items: 0,
             others: 0,
             finished: false,
@@ -229,12 +229,6 @@ impl SnapshotDecoder {
         Ok(Some(part))
     }
 
-    /// Returns the number of keys that the header announces, or 0. Nothing verifies it.
-    #[must_use]
-    pub fn announced_keys(&self) -> usize {
-        self.keys
-    }
-
     /// Checks that the whole snapshot was read, and returns its summary.
     ///
     /// # Errors
@@ -259,7 +253,7 @@ impl SnapshotDecoder {
         if !(FIRST_VERSION..=VERSION).contains(&version) {
             return Err(SnapshotError::Version(version));
         }
-        (self.version, self.keys) = (version, frame.count as usize);
+        self.version = version;
         let mut number = || payload.try_get_u64_le().map_err(|_| nonsense);
         let cluster = ClusterId(number()?);
         let (index, term) = (Index(number()?), Term(number()?));
@@ -271,7 +265,7 @@ impl SnapshotDecoder {
         let configuration = Configuration::decode(payload).map_err(|_| nonsense)?;
         let meta = SnapshotMeta { index, term, revision, configuration };
         self.header = Some((cluster, meta.clone()));
-        Ok(SnapshotPart::Header { cluster, meta, compacted })
+        Ok(SnapshotPart::Header { cluster, meta, compacted, keys: frame.count as usize })
     }
 
     fn read_footer(

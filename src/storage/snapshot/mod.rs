@@ -219,6 +219,13 @@ mod tests {
     }
 
     #[test]
+    fn the_header_announces_the_keys() {
+        let mut decoder = SnapshotDecoder::new();
+        decoder.feed(&SnapshotEncoder::with_keys(ClusterId(3), &meta(), COMPACTED, 7).finish());
+        assert!(matches!(decoder.next_part(), Ok(Some(SnapshotPart::Header { keys: 7, .. }))));
+    }
+
+    #[test]
     fn a_large_map_is_streamed_in_frames_of_bounded_size() {
         let items = large(1000);
         let mut encoder = SnapshotEncoder::new(ClusterId(3), &meta(), COMPACTED);
