@@ -2,8 +2,6 @@
 //!
 //! A reader is a [`Cursor`], which copies nothing and stays valid when a snapshot replaces the store.
 
-use std::collections::vec_deque;
-
 use smallvec::SmallVec;
 
 use super::range::{contains, upper_bound};
@@ -128,9 +126,9 @@ impl Store {
     }
 
     /// Returns the kept events from a cursor on, with those of a paused command.
-    pub fn events_from(&self, cursor: Cursor) -> vec_deque::Iter<'_, Version> {
+    pub fn events_from(&self, cursor: Cursor) -> impl ExactSizeIterator<Item = &Version> {
         let later = self.events_after(cursor.revision.prev()).len();
-        self.events.range(self.events.len() - later.saturating_sub(cursor.offset)..)
+        self.events.iter_from(self.events.len() - later.saturating_sub(cursor.offset))
     }
 
     /// Returns the first kept version of a key from `revision` on.

@@ -6,7 +6,7 @@
 //!   what they replaced  freed        freed     kept
 //! ```
 
-use std::collections::{VecDeque, vec_deque};
+use std::collections::VecDeque;
 use std::mem::size_of;
 
 use super::{Keyed, PREFETCH_KEYS, Store, Version, Watched};
@@ -14,8 +14,6 @@ use crate::types::Revision;
 
 /// The size of the history is known to one part in this many.
 const MARK_PARTS: usize = 64;
-/// The number of events for which memory stays reserved.
-const MIN_EVENT_CAPACITY: usize = 1 << 10;
 /// The number of last events that a search tries first.
 const RECENT_EVENTS: usize = 16;
 
@@ -85,7 +83,7 @@ impl Store {
         let (floor, first) = (floor.min(watched.prev()), first.min(watched));
         for step in 0..self.steps.saturating_add(2 * std::mem::take(&mut self.recorded)) {
             if step.is_multiple_of(PREFETCH_KEYS) {
-                let next = self.events.iter().take_while(|event| event.revision() < first);
+                let next = self.events.iter_from(0).take_while(|event| event.revision() < first);
                 self.older.prefetch(next.map(Version::key));
             }
             if let Some(event) = self.events.pop_front_if(|event| event.revision() < first) {
@@ -98,9 +96,6 @@ impl Store {
                 self.released += 1;
                 self.last_released = self.last_released.max(event.revision());
             } else {
-                if self.events.capacity() > 4 * (self.events.len() + MIN_EVENT_CAPACITY) {
-                    self.events.shrink_to(2 * self.events.len());
-                }
                 return false;
             }
         }
@@ -144,14 +139,17 @@ impl Store {
         self.compacted.max(self.forgotten_before)
     }
 
-    pub(super) fn events_after(&self, revision: Revision) -> vec_deque::Iter<'_, Version> {
+    pub(super) fn events_after(
+        &self,
+        revision: Revision,
+    ) -> impl DoubleEndedIterator<Item = &Version> + ExactSizeIterator {
         // Most readers are near the end, and each comparison may miss the cache.
         let is_earlier = |event: &Version| event.revision() <= revision;
-        let first = match self.events.iter().rev().take(RECENT_EVENTS).position(is_earlier) {
+        let first = match self.events.iter_from(0).rev().take(RECENT_EVENTS).position(is_earlier) {
             Some(later) => self.events.len() - later,
             None => self.events.partition_point(is_earlier),
         };
-        self.events.range(first..)
+        self.events.iter_from(first)
     }
 
     /// Returns the size of the history that was recorded up to a readable revision, or a bit less.

@@ -60,8 +60,7 @@ impl Store {
     pub fn loaded(&mut self) {
         (self.is_loading, self.recorded) = (false, 0);
         // The member that wrote the snapshot may have given up the events of the compacted revision.
-        let has_events =
-            self.events.front().is_some_and(|first| first.revision() == self.compacted);
+        let has_events = self.events.get(0).is_some_and(|first| first.revision() == self.compacted);
         if !has_events && self.compacted > Revision(1) {
             self.forgotten_before = self.compacted.next();
         }

@@ -100,9 +100,10 @@ impl Store {
         for (old, new) in moves {
             let first = self.events.partition_point(|event| event.revision() < old.revision());
             if self.events.get(first).is_some_and(|event| event.revision() == old.revision()) {
-                let mut events = self.events.range_mut(first..).take(MOVED_KEYS);
-                let Some(event) = events.find(|event| event.is(&old)) else { continue };
-                *event = new.clone();
+                let is_old = |event: &Version| event.is(&old);
+                let found = self.events.iter_from(first).take(MOVED_KEYS).position(is_old);
+                let Some(later) = found else { continue };
+                self.events[first + later] = new.clone();
             }
             if let Some(changes) = &mut self.changes {
                 changes.push(new.clone());

@@ -4,7 +4,7 @@
 //!   newest   table    key -> its newest version                     table, version
 //!   older    table    key -> versions that it replaced, oldest first
 //!   order    chunks   the newest versions, by key, with counts      order
-//!   events   queue    all versions by revision                      events
+//!   events   queue    all versions by revision                      events, queue
 //!   leases   trees    by id and by expiry, and their keys           lease
 //!   auth     trees    users and roles                               auth
 //! ```
@@ -29,6 +29,7 @@ mod lease;
 mod load;
 mod memory;
 mod order;
+mod queue;
 mod range;
 mod table;
 #[cfg(test)]
@@ -60,6 +61,7 @@ use history::Older;
 use lease::Leases;
 use memory::Sizes;
 use order::Order;
+use queue::Queue;
 use txn::Execution;
 use view::Pin;
 
@@ -78,7 +80,7 @@ pub struct Store {
     older: Table<Older>,
     order: Order,
     /// In ascending order of their revisions. All from `first_event` on are here.
-    events: VecDeque<Version>,
+    events: Queue<Version>,
     /// The number of first events whose replaced versions are freed.
     released: usize,
     /// The events before this revision are given up, even if they have the compacted revision.
@@ -205,7 +207,7 @@ pub struct Garbage {
     older: Vec<HashTable<Older>>,
     order: BTreeMap<order::Key, order::Chunk>,
     leases: Leases,
-    events: VecDeque<Version>,
+    events: Queue<Version>,
 }
 
 impl Store {
@@ -222,7 +224,7 @@ impl Store {
             newest: Table::new(hash_seed),
             older: Table::new(hash_seed),
             order: Order::new(),
-            events: VecDeque::new(),
+            events: Queue::default(),
             released: 0,
             forgotten_before: Revision(0),
             last_trimmed: Revision(0),
@@ -587,7 +589,7 @@ impl Store {
             })
         };
         self.events
-            .iter()
+            .iter_from(0)
             .filter(is_kept)
             .map(Version::state_hash)
             .chain([self.lease_hash(), self.auth.state_hash()])
@@ -599,12 +601,11 @@ impl Garbage {
     /// Frees some versions. Returns false if none are left.
     pub fn free_some(&mut self) -> bool {
         const EVENTS: usize = 64;
-        self.events.truncate(self.events.len().saturating_sub(EVENTS));
         let parts = [
             self.newest.pop().is_some(),
             self.older.pop().is_some(),
             self.order.pop_first().is_some(),
-            !self.events.is_empty(),
+            (0..EVENTS).all(|_| self.events.pop_front_if(|_| true).is_some()),
             (0..EVENTS).all(|_| self.leases.free_one()),
         ];
         parts.contains(&true)

@@ -325,7 +325,7 @@ proptest! {
             prop_assert_eq!(applied, Some(eager.apply(&command)));
         }
         while lazy.trim() || eager.trim() {}
-        prop_assert!(lazy.events.iter().eq(&eager.events));
+        prop_assert!(lazy.events.iter_from(0).eq(eager.events.iter_from(0)));
         prop_assert_eq!(lazy.memory_bytes(), eager.memory_bytes());
     }
 

@@ -218,7 +218,7 @@ impl Store {
         let Some((mut next, last)) = events.take() else { return };
         let mut bytes = 0;
         let first = (next - self.trimmed) as usize;
-        for event in self.events.range(first..).take_while(|event| event.revision() <= last) {
+        for event in self.events.iter_from(first).take_while(|event| event.revision() <= last) {
             if bytes >= max_bytes.max(1) {
                 *events = Some((next, last));
                 return;

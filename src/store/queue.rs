@@ -1,0 +1,127 @@
+//! Implements a queue of many blocks, so that it never copies more than one.
+//!
+//! A single buffer of eight million events would block the executor for a tenth of a second when it
+//! grows, and on all members at once.
+
+use std::collections::VecDeque;
+use std::ops::{Index, IndexMut};
+
+/// The most elements of a block.
+const BLOCK: usize = 4 << 10;
+
+/// Elements in the order in which they were added.
+#[derive(Debug)]
+pub(super) struct Queue<T> {
+    /// None is empty, and all between the first and the last are full.
+    blocks: VecDeque<VecDeque<T>>,
+    len: usize,
+}
+
+impl<T> Default for Queue<T> {
+    fn default() -> Queue<T> {
+        Queue { blocks: VecDeque::new(), len: 0 }
+    }
+}
+
+impl<T> Queue<T> {
+    pub(super) fn len(&self) -> usize {
+        self.len
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    pub(super) fn get(&self, at: usize) -> Option<&T> {
+        (at < self.len).then(|| &self[at])
+    }
+
+    pub(super) fn back(&self) -> Option<&T> {
+        self.blocks.back()?.back()
+    }
+
+    /// Returns the elements from position `first` on.
+    pub(super) fn iter_from(
+        &self,
+        first: usize,
+    ) -> impl DoubleEndedIterator<Item = &T> + ExactSizeIterator {
+        (first..self.len).map(|at| &self[at])
+    }
+
+    /// Returns the number of elements for which `is_before` holds. These must come first.
+    pub(super) fn partition_point(&self, is_before: impl Fn(&T) -> bool) -> usize {
+        let begun = self.blocks.partition_point(|block| is_before(&block[0]));
+        let Some(last) = begun.checked_sub(1) else { return 0 };
+        let earlier = last.checked_sub(1).map_or(0, |full| self.blocks[0].len() + full * BLOCK);
+        earlier + self.blocks[last].partition_point(is_before)
+    }
+
+    pub(super) fn push_back(&mut self, element: T) {
+        match self.blocks.back_mut() {
+            Some(last) if last.len() < BLOCK => last.push_back(element),
+            _ => self.blocks.push_back([element].into()),
+        }
+        self.len += 1;
+    }
+
+    pub(super) fn pop_front_if(&mut self, is_wanted: impl FnOnce(&mut T) -> bool) -> Option<T> {
+        let element = self.blocks.front_mut()?.pop_front_if(is_wanted)?;
+        self.blocks.pop_front_if(|first| first.is_empty());
+        self.len -= 1;
+        Some(element)
+    }
+
+    /// Returns the block of a position, and the position within it.
+    fn place(&self, at: usize) -> (usize, usize) {
+        match at.checked_sub(self.blocks[0].len()) {
+            Some(later) => (1 + later / BLOCK, later % BLOCK),
+            None => (0, at),
+        }
+    }
+}
+
+impl<T> Index<usize> for Queue<T> {
+    type Output = T;
+
+    fn index(&self, at: usize) -> &T {
+        let (block, at) = self.place(at);
+        &self.blocks[block][at]
+    }
+}
+
+impl<T> IndexMut<usize> for Queue<T> {
+    fn index_mut(&mut self, at: usize) -> &mut T {
+        let (block, at) = self.place(at);
+        &mut self.blocks[block][at]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn a_queue_has_its_elements_in_order_and_in_small_blocks(
+            steps in proptest::collection::vec((0..3 * BLOCK, 0..2 * BLOCK, 0..4 * BLOCK), 1..6),
+        ) {
+            let (mut queue, mut kept) = (Queue::default(), 0..0);
+            for (pushes, pops, position) in steps {
+                (kept.end..kept.end + pushes).for_each(|number| queue.push_back(number));
+                kept.end += pushes;
+                for _ in 0..pops {
+                    prop_assert_eq!(queue.pop_front_if(|_| true), kept.next());
+                }
+                prop_assert_eq!(queue.pop_front_if(|_| false), None);
+                prop_assert!(queue.iter_from(0).copied().eq(kept.clone()));
+                prop_assert_eq!(queue.back().copied(), kept.clone().last());
+                prop_assert_eq!(queue.get(position).copied(), kept.clone().nth(position));
+                let before = queue.partition_point(|number| *number < kept.start + position);
+                prop_assert_eq!(before, position.min(kept.len()));
+                prop_assert!(queue.blocks.iter().all(|block| block.capacity() <= BLOCK));
+            }
+        }
+    }
+}
