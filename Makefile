@@ -308,7 +308,7 @@ jepsen: build ## Run the Jepsen tests on five nodes on this machine; needs root,
 # MOKV_BINARY names another binary than that of `make build`, such as that of `make dist`.
 BENCH := MOKV_BINARY=$(or $(MOKV_BINARY),$(CURDIR)/target/release/mokv) $(CARGO) bench $(CHECKED) --bench kv
 BENCH_ARGS ?=
-bench: $(if $(MOKV_BINARY),,build) ## Measure mökv beside etcd or MOKV_BASELINE=/path/to/mokv (8 minutes); PARTS selects, BENCH_ARGS=--help explains
+bench: $(if $(MOKV_BINARY),,build) ## Measure mökv beside etcd or MOKV_BASELINE=/path/to/mokv (12 minutes); PARTS selects, BENCH_ARGS=--help explains
 	@$(with_tools) install_programs nghttpd:nghttp2-server
 	$(with_tools) [[ -n $${MOKV_BASELINE:-} ]] || install_etcd; $(BENCH) -- $(PARTS) $(BENCH_ARGS)
 
