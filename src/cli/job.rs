@@ -6,48 +6,65 @@
 //! ```
 //!
 //! The guard covers a SIGKILL of this process. PR_SET_PDEATHSIG would miss the command's children.
+//!
+//! In a new PID namespace, the group of this process may have no id. The terminal could then be
+//! given to the command, but never taken back. So the command gets a session of its own, where job
+//! control does not apply: it uses the terminal through its standard streams, and has no `/dev/tty`.
 
 use std::ffi::OsString;
 use std::io::{self, PipeWriter, Read, Write};
-use std::os::unix::process::ExitStatusExt;
-use std::process::Stdio;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::process::{Command, ExitStatus, Stdio};
 
 use nix::sys::signal::{SIGTTOU, SigSet};
-use rustix::process::{Pid, Signal, getpgrp, kill_process_group};
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, kill_process_group, setsid, wait};
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
-use tokio::process::{Child, Command};
 
 use super::exit::CliError;
-use super::signals::Signals;
+use super::parent;
+use super::signals::{Signals, killed_by};
 
 /// A running command. Dropping it kills all that is left of its process group.
 pub(super) struct Job {
-    child: Child,
+    /// The id of the command, and of its group.
     group: Pid,
-    /// True if the group has taken the foreground of the terminal from this process.
-    has_terminal: bool,
-    _guard: Child,
+    /// How the command has ended.
+    status: Option<ExitStatus>,
+    /// The group from which the command has taken the foreground of the terminal.
+    terminal_owner: Option<Pid>,
+    /// The guard, until it has ended.
+    guard: Option<Pid>,
     pipe: PipeWriter,
+    events: Signals,
 }
 
 impl Job {
     pub(super) fn start(words: &[OsString], variables: &[(&str, &str)]) -> io::Result<Job> {
+        // Ctrl-Z must not suspend the renewals, nor leave the terminal to a stopped group.
+        let events = Signals::new(&[Signal::TSTP, Signal::TTIN, Signal::CHILD, Signal::WINCH]);
+        let events = events.map_err(io::Error::other)?;
         let (reader, pipe) = io::pipe()?;
         // This path also works if an upgrade has replaced the executable during the wait.
-        let mut guard = Command::new("/proc/self/exe");
+        let mut guard = Command::new(parent::own_program(Some("/proc/self/exe".into())));
         guard.arg0("mokv").arg("guard").stdin(reader).stdout(Stdio::null()).stderr(Stdio::null());
-        let _guard = guard.process_group(0).kill_on_drop(true).spawn()?;
+        let guard = Some(Pid::from_child(&guard.process_group(0).spawn()?));
+        // rustix's `getpgrp` assumes that the group has an id.
+        let own_group = Pid::from_raw(nix::unistd::getpgrp().as_raw());
         let mut command = Command::new(&words[0]);
-        let child =
-            command.args(&words[1..]).envs(variables.iter().copied()).process_group(0).spawn()?;
-        let id = child.id().expect("the child was not waited for").cast_signed();
-        let group = Pid::from_raw(id).expect("a process id is positive");
-        let has_terminal = tcgetpgrp(io::stdin()) == Ok(getpgrp());
-        let mut job = Job { child, group, has_terminal, _guard, pipe };
-        job.pipe.write_all(&id.to_ne_bytes())?;
+        command.args(&words[1..]).envs(variables.iter().copied());
+        match own_group {
+            Some(_) => command.process_group(0),
+            #[allow(unsafe_code, reason = "the standard library has no stable `setsid`")]
+            // SAFETY: the closure only makes a system call, which is safe after `fork`.
+            None => unsafe { command.pre_exec(|| Ok(setsid().map(drop)?)) },
+        };
+        let group = Pid::from_child(&command.spawn()?);
+        let terminal_owner = own_group.filter(|own| tcgetpgrp(io::stdin()) == Ok(*own));
+        let mut job = Job { group, status: None, terminal_owner, guard, pipe, events };
+        job.pipe.write_all(&group.as_raw_pid().to_ne_bytes())?;
         // Otherwise this process would stop when it uses the terminal from the background.
         SigSet::from_iter([SIGTTOU]).thread_block()?;
-        if has_terminal {
+        if terminal_owner.is_some() {
             tcsetpgrp(io::stdin(), group)?;
         }
         Ok(job)
@@ -59,41 +76,49 @@ impl Job {
     }
 
     /// Forwards signals until the command ends. Returns its exit code as a shell does.
-    pub(super) async fn wait(&mut self, forwarded: &mut Signals) -> Result<i32, CliError> {
-        // Ctrl-Z must not suspend the renewals, nor leave the terminal to a stopped group.
-        let mut stops = Signals::new(&[Signal::TSTP, Signal::TTIN, Signal::CHILD])?;
-        let status = loop {
-            if self.has_terminal {
+    pub(super) async fn wait(&mut self, forwarded: &mut Signals) -> i32 {
+        loop {
+            self.reap();
+            if let Some(status) = self.status {
+                return status.code().or(status.signal().map(killed_by)).expect("it has ended");
+            }
+            if self.terminal_owner.is_some() {
                 self.signal(Signal::CONT);
             }
             tokio::select! {
-                status = self.child.wait() => break status,
                 signal = forwarded.next() => {
                     self.signal(signal);
                     // A stopped process would not act on it.
                     self.signal(Signal::CONT);
                 }
-                _ = stops.next() => {}
+                event = self.events.next() => if event == Signal::WINCH {
+                    self.signal(event);
+                }
             }
-        };
-        let status = status
-            .map_err(|error| CliError::Failed(format!("cannot wait for the command: {error}")))?;
-        Ok(status.code().or(status.signal().map(killed_by)).expect("the command has ended"))
+        }
+    }
+
+    /// Collects all children that have ended. Those of PID 1 include the orphans of its namespace.
+    fn reap(&mut self) {
+        while let Ok(Some((child, status))) = wait(WaitOptions::NOHANG) {
+            self.guard.take_if(|guard| *guard == child);
+            if child == self.group {
+                self.status.get_or_insert(ExitStatus::from_raw(status.as_raw()));
+            }
+        }
     }
 }
 
 impl Drop for Job {
     fn drop(&mut self) {
         self.signal(Signal::KILL);
-        if self.has_terminal {
-            let _ = tcsetpgrp(io::stdin(), getpgrp());
+        if let Some(guard) = self.guard {
+            let _ = kill_process(guard, Signal::KILL);
+        }
+        if let Some(owner) = self.terminal_owner {
+            let _ = tcsetpgrp(io::stdin(), owner);
         }
     }
-}
-
-/// Returns the exit code by which shells report a signal.
-pub(super) fn killed_by(signal: i32) -> i32 {
-    128 + signal
 }
 
 /// Reads the id of a process group from stdin, and kills that group at the end of the input.

@@ -16,9 +16,9 @@ use tokio::time::{Instant, timeout_at};
 
 use super::client::ClientArgs;
 use super::exit::{CliError, tell};
-use super::job::{self, Job};
+use super::job::Job;
 use super::output::{Printer, escape};
-use super::signals::Signals;
+use super::signals::{Signals, killed_by};
 use super::{values, watch};
 
 /// The variable with the key of the lock.
@@ -107,12 +107,12 @@ fn campaign(name: &str, value: &str, holder: &Holder) -> Result<(), CliError> {
         let candidate = client.campaign(name, value.to_owned(), holder.ttl).await?;
         let code = tokio::select! {
             biased;
-            signal = signals.next() => Ok(job::killed_by(signal.as_raw())),
+            signal = signals.next() => Ok(killed_by(signal.as_raw())),
             elected = candidate.elected() => match elected {
                 Ok(_) if holder.command.is_empty() => {
                     hold(&candidate, value, is_json, &mut signals).await
                 }
-                Ok(held_at) => supervise(&candidate, held_at, &holder.command, &mut signals).await,
+                Ok(held_at) => Ok(supervise(&candidate, held_at, &holder.command, &mut signals).await),
                 Err(Error::NotFound) => Ok(lost(&candidate)),
                 Err(error) => Err(error.into()),
             },
@@ -148,7 +148,7 @@ async fn supervise(
     held_at: u64,
     command: &[OsString],
     signals: &mut Signals,
-) -> Result<i32, CliError> {
+) -> i32 {
     let variables = [
         (KEY_ENV, candidate.key()),
         (REVISION_ENV, &candidate.revision().to_string()),
@@ -160,7 +160,7 @@ async fn supervise(
         Err(error) => {
             tell(&format!("mokv: cannot run {:?}: {error}", command[0]));
             // The codes of shells.
-            return Ok(if error.kind() == ErrorKind::NotFound { 127 } else { 126 });
+            return if error.kind() == ErrorKind::NotFound { 127 } else { 126 };
         }
     };
     let ttl = candidate.lease().ttl;
@@ -174,8 +174,8 @@ async fn supervise(
     let kill_at = (candidate.lease().valid_until - ttl / 20).min(Instant::now() + ttl / 5);
     let _ = timeout_at(kill_at, job.wait(signals)).await;
     job.signal(Signal::KILL);
-    job.wait(signals).await?;
-    Ok(lost(candidate))
+    job.wait(signals).await;
+    lost(candidate)
 }
 
 /// Reports the loss of the lock. Returns the exit code.

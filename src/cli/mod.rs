@@ -181,6 +181,11 @@ pub fn main(commit: &str) -> Exit {
 }
 
 fn run(cli: Cli, commit: &str) -> Result<(), exit::CliError> {
+    use Command::{Etcd, SeccompProfile, Serve};
+    // These commands have handlers of their own.
+    if !matches!(cli.command, None | Some(Serve(_) | Etcd { .. } | SeccompProfile(_))) {
+        signals::end_as_init()?;
+    }
     match cli.command {
         None => serve::run(cli.serve),
         Some(Command::Serve(args)) => serve::run(args),

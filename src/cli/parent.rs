@@ -3,12 +3,21 @@
 //! The kernel sends the signal (PR_SET_PDEATHSIG), but only the child can request it. The parent
 //! may die before that, so the child then compares its parent with the id in the environment.
 
+use std::path::PathBuf;
+
 use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 
 use super::exit::CliError;
 
 /// The variable in which `mokv dev` passes its process id to its servers.
 pub(crate) const PARENT_PID_ENV: &str = "MOKV_DEV_PARENT_PID";
+
+/// Returns the program with which to start a child `mokv`: `from_proc`, or the name by which this
+/// process was started if `/proc` is not mounted.
+pub(crate) fn own_program(from_proc: Option<PathBuf>) -> PathBuf {
+    let as_started = || std::env::args_os().next().unwrap_or_default().into();
+    from_proc.filter(|path| path.exists()).unwrap_or_else(as_started)
+}
 
 /// Requests SIGTERM for the death of the process in [`PARENT_PID_ENV`], if that is set.
 ///

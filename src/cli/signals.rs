@@ -1,8 +1,11 @@
-//! Receives signals in the commands that run other processes.
+//! Receives signals in the commands that run other processes, and as PID 1 of a container.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::task::Poll;
 
 use rustix::process::Signal;
+use signal_hook::flag::register_conditional_shutdown;
 use tokio::signal::unix::{self, SignalKind};
 
 use super::exit::CliError;
@@ -11,24 +14,55 @@ use super::exit::CliError;
 const FORWARDED: [Signal; 6] =
     [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2];
 
+/// True until the command receives signals itself.
+static IS_UNHANDLED: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(AtomicBool::new(true)));
+
+/// Lets signals end this process if it is PID 1, for which the kernel drops those without a handler.
+pub(super) fn end_as_init() -> Result<(), CliError> {
+    if std::process::id() != 1 {
+        return Ok(());
+    }
+    let ending = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT];
+    for signal in ending.into_iter().filter(|it| !is_ignored(*it)).map(Signal::as_raw) {
+        register_conditional_shutdown(signal, killed_by(signal), Arc::clone(&IS_UNHANDLED))
+            .map_err(no_handler)?;
+    }
+    Ok(())
+}
+
+/// Returns the exit code by which shells report a signal.
+pub(super) fn killed_by(signal: i32) -> i32 {
+    128 + signal
+}
+
+fn is_ignored(signal: Signal) -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
+    mask & 1 << (signal.as_raw() - 1) != 0
+}
+
+fn no_handler(error: std::io::Error) -> CliError {
+    CliError::Failed(format!("no signal handler: {error}"))
+}
+
 /// Signals that no longer have their default action.
 pub(super) struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
     pub(super) fn new(signals: &[Signal]) -> Result<Signals, CliError> {
-        let listen = |signal: &Signal| match unix::signal(SignalKind::from_raw(signal.as_raw())) {
-            Ok(stream) => Ok((*signal, stream)),
-            Err(error) => Err(CliError::Failed(format!("no signal handler: {error}"))),
+        let listen = |signal: &Signal| {
+            let stream = unix::signal(SignalKind::from_raw(signal.as_raw()));
+            Ok((*signal, stream.map_err(no_handler)?))
         };
-        signals.iter().map(listen).collect::<Result<_, _>>().map(Signals)
+        let streams = signals.iter().map(listen).collect::<Result<_, CliError>>()?;
+        IS_UNHANDLED.store(false, Ordering::SeqCst);
+        Ok(Signals(streams))
     }
 
     /// Receives the [`FORWARDED`] signals, except SIGHUP under `nohup`.
     pub(super) fn forwarded() -> Result<Signals, CliError> {
-        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-        let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
-        let is_wanted = |it: &Signal| *it != Signal::HUP || mask & 1 << (it.as_raw() - 1) == 0;
+        let is_wanted = |it: &Signal| *it != Signal::HUP || !is_ignored(*it);
         Signals::new(&FORWARDED.into_iter().filter(is_wanted).collect::<Vec<_>>())
     }
 

@@ -14,6 +14,7 @@
 //! | `typed_input`  | flags, variables and files as people write them                         |
 //! | `etcd_flags`   | a member and a static cluster start with the flags of etcd              |
 //! | `coordination` | `mokv watch`, `lease`, `lock` and `elect`, also while members fail      |
+//! | `namespaces`   | commands as PID 1, and with a process group outside their namespace     |
 //! | `credentials`  | commands and the client crate log in, and renew their tokens            |
 //! | `crash`        | `kill -9` loses no acknowledged write and applies none twice            |
 //! | `chaos`        | a cluster under faults stays linearizable                               |
@@ -63,6 +64,7 @@ mod logs;
 mod machine;
 mod membership;
 mod memory;
+mod namespaces;
 mod pause;
 mod poll;
 mod releases;

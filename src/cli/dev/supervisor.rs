@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::plan::NodePlan;
 use crate::cli::client::trusting;
 use crate::cli::config;
-use crate::cli::parent::PARENT_PID_ENV;
+use crate::cli::parent::{PARENT_PID_ENV, own_program};
 use crate::server::Settings;
 
 /// The pause before the first restart of a server. It doubles with each restart.
@@ -112,7 +112,7 @@ pub(crate) async fn keep_running(
 
 fn spawn(plan: &NodePlan) -> io::Result<Child> {
     let log = OpenOptions::new().append(true).open(&plan.log_path)?;
-    let mut command = Command::new(std::env::current_exe()?);
+    let mut command = Command::new(own_program(std::env::current_exe().ok()));
     // The user's variables are meant for other servers. The plan is complete without them.
     for name in config::env_names() {
         command.env_remove(name);

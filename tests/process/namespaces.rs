@@ -1,0 +1,135 @@
+//! Tests commands in a new PID namespace: as PID 1, with a process group that lies outside, with
+//! and without a terminal, and without `/proc`.
+
+use std::fs;
+use std::process::Stdio;
+
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
+use tokio::process::{Child, ChildStdout, Command};
+use tokio::time::timeout;
+
+use crate::binary::mokv;
+use crate::cluster::{Cluster, READY_LIMIT};
+use crate::poll::{self, ensure};
+use crate::skip;
+
+const UNSHARE: &str = "unshare --map-root-user --pid --fork --kill-child --mount-proc";
+
+fn namespaces() -> skip::Requirement {
+    skip::succeeds("PID namespaces", &format!("{UNSHARE} true"))
+}
+
+/// A shell script that has the program in `$MOKV` and a server in `$MOKV_ENDPOINTS`.
+struct Script {
+    child: Child,
+    lines: Lines<BufReader<ChildStdout>>,
+}
+
+impl Script {
+    fn start(cluster: &Cluster, shell: &[&str], script: &str) -> Script {
+        let mut command = Command::new("env");
+        command.arg("--default-signal").args(shell).arg(script).current_dir(cluster.directory());
+        command.env("MOKV", mokv()).env("MOKV_ENDPOINTS", &cluster.nodes[0].rpc_addr);
+        command.env("SHELL", "/bin/sh").stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut child = command.kill_on_drop(true).spawn().expect("a shell can be started");
+        let lines = BufReader::new(child.stdout.take().expect("it is a pipe")).lines();
+        Script { child, lines }
+    }
+
+    /// Starts `mokv` as PID 1.
+    fn as_init(cluster: &Cluster, arguments: &str) -> Script {
+        Script::start(cluster, &["sh", "-c"], &format!("exec {UNSHARE} \"$MOKV\" {arguments}"))
+    }
+
+    async fn until(&mut self, end: &str) {
+        let read = async {
+            while !self.lines.next_line().await.expect("it is text").expect(end).ends_with(end) {}
+        };
+        timeout(READY_LIMIT, read).await.expect(end);
+    }
+
+    async fn enter(&mut self, keys: &str) {
+        let stdin = self.child.stdin.as_mut().expect("it is a pipe");
+        stdin.write_all(keys.as_bytes()).await.expect("it reads");
+    }
+
+    /// Signals PID 1. Returns its exit code.
+    async fn stop(self, signal: Signal) -> Option<i32> {
+        let parent = format!("\nPPid:\t{}\n", self.child.id().expect("it runs"));
+        let init = fs::read_dir("/proc").expect("it is mounted").flatten().find_map(|process| {
+            let status = fs::read_to_string(process.path().join("status")).ok()?;
+            let id = process.file_name().to_str()?.parse().ok()?;
+            Pid::from_raw(id).filter(|_| status.contains(&parent))
+        });
+        kill_process(init.expect("unshare has one child"), signal).expect("it runs");
+        self.code().await
+    }
+
+    async fn code(mut self) -> Option<i32> {
+        timeout(READY_LIMIT, self.child.wait()).await.expect("it ends").expect("a child").code()
+    }
+}
+
+#[tokio::test]
+async fn signals_end_a_command_that_is_pid_1() {
+    skip::unless!(namespaces());
+    let cluster = Cluster::start(1).await;
+    cluster.client().set("k", "ready").await.expect("the server serves");
+    for (arguments, signal, code) in [
+        ("watch k --revision 1", Signal::TERM, 128 + 15),
+        ("watch k --revision 1", Signal::INT, 128 + 2),
+        ("elect l ready", Signal::INT, 0),
+        ("lock l -- sh -c 'trap \"exit 7\" TERM; echo ready; sleep 60 & wait'", Signal::TERM, 7),
+    ] {
+        let mut script = Script::as_init(&cluster, arguments);
+        script.until("ready").await;
+        assert_eq!(script.stop(signal).await, Some(code), "{arguments}");
+    }
+}
+
+#[tokio::test]
+async fn a_lock_that_is_pid_1_collects_orphans() {
+    skip::unless!(namespaces());
+    let cluster = Cluster::start(1).await;
+    // A process that has ended keeps its directory until it is collected.
+    let command = "id=$(sleep 60 >/dev/null & echo $!); kill $id; \
+                   while test -e /proc/$id; do sleep 0.01; done; exit 7";
+    let script = Script::as_init(&cluster, &format!("lock l -- sh -c '{command}'"));
+    assert_eq!(script.code().await, Some(7));
+}
+
+#[tokio::test]
+async fn a_killed_lock_ends_its_command_without_proc() {
+    skip::unless!(namespaces());
+    let cluster = Cluster::start(1).await;
+    let inner = r#"mount -t tmpfs none /proc; mkfifo out
+        "$MOKV" lock l -- sh -c "echo held; sleep 600; :" >out &
+        { read held; kill -KILL $!; cat; } <out; echo "$held" >result"#;
+    let script = Script::start(&cluster, &["sh", "-c"], &format!("exec {UNSHARE} sh -c '{inner}'"));
+    poll::until("no process has the output open", READY_LIMIT, async || {
+        let result = fs::read_to_string(cluster.directory().join("result")).unwrap_or_default();
+        ensure(result == "held\n", result)
+    })
+    .await;
+    assert_eq!(script.code().await, Some(0));
+}
+
+#[tokio::test]
+async fn the_command_of_a_lock_uses_the_terminal_and_leaves_it_to_the_caller() {
+    skip::unless!(namespaces(), skip::succeeds("script", "script -qec true /dev/null </dev/null"));
+    let cluster = Cluster::start(1).await;
+    let command = r#"trap "exit 7" INT; read line; echo "command: $line"; read line"#;
+    for wrapper in ["", UNSHARE] {
+        let text = format!(
+            "trap : INT; {wrapper} \"$MOKV\" lock l -- sh -c '{command}'; echo \"code: $?\"; \
+             read line; echo \"caller: $line\""
+        );
+        let mut script = Script::start(&cluster, &["script", "/dev/null", "-qec"], &text);
+        for (keys, end) in [("a\n", "command: a"), ("\x03", "code: 7"), ("b\n", "caller: b")] {
+            script.enter(keys).await;
+            script.until(end).await;
+        }
+        assert_eq!(script.code().await, Some(0));
+    }
+}
