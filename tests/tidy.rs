@@ -137,6 +137,7 @@ const BANS: &[Ban] = &[
             "src/rpc/http",
             "src/service",
             "src/types/auth.rs",
+            "src/types/claim.rs",
             "src/types/command.rs",
             "src/storage/snapshot",
             "src/server/backup/etcd",

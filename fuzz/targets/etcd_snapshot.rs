@@ -36,6 +36,7 @@ fuzz_target!(|input: (u16, Vec<(u32, &[u8])>)| {
             SnapshotPart::Items(items) => store.load(&items),
             SnapshotPart::Leases(leases) => store.load_leases(&leases),
             SnapshotPart::Auth(part) => store.load_auth(part),
+            SnapshotPart::Claims(part) => store.load_claims(&part),
             SnapshotPart::Footer => {}
         }
     }

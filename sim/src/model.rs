@@ -3,6 +3,7 @@
 //! It keeps every version for ever, has no index, and visits all keys for every request. So it
 //! shares neither data structures nor code with the store.
 
+mod claims;
 mod leases;
 
 use std::cmp::Reverse;
@@ -36,6 +37,7 @@ pub(super) struct Model {
     pub(super) leases: BTreeMap<i64, Lease>,
     /// The leases that ticks have ended, until the invariants take them.
     pub(super) expired: Vec<i64>,
+    claims: claims::Claims,
 }
 
 impl Model {
@@ -124,7 +126,12 @@ impl Model {
                 self.delete(key);
                 Ok(if has_value || !self.is_upgraded { Effect::Changed } else { Effect::Unchanged })
             }
-            Command::Txn(request) => self.txn(request).map(|it| Effect::Txn(Box::new(it))),
+            Command::Txn(request) => {
+                self.claims.yield_to(request);
+                self.txn(request).map(|it| Effect::Txn(Box::new(it)))
+            }
+            Command::Claim(claim) => self.claim(claim),
+            Command::Withdraw(withdrawal) => Ok(self.withdraw(withdrawal)),
             Command::Compact(Revision(at)) => self.compact(at.cast_signed()),
             Command::Upgrade(_) => {
                 if !self.is_upgraded {
@@ -204,6 +211,7 @@ impl Model {
     }
 
     fn record(&mut self, version: KeyValue) {
+        self.claims.end(&version.key);
         self.keys.entry(version.key.clone()).or_default().push(version.clone());
         self.changes.push(version);
     }

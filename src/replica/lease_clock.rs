@@ -31,8 +31,8 @@ pub(super) struct LeaseClock {
 }
 
 impl<R> Replica<R> {
-    /// Returns a positive id for a new lease. Each process begins at a random number.
-    pub fn choose_lease_id(&mut self) -> i64 {
+    /// Returns a positive id for a new lease or claim. Each process counts up from a random number.
+    pub fn choose_id(&mut self) -> i64 {
         self.lease_clock.chosen_ids += 1;
         ((self.config.raft.seed >> 2) + self.lease_clock.chosen_ids).cast_signed()
     }

@@ -233,6 +233,15 @@ impl<R> Replica<R> {
         self.fail_all(reads, Failure::ShuttingDown);
     }
 
+    /// Drops the writes that were neither proposed nor forwarded, and returns their reply handles.
+    #[cfg(test)]
+    pub(crate) fn drop_queued_writes(&mut self) -> Vec<R> {
+        let waiters = self.writes.queue.drain(..).flat_map(|batch| batch.waiters);
+        waiters
+            .filter_map(|it| if let Waiter::Local(reply) = it { Some(reply) } else { None })
+            .collect()
+    }
+
     /// Returns the failure with which a new write is refused, if any.
     pub(super) fn refuses_write(
         &self,

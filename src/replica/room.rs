@@ -111,10 +111,10 @@ pub(super) fn needed_room(store: &Store, command: &Command) -> LogRoom {
     let deleted = match command {
         Command::Txn(request) if !has_puts(request) => store.deleted_keys(request),
         Command::Delete { key } => usize::from(store.get(key).is_some()),
-        Command::Lease(LeaseCommand::Grant { .. }) => return LogRoom::Short,
+        Command::Lease(LeaseCommand::Grant { .. }) | Command::Claim(_) => return LogRoom::Short,
         Command::By(_, command) => return needed_room(store, command),
         // A full store must not keep an operator from logging in, or from revoking a permission.
-        Command::Compact(_) | Command::Lease(_) | Command::Auth(_) => 0,
+        Command::Compact(_) | Command::Lease(_) | Command::Auth(_) | Command::Withdraw(_) => 0,
         Command::Txn(_) | Command::Set { .. } | Command::SetBy { .. } | Command::Upgrade(_) => {
             return LogRoom::Short;
         }

@@ -173,6 +173,7 @@ impl<R> Replica<R> {
                 }
                 SnapshotPart::Leases(leases) if is_loading => self.store.load_leases(&leases),
                 SnapshotPart::Auth(part) if is_loading => self.store.load_auth(part),
+                SnapshotPart::Claims(part) if is_loading => self.store.load_claims(&part),
                 _ => {}
             }
         }

@@ -148,6 +148,7 @@ impl<R> Replica<R> {
         for item in messages(&page.versions, true) {
             pieces.extend(encoder.push(&item));
         }
+        pieces.extend(page.claims.map(|part| encoder.push_claims(&part)));
         let stage = if page.is_last {
             pieces.push(encoder.finish());
             self.store.close(view);

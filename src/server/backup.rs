@@ -92,7 +92,7 @@ pub fn verify(
     let import = Import::scan(file, len_bytes, skips_hash, memory_bytes, progress)?;
     let summary = Summary {
         revision: import.revision,
-        versions: import.contents.keys + import.deletes,
+        versions: import.contents.keys + import.last_events,
         bytes: import.bytes,
         cluster: "etcd".to_owned(),
         etcd: Some(import.contents.clone()),
@@ -157,7 +157,10 @@ impl Backup {
                     summary.cluster = cluster.to_string();
                 }
                 SnapshotPart::Items(items) => summary.versions += items.len() as u64,
-                SnapshotPart::Leases(_) | SnapshotPart::Auth(_) | SnapshotPart::Footer => {}
+                SnapshotPart::Leases(_)
+                | SnapshotPart::Auth(_)
+                | SnapshotPart::Claims(_)
+                | SnapshotPart::Footer => {}
             }
             progress("verifying", summary.bytes - self.left_bytes, summary.bytes);
         }
@@ -310,6 +313,7 @@ async fn write_data_dir(
                 pieces.extend(encoder.push_leases(&leases))
             }
             (SnapshotPart::Auth(part), Some(encoder)) => pieces.push(encoder.push_auth(&part)),
+            (SnapshotPart::Claims(part), Some(encoder)) => pieces.push(encoder.push_claims(&part)),
             (_, None) => unreachable!("a snapshot begins with its header"),
             (SnapshotPart::Footer, _) => pieces.extend(encoder.take().map(SnapshotEncoder::finish)),
         }

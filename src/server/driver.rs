@@ -195,6 +195,9 @@ impl Driver {
 
     /// Stops the replica, and waits until it has no requests and does not lead.
     pub(super) async fn stop(&self) {
+        while self.service.borrow().is_withdrawing(self.now_ms()) {
+            Timer::new(DRAIN_INTERVAL).await;
+        }
         self.tell(Replica::stop);
         while !self.replica().is_drained() {
             Timer::new(DRAIN_INTERVAL).await;
@@ -279,7 +282,7 @@ impl Driver {
             }
             Action::Duplicate { at } => fail_stop::duplicate(at),
             Action::Fail(error) => fail_stop::disk_failed(&error),
-            Action::Event(event) => event_log::record(&event),
+            Action::Event(event) => event_log::record(&event, &self.common.join_flags),
             Action::Trace(_) => unreachable!("only the simulator has steps traced"),
         }
     }

@@ -88,6 +88,7 @@ impl BackupEncoder {
         pieces.extend(
             messages(&page.versions, true).iter().filter_map(|message| self.snapshot.push(message)),
         );
+        pieces.extend(page.claims.iter().map(|part| self.snapshot.push_claims(part)));
         pieces.iter().for_each(|piece| self.digest.update(piece));
         pieces
     }

@@ -7,8 +7,9 @@
 //!      Credit ─────────────>
 //!            <───────────── Receive            two-way streams only, independent of More and Credit
 //!      Messages ───────────>
-//!            <───────────── Last(response)     a large last response keeps its budget until
-//!      Close ──────────────>                   Close, which also cancels a call at any time
+//!            <───────────── Last(response)     a large last response, or the grant of a lock
+//!      Close ──────────────>                   ends the call, at any time
+//!      Cancel ─────────────>                   instead of Close, if the last response was not sent
 //!            <───────────── End                exactly once; the slot is free again
 //! ```
 
@@ -47,6 +48,8 @@ pub enum Input {
     Credit,
     /// The client has taken the last response, or no longer waits for it.
     Close,
+    /// Does the same, and states that the client has not got the last response and never will.
+    Cancel,
 }
 
 /// An event of a call, for the transport.

@@ -18,6 +18,8 @@ use std::cell::RefCell;
 use std::net::IpAddr;
 
 use super::budget::{Budget, Permit};
+pub use super::call_id::CallId;
+use super::claims::Claims;
 use super::error::Error;
 use super::limits::Limits;
 use super::password::{Job, JobResult};
@@ -30,18 +32,6 @@ use crate::types::{Command, Revision, UserId};
 
 /// The interval at which a waiting call checks the state of the replica.
 pub(super) const POLL_MS: u64 = 20;
-
-/// Names a call. The executor of its connection chooses the slot, and may use it for the next
-/// generation once the call has ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct CallId {
-    /// The executor of the call's connection.
-    pub executor: u16,
-    /// A small number that no other open call of that executor has.
-    pub slot: u32,
-    /// Tells the call from earlier ones in its slot.
-    pub generation: u32,
-}
 
 /// The result of one run of a handler.
 pub(super) type Handled<T> = Result<T, Halt>;
@@ -135,6 +125,7 @@ pub(super) struct Shared {
     /// The time when the shutdown began.
     pub(super) draining_since_ms: Option<u64>,
     pub(super) tokens: RefCell<Tokens>,
+    pub(super) claims: RefCell<Claims>,
 }
 
 /// The result of the last check of a call's credential.
@@ -161,6 +152,10 @@ pub(super) struct Progress {
     pub(super) has_read_index: bool,
     pub(super) copies_values: bool,
     pub(super) applied: Option<Applied>,
+    /// The call's last command is in flight, or its outcome is unknown.
+    pub(super) is_in_doubt: bool,
+    /// The transport has reported that the client did not get the last response.
+    pub(super) is_cancelled: bool,
     pub(super) job: Option<Box<JobResult>>,
     pub(super) caller: Caller,
     /// By [`Resource`]. Most calls need none.
@@ -197,6 +192,7 @@ impl Shared {
             peer_scheme: if has_peer_tls { "https" } else { "http" },
             draining_since_ms: None,
             tokens: RefCell::new(Tokens::new(limits.token_ttl_ms)),
+            claims: RefCell::default(),
         }
     }
 

@@ -14,7 +14,7 @@ use super::context::{
 };
 use super::error::Error;
 use super::limits::Limits;
-use super::methods::{Mode, Request, Response};
+use super::methods::{Mode, Request, Response, Shape};
 use super::password::{Job, JobResult};
 use super::response::Encode;
 use super::shard::{SERVICE_EXECUTOR, Shard, ShardRead, point_key};
@@ -115,7 +115,11 @@ impl Service {
                 call.is_closed = true;
             }
             (Input::Close, Some(_)) => self.end(id, Ok(None), now_ms),
-            (Input::Messages(_) | Input::Credit | Input::Close, _) => {}
+            (Input::Cancel, Some(call)) => {
+                call.progress.is_cancelled = true;
+                self.input(id, Input::Close, now_ms);
+            }
+            (Input::Messages(_) | Input::Credit | Input::Close | Input::Cancel, _) => {}
         }
     }
 
@@ -156,9 +160,11 @@ impl Service {
     /// Continues writes that were applied.
     pub fn written(&mut self, writes: Vec<(CallId, Applied)>, now_ms: u64) {
         for (id, applied) in writes {
-            // A stream may write when it closes.
-            let Some(call) = self.calls.get(id) else { continue };
-            call.progress.applied = Some(applied);
+            let Some(call) = self.calls.get(id) else {
+                self.shared.claims.get_mut().written(id);
+                continue;
+            };
+            (call.progress.applied, call.progress.is_in_doubt) = (Some(applied), false);
             self.run(id, false, now_ms);
         }
         self.admit_writes(now_ms);
@@ -190,7 +196,11 @@ impl Service {
     pub fn failed(&mut self, calls: Vec<CallId>, failure: Failure, now_ms: u64) {
         let is_exhausted = self.replica.alarms().memory;
         for id in calls {
-            let Some(call) = self.calls.get(id) else { continue };
+            let Some(call) = self.calls.get(id) else {
+                self.shared.claims.get_mut().failed(id, now_ms);
+                continue;
+            };
+            call.progress.is_in_doubt = failure == Failure::OutcomeUnknown;
             let is_transient = match failure {
                 Failure::Overloaded | Failure::Superseded => true,
                 Failure::MemoryFull => !is_exhausted,
@@ -246,7 +256,8 @@ impl Service {
     #[must_use]
     pub fn next_deadline_ms(&self) -> u64 {
         let timer_ms = self.timers.first().map_or(u64::MAX, |(at_ms, _)| *at_ms);
-        timer_ms.min(self.replica.next_deadline_ms())
+        let retry_ms = self.shared.claims.borrow().next_deadline_ms();
+        timer_ms.min(retry_ms).min(self.replica.next_deadline_ms())
     }
 
     /// Runs the timers that are due, also those of the replica.
@@ -258,6 +269,7 @@ impl Service {
             self.admit_writes(now_ms);
             self.hand_over(now_ms);
         }
+        self.shared.claims.get_mut().tick(&mut self.replica, now_ms);
         while let Some((at_ms, id)) = self.timers.first().copied()
             && at_ms <= now_ms
         {
@@ -270,6 +282,14 @@ impl Service {
     pub fn drain(&mut self, now_ms: u64) {
         self.shared.draining_since_ms.get_or_insert(now_ms);
         self.hand_over(now_ms);
+    }
+
+    /// Returns whether [`Replica::stop`] should wait, so that the calls that a shutdown has ended leave
+    /// the queues of their locks.
+    #[must_use]
+    pub fn is_withdrawing(&self, now_ms: u64) -> bool {
+        self.shared.claims.borrow().has_withdrawals()
+            && self.shared.draining_since_ms.is_some_and(|since_ms| now_ms < since_ms + HANDOVER_MS)
     }
 
     /// Returns the next action to execute.
@@ -295,6 +315,7 @@ impl Service {
         let is_unused = |budget: &Budget| budget.used() == 0 && !budget.is_contended();
         self.timers.is_empty()
             && self.lacking_memory.is_empty()
+            && !self.shared.claims.borrow().has_open_calls()
             && self.watchers.counts().open == 0
             && is_unused(&self.shared.watcher_bytes)
             && self.shared.budgets.iter().all(is_unused)
@@ -331,6 +352,8 @@ impl Service {
             has_read_index,
             copies_values: head.copies_values,
             applied: None,
+            is_in_doubt: false,
+            is_cancelled: false,
             job: None,
             caller: Caller::UNCHECKED,
             permits: None,
@@ -395,6 +418,7 @@ impl Service {
                 self.replica.request_read(id, now_ms);
             }
             Halt::Commit(command) => {
+                self.calls.open(id).progress.is_in_doubt = true;
                 self.wait(id, Wait::Commit, None);
                 self.replica.request_write(id, command, now_ms);
             }
@@ -424,10 +448,11 @@ impl Service {
     /// Sends the last response of a call. A large one is charged until the client has taken it.
     fn respond(&mut self, id: CallId, response: Response, now_ms: u64) {
         let (bytes, limits) = (response.len_bytes(), &self.shared.limits);
-        if bytes <= limits.small_response_bytes {
+        let Call { progress, wait, request, .. } = self.calls.open(id);
+        // A lock is released if the transport cannot send its grant.
+        if bytes <= limits.small_response_bytes && request.method().row().shape != Shape::Wait {
             return self.end(id, Ok(Some(response)), now_ms);
         }
-        let Call { progress, wait, .. } = self.calls.open(id);
         progress.permit(Resource::TxnKeys, &self.shared).charge(0);
         // A write's response exceeds its reservation if the data changed before it was applied.
         progress.permit(Resource::ResponseBytes, &self.shared).charge(bytes);
@@ -550,8 +575,11 @@ impl Service {
         if self.has_leader() {
             self.led_at_ms = Some(now_ms);
         } else if self.led_at_ms.take_if(is_old).is_some() {
-            let must_end =
-                |call: &Call| call.head.requires_leader && call.request.method().is_endless();
+            let must_end = |call: &Call| {
+                call.head.requires_leader
+                    && call.request.method().is_endless()
+                    && call.wait != Wait::Close
+            };
             let ids: Vec<_> =
                 self.calls.iter().filter_map(|(id, call)| must_end(call).then_some(id)).collect();
             ids.into_iter().for_each(|id| self.end(id, Err(Error::NoLeader), now_ms));

@@ -87,7 +87,7 @@ fn single(operation: Request, cx: &mut Context<'_>) -> Handled<Command> {
     command(TxnRequest { success, ..TxnRequest::default() }, cx)
 }
 
-fn command(request: TxnRequest, cx: &mut Context<'_>) -> Handled<Command> {
+pub(super) fn command(request: TxnRequest, cx: &mut Context<'_>) -> Handled<Command> {
     check(&request)?;
     if !cx.replica.has_caught_up() {
         // The cost of a transaction depends on the data.

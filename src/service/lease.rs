@@ -29,7 +29,7 @@ pub(super) fn grant(
         if cx.replica.store().leases().len() >= Limits::MAX_LEASES {
             return Err(Error::TooManyLeases.into());
         }
-        let id = if request.id == 0 { cx.replica.choose_lease_id() } else { request.id };
+        let id = if request.id == 0 { cx.replica.choose_id() } else { request.id };
         Ok(Command::Lease(LeaseCommand::Grant { id, ttl_s: ttl.cast_unsigned() }))
     });
     let (header, Effect::Granted(id)) = committed? else {

@@ -9,7 +9,7 @@
 //!   methods     one row for each method
 //!   handlers    native, kv, range, range_stream, watch, lease, lock, election, queue, cluster,
 //!               maintenance, backup, auth, admin, overview, health, reflection
-//!   context     the waits of a handler, and streams            response, watchers, token, password
+//!   context     the waits of a handler, and streams            response, watchers, claims, token, password
 //!   budget, limits, error
 //! ```
 //!
@@ -21,6 +21,8 @@ mod auth;
 mod backup;
 mod budget;
 mod call;
+mod call_id;
+mod claims;
 mod cluster;
 mod context;
 mod dispatch;

@@ -2,10 +2,12 @@
 //!
 //! Each candidate creates the key `NAME/LEASE`. The key that was created first holds the lock. Every
 //! other candidate waits for the delete of the key before its own, so a release wakes one.
+//!
+//! A call that ends without the lock withdraws its claim on the key (`store/claim.rs`).
 
 use bytes::Bytes;
 
-use super::context::{Context, Halt, Handled, Next, Stream};
+use super::context::{Context, Halt, Handled, Next, Progress, Stream};
 use super::error::Error;
 use super::watchers::Slot;
 use super::{kv, lease};
@@ -15,8 +17,8 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{self as pb, Compare, RangeRequest, RequestOp, TxnRequest};
 use crate::proto::v3electionpb::LeaderKey;
-use crate::store::{Filter, Reading, Version};
-use crate::types::{Command, UserId};
+use crate::store::{Effect, Filter, Reading, Version};
+use crate::types::{Claim, Command, Format, Withdrawal};
 
 /// The time to live of the lease that a candidate without one gets, in seconds.
 const DEFAULT_TTL_S: i64 = 60;
@@ -96,7 +98,11 @@ pub(super) struct Candidate<R> {
     /// `None` keeps the value of a key that is in the queue already.
     value: Option<Bytes>,
     stage: Stage,
-    /// An earlier call created the key, and its withdrawal may still delete it.
+    /// The id of the call's claim, from its first attempt to join on.
+    id: Option<u64>,
+    /// The epoch of its last claim. `None` if the format has no claims.
+    epoch: Option<u64>,
+    /// An earlier call created the key. Without claims, its withdrawal may still delete it.
     is_retry: bool,
     respond: fn(pb::ResponseHeader, LeaderKey) -> R,
 }
@@ -106,6 +112,7 @@ enum Stage {
     Searching { has_waited: bool },
     Behind(Version),
     First { has_waited: bool },
+    Granted,
 }
 
 impl<R> Candidate<R> {
@@ -116,7 +123,16 @@ impl<R> Candidate<R> {
         respond: fn(pb::ResponseHeader, LeaderKey) -> R,
     ) -> Candidate<R> {
         let (queue, own) = (Queue::new(&name), LeaderKey { name, lease, ..LeaderKey::default() });
-        Candidate { queue, own, value, stage: Stage::Joining, is_retry: false, respond }
+        Candidate {
+            queue,
+            own,
+            value,
+            stage: Stage::Joining,
+            id: None,
+            epoch: None,
+            is_retry: false,
+            respond,
+        }
     }
 
     /// Creates the candidate's key. One that exists keeps its position.
@@ -127,32 +143,53 @@ impl<R> Candidate<R> {
         }
         let id = format!("{}{:x}", if own.lease < 0 { "-" } else { "" }, own.lease.unsigned_abs());
         own.key = [&self.queue.prefix, id.as_bytes()].concat().into();
-        let is_present = match self.value.clone() {
-            Some(value) => Compare {
-                target: CompareTarget::Value.into(),
-                target_union: Some(TargetUnion::Value(value)),
-                ..is_current(own)
-            },
-            None => Compare { result: CompareResult::Greater.into(), ..is_current(own) },
+        let (_, Effect::Txn(mut response)) = cx.commit(|cx| self.claim(cx))? else {
+            // Another call's withdrawal has begun a new epoch.
+            return Err(Halt::Turn);
         };
-        let get = RangeRequest { key: own.key.clone(), keys_only: true, ..RangeRequest::default() };
-        let get = RequestOp { request: Some(Request::RequestRange(get)) };
-        let failure = vec![put(own, self.value.clone().unwrap_or_default()), get.clone()];
-        let mut response =
-            kv::txn(&TxnRequest { compare: vec![is_present], success: vec![get], failure }, cx)?;
         if let Some(Response::ResponseRange(range)) =
             response.responses.pop().and_then(|it| it.response)
         {
-            own.rev = range.kvs.first().map_or(0, |own| own.create_revision);
+            self.own.rev = range.kvs.first().map_or(0, |own| own.create_revision);
         }
         self.stage = Stage::Searching { has_waited: false };
         self.is_retry = response.succeeded;
         Ok(())
     }
 
+    /// Returns the command that adds the call to the queue.
+    fn claim(&mut self, cx: &mut Context<'_>) -> Handled<Command> {
+        let LeaderKey { key, lease, .. } = self.own.clone();
+        let claim = Claim { key, lease, value: self.value.clone(), ..Claim::default() };
+        let txn = kv::command(claim.txn(), cx)?;
+        let mut claims = cx.shared.claims.borrow_mut();
+        self.id = self.id.or_else(|| claims.open(cx.replica));
+        let id = self.id.ok_or(Error::Overloaded("too many cancelled candidates wait to leave"))?;
+        let store = cx.replica.store();
+        self.epoch = (store.format() >= Format::BOUNDED).then(|| store.claim_epoch());
+        let Some(epoch) = self.epoch else { return Ok(txn) };
+        let granted = claims.granted(store.claims(&claim.key));
+        Ok(Command::Claim(Box::new(Claim { id, epoch, granted, ..claim })))
+    }
+
+    /// Returns the command that removes an ended call from the queue, if it needs one.
+    fn withdrawal(&self, id: u64, progress: &Progress) -> Option<Command> {
+        let is_queued = match self.stage {
+            Stage::Joining => false,
+            Stage::Granted => progress.is_cancelled,
+            Stage::Searching { .. } | Stage::Behind(_) | Stage::First { .. } => true,
+        };
+        let Some(epoch) = self.epoch else {
+            return is_queued.then(|| self.withdrawal_without_claim());
+        };
+        let min_epoch = if progress.is_in_doubt { epoch.saturating_add(1) } else { 0 };
+        let withdrawal = Withdrawal { key: self.own.key.clone(), id, min_epoch };
+        (is_queued || progress.is_in_doubt).then(|| Command::Withdraw(Box::new(withdrawal)))
+    }
+
     /// Returns the command that deletes the candidate's key unless it is the first: a retry of the
     /// call may hold the lock by then.
-    fn withdrawal(&self) -> Command {
+    fn withdrawal_without_claim(&self) -> Command {
         let is_first = Compare {
             range_end: self.queue.end.clone(),
             result: CompareResult::Greater.into(),
@@ -186,7 +223,9 @@ impl<Q, R> Stream<Q, R> for Candidate<R> {
             return Err(Halt::Turn);
         }
         self.stage = match &self.stage {
-            Stage::First { .. } => {
+            Stage::First { .. } | Stage::Granted => {
+                self.queue.reset(cx);
+                self.stage = Stage::Granted;
                 return Ok(Next::Last((self.respond)(cx.replica.header(), self.own.clone())));
             }
             Stage::Behind(other) if created(other.key()) == Some(other.item().created) => {
@@ -207,18 +246,13 @@ impl<Q, R> Stream<Q, R> for Candidate<R> {
 
     fn close(&mut self, cx: &mut Context<'_>) {
         self.queue.reset(cx);
+        let Some(id) = self.id else { return };
         if cx.progress.applied.is_some() {
             // The call was cancelled while it joined.
             let _ = self.join(cx);
         }
-        if matches!(self.stage, Stage::Searching { .. } | Stage::Behind(_)) {
-            // The caller may have lost its rights, and its key would then block the queue.
-            let command = match cx.replica.store().auth().is_enabled() {
-                true => self.withdrawal().by(UserId::SERVER),
-                false => self.withdrawal(),
-            };
-            cx.replica.request_write(cx.id, command, cx.now_ms);
-        }
+        let withdrawal = self.withdrawal(id, cx.progress);
+        cx.shared.claims.borrow_mut().close(id, withdrawal, cx.replica, cx.now_ms);
     }
 }
 

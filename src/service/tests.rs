@@ -3,6 +3,7 @@
 mod allocations;
 mod auth;
 mod leases;
+mod locks;
 mod watches;
 
 use bytes::{Bytes, BytesMut};

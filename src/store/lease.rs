@@ -16,6 +16,7 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
+use super::claim::Claims;
 use super::txn::DELETE_KEYS;
 use super::{Applied, Effect, Item, Paused, StateHash, Store, StoreError, Version};
 use crate::types::{Format, Lease, LeaseCommand, MAX_KEY_BYTES, Revision};
@@ -39,6 +40,7 @@ pub(super) struct Leases {
     keys: BTreeSet<(i64, ByKey)>,
     /// The number of leases that this process has expired.
     expired: u64,
+    pub(super) claims: Claims,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -58,14 +60,18 @@ impl Leases {
         }
     }
 
+    /// Forgets a version that is replaced or deleted, and the claims on it.
     pub(super) fn detach(&mut self, version: &Version) {
         if let Some(id) = version.lease() {
+            self.claims.take(version.key());
             self.keys.remove(&(id, ByKey(version.clone())));
         }
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
-        self.by_id.len() * LEASE_BYTES + self.keys.len() * ATTACHED_BYTES
+        self.by_id.len() * LEASE_BYTES
+            + self.keys.len() * ATTACHED_BYTES
+            + self.claims.memory_bytes()
     }
 
     /// Removes all leases. The time changes, because the snapshot that follows may contain ticks.
@@ -79,7 +85,7 @@ impl Leases {
     /// Frees a part of removed leases. Returns false if nothing was left.
     pub(super) fn free_one(&mut self) -> bool {
         self.by_expiry.pop_last();
-        self.by_id.pop_last().is_some() | self.keys.pop_last().is_some()
+        self.by_id.pop_last().is_some() | self.keys.pop_last().is_some() | self.claims.free_one()
     }
 
     fn insert(&mut self, Lease { id, ttl_s, left_ms }: Lease) {
@@ -171,7 +177,8 @@ impl Store {
     pub(super) fn lease_hash(&self) -> StateHash {
         let numbers = |it: Lease| [it.id.cast_unsigned(), it.ttl_s, it.left_ms.unwrap_or(RENEWED)];
         let keys = self.leases.keys.iter().map(|(_, key)| key.0.state_hash());
-        self.leases().map(|lease| StateHash::of(&numbers(lease))).chain(keys).sum()
+        let leases = self.leases().map(|lease| StateHash::of(&numbers(lease)));
+        leases.chain(keys).chain([self.leases.claims.state_hash()]).sum()
     }
 
     /// Applies a command of leases, as [`Store::begin`] does.

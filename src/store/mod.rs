@@ -5,7 +5,7 @@
 //!   older    table    key -> versions that it replaced, oldest first
 //!   order    chunks   the newest versions, by key, with counts      order
 //!   events   queue    all versions by revision                      events, queue
-//!   leases   trees    by id and by expiry, and their keys           lease
+//!   leases   trees    by id and by expiry, and their keys           lease, claim
 //!   auth     trees    users and roles                               auth
 //! ```
 //!
@@ -22,6 +22,7 @@
 
 mod auth;
 mod check;
+mod claim;
 mod decide;
 mod events;
 mod history;
@@ -274,6 +275,7 @@ impl Store {
             return Some(self.finish(Err(refusal.into())));
         }
         let command = if let Command::By(_, command) = command { *command } else { command };
+        self.leases.claims.yield_to(&command);
         let result = match command {
             Command::Set { key, value } | Command::SetBy { key, value, .. } => {
                 self.put(&key, &value, 0, next);
@@ -286,6 +288,8 @@ impl Store {
                 Err(error) => Err(error),
             },
             Command::Lease(command) => return self.begin_lease(command, until),
+            Command::Claim(claim) => return Some(self.claim(&claim)),
+            Command::Withdraw(withdrawal) => return Some(self.withdraw(*withdrawal)),
             Command::Compact(revision) => self.compact(revision).map(|()| Effect::Unchanged),
             Command::By(..) => unreachable!("a command has one user"),
             // A faulty peer may have logged it.
@@ -416,7 +420,7 @@ impl Store {
         }
         self.order.delete_all(&olds, deletes);
         olds.iter().for_each(|old| self.leases.detach(old));
-        olds.into_iter().for_each(|old| self.retire(old, at));
+        olds.into_iter().for_each(|old| self.retire(old));
     }
 
     fn add_event(&mut self, version: &Version) {
@@ -440,18 +444,13 @@ impl Store {
         let Some(old) = old else {
             return self.order.insert(version);
         };
-        let at = version.revision();
         self.order.replace(&old, version);
-        self.retire(old, at);
+        self.retire(old);
     }
 
-    /// Moves a version that was replaced at revision `at` to the history.
-    fn retire(&mut self, old: Version, at: Revision) {
+    /// Moves a version that was replaced to the history.
+    fn retire(&mut self, old: Version) {
         self.sizes.subtract(&old);
-        // No revision shows a version that its own transaction replaced.
-        if old.revision() == at {
-            return;
-        }
         // A deleted version was counted with its event.
         if !old.is_deleted() {
             self.add_history(old.memory_bytes());

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   a list       keys at revision r
-//!   a snapshot   users, leases, keys at the compacted revision that no event has, then all events up to r
+//!   a snapshot   users, leases, keys at the compacted revision that no event has, all events up to r, claims
 //! ```
 //!
 //! A view copies no key: it keeps the store from trimming versions that it has yet to read.
@@ -10,7 +10,7 @@
 use std::mem::size_of;
 
 use super::{Store, StoreError, Version};
-use crate::types::{AuthPart, Format, Lease, Revision};
+use crate::types::{AuthPart, ClaimPart, Format, Lease, Revision};
 
 /// The most keys that one page visits. That takes some tenths of a millisecond.
 const MAX_PAGE_KEYS: usize = 1 << 10;
@@ -31,6 +31,8 @@ pub struct View {
     leases: Vec<Lease>,
     /// The users and roles that come first.
     auth: Vec<AuthPart>,
+    /// The claims, which come last.
+    claims: Vec<ClaimPart>,
 }
 
 impl View {
@@ -79,6 +81,8 @@ pub struct Page {
     pub leases: Vec<Lease>,
     /// Users and roles of a snapshot.
     pub auth: Option<Box<AuthPart>>,
+    /// Claims of a snapshot.
+    pub claims: Option<ClaimPart>,
     /// True for the last page of the view.
     pub is_last: bool,
 }
@@ -99,6 +103,7 @@ impl Store {
             events: None,
             leases: Vec::new(),
             auth: Vec::new(),
+            claims: Vec::new(),
         })
     }
 
@@ -117,6 +122,7 @@ impl Store {
                 events: None,
                 leases: Vec::new(),
                 auth: Vec::new(),
+                claims: Vec::new(),
             };
         }
         let before = self.events.partition_point(|event| event.revision() < self.first_event());
@@ -129,6 +135,7 @@ impl Store {
             events: Some((self.trimmed + before as u64, self.revision)),
             leases: self.leases().collect(),
             auth: self.auth.parts(),
+            claims: self.leases.claims.parts(),
         }
     }
 
@@ -180,9 +187,10 @@ impl Store {
         }
         match view.next.take() {
             Some(start) => view.next = self.read_keys(pin, &start, max_bytes, &mut page),
+            None if view.events.is_none() => page.claims = view.claims.pop(),
             None => self.read_history(&mut view.events, max_bytes, &mut page),
         }
-        page.is_last = view.next.is_none() && view.events.is_none();
+        page.is_last = view.next.is_none() && view.events.is_none() && view.claims.is_empty();
         Some(page)
     }
 

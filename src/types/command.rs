@@ -15,6 +15,8 @@
 //!  kind 7  revokes: id           kind 9  ticks: milliseconds
 //!
 //!  kind 10 changes users or roles: the value is an `AuthChange`
+//!  kind 11 claims the key of a lock: the value is a `Claim`
+//!  kind 12 withdraws a claim: the value is a `Withdrawal`
 //!
 //!  If 128 is added to the kind, the id of the command's user follows the value's length, u64.
 //! ```
@@ -26,7 +28,8 @@ use prost::Message;
 use thiserror::Error;
 
 use super::{
-    AuthChange, Entry, EntryBuilder, EntryKind, Format, MAX_AUTH_CHANGE_BYTES, Revision, UserId,
+    AuthChange, Claim, Entry, EntryBuilder, EntryKind, Format, MAX_AUTH_CHANGE_BYTES, Revision,
+    UserId, Withdrawal,
 };
 use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
 
@@ -51,6 +54,8 @@ const REVOKE: u8 = 7;
 const RENEW: u8 = 8;
 const TICK: u8 = 9;
 const AUTH: u8 = 10;
+const CLAIM: u8 = 11;
+const WITHDRAW: u8 = 12;
 const HAS_USER: u8 = 128;
 const COMMAND_HEADER_BYTES: usize = 7;
 
@@ -79,6 +84,10 @@ pub enum Command {
     Lease(LeaseCommand),
     /// Changes users or roles.
     Auth(Box<AuthChange>),
+    /// Adds a call to the queue of a lock or an election.
+    Claim(Box<Claim>),
+    /// Removes a call from such a queue.
+    Withdraw(Box<Withdrawal>),
     /// Applies a command if the user may. [`Command::by`] makes it.
     By(UserId, Box<Command>),
     /// The same for [`Command::Set`], without an allocation.
@@ -148,6 +157,9 @@ pub enum CommandError {
     /// The change of users or roles does not decode.
     #[error("a change of users or roles is malformed")]
     Auth,
+    /// The claim or its withdrawal does not decode.
+    #[error("a claim on a lock is malformed")]
+    Claim,
     /// The length of the key or value is outside the limits.
     #[error("a command's key has {key_bytes} bytes and its value {value_bytes}")]
     Size {
@@ -182,6 +194,8 @@ impl Command {
             Command::Upgrade(_) => size_of::<u8>(),
             Command::Lease(command) => size_of_val(&command.encoding().1[..]),
             Command::Auth(change) => change.encoded_len(),
+            Command::Claim(claim) => claim.encoded_len(),
+            Command::Withdraw(withdrawal) => withdrawal.encoded_len(),
             Command::By(_, command) => return size_of::<UserId>() + command.len_bytes(),
             Command::SetBy { key, value, .. } => size_of::<UserId>() + key.len() + value.len(),
         };
@@ -208,10 +222,9 @@ impl EntryBuilder {
                 return change.encode(self.body_mut());
             }
             Command::Delete { key } => (DELETE, &key[..], &[][..]),
-            Command::Txn(request) => {
-                self.begin_command(TXN, user, 0, request.encoded_len());
-                return request.encode(self.body_mut()).expect("the buffer grows");
-            }
+            Command::Txn(request) => return self.push_message(TXN, user, &**request),
+            Command::Claim(claim) => return self.push_message(CLAIM, user, &**claim),
+            Command::Withdraw(it) => return self.push_message(WITHDRAW, user, &**it),
             Command::Compact(revision) => {
                 compacted = revision.0.to_le_bytes();
                 (COMPACT, &[][..], &compacted[..])
@@ -229,6 +242,11 @@ impl EntryBuilder {
         self.begin_command(kind, user, key.len(), value.len());
         self.body_mut().put_slice(key);
         self.body_mut().put_slice(value);
+    }
+
+    fn push_message(&mut self, kind: u8, user: Option<UserId>, message: &impl Message) {
+        self.begin_command(kind, user, 0, message.encoded_len());
+        message.encode(self.body_mut()).expect("the buffer grows");
     }
 
     /// Appends the header of a command, which its key and its value must follow.
@@ -271,6 +289,10 @@ pub fn check_commands(mut body: &[u8]) -> Result<u32, CommandError> {
             TxnRequest::decode(value).map_err(|_| CommandError::Txn)?;
         } else if header.kind == AUTH {
             AuthChange::decode(value).ok_or(CommandError::Auth)?;
+        } else if header.kind == CLAIM {
+            Claim::decode(value).map_err(|_| CommandError::Claim)?;
+        } else if header.kind == WITHDRAW {
+            Withdrawal::decode(value).map_err(|_| CommandError::Claim)?;
         }
         body = rest;
         count += 1;
@@ -316,7 +338,7 @@ impl Header {
         let kind = first & !HAS_USER;
         let key_bytes = body.get_u16_le() as usize;
         let value_bytes = body.get_u32_le() as usize;
-        if !(SET..=AUTH).contains(&kind) {
+        if !(SET..=WITHDRAW).contains(&kind) {
             return Err(CommandError::Kind(first));
         }
         let user = (first != kind).then(|| body.try_get_u64_le().map(UserId));
@@ -386,6 +408,8 @@ impl Commands {
             COMPACT => Command::Compact(Revision(value.get_u64_le())),
             UPGRADE => Command::Upgrade(Format(value.get_u8())),
             AUTH => Command::Auth(Box::new(AuthChange::decode(&value).ok_or(CommandError::Auth)?)),
+            CLAIM => Command::Claim(Message::decode(value).map_err(|_| CommandError::Claim)?),
+            WITHDRAW => Command::Withdraw(Message::decode(value).map_err(|_| CommandError::Claim)?),
             kind => Command::Lease(LeaseCommand::decode(kind, value)),
         };
         Ok(match header.user {
@@ -415,7 +439,7 @@ fn within_limits(kind: u8, key_bytes: usize, value_bytes: usize) -> bool {
     match kind {
         SET => has_key && value_bytes <= MAX_VALUE_BYTES,
         DELETE => has_key && value_bytes == 0,
-        TXN => key_bytes == 0 && value_bytes <= MAX_TXN_BYTES,
+        TXN | CLAIM | WITHDRAW => key_bytes == 0 && value_bytes <= MAX_TXN_BYTES,
         COMPACT | REVOKE | TICK => key_bytes == 0 && value_bytes == size_of::<u64>(),
         GRANT => key_bytes == 0 && value_bytes == size_of::<[u64; 2]>(),
         AUTH => key_bytes == 0 && value_bytes <= MAX_AUTH_CHANGE_BYTES,
@@ -448,6 +472,17 @@ mod tests {
             any::<u8>().prop_map(|format| Command::Upgrade(Format(format))),
             bytes(0..32).prop_map(|key| Command::Auth(Box::new(AuthChange::Enable(key)))),
             Just(Command::Auth(Box::new(AuthChange::Disable(())))),
+            (
+                bytes(1..32),
+                proptest::option::of(bytes(0..4)),
+                any::<(i64, u64, u64, Option<u64>)>()
+            )
+                .prop_map(|(key, value, (lease, id, epoch, granted))| {
+                    Command::Claim(Box::new(Claim { key, lease, value, id, epoch, granted }))
+                }),
+            (bytes(1..32), any::<[u64; 2]>()).prop_map(|(key, [id, min_epoch])| {
+                Command::Withdraw(Box::new(Withdrawal { key, id, min_epoch }))
+            }),
         ];
         (command, any::<Option<u64>>())
             .prop_map(|(command, user)| user.map(UserId).into_iter().fold(command, Command::by))

@@ -5,12 +5,14 @@
 //! [`SnapshotMeta`] that `raft` reads after a restart.
 
 mod auth;
+mod claim;
 mod command;
 mod configuration;
 mod entry;
 mod id;
 
 pub use auth::{AuthChange, AuthPart, MAX_AUTH_CHANGE_BYTES, NameHash, Role, User, UserId};
+pub use claim::{Claim, ClaimPart, KeyClaim, Withdrawal};
 pub use command::{
     Command, CommandError, Commands, LeaseCommand, MAX_KEY_BYTES, MAX_RENEWALS, MAX_TXN_BYTES,
     MAX_VALUE_BYTES, check_commands, decode_response, encode_response, response_bytes,

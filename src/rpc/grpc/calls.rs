@@ -496,7 +496,8 @@ impl<B: Backend> Calls<B> {
             self.deadlines.remove(&(deadline, call.token));
         }
         if let Some(id) = call.id.filter(|id| self.shared.backend.router().close(*id)) {
-            self.shared.backend.send(id, Input::Close);
+            let is_sent = end == CallEnd::Succeeded;
+            self.shared.backend.send(id, if is_sent { Input::Close } else { Input::Cancel });
         }
 
         self.last_used = self.now;

@@ -78,7 +78,8 @@ impl<'a> Call<'a> {
 impl Drop for Call<'_> {
     fn drop(&mut self) {
         if self.backend.router().close(self.id) {
-            self.send(Input::Close);
+            let may_be_sent = self.is_last.get() && self.response.take().is_none();
+            self.send(if may_be_sent { Input::Close } else { Input::Cancel });
         }
     }
 }

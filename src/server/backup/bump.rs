@@ -43,7 +43,10 @@ impl Bump {
                 }
             }
             SnapshotPart::Items(items) => items.retain(|_| self.is_present.next() == Some(true)),
-            SnapshotPart::Leases(_) | SnapshotPart::Auth(_) | SnapshotPart::Footer => {}
+            SnapshotPart::Leases(_)
+            | SnapshotPart::Auth(_)
+            | SnapshotPart::Claims(_)
+            | SnapshotPart::Footer => {}
         }
     }
 }

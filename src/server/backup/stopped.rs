@@ -105,6 +105,7 @@ impl State {
             SnapshotPart::Items(items) => self.store.load(&items),
             SnapshotPart::Leases(leases) => self.store.load_leases(&leases),
             SnapshotPart::Auth(part) => self.store.load_auth(part),
+            SnapshotPart::Claims(part) => self.store.load_claims(&part),
             SnapshotPart::Footer => {}
         }
     }

@@ -5,7 +5,7 @@ use crate::proto::v3electionpb::{CampaignRequest, LeaderRequest, LeaderResponse}
 use crate::proto::v3lockpb::{LockRequest, LockResponse};
 
 impl Solo {
-    fn grant(&mut self, id: i64, ttl: i64) {
+    pub(super) fn grant(&mut self, id: i64, ttl: i64) {
         self.call::<()>(Request::LeaseGrant(pb::LeaseGrantRequest { id, ttl })).unwrap();
     }
 
@@ -62,13 +62,16 @@ fn a_lock_passes_over_waiters_that_were_cancelled_or_lost_their_lease() {
     for (lease, slot) in (1..).zip([1, 2, 3, STREAM]) {
         solo.input(slot, Input::Open(HEAD, Request::Lock(LockRequest { name: "a".into(), lease })));
     }
-    assert!(matches!(solo.run(1)[..], [(call, Output::End(Ok(_)))] if call == id(1)));
+    assert!(matches!(solo.run(1)[..], [(call, Output::Last(_))] if call == id(1)));
+    solo.input(1, Input::Close);
+    solo.run(0);
     solo.input(0, revoke(3));
     assert!(matches!(solo.run(1)[..], [_, (_, Output::End(Err(Error::SessionExpired)))]));
     solo.input(2, Input::Close);
     assert_eq!(solo.read::<LockResponse>(1), []);
     solo.input(0, revoke(1));
     assert_eq!(solo.read::<LockResponse>(1)[0].key, "a/4");
+    solo.input(STREAM, Input::Close);
     assert!(solo.service.is_at_rest());
 }
 

@@ -10,8 +10,8 @@ use crate::storage::op::{BLOCK_BYTES, Disk, FileName};
 use crate::storage::recovery::RecoveryError;
 use crate::storage::salvage::read_or_zeros;
 use crate::types::{
-    AuthPart, ClusterId, Configuration, Format, HistoryStart, Index, Lease, MAX_KEY_BYTES,
-    MAX_TXN_BYTES, Revision, SnapshotMeta, Term,
+    AuthPart, ClaimPart, ClusterId, Configuration, Format, HistoryStart, Index, Lease,
+    MAX_KEY_BYTES, MAX_TXN_BYTES, Revision, SnapshotMeta, Term,
 };
 
 /// The number of bytes read from a file at a time.
@@ -29,7 +29,7 @@ pub struct SnapshotDecoder {
     version: u32,
     header: Option<(ClusterId, SnapshotMeta)>,
     items: u64,
-    /// The number of leases, and of frames of users.
+    /// The number of leases, and of frames of users and of claims.
     others: u64,
     finished: bool,
 }
@@ -54,6 +54,8 @@ pub enum SnapshotPart {
     Leases(Vec<Lease>),
     /// Some users and roles.
     Auth(AuthPart),
+    /// Some claims on the keys of locks.
+    Claims(ClaimPart),
     /// The last part.
     Footer,
 }
@@ -223,6 +225,11 @@ impl SnapshotDecoder {
                 let part = AuthPart::decode(&frame.payload[..]).map_err(|_| nonsense)?;
                 self.others += 1;
                 SnapshotPart::Auth(part)
+            }
+            FrameKind::Claims => {
+                let part = ClaimPart::decode(frame.payload).map_err(|_| nonsense)?;
+                self.others += 1;
+                SnapshotPart::Claims(part)
             }
             FrameKind::Footer => self.read_footer(frame, nonsense)?,
         };

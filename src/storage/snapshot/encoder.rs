@@ -7,7 +7,7 @@ use super::FIRST_VERSION;
 use super::frame::{FRAME_HEADER_BYTES, FULL_PAYLOAD_BYTES, FrameKind, FrameWriter, open_frame};
 use crate::proto::mvccpb::KeyValue;
 use crate::types::{
-    AuthPart, ClusterId, HistoryStart, Lease, MAX_KEY_BYTES, MAX_TXN_BYTES, SnapshotMeta,
+    AuthPart, ClaimPart, ClusterId, HistoryStart, Lease, MAX_KEY_BYTES, MAX_TXN_BYTES, SnapshotMeta,
 };
 
 /// Encodes a snapshot, one frame at a time. The returned pieces, in order, are the file. Each piece
@@ -106,12 +106,24 @@ impl SnapshotEncoder {
         self.piece(frame)
     }
 
+    /// Adds claims, after all items. Returns a piece of the file.
+    #[must_use]
+    pub fn push_claims(&mut self, part: &ClaimPart) -> Bytes {
+        self.items += 1;
+        self.after_items(FrameKind::Claims, 1, &part.encode_to_vec())
+    }
+
     /// Returns the last piece of the file.
     #[must_use]
     pub fn finish(mut self) -> Bytes {
+        self.after_items(FrameKind::Footer, 0, &self.items.to_le_bytes())
+    }
+
+    /// Returns a piece with the remaining items and a further frame.
+    fn after_items(&mut self, kind: FrameKind, count: u32, payload: &[u8]) -> Bytes {
         let items = if self.count > 0 { self.close_frame(0) } else { Bytes::new() };
-        let footer = self.frames.write(FrameKind::Footer, 0, &self.items.to_le_bytes());
-        [self.piece(items), footer].concat().into()
+        let frame = self.frames.write(kind, count, payload);
+        [self.piece(items), frame].concat().into()
     }
 
     /// Returns the frame of items, and opens one with capacity for `next_bytes`.

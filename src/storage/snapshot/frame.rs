@@ -32,6 +32,7 @@ pub(super) enum FrameKind {
     Footer = 3,
     Leases = 4,
     Auth = 5,
+    Claims = 6,
 }
 
 /// A frame whose checksum is correct.
@@ -147,6 +148,7 @@ impl FrameReader {
             3 => FrameKind::Footer,
             4 => FrameKind::Leases,
             5 => FrameKind::Auth,
+            6 => FrameKind::Claims,
             _ => return Err(SnapshotError::Content { number: self.number }),
         };
         self.chain = crc;

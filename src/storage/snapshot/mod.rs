@@ -1,7 +1,7 @@
 //! Stores all keys at one index in a file that is written once and sent to peers unchanged.
 //!
 //! A snapshot is a sequence of frames, each padded with zeros to whole blocks of 4 KiB: one header,
-//! any number of frames of users, of leases and of items, and one footer.
+//! any number of frames of users, of leases, of items and of claims, and one footer.
 //!
 //! ```text
 //!  0        4       8      12       16       20      24
@@ -19,6 +19,7 @@
 //!  leases  kind 4   `count` times the id, the time to live in seconds, and the milliseconds that are
 //!                   left or 0, each of 64 bits. The footer counts them as items
 //!  users   kind 5   an `AuthPart`. The footer counts the frame as one item
+//!  claims  kind 6   a `ClaimPart`, after all items. The footer counts the frame as one item
 //!  footer  kind 3   +-------+
 //!                   | items |
 //!                   +-------+
@@ -35,7 +36,7 @@
 //! ```
 //!
 //! The version is one more than the [`Format`](crate::types::Format) of the store. Version 2 has no
-//! leases and no users.
+//! leases and no users. Version 3 has no claims.
 //!
 //! `number` counts the frames from 0. `crc32` covers a frame from byte 4 to its payload's end and
 //! begins with the checksum of the frame before (the first one with 0). So each checksum covers all
@@ -135,8 +136,8 @@ mod tests {
     use crate::proto::mvccpb::KeyValue;
     use crate::storage::op::BLOCK_BYTES;
     use crate::types::{
-        ClusterId, Configuration, Format, HistoryStart, Index, Member, NodeId, Revision,
-        SnapshotMeta, Term,
+        ClaimPart, ClusterId, Configuration, Format, HistoryStart, Index, KeyClaim, Member, NodeId,
+        Revision, SnapshotMeta, Term,
     };
 
     type Items = Vec<KeyValue>;
@@ -216,6 +217,20 @@ mod tests {
         assert_eq!((summary.cluster, summary.meta, summary.items), (ClusterId(3), meta(), 0));
         assert!(items.is_empty());
         assert_eq!(read_header(&file), Ok((ClusterId(3), meta())));
+    }
+
+    #[test]
+    fn claims_follow_the_items() {
+        let claims = vec![KeyClaim { key: "key".into(), id: 9 }];
+        let (items, part) = (large(1), ClaimPart { epoch: 2, claims });
+        let mut encoder = SnapshotEncoder::new(ClusterId(3), &meta(), COMPACTED);
+        assert_eq!(encoder.push(&items[0]), None);
+        let mut decoder = SnapshotDecoder::new();
+        decoder.feed(&[encoder.push_claims(&part), encoder.finish()].concat());
+        let parts: Vec<_> = std::iter::from_fn(|| decoder.next_part().expect("valid")).collect();
+        let expected =
+            [SnapshotPart::Items(items), SnapshotPart::Claims(part), SnapshotPart::Footer];
+        assert_eq!(parts[1..], expected);
     }
 
     #[test]
@@ -305,7 +320,7 @@ mod tests {
 
         #[test]
         fn garbage_with_a_right_checksum_never_panics(
-            kind in 0u32..7, count in 0u32..4, payload in some_bytes(0..80),
+            kind in 0u32..8, count in 0u32..4, payload in some_bytes(0..80),
         ) {
             let mut writer = frame::FrameWriter::new();
             let header = encode(&Items::new());

@@ -207,6 +207,7 @@ impl Store {
                 rights.check(Use::Write, key, &[])
             }
             Command::Txn(txn) => rights.check_txn(txn, &mut check_lease),
+            Command::Claim(claim) => rights.check_txn(&claim.txn(), &mut check_lease),
             // An imported key may name a lease that does not exist.
             Command::Lease(LeaseCommand::Grant { id, .. }) if self.lease(*id).is_none() => {
                 check_lease(*id)
@@ -220,6 +221,7 @@ impl Store {
             | Command::Compact(_)
             | Command::Upgrade(_)
             | Command::Auth(_)
+            | Command::Withdraw(_)
             | Command::SetBy { .. }
             | Command::By(..) => rights.check_root(),
         }

@@ -40,7 +40,8 @@ pub(super) struct TestBackend {
 
 impl Backend for TestBackend {
     fn send(&self, call: CallId, input: Input) {
-        self.closed_calls.update(|count| count + usize::from(matches!(input, Input::Close)));
+        self.closed_calls
+            .update(|count| count + usize::from(matches!(input, Input::Close | Input::Cancel)));
         if matches!(input, Input::Open(_, Request::List(()))) && self.get(ENDLESS).is_some() {
             self.endless_lists.borrow_mut().insert(call);
         }
@@ -118,7 +119,7 @@ impl TestBackend {
 
     fn list(&self, input: &Input) -> Output {
         match input {
-            Input::Close => Output::End(Ok(None)),
+            Input::Close | Input::Cancel => Output::End(Ok(None)),
             Input::Credit if self.get(BROKEN).is_some() => Output::End(Err(Error::NoLeader)),
             _ => {
                 self.chunks_sent.update(|count| count + 1);

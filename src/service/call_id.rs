@@ -1,0 +1,13 @@
+//! The id of a call.
+
+/// Names a call. The executor of its connection chooses the slot, and may use it for the next
+/// generation once the call has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CallId {
+    /// The executor of the call's connection.
+    pub executor: u16,
+    /// A small number that no other open call of that executor has.
+    pub slot: u32,
+    /// Tells the call from earlier ones in its slot.
+    pub generation: u32,
+}

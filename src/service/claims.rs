@@ -1,0 +1,112 @@
+//! Tracks the claims of this process's `Lock` and `Campaign` calls (`store/claim.rs`).
+//!
+//! A withdrawal outlives its call, and is repeated after any failure until it is applied.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::RangeInclusive;
+
+use crate::replica::Replica;
+use crate::types::{Command, UserId};
+
+use super::call_id::CallId;
+
+/// The number of unapplied withdrawals at which new candidates are refused.
+const MAX_WITHDRAWALS: usize = 1 << 16;
+/// The interval at which failed withdrawals are repeated.
+const RETRY_MS: u64 = 20;
+/// The most withdrawals that are repeated at once.
+const MAX_RETRIES: usize = 1 << 10;
+/// The executor in the reply handle of a withdrawal. No call has it.
+const NO_EXECUTOR: u16 = u16::MAX;
+
+#[derive(Default)]
+pub(super) struct Claims {
+    /// Contains all ids of this process.
+    own: Option<RangeInclusive<u64>>,
+    /// The ids of open calls.
+    open: BTreeSet<u64>,
+    /// The withdrawals that are not applied, by their reply handles.
+    withdrawals: BTreeMap<CallId, Command>,
+    /// Those that have failed, oldest first.
+    failed: VecDeque<CallId>,
+    retry_at_ms: u64,
+}
+
+impl Claims {
+    /// Returns the id for a new call, unless too many withdrawals wait.
+    pub(super) fn open(&mut self, replica: &mut Replica<CallId>) -> Option<u64> {
+        if self.withdrawals.len() >= MAX_WITHDRAWALS {
+            return None;
+        }
+        let id = replica.choose_id().cast_unsigned();
+        self.own = Some(self.own.as_ref().map_or(id, |own| *own.start())..=id);
+        self.open.insert(id);
+        Some(id)
+    }
+
+    /// Returns this process's oldest claim among the ascending `ids`, if its call was granted the lock.
+    pub(super) fn granted(&self, ids: &[u64]) -> Option<u64> {
+        let own = self.own.as_ref()?;
+        let id = *ids.get(ids.partition_point(|id| id < own.start()))?;
+        let may_end = self.open.contains(&id) || self.withdrawals.contains_key(&handle(id));
+        (own.contains(&id) && !may_end).then_some(id)
+    }
+
+    /// Notes the end of a call, and logs its withdrawal if it has one.
+    pub(super) fn close(
+        &mut self,
+        id: u64,
+        withdrawal: Option<Command>,
+        replica: &mut Replica<CallId>,
+        now_ms: u64,
+    ) {
+        self.open.remove(&id);
+        // The caller may have lost its rights, and its key would then block the queue.
+        if let Some(command) = withdrawal.map(|command| command.by(UserId::SERVER)) {
+            self.withdrawals.insert(handle(id), command.clone());
+            replica.request_write(handle(id), command, now_ms);
+        }
+    }
+
+    /// Notes that a write was applied. Ignores those that are no withdrawals.
+    pub(super) fn written(&mut self, reply: CallId) {
+        self.withdrawals.remove(&reply);
+    }
+
+    /// Notes that a write has failed. Ignores those that are no withdrawals.
+    pub(super) fn failed(&mut self, reply: CallId, now_ms: u64) {
+        if self.withdrawals.contains_key(&reply) {
+            if self.failed.is_empty() {
+                self.retry_at_ms = now_ms + RETRY_MS;
+            }
+            self.failed.push_back(reply);
+        }
+    }
+
+    pub(super) fn next_deadline_ms(&self) -> u64 {
+        if self.failed.is_empty() { u64::MAX } else { self.retry_at_ms }
+    }
+
+    /// Repeats failed withdrawals, if they are due.
+    pub(super) fn tick(&mut self, replica: &mut Replica<CallId>, now_ms: u64) {
+        if now_ms >= self.next_deadline_ms() {
+            self.retry_at_ms = now_ms + RETRY_MS;
+            for reply in self.failed.drain(..self.failed.len().min(MAX_RETRIES)) {
+                replica.request_write(reply, self.withdrawals[&reply].clone(), now_ms);
+            }
+        }
+    }
+
+    pub(super) fn has_open_calls(&self) -> bool {
+        !self.open.is_empty()
+    }
+
+    pub(super) fn has_withdrawals(&self) -> bool {
+        !self.withdrawals.is_empty()
+    }
+}
+
+/// Returns the reply handle for the withdrawal of a claim.
+fn handle(id: u64) -> CallId {
+    CallId { executor: NO_EXECUTOR, slot: (id >> 32) as u32, generation: id as u32 }
+}

@@ -1,0 +1,297 @@
+//! Records which calls of `Lock` and `Campaign` rely on the key of a candidate.
+//!
+//! A retried call shares its key with the cancelled one, so neither may simply delete it. Each call
+//! logs a claim instead, and its member withdraws that unless it grants the lock.
+//!
+//! ```text
+//!   no key ── Claim ──> claimed ── Withdrawal of the last claim ──> no key
+//!                          | another command writes the key, or a Claim names a granted one
+//!                          v
+//!                      unclaimed: withdrawals do not affect it
+//! ```
+//!
+//! The claims end when a transaction has a put of the key in either branch. etcd's client libraries
+//! take over an existing key with such a transaction.
+//!
+//! A claim with an unknown outcome may reach the log after its withdrawal. That withdrawal therefore
+//! begins a new epoch, in which earlier claims have no effect. Calls that are still open claim again.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use smallvec::SmallVec;
+
+use super::{Applied, Effect, Item, StateHash, Store, Version};
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::types::{Claim, ClaimPart, Command, Format, KeyClaim, Revision, UserId, Withdrawal};
+
+/// The most claims on a key. With more, it becomes unclaimed, and stays until its lease ends.
+const MAX_KEY_CLAIMS: usize = 1 << 16;
+/// The most claims in a part of a snapshot. With the longest keys, it takes half a frame.
+const MAX_PART_CLAIMS: usize = 256;
+/// The memory of a claimed key beside its bytes.
+const KEY_BYTES: usize = 112;
+/// The memory of a claim in its list, and in the view of a snapshot.
+const CLAIM_BYTES: usize = 56;
+
+/// In ascending order.
+type Ids = SmallVec<[u64; 2]>;
+
+/// The claims on all keys. Each of these keys exists, and has a lease.
+#[derive(Debug, Default)]
+pub(super) struct Claims {
+    epoch: u64,
+    by_key: BTreeMap<Bytes, Ids>,
+    memory_bytes: usize,
+}
+
+impl Claims {
+    /// Removes the claims on a key, and returns them.
+    pub(super) fn take(&mut self, key: &[u8]) -> Ids {
+        let Some(ids) = self.by_key.remove(key) else { return Ids::new() };
+        self.memory_bytes -= memory_bytes(key, &ids);
+        ids
+    }
+
+    /// Sets the claims on a key that has none.
+    fn set(&mut self, key: &[u8], ids: Ids) {
+        if !ids.is_empty() {
+            self.memory_bytes += memory_bytes(key, &ids);
+            // A shared key would keep its entry of the log in memory.
+            self.by_key.insert(Bytes::copy_from_slice(key), ids);
+        }
+    }
+
+    /// Ends the claims on the keys that a transaction may put.
+    pub(super) fn yield_to(&mut self, command: &Command) {
+        let Command::Txn(txn) = command else { return };
+        for operation in txn.success.iter().chain(&txn.failure) {
+            if let Some(Request::RequestPut(put)) = &operation.request {
+                self.take(&put.key);
+            }
+        }
+    }
+
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.memory_bytes
+    }
+
+    /// Frees a part of removed claims. Returns false if nothing was left.
+    pub(super) fn free_one(&mut self) -> bool {
+        self.by_key.pop_last().is_some()
+    }
+
+    /// Returns the parts of a snapshot.
+    pub(super) fn parts(&self) -> Vec<ClaimPart> {
+        let all = self.by_key.iter().flat_map(|(key, ids)| ids.iter().map(move |id| (key, *id)));
+        let mut all = all.map(|(key, id)| KeyClaim { key: key.clone(), id }).peekable();
+        let mut parts = Vec::new();
+        while all.peek().is_some() || parts.is_empty() && self.epoch > 0 {
+            let claims = all.by_ref().take(MAX_PART_CLAIMS).collect();
+            parts.push(ClaimPart { epoch: self.epoch, claims });
+        }
+        parts
+    }
+
+    /// Returns the hash, which is that of the empty set before the first claim.
+    pub(super) fn state_hash(&self) -> StateHash {
+        let claims = self.by_key.iter().map(|(key, ids)| {
+            let key = Version::new(&Item::deleted(key, Revision(0)));
+            key.state_hash().plus(StateHash::of(ids))
+        });
+        claims.chain((self.epoch > 0).then(|| StateHash::of(&[self.epoch]))).sum()
+    }
+}
+
+impl Store {
+    /// Returns the ids of the claims on a key, in ascending order.
+    #[must_use]
+    pub fn claims(&self, key: &[u8]) -> &[u64] {
+        self.leases.claims.by_key.get(key).map_or(&[], |ids| ids)
+    }
+
+    /// Returns the epoch that a new claim must name.
+    #[must_use]
+    pub fn claim_epoch(&self) -> u64 {
+        self.leases.claims.epoch
+    }
+
+    /// Adds claims of a snapshot, after its keys.
+    pub fn load_claims(&mut self, ClaimPart { epoch, claims }: &ClaimPart) {
+        self.leases.claims.epoch = *epoch;
+        for KeyClaim { key, id } in claims {
+            let ids = self.leases.claims.take(key);
+            self.set_claims(key, with(ids, *id));
+        }
+    }
+
+    /// Applies a claim. Its effect is that of its transaction, or `Unchanged` in a later epoch.
+    pub(super) fn claim(&mut self, claim: &Claim) -> Applied {
+        // A faulty peer may have logged it.
+        if self.format < Format::BOUNDED || claim.epoch < self.claim_epoch() {
+            return self.unchanged();
+        }
+        let is_new = self.get(&claim.key).is_none();
+        let mut ids = self.leases.claims.take(&claim.key);
+        let applied = self.apply(&Command::Txn(Box::new(claim.txn())).by(UserId::SERVER));
+        if applied.result.is_ok() && (is_new || !ids.is_empty()) {
+            // A granted claim is never withdrawn, so the others no longer matter.
+            let is_granted = claim.granted.is_some_and(|id| ids.binary_search(&id).is_ok());
+            let is_unclaimed = is_granted || ids.len() >= MAX_KEY_CLAIMS;
+            ids = if is_unclaimed { Ids::new() } else { with(ids, claim.id) };
+        }
+        self.set_claims(&claim.key, ids);
+        applied
+    }
+
+    /// Applies a withdrawal. A repeated one has no effect.
+    pub(super) fn withdraw(&mut self, Withdrawal { key, id, min_epoch }: Withdrawal) -> Applied {
+        if self.format < Format::BOUNDED {
+            return self.unchanged();
+        }
+        let claims = &mut self.leases.claims;
+        claims.epoch = claims.epoch.max(min_epoch);
+        let mut ids = claims.take(&key);
+        if ids[..] == [id] {
+            return self.apply(&Command::Delete { key }.by(UserId::SERVER));
+        }
+        if let Ok(at) = ids.binary_search(&id) {
+            ids.remove(at);
+        }
+        self.set_claims(&key, ids);
+        self.unchanged()
+    }
+
+    /// Drops the claims if the key has no lease: salvage may have lost the key.
+    fn set_claims(&mut self, key: &[u8], ids: Ids) {
+        self.work += (size_of_val(&ids[..]) / super::VISIT_BYTES) as u64;
+        if self.get(key).is_some_and(|version| version.lease().is_some()) {
+            self.leases.claims.set(key, ids);
+        }
+    }
+
+    fn unchanged(&mut self) -> Applied {
+        self.work += 1;
+        self.finish(Ok(Effect::Unchanged))
+    }
+}
+
+fn with(mut ids: Ids, id: u64) -> Ids {
+    if let Err(at) = ids.binary_search(&id) {
+        ids.insert(at, id);
+    }
+    ids
+}
+
+fn memory_bytes(key: &[u8], ids: &Ids) -> usize {
+    KEY_BYTES + key.len() + ids.len() * CLAIM_BYTES
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::{Reader, messages};
+    use crate::types::LeaseCommand;
+
+    const KEY: Bytes = Bytes::from_static(b"a/1");
+
+    fn store() -> Store {
+        let mut store = Store::new(1, false, 16);
+        store.apply(&Command::Upgrade(Format::BOUNDED));
+        store.apply(&Command::Lease(LeaseCommand::Grant { id: 1, ttl_s: 60 }));
+        store
+    }
+
+    fn call(id: u64) -> Claim {
+        Claim { key: KEY, lease: 1, id, ..Claim::default() }
+    }
+
+    fn claim(store: &mut Store, claim: Claim) {
+        store.apply(&Command::Claim(Box::new(claim)));
+    }
+
+    /// Returns whether the key remains.
+    fn withdraw(store: &mut Store, id: u64, min_epoch: u64) -> bool {
+        store.apply(&Command::Withdraw(Box::new(Withdrawal { key: KEY, id, min_epoch })));
+        store.get(&KEY).is_some()
+    }
+
+    #[test]
+    fn a_key_goes_with_its_last_claim_and_only_those_two_changes_have_revisions() {
+        let mut store = store();
+        let empty_bytes = store.present_bytes();
+        [2, 1].into_iter().for_each(|id| claim(&mut store, call(id)));
+        assert_eq!([1, 1, 3].map(|id| withdraw(&mut store, id, 0)), [true; 3]);
+        assert_eq!(store.revision(), Revision(2));
+        assert!(!withdraw(&mut store, 2, 0));
+        assert_eq!((store.revision(), store.present_bytes()), (Revision(3), empty_bytes));
+    }
+
+    #[test]
+    fn a_late_withdrawal_spares_a_key_that_was_made_anew() {
+        let mut store = store();
+        claim(&mut store, call(1));
+        store.apply(&Command::Delete { key: KEY });
+        claim(&mut store, call(2));
+        assert!(withdraw(&mut store, 1, 0));
+        assert!(!withdraw(&mut store, 2, 0));
+    }
+
+    #[test]
+    fn a_withdrawal_spares_a_key_that_a_transaction_made_or_took_over() {
+        let commands = [Command::Claim(Box::new(call(1))), Command::Txn(Box::new(call(0).txn()))];
+        for order in [[0, 1], [1, 0]] {
+            let mut store = store();
+            order.into_iter().for_each(|at| drop(store.apply(&commands[at])));
+            assert!(withdraw(&mut store, 1, 0), "{order:?}");
+        }
+    }
+
+    #[test]
+    fn a_claim_that_arrives_after_its_withdrawal_has_no_effect() {
+        let mut store = store();
+        withdraw(&mut store, 1, 1);
+        claim(&mut store, call(1));
+        assert!(store.is_empty());
+        claim(&mut store, Claim { epoch: 1, ..call(2) });
+        assert_eq!(store.claims(&KEY), [2]);
+    }
+
+    #[test]
+    fn only_a_granted_claim_of_the_present_key_ends_the_others() {
+        let mut store = store();
+        claim(&mut store, call(2));
+        claim(&mut store, Claim { granted: Some(1), ..call(3) });
+        assert_eq!(store.claims(&KEY), [2, 3]);
+        claim(&mut store, Claim { granted: Some(2), ..call(4) });
+        assert!(store.claims(&KEY).is_empty() && withdraw(&mut store, 4, 0));
+    }
+
+    #[test]
+    fn a_snapshot_and_the_hash_have_the_claims() {
+        let mut store = store();
+        claim(&mut store, call(0));
+        store.apply(&Command::Delete { key: KEY });
+        for id in 1..=2 * MAX_PART_CLAIMS as u64 + 1 {
+            claim(&mut store, Claim { value: Some((id / 100).to_string().into()), ..call(id) });
+        }
+        for min_epoch in [0, 7] {
+            let before = store.history_hash();
+            withdraw(&mut store, 1, min_epoch);
+            assert_ne!(store.history_hash(), before);
+        }
+        let (mut view, mut copy) = (store.open_snapshot(Reader::Server), Store::new(2, false, 16));
+        copy.restore(store.revision(), store.history_start());
+        while let Some(page) = store.next_page(&mut view, 1 << 10) {
+            copy.load_leases(&page.leases);
+            copy.load(&messages(&page.versions, true));
+            page.claims.inspect(|part| copy.load_claims(part));
+            if page.is_last {
+                store.close(&view);
+            }
+        }
+        copy.loaded();
+        assert_eq!((copy.claims(&KEY), copy.claim_epoch()), (store.claims(&KEY), 7));
+        assert_eq!(copy.history_hash(), store.history_hash());
+    }
+}
