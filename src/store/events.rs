@@ -134,7 +134,7 @@ impl Store {
     /// Returns the first kept version of a key from `revision` on.
     #[must_use]
     pub fn version_from(&self, key: &[u8], revision: Revision) -> Option<&Version> {
-        self.first_from(self.newest.get(key)?, revision)
+        self.versions_from(self.newest.get(key)?, revision).next()
     }
 
     /// Reads the next events up to revision `last`, and moves the cursor behind them. They are whole
@@ -175,10 +175,12 @@ impl Store {
         found: &mut Events,
     ) -> bool {
         let Some(newest) = self.newest.get(&filter.key) else { return true };
-        while let Some(version) = self.first_from(newest, cursor.revision)
-            && version.revision() <= last
-        {
+        let mut versions = self.versions_from(newest, cursor.revision).peekable();
+        while let Some(version) = versions.next_if(|version| version.revision() <= last) {
             found.extend(self.event(version, filter, allowance));
+            if versions.peek().is_some_and(|next| next.revision() == version.revision()) {
+                continue;
+            }
             cursor.reach(version.revision().next());
             if allowance.is_spent() {
                 return false;
@@ -228,18 +230,11 @@ impl Store {
         }
         let mut keys = self.order.range(&filter.key, upper_bound(&filter.range_end));
         let visited = keys.by_ref().take(max_keys).inspect(|_| allowance.spend(1, 0));
-        let changes = visited.filter_map(|newest| self.first_from(newest, cursor.revision));
+        let changes = visited.filter_map(|it| self.versions_from(it, cursor.revision).next());
         let next = changes.map(Version::revision).fold(last.next(), Revision::min);
         if keys.next().is_none() {
             cursor.reach(next);
         }
-    }
-
-    fn first_from<'a>(&'a self, newest: &'a Version, revision: Revision) -> Option<&'a Version> {
-        if newest.revision() <= revision {
-            return Some(newest).filter(|_| newest.revision() == revision);
-        }
-        self.older.get(newest.key()).and_then(|older| older.first_from(revision)).or(Some(newest))
     }
 
     fn event(

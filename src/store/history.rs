@@ -5,6 +5,9 @@
 //!   events              freed        kept      kept
 //!   what they replaced  freed        freed     kept
 //! ```
+//!
+//! A key may have several versions at one revision: etcd lets a transaction delete and put it, and an
+//! import keeps that revision. Readers see the last version, and watchers get all.
 
 use std::collections::VecDeque;
 use std::mem::size_of;
@@ -54,14 +57,19 @@ impl Older {
         }
     }
 
-    /// Returns the first version from `revision` on.
-    pub(super) fn first_from(&self, revision: Revision) -> Option<&Version> {
-        match self {
-            Older::One(version) => Some(version).filter(|_| version.revision() >= revision),
-            Older::Many(versions) => {
-                versions.get(versions.partition_point(|version| version.revision() < revision))
-            }
-        }
+    /// Returns the versions from `revision` on.
+    fn iter_from(&self, revision: Revision) -> impl Iterator<Item = &Version> {
+        let is_earlier = |version: &Version| version.revision() < revision;
+        let parts = match self {
+            Older::One(version) => [std::slice::from_ref(version), &[]],
+            Older::Many(versions) => versions.as_slices().into(),
+        };
+        // Most watchers need none, and each step of a search may miss the cache.
+        let [front, back] = parts.map(|part| match part.last() {
+            Some(last) if !is_earlier(last) => &part[part.partition_point(is_earlier)..],
+            _ => &[],
+        });
+        front.iter().chain(back)
     }
 
     fn first(&self) -> &Version {
@@ -92,7 +100,7 @@ impl Store {
                 && event.revision() <= floor
             {
                 let event = event.clone();
-                self.free_older(event.key(), event.revision());
+                self.free_older(event.key(), |older| older.revision() < event.revision());
                 self.released += 1;
                 self.last_released = self.last_released.max(event.revision());
             } else {
@@ -137,6 +145,17 @@ impl Store {
     #[must_use]
     pub fn first_event(&self) -> Revision {
         self.compacted.max(self.forgotten_before)
+    }
+
+    /// Returns the kept versions of a key from `revision` on, given its newest one.
+    pub(super) fn versions_from<'a>(
+        &'a self,
+        newest: &'a Version,
+        revision: Revision,
+    ) -> impl Iterator<Item = &'a Version> {
+        let newest = Some(newest).filter(|newest| newest.revision() >= revision);
+        let older = newest.and_then(|newest| self.older.get(newest.key()));
+        older.into_iter().flat_map(move |older| older.iter_from(revision)).chain(newest)
     }
 
     pub(super) fn events_after(
@@ -184,20 +203,26 @@ impl Store {
         self.last_trimmed = self.last_trimmed.max(event.revision());
         self.released = self.released.saturating_sub(1);
         self.history_bytes -= size_of::<Version>();
-        let (key, at) = (event.key(), event.revision());
-        self.free_older(key, Revision(at.0 + u64::from(event.is_deleted())));
-        if event.is_deleted() && self.newest.get(key).is_some_and(|newest| newest.revision() == at)
-        {
+        // Versions of its revision may also follow the event. They stay.
+        let (key, mut is_passed) = (event.key(), false);
+        self.free_older(key, |older| {
+            if older.is(event) {
+                is_passed = true;
+                return event.is_deleted();
+            }
+            !is_passed && older.revision() <= event.revision()
+        });
+        if event.is_deleted() && self.newest.get(key).is_some_and(|newest| newest.is(event)) {
             self.history_bytes -= event.memory_bytes();
             self.newest.remove(key);
             self.order.remove(key);
         }
     }
 
-    /// Frees the replaced versions of a key from before revision `at`.
-    fn free_older(&mut self, key: &[u8], at: Revision) {
+    /// Frees the replaced versions of a key, oldest first, while they are outdated.
+    fn free_older(&mut self, key: &[u8], mut is_outdated: impl FnMut(&Version) -> bool) {
         let Some(older) = self.older.get_mut(key) else { return };
-        while older.first().revision() < at {
+        while is_outdated(older.first()) {
             self.history_bytes -= older.first().memory_bytes();
             let Older::Many(versions) = older else { return drop(self.older.remove(key)) };
             versions.pop_front();
