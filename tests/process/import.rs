@@ -7,6 +7,7 @@ use std::path::Path;
 use flate2::read::GzDecoder;
 use mokv::server::backup::etcd::{Import, ImportError};
 use mokv::storage::SnapshotPart;
+use mokv_client::etcdserverpb::WatchCreateRequest;
 use serde_json::{Value, json};
 
 use crate::binary::mokv;
@@ -47,6 +48,55 @@ async fn the_revision_is_kept_without_a_key_that_has_it() {
 }
 
 #[tokio::test]
+async fn a_snapshot_of_a_restored_etcd_has_its_revision_and_its_leases() {
+    for name in ["marked", "restored"] {
+        compare(name, &start_from(name, "").await);
+    }
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    fs::write(dir.path().join("db"), fixture("restored.db")).expect("it is writable");
+    let status = snapshot(dir.path(), "status db").await;
+    status.says(0, r#"key "orphan" has a lease that does not exist"#);
+}
+
+#[tokio::test]
+async fn a_key_that_the_last_revision_changed_twice_is_watched_and_outlasts_a_compaction() {
+    let cluster = start_from("repeated", "").await;
+    let status = snapshot(cluster.directory(), "status db").await.ok();
+    assert!(status.starts_with("revision 7, 11 versions"), "{status}");
+    for (key, range_end, expected) in
+        [("a", "z", "-a -b -c -e +a +b +d +e -d -e"), ("a", "", "-a +a"), ("e", "", "-e +e -e")]
+    {
+        let (key, range_end) = (key.into(), range_end.into());
+        let request =
+            WatchCreateRequest { key, range_end, start_revision: 7, ..Default::default() };
+        let mut watch = cluster.client().watch(request).await.expect("the server serves");
+        let events = watch.next().await.expect("the revision is kept");
+        let changes = events.into_iter().map(|event| {
+            let key = event.kv.expect("it has a key").key;
+            format!("{}{}", ["+", "-"][event.r#type as usize], key.escape_ascii())
+        });
+        assert_eq!(changes.collect::<Vec<_>>().join(" "), expected);
+    }
+    compare("repeated", &cluster);
+}
+
+#[test]
+fn a_damaged_meta_page_gives_the_commit_of_the_other_and_a_warning() {
+    let mut file = fixture("users-3.7.db");
+    file.truncate(file.len() - HASH_BYTES);
+    // Both pages of a snapshot describe one commit.
+    let intact = convert(&file, usize::MAX).expect("it is intact");
+    for page in [0, 1] {
+        let mut file = file.clone();
+        file[page * PAGE_BYTES..][..PAGE_BYTES].fill(0);
+        assert!(convert(&file, usize::MAX).expect("one page is enough") == intact);
+        let import =
+            Import::scan(Cursor::new(&file), file.len() as u64, true, 1 << 20, &|_, _, _| {});
+        assert!(import.expect("it was converted").warnings.concat().contains("the last commit"));
+    }
+}
+
+#[tokio::test]
 async fn the_db_of_a_member_needs_a_flag_and_a_stopped_etcd() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     fs::write(dir.path().join("db"), fixture("member.db")).expect("it is writable");
@@ -65,7 +115,7 @@ async fn the_db_of_a_member_needs_a_flag_and_a_stopped_etcd() {
 async fn a_watch_gets_the_whole_last_revision_and_nothing_earlier() {
     let cluster = start_from("member", " --skip-hash-check").await;
     let addr = &cluster.nodes[0].rpc_addr;
-    let request = |start_revision| mokv_client::etcdserverpb::WatchCreateRequest {
+    let request = |start_revision| WatchCreateRequest {
         key: "app/".into(),
         range_end: "app0".into(),
         start_revision,
@@ -109,8 +159,8 @@ async fn a_bad_file_is_refused_with_its_cause_and_leaves_nothing() {
     for (file, flags, cause) in [
         (flipped(&whole, whole.len() / 2), "", "does not match the SHA-256"),
         (flipped(&whole, whole.len() - 1), "", "does not match the SHA-256"),
-        (flipped(&whole, 16), "", "page 0 has a wrong checksum"),
-        (flipped(bare, PAGE_BYTES + 40), skip, "page 1 has a wrong checksum"),
+        (flipped(&whole, 16), "", "does not match the SHA-256"),
+        (flipped(&flipped(bare, 40), PAGE_BYTES + 40), skip, "page 0 has a wrong checksum"),
         (zeroed, skip, "has an invalid header"),
         (whole[..100].to_vec(), "", "truncated"),
         (whole[..whole.len() - 1].to_vec(), skip, "truncated"),
@@ -220,7 +270,7 @@ async fn refused(dir: &Path, flags: &str, cause: &str) {
 }
 
 /// Restores a fixture, and starts its member.
-async fn start_from(name: &str, flags: &str) -> Cluster {
+pub(crate) async fn start_from(name: &str, flags: &str) -> Cluster {
     let mut cluster = Cluster::empty();
     let dir = cluster.directory().to_owned();
     fs::write(dir.join("db"), fixture(&format!("{name}.db"))).expect("the directory is writable");

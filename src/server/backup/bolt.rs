@@ -86,6 +86,8 @@ pub(super) fn is_bolt(file: &mut (impl Read + Seek)) -> bool {
 pub(super) struct Bolt<R> {
     file: R,
     meta: Meta,
+    /// One of the first two pages is damaged, so `meta` may describe the commit before the last.
+    pub(super) lacks_meta: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -120,15 +122,24 @@ enum Target {
 impl<R: Read + Seek> Bolt<R> {
     /// Opens a file of `len_bytes`.
     pub(super) fn open(mut file: R, len_bytes: u64) -> Result<Bolt<R>, BoltError> {
-        let first = read_meta(&mut file, 0, 0, len_bytes)?;
-        // bbolt would use the other page, and lose a commit without a word.
-        let second = read_meta(&mut file, 1, first.page_bytes, len_bytes)?;
-        let meta = if second.transaction > first.transaction { second } else { first };
+        let first = read_meta(&mut file, 0, 0, len_bytes);
+        let may_be_size = |size: &u64| first.as_ref().ok().is_none_or(|it| it.page_bytes == *size);
+        let offsets = PAGE_SIZES.into_iter().filter(may_be_size);
+        let second = offsets.map(|at| read_meta(&mut file, 1, at, len_bytes)).reduce(Result::or);
+        let (meta, lacks_meta) = match (first, second.expect("a meta page has a known size")) {
+            (Ok(first), Ok(second)) if second.transaction > first.transaction => (second, false),
+            (Ok(first), Ok(_)) => (first, false),
+            // A crash can tear one of them. bbolt then uses the other.
+            (Ok(meta), Err(BoltError::Page(..))) | (Err(BoltError::Page(..)), Ok(meta)) => {
+                (meta, true)
+            }
+            (Err(error), _) | (_, Err(error)) => return Err(error),
+        };
         let needed = meta.pages.saturating_mul(meta.page_bytes);
         if len_bytes < needed {
             return Err(BoltError::Truncated { found: len_bytes, needed });
         }
-        Ok(Bolt { file, meta })
+        Ok(Bolt { file, meta, lacks_meta })
     }
 
     pub(super) fn file(&mut self) -> &mut R {

@@ -5,6 +5,7 @@
 //! ```text
 //!  bucket     key                                           value
 //!  key        revision u64, `_`, step u64, `t` if a delete  mvccpb.KeyValue; a delete has only the key
+//!             the same, from `etcdutl --bump-revision`      nothing
 //!  lease      id                                            leasepb.Lease
 //!  meta       finishedCompactRev, scheduledCompactRev       a revision, as in `key`
 //!  auth       authEnabled, authRevision                     u8, u64
@@ -14,7 +15,7 @@
 //!
 //! The bucket `key` is the history, in order. It is read twice: the first pass finds the present
 //! version of each key, and the second one returns those. No value stays in memory. The result is
-//! what etcd has after a compaction to its revision: the present keys, and the last deletes.
+//! compacted to its revision: it has the present keys, and all changes of that revision for watches.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -124,8 +125,8 @@ pub struct Import<R> {
     pub(super) bytes: u64,
     /// The memory that the keys need in a store.
     memory_bytes: usize,
-    /// The number of deletes at `revision`.
-    pub(super) deletes: u64,
+    /// The number of changes at `revision` that are no present version.
+    pub(super) last_events: u64,
     pub(super) revision: u64,
     /// The parts that were not returned, and that come before the items.
     front: std::vec::IntoIter<SnapshotPart>,
@@ -139,11 +140,14 @@ pub struct Import<R> {
 struct History {
     cursor: Cursor,
     position: u64,
+    /// The revision of the last record that was read.
+    revision: u64,
 }
 
 /// The present version of a key, in the first pass.
 struct Present {
     position: u64,
+    revision: u64,
     value_bytes: u32,
     /// The memory in a store, or 0 if the version is beyond the limits.
     memory_bytes: u32,
@@ -185,6 +189,10 @@ impl<R: Read + Seek> Import<R> {
             }
             checked => checked.map(|()| None)?,
         };
+        let lost_commit = bolt.lacks_meta.then_some(
+            "one of the two meta pages is damaged; as in etcd, the other one is used, which may \
+             lack the last commit",
+        );
         let compacted = read_meta(&mut bolt)?;
         let leases = read_leases(&mut bolt)?;
         let mut contents = Contents { leases: leases.len() as u64, ..Contents::default() };
@@ -193,10 +201,10 @@ impl<R: Read + Seek> Import<R> {
             history: Some(History::open(&mut bolt)?),
             bolt,
             contents,
-            warnings: warning.into_iter().map(str::to_owned).collect(),
+            warnings: warning.into_iter().chain(lost_commit).map(str::to_owned).collect(),
             bytes: len_bytes - len_bytes % SECTOR_BYTES,
             memory_bytes: 0,
-            deletes: 0,
+            last_events: 0,
             // A compaction may have removed the last change.
             revision: compacted.max(1),
             front: Vec::new().into_iter(),
@@ -224,12 +232,12 @@ impl<R: Read + Seek> Import<R> {
         while let Some((position, item)) = history.next(&mut self.bolt)? {
             let revision = item.mod_revision.cast_unsigned();
             if revision > self.revision {
-                (self.revision, self.deletes) = (revision, 0);
+                (self.revision, self.last_events) = (revision, 0);
             }
+            self.last_events += u64::from(self.is_last_event(&item));
             let key_bytes = item.key.len() + SCANNED_KEY_BYTES;
             if item.version == 0 {
                 used_bytes -= keys.remove(&item.key[..]).map_or(0, |_| key_bytes);
-                self.deletes += u64::from(self.is_last_delete(&item));
             } else if keys
                 .insert(item.key[..].into(), Present::of(&item, position, leases))
                 .is_none()
@@ -248,6 +256,9 @@ impl<R: Read + Seek> Import<R> {
                 progress("reading", read_bytes, self.bytes);
                 reported = read_bytes;
             }
+        }
+        if history.revision > self.revision {
+            (self.revision, self.last_events) = (history.revision, 0);
         }
         Ok(keys)
     }
@@ -276,15 +287,16 @@ impl<R: Read + Seek> Import<R> {
             ));
         }
         self.contents.keys = keys.len() as u64;
+        self.last_events -= keys.values().filter(|it| it.revision == self.revision).count() as u64;
         self.memory_bytes = keys.values().map(|present| present.memory_bytes as usize).sum();
         self.present = keys.into_values().map(|present| present.position).collect();
         self.present.sort_unstable_by(|a, b| b.cmp(a));
         Ok(())
     }
 
-    /// Returns whether a watch from the last revision must get this delete.
-    fn is_last_delete(&self, item: &KeyValue) -> bool {
-        item.version == 0 && item.mod_revision.cast_unsigned() == self.revision && fits(item)
+    /// Returns whether a watch from the last revision must get this change.
+    fn is_last_event(&self, item: &KeyValue) -> bool {
+        item.mod_revision.cast_unsigned() == self.revision && fits(item)
     }
 
     /// Checks that the keys fit in their share of a member's memory.
@@ -332,7 +344,7 @@ impl<R: Read + Seek> Import<R> {
             if is_present && !fits(&item) || item.mod_revision.cast_unsigned() > self.revision {
                 return Err(ImportError::Changed);
             }
-            if is_present || self.is_last_delete(&item) {
+            if is_present || self.is_last_event(&item) {
                 items.push(item);
             }
         }
@@ -347,7 +359,7 @@ impl<R: Read + Seek> Import<R> {
 
 impl History {
     fn open(bolt: &mut Bolt<impl Read + Seek>) -> Result<History, ImportError> {
-        Ok(History { cursor: bucket(bolt, "key")?, position: 0 })
+        Ok(History { cursor: bucket(bolt, "key")?, position: 0, revision: 0 })
     }
 
     /// Returns the next change and its position. A delete has version 0.
@@ -355,8 +367,16 @@ impl History {
         &mut self,
         bolt: &mut Bolt<impl Read + Seek>,
     ) -> Result<Option<(u64, KeyValue)>, ImportError> {
-        let Some((at, value)) = bolt.next(&mut self.cursor)? else { return Ok(None) };
-        let (revision, is_delete) = read_revision(&at, "key")?;
+        let (revision, is_delete, value) = loop {
+            let Some((at, value)) = bolt.next(&mut self.cursor)? else { return Ok(None) };
+            let (revision, is_delete) = read_revision(&at, "key")?;
+            // A restore raises the revision with an empty record, the first of its revision.
+            let is_bump = value.is_empty() && !is_delete && revision > self.revision;
+            self.revision = revision;
+            if !is_bump {
+                break (revision, is_delete, value);
+            }
+        };
         let mod_revision = revision.cast_signed();
         let item = KeyValue::decode(value).ok().filter(|item| !item.key.is_empty());
         let item = match item.ok_or(ImportError::Record("key"))? {
@@ -382,6 +402,7 @@ impl Present {
         let memory_bytes = fits(item).then(|| Version::from(item).memory_bytes());
         Present {
             position,
+            revision: item.mod_revision.cast_unsigned(),
             value_bytes: item.value.len() as u32,
             memory_bytes: memory_bytes.map_or(0, |bytes| (bytes + INDEXED_KEY_BYTES) as u32),
             lacks_lease: item.lease != 0
