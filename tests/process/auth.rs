@@ -52,7 +52,7 @@ const NO_USER: &str = "user name is empty";
 const BAD_TOKEN: &str = "invalid auth token";
 const DENIED: &str = "permission denied";
 /// The password of all users.
-const PASSWORD: &str = "correct-horse";
+pub(crate) const PASSWORD: &str = "correct-horse";
 const SETTINGS: &str = "bcrypt-cost: 4\n";
 
 /// Makes a gRPC call. Returns its first message, or the text of its error.

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use bytes::Bytes;
 use mokv_client::etcdserverpb::compare::{CompareTarget, TargetUnion};
@@ -20,11 +21,12 @@ use mokv_client::etcdserverpb::{
 use mokv_client::{Client, prefix_end};
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
+use tokio::task::JoinHandle;
 
-use super::{FIRST, client_of, fixtures, releases, run};
+use super::{FIRST, FIRST_IMPORT, client_of, fixtures, locks, releases, run};
 use crate::binary::mokv;
 use crate::cluster::{Cluster, STOP_LIMIT};
-use crate::{auth, poll};
+use crate::{auth, import, poll};
 
 /// Stopped without a snapshot; stopped with one; killed after a restart and several snapshots.
 const DIRECTORIES: [(&str, usize); 3] = [("log", 0), ("snapshot", 1), ("killed", 2)];
@@ -32,7 +34,7 @@ const BACKUP: &str = "backup.mokv";
 const EXPECTED: &str = "expected.json";
 
 /// Everything that a client can read.
-#[derive(Deserialize, Serialize)]
+#[derive(Default, Deserialize, Serialize)]
 struct Contents {
     /// The revision of the last write.
     revision: u64,
@@ -46,6 +48,9 @@ struct Contents {
     /// Access control is on, with the users of [`auth::add_users`].
     #[serde(default)]
     has_users: bool,
+    /// The leases in the queue of each lock. The first one holds it.
+    #[serde(default)]
+    locks: BTreeMap<String, Vec<i64>>,
 }
 
 #[tokio::test]
@@ -63,7 +68,44 @@ async fn released_data_directories_open_and_take_writes() {
             assert_eq!(client.get("new").await.expect("it is durable").revision, revision);
             client.delete("new").await.expect("the server takes writes");
             compare(&cluster, &expected).await;
+            pass_locks_on(&cluster, &expected).await;
         }
+    }
+}
+
+#[tokio::test]
+async fn a_released_import_keeps_a_key_that_one_revision_deleted_and_put() {
+    for is_backup in [false, true] {
+        let (mut cluster, expected) = unpack(FIRST_IMPORT, "imported");
+        let data_dir = cluster.nodes[0].data_dir.clone();
+        if is_backup {
+            fs::remove_dir_all(&data_dir).expect("it was unpacked");
+            restore_and_compare(&mut cluster, &expected).await;
+        } else {
+            start(&mut cluster).await;
+            compare(&cluster, &expected).await;
+        }
+        let client = client_of(&cluster, 0);
+        let present = keys_at(&client, expected.revision).await;
+        // The compacted revision shows a version that is no longer the newest of its key.
+        client.set("z", "value").await.expect("the server takes writes");
+        let compacted = client.delete("z").await.expect("the server takes writes").revision;
+        let revision = client.set("b", "later").await.expect("the server takes writes");
+        let history = [(compacted, present), (revision, keys_at(&client, revision).await)];
+        let history = history.map(|(at, keys)| (at, keys.expect("it is not compacted"))).into();
+        let (listed, leases) = (list(&client).await, leases(&cluster).await);
+        let expected = Contents { revision, listed, history, leases, ..expected };
+        compact(&cluster, compacted).await;
+        compare(&cluster, &expected).await;
+        // A replay of the log frees all that is compacted, and so does a backup of the directory.
+        cluster.kill(0);
+        start(&mut cluster).await;
+        compare(&cluster, &expected).await;
+        cluster.kill(0);
+        fs::remove_file(cluster.directory().join(BACKUP)).expect("it was unpacked");
+        run(snapshot(&cluster, "save").arg("--data-dir").arg(&data_dir));
+        fs::remove_dir_all(&data_dir).expect("it was a member");
+        restore_and_compare(&mut cluster, &expected).await;
     }
 }
 
@@ -92,7 +134,8 @@ fn doctor_reports_the_format_of_released_data() {
         let (wal, snapshot) = match &*release {
             FIRST => (1, 1),
             "4694981" => (2, 2),
-            _ => (2, 3),
+            "576a86a" => (2, 3),
+            _ => (2, 4),
         };
         let (cluster, _) = unpack(&release, "snapshot");
         let report = run(Command::new(mokv())
@@ -145,6 +188,19 @@ async fn unlock(cluster: &Cluster, expected: &Contents) {
         let addr = &cluster.nodes[0].rpc_addr;
         auth::assert_guarded(addr, &auth::login(addr, "alice").await).await;
         auth::disable(addr).await;
+    }
+}
+
+/// Checks that each candidate gets its lock in turn, with the key that it has.
+async fn pass_locks_on(cluster: &Cluster, expected: &Contents) {
+    let (client, addr) = (client_of(cluster, 0), &cluster.nodes[0].rpc_addr);
+    for (name, queue) in &expected.locks {
+        for (at, lease) in queue.iter().enumerate() {
+            let key = locks::lock(addr, "", name, *lease).await.expect("the lease exists");
+            assert_eq!(locks::queue(&client, name).await.0, queue[at..]);
+            locks::unlock(addr, "", key).await;
+        }
+        assert!(locks::queue(&client, name).await.0.is_empty());
     }
 }
 
@@ -235,11 +291,13 @@ pub(super) async fn record(release: &str) {
     for (name, snapshots) in DIRECTORIES {
         let mut cluster = Cluster::start(1).await;
         let mut client = client_of(&cluster, 0);
-        let mut revision = 0;
+        let (mut revision, mut queues) = (0, BTreeMap::new());
         for round in 0..3 {
+            let mut waiter = None;
             if has_leases {
                 write_leases(&cluster, round as i64).await;
                 write_as_user(&cluster.nodes[0].rpc_addr, round).await;
+                waiter = Some(write_locks(&cluster, format!("lock/{round}")).await);
             }
             revision = write_keys(&client, round).await;
             if has_history {
@@ -250,21 +308,24 @@ pub(super) async fn record(release: &str) {
             while round == 1 && count_snapshots(&cluster.nodes[0].data_dir) < snapshots {
                 fill_log(&client, has_history).await;
             }
-            if round == 1 && name == "killed" {
+            let is_killed = round == 1 && name == "killed";
+            if is_killed {
                 cluster.kill(0);
                 client = start(&mut cluster).await;
             }
-        }
-        let mut history = BTreeMap::new();
-        for at in (1..=revision).filter(|_| has_history) {
-            history.extend(keys_at(&client, at).await.map(|keys| (at, keys)));
+            // A call that is cancelled leaves the queue. One whose member crashed stays.
+            if let Some((lock, mut queue, call)) = waiter {
+                call.abort();
+                queue.pop_if(|_| !is_killed);
+                revision = locks::wait_for_queue(&client, &lock, &queue).await;
+                queues.insert(lock, queue);
+            }
         }
         let leases = if has_leases { leases(&cluster).await } else { Vec::new() };
-        let listed = list(&client).await;
-        let contents = Contents { revision, listed, history, leases, has_users: has_leases };
-        let json = serde_json::to_vec_pretty(&contents).expect("it is text");
-        fs::write(cluster.directory().join(EXPECTED), json).expect("the directory is writable");
-        if contents.has_users {
+        let (has_users, locks) = (has_leases, queues);
+        let contents = Contents { revision, leases, has_users, locks, ..Contents::default() };
+        write_expected(&cluster, contents, has_history).await;
+        if has_users {
             auth::enable(&cluster.nodes[0].rpc_addr).await;
         }
         cluster.signal(0, if name == "killed" { Signal::KILL } else { Signal::TERM });
@@ -273,12 +334,59 @@ pub(super) async fn record(release: &str) {
             run(snapshot(&cluster, "save").arg("--data-dir").arg(&cluster.nodes[0].data_dir));
             run(tar(&cluster, "-czf", release, "backup").args([EXPECTED, BACKUP]));
         }
-        // Segments are mostly zeros, which a sparse archive leaves out.
-        run(Command::new("find")
-            .arg(&cluster.nodes[0].data_dir)
-            .args("-type f -exec fallocate --dig-holes {} ;".split(' ')));
-        run(tar(&cluster, "-cSzf", release, name).args([EXPECTED, "node-0"]));
+        run(&mut pack(&cluster, release, name));
     }
+}
+
+/// Writes an archive with the data directory that an import made, and with a backup of it.
+pub(super) async fn record_import() {
+    let mut cluster = import::start_from("repeated", "").await;
+    let revision = client_of(&cluster, 0).set("new", "value").await.expect("it takes writes");
+    let contents = Contents { revision, leases: leases(&cluster).await, ..Contents::default() };
+    write_expected(&cluster, contents, true).await;
+    run(snapshot(&cluster, "save").arg("--endpoints").arg(&cluster.nodes[0].rpc_addr));
+    cluster.kill(0);
+    run(pack(&cluster, FIRST_IMPORT, "imported").arg(BACKUP));
+}
+
+/// Adds the keys to `contents`, and writes them to their file.
+async fn write_expected(cluster: &Cluster, mut contents: Contents, has_history: bool) {
+    let client = client_of(cluster, 0);
+    for at in (1..=contents.revision).filter(|_| has_history) {
+        contents.history.extend(keys_at(&client, at).await.map(|keys| (at, keys)));
+    }
+    contents.listed = list(&client).await;
+    let json = serde_json::to_vec_pretty(&contents).expect("it is text");
+    fs::write(cluster.directory().join(EXPECTED), json).expect("the directory is writable");
+}
+
+/// Returns the command that archives the data directory of a stopped member.
+fn pack(cluster: &Cluster, release: &str, name: &str) -> Command {
+    // Segments are mostly zeros, which a sparse archive leaves out.
+    run(Command::new("find")
+        .arg(&cluster.nodes[0].data_dir)
+        .args("-type f -exec fallocate --dig-holes {} ;".split(' ')));
+    let mut command = tar(cluster, "-cSzf", release, name);
+    command.args([EXPECTED, "node-0"]);
+    command
+}
+
+/// Wins an election, and makes a queue: a holder, a key of etcd's client library, and a call that
+/// waits. Returns the name of the lock, the leases in its queue, and that call.
+async fn write_locks(cluster: &Cluster, name: String) -> (String, Vec<i64>, JoinHandle<()>) {
+    let (client, addr) = (client_of(cluster, 0), cluster.nodes[0].rpc_addr.clone());
+    let grant = async || client.grant(Duration::from_secs(3600)).await.expect("it serves").id;
+    let queue @ [holder, library, waiter] = [grant().await, grant().await, grant().await];
+    locks::campaign(&addr, &format!("election/{name}"), holder).await;
+    let released = locks::lock(&addr, "", &name, waiter).await.expect("the lock is free");
+    locks::unlock(&addr, "", released).await;
+    locks::lock(&addr, "", &name, holder).await.expect("the lock is free");
+    let key = format!("{name}/{library:x}");
+    client.set_with_lease(key, "", library).await.expect("the lease exists");
+    let lock = name.clone();
+    let call = tokio::spawn(async move { drop(locks::lock(&addr, "", &lock, waiter).await) });
+    locks::wait_for_queue(&client, &name, &queue).await;
+    (name, queue.into(), call)
 }
 
 /// Creates, overwrites and deletes single keys. Returns the last revision.

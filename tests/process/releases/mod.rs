@@ -5,6 +5,7 @@
 
 pub(crate) mod data;
 mod interfaces;
+mod locks;
 mod rolling;
 
 use std::env;
@@ -20,6 +21,9 @@ use crate::cluster::Cluster;
 /// The first release. It has single keys, without history or backups.
 const FIRST: &str = "45b0ea4";
 
+/// The release whose import could write a delete and a put of one key, and then lost that key.
+const FIRST_IMPORT: &str = "576a86a";
+
 /// The fixtures of formats that no release has yet. They have data, but no interfaces.
 const UNRELEASED: &str = "unreleased";
 
@@ -32,6 +36,9 @@ async fn record() {
     data::record(&release).await;
     if release != UNRELEASED {
         interfaces::record(&release).await;
+    }
+    if release == FIRST_IMPORT {
+        data::record_import().await;
     }
 }
 

@@ -1,14 +1,25 @@
 //! Upgrades running clusters of a release under load. `make upgrade` runs these tests for each
 //! release, with its executable in `RELEASED_BINARY`.
 
+use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::env;
 use std::ffi::OsString;
+use std::process::Command;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
+use bytes::Bytes;
+use mokv::proto::etcdserverpb::AuthUserAddRequest;
+use mokv::service::Method;
+use mokv::storage::{SnapshotDecoder, SnapshotPart};
+use mokv::types::Format;
+use mokv_client::etcdserverpb::WatchCreateRequest;
+use mokv_client::{Client, Credentials, Error, KeepAlive, prefix_end};
 use rustix::process::Signal;
 
-use super::client_of;
 use super::data::{count_snapshots, fill_log, write_leases};
+use super::{client_of, locks, run};
 use crate::auth;
 use crate::binary::mokv;
 use crate::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
@@ -18,6 +29,17 @@ use crate::workload::{Ledger, Writers, verify};
 const WRITERS: usize = 4;
 /// The writes between two steps.
 const ACKS: usize = 100;
+/// The time to live of the leases that are renewed. The test lasts longer.
+const SHORT_TTL: Duration = Duration::from_secs(15);
+const LONG_TTL: Duration = Duration::from_secs(3600);
+/// The time limit for a turn at a lock, whose holder may wait for its member to start.
+const TURN_LIMIT: Duration = Duration::from_secs(120);
+/// The prefix of the keys of leases and locks.
+const LEASED: &str = "app/leased/";
+/// The lock that one client holds during the whole upgrade, while others wait.
+const HELD: &str = "app/leased/held";
+/// The lock that clients take in turn.
+const CONTENDED: &str = "app/leased/contended";
 
 #[tokio::test]
 #[ignore = "needs a released executable; run `make upgrade`"]
@@ -42,20 +64,11 @@ async fn members_are_upgraded_one_at_a_time() {
         }
         cluster.binary = mokv();
         for number in 0..3 {
-            if number > 0 {
+            if number > 0 && !has_leases_and_users() {
                 auth::assert_not_capable(&cluster.nodes[0].rpc_addr).await;
             }
-            cluster.signal(number, signal);
-            poll::until_exit(&mut cluster.take_process(number), STOP_LIMIT).await;
-            writers[0].wait_for_acks(ACKS).await;
-            cluster.start_node(number);
-            cluster.wait_until_ready().await;
-            for leader in [number, (number + 1) % 3] {
-                let (client, name) = (cluster.client(), &cluster.nodes[leader].name);
-                let transfer = async || client.transfer_leadership(name).await;
-                poll::until("each release leads", READY_LIMIT, transfer).await;
-                writers[0].wait_for_acks(ACKS).await;
-            }
+            let admin = cluster.client();
+            restart(&mut cluster, number, signal, &admin, &writers[0]).await;
         }
         for writers in writers {
             writers.stop().await;
@@ -99,6 +112,244 @@ async fn a_server_that_is_too_old_joins_once_it_is_upgraded() {
     cluster.binary = mokv();
     cluster.start_node(old);
     cluster.wait_for_voters(&[0, old]).await;
+}
+
+#[tokio::test]
+#[ignore = "needs a released executable; run `make upgrade`"]
+async fn leases_locks_and_users_outlast_an_upgrade() {
+    if !has_leases_and_users() {
+        return println!("this release has no leases, locks or users");
+    }
+    for signal in [Signal::TERM, Signal::KILL] {
+        let mut cluster = Cluster::empty();
+        (cluster.binary, cluster.settings) = (released(), "bcrypt-cost: 4\n".into());
+        let mut cluster = cluster.grow(3).await;
+        let load = Load::start(&cluster).await;
+        let ledger = Arc::new(Mutex::new(Ledger::default()));
+        let writers = [0, 1, 2].map(|number| {
+            let client = as_user(&client_of(&cluster, number), "alice");
+            Writers::start(&ledger, &client, &format!("app/at-{number}"), WRITERS)
+        });
+        let on_member = async |at| tokio::join!(load.wait_for_held(at), load.take_turns(at));
+        let upgrade = upgrade_under(&load, &mut cluster, signal, &writers[0]);
+        tokio::join!(upgrade, on_member(0), on_member(1), on_member(2));
+        for writers in writers {
+            writers.stop().await;
+        }
+        for (number, addr) in load.addrs.iter().enumerate() {
+            auth::login(addr, &format!("user-{number}")).await;
+        }
+        let revisions = load.finish().await;
+        ledger.lock().expect("no writer panics").other_revisions = revisions;
+        verify(&ledger, &cluster).await;
+    }
+}
+
+/// Upgrades each member, restarts one in the new format, and then ends the load.
+async fn upgrade_under(load: &Load, cluster: &mut Cluster, signal: Signal, writers: &Writers) {
+    load.check().await;
+    while cluster.nodes.iter().any(|node| count_snapshots(&node.data_dir) == 0) {
+        fill_log(&load.root, true).await;
+    }
+    let released = store_format(&load.root).await;
+    cluster.binary = mokv();
+    for number in 0..3 {
+        assert_eq!(store_format(&load.root).await, released, "a released member is left");
+        load.add_user(number).await;
+        restart(cluster, number, signal, &load.root, writers).await;
+        load.check().await;
+    }
+    poll::until("the store has the latest format", READY_LIMIT, async || {
+        let format = store_format(&load.root).await;
+        ensure(format == Format::LATEST, format)
+    })
+    .await;
+    println!("the store went from {released:?} to {:?}", Format::LATEST);
+    restart(cluster, 0, signal, &load.root, writers).await;
+    poll::until("a lease without renewals expires", SHORT_TTL + READY_LIMIT, async || {
+        let found = load.alice.get(format!("{LEASED}expiring")).await;
+        ensure(found == Err(Error::NotFound), found)
+    })
+    .await;
+    load.check().await;
+    let left_s = load.alice.time_to_live(load.idle, false).await.expect("it has time left").ttl;
+    assert!(left_s.cast_unsigned() <= (LONG_TTL - SHORT_TTL).as_secs(), "its time began again");
+    // The holder's key is of the earlier format. A retry finds it.
+    let key = load.acquire(0, HELD, load.renewed[HOLDER].lease().id).await;
+    load.is_ending.set(true);
+    locks::unlock(&load.addrs[0], &load.token, key).await;
+}
+
+/// Restarts a member with the cluster's executable, and lets it and the next member lead.
+async fn restart(
+    cluster: &mut Cluster,
+    number: usize,
+    signal: Signal,
+    admin: &Client,
+    writers: &Writers,
+) {
+    cluster.signal(number, signal);
+    poll::until_exit(&mut cluster.take_process(number), STOP_LIMIT).await;
+    writers.wait_for_acks(ACKS).await;
+    cluster.start_node(number);
+    cluster.wait_until_ready().await;
+    for leader in [number, (number + 1) % 3] {
+        let transfer = async || admin.transfer_leadership(&cluster.nodes[leader].name).await;
+        poll::until("each release leads", READY_LIMIT, transfer).await;
+        writers.wait_for_acks(ACKS).await;
+    }
+}
+
+/// The position of the holder's lease among the renewed ones, after that of each member's waiter.
+const HOLDER: usize = 3;
+
+/// The leases and locks of a user, while access control is on.
+struct Load {
+    addrs: Vec<String>,
+    root: Client,
+    alice: Client,
+    /// The token that the release gave to alice.
+    token: String,
+    /// The leases in the queue of [`HELD`].
+    renewed: Vec<KeepAlive>,
+    /// A long lease that is never renewed.
+    idle: i64,
+    /// The turns at [`CONTENDED`], by member.
+    turns: [Cell<usize>; 3],
+    is_taken: Cell<bool>,
+    is_ending: Cell<bool>,
+}
+
+impl Load {
+    async fn start(cluster: &Cluster) -> Load {
+        let addrs: Vec<_> = cluster.nodes.iter().map(|node| node.rpc_addr.clone()).collect();
+        auth::add_users(&addrs[0]).await;
+        auth::enable(&addrs[0]).await;
+        let [root, alice] = ["root", "alice"].map(|name| as_user(&cluster.client(), name));
+        let grant = async |ttl, name: &str| {
+            let lease = alice.grant(ttl).await.expect("the cluster serves");
+            let key = format!("{LEASED}{name}");
+            alice.set_with_lease(key, "", lease.id).await.expect("the lease exists");
+            lease
+        };
+        let (idle, mut renewed) = (grant(LONG_TTL, "idle").await.id, Vec::new());
+        for number in 0..=HOLDER {
+            renewed.push(alice.keep_alive(grant(SHORT_TTL, &number.to_string()).await));
+        }
+        grant(SHORT_TTL, "expiring").await;
+        let token = auth::login(&addrs[0], "alice").await;
+        let (turns, is_taken, is_ending) = Default::default();
+        let load = Load { addrs, root, alice, token, renewed, idle, turns, is_taken, is_ending };
+        load.acquire(0, HELD, load.renewed[HOLDER].lease().id).await;
+        load
+    }
+
+    /// Calls Lock on a member until that succeeds, and checks that the lease is the first.
+    async fn acquire(&self, number: usize, name: &str, lease: i64) -> Bytes {
+        let limit = if name == HELD { LONG_TTL } else { TURN_LIMIT };
+        let lock = async || locks::lock(&self.addrs[number], &self.token, name, lease).await;
+        let key = poll::until(&format!("node-{number} grants {name}"), limit, lock).await;
+        assert_eq!(locks::queue(&self.alice, name).await.0.first(), Some(&lease), "{name}");
+        key
+    }
+
+    async fn wait_for_held(&self, number: usize) {
+        let key = self.acquire(number, HELD, self.renewed[number].lease().id).await;
+        assert!(self.is_ending.get(), "the holder has lost its lock");
+        locks::unlock(&self.addrs[number], &self.token, key).await;
+    }
+
+    /// Takes a lock again and again. Each turn has its own lease, so a late retry changes no other.
+    async fn take_turns(&self, number: usize) {
+        while !self.is_ending.get() {
+            let grant = async || self.alice.grant(LONG_TTL).await;
+            let lease = poll::until("a lease is granted", READY_LIMIT, grant).await.id;
+            self.acquire(number, CONTENDED, lease).await;
+            assert!(!self.is_taken.replace(true), "two clients hold the lock");
+            assert_eq!(locks::queue(&self.alice, CONTENDED).await.0.first(), Some(&lease));
+            self.is_taken.set(false);
+            self.revoke(lease).await;
+            self.turns[number].update(|turns| turns + 1);
+        }
+    }
+
+    async fn revoke(&self, lease: i64) {
+        poll::until("the lease is gone", READY_LIMIT, async || {
+            let revoked = self.alice.revoke(lease).await;
+            ensure(matches!(revoked, Ok(()) | Err(Error::NotFound)), revoked)
+        })
+        .await;
+    }
+
+    async fn add_user(&self, number: usize) {
+        let (addr, name) = (&self.addrs[0], format!("user-{number}"));
+        let user =
+            AuthUserAddRequest { name, password: auth::PASSWORD.into(), ..Default::default() };
+        let root = auth::login(addr, "root").await;
+        locks::call::<()>(addr, &root, Method::UserAdd, user).await.expect("the name is new");
+    }
+
+    /// Checks that each member grants locks and knows the user, and that no lease or lock is lost.
+    async fn check(&self) {
+        for (addr, turns) in self.addrs.iter().zip(&self.turns) {
+            auth::assert_guarded(addr, &self.token).await;
+            let before = turns.get();
+            let has_turn = async || ensure(turns.get() > before, addr);
+            poll::until("the member grants a lock", TURN_LIMIT, has_turn).await;
+        }
+        let leases: Vec<_> = self.renewed.iter().map(|renewed| renewed.lease().id).collect();
+        poll::until("all candidates are in the queue", READY_LIMIT, async || {
+            let (queue, _) = locks::queue(&self.alice, HELD).await;
+            assert_eq!(queue.first(), Some(&leases[HOLDER]), "the holder has lost its lock");
+            ensure(BTreeSet::from_iter(&queue) == BTreeSet::from_iter(&leases), queue)
+        })
+        .await;
+        for name in ["0", "1", "2", "3", "idle"] {
+            self.alice.get(format!("{LEASED}{name}")).await.expect("its lease lives");
+        }
+    }
+
+    /// Ends all leases and access control. Returns the number of revisions that the load has made.
+    async fn finish(self) -> u64 {
+        for lease in self.root.leases().await.expect("the cluster serves") {
+            self.revoke(lease).await;
+        }
+        let key = format!("{LEASED}last");
+        self.alice.set(&key, "").await.expect("the cluster serves");
+        let last = self.alice.delete(key).await.expect("the cluster serves").revision;
+        let (key, range_end) = (LEASED.into(), prefix_end(LEASED.as_bytes()));
+        let all = WatchCreateRequest { key, range_end, start_revision: 1, ..Default::default() };
+        let mut watch = self.alice.watch(all).await.expect("the cluster serves");
+        let mut revisions = BTreeSet::new();
+        while !revisions.contains(&last.cast_signed()) {
+            let events = watch.next().await.expect("the history is kept");
+            revisions.extend(events.into_iter().filter_map(|it| it.kv).map(|it| it.mod_revision));
+        }
+        println!("turns at a lock, by member: {:?}", self.turns.map(Cell::into_inner));
+        auth::disable(&self.addrs[0]).await;
+        revisions.len() as u64
+    }
+}
+
+fn as_user(client: &Client, name: &str) -> Client {
+    client.with_credentials(Credentials::new(name, auth::PASSWORD))
+}
+
+/// Returns the format that the header of a backup names.
+async fn store_format(root: &Client) -> Format {
+    let mut backup =
+        poll::until("a backup begins", READY_LIMIT, async || root.backup().await).await;
+    let mut decoder = SnapshotDecoder::new();
+    loop {
+        if let Some(SnapshotPart::Header { compacted, .. }) = decoder.next_part().expect("intact") {
+            return compacted.map_or(Format::FIRST, |start| start.format);
+        }
+        decoder.feed(&backup.next().await.expect("the member serves").expect("it has a header").0);
+    }
+}
+
+fn has_leases_and_users() -> bool {
+    run(Command::new(released()).arg("version")) != "mokv 0.1.0\n"
 }
 
 fn released() -> OsString {

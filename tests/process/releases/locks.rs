@@ -1,0 +1,64 @@
+//! Calls the services Lock and Election, which the client crate does not use.
+
+use bytes::Bytes;
+use mokv::proto::v3electionpb::CampaignRequest;
+use mokv::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
+use mokv::service::Method;
+use mokv_client::etcdserverpb::RangeRequest;
+use mokv_client::etcdserverpb::range_request::SortTarget;
+use mokv_client::{Client, prefix_end};
+use prost::Message;
+
+use crate::cluster::READY_LIMIT;
+use crate::grpc::{self, Call};
+use crate::poll::{self, ensure};
+
+/// Makes a call, with a token unless that is empty. Returns the response, or the text of the error.
+pub(super) async fn call<M: Message + Default>(
+    addr: &str,
+    token: &str,
+    method: Method,
+    request: impl Message,
+) -> Result<M, String> {
+    let headers = Vec::from_iter((!token.is_empty()).then_some(("token", token)));
+    let body = grpc::framed(&request.encode_to_vec());
+    let answer = grpc::call(addr, &Call { path: method.path(), headers: &headers, body }).await;
+    let answer = answer.map_err(|error| error.to_string())?;
+    ensure(answer.status == Some(0), answer.message)?;
+    Ok(M::decode(&answer.body[5..]).expect("a response decodes"))
+}
+
+/// Waits for a lock, and returns its key.
+pub(super) async fn lock(addr: &str, token: &str, name: &str, lease: i64) -> Result<Bytes, String> {
+    let request = LockRequest { name: name.to_owned().into(), lease };
+    Ok(call::<LockResponse>(addr, token, Method::Lock, request).await?.key)
+}
+
+pub(super) async fn unlock(addr: &str, token: &str, key: Bytes) {
+    call::<()>(addr, token, Method::Unlock, UnlockRequest { key }).await.expect("the server serves")
+}
+
+pub(super) async fn campaign(addr: &str, name: &str, lease: i64) {
+    let request = CampaignRequest { name: name.to_owned().into(), lease, value: "elected".into() };
+    call::<()>(addr, "", Method::Campaign, request).await.expect("the server serves");
+}
+
+/// Returns the leases in a queue, with that of the holder first, and the revision of the store.
+pub(super) async fn queue(client: &Client, name: &str) -> (Vec<i64>, u64) {
+    let key = Bytes::from(format!("{name}/"));
+    let (range_end, sort_target) = (prefix_end(&key), SortTarget::Create.into());
+    let request = RangeRequest { key, range_end, sort_target, ..RangeRequest::default() };
+    let read = async || client.range(request.clone()).await;
+    let response = poll::until("the cluster serves", READY_LIMIT, read).await;
+    let leases = response.kvs.iter().map(|pair| pair.lease).collect();
+    (leases, response.header.unwrap_or_default().revision.cast_unsigned())
+}
+
+/// Waits until a queue has these leases. Returns the revision of the store.
+pub(super) async fn wait_for_queue(client: &Client, name: &str, expected: &[i64]) -> u64 {
+    poll::until(&format!("{name} has the queue {expected:?}"), READY_LIMIT, async || {
+        let (leases, revision) = queue(client, name).await;
+        ensure(leases == expected, leases).map(|()| revision)
+    })
+    .await
+}
