@@ -4,7 +4,8 @@ import base64
 import os
 import secrets
 import subprocess
-from collections.abc import Callable, Sequence
+import threading
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -16,6 +17,7 @@ from sandbox import HOST, Failed, Sandbox, flags
 
 MEMBERS = ["member-1", "member-2", "member-3"]
 CALL_LIMIT_S = 10
+PROGRESS_INTERVAL_S = 0.05
 CHANNEL_OPTIONS = [("grpc.enable_http_proxy", 0), ("grpc.max_receive_message_length", 256 << 20)]
 
 
@@ -108,17 +110,46 @@ class Store:
     def _running(self) -> list[str]:
         return [name for name in self.members if name in self._box.processes]
 
+    def _connect(self, member: str) -> grpc.Channel:
+        files = [Path(path).read_bytes() for path in (self._box.ca, self.key, self.certificate)]
+        return grpc.secure_channel(self.endpoints[member], grpc.ssl_channel_credentials(*files), CHANNEL_OPTIONS)
+
     def call(self, service: str, method: str, member: str | None = None, **fields: object) -> Any:
         """Calls etcd's API on a member, by default on the first that runs."""
         member = member or self._running()[0]
-        files = [Path(path).read_bytes() for path in (self._box.ca, self.key, self.certificate)]
-        credentials = grpc.ssl_channel_credentials(*files)
-        with grpc.secure_channel(self.endpoints[member], credentials, CHANNEL_OPTIONS) as channel:
+        with self._connect(member) as channel:
             call = getattr(getattr(rpc_pb2_grpc, f"{service}Stub")(channel), method)
+            request = rpc_pb2.DESCRIPTOR.services_by_name[service].methods_by_name[method].input_type.name
             try:
-                return call(getattr(rpc_pb2, f"{method}Request")(**fields), timeout=CALL_LIMIT_S)
+                return call(getattr(rpc_pb2, request)(**fields), timeout=CALL_LIMIT_S)
             except grpc.RpcError as error:
                 raise ConnectionError(f"{method} on {member}: {error.details()}") from None
+
+    def events(self, watches: Sequence[dict[str, Any]], last: int) -> list[list[Any]]:
+        """Returns the past events of each watch, up to revision `last`."""
+        created, ended = threading.Event(), threading.Event()
+        found: list[list[Any]] = [[] for _ in watches]
+
+        def requests() -> Iterator[Any]:
+            yield from (rpc_pb2.WatchRequest(create_request=watch) for watch in watches)
+            # etcd ignores a request for progress while a watch is behind.
+            while not ended.wait(PROGRESS_INTERVAL_S):
+                if created.is_set():
+                    yield rpc_pb2.WatchRequest(progress_request={})
+
+        with self._connect(self._running()[0]) as channel:
+            try:
+                for response in rpc_pb2_grpc.WatchStub(channel).Watch(requests(), timeout=CALL_LIMIT_S):
+                    if response.canceled:
+                        raise Failed(f"{self.members[0]} ends a watch of {watches}: {response}")
+                    if response.watch_id < 0:
+                        break
+                    if response.created and response.watch_id == len(watches) - 1:
+                        created.set()
+                    found[response.watch_id] += [event for event in response.events if event.kv.mod_revision <= last]
+            finally:
+                ended.set()
+        return found
 
     def _all_vote(self) -> bool:
         lists = [self.call("Cluster", "MemberList", name, linearizable=True).members for name in self.members]
