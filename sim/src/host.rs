@@ -37,6 +37,12 @@ pub(super) struct Host {
     pub(super) life: u32,
     /// True if the process may create a cluster alone when no seed belongs to one.
     pub(super) may_bootstrap: bool,
+    /// True if its data directory has the mark of a server that set its data aside.
+    pub(super) is_former_member: bool,
+    /// The number of disks that it has lost.
+    pub(super) lost_disks: u32,
+    /// The names of its seeds have no addresses until this time.
+    pub(super) unresolved_until_us: u64,
     /// True if the server left the cluster for good.
     pub(super) is_retired: bool,
     /// The number of crashes still to come, each after it has sent a message on behalf of clients.
@@ -106,6 +112,9 @@ impl Host {
             process: Process::Down,
             life: 0,
             may_bootstrap: number == 0,
+            is_former_member: false,
+            lost_disks: 0,
+            unresolved_until_us: 0,
             is_retired: false,
             crashes: 0,
             stalled_until_us: 0,
@@ -295,6 +304,7 @@ impl Host {
             },
             gossip: gossip::Config::lan(member, self.prng.next_u64()),
             bootstrap,
+            is_former_member: self.is_former_member,
             fresh_cluster: ClusterId(self.prng.next_u64().max(1)),
             snapshots: replica::SnapshotPolicy {
                 min_log_bytes: plan.snapshot_log_bytes,

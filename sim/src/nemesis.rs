@@ -57,6 +57,8 @@ enum Sequel {
     Leave(usize, NodeId),
     /// An operator withdraws this request.
     Stay(usize),
+    /// An operator starts the server of this machine again, if it has left.
+    Return(usize),
     /// An operator asks all servers to remove a dead member.
     Remove(NodeId),
 }
@@ -206,6 +208,7 @@ impl Nemesis {
                 self.sequels.entry(at_us).or_default().push(request.clone());
             }
             self.later(REMOVAL_TIMES * REMOVAL_INTERVAL_US, Sequel::Stay(host), world);
+            self.later(REMOVAL_TIMES * REMOVAL_INTERVAL_US, Sequel::Return(host), world);
         }
     }
 
@@ -253,6 +256,11 @@ impl Sequel {
                 }
             }
             Sequel::Stay(host) => world.tell(host, Input::Stay),
+            Sequel::Return(host) => {
+                if world.hosts[host].is_retired {
+                    world.return_after_removal(host);
+                }
+            }
             Sequel::Remove(id) => {
                 (0..world.hosts.len()).for_each(|at| world.tell(at, Input::Remove(id)));
             }

@@ -368,10 +368,9 @@ impl World {
                 self.kill(host);
             }
             Exit::Removed => {
-                // The process manager starts it again, with an empty data directory.
+                // The process manager starts it again.
                 self.kill(host);
-                self.wipe(host);
-                self.start_later(host);
+                self.return_after_removal(host);
             }
             Exit::Fenced(_) => {
                 self.tally.deaths += 1;

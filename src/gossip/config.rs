@@ -31,6 +31,9 @@ pub struct Identity {
 pub struct Config {
     /// The identity of this member.
     pub identity: Identity,
+    /// Hides this node from nodes without a cluster until it has one, so that they cannot make it a
+    /// founder of theirs.
+    pub is_hidden: bool,
     /// The protocol period of SWIM §3.1. This member probes one other member in each period.
     pub probe_interval_ms: u64,
     /// The timeout of a direct probe, after which other members are asked to probe. It must be
@@ -67,6 +70,7 @@ impl Config {
     pub fn lan(identity: Identity, seed: u64) -> Config {
         Config {
             identity,
+            is_hidden: false,
             probe_interval_ms: 500,
             probe_timeout_ms: 200,
             indirect_probes: 3,

@@ -99,6 +99,9 @@ pub enum PacketError {
         /// The member that was pinged.
         target: NodeId,
     },
+    /// The sender has no cluster, and this node is [hidden](super::Config::is_hidden) from it.
+    #[error("the sender has no cluster, and this node only joins an existing one")]
+    Hidden,
     /// The sender belongs to another cluster.
     #[error("{node} belongs to cluster {theirs}, this node to {ours}: check the join addresses")]
     ForeignCluster {

@@ -32,7 +32,8 @@
 //! dead. So the halves of a healed partition find each other again.
 //!
 //! **Clusters do not mix.** Every message has its sender's cluster, and every update that of its
-//! member. Different clusters refuse each other. A node without a cluster may talk to all.
+//! member. Different clusters refuse each other. A node without a cluster may talk to all,
+//! unless it is [hidden](Config::is_hidden).
 //!
 //! Deliberately missing: a clock (the caller passes a monotonic `now_ms`), randomness beyond the
 //! seed, I/O (the driver executes the effects) and authentication (the network is trusted, as for
@@ -319,8 +320,13 @@ impl Gossip {
             (Some(theirs), Some(ours)) if theirs != ours => {
                 Err(PacketError::ForeignCluster { node: sender.id, theirs, ours })
             }
+            (None, _) if self.is_hidden() => Err(PacketError::Hidden),
             (Some(_) | None, Some(_) | None) => Ok(()),
         }
+    }
+
+    fn is_hidden(&self) -> bool {
+        self.config.is_hidden && self.table.own().cluster.is_none()
     }
 
     fn answer(&mut self, from: SocketAddr, sender: NodeId, body: Body, now_ms: u64) {
@@ -472,6 +478,26 @@ mod tests {
         second.push_pull_request(&request, 0).expect("a request alone proves nothing");
         let told = exchange(&mut second, &mut first);
         assert_eq!(told, Err(PacketError::Duplicate { at: addr(1) }));
+    }
+
+    #[test]
+    fn a_hidden_node_meets_only_nodes_that_have_a_cluster() {
+        let mut hidden = Gossip::new(Config { is_hidden: true, ..Config::lan(identity(1), 1) }, 0);
+        let mut other = node(2);
+        hidden.join(&[addr(2)], 0);
+        assert_eq!(exchange(&mut hidden, &mut other), Ok(None));
+        other.join(&[addr(1)], 0);
+        let (_, request) = question(&mut other);
+        assert_eq!(hidden.push_pull_request(&request, 0), Err(PacketError::Hidden));
+        assert!(hidden.is_alone() && other.is_alone());
+
+        other.set_cluster(ClusterId(7));
+        hidden.join(&[addr(2)], 0);
+        assert_eq!(exchange(&mut hidden, &mut other), Ok(Some(ClusterId(7))));
+        hidden.set_cluster(ClusterId(7));
+        let mut newcomer = node(3);
+        newcomer.join(&[addr(1)], 0);
+        assert_eq!(exchange(&mut newcomer, &mut hidden), Ok(Some(ClusterId(7))));
     }
 
     fn drained(mut gossip: Gossip) -> Gossip {

@@ -56,7 +56,10 @@ impl Gossip {
         {
             return Err(PacketError::Duplicate { at: other.metadata.addr });
         }
-        self.check_sender(sender)?;
+        match self.check_sender(sender) {
+            Err(PacketError::Hidden) => return Ok(None),
+            checked => checked?,
+        }
         self.merge_all(updates, now_ms);
         Ok(sender.cluster)
     }
@@ -100,7 +103,11 @@ impl Gossip {
         cluster: Option<ClusterId>,
         now_ms: u64,
     ) {
-        let request = self.whole_table(Half::Request, cluster, now_ms);
+        let request = if self.is_hidden() {
+            Writer::push_pull(self.as_sender(), Half::Request).finish()
+        } else {
+            self.whole_table(Half::Request, cluster, now_ms)
+        };
         self.outbox.push_pull(to, request);
     }
 

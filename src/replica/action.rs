@@ -184,6 +184,8 @@ pub enum Event {
     NoCluster {
         /// The rule by which it may create one.
         bootstrap: Bootstrap,
+        /// Its data directory has belonged to a cluster, so it creates none.
+        is_former_member: bool,
         /// The number of its seeds, without itself.
         seeds: usize,
         /// The number of known servers without a cluster, including itself.

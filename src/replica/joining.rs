@@ -22,6 +22,10 @@
 //!
 //! A server that bootstraps alone creates a cluster of one. It may have done so before and lost its
 //! volume, so it first asks its seeds, but waits for them only some seconds.
+//!
+//! A server whose data directory has belonged to a cluster only enters one: its clients would take
+//! an empty cluster for the old one. It is no founder of another server's cluster either, because
+//! gossip hides it from servers without a cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -86,6 +90,8 @@ pub(super) enum Found {
 pub(super) struct Joining {
     local: NodeId,
     bootstrap: Bootstrap,
+    /// See [`Config::is_former_member`](super::Config::is_former_member).
+    is_former_member: bool,
     started_ms: u64,
     /// The last result of resolving the seeds. Before the first, one counts as unresolved.
     pub(super) seeds: Seeds,
@@ -93,22 +99,28 @@ pub(super) struct Joining {
     reported: BTreeMap<SocketAddr, ClusterId>,
     /// A cluster whose configuration has this server's id.
     pub(super) named_by: Option<ClusterId>,
-    /// The next time to report that there is no cluster.
-    report_waiting_at_ms: u64,
+    /// The time of the last report that there is no cluster.
+    reported_waiting_ms: Option<u64>,
     /// Whether a cluster was chosen, which ends the search.
     pub(super) is_over: bool,
 }
 
 impl Joining {
-    pub(super) fn new(local: NodeId, bootstrap: Bootstrap, now_ms: u64) -> Joining {
+    pub(super) fn new(
+        local: NodeId,
+        bootstrap: Bootstrap,
+        is_former_member: bool,
+        now_ms: u64,
+    ) -> Joining {
         Joining {
             local,
             bootstrap,
+            is_former_member,
             started_ms: now_ms,
             seeds: Seeds { addrs: BTreeSet::new(), unresolved: 1 },
             reported: BTreeMap::new(),
             named_by: None,
-            report_waiting_at_ms: now_ms + WAITING_DELAY_MS,
+            reported_waiting_ms: None,
             is_over: false,
         }
     }
@@ -129,13 +141,21 @@ impl Joining {
 
     /// Returns the event that no cluster was found, when it is due.
     pub(super) fn report_waiting(&mut self, view: &DiscoveryView, now_ms: u64) -> Option<Event> {
-        if now_ms < self.report_waiting_at_ms {
+        let seeds = self.seeds.addrs.len() + self.seeds.unresolved;
+        let due_ms = match self.reported_waiting_ms {
+            Some(at_ms) => at_ms + WAITING_INTERVAL_MS,
+            // No answer is outstanding, and the server may not create a cluster.
+            None if self.is_former_member && seeds == 0 => self.started_ms,
+            None => self.started_ms + WAITING_DELAY_MS,
+        };
+        if now_ms < due_ms {
             return None;
         }
-        self.report_waiting_at_ms = now_ms + WAITING_INTERVAL_MS;
+        self.reported_waiting_ms = Some(now_ms);
         Some(Event::NoCluster {
             bootstrap: self.bootstrap,
-            seeds: self.seeds.addrs.len() + self.seeds.unresolved,
+            is_former_member: self.is_former_member,
+            seeds,
             searching: view.searching.len(),
             invitations: self.invitations(view),
             clusters: view.clusters.clone(),
@@ -168,6 +188,9 @@ impl Joining {
 
     /// Returns the founders of a new cluster, if this server should create it now.
     fn founders(&self, view: &DiscoveryView, now_ms: u64) -> Option<BTreeSet<NodeId>> {
+        if self.is_former_member {
+            return None;
+        }
         match self.bootstrap {
             Bootstrap::Never => None,
             Bootstrap::Alone => {
@@ -201,7 +224,7 @@ mod tests {
     }
 
     fn joining(bootstrap: Bootstrap) -> Joining {
-        let mut joining = Joining::new(NodeId(1), bootstrap, 0);
+        let mut joining = Joining::new(NodeId(1), bootstrap, false, 0);
         joining.found(Seeds { addrs: [2, 3].map(addr).into(), unresolved: 0 });
         joining
     }
@@ -279,7 +302,7 @@ mod tests {
 
     #[test]
     fn a_server_without_seeds_enters_the_cluster_that_contacts_it() {
-        let mut joining = Joining::new(NodeId(1), Bootstrap::Never, 0);
+        let mut joining = Joining::new(NodeId(1), Bootstrap::Never, false, 0);
         let invited = view(&[1], false, &[7]);
         assert_eq!(
             joining.decide(&invited, 0),
@@ -308,10 +331,33 @@ mod tests {
     }
 
     #[test]
+    fn a_former_member_enters_a_cluster_but_creates_none() {
+        for bootstrap in [Bootstrap::Alone, Bootstrap::Together(1), Bootstrap::Together(3)] {
+            let mut joining = Joining { is_former_member: true, ..joining(bootstrap) };
+            assert_eq!(joining.decide(&view(&[1, 2, 3], true, &[]), 100_000), None);
+            joining.answered(addr(2), Some(ClusterId(7)));
+            let found = joining.decide(&view(&[1], true, &[7]), 100_001);
+            assert_eq!(found, Some(Found::Enter(ClusterId(7))));
+        }
+    }
+
+    #[test]
+    fn a_former_member_without_seeds_reports_at_once_that_it_waits() {
+        let mut joining = Joining::new(NodeId(1), Bootstrap::Alone, true, 0);
+        let alone = view(&[1], true, &[]);
+        assert_eq!(joining.report_waiting(&alone, 0), None, "its seeds are not resolved yet");
+        joining.found(Seeds::default());
+        let event = joining.report_waiting(&alone, 1);
+        assert!(matches!(event, Some(Event::NoCluster { is_former_member: true, .. })));
+        assert_eq!(joining.report_waiting(&alone, 2), None);
+    }
+
+    #[test]
     fn a_server_without_a_cluster_reports_that_at_intervals() {
         let (mut joining, alone) = (joining(Bootstrap::Never), view(&[1], false, &[]));
         let waiting = Event::NoCluster {
             bootstrap: Bootstrap::Never,
+            is_former_member: false,
             seeds: 2,
             searching: 1,
             invitations: BTreeSet::new(),
@@ -341,7 +387,8 @@ mod tests {
     fn the_expected_server_with_the_least_id_creates_the_cluster() {
         let all = view(&[1, 2, 3], true, &[]);
         assert_eq!(joining(Bootstrap::Together(3)).decide(&all, 0), founders(&[1, 2, 3]));
-        assert_eq!(Joining::new(NodeId(2), Bootstrap::Together(3), 0).decide(&all, 0), None);
+        let mut second = Joining::new(NodeId(2), Bootstrap::Together(3), false, 0);
+        assert_eq!(second.decide(&all, 0), None);
     }
 
     #[test]

@@ -2,6 +2,14 @@
 //!
 //! A removed server may only return as a new one: its old identity is not a member any more, and
 //! its log may contain entries that the cluster does not have.
+//!
+//! ```text
+//!  data directory
+//!  +-- former-member    empty; the directory has belonged to a cluster
+//!  +-- left-<node>/     the files of a removed server
+//! ```
+//!
+//! The mark is separate from the archives, because operators delete those to free space.
 
 use std::fs;
 use std::io;
@@ -14,6 +22,8 @@ use crate::types::NodeId;
 const PREFIX: &str = "left-";
 /// Marks an archive until all files are moved into it.
 const INCOMPLETE: &str = "incomplete";
+/// Marks a data directory that has belonged to a cluster.
+const FORMER_MEMBER: &str = "former-member";
 
 /// Moves the files of `node` into an archive in `data_dir` and returns the archive's path.
 ///
@@ -22,8 +32,8 @@ const INCOMPLETE: &str = "incomplete";
 pub(super) fn set_aside(data_dir: &Path, node: NodeId) -> io::Result<PathBuf> {
     let archive = data_dir.join(format!("{PREFIX}{node}"));
     fs::create_dir_all(&archive)?;
-    fs::File::create(archive.join(INCOMPLETE))?.sync_all()?;
-    fs::File::open(&archive)?.sync_all()?;
+    mark(data_dir, FORMER_MEMBER)?;
+    mark(&archive, INCOMPLETE)?;
     move_files(data_dir, &archive)?;
     Ok(archive)
 }
@@ -33,14 +43,46 @@ pub(super) fn set_aside(data_dir: &Path, node: NodeId) -> io::Result<PathBuf> {
 /// # Errors
 /// When a file cannot be moved.
 pub(super) fn finish(data_dir: &Path) -> io::Result<()> {
-    for entry in fs::read_dir(data_dir)? {
-        let entry = entry?;
-        let is_archive = entry.file_name().to_string_lossy().starts_with(PREFIX);
-        if is_archive && entry.path().join(INCOMPLETE).exists() {
-            move_files(data_dir, &entry.path())?;
+    for archive in archives(data_dir)? {
+        if archive.join(INCOMPLETE).exists() {
+            move_files(data_dir, &archive)?;
         }
     }
     Ok(())
+}
+
+/// Returns whether a server with this directory was removed from a cluster. Releases up to 0.2.0
+/// left only an archive, so such a directory gets its mark now.
+///
+/// # Errors
+/// When the directory cannot be read or marked.
+pub(super) fn is_former_member(data_dir: &Path) -> io::Result<bool> {
+    if fs::exists(data_dir.join(FORMER_MEMBER))? {
+        return Ok(true);
+    }
+    let has_archive = !archives(data_dir)?.is_empty();
+    if has_archive {
+        mark(data_dir, FORMER_MEMBER)?;
+    }
+    Ok(has_archive)
+}
+
+fn archives(data_dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let is_node = |id: &str| u64::from_str_radix(id, 16).is_ok_and(|n| NodeId(n).to_string() == id);
+    let mut archives = Vec::new();
+    for entry in fs::read_dir(data_dir)? {
+        let entry = entry?;
+        if entry.file_name().to_string_lossy().strip_prefix(PREFIX).is_some_and(is_node) {
+            archives.push(entry.path());
+        }
+    }
+    Ok(archives)
+}
+
+/// Creates an empty file, and makes it and all other names in `dir` durable.
+fn mark(dir: &Path, name: &str) -> io::Result<()> {
+    fs::File::create(dir.join(name))?.sync_all()?;
+    fs::File::open(dir)?.sync_all()
 }
 
 fn move_files(data_dir: &Path, archive: &Path) -> io::Result<()> {
@@ -52,7 +94,9 @@ fn move_files(data_dir: &Path, archive: &Path) -> io::Result<()> {
         }
     }
     fs::File::open(data_dir)?.sync_all()?;
-    fs::remove_file(archive.join(INCOMPLETE))
+    fs::remove_file(archive.join(INCOMPLETE))?;
+    // If a power cut brought the mark back, the files of the next server would be moved.
+    fs::File::open(archive)?.sync_all()
 }
 
 #[cfg(test)]
@@ -77,6 +121,26 @@ mod tests {
     }
 
     #[test]
+    fn a_directory_stays_that_of_a_former_member_without_its_archive() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        fs::create_dir(dir.path().join("left-overs")).expect("a directory of the user");
+        assert!(!is_former_member(dir.path()).expect("a listing"));
+        let archive = set_aside(dir.path(), NodeId(7)).expect("a move");
+        fs::remove_dir_all(archive).expect("it is deleted");
+        assert!(is_former_member(dir.path()).expect("a listing"));
+    }
+
+    #[test]
+    fn an_archive_of_an_earlier_release_marks_the_directory() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let archive = dir.path().join("left-0000000000000007");
+        fs::create_dir(&archive).expect("an archive");
+        assert!(is_former_member(dir.path()).expect("a listing"));
+        fs::remove_dir(archive).expect("it is deleted");
+        assert!(is_former_member(dir.path()).expect("a listing"));
+    }
+
+    #[test]
     fn an_interrupted_move_is_finished_at_the_next_start() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let archive = dir.path().join("left-0000000000000007");
@@ -86,6 +150,7 @@ mod tests {
         fs::write(dir.path().join("hard-state"), "not moved").expect("a file");
         finish(dir.path()).expect("a move");
         assert!(archive.join("hard-state").exists() && !dir.path().join("hard-state").exists());
+        assert!(is_former_member(dir.path()).expect("a listing"));
         fs::write(dir.path().join("identity"), "a new server's").expect("a file");
         finish(dir.path()).expect("nothing to do");
         fs::remove_file(archive.join("identity")).expect("it is deleted");

@@ -2,12 +2,13 @@
 
 use tracing::{debug, error, info, warn};
 
+use super::JoinFlags;
 use crate::raft::StepDown;
 use crate::replica::{Alarms, Bootstrap, Event, Rejection};
 use crate::types::{Configuration, LogRoom, NodeId};
 
 /// Logs `event` as one line.
-pub(super) fn record(event: &Event) {
+pub(super) fn record(event: &Event, flags: &JoinFlags) {
     match event {
         Event::Leader { term, leader: Some(leader) } => info!(term, %leader, "a leader is known"),
         Event::Leader { term, leader: None } => info!(term, "no leader is known"),
@@ -32,8 +33,16 @@ pub(super) fn record(event: &Event) {
         }
         Event::Member { name, id, state } => info!(name, %id, ?state, "gossip"),
         Event::BadGossip { from, cause } => debug!(%from, cause, "refused a gossip message"),
-        Event::NoCluster { bootstrap, seeds, searching, invitations, clusters } => {
-            let advice = waiting_advice(*bootstrap, invitations.len(), clusters.len());
+        Event::NoCluster {
+            bootstrap,
+            is_former_member,
+            seeds,
+            searching,
+            invitations,
+            clusters,
+        } => {
+            let (invited, known) = (invitations.len(), clusters.len());
+            let advice = waiting_advice(*bootstrap, *is_former_member, invited, known, flags);
             warn!(?bootstrap, seeds, searching, ?clusters, "waiting for a cluster: {advice}");
         }
         Event::SnapshotTaken { index, len_bytes, .. } => {
@@ -92,20 +101,34 @@ fn record_alarms(alarms: Alarms, max_memory_bytes: usize) {
 }
 
 /// Returns the advice for a server without a cluster, which may enter and knows so many.
-fn waiting_advice(bootstrap: Bootstrap, invitations: usize, clusters: usize) -> &'static str {
+fn waiting_advice(
+    bootstrap: Bootstrap,
+    is_former_member: bool,
+    invitations: usize,
+    clusters: usize,
+    flags: &JoinFlags,
+) -> String {
+    let JoinFlags { seeds, founders, name, to_join, to_create } = flags;
     if invitations > 1 {
-        "the servers in --start-join-addrs belong to more than one cluster; name only \
-         members of one"
-    } else if clusters > 0 {
-        "members of a cluster contact this server, but none of --start-join-addrs belongs \
-         to it. One address now belongs to another server: correct it, here or on those \
-         members, and restart this server"
+        format!("the servers in {seeds} belong to more than one cluster; name only members of one")
+    } else if invitations == 0 && clusters > 0 {
+        format!(
+            "members of a cluster contact this server, but none of {seeds} belongs to it. One \
+             address now belongs to another server: correct it, here or on those members, and \
+             restart this server"
+        )
+    } else if is_former_member {
+        format!(
+            "the data directory has belonged to a cluster, so this server creates no other. To \
+             join again, {to_join}. To start afresh, give it an empty --data-dir"
+        )
     } else if matches!(bootstrap, Bootstrap::Together(_)) {
-        "it needs the number of servers in --bootstrap-expect, each with its own \
-         --node-name, and an answer from each of --start-join-addrs"
+        format!(
+            "it needs the number of servers in {founders}, each with its own {name}, and an \
+             answer from each of {seeds}. A server that has left a cluster does not count"
+        )
     } else {
-        "name a member with --start-join-addrs; or make a new cluster: start one server \
-         with --bootstrap, or all with --bootstrap-expect"
+        format!("{to_join}; or make a new cluster: {to_create}")
     }
 }
 

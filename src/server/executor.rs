@@ -11,7 +11,7 @@ use super::driver::Driver;
 use super::listeners::Tls;
 use super::metrics::{Metrics, PUBLISH_INTERVAL, RpcTally};
 use super::shared::{POLL_INTERVAL, Phase, Shared};
-use super::{ServeError, cannot_listen, readiness};
+use super::{JoinFlags, ServeError, cannot_listen, readiness};
 use crate::rpc::grpc::{self, Backend, Offer};
 use crate::runtime::{self, Priority, TcpListener, Timer, wait};
 use crate::service::Limits;
@@ -29,6 +29,7 @@ pub(super) struct Common {
     /// See [`grpc::Security::hosts`].
     pub(super) hosts: Vec<String>,
     pub(super) has_console: bool,
+    pub(super) join_flags: JoinFlags,
     /// Seeds the hash of the keys. It is secret, so that clients cannot cause collisions.
     pub(super) hash_seed: u64,
     pub(super) drain_timeout: Duration,

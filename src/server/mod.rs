@@ -50,7 +50,7 @@ pub use crate::runtime::Io;
 pub use crate::service::ETCD_VERSION;
 pub use crate::types::MAX_KEY_BYTES;
 pub use listeners::Listeners;
-pub use settings::{LogFormat, MAX_NODE_NAME_BYTES, Settings, SettingsError};
+pub use settings::{JoinFlags, LogFormat, MAX_NODE_NAME_BYTES, Settings, SettingsError};
 
 use crate::runtime::{self, Priority};
 use crate::service::{Limits, SERVICE_EXECUTOR};
@@ -99,7 +99,6 @@ pub fn run(settings: Settings) -> Result<(), ServeError> {
         metrics::serve(Arc::clone(&metrics), Arc::clone(&shared), addr)
             .map_err(|error| cannot_listen(addr, error))?;
     }
-    decommission::finish(&settings.data_dir).map_err(cannot_open)?;
     let plan = startup::prepare(&settings, peer_addr, addrs.peer)?;
     let node = plan.config.raft.id;
     let password_jobs = auth::Hashers::count();
@@ -121,6 +120,7 @@ pub fn run(settings: Settings) -> Result<(), ServeError> {
         tunnels_gossip: settings.listeners.is_some(),
         hosts: settings.browser_hosts(),
         has_console: settings.console,
+        join_flags: settings.join_flags,
         hash_seed: startup::random_u64(),
         drain_timeout: Duration::from_millis(settings.drain_timeout_ms),
     };

@@ -35,6 +35,33 @@ pub enum LogFormat {
     Json,
 }
 
+/// The flags with which a server finds a cluster, as the log names them in its advice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct JoinFlags {
+    /// The flag that has the seeds.
+    pub seeds: &'static str,
+    /// The flag that has the number of founders.
+    pub founders: &'static str,
+    /// The flag that has the server's name.
+    pub name: &'static str,
+    /// The steps to join a cluster.
+    pub to_join: &'static str,
+    /// The steps to create one.
+    pub to_create: &'static str,
+}
+
+impl Default for JoinFlags {
+    fn default() -> Self {
+        JoinFlags {
+            seeds: "--start-join-addrs",
+            founders: "--bootstrap-expect",
+            name: "--node-name",
+            to_join: "name a member with --start-join-addrs",
+            to_create: "start one server with --bootstrap, or all with --bootstrap-expect",
+        }
+    }
+}
+
 /// The settings of one server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
@@ -59,11 +86,13 @@ pub struct Settings {
     pub start_join_addrs: Vec<String>,
     /// The address that all listeners bind. The default is the address of `bind_addr`.
     pub listen_ip: Option<IpAddr>,
-    /// Bootstraps a cluster if neither the data directory nor any address to join has one.
+    /// Bootstraps a cluster if no address to join has one, and the data directory never had one.
     pub bootstrap: bool,
     /// Like `bootstrap`, but for this many servers with the same setting, itself included; 0:
     /// never.
     pub bootstrap_expect: usize,
+    /// The user's flags for the seeds and for bootstrapping. Only etcd's flags change it.
+    pub join_flags: JoinFlags,
     /// The time after which a dead member is removed, in milliseconds; 0 disables removal.
     pub dead_server_timeout_ms: u64,
     /// Unless it is forced, a voter is removed only if at least this many voters remain.
@@ -124,6 +153,7 @@ impl Default for Settings {
             listen_ip: None,
             bootstrap: false,
             bootstrap_expect: 0,
+            join_flags: JoinFlags::default(),
             dead_server_timeout_ms: 600_000,
             min_voters: 3,
             max_memory_bytes: 0,

@@ -7,7 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use rustix::rand::{GetRandomFlags, getrandom};
 
 use super::disk::StdDisk;
-use super::{ServeError, Settings, cannot_open, machine};
+use super::{ServeError, Settings, cannot_open, decommission, machine};
 use crate::replica::Bootstrap;
 use crate::storage::{DiskOp, Identity, SEGMENT_BYTES, Storage};
 use crate::types::{ClusterId, Format, NodeId};
@@ -40,6 +40,7 @@ pub(super) fn prepare(
     addr: SocketAddr,
     bind: SocketAddr,
 ) -> Result<Startup, ServeError> {
+    decommission::finish(&settings.data_dir).map_err(cannot_open)?;
     let disk = StdDisk::new(&settings.data_dir);
     disk.settle().map_err(cannot_open)?;
     let (identity, storage, first_ops, recovered) = match Storage::recover(&disk, SEGMENT_BYTES)? {
@@ -67,18 +68,25 @@ pub(super) fn prepare(
             (identity, storage, first_ops, raft::Recovered::default())
         }
     };
+    let is_former_member = identity.cluster.is_none()
+        && decommission::is_former_member(&settings.data_dir).map_err(cannot_open)?;
     Ok(Startup {
         data_dir: settings.data_dir.clone(),
         storage,
         first_ops,
-        config: config(settings, identity, addr),
+        config: config(settings, identity, is_former_member, addr),
         recovered,
         seeds: settings.start_join_addrs.clone(),
         bind,
     })
 }
 
-fn config(settings: &Settings, identity: Identity, addr: SocketAddr) -> replica::Config {
+fn config(
+    settings: &Settings,
+    identity: Identity,
+    is_former_member: bool,
+    addr: SocketAddr,
+) -> replica::Config {
     let member = gossip::Identity {
         id: identity.node,
         name: settings.node_name.clone(),
@@ -97,6 +105,7 @@ fn config(settings: &Settings, identity: Identity, addr: SocketAddr) -> replica:
             0 => Bootstrap::Never,
             expected => Bootstrap::Together(expected),
         },
+        is_former_member,
         fresh_cluster: ClusterId(random_u64()),
         snapshots: replica::SnapshotPolicy::default(),
         membership: replica::MembershipPolicy {

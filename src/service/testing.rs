@@ -28,6 +28,7 @@ impl Solo {
             raft: raft::Config::lan(id, 1),
             gossip: gossip::Config::lan(member, 1),
             bootstrap: Bootstrap::Alone,
+            is_former_member: false,
             fresh_cluster: ClusterId(2),
             snapshots: replica::SnapshotPolicy::default(),
             membership: replica::MembershipPolicy { dead_after_ms: 0, min_voters: 1 },

@@ -8,8 +8,10 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use crate::binary::mokv;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, READY_LIMIT};
 use crate::poll::{self, ensure};
+use crate::ports::free_ports;
+use crate::process::Process;
 
 /// The time limit for a server that cannot start to exit.
 const REFUSAL_LIMIT: Duration = Duration::from_secs(10);
@@ -22,6 +24,34 @@ const DUPLICATE: i32 = 78;
 async fn an_unknown_flag_is_named() {
     let error = refused(Command::new(mokv()).args(["serve", "--no-such-flag"]), Some(USAGE)).await;
     assert!(error.contains("--no-such-flag"), "{error}");
+}
+
+#[tokio::test]
+async fn a_former_member_with_the_flags_of_etcd_names_them_and_starts_afresh_once_emptied() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (data, log) = (dir.path().join("data"), dir.path().join("log"));
+    // Release 0.2.0 left only the archive.
+    fs::create_dir_all(data.join("left-00000000000000a7")).expect("an archive");
+    let [client, peer] = free_ports(2)[..] else { panic!("two ports") };
+    let flags = format!(
+        "etcd --name a --listen-client-urls http://127.0.0.1:{client} \
+         --listen-peer-urls http://127.0.0.1:{peer} --initial-cluster a=http://127.0.0.1:{peer}"
+    );
+    let run_until = async |text: &str| {
+        let mut command = std::process::Command::new(mokv());
+        command.args(flags.split(' ')).arg("--data-dir").arg(&data);
+        let server = Process::spawn(&mut command, &log).expect("mokv can be started");
+        poll::until(text, READY_LIMIT, async || {
+            let output = server.output();
+            if output.contains(text) { Ok(output) } else { Err(output) }
+        })
+        .await
+    };
+    let output = run_until("To start afresh, give it an empty --data-dir").await;
+    assert!(output.contains("--initial-cluster-state=existing"), "{output}");
+    assert!(!output.contains("--start-join-addrs"), "{output}");
+    fs::remove_dir_all(&data).expect("it can be emptied");
+    run_until("ready to serve client requests").await;
 }
 
 #[tokio::test]

@@ -45,7 +45,7 @@ use mokv::types::{
     ClusterId, Configuration, Entry, EntryKind, HardState, Index, NodeId, Revision, SnapshotMeta,
 };
 use monotonic::Monotonic;
-use one_cluster::OneCluster;
+use one_cluster::{Directory, OneCluster};
 use removed::Removed;
 use state_machine::StateMachine;
 
@@ -184,7 +184,14 @@ impl Watch {
 
     /// Notes that server `id` creates a cluster with this first entry.
     pub(super) fn founds(&mut self, id: NodeId, hard_state: HardState, entry: Entry) {
+        let is_first = self.one_cluster.founds(&entry);
+        self.hold(Property::OneCluster, is_first);
         self.founding.insert(id, (hard_state, entry));
+    }
+
+    /// Notes the data directory of server `id`.
+    pub(super) fn uses(&mut self, id: NodeId, directory: Directory) {
+        self.one_cluster.uses(id, directory);
     }
 
     /// Returns whether a cluster exists.

@@ -1,8 +1,9 @@
-//! Scenarios with the first requests to a new cluster.
+//! Scenarios with new clusters: their first requests, and the servers that must not found one.
 
 use super::cluster::Cluster;
 use crate::history::Return;
 use crate::plan::Founding;
+use crate::violation::{Property, Violation};
 use mokv::types::{Format, Revision};
 
 #[test]
@@ -21,4 +22,96 @@ fn the_first_write_has_revision_2() {
         assert_eq!(cluster.answer(write), Return::Written(Revision(2)), "{size} {at} {absent:?}");
         assert_eq!(cluster.replica(at).store().format(), Format::LATEST);
     }
+}
+
+/// The time in which a server that may create a cluster does so, in µs.
+const FOUNDING_US: u64 = 5_000_000;
+
+/// Makes a server leave and set its data aside. Its machine stays down.
+fn leave(cluster: &mut Cluster, at: usize) {
+    cluster.world.watch.may_go(cluster.id(at));
+    while !cluster.world.hosts[at].is_retired {
+        cluster.tell(at, |replica, now_ms| replica.leave(true, now_ms)).expect("it may leave");
+        cluster.run_for(100);
+    }
+    cluster.world.kept_down.insert(at);
+    cluster.world.return_after_removal(at);
+}
+
+/// Restarts the first `count` servers several times, and checks that they stay without a cluster.
+/// The stranger keeps them from founding one at most once.
+fn restart_first(cluster: &mut Cluster, count: usize) -> Result<(), Violation> {
+    for _ in 0..3 {
+        (0..count).for_each(|at| cluster.stop(at));
+        for at in 0..count {
+            cluster.world.kept_down.remove(&at);
+            cluster.world.start(at);
+            cluster.world.hosts[at].unresolved_until_us = 0;
+        }
+        cluster.world.run_for(FOUNDING_US)?;
+        assert!((0..count).all(|at| cluster.replica(at).status().cluster.is_none()));
+    }
+    Ok(())
+}
+
+/// Removes the marks from the data directories, and expects that the next starts found a cluster.
+fn assert_founds_without_marks(mut cluster: Cluster, count: usize) {
+    cluster.world.hosts.iter_mut().for_each(|host| host.is_former_member = false);
+    let violation = restart_first(&mut cluster, count).expect_err("a cluster is founded");
+    assert_eq!(violation.property, Property::OneCluster);
+    assert!(violation.detail.ends_with("in a directory that has had one"), "{violation:?}");
+}
+
+#[test]
+fn a_first_member_that_left_founds_no_cluster_and_joins_again() {
+    let mut cluster = Cluster::settled(3);
+    cluster.write(0, 0);
+    leave(&mut cluster, 0);
+    cluster.cut_off(0, true);
+    assert_eq!(restart_first(&mut cluster, 1), Ok(()));
+    cluster.cut_off(0, false);
+    assert!(cluster.settle().read(0, 0).is_some());
+}
+
+#[test]
+fn a_first_member_that_was_removed_while_down_founds_no_cluster() {
+    let mut cluster = Cluster::settled(3);
+    let id = cluster.id(0);
+    cluster.world.watch.may_go(id);
+    cluster.stop(0);
+    cluster.run_for(10_000);
+    while !cluster.tell(1, |replica, now_ms| replica.remove(id, true, now_ms)).expect("it is dead")
+    {
+        cluster.run_for(100);
+    }
+    cluster.start(0);
+    cluster.run_until("it learns of its removal", |it| it.world.hosts[0].is_former_member);
+    cluster.cut_off(0, true);
+    assert_eq!(restart_first(&mut cluster, 1), Ok(()));
+    assert_founds_without_marks(cluster, 1);
+}
+
+#[test]
+fn servers_that_left_found_no_cluster_with_each_other_or_with_a_new_one() {
+    let mut cluster = Cluster::planned(3, |plan| plan.founding = Founding::Together).settle();
+    let others = [cluster.add(), cluster.add(), cluster.add()];
+    let mut cluster = cluster.settle();
+    (0..3).for_each(|at| leave(&mut cluster, at));
+    // The seeds of the three then name only each other.
+    for at in others {
+        cluster.stop(at);
+        cluster.world.hosts[at].is_retired = true;
+    }
+    assert_eq!(restart_first(&mut cluster, 3), Ok(()));
+
+    // The server with the least id is the one that would create the cluster.
+    let least = (0..3).min_by_key(|at| cluster.id(*at)).expect("there are three");
+    let id = (0..3).filter(|at| *at != least).map(|at| cluster.id(at)).min();
+    while cluster.world.hosts[least].is_former_member || Some(cluster.id(least)) > id {
+        cluster.stop(least);
+        cluster.world.wipe(least);
+        cluster.start(least);
+    }
+    assert_eq!(restart_first(&mut cluster, 3), Ok(()));
+    assert_founds_without_marks(cluster, 3);
 }

@@ -229,7 +229,10 @@ impl World {
         let named = members.iter().filter_map(|name| self.host_named(name));
         addrs.extend(named.map(|member| self.hosts[member].addr()));
         addrs.remove(&self.hosts[host].addr());
-        let input = Input::Seeds(Seeds { addrs, unresolved: 0 });
+        let input = Input::Seeds(match self.now_us < self.hosts[host].unresolved_until_us {
+            true => Seeds { addrs: BTreeSet::new(), unresolved: 1 },
+            false => Seeds { addrs, unresolved: 0 },
+        });
         let life = Some(self.hosts[host].life);
         let after_us = self.network.delay_us();
         self.plan_event(after_us, Event::Arrive { host, life, input });

@@ -16,6 +16,9 @@ const DOWNTIME_US: u64 = 5_000_000;
 const CRASH_LOOP_US: u64 = 50_000;
 /// The grace period of a process that is told to stop, in µs.
 const GRACE_US: u64 = 5_000_000;
+/// The longest time for which a former member cannot resolve its seeds after a start, in µs. A
+/// server that bootstraps waits less for them.
+const UNRESOLVED_US: u64 = 10_000_000;
 
 impl World {
     /// Adds a machine without data, and starts its process.
@@ -50,6 +53,10 @@ impl World {
         self.watch.starts(found.identity.node, found.hard_state, &snapshot, &found.entries);
         let (id, entries) = (found.identity.node, found.entries.len());
         let is_empty = start.ops.is_empty();
+        self.watch.uses(id, (at, host.lost_disks));
+        if host.is_former_member && found.identity.cluster.is_none() {
+            host.unresolved_until_us = self.now_us + self.prng.below(UNRESOLVED_US);
+        }
         self.say(|| {
             format!("n{} starts as {id}: {entries} entries after {}", at + 1, snapshot.index)
         });
@@ -166,13 +173,29 @@ impl World {
     pub(crate) fn wipe(&mut self, at: usize) {
         self.say(|| format!("n{} has an empty disk", at + 1));
         self.tally.wipes += 1;
+        self.remove_files(at);
+        let host = &mut self.hosts[at];
+        host.lost_disks += 1;
+        host.is_former_member = false;
+        // If it could bootstrap while the others are unreachable, it would create a second cluster.
+        host.may_bootstrap &= !self.watch.has_cluster();
+    }
+
+    /// Sets the data of a removed server aside, and starts it again with the same settings.
+    pub(crate) fn return_after_removal(&mut self, at: usize) {
+        self.say(|| format!("n{} has set its data aside", at + 1));
+        self.remove_files(at);
+        self.hosts[at].is_former_member = true;
+        self.hosts[at].is_retired = false;
+        self.start_later(at);
+    }
+
+    fn remove_files(&mut self, at: usize) {
         if let Some(id) = self.hosts[at].identity {
             self.watch.is_gone(id);
             self.atlas.damaged(id);
         }
         self.hosts[at].wipe();
-        // If it could bootstrap while the others are unreachable, it would create a second cluster.
-        self.hosts[at].may_bootstrap &= !self.watch.has_cluster();
     }
 
     /// Returns whether a machine with an empty disk would soon find its cluster.
