@@ -25,7 +25,8 @@ Output:
   plain  the same without a header, with tabs between the fields
   json   a list of {\"endpoint\", \"error\", \"status\"}, where either error or status is null; status
          has name, node_id, cluster_id, role, leader, term, commit_index, applied_index, last_index,
-         snapshot_index, revision, keys and version
+         snapshot_index, revision, keys and version; revision and keys are null while the member
+         recovers its data
 
 Exits with 4 when no member answers. Exits with 1, and names the cause, when a member does not answer, \
 belongs to another cluster or to none, has no leader or another one, does not serve, or is more than \
@@ -59,8 +60,8 @@ struct StatusFields<'a> {
     applied_index: u64,
     last_index: u64,
     snapshot_index: u64,
-    revision: u64,
-    keys: u64,
+    revision: Option<u64>,
+    keys: Option<u64>,
     version: &'a str,
 }
 
@@ -230,6 +231,7 @@ fn faults(answers: &[Answer], committed: u64) -> Vec<String> {
             _ if status.applied_index < committed => {
                 format!("is behind: it has applied {} of {committed} entries", status.applied_index)
             }
+            _ if status.recovering => "is recovering its data".to_owned(),
             _ => return None,
         };
         Some(format!("{} ({addr}) {problem}", status.name))
@@ -279,7 +281,7 @@ fn status_row((endpoint, answer): &Answer) -> [String; 9] {
             s.term.to_string(),
             s.commit_index.to_string(),
             s.applied_index.to_string(),
-            s.keys.to_string(),
+            if s.recovering { dash() } else { s.keys.to_string() },
             escape(s.version.as_bytes()).into_owned(),
         ],
         Err(_) => {
@@ -305,8 +307,8 @@ fn status_line((endpoint, answer): &Answer) -> StatusLine<'_> {
                 applied_index: s.applied_index,
                 last_index: s.last_index,
                 snapshot_index: s.snapshot_index,
-                revision: s.revision,
-                keys: s.keys,
+                revision: (!s.recovering).then_some(s.revision),
+                keys: (!s.recovering).then_some(s.keys),
                 version: &s.version,
             };
             StatusLine { endpoint, error: None, status: Some(fields) }
@@ -357,6 +359,7 @@ mod tests {
                 "n (b:1) is behind: it has applied 9 of 10 entries",
             ),
             (Status { leader: String::new(), term: 4, ..healthy() }, "n (b:1) knows no leader"),
+            (Status { recovering: true, ..healthy() }, "n (b:1) is recovering its data"),
             (Status { term: 2, ..healthy() }, "n (b:1) is still in term 2, not 3"),
             (Status { role: "joining".into(), ..healthy() }, "n (b:1) has not joined a cluster"),
             (

@@ -100,6 +100,8 @@ function showOverview(overview) {
   const leader = members.find((member) => member.node_id === overview.leader_id);
   const own = members.find((member) => member.node_id === overview.node_id);
   const answering = members.filter((member) => member.report);
+  /** @type {(label: string, value: string) => ReturnType<typeof fact>} */
+  const stored = (label, value) => fact(label, overview.recovering ? "–" : value);
   latest = { ...overview, members };
   traffic.add(members, performance.now());
   show(
@@ -107,10 +109,10 @@ function showOverview(overview) {
     leader ? fact("Leader", nameLabel(leader.name)) : fact("Leader", "none", "bad"),
     fact("Members up", `${answering.length} of ${members.length}`, answering.length < members.length ? "warn" : ""),
     fact("Term", count(overview.term)),
-    fact("Revision", count(overview.revision)),
-    fact("Oldest revision", count(int(overview.compacted_revision) || 1n)),
-    fact("Keys", count(overview.keys)),
-    fact("Leases", count(overview.leases)),
+    stored("Revision", count(overview.revision)),
+    stored("Oldest revision", count(int(overview.compacted_revision) || 1n)),
+    stored("Keys", count(overview.keys)),
+    stored("Leases", count(overview.leases)),
   );
   show("cluster-id", overview.cluster_id && h("span", { class: "mono" }, `cluster ${overview.cluster_id}`));
   const rows = members.map((member) => memberRow(member, overview, leader));
@@ -120,6 +122,7 @@ function showOverview(overview) {
   const name = nameLabel(own?.name ?? "joining");
   const alarms = [...new Set(answering.flatMap((member) => member.report?.alarms ?? []))].join(" and ");
   if (!leader) showConnection("bad", name, "This member knows no leader. Reads and writes wait until a majority has elected one.");
+  else if (overview.recovering) showConnection("warn", name, "This member is recovering its data. Reads wait until it has caught up.");
   else if (alarms) showConnection("warn", name, `New values are refused: ${alarms} full. Delete keys, or give the members more room.`);
   else showConnection("good", name);
 }

@@ -15,7 +15,7 @@ import { toFields } from "./ranges.js";
  * @typedef {{ node_id: string, name: string, client_url: string, is_voter?: boolean, report?: Report,
  *   progress?: { match_index?: Int64, silent_ms?: Int64 } }} Member
  * @typedef {{ cluster_id?: string, node_id: string, leader_id?: string, term?: Int64, revision?: Int64,
- *   compacted_revision?: Int64, keys?: Int64, leases?: Int64, members?: Member[] }} Overview
+ *   compacted_revision?: Int64, keys?: Int64, leases?: Int64, members?: Member[], recovering?: boolean }} Overview
  * @typedef {{ id: string, granted_ttl?: Int64, left_ms?: Int64, keys?: number }} Lease
  * @typedef {{ TTL?: Int64, grantedTTL?: Int64, keys?: string[] }} TimeToLive
  * @typedef {{

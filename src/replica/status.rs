@@ -54,14 +54,25 @@ pub struct Status {
     pub last_index: Index,
     /// The last entry that the newest snapshot covers.
     pub snapshot_index: Index,
+    /// `None` while the store is being recovered: see [`Replica::has_caught_up`].
+    pub contents: Option<Contents>,
+    /// Whether the replica is ready: see [`Replica::is_serving`].
+    pub serving: bool,
+}
+
+/// A summary of the store. Its revision never decreases, not even across a restart.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Contents {
     /// The revision of the last change.
     pub revision: Revision,
+    /// The first revision that can be read.
+    pub compacted: Revision,
     /// The number of keys.
     pub keys: u64,
     /// The size of all keys and values.
-    pub payload_bytes: usize,
-    /// Whether the replica is ready: see [`Replica::is_serving`].
-    pub serving: bool,
+    pub payload_bytes: u64,
+    /// The number of leases.
+    pub leases: u64,
 }
 
 /// A member, as reported to clients.
@@ -108,9 +119,13 @@ impl<R> Replica<R> {
             applied: self.applied.index,
             last_index: raft.last_index,
             snapshot_index: raft.snapshot_index,
-            revision: self.store.revision(),
-            keys: self.store.len() as u64,
-            payload_bytes: self.store.payload_bytes(),
+            contents: self.has_caught_up().then(|| Contents {
+                revision: self.store.revision(),
+                compacted: self.store.compacted(),
+                keys: self.store.len() as u64,
+                payload_bytes: self.store.payload_bytes() as u64,
+                leases: self.store.leases().len() as u64,
+            }),
             serving: self.is_serving(),
         }
     }
@@ -154,7 +169,8 @@ impl<R> Replica<R> {
         &mut self.store
     }
 
-    /// Returns the header of a response in etcd's API.
+    /// Returns the header of a response in etcd's API. Its revision may be sent only while this
+    /// replica [has caught up](Replica::has_caught_up).
     #[must_use]
     pub fn header(&self) -> ResponseHeader {
         ResponseHeader {

@@ -17,6 +17,7 @@ pub(super) fn status(
     cx: &mut Context<'_>,
 ) -> Handled<Box<v1::StatusResponse>> {
     let status = cx.replica.status();
+    let contents = status.contents.unwrap_or_default();
     Ok(Box::new(v1::StatusResponse {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         name: status.name,
@@ -29,8 +30,9 @@ pub(super) fn status(
         applied_index: status.applied.0,
         last_index: status.last_index.0,
         snapshot_index: status.snapshot_index.0,
-        revision: status.revision.0,
-        keys: status.keys,
+        revision: contents.revision.0,
+        keys: contents.keys,
+        recovering: status.contents.is_none(),
     }))
 }
 

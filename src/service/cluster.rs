@@ -5,7 +5,7 @@ use super::context::{Context, Handled, Reply};
 use super::error::Error;
 use crate::proto::etcdserverpb as pb;
 use crate::replica::ServerView;
-use crate::types::NodeId;
+use crate::types::{NodeId, Revision};
 
 pub(super) fn member_list(
     request: &pb::MemberListRequest,
@@ -19,7 +19,7 @@ pub(super) fn member_list(
         // A client that follows the members would drop all its endpoints.
         return Err(Error::NotAMember.into());
     }
-    Ok(pb::MemberListResponse { header: Some(cx.replica.header()), members })
+    Ok(pb::MemberListResponse { header: Some(header(cx)), members })
 }
 
 pub(super) fn member_remove(
@@ -31,7 +31,7 @@ pub(super) fn member_remove(
         return Err(Error::NoSuchMember(id.to_string()).into());
     }
     let respond = |cx: &Context<'_>| pb::MemberRemoveResponse {
-        header: Some(cx.replica.header()),
+        header: Some(header(cx)),
         members: members(cx),
     };
     // etcd has no `min-voters`: its operators remove a dead member before they replace it.
@@ -41,6 +41,11 @@ pub(super) fn member_remove(
 /// Refuses `MemberAdd`, `MemberUpdate` and `MemberPromote`.
 pub(super) fn member_change((): &(), _: &mut Context<'_>) -> Handled<()> {
     Err(Error::MembersJoinThemselves.into())
+}
+
+/// Returns a header without a revision, as etcd does. The members are known before the store is.
+fn header(cx: &Context<'_>) -> pb::ResponseHeader {
+    cx.header_at(Revision(0))
 }
 
 fn members(cx: &Context<'_>) -> Vec<pb::Member> {

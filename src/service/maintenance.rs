@@ -20,6 +20,8 @@ pub(super) fn alarm(
     if request.action() == AlarmAction::Activate && request.alarm() != AlarmType::None {
         return Err(Error::Refused("alarms cannot be raised by hand".to_owned()).into());
     }
+    // Probes list the alarms, and must not wait for a leader.
+    cx.read(true)?;
     let header = cx.replica.header();
     let is_asked = request.action() == AlarmAction::Get && request.alarm() != AlarmType::Corrupt;
     let alarm = pb::AlarmMember { member_id: header.member_id, alarm: AlarmType::Nospace.into() };
@@ -31,13 +33,14 @@ pub(super) fn status(
     _: &pb::StatusRequest,
     cx: &mut Context<'_>,
 ) -> Handled<Box<pb::StatusResponse>> {
+    recovered(cx)?;
     let status = cx.replica.status();
     let errors = [
         status.leader.is_none().then(|| "etcdserver: no leader".to_owned()),
         cx.replica.alarms().any().then(|| format!("memberID:{} alarm:NOSPACE", status.id.0)),
     ];
     // etcdctl divides by this size.
-    let db_size = status.payload_bytes.max(1) as i64;
+    let db_size = cx.replica.store().payload_bytes().max(1) as i64;
     Ok(Box::new(pb::StatusResponse {
         header: Some(cx.replica.header()),
         version: ETCD_VERSION.to_owned(),
@@ -59,7 +62,13 @@ pub(super) fn defragment(
     _: &pb::DefragmentRequest,
     cx: &mut Context<'_>,
 ) -> Handled<pb::DefragmentResponse> {
+    recovered(cx)?;
     Ok(pb::DefragmentResponse { header: Some(cx.replica.header()) })
+}
+
+/// Waits as a linearizable read does while the store is being recovered. Needs no leader otherwise.
+fn recovered(cx: &mut Context<'_>) -> Handled<()> {
+    cx.read(cx.replica.has_caught_up())
 }
 
 pub(super) fn hash(

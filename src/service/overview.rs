@@ -33,18 +33,20 @@ impl Stream<v1::OverviewRequest, v1::OverviewResponse> for Collecting {
         if !is_complete && cx.now_ms < self.asked_ms + MAX_WAIT_MS {
             return Err(Halt::Sleep(POLL_MS));
         }
-        let (status, store) = (cx.replica.status(), cx.replica.store());
+        let status = cx.replica.status();
+        let contents = status.contents.unwrap_or_default();
         let members = cx.replica.servers().into_iter().map(|server| self.member(server, cx));
         Ok(Next::Last(v1::OverviewResponse {
             cluster_id: status.cluster.map(|id| id.to_string()).unwrap_or_default(),
             node_id: status.id.to_string(),
             leader_id: status.leader.map(|id| id.to_string()).unwrap_or_default(),
             term: status.term.0,
-            revision: status.revision.0,
-            compacted_revision: store.compacted().0,
-            keys: status.keys,
-            leases: store.leases().len() as u64,
+            revision: contents.revision.0,
+            compacted_revision: contents.compacted.0,
+            keys: contents.keys,
+            leases: contents.leases,
             members: members.collect(),
+            recovering: status.contents.is_none(),
         }))
     }
 }

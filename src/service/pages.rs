@@ -8,6 +8,8 @@ use super::error::{Api, Error};
 use super::maintenance::ETCD_VERSION;
 use super::methods::{Method, Request, Response};
 use crate::proto::etcdserverpb::{self as pb, AlarmType};
+use crate::proto::mokv::v1;
+use crate::replica::Role;
 
 const LIVEZ: &[Check] = &[Check::Answers];
 const READYZ: &[Check] =
@@ -76,7 +78,7 @@ impl Page {
             Check::NoAlarm(alarm) => {
                 Request::Alarm(pb::AlarmRequest { alarm: alarm.into(), ..Default::default() })
             }
-            Check::Voter => Request::EtcdStatus(pb::StatusRequest {}),
+            Check::Voter => Request::Status(v1::StatusRequest {}),
             Check::Answers | Check::StaleRead | Check::Read => Request::Range(pb::RangeRequest {
                 key: "health".into(),
                 keys_only: true,
@@ -93,10 +95,11 @@ impl Page {
             (Check::NoAlarm(alarm), Ok(Some(Response::Alarm(it)))) if !it.alarms.is_empty() => {
                 Err(Error::Refused(format!("ALARM {}", alarm.as_str_name())))
             }
-            (Check::Voter, Ok(Some(Response::EtcdStatus(status)))) if status.is_learner => {
+            (Check::Voter, Ok(Some(Response::Status(it)))) if it.role == Role::Learner.as_ref() => {
                 Err(Error::Refused("not supported for learner".to_owned()))
             }
-            (Check::Answers, Err(Error::NotCaughtUp)) => Ok(()),
+            // The reads of a page report a member that is still recovering.
+            (Check::Answers | Check::NoAlarm(_), Err(Error::NotCaughtUp)) => Ok(()),
             (_, result) => result.map(drop),
         });
     }
@@ -200,12 +203,38 @@ mod tests {
         let first = |path, query| get(&mut Solo::new(Limits::default(), 1 << 30), path, query);
         assert_eq!(first("/livez", ""), Ok(()));
         assert_eq!(first("/health", "exclude=NOSPACE&serializable=true"), Ok(()));
+        assert_eq!(first("/health", "serializable=true"), Ok(()));
         assert_eq!(
-            first("/health", "exclude=NOSPACE").unwrap_err(),
+            first("/health", "").unwrap_err(),
             r#"{"health":"false","reason":"RAFT NO LEADER"}"#
         );
         let list = first("/readyz", "exclude=data_corruption").unwrap_err();
         assert!(list.starts_with("[-]serializable_read failed: etcdserver: no leader\n"), "{list}");
+    }
+
+    #[test]
+    fn a_member_names_no_revision_before_it_has_caught_up() {
+        let first = |request| call(&mut Solo::new(Limits::default(), 1 << 30), request, false);
+        let Ok(Some(Response::Status(own))) = first(Request::Status(v1::StatusRequest {})) else {
+            panic!("it answers without a leader")
+        };
+        assert!(own.recovering);
+        let alarms = first(Request::Alarm(pb::AlarmRequest::default()));
+        assert_eq!(alarms.err(), Some(Error::NotCaughtUp));
+        let status = || Request::EtcdStatus(pb::StatusRequest {});
+        assert_eq!(first(status()).err(), Some(Error::NotAMember));
+        let defragment = first(Request::Defragment(pb::DefragmentRequest {}));
+        assert_eq!(defragment.err(), Some(Error::NotAMember));
+
+        let solo = &mut Solo::new(Limits::default(), 1 << 30);
+        while solo.service.replica.status().cluster.is_none() {
+            solo.run(1);
+        }
+        assert!(!solo.service.replica.has_caught_up());
+        let Ok(Some(Response::EtcdStatus(waited))) = call(solo, status(), false) else {
+            panic!("it waits for the leader")
+        };
+        assert_eq!(waited.header.map(|it| it.revision), Some(1));
     }
 
     #[test]

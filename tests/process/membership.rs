@@ -6,20 +6,25 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use mokv::proto::etcdserverpb as pb;
 use mokv_client::{Client, Error, Options};
 use rustix::process::Signal;
 
+use crate::bad_input::http_get;
 use crate::binary::mokv;
 use crate::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
 use crate::dev::run;
 use crate::poll::{self, ensure};
 use crate::process::Process;
+use crate::wire;
 use crate::workload::{Ledger, Writers, value_of, verify};
 
 const WRITERS: usize = 16;
 const READERS: usize = 8;
 /// The writes that must succeed between two changes.
 const ACKS: usize = 300;
+/// gRPC's status code.
+const UNAVAILABLE: u32 = 14;
 
 #[tokio::test]
 async fn three_members_become_five_and_three_again_under_load() {
@@ -73,6 +78,98 @@ async fn leaving_needs_a_confirmation_and_enough_voters_that_stay() {
     let status = poll::until_exit(&mut cluster.take_process(1), STOP_LIMIT).await;
     assert!(status.success(), "{status}");
     cluster.wait_for_voters(&[0, 2]).await;
+}
+
+#[tokio::test]
+async fn a_first_member_that_left_creates_no_second_cluster_and_can_join_again() {
+    const ADVICE: &str = "To join again, name a member with --start-join-addrs";
+    let mut cluster = Cluster::start(3).await;
+    cluster.client().set("key", "value").await.expect("a write");
+    let old = cluster.status(0).await.expect("it answers");
+    let addr = cluster.nodes[0].rpc_addr.clone();
+    cluster.client().leave(&addr, true).await.expect("a member can leave");
+    assert!(poll::until_exit(&mut cluster.take_process(0), STOP_LIMIT).await.success());
+    // The others have it as their seed, and would invite it.
+    cluster.kill_all();
+
+    for start in 1..=3 {
+        if start == 3 {
+            let archive = cluster.nodes[0].data_dir.join(format!("left-{}", old.node_id));
+            fs::remove_dir_all(archive).expect("its data was set aside");
+        }
+        cluster.start_node(0);
+        poll::until("it says what to do", READY_LIMIT, async || {
+            let output = cluster.nodes[0].output();
+            ensure(output.matches(ADVICE).count() == start, output)
+        })
+        .await;
+        let status = poll::until("it answers", READY_LIMIT, async || cluster.status(0).await).await;
+        assert_eq!((&*status.role, &*status.cluster_id), ("joining", ""));
+        assert!(http_get(&addr, "/readyz").await.starts_with("HTTP/1.1 503"));
+        let set = wire::SetRequest { key: "key".into(), value: "lost".into() };
+        let answer = wire::call(&addr, "/api.KV/Set", &set).await.expect("it answers");
+        assert_eq!(answer.status, Some(UNAVAILABLE), "{}", answer.message);
+        cluster.kill(0);
+    }
+
+    let config = fs::read_to_string(&cluster.nodes[0].config).expect("it was written");
+    let seeds = format!("start-join-addrs: [{}]\n", cluster.nodes[1].gossip_addr);
+    fs::write(&cluster.nodes[0].config, config + &seeds).expect("it can be written");
+    (0..3).for_each(|number| cluster.start_node(number));
+    cluster.wait_until_ready().await;
+    cluster.wait_for_voters(&[0, 1, 2]).await;
+    let new = cluster.status(0).await.expect("it answers");
+    assert_eq!((new.cluster_id, new.keys), (old.cluster_id, 1));
+}
+
+#[tokio::test]
+async fn a_restarted_member_reports_its_data_only_once_it_has_caught_up() {
+    const STATUS: &str = "/etcdserverpb.Maintenance/Status";
+    let mut cluster = Cluster::start(3).await;
+    let (addr, metrics) =
+        (cluster.nodes[0].rpc_addr.clone(), cluster.nodes[0].metrics_addr.clone());
+    let call = async |path| wire::call(&addr, path, &()).await;
+    let revision =
+        |answer| wire::decode::<pb::StatusResponse>(&answer).header.map(|it| it.revision);
+    let set = wire::SetRequest { key: "key".into(), value: "value".into() };
+    wire::decode::<()>(&wire::call(&addr, "/api.KV/Set", &set).await.expect("it answers"));
+    assert_eq!(revision(call(STATUS).await.expect("it answers")), Some(2));
+
+    cluster.kill_all();
+    cluster.start_node(0);
+    let status = poll::until("it answers", READY_LIMIT, async || cluster.status(0).await).await;
+    assert!(status.recovering && status.last_index > 0, "{status:?}");
+    let printed = run(&["status", "--output", "json", "--endpoints", &addr], 1).await.stdout;
+    let printed = String::from_utf8_lossy(&printed);
+    assert!(printed.contains(r#""revision":null,"keys":null"#), "{printed}");
+    let members = call("/etcdserverpb.Cluster/MemberList").await.expect("it answers");
+    let members: pb::MemberListResponse = wire::decode(&members);
+    assert_eq!((members.header.map(|it| it.revision), members.members.len()), (Some(0), 3));
+    for (addr, path) in
+        [(&addr, "/livez"), (&addr, "/health?serializable=true"), (&metrics, "/health/liveness")]
+    {
+        assert!(http_get(addr, path).await.starts_with("HTTP/1.1 200"), "{path}");
+    }
+    let scraped = http_get(&metrics, "/metrics").await;
+    assert!(scraped.contains("mokv_raft_term") && !scraped.contains("mokv_store_revision"));
+    for path in ["/etcdserverpb.Maintenance/Alarm", STATUS] {
+        assert_eq!(call(path).await.expect("it answers").status, Some(UNAVAILABLE), "{path}");
+    }
+
+    cluster.start_node(1);
+    let first = poll::until("it has a status", READY_LIMIT, async || {
+        call(STATUS).await.ok().filter(|answer| answer.status == Some(0)).ok_or("none")
+    });
+    assert_eq!(revision(first.await), Some(2));
+
+    // It has caught up, so it needs no leader any more.
+    cluster.kill(1);
+    poll::until("it knows no leader", READY_LIMIT, async || {
+        let status = cluster.status(0).await.expect("it answers");
+        ensure(status.leader.is_empty() && status.keys == 1, status)
+    })
+    .await;
+    assert_eq!(revision(call(STATUS).await.expect("it answers")), Some(2));
 }
 
 #[tokio::test]

@@ -1,6 +1,7 @@
 //! Scenarios with short logs, which snapshots replace soon.
 
 use super::cluster::Cluster;
+use mokv::replica::Contents;
 
 /// The size of the log after which a server takes a snapshot.
 const LOG_BYTES: u64 = 1 << 8;
@@ -72,4 +73,45 @@ fn a_snapshot_goes_on_soon_after_a_write_that_stalled() {
     assert_eq!(snapshot(&cluster), before);
     cluster.run_for(500);
     assert!(snapshot(&cluster) > before, "the snapshot still pauses");
+}
+
+/// Runs until the server at `at` has recovered. Returns the first contents that it reports.
+fn first_contents(cluster: &mut Cluster, at: usize) -> Contents {
+    for _ in 0..100_000 {
+        if let Some(contents) = cluster.replica(at).status().contents {
+            return contents;
+        }
+        cluster.world.run_for(50).expect("all invariants hold");
+    }
+    panic!("it does not recover");
+}
+
+#[test]
+fn a_server_reports_no_contents_while_it_recovers_them() {
+    let mut cluster = with_short_logs(3);
+    let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
+    let written = cluster.write(follower, 0);
+    cluster.cut_off(follower, true);
+    cluster.run_for(2_000);
+    let revision =
+        |cluster: &Cluster| cluster.replica(follower).status().contents.map(|it| it.revision);
+    assert_eq!(revision(&cluster), Some(written), "it needs no leader once it has caught up");
+    cluster.restart(follower);
+    cluster.run_for(2_000);
+    assert_eq!(revision(&cluster), None);
+    cluster.world.network.heal();
+    assert_eq!(first_contents(&mut cluster, follower).revision, written);
+
+    // The follower falls so far behind that a snapshot replaces its store.
+    cluster.cut_off(follower, true);
+    (0..40).for_each(|key| _ = cluster.write(leader, key % 20));
+    cluster.run_for(10_000);
+    cluster.world.network.heal();
+    for _ in 0..100_000 {
+        if revision(&cluster).is_none() {
+            return assert_eq!(first_contents(&mut cluster, follower).keys, 20);
+        }
+        cluster.world.run_for(50).expect("all invariants hold");
+    }
+    panic!("it reported its contents throughout");
 }

@@ -71,13 +71,16 @@ mod tests {
         for name in [
             "mokv_build_info",
             "mokv_rpc_requests_total",
-            "mokv_raft_term",
+            "mokv_raft_has_leader",
             "mokv_gossip_packets_sent_total",
             "mokv_wal_fsync_duration_seconds",
             "mokv_disk_available_bytes",
             "process_resident_memory_bytes",
         ] {
             assert!(text.contains(&format!("# HELP {name} ")), "{name} is missing in:\n{text}");
+        }
+        for name in ["mokv_raft_term", "mokv_raft_last_index", "mokv_store_revision"] {
+            assert!(!text.contains(name), "{name} is not known before the data is loaded");
         }
     }
 }

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use prometheus::IntCounter;
+use prometheus::{IntCounter, IntGaugeVec};
 use strum::VariantArray;
 
 use super::Metrics;
 use crate::gossip::State;
 use crate::raft::{PeerStatus, Status};
-use crate::replica::{Action, Event, Failure, Role};
+use crate::replica::{Action, Contents, Event, Failure, Role};
 use crate::service::{Service, WatchCounts};
 use crate::storage::DiskOp;
 use crate::types::{Configuration, NodeId};
@@ -78,10 +78,10 @@ impl Metrics {
         }
         self.observe_term(status.term.0 as i64);
         self.mokv_raft_has_leader.set(i64::from(status.leader.is_some()));
-        self.mokv_raft_last_index.set(status.last_index.0 as i64);
-        self.mokv_raft_commit_index.set(status.commit.0 as i64);
-        self.mokv_raft_applied_index.set(status.applied.0 as i64);
-        self.mokv_raft_snapshot_index.set(status.snapshot_index.0 as i64);
+        show(&self.mokv_raft_last_index, status.last_index.0);
+        show(&self.mokv_raft_commit_index, status.commit.0);
+        show(&self.mokv_raft_applied_index, status.applied.0);
+        show(&self.mokv_raft_snapshot_index, status.snapshot_index.0);
         self.observe_members(&replica.raft().status(), status.role == Role::Leader, now_ms);
 
         let gossip = replica.gossip();
@@ -92,12 +92,9 @@ impl Metrics {
         raise(&self.mokv_gossip_refutations_total, gossip.counts().refutations);
         raise(&self.mokv_gossip_probe_failures_total, gossip.counts().probe_failures);
 
-        self.mokv_wal_size_bytes.set(replica.storage().log_bytes() as i64);
-        self.mokv_wal_segments.set(replica.storage().log_segments() as i64);
-        self.mokv_store_keys.set(replica.store().len() as i64);
-        self.mokv_store_payload_bytes.set(replica.store().payload_bytes() as i64);
-        self.mokv_store_revision.set(status.revision.0 as i64);
-        self.mokv_store_compacted_revision.set(replica.store().compacted().0 as i64);
+        show(&self.mokv_wal_size_bytes, replica.storage().log_bytes());
+        show(&self.mokv_wal_segments, replica.storage().log_segments() as u64);
+        self.observe_contents(status.contents);
         self.mokv_store_memory_bytes.set(replica.memory_bytes() as i64);
         self.mokv_store_memory_limit_bytes.set(replica.max_memory_bytes() as i64);
         let WatchCounts { open, behind, events, compacted } = service.watch_counts();
@@ -105,8 +102,22 @@ impl Metrics {
         self.mokv_watchers_behind.set(behind as i64);
         raise(&self.mokv_watch_events_total, events);
         raise(&self.mokv_watches_compacted_total, compacted);
-        self.mokv_leases.set(replica.store().leases().len() as i64);
         raise(&self.mokv_leases_expired_total, replica.store().expired_leases());
+    }
+
+    /// Updates the gauges of the store. They have no value while it is being recovered.
+    fn observe_contents(&self, contents: Option<Contents>) {
+        let Contents { revision, compacted, keys, payload_bytes, leases } =
+            contents.unwrap_or_default();
+        for (gauge, value) in [
+            (&self.mokv_store_revision, revision.0),
+            (&self.mokv_store_compacted_revision, compacted.0),
+            (&self.mokv_store_keys, keys),
+            (&self.mokv_store_payload_bytes, payload_bytes),
+            (&self.mokv_leases, leases),
+        ] {
+            if contents.is_some() { show(gauge, value) } else { gauge.reset() }
+        }
     }
 
     fn observe_members(&self, raft: &Status<'_>, is_leader: bool, now_ms: u64) {
@@ -134,12 +145,18 @@ impl Metrics {
 
     /// Counts the terms since the last call as elections. The term at startup does not count.
     fn observe_term(&self, term: i64) {
-        let last = self.mokv_raft_term.get();
+        let gauge = self.mokv_raft_term.with_label_values::<&str>(&[]);
+        let last = gauge.get();
         if last > 0 {
             self.mokv_raft_elections_total.inc_by((term - last) as u64);
         }
-        self.mokv_raft_term.set(term);
+        gauge.set(term);
     }
+}
+
+/// Sets a gauge without labels, which a scrape omits until it has a value.
+fn show(gauge: &IntGaugeVec, value: u64) {
+    gauge.with_label_values::<&str>(&[]).set(value as i64);
 }
 
 /// Raises a counter to a count that is kept elsewhere.

@@ -71,15 +71,15 @@ metrics! {
     /// 1 if this server knows a leader
     mokv_raft_has_leader: IntGauge,
     /// The current term: it grows with each election
-    mokv_raft_term: IntGauge,
+    mokv_raft_term: IntGaugeVec[],
     /// The last entry of this server's log
-    mokv_raft_last_index: IntGauge,
+    mokv_raft_last_index: IntGaugeVec[],
     /// The last entry that this server knows to be on a majority's disks
-    mokv_raft_commit_index: IntGauge,
+    mokv_raft_commit_index: IntGaugeVec[],
     /// The last entry given to the store
-    mokv_raft_applied_index: IntGauge,
+    mokv_raft_applied_index: IntGaugeVec[],
     /// The last entry in the newest snapshot
-    mokv_raft_snapshot_index: IntGauge,
+    mokv_raft_snapshot_index: IntGaugeVec[],
     /// Members of the latest configuration, by whether they vote
     mokv_raft_members: IntGaugeVec["kind"],
     /// On the leader only: how many more voters may fail before writes stop; 0: none
@@ -119,9 +119,9 @@ metrics! {
     /// Bytes written durably to the log, term and vote, with padding
     mokv_wal_written_bytes_total: IntCounter,
     /// Disk space used by the log's segments
-    mokv_wal_size_bytes: IntGauge,
+    mokv_wal_size_bytes: IntGaugeVec[],
     /// Segments of the log
-    mokv_wal_segments: IntGauge,
+    mokv_wal_segments: IntGaugeVec[],
 
     /// Duration of each snapshot of this server's own store
     mokv_snapshot_duration_seconds: Histogram in SNAPSHOT_BOUNDS,
@@ -131,13 +131,13 @@ metrics! {
     mokv_snapshot_installs_total: IntCounter,
 
     /// Keys that have a value
-    mokv_store_keys: IntGauge,
+    mokv_store_keys: IntGaugeVec[],
     /// Bytes of all keys and values, without overhead
-    mokv_store_payload_bytes: IntGauge,
+    mokv_store_payload_bytes: IntGaugeVec[],
     /// The revision of the last change
-    mokv_store_revision: IntGauge,
+    mokv_store_revision: IntGaugeVec[],
     /// The first revision that can be read
-    mokv_store_compacted_revision: IntGauge,
+    mokv_store_compacted_revision: IntGaugeVec[],
     /// Memory that keys, overwritten values and the log need
     mokv_store_memory_bytes: IntGauge,
     /// The memory at which new values are refused
@@ -151,7 +151,7 @@ metrics! {
     /// Watches that ended because their events were compacted
     mokv_watches_compacted_total: IntCounter,
     /// Leases of the cluster
-    mokv_leases: IntGauge,
+    mokv_leases: IntGaugeVec[],
     /// Leases that expired, including those in the log that a start replays
     mokv_leases_expired_total: IntCounter,
     /// Size of the data directory's filesystem
