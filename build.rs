@@ -1,6 +1,6 @@
 //! Compiles `proto/` without protoc: Rust types for the server, and the descriptors for gRPC
-//! reflection and JSON. Also makes the linker wrap two functions of liburing, and finds the commit
-//! of a packaged crate.
+//! reflection and JSON. Also makes the linker wrap functions of liburing and glibc, and finds the
+//! commit of a packaged crate.
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -42,6 +42,11 @@ fn main() -> Result<(), Box<dyn Error>> {
     // src/runtime/coop_taskrun.rs and sleep.rs have the replacements and the reasons.
     println!("cargo:rustc-link-arg=-Wl,--wrap=io_uring_wait_cqes");
     println!("cargo:rustc-link-arg=-Wl,--wrap=io_uring_queue_init_params");
+    // src/rpc/nss.rs has the replacement and the reason.
+    let is_static = env::var("CARGO_CFG_TARGET_FEATURE").is_ok_and(|it| it.contains("crt-static"));
+    if is_static && env::var("CARGO_CFG_TARGET_ENV")? == "gnu" {
+        println!("cargo:rustc-link-arg=-Wl,--wrap=getaddrinfo");
+    }
     // Sources without a repository may lie in that of another project.
     if !fs::exists(".git")? {
         let info = fs::read_to_string(".cargo_vcs_info.json").unwrap_or_default();

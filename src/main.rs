@@ -27,6 +27,7 @@ const COMMIT: &str = match option_env!("PACKAGED_COMMIT") {
 
 fn main() -> ExitCode {
     abort_on_panic();
+    mokv::rpc::nss::use_built_in_services();
     mokv::cli::main(COMMIT).into()
 }
 

@@ -8,6 +8,7 @@ pub mod credentials;
 pub mod grpc;
 mod http;
 pub(crate) mod lookup;
+pub mod nss;
 pub mod peer;
 pub mod pem;
 mod port;
