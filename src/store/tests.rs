@@ -1,5 +1,6 @@
 //! Properties of the store. The simulator compares its answers with those of a simple model.
 
+mod imported;
 mod limits;
 
 use bytes::Bytes;
