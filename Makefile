@@ -77,7 +77,7 @@ clear-skipped:
 interop: deny lint-scripts scripts conformance etcd-compat control-plane-slice monitoring chart ## The suites that need other programs, which they install
 	$(call step,interop passed)
 
-interop-full: interop install-test upgrade porcupine chart-both kubernetes-storage etcd-auto-tls envtest import-kubernetes import-keys patroni traefik console ## The same, and the suites that take too long for CI
+interop-full: interop install-test upgrade porcupine chart-both kubernetes-storage etcd-auto-tls envtest import-kubernetes import-keys import-histories patroni traefik console ## The same, and the suites that take too long for CI
 	$(call step,interop-full passed)
 
 setup: ## Install the Debian packages without which `make test` skips tests
@@ -216,6 +216,9 @@ import-kubernetes: binaries ## Move a real Kubernetes control plane from etcd to
 	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
 
 import-keys: binaries ## Import 100,000 and 1,000,000 keys, compare them with etcd's, and mirror keys back
+	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
+
+import-histories: binaries ## Import random histories of etcd, and compare with an etcd that restored the same files
 	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
 
 patroni: binaries ## Check that Patroni fails PostgreSQL over, but not when only mökv's leader dies

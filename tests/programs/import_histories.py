@@ -211,7 +211,7 @@ def make_file(box: Sandbox, history: History, has_users: bool) -> tuple[Path, li
     kind = draw.choice(["snapshot", "snapshot", "database", "edited"])
     for lease, ttl in EDITED_LEASES.items() if kind == "edited" else ():
         etcd.call("Lease", "LeaseGrant", ID=lease, TTL=ttl)
-        etcd.call("KV", "Put", key=b"k%d" % lease, lease=lease)
+        etcd.call("KV", "Put", key=b"edited-%d" % lease, lease=lease)
     if draw.random() < 0.6:
         history.repeat(etcd)
     file = etcd.save("etcd.db")
