@@ -288,8 +288,14 @@ impl Service {
     /// the queues of their locks.
     #[must_use]
     pub fn is_withdrawing(&self, now_ms: u64) -> bool {
-        self.shared.claims.borrow().has_withdrawals()
+        self.has_withdrawals()
             && self.shared.draining_since_ms.is_some_and(|since_ms| now_ms < since_ms + HANDOVER_MS)
+    }
+
+    /// Returns whether an ended call has yet to leave the queue of its lock.
+    #[must_use]
+    pub fn has_withdrawals(&self) -> bool {
+        self.shared.claims.borrow().has_withdrawals()
     }
 
     /// Returns the next action to execute.
