@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::thread;
 
 use clap::Parser;
-use mokv_sim::plan::{Fault, Founding, Plan, Request};
+use mokv_sim::plan::{Fault, Founding, MAX_USERS, Plan, Request};
 
 const DEFAULT_MINUTES: f64 = 10.0;
 const MS_PER_MINUTE: f64 = 60_000.0;
@@ -117,6 +117,12 @@ struct Overrides {
     /// The number of clients with leases and locks
     #[arg(long)]
     holders: Option<usize>,
+    /// The number of users besides root; 0: no access control
+    #[arg(long, value_parser = clap::value_parser!(u8).range(..=MAX_USERS as i64))]
+    users: Option<u8>,
+    /// The time that a unit of the store's work or a turn of a call takes
+    #[arg(long)]
+    work_us: Option<u64>,
 }
 
 impl Args {
@@ -160,6 +166,8 @@ impl Overrides {
             part_bytes: self.part_bytes.unwrap_or(drawn.part_bytes),
             watchers: self.watchers.unwrap_or(drawn.watchers),
             holders: self.holders.unwrap_or(drawn.holders),
+            users: self.users.map_or(drawn.users, usize::from),
+            work_us: self.work_us.unwrap_or(drawn.work_us),
         }
     }
 }
@@ -195,6 +203,8 @@ pub(crate) fn options_for(plan: &Plan) -> String {
     number_differs("part-bytes", drawn.part_bytes as u64, plan.part_bytes as u64);
     number_differs("watchers", drawn.watchers as u64, plan.watchers as u64);
     number_differs("holders", drawn.holders as u64, plan.holders as u64);
+    number_differs("users", drawn.users as u64, plan.users as u64);
+    number_differs("work-us", drawn.work_us, plan.work_us);
     differs("founding", format!("{:?}", drawn.founding), format!("{:?}", plan.founding));
     differs("latency-us", range(drawn.latency_us), range(plan.latency_us));
     differs("minutes", minutes(drawn.duration_ms), minutes(plan.duration_ms));

@@ -6,7 +6,7 @@ use std::time::Duration;
 use comfy_table::{CellAlignment, Table, presets};
 use indicatif::HumanCount;
 use mokv_sim::plan::Fault;
-use mokv_sim::{Outcome, Tally};
+use mokv_sim::{Outcome, Seen, Tally};
 
 use crate::args::options_for;
 use crate::sweep::{Failure, Totals};
@@ -57,8 +57,8 @@ pub(crate) fn summary(totals: &Totals, wall: Duration) {
 }
 
 /// Returns the counters of a tally with their names.
-pub(crate) fn counts(tally: &Tally) -> [(&'static str, u64); 12] {
-    [
+pub(crate) fn counts(tally: &Tally) -> impl Iterator<Item = (&'static str, u64)> {
+    let totals = [
         ("events", tally.events),
         ("starts of a process", tally.starts),
         ("deaths of a process", tally.deaths),
@@ -71,7 +71,9 @@ pub(crate) fn counts(tally: &Tally) -> [(&'static str, u64); 12] {
         ("events watched", tally.watched),
         ("leases granted or renewed", tally.renewals),
         ("locks acquired", tally.locks),
-    ]
+        ("milliseconds of work", tally.work_us / 1_000),
+    ];
+    totals.into_iter().chain(Seen::ALL.iter().map(|(seen, name)| (*name, tally.seen[*seen])))
 }
 
 /// Formats a simulated duration.

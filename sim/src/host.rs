@@ -49,6 +49,8 @@ pub(super) struct Host {
     pub(super) crashes: u64,
     /// The process is paused until this time.
     pub(super) stalled_until_us: u64,
+    /// The process works on its last turn until this time.
+    pub(super) busy_until_us: u64,
     /// True if its process handles timers first when it resumes.
     pub(super) wakes_by_timer: bool,
     /// The disk completes nothing until this time.
@@ -118,6 +120,7 @@ impl Host {
             is_retired: false,
             crashes: 0,
             stalled_until_us: 0,
+            busy_until_us: 0,
             wakes_by_timer: false,
             hung_until_us: 0,
             timer_at_us: u64::MAX,
@@ -193,6 +196,7 @@ impl Host {
         self.life += 1;
         self.is_turn_planned = false;
         self.timer_at_us = u64::MAX;
+        self.busy_until_us = 0;
     }
 
     /// Replaces its volume by an empty one.
@@ -347,6 +351,8 @@ fn limits(plan: &Plan) -> Limits {
         progress_interval_ms: if plan.seed.is_multiple_of(2) { 1_500 } else { 3_600_000 },
         max_wait_ms: 6_000,
         max_unread_contended_ms: 1_000,
+        bcrypt_cost: 4,
+        token_ttl_ms: u64::MAX,
         ..Limits::default()
     }
 }

@@ -12,7 +12,7 @@
 //!              |── machines: a process each, disks that fail and corrupt       host, server, disk
 //!              |── network: links that break, datagrams that get lost          network, stranger
 //!              |── clients: their requests and the answers                     workload, requests, history
-//!              |── sessions: watches, leases and locks                         sessions
+//!              |── sessions: watches, leases, locks, an administrator          sessions
 //!              |── faults: crashes, partitions, pauses, lost volumes, rollouts nemesis
 //!              |── invariants, after every turn of a process                   invariants, model
 //!              v
@@ -28,7 +28,7 @@
 //! # Not simulated
 //! The simulator executes actions in the simplest way. Tests with real processes cover glommio,
 //! gRPC, the framing of peer links and their flow control. The executors of a server share its
-//! thread, and pass calls to each other without delay.
+//! thread, and pass calls to each other without delay. Tokens do not expire.
 
 pub mod checker;
 mod clock;
@@ -54,6 +54,7 @@ mod violation;
 mod workload;
 mod world;
 
+pub use invariants::{Counts, Seen};
 pub use run::{Outcome, run};
 pub use violation::{Property, Violation};
 pub use world::Tally;

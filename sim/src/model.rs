@@ -3,6 +3,7 @@
 //! It keeps every version for ever, has no index, and visits all keys for every request. So it
 //! shares neither data structures nor code with the store.
 
+mod access;
 mod claims;
 mod leases;
 
@@ -24,6 +25,9 @@ use mokv::proto::mvccpb::{Event, KeyValue};
 use mokv::store::{Applied, Effect, StoreError};
 use mokv::types::{Command, Lease, Revision};
 
+use self::access::Versions;
+pub(super) use self::access::{Need, Rights, user_of};
+
 /// All keys and their history.
 #[derive(Debug, Default)]
 pub(super) struct Model {
@@ -38,6 +42,11 @@ pub(super) struct Model {
     /// The leases that ticks have ended, until the invariants take them.
     pub(super) expired: Vec<i64>,
     claims: claims::Claims,
+    versions: Versions,
+    /// The commands whose users lacked a right, until the invariants take them.
+    pub(super) refused: Vec<Command>,
+    /// The keys that withdrawals have met, each with true if it was deleted. The invariants take them.
+    pub(super) withdrawn: Vec<(KeyValue, bool)>,
 }
 
 impl Model {
@@ -105,11 +114,29 @@ impl Model {
 
     /// Applies a command, and returns the expected result.
     pub(super) fn apply(&mut self, command: &Command) -> Applied {
-        let result = match command {
-            Command::By(_, command) => return self.apply(command),
-            Command::Auth(_) | Command::SetBy { .. } => unreachable!("no client has a user"),
+        let result = match self.check_rights(command) {
+            Ok(()) => self.execute_command(command),
+            Err(refusal) => {
+                self.refused.push(command.clone());
+                Err(refusal.into())
+            }
+        };
+        if !self.is_upgraded {
+            self.compacted = self.revision;
+        }
+        Applied { revision: Revision(self.revision.cast_unsigned()), result }
+    }
+
+    fn execute_command(&mut self, command: &Command) -> Result<Effect, StoreError> {
+        match command {
+            Command::By(_, command) => self.execute_command(command),
+            // No check compares the result of a change.
+            Command::Auth(change) => {
+                self.change_rights(change);
+                Ok(Effect::Unchanged)
+            }
             Command::Lease(command) => self.apply_lease(command),
-            Command::Set { key, value } => {
+            Command::Set { key, value } | Command::SetBy { key, value, .. } => {
                 self.revision += 1;
                 self.put(&PutRequest {
                     key: key.clone(),
@@ -141,11 +168,7 @@ impl Model {
                 self.is_upgraded = true;
                 Ok(Effect::Unchanged)
             }
-        };
-        if !self.is_upgraded {
-            self.compacted = self.revision;
         }
-        Applied { revision: Revision(self.revision.cast_unsigned()), result }
     }
 
     /// Checks the response to a range that was read when the store had revision `at`.
@@ -179,7 +202,8 @@ impl Model {
         Ok(Effect::Unchanged)
     }
 
-    fn get(&self, key: &[u8], at: i64) -> Option<&KeyValue> {
+    /// Returns the version of a key at a revision, if it had a value then.
+    pub(super) fn get(&self, key: &[u8], at: i64) -> Option<&KeyValue> {
         let versions = self.keys.get(key)?;
         versions.iter().rfind(|version| version.mod_revision <= at).filter(|it| it.version > 0)
     }

@@ -8,10 +8,13 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use crate::sessions::USERS;
 use mokv::prng::Prng;
 
 /// The most machines in a run, including those that join later.
 pub const MAX_HOSTS: usize = 9;
+/// The most users of a run, besides root.
+pub const MAX_USERS: usize = USERS.len();
 const MIN_SERVERS: u64 = 3;
 const MAX_SERVERS: u64 = 7;
 /// The time after which dead voters are removed, where enabled, in ms. Most return later.
@@ -164,6 +167,11 @@ pub struct Plan {
     pub watchers: usize,
     /// The number of clients with leases and locks.
     pub holders: usize,
+    /// The number of users besides root, at most [`MAX_USERS`]; 0: access control stays off.
+    pub users: usize,
+    /// The time that a unit of the store's work or a turn of a call takes, in µs. A few keys stand
+    /// for thousands. The liveness phase has a lower limit.
+    pub work_us: u64,
 }
 
 impl Fault {
@@ -301,6 +309,8 @@ impl Plan {
             watchers: prng.below(4) as usize,
             // Leases keep the log busy, and some faults need a quiet one.
             holders: (prng.below(2) * (1 + prng.below(3))) as usize,
+            users: if prng.below(3) == 0 { 1 + prng.below(MAX_USERS as u64) as usize } else { 0 },
+            work_us: (1 << (2 * prng.below(7))) / 4,
         }
     }
 
@@ -349,6 +359,7 @@ impl fmt::Display for Plan {
             f,
             "{watchers} watchers, {holders} lease holders, parts of {part_bytes} bytes, memory limit {memory:?}"
         )?;
+        writeln!(f, "{} users, {} µs for a unit of work", self.users, self.work_us)?;
         let dead_after_ms = self.dead_after_ms;
         writeln!(
             f,

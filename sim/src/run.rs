@@ -43,6 +43,7 @@ pub fn run(plan: Plan, trace: Trace) -> Outcome {
     };
     world.say_states();
     world.tally.entries = world.watch.entries();
+    world.tally.seen = world.watch.counts;
     let history = world.workload.history().clone();
     world.tally.unknown =
         history.operations.iter().filter(|operation| operation.answer().is_none()).count() as u64;

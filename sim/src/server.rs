@@ -20,8 +20,8 @@ use bytes::{Bytes, BytesMut};
 
 #[cfg(test)]
 pub(super) use self::calls::Pace;
+pub(super) use self::calls::{Caller, Reply, Rpc};
 use self::calls::{EXECUTORS, Open, request_of};
-pub(super) use self::calls::{Reply, Rpc};
 use self::lines::{event_line, message_line};
 use super::disk::{DiskFault, SimDisk, Submitted};
 use super::history::Return;
@@ -31,7 +31,7 @@ use super::violation::Property;
 use super::workload::RequestId;
 use mokv::prng::Prng;
 use mokv::replica::{self, DiskQueue, Event, FileRead, PeerMessage, Replica, Seeds, Step};
-use mokv::service::{self, CallId, Limits, Request, Service, Shard};
+use mokv::service::{self, CallId, Job, Limits, Request, Service, Shard};
 use mokv::storage::DiskOp;
 use mokv::store::{Table, Version};
 use mokv::types::{ClusterId, Format, NodeId};
@@ -82,6 +82,8 @@ pub(super) enum Input {
     /// A client has read a response.
     Taken(CallId),
     Deadline(CallId),
+    /// The time that the job of a call takes is over.
+    Job(CallId, Job),
     /// The pause between the turns of calls is over.
     Work,
     /// All clients know that the server drains.
@@ -187,6 +189,8 @@ pub(super) struct Turn<'a> {
     /// True if timers are handled before all inputs.
     pub(super) timers_first: bool,
     pub(super) actions: Vec<Action>,
+    /// The work of the turn: the units of the store's meter, and one for each turn of a call.
+    pub(super) work: u64,
 }
 
 /// A running process.
@@ -266,6 +270,8 @@ impl Server {
     /// Handles all inputs and executes the resulting actions.
     pub(super) fn run(&mut self, turn: &mut Turn<'_>) {
         let inbox = std::mem::take(&mut self.inbox);
+        let metered = self.service.replica.store().work();
+        turn.watch.begins_turn(&self.service.replica);
         if turn.timers_first {
             self.handle_all(VecDeque::new(), turn);
         }
@@ -276,8 +282,13 @@ impl Server {
         } else {
             self.handle_all(inbox, turn);
         }
+        turn.work += self.service.replica.store().work() - metered;
+        if !self.service.has_withdrawals() {
+            turn.watch.has_withdrawn(self.id);
+        }
         if !self.is_listening
             && self.calls.is_empty()
+            && !self.service.is_withdrawing(turn.now_ms)
             && !std::mem::replace(&mut self.is_stopped, true)
         {
             self.service.replica.stop(turn.now_ms);
@@ -306,6 +317,7 @@ impl Server {
             }
             turn.watch.stepped(self.id, &self.service.replica);
             has_more |= self.work(turn) | self.execute_calls(turn);
+            self.shard.has_caught_up = self.service.may_shards_answer();
         }
     }
 
@@ -317,6 +329,7 @@ impl Server {
         for _ in 0..turn.prng.below(WORK_TURNS + 1) {
             if self.service.has_work() {
                 self.service.work(turn.now_ms);
+                turn.work += 1;
             }
         }
         if self.service.has_work() {
@@ -354,10 +367,14 @@ impl Server {
             Input::FileRead(read, result) => replica.file_read(*read, result, now_ms),
             Input::Open(request, rpc) => self.open(request, *rpc, turn),
             Input::Continue(request, message) => {
-                self.continue_call(request, message.map(|it| *it), now_ms)
+                self.continue_call(request, message.map(|it| *it), turn)
             }
-            Input::Taken(id) => self.taken(id, now_ms),
+            Input::Taken(id) => self.taken(id, turn),
             Input::Deadline(id) => self.cancel(id, now_ms),
+            Input::Job(id, job) => {
+                let random = std::array::from_fn(|_| turn.prng.next_u64() as u8);
+                self.service.job_done(id, job.run(random), now_ms);
+            }
             Input::Work => self.is_work_paused = false,
             Input::StopListening => self.stop_listening(now_ms),
             Input::Transfer => {
@@ -397,9 +414,13 @@ impl Server {
             Do::Written(calls) => self.service.written(calls, turn.now_ms),
             Do::Failed(calls, failure) => self.service.failed(calls, failure, turn.now_ms),
             Do::Changed(changes) => {
+                self.shard.has_caught_up &= !self.service.replica.store().auth().is_enabled();
                 changes.into_iter().for_each(|change| self.shard.keys.copy(change));
             }
-            Do::Cleared => drop(self.shard.keys.clear()),
+            Do::Cleared => {
+                self.shard.has_caught_up = false;
+                drop(self.shard.keys.clear());
+            }
             Do::Free(garbage) => drop(garbage),
             Do::SendPacket { to, bytes } => turn.actions.push(Action::Packet { to, bytes }),
             Do::PushPull { to, bytes } => turn.actions.push(Action::PushPull { to, bytes }),

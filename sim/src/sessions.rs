@@ -1,14 +1,17 @@
-//! Clients with state: watchers, and holders of leases and locks.
+//! Clients with state: watchers, holders of leases and locks, and an administrator.
 //!
 //! They are not in the history. Each checks its responses against the [model](crate::model) as
 //! they arrive. Their messages have no latency, so that a lease gets no time to spare.
 
+mod admin;
 mod holder;
 mod watcher;
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 
+pub(crate) use self::admin::USERS;
+use self::admin::{Admin, Keyring};
 use self::holder::Holder;
 use self::watcher::Watcher;
 use crate::plan::Plan;
@@ -46,8 +49,11 @@ pub(super) enum Phase {
 pub(super) struct Sessions {
     pub(super) all: Vec<Box<dyn Session>>,
     pub(super) phase: Phase,
+    pub(super) keyring: Keyring,
     /// The session of each open call.
     pub(super) owners: BTreeMap<RequestId, usize>,
+    /// The machine of each open `Lock` and `Campaign`.
+    pub(super) candidates: BTreeMap<RequestId, usize>,
     /// The replies to the calls of scenarios and of the liveness phase.
     pub(super) scripted: BTreeMap<RequestId, Vec<Reply>>,
 }
@@ -58,11 +64,22 @@ impl Sessions {
             let prng = Prng::new(plan.seed ^ (0x7365_7373 + ((number as u64) << 40)));
             if number < plan.watchers {
                 Box::new(Watcher::new(number, prng))
-            } else {
+            } else if number < plan.watchers + plan.holders {
                 Box::new(Holder::new(number, prng))
+            } else {
+                Box::new(Admin::new(number, prng, plan.users))
             }
         };
-        let all = (0..plan.watchers + plan.holders).map(session).collect();
-        Sessions { all, phase: Phase::Active, owners: BTreeMap::new(), scripted: BTreeMap::new() }
+        let all = (0..plan.watchers + plan.holders + plan.users.min(1)).map(session).collect();
+        let (keyring, owners, scripted) =
+            (Keyring::new(plan.users), BTreeMap::new(), BTreeMap::new());
+        Sessions {
+            all,
+            phase: Phase::Active,
+            keyring,
+            owners,
+            candidates: BTreeMap::new(),
+            scripted,
+        }
     }
 }

@@ -114,7 +114,8 @@ fn fewer_clients(plan: &Plan) -> Vec<Plan> {
     let clients = cuts.map(|clients| Plan { clients: clients as usize, ..plan.clone() });
     let watchers = (0..plan.watchers).map(|watchers| Plan { watchers, ..plan.clone() });
     let holders = (0..plan.holders).map(|holders| Plan { holders, ..plan.clone() });
-    clients.chain(watchers).chain(holders).collect()
+    let users = (0..plan.users).map(|users| Plan { users, ..plan.clone() });
+    clients.chain(watchers).chain(holders).chain(users).collect()
 }
 
 fn fewer_keys(plan: &Plan) -> Vec<Plan> {

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use super::plan::{Fault, Plan};
 use super::shrink::shrink;
 use super::trace::Trace;
-use super::{Outcome, Tally, run};
+use super::{Outcome, Seen, Tally, run};
 
 const SEEDS: u64 = 24;
 const DURATION_MS: u64 = 40_000;
@@ -34,6 +34,9 @@ fn a_few_seeds_inject_every_fault_and_find_no_violation() {
         all.watched > 500 && all.renewals > 100 && all.locks > 10,
         "so are the sessions: {all:?}"
     );
+    for (seen, name) in Seen::ALL {
+        assert!(all.seen[*seen] > 0, "there are no {name}: choose other seeds");
+    }
 }
 
 #[test]

@@ -22,6 +22,11 @@ pub(super) fn decode_key(bytes: &[u8]) -> Option<Key> {
     str::from_utf8(bytes).ok()?.strip_prefix('k')?.parse().ok().map(Key)
 }
 
+/// Returns the key of a candidate for a lock.
+pub(super) fn lock_key(name: &[u8], lease: i64) -> Bytes {
+    [name, format!("/{lease:x}").as_bytes()].concat().into()
+}
+
 /// Decodes a message of a response.
 pub(super) fn decode<M: Message + Default>(message: &Bytes) -> Result<M, String> {
     M::decode(message.clone()).map_err(|error| error.to_string())

@@ -37,8 +37,11 @@ pub enum Property {
     Watches,
     /// A lease lives for its TTL after each renewal, and ends once it is abandoned.
     Leases,
-    /// A lock has one holder at a time, and passes to the next candidate.
+    /// A lock has one holder at a time, and passes to the next candidate. It is released if all
+    /// calls of its holder are withdrawn, and only then.
     Locks,
+    /// Nothing is read or written without the right, and no caller with the right is refused.
+    Access,
     /// The history of the clients is linearizable (Herlihy and Wing 1990).
     Linearizability,
     /// A healthy majority commits, and a healthy cluster converges.
@@ -82,6 +85,7 @@ impl Property {
             Property::Watches => "watches",
             Property::Leases => "leases",
             Property::Locks => "locks",
+            Property::Access => "access control",
             Property::Linearizability => "linearizability",
             Property::Liveness => "liveness",
             Property::Membership => "membership",

@@ -10,6 +10,8 @@
 //!
 //! Time passes only between events, and all random choices derive from the plan's seed, so a seed
 //! determines a run. The [`Watch`] checks each turn of a process.
+//!
+//! The work of a turn takes time. Its actions take effect afterwards, and inputs and timers wait.
 
 mod clients;
 mod links;
@@ -24,7 +26,7 @@ use std::ops::AddAssign;
 use self::links::Link;
 use super::disk::Atlas;
 use super::host::{Host, Process};
-use super::invariants::Watch;
+use super::invariants::{Counts, Watch};
 use super::network::Network;
 use super::plan::{Fault, Plan};
 use super::queue::Queue;
@@ -43,6 +45,9 @@ use mokv::types::NodeId;
 const HUNG_LOOK_US: u64 = 20_000;
 /// The longest delay before a process handles its inputs together, in µs.
 const TURN_US: u64 = 100;
+/// The most time for a unit of work in the liveness phase, in µs. At lower speeds, a turn within its
+/// budgets may outlast an election timeout, and no cluster could keep a leader.
+const CALM_WORK_US: u64 = 64;
 
 /// The time at which a run begins, in µs.
 const BEGIN_US: u64 = 1_000_000;
@@ -52,6 +57,8 @@ const BEGIN_US: u64 = 1_000_000;
 enum Event {
     /// A process handles its inputs.
     Turn { host: usize, life: u32 },
+    /// A process has done the work of a turn.
+    Worked { host: usize, life: u32, actions: Vec<Action> },
     /// A process handles its timers.
     Timer { host: usize, life: u32 },
     /// An input arrives, at the process with this number, or at any if `life` is `None`.
@@ -103,6 +110,10 @@ pub struct Tally {
     pub renewals: u64,
     /// Locks acquired.
     pub locks: u64,
+    /// The time that processes spent on work, in µs.
+    pub work_us: u64,
+    /// The situations that the checks have met.
+    pub seen: Counts,
 }
 
 impl AddAssign for Tally {
@@ -120,6 +131,8 @@ impl AddAssign for Tally {
             watched,
             renewals,
             locks,
+            work_us,
+            seen,
         } = other;
         self.events += events;
         self.starts += starts;
@@ -133,6 +146,8 @@ impl AddAssign for Tally {
         self.watched += watched;
         self.renewals += renewals;
         self.locks += locks;
+        self.work_us += work_us;
+        self.seen += seen;
     }
 }
 
@@ -226,6 +241,9 @@ impl World {
     fn happen(&mut self, event: Event) {
         match event {
             Event::Turn { host, life } => self.turn(host, life),
+            Event::Worked { host, life, actions } => {
+                actions.into_iter().for_each(|action| self.carry_out(host, life, action));
+            }
             Event::Timer { host, life } => self.timer(host, life),
             Event::Arrive { host, life, input } => self.arrive(host, life, input),
             Event::Dial { host, life, peer } => self.dial(host, life, peer),
@@ -291,8 +309,9 @@ impl World {
         if host.life != life {
             return;
         }
-        if host.stalled_until_us > self.now_us {
-            self.queue.push(host.stalled_until_us, Event::Turn { host: at, life });
+        let free_us = host.stalled_until_us.max(host.busy_until_us);
+        if free_us > self.now_us {
+            self.queue.push(free_us, Event::Turn { host: at, life });
             return;
         }
         host.is_turn_planned = false;
@@ -308,18 +327,21 @@ impl World {
             prng: &mut self.prng,
             is_calm: self.sessions.phase != Phase::Active,
             actions: Vec::new(),
+            work: 0,
         };
         server.run(&mut turn);
-        let actions = turn.actions;
+        let unit_us = self.plan.work_us.min(if turn.is_calm { CALM_WORK_US } else { u64::MAX });
+        let (actions, work_us) = (turn.actions, turn.work * unit_us);
+        host.busy_until_us = self.now_us + work_us;
+        self.tally.work_us += work_us;
         let deadline_us = host.clock.true_us(server.service.next_deadline_ms());
         let deadline_us = deadline_us.max(self.now_us + 1);
         if deadline_us < host.timer_at_us {
             host.timer_at_us = deadline_us;
             self.queue.push(deadline_us, Event::Timer { host: at, life });
         }
-        for action in actions {
-            self.carry_out(at, life, action);
-        }
+        let worked = Event::Worked { host: at, life, actions };
+        if work_us == 0 { self.happen(worked) } else { self.plan_event(work_us, worked) }
     }
 
     fn carry_out(&mut self, host: usize, life: u32, action: Action) {

@@ -85,6 +85,9 @@ pub(super) fn comes_to_rest(world: &mut World) -> Result<(), Violation> {
             if let Some(request) = server.open_call() {
                 return fail(Property::Calls, format!("{id} never ends {request:?}"));
             }
+            if server.service.has_withdrawals() {
+                return fail(Property::Locks, format!("{id} never finishes a withdrawal"));
+            }
             if first.0.cast_signed() < revision {
                 return fail(
                     Property::Calls,

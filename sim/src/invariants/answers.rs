@@ -44,7 +44,10 @@ impl Answers {
         for command in entry.commands().map_while(Result::ok) {
             let before = self.model.revision();
             let applied = self.model.apply(&command);
+            let command = if let Command::By(_, command) = command { *command } else { command };
             match (&command, recorded_write(&command)) {
+                // The member may log it again, with another user.
+                _ if matches!(applied.result, Err(StoreError::Auth(_))) => {}
                 (Command::Txn(request), _) if is_drawn(request) => {
                     if self.txns.insert(request.encode_to_vec(), applied).is_some() {
                         return Err(format!("a transaction is applied twice: {request:?}"));
@@ -87,6 +90,7 @@ impl Answers {
         let (_, floor) = self.asked[&id];
         let result = match result {
             Ok(messages) => Ok(messages),
+            Err(error @ Error::Store(StoreError::Auth(_))) => return self.refuses(request, &error),
             Err(Error::Store(error)) => Err(error),
             Err(Error::KeyNotFound) => return Ok(Return::Read(None)),
             Err(error) if error.outcome() == Outcome::Unknown => return Ok(Return::Unknown),
@@ -213,7 +217,7 @@ fn plain_answer(request: &Request, messages: &[Bytes]) -> Result<Return, String>
 /// Returns the call of a command that writes a key of the history.
 fn recorded_write(command: &Command) -> Option<Call> {
     match command {
-        Command::Set { key, value } => {
+        Command::Set { key, value } | Command::SetBy { key, value, .. } => {
             Some(Call::Set { key: decode_key(key)?, value: decode_value(value) })
         }
         Command::Delete { key } => Some(Call::Delete { key: decode_key(key)? }),

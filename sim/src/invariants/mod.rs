@@ -4,6 +4,7 @@
 //! of writes, leaders and commits. Where it can, the watch checks these records instead of what a
 //! server reports about itself.
 
+mod access;
 mod answers;
 mod completeness;
 mod durability;
@@ -12,12 +13,14 @@ mod floor;
 mod history;
 mod leader_votes;
 mod leases;
+mod locks;
 mod log_matching;
 mod monotonic;
 mod one_change;
 mod one_cluster;
 mod overlap;
 mod removed;
+mod seen;
 mod state_machine;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,15 +29,18 @@ use bytes::Bytes;
 
 use super::history::{Call, Return};
 use super::model::Model;
+use super::server::Rpc;
 use super::stranger::STRANGER;
 use super::violation::{Property, Violation};
 use super::workload::RequestId;
+use access::Access;
 use answers::Answers;
 use durability::Durability;
 use election::Elections;
 use floor::Floor;
 use history::Configurations;
 use leases::Lifetimes;
+use locks::Locks;
 use log_matching::LogMatching;
 use mokv::gossip::Member;
 use mokv::raft::{Message, Outline, ReadyNumber, RoleName};
@@ -42,11 +48,13 @@ use mokv::replica::{PeerMessage, Persist, Replica};
 use mokv::service::{Error, Request};
 use mokv::store::StateHash;
 use mokv::types::{
-    ClusterId, Configuration, Entry, EntryKind, HardState, Index, NodeId, Revision, SnapshotMeta,
+    ClusterId, Configuration, Entry, EntryKind, Format, HardState, Index, NodeId, Revision,
+    SnapshotMeta,
 };
 use monotonic::Monotonic;
 use one_cluster::{Directory, OneCluster};
 use removed::Removed;
+pub use seen::{Counts, Seen};
 use state_machine::StateMachine;
 
 /// Identifies an entry for comparison: its term and its checksum.
@@ -69,6 +77,9 @@ pub(super) struct Watch {
     floor: Floor,
     one_cluster: OneCluster,
     answers: Answers,
+    access: Access,
+    locks: Locks,
+    pub(super) counts: Counts,
     lifetimes: Lifetimes,
     removed: Removed,
     seen: BTreeMap<NodeId, Outline>,
@@ -110,6 +121,7 @@ impl Watch {
             self.hold(Property::Durability, kept);
         }
         self.monotonic.restarts(id);
+        self.locks.restarts(id);
         self.configurations.starts(id, snapshot, entries);
     }
 
@@ -248,6 +260,11 @@ impl Watch {
         if is_first {
             let once = self.answers.commits(entry);
             self.hold(Property::Answers, once);
+            let refused = std::mem::take(&mut self.answers.model.refused);
+            refused.iter().for_each(|_| self.counts.add(Seen::RefusedCommand));
+            let named = self.access.commits(entry, &refused, &self.answers.model);
+            self.hold(Property::Access, named);
+            self.check_withdrawals();
             for lease in std::mem::take(&mut self.answers.model.expired) {
                 let in_time = self.lifetimes.expires(lease, now_us);
                 self.hold(Property::Leases, in_time);
@@ -266,6 +283,16 @@ impl Watch {
                 self.hold(Property::Removal, gone);
             }
         }
+    }
+
+    fn check_withdrawals(&mut self) {
+        let mut deleted = Vec::new();
+        for (version, is_deleted) in std::mem::take(&mut self.answers.model.withdrawn) {
+            self.counts.add(if is_deleted { Seen::WithdrawnKey } else { Seen::SparedKey });
+            deleted.extend(is_deleted.then_some(version));
+        }
+        let kept = self.locks.commits(&deleted, &self.answers.model);
+        self.hold(Property::Locks, kept);
     }
 
     /// Checks the hash of the store of server `id` after the entry at `index`.
@@ -306,9 +333,60 @@ impl Watch {
         self.configurations.forget(id);
     }
 
+    /// Notes that a server begins a turn.
+    pub(super) fn begins_turn<R>(&mut self, replica: &Replica<R>) {
+        let (version, known) = (replica.store().auth().version(), self.model().versions().len());
+        self.access.turn_version = (version as usize).min(known - 1);
+        if version as usize >= known {
+            let detail = format!("change {version} of users and roles is made without the right");
+            self.report(Property::Access, detail);
+        }
+    }
+
     /// Notes that a server received a request.
-    pub(super) fn asks(&mut self, request: RequestId) {
-        self.answers.asks(request, self.state_machine.last());
+    pub(super) fn asks<R>(&mut self, id: RequestId, rpc: &Rpc, replica: &Replica<R>) {
+        self.answers.asks(id, self.state_machine.last());
+        let has_leader = replica.raft().leadership().1.is_some();
+        self.access.opens(id, rpc, has_leader, &self.answers.model);
+        self.locks.opens(id, &rpc.request, replica.store().format() >= Format::BOUNDED);
+    }
+
+    /// Notes that a server received a further message of a call.
+    pub(super) fn continues(&mut self, id: RequestId, message: &Request) {
+        self.access.continues(id, message);
+    }
+
+    /// Checks that the caller has the right to a response. See [`Access::responds`].
+    pub(super) fn responds(
+        &mut self,
+        id: RequestId,
+        rpc: &Rpc,
+        messages: &[Bytes],
+        is_whole: bool,
+    ) {
+        let Watch { access, answers, counts, .. } = self;
+        let checked =
+            access.responds((id, &rpc.request), messages, is_whole, &answers.model, counts);
+        self.hold(Property::Access, checked);
+    }
+
+    /// Checks the grant of a lock when its client gets it.
+    pub(super) fn grants(&mut self, id: RequestId, message: &Bytes) {
+        let kept = self.locks.grants(id, message, &self.answers.model);
+        self.hold(Property::Locks, kept);
+    }
+
+    /// Checks the locks when server `id` has no withdrawal left to log.
+    pub(super) fn has_withdrawn(&mut self, id: NodeId) {
+        let released = self.locks.has_withdrawn(id, &self.answers.model, &mut self.counts);
+        self.hold(Property::Locks, released);
+    }
+
+    /// Checks the result with which server `member` ends a call.
+    pub(super) fn ends(&mut self, member: NodeId, id: RequestId, result: &Result<(), Error>) {
+        self.locks.ends(member, id);
+        let checked = self.access.ends(id, result, &self.answers.model, &mut self.counts);
+        self.hold(Property::Access, checked);
     }
 
     /// Checks that a replica may serve a linearizable read.

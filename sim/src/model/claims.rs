@@ -53,7 +53,10 @@ impl Model {
 
     pub(super) fn withdraw(&mut self, Withdrawal { key, id, min_epoch }: &Withdrawal) -> Effect {
         self.claims.epoch = self.claims.epoch.max(*min_epoch);
-        if !self.claims.by_key.get_mut(key).is_some_and(|ids| ids.remove(id) && ids.is_empty()) {
+        let is_last =
+            self.claims.by_key.get_mut(key).is_some_and(|ids| ids.remove(id) && ids.is_empty());
+        self.withdrawn.extend(self.get(key, i64::MAX).map(|version| (version.clone(), is_last)));
+        if !is_last {
             return Effect::Unchanged;
         }
         self.revision += 1;

@@ -40,6 +40,8 @@ impl Cluster {
             max_requests: 0,
             watchers: 0,
             holders: 0,
+            users: 0,
+            work_us: 0,
             max_memory_bytes: usize::MAX,
             part_bytes: 128 << 10,
             faults: [].into(),

@@ -6,6 +6,7 @@ mod reads;
 mod room;
 mod service;
 mod snapshots;
+mod work;
 
 use std::collections::BTreeSet;
 

@@ -7,22 +7,47 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::{Action, Input, Server, Turn};
 use crate::history::{Call, Return};
+use crate::invariants::Seen;
 use crate::violation::Property;
 use crate::workload::RequestId;
 use mokv::prng::Prng;
-use mokv::service::{self, Access, CallId, Encode, Error, Head, Output, Request, Response};
+use mokv::service::{
+    self, Access, CallId, Credential, Encode, Error, Head, Output, Request, Response,
+    SERVICE_EXECUTOR, Shape, Shard, ShardRead,
+};
+use mokv::store::ROOT;
+use mokv::types::NameHash;
 
 /// The number of executors. The second one has a shard.
 pub(super) const EXECUTORS: usize = 2;
+/// The longest time that the job of a call takes, such as the hash of a password, in µs.
+const JOB_US: u64 = 200_000;
+/// The longest time for which the grant of a lock waits to be sent, in µs.
+const GRANT_US: u64 = 10_000;
 
 /// A call, and the behaviour of its client.
 #[derive(Debug)]
 pub(crate) struct Rpc {
     pub(crate) head: Head,
+    pub(crate) caller: Caller,
     pub(crate) request: Request,
     pub(crate) pace: Pace,
     /// Its entry in the history. Without one, the client gets each [`Reply`].
     pub(crate) recorded: Option<Call>,
+}
+
+/// The credential of a call.
+#[derive(Clone, Debug)]
+pub(crate) enum Caller {
+    Nobody,
+    /// A certificate with this common name.
+    Certificate(&'static str),
+    Token(String),
+}
+
+impl Caller {
+    /// Has all rights at all times.
+    pub(crate) const ROOT: Caller = Caller::Certificate(ROOT);
 }
 
 /// The speed at which a client reads.
@@ -59,18 +84,29 @@ pub(super) struct Open {
 }
 
 impl Rpc {
-    /// Returns a call without a deadline, of a fast client at the address with this number.
+    /// Returns a call of root without a deadline, from a fast client at the address with this number.
     pub(crate) fn new(client: u8, request: Request) -> Rpc {
         let (client, copies_values) = ([10, 1, 0, client].into(), client.is_multiple_of(2));
         let head = Head {
             client,
             access: Access::Client,
-            credential: service::Credential::None,
+            credential: Credential::None,
             timeout_ms: None,
             requires_leader: false,
             copies_values,
         };
-        Rpc { head, request, pace: Pace::Fast, recorded: None }
+        Rpc { head, caller: Caller::Nobody, request, pace: Pace::Fast, recorded: None }
+            .by(Caller::ROOT)
+    }
+
+    /// Replaces the credential.
+    pub(crate) fn by(mut self, caller: Caller) -> Rpc {
+        self.head.credential = match &caller {
+            Caller::Nobody => Credential::None,
+            Caller::Certificate(name) => Credential::Name(NameHash::of(name)),
+            Caller::Token(token) => Credential::of_header(token.as_bytes()),
+        };
+        Rpc { caller, ..self }
     }
 
     /// Draws the pace of the client, whether it requires a leader, and its deadline.
@@ -101,8 +137,30 @@ impl Pace {
 }
 
 impl Open {
-    fn append(&mut self, response: &Response) {
+    /// Checks a response, and passes on its whole messages, unless the client takes all at the end.
+    fn send(&mut self, request: RequestId, response: &Response, turn: &mut Turn<'_>) {
         response.put(&mut self.buffer, |out, len_bytes| out.put_u32(len_bytes as u32));
+        let messages: Vec<Bytes> = match self.rpc.recorded {
+            None if !self.is_lock() => std::iter::from_fn(|| self.message()).collect(),
+            _ => Vec::new(),
+        };
+        turn.watch.responds(request, &self.rpc, &messages, self.buffer.is_empty());
+        let reply = |message| Action::Reply { request, reply: Reply::Message(message) };
+        turn.actions.extend(messages.into_iter().map(reply));
+    }
+
+    fn is_lock(&self) -> bool {
+        self.rpc.request.method().row().shape == Shape::Wait
+    }
+
+    /// Passes on the grant of a lock, unless a cancellation has overtaken it.
+    fn send_grant(&mut self, request: RequestId, turn: &mut Turn<'_>) {
+        let Some(message) = self.is_lock().then(|| self.message()).flatten() else { return };
+        if self.is_cancelled {
+            return turn.watch.counts.add(Seen::DroppedGrant);
+        }
+        turn.watch.grants(request, &message);
+        turn.actions.push(Action::Reply { request, reply: Reply::Message(message) });
     }
 
     /// Takes the next whole message.
@@ -112,15 +170,6 @@ impl Open {
             self.buffer.advance(4);
             self.buffer.split_to(len_bytes).freeze()
         })
-    }
-
-    /// Passes on the whole messages, unless the client takes all at the end.
-    fn stream(&mut self, request: RequestId, turn: &mut Turn<'_>) {
-        while self.rpc.recorded.is_none()
-            && let Some(message) = self.message()
-        {
-            turn.actions.push(Action::Reply { request, reply: Reply::Message(message) });
-        }
     }
 }
 
@@ -140,17 +189,32 @@ impl Server {
         let slot = (0..).find(is_free).expect("few slots are taken");
         let id = CallId { executor, slot, generation: request.0 as u32 };
         turn.say(|| format!("opens call {}: {:?}", request.0, rpc.request.method()), self.id);
-        turn.watch.asks(request);
+        turn.watch.asks(request, &rpc, &self.service.replica);
         if let Some(timeout_ms) = rpc.head.timeout_ms {
             turn.actions
                 .push(Action::Later { after_us: timeout_ms * 1_000, input: Input::Deadline(id) });
         }
-        self.service.input(id, service::Input::Open(rpc.head, rpc.request.clone()), turn.now_ms);
+        let (head, request) = (rpc.head, rpc.request.clone());
         let (buffer, unsent) = (BytesMut::new(), Vec::new());
         self.calls.insert(
             id,
             Open { rpc, buffer, unread: None, unsent, is_receiving: false, is_cancelled: false },
         );
+        if usize::from(executor) != SERVICE_EXECUTOR
+            && self.shard.has_caught_up
+            && Shard::serving(&head, &request, false, EXECUTORS).is_some()
+        {
+            return self.ask_shard(ShardRead { id, head, request, header: None }, turn);
+        }
+        self.service.input(id, service::Input::Open(head, request), turn.now_ms);
+    }
+
+    fn ask_shard(&mut self, read: ShardRead, turn: &mut Turn<'_>) {
+        let Some(result) = self.shard.answer(&read, &self.limits) else {
+            return self.service.resume(read, turn.now_ms);
+        };
+        turn.watch.counts.add(Seen::ShardRead);
+        self.output(read.id, Output::End(result.map(Some)), turn);
     }
 
     /// Passes a client's message to its stream. Without a message, cancels the call.
@@ -158,27 +222,31 @@ impl Server {
         &mut self,
         request: RequestId,
         message: Option<Request>,
-        now_ms: u64,
+        turn: &mut Turn<'_>,
     ) {
         let Some((&id, open)) = self.calls.iter_mut().find(|(id, _)| request_of(**id) == request)
         else {
             return;
         };
-        let Some(message) = message else { return self.cancel(id, now_ms) };
+        let Some(message) = message else { return self.cancel(id, turn.now_ms) };
+        turn.watch.continues(request, &message);
         open.unsent.push(message);
-        self.pass_messages(id, now_ms);
+        self.pass_messages(id, turn.now_ms);
     }
 
     /// Cancels a call. If it has ended, the service must ignore this.
     pub(super) fn cancel(&mut self, id: CallId, now_ms: u64) {
         self.calls.entry(id).and_modify(|open| open.is_cancelled = true);
-        self.service.input(id, service::Input::Close, now_ms);
+        self.service.input(id, service::Input::Cancel, now_ms);
     }
 
     /// Tells the service that a client has read its response.
-    pub(super) fn taken(&mut self, id: CallId, now_ms: u64) {
-        let input = self.calls.get_mut(&id).and_then(|open| open.unread.take());
-        self.service.input(id, input.unwrap_or(service::Input::Credit), now_ms);
+    pub(super) fn taken(&mut self, id: CallId, turn: &mut Turn<'_>) {
+        let input = self.calls.get_mut(&id).and_then(|open| {
+            open.send_grant(request_of(id), turn);
+            open.unread.take()
+        });
+        self.service.input(id, input.unwrap_or(service::Input::Credit), turn.now_ms);
     }
 
     /// Refuses new calls, and ends those that could last for ever.
@@ -197,14 +265,11 @@ impl Server {
             had_any = true;
             match action {
                 service::Action::Output(id, output) => self.output(id, output, turn),
-                service::Action::Delegate(_, read) => {
-                    self.shard.has_caught_up = self.service.replica.has_caught_up();
-                    match self.shard.answer(&read, &self.limits) {
-                        Some(result) => self.output(read.id, Output::End(result.map(Some)), turn),
-                        None => self.service.resume(read, turn.now_ms),
-                    }
+                service::Action::Delegate(_, read) => self.ask_shard(read, turn),
+                service::Action::Run(id, job) => {
+                    let after_us = turn.prng.below(JOB_US);
+                    turn.actions.push(Action::Later { after_us, input: Input::Job(id, job) });
                 }
-                service::Action::Run(..) => unreachable!("no client has a password"),
                 service::Action::Failed(..) => {}
             }
         }
@@ -229,17 +294,24 @@ impl Server {
                 return self.pass_messages(id, turn.now_ms);
             }
             Output::End(result) => {
-                let result = result.map(|last| last.iter().for_each(|last| open.append(last)));
-                return self.end(id, result, turn);
+                match &result {
+                    Ok(Some(last)) => open.send(request_of(id), last, turn),
+                    // This tells as much about a key as a value does.
+                    Err(Error::KeyNotFound) => {
+                        turn.watch.responds(request_of(id), &open.rpc, &[], true);
+                    }
+                    Ok(None) | Err(_) => {}
+                }
+                return self.end(id, result.map(drop), turn);
             }
         };
         if open.unread.replace(next).is_some() {
             let detail = format!("{} responds to call {} without credit", self.id, id.generation);
             turn.watch.report(Property::Calls, detail);
         }
-        open.append(&response);
-        open.stream(request_of(id), turn);
-        let after_us = open.rpc.pace.read_us(turn);
+        open.send(request_of(id), &response, turn);
+        let after_us =
+            if open.is_lock() { turn.prng.below(GRANT_US) } else { open.rpc.pace.read_us(turn) };
         turn.actions.push(Action::Later { after_us, input: Input::Taken(id) });
     }
 
@@ -257,9 +329,10 @@ impl Server {
     fn end(&mut self, id: CallId, result: Result<(), Error>, turn: &mut Turn<'_>) {
         let (request, mut open) =
             (request_of(id), self.calls.remove(&id).expect("the call is open"));
+        open.send_grant(request, turn);
+        turn.watch.ends(self.id, request, &result);
         let result = if open.is_cancelled { Err(open.rpc.request.method().late()) } else { result };
         turn.say(|| format!("ends call {}: {result:?}", request.0), self.id);
-        open.stream(request, turn);
         let messages: Vec<Bytes> = std::iter::from_fn(|| open.message()).collect();
         if result.is_ok() && !open.buffer.is_empty() {
             let detail = format!("{} ends call {} within a message", self.id, request.0);

@@ -3,6 +3,9 @@
 //!
 //! All holders compete for one lock, as a `Lock` or as a `Campaign`. The winner's key must be the
 //! oldest of the queue at the revision of its response, so no two hold the lock at one revision.
+//!
+//! Many calls are cancelled: while they join, while they wait, or as the lock is released. A retry
+//! has the same lease, and may overtake the cancellation.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,7 +16,7 @@ use crate::clock::shortest_us;
 use crate::model::Model;
 use crate::plan::Fault;
 use crate::server::{Input, Reply};
-use crate::values::decode;
+use crate::values::{decode, lock_key};
 use crate::violation::{Property, Violation};
 use crate::workload::RequestId;
 use crate::world::World;
@@ -28,6 +31,8 @@ use mokv::store::StoreError;
 const PAUSE_US: u64 = 1_000_000;
 /// The name of the lock.
 const LOCK: &str = "m";
+/// The most open calls for the lock: a cancelled one, and its retry.
+const MAX_CANDIDATES: usize = 2;
 const LOCKING: [Method; 2] = [Method::Lock, Method::Campaign];
 
 #[derive(Debug)]
@@ -38,6 +43,8 @@ pub(super) struct Holder {
     calls: BTreeMap<RequestId, Pending>,
     /// The unanswered renewals of its stream.
     renewals: VecDeque<Sent>,
+    /// The time until its next step, if that repeats a call for the lock.
+    retry_us: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -58,7 +65,9 @@ struct Sent {
 
 impl Session for Holder {
     fn act(&mut self, world: &mut World) -> u64 {
+        let retries = self.retry_us.take().is_some();
         match (world.sessions.phase, self.lease) {
+            (Phase::Active, Some(lease)) if retries => self.lock(lease, world),
             (Phase::Active, Some(lease)) => self.use_lease(lease, world),
             (Phase::Active, None) if self.find(&[Method::LeaseGrant]).is_none() => {
                 let ttl = 1 + self.prng.below(4) as i64;
@@ -69,7 +78,7 @@ impl Session for Holder {
             (Phase::Closed, _) => self.cancel(&[Method::LeaseKeepAlive], world),
             _ => {}
         }
-        self.prng.below(PAUSE_US)
+        self.retry_us.unwrap_or_else(|| self.prng.below(PAUSE_US))
     }
 
     fn receive(&mut self, request: RequestId, reply: Reply, world: &mut World) {
@@ -78,6 +87,7 @@ impl Session for Holder {
             Reply::Message(message) => self.check(method, sent, &message, world),
             Reply::End(result) => {
                 self.calls.remove(&request);
+                world.sessions.candidates.remove(&request);
                 self.renewals.retain(|_| method != Method::LeaseKeepAlive);
                 match result {
                     Err(Error::Store(StoreError::LeaseNotFound)) => self.learns(sent, false, world),
@@ -107,12 +117,12 @@ impl Session for Holder {
 
 impl Holder {
     pub(super) fn new(number: usize, prng: Prng) -> Holder {
-        Holder { number, prng, lease: None, calls: BTreeMap::new(), renewals: VecDeque::new() }
+        let (calls, renewals) = Default::default();
+        Holder { number, prng, lease: None, calls, renewals, retry_us: None }
     }
 
     fn use_lease(&mut self, lease: i64, world: &mut World) {
-        let (name, may_lock) = (Bytes::from(LOCK), self.find(&LOCKING).is_none());
-        let request = match self.prng.below(32) {
+        let request = match self.prng.below(36) {
             0 => {
                 self.lease = None;
                 return;
@@ -126,16 +136,43 @@ impl Holder {
                 let key = world.requests(self.prng.next_u64(), 0).key();
                 Request::Put(pb::PutRequest { key, lease, ..pb::PutRequest::default() })
             }
-            13..15 => Request::Unlock(UnlockRequest { key: lock_key(lease) }),
-            15..18 if may_lock => Request::Lock(LockRequest { name, lease }),
-            18..20 if may_lock => Request::Campaign(CampaignRequest {
-                name,
-                lease,
-                value: self.prng.below(2).to_string().into(),
-            }),
+            13..17 => {
+                for (call, host) in world.sessions.candidates.clone() {
+                    if self.prng.below(2) == 0 {
+                        world.cancel_in(self.race_us(world), host, call);
+                    }
+                }
+                Request::Unlock(UnlockRequest { key: lock_key(LOCK.as_bytes(), lease) })
+            }
+            17..24 if self.find(&LOCKING).is_none() => return self.lock(lease, world),
             _ => return self.renew(world),
         };
         self.open(request, world);
+    }
+
+    /// Asks for the lock. It may plan to cancel the call, and to repeat it.
+    fn lock(&mut self, lease: i64, world: &mut World) {
+        if self.calls.values().filter(|it| LOCKING.contains(&it.method)).count() >= MAX_CANDIDATES {
+            return;
+        }
+        let (name, value) = (Bytes::from(LOCK), self.prng.below(2).to_string().into());
+        let request = match self.prng.below(5) {
+            0..3 => Request::Lock(LockRequest { name, lease }),
+            _ => Request::Campaign(CampaignRequest { name, lease, value }),
+        };
+        let (host, call) = self.open(request, world);
+        world.sessions.candidates.insert(call, host);
+        if self.prng.below(2) == 0 {
+            world.cancel_in(self.race_us(world), host, call);
+            self.retry_us = (self.prng.below(2) == 0).then(|| self.race_us(world));
+        }
+    }
+
+    /// Draws a delay of up to a few commits, in µs.
+    fn race_us(&mut self, world: &World) -> u64 {
+        let most_us = 8 * world.plan.latency_us.1 + 10_000;
+        let magnitude = self.prng.below(4);
+        self.prng.below(most_us >> magnitude)
     }
 
     fn renew(&mut self, world: &mut World) {
@@ -248,10 +285,6 @@ fn promise(sent: Sent, ttl_s: i64, world: &mut World) {
     world.watch.promises(sent.lease, sent.at_us + ttl_us);
 }
 
-fn lock_key(lease: i64) -> Bytes {
-    format!("{LOCK}/{lease:x}").into()
-}
-
 /// Checks a response that grants the lock.
 fn holds(
     key: &Bytes,
@@ -263,7 +296,7 @@ fn holds(
     let at = header.unwrap_or_default().revision;
     let queue = world.watch.model().within(LOCK.as_bytes(), format!("{LOCK}0").as_bytes(), at);
     let first = queue.iter().min_by_key(|it| it.create_revision).map(|it| &it.key);
-    if first == Some(key) && *key == lock_key(sent.lease) && at >= sent.revision {
+    if first == Some(key) && *key == lock_key(LOCK.as_bytes(), sent.lease) && at >= sent.revision {
         return Ok(());
     }
     Err(format!("{key:?} gets the lock at revision {at}, where {first:?} holds it"))
@@ -271,8 +304,10 @@ fn holds(
 
 /// Checks that the key of a candidate was deleted during its call.
 fn lost_key(sent: Sent, model: &Model) -> Result<(), String> {
-    let (key, filters) =
-        (lock_key(sent.lease), vec![pb::watch_create_request::FilterType::Noput.into()]);
+    let (key, filters) = (
+        lock_key(LOCK.as_bytes(), sent.lease),
+        vec![pb::watch_create_request::FilterType::Noput.into()],
+    );
     let deletes = pb::WatchCreateRequest {
         key,
         filters,

@@ -25,6 +25,8 @@ use mokv::service::Request;
 const MAX_WATCHES: usize = 4;
 /// The longest pause between two steps, in µs.
 const PAUSE_US: u64 = 2_000_000;
+/// The start of the reason with which access control cancels a watch.
+const REFUSAL: &str = "rpc error";
 
 #[derive(Debug)]
 pub(super) struct Watcher {
@@ -128,6 +130,21 @@ impl Watcher {
         world.tell(host, Input::Continue(call, Some(Box::new(message))));
     }
 
+    /// Gives up a watch that access control has refused or ended. A new stream has another user.
+    fn is_refused(&mut self, response: &WatchResponse, world: &mut World) -> Result<(), String> {
+        let is_meant = |id: &i64, watched: &Watched| match watched.created {
+            None => response.created,
+            Some(_) => *id == response.watch_id,
+        };
+        let found = self.watches.iter().find(|(id, watched)| is_meant(id, watched));
+        let id = *found.filter(|_| world.plan.users > 0).ok_or(&response.cancel_reason)?.0;
+        self.watches.remove(&id);
+        if let Some((host, call)) = self.stream.filter(|_| self.prng.below(2) == 0) {
+            world.tell(host, Input::Continue(call, None));
+        }
+        Ok(())
+    }
+
     fn check(&mut self, response: &WatchResponse, world: &mut World) -> Result<(), String> {
         let WatchResponse { watch_id, created, canceled, compact_revision, ref events, .. } =
             *response;
@@ -139,6 +156,9 @@ impl Watcher {
         let model = world.watch.model();
         if at > model.revision() {
             return Err(format!("watch {watch_id} reports revision {at}, which does not exist"));
+        }
+        if response.cancel_reason.starts_with(REFUSAL) {
+            return self.is_refused(response, world);
         }
         if watch_id == -1 && !canceled {
             let mut confirmed = self.watches.values_mut().filter(|it| it.created.is_some());

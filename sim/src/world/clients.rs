@@ -46,14 +46,14 @@ impl World {
         }
     }
 
-    /// Sends a request. If it `varies`, its client may read slowly or cancel it.
+    /// Sends a request. If it `varies`, its client is any user, and may read slowly or cancel it.
     fn post(&mut self, sent: Sent, varies: bool) {
         let Sent { request, call, value_bytes, host } = sent;
         self.tally.requests += 1;
         let message = self.requests(request.0, value_bytes).request(call);
         let rpc = Rpc { recorded: Some(call), ..Rpc::new((request.0 % ADDRESSES) as u8, message) };
-        let input =
-            Input::Open(request, Box::new(if varies { rpc.vary(&mut self.prng) } else { rpc }));
+        let rpc = if varies { rpc.by(self.caller()).vary(&mut self.prng) } else { rpc };
+        let input = Input::Open(request, Box::new(rpc));
         self.hosts[host].asked.insert(request);
         let after_us = self.network.delay_us();
         self.plan_event(after_us, Event::Arrive { host, life: None, input });

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::{Event, World};
-use crate::server::{Input, Reply, Rpc};
+use crate::server::{Caller, Input, Reply, Rpc};
 use crate::sessions::{Phase, Session};
 use crate::violation::{Property, Violation};
 use crate::workload::RequestId;
@@ -15,14 +15,39 @@ const CALL_US: u64 = 30_000_000;
 const LOOK_US: u64 = 2_000;
 
 impl World {
+    /// Draws the credential of a call. Once the faults are over, no call may be refused.
+    pub(crate) fn caller(&mut self) -> Caller {
+        match self.sessions.phase {
+            Phase::Active => self.sessions.keyring.draw(&mut self.prng),
+            Phase::Settling | Phase::Closed => Caller::ROOT,
+        }
+    }
+
     /// Opens a call of a session on any machine. Returns both.
     pub(crate) fn open_for(&mut self, session: usize, request: Request) -> (usize, RequestId) {
+        let caller = self.caller();
+        self.open_as(session, caller, request)
+    }
+
+    /// Does the same with a given credential.
+    pub(crate) fn open_as(
+        &mut self,
+        session: usize,
+        caller: Caller,
+        request: Request,
+    ) -> (usize, RequestId) {
         let host = self.prng.below(self.hosts.len() as u64) as usize;
-        let rpc = Rpc::new(session as u8, request);
+        let rpc = Rpc::new(session as u8, request).by(caller);
         let rpc = if self.sessions.phase == Phase::Active { rpc.vary(&mut self.prng) } else { rpc };
         let call = self.connect(host, rpc);
         self.sessions.owners.insert(call, session);
         (host, call)
+    }
+
+    /// Cancels a call after a delay.
+    pub(crate) fn cancel_in(&mut self, after_us: u64, host: usize, call: RequestId) {
+        let input = Input::Continue(call, None);
+        self.plan_event(after_us, Event::Arrive { host, life: None, input });
     }
 
     /// Opens a scripted call, whose replies are kept.

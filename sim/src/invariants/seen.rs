@@ -1,0 +1,59 @@
+//! Counts the situations that the checks are about. A check that never meets its situation passes.
+
+use std::ops::{AddAssign, Index};
+
+macro_rules! situations {
+    ($($name:ident $text:literal,)+) => {
+        /// A situation that a check is about.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Seen {
+            $(#[doc = $text] $name,)+
+        }
+
+        impl Seen {
+            /// Every situation, with its name in reports.
+            pub const ALL: &[(Seen, &str)] = &[$((Seen::$name, $text),)+];
+        }
+    };
+}
+
+situations! {
+    Login "logins",
+    RefusedLogin "logins refused",
+    PermittedRead "reads with a permission",
+    PermittedWrite "writes with a permission",
+    PermittedEvents "watch responses with a permission",
+    RefusedCall "calls and watches refused",
+    OutdatedToken "outdated tokens refused",
+    RefusedCommand "writes refused in the log",
+    RevokedWatch "watches revoked",
+    ShardRead "reads answered by a shard",
+    WithdrawnCall "calls for locks withdrawn",
+    DroppedGrant "grants cancelled on their way",
+    WithdrawnKey "keys deleted by a withdrawal",
+    SparedKey "keys kept despite a withdrawal",
+}
+
+/// The number of times that each situation occurred.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Counts([u64; Seen::ALL.len()]);
+
+impl Counts {
+    pub(crate) fn add(&mut self, seen: Seen) {
+        self.0[seen as usize] += 1;
+    }
+}
+
+impl Index<Seen> for Counts {
+    type Output = u64;
+
+    fn index(&self, seen: Seen) -> &u64 {
+        &self.0[seen as usize]
+    }
+}
+
+impl AddAssign for Counts {
+    fn add_assign(&mut self, other: Counts) {
+        self.0.iter_mut().zip(other.0).for_each(|(sum, count)| *sum += count);
+    }
+}

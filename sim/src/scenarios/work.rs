@@ -1,0 +1,30 @@
+//! Scenarios in which one request takes a server longer than an election timeout.
+
+use super::cluster::Cluster;
+use mokv::proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
+use mokv::service::Request;
+
+const KEYS: u64 = 1_000;
+/// At this speed, the delete of all keys takes a second.
+const WORK_US: u64 = 1_000;
+
+#[test]
+fn a_delete_that_outlasts_the_election_timeout_deposes_no_leader() {
+    let mut cluster = Cluster::settled(3);
+    let leader = cluster.leader();
+    let call = |cluster: &mut Cluster, request| {
+        cluster.world.call(leader, request).expect("all invariants hold").expect("it succeeds");
+    };
+    for number in 0..KEYS {
+        let key = format!("many/{number}").into();
+        call(&mut cluster, Request::Put(PutRequest { key, ..Default::default() }));
+    }
+    let term = |cluster: &Cluster| (0..3).map(|at| cluster.replica(at).status().term).max();
+    let (before, began_us) = (term(&cluster), cluster.world.now_us);
+    cluster.world.plan.work_us = WORK_US;
+    let (key, range_end) = ("many/".into(), "many0".into());
+    call(&mut cluster, Request::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false }));
+    assert!(cluster.world.now_us - began_us >= KEYS * WORK_US, "the work takes its time");
+    cluster.run_for(3_000);
+    assert_eq!(term(&cluster), before, "the delete causes an election");
+}

@@ -1,0 +1,245 @@
+//! An administrator, who turns access control on and keeps changing users, roles and permissions.
+//!
+//! The session also logs in with each new password, and with some old ones. All clients share the
+//! tokens, and keep using outdated ones.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::{Phase, Session};
+use crate::model::Rights;
+use crate::server::{Caller, Reply};
+use crate::values::decode;
+use crate::violation::{Property, Violation};
+use crate::workload::RequestId;
+use crate::world::World;
+use mokv::prng::Prng;
+use mokv::proto::authpb::Permission;
+use mokv::proto::authpb::permission::Type;
+use mokv::proto::etcdserverpb as pb;
+use mokv::service::{Error, Request};
+use mokv::store::{ROOT, StoreError};
+
+/// The users besides root. A plan uses the first few.
+pub(crate) const USERS: [&str; 3] = ["ann", "bob", "cy"];
+const ROLES: [&str; 2] = ["one", "two"];
+/// The ranges of permissions. Some touch or overlap, so that only two together cover a request.
+const RANGES: [(&str, &str); 8] = [
+    ("\0", "\0"),
+    ("\0", "l"),
+    ("l", "\0"),
+    ("k", "t5"),
+    ("k0", ""),
+    ("m/", "m0"),
+    ("r", "t3"),
+    ("t2", "u"),
+];
+/// The longest pause between two steps, in µs.
+const PAUSE_US: u64 = 1_500_000;
+/// The same while users, roles or logins are missing.
+const BUSY_PAUSE_US: u64 = 100_000;
+/// The most open calls.
+const MAX_CALLS: usize = 2;
+
+#[derive(Debug)]
+pub(super) struct Admin {
+    number: usize,
+    prng: Prng,
+    users: &'static [&'static str],
+    /// The last password that was sent for each user.
+    passwords: BTreeMap<String, String>,
+    logins: VecDeque<pb::AuthenticateRequest>,
+    calls: BTreeMap<RequestId, Request>,
+}
+
+/// The credentials of all clients.
+#[derive(Debug, Default)]
+pub(crate) struct Keyring {
+    users: &'static [&'static str],
+    /// The tokens of each user, oldest first.
+    tokens: BTreeMap<String, Vec<String>>,
+}
+
+impl Keyring {
+    pub(super) fn new(users: usize) -> Keyring {
+        Keyring { users: &USERS[..users], tokens: BTreeMap::new() }
+    }
+
+    /// Draws the caller of a request.
+    pub(crate) fn draw(&self, prng: &mut Prng) -> Caller {
+        if self.users.is_empty() {
+            return Caller::Nobody;
+        }
+        let name = if prng.below(4) == 0 { ROOT } else { pick(self.users, prng) };
+        match (self.tokens.get(name).map_or(&[][..], Vec::as_slice), prng.below(32)) {
+            (_, 0) => Caller::Nobody,
+            ([.., last], 1) => {
+                // This character is a part of the signature.
+                let (mut forged, at) = (last.clone(), last.len() - 4);
+                forged.replace_range(at..=at, if last[at..].starts_with('A') { "B" } else { "A" });
+                Caller::Token(forged)
+            }
+            ([.., old, _], 2..5) => Caller::Token(old.clone()),
+            ([.., last], 9..) => Caller::Token(last.clone()),
+            _ => Caller::Certificate(name),
+        }
+    }
+}
+
+impl Session for Admin {
+    fn act(&mut self, world: &mut World) -> u64 {
+        if world.sessions.phase != Phase::Active || self.calls.len() >= MAX_CALLS {
+            return self.prng.below(PAUSE_US);
+        }
+        let rights = world.watch.model().rights();
+        // Passwords cost real time, so none is sent twice at once.
+        let due = match self.calls.is_empty() {
+            true => self.missing(rights),
+            false => None,
+        };
+        let due = due.or_else(|| self.logins.pop_front().map(Request::Authenticate));
+        let is_busy = due.is_some() || rights.enabled_by.is_none();
+        if let Some(request) = due.or_else(|| (!is_busy).then(|| self.change(rights)).flatten()) {
+            let caller = match self.prng.below(8) {
+                0 => world.caller(),
+                _ => Caller::ROOT,
+            };
+            let (host, call) = world.open_as(self.number, caller, request.clone());
+            self.calls.insert(call, request);
+            if !is_busy && self.prng.below(2) == 0 {
+                // These requests race with the change.
+                world.burst(host);
+            }
+        }
+        self.prng.below(if is_busy { BUSY_PAUSE_US } else { PAUSE_US })
+    }
+
+    fn receive(&mut self, call: RequestId, reply: Reply, world: &mut World) {
+        let result = match (reply, &self.calls[&call]) {
+            (Reply::End(result), _) => result,
+            (Reply::Message(message), Request::Authenticate(login)) => {
+                let tokens = world.sessions.keyring.tokens.entry(login.name.clone()).or_default();
+                return match decode::<pb::AuthenticateResponse>(&message) {
+                    Ok(response) => tokens.push(response.token),
+                    Err(detail) => world.report(Property::Access, detail),
+                };
+            }
+            (Reply::Message(_), _) => return,
+        };
+        match (self.calls.remove(&call), result) {
+            (_, Err(Error::Store(StoreError::Auth(_)) | Error::AuthNotEnabled)) => {}
+            (Some(Request::Authenticate(login)), Err(_)) => self.logins.push_back(login),
+            (Some(Request::AuthEnable(_)), _) => {
+                self.logins = self.passwords.iter().map(login).collect();
+            }
+            (Some(Request::UserAdd(pb::AuthUserAddRequest { name, password, .. })), _)
+            | (
+                Some(Request::UserChangePassword(pb::AuthUserChangePasswordRequest {
+                    name,
+                    password,
+                    ..
+                })),
+                _,
+            ) => {
+                let old = self.passwords.insert(name.clone(), password.clone());
+                self.logins.retain(|login| login.name != name);
+                self.logins.extend(old.iter().chain([&password]).map(|it| login((&name, it))));
+            }
+            _ => {}
+        }
+    }
+
+    fn is_served(&self, _: &World) -> Result<(), Violation> {
+        let Some(request) = self.calls.values().next() else { return Ok(()) };
+        let detail = format!("{request:?} gets no response");
+        Err(Violation { property: Property::Calls, detail })
+    }
+}
+
+impl Admin {
+    pub(super) fn new(number: usize, prng: Prng, users: usize) -> Admin {
+        let (passwords, logins, calls) = Default::default();
+        Admin { number, prng, users: &USERS[..users], passwords, logins, calls }
+    }
+
+    /// Returns the next step to a cluster with access control, in which each user has a permission.
+    fn missing(&mut self, rights: &Rights) -> Option<Request> {
+        // A revocation stays in force for a while.
+        if rights.enabled_by.is_some() && self.prng.below(2) == 0 {
+            return None;
+        }
+        for role in ROLES {
+            match rights.roles.get(role).map(Vec::as_slice) {
+                None => {
+                    return Some(Request::RoleAdd(pb::AuthRoleAddRequest { name: role.into() }));
+                }
+                Some([]) => return Some(grant(role, Type::Readwrite, RANGES[0])),
+                Some(_) => {}
+            }
+        }
+        for name in [ROOT].iter().chain(self.users) {
+            let Some(user) = rights.users.get(*name) else {
+                let (name, password) = ((*name).into(), self.password());
+                let request = pb::AuthUserAddRequest { name, password, ..Default::default() };
+                return Some(Request::UserAdd(request));
+            };
+            if user.roles.is_empty() {
+                let role = if *name == ROOT { ROOT } else { pick(&ROLES, &mut self.prng) };
+                return Some(grant_role(name, role));
+            }
+        }
+        rights.enabled_by.is_none().then_some(Request::AuthEnable(pb::AuthEnableRequest {}))
+    }
+
+    /// Draws a change.
+    fn change(&mut self, rights: &Rights) -> Option<Request> {
+        let (name, role) = (pick(self.users, &mut self.prng), pick(&ROLES, &mut self.prng));
+        Some(match self.prng.below(48) {
+            0 => Request::AuthDisable(pb::AuthDisableRequest {}),
+            1..3 => Request::UserDelete(pb::AuthUserDeleteRequest { name: name.into() }),
+            3..6 => Request::UserChangePassword(pb::AuthUserChangePasswordRequest {
+                name: pick(&[ROOT, name, name], &mut self.prng).into(),
+                password: self.password(),
+                ..Default::default()
+            }),
+            6..8 => Request::RoleDelete(pb::AuthRoleDeleteRequest { role: role.into() }),
+            8 => grant_role(name, ROOT),
+            9..13 => grant_role(name, role),
+            13..20 => Request::UserRevokeRole(pb::AuthUserRevokeRoleRequest {
+                name: name.into(),
+                role: rights.users.get(name)?.roles.last()?.clone(),
+            }),
+            20..32 => {
+                let all = rights.roles.get(role).filter(|all| !all.is_empty())?;
+                let Permission { key, range_end, .. } = pick(all, &mut self.prng);
+                let role = role.into();
+                let request = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
+                Request::RoleRevokePermission(request)
+            }
+            _ => {
+                let usages = [Type::Read, Type::Write, Type::Readwrite, Type::Readwrite];
+                grant(role, pick(&usages, &mut self.prng), pick(&RANGES, &mut self.prng))
+            }
+        })
+    }
+
+    fn password(&mut self) -> String {
+        format!("password {:x}", self.prng.next_u64())
+    }
+}
+
+fn grant(role: &str, usage: Type, (key, end): (&'static str, &'static str)) -> Request {
+    let perm = Some(Permission { perm_type: usage.into(), key: key.into(), range_end: end.into() });
+    Request::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest { name: role.into(), perm })
+}
+
+fn grant_role(user: &str, role: &str) -> Request {
+    Request::UserGrantRole(pb::AuthUserGrantRoleRequest { user: user.into(), role: role.into() })
+}
+
+fn login((name, password): (&String, &String)) -> pb::AuthenticateRequest {
+    pb::AuthenticateRequest { name: name.clone(), password: password.clone() }
+}
+
+fn pick<T: Clone>(all: &[T], prng: &mut Prng) -> T {
+    all[prng.below(all.len() as u64) as usize].clone()
+}
