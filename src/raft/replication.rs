@@ -75,6 +75,12 @@ impl Raft {
         }
     }
 
+    /// Returns the bytes that count against [`MAX_UNSETTLED_BYTES`]. Only a leader has some.
+    #[must_use]
+    pub fn unsettled_bytes(&self) -> usize {
+        if let Role::Leader(leader) = &self.role { leader.unsettled_bytes } else { 0 }
+    }
+
     /// Appends an entry to the leader's log. The next Ready sends it.
     pub(super) fn append_as_leader(&mut self, entry: Entry) {
         let Role::Leader(leader) = &mut self.role else {

@@ -44,7 +44,9 @@ impl<R> Replica<R> {
     /// Handles a command that a follower delegates.
     pub(super) fn delegate_received(&mut self, from: NodeId, id: u64, command: Bytes, now_ms: u64) {
         let failure = match self.is_leader() {
-            true => self.refuses_write(|| needed_room_of_batch(&self.store, &command), now_ms),
+            true => {
+                self.refuses_write(false, || needed_room_of_batch(&self.store, &command), now_ms)
+            }
             false => Some(Failure::NoLeader),
         };
         let waiter = Waiter::Delegated { from, id };

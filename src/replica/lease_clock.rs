@@ -56,6 +56,8 @@ impl<R> Replica<R> {
             && self.raft.accepts_proposals()
             && self.is_tick_due(now_ms)
             && !self.is_full_for(LogRoom::Deletes)
+            // No lease expires while its renewal waits here.
+            && self.propose_renewals(true, now_ms)
         {
             // The tick skips the queue: a renewal that overtook it there would start too early.
             let tick = Command::Lease(LeaseCommand::Tick(self.lease_clock.elapsed_ms));

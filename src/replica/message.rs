@@ -26,11 +26,13 @@
 //!   16                                        AskReport, from format 2 on
 //!   17     role u8, memory u8, disk u8,       Report; the numbers: applied, memory, its limit, ms,
 //!          buckets u8, u64 ..., version ...   then us, reads and writes of each bucket
+//!   18     a `google.protobuf.UInt64Value`    Received, from format 3 on
 //! ```
 //!
 //! Tags 8 and 9 are not sent to members of release 0.1.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
+use prost::Message;
 use strum::VariantArray;
 use thiserror::Error;
 
@@ -83,6 +85,8 @@ pub enum PeerMessage {
         /// Its place in the log.
         place: Place,
     },
+    /// The leader has queued the forwarded batch with this number behind others.
+    Received(u64),
     /// The sender asks to be removed from the cluster for good.
     Leave {
         /// Allows fewer than `min_voters` voters to remain.
@@ -153,6 +157,9 @@ pub enum PeerMessageError {
     /// The response to a transaction does not decode.
     #[error("a peer's response to a transaction is malformed")]
     Response(#[from] CommandError),
+    /// A message in the encoding of protobuf does not decode.
+    #[error("a peer's message is malformed: {0}")]
+    Protobuf(#[from] prost::DecodeError),
     /// The Raft message does not decode.
     #[error("a peer's Raft message is malformed: {0}")]
     Raft(#[from] raft::wire::WireError),
@@ -176,6 +183,7 @@ const PROGRESS: u8 = 14;
 const PATIENT: u8 = 15;
 const ASK_REPORT: u8 = 16;
 const REPORT: u8 = 17;
+const RECEIVED: u8 = 18;
 
 /// The other results of a checked command without puts, by their code from 1 on.
 const RESULTS: [Result<Effect, StoreError>; 10] = [
@@ -215,12 +223,10 @@ impl PeerMessage {
                 out.put_u8(outcome.map_or_else(|failure| 1 + failure as u8, |_| 0));
                 out.put_u64_le(outcome.map_or(0, |revision| revision.0));
             }
-            PeerMessage::Placed { id, place: Place { index, term, position } } => {
-                out.put_u8(PLACED);
-                out.put_u64_le(*id);
-                out.put_u64_le(index.0);
-                out.put_u64_le(term.0);
-                out.put_u32_le(*position);
+            PeerMessage::Placed { id, place } => encode_place(*id, place, out),
+            PeerMessage::Received(id) => {
+                out.put_u8(RECEIVED);
+                id.encode(out).expect("the buffer grows");
             }
             PeerMessage::Leave { is_forced } => {
                 out.put_u8(LEAVE);
@@ -293,6 +299,7 @@ impl PeerMessage {
                 let position = bytes.try_get_u32_le()?;
                 PeerMessage::Placed { id, place: Place { index, term, position } }
             }
+            RECEIVED => PeerMessage::Received(Message::decode(&mut bytes)?),
             LEAVE => PeerMessage::Leave { is_forced: bytes.try_get_u8()? != 0 },
             PATIENT => PeerMessage::Patient(bytes.try_get_u8()? != 0),
             REMOVE => {
@@ -326,6 +333,12 @@ impl PeerMessage {
         };
         if bytes.is_empty() { Ok(message) } else { Err(PeerMessageError::Long(bytes.len())) }
     }
+}
+
+fn encode_place(id: u64, Place { index, term, position }: &Place, out: &mut BytesMut) {
+    out.put_u8(PLACED);
+    [id, index.0, term.0].into_iter().for_each(|number| out.put_u64_le(number));
+    out.put_u32_le(*position);
 }
 
 fn encode_progress(members: &[MemberProgress], out: &mut BytesMut) {
@@ -442,6 +455,7 @@ mod tests {
             (any::<u64>(), proptest::option::of(1..u64::MAX)).prop_map(|(term, to)| {
                 PeerMessage::Transfer { term: Term(term), to: to.map(NodeId) }
             }),
+            any::<u64>().prop_map(PeerMessage::Received),
             Just(PeerMessage::Removed),
             Just(PeerMessage::Stay),
             Just(PeerMessage::AskProgress),

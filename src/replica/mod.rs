@@ -15,7 +15,7 @@
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `requests`, `writes`, `reads`, `delegate` | handle client requests from arrival to answer |
+//! | `requests`, `writes`, `window`, `reads`, `delegate` | handle client requests from arrival to answer |
 //! | `deliver` | applies committed entries and answers their requests |
 //! | `log/` | orders and groups the writes of the log |
 //! | `disk`, `completion` | queue disk writes, and act on what has become durable |
@@ -54,6 +54,7 @@ mod snapshot_writer;
 mod status;
 mod trace;
 mod upkeep;
+mod window;
 mod writes;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -74,7 +75,7 @@ pub use progress::MemberProgress;
 pub use report::{Bucket, Report, Traffic};
 pub use snapshot_reader::FileRead;
 pub use snapshot_schedule::SnapshotPolicy;
-pub use status::{Role, ServerView, Status};
+pub use status::{Contents, Role, ServerView, Status};
 pub use trace::Step;
 
 use crate::gossip::{self, Gossip, PacketError};
@@ -117,6 +118,8 @@ pub struct Config {
     pub gossip: gossip::Config,
     /// Whether to create a cluster if no seed has one.
     pub bootstrap: Bootstrap,
+    /// An earlier server with this data directory has left a cluster, or was removed from one.
+    pub is_former_member: bool,
     /// The id of the cluster that this replica would create.
     pub fresh_cluster: ClusterId,
     /// The rules for taking snapshots.
@@ -240,8 +243,11 @@ impl<R> Replica<R> {
             writes: Writes::new(config.raft.seed),
             applied: recovered.snapshot.clone(),
             raft: Raft::new(config.raft.clone(), recovered, now_ms),
-            gossip: Gossip::new(config.gossip.clone(), now_ms),
-            joining: Joining::new(id, config.bootstrap, now_ms),
+            gossip: Gossip::new(
+                gossip::Config { is_hidden: config.is_former_member, ..config.gossip.clone() },
+                now_ms,
+            ),
+            joining: Joining::new(id, config.bootstrap, config.is_former_member, now_ms),
             asked_at_ms: None,
             reads: Reads::default(),
             caught_up_in: None,
@@ -349,7 +355,8 @@ impl<R> Replica<R> {
             Ok(PeerMessage::ForwardReply { id, outcome }) => {
                 self.forward_answered(from, id, outcome, now_ms);
             }
-            Ok(PeerMessage::Placed { id, place }) => self.forward_placed(from, id, place),
+            Ok(PeerMessage::Placed { id, place }) => self.forward_placed(from, id, place, now_ms),
+            Ok(PeerMessage::Received(id)) => self.writes.received(from, id, now_ms),
             Ok(PeerMessage::Leave { is_forced }) => self.leave_received(from, is_forced, now_ms),
             Ok(PeerMessage::Remove { term, id, is_forced }) => {
                 self.remove_received(from, term, id, is_forced, now_ms);

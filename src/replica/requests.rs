@@ -7,9 +7,10 @@ use super::action::Failure;
 use super::departure::Departure;
 use super::message::{PeerMessage, Place};
 use super::room::{needed_room, needed_room_of_batch};
-use super::writes::{Batch, MAX_FORWARDED, Proposed, Waiter};
+use super::writes::{Batch, Class, MAX_FORWARDED, Proposed, Waiter};
+use crate::raft::MAX_UNSETTLED_BYTES;
 use crate::store::is_known_in;
-use crate::types::{Command, Commands, Format, LogRoom, NodeId, Revision};
+use crate::types::{Command, Commands, Format, LogRoom, NodeId, Revision, are_renewals};
 
 /// The time after which an unanswered request fails.
 const REQUEST_TIMEOUT_MS: u64 = 5_000;
@@ -19,6 +20,8 @@ const REFUSED_PAUSE_MS: u64 = 50;
 const HANDOVER_MS: u64 = 200;
 /// The time for which writes in the log wait for a new leader, whose entries show their outcome.
 const ELECTION_WAIT_MS: u64 = 500;
+/// The part of Raft's limit for unsettled bytes that only renewals and ticks may use.
+const RENEWAL_RESERVE_BYTES: usize = 8 << 20;
 /// The number under which Raft reports the result of a read round. Only one runs at a time.
 const READ_ROUND: u64 = 0;
 
@@ -31,7 +34,8 @@ impl<R> Replica<R> {
         }
         let is_known = self.upkeep.is_founding || is_known_in(self.store.format(), &command);
         let is_old = || (!is_known).then_some(Failure::NotUpgraded);
-        match self.refuses_write(|| needed_room(&self.store, &command), now_ms).or_else(is_old) {
+        let needed = || needed_room(&self.store, &command);
+        match self.refuses_write(command.is_renewal(), needed, now_ms).or_else(is_old) {
             Some(failure) => self.fail_all(vec![reply], failure),
             None => self.writes.push(Waiter::Local(reply), &command, now_ms),
         }
@@ -47,33 +51,66 @@ impl<R> Replica<R> {
 
     /// Proposes the queued writes, or forwards them to the leader.
     pub(super) fn start_writes(&mut self, now_ms: u64) {
+        self.writes.notice_commit(self.delivered(), now_ms);
+        self.propose_renewals(false, now_ms);
         let is_upkeep = |batch: &Batch<R>| matches!(batch.waiters[..], [Waiter::Upkeep]);
         while self.raft.accepts_proposals()
+            && self.raft.unsettled_bytes() < MAX_UNSETTLED_BYTES - RENEWAL_RESERVE_BYTES
             && (!self.upkeep.is_founding || self.writes.queue.front().is_some_and(is_upkeep))
-            && let Some(Batch { builder, waiters, since_ms }) = self.writes.next_to_propose()
+            && let Some(batch) = self.writes.next_to_propose()
         {
-            let (term, len_bytes) = (self.leadership.term, builder.len_bytes());
-            match self.raft.propose(builder) {
-                Ok(index) => {
-                    let place = Place { index, term, position: 0 };
-                    let waiters = self.tell_places(waiters, place);
-                    self.writes.proposed(Proposed { place, len_bytes, waiters, since_ms });
-                }
-                // The leader accepts proposals, so too many bytes are uncommitted.
-                Err(_) => self.fail(waiters, Failure::Overloaded),
-            }
+            self.propose(batch, now_ms);
         }
         if let Some(leader) = self.leadership.leader
             && self.connected.contains(&leader)
             && !self.upkeep.is_founding
-            && now_ms >= self.forward_after_ms
         {
-            // After a refusal, a single batch tests whether the leader accepts writes again.
-            let max_forwarded = if self.forward_after_ms > 0 { 1 } else { MAX_FORWARDED };
-            while let Some((id, commands)) = self.writes.next_to_forward(leader, max_forwarded) {
+            while let Some(batch) = self.next_to_forward(now_ms) {
+                let (id, commands) = self.writes.forward(leader, batch, now_ms);
                 self.send(leader, PeerMessage::Forward { id, commands });
             }
         }
+    }
+
+    fn next_to_forward(&mut self, now_ms: u64) -> Option<Batch<R>> {
+        if now_ms >= self.writes.renew_after_ms
+            && let Some(renewals) = self.writes.next_renewals(false, now_ms)
+        {
+            return Some(renewals);
+        }
+        // After a refusal, a single batch tests whether the leader accepts writes again.
+        let max_forwarded = if self.forward_after_ms > 0 { 1 } else { MAX_FORWARDED };
+        (now_ms >= self.forward_after_ms).then(|| self.writes.next_to_forward(max_forwarded))?
+    }
+
+    /// Proposes all queued renewals, or those that are due. Returns false if Raft refused some.
+    pub(super) fn propose_renewals(&mut self, takes_all: bool, now_ms: u64) -> bool {
+        let mut is_accepted = true;
+        while self.raft.accepts_proposals()
+            && !self.upkeep.is_founding
+            && let Some(batch) = self.writes.next_renewals(takes_all, now_ms)
+        {
+            is_accepted &= self.propose(batch, now_ms);
+        }
+        is_accepted
+    }
+
+    /// Returns false if the batch has failed.
+    fn propose(
+        &mut self,
+        Batch { builder, waiters, since_ms, class }: Batch<R>,
+        now_ms: u64,
+    ) -> bool {
+        let (term, len_bytes) = (self.raft.leadership().0, builder.len_bytes());
+        let Ok(index) = self.raft.propose(builder) else {
+            // The leader accepts proposals, so too many bytes are uncommitted.
+            self.fail(waiters, Failure::Overloaded);
+            return false;
+        };
+        let place = Place { index, term, position: 0 };
+        let waiters = self.tell_places(waiters, place);
+        self.writes.appended(Proposed { place, len_bytes, waiters, since_ms, class }, now_ms);
+        true
     }
 
     /// Tells followers the places of their commands in a new entry. Members of release 0.1 do not
@@ -124,27 +161,57 @@ impl<R> Replica<R> {
         commands: &Bytes,
         now_ms: u64,
     ) {
+        let (is_renewal, needed) =
+            (are_renewals(commands), || needed_room_of_batch(&self.store, commands));
         let failure = match self.is_leader() {
-            true => self.refuses_write(|| needed_room_of_batch(&self.store, commands), now_ms),
+            true => self.refuses_write(is_renewal, needed, now_ms),
             false => Some(Failure::NoLeader),
         };
         if let Some(failure) = failure {
             self.send(from, PeerMessage::ForwardReply { id, outcome: Err(failure) });
         } else if let Err(error) = self.writes.push_forwarded(from, id, commands, now_ms) {
             self.refuse_message(from, &error, now_ms);
+        } else if !is_renewal
+            && self.writes.queue.len() > 1
+            && self.store.format() >= Format::BOUNDED
+        {
+            // The follower must not take the wait in this queue for a slow link.
+            self.send(from, PeerMessage::Received(id));
         }
     }
 
     /// Handles the place of a forwarded batch in the log.
-    pub(super) fn forward_placed(&mut self, from: NodeId, id: u64, place: Place) {
-        let Some(Batch { builder, waiters, since_ms }) = self.writes.answered(from, id) else {
+    pub(super) fn forward_placed(&mut self, from: NodeId, id: u64, place: Place, now_ms: u64) {
+        let Some(Batch { builder, waiters, since_ms, class }) =
+            self.take_answered(from, id, now_ms)
+        else {
             return;
         };
-        self.forward_after_ms = 0;
         if place.index <= self.delivered() {
             return self.fail(waiters, Failure::OutcomeUnknown);
         }
-        self.writes.proposed(Proposed { place, len_bytes: builder.len_bytes(), waiters, since_ms });
+        self.writes.proposed(Proposed {
+            place,
+            len_bytes: builder.len_bytes(),
+            waiters,
+            since_ms,
+            class,
+        });
+    }
+
+    fn take_answered(&mut self, from: NodeId, id: u64, now_ms: u64) -> Option<Batch<R>> {
+        self.writes.received(from, id, now_ms);
+        let batch = self.writes.answered(from, id)?;
+        *self.pause_of(batch.class) = 0;
+        Some(batch)
+    }
+
+    /// Returns the time before which no batch of a class is forwarded.
+    fn pause_of(&mut self, class: Class) -> &mut u64 {
+        match class {
+            Class::Renewals => &mut self.writes.renew_after_ms,
+            Class::Writes | Class::Part => &mut self.forward_after_ms,
+        }
     }
 
     /// Handles the answer to a forwarded batch.
@@ -155,8 +222,7 @@ impl<R> Replica<R> {
         outcome: Result<Revision, Failure>,
         now_ms: u64,
     ) {
-        let Some(batch) = self.writes.answered(from, id) else { return };
-        self.forward_after_ms = 0;
+        let Some(batch) = self.take_answered(from, id, now_ms) else { return };
         match outcome {
             Ok(first_revision) => self.answer_numbered(batch.waiters, first_revision),
             Err(Failure::DiskFull) => {
@@ -176,18 +242,18 @@ impl<R> Replica<R> {
                 self.request_again(batch, Failure::MemoryFull, now_ms);
             }
             Err(_) => {
+                if self.leadership.leader == Some(from) {
+                    *self.pause_of(batch.class) = now_ms + REFUSED_PAUSE_MS;
+                }
                 // It was not proposed, so it may be sent again.
                 self.writes.push_refused(batch);
-                if self.leadership.leader == Some(from) {
-                    self.forward_after_ms = now_ms + REFUSED_PAUSE_MS;
-                }
             }
         }
     }
 
     /// Admits the queued writes of this server's clients again, and refuses those of others.
     pub(super) fn request_queued_again(&mut self, now_ms: u64) {
-        for batch in std::mem::take(&mut self.writes.queue) {
+        for batch in self.writes.take_queued() {
             self.request_again(batch, Failure::NoLeader, now_ms);
         }
     }
@@ -227,7 +293,8 @@ impl<R> Replica<R> {
 
     /// Fails all reads, and the writes that were neither proposed nor forwarded.
     pub(super) fn fail_waiting(&mut self) {
-        let writes = self.writes.queue.drain(..).flat_map(|batch| batch.waiters).collect();
+        let writes =
+            self.writes.take_queued().into_iter().flat_map(|batch| batch.waiters).collect();
         self.fail(writes, Failure::ShuttingDown);
         let reads = self.reads.expire(u64::MAX);
         self.fail_all(reads, Failure::ShuttingDown);
@@ -236,7 +303,7 @@ impl<R> Replica<R> {
     /// Drops the writes that were neither proposed nor forwarded, and returns their reply handles.
     #[cfg(test)]
     pub(crate) fn drop_queued_writes(&mut self) -> Vec<R> {
-        let waiters = self.writes.queue.drain(..).flat_map(|batch| batch.waiters);
+        let waiters = self.writes.take_queued().into_iter().flat_map(|batch| batch.waiters);
         waiters
             .filter_map(|it| if let Waiter::Local(reply) = it { Some(reply) } else { None })
             .collect()
@@ -245,12 +312,13 @@ impl<R> Replica<R> {
     /// Returns the failure with which a new write is refused, if any.
     pub(super) fn refuses_write(
         &self,
+        is_renewal: bool,
         needed: impl Fn() -> LogRoom,
         now_ms: u64,
     ) -> Option<Failure> {
         let is_full = || self.is_full_for(LogRoom::Short) && self.is_full_for(needed());
         let lacks_memory = || self.lacks_memory(now_ms) && needed() >= LogRoom::Short;
-        self.refuses_request(self.writes.is_full())
+        self.refuses_request(self.writes.is_full(is_renewal))
             .or_else(|| is_full().then_some(Failure::DiskFull))
             .or_else(|| lacks_memory().then_some(Failure::MemoryFull))
     }

@@ -10,14 +10,19 @@
 //! outcome is never sent again: its writes fail as
 //! [`Failure::OutcomeUnknown`](super::Failure::OutcomeUnknown). A change of the leader alone leaves no
 //! outcome unknown: the term of the entry that is committed in a batch's place shows it.
+//!
+//! Renewals of leases have a queue of their own, which goes first. Other writes wait for a [`Window`], so
+//! that little is ahead of a renewal on the links and disks.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
 use super::message::Place;
+use super::window::Window;
 use crate::types::{
-    Command, CommandError, EntryBuilder, EntryKind, Index, NodeId, Term, check_commands,
+    Command, CommandError, EntryBuilder, EntryKind, Index, NodeId, Term, are_renewals,
+    check_commands, command_sizes,
 };
 
 /// The largest batch. A command that is larger has a batch of its own.
@@ -28,6 +33,8 @@ const MAX_BATCH_COMMANDS: u32 = 16 << 10;
 const MAX_BATCH_AGE_MS: u64 = 100;
 /// The size of the queue at which new writes are refused as overload.
 const MAX_QUEUED_BYTES: usize = 64 << 20;
+/// The same for renewals. It has room for a renewal of the most leases, each in a command of its own.
+const MAX_RENEWAL_BYTES: usize = 48 << 20;
 /// The most batches that a follower has in flight to the leader.
 pub(super) const MAX_FORWARDED: usize = 8;
 /// The most uncommitted entries that the leader has in flight.
@@ -73,6 +80,15 @@ impl<R> Waiter<R> {
     }
 }
 
+/// The limit that a batch counts against while it is in flight.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Class {
+    Writes,
+    /// It was cut off the front of a batch of writes, and only the last part of that counts.
+    Part,
+    Renewals,
+}
+
 /// Commands that are proposed or forwarded together.
 #[derive(Debug)]
 pub(super) struct Batch<R> {
@@ -81,13 +97,39 @@ pub(super) struct Batch<R> {
     pub(super) waiters: Vec<Waiter<R>>,
     /// The time when the first command arrived.
     pub(super) since_ms: u64,
+    pub(super) class: Class,
 }
 
 impl<R> Batch<R> {
     fn of(waiter: Waiter<R>, command: &Command, since_ms: u64) -> Batch<R> {
         let mut builder = EntryBuilder::new(EntryKind::Commands, command.len_bytes());
         builder.push(command);
-        Batch { builder, waiters: vec![waiter], since_ms }
+        Batch { builder, waiters: vec![waiter], since_ms, class: Class::Writes }
+    }
+
+    /// Takes the commands of the first waiters that fit into `max_bytes`, or of the first one. Returns
+    /// `None` if that would be the whole batch.
+    fn cut(&mut self, max_bytes: usize) -> Option<Batch<R>> {
+        let body = Some(self.builder.body()).filter(|body| body.len() > max_bytes)?;
+        let (mut sizes, mut taken, mut count, mut len_bytes) = (command_sizes(body), 0, 0, 0);
+        for waiter in &self.waiters {
+            let more_bytes: usize = sizes.by_ref().take(waiter.count() as usize).sum();
+            if taken > 0 && len_bytes + more_bytes > max_bytes {
+                break;
+            }
+            (taken, count, len_bytes) = (taken + 1, count + waiter.count(), len_bytes + more_bytes);
+        }
+        drop(sizes);
+        let rest = Some(&body[len_bytes..]).filter(|rest| !rest.is_empty())?;
+        let parts = [(&body[..len_bytes], count), (rest, self.builder.count() - count)];
+        let [builder, rest] = parts.map(|(commands, count)| {
+            let mut builder = EntryBuilder::new(EntryKind::Commands, commands.len());
+            builder.push_encoded(commands, count);
+            builder
+        });
+        self.builder = rest;
+        let waiters = self.waiters.drain(..taken).collect();
+        Some(Batch { builder, waiters, since_ms: self.since_ms, class: Class::Part })
     }
 }
 
@@ -98,6 +140,7 @@ pub(super) struct Proposed<R> {
     pub(super) len_bytes: usize,
     pub(super) waiters: Vec<Waiter<R>>,
     pub(super) since_ms: u64,
+    pub(super) class: Class,
 }
 
 /// All writes that this server has accepted and not answered.
@@ -105,11 +148,19 @@ pub(super) struct Proposed<R> {
 pub(super) struct Writes<R> {
     /// Writes join the last batch, unless it is closed.
     pub(super) queue: VecDeque<Batch<R>>,
+    /// The same for the commands that renew leases.
+    renewals: VecDeque<Batch<R>>,
     /// In ascending order of their places.
     proposed: Vec<Proposed<R>>,
     /// Batches that a leader has not answered, by that leader and their number.
     pub(super) forwarded: BTreeMap<(NodeId, u64), Batch<R>>,
     next_forward_id: u64,
+    /// The entries that this server has proposed, by their index, until they are committed.
+    uncommitted: Window,
+    /// The forwarded batches, by their number, until the leader has them.
+    unreceived: Window,
+    /// After the leader refused forwarded renewals, none are sent before this time.
+    pub(super) renew_after_ms: u64,
 }
 
 impl<R> Writes<R> {
@@ -121,24 +172,28 @@ impl<R> Writes<R> {
             proposed: Vec::new(),
             forwarded: BTreeMap::new(),
             next_forward_id: first_forward_id,
+            renewals: VecDeque::new(),
+            uncommitted: Window::new(),
+            unreceived: Window::new(),
+            renew_after_ms: 0,
         }
     }
 
-    /// Returns whether new writes are refused as overload.
-    pub(super) fn is_full(&self) -> bool {
-        self.queued_bytes() >= MAX_QUEUED_BYTES
-    }
-
-    /// Returns the size of the writes that were neither proposed nor forwarded.
-    fn queued_bytes(&self) -> usize {
-        self.queue.iter().map(|batch| batch.builder.len_bytes()).sum()
+    /// Returns whether new renewals, or other new writes, are refused as overload.
+    pub(super) fn is_full(&self, is_renewal: bool) -> bool {
+        match is_renewal {
+            true => queued_bytes(&self.renewals) >= MAX_RENEWAL_BYTES,
+            false => queued_bytes(&self.queue) >= MAX_QUEUED_BYTES,
+        }
     }
 
     /// Returns the size of all writes.
     pub(super) fn len_bytes(&self) -> usize {
         let forwarded = self.forwarded.values().map(|batch| batch.builder.len_bytes());
         let proposed = self.proposed.iter().map(|proposed| proposed.len_bytes);
-        self.queued_bytes() + forwarded.chain(proposed).sum::<usize>()
+        queued_bytes(&self.queue)
+            + queued_bytes(&self.renewals)
+            + forwarded.chain(proposed).sum::<usize>()
     }
 
     /// Adds a command of this server before all others.
@@ -149,7 +204,7 @@ impl<R> Writes<R> {
 
     /// Adds the command of a client or of this server.
     pub(super) fn push(&mut self, waiter: Waiter<R>, command: &Command, now_ms: u64) {
-        let batch = self.open_batch(command.len_bytes(), now_ms);
+        let batch = self.open_batch(command.is_renewal(), command.len_bytes(), now_ms);
         batch.builder.push(command);
         batch.waiters.push(waiter);
     }
@@ -167,7 +222,7 @@ impl<R> Writes<R> {
         if count == 0 {
             return Err(CommandError::Short);
         }
-        let batch = self.open_batch(commands.len(), now_ms);
+        let batch = self.open_batch(are_renewals(commands), commands.len(), now_ms);
         batch.builder.push_encoded(commands, count);
         batch.waiters.push(Waiter::Forwarded { from, id, count, is_placed: false });
         Ok(())
@@ -175,18 +230,73 @@ impl<R> Writes<R> {
 
     /// Puts a batch that the leader refused back into the queue, which is in the order of age.
     pub(super) fn push_refused(&mut self, batch: Batch<R>) {
-        let place = self.queue.partition_point(|queued| queued.since_ms <= batch.since_ms);
-        self.queue.insert(place, batch);
+        let queue =
+            if batch.class == Class::Renewals { &mut self.renewals } else { &mut self.queue };
+        let place = queue.partition_point(|queued| queued.since_ms <= batch.since_ms);
+        queue.insert(place, batch);
     }
 
-    /// Takes the next batch to propose, unless too many entries are in flight.
+    /// Takes all batches that were neither proposed nor forwarded.
+    pub(super) fn take_queued(&mut self) -> Vec<Batch<R>> {
+        self.renewals.drain(..).chain(self.queue.drain(..)).collect()
+    }
+
+    /// Takes the next batch of renewals. Unless all must go, the open one may wait for further ones.
+    pub(super) fn next_renewals(&mut self, takes_all: bool, now_ms: u64) -> Option<Batch<R>> {
+        let is_closed =
+            now_ms >= self.renewals.front()?.since_ms + MAX_BATCH_AGE_MS || self.renewals.len() > 1;
+        let is_due = takes_all || is_closed || self.in_flight(Class::Renewals) < ENOUGH_IN_FLIGHT;
+        self.renewals.pop_front_if(|_| is_due)
+    }
+
+    /// Takes the next other batch to propose, unless too much is in flight.
     pub(super) fn next_to_propose(&mut self) -> Option<Batch<R>> {
-        self.next_batch(self.proposed.len(), MAX_PROPOSED)
+        if self.proposed.is_empty() {
+            self.uncommitted.clear();
+        }
+        self.next_batch(MAX_PROPOSED, self.uncommitted.batch_bytes()?)
     }
 
-    fn next_batch(&mut self, in_flight: usize, max: usize) -> Option<Batch<R>> {
-        let is_closed = self.queue.len() > 1;
-        self.queue.pop_front_if(|_| in_flight < max && (is_closed || in_flight < ENOUGH_IN_FLIGHT))
+    /// Takes the next other batch to forward, unless too much is in flight.
+    pub(super) fn next_to_forward(&mut self, max_forwarded: usize) -> Option<Batch<R>> {
+        if self.forwarded.is_empty() {
+            self.unreceived.clear();
+        }
+        self.next_batch(max_forwarded, self.unreceived.batch_bytes()?)
+    }
+
+    fn next_batch(&mut self, max_batches: usize, max_bytes: usize) -> Option<Batch<R>> {
+        let is_closed = self.queue.len().checked_sub(1)? > 0;
+        let in_flight = self.in_flight(Class::Writes);
+        if in_flight >= max_batches || !is_closed && in_flight >= ENOUGH_IN_FLIGHT {
+            return None;
+        }
+        self.queue.front_mut()?.cut(max_bytes).or_else(|| self.queue.pop_front())
+    }
+
+    fn in_flight(&self, class: Class) -> usize {
+        let forwarded = self.forwarded.values().map(|batch| batch.class);
+        let proposed = self.proposed.iter().map(|proposed| proposed.class);
+        forwarded.chain(proposed).filter(|other| *other == class).count()
+    }
+
+    /// Records an entry that this server has proposed.
+    pub(super) fn appended(&mut self, proposed: Proposed<R>, now_ms: u64) {
+        let Proposed { place, len_bytes, waiters, .. } = &proposed;
+        self.uncommitted.sent(place.index.0, *len_bytes, waiters.len() > 1, now_ms);
+        self.proposed(proposed);
+    }
+
+    /// Notes that the entries up to `index` are committed.
+    pub(super) fn notice_commit(&mut self, index: Index, now_ms: u64) {
+        self.uncommitted.arrived(index.0, now_ms);
+    }
+
+    /// Notes that a leader has received a forwarded batch.
+    pub(super) fn received(&mut self, from: NodeId, id: u64, now_ms: u64) {
+        if self.forwarded.contains_key(&(from, id)) {
+            self.unreceived.arrived(id, now_ms);
+        }
     }
 
     /// Records the place of a batch.
@@ -200,16 +310,11 @@ impl<R> Writes<R> {
         self.forwarded.remove(&(from, id))
     }
 
-    /// Takes the next batch to forward, unless `max_forwarded` are in flight. Returns its number
-    /// and commands.
-    pub(super) fn next_to_forward(
-        &mut self,
-        to: NodeId,
-        max_forwarded: usize,
-    ) -> Option<(u64, Bytes)> {
-        let in_flight =
-            self.forwarded.range((to, 0)..=(to, u64::MAX)).count() + self.proposed.len();
-        self.next_batch(in_flight, max_forwarded).map(|batch| self.forward(to, batch))
+    /// Records a batch that is sent to the leader. Returns its number and commands.
+    pub(super) fn forward(&mut self, to: NodeId, batch: Batch<R>, now_ms: u64) -> (u64, Bytes) {
+        let (len_bytes, is_divisible) = (batch.builder.len_bytes(), batch.waiters.len() > 1);
+        self.unreceived.sent(self.next_forward_id, len_bytes, is_divisible, now_ms);
+        self.number(to, batch)
     }
 
     /// Records a command that the leader will answer. Returns its number and its encoding.
@@ -220,10 +325,10 @@ impl<R> Writes<R> {
         command: &Command,
         now_ms: u64,
     ) -> (u64, Bytes) {
-        self.forward(to, Batch::of(Waiter::Local(reply), command, now_ms))
+        self.number(to, Batch::of(Waiter::Local(reply), command, now_ms))
     }
 
-    fn forward(&mut self, to: NodeId, batch: Batch<R>) -> (u64, Bytes) {
+    fn number(&mut self, to: NodeId, batch: Batch<R>) -> (u64, Bytes) {
         let id = self.next_forward_id;
         self.next_forward_id = id.wrapping_add(1);
         let commands = Bytes::copy_from_slice(batch.builder.body());
@@ -278,8 +383,10 @@ impl<R> Writes<R> {
     /// nor forwarded, then those with an unknown outcome.
     pub(super) fn expire(&mut self, cutoff_ms: u64) -> (Vec<Waiter<R>>, Vec<Waiter<R>>) {
         let mut not_done = Vec::new();
-        while let Some(batch) = self.queue.pop_front_if(|batch| batch.since_ms < cutoff_ms) {
-            not_done.extend(batch.waiters);
+        for queue in [&mut self.renewals, &mut self.queue] {
+            while let Some(batch) = queue.pop_front_if(|batch| batch.since_ms < cutoff_ms) {
+                not_done.extend(batch.waiters);
+            }
         }
         let mut unknown = Vec::new();
         for proposed in self.proposed.iter_mut().filter(|entry| entry.since_ms < cutoff_ms) {
@@ -292,29 +399,41 @@ impl<R> Writes<R> {
 
     /// Returns whether all writes are answered.
     pub(super) fn is_empty(&self) -> bool {
-        self.queue.is_empty() && self.proposed.is_empty() && self.forwarded.is_empty()
+        self.queue.is_empty()
+            && self.renewals.is_empty()
+            && self.proposed.is_empty()
+            && self.forwarded.is_empty()
     }
 
-    /// Returns the last batch of the queue, or a new one if that is closed or lacks the room for
+    /// Returns the last batch of a queue, or a new one if that is closed or lacks the room for
     /// `len_bytes` more.
-    fn open_batch(&mut self, len_bytes: usize, now_ms: u64) -> &mut Batch<R> {
+    fn open_batch(&mut self, is_renewal: bool, len_bytes: usize, now_ms: u64) -> &mut Batch<R> {
+        let (queue, class) = match is_renewal {
+            true => (&mut self.renewals, Class::Renewals),
+            false => (&mut self.queue, Class::Writes),
+        };
         let is_open = |batch: &Batch<R>| {
             batch.builder.len_bytes() + len_bytes <= MAX_BATCH_BYTES
                 && batch.builder.count() < MAX_BATCH_COMMANDS
                 && now_ms.saturating_sub(batch.since_ms) < MAX_BATCH_AGE_MS
         };
-        if !self.queue.back().is_some_and(is_open) {
+        if !queue.back().is_some_and(is_open) {
             // The buffer grows with the batch. In an idle store, most batches are one small write.
             let builder = EntryBuilder::new(EntryKind::Commands, 128);
-            self.queue.push_back(Batch { builder, waiters: Vec::new(), since_ms: now_ms });
+            queue.push_back(Batch { builder, waiters: Vec::new(), since_ms: now_ms, class });
         }
-        self.queue.back_mut().expect("the queue has an open batch")
+        queue.back_mut().expect("the queue has an open batch")
     }
+}
+
+fn queued_bytes<R>(queue: &VecDeque<Batch<R>>) -> usize {
+    queue.iter().map(|batch| batch.builder.len_bytes()).sum()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::{LeaseCommand, UserId};
 
     fn set(key: &str, value_bytes: usize) -> Command {
         let value = Bytes::from(vec![b'v'; value_bytes]);
@@ -332,7 +451,22 @@ mod tests {
 
     fn propose(writes: &mut Writes<u64>, index: u64, position: u32, waiters: Vec<Waiter<u64>>) {
         let place = Place { index: Index(index), position, term: Term(1) };
-        writes.proposed(Proposed { place, waiters, since_ms: 0, len_bytes: 0 });
+        writes.proposed(Proposed {
+            place,
+            waiters,
+            since_ms: 0,
+            len_bytes: 0,
+            class: Class::Writes,
+        });
+    }
+
+    fn forward(writes: &mut Writes<u64>) -> (u64, Bytes) {
+        let batch = writes.next_to_forward(MAX_FORWARDED).expect("a batch");
+        writes.forward(NodeId(1), batch, 0)
+    }
+
+    fn renewal() -> Command {
+        Command::Lease(LeaseCommand::Renew(vec![7])).by(UserId(3))
     }
 
     /// Returns the number and the ticket of each command of an entry that has a waiter.
@@ -390,7 +524,7 @@ mod tests {
         let (mut follower, mut leader): (Writes<u64>, Writes<u64>) =
             (Writes::new(0), Writes::new(0));
         follower.push(Waiter::Local(1), &set("a", MAX_BATCH_BYTES / 2), 0);
-        let (id, commands) = follower.next_to_forward(NodeId(1), 1).expect("a batch");
+        let (id, commands) = forward(&mut follower);
         for from in 1..=3 {
             leader.push_forwarded(NodeId(from), id, &commands, 0).expect("a valid batch");
         }
@@ -405,8 +539,8 @@ mod tests {
             writes.push(Waiter::Local(ticket), &set("a", MAX_BATCH_BYTES), ticket);
         }
         for id in 0..2 {
-            writes.next_to_forward(NodeId(1), MAX_FORWARDED).expect("a batch");
-            assert_eq!(writes.forwarded.len(), 1 + id);
+            assert_eq!(forward(&mut writes).0, id);
+            writes.received(NodeId(1), id, 0);
         }
         for (_, batch) in std::mem::take(&mut writes.forwarded) {
             writes.push_refused(batch);
@@ -434,6 +568,57 @@ mod tests {
     }
 
     #[test]
+    fn renewals_pass_a_full_queue_and_a_full_window_on_the_follower_and_the_leader() {
+        let (mut follower, mut leader): (Writes<u64>, Writes<u64>) =
+            (Writes::new(0), Writes::new(0));
+        for writes in [&mut follower, &mut leader] {
+            while !writes.is_full(false) {
+                writes.push(Waiter::Local(0), &set("a", 1 << 20), 0);
+            }
+            assert!(!writes.is_full(true));
+        }
+        forward(&mut follower);
+        follower.push(Waiter::Local(1), &renewal(), 0);
+        assert!(follower.next_to_forward(MAX_FORWARDED).is_none(), "the link is busy");
+        let batch = follower.next_renewals(false, 0).expect("it does not wait");
+        let (id, commands) = follower.forward(NodeId(1), batch, 0);
+        leader.push_forwarded(NodeId(2), id, &commands, 0).expect("a valid batch");
+        assert_eq!(tickets(&leader.next_renewals(false, 0).expect("it is first").waiters), [1001]);
+    }
+
+    #[test]
+    fn renewals_wait_for_earlier_ones_only_briefly_and_never_beyond_a_tick() {
+        let mut writes: Writes<u64> = Writes::new(0);
+        for _ in 0..ENOUGH_IN_FLIGHT {
+            writes.push(Waiter::Local(0), &renewal(), 0);
+            let batch = writes.next_renewals(false, 0).expect("few are in flight");
+            writes.forward(NodeId(1), batch, 0);
+        }
+        for (takes_all, now_ms) in [(true, 0), (false, MAX_BATCH_AGE_MS)] {
+            writes.push(Waiter::Local(0), &renewal(), 0);
+            assert!(writes.next_renewals(false, 0).is_none());
+            assert!(writes.next_renewals(takes_all, now_ms).is_some());
+        }
+    }
+
+    #[test]
+    fn a_batch_is_cut_between_its_waiters() {
+        let mut writes: Writes<u64> = Writes::new(0);
+        let commands = [set("a", 100), set("b", 100), set("c", 100), set("d", 100)];
+        let mut all = EntryBuilder::new(EntryKind::Commands, 0);
+        commands.iter().for_each(|command| all.push(command));
+        let size = commands[0].len_bytes();
+        writes.push(Waiter::Local(1), &commands[0], 0);
+        let forwarded = Bytes::copy_from_slice(&all.body()[size..3 * size]);
+        writes.push_forwarded(NodeId(2), 2, &forwarded, 0).expect("a valid batch");
+        writes.push(Waiter::Local(3), &commands[3], 0);
+        let parts: Vec<_> = std::iter::from_fn(|| writes.next_batch(1, 2 * size)).collect();
+        assert!(parts.iter().map(|part| tickets(&part.waiters)).eq([[1], [1002], [3]]));
+        assert!(parts.iter().map(|part| part.builder.count()).eq([1, 2, 1]));
+        assert!(parts.iter().flat_map(|part| part.builder.body()).eq(all.body()));
+    }
+
+    #[test]
     fn an_expired_command_does_not_expire_later_ones() {
         let mut writes: Writes<u64> = Writes::new(0);
         writes.push(Waiter::Local(1), &set("a", 1), 0);
@@ -446,13 +631,13 @@ mod tests {
     fn the_queue_is_full_at_64_mib() {
         let mut writes: Writes<u64> = Writes::new(0);
         let mut taken = 0;
-        while !writes.is_full() {
+        while !writes.is_full(false) {
             writes.push(Waiter::Local(taken), &set("a", 1 << 20), 0);
             taken += 1;
         }
         assert_eq!(taken, 64);
         assert!(writes.next_to_propose().is_some());
-        assert!(!writes.is_full());
+        assert!(!writes.is_full(false));
     }
 
     #[test]
@@ -470,7 +655,7 @@ mod tests {
     fn writes_in_flight_are_given_up_and_queued_ones_are_not() {
         let mut writes: Writes<u64> = Writes::new(0);
         writes.push(Waiter::Local(1), &set("a", 1), 0);
-        writes.next_to_forward(NodeId(1), MAX_FORWARDED).expect("a batch");
+        forward(&mut writes);
         writes.push(Waiter::Local(2), &set("b", 1), 0);
         assert_eq!(tickets(&writes.give_up()), [1]);
         assert_eq!(tickets(&writes.next_to_propose().expect("it was queued").waiters), [2]);
@@ -481,7 +666,7 @@ mod tests {
     fn expired_writes_are_separated_by_whether_they_were_forwarded() {
         let mut writes: Writes<u64> = Writes::new(0);
         writes.push(Waiter::Local(1), &set("a", 1), 0);
-        writes.next_to_forward(NodeId(1), MAX_FORWARDED).expect("a batch");
+        forward(&mut writes);
         writes.push(Waiter::Local(2), &set("b", 1), 5);
         let (not_done, unknown) = writes.expire(6);
         assert_eq!((tickets(&not_done), tickets(&unknown)), (vec![2], vec![1]));

@@ -1,7 +1,8 @@
 //! Divides a resource among clients, with one account for each address.
 //!
 //! A client may take more only while it holds no more than is free. So the first one gets at most
-//! half, the next one half of the rest, and the last part is for a client that has none.
+//! half, the next one half of the rest, and the last part is for a client that has none. Renewals
+//! of leases may take more, so that a client's writes cannot crowd them out.
 //!
 //! Claims that do not fit wait in a fair queue: the client that holds least goes first, and the
 //! claims of one client keep their order.
@@ -93,8 +94,15 @@ impl Permit {
     /// would then hold too much.
     #[must_use]
     pub fn resize(&mut self, amount: usize) -> bool {
+        self.resize_for(false, amount)
+    }
+
+    /// Does the same. For a renewal, the client may hold up to three times as much as is free.
+    #[must_use]
+    pub fn resize_for(&mut self, is_renewal: bool, amount: usize) -> bool {
+        let factor = if is_renewal { 3 } else { 1 };
         let fits = amount <= self.amount
-            || self.accounts.borrow().admits(self.client, amount - self.amount);
+            || self.accounts.borrow().admits_up_to(factor, self.client, amount - self.amount);
         if fits {
             self.set(amount);
         }
@@ -188,9 +196,14 @@ impl Accounts {
     }
 
     fn admits(&self, client: IpAddr, more: usize) -> bool {
+        self.admits_up_to(1, client, more)
+    }
+
+    /// Returns whether a client would then hold at most `factor` times as much as is free.
+    fn admits_up_to(&self, factor: usize, client: IpAddr, more: usize) -> bool {
         let held = self.held_by(client);
         let left = self.capacity.checked_sub(self.used + more);
-        left.is_some_and(|left| held == 0 || held + more <= left)
+        left.is_some_and(|left| held == 0 || held + more <= left.saturating_mul(factor))
     }
 
     /// Replaces `before` by `after` in a client's account.

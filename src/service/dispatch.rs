@@ -104,9 +104,9 @@ impl Service {
             (Input::Messages(messages), Some(call)) if call.is_receiving => {
                 call.is_receiving = messages.is_empty();
                 call.stream.as_mut().expect("only a stream receives").receive(messages);
-                self.wake(id, Wait::Idle, now_ms);
+                self.continue_stream(id, Wait::Idle, now_ms);
             }
-            (Input::Credit, Some(_)) => self.wake(id, Wait::Credit, now_ms),
+            (Input::Credit, Some(_)) => self.continue_stream(id, Wait::Credit, now_ms),
             // A proposed write or a job keeps its budgets: cancelling it saves no work. A call that waits
             // for a turn keeps its slot, which bounds the queue.
             (Input::Close, Some(call))
@@ -506,13 +506,29 @@ impl Service {
         );
     }
 
-    /// Gives a stream its next turn if it has this wait. Its next response may wait as long as the first.
+    /// Handles an input that a stream may wait for. Renewals do not wait for the turns of other calls.
+    fn continue_stream(&mut self, id: CallId, from: Wait, now_ms: u64) {
+        if self.calls.open(id).request.method().row().mode != Mode::Renew {
+            self.wake(id, from, now_ms);
+        } else if self.ends_wait(id, from, now_ms) {
+            self.run(id, false, now_ms);
+        }
+    }
+
+    /// Gives a stream its next turn if it has this wait.
     fn wake(&mut self, id: CallId, from: Wait, now_ms: u64) {
+        if self.ends_wait(id, from, now_ms) {
+            self.wait(id, Wait::Turn, None);
+        }
+    }
+
+    /// Returns whether a stream has this wait. Its next response may then wait as long as the first.
+    fn ends_wait(&mut self, id: CallId, from: Wait, now_ms: u64) -> bool {
         let Call { wait, progress, .. } = self.calls.open(id);
         if *wait == from {
             progress.give_up_ms = progress.give_up_ms.max(now_ms + self.shared.limits.max_wait_ms);
-            self.wait(id, Wait::Turn, None);
         }
+        *wait == from
     }
 
     /// Replaces the wait and the timer of a call.

@@ -183,6 +183,13 @@ impl Command {
         }
     }
 
+    /// Returns whether the command renews leases.
+    #[must_use]
+    pub fn is_renewal(&self) -> bool {
+        let inner = if let Command::By(_, command) = self { command } else { self };
+        matches!(inner, Command::Lease(LeaseCommand::Renew(_)))
+    }
+
     /// Returns the command's size in an entry's body.
     #[must_use]
     pub fn len_bytes(&self) -> usize {
@@ -300,6 +307,17 @@ pub fn check_commands(mut body: &[u8]) -> Result<u32, CommandError> {
     Ok(count)
 }
 
+/// Returns the size of each command of a batch, up to the first malformed header.
+pub fn command_sizes(body: &[u8]) -> impl Iterator<Item = usize> {
+    Header::all(body).map(|header| header.command_bytes())
+}
+
+/// Returns whether all commands of a batch renew leases.
+#[must_use]
+pub fn are_renewals(body: &[u8]) -> bool {
+    Header::all(body).all(|header| header.kind == RENEW)
+}
+
 /// Encodes the response to a transaction for another member.
 #[must_use]
 pub fn encode_response(response: &TxnResponse) -> Vec<u8> {
@@ -350,6 +368,16 @@ impl Header {
             return Err(CommandError::Short);
         }
         Ok(Header { kind, user, key_bytes, value_bytes })
+    }
+
+    fn all(mut body: &[u8]) -> impl Iterator<Item = Header> {
+        std::iter::from_fn(move || {
+            Header::read(body).ok().inspect(|header| body = &body[header.command_bytes()..])
+        })
+    }
+
+    fn command_bytes(&self) -> usize {
+        self.len_bytes() + self.key_bytes + self.value_bytes
     }
 
     fn len_bytes(&self) -> usize {

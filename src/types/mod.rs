@@ -15,7 +15,8 @@ pub use auth::{AuthChange, AuthPart, MAX_AUTH_CHANGE_BYTES, NameHash, Role, User
 pub use claim::{Claim, ClaimPart, KeyClaim, Withdrawal};
 pub use command::{
     Command, CommandError, Commands, LeaseCommand, MAX_KEY_BYTES, MAX_RENEWALS, MAX_TXN_BYTES,
-    MAX_VALUE_BYTES, check_commands, decode_response, encode_response, response_bytes,
+    MAX_VALUE_BYTES, are_renewals, check_commands, command_sizes, decode_response, encode_response,
+    response_bytes,
 };
 pub use configuration::{Configuration, ConfigurationError, Member};
 pub use entry::{

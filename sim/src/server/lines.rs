@@ -41,6 +41,7 @@ pub(super) fn message_line(message: &PeerMessage) -> String {
         PeerMessage::Forward { id, commands } => format!("batch {id}, {} bytes", commands.len()),
         PeerMessage::ForwardReply { .. }
         | PeerMessage::Placed { .. }
+        | PeerMessage::Received(_)
         | PeerMessage::Leave { .. }
         | PeerMessage::Remove { .. }
         | PeerMessage::Transfer { .. }

@@ -19,11 +19,17 @@ use crate::service::{Budget, Error, Limits, Permit};
 const MESSAGE_BYTES: usize = 128;
 /// The most bytes to which gzip expands one.
 const MAX_INFLATION: usize = 1032;
+/// Preparing to decompress a message takes about as long as decompressing this many bytes.
+const INFLATION_START_BYTES: usize = 16 << 10;
 
 pub(super) struct Body {
     stream: RecvStream,
     assembler: Assembler,
     is_gzip: bool,
+    /// Its messages renew leases. They are small, and must not wait for large ones.
+    is_renewal: bool,
+    /// The fault of a message of a two-way stream. The messages before it are answered first.
+    pub(super) failure: Option<Abort>,
     /// The bytes that were received and not returned to the client's window.
     withheld_bytes: usize,
     /// Covers the buffered bytes that `admission` does not.
@@ -49,12 +55,14 @@ pub(super) struct Intake {
 }
 
 impl Body {
-    pub(super) fn new(stream: RecvStream, is_gzip: bool) -> Body {
+    pub(super) fn new(stream: RecvStream, is_gzip: bool, is_renewal: bool) -> Body {
         let assembler = Assembler::default();
         Body {
             stream,
             assembler,
             is_gzip,
+            is_renewal,
+            failure: None,
             withheld_bytes: 0,
             buffered: None,
             delivered_bytes: 0,
@@ -89,7 +97,14 @@ impl Body {
         self.delivered_bytes = 0;
         let mut messages = Vec::new();
         while messages.len() < Limits::MAX_BATCHED_MESSAGES && !self.is_admission_used {
-            match self.poll_admitted(false, intake, cx)? {
+            let polled = self.poll_admitted(false, intake, cx);
+            if !messages.is_empty()
+                && let Poll::Ready(Err(abort)) = polled
+            {
+                self.failure = Some(abort);
+                break;
+            }
+            match polled? {
                 Poll::Ready(Some(message)) => {
                     self.is_admission_used = self.admission.is_some();
                     self.delivered_bytes +=
@@ -127,7 +142,7 @@ impl Body {
         let bytes =
             self.delivered_bytes + if is_admitted { 0 } else { self.assembler.buffered_bytes() };
         let permit = self.buffered.get_or_insert_with(|| intake.buffer_bytes.permit(intake.client));
-        if permit.resize(bytes) {
+        if permit.resize_for(self.is_renewal, bytes) {
             Ok(())
         } else {
             Err(Error::Overloaded("too many large requests wait").into())
@@ -152,7 +167,7 @@ impl Body {
         if is_compressed && !self.is_gzip {
             return Poll::Ready(Err(FrameError::Compressed.into()));
         }
-        let needed_bytes = if is_compressed {
+        let needed_bytes = if is_compressed && !self.is_renewal {
             Limits::MAX_MESSAGE_BYTES.min(bytes * MAX_INFLATION)
         } else {
             bytes
@@ -218,13 +233,14 @@ impl Body {
             return Poll::Pending;
         }
         let compressed = self.assembler.next_message()?.expect("the message is complete");
-        let mut decoder =
-            MultiGzDecoder::new(&*compressed).take(Limits::MAX_MESSAGE_BYTES as u64 + 1);
+        let max_bytes =
+            if self.is_renewal { intake.small_request_bytes } else { Limits::MAX_MESSAGE_BYTES };
+        let mut decoder = MultiGzDecoder::new(&*compressed).take(max_bytes as u64 + 1);
         let mut message = Vec::new();
         let result = decoder.read_to_end(&mut message);
-        intake.inflated_bytes += message.len();
+        intake.inflated_bytes += message.len().max(INFLATION_START_BYTES);
         result.map_err(|error| Error::MalformedMessage(format!("gzip: {error}")))?;
-        if message.len() > Limits::MAX_MESSAGE_BYTES {
+        if message.len() > max_bytes {
             return Poll::Ready(Err(Error::MessageTooLarge(message.len()).into()));
         }
         self.admission.iter_mut().for_each(|permit| permit.charge(message.capacity()));

@@ -24,9 +24,9 @@ impl CallMemory {
     }
 
     /// Returns true if one call more than `open_calls` may be open.
-    pub(super) fn admits(&mut self, open_calls: usize) -> bool {
+    pub(super) fn admits(&mut self, open_calls: usize, is_renewal: bool) -> bool {
         let bytes = (open_calls + 1) * CALL_BYTES;
-        bytes <= self.open.amount() || self.open.resize(bytes)
+        bytes <= self.open.amount() || self.open.resize_for(is_renewal, bytes)
     }
 
     /// Returns the memory that `open_calls` do not need.
@@ -58,7 +58,8 @@ mod tests {
     #[test]
     fn calls_and_unread_failures_end_at_half_of_the_budget() {
         let mut memory = CallMemory::new(&Budget::new(8 * FAILURE_BYTES), [127, 0, 0, 1].into());
-        assert_eq!((0..).take_while(|open| memory.admits(*open)).count(), 8);
+        assert_eq!((0..).take_while(|open| memory.admits(*open, false)).count(), 8);
+        assert_eq!((0..).take_while(|open| memory.admits(*open, true)).count(), 12);
         memory.shrink(0);
         for _ in 0..2 {
             (0..4).for_each(|_| memory.keep_failure());

@@ -34,7 +34,7 @@ use crate::rpc::http::Gateway;
 use crate::rpc::port::credential::CredentialReader;
 use crate::rpc::port::{Backend, CallEnd, Inbox, Shared, Slot, Usage};
 use crate::service::{
-    CallId, Credential, Encode, Error, Head, Input, Method, Outcome, Output, Permit, Shape,
+    CallId, Credential, Encode, Error, Head, Input, Method, Mode, Outcome, Output, Permit, Shape,
 };
 
 /// The size of the buffer that small responses are written into.
@@ -225,12 +225,12 @@ impl<B: Backend> Calls<B> {
         };
         self.deadlines.extend(deadline.map(|deadline| (deadline, token)));
         self.shared.observer.call_began();
-        let shape = method.row().shape;
-        if !self.memory.admits(self.open_calls()) {
+        let (shape, is_renewal) = (method.row().shape, method.row().mode == Mode::Renew);
+        if !self.memory.admits(self.open_calls(), is_renewal) {
             let error = Error::Overloaded("too many calls of this client are open");
             return self.fail(&call, respond, error.into());
         }
-        let receiving = Receiving { call, body: Body::new(stream, is_gzip), respond };
+        let receiving = Receiving { call, body: Body::new(stream, is_gzip, is_renewal), respond };
         if shape == Shape::Duplex {
             self.open_duplex(receiving)
         } else {

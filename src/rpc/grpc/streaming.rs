@@ -42,14 +42,20 @@ impl Streaming {
         intake: &mut Intake,
         cx: &mut Context<'_>,
     ) -> Poll<Result<Option<Input>, Abort>> {
-        if let Some(requests) = &mut self.requests {
+        if let Some(requests) = self.requests.as_mut().filter(|it| it.failure.is_none()) {
             if !self.is_receiving {
                 requests.hold(intake, cx)?;
             } else if let Poll::Ready(messages) = requests.poll_messages(intake, cx)? {
                 self.is_receiving = false;
-                let requests: Result<_, _> =
-                    messages.into_iter().map(|it| method.decode(it)).collect();
-                return Poll::Ready(Ok(Some(Input::Messages(requests?))));
+                let mut decoded = Vec::with_capacity(messages.len());
+                let result = messages
+                    .into_iter()
+                    .try_for_each(|it| method.decode(it).map(|it| decoded.push(it)));
+                match result {
+                    Err(error) if !decoded.is_empty() => requests.failure = Some(error.into()),
+                    result => result?,
+                }
+                return Poll::Ready(Ok(Some(Input::Messages(decoded))));
             }
         }
         if let Some(response) = self.response.take() {
@@ -62,7 +68,12 @@ impl Streaming {
         ready!(self.outflow.poll_sent(cx))?;
         self.buffer.charge(0);
         match std::mem::replace(&mut self.then, Then::Wait) {
-            Then::Wait => Poll::Pending,
+            Then::Wait => {
+                let requests = self.requests.as_mut().filter(|_| self.is_receiving);
+                requests
+                    .and_then(|it| it.failure.take())
+                    .map_or(Poll::Pending, |abort| Poll::Ready(Err(abort)))
+            }
             Then::Finish => Poll::Ready(Ok(None)),
             Then::Credit => Poll::Ready(Ok(Some(Input::Credit))),
         }

@@ -24,7 +24,7 @@ use crate::rpc::stream::Stream;
 use crate::runtime::wait::within;
 use crate::runtime::{self, Timer};
 use crate::service::{
-    Access, Api, Code, Credential, Error, Head, Input, Method, Page, Permit, Shape,
+    Access, Api, Code, Credential, Error, Head, Input, Method, Mode, Page, Permit, Shape,
 };
 use crate::types::NameHash;
 
@@ -97,7 +97,10 @@ impl<B: Backend> Gateway<B> {
         let early_bytes = u64::from(window_bytes.min(MAX_HEAD_BYTES) + window_bytes);
         let early_bytes = source.len_bytes().unwrap_or(u64::MAX).min(early_bytes);
         let mut early = self.buffer();
-        if !exchange.memory.resize(EXCHANGE_BYTES) || !early.resize(early_bytes as usize) {
+        let is_renewal = method.row().mode == Mode::Renew;
+        if !exchange.memory.resize_for(is_renewal, EXCHANGE_BYTES)
+            || !early.resize_for(is_renewal, early_bytes as usize)
+        {
             return exchange
                 .fail(&Error::Overloaded("too many calls of this client are open"), &mut writer);
         }

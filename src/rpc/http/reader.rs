@@ -47,6 +47,8 @@ pub(super) struct Reader<'a> {
     scanner: Scanner,
     /// Covers a large message.
     admission: Permit,
+    /// The fault of a message of a two-way stream. The messages before it are answered first.
+    failure: Option<Error>,
 }
 
 /// Finds the end of a JSON object, and visits each byte once however the bytes arrive.
@@ -67,8 +69,17 @@ impl<'a> Reader<'a> {
         admission: Permit,
     ) -> Reader<'a> {
         let len_bytes = source.0.len_bytes().map(|len| len as usize);
-        let (buffer, scanner) = Default::default();
-        Reader { method, limits, source: Some(source), len_bytes, buffer, scanner, admission }
+        let (buffer, scanner, failure) = Default::default();
+        Reader {
+            method,
+            limits,
+            source: Some(source),
+            len_bytes,
+            buffer,
+            scanner,
+            admission,
+            failure,
+        }
     }
 
     /// Reads the whole body, and returns its first message with its admission. As in etcd, an empty
@@ -88,6 +99,7 @@ impl<'a> Reader<'a> {
 
     /// Waits for the next messages of a two-way stream. Returns none after the last one.
     pub(super) async fn next_messages(&mut self) -> Result<Vec<Request>, Error> {
+        self.failure.take().map_or(Ok(()), Err)?;
         self.admission.charge(0);
         // The pause between two messages has no limit.
         while self.source.is_some() && self.buffer.trim_ascii_start().is_empty() {
@@ -98,7 +110,14 @@ impl<'a> Reader<'a> {
         let reading = async {
             let mut messages = Vec::new();
             while messages.len() < MAX_BATCHED_MESSAGES {
-                match self.take_message()? {
+                let taken = self.take_message();
+                if !messages.is_empty()
+                    && let Err(error) = taken
+                {
+                    self.failure = Some(error);
+                    break;
+                }
+                match taken? {
                     Some(message) => messages.push(message),
                     None if messages.is_empty() && self.source.is_some() => self.fill().await?,
                     None => break,

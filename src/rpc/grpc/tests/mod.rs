@@ -9,6 +9,7 @@ mod errors;
 mod hostile;
 mod kv;
 mod observe;
+mod renewals;
 mod streams;
 mod tls;
 

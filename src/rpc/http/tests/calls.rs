@@ -83,6 +83,8 @@ fn a_two_way_stream_answers_each_message_in_a_chunk() {
     assert_eq!(client.send_chunk("D\":2}\n").message()["result"]["ID"], "2");
     assert_eq!(client.send_chunk("").chunk(), None);
     assert_eq!(client.post("lease/keepalive", "").response(), (200, String::new()));
+    let (_, lines) = client.post("lease/keepalive", r#"{"ID":1} {"ID":"x"}"#).response();
+    assert!(lines.lines().map(|line| line.starts_with("{\"result")).eq([true, false]), "{lines}");
     server.stop();
 }
 
