@@ -91,9 +91,9 @@ impl Limits {
     pub const MIN_TTL_S: i64 = 2;
     /// The longest time to live of a lease, in seconds, as in etcd.
     pub const MAX_TTL_S: i64 = 9_000_000_000;
-    /// The most leases. A snapshot and a list copy all of them without a pause.
+    /// The most leases. A snapshot copies all of them without a pause.
     pub const MAX_LEASES: usize = 2_000_000;
-    /// The most memory of a list of the keys of a lease, which is copied without a pause.
+    /// The most memory of a list of the keys of a lease, which is one response.
     pub const MAX_LISTED_BYTES: usize = 32 * MIB;
 
     /// Derives the limits from a server's memory limit. Each executor gets its own part of the

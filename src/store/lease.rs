@@ -50,7 +50,7 @@ struct Lifetime {
 }
 
 #[derive(Debug)]
-struct ByKey(Version);
+pub(super) struct ByKey(pub(super) Version);
 
 impl Leases {
     /// Notes the newest version of a key.

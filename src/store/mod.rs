@@ -27,6 +27,7 @@ mod decide;
 mod events;
 mod history;
 mod lease;
+mod leased_keys;
 mod load;
 mod memory;
 mod order;
@@ -50,6 +51,7 @@ pub use auth::{Auth, AuthError, MAX_AUTH_BYTES, ROOT, Rights, Use, check_change}
 pub use check::{check_range, check_txn, is_known_in};
 pub use decide::{MAX_TXN_VISITS, VISIT_BYTES};
 pub use events::{Allowance, Cursor, Event, Events, Filter, Watched};
+pub use leased_keys::LeasedKeys;
 pub use range::{Reading, has_filters, is_by_key};
 pub use table::{Keyed, PREFETCH_KEYS, Table};
 pub use txn::{has_puts, is_read_only};

@@ -265,3 +265,32 @@ fn a_wait_for_a_lock_ends_with_its_permission_and_leaves_the_queue() {
     let [_, (_, Output::End(Err(error)))] = &outputs[..] else { panic!("{outputs:?}") };
     assert_eq!((error, solo.service.replica.store().len()), (&PermissionDenied.into(), 1));
 }
+
+#[test]
+fn a_forbidden_lease_ends_a_stream_of_renewals_after_those_before_it() {
+    for is_concurrent in [false, true] {
+        let (mut solo, alice) = guarded();
+        (1..=3)
+            .for_each(|id| solo.root(Request::LeaseGrant(pb::LeaseGrantRequest { id, ttl: 60 })));
+        solo.input(STREAM, Input::Open(head(alice), Request::LeaseKeepAlive(Default::default())));
+        solo.run(300);
+        let forbid = pb::PutRequest { key: "other".into(), lease: 2, ..Default::default() };
+        solo.input(0, Input::Open(head(ROOT), Request::Put(forbid)));
+        if is_concurrent {
+            solo.service.replica.advance(solo.now_ms);
+        } else {
+            solo.run(0);
+        }
+        let renewal = |id| Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id });
+        solo.input(STREAM, Input::Messages([1, 2, 3].map(renewal).into()));
+        let Some((_, Output::More(Response::LeaseKeepAlive(answers)))) = solo.run(0).pop() else {
+            panic!("the first renewal is answered")
+        };
+        assert!(answers.0.iter().map(|it| (it.id, it.ttl)).eq([(1, 60)]));
+        solo.input(STREAM, Input::Credit);
+        let Some((_, Output::End(end))) = solo.run(0).pop() else { panic!("the stream ends") };
+        assert_eq!(end.map(drop), refused(PermissionDenied));
+        let renewed = solo.service.replica.store().leases().filter(|it| it.left_ms.is_none());
+        assert!(renewed.map(|it| it.id).eq([1]));
+    }
+}

@@ -3,6 +3,7 @@
 use super::*;
 use crate::proto::v3electionpb::{CampaignRequest, LeaderRequest, LeaderResponse};
 use crate::proto::v3lockpb::{LockRequest, LockResponse};
+use crate::types::{Command, LeaseCommand};
 
 impl Solo {
     pub(super) fn grant(&mut self, id: i64, ttl: i64) {
@@ -109,4 +110,88 @@ fn a_retried_lock_survives_the_cancellation_of_its_first_call() {
     solo.input(2, Input::Close);
     solo.input(0, revoke(1));
     assert_eq!(solo.read::<LockResponse>(1)[0].key, "a/2");
+}
+
+/// Opens a call in slot [`STREAM`], and runs `between` after each of its turns. Returns the response and
+/// the number of turns.
+fn in_turns(
+    solo: &mut Solo,
+    request: Request,
+    mut between: impl FnMut(&mut Solo, usize),
+) -> (Response, usize) {
+    solo.input(STREAM, Input::Open(HEAD, request));
+    solo.service.serve(vec![id(STREAM)], solo.now_ms);
+    for turns in 1.. {
+        assert!(solo.service.has_work());
+        solo.service.work(solo.now_ms);
+        if let Some(Action::Output(_, Output::End(result))) = solo.service.poll() {
+            return (result.unwrap().unwrap(), turns);
+        }
+        between(solo, turns);
+    }
+    unreachable!()
+}
+
+#[test]
+fn the_keys_of_a_lease_are_listed_in_turns_and_at_one_revision() {
+    let mut solo = ready(Limits { turn_keys: 4, ..Limits::default() });
+    solo.grant(1, 60);
+    let leased = |key| pb::PutRequest { lease: 1, ..put(key, 1) };
+    solo.call_all(HEAD, (0..40).map(|key| Request::Put(leased(key))).collect());
+    let request = Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id: 1, keys: true });
+    let (response, turns) = in_turns(&mut solo, request, |solo, turn| {
+        let store = solo.service.replica.reader();
+        let Request::Txn(attach) = txn(Operation::RequestPut(leased(39 + turn % 2 * turn))) else {
+            panic!()
+        };
+        store.apply(&Command::Delete { key: put(turn * 7 % 40, 0).key });
+        store.apply(&Command::Txn(Box::new(attach)));
+        store.replay(Command::Compact(store.revision()));
+    });
+    let Response::LeaseTimeToLive(response) = response else { panic!("{response:?}") };
+    assert_eq!(response.keys, (0..40).map(|key| put(key, 0).key).collect::<Vec<_>>());
+    assert!(response.header.unwrap().revision == 41 && turns >= 19, "{turns}");
+}
+
+#[test]
+fn leases_are_listed_in_turns_and_once_while_they_are_renewed() {
+    let mut solo = ready(Limits { turn_keys: 4, ..Limits::default() });
+    let ids: Vec<i64> = (-20..=20).rev().filter(|id| *id != 0).collect();
+    ids.iter().for_each(|id| solo.grant(*id, 100 - id));
+    solo.run(500);
+    let list = || Request::LeaseLeases(pb::LeaseLeasesRequest {});
+    let by_expiry: pb::LeaseLeasesResponse = solo.call(list()).unwrap();
+    assert!(by_expiry.leases.iter().map(|it| it.id).eq(ids.iter().copied()));
+    let (response, turns) = in_turns(&mut solo, list(), |solo, turn| {
+        let renewal = LeaseCommand::Renew(vec![ids[turn], ids[39 - turn]]);
+        solo.service.replica.reader().apply(&Command::Lease(renewal));
+    });
+    let Response::LeaseLeases(mut response) = response else { panic!("{response:?}") };
+    response.leases.sort_by_key(|it| -it.id);
+    assert_eq!((response.leases, turns), (by_expiry.leases, 19));
+}
+
+#[test]
+fn a_renewal_that_the_leader_has_received_goes_before_the_tick_and_queued_writes() {
+    let mut solo = ready(Limits::default());
+    solo.grant(1, 3);
+    solo.input(STREAM, Input::Open(HEAD, Request::LeaseKeepAlive(Default::default())));
+    let left_ms = |solo: &Solo| {
+        let replica = &solo.service.replica;
+        replica.lease_left_ms(replica.store().lease(1).expect("the lease lives"))
+    };
+    while left_ms(&solo) >= 25 {
+        solo.run(25);
+    }
+    // The queue is full, and no turn is given before the tick that would end the lease.
+    let delete =
+        pb::DeleteRangeRequest { key: vec![1; MAX_KEY_BYTES].into(), ..Default::default() };
+    for slot in STREAM + 1..STREAM + 17_000 {
+        solo.input(slot, Input::Open(HEAD, Request::DeleteRange(delete.clone())));
+    }
+    let renewal = Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: 1 });
+    solo.input(STREAM, Input::Messages(vec![renewal]));
+    let outputs = solo.run(50);
+    assert!(matches!(outputs[..], [(_, Output::Receive), (_, Output::More(_)), ..]));
+    assert!(left_ms(&solo) > 2_900);
 }
