@@ -15,10 +15,14 @@
 
 use std::net::IpAddr;
 
-use super::context::{CallId, Progress, Stream};
+use super::context::{CallId, Caller, Progress, Stream};
 use super::error::Error;
+use super::limits::Limits;
 use super::methods::{Access, Request, Response};
 use super::token::Credential;
+
+/// The assumed time for an answer to reach its client.
+const ANSWER_MS: u64 = 200;
 
 /// The caller of a method, and the options of the call.
 #[derive(Clone, Copy, Debug)]
@@ -75,11 +79,54 @@ pub(super) struct Call {
     pub(super) wait: Wait,
     /// The time of its timer, if the wait has one.
     pub(super) timer_ms: Option<u64>,
-    /// The transport has closed the call, which ends when its wait does.
+    /// The transport or the service has closed the call, which ends when its wait does.
     pub(super) is_closed: bool,
+    /// The result of a closed call whose stream needs further turns to free its state.
+    pub(super) result: Option<Box<Result<Option<Response>, Error>>>,
     /// [`Output::Receive`] is unanswered, or the client has sent its last message.
     pub(super) is_receiving: bool,
     pub(super) opened_ms: u64,
+}
+
+impl Call {
+    /// Creates a call whose handler has not run.
+    pub(super) fn new(
+        id: CallId,
+        head: Head,
+        request: Request,
+        limits: &Limits,
+        now_ms: u64,
+    ) -> Call {
+        let patience_ms = match head.timeout_ms {
+            Some(timeout_ms) => timeout_ms - ANSWER_MS.min(timeout_ms / 4),
+            None => limits.max_wait_ms,
+        };
+        let progress = Progress {
+            client: head.client,
+            give_up_ms: now_ms.saturating_add(patience_ms),
+            has_read_index: false,
+            copies_values: head.copies_values,
+            applied: None,
+            is_in_doubt: false,
+            is_cancelled: false,
+            job: None,
+            caller: Caller::UNCHECKED,
+            permits: None,
+        };
+        Call {
+            generation: id.generation,
+            head,
+            request,
+            stream: None,
+            progress,
+            wait: Wait::Turn,
+            timer_ms: None,
+            is_closed: false,
+            result: None,
+            is_receiving: false,
+            opened_ms: now_ms,
+        }
+    }
 }
 
 /// The event that a call waits for.

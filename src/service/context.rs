@@ -100,6 +100,12 @@ pub(super) trait Stream<Q, R> {
     /// Takes messages of the client, or none after its last one.
     fn receive(&mut self, _messages: Vec<Q>) {}
 
+    /// Frees about `max_items` keys or watchers of a call that is ending. Returns false if further
+    /// ones are left. The call then ends in a later turn.
+    fn shed(&mut self, _max_items: usize, _cx: &mut Context<'_>) -> bool {
+        true
+    }
+
     /// Releases what the stream holds. It is called once, however the call ends.
     fn close(&mut self, _cx: &mut Context<'_>) {}
 }

@@ -9,9 +9,7 @@ use std::rc::Rc;
 
 use super::budget::{Budget, Permit};
 use super::call::{Call, Calls, Head, Input, Output, Wait};
-use super::context::{
-    CallId, Caller, Context, Halt, Next, POLL_MS, Progress, Reply, Resource, Shared,
-};
+use super::context::{CallId, Context, Halt, Next, POLL_MS, Progress, Reply, Resource, Shared};
 use super::error::Error;
 use super::limits::Limits;
 use super::methods::{Mode, Request, Response, Shape};
@@ -24,10 +22,10 @@ use super::{auth, guard};
 use crate::replica::{Failure, Replica};
 use crate::store::{Applied, PREFETCH_KEYS};
 
-/// The assumed time for an answer to reach its client.
-const ANSWER_MS: u64 = 200;
 /// The time after which a stopping server no longer waits for an election.
 const HANDOVER_MS: u64 = 1_000;
+/// The keys or watchers that a call frees outside a turn. A connection ends all its calls at once.
+const FEW_ITEMS: usize = 8;
 
 /// The settings of a service.
 #[derive(Clone, Copy, Debug)]
@@ -240,7 +238,7 @@ impl Service {
             ids.into_iter().for_each(|id| self.wake(id, Wait::Idle, now_ms));
         }
         if self.must_scan() {
-            for id in self.watchers.scan(self.replica.store()) {
+            for id in self.watchers.scan(self.replica.store(), 4 * self.shared.limits.turn_keys) {
                 self.wake(id, Wait::Idle, now_ms);
             }
         }
@@ -348,34 +346,8 @@ impl Service {
         if head.requires_leader && !self.has_leader() && !outlasts_election() {
             return self.output(id, Output::End(Err(Error::NoLeader)));
         }
-        let patience_ms = match head.timeout_ms {
-            Some(timeout_ms) => timeout_ms - ANSWER_MS.min(timeout_ms / 4),
-            None => self.shared.limits.max_wait_ms,
-        };
-        let progress = Progress {
-            client: head.client,
-            give_up_ms: now_ms.saturating_add(patience_ms),
-            has_read_index,
-            copies_values: head.copies_values,
-            applied: None,
-            is_in_doubt: false,
-            is_cancelled: false,
-            job: None,
-            caller: Caller::UNCHECKED,
-            permits: None,
-        };
-        let call = Call {
-            generation: id.generation,
-            head,
-            request,
-            stream: None,
-            progress,
-            wait: Wait::Turn,
-            timer_ms: None,
-            is_closed: false,
-            is_receiving: false,
-            opened_ms: now_ms,
-        };
+        let mut call = Call::new(id, head, request, &self.shared.limits, now_ms);
+        call.progress.has_read_index = has_read_index;
         self.calls.insert(id, call);
         self.run(id, false, now_ms);
     }
@@ -385,7 +357,7 @@ impl Service {
         let Call { is_receiving, head, request, stream, progress, is_closed, .. } =
             self.calls.open(id);
         if *is_closed {
-            return self.end(id, Ok(None), now_ms);
+            return self.end_within(id, Ok(None), self.shared.limits.turn_keys, now_ms);
         }
         let Service { replica, watchers, shared, .. } = self;
         let cx = &mut Context { replica, watchers, shared, id, progress, has_turn, now_ms };
@@ -549,18 +521,30 @@ impl Service {
     }
 
     fn end(&mut self, id: CallId, result: Result<Option<Response>, Error>, now_ms: u64) {
+        self.end_within(id, result, FEW_ITEMS, now_ms);
+    }
+
+    /// Ends a call, or frees `max_items` of its stream's state and leaves the rest to its next turn.
+    fn end_within(
+        &mut self,
+        id: CallId,
+        mut result: Result<Option<Response>, Error>,
+        max_items: usize,
+        now_ms: u64,
+    ) {
         self.wait(id, Wait::Close, None);
-        if let Call { stream: Some(stream), progress, .. } = self.calls.open(id) {
+        if let Call { stream: Some(stream), progress, is_closed, result: first, .. } =
+            self.calls.open(id)
+        {
+            result = first.take().map_or(result, |first| *first);
             let Service { replica, watchers, shared, .. } = self;
-            stream.close(&mut Context {
-                replica,
-                watchers,
-                shared,
-                id,
-                progress,
-                has_turn: false,
-                now_ms,
-            });
+            let cx =
+                &mut Context { replica, watchers, shared, id, progress, has_turn: false, now_ms };
+            if !stream.shed(max_items, cx) {
+                (*is_closed, *first) = (true, Some(Box::new(result)));
+                return self.wait(id, Wait::Turn, None);
+            }
+            stream.close(cx);
         }
         self.calls.remove(id);
         self.output(id, Output::End(result));

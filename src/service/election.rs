@@ -21,7 +21,7 @@ pub(super) fn proclaim(
     cx: &mut Context<'_>,
 ) -> Handled<pb::ProclaimResponse> {
     let own = request.leader.as_ref().ok_or(Error::MissingLeaderKey)?;
-    let response = kv::txn(&proclamation(own, request.value.clone()), cx)?;
+    let response = kv::commit_txn(&proclamation(own, request.value.clone()), cx)?;
     if !response.succeeded {
         return Err(Error::NotElected.into());
     }
@@ -33,7 +33,7 @@ pub(super) fn resign(
     cx: &mut Context<'_>,
 ) -> Handled<pb::ResignResponse> {
     let own = request.leader.as_ref().ok_or(Error::MissingLeaderKey)?;
-    Ok(pb::ResignResponse { header: kv::txn(&resignation(own), cx)?.header })
+    Ok(pb::ResignResponse { header: kv::commit_txn(&resignation(own), cx)?.header })
 }
 
 pub(super) fn leader(

@@ -5,12 +5,12 @@
 
 use prost::Message;
 
-use super::context::{Context, Handled, Resource};
+use super::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
 use super::error::Error;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{self as pb, RequestOp, TxnRequest, TxnResponse};
-use crate::store::{Effect, MAX_TXN_VISITS, StoreError, VISIT_BYTES, check_txn, is_read_only};
+use crate::store::{Effect, Estimate, MAX_TXN_VISITS, Query, StoreError, check_txn, is_read_only};
 use crate::types::{
     Command, Format, MAX_KEY_BYTES, MAX_TXN_BYTES, MAX_VALUE_BYTES, Revision, UserId,
 };
@@ -49,14 +49,25 @@ pub(super) fn delete_range(
     Ok(pb::DeleteRangeResponse { header: Some(header), ..response })
 }
 
-pub(super) fn txn(request: &TxnRequest, cx: &mut Context<'_>) -> Handled<TxnResponse> {
-    if is_read_only(request) {
-        check(request)?;
-        cx.read(is_serializable(request))?;
-        admit(request, cx)?;
-        let response = cx.replica.reader().txn(request)?;
-        return Ok(TxnResponse { header: Some(cx.replica.header()), ..response });
+pub(super) fn txn(
+    request: &TxnRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<TxnRequest, TxnResponse>> {
+    if !is_read_only(request) {
+        return commit_txn(request, cx).map(Reply::Done);
     }
+    check(request)?;
+    cx.read(is_serializable(request))?;
+    admit(request, cx)?;
+    let mut query = Query::new(request.clone());
+    Ok(match continue_query(&mut query, cx)? {
+        Some(response) => Reply::Done(response),
+        None => Reply::Stream(Box::new(query)),
+    })
+}
+
+/// Waits until a transaction is applied.
+pub(super) fn commit_txn(request: &TxnRequest, cx: &mut Context<'_>) -> Handled<TxnResponse> {
     let (header, Effect::Txn(response)) = cx.commit(|cx| command(request.clone(), cx))? else {
         // Only a faulty leader reports a transaction as a write of the first format.
         return Err(Error::OutcomeUnknown.into());
@@ -79,6 +90,22 @@ pub(super) fn compact(
         Ok(if has_users { command.by(UserId::NOBODY) } else { command })
     })?;
     Ok(pb::CompactionResponse { header: Some(header) })
+}
+
+impl Stream<TxnRequest, TxnResponse> for Query {
+    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<TxnResponse>> {
+        cx.whole_store()?;
+        continue_query(self, cx)?.map(Next::Last).ok_or(Halt::Turn)
+    }
+
+    fn close(&mut self, cx: &mut Context<'_>) {
+        cx.replica.reader().end_query(self);
+    }
+}
+
+fn continue_query(query: &mut Query, cx: &mut Context<'_>) -> Handled<Option<TxnResponse>> {
+    let end = cx.replica.reader().query_on(query, cx.shared.limits.turn_keys)?;
+    Ok(end.map(|(response, at)| TxnResponse { header: Some(cx.header_at(at)), ..response }))
 }
 
 /// Returns the command of a transaction with one operation.
@@ -105,16 +132,21 @@ fn check(request: &TxnRequest) -> Result<(), Error> {
 
 /// Waits until the budgets cover the keys that a transaction may visit, and its response.
 fn admit(request: &TxnRequest, cx: &mut Context<'_>) -> Handled<()> {
-    let keys = match cx.replica.store().possible_keys(request, cx.shared.limits.small_txn_keys) {
-        Some(keys) => keys,
+    let (store, limits) = (cx.replica.store(), &cx.shared.limits);
+    let Estimate { keys, bytes } = match store.estimate(request, limits.small_txn_keys) {
+        Some(estimate) => estimate,
+        // Members of that format neither limit a transaction nor pause within it.
+        None if store.format() < Format::METERED => {
+            cx.turn()?;
+            store.estimate(request, MAX_TXN_VISITS).ok_or(StoreError::LargeTxn)?
+        }
         None => {
             cx.turn()?;
-            cx.replica.store().visited_keys(request, MAX_TXN_VISITS).ok_or(StoreError::LargeTxn)?;
-            cx.replica.store().possible_keys(request, MAX_TXN_VISITS).unwrap_or(MAX_TXN_VISITS)
+            store.estimate(request, 4 * limits.turn_keys).unwrap_or(Estimate::MOST)
         }
     };
     cx.reserve(Resource::TxnKeys, keys)?;
-    cx.reserve(Resource::ResponseBytes, keys * VISIT_BYTES)
+    cx.reserve(Resource::ResponseBytes, bytes)
 }
 
 /// Returns whether all operations are serializable ranges. etcd answers those without a quorum.

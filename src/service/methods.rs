@@ -7,6 +7,7 @@ use prost::Message;
 use strum::{AsRefStr, VariantArray};
 
 use super::context::{Context, Handled, Next, Reply, Stream};
+use super::decoding::Nesting;
 use super::error::{Api, Error, Outcome};
 use super::response::{Encode, Prefix, RangePart, Several, Values, WatchPart};
 use super::{
@@ -86,8 +87,9 @@ macro_rules! methods {
             /// Decodes a request.
             ///
             /// # Errors
-            /// When the bytes are no request of this method.
+            /// When the bytes are no request of this method, or it has too many operations.
             pub fn decode(self, message: Bytes) -> Result<Request, Error> {
+                self.nesting().map(|nesting| nesting.check(&message)).transpose()?;
                 match self { $(Method::$name => Message::decode(message).map(Request::$name)),+ }
                     .map_err(|error| Error::MalformedMessage(error.to_string()))
             }
@@ -348,6 +350,20 @@ impl Method {
         matches!(self.row().shape, Shape::Wait | Shape::Watch | Shape::Duplex)
     }
 
+    /// Returns the memory of a decoded request of this length. Without the `message`, it returns the most.
+    #[must_use]
+    pub fn decoded_bytes(self, len_bytes: usize, message: Option<&[u8]>) -> usize {
+        len_bytes + self.nesting().map_or(0, |nesting| nesting.element_bytes(len_bytes, message))
+    }
+
+    pub(super) fn nesting(self) -> Option<Nesting> {
+        match self {
+            Method::Txn => Some(Nesting::Txn),
+            Method::Watch => Some(Nesting::Watch),
+            _ => None,
+        }
+    }
+
     /// Returns the error of a call whose deadline passed after the service had its request.
     #[must_use]
     pub fn late(self) -> Error {
@@ -402,6 +418,10 @@ impl<Q, R> Stream<Request, Response> for Erased<Q, R> {
 
     fn receive(&mut self, messages: Vec<Request>) {
         self.stream.receive(messages.into_iter().map(self.unwrap).collect());
+    }
+
+    fn shed(&mut self, max_items: usize, cx: &mut Context<'_>) -> bool {
+        self.stream.shed(max_items, cx)
     }
 
     fn close(&mut self, cx: &mut Context<'_>) {

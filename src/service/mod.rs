@@ -6,7 +6,7 @@
 //! ```text
 //!   dispatch    runs the calls and their waits                 call, turns, shard, guard
 //!   pages       the checks of /health and the like
-//!   methods     one row for each method
+//!   methods     one row for each method                        decoding
 //!   handlers    native, kv, range, range_stream, watch, lease, lock, election, queue, cluster,
 //!               maintenance, backup, auth, admin, overview, health, reflection
 //!   context     the waits of a handler, and streams            response, watchers, claims, token, password
@@ -25,6 +25,7 @@ mod call_id;
 mod claims;
 mod cluster;
 mod context;
+mod decoding;
 mod dispatch;
 mod election;
 mod error;

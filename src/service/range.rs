@@ -130,6 +130,11 @@ impl Stream<RangeRequest, RangePart> for LargeRange {
         Ok(if self.parts.is_empty() { Next::Last(part) } else { Next::More(part) })
     }
 
+    fn shed(&mut self, max_items: usize, _: &mut Context<'_>) -> bool {
+        self.parts.pop_back();
+        self.reading.discard(max_items) && self.parts.is_empty()
+    }
+
     fn close(&mut self, cx: &mut Context<'_>) {
         cx.replica.reader().give_up(&mut self.reading);
     }

@@ -14,6 +14,15 @@ pub(crate) struct Solo {
 impl Solo {
     /// Returns a server that has not created its cluster yet.
     pub(crate) fn new(limits: Limits, max_memory_bytes: usize) -> Solo {
+        Solo::with_history(limits, max_memory_bytes, 1 << 20)
+    }
+
+    /// Returns the same with another limit of the history.
+    pub(crate) fn with_history(
+        limits: Limits,
+        max_memory_bytes: usize,
+        history_bytes: usize,
+    ) -> Solo {
         let id = NodeId(1);
         let member = gossip::Identity {
             id,
@@ -33,7 +42,7 @@ impl Solo {
             snapshots: replica::SnapshotPolicy::default(),
             membership: replica::MembershipPolicy { dead_after_ms: 0, min_voters: 1 },
             max_memory_bytes,
-            history_bytes: 1 << 20,
+            history_bytes,
             history_ms: 0,
             apply_work: 1 << 10,
             trim_steps: 128,
@@ -59,12 +68,23 @@ impl Solo {
 
     /// Advances the clock, does all work that needs no further input, and returns the outputs.
     pub(crate) fn run(&mut self, elapsed_ms: u64) -> Vec<(CallId, Output)> {
+        self.run_observed(elapsed_ms, &mut |_| {})
+    }
+
+    /// Does the same, and calls `observe` wherever a driver may do other work.
+    pub(crate) fn run_observed(
+        &mut self,
+        elapsed_ms: u64,
+        observe: &mut dyn FnMut(&Service),
+    ) -> Vec<(CallId, Output)> {
         self.now_ms += elapsed_ms;
         let (service, now_ms) = (&mut self.service, self.now_ms);
         service.tick(now_ms);
         let mut is_busy = true;
         while is_busy {
+            observe(service);
             service.work(now_ms);
+            observe(service);
             is_busy = service.replica.advance(now_ms) || service.has_work();
             while let Some(action) = service.replica.poll() {
                 is_busy = true;
@@ -80,6 +100,7 @@ impl Solo {
                 }
             }
         }
+        observe(service);
         let mut outputs = Vec::new();
         while let Some(action) = service.poll() {
             match action {

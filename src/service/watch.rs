@@ -7,13 +7,13 @@
 //! The events of a revision are one message, whose length comes first. So a large revision is read
 //! twice: to measure it, and to send it as fast as the client reads.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::budget::Permit;
 use super::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
 use super::error::{Api, Error};
 use super::response::{Encode, Several, WatchPart};
-use super::watchers::{Options, Slot};
+use super::watchers::{Options, Slot, Watcher};
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
@@ -41,13 +41,16 @@ pub(super) fn watch(
         requests: VecDeque::new(),
         slots: BTreeMap::new(),
         next_id: 0,
+        future_starts: BTreeSet::new(),
         memory: cx.shared.watcher_bytes.permit(cx.progress.client),
         ready: VecDeque::new(),
         horizon: Revision(0),
         progress_asked: None,
         notify_at_ms: cx.now_ms.saturating_add(cx.shared.limits.progress_interval_ms),
+        notifying_from: None,
         large: None,
         auth_version: cx.replica.store().auth().version(),
+        checking_from: None,
         out: Several(Vec::new()),
     })))
 }
@@ -58,6 +61,8 @@ struct Watches {
     /// By their id.
     slots: BTreeMap<i64, Slot>,
     next_id: i64,
+    /// The start revisions that were beyond the horizon at the creation, with the ids of their watches.
+    future_starts: BTreeSet<(Revision, i64)>,
     memory: Permit,
     /// The watchers that have not read up to the horizon. They take turns.
     ready: VecDeque<Slot>,
@@ -65,9 +70,13 @@ struct Watches {
     /// The revision of the store at an unanswered progress request. Later requests wait.
     progress_asked: Option<Revision>,
     notify_at_ms: u64,
+    /// The id of the next watch that may be owed a progress notification.
+    notifying_from: Option<i64>,
     large: Option<Box<LargeRevision>>,
-    /// The version of the users and roles that the watches were checked against.
+    /// The version of the users and roles that the watches are checked against.
     auth_version: u64,
+    /// The id of the next watch to check. Until the last one, each is also checked before it reads.
+    checking_from: Option<i64>,
     /// The responses that wait for their budget.
     out: Several<WatchPart>,
 }
@@ -105,6 +114,7 @@ impl Stream<WatchRequest, Several<WatchPart>> for Watches {
         let is_idle = self.requests.is_empty()
             && self.ready.is_empty()
             && self.progress_asked.is_none()
+            && self.notifying_from.or(self.checking_from).is_none()
             && !cx.watchers.has_woken(cx.id);
         Err(if is_idle { Halt::Idle(Some(self.notify_at_ms)) } else { Halt::Turn })
     }
@@ -118,8 +128,20 @@ impl Stream<WatchRequest, Several<WatchPart>> for Watches {
         self.requests = messages.into_iter().filter_map(|message| message.request_union).collect();
     }
 
-    fn close(&mut self, cx: &mut Context<'_>) {
-        cx.watchers.remove_all(cx.id, self.slots.values().chain(&self.ready).copied());
+    fn shed(&mut self, max_items: usize, cx: &mut Context<'_>) -> bool {
+        self.ready.extend(cx.watchers.take_woken(cx.id));
+        for _ in 0..max_items {
+            // The watchers that are not ready are parked.
+            let Some(slot) = self.ready.pop_front().or(self.slots.values().next().copied()) else {
+                return true;
+            };
+            let Options { id, is_cancelled, .. } = cx.watchers[slot].options;
+            if !is_cancelled {
+                self.slots.remove(&id);
+            }
+            cx.watchers.remove(slot);
+        }
+        false
     }
 }
 
@@ -136,9 +158,7 @@ impl Watches {
             return self.continue_large(large, allowance, cx);
         }
         self.cancel_forbidden(cx);
-        if cx.now_ms >= self.notify_at_ms {
-            self.begin_notifications(cx);
-        }
+        self.notify_idle(cx);
         let is_frozen = self.progress_asked.is_some_and(|asked| self.horizon >= asked);
         self.answer_requests(allowance, cx);
         if !is_frozen {
@@ -215,6 +235,7 @@ impl Watches {
         cx.watchers[slot].options =
             Options { id, start, takes_fragments, takes_progress, ..Options::default() };
         self.slots.insert(id, slot);
+        self.future_starts.extend((start > self.horizon).then_some((start, id)));
         self.send(WatchResponse { created: true, ..response(id, store.revision(), cx) });
         if next < store.first_event() {
             self.cancel(id, store.first_event(), String::new(), cx);
@@ -223,22 +244,37 @@ impl Watches {
     }
 
     fn choose_id(&mut self) -> i64 {
-        let id =
-            (self.next_id..).find(|id| !self.slots.contains_key(id)).expect("few ids are taken");
+        let taken = (self.next_id..).zip(self.slots.range(self.next_id..));
+        let id = self.next_id + taken.take_while(|(id, (taken, _))| id == *taken).count() as i64;
         self.next_id = id + 1;
         id
     }
 
-    /// Ends the watches whose permission is gone.
+    /// Returns the watches of one turn from an id on, and the id at which the next turn continues.
+    fn page(&self, from: Option<i64>, cx: &Context<'_>) -> (Vec<(i64, Slot)>, Option<i64>) {
+        let Some(from) = from else { return (Vec::new(), None) };
+        let mut rest = self.slots.range(from..).map(|(id, slot)| (*id, *slot));
+        let page = rest.by_ref().take(cx.shared.limits.turn_keys.div_ceil(4)).collect();
+        (page, rest.next().map(|(id, _)| id))
+    }
+
+    /// Ends further watches whose permission is gone.
     fn cancel_forbidden(&mut self, cx: &mut Context<'_>) {
         let version = cx.replica.store().auth().version();
-        if std::mem::replace(&mut self.auth_version, version) == version {
-            return;
+        if std::mem::replace(&mut self.auth_version, version) != version {
+            self.checking_from = Some(i64::MIN);
         }
-        for (id, slot) in self.slots.clone() {
-            if let Err(reason) = check_rights(&cx.watchers[slot].filter, cx) {
-                self.cancel(id, Revision(0), reason, cx);
-            }
+        let page;
+        (page, self.checking_from) = self.page(self.checking_from, cx);
+        page.into_iter().for_each(|(_, slot)| self.cancel_if_forbidden(slot, cx));
+    }
+
+    fn cancel_if_forbidden(&mut self, slot: Slot, cx: &mut Context<'_>) {
+        let Watcher { filter, options, .. } = &cx.watchers[slot];
+        if !options.is_cancelled
+            && let Err(reason) = check_rights(filter, cx)
+        {
+            self.cancel(options.id, Revision(0), reason, cx);
         }
     }
 
@@ -251,6 +287,7 @@ impl Watches {
         cx: &mut Context<'_>,
     ) {
         let Some(slot) = self.slots.remove(&id) else { return };
+        self.future_starts.remove(&(cx.watchers[slot].options.start, id));
         cx.watchers[slot].options.is_cancelled = true;
         cx.watchers.wake(slot);
         // As in etcd, the response to a compacted watch has no revision.
@@ -269,6 +306,9 @@ impl Watches {
     /// Gives a ready watcher its turn.
     fn read(&mut self, slot: Slot, allowance: &mut Allowance, cx: &mut Context<'_>) {
         allowance.spend(4, 0);
+        if self.checking_from.is_some() {
+            self.cancel_if_forbidden(slot, cx);
+        }
         let Options { id, start, is_cancelled, owes_progress, .. } = cx.watchers[slot].options;
         if is_cancelled {
             let freed_bytes = memory_bytes(&cx.watchers.remove(slot));
@@ -354,14 +394,19 @@ impl Watches {
         Ok(())
     }
 
-    /// Wakes the watchers that take progress notifications and have had no event since the last ones.
-    fn begin_notifications(&mut self, cx: &mut Context<'_>) {
-        self.notify_at_ms = cx.now_ms.saturating_add(cx.shared.limits.progress_interval_ms);
-        for slot in self.slots.values() {
-            let options = &mut cx.watchers[*slot].options;
+    /// Wakes further watchers that take progress notifications and have had no event since the last ones.
+    fn notify_idle(&mut self, cx: &mut Context<'_>) {
+        if cx.now_ms >= self.notify_at_ms && self.notifying_from.is_none() {
+            self.notify_at_ms = cx.now_ms.saturating_add(cx.shared.limits.progress_interval_ms);
+            self.notifying_from = Some(i64::MIN);
+        }
+        let page;
+        (page, self.notifying_from) = self.page(self.notifying_from, cx);
+        for (_, slot) in page {
+            let options = &mut cx.watchers[slot].options;
             if options.takes_progress && !std::mem::take(&mut options.was_active) {
                 options.owes_progress = true;
-                cx.watchers.wake(*slot);
+                cx.watchers.wake(slot);
             }
         }
     }
@@ -372,9 +417,8 @@ impl Watches {
             self.slots.is_empty() || self.ready.is_empty() && self.horizon >= *asked
         };
         if self.progress_asked.take_if(is_due).is_some()
-            && let Some(start) =
-                self.slots.values().map(|slot| cx.watchers[*slot].options.start).max()
-            && start <= self.horizon
+            && !self.slots.is_empty()
+            && self.future_starts.last().is_none_or(|(start, _)| *start <= self.horizon)
         {
             self.send(response(NO_WATCH, self.horizon, cx));
         }

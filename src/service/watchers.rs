@@ -21,9 +21,6 @@ use smallvec::SmallVec;
 use crate::store::{Cursor, Filter, Store, Version, Watched};
 use crate::types::Revision;
 
-/// The events and watchers that one step of the scan visits.
-const SCAN_VISITS: usize = 4 << 10;
-
 /// All watchers of a server. `C` names a call.
 pub(super) struct Watchers<C> {
     all: Slab<Watcher<C>>,
@@ -35,9 +32,29 @@ pub(super) struct Watchers<C> {
     behind: BTreeMap<Revision, usize>,
     /// The woken watchers that their call has not taken.
     woken: BTreeMap<C, Vec<Slot>>,
+    /// The next event of the scan.
     scan: Cursor,
+    /// The event before it, while that has further watchers to wake.
+    waking: Option<Waking>,
     pub(super) sent_events: u64,
     pub(super) compacted: u64,
+}
+
+/// The parked watchers that the scan has yet to visit for an event.
+struct Waking {
+    cause: Cause,
+    /// Keys of the index. The last one is next.
+    hashes: SmallVec<[u32; 4]>,
+    /// The watchers of that key are visited from the last to the first, and this many are left. A
+    /// removal moves only the last one, so it hides none.
+    left: usize,
+}
+
+enum Cause {
+    Event(Version),
+    /// A snapshot has replaced the store, whose events now begin at this revision. Any watcher may
+    /// have lost some.
+    Loss(Revision),
 }
 
 /// The numbers for the metrics of watches.
@@ -90,6 +107,7 @@ impl<C: Copy + Ord> Watchers<C> {
             behind: BTreeMap::new(),
             woken: BTreeMap::new(),
             scan: Cursor::default(),
+            waking: None,
             sent_events: 0,
             compacted: 0,
         }
@@ -113,7 +131,7 @@ impl<C: Copy + Ord> Watchers<C> {
     /// Adds a watcher of the events from revision `next` on.
     pub(super) fn add(&mut self, call: C, filter: Filter, next: Revision, store: &Store) -> Slot {
         if self.all.is_empty() {
-            self.scan = Cursor::at(store.revision().next());
+            (self.scan, self.waking) = (Cursor::at(store.revision().next()), None);
         }
         let prefix = range_prefix(&filter);
         prefix.inspect(|prefix| count_up(&mut self.prefix_lengths, prefix.len()));
@@ -189,29 +207,38 @@ impl<C: Copy + Ord> Watchers<C> {
         !self.all.is_empty() && self.scanned() < store.revision()
     }
 
-    /// Continues the scan. Returns the calls that have woken watchers now, and had none before.
-    pub(super) fn scan(&mut self, store: &Store) -> Vec<C> {
-        let mut calls = Vec::new();
-        if self.scan.revision < store.first_kept_event() {
-            // A snapshot has replaced the store. Any watcher may have lost events.
-            self.wake_all(self.parked.values().flatten().copied().collect(), &mut calls);
+    /// Continues the scan for about `max_visits` events and watchers. Returns the calls that have
+    /// woken watchers now, and had none before.
+    pub(super) fn scan(&mut self, store: &Store, max_visits: usize) -> Vec<C> {
+        let (mut calls, mut visits) = (Vec::new(), max_visits);
+        if self.scan.revision < store.first_kept_event() && self.waking.is_none() {
+            let (cause, hashes) = (Cause::Loss(store.first_kept_event()), self.parked.keys());
+            self.waking =
+                Some(Waking { cause, hashes: hashes.copied().collect(), left: usize::MAX });
         }
-        let mut visits = 0;
+        if let Some(waking) = self.waking.take() {
+            self.continue_waking(waking, &mut visits, &mut calls);
+            return calls;
+        }
         for event in store.events_from(self.scan) {
             if event.revision() > store.revision() || self.parked.is_empty() {
                 break;
             }
             self.scan.reach(event.revision());
-            if visits >= SCAN_VISITS {
+            if visits == 0 {
                 return calls;
             }
-            let wants = |slot: &Slot| {
-                self[*slot].next <= event.revision() && self[*slot].filter.matches(event)
-            };
-            let slots = self.candidates(event).inspect(|_| visits += 1).filter(wants).collect();
-            self.wake_all(slots, &mut calls);
+            visits = visits.saturating_sub(1 + self.prefix_lengths.len() / 4);
             self.scan.offset += 1;
-            visits += 1 + self.prefix_lengths.len() / 4;
+            let hashes = self.hashes_of(event.key());
+            if !hashes.is_empty() {
+                let waking =
+                    Waking { cause: Cause::Event(event.clone()), hashes, left: usize::MAX };
+                self.continue_waking(waking, &mut visits, &mut calls);
+            }
+            if self.waking.is_some() {
+                return calls;
+            }
         }
         self.scan.reach(store.revision().next());
         calls
@@ -225,22 +252,49 @@ impl<C: Copy + Ord> Watchers<C> {
         (!self.all.is_empty()).then_some(Watched { needed, wanted, max_bytes })
     }
 
-    fn candidates(&self, event: &Version) -> impl Iterator<Item = Slot> {
-        let key = event.key();
+    /// Returns the keys of the index that have watchers that may want the events of a key.
+    fn hashes_of(&self, key: &[u8]) -> SmallVec<[u32; 4]> {
         let prefixes = self.prefix_lengths.range(..key.len()).map(|(len, _)| &key[..*len]);
         let hashes = prefixes.chain([key]).map(crc32fast::hash);
-        hashes.filter_map(|hash| self.parked.get(&hash)).flatten().copied()
+        hashes.filter(|hash| self.parked.contains_key(hash)).collect()
     }
 
-    fn wake_all(&mut self, slots: Vec<Slot>, calls: &mut Vec<C>) {
-        for slot in slots {
-            let is_first = self.wake(slot);
-            calls.extend(is_first.then(|| self[slot].call));
+    /// Wakes the watchers that want an event, as far as the visits go.
+    fn continue_waking(&mut self, mut waking: Waking, visits: &mut usize, calls: &mut Vec<C>) {
+        while let Some(hash) = waking.hashes.last() {
+            if *visits == 0 {
+                self.waking = Some(waking);
+                return;
+            }
+            let parked = self.parked.get(hash).map_or(&[][..], |parked| parked);
+            let parked = &parked[..parked.len().min(waking.left)];
+            waking.left = parked.len().saturating_sub(*visits);
+            *visits = visits.saturating_sub(parked.len().max(1));
+            let wants = |slot: &Slot| match &waking.cause {
+                Cause::Event(it) => {
+                    self[*slot].next <= it.revision() && self[*slot].filter.matches(it)
+                }
+                Cause::Loss(_) => true,
+            };
+            let slots: Vec<_> = parked[waking.left..].iter().copied().filter(wants).collect();
+            for slot in slots {
+                let is_first = self.wake(slot);
+                calls.extend(is_first.then(|| self[slot].call));
+            }
+            if waking.left == 0 {
+                waking.hashes.pop();
+                waking.left = usize::MAX;
+            }
+        }
+        if let Cause::Loss(first_kept) = waking.cause {
+            self.scan = Cursor::at(first_kept);
         }
     }
 
     /// Takes a watcher out of the index. Returns false if it was not parked.
     fn unpark(&mut self, slot: Slot) -> bool {
+        #[cfg(test)]
+        crate::store::steps::load(slot as usize);
         let watcher = &mut self.all[slot as usize];
         let Some(at) = watcher.parked_at.take() else { return false };
         watcher.next = watcher.next.max(self.scan.revision);
@@ -262,6 +316,8 @@ impl<C> Index<Slot> for Watchers<C> {
     type Output = Watcher<C>;
 
     fn index(&self, slot: Slot) -> &Watcher<C> {
+        #[cfg(test)]
+        crate::store::steps::load(slot as usize);
         &self.all[slot as usize]
     }
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::StoreError;
+use super::meter::TESTED_KEYS;
 use super::range::contains;
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::request_op::Request;
@@ -16,16 +17,17 @@ use crate::types::{Command, Format, MAX_KEY_BYTES};
 /// The most operations or compares in one list of a transaction.
 const MAX_OPERATIONS: usize = 128;
 /// The most operations and compares of a transaction and those in it. Each pair is compared.
-const MAX_ALL_OPERATIONS: usize = 1024;
+pub const MAX_ALL_OPERATIONS: usize = 1024;
 
-/// Checks a transaction and those in it.
+/// Checks a transaction and those in it. Returns the [work](super::Store::work) of the check.
 ///
 /// # Errors
 /// When a key or an option is invalid, or the transaction writes a key twice.
-pub fn check_txn(request: &TxnRequest) -> Result<(), StoreError> {
+pub fn check_txn(request: &TxnRequest) -> Result<usize, StoreError> {
     let mut left = MAX_ALL_OPERATIONS;
     check_operations(request, &mut left)?;
-    Written::by_txn(request).map(|_| ())
+    let Written { puts, deletes } = Written::by_txn(request)?;
+    Ok((MAX_ALL_OPERATIONS - left) / 4 + puts.len() * deletes.len() / TESTED_KEYS)
 }
 
 /// Checks a read.

@@ -164,14 +164,14 @@ impl Store {
 
     /// Drops the claims if the key has no lease: salvage may have lost the key.
     fn set_claims(&mut self, key: &[u8], ids: Ids) {
-        self.work += (size_of_val(&ids[..]) / super::VISIT_BYTES) as u64;
+        self.work.charge(size_of_val(&ids[..]) / super::VISIT_BYTES);
         if self.get(key).is_some_and(|version| version.lease().is_some()) {
             self.leases.claims.set(key, ids);
         }
     }
 
     fn unchanged(&mut self) -> Applied {
-        self.work += 1;
+        self.work.charge(1);
         self.finish(Ok(Effect::Unchanged))
     }
 }

@@ -1,290 +1,393 @@
 //! Decides a transaction before any of it is executed: which operations run, and whether they may.
 //!
 //! ```text
-//!   compare, in nested transactions too ──> meter and check the chosen operations ──> execute (`txn`)
+//!   compare ──> check each chosen operation ──> plan ──> execute (`txn`)
+//!                 a read:  widen its limit ──> count its past keys ──> measure its response
+//!                 a nested transaction: compare ──> ...
 //! ```
 //!
-//! Every member decides alike. The limits and the way of counting are therefore part of the format.
+//! Every member refuses alike, so the [charge](Deciding::charge) depends on replicated state alone, and
+//! the way of counting it is a part of the format. The real work is on the store's meter. Each loop
+//! over keys pauses by that, and leaves a [`Task`] to continue with.
 
-use std::cmp::Ordering;
+use std::collections::VecDeque;
+use std::vec;
 
+use bytes::Bytes;
 use smallvec::SmallVec;
 
-use super::range::{MAX_RESPONSE_BYTES, contains, upper_bound};
+use super::compare::{expected_value, matches};
+use super::found::{has_filters, needs_first};
+use super::meter::{TESTED_KEYS, VISIT_BYTES};
+use super::range::{MAX_RESPONSE_BYTES, Reading, contains, upper_bound};
+use super::txn::Step;
 use super::{Store, StoreError, Version};
-use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest,
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
-use crate::types::Format;
+use crate::types::{Format, Revision};
 
-/// The most keys that a transaction may read. They are read without a pause.
+/// The most keys that a transaction may be charged for.
 pub const MAX_TXN_VISITS: usize = 1 << 16;
-/// Reading or copying this many bytes counts as visiting a key.
-pub const VISIT_BYTES: usize = 512;
+/// The count of a range is charged as one key in so many.
+const COUNTED_KEYS: usize = 1024;
 
-/// The bytes of a transaction's operations, at most.
-#[derive(Default)]
-struct Volume {
-    /// Those that it reads.
-    read: usize,
-    /// Those that it puts. Its later operations may read them.
-    put: usize,
-}
-
-/// The results of all compares.
+/// A transaction that is being decided.
 #[derive(Debug)]
-pub(super) struct Decision {
-    pub(super) succeeded: bool,
-    /// Those of the transactions in the list that will be executed.
-    pub(super) inner: Vec<Decision>,
+pub(super) struct Deciding {
+    /// The revision that it sees.
+    pub(super) revision: Revision,
+    /// False if no client waits for the response on this member. The plan then has no reads.
+    pub(super) responds: bool,
+    pub(super) plan: VecDeque<Step>,
+    /// The last one is next.
+    tasks: SmallVec<[Task; 2]>,
+    /// The keys that it may still be charged for.
+    pub(super) left: usize,
+    /// The first reason for a refusal, unless the charge exceeds its limit later.
+    refusal: Option<StoreError>,
+    /// The keys that the operations so far put, with their sizes.
+    puts: SmallVec<[(Bytes, usize); 1]>,
+    /// The starts and ends of the ranges that they delete.
+    deletes: Vec<(Bytes, Bytes)>,
+    /// The most bytes that they read.
+    read_bytes: usize,
+    /// The most bytes that they put. Later operations may read them.
+    put_bytes: usize,
 }
 
-/// Counts the keys that a transaction visits.
-#[derive(Default)]
-struct Meter<'a> {
+#[derive(Debug)]
+enum Task {
+    /// Evaluates the compares from number `next` on. A paused one has its next key as its start.
+    Compare {
+        request: TxnRequest,
+        next: usize,
+        has_keys: bool,
+    },
+    /// Checks the remaining operations of the chosen branch.
+    Check(vec::IntoIter<RequestOp>),
+    Read(Box<Read>),
+}
+
+/// A range, or a delete that returns its keys.
+#[derive(Debug)]
+struct Read {
+    reading: Reading,
+    delete: Option<DeleteRangeRequest>,
+    /// The limit of the request. That of `reading` also covers the keys that earlier operations delete.
+    limit: i64,
+    /// The size of the response beyond which the transaction is refused.
+    max_bytes: usize,
+    /// The keys that it was charged for. They cover as many times [`VISIT_BYTES`] of the response.
     visits: usize,
-    max: usize,
-    /// Counts all keys of a compared range, not only those up to the first mismatch.
-    is_worst_case: bool,
-    /// Also counts what would be visited if the compares had other results.
-    has_both_branches: bool,
-    /// The keys that earlier operations put, with their sizes.
-    puts: SmallVec<[(&'a [u8], usize); 4]>,
-    deletes: SmallVec<[&'a DeleteRangeRequest; 4]>,
+    stage: Stage,
 }
 
-impl Meter<'_> {
-    /// Adds visits. Returns how many are left, or `None` beyond the limit.
-    fn add(&mut self, visits: usize) -> Option<usize> {
-        self.visits += visits;
-        self.max.checked_sub(self.visits)
-    }
+#[derive(Debug)]
+enum Stage {
+    /// Raises the limit by the overlap with each delete from this number on.
+    Widen(usize),
+    /// Counts up to `most` keys that a past revision may have.
+    CountPast { next: Bytes, most: usize },
+    /// Charges for the size of the response with the raised limit.
+    Charge,
+    /// Finds the size of the response with the limit of the request.
+    Measure,
 }
 
-impl Store {
-    /// Returns the number of keys that a transaction would visit now, or `None` if there are more
-    /// than `max`. Large values count as several keys, and single small ones as none. Formats whose
-    /// apply has no limit need the worst case, because the compares may have other results by then.
-    #[must_use]
-    pub fn visited_keys(&self, request: &TxnRequest, max: usize) -> Option<usize> {
-        self.meter(request, max, false)
-    }
-
-    /// Returns the same with the operations of both branches: earlier writes may change the result of
-    /// the compares.
-    #[must_use]
-    pub fn possible_keys(&self, request: &TxnRequest, max: usize) -> Option<usize> {
-        self.meter(request, max, true)
-    }
-
-    fn meter(&self, request: &TxnRequest, max: usize, has_both_branches: bool) -> Option<usize> {
-        let is_worst_case = self.format < Format::METERED;
-        let mut meter = Meter {
-            max,
-            is_worst_case,
-            has_both_branches: has_both_branches || is_worst_case,
-            ..Meter::default()
-        };
-        self.choose(request, &mut meter).map(|_| meter.visits)
-    }
-
-    /// Returns the number of keys that a transaction would delete now if it is a single delete
-    /// without compares, and 0 otherwise.
-    #[must_use]
-    pub fn deleted_keys(&self, request: &TxnRequest) -> usize {
-        let ([], [RequestOp { request: Some(Request::RequestDeleteRange(delete)) }]) =
-            (&request.compare[..], &request.success[..])
-        else {
-            return 0;
-        };
-        match &delete.range_end[..] {
-            [] => usize::from(self.get(&delete.key).is_some()),
-            end => self.count(&delete.key, upper_bound(end)),
+impl Deciding {
+    /// Begins to decide a [checked](super::check_txn) transaction, as of the store's revision.
+    pub(super) fn new(request: TxnRequest, responds: bool, store: &Store) -> Deciding {
+        Deciding {
+            revision: store.revision,
+            responds,
+            plan: VecDeque::with_capacity(request.success.len() + 2),
+            tasks: SmallVec::from_iter([Task::Compare { request, next: 0, has_keys: false }]),
+            left: if store.format < Format::METERED { usize::MAX } else { MAX_TXN_VISITS },
+            refusal: None,
+            puts: SmallVec::new(),
+            deletes: Vec::new(),
+            read_bytes: 0,
+            put_bytes: 0,
         }
     }
 
-    /// Decides a transaction. Also returns the number of keys that it visits.
-    pub(super) fn decide(&self, request: &TxnRequest) -> (Result<Decision, StoreError>, usize) {
-        let max = if self.format < Format::METERED { usize::MAX } else { MAX_TXN_VISITS };
-        let mut meter = Meter { max, ..Meter::default() };
-        let checked =
-            self.choose(request, &mut meter).ok_or(StoreError::LargeTxn).and_then(|decision| {
-                self.check_executed(request, &decision, &mut Volume::default())?;
-                Ok(decision)
-            });
-        (checked, meter.visits.min(max))
-    }
-
-    /// Evaluates the compares, and meters the operations that they choose.
-    fn choose<'a>(&self, request: &'a TxnRequest, meter: &mut Meter<'a>) -> Option<Decision> {
-        let mut succeeded = true;
-        for compare in &request.compare {
-            if meter.is_worst_case && !compare.range_end.is_empty() {
-                meter.add(1 + self.count(&compare.key, upper_bound(&compare.range_end)))?;
-            } else {
-                succeeded = succeeded && self.holds(compare, meter)?;
-            }
-        }
-        let others = if meter.has_both_branches { operations(request, !succeeded) } else { &[] };
-        let mut inner = Vec::new();
-        for operation in operations(request, succeeded).iter().chain(others) {
-            match &operation.request {
-                Some(Request::RequestRange(range)) => self.meter_read(range.clone(), meter)?,
-                Some(Request::RequestPut(put)) => {
-                    let read = (put.prev_kv || put.ignore_value).then(|| self.get(&put.key));
-                    let read_bytes = read.flatten().map_or(0, Version::payload_bytes);
-                    meter.add(read_bytes / VISIT_BYTES)?;
-                    meter.puts.push((&put.key, read_bytes.max(put.key.len() + put.value.len())));
+    /// Continues until the store's work reaches `until`. Returns true once the plan is complete.
+    pub(super) fn advance(&mut self, store: &Store, until: u64) -> Result<bool, StoreError> {
+        while let Some(task) = self.tasks.pop() {
+            match task {
+                Task::Compare { request, next, has_keys } => {
+                    self.compare(request, next, has_keys, store, until)?;
                 }
-                Some(Request::RequestDeleteRange(delete)) => {
-                    // A delete can pause, so only the keys that it returns are limited.
-                    if delete.prev_kv {
-                        self.meter_read(range_of(delete), meter)?;
+                Task::Check(mut operations) => match operations.next() {
+                    Some(RequestOp { request }) => {
+                        self.tasks.push(Task::Check(operations));
+                        self.check(request.expect("the transaction is checked"), store)?;
                     }
-                    meter.deletes.push(delete);
-                }
-                Some(Request::RequestTxn(txn)) => inner.push(self.choose(txn, meter)?),
-                None => {}
+                    None => self.plan.push_back(Step::End),
+                },
+                Task::Read(read) => self.read(read, store, until)?,
+            }
+            if store.work() >= until && !self.tasks.is_empty() {
+                return Ok(false);
             }
         }
-        Some(Decision { succeeded, inner })
+        self.refusal.map_or(Ok(true), Err)
     }
 
-    /// Returns whether a compare holds for the key, or for all keys of the range.
-    fn holds(&self, compare: &Compare, meter: &mut Meter<'_>) -> Option<bool> {
-        let mut versions = self.live(&compare.key, &compare.range_end).peekable();
-        if versions.peek().is_none() {
-            // A missing value is not the empty one.
-            return Some(compare.target() != CompareTarget::Value && matches(compare, None));
-        }
-        let visits = match &compare.target_union {
-            _ if compare.range_end.is_empty() => 0,
-            Some(TargetUnion::Value(expected)) => 1 + expected.len() / VISIT_BYTES,
-            _ => 1,
-        };
-        for version in versions {
-            meter.add(visits)?;
-            if !matches(compare, Some(version)) {
-                return Some(false);
-            }
-        }
-        Some(true)
+    /// Charges for keys. Large values count as several keys, and single small ones as none.
+    fn charge(&mut self, keys: usize) -> Result<(), StoreError> {
+        self.left = self.left.checked_sub(keys).ok_or(StoreError::LargeTxn)?;
+        Ok(())
     }
 
-    fn meter_read(&self, mut range: RangeRequest, meter: &mut Meter<'_>) -> Option<()> {
-        let left = meter.add(usize::from(!range.range_end.is_empty()))?;
-        let mut visits = 0;
-        if !range.range_end.is_empty() {
-            if range.limit > 0 {
-                // The read passes over the keys that earlier operations delete.
-                for delete in &meter.deletes {
-                    range.limit = range.limit.saturating_add(self.overlap(&range, delete) as i64);
-                }
-                meter.add(meter.deletes.len())?;
-            }
-            visits = self.visits(&range, left);
-            meter.add(visits)?;
-        }
-        let puts = meter.puts.iter().filter(|(key, _)| contains(&range.key, &range.range_end, key));
-        let put_bytes: usize = puts.map(|(_, bytes)| bytes).sum();
-        let max_bytes = left.saturating_add(1).saturating_mul(VISIT_BYTES);
-        // A read of a revision that is not kept fails later.
-        let read_bytes = self.measure(range, max_bytes).unwrap_or(0) + put_bytes;
-        meter.add((read_bytes / VISIT_BYTES).saturating_sub(visits)).map(|_| ())
+    fn refuse(&mut self, error: StoreError) {
+        self.refusal.get_or_insert(error);
     }
 
-    /// Returns how many keys of a range a delete removes, at most.
-    fn overlap(&self, range: &RangeRequest, delete: &DeleteRangeRequest) -> usize {
-        if delete.range_end.is_empty() {
-            return 1;
+    fn add_read_bytes(&mut self, bytes: usize) {
+        self.read_bytes += bytes;
+        if self.read_bytes > MAX_RESPONSE_BYTES {
+            self.refuse(StoreError::LargeResponse);
         }
-        let ends = [upper_bound(&range.range_end), upper_bound(&delete.range_end)];
-        self.count((&range.key).max(&delete.key), ends.into_iter().flatten().min())
     }
 
-    /// Checks the operations that will be executed. `volume` is that of the operations before.
-    fn check_executed(
-        &self,
-        request: &TxnRequest,
-        decision: &Decision,
-        volume: &mut Volume,
+    /// Continues with one compare. Chooses the branch after the last one, or the first that fails.
+    fn compare(
+        &mut self,
+        mut request: TxnRequest,
+        next: usize,
+        mut has_keys: bool,
+        store: &Store,
+        until: u64,
     ) -> Result<(), StoreError> {
-        let mut inner = decision.inner.iter();
-        for operation in operations(request, decision.succeeded) {
-            match &operation.request {
-                Some(Request::RequestRange(range)) => {
-                    volume.read += self.measure(range.clone(), MAX_RESPONSE_BYTES)? + volume.put;
-                }
-                Some(Request::RequestPut(put)) => {
-                    if put.lease != 0 && self.lease(put.lease).is_none() {
-                        return Err(StoreError::LeaseNotFound);
-                    }
-                    let present = self.get(&put.key);
-                    if (put.ignore_value || put.ignore_lease) && present.is_none() {
-                        return Err(StoreError::KeyNotFound);
-                    }
-                    let is_read = put.prev_kv || put.ignore_value;
-                    let read = present.filter(|_| is_read).map_or(0, Version::payload_bytes);
-                    volume.read += read;
-                    volume.put += put.key.len() + put.value.len() + read;
-                }
-                Some(Request::RequestTxn(txn)) => {
-                    let decision = inner.next().expect("each transaction is decided");
-                    self.check_executed(txn, decision, volume)?;
-                }
-                Some(Request::RequestDeleteRange(delete)) if delete.prev_kv => {
-                    volume.read += self.measure(range_of(delete), MAX_RESPONSE_BYTES)?;
-                }
-                Some(Request::RequestDeleteRange(_)) | None => {}
+        let holds = match request.compare.get_mut(next) {
+            Some(compare) => self.holds(compare, &mut has_keys, store, until)?,
+            None => Some(true),
+        };
+        let task = match holds {
+            None => Task::Compare { request, next, has_keys },
+            Some(true) if next + 1 < request.compare.len() => {
+                Task::Compare { request, next: next + 1, has_keys: false }
             }
-            if volume.read > MAX_RESPONSE_BYTES {
-                return Err(StoreError::LargeResponse);
+            Some(succeeded) => {
+                self.plan.push_back(Step::Begin { succeeded });
+                Task::Check(if succeeded { request.success } else { request.failure }.into_iter())
+            }
+        };
+        self.tasks.push(task);
+        Ok(())
+    }
+
+    /// Returns whether a compare holds for its key or for all keys of its range, or `None` at a pause.
+    fn holds(
+        &mut self,
+        compare: &mut Compare,
+        has_keys: &mut bool,
+        store: &Store,
+        until: u64,
+    ) -> Result<Option<bool>, StoreError> {
+        let (revision, meter) = (self.revision, &store.work);
+        if compare.range_end.is_empty() {
+            meter.charge(1);
+            return Ok(Some(matches(compare, store.get_at(&compare.key, revision), meter)));
+        }
+        let visits = 1 + expected_value(compare).len() / VISIT_BYTES;
+        let keys = store.order.range_at(&compare.key, upper_bound(&compare.range_end), revision);
+        let mut holds = Ok(true);
+        let paused = meter.walk(keys, until, |newest| {
+            if let version @ Some(_) = store.at(newest, revision) {
+                *has_keys = true;
+                holds = self.charge(visits).map(|()| matches(compare, version, meter));
+            }
+            holds == Ok(true)
+        });
+        match paused.map(copy_key) {
+            Some(next) => compare.key = next,
+            None if *has_keys => return holds.map(Some),
+            None => return Ok(Some(matches(compare, None, meter))),
+        }
+        Ok(None)
+    }
+
+    fn check(&mut self, operation: Request, store: &Store) -> Result<(), StoreError> {
+        match operation {
+            Request::RequestRange(range) => self.begin_read(range, None, store)?,
+            Request::RequestPut(put) => self.check_put(put, store)?,
+            // A delete can pause, so only the keys that it returns are limited.
+            Request::RequestDeleteRange(delete) if delete.prev_kv => {
+                self.begin_read(range_of(&delete), Some(delete), store)?;
+            }
+            Request::RequestDeleteRange(delete) => self.plan_delete(delete),
+            Request::RequestTxn(request) => {
+                self.tasks.push(Task::Compare { request, next: 0, has_keys: false });
             }
         }
         Ok(())
     }
+
+    fn check_put(&mut self, put: PutRequest, store: &Store) -> Result<(), StoreError> {
+        let is_read = put.prev_kv || put.ignore_value;
+        let is_needed = is_read || put.ignore_lease;
+        store.work.charge(usize::from(is_needed));
+        let present = is_needed.then(|| store.get(&put.key)).flatten();
+        let read_bytes = present.filter(|_| is_read).map_or(0, Version::payload_bytes);
+        self.charge(read_bytes / VISIT_BYTES)?;
+        if put.lease != 0 && store.lease(put.lease).is_none() {
+            self.refuse(StoreError::LeaseNotFound);
+        }
+        if (put.ignore_value || put.ignore_lease) && present.is_none() {
+            self.refuse(StoreError::KeyNotFound);
+        }
+        let sent_bytes = put.key.len() + put.value.len();
+        self.add_read_bytes(read_bytes);
+        self.put_bytes += sent_bytes + read_bytes;
+        self.puts.push((put.key.clone(), read_bytes.max(sent_bytes)));
+        self.plan.push_back(Step::Put(put));
+        Ok(())
+    }
+
+    fn plan_delete(&mut self, delete: DeleteRangeRequest) {
+        self.deletes.push((delete.key.clone(), delete.range_end.clone()));
+        self.plan.push_back(Step::Delete(delete));
+    }
+
+    fn begin_read(
+        &mut self,
+        range: RangeRequest,
+        delete: Option<DeleteRangeRequest>,
+        store: &Store,
+    ) -> Result<(), StoreError> {
+        let (is_range, limit) = (!range.range_end.is_empty(), range.limit);
+        self.charge(usize::from(is_range))?;
+        let max_bytes = self.left.saturating_add(1).saturating_mul(VISIT_BYTES);
+        let max_bytes = max_bytes.min(MAX_RESPONSE_BYTES);
+        if is_range && limit > 0 {
+            self.charge(self.deletes.len())?;
+        }
+        match store.read_as_of(range.clone(), self.revision) {
+            Ok(reading) => {
+                let stage = if is_range { Stage::Widen(0) } else { Stage::Charge };
+                let read = Read { reading, delete, limit, max_bytes, visits: 0, stage };
+                self.tasks.push(Task::Read(Box::new(read)));
+                Ok(())
+            }
+            Err(error) => {
+                self.refuse(error);
+                self.charge(self.put_bytes_in(&range, store) / VISIT_BYTES)
+            }
+        }
+    }
+
+    /// Takes the next step of a read.
+    fn read(&mut self, mut read: Box<Read>, store: &Store, until: u64) -> Result<(), StoreError> {
+        let Read { reading, delete, limit, max_bytes, visits, stage } = &mut *read;
+        let is_response = self.is_response(delete.is_some());
+        match stage {
+            Stage::Widen(next) if *limit > 0 && *next < self.deletes.len() => {
+                let overlap = overlap(&reading.request, &self.deletes[*next], store);
+                reading.restart(reading.request.limit.saturating_add(overlap as i64));
+                *next += 1;
+            }
+            Stage::Widen(_) if reading.revision() == self.revision => {
+                *visits = present_visits(reading, store);
+                self.charge(*visits)?;
+                *stage = Stage::Charge;
+            }
+            Stage::Widen(_) => {
+                // Each later event may have created or deleted a key of the range.
+                let later = store.events_after(reading.revision()).len();
+                let most = present_visits(reading, store) + later;
+                let most = most.min(self.left.saturating_add(1));
+                *stage = Stage::CountPast { next: reading.request.key.clone(), most };
+            }
+            Stage::CountPast { next, most } => {
+                let keys = store.order.range(next, upper_bound(&reading.request.range_end));
+                let paused = store.work.walk(keys, until, |newest| {
+                    let is_kept = !newest.is_deleted() || newest.revision() > store.compacted;
+                    *visits += usize::from(is_kept && *visits < *most);
+                    *visits < *most
+                });
+                match paused.map(copy_key) {
+                    Some(key) => *next = key,
+                    None => {
+                        self.charge(*visits)?;
+                        *stage = Stage::Charge;
+                    }
+                }
+            }
+            Stage::Charge if store.visit(reading, until, *max_bytes, is_response) => {
+                let bytes =
+                    reading.found.encoded_bytes + self.put_bytes_in(&reading.request, store);
+                self.charge((bytes / VISIT_BYTES).saturating_sub(*visits))?;
+                if reading.request.limit == *limit {
+                    self.plan_read(*read);
+                    return Ok(());
+                }
+                reading.restart(*limit);
+                *stage = Stage::Measure;
+            }
+            Stage::Measure if store.visit(reading, until, MAX_RESPONSE_BYTES, false) => {
+                self.plan_read(*read);
+                return Ok(());
+            }
+            Stage::Charge | Stage::Measure => {}
+        }
+        self.tasks.push(Task::Read(read));
+        Ok(())
+    }
+
+    /// Returns whether a read finds its response here already, because no write comes before it.
+    fn is_response(&self, is_delete: bool) -> bool {
+        self.responds && !is_delete && self.puts.is_empty() && self.deletes.is_empty()
+    }
+
+    /// Returns the size of the earlier puts that a read may find.
+    fn put_bytes_in(&self, range: &RangeRequest, store: &Store) -> usize {
+        store.work.charge(self.puts.len() / TESTED_KEYS);
+        let found = self.puts.iter().filter(|(key, _)| contains(&range.key, &range.range_end, key));
+        found.map(|(_, bytes)| bytes).sum()
+    }
+
+    fn plan_read(&mut self, Read { mut reading, delete, .. }: Read) {
+        let put_bytes = if delete.is_some() { 0 } else { self.put_bytes };
+        self.add_read_bytes(reading.found.encoded_bytes + put_bytes);
+        match delete {
+            Some(delete) => self.plan_delete(delete),
+            None if self.is_response(false) => {
+                reading.finish();
+                self.plan.push_back(Step::Respond(Box::new(reading), Vec::new()));
+            }
+            None if self.responds => self.plan.push_back(Step::Range(reading.request)),
+            None => {}
+        }
+    }
 }
 
-fn operations(request: &TxnRequest, succeeded: bool) -> &[RequestOp] {
-    if succeeded { &request.success } else { &request.failure }
+/// Returns the charge for the keys of a range at the present revision. It depends neither on chunks
+/// nor on versions that wait to be freed.
+fn present_visits(Reading { request, found, .. }: &Reading, store: &Store) -> usize {
+    let all = store.count(&request.key, upper_bound(&request.range_end));
+    let ends_early = request.count_only || needs_first(request) && !has_filters(request);
+    all / COUNTED_KEYS + if ends_early { all.min(found.most) } else { all }
 }
 
-fn range_of(delete: &DeleteRangeRequest) -> RangeRequest {
+/// Returns how many keys of a range a delete removes, at most.
+fn overlap(range: &RangeRequest, (start, end): &(Bytes, Bytes), store: &Store) -> usize {
+    if end.is_empty() {
+        return 1;
+    }
+    let ends = [upper_bound(&range.range_end), upper_bound(end)];
+    store.count((&range.key).max(start), ends.into_iter().flatten().min())
+}
+
+/// Returns the read of the keys of a delete.
+pub(super) fn range_of(delete: &DeleteRangeRequest) -> RangeRequest {
     let DeleteRangeRequest { key, range_end, .. } = delete.clone();
     RangeRequest { key, range_end, ..RangeRequest::default() }
 }
 
-/// Compares a key with the expected value. A key without a value has 0 as its numbers.
-fn matches(compare: &Compare, version: Option<&Version>) -> bool {
-    let item = version.map(Version::item);
-    let number = |of: fn(&super::Item<'_>) -> i64| item.as_ref().map_or(0, of);
-    // An expected value of another kind than the target counts as 0 or empty.
-    let expected = match (compare.target(), &compare.target_union) {
-        (CompareTarget::Version, Some(TargetUnion::Version(expected)))
-        | (CompareTarget::Create, Some(TargetUnion::CreateRevision(expected)))
-        | (CompareTarget::Mod, Some(TargetUnion::ModRevision(expected)))
-        | (CompareTarget::Lease, Some(TargetUnion::Lease(expected))) => *expected,
-        _ => 0,
-    };
-    let order = match compare.target() {
-        CompareTarget::Version => number(|item| item.writes.cast_signed()).cmp(&expected),
-        CompareTarget::Create => number(|item| item.created.0.cast_signed()).cmp(&expected),
-        CompareTarget::Mod => number(|item| item.revision.0.cast_signed()).cmp(&expected),
-        CompareTarget::Lease => number(|item| item.lease).cmp(&expected),
-        CompareTarget::Value => {
-            let expected = match &compare.target_union {
-                Some(TargetUnion::Value(expected)) => &expected[..],
-                _ => &[],
-            };
-            item.and_then(|item| item.value).unwrap_or_default().cmp(expected)
-        }
-    };
-    match compare.result() {
-        CompareResult::Equal => order == Ordering::Equal,
-        CompareResult::NotEqual => order != Ordering::Equal,
-        CompareResult::Greater => order == Ordering::Greater,
-        CompareResult::Less => order == Ordering::Less,
-    }
+fn copy_key(version: &Version) -> Bytes {
+    Bytes::copy_from_slice(version.key())
 }

@@ -4,12 +4,11 @@
 
 use smallvec::SmallVec;
 
-use super::range::{contains, upper_bound};
+use super::event_index::candidates;
+use super::range::contains;
 use super::{Store, StoreError, Version};
 use crate::types::Revision;
 
-/// A range of up to this many keys finds its next event by the versions of these keys.
-const FEW_KEYS: usize = 256;
 /// The most bytes of an encoded version beside its key and value.
 const NUMBERS_BYTES: usize = 64;
 
@@ -197,44 +196,28 @@ impl Store {
         allowance: &mut Allowance,
         found: &mut Events,
     ) -> bool {
-        self.skip_others(filter, cursor, last, allowance);
-        let start = *cursor;
-        for version in self.events_from(start).take_while(|event| event.revision() <= last) {
-            cursor.reach(version.revision());
-            if allowance.is_spent() && *cursor != start {
-                if cursor.revision > start.revision {
+        let first = self.events.len() - self.events_from(*cursor).len();
+        let end = self.events.len() - self.events_after(last).len();
+        let parts = self.events.parts(first..end);
+        let mut positions = parts.flat_map(|part| candidates(part, filter, &self.work));
+        while let began = self.work()
+            && let Some(at) = positions.next()
+        {
+            allowance.spend((self.work() - began) as usize, 0);
+            let (version, revision) = (&self.events[at], self.events[at].revision());
+            if allowance.is_spent() && at > first {
+                if revision > cursor.revision {
                     // The next read begins this revision again.
-                    found.retain(|event| event.version.revision() < cursor.revision);
-                    cursor.offset = 0;
+                    found.retain(|event| event.version.revision() < revision);
+                    *cursor = Cursor::at(revision);
+                } else {
+                    cursor.offset += at - first;
                 }
                 return false;
             }
             found.extend(self.event(version, filter, allowance));
-            cursor.offset += 1;
         }
         true
-    }
-
-    /// Moves the cursor to the next change of a range with few keys. After a failover, thousands of
-    /// quiet watchers resume from old revisions, and each would visit all events since.
-    fn skip_others(
-        &self,
-        filter: &Filter,
-        cursor: &mut Cursor,
-        last: Revision,
-        allowance: &mut Allowance,
-    ) {
-        let max_keys = FEW_KEYS.min(self.events_from(*cursor).len() / 8);
-        if max_keys == 0 || cursor.offset > 0 {
-            return;
-        }
-        let mut keys = self.order.range(&filter.key, upper_bound(&filter.range_end));
-        let visited = keys.by_ref().take(max_keys).inspect(|_| allowance.spend(1, 0));
-        let changes = visited.filter_map(|it| self.versions_from(it, cursor.revision).next());
-        let next = changes.map(Version::revision).fold(last.next(), Revision::min);
-        if keys.next().is_none() {
-            cursor.reach(next);
-        }
     }
 
     fn event(
@@ -243,6 +226,7 @@ impl Store {
         filter: &Filter,
         allowance: &mut Allowance,
     ) -> Option<Event> {
+        self.work.charge(1);
         allowance.spend(1, 0);
         if !filter.matches(version) {
             return None;

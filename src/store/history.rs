@@ -106,6 +106,7 @@ impl Store {
             } else {
                 return false;
             }
+            self.work.charge(1);
         }
         true
     }

@@ -183,7 +183,7 @@ impl Store {
 
     /// Applies a command of leases, as [`Store::begin`] does.
     pub(super) fn begin_lease(&mut self, command: LeaseCommand, until: u64) -> Option<Applied> {
-        self.work += 1;
+        self.work.charge(1);
         let result = match command {
             // A faulty peer may have logged it.
             _ if self.format < Format::LEASED => Err(StoreError::LeaseNotFound),
@@ -195,7 +195,7 @@ impl Store {
                 Ok(Effect::Granted(id))
             }
             LeaseCommand::Renew(ids) => {
-                self.work += ids.len() as u64 / 4;
+                self.work.charge(ids.len() / 4);
                 ids.into_iter().for_each(|id| _ = self.leases.reschedule(id, RENEWED));
                 Ok(Effect::Unchanged)
             }
@@ -213,18 +213,18 @@ impl Store {
 
     /// Removes the leases that have ended. A tick also starts the time of the renewed ones.
     pub(super) fn sweep(&mut self, is_tick: bool, until: u64) -> Option<Applied> {
-        while self.work < until {
+        while self.work() < until {
             let leases = &mut self.leases;
             if let Some(&(expires_ms, id)) = leases.by_expiry.first()
                 && expires_ms <= leases.time_ms
             {
-                self.continue_revoke(id, DELETE_KEYS.min(until - self.work) as usize);
+                self.continue_revoke(id, DELETE_KEYS.min(self.work.left(until)));
             } else if is_tick && let Some(&(RENEWED, id)) = leases.by_expiry.last() {
                 leases.reschedule(id, leases.after(leases.by_id[&id].ttl_s.saturating_mul(1000)));
             } else {
                 return Some(self.finish(Ok(Effect::Changed)));
             }
-            self.work += 1;
+            self.work.charge(1);
         }
         self.paused = Some(Paused::Sweep { is_tick });
         None

@@ -1,5 +1,6 @@
 //! Measures the memory of the store, and defragments it.
 
+use super::meter::VISIT_BYTES;
 use super::version::LARGE_BYTES;
 use super::{Store, Version};
 
@@ -98,6 +99,7 @@ impl Store {
             }
         }
         for (old, new) in moves {
+            self.work.charge(1 + new.payload_bytes() / VISIT_BYTES);
             let first = self.events.partition_point(|event| event.revision() < old.revision());
             if self.events.get(first).is_some_and(|event| event.revision() == old.revision()) {
                 let is_old = |event: &Version| event.is(&old);

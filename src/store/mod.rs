@@ -17,22 +17,30 @@
 //! little at a time, and keeps what an open view needs (`history`).
 //!
 //! The store interprets etcd's requests (`range`, `check`, `decide`, `txn`): the log has them as
-//! clients sent them, and each member decides their outcome when it applies them. A command may pause
-//! after some [work](Store::work). That never changes its outcome.
+//! clients sent them, and each member decides their outcome when it applies them. Commands and reads
+//! (`query`) pause after some [work](Store::work), which never changes their outcome (`meter`).
 
 mod auth;
 mod check;
 mod claim;
+mod compare;
 mod decide;
+mod estimate;
+mod event_index;
 mod events;
+mod found;
 mod history;
 mod lease;
 mod leased_keys;
 mod load;
 mod memory;
+mod meter;
 mod order;
+mod query;
 mod queue;
 mod range;
+#[cfg(test)]
+pub(crate) mod steps;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -48,11 +56,14 @@ use strum::IntoStaticStr;
 use thiserror::Error;
 
 pub use auth::{Auth, AuthError, MAX_AUTH_BYTES, ROOT, Rights, Use, check_change};
-pub use check::{check_range, check_txn, is_known_in};
-pub use decide::{MAX_TXN_VISITS, VISIT_BYTES};
+pub use check::{MAX_ALL_OPERATIONS, check_range, check_txn, is_known_in};
+pub use decide::MAX_TXN_VISITS;
+pub use estimate::{Estimate, max_copied_bytes};
 pub use events::{Allowance, Cursor, Event, Events, Filter, Watched};
+pub use found::{has_filters, is_by_key};
 pub use leased_keys::LeasedKeys;
-pub use range::{Reading, has_filters, is_by_key};
+pub use query::Query;
+pub use range::Reading;
 pub use table::{Keyed, PREFETCH_KEYS, Table};
 pub use txn::{has_puts, is_read_only};
 pub use version::{Item, StateHash, Version, messages};
@@ -60,12 +71,14 @@ pub use view::{Page, Reader, View};
 
 use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
 use crate::types::{Command, Format, HistoryStart, MAX_KEY_BYTES, Revision};
+use event_index::EventIndex;
 use history::Older;
 use lease::Leases;
 use memory::Sizes;
+use meter::{Meter, VISIT_BYTES};
 use order::Order;
 use queue::Queue;
-use txn::Execution;
+use txn::Transaction;
 use view::Pin;
 
 /// The keys, their versions and the revision of a cluster.
@@ -83,7 +96,7 @@ pub struct Store {
     older: Table<Older>,
     order: Order,
     /// In ascending order of their revisions. All from `first_event` on are here.
-    events: Queue<Version>,
+    events: Queue<Version, EventIndex>,
     /// The number of first events whose replaced versions are freed.
     released: usize,
     /// The events before this revision are given up, even if they have the compacted revision.
@@ -101,7 +114,7 @@ pub struct Store {
     marks: VecDeque<(Revision, usize)>,
     paused: Option<Paused>,
     /// See [`work`](Store::work).
-    work: u64,
+    work: Meter,
     /// The store holds only a part of a snapshot.
     is_loading: bool,
     /// The number of events that were trimmed.
@@ -125,7 +138,7 @@ pub struct Store {
 /// A command that is partly applied.
 #[derive(Debug)]
 enum Paused {
-    Txn(Box<Execution>),
+    Txn(Box<Transaction>),
     Sweep { is_tick: bool },
 }
 
@@ -210,7 +223,7 @@ pub struct Garbage {
     older: Vec<HashTable<Older>>,
     order: BTreeMap<order::Key, order::Chunk>,
     leases: Leases,
-    events: Queue<Version>,
+    events: Queue<Version, EventIndex>,
 }
 
 impl Store {
@@ -238,7 +251,7 @@ impl Store {
             last_put: Revision(0),
             marks: VecDeque::from([(Revision(0), 0)]),
             paused: None,
-            work: 0,
+            work: Meter::default(),
             is_loading: false,
             trimmed: 0,
             recorded: 0,
@@ -269,11 +282,11 @@ impl Store {
     /// When another command is paused.
     pub fn begin(&mut self, command: Command, responds: bool, until: u64) -> Option<Applied> {
         assert!(self.paused.is_none(), "commands are applied one after another");
-        let (next, work) = (self.next_revision(), self.work);
+        let (next, work) = (self.next_revision(), self.work());
         if self.auth.is_enabled()
             && let Err(refusal) = self.check_rights(&command)
         {
-            self.work += 1;
+            self.work.charge(1);
             return Some(self.finish(Err(refusal.into())));
         }
         let command = if let Command::By(_, command) = command { *command } else { command };
@@ -286,7 +299,7 @@ impl Store {
             }
             Command::Delete { key } => Ok(self.apply_delete(&key, next)),
             Command::Txn(request) => match self.begin_txn(*request, responds) {
-                Ok(execution) => return self.continue_txn(execution, until),
+                Ok(txn) => return self.continue_txn(txn, until),
                 Err(error) => Err(error),
             },
             Command::Lease(command) => return self.begin_lease(command, until),
@@ -297,7 +310,7 @@ impl Store {
             // A faulty peer may have logged it.
             Command::Auth(_) if self.format < Format::GUARDED => Ok(Effect::Unchanged),
             Command::Auth(change) => self.auth.apply(*change).map_err(Into::into).map(|visits| {
-                self.work += visits as u64;
+                self.work.charge(visits);
                 Effect::Unchanged
             }),
             Command::Upgrade(format) => {
@@ -305,7 +318,7 @@ impl Store {
                 Ok(Effect::Unchanged)
             }
         };
-        self.work = self.work.max(work + 1);
+        self.work.charge(usize::from(self.work() == work));
         Some(self.finish(result))
     }
 
@@ -315,7 +328,7 @@ impl Store {
     /// When no command is paused.
     pub fn resume(&mut self, until: u64) -> Option<Applied> {
         match self.paused.take().expect("a command is paused") {
-            Paused::Txn(execution) => self.continue_txn(*execution, until),
+            Paused::Txn(txn) => self.continue_txn(*txn, until),
             Paused::Sweep { is_tick } => self.sweep(is_tick, until),
         }
     }
@@ -326,15 +339,15 @@ impl Store {
         self.paused.is_some()
     }
 
-    /// Returns the work of all commands so far. A unit is a key or 512 bytes, read or written.
+    /// Returns the work of all commands and reads so far. A unit is a key, or 512 copied bytes.
     #[must_use]
     pub fn work(&self) -> u64 {
-        self.work
+        self.work.total()
     }
 
-    fn begin_txn(&mut self, request: TxnRequest, responds: bool) -> Result<Execution, StoreError> {
+    fn begin_txn(&self, request: TxnRequest, responds: bool) -> Result<Transaction, StoreError> {
         // A faulty peer may have logged it.
-        check_txn(&request)?;
+        self.work.charge(1 + check_txn(&request)?);
         if self.format < Format::METERED
             && let longest = check::longest_start(&request)
             && longest > MAX_KEY_BYTES
@@ -344,17 +357,19 @@ impl Store {
         for operations in request.success.chunks(PREFETCH_KEYS) {
             self.prefetch_writes(operations.iter().filter_map(txn::put_key));
         }
-        let (decision, visits) = self.decide(&request);
-        self.work += (1 + visits + request.compare.len()) as u64;
-        Ok(self.execution(request, decision?, responds))
+        Ok(Transaction::new(request, responds, self))
     }
 
-    fn continue_txn(&mut self, mut execution: Execution, until: u64) -> Option<Applied> {
-        let Some(response) = self.execute(&mut execution, until) else {
-            self.paused = Some(Paused::Txn(Box::new(execution)));
+    fn continue_txn(&mut self, mut txn: Transaction, until: u64) -> Option<Applied> {
+        let Some(result) = txn.advance(self, until).transpose() else {
+            self.paused = Some(Paused::Txn(Box::new(txn)));
             return None;
         };
-        Some(self.finish(Ok(Effect::Txn(Box::new(response)))))
+        let effect = result.map(|(response, revision)| {
+            self.revision = revision;
+            Effect::Txn(Box::new(response))
+        });
+        Some(self.finish(effect))
     }
 
     fn finish(&mut self, result: Result<Effect, StoreError>) -> Applied {
@@ -429,7 +444,7 @@ impl Store {
         if !version.is_deleted() {
             self.last_put = version.revision();
         }
-        self.work += 1 + (version.payload_bytes() / VISIT_BYTES) as u64;
+        self.work.charge(1 + version.payload_bytes() / VISIT_BYTES);
         self.events.push_back(version.clone());
         self.recorded += 1;
         self.add_history(version.event_bytes());
@@ -466,7 +481,7 @@ impl Store {
     /// Returns the newest version of a key that has a value.
     #[must_use]
     pub fn get(&self, key: &[u8]) -> Option<&Version> {
-        self.at(self.newest.get(key)?, self.revision)
+        self.get_at(key, self.revision)
     }
 
     /// Speeds up reads of the first [`PREFETCH_KEYS`] keys that follow soon.

@@ -6,13 +6,15 @@
 //!   "m" -> [ m  q  z ]     3 live
 //! ```
 //!
-//! A deleted key stays until its delete is compacted, because earlier revisions still have it.
+//! A deleted key stays until its delete is compacted, because earlier revisions still have it. A chunk
+//! marks such keys, so that a read of the present passes them without loading them.
 
 use std::collections::{BTreeMap, btree_map};
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 
 use smallvec::SmallVec;
 
+use super::meter::Meter;
 use super::version::Version;
 use crate::types::Revision;
 
@@ -20,6 +22,8 @@ use crate::types::Revision;
 const MAX_CHUNK_KEYS: usize = 256;
 /// The number of keys by which the memory of a chunk grows.
 const GROWTH_KEYS: usize = 32;
+/// Counting this many chunks takes about as long as visiting a key.
+const COUNTED_CHUNKS: usize = 16;
 
 /// A key. Short ones need no allocation.
 pub(super) type Key = SmallVec<[u8; 16]>;
@@ -30,6 +34,8 @@ pub(super) struct Chunk {
     versions: Vec<Version>,
     /// The number of versions that have a value.
     live: usize,
+    /// True at the position of each version without a value. It may end after the last of them.
+    deleted: Vec<bool>,
     /// No key was created or deleted after this revision, so `live` holds from it on.
     counted_from: Revision,
 }
@@ -57,7 +63,8 @@ impl Order {
     pub(super) fn insert(&mut self, version: Version) {
         let is_last =
             self.chunks.last_key_value().is_some_and(|(bound, _)| **bound <= *version.key());
-        let added = usize::from(!version.is_deleted());
+        let is_deleted = version.is_deleted();
+        let added = usize::from(!is_deleted);
         let chunk = match is_last {
             true => self.chunks.last_entry().expect("there is a last chunk").into_mut(),
             false => self.chunk_mut(version.key()),
@@ -73,6 +80,12 @@ impl Order {
         chunk.counted_from = chunk.counted_from.max(version.revision());
         chunk.versions.insert(position, version);
         chunk.live += added;
+        if position < chunk.deleted.len() {
+            chunk.deleted.insert(position, false);
+        }
+        if is_deleted {
+            chunk.mark(position, true);
+        }
         if chunk.versions.len() > MAX_CHUNK_KEYS {
             let is_appended = is_last && position + 1 == chunk.versions.len();
             let (bound, upper) = chunk.split(is_appended);
@@ -90,6 +103,7 @@ impl Order {
         let position = position.expect("the key is in the store");
         if is_live != was_live {
             chunk.counted_from = chunk.counted_from.max(version.revision());
+            chunk.mark(position, !is_live);
         }
         chunk.versions[position] = version;
         let changed = |live: usize| live + usize::from(is_live) - usize::from(was_live);
@@ -104,10 +118,11 @@ impl Order {
         while let Some((first, _)) = pairs.peek() {
             let chunk = self.chunk_mut(first.key());
             let live = chunk.live;
-            for version in &mut chunk.versions {
-                if let Some((_, delete)) = pairs.next_if(|(old, _)| old.is(version)) {
+            for at in 0..chunk.versions.len() {
+                if let Some((_, delete)) = pairs.next_if(|(old, _)| old.is(&chunk.versions[at])) {
                     (chunk.live, chunk.counted_from) = (chunk.live - 1, delete.revision());
-                    *version = delete;
+                    chunk.versions[at] = delete;
+                    chunk.mark(at, true);
                 }
             }
             assert!(chunk.live < live, "the key is in the store");
@@ -119,6 +134,10 @@ impl Order {
         let chunk = self.chunk_mut(key);
         let position = chunk.position(key).expect("the key is in the store");
         chunk.versions.remove(position);
+        chunk.deleted.remove(position);
+        if chunk.live == chunk.versions.len() {
+            chunk.deleted = Vec::new();
+        }
         if chunk.versions.capacity() > 4 * chunk.versions.len() + GROWTH_KEYS {
             chunk.versions.shrink_to_fit();
         }
@@ -136,22 +155,25 @@ impl Order {
         start: &'a [u8],
         end: Option<&'a [u8]>,
     ) -> impl Iterator<Item = &'a Version> {
-        versions_of(self.chunks_of(start, end).map(|(_, chunk)| chunk), start, end)
+        self.range_at(start, end, Revision(0))
     }
 
-    /// Returns the same, without chunks in which no key has had a value since `revision`.
+    /// Returns the same, without most keys that have had no value since `revision`. The last key of
+    /// each chunk is always there, so that a reader can pause among millions of deleted keys.
     pub(super) fn range_at<'a>(
         &'a self,
         start: &'a [u8],
         end: Option<&'a [u8]>,
         revision: Revision,
     ) -> impl Iterator<Item = &'a Version> {
-        let chunks = self.chunks_of(start, end).map(|(_, chunk)| chunk);
-        versions_of(
-            chunks.filter(move |chunk| chunk.live > 0 || chunk.counted_from > revision),
-            start,
-            end,
-        )
+        let versions =
+            self.chunks_of(start, end).enumerate().flat_map(move |(number, (_, chunk))| {
+                #[cfg(test)]
+                super::steps::count(1);
+                // Only the first chunk may have earlier keys.
+                chunk.versions_from(if number == 0 { chunk.first_from(start) } else { 0 }, revision)
+            });
+        versions.take_while(move |version| end.is_none_or(|end| version.key() < end))
     }
 
     /// Counts the keys from `start` on, and before `end`, that had a value at `revision`. Calls
@@ -163,6 +185,7 @@ impl Order {
         revision: Revision,
         was_live: impl Fn(&Version) -> bool,
         max_keys: usize,
+        meter: &Meter,
     ) -> (usize, Option<&[u8]>) {
         let mut chunks = self.chunks_of(start, end).enumerate().peekable();
         let (mut count, mut visited) = (0, 0);
@@ -170,13 +193,17 @@ impl Order {
             if visited > max_keys {
                 return (count, Some(bound));
             }
+            #[cfg(test)]
+            super::steps::count(1);
+            meter.charge(usize::from(number.is_multiple_of(COUNTED_CHUNKS)));
             let is_inside = number > 0 && chunks.peek().is_some();
-            let versions = if is_inside { &chunk.versions } else { chunk.between(start, end) };
+            let part = if is_inside { 0..chunk.versions.len() } else { chunk.between(start, end) };
             count += if chunk.counted_from > revision {
-                visited += versions.len();
-                versions.iter().filter(|version| was_live(version)).count()
+                visited += part.len();
+                meter.charge(part.len());
+                chunk.versions[part].iter().filter(|version| was_live(version)).count()
             } else {
-                chunk.count_live(versions)
+                chunk.count_live(part)
             };
         }
         (count, None)
@@ -208,49 +235,54 @@ impl Order {
     }
 }
 
-/// Returns the versions of chunks whose keys are from `start` on, and before `end`.
-fn versions_of<'a>(
-    chunks: impl Iterator<Item = &'a Chunk>,
-    start: &'a [u8],
-    end: Option<&'a [u8]>,
-) -> impl Iterator<Item = &'a Version> {
-    // Only the first chunk may have earlier keys.
-    let mut start = Some(start);
-    let versions = chunks.flat_map(move |chunk| {
-        let first = start.take().map_or(0, |start| chunk.first_from(start));
-        &chunk.versions[first..]
-    });
-    versions.take_while(move |version| end.is_none_or(|end| version.key() < end))
-}
-
 impl Chunk {
     /// Moves the upper half of the versions to a new chunk, or only the last one if that was appended
     /// to the last chunk: keys that come in ascending order then fill their chunks.
     fn split(&mut self, is_appended: bool) -> (Key, Chunk) {
         let count = self.versions.len();
         let middle = if is_appended { count - 1 } else { count / 2 };
-        let live = self.count_live(&self.versions[middle..]);
+        let live = self.count_live(middle..count);
         self.live -= live;
         let versions = self.versions.split_off(middle);
         self.versions.shrink_to(middle.next_multiple_of(GROWTH_KEYS));
+        let deleted = self.deleted.split_off(middle.min(self.deleted.len()));
         (
             Key::from_slice(versions[0].key()),
-            Chunk { versions, live, counted_from: self.counted_from },
+            Chunk { versions, live, deleted, counted_from: self.counted_from },
         )
     }
 
-    /// Returns the versions of the keys from `start` on, and before `end`.
-    fn between(&self, start: &[u8], end: Option<&[u8]>) -> &[Version] {
-        let to = end.map_or(self.versions.len(), |end| self.first_from(end));
-        self.versions.get(self.first_from(start)..to).unwrap_or_default()
+    fn mark(&mut self, position: usize, is_deleted: bool) {
+        if position >= self.deleted.len() {
+            self.deleted.resize(self.versions.len(), false);
+        }
+        self.deleted[position] = is_deleted;
+    }
+
+    /// Returns the versions from position `first` on, as [`Order::range_at`] does.
+    fn versions_from(&self, first: usize, revision: Revision) -> impl Iterator<Item = &Version> {
+        let last = self.versions.len().saturating_sub(1);
+        let is_settled = self.counted_from <= revision;
+        let skipped = if is_settled { &self.deleted[..last.min(self.deleted.len())] } else { &[] };
+        let first = if is_settled && self.live == 0 { first.max(last) } else { first };
+        (first..self.versions.len())
+            .filter(|at| skipped.get(*at) != Some(&true))
+            .map(|at| &self.versions[at])
+    }
+
+    /// Returns the positions of the keys from `start` on, and before `end`.
+    fn between(&self, start: &[u8], end: Option<&[u8]>) -> Range<usize> {
+        let first = self.first_from(start);
+        first..end.map_or(self.versions.len(), |end| self.first_from(end).max(first))
     }
 
     /// Counts the versions with a value in a part of this chunk.
-    fn count_live(&self, part: &[Version]) -> usize {
-        if self.live == self.versions.len() || part.len() == self.versions.len() {
-            return self.live.min(part.len());
+    fn count_live(&self, part: Range<usize>) -> usize {
+        if part.len() == self.versions.len() {
+            return self.live;
         }
-        part.iter().filter(|version| !version.is_deleted()).count()
+        let marks = self.deleted.iter().take(part.end).skip(part.start);
+        part.len() - marks.filter(|is_deleted| **is_deleted).count()
     }
 
     /// Returns the position of the first key that is not before `key`.
@@ -335,7 +367,10 @@ mod tests {
                 let inside = model.iter().filter(|(key, _)| is_inside(key));
                 let found = order.range(&start, end.as_deref());
                 prop_assert!(found.eq(inside.clone().map(|(_, version)| version)));
-                let (count, _) = order.count((&start, end.as_deref()), Revision(1), is_live, 0);
+                let present = order.range_at(&start, end.as_deref(), Revision(1)).filter(|it| is_live(it));
+                prop_assert!(present.eq(inside.clone().map(|(_, version)| version).filter(|it| is_live(it))));
+                let (count, _) =
+                    order.count((&start, end.as_deref()), Revision(1), is_live, 0, &Meter::default());
                 prop_assert_eq!(count, inside.filter(|(_, version)| is_live(version)).count());
             }
         }

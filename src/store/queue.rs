@@ -4,26 +4,35 @@
 //! grows, and on all members at once.
 
 use std::collections::VecDeque;
-use std::ops::{Index, IndexMut};
+use std::ops::{Index, IndexMut, Range};
 
 /// The most elements of a block.
-const BLOCK: usize = 4 << 10;
+pub(super) const BLOCK: usize = 4 << 10;
 
-/// Elements in the order in which they were added.
+/// Elements in the order in which they were added. Each block has a summary `S`, which goes with it.
 #[derive(Debug)]
-pub(super) struct Queue<T> {
+pub(super) struct Queue<T, S = ()> {
     /// None is empty, and all between the first and the last are full.
     blocks: VecDeque<VecDeque<T>>,
+    summaries: VecDeque<S>,
     len: usize,
 }
 
-impl<T> Default for Queue<T> {
-    fn default() -> Queue<T> {
-        Queue { blocks: VecDeque::new(), len: 0 }
+/// A part of a queue that lies within one block.
+pub(super) struct Part<'a, T, S> {
+    /// The positions in the queue.
+    pub(super) positions: Range<usize>,
+    /// If the block is full: the position of its first element, its elements, and its summary.
+    pub(super) full_block: Option<(usize, &'a VecDeque<T>, &'a S)>,
+}
+
+impl<T, S> Default for Queue<T, S> {
+    fn default() -> Queue<T, S> {
+        Queue { blocks: VecDeque::new(), summaries: VecDeque::new(), len: 0 }
     }
 }
 
-impl<T> Queue<T> {
+impl<T, S: Default> Queue<T, S> {
     pub(super) fn len(&self) -> usize {
         self.len
     }
@@ -48,6 +57,19 @@ impl<T> Queue<T> {
         (first..self.len).map(|at| &self[at])
     }
 
+    /// Divides a range of positions at the ends of the blocks.
+    pub(super) fn parts(&self, mut rest: Range<usize>) -> impl Iterator<Item = Part<'_, T, S>> {
+        std::iter::from_fn(move || {
+            let (number, within) = (!rest.is_empty()).then(|| self.place(rest.start))?;
+            let (first, block) = (rest.start - within, &self.blocks[number]);
+            let positions = rest.start..rest.end.min(first + block.len());
+            rest.start = positions.end;
+            let full_block =
+                (block.len() == BLOCK).then(|| (first, block, &self.summaries[number]));
+            Some(Part { positions, full_block })
+        })
+    }
+
     /// Returns the number of elements for which `is_before` holds. These must come first.
     pub(super) fn partition_point(&self, is_before: impl Fn(&T) -> bool) -> usize {
         let begun = self.blocks.partition_point(|block| is_before(&block[0]));
@@ -59,14 +81,19 @@ impl<T> Queue<T> {
     pub(super) fn push_back(&mut self, element: T) {
         match self.blocks.back_mut() {
             Some(last) if last.len() < BLOCK => last.push_back(element),
-            _ => self.blocks.push_back([element].into()),
+            _ => {
+                self.blocks.push_back([element].into());
+                self.summaries.push_back(S::default());
+            }
         }
         self.len += 1;
     }
 
     pub(super) fn pop_front_if(&mut self, is_wanted: impl FnOnce(&mut T) -> bool) -> Option<T> {
         let element = self.blocks.front_mut()?.pop_front_if(is_wanted)?;
-        self.blocks.pop_front_if(|first| first.is_empty());
+        if self.blocks.pop_front_if(|first| first.is_empty()).is_some() {
+            self.summaries.pop_front();
+        }
         self.len -= 1;
         Some(element)
     }
@@ -80,7 +107,7 @@ impl<T> Queue<T> {
     }
 }
 
-impl<T> Index<usize> for Queue<T> {
+impl<T, S: Default> Index<usize> for Queue<T, S> {
     type Output = T;
 
     fn index(&self, at: usize) -> &T {
@@ -89,7 +116,7 @@ impl<T> Index<usize> for Queue<T> {
     }
 }
 
-impl<T> IndexMut<usize> for Queue<T> {
+impl<T, S: Default> IndexMut<usize> for Queue<T, S> {
     fn index_mut(&mut self, at: usize) -> &mut T {
         let (block, at) = self.place(at);
         &mut self.blocks[block][at]
@@ -107,7 +134,7 @@ mod tests {
         fn a_queue_has_its_elements_in_order_and_in_small_blocks(
             steps in proptest::collection::vec((0..3 * BLOCK, 0..2 * BLOCK, 0..4 * BLOCK), 1..6),
         ) {
-            let (mut queue, mut kept) = (Queue::default(), 0..0);
+            let (mut queue, mut kept) = (Queue::<usize>::default(), 0..0);
             for (pushes, pops, position) in steps {
                 (kept.end..kept.end + pushes).for_each(|number| queue.push_back(number));
                 kept.end += pushes;

@@ -49,6 +49,14 @@ fn all_at(store: &mut Store, revision: u64) -> Result<RangeResponse, StoreError>
     Ok(reading.response())
 }
 
+/// Returns the number of keys that a transaction is charged for, or `None` if that refuses it. It
+/// pauses at every opportunity.
+fn charge(store: &Store, request: TxnRequest) -> Option<usize> {
+    let mut deciding = decide::Deciding::new(request, false, store);
+    while !deciding.advance(store, 0).ok()? {}
+    Some(MAX_TXN_VISITS - deciding.left)
+}
+
 fn keys(response: &RangeResponse) -> Vec<&[u8]> {
     response.kvs.iter().map(|item| &item.key[..]).collect()
 }
@@ -160,8 +168,7 @@ fn a_transaction_may_not_visit_all_keys_again_and_again() {
     }
     let cost = |store: &Store, request, times| {
         let operation = RequestOp { request: Some(request) };
-        let request = TxnRequest { success: vec![operation; times], ..TxnRequest::default() };
-        store.visited_keys(&request, MAX_TXN_VISITS)
+        charge(store, TxnRequest { success: vec![operation; times], ..TxnRequest::default() })
     };
     let read = |count_only, revision| {
         let (key, range_end) = ("0".into(), "9".into());
@@ -318,7 +325,7 @@ proptest! {
                 lazy.trim();
                 prop_assert_eq!(all_at(&mut lazy, 0), all_at(&mut eager, 0));
                 prop_assert_eq!(lazy.get(b"c"), eager.get(b"c"));
-                prop_assert_eq!(lazy.count(b"c", Some(b"h")), eager.live(b"c", b"h").count());
+                prop_assert_eq!(lazy.count_at((b"c", Some(b"h")), lazy.revision(), usize::MAX).0, eager.count(b"c", Some(b"h")));
                 let changes = lazy.take_changes();
                 prop_assert!(changes.iter().all(|change| change.revision() <= eager.revision()));
                 applied = lazy.resume(lazy.work() + work);

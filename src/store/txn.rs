@@ -1,56 +1,68 @@
 //! Executes etcd's transactions, once they are decided (`decide`). Execution cannot fail.
 //!
-//! It may pause between two operations, and within the delete of a range. All writes have the next
+//! It may pause between two operations, and within one on a range. All writes have the next
 //! revision, and the store moves to it after the last one. So readers see all of them or none.
 
-use std::vec;
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use super::decide::Decision;
-use super::range::upper_bound;
+use super::decide::Deciding;
+use super::meter::VISIT_BYTES;
+use super::range::{Reading, upper_bound};
 use super::{Store, StoreError, Version, messages};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{
-    DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RequestOp, ResponseHeader,
-    ResponseOp, TxnRequest, TxnResponse,
+    DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
+    RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
 };
+use crate::proto::mvccpb::KeyValue;
 use crate::types::Revision;
 
 /// The most keys that one step of a delete visits.
-pub(super) const DELETE_KEYS: u64 = 256;
+pub(super) const DELETE_KEYS: usize = 256;
+/// The size of the keys that one step adds to a response.
+const RESPONSE_STEP_BYTES: usize = 8 << 10;
+
+/// A transaction from its compares to its response.
+#[derive(Debug)]
+pub(super) enum Transaction {
+    Deciding(Deciding),
+    Executing(Execution),
+}
 
 /// A transaction that is being executed.
 #[derive(Debug)]
 pub(super) struct Execution {
     /// The revision that its reads see: that of its writes, after the first one.
     revision: Revision,
-    /// False if no client waits for the response on this member. Reads are then skipped.
+    /// False if no client waits for the response on this member.
     responds: bool,
-    branch: Branch,
-    /// The branches that contain `branch`, outermost first.
-    outer: Vec<Branch>,
-    /// The rest of a range to delete, and the response so far.
-    deleting: Option<(DeleteRangeRequest, DeleteRangeResponse)>,
+    plan: VecDeque<Step>,
+    /// The response so far of the innermost open transaction.
+    response: Option<TxnResponse>,
+    /// Those of the transactions that contain it, outermost first.
+    outer: Vec<TxnResponse>,
 }
 
-/// The remaining operations of a transaction or of one in it, and the response so far.
+/// A step of the plan of a transaction. An unfinished operation puts its next step first.
 #[derive(Debug)]
-struct Branch {
-    operations: vec::IntoIter<RequestOp>,
-    inner: vec::IntoIter<Decision>,
-    response: TxnResponse,
-}
-
-impl Branch {
-    fn new(request: TxnRequest, Decision { succeeded, inner }: Decision) -> Branch {
-        let operations = if succeeded { request.success } else { request.failure };
-        // As in etcd, the header of an inner transaction has no revision.
-        let response =
-            TxnResponse { header: header(Revision(0)), succeeded, responses: Vec::new() };
-        Branch { operations: operations.into_iter(), inner: inner.into_iter(), response }
-    }
+pub(super) enum Step {
+    /// Opens the transaction, or one in it.
+    Begin {
+        succeeded: bool,
+    },
+    End,
+    Put(PutRequest),
+    Delete(DeleteRangeRequest),
+    /// Deletes the rest of a range, and adds to the response so far.
+    Deleting(DeleteRangeRequest, Box<DeleteRangeResponse>),
+    Range(RangeRequest),
+    /// Visits the rest of a range.
+    Reading(Box<Reading>),
+    /// Adds the versions of a complete read to the keys of the response so far.
+    Respond(Box<Reading>, Vec<KeyValue>),
 }
 
 /// Returns whether a transaction only reads, whatever the result of its compares.
@@ -77,73 +89,115 @@ pub(super) fn put_key(operation: &RequestOp) -> Option<&[u8]> {
     Some(&put.key)
 }
 
+impl Transaction {
+    /// Begins a [checked](super::check_txn) transaction. Unless it `responds`, its response is empty.
+    pub(super) fn new(request: TxnRequest, responds: bool, store: &Store) -> Transaction {
+        Transaction::Deciding(Deciding::new(request, responds, store))
+    }
+
+    /// Continues until the store's work reaches `until`. At its end, it returns the response, and the
+    /// revision of its writes or else the one that it has read.
+    pub(super) fn advance(
+        &mut self,
+        store: &mut Store,
+        until: u64,
+    ) -> Result<Option<(TxnResponse, Revision)>, StoreError> {
+        if let Transaction::Deciding(deciding) = self
+            && deciding.advance(store, until)?
+        {
+            let (revision, responds) = (deciding.revision, deciding.responds);
+            let (plan, outer) = (std::mem::take(&mut deciding.plan), Vec::new());
+            *self = Transaction::Executing(Execution {
+                revision,
+                responds,
+                plan,
+                response: None,
+                outer,
+            });
+        }
+        let Transaction::Executing(execution) = self else { return Ok(None) };
+        Ok(store.execute(execution, until).map(|response| (response, execution.revision)))
+    }
+}
+
 impl Store {
-    /// Executes a [checked](super::check_txn) transaction that only reads.
-    ///
-    /// # Errors
-    /// When an operation cannot be executed.
-    pub fn txn(&mut self, request: &TxnRequest) -> Result<TxnResponse, StoreError> {
-        let decision = self.decide(request).0?;
-        let mut execution = self.execution(request.clone(), decision, true);
-        Ok(self.execute(&mut execution, u64::MAX).expect("the work is not limited"))
-    }
-
-    pub(super) fn execution(
-        &self,
-        request: TxnRequest,
-        decision: Decision,
-        responds: bool,
-    ) -> Execution {
-        let branch = Branch::new(request, decision);
-        Execution { revision: self.revision, responds, branch, outer: Vec::new(), deleting: None }
-    }
-
-    /// Continues a transaction until the store's work reaches `until`. Returns the response at
-    /// its end.
-    pub(super) fn execute(&mut self, execution: &mut Execution, until: u64) -> Option<TxnResponse> {
-        while self.work < until {
-            let response = if execution.deleting.is_some() {
-                self.continue_delete(execution, DELETE_KEYS.min(until - self.work) as usize)
-            } else if let Some(RequestOp { request }) = execution.branch.operations.next() {
-                request.and_then(|request| self.begin_operation(execution, request))
-            } else if let Some(outer) = execution.outer.pop() {
-                Some(Response::ResponseTxn(
-                    std::mem::replace(&mut execution.branch, outer).response,
-                ))
-            } else {
-                self.revision = execution.revision;
-                return Some(std::mem::take(&mut execution.branch.response));
-            };
-            if execution.responds && response.is_some() {
-                execution.branch.response.responses.push(ResponseOp { response });
+    /// Takes steps until the work reaches `until`. Returns the response after the last one.
+    fn execute(&mut self, execution: &mut Execution, until: u64) -> Option<TxnResponse> {
+        while let Some(step) = execution.plan.pop_front() {
+            let response = self.take_step(step, execution, until);
+            if let Some(open) = &mut execution.response
+                && execution.responds
+                && response.is_some()
+            {
+                open.responses.push(ResponseOp { response });
+            }
+            if self.work() >= until && !execution.plan.is_empty() {
+                return None;
             }
         }
-        None
+        execution.response.take()
     }
 
-    /// Begins an operation. Returns its response if it takes one step.
-    fn begin_operation(&mut self, execution: &mut Execution, request: Request) -> Option<Response> {
-        let Execution { revision, responds, branch, outer, deleting } = execution;
-        match request {
-            Request::RequestRange(range) => {
-                return responds.then(|| Response::ResponseRange(self.range(range, *revision)));
+    /// Returns the response of the step's operation, if that is finished.
+    fn take_step(&mut self, step: Step, execution: &mut Execution, until: u64) -> Option<Response> {
+        let Execution { revision, responds, plan, response, outer } = execution;
+        match step {
+            Step::Begin { succeeded } => {
+                // As in etcd, the header of an inner transaction has no revision.
+                let inner =
+                    TxnResponse { header: header(Revision(0)), succeeded, responses: vec![] };
+                outer.extend(response.replace(inner));
             }
-            Request::RequestPut(put) => {
+            Step::End => return response.replace(outer.pop()?).map(Response::ResponseTxn),
+            Step::Put(put) => {
                 *revision = self.next_revision();
                 return Some(Response::ResponsePut(self.execute_put(&put, *revision, *responds)));
             }
-            Request::RequestDeleteRange(delete) => {
+            Step::Delete(delete) => {
                 if !delete.range_end.is_empty() {
                     self.older.reserve(self.count(&delete.key, upper_bound(&delete.range_end)));
                 }
-                *deleting = Some((delete, DeleteRangeResponse::default()))
+                return self.continue_delete(
+                    delete,
+                    DeleteRangeResponse::default(),
+                    execution,
+                    until,
+                );
             }
-            Request::RequestTxn(txn) => {
-                let decision = branch.inner.next().expect("each transaction is decided");
-                outer.push(std::mem::replace(branch, Branch::new(txn, decision)));
+            Step::Deleting(delete, so_far) => {
+                return self.continue_delete(delete, *so_far, execution, until);
+            }
+            Step::Range(range) => {
+                plan.push_front(Step::Reading(Box::new(Reading::new(range, *revision))));
+            }
+            Step::Reading(mut reading) => {
+                if self.visit(&mut reading, until, usize::MAX, true) {
+                    reading.finish();
+                    plan.push_front(Step::Respond(reading, Vec::new()));
+                } else {
+                    plan.push_front(Step::Reading(reading));
+                }
+            }
+            Step::Respond(mut reading, mut kvs) => {
+                let versions = reading.take(RESPONSE_STEP_BYTES);
+                self.add_messages(&versions, !reading.request.keys_only, &mut kvs);
+                if reading.found() == 0 {
+                    let summary = reading.summary(ResponseHeader::default());
+                    return Some(Response::ResponseRange(RangeResponse { kvs, ..summary }));
+                }
+                kvs.reserve(reading.found());
+                plan.push_front(Step::Respond(reading, kvs));
             }
         }
         None
+    }
+
+    /// Adds versions to a response. Large values are shared, but the transport will copy them.
+    fn add_messages(&self, versions: &[Version], has_values: bool, kvs: &mut Vec<KeyValue>) {
+        let added = messages(versions, has_values);
+        let bytes: usize = added.iter().map(|item| item.key.len() + item.value.len()).sum();
+        self.work.charge(added.len().max(bytes / VISIT_BYTES));
+        if kvs.is_empty() { *kvs = added } else { kvs.extend(added) }
     }
 
     fn execute_put(&mut self, request: &PutRequest, at: Revision, responds: bool) -> PutResponse {
@@ -156,13 +210,24 @@ impl Store {
         };
         let lease = kept.filter(|_| *ignore_lease).map_or(*lease, |kept| kept.lease);
         self.put(key, value, lease, at);
-        let previous = previous.filter(|_| *prev_kv && responds);
-        PutResponse { header: header(at), prev_kv: messages(previous.as_slice(), true).pop() }
+        let mut returned = Vec::new();
+        self.add_messages(
+            previous.filter(|_| *prev_kv && responds).as_slice(),
+            true,
+            &mut returned,
+        );
+        PutResponse { header: header(at), prev_kv: returned.pop() }
     }
 
-    /// Deletes up to `max_keys` further keys of a range. Returns the response after the last one.
-    fn continue_delete(&mut self, execution: &mut Execution, max_keys: usize) -> Option<Response> {
-        let (mut request, mut response) = execution.deleting.take()?;
+    /// Deletes further keys of a range. Returns the response after the last one.
+    fn continue_delete(
+        &mut self,
+        mut request: DeleteRangeRequest,
+        mut response: DeleteRangeResponse,
+        execution: &mut Execution,
+        until: u64,
+    ) -> Option<Response> {
+        let max_keys = self.work.left(until).clamp(1, DELETE_KEYS);
         let at = self.next_revision();
         let mut found: Vec<Version> = match &request.range_end[..] {
             [] => self.newest.get(&request.key).into_iter().cloned().collect(),
@@ -174,13 +239,13 @@ impl Store {
                 .collect(),
         };
         let next = if found.len() > max_keys { found.pop() } else { None };
-        self.work += 1 + found.extract_if(.., |version| version.is_deleted()).count() as u64;
+        self.work.charge(1 + found.extract_if(.., |version| version.is_deleted()).count());
         if !found.is_empty() {
             execution.revision = at;
         }
         response.deleted += found.len() as i64;
         if request.prev_kv && execution.responds {
-            response.prev_kvs.extend(messages(&found, true));
+            self.add_messages(&found, true, &mut response.prev_kvs);
         }
         self.delete_all(found, at);
         let Some(next) = next else {
@@ -188,7 +253,7 @@ impl Store {
             return Some(Response::ResponseDeleteRange(response));
         };
         request.key = Bytes::copy_from_slice(next.key());
-        execution.deleting = Some((request, response));
+        execution.plan.push_front(Step::Deleting(request, Box::new(response)));
         None
     }
 }

@@ -127,6 +127,8 @@ impl Version {
     /// Returns the value, which is empty after a delete.
     #[must_use]
     pub fn value(&self) -> &[u8] {
+        #[cfg(test)]
+        super::steps::count(self.payload_bytes() / super::steps::STEP_BYTES);
         &self.0.slice[self.key_start() + self.key_bytes()..]
     }
 
@@ -156,8 +158,9 @@ impl Version {
             (false, false) => (self.revision(), 1),
         };
         let lease = if self.has(HAS_LEASE) { number().cast_signed() } else { 0 };
-        let value = (!self.is_deleted()).then(|| self.value());
-        Item { key: self.key(), value, revision: self.revision(), created, writes, lease }
+        let (key, value) = rest.split_at(self.key_bytes());
+        let value = (!self.is_deleted()).then_some(value);
+        Item { key, value, revision: self.revision(), created, writes, lease }
     }
 
     /// Returns the size of key and value.
@@ -189,6 +192,8 @@ impl Version {
     }
 
     fn header(&self) -> u64 {
+        #[cfg(test)]
+        super::steps::load(self.0.heap_ptr().addr());
         self.0.header.header
     }
 

@@ -207,6 +207,7 @@ impl Store {
             if bytes >= max_bytes.max(1) || visited >= MAX_PAGE_KEYS {
                 return Some(newest.key().to_vec());
             }
+            self.work.charge(1);
             if let Some(version) = self.at(newest, pin.from)
                 && version.revision() < pin.first_event
             {

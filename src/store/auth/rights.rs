@@ -1,5 +1,7 @@
 //! Decides whether a user may read or write keys. A check of keys allocates nothing.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 
 use super::{Auth, AuthError, ROOT, has_role};
@@ -8,6 +10,7 @@ use crate::proto::authpb::permission::Type;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
 use crate::store::Store;
+use crate::store::meter::Meter;
 use crate::types::{AuthChange, Command, LeaseCommand, User, UserId};
 
 /// The use of a key.
@@ -36,6 +39,8 @@ pub struct Rights<'a> {
     auth: &'a Auth,
     /// `None` if everything is allowed.
     limited: Option<&'a User>,
+    /// Counts the look-ups in the roles while a command is applied.
+    meter: Option<&'a Meter>,
 }
 
 impl End {
@@ -86,7 +91,11 @@ impl Auth {
             UserId::NOBODY => return Err(AuthError::UserEmpty),
             id => Some(self.users.get(&id).ok_or(AuthError::InvalidAuthToken)?),
         };
-        Ok(Rights { auth: self, limited: limited.filter(|user| !has_role(user, ROOT)) })
+        Ok(Rights {
+            auth: self,
+            limited: limited.filter(|user| !has_role(user, ROOT)),
+            meter: None,
+        })
     }
 }
 
@@ -172,7 +181,8 @@ impl<'a> Rights<'a> {
     /// Returns the end of a permitted range that has `key`.
     fn end_after(self, usage: Use, key: &[u8]) -> Result<&'a End, AuthError> {
         let Some(user) = self.limited else { return Ok(&End::Open) };
-        let mut roles = user.roles.iter().filter_map(|name| self.auth.roles.get(name));
+        let names = user.roles.iter().inspect(|_| self.meter.iter().for_each(|it| it.charge(1)));
+        let mut roles = names.filter_map(|name| self.auth.roles.get(name));
         let end = roles.find_map(|role| role.ranges[usage as usize].end_after(key));
         end.ok_or(AuthError::PermissionDenied)
     }
@@ -183,7 +193,7 @@ impl Store {
     pub(in crate::store) fn check_rights(&self, command: &Command) -> Result<(), AuthError> {
         match command {
             Command::SetBy { user, key, .. } => {
-                self.auth.rights(*user)?.check(Use::Write, key, &[])
+                self.metered_rights(*user)?.check(Use::Write, key, &[])
             }
             Command::By(user, command) => self.check_command(*user, command),
             // The leader logs these for itself.
@@ -194,14 +204,21 @@ impl Store {
         }
     }
 
+    fn metered_rights(&self, user: UserId) -> Result<Rights<'_>, AuthError> {
+        Ok(Rights { meter: Some(&self.work), ..self.auth.rights(user)? })
+    }
+
     fn check_command(&self, user: UserId, command: &Command) -> Result<(), AuthError> {
         if matches!(command, Command::Auth(change) if matches!(**change, AuthChange::SetTokenKey(_)))
         {
             return Ok(());
         }
-        let rights = self.auth.rights(user)?;
+        let (rights, mut checked) = (self.metered_rights(user)?, BTreeSet::new());
         // The holder of a lease can delete its keys, or keep them from expiring.
-        let mut check_lease = |id| rights.check_lease(Use::Write, id, self);
+        let mut check_lease = |id| match rights.limited.is_some() && checked.insert(id) {
+            true => rights.check_lease(Use::Write, id, self),
+            false => Ok(()),
+        };
         match command {
             Command::Set { key, .. } | Command::Delete { key } => {
                 rights.check(Use::Write, key, &[])

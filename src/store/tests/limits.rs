@@ -37,12 +37,12 @@ fn a_transaction_is_charged_for_what_it_visits_from_format_2_on() {
         [reads(prefix()), TxnRequest { compare: vec![all_exist], ..TxnRequest::default() }];
 
     let mut store = filled(Format::VERSIONED, 70_000, "");
-    assert_eq!(store.visited_keys(&cheap, MAX_TXN_VISITS), None);
+    assert_eq!(store.estimate(&cheap, MAX_TXN_VISITS), None);
     assert_eq!(outcome(&mut store, &costly[0], true), Ok(1), "old logs have no limit");
     assert_eq!(outcome(&mut store, &costly[0], false), Ok(0), "no client waits");
 
     store.apply(&Command::Upgrade(Format::METERED));
-    assert_eq!(store.visited_keys(&cheap, MAX_TXN_VISITS), Some(1));
+    assert_eq!(charge(&store, cheap.clone()), Some(1));
     assert_eq!(outcome(&mut store, &cheap, true), Ok(0));
     for request in &costly {
         for responds in [true, false] {
@@ -60,8 +60,8 @@ fn the_charge_does_not_depend_on_what_a_member_has_freed() {
     store.apply(&Command::Compact(revision));
     (0..100).for_each(|_| drop(store.apply(&set("other", ""))));
     let request = reads(RangeRequest { revision: revision.0.cast_signed(), ..prefix() });
-    assert_eq!(store.visited_keys(&request, MAX_TXN_VISITS), Some(2));
-    assert_eq!(restored(&mut store).visited_keys(&request, MAX_TXN_VISITS), Some(2));
+    assert_eq!(charge(&store, request.clone()), Some(2));
+    assert_eq!(charge(&restored(&mut store), request), Some(2));
 }
 
 #[test]
@@ -72,7 +72,9 @@ fn a_range_may_begin_after_the_longest_key() {
     store.apply(&set(&longest, ""));
     store.apply(&set("kz", ""));
     assert_eq!(check_range(&range), Ok(()));
-    assert_eq!(keys(&store.range(range.clone(), store.revision())), [b"kz"]);
+    let mut reading = store.read(range.clone()).expect("the present can be read");
+    assert_eq!(store.read_on(&mut reading, usize::MAX), Ok(true));
+    assert_eq!(keys(&reading.response()), [b"kz"]);
 
     let command = Command::Txn(Box::new(reads(range)));
     assert!(!is_known_in(store.format(), &command));
