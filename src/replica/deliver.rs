@@ -25,8 +25,8 @@ pub(super) struct Backlog<R> {
     entries: VecDeque<Committed<R>>,
     /// The size of the entries.
     pub(super) len_bytes: usize,
-    /// The work of the store at which apply pauses.
-    until: u64,
+    /// The work that is left of the budget.
+    left: u64,
     /// The time at which apply gets its next budget.
     pub(super) resume_at_ms: u64,
 }
@@ -38,13 +38,15 @@ struct Committed<R> {
     commands: Commands,
     /// The number of commands that are applied.
     done: u32,
+    /// The most bytes that the commands which this server has admitted copy from present values.
+    copied_bytes: usize,
     /// The requesters, each with the number of its first command.
     waiters: VecDeque<(u32, Waiter<R>)>,
 }
 
 impl<R> Backlog<R> {
     pub(super) fn new() -> Backlog<R> {
-        Backlog { entries: VecDeque::new(), len_bytes: 0, until: 0, resume_at_ms: 0 }
+        Backlog { entries: VecDeque::new(), len_bytes: 0, left: 0, resume_at_ms: 0 }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -53,6 +55,10 @@ impl<R> Backlog<R> {
 
     pub(super) fn is_full(&self) -> bool {
         self.entries.len() >= MAX_BACKLOG
+    }
+
+    pub(super) fn copied_bytes(&self) -> usize {
+        self.entries.iter().map(|committed| committed.copied_bytes).sum()
     }
 
     pub(super) fn has_waiters(&self) -> bool {
@@ -66,12 +72,14 @@ impl<R> Replica<R> {
         self.trace(|_| Step::Applied(entry.clone()));
         let superseded = self.writes.superseded(entry.index(), entry.term());
         self.fail(superseded, Failure::Superseded);
+        let uncommitted_bytes = self.writes.copied_bytes();
         let waiters = self.writes.committed(entry.index(), entry.term()).collect();
         self.backlog.len_bytes += entry.len_bytes();
         self.backlog.entries.push_back(Committed {
             commands: entry.commands(),
             entry,
             done: 0,
+            copied_bytes: uncommitted_bytes - self.writes.copied_bytes(),
             waiters,
         });
     }
@@ -91,10 +99,10 @@ impl<R> Replica<R> {
         let budget = self.config.apply_work;
         if now_ms >= self.backlog.resume_at_ms {
             self.backlog.resume_at_ms = now_ms + 1;
-            self.backlog.until = self.store.work().saturating_add(budget);
+            self.backlog.left = budget;
         }
         // A backup can begin only between two entries, so apply prefers to pause there.
-        while self.store.work() < self.backlog.until - budget / 4
+        while self.backlog.left > budget / 4
             && !self.waits_for_snapshot()
             && let Some(mut committed) = self.backlog.entries.pop_front()
         {
@@ -141,8 +149,9 @@ impl<R> Replica<R> {
 
     /// Applies further commands of an entry. Returns the results that clients of this server wait for.
     fn apply(&mut self, committed: &mut Committed<R>) -> Vec<(R, Applied)> {
-        let Committed { entry, commands, done, waiters } = committed;
-        let (began, until) = (self.store.work(), self.backlog.until);
+        let Committed { entry, commands, done, waiters, .. } = committed;
+        let began = self.store.work();
+        let until = began.saturating_add(self.backlog.left);
         let mut written = Vec::with_capacity(waiters.len());
         while *done < entry.count() && self.store.work() < until {
             let applied = if self.store.is_paused() {
@@ -177,6 +186,7 @@ impl<R> Replica<R> {
             }
             *done += 1;
         }
+        self.backlog.left = until.saturating_sub(self.store.work());
         self.snapshots.worked(self.store.work() - began);
         written
     }

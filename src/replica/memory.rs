@@ -82,12 +82,19 @@ impl<R> Replica<R> {
     /// Returns whether new values are refused in this moment.
     #[must_use]
     pub fn lacks_memory(&self, now_ms: u64) -> bool {
-        let pending_bytes = self.writes.len_bytes() + self.backlog.len_bytes;
         let free_bytes = self.sixteenths(17).saturating_sub(self.used_bytes());
         now_ms < self.memory.leader_full_until_ms
             || self.is_memory_exhausted()
             || self.is_memory_full()
-            || pending_bytes > MAX_PENDING_BYTES.min(free_bytes / WRITE_FACTOR)
+            || self.pending_bytes() > MAX_PENDING_BYTES.min(free_bytes / WRITE_FACTOR)
+    }
+
+    /// Returns the size of the writes that are admitted and not applied, with the values that they may
+    /// copy. A copy takes far less than `WRITE_FACTOR` times its size, so only a part of it counts.
+    #[must_use]
+    pub fn pending_bytes(&self) -> usize {
+        let copied_bytes = self.writes.copied_bytes() + self.backlog.copied_bytes();
+        self.writes.len_bytes() + self.backlog.len_bytes + copied_bytes / (WRITE_FACTOR / 2)
     }
 
     /// Returns whether the memory is near its limit.

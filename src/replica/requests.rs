@@ -98,7 +98,7 @@ impl<R> Replica<R> {
     /// Returns false if the batch has failed.
     fn propose(
         &mut self,
-        Batch { builder, waiters, since_ms, class }: Batch<R>,
+        Batch { builder, waiters, since_ms, class, copied_bytes }: Batch<R>,
         now_ms: u64,
     ) -> bool {
         let (term, len_bytes) = (self.raft.leadership().0, builder.len_bytes());
@@ -109,7 +109,10 @@ impl<R> Replica<R> {
         };
         let place = Place { index, term, position: 0 };
         let waiters = self.tell_places(waiters, place);
-        self.writes.appended(Proposed { place, len_bytes, waiters, since_ms, class }, now_ms);
+        self.writes.appended(
+            Proposed { place, len_bytes, waiters, since_ms, class, copied_bytes },
+            now_ms,
+        );
         true
     }
 
@@ -182,7 +185,7 @@ impl<R> Replica<R> {
 
     /// Handles the place of a forwarded batch in the log.
     pub(super) fn forward_placed(&mut self, from: NodeId, id: u64, place: Place, now_ms: u64) {
-        let Some(Batch { builder, waiters, since_ms, class }) =
+        let Some(Batch { builder, waiters, since_ms, class, copied_bytes }) =
             self.take_answered(from, id, now_ms)
         else {
             return;
@@ -196,6 +199,7 @@ impl<R> Replica<R> {
             waiters,
             since_ms,
             class,
+            copied_bytes,
         });
     }
 

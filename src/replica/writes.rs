@@ -20,9 +20,10 @@ use bytes::Bytes;
 
 use super::message::Place;
 use super::window::Window;
+use crate::store::max_copied_bytes;
 use crate::types::{
     Command, CommandError, EntryBuilder, EntryKind, Index, NodeId, Term, are_renewals,
-    check_commands, command_sizes,
+    command_sizes, inspect_commands,
 };
 
 /// The largest batch. A command that is larger has a batch of its own.
@@ -98,13 +99,16 @@ pub(super) struct Batch<R> {
     /// The time when the first command arrived.
     pub(super) since_ms: u64,
     pub(super) class: Class,
+    /// The [most bytes](max_copied_bytes) that its commands copy. The last part of a cut batch has all.
+    pub(super) copied_bytes: usize,
 }
 
 impl<R> Batch<R> {
     fn of(waiter: Waiter<R>, command: &Command, since_ms: u64) -> Batch<R> {
         let mut builder = EntryBuilder::new(EntryKind::Commands, command.len_bytes());
         builder.push(command);
-        Batch { builder, waiters: vec![waiter], since_ms, class: Class::Writes }
+        let copied_bytes = command.txn().map_or(0, max_copied_bytes);
+        Batch { builder, waiters: vec![waiter], since_ms, class: Class::Writes, copied_bytes }
     }
 
     /// Takes the commands of the first waiters that fit into `max_bytes`, or of the first one. Returns
@@ -129,7 +133,13 @@ impl<R> Batch<R> {
         });
         self.builder = rest;
         let waiters = self.waiters.drain(..taken).collect();
-        Some(Batch { builder, waiters, since_ms: self.since_ms, class: Class::Part })
+        Some(Batch {
+            builder,
+            waiters,
+            since_ms: self.since_ms,
+            class: Class::Part,
+            copied_bytes: 0,
+        })
     }
 }
 
@@ -141,6 +151,7 @@ pub(super) struct Proposed<R> {
     pub(super) waiters: Vec<Waiter<R>>,
     pub(super) since_ms: u64,
     pub(super) class: Class,
+    pub(super) copied_bytes: usize,
 }
 
 /// All writes that this server has accepted and not answered.
@@ -196,6 +207,13 @@ impl<R> Writes<R> {
             + forwarded.chain(proposed).sum::<usize>()
     }
 
+    /// Returns the most bytes that all writes copy from present values.
+    pub(super) fn copied_bytes(&self) -> usize {
+        let batches = self.queue.iter().chain(self.forwarded.values());
+        let proposed = self.proposed.iter().map(|proposed| proposed.copied_bytes);
+        batches.map(|batch| batch.copied_bytes).chain(proposed).sum()
+    }
+
     /// Adds a command of this server before all others.
     pub(super) fn push_first(&mut self, command: &Command, now_ms: u64) {
         let since_ms = self.queue.front().map_or(now_ms, |first| first.since_ms);
@@ -206,6 +224,7 @@ impl<R> Writes<R> {
     pub(super) fn push(&mut self, waiter: Waiter<R>, command: &Command, now_ms: u64) {
         let batch = self.open_batch(command.is_renewal(), command.len_bytes(), now_ms);
         batch.builder.push(command);
+        batch.copied_bytes += command.txn().map_or(0, max_copied_bytes);
         batch.waiters.push(waiter);
     }
 
@@ -218,12 +237,14 @@ impl<R> Writes<R> {
         now_ms: u64,
     ) -> Result<(), CommandError> {
         // A malformed batch must not open one here, which would stay empty.
-        let count = check_commands(commands)?;
+        let mut copied_bytes = 0;
+        let count = inspect_commands(commands, |txn| copied_bytes += max_copied_bytes(txn))?;
         if count == 0 {
             return Err(CommandError::Short);
         }
         let batch = self.open_batch(are_renewals(commands), commands.len(), now_ms);
         batch.builder.push_encoded(commands, count);
+        batch.copied_bytes += copied_bytes;
         batch.waiters.push(Waiter::Forwarded { from, id, count, is_placed: false });
         Ok(())
     }
@@ -420,7 +441,13 @@ impl<R> Writes<R> {
         if !queue.back().is_some_and(is_open) {
             // The buffer grows with the batch. In an idle store, most batches are one small write.
             let builder = EntryBuilder::new(EntryKind::Commands, 128);
-            queue.push_back(Batch { builder, waiters: Vec::new(), since_ms: now_ms, class });
+            queue.push_back(Batch {
+                builder,
+                waiters: Vec::new(),
+                since_ms: now_ms,
+                class,
+                copied_bytes: 0,
+            });
         }
         queue.back_mut().expect("the queue has an open batch")
     }
@@ -457,6 +484,7 @@ mod tests {
             since_ms: 0,
             len_bytes: 0,
             class: Class::Writes,
+            copied_bytes: 0,
         });
     }
 

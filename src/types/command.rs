@@ -183,6 +183,16 @@ impl Command {
         }
     }
 
+    /// Returns the command's transaction.
+    #[must_use]
+    pub fn txn(&self) -> Option<&TxnRequest> {
+        match self {
+            Command::Txn(request) => Some(request),
+            Command::By(_, command) => command.txn(),
+            _ => None,
+        }
+    }
+
     /// Returns whether the command renews leases.
     #[must_use]
     pub fn is_renewal(&self) -> bool {
@@ -286,14 +296,25 @@ impl EntryBuilder {
 ///
 /// # Errors
 /// When `body` is not a batch of commands.
-pub fn check_commands(mut body: &[u8]) -> Result<u32, CommandError> {
+pub fn check_commands(body: &[u8]) -> Result<u32, CommandError> {
+    inspect_commands(body, |_| {})
+}
+
+/// Does the same, and passes each transaction to `inspect`.
+///
+/// # Errors
+/// When `body` is not a batch of commands.
+pub fn inspect_commands(
+    mut body: &[u8],
+    mut inspect: impl FnMut(&TxnRequest),
+) -> Result<u32, CommandError> {
     let mut count = 0;
     while !body.is_empty() {
         let header = Header::read(body)?;
         let (value, rest) =
             body[header.len_bytes() + header.key_bytes..].split_at(header.value_bytes);
         if header.kind == TXN {
-            TxnRequest::decode(value).map_err(|_| CommandError::Txn)?;
+            inspect(&TxnRequest::decode(value).map_err(|_| CommandError::Txn)?);
         } else if header.kind == AUTH {
             AuthChange::decode(value).ok_or(CommandError::Auth)?;
         } else if header.kind == CLAIM {

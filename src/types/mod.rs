@@ -16,7 +16,7 @@ pub use claim::{Claim, ClaimPart, KeyClaim, Withdrawal};
 pub use command::{
     Command, CommandError, Commands, LeaseCommand, MAX_KEY_BYTES, MAX_RENEWALS, MAX_TXN_BYTES,
     MAX_VALUE_BYTES, are_renewals, check_commands, command_sizes, decode_response, encode_response,
-    response_bytes,
+    inspect_commands, response_bytes,
 };
 pub use configuration::{Configuration, ConfigurationError, Member};
 pub use entry::{
