@@ -1,6 +1,6 @@
 //! Reads the messages of a request body, within the budgets of its client.
 //!
-//! The prefix of a message announces its size. A large one then waits for admission, and its stream
+//! The prefix of a message announces its size. One that is large once it is decoded then waits for admission, and its stream
 //! gets no further window meanwhile. So a burst of large requests waits in its client.
 
 use std::io::Read;
@@ -13,7 +13,7 @@ use h2::RecvStream;
 
 use super::framing::{Announced, Assembler, FrameError, PREFIX_BYTES};
 use super::respond::Abort;
-use crate::service::{Budget, Error, Limits, Permit};
+use crate::service::{Budget, Error, Limits, Method, Mode, Permit};
 
 /// The memory of a decoded message beside its bytes.
 const MESSAGE_BYTES: usize = 128;
@@ -24,6 +24,7 @@ const INFLATION_START_BYTES: usize = 16 << 10;
 
 pub(super) struct Body {
     stream: RecvStream,
+    method: Method,
     assembler: Assembler,
     is_gzip: bool,
     /// Its messages renew leases. They are small, and must not wait for large ones.
@@ -55,13 +56,14 @@ pub(super) struct Intake {
 }
 
 impl Body {
-    pub(super) fn new(stream: RecvStream, is_gzip: bool, is_renewal: bool) -> Body {
+    pub(super) fn new(stream: RecvStream, method: Method, is_gzip: bool) -> Body {
         let assembler = Assembler::default();
         Body {
             stream,
+            method,
             assembler,
             is_gzip,
-            is_renewal,
+            is_renewal: method.row().mode == Mode::Renew,
             failure: None,
             withheld_bytes: 0,
             buffered: None,
@@ -167,10 +169,13 @@ impl Body {
         if is_compressed && !self.is_gzip {
             return Poll::Ready(Err(FrameError::Compressed.into()));
         }
-        let needed_bytes = if is_compressed && !self.is_renewal {
-            Limits::MAX_MESSAGE_BYTES.min(bytes * MAX_INFLATION)
-        } else {
-            bytes
+        let needed_bytes = match self.assembler.peek(bytes) {
+            _ if is_compressed && self.is_renewal => bytes,
+            _ if is_compressed => self
+                .method
+                .decoded_bytes(Limits::MAX_MESSAGE_BYTES.min(bytes * MAX_INFLATION), None),
+            None if bytes <= intake.small_request_bytes => bytes,
+            message => self.method.decoded_bytes(bytes, message),
         };
         if needed_bytes > intake.small_request_bytes {
             let permit = || intake.request_bytes.permit(intake.client);
@@ -243,7 +248,8 @@ impl Body {
         if message.len() > max_bytes {
             return Poll::Ready(Err(Error::MessageTooLarge(message.len()).into()));
         }
-        self.admission.iter_mut().for_each(|permit| permit.charge(message.capacity()));
+        let bytes = self.method.decoded_bytes(message.capacity(), Some(&message));
+        self.admission.iter_mut().for_each(|permit| permit.charge(bytes));
         Poll::Ready(Ok(message.into()))
     }
 }

@@ -230,7 +230,7 @@ impl<B: Backend> Calls<B> {
             let error = Error::Overloaded("too many calls of this client are open");
             return self.fail(&call, respond, error.into());
         }
-        let receiving = Receiving { call, body: Body::new(stream, is_gzip, is_renewal), respond };
+        let receiving = Receiving { body: Body::new(stream, call.method, is_gzip), call, respond };
         if shape == Shape::Duplex {
             self.open_duplex(receiving)
         } else {

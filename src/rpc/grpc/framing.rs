@@ -111,6 +111,15 @@ impl Assembler {
         Ok(Some(message))
     }
 
+    /// Returns the next message, which has this length, if it is complete.
+    pub(super) fn peek(&self, message_bytes: usize) -> Option<&[u8]> {
+        self.buffered().get(PREFIX_BYTES..PREFIX_BYTES + message_bytes)
+    }
+
+    fn buffered(&self) -> &[u8] {
+        if self.partial.is_empty() { &self.fresh } else { &self.partial }
+    }
+
     /// Returns the number of buffered bytes that belong to no complete message yet.
     #[must_use]
     pub(super) fn buffered_bytes(&self) -> usize {
@@ -119,7 +128,7 @@ impl Assembler {
 
     /// Returns the current prefix, or `None` if the prefix is incomplete.
     pub(super) fn announced(&self) -> Result<Option<Announced>, FrameError> {
-        let mut bytes: &[u8] = if self.partial.is_empty() { &self.fresh } else { &self.partial };
+        let mut bytes = self.buffered();
         if bytes.len() < PREFIX_BYTES {
             return Ok(None);
         }

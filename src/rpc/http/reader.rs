@@ -185,7 +185,8 @@ impl<'a> Reader<'a> {
             return Err(Error::MessageTooLarge(encoded.len()));
         }
         if self.source.is_none() {
-            self.admission.charge(self.admission.amount().min(encoded.len()));
+            let bytes = self.method.decoded_bytes(encoded.len(), Some(&encoded));
+            self.admission.charge(if self.admission.amount() > 0 { bytes } else { 0 });
         }
         self.method.decode(encoded.into()).map(Some)
     }
