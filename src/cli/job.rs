@@ -17,7 +17,9 @@ use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, ExitStatus, Stdio};
 
 use nix::sys::signal::{SIGTTOU, SigSet};
-use rustix::process::{Pid, Signal, WaitOptions, kill_process, kill_process_group, setsid, wait};
+use rustix::process::{
+    Pid, Signal, WaitOptions, kill_process, kill_process_group, setpgid, setsid, wait,
+};
 use rustix::termios::{tcgetpgrp, tcsetpgrp};
 
 use super::exit::CliError;
@@ -34,7 +36,7 @@ pub(super) struct Job {
     terminal_owner: Option<Pid>,
     /// The guard, until it has ended.
     guard: Option<Pid>,
-    pipe: PipeWriter,
+    _pipe: PipeWriter,
     events: Signals,
 }
 
@@ -52,16 +54,21 @@ impl Job {
         let own_group = Pid::from_raw(nix::unistd::getpgrp().as_raw());
         let mut command = Command::new(&words[0]);
         command.args(&words[1..]).envs(variables.iter().copied());
-        match own_group {
-            Some(_) => command.process_group(0),
-            #[allow(unsafe_code, reason = "the standard library has no stable `setsid`")]
-            // SAFETY: the closure only makes a system call, which is safe after `fork`.
-            None => unsafe { command.pre_exec(|| Ok(setsid().map(drop)?)) },
+        let mut to_guard = pipe.try_clone()?;
+        // The child itself tells the guard, because this process may be killed once the command runs.
+        let enter_group = move || {
+            if own_group.is_some() {
+                setpgid(None, None)?
+            } else {
+                setsid().map(drop)?
+            }
+            to_guard.write_all(&std::process::id().to_ne_bytes())
         };
-        let group = Pid::from_child(&command.spawn()?);
+        #[allow(unsafe_code, reason = "the child must run code before `exec`")]
+        // SAFETY: the closure only makes system calls, which is safe after `fork`.
+        let group = Pid::from_child(&unsafe { command.pre_exec(enter_group) }.spawn()?);
         let terminal_owner = own_group.filter(|own| tcgetpgrp(io::stdin()) == Ok(*own));
-        let mut job = Job { group, status: None, terminal_owner, guard, pipe, events };
-        job.pipe.write_all(&group.as_raw_pid().to_ne_bytes())?;
+        let job = Job { group, status: None, terminal_owner, guard, _pipe: pipe, events };
         // Otherwise this process would stop when it uses the terminal from the background.
         SigSet::from_iter([SIGTTOU]).thread_block()?;
         if terminal_owner.is_some() {
