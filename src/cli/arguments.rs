@@ -1,10 +1,46 @@
-//! Accepts what clap does not: client flags before the command, and empty variables.
+//! Accepts what clap does not: client flags before the command, and empty variables. Refuses
+//! what clap would take for a key or a value: flags and quotes that an editor has changed.
 
 use std::ffi::OsString;
 
 use clap::{Args, Command};
 
 use super::client::ClientArgs;
+use super::config::holds_data;
+use super::marks::{self, VERBATIM_ENV};
+
+/// The flags with a password. It may have any character, and no message shows it.
+const SECRET_FLAGS: [&str; 2] = ["--password", "--user"];
+
+/// Refuses an argument with a typographic mark, unless it follows `--` or names a server's data.
+pub(super) fn check_marks(
+    words: &[OsString],
+    env: &dyn Fn(&str) -> Option<OsString>,
+) -> Result<(), String> {
+    if marks::is_verbatim(env) {
+        return Ok(());
+    }
+    let mut words =
+        words.iter().skip(1).map(|word| word.to_string_lossy()).take_while(|it| it != "--");
+    while let Some(word) = words.next() {
+        let (flag, value) =
+            word.split_once('=').filter(|it| it.0.starts_with('-')).unwrap_or((&word, &word));
+        if SECRET_FLAGS.contains(&flag) {
+            if flag == word {
+                words.next();
+            }
+            continue;
+        }
+        // Only real quotes keep these in an argument, so no editor has changed it.
+        let was_quoted = word.contains([' ', '\t', '\n', '"', '\'']);
+        if let Some(mark) = marks::in_word(&word).filter(|_| !was_quoted && !holds_data(value)) {
+            return Err(format!(
+                "the argument {word:?} has {mark}; if it is meant, put it after -- or set {VERBATIM_ENV}=1"
+            ));
+        }
+    }
+    Ok(())
+}
 
 /// Moves client flags behind the command: `mokv -o json get k` becomes `mokv get -o json k`.
 /// clap's global flags would also be accepted, and ignored, by commands that are no clients.
@@ -51,6 +87,26 @@ mod tests {
 
     use super::*;
     use crate::cli::Cli;
+
+    #[test]
+    fn typographic_marks_are_refused_unless_they_are_meant() {
+        let check = |line: &str, verbatim: &str| {
+            let words: Vec<OsString> = line.split('|').map(OsString::from).collect();
+            check_marks(&words, &|name| (name == VERBATIM_ENV).then(|| verbatim.into()))
+        };
+        for line in ["mokv|del|a|—prefix", "mokv|set|“my|key”", "mokv|--user=a|--node-name=‘a’"]
+        {
+            assert!(check(line, "").is_err() && check(line, "0").is_err(), "{line}");
+            assert_eq!(check(line, "1"), Ok(()));
+        }
+        for line in [
+            "mokv|del|--|—prefix",
+            "mokv|set|größe|“two words”",
+            "mokv|get|k|--password|“p”|--user=a:“p”",
+        ] {
+            assert_eq!(check(line, ""), Ok(()));
+        }
+    }
 
     #[test]
     fn only_client_flags_before_the_command_are_moved() {

@@ -16,9 +16,9 @@ pub(crate) struct DoctorArgs {
 }
 
 pub(crate) fn run(args: DoctorArgs) -> Result<(), CliError> {
-    let settings = config::resolve(&args.serve)?;
+    let config::Resolved { settings, warnings } = config::resolve(&args.serve)?;
     let mut checks = preflight::run_with_disk_io(&settings);
-    checks.extend(config::warnings(&settings));
+    checks.extend(warnings);
     checks.push(preflight::check_data(&settings.data_dir));
     let mut printer = Printer::stdout();
     match args.output.unwrap_or(Format::Plain) {

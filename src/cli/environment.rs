@@ -3,7 +3,7 @@
 use clap::Args;
 
 use super::client::ClientArgs;
-use super::{config, lock, parent};
+use super::{config, lock, marks, parent};
 
 /// A variable that begins with `MOKV_` and has no meaning.
 #[derive(Debug, PartialEq, Eq)]
@@ -23,7 +23,7 @@ fn unknown_among(variables: impl Iterator<Item = (String, String)>) -> Vec<Unkno
     let client = ClientArgs::augment_args(clap::Command::new("client"));
     let of_clients = client.get_arguments().filter_map(|arg| arg.get_env()?.to_str());
     let others = of_clients
-        .chain([parent::PARENT_PID_ENV, lock::KEY_ENV, lock::REVISION_ENV])
+        .chain([parent::PARENT_PID_ENV, lock::KEY_ENV, lock::REVISION_ENV, marks::VERBATIM_ENV])
         .map(str::to_owned);
     let known: Vec<String> = config::env_names().chain(others).collect();
     variables

@@ -38,6 +38,7 @@ mod list;
 mod lock;
 #[cfg(test)]
 mod manual;
+mod marks;
 mod members;
 mod output;
 mod parent;
@@ -163,6 +164,9 @@ enum Command {
 /// Runs the program with the arguments of this process. It was built from `commit`.
 pub fn main(commit: &str) -> Exit {
     let words: Vec<OsString> = std::env::args_os().collect();
+    if let Err(problem) = arguments::check_marks(&words, &|name| std::env::var_os(name)) {
+        return Exit::report(Err(exit::CliError::Usage(problem)));
+    }
     if let Some(flags) = etcd::arguments(&words) {
         return Exit::report(etcd::run(flags, commit));
     }

@@ -188,7 +188,7 @@ fn remove_older(path: &Path, cluster: &str, keep: usize) -> Result<(), CliError>
 }
 
 fn restore(input: &Input, bump: u64, serve: &ServeArgs) -> Result<(), CliError> {
-    let settings = config::resolve(serve)?;
+    let settings = config::resolve(serve)?.settings;
     // A damaged backup must leave the data directory empty.
     let backup = verify(&input.file, input.skip_hash_check)?;
     let max_bump = backup::MAX_BUMPED_REVISION.saturating_sub(backup.summary.revision);

@@ -13,6 +13,7 @@ use mokv_client::etcdserverpb::{
 use super::client::ClientArgs;
 use super::exit::{CliError, tell};
 use super::kv::{Pair, range_of, read_stdin};
+use super::marks::{self, Mark};
 use super::output::{Format, Printer, escape, json_value};
 use super::words::{split, unquote};
 
@@ -20,6 +21,8 @@ use super::words::{split, unquote};
 const MAX_TEXT_BYTES: usize = 8 << 20;
 /// The flag of a put, which its lease follows.
 const LEASE: &str = "--lease=";
+/// The end of an error about a typographic mark.
+const IF_MEANT: &str = "or put the word in straight quotes if it is meant";
 
 const HELP: &str = "\
 Stdin has three parts, with an empty line between them: comparisons, what to do if all are true, and \
@@ -34,7 +37,10 @@ what to do otherwise. It looks as in etcdctl:
 
 A word is stored as written, unless it begins with a quote. Double quotes know \\n, \\t, \\\", \\\\, \
 \\xNN and the other escapes of Go; single quotes know none. A # begins a comment at the start of a \
-line, and after its last word.
+line, and after its last word. A part with only comments is refused if another part follows.
+
+Curly quotes, long dashes and invisible characters are refused where an editor has probably put \
+them. Within straight quotes they are stored as written.
 
 Output:
   plain  SUCCESS or FAILURE, then a line for each operation and each key that was read (the default)
@@ -88,18 +94,51 @@ pub(crate) fn txn(args: &TxnArgs) -> Result<(), CliError> {
 pub fn parse(text: &str) -> Result<TxnRequest, String> {
     let mut request = TxnRequest::default();
     let mut part = 0;
-    for line in text.lines().map(str::trim) {
-        let wrong = |problem: &str| format!("{line:?}: {problem}");
+    // The first line of this part if it has only comments so far, and of an earlier such part.
+    let (mut comment, mut lone_comment, mut is_empty) = (None, None, true);
+    // Some editors end lines with CR alone.
+    let lines = text.split(if text.contains('\n') { '\n' } else { '\r' });
+    for (number, line) in (1..).zip(lines.map(str::trim)) {
+        let wrong = |problem: String| {
+            let mark = marks::anywhere(line).filter(|_| !problem.ends_with(IF_MEANT));
+            let cause = mark.map(|mark| format!("; the line has {mark}")).unwrap_or_default();
+            format!("line {number}: {line:?}: {problem}{cause}")
+        };
+        if line.starts_with('#') {
+            comment = comment.or((is_empty && part > 0).then_some(number));
+            continue;
+        }
+        if line.is_empty() {
+            (part, lone_comment, is_empty) = (part + 1, lone_comment.or(comment.take()), true);
+            continue;
+        }
+        if let Some(number) = lone_comment {
+            return Err(format!(
+                "line {number}: a comment between empty lines moves {line:?} to the next part; \
+                 remove one of those empty lines, or the comment if the part is meant to be empty"
+            ));
+        }
+        (comment, is_empty) = (None, false);
         match part {
-            _ if line.starts_with('#') => {}
-            _ if line.is_empty() => part += 1,
-            0 => request.compare.push(comparison(line).map_err(|problem| wrong(&problem))?),
+            0 => request.compare.push(comparison(line).map_err(wrong)?),
             1 => request.success.push(operation(line).map_err(wrong)?),
             2 => request.failure.push(operation(line).map_err(wrong)?),
-            _ => return Err(wrong("a transaction has three parts")),
+            _ => return Err(wrong("a transaction has three parts".to_owned())),
         }
     }
     Ok(request)
+}
+
+/// Returns the bytes that a word stands for. Refuses typographic marks outside of quotes.
+fn bytes_of(word: &str) -> Result<Vec<u8>, String> {
+    match marks::in_word(word) {
+        Some(mark) if !word.starts_with(['"', '\'']) => Err(refusal(word, mark)),
+        _ => Ok(unquote(word)?),
+    }
+}
+
+fn refusal(word: &str, mark: Mark) -> String {
+    format!("{word:?} has {mark}, {IF_MEANT}")
 }
 
 fn comparison(line: &str) -> Result<Compare, String> {
@@ -116,7 +155,7 @@ fn comparison(line: &str) -> Result<Compare, String> {
     // etcdctl reads the raw strings of Go only here.
     let operand = |word: &str| match word.strip_prefix('`').and_then(|it| it.strip_suffix('`')) {
         Some(raw) => Ok(raw.into()),
-        None => unquote(word),
+        None => bytes_of(word),
     };
     let (key, value) = (operand(key.strip_suffix(')').ok_or_else(form)?)?, operand(expected)?);
     let number = || {
@@ -146,7 +185,7 @@ fn comparison(line: &str) -> Result<Compare, String> {
     })
 }
 
-fn operation(line: &str) -> Result<RequestOp, &'static str> {
+fn operation(line: &str) -> Result<RequestOp, String> {
     let (words, mut flags) = arguments(line)?;
     let keys_only = flags.extract_if(.., |flag| *flag == "--keys-only").count() > 0;
     let lease = flags.extract_if(.., |flag| flag.starts_with(LEASE)).last();
@@ -175,7 +214,9 @@ fn operation(line: &str) -> Result<RequestOp, &'static str> {
             ..PutRequest::default()
         }),
         ([b"put", ..], _) => {
-            return Err("write put KEY VALUE [--lease=ID], and a value with spaces in quotes");
+            return Err(
+                "write put KEY VALUE [--lease=ID], and a value with spaces in quotes".into()
+            );
         }
         ([b"get", ..], _) => {
             let (key, range_end) = range()?;
@@ -185,13 +226,13 @@ fn operation(line: &str) -> Result<RequestOp, &'static str> {
             let (key, range_end) = range()?;
             Request::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false })
         }
-        _ => return Err("write put KEY VALUE, get KEY [--prefix] or del KEY [--prefix]"),
+        _ => return Err("write put KEY VALUE, get KEY [--prefix] or del KEY [--prefix]".into()),
     };
     Ok(RequestOp { request: Some(request) })
 }
 
 /// Returns the verb and operands of an operation, and its flags. No flag follows `--`.
-fn arguments(line: &str) -> Result<(Vec<Vec<u8>>, Vec<&str>), &'static str> {
+fn arguments(line: &str) -> Result<(Vec<Vec<u8>>, Vec<&str>), String> {
     let required = if line.starts_with("put") { 3 } else { 2 };
     let is_flag = |word: &str| match word {
         _ if line.starts_with("put") => word == "--ignore-value" || word.starts_with(LEASE),
@@ -204,7 +245,14 @@ fn arguments(line: &str) -> Result<(Vec<Vec<u8>>, Vec<&str>), &'static str> {
             "--" if takes_flags => takes_flags = false,
             _ if takes_flags && is_flag(word) => flags.push(word),
             _ if word.starts_with('#') && words.len() >= required => break,
-            _ => words.push(unquote(word)?),
+            // A flag in any language must not become the end of a range.
+            _ if words.len() == 2
+                && required == 2
+                && let Some(mark) = marks::leading_dash(word) =>
+            {
+                return Err(refusal(word, mark));
+            }
+            _ => words.push(bytes_of(word)?),
         }
     }
     Ok((words, flags))
@@ -316,6 +364,51 @@ mod tests {
         let compare = comparison(r#"val("a) \x41") = `b \n` # why"#).expect("it is valid");
         assert_eq!(compare.key, "a) A");
         assert_eq!(compare.target_union, Some(TargetUnion::Value(r"b \n".into())));
+    }
+
+    #[test]
+    fn typographic_marks_are_refused_outside_of_straight_quotes() {
+        for (text, cause) in [
+            ("create(“k”) = \"0\"", "U+201C"),
+            ("value(“my key”) = \"v\"", "U+201C"),
+            ("value(\"k\") = ‘v’", "U+2018"),
+            ("value(k\u{200b}) = v", "U+200B"),
+            ("mod(\"k\") > \"−1\"", "U+2212"),
+            ("\ndel a —prefix", "U+2014"),
+            ("\ndel a –préfixe", "U+2013"),
+            ("\ndel a\u{a0}--prefix", "U+00A0"),
+            ("\nget “my key”", "U+201C"),
+            ("\nput k \"v”", "U+201D"),
+            ("\nput k —ignore-value", "U+2014"),
+            ("\nput k {“x”:1}", "U+201C"),
+        ] {
+            let error = parse(text).expect_err(text);
+            let line = format!("line {}: ", text.lines().count());
+            assert!(error.starts_with(&line) && error.contains(cause), "{error}");
+        }
+        for (written, stored) in
+            [("'“v”'", "“v”"), ("\"—a\u{a0}b\"", "—a\u{a0}b"), ("l’été # “—”", "l’été")]
+        {
+            let put =
+                PutRequest { key: "ö".into(), value: stored.into(), ..PutRequest::default() };
+            assert_eq!(request(&format!("put ö {written}")), Request::RequestPut(put));
+        }
+    }
+
+    #[test]
+    fn a_comment_moves_no_operation_to_another_part() {
+        for text in ["c(k) = 0\n\n# then\n\nput k v", "# about\n\n# then\n# so\n\n# put\nput k v"] {
+            assert!(parse(text).expect_err(text).starts_with("line 3: a comment"), "{text}");
+        }
+        for (text, counts) in [
+            ("c(k) = 0\n# if\n\n# then\nput k v\n# done\n\n# else\nget k\n\n# end\n\n", (1, 1)),
+            ("c(k) = 0\n\n\n# else\nput k v", (0, 1)),
+            ("# if\rc(k) = 0\r\rput k v\r", (1, 0)),
+            ("# no comparison\n\nput k v\n\n# nothing else\n\n", (1, 0)),
+        ] {
+            let request = parse(text).expect(text);
+            assert_eq!((request.success.len(), request.failure.len()), counts, "{text}");
+        }
     }
 
     #[test]

@@ -67,6 +67,12 @@ pub(super) fn is_former_member(data_dir: &Path) -> io::Result<bool> {
     Ok(has_archive)
 }
 
+/// Returns whether the directory has the mark or an archive. Writes nothing.
+#[must_use]
+pub fn was_member(data_dir: &Path) -> bool {
+    data_dir.join(FORMER_MEMBER).exists() || archives(data_dir).is_ok_and(|it| !it.is_empty())
+}
+
 fn archives(data_dir: &Path) -> io::Result<Vec<PathBuf>> {
     let is_node = |id: &str| u64::from_str_radix(id, 16).is_ok_and(|n| NodeId(n).to_string() == id);
     let mut archives = Vec::new();

@@ -49,6 +49,7 @@ pub use crate::rpc::{certificates, pem};
 pub use crate::runtime::Io;
 pub use crate::service::ETCD_VERSION;
 pub use crate::types::MAX_KEY_BYTES;
+pub use decommission::was_member;
 pub use listeners::Listeners;
 pub use settings::{JoinFlags, LogFormat, MAX_NODE_NAME_BYTES, Settings, SettingsError};
 

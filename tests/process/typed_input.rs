@@ -5,7 +5,7 @@ use std::fs;
 use mokv::rpc::certificates::Authority;
 use mokv_client::Identity;
 
-use crate::cli::{command, run};
+use crate::cli::{at, command, run};
 use crate::cluster::Cluster;
 use crate::tls::{Files, trusting};
 
@@ -33,6 +33,74 @@ async fn the_effective_settings_have_their_sources_and_a_tilde_is_home_unless_it
     let kept = run(&mut config, b"").await;
     kept.says(0, "the data directory is ./~/mokv");
     assert!(kept.stdout.contains("data-dir\t~/mokv\t"), "{kept:?}");
+}
+
+#[tokio::test]
+async fn a_directory_that_holds_data_under_the_former_reading_is_still_used() {
+    for (written, former, file) in [
+        ("2024.10", "2024.1", "identity"),
+        ("0x10", "16", "left-0000000000000007"),
+        ("null", "mokv", "identity"),
+    ] {
+        let dir = tempfile::tempdir().expect("a directory");
+        let config = async |value: &str| {
+            fs::write(dir.path().join("x.yaml"), format!("data-dir: {value}\n")).expect("writable");
+            let mut config = command("config -o plain --config-file x.yaml");
+            run(config.current_dir(&dir).env("TMPDIR", "."), b"").await
+        };
+        let fill = |name: &str, file: &str| {
+            fs::create_dir(dir.path().join(name)).expect("writable");
+            fs::write(dir.path().join(name).join(file), "data").expect("writable");
+        };
+        let is_used = |name: &str, printed: &str| {
+            printed.replace("\t./", "\t").starts_with(&format!("data-dir\t{name}\t"))
+        };
+        assert!(is_used(written, &config(written).await.ok()));
+        fill(former, file);
+        let kept = config(written).await;
+        kept.says(0, &format!("{former} instead of {written}"));
+        assert!(is_used(former, &kept.stdout), "{kept:?}");
+        assert!(is_used(written, &config(&format!("'{written}'")).await.ok()));
+        fill(written, file);
+        config(written).await.says(2, "hold data");
+
+        config("“d”").await.says(2, "line 1: \"“d”\" has a curly quote");
+        fill("“d”", "identity");
+        config("“d”").await.says(0, "has a typographic mark");
+        run(command("config --data-dir=“d”").current_dir(&dir), b"").await.says(0, "typographic");
+    }
+}
+
+#[tokio::test]
+async fn a_member_whose_name_was_read_as_a_number_keeps_its_data_and_its_vote() {
+    let mut cluster = Cluster::empty();
+    cluster.add_node();
+    let path = cluster.nodes[0].config.clone();
+    let config = fs::read_to_string(&path).expect("it was written");
+    let line = format!("node-name: {}\n", cluster.nodes[0].name);
+    for (name, written) in [("1.1", "'1.1'"), ("1.10", "1.10")] {
+        fs::write(&path, config.replace(&line, &format!("node-name: {written}\n")))
+            .expect("writable");
+        cluster.nodes[0].name = name.to_owned();
+        cluster.start_node(0);
+        cluster.wait_for_voters(&[0]).await;
+        let is_created = cluster.client().set_if_revision("k", "v", 0).await.expect("it serves");
+        assert_eq!(is_created.is_some(), name == "1.1");
+        cluster.kill(0);
+    }
+    assert!(cluster.nodes[0].output().contains("named 1.1 is renamed"));
+}
+
+#[tokio::test]
+async fn an_argument_that_an_editor_has_changed_is_refused_unless_it_is_meant() {
+    let cluster = Cluster::start(1).await;
+    let addr = &cluster.nodes[0].rpc_addr;
+    at(addr, "set größe l’été").await.ok();
+    at(addr, "del größe —prefix").await.says(2, "\"—prefix\" has a typographic dash (U+2014)");
+    assert_eq!(at(addr, "get größe").await.ok(), "l’été");
+    run(&mut command(&format!("set --endpoints {addr} -- “k” −5")), b"").await.ok();
+    let mut get = command(&format!("get “k” --endpoints {addr}"));
+    assert_eq!(run(get.env("MOKV_VERBATIM", "1"), b"").await.ok(), "−5");
 }
 
 #[tokio::test]

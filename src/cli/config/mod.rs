@@ -7,8 +7,10 @@
 //! Each source has a text for a row of [`SETTINGS`]. So a value means the same and fails the same
 //! way in all, and an error names the source. The keys of the file are the names of the flags.
 
+mod former;
 mod report;
 mod table;
+pub(super) mod yaml;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -16,16 +18,19 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgAction, ArgMatches};
-use serde_norway::{Mapping, Value};
 
-pub(super) use report::{ConfigArgs, print, warnings};
+pub(super) use former::holds_data;
+pub(super) use report::{ConfigArgs, print};
 pub(super) use table::SETTINGS;
 
 use super::environment::{is_service_link, similar};
 use super::exit::CliError;
+use super::marks::{self, VERBATIM_ENV};
 use super::values;
 use crate::server::Settings;
+use crate::server::preflight::Check;
 use table::{Setting, Shape};
+use yaml::{Node, Scalar, Type};
 
 /// The most edits between an unknown key and the key that is suggested for it.
 const MAX_TYPO_EDITS: usize = 3;
@@ -63,7 +68,7 @@ impl clap::FromArgMatches for ServeArgs {
     fn from_arg_matches(matches: &ArgMatches) -> Result<ServeArgs, clap::Error> {
         let given = |&Setting { name, .. }| {
             let texts: Vec<String> = matches.get_many(name)?.cloned().collect();
-            Some((name, Given { text: texts.join(","), origin: format!("--{name}") }))
+            Some((name, Given::new(texts.join(","), format!("--{name}"))))
         };
         let flags = SETTINGS.iter().filter_map(given).collect();
         Ok(ServeArgs { config_file: matches.get_one(CONFIG_FILE).cloned(), flags })
@@ -82,7 +87,7 @@ fn flag(setting: &Setting) -> Arg {
     }
     let flag = Arg::new(setting.name).long(setting.name).value_name(setting.value_name).help(help);
     match setting.shape {
-        Shape::One => flag,
+        Shape::One | Shape::Text => flag,
         Shape::Switch => flag.num_args(0..=1).require_equals(true).default_missing_value("true"),
         Shape::List => flag.action(ArgAction::Append),
     }
@@ -95,6 +100,21 @@ pub(super) struct Given {
     pub(super) text: String,
     /// The place to correct: `--rpc-port`, `MOKV_RPC_PORT`, `mokv.yaml: rpc-port`.
     pub(super) origin: String,
+    /// The text that release 0.2 read from a file, if that was another. Empty if it saw no value.
+    pub(super) former: Option<String>,
+}
+
+impl Given {
+    pub(super) fn new(text: String, origin: String) -> Given {
+        Given { text, origin, former: None }
+    }
+}
+
+/// Valid settings, and what is probably not meant in them.
+#[derive(Debug)]
+pub(crate) struct Resolved {
+    pub(crate) settings: Settings,
+    pub(crate) warnings: Vec<Check>,
 }
 
 pub(super) type Layer = BTreeMap<&'static str, Given>;
@@ -142,7 +162,7 @@ impl From<ConfigError> for CliError {
 }
 
 /// Returns the settings from the flags, the environment, and the config file if one is given.
-pub(crate) fn resolve(args: &ServeArgs) -> Result<Settings, ConfigError> {
+pub(crate) fn resolve(args: &ServeArgs) -> Result<Resolved, ConfigError> {
     resolve_with(args, &|name| std::env::var_os(name))
 }
 
@@ -154,22 +174,27 @@ pub(crate) fn env_names() -> impl Iterator<Item = String> {
 pub(crate) fn resolve_with(
     args: &ServeArgs,
     env: &dyn Fn(&str) -> Option<OsString>,
-) -> Result<Settings, ConfigError> {
-    apply(Settings::default(), &merge(args, env)?)
+) -> Result<Resolved, ConfigError> {
+    apply(Settings::default(), merge(args, env)?)
 }
 
 /// Returns the settings from those that etcd's flags decide, the other sources, and `defaults`.
+/// `default_dir` is the data directory that follows from a name with a former reading.
 pub(super) fn resolve_for_etcd(
     defaults: Settings,
+    default_dir: Option<Given>,
     flags: Layer,
     env: &dyn Fn(&str) -> Option<OsString>,
-) -> Result<Settings, ConfigError> {
-    let merged = merge(&ServeArgs { config_file: None, flags }, env)?;
+) -> Result<Resolved, ConfigError> {
+    let mut merged = merge(&ServeArgs { config_file: None, flags }, env)?;
+    if let Some(dir) = default_dir {
+        merged.entry("data-dir").or_insert(dir);
+    }
     if let Some((_, given)) = merged.iter().find(|(name, _)| name.starts_with("tls-")) {
         let problem = "it has no effect with etcd's flags, which decide TLS; remove it".to_owned();
         return Err(ConfigError::BadValue { origin: given.origin.clone(), problem });
     }
-    apply(defaults, &merged)
+    apply(defaults, merged)
 }
 
 /// Returns the text of each given setting, from the source with the highest precedence.
@@ -188,9 +213,10 @@ fn merge(args: &ServeArgs, env: &dyn Fn(&str) -> Option<OsString>) -> Result<Lay
     Ok(merged)
 }
 
-fn apply(mut settings: Settings, merged: &Layer) -> Result<Settings, ConfigError> {
+fn apply(mut settings: Settings, mut merged: Layer) -> Result<Resolved, ConfigError> {
+    let of_former = former::keep_data(&mut merged)?;
     for setting in SETTINGS {
-        if let Some(Given { text, origin }) = merged.get(setting.name) {
+        if let Some(Given { text, origin, .. }) = merged.get(setting.name) {
             (setting.set)(&mut settings, text.trim())
                 .map_err(|problem| ConfigError::BadValue { origin: origin.clone(), problem })?;
         }
@@ -200,7 +226,7 @@ fn apply(mut settings: Settings, merged: &Layer) -> Result<Settings, ConfigError
         let origin = merged.get(error.key).map_or_else(by_default, |given| given.origin.clone());
         ConfigError::BadValue { origin, problem: error.problem }
     })?;
-    Ok(settings)
+    Ok(Resolved { warnings: report::warnings(&settings, of_former), settings })
 }
 
 fn env_layer(env: &dyn Fn(&str) -> Option<OsString>) -> Result<Layer, ConfigError> {
@@ -210,7 +236,10 @@ fn env_layer(env: &dyn Fn(&str) -> Option<OsString>) -> Result<Layer, ConfigErro
         match env(&origin).map(OsString::into_string) {
             None => {}
             Some(Ok(text)) if is_service_link(&origin, &text) => {}
-            Some(Ok(text)) => drop(layer.insert(key.name, Given { text, origin })),
+            Some(Ok(text)) => match check_variable(&text, env) {
+                Ok(()) => drop(layer.insert(key.name, Given::new(text, origin))),
+                Err(problem) => return Err(ConfigError::BadValue { origin, problem }),
+            },
             Some(Err(bytes)) => {
                 let problem = format!("{bytes:?} is not UTF-8");
                 return Err(ConfigError::BadValue { origin, problem });
@@ -220,24 +249,39 @@ fn env_layer(env: &dyn Fn(&str) -> Option<OsString>) -> Result<Layer, ConfigErro
     Ok(layer)
 }
 
+/// Refuses the value of a variable if it has a typographic mark, unless it names a server's data.
+pub(super) fn check_variable(
+    text: &str,
+    env: &dyn Fn(&str) -> Option<OsString>,
+) -> Result<(), String> {
+    match text.trim().split_ascii_whitespace().find_map(marks::in_word) {
+        Some(mark) if !marks::is_verbatim(env) && !holds_data(text.trim()) => {
+            Err(format!("{text:?} has {mark}, or set {VERBATIM_ENV}=1 if it is meant"))
+        }
+        _ => Ok(()),
+    }
+}
+
 fn file_layer(path: &Path) -> Result<Layer, ConfigError> {
     let shown = path.display().to_string();
     let text = crate::text::read(path)
         .map_err(|source| ConfigError::Unreadable { path: shown.clone(), source })?;
     let malformed = |problem: String| ConfigError::Malformed { path: shown.clone(), problem };
-    let mapping = mapping(&text).map_err(malformed)?;
+    let mapping = yaml::mapping(&text).map_err(malformed)?;
     let mut layer = Layer::new();
     for (key, value) in &mapping {
-        let Some(key) = key.as_str() else {
-            return Err(malformed(format!("a key is {}, not a name", kind(key))));
+        let Some(key) = key.name() else {
+            return Err(malformed(format!("a key is {key}, not a name")));
         };
         let Some(known) = SETTINGS.iter().find(|known| known.name == key) else {
             let (path, key, hint) = (shown.clone(), key.escape_debug().to_string(), closest(key));
             return Err(ConfigError::UnknownKey { path, key, hint });
         };
         let origin = format!("{shown}: {key}");
-        match text_of(known.shape, value) {
-            Ok(Some(text)) => drop(layer.insert(known.name, Given { text, origin })),
+        match text_of(known, value) {
+            Ok(Some(text)) => {
+                drop(layer.insert(known.name, Given { text, origin, former: value.former_text() }))
+            }
             Ok(None) => {} // `key:` without a value has no effect
             Err(problem) => return Err(ConfigError::BadValue { origin, problem }),
         }
@@ -245,57 +289,19 @@ fn file_layer(path: &Path) -> Result<Layer, ConfigError> {
     Ok(layer)
 }
 
-/// Returns the keys and values of a YAML file.
-pub(super) fn mapping(yaml: &[u8]) -> Result<Mapping, String> {
-    match serde_norway::from_slice(yaml).map_err(|error| error.to_string())? {
-        Value::Null => Ok(Mapping::new()), // an empty file
-        Value::Mapping(mapping) => Ok(mapping),
-        other => Err(format!("expected `key: value` lines, found {}", kind(&other))),
-    }
-}
-
-/// Returns a YAML value or list as the text that a flag would have.
-pub(super) fn list_text(value: &Value) -> Result<String, String> {
-    text_of(Shape::List, value).map(Option::unwrap_or_default)
-}
-
 /// Returns a YAML value as the text that a flag would have, or `None` if it is empty.
-fn text_of(shape: Shape, value: &Value) -> Result<Option<String>, String> {
-    match value {
-        Value::Null => Ok(None),
-        Value::Sequence(items) if shape == Shape::List => {
-            let texts: Option<Vec<String>> = items.iter().map(scalar).collect();
-            let texts = texts.ok_or("expected a list of texts")?;
-            match texts.iter().find(|text| text.contains(',')) {
-                Some(text) => Err(format!("the item {text:?} must not contain a comma")),
-                None => Ok(Some(texts.join(","))),
-            }
-        }
-        value => match scalar(value) {
-            Some(text) => Ok(Some(text)),
-            None => Err(format!("expected one value, found {}", kind(value))),
-        },
-    }
-}
-
-fn scalar(value: &Value) -> Option<String> {
-    match value {
-        Value::String(text) => Some(text.clone()),
-        Value::Bool(value) => Some(value.to_string()),
-        Value::Number(value) => Some(value.to_string()),
-        Value::Null | Value::Sequence(_) | Value::Mapping(_) | Value::Tagged(_) => None,
-    }
-}
-
-fn kind(value: &Value) -> &'static str {
-    match value {
-        Value::Null => "nothing",
-        Value::Bool(_) => "true or false",
-        Value::Number(_) => "a number",
-        Value::String(_) => "a text",
-        Value::Sequence(_) => "a list",
-        Value::Mapping(_) => "keys of its own",
-        Value::Tagged(_) => "a tagged value",
+fn text_of(setting: &Setting, value: &Node) -> Result<Option<String>, String> {
+    // Templates write `null` for a missing value, so it is a text only where any word is valid.
+    let is_name = |scalar: &Scalar| match setting.name {
+        "data-dir" => !scalar.written.is_empty(),
+        "node-name" => scalar.is_null_word(),
+        _ => false,
+    };
+    match (value, setting.shape) {
+        (Node::Scalar(scalar), _) if scalar.kind == Type::Null && !is_name(scalar) => Ok(None),
+        (Node::Scalar(scalar), Shape::One | Shape::Switch) => Ok(Some(scalar.typed.clone())),
+        (Node::Scalar(_), _) | (_, Shape::List) => value.list_text().map(Some),
+        _ => Err(format!("expected one value, found {value}")),
     }
 }
 
@@ -331,7 +337,8 @@ mod tests {
             env.iter().find(|(key, _)| *key == name).map(|(_, value)| OsString::from(value))
         };
         let shown = file.path().display().to_string();
-        resolve_with(&args, &lookup).map_err(|error| error.to_string().replace(&shown, "x.yaml"))
+        let settings = resolve_with(&args, &lookup).map(|it| it.settings);
+        settings.map_err(|error| error.to_string().replace(&shown, "x.yaml"))
     }
 
     #[test]
@@ -415,6 +422,7 @@ mod tests {
             listen_ip: Some(IpAddr::from([0, 0, 0, 0])),
             bootstrap: false,
             bootstrap_expect: 5,
+            join_flags: Settings::default().join_flags,
             dead_server_timeout_ms: 90_000,
             min_voters: 2,
             max_memory_bytes: 2 << 30,
@@ -466,6 +474,52 @@ mod tests {
         }
         let one = settle("start-join-addrs: a:1", &[], "").expect("valid");
         assert_eq!(one.start_join_addrs, ["a:1"]);
+    }
+
+    #[test]
+    fn text_keeps_its_spelling_and_numbers_keep_their_value() {
+        let long = "123456789012345678901234567890";
+        for text in ["2024.10", "007", "1e3", "0x10", "+1", "1_000", "True", "NULL", ".INF", long] {
+            let yaml = format!(
+                "data-dir: &a {text}\nnode-name: *a\nhost-whitelist: [{text}, 1.50]\n\
+                 rpc-port: 0x10\nadvertise-rpc-addr: null\nstart-join-addrs: ~\n"
+            );
+            // The default directory may hold data on this machine.
+            let settings = settle(&yaml, &[], if text == "NULL" { "--data-dir NULL" } else { "" })
+                .expect(text);
+            assert_eq!((settings.data_dir.to_str(), &*settings.node_name), (Some(text), text));
+            assert_eq!(settings.host_whitelist, [text, "1.50"]);
+            assert_eq!((settings.rpc_port, &*settings.advertise_rpc_addr), (16, ""));
+        }
+    }
+
+    #[test]
+    fn typographic_marks_are_refused_outside_of_quotes_and_comments() {
+        for (yaml, cause) in [
+            ("data-dir: “/d”", "line 2: \"“/d”\" has a curly quote (U+201C)"),
+            ("tls-admin-names: ['a', ‘b’]", "line 2: \"‘b’\" has a curly quote"),
+            ("host-whitelist:\n  – a\n  – b", "line 3: \"–\" has a typographic dash"),
+            ("data-dir: \"/d”", "line 2 has a curly quote (U+201D)"),
+            ("node-name: kv–1", "U+2013"),
+            ("node-name:\u{a0}a", "line 2: \"node-name:\\u{a0}a\" has a non-breaking"),
+            ("data-dir: /d\u{a0}# here", "U+00A0"),
+            ("data-dir: /d\u{200b}", "U+200B"),
+        ] {
+            let error =
+                settle(&format!("shards: 1 # it’s “one”\n{yaml}\n"), &[], "").expect_err(yaml);
+            assert!(error.starts_with("x.yaml: ") && error.contains(cause), "{error}");
+        }
+        for (yaml, dir) in [
+            ("data-dir: \"\\\" “d”\" # “d”", "\" “d”"),
+            ("data-dir: 'it''s – “d”'", "it's – “d”"),
+            ("{\"data-dir\":\"a “d”\"}", "a “d”"),
+            ("data-dir: /Zürich–Bern\u{a0}\r\n", "/Zürich–Bern"),
+        ] {
+            assert_eq!(settle(yaml, &[], "").expect(yaml).data_dir, Path::new(dir));
+        }
+        let name = ("MOKV_NODE_NAME", "“a”");
+        assert!(settle("", &[name], "").expect_err("curly").contains(VERBATIM_ENV));
+        assert_eq!(settle("", &[name, (VERBATIM_ENV, "1")], "").expect("meant").node_name, "“a”");
     }
 
     #[test]

@@ -2,12 +2,13 @@
 
 use serde::Serialize;
 
-use super::{SETTINGS, ServeArgs, apply, merge};
+use super::{Resolved, SETTINGS, ServeArgs, apply, merge};
 use crate::cli::environment::{self, Unknown};
 use crate::cli::exit::{CliError, tell};
+use crate::cli::marks;
 use crate::cli::output::{Format, Printer, escape};
 use crate::server::Settings;
-use crate::server::preflight::{Check, Outcome};
+use crate::server::preflight::{Check, Outcome, has_data};
 
 const HELP: &str = "\
 Takes the same flags, variables and file as a server, and starts nothing.
@@ -37,9 +38,9 @@ struct Line<'a> {
 
 pub(crate) fn print(args: &ConfigArgs) -> Result<(), CliError> {
     let given = merge(&args.serve, &|name| std::env::var_os(name))?;
-    let mut settings = apply(Settings::default(), &given)?;
+    let Resolved { mut settings, warnings } = apply(Settings::default(), given.clone())?;
     settings.advertise_rpc_addr = settings.advertised_rpc_addr();
-    for warning in warnings(&settings) {
+    for warning in warnings {
         tell(&format!("mokv: {warning}"));
     }
     let lines: Vec<Line<'_>> = SETTINGS
@@ -64,7 +65,8 @@ pub(crate) fn print(args: &ConfigArgs) -> Result<(), CliError> {
 }
 
 /// Returns warnings about unknown variables, and about a data directory that is easily lost.
-pub(crate) fn warnings(settings: &Settings) -> Vec<Check> {
+/// `others` are further problems, each with its remedy.
+pub(super) fn warnings(settings: &Settings, others: Vec<(String, String)>) -> Vec<Check> {
     let mut found = Vec::new();
     let mut warn = |detail: String, fix: &str| {
         found.push(Check {
@@ -74,6 +76,7 @@ pub(crate) fn warnings(settings: &Settings) -> Vec<Check> {
             fix: Some(fix.to_owned()),
         });
     };
+    others.into_iter().for_each(|(detail, fix)| warn(detail, &fix));
     for Unknown { name, similar } in environment::unknown() {
         let fix = similar.map(|similar| format!("did you mean {similar}?"));
         warn(
@@ -91,6 +94,13 @@ pub(crate) fn warnings(settings: &Settings) -> Vec<Check> {
         warn(
             format!("the data directory is ./{dir}, below the working directory"),
             "if that is not meant, stop the server, move the directory and give its full path",
+        );
+    } else if dir.split(' ').any(|it| marks::in_setting(it).is_some())
+        && has_data(&settings.data_dir)
+    {
+        warn(
+            format!("the data directory {dir:?} has a typographic mark in its name"),
+            "if that is not meant, stop the server, move the directory and correct the setting",
         );
     }
     found

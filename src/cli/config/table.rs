@@ -31,6 +31,8 @@ pub(in crate::cli) struct Setting {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Shape {
     One,
+    /// One value that keeps its spelling, even if YAML sees a number.
+    Text,
     /// The flag alone means true.
     Switch,
     /// The flag may be repeated, and the file may have a sequence.
@@ -175,7 +177,7 @@ const fn scalar<T: Display>(
 }
 
 const fn text(value_name: &'static str) -> Kind<String> {
-    scalar(value_name, |text| Ok(text.to_owned()))
+    Kind { shape: Shape::Text, ..scalar(value_name, |text| Ok(text.to_owned())) }
 }
 
 /// Returns the kind of an enum. Its variants are written as they are displayed, in any case.
@@ -195,7 +197,7 @@ const DATA_DIR: Kind<PathBuf> =
 const fn path(value_name: &'static str) -> Kind<PathBuf> {
     Kind {
         value_name,
-        shape: Shape::One,
+        shape: Shape::Text,
         parse: |text| values::expand_home(text.into()),
         show: |path| path.display().to_string(),
     }

@@ -158,7 +158,8 @@ mod tests {
             let words = std::iter::once("mokv".into()).chain(plan.arguments());
             let line = <Line as clap::Parser>::try_parse_from(words).expect("valid flags");
             let Serve::Serve(args) = line.command;
-            let settings = crate::cli::config::resolve_with(&args, &|_| None).expect("valid");
+            let settings =
+                crate::cli::config::resolve_with(&args, &|_| None).expect("valid").settings;
             assert_eq!(settings, plan.settings);
         }
     }

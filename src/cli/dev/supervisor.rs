@@ -26,6 +26,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::plan::NodePlan;
 use crate::cli::client::trusting;
 use crate::cli::config;
+use crate::cli::marks::VERBATIM_ENV;
 use crate::cli::parent::{PARENT_PID_ENV, own_program};
 use crate::server::Settings;
 
@@ -120,6 +121,7 @@ fn spawn(plan: &NodePlan) -> io::Result<Child> {
     command
         .args(plan.arguments())
         .env(PARENT_PID_ENV, std::process::id().to_string())
+        .env(VERBATIM_ENV, "1")
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log)

@@ -22,6 +22,7 @@ use std::path::Path;
 
 use nix::unistd::dup2;
 
+use super::config::Resolved;
 use super::exit::CliError;
 use super::{print, serve};
 use crate::server::ETCD_VERSION;
@@ -57,7 +58,7 @@ pub(super) fn run(words: &[OsString], commit: &str) -> Result<(), CliError> {
         return print(text.as_bytes());
     }
     let env: Vec<_> = std::env::vars_os().collect();
-    let Plan { settings, log_output, ignored } =
+    let Plan { settings, warnings, log_output, ignored } =
         plan(flags, &env, crate::text::read).map_err(CliError::Usage)?;
     if let Some(output) = log_output {
         redirect_log(&output).map_err(|error| {
@@ -67,7 +68,7 @@ pub(super) fn run(words: &[OsString], commit: &str) -> Result<(), CliError> {
         })?;
     }
     let warning = (!ignored.is_empty()).then(|| format!("ignored: {}", ignored.join(", ")));
-    serve::start(settings, warning)
+    serve::start(Resolved { settings, warnings }, warning)
 }
 
 /// Translates a command line, variables and the text of a config file, and starts nothing. This is

@@ -5,15 +5,24 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
-use serde_norway::{Mapping, Value};
-
 use super::table::{self, Effect, Flag};
+use crate::cli::config::yaml::{self, Mapping, Node, Scalar, Type};
 use crate::cli::config::{self, Given};
 use crate::cli::environment::{is_service_link, similar};
 use crate::cli::values;
 
 /// The most edits between an unknown flag and the flag that is suggested for it.
 const MAX_TYPO_EDITS: usize = 3;
+/// The duration that a file may give as a number of nanoseconds.
+const PROGRESS: &str = "watch-progress-notify-interval";
+/// The flags with an effect whose value in a file is a number, in any notation of YAML.
+const NUMBERS: [&str; 5] = [
+    PROGRESS,
+    "auto-compaction-retention",
+    "auth-token-ttl",
+    "bcrypt-cost",
+    "self-signed-cert-validity",
+];
 
 /// The flags that are given.
 #[derive(Debug, Default)]
@@ -48,7 +57,7 @@ impl Flags {
                 None if flag.is_switch => "true",
                 None => words.next().ok_or_else(|| format!("--{name} needs a value"))??,
             };
-            flags.set(flag, value, format!("--{name}"))?;
+            flags.set(flag, Given::new(value.to_owned(), format!("--{name}")))?;
         }
         Ok(Some(flags))
     }
@@ -74,7 +83,10 @@ impl Flags {
                 continue;
             };
             let value = value.to_str().ok_or_else(|| format!("{variable}: {}", not_utf8(value)))?;
-            if let Some(earlier) = self.set(flag, value, variable.to_string())?
+            let lookup = |name: &str| env.iter().find(|it| it.0 == name).map(|it| it.1.clone());
+            config::check_variable(value, &lookup).map_err(|it| format!("{variable}: {it}"))?;
+            if let Some(earlier) =
+                self.set(flag, Given::new(value.to_owned(), variable.to_string()))?
                 && earlier.text != self.values[flag.name].text
             {
                 if flag.name != "config-file" {
@@ -89,10 +101,10 @@ impl Flags {
 
     /// Returns the flags of a config file, which replace these. `shown` is its name.
     pub(super) fn replaced_by_file(mut self, shown: &str, yaml: &[u8]) -> Result<Flags, String> {
-        let mapping = config::mapping(yaml).map_err(|problem| format!("{shown}: {problem}"))?;
+        let mapping = yaml::mapping(yaml).map_err(|problem| format!("{shown}: {problem}"))?;
         let mut file = Flags { unused: std::mem::take(&mut self.unused), ..Flags::default() };
         file.add_section(&format!("{shown}: "), None, &mapping)?;
-        for (flag, Given { text, origin }) in self.iter() {
+        for (flag, Given { text, origin, .. }) in self.iter() {
             let is_in_file = file.get(flag.name).is_some_and(|given| given.text == *text);
             match flag.effect {
                 _ if flag.name == "config-file" || is_in_file => {}
@@ -115,7 +127,7 @@ impl Flags {
         keys: &Mapping,
     ) -> Result<(), String> {
         for (key, value) in keys {
-            let key = key.as_str().ok_or_else(|| format!("{at}a key is not a name"))?;
+            let key = key.name().ok_or_else(|| format!("{at}a key is not a name"))?;
             let origin = format!("{at}{}", key.escape_debug());
             let section = match key {
                 "client-transport-security" | "discovery-config" => Some(""),
@@ -128,18 +140,15 @@ impl Flags {
                 (prefix, key) => format!("{prefix}{key}"),
             };
             match (section, table::find(&name), value) {
-                (_, _, Value::Null) => {}
-                (_, _, Value::Sequence(items)) if items.is_empty() => {}
-                (Some(_), _, Value::Mapping(keys)) => {
+                (_, _, Node::Scalar(Scalar { kind: Type::Null, .. })) => {}
+                (_, _, Node::List(items)) if items.is_empty() => {}
+                (Some(_), _, Node::Mapping(keys)) => {
                     self.add_section(&format!("{origin}."), section, keys)?;
                 }
                 (Some(_), _, _) => return Err(format!("{origin}: expected keys of its own")),
                 (None, Some(flag), _) => {
-                    let text = config::list_text(value).map_err(|it| format!("{origin}: {it}"))?;
-                    // In the file, a duration is a number of nanoseconds.
-                    let is_time =
-                        value.is_number() && flag.name == "watch-progress-notify-interval";
-                    self.set(flag, &if is_time { text + "ns" } else { text }, origin)?;
+                    let text = text_of(flag, value).map_err(|it| format!("{origin}: {it}"))?;
+                    self.set(flag, Given { text, origin, former: value.former_text() })?;
                 }
                 (None, None, _) if prefix.is_none() => self.unused.push(origin),
                 (None, None, _) => {
@@ -151,7 +160,8 @@ impl Flags {
     }
 
     /// Sets a flag, and returns its earlier value.
-    fn set(&mut self, flag: Flag, text: &str, origin: String) -> Result<Option<Given>, String> {
+    fn set(&mut self, flag: Flag, given: Given) -> Result<Option<Given>, String> {
+        let Given { text, origin, former } = given;
         let text = match text.trim() {
             text if !flag.is_switch => text,
             text => match text.to_ascii_lowercase().as_str() {
@@ -160,7 +170,7 @@ impl Flags {
                 _ => return Err(format!("{origin}: {text:?} is neither true nor false")),
             },
         };
-        Ok(self.values.insert(flag.name, Given { text: text.to_owned(), origin }))
+        Ok(self.values.insert(flag.name, Given { text: text.to_owned(), origin, former }))
     }
 
     /// Returns the flags that have a value.
@@ -192,6 +202,19 @@ impl Flags {
     /// Returns the place where a flag is given, or else its name.
     pub(super) fn origin(&self, name: &str) -> String {
         self.get(name).map_or_else(|| format!("--{name}"), |given| given.origin.clone())
+    }
+}
+
+/// Returns a value of a file as the text of its flag.
+fn text_of(flag: Flag, value: &Node) -> Result<String, String> {
+    let is_typed =
+        flag.is_switch || matches!(flag.effect, Effect::Refused(_)) || NUMBERS.contains(&flag.name);
+    match value {
+        Node::Scalar(it) if it.kind == Type::Number && flag.name == PROGRESS => {
+            Ok(format!("{}ns", it.typed))
+        }
+        Node::Scalar(it) if is_typed => Ok(it.typed.clone()),
+        _ => value.list_text(),
     }
 }
 

@@ -194,6 +194,22 @@ fn a_file_replaces_flags_and_variables() {
 }
 
 #[test]
+fn text_in_a_file_keeps_its_spelling() {
+    let settings = |yaml| with_file("--config-file f.yaml", yaml).expect(yaml).settings;
+    let spelled =
+        settings("name: 1.10\nhost-whitelist: [1e3, True]\nbcrypt-cost: 0xA\nproxy: False");
+    assert_eq!((&*spelled.node_name, spelled.data_dir.to_str()), ("1.10", Some("1.10.etcd")));
+    assert_eq!((spelled.host_whitelist.join(" "), spelled.bcrypt_cost), ("1e3 True".into(), 10));
+    let listed = settings("name: 1.10\ninitial-cluster: 1.1=http://localhost:2380");
+    assert_eq!((&*listed.node_name, listed.data_dir.to_str()), ("1.1", Some("1.1.etcd")));
+    // Without the indentation, this would be an unknown key that is only logged.
+    let pasted = "client-transport-security:\n\u{a0}\u{a0}client-cert-auth: true";
+    let error = with_file("--config-file f.yaml", pasted).expect_err("it has marks");
+    assert!(error.starts_with("f.yaml: line 2: ") && error.contains("U+00A0"), "{error}");
+    assert!(with_file("ETCD_NAME=“a”", "").expect_err("it has marks").contains("U+201C"));
+}
+
+#[test]
 fn no_flag_of_a_certificate_is_dropped_without_tls() {
     let is_of_certificate = |name: &str| {
         ["-file", "cert-a", "auto-tls"].iter().any(|it| name.contains(it)) && name != "config-file"

@@ -7,9 +7,12 @@ use super::sources::Flags;
 use super::table::Effect;
 use super::tls;
 use super::url::{MAX_URLS, Url};
-use crate::cli::config::{self, Given, Layer};
+use crate::cli::config::{self, Given, Layer, Resolved};
 use crate::cli::values;
-use crate::server::{Listeners, LogFormat, MAX_NODE_NAME_BYTES, Offer, Scheme, Settings};
+use crate::server::preflight::Check;
+use crate::server::{
+    JoinFlags, Listeners, LogFormat, MAX_NODE_NAME_BYTES, Offer, Scheme, Settings,
+};
 
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
@@ -19,12 +22,22 @@ const DEFAULT_CLUSTER: &str = "default=http://localhost:2380";
 /// The flags that mean the same as a setting with their name.
 const SAME: [&str; 4] = ["data-dir", "host-whitelist", "auth-token-ttl", "bcrypt-cost"];
 
+const JOIN_FLAGS: JoinFlags = JoinFlags {
+    seeds: "--initial-cluster",
+    founders: "--initial-cluster",
+    name: "--name",
+    to_join: "name this server and the members in --initial-cluster, with \
+              --initial-cluster-state=existing",
+    to_create: "start all servers of --initial-cluster with --initial-cluster-state=new",
+};
+
 type Listener = (SocketAddr, Offer);
 
 /// A server to run.
 #[derive(Debug)]
 pub(super) struct Plan {
     pub(super) settings: Settings,
+    pub(super) warnings: Vec<Check>,
     /// `stdout` or a file. Otherwise the log goes to stderr.
     pub(super) log_output: Option<String>,
     /// The flags, variables and values without an effect.
@@ -42,8 +55,14 @@ struct Translation<'a> {
 pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<Plan, String> {
     let mut it = Translation { flags, layer: Layer::new(), ignored: flags.unused.clone() };
     it.check_effects()?;
-    let name = flags.get("name").map_or("default", |given| &given.text);
-    it.set("node-name", "name", node_name(name));
+    let (name, former) = name(flags);
+    let named = |to_text: fn(&str) -> String| Given {
+        text: to_text(name),
+        origin: flags.origin("name"),
+        former: former.map(to_text),
+    };
+    it.layer.insert("node-name", named(node_name));
+    let default_dir = named(|name| format!("{name}.etcd"));
     for (setting, given) in SAME.iter().filter_map(|name| Some((*name, flags.get(name)?))) {
         it.layer.insert(setting, given.clone());
     }
@@ -57,10 +76,11 @@ pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<P
         peer_tls: tls::PEER.tls(flags, peer.is_https, peer_hosts)?,
     };
     let mut defaults = Settings {
-        data_dir: format!("{name}.etcd").into(),
+        data_dir: default_dir.text.clone().into(),
         // etcd removes a member only on request, and down to the last.
         dead_server_timeout_ms: 0,
         min_voters: 1,
+        join_flags: JOIN_FLAGS,
         log_format: LogFormat::Json,
         listeners: Some(listeners),
         ..Settings::default()
@@ -68,25 +88,25 @@ pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<P
     it.times(&mut defaults)?;
     let log_output = it.logging()?;
     let variable = |name: &str| env.iter().find(|it| it.0 == name).map(|it| it.1.clone());
-    let mut settings =
-        config::resolve_for_etcd(defaults, it.layer, &variable).map_err(|it| it.to_string())?;
+    let Resolved { mut settings, warnings } =
+        config::resolve_for_etcd(defaults, former.map(|_| default_dir), it.layer, &variable)
+            .map_err(|it| it.to_string())?;
     let ports = settings.listeners.iter_mut().flat_map(|it| [&mut it.client_tls, &mut it.peer_tls]);
     for tls in ports.flatten().filter(|tls| tls.self_signed_years.is_some()) {
         tls.cert.path = settings.data_dir.join(&tls.cert.path);
         tls.key.path = settings.data_dir.join(&tls.key.path);
     }
-    Ok(Plan { settings, log_output, ignored: it.ignored })
+    Ok(Plan { settings, warnings, log_output, ignored: it.ignored })
 }
 
 impl Translation<'_> {
     /// Gives a setting a value. An error about it names `flag`.
     fn set(&mut self, setting: &'static str, flag: &str, text: impl ToString) {
-        self.layer
-            .insert(setting, Given { text: text.to_string(), origin: self.flags.origin(flag) });
+        self.layer.insert(setting, Given::new(text.to_string(), self.flags.origin(flag)));
     }
 
     fn check_effects(&mut self) -> Result<(), String> {
-        for (flag, Given { text, origin }) in self.flags.iter() {
+        for (flag, Given { text, origin, .. }) in self.flags.iter() {
             match flag.effect {
                 Effect::Refused(remedy) if !matches!(&**text, "false" | "off") => {
                     return Err(format!("{origin} is not supported: {remedy}"));
@@ -268,6 +288,19 @@ impl Translation<'_> {
         self.ignored.extend(outputs.map(|output| format!("{output:?} in {origin}")));
         // systemd passes stderr on to the journal.
         Ok(first.filter(|it| !matches!(&**it, "default" | "stderr" | "systemd/journal")))
+    }
+}
+
+/// Returns the name of this member, and its former reading if that differs. A file whose
+/// `initial-cluster` has only the former reading keeps that name.
+fn name(flags: &Flags) -> (&str, Option<&str>) {
+    let Some(Given { text, former, .. }) = flags.get("name") else { return ("default", None) };
+    let members = flags.list("initial-cluster");
+    let is_listed =
+        |name| members.iter().any(|it| it.split_once('=').is_some_and(|it| it.0 == name));
+    match former.as_deref() {
+        Some(former) if is_listed(former) && !is_listed(text) => (former, None),
+        former => (text, former),
     }
 }
 

@@ -1,0 +1,70 @@
+//! Keeps a server with the data that it wrote when its settings were read in another way.
+//!
+//! Release 0.2 gave YAML scalars their types, so `data-dir: 2024.10` meant `2024.1`. It also took
+//! curly quotes for a part of the path. A member's name needs no such care: its identity is the id
+//! in its data directory, and the leader records a new name.
+
+use super::{ConfigError, Given, Layer};
+use crate::cli::values::expand_data_dir;
+use crate::server::preflight::has_data;
+use crate::server::{Settings, was_member};
+
+/// Returns whether `text` names the data of a server: as its directory, as its name under etcd's
+/// flags, or as the directory of a dev cluster.
+pub(in crate::cli) fn holds_data(text: &str) -> bool {
+    [text.to_owned(), format!("{text}.etcd"), format!("{text}/node-1")]
+        .iter()
+        .any(|it| is_in_use(it))
+}
+
+/// Counts the directory of a removed member too: in an empty one, it could create a second cluster.
+fn is_in_use(dir: &str) -> bool {
+    expand_data_dir(dir.into()).is_ok_and(|dir| has_data(&dir) || was_member(&dir))
+}
+
+/// Replaces the data directory by its former reading, if only that holds data. Returns the problems
+/// to warn of, each with its remedy.
+pub(super) fn keep_data(layer: &mut Layer) -> Result<Vec<(String, String)>, ConfigError> {
+    let mut warnings = Vec::new();
+    let default_dir = Settings::default().data_dir.display().to_string();
+    if let Some(Given { text, origin, former: Some(former) }) = layer.get_mut("data-dir") {
+        let old = if former.is_empty() { &default_dir } else { &*former };
+        match (is_in_use(old), is_in_use(text)) {
+            (true, true) => {
+                let problem = format!(
+                    "both {text} and {old}, as release 0.2 read this value, hold data; write the \
+                     one that is meant in quotes"
+                );
+                return Err(ConfigError::BadValue { origin: origin.clone(), problem });
+            }
+            (true, false) => {
+                warnings.push((
+                    format!("{origin}: using {old} instead of {text}, because release 0.2 read the value so and it holds data"),
+                    "write the value that is meant in quotes".to_owned(),
+                ));
+                text.clone_from(old);
+            }
+            (false, _) if former.is_empty() => warnings.push(taken_as_text(origin, text)),
+            (false, _) => {}
+        }
+    }
+    let dir = layer.get("data-dir").map_or(&default_dir, |given| &given.text);
+    match layer.get("node-name") {
+        Some(Given { text, origin, former: Some(former) }) if former.is_empty() => {
+            warnings.push(taken_as_text(origin, text));
+        }
+        Some(Given { text, origin, former: Some(former) }) if is_in_use(dir) => warnings.push((
+            format!(
+                "{origin}: the name is {text}; a member that release 0.2 named {former} is renamed"
+            ),
+            "write the value that is meant in quotes".to_owned(),
+        )),
+        _ => {}
+    }
+    Ok(warnings)
+}
+
+fn taken_as_text(origin: &str, text: &str) -> (String, String) {
+    let fix = "write it in quotes, or remove the line to get the default";
+    (format!("{origin}: {text} is taken as written, not as a missing value"), fix.to_owned())
+}
