@@ -180,6 +180,10 @@ async fn no_process_of_a_command_outlives_its_lock() {
         let mut lock = command(&format!("lock l --endpoints {addr} -- {program}"));
         cli::run(lock.current_dir(cluster.directory()), b"").await.says(code, "cannot run");
     }
+    for name in 0..20 {
+        let early = Running::start(&cluster, 0, &format!("lock {name}"), "kill -9 $PPID; sleep 60");
+        assert_eq!(early.code().await, None);
+    }
     let [mut killed, mut removed, mut cut_off] = ["a", "b", "c"].map(|name| {
         Running::start(&cluster, 0, &format!("lock {name} --ttl 3 --timeout 1s"), STUBBORN)
     });
