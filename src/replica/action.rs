@@ -1,6 +1,5 @@
 //! The actions that a replica requests. `server/driver.rs` executes them in order.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
@@ -8,7 +7,7 @@ use strum::{IntoStaticStr, VariantArray};
 
 use super::alarms::Alarms;
 use super::disk::DiskQueue;
-use super::joining::Bootstrap;
+use super::joining::Waiting;
 use super::log::Rejection;
 use super::message::PeerMessage;
 use super::snapshot_reader::FileRead;
@@ -181,20 +180,7 @@ pub enum Event {
         cause: String,
     },
     /// This server has neither found nor created a cluster yet.
-    NoCluster {
-        /// The rule by which it may create one.
-        bootstrap: Bootstrap,
-        /// Its data directory has belonged to a cluster, so it creates none.
-        is_former_member: bool,
-        /// The number of its seeds, without itself.
-        seeds: usize,
-        /// The number of known servers without a cluster, including itself.
-        searching: usize,
-        /// The clusters that it may enter. It enters one only if there is exactly one.
-        invitations: BTreeSet<ClusterId>,
-        /// The clusters of all servers that gossip knows. It creates none if there is one.
-        clusters: BTreeSet<ClusterId>,
-    },
+    NoCluster(Waiting),
     /// A snapshot of this server's store is durable.
     SnapshotTaken {
         /// The index of its last entry.

@@ -30,7 +30,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use super::action::Event;
 use super::policy::MAX_MEMBERS;
 use crate::types::{ClusterId, NodeId};
 
@@ -74,6 +73,23 @@ pub(super) struct DiscoveryView {
     pub(super) has_namesakes: bool,
     /// Whether every seed is resolved and alive.
     pub(super) seeds_answer: bool,
+}
+
+/// The state of a search that has not found a cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Waiting {
+    /// The rule by which it may create one.
+    pub bootstrap: Bootstrap,
+    /// Its data directory has belonged to a cluster, so it creates none.
+    pub is_former_member: bool,
+    /// The number of its seeds, without itself.
+    pub seeds: usize,
+    /// The number of known servers without a cluster, including itself.
+    pub searching: usize,
+    /// The clusters that it may enter. It enters one only if there is exactly one.
+    pub invitations: BTreeSet<ClusterId>,
+    /// The clusters of all servers that gossip knows. It creates none if there is one.
+    pub clusters: BTreeSet<ClusterId>,
 }
 
 /// The end of the search.
@@ -139,8 +155,8 @@ impl Joining {
         };
     }
 
-    /// Returns the event that no cluster was found, when it is due.
-    pub(super) fn report_waiting(&mut self, view: &DiscoveryView, now_ms: u64) -> Option<Event> {
+    /// Returns the report that no cluster was found, when it is due.
+    pub(super) fn report_waiting(&mut self, view: &DiscoveryView, now_ms: u64) -> Option<Waiting> {
         let seeds = self.seeds.addrs.len() + self.seeds.unresolved;
         let due_ms = match self.reported_waiting_ms {
             Some(at_ms) => at_ms + WAITING_INTERVAL_MS,
@@ -152,7 +168,7 @@ impl Joining {
             return None;
         }
         self.reported_waiting_ms = Some(now_ms);
-        Some(Event::NoCluster {
+        Some(Waiting {
             bootstrap: self.bootstrap,
             is_former_member: self.is_former_member,
             seeds,
@@ -347,15 +363,14 @@ mod tests {
         let alone = view(&[1], true, &[]);
         assert_eq!(joining.report_waiting(&alone, 0), None, "its seeds are not resolved yet");
         joining.found(Seeds::default());
-        let event = joining.report_waiting(&alone, 1);
-        assert!(matches!(event, Some(Event::NoCluster { is_former_member: true, .. })));
+        assert!(joining.report_waiting(&alone, 1).is_some_and(|it| it.is_former_member));
         assert_eq!(joining.report_waiting(&alone, 2), None);
     }
 
     #[test]
     fn a_server_without_a_cluster_reports_that_at_intervals() {
         let (mut joining, alone) = (joining(Bootstrap::Never), view(&[1], false, &[]));
-        let waiting = Event::NoCluster {
+        let waiting = Waiting {
             bootstrap: Bootstrap::Never,
             is_former_member: false,
             seeds: 2,
@@ -377,10 +392,7 @@ mod tests {
         joining.answered(addr(2), Some(ClusterId(1)));
         joining.answered(addr(3), Some(ClusterId(2)));
         assert_eq!(joining.decide(&view, 100_000), None);
-        let event = joining.report_waiting(&view, 100_000);
-        assert!(
-            matches!(event, Some(Event::NoCluster { invitations, .. }) if invitations.len() == 2)
-        );
+        assert_eq!(joining.report_waiting(&view, 100_000).map(|it| it.invitations.len()), Some(2));
     }
 
     #[test]

@@ -83,7 +83,7 @@ impl<R> Replica<R> {
         }
         let view = self.view();
         if let Some(waiting) = self.joining.report_waiting(&view, now_ms) {
-            self.event(waiting);
+            self.event(Event::NoCluster(waiting));
         }
         let request = match self.joining.decide(&view, now_ms) {
             Some(Found::Enter(cluster)) => LogRequest::Enter(cluster, None),

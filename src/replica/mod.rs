@@ -67,7 +67,7 @@ pub use action::{Action, Event, Failure};
 pub use alarms::Alarms;
 pub use departure::LeaveError;
 pub use disk::DiskQueue;
-pub use joining::{Bootstrap, Seeds};
+pub use joining::{Bootstrap, Seeds, Waiting};
 pub use log::{Persist, Rejection};
 pub use message::{PeerMessage, PeerMessageError};
 pub use policy::{MAX_MEMBERS, MembershipPolicy};

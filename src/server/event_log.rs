@@ -4,7 +4,7 @@ use tracing::{debug, error, info, warn};
 
 use super::JoinFlags;
 use crate::raft::StepDown;
-use crate::replica::{Alarms, Bootstrap, Event, Rejection};
+use crate::replica::{Alarms, Bootstrap, Event, Rejection, Waiting};
 use crate::types::{Configuration, LogRoom, NodeId};
 
 /// Logs `event` as one line.
@@ -33,16 +33,8 @@ pub(super) fn record(event: &Event, flags: &JoinFlags) {
         }
         Event::Member { name, id, state } => info!(name, %id, ?state, "gossip"),
         Event::BadGossip { from, cause } => debug!(%from, cause, "refused a gossip message"),
-        Event::NoCluster {
-            bootstrap,
-            is_former_member,
-            seeds,
-            searching,
-            invitations,
-            clusters,
-        } => {
-            let (invited, known) = (invitations.len(), clusters.len());
-            let advice = waiting_advice(*bootstrap, *is_former_member, invited, known, flags);
+        Event::NoCluster(waiting @ Waiting { bootstrap, seeds, searching, clusters, .. }) => {
+            let advice = waiting_advice(waiting, flags);
             warn!(?bootstrap, seeds, searching, ?clusters, "waiting for a cluster: {advice}");
         }
         Event::SnapshotTaken { index, len_bytes, .. } => {
@@ -100,29 +92,23 @@ fn record_alarms(alarms: Alarms, max_memory_bytes: usize) {
     }
 }
 
-/// Returns the advice for a server without a cluster, which may enter and knows so many.
-fn waiting_advice(
-    bootstrap: Bootstrap,
-    is_former_member: bool,
-    invitations: usize,
-    clusters: usize,
-    flags: &JoinFlags,
-) -> String {
+/// Returns the advice for a server without a cluster.
+fn waiting_advice(waiting: &Waiting, flags: &JoinFlags) -> String {
     let JoinFlags { seeds, founders, name, to_join, to_create } = flags;
-    if invitations > 1 {
+    if waiting.invitations.len() > 1 {
         format!("the servers in {seeds} belong to more than one cluster; name only members of one")
-    } else if invitations == 0 && clusters > 0 {
+    } else if waiting.invitations.is_empty() && !waiting.clusters.is_empty() {
         format!(
             "members of a cluster contact this server, but none of {seeds} belongs to it. One \
              address now belongs to another server: correct it, here or on those members, and \
              restart this server"
         )
-    } else if is_former_member {
+    } else if waiting.is_former_member {
         format!(
             "the data directory has belonged to a cluster, so this server creates no other. To \
              join again, {to_join}. To start afresh, give it an empty --data-dir"
         )
-    } else if matches!(bootstrap, Bootstrap::Together(_)) {
+    } else if matches!(waiting.bootstrap, Bootstrap::Together(_)) {
         format!(
             "it needs the number of servers in {founders}, each with its own {name}, and an \
              answer from each of {seeds}. A server that has left a cluster does not count"
