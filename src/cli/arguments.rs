@@ -3,8 +3,9 @@
 
 use std::ffi::OsString;
 
-use clap::{Args, Command};
+use clap::{Args, Command, CommandFactory};
 
+use super::Cli;
 use super::client::ClientArgs;
 use super::config::holds_data;
 use super::marks::{self, VERBATIM_ENV};
@@ -12,7 +13,8 @@ use super::marks::{self, VERBATIM_ENV};
 /// The flags with a password. It may have any character, and no message shows it.
 const SECRET_FLAGS: [&str; 2] = ["--password", "--user"];
 
-/// Refuses an argument with a typographic mark, unless it follows `--` or names a server's data.
+/// Refuses an argument with a typographic mark, unless it follows `--`, names a server's data, or is
+/// the value of `set`. Scripts pass any text there.
 pub(super) fn check_marks(
     words: &[OsString],
     env: &dyn Fn(&str) -> Option<OsString>,
@@ -20,6 +22,11 @@ pub(super) fn check_marks(
     if marks::is_verbatim(env) {
         return Ok(());
     }
+    let is_value = |word: &str| {
+        let is_flag = marks::leading_dash(word).is_some()
+            && word.chars().nth(1).is_some_and(|it| it.is_ascii_alphabetic());
+        !is_flag && value_of_set(words).is_some_and(|value| value == word)
+    };
     let mut words =
         words.iter().skip(1).map(|word| word.to_string_lossy()).take_while(|it| it != "--");
     while let Some(word) = words.next() {
@@ -33,13 +40,21 @@ pub(super) fn check_marks(
         }
         // Only real quotes keep these in an argument, so no editor has changed it.
         let was_quoted = word.contains([' ', '\t', '\n', '"', '\'']);
-        if let Some(mark) = marks::in_word(&word).filter(|_| !was_quoted && !holds_data(value)) {
+        if let Some(mark) =
+            marks::in_word(&word).filter(|_| !was_quoted && !holds_data(value) && !is_value(&word))
+        {
             return Err(format!(
                 "the argument {word:?} has {mark}; if it is meant, put it after -- or set {VERBATIM_ENV}=1"
             ));
         }
     }
     Ok(())
+}
+
+fn value_of_set(words: &[OsString]) -> Option<String> {
+    let command = without_empty_variables(Cli::command());
+    let words = command_first(&command, words.to_vec());
+    command.try_get_matches_from(words).ok()?.subcommand_matches("set")?.get_one("value").cloned()
 }
 
 /// Moves client flags behind the command: `mokv -o json get k` becomes `mokv get -o json k`.
@@ -83,10 +98,7 @@ pub(super) fn without_empty_variables(command: Command) -> Command {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
-    use crate::cli::Cli;
 
     #[test]
     fn typographic_marks_are_refused_unless_they_are_meant() {
@@ -94,13 +106,19 @@ mod tests {
             let words: Vec<OsString> = line.split('|').map(OsString::from).collect();
             check_marks(&words, &|name| (name == VERBATIM_ENV).then(|| verbatim.into()))
         };
-        for line in ["mokv|del|a|—prefix", "mokv|set|“my|key”", "mokv|--user=a|--node-name=‘a’"]
-        {
+        for line in [
+            "mokv|del|a|—prefix",
+            "mokv|set|“my|key”",
+            "mokv|set|k|—ttl=5",
+            "mokv|--user=a|--node-name=‘a’",
+        ] {
             assert!(check(line, "").is_err() && check(line, "0").is_err(), "{line}");
             assert_eq!(check(line, "1"), Ok(()));
         }
         for line in [
             "mokv|del|--|—prefix",
+            "mokv|set|k|«oui»",
+            "mokv|-o|json|set|k|−5\u{a0}°C",
             "mokv|set|größe|“two words”",
             "mokv|get|k|--password|“p”|--user=a:“p”",
         ] {

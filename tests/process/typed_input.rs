@@ -37,16 +37,14 @@ async fn the_effective_settings_have_their_sources_and_a_tilde_is_home_unless_it
 
 #[tokio::test]
 async fn a_directory_that_holds_data_under_the_former_reading_is_still_used() {
-    for (written, former, file) in [
-        ("2024.10", "2024.1", "identity"),
-        ("0x10", "16", "left-0000000000000007"),
-        ("null", "mokv", "identity"),
-    ] {
+    for (written, former, file) in
+        [("2024.10", "2024.1", "identity"), ("0x10", "16", "left-0000000000000007")]
+    {
         let dir = tempfile::tempdir().expect("a directory");
         let config = async |value: &str| {
             fs::write(dir.path().join("x.yaml"), format!("data-dir: {value}\n")).expect("writable");
             let mut config = command("config -o plain --config-file x.yaml");
-            run(config.current_dir(&dir).env("TMPDIR", "."), b"").await
+            run(config.current_dir(&dir), b"").await
         };
         let fill = |name: &str, file: &str| {
             fs::create_dir(dir.path().join(name)).expect("writable");

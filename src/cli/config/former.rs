@@ -27,8 +27,7 @@ fn is_in_use(dir: &str) -> bool {
 pub(super) fn keep_data(layer: &mut Layer) -> Result<Vec<(String, String)>, ConfigError> {
     let mut warnings = Vec::new();
     let default_dir = Settings::default().data_dir.display().to_string();
-    if let Some(Given { text, origin, former: Some(former) }) = layer.get_mut("data-dir") {
-        let old = if former.is_empty() { &default_dir } else { &*former };
+    if let Some(Given { text, origin, former: Some(old) }) = layer.get_mut("data-dir") {
         match (is_in_use(old), is_in_use(text)) {
             (true, true) => {
                 let problem = format!(
@@ -44,27 +43,19 @@ pub(super) fn keep_data(layer: &mut Layer) -> Result<Vec<(String, String)>, Conf
                 ));
                 text.clone_from(old);
             }
-            (false, _) if former.is_empty() => warnings.push(taken_as_text(origin, text)),
             (false, _) => {}
         }
     }
     let dir = layer.get("data-dir").map_or(&default_dir, |given| &given.text);
-    match layer.get("node-name") {
-        Some(Given { text, origin, former: Some(former) }) if former.is_empty() => {
-            warnings.push(taken_as_text(origin, text));
-        }
-        Some(Given { text, origin, former: Some(former) }) if is_in_use(dir) => warnings.push((
+    if let Some(Given { text, origin, former: Some(old) }) = layer.get("node-name")
+        && is_in_use(dir)
+    {
+        warnings.push((
             format!(
-                "{origin}: the name is {text}; a member that release 0.2 named {former} is renamed"
+                "{origin}: the name is {text}; a member that release 0.2 named {old} is renamed"
             ),
             "write the value that is meant in quotes".to_owned(),
-        )),
-        _ => {}
+        ));
     }
     Ok(warnings)
-}
-
-fn taken_as_text(origin: &str, text: &str) -> (String, String) {
-    let fix = "write it in quotes, or remove the line to get the default";
-    (format!("{origin}: {text} is taken as written, not as a missing value"), fix.to_owned())
 }

@@ -291,14 +291,8 @@ fn file_layer(path: &Path) -> Result<Layer, ConfigError> {
 
 /// Returns a YAML value as the text that a flag would have, or `None` if it is empty.
 fn text_of(setting: &Setting, value: &Node) -> Result<Option<String>, String> {
-    // Templates write `null` for a missing value, so it is a text only where any word is valid.
-    let is_name = |scalar: &Scalar| match setting.name {
-        "data-dir" => !scalar.written.is_empty(),
-        "node-name" => scalar.is_null_word(),
-        _ => false,
-    };
     match (value, setting.shape) {
-        (Node::Scalar(scalar), _) if scalar.kind == Type::Null && !is_name(scalar) => Ok(None),
+        (Node::Scalar(scalar), _) if scalar.kind == Type::Null => Ok(None),
         (Node::Scalar(scalar), Shape::One | Shape::Switch) => Ok(Some(scalar.typed.clone())),
         (Node::Scalar(_), _) | (_, Shape::List) => value.list_text().map(Some),
         _ => Err(format!("expected one value, found {value}")),
@@ -479,14 +473,12 @@ mod tests {
     #[test]
     fn text_keeps_its_spelling_and_numbers_keep_their_value() {
         let long = "123456789012345678901234567890";
-        for text in ["2024.10", "007", "1e3", "0x10", "+1", "1_000", "True", "NULL", ".INF", long] {
+        for text in ["2024.10", "007", "1e3", "0x10", "+1", "1_000", "True", ".INF", long] {
             let yaml = format!(
                 "data-dir: &a {text}\nnode-name: *a\nhost-whitelist: [{text}, 1.50]\n\
                  rpc-port: 0x10\nadvertise-rpc-addr: null\nstart-join-addrs: ~\n"
             );
-            // The default directory may hold data on this machine.
-            let settings = settle(&yaml, &[], if text == "NULL" { "--data-dir NULL" } else { "" })
-                .expect(text);
+            let settings = settle(&yaml, &[], "").expect(text);
             assert_eq!((settings.data_dir.to_str(), &*settings.node_name), (Some(text), text));
             assert_eq!(settings.host_whitelist, [text, "1.50"]);
             assert_eq!((settings.rpc_port, &*settings.advertise_rpc_addr), (16, ""));

@@ -82,7 +82,7 @@ impl Node {
 
 impl Scalar {
     /// Returns whether this is `null`, `Null` or `NULL`, which could be a name.
-    pub(super) fn is_null_word(&self) -> bool {
+    fn is_null_word(&self) -> bool {
         self.kind == Type::Null && self.written.eq_ignore_ascii_case("null")
     }
 }
