@@ -56,7 +56,7 @@ impl Window {
 
     /// Returns the size to which the next batch is cut, or `None` if it must wait.
     pub(super) fn batch_bytes(&self) -> Option<usize> {
-        (self.len_bytes < self.limit_bytes).then_some(self.limit_bytes / 2)
+        (self.len_bytes < self.limit_bytes).then_some(self.limit_bytes / 4)
     }
 
     /// Records a batch. `is_divisible` is false if it cannot be cut.
