@@ -41,7 +41,7 @@ pub(super) struct Host {
     pub(super) is_former_member: bool,
     /// The number of disks that it has lost.
     pub(super) lost_disks: u32,
-    /// The names of its seeds have no addresses until this time.
+    /// It resolves no seeds until this time, and its own name as a seed has no address.
     pub(super) unresolved_until_us: u64,
     /// True if the server left the cluster for good.
     pub(super) is_retired: bool,

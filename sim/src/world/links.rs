@@ -224,7 +224,8 @@ impl World {
     pub(super) fn resolve(&mut self, host: usize, members: &[String]) {
         let knows_few = self.plan.seed % 2 == 1 && self.hosts[host].life == FIRST_LIFE;
         let seeds = if knows_few { FEW_SEEDS } else { self.hosts.len() };
-        let machines = self.hosts.iter().filter(|machine| !machine.is_retired);
+        let is_known = |it: &&Host| !it.is_retired && it.unresolved_until_us <= self.now_us;
+        let machines = self.hosts.iter().filter(is_known);
         let mut addrs: BTreeSet<SocketAddr> = machines.take(seeds).map(Host::addr).collect();
         let named = members.iter().filter_map(|name| self.host_named(name));
         addrs.extend(named.map(|member| self.hosts[member].addr()));
