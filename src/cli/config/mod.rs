@@ -30,7 +30,7 @@ use super::values;
 use crate::server::Settings;
 use crate::server::preflight::Check;
 use table::{Setting, Shape};
-use yaml::{Node, Scalar, Type};
+use yaml::{Node, Type};
 
 /// The most edits between an unknown key and the key that is suggested for it.
 const MAX_TYPO_EDITS: usize = 3;
