@@ -176,7 +176,7 @@ impl<R> Replica<R> {
             self.refuse_message(from, &error, now_ms);
         } else if !is_renewal
             && self.writes.queue.len() > 1
-            && self.store.format() >= Format::BOUNDED
+            && self.store.format() >= Format::CLAIMED
         {
             // The follower must not take the wait in this queue for a slow link.
             self.send(from, PeerMessage::Received(id));

@@ -166,7 +166,7 @@ impl<R> Candidate<R> {
         self.id = self.id.or_else(|| claims.open(cx.replica));
         let id = self.id.ok_or(Error::Overloaded("too many cancelled candidates wait to leave"))?;
         let store = cx.replica.store();
-        self.epoch = (store.format() >= Format::BOUNDED).then(|| store.claim_epoch());
+        self.epoch = (store.format() >= Format::CLAIMED).then(|| store.claim_epoch());
         let Some(epoch) = self.epoch else { return Ok(txn) };
         let granted = claims.granted(store.claims(&claim.key));
         Ok(Command::Claim(Box::new(Claim { id, epoch, granted, ..claim })))

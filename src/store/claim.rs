@@ -128,7 +128,7 @@ impl Store {
     /// Applies a claim. Its effect is that of its transaction, or `Unchanged` in a later epoch.
     pub(super) fn claim(&mut self, claim: &Claim) -> Applied {
         // A faulty peer may have logged it.
-        if self.format < Format::BOUNDED || claim.epoch < self.claim_epoch() {
+        if self.format < Format::CLAIMED || claim.epoch < self.claim_epoch() {
             return self.unchanged();
         }
         let is_new = self.get(&claim.key).is_none();
@@ -146,7 +146,7 @@ impl Store {
 
     /// Applies a withdrawal. A repeated one has no effect.
     pub(super) fn withdraw(&mut self, Withdrawal { key, id, min_epoch }: Withdrawal) -> Applied {
-        if self.format < Format::BOUNDED {
+        if self.format < Format::CLAIMED {
             return self.unchanged();
         }
         let claims = &mut self.leases.claims;
@@ -197,7 +197,7 @@ mod tests {
 
     fn store() -> Store {
         let mut store = Store::new(1, false, 16);
-        store.apply(&Command::Upgrade(Format::BOUNDED));
+        store.apply(&Command::Upgrade(Format::CLAIMED));
         store.apply(&Command::Lease(LeaseCommand::Grant { id: 1, ttl_s: 60 }));
         store
     }

@@ -38,10 +38,10 @@ impl Format {
     pub const LEASED: Format = Format(2);
     /// There are users and roles, and a command may name its user.
     pub const GUARDED: Format = Format(2);
-    /// Apply bounds the work and the memory of each command. Calls for a lock log claims on its key.
-    pub const BOUNDED: Format = Format(3);
+    /// Calls for a lock log claims on its key.
+    pub const CLAIMED: Format = Format(3);
     /// The latest format that this release knows.
-    pub const LATEST: Format = Format::BOUNDED;
+    pub const LATEST: Format = Format::CLAIMED;
 }
 
 impl Revision {

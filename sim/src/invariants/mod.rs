@@ -348,7 +348,7 @@ impl Watch {
         self.answers.asks(id, self.state_machine.last());
         let has_leader = replica.raft().leadership().1.is_some();
         self.access.opens(id, rpc, has_leader, &self.answers.model);
-        self.locks.opens(id, &rpc.request, replica.store().format() >= Format::BOUNDED);
+        self.locks.opens(id, &rpc.request, replica.store().format() >= Format::CLAIMED);
     }
 
     /// Notes that a server received a further message of a call.
