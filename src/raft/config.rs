@@ -63,7 +63,8 @@ impl Config {
             id,
             election_timeout_ms: 300,
             heartbeat_interval_ms: 50,
-            max_append_bytes: 4 << 20,
+            // A follower acts only on whole appends, so a slow link must not take long for one.
+            max_append_bytes: 256 << 10,
             max_inflight_appends: 256,
             max_inflight_bytes: 16 << 20,
             seed,

@@ -64,6 +64,10 @@ impl Window {
         self.len_bytes += len_bytes;
         let total_bytes = self.len_bytes;
         let is_base = total_bytes <= 2 * MIN_BYTES || self.flights.is_empty() && !is_divisible;
+        // Batches of one moment may share a message and a write, and then arrive together.
+        for flight in self.flights.iter_mut().rev().take_while(|it| it.sent_ms == now_ms) {
+            flight.is_base = is_base;
+        }
         self.flights.push_back(Flight { number, len_bytes, total_bytes, sent_ms: now_ms, is_base });
     }
 
@@ -135,6 +139,21 @@ mod tests {
             }
             self.now_ms += 5_000;
             (moved_bytes, longest_ms)
+        }
+    }
+
+    #[test]
+    fn batches_that_travel_together_do_not_raise_the_base_latency() {
+        let (mut window, mut now_ms, mut number) = (Window::new(), 0, 0);
+        for _ in 0..20 {
+            while window.batch_bytes().is_some() {
+                number += 1;
+                window.sent(number, 256 << 10, false, now_ms);
+            }
+            let latency_ms = (window.len_bytes / 12_500) as u64;
+            assert!(latency_ms < 2 * MAX_DELAY_MS, "{latency_ms}");
+            now_ms += latency_ms;
+            window.arrived(number, now_ms);
         }
     }
 
