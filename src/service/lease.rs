@@ -224,10 +224,11 @@ impl Renewals {
     /// Returns the command for the leases before the first forbidden one. If there are none, it has
     /// that one: only apply refuses, because this member may be behind.
     fn command(&mut self, cx: &Context<'_>) -> Command {
-        let (rights, store) = (cx.rights(), cx.replica.store());
-        let is_allowed =
-            |id: &&i64| rights.is_ok_and(|it| it.check_lease(Use::Write, **id, store).is_ok());
-        self.logged = self.ids.iter().take_while(is_allowed).count().max(1);
+        let allowed = cx.rights().map_or(0, |rights| {
+            let mut check = rights.lease_check(cx.replica.store());
+            self.ids.iter().take_while(|id| check(**id).is_ok()).count()
+        });
+        self.logged = allowed.max(1);
         Command::Lease(LeaseCommand::Renew(self.ids.range(..self.logged).copied().collect()))
     }
 }

@@ -13,6 +13,7 @@ mod rights;
 #[cfg(test)]
 mod tests;
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -21,7 +22,7 @@ use strum::IntoStaticStr;
 use thiserror::Error;
 
 pub use change::check_change;
-use rights::Ranges;
+use rights::{Merged, Ranges};
 pub use rights::{Rights, Use};
 
 use super::StateHash;
@@ -54,6 +55,8 @@ pub struct Auth {
     ids: BTreeMap<NameHash, UserId>,
     roles: BTreeMap<String, IndexedRole>,
     memory_bytes: usize,
+    /// Each change of a user or a role empties it.
+    merged: RefCell<Merged>,
 }
 
 #[derive(Debug)]
@@ -302,13 +305,13 @@ impl Auth {
         Ok(())
     }
 
-    /// Counts the new size of a record.
+    /// Notes the change of a record, and counts its new size.
     fn resize(&mut self, old_bytes: usize, new_bytes: usize) -> Result<(), AuthError> {
         let bytes = (self.memory_bytes + new_bytes).saturating_sub(old_bytes);
         if bytes > MAX_AUTH_BYTES {
             return Err(AuthError::TooManyUsers);
         }
-        self.memory_bytes = bytes;
+        (self.memory_bytes, self.merged) = (bytes, RefCell::default());
         Ok(())
     }
 }

@@ -1,6 +1,7 @@
-//! Decides whether a user may read or write keys. A check of keys allocates nothing.
+//! Decides whether a user may read or write keys. A check of a range is one look-up, because the
+//! permissions of all roles of a user are merged at its first check after a change.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
@@ -10,8 +11,10 @@ use crate::proto::authpb::permission::Type;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
 use crate::store::Store;
-use crate::store::meter::Meter;
 use crate::types::{AuthChange, Command, LeaseCommand, User, UserId};
+
+/// The number of merged ranges at which they are dropped. They then take 32 MiB.
+const MAX_MERGED_RANGES: usize = 1 << 19;
 
 /// The use of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,14 +36,20 @@ enum End {
 #[derive(Debug)]
 pub(super) struct Ranges(Vec<(Bytes, End)>);
 
+/// The merged ranges of users with several roles.
+#[derive(Debug, Default)]
+pub(super) struct Merged {
+    /// By the id of the user, and by [`Use`].
+    by_user: BTreeMap<(u64, usize), Ranges>,
+    len: usize,
+}
+
 /// The rights of one user.
 #[derive(Clone, Copy)]
 pub struct Rights<'a> {
     auth: &'a Auth,
     /// `None` if everything is allowed.
     limited: Option<&'a User>,
-    /// Counts the look-ups in the roles while a command is applied.
-    meter: Option<&'a Meter>,
 }
 
 impl End {
@@ -55,18 +64,27 @@ impl Ranges {
         let wanted = if usage == Use::Read { Type::Read } else { Type::Write };
         let is_wanted =
             |it: &&Permission| [wanted.into(), Type::Readwrite.into()].contains(&it.perm_type);
+        Ranges::merge(permissions.iter().filter(is_wanted).map(
+            |Permission { key, range_end, .. }| {
+                let end = match **range_end {
+                    [] => End::Before([key, &[0][..]].concat().into()),
+                    [0] => End::Open,
+                    _ => End::Before(range_end.clone()),
+                };
+                (key.clone(), end)
+            },
+        ))
+    }
+
+    /// Merges ranges that are in ascending order of their starts.
+    fn merge(sorted: impl Iterator<Item = (Bytes, End)>) -> Ranges {
         let mut ranges: Vec<(Bytes, End)> = Vec::new();
-        for Permission { key, range_end, .. } in permissions.iter().filter(is_wanted) {
-            let end = match **range_end {
-                [] => End::Before([key, &[0][..]].concat().into()),
-                [0] => End::Open,
-                _ => End::Before(range_end.clone()),
-            };
+        for (key, end) in sorted {
             match ranges.last_mut() {
                 Some((_, last)) if *last >= End::Before(key.clone()) => {
                     *last = end.max(last.clone())
                 }
-                _ => ranges.push((key.clone(), end)),
+                _ => ranges.push((key, end)),
             }
         }
         Ranges(ranges)
@@ -91,11 +109,27 @@ impl Auth {
             UserId::NOBODY => return Err(AuthError::UserEmpty),
             id => Some(self.users.get(&id).ok_or(AuthError::InvalidAuthToken)?),
         };
-        Ok(Rights {
-            auth: self,
-            limited: limited.filter(|user| !has_role(user, ROOT)),
-            meter: None,
-        })
+        Ok(Rights { auth: self, limited: limited.filter(|user| !has_role(user, ROOT)) })
+    }
+
+    /// Passes the ranges that a user may use to `read`.
+    fn with_ranges<T>(&self, user: &User, usage: Use, read: impl FnOnce(&Ranges) -> T) -> T {
+        let roles = user.roles.iter().filter_map(|name| self.roles.get(name));
+        let mut of_roles = roles.map(|role| &role.ranges[usage as usize]);
+        if user.roles.len() <= 1 {
+            return read(of_roles.next().unwrap_or(&Ranges(Vec::new())));
+        }
+        let Merged { by_user, len } = &mut *self.merged.borrow_mut();
+        if *len >= MAX_MERGED_RANGES {
+            (*by_user, *len) = (BTreeMap::new(), 0);
+        }
+        read(by_user.entry((user.id, usage as usize)).or_insert_with(|| {
+            let mut all: Vec<_> = of_roles.flat_map(|ranges| &ranges.0).collect();
+            all.sort_by_key(|(start, _)| start);
+            let merged = Ranges::merge(all.into_iter().cloned());
+            *len += 1 + merged.0.len();
+            merged
+        }))
     }
 }
 
@@ -118,14 +152,11 @@ impl<'a> Rights<'a> {
 
     /// Checks all keys of a range, whether they exist or not. Several roles may cover it together.
     pub fn check(self, usage: Use, key: &[u8], range_end: &[u8]) -> Result<(), AuthError> {
-        let mut next = key;
-        while let End::Before(end) = self.end_after(usage, next)? {
-            if range_end != [0] && **end >= *range_end {
-                break;
-            }
-            next = end;
-        }
-        Ok(())
+        let Some(user) = self.limited else { return Ok(()) };
+        allow_if(self.auth.with_ranges(user, usage, |ranges| match ranges.end_after(key) {
+            Some(End::Before(end)) => range_end != [0] && **end >= *range_end,
+            end => end.is_some(),
+        }))
     }
 
     /// Checks a put, without the other keys of its lease.
@@ -163,28 +194,33 @@ impl<'a> Rights<'a> {
 
     /// Checks all keys of a lease. It visits one key for each range of the user's permissions.
     pub fn check_lease(self, usage: Use, id: i64, store: &Store) -> Result<(), AuthError> {
-        let mut next = &[][..];
-        while self.limited.is_some()
-            && let Some(version) = store.leased_keys_from(id, next).next()
-            && let End::Before(end) = self.end_after(usage, version.key())?
-        {
-            next = end;
+        let Some(user) = self.limited else { return Ok(()) };
+        self.auth.with_ranges(user, usage, |ranges| {
+            let mut next = &[][..];
+            while let Some(version) = store.leased_keys_from(id, next).next() {
+                store.work.charge(1);
+                match ranges.end_after(version.key()).ok_or(AuthError::PermissionDenied)? {
+                    End::Before(end) => next = end,
+                    End::Open => break,
+                }
+            }
+            Ok(())
+        })
+    }
+
+    /// Returns a check that the user may write the keys of leases. It visits a repeated lease once, so
+    /// the caller must stop at its first error.
+    pub fn lease_check(self, store: &'a Store) -> impl FnMut(i64) -> Result<(), AuthError> {
+        let mut checked = BTreeSet::new();
+        move |id| match self.limited.is_some() && checked.insert(id) {
+            true => self.check_lease(Use::Write, id, store),
+            false => Ok(()),
         }
-        Ok(())
     }
 
     fn check_write(self, key: &[u8], range_end: &[u8], reads: bool) -> Result<(), AuthError> {
         self.check(Use::Write, key, range_end)?;
         if reads { self.check(Use::Read, key, range_end) } else { Ok(()) }
-    }
-
-    /// Returns the end of a permitted range that has `key`.
-    fn end_after(self, usage: Use, key: &[u8]) -> Result<&'a End, AuthError> {
-        let Some(user) = self.limited else { return Ok(&End::Open) };
-        let names = user.roles.iter().inspect(|_| self.meter.iter().for_each(|it| it.charge(1)));
-        let mut roles = names.filter_map(|name| self.auth.roles.get(name));
-        let end = roles.find_map(|role| role.ranges[usage as usize].end_after(key));
-        end.ok_or(AuthError::PermissionDenied)
     }
 }
 
@@ -193,7 +229,7 @@ impl Store {
     pub(in crate::store) fn check_rights(&self, command: &Command) -> Result<(), AuthError> {
         match command {
             Command::SetBy { user, key, .. } => {
-                self.metered_rights(*user)?.check(Use::Write, key, &[])
+                self.auth.rights(*user)?.check(Use::Write, key, &[])
             }
             Command::By(user, command) => self.check_command(*user, command),
             // The leader logs these for itself.
@@ -204,21 +240,14 @@ impl Store {
         }
     }
 
-    fn metered_rights(&self, user: UserId) -> Result<Rights<'_>, AuthError> {
-        Ok(Rights { meter: Some(&self.work), ..self.auth.rights(user)? })
-    }
-
     fn check_command(&self, user: UserId, command: &Command) -> Result<(), AuthError> {
         if matches!(command, Command::Auth(change) if matches!(**change, AuthChange::SetTokenKey(_)))
         {
             return Ok(());
         }
-        let (rights, mut checked) = (self.metered_rights(user)?, BTreeSet::new());
+        let rights = self.auth.rights(user)?;
         // The holder of a lease can delete its keys, or keep them from expiring.
-        let mut check_lease = |id| match rights.limited.is_some() && checked.insert(id) {
-            true => rights.check_lease(Use::Write, id, self),
-            false => Ok(()),
-        };
+        let mut check_lease = rights.lease_check(self);
         match command {
             Command::Set { key, .. } | Command::Delete { key } => {
                 rights.check(Use::Write, key, &[])

@@ -116,6 +116,29 @@ fn an_import_needs_root_if_access_control_is_on() {
     assert!(Auth::import(false, 1, Vec::new(), Vec::new()).unwrap().parts().is_empty());
 }
 
+#[test]
+fn a_check_visits_one_key_of_a_lease_for_permissions_that_adjoin_in_many_roles() {
+    let (mut store, alice) = guarded();
+    let key = |number: usize| format!("k{number:04}");
+    store.apply(&Command::Lease(LeaseCommand::Grant { id: 7, ttl_s: 9 }).by(UserId::SERVER));
+    for number in 0..1000 {
+        let role = format!("r{}", number % 50);
+        if change(&mut store, AuthChange::AddRole(role.clone())).is_ok() {
+            let grant = pb::AuthUserGrantRoleRequest { user: "alice".into(), role: role.clone() };
+            change(&mut store, AuthChange::GrantRole(grant)).unwrap();
+        }
+        let (start, end) = (key(number), key(number + 1));
+        change(&mut store, grant(&role, Type::Write, start.as_bytes(), end.as_bytes())).unwrap();
+        store.apply(&put(start.leak(), 7).by(UserId::SERVER)).result.unwrap();
+    }
+    let renew = Command::Lease(LeaseCommand::Renew(vec![7; 20])).by(alice);
+    let before = store.work();
+    assert_eq!(store.apply(&renew).result, Ok(Effect::Unchanged));
+    assert!(store.work() - before < 10, "{}", store.work() - before);
+    change(&mut store, AuthChange::DeleteRole("r49".into())).unwrap();
+    assert_eq!(store.apply(&renew).result, Err(AuthError::PermissionDenied.into()));
+}
+
 fn any_range() -> impl Strategy<Value = (Vec<u8>, Vec<u8>)> {
     let key = |len| proptest::collection::vec(0u8..3, len);
     (key(1..3), key(0..3))
@@ -133,6 +156,8 @@ proptest! {
         let second = pb::AuthUserGrantRoleRequest { user: "alice".into(), role: "other".into() };
         change(&mut store, AuthChange::GrantRole(second)).unwrap();
         for ((key, end), is_app) in &grants {
+            // This merges the ranges before the grant.
+            let _ = store.auth().rights(alice).unwrap().check(Use::Read, key, end);
             change(&mut store, grant(if *is_app { "app" } else { "other" }, Type::Read, key, end)).unwrap();
         }
         let has = |(start, end): &(Vec<u8>, Vec<u8>), key: &Vec<u8>| match **end {
