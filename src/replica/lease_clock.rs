@@ -2,7 +2,7 @@
 //!
 //! Every member measures the time since it applied the last tick, so a new leader continues where the
 //! old one stopped. The clock never runs faster than real time. It stops while clients cannot renew:
-//! without a leader, while the log accepts no tick, and while the process is paused.
+//! without a leader, while the log accepts no tick or applies it late, and while the process is paused.
 
 use super::Replica;
 use crate::types::{Command, EntryBuilder, EntryKind, Lease, LeaseCommand, LogRoom, Term};
@@ -89,9 +89,29 @@ impl LeaseClock {
         self.proposed_in.take_if(|term| Some(*term) != led_term);
         let ticked_ms = logged_ms - std::mem::replace(&mut self.logged_ms, logged_ms);
         if ticked_ms > 0 {
-            // Only the member that measured a tick knows how long ago that was.
+            // Only the member that measured a tick knows how long ago that was. The answers to the
+            // renewals before it were as late as the tick, and a client may wait for each answer.
             let own = self.proposed_in.take();
-            self.elapsed_ms = own.map_or(0, |_| self.elapsed_ms.saturating_sub(ticked_ms));
+            self.elapsed_ms =
+                own.map_or(0, |_| self.elapsed_ms.saturating_sub(ticked_ms).min(MAX_STEP_MS));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_wait_for_a_late_tick_counts_only_in_part() {
+        for (waited_ms, counted_ms) in [(100, 100), (20_000, MAX_STEP_MS)] {
+            let led_term = Some(Term(1));
+            let mut clock = LeaseClock::default();
+            clock.read(0, led_term, 200);
+            clock.proposed_in = led_term;
+            (200..200 + waited_ms).step_by(25).for_each(|now_ms| clock.read(0, led_term, now_ms));
+            clock.read(200, led_term, 200 + waited_ms);
+            assert_eq!(clock.elapsed_ms, counted_ms);
         }
     }
 }
