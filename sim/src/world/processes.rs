@@ -176,7 +176,7 @@ impl World {
         self.remove_files(at);
         let host = &mut self.hosts[at];
         host.lost_disks += 1;
-        host.is_former_member = false;
+        (host.is_former_member, host.unresolved_until_us) = (false, 0);
         // If it could bootstrap while the others are unreachable, it would create a second cluster.
         host.may_bootstrap &= !self.watch.has_cluster();
     }
@@ -202,7 +202,9 @@ impl World {
     pub(crate) fn can_hear_of_cluster(&self, at: usize) -> bool {
         self.hosts.iter().any(|other| {
             let is_member = other.server().is_some_and(|server| server.cluster().is_some());
-            other.number != at && is_member && other.stalled_until_us <= self.now_us
+            other.number != at
+                && is_member
+                && other.stalled_until_us.max(other.unresolved_until_us) <= self.now_us
         })
     }
 
