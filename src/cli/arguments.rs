@@ -23,8 +23,8 @@ pub(super) fn check_marks(
         return Ok(());
     }
     let is_value = |word: &str| {
-        let is_flag = marks::leading_dash(word).is_some()
-            && word.chars().nth(1).is_some_and(|it| it.is_ascii_alphabetic());
+        let name = word.trim_start_matches(marks::is_dash);
+        let is_flag = name != word && name.starts_with(|it: char| it.is_ascii_alphabetic());
         !is_flag && value_of_set(words).is_some_and(|value| value == word)
     };
     let mut words =
@@ -110,6 +110,7 @@ mod tests {
             "mokv|del|a|—prefix",
             "mokv|set|“my|key”",
             "mokv|set|k|—ttl=5",
+            "mokv|set|k|—-ttl=5",
             "mokv|--user=a|--node-name=‘a’",
         ] {
             assert!(check(line, "").is_err() && check(line, "0").is_err(), "{line}");

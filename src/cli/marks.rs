@@ -33,7 +33,7 @@ impl Mark {
     fn of(character: char) -> Option<Mark> {
         let kind = match character {
             '\u{2018}'..='\u{201f}' | '«' | '»' | '‹' | '›' | '′' | '″' => Kind::Quote,
-            '\u{ff02}' | '\u{ff07}' => Kind::Quote,
+            '\u{ff02}' | '\u{ff07}' | '´' => Kind::Quote,
             '\u{2010}'..='\u{2015}' | '\u{2212}' | '\u{fe58}' | '\u{fe63}' | '\u{ff0d}' => {
                 Kind::Dash
             }
@@ -77,7 +77,10 @@ fn is_foreign(character: char) -> bool {
 pub(super) fn in_word(word: &str) -> Option<Mark> {
     let name = word.split_once('=').map_or(word, |(name, _)| name);
     let is_flag =
-        (name.starts_with('-') || leading_dash(name).is_some()) && !name.contains(is_foreign);
+        name.starts_with(is_dash) && !name.trim_start_matches(is_dash).contains(is_foreign);
+    if let Some(dash) = leading_dash(name).filter(|_| is_flag) {
+        return Some(dash);
+    }
     word.char_indices().find_map(|(at, character)| {
         let mark = Mark::of(character)?;
         let (before, after) = (word[..at].chars().next_back(), word[at..].chars().nth(1));
@@ -101,9 +104,18 @@ pub(super) fn in_setting(word: &str) -> Option<Mark> {
     in_word(word).or_else(|| dash().filter(|_| !word.contains(is_foreign)))
 }
 
+/// Returns whether a character may be meant as the `-` of a flag.
+pub(super) fn is_dash(character: char) -> bool {
+    character == '-' || leading_dash(character.encode_utf8(&mut [0; 4])).is_some()
+}
+
 /// Returns the typographic dash with which a word begins.
 pub(super) fn leading_dash(word: &str) -> Option<Mark> {
-    word.chars().next().and_then(Mark::of).filter(|mark| mark.1 == Kind::Dash)
+    match word.chars().next()? {
+        // Japanese input methods type a long vowel mark for `-`, and no word begins with one.
+        first @ ('ー' | 'ｰ') => Some(Mark(first, Kind::Dash)),
+        first => Mark::of(first).filter(|mark| mark.1 == Kind::Dash),
+    }
 }
 
 /// Returns the first mark of any kind, as the likely cause of an error in `text`.
@@ -126,6 +138,8 @@ mod tests {
             ("--data-dir=“/d”", '“'),
             ("—prefix", '—'),
             ("–Prefix", '–'),
+            ("ーーprefix", 'ー'),
+            ("´1´", '´'),
             ("-–prefix", '–'),
             ("--from–key", '–'),
             ("—data-dir=/ö", '—'),
