@@ -6,6 +6,8 @@
 //!     ^                   |                                 |
 //!     +─── kill, power ───+─ kill, power, disk error, left ─+
 //! ```
+//!
+//! A process that finds damage at its start, or in its store, asks to heal (`world/healing.rs`).
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -20,11 +22,14 @@ use super::workload::RequestId;
 use mokv::gossip;
 use mokv::prng::Prng;
 use mokv::raft;
-use mokv::replica::{self, Action, Replica};
+use mokv::replica::{self, Action, HealRequester, Replica};
 use mokv::service::Limits;
 use mokv::storage::{Disk, DiskOp, Identity, RecoveryError, Storage};
 use mokv::store::Table;
-use mokv::types::{ClusterId, Entry, Format, HardState, NodeId, SnapshotMeta};
+use mokv::types::{ClusterId, Entry, Format, HardState, Index, NodeId, SnapshotMeta};
+
+/// The interval at which servers verify their files and compare their stores, in ms.
+const CHECK_INTERVAL_MS: u64 = 5_000;
 
 /// One machine.
 #[derive(Debug)]
@@ -39,6 +44,10 @@ pub(super) struct Host {
     pub(super) may_bootstrap: bool,
     /// True if its data directory has the mark of a server that set its data aside.
     pub(super) is_former_member: bool,
+    /// While it keeps damaged files: the last committed entry when it asked to set them aside.
+    pub(super) aside_at: Option<Index>,
+    /// The identity with which its next process heals.
+    pub(super) granted: Option<Identity>,
     /// The number of disks that it has lost.
     pub(super) lost_disks: u32,
     /// It resolves no seeds until this time, and its own name as a seed has no address.
@@ -75,8 +84,17 @@ pub(super) struct Host {
 #[derive(Debug)]
 pub(super) enum Process {
     Down,
+    Asking(Box<Asking>),
     Starting(Box<Start>),
     Running(Box<Server>),
+}
+
+/// A process with damaged data that asks to heal.
+#[derive(Debug)]
+pub(super) struct Asking {
+    pub(super) requester: HealRequester,
+    /// The number of committed entries when it began.
+    pub(super) committed: u64,
 }
 
 /// A process that has read its disk. It sends nothing before its repairs are durable.
@@ -115,6 +133,8 @@ impl Host {
             life: 0,
             may_bootstrap: number == 0,
             is_former_member: false,
+            aside_at: None,
+            granted: None,
             lost_disks: 0,
             unresolved_until_us: 0,
             is_retired: false,
@@ -182,7 +202,7 @@ impl Host {
     pub(super) fn server(&self) -> Option<&Server> {
         match &self.process {
             Process::Running(server) => Some(server),
-            Process::Down | Process::Starting(_) => None,
+            Process::Down | Process::Asking(_) | Process::Starting(_) => None,
         }
     }
 
@@ -234,13 +254,18 @@ impl Host {
         Ok(())
     }
 
-    fn start_anew(&mut self, segment_bytes: u64) -> Start {
+    /// Draws the identity of a server without a cluster.
+    pub(super) fn new_identity(&mut self) -> Identity {
         self.identities += 1;
         // The order of ids is independent of the order of hosts.
         let node = NodeId(
             (self.prng.next_u64() >> 40 << 16) | (self.number as u64 + 1) << 8 | self.identities,
         );
-        let identity = Identity { node, cluster: None };
+        Identity { node, cluster: None }
+    }
+
+    fn start_anew(&mut self, segment_bytes: u64) -> Start {
+        let identity = self.granted.take().unwrap_or_else(|| self.new_identity());
         let (storage, ops) = Storage::create(identity, segment_bytes);
         Start { ops: ops.into(), storage, found: Found::nothing(identity) }
     }
@@ -284,14 +309,10 @@ impl Host {
         Ok(())
     }
 
-    fn config(&mut self, identity: Identity, plan: &Plan, now_us: u64) -> replica::Config {
+    /// Returns the entry in gossip of a process that starts now.
+    pub(super) fn member(&self, identity: Identity, now_us: u64) -> gossip::Identity {
         let name = self.name();
-        let bootstrap = match plan.founding {
-            Founding::One if self.may_bootstrap => replica::Bootstrap::Alone,
-            Founding::One => replica::Bootstrap::Never,
-            Founding::Together => replica::Bootstrap::Together(plan.servers),
-        };
-        let member = gossip::Identity {
+        gossip::Identity {
             id: identity.node,
             cluster: identity.cluster,
             addr: self.addr(),
@@ -299,7 +320,16 @@ impl Host {
             rpc_addr: format!("{name}:8400"),
             incarnation: self.clock.wall_ms(now_us),
             name,
+        }
+    }
+
+    fn config(&mut self, identity: Identity, plan: &Plan, now_us: u64) -> replica::Config {
+        let bootstrap = match plan.founding {
+            Founding::One if self.may_bootstrap => replica::Bootstrap::Alone,
+            Founding::One => replica::Bootstrap::Never,
+            Founding::Together => replica::Bootstrap::Together(plan.servers),
         };
+        let member = self.member(identity, now_us);
         replica::Config {
             raft: raft::Config {
                 max_append_bytes: plan.append_bytes,
@@ -309,6 +339,8 @@ impl Host {
             gossip: gossip::Config::lan(member, self.prng.next_u64()),
             bootstrap,
             is_former_member: self.is_former_member,
+            is_healing: self.aside_at.is_some(),
+            check_interval_ms: CHECK_INTERVAL_MS,
             fresh_cluster: ClusterId(self.prng.next_u64().max(1)),
             snapshots: replica::SnapshotPolicy {
                 min_log_bytes: plan.snapshot_log_bytes,

@@ -62,7 +62,7 @@ pub enum Fault {
     ShortWrite,
     /// A disk has no free space.
     FullDisk,
-    /// Bits on a disk change.
+    /// Bits on a disk or in memory change.
     BitRot,
     /// A write that was reported durable did not reach the disk.
     LostWrite,

@@ -10,6 +10,7 @@
 //! nothing.
 
 mod calls;
+mod damage;
 mod lines;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -34,7 +35,7 @@ use mokv::replica::{self, DiskQueue, Event, FileRead, PeerMessage, Replica, Seed
 use mokv::service::{self, CallId, Job, Limits, Request, Service, Shard};
 use mokv::storage::DiskOp;
 use mokv::store::{Table, Version};
-use mokv::types::{ClusterId, Format, NodeId};
+use mokv::types::{ClusterId, Format, Index, NodeId};
 
 /// The time to load one KiB of a snapshot into the store, in µs. A few items stand for millions.
 const LOAD_KIB_US: u64 = 20_000;
@@ -157,6 +158,8 @@ pub(super) enum Action {
         after_us: u64,
         input: Input,
     },
+    /// Deletes the damaged files. The server has applied the entries up to this index.
+    Healed(Index),
     Exit(Exit),
 }
 
@@ -171,6 +174,8 @@ pub(super) enum Exit {
     Removed,
     /// Its disk failed.
     Fenced(String),
+    /// Its snapshot is damaged, or its store differs. It starts again to heal.
+    Damaged { is_on_disk: bool },
 }
 
 /// The environment of a process during one turn.
@@ -212,6 +217,8 @@ pub(super) struct Server {
     why: Exit,
     /// True if its disk failed: it handles nothing more.
     is_fenced: bool,
+    /// The version in its store that faulty memory has left.
+    flipped: Option<Version>,
 }
 
 impl fmt::Debug for Server {
@@ -249,6 +256,7 @@ impl Server {
             is_stopping: false,
             why: Exit::Drained,
             is_fenced: false,
+            flipped: None,
         }
     }
 
@@ -438,6 +446,10 @@ impl Server {
                 let detail = format!("{} finds another server with its id at {at}", self.id);
                 turn.watch.report(Property::Membership, detail);
             }
+            Do::Fail(error) if error.is_damage() => self.stop_to_heal(true, turn),
+            Do::Differs(_) => self.stop_to_heal(false, turn),
+            Do::Healed => turn.actions.push(Action::Healed(self.service.replica.status().applied)),
+            Do::NoRoomToHeal => self.fence("no room to heal".to_owned(), turn),
             Do::Fail(error) => self.fence(error.to_string(), turn),
             Do::Event(event) => self.note(&event, turn),
             Do::Trace(step) => self.check(&step, turn),
@@ -481,6 +493,7 @@ impl Server {
                 }
             }
             Event::SnapshotInstalled(meta) => turn.watch.installs(self.id, meta),
+            Event::Integrity(event) => self.check_finding(*event, turn),
             Event::Removed => self.why = Exit::Removed,
             _ => {}
         }
@@ -494,6 +507,7 @@ impl Server {
             Step::Applied(entry) => {
                 turn.watch.applies(self.id, entry, &self.service.replica, turn.now_us)
             }
+            Step::Hashed(..) if self.is_flipped() => {}
             Step::Hashed(index, keys, history) => {
                 turn.watch.reaches(self.id, *index, keys.plus(*history));
                 if *keys != self.shard.keys.state_hash() {

@@ -29,6 +29,8 @@ pub enum Property {
     OneCluster,
     /// Recovery succeeds if the data directory is undamaged, and reports damage otherwise.
     Recovery,
+    /// Servers find the damage that exists, and no other. None discards data without a majority.
+    Healing,
     /// Each request is answered truthfully.
     Answers,
     /// Each call ends exactly once, and then holds no budget, watcher, timer or history.
@@ -80,6 +82,7 @@ impl Property {
             Property::Removal => "removed for good",
             Property::OneCluster => "one cluster",
             Property::Recovery => "recovery",
+            Property::Healing => "healing",
             Property::Answers => "true answers",
             Property::Calls => "calls end",
             Property::Watches => "watches",

@@ -14,6 +14,7 @@
 //! The work of a turn takes time. Its actions take effect afterwards, and inputs and timers wait.
 
 mod clients;
+mod healing;
 mod links;
 mod processes;
 mod sessions;
@@ -69,6 +70,8 @@ enum Event {
     LinkEnds { host: usize, life: u32, peer: NodeId, dial: u32 },
     /// A process is started.
     Start { host: usize },
+    /// A process with damaged data asks to heal.
+    Ask { host: usize, life: u32 },
     /// The grace period of a stopping process ends.
     GraceEnds { host: usize, life: u32 },
     /// A step of a client is due.
@@ -96,6 +99,12 @@ pub struct Tally {
     pub wipes: u64,
     /// Recoveries that reported damage.
     pub damage_found: u64,
+    /// Stores that differed from a majority.
+    pub differed: u64,
+    /// Servers that copied the data from the others after either.
+    pub healed: u64,
+    /// Disks whose damage was gone without a restart.
+    pub repaired: u64,
     /// Injected faults, in the order of [`Fault::ALL`].
     pub faults: [u64; Fault::ALL.len()],
     /// Requests of clients.
@@ -124,6 +133,9 @@ impl AddAssign for Tally {
             deaths,
             wipes,
             damage_found,
+            differed,
+            healed,
+            repaired,
             faults,
             requests,
             unknown,
@@ -139,6 +151,9 @@ impl AddAssign for Tally {
         self.deaths += deaths;
         self.wipes += wipes;
         self.damage_found += damage_found;
+        self.differed += differed;
+        self.healed += healed;
+        self.repaired += repaired;
         self.faults.iter_mut().zip(faults).for_each(|(sum, struck)| *sum += struck);
         self.requests += requests;
         self.unknown += unknown;
@@ -249,6 +264,7 @@ impl World {
             Event::Dial { host, life, peer } => self.dial(host, life, peer),
             Event::LinkEnds { host, life, peer, dial } => self.link_ends(host, life, peer, dial),
             Event::Start { host } => self.start(host),
+            Event::Ask { host, life } => self.asks(host, life),
             Event::GraceEnds { host, life } => {
                 if self.hosts[host].life == life {
                     self.kill(host);
@@ -276,6 +292,7 @@ impl World {
         }
         match &mut self.hosts[host].process {
             Process::Down => self.refuse(host, input),
+            Process::Asking(_) => self.tell_asking(host, input),
             Process::Starting(_) => match input {
                 Input::Written(..) => self.start_goes_on(host),
                 other => self.refuse(host, other),
@@ -377,6 +394,7 @@ impl World {
             Action::Later { after_us, input } => {
                 self.plan_event(after_us, Event::Arrive { host, life: Some(life), input });
             }
+            Action::Healed(applied) => self.healed(host, applied),
             Action::Exit(exit) => self.exits(host, exit),
         }
     }
@@ -394,6 +412,11 @@ impl World {
                 self.kill(host);
                 self.return_after_removal(host);
             }
+            Exit::Damaged { is_on_disk } => {
+                self.tally.differed += u64::from(!is_on_disk);
+                self.kill(host);
+                self.ask_to_heal(host);
+            }
             Exit::Fenced(_) => {
                 self.tally.deaths += 1;
                 self.kill(host);
@@ -404,6 +427,7 @@ impl World {
 
     /// Removes lost servers from the atlas that no possible configuration contains any more.
     pub(super) fn note_replaced(&mut self) {
+        self.note_repaired();
         let in_play = self.watch.configurations_in_play();
         let is_gone = |id: &NodeId| !in_play.iter().any(|known| known.contains(*id));
         let gone: Vec<NodeId> = self.atlas.machines().filter(is_gone).collect();

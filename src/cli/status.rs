@@ -29,8 +29,8 @@ Output:
          recovers its data
 
 Exits with 4 when no member answers. Exits with 1, and names the cause, when a member does not answer, \
-belongs to another cluster or to none, has no leader or another one, does not serve, or is more than \
-a second behind.";
+belongs to another cluster or to none, has no leader or another one, does not serve, has the alarm \
+CORRUPT, or is more than a second behind.";
 
 /// Prints the status of every member.
 #[derive(Debug, clap::Args)]
@@ -199,6 +199,11 @@ async fn settle(client: &Client, answers: &mut Vec<Answer>) -> Vec<String> {
             for (addr, status) in answered(answers) {
                 if client.health(addr, "").await != Ok(true) {
                     found.push(format!("{} ({addr}) does not serve; see its log", status.name));
+                } else if client.health(addr, "integrity").await == Ok(false) {
+                    found.push(format!(
+                        "{} ({addr}) has the alarm CORRUPT; see its log",
+                        status.name
+                    ));
                 }
             }
         }

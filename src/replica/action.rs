@@ -7,6 +7,7 @@ use strum::{IntoStaticStr, VariantArray};
 
 use super::alarms::Alarms;
 use super::disk::DiskQueue;
+use super::healing::Integrity;
 use super::joining::Waiting;
 use super::log::Rejection;
 use super::message::PeerMessage;
@@ -96,8 +97,15 @@ pub enum Action<R> {
         /// The address of the other process.
         at: SocketAddr,
     },
-    /// End the process at once. The snapshot that fills the store cannot be read.
+    /// Stop at once, and heal if this [is damage](RecoveryError::is_damage). The snapshot that fills
+    /// the store cannot be read.
     Fail(RecoveryError),
+    /// Stop at once, and heal. The store differed from that of a majority at this index.
+    Differs(Index),
+    /// Delete the damaged files that were set aside. This server has caught up.
+    Healed,
+    /// End the process at once. The disk has no room for a copy beside the damaged files.
+    NoRoomToHeal,
     /// Log and count this event.
     Event(Event),
     /// Check this step. It comes only if [`Config::traces`](super::Config::traces) is set.
@@ -198,6 +206,8 @@ pub enum Event {
     SnapshotRejected(Rejection),
     /// A snapshot from the leader is damaged and will be dropped.
     DamagedSnapshot(String),
+    /// A check for damage has a result.
+    Integrity(Integrity),
     /// The alarms changed.
     Alarms {
         /// Those that are raised now.

@@ -145,6 +145,7 @@ impl<R> Replica<R> {
             }
         }
         self.trace_applied(entry);
+        self.hash_if_applied();
     }
 
     /// Applies further commands of an entry. Returns the results that clients of this server wait for.

@@ -67,7 +67,7 @@ impl<R> Replica<R> {
             return;
         }
         match queue {
-            DiskQueue::Log => {}
+            DiskQueue::Log => self.storage.log_written(),
             DiskQueue::Spare => self.storage.spare_ready(),
             DiskQueue::Snapshot => self.snapshot_written(now_ms),
         }
@@ -80,6 +80,9 @@ impl<R> Replica<R> {
     /// When the write [cannot wait](DiskOp::can_wait_for_room).
     pub fn disk_full(&mut self, queue: DiskQueue, op: DiskOp, now_ms: u64) {
         assert!(op.can_wait_for_room(), "the log relies on {op:?}");
+        if self.config.is_healing {
+            self.actions.push_back(Action::NoRoomToHeal);
+        }
         match (queue, &op) {
             (DiskQueue::Snapshot, DiskOp::Write(_)) => {
                 self.disk.is_busy[queue as usize] = false;

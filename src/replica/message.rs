@@ -27,6 +27,9 @@
 //!   17     role u8, memory u8, disk u8,       Report; the numbers: applied, memory, its limit, ms,
 //!          buckets u8, u64 ..., version ...   then us, reads and writes of each bucket
 //!   18     a `google.protobuf.UInt64Value`    Received, from format 3 on
+//!   24     a `google.protobuf.UInt64Value`    AskHash, from format 3 on
+//!   25     a `StoreHash`                      Hash
+//!   26     a `HashVerdict`                    Verdict
 //! ```
 //!
 //! Tags 8 and 9 are not sent to members of release 0.1.
@@ -45,7 +48,8 @@ use super::status::Role;
 use crate::raft;
 use crate::store::{Applied, AuthError, Effect, StoreError};
 use crate::types::{
-    CommandError, Index, LogRoom, NodeId, Revision, Term, decode_response, encode_response,
+    CommandError, HashVerdict, Index, LogRoom, NodeId, Revision, StoreHash, Term, decode_response,
+    encode_response,
 };
 
 /// The place of a batch in the log.
@@ -140,6 +144,12 @@ pub enum PeerMessage {
     AskReport,
     /// The state of the sender.
     Report(Box<Report>),
+    /// The leader asks for the hash of the store at this index.
+    AskHash(u64),
+    /// The answer to that, or a report that the sender's store is damaged.
+    Hash(StoreHash),
+    /// The leader's result of a comparison of the hashes.
+    Verdict(HashVerdict),
 }
 
 /// The reason why bytes are not a message.
@@ -184,6 +194,9 @@ const PATIENT: u8 = 15;
 const ASK_REPORT: u8 = 16;
 const REPORT: u8 = 17;
 const RECEIVED: u8 = 18;
+const ASK_HASH: u8 = 24;
+const HASH: u8 = 25;
+const VERDICT: u8 = 26;
 
 /// The other results of a checked command without puts, by their code from 1 on.
 const RESULTS: [Result<Effect, StoreError>; 10] = [
@@ -266,6 +279,9 @@ impl PeerMessage {
                 out.put_u8(LOG_ROOM);
                 out.put_u8(*room as u8);
             }
+            PeerMessage::AskHash(index) => encode_protobuf(ASK_HASH, index, out),
+            PeerMessage::Hash(hash) => encode_protobuf(HASH, hash, out),
+            PeerMessage::Verdict(verdict) => encode_protobuf(VERDICT, verdict, out),
         }
     }
 
@@ -329,10 +345,18 @@ impl PeerMessage {
                 let known = ROOMS.get(usize::from(room)).ok_or(PeerMessageError::Tag(room))?;
                 PeerMessage::LogRoom(*known)
             }
+            ASK_HASH => PeerMessage::AskHash(Message::decode(&mut bytes)?),
+            HASH => PeerMessage::Hash(Message::decode(&mut bytes)?),
+            VERDICT => PeerMessage::Verdict(Message::decode(&mut bytes)?),
             other => return Err(PeerMessageError::Tag(other)),
         };
         if bytes.is_empty() { Ok(message) } else { Err(PeerMessageError::Long(bytes.len())) }
     }
+}
+
+fn encode_protobuf(tag: u8, message: &impl Message, out: &mut BytesMut) {
+    out.put_u8(tag);
+    message.encode(out).expect("the buffer grows");
 }
 
 fn encode_place(id: u64, Place { index, term, position }: &Place, out: &mut BytesMut) {

@@ -24,6 +24,7 @@
 //! | `departure` | stops this server, and removes members |
 //! | `room`, `memory`, `alarms` | make room on disks and in memory, refuse writes without it, and report that |
 //! | `upkeep`, `lease_clock` | compact the store, upgrade its format, and log the time by which leases expire |
+//! | `scrub`, `comparison`, `healing` | find damage in files and in stores; let a damaged server copy the data |
 //! | `progress`, `report` | ask the leader and the other members for their state |
 //! | `action`, `message`, `status`, `trace` | define actions, peer messages, the status, and the steps that the simulator checks |
 //!
@@ -31,11 +32,13 @@
 
 mod action;
 mod alarms;
+mod comparison;
 mod completion;
 mod delegate;
 mod deliver;
 mod departure;
 mod disk;
+mod healing;
 mod joining;
 mod lease_clock;
 mod log;
@@ -48,6 +51,7 @@ mod reads;
 mod report;
 mod requests;
 mod room;
+mod scrub;
 mod snapshot_reader;
 mod snapshot_schedule;
 mod snapshot_writer;
@@ -67,6 +71,7 @@ pub use action::{Action, Event, Failure};
 pub use alarms::Alarms;
 pub use departure::LeaveError;
 pub use disk::DiskQueue;
+pub use healing::{HealRequester, Integrity};
 pub use joining::{Bootstrap, Seeds, Waiting};
 pub use log::{Persist, Rejection};
 pub use message::{PeerMessage, PeerMessageError};
@@ -82,7 +87,7 @@ use crate::gossip::{self, Gossip, PacketError};
 use crate::raft::{self, Raft, Ready, ReadyNumber};
 use crate::storage::Storage;
 use crate::store::Store;
-use crate::types::{ClusterId, Format, Index, LogRoom, NodeId, SnapshotMeta, Term};
+use crate::types::{ClusterId, Format, HealRequest, Index, LogRoom, NodeId, SnapshotMeta, Term};
 use deliver::Backlog;
 use disk::Disk;
 use joining::Joining;
@@ -120,6 +125,10 @@ pub struct Config {
     pub bootstrap: Bootstrap,
     /// An earlier server with this data directory has left a cluster, or was removed from one.
     pub is_former_member: bool,
+    /// The data directory holds the damaged files of an earlier server, until [`Action::Healed`].
+    pub is_healing: bool,
+    /// The interval at which files are verified and stores are compared; 0: only when needed.
+    pub check_interval_ms: u64,
     /// The id of the cluster that this replica would create.
     pub fresh_cluster: ClusterId,
     /// The rules for taking snapshots.
@@ -197,6 +206,8 @@ pub struct Replica<R> {
     reports: alarms::Reports,
     inquiry: progress::Inquiry,
     survey: report::Survey,
+    scrubbing: scrub::Scrubbing,
+    comparison: comparison::Comparison,
 
     leadership: Leadership,
     /// Messages to send once a `Ready` is durable, in the order of their numbers.
@@ -267,6 +278,8 @@ impl<R> Replica<R> {
             reports: alarms::Reports::default(),
             inquiry: progress::Inquiry::default(),
             survey: report::Survey::default(),
+            scrubbing: scrub::Scrubbing::new(now_ms),
+            comparison: comparison::Comparison::new(now_ms),
             backlog: Backlog::new(),
             leadership: Leadership::default(),
             after_persist: VecDeque::new(),
@@ -300,6 +313,7 @@ impl<R> Replica<R> {
         let is_trimming = self.has_garbage || self.memory.defragment_from.is_some();
         let apply_ms = if self.backlog.is_empty() { u64::MAX } else { self.backlog.resume_at_ms };
         let trim_ms = if is_trimming { self.trim_at_ms() } else { u64::MAX };
+        let snapshot_ms = snapshot_ms.min(self.comparison.deadline_ms());
         consensus_ms.min(self.housekeeping_ms()).min(trim_ms).min(snapshot_ms).min(apply_ms)
     }
 
@@ -322,6 +336,7 @@ impl<R> Replica<R> {
         self.raft.tick(now_ms);
         self.gossip.tick(now_ms);
         self.continue_snapshot(now_ms);
+        self.continue_hashing(now_ms);
         if now_ms >= self.housekeeping_ms() {
             self.housekept = Some((now_ms, self.applied.index));
             self.expire_requests(now_ms);
@@ -334,6 +349,7 @@ impl<R> Replica<R> {
             self.maintain_store(now_ms);
             self.tick_leases(now_ms);
             self.report_alarms(now_ms);
+            self.check_integrity(now_ms);
             self.continue_loading();
             self.retry_writes(now_ms);
             self.cut_snapshot(now_ms);
@@ -379,6 +395,9 @@ impl<R> Replica<R> {
             Ok(PeerMessage::AskReport) => self.report_asked(from),
             Ok(PeerMessage::Report(report)) => self.report_received(from, *report, now_ms),
             Ok(PeerMessage::Removed) => self.removal_received(from, now_ms),
+            Ok(PeerMessage::AskHash(index)) => self.hash_asked(from, Index(index), now_ms),
+            Ok(PeerMessage::Hash(hash)) => self.hash_received(from, hash),
+            Ok(PeerMessage::Verdict(verdict)) => self.verdict_received(from, verdict),
             Err(error) => self.refuse_message(from, &error, now_ms),
         }
     }
@@ -428,13 +447,16 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Handles a peer's full gossip state. Returns the reply, or `None` to refuse.
+    /// Handles a peer's full gossip state, or its request to heal. Returns the reply, or `None` to refuse.
     pub fn push_pull_request(
         &mut self,
         from: SocketAddr,
         bytes: &[u8],
         now_ms: u64,
     ) -> Option<Bytes> {
+        if let Some(request) = HealRequest::from_bytes(bytes) {
+            return self.heal_requested(request, now_ms);
+        }
         match self.gossip.push_pull_request(bytes, now_ms) {
             Ok(reply) => Some(reply),
             Err(error) => {

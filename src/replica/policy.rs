@@ -17,6 +17,7 @@
 //!   If it is a voter, enough voters must remain, with a healthy majority before and after.
 //! - A server with a member's name and a new id has lost its disk. It replaces the old member in
 //!   one joint change, once it has caught up and the old member is not alive.
+//! - A server with damaged data becomes a learner at its request, while no other member heals.
 //! - A server is removed at its own request if enough voters remain or it forces that, and if a
 //!   majority is healthy before and after. An operator may request it for a dead member.
 //! - A removed id is not admitted again. The leader notifies its server, which sets its data
@@ -36,6 +37,8 @@ const CONTACT_MS: u64 = 1_000;
 /// A removal relies only on voters that answered within this time: some heartbeats. Until the
 /// removal is committed, the cluster needs their votes.
 const RECENT_CONTACT_MS: u64 = 250;
+/// A learner that is to replace a member counts as healing until it is silent for this long.
+const HEALING_SILENCE_MS: u64 = 30_000;
 /// The most members that the policy admits, learners included.
 pub const MAX_MEMBERS: usize = 32;
 
@@ -85,6 +88,7 @@ impl View<'_> {
         self.removal()
             .or_else(|| self.promotion())
             .or_else(|| self.dead_removal())
+            .or_else(|| self.abandoned_healing())
             .or_else(|| self.address_change())
             .or_else(|| self.admission())
     }
@@ -217,17 +221,55 @@ impl View<'_> {
             known.is_some_and(|known| *known >= self.required_format())
                 && !self.living_namesake(server)
         })?;
+        let target = self.with_learner(server.id, to_member(server));
+        Some(Change { target, reason: format!("{} joins as a learner", server.name) })
+    }
+
+    /// Returns the configuration with a new learner in place of the learners with its name.
+    fn with_learner(&self, id: NodeId, member: Member) -> Configuration {
         let mut target = self.configuration.clone();
-        let old_learners: Vec<NodeId> = self
-            .namesakes(&server.name, server.id)
-            .filter(|id| target.learners.contains(id))
-            .collect();
+        let old_learners: Vec<NodeId> =
+            self.namesakes(&member.name, id).filter(|id| target.learners.contains(id)).collect();
         for old in old_learners {
             target.remove(old);
         }
-        target.learners.insert(server.id);
-        target.members.insert(server.id, to_member(server));
-        Some(Change { target, reason: format!("{} joins as a learner", server.name) })
+        target.learners.insert(id);
+        target.members.insert(id, member);
+        target
+    }
+
+    /// Returns the admission of a server with damaged data under the new `id`, or the reason why it
+    /// must wait.
+    pub(super) fn healing(&self, id: NodeId, member: Member) -> Result<Change, String> {
+        let name = member.name.clone();
+        if self.namesakes(&name, id).any(|old| self.may_be_alive(old)) {
+            return Err(format!("the member {name} is alive"));
+        }
+        let is_healing = |other: &NodeId| {
+            self.name(*other) != name
+                && self.silent_ms(*other) < HEALING_SILENCE_MS
+                && self.namesakes(self.name(*other), *other).next().is_some()
+        };
+        if let Some(other) = self.configuration.learners.iter().copied().find(is_healing) {
+            return Err(format!("{} heals first", self.name(other)));
+        }
+        let target = self.with_learner(id, member);
+        if target.members.len() > MAX_MEMBERS || self.configuration.has_removed(id) {
+            return Err("the cluster cannot admit this server".to_owned());
+        }
+        Ok(Change { target, reason: format!("{name} has damaged data and returns as a learner") })
+    }
+
+    /// Returns the removal of a learner that never started, because the member that it was to
+    /// replace has returned.
+    fn abandoned_healing(&self) -> Option<Change> {
+        let id = self.configuration.learners.iter().copied().find(|id| {
+            self.silent_ms(*id) >= HEALING_SILENCE_MS
+                && self.namesakes(self.name(*id), *id).any(|old| self.keeps_up(old))
+        })?;
+        let mut target = self.configuration.clone();
+        target.remove(id);
+        Some(Change { target, reason: format!("{} has returned with its data", self.name(id)) })
     }
 
     fn address_change(&self) -> Option<Change> {

@@ -30,22 +30,41 @@ pub struct FileRead {
     pub offset: u64,
     /// The most bytes to read. Fewer are read only at the end of the file.
     pub max_bytes: usize,
-    /// The follower's request for the chunk; `None` while a whole file is read.
-    request: Option<SnapshotRead>,
+    purpose: Purpose,
+}
+
+#[derive(Debug)]
+enum Purpose {
+    /// A follower needs the chunk.
+    Chunk(SnapshotRead),
+    /// A whole snapshot is checked or loaded.
+    Whole,
+    /// The file is verified in the background.
+    Scrub,
 }
 
 impl FileRead {
+    pub(super) fn to_scrub(file: FileName, offset: u64, max_bytes: usize) -> FileRead {
+        FileRead { file, offset, max_bytes, purpose: Purpose::Scrub }
+    }
+
+    /// Returns whether the file may be renamed or replaced during this read.
+    #[must_use]
+    pub fn is_scrub(&self) -> bool {
+        matches!(self.purpose, Purpose::Scrub)
+    }
+
     /// Returns whether this read begins the transfer of a snapshot to a follower.
     #[must_use]
     pub fn begins_transfer(&self) -> bool {
-        self.offset == 0 && self.request.is_some()
+        self.offset == 0 && matches!(self.purpose, Purpose::Chunk(_))
     }
 
     /// Returns whether this read is one of those that go through a complete file from its start,
     /// without a gap. Only one file at a time is read that way.
     #[must_use]
     pub fn is_sequential(&self) -> bool {
-        self.request.is_none()
+        matches!(self.purpose, Purpose::Whole)
     }
 }
 
@@ -99,23 +118,31 @@ impl<R> Replica<R> {
 
     fn read_on(&mut self, reader: SnapshotReader) {
         let (file, offset) = (reader.file, reader.offset);
-        let read = FileRead { file, offset, max_bytes: PIECE_BYTES, request: None };
+        let read = FileRead { file, offset, max_bytes: PIECE_BYTES, purpose: Purpose::Whole };
         self.actions.push_back(Action::Read(read));
         self.snapshot_reader = Some(reader);
     }
 
     /// Reads a chunk of a snapshot for a follower.
     pub(super) fn read_chunk(&mut self, request: SnapshotRead) {
+        let Some(request) = self.admit_chunk(request) else { return };
+        // The follower would reject a damaged snapshot again and again.
+        self.scrubbing.is_wanted |= request.offset == 0;
         let file = FileName::Snapshot(request.meta.index);
         // One extra byte tells whether the file continues after the chunk.
         let max_bytes = request.max_bytes.min(self.config.snapshots.max_chunk_bytes) + 1;
-        let read = FileRead { file, offset: request.offset, max_bytes, request: Some(request) };
+        let read =
+            FileRead { file, offset: request.offset, max_bytes, purpose: Purpose::Chunk(request) };
         self.actions.push_back(Action::Read(read));
     }
 
     /// Handles the result of an [`Action::Read`].
     pub fn file_read(&mut self, read: FileRead, result: io::Result<Bytes>, now_ms: u64) {
-        let Some(request) = read.request else { return self.piece_read(result, now_ms) };
+        let request = match read.purpose {
+            Purpose::Chunk(request) => request,
+            Purpose::Whole => return self.piece_read(result, now_ms),
+            Purpose::Scrub => return self.scrub_read(result, now_ms),
+        };
         // A snapshot that is no longer kept may have been truncated meanwhile.
         let is_kept = self.storage.keeps_snapshot(request.meta.index);
         let chunk = result.ok().filter(|_| is_kept).map(|mut bytes| {

@@ -54,7 +54,7 @@ enum Stage {
     Named,
     /// Older snapshots are being removed.
     Saved,
-    /// The disk was full or the store was replaced, and the incomplete file is being removed. The next
+    /// The disk was full or the store was replaced or damaged, and the incomplete file is being removed. The next
     /// snapshot waits for `pause_ms` after that.
     Abandoned { pause_ms: u64 },
 }
@@ -64,7 +64,9 @@ impl<R> Replica<R> {
     pub(super) fn cut_snapshot(&mut self, now_ms: u64) {
         self.snapshots.store_has(self.store.memory_bytes() as u64);
         let is_due = self.snapshots.is_due(self.storage.log_room()) || self.log_takes_memory();
-        if !is_due || self.snapshot_writer.is_some() {
+        let is_due = is_due || self.storage.needs_snapshot(self.applied.index);
+        // The files on disk hold the state before the damage.
+        if !is_due || self.snapshot_writer.is_some() || self.store.is_damaged() {
             return;
         }
         self.shed_deletes();
@@ -143,6 +145,11 @@ impl<R> Replica<R> {
             // A snapshot from the leader replaced the store.
             return (Stage::Abandoned { pause_ms: 0 }, self.storage.snapshot_abandon());
         };
+        if !self.store.verify(&page) {
+            self.store.close(view);
+            self.snapshots.abandoned();
+            return (Stage::Abandoned { pause_ms: 0 }, self.storage.snapshot_abort(SOURCE));
+        }
         let mut pieces = Vec::from_iter(encoder.push_leases(&page.leases));
         pieces.extend(page.auth.map(|part| encoder.push_auth(&part)));
         for item in messages(&page.versions, true) {
@@ -181,8 +188,9 @@ impl<R> Replica<R> {
             self.snapshots.retained =
                 (first_retained <= index).then(|| (writer.meta.clone(), first_retained));
         }
+        let is_repair = self.storage.is_damaged();
         let mut ops = self.storage.snapshot_durable(SOURCE);
-        if self.storage.log_room() < LogRoom::Enough {
+        if is_repair || self.storage.log_room() < LogRoom::Enough {
             ops.extend(self.storage.snapshot_abandon());
         }
         ops

@@ -7,7 +7,7 @@ use std::{fs, io};
 
 use bytes::{Buf, Bytes, BytesMut};
 use glommio::io::DmaFile;
-use rustix::fs::{AtFlags, OFlags, StatxFlags, fcntl_setfl, statx};
+use rustix::fs::{Advice, AtFlags, OFlags, StatxFlags, fadvise, fcntl_setfl, statx};
 
 use super::{epoll, unblock, uring};
 
@@ -79,12 +79,20 @@ impl File {
 
     /// Reads up to `len_bytes` at any offset, fewer only at the end of the file.
     pub(crate) async fn read_at(&self, offset: u64, len_bytes: usize) -> io::Result<Bytes> {
-        let skipped = (offset % ALIGN_BYTES as u64) as usize;
-        let file = Arc::clone(&self.file);
-        let mut buffer = aligned_zeros((skipped + len_bytes).next_multiple_of(ALIGN_BYTES));
+        let (file, buffer) = (Arc::clone(&self.file), read_buffer(offset, len_bytes));
+        unblock(move || read_into(buffer, &file, offset, len_bytes)).await
+    }
+
+    /// Opens a file, and reads from its device as [`read_at`](File::read_at) does.
+    pub(crate) async fn read_once(path: &Path, offset: u64, len_bytes: usize) -> io::Result<Bytes> {
+        let (path, buffer) = (path.to_owned(), read_buffer(offset, len_bytes));
         unblock(move || {
-            let read = file.read_at(&mut buffer, offset - skipped as u64)?;
-            Ok(buffer.freeze().slice(skipped.min(read)..read.min(skipped + len_bytes)))
+            let file = fs::File::open(path)?;
+            if !enable_direct_io(&file) {
+                // The read is still correct if the cached pages stay.
+                let _ = fadvise(&file, 0, None, Advice::DontNeed);
+            }
+            read_into(buffer, &file, offset, len_bytes)
         })
         .await
     }
@@ -101,6 +109,23 @@ fn enable_direct_io(file: &fs::File) -> bool {
     let status = statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN);
     let needed = status.map_or(0, |it| it.stx_dio_offset_align.max(it.stx_dio_mem_align));
     needed as usize <= ALIGN_BYTES && fcntl_setfl(file, OFlags::DIRECT).is_ok()
+}
+
+fn read_buffer(offset: u64, len_bytes: usize) -> BytesMut {
+    let skipped = (offset % ALIGN_BYTES as u64) as usize;
+    aligned_zeros((skipped + len_bytes).next_multiple_of(ALIGN_BYTES))
+}
+
+/// Reads whole blocks into a [`read_buffer`], and returns the requested part of them.
+fn read_into(
+    mut buffer: BytesMut,
+    file: &fs::File,
+    offset: u64,
+    len_bytes: usize,
+) -> io::Result<Bytes> {
+    let skipped = (offset % ALIGN_BYTES as u64) as usize;
+    let read = file.read_at(&mut buffer, offset - skipped as u64)?;
+    Ok(buffer.freeze().slice(skipped.min(read)..read.min(skipped + len_bytes)))
 }
 
 fn aligned_zeros(len_bytes: usize) -> BytesMut {

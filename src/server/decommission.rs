@@ -1,12 +1,13 @@
-//! Moves a server's data aside after the server was removed from its cluster.
+//! Moves a server's data aside after the server was removed from its cluster, or before it heals.
 //!
-//! A removed server may only return as a new one: its old identity is not a member any more, and
-//! its log may contain entries that the cluster does not have.
+//! Such a server may only return as a new one. The log of a removed one may contain entries that
+//! the cluster does not have, and a damaged one may have lost entries and votes.
 //!
 //! ```text
 //!  data directory
-//!  +-- former-member    empty; the directory has belonged to a cluster
-//!  +-- left-<node>/     the files of a removed server
+//!  +-- former-member     empty; the directory has belonged to a cluster
+//!  +-- left-<node>/      the files of a removed server
+//!  +-- damaged-<node>/   damaged files, until the server that replaces them has caught up
 //! ```
 //!
 //! The mark is separate from the archives, because operators delete those to free space.
@@ -18,8 +19,10 @@ use std::path::{Path, PathBuf};
 use crate::storage::FileName;
 use crate::types::NodeId;
 
-/// The prefix of the names of archives.
-const PREFIX: &str = "left-";
+/// The prefix of the archive of a removed server.
+const LEFT: &str = "left-";
+/// The prefix of an archive of damaged files. The id is that of the server that replaces them.
+const DAMAGED: &str = "damaged-";
 /// Marks an archive until all files are moved into it.
 const INCOMPLETE: &str = "incomplete";
 /// Marks a data directory that has belonged to a cluster.
@@ -30,7 +33,32 @@ const FORMER_MEMBER: &str = "former-member";
 /// # Errors
 /// When a file cannot be moved. [`finish`] completes an interrupted move.
 pub(super) fn set_aside(data_dir: &Path, node: NodeId) -> io::Result<PathBuf> {
-    let archive = data_dir.join(format!("{PREFIX}{node}"));
+    archive(data_dir, data_dir.join(format!("{LEFT}{node}")))
+}
+
+/// Moves damaged files into an archive, for which the server `successor` is to copy the data, and
+/// returns the archive's path. Deletes the spare segments, which hold no data, to make room.
+///
+/// # Errors
+/// When a file cannot be moved. [`finish`] completes an interrupted move.
+pub(super) fn set_damaged_aside(data_dir: &Path, successor: NodeId) -> io::Result<PathBuf> {
+    for entry in fs::read_dir(data_dir)?.collect::<io::Result<Vec<_>>>()? {
+        if let Some(FileName::Spare(_)) = entry.file_name().to_str().and_then(FileName::parse) {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    archive(data_dir, data_dir.join(format!("{DAMAGED}{successor}")))
+}
+
+/// Returns the archives of damaged files. The server heals while there is one.
+///
+/// # Errors
+/// When the directory cannot be read.
+pub(super) fn damaged_archives(data_dir: &Path) -> io::Result<Vec<PathBuf>> {
+    archives_named(data_dir, DAMAGED)
+}
+
+fn archive(data_dir: &Path, archive: PathBuf) -> io::Result<PathBuf> {
     fs::create_dir_all(&archive)?;
     mark(data_dir, FORMER_MEMBER)?;
     mark(&archive, INCOMPLETE)?;
@@ -74,11 +102,15 @@ pub fn was_member(data_dir: &Path) -> bool {
 }
 
 fn archives(data_dir: &Path) -> io::Result<Vec<PathBuf>> {
+    Ok([archives_named(data_dir, LEFT)?, damaged_archives(data_dir)?].concat())
+}
+
+fn archives_named(data_dir: &Path, prefix: &str) -> io::Result<Vec<PathBuf>> {
     let is_node = |id: &str| u64::from_str_radix(id, 16).is_ok_and(|n| NodeId(n).to_string() == id);
     let mut archives = Vec::new();
     for entry in fs::read_dir(data_dir)? {
         let entry = entry?;
-        if entry.file_name().to_string_lossy().strip_prefix(PREFIX).is_some_and(is_node) {
+        if entry.file_name().to_string_lossy().strip_prefix(prefix).is_some_and(is_node) {
             archives.push(entry.path());
         }
     }

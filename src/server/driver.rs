@@ -13,11 +13,12 @@ use futures_lite::future::{or, yield_now};
 
 use super::disk::{DataDir, may_retry};
 use super::executor::Common;
+use super::healing::Damage;
 use super::memory::Resident;
 use super::mesh::{Mesh, Message};
 use super::shared::Phase;
 use super::startup::Startup;
-use super::{ServeError, cannot_open, event_log, fail_stop};
+use super::{ServeError, cannot_open, decommission, event_log, fail_stop};
 use crate::replica::{Action, DiskQueue, FileRead, Replica, Seeds, Status};
 use crate::rpc::grpc::{Offer, Router, Scheme};
 use crate::rpc::lookup;
@@ -83,7 +84,7 @@ impl Driver {
         mesh: &Rc<Mesh>,
     ) -> Result<Rc<Driver>, ServeError> {
         let disk = DataDir::open(&plan.data_dir).map_err(cannot_open)?;
-        let addr = plan.config.gossip.identity.addr;
+        let (addr, is_healing) = (plan.config.gossip.identity.addr, plan.config.is_healing);
         let replica = Replica::new(plan.config, plan.storage, plan.recovered, 0);
         let is_encrypted =
             |(_, offer): &(_, Offer)| offer.grpc && offer.scheme != Scheme::Plaintext;
@@ -118,6 +119,8 @@ impl Driver {
             while let Err(error) = driver.disk.execute(op).await {
                 if !may_retry(op, &error) {
                     fail_stop::disk_failed(&error);
+                } else if is_healing {
+                    fail_stop::no_room_to_heal();
                 }
                 driver.warn_full(&error);
                 Timer::new(FULL_PAUSE).await;
@@ -229,6 +232,7 @@ impl Driver {
         self.start_jobs();
         let service = self.service.borrow();
         self.common.shared.serving.store(service.is_ready(), Ordering::Relaxed);
+        self.common.shared.corrupt.store(service.replica.is_corrupt(), Ordering::Relaxed);
         self.mesh.set_caught_up(service.may_shards_answer());
         has_more
     }
@@ -281,10 +285,35 @@ impl Driver {
                 self.common.shared.enter(Phase::Draining);
             }
             Action::Duplicate { at } => fail_stop::duplicate(at),
+            Action::Fail(error) if error.is_damage() => self.heal(true, error.to_string()),
             Action::Fail(error) => fail_stop::disk_failed(&error),
+            Action::Differs(index) => {
+                self.heal(false, format!("the store differs from a majority's at entry {index}"))
+            }
+            Action::Healed => self.delete_damaged_files(),
+            Action::NoRoomToHeal => fail_stop::no_room_to_heal(),
             Action::Event(event) => event_log::record(&event, &self.common.join_flags),
             Action::Trace(_) => unreachable!("only the simulator has steps traced"),
         }
+    }
+
+    /// Stops at once. Starts again to heal, unless that is turned off or the server is stopping.
+    fn heal(&self, is_on_disk: bool, text: String) -> ! {
+        let damage = Damage { is_on_disk, text };
+        let is_stopping = self.common.shared.has_reached(Phase::Draining);
+        if self.common.may_heal && !is_stopping { damage.restart() } else { damage.stop() }
+    }
+
+    fn delete_damaged_files(self: &Rc<Self>) {
+        let driver = Rc::clone(self);
+        runtime::spawn(async move {
+            let archives = decommission::damaged_archives(driver.disk.dir());
+            match async { driver.disk.remove_dirs(archives?).await }.await {
+                Ok(()) => tracing::info!("healed: caught up, and deleted the damaged files"),
+                Err(error) => tracing::warn!(%error, "healed, but cannot delete the damaged files"),
+            }
+        })
+        .detach();
     }
 
     fn write(self: &Rc<Self>, queue: DiskQueue, op: DiskOp) {
@@ -322,13 +351,16 @@ impl Driver {
         runtime::spawn(async move {
             let result = match read.is_sequential() {
                 true => driver.read_in_sequence(&read).await,
+                false if read.is_scrub() => {
+                    driver.disk.read_once(read.file, read.offset, read.max_bytes).await
+                }
                 false => driver.disk.read_at(read.file, read.offset, read.max_bytes).await,
             };
             // A snapshot may be removed while a follower reads it.
             if let Err(error) = &result
                 && error.kind() != ErrorKind::NotFound
             {
-                tracing::warn!(%error, "cannot read a snapshot");
+                tracing::warn!(%error, "cannot read a file");
             }
             driver.tell(|replica, now_ms| replica.file_read(read, result, now_ms));
         })
@@ -433,7 +465,7 @@ pub(super) fn free(mut garbage: Garbage) {
 }
 
 /// Returns the addresses of `names` and the names without one. Logs those not in `reported`.
-fn resolve(names: &[String], reported: &BTreeSet<String>) -> (Seeds, BTreeSet<String>) {
+pub(super) fn resolve(names: &[String], reported: &BTreeSet<String>) -> (Seeds, BTreeSet<String>) {
     let (mut seeds, mut unresolved) = (Seeds::default(), BTreeSet::new());
     for name in names {
         match name.to_socket_addrs() {

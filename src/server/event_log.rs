@@ -4,8 +4,8 @@ use tracing::{debug, error, info, warn};
 
 use super::JoinFlags;
 use crate::raft::StepDown;
-use crate::replica::{Alarms, Bootstrap, Event, Rejection, Waiting};
-use crate::types::{Configuration, LogRoom, NodeId};
+use crate::replica::{Alarms, Bootstrap, Event, Integrity, Rejection, Waiting};
+use crate::types::{Configuration, Corruption, LogRoom, NodeId};
 
 /// Logs `event` as one line.
 pub(super) fn record(event: &Event, flags: &JoinFlags) {
@@ -57,6 +57,7 @@ pub(super) fn record(event: &Event, flags: &JoinFlags) {
         Event::RemovalUnfinished => info!("removal not finished in time; it may still complete"),
         Event::DamagedSnapshot(error) => warn!(error, "a received snapshot is damaged"),
         Event::Alarms { alarms, max_memory_bytes } => record_alarms(*alarms, *max_memory_bytes),
+        Event::Integrity(event) => record_integrity(*event),
         Event::LogRoom(LogRoom::Enough) => info!("the disk has room for the log again"),
         Event::LogRoom(room) => warn!(?room, "disk full: the log cannot grow much more"),
         Event::TooOld { name, known, required } => error!(
@@ -89,6 +90,32 @@ fn record_alarms(alarms: Alarms, max_memory_bytes: usize) {
     }
     if !alarms.any() {
         info!("accepting new values again");
+    }
+}
+
+fn record_integrity(event: Integrity) {
+    match event {
+        Integrity::FileDamaged(file) => {
+            warn!(%file, "found damage in a file; repairing it from memory. Check the disk");
+        }
+        Integrity::FilesRepaired => info!("repaired the damaged files"),
+        Integrity::Agreed(index) => debug!(index = index.0, "the hashes of a majority agree"),
+        Integrity::Differs(member) => {
+            error!(%member, "the store of a member differs from a majority's; check its memory");
+        }
+        Integrity::MemoryDamaged => error!(
+            "alarm CORRUPT: the memory of this member is damaged, so it takes no snapshot. It heals \
+             if a majority of the others agrees; otherwise restart it to load its files"
+        ),
+        Integrity::Alarm(Corruption::Damaged) => error!(
+            "alarm CORRUPT: the memory of a member is damaged, and the others are no majority; \
+             restart the member that logs its damage"
+        ),
+        Integrity::Alarm(Corruption::Disputed) => error!(
+            "alarm CORRUPT: the stores of the members differ, and none has a majority; nothing is \
+             discarded. Start the missing members, or see docs/runbook.md"
+        ),
+        Integrity::Alarm(Corruption::None) => info!("the alarm CORRUPT is cleared"),
     }
 }
 

@@ -29,6 +29,8 @@ pub(super) struct Common {
     /// See [`grpc::Security::hosts`].
     pub(super) hosts: Vec<String>,
     pub(super) has_console: bool,
+    /// A server with damaged data asks to copy it from the others.
+    pub(super) may_heal: bool,
     pub(super) join_flags: JoinFlags,
     /// Seeds the hash of the keys. It is secret, so that clients cannot cause collisions.
     pub(super) hash_seed: u64,

@@ -3,7 +3,7 @@
 //! After a failed write or sync it is unknown what is durable. Nothing is retried; the next start
 //! recovers what the disk holds. If two processes use one identity, that identity could vote twice.
 
-use std::error::Error;
+use std::fmt::Display;
 use std::net::SocketAddr;
 
 use super::logging;
@@ -14,11 +14,30 @@ const EXIT_DISK_FAILED: i32 = 74;
 const EXIT_DUPLICATE: i32 = 78;
 
 /// Ends the process because the disk failed. Deleted files are noticed only after a while.
-pub(super) fn disk_failed(error: &dyn Error) -> ! {
+pub(super) fn disk_failed(error: &dyn Display) -> ! {
     tracing::error!(
         %error,
         "the disk failed; stopping. If files were deleted or replaced, this member may have lost \
          writes that it acknowledged, also after that; only other members or a backup can have them"
+    );
+    logging::exit(EXIT_DISK_FAILED);
+}
+
+/// Ends the process because its store differs from that of a majority, and it cannot heal.
+pub(super) fn differs(error: &str) -> ! {
+    tracing::error!(
+        error,
+        "the data is damaged; stopping. Nothing was changed. If the other members serve (`mokv \
+         status`), move the data directory aside and start again to get their data"
+    );
+    logging::exit(EXIT_DISK_FAILED);
+}
+
+/// Ends the process because the disk cannot hold a copy of the data beside the damaged files.
+pub(super) fn no_room_to_heal() -> ! {
+    tracing::error!(
+        "disk full: cannot heal; stopping. Enlarge the volume or, if the other members serve \
+         (`mokv status`), delete the directories damaged-* in the data directory"
     );
     logging::exit(EXIT_DISK_FAILED);
 }

@@ -19,6 +19,7 @@ mod driver;
 mod event_log;
 mod executor;
 mod fail_stop;
+mod healing;
 mod listeners;
 pub mod logging;
 mod machine;
@@ -100,7 +101,7 @@ pub fn run(settings: Settings) -> Result<(), ServeError> {
         metrics::serve(Arc::clone(&metrics), Arc::clone(&shared), addr)
             .map_err(|error| cannot_listen(addr, error))?;
     }
-    let plan = startup::prepare(&settings, peer_addr, addrs.peer)?;
+    let plan = startup::prepare(&settings, peer_addr, addrs.peer, &tls, &shared)?;
     let node = plan.config.raft.id;
     let password_jobs = auth::Hashers::count();
     let common = Common {
@@ -121,6 +122,7 @@ pub fn run(settings: Settings) -> Result<(), ServeError> {
         tunnels_gossip: settings.listeners.is_some(),
         hosts: settings.browser_hosts(),
         has_console: settings.console,
+        may_heal: settings.heal_timeout_ms > 0,
         join_flags: settings.join_flags,
         hash_seed: startup::random_u64(),
         drain_timeout: Duration::from_millis(settings.drain_timeout_ms),

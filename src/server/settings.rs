@@ -97,6 +97,12 @@ pub struct Settings {
     pub dead_server_timeout_ms: u64,
     /// Unless it is forced, a voter is removed only if at least this many voters remain.
     pub min_voters: usize,
+    /// The time for which a server with damaged data waits for a leader, in milliseconds; 0 disables
+    /// healing.
+    pub heal_timeout_ms: u64,
+    /// The interval at which files are verified and stores are compared, in milliseconds; 0 disables
+    /// the periodic checks.
+    pub corrupt_check_ms: u64,
     /// The resident memory at which new values are refused, in bytes; 0 means
     /// 75% of the memory that this process may have.
     pub max_memory_bytes: usize,
@@ -156,6 +162,8 @@ impl Default for Settings {
             join_flags: JoinFlags::default(),
             dead_server_timeout_ms: 600_000,
             min_voters: 3,
+            heal_timeout_ms: 30_000,
+            corrupt_check_ms: 10 * 60 * 1_000,
             max_memory_bytes: 0,
             history_bytes: None,
             // Kubernetes expects five minutes.

@@ -28,6 +28,8 @@ pub(super) enum Phase {
 pub(super) struct Shared {
     /// True while this server knows a leader and has applied up to it.
     pub(super) serving: AtomicBool,
+    /// True while the alarm `CORRUPT` is raised.
+    pub(super) corrupt: AtomicBool,
     /// True once this server was removed from its cluster.
     pub(super) removed: AtomicBool,
     /// By [`Phase`]. Each is cancelled when its phase or a later one begins.
@@ -42,6 +44,7 @@ impl Shared {
     pub(super) fn new(executors: usize) -> Shared {
         Shared {
             serving: AtomicBool::new(false),
+            corrupt: AtomicBool::new(false),
             removed: AtomicBool::new(false),
             phases: Default::default(),
             shards: AtomicUsize::new(executors - 1),
@@ -59,6 +62,11 @@ impl Shared {
         self.phases[phase as usize].cancelled().await;
     }
 
+    /// Returns whether the server is in `phase` or a later one.
+    pub(super) fn has_reached(&self, phase: Phase) -> bool {
+        self.phases[phase as usize].is_cancelled()
+    }
+
     /// Notes that the replica's executor runs.
     pub(super) fn note_running(&self) {
         *self.seen_running.lock().expect("no code panics while it holds this lock") =
@@ -69,6 +77,11 @@ impl Shared {
     pub(super) fn health(&self, probe: Probe) -> bool {
         let seen = *self.seen_running.lock().expect("no code panics while it holds this lock");
         let is_running = seen.is_some_and(|seen| seen.elapsed() < MAX_UNRESPONSIVE);
-        is_running && (probe == Probe::Running || self.serving.load(Ordering::Relaxed))
+        is_running
+            && match probe {
+                Probe::Running => true,
+                Probe::Ready => self.serving.load(Ordering::Relaxed),
+                Probe::Intact => !self.corrupt.load(Ordering::Relaxed),
+            }
     }
 }

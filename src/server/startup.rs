@@ -1,5 +1,6 @@
 //! Prepares a server before any executor runs: its identity, configuration and recovered data.
 
+use std::fmt::Display;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -7,8 +8,12 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use rustix::rand::{GetRandomFlags, getrandom};
 
 use super::disk::StdDisk;
+use super::healing::{self, Damage, Grant};
+use super::listeners::Tls;
+use super::shared::Shared;
 use super::{ServeError, Settings, cannot_open, decommission, machine};
 use crate::replica::Bootstrap;
+use crate::rpc::peer::PeerConfig;
 use crate::storage::{DiskOp, Identity, SEGMENT_BYTES, Storage};
 use crate::types::{ClusterId, Format, NodeId};
 use crate::{gossip, raft, replica};
@@ -34,16 +39,45 @@ pub(super) struct Startup {
     pub(super) bind: SocketAddr,
 }
 
-/// Recovers the data directory, or plans a new one if it is empty. Others dial `addr`.
+/// Recovers the data directory, or plans a new one if it is empty or may heal. Others dial `addr`.
 pub(super) fn prepare(
     settings: &Settings,
     addr: SocketAddr,
     bind: SocketAddr,
+    tls: &Tls,
+    shared: &Shared,
 ) -> Result<Startup, ServeError> {
     decommission::finish(&settings.data_dir).map_err(cannot_open)?;
     let disk = StdDisk::new(&settings.data_dir);
     disk.settle().map_err(cannot_open)?;
-    let (identity, storage, first_ops, recovered) = match Storage::recover(&disk, SEGMENT_BYTES)? {
+    let mut new = Identity { node: NodeId(random_u64()), cluster: None };
+    let ask = |damage: &dyn Display| {
+        let (credentials, tunnel_from) =
+            (tls.peers.clone(), settings.listeners.as_ref().map(|_| addr));
+        let peers =
+            PeerConfig { bind, node: new.node, seed: random_u64(), credentials, tunnel_from };
+        healing::ask(damage, &member(settings, new, addr), peers, settings, shared)
+    };
+    let (found, grant) = match Damage::inherited() {
+        Some(damage) => (None, Some(ask(&damage.text).unwrap_or_else(|| damage.stop()))),
+        None => match Storage::recover(&disk, SEGMENT_BYTES) {
+            Err(error) if error.is_damage() && settings.heal_timeout_ms > 0 => {
+                (None, Some(ask(&error).ok_or(error)?))
+            }
+            recovered => (recovered?, None),
+        },
+    };
+    let mut seeds = settings.start_join_addrs.clone();
+    if let Some(Grant { identity, members }) = grant {
+        let archive = decommission::set_damaged_aside(&settings.data_dir, identity.node);
+        let archive = archive.map_err(cannot_open)?;
+        tracing::warn!(archive = %archive.display(), "set the damaged data aside; healing");
+        if seeds.is_empty() {
+            seeds = members;
+        }
+        new = identity;
+    }
+    let (identity, storage, first_ops, recovered) = match found {
         Some(found) => {
             if let Some((file, offset)) = found.report.torn_block {
                 tracing::info!(%file, offset, "dropped a write that a crash had cut short");
@@ -62,32 +96,21 @@ pub(super) fn prepare(
             (found.identity, found.storage, found.repairs, recovered)
         }
         None => {
-            let identity = Identity { node: NodeId(random_u64()), cluster: None };
-            tracing::info!(node = %identity.node, "the data directory is empty: this is a new server");
-            let (storage, first_ops) = Storage::create(identity, SEGMENT_BYTES);
-            (identity, storage, first_ops, raft::Recovered::default())
+            tracing::info!(node = %new.node, "the data directory is empty: this is a new server");
+            let (storage, first_ops) = Storage::create(new, SEGMENT_BYTES);
+            (new, storage, first_ops, raft::Recovered::default())
         }
     };
     let is_former_member = identity.cluster.is_none()
         && decommission::is_former_member(&settings.data_dir).map_err(cannot_open)?;
-    Ok(Startup {
-        data_dir: settings.data_dir.clone(),
-        storage,
-        first_ops,
-        config: config(settings, identity, is_former_member, addr),
-        recovered,
-        seeds: settings.start_join_addrs.clone(),
-        bind,
-    })
+    let damaged = decommission::damaged_archives(&settings.data_dir).map_err(cannot_open)?;
+    let config = config(settings, identity, is_former_member, !damaged.is_empty(), addr);
+    let data_dir = settings.data_dir.clone();
+    Ok(Startup { data_dir, storage, first_ops, config, recovered, seeds, bind })
 }
 
-fn config(
-    settings: &Settings,
-    identity: Identity,
-    is_former_member: bool,
-    addr: SocketAddr,
-) -> replica::Config {
-    let member = gossip::Identity {
+fn member(settings: &Settings, identity: Identity, addr: SocketAddr) -> gossip::Identity {
+    gossip::Identity {
         id: identity.node,
         name: settings.node_name.clone(),
         cluster: identity.cluster,
@@ -95,7 +118,17 @@ fn config(
         peer_addr: settings.bind_addr.clone(),
         rpc_addr: settings.advertised_rpc_addr(),
         incarnation: unix_ms(),
-    };
+    }
+}
+
+fn config(
+    settings: &Settings,
+    identity: Identity,
+    is_former_member: bool,
+    is_healing: bool,
+    addr: SocketAddr,
+) -> replica::Config {
+    let member = member(settings, identity, addr);
     let max_memory_bytes = machine::memory_limit_bytes(settings.max_memory_bytes);
     replica::Config {
         raft: raft::Config::lan(identity.node, random_u64()),
@@ -106,6 +139,8 @@ fn config(
             expected => Bootstrap::Together(expected),
         },
         is_former_member,
+        is_healing,
+        check_interval_ms: settings.corrupt_check_ms,
         fresh_cluster: ClusterId(random_u64()),
         snapshots: replica::SnapshotPolicy::default(),
         membership: replica::MembershipPolicy {

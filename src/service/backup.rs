@@ -55,6 +55,10 @@ impl Stream<SnapshotRequest, SnapshotResponse> for Sending {
         let Some(encoder) = &mut self.encoder else { return Ok(Next::End) };
         let page = cx.replica.store().next_page(&mut self.view, cx.shared.limits.part_bytes);
         let page = page.ok_or(Error::BackupEnded)?;
+        if !cx.replica.store().verify(&page) {
+            let advice = "this member's memory is damaged; save the backup from another member";
+            return Err(Error::Refused(advice.to_owned()).into());
+        }
         self.pieces.extend(encoder.push(&page));
         if let Some(encoder) = self.encoder.take_if(|_| page.is_last) {
             self.pieces.extend(encoder.finish());

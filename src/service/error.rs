@@ -148,8 +148,8 @@ pub enum Error {
     #[error("{0}. Nothing was done")]
     ProtocolViolation(String),
     #[error(
-        "unknown health service {0:?}; ask for \"\", \"liveness\", \"readiness\", \"startup\" or a \
-         service of this server"
+        "unknown health service {0:?}; ask for \"\", \"liveness\", \"readiness\", \"startup\", \
+         \"integrity\" or a service of this server"
     )]
     UnknownHealthService(String),
 }

@@ -16,6 +16,8 @@ pub enum Probe {
     Running,
     /// `""`, `"readiness"` and each gRPC service: clients should be sent to this server.
     Ready,
+    /// `"integrity"`: the alarm `CORRUPT` is not raised.
+    Intact,
 }
 
 impl Probe {
@@ -25,6 +27,7 @@ impl Probe {
         match name {
             "liveness" | "startup" => Some(Probe::Running),
             "" | "readiness" => Some(Probe::Ready),
+            "integrity" => Some(Probe::Intact),
             _ => reflection::has_service(name).then_some(Probe::Ready),
         }
     }
@@ -53,6 +56,7 @@ pub(super) fn watch(
 fn response(probe: Option<Probe>, cx: &Context<'_>) -> HealthCheckResponse {
     let status = match probe {
         Some(Probe::Ready) if !cx.shared.is_ready(cx.replica) => ServingStatus::NotServing,
+        Some(Probe::Intact) if cx.replica.is_corrupt() => ServingStatus::NotServing,
         Some(_) => ServingStatus::Serving,
         None => ServingStatus::ServiceUnknown,
     };

@@ -12,7 +12,7 @@ use crate::types::{NodeId, Revision};
 /// The version of etcd whose API this is. Kubernetes asks for at least 3.5.13.
 pub const ETCD_VERSION: &str = "3.6.0";
 
-/// Lists NOSPACE while new values are refused. It cannot be set or disarmed, and clears by itself.
+/// Lists the alarms. They cannot be set or disarmed, and clear by themselves.
 pub(super) fn alarm(
     request: &pb::AlarmRequest,
     cx: &mut Context<'_>,
@@ -23,10 +23,17 @@ pub(super) fn alarm(
     // Probes list the alarms, and must not wait for a leader.
     cx.read(true)?;
     let header = cx.replica.header();
-    let is_asked = request.action() == AlarmAction::Get && request.alarm() != AlarmType::Corrupt;
-    let alarm = pb::AlarmMember { member_id: header.member_id, alarm: AlarmType::Nospace.into() };
-    let alarms = if is_asked && cx.replica.alarms().any() { vec![alarm] } else { Vec::new() };
+    let is_asked = |alarm: &AlarmType| {
+        request.action() == AlarmAction::Get && [AlarmType::None, *alarm].contains(&request.alarm())
+    };
+    let member = |it: AlarmType| pb::AlarmMember { member_id: header.member_id, alarm: it.into() };
+    let alarms = raised_alarms(cx).filter(is_asked).map(member).collect();
     Ok(pb::AlarmResponse { header: Some(header), alarms })
+}
+
+fn raised_alarms(cx: &Context<'_>) -> impl Iterator<Item = AlarmType> + use<> {
+    let no_space = cx.replica.alarms().any().then_some(AlarmType::Nospace);
+    no_space.into_iter().chain(cx.replica.is_corrupt().then_some(AlarmType::Corrupt))
 }
 
 pub(super) fn status(
@@ -35,10 +42,8 @@ pub(super) fn status(
 ) -> Handled<Box<pb::StatusResponse>> {
     recovered(cx)?;
     let status = cx.replica.status();
-    let errors = [
-        status.leader.is_none().then(|| "etcdserver: no leader".to_owned()),
-        cx.replica.alarms().any().then(|| format!("memberID:{} alarm:NOSPACE", status.id.0)),
-    ];
+    let no_leader = status.leader.is_none().then(|| "etcdserver: no leader".to_owned());
+    let alarm = |it: AlarmType| format!("memberID:{} alarm:{}", status.id.0, it.as_str_name());
     // etcdctl divides by this size.
     let db_size = cx.replica.store().payload_bytes().max(1) as i64;
     Ok(Box::new(pb::StatusResponse {
@@ -49,7 +54,7 @@ pub(super) fn status(
         raft_index: status.commit.0,
         raft_term: status.term.0,
         raft_applied_index: status.applied.0,
-        errors: errors.into_iter().flatten().collect(),
+        errors: no_leader.into_iter().chain(raised_alarms(cx).map(alarm)).collect(),
         db_size_in_use: db_size,
         is_learner: status.role == Role::Learner,
         storage_version: ETCD_VERSION.to_owned(),

@@ -58,6 +58,9 @@ impl Page {
             ("", "version") => (Format::Version, Vec::new()),
             ("", "health") => {
                 let mut checks: Vec<_> = included(&[Check::NoAlarm(AlarmType::Nospace)]);
+                if !has("exclude", AlarmType::Corrupt.as_str_name()) {
+                    checks.push(Check::NoAlarm(AlarmType::Corrupt));
+                }
                 checks.push(if has("serializable", "true") { Check::Answers } else { Check::Read });
                 (Format::Health, checks)
             }

@@ -38,6 +38,8 @@ impl Solo {
             gossip: gossip::Config::lan(member, 1),
             bootstrap: Bootstrap::Alone,
             is_former_member: false,
+            is_healing: false,
+            check_interval_ms: 0,
             fresh_cluster: ClusterId(2),
             snapshots: replica::SnapshotPolicy::default(),
             membership: replica::MembershipPolicy { dead_after_ms: 0, min_voters: 1 },

@@ -9,6 +9,7 @@ use super::hard_state;
 use super::identity::Identity;
 use super::op::{BLOCK_BYTES, BlockWrite, Disk, DiskOp, FileName, SnapshotSource};
 use super::recovery::{self, Recovered, RecoveryError};
+use super::scrub::Scrubbed;
 use super::snapshot::SnapshotWriteError;
 use super::wal::Wal;
 use crate::types::{ClusterId, Entry, HardState, Index, LogRoom, SnapshotMeta};
@@ -24,8 +25,9 @@ pub struct Storage {
     /// The last hard state written. The next one must not be older.
     hard_state: HardState,
     hard_state_record: DualRecord,
-    wal: Wal,
-    snapshots: Snapshots,
+    pub(super) wal: Wal,
+    pub(super) snapshots: Snapshots,
+    pub(super) scrubbed: Scrubbed,
 }
 
 impl Storage {
@@ -48,10 +50,9 @@ impl Storage {
         ops.push(DiskOp::Rename { from: temp, to: Identity::FILE });
         ops.push(DiskOp::SyncDir);
         let identity_record = identity_record.renamed(Identity::FILE);
-        let (hard_state, snapshots) = (HardState::default(), Snapshots::default());
-        let storage =
-            Storage { identity, identity_record, hard_state, hard_state_record, wal, snapshots };
-        (storage, ops)
+        let hard_state = (HardState::default(), hard_state_record);
+        let snapshots = Snapshots::default();
+        (Storage::recovered((identity, identity_record), hard_state, wal, snapshots), ops)
     }
 
     /// Recovers the storage from a data directory. Returns `None` if no server has started there
@@ -72,7 +73,29 @@ impl Storage {
         wal: Wal,
         snapshots: Snapshots,
     ) -> Storage {
-        Storage { identity, identity_record, hard_state, hard_state_record, wal, snapshots }
+        let scrubbed = Scrubbed::new([identity_record, hard_state_record], &wal);
+        Storage {
+            identity,
+            identity_record,
+            hard_state,
+            hard_state_record,
+            wal,
+            snapshots,
+            scrubbed,
+        }
+    }
+
+    /// Returns the identity's record and that of term and vote.
+    pub(super) fn records(&self) -> [DualRecord; 2] {
+        [self.identity_record, self.hard_state_record]
+    }
+
+    /// Returns the bytes of a copy in the file of one of the [`records`](Storage::records).
+    pub(super) fn record_copy(&self, file: FileName) -> Bytes {
+        match file {
+            Identity::FILE => self.identity_record.encode(&self.identity.encode()),
+            _ => self.hard_state_record.encode(&hard_state::encode(self.hard_state)),
+        }
     }
 
     /// Returns the node id and the cluster id of this server.
@@ -283,6 +306,8 @@ pub(super) struct Snapshots {
     /// At most [`SNAPSHOTS_KEPT`], all durable.
     kept: BTreeSet<Index>,
     writing: BTreeMap<SnapshotSource, Writing>,
+    /// Damage was found in the newest one.
+    pub(super) is_damaged: bool,
 }
 
 #[derive(Debug)]
@@ -316,6 +341,7 @@ impl Snapshots {
     }
 
     fn keep(&mut self, index: Index) -> Vec<DiskOp> {
+        self.is_damaged &= Some(index) < self.newest();
         self.kept.insert(index);
         let mut ops = Vec::new();
         while self.kept.len() > SNAPSHOTS_KEPT {

@@ -109,7 +109,13 @@ impl DualRecord {
         Some(RecordRead { record, payload, repairs, differed })
     }
 
-    fn encode(&self, payload: &[u8]) -> Bytes {
+    /// Returns the number of updates so far.
+    pub(super) fn sequence(&self) -> u64 {
+        self.sequence
+    }
+
+    /// Returns the bytes of a copy.
+    pub(super) fn encode(&self, payload: &[u8]) -> Bytes {
         assert!(payload.len() <= MAX_PAYLOAD_BYTES, "a record of {} bytes", payload.len());
         let mut copy = BytesMut::with_capacity(HEADER_BYTES + payload.len());
         copy.put_u32_le(0);

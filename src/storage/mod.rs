@@ -27,9 +27,9 @@
 //! the process, unless it [may wait for free space](DiskOp::can_wait_for_room).
 //!
 //! # Not here
-//! Storage has no clock and no retries, and it does not repair damaged logs or snapshots: recovery
-//! reports a [`RecoveryError`], and the server gets its data back from its peers. Without peers, an
-//! operator can [`salvage()`] what is intact.
+//! Storage has no clock and no retries. A running server finds damage with a [`Scrub`], and repairs
+//! it from memory. Recovery cannot: it reports a [`RecoveryError`], and the server gets its data back
+//! from its peers. Without peers, an operator can [`salvage()`] what is intact.
 
 mod crash_disk;
 mod data_dir;
@@ -39,6 +39,7 @@ mod identity;
 mod op;
 mod recovery;
 mod salvage;
+mod scrub;
 mod snapshot;
 #[cfg(test)]
 mod testing;
@@ -47,9 +48,10 @@ mod wal;
 pub use crash_disk::{CrashDisk, Replaced, SECTOR_BYTES};
 pub use data_dir::Storage;
 pub use identity::Identity;
-pub use op::{BLOCK_BYTES, BlockWrite, Disk, DiskOp, FileName, SnapshotSource};
+pub use op::{BLOCK_BYTES, BlockWrite, Disk, DiskOp, FileName, SnapshotSource, UNREADABLE};
 pub use recovery::{Damage, Recovered, RecoveryError, RecoveryReport, file_versions};
-pub use salvage::{Finding, Salvage, salvage};
+pub use salvage::{Finding, Remains, Salvage, remains, salvage};
+pub use scrub::Scrub;
 pub use snapshot::{
     MAX_FRAME_BYTES, SnapshotDecoder, SnapshotEncoder, SnapshotError, SnapshotPart,
     SnapshotSummary, SnapshotWriteError, VERSION as SNAPSHOT_VERSION, read_intact_parts,

@@ -11,6 +11,9 @@ use crate::types::Index;
 /// The unit of every write and of every file's length, in bytes. O_DIRECT can always transfer it.
 pub const BLOCK_BYTES: usize = 4096;
 
+/// The kind of error with which a driver reports that the device cannot read stored bytes.
+pub const UNREADABLE: io::ErrorKind = io::ErrorKind::InvalidData;
+
 /// A file of the data directory. Storage ignores files with other names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FileName {

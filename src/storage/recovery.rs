@@ -25,7 +25,7 @@ use super::data_dir::{Snapshots, Storage};
 use super::dual_record::{DUAL_RECORD_BYTES, DualRecord, RecordKind, RecordRead};
 use super::hard_state;
 use super::identity::Identity;
-use super::op::{Disk, DiskOp, FileName};
+use super::op::{Disk, DiskOp, FileName, UNREADABLE};
 use super::snapshot::{self, MAX_FRAME_BYTES, SnapshotError};
 use super::wal::{self, Replay, SegmentId};
 use crate::types::{Entry, HardState, Index, SnapshotMeta};
@@ -136,6 +136,22 @@ const ADVICE: &str = "Nothing was changed. Keep this directory: it may be the la
     --salvage`";
 
 impl RecoveryError {
+    /// Returns whether the server's own data is damaged. A file of a later release or of another
+    /// server is not, and neither is one that the process may not read.
+    #[must_use]
+    pub fn is_damage(&self) -> bool {
+        match self {
+            RecoveryError::Read { source, .. } => source.kind() == UNREADABLE,
+            RecoveryError::Snapshot { source, .. } => !matches!(source, SnapshotError::Version(_)),
+            RecoveryError::Damaged { .. }
+            | RecoveryError::Missing { .. }
+            | RecoveryError::Unjoined { .. } => true,
+            RecoveryError::List(_)
+            | RecoveryError::Foreign { .. }
+            | RecoveryError::Version { .. } => false,
+        }
+    }
+
     /// Tells a snapshot of a later release from a damaged one.
     pub(super) fn of_snapshot(file: FileName, source: SnapshotError) -> RecoveryError {
         match source {

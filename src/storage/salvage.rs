@@ -6,7 +6,7 @@
 //!  all          <-------------------------------->        <-------------->
 //! ```
 //!
-//! Salvage only reads, and only at an operator's request. Its result is never a member's state: a
+//! Salvage only reads. Its result is never a member's state: a
 //! server that lost acknowledged entries must not vote.
 
 use bytes::Bytes;
@@ -15,9 +15,9 @@ use thiserror::Error;
 use super::identity::Identity;
 use super::op::{BLOCK_BYTES, Disk, FileName};
 use super::recovery::{self, RecoveryError};
-use super::snapshot::{SnapshotPart, read_intact_parts, read_snapshot};
-use super::wal::{self, Run, SEGMENT_BYTES};
-use crate::types::{ClusterId, Entry, Index, SnapshotMeta};
+use super::snapshot::{self, MAX_FRAME_BYTES, SnapshotPart, read_intact_parts, read_snapshot};
+use super::wal::{self, Run, SEGMENT_BYTES, WAL_VERSION};
+use crate::types::{ClusterId, Configuration, Entry, EntryKind, Index, NodeId, SnapshotMeta};
 
 /// The data that a backup of a damaged directory is made of.
 #[derive(Debug, Default)]
@@ -57,15 +57,66 @@ pub enum Finding {
     End(Index),
 }
 
+/// The facts about its server that a damaged data directory still has.
+#[derive(Debug, Default)]
+pub struct Remains {
+    /// The node id.
+    pub node: Option<NodeId>,
+    /// The cluster: `Some(None)` if the server never joined one.
+    pub cluster: Option<Option<ClusterId>>,
+    /// The latest configuration that can be read.
+    pub configuration: Configuration,
+    /// The size of the spare segments, which hold no data.
+    pub spare_bytes: u64,
+}
+
+/// Reads what a server needs to find its cluster from a damaged directory.
+///
+/// # Errors
+/// When the directory cannot be listed, or a later release wrote any of its files.
+pub fn remains(disk: &impl Disk) -> Result<Remains, RecoveryError> {
+    for (file, version) in recovery::file_versions(disk)? {
+        let is_log = matches!(file, FileName::Segment(_));
+        if version > if is_log { WAL_VERSION } else { snapshot::VERSION } {
+            return Err(RecoveryError::Version { file, version });
+        }
+    }
+    let files = recovery::list(disk)?;
+    let identity = read_identity(disk);
+    let header =
+        files.iter().rev().filter(|file| matches!(file, FileName::Snapshot(_))).find_map(|file| {
+            snapshot::read_header(&read_or_zeros(disk, *file, 0, MAX_FRAME_BYTES)).ok()
+        });
+    let (cluster, meta) = header.unzip();
+    let meta = meta.unwrap_or_default();
+    let node = identity.map(|it| it.node).or_else(|| wal::named_node(disk, &files));
+    let runs = wal::intact_runs(disk, node, &files);
+    let logged = runs
+        .iter()
+        .flat_map(|run| &run.entries)
+        .rfind(|entry| entry.kind() == EntryKind::Configuration && entry.index() > meta.index);
+    let logged = logged.and_then(|entry| Configuration::decode(entry.body()).ok());
+    let spares = files.iter().filter(|file| matches!(file, FileName::Spare(_)));
+    Ok(Remains {
+        node,
+        cluster: identity.map(|it| it.cluster).or(cluster.map(Some)),
+        configuration: logged.unwrap_or(meta.configuration),
+        spare_bytes: spares.filter_map(|file| disk.len_bytes(*file).ok()).sum(),
+    })
+}
+
+fn read_identity(disk: &impl Disk) -> Option<Identity> {
+    let read = recovery::read_dual_record(disk, Identity::FILE, Identity::KIND, Identity::decode);
+    read.ok().map(|(identity, _)| identity)
+}
+
 /// Finds the last state before any damage. With `skips_damage`, adds the intact data behind it.
 ///
 /// # Errors
 /// When the directory cannot be listed, or a later release wrote it.
 pub fn salvage(disk: &impl Disk, skips_damage: bool) -> Result<Salvage, RecoveryError> {
     let files = recovery::list(disk)?;
-    let identity =
-        recovery::read_dual_record(disk, Identity::FILE, Identity::KIND, Identity::decode);
-    let identity = identity.ok().map(|(identity, _)| identity);
+    let identity = read_identity(disk);
     let mut found = Salvage { cluster: identity.and_then(|it| it.cluster), ..Salvage::default() };
     match recovery::recover(disk, SEGMENT_BYTES) {
         Ok(recovered) => {

@@ -2,8 +2,7 @@
 
 use std::cmp::Ordering;
 
-use super::meter::Meter;
-use super::{Item, Version};
+use super::{Item, Store, Version};
 use crate::proto::etcdserverpb::Compare;
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 
@@ -16,7 +15,7 @@ pub(super) fn expected_value(compare: &Compare) -> &[u8] {
 }
 
 /// Compares a key with the expected value. A key without a value has 0 as its numbers.
-pub(super) fn matches(compare: &Compare, version: Option<&Version>, meter: &Meter) -> bool {
+pub(super) fn matches(compare: &Compare, version: Option<&Version>, store: &Store) -> bool {
     let number = |of: fn(Item<'_>) -> i64| version.map(Version::item).map_or(0, of);
     // An expected value of another kind than the target counts as 0 or empty.
     let expected = match (compare.target(), &compare.target_union) {
@@ -32,7 +31,8 @@ pub(super) fn matches(compare: &Compare, version: Option<&Version>, meter: &Mete
         (CompareTarget::Mod, _) => number(|item| item.revision.0.cast_signed()).cmp(&expected),
         (CompareTarget::Lease, _) => number(|item| item.lease).cmp(&expected),
         (CompareTarget::Value, Some(version)) => {
-            meter.compare(version.value(), expected_value(compare))
+            store.rely_on(version);
+            store.work.compare(version.value(), expected_value(compare))
         }
         // A missing value is not the empty one.
         (CompareTarget::Value, None) => return false,

@@ -191,7 +191,7 @@ impl Deciding {
         let (revision, meter) = (self.revision, &store.work);
         if compare.range_end.is_empty() {
             meter.charge(1);
-            return Ok(Some(matches(compare, store.get_at(&compare.key, revision), meter)));
+            return Ok(Some(matches(compare, store.get_at(&compare.key, revision), store)));
         }
         let visits = 1 + expected_value(compare).len() / VISIT_BYTES;
         let keys = store.order.range_at(&compare.key, upper_bound(&compare.range_end), revision);
@@ -199,14 +199,14 @@ impl Deciding {
         let paused = meter.walk(keys, until, |newest| {
             if let version @ Some(_) = store.at(newest, revision) {
                 *has_keys = true;
-                holds = self.charge(visits).map(|()| matches(compare, version, meter));
+                holds = self.charge(visits).map(|()| matches(compare, version, store));
             }
             holds == Ok(true)
         });
         match paused.map(copy_key) {
             Some(next) => compare.key = next,
             None if *has_keys => return holds.map(Some),
-            None => return Ok(Some(matches(compare, None, meter))),
+            None => return Ok(Some(matches(compare, None, store))),
         }
         Ok(None)
     }

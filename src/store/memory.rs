@@ -95,25 +95,30 @@ impl Store {
             }
             if !old.is_deleted() && old.memory_bytes() < LARGE_BYTES {
                 bytes += old.memory_bytes();
-                moves.push((old.clone(), Version::new(&old.item())));
+                moves.push((old.clone(), old.moved()));
             }
         }
         for (old, new) in moves {
-            self.work.charge(1 + new.payload_bytes() / VISIT_BYTES);
-            let first = self.events.partition_point(|event| event.revision() < old.revision());
-            if self.events.get(first).is_some_and(|event| event.revision() == old.revision()) {
-                let is_old = |event: &Version| event.is(&old);
-                let found = self.events.iter_from(first).take(MOVED_KEYS).position(is_old);
-                let Some(later) = found else { continue };
-                self.events[first + later] = new.clone();
-            }
-            if let Some(changes) = &mut self.changes {
-                changes.push(new.clone());
-            }
-            self.leases.attach(&new);
-            self.order.replace(&old, new.clone());
-            self.newest.insert(new);
+            self.relocate(&old, new);
         }
         next
+    }
+
+    /// Puts a copy in the place of the newest version of a key, unless its event is too far away.
+    pub(super) fn relocate(&mut self, old: &Version, new: Version) {
+        self.work.charge(1 + new.payload_bytes() / VISIT_BYTES);
+        let first = self.events.partition_point(|event| event.revision() < old.revision());
+        if self.events.get(first).is_some_and(|event| event.revision() == old.revision()) {
+            let is_old = |event: &Version| event.is(old);
+            let found = self.events.iter_from(first).take(MOVED_KEYS).position(is_old);
+            let Some(later) = found else { return };
+            self.events[first + later] = new.clone();
+        }
+        if let Some(changes) = &mut self.changes {
+            changes.push(new.clone());
+        }
+        self.leases.attach(&new);
+        self.order.replace(old, new.clone());
+        self.newest.insert(new);
     }
 }

@@ -11,7 +11,7 @@ pub(super) const VISIT_BYTES: usize = 512;
 /// Testing this many keys of a request against a range takes about as long as visiting a key.
 pub(super) const TESTED_KEYS: usize = 16;
 /// Comparing this many bytes counts as visiting a key.
-const COMPARED_BYTES: usize = 4 << 10;
+pub(super) const COMPARED_BYTES: usize = 4 << 10;
 
 /// The work so far. A unit is the visit of a key.
 #[derive(Debug, Default)]

@@ -30,6 +30,7 @@ mod event_index;
 mod events;
 mod found;
 mod history;
+mod integrity;
 mod lease;
 mod leased_keys;
 mod load;
@@ -48,6 +49,7 @@ mod txn;
 mod version;
 mod view;
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 
 use hashbrown::HashTable;
@@ -117,6 +119,8 @@ pub struct Store {
     work: Meter,
     /// The store holds only a part of a snapshot.
     is_loading: bool,
+    /// See [`is_damaged`](Store::is_damaged).
+    is_damaged: Cell<bool>,
     /// The number of events that were trimmed.
     trimmed: u64,
     /// The number of events that were recorded since the last trim.
@@ -253,6 +257,7 @@ impl Store {
             paused: None,
             work: Meter::default(),
             is_loading: false,
+            is_damaged: Cell::new(false),
             trimmed: 0,
             recorded: 0,
             pins: BTreeMap::new(),
@@ -526,6 +531,7 @@ impl Store {
         self.take_changes();
         self.trimmed += self.events.len() as u64;
         self.pins.clear();
+        self.is_damaged.set(false);
         Garbage {
             older: self.older.take_slots(),
             order: self.order.clear(),

@@ -203,6 +203,7 @@ impl Store {
     fn execute_put(&mut self, request: &PutRequest, at: Revision, responds: bool) -> PutResponse {
         let PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease } = request;
         let previous = self.get(key).cloned();
+        previous.iter().filter(|_| *ignore_value).for_each(|copied| self.rely_on(copied));
         let kept = previous.as_ref().map(Version::item);
         let value = match kept.filter(|_| *ignore_value) {
             Some(kept) => kept.value.unwrap_or_default(),

@@ -1,18 +1,20 @@
 //! Stores one version of a key in one allocation, which everything that refers to it shares.
 //!
 //! ```text
-//!  +----------+-------+------------+----------------------+---------+-----+-------+
-//!  | revision | flags | key length | creation, write count | lease   | key | value |
-//!  +----------+-------+------------+----------------------+---------+-----+-------+
-//!    48 bits    3 bits   13 bits      2 x u64, optional       i64, optional
+//!  +----------+-------+------------+-----------------------+---------+-----+-------+----------+
+//!  | revision | flags | key length | creation, write count | lease   | key | value | checksum |
+//!  +----------+-------+------------+-----------------------+---------+-----+-------+----------+
+//!    48 bits    3 bits   13 bits      2 x u64, optional       i64, optional           u16
 //! ```
 //!
 //! Most keys are written once and have no lease, so most versions have neither optional field. A
-//! million keys then take 24 MB less.
+//! million keys then take 24 MB less. The checksum never leaves the process (`integrity`).
 
+use std::hash::BuildHasher;
 use std::mem::size_of;
 
 use bytes::{Bytes, BytesMut};
+use foldhash::quality::FixedState;
 use smallvec::SmallVec;
 use triomphe::ThinArc;
 
@@ -29,6 +31,7 @@ const _: () = assert!(MAX_KEY_BYTES < 1 << KEY_BITS);
 
 /// The size of the reference count, the length and the header of an allocation.
 const OVERHEAD_BYTES: usize = 3 * size_of::<u64>();
+const CHECKSUM_BYTES: usize = size_of::<u16>();
 
 /// The allocator gives whole pages to allocations of this size. Smaller ones share pages.
 pub(super) const LARGE_BYTES: usize = 16 << 10;
@@ -83,7 +86,7 @@ impl Version {
         let mut header = revision.0 << REVISION_SHIFT | key.len() as u64;
         // Most versions fit on the stack, so that only the shared allocation is made.
         let length = size_of::<[u64; 3]>() + key.len() + value.map_or(0, <[u8]>::len);
-        let mut bytes = SmallVec::<[u8; 256]>::with_capacity(length);
+        let mut bytes = SmallVec::<[u8; 256]>::with_capacity(length + CHECKSUM_BYTES);
         if value.is_none() {
             header |= DELETED;
         } else if (created, writes) != (revision, 1) {
@@ -97,7 +100,26 @@ impl Version {
         }
         bytes.extend_from_slice(key);
         bytes.extend_from_slice(value.unwrap_or_default());
+        let checksum = checksum(header, &bytes);
+        bytes.extend_from_slice(&checksum);
         Version(ThinArc::from_header_and_slice(header, &bytes))
+    }
+
+    /// Copies the version to a new allocation, with its checksum: a new one would hide damage.
+    pub(super) fn moved(&self) -> Version {
+        Version(ThinArc::from_header_and_slice(self.header(), &self.0.slice))
+    }
+
+    /// Returns a copy with the last bit of its value flipped, as faulty memory would leave it.
+    pub(super) fn flipped(&self) -> Version {
+        let mut bytes = self.0.slice.to_vec();
+        bytes[self.fields().len() - 1] ^= 1;
+        Version(ThinArc::from_header_and_slice(self.header(), &bytes))
+    }
+
+    /// Returns whether the version is as it was written. Reads every byte.
+    pub(super) fn is_intact(&self) -> bool {
+        self.0.slice.ends_with(&checksum(self.0.header.header, self.fields()))
     }
 
     /// Returns whether both are the same allocation.
@@ -129,7 +151,7 @@ impl Version {
     pub fn value(&self) -> &[u8] {
         #[cfg(test)]
         super::steps::count(self.payload_bytes() / super::steps::STEP_BYTES);
-        &self.0.slice[self.key_start() + self.key_bytes()..]
+        &self.fields()[self.key_start() + self.key_bytes()..]
     }
 
     /// Returns the value without a copy.
@@ -146,7 +168,7 @@ impl Version {
     /// Returns all fields.
     #[must_use]
     pub fn item(&self) -> Item<'_> {
-        let mut rest = &self.0.slice;
+        let mut rest = self.fields();
         let mut number = || {
             let (number, after) = rest.split_first_chunk().expect("a version has its fields");
             rest = after;
@@ -166,7 +188,7 @@ impl Version {
     /// Returns the size of key and value.
     #[must_use]
     pub fn payload_bytes(&self) -> usize {
-        self.0.slice.len() - self.key_start()
+        self.fields().len() - self.key_start()
     }
 
     /// Returns the size of the allocation. The allocator has four sizes between two powers of two.
@@ -187,8 +209,13 @@ impl Version {
     pub fn state_hash(&self) -> StateHash {
         // The header distinguishes versions whose bytes are the same. Mixing keeps the hashes of
         // similar versions from cancelling out in a sum.
-        let content = u64::from(crc32fast::hash(&self.0.slice)) << 32 | self.0.slice.len() as u64;
+        let content = u64::from(crc32fast::hash(self.fields())) << 32 | self.fields().len() as u64;
         StateHash(mix(mix(content).wrapping_add(self.header())))
+    }
+
+    /// Returns the bytes between the header and the checksum.
+    fn fields(&self) -> &[u8] {
+        &self.0.slice[..self.0.slice.len() - CHECKSUM_BYTES]
     }
 
     fn header(&self) -> u64 {
@@ -289,6 +316,10 @@ impl From<&KeyValue> for Version {
     }
 }
 
+fn checksum(header: u64, fields: &[u8]) -> [u8; CHECKSUM_BYTES] {
+    (FixedState::with_seed(header).hash_one(fields) as u16).to_le_bytes()
+}
+
 /// Applies SplitMix64's finalizer: each bit of the input affects half the bits of the output.
 fn mix(mut z: u64) -> u64 {
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -337,9 +368,9 @@ mod tests {
     }
 
     #[test]
-    fn a_small_version_has_24_bytes_of_overhead() {
-        let version = Version::new(&first(&[1; 16], &[2; 72], 1));
-        assert_eq!((version.memory_bytes(), version.payload_bytes()), (112, 88));
+    fn a_small_version_has_26_bytes_of_overhead() {
+        let version = Version::new(&first(&[1; 16], &[2; 70], 1));
+        assert_eq!((version.memory_bytes(), version.payload_bytes()), (112, 86));
     }
 
     proptest! {

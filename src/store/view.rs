@@ -95,16 +95,13 @@ impl Store {
     pub fn open_view(&mut self, revision: Option<Revision>) -> Result<View, StoreError> {
         let revision = revision.unwrap_or(self.revision);
         self.check_revision(revision)?;
-        let pin = self.pin(revision, Reader::Client);
-        Ok(View {
-            pin,
-            revision,
-            next: Some(Vec::new()),
-            events: None,
-            leases: Vec::new(),
-            auth: Vec::new(),
-            claims: Vec::new(),
-        })
+        Ok(self.open_keys(revision, Reader::Client))
+    }
+
+    /// Opens a view of the present keys, leases, users and claims. It ends as a client's view does.
+    pub fn open_state(&mut self) -> View {
+        assert!(self.paused.is_none(), "the state has whole transactions");
+        self.open_with_leases(self.revision, Reader::Client)
     }
 
     /// Opens a view of all that a snapshot needs, so that it can be read at the same revisions as
@@ -113,29 +110,37 @@ impl Store {
         assert!(self.paused.is_none(), "a snapshot has whole transactions");
         if self.format == Format::FIRST {
             // The first format has no history.
-            let revision = self.revision;
-            let pin = self.pin(revision, reader);
-            return View {
-                pin,
-                revision,
-                next: Some(Vec::new()),
-                events: None,
-                leases: Vec::new(),
-                auth: Vec::new(),
-                claims: Vec::new(),
-            };
+            return self.open_keys(self.revision, reader);
         }
         let before = self.events.partition_point(|event| event.revision() < self.first_event());
         // Without a compaction, the events have everything.
         let has_earlier_keys = self.compacted > Revision(1);
         View {
-            pin: self.pin(self.compacted, reader),
-            revision: self.compacted,
             next: has_earlier_keys.then(Vec::new),
             events: Some((self.trimmed + before as u64, self.revision)),
+            ..self.open_with_leases(self.compacted, reader)
+        }
+    }
+
+    fn open_keys(&mut self, revision: Revision, reader: Reader) -> View {
+        View {
+            pin: self.pin(revision, reader),
+            revision,
+            next: Some(Vec::new()),
+            events: None,
+            leases: Vec::new(),
+            auth: Vec::new(),
+            claims: Vec::new(),
+        }
+    }
+
+    /// Opens a view of the keys at `revision`, and of the present leases, users and claims.
+    fn open_with_leases(&mut self, revision: Revision, reader: Reader) -> View {
+        View {
             leases: self.leases().collect(),
             auth: self.auth.parts(),
             claims: self.leases.claims.parts(),
+            ..self.open_keys(revision, reader)
         }
     }
 

@@ -32,6 +32,15 @@ pub struct Member {
     pub rpc_addr: String,
 }
 
+impl Member {
+    /// Returns whether a configuration can hold the name and the addresses.
+    #[must_use]
+    pub fn is_within_limits(&self) -> bool {
+        let labels = [&self.name, &self.peer_addr, &self.rpc_addr];
+        labels.iter().all(|label| (1..=MAX_LABEL_BYTES).contains(&label.len()))
+    }
+}
+
 /// The members of a cluster, and which of them vote.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Configuration {

@@ -9,6 +9,7 @@ mod claim;
 mod command;
 mod configuration;
 mod entry;
+mod healing;
 mod id;
 
 pub use auth::{AuthChange, AuthPart, MAX_AUTH_CHANGE_BYTES, NameHash, Role, User, UserId};
@@ -22,7 +23,14 @@ pub use configuration::{Configuration, ConfigurationError, Member};
 pub use entry::{
     Entry, EntryBuilder, EntryError, EntryKind, HEADER_BYTES, LOG_HEADER_BYTES, MAX_ENTRY_BYTES,
 };
+pub use healing::{Corruption, HashVerdict, HealAnswer, HealReply, HealRequest, StoreHash};
 pub use id::{ClusterId, Format, Index, NodeId, Revision, Term};
+
+/// Returns the CRC-32 of the encoding of a message.
+#[must_use]
+pub fn checksum_of(message: &impl prost::Message) -> u32 {
+    crc32fast::hash(&message.encode_to_vec())
+}
 
 /// Raft's term and vote. A server must persist them before it answers (Raft §5.1).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]

@@ -27,6 +27,7 @@ pub(super) fn agrees(world: &mut World) -> Result<(), Violation> {
     let end_us = world.now_us + AGREE_US;
     loop {
         world.run_for(LOOK_US)?;
+        world.note_repaired();
         let Err(violation) = agree(world) else { return Ok(()) };
         if world.now_us >= end_us {
             return Err(violation);
@@ -46,6 +47,9 @@ fn agree(world: &World) -> Result<(), Violation> {
         let status = server.service.replica.status();
         if status.cluster.is_none() || !status.serving {
             return lacks(Property::Liveness, format!("{name} does not serve: {status:?}"));
+        }
+        if host.lied.is_some() || host.aside_at.is_some() || server.service.replica.is_corrupt() {
+            return lacks(Property::Healing, format!("{name} keeps its damage, or an alarm"));
         }
         let raft = server.service.replica.raft();
         let state = (

@@ -33,7 +33,7 @@
 use super::SimDisk;
 use super::ledger::{Block, living};
 use mokv::prng::Prng;
-use mokv::storage::{BLOCK_BYTES, Disk, FileName, Replaced, SegmentId};
+use mokv::storage::{BLOCK_BYTES, Disk, FileName, Replaced, SegmentId, Storage, read_snapshot};
 
 /// The length of a segment's header: the bytes that its checksum covers, and the checksum.
 const SEGMENT_HEADER_BYTES: u64 = 48;
@@ -64,7 +64,7 @@ pub enum Answer {
     Repair,
     /// Recovery returns an error or all data, because another file may replace the lost one.
     Either,
-    /// Recovery, or loading the snapshot, returns an error. The machine is then wiped.
+    /// Recovery, or loading the snapshot, returns an error. The server then asks to heal.
     Detect,
 }
 
@@ -115,6 +115,45 @@ impl SimDisk {
         self.lied |= told.answer != Answer::Repair;
         self.unsettled.insert(told.file);
         Some(told)
+    }
+
+    /// Flips a bit while a process runs, unless ops are in flight.
+    pub fn rot_in_use(&mut self) -> Option<Corruption> {
+        let told = self.in_flight.is_empty().then(|| self.lie(Lie::BitRot))??;
+        self.has_rotted = true;
+        Some(told)
+    }
+
+    /// Returns whether [`rot_in_use`](SimDisk::rot_in_use) has flipped a bit of this disk.
+    #[must_use]
+    pub fn has_rotted(&self) -> bool {
+        self.has_rotted
+    }
+
+    /// Returns whether no op is in flight, and a restart would find no damage.
+    #[must_use]
+    pub fn is_sound(&self, segment_bytes: u64) -> bool {
+        let copy = |file, at| self.bytes.read_at(file, at, BLOCK_BYTES).ok();
+        let agrees = |file| copy(file, 0) == copy(file, BLOCK_BYTES as u64);
+        self.in_flight.is_empty()
+            && agrees(FileName::Identity)
+            && agrees(FileName::HardState)
+            && Storage::recover(&self.bytes, segment_bytes).is_ok()
+            && self.newest_snapshot().is_none_or(|it| read_snapshot(&self.bytes, it, drop).is_ok())
+    }
+
+    /// Returns the names and the bytes of all files.
+    #[cfg(test)]
+    pub(crate) fn contents(&self) -> Vec<(FileName, Vec<u8>)> {
+        let read = |file| self.bytes_at(file, 0, self.bytes.len_bytes(file).expect("it exists"));
+        self.bytes.files().map(|file| (file, read(file))).collect()
+    }
+
+    /// Flips the first bit at `offset` of a file.
+    #[cfg(test)]
+    pub(crate) fn flip(&mut self, file: FileName, offset: usize) {
+        self.bytes.corrupt(file, |bytes| bytes[offset] ^= 1);
+        self.has_rotted = true;
     }
 
     fn rot(&mut self) -> Option<Corruption> {

@@ -13,9 +13,8 @@
 //! not access the files of an op in flight. Only a crash exposes a partial op, so the partial state
 //! is drawn at the crash.
 //!
-//! While a machine runs, its disk may return errors, but it does not corrupt data. Corruption
-//! ([`Lie`]) changes durable bytes while the machine is down, because the log is read only at
-//! recovery. The [`Atlas`] decides which machines may be corrupted.
+//! Corruption ([`Lie`]) changes durable bytes while the machine is down. While it runs, its disk may
+//! return errors, and bits may rot. The [`Atlas`] decides which machines may be corrupted.
 
 mod atlas;
 mod ledger;
@@ -58,6 +57,8 @@ pub struct SimDisk {
     slow_factor: u64,
     /// True if a corruption that recovery may refuse was applied, and no op was submitted since.
     lied: bool,
+    /// True if a bit has rotted while a process ran.
+    has_rotted: bool,
     /// Files whose last write was interrupted or corrupted: the copies of a dual record may differ.
     unsettled: BTreeSet<FileName>,
 }
@@ -105,6 +106,7 @@ impl SimDisk {
             full: false,
             slow_factor: 1,
             lied: false,
+            has_rotted: false,
             unsettled: BTreeSet::new(),
         }
     }
@@ -201,7 +203,7 @@ impl SimDisk {
         assert!(self.in_flight.is_empty(), "the disk of a running machine is never wiped");
         self.bytes = CrashDisk::default();
         self.ledger = Ledger::default();
-        self.lied = false;
+        (self.lied, self.has_rotted) = (false, false);
         self.unsettled.clear();
     }
 
@@ -263,7 +265,9 @@ impl SimDisk {
         }
     }
 
-    fn room_bytes(&self) -> u64 {
+    /// Returns the free space.
+    #[must_use]
+    pub fn room_bytes(&self) -> u64 {
         if self.full {
             return 0;
         }

@@ -130,19 +130,28 @@ impl Durability {
         stamp: Stamp,
         configurations: &[Configuration],
     ) -> Result<(), String> {
-        let holds = |id: &NodeId| {
-            let kept = self.disks.get(id);
-            kept.is_some_and(|kept| index <= kept.base || kept.get(index) == Some(stamp))
-        };
-        let majority = |voters: &BTreeSet<NodeId>| {
-            voters.is_empty() || voters.iter().filter(|id| holds(id)).count() > voters.len() / 2
-        };
-        let decides = |known: &Configuration| majority(&known.voters) && majority(&known.outgoing);
-        if configurations.iter().any(decides) {
+        let holds = |id: &NodeId| self.holds(*id, index, stamp);
+        if is_majority(configurations, holds) {
             return Ok(());
         }
         let holders: Vec<&NodeId> = self.disks.keys().filter(|id| holds(id)).collect();
         Err(format!("entry {index} of term {} is committed; only {holders:?} hold it", stamp.term))
+    }
+
+    /// Returns whether the servers other than `absent` that have the entry on disk are a majority.
+    pub(super) fn is_held_without(
+        &self,
+        absent: NodeId,
+        index: Index,
+        stamp: Stamp,
+        configurations: &[Configuration],
+    ) -> bool {
+        is_majority(configurations, |id| *id != absent && self.holds(*id, index, stamp))
+    }
+
+    fn holds(&self, id: NodeId, index: Index, stamp: Stamp) -> bool {
+        let kept = self.disks.get(&id);
+        kept.is_some_and(|kept| index <= kept.base || kept.get(index) == Some(stamp))
     }
 
     /// Checks that recovery found the durable state. Writes in flight may be present or not.
@@ -168,6 +177,14 @@ impl Durability {
             self.disks.insert(id, found);
         }
     }
+}
+
+/// Returns whether the servers that `holds` accepts decide under any of the configurations.
+fn is_majority(configurations: &[Configuration], holds: impl Fn(&NodeId) -> bool) -> bool {
+    let majority = |voters: &BTreeSet<NodeId>| {
+        voters.is_empty() || voters.iter().filter(|id| holds(id)).count() > voters.len() / 2
+    };
+    configurations.iter().any(|known| majority(&known.voters) && majority(&known.outgoing))
 }
 
 impl Kept {

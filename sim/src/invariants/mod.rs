@@ -333,6 +333,19 @@ impl Watch {
         self.configurations.forget(id);
     }
 
+    /// Checks that a majority without server `id` has stored an entry since it asked to set its data
+    /// aside. `committed` entries were committed then.
+    pub(super) fn discards(&mut self, id: NodeId, committed: u64) {
+        let last = self.state_machine.last_before(mokv::types::Term(u64::MAX));
+        let is_held = last.is_some_and(|(index, stamp)| {
+            let in_play = self.configurations_in_play();
+            index.0 > committed && self.durability.is_held_without(id, index, stamp, &in_play)
+        });
+        if !is_held {
+            self.report(Property::Healing, format!("{id} discards its data without a majority"));
+        }
+    }
+
     /// Notes that a server begins a turn.
     pub(super) fn begins_turn<R>(&mut self, replica: &Replica<R>) {
         let (version, known) = (replica.store().auth().version(), self.model().versions().len());

@@ -25,9 +25,21 @@ impl Nemesis {
         self.later(LASTING_US, Sequel::Empty(host), world);
     }
 
-    /// Kills the process of a machine, and corrupts the disk while it is down.
+    /// Kills the process of a machine, and corrupts the disk while it is down. Bits may also flip in
+    /// the files or the memory of a process that runs on.
     pub(super) fn lie(&mut self, fault: Fault, host: usize, world: &mut World) {
         if world.hosts[host].is_retired || !world.may_damage(host) {
+            return;
+        }
+        let is_done = match self.prng.below(3) {
+            0 if fault == Fault::BitRot => world.rot_in_use(host),
+            // A leader would answer the clients of a follower with a full disk.
+            1 if fault == Fault::BitRot && !world.plan.has(Fault::FullDisk) => {
+                world.flip_memory(host)
+            }
+            _ => false,
+        };
+        if is_done {
             return;
         }
         world.kill(host);

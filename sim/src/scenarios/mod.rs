@@ -2,6 +2,7 @@
 
 mod cluster;
 mod founding;
+mod healing;
 mod reads;
 mod room;
 mod service;

@@ -180,7 +180,7 @@ impl Server {
     }
 
     pub(super) fn open(&mut self, request: RequestId, rpc: Rpc, turn: &mut Turn<'_>) {
-        if !self.is_listening {
+        if !self.is_listening || self.is_flipped() {
             return turn.actions.push(Action::Answer { request, answer: Return::NotDone });
         }
         let executor = turn.prng.below(EXECUTORS as u64) as u16;

@@ -24,6 +24,7 @@ pub(super) fn event_line(event: &Event) -> String {
         | Event::RemovalAsked(_)
         | Event::RemovalUnfinished
         | Event::DamagedSnapshot(_)
+        | Event::Integrity(_)
         | Event::LogRoom(_)
         | Event::TooOld { .. }
         | Event::Namesake { .. }
@@ -51,6 +52,9 @@ pub(super) fn message_line(message: &PeerMessage) -> String {
         | PeerMessage::Patient(_)
         | PeerMessage::AskReport
         | PeerMessage::Report(_)
+        | PeerMessage::AskHash(_)
+        | PeerMessage::Hash(_)
+        | PeerMessage::Verdict(_)
         | PeerMessage::Removed
         | PeerMessage::LogRoom(_) => format!("{message:?}"),
     }

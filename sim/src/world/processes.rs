@@ -110,7 +110,7 @@ impl World {
     }
 
     /// Handles a process that rejects its disk. This is a violation if the disk is undamaged.
-    /// Otherwise the operator replaces the disk by an empty one.
+    /// Otherwise the process asks to heal.
     fn refuses_to_start(&mut self, at: usize, error: &RecoveryError) {
         self.say(|| format!("n{} rejects its disk: {error}", at + 1));
         if matches!(error, RecoveryError::Read { .. } | RecoveryError::List(_)) {
@@ -118,14 +118,13 @@ impl World {
             self.hosts[at].end();
             return self.start_later(at);
         }
-        if matches!(self.hosts[at].lied, None | Some(Answer::Repair)) {
+        if matches!(self.hosts[at].lied, None | Some(Answer::Repair)) || !error.is_damage() {
             let detail = format!("n{} rejects an undamaged disk: {error}", at + 1);
             self.report(Property::Recovery, detail);
         }
         self.tally.damage_found += 1;
         self.hosts[at].end();
-        self.wipe(at);
-        self.start_later(at);
+        self.ask_to_heal(at);
     }
 
     pub(super) fn start_later(&mut self, host: usize) {
@@ -176,7 +175,7 @@ impl World {
         self.remove_files(at);
         let host = &mut self.hosts[at];
         host.lost_disks += 1;
-        (host.is_former_member, host.unresolved_until_us) = (false, 0);
+        (host.is_former_member, host.aside_at, host.unresolved_until_us) = (false, None, 0);
         // If it could bootstrap while the others are unreachable, it would create a second cluster.
         host.may_bootstrap &= !self.watch.has_cluster();
     }
@@ -190,7 +189,7 @@ impl World {
         self.start_later(at);
     }
 
-    fn remove_files(&mut self, at: usize) {
+    pub(super) fn remove_files(&mut self, at: usize) {
         if let Some(id) = self.hosts[at].identity {
             self.watch.is_gone(id);
             self.atlas.damaged(id);

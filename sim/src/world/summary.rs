@@ -17,6 +17,7 @@ fn state_of(host: &Host) -> String {
     let state = match &host.process {
         Process::Down if host.is_retired => "has left".to_owned(),
         Process::Down => "is down".to_owned(),
+        Process::Asking(_) => "asks to heal".to_owned(),
         Process::Starting(_) => "is starting".to_owned(),
         Process::Running(server) => running_state(server),
     };

@@ -75,6 +75,11 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
     "dead-server-timeout-ms" => dead_server_timeout_ms: MILLISECONDS,
         "Remove a member that is dead for this long; 0 is never";
     "min-voters" => min_voters: COUNT, "Remove no voter if fewer would remain, unless forced";
+    "heal-timeout" => heal_timeout_ms: MILLISECONDS,
+        "With damaged data, wait this long for a leader that allows a copy from the others; 0 turns \
+         healing off";
+    "corrupt-check-time" => corrupt_check_ms: MILLISECONDS,
+        "Verify the files and compare the members' hashes at this interval; 0 is never";
     "max-memory-bytes" => max_memory_bytes: SIZE,
         "Refuse new values once the process needs this much memory, such as 2Gi; 0 is \
          75% of what this process may have";

@@ -41,6 +41,8 @@ pub(super) const MAPPED: Rows = &[
         "`periodic`: the time for which history is kept; `revision` is ignored",
     ),
     ("watch-progress-notify-interval", "the interval of progress notifications"),
+    ("corrupt-check-time", "the interval of the checks of files and hashes; `0s` means `10m`"),
+    ("heal-timeout", "not a flag of etcd; as for `mokv serve`, and `0` turns healing off"),
     ("log-level debug?", "the level; `panic` and `fatal` mean `error`"),
     ("log-format", "`json`, the default, or `console`"),
     ("log-outputs", "the first of `stderr`, `stdout` or a file"),
@@ -93,7 +95,7 @@ pub(super) const REFUSED: Rows = &[
 pub(super) const IGNORED: &str = "\
     backend-batch-interval backend-batch-limit backend-bbolt-freelist-type \
     bootstrap-defrag-threshold-megabytes compact-hash-check-enabled? compact-hash-check-time \
-    compaction-batch-limit compaction-sleep-interval corrupt-check-time discovery-dial-timeout \
+    compaction-batch-limit compaction-sleep-interval discovery-dial-timeout \
     discovery-fallback discovery-insecure-transport? discovery-keepalive-time \
     discovery-keepalive-timeout discovery-request-timeout distributed-tracing-address \
     distributed-tracing-instance-id distributed-tracing-sampling-rate \

@@ -20,7 +20,8 @@ const PEER_PORT: u16 = 2380;
 const DEFAULT_CLUSTER: &str = "default=http://localhost:2380";
 
 /// The flags that mean the same as a setting with their name.
-const SAME: [&str; 4] = ["data-dir", "host-whitelist", "auth-token-ttl", "bcrypt-cost"];
+const SAME: [&str; 5] =
+    ["data-dir", "host-whitelist", "auth-token-ttl", "bcrypt-cost", "heal-timeout"];
 
 const JOIN_FLAGS: JoinFlags = JoinFlags {
     seeds: "--initial-cluster",
@@ -234,6 +235,7 @@ impl Translation<'_> {
 
     fn times(&mut self, settings: &mut Settings) -> Result<(), String> {
         const RETENTION: &str = "auto-compaction-retention";
+        const CHECK: &str = "corrupt-check-time";
         const PROGRESS: &str = "watch-progress-notify-interval";
         let flags = self.flags;
         // Zero means the default. A number without a unit gets `unit`.
@@ -249,6 +251,9 @@ impl Translation<'_> {
         };
         if let Some(ms) = milliseconds(PROGRESS, "")? {
             self.set(PROGRESS, PROGRESS, ms);
+        }
+        if let Some(ms) = milliseconds(CHECK, "")? {
+            self.set(CHECK, CHECK, ms);
         }
         match flags.get("auto-compaction-mode").map(|given| &*given.text) {
             None | Some("periodic") => {

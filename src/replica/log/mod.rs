@@ -13,6 +13,7 @@
 //!  request     its steps
 //!  Persist     append > write snapshot chunks > Persisted > install a complete snapshot
 //!  Truncate    drop the front of the log
+//!  Repair      take the next step of the repair of damaged files
 //!  Enter       append the first entry of a new cluster > cluster id > Entered
 //!  ... each    > prepare a spare segment
 //!
@@ -84,6 +85,8 @@ pub(super) enum LogRequest {
     Persist(Persist),
     /// Drop the log before this index, which a durable snapshot covers.
     Truncate(Index),
+    /// Take the next step of the [repair](Storage::repair) of damaged files.
+    Repair,
     /// Write the id of the cluster to enter. If this server creates the cluster, first write its
     /// first entry and term.
     Enter(ClusterId, Option<(Entry, HardState)>),
@@ -145,6 +148,7 @@ pub(super) struct LogWriter {
 enum Item {
     Append { hard_state: Option<HardState>, entries: Vec<Entry> },
     Truncate(Index),
+    Repair,
     JoinCluster(ClusterId),
     BeginSnapshot(Index),
     WriteSnapshot(SnapshotWrite),
@@ -221,7 +225,7 @@ impl LogWriter {
     fn make_room(&self, storage: &mut Storage) -> Option<LogStep> {
         let truncation = self.queue.iter().find_map(|request| match request {
             LogRequest::Truncate(first_retained) => write(storage.truncate_before(*first_retained)),
-            LogRequest::Persist(_) | LogRequest::Enter(..) => None,
+            LogRequest::Persist(_) | LogRequest::Repair | LogRequest::Enter(..) => None,
         });
         truncation.or_else(|| storage.prepare_spare().map(LogStep::PrepareSpare))
     }
@@ -233,6 +237,7 @@ impl LogWriter {
             LogRequest::Truncate(first_retained) => {
                 self.agenda.push_back(Item::Truncate(first_retained));
             }
+            LogRequest::Repair => self.agenda.push_back(Item::Repair),
             LogRequest::Enter(cluster, first) => {
                 let (entry, hard_state) = first.clone().unzip();
                 self.agenda.extend([
@@ -276,6 +281,7 @@ impl LogWriter {
                 write(storage.append(hard_state, &entries))
             }
             Item::Truncate(first_retained) => write(storage.truncate_before(first_retained)),
+            Item::Repair => write(storage.repair()),
             Item::JoinCluster(cluster) => write(storage.join_cluster(cluster)),
             Item::BeginSnapshot(index) => write(storage.snapshot_begin(SOURCE, index)),
             Item::WriteSnapshot(chunk) => {

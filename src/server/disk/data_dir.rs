@@ -15,6 +15,7 @@ use bytes::Bytes;
 use rustix::fs::{OFlags, statvfs};
 
 use super::StdDisk;
+use super::std_disk::classify_read;
 use crate::runtime;
 use crate::storage::{BlockWrite, Disk, DiskOp, FileName};
 
@@ -106,7 +107,46 @@ impl DataDir {
         len_bytes: usize,
     ) -> io::Result<Bytes> {
         let open = self.opened(file).await?;
-        open.read_at(offset, len_bytes).await.map_err(failed("read", &self.path(file)))
+        let read = open.read_at(offset, len_bytes).await;
+        read.map_err(classify_read).map_err(failed("read", &self.path(file)))
+    }
+
+    /// Does the same without keeping the file open, because an op may rename or replace it.
+    ///
+    /// # Errors
+    /// When the file does not exist or cannot be read.
+    pub(crate) async fn read_once(
+        &self,
+        file: FileName,
+        offset: u64,
+        len_bytes: usize,
+    ) -> io::Result<Bytes> {
+        let path = self.path(file);
+        let read = runtime::File::read_once(&path, offset, len_bytes).await;
+        read.map_err(classify_read).map_err(failed("read", &path))
+    }
+
+    /// Returns the path of the directory.
+    pub(crate) fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// Removes directories of files. Their blocks are freed in the background.
+    ///
+    /// # Errors
+    /// When a file or a directory cannot be removed.
+    pub(crate) async fn remove_dirs(&self, dirs: Vec<PathBuf>) -> io::Result<()> {
+        let removed = self.removed.clone();
+        let remove = move |dir: PathBuf| {
+            let open = |entry: fs::DirEntry| OpenOptions::new().write(true).open(entry.path()).ok();
+            let is_file = |entry: &fs::DirEntry| entry.file_type().is_ok_and(|it| it.is_file());
+            let files: Vec<_> =
+                fs::read_dir(&dir)?.flatten().filter(is_file).filter_map(open).collect();
+            fs::remove_dir_all(&dir).map_err(failed("remove", &dir))?;
+            files.into_iter().for_each(|file| drop(removed.send(file)));
+            Ok(())
+        };
+        runtime::unblock(|| dirs.into_iter().try_for_each(remove)).await
     }
 
     async fn create(&self, file: FileName, len_bytes: u64) -> io::Result<()> {

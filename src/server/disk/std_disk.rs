@@ -6,9 +6,10 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{FallocateFlags, fallocate};
+use rustix::io::Errno;
 
 use super::data_dir::is_durable;
-use crate::storage::{Disk, FileName};
+use crate::storage::{Disk, FileName, UNREADABLE};
 
 /// A data directory, read with blocking calls.
 #[derive(Clone, Debug)]
@@ -64,8 +65,18 @@ impl Disk for StdDisk {
         // Allocate no more than the file has: `len_bytes` may be a caller's limit.
         let rest = file.metadata()?.len().saturating_sub(offset);
         let mut bytes = vec![0; len_bytes.min(usize::try_from(rest).unwrap_or(len_bytes))];
-        file.read_exact_at(&mut bytes, offset)?;
+        file.read_exact_at(&mut bytes, offset).map_err(classify_read)?;
         Ok(bytes)
+    }
+}
+
+/// Marks the errors with which devices and filesystems report bad sectors and wrong checksums.
+pub(super) fn classify_read(error: io::Error) -> io::Error {
+    match Errno::from_io_error(&error) {
+        Some(Errno::IO | Errno::NODATA | Errno::ILSEQ | Errno::BADMSG | Errno::UCLEAN) => {
+            io::Error::new(UNREADABLE, error)
+        }
+        _ => error,
     }
 }
 

@@ -9,7 +9,7 @@ use strum::VariantArray;
 use super::Metrics;
 use crate::gossip::State;
 use crate::raft::{PeerStatus, Status};
-use crate::replica::{Action, Contents, Event, Failure, Role};
+use crate::replica::{Action, Contents, Event, Failure, Integrity, Role};
 use crate::service::{Service, WatchCounts};
 use crate::storage::DiskOp;
 use crate::types::{Configuration, NodeId};
@@ -30,6 +30,7 @@ impl Metrics {
                 self.mokv_raft_snapshot_sends_total.inc();
             }
             Action::SendPacket { .. } => self.mokv_gossip_packets_sent_total.inc(),
+            Action::Healed => self.mokv_healed.set(1),
             Action::Event(event) => self.count_event(event),
             _ => {}
         }
@@ -45,6 +46,8 @@ impl Metrics {
                 self.mokv_snapshot_duration_seconds.observe(*took_ms as f64 / 1000.0);
                 self.mokv_snapshot_size_bytes.set(*len_bytes as i64);
             }
+            Event::Integrity(Integrity::FileDamaged(_)) => self.mokv_damaged_files_total.inc(),
+            Event::Integrity(Integrity::Agreed(_)) => self.mokv_hash_agreements_total.inc(),
             Event::SnapshotInstalled(_) => self.mokv_snapshot_installs_total.inc(),
             _ => {}
         }
@@ -97,6 +100,7 @@ impl Metrics {
         self.observe_contents(status.contents);
         self.mokv_store_memory_bytes.set(replica.memory_bytes() as i64);
         self.mokv_store_memory_limit_bytes.set(replica.max_memory_bytes() as i64);
+        self.mokv_corrupt.set(i64::from(replica.is_corrupt()));
         let WatchCounts { open, behind, events, compacted } = service.watch_counts();
         self.mokv_watchers.set(open as i64);
         self.mokv_watchers_behind.set(behind as i64);

@@ -154,6 +154,14 @@ metrics! {
     mokv_leases: IntGaugeVec[],
     /// Leases that expired, including those in the log that a start replays
     mokv_leases_expired_total: IntCounter,
+    /// 1 while the alarm CORRUPT is raised: a store is damaged, and no majority can replace it
+    mokv_corrupt: IntGauge,
+    /// Damaged files that this server has found while it ran
+    mokv_damaged_files_total: IntCounter,
+    /// Comparisons by this server, as the leader, in which the hashes of a majority agreed
+    mokv_hash_agreements_total: IntCounter,
+    /// 1 if this process has replaced damaged data by a copy from the other members
+    mokv_healed: IntGauge,
     /// Size of the data directory's filesystem
     mokv_disk_size_bytes: IntGauge,
     /// Space available to this server on the data directory's filesystem

@@ -236,6 +236,15 @@ impl SnapshotDecoder {
         Ok(Some(part))
     }
 
+    /// Verifies the checksums of the complete frames without decoding them, in place of
+    /// [`next_part`](SnapshotDecoder::next_part). Returns whether the bytes end with the footer.
+    pub(in crate::storage) fn skip_parts(&mut self) -> Result<bool, SnapshotError> {
+        while let Some(frame) = self.frames.next_frame()? {
+            self.finished = frame.kind == FrameKind::Footer;
+        }
+        Ok(self.finished && !self.frames.has_more())
+    }
+
     /// Checks that the whole snapshot was read, and returns its summary.
     ///
     /// # Errors

@@ -43,12 +43,13 @@
 //! after it. All older segments are retired once that block is durable, not before. Otherwise a
 //! crash could leave the end of the old log without its beginning.
 //!
-//! [`mod@replay`] describes recovery, and [`first_version`] the logs of the first release.
+//! [`mod@replay`] describes recovery, [`scrub`] the removal of damaged segments, and [`first_version`] the logs of the first release.
 
 mod block;
 mod first_version;
 mod replay;
 mod salvage;
+mod scrub;
 mod segment;
 
 use std::collections::VecDeque;
@@ -61,7 +62,8 @@ use super::op::{BLOCK_BYTES, BlockWrite, DiskOp, FileName};
 use crate::types::{Entry, Index, LOG_HEADER_BYTES, LogRoom, MAX_ENTRY_BYTES, NodeId};
 
 pub(super) use self::replay::{Replay, Run, replay};
-pub(super) use self::salvage::intact_runs;
+pub(super) use self::salvage::{intact_runs, named_node};
+pub(super) use self::scrub::SegmentScan;
 pub(super) use self::segment::version_of;
 pub use self::segment::{SegmentId, VERSION as WAL_VERSION};
 
@@ -96,6 +98,8 @@ pub(super) struct Wal {
     /// The last index in the log, or the index after which an empty log continues.
     last: Index,
     spares: Spares,
+    /// The newest segment in which damage was found, until it is removed.
+    damaged: Option<SegmentId>,
 }
 
 #[derive(Debug)]
@@ -104,6 +108,8 @@ struct Segment {
     file_bytes: u64,
     /// The first index of its first block; `None` while it has no block.
     first: Option<Index>,
+    /// The offset after its last block.
+    end_bytes: u64,
 }
 
 /// Files of a segment's length that can become segments.
@@ -132,6 +138,7 @@ impl Wal {
             next_sequence: 1,
             last: Index(0),
             spares: Spares { ready: Vec::new(), preparing: None, is_refused: false, next: 1 },
+            damaged: None,
         };
         wal.add_segment(SegmentId(1), ops);
         wal
@@ -229,7 +236,8 @@ impl Wal {
     /// Creates a spare if the log will soon need one and none exists or is being created.
     pub(super) fn prepare_spare(&mut self) -> Option<Vec<DiskOp>> {
         let soon = self.tail_bytes >= self.active().file_bytes / 4
-            || self.room_bytes() < block::HEADER_BYTES + self.largest_record_bytes();
+            || self.room_bytes() < block::HEADER_BYTES + self.largest_record_bytes()
+            || self.damaged == Some(self.active().id);
         if !soon || !self.spares.ready.is_empty() || self.spares.preparing.is_some() {
             return None;
         }
@@ -306,6 +314,7 @@ impl Wal {
         let write = BlockWrite { kept_bytes, ..write };
         assert!(write.end() <= active.file_bytes, "a block reaches past its segment");
         active.first.get_or_insert(first);
+        active.end_bytes = self.tail_bytes;
         self.next_sequence += 1;
         ops.push(DiskOp::WriteDurable(write));
     }
@@ -320,7 +329,7 @@ impl Wal {
     }
 
     fn add_segment(&mut self, id: SegmentId, ops: &mut Vec<DiskOp>) {
-        let file_bytes = self.segment_bytes;
+        let (file_bytes, end_bytes) = (self.segment_bytes, BLOCK_BYTES as u64);
         let spare = self.spares.ready.pop().unwrap_or_else(|| {
             let number = self.spares.take_number();
             ops.push(DiskOp::Create { file: FileName::Spare(number), len_bytes: file_bytes });
@@ -334,8 +343,8 @@ impl Wal {
         ops.push(DiskOp::Sync { file: from });
         ops.push(DiskOp::Rename { from, to });
         ops.push(DiskOp::SyncDir);
-        self.segments.push_back(Segment { id, file_bytes, first: None });
-        self.tail_bytes = BLOCK_BYTES as u64;
+        self.segments.push_back(Segment { id, file_bytes, first: None, end_bytes });
+        self.tail_bytes = end_bytes;
         self.unfilled = Bytes::new();
     }
 
@@ -343,9 +352,12 @@ impl Wal {
     fn retire(&mut self, count: usize, ops: &mut Vec<DiskOp>) {
         assert!(count < self.segments.len(), "the segment being written is never retired");
         for segment in self.segments.drain(..count) {
-            let reusable = segment.file_bytes == self.segment_bytes;
+            // The sectors of a damaged file may be bad.
+            let is_damaged = Some(segment.id) <= self.damaged;
+            let reusable = segment.file_bytes == self.segment_bytes && !is_damaged;
             self.spares.retire(FileName::Segment(segment.id), reusable, ops);
         }
+        self.damaged.take_if(|damaged| *damaged < self.segments[0].id);
         if count > 0 {
             // A spare may be written only when its old name is durably gone.
             ops.push(DiskOp::SyncDir);

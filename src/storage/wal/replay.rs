@@ -100,6 +100,7 @@ pub(in crate::storage) fn replay(
         next_sequence: reader.next_sequence,
         last: reader.run.last(),
         spares,
+        damaged: None,
     };
     let version = images[images.len() - 1].header.version;
     if version != WAL_VERSION {
@@ -331,8 +332,9 @@ impl Reader {
             header.first_sequence == self.next_sequence,
             "a segment was taken for complete before the next one's first block"
         );
-        self.segments.push(Segment { id: header.id, file_bytes: header.file_bytes, first: None });
         self.position = BLOCK_BYTES as u64;
+        let SegmentHeader { id, file_bytes, .. } = header;
+        self.segments.push(Segment { id, file_bytes, first: None, end_bytes: self.position });
         loop {
             let offset = self.position;
             let block = image.block(offset);
@@ -343,6 +345,7 @@ impl Reader {
                     let (block, content) = block.zip(content).expect("only sound blocks replay");
                     self.replay(block, content).map_err(|damage| corrupt(offset, damage))?;
                     self.position = image.align(offset + block.len_bytes() as u64);
+                    self.segments.last_mut().expect("it was added").end_bytes = self.position;
                 }
                 Verdict::End => return Ok(()),
                 Verdict::Torn => {

@@ -18,9 +18,7 @@ pub(in crate::storage) fn intact_runs(
     node: Option<NodeId>,
     files: &[FileName],
 ) -> Vec<Run> {
-    let header = |file| SegmentHeader::decode(&read_or_zeros(disk, file, 0, BLOCK_BYTES)).ok();
-    let named = || files.iter().find_map(|file| Some(header(*file)?.node));
-    let Some(node) = node.or_else(named) else { return Vec::new() };
+    let Some(node) = node.or_else(|| named_node(disk, files)) else { return Vec::new() };
     let (mut runs, mut last_sequence) = (Vec::new(), 0);
     for file in files {
         let FileName::Segment(id) = *file else { continue };
@@ -33,6 +31,12 @@ pub(in crate::storage) fn intact_runs(
         }
     }
     runs
+}
+
+/// Returns the server that the first intact header of a segment names.
+pub(in crate::storage) fn named_node(disk: &impl Disk, files: &[FileName]) -> Option<NodeId> {
+    let header = |file| SegmentHeader::decode(&read_or_zeros(disk, file, 0, BLOCK_BYTES)).ok();
+    files.iter().find_map(|file| Some(header(*file)?.node))
 }
 
 fn scan(image: &Image, runs: &mut Vec<Run>, last_sequence: &mut u64) {

@@ -131,7 +131,7 @@ fn what_is_deleted_and_compacted_is_gone_from_memory_and_from_snapshots() {
     let copy = restored(&mut store);
     while store.trim() {}
     for store in [&store, &copy] {
-        assert_eq!((store.events.len(), store.memory_bytes()), (100, 100 * (32 + 8)));
+        assert_eq!((store.events.len(), store.memory_bytes()), (100, 100 * (48 + 8)));
     }
     store.forget_deletes();
     assert_eq!(restored(&mut store).memory_bytes(), 0);

@@ -1,0 +1,226 @@
+//! Scenarios with damaged files and stores.
+
+use super::cluster::Cluster;
+use crate::disk::Answer;
+use crate::host::Process;
+use mokv::replica::Role;
+use mokv::storage::{BLOCK_BYTES, FileName, SegmentId};
+use mokv::types::NodeId;
+
+const FIRST_SEGMENT: FileName = FileName::Segment(SegmentId(1));
+/// An offset in the first block of a segment.
+const FIRST_BLOCK: usize = BLOCK_BYTES + 40;
+/// Several timeouts of a request to heal, and several checks.
+const LONG_MS: u64 = 40_000;
+
+#[test]
+fn a_damaged_leader_heals_under_a_new_id() {
+    let mut cluster = written(3);
+    let leader = cluster.leader();
+    let old = damage_log(&mut cluster, leader);
+    heals(&mut cluster, leader, old);
+    assert_eq!(cluster.voter_count(), 3);
+}
+
+#[test]
+fn without_a_majority_no_damaged_file_is_changed() {
+    for (size, damaged) in [(1, 1), (2, 1), (3, 2), (3, 3)] {
+        let mut cluster = written(size);
+        // The leader outlives its followers.
+        let mut hosts = cluster.followers();
+        hosts.push(cluster.leader());
+        let hosts = &hosts[..damaged];
+        hosts.iter().for_each(|at| _ = damage_log(&mut cluster, *at));
+        let files = |cluster: &Cluster| {
+            Vec::from_iter(hosts.iter().map(|at| cluster.world.hosts[*at].disk.contents()))
+        };
+        let before = files(&cluster);
+        cluster.run_for(LONG_MS);
+        assert!(files(&cluster) == before, "{damaged} of {size}");
+        assert!(cluster.world.tally.damage_found > damaged as u64, "each stops, and starts again");
+    }
+}
+
+#[test]
+fn a_voter_that_answers_but_stores_nothing_confirms_no_majority() {
+    let mut cluster = written(3);
+    let [damaged, hung] = cluster.followers()[..] else { panic!("two follow") };
+    cluster.world.hosts[hung].hung_until_us = cluster.world.now_us + LONG_MS * 1_000;
+    let old = damage_log(&mut cluster, damaged);
+    cluster.run_for(LONG_MS - 1_000);
+    assert_eq!(cluster.id(damaged), old);
+    heals(&mut cluster, damaged, old);
+}
+
+#[test]
+fn two_of_five_heal_one_after_the_other() {
+    let mut cluster = written(5);
+    let damaged = cluster.followers()[..2].to_vec();
+    for at in &damaged {
+        damage_log(&mut cluster, *at);
+        cluster.world.hosts[*at].disk.set_slow(2_000);
+    }
+    cluster.run_until("both have healed", |cluster| {
+        let members = cluster.replica(cluster.leader()).servers().len();
+        assert!(members <= 6, "two heal at once");
+        cluster.world.tally.healed == 2 && members == 5
+    });
+}
+
+#[test]
+fn a_member_without_room_for_a_copy_keeps_its_files() {
+    let mut cluster = written(3);
+    let full = cluster.followers()[0];
+    cluster.world.hosts[full].disk.set_full(true);
+    let old = damage_log(&mut cluster, full);
+    cluster.run_for(LONG_MS / 2);
+    assert_eq!(cluster.id(full), old);
+    cluster.world.hosts[full].disk.set_full(false);
+    heals(&mut cluster, full, old);
+}
+
+#[test]
+fn an_idle_member_repairs_each_kind_of_file() {
+    let mut cluster = written(3);
+    let (at, segment_bytes) = (cluster.followers()[0], cluster.world.plan.segment_bytes);
+    let (id, last) = (cluster.id(at), cluster.replica(at).status().last_index);
+    for (file, offset) in [
+        (FIRST_SEGMENT, FIRST_BLOCK),
+        // The repair has made these two.
+        (FileName::Snapshot(last), 30),
+        (FileName::Segment(SegmentId(2)), 20),
+        (FileName::Identity, BLOCK_BYTES + 22),
+        (FileName::HardState, 22),
+    ] {
+        let is_sound = |cluster: &Cluster| cluster.world.hosts[at].disk.is_sound(segment_bytes);
+        cluster.world.hosts[at].disk.flip(file, offset);
+        assert!(!is_sound(&cluster), "{file}");
+        cluster.run_until("the file is repaired", is_sound);
+    }
+    cluster.restart(at);
+    assert!(cluster.read(at, 0).is_some() && cluster.id(at) == id);
+    assert_eq!(cluster.replica(at).status().last_index, last, "the checks write no entry");
+}
+
+#[test]
+fn a_member_with_a_flipped_bit_heals_whether_it_leads_or_not() {
+    let mut cluster = written(3);
+    for leads in [false, true] {
+        let at = if leads { cluster.leader() } else { cluster.followers()[0] };
+        let old = cluster.id(at);
+        assert!(cluster.world.flip_memory(at));
+        heals(&mut cluster, at, old);
+    }
+    assert_eq!(cluster.world.tally.differed, 2);
+}
+
+#[test]
+fn a_flipped_bit_without_a_majority_raises_the_alarm_and_reaches_no_snapshot() {
+    let mut cluster = Cluster::planned(2, |plan| plan.snapshot_log_bytes = 1 << 10).settle();
+    cluster.write(0, 0);
+    let (leader, at) = (cluster.leader(), cluster.followers()[0]);
+    let (value, id) = (cluster.read(at, 0), cluster.id(at));
+    assert!(cluster.world.flip_memory(at));
+    (0..50).for_each(|_| _ = cluster.write(leader, 1));
+    cluster.run_for(LONG_MS);
+    assert!((0..2).all(|at| cluster.replica(at).is_corrupt()));
+    cluster.restart(at);
+    cluster.run_until("the alarm clears", |cluster| !cluster.replica(leader).is_corrupt());
+    assert_eq!((cluster.read(at, 0), cluster.id(at)), (value, id));
+}
+
+#[test]
+fn stores_that_differ_without_a_majority_are_kept_until_there_is_one() {
+    let mut cluster = written(3);
+    let [wrong, absent] = cluster.followers()[..] else { panic!("two follow") };
+    cluster.stop(absent);
+    let old = diverge(&mut cluster, wrong);
+    cluster.run_for(LONG_MS / 2);
+    assert!(cluster.replica(wrong).is_corrupt() && cluster.replica(cluster.leader()).is_corrupt());
+    assert_eq!((cluster.id(wrong), cluster.world.tally.differed), (old, 0));
+    cluster.start(absent);
+    heals(&mut cluster, wrong, old);
+    assert!((0..3).all(|at| !cluster.replica(at).is_corrupt()));
+}
+
+#[test]
+fn a_disputed_store_is_not_copied() {
+    let mut cluster = Cluster::planned(3, |plan| {
+        (plan.snapshot_log_bytes, plan.retained_log_bytes) = (1 << 10, 1 << 8);
+    })
+    .settle();
+    let (leader, behind) = (cluster.leader(), cluster.followers()[0]);
+    cluster.stop(behind);
+    (0..100).for_each(|_| _ = cluster.write(leader, 0));
+    // No snapshot is due any more.
+    cluster.run_for(LONG_MS);
+    diverge(&mut cluster, leader);
+    cluster.run_until("the alarm is raised", |cluster| cluster.replica(leader).is_corrupt());
+    cluster.start(behind);
+    cluster.run_for(LONG_MS);
+    assert!(!cluster.replica(behind).has_caught_up());
+    // The leader's files have the right store.
+    cluster.restart(leader);
+    cluster.run_until("it catches up", |cluster| cluster.replica(behind).has_caught_up());
+}
+
+#[test]
+fn a_member_heals_only_from_stores_that_agree() {
+    let mut cluster = written(3);
+    let (leader, damaged) = (cluster.leader(), cluster.followers()[0]);
+    let old = damage_log(&mut cluster, damaged);
+    diverge(&mut cluster, leader);
+    cluster.run_for(LONG_MS);
+    assert!(cluster.replica(leader).is_corrupt());
+    assert_eq!(cluster.id(damaged), old);
+}
+
+#[test]
+fn a_learner_that_never_starts_is_removed_once_the_old_member_is_back() {
+    let mut cluster = Cluster::planned(3, |plan| plan.dead_after_ms = 0).settle();
+    cluster.write(0, 0);
+    let (leader, at) = (cluster.leader(), cluster.followers()[0]);
+    cluster.read(at, 0);
+    assert!(cluster.world.flip_memory(at));
+    let members = |cluster: &Cluster| cluster.replica(leader).servers().len();
+    cluster.run_until("its new id is admitted", |cluster| members(cluster) == 4);
+    cluster.restart(at);
+    cluster.run_until("that id is removed", |cluster| members(cluster) == 3);
+    assert_eq!(cluster.voters(), [0, 1, 2]);
+}
+
+/// Returns a cluster in which each member has a key.
+fn written(size: usize) -> Cluster {
+    let mut cluster = Cluster::settled(size);
+    (0..2).for_each(|_| _ = cluster.write(0, 0));
+    cluster.run_for(500);
+    cluster
+}
+
+/// Restarts a server with a damaged log. Returns its id.
+fn damage_log(cluster: &mut Cluster, at: usize) -> NodeId {
+    cluster.world.kill(at);
+    cluster.world.hosts[at].disk.flip(FIRST_SEGMENT, FIRST_BLOCK);
+    cluster.world.hosts[at].lied = Some(Answer::Detect);
+    cluster.world.start(at);
+    cluster.id(at)
+}
+
+/// Changes the store of a server outside of the log. Returns its id.
+fn diverge(cluster: &mut Cluster, at: usize) -> NodeId {
+    let Process::Running(server) = &mut cluster.world.hosts[at].process else { panic!("it runs") };
+    server.diverge("stray");
+    cluster.id(at)
+}
+
+/// Waits until the server with the id `old` was replaced by one that votes and has the key.
+fn heals(cluster: &mut Cluster, at: usize, old: NodeId) {
+    cluster.run_until("it has healed", |cluster| {
+        let is_new = cluster.runs(at) && cluster.id(at) != old;
+        let has_replaced = || cluster.replica(at).raft().configuration().has_removed(old);
+        is_new && cluster.replica(at).status().role == Role::Follower && has_replaced()
+    });
+    assert!(cluster.read(at, 0).is_some());
+    cluster.run_for(500);
+    assert_eq!(cluster.world.hosts[at].aside_at, None, "its damaged files are deleted");
+}

@@ -1,0 +1,69 @@
+//! Damages the memory of a process, and checks that a process finds only damage that exists.
+
+use super::{Action, Exit, Server, Turn};
+use crate::violation::Property;
+use mokv::prng::Prng;
+use mokv::replica::Integrity;
+use mokv::store::Version;
+
+impl Server {
+    /// Flips a bit of a random value, and cancels all calls. Returns false if there is no value.
+    pub(crate) fn flip_bit(&mut self, prng: &mut Prng, now_ms: u64) -> bool {
+        if self.service.replica.is_loading() {
+            return false;
+        }
+        let store = self.service.replica.reader();
+        let Ok(mut view) = store.open_view(None) else { return false };
+        let versions = store.next_page(&mut view, usize::MAX).unwrap_or_default().versions;
+        store.close(&view);
+        let version = versions.get(prng.below(versions.len().max(1) as u64) as usize);
+        let Some(key) = version.map(Version::key).filter(|key| store.flip_bit(key)) else {
+            return false;
+        };
+        self.flipped = store.get(key).cloned();
+        for id in self.calls.keys().copied().collect::<Vec<_>>() {
+            self.cancel(id, now_ms);
+        }
+        true
+    }
+
+    /// Writes a key outside of the log. No checksum shows such damage.
+    #[cfg(test)]
+    pub(crate) fn diverge(&mut self, key: &'static str) {
+        let store = self.service.replica.reader();
+        store.apply(&mokv::types::Command::Set { key: key.into(), value: key.into() });
+        self.flipped = store.get(key.as_bytes()).cloned();
+    }
+
+    /// Returns whether its memory was damaged.
+    pub(crate) fn is_flipped(&self) -> bool {
+        self.flipped.is_some()
+    }
+
+    /// Returns whether the damaged value was replaced before the server noticed it.
+    pub(crate) fn has_lost_flip(&self) -> bool {
+        let store = self.service.replica.store();
+        self.flipped.as_ref().is_some_and(|it| store.get(it.key()) != Some(it))
+            && !store.is_damaged()
+    }
+
+    pub(super) fn stop_to_heal(&mut self, is_on_disk: bool, turn: &mut Turn<'_>) {
+        let is_damaged = if is_on_disk { turn.disk.has_rotted() } else { self.is_flipped() };
+        if !is_damaged {
+            turn.watch.report(Property::Healing, format!("{} stops without any damage", self.id));
+        }
+        self.is_fenced = true;
+        turn.actions.push(Action::Exit(Exit::Damaged { is_on_disk }));
+    }
+
+    pub(super) fn check_finding(&self, event: Integrity, turn: &mut Turn<'_>) {
+        let is_true = match event {
+            Integrity::FileDamaged(_) => turn.disk.has_rotted(),
+            Integrity::MemoryDamaged => self.is_flipped(),
+            _ => true,
+        };
+        if !is_true {
+            turn.watch.report(Property::Healing, format!("{} finds {event:?} in error", self.id));
+        }
+    }
+}

@@ -1,0 +1,294 @@
+//! Lets a server with damaged data copy it from the others.
+//!
+//! ```text
+//!   damaged server                            leader
+//!   HealRequest(new id) ────────────────────> the old member is silent, and no other one heals
+//!                                             the hashes of a majority agree      (`comparison`)
+//!                                             logs the new id as a learner        (`policy`)
+//!   HealRequest(new id) ────────────────────> that entry is committed
+//!   sets its files aside <─────────────────── Granted
+//!   starts empty, catches up, deletes them    replaces the old member by name     (`policy`)
+//! ```
+//!
+//! The commit is the proof of a healthy majority: the entry was created after the request, the old
+//! member cannot have stored it, and each voter that has stored it has all earlier entries. The
+//! learner in the configuration also tells each later leader that a member is healing.
+//!
+//! The damaged server runs no replica and writes nothing until the grant, so it never votes with
+//! state that it may have lost. Its requests travel as push-pulls, which need no cluster.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use bytes::Bytes;
+
+use super::policy::{Change, MAX_MEMBERS, View};
+use super::{Action, Event, Replica, Seeds};
+use crate::gossip;
+use crate::storage::{FileName, Identity, Remains};
+use crate::types::{
+    ClusterId, Corruption, Format, HealAnswer, HealReply, HealRequest, Index, Member, NodeId,
+};
+
+/// The time for which a server that knows no other one waits for a member's gossip.
+const ALONE_MS: u64 = 2_000;
+/// A leader that works on a request extends its timeout, up to this many times as long.
+const MAX_TIMEOUTS: u64 = 20;
+/// The most addresses that a server learns from replies, and the most from gossip.
+const MAX_LEARNED: usize = 2 * MAX_MEMBERS;
+
+/// An event of the checks for damage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Integrity {
+    /// A file of this server is damaged, and will be repaired.
+    FileDamaged(FileName),
+    /// All damage in the files is repaired.
+    FilesRepaired,
+    /// A version in this server's store has a wrong checksum.
+    MemoryDamaged,
+    /// This leader found that a majority has the same store at this index.
+    Agreed(Index),
+    /// This leader found that the store of a member differs from that of a majority.
+    Differs(NodeId),
+    /// The alarm `CORRUPT` was raised or cleared.
+    Alarm(Corruption),
+}
+
+/// The side of the damaged server. At each [interval](HealRequester::INTERVAL_MS), the driver checks
+/// the [outcome](HealRequester::outcome), resolves the seeds and the
+/// [members](HealRequester::members), and sends the [requests](HealRequester::requests).
+#[derive(Debug)]
+pub struct HealRequester {
+    request: HealRequest,
+    local: SocketAddr,
+    members: BTreeSet<String>,
+    /// The senders of gossip. They may be all that a server without seeds knows.
+    heard: BTreeSet<SocketAddr>,
+    /// The servers whose reply is outstanding.
+    asked: BTreeSet<SocketAddr>,
+    /// No other server was known at the last requests.
+    is_alone: bool,
+    began_ms: u64,
+    timeout_ms: u64,
+    /// The last time at which a leader worked on the request.
+    pending_ms: u64,
+    /// The reason in the last reply.
+    reason: Option<String>,
+    outcome: Option<Result<Identity, String>>,
+}
+
+impl HealRequester {
+    /// The pause between two rounds of requests.
+    pub const INTERVAL_MS: u64 = 250;
+
+    /// Begins to ask for the return as `server`, whose disk has `free_bytes` beside the `remains`.
+    #[must_use]
+    pub fn new(
+        server: &gossip::Identity,
+        remains: Remains,
+        free_bytes: u64,
+        timeout_ms: u64,
+        now_ms: u64,
+    ) -> HealRequester {
+        let members = remains.configuration.members.into_iter();
+        let others = members.filter(|(id, _)| Some(*id) != remains.node);
+        HealRequester {
+            request: HealRequest {
+                node: server.id.0,
+                name: server.name.clone(),
+                peer_addr: server.peer_addr.clone(),
+                rpc_addr: server.rpc_addr.clone(),
+                format: Format::LATEST.0.into(),
+                free_bytes: free_bytes.saturating_add(remains.spare_bytes),
+                cluster: remains.cluster.map(|cluster| cluster.map_or(0, |cluster| cluster.0)),
+                old_node: remains.node.map(|node| node.0),
+            },
+            local: server.addr,
+            members: others.map(|(_, member)| member.peer_addr).collect(),
+            heard: BTreeSet::new(),
+            asked: BTreeSet::new(),
+            is_alone: false,
+            began_ms: now_ms,
+            timeout_ms,
+            pending_ms: now_ms,
+            reason: None,
+            outcome: None,
+        }
+    }
+
+    /// Returns `host:port` of the known members.
+    #[must_use]
+    pub fn members(&self) -> Vec<String> {
+        self.members.iter().cloned().collect()
+    }
+
+    /// Notes the sender of a gossip packet.
+    pub fn heard_from(&mut self, addr: SocketAddr) {
+        if self.heard.len() < MAX_LEARNED {
+            self.is_alone &= !self.heard.insert(addr);
+        }
+    }
+
+    /// Returns the push-pulls to send, given the addresses of the seeds and the members.
+    pub fn requests(&mut self, seeds: &Seeds) -> Vec<(SocketAddr, Bytes)> {
+        let others = seeds.addrs.union(&self.heard).filter(|addr| **addr != self.local);
+        self.is_alone = seeds.unresolved == 0 && others.clone().next().is_none();
+        let idle = others.filter(|addr| self.asked.insert(**addr));
+        idle.map(|addr| (*addr, self.request.to_bytes())).collect()
+    }
+
+    /// Handles the reply to a request, or `None` if it failed.
+    pub fn replied(&mut self, from: SocketAddr, reply: Option<Bytes>, now_ms: u64) {
+        self.asked.remove(&from);
+        let Some(reply) = reply.and_then(|bytes| HealReply::from_bytes(&bytes)) else { return };
+        let answer = reply.answer();
+        let HealReply { reason, cluster, members, .. } = reply;
+        self.members
+            .extend(members.into_iter().take(MAX_LEARNED.saturating_sub(self.members.len())));
+        match answer {
+            HealAnswer::Granted if cluster != 0 => {
+                let (node, cluster) = (NodeId(self.request.node), Some(ClusterId(cluster)));
+                self.outcome = Some(Ok(Identity { node, cluster }));
+            }
+            HealAnswer::Refused => _ = self.outcome.get_or_insert(Err(reason)),
+            HealAnswer::Pending => (self.pending_ms, self.reason) = (now_ms, Some(reason)),
+            HealAnswer::Granted | HealAnswer::Unconfirmed if reason.is_empty() => {}
+            HealAnswer::Granted | HealAnswer::Unconfirmed => self.reason = Some(reason),
+        }
+    }
+
+    /// Returns the identity with which the server may start afresh, or the reason why it may not.
+    /// Returns `None` while that is open.
+    #[must_use]
+    pub fn outcome(&self, now_ms: u64) -> Option<Result<Identity, String>> {
+        let waited_ms = now_ms.saturating_sub(self.began_ms);
+        let is_late = now_ms.saturating_sub(self.pending_ms) >= self.timeout_ms
+            || waited_ms / MAX_TIMEOUTS >= self.timeout_ms;
+        if self.outcome.is_some() {
+            self.outcome.clone()
+        } else if self.is_alone && (is_late || waited_ms >= ALONE_MS) {
+            Some(Err("this server knows no other member".to_owned()))
+        } else {
+            let last = self.reason.iter().map(|reason| format!("; the last answer: {reason}"));
+            is_late.then(|| {
+                Err(format!("no leader has confirmed a majority{}", last.collect::<String>()))
+            })
+        }
+    }
+}
+
+impl<R> Replica<R> {
+    /// Returns the reply to a server with damaged data, or `None` if this one has no cluster.
+    pub(super) fn heal_requested(&mut self, request: HealRequest, now_ms: u64) -> Option<Bytes> {
+        let cluster = self.cluster?;
+        let HealRequest { name, peer_addr, rpc_addr, .. } = request.clone();
+        let member = Member { name, peer_addr, rpc_addr };
+        if request.node == 0 || !member.is_within_limits() {
+            return None;
+        }
+        let mut members = Vec::new();
+        let (answer, reason) = if self.has_data_of(&request, cluster) {
+            let known = self.raft.configuration().members.values();
+            members.extend(known.map(|member| member.peer_addr.clone()));
+            self.decide_healing(&request, member, cluster, now_ms)
+        } else {
+            (HealAnswer::Unconfirmed, format!("the data is not that of cluster {cluster}"))
+        };
+        Some(HealReply { answer: answer.into(), reason, cluster: cluster.0, members }.to_bytes())
+    }
+
+    /// Returns whether the damaged files hold nothing but data of this cluster.
+    fn has_data_of(&self, request: &HealRequest, cluster: ClusterId) -> bool {
+        let configuration = self.raft.configuration();
+        match (request.cluster, request.old_node.map(NodeId)) {
+            (Some(named), _) => named == 0 || named == cluster.0,
+            (None, Some(old)) => configuration.contains(old) || configuration.has_removed(old),
+            (None, None) => configuration
+                .members
+                .values()
+                .any(|member| member.name == request.name && member.peer_addr == request.peer_addr),
+        }
+    }
+
+    fn decide_healing(
+        &mut self,
+        request: &HealRequest,
+        member: Member,
+        cluster: ClusterId,
+        now_ms: u64,
+    ) -> (HealAnswer, String) {
+        let (id, pending) =
+            (NodeId(request.node), |why: &str| (HealAnswer::Pending, why.to_owned()));
+        if !self.is_leader() {
+            return (HealAnswer::Unconfirmed, String::new());
+        } else if self.is_corrupt() {
+            return (HealAnswer::Unconfirmed, "the alarm CORRUPT is raised".to_owned());
+        } else if self.applied.configuration.learners.contains(&id) {
+            return (HealAnswer::Granted, String::new());
+        } else if !self.is_current() || self.raft.configuration().contains(id) {
+            return pending("no majority has answered the leader");
+        }
+        let status = self.raft.status();
+        let view = View {
+            now_ms,
+            local: self.id,
+            cluster,
+            policy: self.config.membership,
+            configuration: status.configuration,
+            last_index: status.last_index,
+            followers: &status.progress,
+            gossip: self.gossip.members().map(|member| (member.id, member)).collect(),
+            leaving: &self.leaving_members,
+            format: self.store.format(),
+            latest_format: self.config.latest_format,
+            formats: &self.upkeep.formats,
+        };
+        let (free_mib, needed_mib) =
+            (request.free_bytes >> 20, self.copy_bytes().div_ceil(1 << 20));
+        if free_mib < needed_mib {
+            let reason = format!("a copy needs {needed_mib} MiB, and {free_mib} MiB are free");
+            return (HealAnswer::Refused, reason);
+        } else if request.format < view.required_format().0.into() {
+            return (HealAnswer::Refused, "this server is too old for the cluster".to_owned());
+        }
+        let Change { target, reason } = match view.healing(id, member) {
+            Ok(change) => change,
+            Err(obstacle) => return pending(&obstacle),
+        };
+        if !self.confirm_agreement(now_ms) {
+            return pending("the hashes of a majority have not been compared");
+        }
+        // Raft refuses it during another change. The server asks again.
+        if self.raft.propose_configuration(target.clone()).is_ok() {
+            self.event(Event::Proposed { target, reason });
+        }
+        pending("no majority has answered the leader")
+    }
+
+    /// Estimates the disk space of a new member: the log, a spare segment and a snapshot.
+    fn copy_bytes(&self) -> u64 {
+        let (log_bytes, segments) = (self.storage.log_bytes(), self.storage.log_segments() as u64);
+        let has_snapshot = self.storage.snapshot_index() > Index(0);
+        let snapshot_bytes = if has_snapshot { self.store.memory_bytes() as u64 } else { 0 };
+        log_bytes + log_bytes / segments + snapshot_bytes
+    }
+
+    /// Runs the checks for damage, and ends the healing of this server once it has caught up.
+    pub(super) fn check_integrity(&mut self, now_ms: u64) {
+        self.scrub_files(now_ms);
+        self.compare_stores(now_ms);
+        if self.config.is_healing && self.has_caught_up() {
+            self.config.is_healing = false;
+            self.actions.push_back(Action::Healed);
+        }
+    }
+
+    /// Returns whether a periodic check that last began at `began_ms` is due.
+    pub(super) fn is_check_due(&self, began_ms: u64, now_ms: u64) -> bool {
+        (1..=now_ms.saturating_sub(began_ms)).contains(&self.config.check_interval_ms)
+    }
+
+    pub(super) fn integrity(&mut self, event: Integrity) {
+        self.event(Event::Integrity(event));
+    }
+}

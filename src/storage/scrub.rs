@@ -1,0 +1,191 @@
+//! Verifies the files that a restart would read while the server runs, and repairs damage from
+//! memory.
+//!
+//! | damaged | repair |
+//! |---|---|
+//! | a copy of the identity, or of term and vote | writes that copy again |
+//! | the newest snapshot | needs a new snapshot, even at the same index |
+//! | a segment | needs a new snapshot, and removes the segment (`wal/scrub.rs`) |
+//!
+//! A pass covers what was durable when it began. It ignores files that were replaced since.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::io;
+
+use bytes::Bytes;
+
+use super::dual_record::DualRecord;
+use super::op::{BLOCK_BYTES, BlockWrite, DiskOp, FileName, UNREADABLE};
+use super::wal::{SegmentId, SegmentScan, Wal};
+use super::{SnapshotDecoder, Storage};
+use crate::types::Index;
+
+/// The files of [`Storage::records`].
+const RECORDS: [FileName; 2] = [FileName::Identity, FileName::HardState];
+
+/// One pass over the files of a server.
+#[derive(Debug, Default)]
+pub struct Scrub {
+    parts: VecDeque<Part>,
+}
+
+#[derive(Debug)]
+enum Part {
+    /// A copy of the record with this number among [`RECORDS`], after `sequence` updates.
+    Copy {
+        record: usize,
+        offset: u64,
+        sequence: u64,
+    },
+    Snapshot {
+        index: Index,
+        offset: u64,
+        decoder: Box<SnapshotDecoder>,
+    },
+    Segment(SegmentScan),
+}
+
+/// The state that [`Storage`] keeps for scrubs.
+#[derive(Debug)]
+pub(super) struct Scrubbed {
+    /// The number of durable updates of each record.
+    sequences: [u64; 2],
+    /// The end of the durable log.
+    log_end: (SegmentId, u64),
+    /// The damaged copies of records, by file and offset.
+    damaged: BTreeSet<(FileName, u64)>,
+}
+
+impl Scrubbed {
+    pub(super) fn new(records: [DualRecord; 2], wal: &Wal) -> Scrubbed {
+        let sequences = records.map(|record| record.sequence());
+        Scrubbed { sequences, log_end: wal.end(), damaged: BTreeSet::new() }
+    }
+}
+
+impl Scrub {
+    /// Begins a pass.
+    #[must_use]
+    pub fn new(storage: &Storage) -> Scrub {
+        let Scrubbed { sequences, log_end, .. } = storage.scrubbed;
+        let copies = sequences.into_iter().enumerate().flat_map(|(record, sequence)| {
+            [0, BLOCK_BYTES as u64].map(|offset| Part::Copy { record, offset, sequence })
+        });
+        let snapshot = storage.snapshots.newest();
+        let snapshot =
+            snapshot.map(|index| Part::Snapshot { index, offset: 0, decoder: Box::default() });
+        let segments = storage.wal.scans(log_end).map(Part::Segment);
+        Scrub { parts: copies.chain(snapshot).chain(segments).collect() }
+    }
+
+    /// Returns the file, offset and size of the next read, or `None` at the end of the pass. Only
+    /// a large block of the log exceeds `piece_bytes`, which must be at least 8 KiB.
+    #[must_use]
+    pub fn next_read(&self, piece_bytes: usize) -> Option<(FileName, u64, usize)> {
+        Some(match self.parts.front()? {
+            Part::Copy { record, offset, .. } => (RECORDS[*record], *offset, BLOCK_BYTES),
+            Part::Snapshot { index, offset, .. } => {
+                (FileName::Snapshot(*index), *offset, piece_bytes)
+            }
+            Part::Segment(scan) => {
+                let (offset, len_bytes) = scan.next_read(piece_bytes);
+                (FileName::Segment(scan.id), offset, len_bytes)
+            }
+        })
+    }
+
+    /// Verifies the result of that read. Notes damage in `storage`, and returns the damaged file.
+    pub fn verify(&mut self, read: io::Result<Bytes>, storage: &mut Storage) -> Option<FileName> {
+        let mut part = self.parts.pop_front().filter(|part| part.is_in_use(storage))?;
+        let is_last = match read {
+            Ok(piece) => part.verify(&piece, storage),
+            Err(error) if error.kind() == UNREADABLE => None,
+            // The next pass tries the file again.
+            Err(_) => Some(true),
+        };
+        match is_last {
+            None => return Some(part.note_damage(storage)),
+            Some(false) => self.parts.push_front(part),
+            Some(true) => {}
+        }
+        None
+    }
+}
+
+impl Part {
+    fn is_in_use(&self, storage: &Storage) -> bool {
+        match self {
+            Part::Copy { record, sequence, .. } => {
+                storage.records()[*record].sequence() == *sequence
+            }
+            Part::Snapshot { index, .. } => *index == storage.snapshot_index(),
+            Part::Segment(scan) => storage.wal.keeps(scan.id),
+        }
+    }
+
+    /// Returns whether the piece was the last one, or `None` at damage.
+    fn verify(&mut self, piece: &Bytes, storage: &Storage) -> Option<bool> {
+        match self {
+            Part::Copy { record, .. } => {
+                piece.starts_with(&storage.record_copy(RECORDS[*record])).then_some(true)
+            }
+            Part::Snapshot { offset, decoder, .. } => {
+                *offset += piece.len() as u64;
+                decoder.feed(piece);
+                let is_whole = decoder.skip_parts().ok()?;
+                if piece.is_empty() { is_whole.then_some(true) } else { Some(false) }
+            }
+            Part::Segment(scan) => scan.verify(piece),
+        }
+    }
+
+    fn note_damage(self, storage: &mut Storage) -> FileName {
+        match self {
+            Part::Copy { record, offset, .. } => {
+                storage.scrubbed.damaged.insert((RECORDS[record], offset));
+                RECORDS[record]
+            }
+            Part::Snapshot { index, .. } => {
+                storage.snapshots.is_damaged = true;
+                FileName::Snapshot(index)
+            }
+            Part::Segment(scan) => {
+                storage.wal.note_damage(scan.id);
+                FileName::Segment(scan.id)
+            }
+        }
+    }
+}
+
+impl Storage {
+    /// Notes that all ops of the log are done, so that a [`Scrub`] may read what they wrote.
+    pub fn log_written(&mut self) {
+        self.scrubbed.sequences = self.records().map(|record| record.sequence());
+        self.scrubbed.log_end = self.wal.end();
+    }
+
+    /// Returns whether a [`Scrub`] has found damage that is not repaired.
+    #[must_use]
+    pub fn is_damaged(&self) -> bool {
+        self.snapshots.is_damaged || self.wal.is_damaged() || !self.scrubbed.damaged.is_empty()
+    }
+
+    /// Returns whether a repair waits for a snapshot, and one at `applied` would do.
+    #[must_use]
+    pub fn needs_snapshot(&self, applied: Index) -> bool {
+        let is_missing = |needed| self.snapshot_index() < needed && needed <= applied;
+        self.snapshots.is_damaged || self.wal.damaged_until().is_some_and(is_missing)
+    }
+
+    /// Returns the ops of the log that take the next step of the repairs. Call it repeatedly while
+    /// the storage [is damaged](Storage::is_damaged).
+    #[must_use]
+    pub fn repair(&mut self) -> Vec<DiskOp> {
+        // Only the damaged copy is written: a crash must not tear the other one.
+        let copies = std::mem::take(&mut self.scrubbed.damaged).into_iter();
+        let write = |(file, offset)| BlockWrite::new(file, offset, vec![self.record_copy(file)]);
+        let mut ops = copies.map(write).map(DiskOp::WriteDurable).collect();
+        self.wal.repair(self.snapshot_index(), &mut ops);
+        ops
+    }
+}

@@ -1,0 +1,142 @@
+//! Verifies the segments of a running server, and removes damaged ones.
+//!
+//! ```text
+//!   the log continues in a new segment ──> a snapshot covers the older ones ──> they are removed
+//! ```
+//!
+//! Replay needs a block in the first segment. If no entry arrives, a restart block takes its place.
+
+use bytes::Bytes;
+
+use super::block::{ALIGN_BYTES, BlockHeader, Place};
+use super::segment::SegmentHeader;
+use super::{SegmentId, Wal, first_version};
+use crate::storage::op::{BLOCK_BYTES, DiskOp};
+use crate::types::{Index, NodeId};
+
+/// Verifies the header, the durable blocks and the length of one segment, piece by piece.
+#[derive(Debug)]
+pub(in crate::storage) struct SegmentScan {
+    node: NodeId,
+    pub(in crate::storage) id: SegmentId,
+    file_bytes: u64,
+    /// The offset after the last block to verify.
+    end_bytes: u64,
+    /// The offset of the first byte that is not verified.
+    pub(in crate::storage) offset: u64,
+    /// The version of the segment and the sequence number of the next block, once they are read.
+    next: Option<(u32, u64)>,
+    /// The size of the block at `offset`, if the last piece ended within it.
+    block_bytes: usize,
+}
+
+impl SegmentScan {
+    /// Returns the offset and the size of the next piece: `piece_bytes` at most, or one block.
+    pub(in crate::storage) fn next_read(&self, piece_bytes: usize) -> (u64, usize) {
+        match self.end_bytes.saturating_sub(self.offset) as usize {
+            // Only the last byte is left if the file has the right length.
+            0 => (self.file_bytes - 1, 2),
+            left_bytes => (self.offset, left_bytes.min(piece_bytes.max(self.block_bytes))),
+        }
+    }
+
+    /// Verifies the piece. Returns whether it was the last one, or `None` at damage.
+    pub(in crate::storage) fn verify(&mut self, piece: &Bytes) -> Option<bool> {
+        let start = self.offset;
+        if start >= self.end_bytes {
+            return (piece.len() == 1).then_some(true);
+        }
+        if self.next.is_none() {
+            let header = SegmentHeader::decode(piece).ok()?;
+            let expected = (self.node, self.id, self.file_bytes);
+            ((header.node, header.id, header.file_bytes) == expected).then_some(())?;
+            self.next = Some((header.version, header.first_sequence));
+            self.offset = BLOCK_BYTES as u64;
+        }
+        while self.offset < self.end_bytes {
+            let rest = piece.slice(piece.len().min((self.offset - start) as usize)..);
+            let is_first = self.offset == start;
+            let block = self.header_of(&rest);
+            // The next piece begins with a block that this one may have cut.
+            if block.is_none_or(|block| block.len_bytes() > rest.len()) {
+                let known_bytes = if is_first { self.block_bytes } else { 0 };
+                self.block_bytes = block.map_or(0, |block| block.len_bytes());
+                return (!is_first || self.block_bytes > known_bytes).then_some(false);
+            }
+            let (block, (version, sequence)) = block.zip(self.next)?;
+            block.content(&rest).filter(|_| block.sequence == sequence)?;
+            let align = if version == first_version::VERSION { BLOCK_BYTES } else { ALIGN_BYTES };
+            self.offset += block.len_bytes().next_multiple_of(align) as u64;
+            (self.next, self.block_bytes) = (Some((version, sequence + 1)), 0);
+        }
+        Some(false)
+    }
+
+    fn header_of(&self, bytes: &[u8]) -> Option<BlockHeader> {
+        let place = Place { node: self.node, segment: self.id, offset: self.offset };
+        match self.next? {
+            (first_version::VERSION, _) => first_version::decode(place, bytes),
+            _ => BlockHeader::decode(place, bytes),
+        }
+    }
+}
+
+impl Wal {
+    /// Returns the segment and the offset at which the next block begins.
+    pub(in crate::storage) fn end(&self) -> (SegmentId, u64) {
+        (self.active().id, self.tail_bytes)
+    }
+
+    /// Returns the scans of the log up to an earlier [end](Wal::end).
+    pub(in crate::storage) fn scans(
+        &self,
+        (last, tail_bytes): (SegmentId, u64),
+    ) -> impl Iterator<Item = SegmentScan> {
+        self.segments.iter().filter(move |it| it.id <= last).map(move |segment| SegmentScan {
+            node: self.node,
+            id: segment.id,
+            file_bytes: segment.file_bytes,
+            end_bytes: if segment.id == last { tail_bytes } else { segment.end_bytes },
+            offset: 0,
+            next: None,
+            block_bytes: 0,
+        })
+    }
+
+    /// Returns whether a segment is not retired. The file of a retired one may be written again.
+    pub(in crate::storage) fn keeps(&self, id: SegmentId) -> bool {
+        id >= self.segments[0].id
+    }
+
+    /// Notes damage in a segment that is [kept](Wal::keeps).
+    pub(in crate::storage) fn note_damage(&mut self, id: SegmentId) {
+        self.damaged = self.damaged.max(Some(id));
+    }
+
+    pub(in crate::storage) fn is_damaged(&self) -> bool {
+        self.damaged.is_some()
+    }
+
+    /// Returns the index that a snapshot must reach before the damaged segments can be removed.
+    pub(in crate::storage) fn damaged_until(&self) -> Option<Index> {
+        let damaged = self.damaged.filter(|damaged| *damaged < self.active().id)?;
+        let later = self.segments.iter().filter(|segment| segment.id > damaged);
+        Some(later.filter_map(|segment| segment.first).min().map_or(self.last, Index::prev))
+    }
+
+    /// Takes the next step to remove the damaged segments. The newest durable snapshot is at
+    /// `snapshot`.
+    pub(in crate::storage) fn repair(&mut self, snapshot: Index, ops: &mut Vec<DiskOp>) {
+        let Some(damaged) = self.damaged else { return };
+        if damaged == self.active().id {
+            // The log never creates a file itself, because the disk may be full.
+            if !self.spares.ready.is_empty() {
+                self.add_segment(damaged.next(), ops);
+            }
+        } else if self.active().first.is_none() && self.last == snapshot {
+            self.restart(snapshot, ops);
+        } else {
+            self.truncate_before(snapshot.next(), ops);
+        }
+    }
+}
