@@ -122,7 +122,7 @@ async fn a_member_like_that_of_kubeadm_serves_each_url_as_its_flags_say() {
 }
 
 #[tokio::test]
-async fn a_static_cluster_with_peer_tls_forms_grows_and_survives_a_member() {
+async fn a_static_cluster_with_peer_tls_forms_grows_survives_a_member_and_heals_it() {
     let machine = Machine::new();
     machine.sign("peer", "localhost");
     let (clients, peers) = (free_ports(4), free_ports(4));
@@ -150,6 +150,13 @@ async fn a_static_cluster_with_peer_tls_forms_grows_and_survives_a_member() {
     let value = poll::until("a read succeeds", READY_LIMIT, async || last.get("key").await).await;
     assert_eq!(value.value, "value");
     assert_eq!(last.servers().await.expect("the members").len(), 4);
+
+    // Its flags still say that the cluster is new.
+    crate::healing::flip(&machine.0.path().join("m0.etcd/wal-0000000000000001"), 20);
+    servers[0] = start(0, 3, "new");
+    until_ready(&servers[0]).await;
+    assert!(servers[0].output().contains("set the damaged data aside"));
+    assert_eq!(client(clients[0], None).get("key").await.expect("a read").value, "value");
 }
 
 #[tokio::test]

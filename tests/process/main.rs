@@ -26,6 +26,7 @@
 //! | `backup`       | a backup under load holds one revision; a lost cluster is recovered     |
 //! | `import`       | a restored snapshot of etcd answers as that etcd; bad ones are refused  |
 //! | `releases`     | the data and the interfaces of each release keep working                |
+//! | `healing`      | damage in files and memory heals, but never without a majority          |
 //! | `salvage`      | the intact keys of a damaged last copy are saved                        |
 //! | `room`         | small writes take little memory and disk; full disks refuse only writes |
 //! | `memory`       | no member's resident memory passes 4/3 of its limit                     |
@@ -57,6 +58,7 @@ mod endpoints;
 mod etcd_flags;
 mod flood;
 mod forged;
+mod healing;
 mod idle;
 mod import;
 mod large;

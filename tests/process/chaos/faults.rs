@@ -22,10 +22,6 @@ use crate::poll;
 const WHOLE_LIMIT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const STATUS_TIMEOUT: Duration = Duration::from_millis(300);
-/// The time in which a server that finds damage refuses to start.
-const REFUSAL_LIMIT: Duration = Duration::from_secs(3);
-/// The exit codes of a server that finds damage: before it starts, or while it loads a snapshot.
-const REFUSALS: [i32; 2] = [1, 74];
 const DAMAGE_BYTES: usize = 64;
 /// The unused part of a log segment consists of these.
 const ZEROS: [u8; 4096] = [0; 4096];
@@ -44,7 +40,7 @@ const LAST_WRITE_BYTES: usize = 1 << 20;
 pub(super) enum Fault {
     /// A member restarts with an empty disk.
     LoseDisk,
-    /// Random bytes overwrite a part of a member's log or snapshot.
+    /// Random bytes overwrite a part of a member's log or snapshot. The member heals by itself.
     Damage,
     /// A member leaves, and a new one joins in its place.
     Replace,
@@ -223,26 +219,19 @@ impl Nemesis {
                 }
                 self.cluster.kill(number);
                 let file = self.damage(number, prng);
+                let logged = self.cluster.nodes[number].output().len();
                 self.cluster.start_node(number);
-                let ended = tokio::time::timeout(REFUSAL_LIMIT, async {
-                    loop {
-                        match self.cluster.exit_status(number) {
-                            Some(status) => break status,
-                            None => tokio::time::sleep(POLL_INTERVAL).await,
-                        }
+                // A member stops if a later fault leaves it no majority or no room to heal.
+                let answer = poll::until("the member serves or heals", READY_LIMIT, async || {
+                    assert!(self.is_running(number), "{name} was killed");
+                    let output = self.cluster.nodes[number].output().split_off(logged);
+                    match output.contains("the data is damaged") {
+                        true if output.contains("healed: ") => Ok("healed"),
+                        false if output.contains("ready to serve") => Ok("served"),
+                        _ => Err(output),
                     }
                 });
-                let refused = ended.await.ok();
-                if let Some(status) = refused {
-                    let is_refusal = status.code().is_some_and(|code| REFUSALS.contains(&code));
-                    assert!(is_refusal, "{name} ended: {status}; see its log");
-                    // This is what the runbook tells operators to do.
-                    self.cluster.take_process(number);
-                    self.wipe(number);
-                    self.cluster.start_node(number);
-                }
-                let answer = if refused.is_some() { "refused" } else { "served" };
-                Ok(format!("{name}: {file}, {answer}"))
+                Ok(format!("{name}: {file}, {}", answer.await))
             }
             _ => {
                 let addr = self.cluster.nodes[number].rpc_addr.clone();

@@ -1,0 +1,174 @@
+//! Tests that members heal damage in their files and their memory, and discard nothing without a
+//! majority. No test restarts a member that is to heal.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use crate::bad_input::http_get;
+use crate::cli;
+use crate::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
+use crate::poll::{self, ensure};
+
+const KEY: &str = "the key of the test";
+const VALUE: &str = "a value that only this test writes";
+const FIRST_SEGMENT: &str = "wal-0000000000000001";
+/// An offset in the first block of a segment, and in the second frame of a snapshot.
+const FIRST_DATA: u64 = 4096 + 40;
+
+#[tokio::test]
+async fn a_member_without_seeds_heals_its_log_and_its_snapshot_and_repairs_files_in_use() {
+    let mut cluster = written(3, "corrupt-check-time: 200ms\n").await;
+    let (dir, first) = (cluster.nodes[0].data_dir.clone(), id_of(&cluster, 0).await);
+    cluster.kill(0);
+    flip(&dir.join(FIRST_SEGMENT), FIRST_DATA);
+    cluster.start_node(0);
+    let second = healed(&mut cluster, 0, &first).await;
+
+    flip(&dir.join(FIRST_SEGMENT), 20);
+    flip(&dir.join("hard-state"), 22);
+    poll::until("the files are repaired", READY_LIMIT, async || {
+        let output = cluster.nodes[0].output();
+        let is_reported = output.contains("file=hard-state") && output.contains("repaired the");
+        ensure(is_reported && !dir.join(FIRST_SEGMENT).exists(), output)
+    })
+    .await;
+    cluster.kill(0);
+    cluster.start_node(0);
+    cluster.wait_until_ready().await;
+    assert_eq!(id_of(&cluster, 0).await, second, "the repaired files are used");
+
+    cluster.kill(0);
+    flip(&named(&dir, "snapshot-").expect("the repair took one"), FIRST_DATA);
+    cluster.start_node(0);
+    healed(&mut cluster, 0, &second).await;
+}
+
+#[tokio::test]
+async fn without_a_majority_or_with_healing_off_a_damaged_member_stops_and_changes_nothing() {
+    let mut cluster = written(3, "heal-timeout: 1s\n").await;
+    let config = fs::read_to_string(&cluster.nodes[2].config).expect("it was written");
+    fs::write(&cluster.nodes[2].config, config.replace("timeout: 1s", "timeout: 0"))
+        .expect("a file");
+    for damaged in [&[2][..], &[0, 1]] {
+        damaged.iter().for_each(|number| cluster.kill(*number));
+        let mut before = Vec::new();
+        for number in damaged {
+            let dir = &cluster.nodes[*number].data_dir;
+            flip(&dir.join(FIRST_SEGMENT), FIRST_DATA);
+            before.push(files(dir));
+            cluster.start_node(*number);
+        }
+        for (number, before) in damaged.iter().zip(before) {
+            let status = poll::until_exit(&mut cluster.take_process(*number), STOP_LIMIT).await;
+            let node = &cluster.nodes[*number];
+            assert!(status.code() == Some(1) && node.output().contains("Keep this directory"));
+            assert!(files(&node.data_dir) == before, "the files of {} changed", node.name);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_flipped_bit_raises_the_alarm_until_there_is_a_majority_to_heal_from() {
+    let mut cluster = written(2, "corrupt-check-time: 200ms\n").await;
+    let (leader, addr) = (cluster.leader().await, cluster.nodes[1].rpc_addr.clone());
+    let old = id_of(&cluster, leader).await;
+    flip_in_memory(cluster.nodes[leader].id());
+    poll::until("the other member reports the alarm", READY_LIMIT, async || {
+        let metrics = http_get(&cluster.nodes[1 - leader].metrics_addr, "/metrics").await;
+        ensure(metrics.contains("\nmokv_corrupt 1\n"), "not yet")
+    })
+    .await;
+    assert!(http_get(&addr, "/health").await.contains("ALARM CORRUPT"));
+    cli::at(&addr, "status").await.says(1, "has the alarm CORRUPT");
+    assert_eq!(id_of(&cluster, leader).await, old);
+
+    let third = cluster.add_node();
+    cluster.start_node(third);
+    healed(&mut cluster, leader, &old).await;
+    assert!(http_get(&addr, "/health").await.contains(r#""health":"true""#));
+}
+
+/// Returns a cluster with these settings, in which each member has the key.
+async fn written(size: usize, settings: &str) -> Cluster {
+    let mut cluster = Cluster::empty();
+    cluster.settings = settings.to_owned();
+    let cluster = cluster.grow(size).await;
+    cluster.client().set(KEY, VALUE).await.expect("the cluster serves");
+    for number in 0..size {
+        has_value(&cluster, number).await;
+    }
+    cluster
+}
+
+async fn has_value(cluster: &Cluster, number: usize) {
+    let options = mokv_client::Options { discover: false, ..cluster.options.clone() };
+    let client = mokv_client::Client::new([&cluster.nodes[number].rpc_addr], options);
+    assert_eq!(client.expect("an address").get(KEY).await.expect("it serves").value, VALUE);
+}
+
+async fn id_of(cluster: &Cluster, number: usize) -> String {
+    cluster.status(number).await.expect("it answers").node_id
+}
+
+/// Waits until a member has replaced the one with the id `old`, and has deleted the damaged files.
+/// Returns its id.
+async fn healed(cluster: &mut Cluster, number: usize, old: &str) -> String {
+    let id = poll::until("the member votes under a new id", READY_LIMIT, async || {
+        assert!(cluster.is_running(number), "it has stopped");
+        let status = cluster.status(number).await.map_err(|error| error.to_string())?;
+        let is_clean = named(&cluster.nodes[number].data_dir, "damaged-").is_none();
+        let is_healed = status.node_id != old && status.role == "follower" && is_clean;
+        ensure(is_healed, format!("{status:?}")).map(|()| status.node_id)
+    })
+    .await;
+    cluster.wait_for_voters(&cluster.running()).await;
+    has_value(cluster, number).await;
+    id
+}
+
+pub(crate) fn flip(path: &Path, offset: u64) {
+    let file = File::options().read(true).write(true).open(path).expect("it exists");
+    let mut byte = [0];
+    file.read_exact_at(&mut byte, offset).expect("it has that byte");
+    file.write_all_at(&[byte[0] ^ 1], offset).expect("it is writable");
+}
+
+/// Flips a bit of the value in the store of a child process. The length before the key tells the
+/// store's copy from those in the log (`src/store/version.rs`).
+fn flip_in_memory(process: u32) {
+    let len_bytes = (KEY.len() + VALUE.len() + size_of::<u16>()) as u64;
+    let version = [&len_bytes.to_le_bytes(), KEY.as_bytes(), VALUE.as_bytes()].concat();
+    let path = PathBuf::from(format!("/proc/{process}/mem"));
+    let memory = File::open(&path).expect("a parent may read it");
+    let maps = fs::read_to_string(format!("/proc/{process}/maps")).expect("it runs");
+    let mut flipped = 0;
+    for line in maps.lines().filter(|line| line.contains(" rw-p ")) {
+        let mut bounds = line.split(['-', ' ']).map(|it| u64::from_str_radix(it, 16).expect("hex"));
+        let (start, end) = (bounds.next().expect("a start"), bounds.next().expect("an end"));
+        let mut bytes = vec![0; (end - start) as usize];
+        // The process may have unmapped it.
+        let _ = memory.read_exact_at(&mut bytes, start);
+        for at in (0..bytes.len()).step_by(8).filter(|at| bytes[*at..].starts_with(&version)) {
+            flip(&path, start + (at + version.len() - 1) as u64);
+            flipped += 1;
+        }
+    }
+    assert!(flipped > 0, "the value is not in the memory");
+}
+
+/// Returns the last entry of a directory whose name begins with `prefix`.
+fn named(dir: &Path, prefix: &str) -> Option<PathBuf> {
+    let entries = fs::read_dir(dir).expect("it exists").flatten();
+    entries
+        .filter(|it| it.file_name().to_string_lossy().starts_with(prefix))
+        .map(|it| it.path())
+        .max()
+}
+
+/// Returns all entries of a data directory but its lock, with the bytes of the files.
+fn files(dir: &Path) -> BTreeMap<PathBuf, Option<Vec<u8>>> {
+    let paths = fs::read_dir(dir).expect("it exists").flatten().map(|entry| entry.path());
+    paths.filter(|path| !path.ends_with("LOCK")).map(|it| (it.clone(), fs::read(it).ok())).collect()
+}
