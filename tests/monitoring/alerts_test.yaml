@@ -132,6 +132,31 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="MokvMemoryFilling", alertstate="firing", severity="warning", instance="0"}', value: 1}
 
+  - name: a cluster is corrupt once the alarm outlasts the start of a healing
+    interval: 1m
+    input_series:
+      - {series: 'mokv_corrupt{job="bad", instance="0"}', values: '0x2 1x10'}
+      - {series: 'mokv_corrupt{job="good", instance="0"}', values: '0x4 1 0x10'}
+    promql_expr_test:
+      - eval_time: 5m
+        expr: 'ALERTS{alertname="MokvCorrupt", alertstate="firing"}'
+        exp_samples:
+          - {labels: 'ALERTS{alertname="MokvCorrupt", alertstate="firing", severity="critical", job="bad"}', value: 1}
+
+  - name: a repair and a healing are reported for an hour
+    interval: 1m
+    input_series:
+      - {series: 'mokv_damaged_files_total{instance="0"}', values: '0x5 1x90'}
+      - {series: 'mokv_healed{instance="1"}', values: '1x95'}
+      - {series: 'process_start_time_seconds{instance="1"}', values: '0x95'}
+    promql_expr_test:
+      - eval_time: 30m
+        expr: 'ALERTS{alertname="MokvDamageFound", alertstate="firing"}'
+        exp_samples:
+          - {labels: 'ALERTS{alertname="MokvDamageFound", alertstate="firing", severity="warning", instance="0"}', value: 1}
+          - {labels: 'ALERTS{alertname="MokvDamageFound", alertstate="firing", severity="warning", instance="1"}', value: 1}
+      - {eval_time: 80m, expr: 'ALERTS{alertname="MokvDamageFound"}', exp_samples: []}
+
   - name: a server is restarting when it starts over and over; other programs are not looked at
     interval: 1m
     input_series:

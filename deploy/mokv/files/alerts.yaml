@@ -152,6 +152,34 @@ groups:
             Do: enlarge the volume now, one member after the other.
           runbook: docs/runbook.md#mokvdiskfilling
 
+      - alert: MokvCorrupt
+        expr: max by (namespace, job) (mokv_corrupt) == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: the members of mökv {{ $labels.job }}{{ with $labels.namespace }} in {{ . }}{{ end }} have different data
+          description: >-
+            Means: a store is damaged, and no majority agrees, so no member heals. Some answers may be
+            wrong.
+            Look at: the line "alarm CORRUPT" in each member's log.
+            Do: start the members that are down; restart a member that logs damaged memory.
+          runbook: docs/runbook.md#mokvcorrupt
+
+      - alert: MokvDamageFound
+        expr: |
+          increase(mokv_damaged_files_total[1h]) > 0
+          or (mokv_healed == 1 and time() - process_start_time_seconds < 3600)
+        labels:
+          severity: warning
+        annotations:
+          summary: mökv {{ $labels.instance }} has found damaged data within the last hour
+          description: >-
+            Means: the member has repaired a file, or has copied the data from the others.
+            Look at: the finding in its log, and the machine's log for errors of the disk or the memory.
+            Do: replace the disk or the machine if it happens again.
+          runbook: docs/runbook.md#mokvdamagefound
+
       - alert: MokvRestarting
         expr: |
           changes(process_start_time_seconds[15m]) > 3
