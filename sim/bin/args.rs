@@ -168,6 +168,7 @@ impl Overrides {
             holders: self.holders.unwrap_or(drawn.holders),
             users: self.users.map_or(drawn.users, usize::from),
             work_us: self.work_us.unwrap_or(drawn.work_us),
+            check_interval_ms: drawn.check_interval_ms,
         }
     }
 }

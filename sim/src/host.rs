@@ -28,9 +28,6 @@ use mokv::storage::{Disk, DiskOp, Identity, RecoveryError, Storage};
 use mokv::store::Table;
 use mokv::types::{ClusterId, Entry, Format, HardState, Index, NodeId, SnapshotMeta};
 
-/// The interval at which servers verify their files and compare their stores, in ms.
-const CHECK_INTERVAL_MS: u64 = 5_000;
-
 /// One machine.
 #[derive(Debug)]
 pub(super) struct Host {
@@ -340,7 +337,7 @@ impl Host {
             bootstrap,
             is_former_member: self.is_former_member,
             is_healing: self.aside_at.is_some(),
-            check_interval_ms: CHECK_INTERVAL_MS,
+            check_interval_ms: plan.check_interval_ms,
             fresh_cluster: ClusterId(self.prng.next_u64().max(1)),
             snapshots: replica::SnapshotPolicy {
                 min_log_bytes: plan.snapshot_log_bytes,

@@ -172,6 +172,8 @@ pub struct Plan {
     /// The time that a unit of the store's work or a turn of a call takes, in µs. A few keys stand
     /// for thousands. The liveness phase has a lower limit.
     pub work_us: u64,
+    /// The interval at which servers verify their files and compare their stores, in ms.
+    pub check_interval_ms: u64,
 }
 
 impl Fault {
@@ -311,6 +313,7 @@ impl Plan {
             holders: (prng.below(2) * (1 + prng.below(3))) as usize,
             users: if prng.below(3) == 0 { 1 + prng.below(MAX_USERS as u64) as usize } else { 0 },
             work_us: (1 << (2 * prng.below(7))) / 4,
+            check_interval_ms: 5_000,
         }
     }
 

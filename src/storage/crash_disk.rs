@@ -66,6 +66,8 @@ struct Contents {
     durable_len_bytes: usize,
     /// By block. Blocks that are not here are durable up to `durable_len_bytes`.
     before: BTreeMap<usize, Before>,
+    /// A write that repeats durable bytes may undo the damage.
+    is_damaged: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -181,6 +183,7 @@ impl CrashDisk {
     pub fn corrupt(&mut self, file: FileName, change: impl FnOnce(&mut Vec<u8>)) {
         let contents = self.contents(file);
         change(&mut contents.live);
+        contents.is_damaged = true;
         contents.sync();
     }
 
@@ -286,7 +289,7 @@ impl Contents {
             at += part.len();
         }
         self.live[at..end].fill(0);
-        let is_kept = self.live[start..].starts_with(&kept);
+        let is_kept = self.is_damaged || self.live[start..].starts_with(&kept);
         assert!(is_kept, "{}: durable bytes at {start} are written over", write.file);
     }
 

@@ -10,7 +10,8 @@ const WORK_US: u64 = 1_000;
 
 #[test]
 fn a_delete_that_outlasts_the_election_timeout_deposes_no_leader() {
-    let mut cluster = Cluster::settled(3);
+    // A page of a hash has a thousand keys, which also takes a second at this speed.
+    let mut cluster = Cluster::planned(3, |plan| plan.check_interval_ms = 600_000).settle();
     let leader = cluster.leader();
     let call = |cluster: &mut Cluster, request| {
         cluster.world.call(leader, request).expect("all invariants hold").expect("it succeeds");
