@@ -290,9 +290,9 @@ impl Progress {
     pub(super) fn lost(&mut self, now_ms: u64) {
         self.is_patient = false;
         match &mut self.state {
-            State::Probe { .. } | State::Replicate(_) => {
-                self.probe(self.match_index.next(), Some(now_ms));
-            }
+            // A new leader knows no match yet, and going back to it would start a snapshot.
+            State::Probe { sent_ms } => *sent_ms = Some(now_ms),
+            State::Replicate(_) => self.probe(self.match_index.next(), Some(now_ms)),
             State::Snapshot(transfer) => {
                 if let Wait::Follower { passed_ms, .. } = &mut transfer.waits_for {
                     *passed_ms = Some(0);
