@@ -36,7 +36,7 @@ const REPEAT_MS: u64 = 2_000;
 const BYTES_PER_MS: usize = 8 << 10;
 /// The time for which the agreement of a majority counts as recent.
 const RECENT_MS: u64 = 30_000;
-/// The interval at which a member reports the damage of its store to the leader.
+/// The interval at which the leader repeats an open question, and a member reports its damage.
 const REPORT_MS: u64 = 1_000;
 
 /// The state of the comparisons.
@@ -83,6 +83,7 @@ struct Round {
     index: Index,
     waiting: BTreeSet<NodeId>,
     answers: BTreeMap<NodeId, StoreHash>,
+    ask_at_ms: u64,
     until_ms: u64,
 }
 
@@ -144,6 +145,13 @@ impl<R> Replica<R> {
             round.waiting.retain(|id| *id == self.id || self.connected.contains(id));
             if round.waiting.is_empty() || now_ms >= round.until_ms {
                 self.end_round(now_ms);
+            } else if now_ms >= round.ask_at_ms {
+                // A new link may have lost the question or the answer.
+                round.ask_at_ms = now_ms + REPORT_MS;
+                let (index, me) = (round.index, self.id);
+                for to in round.waiting.clone().into_iter().filter(|id| *id != me) {
+                    self.send(to, PeerMessage::AskHash(index.0));
+                }
             }
         } else if is_known && self.is_current() && self.is_round_due(now_ms) {
             self.begin_round(now_ms);
@@ -166,6 +174,7 @@ impl<R> Replica<R> {
             index,
             waiting: others.iter().copied().chain([self.id]).collect(),
             answers: BTreeMap::new(),
+            ask_at_ms: now_ms + REPORT_MS,
             until_ms: now_ms + ANSWER_MS + self.hashing_allowance_ms(),
         });
         others.into_iter().for_each(|to| self.send(to, PeerMessage::AskHash(index.0)));
@@ -178,8 +187,14 @@ impl<R> Replica<R> {
 
     /// Handles the leader's question for the hash at `index`.
     pub(super) fn hash_asked(&mut self, leader: NodeId, index: Index, now_ms: u64) {
-        if self.raft.leadership().1 != Some(leader) {
+        let Comparison { hashing, answered, .. } = &self.comparison;
+        let is_begun = hashing.as_ref().is_some_and(|it| (it.leader, it.index) == (leader, index));
+        if is_begun || self.raft.leadership().1 != Some(leader) {
             return;
+        }
+        // The verdict clears the answer, so this question is a repeated one.
+        if let Some(answer) = answered.filter(|answer| answer.index == index.0) {
+            return self.answer_hash(leader, index, answer.hash.map(StateHash));
         }
         if let Some(earlier) = self.comparison.hashing.take() {
             self.store.close(&earlier.view);

@@ -143,16 +143,25 @@ fn flip_in_memory(process: u32) {
     let path = PathBuf::from(format!("/proc/{process}/mem"));
     let memory = File::open(&path).expect("a parent may read it");
     let maps = fs::read_to_string(format!("/proc/{process}/maps")).expect("it runs");
+    let pagemap = File::open(format!("/proc/{process}/pagemap")).expect("a parent may read it");
+    let page_bytes = rustix::param::page_size();
     let mut flipped = 0;
     for line in maps.lines().filter(|line| line.contains(" rw-p ")) {
         let mut bounds = line.split(['-', ' ']).map(|it| u64::from_str_radix(it, 16).expect("hex"));
         let (start, end) = (bounds.next().expect("a start"), bounds.next().expect("an end"));
-        let mut bytes = vec![0; (end - start) as usize];
-        // The process may have unmapped it.
-        let _ = memory.read_exact_at(&mut bytes, start);
-        for at in (0..bytes.len()).step_by(8).filter(|at| bytes[*at..].starts_with(&version)) {
-            flip(&path, start + (at + version.len() - 1) as u64);
-            flipped += 1;
+        for page in (start..end).step_by(page_bytes) {
+            // The allocator reserves gigabytes. The highest bit marks the pages that it uses.
+            let (mut entry, at) = ([0; 8], page / page_bytes as u64 * 8);
+            if pagemap.read_exact_at(&mut entry, at).is_err() || i64::from_ne_bytes(entry) >= 0 {
+                continue;
+            }
+            let mut bytes = vec![0; page_bytes + version.len()];
+            // The mapping may end with this page.
+            let _ = memory.read_at(&mut bytes, page);
+            for at in (0..page_bytes).step_by(8).filter(|at| bytes[*at..].starts_with(&version)) {
+                flip(&path, page + (at + version.len() - 1) as u64);
+                flipped += 1;
+            }
         }
     }
     assert!(flipped > 0, "the value is not in the memory");
