@@ -352,7 +352,7 @@ impl Raft {
         if let Role::Leader(leader) = &mut self.role
             && let Some(progress) = leader.progress.get_mut(&peer)
         {
-            progress.lost(self.now_ms);
+            progress.lost(&self.log, self.now_ms);
             leader.reads.forget_quickest();
         }
     }

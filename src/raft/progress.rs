@@ -287,12 +287,16 @@ impl Progress {
     }
 
     /// Handles a broken link: all messages in flight are lost.
-    pub(super) fn lost(&mut self, now_ms: u64) {
+    pub(super) fn lost(&mut self, log: &Log, now_ms: u64) {
         self.is_patient = false;
         match &mut self.state {
-            // A new leader knows no match yet, and going back to it would start a snapshot.
-            State::Probe { sent_ms } => *sent_ms = Some(now_ms),
-            State::Replicate(_) => self.probe(self.match_index.next(), Some(now_ms)),
+            // A new leader knows no match yet. Going back must not start a needless snapshot.
+            State::Probe { sent_ms } if log.position(self.match_index).is_none() => {
+                *sent_ms = Some(now_ms);
+            }
+            State::Probe { .. } | State::Replicate(_) => {
+                self.probe(self.match_index.next(), Some(now_ms));
+            }
             State::Snapshot(transfer) => {
                 if let Wait::Follower { passed_ms, .. } = &mut transfer.waits_for {
                     *passed_ms = Some(0);
