@@ -103,6 +103,25 @@ fn an_idle_member_repairs_each_kind_of_file() {
 }
 
 #[test]
+fn a_repair_keeps_the_entries_that_no_snapshot_has() {
+    let mut cluster = written(2);
+    let (leader, hung) = (cluster.leader(), cluster.followers()[0]);
+    let segment_bytes = cluster.world.plan.segment_bytes;
+    cluster.world.hosts[hung].hung_until_us = cluster.world.now_us + LONG_MS * 1_000;
+    // The entry is not committed, so the snapshot must wait for it.
+    cluster.set(leader, 1);
+    cluster.run_for(500);
+    cluster.world.hosts[leader].disk.flip(FIRST_SEGMENT, 20);
+    let is_sound = |cluster: &Cluster| cluster.world.hosts[leader].disk.is_sound(segment_bytes);
+    cluster.run_for(LONG_MS / 2);
+    assert!(!is_sound(&cluster), "the only copy of the entry is deleted");
+    cluster.run_until("the file is repaired", is_sound);
+    cluster.restart(leader);
+    cluster.run_until("it serves", |cluster| cluster.replica(leader).is_serving());
+    assert!(cluster.read(leader, 1).is_some());
+}
+
+#[test]
 fn a_member_with_a_flipped_bit_heals_whether_it_leads_or_not() {
     let mut cluster = written(3);
     for leads in [false, true] {
