@@ -25,7 +25,7 @@ use super::data_dir::{Snapshots, Storage};
 use super::dual_record::{DUAL_RECORD_BYTES, DualRecord, RecordKind, RecordRead};
 use super::hard_state;
 use super::identity::Identity;
-use super::op::{Disk, DiskOp, FileName, UNREADABLE};
+use super::op::{BLOCK_BYTES, Disk, DiskOp, FileName, UNREADABLE};
 use super::snapshot::{self, MAX_FRAME_BYTES, SnapshotError};
 use super::wal::{self, Replay, SegmentId};
 use crate::types::{Entry, HardState, Index, SnapshotMeta};
@@ -204,10 +204,12 @@ pub(super) fn recover(
 ) -> Result<Option<Recovered>, RecoveryError> {
     let files = list(disk)?;
     if !files.contains(&FileName::Identity) {
-        if files.iter().any(|file| holds_history(*file)) || has_seen_a_term(disk) {
-            return Err(RecoveryError::Missing { file: FileName::Identity });
+        let mut has_started = has_seen_a_term(disk);
+        for file in files {
+            has_started |= holds_history(disk, file)?;
         }
-        return Ok(None);
+        let missing = RecoveryError::Missing { file: FileName::Identity };
+        return if has_started { Err(missing) } else { Ok(None) };
     }
     let (identity, identity_record) =
         read_dual_record(disk, Identity::FILE, Identity::KIND, Identity::decode)?;
@@ -268,14 +270,18 @@ pub(super) fn list(disk: &impl Disk) -> Result<Vec<FileName>, RecoveryError> {
     Ok(files)
 }
 
-/// Returns whether `file` can exist only if the server had an identity.
-fn holds_history(file: FileName) -> bool {
+/// Returns whether only a server that had an identity can have written `file`.
+fn holds_history(disk: &impl Disk, file: FileName) -> Result<bool, RecoveryError> {
     match file {
-        // The first segment is created before the identity.
-        FileName::Segment(id) => id != SegmentId(1),
-        FileName::Snapshot(_) | FileName::SnapshotTemp(..) => true,
+        // The first segment is created before the identity, with zeros after its header.
+        FileName::Segment(SegmentId(1)) => {
+            let blocks = disk.read_at(file, BLOCK_BYTES as u64, wal::SEGMENT_BYTES as usize);
+            let blocks = blocks.map_err(|source| RecoveryError::Read { file, source })?;
+            Ok(blocks.iter().any(|byte| *byte != 0))
+        }
+        FileName::Segment(_) | FileName::Snapshot(_) | FileName::SnapshotTemp(..) => Ok(true),
         FileName::Identity | FileName::IdentityTemp | FileName::HardState | FileName::Spare(_) => {
-            false
+            Ok(false)
         }
     }
 }

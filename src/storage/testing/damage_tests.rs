@@ -107,6 +107,17 @@ fn a_missing_file_is_named_unless_nothing_is_lost_with_it() {
 }
 
 #[test]
+fn a_log_without_any_other_file_is_no_empty_directory() {
+    let Ok(mut server) = Server::start(1, u64::MAX) else { panic!("no crash was planned") };
+    let append = Event::Append { first: 1, term: 1, sizes: vec![10] };
+    server.live(&append).unwrap_or_else(|_| panic!("no crash was planned"));
+    server.disk.lose(FileName::Identity);
+    server.disk.lose(FileName::HardState);
+    let found = Storage::recover(&server.disk, SEGMENT_BYTES);
+    assert!(matches!(found, Err(RecoveryError::Missing { file: FileName::Identity })), "{found:?}");
+}
+
+#[test]
 fn a_file_of_another_server_is_foreign() {
     let (server, segments) = whole();
     let mut other = CrashDisk::default();
