@@ -20,8 +20,8 @@ use crate::proto::health::health_check_response::ServingStatus;
 use crate::proto::health::health_client::HealthClient;
 use crate::proto::v1::admin_client::AdminClient;
 use crate::proto::v1::{
-    LeaveRequest, MemberProgress, ProgressRequest, RemoveRequest, StatusRequest, StatusResponse,
-    TransferLeadershipRequest,
+    DetailedStatus, LeaveRequest, MemberProgress, ProgressRequest, RemoveRequest, StatusRequest,
+    StatusResponse, TransferLeadershipRequest,
 };
 use crate::tries::Try;
 
@@ -234,6 +234,15 @@ impl Client {
     /// # Errors
     /// When that member does not answer in time. The client asks no other member.
     pub async fn status(&self, endpoint: &str) -> Result<StatusResponse, Error> {
+        let encoded = prost::Message::encode_to_vec(&self.detailed_status(endpoint).await?);
+        Ok(prost::Message::decode(&encoded[..]).expect("it has a part of the same fields"))
+    }
+
+    /// Returns the same with further fields, which an older member leaves empty.
+    ///
+    /// # Errors
+    /// As [`status`](Client::status).
+    pub async fn detailed_status(&self, endpoint: &str) -> Result<DetailedStatus, Error> {
         self.anonymous()
             .call_one(endpoint, Intent::Read, |this| async move {
                 let request = this.request(StatusRequest {});

@@ -71,6 +71,16 @@ pub use proto::api::Server;
 pub use proto::authpb;
 pub use proto::etcdserverpb;
 pub use proto::mvccpb;
-pub use proto::v1::{MemberProgress, StatusResponse as Status};
+pub use proto::v1::{DetailedStatus, MemberProgress, StatusResponse as Status};
 pub use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 pub use watch::{Watch, WatchError};
+
+/// Fails to compile if `Status` gains a field, which would break programs that construct or match it.
+#[cfg(test)]
+#[rustfmt::skip]
+fn _status_has_its_released_fields(status: Status) {
+    let Status {
+        version: _, name: _, node_id: _, cluster_id: _, role: _, leader: _, term: _, commit_index: _,
+        applied_index: _, last_index: _, snapshot_index: _, revision: _, keys: _,
+    } = status;
+}

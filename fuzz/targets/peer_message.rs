@@ -12,6 +12,7 @@ fuzz_target!(|input: &[u8]| {
     let Ok(message) = PeerMessage::decode(Bytes::copy_from_slice(input)) else { return };
     match &message {
         PeerMessage::Forward { commands, .. } => drop(check_commands(commands)),
+        PeerMessage::Propose(proposal) => drop(check_commands(&proposal.commands)),
         PeerMessage::Raft(Message::Append { entries, .. }) => {
             for entry in entries {
                 if entry.kind() == EntryKind::Configuration {

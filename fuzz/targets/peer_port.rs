@@ -36,6 +36,8 @@ struct Ignored;
 
 impl PeerEvents for Ignored {
     fn message(&self, _from: NodeId, _body: Bytes) {}
+    fn receiving(&self, _from: NodeId, _since: std::time::Duration) {}
+    fn dial_refused(&self, _peer: NodeId) {}
     fn link_up(&self, _peer: NodeId) {}
     fn link_down(&self, _peer: NodeId) {}
     fn peer_linked(&self, _peer: NodeId, _format: Format) {}

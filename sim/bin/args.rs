@@ -7,6 +7,7 @@ use std::thread;
 
 use clap::Parser;
 use mokv_sim::plan::{Fault, Founding, MAX_USERS, Plan, Request};
+use mokv_sim::speeds::Speeds;
 
 const DEFAULT_MINUTES: f64 = 10.0;
 const MS_PER_MINUTE: f64 = 60_000.0;
@@ -123,6 +124,9 @@ struct Overrides {
     /// The time that a unit of the store's work or a turn of a call takes
     #[arg(long)]
     work_us: Option<u64>,
+    /// The slow machines as bits, their flush and round trip in µs, Mbit/s, and parts of a core
+    #[arg(long, value_parser = parse_speeds)]
+    speeds: Option<Speeds>,
 }
 
 impl Args {
@@ -169,6 +173,7 @@ impl Overrides {
             users: self.users.map_or(drawn.users, usize::from),
             work_us: self.work_us.unwrap_or(drawn.work_us),
             check_interval_ms: drawn.check_interval_ms,
+            speeds: self.speeds.unwrap_or(drawn.speeds),
         }
     }
 }
@@ -206,6 +211,7 @@ pub(crate) fn options_for(plan: &Plan) -> String {
     number_differs("holders", drawn.holders as u64, plan.holders as u64);
     number_differs("users", drawn.users as u64, plan.users as u64);
     number_differs("work-us", drawn.work_us, plan.work_us);
+    differs("speeds", drawn.speeds.to_string(), plan.speeds.to_string());
     differs("founding", format!("{:?}", drawn.founding), format!("{:?}", plan.founding));
     differs("latency-us", range(drawn.latency_us), range(plan.latency_us));
     differs("minutes", minutes(drawn.duration_ms), minutes(plan.duration_ms));
@@ -248,6 +254,14 @@ fn parse_set<T: Copy + Debug + Ord>(text: &str, all: &[T]) -> Result<BTreeSet<T>
 fn parse_one<T: Copy + Debug>(name: &str, all: &[T]) -> Result<T, String> {
     let known = all.iter().copied().find(|one| format!("{one:?}") == name);
     known.ok_or_else(|| format!("unknown name {name}; use one of {all:?}"))
+}
+
+fn parse_speeds(text: &str) -> Result<Speeds, String> {
+    let numbers: Result<Vec<u64>, _> = text.split(',').map(str::parse).collect();
+    let Ok(&[hosts, flush_us, round_trip_us, mbits, core_parts]) = numbers.as_deref() else {
+        return Err("give five numbers, such as 7,2000000,0,10,0".to_owned());
+    };
+    Ok(Speeds { hosts, flush_us, round_trip_us, mbits, core_parts })
 }
 
 fn parse_range(text: &str) -> Result<(u64, u64), String> {

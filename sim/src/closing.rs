@@ -14,6 +14,7 @@
 
 mod calm;
 mod core;
+mod failover;
 mod service;
 mod whole;
 
@@ -48,6 +49,9 @@ pub(super) fn close(world: &mut World) -> Result<(), Violation> {
     calm::nobody_is_blamed(world)?;
     whole::agrees(world)?;
     calm::transfer_is_given_up(world)?;
+    whole::agrees(world)?;
+    failover::goes_unnoticed(world)?;
+    whole::agrees(world)?;
     read_all(world)?;
     service::sessions_are_served(world)?;
     service::comes_to_rest(world)?;
@@ -96,7 +100,7 @@ fn all_succeed(
     is_success: impl Fn(&Return) -> bool,
     limit_us: u64,
 ) -> Result<bool, Violation> {
-    let end_us = world.now_us + limit_us;
+    let end_us = world.deadline_us(limit_us);
     while !asked.is_empty() && world.now_us < end_us {
         world.run_for(LOOK_US)?;
         asked.retain(|id| !world.workload.answer_of(*id).is_some_and(&is_success));

@@ -378,7 +378,7 @@ fn limits(plan: &Plan) -> Limits {
         small_txn_keys: part_bytes / 64,
         // The timer of frequent notifications would hide a lost wake-up.
         progress_interval_ms: if plan.seed.is_multiple_of(2) { 1_500 } else { 3_600_000 },
-        max_wait_ms: 6_000,
+        max_wait_ms: (6_000 * plan.speeds.patience()).min(Limits::default().max_wait_ms),
         max_unread_contended_ms: 1_000,
         bcrypt_cost: 4,
         token_ttl_ms: u64::MAX,

@@ -47,6 +47,7 @@ mod run;
 mod server;
 mod sessions;
 pub mod shrink;
+pub mod speeds;
 mod stranger;
 pub mod trace;
 mod values;

@@ -157,6 +157,7 @@ impl Model {
                 self.claims.yield_to(request);
                 self.txn(request).map(|it| Effect::Txn(Box::new(it)))
             }
+            Command::Batch(_) => Ok(Effect::Unchanged),
             Command::Claim(claim) => self.claim(claim),
             Command::Withdraw(withdrawal) => Ok(self.withdraw(withdrawal)),
             Command::Compact(Revision(at)) => self.compact(at.cast_signed()),

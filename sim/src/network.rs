@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use bytes::{Bytes, BytesMut};
 
 use super::plan::{Fault, Plan};
+use super::speeds::Speeds;
 use mokv::prng::Prng;
 
 /// The sender and the receiver of a message, by host number.
@@ -28,6 +29,7 @@ const MAX_DELAY_US: u64 = 1_500_000;
 pub(super) struct Network {
     prng: Prng,
     latency_us: (u64, u64),
+    speeds: Speeds,
     loses: bool,
     repeats: bool,
     reorders: bool,
@@ -53,6 +55,7 @@ impl Network {
         Network {
             prng: Prng::new(plan.seed ^ 0x6e65_7477),
             latency_us: plan.latency_us,
+            speeds: plan.speeds,
             loses: plan.has(Fault::Loss),
             repeats: plan.has(Fault::Duplication),
             reorders: plan.has(Fault::Reordering),
@@ -95,6 +98,16 @@ impl Network {
         let delay_us = least + self.prng.below(most - least + 1);
         let is_slow = !self.is_calm && self.prng.below(1_000) == 0;
         if is_slow { (delay_us * SLOW_FACTOR).min(MAX_DELAY_US) } else { delay_us }
+    }
+
+    /// Returns the time that a message between two servers takes beyond its drawn delay.
+    pub(super) fn distance_us(&self, path: Path) -> u64 {
+        self.speeds.between(path).round_trip_us / 2
+    }
+
+    /// Draws the time of a round trip between two servers.
+    pub(super) fn round_trip_us(&mut self, path: Path) -> u64 {
+        self.delay_us() + self.delay_us() + 2 * self.distance_us(path)
     }
 
     /// Sends a datagram. It may get lost, arrive twice, or be corrupted.

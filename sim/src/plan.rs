@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use crate::sessions::USERS;
+use crate::speeds::Speeds;
 use mokv::prng::Prng;
 
 /// The most machines in a run, including those that join later.
@@ -174,6 +175,8 @@ pub struct Plan {
     pub work_us: u64,
     /// The interval at which servers verify their files and compare their stores, in ms.
     pub check_interval_ms: u64,
+    /// The slow machines.
+    pub speeds: Speeds,
 }
 
 impl Fault {
@@ -276,6 +279,8 @@ impl Plan {
         requests.extend([Request::Set, Request::Get]);
         let base_us = 50 << prng.below(6);
         let is_slow = Prng::new(!seed).below(8) == 0;
+        let speeds = Speeds::draw(seed);
+        let waits_long = is_slow || speeds.patience() > 1;
         let log_bytes = (1 << 10) << prng.below(8);
         Plan {
             seed,
@@ -296,8 +301,8 @@ impl Plan {
             retained_log_bytes: log_bytes >> prng.below(4),
             segment_bytes: (32 << 10) << prng.below(4),
             chunk_bytes: (4 << 10) << prng.below(5),
-            // With slow round trips, one entry per round trip would take too long.
-            append_bytes: (1 << (22 * prng.below(3) / 2)).max(usize::from(is_slow) << 22),
+            // With slow round trips or disks, one entry per round trip would take too long.
+            append_bytes: (1 << (22 * prng.below(3) / 2)).max(usize::from(waits_long) << 22),
             appends: 1 << (4 * prng.below(3)),
             founding: if prng.below(2) == 0 { Founding::One } else { Founding::Together },
             dead_after_ms: DEAD_AFTER_MS * prng.below(2),
@@ -314,6 +319,7 @@ impl Plan {
             users: if prng.below(3) == 0 { 1 + prng.below(MAX_USERS as u64) as usize } else { 0 },
             work_us: (1 << (2 * prng.below(7))) / 4,
             check_interval_ms: 5_000,
+            speeds,
         }
     }
 
@@ -363,6 +369,7 @@ impl fmt::Display for Plan {
             "{watchers} watchers, {holders} lease holders, parts of {part_bytes} bytes, memory limit {memory:?}"
         )?;
         writeln!(f, "{} users, {} µs for a unit of work", self.users, self.work_us)?;
+        writeln!(f, "{:?}", self.speeds)?;
         let dead_after_ms = self.dead_after_ms;
         writeln!(
             f,

@@ -54,6 +54,9 @@ pub(super) enum Input {
         from: NodeId,
         body: Bytes,
     },
+    /// A further part of a message has arrived, this many ms after the first.
+    Receiving(NodeId, u64),
+    DialRefused(NodeId),
     LinkUp(NodeId),
     LinkDown(NodeId),
     /// This peer established a link, perhaps in place of a broken one.
@@ -121,7 +124,7 @@ pub(super) enum Action {
     Send {
         to: NodeId,
         bytes: Bytes,
-        is_consensus: bool,
+        kind: Kind,
     },
     Packet {
         to: SocketAddr,
@@ -161,6 +164,19 @@ pub(super) enum Action {
     /// Deletes the damaged files. The server has applied the entries up to this index.
     Healed(Index),
     Exit(Exit),
+}
+
+/// The guarantees that a message needs from its link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// It arrives once and in order, unless the link breaks.
+    Ordered,
+    /// A message of Raft. It may be lost, repeated or late.
+    Consensus,
+    /// The same, and it overtakes the messages on a busy link.
+    Urgent,
+    /// A batch of writes with the same weak guarantees.
+    Proposal,
 }
 
 /// The reason why a process exits.
@@ -280,6 +296,7 @@ impl Server {
         let inbox = std::mem::take(&mut self.inbox);
         let metered = self.service.replica.store().work();
         turn.watch.begins_turn(&self.service.replica);
+        self.excuse_unknown_outcomes();
         if turn.timers_first {
             self.handle_all(VecDeque::new(), turn);
         }
@@ -316,6 +333,7 @@ impl Server {
         self.service.tick(turn.now_ms);
         let mut has_more = true;
         while has_more && !self.is_fenced {
+            self.excuse_unknown_outcomes();
             has_more = self.service.replica.advance(turn.now_ms);
             while let Some(action) = self.service.replica.poll() {
                 self.execute(action, turn);
@@ -354,6 +372,8 @@ impl Server {
         let (replica, now_ms) = (&mut self.service.replica, turn.now_ms);
         match input {
             Input::Message { from, body } => replica.message(from, body, now_ms),
+            Input::Receiving(peer, since_ms) => replica.receiving(peer, since_ms, now_ms),
+            Input::DialRefused(peer) => replica.dial_refused(peer, now_ms),
             Input::LinkUp(peer) => replica.link_up(peer),
             Input::LinkDown(peer) => replica.link_down(peer),
             Input::PeerLinked(peer, latest) => replica.peer_linked(peer, latest),
@@ -448,6 +468,7 @@ impl Server {
             }
             Do::Fail(error) if error.is_damage() => self.stop_to_heal(true, turn),
             Do::Differs(_) => self.stop_to_heal(false, turn),
+            Do::LostEntries { .. } => self.stop_to_heal(true, turn),
             Do::Healed => turn.actions.push(Action::Healed(self.service.replica.status().applied)),
             Do::NoRoomToHeal => self.fence("no room to heal".to_owned(), turn),
             Do::Fail(error) => self.fence(error.to_string(), turn),
@@ -458,11 +479,16 @@ impl Server {
 
     fn send(&self, to: NodeId, message: &PeerMessage, turn: &mut Turn<'_>) {
         turn.watch.sends(self.id, to, message, &self.service.replica);
-        let is_consensus = matches!(message, PeerMessage::Raft(_));
+        let kind = match message {
+            _ if self.service.replica.is_urgent(message) => Kind::Urgent,
+            PeerMessage::Raft(_) => Kind::Consensus,
+            PeerMessage::Propose(_) => Kind::Proposal,
+            _ => Kind::Ordered,
+        };
         turn.say(|| format!("to {to}: {}", message_line(message)), self.id);
         let mut bytes = BytesMut::new();
         message.encode(&mut bytes);
-        turn.actions.push(Action::Send { to, bytes: bytes.freeze(), is_consensus });
+        turn.actions.push(Action::Send { to, bytes: bytes.freeze(), kind });
     }
 
     fn read(&self, read: FileRead, turn: &mut Turn<'_>) {

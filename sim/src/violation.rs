@@ -48,6 +48,8 @@ pub enum Property {
     Linearizability,
     /// A healthy majority commits, and a healthy cluster converges.
     Liveness,
+    /// A surviving member knows the outcome of its writes, and no call fails with the leader.
+    Failover,
     /// Connected members consider each other alive, and failed ones dead (SWIM §3).
     Membership,
     /// No server sends a message that another must reject.
@@ -91,6 +93,7 @@ impl Property {
             Property::Access => "access control",
             Property::Linearizability => "linearizability",
             Property::Liveness => "liveness",
+            Property::Failover => "failover",
             Property::Membership => "membership",
             Property::Messages => "possible messages",
             Property::Assertion => "assertion",

@@ -31,7 +31,7 @@ use super::invariants::{Counts, Watch};
 use super::network::Network;
 use super::plan::{Fault, Plan};
 use super::queue::Queue;
-use super::server::{Action, Exit, Input, Reply, Turn};
+use super::server::{Action, Exit, Input, Kind, Reply, Turn};
 use super::sessions::{Phase, Sessions};
 use super::stranger::Stranger;
 use super::trace::Trace;
@@ -244,6 +244,11 @@ impl World {
         self.run_until(self.now_us + duration_us)
     }
 
+    /// Returns the time at which a limit of the liveness phase ends. Slow machines have longer.
+    pub(super) fn deadline_us(&self, limit_us: u64) -> u64 {
+        self.now_us + limit_us * self.plan.speeds.patience()
+    }
+
     /// Adds a line to the trace.
     pub(super) fn say(&mut self, text: impl FnOnce() -> String) {
         self.trace.line(self.now_us, text);
@@ -326,7 +331,9 @@ impl World {
         if host.life != life {
             return;
         }
+        let speeds = self.plan.speeds.of(at);
         let free_us = host.stalled_until_us.max(host.busy_until_us);
+        let free_us = speeds.runs_at_us(at, free_us.max(self.now_us));
         if free_us > self.now_us {
             self.queue.push(free_us, Event::Turn { host: at, life });
             return;
@@ -348,7 +355,7 @@ impl World {
         };
         server.run(&mut turn);
         let unit_us = self.plan.work_us.min(if turn.is_calm { CALM_WORK_US } else { u64::MAX });
-        let (actions, work_us) = (turn.actions, turn.work * unit_us);
+        let (actions, work_us) = (turn.actions, turn.work * unit_us * speeds.core_parts.max(1));
         host.busy_until_us = self.now_us + work_us;
         self.tally.work_us += work_us;
         let deadline_us = host.clock.true_us(server.service.next_deadline_ms());
@@ -366,9 +373,9 @@ impl World {
             return;
         }
         match action {
-            Action::Send { to, bytes, is_consensus } => {
-                self.send(host, to, bytes, is_consensus);
-                if !is_consensus && self.hosts[host].crashes > 0 {
+            Action::Send { to, bytes, kind } => {
+                self.send(host, to, bytes, kind);
+                if !matches!(kind, Kind::Consensus | Kind::Urgent) && self.hosts[host].crashes > 0 {
                     self.crash_again(host);
                 }
             }

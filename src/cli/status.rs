@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::time::{Duration, Instant};
 
-use mokv_client::{Client, Error, MemberProgress, Server, Status};
+use mokv_client::{Client, DetailedStatus as Status, Error, MemberProgress, Server};
 use serde::Serialize;
 use tokio::task::JoinSet;
 
@@ -11,7 +11,7 @@ use super::client::{ClientArgs, check_credentials};
 use super::exit::{CliError, tell};
 use super::output::{Format, Printer, escape};
 
-/// The time in which a healthy member applies what is committed, and an election ends.
+/// The least time in which a healthy member applies what is committed, and an election ends.
 const SETTLE_LIMIT: Duration = Duration::from_secs(1);
 /// The pause between two rounds of requests within that time.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -25,12 +25,14 @@ Output:
   plain  the same without a header, with tabs between the fields
   json   a list of {\"endpoint\", \"error\", \"status\"}, where either error or status is null; status
          has name, node_id, cluster_id, role, leader, term, commit_index, applied_index, last_index,
-         snapshot_index, revision, keys and version; revision and keys are null while the member
-         recovers its data
+         snapshot_index, revision, keys, version, slow_disk_ms and slow_link_ms; revision and keys
+         are null while the member recovers its data, and the last two unless it is slow
+
+A slow disk or link is also named on stderr. It does not change the exit code.
 
 Exits with 4 when no member answers. Exits with 1, and names the cause, when a member does not answer, \
 belongs to another cluster or to none, has no leader or another one, does not serve, has the alarm \
-CORRUPT, or is more than a second behind.";
+CORRUPT, or stays behind for a second, or for as long as slow members need.";
 
 /// Prints the status of every member.
 #[derive(Debug, clap::Args)]
@@ -63,6 +65,8 @@ struct StatusFields<'a> {
     revision: Option<u64>,
     keys: Option<u64>,
     version: &'a str,
+    slow_disk_ms: Option<u64>,
+    slow_link_ms: Option<u64>,
 }
 
 /// The address of a member and its response.
@@ -96,16 +100,29 @@ pub(crate) fn run(args: &StatusArgs) -> Result<(), CliError> {
                  the leader reports that they have stored its log"
             ));
         }
+        answered(&answers).for_each(|(_, status)| tell_slowness(status));
         judge(&answers, faults)?;
         check_credentials(client).await
     })
+}
+
+fn tell_slowness(status: &Status) {
+    let Status { slow_disk_ms, slow_link_ms, .. } = status;
+    let (name, peer) = (escape(status.name.as_bytes()), escape(status.slow_peer.as_bytes()));
+    if *slow_disk_ms > 0 {
+        tell(&format!("mokv: {name} has a slow disk: a durable write took {slow_disk_ms} ms"));
+    }
+    if *slow_link_ms > 0 {
+        let peer = if peer.is_empty() { "a server outside the cluster" } else { &peer };
+        tell(&format!("mokv: {name} has a slow link to {peer}: it took {slow_link_ms} ms"));
+    }
 }
 
 /// Requests the status at all addresses concurrently. Sorts the responses by address.
 async fn ask(client: &Client, addrs: impl Iterator<Item = String>) -> Vec<Answer> {
     let ask_one = |addr: String| {
         let client = client.clone();
-        async move { (addr.clone(), client.status(&addr).await) }
+        async move { (addr.clone(), client.detailed_status(&addr).await) }
     };
     let mut answers = addrs.map(ask_one).collect::<JoinSet<_>>().join_all().await;
     answers.sort_by(|a, b| a.0.cmp(&b.0));
@@ -178,7 +195,7 @@ fn follows(member: &MemberProgress, committed: u64, waited: Duration) -> bool {
 
 /// Requests the status at an advertised address. Fails if another server answers there.
 async fn ask_member(client: &Client, member: &Server, cluster: &str) -> Result<Status, Error> {
-    let status = client.status(&member.rpc_addr).await?;
+    let status = client.detailed_status(&member.rpc_addr).await?;
     let other = match status.cluster_id == cluster {
         true if status.node_id == member.node_id => return Ok(status),
         true => "another server",
@@ -188,11 +205,12 @@ async fn ask_member(client: &Client, member: &Server, cluster: &str) -> Result<S
     Err(Error::Unavailable { message })
 }
 
-/// Asks the members again until they show no fault, or [`SETTLE_LIMIT`] has passed. Returns the
+/// Asks the members again until they show no fault, or have had the time to settle. Returns the
 /// remaining faults.
 async fn settle(client: &Client, answers: &mut Vec<Answer>) -> Vec<String> {
     let committed = answered(answers).map(|(_, status)| status.commit_index).max().unwrap_or(0);
-    let deadline = Instant::now() + SETTLE_LIMIT;
+    let settle_ms = answered(answers).map(|(_, status)| status.settle_ms).max().unwrap_or(0);
+    let deadline = Instant::now() + SETTLE_LIMIT.max(Duration::from_millis(settle_ms));
     loop {
         let mut found = faults(answers, committed);
         if found.is_empty() {
@@ -315,6 +333,8 @@ fn status_line((endpoint, answer): &Answer) -> StatusLine<'_> {
                 revision: (!s.recovering).then_some(s.revision),
                 keys: (!s.recovering).then_some(s.keys),
                 version: &s.version,
+                slow_disk_ms: Some(s.slow_disk_ms).filter(|ms| *ms > 0),
+                slow_link_ms: Some(s.slow_link_ms).filter(|ms| *ms > 0),
             };
             StatusLine { endpoint, error: None, status: Some(fields) }
         }
@@ -327,50 +347,40 @@ mod tests {
     use super::*;
     use crate::cli::output::printed;
 
+    /// Returns the status of a healthy member after `change`.
+    fn status(change: impl FnOnce(&mut Status)) -> Status {
+        let mut status = Status::default();
+        (status.name, status.cluster_id, status.leader) = ("n".into(), "c".into(), "l".into());
+        (status.term, status.applied_index) = (3, 10);
+        change(&mut status);
+        status
+    }
+
     fn answers() -> [Answer; 2] {
-        let status = Status {
-            version: "0.1.0".to_owned(),
-            name: "node-1".to_owned(),
-            node_id: "a1".to_owned(),
-            cluster_id: "c1".to_owned(),
-            role: "candidate".to_owned(),
-            term: 3,
-            commit_index: 10,
-            applied_index: 9,
-            last_index: 12,
-            snapshot_index: 4,
-            revision: 8,
-            keys: 5,
-            ..Status::default()
-        };
+        let status = status(|it| {
+            (it.version, it.name, it.node_id) = ("0.1.0".into(), "node-1".into(), "a1".into());
+            (it.cluster_id, it.role, it.leader) = ("c1".into(), "candidate".into(), String::new());
+            (it.commit_index, it.applied_index, it.last_index) = (10, 9, 12);
+            (it.snapshot_index, it.revision, it.keys) = (4, 8, 5);
+        });
         let silent = mokv_client::Error::Unavailable { message: "it is down".to_owned() };
         [("a:1".to_owned(), Ok(status)), ("b:1".to_owned(), Err(silent))]
     }
 
     #[test]
     fn each_fault_of_a_member_that_answers_is_named() {
-        let healthy = || Status {
-            name: "n".into(),
-            cluster_id: "c".into(),
-            leader: "l".into(),
-            term: 3,
-            applied_index: 10,
-            ..Status::default()
-        };
+        let healthy = || status(|_| {});
         for (status, expected) in [
             (healthy(), ""),
             (
-                Status { applied_index: 9, ..healthy() },
+                status(|it| it.applied_index = 9),
                 "n (b:1) is behind: it has applied 9 of 10 entries",
             ),
-            (Status { leader: String::new(), term: 4, ..healthy() }, "n (b:1) knows no leader"),
-            (Status { recovering: true, ..healthy() }, "n (b:1) is recovering its data"),
-            (Status { term: 2, ..healthy() }, "n (b:1) is still in term 2, not 3"),
-            (Status { role: "joining".into(), ..healthy() }, "n (b:1) has not joined a cluster"),
-            (
-                Status { cluster_id: "d".into(), ..healthy() },
-                "a:1 and b:1 belong to different clusters",
-            ),
+            (status(|it| (it.leader, it.term) = (String::new(), 4)), "n (b:1) knows no leader"),
+            (status(|it| it.recovering = true), "n (b:1) is recovering its data"),
+            (status(|it| it.term = 2), "n (b:1) is still in term 2, not 3"),
+            (status(|it| it.role = "joining".into()), "n (b:1) has not joined a cluster"),
+            (status(|it| it.cluster_id = "d".into()), "a:1 and b:1 belong to different clusters"),
         ] {
             let answers = [("a:1".to_owned(), Ok(healthy())), ("b:1".to_owned(), Ok(status))];
             let found = faults(&answers, 10);
@@ -400,7 +410,8 @@ mod tests {
             "[{\"endpoint\":\"a:1\",\"error\":null,\"status\":{\"name\":\"node-1\",\"node_id\":\"a1\",\
              \"cluster_id\":\"c1\",\"role\":\"candidate\",\"leader\":\"\",\"term\":3,\"commit_index\":10,\
              \"applied_index\":9,\"last_index\":12,\"snapshot_index\":4,\"revision\":8,\"keys\":5,\
-             \"version\":\"0.1.0\"}},{\"endpoint\":\"b:1\",\
+             \"version\":\"0.1.0\",\"slow_disk_ms\":null,\"slow_link_ms\":null}},\
+             {\"endpoint\":\"b:1\",\
              \"error\":\"unavailable, nothing was changed: it is down\",\"status\":null}]\n"
         );
     }

@@ -2,9 +2,12 @@
 
 use std::net::SocketAddr;
 
-use crate::types::{ClusterId, NodeId};
+use crate::types::{ClusterId, NodeId, Timing};
 
 use super::wire::{MAX_LABEL_BYTES, MAX_PACKET_BYTES, MIN_PACKET_BYTES};
+
+/// The timeout of a probe on a fast network.
+const MIN_PROBE_TIMEOUT_MS: u64 = 200;
 
 /// The identity and addresses that this member announces when it starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,15 +67,14 @@ pub struct Config {
 }
 
 impl Config {
-    /// Returns settings for a network whose round trips stay well below 200 ms. A small cluster
-    /// detects a crashed member after about three seconds.
+    /// Returns the default settings. A small cluster detects a crashed member after about three seconds.
     #[must_use]
     pub fn lan(identity: Identity, seed: u64) -> Config {
         Config {
             identity,
             is_hidden: false,
-            probe_interval_ms: 500,
-            probe_timeout_ms: 200,
+            probe_interval_ms: MIN_PROBE_TIMEOUT_MS * 5 / 2,
+            probe_timeout_ms: MIN_PROBE_TIMEOUT_MS,
             indirect_probes: 3,
             suspicion_multiplier: 4,
             suspicion_max_factor: 6,
@@ -84,6 +86,12 @@ impl Config {
             packet_bytes: 1400,
             seed,
         }
+    }
+
+    /// Gives a direct probe two round trips, and an indirect one three more.
+    pub(super) fn set_timing(&mut self, timing: &Timing) {
+        self.probe_timeout_ms = MIN_PROBE_TIMEOUT_MS.max(timing.reply_ms() * 2 / 3);
+        self.probe_interval_ms = self.probe_timeout_ms * 5 / 2;
     }
 
     /// Checks that every setting is within its documented limits.

@@ -33,12 +33,14 @@ impl Gossip {
         if let Some(failure) = self.prober.conclude() {
             self.probe_failed(failure, now_ms);
         }
+        self.round_trips.retain(|id| self.table.get(id).is_some_and(|it| it.state.is_live()));
         let is_member = self.table.own().state.is_live();
         let probe = if is_member { self.next_probe() } else { None };
         let timeout_ms = self.health.stretch(self.config.probe_timeout_ms);
         let period_ms = self.health.stretch(self.config.probe_interval_ms);
         self.prober.begin(probe, now_ms, timeout_ms, period_ms);
         if let Some((seq, Target { id: target, .. })) = probe {
+            self.round_trips.pinged(seq, target, now_ms);
             self.send_to(target, Body::Ping { seq, target }, now_ms);
         }
         if is_member {

@@ -56,6 +56,7 @@ mod push_pull;
 #[cfg(test)]
 mod random;
 mod relay;
+mod round_trips;
 #[cfg(test)]
 mod scripts;
 mod suspicion;
@@ -67,7 +68,7 @@ mod wire;
 use std::net::SocketAddr;
 
 use crate::prng::Prng;
-use crate::types::{ClusterId, NodeId};
+use crate::types::{ClusterId, NodeId, Timing};
 
 pub use config::{Config, Identity};
 pub use effect::Effect;
@@ -82,6 +83,7 @@ use member::may_mix;
 use message::{Body, Packet, Sender};
 use probe::Prober;
 use relay::{Origin, Relays};
+use round_trips::RoundTrips;
 use table::Table;
 
 /// The gossip state machine of one member.
@@ -98,6 +100,7 @@ pub struct Gossip {
     prober: Prober,
     relays: Relays,
     health: Health,
+    round_trips: RoundTrips,
     outbox: Outbox,
     /// The sequence number of the next ping, for this node's own probes and relayed ones.
     next_seq: u32,
@@ -138,6 +141,7 @@ impl Gossip {
             prober,
             relays: Relays::default(),
             health: Health::default(),
+            round_trips: RoundTrips::default(),
             outbox: Outbox::default(),
             next_seq: prng.next_u64() as u32,
             next_gossip_ms,
@@ -289,6 +293,17 @@ impl Gossip {
         self.refused_updates
     }
 
+    /// Returns the longest round trip to a live member, and that member.
+    #[must_use]
+    pub fn longest_round_trip(&self) -> Option<(u64, NodeId)> {
+        self.round_trips.longest()
+    }
+
+    /// Sets the timeouts of later probes and suspicions.
+    pub fn set_timing(&mut self, timing: &Timing) {
+        self.config.set_timing(timing);
+    }
+
     /// Returns the counters since the start.
     #[must_use]
     pub fn counts(&self) -> Counts {
@@ -308,6 +323,7 @@ impl Gossip {
             self.next_gossip_ms += late_ms;
             self.next_push_pull_ms += late_ms;
             self.health.worsen();
+            self.round_trips.stalled();
         }
     }
 
@@ -337,6 +353,7 @@ impl Gossip {
                 self.relay(origin, target, addr, now_ms);
             }
             Body::Ack { seq } => {
+                self.round_trips.acked(seq, sender, now_ms);
                 if self.prober.ack(seq, sender) {
                     self.health.improve();
                 } else if let Some(origin) = self.relays.ack(seq, sender) {

@@ -1,7 +1,7 @@
 //! Refuses messages that no correct member sends.
 //!
 //! Frames have checksums, so such a message was not damaged in transit. Its sender is faulty or not
-//! a member, or this server lost a part of its log. None of these cases may stop this server.
+//! a member, or this server lost a part of its log. Raft's state stays as it was.
 
 use thiserror::Error;
 
@@ -32,11 +32,8 @@ pub enum ImpossibleMessage {
         /// The known leader of that term.
         leader: NodeId,
     },
-    /// The leader commits an entry that this server never acknowledged.
-    #[error(
-        "it commits entry {commit}, but the log ends at {last}; if this repeats, this server lost \
-         entries that it had acknowledged: stop it and start it with an empty data directory"
-    )]
+    /// The leader commits an entry that this server never acknowledged, or has lost.
+    #[error("it commits entry {commit}, but the log ends at {last}")]
     Commit {
         /// The commit index in the message.
         commit: Index,

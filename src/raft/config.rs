@@ -1,6 +1,6 @@
 //! The input of a starting server: its settings, its limits and the state recovered from its disk.
 
-use crate::types::{Entry, HardState, MAX_ENTRY_BYTES, NodeId, SnapshotMeta};
+use crate::types::{Entry, HardState, MAX_ENTRY_BYTES, NodeId, SnapshotMeta, Timing};
 
 /// The most bytes of entries that a leader holds uncommitted or not on its own disk. Above it,
 /// proposals are refused with [`ProposeError::Full`](super::ProposeError::Full).
@@ -17,16 +17,14 @@ pub const MAX_SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
 /// next. A single larger entry is returned alone.
 pub const MAX_COMMITTED_BYTES: usize = 16 << 20;
 
-/// The settings of one server. All servers of a cluster should have the same timeouts.
+/// The settings of one server.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The id of this server.
     pub id: NodeId,
     /// A follower campaigns after a random time between one and two election timeouts without a
     /// leader. A leader steps down after one election timeout without contact with a majority.
-    pub election_timeout_ms: u64,
-    /// The interval between heartbeats, usually a tenth of the election timeout.
-    pub heartbeat_interval_ms: u64,
+    pub timing: Timing,
     /// The most bytes of entries in one append. A single larger entry is sent alone.
     pub max_append_bytes: usize,
     /// The most unacknowledged appends in flight to one follower.
@@ -54,15 +52,12 @@ pub struct Recovered {
 }
 
 impl Config {
-    /// Returns settings for a network with round trips well below 50 ms. An election begins 300 to
-    /// 600 ms after the last contact with the leader, so writes resume within a second after a
-    /// leader fails. With a heartbeat every 50 ms, several may be late without an election.
+    /// Returns the default settings.
     #[must_use]
     pub fn lan(id: NodeId, seed: u64) -> Config {
         Config {
             id,
-            election_timeout_ms: 300,
-            heartbeat_interval_ms: 50,
+            timing: Timing::default(),
             // A follower acts only on whole appends, so a slow link must not take long for one.
             max_append_bytes: 256 << 10,
             max_inflight_appends: 256,
@@ -75,11 +70,6 @@ impl Config {
     /// When a limit is invalid. The driver has already checked the limits that users can set.
     pub(super) fn check(&self) {
         assert!(self.id.0 != 0, "a server's id is never 0");
-        assert!(self.heartbeat_interval_ms > 0, "the heartbeat interval must not be 0");
-        assert!(
-            self.election_timeout_ms > self.heartbeat_interval_ms,
-            "the election timeout must be longer than the heartbeat interval"
-        );
         assert!(
             (1..=MAX_ENTRY_BYTES).contains(&self.max_append_bytes),
             "an append holds 1 to {MAX_ENTRY_BYTES} bytes of entries"

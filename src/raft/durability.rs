@@ -25,7 +25,12 @@ struct Pending {
     hard_state: Option<HardState>,
     /// The last entry that this write makes durable. Truncation lowers it.
     last: Index,
+    /// The time when it was passed to the disk.
+    handed_ms: u64,
+    /// The time when the disk began with it.
     since_ms: u64,
+    /// The time when a majority had stored its entries without this server.
+    overtaken_ms: Option<u64>,
 }
 
 impl Durability {
@@ -49,6 +54,32 @@ impl Durability {
         self.queue.front().is_some_and(|oldest| now_ms >= oldest.since_ms.saturating_add(limit_ms))
     }
 
+    /// Returns whether a majority stored the oldest write in less than a third of the time for which this
+    /// disk has had it, apart from `slack_ms`. An equally slow disk needs at most twice their time.
+    pub(super) fn is_outpaced(&self, now_ms: u64, slack_ms: u64) -> bool {
+        self.queue.front().is_some_and(|Pending { handed_ms, overtaken_ms, .. }| {
+            overtaken_ms.is_some_and(|at_ms| {
+                now_ms >= handed_ms + 3 * at_ms.saturating_sub(*handed_ms) + slack_ms
+            })
+        })
+    }
+
+    /// Records that the leader has committed the entries up to `index`.
+    pub(super) fn committed(&mut self, index: Index, now_ms: u64) {
+        for pending in self.queue.iter_mut().take_while(|pending| pending.last <= index) {
+            pending.overtaken_ms.get_or_insert(now_ms);
+        }
+    }
+
+    /// Leaves a pause of the process out of the age of the writes.
+    pub(super) fn postpone(&mut self, by_ms: u64) {
+        for pending in &mut self.queue {
+            pending.handed_ms += by_ms;
+            pending.since_ms += by_ms;
+            pending.overtaken_ms = pending.overtaken_ms.map(|at_ms| at_ms + by_ms);
+        }
+    }
+
     /// Records that a Ready was passed to the disk. The log ends at `last` after it.
     pub(super) fn hand_over(
         &mut self,
@@ -57,7 +88,15 @@ impl Durability {
         last: Index,
         now_ms: u64,
     ) {
-        self.queue.push_back(Pending { number, hard_state, last, since_ms: now_ms });
+        let (handed_ms, since_ms, overtaken_ms) = (now_ms, now_ms, None);
+        self.queue.push_back(Pending {
+            number,
+            hard_state,
+            last,
+            handed_ms,
+            since_ms,
+            overtaken_ms,
+        });
     }
 
     /// Records that Readys up to `number` are durable. The stall timer restarts for the next one.

@@ -7,8 +7,13 @@
 //!   leader within the election timeout, so a removed server cannot depose the leader either.
 //! - *Check-quorum* (thesis §6.2): a leader steps down after an election timeout without contact
 //!   with a majority. Otherwise stickiness could preserve a leader that cannot commit.
-//! - *Stalled disks*: a server with a stalled disk neither leads nor campaigns. Its heartbeats
-//!   would preserve a leader that cannot store entries.
+//! - *Stalled disks*: a server with a stalled disk does not campaign, and a leader gives way to a
+//!   majority with much faster disks. If all disks are slow, it stays.
+//!
+//! Three rules let an election succeed however long it takes, and whatever the timeouts are:
+//! - A server takes part in no further pre-vote until its term and vote are durable.
+//! - A candidate counts late votes, until it wins the pre-vote for the next term.
+//! - Of two simultaneous pre-votes, the one with the shorter log or the greater id ends at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,17 +24,27 @@ use super::quorum::{self, Outcome};
 use super::read_index::ReadRounds;
 use super::ready::StepDown;
 use super::{Leader, Raft, Role};
-use crate::types::{Entry, HardState, NodeId, Term};
+use crate::types::{ELECTION_TIMEOUT_MS, Entry, HardState, NodeId, Term};
 
 /// The number of election timeouts without a confirmed write after which a disk counts as stalled.
 /// Shared disks sometimes pause for one; waiting that long is faster than an election.
 const STALLED_DISK_TIMEOUTS: u64 = 4;
+/// The least interval between two pre-votes after the leader's death. Others may notice it a little later.
+const MIN_RETRY_MS: u64 = 10;
 
 /// The votes received in a campaign. A voter is in at most one of the sets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Ballot {
     granted: BTreeSet<NodeId>,
     refused: BTreeSet<NodeId>,
+}
+
+/// The state of a candidate.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Campaign {
+    votes: Ballot,
+    /// The pre-votes for the next term, once the votes are overdue.
+    next: Option<Ballot>,
 }
 
 impl Ballot {
@@ -76,7 +91,10 @@ impl Raft {
         );
         self.role = Role::Follower;
         self.leader = Some(leader);
-        self.leader_contact_ms = self.now_ms;
+        if self.leader_contact_term.replace(self.term()) == Some(self.term()) {
+            self.config.timing.heard_after(self.now_ms - self.leader_contact_ms);
+        }
+        (self.leader_contact_ms, self.hurry_until_ms) = (self.now_ms, 0);
         self.reset_election_deadline();
     }
 
@@ -89,11 +107,20 @@ impl Raft {
     pub(super) fn enter_term(&mut self, term: Term) {
         if term > self.term() {
             self.hard_state = HardState { term, vote: None };
+            self.hurry_until_ms = 0;
         }
     }
 
     pub(super) fn reset_election_deadline(&mut self) {
-        let timeout_ms = self.config.election_timeout_ms;
+        let timing = &self.config.timing;
+        let timeout_ms = if self.now_ms < self.hurry_until_ms {
+            MIN_RETRY_MS.max(2 * timing.round_trip_ms())
+        } else if self.term() == self.first_term && self.leader_contact_term.is_none() {
+            // A long timeout spares a leader, and must not delay the first one.
+            timing.election_ms().min(ELECTION_TIMEOUT_MS.max(3 * timing.round_trip_ms()))
+        } else {
+            timing.election_ms()
+        };
         let random_ms = self.prng.below(timeout_ms);
         self.election_deadline_ms = self.now_ms.saturating_add(timeout_ms + random_ms);
     }
@@ -110,7 +137,9 @@ impl Raft {
         if self.now_ms < self.election_deadline_ms {
             return;
         }
-        self.become_follower(self.term());
+        if !matches!(self.role, Role::Candidate(_)) {
+            self.step_down();
+        }
         self.reset_election_deadline();
         if self.may_campaign() {
             self.pre_campaign();
@@ -121,10 +150,11 @@ impl Raft {
         if !self.has_majority_contact() {
             // No successor is told to campaign: without a majority it could not win either.
             self.outbox.step_down = Some(StepDown::NoMajority);
+            self.config.timing.back_off();
             self.step_down();
             return;
         }
-        if self.disk_is_stalled() {
+        if self.durability.is_outpaced(self.now_ms, self.stall_ms()) {
             self.outbox.step_down = Some(StepDown::StalledDisk);
             self.hand_over_and_step_down();
             return;
@@ -132,7 +162,7 @@ impl Raft {
         self.expire_transfer();
         let Role::Leader(leader) = &mut self.role else { return };
         if self.now_ms >= leader.heartbeat_deadline_ms {
-            leader.heartbeat_deadline_ms = self.now_ms + self.config.heartbeat_interval_ms;
+            leader.heartbeat_deadline_ms = self.now_ms + self.config.timing.heartbeat_ms();
             leader.reads.next_heartbeat();
             self.send_heartbeats(|_| true);
         }
@@ -140,9 +170,12 @@ impl Raft {
 
     /// Enters a new term and requests votes.
     pub(super) fn campaign(&mut self, transfer: bool) {
+        if let Role::Candidate(_) = self.role {
+            self.config.timing.back_off();
+        }
         self.become_follower(self.term().next());
         self.hard_state.vote = Some(self.config.id);
-        self.role = Role::Candidate(Ballot::default());
+        self.role = Role::Candidate(Campaign::default());
         self.reset_election_deadline();
         let last = self.log.last();
         let term = self.term();
@@ -153,12 +186,16 @@ impl Raft {
     /// do so until that configuration is committed: voters without the entry may need its vote to
     /// win, and this server refuses it because its own log is longer (thesis §4.2.2).
     pub(super) fn may_campaign(&self) -> bool {
-        self.log.may_be_voter(self.config.id) && !self.disk_is_stalled() && !self.is_installing()
+        self.log.may_be_voter(self.config.id)
+            && !self.is_stalled_for(self.stall_ms())
+            && self.durability.has(self.hard_state)
+            && !self.is_installing()
     }
 
     /// Counts the candidate's vote for itself once it is durable.
     pub(super) fn count_own_vote(&mut self) {
         if self.durability.has(self.hard_state) {
+            self.reset_election_deadline();
             self.on_vote_reply(self.config.id, true);
         }
     }
@@ -166,14 +203,22 @@ impl Raft {
     pub(super) fn on_pre_vote(&mut self, from: NodeId, term: Term, last: Position) {
         let granted = term > self.term()
             && !self.hears_a_leader()
+            && self.durability.has(self.hard_state)
             && last.is_up_to_date_with(self.log.last());
+        if granted {
+            self.give_way(from, last);
+        }
         let term = if granted { term } else { self.term() };
         self.send(from, Message::PreVoteReply { term, granted });
     }
 
     pub(super) fn on_pre_vote_reply(&mut self, from: NodeId, term: Term, granted: bool) {
         let next_term = self.term().next();
-        let Role::PreCandidate(ballot) = &mut self.role else { return };
+        let (Role::PreCandidate(ballot) | Role::Candidate(Campaign { next: Some(ballot), .. })) =
+            &mut self.role
+        else {
+            return;
+        };
         if granted && term != next_term {
             return;
         }
@@ -181,7 +226,7 @@ impl Raft {
         match quorum::outcome(self.log.configuration(), &ballot.granted, &ballot.refused) {
             Outcome::Won => self.campaign(false),
             Outcome::Open => {}
-            Outcome::Lost => self.step_down(),
+            Outcome::Lost => self.end_pre_vote(),
         }
     }
 
@@ -191,30 +236,58 @@ impl Raft {
             && last.is_up_to_date_with(self.log.last());
         if granted {
             self.hard_state.vote = Some(from);
+            self.end_pre_vote();
             self.reset_election_deadline();
         }
         self.send(from, Message::VoteReply { term: self.term(), granted });
     }
 
     pub(super) fn on_vote_reply(&mut self, from: NodeId, granted: bool) {
-        let Role::Candidate(ballot) = &mut self.role else { return };
+        let Role::Candidate(Campaign { votes: ballot, .. }) = &mut self.role else { return };
         ballot.record(from, granted);
         match quorum::outcome(self.log.configuration(), &ballot.granted, &ballot.refused) {
             Outcome::Won => self.become_leader(),
             Outcome::Open => {}
-            Outcome::Lost => self.step_down(),
+            Outcome::Lost => {
+                self.config.timing.back_off();
+                self.step_down();
+            }
         }
     }
 
     fn pre_campaign(&mut self) {
-        self.role = Role::PreCandidate(Ballot::default());
+        match &mut self.role {
+            Role::Candidate(campaign) => campaign.next = Some(Ballot::default()),
+            role => *role = Role::PreCandidate(Ballot::default()),
+        }
         let message = Message::PreVote { term: self.term().next(), last: self.log.last() };
         self.send_to_voters(|| message.clone());
         self.on_pre_vote_reply(self.config.id, self.term().next(), true);
     }
 
+    fn end_pre_vote(&mut self) {
+        match &mut self.role {
+            Role::PreCandidate(_) => self.step_down(),
+            Role::Candidate(campaign) => campaign.next = None,
+            Role::Follower | Role::Leader(_) => {}
+        }
+    }
+
+    /// Leaves the election to a server whose pre-vote this one grants, so that the votes do not split.
+    fn give_way(&mut self, to: NodeId, last: Position) {
+        if last != self.log.last() || to < self.config.id {
+            self.end_pre_vote();
+        }
+        // Outside a hurry the deadline stays: that server may be cut off from a majority for good.
+        if self.now_ms < self.hurry_until_ms {
+            self.reset_election_deadline();
+            self.election_deadline_ms += self.config.timing.voting_ms();
+        }
+    }
+
     /// Becomes a follower without a known leader, in `term` or in the current one if it is newer.
     pub(super) fn become_follower(&mut self, term: Term) {
+        self.enter_term(term);
         match std::mem::replace(&mut self.role, Role::Follower) {
             Role::Leader(mut leader) => {
                 leader.reads.lose(&mut self.outbox.read_states);
@@ -225,7 +298,6 @@ impl Raft {
         }
         self.leader = None;
         self.forwarded.lose(&mut self.outbox.read_states);
-        self.enter_term(term);
     }
 
     fn become_leader(&mut self) {
@@ -240,7 +312,7 @@ impl Raft {
             progress,
             term_start: next_index,
             unsettled_bytes: self.log.unsettled_bytes(self.durability.index()),
-            heartbeat_deadline_ms: self.now_ms + self.config.heartbeat_interval_ms,
+            heartbeat_deadline_ms: self.now_ms + self.config.timing.heartbeat_ms(),
             reads: ReadRounds::default(),
             transfer: None,
         }));
@@ -255,14 +327,13 @@ impl Raft {
         match self.role {
             Role::Leader(_) => true,
             Role::Follower | Role::PreCandidate(_) | Role::Candidate(_) => {
-                self.leader.is_some() && silent_ms < self.config.election_timeout_ms
+                self.leader.is_some() && silent_ms < self.config.timing.election_ms()
             }
         }
     }
 
-    fn disk_is_stalled(&self) -> bool {
-        let limit_ms = STALLED_DISK_TIMEOUTS * self.config.election_timeout_ms;
-        self.durability.is_stalled(self.now_ms, limit_ms)
+    fn stall_ms(&self) -> u64 {
+        STALLED_DISK_TIMEOUTS * self.config.timing.election_ms()
     }
 
     /// Returns whether a majority of the voters was in contact within the election timeout.
@@ -275,7 +346,7 @@ impl Raft {
                 leader.progress.get(&voter).map_or(0, Progress::contact_ms)
             }
         });
-        since_ms.is_some_and(|ms| self.now_ms - ms < self.config.election_timeout_ms)
+        since_ms.is_some_and(|ms| self.now_ms - ms < self.config.timing.election_ms())
     }
 
     fn send_to_voters(&mut self, message: impl Fn() -> Message) {

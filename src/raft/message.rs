@@ -209,6 +209,29 @@ impl Message {
         }
     }
 
+    /// Returns whether the message should overtake entries and snapshots on their way to its receiver.
+    #[must_use]
+    pub fn is_urgent(&self) -> bool {
+        match self {
+            Message::PreVote { .. }
+            | Message::PreVoteReply { .. }
+            | Message::Vote { .. }
+            | Message::VoteReply { .. }
+            | Message::Heartbeat { .. }
+            | Message::HeartbeatReply { .. }
+            | Message::ReadIndex { .. }
+            | Message::ReadIndexReply { .. }
+            | Message::NewerTerm { .. } => true,
+            Message::Append { .. }
+            | Message::Appended { .. }
+            | Message::Rejected { .. }
+            | Message::Commit { .. }
+            | Message::TimeoutNow { .. }
+            | Message::SnapshotChunk { .. }
+            | Message::SnapshotAck { .. } => false,
+        }
+    }
+
     /// Returns whether the message carries a term that its candidate has not entered yet.
     pub(super) fn is_hypothetical(&self) -> bool {
         matches!(self, Message::PreVote { .. } | Message::PreVoteReply { granted: true, .. })

@@ -29,10 +29,11 @@
 //!     +----------+ <---------------- +--------------+      +-----------+      +--------+
 //!          ^        leader, newer term or refusals              |                 |
 //!          +----------------------------------------------------+-----------------+
-//!           newer term; leader only: no majority, stalled disk, or removed from the voters
+//!           newer term; leader only: no majority, outpaced disk, or removed from the voters
 //! ```
 //!
 //! - `election`: pre-votes, votes, stickiness, check-quorum (§5.2, §5.4.1, thesis §6.2, §9.6).
+//! - `liveness`: evidence that a peer is dead or alive, and pauses of this server.
 //! - `replication`: the leader's pipelined appends and the commit index (§5.3, §5.4.2, thesis
 //!   §10.2.1); `progress` tracks one follower.
 //! - `follower`: received appends, heartbeats and commits.
@@ -58,6 +59,7 @@ mod durability;
 mod election;
 mod entries;
 mod follower;
+mod liveness;
 mod log;
 mod membership;
 mod message;
@@ -91,7 +93,7 @@ pub use status::{Outline, PeerStatus, RoleName, Status};
 pub use transfer::TransferError;
 
 use durability::Durability;
-use election::Ballot;
+use election::{Ballot, Campaign};
 use log::Log;
 use progress::Progress;
 use read_index::{ForwardedReads, ReadRounds};
@@ -117,6 +119,12 @@ pub struct Raft {
     leader: Option<NodeId>,
     /// The time of the last message from the leader.
     leader_contact_ms: u64,
+    /// The term of that message.
+    leader_contact_term: Option<Term>,
+    /// The leader's process is dead, so pre-votes are repeated quickly until this time.
+    hurry_until_ms: u64,
+    /// The term at the start of this server.
+    first_term: Term,
     /// The time at which a server that is not the leader starts a new pre-vote.
     election_deadline_ms: u64,
     log: Log,
@@ -140,7 +148,7 @@ pub struct Raft {
 enum Role {
     Follower,
     PreCandidate(Ballot),
-    Candidate(Ballot),
+    Candidate(Campaign),
     Leader(Box<Leader>),
 }
 
@@ -179,6 +187,9 @@ impl Raft {
             role: Role::Follower,
             leader: None,
             leader_contact_ms: now_ms,
+            leader_contact_term: None,
+            hurry_until_ms: 0,
+            first_term: recovered.hard_state.term,
             election_deadline_ms: now_ms,
             durability: Durability::recovered(recovered.hard_state, log.last_index()),
             log,
@@ -217,6 +228,7 @@ impl Raft {
     /// Handles timeouts that are due. Calls may come early, late or with long gaps.
     pub fn tick(&mut self, now_ms: u64) {
         self.advance_clock(now_ms);
+        self.config.timing.relax(self.now_ms);
         match self.role {
             Role::Leader(_) => self.tick_leader(),
             Role::Follower | Role::PreCandidate(_) | Role::Candidate(_) => {
@@ -367,7 +379,7 @@ impl Raft {
     #[must_use]
     pub fn first_needed(&self) -> Option<Index> {
         let Role::Leader(leader) = &self.role else { return None };
-        let timeout_ms = self.config.election_timeout_ms;
+        let timeout_ms = self.config.timing.election_ms();
         let alive = leader.progress.values().filter(|p| self.now_ms - p.contact_ms() < timeout_ms);
         alive.map(Progress::first_needed).min()
     }

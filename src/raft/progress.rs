@@ -86,8 +86,7 @@ enum Wait {
         sent_ms: u64,
         /// The last heartbeat sent before the chunk.
         heartbeat: u64,
-        /// The time of the first reply to a later heartbeat. Links preserve order, so the chunk has
-        /// then been delivered or lost.
+        /// The time of the first reply to a later heartbeat. The chunk is overdue a while after it.
         passed_ms: Option<u64>,
     },
 }
@@ -179,7 +178,7 @@ impl Progress {
         match &mut self.state {
             State::Snapshot(_) | State::Probe { sent_ms: Some(_) } => None,
             State::Probe { sent_ms: None } => {
-                Some(self.send_probe(log, config.max_append_bytes, now_ms))
+                Some(self.send_probe(log, Some(config.max_append_bytes), now_ms))
             }
             State::Replicate(pipeline) => {
                 if self.next_index > log.last_index() {
@@ -266,13 +265,13 @@ impl Progress {
         let is_over = |since_ms: u64, limit_ms| now_ms >= since_ms.saturating_add(limit_ms);
         match &mut self.state {
             State::Probe { sent_ms } => {
-                sent_ms.take_if(|sent_ms| is_over(*sent_ms, config.heartbeat_interval_ms))?;
-                // One entry: a follower whose disk is full may not answer for hours.
-                Some(self.send_probe(log, 1, now_ms))
+                sent_ms.take_if(|sent_ms| is_over(*sent_ms, config.timing.heartbeat_ms()))?;
+                // The first probe may still be on a thin link, or wait for a slow or full disk.
+                Some(self.send_probe(log, None, now_ms))
             }
             State::Replicate(pipeline) => {
                 let is_late = !pipeline.flights.is_empty()
-                    && is_over(pipeline.progress_ms, config.heartbeat_interval_ms);
+                    && is_over(pipeline.progress_ms, config.timing.heartbeat_ms());
                 if !is_late {
                     return None;
                 }
@@ -281,7 +280,7 @@ impl Progress {
             }
             State::Snapshot(transfer) => {
                 let passed_ms = transfer.passed_ms(heartbeat, now_ms)?;
-                is_over(passed_ms, config.election_timeout_ms).then(|| transfer.read())
+                is_over(passed_ms, config.timing.settle_ms()).then(|| transfer.read())
             }
         }
     }
@@ -349,7 +348,7 @@ impl Progress {
             return None;
         }
         transfer.offset = offset;
-        transfer.adjust(config.heartbeat_interval_ms, now_ms);
+        transfer.adjust(config.timing.heartbeat_ms(), now_ms);
         Some(transfer.read())
     }
 
@@ -359,14 +358,15 @@ impl Progress {
         self.state = State::Probe { sent_ms };
     }
 
-    /// Returns a probe with at least one entry, if any, and up to `max_bytes` of them. Starts a
-    /// snapshot transfer if the next entry was compacted.
-    fn send_probe(&mut self, log: &Log, max_bytes: usize, now_ms: u64) -> Outgoing {
+    /// Returns a probe with at least one entry and up to `max_bytes` of them, or without entries if that
+    /// is `None`. Starts a snapshot transfer if the next entry was compacted.
+    fn send_probe(&mut self, log: &Log, max_bytes: Option<usize>, now_ms: u64) -> Outgoing {
         let Some(prev) = log.position(self.next_index.prev()) else {
             return self.start_snapshot(log);
         };
         self.state = State::Probe { sent_ms: Some(now_ms) };
-        Outgoing::Entries { prev, entries: log.slice(self.next_index, max_bytes) }
+        let entries = max_bytes.map(|max_bytes| log.slice(self.next_index, max_bytes));
+        Outgoing::Entries { prev, entries: entries.unwrap_or_default() }
     }
 
     fn replicate(&mut self) {

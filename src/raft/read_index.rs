@@ -208,7 +208,7 @@ impl Raft {
     /// Returns how long a follower waits for the leader's reply: longer than a slow round trip. A
     /// broken link ends the wait early.
     pub(super) fn read_timeout_ms(&self) -> u64 {
-        2 * self.config.election_timeout_ms
+        2 * self.config.timing.election_ms()
     }
 
     /// Reports forwarded reads as lost if the leader has not replied in time.

@@ -54,7 +54,7 @@ pub struct Ready {
 pub enum StepDown {
     /// No majority of the voters has answered within the election timeout.
     NoMajority,
-    /// The leader's disk has confirmed no write for several election timeouts.
+    /// The leader's disk has not confirmed a write that a majority stored long ago.
     StalledDisk,
 }
 

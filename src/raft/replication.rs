@@ -180,6 +180,7 @@ impl Raft {
             return;
         }
         self.log.commit_to(agreed);
+        self.durability.committed(agreed, self.now_ms);
         self.settle();
         self.advance_membership();
     }

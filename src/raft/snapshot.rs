@@ -90,6 +90,12 @@ impl Raft {
         }
     }
 
+    /// Returns whether a snapshot is arriving or being installed that covers entries to come.
+    #[must_use]
+    pub fn awaits_snapshot(&self) -> bool {
+        self.incoming.as_ref().is_some_and(|incoming| incoming.meta.index > self.log.commit())
+    }
+
     /// Returns whether the driver is installing a received snapshot.
     #[must_use]
     pub fn is_installing(&self) -> bool {

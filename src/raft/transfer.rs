@@ -2,7 +2,7 @@
 //!
 //! The leader refuses proposals, waits until its whole log is committed and the target has it, and
 //! tells the target to campaign at once. The vote requests are marked, so voters ignore stickiness
-//! (see `election`). If no new leader is elected within an election timeout, the old one continues.
+//! (see `election`). If no new leader is elected in time, the old one continues.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ use crate::types::NodeId;
 #[derive(Clone, Debug)]
 pub(super) struct Transfer {
     to: NodeId,
-    deadline_ms: u64,
+    pub(super) deadline_ms: u64,
     /// Whether the target was told to campaign.
     is_told: bool,
 }
@@ -79,7 +79,7 @@ impl Raft {
             Some(to) => to,
             None => self.best_successor(leaving).ok_or(TransferError::NoTarget)?,
         };
-        let deadline_ms = self.now_ms + self.config.election_timeout_ms;
+        let deadline_ms = self.now_ms + self.config.timing.settle_ms();
         if let Role::Leader(leader) = &mut self.role {
             leader.transfer = Some(Transfer { to, deadline_ms, is_told: false });
         }
@@ -127,7 +127,7 @@ impl Raft {
     fn best_successor(&self, leaving: &BTreeSet<NodeId>) -> Option<NodeId> {
         let Role::Leader(leader) = &self.role else { return None };
         let is_alive = |progress: &Progress| {
-            self.now_ms - progress.contact_ms() < self.config.election_timeout_ms
+            self.now_ms - progress.contact_ms() < self.config.timing.election_ms()
         };
         let candidates = leader.progress.iter().filter(|(peer, progress)| {
             self.may_take_over(**peer) && is_alive(progress) && !leaving.contains(peer)

@@ -102,6 +102,13 @@ pub enum Action<R> {
     Fail(RecoveryError),
     /// Stop at once, and heal. The store differed from that of a majority at this index.
     Differs(Index),
+    /// Stop at once, and heal. The log lacks entries that this server has acknowledged.
+    LostEntries {
+        /// An entry that the leader knows this server to have had.
+        commit: Index,
+        /// The last entry of the log.
+        last: Index,
+    },
     /// Delete the damaged files that were set aside. This server has caught up.
     Healed,
     /// End the process at once. The disk has no room for a copy beside the damaged files.
@@ -133,7 +140,7 @@ pub enum Failure {
     NotUpgraded,
     /// The store needs as much memory as it may have. The write had no effect.
     MemoryFull,
-    /// A new leader replaced the entry of the write, which had no effect. Peers never send this.
+    /// The log has gone on without the write, which had no effect. Peers never send this.
     Superseded,
 }
 
@@ -215,6 +222,10 @@ pub enum Event {
         /// The memory limit of this server.
         max_memory_bytes: usize,
     },
+    /// The disk has become slow, and a durable write took this many ms; or it is fast again.
+    SlowDisk(Option<u64>),
+    /// The link of this peer has become slow, and took this many ms; or all are fast again.
+    SlowLink(Option<(u64, NodeId)>),
     /// The room left in the log changed.
     LogRoom(LogRoom),
     /// A server cannot join, because it does not know the cluster's format.

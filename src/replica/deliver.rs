@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 
 use super::action::{Action, Event, Failure};
 use super::message::PeerMessage;
-use super::writes::Waiter;
+use super::writes::{Placement, Waiter};
 use super::{Replica, Step};
 use crate::store::{Applied, Effect, PREFETCH_KEYS};
 use crate::types::{Commands, Configuration, Entry, EntryKind, Format, Index, Revision};
@@ -70,7 +70,8 @@ impl<R> Replica<R> {
     /// Adds the next committed entry to the backlog.
     pub(super) fn deliver(&mut self, entry: Entry) {
         self.trace(|_| Step::Applied(entry.clone()));
-        let superseded = self.writes.superseded(entry.index(), entry.term());
+        let mut superseded = self.writes.find_proposals(&entry);
+        superseded.extend(self.writes.superseded(entry.index(), entry.term()));
         self.fail(superseded, Failure::Superseded);
         let uncommitted_bytes = self.writes.copied_bytes();
         let waiters = self.writes.committed(entry.index(), entry.term()).collect();
@@ -172,7 +173,7 @@ impl<R> Replica<R> {
             let Some(applied) = applied else { break };
             match waiters.pop_front_if(|(at, _)| at == done) {
                 Some((_, Waiter::Local(reply))) => written.push((reply, applied)),
-                Some((_, Waiter::Forwarded { from, id, is_placed: false, .. })) => {
+                Some((_, Waiter::Forwarded { from, id, placement: Placement::Untold, .. })) => {
                     // The follower numbers the commands from this revision on. That is wrong after
                     // the upgrade, which does not wait for a member that was removed.
                     let outcome = match self.store.format() {
@@ -183,7 +184,7 @@ impl<R> Replica<R> {
                 }
                 Some((_, Waiter::Delegated { from, id })) => self.send_outcome(from, id, applied),
                 Some((_, Waiter::Upkeep)) => self.upkeep.is_busy = false,
-                Some((_, Waiter::Forwarded { is_placed: true, .. })) | None => {}
+                Some((_, Waiter::Forwarded { .. })) | None => {}
             }
             *done += 1;
         }
@@ -236,7 +237,7 @@ impl<R> Replica<R> {
             match waiter {
                 Waiter::Local(reply) => replies.push(reply),
                 // The follower sees the outcome in its own log.
-                Waiter::Forwarded { is_placed: true, .. } => {}
+                Waiter::Forwarded { placement: Placement::Known, .. } => {}
                 Waiter::Forwarded { from, id, .. } | Waiter::Delegated { from, id } => {
                     let failure =
                         if failure == Failure::Superseded { Failure::NoLeader } else { failure };

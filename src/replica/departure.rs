@@ -235,7 +235,12 @@ impl<R> Replica<R> {
         let known = self.gossip.member(id);
         id == self.id
             || known.is_some_and(|member| member.state == gossip::State::Alive)
-            || self.raft.status().progress.get(&id).is_some_and(|peer| follows(peer, now_ms))
+            || self
+                .raft
+                .status()
+                .progress
+                .get(&id)
+                .is_some_and(|peer| follows(peer, self.timing(), now_ms))
     }
 
     fn check_removal(&self, id: NodeId, is_forced: bool) -> Result<(), LeaveError> {
@@ -294,7 +299,10 @@ impl<R> Replica<R> {
     }
 
     fn note_leaving(&mut self, id: NodeId, is_forced: bool, now_ms: u64) {
-        let request = LeaveRequest { is_forced, expires_ms: now_ms + LEAVE_REQUEST_MS };
+        let request = LeaveRequest {
+            is_forced,
+            expires_ms: now_ms + LEAVE_REQUEST_MS + self.timing().round_trip_ms(),
+        };
         self.leaving_members.insert(id, request);
     }
 

@@ -57,11 +57,18 @@ impl<R> Replica<R> {
     fn write_next(&mut self, queue: DiskQueue) {
         let next = self.disk.following[queue as usize].pop_front();
         self.disk.is_busy[queue as usize] = next.is_some();
+        if let (DiskQueue::Log, Some(DiskOp::WriteDurable(_))) = (queue, &next) {
+            self.pace.flush_began_ms = Some(self.pace.now_ms);
+        }
         self.actions.extend(next.map(|op| Action::Write { queue, op }));
     }
 
     /// Notes that the last [`Action::Write`] of `queue` is done.
     pub fn disk_done(&mut self, queue: DiskQueue, now_ms: u64) {
+        self.notice_pause(now_ms);
+        if queue == DiskQueue::Log {
+            self.flushed(now_ms);
+        }
         self.write_next(queue);
         if self.disk.is_busy[queue as usize] {
             return;

@@ -25,6 +25,7 @@ use bytes::Bytes;
 use super::policy::{Change, MAX_MEMBERS, View};
 use super::{Action, Event, Replica, Seeds};
 use crate::gossip;
+use crate::raft::ImpossibleMessage;
 use crate::storage::{FileName, Identity, Remains};
 use crate::types::{
     ClusterId, Corruption, Format, HealAnswer, HealReply, HealRequest, Index, Member, NodeId,
@@ -237,6 +238,7 @@ impl<R> Replica<R> {
         let status = self.raft.status();
         let view = View {
             now_ms,
+            timing: *self.raft.timing(),
             local: self.id,
             cluster,
             policy: self.config.membership,
@@ -277,6 +279,24 @@ impl<R> Replica<R> {
         let has_snapshot = self.storage.snapshot_index() > Index(0);
         let snapshot_bytes = if has_snapshot { self.store.memory_bytes() as u64 } else { 0 };
         log_bytes + log_bytes / segments + snapshot_bytes
+    }
+
+    /// Handles a message that Raft has refused. A leader commits only entries that the follower has
+    /// acknowledged, so it reveals damage at the end of the log, which recovery takes for a crash.
+    pub(super) fn impossible_message(
+        &mut self,
+        from: NodeId,
+        error: ImpossibleMessage,
+        now_ms: u64,
+    ) {
+        let members = &self.raft.configuration().members;
+        let is_member = members.is_empty() || members.contains_key(&from);
+        match error {
+            ImpossibleMessage::Commit { commit, last } if is_member => {
+                self.actions.push_back(Action::LostEntries { commit, last });
+            }
+            _ => self.refuse_message(from, &error, now_ms),
+        }
     }
 
     /// Runs the checks for damage, and ends the healing of this server once it has caught up.

@@ -21,7 +21,7 @@
 //! other cluster that contacts it only keeps it from creating one.
 //!
 //! A server that bootstraps alone creates a cluster of one. It may have done so before and lost its
-//! volume, so it first asks its seeds, but waits for them only some seconds.
+//! volume, so it first asks its seeds, but waits only until one exchange with each has ended.
 //!
 //! A server whose data directory has belonged to a cluster only enters one: its clients would take
 //! an empty cluster for the old one. It is no founder of another server's cluster either, because
@@ -33,7 +33,7 @@ use std::net::SocketAddr;
 use super::policy::MAX_MEMBERS;
 use crate::types::{ClusterId, NodeId};
 
-/// The time for which a server that bootstraps alone waits for silent seeds.
+/// The least time for which a server that bootstraps alone waits for silent seeds.
 const SEED_TIMEOUT_MS: u64 = 3_000;
 /// The delay before a server reports that it has found no cluster.
 const WAITING_DELAY_MS: u64 = 5_000;
@@ -113,6 +113,8 @@ pub(super) struct Joining {
     pub(super) seeds: Seeds,
     /// The clusters that the seeds reported, by seed.
     reported: BTreeMap<SocketAddr, ClusterId>,
+    /// The seeds with which an exchange has ended, with an answer or without.
+    tried: BTreeSet<SocketAddr>,
     /// A cluster whose configuration has this server's id.
     pub(super) named_by: Option<ClusterId>,
     /// The time of the last report that there is no cluster.
@@ -135,6 +137,7 @@ impl Joining {
             started_ms: now_ms,
             seeds: Seeds { addrs: BTreeSet::new(), unresolved: 1 },
             reported: BTreeMap::new(),
+            tried: BTreeSet::new(),
             named_by: None,
             reported_waiting_ms: None,
             is_over: false,
@@ -144,11 +147,18 @@ impl Joining {
     /// Records the result of resolving the seeds.
     pub(super) fn found(&mut self, seeds: Seeds) {
         self.reported.retain(|addr, _| seeds.addrs.contains(addr));
+        self.tried.retain(|addr| seeds.addrs.contains(addr));
         self.seeds = seeds;
+    }
+
+    /// Records that the server at `addr` did not answer.
+    pub(super) fn failed(&mut self, addr: SocketAddr) {
+        self.tried.extend(self.seeds.addrs.get(&addr));
     }
 
     /// Records that the server at `addr` answered as a member of `cluster`, or of none.
     pub(super) fn answered(&mut self, addr: SocketAddr, cluster: Option<ClusterId>) {
+        self.tried.extend(self.seeds.addrs.get(&addr));
         match cluster.filter(|_| self.seeds.addrs.contains(&addr)) {
             Some(cluster) => self.reported.insert(addr, cluster),
             None => self.reported.remove(&addr),
@@ -210,7 +220,9 @@ impl Joining {
         match self.bootstrap {
             Bootstrap::Never => None,
             Bootstrap::Alone => {
-                let is_late = now_ms >= self.started_ms + SEED_TIMEOUT_MS;
+                // On a slow link the first answer may take longer.
+                let is_late = now_ms >= self.started_ms + SEED_TIMEOUT_MS
+                    && self.tried.len() == self.seeds.addrs.len();
                 (view.seeds_answer || is_late).then(|| BTreeSet::from([self.local]))
             }
             Bootstrap::Together(expected) => {
@@ -334,6 +346,8 @@ mod tests {
         let (mut joining, silent) = (joining(Bootstrap::Alone), view(&[1], false, &[]));
         assert_eq!(joining.decide(&silent, 0), None);
         assert_eq!(joining.decide(&silent, 100), None);
+        assert_eq!(joining.decide(&silent, SEED_TIMEOUT_MS), None, "the answer may be on its way");
+        joining.seeds.addrs.clone().into_iter().for_each(|addr| joining.failed(addr));
         assert_eq!(joining.decide(&silent, 500), None);
         assert_eq!(joining.decide(&silent, SEED_TIMEOUT_MS), founders(&[1]));
     }

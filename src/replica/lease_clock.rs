@@ -13,7 +13,7 @@ const RENEWAL_TICK_MS: u64 = 200;
 const CHECKPOINT_MS: u64 = 5_000;
 /// A longer interval between two readings is a pause of the process or a jump of its clock.
 const MAX_STEP_MS: u64 = 500;
-/// The time for which a new leader expires no lease, so that the old one's clients can reconnect.
+/// The least time for which a new leader expires no lease, so that the old one's clients can reconnect.
 const GRACE_MS: u64 = 2_000;
 
 #[derive(Debug, Default)]
@@ -71,8 +71,9 @@ impl<R> Replica<R> {
         let ends = [self.store.lease_ids().next(), self.store.lease_ids().next_back()];
         let [Some(first), Some(last)] = ends.map(|id| self.store.lease(id?)) else { return false };
         let elapsed_ms = self.lease_clock.elapsed_ms;
-        if first.left_ms.is_some_and(|left_ms| left_ms < elapsed_ms) {
-            return now_ms >= self.upkeep.led_since_ms + GRACE_MS;
+        if let Some(left_ms) = first.left_ms.filter(|left_ms| *left_ms <= elapsed_ms) {
+            let grace_ms = GRACE_MS.max(2 * self.timing().settle_ms());
+            return left_ms < elapsed_ms && now_ms >= self.upkeep.led_since_ms + grace_ms;
         }
         elapsed_ms >= if last.left_ms.is_none() { RENEWAL_TICK_MS } else { CHECKPOINT_MS }
     }

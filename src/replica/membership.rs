@@ -37,7 +37,8 @@ impl<R> Replica<R> {
         if let Some((entry, hard_state)) = first {
             let snapshot = SnapshotMeta::default();
             let recovered = raft::Recovered { hard_state, snapshot, entries: vec![entry] };
-            self.raft = Raft::new(self.config.raft.clone(), recovered, now_ms);
+            let config = raft::Config { timing: *self.raft.timing(), ..self.config.raft.clone() };
+            self.raft = Raft::new(config, recovered, now_ms);
         }
         self.refresh_links();
     }
@@ -141,6 +142,7 @@ impl<R> Replica<R> {
         let Some(cluster) = self.cluster else { return };
         let view = View {
             now_ms,
+            timing: *self.raft.timing(),
             local: self.id,
             cluster,
             policy: self.config.membership,

@@ -27,6 +27,7 @@
 //!   17     role u8, memory u8, disk u8,       Report; the numbers: applied, memory, its limit, ms,
 //!          buckets u8, u64 ..., version ...   then us, reads and writes of each bucket
 //!   18     a `google.protobuf.UInt64Value`    Received, from format 3 on
+//!   19     a `Proposal`                       Propose, from format 3 on
 //!   24     a `google.protobuf.UInt64Value`    AskHash, from format 3 on
 //!   25     a `StoreHash`                      Hash
 //!   26     a `HashVerdict`                    Verdict
@@ -63,6 +64,23 @@ pub struct Place {
     pub term: Term,
 }
 
+/// A batch of writes that the leader names in the log.
+#[derive(Clone, PartialEq, Message)]
+pub struct Proposal {
+    /// The only term in which it may be proposed.
+    #[prost(uint64, tag = "1")]
+    pub term: u64,
+    /// See [`BatchId`](crate::types::BatchId).
+    #[prost(fixed64, tag = "2")]
+    pub origin: u64,
+    /// See [`BatchId`](crate::types::BatchId).
+    #[prost(fixed64, tag = "3")]
+    pub number: u64,
+    /// Any number of commands, encoded as in the body of an entry.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub commands: Bytes,
+}
+
 /// A message on a peer link.
 #[derive(Clone, Debug, PartialEq)]
 pub enum PeerMessage {
@@ -75,7 +93,9 @@ pub enum PeerMessage {
         /// Commands, encoded as in the body of an entry.
         commands: Bytes,
     },
-    /// The leader's answer to [`PeerMessage::Forward`].
+    /// The same, but the follower learns the outcome from the log.
+    Propose(Proposal),
+    /// The leader's answer to [`PeerMessage::Forward`], or its refusal of a proposal.
     ForwardReply {
         /// The number of the batch.
         id: u64,
@@ -89,7 +109,7 @@ pub enum PeerMessage {
         /// Its place in the log.
         place: Place,
     },
-    /// The leader has queued the forwarded batch with this number behind others.
+    /// The leader has queued the proposal with this number.
     Received(u64),
     /// The sender asks to be removed from the cluster for good.
     Leave {
@@ -194,6 +214,7 @@ const PATIENT: u8 = 15;
 const ASK_REPORT: u8 = 16;
 const REPORT: u8 = 17;
 const RECEIVED: u8 = 18;
+const PROPOSE: u8 = 19;
 const ASK_HASH: u8 = 24;
 const HASH: u8 = 25;
 const VERDICT: u8 = 26;
@@ -237,10 +258,8 @@ impl PeerMessage {
                 out.put_u64_le(outcome.map_or(0, |revision| revision.0));
             }
             PeerMessage::Placed { id, place } => encode_place(*id, place, out),
-            PeerMessage::Received(id) => {
-                out.put_u8(RECEIVED);
-                id.encode(out).expect("the buffer grows");
-            }
+            PeerMessage::Received(id) => encode_protobuf(RECEIVED, id, out),
+            PeerMessage::Propose(proposal) => encode_protobuf(PROPOSE, proposal, out),
             PeerMessage::Leave { is_forced } => {
                 out.put_u8(LEAVE);
                 out.put_u8(u8::from(*is_forced));
@@ -316,6 +335,7 @@ impl PeerMessage {
                 PeerMessage::Placed { id, place: Place { index, term, position } }
             }
             RECEIVED => PeerMessage::Received(Message::decode(&mut bytes)?),
+            PROPOSE => decode_proposal(&mut bytes)?,
             LEAVE => PeerMessage::Leave { is_forced: bytes.try_get_u8()? != 0 },
             PATIENT => PeerMessage::Patient(bytes.try_get_u8()? != 0),
             REMOVE => {
@@ -357,6 +377,14 @@ impl PeerMessage {
 fn encode_protobuf(tag: u8, message: &impl Message, out: &mut BytesMut) {
     out.put_u8(tag);
     message.encode(out).expect("the buffer grows");
+}
+
+fn decode_proposal(bytes: &mut Bytes) -> Result<PeerMessage, PeerMessageError> {
+    let proposal = Proposal::decode(bytes)?;
+    match proposal.commands.len().saturating_sub(MAX_FORWARDED_BYTES) {
+        0 => Ok(PeerMessage::Propose(proposal)),
+        excess => Err(PeerMessageError::Long(excess)),
+    }
 }
 
 fn encode_place(id: u64, Place { index, term, position }: &Place, out: &mut BytesMut) {
@@ -480,6 +508,9 @@ mod tests {
                 PeerMessage::Transfer { term: Term(term), to: to.map(NodeId) }
             }),
             any::<u64>().prop_map(PeerMessage::Received),
+            any::<[u64; 3]>().prop_map(|[term, origin, number]| {
+                PeerMessage::Propose(Proposal { term, origin, number, commands: "commands".into() })
+            }),
             Just(PeerMessage::Removed),
             Just(PeerMessage::Stay),
             Just(PeerMessage::AskProgress),

@@ -15,7 +15,7 @@
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `requests`, `writes`, `window`, `reads`, `delegate` | handle client requests from arrival to answer |
+//! | `requests`, `writes`, `window`, `forwarding`, `reads`, `delegate` | handle client requests from arrival to answer |
 //! | `deliver` | applies committed entries and answers their requests |
 //! | `log/` | orders and groups the writes of the log |
 //! | `disk`, `completion` | queue disk writes, and act on what has become durable |
@@ -24,6 +24,7 @@
 //! | `departure` | stops this server, and removes members |
 //! | `room`, `memory`, `alarms` | make room on disks and in memory, refuse writes without it, and report that |
 //! | `upkeep`, `lease_clock` | compact the store, upgrade its format, and log the time by which leases expire |
+//! | `pace` | measures the disk, the links and pauses, for the timeouts and for operators |
 //! | `scrub`, `comparison`, `healing` | find damage in files and in stores; let a damaged server copy the data |
 //! | `progress`, `report` | ask the leader and the other members for their state |
 //! | `action`, `message`, `status`, `trace` | define actions, peer messages, the status, and the steps that the simulator checks |
@@ -38,6 +39,7 @@ mod delegate;
 mod deliver;
 mod departure;
 mod disk;
+mod forwarding;
 mod healing;
 mod joining;
 mod lease_clock;
@@ -45,6 +47,7 @@ mod log;
 mod membership;
 mod memory;
 mod message;
+mod pace;
 mod policy;
 mod progress;
 mod reads;
@@ -74,7 +77,8 @@ pub use disk::DiskQueue;
 pub use healing::{HealRequester, Integrity};
 pub use joining::{Bootstrap, Seeds, Waiting};
 pub use log::{Persist, Rejection};
-pub use message::{PeerMessage, PeerMessageError};
+pub use message::{PeerMessage, PeerMessageError, Proposal};
+pub use pace::Slowness;
 pub use policy::{MAX_MEMBERS, MembershipPolicy};
 pub use progress::MemberProgress;
 pub use report::{Bucket, Report, Traffic};
@@ -180,8 +184,12 @@ pub struct Replica<R> {
     reads: Reads<R>,
     /// The leadership in which this replica last applied an index that a ReadIndex round returned.
     caught_up_in: Option<Leadership>,
-    /// After the leader refused a forwarded batch, none is sent before this time. 0 if it did not.
-    forward_after_ms: u64,
+    forwarding: forwarding::Forwarding,
+    /// The last time when this replica had a leader and a working disk, or saw an election.
+    served_at_ms: u64,
+    /// The last term with a known leader, and the time when that leader was lost.
+    last_led: (Term, u64),
+    pace: pace::Pace,
     /// This server has just ceased to lead, so forwarded writes may be on their way to it.
     is_handing_over: bool,
     /// The leadership in which the leader was told that commit notices may wait.
@@ -251,6 +259,7 @@ impl<R> Replica<R> {
             id,
             snapshots: SnapshotSchedule::new(config.snapshots, id),
             cluster: config.gossip.identity.cluster,
+            last_led: (recovered.hard_state.term, now_ms),
             writes: Writes::new(config.raft.seed),
             applied: recovered.snapshot.clone(),
             raft: Raft::new(config.raft.clone(), recovered, now_ms),
@@ -262,7 +271,9 @@ impl<R> Replica<R> {
             asked_at_ms: None,
             reads: Reads::default(),
             caught_up_in: None,
-            forward_after_ms: 0,
+            forwarding: forwarding::Forwarding::default(),
+            served_at_ms: now_ms,
+            pace: pace::Pace::default(),
             is_handing_over: false,
             patient_in: None,
             store: Store::new(config.hash_seed, config.publishes_changes, config.trim_steps),
@@ -333,12 +344,14 @@ impl<R> Replica<R> {
 
     /// Runs the timers that are due.
     pub fn tick(&mut self, now_ms: u64) {
+        self.notice_pause(now_ms);
         self.raft.tick(now_ms);
         self.gossip.tick(now_ms);
         self.continue_snapshot(now_ms);
         self.continue_hashing(now_ms);
         if now_ms >= self.housekeeping_ms() {
             self.housekept = Some((now_ms, self.applied.index));
+            self.adjust_timing(now_ms);
             self.expire_requests(now_ms);
             self.look_for_cluster(now_ms);
             self.depart(now_ms);
@@ -358,21 +371,23 @@ impl<R> Replica<R> {
 
     /// Handles a message from the peer `from`.
     pub fn message(&mut self, from: NodeId, body: Bytes, now_ms: u64) {
+        self.notice_pause(now_ms);
         match PeerMessage::decode(body) {
             Ok(PeerMessage::Raft(message)) if self.defers(&message) => {}
             Ok(PeerMessage::Raft(message)) => {
                 if let Err(error) = self.raft.step(from, message, now_ms) {
-                    self.refuse_message(from, &error, now_ms);
+                    self.impossible_message(from, error, now_ms);
                 }
             }
             Ok(PeerMessage::Forward { id, commands }) => {
-                self.forward_received(from, id, &commands, now_ms);
+                self.forward_received(from, id, None, &commands, now_ms);
             }
+            Ok(PeerMessage::Propose(proposal)) => self.proposal_received(from, proposal, now_ms),
             Ok(PeerMessage::ForwardReply { id, outcome }) => {
                 self.forward_answered(from, id, outcome, now_ms);
             }
             Ok(PeerMessage::Placed { id, place }) => self.forward_placed(from, id, place, now_ms),
-            Ok(PeerMessage::Received(id)) => self.writes.received(from, id, now_ms),
+            Ok(PeerMessage::Received(id)) => self.proposal_queued(from, id, now_ms),
             Ok(PeerMessage::Leave { is_forced }) => self.leave_received(from, is_forced, now_ms),
             Ok(PeerMessage::Remove { term, id, is_forced }) => {
                 self.remove_received(from, term, id, is_forced, now_ms);
@@ -431,8 +446,7 @@ impl<R> Replica<R> {
     fn messages_lost(&mut self, peer: NodeId) {
         self.raft.link_broke(peer);
         self.patient_in.take_if(|told| told.leader == Some(peer));
-        let lost = self.writes.give_up_forwarded(|to| to == peer);
-        self.fail(lost, Failure::OutcomeUnknown);
+        self.forwards_lost(peer);
     }
 
     /// Notes that a member of `cluster` dialed this replica, so its configuration has this id.
@@ -470,11 +484,15 @@ impl<R> Replica<R> {
     pub fn push_pull_reply(&mut self, from: SocketAddr, reply: Option<Bytes>, now_ms: u64) {
         let Some(bytes) = reply else {
             self.gossip.push_pull_failed(now_ms);
+            self.joining.failed(from);
             return;
         };
         match self.gossip.push_pull_reply(&bytes, now_ms) {
             Ok(cluster) => self.joining.answered(from, cluster),
-            Err(error) => self.refuse_gossip(from, error),
+            Err(error) => {
+                self.joining.failed(from);
+                self.refuse_gossip(from, error);
+            }
         }
     }
 
@@ -499,6 +517,7 @@ impl<R> Replica<R> {
     /// Processes the inputs since the last call. Returns whether it must be called again, once the
     /// actions are executed.
     pub fn advance(&mut self, now_ms: u64) -> bool {
+        self.notice_pause(now_ms);
         if now_ms >= self.trim_at_ms() {
             self.trimmed_at_ms = now_ms;
             self.has_garbage = self.store.trim();
@@ -515,6 +534,7 @@ impl<R> Replica<R> {
         self.start_reads(now_ms);
         self.report_patience();
         let has_more = self.take_readies(now_ms);
+        self.pace.due_ms = Some(self.housekeeping_ms().max(now_ms));
         self.continue_log(now_ms) || has_more
     }
 
@@ -583,7 +603,10 @@ impl<R> Replica<R> {
             }
             self.reads.leader_changed();
             self.upkeep.led_since_ms = now_ms;
-            self.forward_after_ms = 0;
+            self.forwarding = forwarding::Forwarding::default();
+            if before.leader.is_some() {
+                self.last_led = (before.term, now_ms);
+            }
             self.event(Event::Leader { term: term.0, leader });
         }
     }

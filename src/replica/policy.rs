@@ -28,15 +28,15 @@ use std::collections::BTreeMap;
 use super::departure::LeaveRequest;
 use crate::gossip;
 use crate::raft::PeerStatus;
-use crate::types::{ClusterId, Configuration, Format, Index, Member, NodeId};
+use crate::types::{ClusterId, Configuration, Format, Index, Member, NodeId, Timing};
 
 /// The most entries that a learner may lack when it is promoted.
 const MAX_PROMOTION_LAG: u64 = 64;
-/// A member is in contact if it has answered within this time.
-const CONTACT_MS: u64 = 1_000;
-/// A removal relies only on voters that answered within this time: some heartbeats. Until the
-/// removal is committed, the cluster needs their votes.
-const RECENT_CONTACT_MS: u64 = 250;
+/// A member is in contact if it has answered within this many election timeouts.
+const CONTACT_TIMEOUTS: u64 = 3;
+/// A removal relies only on voters that answered within this many heartbeats. Until the removal is
+/// committed, the cluster needs their votes.
+const RECENT_HEARTBEATS: u64 = 5;
 /// A learner that is to replace a member counts as healing until it is silent for this long.
 const HEALING_SILENCE_MS: u64 = 30_000;
 /// The most members that the policy admits, learners included.
@@ -55,6 +55,7 @@ pub struct MembershipPolicy {
 #[derive(Debug)]
 pub(super) struct View<'a> {
     pub(super) now_ms: u64,
+    pub(super) timing: Timing,
     /// The leader.
     pub(super) local: NodeId,
     pub(super) cluster: ClusterId,
@@ -140,9 +141,9 @@ impl View<'_> {
 
     /// Returns whether a majority of `voters` answered just now and has almost the whole log.
     fn is_healthy<'b>(&self, voters: impl Iterator<Item = &'b NodeId> + Clone) -> bool {
-        let is_healthy = |id: NodeId| {
-            id == self.local || self.caught_up(id) && self.silent_ms(id) < RECENT_CONTACT_MS
-        };
+        let recent_ms = RECENT_HEARTBEATS * self.timing.heartbeat_ms();
+        let is_healthy =
+            |id: NodeId| id == self.local || self.caught_up(id) && self.silent_ms(id) < recent_ms;
         voters.clone().filter(|voter| is_healthy(**voter)).count() > voters.count() / 2
     }
 
@@ -164,7 +165,10 @@ impl View<'_> {
         let state = self.gossip.get(&id).map(|member| member.state);
         let is_gone = matches!(state, None | Some(gossip::State::Dead | gossip::State::Left));
         let dead_after_ms = self.policy.dead_after_ms;
-        is_gone && dead_after_ms > 0 && self.silent_ms(id) >= dead_after_ms
+        // A server that asks to heal does not gossip until it has learned of its admission.
+        let may_heal = state.is_none() && self.configuration.learners.contains(&id);
+        let limit_ms = dead_after_ms.max(if may_heal { HEALING_SILENCE_MS } else { 0 });
+        is_gone && dead_after_ms > 0 && self.silent_ms(id) >= limit_ms
     }
 
     fn silent_ms(&self, id: NodeId) -> u64 {
@@ -318,11 +322,12 @@ impl View<'_> {
     fn may_be_alive(&self, id: NodeId) -> bool {
         id == self.local
             || self.gossip.get(&id).is_some_and(|m| m.state == gossip::State::Alive)
-            || self.followers.contains_key(&id) && self.silent_ms(id) < CONTACT_MS
+            || self.followers.contains_key(&id) && self.silent_ms(id) < contact_ms(&self.timing)
     }
 
     fn keeps_up(&self, id: NodeId) -> bool {
-        id == self.local || self.followers.get(&id).is_some_and(|peer| follows(peer, self.now_ms))
+        id == self.local
+            || self.followers.get(&id).is_some_and(|peer| follows(peer, &self.timing, self.now_ms))
     }
 
     fn caught_up(&self, id: NodeId) -> bool {
@@ -348,8 +353,12 @@ pub(super) fn to_member(member: &gossip::Member) -> Member {
 
 /// Returns whether a follower is in contact and has stored entries from this leader. A new leader
 /// counts all followers as in contact at first, even dead ones.
-pub(super) fn follows(follower: &PeerStatus, now_ms: u64) -> bool {
-    follower.match_index > Index(0) && now_ms < follower.last_contact_ms + CONTACT_MS
+pub(super) fn follows(follower: &PeerStatus, timing: &Timing, now_ms: u64) -> bool {
+    follower.match_index > Index(0) && now_ms < follower.last_contact_ms + contact_ms(timing)
+}
+
+fn contact_ms(timing: &Timing) -> u64 {
+    CONTACT_TIMEOUTS * timing.election_ms()
 }
 
 #[cfg(test)]
@@ -360,7 +369,8 @@ mod tests {
     use crate::raft::ProgressState;
 
     const CLUSTER: ClusterId = ClusterId(9);
-    const NOW_MS: u64 = 10_000;
+    const NOW_MS: u64 = 100_000;
+    const CONTACT_MS: u64 = CONTACT_TIMEOUTS * crate::types::ELECTION_TIMEOUT_MS;
 
     /// A cluster as seen by its leader, server 1.
     struct Scene {
@@ -436,6 +446,7 @@ mod tests {
                 cluster: CLUSTER,
                 policy: self.policy,
                 configuration: &self.configuration,
+                timing: Timing::default(),
                 last_index: Index(100),
                 followers: &self.followers,
                 gossip: self.gossip.iter().map(|member| (member.id, member)).collect(),
@@ -554,6 +565,18 @@ mod tests {
         scene.learner(4, "n4");
         scene.hear_of(4, "n4", gossip::State::Dead);
         scene.follower(4, 1, 0);
+        assert!(!scene.change().expect("a change is due").contains(NodeId(4)));
+    }
+
+    #[test]
+    fn a_learner_that_has_yet_to_gossip_gets_time_to_start() {
+        let mut scene = Scene::of_voters(&[1]);
+        scene.policy.dead_after_ms = 1_000;
+        scene.learner(4, "n4");
+        scene.gossip.pop();
+        scene.follower(4, 0, NOW_MS - HEALING_SILENCE_MS + 1);
+        assert_eq!(scene.change(), None);
+        scene.follower(4, 0, NOW_MS - HEALING_SILENCE_MS);
         assert!(!scene.change().expect("a change is due").contains(NodeId(4)));
     }
 

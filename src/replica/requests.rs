@@ -1,4 +1,4 @@
-//! Accepts client requests, proposes or forwards writes, starts read rounds, expires requests.
+//! Accepts client requests, proposes writes, starts read rounds, expires requests.
 
 use bytes::Bytes;
 
@@ -6,20 +6,17 @@ use super::Replica;
 use super::action::Failure;
 use super::departure::Departure;
 use super::message::{PeerMessage, Place};
-use super::room::{needed_room, needed_room_of_batch};
-use super::writes::{Batch, Class, MAX_FORWARDED, Proposed, Waiter};
+use super::room::needed_room;
+use super::writes::{Batch, Class, Proposed, Waiter};
+use crate::gossip::State;
 use crate::raft::MAX_UNSETTLED_BYTES;
 use crate::store::is_known_in;
-use crate::types::{Command, Commands, Format, LogRoom, NodeId, Revision, are_renewals};
+use crate::types::{Command, Commands, Format, LogRoom, NodeId};
 
-/// The time after which an unanswered request fails.
-const REQUEST_TIMEOUT_MS: u64 = 5_000;
-/// The pause of a follower after the leader refused a forwarded batch.
-const REFUSED_PAUSE_MS: u64 = 50;
-/// The time after a change of the leader in which the old one still answers forwarded writes.
-const HANDOVER_MS: u64 = 200;
-/// The time for which writes in the log wait for a new leader, whose entries show their outcome.
-const ELECTION_WAIT_MS: u64 = 500;
+/// The further time for which a request waits while the cluster works, but is behind.
+const MAX_BACKLOG_MS: u64 = 55_000;
+/// The longest election on the slowest disks and links.
+const MAX_ELECTION_MS: u64 = 20_000;
 /// The part of Raft's limit for unsettled bytes that only renewals and ticks may use.
 const RENEWAL_RESERVE_BYTES: usize = 8 << 20;
 /// The number under which Raft reports the result of a read round. Only one runs at a time.
@@ -61,26 +58,7 @@ impl<R> Replica<R> {
         {
             self.propose(batch, now_ms);
         }
-        if let Some(leader) = self.leadership.leader
-            && self.connected.contains(&leader)
-            && !self.upkeep.is_founding
-        {
-            while let Some(batch) = self.next_to_forward(now_ms) {
-                let (id, commands) = self.writes.forward(leader, batch, now_ms);
-                self.send(leader, PeerMessage::Forward { id, commands });
-            }
-        }
-    }
-
-    fn next_to_forward(&mut self, now_ms: u64) -> Option<Batch<R>> {
-        if now_ms >= self.writes.renew_after_ms
-            && let Some(renewals) = self.writes.next_renewals(false, now_ms)
-        {
-            return Some(renewals);
-        }
-        // After a refusal, a single batch tests whether the leader accepts writes again.
-        let max_forwarded = if self.forward_after_ms > 0 { 1 } else { MAX_FORWARDED };
-        (now_ms >= self.forward_after_ms).then(|| self.writes.next_to_forward(max_forwarded))?
+        self.forward_writes(now_ms);
     }
 
     /// Proposes all queued renewals, or those that are due. Returns false if Raft refused some.
@@ -98,7 +76,7 @@ impl<R> Replica<R> {
     /// Returns false if the batch has failed.
     fn propose(
         &mut self,
-        Batch { builder, waiters, since_ms, class, copied_bytes }: Batch<R>,
+        Batch { builder, mut waiters, since_ms, class, copied_bytes, .. }: Batch<R>,
         now_ms: u64,
     ) -> bool {
         let (term, len_bytes) = (self.raft.leadership().0, builder.len_bytes());
@@ -108,31 +86,12 @@ impl<R> Replica<R> {
             return false;
         };
         let place = Place { index, term, position: 0 };
-        let waiters = self.tell_places(waiters, place);
+        self.tell_places(&mut waiters, place);
         self.writes.appended(
             Proposed { place, len_bytes, waiters, since_ms, class, copied_bytes },
             now_ms,
         );
         true
-    }
-
-    /// Tells followers the places of their commands in a new entry. Members of release 0.1 do not
-    /// know that message, and get the first revision once the entry is committed.
-    fn tell_places(&mut self, mut waiters: Vec<Waiter<R>>, mut place: Place) -> Vec<Waiter<R>> {
-        for waiter in &mut waiters {
-            let count = waiter.count();
-            if let Waiter::Forwarded { from, id, is_placed, .. } = waiter {
-                let known = self.upkeep.formats.get(from).copied().unwrap_or(Format::FIRST);
-                let common = known.min(self.config.latest_format).max(self.store.format());
-                *is_placed = common > Format::FIRST;
-                if *is_placed {
-                    self.raft.await_commit(*from, place.index);
-                    self.send(*from, PeerMessage::Placed { id: *id, place });
-                }
-            }
-            place.position += count;
-        }
-        waiters
     }
 
     /// Starts a ReadIndex round, if one is needed.
@@ -156,105 +115,6 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Handles a batch of writes that a follower forwarded.
-    pub(super) fn forward_received(
-        &mut self,
-        from: NodeId,
-        id: u64,
-        commands: &Bytes,
-        now_ms: u64,
-    ) {
-        let (is_renewal, needed) =
-            (are_renewals(commands), || needed_room_of_batch(&self.store, commands));
-        let failure = match self.is_leader() {
-            true => self.refuses_write(is_renewal, needed, now_ms),
-            false => Some(Failure::NoLeader),
-        };
-        if let Some(failure) = failure {
-            self.send(from, PeerMessage::ForwardReply { id, outcome: Err(failure) });
-        } else if let Err(error) = self.writes.push_forwarded(from, id, commands, now_ms) {
-            self.refuse_message(from, &error, now_ms);
-        } else if !is_renewal
-            && self.writes.queue.len() > 1
-            && self.store.format() >= Format::CLAIMED
-        {
-            // The follower must not take the wait in this queue for a slow link.
-            self.send(from, PeerMessage::Received(id));
-        }
-    }
-
-    /// Handles the place of a forwarded batch in the log.
-    pub(super) fn forward_placed(&mut self, from: NodeId, id: u64, place: Place, now_ms: u64) {
-        let Some(Batch { builder, waiters, since_ms, class, copied_bytes }) =
-            self.take_answered(from, id, now_ms)
-        else {
-            return;
-        };
-        if place.index <= self.delivered() {
-            return self.fail(waiters, Failure::OutcomeUnknown);
-        }
-        self.writes.proposed(Proposed {
-            place,
-            len_bytes: builder.len_bytes(),
-            waiters,
-            since_ms,
-            class,
-            copied_bytes,
-        });
-    }
-
-    fn take_answered(&mut self, from: NodeId, id: u64, now_ms: u64) -> Option<Batch<R>> {
-        self.writes.received(from, id, now_ms);
-        let batch = self.writes.answered(from, id)?;
-        *self.pause_of(batch.class) = 0;
-        Some(batch)
-    }
-
-    /// Returns the time before which no batch of a class is forwarded.
-    fn pause_of(&mut self, class: Class) -> &mut u64 {
-        match class {
-            Class::Renewals => &mut self.writes.renew_after_ms,
-            Class::Writes | Class::Part => &mut self.forward_after_ms,
-        }
-    }
-
-    /// Handles the answer to a forwarded batch.
-    pub(super) fn forward_answered(
-        &mut self,
-        from: NodeId,
-        id: u64,
-        outcome: Result<Revision, Failure>,
-        now_ms: u64,
-    ) {
-        let Some(batch) = self.take_answered(from, id, now_ms) else { return };
-        match outcome {
-            Ok(first_revision) => self.answer_numbered(batch.waiters, first_revision),
-            Err(Failure::DiskFull) => {
-                // The leader may still accept the writes that need less room.
-                let commands = Bytes::copy_from_slice(batch.builder.body());
-                let room = match needed_room_of_batch(&self.store, &commands) {
-                    LogRoom::Reserved => return self.fail(batch.waiters, Failure::DiskFull),
-                    LogRoom::Deletes => LogRoom::Reserved,
-                    LogRoom::Short | LogRoom::Enough => LogRoom::Deletes,
-                };
-                self.log_room_received(from, room, now_ms);
-                self.request_again(batch, Failure::DiskFull, now_ms);
-            }
-            Err(Failure::OutcomeUnknown) => self.fail(batch.waiters, Failure::OutcomeUnknown),
-            Err(Failure::MemoryFull) => {
-                self.memory.leader_full_until_ms = now_ms + REFUSED_PAUSE_MS;
-                self.request_again(batch, Failure::MemoryFull, now_ms);
-            }
-            Err(_) => {
-                if self.leadership.leader == Some(from) {
-                    *self.pause_of(batch.class) = now_ms + REFUSED_PAUSE_MS;
-                }
-                // It was not proposed, so it may be sent again.
-                self.writes.push_refused(batch);
-            }
-        }
-    }
-
     /// Admits the queued writes of this server's clients again, and refuses those of others.
     pub(super) fn request_queued_again(&mut self, now_ms: u64) {
         for batch in self.writes.take_queued() {
@@ -264,7 +124,7 @@ impl<R> Replica<R> {
 
     /// Admits the writes of this server's clients in a batch again, one by one. Those of others get
     /// `failure`.
-    fn request_again(&mut self, batch: Batch<R>, failure: Failure, now_ms: u64) {
+    pub(super) fn request_again(&mut self, batch: Batch<R>, failure: Failure, now_ms: u64) {
         let mut commands = Commands::decode(Bytes::copy_from_slice(batch.builder.body()));
         for waiter in batch.waiters {
             let command = commands.nth(waiter.count() as usize - 1).expect("each has a command");
@@ -276,23 +136,56 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Fails the requests that have waited too long.
+    /// Fails the requests that have waited too long. They wait for as long as the cluster shows signs
+    /// of life, and the service ends their calls at their deadlines.
     pub(super) fn expire_requests(&mut self, now_ms: u64) {
+        let timing = *self.raft.timing();
         let (leader, since_ms) = (self.leadership.leader, self.upkeep.led_since_ms);
-        if now_ms >= since_ms + HANDOVER_MS {
-            self.is_handing_over = false;
-            let unanswered = self.writes.give_up_forwarded(|to| Some(to) != leader);
-            self.fail(unanswered, Failure::OutcomeUnknown);
+        let is_reachable = |leader| leader == self.id || self.connected.contains(&leader);
+        let is_led = leader.is_some_and(is_reachable);
+        if is_led && !self.raft.is_stalled_for(timing.election_ms()) || self.is_electing(now_ms) {
+            self.served_at_ms = now_ms;
         }
-        if leader.is_none() && now_ms >= since_ms + ELECTION_WAIT_MS {
+        let cutoff_ms = now_ms.saturating_sub(timing.call_ms());
+        let is_handed_over = now_ms >= since_ms + timing.reply_ms() * 2 / 3;
+        self.is_handing_over &= !is_handed_over;
+        let unanswered = self.writes.give_up_forwarded(|to, batch| {
+            batch.class == Class::Renewals && batch.since_ms < cutoff_ms
+                || is_handed_over && Some(to) != leader
+        });
+        self.fail(unanswered, Failure::OutcomeUnknown);
+        let is_stopping = self.departure != Departure::Staying;
+        if is_stopping && leader.is_none() && now_ms >= since_ms + timing.settle_ms() {
             self.give_up_writes();
         }
-        let cutoff_ms = now_ms.saturating_sub(REQUEST_TIMEOUT_MS);
-        let (not_done, unknown) = self.writes.expire(cutoff_ms);
-        self.fail(not_done, Failure::NoLeader);
+        let is_stranded = self.served_at_ms < cutoff_ms;
+        if is_stranded || is_led {
+            // The service repeats an overloaded write only if its client still waits.
+            let failure = if is_stranded { Failure::NoLeader } else { Failure::Overloaded };
+            let not_done = self.writes.expire_queued(cutoff_ms);
+            self.fail(not_done, failure);
+        }
+        let cutoff_ms = cutoff_ms.saturating_sub(if is_stranded { 0 } else { MAX_BACKLOG_MS });
+        let unknown = self.writes.expire_in_flight(cutoff_ms);
         self.fail(unknown, Failure::OutcomeUnknown);
         let reads = self.reads.expire(cutoff_ms);
         self.fail_all(reads, Failure::NoLeader);
+    }
+
+    /// Returns whether a living majority has begun to elect a leader. Its disks may be slower than any that
+    /// this server has measured.
+    #[must_use]
+    pub fn is_electing(&self, now_ms: u64) -> bool {
+        let (led_term, lost_ms) = self.last_led;
+        let voters = &self.raft.configuration().voters;
+        let is_alive = |id: &&NodeId| {
+            let state = self.gossip.member(**id).map(|member| member.state);
+            **id == self.id || self.connected.contains(id) && state == Some(State::Alive)
+        };
+        self.leadership.leader.is_none()
+            && self.leadership.term > led_term
+            && now_ms < lost_ms + MAX_ELECTION_MS
+            && voters.iter().filter(is_alive).count() > voters.len() / 2
     }
 
     /// Fails all reads, and the writes that were neither proposed nor forwarded.

@@ -115,6 +115,7 @@ pub(super) fn needed_room(store: &Store, command: &Command) -> LogRoom {
         Command::By(_, command) => return needed_room(store, command),
         // A full store must not keep an operator from logging in, or from revoking a permission.
         Command::Compact(_) | Command::Lease(_) | Command::Auth(_) | Command::Withdraw(_) => 0,
+        Command::Batch(_) => 0,
         Command::Txn(_) | Command::Set { .. } | Command::SetBy { .. } | Command::Upgrade(_) => {
             return LogRoom::Short;
         }

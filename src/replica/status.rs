@@ -56,8 +56,10 @@ pub struct Status {
     pub snapshot_index: Index,
     /// `None` while the store is being recovered: see [`Replica::has_caught_up`].
     pub contents: Option<Contents>,
-    /// Whether the replica is ready: see [`Replica::is_serving`].
+    /// True if the replica is ready: see [`Replica::is_serving`].
     pub serving: bool,
+    /// The parts of the server that are slow.
+    pub slowness: super::Slowness,
 }
 
 /// A summary of the store. Its revision never decreases, not even across a restart.
@@ -127,6 +129,7 @@ impl<R> Replica<R> {
                 leases: self.store.leases().len() as u64,
             }),
             serving: self.is_serving(),
+            slowness: self.slowness(),
         }
     }
 

@@ -17,11 +17,11 @@ use crate::types::{Command, Format, LogRoom, NodeId, Revision};
 
 /// The age of a revision is known to this part of the time for which history is kept.
 const AGE_PARTS: u64 = 60;
-/// The time for which the leader of a new cluster waits to learn the formats of the other founders.
+/// The least time for which the leader of a new cluster waits to learn the formats of the other founders.
 /// Those that stay silent must know the leader's format, like any server that joins later.
 const FOUNDERS_WAIT_MS: u64 = 1_000;
-/// The time for which a follower waits for that upgrade. The leader may know of an older founder.
-const UPGRADE_WAIT_MS: u64 = 3_000;
+/// A follower waits this many times as long for that upgrade. The leader may know of an older founder.
+const UPGRADE_WAITS: u64 = 3;
 
 /// The upkeep of the store.
 #[derive(Debug, Default)]
@@ -52,7 +52,7 @@ impl<R> Replica<R> {
             return;
         }
         let is_overdue =
-            self.upkeep.is_founding && now_ms >= self.upkeep.led_since_ms + FOUNDERS_WAIT_MS;
+            self.upkeep.is_founding && now_ms >= self.upkeep.led_since_ms + self.founders_wait_ms();
         let format = self.common_format(if is_overdue { Format::LATEST } else { Format::FIRST });
         let command = if format > self.store.format() {
             Command::Upgrade(format)
@@ -72,12 +72,17 @@ impl<R> Replica<R> {
         let follows = self.leadership.leader.is_some() && !self.is_leader();
         let is_founding = self.store.revision() == Revision(0)
             && self.common_format(Format::LATEST) > Format::FIRST
-            && !(follows && now_ms >= self.upkeep.led_since_ms + UPGRADE_WAIT_MS);
+            && !(follows
+                && now_ms >= self.upkeep.led_since_ms + UPGRADE_WAITS * self.founders_wait_ms());
         let was_founding = std::mem::replace(&mut self.upkeep.is_founding, is_founding);
         if was_founding && !is_founding && self.store.format() < Format::LATEST {
             // These were admitted without a check of the format.
             self.request_queued_again(now_ms);
         }
+    }
+
+    fn founders_wait_ms(&self) -> u64 {
+        FOUNDERS_WAIT_MS.max(self.timing().settle_ms())
     }
 
     /// Gives up the events of a compacted delete if their room is needed.

@@ -2,14 +2,14 @@
 //!
 //! ```text
 //!   push ──> queue of batches ──┬─ leader:   propose ──> proposed ──> committed | lost
-//!                               └─ follower: forward ──> forwarded ─> reply     | lost
+//!                               └─ follower: forward ──> forwarded ─> committed | lost
 //! ```
 //!
 //! Batches are not timed. Writes that arrive while earlier batches are in flight form the next one,
 //! so batches are small when the store is idle and large when it is busy. A batch with an unknown
 //! outcome is never sent again: its writes fail as
-//! [`Failure::OutcomeUnknown`](super::Failure::OutcomeUnknown). A change of the leader alone leaves no
-//! outcome unknown: the term of the entry that is committed in a batch's place shows it.
+//! [`Failure::OutcomeUnknown`](super::Failure::OutcomeUnknown). A change of the leader leaves no
+//! outcome unknown: the committed entries show it (`forwarding`).
 //!
 //! Renewals of leases have a queue of their own, which goes first. Other writes wait for a [`Window`], so
 //! that little is ahead of a renewal on the links and disks.
@@ -22,8 +22,8 @@ use super::message::Place;
 use super::window::Window;
 use crate::store::max_copied_bytes;
 use crate::types::{
-    Command, CommandError, EntryBuilder, EntryKind, Index, NodeId, Term, are_renewals,
-    command_sizes, inspect_commands,
+    BatchId, Command, CommandError, Entry, EntryBuilder, EntryKind, Index, NodeId, Term,
+    are_renewals, command_sizes, inspect_commands,
 };
 
 /// The largest batch. A command that is larger has a batch of its own.
@@ -57,8 +57,8 @@ pub(super) enum Waiter<R> {
         id: u64,
         /// The number of commands.
         count: u32,
-        /// The follower knows their place in the log, and answers its clients itself.
-        is_placed: bool,
+        /// The state of the follower's knowledge of their place in the log.
+        placement: Placement,
     },
     /// A follower that cannot apply its one command, and waits for the result.
     Delegated {
@@ -69,6 +69,17 @@ pub(super) enum Waiter<R> {
     },
     /// This server itself, with one command.
     Upkeep,
+}
+
+/// The way in which a follower learns the place of its commands in the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Placement {
+    /// The leader must answer.
+    Untold,
+    /// The first command names the batch, which is not proposed yet.
+    Named,
+    /// The follower knows the place or will find it, and answers its clients itself.
+    Known,
 }
 
 impl<R> Waiter<R> {
@@ -101,6 +112,8 @@ pub(super) struct Batch<R> {
     pub(super) class: Class,
     /// The [most bytes](max_copied_bytes) that its commands copy. The last part of a cut batch has all.
     pub(super) copied_bytes: usize,
+    /// The term of its [`Proposal`](super::message::Proposal), if it was forwarded as one.
+    pub(super) term: Option<Term>,
 }
 
 impl<R> Batch<R> {
@@ -108,7 +121,14 @@ impl<R> Batch<R> {
         let mut builder = EntryBuilder::new(EntryKind::Commands, command.len_bytes());
         builder.push(command);
         let copied_bytes = command.txn().map_or(0, max_copied_bytes);
-        Batch { builder, waiters: vec![waiter], since_ms, class: Class::Writes, copied_bytes }
+        let (waiters, class) = (vec![waiter], Class::Writes);
+        Batch { builder, waiters, since_ms, class, copied_bytes, term: None }
+    }
+
+    /// Returns the batch as one that has `place` in the log.
+    pub(super) fn at(self, place: Place) -> Proposed<R> {
+        let Batch { builder, waiters, since_ms, class, copied_bytes, .. } = self;
+        Proposed { place, len_bytes: builder.len_bytes(), waiters, since_ms, class, copied_bytes }
     }
 
     /// Takes the commands of the first waiters that fit into `max_bytes`, or of the first one. Returns
@@ -133,13 +153,7 @@ impl<R> Batch<R> {
         });
         self.builder = rest;
         let waiters = self.waiters.drain(..taken).collect();
-        Some(Batch {
-            builder,
-            waiters,
-            since_ms: self.since_ms,
-            class: Class::Part,
-            copied_bytes: 0,
-        })
+        Some(Batch { builder, waiters, class: Class::Part, copied_bytes: 0, ..*self })
     }
 }
 
@@ -163,9 +177,10 @@ pub(super) struct Writes<R> {
     renewals: VecDeque<Batch<R>>,
     /// In ascending order of their places.
     proposed: Vec<Proposed<R>>,
-    /// Batches that a leader has not answered, by that leader and their number.
+    /// Batches without a known place, by that leader and their number.
     pub(super) forwarded: BTreeMap<(NodeId, u64), Batch<R>>,
-    next_forward_id: u64,
+    /// The name of the next forwarded batch.
+    next: BatchId,
     /// The entries that this server has proposed, by their index, until they are committed.
     uncommitted: Window,
     /// The forwarded batches, by their number, until the leader has them.
@@ -175,14 +190,14 @@ pub(super) struct Writes<R> {
 }
 
 impl<R> Writes<R> {
-    /// Returns an empty queue. `first_forward_id` must be random in each process: the leader may
-    /// still answer a batch of an earlier process, and that answer must match no batch of this one.
-    pub(super) fn new(first_forward_id: u64) -> Writes<R> {
+    /// Returns an empty queue. `origin` must be random in each process: the leader may still answer
+    /// or commit a batch of an earlier process, which must match no batch of this one.
+    pub(super) fn new(origin: u64) -> Writes<R> {
         Writes {
             queue: VecDeque::new(),
             proposed: Vec::new(),
             forwarded: BTreeMap::new(),
-            next_forward_id: first_forward_id,
+            next: BatchId { origin, number: origin >> 1 },
             renewals: VecDeque::new(),
             uncommitted: Window::new(),
             unreceived: Window::new(),
@@ -228,24 +243,31 @@ impl<R> Writes<R> {
         batch.waiters.push(waiter);
     }
 
-    /// Adds a batch that a follower forwarded.
+    /// Adds a batch that a follower forwarded. If it has an `origin`, its name goes before it.
     pub(super) fn push_forwarded(
         &mut self,
         from: NodeId,
         id: u64,
+        origin: Option<u64>,
         commands: &Bytes,
         now_ms: u64,
     ) -> Result<(), CommandError> {
         // A malformed batch must not open one here, which would stay empty.
         let mut copied_bytes = 0;
-        let count = inspect_commands(commands, |txn| copied_bytes += max_copied_bytes(txn))?;
-        if count == 0 {
+        let mut count = inspect_commands(commands, |txn| copied_bytes += max_copied_bytes(txn))?;
+        if count == 0 && origin.is_none() {
             return Err(CommandError::Short);
         }
-        let batch = self.open_batch(are_renewals(commands), commands.len(), now_ms);
+        let is_renewal = origin.is_none() && are_renewals(commands);
+        let batch = self.open_batch(is_renewal, commands.len(), now_ms);
+        if let Some(origin) = origin {
+            batch.builder.push(&Command::Batch(BatchId { origin, number: id }));
+        }
         batch.builder.push_encoded(commands, count);
         batch.copied_bytes += copied_bytes;
-        batch.waiters.push(Waiter::Forwarded { from, id, count, is_placed: false });
+        count += u32::from(origin.is_some());
+        let placement = origin.map_or(Placement::Untold, |_| Placement::Named);
+        batch.waiters.push(Waiter::Forwarded { from, id, count, placement });
         Ok(())
     }
 
@@ -331,10 +353,10 @@ impl<R> Writes<R> {
         self.forwarded.remove(&(from, id))
     }
 
-    /// Records a batch that is sent to the leader. Returns its number and commands.
-    pub(super) fn forward(&mut self, to: NodeId, batch: Batch<R>, now_ms: u64) -> (u64, Bytes) {
+    /// Records a batch that is sent to the leader. Returns its name and commands.
+    pub(super) fn forward(&mut self, to: NodeId, batch: Batch<R>, now_ms: u64) -> (BatchId, Bytes) {
         let (len_bytes, is_divisible) = (batch.builder.len_bytes(), batch.waiters.len() > 1);
-        self.unreceived.sent(self.next_forward_id, len_bytes, is_divisible, now_ms);
+        self.unreceived.sent(self.next.number, len_bytes, is_divisible, now_ms);
         self.number(to, batch)
     }
 
@@ -346,18 +368,48 @@ impl<R> Writes<R> {
         command: &Command,
         now_ms: u64,
     ) -> (u64, Bytes) {
-        self.number(to, Batch::of(Waiter::Local(reply), command, now_ms))
+        let (id, command) = self.number(to, Batch::of(Waiter::Local(reply), command, now_ms));
+        (id.number, command)
     }
 
-    fn number(&mut self, to: NodeId, batch: Batch<R>) -> (u64, Bytes) {
-        let id = self.next_forward_id;
-        self.next_forward_id = id.wrapping_add(1);
+    /// Returns a new name for a forwarded batch.
+    pub(super) fn take_name(&mut self) -> BatchId {
+        let next = BatchId { number: self.next.number + 1, ..self.next };
+        std::mem::replace(&mut self.next, next)
+    }
+
+    fn number(&mut self, to: NodeId, batch: Batch<R>) -> (BatchId, Bytes) {
+        let id = self.take_name();
         let commands = Bytes::copy_from_slice(batch.builder.body());
-        self.forwarded.insert((to, id), batch);
+        self.forwarded.insert((to, id.number), batch);
         (id, commands)
     }
 
-    /// Takes the waiters of the batches that can never be committed, now that this entry is.
+    /// Places the proposals of this process that a committed entry names. Takes the waiters of those
+    /// that can never be committed: they are of an earlier term, or a later proposal has passed them.
+    pub(super) fn find_proposals(&mut self, entry: &Entry) -> Vec<Waiter<R>> {
+        let (index, term, origin) = (entry.index(), entry.term(), self.next.origin);
+        let mut passed = 0;
+        if self.forwarded.is_empty() {
+            return Vec::new();
+        }
+        for (id, position) in entry.commands().batches().filter(|(id, _)| id.origin == origin) {
+            passed = id.number;
+            let is_named = |(_, number): &(NodeId, u64), batch: &mut Batch<R>| {
+                *number == id.number && batch.term.is_some()
+            };
+            let named = self.forwarded.extract_if(.., is_named).next();
+            if let Some((_, batch)) = named {
+                self.proposed(batch.at(Place { index, position, term }));
+            }
+        }
+        let is_lost = |(_, number): &(NodeId, u64), batch: &mut Batch<R>| {
+            batch.term.is_some_and(|own| own < term || *number < passed)
+        };
+        self.forwarded.extract_if(.., is_lost).flat_map(|(_, batch)| batch.waiters).collect()
+    }
+
+    /// Takes the waiters of the placed batches that can never be committed, now that this entry is.
     pub(super) fn superseded(&mut self, index: Index, term: Term) -> Vec<Waiter<R>> {
         let is_superseded = |Proposed { place, .. }: &mut Proposed<R>| {
             place.term < term || place.index == index && place.term != term
@@ -394,28 +446,38 @@ impl<R> Writes<R> {
         proposed.chain(forwarded.flat_map(|batch| batch.waiters)).collect()
     }
 
-    /// Takes the waiters of the batches whose receiver will not answer.
-    pub(super) fn give_up_forwarded(&mut self, is_lost: impl Fn(NodeId) -> bool) -> Vec<Waiter<R>> {
-        let lost = self.forwarded.extract_if(.., |(to, _), _| is_lost(*to));
+    /// Takes the waiters of the batches that need an answer from their receiver, if that is lost.
+    pub(super) fn give_up_forwarded(
+        &mut self,
+        is_lost: impl Fn(NodeId, &Batch<R>) -> bool,
+    ) -> Vec<Waiter<R>> {
+        let is_lost = |(to, _): &(NodeId, u64), batch: &mut Batch<R>| {
+            batch.term.is_none() && is_lost(*to, batch)
+        };
+        let lost = self.forwarded.extract_if(.., is_lost);
         lost.flat_map(|(_, batch)| batch.waiters).collect()
     }
 
-    /// Takes the waiters since before `cutoff_ms`: first those whose commands were neither proposed
-    /// nor forwarded, then those with an unknown outcome.
-    pub(super) fn expire(&mut self, cutoff_ms: u64) -> (Vec<Waiter<R>>, Vec<Waiter<R>>) {
+    /// Takes the waiters since before `cutoff_ms` whose commands were neither proposed nor forwarded.
+    pub(super) fn expire_queued(&mut self, cutoff_ms: u64) -> Vec<Waiter<R>> {
         let mut not_done = Vec::new();
         for queue in [&mut self.renewals, &mut self.queue] {
             while let Some(batch) = queue.pop_front_if(|batch| batch.since_ms < cutoff_ms) {
                 not_done.extend(batch.waiters);
             }
         }
+        not_done
+    }
+
+    /// Takes the waiters since before `cutoff_ms` whose commands are in flight.
+    pub(super) fn expire_in_flight(&mut self, cutoff_ms: u64) -> Vec<Waiter<R>> {
         let mut unknown = Vec::new();
         for proposed in self.proposed.iter_mut().filter(|entry| entry.since_ms < cutoff_ms) {
             unknown.append(&mut proposed.waiters);
         }
         let late = self.forwarded.extract_if(.., |_, batch| batch.since_ms < cutoff_ms);
         unknown.extend(late.flat_map(|(_, batch)| batch.waiters));
-        (not_done, unknown)
+        unknown
     }
 
     /// Returns whether all writes are answered.
@@ -447,6 +509,7 @@ impl<R> Writes<R> {
                 since_ms: now_ms,
                 class,
                 copied_bytes: 0,
+                term: None,
             });
         }
         queue.back_mut().expect("the queue has an open batch")
@@ -490,7 +553,8 @@ mod tests {
 
     fn forward(writes: &mut Writes<u64>) -> (u64, Bytes) {
         let batch = writes.next_to_forward(MAX_FORWARDED).expect("a batch");
-        writes.forward(NodeId(1), batch, 0)
+        let (id, commands) = writes.forward(NodeId(1), batch, 0);
+        (id.number, commands)
     }
 
     fn renewal() -> Command {
@@ -527,6 +591,28 @@ mod tests {
     }
 
     #[test]
+    fn the_log_shows_the_outcome_of_each_proposal() {
+        let (mut follower, mut leader): (Writes<u64>, Writes<u64>) =
+            (Writes::new(9), Writes::new(0));
+        for ticket in 1..=3 {
+            let batch = Batch::of(Waiter::Local(ticket), &set("a", 1), 0);
+            let (id, commands) =
+                follower.forward(NodeId(1), Batch { term: Some(Term(1)), ..batch }, 0);
+            // The second one arrives, and one of an earlier process has the number of each.
+            for origin in [Some(8), (ticket == 2).then_some(id.origin)].into_iter().flatten() {
+                let pushed =
+                    leader.push_forwarded(NodeId(2), id.number, Some(origin), &commands, 0);
+                pushed.expect("a valid batch");
+            }
+        }
+        let entry = leader.next_to_propose().expect("one batch").builder.seal(Index(7), Term(1));
+        assert_eq!(tickets(&follower.find_proposals(&entry)), [1]);
+        assert_eq!(committed(&mut follower, 7), [(5, 2)]);
+        assert!(follower.find_proposals(&Entry::noop(Index(8), Term(1))).is_empty());
+        assert_eq!(tickets(&follower.find_proposals(&Entry::noop(Index(9), Term(2)))), [3]);
+    }
+
+    #[test]
     fn queued_commands_form_one_batch_in_the_order_of_arrival() {
         let mut writes: Writes<u64> = Writes::new(0);
         for ticket in 1..=3 {
@@ -554,7 +640,7 @@ mod tests {
         follower.push(Waiter::Local(1), &set("a", MAX_BATCH_BYTES / 2), 0);
         let (id, commands) = forward(&mut follower);
         for from in 1..=3 {
-            leader.push_forwarded(NodeId(from), id, &commands, 0).expect("a valid batch");
+            leader.push_forwarded(NodeId(from), id, None, &commands, 0).expect("a valid batch");
         }
         let batches = std::iter::from_fn(|| leader.next_to_propose());
         assert!(batches.map(|batch| batch.builder.count()).eq([1, 1, 1]));
@@ -610,7 +696,7 @@ mod tests {
         assert!(follower.next_to_forward(MAX_FORWARDED).is_none(), "the link is busy");
         let batch = follower.next_renewals(false, 0).expect("it does not wait");
         let (id, commands) = follower.forward(NodeId(1), batch, 0);
-        leader.push_forwarded(NodeId(2), id, &commands, 0).expect("a valid batch");
+        leader.push_forwarded(NodeId(2), id.number, None, &commands, 0).expect("a valid batch");
         assert_eq!(tickets(&leader.next_renewals(false, 0).expect("it is first").waiters), [1001]);
     }
 
@@ -638,7 +724,7 @@ mod tests {
         let size = commands[0].len_bytes();
         writes.push(Waiter::Local(1), &commands[0], 0);
         let forwarded = Bytes::copy_from_slice(&all.body()[size..3 * size]);
-        writes.push_forwarded(NodeId(2), 2, &forwarded, 0).expect("a valid batch");
+        writes.push_forwarded(NodeId(2), 2, None, &forwarded, 0).expect("a valid batch");
         writes.push(Waiter::Local(3), &commands[3], 0);
         let parts: Vec<_> = std::iter::from_fn(|| writes.next_batch(1, 2 * size)).collect();
         assert!(parts.iter().map(|part| tickets(&part.waiters)).eq([[1], [1002], [3]]));
@@ -651,8 +737,8 @@ mod tests {
         let mut writes: Writes<u64> = Writes::new(0);
         writes.push(Waiter::Local(1), &set("a", 1), 0);
         writes.push(Waiter::Local(2), &set("b", 1), 4_999);
-        assert_eq!(tickets(&writes.expire(1).0), [1]);
-        assert_eq!(tickets(&writes.expire(5_000).0), [2]);
+        assert_eq!(tickets(&writes.expire_queued(1)), [1]);
+        assert_eq!(tickets(&writes.expire_queued(5_000)), [2]);
     }
 
     #[test]
@@ -672,10 +758,11 @@ mod tests {
     fn a_malformed_forwarded_batch_leaves_the_queue_empty() {
         let mut writes: Writes<u64> = Writes::new(0);
         for commands in [&b""[..], b"garbage"] {
-            let refused = writes.push_forwarded(NodeId(7), 1, &Bytes::from_static(commands), 0);
+            let refused =
+                writes.push_forwarded(NodeId(7), 1, None, &Bytes::from_static(commands), 0);
             refused.expect_err("it has no command");
             assert!(writes.is_empty());
-            assert!(writes.expire(10).0.is_empty());
+            assert!(writes.expire_queued(10).is_empty());
         }
     }
 
@@ -696,7 +783,7 @@ mod tests {
         writes.push(Waiter::Local(1), &set("a", 1), 0);
         forward(&mut writes);
         writes.push(Waiter::Local(2), &set("b", 1), 5);
-        let (not_done, unknown) = writes.expire(6);
+        let (not_done, unknown) = (writes.expire_queued(6), writes.expire_in_flight(6));
         assert_eq!((tickets(&not_done), tickets(&unknown)), (vec![2], vec![1]));
         assert!(writes.is_empty());
     }

@@ -148,6 +148,7 @@ impl Driver {
             tunnel_from: self.common.tunnels_gossip.then_some(self.addr),
         };
         let transport = PeerTransport::start(config, Rc::clone(self) as _)?;
+        transport.set_timing(self.replica().timing());
         if let Some(cluster) = cluster {
             transport.set_cluster(cluster);
         }
@@ -251,7 +252,10 @@ impl Driver {
         match action {
             Action::Send { to, message } => {
                 // If the queue is full, the message is lost. Raft sends it again.
-                let _ = self.transport().send(to, |out| message.encode(out));
+                let _ = match self.replica().is_urgent(&message) {
+                    true => self.transport().send_urgent(to, |out| message.encode(out)),
+                    false => self.transport().send(to, |out| message.encode(out)),
+                };
             }
             Action::Write { queue, op } => self.write(queue, op),
             Action::Read(read) => self.read(read),
@@ -289,6 +293,9 @@ impl Driver {
             Action::Fail(error) => fail_stop::disk_failed(&error),
             Action::Differs(index) => {
                 self.heal(false, format!("the store differs from a majority's at entry {index}"))
+            }
+            Action::LostEntries { commit, last } => {
+                self.heal(true, format!("the log ends at entry {last}, but it had entry {commit}"))
             }
             Action::Healed => self.delete_damaged_files(),
             Action::NoRoomToHeal => fail_stop::no_room_to_heal(),
@@ -415,6 +422,14 @@ impl Driver {
 impl PeerEvents for Driver {
     fn message(&self, from: NodeId, body: Bytes) {
         self.tell(|replica, now_ms| replica.message(from, body, now_ms));
+    }
+
+    fn receiving(&self, from: NodeId, since: Duration) {
+        self.tell(|replica, now_ms| replica.receiving(from, since.as_millis() as u64, now_ms));
+    }
+
+    fn dial_refused(&self, peer: NodeId) {
+        self.tell(|replica, now_ms| replica.dial_refused(peer, now_ms));
     }
 
     fn link_up(&self, peer: NodeId) {

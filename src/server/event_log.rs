@@ -12,13 +12,7 @@ pub(super) fn record(event: &Event, flags: &JoinFlags) {
     match event {
         Event::Leader { term, leader: Some(leader) } => info!(term, %leader, "a leader is known"),
         Event::Leader { term, leader: None } => info!(term, "no leader is known"),
-        Event::SteppedDown(StepDown::NoMajority) => warn!(
-            "stopped leading: no majority of the voters has answered within the election timeout"
-        ),
-        Event::SteppedDown(StepDown::StalledDisk) => warn!(
-            "stopped leading: the disk has written nothing for several election timeouts; check what \
-             else uses it"
-        ),
+        Event::SteppedDown(reason) => record_step_down(*reason),
         Event::Proposed { reason, .. } => info!(reason, "proposing a change of the members"),
         Event::Configured(configuration) => {
             let members = describe(configuration);
@@ -57,6 +51,8 @@ pub(super) fn record(event: &Event, flags: &JoinFlags) {
         Event::RemovalUnfinished => info!("removal not finished in time; it may still complete"),
         Event::DamagedSnapshot(error) => warn!(error, "a received snapshot is damaged"),
         Event::Alarms { alarms, max_memory_bytes } => record_alarms(*alarms, *max_memory_bytes),
+        Event::SlowDisk(took_ms) => record_disk(*took_ms),
+        Event::SlowLink(link) => record_link(*link),
         Event::Integrity(event) => record_integrity(*event),
         Event::LogRoom(LogRoom::Enough) => info!("the disk has room for the log again"),
         Event::LogRoom(room) => warn!(?room, "disk full: the log cannot grow much more"),
@@ -75,6 +71,32 @@ pub(super) fn record(event: &Event, flags: &JoinFlags) {
             name, %id,
             "a server wants to join with the name of a living member; give it another node-name"
         ),
+    }
+}
+
+fn record_step_down(reason: StepDown) {
+    match reason {
+        StepDown::NoMajority => warn!(
+            "stopped leading: no majority of the voters has answered within the election timeout"
+        ),
+        StepDown::StalledDisk => warn!(
+            "stopped leading: the disk has written nothing for several election timeouts, while \
+             the others did; check what else uses it"
+        ),
+    }
+}
+
+fn record_disk(took_ms: Option<u64>) {
+    match took_ms {
+        Some(took_ms) => warn!(took_ms, "slow disk: writes wait for it; check what else uses it"),
+        None => info!("the disk is fast again"),
+    }
+}
+
+fn record_link(link: Option<(u64, NodeId)>) {
+    match link {
+        Some((took_ms, peer)) => warn!(%peer, took_ms, "slow link to a peer; check the network"),
+        None => info!("the links to the peers are fast again"),
     }
 }
 

@@ -53,6 +53,7 @@ pub(super) async fn run_replica(driver: Rc<Driver>) -> Result<(), ServeError> {
     let publisher = Rc::clone(&driver);
     let publish = move || {
         publisher.common.shared.note_running();
+        publisher.transport().set_timing(publisher.replica().timing());
         monitor.observe(&mut publisher.service.borrow_mut(), publisher.now_ms());
         publisher.common.metrics.observe(&publisher.service.borrow(), publisher.now_ms());
         let traffic = publisher.common.metrics.traffic(publisher.now_ms());

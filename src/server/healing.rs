@@ -39,7 +39,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Damage that a server has found after its recovery.
 #[derive(Debug)]
 pub(super) struct Damage {
-    /// True for a snapshot that does not load, and false for a store that differs.
+    /// True for a snapshot that does not load or a log that lost its end, and false for a store that differs.
     pub(super) is_on_disk: bool,
     pub(super) text: String,
 }
@@ -166,6 +166,10 @@ impl Asking {
 /// A server without a cluster has no links, and this one declines gossip.
 impl PeerEvents for Asking {
     fn message(&self, _: NodeId, _: Bytes) {}
+
+    fn receiving(&self, _: NodeId, _: Duration) {}
+
+    fn dial_refused(&self, _: NodeId) {}
 
     fn link_up(&self, _: NodeId) {}
 

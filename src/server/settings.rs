@@ -128,6 +128,10 @@ pub struct Settings {
     /// The longest time to hand leadership over and answer requests when stopping, in milliseconds.
     /// Open calls then have 5 s more.
     pub drain_timeout_ms: u64,
+    /// The interval between the leader's heartbeats, in milliseconds.
+    pub heartbeat_interval_ms: u64,
+    /// The least election timeout, in milliseconds.
+    pub election_timeout_ms: u64,
     /// The certificates and keys.
     pub tls: TlsSettings,
     /// The ports, if etcd's flags define them.
@@ -176,6 +180,8 @@ impl Default for Settings {
             log_level: Level::INFO,
             log_format: LogFormat::Text,
             drain_timeout_ms: 10_000,
+            heartbeat_interval_ms: crate::types::HEARTBEAT_INTERVAL_MS,
+            election_timeout_ms: crate::types::ELECTION_TIMEOUT_MS,
             tls: TlsSettings::default(),
             listeners: None,
         }

@@ -15,7 +15,7 @@ use super::{ServeError, Settings, cannot_open, decommission, machine};
 use crate::replica::Bootstrap;
 use crate::rpc::peer::PeerConfig;
 use crate::storage::{DiskOp, Identity, SEGMENT_BYTES, Storage};
-use crate::types::{ClusterId, Format, NodeId};
+use crate::types::{ClusterId, Format, NodeId, Timing};
 use crate::{gossip, raft, replica};
 
 /// The least number of versions that the store frees at once. That takes a fraction of a
@@ -131,7 +131,10 @@ fn config(
     let member = member(settings, identity, addr);
     let max_memory_bytes = machine::memory_limit_bytes(settings.max_memory_bytes);
     replica::Config {
-        raft: raft::Config::lan(identity.node, random_u64()),
+        raft: raft::Config {
+            timing: Timing::new(settings.heartbeat_interval_ms, settings.election_timeout_ms),
+            ..raft::Config::lan(identity.node, random_u64())
+        },
         gossip: gossip::Config::lan(member, random_u64()),
         bootstrap: match settings.bootstrap_expect {
             0 if settings.bootstrap => Bootstrap::Alone,

@@ -9,8 +9,6 @@ use crate::types::NodeId;
 
 /// The interval at which the request for a removal is repeated.
 const REMOVAL_INTERVAL_MS: u64 = 100;
-/// The longest wait for a new leader. The old one gives a transfer up before.
-const MAX_TRANSFER_MS: u64 = 1_000;
 
 pub(super) fn status(
     _: &v1::StatusRequest,
@@ -18,6 +16,8 @@ pub(super) fn status(
 ) -> Handled<Box<v1::StatusResponse>> {
     let status = cx.replica.status();
     let contents = status.contents.unwrap_or_default();
+    let (slow_link_ms, slow_peer) = status.slowness.link.unzip();
+    let slow_peer = cx.replica.servers().into_iter().find(|it| Some(it.id) == slow_peer);
     Ok(Box::new(v1::StatusResponse {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         name: status.name,
@@ -33,6 +33,10 @@ pub(super) fn status(
         revision: contents.revision.0,
         keys: contents.keys,
         recovering: status.contents.is_none(),
+        slow_disk_ms: status.slowness.disk_ms.unwrap_or(0),
+        slow_link_ms: slow_link_ms.unwrap_or(0),
+        slow_peer: slow_peer.map(|server| server.name).unwrap_or_default(),
+        settle_ms: cx.replica.timing().settle_ms(),
     }))
 }
 
@@ -150,7 +154,8 @@ pub(super) fn transfer<Q, R: Default>(
     to: Option<NodeId>,
     cx: &mut Context<'_>,
 ) -> Handled<Reply<Q, R>> {
-    let until_ms = cx.now_ms + MAX_TRANSFER_MS;
+    // The old leader gives a transfer up before.
+    let until_ms = cx.now_ms + 3 * cx.replica.timing().settle_ms();
     match cx.replica.request_transfer(to, cx.now_ms) {
         Ok(from) => Ok(Reply::Stream(Box::new(Transfer { from, to, until_ms }))),
         Err(TransferError::NotLeader { .. }) => Err(not_leader(cx)),

@@ -64,6 +64,7 @@ pub(super) fn authenticate(
     request: &pb::AuthenticateRequest,
     cx: &mut Context<'_>,
 ) -> Handled<pb::AuthenticateResponse> {
+    cx.outlast_election()?;
     cx.read(!cx.has_leader() && cx.replica.has_caught_up())?;
     if !cx.replica.store().auth().is_enabled() {
         return Err(Error::AuthNotEnabled.into());

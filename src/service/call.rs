@@ -35,7 +35,7 @@ pub struct Head {
     pub credential: Credential,
     /// The time until the client's deadline. The transport enforces it.
     pub timeout_ms: Option<u64>,
-    /// Fails the call at once if no leader is known: etcd's `hasleader`.
+    /// Fails the call if there has been no leader for long: etcd's `hasleader`.
     pub requires_leader: bool,
     /// The transport cannot [share](super::Encode::put_sharing) values with the store.
     pub copies_values: bool,

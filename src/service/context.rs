@@ -33,6 +33,9 @@ use crate::types::{Command, Revision, UserId};
 /// The interval at which a waiting call checks the state of the replica.
 pub(super) const POLL_MS: u64 = 20;
 
+/// The least time after which a stopping server no longer waits for an election.
+const HANDOVER_MS: u64 = 1_000;
+
 /// The result of one run of a handler.
 pub(super) type Handled<T> = Result<T, Halt>;
 
@@ -130,6 +133,8 @@ pub(super) struct Shared {
     pub(super) peer_scheme: &'static str,
     /// The time when the shutdown began.
     pub(super) draining_since_ms: Option<u64>,
+    /// The last time when a leader was known. `None` once that is longer ago than an election takes.
+    pub(super) led_at_ms: Option<u64>,
     pub(super) tokens: RefCell<Tokens>,
     pub(super) claims: RefCell<Claims>,
 }
@@ -197,6 +202,7 @@ impl Shared {
             scheme: if has_tls { "https" } else { "http" },
             peer_scheme: if has_peer_tls { "https" } else { "http" },
             draining_since_ms: None,
+            led_at_ms: None,
             tokens: RefCell::new(Tokens::new(limits.token_ttl_ms)),
             claims: RefCell::default(),
         }
@@ -209,6 +215,32 @@ impl Shared {
     /// Returns whether clients should be sent to this server.
     pub(super) fn is_ready(&self, replica: &Replica<CallId>) -> bool {
         replica.is_serving() && self.draining_since_ms.is_none()
+    }
+
+    /// Returns true, once, when there has been no leader for longer than an election takes.
+    pub(super) fn notice_outage(&mut self, replica: &Replica<CallId>, now_ms: u64) -> bool {
+        let has_leader = replica.raft().leadership().1.is_some();
+        if has_leader || self.led_at_ms.is_some() && replica.is_electing(now_ms) {
+            self.led_at_ms = Some(now_ms);
+        }
+        let limit_ms = self.limits.max_leaderless_ms.max(3 * replica.timing().settle_ms());
+        self.led_at_ms.take_if(|at_ms| now_ms >= *at_ms + limit_ms).is_some()
+    }
+
+    /// Continues a shutdown. Without a leader, calls fail instead of delaying it.
+    pub(super) fn hand_over(&self, replica: &mut Replica<CallId>, now_ms: u64) {
+        let Some(ends_ms) = self.handover_ends_ms(replica) else { return };
+        if replica.raft().leadership().1.is_some() {
+            // Refused on a follower, and during another transfer.
+            let _ = replica.transfer_leadership(None, now_ms);
+        } else if now_ms >= ends_ms {
+            replica.stop(now_ms);
+        }
+    }
+
+    /// Returns the time until which a stopping server waits for an election.
+    pub(super) fn handover_ends_ms(&self, replica: &Replica<CallId>) -> Option<u64> {
+        Some(self.draining_since_ms? + HANDOVER_MS.max(replica.timing().settle_ms()))
     }
 }
 
@@ -257,6 +289,13 @@ impl Context<'_> {
 
     pub(super) fn has_leader(&self) -> bool {
         self.replica.raft().leadership().1.is_some()
+    }
+
+    /// Waits while an election is likely to end soon. A handler then need not decide on stale data.
+    pub(super) fn outlast_election(&self) -> Handled<()> {
+        let is_electing = !self.has_leader() && self.shared.led_at_ms.is_some();
+        let may_wait = self.now_ms < self.progress.give_up_ms;
+        if is_electing && may_wait { Err(Halt::Sleep(POLL_MS)) } else { Ok(()) }
     }
 
     pub(super) fn header_at(&self, revision: Revision) -> ResponseHeader {

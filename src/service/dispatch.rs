@@ -22,8 +22,6 @@ use super::{auth, guard};
 use crate::replica::{Failure, Replica};
 use crate::store::{Applied, PREFETCH_KEYS};
 
-/// The time after which a stopping server no longer waits for an election.
-const HANDOVER_MS: u64 = 1_000;
 /// The keys or watchers that a call frees outside a turn. A connection ends all its calls at once.
 const FEW_ITEMS: usize = 8;
 
@@ -66,8 +64,6 @@ pub struct Service {
     /// The writes that wait for memory, by the time when they opened.
     lacking_memory: BTreeSet<(u64, CallId)>,
     watchers: Watchers<CallId>,
-    /// The last time when a leader was known. `None` once that is longer ago than an election takes.
-    led_at_ms: Option<u64>,
     /// The version of the users and roles that idle streams were last checked against.
     auth_version: u64,
     actions: VecDeque<Action>,
@@ -89,7 +85,6 @@ impl Service {
             timers: BTreeSet::new(),
             lacking_memory: BTreeSet::new(),
             watchers: Watchers::new(),
-            led_at_ms: None,
             auth_version: 0,
             actions: VecDeque::new(),
         }
@@ -211,6 +206,7 @@ impl Service {
                 call.progress.permits = None;
                 match failure {
                     Failure::MemoryFull => self.wait(id, Wait::Memory, Some(give_up_ms)),
+                    Failure::Superseded => self.wait(id, Wait::Turn, None),
                     _ => self.wait(id, Wait::Sleep, Some((now_ms + 1).next_multiple_of(POLL_MS))),
                 }
             } else {
@@ -265,7 +261,7 @@ impl Service {
             self.keep_watched_history();
             self.notice_leader(now_ms);
             self.admit_writes(now_ms);
-            self.hand_over(now_ms);
+            self.shared.hand_over(&mut self.replica, now_ms);
         }
         self.shared.claims.get_mut().tick(&mut self.replica, now_ms);
         while let Some((at_ms, id)) = self.timers.first().copied()
@@ -279,7 +275,7 @@ impl Service {
     /// served until [`Replica::stop`], so that those on their way do not fail.
     pub fn drain(&mut self, now_ms: u64) {
         self.shared.draining_since_ms.get_or_insert(now_ms);
-        self.hand_over(now_ms);
+        self.shared.hand_over(&mut self.replica, now_ms);
     }
 
     /// Returns whether [`Replica::stop`] should wait, so that the calls that a shutdown has ended leave
@@ -287,7 +283,7 @@ impl Service {
     #[must_use]
     pub fn is_withdrawing(&self, now_ms: u64) -> bool {
         self.has_withdrawals()
-            && self.shared.draining_since_ms.is_some_and(|since_ms| now_ms < since_ms + HANDOVER_MS)
+            && self.shared.handover_ends_ms(&self.replica).is_some_and(|ends_ms| now_ms < ends_ms)
     }
 
     /// Returns whether an ended call has yet to leave the queue of its lock.
@@ -341,10 +337,9 @@ impl Service {
         }
         if head.requires_leader {
             self.notice_leader(now_ms);
-        }
-        let outlasts_election = || request.method().is_endless() && self.led_at_ms.is_some();
-        if head.requires_leader && !self.has_leader() && !outlasts_election() {
-            return self.output(id, Output::End(Err(Error::NoLeader)));
+            if self.shared.led_at_ms.is_none() {
+                return self.output(id, Output::End(Err(Error::NoLeader)));
+            }
         }
         let mut call = Call::new(id, head, request, &self.shared.limits, now_ms);
         call.progress.has_read_index = has_read_index;
@@ -575,35 +570,17 @@ impl Service {
         self.replica.reader().set_watched(watched);
     }
 
-    /// Ends the streams that require a leader once there has been none for long.
+    /// Ends the calls that require a leader at the start of an outage. A write ends when the replica
+    /// gives it up.
     fn notice_leader(&mut self, now_ms: u64) {
-        let is_old = |at_ms: &mut u64| now_ms >= *at_ms + self.shared.limits.max_leaderless_ms;
-        if self.has_leader() {
-            self.led_at_ms = Some(now_ms);
-        } else if self.led_at_ms.take_if(is_old).is_some() {
+        if self.shared.notice_outage(&self.replica, now_ms) {
             let must_end = |call: &Call| {
-                call.head.requires_leader
-                    && call.request.method().is_endless()
-                    && call.wait != Wait::Close
+                let is_stream = call.request.method().is_endless() && call.wait != Wait::Close;
+                call.head.requires_leader && (is_stream || call.wait == Wait::ReadIndex)
             };
             let ids: Vec<_> =
                 self.calls.iter().filter_map(|(id, call)| must_end(call).then_some(id)).collect();
             ids.into_iter().for_each(|id| self.end(id, Err(Error::NoLeader), now_ms));
         }
-    }
-
-    /// Continues a shutdown. Without a leader, calls fail instead of delaying it.
-    fn hand_over(&mut self, now_ms: u64) {
-        let Some(since_ms) = self.shared.draining_since_ms else { return };
-        if self.has_leader() {
-            // Refused on a follower, and during another transfer.
-            let _ = self.replica.transfer_leadership(None, now_ms);
-        } else if now_ms >= since_ms + HANDOVER_MS {
-            self.replica.stop(now_ms);
-        }
-    }
-
-    fn has_leader(&self) -> bool {
-        self.replica.raft().leadership().1.is_some()
     }
 }

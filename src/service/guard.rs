@@ -63,6 +63,9 @@ pub(super) fn admit(
     if auth.is_enabled()
         && let Err(refusal) = user.and_then(|user| check(request, row.right, auth.rights(user)?))
     {
+        if may_catch_up {
+            cx.outlast_election()?;
+        }
         if may_catch_up && (cx.has_leader() || !cx.replica.has_caught_up()) {
             // Another member may have confirmed the grant already.
             return Err(Halt::ReadIndex);

@@ -37,7 +37,7 @@ pub struct Limits {
     pub watched_history_bytes: usize,
     /// The interval of progress notifications.
     pub progress_interval_ms: u64,
-    /// The time without a leader after which streams with `hasleader` end. Elections take less.
+    /// The least time without a leader after which calls with `hasleader` fail. Elections take less.
     pub max_leaderless_ms: u64,
     /// The bytes that a client may send of a request that waits for admission. The windows of 1024
     /// calls fit into its client's half of `buffer_bytes`.

@@ -5,7 +5,7 @@ use crate::proto::mokv::v1;
 use crate::replica::{MemberProgress, Report, ServerView};
 use crate::types::Lease;
 
-/// The longest wait for the other members. A round trip may take 200 ms.
+/// The longest wait for the other members, beyond a round trip.
 const MAX_WAIT_MS: u64 = 500;
 /// The most leases of a response, which then needs no budget.
 const MAX_LEASES: usize = 100;
@@ -30,7 +30,8 @@ impl Stream<v1::OverviewRequest, v1::OverviewResponse> for Collecting {
     fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<v1::OverviewResponse>> {
         self.progress = self.progress.take().or_else(|| cx.replica.member_progress(cx.now_ms));
         let is_complete = self.progress.is_some() && cx.replica.has_reports(self.asked_ms);
-        if !is_complete && cx.now_ms < self.asked_ms + MAX_WAIT_MS {
+        let wait_ms = MAX_WAIT_MS + cx.replica.timing().round_trip_ms();
+        if !is_complete && cx.now_ms < self.asked_ms + wait_ms {
             return Err(Halt::Sleep(POLL_MS));
         }
         let status = cx.replica.status();

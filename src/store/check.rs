@@ -50,7 +50,7 @@ pub fn is_known_in(format: Format, command: &Command) -> bool {
             longest_start(request) <= MAX_KEY_BYTES
         }
         Command::Txn(_) | Command::Compact(_) | Command::Upgrade(_) => format > Format::FIRST,
-        Command::Claim(_) | Command::Withdraw(_) => format >= Format::CLAIMED,
+        Command::Claim(_) | Command::Withdraw(_) | Command::Batch(_) => format >= Format::CLAIMED,
         Command::Lease(_) => format >= Format::LEASED,
         Command::Auth(_) | Command::By(..) | Command::SetBy { .. } => format >= Format::GUARDED,
     }

@@ -312,6 +312,7 @@ impl Store {
             Command::Withdraw(withdrawal) => return Some(self.withdraw(*withdrawal)),
             Command::Compact(revision) => self.compact(revision).map(|()| Effect::Unchanged),
             Command::By(..) => unreachable!("a command has one user"),
+            Command::Batch(_) => Ok(Effect::Unchanged),
             // A faulty peer may have logged it.
             Command::Auth(_) if self.format < Format::GUARDED => Ok(Effect::Unchanged),
             Command::Auth(change) => self.auth.apply(*change).map_err(Into::into).map(|visits| {

@@ -17,6 +17,7 @@
 //!  kind 10 changes users or roles: the value is an `AuthChange`
 //!  kind 11 claims the key of a lock: the value is a `Claim`
 //!  kind 12 withdraws a claim: the value is a `Withdrawal`
+//!  kind 13 begins a forwarded batch: the value is its origin and its number, u64 each
 //!
 //!  If 128 is added to the kind, the id of the command's user follows the value's length, u64.
 //! ```
@@ -56,6 +57,7 @@ const TICK: u8 = 9;
 const AUTH: u8 = 10;
 const CLAIM: u8 = 11;
 const WITHDRAW: u8 = 12;
+const BATCH: u8 = 13;
 const HAS_USER: u8 = 128;
 const COMMAND_HEADER_BYTES: usize = 7;
 
@@ -88,6 +90,8 @@ pub enum Command {
     Claim(Box<Claim>),
     /// Removes a call from such a queue.
     Withdraw(Box<Withdrawal>),
+    /// Changes nothing. The commands of this forwarded batch follow it.
+    Batch(BatchId),
     /// Applies a command if the user may. [`Command::by`] makes it.
     By(UserId, Box<Command>),
     /// The same for [`Command::Set`], without an allocation.
@@ -99,6 +103,21 @@ pub enum Command {
         /// 0 to [`MAX_VALUE_BYTES`] bytes.
         value: Bytes,
     },
+}
+
+/// The name of a batch that a follower has forwarded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BatchId {
+    /// The random number of the follower's process.
+    pub origin: u64,
+    /// It rises with each batch of that process.
+    pub number: u64,
+}
+
+impl BatchId {
+    fn decode(mut value: &[u8]) -> BatchId {
+        BatchId { origin: value.get_u64_le(), number: value.get_u64_le() }
+    }
 }
 
 /// A change of leases.
@@ -213,6 +232,7 @@ impl Command {
             Command::Auth(change) => change.encoded_len(),
             Command::Claim(claim) => claim.encoded_len(),
             Command::Withdraw(withdrawal) => withdrawal.encoded_len(),
+            Command::Batch(_) => size_of::<[u64; 2]>(),
             Command::By(_, command) => return size_of::<UserId>() + command.len_bytes(),
             Command::SetBy { key, value, .. } => size_of::<UserId>() + key.len() + value.len(),
         };
@@ -242,6 +262,10 @@ impl EntryBuilder {
             Command::Txn(request) => return self.push_message(TXN, user, &**request),
             Command::Claim(claim) => return self.push_message(CLAIM, user, &**claim),
             Command::Withdraw(it) => return self.push_message(WITHDRAW, user, &**it),
+            Command::Batch(BatchId { origin, number }) => {
+                self.begin_command(BATCH, user, 0, size_of::<[u64; 2]>());
+                return [origin, number].into_iter().for_each(|it| self.body_mut().put_u64_le(*it));
+            }
             Command::Compact(revision) => {
                 compacted = revision.0.to_le_bytes();
                 (COMPACT, &[][..], &compacted[..])
@@ -377,7 +401,7 @@ impl Header {
         let kind = first & !HAS_USER;
         let key_bytes = body.get_u16_le() as usize;
         let value_bytes = body.get_u32_le() as usize;
-        if !(SET..=WITHDRAW).contains(&kind) {
+        if !(SET..=BATCH).contains(&kind) {
             return Err(CommandError::Kind(first));
         }
         let user = (first != kind).then(|| body.try_get_u64_le().map(UserId));
@@ -442,6 +466,16 @@ impl Commands {
         std::iter::from_fn(next).take(count).filter(|key| !key.is_empty())
     }
 
+    /// Returns the forwarded batches, each with the position of its first command.
+    pub fn batches(&self) -> impl Iterator<Item = (BatchId, u32)> {
+        let mut end = 0;
+        Header::all(&self.rest).zip(1..).filter_map(move |(header, next)| {
+            end += header.command_bytes();
+            let value = &self.rest[end - header.value_bytes..end];
+            (header.kind == BATCH).then(|| (BatchId::decode(value), next))
+        })
+    }
+
     fn read(&mut self) -> Result<Command, CommandError> {
         let header = Header::read(&self.rest)?;
         self.rest.advance(header.len_bytes());
@@ -459,6 +493,7 @@ impl Commands {
             AUTH => Command::Auth(Box::new(AuthChange::decode(&value).ok_or(CommandError::Auth)?)),
             CLAIM => Command::Claim(Message::decode(value).map_err(|_| CommandError::Claim)?),
             WITHDRAW => Command::Withdraw(Message::decode(value).map_err(|_| CommandError::Claim)?),
+            BATCH => Command::Batch(BatchId::decode(&value)),
             kind => Command::Lease(LeaseCommand::decode(kind, value)),
         };
         Ok(match header.user {
@@ -490,7 +525,7 @@ fn within_limits(kind: u8, key_bytes: usize, value_bytes: usize) -> bool {
         DELETE => has_key && value_bytes == 0,
         TXN | CLAIM | WITHDRAW => key_bytes == 0 && value_bytes <= MAX_TXN_BYTES,
         COMPACT | REVOKE | TICK => key_bytes == 0 && value_bytes == size_of::<u64>(),
-        GRANT => key_bytes == 0 && value_bytes == size_of::<[u64; 2]>(),
+        GRANT | BATCH => key_bytes == 0 && value_bytes == size_of::<[u64; 2]>(),
         AUTH => key_bytes == 0 && value_bytes <= MAX_AUTH_CHANGE_BYTES,
         RENEW => key_bytes == 0 && value_bytes <= size_of::<[i64; MAX_RENEWALS]>(),
         _ => key_bytes == 0 && value_bytes == size_of::<u8>(),

@@ -11,13 +11,14 @@ mod configuration;
 mod entry;
 mod healing;
 mod id;
+mod timing;
 
 pub use auth::{AuthChange, AuthPart, MAX_AUTH_CHANGE_BYTES, NameHash, Role, User, UserId};
 pub use claim::{Claim, ClaimPart, KeyClaim, Withdrawal};
 pub use command::{
-    Command, CommandError, Commands, LeaseCommand, MAX_KEY_BYTES, MAX_RENEWALS, MAX_TXN_BYTES,
-    MAX_VALUE_BYTES, are_renewals, check_commands, command_sizes, decode_response, encode_response,
-    inspect_commands, response_bytes,
+    BatchId, Command, CommandError, Commands, LeaseCommand, MAX_KEY_BYTES, MAX_RENEWALS,
+    MAX_TXN_BYTES, MAX_VALUE_BYTES, are_renewals, check_commands, command_sizes, decode_response,
+    encode_response, inspect_commands, response_bytes,
 };
 pub use configuration::{Configuration, ConfigurationError, Member};
 pub use entry::{
@@ -25,6 +26,7 @@ pub use entry::{
 };
 pub use healing::{Corruption, HashVerdict, HealAnswer, HealReply, HealRequest, StoreHash};
 pub use id::{ClusterId, Format, Index, NodeId, Revision, Term};
+pub use timing::{ELECTION_TIMEOUT_MS, HEARTBEAT_INTERVAL_MS, Timing};
 
 /// Returns the CRC-32 of the encoding of a message.
 #[must_use]

@@ -52,7 +52,7 @@ pub(super) fn leader_stays(world: &mut World) -> Result<(), Violation> {
 /// It must attribute the missing answers to its own pause and suspect no member (Lifeguard §IV-A).
 pub(super) fn nobody_is_blamed(world: &mut World) -> Result<(), Violation> {
     let Some(stalled) = pick(world, None) else { return Ok(()) };
-    world.run_for(SETTLE_US)?;
+    world.run_for(SETTLE_US * (1 + world.plan.speeds.round_trip_us / 250_000))?;
     world.say(|| format!("=== n{} is paused", stalled + 1));
     world.hosts[stalled].stalled_until_us = world.now_us + STALL_US;
     world.hosts[stalled].wakes_by_timer = true;
@@ -105,7 +105,7 @@ fn suspect_of(world: &World, at: usize) -> Option<NodeId> {
     blamed.find(|member| is_running(member.id)).map(|member| member.id)
 }
 
-fn leadership(world: &World) -> Option<(usize, Term)> {
+pub(super) fn leadership(world: &World) -> Option<(usize, Term)> {
     let at = world.leader()?;
     let outline = world.hosts[at].server()?.service.replica.raft().outline();
     Some((at, outline.hard_state.term))

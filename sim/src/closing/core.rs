@@ -7,17 +7,10 @@ use crate::history::{Call, Key, OperationId, Return};
 use crate::violation::{Property, Violation};
 use crate::world::World;
 use mokv::gossip::State;
-use mokv::types::{Configuration, NodeId};
+use mokv::types::{Configuration, ELECTION_TIMEOUT_MS, NodeId};
 
-/// The longest election timer, in µs: twice the election timeout of `raft::Config::lan`.
-const ELECTION_TIMEOUT_US: u64 = 600_000;
-/// A healthy core commits within this many election timeouts.
-const ELECTIONS: u64 = 10;
-/// The same limit where a message may take longer than [`SLOW_US`]. Raft requires election timeouts
-/// far above the round trip (§5.6); otherwise candidates split the votes repeatedly.
-const SLOW_ELECTIONS: u64 = 30;
-/// A tenth of the shortest election timer, in µs.
-const SLOW_US: u64 = 30_000;
+/// A healthy core commits within this many of the longest election timers that its servers have.
+const ELECTIONS: u64 = 5;
 /// The most cores that may lose their majority to a change of the voters, one after the other.
 const MOST_CORES: u32 = 5;
 /// The time for the processes of the core to start and to find each other, in µs.
@@ -50,7 +43,8 @@ pub(super) fn recovers(world: &mut World) -> Result<Vec<usize>, Violation> {
 
 /// Heals just enough servers to form a quorum, and returns their hosts.
 fn heal(world: &mut World) -> Result<Vec<usize>, Violation> {
-    let in_play = in_play(world);
+    // Before the first commit, only the creator may have the configuration.
+    let in_play = if world.watch.is_founded() { in_play(world) } else { Vec::new() };
     let mut hosts: Vec<usize> = (0..world.hosts.len()).collect();
     world.prng.shuffle(&mut hosts);
     let mut core: Vec<usize> = Vec::new();
@@ -135,12 +129,12 @@ fn commits(world: &mut World, core: &[usize]) -> Result<bool, Violation> {
     if core.is_empty() {
         return Ok(true);
     }
-    let is_slow = world.plan.latency_us.1 > SLOW_US;
-    let elections = if is_slow { SLOW_ELECTIONS } else { ELECTIONS };
+    let servers = core.iter().filter_map(|at| world.hosts[*at].server());
+    let timeouts_ms = servers.map(|server| server.service.replica.timing().election_ms());
+    let timer_us = 2_000 * timeouts_ms.fold(2 * ELECTION_TIMEOUT_MS, u64::max);
     // In some plans, the leader sends a single entry per round trip.
     let round_trip_us = 2 * world.plan.latency_us.1;
-    let end_us =
-        world.now_us + elections * ELECTION_TIMEOUT_US + backlog(world, core) * round_trip_us;
+    let end_us = world.deadline_us(ELECTIONS * timer_us + backlog(world, core) * round_trip_us);
     let mut asked: Vec<OperationId> = Vec::new();
     for host in core.iter().cycle() {
         if world.now_us >= end_us {
@@ -154,7 +148,7 @@ fn commits(world: &mut World, core: &[usize]) -> Result<bool, Violation> {
             false => Call::Set { key: Key(0), value },
         };
         asked.push(world.ask(client, call, *host));
-        world.run_for(PROBE_US)?;
+        world.run_until(world.deadline_us(PROBE_US))?;
         let is_written = |id: &OperationId| {
             matches!(world.workload.answer_of(*id), Some(Return::Written(_) | Return::Read(None)))
         };
@@ -187,7 +181,7 @@ fn nothing_committed(world: &World, core: &[usize]) -> Violation {
 
 /// Waits until the core has declared all members dead that are down.
 pub(super) fn finds_the_dead(world: &mut World, core: &[usize]) -> Result<(), Violation> {
-    let end_us = world.now_us + DEATH_US;
+    let end_us = world.deadline_us(DEATH_US);
     loop {
         let down = world.hosts.iter().filter(|host| host.is_down());
         let dead: Vec<NodeId> = down.filter_map(|host| host.identity).collect();

@@ -18,7 +18,7 @@ const LOOK_US: u64 = 100_000;
 /// The number of values whose size is the memory limit.
 const FILLERS: usize = 8;
 /// The most tries of a write. A member without memory may fall behind, and the snapshot that it then
-/// gets leaves the outcome of its writes unknown.
+/// gets leaves the outcome of its writes unknown. The last try goes to the leader.
 const TRIES: usize = 3;
 
 /// Waits until all watches have their events, no candidate waits, and all leases have expired.
@@ -132,7 +132,7 @@ fn write(
             return Ok(result);
         }
     }
-    world.call(host, request)
+    world.call(world.leader().unwrap_or(host), request)
 }
 
 fn put(key: String, len_bytes: usize) -> Request {
@@ -161,7 +161,7 @@ fn eventually(
     world: &mut World,
     check: impl Fn(&World) -> Result<(), Violation>,
 ) -> Result<(), Violation> {
-    let end_us = world.now_us + LIMIT_US;
+    let end_us = world.deadline_us(LIMIT_US);
     while check(world).is_err() && world.now_us < end_us {
         world.run_for(LOOK_US)?;
     }

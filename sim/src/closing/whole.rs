@@ -24,7 +24,7 @@ pub(super) fn heal(world: &mut World) {
 
 /// Waits until all servers agree, and fails after [`AGREE_US`].
 pub(super) fn agrees(world: &mut World) -> Result<(), Violation> {
-    let end_us = world.now_us + AGREE_US;
+    let end_us = world.deadline_us(AGREE_US);
     loop {
         world.run_for(LOOK_US)?;
         world.note_repaired();

@@ -154,7 +154,7 @@ impl SimDisk {
 
     /// Draws the duration of an op. Ops that hung need a new one when the disk resumes.
     pub fn delay_us(&mut self, op: &DiskOp) -> u64 {
-        self.plan.change_us(op, &mut self.prng) * self.slow_factor
+        self.plan.change_us(op, &mut self.prng) * self.slow_factor + self.plan.flush_us(op)
     }
 
     /// Draws the duration of a read.

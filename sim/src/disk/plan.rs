@@ -12,6 +12,8 @@ pub struct DiskPlan {
     pub write_us: (u64, u64),
     /// The additional duration until it is durable. A durable write takes both.
     pub sync_us: (u64, u64),
+    /// The further duration of each flush of a slow machine. No fault multiplies it.
+    pub flush_us: u64,
     /// The duration of a read.
     pub read_us: (u64, u64),
     /// The odds that an op is slow.
@@ -40,6 +42,12 @@ impl DiskPlan {
             DiskOp::Sync { .. } | DiskOp::SyncDir => between(self.sync_us, prng),
         };
         self.slowed(took_us, prng)
+    }
+
+    /// Returns the time that a slow machine adds to `op`.
+    pub(super) fn flush_us(&self, op: &DiskOp) -> u64 {
+        let flushes = matches!(op, DiskOp::WriteDurable(_) | DiskOp::Sync { .. } | DiskOp::SyncDir);
+        if flushes { self.flush_us } else { 0 }
     }
 
     /// Draws the duration of a read.

@@ -3,7 +3,7 @@
 //!
 //! This finds false answers that no client would notice, because no other request shows them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use prost::Message;
@@ -30,6 +30,8 @@ pub(super) struct Answers {
     asked: BTreeMap<RequestId, (Index, i64)>,
     /// The writes of single keys, by revision.
     changes: BTreeMap<Revision, Call>,
+    /// The values that were set. Each is sent once.
+    values: BTreeSet<Value>,
     /// The revision of the upgrade, which no client sent.
     pub(super) upgrade: Option<Revision>,
     /// The other revisions that no call of the history made: those of leases and locks.
@@ -52,6 +54,9 @@ impl Answers {
                     if self.txns.insert(request.encode_to_vec(), applied).is_some() {
                         return Err(format!("a transaction is applied twice: {request:?}"));
                     }
+                }
+                (_, Some(call @ Call::Set { value, .. })) if !self.values.insert(value) => {
+                    return Err(format!("{call} is applied twice"));
                 }
                 _ if self.model.revision() == before => {}
                 (_, Some(call)) => _ = self.changes.insert(applied.revision, call),

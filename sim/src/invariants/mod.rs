@@ -80,6 +80,8 @@ pub(super) struct Watch {
     access: Access,
     locks: Locks,
     pub(super) counts: Counts,
+    /// The number of snapshots that servers have installed.
+    pub(super) installed: u64,
     lifetimes: Lifetimes,
     removed: Removed,
     seen: BTreeMap<NodeId, Outline>,
@@ -117,7 +119,7 @@ impl Watch {
         self.existing.insert(id);
         let kept = self.durability.recovers(id, hard_state, snapshot, entries);
         // A crash may undo the creation of a cluster: no other server knows of it yet.
-        if self.founding.remove(&id).is_none() {
+        if !self.founding.contains_key(&id) {
             self.hold(Property::Durability, kept);
         }
         self.monotonic.restarts(id);
@@ -127,6 +129,7 @@ impl Watch {
 
     /// Notes that the repairs of server `id` are durable, and that it begins to send messages.
     pub(super) fn runs(&mut self, id: NodeId) {
+        self.founding.remove(&id);
         self.durability.repaired(id);
     }
 
@@ -156,7 +159,7 @@ impl Watch {
         }
         let votes = leader_votes::leads(id, outline, raft.configuration());
         self.hold(Property::QuorumOverlap, votes);
-        let commit = outline.commit.max(self.state_machine.last());
+        let commit = self.monotonic.last_commit().max(self.state_machine.last());
         let one = one_change::leads(&self.configurations, id, commit);
         self.hold(Property::OneChange, one);
     }
@@ -190,6 +193,7 @@ impl Watch {
 
     /// Notes that server `id` replaced its log and its store by a snapshot.
     pub(super) fn installs(&mut self, id: NodeId, meta: &SnapshotMeta) {
+        self.installed += 1;
         self.durability.installs(id, meta.index);
         self.configurations.starts(id, meta, &[]);
     }

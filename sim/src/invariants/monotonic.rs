@@ -10,6 +10,7 @@ use mokv::types::{Index, NodeId, Term};
 /// The commit index, term and vote of each server, and what it knows of the members.
 #[derive(Debug, Default)]
 pub(super) struct Monotonic {
+    last_commit: Index,
     commits: BTreeMap<NodeId, Index>,
     votes: BTreeMap<NodeId, (Term, Option<NodeId>)>,
     /// By server and member.
@@ -23,6 +24,11 @@ impl Monotonic {
         self.commits.remove(&id);
         self.votes.remove(&id);
         self.members.retain(|(server, _), _| *server != id);
+    }
+
+    /// Returns the greatest commit index that any process has had.
+    pub(super) fn last_commit(&self) -> Index {
+        self.last_commit
     }
 
     /// Checks what `id` has learned of a member.
@@ -45,6 +51,7 @@ impl Monotonic {
             ));
         }
         *commit = outline.commit;
+        self.last_commit = self.last_commit.max(outline.commit);
         let now = outline.hard_state;
         let (term, vote) = self.votes.entry(id).or_insert((now.term, now.vote));
         if now.term < *term {

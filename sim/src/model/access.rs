@@ -102,6 +102,7 @@ impl Need {
             | Command::Compact(_)
             | Command::Upgrade(_)
             | Command::Withdraw(_)
+            | Command::Batch(_)
             | Command::Auth(_) => vec![Need::Root],
         }
     }

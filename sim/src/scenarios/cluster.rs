@@ -42,6 +42,7 @@ impl Cluster {
             holders: 0,
             users: 0,
             work_us: 0,
+            speeds: crate::speeds::Speeds::default(),
             max_memory_bytes: usize::MAX,
             part_bytes: 128 << 10,
             faults: [].into(),

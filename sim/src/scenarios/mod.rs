@@ -7,6 +7,7 @@ mod reads;
 mod room;
 mod service;
 mod snapshots;
+mod speeds;
 mod work;
 
 use std::collections::BTreeSet;

@@ -16,7 +16,7 @@ use mokv::service::{
     SERVICE_EXECUTOR, Shape, Shard, ShardRead,
 };
 use mokv::store::ROOT;
-use mokv::types::NameHash;
+use mokv::types::{Format, LogRoom, NameHash};
 
 /// The number of executors. The second one has a shard.
 pub(super) const EXECUTORS: usize = 2;
@@ -24,6 +24,9 @@ pub(super) const EXECUTORS: usize = 2;
 const JOB_US: u64 = 200_000;
 /// The longest time for which the grant of a lock waits to be sent, in µs.
 const GRANT_US: u64 = 10_000;
+
+/// The least time for which a server waits for a majority, in ms. A write joins a batch up to 100 ms old.
+const OUTAGE_MS: u64 = 4_900;
 
 /// A call, and the behaviour of its client.
 #[derive(Debug)]
@@ -81,6 +84,8 @@ pub(super) struct Open {
     unsent: Vec<Request>,
     is_receiving: bool,
     is_cancelled: bool,
+    /// The outcome of its write must be known until this time.
+    known_until_ms: u64,
 }
 
 impl Rpc {
@@ -198,7 +203,15 @@ impl Server {
         let (buffer, unsent) = (BytesMut::new(), Vec::new());
         self.calls.insert(
             id,
-            Open { rpc, buffer, unread: None, unsent, is_receiving: false, is_cancelled: false },
+            Open {
+                rpc,
+                buffer,
+                unread: None,
+                unsent,
+                is_receiving: false,
+                is_cancelled: false,
+                known_until_ms: turn.now_ms + OUTAGE_MS,
+            },
         );
         if usize::from(executor) != SERVICE_EXECUTOR
             && self.shard.has_caught_up
@@ -247,6 +260,19 @@ impl Server {
             open.unread.take()
         });
         self.service.input(id, input.unwrap_or(service::Input::Credit), turn.now_ms);
+    }
+
+    /// Notes that the open writes may end with an unknown outcome: the cluster has an old format, or this
+    /// server stops, installs a snapshot, or cannot store the log.
+    pub(super) fn excuse_unknown_outcomes(&mut self) {
+        let replica = &self.service.replica;
+        if replica.store().format() < Format::CLAIMED
+            || self.is_stopping
+            || replica.raft().is_installing()
+            || replica.storage().log_room() < LogRoom::Deletes
+        {
+            self.calls.values_mut().for_each(|open| open.known_until_ms = 0);
+        }
     }
 
     /// Refuses new calls, and ends those that could last for ever.
@@ -331,6 +357,11 @@ impl Server {
             (request_of(id), self.calls.remove(&id).expect("the call is open"));
         open.send_grant(request, turn);
         turn.watch.ends(self.id, request, &result);
+        let is_write = open.rpc.recorded.is_some() && !open.is_cancelled;
+        if is_write && result == Err(Error::OutcomeUnknown) && turn.now_ms < open.known_until_ms {
+            let detail = format!("{} does not know the outcome of call {}", self.id, request.0);
+            turn.watch.report(Property::Failover, detail);
+        }
         let result = if open.is_cancelled { Err(open.rpc.request.method().late()) } else { result };
         turn.say(|| format!("ends call {}: {result:?}", request.0), self.id);
         let messages: Vec<Bytes> = std::iter::from_fn(|| open.message()).collect();

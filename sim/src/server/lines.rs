@@ -26,6 +26,8 @@ pub(super) fn event_line(event: &Event) -> String {
         | Event::DamagedSnapshot(_)
         | Event::Integrity(_)
         | Event::LogRoom(_)
+        | Event::SlowDisk(_)
+        | Event::SlowLink(_)
         | Event::TooOld { .. }
         | Event::Namesake { .. }
         | Event::NameTaken { .. } => format!("{event:?}"),
@@ -40,6 +42,9 @@ pub(super) fn message_line(message: &PeerMessage) -> String {
         PeerMessage::Alarms(alarms) => format!("{alarms:?}"),
         PeerMessage::Raft(message) => message.to_string(),
         PeerMessage::Forward { id, commands } => format!("batch {id}, {} bytes", commands.len()),
+        PeerMessage::Propose(it) => {
+            format!("batch {} for term {}, {} bytes", it.number, it.term, it.commands.len())
+        }
         PeerMessage::ForwardReply { .. }
         | PeerMessage::Placed { .. }
         | PeerMessage::Received(_)

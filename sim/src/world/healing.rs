@@ -8,7 +8,7 @@ use crate::server::Input;
 use crate::violation::Property;
 use mokv::replica::HealRequester;
 use mokv::storage::{Identity, remains};
-use mokv::types::Index;
+use mokv::types::{Format, Index};
 
 /// The time for which a server with damaged data waits for a leader, in ms.
 const TIMEOUT_MS: u64 = 10_000;
@@ -91,11 +91,12 @@ impl World {
     }
 
     /// Flips a bit in the store of a running server. Its answers may be wrong from now on, so it gets
-    /// no more calls. Returns false if it has no value.
+    /// no more calls. Returns false if it has no value, or if the members compare no stores yet.
     pub(crate) fn flip_memory(&mut self, at: usize) -> bool {
         let host = &mut self.hosts[at];
         let Process::Running(server) = &mut host.process else { return false };
-        if !server.flip_bit(&mut self.prng, host.clock.steady_ms(self.now_us)) {
+        let is_compared = server.service.replica.store().format() >= Format::CLAIMED;
+        if !is_compared || !server.flip_bit(&mut self.prng, host.clock.steady_ms(self.now_us)) {
             return false;
         }
         host.lied = Some(Answer::Either);

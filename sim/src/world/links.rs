@@ -7,7 +7,8 @@ use bytes::Bytes;
 
 use super::{Event, World};
 use crate::host::Host;
-use crate::server::{Input, Origin};
+use crate::server::{Input, Kind, Origin};
+use crate::sessions::Phase;
 use mokv::replica::Seeds;
 use mokv::types::NodeId;
 
@@ -19,6 +20,10 @@ const FEW_SEEDS: usize = 2;
 const REDIAL_US: (u64, u64) = (20_000, 400_000);
 /// The longest time until a process notices a dead connection, in µs.
 const NOTICE_US: u64 = 2_000_000;
+/// The time for which a link must be busy before urgent messages overtake, in µs.
+const BUSY_US: u64 = 100_000;
+/// The interval at which a process learns that a message is still arriving, in µs.
+const RECEIVING_US: u64 = 50_000;
 /// The timeout of a push-pull, in µs.
 const PUSH_PULL_TIMEOUT_US: u64 = 2_000_000;
 
@@ -75,7 +80,7 @@ impl World {
         }
         match self.accepts(host, peer, &link.target) {
             Some(to) => {
-                let round_trip_us = self.network.delay_us() + self.network.delay_us();
+                let round_trip_us = self.network.round_trip_us((host, to.host));
                 let link = self.links.get_mut(&(host, peer)).expect("it was there");
                 link.state = State::Up { to, last_us: self.now_us + round_trip_us };
                 let input = Input::LinkUp(peer);
@@ -87,10 +92,26 @@ impl World {
             }
             None => {
                 self.tell_named(host, peer);
+                self.tell_refused(host, peer);
                 let (least, most) = REDIAL_US;
                 let after_us = least + self.prng.below(most - least);
                 self.plan_event(after_us, Event::Dial { host, life, peer });
             }
+        }
+    }
+
+    /// Tells `host` if its dial is refused: by a machine without a process or, in some runs, by the
+    /// firewall of a partition.
+    fn tell_refused(&mut self, host: usize, peer: NodeId) {
+        let Some(to) = self.host_named(&self.links[&(host, peer)].target) else { return };
+        let is_refused = match self.network.connects((host, to)) {
+            true => self.hosts[to].server().is_none(),
+            false => self.plan.seed % 4 == 2,
+        };
+        if is_refused {
+            let (after_us, life) = (self.network.round_trip_us((host, to)), self.hosts[host].life);
+            let input = Input::DialRefused(peer);
+            self.plan_event(after_us, Event::Arrive { host, life: Some(life), input });
         }
     }
 
@@ -126,11 +147,11 @@ impl World {
         link.state = State::Dialing;
         link.dial += 1;
         self.plan_event(0, Event::Arrive { host, life: Some(life), input: Input::LinkDown(peer) });
-        self.plan_event(REDIAL_US.0, Event::Dial { host, life, peer });
+        self.plan_event(1, Event::Dial { host, life, peer });
     }
 
     /// Sends a message over a link. It is lost if the link is not up.
-    pub(super) fn send(&mut self, host: usize, peer: NodeId, bytes: Bytes, is_consensus: bool) {
+    pub(super) fn send(&mut self, host: usize, peer: NodeId, bytes: Bytes, kind: Kind) {
         let Some(link) = self.links.get(&(host, peer)) else { return };
         let State::Up { to, last_us } = link.state else { return };
         self.trace.note_bytes(&bytes);
@@ -138,20 +159,30 @@ impl World {
             || !self.network.is_open((host, to.host))
             || self.hosts[to.host].life != to.life
         {
-            self.break_link(host, peer);
-            return;
+            let after_us = self.prng.below(NOTICE_US);
+            return self.break_link(host, peer, after_us);
         }
-        let deliveries = if is_consensus {
-            self.network.consensus_message(bytes)
-        } else {
-            vec![self.network.message(bytes)]
+        let path = (host, to.host);
+        let transmit_us = self.plan.speeds.between(path).transmit_us(bytes.len());
+        let deliveries = match kind {
+            Kind::Ordered => vec![self.network.message(bytes)],
+            Kind::Consensus | Kind::Urgent | Kind::Proposal => {
+                self.network.consensus_message(bytes)
+            }
         };
         let from = self.hosts[host].server().map(|server| server.id);
         let from = from.expect("only a running process sends");
         for delivery in deliveries {
-            let mut at_us = self.now_us + delivery.after_us;
-            if !delivery.is_loose {
+            let mut at_us = self.now_us + delivery.after_us + self.network.distance_us(path);
+            let overtakes = kind == Kind::Urgent && last_us > at_us + BUSY_US;
+            if !delivery.is_loose && !overtakes {
                 at_us = at_us.max(last_us + 1);
+                for since_us in (RECEIVING_US..transmit_us).step_by(RECEIVING_US as usize) {
+                    let input = Input::Receiving(from, since_us / 1_000);
+                    let event = Event::Arrive { host: to.host, life: Some(to.life), input };
+                    self.queue.push(at_us + since_us, event);
+                }
+                at_us += transmit_us;
                 let link = self.links.get_mut(&(host, peer)).expect("it is up");
                 link.state = State::Up { to, last_us: at_us };
             }
@@ -160,9 +191,8 @@ impl World {
         }
     }
 
-    /// Breaks a link. Its host notices this later.
-    fn break_link(&mut self, host: usize, peer: NodeId) {
-        let after_us = self.prng.below(NOTICE_US);
+    /// Breaks a link. Its host notices this after a delay.
+    pub(crate) fn break_link(&mut self, host: usize, peer: NodeId, after_us: u64) {
         let life = self.hosts[host].life;
         let link = self.links.get_mut(&(host, peer)).expect("only a link breaks");
         link.state = State::Broken;
@@ -170,14 +200,24 @@ impl World {
         self.plan_event(after_us, Event::LinkEnds { host, life, peer, dial });
     }
 
-    /// Removes the links of a process that ended, and breaks the links to it.
+    /// Removes the links of a process that ended, and breaks the links to it. Its machine may close
+    /// them, or have gone silent.
     pub(super) fn forget_links(&mut self, host: usize) {
-        self.links.retain(|(from, _), _| *from != host);
+        let ended = self.links.extract_if(.., |(from, _), _| *from == host);
+        let last_us = |(_, link): (_, Link)| match link.state {
+            State::Up { last_us, .. } => last_us,
+            State::Dialing | State::Broken => 0,
+        };
+        // A connection ends after its last message.
+        let sent_us = ended.map(last_us).max().unwrap_or(0).saturating_sub(self.now_us);
         let to_it = |link: &Link| matches!(link.state, State::Up { to, .. } if to.host == host);
         let broken: Vec<(usize, NodeId)> =
             self.links.iter().filter(|(_, link)| to_it(link)).map(|(key, _)| *key).collect();
+        let closes = self.sessions.phase != Phase::Active || self.prng.below(2) == 0;
         for (from, peer) in broken {
-            self.break_link(from, peer);
+            let closed_us = sent_us + self.network.round_trip_us((host, from)) / 2;
+            let after_us = if closes { closed_us } else { self.prng.below(NOTICE_US) };
+            self.break_link(from, peer, after_us);
         }
     }
 
@@ -187,7 +227,8 @@ impl World {
         let from = self.hosts[host].addr();
         for delivery in self.network.datagram((host, to), bytes) {
             let input = Input::Packet { from, bytes: delivery.bytes };
-            self.plan_event(delivery.after_us, Event::Arrive { host: to, life: None, input });
+            let after_us = delivery.after_us + self.network.distance_us((host, to));
+            self.plan_event(after_us, Event::Arrive { host: to, life: None, input });
         }
     }
 
@@ -197,7 +238,8 @@ impl World {
         let from = self.hosts[host].addr();
         match reached.filter(|to| self.hosts[*to].server().is_some()) {
             Some(to) => {
-                let after_us = self.network.delay_us();
+                // The connection and the handshake take two round trips.
+                let after_us = self.network.delay_us() + 5 * self.network.distance_us((host, to));
                 let input = Input::PushPull { from, origin, bytes };
                 self.plan_event(after_us, Event::Arrive { host: to, life: None, input });
             }
@@ -213,7 +255,7 @@ impl World {
         if to == Origin::NOWHERE {
             return;
         }
-        let after_us = self.network.delay_us();
+        let after_us = self.network.delay_us() + self.network.distance_us((host, to.host));
         let reply = reply.filter(|_| self.network.is_open((host, to.host)));
         let input = Input::PushPullReply { from: self.hosts[host].addr(), reply };
         self.plan_event(after_us, Event::Arrive { host: to.host, life: Some(to.life), input });

@@ -29,7 +29,7 @@ impl World {
         }
         let has = |fault| self.plan.has(fault);
         let clock = Clock::draw(has(Fault::Drift), has(Fault::Skew), &mut self.prng);
-        let disk = SimDisk::new(self.prng.next_u64(), disk_plan(&self.plan));
+        let disk = SimDisk::new(self.prng.next_u64(), disk_plan(&self.plan, number));
         self.hosts.push(Host::new(number, disk, clock, &self.plan));
         self.plan_event(0, Event::Start { host: number });
         Some(number)
@@ -213,7 +213,10 @@ impl World {
         host.crashes = 0;
         host.disk.set_slow(1);
         host.disk.set_full(false);
-        host.disk.set_plan(DiskPlan::default());
+        host.disk.set_plan(DiskPlan {
+            flush_us: self.plan.speeds.of(at).flush_us,
+            ..DiskPlan::default()
+        });
         host.hung_until_us = host.hung_until_us.min(self.now_us);
         host.stalled_until_us = host.stalled_until_us.min(self.now_us);
         if host.server().is_some_and(Server::is_stopping) {
@@ -260,16 +263,17 @@ impl World {
         }
         let life = self.hosts[host].life;
         self.tell(host, Input::Stop);
-        self.plan_event(GRACE_US, Event::GraceEnds { host, life });
+        self.plan_event(GRACE_US * self.plan.speeds.patience(), Event::GraceEnds { host, life });
     }
 }
 
 /// Returns the behaviour of disks without injected slowdowns and hangs.
-fn disk_plan(plan: &Plan) -> DiskPlan {
+fn disk_plan(plan: &Plan, host: usize) -> DiskPlan {
     let odds = |fault, one_in| plan.has(fault).then_some(one_in);
     DiskPlan {
         write_us: (10, 60),
         sync_us: (60, 400),
+        flush_us: plan.speeds.of(host).flush_us,
         read_us: (20, 200),
         slow_one_in: Some(1_000),
         slow_factor: 50,

@@ -59,7 +59,7 @@ impl World {
 
     /// Runs until a scripted call ends. Returns its first message, or its error.
     pub(crate) fn finish(&mut self, call: RequestId) -> Result<Result<Bytes, Error>, Violation> {
-        for _ in 0..CALL_US / LOOK_US {
+        for _ in 0..CALL_US * self.plan.speeds.patience() / LOOK_US {
             match &self.sessions.scripted[&call][..] {
                 [.., Reply::End(Err(error))] => return Ok(Err(error.clone())),
                 [Reply::Message(message), .., Reply::End(Ok(()))] => {

@@ -387,6 +387,8 @@ mod tests {
         ("log-level", "DEBUG"),
         ("log-format", "json"),
         ("drain-timeout-ms", "250"),
+        ("heartbeat-interval", "100"),
+        ("election-timeout", "1s"),
         ("tls-cert-file", "/c"),
         ("tls-key-file", "/k"),
         ("tls-trusted-ca-file", "/a"),
@@ -438,6 +440,8 @@ mod tests {
             log_level: tracing::Level::DEBUG,
             log_format: LogFormat::Json,
             drain_timeout_ms: 250,
+            heartbeat_interval_ms: 100,
+            election_timeout_ms: 1_000,
             tls: TlsSettings {
                 cert_file: "/c".into(),
                 key_file: "/k".into(),

@@ -75,10 +75,10 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
     "dead-server-timeout-ms" => dead_server_timeout_ms: MILLISECONDS,
         "Remove a member that is dead for this long; 0 is never";
     "min-voters" => min_voters: COUNT, "Remove no voter if fewer would remain, unless forced";
-    "heal-timeout" => heal_timeout_ms: MILLISECONDS,
+    "heal-timeout" => heal_timeout_ms: TIME_WITH_UNIT,
         "With damaged data, wait this long for a leader that allows a copy from the others; 0 turns \
          healing off";
-    "corrupt-check-time" => corrupt_check_ms: MILLISECONDS,
+    "corrupt-check-time" => corrupt_check_ms: TIME_WITH_UNIT,
         "Verify the files and compare the members' hashes at this interval; 0 is never";
     "max-memory-bytes" => max_memory_bytes: SIZE,
         "Refuse new values once the process needs this much memory, such as 2Gi; 0 is \
@@ -103,6 +103,11 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
     "log-format" => log_format: choice::<LogFormat>("FORMAT"), "text or json";
     "drain-timeout-ms" => drain_timeout_ms: MILLISECONDS,
         "Wait this long for clients when stopping";
+    "heartbeat-interval" => heartbeat_interval_ms: RAFT_TIME,
+        "Interval of the leader's heartbeats; a plain number is milliseconds";
+    "election-timeout" => election_timeout_ms: RAFT_TIME,
+        "Least silence of the leader before an election; it is raised to three heartbeats, and grows \
+         by itself on a slow network";
     "tls-cert-file" => tls.cert_file: path("FILE"),
         "Use TLS, with this certificate in PEM. This file and the next three are read again when \
          they change",
@@ -159,6 +164,22 @@ const LEVEL: Kind<Level> =
 const MILLISECONDS: Kind<u64> = Kind {
     show: |ms| humantime::format_duration(Duration::from_millis(*ms)).to_string(),
     ..scalar("TIME", values::milliseconds)
+};
+/// For times at which a plain number could be taken for seconds or minutes.
+const TIME_WITH_UNIT: Kind<u64> = Kind {
+    show: MILLISECONDS.show,
+    ..scalar("TIME", |text| match text.parse::<u64>() {
+        Ok(1..) => Err(format!("{text:?} has no unit; write {text}s or {text}m")),
+        _ => values::milliseconds(text),
+    })
+};
+/// etcd has the same upper limit.
+const RAFT_TIME: Kind<u64> = Kind {
+    show: MILLISECONDS.show,
+    ..scalar("TIME", |text| match values::milliseconds(text)? {
+        ms @ 1..=50_000 => Ok(ms),
+        _ => Err(format!("{text:?} is out of range; give 1ms to 50s")),
+    })
 };
 const SECONDS: Kind<u64> = Kind {
     show: |seconds| humantime::format_duration(Duration::from_secs(*seconds)).to_string(),

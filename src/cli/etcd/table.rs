@@ -41,6 +41,7 @@ pub(super) const MAPPED: Rows = &[
         "`periodic`: the time for which history is kept; `revision` is ignored",
     ),
     ("watch-progress-notify-interval", "the interval of progress notifications"),
+    ("heartbeat-interval election-timeout", "as for `mokv serve`, and with its defaults"),
     ("corrupt-check-time", "the interval of the checks of files and hashes; `0s` means `10m`"),
     ("heal-timeout", "not a flag of etcd; as for `mokv serve`, and `0` turns healing off"),
     ("log-level debug?", "the level; `panic` and `fatal` mean `error`"),
@@ -99,10 +100,10 @@ pub(super) const IGNORED: &str = "\
     discovery-fallback discovery-insecure-transport? discovery-keepalive-time \
     discovery-keepalive-timeout discovery-request-timeout distributed-tracing-address \
     distributed-tracing-instance-id distributed-tracing-sampling-rate \
-    distributed-tracing-service-name downgrade-check-time election-timeout \
+    distributed-tracing-service-name downgrade-check-time \
     enable-distributed-tracing? enable-lease-checkpoint? enable-lease-checkpoint-persist? \
     enable-log-rotation? enable-pprof? enable-v2? enable-v2v3 feature-gates grpc-keepalive-interval \
-    grpc-keepalive-min-time grpc-keepalive-timeout heartbeat-interval initial-cluster-token \
+    grpc-keepalive-min-time grpc-keepalive-timeout initial-cluster-token \
     initial-corrupt-check? initial-election-tick-advance? log-output log-package-levels \
     log-rotation-config-json logger max-concurrent-streams max-learners max-request-bytes \
     max-snapshots max-txn-ops max-wals memory-mlock? metrics next-cluster-version-compatible? \

@@ -235,8 +235,6 @@ impl Translation<'_> {
 
     fn times(&mut self, settings: &mut Settings) -> Result<(), String> {
         const RETENTION: &str = "auto-compaction-retention";
-        const CHECK: &str = "corrupt-check-time";
-        const PROGRESS: &str = "watch-progress-notify-interval";
         let flags = self.flags;
         // Zero means the default. A number without a unit gets `unit`.
         let milliseconds = |name, unit| {
@@ -249,11 +247,15 @@ impl Translation<'_> {
             let time = time.map_err(|problem| flags.fault(name, problem))?;
             Ok::<_, String>(Some((time.as_millis() as u64).max(1)))
         };
-        if let Some(ms) = milliseconds(PROGRESS, "")? {
-            self.set(PROGRESS, PROGRESS, ms);
-        }
-        if let Some(ms) = milliseconds(CHECK, "")? {
-            self.set(CHECK, CHECK, ms);
+        for (name, unit) in [
+            ("watch-progress-notify-interval", ""),
+            ("corrupt-check-time", ""),
+            ("heartbeat-interval", "ms"),
+            ("election-timeout", "ms"),
+        ] {
+            if let Some(ms) = milliseconds(name, unit)? {
+                self.set(name, name, format!("{ms}ms"));
+            }
         }
         match flags.get("auto-compaction-mode").map(|given| &*given.text) {
             None | Some("periodic") => {

@@ -16,8 +16,7 @@ use crate::types::{
 pub(super) fn default_config() -> Config {
     Config {
         id: NodeId(1),
-        election_timeout_ms: 100,
-        heartbeat_interval_ms: 10,
+        timing: crate::types::Timing::new(10, 100),
         max_append_bytes: 1 << 20,
         max_inflight_appends: 4,
         max_inflight_bytes: 1 << 20,

@@ -12,7 +12,7 @@ use crate::types::{Index, NodeId};
 /// The number of actions before the failures end.
 const ACTIONS: usize = 800;
 /// The most rounds of ticks and deliveries until the cluster has recovered.
-const RECOVERY_ROUNDS: usize = 300;
+const RECOVERY_ROUNDS: usize = 4_000;
 const MAX_SERVERS: u64 = 5;
 
 #[test]

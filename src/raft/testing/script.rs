@@ -285,7 +285,7 @@ impl Script {
     }
 
     fn live(&mut self, ms: u64, only: Option<&str>) -> Result<(), Box<dyn Error>> {
-        let step_ms = self.config.heartbeat_interval_ms;
+        let step_ms = self.config.timing.heartbeat_ms();
         for _ in 0..ms / step_ms {
             self.advance(step_ms, only)?;
             self.settle();

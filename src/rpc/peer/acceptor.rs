@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 
 use futures_lite::future::{or, yield_now};
 
+use super::Local;
 use super::connection::{Broken, Connection};
 use super::frame::{self, MAX_FRAME_BYTES};
 use super::hello::{Answer, Hello, HelloError, PROTOCOL_VERSION, Purpose, Refusal};
@@ -26,7 +27,6 @@ use super::links::Links;
 use super::push_pull;
 use super::retry::FailureLog;
 use super::tunnel::{self, MAX_TUNNELS};
-use super::{HELLO_TIMEOUT, Local};
 use crate::rpc::stream::{Stream, origin_of};
 use crate::runtime::wait::within;
 use crate::runtime::{self, Priority, TcpListener, TcpStream, Timer};
@@ -64,7 +64,7 @@ struct Inbound {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Role {
     Handshake,
-    Link(NodeId),
+    Link(NodeId, Purpose),
     PushPull,
     Tunnel,
 }
@@ -154,8 +154,9 @@ impl Acceptor {
         id: ConnectionId,
         connection: &Connection,
     ) -> Result<Option<Hello>, Broken> {
-        let came = within(HELLO_TIMEOUT, connection.next_frame()).await;
-        let hello = match Hello::decode(&came.ok_or(Broken::TimedOut(HELLO_TIMEOUT))??) {
+        let timeout = self.local.timeout.get();
+        let came = within(timeout, connection.next_frame()).await;
+        let hello = match Hello::decode(&came.ok_or(Broken::TimedOut(timeout))??) {
             Ok(hello) => hello,
             Err(error @ HelloError::Version(_)) => {
                 self.answer(connection, Some(Refusal::Version)).await?;
@@ -188,6 +189,7 @@ impl Acceptor {
                 tracing::info!(peer = %hello.from, %cause, "a peer's link ended");
                 Ok(())
             }
+            Purpose::Express => Err(self.read_messages(hello.from, connection).await),
             Purpose::PushPull => push_pull::serve(&self.local, connection).await,
             Purpose::Tunnel => tunnel::serve(&self.local, connection).await,
         }
@@ -203,12 +205,12 @@ impl Acceptor {
         judged?;
         let mut inbound = self.inbound.borrow_mut();
         let (role, taken, limit) = match hello.purpose {
-            Purpose::Link => {
-                let role = Role::Link(hello.from);
+            Purpose::Link | Purpose::Express => {
+                let role = Role::Link(hello.from, hello.purpose);
                 for older in inbound.values().filter(|other| other.role == role) {
                     older.connection.close();
                 }
-                (role, count(&inbound, |role| matches!(role, Role::Link(_))), MAX_INBOUND_LINKS)
+                (role, count(&inbound, |role| matches!(role, Role::Link(..))), MAX_INBOUND_LINKS)
             }
             Purpose::PushPull => {
                 let taken = count(&inbound, |role| role == Role::PushPull);
@@ -241,23 +243,31 @@ impl Acceptor {
     }
 
     async fn serve_link(&self, from: NodeId, latest: Format, connection: &Connection) -> Broken {
-        connection.allow(MAX_FRAME_BYTES);
         // The peer is reachable, perhaps again, so dial it now.
         self.links.nudge(from);
         self.local.timestamps.forget(from);
         self.local.events.peer_linked(from, latest);
-        let watch = connection.watch(|| connection.send_keepalive());
-        or(self.read_messages(from, connection), watch).await
+        self.read_messages(from, connection).await
     }
 
+    /// Passes on the messages of a link until it breaks.
     async fn read_messages(&self, from: NodeId, connection: &Connection) -> Broken {
-        loop {
-            match connection.next_frame().await {
-                Ok(body) if body.is_empty() => {}
-                Ok(body) => self.local.events.message(from, body),
-                Err(broken) => return broken,
+        connection.allow(MAX_FRAME_BYTES);
+        let events = &self.local.events;
+        let read = async {
+            loop {
+                match connection.next_frame_reporting(|age| events.receiving(from, age)).await {
+                    Ok(body) if body.is_empty() => {}
+                    Ok(body) => events.message(from, body),
+                    Err(broken) => return broken,
+                }
             }
-        }
+        };
+        let watch = connection.watch(&self.local.timeout, || connection.send_keepalive());
+        let broken = or(read, watch).await;
+        // A refused dial after the peer's last message shows that its process is dead.
+        self.links.nudge(from);
+        broken
     }
 
     /// Closes a connection if too many have sent no hello.

@@ -1,7 +1,7 @@
 //! A TCP connection between two servers: reads frames, writes bytes, and detects a dead peer.
 //!
 //! Both ends send a keepalive in each second in which they sent nothing else. Both close the
-//! connection after five seconds without a byte. This detects a peer whose machine vanished, which
+//! connection after five seconds or more without a byte. This detects a peer whose machine vanished, which
 //! sends no packet, and one whose process is frozen, whose kernel still acknowledges.
 
 use std::cell::{Cell, RefCell};
@@ -10,7 +10,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker, ready};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes, BytesMut};
 use thiserror::Error;
@@ -24,9 +24,8 @@ use crate::runtime::{self, Timer};
 /// The interval between keepalives on an idle connection.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The number of consecutive intervals without a byte that ends a connection. An interval counts
-/// when its timer fires, so a stall of this process does not count as silence of its peers.
-const MAX_SILENT_INTERVALS: u32 = 5;
+/// The least interval between two reports of a frame that is still arriving.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(25);
 
 /// The reason why a connection ended or could not be made.
 #[derive(Debug, Error)]
@@ -43,8 +42,8 @@ pub(super) enum Broken {
     Closed,
     #[error("the other end closed the connection in the middle of a frame")]
     CutShort,
-    #[error("no data from the peer for {MAX_SILENT_INTERVALS} s")]
-    Silent,
+    #[error("no data from the peer for {} s", .0.as_secs())]
+    Silent(Duration),
     #[error("no answer within {} ms", .0.as_millis())]
     TimedOut(Duration),
     #[error("unexpected message from the peer")]
@@ -59,6 +58,13 @@ pub(super) enum Broken {
     Certificate,
     #[error("the peer refuses: {0}")]
     Refused(String),
+}
+
+impl Broken {
+    /// Returns whether the machine answered a dial, but has no process at the port.
+    pub(super) fn is_refused_dial(&self) -> bool {
+        matches!(self, Broken::Connect(error) if error.kind() == io::ErrorKind::ConnectionRefused)
+    }
 }
 
 /// A stream of frames. One task reads and one task writes; they may be the same. Dropping the
@@ -109,10 +115,26 @@ impl Connection {
     /// # Errors
     /// When the connection ended or received an invalid frame.
     pub(super) async fn next_frame(&self) -> Result<Bytes, Broken> {
+        self.next_frame_reporting(|_| {}).await
+    }
+
+    /// Does the same. While the parts of a slow frame arrive, calls `report` with its age.
+    pub(super) async fn next_frame_reporting(
+        &self,
+        report: impl Fn(Duration),
+    ) -> Result<Bytes, Broken> {
+        let (mut began, mut reported) = (None, Duration::ZERO);
         loop {
             let frame = self.inbox.borrow_mut().next_frame()?;
             if let Some(body) = frame {
                 return Ok(body);
+            }
+            if self.inbox.borrow().is_amid_frame() {
+                let age = began.get_or_insert_with(Instant::now).elapsed();
+                if age >= reported + PROGRESS_INTERVAL {
+                    reported = age;
+                    report(age);
+                }
             }
             // Let other tasks run, even if this peer always has more to send.
             runtime::yield_if_needed().await;
@@ -167,15 +189,19 @@ impl Connection {
         }
     }
 
-    /// Calls `beat` in each interval. Returns when the peer has been silent for too long or `beat`
-    /// fails.
-    pub(super) async fn watch(&self, beat: impl Fn() -> Result<(), Broken>) -> Broken {
+    /// Calls `beat` in each interval. Returns when the peer has been silent for `timeout` or `beat`
+    /// fails. An interval counts when its timer fires, so a stall of this process is no silence.
+    pub(super) async fn watch(
+        &self,
+        timeout: &Cell<Duration>,
+        beat: impl Fn() -> Result<(), Broken>,
+    ) -> Broken {
         let mut silent_intervals = 0;
         loop {
             Timer::new(KEEPALIVE_INTERVAL).await;
             silent_intervals = if self.heard.take() { 0 } else { silent_intervals + 1 };
-            if silent_intervals >= MAX_SILENT_INTERVALS {
-                return Broken::Silent;
+            if KEEPALIVE_INTERVAL * silent_intervals >= timeout.get() {
+                return Broken::Silent(timeout.get());
             }
             if let Err(broken) = beat() {
                 return broken;

@@ -5,18 +5,15 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::rc::Rc;
 use std::time::Duration;
 
+use super::Local;
 use super::connection::{Broken, Connection};
 use super::frame;
 use super::hello::{Answer, Hello, Purpose};
-use super::{HELLO_TIMEOUT, Local};
 use crate::rpc::lookup;
 use crate::rpc::stream::Stream;
 use crate::runtime::TcpStream;
 use crate::runtime::wait::within;
 use crate::types::{Format, NodeId};
-
-/// The time limit for connecting to one address.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Resolves `target`, a `host:port`, to its current addresses.
 ///
@@ -50,10 +47,11 @@ pub(super) async fn call(
         to,
         latest: Format::LATEST,
     };
+    let timeout = local.timeout.get();
     match &local.credentials {
-        None => connect(addr, &hello, Stream::plaintext).await,
+        None => connect(addr, &hello, timeout, Stream::plaintext).await,
         Some(credentials) => {
-            match connect(addr, &hello, |socket| credentials.dial_peer(socket)).await {
+            match connect(addr, &hello, timeout, |socket| credentials.dial_peer(socket)).await {
                 Ok(connection) => match connection.is_peer(credentials, true).await {
                     true => Ok(connection),
                     false => Err(Broken::Certificate),
@@ -61,7 +59,7 @@ pub(super) async fn call(
                 Err(cause @ (Broken::Io(_) | Broken::Closed)) if credentials.allow_plaintext() => {
                     // The peer may not have been restarted with TLS yet.
                     tracing::info!(%addr, %cause, "TLS failed; trying plaintext");
-                    connect(addr, &hello, Stream::plaintext).await
+                    connect(addr, &hello, timeout, Stream::plaintext).await
                 }
                 other => other,
             }
@@ -72,12 +70,14 @@ pub(super) async fn call(
 async fn connect(
     addr: SocketAddr,
     hello: &Hello,
+    timeout: Duration,
     secure: impl FnOnce(TcpStream) -> Stream,
 ) -> Result<Rc<Connection>, Broken> {
-    let socket = TcpStream::connect(addr, CONNECT_TIMEOUT).await.map_err(Broken::Connect)?;
+    // This takes one round trip, and the handshake up to three.
+    let socket = TcpStream::connect(addr, timeout / 2).await.map_err(Broken::Connect)?;
     let connection = Connection::new(secure(socket))?;
-    let answered = within(HELLO_TIMEOUT, shake_hands(&connection, hello)).await;
-    answered.unwrap_or(Err(Broken::TimedOut(HELLO_TIMEOUT)))?;
+    let answered = within(timeout, shake_hands(&connection, hello)).await;
+    answered.unwrap_or(Err(Broken::TimedOut(timeout)))?;
     Ok(connection)
 }
 

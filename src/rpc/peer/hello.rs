@@ -46,6 +46,8 @@ pub(super) enum Purpose {
     PushPull,
     /// A long-lived connection that carries gossip packets from the dialer.
     Tunnel,
+    /// A second link, for messages that must overtake those of a busy one. From format 3 on.
+    Express,
 }
 
 /// The first frame of every connection.
@@ -115,6 +117,7 @@ impl Hello {
             Purpose::Link => 1,
             Purpose::PushPull => 2,
             Purpose::Tunnel => 3,
+            Purpose::Express => 4,
         });
         out.put_u8(self.latest.0);
         out.put_u64_le(self.cluster.map_or(0, |cluster| cluster.0));
@@ -138,6 +141,7 @@ impl Hello {
             1 => Purpose::Link,
             2 => Purpose::PushPull,
             3 => Purpose::Tunnel,
+            4 => Purpose::Express,
             other => return Err(HelloError::Code(other)),
         };
         let latest = Format(bytes.get_u8());
@@ -161,8 +165,8 @@ impl Hello {
         match (self.purpose, cluster, self.cluster) {
             (_, Some(ours), Some(theirs)) if ours != theirs => Err(Refusal::Cluster),
             (_, Some(_), Some(_)) | (Purpose::PushPull | Purpose::Tunnel, _, _) => Ok(()),
-            (Purpose::Link, None, _) => Err(Refusal::NotMember),
-            (Purpose::Link, Some(_), None) => Err(Refusal::Cluster),
+            (Purpose::Link | Purpose::Express, None, _) => Err(Refusal::NotMember),
+            (Purpose::Link | Purpose::Express, Some(_), None) => Err(Refusal::Cluster),
         }
     }
 }

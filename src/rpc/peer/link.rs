@@ -31,12 +31,14 @@ use crate::types::NodeId;
 /// The time that a removed link has to send its queued messages.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A link that was up for this long resets the backoff.
-const PROVEN: Duration = Duration::from_secs(1);
+/// A link that was up for this long resets the backoff, and is dialed again at once.
+const PROVEN: Duration = Duration::from_millis(200);
 
 /// The link to one peer. Its task runs [`run`](Link::run).
 pub(super) struct Link {
     local: Rc<Local>,
+    /// Only a [`Purpose::Link`] reports its state.
+    purpose: Purpose,
     peer: NodeId,
     /// The `host:port` of the peer, or `None` once the link is removed.
     target: RefCell<Option<String>>,
@@ -49,9 +51,15 @@ pub(super) struct Link {
 
 impl Link {
     /// Creates a link to `peer` at `target`, a `host:port`.
-    pub(super) fn new(local: Rc<Local>, peer: NodeId, target: String) -> Rc<Link> {
+    pub(super) fn new(
+        local: Rc<Local>,
+        purpose: Purpose,
+        peer: NodeId,
+        target: String,
+    ) -> Rc<Link> {
         Rc::new(Link {
             local,
+            purpose,
             peer,
             target: RefCell::new(Some(target)),
             retargeted: Signal::default(),
@@ -66,6 +74,14 @@ impl Link {
             *self.target.borrow_mut() = target;
             self.retargeted.raise();
         }
+    }
+
+    pub(super) fn target(&self) -> Option<String> {
+        self.target.borrow().clone()
+    }
+
+    pub(super) fn is_busy(&self) -> bool {
+        self.outbox.is_busy()
     }
 
     /// Ends the current pause between attempts.
@@ -90,10 +106,14 @@ impl Link {
         let mut backoff = Backoff::new(self.local.seed ^ self.peer.0);
         let mut failures = FailureLog::default();
         loop {
-            let Some(target) = self.target.borrow().clone() else { return };
+            let Some(target) = self.target() else { return };
             let ended = match self.until_retargeted(self.dial(&target)).await {
                 None => None,
+                Some(Err(_)) if self.purpose == Purpose::Express => Some(()),
                 Some(Err(broken)) => {
+                    if broken.is_refused_dial() {
+                        self.local.events.dial_refused(self.peer);
+                    }
                     let (peer, cause) = (self.peer, broken.to_string());
                     if failures.is_news(&cause, Instant::now()) {
                         tracing::warn!(%peer, %target, %cause, "cannot reach a peer; retrying");
@@ -123,8 +143,10 @@ impl Link {
         }
         let mut last = Broken::NoAddress;
         for addr in resolve(target).await? {
-            match call(&self.local, addr, Purpose::Link, Some(self.peer)).await {
+            match call(&self.local, addr, self.purpose, Some(self.peer)).await {
                 Ok(connection) => return Ok(connection),
+                // Another address may have a process behind it.
+                Err(broken) if broken.is_refused_dial() && !matches!(last, Broken::NoAddress) => {}
                 Err(broken) => last = broken,
             }
         }
@@ -134,6 +156,11 @@ impl Link {
     /// Serves the link while it is up. Returns `None` if a changed target ended it.
     async fn serve(&self, connection: &Connection) -> Option<()> {
         self.outbox.open();
+        if self.purpose == Purpose::Express {
+            let ended = self.until_retargeted(self.exchange(connection)).await;
+            self.outbox.clear();
+            return ended.map(drop);
+        }
         tracing::info!(peer = %self.peer, remote = %connection.remote(), "a link to a peer is up");
         self.local.events.link_up(self.peer);
         let ended = self.until_retargeted(self.exchange(connection)).await;
@@ -165,7 +192,8 @@ impl Link {
             self.outbox.keep_alive();
             Ok(())
         };
-        let read = or(read_keepalives(connection), connection.watch(keep_alive));
+        let read =
+            or(read_keepalives(connection), connection.watch(&self.local.timeout, keep_alive));
         or(self.outbox.write_to(connection), read).await
     }
 

@@ -6,6 +6,7 @@ use std::rc::Rc;
 
 use bytes::BytesMut;
 
+use super::hello::Purpose;
 use super::link::Link;
 use super::{Local, spawn_later};
 use crate::runtime::Task;
@@ -14,6 +15,7 @@ use crate::types::NodeId;
 /// All outgoing links of this server.
 pub(super) struct Links {
     local: Rc<Local>,
+    purpose: Purpose,
     table: RefCell<BTreeMap<NodeId, Running>>,
     /// Once true, no link is created.
     closed: Cell<bool>,
@@ -25,8 +27,8 @@ struct Running {
 }
 
 impl Links {
-    pub(super) fn new(local: Rc<Local>) -> Rc<Links> {
-        Rc::new(Links { local, table: RefCell::default(), closed: Cell::new(false) })
+    pub(super) fn new(local: Rc<Local>, purpose: Purpose) -> Rc<Links> {
+        Rc::new(Links { local, purpose, table: RefCell::default(), closed: Cell::new(false) })
     }
 
     /// Creates a link to `peer`, or changes the address of the existing one.
@@ -39,12 +41,26 @@ impl Links {
             running.link.retarget(Some(target));
             return;
         }
-        let link = Link::new(Rc::clone(&self.local), peer, target);
+        let link = Link::new(Rc::clone(&self.local), self.purpose, peer, target);
         let task = {
             let link = Rc::clone(&link);
             spawn_later(async move { link.run().await })
         };
         self.table.borrow_mut().insert(peer, Running { link, task });
+    }
+
+    /// Creates a link to `peer` with the address that it has in `others`, unless there is one.
+    pub(super) fn mirror(&self, peer: NodeId, others: &Links) {
+        if !self.table.borrow().contains_key(&peer)
+            && let Some(target) = others.table.borrow().get(&peer).and_then(|it| it.link.target())
+        {
+            self.set(peer, target);
+        }
+    }
+
+    /// Returns whether the link to `peer` has lately carried many bytes.
+    pub(super) fn is_busy(&self, peer: NodeId) -> bool {
+        self.table.borrow().get(&peer).is_some_and(|running| running.link.is_busy())
     }
 
     /// Removes the link to `peer`, if there is one. Its queued messages are still sent.

@@ -20,6 +20,8 @@
 //! message, because Raft and gossip tolerate loss. A link delivers messages whole and in order.
 //! While it is up, only messages that `send` reported as dropped are lost.
 //!
+//! While a link carries many bytes, urgent messages take a second connection and overtake them.
+//!
 //! With [`Credentials`], connections use mutual TLS, and packets are encrypted with a shared key
 //! (`seal`). Without them there is no encryption and no authentication: only members may reach the
 //! port. A server without a gossip key sends its packets over TCP (`tunnel`).
@@ -39,7 +41,7 @@ use thiserror::Error;
 
 use crate::rpc::credentials::Credentials;
 use crate::runtime::{self, Priority, Task, TcpListener, UdpSocket, wait};
-use crate::types::{ClusterId, Format, NodeId};
+use crate::types::{ClusterId, Format, NodeId, Timing};
 
 mod acceptor;
 mod connection;
@@ -66,13 +68,11 @@ pub(super) use seal::KeyRing;
 
 use acceptor::Acceptor;
 use datagram::PacketQueue;
+use hello::Purpose;
 use links::Links;
 use retry::FailureLogs;
 use seal::Timestamps;
 use tunnel::Tunnels;
-
-/// The time limit for each side of a handshake.
-const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The time to send queued packets at shutdown.
 const PACKET_FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
@@ -98,6 +98,11 @@ pub trait PeerEvents: 'static {
     /// Handles a message from `from`, of 1 to [`MAX_FRAME_BYTES`]. Messages of one link come in
     /// order. `body` may share a read buffer with other messages.
     fn message(&self, from: NodeId, body: Bytes);
+    /// Notes a further part of a message from `from`, whose first part came `since` ago. It is
+    /// called only for messages that take a while.
+    fn receiving(&self, from: NodeId, since: Duration);
+    /// Notes that no process listens at the address of `peer`.
+    fn dial_refused(&self, peer: NodeId);
     /// Notes that the link to `peer` is up, so messages can be sent.
     fn link_up(&self, peer: NodeId);
     /// Notes that the link to `peer` is down. Unsent messages are lost. The transport redials until
@@ -150,6 +155,8 @@ pub struct PeerTransport {
     local: Rc<Local>,
     addr: SocketAddr,
     links: Rc<Links>,
+    /// The second links to the peers whose first one has been busy.
+    express: Rc<Links>,
     acceptor: Rc<Acceptor>,
     packets: Rc<PacketQueue>,
     tunnels: Option<Rc<Tunnels>>,
@@ -174,6 +181,8 @@ struct Local {
     cluster: Cell<Option<ClusterId>>,
     credentials: Option<Arc<Credentials>>,
     timestamps: Timestamps,
+    /// The limit for a handshake, and for the silence on a connection.
+    timeout: Cell<Duration>,
     events: Rc<dyn PeerEvents>,
 }
 
@@ -194,9 +203,11 @@ impl PeerTransport {
             cluster: Cell::new(None),
             credentials: config.credentials,
             timestamps: Timestamps::default(),
+            timeout: Cell::new(Duration::from_millis(Timing::default().link_ms())),
             events,
         });
-        let links = Links::new(Rc::clone(&local));
+        let links = Links::new(Rc::clone(&local), Purpose::Link);
+        let express = Links::new(Rc::clone(&local), Purpose::Express);
         let acceptor = Acceptor::new(Rc::clone(&local), Rc::clone(&links));
         let packets = Rc::new(PacketQueue::default());
         let receiving = {
@@ -213,6 +224,7 @@ impl PeerTransport {
             local,
             addr,
             links,
+            express,
             acceptor,
             packets,
             outgoing_push_pulls: Rc::default(),
@@ -241,12 +253,19 @@ impl PeerTransport {
     /// # Panics
     /// When `id` is this server.
     pub fn set_peer(&self, id: NodeId, addr: String) {
+        self.express.remove(id);
         self.links.set(id, addr);
     }
 
     /// Removes the link to server `id`, after a moment to send its queued messages.
     pub fn remove_peer(&self, id: NodeId) {
+        self.express.remove(id);
         self.links.remove(id);
+    }
+
+    /// Sets the timeouts of connections.
+    pub fn set_timing(&self, timing: &Timing) {
+        self.local.timeout.set(Duration::from_millis(timing.link_ms()));
     }
 
     /// Queues a message for server `to`: `write` appends 1 to [`MAX_FRAME_BYTES`] to the link's
@@ -258,6 +277,15 @@ impl PeerTransport {
     /// When the message is empty or over the limit, or `write` calls the transport.
     pub fn send(&self, to: NodeId, write: impl FnOnce(&mut BytesMut)) -> bool {
         self.links.send(to, write)
+    }
+
+    /// Does the same for a message that may overtake earlier ones. The peer must know format 3.
+    pub fn send_urgent(&self, to: NodeId, write: impl Fn(&mut BytesMut)) -> bool {
+        let is_busy = self.links.is_busy(to);
+        if is_busy {
+            self.express.mirror(to, &self.links);
+        }
+        is_busy && self.express.send(to, &write) || self.links.send(to, write)
     }
 
     /// Queues a packet. Drops it if [`MAX_QUEUED_PACKETS`] are waiting.
@@ -300,7 +328,7 @@ impl PeerTransport {
         let Some(tasks) = self.tasks.take() else { return };
         tasks.accepting.cancel().await;
         tasks.receiving.cancel().await;
-        self.links.close().await;
+        futures_lite::future::zip(self.links.close(), self.express.close()).await;
         self.packets.close();
         let flushed = async {
             tasks.sending.await;

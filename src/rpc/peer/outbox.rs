@@ -26,14 +26,21 @@ pub const MAX_LINK_BUFFER_BYTES: usize = 32 << 20;
 /// The largest capacity that an empty buffer keeps. The rest of a burst's memory is freed.
 const KEPT_BUFFER_BYTES: usize = 1 << 20;
 
+/// A link is busy once it takes this many bytes in an interval of keepalives: 100 ms at 10 Mbit/s.
+const BUSY_BYTES: usize = 128 << 10;
+/// The number of intervals for which it then counts as busy, because the kernel may still hold them.
+const BUSY_INTERVALS: u32 = 5;
+
 /// The send buffer of a link. Closed and empty while the link is down.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     buffers: RefCell<Buffers>,
     /// Raised when there is something to write.
     filled: Signal,
-    /// Bytes have been written since the last call of [`keep_alive`](Outbox::keep_alive).
-    busy: Cell<bool>,
+    /// The bytes written since the last call of [`keep_alive`](Outbox::keep_alive).
+    written_bytes: Cell<usize>,
+    /// The number of such calls until the link is no longer busy.
+    busy_intervals: Cell<u32>,
 }
 
 #[derive(Debug, Default)]
@@ -94,11 +101,21 @@ impl Outbox {
         Pushed::Queued
     }
 
+    /// Returns whether a new message may have to wait for earlier ones.
+    pub(super) fn is_busy(&self) -> bool {
+        self.busy_intervals.get() > 0
+            || self.written_bytes.get() + self.buffers.borrow().len() >= BUSY_BYTES
+    }
+
     /// Queues a keepalive, unless bytes were written since the last call or are waiting.
     pub(super) fn keep_alive(&self) {
-        let was_busy = self.busy.take();
+        let written_bytes = self.written_bytes.take();
+        self.busy_intervals.update(|left| match written_bytes {
+            BUSY_BYTES.. => BUSY_INTERVALS,
+            _ => left.saturating_sub(1),
+        });
         let mut buffers = self.buffers.borrow_mut();
-        if was_busy || buffers.len() > 0 {
+        if written_bytes > 0 || buffers.len() > 0 {
             return;
         }
         buffers.queued.put_slice(&KEEPALIVE);
@@ -136,7 +153,7 @@ impl Outbox {
         while buffers.refill() {
             let written = ready!(connection.poll_write(cx, &buffers.writing))?;
             buffers.writing.advance(written);
-            self.busy.set(true);
+            self.written_bytes.update(|bytes| bytes + written);
         }
         buffers.dropping = false;
         connection.poll_flush(cx)
@@ -197,7 +214,7 @@ mod tests {
     fn a_keepalive_is_queued_only_when_nothing_else_goes_out() {
         let outbox = Outbox::default();
         outbox.open();
-        outbox.busy.set(true);
+        outbox.written_bytes.set(1);
         outbox.keep_alive();
         assert_eq!(outbox.buffers.borrow().len(), 0, "bytes left a moment ago");
         outbox.keep_alive();

@@ -7,7 +7,6 @@
 //! ```
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
 
@@ -24,9 +23,6 @@ pub const MAX_PUSH_PULL_BYTES: usize = 1 << 20;
 /// The most outgoing push-pulls at a time. Further ones fail at once.
 pub const MAX_OUTGOING_PUSH_PULLS: usize = 32;
 
-/// The time limit for a whole exchange, on either side.
-const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// Sends `request` to the server at `to` and returns its reply.
 ///
 /// # Errors
@@ -38,8 +34,7 @@ pub(super) async fn ask(local: &Local, to: SocketAddr, request: Bytes) -> Result
             request.len()
         ));
     }
-    let asked = within(EXCHANGE_TIMEOUT, exchange(local, to, &request)).await;
-    match asked.unwrap_or(Err(Broken::TimedOut(EXCHANGE_TIMEOUT))) {
+    match exchange(local, to, &request).await {
         Ok(reply) => Ok(reply),
         Err(Broken::Closed) => Err("it declined: it closed without a reply".to_owned()),
         Err(broken) => Err(broken.to_string()),
@@ -51,7 +46,8 @@ pub(super) async fn ask(local: &Local, to: SocketAddr, request: Bytes) -> Result
 /// # Errors
 /// When the connection broke or timed out.
 pub(super) async fn serve(local: &Local, connection: &Connection) -> Result<(), Broken> {
-    let served = within(EXCHANGE_TIMEOUT, async {
+    let timeout = local.timeout.get();
+    let served = within(timeout, async {
         connection.allow(MAX_PUSH_PULL_BYTES);
         let request = connection.next_frame().await?;
         let Some(reply) = local.events.push_pull_request(connection.remote(), request) else {
@@ -72,12 +68,16 @@ pub(super) async fn serve(local: &Local, connection: &Connection) -> Result<(), 
             Ok(_) => Err(Broken::WrongWay),
         }
     });
-    served.await.unwrap_or(Err(Broken::TimedOut(EXCHANGE_TIMEOUT)))
+    served.await.unwrap_or(Err(Broken::TimedOut(timeout)))
 }
 
 async fn exchange(local: &Local, to: SocketAddr, request: &[u8]) -> Result<Bytes, Broken> {
     let connection = call(local, to, Purpose::PushPull, None).await?;
     connection.allow(MAX_PUSH_PULL_BYTES);
-    connection.write_all(frame::built(|out| out.put_slice(request))).await?;
-    connection.next_frame().await
+    let timeout = local.timeout.get();
+    let asked = within(timeout, async {
+        connection.write_all(frame::built(|out| out.put_slice(request))).await?;
+        connection.next_frame().await
+    });
+    asked.await.unwrap_or(Err(Broken::TimedOut(timeout)))
 }

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use crate::prng::Prng;
 
-/// The first pause after a failure, before jitter.
-const MIN_PAUSE_MS: u64 = 50;
+/// The first pause, before jitter. A dying process may close its links just before its port.
+const MIN_PAUSE_MS: u64 = 1;
 
 /// The longest pause, before jitter.
 const MAX_PAUSE_MS: u64 = 1000;
@@ -94,12 +94,12 @@ mod tests {
     #[test]
     fn pauses_double_up_to_a_second_and_start_over_after_a_reset() {
         let mut backoff = Backoff::new(3);
-        for step_ms in [50, 100, 200, 400, 800, 1000, 1000] {
+        for step_ms in [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1000, 1000] {
             let pause_ms = backoff.next_pause().as_millis();
             assert!((step_ms / 2..=step_ms).contains(&pause_ms), "{pause_ms} of {step_ms} ms");
         }
         backoff.reset();
-        assert!(backoff.next_pause() <= Duration::from_millis(50));
+        assert!(backoff.next_pause() <= Duration::from_millis(1));
     }
 
     #[test]

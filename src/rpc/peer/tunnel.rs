@@ -115,7 +115,8 @@ impl Tunnels {
             tunnel.push(&[]);
             Ok(())
         };
-        or(or(write, read), async { Err(connection.watch(keep_alive).await) }).await
+        or(or(write, read), async { Err(connection.watch(&self.local.timeout, keep_alive).await) })
+            .await
     }
 }
 
@@ -147,5 +148,6 @@ pub(super) async fn serve(local: &Local, connection: &Connection) -> Result<(), 
             }
         }
     };
-    or(read, async { Err(connection.watch(|| connection.send_keepalive()).await) }).await
+    or(read, async { Err(connection.watch(&local.timeout, || connection.send_keepalive()).await) })
+        .await
 }

@@ -9,10 +9,10 @@ use strum::VariantArray;
 use super::Metrics;
 use crate::gossip::State;
 use crate::raft::{PeerStatus, Status};
-use crate::replica::{Action, Contents, Event, Failure, Integrity, Role};
+use crate::replica::{Action, Contents, Event, Failure, Integrity, Role, Slowness};
 use crate::service::{Service, WatchCounts};
 use crate::storage::DiskOp;
-use crate::types::{Configuration, NodeId};
+use crate::types::{Configuration, NodeId, Timing};
 
 /// A voter that has not answered the leader for this time counts as failed. This is many
 /// heartbeats, but less than an operator's reaction time.
@@ -87,6 +87,8 @@ impl Metrics {
         show(&self.mokv_raft_snapshot_index, status.snapshot_index.0);
         self.observe_members(&replica.raft().status(), status.role == Role::Leader, now_ms);
 
+        self.observe_pace(replica.timing(), status.slowness);
+
         let gossip = replica.gossip();
         for state in State::VARIANTS {
             let count = gossip.members().filter(|member| member.state == *state).count();
@@ -107,6 +109,17 @@ impl Metrics {
         raise(&self.mokv_watch_events_total, events);
         raise(&self.mokv_watches_compacted_total, compacted);
         raise(&self.mokv_leases_expired_total, replica.store().expired_leases());
+    }
+
+    fn observe_pace(&self, timing: &Timing, slowness: Slowness) {
+        for (gauge, ms) in [
+            (&self.mokv_raft_election_timeout_seconds, timing.election_ms()),
+            (&self.mokv_peer_round_trip_seconds, timing.round_trip_ms()),
+        ] {
+            gauge.with_label_values::<&str>(&[]).set(ms as f64 / 1000.0);
+        }
+        self.mokv_slow.with_label_values(&["disk"]).set(slowness.disk_ms.is_some().into());
+        self.mokv_slow.with_label_values(&["link"]).set(slowness.link.is_some().into());
     }
 
     /// Updates the gauges of the store. They have no value while it is being recovered.

@@ -70,6 +70,12 @@ metrics! {
     mokv_raft_role: IntGaugeVec["role"],
     /// 1 if this server knows a leader
     mokv_raft_has_leader: IntGauge,
+    /// The present election timeout: the setting, or more on a slow or unsteady network
+    mokv_raft_election_timeout_seconds: GaugeVec[],
+    /// The longest round trip to a live peer
+    mokv_peer_round_trip_seconds: GaugeVec[],
+    /// 1 if this part of the server, the disk or a link, was slow in the last 30 seconds
+    mokv_slow: IntGaugeVec["part"],
     /// The current term: it grows with each election
     mokv_raft_term: IntGaugeVec[],
     /// The last entry of this server's log

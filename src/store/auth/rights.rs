@@ -268,6 +268,7 @@ impl Store {
             | Command::Upgrade(_)
             | Command::Auth(_)
             | Command::Withdraw(_)
+            | Command::Batch(_)
             | Command::SetBy { .. }
             | Command::By(..) => rights.check_root(),
         }

@@ -70,6 +70,7 @@ impl Server {
         // such a request does not reach.
         self.raft.leader_contact_ms = LONG_AGO_MS;
         act(&mut self.raft);
+        self.raft.config.timing = default_config().timing;
         self.pump()
     }
 
@@ -156,7 +157,7 @@ impl Server {
         match &raft.role {
             Role::Follower => 0.hash(&mut hasher),
             Role::PreCandidate(ballot) => (1, ballot).hash(&mut hasher),
-            Role::Candidate(ballot) => (2, ballot).hash(&mut hasher),
+            Role::Candidate(campaign) => (2, campaign).hash(&mut hasher),
             Role::Leader(leader) => (3, leader.term_start, &leader.progress).hash(&mut hasher),
         }
         (raft.durability.index(), self.disk.hard_state, &self.disk.entries).hash(&mut hasher);

@@ -38,6 +38,51 @@ fn each_direction_has_a_link_of_its_own() {
 }
 
 #[test]
+fn a_stopped_peer_refuses_the_next_dial() {
+    run(async {
+        let (a, b) = (Node::member(A), Node::member(B));
+        a.link_to(B, &b).await;
+        assert!(a.seen.refused.borrow().is_empty());
+        b.transport.shutdown().await;
+        until("the refusal is reported", || a.seen.refused.borrow().contains(&B)).await;
+    });
+}
+
+#[test]
+fn an_urgent_message_overtakes_those_that_a_peer_does_not_read() {
+    run(async {
+        let listener = TcpListener::bind(([127, 0, 0, 1], 0).into()).expect("a free port");
+        let a = Node::member(A);
+        a.transport.set_peer(B, listener.local_addr().expect("it is bound").to_string());
+        let _unread = accept_by_hand(&listener, B).await;
+        until("the link is up", || a.seen.is_up(B)).await;
+        assert!(a.send(B, &vec![1; 1 << 20]));
+        let repeat = async {
+            loop {
+                assert!(a.transport.send_urgent(B, |out| out.extend_from_slice(b"urgent")));
+                Timer::new(Duration::from_millis(1)).await;
+            }
+        };
+        let first = async { accept_by_hand(&listener, B).await.next_frame().await };
+        assert_eq!(or(first, repeat).await.expect("a message"), "urgent");
+    });
+}
+
+#[test]
+fn the_parts_of_a_slow_message_are_reported() {
+    run(async {
+        let b = Node::member(B);
+        let link = raw_link(A, &b).await;
+        let mut frame = frame::built(|out| out.extend_from_slice(&[1; 10_000]));
+        while b.seen.ages.borrow().len() < 2 {
+            link.write_all(frame.split_to(1)).await.expect("it reads");
+            Timer::new(Duration::from_millis(1)).await;
+        }
+        assert!(b.seen.bodies().is_empty() && b.seen.ages.borrow().is_sorted());
+    });
+}
+
+#[test]
 fn messages_of_one_turn_leave_in_one_write() {
     run(async {
         let listener = TcpListener::bind(([127, 0, 0, 1], 0).into()).expect("a free port");

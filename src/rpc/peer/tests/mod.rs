@@ -34,6 +34,10 @@ struct Seen {
     turns: RefCell<Vec<(NodeId, bool)>>,
     /// The peers that made a link to this server.
     callers: RefCell<Vec<NodeId>>,
+    /// The peers whose machine refused a dial.
+    refused: RefCell<Vec<NodeId>>,
+    /// The ages of the messages that arrived slowly.
+    ages: RefCell<Vec<Duration>>,
     named_by: RefCell<Vec<ClusterId>>,
     packets: RefCell<Vec<(SocketAddr, Bytes)>>,
     replies: RefCell<Vec<Result<Bytes, String>>>,
@@ -52,6 +56,14 @@ impl Seen {
 impl PeerEvents for Seen {
     fn message(&self, from: NodeId, body: Bytes) {
         self.messages.borrow_mut().push((from, body));
+    }
+
+    fn receiving(&self, _: NodeId, since: Duration) {
+        self.ages.borrow_mut().push(since);
+    }
+
+    fn dial_refused(&self, peer: NodeId) {
+        self.refused.borrow_mut().push(peer);
     }
 
     fn link_up(&self, peer: NodeId) {
@@ -153,6 +165,7 @@ fn non_member(node: NodeId, cluster: Option<ClusterId>) -> Local {
         cluster: Cell::new(cluster),
         credentials: None,
         timestamps: Timestamps::default(),
+        timeout: Cell::new(Duration::from_millis(Timing::default().link_ms())),
         events: Rc::new(Seen::default()),
     }
 }

@@ -1,0 +1,67 @@
+//! Checks that the clients of the surviving members do not notice the death of the leader.
+
+use std::collections::BTreeSet;
+
+use super::{calm, core};
+use crate::history::{Call, Key, OperationId, Return};
+use crate::speeds::Speeds;
+use crate::violation::{Property, Violation};
+use crate::world::World;
+use mokv::types::{Format, NodeId};
+
+/// The limit for calls after a kill, in µs, on fast machines: less than an election timeout.
+const QUICK_US: u64 = 250_000;
+/// The most that a message of such machines takes, in µs.
+const FAST_US: u64 = 5_000;
+/// The limit otherwise, in µs.
+const LIMIT_US: u64 = 15_000_000;
+/// The time for which a leader is paused, in µs.
+const PAUSE_US: u64 = 3_000_000;
+
+/// Sends writes and reads to all followers, and then kills or pauses the leader or breaks the links to it.
+pub(super) fn goes_unnoticed(world: &mut World) -> Result<(), Violation> {
+    let Some((leader, _)) = calm::leadership(world) else { return Ok(()) };
+    let others = world.hosts.iter().filter(|host| host.number != leader);
+    let (followers, ids): (Vec<usize>, BTreeSet<NodeId>) =
+        others.filter_map(|host| Some((host.number, host.server()?.id))).unzip();
+    let server = world.hosts[leader].server().expect("the leader runs");
+    let (id, in_play) = (server.id, world.watch.configurations_in_play());
+    if server.service.replica.store().format() < Format::CLAIMED
+        || !in_play.iter().all(|configuration| core::decides(configuration, &ids))
+        || world.plan.limits_memory()
+    {
+        return Ok(());
+    }
+    let installs = world.watch.installed;
+    let asked: Vec<_> = followers.iter().flat_map(|at| ask(world, *at)).collect();
+    let (Speeds { round_trip_us, .. }, latency_us) = (world.plan.speeds, world.plan.latency_us.1);
+    let delay_us = world.prng.below(3 * latency_us + 2 * round_trip_us);
+    world.run_for(delay_us)?;
+    let fault = world.prng.below(4);
+    world.say(|| format!("=== the leader n{} has fault {fault}", leader + 1));
+    match fault {
+        0 => world.hosts[leader].stalled_until_us = world.now_us + PAUSE_US,
+        1 => followers.iter().for_each(|at| world.break_link(*at, id, delay_us)),
+        _ => world.kill(leader),
+    }
+    // Among more servers, the votes may split.
+    let is_fast = latency_us <= FAST_US && world.plan.speeds.patience() == 1 && ids.len() == 2;
+    let limit_us = if fault > 1 && is_fast { QUICK_US } else { LIMIT_US };
+    let is_served = |it: &Return| matches!(it, Return::Written(_) | Return::Read(_));
+    let are_served = super::all_succeed(world, asked.clone(), is_served, limit_us)?;
+    world.start(leader);
+    if are_served || world.watch.installed > installs {
+        return Ok(());
+    }
+    let answers: Vec<_> = asked.iter().map(|id| world.workload.answer_of(*id)).collect();
+    let detail = format!("within {limit_us} µs of fault {fault}, the calls got {answers:?}");
+    Err(Violation { property: Property::Failover, detail })
+}
+
+fn ask(world: &mut World, host: usize) -> [OperationId; 2] {
+    let (key, value) = (Key(0), world.workload.value());
+    [Call::Set { key, value }, Call::Get { key }].map(|call| {
+        let client = world.workload.add_client();
+        world.ask(client, call, host)
+    })
+}

@@ -1,0 +1,166 @@
+//! Scenarios on slow machines.
+
+use super::cluster::Cluster;
+use crate::history::{Call, Key, Return};
+use crate::plan::Founding;
+use crate::speeds::Speeds;
+
+const SLOW_DISKS: Speeds = Speeds { round_trip_us: 0, mbits: 0, core_parts: 0, ..Speeds::SLOWEST };
+const THIN_LINKS: Speeds =
+    Speeds { flush_us: 0, round_trip_us: 0, core_parts: 0, ..Speeds::SLOWEST };
+
+fn settled(size: usize, speeds: Speeds) -> Cluster {
+    let mut cluster = Cluster::planned(size, |plan| {
+        (plan.speeds, plan.founding) = (speeds, Founding::Together);
+        (plan.append_bytes, plan.appends) = (256 << 10, 256);
+    });
+    cluster.run_for(20_000);
+    cluster.settle()
+}
+
+fn term(cluster: &Cluster) -> u64 {
+    cluster.replica(cluster.leader()).status().term.0
+}
+
+#[test]
+fn the_slowest_machines_form_a_cluster_keep_their_leader_and_replace_it_in_one_election() {
+    for (size, speeds) in
+        [(1, Speeds::SLOWEST), (3, Speeds::SLOWEST), (5, Speeds::SLOWEST), (3, SLOW_DISKS)]
+    {
+        let mut cluster = settled(size, speeds);
+        let (leader, before) = (cluster.leader(), term(&cluster));
+        for round in 0..20 {
+            let asked: Vec<_> = (0..size).map(|at| cluster.set(at, 0)).collect();
+            cluster.run_for(300);
+            cluster.write(round % size, 1);
+            asked
+                .into_iter()
+                .for_each(|it| assert!(matches!(cluster.answer(it), Return::Written(_))));
+        }
+        assert_eq!(term(&cluster), before, "{size} members");
+        assert!(cluster.replica(leader).slowness().disk_ms >= Some(1_000));
+        if size > 1 {
+            cluster.stop(leader);
+            cluster.write((leader + 1) % size, 0);
+            assert_eq!(term(&cluster), before + 1, "{size} members");
+        }
+    }
+}
+
+#[test]
+fn a_fast_candidate_waits_for_the_vote_of_a_slow_disk() {
+    let mut cluster = Cluster::settled(3);
+    let (leader, before) = (cluster.leader(), term(&cluster));
+    let [fast, slow] = [(leader + 1) % 3, (leader + 2) % 3];
+    cluster.world.hosts[slow].hung_until_us = cluster.world.now_us + 4_000_000;
+    cluster.world.network.block((leader, slow));
+    cluster.write(fast, 0);
+    cluster.stop(leader);
+    cluster.write(fast, 0);
+    assert_eq!(term(&cluster), before + 1);
+}
+
+#[test]
+fn a_leader_with_a_stalled_disk_stays_if_all_disks_stall() {
+    let mut cluster = Cluster::settled(3);
+    let (leader, before) = (cluster.leader(), term(&cluster));
+    for at in 0..3 {
+        let stall_us = if at == leader { 4_000_000 } else { 2_000_000 };
+        cluster.world.hosts[at].hung_until_us = cluster.world.now_us + stall_us;
+    }
+    cluster.write(leader, 0);
+    cluster.run_for(3_000);
+    assert_eq!(term(&cluster), before);
+}
+
+#[test]
+fn reads_and_heartbeats_overtake_a_large_value() {
+    let mut cluster = settled(3, THIN_LINKS);
+    let (leader, before) = (cluster.leader(), term(&cluster));
+    let put = mokv::proto::etcdserverpb::PutRequest {
+        key: "large".into(),
+        value: vec![0; 30_000].into(),
+        ..Default::default()
+    };
+    let rpc = crate::server::Rpc::new(0, mokv::service::Request::Put(put));
+    let writing = cluster.world.open(leader, rpc);
+    cluster.run_for(100);
+    let (reading, began_us) =
+        (cluster.ask(leader, Call::Get { key: Key(0) }), cluster.world.now_us);
+    assert_eq!(cluster.answer(reading), Return::Read(None));
+    assert!(cluster.world.now_us - began_us < 50_000);
+    cluster.world.finish(writing).expect("all invariants hold").expect("it is written");
+    assert!(cluster.world.now_us - began_us > 2_000_000, "the value takes its time");
+    assert_eq!(term(&cluster), before);
+}
+
+#[test]
+fn a_pause_of_all_members_causes_no_election() {
+    let mut cluster = Cluster::settled(3);
+    let before = term(&cluster);
+    for round in 0..20 {
+        cluster.run_for(1_000 + 17 * round);
+        for host in &mut cluster.world.hosts {
+            (host.stalled_until_us, host.wakes_by_timer) = (cluster.world.now_us + 2_000_000, true);
+        }
+        cluster.run_for(2_000);
+    }
+    cluster.write(0, 0);
+    assert_eq!(term(&cluster), before);
+}
+
+#[test]
+fn a_leader_that_often_falls_silent_is_given_more_time() {
+    let mut cluster = Cluster::settled(3);
+    let (leader, before) = (cluster.leader(), term(&cluster));
+    for silence_ms in [200, 330, 600, 1_100, 2_000] {
+        cluster.world.hosts[leader].stalled_until_us = cluster.world.now_us + silence_ms * 1_000;
+        cluster.run_for(silence_ms + 200);
+    }
+    assert_eq!(term(&cluster), before);
+    cluster.run_for(120_000);
+    assert!((0..3).all(|at| cluster.replica(at).timing().election_ms() == 300));
+}
+
+#[test]
+fn a_large_value_deposes_no_leader_of_an_earlier_format() {
+    let mut cluster = Cluster::planned(3, |plan| {
+        (plan.speeds, plan.founding) = (THIN_LINKS, Founding::Together);
+        plan.faults = [crate::plan::Fault::Upgrade].into();
+    })
+    .settle();
+    let (leader, before) = (cluster.leader(), term(&cluster));
+    let set = mokv::proto::api::SetRequest { key: "large".into(), value: vec![0; 30_000].into() };
+    let written = cluster.world.call(leader, mokv::service::Request::Set(set));
+    written.expect("all invariants hold").expect("it is written");
+    assert_eq!(term(&cluster), before);
+}
+
+#[test]
+fn calls_outlast_an_election_on_disks_that_were_fast() {
+    let mut cluster = Cluster::settled(3);
+    let leader = cluster.leader();
+    for host in &mut cluster.world.hosts {
+        host.hung_until_us = cluster.world.now_us + 5_900_000;
+    }
+    cluster.stop(leader);
+    cluster.write((leader + 1) % 3, 0);
+}
+
+#[test]
+fn a_proposal_of_an_earlier_term_is_not_applied() {
+    use mokv::replica::{PeerMessage, Proposal};
+    use mokv::types::{Command, EntryBuilder, EntryKind};
+    let mut cluster = Cluster::settled(3);
+    let (leader, term) = (cluster.leader(), term(&cluster));
+    for (number, term, is_applied) in [(1, term - 1, false), (2, term, true)] {
+        let (mut batch, mut body) = (EntryBuilder::new(EntryKind::Commands, 0), Default::default());
+        batch.push(&Command::Set { key: "late".into(), value: "".into() });
+        let commands = batch.body().to_vec().into();
+        PeerMessage::Propose(Proposal { term, origin: 1, number, commands }).encode(&mut body);
+        let from = cluster.id((leader + 1) % 3);
+        cluster.tell(leader, |replica, now_ms| replica.message(from, body.freeze(), now_ms));
+        cluster.run_for(100);
+        assert_eq!(cluster.replica(leader).get(b"late").is_some(), is_applied);
+    }
+}

@@ -1,0 +1,99 @@
+//! The speeds of the machines of a run. They last through the liveness phase.
+
+use std::fmt;
+
+use mokv::prng::Prng;
+
+/// The longest flush, in µs.
+const MAX_FLUSH_US: u64 = 2_000_000;
+/// The longest round trip, in µs.
+const MAX_ROUND_TRIP_US: u64 = 1_000_000;
+/// The least bandwidth, in Mbit/s.
+const MIN_MBITS: u64 = 10;
+/// A byte of a key or value stands for this many.
+const BYTE_FACTOR: u64 = 100;
+/// The size of a message without keys and values, at most.
+const HEADER_BYTES: u64 = 128;
+/// A throttled process runs at the start of each period of this length, in µs, as under Linux.
+const PERIOD_US: u64 = 100_000;
+
+/// The speeds of the slow machines. The default is that no machine is slow.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Speeds {
+    /// A bit for each slow machine.
+    pub hosts: u64,
+    /// The duration of a flush, in µs.
+    pub flush_us: u64,
+    /// The further time of a round trip to or from one, in µs.
+    pub round_trip_us: u64,
+    /// The bandwidth of their links, in Mbit/s; 0: no limit.
+    pub mbits: u64,
+    /// They have one in this many parts of a core; 0: all of it.
+    pub core_parts: u64,
+}
+
+impl Speeds {
+    /// The slowest machines on which a cluster must serve.
+    pub const SLOWEST: Speeds = Speeds {
+        hosts: u64::MAX,
+        flush_us: MAX_FLUSH_US,
+        round_trip_us: MAX_ROUND_TRIP_US,
+        mbits: MIN_MBITS,
+        core_parts: 10,
+    };
+
+    /// Draws the speeds of a seed. One in four has slow machines: all or some, in one or more ways.
+    pub(super) fn draw(seed: u64) -> Speeds {
+        let mut prng = Prng::new(seed ^ 0x7370_6565);
+        if prng.below(4) > 0 {
+            return Speeds::default();
+        }
+        let ways = 1 << prng.below(4) | prng.below(16) & prng.below(16);
+        let has = |way: u64| ways >> way & 1;
+        Speeds {
+            hosts: if prng.below(2) == 0 { u64::MAX } else { 1 + prng.below(511) },
+            flush_us: has(0) * (MAX_FLUSH_US >> prng.below(5)),
+            round_trip_us: has(1) * (MAX_ROUND_TRIP_US >> prng.below(3)),
+            mbits: has(2) * (MIN_MBITS << prng.below(3)),
+            core_parts: has(3) * (10 >> prng.below(2)),
+        }
+    }
+
+    /// Returns the speeds of one machine.
+    pub(super) fn of(self, host: usize) -> Speeds {
+        if self.hosts >> host & 1 == 1 { self } else { Speeds::default() }
+    }
+
+    /// Returns the speeds of the path between two machines.
+    pub(super) fn between(self, (from, to): (usize, usize)) -> Speeds {
+        if self.of(from).hosts == 0 { self.of(to) } else { self }
+    }
+
+    /// Returns the time for which a message occupies its link, in µs.
+    pub(super) fn transmit_us(self, len_bytes: usize) -> u64 {
+        let len_bytes = len_bytes as u64;
+        let bits = 8 * (len_bytes + BYTE_FACTOR * len_bytes.saturating_sub(HEADER_BYTES));
+        bits.checked_div(self.mbits).unwrap_or(0)
+    }
+
+    /// Returns the first time from `now_us` on at which the process of `host` may run.
+    pub(super) fn runs_at_us(self, host: usize, now_us: u64) -> u64 {
+        let within_us = (now_us + host as u64 * 37_000) % PERIOD_US;
+        let is_throttled = within_us >= PERIOD_US / self.core_parts.max(1);
+        if is_throttled { now_us + PERIOD_US - within_us } else { now_us }
+    }
+
+    /// Returns the factor by which the limits of the liveness phase grow.
+    pub(super) fn patience(self) -> u64 {
+        let thin = u64::from(self.mbits > 0);
+        1 + self.flush_us / 100_000 + self.round_trip_us / 100_000 + 4 * thin + self.core_parts / 2
+    }
+}
+
+/// Formats the speeds as the option `--speeds` takes them.
+impl fmt::Display for Speeds {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Speeds { hosts, flush_us, round_trip_us, mbits, core_parts } = self;
+        write!(f, "{hosts},{flush_us},{round_trip_us},{mbits},{core_parts}")
+    }
+}
