@@ -72,6 +72,17 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="MokvSlowFsync", alertstate="firing", severity="warning", job="kv", instance="slow"}', value: 1}
 
+  - name: a member is slow when its disk or a link is for five minutes
+    interval: 15s
+    input_series:
+      - {series: 'mokv_slow{job="kv", instance="0", part="link"}', values: '1x60'}
+      - {series: 'mokv_slow{job="kv", instance="0", part="disk"}', values: '1x8 0x52'}
+    promql_expr_test:
+      - eval_time: 6m
+        expr: 'ALERTS{alertname="MokvSlowMember", alertstate="firing"}'
+        exp_samples:
+          - {labels: 'ALERTS{alertname="MokvSlowMember", alertstate="firing", severity="warning", job="kv", instance="0", part="link"}', value: 1}
+
   - name: writes fail when more than one in twenty does, over all servers and reasons
     interval: 15s
     input_series:

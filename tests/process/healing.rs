@@ -46,6 +46,19 @@ async fn a_member_without_seeds_heals_its_log_and_its_snapshot_and_repairs_files
 }
 
 #[tokio::test]
+async fn a_follower_that_lost_the_end_of_its_log_heals() {
+    let mut cluster = written(3, "").await;
+    let follower = (cluster.leader().await + 1) % 3;
+    let old = id_of(&cluster, follower).await;
+    cluster.kill(follower);
+    let log =
+        File::options().write(true).open(cluster.nodes[follower].data_dir.join(FIRST_SEGMENT));
+    log.expect("it exists").write_all_at(&[0; 1 << 16], FIRST_DATA).expect("it is writable");
+    cluster.start_node(follower);
+    healed(&mut cluster, follower, &old).await;
+}
+
+#[tokio::test]
 async fn without_a_majority_or_with_healing_off_a_damaged_member_stops_and_changes_nothing() {
     let mut cluster = written(3, "heal-timeout: 1s\n").await;
     let config = fs::read_to_string(&cluster.nodes[2].config).expect("it was written");

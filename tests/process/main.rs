@@ -18,6 +18,7 @@
 //! | `credentials`  | commands and the client crate log in, and renew their tokens            |
 //! | `crash`        | `kill -9` loses no acknowledged write and applies none twice            |
 //! | `chaos`        | a cluster under faults stays linearizable                               |
+//! | `failover`     | clients notice no lost leader, no pause and no busy machine             |
 //! | `pause`        | a leader that was paused serves no stale read                           |
 //! | `membership`   | members join and leave under load; a member loses its disk              |
 //! | `idle`         | no election in an hour with and without load; only with `make idle`     |
@@ -56,6 +57,7 @@ mod credentials;
 mod dev;
 mod endpoints;
 mod etcd_flags;
+mod failover;
 mod flood;
 mod forged;
 mod healing;

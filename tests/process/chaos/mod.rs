@@ -21,6 +21,7 @@ mod leases;
 mod mutations;
 mod network;
 mod report;
+mod thin_links;
 mod watches;
 
 use std::collections::BTreeMap;
@@ -85,12 +86,17 @@ fn run_rounds(io: &str) {
 
 /// Returns the command that runs the test `in_namespaces` in new namespaces.
 fn rounds() -> Command {
+    isolated("chaos::in_namespaces")
+}
+
+/// Returns the command that runs an ignored test in new namespaces.
+fn isolated(test: &str) -> Command {
     let mut command = Command::new("unshare");
     command
         .args(["--map-root-user", "--net", "--mount", "--pid", "--fork"])
         .args(["--kill-child", "--mount-proc"])
         .arg(env::current_exe().expect("this program has a file"))
-        .args(["--exact", "chaos::in_namespaces", "--ignored", "--nocapture"]);
+        .args(["--exact", test, "--ignored", "--nocapture"]);
     command
 }
 

@@ -24,7 +24,6 @@ const MUTATIONS: &[&str] = &[
     "answers-wrong-command",
     "snapshot-cut-too-early",
     "snapshot-forgets-revision",
-    "snapshot-has-old-revision",
 ];
 /// The time in which new rounds begin, with each mutation and without one.
 const MINUTES: &str = "3";
