@@ -134,7 +134,7 @@ sim: binaries ## Run SEEDS (200) seeds of the simulated cluster, with a minute o
 PROCESS := $(CARGO) test $(CHECKED) --test process --
 # These modules mostly wait, so their tests share the machine. The others measure time or need all cores.
 CONCURRENT := auth:: backup:: bad_input:: bad_start:: chaos:: check:: commands:: config_files:: dev:: logs:: \
-	coordination:: credentials:: etcd_flags:: healing:: import:: membership:: namespaces:: same_flags:: tls::
+	coordination:: credentials:: etcd_flags:: failover:: healing:: import:: membership:: namespaces:: same_flags:: tls::
 # $(call process_tests,variables,arguments of the test harness)
 define process_tests
 $(1) CONCURRENT_CLUSTERS=1 $(PROCESS) $(2) --test-threads 4 $(CONCURRENT)
@@ -323,11 +323,11 @@ bench-watch: build ## Measure watchers and leases beside etcd; PARTS selects of:
 ghz: build ## Load a cluster with ghz: each member of one that it starts, or HOST=host:port; reports in target/ghz
 	benches/ghz/run $(TOOLS) target/release/mokv target/ghz $(HOST)
 
-failover: build ## Kill 200 leaders of mökv and of etcd: how long writes wait, and whether any is lost (20 minutes)
+failover: build ## Kill and freeze leaders of mökv and of etcd: how long writes wait, and whether calls fail (15 minutes)
 	$(with_tools) install_etcd; $(BENCH) -- failover
 
-idle: build ## Leave a cluster with 3 million keys alone for half an hour, then load it for as long
-	MOKV_BINARY=$(CURDIR)/target/release/mokv $(CARGO) test $(CHECKED) --test process idle -- --ignored --nocapture --test-threads 1
+idle: build ## Leave a cluster with 3 million keys alone for half an hour, load it for as long, and run one beside busy neighbours
+	MOKV_BINARY=$(CURDIR)/target/release/mokv $(CARGO) test $(CHECKED) --test process -- idle:: failover:: --ignored --nocapture --test-threads 1
 
 large: build ## Measure writes beside snapshots and lists of ten million keys, and deletes of a million (40 minutes, 12 GB)
 	MOKV_BINARY=$(CURDIR)/target/release/mokv $(CARGO) test $(CHECKED) --test process large -- --ignored --nocapture --test-threads 1

@@ -71,7 +71,6 @@ pub(crate) fn start(data: &Path, tls: bool) -> Result<Store> {
         encrypted: tls.map(|_| encrypted),
         data: data.to_owned(),
         leader: first,
-        put_path: "/etcdserverpb.KV/Put",
         get_path: "/etcdserverpb.KV/Range",
         ask_leader: leader,
         value,

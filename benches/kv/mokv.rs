@@ -62,7 +62,6 @@ pub(crate) fn start_with(
         members,
         data: data.to_owned(),
         leader: first,
-        put_path: "/api.KV/Set",
         get_path: "/api.KV/Get",
         ask_leader: leader,
         value,

@@ -43,7 +43,6 @@ pub(crate) struct Store {
     /// The addresses for clients with TLS, in the order of `servers`. `None` if the load is
     /// plaintext.
     pub(crate) encrypted: Option<Vec<String>>,
-    pub(crate) put_path: &'static str,
     pub(crate) get_path: &'static str,
     /// Asks a member for the address of the leader.
     pub(crate) ask_leader: fn(&str) -> Result<Option<String>>,
