@@ -71,10 +71,24 @@ groups:
           summary: the disk of mökv {{ $labels.instance }} takes {{ $value | humanizeDuration }} (p99) for a durable write
           description: >-
             Means: on the leader, every write waits for this disk; after a stall of 1.2 s the leader
-            steps down.
+            gives way to a faster majority.
             Look at: what else uses the disk, the limits of its storage class, and its health.
             Do: give the server a faster disk of its own; hand leadership to a server with a good one.
           runbook: docs/runbook.md#mokvslowfsync
+
+      - alert: MokvSlowMember
+        expr: mokv_slow == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: mökv {{ $labels.instance }} has a slow {{ $labels.part }}
+          description: >-
+            Means: durable writes take 100 ms or more, or a round trip or one message 250 ms. The
+            cluster serves, but calls and elections take longer.
+            Look at: `mokv status`, which names the peer and the time.
+            Do: give the server a faster disk or link, or move it closer to the others.
+          runbook: docs/runbook.md#mokvslowmember
 
       - alert: MokvWritesFailing
         expr: |
