@@ -141,8 +141,7 @@ impl HealRequester {
     /// Handles the reply to a request, or `None` if it failed.
     pub fn replied(&mut self, from: SocketAddr, reply: Option<Bytes>, now_ms: u64) {
         self.asked.remove(&from);
-        let reply = reply.and_then(|bytes| HealReply::from_bytes(&bytes));
-        let Some(reply) = reply.filter(|reply| reply.node == self.request.node) else { return };
+        let Some(reply) = reply.and_then(|bytes| HealReply::from_bytes(&bytes)) else { return };
         let answer = reply.answer();
         let HealReply { reason, cluster, members, .. } = reply;
         self.members
@@ -153,8 +152,6 @@ impl HealRequester {
                 self.outcome = Some(Ok(Identity { node, cluster }));
             }
             HealAnswer::Refused => _ = self.outcome.get_or_insert(Err(reason)),
-            // The first id was random, so this one is as unlikely to be taken.
-            HealAnswer::Expired => self.request.node = self.request.node.wrapping_add(1 << 32),
             HealAnswer::Pending => (self.pending_ms, self.reason) = (now_ms, Some(reason)),
             HealAnswer::Granted | HealAnswer::Unconfirmed if reason.is_empty() => {}
             HealAnswer::Granted | HealAnswer::Unconfirmed => self.reason = Some(reason),
@@ -198,8 +195,7 @@ impl<R> Replica<R> {
         } else {
             (HealAnswer::Unconfirmed, format!("the data is not that of cluster {cluster}"))
         };
-        let (answer, node) = (answer.into(), request.node);
-        Some(HealReply { answer, reason, cluster: cluster.0, members, node }.to_bytes())
+        Some(HealReply { answer: answer.into(), reason, cluster: cluster.0, members }.to_bytes())
     }
 
     /// Returns whether the damaged files hold nothing but data of this cluster.
@@ -230,8 +226,6 @@ impl<R> Replica<R> {
             return (HealAnswer::Unconfirmed, "the alarm CORRUPT is raised".to_owned());
         } else if self.applied.configuration.learners.contains(&id) {
             return (HealAnswer::Granted, String::new());
-        } else if self.raft.configuration().has_removed(id) {
-            return (HealAnswer::Expired, String::new());
         } else if !self.is_current() || self.raft.configuration().contains(id) {
             return pending("no majority has answered the leader");
         }

@@ -258,7 +258,7 @@ impl View<'_> {
             return Err(format!("{} heals first", self.name(other)));
         }
         let target = self.with_learner(id, member);
-        if target.members.len() > MAX_MEMBERS {
+        if target.members.len() > MAX_MEMBERS || self.configuration.has_removed(id) {
             return Err("the cluster cannot admit this server".to_owned());
         }
         Ok(Change { target, reason: format!("{name} has damaged data and returns as a learner") })

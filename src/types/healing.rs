@@ -53,9 +53,6 @@ pub struct HealReply {
     /// `host:port` of the members, one of which may lead.
     #[prost(string, repeated, tag = "4")]
     pub members: Vec<String>,
-    /// The node id of the request.
-    #[prost(fixed64, tag = "5")]
-    pub node: u64,
 }
 
 /// The decision in a [`HealReply`].
@@ -70,8 +67,6 @@ pub enum HealAnswer {
     Granted = 2,
     /// A repeated request would fail, too.
     Refused = 3,
-    /// The new node id was admitted, and removed as dead before the server learned that.
-    Expired = 4,
 }
 
 /// The hash of a member's store.

@@ -208,22 +208,6 @@ fn a_learner_that_never_starts_is_removed_once_the_old_member_is_back() {
     assert_eq!(cluster.voters(), [0, 1, 2]);
 }
 
-#[test]
-fn a_server_whose_new_id_is_removed_before_it_hears_of_it_takes_another() {
-    let mut cluster = Cluster::planned(3, |plan| plan.dead_after_ms = 2_000).settle();
-    (0..2).for_each(|_| _ = cluster.write(0, 0));
-    cluster.run_for(500);
-    let (leader, at) = (cluster.leader(), cluster.followers()[0]);
-    let old = damage_log(&mut cluster, at);
-    let members = |cluster: &Cluster| cluster.replica(leader).servers().len();
-    cluster.run_until("its new id is admitted", |cluster| members(cluster) == 4);
-    cluster.world.network.block((at, leader));
-    cluster.run_until("that id is removed", |cluster| members(cluster) == 3);
-    cluster.world.network.heal();
-    heals(&mut cluster, at, old);
-    assert_eq!(cluster.world.tally.damage_found, 1, "it needs no second start");
-}
-
 /// Returns a cluster in which each member has a key.
 fn written(size: usize) -> Cluster {
     let mut cluster = Cluster::settled(size);
