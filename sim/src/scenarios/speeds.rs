@@ -95,6 +95,21 @@ fn reads_and_heartbeats_overtake_a_large_value() {
 }
 
 #[test]
+fn writes_resume_at_once_after_the_death_of_the_leader() {
+    for size in [3, 5] {
+        let mut cluster = Cluster::settled(size);
+        cluster.write(0, 0);
+        cluster.run_for(1_000);
+        let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
+        cluster.world.kill(leader);
+        let write = cluster.set(follower, 0);
+        cluster.run_for(50);
+        let answer = cluster.world.workload.answer_of(write);
+        assert!(matches!(answer, Some(Return::Written(_))), "{size} members: {answer:?}");
+    }
+}
+
+#[test]
 fn a_pause_of_all_members_causes_no_election() {
     let mut cluster = Cluster::settled(3);
     let before = term(&cluster);
