@@ -11,7 +11,8 @@
 //!   majority with much faster disks. If all disks are slow, it stays.
 //!
 //! Three rules let an election succeed however long it takes, and whatever the timeouts are:
-//! - A server takes part in no further pre-vote until its term and vote are durable.
+//! - A server takes part in no further pre-vote until its term and vote are durable. After a vote, it
+//!   grants none for the time that the disks add to an election.
 //! - A candidate counts late votes, until it wins the pre-vote for the next term.
 //! - Of two simultaneous pre-votes, the one with the shorter log or the greater id ends at once.
 
@@ -94,7 +95,7 @@ impl Raft {
         if self.leader_contact_term.replace(self.term()) == Some(self.term()) {
             self.config.timing.heard_after(self.now_ms - self.leader_contact_ms);
         }
-        (self.leader_contact_ms, self.hurry_until_ms) = (self.now_ms, 0);
+        (self.leader_contact_ms, self.hurry_until_ms, self.voted_at_ms) = (self.now_ms, 0, None);
         self.reset_election_deadline();
     }
 
@@ -107,7 +108,7 @@ impl Raft {
     pub(super) fn enter_term(&mut self, term: Term) {
         if term > self.term() {
             self.hard_state = HardState { term, vote: None };
-            self.hurry_until_ms = 0;
+            (self.hurry_until_ms, self.voted_at_ms) = (0, None);
         }
     }
 
@@ -201,7 +202,9 @@ impl Raft {
     }
 
     pub(super) fn on_pre_vote(&mut self, from: NodeId, term: Term, last: Position) {
+        let voting_ms = self.config.timing.voting_ms();
         let granted = term > self.term()
+            && self.voted_at_ms.is_none_or(|at_ms| self.now_ms >= at_ms + voting_ms)
             && !self.hears_a_leader()
             && self.durability.has(self.hard_state)
             && last.is_up_to_date_with(self.log.last());
@@ -235,7 +238,7 @@ impl Raft {
         let granted = (is_free || self.hard_state.vote == Some(from))
             && last.is_up_to_date_with(self.log.last());
         if granted {
-            self.hard_state.vote = Some(from);
+            (self.hard_state.vote, self.voted_at_ms) = (Some(from), Some(self.now_ms));
             self.end_pre_vote();
             self.reset_election_deadline();
         }

@@ -123,6 +123,8 @@ pub struct Raft {
     leader_contact_term: Option<Term>,
     /// The leader's process is dead, so pre-votes are repeated quickly until this time.
     hurry_until_ms: u64,
+    /// The time of the vote for another server, until that election is decided.
+    voted_at_ms: Option<u64>,
     /// The term at the start of this server.
     first_term: Term,
     /// The time at which a server that is not the leader starts a new pre-vote.
@@ -189,6 +191,7 @@ impl Raft {
             leader_contact_ms: now_ms,
             leader_contact_term: None,
             hurry_until_ms: 0,
+            voted_at_ms: None,
             first_term: recovered.hard_state.term,
             election_deadline_ms: now_ms,
             durability: Durability::recovered(recovered.hard_state, log.last_index()),

@@ -95,6 +95,24 @@ fn a_leader_that_is_heard_is_not_deposed_by_a_campaign_for_a_term_too_far_ahead(
 }
 
 #[test]
+fn a_voter_with_a_slow_disk_gives_its_candidate_time_to_win() {
+    let (mut raft, last) = (started(1, &[1, 2, 3]), Position::default());
+    raft.timing_mut().flushed(10);
+    let vote = Message::Vote { term: Term(1), last, transfer: false };
+    raft.step(NodeId(2), vote, 0).expect("a possible message");
+    let stored = raft.ready().expect("it votes");
+    raft.persisted(stored.number, 20);
+    for (now_ms, granted) in [(39, false), (40, true)] {
+        while raft.ready().is_some() {}
+        let pre_vote = Message::PreVote { term: Term(2), last };
+        raft.step(NodeId(3), pre_vote, now_ms).expect("a possible message");
+        let reply = Message::PreVoteReply { term: Term(1 + u64::from(granted)), granted };
+        let ready = raft.ready().expect("it replies");
+        assert_eq!([ready.send_now, ready.send_after_persist].concat(), [(NodeId(3), reply)]);
+    }
+}
+
+#[test]
 fn a_leader_refuses_what_no_follower_sends() {
     let mut raft = lonely_leader();
     let (term, last) = (Term(1), raft.outline().last.index);
