@@ -96,8 +96,8 @@ lint: ## Run clippy over every target; a warning is an error
 # clippy links nothing, so CUSTOM_LIBFUZZER_PATH spares it the build of libFuzzer, which needs C++.
 lint-fuzz: ## Run clippy over the fuzz targets
 	$(call step,$@)
-	CUSTOM_LIBFUZZER_PATH=$(CURDIR)/fuzz/libunused.a CARGO_PROFILE_DEV_DEBUG=false \
-		$(CARGO) clippy --locked --manifest-path fuzz/Cargo.toml --target-dir target/fuzz-check -- -D warnings
+	CUSTOM_LIBFUZZER_PATH=$(CURDIR)/fuzz/libunused.a \
+		$(CARGO) clippy --locked --profile checked --manifest-path fuzz/Cargo.toml --target-dir target -- -D warnings
 
 doc: ## Build the documentation; a warning is an error
 	$(call step,$@)
@@ -238,7 +238,7 @@ chart-both: binaries ## Test the chart, and that another Helm renders the same; 
 
 process-sharded: ## Run the process tests with two executors a server, but for the longest ones
 	$(call step,$@)
-	$(call process_tests,MOKV_SHARDS=2,$(addprefix --skip ,snapshot:: chaos:: memory:: releases:: machine:: salvage:: typed_input::))
+	$(call process_tests,MOKV_SHARDS=2,$(addprefix --skip ,snapshot:: chaos:: healing:: memory:: releases:: machine:: salvage:: typed_input::))
 
 SIM := $(CARGO) run --release --locked --quiet --package mokv-sim --
 SOAK_MINUTES ?= 60
