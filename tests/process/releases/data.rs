@@ -284,6 +284,18 @@ async fn keys_at(client: &Client, revision: u64) -> Option<Vec<String>> {
     Some(lines.collect())
 }
 
+/// Leaves a forwarded batch in the log of the only member. Returns its revision.
+async fn write_through_a_follower(cluster: &mut Cluster) -> u64 {
+    let follower = cluster.add_node();
+    cluster.start_node(follower);
+    cluster.wait_for_voters(&[0, follower]).await;
+    let client = client_of(cluster, follower);
+    let revision = client.set("forwarded", "by a follower").await.expect("the cluster serves");
+    client.leave(&cluster.nodes[follower].rpc_addr, true).await.expect("it may leave");
+    poll::until_exit(&mut cluster.take_process(follower), STOP_LIMIT).await;
+    revision
+}
+
 /// Writes the archives of a release.
 pub(super) async fn record(release: &str) {
     let has_history = release != FIRST;
@@ -320,6 +332,9 @@ pub(super) async fn record(release: &str) {
                 revision = locks::wait_for_queue(&client, &lock, &queue).await;
                 queues.insert(lock, queue);
             }
+        }
+        if has_leases && release != FIRST_IMPORT {
+            revision = write_through_a_follower(&mut cluster).await;
         }
         let leases = if has_leases { leases(&cluster).await } else { Vec::new() };
         let (has_users, locks) = (has_leases, queues);
