@@ -74,6 +74,8 @@ struct Transfer {
     chunk_bytes: usize,
     /// The shortest time between a chunk and its reply, about one round trip.
     quickest_ms: u64,
+    /// Each repeated chunk doubles the wait for the next ones: heartbeats overtake a chunk on a thin link.
+    repeats: u32,
     waits_for: Wait,
 }
 
@@ -93,6 +95,8 @@ enum Wait {
 
 /// The smallest chunk size, except for the last chunk.
 const MIN_CHUNK_BYTES: usize = 64 << 10;
+/// The most times that the wait for the reply to a chunk doubles.
+const MAX_DOUBLINGS: u32 = 3;
 /// The least interval between two commit notices to a patient follower. Its stale reads lag by at most
 /// this much more.
 const NOTICE_INTERVAL_MS: u64 = 3;
@@ -280,7 +284,10 @@ impl Progress {
             }
             State::Snapshot(transfer) => {
                 let passed_ms = transfer.passed_ms(heartbeat, now_ms)?;
-                is_over(passed_ms, config.timing.settle_ms()).then(|| transfer.read())
+                is_over(passed_ms, config.timing.settle_ms() << transfer.repeats).then(|| {
+                    transfer.repeats = MAX_DOUBLINGS.min(transfer.repeats + 1);
+                    transfer.read()
+                })
             }
         }
     }
@@ -380,6 +387,7 @@ impl Progress {
             offset: 0,
             chunk_bytes: MIN_CHUNK_BYTES,
             quickest_ms: u64::MAX,
+            repeats: 0,
             waits_for: Wait::Disk,
         };
         let read = transfer.read();
