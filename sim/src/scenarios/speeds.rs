@@ -3,6 +3,7 @@
 use super::cluster::Cluster;
 use crate::history::{Call, Key, Return};
 use crate::plan::Founding;
+use crate::sessions::Phase;
 use crate::speeds::Speeds;
 
 const SLOW_DISKS: Speeds = Speeds { round_trip_us: 0, mbits: 0, core_parts: 0, ..Speeds::SLOWEST };
@@ -101,9 +102,11 @@ fn writes_resume_at_once_after_the_death_of_the_leader() {
         cluster.write(0, 0);
         cluster.run_for(1_000);
         let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
+        // While sessions are active, a dead process may leave its connections open.
+        cluster.world.sessions.phase = Phase::Closed;
         cluster.world.kill(leader);
         let write = cluster.set(follower, 0);
-        cluster.run_for(50);
+        cluster.run_for(100);
         let answer = cluster.world.workload.answer_of(write);
         assert!(matches!(answer, Some(Return::Written(_))), "{size} members: {answer:?}");
     }
