@@ -71,23 +71,22 @@ fn send_frame(link: &mut impl Write, body: &[u8]) -> io::Result<()> {
 async fn without_tls_anyone_can_send_the_messages_of_members() {
     let mut cluster = Cluster::start(3).await;
     let members = members(&cluster).await;
+    // The true member dials again at once, and its link may replace this one before the message is read.
     let link = |from: usize, to: usize, message| {
-        let mut link = TcpStream::connect(&members[to].addr).expect("the port is open");
-        let answer = forge(&mut link, &members[from], &members[to], &message);
-        assert_eq!(answer.expect("the link is accepted"), ACCEPTED);
-        link
+        let mut link = TcpStream::connect(&members[to].addr).ok()?;
+        assert_eq!(forge(&mut link, &members[from], &members[to], &message).ok()?, ACCEPTED);
+        Some(link)
     };
 
     let leader = cluster.leader().await;
     let term = members[leader].status.term + 1;
-    let newer =
-        link((leader + 1) % 3, leader, PeerMessage::Raft(Message::NewerTerm { term: Term(term) }));
     poll::until("the term is newer", READY_LIMIT, async || {
+        let newer = PeerMessage::Raft(Message::NewerTerm { term: Term(term) });
+        let _newer = link((leader + 1) % 3, leader, newer);
         let status = cluster.status(leader).await.map_err(|error| error.to_string())?;
         ensure(status.term >= term, format!("{status:?}"))
     })
     .await;
-    drop(newer);
 
     let leader = cluster.leader().await;
     let [leaving, staying] = [(leader + 1) % 3, (leader + 2) % 3];
@@ -98,10 +97,12 @@ async fn without_tls_anyone_can_send_the_messages_of_members() {
     })
     .await;
 
-    let removal = link(leader, staying, PeerMessage::Removed);
-    let mut process = cluster.take_process(staying);
-    poll::until_exit(&mut process, STOP_LIMIT).await;
-    drop(removal);
+    let mut removals = Vec::new();
+    poll::until("a member stops", STOP_LIMIT, async || {
+        removals.push(link(leader, staying, PeerMessage::Removed));
+        ensure(!cluster.is_running(staying), "it runs")
+    })
+    .await;
 }
 
 #[tokio::test]
