@@ -185,10 +185,9 @@ impl Raft {
         (commit >= leader.term_start).then_some(commit)
     }
 
-    /// Returns whether this server and `peers` are a majority of the voters, in both sets if joint.
+    /// Returns whether this server and `peers` are a majority of the voters.
     fn is_majority_with(&self, peers: &[NodeId]) -> bool {
-        let is_among = |member| member == self.config.id || peers.contains(&member);
-        quorum::agreed(self.log.configuration(), is_among) == Some(true)
+        self.is_majority(|member| member == self.config.id || peers.contains(&member))
     }
 
     /// Forwards the waiting reads to the leader.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use super::progress::{Progress, ProgressState};
-use super::{Position, Raft, Role};
+use super::{Position, Raft, Role, quorum};
 use crate::types::{Configuration, HardState, Index, NodeId, Term};
 
 /// The state of one server at one moment.
@@ -102,6 +102,12 @@ impl Raft {
     #[must_use]
     pub fn leadership(&self) -> (Term, Option<NodeId>) {
         (self.term(), self.leader)
+    }
+
+    /// Returns whether the voters for which `is_among` holds are a majority, in both sets if joint.
+    #[must_use]
+    pub fn is_majority(&self, is_among: impl Fn(NodeId) -> bool) -> bool {
+        quorum::agreed(self.log.configuration(), is_among) == Some(true)
     }
 
     /// Returns the values that change with almost every input.

@@ -267,13 +267,9 @@ impl<R> Replica<R> {
     fn end_round(&mut self, now_ms: u64) {
         let Some(Round { index, answers, .. }) = self.comparison.round.take() else { return };
         let hashes: BTreeSet<u64> = answers.values().filter_map(|answer| answer.hash).collect();
-        let configuration = self.raft.configuration();
         let agreed = hashes.iter().copied().find(|hash| {
-            let agrees = |id: &&NodeId| answers.get(id).is_some_and(|it| it.hash == Some(*hash));
-            let has_majority = |voters: &BTreeSet<NodeId>| {
-                voters.is_empty() || voters.iter().filter(agrees).count() > voters.len() / 2
-            };
-            has_majority(&configuration.voters) && has_majority(&configuration.outgoing)
+            let agrees = |id| answers.get(&id).is_some_and(|it| it.hash == Some(*hash));
+            self.raft.is_majority(agrees)
         });
         let alarm = match agreed {
             Some(_) => Corruption::None,

@@ -22,7 +22,7 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 
-use super::policy::{Change, MAX_MEMBERS, View};
+use super::policy::MAX_MEMBERS;
 use super::{Action, Event, Replica, Seeds};
 use crate::gossip;
 use crate::raft::ImpossibleMessage;
@@ -230,21 +230,7 @@ impl<R> Replica<R> {
             return pending("no majority has answered the leader");
         }
         let status = self.raft.status();
-        let view = View {
-            now_ms,
-            timing: *self.raft.timing(),
-            local: self.id,
-            cluster,
-            policy: self.config.membership,
-            configuration: status.configuration,
-            last_index: status.last_index,
-            followers: &status.progress,
-            gossip: self.gossip.members().map(|member| (member.id, member)).collect(),
-            leaving: &self.leaving_members,
-            format: self.store.format(),
-            latest_format: self.config.latest_format,
-            formats: &self.upkeep.formats,
-        };
+        let view = self.policy_view(&status, cluster, now_ms);
         let (free_mib, needed_mib) =
             (request.free_bytes >> 20, self.copy_bytes().div_ceil(1 << 20));
         if free_mib < needed_mib {
@@ -253,17 +239,14 @@ impl<R> Replica<R> {
         } else if request.format < view.required_format().0.into() {
             return (HealAnswer::Refused, "this server is too old for the cluster".to_owned());
         }
-        let Change { target, reason } = match view.healing(id, member) {
+        let change = match view.healing(id, member) {
             Ok(change) => change,
             Err(obstacle) => return pending(&obstacle),
         };
         if !self.confirm_agreement(now_ms) {
             return pending("the hashes of a majority have not been compared");
         }
-        // Raft refuses it during another change. The server asks again.
-        if self.raft.propose_configuration(target.clone()).is_ok() {
-            self.event(Event::Proposed { target, reason });
-        }
+        self.propose_change(change);
         pending("no majority has answered the leader")
     }
 

@@ -140,7 +140,35 @@ impl<R> Replica<R> {
             return;
         }
         let Some(cluster) = self.cluster else { return };
-        let view = View {
+        let view = self.policy_view(&status, cluster, now_ms);
+        let conflicts = Vec::from_iter(view.name_conflicts().map(|it| (it.id, it.name.clone())));
+        let too_old =
+            Vec::from_iter(view.too_old().map(|(it, known)| (it.id, it.name.clone(), known)));
+        let (required, change) = (view.required_format(), view.next_change());
+        for (id, name) in conflicts {
+            if self.reported_conflicts.insert(id) {
+                self.event(Event::NameTaken { name, id });
+            }
+        }
+        self.reported_too_old.retain(|id| too_old.iter().any(|(old, ..)| old == id));
+        for (id, name, known) in too_old {
+            if self.reported_too_old.insert(id) {
+                self.event(Event::TooOld { name, known, required });
+            }
+        }
+        if let Some(change) = change {
+            self.propose_change(change);
+        }
+    }
+
+    /// Returns the inputs of the policy on this leader.
+    pub(super) fn policy_view<'a>(
+        &'a self,
+        status: &'a raft::Status<'_>,
+        cluster: ClusterId,
+        now_ms: u64,
+    ) -> View<'a> {
+        View {
             now_ms,
             timing: *self.raft.timing(),
             local: self.id,
@@ -154,24 +182,13 @@ impl<R> Replica<R> {
             format: self.store.format(),
             latest_format: self.config.latest_format,
             formats: &self.upkeep.formats,
-        };
-        for server in view.name_conflicts() {
-            if self.reported_conflicts.insert(server.id) {
-                let (name, id) = (server.name.clone(), server.id);
-                self.actions.push_back(Action::Event(Event::NameTaken { name, id }));
-            }
         }
-        self.reported_too_old.retain(|id| view.too_old().any(|(server, _)| server.id == *id));
-        for (server, known) in view.too_old() {
-            if self.reported_too_old.insert(server.id) {
-                let (name, required) = (server.name.clone(), view.required_format());
-                self.actions.push_back(Action::Event(Event::TooOld { name, known, required }));
-            }
-        }
-        // Raft refuses it until the term's first entry is committed. The next call tries again.
-        if let Some(Change { target, reason }) = view.next_change()
-            && self.raft.propose_configuration(target.clone()).is_ok()
-        {
+    }
+
+    /// Proposes a change of the members. Raft refuses it during another one, and until the term's first
+    /// entry is committed, so the caller must try again.
+    pub(super) fn propose_change(&mut self, Change { target, reason }: Change) {
+        if self.raft.propose_configuration(target.clone()).is_ok() {
             self.event(Event::Proposed { target, reason });
         }
     }

@@ -17,7 +17,8 @@ pub(super) fn status(
     let status = cx.replica.status();
     let contents = status.contents.unwrap_or_default();
     let (slow_link_ms, slow_peer) = status.slowness.link.unzip();
-    let slow_peer = cx.replica.servers().into_iter().find(|it| Some(it.id) == slow_peer);
+    let slow_peer =
+        slow_peer.and_then(|id| cx.replica.servers().into_iter().find(|it| it.id == id));
     Ok(Box::new(v1::StatusResponse {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         name: status.name,

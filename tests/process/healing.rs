@@ -10,6 +10,7 @@ use crate::bad_input::http_get;
 use crate::cli;
 use crate::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
 use crate::poll::{self, ensure};
+use crate::releases::client_of;
 
 const KEY: &str = "the key of the test";
 const VALUE: &str = "a value that only this test writes";
@@ -116,9 +117,7 @@ async fn written(size: usize, settings: &str) -> Cluster {
 }
 
 async fn has_value(cluster: &Cluster, number: usize) {
-    let options = mokv_client::Options { discover: false, ..cluster.options.clone() };
-    let client = mokv_client::Client::new([&cluster.nodes[number].rpc_addr], options);
-    assert_eq!(client.expect("an address").get(KEY).await.expect("it serves").value, VALUE);
+    assert_eq!(client_of(cluster, number).get(KEY).await.expect("it serves").value, VALUE);
 }
 
 async fn id_of(cluster: &Cluster, number: usize) -> String {

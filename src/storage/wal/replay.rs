@@ -209,23 +209,32 @@ impl Image {
     }
 
     pub(super) fn block(&self, offset: u64) -> Option<BlockHeader> {
-        let (place, bytes) = (self.place(offset), self.bytes.get(offset as usize..)?);
-        match self.header.version {
-            first_version::VERSION => first_version::decode(place, bytes),
-            _ => BlockHeader::decode(place, bytes),
-        }
+        decode_header(self.header.version, self.place(offset), self.bytes.get(offset as usize..)?)
     }
 
     /// Returns the first offset from `offset` on at which a block may begin.
     pub(super) fn align(&self, offset: u64) -> u64 {
-        let is_packed = self.header.version != first_version::VERSION;
-        offset.next_multiple_of(if is_packed { ALIGN_BYTES } else { BLOCK_BYTES } as u64)
+        align(self.header.version, offset)
     }
 
     fn has_block_from(&self, offset: u64) -> bool {
         let places = (offset..self.header.file_bytes).step_by(ALIGN_BYTES);
         places.into_iter().any(|place| self.block(place).is_some())
     }
+}
+
+/// Decodes the header of a block at the start of `bytes`, in a segment of this version.
+pub(super) fn decode_header(version: u32, place: Place, bytes: &[u8]) -> Option<BlockHeader> {
+    match version {
+        first_version::VERSION => first_version::decode(place, bytes),
+        _ => BlockHeader::decode(place, bytes),
+    }
+}
+
+/// Returns the first offset from `offset` on at which a block may begin in a segment of this version.
+pub(super) fn align(version: u32, offset: u64) -> u64 {
+    let is_packed = version != first_version::VERSION;
+    offset.next_multiple_of(if is_packed { ALIGN_BYTES } else { BLOCK_BYTES } as u64)
 }
 
 /// The block found at an offset.

@@ -8,9 +8,10 @@
 
 use bytes::Bytes;
 
-use super::block::{ALIGN_BYTES, BlockHeader, Place};
+use super::block::{BlockHeader, Place};
+use super::replay::{align, decode_header};
 use super::segment::SegmentHeader;
-use super::{SegmentId, Wal, first_version};
+use super::{SegmentId, Wal};
 use crate::storage::op::{BLOCK_BYTES, DiskOp};
 use crate::types::{Index, NodeId};
 
@@ -65,8 +66,7 @@ impl SegmentScan {
             }
             let (block, (version, sequence)) = block.zip(self.next)?;
             block.content(&rest).filter(|_| block.sequence == sequence)?;
-            let align = if version == first_version::VERSION { BLOCK_BYTES } else { ALIGN_BYTES };
-            self.offset += block.len_bytes().next_multiple_of(align) as u64;
+            self.offset = align(version, self.offset + block.len_bytes() as u64);
             (self.next, self.block_bytes) = (Some((version, sequence + 1)), 0);
         }
         Some(false)
@@ -74,10 +74,8 @@ impl SegmentScan {
 
     fn header_of(&self, bytes: &[u8]) -> Option<BlockHeader> {
         let place = Place { node: self.node, segment: self.id, offset: self.offset };
-        match self.next? {
-            (first_version::VERSION, _) => first_version::decode(place, bytes),
-            _ => BlockHeader::decode(place, bytes),
-        }
+        let (version, _) = self.next?;
+        decode_header(version, place, bytes)
     }
 }
 

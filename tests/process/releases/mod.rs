@@ -76,7 +76,7 @@ fn releases() -> Vec<String> {
 }
 
 /// Returns a client that calls only this member.
-fn client_of(cluster: &Cluster, number: usize) -> Client {
+pub(crate) fn client_of(cluster: &Cluster, number: usize) -> Client {
     let options = Options { discover: false, ..cluster.options.clone() };
     Client::new([&cluster.nodes[number].rpc_addr], options).expect("the address is well formed")
 }
