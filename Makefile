@@ -134,7 +134,8 @@ sim: binaries ## Run SEEDS (200) seeds of the simulated cluster, with a minute o
 PROCESS := $(CARGO) test $(CHECKED) --test process --
 # These modules mostly wait, so their tests share the machine. The others measure time or need all cores.
 CONCURRENT := auth:: backup:: bad_input:: bad_start:: chaos:: check:: commands:: config_files:: dev:: logs:: \
-	coordination:: credentials:: etcd_flags:: failover:: healing:: import:: membership:: namespaces:: same_flags:: tls::
+	coordination:: credentials:: etcd_flags:: failover:: healing:: import:: membership:: namespaces:: networks:: \
+	same_flags:: settings:: tls::
 # $(call process_tests,variables,arguments of the test harness)
 define process_tests
 $(1) CONCURRENT_CLUSTERS=1 $(PROCESS) $(2) --test-threads 4 $(CONCURRENT)

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::process::Command;
 
 use ::mokv::proto::etcdserverpb::{RangeResponse, StatusResponse};
-use ::mokv::rpc::certificates;
-use ::mokv::rpc::credentials::TlsSettings;
+use ::mokv::rpc::tls::TlsConfig;
+use ::mokv::rpc::tls::certificates;
 
 use crate::Result;
 use crate::grpc::Answer;
@@ -44,7 +44,9 @@ pub(crate) fn start(data: &Path, tls: bool) -> Result<Store> {
             .args(["--initial-cluster", &cluster.join(","), "--initial-cluster-state", "new"]);
         match &tls {
             None => drop(command.args(["--listen-client-urls", &client])),
-            Some(TlsSettings { cert_file, key_file, trusted_ca_file, .. }) => {
+            Some(TlsConfig { cert, key, trusted_ca, .. }) => {
+                let (cert_file, key_file, trusted_ca_file) =
+                    (&cert.path, &key.path, &trusted_ca.path);
                 let listen = format!("{client},https://{}", encrypted[i]);
                 command
                     .args(["--listen-client-urls", &listen, "--peer-client-cert-auth"])

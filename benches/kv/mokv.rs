@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use ::mokv::proto::api::{GetResponse, GetServersResponse};
-use ::mokv::rpc::certificates;
+use ::mokv::rpc::tls::certificates;
 
 use crate::Result;
 use crate::grpc::Answer;
@@ -42,8 +42,9 @@ pub(crate) fn start_with(
             .args(["--metrics-port", &own[2].to_string()]);
         if let Some(tls) = &tls {
             command.arg("--tls-allow-plaintext");
-            for (key, path) in tls.files() {
-                command.arg(format!("--{key}")).arg(path);
+            let files = [&tls.cert, &tls.key, &tls.trusted_ca, &tls.gossip_keys];
+            for (kind, file) in ["cert", "key", "trusted-ca", "gossip-key"].into_iter().zip(files) {
+                command.arg(format!("--tls-{kind}-file")).arg(&file.path);
             }
         }
         if i == 0 {

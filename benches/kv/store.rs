@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use mokv::rpc::certificates;
+use mokv::rpc::tls::certificates;
 use nix::time::ClockId;
 use nix::unistd::Pid;
 use prost::Message;
@@ -204,7 +204,7 @@ pub(crate) fn wait_for_port(addr: &str) -> Result<TcpStream> {
 /// Returns a TLS client that trusts the servers in `data`.
 fn connector(data: &Path) -> Result<TlsConnector> {
     let mut roots = RootCertStore::empty();
-    let authority = certificates::local(&data.join("tls"))?.trusted_ca_file;
+    let authority = certificates::local(&data.join("tls"))?.trusted_ca.path;
     roots.add(CertificateDer::from_pem_file(authority)?)?;
     let mut config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
     config.alpn_protocols = vec![b"h2".to_vec()];

@@ -65,6 +65,21 @@ impl Client {
         Ok(Client { pool: Arc::new(Pool::new(endpoints, options)?), login: None })
     }
 
+    /// Creates a client as [`Client::new`] does, whose `verifier` checks the certificates of servers.
+    /// [`Options::tls`] must be set, and have no CA.
+    ///
+    /// # Errors
+    /// As for [`Client::new`].
+    pub fn with_verifier(
+        endpoints: Vec<String>,
+        options: Options,
+        verifier: Arc<dyn rustls::client::danger::ServerCertVerifier>,
+    ) -> Result<Client, Error> {
+        let mut pool = Pool::new(endpoints, options)?;
+        pool.verifier = Some(verifier);
+        Ok(Client { pool: Arc::new(pool), login: None })
+    }
+
     /// Creates a client as [`Client::new`] does, and learns the members of the cluster.
     ///
     /// # Errors

@@ -21,6 +21,9 @@ use crate::options::Options;
 use crate::proto::v1::StatusRequest;
 use crate::proto::v1::admin_client::AdminClient;
 
+/// Checks the certificates of servers.
+pub(crate) type Verifier = Arc<dyn rustls::client::danger::ServerCertVerifier>;
+
 /// A connection, which opens at its first use. Clones share it.
 #[derive(Clone, Debug)]
 pub(crate) struct Connection {
@@ -36,8 +39,12 @@ struct State {
 }
 
 impl Connection {
-    pub(crate) fn new(addr: &str, options: &Options) -> Result<Connection, Error> {
-        let endpoint = endpoint(addr, options).map_err(|error| Error::Invalid {
+    pub(crate) fn new(
+        addr: &str,
+        options: &Options,
+        verifier: Option<&Verifier>,
+    ) -> Result<Connection, Error> {
+        let endpoint = endpoint(addr, options, verifier).map_err(|error| Error::Invalid {
             message: format!("endpoint {addr:?}: {}", innermost(&error)),
         })?;
         let mut tcp = HttpConnector::new();
@@ -97,17 +104,24 @@ impl Connection {
     }
 }
 
-fn endpoint(addr: &str, options: &Options) -> Result<Endpoint, tonic::transport::Error> {
+fn endpoint(
+    addr: &str,
+    options: &Options,
+    verifier: Option<&Verifier>,
+) -> Result<Endpoint, tonic::transport::Error> {
     let endpoint = match &options.tls {
         Some(tls) => {
             let endpoint = Endpoint::from_shared(format!("https://{addr}"))?;
             let tls = tls.clone().timeout(options.connect_timeout);
             // Unless the caller gave a name, tonic uses the host, and fails on the brackets of IPv6.
             let host = endpoint.uri().host().unwrap_or_default().replace(['[', ']'], "");
-            endpoint
-                .clone()
-                .tls_config(tls.clone())
-                .or_else(|_| endpoint.tls_config(tls.domain_name(host)))?
+            let secure = |tls| match verifier {
+                Some(verifier) => {
+                    endpoint.clone().tls_config_with_verifier(tls, Arc::clone(verifier))
+                }
+                None => endpoint.clone().tls_config(tls),
+            };
+            secure(tls.clone()).or_else(|_| secure(tls.domain_name(host)))?
         }
         None => Endpoint::from_shared(format!("http://{addr}"))?,
     };

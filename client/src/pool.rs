@@ -22,6 +22,8 @@ pub(crate) const MEMBERS_FRESH_FOR: Duration = Duration::from_secs(5);
 pub(crate) struct Pool {
     seeds: Vec<String>,
     options: Options,
+    /// Replaces the CAs of `options.tls`.
+    pub(crate) verifier: Option<crate::connection::Verifier>,
     state: Mutex<State>,
 }
 
@@ -62,7 +64,7 @@ impl Pool {
                 "an endpoint with https:// needs a CA certificate: set Options::tls, or --cacert";
             return Err(Error::Invalid { message: message.to_owned() });
         }
-        Ok(Pool { seeds, options, state: Mutex::default() })
+        Ok(Pool { seeds, options, verifier: None, state: Mutex::default() })
     }
 
     /// Returns the options of the client.
@@ -100,7 +102,7 @@ impl Pool {
         if let Some(connection) = state.connections.get(&addr).filter(|it| !it.is_closed()) {
             return Ok(connection.clone());
         }
-        let connection = Connection::new(&addr, &self.options)?;
+        let connection = Connection::new(&addr, &self.options, self.verifier.as_ref())?;
         state.connections.insert(addr, connection.clone());
         Ok(connection)
     }

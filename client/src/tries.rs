@@ -255,7 +255,9 @@ impl Client {
         let ask = |addr: String| {
             let client = self.clone();
             async move {
-                let connection = Connection::new(&addr, client.pool.options()).ok()?;
+                let connection =
+                    Connection::new(&addr, client.pool.options(), client.pool.verifier.as_ref())
+                        .ok()?;
                 client.cluster_at(&addr, connection).await.map(|cluster| (addr, cluster))
             }
         };

@@ -14,8 +14,9 @@ use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 use libfuzzer_sys::fuzz_target;
-use mokv::rpc::grpc::{Backend, CallEnd, Observer, Offer, Router, Security, serve};
-use mokv::runtime::TcpListener;
+use mokv::rpc::Scheme;
+use mokv::rpc::client::{Backend, CallEnd, Observer, PortConfig, Router, Services, serve};
+use mokv::runtime::{Address, Listener};
 use mokv::service::{CallId, Input, Limits, Method};
 use mokv::{gossip, raft, replica, service, storage, types};
 
@@ -30,13 +31,13 @@ fuzz_target!(|input: &[u8]| {
 });
 
 async fn run(started: Sender<SocketAddr>) {
-    let listener = TcpListener::bind(([127, 0, 0, 1], 0).into()).expect("a free port");
-    started.send(listener.local_addr().expect("it is bound")).expect("the fuzzer waits");
+    let listener = Listener::bind(&Address::Ip(([127, 0, 0, 1], 0).into())).expect("a free port");
+    started.send(listener.addr().as_ip().expect("it is bound")).expect("the fuzzer waits");
     let limits = Limits::new(MEMORY_BYTES, 1);
     let solo = RefCell::new(Solo::new(limits, MEMORY_BYTES).ready());
     let member = Rc::new(Member { solo, router: Router::new(0) });
-    let listeners = vec![(listener, Offer::default())];
-    serve(listeners, member, Rc::new(Ignored), Security::default(), limits, port::tick()).await;
+    let listeners = vec![(listener, Services::api(Scheme::Plaintext))];
+    serve(listeners, member, Rc::new(Ignored), PortConfig::default(), limits, port::tick()).await;
 }
 
 /// The real service, on a cluster of one without a disk.

@@ -11,6 +11,7 @@ use std::sync::mpsc::Sender;
 
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
+use mokv::rpc::Scheme;
 use mokv::rpc::peer::{PeerConfig, PeerEvents, PeerTransport};
 use mokv::types::{ClusterId, Format, NodeId};
 
@@ -22,12 +23,12 @@ fuzz_target!(|input: &[u8]| {
 });
 
 async fn run(started: Sender<SocketAddr>) {
-    let bind = SocketAddr::from(([127, 0, 0, 1], 0));
+    let listeners = vec![(SocketAddr::from(([127, 0, 0, 1], 0)).into(), Scheme::Plaintext)];
     let config =
-        PeerConfig { bind, node: NodeId(1), seed: 1, credentials: None, tunnel_from: None };
+        PeerConfig { listeners, node: NodeId(1), seed: 1, tls: None, tunnel_from: None };
     let transport = PeerTransport::start(config, Rc::new(Ignored)).expect("a free port");
     transport.set_cluster(ClusterId(7));
-    started.send(transport.local_addr()).expect("the fuzzer waits");
+    started.send(transport.local_addr().expect("it has a port")).expect("the fuzzer waits");
     port::tick().await;
 }
 
@@ -42,9 +43,9 @@ impl PeerEvents for Ignored {
     fn link_down(&self, _peer: NodeId) {}
     fn peer_linked(&self, _peer: NodeId, _format: Format) {}
     fn named_by(&self, _cluster: ClusterId) {}
-    fn packet(&self, _from: SocketAddr, _bytes: &[u8]) {}
-    fn push_pull_request(&self, _from: SocketAddr, body: Bytes) -> Option<Bytes> {
+    fn packet(&self, _from: &str, _bytes: &[u8]) {}
+    fn push_pull_request(&self, _from: &str, body: Bytes) -> Option<Bytes> {
         Some(body)
     }
-    fn push_pull_reply(&self, _to: SocketAddr, _result: Result<Bytes, String>) {}
+    fn push_pull_reply(&self, _to: &str, _result: Result<Bytes, String>) {}
 }

@@ -66,6 +66,8 @@ pub(super) struct Host {
     pub(super) is_turn_planned: bool,
     /// The required result of recovery after a corruption of its disk.
     pub(super) lied: Option<Answer>,
+    /// False if its own name resolves to a loopback address, as on Debian.
+    pub(super) sees_own_address: bool,
     /// Requests that were sent to its process and are not answered.
     pub(super) asked: BTreeSet<RequestId>,
     /// The identity on its disk.
@@ -147,6 +149,7 @@ impl Host {
             identity: None,
             identities: 0,
             moves: 0,
+            sees_own_address: plan.seed % 7 > 1,
             prng: Prng::new(plan.seed ^ (0x686f_7374 + ((number as u64) << 40))),
         }
     }
@@ -167,7 +170,7 @@ impl Host {
     }
 
     /// Returns the address that it announces to peers. Every other move changes the host name too.
-    fn peer_addr(&self) -> String {
+    pub(super) fn peer_addr(&self) -> String {
         format!("{}.v{}:8401", self.name(), self.moves / 2)
     }
 
@@ -291,7 +294,10 @@ impl Host {
             match action {
                 Action::Read(read) => {
                     let result = disk.read_at(read.file, read.offset, read.max_bytes);
-                    replica.file_read(read, result.map(Bytes::from), now_ms);
+                    replica.input(
+                        replica::Input::FileRead(Box::new(read), result.map(Bytes::from)),
+                        now_ms,
+                    );
                 }
                 Action::Changed(changes) => {
                     changes.into_iter().for_each(|change| copy.copy(change));
@@ -312,7 +318,7 @@ impl Host {
         gossip::Identity {
             id: identity.node,
             cluster: identity.cluster,
-            addr: self.addr(),
+            addr: if self.sees_own_address { self.addr() } else { ([127, 0, 1, 1], 8401).into() },
             peer_addr: self.peer_addr(),
             rpc_addr: format!("{name}:8400"),
             incarnation: self.clock.wall_ms(now_us),

@@ -14,8 +14,7 @@ mod damage;
 mod lines;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::net::SocketAddr;
-use std::{fmt, io};
+use std::fmt;
 
 use bytes::{Bytes, BytesMut};
 
@@ -31,11 +30,11 @@ use super::trace::Trace;
 use super::violation::Property;
 use super::workload::RequestId;
 use mokv::prng::Prng;
-use mokv::replica::{self, DiskQueue, Event, FileRead, PeerMessage, Replica, Seeds, Step};
+use mokv::replica::{self, Answer, DiskQueue, Event, FileRead, PeerMessage, Replica, Step};
 use mokv::service::{self, CallId, Job, Limits, Request, Service, Shard};
 use mokv::storage::DiskOp;
 use mokv::store::{Table, Version};
-use mokv::types::{ClusterId, Format, Index, NodeId};
+use mokv::types::{ClusterId, Index, NodeId};
 
 /// The time to load one KiB of a snapshot into the store, in µs. A few items stand for millions.
 const LOAD_KIB_US: u64 = 20_000;
@@ -50,36 +49,14 @@ const GOAWAY_US: u64 = 5_000;
 /// An input of a process.
 #[derive(Debug)]
 pub(super) enum Input {
-    Message {
-        from: NodeId,
-        body: Bytes,
-    },
-    /// A further part of a message has arrived, this many ms after the first.
-    Receiving(NodeId, u64),
-    DialRefused(NodeId),
-    LinkUp(NodeId),
-    LinkDown(NodeId),
-    /// This peer established a link, perhaps in place of a broken one.
-    PeerLinked(NodeId, Format),
-    /// A member of this cluster tried to connect to this server, which has no cluster.
-    NamedBy(ClusterId),
-    Packet {
-        from: SocketAddr,
-        bytes: Bytes,
-    },
+    Replica(replica::Input),
     PushPull {
-        from: SocketAddr,
+        from: String,
         origin: Origin,
         bytes: Bytes,
     },
-    PushPullReply {
-        from: SocketAddr,
-        reply: Option<Bytes>,
-    },
-    Seeds(Seeds),
     /// A write has completed or failed.
     Written(DiskQueue, DiskOp),
-    FileRead(Box<FileRead>, io::Result<Bytes>),
     Open(RequestId, Box<Rpc>),
     /// A client sends a further message, or cancels its call.
     Continue(RequestId, Option<Box<Request>>),
@@ -127,11 +104,11 @@ pub(super) enum Action {
         kind: Kind,
     },
     Packet {
-        to: SocketAddr,
+        to: String,
         bytes: Bytes,
     },
     PushPull {
-        to: SocketAddr,
+        to: String,
         bytes: Bytes,
     },
     PushPullReply {
@@ -283,7 +260,7 @@ impl Server {
 
     /// Returns the cluster that it is a member of.
     pub(super) fn cluster(&self) -> Option<ClusterId> {
-        self.service.replica.storage().identity().cluster
+        self.service.replica().storage().identity().cluster
     }
 
     /// Returns whether it was told to stop, or is about to exit because it was removed.
@@ -294,8 +271,8 @@ impl Server {
     /// Handles all inputs and executes the resulting actions.
     pub(super) fn run(&mut self, turn: &mut Turn<'_>) {
         let inbox = std::mem::take(&mut self.inbox);
-        let metered = self.service.replica.store().work();
-        turn.watch.begins_turn(&self.service.replica);
+        let metered = self.service.replica().store().work();
+        turn.watch.begins_turn(self.service.replica());
         self.excuse_unknown_outcomes();
         if turn.timers_first {
             self.handle_all(VecDeque::new(), turn);
@@ -307,7 +284,7 @@ impl Server {
         } else {
             self.handle_all(inbox, turn);
         }
-        turn.work += self.service.replica.store().work() - metered;
+        turn.work += self.service.replica().store().work() - metered;
         if !self.service.has_withdrawals() {
             turn.watch.has_withdrawn(self.id);
         }
@@ -316,9 +293,9 @@ impl Server {
             && !self.service.is_withdrawing(turn.now_ms)
             && !std::mem::replace(&mut self.is_stopped, true)
         {
-            self.service.replica.stop(turn.now_ms);
+            self.service.tell(replica::Input::Stop, turn.now_ms);
         }
-        if self.is_stopped && !self.is_fenced && self.service.replica.is_drained() {
+        if self.is_stopped && !self.is_fenced && self.service.replica().is_drained() {
             turn.actions.push(Action::Exit(self.why.clone()));
         }
     }
@@ -334,14 +311,18 @@ impl Server {
         let mut has_more = true;
         while has_more && !self.is_fenced {
             self.excuse_unknown_outcomes();
-            has_more = self.service.replica.advance(turn.now_ms);
-            while let Some(action) = self.service.replica.poll() {
+            has_more = self.service.advance(turn.now_ms, |answer, replica| {
+                if let Answer::Serve(reads) = answer {
+                    reads.iter().for_each(|id| turn.watch.serves(request_of(*id), replica));
+                }
+            });
+            while let Some(action) = self.service.poll_replica() {
                 self.execute(action, turn);
                 if self.is_fenced {
                     return;
                 }
             }
-            turn.watch.stepped(self.id, &self.service.replica);
+            turn.watch.stepped(self.id, self.service.replica());
             has_more |= self.work(turn) | self.execute_calls(turn);
             self.shard.has_caught_up = self.service.may_shards_answer();
         }
@@ -369,30 +350,20 @@ impl Server {
     }
 
     fn handle(&mut self, input: Input, turn: &mut Turn<'_>) {
-        let (replica, now_ms) = (&mut self.service.replica, turn.now_ms);
+        let (service, now_ms) = (&mut self.service, turn.now_ms);
         match input {
-            Input::Message { from, body } => replica.message(from, body, now_ms),
-            Input::Receiving(peer, since_ms) => replica.receiving(peer, since_ms, now_ms),
-            Input::DialRefused(peer) => replica.dial_refused(peer, now_ms),
-            Input::LinkUp(peer) => replica.link_up(peer),
-            Input::LinkDown(peer) => replica.link_down(peer),
-            Input::PeerLinked(peer, latest) => replica.peer_linked(peer, latest),
-            Input::NamedBy(cluster) => replica.named_by(cluster),
-            Input::Packet { from, bytes } => replica.packet(from, &bytes, now_ms),
+            Input::Replica(input) => service.tell(input, now_ms),
             Input::PushPull { from, origin, bytes } => {
-                let reply = replica.push_pull_request(from, &bytes, now_ms);
+                let reply = service.push_pull(from, &bytes, now_ms);
                 turn.actions.push(Action::PushPullReply { to: origin, reply });
             }
-            Input::PushPullReply { from, reply } => replica.push_pull_reply(from, reply, now_ms),
-            Input::Seeds(seeds) => replica.seeds(seeds, now_ms),
             Input::Written(queue, op) => match turn.disk.complete(&op) {
-                Ok(()) => replica.disk_done(queue, now_ms),
+                Ok(()) => service.tell(replica::Input::DiskDone(queue), now_ms),
                 Err(DiskFault::Full) if op.can_wait_for_room() => {
-                    replica.disk_full(queue, op, now_ms);
+                    service.tell(replica::Input::DiskFull(queue, op), now_ms);
                 }
                 Err(fault) => self.fence(fault.to_string(), turn),
             },
-            Input::FileRead(read, result) => replica.file_read(*read, result, now_ms),
             Input::Open(request, rpc) => self.open(request, *rpc, turn),
             Input::Continue(request, message) => {
                 self.continue_call(request, message.map(|it| *it), turn)
@@ -407,16 +378,16 @@ impl Server {
             Input::StopListening => self.stop_listening(now_ms),
             Input::Transfer => {
                 // Only the leader accepts this; the operator asks all servers.
-                let _ = replica.transfer_leadership(None, now_ms);
+                let _ = service.tamper().transfer_leadership(None, now_ms);
             }
             Input::Leave => {
                 // The last voter and a server without a cluster refuse this.
-                let _ = replica.leave(true, now_ms);
+                let _ = service.tamper().leave(true, now_ms);
             }
-            Input::Stay => replica.stay(None),
+            Input::Stay => service.tamper().stay(None),
             Input::Remove(id) => {
                 // A server refuses this if it knows no leader, or the member is alive.
-                let _ = replica.remove(id, true, now_ms);
+                let _ = service.tamper().remove(id, true, now_ms);
             }
             Input::Stop => {
                 self.service.drain(now_ms);
@@ -427,22 +398,14 @@ impl Server {
         }
     }
 
-    fn execute(&mut self, action: replica::Action<CallId>, turn: &mut Turn<'_>) {
+    fn execute(&mut self, action: replica::Action, turn: &mut Turn<'_>) {
         use replica::Action as Do;
         match action {
             Do::Send { to, message } => self.send(to, &message, turn),
             Do::Write { queue, op } => turn.write(queue, op),
             Do::Read(read) => self.read(read, turn),
-            Do::Serve(calls) => {
-                calls
-                    .iter()
-                    .for_each(|id| turn.watch.serves(request_of(*id), &self.service.replica));
-                self.service.serve(calls, turn.now_ms);
-            }
-            Do::Written(calls) => self.service.written(calls, turn.now_ms),
-            Do::Failed(calls, failure) => self.service.failed(calls, failure, turn.now_ms),
             Do::Changed(changes) => {
-                self.shard.has_caught_up &= !self.service.replica.store().auth().is_enabled();
+                self.shard.has_caught_up &= !self.service.replica().store().auth().is_enabled();
                 changes.into_iter().for_each(|change| self.shard.keys.copy(change));
             }
             Do::Cleared => {
@@ -469,7 +432,9 @@ impl Server {
             Do::Fail(error) if error.is_damage() => self.stop_to_heal(true, turn),
             Do::Differs(_) => self.stop_to_heal(false, turn),
             Do::LostEntries { .. } => self.stop_to_heal(true, turn),
-            Do::Healed => turn.actions.push(Action::Healed(self.service.replica.status().applied)),
+            Do::Healed => {
+                turn.actions.push(Action::Healed(self.service.replica().status().applied))
+            }
             Do::NoRoomToHeal => self.fence("no room to heal".to_owned(), turn),
             Do::Fail(error) => self.fence(error.to_string(), turn),
             Do::Event(event) => self.note(&event, turn),
@@ -478,9 +443,9 @@ impl Server {
     }
 
     fn send(&self, to: NodeId, message: &PeerMessage, turn: &mut Turn<'_>) {
-        turn.watch.sends(self.id, to, message, &self.service.replica);
+        turn.watch.sends(self.id, to, message, self.service.replica());
         let kind = match message {
-            _ if self.service.replica.is_urgent(message) => Kind::Urgent,
+            _ if self.service.replica().is_urgent(message) => Kind::Urgent,
             PeerMessage::Raft(_) => Kind::Consensus,
             PeerMessage::Propose(_) => Kind::Proposal,
             _ => Kind::Ordered,
@@ -494,12 +459,14 @@ impl Server {
     fn read(&self, read: FileRead, turn: &mut Turn<'_>) {
         let result = turn.disk.read(read.file, read.offset, read.max_bytes);
         let mut after_us = turn.disk.read_delay_us();
-        if self.service.replica.is_loading() {
+        if self.service.replica().is_loading() {
             let len_bytes = result.as_ref().map_or(0, Bytes::len) as u64;
             after_us += LOAD_KIB_US * len_bytes / 1024;
         }
-        turn.actions
-            .push(Action::Later { after_us, input: Input::FileRead(Box::new(read), result) });
+        turn.actions.push(Action::Later {
+            after_us,
+            input: Input::Replica(replica::Input::FileRead(Box::new(read), result)),
+        });
     }
 
     /// Traces an event. A rejected message is a violation, because all servers here are correct.
@@ -510,11 +477,11 @@ impl Server {
                 turn.watch.report(Property::Messages, detail);
             }
             Event::Member { id, .. } => {
-                if let Some(member) = self.service.replica.gossip().member(*id) {
+                if let Some(member) = self.service.replica().gossip().member(*id) {
                     turn.watch.hears(
                         self.id,
                         member,
-                        self.service.replica.status().cluster.is_some(),
+                        self.service.replica().status().cluster.is_some(),
                     );
                 }
             }
@@ -528,10 +495,10 @@ impl Server {
 
     fn check(&self, step: &Step, turn: &mut Turn<'_>) {
         match step {
-            Step::Persist(persist) => turn.watch.persists(self.id, persist, &self.service.replica),
+            Step::Persist(persist) => turn.watch.persists(self.id, persist, self.service.replica()),
             Step::Persisted(number) => turn.watch.persisted(self.id, *number),
             Step::Applied(entry) => {
-                turn.watch.applies(self.id, entry, &self.service.replica, turn.now_us)
+                turn.watch.applies(self.id, entry, self.service.replica(), turn.now_us)
             }
             Step::Hashed(..) if self.is_flipped() => {}
             Step::Hashed(index, keys, history) => {

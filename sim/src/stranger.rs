@@ -27,8 +27,8 @@ pub(super) struct Stranger {
 /// A message that it sends.
 #[derive(Debug)]
 pub(super) enum Sent {
-    Packet { to: SocketAddr, bytes: Bytes },
-    PushPull { to: SocketAddr, bytes: Bytes },
+    Packet { to: String, bytes: Bytes },
+    PushPull { to: String, bytes: Bytes },
 }
 
 impl Stranger {
@@ -53,7 +53,7 @@ impl Stranger {
     }
 
     /// Returns the messages that it sends now, and the time of the next call, in µs.
-    pub(super) fn act(&mut self, hosts: &[SocketAddr], now_us: u64) -> (Vec<Sent>, u64) {
+    pub(super) fn act(&mut self, hosts: &[String], now_us: u64) -> (Vec<Sent>, u64) {
         let now_ms = now_us / 1_000;
         self.gossip.tick(now_ms);
         if now_ms >= self.ask_at_ms {

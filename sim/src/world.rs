@@ -444,7 +444,7 @@ impl World {
     /// Returns the leader; if several servers claim to lead, the one of the latest term.
     pub(super) fn leader(&self) -> Option<usize> {
         let outline =
-            |host: &Host| host.server().map(|server| server.service.replica.raft().outline());
+            |host: &Host| host.server().map(|server| server.service.replica().raft().outline());
         let leads = self.hosts.iter().filter_map(|host| Some((host.number, outline(host)?)));
         let leaders = leads.filter(|(_, outline)| outline.role == RoleName::Leader);
         leaders.max_by_key(|(_, outline)| outline.hard_state.term).map(|(at, _)| at)

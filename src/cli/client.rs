@@ -4,7 +4,7 @@ use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use mokv_client::{Certificate, Client, ClientTlsConfig, Credentials, Identity, Options};
+use mokv_client::{Client, ClientTlsConfig, Credentials, Identity, Options};
 
 use super::environment::{self, Unknown};
 use super::exit::{CliError, tell};
@@ -79,7 +79,9 @@ impl ClientArgs {
     {
         let options = self.options()?;
         let credentials = self.credentials()?;
-        on_this_thread(async { work(client(self.endpoints(), options, credentials)?).await })
+        on_this_thread(async {
+            work(client(self.endpoints(), options, self.cacert.as_deref(), credentials)?).await
+        })
     }
 
     fn credentials(&self) -> Result<Option<Credentials>, CliError> {
@@ -96,7 +98,7 @@ impl ClientArgs {
         if self.endpoints().is_empty() {
             return Err(CliError::Usage("--endpoints is empty; give HOST:PORT".to_owned()));
         }
-        let mut tls = self.cacert.as_deref().map(trusting).transpose()?;
+        let mut tls = self.cacert.as_ref().map(|_| ClientTlsConfig::new());
         if let Some(key) = &self.key_file {
             let lone = || CliError::Usage("--key needs its certificate; give --cert".to_owned());
             let identity = identity(self.cert.as_deref().ok_or_else(lone)?, key)?;
@@ -118,7 +120,12 @@ impl ClientArgs {
         let credentials = self.credentials()?;
         on_this_thread(async {
             let client_at = |endpoint: &String| {
-                let client = client(vec![endpoint.clone()], options.clone(), credentials.clone())?;
+                let client = client(
+                    vec![endpoint.clone()],
+                    options.clone(),
+                    self.cacert.as_deref(),
+                    credentials.clone(),
+                )?;
                 Ok((endpoint.clone(), client))
             };
             let clients: Result<_, CliError> = self.endpoints().iter().map(client_at).collect();
@@ -127,12 +134,22 @@ impl ClientArgs {
     }
 }
 
-fn client(
+/// Returns a client that trusts the file `cacert` as a member would.
+pub(super) fn client(
     endpoints: Vec<String>,
     options: Options,
+    cacert: Option<&Path>,
     credentials: Option<Credentials>,
 ) -> Result<Client, CliError> {
-    let client = Client::new(endpoints, options).map_err(|it| CliError::Usage(it.to_string()))?;
+    let client = match cacert {
+        Some(cacert) => {
+            let verifier =
+                crate::server::server_verifier(&read(cacert)?).map_err(|it| about(cacert, &it))?;
+            Client::with_verifier(endpoints, options, verifier)
+        }
+        None => Client::new(endpoints, options),
+    };
+    let client = client.map_err(|it| CliError::Usage(it.to_string()))?;
     Ok(match credentials {
         Some(credentials) => client.with_credentials(credentials),
         None => client,
@@ -145,13 +162,6 @@ pub(super) async fn check_credentials(client: &Client) -> Result<(), CliError> {
         Err(error) if error.is_unauthenticated() => Err(error.into()),
         Ok(()) | Err(_) => Ok(()),
     }
-}
-
-/// Returns the TLS configuration of a client that trusts the authority in the file `cacert`.
-pub(super) fn trusting(cacert: &Path) -> Result<ClientTlsConfig, CliError> {
-    let text = read(cacert)?;
-    pem::certificates(&text).map_err(|problem| about(cacert, &problem))?;
-    Ok(ClientTlsConfig::new().ca_certificate(Certificate::from_pem(text)))
 }
 
 fn identity(cert_file: &Path, key_file: &Path) -> Result<Identity, CliError> {

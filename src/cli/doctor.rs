@@ -16,7 +16,7 @@ pub(crate) struct DoctorArgs {
 }
 
 pub(crate) fn run(args: DoctorArgs) -> Result<(), CliError> {
-    let config::Resolved { settings, warnings } = config::resolve(&args.serve)?;
+    let config::Resolved { settings, warnings, .. } = config::resolve(&args.serve)?;
     let mut checks = preflight::run_with_disk_io(&settings);
     checks.extend(warnings);
     checks.push(preflight::check_data(&settings.data_dir));

@@ -3,15 +3,20 @@
 use super::config::{self, Resolved, ServeArgs};
 use super::exit::{CliError, Exit};
 use super::parent;
-use crate::server::{self, logging};
+use crate::server::preflight::Check;
+use crate::server::{self, Settings, logging};
 
 pub(crate) fn run(args: ServeArgs) -> Result<(), CliError> {
-    start(config::resolve(&args)?, None)
+    let Resolved { settings, warnings, .. } = config::resolve(&args)?;
+    start(settings, warnings, None)
 }
 
 /// Starts the log, with `warning` as its first line, and runs the server.
-pub(super) fn start(resolved: Resolved, warning: Option<String>) -> Result<(), CliError> {
-    let Resolved { settings, warnings } = resolved;
+pub(super) fn start(
+    settings: Settings,
+    warnings: Vec<Check>,
+    warning: Option<String>,
+) -> Result<(), CliError> {
     parent::end_with_parent()?;
     logging::start(&settings)
         .map_err(|error| CliError::Failed(format!("cannot start logging: {error}")))?;

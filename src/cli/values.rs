@@ -51,7 +51,8 @@ pub(super) fn milliseconds(text: &str) -> Result<u64, String> {
     })
 }
 
-fn duration(text: &str) -> Option<Duration> {
+/// Parses a duration with units.
+pub(super) fn duration(text: &str) -> Option<Duration> {
     // To humantime, `10M` is ten months.
     humantime::parse_duration(&text.to_ascii_lowercase()).ok().filter(|time| *time <= MAX_DURATION)
 }

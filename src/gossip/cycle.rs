@@ -1,7 +1,6 @@
 //! Runs the periodic work: probes, indirect probes, suspicion timeouts and gossip rounds.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 
 use crate::types::NodeId;
 
@@ -49,9 +48,9 @@ impl Gossip {
     }
 
     /// Pings `target` on behalf of another member.
-    pub(super) fn relay(&mut self, origin: Origin, target: NodeId, addr: SocketAddr, now_ms: u64) {
+    pub(super) fn relay(&mut self, origin: Origin, target: NodeId, addr: String, now_ms: u64) {
         let seq = self.take_seq();
-        if self.relays.begin(seq, target, origin, now_ms, self.config.probe_timeout_ms) {
+        if self.relays.begin(seq, target, origin.clone(), now_ms, self.config.probe_timeout_ms) {
             self.send(addr, target, Body::Ping { seq, target }, now_ms);
         } else {
             self.send(origin.addr, origin.id, Body::Nack { seq: origin.seq }, now_ms);
@@ -131,7 +130,7 @@ impl Gossip {
     }
 
     fn send_to(&mut self, id: NodeId, body: Body, now_ms: u64) {
-        if let Some(addr) = self.table.get(id).map(|member| member.addr) {
+        if let Some(addr) = self.table.get(id).map(|member| member.peer_addr.clone()) {
             self.send(addr, id, body, now_ms);
         }
     }

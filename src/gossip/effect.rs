@@ -1,7 +1,6 @@
 //! Defines the effects that the driver executes, and queues them until it polls.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::net::SocketAddr;
 
 use bytes::Bytes;
 
@@ -19,7 +18,7 @@ pub enum Effect {
     /// Send one datagram.
     SendPacket {
         /// The destination.
-        to: SocketAddr,
+        to: String,
         /// The whole datagram.
         bytes: Bytes,
     },
@@ -28,7 +27,7 @@ pub enum Effect {
     /// [`push_pull_failed`](super::Gossip::push_pull_failed) if there is none.
     PushPull {
         /// The destination.
-        to: SocketAddr,
+        to: String,
         /// The whole request.
         bytes: Bytes,
     },
@@ -51,11 +50,11 @@ impl Outbox {
         self.changed.insert(id);
     }
 
-    pub(super) fn packet(&mut self, to: SocketAddr, bytes: Bytes) {
+    pub(super) fn packet(&mut self, to: String, bytes: Bytes) {
         self.push(Effect::SendPacket { to, bytes });
     }
 
-    pub(super) fn push_pull(&mut self, to: SocketAddr, bytes: Bytes) {
+    pub(super) fn push_pull(&mut self, to: String, bytes: Bytes) {
         self.push(Effect::PushPull { to, bytes });
     }
 

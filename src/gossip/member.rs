@@ -65,7 +65,7 @@ pub struct Member {
     pub name: String,
     /// The cluster that the member reports.
     pub cluster: Option<ClusterId>,
-    /// The address for gossip.
+    /// The address as the member itself sees it. Others may not reach it there.
     pub addr: SocketAddr,
     /// `host:port` for Raft peers.
     pub peer_addr: String,

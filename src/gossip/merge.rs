@@ -55,8 +55,10 @@ impl Gossip {
             Ordering::Less => self.rumours.push(update.id),
             Ordering::Equal if update.metadata == own.metadata() => {}
             Ordering::Equal | Ordering::Greater => {
-                if update.verdict == Verdict::Alive && update.metadata.addr != own.addr {
-                    self.ask_duplicate(update.metadata.addr, now_ms);
+                if let Some(at) =
+                    self.elsewhere(update).filter(|_| update.verdict == Verdict::Alive)
+                {
+                    self.ask_duplicate(at, now_ms);
                 }
                 self.counts.refutations += 1;
                 if update.verdict.state() == State::Suspect {

@@ -54,7 +54,7 @@ pub(super) struct PushPull {
 }
 
 /// The reason why a message was refused. A refused message has no effect.
-#[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
+#[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum PacketError {
     /// The message ends before it is complete.
     #[error("the message is cut short")]
@@ -91,7 +91,7 @@ pub enum PacketError {
     #[error("another process, at {at}, runs with this node's identity")]
     Duplicate {
         /// The address of that process.
-        at: SocketAddr,
+        at: String,
     },
     /// The message is a ping for a member that used to have this address.
     #[error("the message is a probe of {target}, which is not this node")]

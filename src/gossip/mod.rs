@@ -31,6 +31,9 @@
 //! **Dead members are still pinged**, one random one in each period, and told that they count as
 //! dead. So the halves of a healed partition find each other again.
 //!
+//! **Members are reached by the addresses that they advertise**, which the driver resolves. Only an
+//! answer goes to the address that its question came from.
+//!
 //! **Clusters do not mix.** Every message has its sender's cluster, and every update that of its
 //! member. Different clusters refuse each other. A node without a cluster may talk to all,
 //! unless it is [hidden](Config::is_hidden).
@@ -64,8 +67,6 @@ mod table;
 #[cfg(test)]
 mod testing;
 mod wire;
-
-use std::net::SocketAddr;
 
 use crate::prng::Prng;
 use crate::types::{ClusterId, NodeId, Timing};
@@ -155,11 +156,11 @@ impl Gossip {
 
     /// Requests the table of each seed. Call it again, with names resolved anew, while
     /// [`is_alone`](Gossip::is_alone) returns true.
-    pub fn join(&mut self, seeds: &[SocketAddr], now_ms: u64) {
+    pub fn join(&mut self, seeds: &[String], now_ms: u64) {
         self.forgive_stall(now_ms);
-        let own = self.config.identity.addr;
+        let own = self.config.identity.peer_addr.clone();
         for seed in seeds.iter().filter(|seed| **seed != own) {
-            self.request_push_pull(*seed, None, now_ms);
+            self.request_push_pull(seed.clone(), None, now_ms);
         }
     }
 
@@ -238,12 +239,7 @@ impl Gossip {
     /// # Errors
     /// When the datagram is damaged, has another version, cluster or kind, or is meant for another
     /// member. It then has no effect; the driver may log it.
-    pub fn packet(
-        &mut self,
-        from: SocketAddr,
-        bytes: &[u8],
-        now_ms: u64,
-    ) -> Result<(), PacketError> {
+    pub fn packet(&mut self, from: &str, bytes: &[u8], now_ms: u64) -> Result<(), PacketError> {
         self.forgive_stall(now_ms);
         let Packet { sender, body, updates } = wire::decode_packet(bytes)?;
         self.check_sender(sender)?;
@@ -271,12 +267,6 @@ impl Gossip {
     /// Returns all members by id, including this node and the dead and departed ones.
     pub fn members(&self) -> impl Iterator<Item = &Member> {
         self.table.members()
-    }
-
-    /// Returns true if a member at this address is alive.
-    #[must_use]
-    pub fn is_alive_at(&self, addr: SocketAddr) -> bool {
-        self.table.members().any(|member| member.addr == addr && member.state == State::Alive)
     }
 
     /// Returns the entry of one member.
@@ -345,12 +335,13 @@ impl Gossip {
         self.config.is_hidden && self.table.own().cluster.is_none()
     }
 
-    fn answer(&mut self, from: SocketAddr, sender: NodeId, body: Body, now_ms: u64) {
+    fn answer(&mut self, from: &str, sender: NodeId, body: Body, now_ms: u64) {
         match body {
-            Body::Ping { seq, .. } => self.send(from, sender, Body::Ack { seq }, now_ms),
+            Body::Ping { seq, .. } => self.send(from.to_owned(), sender, Body::Ack { seq }, now_ms),
             Body::PingReq { seq, target, addr } => {
-                let origin = Origin { addr: from, id: sender, seq };
-                self.relay(origin, target, addr, now_ms);
+                let origin = Origin { addr: from.to_owned(), id: sender, seq };
+                let known = self.table.get(target).map(|member| member.peer_addr.clone());
+                self.relay(origin, target, known.unwrap_or_else(|| addr.to_string()), now_ms);
             }
             Body::Ack { seq } => {
                 self.round_trips.acked(seq, sender, now_ms);
@@ -366,8 +357,8 @@ impl Gossip {
     }
 
     /// Sends a packet to the member `whom`, and fills it with updates.
-    fn send(&mut self, to: SocketAddr, whom: NodeId, body: Body, now_ms: u64) {
-        if to == self.config.identity.addr {
+    fn send(&mut self, to: String, whom: NodeId, body: Body, now_ms: u64) {
+        if to == self.config.identity.peer_addr {
             // Another member had this node's address before, and is not reachable there.
             return;
         }
@@ -426,7 +417,7 @@ impl Gossip {
 mod tests {
     use bytes::Bytes;
 
-    use super::testing::{addr, identity};
+    use super::testing::{addr, at, identity};
     use super::*;
 
     fn node(id: u64) -> Gossip {
@@ -436,11 +427,11 @@ mod tests {
     /// Returns two nodes that know each other, at 100 ms.
     fn pair() -> (Gossip, Gossip) {
         let (mut one, mut two) = (node(1), node(2));
-        two.join(&[addr(1)], 100);
+        two.join(&[at(1)], 100);
         let Some(Effect::PushPull { to, bytes }) = two.poll() else { panic!("it asks the seed") };
-        assert_eq!(to, addr(1));
+        assert_eq!(to, at(1));
         let reply = one.push_pull_request(&bytes, 100).expect("it answers");
-        assert_eq!(two.push_pull_reply(&reply, 100), Ok(None));
+        assert_eq!(two.push_pull_reply(&reply, 100), Ok((NodeId(1), None)));
         (drained(one), drained(two))
     }
 
@@ -456,11 +447,11 @@ mod tests {
     fn exchange(from: &mut Gossip, to: &mut Gossip) -> Result<Option<ClusterId>, PacketError> {
         let (_, request) = question(from);
         let reply = to.push_pull_request(&request, 0).expect("it answers");
-        from.push_pull_reply(&reply, 0)
+        from.push_pull_reply(&reply, 0).map(|(_, cluster)| cluster)
     }
 
     /// Returns the next push-pull request of a node, and its destination.
-    fn question(gossip: &mut Gossip) -> (SocketAddr, Bytes) {
+    fn question(gossip: &mut Gossip) -> (String, Bytes) {
         let question = std::iter::from_fn(|| gossip.poll()).find_map(|effect| match effect {
             Effect::PushPull { to, bytes } => Some((to, bytes)),
             Effect::Changed(_) | Effect::SendPacket { .. } => None,
@@ -472,13 +463,14 @@ mod tests {
     fn the_later_of_two_processes_with_one_identity_gets_an_error() {
         let (mut first, mut second) = duplicates();
         (first, second) = (drained(first), drained(second));
-        second.join(&[addr(1)], 0);
+        second.join(&[at(1)], 0);
         let told = exchange(&mut second, &mut first);
-        assert_eq!(told, Err(PacketError::Duplicate { at: addr(1) }));
-        first.join(&[addr(8)], 0);
+        assert_eq!(told, Err(PacketError::Duplicate { at: at(1) }));
+        first.join(&[at(8)], 0);
         let Some(Effect::PushPull { bytes, .. }) = first.poll() else { panic!("it asks") };
-        let itself = first.push_pull_request(&bytes, 0);
-        assert_eq!(itself, Err(PacketError::OwnId), "a node that dialled itself is no duplicate");
+        let reply = first.push_pull_request(&bytes, 0).unwrap();
+        let itself = first.push_pull_reply(&reply, 0);
+        assert_eq!(itself, Ok((NodeId(1), None)), "a node that dialled itself is no duplicate");
     }
 
     #[test]
@@ -486,34 +478,34 @@ mod tests {
         let (first, second) = duplicates();
         let (mut first, mut second, mut other) =
             (drained(first), drained(second), drained(node(2)));
-        second.join(&[addr(2)], 0);
+        second.join(&[at(2)], 0);
         assert_eq!(exchange(&mut second, &mut other), Ok(None));
-        first.join(&[addr(2)], 0);
+        first.join(&[at(2)], 0);
         assert_eq!(exchange(&mut first, &mut other), Ok(None));
         let (to, request) = question(&mut first);
-        assert_eq!(to, addr(9), "it asks where its identity is used");
+        assert_eq!(to, at(9), "it asks where its identity is used");
         second.push_pull_request(&request, 0).expect("a request alone proves nothing");
         let told = exchange(&mut second, &mut first);
-        assert_eq!(told, Err(PacketError::Duplicate { at: addr(1) }));
+        assert_eq!(told, Err(PacketError::Duplicate { at: at(1) }));
     }
 
     #[test]
     fn a_hidden_node_meets_only_nodes_that_have_a_cluster() {
         let mut hidden = Gossip::new(Config { is_hidden: true, ..Config::lan(identity(1), 1) }, 0);
         let mut other = node(2);
-        hidden.join(&[addr(2)], 0);
+        hidden.join(&[at(2)], 0);
         assert_eq!(exchange(&mut hidden, &mut other), Ok(None));
-        other.join(&[addr(1)], 0);
+        other.join(&[at(1)], 0);
         let (_, request) = question(&mut other);
         assert_eq!(hidden.push_pull_request(&request, 0), Err(PacketError::Hidden));
         assert!(hidden.is_alone() && other.is_alone());
 
         other.set_cluster(ClusterId(7));
-        hidden.join(&[addr(2)], 0);
+        hidden.join(&[at(2)], 0);
         assert_eq!(exchange(&mut hidden, &mut other), Ok(Some(ClusterId(7))));
         hidden.set_cluster(ClusterId(7));
         let mut newcomer = node(3);
-        newcomer.join(&[addr(1)], 0);
+        newcomer.join(&[at(1)], 0);
         assert_eq!(exchange(&mut newcomer, &mut hidden), Ok(Some(ClusterId(7))));
     }
 
@@ -536,9 +528,9 @@ mod tests {
     #[test]
     fn a_ping_is_answered_to_where_it_came_from() {
         let (mut one, two) = pair();
-        assert_eq!(one.packet(addr(77), &ping(&two, NodeId(1)), 100), Ok(()));
+        assert_eq!(one.packet(&at(77), &ping(&two, NodeId(1)), 100), Ok(()));
         let Some(Effect::SendPacket { to, bytes }) = one.poll() else { panic!("it answers") };
-        assert_eq!(to, addr(77));
+        assert_eq!(to, at(77));
         let packet = wire::decode_packet(&bytes).expect("its own packet");
         assert_eq!(packet.body, Body::Ack { seq: 1 });
     }
@@ -546,7 +538,7 @@ mod tests {
     #[test]
     fn a_ping_for_another_identity_is_not_answered() {
         let (mut one, two) = pair();
-        let refused = one.packet(addr(2), &ping(&two, NodeId(9)), 100);
+        let refused = one.packet(&at(2), &ping(&two, NodeId(9)), 100);
         assert_eq!(refused, Err(PacketError::NotForUs { target: NodeId(9) }));
         assert_eq!(one.poll(), None);
     }
@@ -555,8 +547,8 @@ mod tests {
     fn a_node_refuses_its_own_messages() {
         let mut one = node(1);
         let own = ping(&one, NodeId(1));
-        assert_eq!(one.packet(addr(1), &own, 0), Err(PacketError::OwnId));
-        one.join(&[addr(1)], 0);
+        assert_eq!(one.packet(&at(1), &own, 0), Err(PacketError::OwnId));
+        one.join(&[one.config.identity.peer_addr.clone()], 0);
         assert_eq!(one.poll(), None, "a node does not join itself");
     }
 
@@ -588,7 +580,7 @@ mod tests {
     fn the_queue_of_messages_is_bounded() {
         let (mut one, two) = pair();
         for _ in 0..5_000 {
-            assert_eq!(one.packet(addr(2), &ping(&two, NodeId(1)), 100), Ok(()));
+            assert_eq!(one.packet(&at(2), &ping(&two, NodeId(1)), 100), Ok(()));
         }
         let waiting = std::iter::from_fn(|| one.poll()).count();
         assert_eq!(waiting, 1024);

@@ -1,11 +1,9 @@
 //! Exchanges whole tables over a stream, to join a cluster and to repair missed updates. The
 //! receiver merges the request before it replies, so both nodes have the same table afterwards.
 
-use std::net::SocketAddr;
-
 use bytes::Bytes;
 
-use crate::types::ClusterId;
+use crate::types::{ClusterId, NodeId};
 
 use super::Gossip;
 use super::member::{State, Update, may_mix};
@@ -13,8 +11,9 @@ use super::message::{Half, PacketError, PushPull, Sender};
 use super::wire::{self, Writer};
 
 impl Gossip {
-    /// Handles a request from a stream. Returns the reply for the same stream. Another process with
-    /// this node's identity also gets a reply, which tells it which of the two started first.
+    /// Handles a request from a stream. Returns the reply for the same stream. A sender with
+    /// this node's identity also gets a reply, which tells it whether it has dialed itself, or which of
+    /// the two started first.
     ///
     /// # Errors
     /// When the request is damaged, has another version or cluster, or is a reply. It then has no
@@ -25,10 +24,10 @@ impl Gossip {
         if half == Half::Reply {
             return Err(PacketError::Field("half of the exchange"));
         }
-        if let Some(other) = self.duplicate(sender, &updates) {
-            if other.incarnation < self.config.identity.incarnation {
+        if sender.id == self.config.identity.id {
+            if let Some(at) = self.earlier_duplicate(sender, &updates) {
                 // The request says that the other process started first. Only a reply proves it.
-                self.ask_duplicate(other.metadata.addr, now_ms);
+                self.ask_duplicate(at, now_ms);
             }
             return Ok(self.introduction(Half::Reply, now_ms));
         }
@@ -37,7 +36,7 @@ impl Gossip {
         Ok(self.whole_table(Half::Reply, sender.cluster, now_ms))
     }
 
-    /// Handles the reply to a request of this node. Returns the sender's cluster.
+    /// Handles the reply to a request of this node. Returns the sender, which may be this node, and its cluster.
     ///
     /// # Errors
     /// When it is damaged, has another version or cluster, or is a request. It then has no effect.
@@ -45,27 +44,25 @@ impl Gossip {
         &mut self,
         bytes: &[u8],
         now_ms: u64,
-    ) -> Result<Option<ClusterId>, PacketError> {
+    ) -> Result<(NodeId, Option<ClusterId>), PacketError> {
         self.forgive_stall(now_ms);
         let PushPull { half, sender, updates } = wire::decode_push_pull(bytes)?;
         if half == Half::Request {
             return Err(PacketError::Field("half of the exchange"));
         }
-        if let Some(other) = self.duplicate(sender, &updates)
-            && other.incarnation < self.config.identity.incarnation
-        {
-            return Err(PacketError::Duplicate { at: other.metadata.addr });
+        if let Some(at) = self.earlier_duplicate(sender, &updates) {
+            return Err(PacketError::Duplicate { at });
         }
         match self.check_sender(sender) {
-            Err(PacketError::Hidden) => return Ok(None),
+            Err(PacketError::Hidden | PacketError::OwnId) => return Ok((sender.id, None)),
             checked => checked?,
         }
         self.merge_all(updates, now_ms);
-        Ok(sender.cluster)
+        Ok((sender.id, sender.cluster))
     }
 
     /// Asks the process at `to` whether it also runs with this node's identity.
-    pub(super) fn ask_duplicate(&mut self, to: SocketAddr, now_ms: u64) {
+    pub(super) fn ask_duplicate(&mut self, to: String, now_ms: u64) {
         let request = self.introduction(Half::Request, now_ms);
         self.outbox.push_pull(to, request);
     }
@@ -80,12 +77,19 @@ impl Gossip {
         writer.finish()
     }
 
-    /// Returns the sender's update about itself if the sender is another process with this node's
-    /// identity. Returns `None` for a node that dialled itself: its address is the same.
-    fn duplicate<'a>(&self, sender: Sender, updates: &'a [Update]) -> Option<&'a Update> {
+    /// Returns the sender's address if it is another process with this node's identity, and started first.
+    fn earlier_duplicate(&self, sender: Sender, updates: &[Update]) -> Option<String> {
         let own = &self.config.identity;
-        let is_other = |update: &&Update| update.id == own.id && update.metadata.addr != own.addr;
-        updates.iter().find(is_other).filter(|_| sender.id == own.id)
+        let update = updates.iter().find(|update| update.id == own.id && sender.id == own.id)?;
+        self.elsewhere(update).filter(|_| update.incarnation < own.incarnation)
+    }
+
+    /// Returns the address in an update about this node, unless it is this node's. A copy of a machine
+    /// may advertise the same name, and see another address behind it.
+    pub(super) fn elsewhere(&self, update: &Update) -> Option<String> {
+        let (own, other) = (&self.config.identity, &update.metadata);
+        let seen = || (other.addr != own.addr).then(|| other.addr.to_string());
+        (other.peer_addr != own.peer_addr).then(|| other.peer_addr.clone()).or_else(seen)
     }
 
     /// Schedules another exchange within a probe interval, after a request got no reply. If there
@@ -99,7 +103,7 @@ impl Gossip {
     /// Requests the table of the node at `to`; `cluster` is its cluster, if known.
     pub(super) fn request_push_pull(
         &mut self,
-        to: SocketAddr,
+        to: String,
         cluster: Option<ClusterId>,
         now_ms: u64,
     ) {
@@ -115,7 +119,8 @@ impl Gossip {
     pub(super) fn push_pull_round(&mut self, now_ms: u64) {
         let candidates = self.table.others(State::is_live);
         for id in self.pick(candidates, 1) {
-            let partner = self.table.get(id).map(|member| (member.addr, member.cluster));
+            let partner =
+                self.table.get(id).map(|member| (member.peer_addr.clone(), member.cluster));
             let (to, cluster) = partner.expect("it was picked from the table");
             self.request_push_pull(to, cluster, now_ms);
         }

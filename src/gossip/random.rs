@@ -6,7 +6,7 @@ use crate::types::{ClusterId, NodeId};
 use super::config::{Config, Identity};
 use super::member::{Metadata, Update, Verdict};
 use super::message::{Body, Sender};
-use super::testing::{Net, addr, identity, label, state_at};
+use super::testing::{Net, addr, at, identity, label, state_at};
 use super::wire::Writer;
 use super::{Gossip, State};
 
@@ -22,7 +22,7 @@ fn cluster(seed: u64, size: u64) -> Net {
 }
 
 fn join(net: &mut Net, id: u64) {
-    net.call(NodeId(id), |gossip: &mut Gossip, now_ms| gossip.join(&[addr(1)], now_ms));
+    net.call(NodeId(id), |gossip: &mut Gossip, now_ms| gossip.join(&[at(1)], now_ms));
 }
 
 fn all_see(net: &Net, id: NodeId, state: State) -> bool {
@@ -173,7 +173,7 @@ fn a_node_survives_any_packet_and_stays_alive_in_its_own_table() {
                 assert!(writer.push(&any_claim(&mut prng)));
             }
             // A refusal is a valid result. The test looks for panics and broken invariants.
-            let _ = gossip.packet(addr(prng.below(6)), &writer.finish(), now_ms);
+            let _ = gossip.packet(&at(prng.below(6)), &writer.finish(), now_ms);
             gossip.tick(now_ms);
             assert!(gossip.next_deadline_ms() > now_ms, "seed {seed}: the deadline is in the past");
             let own = gossip.member(NodeId(1)).expect("it knows itself");

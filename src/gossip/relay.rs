@@ -12,7 +12,6 @@
 //! ```
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 
 use crate::types::NodeId;
 
@@ -21,9 +20,9 @@ use crate::types::NodeId;
 const MAX_RELAYS: usize = 256;
 
 /// The member that asked for a probe, and its sequence number.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Origin {
-    pub(super) addr: SocketAddr,
+    pub(super) addr: String,
     pub(super) id: NodeId,
     pub(super) seq: u32,
 }
@@ -76,7 +75,7 @@ impl Relays {
         let mut nacks = Vec::new();
         for relay in self.relays.values_mut() {
             if relay.nack_at_ms.take_if(|at_ms| *at_ms <= now_ms).is_some() {
-                nacks.push(relay.origin);
+                nacks.push(relay.origin.clone());
             }
         }
         self.relays.retain(|_, relay| relay.expires_ms > now_ms);
@@ -107,7 +106,7 @@ mod tests {
     const TARGET: NodeId = NodeId(9);
 
     fn origin(seq: u32) -> Origin {
-        Origin { addr: addr(1), id: NodeId(1), seq }
+        Origin { addr: addr(1).to_string(), id: NodeId(1), seq }
     }
 
     #[test]

@@ -12,7 +12,7 @@ use crate::types::{ClusterId, NodeId};
 use super::config::{Config, Identity};
 use super::member::{Metadata, Update, Verdict};
 use super::message::{Body, Sender};
-use super::testing::{Net, Shown, addr, identity, label};
+use super::testing::{Net, Shown, addr, at, identity, label};
 use super::wire::Writer;
 
 test_each_path! { in "src/gossip/testscripts" => run_script }
@@ -107,7 +107,7 @@ impl Runner {
             "trace" => self.net.is_tracing = args.next_pos() == Some("on"),
             // join NODE SEED: requests the table of the seed.
             "join" => {
-                let (id, seed) = (node(args)?, addr(node(args)?.0));
+                let (id, seed) = (node(args)?, at(node(args)?.0));
                 self.net.call(id, |gossip, now_ms| gossip.join(&[seed], now_ms));
             }
             // adopt NODE CLUSTER: makes the node a member of that cluster.
@@ -138,13 +138,14 @@ impl Runner {
             let identity = Identity {
                 cluster,
                 addr: host.map_or(usual.addr, addr),
+                peer_addr: identity(host.unwrap_or(id.0)).peer_addr,
                 name: name.map_or(usual.name, str::to_owned),
                 incarnation: incarnation.unwrap_or(self.net.now_ms),
                 ..usual
             };
             self.net.start(self.config(identity)?);
             if let Some(seed) = seed {
-                let seed = addr(seed.0);
+                let seed = at(seed.0);
                 self.net.call(id, |gossip, now_ms| gossip.join(&[seed], now_ms));
             }
         }

@@ -102,9 +102,9 @@ impl Table {
 
     /// Returns true if another live member has the address of `id`.
     pub(super) fn is_address_taken_over(&self, id: NodeId) -> bool {
-        let addr = self.get(id).map(|member| member.addr);
+        let addr = self.get(id).map(|member| &member.peer_addr);
         let mut live = self.members().filter(|member| member.state.is_live() && member.id != id);
-        live.any(|member| Some(member.addr) == addr)
+        live.any(|member| Some(&member.peer_addr) == addr)
     }
 
     /// Returns the update to send about `id`, or `None` if it is unknown or due to be forgotten.

@@ -21,6 +21,17 @@ pub(super) fn addr(host: u64) -> SocketAddr {
     SocketAddr::from(([10, 0, (host >> 8) as u8, host as u8], 8401))
 }
 
+/// Returns the same address as a target.
+pub(super) fn at(host: u64) -> String {
+    addr(host).to_string()
+}
+
+/// Returns the address of a name, or of an address as text.
+pub(super) fn resolve(target: &str) -> SocketAddr {
+    let host = target.strip_prefix('n').and_then(|it| it.strip_suffix(".mokv:8401")?.parse().ok());
+    host.map(addr).or(target.parse().ok()).expect("a known form")
+}
+
 pub(super) fn identity(id: u64) -> Identity {
     Identity {
         id: NodeId(id),
@@ -203,7 +214,7 @@ impl Net {
         let (from, now_ms) = (message.from, self.now_ms);
         let gossip = &mut self.nodes.get_mut(&id).expect("it runs").gossip;
         let outcome = match &message.payload {
-            Payload::Packet(bytes) => gossip.packet(from, bytes, now_ms),
+            Payload::Packet(bytes) => gossip.packet(&from.to_string(), bytes, now_ms),
             Payload::Reply(bytes) => gossip.push_pull_reply(bytes, now_ms).map(|_| ()),
             Payload::NoReply => {
                 writeln!(self.log, "{now_ms:>6} {}: no reply from {from}", label(id))
@@ -239,12 +250,14 @@ impl Net {
                     self.log(id, &Shown(&member).to_string());
                 }
                 Effect::PushPull { to, bytes } => {
+                    let to = resolve(&to);
                     if self.is_tracing {
                         self.log(id, &format!("-> {to} push-pull"));
                     }
                     self.transmit(from, to, Payload::Request(bytes));
                 }
                 Effect::SendPacket { to, bytes } => {
+                    let to = resolve(&to);
                     if self.is_tracing {
                         let packet = wire::decode_packet(&bytes).expect("a node's own packet");
                         self.log(id, &format!("-> {to} {} B: {}", bytes.len(), show(&packet)));

@@ -1,7 +1,5 @@
 //! The actions that a replica requests. `server/driver.rs` executes them in order.
 
-use std::net::SocketAddr;
-
 use bytes::Bytes;
 use strum::{IntoStaticStr, VariantArray};
 
@@ -18,9 +16,20 @@ use crate::storage::{DiskOp, RecoveryError};
 use crate::store::{Applied, Garbage, Version};
 use crate::types::{ClusterId, Configuration, Format, Index, LogRoom, NodeId, SnapshotMeta};
 
-/// One action. `R` is the driver's handle for the reply to a client.
+/// The outcome of requests. `R` is the service's handle for the reply to a client.
 #[derive(Debug)]
-pub enum Action<R> {
+pub enum Answer<R> {
+    /// Answer these reads from the store, which has applied all entries that they must see.
+    Serve(Vec<R>),
+    /// Answer these writes. They are committed, with these results.
+    Written(Vec<(R, Applied)>),
+    /// Answer these requests with a failure.
+    Failed(Vec<R>, Failure),
+}
+
+/// One action.
+#[derive(Debug)]
+pub enum Action {
     /// Send a message over the peer link to `to`. It may be dropped; Raft tolerates that.
     Send {
         /// The receiver.
@@ -28,8 +37,8 @@ pub enum Action<R> {
         /// The message.
         message: PeerMessage,
     },
-    /// Write to the disk, then call [`disk_done`](super::Replica::disk_done). If the disk is full
-    /// and the op can wait, call [`disk_full`](super::Replica::disk_full) instead. After any other
+    /// Write to the disk, then pass [`DiskDone`](super::Input::DiskDone). If the disk is full
+    /// and the op can wait, pass [`DiskFull`](super::Input::DiskFull) instead. After any other
     /// failure, end the process.
     Write {
         /// The queue. At most one of its writes is in flight.
@@ -37,14 +46,8 @@ pub enum Action<R> {
         /// The write.
         op: DiskOp,
     },
-    /// Read from the disk; then call [`file_read`](super::Replica::file_read).
+    /// Read from the disk; then pass [`FileRead`](super::Input::FileRead).
     Read(FileRead),
-    /// Answer these reads from the store, which has applied all entries that they must see.
-    Serve(Vec<R>),
-    /// Answer these writes. They are committed, with these results.
-    Written(Vec<(R, Applied)>),
-    /// Answer these requests with a failure.
-    Failed(Vec<R>, Failure),
     /// Apply these changes to the other executors' copies of the store.
     Changed(Vec<Version>),
     /// Remove all keys from the other executors' copies of the store.
@@ -54,15 +57,15 @@ pub enum Action<R> {
     /// Send a gossip datagram.
     SendPacket {
         /// The receiver.
-        to: SocketAddr,
+        to: String,
         /// The datagram.
         bytes: Bytes,
     },
-    /// Exchange full gossip state over TCP, then call
-    /// [`push_pull_reply`](super::Replica::push_pull_reply).
+    /// Exchange full gossip state over a connection, then pass
+    /// [`PushPullReply`](super::Input::PushPullReply).
     PushPull {
         /// The receiver.
-        to: SocketAddr,
+        to: String,
         /// The request.
         bytes: Bytes,
     },
@@ -78,8 +81,8 @@ pub enum Action<R> {
         /// The peer.
         id: NodeId,
     },
-    /// Resolve the configured seeds and these members' addresses, then call
-    /// [`seeds`](super::Replica::seeds).
+    /// Resolve the configured seeds and these members' addresses, then pass
+    /// [`Seeds`](super::Input::Seeds).
     ResolveSeeds {
         /// `host:port` of the members in the latest configuration.
         members: Vec<String>,
@@ -95,7 +98,7 @@ pub enum Action<R> {
     /// vote under one id.
     Duplicate {
         /// The address of the other process.
-        at: SocketAddr,
+        at: String,
     },
     /// Stop at once, and heal if this [is damage](RecoveryError::is_damage). The snapshot that fills
     /// the store cannot be read.
@@ -190,7 +193,7 @@ pub enum Event {
     /// A gossip message was refused.
     BadGossip {
         /// The sender.
-        from: SocketAddr,
+        from: String,
         /// The cause.
         cause: String,
     },
@@ -242,7 +245,7 @@ pub enum Event {
         /// The name.
         name: String,
         /// The address of the other server.
-        at: SocketAddr,
+        at: String,
     },
     /// A server wants to join with the name of a living member.
     NameTaken {

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::room::{needed_room, needed_room_of_batch};
 use super::writes::Waiter;
-use super::{Action, Failure, PeerMessage, Replica};
+use super::{Answer, Failure, PeerMessage, Replica};
 use crate::store::{Applied, Effect};
 use crate::types::{
     Command, CommandError, Commands, Format, LeaseCommand, LogRoom, MAX_TXN_BYTES, NodeId,
@@ -75,7 +75,7 @@ impl<R> Replica<R> {
         let Some(batch) = self.writes.answered(from, id) else { return };
         match <[Waiter<R>; 1]>::try_from(batch.waiters) {
             Ok([Waiter::Local(reply)]) => {
-                self.actions.push_back(Action::Written(vec![(reply, applied)]))
+                self.answers.push_back(Answer::Written(vec![(reply, applied)]))
             }
             // Only a faulty leader answers another batch in this way.
             Ok(other) => self.fail(other.into(), Failure::OutcomeUnknown),

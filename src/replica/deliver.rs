@@ -226,7 +226,7 @@ impl<R> Replica<R> {
 
     fn answer_written(&mut self, written: Vec<(R, Applied)>) {
         if !written.is_empty() {
-            self.actions.push_back(Action::Written(written));
+            self.answers.push_back(super::Answer::Written(written));
         }
     }
 
@@ -251,7 +251,7 @@ impl<R> Replica<R> {
 
     pub(super) fn fail_all(&mut self, replies: Vec<R>, failure: Failure) {
         if !replies.is_empty() {
-            self.actions.push_back(Action::Failed(replies, failure));
+            self.answers.push_back(super::Answer::Failed(replies, failure));
         }
     }
 
@@ -263,7 +263,7 @@ impl<R> Replica<R> {
             && let Some(replies) = self.reads.ready(self.applied.index)
         {
             self.caught_up_in = Some(self.leadership);
-            self.actions.push_back(Action::Serve(replies));
+            self.answers.push_back(super::Answer::Serve(replies));
         }
     }
 }

@@ -120,7 +120,7 @@ impl<R> Replica<R> {
     }
 
     /// Refuses new requests and transfers leadership. [`Replica::is_drained`] reports the end.
-    pub fn stop(&mut self, now_ms: u64) {
+    pub(super) fn stop(&mut self, now_ms: u64) {
         self.stay(None);
         if self.departure != Departure::Left {
             self.departure = Departure::Stopping;

@@ -64,7 +64,7 @@ impl<R> Replica<R> {
     }
 
     /// Notes that the last [`Action::Write`] of `queue` is done.
-    pub fn disk_done(&mut self, queue: DiskQueue, now_ms: u64) {
+    pub(super) fn disk_done(&mut self, queue: DiskQueue, now_ms: u64) {
         self.notice_pause(now_ms);
         if queue == DiskQueue::Log {
             self.flushed(now_ms);
@@ -85,7 +85,7 @@ impl<R> Replica<R> {
     ///
     /// # Panics
     /// When the write [cannot wait](DiskOp::can_wait_for_room).
-    pub fn disk_full(&mut self, queue: DiskQueue, op: DiskOp, now_ms: u64) {
+    pub(super) fn disk_full(&mut self, queue: DiskQueue, op: DiskOp, now_ms: u64) {
         assert!(op.can_wait_for_room(), "the log relies on {op:?}");
         if self.config.is_healing {
             self.actions.push_back(Action::NoRoomToHeal);

@@ -18,7 +18,6 @@
 //! state that it may have lost. Its requests travel as push-pulls, which need no cluster.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 
 use bytes::Bytes;
 
@@ -61,12 +60,13 @@ pub enum Integrity {
 #[derive(Debug)]
 pub struct HealRequester {
     request: HealRequest,
-    local: SocketAddr,
+    /// The addresses at which this server would ask itself.
+    local: [String; 2],
     members: BTreeSet<String>,
     /// The senders of gossip. They may be all that a server without seeds knows.
-    heard: BTreeSet<SocketAddr>,
+    heard: BTreeSet<String>,
     /// The servers whose reply is outstanding.
-    asked: BTreeSet<SocketAddr>,
+    asked: BTreeSet<String>,
     /// No other server was known at the last requests.
     is_alone: bool,
     began_ms: u64,
@@ -104,7 +104,7 @@ impl HealRequester {
                 cluster: remains.cluster.map(|cluster| cluster.map_or(0, |cluster| cluster.0)),
                 old_node: remains.node.map(|node| node.0),
             },
-            local: server.addr,
+            local: [server.peer_addr.clone(), server.addr.to_string()],
             members: others.map(|(_, member)| member.peer_addr).collect(),
             heard: BTreeSet::new(),
             asked: BTreeSet::new(),
@@ -124,23 +124,28 @@ impl HealRequester {
     }
 
     /// Notes the sender of a gossip packet.
-    pub fn heard_from(&mut self, addr: SocketAddr) {
+    pub fn heard_from(&mut self, addr: String) {
         if self.heard.len() < MAX_LEARNED {
             self.is_alone &= !self.heard.insert(addr);
         }
     }
 
     /// Returns the push-pulls to send, given the addresses of the seeds and the members.
-    pub fn requests(&mut self, seeds: &Seeds) -> Vec<(SocketAddr, Bytes)> {
-        let others = seeds.addrs.union(&self.heard).filter(|addr| **addr != self.local);
+    pub fn requests(&mut self, seeds: &Seeds) -> Vec<(String, Bytes)> {
+        let others = seeds
+            .resolved
+            .iter()
+            .flatten()
+            .chain(&self.heard)
+            .filter(|it| !self.local.contains(it));
         self.is_alone = seeds.unresolved == 0 && others.clone().next().is_none();
-        let idle = others.filter(|addr| self.asked.insert(**addr));
-        idle.map(|addr| (*addr, self.request.to_bytes())).collect()
+        let idle = others.filter(|addr| self.asked.insert((*addr).clone()));
+        idle.map(|addr| (addr.clone(), self.request.to_bytes())).collect()
     }
 
     /// Handles the reply to a request, or `None` if it failed.
-    pub fn replied(&mut self, from: SocketAddr, reply: Option<Bytes>, now_ms: u64) {
-        self.asked.remove(&from);
+    pub fn replied(&mut self, from: &str, reply: Option<Bytes>, now_ms: u64) {
+        self.asked.remove(from);
         let Some(reply) = reply.and_then(|bytes| HealReply::from_bytes(&bytes)) else { return };
         let answer = reply.answer();
         let HealReply { reason, cluster, members, .. } = reply;

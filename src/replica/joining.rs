@@ -28,9 +28,9 @@
 //! gossip hides it from servers without a cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 
 use super::policy::MAX_MEMBERS;
+use crate::gossip;
 use crate::types::{ClusterId, NodeId};
 
 /// The least time for which a server that bootstraps alone waits for silent seeds.
@@ -54,10 +54,28 @@ pub enum Bootstrap {
 /// The result of resolving the seeds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Seeds {
-    /// The addresses of the seeds, without this server's own.
-    pub addrs: BTreeSet<SocketAddr>,
+    /// The addresses of each name that has some. This server may be among them.
+    pub resolved: Vec<Vec<String>>,
     /// The number of names without an address at present.
     pub unresolved: usize,
+}
+
+impl Seeds {
+    /// Returns the addresses of all names.
+    #[must_use]
+    pub fn addrs(&self) -> BTreeSet<&String> {
+        self.resolved.iter().flatten().collect()
+    }
+
+    /// Returns whether each name is resolved, and all its addresses of one family pass `test`. A server
+    /// need not listen on both families.
+    pub(super) fn are_all(&self, test: impl Fn(&str) -> bool) -> bool {
+        let passes = |addrs: &Vec<String>| {
+            let (v6, v4): (Vec<_>, Vec<_>) = addrs.iter().partition(|addr| addr.starts_with('['));
+            [v4, v6].iter().any(|family| !family.is_empty() && family.iter().all(|it| test(it)))
+        };
+        self.unresolved == 0 && self.resolved.iter().all(passes)
+    }
 }
 
 /// The part of gossip's state that a server without a cluster needs.
@@ -105,16 +123,18 @@ pub(super) enum Found {
 #[derive(Debug)]
 pub(super) struct Joining {
     local: NodeId,
+    /// The address that this server advertises.
+    local_addr: String,
     bootstrap: Bootstrap,
     /// See [`Config::is_former_member`](super::Config::is_former_member).
     is_former_member: bool,
     started_ms: u64,
     /// The last result of resolving the seeds. Before the first, one counts as unresolved.
     pub(super) seeds: Seeds,
-    /// The clusters that the seeds reported, by seed.
-    reported: BTreeMap<SocketAddr, ClusterId>,
+    /// The server that last answered at the address of a seed, and its cluster.
+    reported: BTreeMap<String, (NodeId, Option<ClusterId>)>,
     /// The seeds with which an exchange has ended, with an answer or without.
-    tried: BTreeSet<SocketAddr>,
+    tried: BTreeSet<String>,
     /// A cluster whose configuration has this server's id.
     pub(super) named_by: Option<ClusterId>,
     /// The time of the last report that there is no cluster.
@@ -125,17 +145,18 @@ pub(super) struct Joining {
 
 impl Joining {
     pub(super) fn new(
-        local: NodeId,
+        local: &gossip::Identity,
         bootstrap: Bootstrap,
         is_former_member: bool,
         now_ms: u64,
     ) -> Joining {
         Joining {
-            local,
+            local: local.id,
+            local_addr: local.peer_addr.clone(),
             bootstrap,
             is_former_member,
             started_ms: now_ms,
-            seeds: Seeds { addrs: BTreeSet::new(), unresolved: 1 },
+            seeds: Seeds { resolved: Vec::new(), unresolved: 1 },
             reported: BTreeMap::new(),
             tried: BTreeSet::new(),
             named_by: None,
@@ -146,28 +167,39 @@ impl Joining {
 
     /// Records the result of resolving the seeds.
     pub(super) fn found(&mut self, seeds: Seeds) {
-        self.reported.retain(|addr, _| seeds.addrs.contains(addr));
-        self.tried.retain(|addr| seeds.addrs.contains(addr));
+        let addrs = seeds.addrs();
+        self.reported.retain(|addr, _| addrs.contains(addr));
+        self.tried.retain(|addr| addrs.contains(addr));
         self.seeds = seeds;
     }
 
     /// Records that the server at `addr` did not answer.
-    pub(super) fn failed(&mut self, addr: SocketAddr) {
-        self.tried.extend(self.seeds.addrs.get(&addr));
+    pub(super) fn failed(&mut self, addr: &str) {
+        self.tried.extend(self.seeds.resolved.iter().flatten().find(|it| *it == addr).cloned());
     }
 
-    /// Records that the server at `addr` answered as a member of `cluster`, or of none.
-    pub(super) fn answered(&mut self, addr: SocketAddr, cluster: Option<ClusterId>) {
-        self.tried.extend(self.seeds.addrs.get(&addr));
-        match cluster.filter(|_| self.seeds.addrs.contains(&addr)) {
-            Some(cluster) => self.reported.insert(addr, cluster),
-            None => self.reported.remove(&addr),
-        };
+    /// Records that the server `node` at `addr` answered as a member of `cluster`, or of none.
+    pub(super) fn answered(&mut self, addr: &str, node: NodeId, cluster: Option<ClusterId>) {
+        if let Some(addr) = self.seeds.resolved.iter().flatten().find(|it| *it == addr) {
+            self.tried.insert(addr.clone());
+            self.reported.insert(addr.clone(), (node, cluster));
+        }
+    }
+
+    /// Returns the server that is known to have been at the address of a seed.
+    pub(super) fn node_at(&self, addr: &str) -> Option<NodeId> {
+        let reported = || self.reported.get(addr).map(|(node, _)| *node);
+        if addr == self.local_addr { Some(self.local) } else { reported() }
+    }
+
+    /// Returns the addresses of the seeds, without those that are known to be this server's.
+    pub(super) fn others(&self) -> impl Iterator<Item = &String> {
+        self.seeds.addrs().into_iter().filter(|addr| self.node_at(addr) != Some(self.local))
     }
 
     /// Returns the report that no cluster was found, when it is due.
     pub(super) fn report_waiting(&mut self, view: &DiscoveryView, now_ms: u64) -> Option<Waiting> {
-        let seeds = self.seeds.addrs.len() + self.seeds.unresolved;
+        let seeds = self.others().count() + self.seeds.unresolved;
         let due_ms = match self.reported_waiting_ms {
             Some(at_ms) => at_ms + WAITING_INTERVAL_MS,
             // No answer is outstanding, and the server may not create a cluster.
@@ -205,8 +237,12 @@ impl Joining {
     /// Returns the clusters that this server may enter: those of its seeds, and the one that it is
     /// a founder of. Without seeds, it may enter any cluster that contacts it.
     fn invitations(&self, view: &DiscoveryView) -> BTreeSet<ClusterId> {
-        if !self.seeds.addrs.is_empty() || self.seeds.unresolved > 0 {
-            self.reported.values().copied().chain(self.named_by).collect()
+        if self.others().next().is_some() || self.seeds.unresolved > 0 {
+            self.reported
+                .values()
+                .filter_map(|(_, cluster)| *cluster)
+                .chain(self.named_by)
+                .collect()
         } else {
             view.clusters.clone()
         }
@@ -222,7 +258,7 @@ impl Joining {
             Bootstrap::Alone => {
                 // On a slow link the first answer may take longer.
                 let is_late = now_ms >= self.started_ms + SEED_TIMEOUT_MS
-                    && self.tried.len() == self.seeds.addrs.len();
+                    && self.others().all(|addr| self.tried.contains(addr));
                 (view.seeds_answer || is_late).then(|| BTreeSet::from([self.local]))
             }
             Bootstrap::Together(expected) => {
@@ -252,13 +288,27 @@ mod tests {
     }
 
     fn joining(bootstrap: Bootstrap) -> Joining {
-        let mut joining = Joining::new(NodeId(1), bootstrap, false, 0);
-        joining.found(Seeds { addrs: [2, 3].map(addr).into(), unresolved: 0 });
+        let mut joining = Joining::new(&local(), bootstrap, false, 0);
+        joining.found(Seeds { resolved: [2, 3].map(|id| vec![addr(id)]).into(), unresolved: 0 });
         joining
     }
 
-    fn addr(id: u8) -> SocketAddr {
-        ([10, 0, 0, id], 8401).into()
+    fn local() -> gossip::Identity {
+        let (name, peer_addr, rpc_addr) = (String::new(), addr(1), String::new());
+        let addr = ([127, 0, 1, 1], 8401).into();
+        gossip::Identity {
+            id: NodeId(1),
+            name,
+            cluster: None,
+            addr,
+            peer_addr,
+            rpc_addr,
+            incarnation: 0,
+        }
+    }
+
+    fn addr(id: u8) -> String {
+        format!("10.0.0.{id}:8401")
     }
 
     fn founders(ids: &[u64]) -> Option<Found> {
@@ -276,17 +326,17 @@ mod tests {
     fn a_lone_bootstrapper_enters_the_cluster_of_its_seeds() {
         let mut joining = joining(Bootstrap::Alone);
         assert_eq!(joining.decide(&view(&[1], false, &[]), 0), None);
-        joining.answered(addr(2), Some(ClusterId(7)));
+        joining.answered(&addr(2), NodeId(2), Some(ClusterId(7)));
         assert_eq!(joining.decide(&view(&[1], true, &[7]), 20), Some(Found::Enter(ClusterId(7))));
     }
 
     #[test]
     fn a_cluster_that_no_seed_reports_is_not_entered_and_prevents_a_new_one() {
         let (mut joining, uninvited) = (joining(Bootstrap::Alone), view(&[1, 2], true, &[7]));
-        joining.answered(addr(9), Some(ClusterId(7)));
+        joining.answered(&addr(9), NodeId(9), Some(ClusterId(7)));
         assert_eq!(joining.decide(&uninvited, 0), None);
         assert_eq!(joining.decide(&uninvited, 100_000), None);
-        joining.answered(addr(2), Some(ClusterId(8)));
+        joining.answered(&addr(2), NodeId(2), Some(ClusterId(8)));
         assert_eq!(joining.decide(&uninvited, 100_001), Some(Found::Enter(ClusterId(8))));
     }
 
@@ -321,16 +371,34 @@ mod tests {
     }
 
     #[test]
+    fn a_seed_that_turns_out_to_be_this_server_is_none() {
+        let mut joining = joining(Bootstrap::Never);
+        joining.found(Seeds { resolved: vec![vec![addr(1), addr(9)]], unresolved: 0 });
+        assert_eq!(joining.decide(&view(&[1], true, &[7]), 0), None);
+        joining.answered(&addr(9), NodeId(1), None);
+        assert_eq!(joining.decide(&view(&[1], true, &[7]), 0), Some(Found::Enter(ClusterId(7))));
+    }
+
+    #[test]
+    fn a_name_answers_with_all_its_addresses_of_one_family() {
+        let addrs = ["10.0.0.2:1", "10.0.0.3:1", "[fd00::2]:1"].map(String::from);
+        let seeds = Seeds { resolved: vec![addrs.to_vec()], unresolved: 0 };
+        let without =
+            |silent: &[usize]| seeds.are_all(|it| silent.iter().all(|at| addrs[*at] != it));
+        assert_eq!([without(&[2]), without(&[0]), without(&[0, 2])], [true, true, false]);
+    }
+
+    #[test]
     fn the_answer_of_a_former_seed_is_forgotten() {
         let mut joining = joining(Bootstrap::Never);
-        joining.answered(addr(2), Some(ClusterId(7)));
-        joining.found(Seeds { addrs: [3].map(addr).into(), unresolved: 0 });
+        joining.answered(&addr(2), NodeId(2), Some(ClusterId(7)));
+        joining.found(Seeds { resolved: [3].map(|id| vec![addr(id)]).into(), unresolved: 0 });
         assert_eq!(joining.decide(&view(&[1], true, &[7]), 0), None);
     }
 
     #[test]
     fn a_server_without_seeds_enters_the_cluster_that_contacts_it() {
-        let mut joining = Joining::new(NodeId(1), Bootstrap::Never, false, 0);
+        let mut joining = Joining::new(&local(), Bootstrap::Never, false, 0);
         let invited = view(&[1], false, &[7]);
         assert_eq!(
             joining.decide(&invited, 0),
@@ -347,7 +415,7 @@ mod tests {
         assert_eq!(joining.decide(&silent, 0), None);
         assert_eq!(joining.decide(&silent, 100), None);
         assert_eq!(joining.decide(&silent, SEED_TIMEOUT_MS), None, "the answer may be on its way");
-        joining.seeds.addrs.clone().into_iter().for_each(|addr| joining.failed(addr));
+        [2, 3].map(addr).iter().for_each(|addr| joining.failed(addr));
         assert_eq!(joining.decide(&silent, 500), None);
         assert_eq!(joining.decide(&silent, SEED_TIMEOUT_MS), founders(&[1]));
     }
@@ -365,7 +433,7 @@ mod tests {
         for bootstrap in [Bootstrap::Alone, Bootstrap::Together(1), Bootstrap::Together(3)] {
             let mut joining = Joining { is_former_member: true, ..joining(bootstrap) };
             assert_eq!(joining.decide(&view(&[1, 2, 3], true, &[]), 100_000), None);
-            joining.answered(addr(2), Some(ClusterId(7)));
+            joining.answered(&addr(2), NodeId(2), Some(ClusterId(7)));
             let found = joining.decide(&view(&[1], true, &[7]), 100_001);
             assert_eq!(found, Some(Found::Enter(ClusterId(7))));
         }
@@ -373,7 +441,7 @@ mod tests {
 
     #[test]
     fn a_former_member_without_seeds_reports_at_once_that_it_waits() {
-        let mut joining = Joining::new(NodeId(1), Bootstrap::Alone, true, 0);
+        let mut joining = Joining::new(&local(), Bootstrap::Alone, true, 0);
         let alone = view(&[1], true, &[]);
         assert_eq!(joining.report_waiting(&alone, 0), None, "its seeds are not resolved yet");
         joining.found(Seeds::default());
@@ -403,8 +471,8 @@ mod tests {
     fn seeds_that_disagree_are_reported_and_never_entered() {
         let mut joining = joining(Bootstrap::Alone);
         let view = view(&[1], true, &[1, 2]);
-        joining.answered(addr(2), Some(ClusterId(1)));
-        joining.answered(addr(3), Some(ClusterId(2)));
+        joining.answered(&addr(2), NodeId(2), Some(ClusterId(1)));
+        joining.answered(&addr(3), NodeId(3), Some(ClusterId(2)));
         assert_eq!(joining.decide(&view, 100_000), None);
         assert_eq!(joining.report_waiting(&view, 100_000).map(|it| it.invitations.len()), Some(2));
     }
@@ -413,7 +481,12 @@ mod tests {
     fn the_expected_server_with_the_least_id_creates_the_cluster() {
         let all = view(&[1, 2, 3], true, &[]);
         assert_eq!(joining(Bootstrap::Together(3)).decide(&all, 0), founders(&[1, 2, 3]));
-        let mut second = Joining::new(NodeId(2), Bootstrap::Together(3), false, 0);
+        let mut second = Joining::new(
+            &gossip::Identity { id: NodeId(2), ..local() },
+            Bootstrap::Together(3),
+            false,
+            0,
+        );
         assert_eq!(second.decide(&all, 0), None);
     }
 
@@ -430,7 +503,7 @@ mod tests {
     #[test]
     fn expected_servers_enter_the_cluster_of_a_seed() {
         let mut joining = joining(Bootstrap::Together(3));
-        joining.answered(addr(3), Some(ClusterId(7)));
+        joining.answered(&addr(3), NodeId(3), Some(ClusterId(7)));
         assert_eq!(joining.decide(&view(&[1, 2], true, &[7]), 0), Some(Found::Enter(ClusterId(7))));
     }
 }

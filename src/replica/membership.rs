@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Replica;
 use super::action::{Action, Event};
-use super::joining::{DiscoveryView, Found, Seeds};
+use super::joining::{DiscoveryView, Found};
 use super::log::LogRequest;
 use super::message::PeerMessage;
 use super::policy::{Change, View, to_member};
@@ -72,7 +72,7 @@ impl<R> Replica<R> {
         let local = &self.config.gossip.identity;
         let is_other = other.id != self.id && other.peer_addr != local.peer_addr;
         if is_other && other.state == State::Alive && other.name == local.name {
-            self.event(Event::Namesake { name: other.name.clone(), at: other.addr });
+            self.event(Event::Namesake { name: other.name.clone(), at: other.peer_addr.clone() });
         }
     }
 
@@ -99,19 +99,25 @@ impl<R> Replica<R> {
     }
 
     fn view(&self) -> DiscoveryView {
-        let Seeds { addrs, unresolved } = &self.joining.seeds;
         let searches =
             |member: &&gossip::Member| member.state == State::Alive && member.cluster.is_none();
         let searching: Vec<_> = self.gossip.members().filter(searches).collect();
-        let searching_addrs: BTreeSet<_> = searching.iter().map(|member| member.addr).collect();
+        let searching_addrs: BTreeSet<_> =
+            searching.iter().map(|member| &member.peer_addr).collect();
         let names: BTreeSet<_> = searching.iter().map(|member| &member.name).collect();
         DiscoveryView {
             clusters: self.gossip.members().filter_map(|member| member.cluster).collect(),
             has_replaced: searching_addrs.len() < searching.len(),
             has_namesakes: names.len() < searching.len(),
             searching: searching.into_iter().map(|member| member.id).collect(),
-            seeds_answer: *unresolved == 0 && addrs.iter().all(|at| self.gossip.is_alive_at(*at)),
+            seeds_answer: self.joining.seeds.are_all(|addr| self.is_alive_seed(addr)),
         }
+    }
+
+    /// Returns whether the server that last answered at the address of a seed is alive.
+    pub(super) fn is_alive_seed(&self, addr: &str) -> bool {
+        let server = self.joining.node_at(addr).and_then(|id| self.gossip.member(id));
+        server.is_some_and(|server| server.state == State::Alive)
     }
 
     /// Asks the seeds and the configured members for others: often without a cluster or while

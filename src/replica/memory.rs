@@ -64,7 +64,7 @@ impl Config {
 
 impl<R> Replica<R> {
     /// Notes the resident memory of the process. Call it every few milliseconds under load.
-    pub fn resident_memory(&mut self, bytes: usize) {
+    pub(super) fn resident_memory(&mut self, bytes: usize) {
         self.memory.other_bytes = bytes.saturating_sub(self.memory_bytes());
     }
 

@@ -41,6 +41,7 @@ mod departure;
 mod disk;
 mod forwarding;
 mod healing;
+mod input;
 mod joining;
 mod lease_clock;
 mod log;
@@ -66,15 +67,15 @@ mod writes;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::error::Error;
-use std::net::SocketAddr;
 
 use bytes::Bytes;
 
-pub use action::{Action, Event, Failure};
+pub use action::{Action, Answer, Event, Failure};
 pub use alarms::Alarms;
 pub use departure::LeaveError;
 pub use disk::DiskQueue;
 pub use healing::{HealRequester, Integrity};
+pub use input::Input;
 pub use joining::{Bootstrap, Seeds, Waiting};
 pub use log::{Persist, Rejection};
 pub use message::{PeerMessage, PeerMessageError, Proposal};
@@ -241,7 +242,8 @@ pub struct Replica<R> {
     trimmed_at_ms: u64,
     /// True if the last trim stopped before the end.
     has_garbage: bool,
-    actions: VecDeque<Action<R>>,
+    actions: VecDeque<Action>,
+    answers: VecDeque<Answer<R>>,
 }
 
 impl<R> Replica<R> {
@@ -267,7 +269,12 @@ impl<R> Replica<R> {
                 gossip::Config { is_hidden: config.is_former_member, ..config.gossip.clone() },
                 now_ms,
             ),
-            joining: Joining::new(id, config.bootstrap, config.is_former_member, now_ms),
+            joining: Joining::new(
+                &config.gossip.identity,
+                config.bootstrap,
+                config.is_former_member,
+                now_ms,
+            ),
             asked_at_ms: None,
             reads: Reads::default(),
             caught_up_in: None,
@@ -306,6 +313,7 @@ impl<R> Replica<R> {
             trimmed_at_ms: now_ms,
             has_garbage: false,
             actions: VecDeque::new(),
+            answers: VecDeque::new(),
             config,
         };
         if replica.applied.index > Index(0) {
@@ -370,7 +378,7 @@ impl<R> Replica<R> {
     }
 
     /// Handles a message from the peer `from`.
-    pub fn message(&mut self, from: NodeId, body: Bytes, now_ms: u64) {
+    fn message(&mut self, from: NodeId, body: Bytes, now_ms: u64) {
         self.notice_pause(now_ms);
         match PeerMessage::decode(body) {
             Ok(PeerMessage::Raft(message)) if self.defers(&message) => {}
@@ -425,49 +433,21 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Notes that the link to `peer` is up, so messages can be sent.
-    pub fn link_up(&mut self, peer: NodeId) {
-        self.connected.insert(peer);
-    }
-
-    /// Notes that the link to `peer` is down. Messages that were sent recently may be lost.
-    pub fn link_down(&mut self, peer: NodeId) {
-        self.connected.remove(&peer);
-        self.messages_lost(peer);
-    }
-
-    /// Notes that `peer`, which knows formats up to `latest`, made a link to this replica. Messages
-    /// on its earlier link may be lost.
-    pub fn peer_linked(&mut self, peer: NodeId, latest: Format) {
-        self.upkeep.formats.insert(peer, latest);
-        self.messages_lost(peer);
-    }
-
     fn messages_lost(&mut self, peer: NodeId) {
         self.raft.link_broke(peer);
         self.patient_in.take_if(|told| told.leader == Some(peer));
         self.forwards_lost(peer);
     }
 
-    /// Notes that a member of `cluster` dialed this replica, so its configuration has this id.
-    pub fn named_by(&mut self, cluster: ClusterId) {
-        self.joining.named_by = Some(cluster);
-    }
-
     /// Handles a gossip datagram.
-    pub fn packet(&mut self, from: SocketAddr, bytes: &[u8], now_ms: u64) {
-        if let Err(error) = self.gossip.packet(from, bytes, now_ms) {
+    fn packet(&mut self, from: String, bytes: &[u8], now_ms: u64) {
+        if let Err(error) = self.gossip.packet(&from, bytes, now_ms) {
             self.refuse_gossip(from, error);
         }
     }
 
     /// Handles a peer's full gossip state, or its request to heal. Returns the reply, or `None` to refuse.
-    pub fn push_pull_request(
-        &mut self,
-        from: SocketAddr,
-        bytes: &[u8],
-        now_ms: u64,
-    ) -> Option<Bytes> {
+    pub fn push_pull_request(&mut self, from: String, bytes: &[u8], now_ms: u64) -> Option<Bytes> {
         if let Some(request) = HealRequest::from_bytes(bytes) {
             return self.heal_requested(request, now_ms);
         }
@@ -481,22 +461,22 @@ impl<R> Replica<R> {
     }
 
     /// Handles the reply to [`Action::PushPull`], or `None` if it failed.
-    pub fn push_pull_reply(&mut self, from: SocketAddr, reply: Option<Bytes>, now_ms: u64) {
+    fn push_pull_reply(&mut self, from: String, reply: Option<Bytes>, now_ms: u64) {
         let Some(bytes) = reply else {
             self.gossip.push_pull_failed(now_ms);
-            self.joining.failed(from);
+            self.joining.failed(&from);
             return;
         };
         match self.gossip.push_pull_reply(&bytes, now_ms) {
-            Ok(cluster) => self.joining.answered(from, cluster),
+            Ok((node, cluster)) => self.joining.answered(&from, node, cluster),
             Err(error) => {
-                self.joining.failed(from);
+                self.joining.failed(&from);
                 self.refuse_gossip(from, error);
             }
         }
     }
 
-    fn refuse_gossip(&mut self, from: SocketAddr, error: PacketError) {
+    fn refuse_gossip(&mut self, from: String, error: PacketError) {
         if let PacketError::Duplicate { at } = error {
             self.actions.push_back(Action::Duplicate { at });
         } else {
@@ -505,13 +485,11 @@ impl<R> Replica<R> {
     }
 
     /// Handles the result of [`Action::ResolveSeeds`].
-    pub fn seeds(&mut self, seeds: Seeds, now_ms: u64) {
-        let is_member = self.cluster.is_some();
-        let is_known = |addr: &SocketAddr| is_member && self.gossip.is_alive_at(*addr);
-        let unknown: Vec<SocketAddr> =
-            seeds.addrs.iter().copied().filter(|addr| !is_known(addr)).collect();
-        self.gossip.join(&unknown, now_ms);
+    fn seeds(&mut self, seeds: Seeds, now_ms: u64) {
         self.joining.found(seeds);
+        let is_known = |addr: &&String| self.cluster.is_some() && self.is_alive_seed(addr);
+        let unknown = Vec::from_iter(self.joining.others().filter(|it| !is_known(it)).cloned());
+        self.gossip.join(&unknown, now_ms);
     }
 
     /// Processes the inputs since the last call. Returns whether it must be called again, once the
@@ -546,13 +524,18 @@ impl<R> Replica<R> {
     }
 
     /// Returns the next action to execute.
-    pub fn poll(&mut self) -> Option<Action<R>> {
+    pub fn poll(&mut self) -> Option<Action> {
         self.actions.pop_front()
+    }
+
+    /// Returns the next answer to requests.
+    pub fn poll_answer(&mut self) -> Option<Answer<R>> {
+        self.answers.pop_front()
     }
 
     /// Returns true if the limit of actions was reached before the end.
     fn take_readies(&mut self, now_ms: u64) -> bool {
-        while self.actions.len() < MAX_ACTIONS {
+        while self.actions.len() + self.answers.len() < MAX_ACTIONS {
             self.raft.hold_committed(self.backlog.is_full());
             let Some(ready) = self.raft.ready() else { return false };
             self.take_ready(ready, now_ms);

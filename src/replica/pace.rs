@@ -89,13 +89,13 @@ impl<R> Replica<R> {
     }
 
     /// Notes that no process listens at the address of `peer`.
-    pub fn dial_refused(&mut self, peer: NodeId, now_ms: u64) {
+    pub(super) fn dial_refused(&mut self, peer: NodeId, now_ms: u64) {
         self.notice_pause(now_ms);
         self.raft.dial_refused(peer, now_ms);
     }
 
     /// Notes a further part of a message from `peer`, whose first part came `since_ms` ago.
-    pub fn receiving(&mut self, peer: NodeId, since_ms: u64, now_ms: u64) {
+    pub(super) fn receiving(&mut self, peer: NodeId, since_ms: u64, now_ms: u64) {
         if !self.notice_pause(now_ms) {
             self.pace.link_took(since_ms, peer, now_ms);
         }

@@ -67,7 +67,7 @@ pub(super) struct Survey {
 
 impl<R> Replica<R> {
     /// Notes the calls that the transport has counted.
-    pub fn traffic(&mut self, traffic: Traffic) {
+    pub(super) fn traffic(&mut self, traffic: Traffic) {
         self.survey.traffic = traffic;
     }
 

@@ -38,7 +38,7 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Handles a client's linearizable read. [`Action::Serve`](super::Action::Serve) answers it.
+    /// Handles a client's linearizable read. [`Answer::Serve`](super::Answer::Serve) answers it.
     pub fn request_read(&mut self, reply: R, now_ms: u64) {
         match self.refuses_request(self.reads.is_full()) {
             Some(failure) => self.fail_all(vec![reply], failure),

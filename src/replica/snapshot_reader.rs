@@ -137,7 +137,7 @@ impl<R> Replica<R> {
     }
 
     /// Handles the result of an [`Action::Read`].
-    pub fn file_read(&mut self, read: FileRead, result: io::Result<Bytes>, now_ms: u64) {
+    pub(super) fn file_read(&mut self, read: FileRead, result: io::Result<Bytes>, now_ms: u64) {
         let request = match read.purpose {
             Purpose::Chunk(request) => request,
             Purpose::Whole => return self.piece_read(result, now_ms),

@@ -1,16 +1,20 @@
 //! Network protocols: gRPC and JSON for clients, links and gossip for peers.
 //!
-//! This module calls the server only through three traits, [`grpc::Backend`], [`grpc::Observer`]
+//! ```text
+//!   client   the port for clients        peer   the port for other members
+//!        \                               /
+//!         stream   a socket, with or without tls
+//! ```
+//!
+//! This module calls the server only through three traits, [`client::Backend`], [`client::Observer`]
 //! and [`peer::PeerEvents`], and makes no decisions of the store.
 
-pub mod certificates;
-pub mod credentials;
-pub mod grpc;
-mod http;
+pub mod client;
+mod failure_log;
 pub(crate) mod lookup;
 pub mod nss;
 pub mod peer;
-pub mod pem;
-mod port;
-mod short_chain;
 mod stream;
+pub mod tls;
+
+pub use stream::Scheme;

@@ -121,12 +121,17 @@ fn own_addresses(name: &str, host_name: &str) -> Vec<IpAddr> {
     if name.is_empty() || name.parse::<IpAddr>().is_ok() || !name.eq_ignore_ascii_case(host_name) {
         return Vec::new();
     }
+    Some(interface_addresses()).filter(|it| !it.is_empty()).unwrap_or(WITHOUT_NETWORK.into())
+}
+
+/// Returns the addresses at which other machines could reach this one, IPv4 first.
+pub(crate) fn interface_addresses() -> Vec<IpAddr> {
     let mut addresses: Vec<_> = getifaddrs().into_iter().flatten().filter_map(reachable).collect();
     addresses.sort_by_key(|ip| match ip {
         IpAddr::V4(ip) => (false, ip.is_link_local()),
         IpAddr::V6(_) => (true, false),
     });
-    if addresses.is_empty() { WITHOUT_NETWORK.into() } else { addresses }
+    addresses
 }
 
 /// Returns the address of an interface, if another machine could dial it without a scope.

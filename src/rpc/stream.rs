@@ -1,9 +1,9 @@
-//! A TCP connection with or without TLS.
+//! A connection with or without TLS.
 //!
 //! The TLS handshake needs no call of its own: the first reads and writes perform it.
 
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{IpAddr, Ipv6Addr, Shutdown};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr};
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker, ready};
 
@@ -11,7 +11,8 @@ use futures_lite::{AsyncRead, AsyncWrite};
 use rustls::pki_types::CertificateDer;
 use rustls::{Connection, InvalidMessage};
 
-use crate::runtime::TcpStream;
+use super::tls::{Tls, pem};
+use crate::runtime::Socket;
 
 /// The first byte of a TLS connection. No plaintext protocol of this server begins with it.
 pub(super) const TLS_HANDSHAKE: u8 = 0x16;
@@ -22,15 +23,26 @@ const MAX_DATALESS_BYTES: usize = 16 << 10;
 /// The most bytes that are read at once from a connection that this end has closed.
 const MAX_DROPPED_BYTES: usize = 4 << 10;
 
+/// The use of TLS on one listener.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scheme {
+    /// The other end must use TLS.
+    Tls,
+    /// The other end must not use TLS.
+    Plaintext,
+    /// The other end may use TLS.
+    Either,
+}
+
 /// A connection, which is closed when it is dropped.
 pub(crate) struct Stream {
-    socket: TcpStream,
-    security: Security,
+    socket: Socket,
+    encryption: Encryption,
     /// The bytes that the socket has received.
     received_bytes: usize,
 }
 
-enum Security {
+enum Encryption {
     Plaintext,
     Tls(Box<Connection>),
     /// The first byte from the client decides. Until then, writes wait.
@@ -40,31 +52,37 @@ enum Security {
 }
 
 /// Lets rustls read and write the socket.
-struct Io<'a, 'b> {
-    socket: &'a mut TcpStream,
+struct TlsIo<'a, 'b> {
+    socket: &'a mut Socket,
     cx: &'a mut Context<'b>,
     received_bytes: usize,
 }
 
 impl Stream {
-    pub(super) fn plaintext(socket: TcpStream) -> Stream {
-        Stream::new(socket, Security::Plaintext)
+    pub(super) fn plaintext(socket: Socket) -> Stream {
+        Stream::new(socket, Encryption::Plaintext)
     }
 
-    pub(super) fn encrypted(socket: TcpStream, tls: Connection) -> Stream {
-        Stream::new(socket, Security::Tls(Box::new(tls)))
+    pub(super) fn encrypted(socket: Socket, tls: Connection) -> Stream {
+        Stream::new(socket, Encryption::Tls(Box::new(tls)))
     }
 
-    /// Returns a stream that is encrypted if the other end begins with TLS.
-    pub(super) fn either(socket: TcpStream, tls: Connection) -> Stream {
-        Stream::new(socket, Security::Undecided(Box::new(tls)))
+    /// Returns the stream of an end that has connected to a listener with `scheme`.
+    pub(super) fn accepted(socket: Socket, scheme: Scheme, tls: Option<&Tls>) -> Stream {
+        let accept = || Box::new(tls.expect("a listener with TLS has certificates").accept());
+        let encryption = match scheme {
+            Scheme::Plaintext => Encryption::Plaintext,
+            Scheme::Tls => Encryption::Tls(accept()),
+            Scheme::Either => Encryption::Undecided(accept()),
+        };
+        Stream::new(socket, encryption)
     }
 
-    fn new(socket: TcpStream, security: Security) -> Stream {
-        Stream { socket, security, received_bytes: 0 }
+    fn new(socket: Socket, encryption: Encryption) -> Stream {
+        Stream { socket, encryption, received_bytes: 0 }
     }
 
-    pub(super) fn socket(&self) -> &TcpStream {
+    pub(super) fn socket(&self) -> &Socket {
         &self.socket
     }
 
@@ -75,12 +93,12 @@ impl Stream {
 
     /// Returns whether the connection uses TLS. Valid after the first read.
     pub(super) fn is_encrypted(&self) -> bool {
-        matches!(self.security, Security::Tls(_))
+        matches!(self.encryption, Encryption::Tls(_))
     }
 
     /// Returns the certificate of the other end, if it has shown one.
     pub(super) fn certificate(&self) -> Option<&CertificateDer<'static>> {
-        let Security::Tls(tls) = &self.security else { return None };
+        let Encryption::Tls(tls) = &self.encryption else { return None };
         tls.peer_certificates()?.first()
     }
 
@@ -91,29 +109,29 @@ impl Stream {
         cx: &mut Context<'_>,
         out: &mut [u8],
     ) -> Poll<io::Result<usize>> {
-        if let Security::Undecided(tls) = &mut self.security {
+        if let Encryption::Undecided(tls) = &mut self.encryption {
             let read = ready!(Pin::new(&mut self.socket).poll_read(cx, out))?;
             self.received_bytes += read;
             if out[..read].first() != Some(&TLS_HANDSHAKE) {
-                self.security = Security::Plaintext;
+                self.encryption = Encryption::Plaintext;
                 return Poll::Ready(Ok(read));
             }
-            let mut io = Io { socket: &mut self.socket, cx, received_bytes: 0 };
+            let mut io = TlsIo { socket: &mut self.socket, cx, received_bytes: 0 };
             let mut received = &out[..read];
             while !received.is_empty() {
                 tls.read_tls(&mut received)?;
                 process(tls, &mut io)?;
             }
-            let decided = std::mem::replace(&mut self.security, Security::Plaintext);
-            if let Security::Undecided(tls) = decided {
-                self.security = Security::Tls(tls);
+            let decided = std::mem::replace(&mut self.encryption, Encryption::Plaintext);
+            if let Encryption::Undecided(tls) = decided {
+                self.encryption = Encryption::Tls(tls);
             }
         }
-        let mut io = Io { socket: &mut self.socket, cx, received_bytes: 0 };
-        let read = match &mut self.security {
-            Security::Tls(tls) => read_data(tls, &mut io, out),
-            Security::Plaintext | Security::Undecided(_) => io.read(out),
-            Security::Closed => Ok(0),
+        let mut io = TlsIo { socket: &mut self.socket, cx, received_bytes: 0 };
+        let read = match &mut self.encryption {
+            Encryption::Tls(tls) => read_data(tls, &mut io, out),
+            Encryption::Plaintext | Encryption::Undecided(_) => io.read(out),
+            Encryption::Closed => Ok(0),
         };
         self.received_bytes += io.received_bytes;
         match read {
@@ -128,13 +146,13 @@ impl Stream {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let tls = match &mut self.security {
-            Security::Plaintext => return Pin::new(&mut self.socket).poll_write(cx, bytes),
-            Security::Undecided(_) => return Poll::Pending,
-            Security::Closed => return Poll::Ready(Err(ErrorKind::BrokenPipe.into())),
-            Security::Tls(tls) => tls,
+        let tls = match &mut self.encryption {
+            Encryption::Plaintext => return Pin::new(&mut self.socket).poll_write(cx, bytes),
+            Encryption::Undecided(_) => return Poll::Pending,
+            Encryption::Closed => return Poll::Ready(Err(ErrorKind::BrokenPipe.into())),
+            Encryption::Tls(tls) => tls,
         };
-        let mut io = Io { socket: &mut self.socket, cx, received_bytes: 0 };
+        let mut io = TlsIo { socket: &mut self.socket, cx, received_bytes: 0 };
         loop {
             let written = tls.writer().write(bytes)?;
             let flushed = flush(tls, &mut io)?;
@@ -150,25 +168,27 @@ impl Stream {
 
     /// Waits until the socket has taken all written bytes.
     pub(crate) fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.security {
-            Security::Tls(tls) => {
-                match flush(tls, &mut Io { socket: &mut self.socket, cx, received_bytes: 0 }) {
+        match &mut self.encryption {
+            Encryption::Tls(tls) => {
+                match flush(tls, &mut TlsIo { socket: &mut self.socket, cx, received_bytes: 0 }) {
                     Ok(flushed) => flushed.map(Ok),
                     Err(error) => Poll::Ready(Err(error)),
                 }
             }
-            Security::Plaintext | Security::Undecided(_) | Security::Closed => Poll::Ready(Ok(())),
+            Encryption::Plaintext | Encryption::Undecided(_) | Encryption::Closed => {
+                Poll::Ready(Ok(()))
+            }
         }
     }
 
     /// Returns true if written bytes wait for the socket.
     pub(super) fn has_unsent(&self) -> bool {
-        matches!(&self.security, Security::Tls(tls) if tls.wants_write())
+        matches!(&self.encryption, Encryption::Tls(tls) if tls.wants_write())
     }
 
     /// Closes the connection in this direction. Ready when all written bytes are sent.
     pub(super) fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if let Security::Tls(tls) = &mut self.security {
+        if let Encryption::Tls(tls) = &mut self.encryption {
             tls.send_close_notify();
         }
         ready!(self.poll_flush(cx))?;
@@ -178,10 +198,10 @@ impl Stream {
     /// Closes this direction of the connection, and waits until the other end closes the other one. If
     /// this end closed both while it receives data, the other one could lose what it was sent last.
     pub(super) fn poll_linger(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if !matches!(self.security, Security::Closed) {
+        if !matches!(self.encryption, Encryption::Closed) {
             // An error ends the connection as well.
             let _ = self.poll_close(cx);
-            self.security = Security::Closed;
+            self.encryption = Encryption::Closed;
         }
         let dropped = ready!(Pin::new(&mut self.socket).poll_read(cx, &mut [0; MAX_DROPPED_BYTES]));
         if !matches!(dropped, Ok(1..)) {
@@ -195,29 +215,29 @@ impl Stream {
     /// Closes the connection at once. Pending reads and writes return.
     pub(crate) fn close(&mut self) {
         let cx = &mut Context::from_waker(Waker::noop());
-        if let Security::Tls(tls) = &mut self.security {
+        if let Encryption::Tls(tls) = &mut self.encryption {
             tls.send_close_notify();
-            let _ = flush(tls, &mut Io { socket: &mut self.socket, cx, received_bytes: 0 });
+            let _ = flush(tls, &mut TlsIo { socket: &mut self.socket, cx, received_bytes: 0 });
         }
         // This fails if the other end closed the connection first, which is fine.
         if let Err(error) = self.socket.shutdown(Shutdown::Both) {
             tracing::trace!(%error, "the connection was closed already");
         }
-        self.security = Security::Closed;
+        self.encryption = Encryption::Closed;
     }
 }
 
 /// Returns the address by which the other end of a connection is told apart from others. All
-/// addresses of an IPv6 network /64 count as one.
-pub(super) fn origin_of(addr: IpAddr) -> IpAddr {
-    match addr.to_canonical() {
+/// addresses of an IPv6 network /64 count as one, and so do all Unix sockets.
+pub(super) fn origin_of(remote: Option<SocketAddr>) -> IpAddr {
+    match remote.map_or(Ipv4Addr::UNSPECIFIED.into(), |addr| addr.ip().to_canonical()) {
         IpAddr::V4(addr) => addr.into(),
         IpAddr::V6(addr) => Ipv6Addr::from_bits(addr.to_bits() & !u128::from(u64::MAX)).into(),
     }
 }
 
 /// Sends what rustls has queued. Ready when nothing is left.
-fn flush(tls: &mut Connection, io: &mut Io<'_, '_>) -> io::Result<Poll<()>> {
+fn flush(tls: &mut Connection, io: &mut TlsIo<'_, '_>) -> io::Result<Poll<()>> {
     while tls.wants_write() {
         match tls.write_tls(io) {
             Ok(0) => return Err(ErrorKind::WriteZero.into()),
@@ -230,7 +250,7 @@ fn flush(tls: &mut Connection, io: &mut Io<'_, '_>) -> io::Result<Poll<()>> {
 }
 
 /// Reads decrypted data. Performs the handshake first.
-fn read_data(tls: &mut Connection, io: &mut Io<'_, '_>, out: &mut [u8]) -> io::Result<usize> {
+fn read_data(tls: &mut Connection, io: &mut TlsIo<'_, '_>, out: &mut [u8]) -> io::Result<usize> {
     loop {
         match tls.reader().read(out) {
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
@@ -252,7 +272,7 @@ fn read_data(tls: &mut Connection, io: &mut Io<'_, '_>, out: &mut [u8]) -> io::R
 }
 
 /// Decrypts what was received. Tells the other end if it is invalid.
-fn process(tls: &mut Connection, io: &mut Io<'_, '_>) -> io::Result<()> {
+fn process(tls: &mut Connection, io: &mut TlsIo<'_, '_>) -> io::Result<()> {
     let Err(error) = tls.process_new_packets() else { return Ok(()) };
     // The other end may have gone already.
     let _ = flush(tls, io);
@@ -260,11 +280,11 @@ fn process(tls: &mut Connection, io: &mut Io<'_, '_>) -> io::Result<()> {
         rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
             io::Error::other("the other end does not use TLS")
         }
-        other => io::Error::other(super::pem::explain(&other)),
+        other => io::Error::other(pem::explain(&other)),
     })
 }
 
-impl Read for Io<'_, '_> {
+impl Read for TlsIo<'_, '_> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         match Pin::new(&mut *self.socket).poll_read(self.cx, out) {
             Poll::Ready(read) => read.inspect(|read| self.received_bytes += read),
@@ -273,7 +293,7 @@ impl Read for Io<'_, '_> {
     }
 }
 
-impl Write for Io<'_, '_> {
+impl Write for TlsIo<'_, '_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match Pin::new(&mut *self.socket).poll_write(self.cx, bytes) {
             Poll::Ready(written) => written,
@@ -292,7 +312,7 @@ mod tests {
 
     #[test]
     fn an_ipv6_network_counts_as_one_origin() {
-        let known = |addr: &str| origin_of(addr.parse().expect("an address"));
+        let known = |addr: &str| origin_of(Some(SocketAddr::new(addr.parse().unwrap(), 1)));
         assert_eq!(known("::ffff:10.0.0.1"), IpAddr::from([10, 0, 0, 1]));
         assert_eq!(known("2001:db8::1:2:3:4"), known("2001:db8::5"));
         assert_ne!(known("2001:db8::1"), known("2001:db8:0:1::1"));

@@ -24,7 +24,7 @@ use std::io;
 use std::sync::Once;
 
 pub(crate) use file::File;
-pub use net::{TcpListener, TcpStream, UdpSocket};
+pub use net::{Address, Listener, Socket, UdpSocket, bound};
 pub use task::Timer;
 pub(crate) use task::{Priority, Task, spawn, spawn_at, unblock, yield_if_needed, yield_to_io};
 pub(crate) use uring::probe as probe_uring;

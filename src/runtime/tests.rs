@@ -24,7 +24,7 @@ fn a_port_is_bound_while_the_connections_of_another_program_linger() {
         let addr = other.local_addr().unwrap();
         let _client = std::net::TcpStream::connect(addr).unwrap();
         drop((other.accept().unwrap(), other));
-        TcpListener::bind(addr).expect("the port is free");
+        Listener::bind(&addr.into()).expect("the port is free");
     });
 }
 
@@ -47,10 +47,10 @@ fn a_file_is_read_at_any_offset() {
 #[test]
 fn sockets_carry_bytes() {
     on_both(async || {
-        let listener = TcpListener::bind(([127, 0, 0, 1], 0).into()).unwrap();
-        let addr = listener.local_addr().unwrap();
+        let listener = Listener::bind(&Address::Ip(([127, 0, 0, 1], 0).into())).unwrap();
+        let addr = listener.addr().as_ip().unwrap();
         let sending = spawn(async move {
-            let mut stream = TcpStream::connect(addr, Duration::from_secs(30)).await.unwrap();
+            let mut stream = Socket::connect(&addr.into(), Duration::from_secs(30)).await.unwrap();
             stream.write_all(&vec![7; 16 << 20]).await.unwrap();
             stream.close().await.unwrap();
         });
@@ -102,5 +102,25 @@ fn a_timer_of_consensus_overtakes_waiting_clients() {
         for client in clients {
             client.await;
         }
+    });
+}
+
+#[test]
+fn a_unix_socket_replaces_a_stale_file_but_not_one_in_use() {
+    on_both(async || {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("kv:1");
+        drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
+        let addr = Address::Unix(path.clone());
+        let listener = Listener::bind(&addr).expect("no process listens");
+        let mut dialer = Socket::connect(&addr, Duration::from_secs(30)).await.unwrap();
+        let (mut acceptor, mut received) = (listener.accept().await.unwrap(), [0; 2]);
+        assert_eq!(acceptor.prepare().unwrap(), None);
+        dialer.write_all(b"hi").await.unwrap();
+        acceptor.read_exact(&mut received).await.unwrap();
+        assert_eq!(&received, b"hi");
+        assert!(Listener::bind(&addr).is_err() && path.exists());
+        drop(listener);
+        assert!(!path.exists());
     });
 }

@@ -53,30 +53,29 @@ impl Hashers {
 
 /// Keeps the service's wall clock right, and logs when access control is turned on or off.
 pub(super) struct Monitor {
-    /// The peer port accepts plaintext.
-    peers_are_open: bool,
+    /// The flag that would close the peer port, if it accepts a server without a certificate.
+    to_close_peers: Option<&'static str>,
     was_enabled: Cell<bool>,
 }
 
 impl Monitor {
-    pub(super) fn new(peers_are_open: bool) -> Monitor {
-        Monitor { peers_are_open, was_enabled: Cell::new(false) }
+    pub(super) fn new(to_close_peers: Option<&'static str>) -> Monitor {
+        Monitor { to_close_peers, was_enabled: Cell::new(false) }
     }
 
     /// Must be called before the first call, and then regularly.
     pub(super) fn observe(&self, service: &mut Service, now_ms: u64) {
         let unix_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         service.set_wall_clock(unix_time.as_millis() as u64, now_ms);
-        let enabled = service.replica.store().auth().is_enabled();
-        if !service.replica.has_caught_up() || self.was_enabled.replace(enabled) == enabled {
+        let enabled = service.replica().store().auth().is_enabled();
+        if !service.replica().has_caught_up() || self.was_enabled.replace(enabled) == enabled {
             return;
         }
         tracing::info!(enabled, "access control");
-        if enabled && self.peers_are_open {
+        if enabled && let Some(flag) = self.to_close_peers {
             tracing::warn!(
                 "access control is on, but the peer port is open: without TLS between members, \
-                 anyone who reaches it can read and change all data; see --tls-cert-file, or \
-                 --peer-trusted-ca-file among etcd's flags"
+                 anyone who reaches it can read and change all data; see {flag}"
             );
         }
     }

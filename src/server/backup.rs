@@ -272,7 +272,7 @@ fn create_member(
     let member = Member {
         name: settings.node_name.clone(),
         peer_addr: settings.bind_addr.clone(),
-        rpc_addr: settings.advertised_rpc_addr(),
+        rpc_addr: settings.advertise_rpc_addr.clone(),
     };
     let configuration = Configuration {
         voters: [identity.node].into(),

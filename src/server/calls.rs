@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::driver::Driver;
 use super::mesh::Message;
-use crate::rpc::grpc::{Backend, Router};
+use crate::rpc::client::{Backend, Router};
 use crate::runtime;
 use crate::service::{Action, CallId, Input, Mode};
 

@@ -3,7 +3,6 @@
 use std::cell::{Cell, OnceCell, Ref, RefCell};
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
-use std::net::{SocketAddr, ToSocketAddrs};
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -18,9 +17,9 @@ use super::memory::Resident;
 use super::mesh::{Mesh, Message};
 use super::shared::Phase;
 use super::startup::Startup;
-use super::{ServeError, cannot_open, decommission, event_log, fail_stop};
-use crate::replica::{Action, DiskQueue, FileRead, Replica, Seeds, Status};
-use crate::rpc::grpc::{Offer, Router, Scheme};
+use super::{ServeError, cannot_open, decommission, event_log, fail_stop, names};
+use crate::replica::{Action, DiskQueue, FileRead, Input, Replica, Seeds};
+use crate::rpc::client::Router;
 use crate::rpc::lookup;
 use crate::rpc::peer::{PeerConfig, PeerEvents, PeerTransport};
 use crate::runtime::wait::Signal;
@@ -72,8 +71,8 @@ pub(super) struct Driver {
     unresolved: RefCell<BTreeSet<String>>,
     /// A lookup of the seeds is under way.
     is_resolving: Cell<bool>,
-    /// The gossip address of this server.
-    addr: SocketAddr,
+    /// The address that this server advertises. It is never looked up.
+    addr: String,
 }
 
 impl Driver {
@@ -84,12 +83,10 @@ impl Driver {
         mesh: &Rc<Mesh>,
     ) -> Result<Rc<Driver>, ServeError> {
         let disk = DataDir::open(&plan.data_dir).map_err(cannot_open)?;
-        let (addr, is_healing) = (plan.config.gossip.identity.addr, plan.config.is_healing);
+        let (addr, is_healing) =
+            (plan.config.gossip.identity.peer_addr.clone(), plan.config.is_healing);
         let replica = Replica::new(plan.config, plan.storage, plan.recovered, 0);
-        let is_encrypted =
-            |(_, offer): &(_, Offer)| offer.grpc && offer.scheme != Scheme::Plaintext;
-        let has_tls = common.tls.clients.is_some() && common.client_addrs.iter().any(is_encrypted);
-        let has_peer_tls = common.tls.peers.is_some();
+        let (has_tls, has_peer_tls) = plan.has_tls;
         let config = service::Config {
             limits: common.limits,
             executors: mesh.executors(),
@@ -132,21 +129,14 @@ impl Driver {
     }
 
     /// Loads the store from the disk, then opens the peer links.
-    pub(super) async fn recover(self: &Rc<Self>, bind: SocketAddr) -> Result<(), ServeError> {
+    pub(super) async fn recover(self: &Rc<Self>, config: PeerConfig) -> Result<(), ServeError> {
         while self.replica().is_loading() {
-            self.resident.report(&mut self.service.borrow_mut().replica, self.now_ms());
+            self.resident.report(&mut self.service.borrow_mut(), self.now_ms());
             self.execute_actions();
             self.mesh.has_room().await;
             self.has_input.wait().await;
         }
-        let Status { id: node, cluster, .. } = self.replica().status();
-        let config = PeerConfig {
-            bind,
-            node,
-            seed: self.common.hash_seed,
-            credentials: self.common.tls.peers.clone(),
-            tunnel_from: self.common.tunnels_gossip.then_some(self.addr),
-        };
+        let cluster = self.replica().status().cluster;
         let transport = PeerTransport::start(config, Rc::clone(self) as _)?;
         transport.set_timing(self.replica().timing());
         if let Some(cluster) = cluster {
@@ -202,21 +192,20 @@ impl Driver {
         while self.service.borrow().is_withdrawing(self.now_ms()) {
             Timer::new(DRAIN_INTERVAL).await;
         }
-        self.tell(Replica::stop);
+        self.tell(Input::Stop);
         while !self.replica().is_drained() {
             Timer::new(DRAIN_INTERVAL).await;
         }
     }
 
     /// Passes an input to the replica, which processes it before this turn of the executor ends.
-    pub(super) fn tell<T>(&self, input: impl FnOnce(&mut Replica<CallId>, u64) -> T) -> T {
-        let result = input(&mut self.service.borrow_mut().replica, self.now_ms());
+    pub(super) fn tell(&self, input: Input) {
+        self.service.borrow_mut().tell(input, self.now_ms());
         self.has_input.raise();
-        result
     }
 
     pub(super) fn replica(&self) -> Ref<'_, Replica<CallId>> {
-        Ref::map(self.service.borrow(), |service| &service.replica)
+        Ref::map(self.service.borrow(), Service::replica)
     }
 
     pub(super) fn now_ms(&self) -> u64 {
@@ -226,29 +215,29 @@ impl Driver {
 
     /// Advances the replica and executes its actions. Returns whether it has more to do.
     fn advance(self: &Rc<Self>) -> bool {
-        self.resident.report(&mut self.service.borrow_mut().replica, self.now_ms());
-        let has_more = self.service.borrow_mut().replica.advance(self.now_ms());
+        self.resident.report(&mut self.service.borrow_mut(), self.now_ms());
+        let count = |answer: &_, _: &_| self.common.metrics.count_answer(answer);
+        let has_more = self.service.borrow_mut().advance(self.now_ms(), count);
         self.execute_actions();
         self.execute_service_actions();
         self.start_jobs();
         let service = self.service.borrow();
         self.common.shared.serving.store(service.is_ready(), Ordering::Relaxed);
-        self.common.shared.corrupt.store(service.replica.is_corrupt(), Ordering::Relaxed);
+        self.common.shared.corrupt.store(service.replica().is_corrupt(), Ordering::Relaxed);
         self.mesh.set_caught_up(service.may_shards_answer());
         has_more
     }
 
     fn execute_actions(self: &Rc<Self>) {
         loop {
-            let action = self.service.borrow_mut().replica.poll();
+            let action = self.service.borrow_mut().poll_replica();
             let Some(action) = action else { return };
             self.common.metrics.count(&action);
             self.execute(action);
         }
     }
 
-    fn execute(self: &Rc<Self>, action: Action<CallId>) {
-        let service = || self.service.borrow_mut();
+    fn execute(self: &Rc<Self>, action: Action) {
         match action {
             Action::Send { to, message } => {
                 // If the queue is full, the message is lost. Raft sends it again.
@@ -259,9 +248,6 @@ impl Driver {
             }
             Action::Write { queue, op } => self.write(queue, op),
             Action::Read(read) => self.read(read),
-            Action::Serve(calls) => service().serve(calls, self.now_ms()),
-            Action::Written(calls) => service().written(calls, self.now_ms()),
-            Action::Failed(calls, failure) => service().failed(calls, failure, self.now_ms()),
             Action::Changed(changes) => {
                 // No shard may answer with a value that was written under access control.
                 if self.replica().store().auth().is_enabled() {
@@ -288,7 +274,7 @@ impl Driver {
                 self.common.shared.removed.store(true, Ordering::Release);
                 self.common.shared.enter(Phase::Draining);
             }
-            Action::Duplicate { at } => fail_stop::duplicate(at),
+            Action::Duplicate { at } => fail_stop::duplicate(&at),
             Action::Fail(error) if error.is_damage() => self.heal(true, error.to_string()),
             Action::Fail(error) => fail_stop::disk_failed(&error),
             Action::Differs(index) => {
@@ -299,7 +285,7 @@ impl Driver {
             }
             Action::Healed => self.delete_damaged_files(),
             Action::NoRoomToHeal => fail_stop::no_room_to_heal(),
-            Action::Event(event) => event_log::record(&event, &self.common.join_flags),
+            Action::Event(event) => event_log::record(&event, &self.common.flag_names),
             Action::Trace(_) => unreachable!("only the simulator has steps traced"),
         }
     }
@@ -330,13 +316,13 @@ impl Driver {
             match driver.disk.execute(&op).await {
                 Ok(()) => {
                     driver.common.metrics.count_write(&op, started.elapsed());
-                    driver.tell(|replica, now_ms| replica.disk_done(queue, now_ms));
+                    driver.tell(Input::DiskDone(queue));
                 }
                 Err(error) if may_retry(&op, &error) => {
                     if matches!(op, DiskOp::Create { .. }) {
                         driver.warn_full(&error);
                     }
-                    driver.tell(|replica, now_ms| replica.disk_full(queue, op, now_ms));
+                    driver.tell(Input::DiskFull(queue, op));
                 }
                 Err(error) => fail_stop::disk_failed(&error),
             }
@@ -369,7 +355,7 @@ impl Driver {
             {
                 tracing::warn!(%error, "cannot read a file");
             }
-            driver.tell(|replica, now_ms| replica.file_read(read, result, now_ms));
+            driver.tell(Input::FileRead(Box::new(read), result));
         })
         .detach();
     }
@@ -399,17 +385,18 @@ impl Driver {
         let driver = Rc::clone(self);
         let mut seeds = self.seeds.clone();
         seeds.extend(members);
+        seeds.retain(|name| *name != self.addr);
         let reported = self.unresolved.take();
         runtime::spawn(async move {
             // Without a thread, all seeds count as unresolved. Otherwise there would seem to be
             // none.
             let none = (Seeds { unresolved: seeds.len(), ..Seeds::default() }, BTreeSet::new());
-            let resolved = lookup::on_a_thread(move || resolve(&seeds, &reported)).await;
-            let (mut seeds, unresolved) = resolved.unwrap_or(none);
+            let resolved =
+                lookup::on_a_thread(move || names::resolve_seeds(&seeds, &reported)).await;
+            let (seeds, unresolved) = resolved.unwrap_or(none);
             driver.unresolved.replace(unresolved);
             driver.is_resolving.set(false);
-            seeds.addrs.remove(&driver.addr);
-            driver.tell(|replica, now_ms| replica.seeds(seeds, now_ms));
+            driver.tell(Input::Seeds(seeds));
         })
         .detach();
     }
@@ -421,44 +408,45 @@ impl Driver {
 
 impl PeerEvents for Driver {
     fn message(&self, from: NodeId, body: Bytes) {
-        self.tell(|replica, now_ms| replica.message(from, body, now_ms));
+        self.tell(Input::Message(from, body));
     }
 
     fn receiving(&self, from: NodeId, since: Duration) {
-        self.tell(|replica, now_ms| replica.receiving(from, since.as_millis() as u64, now_ms));
+        self.tell(Input::Receiving(from, since.as_millis() as u64));
     }
 
     fn dial_refused(&self, peer: NodeId) {
-        self.tell(|replica, now_ms| replica.dial_refused(peer, now_ms));
+        self.tell(Input::DialRefused(peer));
     }
 
     fn link_up(&self, peer: NodeId) {
-        self.tell(|replica, _| replica.link_up(peer));
+        self.tell(Input::LinkUp(peer));
     }
 
     fn link_down(&self, peer: NodeId) {
-        self.tell(|replica, _| replica.link_down(peer));
+        self.tell(Input::LinkDown(peer));
     }
 
     fn peer_linked(&self, peer: NodeId, latest: Format) {
-        self.tell(|replica, _| replica.peer_linked(peer, latest));
+        self.tell(Input::PeerLinked(peer, latest));
     }
 
     fn named_by(&self, cluster: ClusterId) {
-        self.tell(|replica, _| replica.named_by(cluster));
+        self.tell(Input::NamedBy(cluster));
     }
 
-    fn packet(&self, from: SocketAddr, bytes: &[u8]) {
+    fn packet(&self, from: &str, bytes: &[u8]) {
         self.common.metrics.mokv_gossip_packets_received_total.inc();
-        self.tell(|replica, now_ms| replica.packet(from, bytes, now_ms));
+        self.tell(Input::Packet(from.to_owned(), Bytes::copy_from_slice(bytes)));
     }
 
-    fn push_pull_request(&self, from: SocketAddr, body: Bytes) -> Option<Bytes> {
-        self.tell(|replica, now_ms| replica.push_pull_request(from, &body, now_ms))
+    fn push_pull_request(&self, from: &str, body: Bytes) -> Option<Bytes> {
+        self.has_input.raise();
+        self.service.borrow_mut().push_pull(from.to_owned(), &body, self.now_ms())
     }
 
-    fn push_pull_reply(&self, to: SocketAddr, result: Result<Bytes, String>) {
-        self.tell(|replica, now_ms| replica.push_pull_reply(to, result.ok(), now_ms));
+    fn push_pull_reply(&self, to: &str, result: Result<Bytes, String>) {
+        self.tell(Input::PushPullReply(to.to_owned(), result.ok()));
     }
 }
 
@@ -477,22 +465,4 @@ pub(super) fn free(mut garbage: Garbage) {
         }
     })
     .detach();
-}
-
-/// Returns the addresses of `names` and the names without one. Logs those not in `reported`.
-pub(super) fn resolve(names: &[String], reported: &BTreeSet<String>) -> (Seeds, BTreeSet<String>) {
-    let (mut seeds, mut unresolved) = (Seeds::default(), BTreeSet::new());
-    for name in names {
-        match name.to_socket_addrs() {
-            Ok(addrs) => seeds.addrs.extend(addrs),
-            Err(error) => {
-                seeds.unresolved += 1;
-                if !reported.contains(name) {
-                    tracing::warn!(seed = name, %error, "a seed's name cannot be resolved");
-                }
-                unresolved.insert(name.clone());
-            }
-        }
-    }
-    (seeds, unresolved)
 }

@@ -2,13 +2,13 @@
 
 use tracing::{debug, error, info, warn};
 
-use super::JoinFlags;
+use super::FlagNames;
 use crate::raft::StepDown;
 use crate::replica::{Alarms, Bootstrap, Event, Integrity, Rejection, Waiting};
 use crate::types::{Configuration, Corruption, LogRoom, NodeId};
 
 /// Logs `event` as one line.
-pub(super) fn record(event: &Event, flags: &JoinFlags) {
+pub(super) fn record(event: &Event, flags: &FlagNames) {
     match event {
         Event::Leader { term, leader: Some(leader) } => info!(term, %leader, "a leader is known"),
         Event::Leader { term, leader: None } => info!(term, "no leader is known"),
@@ -64,12 +64,13 @@ pub(super) fn record(event: &Event, flags: &JoinFlags) {
         ),
         Event::Namesake { name, at } => warn!(
             name, %at,
-            "another server has this server's name; unless this one replaces it, give each its own \
-             node-name"
+            "another server has this server's name; unless this one replaces it, give each its own {}",
+            flags.name
         ),
         Event::NameTaken { name, id } => error!(
             name, %id,
-            "a server wants to join with the name of a living member; give it another node-name"
+            "a server wants to join with the name of a living member; give it another {}",
+            flags.name
         ),
     }
 }
@@ -142,8 +143,8 @@ fn record_integrity(event: Integrity) {
 }
 
 /// Returns the advice for a server without a cluster.
-fn waiting_advice(waiting: &Waiting, flags: &JoinFlags) -> String {
-    let JoinFlags { seeds, founders, name, to_join, to_create } = flags;
+fn waiting_advice(waiting: &Waiting, flags: &FlagNames) -> String {
+    let FlagNames { seeds, founders, name, to_join, to_create, .. } = flags;
     if waiting.invitations.len() > 1 {
         format!("the servers in {seeds} belong to more than one cluster; name only members of one")
     } else if waiting.invitations.is_empty() && !waiting.clusters.is_empty() {

@@ -1,6 +1,5 @@
 //! Runs one executor: client connections, and on the first executor the replica.
 
-use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,12 +7,12 @@ use std::time::Duration;
 
 use super::auth::{Hashers, Monitor};
 use super::driver::Driver;
-use super::listeners::Tls;
 use super::metrics::{Metrics, PUBLISH_INTERVAL, RpcTally};
 use super::shared::{POLL_INTERVAL, Phase, Shared};
-use super::{JoinFlags, ServeError, cannot_listen, readiness};
-use crate::rpc::grpc::{self, Backend, Offer};
-use crate::runtime::{self, Priority, TcpListener, Timer, wait};
+use super::{FlagNames, ServeError, cannot_listen, readiness};
+use crate::replica::Input;
+use crate::rpc::client::{self, Backend, PortConfig, Services};
+use crate::runtime::{self, Address, Listener, Priority, Timer, wait};
 use crate::service::Limits;
 
 /// The context of every executor.
@@ -21,20 +20,14 @@ use crate::service::Limits;
 pub(super) struct Common {
     pub(super) shared: Arc<Shared>,
     pub(super) metrics: Arc<Metrics>,
-    pub(super) client_addrs: Vec<(SocketAddr, Offer)>,
+    pub(super) listeners: Vec<(Address, Services)>,
+    pub(super) port: PortConfig,
     pub(super) limits: Limits,
-    pub(super) tls: Tls,
-    /// Sends gossip over TCP.
-    pub(super) tunnels_gossip: bool,
-    /// See [`grpc::Security::hosts`].
-    pub(super) hosts: Vec<String>,
-    pub(super) has_console: bool,
     /// A server with damaged data asks to copy it from the others.
     pub(super) may_heal: bool,
-    pub(super) join_flags: JoinFlags,
+    pub(super) flag_names: FlagNames,
     /// Seeds the hash of the keys. It is secret, so that clients cannot cause collisions.
     pub(super) hash_seed: u64,
-    pub(super) drain_timeout: Duration,
     pub(super) hashers: Hashers,
     /// The peer port accepts plaintext.
     pub(super) peers_are_open: bool,
@@ -43,7 +36,7 @@ pub(super) struct Common {
 /// Runs the replica and serves clients until the server closes.
 pub(super) async fn run_replica(driver: Rc<Driver>) -> Result<(), ServeError> {
     let common = &driver.common;
-    let monitor = Monitor::new(common.peers_are_open);
+    let monitor = Monitor::new(common.peers_are_open.then_some(common.flag_names.peer_ca));
     monitor.observe(&mut driver.service.borrow_mut(), driver.now_ms());
     runtime::spawn(Rc::clone(&driver).run()).detach();
     runtime::spawn(Rc::clone(&driver).guard_files()).detach();
@@ -57,36 +50,44 @@ pub(super) async fn run_replica(driver: Rc<Driver>) -> Result<(), ServeError> {
         monitor.observe(&mut publisher.service.borrow_mut(), publisher.now_ms());
         publisher.common.metrics.observe(&publisher.service.borrow(), publisher.now_ms());
         let traffic = publisher.common.metrics.traffic(publisher.now_ms());
-        publisher.service.borrow_mut().replica.traffic(traffic);
+        publisher.service.borrow_mut().tell(Input::Traffic(traffic), publisher.now_ms());
     };
     runtime::spawn(every(PUBLISH_INTERVAL, publish)).detach();
-    let listeners = listen(common)?;
+    let listeners = listen(common, true)?;
     runtime::spawn(readiness::announce(Arc::clone(&common.shared))).detach();
     serve_clients(common, listeners, &driver, Priority::Clients).await;
     // The other executors need the replica to answer their calls.
     while common.shared.shards.load(Ordering::Acquire) > 0 {
         Timer::new(POLL_INTERVAL).await;
     }
-    if wait::within(common.drain_timeout, driver.stop()).await.is_none() {
+    if wait::within(Duration::from_millis(common.limits.drain_ms), driver.stop()).await.is_none() {
         tracing::warn!("drain timeout: some requests were not answered");
     }
     driver.transport().shutdown().await;
     Ok(())
 }
 
-/// Binds the addresses for clients on this executor.
-pub(super) fn listen(common: &Common) -> Result<Vec<(TcpListener, Offer)>, ServeError> {
-    let bind = |&(addr, offer)| {
-        Ok((TcpListener::bind(addr).map_err(|error| cannot_listen(addr, error))?, offer))
+/// Binds the addresses for clients on this executor. Only one can have a Unix socket.
+pub(super) fn listen(
+    common: &Common,
+    is_first: bool,
+) -> Result<Vec<(Listener, Services)>, ServeError> {
+    let bind = |(addr, services): &(Address, Services)| {
+        Ok((Listener::bind(addr).map_err(|error| cannot_listen(addr, error))?, *services))
     };
-    common.client_addrs.iter().map(bind).collect()
+    common
+        .listeners
+        .iter()
+        .filter(|(addr, _)| is_first || addr.as_ip().is_some())
+        .map(bind)
+        .collect()
 }
 
 /// Serves clients on one executor until the server closes and all connections have ended. Their
 /// tasks have `priority`.
 pub(super) async fn serve_clients(
     common: &Common,
-    listeners: Vec<(TcpListener, Offer)>,
+    listeners: Vec<(Listener, Services)>,
     backend: &Rc<impl Backend>,
     priority: Priority,
 ) {
@@ -95,13 +96,14 @@ pub(super) async fn serve_clients(
     runtime::spawn(every(PUBLISH_INTERVAL, move || publisher.publish())).detach();
     let shared = Arc::clone(&common.shared);
     let closing = async move { shared.reaches(Phase::Draining).await };
-    let security = grpc::Security {
-        credentials: common.tls.clients.clone(),
-        hosts: common.hosts.clone(),
-        has_console: common.has_console,
-    };
-    let serving =
-        grpc::serve(listeners, Rc::clone(backend), tally, security, common.limits, closing);
+    let serving = client::serve(
+        listeners,
+        Rc::clone(backend),
+        tally,
+        common.port.clone(),
+        common.limits,
+        closing,
+    );
     runtime::spawn_at(priority, serving).await;
 }
 

@@ -4,7 +4,6 @@
 //! recovers what the disk holds. If two processes use one identity, that identity could vote twice.
 
 use std::fmt::Display;
-use std::net::SocketAddr;
 
 use super::logging;
 
@@ -43,7 +42,7 @@ pub(super) fn no_room_to_heal() -> ! {
 }
 
 /// Ends the process because another one, at `at`, runs with the same identity.
-pub(super) fn duplicate(at: SocketAddr) -> ! {
+pub(super) fn duplicate(at: &str) -> ! {
     tracing::error!(
         %at,
         "another server runs with a copy of this data directory; stopping. \

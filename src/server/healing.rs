@@ -9,7 +9,6 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::env;
 use std::fmt::Display;
-use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{self, Command};
@@ -22,7 +21,7 @@ use nix::unistd::Pid;
 
 use super::disk::{StdDisk, free_bytes};
 use super::shared::{Phase, Shared};
-use super::{Settings, driver, fail_stop, logging};
+use super::{Settings, fail_stop, logging, names};
 use crate::gossip;
 use crate::replica::HealRequester;
 use crate::rpc::lookup;
@@ -107,7 +106,10 @@ pub(super) fn ask(
         let requester =
             RefCell::new(HealRequester::new(server, remains, free_bytes, timeout_ms, 0));
         let asking = Rc::new(Asking { requester, started: Instant::now() });
-        let asked = asking.run(peers, &settings.start_join_addrs, shared);
+        let seeds = Vec::from_iter(
+            settings.start_join_addrs.iter().filter(|it| **it != settings.bind_addr).cloned(),
+        );
+        let asked = asking.run(peers, &seeds, shared);
         runtime::block_on(Io::Epoll, asked).map_err(|error| error.to_string())?
     };
     let damage = damage.to_string();
@@ -146,7 +148,7 @@ impl Asking {
             }
             let names = [seeds.to_vec(), self.requester.borrow().members()].concat();
             let reported = unresolved.clone();
-            let lookup = lookup::on_a_thread(move || driver::resolve(&names, &reported));
+            let lookup = lookup::on_a_thread(move || names::resolve_seeds(&names, &reported));
             if let Some((found, failed)) = wait::within(LOOKUP_TIMEOUT, lookup).await.flatten() {
                 unresolved = failed;
                 let requests = self.requester.borrow_mut().requests(&found);
@@ -179,15 +181,15 @@ impl PeerEvents for Asking {
 
     fn named_by(&self, _: ClusterId) {}
 
-    fn packet(&self, from: SocketAddr, _: &[u8]) {
-        self.requester.borrow_mut().heard_from(from);
+    fn packet(&self, from: &str, _: &[u8]) {
+        self.requester.borrow_mut().heard_from(from.to_owned());
     }
 
-    fn push_pull_request(&self, _: SocketAddr, _: Bytes) -> Option<Bytes> {
+    fn push_pull_request(&self, _: &str, _: Bytes) -> Option<Bytes> {
         None
     }
 
-    fn push_pull_reply(&self, to: SocketAddr, result: Result<Bytes, String>) {
+    fn push_pull_reply(&self, to: &str, result: Result<Bytes, String>) {
         self.requester.borrow_mut().replied(to, result.ok(), self.now_ms());
     }
 }

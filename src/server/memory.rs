@@ -8,7 +8,8 @@ use std::ptr::null_mut;
 use rustix::param::page_size;
 use tikv_jemalloc_sys::mallctl;
 
-use crate::replica::Replica;
+use crate::replica::Input;
+use crate::service::Service;
 
 /// The least interval between two measurements of the resident memory.
 const MEASURE_INTERVAL_MS: u64 = 10;
@@ -32,18 +33,18 @@ impl Resident {
 
     /// Reports the resident memory to the replica, if that is due. Near the limit, it first returns
     /// freed pages to the kernel.
-    pub(super) fn report<R>(&self, replica: &mut Replica<R>, now_ms: u64) {
+    pub(super) fn report(&self, service: &mut Service, now_ms: u64) {
         if now_ms < self.measure_at_ms.get() {
             return;
         }
         self.measure_at_ms.set(now_ms + MEASURE_INTERVAL_MS);
-        let eighth_bytes = replica.max_memory_bytes() / 8;
+        let eighth_bytes = service.replica().max_memory_bytes() / 8;
         let uncharged_bytes = BASE_BYTES.saturating_sub(eighth_bytes);
         let charged = || self.bytes().unwrap_or(0).saturating_sub(uncharged_bytes);
-        replica.resident_memory(charged());
-        if replica.is_memory_scarce() {
+        service.tell(Input::ResidentMemory(charged()), now_ms);
+        if service.replica().is_memory_scarce() {
             purge();
-            replica.resident_memory(charged());
+            service.tell(Input::ResidentMemory(charged()), now_ms);
         }
     }
 

@@ -20,12 +20,13 @@ mod event_log;
 mod executor;
 mod fail_stop;
 mod healing;
-mod listeners;
 pub mod logging;
 mod machine;
 mod memory;
 mod mesh;
 mod metrics;
+mod names;
+mod network;
 mod open_files;
 pub mod preflight;
 mod readiness;
@@ -37,30 +38,31 @@ mod startup;
 
 use std::error::Error;
 use std::fmt::Display;
-use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::thread;
-use std::time::Duration;
 
-pub use crate::rpc::credentials::{NamedFile, PortTls, TlsSettings};
-pub use crate::rpc::grpc::{Offer, Scheme};
-pub use crate::rpc::{certificates, pem};
-pub use crate::runtime::Io;
+pub use crate::rpc::Scheme;
+pub use crate::rpc::client::Services;
+pub use crate::rpc::tls::{NamedFile, PeerRule, TlsConfig, certificates, pem, server_verifier};
+pub use crate::runtime::{Address, Io};
 pub use crate::service::ETCD_VERSION;
 pub use crate::types::MAX_KEY_BYTES;
 pub use decommission::was_member;
-pub use listeners::Listeners;
-pub use settings::{JoinFlags, LogFormat, MAX_NODE_NAME_BYTES, Settings, SettingsError};
+pub use network::{ListenAddr, Network};
+pub use settings::{
+    FlagNames, LogFormat, MAX_NODE_NAME_BYTES, Settings, SettingsError, host_and_port,
+};
 
+use crate::rpc::client::PortConfig;
 use crate::runtime::{self, Priority};
 use crate::service::{Limits, SERVICE_EXECUTOR};
 use driver::Driver;
 use executor::Common;
-use listeners::{Addrs, Tls};
 use mesh::{Channels, Mesh};
 use metrics::Metrics;
+use network::Listeners;
 use preflight::Outcome;
 use shards::ShardDriver;
 use shared::{Phase, Shared};
@@ -73,12 +75,17 @@ pub type ServeError = Box<dyn Error + Send + Sync>;
 ///
 /// # Errors
 /// When the server cannot start, or its runtime fails.
-pub fn run(settings: Settings) -> Result<(), ServeError> {
+pub fn run(mut settings: Settings) -> Result<(), ServeError> {
     let executors = settings.executor_count();
     let shared = Arc::new(Shared::new(executors));
     // Comes first: the kernel ignores signals to PID 1 of a container that have no handler.
     signals::watch(Arc::clone(&shared)).map_err(runtime_failed)?;
-    let checks = preflight::run(&settings);
+    let own = settings
+        .network
+        .needs_own_address()
+        .then(|| names::wait_for_own_address(&settings, &shared));
+    let Some(own) = own.map_or(Some(None), |found| found.map(Some)) else { return Ok(()) };
+    let checks = preflight::run_at(&settings, own.clone());
     for check in checks.iter().filter(|check| check.outcome == Outcome::Warn) {
         tracing::warn!(check = check.name, finding = %check, "preflight");
     }
@@ -87,45 +94,36 @@ pub fn run(settings: Settings) -> Result<(), ServeError> {
         return Err(failures.join("\n").into());
     }
     let lock = preflight::lock(&settings.data_dir).map_err(|failure| failure.to_string())?;
-    let ip = settings.resolve_bind_ip().map_err(|error| {
-        let addr = &settings.bind_addr;
-        format!("bind-addr {addr}: {error}; give an address of this machine as host:port")
-    })?;
-    let peer_addr = SocketAddr::new(ip, settings.bind_port());
-    let addrs = Addrs::new(&settings, ip);
-    let (rpc_addr, _) = addrs.clients[0];
-    let tls = Tls::start(&settings)?;
-    addrs.warn_of_plaintext(&settings);
+    let own = own.transpose()?;
+    let mut listeners = settings.network.listeners(own);
+    let _ports = listeners.choose_ports().map_err(|error| cannot_listen("port 0", error))?;
+    advertise_free_port(&mut settings, &listeners);
+    let tls = settings.network.start_tls()?;
+    warn_of_plaintext(&settings, &listeners);
     let metrics = Arc::new(Metrics::new(&settings.data_dir));
-    if let Some(addr) = addrs.metrics {
+    if let Some(addr) = listeners.metrics {
         metrics::serve(Arc::clone(&metrics), Arc::clone(&shared), addr)
             .map_err(|error| cannot_listen(addr, error))?;
     }
-    let plan = startup::prepare(&settings, peer_addr, addrs.peer, &tls, &shared)?;
-    let node = plan.config.raft.id;
-    let password_jobs = auth::Hashers::count();
+    let peer_addr = names::gossip_hint(&settings, own);
+    let plan = startup::prepare(&settings, peer_addr, listeners.peers, tls.peers, &shared)?;
+    let (node, rpc_addr) = (plan.config.raft.id, listeners.clients[0].0.clone());
+    let limits = limits(&settings, plan.config.max_memory_bytes);
     let common = Common {
-        hashers: auth::Hashers::start(password_jobs).map_err(runtime_failed)?,
-        peers_are_open: settings.are_peers_open(),
+        hashers: auth::Hashers::start(limits.password_jobs).map_err(runtime_failed)?,
+        peers_are_open: settings.network.are_peers_open(),
         shared: Arc::clone(&shared),
         metrics,
-        client_addrs: addrs.clients,
-        limits: Limits {
-            max_connections: open_files::max_connections(executors),
-            progress_interval_ms: settings.watch_progress_ms.max(Limits::MIN_PROGRESS_INTERVAL_MS),
-            password_jobs,
-            bcrypt_cost: settings.bcrypt_cost,
-            token_ttl_ms: settings.auth_token_ttl_s.saturating_mul(1000),
-            ..Limits::new(plan.config.max_memory_bytes, executors)
+        listeners: listeners.clients,
+        port: PortConfig {
+            tls: tls.clients,
+            hosts: settings.browser_hosts(),
+            has_console: settings.console,
         },
-        tls,
-        tunnels_gossip: settings.listeners.is_some(),
-        hosts: settings.browser_hosts(),
-        has_console: settings.console,
+        limits,
         may_heal: settings.heal_timeout_ms > 0,
-        join_flags: settings.join_flags,
+        flag_names: settings.flag_names,
         hash_seed: startup::random_u64(),
-        drain_timeout: Duration::from_millis(settings.drain_timeout_ms),
     };
     tracing::info!(name = settings.node_name, %peer_addr, %rpc_addr, executors, "starting");
     let result =
@@ -139,8 +137,48 @@ pub fn run(settings: Settings) -> Result<(), ServeError> {
     result
 }
 
+fn limits(settings: &Settings, memory_bytes: usize) -> Limits {
+    let executors = settings.executor_count();
+    let limits = Limits::new(memory_bytes, executors);
+    Limits {
+        max_connections: open_files::max_connections(limits.max_connections, executors),
+        progress_interval_ms: settings.watch_progress_ms.max(Limits::MIN_PROGRESS_INTERVAL_MS),
+        password_jobs: auth::Hashers::count(),
+        bcrypt_cost: settings.bcrypt_cost,
+        token_ttl_ms: settings.auth_token_ttl_s.saturating_mul(1000),
+        drain_ms: settings.drain_timeout_ms,
+        ..limits
+    }
+}
+
+/// Replaces port 0 in the addresses for clients by the port of the first listener.
+fn advertise_free_port(settings: &mut Settings, listeners: &Listeners) {
+    let Some(first) = listeners.clients.iter().find_map(|(addr, _)| addr.as_ip()) else { return };
+    for addr in settings.network.client_urls.iter_mut().chain([&mut settings.advertise_rpc_addr]) {
+        if let Some(host) = addr.strip_suffix(":0").filter(|_| !addr.starts_with("unix")) {
+            *addr = format!("{host}:{}", first.port());
+        }
+    }
+}
+
+fn warn_of_plaintext(settings: &Settings, listeners: &Listeners) {
+    let (FlagNames { tls, to_require_tls, .. }, ports) =
+        (settings.flag_names, listeners.open_ports());
+    if !ports.is_empty() {
+        tracing::warn!(
+            "plaintext is accepted: anyone who reaches port {} can read and change all data; see {tls}",
+            ports.join(" or ")
+        );
+    }
+    if settings.network.peer_tls.is_some() && !settings.network.encrypts_peers() {
+        tracing::warn!(
+            "peers may still use plaintext, and need no certificate; once all members have one, {to_require_tls}"
+        );
+    }
+}
+
 /// Explains that the client port or the metrics port cannot be used.
-fn cannot_listen(addr: SocketAddr, cause: impl Display) -> String {
+fn cannot_listen(addr: impl Display, cause: impl Display) -> String {
     format!("cannot listen on {addr}: {cause}; free the port, or choose another")
 }
 
@@ -197,11 +235,11 @@ async fn run_executor(
     plan: Option<Startup>,
 ) -> Result<(), ServeError> {
     if let Some(plan) = plan {
-        let bind = plan.bind;
+        let peers = plan.peers.clone();
         let driver = Driver::open(plan, &common, &mesh).await?;
         let receiver = Rc::clone(&driver);
         mesh.connect(channels, move |batch| receiver.receive(batch));
-        driver.recover(bind).await?;
+        driver.recover(peers).await?;
         return executor::run_replica(driver).await;
     }
     let shard = ShardDriver::new(&mesh, common.limits, common.hash_seed);
@@ -210,7 +248,7 @@ async fn run_executor(
     // The store is loaded from the disk first, unless the server stops before.
     common.shared.reaches(Phase::Running).await;
     let serve = async {
-        let listeners = executor::listen(&common)?;
+        let listeners = executor::listen(&common, false)?;
         executor::serve_clients(&common, listeners, &shard, Priority::Consensus).await;
         Ok(())
     };

@@ -8,15 +8,14 @@ use crate::service::Limits;
 const RESERVED: u64 = 512;
 
 /// Raises the limit of open files as far as the process may. Returns the most connections that each
-/// executor may have.
-pub(super) fn max_connections(executors: usize) -> usize {
+/// executor may have, if its memory allows `wanted`.
+pub(super) fn max_connections(wanted: usize, executors: usize) -> usize {
     let maximum = getrlimit(Resource::Nofile).maximum;
     // If the limit cannot be raised, the current one counts.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
-    let wanted = Limits::default().max_connections;
     let Some(files) = getrlimit(Resource::Nofile).current else { return wanted };
     let connections = connections_within(files, executors);
-    if connections < wanted {
+    if connections < Limits::MIN_CONNECTIONS {
         tracing::warn!(
             files,
             connections,

@@ -20,6 +20,7 @@ mod memlock;
 mod network;
 
 use std::fmt;
+use std::net::IpAddr;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -28,8 +29,9 @@ use serde::Serialize;
 pub use data_dir::{LOCK_FILE, has_data, lock, lock_to_read};
 pub use data_format::{check_data, known_formats};
 
+use super::names;
 use super::settings::Settings;
-use crate::rpc::credentials::Credentials;
+use crate::rpc::tls::{Tls, TlsConfig};
 use crate::runtime::Io;
 
 /// The most times that a failed attempt is repeated.
@@ -61,18 +63,21 @@ pub enum Outcome {
     Fail,
 }
 
-/// Runs all checks for a server with these settings. This takes milliseconds, but some seconds if
-/// the host name does not resolve, because a cluster's DNS may add it late. The ports are not
-/// checked if the address cannot be used.
+/// Runs all checks for a server with these settings. This takes milliseconds, unless a lookup is slow.
 pub fn run(settings: &Settings) -> Vec<Check> {
+    run_at(settings, settings.network.needs_own_address().then(|| names::own_address(settings)))
+}
+
+/// Does the same, given the address of the server's own host if it needs that. The ports are not checked
+/// if that address cannot be used.
+pub(super) fn run_at(settings: &Settings, own: Option<Result<IpAddr, String>>) -> Vec<Check> {
     let mut checks = check_io(settings);
-    let (address, ip) = network::check_address(settings);
-    checks.push(address);
+    checks.push(network::check_address(settings, own.as_ref()));
     checks.extend(data_dir::check(&settings.data_dir));
     checks.extend(data_dir::check_for_etcd(settings));
-    checks.extend(check_credentials(settings));
-    if let Some(ip) = ip {
-        checks.extend(network::check_ports(settings, ip));
+    checks.extend(check_tls(settings));
+    if let Ok(own) = own.transpose() {
+        checks.extend(network::check_ports(settings.network.listeners(own)));
     }
     checks
 }
@@ -119,16 +124,26 @@ pub fn failures(checks: &[Check]) -> Vec<String> {
     failed.map(|check| format!("{}: {check}", check.name)).collect()
 }
 
-fn check_credentials(settings: &Settings) -> Vec<Check> {
-    let own = settings.tls.is_enabled().then(|| Credentials::load(settings.tls.clone()));
-    let ports = settings.listeners.iter().flat_map(|it| [&it.client_tls, &it.peer_tls]).flatten();
+fn check_tls(settings: &Settings) -> Vec<Check> {
+    let network = &settings.network;
     // A self-signed certificate is made later.
-    let ports = ports.filter(|tls| tls.self_signed_years.is_none()).cloned();
-    let check = |loaded: Result<Credentials, String>| match loaded {
-        Ok(_) => Check::ok("tls", "the certificates and keys can be used"),
-        Err(problem) => Check { outcome: Outcome::Fail, ..Check::ok("tls", problem) },
+    let load = |config: &Option<TlsConfig>| {
+        config.clone().filter(|it| it.self_signed_years.is_none()).map(|it| Tls::load(it, &[]))
     };
-    own.into_iter().chain(ports.map(Credentials::load_port)).map(check).collect()
+    let (clients, peers) = (load(&network.client_tls), load(&network.peer_tls));
+    let refusal = peers.iter().flatten().find_map(|tls| tls.refusal_by_peers(settings.bind_host()));
+    let mut results = Vec::from_iter(clients.into_iter().chain(peers).map(|it| it.map(drop)));
+    results.dedup();
+    let with = |outcome, detail: String| Check { outcome, ..Check::ok("tls", detail) };
+    let checks = results.into_iter().map(|result| match result {
+        Ok(()) => Check::ok("tls", "the certificates and keys can be used"),
+        Err(problem) => with(Outcome::Fail, problem),
+    });
+    // A member that is alone, or that falls back to plaintext, works with any certificate.
+    let is_needed = !settings.start_join_addrs.is_empty() && network.encrypts_peers();
+    checks
+        .chain(refusal.map(|it| with(if is_needed { Outcome::Fail } else { Outcome::Warn }, it)))
+        .collect()
 }
 
 impl Check {

@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use super::driver::free;
 use super::mesh::{Mesh, Message};
-use crate::rpc::grpc::{Backend, Router};
+use crate::rpc::client::{Backend, Router};
 use crate::service::{
     CallId, Input, Limits, Output, SERVICE_EXECUTOR, Shard, ShardRead, point_key,
 };

@@ -3,17 +3,20 @@
 use std::fmt::Display;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustix::rand::{GetRandomFlags, getrandom};
 
 use super::disk::StdDisk;
 use super::healing::{self, Damage, Grant};
-use super::listeners::Tls;
 use super::shared::Shared;
 use super::{ServeError, Settings, cannot_open, decommission, machine};
 use crate::replica::Bootstrap;
+use crate::rpc::Scheme;
 use crate::rpc::peer::PeerConfig;
+use crate::rpc::tls::Tls;
+use crate::runtime::Address;
 use crate::storage::{DiskOp, Identity, SEGMENT_BYTES, Storage};
 use crate::types::{ClusterId, Format, NodeId, Timing};
 use crate::{gossip, raft, replica};
@@ -35,28 +38,32 @@ pub(super) struct Startup {
     pub(super) config: replica::Config,
     pub(super) recovered: raft::Recovered,
     pub(super) seeds: Vec<String>,
-    /// The address that gossip and the peer links bind.
-    pub(super) bind: SocketAddr,
+    pub(super) peers: PeerConfig,
+    /// See [`Config`](crate::service::Config).
+    pub(super) has_tls: (bool, bool),
 }
 
-/// Recovers the data directory, or plans a new one if it is empty or may heal. Others dial `addr`.
+/// Recovers the data directory, or plans a new one if it is empty or may heal. `addr` is the hint for gossip.
 pub(super) fn prepare(
     settings: &Settings,
     addr: SocketAddr,
-    bind: SocketAddr,
-    tls: &Tls,
+    listeners: Vec<(Address, Scheme)>,
+    tls: Option<Arc<Tls>>,
     shared: &Shared,
 ) -> Result<Startup, ServeError> {
     decommission::finish(&settings.data_dir).map_err(cannot_open)?;
     let disk = StdDisk::new(&settings.data_dir);
     disk.settle().map_err(cannot_open)?;
     let mut new = Identity { node: NodeId(random_u64()), cluster: None };
+    let peers = |node| PeerConfig {
+        listeners: listeners.clone(),
+        node,
+        seed: random_u64(),
+        tls: tls.clone(),
+        tunnel_from: settings.network.tunnels_gossip.then(|| (settings.bind_addr.clone(), addr)),
+    };
     let ask = |damage: &dyn Display| {
-        let (credentials, tunnel_from) =
-            (tls.peers.clone(), settings.listeners.as_ref().map(|_| addr));
-        let peers =
-            PeerConfig { bind, node: new.node, seed: random_u64(), credentials, tunnel_from };
-        healing::ask(damage, &member(settings, new, addr), peers, settings, shared)
+        healing::ask(damage, &member(settings, new, addr), peers(new.node), settings, shared)
     };
     let (found, grant) = match Damage::inherited() {
         Some(damage) => (None, Some(ask(&damage.text).unwrap_or_else(|| damage.stop()))),
@@ -106,7 +113,18 @@ pub(super) fn prepare(
     let damaged = decommission::damaged_archives(&settings.data_dir).map_err(cannot_open)?;
     let config = config(settings, identity, is_former_member, !damaged.is_empty(), addr);
     let data_dir = settings.data_dir.clone();
-    Ok(Startup { data_dir, storage, first_ops, config, recovered, seeds, bind })
+    let is_tls = |urls: &[String]| urls[0].starts_with("https") || urls[0].starts_with("unixs");
+    let has_tls = (is_tls(&settings.network.client_urls), is_tls(&settings.network.peer_urls));
+    Ok(Startup {
+        data_dir,
+        storage,
+        first_ops,
+        config,
+        recovered,
+        seeds,
+        peers: peers(identity.node),
+        has_tls,
+    })
 }
 
 fn member(settings: &Settings, identity: Identity, addr: SocketAddr) -> gossip::Identity {
@@ -116,7 +134,7 @@ fn member(settings: &Settings, identity: Identity, addr: SocketAddr) -> gossip::
         cluster: identity.cluster,
         addr,
         peer_addr: settings.bind_addr.clone(),
-        rpc_addr: settings.advertised_rpc_addr(),
+        rpc_addr: settings.advertise_rpc_addr.clone(),
         incarnation: unix_ms(),
     }
 }

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::rc::Rc;
 
-/// A limited resource: bytes, keys or connections. Clones share it.
+/// A limited resource: bytes, keys or jobs. Clones share it.
 #[derive(Clone)]
 pub struct Budget(Rc<RefCell<Accounts>>);
 
@@ -77,15 +77,6 @@ impl Budget {
     #[must_use]
     pub fn is_contended(&self) -> bool {
         !self.0.borrow().queues.is_empty()
-    }
-
-    /// Returns the client that holds most, if `asking` gets one more unit. A tie goes to `asking`.
-    #[must_use]
-    pub fn largest_holder(&self, asking: IpAddr) -> IpAddr {
-        let accounts = self.0.borrow();
-        let of_asking = accounts.held_by(asking) + 1;
-        let largest = accounts.held.iter().max_by_key(|(_, amount)| **amount);
-        largest.filter(|(_, amount)| **amount > of_asking).map_or(asking, |(client, _)| *client)
     }
 }
 
@@ -268,7 +259,6 @@ mod tests {
         let mut permits = [1, 2, 3].map(|last| budget.permit(client(last)));
         let most = permits.each_mut().map(|permit| (1..).take_while(|n| permit.resize(*n)).count());
         assert_eq!(most, [50, 25, 12]);
-        assert_eq!(budget.largest_holder(client(4)), client(1));
     }
 
     #[test]

@@ -37,7 +37,8 @@ pub struct Head {
     pub timeout_ms: Option<u64>,
     /// Fails the call if there has been no leader for long: etcd's `hasleader`.
     pub requires_leader: bool,
-    /// The transport cannot [share](super::Encode::put_sharing) values with the store.
+    /// The transport cannot [share](super::Encode::put_sharing) values with the store, and sends each
+    /// message of a stream whole.
     pub copies_values: bool,
 }
 

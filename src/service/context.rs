@@ -234,7 +234,7 @@ impl Shared {
             // Refused on a follower, and during another transfer.
             let _ = replica.transfer_leadership(None, now_ms);
         } else if now_ms >= ends_ms {
-            replica.stop(now_ms);
+            replica.input(crate::replica::Input::Stop, now_ms);
         }
     }
 

@@ -3,6 +3,8 @@
 //! A handler runs at once when its call opens, gets its read index or is committed. After any other
 //! wait it runs in a turn ([`Service::work`]), which the driver gives the priority of clients.
 
+mod replica;
+
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -53,8 +55,7 @@ pub enum Action {
 
 /// One server with its clients' calls. See the [module](super).
 pub struct Service {
-    /// The driver passes it the inputs of peers and the disk, and executes its actions.
-    pub replica: Replica<CallId>,
+    pub(super) replica: Replica<CallId>,
     shared: Shared,
     executors: usize,
     calls: Calls,
@@ -122,7 +123,7 @@ impl Service {
     }
 
     /// Continues reads whose read index the store has reached.
-    pub fn serve(&mut self, mut reads: Vec<CallId>, now_ms: u64) {
+    pub(super) fn serve(&mut self, mut reads: Vec<CallId>, now_ms: u64) {
         reads.retain(|id| !self.delegate(*id));
         for reads in reads.chunks(PREFETCH_KEYS) {
             let keys = reads.iter().filter_map(|id| point_key(self.calls.request(*id)?));
@@ -151,7 +152,7 @@ impl Service {
     }
 
     /// Continues writes that were applied.
-    pub fn written(&mut self, writes: Vec<(CallId, Applied)>, now_ms: u64) {
+    fn written(&mut self, writes: Vec<(CallId, Applied)>, now_ms: u64) {
         for (id, applied) in writes {
             let Some(call) = self.calls.get(id) else {
                 self.shared.claims.get_mut().written(id);
@@ -186,7 +187,7 @@ impl Service {
     }
 
     /// Handles calls that the replica did not serve. Those that may succeed soon try again.
-    pub fn failed(&mut self, calls: Vec<CallId>, failure: Failure, now_ms: u64) {
+    pub(super) fn failed(&mut self, calls: Vec<CallId>, failure: Failure, now_ms: u64) {
         let is_exhausted = self.replica.alarms().memory;
         for id in calls {
             let Some(call) = self.calls.get(id) else {

@@ -7,6 +7,8 @@ use crate::types::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
+/// The memory limit that allows one connection. That is more than an idle one needs with TLS.
+const CONNECTION_BYTES: usize = 56 * KIB;
 
 /// The limits of a server. Each budget is divided among the clients: see [`Budget`](super::Budget).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +33,8 @@ pub struct Limits {
     pub token_ttl_ms: u64,
     /// The budget for the watches of keys. One beyond it is refused.
     pub watcher_bytes: usize,
-    /// The budget for events, until the client has taken them. A stream waits for it.
+    /// The budget for events, until the client has taken them. A stream waits for it. This is also
+    /// the largest message of a JSON stream that is sent as one chunk.
     pub event_bytes: usize,
     /// The compacted history that is kept for watchers that have not read it.
     pub watched_history_bytes: usize,
@@ -75,6 +78,8 @@ pub struct Limits {
     pub max_unread_stream_ms: u64,
     /// The same while other calls need the memory that the response holds.
     pub max_unread_contended_ms: u64,
+    /// The interval at which a connection checks the four times above.
+    pub tick_ms: u64,
     /// The time that open calls have to finish after a shutdown begins.
     pub drain_ms: u64,
 }
@@ -83,6 +88,12 @@ impl Limits {
     /// The largest request, before and after decompression: twice the longest key and value, which
     /// leaves space for fields of later versions.
     pub const MAX_MESSAGE_BYTES: usize = 2 * (MAX_KEY_BYTES + MAX_VALUE_BYTES);
+    /// The largest head of a request.
+    pub const MAX_HEAD_BYTES: usize = 16 * KIB;
+    /// The time limit for a client's HTTP/2 preface, or its first HTTP/1 head.
+    pub const HANDSHAKE_MS: u64 = 10_000;
+    /// The connections that an executor takes with any memory limit.
+    pub const MIN_CONNECTIONS: usize = 4096;
     /// The most messages of one [`Input::Messages`](super::Input::Messages).
     pub const MAX_BATCHED_MESSAGES: usize = crate::types::MAX_RENEWALS;
     /// The least interval of progress notifications, as in etcd.
@@ -102,7 +113,8 @@ impl Limits {
     pub fn new(memory_bytes: usize, executors: usize) -> Limits {
         let buffer_bytes = (memory_bytes / 8 / executors).clamp(16 * MIB, 512 * MIB);
         Limits {
-            max_connections: 4096,
+            max_connections: (memory_bytes / CONNECTION_BYTES / executors)
+                .max(Limits::MIN_CONNECTIONS),
             min_idle_ms: 30_000,
             max_streams: (buffer_bytes / (32 * KIB)).max(1024) as u32,
             health_watches: 32 << 10,
@@ -130,7 +142,8 @@ impl Limits {
             max_unread_ms: 60_000,
             max_unread_stream_ms: 600_000,
             max_unread_contended_ms: 10_000,
-            drain_ms: 5_000,
+            tick_ms: 5_000,
+            drain_ms: 10_000,
         }
     }
 }

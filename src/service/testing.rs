@@ -1,6 +1,6 @@
 //! A cluster of one member whose disk completes every write at once, for tests and the fuzzer.
 
-use crate::replica::{self, Action, Bootstrap, Replica};
+use crate::replica::{self, Action, Bootstrap, Input, Replica};
 use crate::service::{self, CallId, Limits, Output, Service};
 use crate::storage::{Identity, SEGMENT_BYTES, Storage};
 use crate::types::{ClusterId, Format, NodeId};
@@ -62,7 +62,7 @@ impl Solo {
 
     /// Runs until the server leads its cluster.
     pub(crate) fn ready(mut self) -> Solo {
-        while !self.service.is_ready() || self.service.replica.store().format() < Format::LATEST {
+        while !self.service.is_ready() || self.service.replica().store().format() < Format::LATEST {
             assert!(self.run(10).is_empty() && self.now_ms < 60_000, "it does not become ready");
         }
         self
@@ -87,17 +87,16 @@ impl Solo {
             observe(service);
             service.work(now_ms);
             observe(service);
-            is_busy = service.replica.advance(now_ms) || service.has_work();
-            while let Some(action) = service.replica.poll() {
+            let mut was_answered = false;
+            is_busy = service.advance(now_ms, |_, _| was_answered = true) || service.has_work();
+            is_busy |= was_answered;
+            while let Some(action) = service.poll_replica() {
                 is_busy = true;
                 match action {
-                    Action::Write { queue, .. } => service.replica.disk_done(queue, now_ms),
+                    Action::Write { queue, .. } => service.tell(Input::DiskDone(queue), now_ms),
                     Action::ResolveSeeds { .. } => {
-                        service.replica.seeds(Default::default(), now_ms)
+                        service.tell(Input::Seeds(Default::default()), now_ms)
                     }
-                    Action::Serve(reads) => service.serve(reads, now_ms),
-                    Action::Written(writes) => service.written(writes, now_ms),
-                    Action::Failed(calls, failure) => service.failed(calls, failure, now_ms),
                     _ => {}
                 }
             }

@@ -26,6 +26,8 @@ const NO_WATCH: i64 = -1;
 const WATCHER_BYTES: usize = 192;
 /// The most bytes of a response beside its events.
 const RESPONSE_BYTES: usize = 64;
+/// The size of events as text, as a multiple of their size in protobuf: less for values, more for deletes.
+const TEXT_FACTOR: usize = 2;
 /// The largest message that gRPC's libraries accept.
 const MAX_MESSAGE_BYTES: usize = i32::MAX as usize - RESPONSE_BYTES;
 
@@ -49,6 +51,7 @@ pub(super) fn watch(
         notify_at_ms: cx.now_ms.saturating_add(cx.shared.limits.progress_interval_ms),
         notifying_from: None,
         large: None,
+        gathered_bytes: 0,
         auth_version: cx.replica.store().auth().version(),
         checking_from: None,
         out: Several(Vec::new()),
@@ -73,6 +76,8 @@ struct Watches {
     /// The id of the next watch that may be owed a progress notification.
     notifying_from: Option<i64>,
     large: Option<Box<LargeRevision>>,
+    /// The memory in which a transport that copies values gathers the parts of the current message.
+    gathered_bytes: usize,
     /// The version of the users and roles that the watches are checked against.
     auth_version: u64,
     /// The id of the next watch to check. Until the last one, each is also checked before it reads.
@@ -93,14 +98,17 @@ struct LargeRevision {
 impl Stream<WatchRequest, Several<WatchPart>> for Watches {
     fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<Several<WatchPart>>> {
         if self.out.0.is_empty() {
-            cx.release(Resource::EventBytes);
+            if self.large.is_none() || self.gathered_bytes == 0 {
+                self.gathered_bytes = 0;
+                cx.release(Resource::EventBytes);
+            }
             cx.whole_store()?;
             self.turn(cx)?;
         }
         if !self.out.0.is_empty() {
             let bytes = self.out.len_bytes();
             if cx.progress.copies_values {
-                cx.reserve(Resource::EventBytes, bytes)?;
+                cx.reserve(Resource::EventBytes, bytes.max(self.gathered_bytes))?;
             } else if bytes > cx.shared.limits.small_response_bytes {
                 // The turn has kept the copied part within the budget, or small.
                 cx.progress
@@ -380,7 +388,11 @@ impl Watches {
             _ if large.len_bytes > MAX_MESSAGE_BYTES => {
                 return Err(StoreError::LargeResponse.into());
             }
-            _ if sent_bytes == 0 => self.out.0.push(part.first(head, later_bytes)),
+            _ if sent_bytes == 0 => {
+                self.gathered_bytes =
+                    if cx.progress.copies_values { TEXT_FACTOR * large.len_bytes } else { 0 };
+                self.out.0.push(part.first(head, later_bytes));
+            }
             _ => self.out.0.push(part),
         }
         if later_bytes == 0 {

@@ -10,7 +10,7 @@ use mokv::proto::etcdserverpb::request_op::Request;
 use mokv::proto::etcdserverpb::watch_request::RequestUnion;
 use mokv::proto::v3electionpb::{LeaderKey, ResignRequest};
 use mokv::proto::{api, etcdserverpb as pb};
-use mokv::rpc::certificates::Authority;
+use mokv::rpc::tls::certificates::Authority;
 use mokv::service::{Method, Right};
 use mokv_client::{Client, Identity, Options};
 use prost::Message;

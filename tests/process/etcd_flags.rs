@@ -5,9 +5,10 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::fs::symlink;
 use std::os::unix::net::UnixDatagram;
+use std::path::Path;
 use std::process::Command;
 
-use mokv::rpc::certificates::Authority;
+use mokv::rpc::tls::certificates::Authority;
 use mokv_client::{Client, ClientTlsConfig, Identity, Options};
 use rustix::process::Signal;
 use tempfile::TempDir;
@@ -22,10 +23,10 @@ use crate::process::Process;
 use crate::tls::trusting;
 
 /// A working directory that has the program under the name `etcd`.
-struct Machine(TempDir);
+pub(crate) struct Machine(TempDir);
 
 impl Machine {
-    fn new() -> Machine {
+    pub(crate) fn new() -> Machine {
         let dir = tempfile::tempdir().expect("a directory");
         symlink(fs::canonicalize(mokv()).expect("it exists"), dir.path().join("etcd"))
             .expect("a link");
@@ -33,7 +34,7 @@ impl Machine {
     }
 
     /// Writes `NAME.crt`, `NAME.key` and `NAME-ca.crt`, and returns the new CA.
-    fn sign(&self, name: &str, host: &str) -> Authority {
+    pub(crate) fn sign(&self, name: &str, host: &str) -> Authority {
         let authority = Authority::new(&format!("{name} CA")).expect("a key");
         let (cert, key) = authority.sign(name, &[host]).expect("a valid host");
         for (end, text) in [(".crt", cert), (".key", key), ("-ca.crt", authority.pem())] {
@@ -42,26 +43,43 @@ impl Machine {
         authority
     }
 
-    fn start(&self, name: &str, flags: &str) -> Process {
-        let dir = self.0.path();
-        let mut command = Command::new(dir.join("etcd"));
-        command.current_dir(dir).args(flags.split_whitespace());
-        command.env("ETCD_NAME", name).env("NOTIFY_SOCKET", dir.join("notify"));
-        let log =
-            tempfile::Builder::new().tempfile_in(dir).expect("a file").keep().expect("kept").1;
-        Process::spawn(&mut command, &log).expect("it starts")
+    pub(crate) fn path(&self) -> &Path {
+        self.0.path()
+    }
+
+    /// Starts a server with the flags of etcd.
+    pub(crate) fn start(&self, name: &str, flags: &str) -> Process {
+        let mut command = Command::new(self.path().join("etcd"));
+        command.args(flags.split_whitespace());
+        self.spawn(command.env("ETCD_NAME", name).env("NOTIFY_SOCKET", self.path().join("notify")))
+    }
+
+    /// Starts a server with the flags of `mokv serve`.
+    pub(crate) fn serve(&self, flags: &str) -> Process {
+        let program = fs::canonicalize(mokv()).expect("it exists");
+        self.spawn(Command::new(program).args(flags.split_whitespace()))
+    }
+
+    pub(crate) fn spawn(&self, command: &mut Command) -> Process {
+        let log = tempfile::Builder::new().tempfile_in(self.path()).expect("a file");
+        let (_, log) = log.keep().expect("kept");
+        Process::spawn(command.current_dir(self.path()), &log).expect("it starts")
     }
 }
 
-async fn until_ready(server: &Process) {
-    poll::until("the server is ready", READY_LIMIT, async || {
+pub(crate) async fn until_ready(server: &Process) {
+    until_logged(server, "ready to serve client requests").await;
+}
+
+pub(crate) async fn until_logged(server: &Process, text: &str) {
+    poll::until(text, READY_LIMIT, async || {
         let output = server.output();
-        ensure(output.contains("ready to serve client requests"), output)
+        ensure(output.contains(text), output)
     })
     .await;
 }
 
-fn client(port: u16, tls: Option<ClientTlsConfig>) -> Client {
+pub(crate) fn client(port: u16, tls: Option<ClientTlsConfig>) -> Client {
     let options = Options { tls, timeout: READY_LIMIT, ..Options::default() };
     Client::new([format!("127.0.0.1:{port}")], options).expect("a valid address")
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::{BufMut, BytesMut};
 use mokv::raft::Message;
 use mokv::replica::PeerMessage;
-use mokv::rpc::certificates::Authority;
+use mokv::rpc::tls::certificates::Authority;
 use mokv::types::Term;
 use mokv_client::{Identity, Status};
 use rustls::pki_types::pem::PemObject;

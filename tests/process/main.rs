@@ -13,6 +13,8 @@
 //! | `endpoints`    | clients stay with the cluster of their endpoints; `mokv status`         |
 //! | `typed_input`  | flags, variables and files as people write them                         |
 //! | `etcd_flags`   | a member and a static cluster start with the flags of etcd              |
+//! | `networks`     | odd names, late DNS, IPv6, Unix sockets, self-signed certificates       |
+//! | `settings`     | each setting has its effect                                             |
 //! | `coordination` | `mokv watch`, `lease`, `lock` and `elect`, also while members fail      |
 //! | `namespaces`   | commands as PID 1, and with a process group outside their namespace     |
 //! | `credentials`  | commands and the client crate log in, and renew their tokens            |
@@ -69,12 +71,14 @@ mod machine;
 mod membership;
 mod memory;
 mod namespaces;
+mod networks;
 mod pause;
 mod poll;
 mod releases;
 mod room;
 mod salvage;
 mod same_flags;
+mod settings;
 mod shutdown;
 mod snapshot;
 mod tls;

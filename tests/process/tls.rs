@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use mokv::rpc::certificates::{Authority, gossip_key};
+use mokv::rpc::tls::certificates::{Authority, gossip_key};
 use mokv_client::{Certificate, Client, ClientTlsConfig, Identity, Options};
 use rustix::process::Signal;
 

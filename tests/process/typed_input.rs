@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use mokv::rpc::certificates::Authority;
+use mokv::rpc::tls::certificates::Authority;
 use mokv_client::Identity;
 
 use crate::cli::{at, command, run};

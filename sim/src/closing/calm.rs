@@ -97,7 +97,7 @@ fn pick(world: &mut World, except: Option<usize>) -> Option<usize> {
 }
 
 fn suspect_of(world: &World, at: usize) -> Option<NodeId> {
-    let gossip = world.hosts[at].server()?.service.replica.gossip();
+    let gossip = world.hosts[at].server()?.service.replica().gossip();
     let is_running = |id: NodeId| {
         world.hosts.iter().filter_map(|host| host.server()).any(|server| server.id == id)
     };
@@ -107,6 +107,6 @@ fn suspect_of(world: &World, at: usize) -> Option<NodeId> {
 
 pub(super) fn leadership(world: &World) -> Option<(usize, Term)> {
     let at = world.leader()?;
-    let outline = world.hosts[at].server()?.service.replica.raft().outline();
+    let outline = world.hosts[at].server()?.service.replica().raft().outline();
     Some((at, outline.hard_state.term))
 }

@@ -121,7 +121,7 @@ pub(super) fn decides(configuration: &Configuration, ids: &BTreeSet<NodeId>) -> 
 fn still_decides(world: &World, core: &[usize]) -> bool {
     let servers = || core.iter().filter_map(|at| world.hosts[*at].server());
     let ids: BTreeSet<NodeId> = servers().map(|server| server.id).collect();
-    servers().all(|server| decides(server.service.replica.raft().configuration(), &ids))
+    servers().all(|server| decides(server.service.replica().raft().configuration(), &ids))
 }
 
 /// Returns whether the core commits a write within the limit for elections.
@@ -130,7 +130,7 @@ fn commits(world: &mut World, core: &[usize]) -> Result<bool, Violation> {
         return Ok(true);
     }
     let servers = core.iter().filter_map(|at| world.hosts[*at].server());
-    let timeouts_ms = servers.map(|server| server.service.replica.timing().election_ms());
+    let timeouts_ms = servers.map(|server| server.service.replica().timing().election_ms());
     let timer_us = 2_000 * timeouts_ms.fold(2 * ELECTION_TIMEOUT_MS, u64::max);
     // In some plans, the leader sends a single entry per round trip.
     let round_trip_us = 2 * world.plan.latency_us.1;
@@ -162,7 +162,8 @@ fn commits(world: &mut World, core: &[usize]) -> Result<bool, Violation> {
 /// Returns the most entries that a leader may have to send to a server.
 fn backlog(world: &World, core: &[usize]) -> u64 {
     let servers = core.iter().filter_map(|at| world.hosts[*at].server());
-    let outlines: Vec<_> = servers.map(|server| server.service.replica.raft().outline()).collect();
+    let outlines: Vec<_> =
+        servers.map(|server| server.service.replica().raft().outline()).collect();
     let known = outlines.iter().map(|outline| outline.commit.0).min();
     let last = outlines.iter().map(|outline| outline.last.index.0).max();
     last.unwrap_or(0) - known.unwrap_or(0)
@@ -171,7 +172,7 @@ fn backlog(world: &World, core: &[usize]) -> u64 {
 fn nothing_committed(world: &World, core: &[usize]) -> Violation {
     let outline = |at: &usize| {
         let host = &world.hosts[*at];
-        let outline = host.server().map(|server| server.service.replica.raft().outline());
+        let outline = host.server().map(|server| server.service.replica().raft().outline());
         format!("{}: {outline:?}", host.name())
     };
     let outlines: Vec<String> = core.iter().map(outline).collect();
@@ -197,7 +198,7 @@ pub(super) fn finds_the_dead(world: &mut World, core: &[usize]) -> Result<(), Vi
 /// Returns a host of the core that considers one of `dead` alive or suspect.
 fn believed_alive(world: &World, core: &[usize], dead: &[NodeId]) -> Option<(usize, NodeId)> {
     core.iter().find_map(|host| {
-        let gossip = world.hosts[*host].server()?.service.replica.gossip();
+        let gossip = world.hosts[*host].server()?.service.replica().gossip();
         let state = |id: &NodeId| gossip.member(*id).map(|member| member.state);
         let wrong = |id: &&NodeId| matches!(state(id), Some(State::Alive | State::Suspect));
         dead.iter().find(wrong).map(|id| (*host, *id))

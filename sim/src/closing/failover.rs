@@ -26,7 +26,7 @@ pub(super) fn goes_unnoticed(world: &mut World) -> Result<(), Violation> {
         others.filter_map(|host| Some((host.number, host.server()?.id))).unzip();
     let server = world.hosts[leader].server().expect("the leader runs");
     let (id, in_play) = (server.id, world.watch.configurations_in_play());
-    if server.service.replica.store().format() < Format::CLAIMED
+    if server.service.replica().store().format() < Format::CLAIMED
         || !in_play.iter().all(|configuration| core::decides(configuration, &ids))
         || world.plan.limits_memory()
     {

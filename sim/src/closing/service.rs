@@ -59,7 +59,7 @@ pub(super) fn recovers_from_full_memory(world: &mut World) -> Result<(), Violati
             .hosts
             .iter()
             .filter_map(Host::server)
-            .find(|it| it.service.replica.alarms().any())
+            .find(|it| it.service.replica().alarms().any())
         {
             Some(server) => {
                 fail(Property::Liveness, format!("{} has an alarm without any key", server.id))
@@ -81,7 +81,7 @@ pub(super) fn comes_to_rest(world: &mut World) -> Result<(), Violation> {
     let _ = world.call(host, Request::Compact(CompactionRequest { revision, physical: false }))?;
     eventually(world, |world| {
         for server in world.hosts.iter().filter_map(Host::server) {
-            let (id, first) = (server.id, server.service.replica.store().first_kept_event());
+            let (id, first) = (server.id, server.service.replica().store().first_kept_event());
             if let Some(request) = server.open_call() {
                 return fail(Property::Calls, format!("{id} never ends {request:?}"));
             }

@@ -44,18 +44,18 @@ fn agree(world: &World) -> Result<(), Violation> {
         let Some(server) = host.server() else {
             return lacks(Property::Liveness, format!("{name} does not run"));
         };
-        let status = server.service.replica.status();
+        let status = server.service.replica().status();
         if status.cluster.is_none() || !status.serving {
             return lacks(Property::Liveness, format!("{name} does not serve: {status:?}"));
         }
-        if host.lied.is_some() || host.aside_at.is_some() || server.service.replica.is_corrupt() {
+        if host.lied.is_some() || host.aside_at.is_some() || server.service.replica().is_corrupt() {
             return lacks(Property::Healing, format!("{name} keeps its damage, or an alarm"));
         }
-        let raft = server.service.replica.raft();
+        let raft = server.service.replica().raft();
         let state = (
             status.applied,
             raft.configuration().clone(),
-            server.service.replica.store().state_hash(),
+            server.service.replica().store().state_hash(),
         );
         let known = first.get_or_insert_with(|| state.clone());
         if known.0 != state.0 || known.1 != state.1 {
@@ -86,7 +86,7 @@ fn has_to_wait(world: &World, configuration: &Configuration) -> bool {
 
 /// Checks that a server considers exactly the running servers alive.
 fn knows_who_lives(world: &World, server: &Server) -> Result<(), String> {
-    let gossip = server.service.replica.gossip();
+    let gossip = server.service.replica().gossip();
     let living: BTreeSet<NodeId> =
         world.hosts.iter().filter_map(|host| Some(host.server()?.id)).collect();
     for id in &living {

@@ -76,7 +76,7 @@ impl Cluster {
 
     /// Returns the replica of a machine whose process runs.
     pub(super) fn replica(&self, at: usize) -> &Replica<CallId> {
-        &self.world.hosts[at].server().expect("the server runs").service.replica
+        self.world.hosts[at].server().expect("the server runs").service.replica()
     }
 
     /// Passes an input to a replica.
@@ -88,7 +88,7 @@ impl Cluster {
         let host = &mut self.world.hosts[at];
         let now_ms = host.clock.steady_ms(self.world.now_us);
         let Process::Running(server) = &mut host.process else { panic!("the server runs") };
-        let result = input(&mut server.service.replica, now_ms);
+        let result = input(server.service.tamper(), now_ms);
         self.world.plan_turn(at);
         result
     }
@@ -178,7 +178,7 @@ impl Cluster {
     pub(super) fn notify_removed(&mut self, from: NodeId, to: usize) {
         let mut body = bytes::BytesMut::new();
         PeerMessage::Removed.encode(&mut body);
-        self.world.tell(to, Input::Message { from, body: body.freeze() });
+        self.world.tell(to, Input::Replica(mokv::replica::Input::Message(from, body.freeze())));
     }
 
     /// Sends a write to a server, and returns its operation.
@@ -238,7 +238,7 @@ impl Cluster {
 
     /// Delivers a forged gossip message to a server.
     pub(super) fn gossip(&mut self, at: usize, from: usize, bytes: &Bytes) {
-        let from = self.world.hosts[from].addr();
+        let from = self.world.hosts[from].addr().to_string();
         self.tell(at, |replica, now_ms| replica.push_pull_request(from, bytes, now_ms));
     }
 }

@@ -237,7 +237,7 @@ fn a_gossip_message_that_a_member_left_removes_no_voter() {
         };
         let mut forger = gossip::Gossip::new(gossip::Config::lan(identity, 0), 0);
         forger.leave(0);
-        forger.join(&[cluster.world.hosts[leader].addr()], 0);
+        forger.join(&[cluster.world.hosts[leader].addr().to_string()], 0);
         while let Some(effect) = forger.poll() {
             if let gossip::Effect::PushPull { bytes, .. } = effect {
                 cluster.gossip(leader, follower, &bytes);

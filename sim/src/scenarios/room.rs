@@ -63,7 +63,9 @@ fn the_resident_memory_of_the_leader_counts_on_every_member() {
     let mut cluster = limited(MEMORY_BYTES);
     fill(&mut cluster, |cluster| cluster.replica(0).store().payload_bytes() > MEMORY_BYTES / 4);
     for (bytes, memory) in [(2 * MEMORY_BYTES, true), (0, false)] {
-        cluster.tell(cluster.leader(), |replica, _| replica.resident_memory(bytes));
+        cluster.tell(cluster.leader(), |replica, _| {
+            replica.input(mokv::replica::Input::ResidentMemory(bytes), 0)
+        });
         cluster
             .run_until("all know it", |cluster| all_have(cluster, Alarms { memory, disk: false }));
         assert_eq!(try_write(&mut cluster, 0), !memory);
@@ -75,7 +77,9 @@ fn a_follower_without_memory_falls_behind_and_catches_up() {
     let mut cluster = limited(MEMORY_BYTES);
     let (leader, short) = (cluster.leader(), cluster.followers()[0]);
     fill(&mut cluster, |cluster| cluster.replica(0).store().payload_bytes() > MEMORY_BYTES / 4);
-    cluster.tell(short, |replica, _| replica.resident_memory(2 * MEMORY_BYTES));
+    cluster.tell(short, |replica, _| {
+        replica.input(mokv::replica::Input::ResidentMemory(2 * MEMORY_BYTES), 0)
+    });
     cluster.world.hosts[short].disk.set_slow(50);
     cluster.world.workload.set_value_bytes(VALUE_BYTES / 20);
     let mut most_behind = 0;

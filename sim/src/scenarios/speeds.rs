@@ -177,7 +177,9 @@ fn a_proposal_of_an_earlier_term_is_not_applied() {
         let commands = batch.body().to_vec().into();
         PeerMessage::Propose(Proposal { term, origin: 1, number, commands }).encode(&mut body);
         let from = cluster.id((leader + 1) % 3);
-        cluster.tell(leader, |replica, now_ms| replica.message(from, body.freeze(), now_ms));
+        cluster.tell(leader, |replica, now_ms| {
+            replica.input(mokv::replica::Input::Message(from, body.freeze()), now_ms)
+        });
         cluster.run_for(100);
         assert_eq!(cluster.replica(leader).get(b"late").is_some(), is_applied);
     }

@@ -194,7 +194,7 @@ impl Server {
         let slot = (0..).find(is_free).expect("few slots are taken");
         let id = CallId { executor, slot, generation: request.0 as u32 };
         turn.say(|| format!("opens call {}: {:?}", request.0, rpc.request.method()), self.id);
-        turn.watch.asks(request, &rpc, &self.service.replica);
+        turn.watch.asks(request, &rpc, self.service.replica());
         if let Some(timeout_ms) = rpc.head.timeout_ms {
             turn.actions
                 .push(Action::Later { after_us: timeout_ms * 1_000, input: Input::Deadline(id) });
@@ -265,7 +265,7 @@ impl Server {
     /// Notes that the open writes may end with an unknown outcome: the cluster has an old format, or this
     /// server stops, installs a snapshot, or cannot store the log.
     pub(super) fn excuse_unknown_outcomes(&mut self) {
-        let replica = &self.service.replica;
+        let replica = self.service.replica();
         if replica.store().format() < Format::CLAIMED
             || self.is_stopping
             || replica.raft().is_installing()
@@ -377,7 +377,7 @@ impl Server {
                     call,
                     &open.rpc.request,
                     result,
-                    &self.service.replica,
+                    self.service.replica(),
                 );
                 Action::Answer { request, answer }
             }

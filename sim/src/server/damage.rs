@@ -9,10 +9,10 @@ use mokv::store::Version;
 impl Server {
     /// Flips a bit of a random value, and cancels all calls. Returns false if there is no value.
     pub(crate) fn flip_bit(&mut self, prng: &mut Prng, now_ms: u64) -> bool {
-        if self.service.replica.is_loading() {
+        if self.service.replica().is_loading() {
             return false;
         }
-        let store = self.service.replica.reader();
+        let store = self.service.tamper().reader();
         let Ok(mut view) = store.open_view(None) else { return false };
         let versions = store.next_page(&mut view, usize::MAX).unwrap_or_default().versions;
         store.close(&view);
@@ -30,7 +30,7 @@ impl Server {
     /// Writes a key outside of the log. No checksum shows such damage.
     #[cfg(test)]
     pub(crate) fn diverge(&mut self, key: &'static str) {
-        let store = self.service.replica.reader();
+        let store = self.service.tamper().reader();
         store.apply(&mokv::types::Command::Set { key: key.into(), value: key.into() });
         self.flipped = store.get(key.as_bytes()).cloned();
     }
@@ -42,7 +42,7 @@ impl Server {
 
     /// Returns whether the damaged value was replaced before the server noticed it.
     pub(crate) fn has_lost_flip(&self) -> bool {
-        let store = self.service.replica.store();
+        let store = self.service.replica().store();
         self.flipped.as_ref().is_some_and(|it| store.get(it.key()) != Some(it))
             && !store.is_damaged()
     }

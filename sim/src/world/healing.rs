@@ -6,7 +6,7 @@ use crate::disk::Answer;
 use crate::host::{Asking, Process};
 use crate::server::Input;
 use crate::violation::Property;
-use mokv::replica::HealRequester;
+use mokv::replica::{self, HealRequester};
 use mokv::storage::{Identity, remains};
 use mokv::types::{Format, Index};
 
@@ -55,15 +55,15 @@ impl World {
         let host = &mut self.hosts[at];
         let Process::Asking(asking) = &mut host.process else { panic!("it asks to heal") };
         match input {
-            Input::Seeds(seeds) => {
+            Input::Replica(replica::Input::Seeds(seeds)) => {
                 for (to, bytes) in asking.requester.requests(&seeds) {
                     self.push_pull(at, to, bytes);
                 }
             }
-            Input::PushPullReply { from, reply } => {
-                asking.requester.replied(from, reply, host.clock.steady_ms(self.now_us));
+            Input::Replica(replica::Input::PushPullReply(from, reply)) => {
+                asking.requester.replied(&from, reply, host.clock.steady_ms(self.now_us));
             }
-            Input::Packet { from, .. } => asking.requester.heard_from(from),
+            Input::Replica(replica::Input::Packet(from, _)) => asking.requester.heard_from(from),
             other => self.refuse(at, other),
         }
     }
@@ -95,7 +95,7 @@ impl World {
     pub(crate) fn flip_memory(&mut self, at: usize) -> bool {
         let host = &mut self.hosts[at];
         let Process::Running(server) = &mut host.process else { return false };
-        let is_compared = server.service.replica.store().format() >= Format::CLAIMED;
+        let is_compared = server.service.replica().store().format() >= Format::CLAIMED;
         if !is_compared || !server.flip_bit(&mut self.prng, host.clock.steady_ms(self.now_us)) {
             return false;
         }

@@ -1,7 +1,6 @@
 //! Connections between processes: links, push-pulls, datagrams and name resolution.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 
 use bytes::Bytes;
 
@@ -9,7 +8,7 @@ use super::{Event, World};
 use crate::host::Host;
 use crate::server::{Input, Kind, Origin};
 use crate::sessions::Phase;
-use mokv::replica::Seeds;
+use mokv::replica::{self, Seeds};
 use mokv::types::NodeId;
 
 /// The first process of a machine.
@@ -58,7 +57,11 @@ impl World {
         if was_up {
             self.plan_event(
                 0,
-                Event::Arrive { host, life: Some(life), input: Input::LinkDown(peer) },
+                Event::Arrive {
+                    host,
+                    life: Some(life),
+                    input: Input::Replica(replica::Input::LinkDown(peer)),
+                },
             );
         }
         self.plan_event(1, Event::Dial { host, life, peer });
@@ -83,10 +86,13 @@ impl World {
                 let round_trip_us = self.network.round_trip_us((host, to.host));
                 let link = self.links.get_mut(&(host, peer)).expect("it was there");
                 link.state = State::Up { to, last_us: self.now_us + round_trip_us };
-                let input = Input::LinkUp(peer);
+                let input = Input::Replica(replica::Input::LinkUp(peer));
                 self.plan_event(round_trip_us, Event::Arrive { host, life: Some(life), input });
                 let from = self.hosts[host].identity.expect("a process that dials has an identity");
-                let input = Input::PeerLinked(from, self.hosts[host].latest_format(&self.plan));
+                let input = Input::Replica(replica::Input::PeerLinked(
+                    from,
+                    self.hosts[host].latest_format(&self.plan),
+                ));
                 let (host, life) = (to.host, Some(to.life));
                 self.plan_event(round_trip_us, Event::Arrive { host, life, input });
             }
@@ -110,7 +116,7 @@ impl World {
         };
         if is_refused {
             let (after_us, life) = (self.network.round_trip_us((host, to)), self.hosts[host].life);
-            let input = Input::DialRefused(peer);
+            let input = Input::Replica(replica::Input::DialRefused(peer));
             self.plan_event(after_us, Event::Arrive { host, life: Some(life), input });
         }
     }
@@ -123,7 +129,7 @@ impl World {
         let cluster = self.hosts[host].server().and_then(|server| server.cluster());
         if let Some(cluster) = cluster.filter(|_| is_named && self.network.connects((host, to))) {
             let (after_us, life) = (self.network.delay_us(), Some(self.hosts[to].life));
-            let input = Input::NamedBy(cluster);
+            let input = Input::Replica(replica::Input::NamedBy(cluster));
             self.plan_event(after_us, Event::Arrive { host: to, life, input });
         }
     }
@@ -146,7 +152,14 @@ impl World {
         }
         link.state = State::Dialing;
         link.dial += 1;
-        self.plan_event(0, Event::Arrive { host, life: Some(life), input: Input::LinkDown(peer) });
+        self.plan_event(
+            0,
+            Event::Arrive {
+                host,
+                life: Some(life),
+                input: Input::Replica(replica::Input::LinkDown(peer)),
+            },
+        );
         self.plan_event(1, Event::Dial { host, life, peer });
     }
 
@@ -178,7 +191,7 @@ impl World {
             if !delivery.is_loose && !overtakes {
                 at_us = at_us.max(last_us + 1);
                 for since_us in (RECEIVING_US..transmit_us).step_by(RECEIVING_US as usize) {
-                    let input = Input::Receiving(from, since_us / 1_000);
+                    let input = Input::Replica(replica::Input::Receiving(from, since_us / 1_000));
                     let event = Event::Arrive { host: to.host, life: Some(to.life), input };
                     self.queue.push(at_us + since_us, event);
                 }
@@ -186,7 +199,7 @@ impl World {
                 let link = self.links.get_mut(&(host, peer)).expect("it is up");
                 link.state = State::Up { to, last_us: at_us };
             }
-            let input = Input::Message { from, body: delivery.bytes };
+            let input = Input::Replica(replica::Input::Message(from, delivery.bytes));
             self.queue.push(at_us, Event::Arrive { host: to.host, life: Some(to.life), input });
         }
     }
@@ -221,21 +234,21 @@ impl World {
         }
     }
 
-    pub(super) fn send_packet(&mut self, host: usize, to: SocketAddr, bytes: Bytes) {
+    pub(super) fn send_packet(&mut self, host: usize, to: String, bytes: Bytes) {
         self.trace.note_bytes(&bytes);
-        let Some(to) = self.host_at(to) else { return };
-        let from = self.hosts[host].addr();
+        let Some(to) = self.host_at(&to) else { return };
         for delivery in self.network.datagram((host, to), bytes) {
-            let input = Input::Packet { from, bytes: delivery.bytes };
+            let from = self.hosts[host].addr().to_string();
+            let input = Input::Replica(replica::Input::Packet(from, delivery.bytes));
             let after_us = delivery.after_us + self.network.distance_us((host, to));
             self.plan_event(after_us, Event::Arrive { host: to, life: None, input });
         }
     }
 
-    pub(super) fn push_pull(&mut self, host: usize, addr: SocketAddr, bytes: Bytes) {
+    pub(super) fn push_pull(&mut self, host: usize, addr: String, bytes: Bytes) {
         let origin = Origin { host, life: self.hosts[host].life };
-        let reached = self.host_at(addr).filter(|to| self.network.connects((host, *to)));
-        let from = self.hosts[host].addr();
+        let reached = self.host_at(&addr).filter(|to| self.network.connects((host, *to)));
+        let from = self.hosts[host].addr().to_string();
         match reached.filter(|to| self.hosts[*to].server().is_some()) {
             Some(to) => {
                 // The connection and the handshake take two round trips.
@@ -244,7 +257,7 @@ impl World {
                 self.plan_event(after_us, Event::Arrive { host: to, life: None, input });
             }
             None => {
-                let input = Input::PushPullReply { from: addr, reply: None };
+                let input = Input::Replica(replica::Input::PushPullReply(addr, None));
                 let life = Some(origin.life);
                 self.plan_event(PUSH_PULL_TIMEOUT_US, Event::Arrive { host, life, input });
             }
@@ -257,7 +270,10 @@ impl World {
         }
         let after_us = self.network.delay_us() + self.network.distance_us((host, to.host));
         let reply = reply.filter(|_| self.network.is_open((host, to.host)));
-        let input = Input::PushPullReply { from: self.hosts[host].addr(), reply };
+        let input = Input::Replica(replica::Input::PushPullReply(
+            self.hosts[host].addr().to_string(),
+            reply,
+        ));
         self.plan_event(after_us, Event::Arrive { host: to.host, life: Some(to.life), input });
     }
 
@@ -268,14 +284,20 @@ impl World {
         let seeds = if knows_few { FEW_SEEDS } else { self.hosts.len() };
         let is_known = |it: &&Host| !it.is_retired && it.unresolved_until_us <= self.now_us;
         let machines = self.hosts.iter().filter(is_known);
-        let mut addrs: BTreeSet<SocketAddr> = machines.take(seeds).map(Host::addr).collect();
+        let mut addrs: BTreeSet<_> = machines.take(seeds).map(Host::addr).collect();
         let named = members.iter().filter_map(|name| self.host_named(name));
         addrs.extend(named.map(|member| self.hosts[member].addr()));
-        addrs.remove(&self.hosts[host].addr());
-        let input = Input::Seeds(match self.now_us < self.hosts[host].unresolved_until_us {
-            true => Seeds { addrs: BTreeSet::new(), unresolved: 1 },
-            false => Seeds { addrs, unresolved: 0 },
-        });
+        // A server finds itself among its seeds only if they have another name for it.
+        if self.hosts[host].sees_own_address {
+            addrs.remove(&self.hosts[host].addr());
+        }
+        let resolved = addrs.iter().map(|addr| vec![addr.to_string()]).collect();
+        let input = Input::Replica(replica::Input::Seeds(
+            match self.now_us < self.hosts[host].unresolved_until_us {
+                true => Seeds { resolved: Vec::new(), unresolved: 1 },
+                false => Seeds { resolved, unresolved: 0 },
+            },
+        ));
         let life = Some(self.hosts[host].life);
         let after_us = self.network.delay_us();
         self.plan_event(after_us, Event::Arrive { host, life, input });
@@ -287,7 +309,11 @@ impl World {
         number.checked_sub(1).filter(|at| *at < self.hosts.len())
     }
 
-    pub(super) fn host_at(&self, addr: SocketAddr) -> Option<usize> {
+    /// Returns the machine that has an address or a name now.
+    pub(super) fn host_at(&self, target: &str) -> Option<usize> {
+        let Ok(addr) = target.parse() else {
+            return self.host_named(target).filter(|at| self.hosts[*at].peer_addr() == target);
+        };
         let at = Host::number_at(addr)?;
         self.hosts.get(at).filter(|host| host.addr() == addr).map(|host| host.number)
     }

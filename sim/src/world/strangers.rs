@@ -1,29 +1,30 @@
 //! Delivers the messages of the member of another cluster.
 
-use std::net::SocketAddr;
-
 use super::{Event, World};
 use crate::host::Host;
 use crate::server::{Input, Origin};
 use crate::stranger::{Sent, Stranger};
+use mokv::replica;
 
 impl World {
     pub(super) fn stranger_acts(&mut self) {
         // Before a cluster exists, contact with another one rightly prevents bootstrapping.
         let is_met = |host: &&Host| self.watch.has_cluster() && host.server().is_some();
         let met = self.hosts.iter().filter(is_met);
-        let hosts: Vec<SocketAddr> = met.map(Host::addr).collect();
+        let hosts: Vec<String> = met.map(|host| host.addr().to_string()).collect();
         let (sent, again_us) = self.stranger.act(&hosts, self.now_us);
         self.queue.push(again_us, Event::Stranger);
-        let from = Stranger::addr();
         for sent in sent {
+            let from = Stranger::addr().to_string();
             let (to, input) = match sent {
-                Sent::Packet { to, bytes } => (to, Input::Packet { from, bytes }),
+                Sent::Packet { to, bytes } => {
+                    (to, Input::Replica(replica::Input::Packet(from, bytes)))
+                }
                 Sent::PushPull { to, bytes } => {
                     (to, Input::PushPull { from, origin: Origin::NOWHERE, bytes })
                 }
             };
-            if let Some(host) = self.host_at(to) {
+            if let Some(host) = self.host_at(&to) {
                 let life = Some(self.hosts[host].life);
                 let after_us = self.network.delay_us();
                 self.plan_event(after_us, Event::Arrive { host, life, input });

@@ -8,11 +8,12 @@
 //! way in all, and an error names the source. The keys of the file are the names of the flags.
 
 mod former;
+mod ports;
 mod report;
 mod table;
 pub(super) mod yaml;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,6 +21,7 @@ use std::path::{Path, PathBuf};
 use clap::{Arg, ArgAction, ArgMatches};
 
 pub(super) use former::holds_data;
+pub(crate) use ports::{Options, Ports};
 pub(super) use report::{ConfigArgs, print};
 pub(super) use table::SETTINGS;
 
@@ -27,8 +29,8 @@ use super::environment::{is_service_link, similar};
 use super::exit::CliError;
 use super::marks::{self, VERBATIM_ENV};
 use super::values;
-use crate::server::Settings;
 use crate::server::preflight::Check;
+use crate::server::{Settings, SettingsError};
 use table::{Setting, Shape};
 use yaml::{Node, Type};
 
@@ -114,6 +116,8 @@ impl Given {
 #[derive(Debug)]
 pub(crate) struct Resolved {
     pub(crate) settings: Settings,
+    /// The flags of `mokv serve` from which the network of `settings` follows.
+    pub(crate) ports: Ports,
     pub(crate) warnings: Vec<Check>,
 }
 
@@ -175,7 +179,7 @@ pub(crate) fn resolve_with(
     args: &ServeArgs,
     env: &dyn Fn(&str) -> Option<OsString>,
 ) -> Result<Resolved, ConfigError> {
-    apply(Settings::default(), merge(args, env)?)
+    apply(Settings::default(), merge(args, env)?, Options::derive_network)
 }
 
 /// Returns the settings from those that etcd's flags decide, the other sources, and `defaults`.
@@ -194,7 +198,7 @@ pub(super) fn resolve_for_etcd(
         let problem = "it has no effect with etcd's flags, which decide TLS; remove it".to_owned();
         return Err(ConfigError::BadValue { origin: given.origin.clone(), problem });
     }
-    apply(defaults, merged)
+    apply(defaults, merged, |_| Ok(()))
 }
 
 /// Returns the text of each given setting, from the source with the highest precedence.
@@ -213,20 +217,27 @@ fn merge(args: &ServeArgs, env: &dyn Fn(&str) -> Option<OsString>) -> Result<Lay
     Ok(merged)
 }
 
-fn apply(mut settings: Settings, mut merged: Layer) -> Result<Resolved, ConfigError> {
+/// Applies the given values to `defaults`. `complete` sets what follows from them.
+fn apply(
+    defaults: Settings,
+    mut merged: Layer,
+    complete: fn(&mut Options) -> Result<(), SettingsError>,
+) -> Result<Resolved, ConfigError> {
+    let mut options = Options { server: defaults, ports: Ports::default() };
     let of_former = former::keep_data(&mut merged)?;
     for setting in SETTINGS {
         if let Some(Given { text, origin, .. }) = merged.get(setting.name) {
-            (setting.set)(&mut settings, text.trim())
+            (setting.set)(&mut options, text.trim())
                 .map_err(|problem| ConfigError::BadValue { origin: origin.clone(), problem })?;
         }
     }
-    settings.validate().map_err(|error| {
+    options.server.validate().and_then(|()| complete(&mut options)).map_err(|error| {
         let by_default = || format!("--{} (not given, this is its default)", error.key);
         let origin = merged.get(error.key).map_or_else(by_default, |given| given.origin.clone());
         ConfigError::BadValue { origin, problem: error.problem }
     })?;
-    Ok(Resolved { warnings: report::warnings(&settings, of_former), settings })
+    let Options { server: settings, ports } = options;
+    Ok(Resolved { warnings: report::warnings(&settings, of_former), settings, ports })
 }
 
 fn env_layer(env: &dyn Fn(&str) -> Option<OsString>) -> Result<Layer, ConfigError> {
@@ -267,12 +278,18 @@ fn file_layer(path: &Path) -> Result<Layer, ConfigError> {
     let text = crate::text::read(path)
         .map_err(|source| ConfigError::Unreadable { path: shown.clone(), source })?;
     let malformed = |problem: String| ConfigError::Malformed { path: shown.clone(), problem };
-    let mapping = yaml::mapping(&text).map_err(malformed)?;
-    let mut layer = Layer::new();
-    for (key, value) in &mapping {
+    let documents = yaml::documents(&text).map_err(malformed)?;
+    if documents.len() > 1 {
+        return Err(malformed("it has more than one document; remove the line `---`".to_owned()));
+    }
+    let (mut layer, mut keys) = (Layer::new(), BTreeSet::new());
+    for (key, value) in documents.iter().flatten() {
         let Some(key) = key.name() else {
             return Err(malformed(format!("a key is {key}, not a name")));
         };
+        if !keys.insert(key) {
+            return Err(malformed(format!("duplicate entry with key {key:?}")));
+        }
         let Some(known) = SETTINGS.iter().find(|known| known.name == key) else {
             let (path, key, hint) = (shown.clone(), key.escape_debug().to_string(), closest(key));
             return Err(ConfigError::UnknownKey { path, key, hint });
@@ -313,10 +330,14 @@ mod tests {
     use std::net::IpAddr;
 
     use super::*;
-    use crate::server::{Io, LogFormat, TlsSettings};
+    use crate::server::{Io, LogFormat};
 
     /// Returns the settings from the text of a file, some variables and a command line.
     fn settle(yaml: &str, env: &[(&str, &str)], line: &str) -> Result<Settings, String> {
+        options(yaml, env, line).map(|it| it.server)
+    }
+
+    fn options(yaml: &str, env: &[(&str, &str)], line: &str) -> Result<Options, String> {
         #[derive(clap::Parser)]
         struct Line {
             #[command(flatten)]
@@ -331,7 +352,8 @@ mod tests {
             env.iter().find(|(key, _)| *key == name).map(|(_, value)| OsString::from(value))
         };
         let shown = file.path().display().to_string();
-        let settings = resolve_with(&args, &lookup).map(|it| it.settings);
+        let settings =
+            resolve_with(&args, &lookup).map(|it| Options { server: it.settings, ports: it.ports });
         settings.map_err(|error| error.to_string().replace(&shown, "x.yaml"))
     }
 
@@ -354,7 +376,7 @@ mod tests {
         for (yaml, env, line, rpc_port, node_name) in table {
             let settings = settle(yaml, env, line).expect("valid");
             let default_name = Settings::default().node_name;
-            assert_eq!(settings.rpc_port, rpc_port);
+            assert_eq!(settings.advertise_rpc_addr, format!("127.0.0.1:{rpc_port}"));
             assert_eq!(settings.node_name, node_name.unwrap_or(&default_name));
         }
     }
@@ -410,17 +432,15 @@ mod tests {
         let names: Vec<String> = SETTINGS.iter().map(Setting::variable).collect();
         let env: Vec<(&str, &str)> =
             names.iter().zip(EXAMPLES).map(|(name, (_, value))| (name.as_str(), *value)).collect();
-        let expected = Settings {
+        let server = Settings {
             data_dir: "/d".into(),
             node_name: "n".to_owned(),
             bind_addr: "10.0.0.1:9401".to_owned(),
-            rpc_port: 9400,
             advertise_rpc_addr: "kv.example:443".to_owned(),
             start_join_addrs: vec!["a:1".to_owned(), "b:2".to_owned()],
-            listen_ip: Some(IpAddr::from([0, 0, 0, 0])),
             bootstrap: false,
             bootstrap_expect: 5,
-            join_flags: Settings::default().join_flags,
+            flag_names: Settings::default().flag_names,
             dead_server_timeout_ms: 90_000,
             min_voters: 2,
             heal_timeout_ms: 0,
@@ -428,13 +448,12 @@ mod tests {
             max_memory_bytes: 2 << 30,
             history_bytes: Some(100),
             history_ms: 600_000,
-            listeners: None,
+            network: Default::default(),
             watch_progress_ms: 5000,
             auth_token_ttl_s: 90,
             bcrypt_cost: 12,
             host_whitelist: vec!["kv.example".into(), "kv".into()],
             console: false,
-            metrics_port: 9000,
             shards: 0,
             io: Io::Epoll,
             log_level: tracing::Level::DEBUG,
@@ -442,23 +461,28 @@ mod tests {
             drain_timeout_ms: 250,
             heartbeat_interval_ms: 100,
             election_timeout_ms: 1_000,
-            tls: TlsSettings {
-                cert_file: "/c".into(),
-                key_file: "/k".into(),
-                trusted_ca_file: "/a".into(),
-                gossip_key_file: "/g".into(),
-                client_cert_auth: true,
-                peer_name: "kv.internal".to_owned(),
-                admin_names: vec!["ops".to_owned(), "ci".to_owned()],
-                allow_plaintext: true,
-            },
         };
-        assert_eq!(settle(&yaml, &[], ""), Ok(expected.clone()));
-        assert_eq!(settle("", &env, ""), Ok(expected.clone()));
+        let ports = Ports {
+            rpc: 9400,
+            metrics: 9000,
+            listen_ip: Some(IpAddr::from([0, 0, 0, 0])),
+            cert_file: "/c".into(),
+            key_file: "/k".into(),
+            trusted_ca_file: "/a".into(),
+            gossip_key_file: "/g".into(),
+            client_cert_auth: true,
+            peer_name: "kv.internal".to_owned(),
+            admin_names: vec!["ops".to_owned(), "ci".to_owned()],
+            allow_plaintext: true,
+        };
+        let mut expected = Options { server, ports };
+        expected.derive_network().expect("valid");
+        assert_eq!(options(&yaml, &[], ""), Ok(expected.clone()));
+        assert_eq!(options("", &env, ""), Ok(expected.clone()));
         let printed = |key: &Setting| format!("{}: {}\n", key.name, (key.get)(&expected));
         let printed: String = SETTINGS.iter().map(printed).collect();
-        assert_eq!(settle(&printed, &[], ""), Ok(expected.clone()));
-        assert_eq!(settle("", &[], &line), Ok(expected));
+        assert_eq!(options(&printed, &[], ""), Ok(expected.clone()));
+        assert_eq!(options("", &[], &line), Ok(expected));
     }
 
     #[test]
@@ -489,7 +513,7 @@ mod tests {
             let settings = settle(&yaml, &[], "").expect(text);
             assert_eq!((settings.data_dir.to_str(), &*settings.node_name), (Some(text), text));
             assert_eq!(settings.host_whitelist, [text, "1.50"]);
-            assert_eq!((settings.rpc_port, &*settings.advertise_rpc_addr), (16, ""));
+            assert_eq!(settings.advertise_rpc_addr, "127.0.0.1:16");
         }
     }
 
@@ -532,7 +556,7 @@ mod tests {
     #[test]
     fn variables_that_kubernetes_sets_for_services_are_ignored() {
         let links = [("MOKV_RPC_PORT", "tcp://10.0.0.1:8400"), ("MOKV_SERVICE_HOST", "10.0.0.1")];
-        assert_eq!(settle("", &links, "").expect("valid").rpc_port, 8400);
+        assert_eq!(options("", &links, "").expect("valid").ports.rpc, 8400);
     }
 
     #[test]

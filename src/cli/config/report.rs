@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use super::{Resolved, SETTINGS, ServeArgs, apply, merge};
+use super::{Options, Resolved, SETTINGS, ServeArgs, apply, merge};
 use crate::cli::environment::{self, Unknown};
 use crate::cli::exit::{CliError, tell};
 use crate::cli::marks;
@@ -38,8 +38,9 @@ struct Line<'a> {
 
 pub(crate) fn print(args: &ConfigArgs) -> Result<(), CliError> {
     let given = merge(&args.serve, &|name| std::env::var_os(name))?;
-    let Resolved { mut settings, warnings } = apply(Settings::default(), given.clone())?;
-    settings.advertise_rpc_addr = settings.advertised_rpc_addr();
+    let Resolved { settings: server, ports, warnings } =
+        apply(Settings::default(), given.clone(), Options::derive_network)?;
+    let options = Options { server, ports };
     for warning in warnings {
         tell(&format!("mokv: {warning}"));
     }
@@ -47,7 +48,7 @@ pub(crate) fn print(args: &ConfigArgs) -> Result<(), CliError> {
         .iter()
         .map(|setting| Line {
             name: setting.name,
-            value: (setting.get)(&settings),
+            value: (setting.get)(&options),
             source: given.get(setting.name).map_or("default", |given| &given.origin),
         })
         .collect();

@@ -1,5 +1,5 @@
 //! Declares each setting once. Its flag, variable, YAML key, help, line in `mokv config` and row in
-//! docs/configuration.md all come from [`SETTINGS`]. Its default is that of [`Settings`].
+//! docs/configuration.md all come from [`SETTINGS`]. Its default is that of [`Options`].
 
 use std::fmt::Display;
 use std::net::IpAddr;
@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use tracing::Level;
 
+use super::ports::Options;
 use crate::cli::values;
-use crate::server::{Io, LogFormat, Settings};
+use crate::server::{Io, LogFormat};
 
 /// One setting of a server.
 pub(in crate::cli) struct Setting {
@@ -22,9 +23,9 @@ pub(in crate::cli) struct Setting {
     pub(super) shape: Shape,
     /// A description of the default, if that is empty or depends on the machine.
     default: Option<&'static str>,
-    pub(super) set: fn(&mut Settings, &str) -> Result<(), String>,
+    pub(super) set: fn(&mut Options, &str) -> Result<(), String>,
     /// Returns the value in a form that `set` accepts.
-    pub(super) get: fn(&Settings) -> String,
+    pub(super) get: fn(&Options) -> String,
 }
 
 /// The number of values that a flag takes.
@@ -55,76 +56,76 @@ macro_rules! settings {
 }
 
 pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
-    "data-dir" => data_dir: DATA_DIR, "Keep the log, snapshots and identity here",
+    "data-dir" => server.data_dir: DATA_DIR, "Keep the log, snapshots and identity here",
         default "\"mokv\" in the temporary directory";
-    "node-name" => node_name: text("NAME"), "Name this node", default "the host name";
-    "bind-addr" => bind_addr: text("HOST:PORT"),
+    "node-name" => server.node_name: text("NAME"), "Name this node", default "the host name";
+    "bind-addr" => server.bind_addr: text("HOST:PORT"),
         "Gossip (UDP) and peers (TCP); the host is what other members dial";
-    "rpc-port" => rpc_port: PORT, "Port for clients";
-    "advertise-rpc-addr" => advertise_rpc_addr: text("HOST:PORT"),
+    "rpc-port" => ports.rpc: PORT, "Port for clients";
+    "advertise-rpc-addr" => server.advertise_rpc_addr: text("HOST:PORT"),
         "Tell clients to dial this address, behind NAT or a port mapping",
         default "the host of --bind-addr, and --rpc-port";
-    "start-join-addrs" => start_join_addrs: list("HOST:PORT"),
+    "start-join-addrs" => server.start_join_addrs: list("HOST:PORT"),
         "Join through these members, comma separated or repeated";
-    "listen-ip" => listen_ip: IP, "Listen on this address",
+    "listen-ip" => ports.listen_ip: IP, "Listen on this address; 0.0.0.0 is all, of IPv4 and IPv6",
         default "the address of --bind-addr's host";
-    "bootstrap" => bootstrap: SWITCH,
+    "bootstrap" => server.bootstrap: SWITCH,
         "Make a new cluster unless a member to join or the data directory knows one";
-    "bootstrap-expect" => bootstrap_expect: COUNT,
+    "bootstrap-expect" => server.bootstrap_expect: COUNT,
         "Make a new cluster once this many servers with this flag know each other; 0 is never";
-    "dead-server-timeout-ms" => dead_server_timeout_ms: MILLISECONDS,
+    "dead-server-timeout-ms" => server.dead_server_timeout_ms: MILLISECONDS,
         "Remove a member that is dead for this long; 0 is never";
-    "min-voters" => min_voters: COUNT, "Remove no voter if fewer would remain, unless forced";
-    "heal-timeout" => heal_timeout_ms: TIME_WITH_UNIT,
+    "min-voters" => server.min_voters: COUNT, "Remove no voter if fewer would remain, unless forced";
+    "heal-timeout" => server.heal_timeout_ms: TIME_WITH_UNIT,
         "With damaged data, wait this long for a leader that allows a copy from the others; 0 turns \
          healing off";
-    "corrupt-check-time" => corrupt_check_ms: TIME_WITH_UNIT,
+    "corrupt-check-time" => server.corrupt_check_ms: TIME_WITH_UNIT,
         "Verify the files and compare the members' hashes at this interval; 0 is never";
-    "max-memory-bytes" => max_memory_bytes: SIZE,
+    "max-memory-bytes" => server.max_memory_bytes: SIZE,
         "Refuse new values once the process needs this much memory, such as 2Gi; 0 is \
          75% of what this process may have";
-    "history-bytes" => history_bytes: OPTIONAL_SIZE,
+    "history-bytes" => server.history_bytes: OPTIONAL_SIZE,
         "Compact the store once overwritten values need this much memory",
         default "ten minutes of history, up to a quarter of the memory limit";
-    "watch-progress-notify-interval" => watch_progress_ms: MILLISECONDS,
+    "watch-progress-notify-interval" => server.watch_progress_ms: MILLISECONDS,
         "Interval of the progress notifications that idle watches ask for; at least 100ms";
-    "auth-token-ttl" => auth_token_ttl_s: SECONDS,
+    "auth-token-ttl" => server.auth_token_ttl_s: SECONDS,
         "End a token that was not used for this long; a plain number is seconds";
-    "bcrypt-cost" => bcrypt_cost: COST, "The bcrypt cost of new passwords, from 4 to 31";
-    "host-whitelist" => host_whitelist: list("HOST"),
+    "bcrypt-cost" => server.bcrypt_cost: COST, "The bcrypt cost of new passwords, from 4 to 31";
+    "host-whitelist" => server.host_whitelist: list("HOST"),
         "Let browsers also use these names for the client port without TLS; * allows all",
         default "IP addresses, localhost and this server's names";
-    "console" => console: SWITCH,
+    "console" => server.console: SWITCH,
         "Serve the console at /ui on the client port; --console=false turns it off";
-    "metrics-port" => metrics_port: PORT, "Port for metrics over HTTP";
-    "shards" => shards: COUNT, "Executors that serve clients; 0 is one a core";
-    "io" => io: choice::<Io>("KIND"), "uring, epoll, or auto: io_uring where it is allowed";
-    "log-level" => log_level: LEVEL, "error, warn, info, debug or trace";
-    "log-format" => log_format: choice::<LogFormat>("FORMAT"), "text or json";
-    "drain-timeout-ms" => drain_timeout_ms: MILLISECONDS,
-        "Wait this long for clients when stopping";
-    "heartbeat-interval" => heartbeat_interval_ms: RAFT_TIME,
+    "metrics-port" => ports.metrics: PORT, "Port for metrics over HTTP";
+    "shards" => server.shards: COUNT, "Executors that serve clients; 0 is one a core";
+    "io" => server.io: choice::<Io>("KIND"), "uring, epoll, or auto: io_uring where it is allowed";
+    "log-level" => server.log_level: LEVEL, "error, warn, info, debug or trace";
+    "log-format" => server.log_format: choice::<LogFormat>("FORMAT"), "text or json";
+    "drain-timeout-ms" => server.drain_timeout_ms: MILLISECONDS,
+        "Give open calls this long to finish when stopping";
+    "heartbeat-interval" => server.heartbeat_interval_ms: RAFT_TIME,
         "Interval of the leader's heartbeats; a plain number is milliseconds";
-    "election-timeout" => election_timeout_ms: RAFT_TIME,
+    "election-timeout" => server.election_timeout_ms: RAFT_TIME,
         "Least silence of the leader before an election; it is raised to three heartbeats, and grows \
          by itself on a slow network";
-    "tls-cert-file" => tls.cert_file: path("FILE"),
+    "tls-cert-file" => ports.cert_file: path("FILE"),
         "Use TLS, with this certificate in PEM. This file and the next three are read again when \
          they change",
         default "none, plaintext";
-    "tls-key-file" => tls.key_file: path("FILE"), "The private key of that certificate";
-    "tls-trusted-ca-file" => tls.trusted_ca_file: path("FILE"),
+    "tls-key-file" => ports.key_file: path("FILE"), "The private key of that certificate";
+    "tls-trusted-ca-file" => ports.trusted_ca_file: path("FILE"),
         "The CA certificates for members and clients, in PEM";
-    "tls-gossip-key-file" => tls.gossip_key_file: path("FILE"),
+    "tls-gossip-key-file" => ports.gossip_key_file: path("FILE"),
         "The gossip keys, 32 bytes in base64 on each line: the first encrypts, all decrypt";
-    "tls-client-cert-auth" => tls.client_cert_auth: SWITCH, "Refuse clients without a certificate";
-    "tls-peer-name" => tls.peer_name: text("NAME"),
+    "tls-client-cert-auth" => ports.client_cert_auth: SWITCH, "Refuse clients without a certificate";
+    "tls-peer-name" => ports.peer_name: text("NAME"),
         "The DNS name that every member's certificate has, and no client's";
-    "tls-admin-names" => tls.admin_names: list("NAME"),
+    "tls-admin-names" => ports.admin_names: list("NAME"),
         "Let only members, and clients with these common names, change the members or the leader; \
          comma separated or repeated",
         default "only members";
-    "tls-allow-plaintext" => tls.allow_plaintext: SWITCH,
+    "tls-allow-plaintext" => ports.allow_plaintext: SWITCH,
         "Also accept plaintext, while a running cluster changes to TLS";
 };
 
@@ -136,7 +137,7 @@ impl Setting {
 
     /// Returns the default for the help. It is the same on every machine, and may be empty.
     pub(in crate::cli) fn default_text(&self) -> String {
-        self.default.map_or_else(|| (self.get)(&Settings::default()), str::to_owned)
+        self.default.map_or_else(|| (self.get)(&Options::default()), str::to_owned)
     }
 }
 

@@ -3,7 +3,6 @@
 //! YAML makes the number 2024.1 of `2024.10`. serde gives a scalar either with its type or as it is
 //! written, so the text is read twice: for the structure and the types, then for the spellings.
 
-use std::collections::BTreeSet;
 use std::fmt;
 
 use serde::de::{self, Deserialize, DeserializeSeed, Deserializer, IgnoredAny, Visitor};
@@ -101,12 +100,15 @@ impl fmt::Display for Node {
     }
 }
 
-/// Returns the keys and values of a file. Refuses typographic marks outside of quotes, except in the
+/// Returns the documents of a file that are not empty. A key may be repeated. Refuses typographic marks outside of quotes, except in the
 /// name of a directory that holds data.
-pub(in crate::cli) fn mapping(yaml: &[u8]) -> Result<Mapping, String> {
+pub(in crate::cli) fn documents(yaml: &[u8]) -> Result<Vec<Mapping>, String> {
     let parsed = parse(yaml);
-    let in_use =
-        parsed.iter().flatten().filter(|(key, _)| matches!(key.name(), Some("data-dir" | "name")));
+    let in_use = parsed
+        .iter()
+        .flatten()
+        .flatten()
+        .filter(|(key, _)| matches!(key.name(), Some("data-dir" | "name")));
     let in_use: Vec<&str> =
         in_use.filter_map(|(_, it)| it.name()).filter(|it| holds_data(it)).collect();
     let text = String::from_utf8_lossy(yaml);
@@ -130,17 +132,44 @@ pub(in crate::cli) fn mapping(yaml: &[u8]) -> Result<Mapping, String> {
     })
 }
 
-fn parse(yaml: &[u8]) -> Result<Mapping, String> {
-    let mut root: Node = serde_norway::from_slice(yaml).map_err(|error| error.to_string())?;
-    if let Node::Mapping(_) = root {
-        let again = serde_norway::Deserializer::from_slice(yaml);
-        Spelling(&mut root).deserialize(again).map_err(|error| error.to_string())?;
+fn parse(yaml: &[u8]) -> Result<Vec<Mapping>, String> {
+    let [first, second] = [(); 2].map(|()| serde_norway::Deserializer::from_slice(yaml));
+    let mut documents = Vec::new();
+    for (structure, spellings) in first.zip(second) {
+        let mut root = Node::deserialize(structure).map_err(|error| error.to_string())?;
+        if let Node::Mapping(_) = root {
+            Spelling(&mut root).deserialize(spellings).map_err(|error| error.to_string())?;
+        }
+        match root {
+            Node::Mapping(mapping) => documents.push(merged(mapping)),
+            Node::Scalar(Scalar { kind: Type::Null, .. }) => {}
+            other => return Err(format!("expected `key: value` lines, found {other}")),
+        }
     }
-    match root {
-        Node::Mapping(mapping) => Ok(mapping),
-        Node::Scalar(Scalar { kind: Type::Null, .. }) => Ok(Mapping::new()), // an empty file
-        other => Err(format!("expected `key: value` lines, found {other}")),
+    Ok(documents)
+}
+
+/// Replaces each merge key (`<<`) by the entries of its mappings whose keys are not there yet.
+fn merged(mapping: Mapping) -> Mapping {
+    let (mut own, mut inherited) = (Mapping::new(), Vec::new());
+    for (key, value) in mapping {
+        match (key.name(), value) {
+            (Some("<<"), Node::Mapping(other)) => inherited.extend(merged(other)),
+            (Some("<<"), Node::List(others))
+                if others.iter().all(|it| matches!(it, Node::Mapping(_))) =>
+            {
+                let entries =
+                    others.into_iter().map(|other| (Node::scalar(Type::Text, "<<"), other));
+                inherited.extend(merged(entries.collect()));
+            }
+            (_, Node::Mapping(section)) => own.push((key, Node::Mapping(merged(section)))),
+            (_, value) => own.push((key, value)),
+        }
     }
+    let name = |(key, _): &(Node, Node)| key.name().map(str::to_owned);
+    let mut names: std::collections::BTreeSet<_> = own.iter().map(name).collect();
+    own.extend(inherited.into_iter().filter(|entry| names.insert(name(entry))));
+    own
 }
 
 /// Returns the words outside of quotes and comments, with their offsets. The parser tells neither,
@@ -238,14 +267,8 @@ impl<'de> Visitor<'de> for Structure {
     }
 
     fn visit_map<A: de::MapAccess<'de>>(self, mut entries: A) -> Result<Node, A::Error> {
-        let (mut mapping, mut names) = (Mapping::new(), BTreeSet::new());
-        while let Some(key) = entries.next_key::<Node>()? {
-            if let Some(name) = key.name().filter(|name| !names.insert(name.to_string())) {
-                return Err(de::Error::custom(format!("duplicate entry with key {name:?}")));
-            }
-            mapping.push((key, entries.next_value()?));
-        }
-        Ok(Node::Mapping(mapping))
+        let entries = std::iter::from_fn(|| entries.next_entry().transpose());
+        entries.collect::<Result<_, _>>().map(Node::Mapping)
     }
 }
 

@@ -76,9 +76,10 @@ pub(crate) fn run(args: DevArgs) -> Result<(), CliError> {
     fs::create_dir_all(&data_dir).map_err(unwritable)?;
     if args.tls {
         let tls = certificates::local(&data_dir.join("tls")).map_err(unwritable)?;
-        plans.iter_mut().for_each(|plan| plan.settings.tls = tls.clone());
+        plans.iter_mut().for_each(|plan| plan.ports.set_files(tls.clone()));
     }
     plans.iter_mut().for_each(|plan| plan.settings.console = args.console);
+    plans.iter_mut().try_for_each(NodePlan::derive_network).map_err(CliError::Usage)?;
     check(&plans)?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -12,7 +12,8 @@
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use crate::server::Settings;
+use crate::cli::config::{Options, Ports};
+use crate::server::{Settings, host_and_port};
 
 /// The distance between the ports of two nodes.
 const PORT_STEP: u16 = 10;
@@ -22,11 +23,21 @@ const PORT_STEP: u16 = 10;
 pub(crate) struct NodePlan {
     /// The settings of the server.
     pub(crate) settings: Settings,
+    /// The flags from which the network of `settings` follows.
+    pub(crate) ports: Ports,
     /// The file for its stdout and stderr.
     pub(crate) log_path: PathBuf,
 }
 
 impl NodePlan {
+    /// Completes the settings with what follows from the ports.
+    pub(crate) fn derive_network(&mut self) -> Result<(), String> {
+        let mut options = Options { server: self.settings.clone(), ports: self.ports.clone() };
+        options.derive_network().map_err(|error| error.to_string())?;
+        self.settings = options.server;
+        Ok(())
+    }
+
     /// Returns the arguments of the server's process.
     pub(crate) fn arguments(&self) -> Vec<OsString> {
         let settings = &self.settings;
@@ -35,8 +46,8 @@ impl NodePlan {
         for (flag, value) in [
             ("--node-name", settings.node_name.clone()),
             ("--bind-addr", settings.bind_addr.clone()),
-            ("--rpc-port", settings.rpc_port.to_string()),
-            ("--metrics-port", settings.metrics_port.to_string()),
+            ("--rpc-port", self.ports.rpc.to_string()),
+            ("--metrics-port", self.ports.metrics.to_string()),
             ("--start-join-addrs", settings.start_join_addrs.join(",")),
             ("--shards", settings.shards.to_string()),
             ("--log-level", settings.log_level.to_string()),
@@ -45,8 +56,8 @@ impl NodePlan {
         }
         arguments.push(format!("--bootstrap={}", settings.bootstrap).into());
         arguments.push(format!("--console={}", settings.console).into());
-        if settings.tls.is_enabled() {
-            for (key, path) in settings.tls.files() {
+        if self.ports.has_tls() {
+            for (key, path) in self.ports.files() {
                 arguments.extend([format!("--{key}").into(), path.into()]);
             }
         }
@@ -81,13 +92,12 @@ pub(crate) fn plan(
                 data_dir: data_dir.join(&node_name),
                 node_name,
                 bind_addr: gossip_addr(node),
-                rpc_port: base_port + node * PORT_STEP,
-                metrics_port: metrics_base_port + node * PORT_STEP,
                 start_join_addrs: others.map(gossip_addr).collect(),
                 bootstrap: node == 0,
                 ..Settings::default()
             };
-            NodePlan { settings, log_path }
+            let [rpc, metrics] = [base_port, metrics_base_port].map(|base| base + node * PORT_STEP);
+            NodePlan { settings, ports: Ports { rpc, metrics, ..Ports::default() }, log_path }
         })
         .collect();
     refuse_collisions(&plans)?;
@@ -97,8 +107,11 @@ pub(crate) fn plan(
 fn refuse_collisions(plans: &[NodePlan]) -> Result<(), String> {
     let mut ports: Vec<u16> = plans
         .iter()
-        .map(|plan| &plan.settings)
-        .flat_map(|s| [s.rpc_port, s.bind_port(), s.metrics_port])
+        .flat_map(|it| {
+            [it.ports.rpc, it.ports.metrics]
+                .into_iter()
+                .chain(host_and_port(&it.settings.bind_addr).map(|it| it.1))
+        })
         .collect();
     ports.sort_unstable();
     match ports.windows(2).find(|pair| pair[0] == pair[1]) {
@@ -113,7 +126,6 @@ fn refuse_collisions(plans: &[NodePlan]) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::TlsSettings;
 
     #[test]
     fn only_the_first_node_has_the_default_ports_and_bootstraps() {
@@ -121,12 +133,11 @@ mod tests {
         let first = &plans[0].settings;
         let default = Settings::default();
         assert_eq!(first.bind_addr, default.bind_addr);
-        assert_eq!(first.rpc_port, default.rpc_port);
-        assert_eq!(first.metrics_port, default.metrics_port);
+        assert_eq!(plans[0].ports, Ports::default());
         assert_eq!(plans.iter().filter(|plan| plan.settings.bootstrap).count(), 1);
         assert!(first.bootstrap);
         assert_eq!(first.start_join_addrs, ["127.0.0.1:8411", "127.0.0.1:8421"]);
-        assert_eq!(plans[2].settings.rpc_addr(), "127.0.0.1:8420");
+        assert_eq!(plans[2].ports.rpc, 8420);
         for plan in &plans {
             assert_eq!(plan.settings.validate(), Ok(()));
         }
@@ -144,17 +155,19 @@ mod tests {
             Serve(crate::cli::config::ServeArgs),
         }
         let file = |name: &str| Path::new("/d/tls").join(name);
-        let tls = TlsSettings {
+        let tls = Ports {
+            rpc: 8410,
             cert_file: file("tls.crt"),
             key_file: file("tls.key"),
             trusted_ca_file: file("ca.crt"),
             gossip_key_file: file("gossip.key"),
-            ..TlsSettings::default()
+            ..Ports::default()
         };
         let mut plans = plan(3, Path::new("/d"), 8400, 4000).expect("no collision");
-        plans[1].settings.tls = tls;
+        plans[1].ports = tls;
         plans[2].settings.console = false;
-        for plan in plans {
+        for mut plan in plans {
+            plan.derive_network().expect("valid");
             let words = std::iter::once("mokv".into()).chain(plan.arguments());
             let line = <Line as clap::Parser>::try_parse_from(words).expect("valid flags");
             let Serve::Serve(args) = line.command;

@@ -83,9 +83,9 @@ impl Screen {
             let settings = &plan.settings;
             table.add_row([
                 settings.node_name.clone(),
-                settings.rpc_addr(),
+                settings.advertise_rpc_addr.clone(),
                 settings.bind_addr.clone(),
-                format!("http://{}/metrics", settings.metrics_addr()),
+                format!("http://127.0.0.1:{}/metrics", plan.ports.metrics),
                 plan.log_path.display().to_string(),
             ]);
         }
@@ -144,19 +144,20 @@ fn read_tail(path: &Path) -> io::Result<String> {
 /// Returns the paragraph with the address of the console, if that is served.
 fn console(plans: &[NodePlan]) -> String {
     let settings = &plans[0].settings;
-    let scheme = if settings.tls.is_enabled() { "https" } else { "http" };
+    let scheme = if plans[0].ports.has_tls() { "https" } else { "http" };
     match settings.console {
-        true => format!("  console: {scheme}://{}/ui\n\n", settings.rpc_addr()),
+        true => format!("  console: {scheme}://{}/ui\n\n", settings.advertise_rpc_addr),
         false => String::new(),
     }
 }
 
 /// Returns commands to try in another terminal. They have all addresses, so any node may be down.
 fn commands(plans: &[NodePlan]) -> String {
-    let addrs: Vec<String> = plans.iter().map(|plan| plan.settings.rpc_addr()).collect();
-    let tls = &plans[0].settings.tls;
+    let addrs: Vec<String> =
+        plans.iter().map(|plan| plan.settings.advertise_rpc_addr.clone()).collect();
+    let tls = &plans[0].ports;
     // The certificate lets the commands change the members, too.
-    let certificates = match tls.is_enabled() {
+    let certificates = match tls.has_tls() {
         true => format!(
             "  export MOKV_CACERT={} MOKV_CERT={} MOKV_KEY={}\n",
             tls.trusted_ca_file.display(),

@@ -17,18 +17,17 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use mokv_client::{Client, Options};
+use mokv_client::Options;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::plan::NodePlan;
-use crate::cli::client::trusting;
+use crate::cli::client::client;
 use crate::cli::config;
 use crate::cli::marks::VERBATIM_ENV;
 use crate::cli::parent::{PARENT_PID_ENV, own_program};
-use crate::server::Settings;
 
 /// The pause before the first restart of a server. It doubles with each restart.
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
@@ -133,14 +132,12 @@ fn spawn(plan: &NodePlan) -> io::Result<Child> {
 
 /// Polls the health of the server until it is ready, then sends [`News::Ready`].
 async fn tell_when_ready(node: usize, plan: NodePlan, events: mpsc::Sender<Event>) {
-    let Settings { tls, .. } = &plan.settings;
-    let tls = tls.is_enabled().then(|| trusting(&tls.trusted_ca_file));
-    let tls = tls.transpose().expect("mokv dev has made the file");
-    let (rpc_addr, options) =
-        (plan.settings.rpc_addr(), Options { timeout: HEALTH_TIMEOUT, tls, ..Options::default() });
-    let client = Client::new([rpc_addr.clone()], options).expect("a planned address is host:port");
+    let cacert = plan.ports.has_tls().then_some(&*plan.ports.trusted_ca_file);
+    let (rpc_addr, tls) = (&plan.settings.advertise_rpc_addr, cacert.map(|_| Default::default()));
+    let options = Options { timeout: HEALTH_TIMEOUT, tls, ..Options::default() };
+    let client = client(vec![rpc_addr.clone()], options, cacert, None).expect("the plan is valid");
     // Any error means "not yet": the process may still be opening its port.
-    while !matches!(client.health(&rpc_addr, "").await, Ok(true)) {
+    while !matches!(client.health(rpc_addr, "").await, Ok(true)) {
         sleep(HEALTH_PAUSE).await;
     }
     // The supervisor may have stopped listening.

@@ -22,7 +22,6 @@ use std::path::Path;
 
 use nix::unistd::dup2;
 
-use super::config::Resolved;
 use super::exit::CliError;
 use super::{print, serve};
 use crate::server::ETCD_VERSION;
@@ -68,7 +67,7 @@ pub(super) fn run(words: &[OsString], commit: &str) -> Result<(), CliError> {
         })?;
     }
     let warning = (!ignored.is_empty()).then(|| format!("ignored: {}", ignored.join(", ")));
-    serve::start(Resolved { settings, warnings }, warning)
+    serve::start(settings, warnings, warning)
 }
 
 /// Translates a command line, variables and the text of a config file, and starts nothing. This is

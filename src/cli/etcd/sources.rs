@@ -13,16 +13,11 @@ use crate::cli::values;
 
 /// The most edits between an unknown flag and the flag that is suggested for it.
 const MAX_TYPO_EDITS: usize = 3;
-/// The duration that a file may give as a number of nanoseconds.
-const PROGRESS: &str = "watch-progress-notify-interval";
+/// The durations that a file may give as a number of nanoseconds.
+const NANOSECONDS: [&str; 2] = ["watch-progress-notify-interval", "corrupt-check-time"];
 /// The flags with an effect whose value in a file is a number, in any notation of YAML.
-const NUMBERS: [&str; 5] = [
-    PROGRESS,
-    "auto-compaction-retention",
-    "auth-token-ttl",
-    "bcrypt-cost",
-    "self-signed-cert-validity",
-];
+const NUMBERS: [&str; 4] =
+    ["auto-compaction-retention", "auth-token-ttl", "bcrypt-cost", "self-signed-cert-validity"];
 
 /// The flags that are given.
 #[derive(Debug, Default)]
@@ -101,25 +96,37 @@ impl Flags {
 
     /// Returns the flags of a config file, which replace these. `shown` is its name.
     pub(super) fn replaced_by_file(mut self, shown: &str, yaml: &[u8]) -> Result<Flags, String> {
-        let mapping = yaml::mapping(yaml).map_err(|problem| format!("{shown}: {problem}"))?;
+        let documents = yaml::documents(yaml).map_err(|problem| format!("{shown}: {problem}"))?;
         let mut file = Flags { unused: std::mem::take(&mut self.unused), ..Flags::default() };
-        file.add_section(&format!("{shown}: "), None, &mapping)?;
-        for (flag, Given { text, origin, .. }) in self.iter() {
-            let is_in_file = file.get(flag.name).is_some_and(|given| given.text == *text);
-            match flag.effect {
-                _ if flag.name == "config-file" || is_in_file => {}
-                Effect::Mapped | Effect::Ignored => file.unused.push(origin.clone()),
-                Effect::Security | Effect::Refused(_) => {
-                    return Err(format!(
-                        "{origin} has no effect beside {shown}; move it into the file"
-                    ));
-                }
+        // etcd reads only the first document.
+        for (number, document) in (1..).zip(&documents) {
+            match number {
+                1 => file.add_section(&format!("{shown}: "), None, document)?,
+                _ => self.add_section(&format!("{shown}, document {number}: "), None, document)?,
             }
+        }
+        file.unused.append(&mut self.unused);
+        for (flag, given) in self.iter().filter(|(flag, _)| flag.name != "config-file") {
+            let remedy = format!("has no effect beside {shown}; move it into the file");
+            file.drop_value(flag, given, &remedy)?;
         }
         Ok(file)
     }
 
-    /// Adds the keys of a file, or of a section whose flags begin with `prefix`.
+    /// Notes a value that has no effect, unless its flag has the same. Refuses one for security.
+    fn drop_value(&mut self, flag: Flag, dropped: &Given, remedy: &str) -> Result<(), String> {
+        match flag.effect {
+            _ if self.get(flag.name).is_some_and(|given| given.text == dropped.text) => {}
+            Effect::Mapped | Effect::Ignored => self.unused.push(dropped.origin.clone()),
+            Effect::Security | Effect::Refused(_) => {
+                return Err(format!("{} {remedy}", dropped.origin));
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the keys of a file, or of a section whose flags begin with `prefix`. As in etcd, the case of
+    /// a key does not matter, and the last value of a repeated key counts.
     fn add_section(
         &mut self,
         at: &str,
@@ -127,16 +134,20 @@ impl Flags {
         keys: &Mapping,
     ) -> Result<(), String> {
         for (key, value) in keys {
-            let key = key.name().ok_or_else(|| format!("{at}a key is not a name"))?;
-            let origin = format!("{at}{}", key.escape_debug());
+            let written =
+                key.name().map_or_else(|| key.to_string(), |it| it.escape_debug().to_string());
+            let (origin, key) = (format!("{at}{written}"), &*written.to_ascii_lowercase());
             let section = match key {
                 "client-transport-security" | "discovery-config" => Some(""),
                 "peer-transport-security" => Some("peer-"),
                 _ => None,
             };
+            let is_off = matches!(value, Node::Scalar(it) if matches!(&*it.typed, "false" | ""));
             let name = match (prefix.unwrap_or_default(), key) {
                 ("", "allowed-hostname") => "client-cert-allowed-hostname".to_owned(),
                 ("peer-", "allowed-cn" | "allowed-hostname") => format!("peer-cert-{key}"),
+                // etcd ignores a key that repeats the prefix. Its author wants the protection.
+                ("peer-", _) if key.starts_with("peer-") && !is_off => key.to_owned(),
                 (prefix, key) => format!("{prefix}{key}"),
             };
             match (section, table::find(&name), value) {
@@ -148,9 +159,20 @@ impl Flags {
                 (Some(_), _, _) => return Err(format!("{origin}: expected keys of its own")),
                 (None, Some(flag), _) => {
                     let text = text_of(flag, value).map_err(|it| format!("{origin}: {it}"))?;
-                    self.set(flag, Given { text, origin, former: value.former_text() })?;
+                    let earlier =
+                        self.set(flag, Given { text, origin, former: value.former_text() })?;
+                    if let Some(mut earlier) =
+                        earlier.filter(|it| !matches!(&*it.text, "false" | ""))
+                    {
+                        earlier.origin += " (an earlier value)";
+                        self.drop_value(
+                            flag,
+                            &earlier,
+                            "differs from the last one; remove one of them",
+                        )?;
+                    }
                 }
-                (None, None, _) if prefix.is_none() => self.unused.push(origin),
+                (None, None, _) if prefix.is_none() || is_off => self.unused.push(origin),
                 (None, None, _) => {
                     return Err(format!("{origin}: unknown key; remove or correct it"));
                 }
@@ -210,7 +232,7 @@ fn text_of(flag: Flag, value: &Node) -> Result<String, String> {
     let is_typed =
         flag.is_switch || matches!(flag.effect, Effect::Refused(_)) || NUMBERS.contains(&flag.name);
     match value {
-        Node::Scalar(it) if it.kind == Type::Number && flag.name == PROGRESS => {
+        Node::Scalar(it) if it.kind == Type::Number && NANOSECONDS.contains(&flag.name) => {
             Ok(format!("{}ns", it.typed))
         }
         Node::Scalar(it) if is_typed => Ok(it.typed.clone()),

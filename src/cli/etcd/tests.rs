@@ -1,7 +1,7 @@
 //! Translates the command lines that installers and tools write, and those that must be refused.
 
 use super::*;
-use crate::server::{Listeners, LogFormat, Offer, Scheme, Settings};
+use crate::server::{Address, ListenAddr, LogFormat, Network, Scheme, Services, Settings};
 
 const KUBEADM: &str = "--advertise-client-urls=https://10.0.0.5:2379 --cert-file=/pki/server.crt \
     --client-cert-auth=true --data-dir=/var/lib/etcd --experimental-initial-corrupt-check=true \
@@ -25,18 +25,17 @@ fn with_file(line: &str, yaml: &str) -> Result<Plan, String> {
     plan(flags.expect("no help is asked for"), &env, |_| Ok(yaml.into()))
 }
 
-fn planned(line: &str) -> (Settings, Listeners, Vec<String>) {
+fn planned(line: &str) -> (Settings, Network, Vec<String>) {
     let Plan { settings, ignored, .. } = with_file(line, "").expect(line);
-    (settings.clone(), settings.listeners.expect("etcd's flags define them"), ignored)
+    (settings.clone(), settings.network, ignored)
 }
 
-fn listener(
-    addr: &str,
-    scheme: Scheme,
-    grpc: bool,
-    gateway: bool,
-) -> (std::net::SocketAddr, Offer) {
-    (addr.parse().expect(addr), Offer { scheme, grpc, gateway, metrics: true })
+fn at(addr: &str) -> ListenAddr {
+    ListenAddr::At(addr.parse().map_or_else(|_| Address::Unix(addr.into()), Address::Ip))
+}
+
+fn listener(addr: &str, scheme: Scheme, grpc: bool, gateway: bool) -> (ListenAddr, Services) {
+    (at(addr), Services { scheme, grpc, gateway, metrics: true })
 }
 
 #[test]
@@ -62,8 +61,8 @@ fn without_flags_the_defaults_are_those_of_etcd() {
     let (settings, ports, ignored) = planned("");
     assert_eq!((&*settings.node_name, &*settings.data_dir), ("default", Path::new("default.etcd")));
     assert_eq!(ports.clients, [listener("127.0.0.1:2379", Scheme::Plaintext, true, true)]);
-    assert_eq!(ports.peer.to_string(), "127.0.0.1:2380");
-    assert_eq!(settings.advertised_rpc_addr(), "localhost:2379");
+    assert_eq!(ports.peers, [(at("127.0.0.1:2380"), Scheme::Plaintext)]);
+    assert_eq!(settings.advertise_rpc_addr, "localhost:2379");
     assert!(settings.bootstrap && settings.start_join_addrs.is_empty() && ignored.is_empty());
     assert_eq!((settings.dead_server_timeout_ms, settings.log_format), (0, LogFormat::Json));
 }
@@ -112,8 +111,8 @@ fn kwokctl_advertises_an_unspecified_address_and_envtest_takes_any_peer_port() {
          --initial-cluster=node0=http://0.0.0.0:32766",
     );
     assert_eq!(
-        (&*settings.bind_addr, &*ports.peer.to_string()),
-        ("127.0.0.1:32766", "0.0.0.0:32766")
+        (&*settings.bind_addr, &ports.peers[0].0),
+        ("127.0.0.1:32766", &at("0.0.0.0:32766"))
     );
     assert_eq!(
         (&*settings.advertise_rpc_addr, settings.history_ms),
@@ -121,7 +120,7 @@ fn kwokctl_advertises_an_unspecified_address_and_envtest_takes_any_peer_port() {
     );
     let (settings, ports, _) =
         planned("--listen-peer-urls=http://localhost:0 --unsafe-no-fsync=true");
-    assert!(settings.bootstrap && ports.peer.port() == 0);
+    assert!(settings.bootstrap && ports.peers[0].0 == at("127.0.0.1:0"));
 }
 
 #[test]
@@ -131,8 +130,11 @@ fn a_static_cluster_expects_its_members_or_joins_them() {
     let (settings, ports, ignored) = planned(line);
     assert_eq!(settings.start_join_addrs, ["a:2380", "[fd00::3]:2380"]);
     assert_eq!((&*settings.bind_addr, settings.bootstrap_expect), ("b:2380", 3));
-    assert_eq!(ports.peer.to_string(), "[fd00::2]:2380");
-    assert_eq!(ignored, ["http://127.0.0.1:2380 in ETCD_LISTEN_PEER_URLS"]);
+    assert_eq!(
+        ports.peers,
+        ["127.0.0.1:2380", "[fd00::2]:2380"].map(|it| (at(it), Scheme::Plaintext))
+    );
+    assert!(ignored.is_empty());
     let (joining, ..) = planned(&format!("{line} --initial-cluster-state existing"));
     assert!(!joining.bootstrap && joining.bootstrap_expect == 0);
 }
@@ -150,6 +152,72 @@ fn each_listener_serves_what_its_flags_say() {
     assert_eq!(ports.clients, expected);
     assert_eq!(ports.client_tls.expect("TLS").key.path, Path::new("/d/auto-tls/client.key"));
     assert!(!planned("--enable-grpc-gateway=false").1.clients[0].1.gateway);
+}
+
+#[test]
+fn listeners_take_unix_sockets_and_port_zero() {
+    let (settings, ports, _) = planned(
+        "--listen-client-urls unix://localhost:1,unix:///run/kv,http://127.0.0.1:0 --listen-peer-urls unix://p \
+         --listen-metrics-urls http://127.0.0.1:0 --advertise-client-urls unix:///run/kv,http://a:0,http://b:1",
+    );
+    let addrs = Vec::from_iter(ports.clients.into_iter().map(|(addr, _)| addr));
+    assert_eq!(addrs, ["localhost:1", "/run/kv", "127.0.0.1:0", "127.0.0.1:0"].map(at));
+    assert_eq!(ports.client_urls, ["http://a:0", "unix:///run/kv", "http://b:1"]);
+    assert_eq!([settings.bind_addr, settings.advertise_rpc_addr], ["unix://p", "a:0"]);
+}
+
+#[test]
+fn peers_take_both_schemes_until_their_url_is_https() {
+    let certificates = "--peer-cert-file c --peer-key-file k --peer-trusted-ca-file t --name a \
+        --initial-cluster a=http://a:1,b=https://b:1 --listen-peer-urls";
+    let scheme = |url| planned(&format!("{certificates} {url}")).1.peers[0].1;
+    assert_eq!(
+        ["http://0.0.0.0:1", "https://0.0.0.0:1"].map(scheme),
+        [Scheme::Either, Scheme::Tls]
+    );
+}
+
+#[test]
+fn zero_and_other_values_that_etcd_replaces_mean_the_default() {
+    let line = "--auth-token-ttl 0 --bcrypt-cost 99 --auto-compaction-retention 0h0m0s --corrupt-check-time 0.0s";
+    let (settings, _, ignored) = planned(line);
+    assert_eq!(settings, planned("").0);
+    assert_eq!(ignored, ["--auth-token-ttl", "--bcrypt-cost"]);
+}
+
+#[test]
+fn a_file_is_read_as_etcd_reads_it_and_no_protection_is_dropped() {
+    let read = |yaml: &str| with_file("--config-file f.yaml", yaml);
+    for (yaml, ignored) in [
+        ("name: b\nName: a", &["f.yaml: name (an earlier value)"][..]),
+        ("---\nname: a\n---\n", &[]),
+        ("name: a\n---\nname: b", &["f.yaml, document 2: name"]),
+        ("x: &x {name: b}\n<<: [{name: a}, *x]\n7: 8", &["f.yaml: x", "f.yaml: a number"]),
+        ("<<: {name: b}\nname: a", &[]),
+        (
+            "name: a\npeer-transport-security: {peer-client-cert-auth: false}",
+            &["f.yaml: peer-transport-security.peer-client-cert-auth"],
+        ),
+    ] {
+        let plan = read(yaml).expect(yaml);
+        assert!(
+            plan.settings.node_name == "a" && plan.ignored == ignored,
+            "{yaml}: {:?}",
+            plan.ignored
+        );
+    }
+    for yaml in [
+        "x: &x {auto-tls: true}\npeer-transport-security: {<<: *x}",
+        "Peer-Transport-Security: {peer-auto-tls: true}",
+    ] {
+        assert!(read(yaml).expect(yaml).settings.network.peer_tls.is_some(), "{yaml}");
+    }
+    for (yaml, cause) in [
+        ("peer-transport-security: {auto-tls: true, auto-tls: false}", "differs from the last"),
+        ("name: a\n---\npeer-transport-security: {auto-tls: true}", "has no effect"),
+    ] {
+        assert!(read(yaml).expect_err(yaml).contains(cause), "{yaml}");
+    }
 }
 
 #[test]
@@ -185,7 +253,7 @@ fn a_file_replaces_flags_and_variables() {
     assert_eq!((&*plan.settings.node_name, plan.settings.watch_progress_ms), ("a", 5000));
     assert_eq!(plan.ignored, ["f.yaml: colour", "ETCD_NAME"]);
     assert_eq!(plan.log_output.as_deref(), Some("stdout"));
-    let tls = plan.settings.listeners.and_then(|it| it.client_tls).expect("TLS");
+    let tls = plan.settings.network.client_tls.expect("TLS");
     assert_eq!((tls.allowed_hosts, tls.cipher_suites.len()), (vec!["h".to_owned()], 2));
     let typo = with_file("--config-file f.yaml", "peer-transport-security: {ca-file: a}");
     assert!(
@@ -216,7 +284,7 @@ fn no_flag_of_a_certificate_is_dropped_without_tls() {
     };
     let flags: Vec<_> = table::flags().filter(|flag| is_of_certificate(flag.name)).collect();
     assert_eq!(flags.len(), 19);
-    for flag in flags {
+    for flag in flags.into_iter().filter(|flag| flag.name != "peer-auto-tls") {
         let error = with_file(&format!("--{}=true", flag.name), "").expect_err(flag.name);
         assert!(error.starts_with(&format!("--{} ", flag.name)), "{error}");
     }
@@ -246,7 +314,10 @@ fn an_error_names_the_flag_and_the_remedy() {
             "--listen-client-urls 127.0.0.1:1",
             "--listen-client-urls: \"127.0.0.1:1\" is not http://",
         ),
-        ("--listen-client-urls unix://a:1", "--listen-client-urls: \"unix://a:1\": Unix sockets"),
+        (
+            "--listen-client-urls unix://a --listen-peer-urls unixs://a --peer-auto-tls",
+            "--listen-peer-urls: another",
+        ),
         ("--listen-client-urls http://a:1", "--listen-client-urls: http://a:1 has no IP address"),
         ("--listen-metrics-urls http://0.0.0.0:2379", "--listen-metrics-urls: another URL has"),
         ("--listen-client-urls http://0.0.0.0:2380", "--listen-peer-urls: another URL has"),
@@ -269,8 +340,8 @@ fn an_error_names_the_flag_and_the_remedy() {
             "--peer-cert-allowed-cn needs",
         ),
         (
-            &format!("{peers} {two}"),
-            "--listen-peer-urls: https://127.0.0.1:2 and http://10.0.0.1:2380",
+            &two.replace("b=http", "b=https"),
+            "--listen-peer-urls: http://localhost:2380 and https://10.0.0.2:2380",
         ),
         (
             &format!("{two} --initial-advertise-peer-urls http://10.0.0.2:2380"),

@@ -3,7 +3,7 @@
 use super::sources::Flags;
 use crate::cli::config::Given;
 use crate::cli::values;
-use crate::server::{NamedFile, PortTls};
+use crate::server::{NamedFile, PeerRule, TlsConfig};
 
 /// The longest lifetime of a self-signed certificate, in years.
 const MAX_YEARS: u16 = 1000;
@@ -36,14 +36,15 @@ pub(super) const PEER: Port = Port {
 };
 
 impl Port {
-    /// Returns the TLS of this port if it has an `https` URL. The paths of a self-signed
+    /// Returns the TLS of this port if it has an `https` URL. Peers may have certificates before their
+    /// URLs change, which is the first step of etcd's procedure. The paths of a self-signed
     /// certificate are relative to the data directory.
     pub(super) fn tls(
         &self,
         flags: &Flags,
         has_https: bool,
         hosts: Vec<String>,
-    ) -> Result<Option<PortTls>, String> {
+    ) -> Result<Option<TlsConfig>, String> {
         let [cert, key, ca, auth, auto] =
             ["cert-file", "key-file", "trusted-ca-file", "client-cert-auth", "auto-tls"]
                 .map(|name| format!("{}{name}", self.prefix));
@@ -51,7 +52,8 @@ impl Port {
         let first_on = |names: &[&str]| names.iter().find_map(|name| flags.on(name));
         let port = self.name;
         let protocols = protocols(flags)?;
-        if !has_https {
+        let is_prepared = self.name == PEER.name && first_on(&[&cert, &auto]).is_some();
+        if !has_https && !is_prepared {
             return match first_on(&[&cert, &key, &ca, &auto]).or(first_on(&with_ca)) {
                 Some(given) => Err(format!(
                     "{} has no effect, because no URL of --listen-{port}-urls is https; change the \
@@ -70,7 +72,7 @@ impl Port {
         needs(flags.on(&cert), &key)?;
         needs(flags.on(&key), &cert)?;
         needs(first_on(&with_ca), &ca)?;
-        let mut tls = PortTls {
+        let mut tls = TlsConfig {
             cert: file(flags, &cert)?,
             key: file(flags, &key)?,
             trusted_ca: file(flags, &ca)?,
@@ -88,7 +90,9 @@ impl Port {
             tls.dial_cert = file(flags, "peer-client-cert-file")?;
             tls.dial_key = file(flags, "peer-client-key-file")?;
             tls.allowed_common_names = flags.list("peer-cert-allowed-cn");
-            tls.skips_address_check = flags.on("peer-skip-client-san-verification").is_some();
+            if flags.on("peer-skip-client-san-verification").is_some() {
+                tls.peer_rule = PeerRule::DialedAddress;
+            }
         }
         if !tls.cert.is_given() {
             if flags.on(&auto).is_none() {
@@ -113,7 +117,7 @@ fn file(flags: &Flags, name: &str) -> Result<NamedFile, String> {
 }
 
 /// Returns the versions and cipher suites, which both ports share.
-fn protocols(flags: &Flags) -> Result<PortTls, String> {
+fn protocols(flags: &Flags) -> Result<TlsConfig, String> {
     let is = |name, version| match flags.get(name).map(|given| &*given.text) {
         None => Ok(false),
         Some(text @ ("TLS1.2" | "TLS1.3")) => Ok(text == version),
@@ -128,7 +132,7 @@ fn protocols(flags: &Flags) -> Result<PortTls, String> {
     if refuses_tls12 && !cipher_suites.is_empty() {
         return Err(flags.fault("cipher-suites", "it has no effect on TLS 1.3; remove it"));
     }
-    Ok(PortTls { refuses_tls12, refuses_tls13, cipher_suites, ..PortTls::default() })
+    Ok(TlsConfig { refuses_tls12, refuses_tls13, cipher_suites, ..TlsConfig::default() })
 }
 
 fn years(flags: &Flags) -> Result<u16, String> {

@@ -1,7 +1,6 @@
 //! Translates etcd's flags into the settings of a server.
 
 use std::ffi::OsString;
-use std::net::SocketAddr;
 
 use super::sources::Flags;
 use super::table::Effect;
@@ -11,7 +10,8 @@ use crate::cli::config::{self, Given, Layer, Resolved};
 use crate::cli::values;
 use crate::server::preflight::Check;
 use crate::server::{
-    JoinFlags, Listeners, LogFormat, MAX_NODE_NAME_BYTES, Offer, Scheme, Settings,
+    Address, FlagNames, ListenAddr, LogFormat, MAX_NODE_NAME_BYTES, Network, Scheme, Services,
+    Settings,
 };
 
 const CLIENT_PORT: u16 = 2379;
@@ -20,19 +20,30 @@ const PEER_PORT: u16 = 2380;
 const DEFAULT_CLUSTER: &str = "default=http://localhost:2380";
 
 /// The flags that mean the same as a setting with their name.
-const SAME: [&str; 5] =
-    ["data-dir", "host-whitelist", "auth-token-ttl", "bcrypt-cost", "heal-timeout"];
+const SAME: [&str; 10] = [
+    "data-dir",
+    "host-whitelist",
+    "auth-token-ttl",
+    "bcrypt-cost",
+    "heal-timeout",
+    "max-memory-bytes",
+    "min-voters",
+    "shards",
+    "io",
+    "drain-timeout-ms",
+];
 
-const JOIN_FLAGS: JoinFlags = JoinFlags {
+const FLAG_NAMES: FlagNames = FlagNames {
     seeds: "--initial-cluster",
     founders: "--initial-cluster",
     name: "--name",
     to_join: "name this server and the members in --initial-cluster, with \
               --initial-cluster-state=existing",
     to_create: "start all servers of --initial-cluster with --initial-cluster-state=new",
+    tls: "--cert-file and --peer-cert-file",
+    peer_ca: "--peer-trusted-ca-file",
+    to_require_tls: "change --listen-peer-urls to https",
 };
-
-type Listener = (SocketAddr, Offer);
 
 /// A server to run.
 #[derive(Debug)]
@@ -49,12 +60,14 @@ struct Translation<'a> {
     flags: &'a Flags,
     /// The settings that the flags decide. The `MOKV_*` variables may change the others.
     layer: Layer,
+    network: Network,
     ignored: Vec<String>,
 }
 
 /// Returns the server that `flags` describe. `env` has the `MOKV_*` variables.
 pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<Plan, String> {
-    let mut it = Translation { flags, layer: Layer::new(), ignored: flags.unused.clone() };
+    let network = Network { tunnels_gossip: true, ..Network::default() };
+    let mut it = Translation { flags, layer: Layer::new(), network, ignored: flags.unused.clone() };
     it.check_effects()?;
     let (name, former) = name(flags);
     let named = |to_text: fn(&str) -> String| Given {
@@ -65,35 +78,34 @@ pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<P
     it.layer.insert("node-name", named(node_name));
     let default_dir = named(|name| format!("{name}.etcd"));
     for (setting, given) in SAME.iter().filter_map(|name| Some((*name, flags.get(name)?))) {
-        it.layer.insert(setting, given.clone());
+        match (setting, given.text.parse::<u64>()) {
+            // etcd takes its default in place of these.
+            ("auth-token-ttl", Ok(0)) | ("bcrypt-cost", Ok(..4 | 32..)) => {
+                it.ignored.push(given.origin.clone())
+            }
+            _ => drop(it.layer.insert(setting, given.clone())),
+        }
     }
-    let (clients, client_hosts) = it.clients()?;
-    let (peer, peer_hosts) = it.peers(name)?;
-    let has_https = clients.iter().any(|(_, offer)| offer.scheme != Scheme::Plaintext);
-    let listeners = Listeners {
-        clients,
-        peer: peer.to_bind().map_err(|problem| flags.fault("listen-peer-urls", problem))?,
-        client_tls: tls::CLIENT.tls(flags, has_https, client_hosts)?,
-        peer_tls: tls::PEER.tls(flags, peer.is_https, peer_hosts)?,
-    };
+    it.clients()?;
+    it.peers(name)?;
     let mut defaults = Settings {
         data_dir: default_dir.text.clone().into(),
         // etcd removes a member only on request, and down to the last.
         dead_server_timeout_ms: 0,
         min_voters: 1,
-        join_flags: JOIN_FLAGS,
+        flag_names: FLAG_NAMES,
         log_format: LogFormat::Json,
-        listeners: Some(listeners),
+        network: std::mem::take(&mut it.network),
         ..Settings::default()
     };
     it.times(&mut defaults)?;
     let log_output = it.logging()?;
     let variable = |name: &str| env.iter().find(|it| it.0 == name).map(|it| it.1.clone());
-    let Resolved { mut settings, warnings } =
+    let Resolved { mut settings, warnings, .. } =
         config::resolve_for_etcd(defaults, former.map(|_| default_dir), it.layer, &variable)
             .map_err(|it| it.to_string())?;
-    let ports = settings.listeners.iter_mut().flat_map(|it| [&mut it.client_tls, &mut it.peer_tls]);
-    for tls in ports.flatten().filter(|tls| tls.self_signed_years.is_some()) {
+    let sides = [&mut settings.network.client_tls, &mut settings.network.peer_tls];
+    for tls in sides.into_iter().flatten().filter(|tls| tls.self_signed_years.is_some()) {
         tls.cert.path = settings.data_dir.join(&tls.cert.path);
         tls.key.path = settings.data_dir.join(&tls.key.path);
     }
@@ -125,54 +137,61 @@ impl Translation<'_> {
         }
     }
 
-    /// Returns the listeners for clients and scrapers, and the hosts by which they are reached.
-    fn clients(&mut self) -> Result<(Vec<Listener>, Vec<String>), String> {
+    /// Returns the addresses of the URLs of a flag. One with both schemes takes either.
+    fn listeners(&self, name: &str, urls: &[Url]) -> Result<Vec<(ListenAddr, Scheme)>, String> {
+        let mut listeners: Vec<(ListenAddr, Scheme)> = Vec::new();
+        for url in urls {
+            let addr =
+                ListenAddr::At(url.to_bind().map_err(|problem| self.flags.fault(name, problem))?);
+            let is_taken = self.network.clients.iter().any(|(other, _)| overlap(other, &addr));
+            match listeners.iter_mut().find(|(other, _)| overlap(other, &addr)) {
+                None if !is_taken => listeners.push((addr, url.scheme())),
+                Some((other, scheme)) if *other == addr && *scheme == url.scheme() => {}
+                Some((other, scheme)) if *other == addr => *scheme = Scheme::Either,
+                _ => {
+                    let problem =
+                        format!("another URL has the address of {url}; choose another port");
+                    return Err(self.flags.fault(name, problem));
+                }
+            }
+        }
+        Ok(listeners)
+    }
+
+    /// Sets the listeners for clients and scrapers, their TLS, and the URLs by which they are reached.
+    fn clients(&mut self) -> Result<(), String> {
         let flags = self.flags;
         let grpc = Url::list_or(flags, "listen-client-urls", CLIENT_PORT)?;
         let http = Url::list(flags, "listen-client-http-urls")?;
         let metrics = Url::list(flags, "listen-metrics-urls")?;
         let gateway = flags.get("enable-grpc-gateway").is_none_or(|given| given.text == "true");
-        let mut listeners: Vec<Listener> = Vec::new();
         for (name, urls, grpc, gateway) in [
             ("listen-client-urls", &grpc, true, gateway && http.is_empty()),
             ("listen-client-http-urls", &http, false, gateway),
             ("listen-metrics-urls", &metrics, false, false),
         ] {
-            let earlier = listeners.len();
-            for url in urls {
-                let addr = url.to_bind().map_err(|problem| flags.fault(name, problem))?;
-                let scheme = if url.is_https { Scheme::Tls } else { Scheme::Plaintext };
-                if addr.port() == 0 {
-                    return Err(flags.fault(name, format!("{url} has port 0; give another")));
-                }
-                match listeners.iter().position(|(known, _)| overlap(*known, addr)) {
-                    None => listeners.push((addr, Offer { scheme, grpc, gateway, metrics: true })),
-                    Some(at) if at < earlier || listeners[at].0 != addr => {
-                        return Err(flags.fault(name, taken(url)));
-                    }
-                    Some(at) if listeners[at].1.scheme == scheme => {}
-                    Some(at) => listeners[at].1.scheme = Scheme::Either,
-                }
+            for (addr, scheme) in self.listeners(name, urls)? {
+                self.network
+                    .clients
+                    .push((addr, Services { scheme, grpc, gateway, metrics: true }));
             }
-        }
-        let peers = Url::list_or(flags, "listen-peer-urls", PEER_PORT)?;
-        let is_taken = |url: &&Url| {
-            url.to_bind().is_ok_and(|addr| listeners.iter().any(|it| overlap(it.0, addr)))
-        };
-        if let Some(url) = peers.iter().find(is_taken) {
-            return Err(flags.fault("listen-peer-urls", taken(url)));
         }
         let advertised = Url::list(flags, "advertise-client-urls")?;
         let urls = if advertised.is_empty() { &grpc } else { &advertised };
-        // The member list says https if any of the listeners is.
+        // An address has no scheme, so clients take that of any listener with TLS.
         let is_https = grpc.iter().any(|url| url.is_https);
-        let best = Url::best(urls.iter().filter(|url| url.is_https == is_https));
-        self.set("advertise-rpc-addr", "advertise-client-urls", best.unwrap_or(&urls[0]).to_dial());
-        Ok((listeners, hosts([&grpc[..], &http, &metrics, &advertised].concat())))
+        let best =
+            Url::best(urls.iter().filter(|url| url.is_https == is_https)).unwrap_or(&urls[0]);
+        self.set("advertise-rpc-addr", "advertise-client-urls", best.to_dial());
+        self.network.client_urls = with_first(best, urls);
+        let has_https = self.network.clients.iter().any(|(_, it)| it.scheme != Scheme::Plaintext);
+        let hosts = hosts([&grpc[..], &http, &metrics, &advertised].concat());
+        self.network.client_tls = tls::CLIENT.tls(flags, has_https, hosts)?;
+        Ok(())
     }
 
-    /// Sets the addresses of all members. Returns the URL to listen on, and the members' hosts.
-    fn peers(&mut self, name: &str) -> Result<(Url, Vec<String>), String> {
+    /// Sets the listeners for peers, their TLS, and the addresses of all members.
+    fn peers(&mut self, name: &str) -> Result<(), String> {
         const ADVERTISE: &str = "initial-advertise-peer-urls";
         let flags = self.flags;
         let listening = Url::list_or(flags, "listen-peer-urls", PEER_PORT)?;
@@ -188,11 +207,7 @@ impl Translation<'_> {
         };
         let others = members.iter().flat_map(|(_, urls)| urls.clone()).collect::<Vec<_>>();
         let all = [&listening[..], &advertised, &listed, &others].concat();
-        if let Some(url) = all.iter().find(|url| url.is_https != listening[0].is_https) {
-            let problem =
-                format!("{} and {url} differ in their scheme; use one for all peers", all[0]);
-            return Err(flags.fault("listen-peer-urls", problem));
-        }
+        self.listen_to_peers(&listening, &all)?;
         let (flag, own) = match (Url::best(&listed), Url::best(&advertised)) {
             (Some(url), None) => ("initial-cluster", url.clone()),
             (Some(url), _) if advertised.contains(url) => ("initial-cluster", url.clone()),
@@ -207,15 +222,32 @@ impl Translation<'_> {
         // No other member dials a member that is alone.
         let port = if own.port == 0 && members.is_empty() { PEER_PORT } else { own.port };
         self.set("bind-addr", flag, Url { port, ..own.clone() }.to_peer_addr());
+        let urls = [&advertised, &listed, &listening].into_iter().find(|urls| urls.contains(&own));
+        self.network.peer_urls = with_first(&own, urls.unwrap_or(&all));
         let seeds = members.iter().filter_map(|(_, urls)| Url::best(urls)).map(Url::to_peer_addr);
         self.set("start-join-addrs", "initial-cluster", seeds.collect::<Vec<_>>().join(","));
-        self.bootstrap(members.len() + 1)?;
-        let matching = listening.iter().find(|url| url.ip() == own.ip() && url.port == own.port);
-        let listen = matching.or(Url::best(&listening)).unwrap_or(&listening[0]);
-        let unused = listening.iter().filter(|url| *url != listen);
-        self.ignored
-            .extend(unused.map(|url| format!("{url} in {}", flags.origin("listen-peer-urls"))));
-        Ok((listen.clone(), hosts(all)))
+        self.bootstrap(members.len() + 1)
+    }
+
+    /// Sets the listeners for peers and their TLS. `all` are the peer URLs of all members.
+    fn listen_to_peers(&mut self, listening: &[Url], all: &[Url]) -> Result<(), String> {
+        const LISTEN: &str = "listen-peer-urls";
+        let has_https = listening.iter().any(|url| url.is_https);
+        let tls = tls::PEER.tls(self.flags, has_https, hosts(all.to_vec()))?;
+        if let Some(url) = all.iter().find(|url| url.is_https && tls.is_none()) {
+            let problem =
+                format!("{} and {url} differ in their scheme; give --peer-cert-file", all[0]);
+            return Err(self.flags.fault(LISTEN, problem));
+        }
+        self.network.peers = self.listeners(LISTEN, listening)?;
+        // Members whose URLs are https already reach this one with TLS.
+        for (_, scheme) in
+            self.network.peers.iter_mut().filter(|it| tls.is_some() && it.1 != Scheme::Tls)
+        {
+            *scheme = Scheme::Either;
+        }
+        self.network.peer_tls = tls;
+        Ok(())
     }
 
     fn bootstrap(&mut self, members: usize) -> Result<(), String> {
@@ -239,7 +271,9 @@ impl Translation<'_> {
         // Zero means the default. A number without a unit gets `unit`.
         let milliseconds = |name, unit| {
             let Some(Given { text, .. }) = flags.get(name) else { return Ok(None) };
-            if text.trim_end_matches(char::is_alphabetic) == "0" {
+            if text.trim_end_matches(char::is_alphabetic) == "0"
+                || values::duration(text).is_some_and(|it| it.is_zero())
+            {
                 return Ok(None);
             }
             let unit = if text.bytes().all(|byte| byte.is_ascii_digit()) { unit } else { "" };
@@ -340,25 +374,28 @@ fn members(flags: &Flags) -> Result<Vec<(String, Vec<Url>)>, String> {
 
 /// Returns whether two URLs can resolve to one address.
 fn may_be_same(a: &Url, b: &Url) -> bool {
-    a.port == b.port && a.ip().zip(b.ip()).is_none_or(|(a, b)| a == b)
+    !a.is_unix && !b.is_unix && a.port == b.port && a.ip().zip(b.ip()).is_none_or(|(a, b)| a == b)
 }
 
 /// Returns whether two listeners would get the same connections. Their sockets may share a port,
 /// so the kernel would not refuse that.
-fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
-    // `[::]` also accepts IPv4.
-    let covers =
-        |a: SocketAddr, b: SocketAddr| a.ip().is_unspecified() && (a.is_ipv6() || b.is_ipv4());
-    a.port() == b.port() && (a.ip() == b.ip() || covers(a, b) || covers(b, a))
+fn overlap(a: &ListenAddr, b: &ListenAddr) -> bool {
+    let (ListenAddr::At(Address::Ip(a)), ListenAddr::At(Address::Ip(b))) = (a, b) else {
+        return a == b;
+    };
+    let share_an_address = a.ip() == b.ip() || a.ip().is_unspecified() || b.ip().is_unspecified();
+    a.port() == b.port() && a.port() != 0 && share_an_address
 }
 
-fn taken(url: &Url) -> String {
-    format!("another URL has the address of {url}; choose another port")
+/// Returns `first` and the other URLs, as text.
+fn with_first(first: &Url, urls: &[Url]) -> Vec<String> {
+    [first].into_iter().chain(urls.iter().filter(|url| *url != first)).map(Url::to_string).collect()
 }
 
 fn hosts(urls: Vec<Url>) -> Vec<String> {
     let with_ip = |url: Url| url.ip().map(|ip| ip.to_string()).into_iter().chain([url.host]);
-    let hosts: std::collections::BTreeSet<String> = urls.into_iter().flat_map(with_ip).collect();
+    let hosts: std::collections::BTreeSet<String> =
+        urls.into_iter().filter(|url| !url.is_unix).flat_map(with_ip).collect();
     hosts.into_iter().collect()
 }
 

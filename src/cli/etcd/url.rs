@@ -4,23 +4,33 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use super::sources::Flags;
+use crate::server::{Address, Scheme};
 
 /// The most URLs of one flag.
 pub(super) const MAX_URLS: usize = 128;
 
-/// `http://host:port` or `https://host:port`.
+/// `http://host:port`, `unix://path`, or the same with TLS.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Url {
     pub(super) is_https: bool,
-    /// Without the brackets of an IPv6 address.
+    pub(super) is_unix: bool,
+    /// Without the brackets of an IPv6 address. For a Unix socket, its file.
     pub(super) host: String,
     pub(super) port: u16,
 }
 
 impl Url {
     pub(super) fn parse(text: &str) -> Result<Url, String> {
-        if text.starts_with("unix") {
-            return Err(format!("{text:?}: Unix sockets are not supported; give http://host:port"));
+        // As in etcd, `unix://localhost:2379` is the file `localhost:2379`.
+        if let Some((scheme @ ("unix" | "unixs"), path)) = text.split_once("://")
+            && !path.is_empty()
+        {
+            return Ok(Url {
+                is_https: scheme == "unixs",
+                is_unix: true,
+                host: path.to_owned(),
+                port: 0,
+            });
         }
         let parse = || {
             let (scheme, rest) = text.split_once("://")?;
@@ -30,9 +40,11 @@ impl Url {
             let is_valid = (is_https || scheme.eq_ignore_ascii_case("http"))
                 && !host.is_empty()
                 && !rest.contains('@');
-            is_valid.then_some(Url { is_https, host, port: uri.port_u16()? })
+            is_valid.then_some(Url { is_https, is_unix: false, host, port: uri.port_u16()? })
         };
-        parse().ok_or_else(|| format!("{text:?} is not http://host:port or https://host:port"))
+        parse().ok_or_else(|| {
+            format!("{text:?} is not http://host:port, https://host:port or unix://file")
+        })
     }
 
     /// Returns the URLs of a flag.
@@ -47,31 +59,42 @@ impl Url {
     /// Returns the URLs of a flag, or else etcd's default with this port.
     pub(super) fn list_or(flags: &Flags, name: &str, port: u16) -> Result<Vec<Url>, String> {
         let urls = Url::list(flags, name)?;
-        let default = Url { is_https: false, host: "localhost".to_owned(), port };
+        let default = Url { is_https: false, is_unix: false, host: "localhost".to_owned(), port };
         Ok(if urls.is_empty() { vec![default] } else { urls })
     }
 
-    /// Returns the first URL that other machines can reach, or else the first.
+    /// Returns the first URL that other machines can reach, or else the first with a port.
     pub(super) fn best<'a>(urls: impl IntoIterator<Item = &'a Url>) -> Option<&'a Url> {
-        urls.into_iter().min_by_key(|url| url.ip().is_some_and(|ip| ip.is_loopback()))
+        urls.into_iter()
+            .min_by_key(|url| (url.is_unix, url.ip().is_some_and(|ip| ip.is_loopback())))
     }
 
     /// Returns the address of the host, unless that needs a lookup. Like Go, this prefers IPv4.
     pub(super) fn ip(&self) -> Option<IpAddr> {
         let is_localhost = self.host.eq_ignore_ascii_case("localhost");
-        if is_localhost { Some(Ipv4Addr::LOCALHOST.into()) } else { self.host.parse().ok() }
+        let ip =
+            if is_localhost { Some(Ipv4Addr::LOCALHOST.into()) } else { self.host.parse().ok() };
+        ip.filter(|_| !self.is_unix)
     }
 
     /// Returns the address to listen on.
-    pub(super) fn to_bind(&self) -> Result<SocketAddr, String> {
+    pub(super) fn to_bind(&self) -> Result<Address, String> {
+        if self.is_unix {
+            return Ok(Address::Unix((&self.host).into()));
+        }
         let problem =
             || format!("{self} has no IP address; give one, such as 0.0.0.0, or localhost");
-        Ok(SocketAddr::new(self.ip().ok_or_else(problem)?, self.port))
+        Ok(SocketAddr::new(self.ip().ok_or_else(problem)?, self.port).into())
     }
 
-    /// Returns the `host:port` to dial. To dial an unspecified address is to dial this machine.
+    pub(super) fn scheme(&self) -> Scheme {
+        if self.is_https { Scheme::Tls } else { Scheme::Plaintext }
+    }
+
+    /// Returns the address to dial. To dial an unspecified address is to dial this machine.
     pub(super) fn to_dial(&self) -> String {
         match self.host.parse::<IpAddr>() {
+            _ if self.is_unix => format!("unix://{}", self.host),
             Ok(ip) if ip.is_unspecified() => format!("127.0.0.1:{}", self.port),
             Ok(ip) => SocketAddr::new(ip, self.port).to_string(),
             Err(_) => format!("{}:{}", self.host, self.port),
@@ -87,9 +110,10 @@ impl Url {
 
 impl fmt::Display for Url {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Url { is_https, host, port } = self;
+        let Url { is_https, is_unix, host, port } = self;
         let scheme = if *is_https { "https" } else { "http" };
         match host.contains(':') {
+            _ if *is_unix => write!(f, "{}://{host}", if *is_https { "unixs" } else { "unix" }),
             true => write!(f, "{scheme}://[{host}]:{port}"),
             false => write!(f, "{scheme}://{host}:{port}"),
         }

@@ -19,17 +19,17 @@ use std::time::{Duration, Instant};
 
 use futures_lite::future::{or, yield_now};
 
-use super::Local;
-use super::connection::{Broken, Connection};
+use super::connection::{Broken, PeerConnection};
 use super::frame::{self, MAX_FRAME_BYTES};
 use super::hello::{Answer, Hello, HelloError, PROTOCOL_VERSION, Purpose, Refusal};
 use super::links::Links;
+use super::local::LocalNode;
 use super::push_pull;
-use super::retry::FailureLog;
 use super::tunnel::{self, MAX_TUNNELS};
-use crate::rpc::stream::{Stream, origin_of};
+use crate::rpc::failure_log::FailureLog;
+use crate::rpc::stream::{Scheme, Stream};
 use crate::runtime::wait::within;
-use crate::runtime::{self, Priority, TcpListener, TcpStream, Timer};
+use crate::runtime::{self, Listener, Priority, Timer};
 use crate::types::{Format, NodeId};
 
 /// The most connections without a hello. Beyond it, the oldest one of the address with the most is
@@ -47,7 +47,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Accepts connections and tracks the open ones.
 pub(super) struct Acceptor {
-    local: Rc<Local>,
+    local: Rc<LocalNode>,
     links: Rc<Links>,
     inbound: RefCell<BTreeMap<ConnectionId, Inbound>>,
     next_id: Cell<ConnectionId>,
@@ -57,7 +57,7 @@ pub(super) struct Acceptor {
 type ConnectionId = u64;
 
 struct Inbound {
-    connection: Rc<Connection>,
+    connection: Rc<PeerConnection>,
     role: Role,
 }
 
@@ -71,17 +71,17 @@ enum Role {
 
 impl Acceptor {
     /// Creates an acceptor. `links` redials a peer at once when that peer connects.
-    pub(super) fn new(local: Rc<Local>, links: Rc<Links>) -> Rc<Acceptor> {
+    pub(super) fn new(local: Rc<LocalNode>, links: Rc<Links>) -> Rc<Acceptor> {
         Rc::new(Acceptor { local, links, inbound: RefCell::default(), next_id: Cell::new(0) })
     }
 
     /// Accepts connections until the future is dropped.
-    pub(super) async fn run(self: Rc<Self>, listener: TcpListener) {
+    pub(super) async fn run(self: Rc<Self>, listener: Listener, scheme: Scheme) {
         let mut failures = FailureLog::default();
         loop {
             match listener.accept().await {
-                Ok(stream) => {
-                    self.admit(stream);
+                Ok(socket) => {
+                    self.admit(Stream::accepted(socket, scheme, self.local.tls.as_deref()));
                     // `accept` never waits during a flood of connections, so let other tasks run.
                     yield_now().await;
                 }
@@ -103,12 +103,8 @@ impl Acceptor {
         }
     }
 
-    fn admit(self: &Rc<Self>, stream: TcpStream) {
-        let stream = match &self.local.credentials {
-            Some(credentials) => credentials.accept_peer(stream),
-            None => Stream::plaintext(stream),
-        };
-        let connection = match Connection::new(stream) {
+    fn admit(self: &Rc<Self>, stream: Stream) {
+        let connection = match PeerConnection::new(stream) {
             Ok(connection) => connection,
             Err(cause) => {
                 tracing::debug!(%cause, "a connection broke before it was served");
@@ -141,7 +137,7 @@ impl Acceptor {
     async fn run_handshake(
         self: &Rc<Self>,
         id: ConnectionId,
-        connection: &Rc<Connection>,
+        connection: &Rc<PeerConnection>,
     ) -> Result<Option<Hello>, Broken> {
         let (acceptor, connection) = (Rc::clone(self), Rc::clone(connection));
         let handshake = async move { acceptor.shake_hands(id, &connection).await };
@@ -152,7 +148,7 @@ impl Acceptor {
     async fn shake_hands(
         &self,
         id: ConnectionId,
-        connection: &Connection,
+        connection: &PeerConnection,
     ) -> Result<Option<Hello>, Broken> {
         let timeout = self.local.timeout.get();
         let came = within(timeout, connection.next_frame()).await;
@@ -164,8 +160,8 @@ impl Acceptor {
             }
             Err(error @ (HelloError::Foreign | HelloError::Code(_))) => return Err(error.into()),
         };
-        let is_peer = match &self.local.credentials {
-            Some(credentials) => connection.is_peer(credentials, false).await,
+        let is_peer = match &self.local.tls {
+            Some(tls) => connection.is_peer(tls, None).await,
             None => true,
         };
         let refusal = match is_peer {
@@ -182,7 +178,7 @@ impl Acceptor {
     }
 
     /// Serves an accepted connection until it ends.
-    async fn serve(&self, hello: &Hello, connection: &Connection) -> Result<(), Broken> {
+    async fn serve(&self, hello: &Hello, connection: &PeerConnection) -> Result<(), Broken> {
         match hello.purpose {
             Purpose::Link => {
                 let cause = self.serve_link(hello.from, hello.latest, connection).await;
@@ -230,7 +226,7 @@ impl Acceptor {
 
     async fn answer(
         &self,
-        connection: &Connection,
+        connection: &PeerConnection,
         refusal: Option<Refusal>,
     ) -> Result<(), Broken> {
         let answer = Answer {
@@ -238,11 +234,17 @@ impl Acceptor {
             version: PROTOCOL_VERSION,
             cluster: self.local.cluster.get(),
             node: self.local.node,
+            latest: Format::LATEST,
         };
         connection.write_all(frame::built(|out| answer.encode(out))).await
     }
 
-    async fn serve_link(&self, from: NodeId, latest: Format, connection: &Connection) -> Broken {
+    async fn serve_link(
+        &self,
+        from: NodeId,
+        latest: Format,
+        connection: &PeerConnection,
+    ) -> Broken {
         // The peer is reachable, perhaps again, so dial it now.
         self.links.nudge(from);
         self.local.timestamps.forget(from);
@@ -251,7 +253,7 @@ impl Acceptor {
     }
 
     /// Passes on the messages of a link until it breaks.
-    async fn read_messages(&self, from: NodeId, connection: &Connection) -> Broken {
+    async fn read_messages(&self, from: NodeId, connection: &PeerConnection) -> Broken {
         connection.allow(MAX_FRAME_BYTES);
         let events = &self.local.events;
         let read = async {
@@ -276,7 +278,7 @@ impl Acceptor {
         if count(&inbound, |role| role == Role::Handshake) < MAX_HANDSHAKES {
             return;
         }
-        let addr = |one: &Inbound| origin_of(one.connection.remote().ip());
+        let addr = |one: &Inbound| one.connection.origin();
         let waiting = || inbound.iter().filter(|(_, one)| one.role == Role::Handshake);
         let from = |ip: IpAddr| waiting().filter(|(_, other)| addr(other) == ip).count();
         let closed = waiting().max_by_key(|(id, one)| (from(addr(one)), Reverse(**id)));

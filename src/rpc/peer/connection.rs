@@ -1,4 +1,4 @@
-//! A TCP connection between two servers: reads frames, writes bytes, and detects a dead peer.
+//! A connection between two servers: reads frames, writes bytes, and detects a dead peer.
 //!
 //! Both ends send a keepalive in each second in which they sent nothing else. Both close the
 //! connection after five seconds or more without a byte. This detects a peer whose machine vanished, which
@@ -7,7 +7,7 @@
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::{Duration, Instant};
@@ -17,9 +17,10 @@ use thiserror::Error;
 
 use super::frame::{FrameError, FrameReader, KEEPALIVE};
 use super::hello::{HelloError, MAX_HELLO_BYTES};
-use crate::rpc::credentials::Credentials;
-use crate::rpc::stream::Stream;
+use crate::rpc::stream::{Stream, origin_of};
+use crate::rpc::tls::Tls;
 use crate::runtime::{self, Timer};
+use crate::types::Format;
 
 /// The interval between keepalives on an idle connection.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -48,14 +49,12 @@ pub(super) enum Broken {
     TimedOut(Duration),
     #[error("unexpected message from the peer")]
     WrongWay,
-    #[error("the name has no address")]
-    NoAddress,
     #[error("this node belongs to no cluster yet")]
     NoCluster,
-    #[error(
-        "the certificate of the other end does not have the name in tls-peer-name (with etcd's flags: its address)"
-    )]
-    Certificate,
+    #[error("the certificate of the other end does not have {0}")]
+    Certificate(String),
+    #[error("the peer refuses: the certificate of this node does not have {0}")]
+    Untrusted(String),
     #[error("the peer refuses: {0}")]
     Refused(String),
 }
@@ -63,46 +62,56 @@ pub(super) enum Broken {
 impl Broken {
     /// Returns whether the machine answered a dial, but has no process at the port.
     pub(super) fn is_refused_dial(&self) -> bool {
-        matches!(self, Broken::Connect(error) if error.kind() == io::ErrorKind::ConnectionRefused)
+        use io::ErrorKind::{ConnectionRefused, NotFound};
+        matches!(self, Broken::Connect(error) if matches!(error.kind(), ConnectionRefused | NotFound))
     }
 }
 
 /// A stream of frames. One task reads and one task writes; they may be the same. Dropping the
 /// connection closes it.
-pub(super) struct Connection {
+pub(super) struct PeerConnection {
     stream: RefCell<Stream>,
     inbox: RefCell<FrameReader>,
-    /// Bytes have arrived since the last check of [`watch`](Connection::watch).
+    /// Bytes have arrived since the last check of [`watch`](PeerConnection::watch).
     heard: Cell<bool>,
-    remote: SocketAddr,
+    /// `None` for a Unix socket.
+    remote: Option<SocketAddr>,
+    /// The latest format that the acceptor knows, once it has answered.
+    pub(super) latest: Cell<Format>,
 }
 
-impl Connection {
+impl PeerConnection {
     /// Wraps a connected stream. It accepts only frames of a handshake until
-    /// [`allow`](Connection::allow) raises the limit.
+    /// [`allow`](PeerConnection::allow) raises the limit.
     ///
     /// # Errors
     /// When the stream is already broken.
-    pub(super) fn new(stream: Stream) -> Result<Rc<Connection>, Broken> {
-        let remote = stream.socket().peer_addr()?;
-        // Frames are already sent in batches, so Nagle's algorithm would only delay them.
-        stream.socket().set_nodelay()?;
-        Ok(Rc::new(Connection {
+    pub(super) fn new(stream: Stream) -> Result<Rc<PeerConnection>, Broken> {
+        let remote = stream.socket().prepare()?;
+        Ok(Rc::new(PeerConnection {
             stream: RefCell::new(stream),
             inbox: RefCell::new(FrameReader::new(MAX_HELLO_BYTES)),
             heard: Cell::new(false),
             remote,
+            latest: Cell::new(Format::FIRST),
         }))
     }
 
-    /// Returns whether the other end has the certificate of a member. Valid after the first frame.
-    pub(super) async fn is_peer(&self, credentials: &Credentials, was_dialed: bool) -> bool {
+    /// Returns whether the other end has the certificate of a member, or needs none because the
+    /// connection is plaintext. Valid after the first frame.
+    pub(super) async fn is_peer(&self, tls: &Tls, dialed_host: Option<&str>) -> bool {
+        let is_plaintext = !self.stream.borrow().is_encrypted();
         let certificate = self.stream.borrow().certificate().cloned();
-        credentials.is_peer(certificate, self.remote.ip(), was_dialed).await
+        is_plaintext || tls.is_peer(certificate, self.remote.map(|it| it.ip()), dialed_host).await
     }
 
-    pub(super) fn remote(&self) -> SocketAddr {
-        self.remote
+    /// Returns the address of the other end, for the log.
+    pub(super) fn remote(&self) -> String {
+        self.remote.map_or_else(|| "a Unix socket".to_owned(), |addr| addr.to_string())
+    }
+
+    pub(super) fn origin(&self) -> IpAddr {
+        origin_of(self.remote)
     }
 
     /// Accepts frames with bodies of up to `limit_bytes` from now on.
@@ -223,7 +232,7 @@ impl Connection {
     }
 }
 
-impl Drop for Connection {
+impl Drop for PeerConnection {
     fn drop(&mut self) {
         // Closing the file is not enough: the kernel keeps it open for a pending poll.
         self.close();

@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::Local;
-use super::retry::FailureLog;
-use super::seal::{OVERHEAD_BYTES, OpenError};
+use super::local::LocalNode;
+use super::seal::{self, OVERHEAD_BYTES, OpenError};
+use crate::rpc::failure_log::FailureLog;
 use crate::runtime::wait::Signal;
-use crate::runtime::{self, Timer, UdpSocket};
+use crate::runtime::{self, Address, Timer, UdpSocket};
 
 /// The longest packet, in bytes. Encrypted, it fits an Ethernet frame without fragmentation.
 pub const MAX_PACKET_BYTES: usize = MAX_DATAGRAM_BYTES - OVERHEAD_BYTES;
@@ -26,7 +26,7 @@ const RECEIVE_PAUSE: Duration = Duration::from_millis(100);
 /// The queue of outgoing packets.
 #[derive(Debug, Default)]
 pub(super) struct PacketQueue {
-    packets: RefCell<VecDeque<(SocketAddr, Bytes)>>,
+    packets: RefCell<VecDeque<(Vec<Address>, Bytes)>>,
     /// Raised when a packet is queued or the queue is closed.
     filled: Signal,
     closed: Cell<bool>,
@@ -34,16 +34,16 @@ pub(super) struct PacketQueue {
 }
 
 impl PacketQueue {
-    /// Queues a packet.
+    /// Queues a packet for the first of the addresses `to` that the socket reaches.
     ///
     /// # Panics
     /// When it is over [`MAX_PACKET_BYTES`]. Gossip limits its packets to less.
-    pub(super) fn push(&self, to: SocketAddr, packet: Bytes) {
+    pub(super) fn push(&self, to: Vec<Address>, packet: Bytes) {
         let length = packet.len();
         assert!(length <= MAX_PACKET_BYTES, "a packet of {length} bytes is over the limit");
         let mut packets = self.packets.borrow_mut();
         if self.closed.get() || packets.len() >= MAX_QUEUED_PACKETS {
-            tracing::debug!(%to, "dropped a packet: the queue is full or closed");
+            tracing::debug!(?to, "dropped a packet: the queue is full or closed");
             return;
         }
         packets.push_back((to, packet));
@@ -58,25 +58,24 @@ impl PacketQueue {
     }
 
     /// Sends queued packets until the queue is closed and empty.
-    pub(super) async fn send_to(&self, local: &Local, socket: &UdpSocket) {
+    pub(super) async fn send_to(&self, local: &LocalNode, socket: &UdpSocket) {
         while !self.closed.get() {
             self.filled.wait().await;
             self.drain_to(local, socket).await;
         }
     }
 
-    async fn drain_to(&self, local: &Local, socket: &UdpSocket) {
+    async fn drain_to(&self, local: &LocalNode, socket: &UdpSocket) {
         loop {
             let packet = self.packets.borrow_mut().pop_front();
             let Some((to, packet)) = packet else { return };
-            let Some(credentials) = &local.credentials else {
-                self.send(socket, to, &packet).await;
-                continue;
-            };
-            let Some(key_ring) = credentials.key_ring() else { continue };
-            let sealed = key_ring.seal(&local.timestamps, &packet);
-            self.send(socket, to, &sealed).await;
-            if credentials.allow_plaintext() {
+            let mut addrs = to.iter().filter_map(Address::as_ip);
+            let reachable = addrs.clone().find(|to| socket.reaches(*to));
+            let Some(to) = reachable.or(addrs.next()) else { continue };
+            if let Some(key_ring) = local.tls.as_ref().and_then(|tls| tls.key_ring()) {
+                self.send(socket, to, &seal::seal(&key_ring, &local.timestamps, &packet)).await;
+            }
+            if local.allows_plaintext {
                 // The receiver may have no key yet.
                 self.send(socket, to, &packet).await;
             }
@@ -93,8 +92,8 @@ impl PacketQueue {
     }
 }
 
-/// Passes each received packet to [`PeerEvents`](super::PeerEvents) until the future is dropped.
-pub(super) async fn receive(local: &Local, socket: &UdpSocket) {
+/// Passes each received packet to the server until the future is dropped.
+pub(super) async fn receive(local: &LocalNode, socket: &UdpSocket) {
     // The extra byte detects packets over the limit, which the kernel would truncate silently.
     let mut buffer = [0; MAX_DATAGRAM_BYTES + 1];
     let (mut failures, mut refusals) = (FailureLog::default(), FailureLog::default());
@@ -104,7 +103,7 @@ pub(super) async fn receive(local: &Local, socket: &UdpSocket) {
                 Ok(packet) if packet.len() > MAX_PACKET_BYTES => {
                     tracing::debug!(%from, "a packet over the limit was dropped");
                 }
-                Ok(packet) => local.events.packet(from, &packet),
+                Ok(packet) => local.events.packet(&from.to_string(), &packet),
                 Err(OpenError::Old) => tracing::debug!(%from, "dropped an old gossip packet"),
                 Err(cause) => {
                     // Anyone can send such packets, so one text stands for all causes.
@@ -126,10 +125,10 @@ pub(super) async fn receive(local: &Local, socket: &UdpSocket) {
 }
 
 /// Returns the gossip in a datagram.
-fn opened(local: &Local, bytes: &[u8]) -> Result<Vec<u8>, OpenError> {
-    let Some(credentials) = &local.credentials else { return Ok(bytes.to_vec()) };
-    match credentials.key_ring().ok_or(OpenError::Key)?.open(&local.timestamps, bytes) {
-        Err(OpenError::Key) if credentials.allow_plaintext() => Ok(bytes.to_vec()),
+fn opened(local: &LocalNode, bytes: &[u8]) -> Result<Vec<u8>, OpenError> {
+    let key_ring = local.tls.as_ref().and_then(|tls| tls.key_ring()).ok_or(OpenError::Key);
+    match key_ring.and_then(|key_ring| seal::open(&key_ring, &local.timestamps, bytes)) {
+        Err(OpenError::Key) if local.allows_plaintext => Ok(bytes.to_vec()),
         opened => opened,
     }
 }

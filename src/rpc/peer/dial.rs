@@ -1,91 +1,98 @@
 //! Dials a peer: resolves its name, connects, and performs the handshake.
 
-use std::io;
-use std::net::{SocketAddr, ToSocketAddrs};
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::Local;
-use super::connection::{Broken, Connection};
+use super::connection::{Broken, PeerConnection};
 use super::frame;
-use super::hello::{Answer, Hello, Purpose};
-use crate::rpc::lookup;
+use super::hello::{Answer, Hello, Purpose, Refusal};
+use super::local::LocalNode;
+use super::names::host_of;
 use crate::rpc::stream::Stream;
-use crate::runtime::TcpStream;
+use crate::rpc::tls::Tls;
 use crate::runtime::wait::within;
+use crate::runtime::{Address, Socket};
 use crate::types::{Format, NodeId};
 
-/// Resolves `target`, a `host:port`, to its current addresses.
+/// Connects to one of the addresses of `target`, and shakes hands with server `to`, or with any
+/// server there if `None`.
 ///
 /// # Errors
-/// When the name cannot be resolved or has no address.
-pub(super) async fn resolve(target: &str) -> Result<Vec<SocketAddr>, Broken> {
-    if let Ok(addr) = target.parse() {
-        return Ok(vec![addr]);
-    }
-    let target = target.to_owned();
-    let resolving = move || target.to_socket_addrs().map(Iterator::collect::<Vec<_>>);
-    let resolved = lookup::on_a_thread(resolving).await;
-    let addrs = resolved.unwrap_or_else(|| Err(io::Error::other("no thread for a lookup")))?;
-    if addrs.is_empty() { Err(Broken::NoAddress) } else { Ok(addrs) }
-}
-
-/// Connects to `addr` and shakes hands with server `to`, or with any server there if `None`.
-///
-/// # Errors
-/// When the peer does not answer in time, is no peer, or refuses.
+/// When the name does not resolve, or the peer does not answer in time, is no peer, or refuses.
 pub(super) async fn call(
-    local: &Local,
-    addr: SocketAddr,
+    local: &LocalNode,
+    target: &str,
     purpose: Purpose,
     to: Option<NodeId>,
-) -> Result<Rc<Connection>, Broken> {
-    let hello = Hello {
-        purpose,
-        cluster: local.cluster.get(),
-        from: local.node,
-        to,
-        latest: Format::LATEST,
-    };
-    let timeout = local.timeout.get();
-    match &local.credentials {
-        None => connect(addr, &hello, timeout, Stream::plaintext).await,
-        Some(credentials) => {
-            match connect(addr, &hello, timeout, |socket| credentials.dial_peer(socket)).await {
-                Ok(connection) => match connection.is_peer(credentials, true).await {
-                    true => Ok(connection),
-                    false => Err(Broken::Certificate),
-                },
-                Err(cause @ (Broken::Io(_) | Broken::Closed)) if credentials.allow_plaintext() => {
-                    // The peer may not have been restarted with TLS yet.
-                    tracing::info!(%addr, %cause, "TLS failed; trying plaintext");
-                    connect(addr, &hello, timeout, Stream::plaintext).await
-                }
-                other => other,
+) -> Result<Rc<PeerConnection>, Broken> {
+    let (cluster, from) = (local.cluster.get(), local.node);
+    let hello = Hello { purpose, cluster, from, to, latest: Format::LATEST };
+    let mut last = None;
+    for addr in local.names.resolve(target).await? {
+        match call_at(local, &addr, host_of(target), &hello).await {
+            Ok(connection) => {
+                local.names.prefer(target, &addr);
+                return Ok(connection);
             }
+            // Another address may have a process behind it.
+            Err(broken) if broken.is_refused_dial() && last.is_some() => {}
+            Err(broken) => last = Some(broken),
         }
+    }
+    Err(last.expect("a name that resolves has an address"))
+}
+
+/// Tries TLS first, and plaintext only if this server also accepts it.
+async fn call_at(
+    local: &LocalNode,
+    addr: &Address,
+    host: Option<&str>,
+    hello: &Hello,
+) -> Result<Rc<PeerConnection>, Broken> {
+    let (tls, timeout) = (local.tls.as_deref().map(|tls| (tls, host)), local.timeout.get());
+    match connect(addr, hello, timeout, tls).await {
+        Err(
+            cause
+            @ (Broken::Io(_) | Broken::Closed | Broken::Certificate(_) | Broken::Untrusted(_)),
+        ) if tls.is_some() && local.allows_plaintext => {
+            let connection = connect(addr, hello, timeout, None).await?;
+            if hello.purpose == Purpose::Link {
+                tracing::warn!(%addr, %cause, "TLS failed; the link to this peer is plaintext");
+            }
+            Ok(connection)
+        }
+        result => result,
     }
 }
 
 async fn connect(
-    addr: SocketAddr,
+    addr: &Address,
     hello: &Hello,
     timeout: Duration,
-    secure: impl FnOnce(TcpStream) -> Stream,
-) -> Result<Rc<Connection>, Broken> {
+    tls: Option<(&Tls, Option<&str>)>,
+) -> Result<Rc<PeerConnection>, Broken> {
     // This takes one round trip, and the handshake up to three.
-    let socket = TcpStream::connect(addr, timeout / 2).await.map_err(Broken::Connect)?;
-    let connection = Connection::new(secure(socket))?;
-    let answered = within(timeout, shake_hands(&connection, hello)).await;
-    answered.unwrap_or(Err(Broken::TimedOut(timeout)))?;
-    Ok(connection)
+    let socket = Socket::connect(addr, timeout / 2).await.map_err(Broken::Connect)?;
+    let connection = PeerConnection::new(match tls {
+        Some((tls, host)) => Stream::encrypted(socket, tls.dial(host)),
+        None => Stream::plaintext(socket),
+    })?;
+    let answer = within(timeout, shake_hands(&connection, hello)).await;
+    let answer = answer.unwrap_or(Err(Broken::TimedOut(timeout)))?;
+    connection.latest.set(answer.latest);
+    match (answer.refusal, tls) {
+        (Some(Refusal::Certificate), Some((tls, _))) => {
+            Err(Broken::Untrusted(tls.peer_rule().requirement()))
+        }
+        (Some(refusal), _) => Err(Broken::Refused(answer.explain(refusal))),
+        (None, Some((tls, host))) if !connection.is_peer(tls, host).await => {
+            Err(Broken::Certificate(tls.peer_rule().requirement()))
+        }
+        (None, _) => Ok(connection),
+    }
 }
 
-async fn shake_hands(connection: &Connection, hello: &Hello) -> Result<(), Broken> {
+async fn shake_hands(connection: &PeerConnection, hello: &Hello) -> Result<Answer, Broken> {
     connection.write_all(frame::built(|out| hello.encode(out))).await?;
-    let answer = Answer::decode(&connection.next_frame().await?)?;
-    match answer.refusal {
-        None => Ok(()),
-        Some(refusal) => Err(Broken::Refused(answer.explain(refusal))),
-    }
+    Ok(Answer::decode(&connection.next_frame().await?)?)
 }

@@ -9,10 +9,10 @@
 //!           | magic | version |purpose| F | cluster  | from  | to    |   cluster 0: none yet
 //!           +-------+---------+-------+---+----------+-------+-------+   to 0: any server
 //!              u32      u16      u8    u8     u64       u64     u64
-//!                                             F: the latest format that the dialer knows
+//!                                             F: the latest format that the sender knows
 //!  answer   0       4         6       7   8          16      24
 //!           +-------+---------+-------+---+----------+-------+
-//!           | magic | version |verdict| 0 | cluster  | node  |           of the acceptor
+//!           | magic | version |verdict| F | cluster  | node  |           of the acceptor
 //!           +-------+---------+-------+---+----------+-------+
 //! ```
 //!
@@ -74,6 +74,8 @@ pub(super) struct Answer {
     pub(super) cluster: Option<ClusterId>,
     /// The acceptor.
     pub(super) node: NodeId,
+    /// The latest format that the acceptor knows. Release 0.2 sends 0.
+    pub(super) latest: Format,
 }
 
 /// The reason why an acceptor refuses a dialer. The answer has its place in this list.
@@ -176,7 +178,7 @@ impl Answer {
         out.put_u32_le(MAGIC);
         out.put_u16_le(self.version);
         out.put_u8(self.refusal.map_or(0, |refusal| 1 + refusal as u8));
-        out.put_u8(0);
+        out.put_u8(self.latest.0);
         out.put_u64_le(self.cluster.map_or(0, |cluster| cluster.0));
         out.put_u64_le(self.node.0);
     }
@@ -195,9 +197,9 @@ impl Answer {
             None => None,
             Some(at) => Some(*Refusal::VARIANTS.get(at).ok_or(HelloError::Code(code))?),
         };
-        bytes.advance(1);
+        let latest = Format(bytes.get_u8());
         let cluster = some_unless_zero(bytes.get_u64_le()).map(ClusterId);
-        Ok(Answer { refusal, version, cluster, node: NodeId(bytes.get_u64_le()) })
+        Ok(Answer { refusal, version, cluster, node: NodeId(bytes.get_u64_le()), latest })
     }
 
     /// Describes the refusal for the dialer's log.
@@ -217,11 +219,7 @@ impl Answer {
             Refusal::Node => format!("its address now belongs to node {}", self.node),
             Refusal::NotMember => "it is not a member of a cluster yet".to_owned(),
             Refusal::Busy => "it serves as many peers as it may".to_owned(),
-            Refusal::Certificate => {
-                "the certificate of this node does not have the name in its tls-peer-name (with \
-                 etcd's flags: the address that this node dials from)"
-                    .to_owned()
-            }
+            Refusal::Certificate => "this node needs the certificate of a member".to_owned(),
         }
     }
 }
@@ -321,6 +319,7 @@ mod tests {
                 version,
                 cluster: some_unless_zero(cluster).map(ClusterId),
                 node: NodeId(node),
+                latest: Format::LATEST,
             };
             let mut bytes = BytesMut::new();
             answer.encode(&mut bytes);

@@ -19,12 +19,13 @@ use std::time::{Duration, Instant};
 use bytes::BytesMut;
 use futures_lite::future::or;
 
-use super::Local;
-use super::connection::{Broken, Connection};
-use super::dial::{call, resolve};
+use super::connection::{Broken, PeerConnection};
+use super::dial::call;
 use super::hello::Purpose;
+use super::local::LocalNode;
 use super::outbox::{Outbox, Pushed};
-use super::retry::{Backoff, FailureLog};
+use super::retry::Backoff;
+use crate::rpc::failure_log::FailureLog;
 use crate::runtime::wait::{Signal, within};
 use crate::types::NodeId;
 
@@ -36,7 +37,7 @@ const PROVEN: Duration = Duration::from_millis(200);
 
 /// The link to one peer. Its task runs [`run`](Link::run).
 pub(super) struct Link {
-    local: Rc<Local>,
+    local: Rc<LocalNode>,
     /// Only a [`Purpose::Link`] reports its state.
     purpose: Purpose,
     peer: NodeId,
@@ -52,7 +53,7 @@ pub(super) struct Link {
 impl Link {
     /// Creates a link to `peer` at `target`, a `host:port`.
     pub(super) fn new(
-        local: Rc<Local>,
+        local: Rc<LocalNode>,
         purpose: Purpose,
         peer: NodeId,
         target: String,
@@ -137,24 +138,15 @@ impl Link {
     }
 
     /// Resolves the name, connects, and performs the handshake.
-    async fn dial(&self, target: &str) -> Result<Rc<Connection>, Broken> {
+    async fn dial(&self, target: &str) -> Result<Rc<PeerConnection>, Broken> {
         if self.local.cluster.get().is_none() {
             return Err(Broken::NoCluster);
         }
-        let mut last = Broken::NoAddress;
-        for addr in resolve(target).await? {
-            match call(&self.local, addr, self.purpose, Some(self.peer)).await {
-                Ok(connection) => return Ok(connection),
-                // Another address may have a process behind it.
-                Err(broken) if broken.is_refused_dial() && !matches!(last, Broken::NoAddress) => {}
-                Err(broken) => last = broken,
-            }
-        }
-        Err(last)
+        call(&self.local, target, self.purpose, Some(self.peer)).await
     }
 
     /// Serves the link while it is up. Returns `None` if a changed target ended it.
-    async fn serve(&self, connection: &Connection) -> Option<()> {
+    async fn serve(&self, connection: &PeerConnection) -> Option<()> {
         self.outbox.open();
         if self.purpose == Purpose::Express {
             let ended = self.until_retargeted(self.exchange(connection)).await;
@@ -176,7 +168,7 @@ impl Link {
     }
 
     /// Sends the queued messages if the link was removed, for at most [`FLUSH_TIMEOUT`].
-    async fn take_leave(&self, connection: &Connection) {
+    async fn take_leave(&self, connection: &PeerConnection) {
         if self.target.borrow().is_some() {
             tracing::info!(peer = %self.peer, "a peer has a new address");
             return;
@@ -187,7 +179,7 @@ impl Link {
     }
 
     /// Writes messages and reads keepalives until either fails.
-    async fn exchange(&self, connection: &Connection) -> Broken {
+    async fn exchange(&self, connection: &PeerConnection) -> Broken {
         let keep_alive = || {
             self.outbox.keep_alive();
             Ok(())
@@ -214,7 +206,7 @@ impl Link {
 }
 
 /// Reads from the acceptor of a link, which may send only keepalives.
-async fn read_keepalives(connection: &Connection) -> Broken {
+async fn read_keepalives(connection: &PeerConnection) -> Broken {
     loop {
         match connection.next_frame().await {
             Ok(body) if body.is_empty() => {}

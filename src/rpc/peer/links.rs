@@ -8,13 +8,13 @@ use bytes::BytesMut;
 
 use super::hello::Purpose;
 use super::link::Link;
-use super::{Local, spawn_later};
+use super::local::{LocalNode, spawn_later};
 use crate::runtime::Task;
 use crate::types::NodeId;
 
 /// All outgoing links of this server.
 pub(super) struct Links {
-    local: Rc<Local>,
+    local: Rc<LocalNode>,
     purpose: Purpose,
     table: RefCell<BTreeMap<NodeId, Running>>,
     /// Once true, no link is created.
@@ -27,7 +27,7 @@ struct Running {
 }
 
 impl Links {
-    pub(super) fn new(local: Rc<Local>, purpose: Purpose) -> Rc<Links> {
+    pub(super) fn new(local: Rc<LocalNode>, purpose: Purpose) -> Rc<Links> {
         Rc::new(Links { local, purpose, table: RefCell::default(), closed: Cell::new(false) })
     }
 

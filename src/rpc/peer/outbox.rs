@@ -15,7 +15,7 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf, BufMut, BytesMut};
 use futures_lite::future::yield_now;
 
-use super::connection::{Broken, Connection};
+use super::connection::{Broken, PeerConnection};
 use super::frame::{self, KEEPALIVE};
 use crate::runtime::wait::Signal;
 
@@ -124,7 +124,7 @@ impl Outbox {
     }
 
     /// Writes messages as they are queued, until the connection breaks.
-    pub(super) async fn write_to(&self, connection: &Connection) -> Broken {
+    pub(super) async fn write_to(&self, connection: &PeerConnection) -> Broken {
         loop {
             self.filled.wait().await;
             // Let all ready tasks queue their messages, so that they leave in one write.
@@ -140,14 +140,14 @@ impl Outbox {
     ///
     /// # Errors
     /// When the connection broke.
-    pub(super) async fn flush(&self, connection: &Connection) -> Result<(), Broken> {
+    pub(super) async fn flush(&self, connection: &PeerConnection) -> Result<(), Broken> {
         poll_fn(|cx| self.poll_flush(cx, connection)).await
     }
 
     fn poll_flush(
         &self,
         cx: &mut Context<'_>,
-        connection: &Connection,
+        connection: &PeerConnection,
     ) -> Poll<Result<(), Broken>> {
         let mut buffers = self.buffers.borrow_mut();
         while buffers.refill() {

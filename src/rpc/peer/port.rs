@@ -2,10 +2,12 @@
 //! address would not fail, but silently receive half of the connections.
 
 use std::io::{self, ErrorKind};
-use std::net::{SocketAddr, TcpStream, UdpSocket};
+use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use socket2::{Domain, Socket, Type};
+use socket2::Type;
+
+use crate::runtime::bound;
 
 /// The time limit for a local listener to accept. A timeout counts as a listener.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -18,10 +20,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// # Errors
 /// When the address cannot be bound for another reason, for example because it is not local.
 pub fn is_tcp_taken(addr: SocketAddr) -> io::Result<bool> {
-    let socket = Socket::new(Domain::for_address(addr), Type::STREAM, None)?;
-    socket.set_reuse_address(true)?;
-    match socket.bind(&addr.into()) {
-        Ok(()) => Ok(false),
+    match bound(addr, Type::STREAM, false) {
+        Ok(_) => Ok(false),
         Err(error) if error.kind() == ErrorKind::AddrInUse => {
             match TcpStream::connect_timeout(&addr, PROBE_TIMEOUT) {
                 Err(error) if error.kind() == ErrorKind::ConnectionRefused => Ok(false),
@@ -37,7 +37,7 @@ pub fn is_tcp_taken(addr: SocketAddr) -> io::Result<bool> {
 /// # Errors
 /// When the address cannot be bound for another reason.
 pub fn is_udp_taken(addr: SocketAddr) -> io::Result<bool> {
-    match UdpSocket::bind(addr) {
+    match bound(addr, Type::DGRAM, false) {
         Ok(_) => Ok(false),
         Err(error) if error.kind() == ErrorKind::AddrInUse => Ok(true),
         Err(error) => Err(error),
@@ -47,7 +47,9 @@ pub fn is_udp_taken(addr: SocketAddr) -> io::Result<bool> {
 #[cfg(test)]
 mod tests {
     use std::io::Read;
-    use std::net::TcpListener;
+    use std::net::{TcpListener, UdpSocket};
+
+    use socket2::{Domain, Socket};
 
     use super::*;
 

@@ -6,15 +6,13 @@
 //!   acceptor             <--answer--              <--reply--             (or closes, to decline)
 //! ```
 
-use std::net::SocketAddr;
-
 use bytes::{BufMut, Bytes};
 
-use super::Local;
-use super::connection::{Broken, Connection};
+use super::connection::{Broken, PeerConnection};
 use super::dial::call;
 use super::frame;
 use super::hello::Purpose;
+use super::local::LocalNode;
 use crate::runtime::wait::within;
 
 /// The longest request or reply, in bytes.
@@ -27,7 +25,7 @@ pub const MAX_OUTGOING_PUSH_PULLS: usize = 32;
 ///
 /// # Errors
 /// The cause, as text for the log.
-pub(super) async fn ask(local: &Local, to: SocketAddr, request: Bytes) -> Result<Bytes, String> {
+pub(super) async fn ask(local: &LocalNode, to: &str, request: Bytes) -> Result<Bytes, String> {
     if request.len() > MAX_PUSH_PULL_BYTES {
         return Err(format!(
             "the request has {} bytes; a push-pull carries at most {MAX_PUSH_PULL_BYTES}",
@@ -45,12 +43,12 @@ pub(super) async fn ask(local: &Local, to: SocketAddr, request: Bytes) -> Result
 ///
 /// # Errors
 /// When the connection broke or timed out.
-pub(super) async fn serve(local: &Local, connection: &Connection) -> Result<(), Broken> {
+pub(super) async fn serve(local: &LocalNode, connection: &PeerConnection) -> Result<(), Broken> {
     let timeout = local.timeout.get();
     let served = within(timeout, async {
         connection.allow(MAX_PUSH_PULL_BYTES);
         let request = connection.next_frame().await?;
-        let Some(reply) = local.events.push_pull_request(connection.remote(), request) else {
+        let Some(reply) = local.events.push_pull_request(&connection.remote(), request) else {
             return Ok(());
         };
         if reply.len() > MAX_PUSH_PULL_BYTES {
@@ -71,7 +69,7 @@ pub(super) async fn serve(local: &Local, connection: &Connection) -> Result<(), 
     served.await.unwrap_or(Err(Broken::TimedOut(timeout)))
 }
 
-async fn exchange(local: &Local, to: SocketAddr, request: &[u8]) -> Result<Bytes, Broken> {
+async fn exchange(local: &LocalNode, to: &str, request: &[u8]) -> Result<Bytes, Broken> {
     let connection = call(local, to, Purpose::PushPull, None).await?;
     connection.allow(MAX_PUSH_PULL_BYTES);
     let timeout = local.timeout.get();

@@ -1,19 +1,16 @@
 //! The backoff between connection attempts, and the rate limit for logging their failures.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use crate::prng::Prng;
+use crate::rpc::failure_log::FailureLog;
 
 /// The first pause, before jitter. A dying process may close its links just before its port.
 const MIN_PAUSE_MS: u64 = 1;
 
 /// The longest pause, before jitter.
 const MAX_PAUSE_MS: u64 = 1000;
-
-/// The interval after which an unchanged cause is logged again.
-const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The pauses between attempts. They double, and jitter keeps servers from retrying in step.
 #[derive(Debug)]
@@ -42,36 +39,11 @@ impl Backoff {
     }
 }
 
-/// Selects the failures to log: the first of each cause, then one per [`LOG_INTERVAL`].
-#[derive(Debug, Default)]
-pub(super) struct FailureLog {
-    last: Option<(String, Instant)>,
-}
-
-impl FailureLog {
-    /// Returns true if a failure for `cause` at `now` should be logged.
-    pub(super) fn is_news(&mut self, cause: &str, now: Instant) -> bool {
-        if let Some((last, at)) = &self.last
-            && last == cause
-            && now.duration_since(*at) < LOG_INTERVAL
-        {
-            return false;
-        }
-        self.last = Some((cause.to_owned(), now));
-        true
-    }
-
-    /// Forgets the last cause, so that the next failure is logged.
-    pub(super) fn clear(&mut self) {
-        self.last = None;
-    }
-}
-
 /// One [`FailureLog`] per address. Once there are [`MAX_FAILURE_LOGS`], the next failure clears
 /// them all.
 #[derive(Debug, Default)]
 pub(super) struct FailureLogs {
-    by_addr: BTreeMap<SocketAddr, FailureLog>,
+    by_addr: BTreeMap<String, FailureLog>,
 }
 
 /// The most addresses whose failures are remembered.
@@ -79,11 +51,11 @@ const MAX_FAILURE_LOGS: usize = 256;
 
 impl FailureLogs {
     /// Returns true if a failure at `addr` for `cause` at `now` should be logged.
-    pub(super) fn is_news(&mut self, addr: SocketAddr, cause: &str, now: Instant) -> bool {
+    pub(super) fn is_news(&mut self, addr: &str, cause: &str, now: Instant) -> bool {
         if self.by_addr.len() >= MAX_FAILURE_LOGS {
             self.by_addr.clear();
         }
-        self.by_addr.entry(addr).or_default().is_news(cause, now)
+        self.by_addr.entry(addr.to_owned()).or_default().is_news(cause, now)
     }
 }
 
@@ -100,19 +72,5 @@ mod tests {
         }
         backoff.reset();
         assert!(backoff.next_pause() <= Duration::from_millis(1));
-    }
-
-    #[test]
-    fn a_cause_is_logged_when_it_is_new_and_then_every_thirty_seconds() {
-        let mut log = FailureLog::default();
-        let start = Instant::now();
-        let at = |seconds| start + Duration::from_secs(seconds);
-        assert!(log.is_news("refused", at(0)));
-        assert!(!log.is_news("refused", at(29)));
-        assert!(log.is_news("refused", at(30)));
-        assert!(log.is_news("timed out", at(31)));
-        assert!(log.is_news("refused", at(32)));
-        log.clear();
-        assert!(log.is_news("refused", at(33)));
     }
 }

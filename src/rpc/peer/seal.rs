@@ -21,12 +21,11 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
-use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use ring::aead::{Aad, NONCE_LEN, Nonce};
 use ring::rand::{SecureRandom, SystemRandom};
 use thiserror::Error;
 
+use crate::rpc::tls::KeyRing;
 use crate::types::NodeId;
 
 /// The number of bytes that sealing adds to a packet.
@@ -39,11 +38,6 @@ const MAX_SKEW_US: u64 = 300_000_000;
 const MAX_LEAD_US: u64 = 1_000_000;
 /// The most series that a receiver remembers. Beyond it, the one that ended first is forgotten.
 const MAX_SERIES: usize = 4096;
-/// The most keys of a ring. A rotation needs two.
-const MAX_KEYS: usize = 16;
-
-/// The gossip keys. The first one encrypts, all decrypt.
-pub(in crate::rpc) struct KeyRing(Vec<LessSafeKey>);
 
 /// The timestamps of sent and received packets.
 #[derive(Debug, Default)]
@@ -57,7 +51,7 @@ pub(super) struct Timestamps {
 /// The reason why a packet is dropped.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub(super) enum OpenError {
-    #[error("no key of tls-gossip-key-file decrypts it")]
+    #[error("no gossip key of this server decrypts it")]
     Key,
     #[error("the clocks of the servers differ by {0} s; set them, for example with NTP")]
     Skew(u64),
@@ -66,75 +60,42 @@ pub(super) enum OpenError {
     Old,
 }
 
-impl KeyRing {
-    /// Reads the keys: 32 bytes in base64 on each line.
-    ///
-    /// # Errors
-    /// The problem, and what to do.
-    pub(in crate::rpc) fn parse(text: &[u8]) -> Result<KeyRing, String> {
-        let advice = "give 32 bytes in base64 on each line, such as `head -c 32 /dev/urandom | base64` prints";
-        let text = str::from_utf8(text).map_err(|_| format!("it is not UTF-8; {advice}"))?;
-        let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
-        let keys: Option<Vec<LessSafeKey>> = lines
-            .map(|line| {
-                let bytes = BASE64.decode(line).ok()?;
-                UnboundKey::new(&AES_256_GCM, &bytes).ok().map(LessSafeKey::new)
-            })
-            .collect();
-        match keys {
-            Some(keys) if (1..=MAX_KEYS).contains(&keys.len()) => Ok(KeyRing(keys)),
-            Some(keys) => Err(format!("it has {} keys, of 1 to {MAX_KEYS}; {advice}", keys.len())),
-            None => Err(format!("a line is not a valid key; {advice}")),
-        }
-    }
-
-    /// Returns the sealed packet.
-    pub(super) fn seal(&self, timestamps: &Timestamps, packet: &[u8]) -> Vec<u8> {
-        let nonce: [u8; NONCE_LEN] = random();
-        let (series, timestamp) = timestamps.next(now_us());
-        let mut sealed = Vec::with_capacity(packet.len() + OVERHEAD_BYTES);
-        sealed.extend(series.to_le_bytes());
-        sealed.extend(timestamp.to_le_bytes());
-        sealed.extend(packet);
-        self.0[0]
-            .seal_in_place_append_tag(
-                Nonce::assume_unique_for_key(nonce),
-                Aad::empty(),
-                &mut sealed,
-            )
-            .expect("a packet is short");
-        sealed.splice(..0, nonce);
-        sealed
-    }
-
-    /// Returns the packet in `sealed`.
-    ///
-    /// # Errors
-    /// When no key decrypts it, or it is too old.
-    pub(super) fn open(
-        &self,
-        timestamps: &Timestamps,
-        sealed: &[u8],
-    ) -> Result<Vec<u8>, OpenError> {
-        let (nonce, sealed) = sealed.split_first_chunk().ok_or(OpenError::Key)?;
-        for key in &self.0 {
-            let mut bytes = sealed.to_vec();
-            let nonce = Nonce::assume_unique_for_key(*nonce);
-            let Ok(opened) = key.open_in_place(nonce, Aad::empty(), &mut bytes) else { continue };
-            let (series, rest) = opened.split_first_chunk().ok_or(OpenError::Key)?;
-            let (timestamp, packet) = rest.split_first_chunk().ok_or(OpenError::Key)?;
-            let (series, timestamp) = (u64::from_le_bytes(*series), u64::from_le_bytes(*timestamp));
-            timestamps.check(series, timestamp, now_us())?;
-            return Ok(packet.to_vec());
-        }
-        Err(OpenError::Key)
-    }
+/// Returns the sealed packet.
+pub(super) fn seal(ring: &KeyRing, timestamps: &Timestamps, packet: &[u8]) -> Vec<u8> {
+    let nonce: [u8; NONCE_LEN] = random();
+    let (series, timestamp) = timestamps.next(now_us());
+    let mut sealed = Vec::with_capacity(packet.len() + OVERHEAD_BYTES);
+    sealed.extend(series.to_le_bytes());
+    sealed.extend(timestamp.to_le_bytes());
+    sealed.extend(packet);
+    ring.keys()[0]
+        .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut sealed)
+        .expect("a packet is short");
+    sealed.splice(..0, nonce);
+    sealed
 }
 
-impl std::fmt::Debug for KeyRing {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "KeyRing({} keys)", self.0.len())
+/// Returns the packet in `sealed`.
+///
+/// # Errors
+/// When no key decrypts it, or it is too old.
+pub(super) fn open(
+    ring: &KeyRing,
+    timestamps: &Timestamps,
+    sealed: &[u8],
+) -> Result<Vec<u8>, OpenError> {
+    let (nonce, sealed) = sealed.split_first_chunk().ok_or(OpenError::Key)?;
+    for key in ring.keys() {
+        let mut bytes = sealed.to_vec();
+        let nonce = Nonce::assume_unique_for_key(*nonce);
+        let Ok(opened) = key.open_in_place(nonce, Aad::empty(), &mut bytes) else { continue };
+        let (series, rest) = opened.split_first_chunk().ok_or(OpenError::Key)?;
+        let (timestamp, packet) = rest.split_first_chunk().ok_or(OpenError::Key)?;
+        let (series, timestamp) = (u64::from_le_bytes(*series), u64::from_le_bytes(*timestamp));
+        timestamps.check(series, timestamp, now_us())?;
+        return Ok(packet.to_vec());
     }
+    Err(OpenError::Key)
 }
 
 impl Timestamps {
@@ -186,6 +147,9 @@ fn now_us() -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use base64::Engine as _;
+    use base64::engine::general_purpose::STANDARD as BASE64;
+
     use super::*;
 
     const A: u64 = 1;
@@ -199,18 +163,18 @@ mod tests {
     #[test]
     fn a_packet_opens_once_and_only_unchanged() {
         let (ring, sender, receiver) = (ring(&[1]), Timestamps::default(), Timestamps::default());
-        let sealed = ring.seal(&sender, b"ping");
+        let sealed = seal(&ring, &sender, b"ping");
         assert_eq!(sealed.len(), 4 + OVERHEAD_BYTES);
         assert!(!sealed.windows(4).any(|part| part == b"ping"));
         for at in 0..sealed.len() {
             let mut changed = sealed.clone();
             changed[at] ^= 1;
-            assert_eq!(ring.open(&receiver, &changed), Err(OpenError::Key), "byte {at}");
-            assert_eq!(ring.open(&receiver, &sealed[..at]), Err(OpenError::Key), "{at} bytes");
+            assert_eq!(open(&ring, &receiver, &changed), Err(OpenError::Key), "byte {at}");
+            assert_eq!(open(&ring, &receiver, &sealed[..at]), Err(OpenError::Key), "{at} bytes");
         }
-        assert_eq!(ring.open(&receiver, &sealed), Ok(b"ping".to_vec()));
-        assert_eq!(ring.open(&receiver, &sealed), Err(OpenError::Old));
-        assert_eq!(ring.open(&receiver, &ring.seal(&sender, b"pong")), Ok(b"pong".to_vec()));
+        assert_eq!(open(&ring, &receiver, &sealed), Ok(b"ping".to_vec()));
+        assert_eq!(open(&ring, &receiver, &sealed), Err(OpenError::Old));
+        assert_eq!(open(&ring, &receiver, &seal(&ring, &sender, b"pong")), Ok(b"pong".to_vec()));
     }
 
     #[test]
@@ -218,12 +182,12 @@ mod tests {
         let steps = [ring(&[1]), ring(&[1, 2]), ring(&[2, 1]), ring(&[2])];
         for neighbours in steps.windows(2) {
             for (from, to) in [(0, 1), (1, 0)] {
-                let sealed = neighbours[from].seal(&Timestamps::default(), b"x");
-                assert!(neighbours[to].open(&Timestamps::default(), &sealed).is_ok());
+                let sealed = seal(&neighbours[from], &Timestamps::default(), b"x");
+                assert!(open(&neighbours[to], &Timestamps::default(), &sealed).is_ok());
             }
         }
-        let sealed = steps[0].seal(&Timestamps::default(), b"x");
-        assert_eq!(steps[3].open(&Timestamps::default(), &sealed), Err(OpenError::Key));
+        let sealed = seal(&steps[0], &Timestamps::default(), b"x");
+        assert_eq!(open(&steps[3], &Timestamps::default(), &sealed), Err(OpenError::Key));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! and their firewalls need not pass UDP.
 //!
 //! ```text
-//!   dialer    --hello-->             --its gossip address-->  --packet-->  --packet--> ...
+//!   dialer    --hello-->             --its own address---->  --packet-->  --packet--> ...
 //!   acceptor             <--answer--                   <--keepalives--
 //! ```
 //!
@@ -18,11 +18,14 @@ use std::time::{Duration, Instant};
 use bytes::{BufMut, BytesMut};
 use futures_lite::future::or;
 
-use super::connection::{Broken, Connection};
+use super::connection::{Broken, PeerConnection};
+use super::datagram::MAX_PACKET_BYTES;
 use super::dial::call;
+use super::frame;
 use super::hello::Purpose;
-use super::{Local, MAX_PACKET_BYTES, frame, spawn_later};
+use super::local::{LocalNode, spawn_later};
 use crate::runtime::wait::Signal;
+use crate::types::Format;
 
 /// The most tunnels in each direction.
 pub(super) const MAX_TUNNELS: usize = 128;
@@ -33,10 +36,10 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The outgoing tunnels.
 pub(super) struct Tunnels {
-    local: Rc<Local>,
-    /// The address to which others answer.
-    sender: SocketAddr,
-    open: RefCell<BTreeMap<SocketAddr, Rc<Tunnel>>>,
+    local: Rc<LocalNode>,
+    /// The advertised address, to which others answer, and the one for those who take no name.
+    sender: (String, SocketAddr),
+    open: RefCell<BTreeMap<String, Rc<Tunnel>>>,
     /// Raised whenever a tunnel has ended.
     ended: Signal,
     is_closing: Cell<bool>,
@@ -49,13 +52,13 @@ struct Tunnel {
 }
 
 impl Tunnels {
-    pub(super) fn new(local: Rc<Local>, sender: SocketAddr) -> Rc<Tunnels> {
+    pub(super) fn new(local: Rc<LocalNode>, sender: (String, SocketAddr)) -> Rc<Tunnels> {
         let (open, ended, is_closing) = Default::default();
         Rc::new(Tunnels { local, sender, open, ended, is_closing })
     }
 
     /// Queues a packet, or drops it if a limit is reached.
-    pub(super) fn send(self: &Rc<Self>, to: SocketAddr, packet: &[u8]) {
+    pub(super) fn send(self: &Rc<Self>, to: String, packet: &[u8]) {
         let known = self.open.borrow().get(&to).cloned();
         let Some(tunnel) = known.or_else(|| self.dial(to)) else { return };
         tunnel.last_packet.set(Instant::now());
@@ -71,18 +74,17 @@ impl Tunnels {
         }
     }
 
-    fn dial(self: &Rc<Self>, to: SocketAddr) -> Option<Rc<Tunnel>> {
+    fn dial(self: &Rc<Self>, to: String) -> Option<Rc<Tunnel>> {
         if self.is_closing.get() || self.open.borrow().len() >= MAX_TUNNELS {
             return None;
         }
         let (frames, filled) = Default::default();
         let tunnel = Rc::new(Tunnel { frames, filled, last_packet: Cell::new(Instant::now()) });
-        tunnel.push(self.sender.to_string().as_bytes());
-        self.open.borrow_mut().insert(to, Rc::clone(&tunnel));
+        self.open.borrow_mut().insert(to.clone(), Rc::clone(&tunnel));
         let (tunnels, served) = (Rc::clone(self), Rc::clone(&tunnel));
         spawn_later(async move {
             // Links and push-pulls to this address report the same causes as warnings.
-            if let Err(cause) = tunnels.run(to, &served).await {
+            if let Err(cause) = tunnels.run(&to, &served).await {
                 tracing::debug!(%to, %cause, "a tunnel for gossip ended");
             }
             tunnels.open.borrow_mut().remove(&to);
@@ -92,8 +94,12 @@ impl Tunnels {
         Some(tunnel)
     }
 
-    async fn run(&self, to: SocketAddr, tunnel: &Tunnel) -> Result<(), Broken> {
+    async fn run(&self, to: &str, tunnel: &Tunnel) -> Result<(), Broken> {
         let connection = call(&self.local, to, Purpose::Tunnel, None).await?;
+        let (name, addr) = &self.sender;
+        let sender =
+            if connection.latest.get() < Format::CLAIMED { &addr.to_string() } else { name };
+        connection.write_all(frame::built(|out| out.put_slice(sender.as_bytes()))).await?;
         let write = async {
             loop {
                 let frames = tunnel.frames.take();
@@ -135,12 +141,12 @@ impl Tunnel {
 }
 
 /// Passes on the packets of a connection whose hello was accepted, until it breaks.
-pub(super) async fn serve(local: &Local, connection: &Connection) -> Result<(), Broken> {
+pub(super) async fn serve(local: &LocalNode, connection: &PeerConnection) -> Result<(), Broken> {
     connection.allow(MAX_PACKET_BYTES);
     let read = async {
         let sender = connection.next_frame().await?;
-        let sender = str::from_utf8(&sender).ok().and_then(|text| text.parse().ok());
-        let sender: SocketAddr = sender.ok_or(Broken::WrongWay)?;
+        let sender = str::from_utf8(&sender).ok().filter(|it| !it.contains(char::is_control));
+        let sender = sender.ok_or(Broken::WrongWay)?;
         loop {
             let packet = connection.next_frame().await?;
             if !packet.is_empty() {

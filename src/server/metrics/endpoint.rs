@@ -46,7 +46,9 @@ pub(in crate::server) fn serve(
     addr: SocketAddr,
 ) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let listener = runtime.block_on(TcpListener::bind(addr))?;
+    let socket = crate::runtime::bound(addr, socket2::Type::STREAM, false)?;
+    socket.listen(1024).and_then(|()| socket.set_nonblocking(true))?;
+    let listener = runtime.block_on(async { TcpListener::from_std(socket.into()) })?;
     let accept = move || runtime.block_on(accept_all(listener, metrics, shared));
     std::thread::Builder::new().name("mokv-metrics".to_owned()).spawn(accept)?;
     Ok(())

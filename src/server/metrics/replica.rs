@@ -9,7 +9,7 @@ use strum::VariantArray;
 use super::Metrics;
 use crate::gossip::State;
 use crate::raft::{PeerStatus, Status};
-use crate::replica::{Action, Contents, Event, Failure, Integrity, Role, Slowness};
+use crate::replica::{Action, Answer, Contents, Event, Failure, Integrity, Role, Slowness};
 use crate::service::{Service, WatchCounts};
 use crate::storage::DiskOp;
 use crate::types::{Configuration, NodeId, Timing};
@@ -20,12 +20,8 @@ const SILENT_AFTER_MS: u64 = 5_000;
 
 impl Metrics {
     /// Counts an action of the replica.
-    pub(in crate::server) fn count<R>(&self, action: &Action<R>) {
+    pub(in crate::server) fn count(&self, action: &Action) {
         match action {
-            Action::Written(written) => {
-                self.mokv_raft_proposals_committed_total.inc_by(written.len() as u64);
-            }
-            Action::Serve(reads) => self.mokv_raft_reads_served_total.inc_by(reads.len() as u64),
             Action::Read(read) if read.begins_transfer() => {
                 self.mokv_raft_snapshot_sends_total.inc();
             }
@@ -33,6 +29,15 @@ impl Metrics {
             Action::Healed => self.mokv_healed.set(1),
             Action::Event(event) => self.count_event(event),
             _ => {}
+        }
+    }
+
+    /// Counts the requests that the replica has served.
+    pub(in crate::server) fn count_answer<R>(&self, answer: &Answer<R>) {
+        match answer {
+            Answer::Written(it) => self.mokv_raft_proposals_committed_total.inc_by(it.len() as u64),
+            Answer::Serve(it) => self.mokv_raft_reads_served_total.inc_by(it.len() as u64),
+            Answer::Failed(..) => {}
         }
     }
 
@@ -74,7 +79,7 @@ impl Metrics {
     pub(in crate::server) fn observe(&self, service: &Service, now_ms: u64) {
         // An executor does not wait for a scrape. The next update follows soon.
         let Ok(_updating) = self.gauges.try_lock() else { return };
-        let replica = &service.replica;
+        let replica = service.replica();
         let status = replica.status();
         for role in Role::VARIANTS {
             self.mokv_raft_role.with_label_values(&[role]).set(i64::from(*role == status.role));

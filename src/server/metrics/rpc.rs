@@ -14,7 +14,7 @@ use strum::VariantArray;
 use super::Metrics;
 use super::table::CALL_BOUNDS;
 use crate::replica::{Bucket, Traffic};
-use crate::rpc::grpc::{CallEnd, Observer};
+use crate::rpc::client::{CallEnd, Observer};
 use crate::service::Method;
 
 /// The calls that the console plots as reads, and as writes.
@@ -116,8 +116,8 @@ impl Observer for RpcTally {
         self.metrics.mokv_rpc_refused_total.inc();
     }
 
-    fn metrics_text(&self) -> Option<String> {
-        self.metrics.text().ok()
+    fn metrics_text(&self) -> String {
+        self.metrics.text().unwrap_or_default()
     }
 }
 

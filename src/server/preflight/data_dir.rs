@@ -103,7 +103,7 @@ pub(super) fn check_for_etcd(settings: &Settings) -> Option<Check> {
         ("data-dir", &*dir.to_string_lossy()),
         ("node-name", &settings.node_name),
         ("bind-addr", &settings.bind_addr),
-        ("advertise-rpc-addr", &settings.advertised_rpc_addr()),
+        ("advertise-rpc-addr", &settings.advertise_rpc_addr),
     ]
     .map(|(flag, value)| format!("--{flag} {}", quoted(value)));
     let fix = format!(

@@ -1,61 +1,64 @@
 //! Checks that the host name resolves to an address of this machine, and that the ports are free.
 
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::net::{IpAddr, SocketAddr};
+use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use super::{Check, Settings, retry};
 use crate::rpc::peer;
-use crate::server::listeners::Addrs;
+use crate::runtime::Address;
+use crate::server::names::is_placeholder;
+use crate::server::network::Listeners;
 
-/// The longest wait for a host name. A pod's own name enters the cluster's DNS only some seconds
-/// after the pod has started.
-const RESOLVE_PATIENCE: Duration = Duration::from_secs(10);
 /// The longest wait for a port. The kernel closes the sockets of a killed server some milliseconds
 /// after its process is gone.
 const PORT_PATIENCE: Duration = Duration::from_secs(1);
 
-/// Resolves the host of `bind-addr` and binds any free port there, which works only on an address
-/// of this machine. Returns the address if it can be used.
-pub(super) fn check_address(settings: &Settings) -> (Check, Option<IpAddr>) {
+/// Reports the address of the server's own host, if it listens there.
+pub(super) fn check_address(settings: &Settings, own: Option<&Result<IpAddr, String>>) -> Check {
     const NAME: &str = "address";
-    const FIX: &str = "give --bind-addr with a name or address of this machine";
-    let host = settings.bind_host();
-    let fail = |cause: String| (Check::fail(NAME, cause, FIX), None);
-    let ip = match retry(RESOLVE_PATIENCE, || settings.resolve_bind_ip()) {
-        Ok(ip) => ip,
-        Err(error) if settings.listeners.is_some() => {
-            let cause =
-                format!("the host of this member's peer URL, {host}, does not resolve: {error}");
-            return (Check::fail(NAME, cause, "correct --initial-advertise-peer-urls"), None);
+    let host = settings.bind_host().unwrap_or(&settings.bind_addr);
+    match own {
+        None => Check::ok(NAME, format!("{host} is advertised")),
+        Some(Ok(ip)) if is_placeholder(host, *ip) => Check::warn(
+            NAME,
+            format!("{host} is {ip} on this machine, where no other can reach this server"),
+            "give --listen-ip 0.0.0.0",
+        ),
+        Some(Ok(ip)) if host == ip.to_string() => {
+            Check::ok(NAME, format!("{host} is of this machine"))
         }
-        Err(error) => {
-            return fail(format!("the host of bind-addr, {host}, does not resolve: {error}"));
+        Some(Ok(ip)) => Check::ok(NAME, format!("{host}, {ip}, is of this machine")),
+        Some(Err(cause)) => {
+            Check::fail(NAME, cause, "give --bind-addr with a name or address of this machine")
         }
-    };
-    let shown = if host == ip.to_string() { host.to_owned() } else { format!("{host}, {ip},") };
-    if settings.listeners.is_some() {
-        // The server listens elsewhere, so this may be the address of a proxy.
-        return (Check::ok(NAME, format!("{shown} is advertised")), Some(ip));
-    }
-    match TcpListener::bind((ip, 0)) {
-        Ok(_) => (Check::ok(NAME, format!("{shown} is of this machine")), Some(ip)),
-        Err(error) if error.kind() == ErrorKind::AddrNotAvailable => {
-            fail(format!("{shown} is not an address of this machine"))
-        }
-        Err(error) => fail(format!("{shown} cannot be used: {error}")),
     }
 }
 
 /// Checks each of the server's ports. The server's own sockets share their ports (SO_REUSEPORT), so
 /// a later bind would not fail if another process used one.
-pub(super) fn check_ports(settings: &Settings, ip: IpAddr) -> Vec<Check> {
-    let Addrs { clients, peer, metrics } = Addrs::new(settings, ip);
+pub(super) fn check_ports(Listeners { clients, peers, metrics }: Listeners) -> Vec<Check> {
+    let gossip = peers.iter().find_map(|(addr, _)| addr.as_ip());
     let clients = clients.into_iter().map(|(addr, _)| ("rpc port", "tcp", addr));
     let ports = clients
-        .chain([("peer port", "tcp", peer), ("gossip port", "udp", peer)])
-        .chain(metrics.map(|addr| ("metrics port", "tcp", addr)));
-    ports.map(|(name, protocol, addr)| check_port(name, protocol, addr)).collect()
+        .chain(peers.into_iter().map(|(addr, _)| ("peer port", "tcp", addr)))
+        .chain(gossip.map(|addr| ("gossip port", "udp", addr.into())))
+        .chain(metrics.map(|addr| ("metrics port", "tcp", addr.into())));
+    let check = |(name, protocol, addr): (_, _, Address)| match &addr {
+        Address::Ip(addr) => check_port(name, protocol, *addr),
+        Address::Unix(path) => {
+            match retry(PORT_PATIENCE, || UnixStream::connect(path).err().ok_or(())) {
+                Ok(_) => Check::ok(name, format!("{addr} is free")),
+                Err(()) => Check::fail(
+                    name,
+                    format!("{addr} is in use by another process"),
+                    "stop it, or choose another file",
+                ),
+            }
+        }
+    };
+    ports.map(check).collect()
 }
 
 fn check_port(name: &'static str, protocol: &str, addr: SocketAddr) -> Check {
@@ -91,10 +94,12 @@ fn check_port(name: &'static str, protocol: &str, addr: SocketAddr) -> Check {
 
 #[cfg(test)]
 mod tests {
-    use std::net::UdpSocket;
+    use std::net::{TcpListener, UdpSocket};
 
     use super::super::Outcome;
     use super::*;
+    use crate::rpc::Scheme;
+    use crate::server::names::own_address;
 
     const LOOPBACK: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
@@ -107,8 +112,7 @@ mod tests {
     fn a_port_in_use_is_reported_with_a_fix() {
         let other = TcpListener::bind((LOOPBACK, 0)).expect("a free port");
         let port = other.local_addr().expect("bound").port();
-        let settings = Settings { rpc_port: port, ..Settings::default() };
-        let rpc = &check_ports(&settings, LOOPBACK)[0];
+        let rpc = &check_port("rpc port", "tcp", (LOOPBACK, port).into());
         assert_eq!(
             failure(rpc),
             format!(
@@ -134,8 +138,8 @@ mod tests {
     fn the_gossip_port_is_checked_for_udp() {
         let other = UdpSocket::bind((LOOPBACK, 0)).expect("a free port");
         let addr = other.local_addr().expect("bound");
-        let settings = Settings { bind_addr: addr.to_string(), ..Settings::default() };
-        let gossip = &check_ports(&settings, LOOPBACK)[2];
+        let peers = vec![(addr.into(), Scheme::Plaintext)];
+        let gossip = &check_ports(Listeners { clients: Vec::new(), peers, metrics: None })[1];
         assert!(failure(gossip).contains("/udp is in use"));
     }
 
@@ -143,8 +147,7 @@ mod tests {
     fn an_address_of_another_machine_is_reported_as_such() {
         // 192.0.2.0/24 is reserved for documentation: no machine has it (RFC 5737).
         let settings = Settings { bind_addr: "192.0.2.1:8401".to_owned(), ..Settings::default() };
-        let (check, ip) = check_address(&settings);
-        assert_eq!(ip, None);
+        let check = check_address(&settings, Some(&own_address(&settings)));
         assert!(failure(&check).starts_with("192.0.2.1 is not an address of this machine"));
     }
 }

@@ -35,12 +35,12 @@ impl Solo {
     fn step(&mut self) {
         let (service, now_ms) = (&mut self.service, self.now_ms);
         match service.replica.poll() {
-            Some(replica::Action::Write { queue, .. }) => service.replica.disk_done(queue, now_ms),
-            Some(replica::Action::Serve(reads)) => service.serve(reads, now_ms),
-            Some(replica::Action::Written(writes)) => service.written(writes, now_ms),
+            Some(replica::Action::Write { queue, .. }) => {
+                service.tell(replica::Input::DiskDone(queue), now_ms)
+            }
             Some(_) => {}
             None if service.has_work() => service.work(now_ms),
-            None => drop(service.replica.advance(now_ms)),
+            None => drop(service.advance(now_ms, |_, _| {})),
         }
     }
 

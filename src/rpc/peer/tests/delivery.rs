@@ -6,7 +6,7 @@ use futures_lite::io::{self, AsyncReadExt, AsyncWriteExt};
 
 use super::*;
 use crate::prng::Prng;
-use crate::runtime::{self, TcpStream};
+use crate::runtime::{self, Socket};
 
 #[test]
 fn messages_of_all_sizes_arrive_whole_and_in_order() {
@@ -51,9 +51,9 @@ fn a_stopped_peer_refuses_the_next_dial() {
 #[test]
 fn an_urgent_message_overtakes_those_that_a_peer_does_not_read() {
     run(async {
-        let listener = TcpListener::bind(([127, 0, 0, 1], 0).into()).expect("a free port");
+        let listener = listen();
         let a = Node::member(A);
-        a.transport.set_peer(B, listener.local_addr().expect("it is bound").to_string());
+        a.transport.set_peer(B, listener.addr().to_string());
         let _unread = accept_by_hand(&listener, B).await;
         until("the link is up", || a.seen.is_up(B)).await;
         assert!(a.send(B, &vec![1; 1 << 20]));
@@ -85,11 +85,17 @@ fn the_parts_of_a_slow_message_are_reported() {
 #[test]
 fn messages_of_one_turn_leave_in_one_write() {
     run(async {
-        let listener = TcpListener::bind(([127, 0, 0, 1], 0).into()).expect("a free port");
+        let listener = listen();
         let a = Node::member(A);
-        a.transport.set_peer(B, listener.local_addr().expect("it is bound").to_string());
+        a.transport.set_peer(B, listener.addr().to_string());
         let mut stream = listener.accept().await.expect("a dialer comes");
-        let answer = Answer { refusal: None, version: PROTOCOL_VERSION, cluster: None, node: B };
+        let answer = Answer {
+            latest: Format::LATEST,
+            refusal: None,
+            version: PROTOCOL_VERSION,
+            cluster: None,
+            node: B,
+        };
         stream.write_all(&frame::built(|out| answer.encode(out))).await.expect("it reads");
         let mut buffer = vec![0; 1 << 16];
         let hello_bytes = stream.read(&mut buffer).await.expect("a hello");
@@ -127,9 +133,9 @@ fn a_link_recovers_after_a_restart_of_the_peer_without_old_messages() {
 }
 
 /// Forwards one connection, and cuts it after `cut_bytes` from the dialer.
-async fn pass_on(listener: &TcpListener, to: SocketAddr, cut_bytes: u64) {
+async fn pass_on(listener: &Listener, to: SocketAddr, cut_bytes: u64) {
     let dialer = listener.accept().await.expect("a dialer comes");
-    let acceptor = TcpStream::connect(to, DEADLINE).await.expect("it listens");
+    let acceptor = Socket::connect(&to.into(), DEADLINE).await.expect("it listens");
     let ((from_dialer, to_dialer), (from_acceptor, to_acceptor)) =
         (io::split(dialer), io::split(acceptor));
     let there = io::copy(from_dialer.take(cut_bytes), to_acceptor);
@@ -141,8 +147,8 @@ async fn pass_on(listener: &TcpListener, to: SocketAddr, cut_bytes: u64) {
 fn a_cut_connection_loses_messages_but_never_damages_or_reorders_them() {
     run(async {
         let (a, b) = (Node::member(A), Node::member(B));
-        let listener = TcpListener::bind(([127, 0, 0, 1], 0).into()).expect("a free port");
-        a.transport.set_peer(B, listener.local_addr().expect("it is bound").to_string());
+        let listener = listen();
+        a.transport.set_peer(B, listener.addr().to_string());
         let cutter = {
             let to = b.addr();
             runtime::spawn(async move {
@@ -187,7 +193,7 @@ fn a_link_comes_up_once_both_ends_have_joined_the_cluster() {
         a.transport.set_peer(B, b.addr().to_string());
         a.transport.set_cluster(CLUSTER);
         let dialer = non_member(C, Some(CLUSTER));
-        assert!(call(&dialer, b.addr(), Purpose::Link, None).await.is_err());
+        assert!(call(&dialer, &b.target(), Purpose::Link, None).await.is_err());
         assert!(!a.seen.is_up(B));
         b.transport.set_cluster(CLUSTER);
         until("the link is up", || a.seen.is_up(B)).await;
@@ -197,9 +203,9 @@ fn a_link_comes_up_once_both_ends_have_joined_the_cluster() {
 #[test]
 fn a_peer_that_does_not_read_uses_bounded_memory_and_does_not_block_others() {
     run(async {
-        let listener = TcpListener::bind(([127, 0, 0, 1], 0).into()).expect("a free port");
+        let listener = listen();
         let (a, c) = (Node::member(A), Node::member(C));
-        a.transport.set_peer(B, listener.local_addr().expect("it is bound").to_string());
+        a.transport.set_peer(B, listener.addr().to_string());
         let _never_read = accept_by_hand(&listener, B).await;
         until("the link is up", || a.seen.is_up(B)).await;
         let mebibyte = vec![1; 1 << 20];
@@ -253,7 +259,7 @@ fn messages_sent_before_a_removal_or_a_shutdown_still_arrive() {
         assert!(!a.send(B, b"more"), "no link any more");
         let large = vec![7; 8 << 20];
         assert!(a.send(C, &large) && a.send(C, b"goodbye"));
-        a.transport.send_packet(c.addr(), "leaving".into());
+        a.transport.send_packet(c.target(), "leaving".into());
         a.transport.shutdown().await;
         assert!(!a.seen.is_up(B) && !a.seen.is_up(C));
         until("all came", || b.seen.bodies().len() == 1 && c.seen.bodies().len() == 2).await;
@@ -266,22 +272,15 @@ fn a_taken_port_is_named() {
     run(async {
         let a = Node::outsider(A);
         let taken = Node::at(B, a.addr()).err().expect("a has the port").to_string();
-        let port = a.addr().port();
-        assert_eq!(
-            taken,
-            format!(
-                "tcp port {port} on 127.0.0.1 is in use by another process; \
-                 stop it, or bind another address"
-            )
-        );
+        assert!(taken.starts_with(&format!("{}/tcp is in use by another", a.addr())), "{taken}");
 
         let udp = std::net::UdpSocket::bind("127.0.0.1:0").expect("a free port");
         let addr = udp.local_addr().expect("it is bound");
         let taken = Node::at(B, addr).err().expect("the socket has the port").to_string();
-        assert!(taken.starts_with(&format!("udp port {}", addr.port())), "{taken}");
+        assert!(taken.starts_with(&format!("{addr}/udp is in use")), "{taken}");
 
         let elsewhere = SocketAddr::from(([192, 0, 2, 1], 8401));
         let unbound = Node::at(B, elsewhere).err().expect("not of this machine").to_string();
-        assert!(unbound.starts_with("cannot bind tcp address 192.0.2.1:8401: "), "{unbound}");
+        assert!(unbound.starts_with("cannot listen on 192.0.2.1:8401: "), "{unbound}");
     });
 }

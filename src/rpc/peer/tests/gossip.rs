@@ -7,10 +7,10 @@ fn a_push_pull_brings_one_reply() {
     run(async {
         // A new server asks a member, and learns of the cluster this way.
         let (a, b) = (Node::outsider(A), Node::member(B));
-        a.transport.push_pull(b.addr(), "hello".into());
+        a.transport.push_pull(b.target(), "hello".into());
         assert_eq!(a.replies(1).await, vec![Ok("you said hello".into())]);
         let large = Bytes::from(vec![1; MAX_PUSH_PULL_BYTES - 100]);
-        a.transport.push_pull(b.addr(), large.clone());
+        a.transport.push_pull(b.target(), large.clone());
         let reply = a.replies(1).await.remove(0).expect("it fits");
         assert_eq!(reply.len(), b"you said ".len() + large.len());
     });
@@ -20,25 +20,25 @@ fn a_push_pull_brings_one_reply() {
 fn a_failed_push_pull_reports_the_cause() {
     run(async {
         let (a, b) = (Node::member(A), Node::member(B));
-        a.transport.push_pull(b.addr(), "decline me".into());
+        a.transport.push_pull(b.target(), "decline me".into());
         let declined = "it declined: it closed without a reply".to_owned();
         assert_eq!(a.replies(1).await, vec![Err(declined)]);
 
         let outsider = Node::outsider(C);
         outsider.transport.set_cluster(FOREIGN_CLUSTER);
-        outsider.transport.push_pull(b.addr(), "hello".into());
+        outsider.transport.push_pull(b.target(), "hello".into());
         let refused =
             "the peer refuses: it belongs to another cluster, 0000000000000007; to join that one, this node needs \
              an empty data directory".to_owned();
         assert_eq!(outsider.replies(1).await, vec![Err(refused)]);
 
-        a.transport.push_pull(b.addr(), vec![0; MAX_PUSH_PULL_BYTES + 1].into());
+        a.transport.push_pull(b.target(), vec![0; MAX_PUSH_PULL_BYTES + 1].into());
         let too_large =
             "the request has 1048577 bytes; a push-pull carries at most 1048576".to_owned();
         assert_eq!(a.replies(1).await, vec![Err(too_large)]);
 
         b.transport.shutdown().await;
-        a.transport.push_pull(b.addr(), "hello".into());
+        a.transport.push_pull(b.target(), "hello".into());
         assert!(a.replies(1).await[0].is_err(), "no server listens");
     });
 }
@@ -48,7 +48,7 @@ fn only_push_pulls_over_the_limit_fail() {
     run(async {
         let (a, b) = (Node::member(A), Node::member(B));
         for _ in 0..MAX_OUTGOING_PUSH_PULLS + 3 {
-            a.transport.push_pull(b.addr(), "hello".into());
+            a.transport.push_pull(b.target(), "hello".into());
         }
         assert!(a.seen.replies.borrow().is_empty(), "no event comes from inside a call");
         let replies = a.replies(MAX_OUTGOING_PUSH_PULLS + 3).await;
@@ -61,14 +61,31 @@ fn packets_come_with_the_address_of_their_sender() {
     run(async {
         let (a, b) = (Node::outsider(A), Node::outsider(B));
         for i in 0..100_u8 {
-            a.transport.send_packet(b.addr(), Bytes::from(vec![i; 1 + i as usize]));
+            a.transport.send_packet(b.target(), Bytes::from(vec![i; 1 + i as usize]));
         }
-        a.transport.send_packet(b.addr(), Bytes::from(vec![100; MAX_PACKET_BYTES]));
+        a.transport.send_packet(b.target(), Bytes::from(vec![100; MAX_PACKET_BYTES]));
         until("all came", || b.seen.packets.borrow().len() == 101).await;
         for (i, (from, packet)) in b.seen.packets.borrow().iter().enumerate() {
-            assert_eq!((*from, packet[0] as usize), (a.addr(), i));
+            assert_eq!((from, packet[0] as usize), (&a.target(), i));
         }
         assert_eq!(b.seen.packets.borrow()[100].1.len(), MAX_PACKET_BYTES);
+    });
+}
+
+#[test]
+fn a_port_of_all_addresses_serves_both_families_and_names() {
+    run(async {
+        let (a, b) = (Node::outsider(A), Node::at(B, ([0; 4], 0).into()).expect("a free port"));
+        let has_ipv6 = std::net::UdpSocket::bind("[::1]:0").is_ok();
+        for host in ["127.0.0.1", "localhost"].into_iter().chain(has_ipv6.then_some("[::1]")) {
+            a.transport.push_pull(format!("{host}:{}", b.addr().port()), "hello".into());
+            assert!(a.replies(1).await[0].is_ok(), "{host}");
+        }
+        a.transport.send_packet(format!("localhost:{}", b.addr().port()), "ping".into());
+        until("the packet came", || !b.seen.packets.borrow().is_empty()).await;
+        assert_eq!(b.seen.packets.borrow()[0].0, a.target());
+        b.transport.send_packet(a.target(), "ack".into());
+        until("the answer came", || !a.seen.packets.borrow().is_empty()).await;
     });
 }
 

@@ -3,7 +3,7 @@
 use futures_lite::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
-use crate::runtime::TcpStream;
+use crate::runtime::Socket;
 
 #[test]
 fn a_refused_dialer_learns_the_cause() {
@@ -38,7 +38,7 @@ fn garbage_ends_its_own_connection_and_no_other() {
         let (a, b) = (Node::member(A), Node::member(B));
         a.link_to(B, &b).await;
 
-        let mut browser = TcpStream::connect(b.addr(), DEADLINE).await.expect("it listens");
+        let mut browser = Socket::connect(&b.addr().into(), DEADLINE).await.expect("it listens");
         browser.write_all(b"GET / HTTP/1.1\r\nHost: b\r\n\r\n").await.expect("it is read");
         assert_eq!(browser.read(&mut [0; 16]).await.unwrap_or(0), 0, "closed without an answer");
 
@@ -63,8 +63,8 @@ fn garbage_ends_its_own_connection_and_no_other() {
 fn a_dialer_of_another_version_gets_the_version_in_the_refusal() {
     run(async {
         let b = Node::member(B);
-        let stream = TcpStream::connect(b.addr(), DEADLINE).await.expect("it listens");
-        let connection = Connection::new(Stream::plaintext(stream)).expect("it is connected");
+        let stream = Socket::connect(&b.addr().into(), DEADLINE).await.expect("it listens");
+        let connection = PeerConnection::new(Stream::plaintext(stream)).expect("it is connected");
         let hello = frame::built(|out| out.put_slice(b"MOKV\x63\x00 a hello of version 99"));
         connection.write_all(hello).await.expect("it is read");
         let answer = Answer::decode(&connection.next_frame().await.expect("an answer"));
@@ -83,7 +83,7 @@ fn connections_that_never_say_hello_do_not_keep_peers_out() {
         let (a, b) = (Node::member(A), Node::member(B));
         let mut idle = Vec::new();
         for _ in 0..=MAX_HANDSHAKES {
-            idle.push(TcpStream::connect(b.addr(), DEADLINE).await.expect("it listens"));
+            idle.push(Socket::connect(&b.addr().into(), DEADLINE).await.expect("it listens"));
         }
         a.link_to(B, &b).await;
         let oldest = wait::within(DEADLINE, idle[0].read(&mut [0])).await;
@@ -110,7 +110,7 @@ fn links_and_push_pulls_over_their_limits_are_refused_and_open_links_stay_up() {
         let mut idle_askers = Vec::new();
         for _ in 0..MAX_INBOUND_PUSH_PULLS {
             let asker = non_member(C, None);
-            let called = call(&asker, b.addr(), Purpose::PushPull, None).await;
+            let called = call(&asker, &b.target(), Purpose::PushPull, None).await;
             idle_askers.push(called.expect("accepted"));
         }
         assert_eq!(refusal((Purpose::PushPull, None, None), &b).await, busy);
@@ -136,9 +136,9 @@ fn a_newer_link_of_a_peer_replaces_its_older_one() {
 #[test]
 fn silence_ends_a_link_on_either_side() {
     run(async {
-        let listener = TcpListener::bind(([127, 0, 0, 1], 0).into()).expect("a free port");
+        let listener = listen();
         let a = Node::member(A);
-        a.transport.set_peer(B, listener.local_addr().expect("it is bound").to_string());
+        a.transport.set_peer(B, listener.addr().to_string());
         // This test serves both connections, keeps them open and sends nothing.
         let silent_acceptor = accept_by_hand(&listener, B).await;
         let silent_dialer = raw_link(C, &a).await;

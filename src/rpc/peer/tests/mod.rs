@@ -1,15 +1,22 @@
 //! Tests of two or three transports on one executor, and of raw connections to one.
 
-use std::time::Instant;
+use std::cell::{Cell, RefCell};
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use bytes::BufMut;
+use bytes::{BufMut, Bytes, BytesMut};
 
-use super::connection::{Broken, Connection};
+use super::connection::{Broken, PeerConnection};
 use super::dial::call;
 use super::hello::{Answer, Hello, PROTOCOL_VERSION, Purpose};
+use super::local::LocalNode;
 use super::*;
-use crate::rpc::stream::Stream;
-use crate::runtime::{self, Io, Timer};
+use crate::rpc::stream::{Scheme, Stream};
+use crate::rpc::tls::{Tls, TlsConfig};
+use crate::runtime::{self, Io, Listener, Timer, wait};
+use crate::types::{ClusterId, Format, NodeId, Timing};
 
 mod delivery;
 mod gossip;
@@ -39,7 +46,7 @@ struct Seen {
     /// The ages of the messages that arrived slowly.
     ages: RefCell<Vec<Duration>>,
     named_by: RefCell<Vec<ClusterId>>,
-    packets: RefCell<Vec<(SocketAddr, Bytes)>>,
+    packets: RefCell<Vec<(String, Bytes)>>,
     replies: RefCell<Vec<Result<Bytes, String>>>,
 }
 
@@ -82,20 +89,21 @@ impl PeerEvents for Seen {
         self.named_by.borrow_mut().push(cluster);
     }
 
-    fn packet(&self, from: SocketAddr, bytes: &[u8]) {
-        self.packets.borrow_mut().push((from, Bytes::copy_from_slice(bytes)));
+    fn packet(&self, from: &str, bytes: &[u8]) {
+        self.packets.borrow_mut().push((from.to_owned(), Bytes::copy_from_slice(bytes)));
     }
 
-    fn push_pull_request(&self, _from: SocketAddr, body: Bytes) -> Option<Bytes> {
+    fn push_pull_request(&self, _from: &str, body: Bytes) -> Option<Bytes> {
         (body != "decline me").then(|| Bytes::from([&b"you said "[..], &body].concat()))
     }
 
-    fn push_pull_reply(&self, _to: SocketAddr, result: Result<Bytes, String>) {
+    fn push_pull_reply(&self, _to: &str, result: Result<Bytes, String>) {
         self.replies.borrow_mut().push(result);
     }
 }
 
 struct Node {
+    id: NodeId,
     transport: PeerTransport,
     seen: Rc<Seen>,
 }
@@ -114,17 +122,24 @@ impl Node {
     }
 
     fn at(node: NodeId, bind: SocketAddr) -> Result<Node, PeerError> {
-        Node::with(PeerConfig { bind, node, seed: node.0, credentials: None, tunnel_from: None })
+        Node::with(PeerConfig {
+            listeners: vec![(bind.into(), Scheme::Plaintext)],
+            ..config(node, None)
+        })
     }
 
     fn with(config: PeerConfig) -> Result<Node, PeerError> {
-        let seen = Rc::new(Seen::default());
+        let (id, seen) = (config.node, Rc::new(Seen::default()));
         let transport = PeerTransport::start(config, Rc::clone(&seen) as Rc<dyn PeerEvents>)?;
-        Ok(Node { transport, seen })
+        Ok(Node { id, transport, seen })
     }
 
     fn addr(&self) -> SocketAddr {
-        self.transport.local_addr()
+        self.transport.local_addr().expect("it has a port")
+    }
+
+    fn target(&self) -> String {
+        self.addr().to_string()
     }
 
     fn send(&self, to: NodeId, body: &[u8]) -> bool {
@@ -135,14 +150,25 @@ impl Node {
     async fn link_to(&self, id: NodeId, peer: &Node) {
         self.transport.set_peer(id, peer.addr().to_string());
         until("the link is up", || self.seen.is_up(id)).await;
-        let local = self.transport.local.node;
-        until("the peer is told", || peer.seen.callers.borrow().contains(&local)).await;
+        until("the peer is told", || peer.seen.callers.borrow().contains(&self.id)).await;
     }
 
     async fn replies(&self, count: usize) -> Vec<Result<Bytes, String>> {
         until("the replies came", || self.seen.replies.borrow().len() == count).await;
         self.seen.replies.take()
     }
+}
+
+/// Returns the configuration of a server on a free port.
+fn config(node: NodeId, tls: Option<&TlsConfig>) -> PeerConfig {
+    let scheme = if tls.is_some() { Scheme::Tls } else { Scheme::Plaintext };
+    let tls = tls.map(|tls| Arc::new(Tls::load(tls.clone(), &[]).expect("valid files")));
+    let listeners = vec![(SocketAddr::from(([127, 0, 0, 1], 0)).into(), scheme)];
+    PeerConfig { listeners, node, seed: node.0, tls, tunnel_from: None }
+}
+
+fn listen() -> Listener {
+    Listener::bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).expect("a free port")
 }
 
 fn run<T>(story: impl Future<Output = T>) -> T {
@@ -158,25 +184,29 @@ async fn until(what: &str, condition: impl Fn() -> bool) {
 }
 
 /// Returns the state of a dialer that this test controls.
-fn non_member(node: NodeId, cluster: Option<ClusterId>) -> Local {
-    Local {
+fn non_member(node: NodeId, cluster: Option<ClusterId>) -> LocalNode {
+    LocalNode {
         node,
         seed: 0,
         cluster: Cell::new(cluster),
-        credentials: None,
-        timestamps: Timestamps::default(),
+        tls: None,
+        allows_plaintext: true,
+        names: Default::default(),
+        timestamps: Default::default(),
         timeout: Cell::new(Duration::from_millis(Timing::default().link_ms())),
         events: Rc::new(Seen::default()),
     }
 }
 
-async fn raw_link(from: NodeId, to: &Node) -> Rc<Connection> {
-    call(&non_member(from, Some(CLUSTER)), to.addr(), Purpose::Link, None).await.expect("accepted")
+async fn raw_link(from: NodeId, to: &Node) -> Rc<PeerConnection> {
+    call(&non_member(from, Some(CLUSTER)), &to.target(), Purpose::Link, None)
+        .await
+        .expect("accepted")
 }
 
 async fn refusal(hello: (Purpose, Option<ClusterId>, Option<NodeId>), to: &Node) -> String {
     let (purpose, cluster, wanted) = hello;
-    match call(&non_member(C, cluster), to.addr(), purpose, wanted).await {
+    match call(&non_member(C, cluster), &to.target(), purpose, wanted).await {
         Err(Broken::Refused(cause)) => cause,
         Err(other) => panic!("refused otherwise: {other}"),
         Ok(_) => panic!("not refused"),
@@ -184,17 +214,23 @@ async fn refusal(hello: (Purpose, Option<ClusterId>, Option<NodeId>), to: &Node)
 }
 
 /// Accepts one link without a transport.
-async fn accept_by_hand(listener: &TcpListener, node: NodeId) -> Rc<Connection> {
+async fn accept_by_hand(listener: &Listener, node: NodeId) -> Rc<PeerConnection> {
     let stream = listener.accept().await.expect("a dialer comes");
-    let connection = Connection::new(Stream::plaintext(stream)).expect("it is connected");
+    let connection = PeerConnection::new(Stream::plaintext(stream)).expect("it is connected");
     Hello::decode(&connection.next_frame().await.expect("a hello")).expect("of this protocol");
-    let answer = Answer { refusal: None, version: PROTOCOL_VERSION, cluster: Some(CLUSTER), node };
+    let answer = Answer {
+        refusal: None,
+        version: PROTOCOL_VERSION,
+        cluster: Some(CLUSTER),
+        node,
+        latest: Format::LATEST,
+    };
     connection.write_all(frame::built(|out| answer.encode(out))).await.expect("it reads");
     connection.allow(MAX_FRAME_BYTES);
     connection
 }
 
-async fn is_closed(connection: &Connection) -> bool {
+async fn is_closed(connection: &PeerConnection) -> bool {
     loop {
         match wait::within(DEADLINE, connection.next_frame()).await {
             Some(Ok(_)) => {}

@@ -1,4 +1,4 @@
-//! Tests of peers with the TLS of etcd's flags, and of their tunnels.
+//! Tests of peers whose certificates name their addresses, and of their tunnels.
 
 use std::fs;
 
@@ -9,13 +9,13 @@ use rcgen::{
 use tempfile::TempDir;
 
 use super::*;
-use crate::rpc::certificates::self_sign;
-use crate::rpc::credentials::{NamedFile, PortTls};
+use crate::rpc::tls::certificates::self_sign;
+use crate::rpc::tls::{NamedFile, PeerRule};
 
 /// The serial number of all certificates.
 const SERIAL: u64 = 0x8001;
 /// The sender that tunnels state. Nothing is sent to it.
-const SENDER: &str = "127.0.0.1:1";
+const SENDER: &str = "sender:1";
 
 /// A CA and the files that it has signed.
 struct Ca {
@@ -37,16 +37,16 @@ impl Ca {
         NamedFile { flag: "--file".to_owned(), path }
     }
 
-    fn sign(&self, common_name: &str, host: &str) -> PortTls {
+    fn sign(&self, common_name: &str, host: &str) -> TlsConfig {
         let (mut params, key) =
             (CertificateParams::new([host.to_owned()]).unwrap(), KeyPair::generate().unwrap());
         params.distinguished_name.push(DnType::CommonName, common_name);
         params.serial_number = Some(SERIAL.into());
-        PortTls {
+        TlsConfig {
             cert: self.file(params.signed_by(&key, &self.issuer).unwrap().pem()),
             key: self.file(key.serialize_pem()),
             trusted_ca: self.file(self.issuer.pem()),
-            ..PortTls::default()
+            ..TlsConfig::default()
         }
     }
 
@@ -69,15 +69,14 @@ impl Ca {
     }
 }
 
-fn node(node: NodeId, tls: &PortTls) -> Node {
-    let credentials = Some(Arc::new(Credentials::load_port(tls.clone()).expect("valid files")));
-    let (bind, tunnel_from) = (([127, 0, 0, 1], 0).into(), SENDER.parse().ok());
-    Node::with(PeerConfig { bind, node, seed: node.0, credentials, tunnel_from }).expect("a port")
+fn node(node: NodeId, tls: &TlsConfig) -> Node {
+    let tunnel_from = Some((SENDER.to_owned(), ([127, 0, 0, 1], 1).into()));
+    Node::with(PeerConfig { tunnel_from, ..config(node, Some(tls)) }).expect("a port")
 }
 
-async fn connects(dialer: &PortTls, acceptor: &PortTls) -> bool {
+async fn connects(dialer: &TlsConfig, acceptor: &TlsConfig) -> bool {
     let (a, b) = (node(A, dialer), node(B, acceptor));
-    a.transport.push_pull(b.addr(), Bytes::from_static(b"hello"));
+    a.transport.push_pull(b.target(), Bytes::from_static(b"hello"));
     let reply = a.replies(1).await.remove(0);
     a.transport.shutdown().await;
     b.transport.shutdown().await;
@@ -89,7 +88,7 @@ fn each_rule_admits_a_peer_or_refuses_it_in_both_directions() {
     run(async {
         let (ca, other_ca) = (Ca::new(), Ca::new());
         let peer = ca.sign("peer", "127.0.0.1");
-        let with = |change: &dyn Fn(&mut PortTls)| {
+        let with = |change: &dyn Fn(&mut TlsConfig)| {
             let mut tls = peer.clone();
             change(&mut tls);
             tls
@@ -99,7 +98,7 @@ fn each_rule_admits_a_peer_or_refuses_it_in_both_directions() {
         for (case, tls, is_admitted) in [
             ("a name that resolves", ca.sign("peer", "localhost"), true),
             ("another address", ca.sign("peer", "127.0.0.2"), false),
-            ("another CA", PortTls { trusted_ca: peer.trusted_ca.clone(), ..foreign }, false),
+            ("another CA", TlsConfig { trusted_ca: peer.trusted_ca.clone(), ..foreign }, false),
             ("its common name", with(&|it| it.allowed_common_names = one("peer")), true),
             ("another common name", with(&|it| it.allowed_common_names = one("x")), false),
             ("its host", with(&|it| it.allowed_hosts = one("127.0.0.1")), true),
@@ -116,9 +115,34 @@ fn each_rule_admits_a_peer_or_refuses_it_in_both_directions() {
             assert_eq!(connects(&peer, &tls).await, is_admitted, "{case}, accepting");
         }
         let elsewhere = ca.sign("peer", "127.0.0.2");
-        assert!(connects(&elsewhere, &with(&|it| it.skips_address_check = true)).await);
+        assert!(connects(&elsewhere, &with(&|it| it.peer_rule = PeerRule::DialedAddress)).await);
         let (dial_cert, dial_key) = (peer.cert.clone(), peer.key.clone());
-        assert!(connects(&PortTls { dial_cert, dial_key, ..elsewhere }, &peer).await);
+        assert!(connects(&TlsConfig { dial_cert, dial_key, ..elsewhere }, &peer).await);
+    });
+}
+
+#[test]
+fn one_self_signed_certificate_serves_as_its_own_ca() {
+    run(async {
+        let ca = Ca::new();
+        let self_signed = |host: &str| {
+            let mut params = CertificateParams::new([host.to_owned()]).unwrap();
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            let key = KeyPair::generate().unwrap();
+            let cert = ca.file(params.self_signed(&key).unwrap().pem());
+            let key = ca.file(key.serialize_pem());
+            TlsConfig { trusted_ca: cert.clone(), cert, key, ..TlsConfig::default() }
+        };
+        let [own, twin, elsewhere] = ["127.0.0.1", "127.0.0.1", "127.0.0.2"].map(self_signed);
+        assert!(connects(&own, &own).await);
+        assert!(!connects(&TlsConfig { trusted_ca: own.cert.clone(), ..twin.clone() }, &own).await);
+        assert!(!connects(&elsewhere, &elsewhere).await);
+
+        let refusal = |tls| Tls::load(tls, &[]).unwrap().refusal_by_peers(Some("127.0.0.1"));
+        assert_eq!(refusal(own.clone()), None);
+        assert!(refusal(elsewhere).unwrap().contains("add 127.0.0.1 to its subjectAltName"));
+        let untrusted = refusal(TlsConfig { trusted_ca: own.cert, ..twin }).unwrap();
+        assert!(untrusted.contains("add it to the trusted file"), "{untrusted}");
     });
 }
 
@@ -127,7 +151,7 @@ fn versions_and_cipher_suites_are_limited() {
     run(async {
         let ca = Ca::new();
         let peer = ca.sign("peer", "127.0.0.1");
-        let only = |suite: &str| PortTls {
+        let only = |suite: &str| TlsConfig {
             refuses_tls13: true,
             cipher_suites: vec![format!("TLS_ECDHE_ECDSA_WITH_{suite}")],
             ..peer.clone()
@@ -135,8 +159,8 @@ fn versions_and_cipher_suites_are_limited() {
         let chacha = only("CHACHA20_POLY1305");
         assert!(connects(&peer, &chacha).await);
         assert!(!connects(&only("AES_128_GCM_SHA256"), &chacha).await);
-        assert!(!connects(&chacha, &PortTls { refuses_tls12: true, ..peer.clone() }).await);
-        let error = Credentials::load_port(only("AES_128_CBC_SHA")).expect_err("unsupported");
+        assert!(!connects(&chacha, &TlsConfig { refuses_tls12: true, ..peer.clone() }).await);
+        let error = Tls::load(only("AES_128_CBC_SHA"), &[]).expect_err("unsupported");
         assert!(error.starts_with("--cipher-suites: none is supported"), "{error}");
     });
 }
@@ -150,16 +174,16 @@ fn a_tunnel_carries_packets_between_self_signed_peers_also_at_shutdown() {
                 flag: String::new(),
                 path: dir.path().join(format!("{id}/peer.{kind}")),
             });
-            let tls = PortTls { cert, key, self_signed_years: Some(1), ..PortTls::default() };
+            let tls = TlsConfig { cert, key, self_signed_years: Some(1), ..TlsConfig::default() };
             self_sign(&tls).expect("the files are written");
             node(id, &tls)
         });
         let packets = [Bytes::from(vec![1; MAX_PACKET_BYTES]), Bytes::from_static(b"last")];
-        a.transport.send_packet(b.addr(), packets[0].clone());
+        a.transport.send_packet(b.target(), packets[0].clone());
         until("the packet came", || !b.seen.packets.borrow().is_empty()).await;
-        a.transport.send_packet(b.addr(), packets[1].clone());
+        a.transport.send_packet(b.target(), packets[1].clone());
         a.transport.shutdown().await;
         until("the last one came", || b.seen.packets.borrow().len() == 2).await;
-        assert_eq!(*b.seen.packets.borrow(), packets.map(|it| (SENDER.parse().unwrap(), it)));
+        assert_eq!(*b.seen.packets.borrow(), packets.map(|it| (SENDER.to_owned(), it)));
     });
 }

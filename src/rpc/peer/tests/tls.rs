@@ -6,12 +6,12 @@ use tempfile::TempDir;
 
 use super::super::seal::OVERHEAD_BYTES;
 use super::*;
-use crate::rpc::certificates::{Authority, local};
-use crate::rpc::credentials::{Credentials, TlsSettings};
+use crate::rpc::tls::PeerRule;
+use crate::rpc::tls::certificates::{Authority, local};
 
 /// The files of one server, which a test may change.
 struct Files {
-    settings: TlsSettings,
+    settings: TlsConfig,
     _dir: TempDir,
 }
 
@@ -22,21 +22,21 @@ impl Files {
         Files { settings, _dir: dir }
     }
 
-    fn credentials(&self) -> Option<Arc<Credentials>> {
-        Some(Arc::new(Credentials::load(self.settings.clone()).expect("valid files")))
-    }
-
     /// Replaces the certificate by one for `names`, of the same or of another authority.
     fn sign(&self, authority: &Authority, names: &[&str]) {
         let (cert, key) = authority.sign("test", names).expect("valid names");
-        fs::write(&self.settings.cert_file, cert).expect("a file");
-        fs::write(&self.settings.key_file, key).expect("a file");
+        fs::write(&self.settings.cert.path, cert).expect("a file");
+        fs::write(&self.settings.key.path, key).expect("a file");
     }
 }
 
-fn member(node: NodeId, credentials: Option<Arc<Credentials>>) -> Node {
-    let bind = SocketAddr::from(([127, 0, 0, 1], 0));
-    let config = PeerConfig { bind, node, seed: node.0, credentials, tunnel_from: None };
+fn member(node: NodeId, tls: Option<&TlsConfig>) -> Node {
+    listening(node, tls, if tls.is_some() { Scheme::Tls } else { Scheme::Plaintext })
+}
+
+fn listening(node: NodeId, tls: Option<&TlsConfig>, scheme: Scheme) -> Node {
+    let mut config = config(node, tls);
+    config.listeners[0].1 = scheme;
     let node = Node::with(config).expect("a free port");
     node.transport.set_cluster(CLUSTER);
     node
@@ -44,7 +44,7 @@ fn member(node: NodeId, credentials: Option<Arc<Credentials>>) -> Node {
 
 /// Returns the reason why `from` gets no answer of `to`.
 async fn refused(from: &Node, to: &Node) -> String {
-    from.transport.push_pull(to.addr(), Bytes::from_static(b"hello"));
+    from.transport.push_pull(to.target(), Bytes::from_static(b"hello"));
     from.replies(1).await.remove(0).expect_err("it must be refused")
 }
 
@@ -52,15 +52,15 @@ async fn refused(from: &Node, to: &Node) -> String {
 fn members_exchange_messages_and_packets_with_tls() {
     run(async {
         let files = Files::new();
-        let [a, b] = [A, B].map(|id| member(id, files.credentials()));
+        let [a, b] = [A, B].map(|id| member(id, Some(&files.settings)));
         a.link_to(B, &b).await;
         let large = vec![7; MAX_FRAME_BYTES];
         assert!(a.send(B, &large) && a.send(B, b"small"));
         until("both came", || b.seen.bodies().len() == 2).await;
         assert_eq!(b.seen.bodies()[0], large);
-        a.transport.push_pull(b.addr(), Bytes::from_static(b"hello"));
+        a.transport.push_pull(b.target(), Bytes::from_static(b"hello"));
         assert_eq!(a.replies(1).await, [Ok(Bytes::from_static(b"you said hello"))]);
-        a.transport.send_packet(b.addr(), Bytes::from(vec![1; MAX_PACKET_BYTES]));
+        a.transport.send_packet(b.target(), Bytes::from(vec![1; MAX_PACKET_BYTES]));
         until("the packet came", || !b.seen.packets.borrow().is_empty()).await;
         assert_eq!(b.seen.packets.borrow()[0].1, vec![1; MAX_PACKET_BYTES]);
     });
@@ -71,20 +71,19 @@ fn a_non_member_and_the_certificate_of_a_client_do_not_open_the_peer_port() {
     run(async {
         let files = Files::new();
         let authority = Authority::new("test").expect("an authority");
-        fs::write(&files.settings.trusted_ca_file, authority.pem()).expect("a file");
+        fs::write(&files.settings.trusted_ca.path, authority.pem()).expect("a file");
         files.sign(&authority, &["peer.mokv"]);
-        let b = member(B, files.credentials());
+        let b = member(B, Some(&files.settings));
         let plaintext = member(A, None);
         assert!(!refused(&plaintext, &b).await.is_empty());
 
-        let foreign = member(A, Files::new().credentials());
+        let foreign = member(A, Some(&Files::new().settings));
         assert!(refused(&foreign, &b).await.contains("certificate"));
 
         // A client has a certificate of the same authority, and pretends to be a member.
         files.sign(&authority, &["client.example", "*.mokv"]);
-        let settings =
-            TlsSettings { peer_name: "client.example".to_owned(), ..files.settings.clone() };
-        let client = member(A, Some(Arc::new(Credentials::load(settings).expect("valid files"))));
+        let peer_rule = PeerRule::Name("client.example".to_owned());
+        let client = member(A, Some(&TlsConfig { peer_rule, ..files.settings.clone() }));
         assert!(refused(&client, &b).await.contains("certificate"));
         assert!(refused(&b, &client).await.contains("certificate"), "nor can it serve a member");
         assert!(b.seen.callers.borrow().is_empty());
@@ -95,9 +94,12 @@ fn a_non_member_and_the_certificate_of_a_client_do_not_open_the_peer_port() {
 fn recorded_and_forged_packets_are_dropped() {
     run(async {
         let files = Files::new();
-        let a = member(A, files.credentials());
+        let a = member(A, Some(&files.settings));
         let recorder = std::net::UdpSocket::bind("127.0.0.1:0").expect("a port");
-        a.transport.send_packet(recorder.local_addr().expect("bound"), Bytes::from_static(b"news"));
+        a.transport.send_packet(
+            recorder.local_addr().expect("bound").to_string(),
+            Bytes::from_static(b"news"),
+        );
         let mut packet = [0; 100];
         let (length, _) = loop {
             recorder.set_nonblocking(true).expect("a socket");
@@ -107,12 +109,12 @@ fn recorded_and_forged_packets_are_dropped() {
             };
         };
         assert_eq!(length, 4 + OVERHEAD_BYTES);
-        let b = member(B, files.credentials());
+        let b = member(B, Some(&files.settings));
         recorder.send_to(b"news", b.addr()).expect("sent");
         for _ in 0..3 {
             recorder.send_to(&packet[..length], b.addr()).expect("sent");
         }
-        a.transport.send_packet(b.addr(), Bytes::from_static(b"more"));
+        a.transport.send_packet(b.target(), Bytes::from_static(b"more"));
         let bodies = || {
             let packets = b.seen.packets.borrow();
             packets.iter().map(|(_, bytes)| bytes.clone()).collect::<Vec<_>>()
@@ -126,15 +128,17 @@ fn recorded_and_forged_packets_are_dropped() {
 fn plaintext_members_are_reached_while_the_cluster_changes_to_tls() {
     run(async {
         let files = Files::new();
-        let settings = TlsSettings { allow_plaintext: true, ..files.settings.clone() };
-        let both = || Some(Arc::new(Credentials::load(settings.clone()).expect("valid files")));
+        let tls = Some(&files.settings);
+        let (strict, plaintext) = (member(A, tls), member(B, None));
+        assert!(!refused(&strict, &plaintext).await.is_empty(), "it never falls back");
         // First, one of three has been restarted; then all; then one without plaintext.
-        for (of_a, of_b) in [(both(), None), (both(), both()), (both(), files.credentials())] {
-            let (a, b) = (member(A, of_a), member(B, of_b));
+        for (of_b, scheme) in [(None, Scheme::Plaintext), (tls, Scheme::Either), (tls, Scheme::Tls)]
+        {
+            let (a, b) = (listening(A, tls, Scheme::Either), listening(B, of_b, scheme));
             a.link_to(B, &b).await;
             b.link_to(A, &a).await;
             for (from, to) in [(&a, &b), (&b, &a)] {
-                from.transport.send_packet(to.addr(), Bytes::from_static(b"news"));
+                from.transport.send_packet(to.target(), Bytes::from_static(b"news"));
                 let is_news = |(_, bytes): &(_, Bytes)| bytes == "news";
                 until("news came", || to.seen.packets.borrow().iter().any(is_news)).await;
             }

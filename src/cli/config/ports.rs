@@ -1,0 +1,213 @@
+//! Derives a server's listeners and their TLS from the flags of `mokv serve`.
+//!
+//! ```text
+//!   connection      this server shows   the other end must show
+//!   of a client     tls-cert-file       with tls-client-cert-auth: a certificate of tls-trusted-ca-file
+//!   of a peer       tls-cert-file       such a certificate, with the DNS name tls-peer-name
+//!   gossip packet   -                   encrypted with a key of tls-gossip-key-file
+//! ```
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use rustls::pki_types::ServerName;
+
+use crate::server::certificates::PEER_NAME;
+use crate::server::{
+    ListenAddr, NamedFile, Network, PeerRule, Scheme, Services, Settings, SettingsError, TlsConfig,
+    host_and_port,
+};
+
+/// The values of all rows of [`SETTINGS`](super::SETTINGS).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Options {
+    pub(crate) server: Settings,
+    pub(crate) ports: Ports,
+}
+
+/// The flags from which [`Settings::network`] follows.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Ports {
+    pub(crate) rpc: u16,
+    pub(crate) metrics: u16,
+    /// The address of all listeners. The default is that of the host of `bind_addr`.
+    pub(crate) listen_ip: Option<IpAddr>,
+    /// The files of TLS. All or none must be given.
+    pub(crate) cert_file: PathBuf,
+    pub(crate) key_file: PathBuf,
+    pub(crate) trusted_ca_file: PathBuf,
+    pub(crate) gossip_key_file: PathBuf,
+    pub(crate) client_cert_auth: bool,
+    pub(crate) peer_name: String,
+    pub(crate) admin_names: Vec<String>,
+    /// Also accepts plaintext, while the servers of a running cluster are restarted with TLS.
+    pub(crate) allow_plaintext: bool,
+}
+
+impl Default for Ports {
+    fn default() -> Ports {
+        Ports {
+            rpc: 8400,
+            metrics: 4000,
+            listen_ip: None,
+            cert_file: PathBuf::new(),
+            key_file: PathBuf::new(),
+            trusted_ca_file: PathBuf::new(),
+            gossip_key_file: PathBuf::new(),
+            client_cert_auth: false,
+            peer_name: PEER_NAME.to_owned(),
+            admin_names: Vec::new(),
+            allow_plaintext: false,
+        }
+    }
+}
+
+impl Options {
+    /// Checks the ports, and completes the settings with what follows from them.
+    pub(crate) fn derive_network(&mut self) -> Result<(), SettingsError> {
+        let Options { server, ports } = self;
+        let Some((_, peer_port)) = host_and_port(&server.bind_addr) else {
+            let problem = "a Unix socket needs etcd's flags; give host:port".to_owned();
+            return Err(SettingsError { key: "bind-addr", problem });
+        };
+        if let Some((key, problem)) = ports.fault(peer_port).or_else(|| ports.tls_fault()) {
+            return Err(SettingsError { key, problem });
+        }
+        if server.advertise_rpc_addr.is_empty() {
+            let (host, _) = server.bind_addr.rsplit_once(':').expect("it has a port");
+            server.advertise_rpc_addr = format!("{host}:{}", ports.rpc);
+        }
+        let at = |port| match ports.listen_ip {
+            Some(ip) => ListenAddr::At(SocketAddr::new(ip, port).into()),
+            None => ListenAddr::OwnHost(port),
+        };
+        let (scheme, prefix) = match (ports.has_tls(), ports.allow_plaintext) {
+            (false, _) => (Scheme::Plaintext, "http"),
+            (true, true) => (Scheme::Either, "https"),
+            (true, false) => (Scheme::Tls, "https"),
+        };
+        let peer_tls = ports.has_tls().then(|| ports.peer_tls());
+        server.network = Network {
+            clients: vec![(at(ports.rpc), Services::api(scheme))],
+            peers: vec![(at(peer_port), scheme)],
+            metrics: Some(at(ports.metrics)),
+            client_tls: peer_tls.clone().map(|of_peers| TlsConfig {
+                allows_anonymous: !ports.client_cert_auth,
+                names_users: ports.client_cert_auth,
+                admin_names: Some(ports.admin_names.clone()),
+                ..of_peers
+            }),
+            peer_tls,
+            tunnels_gossip: false,
+            client_urls: vec![format!("{prefix}://{}", server.advertise_rpc_addr)],
+            peer_urls: vec![format!("{prefix}://{}", server.bind_addr)],
+        };
+        Ok(())
+    }
+}
+
+impl Ports {
+    /// Returns the settings that name files, with the files.
+    pub(crate) fn files(&self) -> [(&'static str, &Path); 4] {
+        [
+            ("tls-cert-file", &self.cert_file),
+            ("tls-key-file", &self.key_file),
+            ("tls-trusted-ca-file", &self.trusted_ca_file),
+            ("tls-gossip-key-file", &self.gossip_key_file),
+        ]
+    }
+
+    pub(crate) fn has_tls(&self) -> bool {
+        self.files().iter().any(|(_, path)| !path.as_os_str().is_empty())
+    }
+
+    /// Takes the files of `tls`.
+    pub(crate) fn set_files(&mut self, tls: TlsConfig) {
+        (self.cert_file, self.key_file) = (tls.cert.path, tls.key.path);
+        (self.trusted_ca_file, self.gossip_key_file) = (tls.trusted_ca.path, tls.gossip_keys.path);
+    }
+
+    fn peer_tls(&self) -> TlsConfig {
+        let [cert, key, trusted_ca, gossip_keys] = self
+            .files()
+            .map(|(flag, path)| NamedFile { flag: flag.to_owned(), path: path.to_owned() });
+        let peer_rule = PeerRule::Name(self.peer_name.clone());
+        TlsConfig { cert, key, trusted_ca, gossip_keys, peer_rule, ..TlsConfig::default() }
+    }
+
+    fn fault(&self, peer_port: u16) -> Option<(&'static str, String)> {
+        let ports = [("rpc-port", self.rpc), ("metrics-port", self.metrics)];
+        if let Some((key, _)) = ports.iter().find(|(_, port)| *port == 0) {
+            Some((key, "0 is not a port; give one from 1 to 65535".to_owned()))
+        } else if let Some((key, port)) = ports.iter().find(|(_, port)| *port == peer_port) {
+            Some((key, format!("{port} is also the port of bind-addr; choose another")))
+        } else {
+            let problem = || format!("{} is also the rpc-port; choose another", self.metrics);
+            (self.rpc == self.metrics).then(|| ("metrics-port", problem()))
+        }
+    }
+
+    fn tls_fault(&self) -> Option<(&'static str, String)> {
+        if !self.has_tls() {
+            let needless = [
+                ("tls-client-cert-auth", self.client_cert_auth),
+                ("tls-admin-names", !self.admin_names.is_empty()),
+                ("tls-allow-plaintext", self.allow_plaintext),
+            ];
+            let (key, _) = needless.into_iter().find(|(_, is_given)| *is_given)?;
+            return Some((key, "it has no effect without TLS; give tls-cert-file, too".to_owned()));
+        }
+        if let Some((key, _)) = self.files().iter().find(|(_, path)| path.as_os_str().is_empty()) {
+            let needs = "it is not given; TLS needs tls-cert-file, tls-key-file, tls-trusted-ca-file and \
+                         tls-gossip-key-file";
+            return Some((key, needs.to_owned()));
+        }
+        let is_dns_name =
+            matches!(ServerName::try_from(&*self.peer_name), Ok(ServerName::DnsName(_)));
+        (!is_dns_name).then(|| ("tls-peer-name", format!("{:?} is not a DNS name", self.peer_name)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with(change: impl FnOnce(&mut Options)) -> Result<Settings, String> {
+        let mut options = Options::default();
+        change(&mut options);
+        options.derive_network().map(|()| options.server).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn clients_are_told_the_host_of_the_peers() {
+        for host in ["10.0.0.7", "[::1]", "mokv-0.mokv.default.svc.cluster.local"] {
+            let settings = with(|it| it.server.bind_addr = format!("{host}:8401")).unwrap();
+            assert_eq!(settings.network.client_urls, [format!("http://{host}:8400")]);
+            assert_eq!(settings.network.metrics, Some(ListenAddr::OwnHost(4000)));
+        }
+    }
+
+    #[test]
+    fn each_invalid_value_is_reported_with_a_fix() {
+        let with_files = |it: &mut Options| {
+            let ports = &mut it.ports;
+            [ports.cert_file, ports.key_file, ports.trusted_ca_file, ports.gossip_key_file] =
+                ["a"; 4].map(Into::into);
+            ports.peer_name = "10.0.0.1".to_owned();
+        };
+        for (result, expected) in [
+            (with(|it| it.ports.rpc = 0), "rpc-port: 0 is not a port; give one from 1 to 65535"),
+            (with(|it| it.ports.rpc = 8401), "rpc-port: 8401 is also the port of bind-addr;"),
+            (with(|it| it.ports.metrics = 8400), "metrics-port: 8400 is also the rpc-port;"),
+            (
+                with(|it| it.ports.cert_file = "a".into()),
+                "tls-key-file: it is not given; TLS needs",
+            ),
+            (with(|it| it.ports.client_cert_auth = true), "tls-client-cert-auth: it has no effect"),
+            (with(with_files), "tls-peer-name: \"10.0.0.1\" is not a DNS name"),
+        ] {
+            let error = result.expect_err(expected);
+            assert!(error.starts_with(expected), "{error}");
+        }
+    }
+}

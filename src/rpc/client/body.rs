@@ -1,0 +1,205 @@
+//! Reads the messages of a request body, within the budgets of its client.
+//!
+//! A message that is large once it is decoded waits for admission, and its client gets no further window
+//! meanwhile. So a burst of large requests waits in its client.
+
+use std::net::IpAddr;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+
+use super::codec::Decoder;
+use super::exchange::{Abort, RequestBody};
+use crate::service::{Budget, Error, Limits, Method, Mode, Permit};
+
+/// The memory of a decoded message beside its bytes.
+const MESSAGE_BYTES: usize = 128;
+
+pub(super) struct Body<S> {
+    stream: S,
+    method: Method,
+    decoder: Decoder,
+    /// The client has sent its last byte.
+    has_ended: bool,
+    /// The fault of a message of a two-way stream. The messages before it are answered first.
+    pub(super) failure: Option<Abort>,
+    /// The bytes that were received and not returned to the client's window.
+    withheld_bytes: usize,
+    /// Covers the buffered bytes that `admission` does not.
+    buffered: Option<Permit>,
+    /// The memory of the messages that the service has not finished.
+    delivered_bytes: usize,
+    /// The last message that the service got holds `admission`.
+    is_admission_used: bool,
+    /// The client has got further window since the last tick.
+    has_moved: bool,
+    /// Covers a large message.
+    pub(super) admission: Option<Permit>,
+}
+
+/// The budgets from which the bodies of one connection take.
+pub(super) struct RequestBudgets {
+    pub(super) client: IpAddr,
+    pub(super) request_bytes: Budget,
+    pub(super) buffer_bytes: Budget,
+    pub(super) small_request_bytes: usize,
+    /// The work of decompressing and translating in this turn. Two kilobytes of gzip can hold the
+    /// largest message.
+    pub(super) work_bytes: usize,
+}
+
+impl<S: RequestBody> Body<S> {
+    pub(super) fn new(stream: S, method: Method, decoder: Decoder) -> Body<S> {
+        Body {
+            stream,
+            method,
+            decoder,
+            has_ended: false,
+            failure: None,
+            withheld_bytes: 0,
+            buffered: None,
+            delivered_bytes: 0,
+            is_admission_used: false,
+            has_moved: true,
+            admission: None,
+        }
+    }
+
+    /// Returns the only message of the body.
+    pub(super) fn poll_message(
+        &mut self,
+        budgets: &mut RequestBudgets,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Bytes, Abort>> {
+        let polled = self.poll_admitted(budgets, cx);
+        if polled.is_pending() {
+            self.charge(budgets)?;
+        }
+        polled.map_ok(|message| message.expect("a decoder refuses or supplies a missing one"))
+    }
+
+    /// Returns the messages of a two-way stream that have arrived, or none after the last one.
+    pub(super) fn poll_messages(
+        &mut self,
+        budgets: &mut RequestBudgets,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Vec<Bytes>, Abort>> {
+        if std::mem::take(&mut self.is_admission_used) {
+            self.admission = None;
+        }
+        self.delivered_bytes = 0;
+        let mut messages = Vec::new();
+        while messages.len() < Limits::MAX_BATCHED_MESSAGES && !self.is_admission_used {
+            let polled = self.poll_admitted(budgets, cx);
+            if !messages.is_empty()
+                && let Poll::Ready(Err(abort)) = polled
+            {
+                self.failure = Some(abort);
+                break;
+            }
+            match polled? {
+                Poll::Ready(Some(message)) => {
+                    self.is_admission_used = self.admission.is_some();
+                    self.delivered_bytes +=
+                        MESSAGE_BYTES + message.len().min(budgets.small_request_bytes);
+                    messages.push(message);
+                }
+                Poll::Pending if messages.is_empty() => {
+                    self.charge(budgets)?;
+                    return Poll::Pending;
+                }
+                Poll::Ready(None) | Poll::Pending => break,
+            }
+        }
+        Poll::Ready(Ok(messages))
+    }
+
+    /// Buffers the bytes of a two-way stream that come before the service asks for them. The client
+    /// gets no further window meanwhile.
+    pub(super) fn hold(
+        &mut self,
+        budgets: &RequestBudgets,
+        cx: &mut Context<'_>,
+    ) -> Result<(), Abort> {
+        while !self.has_ended && self.read(cx)? {}
+        self.charge(budgets)
+    }
+
+    /// Returns whether an admitted message has made no progress since the last call, while others wait.
+    pub(super) fn blocks_others(&mut self) -> bool {
+        !std::mem::take(&mut self.has_moved)
+            && self.admission.as_ref().is_some_and(Permit::is_wanted)
+    }
+
+    fn charge(&mut self, budgets: &RequestBudgets) -> Result<(), Abort> {
+        let kept_bytes = self.decoder.keep();
+        let is_admitted = self.admission.as_ref().is_some_and(|permit| !permit.is_waiting());
+        let bytes = self.delivered_bytes + if is_admitted { 0 } else { kept_bytes };
+        let permit =
+            self.buffered.get_or_insert_with(|| budgets.buffer_bytes.permit(budgets.client));
+        if permit.resize_for(self.method.row().mode == Mode::Renew, bytes) {
+            Ok(())
+        } else {
+            Err(Error::Overloaded("too many large requests wait").into())
+        }
+    }
+
+    /// Reads the next bytes of the body. Returns false if none have arrived.
+    fn read(&mut self, cx: &mut Context<'_>) -> Result<bool, Abort> {
+        match self.stream.poll_data(cx)? {
+            Poll::Ready(Some(data)) => {
+                self.withheld_bytes += data.len();
+                self.decoder.push(data);
+                // The end nearly always comes with the message.
+                self.has_ended = self.stream.is_end();
+            }
+            Poll::Ready(None) => self.has_ended = true,
+            Poll::Pending => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    fn poll_admitted(
+        &mut self,
+        budgets: &mut RequestBudgets,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Option<Bytes>, Abort>> {
+        let (small_bytes, work_bytes) = (budgets.small_request_bytes, &mut budgets.work_bytes);
+        if *work_bytes >= Limits::MAX_MESSAGE_BYTES && self.decoder.translates() {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        let is_complete = loop {
+            let is_complete = self.decoder.is_complete(self.has_ended, work_bytes)?;
+            if is_complete || !self.read(cx)? {
+                break is_complete;
+            }
+        };
+        let needed_bytes = self.decoder.needed_bytes(small_bytes);
+        if needed_bytes > small_bytes || self.admission.is_some() {
+            let permit = || budgets.request_bytes.permit(budgets.client);
+            let permit = self.admission.get_or_insert_with(permit);
+            if !permit.acquire(needed_bytes) {
+                let waker = cx.waker().clone();
+                permit.enqueue(needed_bytes, || waker.wake());
+                return Poll::Pending;
+            }
+            self.decoder.reserve();
+        }
+        // The bytes of later messages stay withheld.
+        let released_bytes = self.withheld_bytes.saturating_sub(self.decoder.later_bytes());
+        self.stream.release(released_bytes)?;
+        self.withheld_bytes -= released_bytes;
+        self.has_moved |= released_bytes > 0;
+        if !is_complete {
+            return Poll::Pending;
+        }
+        let message = self.decoder.take(small_bytes, work_bytes)?;
+        if let (Some(permit), Some(message)) = (&mut self.admission, &message)
+            && self.decoder.translates()
+        {
+            permit.charge(self.method.decoded_bytes(message.len(), Some(message)));
+        }
+        Poll::Ready(Ok(message))
+    }
+}

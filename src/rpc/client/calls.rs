@@ -1,0 +1,585 @@
+//! The open calls of one connection.
+//!
+//! ```text
+//!             request complete            a response that fits the window
+//!  Receiving ------------------> Waiting ---------------------------------> ended
+//!                                   | any other output                        ^
+//!                                   v                                         |
+//!  a two-way stream -----------> Sending -------------------------------------+
+//! ```
+//!
+//! A call also ends when it is cancelled, at its deadline, or with the connection.
+//!
+//! A health page is a call that waits once for each of its checks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant};
+
+use bytes::{Bytes, BytesMut};
+use foldhash::fast::FixedState;
+use hashbrown::HashMap;
+use http::StatusCode;
+use http::request::Parts;
+
+use super::backend::{Backend, Inbox};
+use super::body::{Body, RequestBudgets};
+use super::call::{Call, Receiving, Sending, Waiting};
+use super::call_memory::CallMemory;
+use super::codec::Codec;
+use super::credential::CredentialReader;
+use super::exchange::{Abort, Responder};
+use super::grpc::framing::{PREFIX_BYTES, put_prefix};
+use super::observe::CallEnd;
+use super::outflow::Outflow;
+use super::port::{Port, Remote};
+use super::ready::ReadyStreams;
+use super::route::{CallOptions, Route, route};
+use super::slots::Usage;
+use super::streaming::{NextStep, Streaming};
+use super::{grpc, reply};
+use crate::service::{
+    Code, Encode, Error, Head, Input, Mode, Outcome, Output, Page, Permit, Request,
+    Response, Shape,
+};
+
+/// The size of the buffer that small responses are written into.
+const ANSWER_BLOCK_BYTES: usize = 4 << 10;
+
+/// All open calls of a connection. A token is in exactly one of the three tables.
+pub(super) struct Calls<B: Backend, R: Responder> {
+    port: Rc<Port<B>>,
+    remote: Remote,
+    credentials: CredentialReader,
+    inbox: Rc<Inbox>,
+    budgets: RequestBudgets,
+    memory: CallMemory,
+    /// Responses are encoded here and then split off.
+    out: BytesMut,
+    next_token: u64,
+    receiving: BTreeMap<u64, Receiving<R>>,
+    waiting: HashMap<u64, Waiting<R>, FixedState>,
+    sending: HashMap<u64, Box<Sending<R>>, FixedState>,
+    /// Those of `sending` that can make progress.
+    ready: Arc<ReadyStreams>,
+    /// The deadlines of the calls that have one, earliest first.
+    deadlines: BTreeSet<(Instant, u64)>,
+    is_draining: bool,
+    /// The bytes that the socket has room for in this pass. Responses beyond them wait in
+    /// `sending`.
+    room_bytes: usize,
+    /// The time for which bytes have waited in the socket while the client took none.
+    unread_ms: u64,
+    /// The start of this pass. One clock reading serves all calls that begin or end in it.
+    now: Instant,
+    /// See [`Usage::last`].
+    last_used: Instant,
+}
+
+impl<B: Backend, R: Responder> Calls<B, R> {
+    pub(super) fn new(port: Rc<Port<B>>, remote: Remote, accepted: Instant, waker: Waker) -> Self {
+        Calls {
+            remote,
+            credentials: CredentialReader::new(remote.user),
+            ready: ReadyStreams::new(waker.clone()),
+            inbox: Inbox::new(waker),
+            budgets: RequestBudgets {
+                client: remote.origin,
+                request_bytes: port.request_bytes.clone(),
+                buffer_bytes: port.buffer_bytes.clone(),
+                small_request_bytes: port.limits.small_request_bytes,
+                work_bytes: 0,
+            },
+            memory: CallMemory::new(&port.buffer_bytes, remote.origin),
+            out: BytesMut::new(),
+            next_token: 0,
+            receiving: BTreeMap::new(),
+            waiting: HashMap::default(),
+            sending: HashMap::default(),
+            deadlines: BTreeSet::new(),
+            is_draining: false,
+            room_bytes: 0,
+            unread_ms: 0,
+            now: accepted,
+            last_used: accepted,
+            port,
+        }
+    }
+
+    /// Returns true if outputs of the service wait to be written.
+    pub(super) fn has_outputs(&self) -> bool {
+        !self.inbox.is_empty()
+    }
+
+    /// Returns true if responses wait for room in the socket.
+    pub(super) fn is_held_back(&self) -> bool {
+        self.ready.len() > 0
+    }
+
+    /// Ends the calls that would last as long as their client wants, so that it resumes them elsewhere.
+    pub(super) fn drain(&mut self) {
+        self.is_draining = true;
+        let calls = self
+            .waiting
+            .values()
+            .map(|it| &it.call)
+            .chain(self.sending.values().map(|it| &it.call));
+        let endless = calls.filter(|call| call.options.method.is_endless()).map(|call| call.token);
+        for token in endless.collect::<Vec<_>>() {
+            self.abort(token, |_| Error::ShuttingDown.into());
+        }
+    }
+
+    pub(super) fn usage(&self, is_established: bool) -> Usage {
+        let is_busy =
+            !self.receiving.is_empty() || !self.waiting.is_empty() || !self.sending.is_empty();
+        Usage { is_established, is_busy, last: self.last_used }
+    }
+
+    /// Returns true if the socket should not be read: requests wait for admission, further ones
+    /// would soon be refused, and no call needs the client's frames to free its budget.
+    pub(super) fn is_congested(&self) -> bool {
+        let admissions = || self.receiving.values().filter_map(|it| it.body.admission.as_ref());
+        admissions().next().is_some()
+            && self.port.buffer_bytes.used() > self.port.limits.buffer_bytes / 8
+            && admissions().all(Permit::is_waiting)
+            && self
+                .sending
+                .values()
+                .all(|sending| sending.call.options.method.row().shape == Shape::Watch)
+    }
+
+    /// Returns the earliest deadline of all calls.
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        self.deadlines.first().map(|(deadline, _)| *deadline)
+    }
+
+    pub(super) fn begin_turn(&mut self) {
+        self.budgets.work_bytes = 0;
+    }
+
+    /// Begins another pass of the connection's turn. The socket has room for `room_bytes`.
+    pub(super) fn begin_pass(&mut self, now: Instant, room_bytes: usize) {
+        self.now = now;
+        self.room_bytes = room_bytes;
+    }
+
+    /// Returns true if the client has left more failures unread than its account holds.
+    pub(super) fn has_too_many_failures(&mut self, room_bytes: usize) -> bool {
+        if room_bytes > 0 {
+            self.memory.all_written();
+        }
+        self.memory.is_exhausted()
+    }
+
+    /// Accepts a new request and processes as much of its body as has arrived.
+    pub(super) fn open(&mut self, head: &Parts, body: R::Body, responder: R, cx: &mut Context<'_>) {
+        let route = route(head, &self.remote, &self.port.config, &mut self.credentials);
+        let options = match route {
+            Route::Call(options) => options,
+            Route::Page(_) | Route::Metrics => CallOptions::PAGE,
+            Route::Static(response) => return drop(self.reply(responder, *response)),
+            Route::Refusal(response) => {
+                self.port.observer.call_refused();
+                return drop(self.reply(responder, *response));
+            }
+        };
+        let mut call =
+            Call { token: 0, options, began: self.now, deadline: None, id: None, page: None };
+        self.begin(&mut call);
+        self.port.observer.call_began();
+        let row = options.method.row();
+        if !self.memory.admits(self.open_calls(), row.mode == Mode::Renew) {
+            let error = Error::Overloaded("too many calls of this client are open");
+            return self.fail(call, responder, error.into());
+        }
+        match route {
+            Route::Page(page) => return self.check(call, responder, page),
+            Route::Metrics => return self.send_metrics(call, responder),
+            _ => {}
+        }
+        let body =
+            Body::new(body, options.method, options.codec.decoder(options.method, &head.headers));
+        let receiving = Receiving { call, body, responder };
+        if row.shape == Shape::Duplex {
+            self.open_duplex(receiving)
+        } else {
+            self.receive(receiving, cx)
+        }
+    }
+
+    /// Continues the calls whose request is incomplete.
+    pub(super) fn poll_receiving(&mut self, cx: &mut Context<'_>) {
+        for (_, receiving) in std::mem::take(&mut self.receiving) {
+            self.receive(receiving, cx);
+        }
+    }
+
+    /// Handles the outputs of the service that have arrived.
+    pub(super) fn take_outputs(&mut self) {
+        while let Some((token, output)) = self.inbox.pop() {
+            if let Some(waiting) = self.waiting.remove(&token) {
+                self.answer(waiting, output);
+            } else if let Some(sending) = self.sending.remove(&token) {
+                self.queue(sending, output);
+            }
+        }
+    }
+
+    /// Continues the responses that are ready, while the socket has room.
+    pub(super) fn poll_sending(&mut self) {
+        for _ in 0..self.ready.len() {
+            if self.room_bytes == 0 {
+                return;
+            }
+            if let Some(sending) = self.ready.pop().and_then(|token| self.sending.remove(&token)) {
+                self.send(sending);
+            }
+        }
+    }
+
+    /// Ends the calls that the client has cancelled.
+    pub(super) fn end_cancelled(&mut self, cx: &mut Context<'_>) {
+        let receiving = self.receiving.iter_mut().map(|(token, it)| (*token, &mut it.responder));
+        let waiting = self.waiting.iter_mut().map(|(token, it)| (*token, &mut it.responder));
+        // The others are woken, unless the socket has no room.
+        let sending =
+            self.sending.iter_mut().take(if self.room_bytes == 0 { usize::MAX } else { 0 });
+        let sending = sending.filter_map(|(token, it)| {
+            it.streaming
+                .outflow
+                .responder
+                .is_cancelled(&mut Context::from_waker(&it.waker))
+                .then_some(*token)
+        });
+        let cancelled = receiving
+            .chain(waiting)
+            .filter_map(|(token, responder)| responder.is_cancelled(cx).then_some(token));
+        for token in cancelled.chain(sending).collect::<Vec<_>>() {
+            self.abort(token, |_| Abort::Gone);
+        }
+    }
+
+    /// Fails the calls whose deadline has passed.
+    pub(super) fn expire(&mut self, now: Instant) {
+        while let Some((deadline, token)) = self.deadlines.first().copied()
+            && deadline <= now
+        {
+            self.abort(token, |call| match call.id {
+                Some(_) => call.options.method.late().into(),
+                None => Error::DeadlineExceeded(Outcome::NotDone).into(),
+            });
+        }
+    }
+
+    /// Fails the calls that have waited too long for their client. `has_read` tells whether the client
+    /// has taken bytes from its socket since the last tick, or none wait. Returns true if it has taken
+    /// none for too long.
+    pub(super) fn tick(&mut self, has_read: bool) -> bool {
+        self.memory.shrink(self.open_calls());
+        let limits = self.port.limits;
+        let max_receiving = Duration::from_millis(limits.max_receiving_ms);
+        let unfinished = self.receiving.iter_mut().filter_map(|(token, it)| {
+            (it.body.blocks_others() || it.call.began + max_receiving < self.now).then_some(*token)
+        });
+        let unread = self.sending.iter_mut().filter_map(|(token, sending)| {
+            let Streaming { outflow, requests, .. } = &mut sending.streaming;
+            let blocks_others = requests.as_mut().is_some_and(Body::blocks_others);
+            (outflow.tick(limits.tick_ms) > limits.max_unread_stream_ms || blocks_others)
+                .then_some(*token)
+        });
+        for token in unfinished.chain(unread).collect::<Vec<_>>() {
+            self.abort(token, |call| match call.id {
+                Some(_) => call.options.method.unsent(Error::Unread).into(),
+                None => Error::Overloaded("timed out waiting for the request").into(),
+            });
+        }
+        self.unread_ms = if has_read { 0 } else { self.unread_ms + limits.tick_ms };
+        self.unread_ms > limits.max_unread_ms
+    }
+
+    /// Returns at least the number of open calls, with cancelled ones that the service works on.
+    fn open_calls(&self) -> usize {
+        self.receiving.len() + self.inbox.expected() + self.sending.len()
+    }
+}
+
+/// The transitions between the tables.
+impl<B: Backend, R: Responder> Calls<B, R> {
+    /// Gives a call a new token and its deadline.
+    fn begin(&mut self, call: &mut Call) {
+        call.token = self.next_token;
+        self.next_token += 1;
+        call.deadline =
+            call.options.timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+        self.deadlines.extend(call.deadline.map(|deadline| (deadline, call.token)));
+    }
+
+    fn receive(&mut self, mut receiving: Receiving<R>, cx: &mut Context<'_>) {
+        let Poll::Ready(message) = receiving.body.poll_message(&mut self.budgets, cx) else {
+            self.receiving.insert(receiving.call.token, receiving);
+            return;
+        };
+        let Receiving { mut call, body, responder } = receiving;
+        match message.and_then(|message| self.decode(&call, message)) {
+            Ok(request) => {
+                self.submit(&mut call, request, body.admission);
+                self.waiting.insert(call.token, Waiting { call, responder });
+            }
+            Err(abort) => self.fail(call, responder, abort),
+        }
+    }
+
+    fn open_duplex(&mut self, Receiving { mut call, body, responder }: Receiving<R>) {
+        match self.decode(&call, Bytes::new()) {
+            Ok(request) => {
+                self.submit(&mut call, request, None);
+                self.sending.insert(call.token, self.begin_sending(call, responder, Some(body)));
+            }
+            Err(abort) => self.fail(call, responder, abort),
+        }
+    }
+
+    fn decode(&self, call: &Call, message: Bytes) -> Result<Request, Abort> {
+        if self.is_draining && call.options.method.is_endless() {
+            return Err(Error::ShuttingDown.into());
+        }
+        Ok(call.options.method.decode(message)?)
+    }
+
+    fn submit(&self, call: &mut Call, request: Request, permit: Option<Permit>) {
+        let head = Head {
+            client: self.remote.origin,
+            access: self.remote.access,
+            credential: call.options.credential,
+            timeout_ms: call.deadline.map(|deadline| (deadline - self.now).as_millis() as u64),
+            requires_leader: call.options.requires_leader,
+            copies_values: call.options.codec == Codec::Json,
+        };
+        let id = *call.id.insert(self.port.backend.router().open(&self.inbox, call.token, permit));
+        self.port.backend.send(id, Input::Open(head, request));
+    }
+
+    /// Makes the next check of a page, or sends the page after the last one.
+    fn check(&mut self, mut call: Call, responder: R, page: Box<Page>) {
+        let Some((request, requires_leader)) = page.next_request() else {
+            let (status, end) = match page.is_healthy() {
+                true => (StatusCode::OK, CallEnd::Succeeded),
+                false => (StatusCode::SERVICE_UNAVAILABLE, CallEnd::Failed(Code::Unavailable)),
+            };
+            let content_type = if page.is_json() { reply::JSON } else { reply::TEXT };
+            let sent = self.reply(responder, reply::whole(status, content_type, page.body()));
+            return self.end(&call, sent.map_or(CallEnd::Cancelled, |()| end));
+        };
+        self.close(&call, true);
+        let timeout = Some(Duration::from_millis(Page::TIMEOUT_MS));
+        (call.page, call.options) =
+            (Some(page), CallOptions { timeout, requires_leader, ..call.options });
+        self.begin(&mut call);
+        self.submit(&mut call, request, None);
+        self.waiting.insert(call.token, Waiting { call, responder });
+    }
+
+    fn send_metrics(&mut self, call: Call, mut responder: R) {
+        let text = Bytes::from(self.port.observer.metrics_text());
+        if responder
+            .begin(reply::head(StatusCode::OK, reply::METRICS, Some(text.len())), false)
+            .is_err()
+        {
+            return self.end(&call, CallEnd::Cancelled);
+        }
+        let mut sending = self.begin_sending(call, responder, None);
+        let Streaming { outflow, then, buffer, .. } = &mut sending.streaming;
+        buffer.charge(text.len());
+        outflow.waiting.extend(Some(text).filter(|text| !text.is_empty()));
+        (outflow.has_begun, *then) = (true, NextStep::Finish);
+        self.sending.insert(sending.call.token, sending);
+    }
+
+    /// Handles the first output of the service.
+    fn answer(&mut self, Waiting { mut call, responder }: Waiting<R>, output: Output) {
+        match (output, call.page.take()) {
+            (output, Some(mut page)) => {
+                // Only the size of a value makes a response large, and a check reads none.
+                page.record(if let Output::End(result) = output { result } else { Ok(None) });
+                self.check(call, responder, page);
+            }
+            (Output::End(Err(error)), None) => self.fail(call, responder, error.into()),
+            (output, None) => self.respond(call, responder, output),
+        }
+    }
+
+    /// Begins a response. Most of gRPC fit the client's window, and are sent whole.
+    fn respond(&mut self, call: Call, mut responder: R, output: Output) {
+        let mut has_begun = false;
+        if let Output::End(Ok(Some(response))) | Output::Last(response) = &output
+            && call.options.codec != Codec::Json
+            && call.options.method.row().shape == Shape::Unary
+        {
+            if responder.begin(grpc::head(), false).is_err() {
+                return self.end(&call, CallEnd::Cancelled);
+            }
+            has_begun = true;
+            let bytes = PREFIX_BYTES + response.len_bytes();
+            if bytes <= self.room_bytes && responder.admits(bytes) {
+                let sent =
+                    responder.end(self.encode_whole(response, bytes), Some(grpc::trailers(None)));
+                return self.end(&call, sent.map_or(CallEnd::Cancelled, |()| CallEnd::Succeeded));
+            }
+        }
+        let mut sending = self.begin_sending(call, responder, None);
+        sending.streaming.outflow.has_begun = has_begun;
+        self.queue(sending, output);
+    }
+
+    fn encode_whole(&mut self, response: &Response, bytes: usize) -> Bytes {
+        self.room_bytes -= bytes;
+        if self.out.capacity() < bytes {
+            self.out.reserve(bytes.max(ANSWER_BLOCK_BYTES));
+        }
+        response.put(&mut self.out, put_prefix);
+        self.out.split().freeze()
+    }
+
+    fn begin_sending(
+        &self,
+        call: Call,
+        responder: R,
+        requests: Option<Body<R::Body>>,
+    ) -> Box<Sending<R>> {
+        let CallOptions { method, codec, .. } = call.options;
+        let streaming = Streaming {
+            outflow: Outflow::new(responder, codec.encoder(method, &self.port.limits)),
+            response: None,
+            then: NextStep::Wait,
+            requests,
+            is_receiving: false,
+            buffer: self.port.buffer_bytes.permit(self.remote.origin),
+        };
+        let waker = self.ready.waker(call.token);
+        waker.wake_by_ref();
+        Box::new(Sending { call, streaming, waker })
+    }
+
+    /// Queues an output for [`poll_sending`](Calls::poll_sending).
+    fn queue(&mut self, mut sending: Box<Sending<R>>, output: Output) {
+        let streaming = &mut sending.streaming;
+        (streaming.response, streaming.then) = match output {
+            Output::More(response) => (Some(response), NextStep::Credit),
+            Output::Last(response) => (Some(response), NextStep::Finish),
+            Output::Receive => {
+                streaming.is_receiving = true;
+                (streaming.response.take(), streaming.then)
+            }
+            Output::End(Ok(response)) => (response, NextStep::Finish),
+            Output::End(Err(error)) => return self.finish(*sending, Err(error.into())),
+        };
+        // The service counts only large responses. If the client leaves too many small ones unread, its
+        // next calls are refused.
+        let bytes = streaming.response.as_ref().map(Encode::len_bytes);
+        if let Some(bytes) = bytes.filter(|bytes| *bytes <= self.port.limits.small_response_bytes) {
+            streaming.buffer.charge(bytes);
+        }
+        sending.waker.wake_by_ref();
+        self.sending.insert(sending.call.token, sending);
+    }
+
+    fn send(&mut self, mut sending: Box<Sending<R>>) {
+        let Sending { call, streaming, waker } = &mut *sending;
+        let cx = &mut Context::from_waker(waker);
+        if streaming.outflow.responder.is_cancelled(cx) {
+            return self.finish(*sending, Err(Abort::Gone));
+        }
+        let moved_before = streaming.outflow.moved_bytes;
+        let polled = loop {
+            match streaming.poll(call.options.method, &mut self.budgets, cx) {
+                Poll::Ready(Ok(Some(input))) => {
+                    self.port.backend.send(call.id.expect("the service has the call"), input)
+                }
+                polled => break polled,
+            }
+        };
+        let moved_bytes = streaming.outflow.moved_bytes - moved_before;
+        self.room_bytes = self.room_bytes.saturating_sub(moved_bytes);
+        match polled {
+            Poll::Pending => drop(self.sending.insert(call.token, sending)),
+            Poll::Ready(end) => self.finish(*sending, end.map(drop)),
+        }
+    }
+
+    /// Ends the open call `token`, in whichever table it is.
+    fn abort(&mut self, token: u64, cause: impl FnOnce(&Call) -> Abort) {
+        if let Some(Receiving { call, responder, .. }) = self.receiving.remove(&token) {
+            let abort = cause(&call);
+            self.fail(call, responder, abort);
+        } else if let Some(waiting) = self.waiting.remove(&token) {
+            match cause(&waiting.call) {
+                Abort::Failed(error) => self.answer(waiting, Output::End(Err(error))),
+                Abort::Gone => self.end(&waiting.call, CallEnd::Cancelled),
+            }
+        } else {
+            let sending = self.sending.remove(&token).expect("the call is open");
+            let abort = cause(&sending.call);
+            self.finish(*sending, Err(abort));
+        }
+    }
+
+    /// Ends a call whose response has not begun.
+    fn fail(&mut self, call: Call, responder: R, abort: Abort) {
+        let Abort::Failed(error) = abort else { return self.end(&call, CallEnd::Cancelled) };
+        let CallOptions { method, codec, .. } = call.options;
+        let status = codec.status(method, &error);
+        let sent = self.reply(responder, codec.failure(&status, call.id.map(|_| method)));
+        self.end(&call, sent.map_or(CallEnd::Cancelled, |()| CallEnd::Failed(status.code)));
+    }
+
+    /// Sends a small response, whether or not the client reads.
+    fn reply(&mut self, responder: R, response: http::Response<Bytes>) -> Result<(), Abort> {
+        if self.room_bytes == 0 {
+            self.memory.keep_failure();
+        }
+        self.last_used = self.now;
+        responder.reply(response)
+    }
+
+    /// Ends a call of `sending`.
+    fn finish(&mut self, Sending { call, streaming, .. }: Sending<R>, result: Result<(), Abort>) {
+        let (outflow, CallOptions { method, codec, .. }) = (streaming.outflow, call.options);
+        let failure = match result {
+            Ok(()) => None,
+            Err(Abort::Failed(error)) if outflow.has_begun => Some(codec.status(method, &error)),
+            Err(abort) => return self.fail(call, outflow.responder, abort),
+        };
+        let end =
+            failure.as_ref().map_or(CallEnd::Succeeded, |status| CallEnd::Failed(status.code));
+        self.end(&call, outflow.finish(failure.as_ref()).map_or(CallEnd::Cancelled, |()| end));
+    }
+
+    /// Closes and counts a call that has left its table.
+    fn end(&mut self, call: &Call, end: CallEnd) {
+        self.close(call, end == CallEnd::Succeeded);
+        self.last_used = self.now;
+        self.port.observer.call_ended(call.options.method, end, self.now - call.began);
+    }
+
+    /// Removes the deadline of a call, and tells the service unless that has ended it.
+    fn close(&mut self, call: &Call, is_sent: bool) {
+        if let Some(deadline) = call.deadline {
+            self.deadlines.remove(&(deadline, call.token));
+        }
+        if let Some(id) = call.id.filter(|id| self.port.backend.router().close(*id)) {
+            self.port.backend.send(id, if is_sent { Input::Close } else { Input::Cancel });
+        }
+    }
+}
+
+impl<B: Backend, R: Responder> Drop for Calls<B, R> {
+    fn drop(&mut self) {
+        let open = self.receiving.keys().chain(self.waiting.keys()).chain(self.sending.keys());
+        for token in open.copied().collect::<Vec<_>>() {
+            self.abort(token, |_| Abort::Gone);
+        }
+    }
+}

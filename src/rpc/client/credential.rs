@@ -1,0 +1,71 @@
+//! Reads the credential of a call from its headers.
+
+use http::HeaderMap;
+use http::header::AUTHORIZATION;
+
+use crate::service::Credential;
+use crate::types::NameHash;
+
+/// Reads the credentials of the gRPC calls of one connection.
+pub(super) struct CredentialReader {
+    /// The common name of the client's certificate.
+    name: Option<NameHash>,
+    /// The last token, and its text. Most calls repeat it.
+    last: Option<(Box<[u8]>, Credential)>,
+}
+
+impl CredentialReader {
+    pub(super) fn new(name: Option<NameHash>) -> CredentialReader {
+        CredentialReader { name, last: None }
+    }
+
+    /// Returns the credential of a call. A token wins over the common name.
+    pub(super) fn read(&mut self, headers: &HeaderMap) -> Credential {
+        // A call has few headers. Comparing their names is faster than hashing one.
+        let token = headers.iter().find(|(name, _)| name.as_str() == "token").map(|it| it.1);
+        let Some(text) = token.or_else(|| headers.get(AUTHORIZATION)).map(|it| it.as_bytes())
+        else {
+            // A gateway in front of this server would lend its certificate to all its clients.
+            let name = self.name.filter(|_| !headers.contains_key("grpcgateway-accept"));
+            return name.map_or(Credential::None, Credential::Name);
+        };
+        if let Some((last, credential)) = &self.last
+            && **last == *text
+        {
+            return *credential;
+        }
+        let credential = Credential::of_header(text);
+        if let Credential::Token(_) = credential {
+            self.last = Some((text.into(), credential));
+        }
+        credential
+    }
+}
+
+/// Returns the credential of a call of the gateway. A certificate never counts: a browser sends it
+/// for any page.
+pub(super) fn of_http(headers: &HeaderMap) -> Credential {
+    let value = headers.get("grpc-metadata-token").or_else(|| headers.get(AUTHORIZATION));
+    value.map_or(Credential::None, |value| Credential::of_header(value.as_bytes()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_call_has_its_own_token_or_else_the_name_of_its_connection() {
+        let mut reader = CredentialReader::new(Some(NameHash::of("alice")));
+        let mut read = |name: &'static str, value: &str| {
+            let header = (name.parse().unwrap(), value.parse().unwrap());
+            reader.read(&HeaderMap::from_iter([header]))
+        };
+        let token = "A".repeat(54);
+        assert!(matches!(read("token", &token), Credential::Token(_)));
+        assert!(matches!(read("token", &token), Credential::Token(_)));
+        assert!(matches!(read("token", &token[1..]), Credential::Malformed));
+        assert!(matches!(read("other", &token), Credential::Name(_)));
+        assert!(matches!(read("grpcgateway-accept", "*/*"), Credential::None));
+        assert!(matches!(read("authorization", &format!("Bearer {token}")), Credential::Token(_)));
+    }
+}

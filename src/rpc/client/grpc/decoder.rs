@@ -1,0 +1,97 @@
+//! Splits a request body into messages, and decompresses them.
+
+use std::io::Read;
+
+use bytes::Bytes;
+use flate2::bufread::MultiGzDecoder;
+
+use super::framing::{Announced, Assembler, FramingError, PREFIX_BYTES};
+use crate::service::{Error, Limits, Method, Mode, Shape};
+
+/// The most bytes to which gzip expands one.
+const MAX_INFLATION: usize = 1032;
+/// Preparing to decompress a message takes about as long as decompressing this many bytes.
+const INFLATION_START_BYTES: usize = 16 << 10;
+
+/// See [`Decoder`](crate::rpc::client::codec::Decoder), which describes the methods.
+pub(in crate::rpc::client) struct GrpcDecoder {
+    method: Method,
+    pub(in crate::rpc::client) is_gzip: bool,
+    pub(in crate::rpc::client) assembler: Assembler,
+    /// The prefix of the next message, as of the last call of `is_complete`.
+    next: Option<Announced>,
+}
+
+impl GrpcDecoder {
+    pub(in crate::rpc::client) fn new(method: Method, is_gzip: bool) -> GrpcDecoder {
+        GrpcDecoder { method, is_gzip, assembler: Assembler::default(), next: None }
+    }
+
+    pub(in crate::rpc::client) fn is_complete(&mut self, has_ended: bool) -> Result<bool, Error> {
+        self.next = self.assembler.announced()?;
+        let (buffered, needed) = (self.assembler.buffered_bytes(), self.framed_bytes());
+        let is_only = self.method.row().shape != Shape::Duplex;
+        let fault = match self.next {
+            _ if is_only && buffered > needed => FramingError::Surplus,
+            Some(next) if next.is_compressed && !self.is_gzip => FramingError::Compressed,
+            _ if buffered >= needed => return Ok(has_ended || !is_only),
+            _ if has_ended && buffered > 0 => FramingError::Truncated,
+            _ if has_ended && is_only => FramingError::Missing,
+            _ => return Ok(has_ended),
+        };
+        Err(fault.into())
+    }
+
+    pub(in crate::rpc::client) fn needed_bytes(&self, small_bytes: usize) -> usize {
+        let Some(Announced { bytes, is_compressed }) = self.next else { return 0 };
+        match self.assembler.peek(bytes) {
+            _ if is_compressed && self.is_renewal() => bytes,
+            _ if is_compressed => self
+                .method
+                .decoded_bytes(Limits::MAX_MESSAGE_BYTES.min(bytes * MAX_INFLATION), None),
+            None if bytes <= small_bytes => bytes,
+            message => self.method.decoded_bytes(bytes, message),
+        }
+    }
+
+    pub(in crate::rpc::client) fn reserve(&mut self) {
+        self.next.into_iter().for_each(|next| self.assembler.reserve(next.bytes));
+    }
+
+    pub(in crate::rpc::client) fn later_bytes(&self) -> usize {
+        self.assembler.buffered_bytes().saturating_sub(self.framed_bytes())
+    }
+
+    pub(in crate::rpc::client) fn take(
+        &mut self,
+        small_bytes: usize,
+        work_bytes: &mut usize,
+    ) -> Result<Option<Bytes>, Error> {
+        let message = self.assembler.next_message()?;
+        let Some(compressed) =
+            message.as_ref().filter(|_| self.next.is_some_and(|it| it.is_compressed))
+        else {
+            return Ok(message);
+        };
+        let max_bytes = if self.is_renewal() { small_bytes } else { Limits::MAX_MESSAGE_BYTES };
+        let mut message = Vec::new();
+        let result =
+            MultiGzDecoder::new(&**compressed).take(max_bytes as u64 + 1).read_to_end(&mut message);
+        *work_bytes += message.len().max(INFLATION_START_BYTES);
+        result.map_err(|error| Error::MalformedMessage(format!("gzip: {error}")))?;
+        if message.len() > max_bytes {
+            return Err(Error::MessageTooLarge(message.len()));
+        }
+        Ok(Some(message.into_boxed_slice().into()))
+    }
+
+    /// Returns the size of the next message with its prefix, or the greatest size if that is unknown.
+    fn framed_bytes(&self) -> usize {
+        self.next.map_or(usize::MAX, |next| PREFIX_BYTES + next.bytes)
+    }
+
+    /// Renewals of leases are small, and must not wait for large requests.
+    fn is_renewal(&self) -> bool {
+        self.method.row().mode == Mode::Renew
+    }
+}

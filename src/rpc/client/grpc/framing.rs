@@ -1,0 +1,232 @@
+//! gRPC message framing. Assembles messages from DATA frames that may split them anywhere.
+//!
+//! ```text
+//!  +------------+-----------------+-------------+
+//!  | compressed | length          | message ... |     repeated, back to back
+//!  +------------+-----------------+-------------+
+//!     u8, 0 or 1    u32 big-endian    `length` bytes
+//! ```
+//!
+//! A message that lies within one DATA frame, as nearly all do, is returned without a copy.
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use thiserror::Error;
+
+use crate::service::{self, Limits};
+
+/// The length of the prefix of each message.
+pub(in crate::rpc::client) const PREFIX_BYTES: usize = 5;
+
+/// The prefix of a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::rpc::client) struct Announced {
+    pub(in crate::rpc::client) bytes: usize,
+    pub(in crate::rpc::client) is_compressed: bool,
+}
+
+/// The reason why a request body is invalid.
+#[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
+pub(in crate::rpc::client) enum FramingError {
+    /// The length in the prefix is over [`Limits::MAX_MESSAGE_BYTES`]. The message was not read.
+    #[error("the message has {0} bytes")]
+    TooLarge(usize),
+    /// The compressed flag is set, but the call has no `grpc-encoding`.
+    #[error("the message is marked compressed, and the call names no grpc-encoding")]
+    Compressed,
+    /// The flag byte is neither 0 nor 1.
+    #[error("the message begins with the flag byte {0}, it must be 0 or 1")]
+    Flag(u8),
+    /// The body ended inside a message.
+    #[error("the body ends inside a message")]
+    Truncated,
+    /// The body has no message.
+    #[error("the body holds no message, this call takes one")]
+    Missing,
+    /// The body has more than one message, and the call takes one.
+    #[error("the body holds more than one message, this call takes one")]
+    Surplus,
+}
+
+impl From<FramingError> for service::Error {
+    fn from(error: FramingError) -> service::Error {
+        match error {
+            FramingError::TooLarge(bytes) => service::Error::MessageTooLarge(bytes),
+            other => service::Error::ProtocolViolation(other.to_string()),
+        }
+    }
+}
+
+/// Collects the bytes of a body and splits them into messages.
+#[derive(Debug, Default)]
+pub(in crate::rpc::client) struct Assembler {
+    /// The latest DATA frame, if no older bytes are left. Empty unless `partial` is empty.
+    fresh: Bytes,
+    /// The start of a message that spans several DATA frames.
+    partial: BytesMut,
+}
+
+impl Assembler {
+    /// Appends the payload of the next DATA frame.
+    pub(in crate::rpc::client) fn push(&mut self, data: Bytes) {
+        if self.fresh.is_empty() && self.partial.is_empty() {
+            self.fresh = data;
+            return;
+        }
+        self.partial.extend_from_slice(&std::mem::take(&mut self.fresh));
+        self.partial.extend_from_slice(&data);
+    }
+
+    /// Copies the buffered bytes, because the rest of the message may come late. They may share a much
+    /// larger buffer. Returns their number.
+    pub(in crate::rpc::client) fn keep(&mut self) -> usize {
+        self.partial.extend_from_slice(&std::mem::take(&mut self.fresh));
+        self.partial.len()
+    }
+
+    /// Allocates the buffer of an incomplete message once, in its final size.
+    pub(in crate::rpc::client) fn reserve(&mut self, message_bytes: usize) {
+        let framed_bytes = PREFIX_BYTES + message_bytes;
+        if self.buffered_bytes() < framed_bytes {
+            self.partial.reserve(framed_bytes - self.partial.len());
+        }
+    }
+
+    /// Returns the next message without its prefix, or `None` if more bytes are needed.
+    ///
+    /// # Errors
+    /// When the prefix is invalid. The rest of the body cannot be read then.
+    pub(in crate::rpc::client) fn next_message(&mut self) -> Result<Option<Bytes>, FramingError> {
+        let Some(Announced { bytes: length, .. }) = self.announced()? else { return Ok(None) };
+        if self.buffered_bytes() < PREFIX_BYTES + length {
+            return Ok(None);
+        }
+        let mut message = match self.partial.is_empty() {
+            true => self.fresh.split_to(PREFIX_BYTES + length),
+            false => self.partial.split_to(PREFIX_BYTES + length).freeze(),
+        };
+        if self.partial.is_empty() {
+            // Its buffer may be as large as the largest message.
+            self.partial = BytesMut::new();
+        }
+        message.advance(PREFIX_BYTES);
+        Ok(Some(message))
+    }
+
+    /// Returns the next message, which has this length, if it is complete.
+    pub(in crate::rpc::client) fn peek(&self, message_bytes: usize) -> Option<&[u8]> {
+        self.buffered().get(PREFIX_BYTES..PREFIX_BYTES + message_bytes)
+    }
+
+    fn buffered(&self) -> &[u8] {
+        if self.partial.is_empty() { &self.fresh } else { &self.partial }
+    }
+
+    /// Returns the number of buffered bytes that belong to no complete message yet.
+    #[must_use]
+    pub(in crate::rpc::client) fn buffered_bytes(&self) -> usize {
+        self.fresh.len() + self.partial.len()
+    }
+
+    /// Returns the current prefix, or `None` if the prefix is incomplete.
+    pub(in crate::rpc::client) fn announced(&self) -> Result<Option<Announced>, FramingError> {
+        let mut bytes = self.buffered();
+        if bytes.len() < PREFIX_BYTES {
+            return Ok(None);
+        }
+        let is_compressed = match bytes.get_u8() {
+            flag @ (0 | 1) => flag == 1,
+            flag => return Err(FramingError::Flag(flag)),
+        };
+        let length = bytes.get_u32() as usize;
+        if length > Limits::MAX_MESSAGE_BYTES {
+            Err(FramingError::TooLarge(length))
+        } else {
+            Ok(Some(Announced { bytes: length, is_compressed }))
+        }
+    }
+}
+
+/// Writes the prefix of a message of `length` bytes, which the caller appends.
+///
+/// # Panics
+/// When the length does not fit 32 bits. Responses are far smaller.
+pub(in crate::rpc::client) fn put_prefix(out: &mut BytesMut, length: usize) {
+    out.put_u8(0);
+    out.put_u32(u32::try_from(length).expect("an answer is bounded far below 4 GiB"));
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn framed(messages: &[Vec<u8>]) -> Bytes {
+        let mut out = BytesMut::new();
+        for message in messages {
+            put_prefix(&mut out, message.len());
+            out.put_slice(message);
+        }
+        out.freeze()
+    }
+
+    #[test]
+    fn a_message_in_one_frame_is_not_copied() {
+        let body = framed(&[b"hello".to_vec()]);
+        let mut assembler = Assembler::default();
+        assembler.push(body.clone());
+        let message = assembler.next_message().unwrap().unwrap();
+        assert_eq!(message, "hello");
+        assert_eq!(message.as_ptr(), body[PREFIX_BYTES..].as_ptr());
+        assert_eq!(assembler.buffered_bytes(), 0);
+    }
+
+    #[test]
+    fn a_length_over_the_limit_is_refused_before_the_message_arrives() {
+        let mut assembler = Assembler::default();
+        assembler.push(Bytes::from_static(&[0, 0xff, 0xff, 0xff, 0xff]));
+        assert_eq!(assembler.next_message(), Err(FramingError::TooLarge(0xffff_ffff)));
+    }
+
+    #[test]
+    fn an_unknown_flag_is_refused() {
+        let mut assembler = Assembler::default();
+        assembler.push(Bytes::from_static(&[2, 0, 0, 0, 0]));
+        assert_eq!(assembler.next_message(), Err(FramingError::Flag(2)));
+    }
+
+    proptest! {
+        #[test]
+        fn any_split_of_a_body_gives_the_same_messages(
+            messages in vec(vec(any::<u8>(), 0..40), 0..6),
+            cuts in vec(any::<prop::sample::Index>(), 0..12),
+        ) {
+            let mut rest = framed(&messages);
+            let mut cuts: Vec<usize> = cuts.iter().map(|cut| cut.index(rest.len() + 1)).collect();
+            cuts.sort_unstable();
+            let mut assembler = Assembler::default();
+            let mut read = Vec::new();
+            let mut taken = 0;
+            for cut in cuts.into_iter().chain([usize::MAX]) {
+                let end = cut.min(taken + rest.len());
+                assembler.push(rest.split_to(end - taken));
+                taken = end;
+                while let Some(message) = assembler.next_message().unwrap() {
+                    read.push(message.to_vec());
+                }
+            }
+            prop_assert_eq!(read, messages);
+            prop_assert_eq!(assembler.buffered_bytes(), 0);
+        }
+
+        #[test]
+        fn garbage_never_panics(frames in vec(vec(any::<u8>(), 0..20), 0..6)) {
+            let mut assembler = Assembler::default();
+            for frame in frames {
+                assembler.push(Bytes::from(frame));
+                while let Ok(Some(_)) = assembler.next_message() {}
+            }
+        }
+    }
+}

@@ -1,0 +1,11 @@
+//! The codec of gRPC (`PROTOCOL-HTTP2.md` of the gRPC project).
+//!
+//! A call is a stream of HTTP/2. Its request is HEADERS and DATA. Its response is HEADERS, DATA and
+//! trailing HEADERS with the status.
+
+mod decoder;
+pub(super) mod framing;
+mod trailers;
+
+pub(super) use decoder::GrpcDecoder;
+pub(super) use trailers::{failure, head, trailers};

@@ -1,0 +1,175 @@
+//! Encodes a status as the header fields that end every gRPC response.
+//!
+//! ```text
+//!  grpc-status               decimal code, 0 for success
+//!  grpc-message              text for people, percent-encoded
+//!  grpc-status-details-bin   google.rpc.Status as protobuf, base64 without padding
+//! ```
+
+use std::collections::BTreeMap;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
+use bytes::Bytes;
+use http::Response;
+use http::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
+use prost::Message;
+use prost_types::{Any, Duration};
+
+use crate::proto::google::rpc;
+use crate::service::{Code, Status};
+
+/// The domain of every `ErrorInfo` of this server.
+const ERROR_DOMAIN: &str = "mokv";
+
+/// Lists the supported encodings for a client that used another one.
+const GRPC_ACCEPT_ENCODING: HeaderName = HeaderName::from_static("grpc-accept-encoding");
+const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
+const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
+const GRPC_STATUS_DETAILS: HeaderName = HeaderName::from_static("grpc-status-details-bin");
+
+const APPLICATION_GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
+const STATUS_OK: HeaderValue = HeaderValue::from_static("0");
+
+/// The longest message that is sent, in bytes before percent-encoding. A message may quote client
+/// input, and the trailers must fit the client's header list limit (8 KiB is common).
+const MAX_STATUS_MESSAGE_BYTES: usize = 1 << 10;
+
+/// Returns the head of a response.
+pub(in crate::rpc::client) fn head() -> Response<()> {
+    let mut head = Response::new(());
+    *head.headers_mut() = HeaderMap::with_capacity(1);
+    head.headers_mut().insert(CONTENT_TYPE, APPLICATION_GRPC);
+    head
+}
+
+/// Returns the trailers of a success, or of a failure.
+pub(in crate::rpc::client) fn trailers(failure: Option<&Status>) -> HeaderMap {
+    let mut trailers = HeaderMap::with_capacity(1);
+    match failure {
+        Some(status) => put_status(status, &mut trailers),
+        None => drop(trailers.insert(GRPC_STATUS, STATUS_OK)),
+    }
+    trailers
+}
+
+/// Returns a failure that is a single HEADERS frame ("Trailers-Only").
+pub(in crate::rpc::client) fn failure(status: &Status) -> Response<Bytes> {
+    let mut response = head().map(|()| Bytes::new());
+    put_status(status, response.headers_mut());
+    if status.code == Code::Unimplemented {
+        response
+            .headers_mut()
+            .insert(GRPC_ACCEPT_ENCODING, HeaderValue::from_static("identity,gzip"));
+    }
+    response
+}
+
+/// Adds the header fields of a failure.
+fn put_status(status: &Status, trailers: &mut HeaderMap) {
+    let message = shortened(&status.message);
+    trailers.insert(GRPC_STATUS, HeaderValue::from(status.code as u16));
+    trailers.insert(GRPC_MESSAGE, header_value(percent_encoded(message)));
+    let details = STANDARD_NO_PAD.encode(details(status, message).encode_to_vec());
+    trailers.insert(GRPC_STATUS_DETAILS, header_value(details));
+}
+
+fn header_value(text: String) -> HeaderValue {
+    HeaderValue::try_from(text).expect("percent-encoding and base64 give printable ASCII only")
+}
+
+fn details(status: &Status, message: &str) -> rpc::Status {
+    let mut metadata: BTreeMap<String, String> =
+        status.metadata.iter().map(|(key, value)| ((*key).to_owned(), value.clone())).collect();
+    metadata.insert("outcome".to_owned(), <&str>::from(status.outcome).to_owned());
+    let info = rpc::ErrorInfo {
+        reason: status.reason.to_owned(),
+        domain: ERROR_DOMAIN.to_owned(),
+        metadata,
+    };
+    let mut details = vec![packed("google.rpc.ErrorInfo", &info)];
+    if let Some(retry_after_ms) = status.retry_after_ms {
+        let retry_delay = Some(Duration {
+            seconds: (retry_after_ms / 1_000).cast_signed(),
+            nanos: (retry_after_ms % 1_000 * 1_000_000) as i32,
+        });
+        details.push(packed("google.rpc.RetryInfo", &rpc::RetryInfo { retry_delay }));
+    }
+    rpc::Status { code: status.code as i32, message: message.to_owned(), details }
+}
+
+fn packed(name: &str, message: &impl Message) -> Any {
+    Any { type_url: format!("type.googleapis.com/{name}"), value: message.encode_to_vec() }
+}
+
+fn shortened(message: &str) -> &str {
+    &message[..message.floor_char_boundary(MAX_STATUS_MESSAGE_BYTES)]
+}
+
+/// Encodes `%` and all bytes but printable ASCII as `%XX`.
+fn percent_encoded(message: &str) -> String {
+    const HEX: &[u8; 16] = b"0123456789ABCDEF";
+    let mut out = String::with_capacity(message.len());
+    for byte in message.bytes() {
+        match byte {
+            b'%' | 0..0x20 | 0x7f.. => {
+                out.push('%');
+                out.push(char::from(HEX[usize::from(byte >> 4)]));
+                out.push(char::from(HEX[usize::from(byte & 15)]));
+            }
+            0x20..0x7f => out.push(char::from(byte)),
+        }
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::service::{Api, Error};
+
+    fn percent_decoded(text: &str) -> Vec<u8> {
+        let mut bytes = text.bytes();
+        let mut out = Vec::new();
+        while let Some(byte) = bytes.next() {
+            let mut hex = || char::from(bytes.next().unwrap()).to_digit(16).unwrap() as u8;
+            out.push(if byte == b'%' { hex() << 4 | hex() } else { byte });
+        }
+        out
+    }
+
+    #[test]
+    fn a_failure_has_a_code_details_and_a_retry_delay() {
+        let mut trailers = HeaderMap::new();
+        put_status(&Error::OutcomeUnknown.status(Api::Native), &mut trailers);
+        assert_eq!(trailers[GRPC_STATUS], "14");
+        let details = STANDARD_NO_PAD.decode(&trailers[GRPC_STATUS_DETAILS]).unwrap();
+        let details = rpc::Status::decode(details.as_slice()).unwrap();
+        assert_eq!(details.code, 14);
+        let info = rpc::ErrorInfo::decode(details.details[0].value.as_slice()).unwrap();
+        assert_eq!((info.reason.as_str(), info.domain.as_str()), ("OUTCOME_UNKNOWN", "mokv"));
+        assert_eq!(info.metadata["outcome"], "unknown");
+        let retry = rpc::RetryInfo::decode(details.details[1].value.as_slice()).unwrap();
+        assert_eq!(retry.retry_delay, Some(Duration { seconds: 0, nanos: 100_000_000 }));
+    }
+
+    #[test]
+    fn a_message_that_quotes_a_huge_input_is_cut_at_a_character() {
+        let mut trailers = HeaderMap::new();
+        put_status(&Error::UnknownMethod("ö".repeat(5_000)).status(Api::Native), &mut trailers);
+        let message = percent_decoded(trailers[GRPC_MESSAGE].to_str().unwrap());
+        assert!(message.len() <= MAX_STATUS_MESSAGE_BYTES);
+        assert!(String::from_utf8(message).unwrap().ends_with('ö'));
+    }
+
+    proptest! {
+        #[test]
+        fn percent_encoding_reads_back_and_is_printable(message in ".{0,60}") {
+            let encoded = percent_encoded(&message);
+            prop_assert!(encoded.bytes().all(|byte| (0x20..0x7f).contains(&byte)));
+            prop_assert_eq!(percent_decoded(&encoded), message.as_bytes());
+        }
+    }
+}

@@ -1,0 +1,370 @@
+//! Carries calls over HTTP/1, with hyper.
+//!
+//! HTTP/1 has no flow control of its own, so this module counts one window in each direction. A
+//! client cancels a call by closing its connection.
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
+
+use bytes::{Buf, Bytes};
+use http::{HeaderMap, Request, Response};
+use hyper::body::{Body, Frame, Incoming};
+use hyper::server::conn::http1;
+use hyper::service::Service;
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use super::backend::Backend;
+use super::calls::Calls;
+use super::connection::{ConnectionEnd, Transport};
+use super::exchange::{Abort, RequestBody, Responder};
+use super::slots::Usage;
+use crate::rpc::stream::Stream;
+use crate::service::{Error, Limits};
+
+/// The bytes of a request that are not released, and those of a response that are not written.
+const WINDOW_BYTES: usize = 16 << 10;
+/// The most bytes of one write to the socket.
+const WRITE_BYTES: usize = 64 << 10;
+
+pub(super) struct Http1 {
+    hyper: http1::Connection<TokioIo<HyperIo>, Requests>,
+    state: Rc<SocketState>,
+    stream: Rc<RefCell<Stream>>,
+    is_established: bool,
+}
+
+/// What hyper has done with the socket.
+#[derive(Default)]
+struct SocketState {
+    /// The request that it has just read, and the queue of its response.
+    request: Cell<Option<Box<(Request<Incoming>, Rc<ResponseQueue>)>>>,
+    /// Its last read waits, so it will notice the end of the stream.
+    is_reading: Cell<bool>,
+    /// Its last write waits.
+    is_blocked: Cell<bool>,
+    /// It has written since the last tick.
+    has_written: Cell<bool>,
+    /// A response was cut off, which only the end of the connection can tell.
+    is_aborted: Cell<bool>,
+}
+
+impl Http1 {
+    /// Creates the transport of a client that has sent `received` so far.
+    pub(super) fn new(stream: &Rc<RefCell<Stream>>, received: Vec<u8>) -> Http1 {
+        let (stream, state) = (Rc::clone(stream), Rc::new(SocketState::default()));
+        let io = HyperIo { stream: Rc::clone(&stream), state: Rc::clone(&state), received };
+        let hyper = http1::Builder::new()
+            .max_buf_size(Limits::MAX_HEAD_BYTES)
+            // Otherwise hyper would copy the chunks, and they would count as written.
+            .writev(true)
+            .title_case_headers(true)
+            .serve_connection(TokioIo::new(io), Requests(Rc::clone(&state)));
+        Http1 { hyper, state, stream, is_established: false }
+    }
+}
+
+impl Transport for Http1 {
+    type Responder = QueueResponder;
+
+    fn begin_turn(&mut self) {}
+
+    /// There is one response at a time, and it has its window.
+    fn room_bytes(&self) -> usize {
+        usize::MAX
+    }
+
+    fn poll<B: Backend>(
+        &mut self,
+        calls: &mut Calls<B, QueueResponder>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<(), ConnectionEnd>> {
+        if self.state.is_aborted.get() {
+            return Poll::Ready(Err(ConnectionEnd::Protocol("a response was cut off".to_owned())));
+        }
+        let polled = Pin::new(&mut self.hyper).poll(cx);
+        if polled.is_ready() {
+            // The last response may have been written just now.
+            calls.poll_sending();
+        } else if let Some((request, queue)) = self.state.request.take().map(|it| *it) {
+            self.is_established = true;
+            let (head, incoming) = request.into_parts();
+            let body = WindowedBody { incoming, withheld_bytes: 0, reader: None };
+            let (state, connection) = (Rc::clone(&self.state), cx.waker().clone());
+            calls.open(
+                &head,
+                body,
+                QueueResponder { queue, state, connection, is_in_chunk: false },
+                cx,
+            );
+        }
+        polled.map_err(|error| ConnectionEnd::Protocol(format!("HTTP/1: {error}")))
+    }
+
+    fn end_turn(&mut self, _: bool, _: &mut Context<'_>) -> Result<(), ConnectionEnd> {
+        Ok(())
+    }
+
+    fn is_established(&self) -> bool {
+        self.is_established
+    }
+
+    fn tick(
+        &mut self,
+        usage: Usage,
+        limits: &Limits,
+        _: &mut Context<'_>,
+    ) -> Result<bool, ConnectionEnd> {
+        let first_ms = if self.is_established { u64::MAX } else { Limits::HANDSHAKE_MS };
+        let max_idle = Duration::from_millis(limits.max_receiving_ms.min(first_ms));
+        if !usage.is_busy && usage.last.elapsed() >= max_idle {
+            return Err(ConnectionEnd::Idle);
+        }
+        // hyper misses the end of the stream while it holds bytes that it cannot use yet.
+        if !self.state.is_reading.get() && self.stream.borrow().socket().is_closed_by_peer() {
+            return Err(ConnectionEnd::Socket(io::ErrorKind::UnexpectedEof.into()));
+        }
+        Ok(self.state.has_written.take() || !self.state.is_blocked.get())
+    }
+
+    fn drain(&mut self) {
+        Pin::new(&mut self.hyper).graceful_shutdown();
+    }
+
+    fn evict(&mut self, _: &mut Context<'_>) {}
+}
+
+pub(super) struct WindowedBody {
+    incoming: Incoming,
+    withheld_bytes: usize,
+    /// Woken when the window opens.
+    reader: Option<Waker>,
+}
+
+impl RequestBody for WindowedBody {
+    fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Abort>>> {
+        if self.withheld_bytes >= WINDOW_BYTES {
+            self.reader = Some(cx.waker().clone());
+            return Poll::Pending;
+        }
+        let frame = Pin::new(&mut self.incoming).poll_frame(cx);
+        let data = frame.map_ok(|frame| frame.into_data().unwrap_or_default());
+        if let Poll::Ready(Some(Ok(data))) = &data {
+            self.withheld_bytes += data.len();
+        }
+        data.map_err(|error| Error::MalformedMessage(error.to_string()).into())
+    }
+
+    fn is_end(&self) -> bool {
+        self.incoming.is_end_stream()
+    }
+
+    fn release(&mut self, bytes: usize) -> Result<(), Abort> {
+        self.withheld_bytes -= bytes;
+        self.reader.take_if(|_| bytes > 0).into_iter().for_each(Waker::wake);
+        Ok(())
+    }
+}
+
+/// The part of a response that hyper has not written yet.
+#[derive(Default)]
+struct ResponseQueue {
+    head: Cell<Option<Response<()>>>,
+    chunks: RefCell<VecDeque<Bytes>>,
+    is_complete: Cell<bool>,
+    /// The size of `chunks`, and of those that hyper holds.
+    unwritten_bytes: Cell<usize>,
+    /// Woken when hyper writes.
+    sender: Cell<Option<Waker>>,
+}
+
+/// Fills a queue.
+pub(super) struct QueueResponder {
+    queue: Rc<ResponseQueue>,
+    state: Rc<SocketState>,
+    connection: Waker,
+    /// The chunk of the last `poll_send` is queued, and its caller has a rest.
+    is_in_chunk: bool,
+}
+
+impl QueueResponder {
+    fn push(&self, chunk: Bytes) {
+        self.queue.unwritten_bytes.update(|bytes| bytes + chunk.len());
+        self.queue.chunks.borrow_mut().extend(Some(chunk).filter(|chunk| !chunk.is_empty()));
+        self.connection.wake_by_ref();
+    }
+}
+
+impl Responder for QueueResponder {
+    type Body = WindowedBody;
+
+    fn begin(&mut self, head: Response<()>, is_end: bool) -> Result<(), Abort> {
+        self.queue.head.set(Some(head));
+        self.queue.is_complete.set(is_end);
+        self.connection.wake_by_ref();
+        Ok(())
+    }
+
+    fn admits(&mut self, bytes: usize) -> bool {
+        self.queue.unwritten_bytes.get() + bytes <= WINDOW_BYTES
+    }
+
+    fn poll_send(&mut self, chunk: &mut Bytes, cx: &mut Context<'_>) -> Poll<Result<(), Abort>> {
+        if !self.is_in_chunk {
+            self.push(chunk.clone());
+        }
+        let rest_bytes = self.queue.unwritten_bytes.get().saturating_sub(WINDOW_BYTES);
+        self.is_in_chunk = rest_bytes > 0;
+        if rest_bytes >= chunk.len() {
+            self.queue.sender.set(Some(cx.waker().clone()));
+            return Poll::Pending;
+        }
+        chunk.advance(chunk.len() - rest_bytes);
+        Poll::Ready(Ok(()))
+    }
+
+    fn end(self, last: Bytes, _: Option<HeaderMap>) -> Result<(), Abort> {
+        self.queue.is_complete.set(true);
+        self.push(last);
+        Ok(())
+    }
+
+    fn abort(self) {
+        self.state.is_aborted.set(true);
+        self.connection.wake();
+    }
+
+    fn is_cancelled(&mut self, _: &mut Context<'_>) -> bool {
+        false
+    }
+}
+
+/// Takes the requests from hyper.
+struct Requests(Rc<SocketState>);
+
+/// A queue as hyper sees it: first the future of the head, then the body. The responder wakes hyper.
+struct QueuedResponse(Rc<ResponseQueue>);
+
+/// A chunk that tells its queue how much of it is written.
+struct QueuedChunk(Bytes, Rc<ResponseQueue>);
+
+impl Service<Request<Incoming>> for Requests {
+    type Response = Response<QueuedResponse>;
+    type Error = Infallible;
+    type Future = QueuedResponse;
+
+    fn call(&self, request: Request<Incoming>) -> QueuedResponse {
+        let queue = Rc::new(ResponseQueue::default());
+        self.0.request.set(Some(Box::new((request, Rc::clone(&queue)))));
+        QueuedResponse(queue)
+    }
+}
+
+impl Future for QueuedResponse {
+    type Output = Result<Response<QueuedResponse>, Infallible>;
+
+    fn poll(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Self::Output> {
+        let Some(head) = self.0.head.take() else { return Poll::Pending };
+        Poll::Ready(Ok(head.map(|()| QueuedResponse(Rc::clone(&self.0)))))
+    }
+}
+
+impl Body for QueuedResponse {
+    type Data = QueuedChunk;
+    type Error = Infallible;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<QueuedChunk>, Infallible>>> {
+        match self.0.chunks.borrow_mut().pop_front() {
+            None if !self.0.is_complete.get() => Poll::Pending,
+            chunk => {
+                Poll::Ready(chunk.map(|it| Ok(Frame::data(QueuedChunk(it, Rc::clone(&self.0))))))
+            }
+        }
+    }
+}
+
+impl Buf for QueuedChunk {
+    fn remaining(&self) -> usize {
+        self.0.len()
+    }
+
+    fn chunk(&self) -> &[u8] {
+        &self.0
+    }
+
+    fn advance(&mut self, written_bytes: usize) {
+        self.0.advance(written_bytes);
+        self.1.unwritten_bytes.update(|bytes| bytes - written_bytes);
+        self.1.sender.take().into_iter().for_each(Waker::wake);
+    }
+}
+
+/// The socket below hyper.
+struct HyperIo {
+    stream: Rc<RefCell<Stream>>,
+    state: Rc<SocketState>,
+    /// The bytes that were read to find the version of HTTP.
+    received: Vec<u8>,
+}
+
+impl AsyncRead for HyperIo {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        out: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.received.is_empty() {
+            let read = self.stream.borrow_mut().poll_read(cx, out.initialize_unfilled());
+            self.state.is_reading.set(read.is_pending());
+            out.advance(ready!(read)?);
+        } else {
+            let (taken, rest) = self.received.split_at(self.received.len().min(out.remaining()));
+            out.put_slice(taken);
+            self.received = rest.to_vec();
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for HyperIo {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let written = self.stream.borrow_mut().poll_write(cx, bytes);
+        self.state.is_blocked.set(written.is_pending());
+        self.state.has_written.update(|has_written| has_written || written.is_ready());
+        written
+    }
+
+    /// Joins the slices, so that a head and small chunks take one packet.
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let mut joined = Vec::new();
+        for slice in slices {
+            joined.extend_from_slice(&slice[..slice.len().min(WRITE_BYTES - joined.len())]);
+        }
+        self.poll_write(cx, &joined)
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.stream.borrow_mut().poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.stream.borrow_mut().poll_close(cx)
+    }
+}

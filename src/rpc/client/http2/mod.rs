@@ -1,0 +1,20 @@
+//! Carries calls over HTTP/2, with `h2`. Its own limits are:
+//!
+//! ```text
+//!  bytes for the socket               256 KiB                the connection waits
+//!  silence in and after a handshake   10 s, 50 s             closed, logged
+//!  frames that belong to no call      some 8,000 in 5 s      ENHANCE_YOUR_CALM
+//! ```
+
+mod authority;
+mod frames;
+mod io;
+mod keepalive;
+mod stream;
+mod transport;
+
+/// The log filter of this module: any client can cause the warnings of `h2`, as often as it likes.
+pub(crate) const LOG_FILTER: &str = "h2=error";
+
+pub(super) use io::CorkedSocket;
+pub(super) use transport::Http2;

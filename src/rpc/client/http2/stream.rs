@@ -1,0 +1,98 @@
+//! One stream of HTTP/2, as a request and its response.
+//!
+//! An error of `h2` always means here that the client cancelled the call or disconnected. It ends
+//! this stream and nothing else.
+
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use h2::server::SendResponse;
+use h2::{Reason, RecvStream, SendStream};
+use http::{HeaderMap, Response};
+
+use crate::rpc::client::exchange::{Abort, RequestBody, Responder};
+
+pub(in crate::rpc::client) struct StreamResponder {
+    head: SendResponse<Bytes>,
+    /// `None` before the head.
+    body: Option<SendStream<Bytes>>,
+    /// The request was `HEAD`.
+    omits_body: bool,
+}
+
+impl From<h2::Error> for Abort {
+    fn from(_: h2::Error) -> Abort {
+        Abort::Gone
+    }
+}
+
+impl RequestBody for RecvStream {
+    fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Abort>>> {
+        RecvStream::poll_data(self, cx).map_err(Abort::from)
+    }
+
+    fn is_end(&self) -> bool {
+        self.is_end_stream()
+    }
+
+    fn release(&mut self, bytes: usize) -> Result<(), Abort> {
+        Ok(self.flow_control().release_capacity(bytes)?)
+    }
+}
+
+impl StreamResponder {
+    pub(super) fn new(head: SendResponse<Bytes>, omits_body: bool) -> StreamResponder {
+        StreamResponder { head, body: None, omits_body }
+    }
+
+    fn body(&mut self) -> &mut SendStream<Bytes> {
+        self.body.as_mut().expect("the head comes first")
+    }
+}
+
+impl Responder for StreamResponder {
+    type Body = RecvStream;
+
+    fn begin(&mut self, head: Response<()>, is_end: bool) -> Result<(), Abort> {
+        self.body = Some(self.head.send_response(head, is_end)?);
+        Ok(())
+    }
+
+    fn admits(&mut self, bytes: usize) -> bool {
+        self.body().reserve_capacity(bytes);
+        self.body().capacity() >= bytes
+    }
+
+    fn poll_send(&mut self, chunk: &mut Bytes, cx: &mut Context<'_>) -> Poll<Result<(), Abort>> {
+        let body = self.body();
+        loop {
+            body.reserve_capacity(chunk.len());
+            match body.capacity() {
+                0 => ready!(body.poll_capacity(cx)).ok_or(Abort::Gone)??,
+                capacity => {
+                    let part = chunk.split_to(capacity.min(chunk.len()));
+                    return Poll::Ready(Ok(body.send_data(part, false)?));
+                }
+            };
+        }
+    }
+
+    fn end(mut self, last: Bytes, trailers: Option<HeaderMap>) -> Result<(), Abort> {
+        let last = if self.omits_body { Bytes::new() } else { last };
+        if !last.is_empty() || trailers.is_none() {
+            self.body().send_data(last, trailers.is_none())?;
+        }
+        Ok(trailers.map_or(Ok(()), |trailers| self.body().send_trailers(trailers))?)
+    }
+
+    fn abort(mut self) {
+        self.head.send_reset(Reason::INTERNAL_ERROR);
+    }
+
+    fn is_cancelled(&mut self, cx: &mut Context<'_>) -> bool {
+        match &mut self.body {
+            Some(body) => body.poll_reset(cx).is_ready(),
+            None => self.head.poll_reset(cx).is_ready(),
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! Drives `h2` for one connection.
+
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use h2::{FlowControl, Reason, server};
+use http::Method;
+
+use super::io::{CorkedIo, CorkedSocket};
+use super::keepalive::Keepalive;
+use super::stream::StreamResponder;
+use crate::rpc::client::backend::Backend;
+use crate::rpc::client::calls::Calls;
+use crate::rpc::client::connection::{ConnectionEnd, Transport};
+use crate::rpc::client::slots::Usage;
+use crate::service::Limits;
+
+/// The bytes of one response that `h2` buffers for a slow client.
+const SEND_BUFFER_BYTES: usize = 64 << 10;
+/// The most calls in [`Http2::early_windows`]. Clients assume a limit of 100 until they have the
+/// settings.
+const MAX_EARLY_CALLS: usize = 256;
+
+/// A connection after its handshake.
+pub(in crate::rpc::client) struct Http2 {
+    h2: server::Connection<CorkedIo, Bytes>,
+    socket: Rc<RefCell<CorkedSocket>>,
+    /// The windows of the calls that began before the client acknowledged the settings. `None` after it.
+    early_windows: Option<Vec<FlowControl>>,
+    keepalive: Keepalive,
+}
+
+impl Http2 {
+    pub(in crate::rpc::client) async fn handshake(
+        socket: &Rc<RefCell<CorkedSocket>>,
+        limits: &Limits,
+    ) -> Result<Http2, ConnectionEnd> {
+        let Limits { stream_window_bytes, max_streams, .. } = *limits;
+        let mut shaking = server::Builder::new()
+            .initial_window_size(stream_window_bytes)
+            // Requests that wait for admission must leave some of this window to the admitted ones.
+            .initial_connection_window_size(stream_window_bytes * (max_streams + max_streams / 2))
+            .max_concurrent_streams(max_streams)
+            // These guards of `h2` would end a client that cancels many calls. The socket bounds the
+            // memory instead: a turn accepts all that it reads, and reads wait while answers do.
+            .max_pending_accept_reset_streams(usize::MAX)
+            .max_local_error_reset_streams(None)
+            .max_header_list_size(Limits::MAX_HEAD_BYTES as u32)
+            .max_send_buffer_size(SEND_BUFFER_BYTES)
+            .handshake::<_, Bytes>(CorkedIo(Rc::clone(socket)));
+        let shaken = poll_fn(|cx| {
+            socket.borrow_mut().begin_turn();
+            let shaken = Pin::new(&mut shaking).poll(cx);
+            // Send the server's settings without waiting for the client's.
+            let _ = socket.borrow_mut().poll_send(cx).map_err(ConnectionEnd::Socket)?;
+            shaken.map_err(|error| match socket.borrow().is_unexpected_tls() {
+                true => ConnectionEnd::Tls,
+                false => ConnectionEnd::Handshake(format!("HTTP/2: {error}")),
+            })
+        });
+        let mut h2 = shaken.await?;
+        let keepalive = Keepalive::new(h2.ping_pong().expect("only this call takes it"));
+        Ok(Http2 { h2, socket: Rc::clone(socket), early_windows: Some(Vec::new()), keepalive })
+    }
+
+    /// Sends GOAWAY with `reason`, as far as the client reads. The connection ends in any case.
+    fn close(&mut self, reason: Reason, cx: &mut Context<'_>) {
+        self.h2.abrupt_shutdown(reason);
+        let _ = self.h2.poll_closed(cx);
+        let _ = self.socket.borrow_mut().poll_send(cx);
+    }
+
+    /// Sends the window updates that the settings have made due. They may shrink a window below what the
+    /// client has sent, but `h2` considers an update only when capacity is released.
+    fn renew_early_windows(&mut self) {
+        let windows = self.early_windows.take_if(|_| self.socket.borrow().has_settled());
+        for mut window in windows.into_iter().flatten() {
+            window.release_capacity(0).expect("no capacity is too little");
+        }
+    }
+}
+
+impl Transport for Http2 {
+    type Responder = StreamResponder;
+
+    fn begin_turn(&mut self) {
+        self.socket.borrow_mut().begin_turn();
+    }
+
+    fn room_bytes(&self) -> usize {
+        self.socket.borrow().room_bytes()
+    }
+
+    fn poll<B: Backend>(
+        &mut self,
+        calls: &mut Calls<B, StreamResponder>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<(), ConnectionEnd>> {
+        while let Poll::Ready(accepted) = self.h2.poll_accept(cx) {
+            let Some(accepted) = accepted else { return Poll::Ready(Ok(())) };
+            let (request, respond) =
+                accepted.map_err(|error| ConnectionEnd::Protocol(format!("HTTP/2: {error}")))?;
+            let (head, mut body) = request.into_parts();
+            if let Some(windows) =
+                self.early_windows.as_mut().filter(|it| it.len() < MAX_EARLY_CALLS)
+            {
+                windows.push(body.flow_control().clone());
+            }
+            calls.open(&head, body, StreamResponder::new(respond, head.method == Method::HEAD), cx);
+        }
+        self.renew_early_windows();
+        if self.socket.borrow_mut().take_reset() {
+            calls.end_cancelled(cx);
+        }
+        Poll::Pending
+    }
+
+    fn end_turn(&mut self, is_congested: bool, cx: &mut Context<'_>) -> Result<(), ConnectionEnd> {
+        if self.socket.borrow().is_flooded() {
+            self.close(Reason::ENHANCE_YOUR_CALM, cx);
+            return Err(ConnectionEnd::Flood);
+        }
+        let socket = &mut *self.socket.borrow_mut();
+        socket.set_paused(is_congested);
+        let _ = socket.poll_send(cx).map_err(ConnectionEnd::Socket)?;
+        if socket.wants_turn() {
+            cx.waker().wake_by_ref();
+        }
+        Ok(())
+    }
+
+    fn is_established(&self) -> bool {
+        true
+    }
+
+    fn tick(
+        &mut self,
+        _: Usage,
+        limits: &Limits,
+        cx: &mut Context<'_>,
+    ) -> Result<bool, ConnectionEnd> {
+        let activity = self.socket.borrow_mut().tick();
+        let is_alive = self.keepalive.tick(activity.has_received, limits.tick_ms, cx);
+        if is_alive { Ok(activity.has_read) } else { Err(ConnectionEnd::Dead) }
+    }
+
+    fn drain(&mut self) {
+        self.h2.graceful_shutdown();
+    }
+
+    fn evict(&mut self, cx: &mut Context<'_>) {
+        self.close(Reason::NO_ERROR, cx);
+    }
+}

@@ -1,0 +1,271 @@
+//! Turns the protobuf encoding of responses into JSON, a bounded amount at a time.
+//!
+//! The serializer of `prost-reflect` needs a whole message in memory, and a range can be as large as
+//! the store. So the encoder follows the descriptors through the encoded bytes. It relies on the
+//! service's encoding: defaults are omitted, the elements of a list are adjacent, and a part ends
+//! between two fields.
+//!
+//! A message of a stream is one chunk, because some clients decode chunk by chunk. The service holds
+//! the budget for all its parts meanwhile.
+
+use std::collections::VecDeque;
+use std::fmt::Write;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use prost::encoding::decode_varint;
+use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
+use serde_json::Value;
+
+use super::schema::describe;
+use crate::service::{Encode, Method};
+
+/// The size at which other chunks end, before the next element of a list.
+const CHUNK_BYTES: usize = 256 << 10;
+
+pub(in crate::rpc::client) struct JsonEncoder {
+    message: MessageDescriptor,
+    /// Each message is a line, and the `result` of an object.
+    pub(in crate::rpc::client) is_stream: bool,
+    /// The size beyond which a message of a stream is divided after all.
+    max_whole_bytes: usize,
+    /// A chunk has ended within the current message.
+    pub(in crate::rpc::client) is_divided: bool,
+    /// The rest of the last part.
+    input: BytesMut,
+    /// The size of all parts so far.
+    pushed_bytes: u64,
+    /// The unfinished messages, the outermost first.
+    open: Vec<Object>,
+    /// The start of the next chunk.
+    text: String,
+}
+
+struct Object {
+    message: MessageDescriptor,
+    /// The position at which its encoding ends.
+    end: u64,
+    last_field: Option<FieldDescriptor>,
+}
+
+impl JsonEncoder {
+    pub(in crate::rpc::client) fn new(method: Method, max_whole_bytes: usize) -> JsonEncoder {
+        let method = describe(method);
+        JsonEncoder {
+            message: method.output(),
+            is_stream: method.is_server_streaming(),
+            max_whole_bytes,
+            is_divided: false,
+            input: BytesMut::new(),
+            pushed_bytes: 0,
+            open: Vec::new(),
+            text: String::new(),
+        }
+    }
+
+    /// Adds the next part, once the encoder [is empty](JsonEncoder::is_empty).
+    pub(in crate::rpc::client) fn push(&mut self, part: impl Encode) {
+        self.input = BytesMut::with_capacity(size_of::<u64>() + part.len_bytes());
+        part.put(&mut self.input, |out, len| out.put_u64(len as u64));
+        self.pushed_bytes += self.input.len() as u64;
+    }
+
+    pub(in crate::rpc::client) fn is_empty(&self) -> bool {
+        self.input.is_empty()
+    }
+
+    /// Encodes until the input is empty, or the chunks that it appends are large enough.
+    pub(in crate::rpc::client) fn fill(&mut self, chunks: &mut VecDeque<Bytes>) {
+        let (mut text, mut filled_bytes) = (std::mem::take(&mut self.text), 0);
+        while !self.is_empty() && filled_bytes < CHUNK_BYTES {
+            if self.open.is_empty() {
+                text.push_str(if self.is_stream { "{\"result\":" } else { "" });
+                let len = self.input.get_u64();
+                self.begin_object(self.message.clone(), len, &mut text);
+            } else {
+                self.put_field(&mut text);
+            }
+            self.end_objects(&mut text);
+            if self.ends_chunk(text.len()) {
+                self.is_divided = !self.open.is_empty();
+                filled_bytes += text.len();
+                chunks.push_back(std::mem::take(&mut text).into());
+            }
+        }
+        self.text = text;
+        if self.is_empty() {
+            // An idle watch keeps no buffer.
+            self.input = BytesMut::new();
+        }
+    }
+
+    /// Returns whether a chunk of `len_bytes` ends here. A small message is never divided.
+    fn ends_chunk(&self, len_bytes: usize) -> bool {
+        let Some(object) = self.open.last() else { return true };
+        if !self.is_stream || self.is_divided {
+            return self.is_empty() || len_bytes >= CHUNK_BYTES && object.is_in_list();
+        }
+        let is_too_large = len_bytes > self.max_whole_bytes && object.is_in_list();
+        if is_too_large {
+            tracing::warn!(
+                max_bytes = self.max_whole_bytes,
+                "a message of a JSON stream is too large for one chunk; its client must read lines"
+            );
+        }
+        is_too_large
+    }
+
+    fn begin_object(&mut self, message: MessageDescriptor, len: u64, out: &mut String) {
+        out.push('{');
+        self.open.push(Object { message, end: self.position() + len, last_field: None });
+    }
+
+    fn end_objects(&mut self, out: &mut String) {
+        let position = self.position();
+        while let Some(object) = self.open.pop_if(|object| object.end == position) {
+            out.push_str(if object.is_in_list() { "]}" } else { "}" });
+        }
+        if self.open.is_empty() && self.is_stream {
+            out.push_str("}\n");
+        }
+    }
+
+    fn put_field(&mut self, out: &mut String) {
+        // The second number is the value, or its length.
+        let [key, number] = [(); 2].map(|()| decode_varint(&mut self.input).expect("it is valid"));
+        let object = self.open.last_mut().expect("a message is open");
+        let written = match object.put_name((key >> 3) as u32, out) {
+            Kind::Message(message) => return self.begin_object(message, number, out),
+            Kind::Bytes => {
+                out.push('"');
+                STANDARD.encode_string(self.input.split_to(number as usize), out);
+                out.write_char('"')
+            }
+            Kind::String => {
+                let bytes = self.input.split_to(number as usize);
+                write!(out, "{}", Value::from(String::from_utf8_lossy(&bytes)))
+            }
+            Kind::Int64 => write!(out, "\"{}\"", number.cast_signed()),
+            Kind::Uint64 => write!(out, "\"{number}\""),
+            Kind::Uint32 => write!(out, "{number}"),
+            Kind::Bool => write!(out, "{}", number != 0),
+            Kind::Enum(values) => match values.get_value(number as i32) {
+                Some(value) => write!(out, "\"{}\"", value.name()),
+                None => write!(out, "{}", number as i32),
+            },
+            kind => unreachable!("a test checks that no response has a field of type {kind:?}"),
+        };
+        written.expect("a string takes any text");
+    }
+
+    fn position(&self) -> u64 {
+        self.pushed_bytes - self.input.len() as u64
+    }
+}
+
+impl Object {
+    /// Appends what precedes a value of the field with this number, and returns its type.
+    fn put_name(&mut self, number: u32, out: &mut String) -> Kind {
+        match &self.last_field {
+            Some(list) if list.number() == number => {
+                out.push(',');
+                return list.kind();
+            }
+            Some(field) => out.push_str(if field.is_list() { "]," } else { "," }),
+            None => {}
+        }
+        let field = self.message.get_field(number).expect("the proto declares the field");
+        out.extend(["\"", field.name(), if field.is_list() { "\":[" } else { "\":" }]);
+        self.last_field.insert(field).kind()
+    }
+
+    fn is_in_list(&self) -> bool {
+        self.last_field.as_ref().is_some_and(FieldDescriptor::is_list)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost_reflect::{DynamicMessage, SerializeOptions, Value};
+    use strum::VariantArray;
+
+    use super::*;
+    use crate::prng::Prng;
+    use crate::proto::etcdserverpb::{self as pb, response_op::Response};
+    use crate::proto::mvccpb::KeyValue;
+    use crate::service::Api;
+
+    fn next_chunks(encoder: &mut JsonEncoder) -> Vec<Bytes> {
+        let mut chunks = VecDeque::new();
+        encoder.fill(&mut chunks);
+        chunks.into()
+    }
+
+    fn random(descriptor: &MessageDescriptor, prng: &mut Prng) -> DynamicMessage {
+        let mut message = DynamicMessage::new(descriptor.clone());
+        for field in descriptor.fields() {
+            let mut values = (0..prng.below(3)).map(|_| match field.kind() {
+                Kind::Message(inner) => Value::Message(random(&inner, prng)),
+                Kind::Bytes => Value::Bytes(vec![0xfb; prng.below(5) as usize].into()),
+                Kind::String => Value::String("\"ö\n\\".repeat(prng.below(3) as usize)),
+                Kind::Int64 => Value::I64(prng.next_u64().cast_signed()),
+                Kind::Uint64 => Value::U64(prng.next_u64()),
+                Kind::Uint32 => Value::U32(prng.next_u64() as u32),
+                Kind::Bool => Value::Bool(prng.below(2) == 0),
+                Kind::Enum(_) => Value::EnumNumber(prng.below(4) as i32),
+                kind => panic!("the encoder lacks {kind:?}"),
+            });
+            if field.is_list() {
+                message.set_field(&field, Value::List(values.collect()));
+            } else if let Some(value) = values.next() {
+                message.set_field(&field, value);
+            }
+        }
+        message
+    }
+
+    #[test]
+    fn every_response_has_the_json_of_the_library() {
+        let (mut prng, options) =
+            (Prng::new(1), SerializeOptions::new().use_proto_field_name(true));
+        let has_json = |method: &&Method| {
+            method.row().api == Api::Etcd || matches!(method, Method::Overview | Method::Leases)
+        };
+        for method in Method::VARIANTS.iter().filter(has_json) {
+            let descriptor = describe(*method).output();
+            let mut encoder = JsonEncoder { is_stream: false, ..JsonEncoder::new(*method, 0) };
+            for _ in 0..50 {
+                let (message, mut expected) = (random(&descriptor, &mut prng), Vec::new());
+                message
+                    .serialize_with_options(
+                        &mut serde_json::Serializer::new(&mut expected),
+                        &options,
+                    )
+                    .unwrap();
+                encoder.push(message);
+                assert_eq!(next_chunks(&mut encoder), [expected]);
+            }
+        }
+    }
+
+    #[test]
+    fn a_large_nested_list_comes_in_bounded_texts() {
+        let kvs = vec![KeyValue { value: vec![7; 999].into(), ..Default::default() }; 1000];
+        let response =
+            Some(Response::ResponseRange(pb::RangeResponse { kvs, ..Default::default() }));
+        let mut encoder = JsonEncoder::new(Method::Txn, 0);
+        encoder.push(pb::TxnResponse {
+            responses: vec![pb::ResponseOp { response }],
+            ..Default::default()
+        });
+        let mut whole = String::new();
+        while !encoder.is_empty() {
+            let text = next_chunks(&mut encoder).concat();
+            assert!(text.len() < CHUNK_BYTES + 2000);
+            whole += str::from_utf8(&text).unwrap();
+        }
+        let whole: serde_json::Value = whole.parse().unwrap();
+        assert_eq!(whole["responses"][0]["response_range"]["kvs"].as_array().unwrap().len(), 1000);
+    }
+}

@@ -1,0 +1,11 @@
+//! The codec of etcd's JSON gateway. It translates between JSON and protobuf by the embedded descriptors.
+
+mod decoder;
+mod encoder;
+mod errors;
+mod schema;
+
+pub(super) use decoder::JsonDecoder;
+pub(super) use encoder::JsonEncoder;
+pub(super) use errors::{error_line, failure, stream_failure};
+pub(super) use schema::is_stream;

@@ -1,0 +1,23 @@
+//! Finds the message types of a method in the embedded descriptors.
+
+use std::sync::LazyLock;
+
+use prost_reflect::{DescriptorPool, MethodDescriptor};
+
+use crate::proto::DESCRIPTORS;
+use crate::service::Method;
+
+static POOL: LazyLock<DescriptorPool> =
+    LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).expect("the build has checked them"));
+
+pub(super) fn describe(method: Method) -> MethodDescriptor {
+    let found = method.path()[1..].split_once('/').and_then(|(service, name)| {
+        POOL.get_service_by_name(service)?.methods().find(|method| method.name() == name)
+    });
+    found.expect("the protos declare each method")
+}
+
+/// Returns whether the response of a method is a sequence of lines.
+pub(in crate::rpc::client) fn is_stream(method: Method) -> bool {
+    describe(method).is_server_streaming()
+}

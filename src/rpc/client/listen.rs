@@ -1,0 +1,245 @@
+//! Accepts connections on one executor, chooses their version of HTTP, and drains them at shutdown.
+
+use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+use futures_lite::future::{or, yield_now};
+use tokio_util::sync::CancellationToken;
+
+use super::backend::Backend;
+use super::connection::{ClientConnection, ConnectionEnd};
+use super::http1::Http1;
+use super::http2::{CorkedSocket, Http2};
+use super::observe::Observer;
+use super::port::{Port, PortConfig, Remote, Services};
+use super::slots::{Slot, Slots};
+use crate::rpc::failure_log::FailureLog;
+use crate::rpc::stream::{Stream, origin_of};
+use crate::runtime::wait::{Signal, within};
+use crate::runtime::{self, Listener, Socket, Timer};
+use crate::service::{Budget, Limits};
+
+/// The pause after a failed accept, usually for lack of file descriptors.
+const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+/// The shortest interval between log lines about faults that any client can cause.
+const LOG_INTERVAL: Duration = Duration::from_secs(1);
+/// The size of the first read. Most clients never send more at once, and many connections are silent.
+const FIRST_READ_BYTES: usize = 4 << 10;
+/// The longest time for which a client may read why its handshake failed.
+const HANDSHAKE_LINGER: Duration = Duration::from_secs(1);
+/// The time for which a client may go on sending a refused request, before it reads the response.
+const REQUEST_LINGER: Duration = Duration::from_secs(5);
+/// The silence after which TCP probes a client of HTTP/1, which has no ping, and the time between probes.
+const PROBES: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(5));
+
+/// The connections of all listeners of one executor.
+struct Connections<B> {
+    port: Rc<Port<B>>,
+    slots: RefCell<Slots>,
+    /// The number of tasks, with those of evicted connections.
+    tasks: Cell<usize>,
+    task_ended: Signal,
+    faults: RefCell<FailureLog>,
+}
+
+/// Serves `backend` on `listeners` until `shutdown` is ready. Then drains open calls for at most
+/// `limits.drain_ms`, and returns when the last connection is closed.
+pub async fn serve<B: Backend>(
+    listeners: Vec<(Listener, Services)>,
+    backend: Rc<B>,
+    observer: Rc<dyn Observer>,
+    config: PortConfig,
+    limits: Limits,
+    shutdown: impl Future<Output = ()>,
+) {
+    let [request_bytes, buffer_bytes] =
+        [limits.request_bytes, limits.buffer_bytes].map(Budget::new);
+    let drain = CancellationToken::new();
+    let connections = Rc::new(Connections {
+        port: Rc::new(Port {
+            backend,
+            observer,
+            config,
+            limits,
+            request_bytes,
+            buffer_bytes,
+            drain,
+        }),
+        slots: RefCell::default(),
+        tasks: Cell::new(0),
+        task_ended: Signal::default(),
+        faults: RefCell::new(FailureLog::new(LOG_INTERVAL)),
+    });
+    let accept = |(listener, services)| {
+        runtime::spawn(Rc::clone(&connections).accept_all(listener, services))
+    };
+    let accepting: Vec<_> = listeners.into_iter().map(accept).collect();
+    shutdown.await;
+    for task in accepting {
+        task.cancel().await;
+    }
+    connections.port.drain.cancel();
+    while connections.tasks.get() > 0 {
+        connections.task_ended.wait().await;
+    }
+}
+
+impl<B: Backend> Connections<B> {
+    async fn accept_all(self: Rc<Self>, listener: Listener, services: Services) {
+        loop {
+            match listener.accept().await {
+                Ok(socket) => {
+                    self.admit(socket, services);
+                    // `accept` never waits during a flood of connections, so let other tasks run.
+                    yield_now().await;
+                }
+                Err(error) => {
+                    self.warn(|| format!("a connection could not be accepted: {error}"));
+                    Timer::new(ACCEPT_RETRY).await;
+                }
+            }
+        }
+    }
+
+    /// Starts the task of a connection, or closes the connection if there are too many.
+    fn admit(self: &Rc<Self>, socket: Socket, services: Services) {
+        let Ok(addr) = socket.prepare() else { return };
+        let limits = &self.port.limits;
+        let Some(slot) = self.slots.borrow_mut().admit(origin_of(addr), limits, Instant::now())
+        else {
+            let (client, open) = (name(addr), limits.max_connections);
+            return self
+                .warn(|| format!("{client} was refused: {open} connections are open already"));
+        };
+        self.tasks.update(|tasks| tasks + 1);
+        self.port.observer.connections_changed(1);
+        let this = Rc::clone(self);
+        runtime::spawn(async move {
+            let stream = Stream::accepted(socket, services.scheme, this.port.config.tls.as_deref());
+            match serve_connection(stream, services, &slot, &this.port).await {
+                Ok(()) => {}
+                Err(end) if end.is_notable() => {
+                    this.warn(|| format!("the connection of {} was closed: {end}", name(addr)));
+                }
+                Err(end) => tracing::debug!("the connection of {} ended: {end}", name(addr)),
+            }
+            this.slots.borrow_mut().remove(&slot);
+            this.port.observer.connections_changed(-1);
+            this.tasks.update(|tasks| tasks - 1);
+            this.task_ended.raise();
+        })
+        .detach();
+    }
+
+    /// Logs a fault that any client can cause, but not so often that it fills the disk.
+    fn warn(&self, message: impl FnOnce() -> String) {
+        let mut faults = self.faults.borrow_mut();
+        if faults.is_news("", Instant::now()) {
+            tracing::warn!(suppressed = faults.take_suppressed(), "{}", message());
+        }
+    }
+}
+
+fn name(addr: Option<SocketAddr>) -> String {
+    addr.map_or_else(|| "a client on a Unix socket".to_owned(), |addr| addr.to_string())
+}
+
+/// Serves one client until it disconnects, violates the protocol, or has been drained.
+async fn serve_connection<B: Backend>(
+    mut stream: Stream,
+    services: Services,
+    slot: &Rc<Slot>,
+    port: &Rc<Port<B>>,
+) -> Result<(), ConnectionEnd> {
+    // One task polls all of this function, so its waker does not change.
+    slot.task.replace(Some(poll_fn(|cx| Poll::Ready(cx.waker().clone())).await));
+    let (received, is_http1) = match handshake(read_first(&mut stream), slot, port).await {
+        Err(end @ ConnectionEnd::Handshake(_)) => {
+            // The client can read the TLS alert, which says what is wrong.
+            linger(poll_fn(|cx| stream.poll_linger(cx)), HANDSHAKE_LINGER, slot, port).await;
+            return Err(end);
+        }
+        first => first?,
+    };
+    let remote = Remote::new(slot.origin, services, &stream, port.config.tls.as_deref());
+    if is_http1 {
+        // A Unix socket needs no probes, and refuses them.
+        let _ = stream.socket().set_keepalive(PROBES.0, PROBES.1);
+        let stream = Rc::new(RefCell::new(stream));
+        let mut connection =
+            ClientConnection::new(Http1::new(&stream, received), port, slot, remote);
+        let result = poll_fn(move |_| connection.poll()).await;
+        linger(poll_fn(|cx| stream.borrow_mut().poll_linger(cx)), REQUEST_LINGER, slot, port).await;
+        return result;
+    }
+    let socket = Rc::new(RefCell::new(CorkedSocket::new(stream, received)));
+    let shaking = handshake(Http2::handshake(&socket, &port.limits), slot, port).await;
+    match shaking.map(|http2| ClientConnection::new(http2, port, slot, remote)) {
+        Ok(mut connection) => poll_fn(|_| connection.poll()).await,
+        Err(end @ ConnectionEnd::Handshake(_)) => {
+            let closed = poll_fn(|cx| socket.borrow_mut().stream().poll_linger(cx));
+            linger(closed, HANDSHAKE_LINGER, slot, port).await;
+            Err(end)
+        }
+        Err(end) => Err(end),
+    }
+}
+
+/// Returns the client's first bytes, and whether they begin a request of HTTP/1.
+async fn read_first(stream: &mut Stream) -> Result<(Vec<u8>, bool), ConnectionEnd> {
+    const HTTP2: &[u8] = b"PRI ";
+    let (mut received, mut len) = (vec![0; FIRST_READ_BYTES], 0);
+    while HTTP2.starts_with(&received[..len]) {
+        let read = poll_fn(|cx| stream.poll_read(cx, &mut received[len..])).await;
+        match read.map_err(|error| (error.kind(), error)) {
+            Ok(0) => return Err(ConnectionEnd::Socket(io::Error::from(ErrorKind::UnexpectedEof))),
+            Ok(read) => len += read,
+            // A TCP probe or a cancelled dial is no fault.
+            Err((ErrorKind::BrokenPipe | ErrorKind::ConnectionReset, error)) => {
+                return Err(ConnectionEnd::Socket(error));
+            }
+            Err((_, error)) => return Err(ConnectionEnd::Handshake(error.to_string())),
+        }
+    }
+    received.truncate(len);
+    let is_http1 = received[0].is_ascii_uppercase() && !received.starts_with(HTTP2);
+    Ok((received, is_http1))
+}
+
+/// Runs a step of a handshake, unless there is a reason to give up on the client. The step is boxed,
+/// so that the task does not keep its space.
+fn handshake<B, T>(
+    step: impl Future<Output = Result<T, ConnectionEnd>>,
+    slot: &Slot,
+    port: &Port<B>,
+) -> impl Future<Output = Result<T, ConnectionEnd>> {
+    let left =
+        Duration::from_millis(Limits::HANDSHAKE_MS).saturating_sub(slot.usage.get().last.elapsed());
+    Box::pin(async move {
+        let step = or(async { Err(interruption(slot, port).await) }, step);
+        within(left, step).await.unwrap_or(Err(ConnectionEnd::HandshakeTimeout))
+    })
+}
+
+/// Waits for the client to close its end, for at most `limit`.
+async fn linger<B>(closed: impl Future<Output = ()>, limit: Duration, slot: &Slot, port: &Port<B>) {
+    within(limit, or(closed, async { drop(interruption(slot, port).await) })).await;
+}
+
+/// Waits until the server drains, or another connection needs the slot.
+async fn interruption<B>(slot: &Slot, port: &Port<B>) -> ConnectionEnd {
+    let evicted = poll_fn(|_| match slot.is_evicted.get() {
+        true => Poll::Ready(ConnectionEnd::Evicted),
+        false => Poll::Pending,
+    });
+    or(evicted, async {
+        port.drain.cancelled().await;
+        ConnectionEnd::Draining
+    })
+    .await
+}

@@ -1,0 +1,59 @@
+//! The port for clients: gRPC, etcd's JSON gateway, the health pages and the console. It knows no
+//! method: the `service` module has their table.
+//!
+//! ```text
+//!   listen         accepts, evicts and drains connections       slots
+//!      |           their first bytes choose the version of HTTP
+//!   connection     one task each, which runs in turns           turn
+//!    /     \
+//!  http1  http2    carry requests and responses                 exchange
+//!    \     /
+//!    calls         admission, deadlines, stalls, metrics        route, body, streaming, outflow
+//!    /     \
+//!  grpc   json     turn bytes into requests, responses into bytes      codec
+//! ```
+//!
+//! Each rule of security or overload is in `route`, `calls` or its parts, so it holds for both codecs and
+//! both versions. [`Limits`](crate::service::Limits) has the figures, and `docs/gateway.md` describes the
+//! JSON.
+//!
+//! Missing on purpose: compressed responses, WebSocket, CORS, and a task for each call.
+
+mod backend;
+mod body;
+mod browser;
+mod call;
+mod call_memory;
+mod calls;
+mod codec;
+mod connection;
+mod console;
+mod credential;
+mod exchange;
+mod grpc;
+mod http1;
+mod http2;
+mod json;
+mod listen;
+mod observe;
+mod outflow;
+mod port;
+mod ready;
+mod reply;
+mod route;
+mod slots;
+mod streaming;
+mod timeout;
+mod turn;
+
+/// The names of the versions of HTTP in the TLS handshake. grpc-go requires the first.
+pub const ALPN: &[&[u8]] = &[b"h2", b"http/1.1", b"http/1.0"];
+
+pub use backend::{Backend, Router};
+pub(crate) use http2::LOG_FILTER;
+pub use listen::serve;
+pub use observe::{CallEnd, Observer};
+pub use port::{PortConfig, Services};
+
+#[cfg(test)]
+mod tests;

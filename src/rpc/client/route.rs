@@ -1,0 +1,250 @@
+//! Reads the head of a request: its method or page, its options, and whether it is refused.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::header::CONTENT_TYPE;
+use http::request::Parts;
+use http::{HeaderMap, HeaderName, Method as Verb, Response, StatusCode, Version};
+
+use super::browser::{is_cross_origin, is_misdirected};
+use super::codec::Codec;
+use super::credential::{self, CredentialReader};
+use super::port::{PortConfig, Remote};
+use super::reply::{self, TEXT};
+use super::timeout::parse_timeout;
+use super::{console, grpc, json};
+use crate::service::{Api, Code, Credential, Error, Method, Page};
+
+const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
+const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
+/// The metadata with which etcd's clients ask to fail at once without a leader.
+const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
+
+/// What a request asks for.
+pub(super) enum Route {
+    Call(CallOptions),
+    Page(Box<Page>),
+    Metrics,
+    /// A response that needs neither memory nor the service.
+    Static(Box<Response<Bytes>>),
+    Refusal(Box<Response<Bytes>>),
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct CallOptions {
+    pub(super) method: Method,
+    pub(super) codec: Codec,
+    pub(super) timeout: Option<Duration>,
+    pub(super) requires_leader: bool,
+    pub(super) credential: Credential,
+}
+
+impl CallOptions {
+    /// The options of a page, which the server asks for itself.
+    pub(super) const PAGE: CallOptions = CallOptions {
+        method: Page::METHOD,
+        codec: Codec::Json,
+        timeout: None,
+        requires_leader: false,
+        credential: Credential::Server,
+    };
+}
+
+/// Returns the route of a request. `te: trailers` is not required, because some proxies strip it.
+pub(super) fn route(
+    head: &Parts,
+    remote: &Remote,
+    config: &PortConfig,
+    credentials: &mut CredentialReader,
+) -> Route {
+    let serves_grpc = remote.services.grpc && head.version == Version::HTTP_2;
+    let refusal = if serves_grpc && head.method == Verb::POST && is_grpc(&head.headers) {
+        match of_grpc(head, credentials) {
+            Ok(options) => return Route::Call(options),
+            Err(error) => grpc::failure(&error.status(Api::Native)),
+        }
+    } else if !serves_grpc || Method::by_path(head.uri.path()).is_none() {
+        return of_http(head, remote, config);
+    } else if head.method == Verb::POST {
+        reply::whole(StatusCode::UNSUPPORTED_MEDIA_TYPE, TEXT, "")
+    } else {
+        reply::only_allows("POST", "")
+    };
+    Route::Refusal(Box::new(refusal))
+}
+
+/// Returns true for `application/grpc`, alone or followed by `+proto` or parameters.
+fn is_grpc(headers: &HeaderMap) -> bool {
+    let Some(value) = headers.get(CONTENT_TYPE) else { return false };
+    match value.as_bytes().strip_prefix(b"application/grpc") {
+        Some(b"" | b"+proto") => true,
+        Some(rest) => rest.starts_with(b";") || rest.starts_with(b"+proto;"),
+        None => false,
+    }
+}
+
+fn of_grpc(head: &Parts, credentials: &mut CredentialReader) -> Result<CallOptions, Error> {
+    let (path, headers) = (head.uri.path(), &head.headers);
+    let method = Method::by_path(path).ok_or_else(|| Error::UnknownMethod(path.to_owned()))?;
+    let is_gzip = match headers.get(ENCODING).map(|value| value.as_bytes()) {
+        None | Some(b"identity") => false,
+        Some(b"gzip") => true,
+        Some(other) => {
+            return Err(Error::UnsupportedEncoding(String::from_utf8_lossy(other).into()));
+        }
+    };
+    Ok(CallOptions {
+        method,
+        codec: Codec::Grpc { is_gzip },
+        timeout: timeout(headers)?,
+        requires_leader: headers.get(HAS_LEADER).is_some_and(|value| value == "true"),
+        credential: credentials.read(headers),
+    })
+}
+
+#[cold]
+fn of_http(head: &Parts, remote: &Remote, config: &PortConfig) -> Route {
+    let (Parts { method: verb, uri, headers, .. }, services) = (head, remote.services);
+    let is_misdirected = is_misdirected(headers, remote.is_encrypted, &config.hosts);
+    let has_console = config.has_console && services.gateway && !is_misdirected;
+    let path = ["/v3/", "/v3beta/"].iter().find_map(|it| uri.path().strip_prefix(it));
+    let refusal = if has_console
+        && *verb != Verb::OPTIONS
+        && let Some(file) = console::respond(head)
+    {
+        return Route::Static(Box::new(file));
+    } else if is_cross_origin(headers, remote.is_encrypted) {
+        json::failure(Code::PermissionDenied, "requests from other origins are refused")
+    } else if is_misdirected {
+        let message = "browsers may not use this host name; add it to host-whitelist, or use TLS";
+        let mut refusal = json::failure(Code::PermissionDenied, message);
+        *refusal.status_mut() = StatusCode::MISDIRECTED_REQUEST;
+        refusal
+    } else if *verb == Verb::OPTIONS {
+        // Load balancers check a server with it. No header allows another origin.
+        return Route::Static(Box::new(reply::whole(StatusCode::OK, TEXT, "")));
+    } else if let Some(path) = path.filter(|_| services.gateway) {
+        match of_gateway(path, head) {
+            Ok(options) => return Route::Call(options),
+            Err((code, message)) => json::failure(code, &message),
+        }
+    } else {
+        match Page::at(uri.path(), uri.query().unwrap_or_default()) {
+            Some(page) if verb == Verb::GET => return Route::Page(Box::new(page)),
+            Some(_) => reply::only_allows("GET", "Method Not Allowed\n"),
+            None if services.metrics && verb == Verb::GET && uri.path() == "/metrics" => {
+                return Route::Metrics;
+            }
+            None => reply::not_found(),
+        }
+    };
+    Route::Refusal(Box::new(refusal))
+}
+
+fn of_gateway(path: &str, head: &Parts) -> Result<CallOptions, (Code, String)> {
+    let method = Method::by_http_path(path).ok_or((Code::NotFound, "Not Found".to_owned()))?;
+    if head.method != Verb::POST {
+        return Err((Code::Unimplemented, "Method Not Allowed".to_owned()));
+    }
+    let timeout = timeout(&head.headers).map_err(|it| (Code::InvalidArgument, it.to_string()))?;
+    Ok(CallOptions {
+        method,
+        codec: Codec::Json,
+        // In etcd's gateway, zero means no deadline.
+        timeout: timeout.filter(|it| !it.is_zero()),
+        requires_leader: head.headers.get("grpc-metadata-hasleader").is_some_and(|it| it == "true"),
+        credential: credential::of_http(&head.headers),
+    })
+}
+
+fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Error> {
+    let timeout = headers.get(TIMEOUT).map(|value| parse_timeout(value.as_bytes())).transpose();
+    timeout.map_err(|error| Error::MalformedHeader(error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::port::Services;
+    use super::*;
+    use crate::rpc::Scheme;
+    use crate::service::Access;
+
+    const GRPC: (&str, &str) = ("content-type", "application/grpc");
+
+    /// Returns the options of a call over HTTP/2, or the HTTP status and the gRPC status of its refusal.
+    fn options(
+        target: &str,
+        headers: &[(&str, &str)],
+        is_encrypted: bool,
+    ) -> Result<CallOptions, String> {
+        let (verb, path) = target.split_once(' ').unwrap();
+        let request = http::Request::builder().version(Version::HTTP_2).method(verb).uri(path);
+        let request = headers.iter().fold(request, |it, (name, value)| it.header(*name, *value));
+        let (origin, services) = ([127, 0, 0, 1].into(), Services::api(Scheme::Either));
+        let remote = Remote { origin, services, access: Access::Client, user: None, is_encrypted };
+        let config = PortConfig { hosts: vec!["*".to_owned()], ..PortConfig::default() };
+        let head = request.body(()).unwrap().into_parts().0;
+        match route(&head, &remote, &config, &mut CredentialReader::new(None)) {
+            Route::Call(options) => Ok(options),
+            Route::Refusal(it) => {
+                let code = it.headers().get("grpc-status").map_or("-", |it| it.to_str().unwrap());
+                Err(format!("{} {code}", it.status().as_u16()))
+            }
+            _ => panic!("{target} is no call"),
+        }
+    }
+
+    #[test]
+    fn a_path_matches_exactly_or_not_at_all() {
+        assert_eq!(options("POST /api.KV/Set", &[GRPC], false).unwrap().method, Method::Set);
+        for path in ["/api.KV/set", "/api.KV/Set/", "/KV/Set", "/", "/api.KV/Sets"] {
+            assert_eq!(options(&format!("POST {path}"), &[GRPC], false).unwrap_err(), "200 12");
+        }
+    }
+
+    #[test]
+    fn a_head_that_is_not_grpc_is_refused_with_an_http_status() {
+        assert_eq!(options("GET /api.KV/Set", &[GRPC], false).unwrap_err(), "405 -");
+        let with =
+            |content_type| options("POST /api.KV/Set", &[("content-type", content_type)], false);
+        for content_type in ["application/json", "application/grpcx", "application/grpc+json"] {
+            assert_eq!(with(content_type).unwrap_err(), "415 -");
+        }
+        assert!(
+            with("application/grpc+proto").is_ok()
+                && with("application/grpc;charset=utf-8").is_ok()
+        );
+    }
+
+    #[test]
+    fn the_options_of_a_call_are_read() {
+        let timeout = ("grpc-timeout", "250m");
+        let grpc = [GRPC, ("grpc-encoding", "gzip"), ("hasleader", "true"), timeout];
+        let json = [("Grpc-Metadata-hasleader", "true"), timeout];
+        for (target, headers, codec) in [
+            ("POST /api.KV/Set", &grpc[..], Codec::Grpc { is_gzip: true }),
+            ("POST /v3/watch", &json, Codec::Json),
+        ] {
+            let read = options(target, headers, false).unwrap();
+            assert_eq!((read.codec, read.timeout), (codec, Some(Duration::from_millis(250))));
+            assert!(read.requires_leader);
+        }
+        assert!(options("POST /api.KV/Set", &[GRPC, ("grpc-encoding", "identity")], false).is_ok());
+        let malformed = options("POST /api.KV/Get", &[GRPC, ("grpc-timeout", "soon")], false);
+        assert_eq!(malformed.unwrap_err(), "200 3");
+    }
+
+    #[test]
+    fn a_star_allows_all_hosts_but_no_other_origin() {
+        let from = |origin| options("POST /v3/watch", &[("Host", "a"), ("Origin", origin)], false);
+        assert!(from("http://a").is_ok() && from("http://b").is_err());
+    }
+
+    #[test]
+    fn without_a_host_the_browser_must_state_that_the_origin_is_the_same() {
+        let with = |header| options("POST /v3/watch", &[("Origin", "https://a"), header], true);
+        assert!(with(("Sec-Fetch-Site", "same-origin")).is_ok());
+        assert!(with(("Accept", "*/*")).is_err());
+    }
+}

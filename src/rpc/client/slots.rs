@@ -1,0 +1,133 @@
+//! Limits the connections of an executor, and chooses the one that makes room for another.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::task::Waker;
+use std::time::{Duration, Instant};
+
+use crate::service::Limits;
+
+/// An eviction looks at this many of the newest connections, which hold the unfinished handshakes, and
+/// at as many others in turn. Looking at all would let a flood of connections occupy the executor.
+const SAMPLE: usize = 512;
+
+/// The connections that are open and not evicted.
+#[derive(Default)]
+pub(super) struct Slots {
+    open: BTreeMap<u64, Rc<Slot>>,
+    /// The number of connections of each client that has one.
+    held: BTreeMap<IpAddr, usize>,
+    next_number: u64,
+    /// The number at which the next sample begins.
+    sample_from: u64,
+}
+
+/// The slot of one connection.
+pub(super) struct Slot {
+    number: u64,
+    /// The address of the client's accounts.
+    pub(super) origin: IpAddr,
+    pub(super) usage: Cell<Usage>,
+    /// The connection must end, because another one needs its slot.
+    pub(super) is_evicted: Cell<bool>,
+    /// Wakes the connection.
+    pub(super) task: RefCell<Option<Waker>>,
+}
+
+/// The use of a connection. Connections are evicted in ascending order of this value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Usage {
+    /// The handshakes are finished, or the first head of HTTP/1 has come.
+    pub(super) is_established: bool,
+    /// A call is open.
+    pub(super) is_busy: bool,
+    /// The time when a request was last answered, or when the connection was accepted.
+    pub(super) last: Instant,
+}
+
+impl Slots {
+    /// Returns the slot for a new connection of `origin`, or `None` if none can be freed.
+    pub(super) fn admit(
+        &mut self,
+        origin: IpAddr,
+        limits: &Limits,
+        now: Instant,
+    ) -> Option<Rc<Slot>> {
+        if self.open.len() >= limits.max_connections {
+            let evicted = self.choose(origin, Duration::from_millis(limits.min_idle_ms), now)?;
+            self.remove(&evicted);
+            evicted.is_evicted.set(true);
+            evicted.task.borrow().iter().for_each(Waker::wake_by_ref);
+        }
+        let slot = Rc::new(Slot {
+            number: self.next_number,
+            origin,
+            usage: Cell::new(Usage { is_established: false, is_busy: false, last: now }),
+            is_evicted: Cell::new(false),
+            task: RefCell::new(None),
+        });
+        self.next_number += 1;
+        self.open.insert(slot.number, Rc::clone(&slot));
+        *self.held.entry(origin).or_default() += 1;
+        Some(slot)
+    }
+
+    /// Frees a slot, unless it was evicted.
+    pub(super) fn remove(&mut self, slot: &Slot) {
+        if self.open.remove(&slot.number).is_some() {
+            match self.held_by(slot.origin) - 1 {
+                0 => self.held.remove(&slot.origin),
+                held => self.held.insert(slot.origin, held),
+            };
+        }
+    }
+
+    fn held_by(&self, origin: IpAddr) -> usize {
+        self.held.get(&origin).copied().unwrap_or(0)
+    }
+
+    /// Chooses an unfinished handshake, or else a connection of the client with the most, or else an
+    /// idle one. The client with the most can replace only an idle one of its own.
+    fn choose(&mut self, asking: IpAddr, min_idle: Duration, now: Instant) -> Option<Rc<Slot>> {
+        let in_turn =
+            self.open.range(self.sample_from..).chain(self.open.range(..self.sample_from));
+        let in_turn = in_turn.map(|(_, slot)| slot).take(SAMPLE);
+        self.sample_from = in_turn.clone().last()?.number + 1;
+        let sample = self.open.values().rev().take(SAMPLE).chain(in_turn);
+        let largest = sample.clone().map(|slot| slot.origin).max_by_key(|it| self.held_by(*it));
+        let largest = largest.filter(|it| self.held_by(*it) > self.held_by(asking) + 1);
+        let closes_own = largest.is_none() && self.held_by(asking) > 0;
+        let order = |slot: &&Rc<Slot>| {
+            let (usage, largest) = (slot.usage.get(), largest.unwrap_or(asking));
+            (slot.origin != largest && (usage.is_established || closes_own), usage)
+        };
+        let next = sample.min_by_key(order)?;
+        let (is_spared, Usage { is_busy, last, .. }) = order(&next);
+        let is_idle = !is_busy && now.saturating_duration_since(last) >= min_idle;
+        (is_idle || !is_spared && next.origin != asking).then(|| Rc::clone(next))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn among_many_connections_only_the_client_with_the_most_loses_any() {
+        let limits = Limits { max_connections: 20 * SAMPLE, ..Limits::default() };
+        let (mut slots, now) = (Slots::default(), Instant::now());
+        let mut connect = |client: usize| {
+            let slot = slots.admit(std::net::Ipv4Addr::from(client as u32).into(), &limits, now)?;
+            slot.usage.set(Usage { is_established: true, is_busy: true, last: now });
+            Some(slot)
+        };
+        let clients = (0..limits.max_connections).map(|at| at * (at % 2));
+        let open: Vec<_> = clients.map(|client| connect(client).unwrap()).collect();
+        assert!(connect(0).is_none());
+        assert!((0..100).all(|at| connect(1_000_000 + at).is_some()));
+        let evicted = open.iter().filter(|slot| slot.is_evicted.get());
+        assert!(evicted.map(|slot| slot.origin).eq([open[0].origin; 100]));
+    }
+}

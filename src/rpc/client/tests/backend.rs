@@ -1,0 +1,130 @@
+//! A real service of one member. Tests delay and replace its answers by way of special keys.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use super::super::{Backend, Router};
+use crate::proto::api::{GetRequest, SetRequest};
+use crate::proto::mvccpb::KeyValue;
+use crate::runtime::{self, Timer};
+use crate::service::testing::Solo;
+use crate::service::{CallId, Error, Input, Limits, Output, Request, Response, Values};
+use crate::store::Version;
+
+/// Requests for this key are held until [`RELEASE`] is set.
+pub(super) const HELD: &str = "held";
+/// Setting this key passes all held requests on.
+pub(super) const RELEASE: &str = "release";
+/// Setting this key makes the service drain.
+pub(super) const DRAIN: &str = "drain";
+/// While this key has a value, a list repeats it for ever.
+pub(super) const ENDLESS: &str = "endless";
+/// While this key has a value, such a list fails after its first chunk.
+pub(super) const BROKEN: &str = "broken";
+
+/// Reading one of these keys returns a counter, as text.
+pub(super) const HELD_CALLS: &str = "counter/held";
+pub(super) const CHUNKS_SENT: &str = "counter/chunks";
+pub(super) const CLOSED_CALLS: &str = "counter/closed";
+
+pub(super) struct TestBackend {
+    solo: RefCell<Solo>,
+    router: Router,
+    held: RefCell<Vec<(CallId, Input)>>,
+    endless_lists: RefCell<BTreeSet<CallId>>,
+    chunks_sent: Cell<usize>,
+    closed_calls: Cell<usize>,
+}
+
+impl Backend for TestBackend {
+    fn send(&self, call: CallId, input: Input) {
+        self.closed_calls
+            .update(|count| count + usize::from(matches!(input, Input::Close | Input::Cancel)));
+        if matches!(input, Input::Open(_, Request::List(()))) && self.get(ENDLESS).is_some() {
+            self.endless_lists.borrow_mut().insert(call);
+        }
+        if self.endless_lists.borrow().contains(&call) {
+            return self.deliver(call, self.list(&input));
+        }
+        let key = match &input {
+            Input::Open(
+                _,
+                Request::Get(GetRequest { key, .. }) | Request::Set(SetRequest { key, .. }),
+            ) => key,
+            _ => "",
+        };
+        match key {
+            HELD => return self.held.borrow_mut().push((call, input)),
+            HELD_CALLS => return self.count(call, self.held.borrow().len()),
+            CHUNKS_SENT => return self.count(call, self.chunks_sent.get()),
+            CLOSED_CALLS => return self.count(call, self.closed_calls.get()),
+            RELEASE => {
+                self.held.take().into_iter().for_each(|(call, input)| self.pass(call, input))
+            }
+            DRAIN => self.solo.borrow_mut().service.drain(0),
+            _ => {}
+        }
+        self.pass(call, input);
+    }
+
+    fn router(&self) -> &Router {
+        &self.router
+    }
+}
+
+impl TestBackend {
+    pub(super) fn start(limits: Limits) -> Rc<TestBackend> {
+        let backend = Rc::new(TestBackend {
+            solo: RefCell::new(Solo::new(limits, 1 << 30).ready()),
+            router: Router::new(0),
+            held: RefCell::default(),
+            endless_lists: RefCell::default(),
+            chunks_sent: Cell::new(0),
+            closed_calls: Cell::new(0),
+        });
+        let ticking = Rc::clone(&backend);
+        runtime::spawn(async move {
+            loop {
+                Timer::new(Duration::from_millis(10)).await;
+                ticking.run(10);
+            }
+        })
+        .detach();
+        backend
+    }
+
+    fn pass(&self, call: CallId, input: Input) {
+        let now_ms = self.solo.borrow().now_ms;
+        self.solo.borrow_mut().service.input(call, input, now_ms);
+        self.run(0);
+    }
+
+    fn run(&self, elapsed_ms: u64) {
+        let outputs = self.solo.borrow_mut().run(elapsed_ms);
+        outputs.into_iter().for_each(|(call, output)| self.deliver(call, output));
+    }
+
+    fn get(&self, key: &str) -> Option<Version> {
+        self.solo.borrow().service.replica().get(key.as_bytes()).cloned()
+    }
+
+    fn count(&self, call: CallId, count: usize) {
+        let message =
+            KeyValue { value: count.to_string().into(), version: 1, ..Default::default() };
+        let response = Response::Get(Values([Version::from(&message)].into()));
+        self.deliver(call, Output::End(Ok(Some(response))));
+    }
+
+    fn list(&self, input: &Input) -> Output {
+        match input {
+            Input::Close | Input::Cancel => Output::End(Ok(None)),
+            Input::Credit if self.get(BROKEN).is_some() => Output::End(Err(Error::NoLeader)),
+            _ => {
+                self.chunks_sent.update(|count| count + 1);
+                Output::More(Response::List(Values(self.get(ENDLESS).into_iter().collect())))
+            }
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! Tests of TLS, and of the rules for browsers.
+
+use std::fs;
+use std::io::BufReader;
+use std::sync::Arc;
+
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+
+use super::*;
+use crate::rpc::Scheme;
+use crate::rpc::tls::TlsConfig;
+use crate::rpc::tls::certificates::local;
+
+#[test]
+fn a_browser_needs_the_same_origin_and_an_allowed_host() {
+    let server = Server::start(Limits::default());
+    let mut client = connect(&server);
+    for (host, header, status) in [
+        ("service.example", "User-Agent: Mozilla/5.0 PowerShell/7", 200),
+        ("localhost:1", "Origin: http://localhost:1", 200),
+        ("[::1]:1", "Origin: http://[::1]:1", 200),
+        ("127.0.0.1", "Sec-Fetch-Site: none", 200),
+        ("KV.example:1", "Origin: https://kv.example:1", 200),
+        ("localhost:1", "Origin: http://localhost:2", 403),
+        ("localhost:1", "Origin: null", 403),
+        ("localhost:1", "Sec-Fetch-Site: same-site", 403),
+        ("other.example", "Origin: http://other.example", 421),
+        ("127.0.0.1.example", "User-Agent: Mozilla/5.0 (like Gecko)", 421),
+    ] {
+        client.request("POST /v3/kv/txn", &[&format!("Host: {host}"), header], "");
+        assert_eq!(client.response().0, status, "{host}, {header}");
+    }
+    assert_eq!(server.stop().ends.len(), 5);
+}
+
+#[test]
+fn with_tls_the_certificate_decides_and_the_host_does_not() {
+    let dir = tempfile::tempdir().unwrap();
+    let settings = local(dir.path()).unwrap();
+    let [ca, cert, key] = [&settings.trusted_ca.path, &settings.cert.path, &settings.key.path]
+        .map(|file| fs::read(file).unwrap());
+    let server = Server::start_with(
+        Limits::default(),
+        0,
+        Some((
+            TlsConfig { allows_anonymous: true, admin_names: Some(Vec::new()), ..settings },
+            Scheme::Tls,
+        )),
+    );
+    let mut roots = RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_slice(&ca).unwrap()).unwrap();
+    let builder = ClientConfig::builder().with_root_certificates(roots);
+    let mut anonymous = builder.clone().with_no_client_auth();
+    anonymous.alpn_protocols = vec![b"http/1.1".to_vec()];
+    let chain = vec![CertificateDer::from_pem_slice(&cert).unwrap()];
+    let member = builder.with_client_auth_cert(chain, PrivateKeyDer::from_pem_slice(&key).unwrap());
+    for (config, failure) in [(anonymous, (403, 7)), (member.unwrap(), (404, 5))] {
+        let tls = ClientConnection::new(Arc::new(config), server.addr.ip().into()).unwrap();
+        let socket = BufReader::new(StreamOwned::new(tls, connect(&server).socket.into_inner()));
+        let mut client = Client { socket };
+        client.post("kv/put", &put(0, 400_000)).success();
+        assert_eq!(client.post("kv/range", ALL_KEYS).success()["count"], "1");
+        assert_eq!(client.post("cluster/member/remove", r#"{"ID":9}"#).failure(), failure);
+        for (origin, status) in [("Origin: https://other", 200), ("Origin: http://other", 403)] {
+            assert_eq!(
+                client.request("GET /livez", &["Host: other", origin], "").response().0,
+                status
+            );
+        }
+    }
+    server.stop();
+}

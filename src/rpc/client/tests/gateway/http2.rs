@@ -1,0 +1,73 @@
+//! Tests of the gateway over HTTP/2.
+
+use std::future::poll_fn;
+
+use bytes::Bytes;
+use h2::client::SendRequest;
+use h2::{RecvStream, SendStream};
+use http::{Request, Response};
+
+use super::*;
+use crate::rpc::client::tests::run;
+
+async fn handshake(server: &Server) -> SendRequest<Bytes> {
+    let socket = tokio::net::TcpStream::connect(server.addr).await.unwrap();
+    socket.set_nodelay(true).unwrap();
+    let (requests, connection) = h2::client::handshake(socket).await.unwrap();
+    tokio::spawn(connection);
+    requests
+}
+
+async fn post(
+    client: &SendRequest<Bytes>,
+    path: &str,
+    body: &str,
+) -> (Response<RecvStream>, SendStream<Bytes>) {
+    let request = Request::post(format!("http://server/v3/{path}")).body(()).unwrap();
+    let (response, mut stream) =
+        client.clone().ready().await.unwrap().send_request(request, false).unwrap();
+    stream.send_data(body.to_owned().into(), true).unwrap();
+    (response.await.unwrap(), stream)
+}
+
+/// Reads up to the end of a line or of the body.
+async fn message(response: &mut Response<RecvStream>) -> Value {
+    let (body, mut json) = (response.body_mut(), Vec::new());
+    while !json.ends_with(b"\n")
+        && let Some(data) = body.data().await.transpose().unwrap()
+    {
+        body.flow_control().release_capacity(data.len()).unwrap();
+        json.extend(data);
+    }
+    serde_json::from_slice(&json).unwrap()
+}
+
+#[test]
+fn calls_share_a_connection_and_a_reset_ends_one() {
+    let server = Server::start(Limits::default());
+    run(async {
+        let client = handshake(&server).await;
+        let (mut watch, mut watching) = post(&client, "watch", WATCH_ALL).await;
+        assert_eq!(message(&mut watch).await["result"]["created"], true);
+        assert_eq!(post(&client, "kv/put", &put(0, 400_000)).await.0.status(), 200);
+        assert_eq!(message(&mut watch).await["result"]["events"][0]["kv"]["key"], "0000");
+        watching.send_reset(h2::Reason::CANCEL);
+        assert_eq!(message(&mut post(&client, "unknown", "").await.0).await["code"], 5);
+        assert_eq!(message(&mut post(&client, "kv/range", ALL_KEYS).await.0).await["count"], "1");
+    });
+    let ends = [(Method::Watch, CallEnd::Cancelled), (Method::Range, CallEnd::Succeeded)];
+    assert_eq!(server.stop().ends[1..], ends);
+}
+
+#[test]
+fn a_response_that_is_not_read_is_cut_off() {
+    let server =
+        Server::start(Limits { max_unread_stream_ms: 100, tick_ms: 50, ..Limits::default() });
+    connect(&server).post("kv/put", &put(0, 100_000)).success();
+    run(async {
+        let client = handshake(&server).await;
+        let (_unread, mut stream) = post(&client, "kv/range", ALL_KEYS).await;
+        assert_eq!(poll_fn(|cx| stream.poll_reset(cx)).await.unwrap(), h2::Reason::INTERNAL_ERROR);
+    });
+    assert_eq!(server.stop().ends[1], (Method::Range, CallEnd::Failed(Code::DeadlineExceeded)));
+}

@@ -1,0 +1,255 @@
+//! Tests of invalid clients and of too many clients.
+
+use std::net::SocketAddr;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+use super::backend::{CLOSED_CALLS, ENDLESS};
+use super::client::{Client, framed, get_request};
+use super::{eventually, with_limits, with_server};
+use crate::prng::Prng;
+use crate::service::Limits;
+
+/// The start of a connection: the magic bytes and empty settings.
+pub(super) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+
+async fn connect_and_send(addr: SocketAddr, bytes: &[u8]) -> TcpStream {
+    let mut socket = TcpStream::connect(addr).await.unwrap();
+    // This may fail if the server has closed the connection already; the caller checks that next.
+    let _ = socket.write_all(bytes).await;
+    socket
+}
+
+/// Connects and waits until the server has answered the settings, so that the handshake is
+/// finished.
+async fn establish(addr: SocketAddr) -> TcpStream {
+    let mut socket = connect_and_send(addr, PREFACE).await;
+    let mut received = Vec::new();
+    while !received.ends_with(b"\0\0\0\x04\x01\0\0\0\0") {
+        received.push(socket.read_u8().await.unwrap());
+    }
+    socket
+}
+
+/// Waits until the server closes the connection.
+async fn see_it_close(mut socket: TcpStream) {
+    let mut answer = Vec::new();
+    // A reset also counts as closed.
+    let _ = socket.read_to_end(&mut answer).await;
+}
+
+#[test]
+fn garbage_ends_its_connection_and_no_other() {
+    with_server(|addr| async move {
+        let client = Client::connect(addr).await;
+        client.set("key", "value").await;
+        let tls_client_hello = [0x16, 0x03, 0x01, 0x00, 0xf4, 0x01, 0x00, 0x00, 0xf0, 0x03, 0x03];
+        let after_the_preface =
+            [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".as_slice(), &[0xff; 64]].concat();
+        for bytes in [
+            tls_client_hello.as_slice(),
+            b"GET / HTTP/1.1\r\nno header\r\n\r\n",
+            &[0x01; 100],
+            &[0; 100],
+            &after_the_preface,
+        ] {
+            see_it_close(connect_and_send(addr, &bytes.repeat(3)).await).await;
+            assert_eq!(client.get("key").await.grpc_status(), 0);
+        }
+    });
+}
+
+/// Returns frames with valid lengths and random contents, on the first few streams.
+fn random_frames(prng: &mut Prng) -> Vec<u8> {
+    let mut bytes = PREFACE.to_vec();
+    for _ in 0..prng.below(20) {
+        let length = prng.below(40) as u8;
+        let (kind, flags, stream) =
+            (prng.below(11) as u8, prng.below(64) as u8, prng.below(6) as u8);
+        bytes.extend([0, 0, length, kind, flags, 0, 0, 0, stream]);
+        bytes.extend((0..length).map(|_| prng.below(256) as u8));
+    }
+    bytes
+}
+
+#[test]
+fn random_frames_do_not_affect_other_clients() {
+    with_server(|addr| async move {
+        let client = Client::connect(addr).await;
+        let mut prng = Prng::new(1);
+        for _ in 0..300 {
+            let mut socket = connect_and_send(addr, &random_frames(&mut prng)).await;
+            // Frames that happen to be valid leave the connection open until the client closes it.
+            let _ = socket.shutdown().await;
+            see_it_close(socket).await;
+        }
+        assert_eq!(client.set("key", "value").await.grpc_status(), 0);
+    });
+}
+
+#[test]
+fn a_silent_client_neither_blocks_others_nor_delays_a_shutdown() {
+    with_server(|addr| async move {
+        let silent = TcpStream::connect(addr).await.unwrap();
+        let client = Client::connect(addr).await;
+        assert_eq!(client.set("key", "value").await.grpc_status(), 0);
+        // Keep the socket open until the server has stopped.
+        std::mem::forget(silent.into_std().unwrap());
+    });
+}
+
+#[test]
+fn the_longest_idle_connection_makes_room_for_a_new_one_of_its_client() {
+    let limits = Limits { max_connections: 2, min_idle_ms: 0, ..Limits::default() };
+    with_limits(limits, |addr| async move {
+        let oldest = connect_and_send(addr, PREFACE).await;
+        let second = Client::connect(addr).await;
+        second.set("key", "value").await;
+        let third = Client::connect(addr).await;
+        see_it_close(oldest).await;
+        for client in [second, third] {
+            assert_eq!(client.get("key").await.grpc_status(), 0);
+        }
+    });
+}
+
+#[test]
+fn the_client_with_the_most_connections_makes_room_for_others() {
+    let limits = Limits { max_connections: 2, ..Limits::default() };
+    with_limits(limits, |addr| async move {
+        let first = Client::connect(addr).await;
+        let second = establish(addr).await;
+        // Neither of the two has been idle for long, so there is no room for a third one.
+        see_it_close(connect_and_send(addr, b"").await).await;
+        first.set("key", "value").await;
+        let other = Client::connect_from([127, 0, 0, 2].into(), addr).await;
+        assert_eq!(other.get("key").await.grpc_status(), 0);
+        see_it_close(second).await;
+        assert_eq!(first.get("key").await.grpc_status(), 0);
+        drop(other);
+        // The server notices the end of that connection some time later.
+        while !Client::is_admitted(addr).await {}
+    });
+}
+
+#[test]
+fn connections_without_a_handshake_make_room_first() {
+    let limits = Limits { max_connections: 3, ..Limits::default() };
+    with_limits(limits, |addr| async move {
+        let established = [establish(addr).await, establish(addr).await];
+        let silent = connect_and_send(addr, b"PRI").await;
+        let other = Client::connect_from([127, 0, 0, 2].into(), addr).await;
+        see_it_close(silent).await;
+        assert_eq!(other.set("key", "value").await.grpc_status(), 0);
+        for mut client in established {
+            client.write_all(b"\0\0\x08\x06\0\0\0\0\0mokvmokv").await.unwrap();
+            while client.read_u8().await.unwrap() != b'm' {}
+        }
+    });
+}
+
+#[test]
+fn an_idle_connection_makes_room_where_each_client_has_one() {
+    let limits = Limits { max_connections: 2, min_idle_ms: 0, ..Limits::default() };
+    with_limits(limits, |addr| async move {
+        let oldest = establish(addr).await;
+        let [second, third] =
+            [2, 3].map(|last| Client::connect_from([127, 0, 0, last].into(), addr));
+        let second = second.await;
+        assert_eq!(second.set("key", "value").await.grpc_status(), 0);
+        let third = third.await;
+        see_it_close(oldest).await;
+        for client in [second, third] {
+            assert_eq!(client.get("key").await.grpc_status(), 0);
+        }
+    });
+}
+
+#[test]
+fn a_client_gets_half_of_the_health_watches() {
+    with_limits(Limits { health_watches: 16, ..Limits::default() }, |addr| async move {
+        let client = Client::connect(addr).await;
+        let mut refused = 0;
+        let mut open = Vec::new();
+        for _ in 0..10 {
+            let mut call = client.open("/grpc.health.v1.Health/Watch", &[]).await;
+            call.body.send_data(framed(&()), true).unwrap();
+            let (_, headers, mut messages) = call.messages().await;
+            match messages.next().await {
+                Some(_) => open.push(messages),
+                None => {
+                    assert_eq!(headers["grpc-status"], "8");
+                    refused += 1;
+                }
+            }
+        }
+        assert_eq!((open.len(), refused), (8, 2));
+    });
+}
+
+#[test]
+fn a_flood_of_pings_ends_with_enhance_your_calm() {
+    const GOAWAY: [u8; 9] = [0, 0, 8, 7, 0, 0, 0, 0, 0];
+    with_server(|addr| async move {
+        let code = loop {
+            let socket = connect_and_send(addr, PREFACE).await;
+            let (mut answers, mut pings) = socket.into_split();
+            let flood = tokio::spawn(async move {
+                while pings.write_all(&b"\0\0\x08\x06\0\0\0\0\0mokvmokv".repeat(1000)).await.is_ok()
+                {
+                }
+            });
+            let mut received = Vec::new();
+            // The end may be a reset, because the server does not read the rest of the flood.
+            let _ = answers.read_to_end(&mut received).await;
+            flood.await.unwrap();
+            // There is no GOAWAY if the client read too slowly for it.
+            if let Some(goaway) = received.windows(9).rposition(|head| head == GOAWAY) {
+                break received[goaway + 16];
+            }
+        };
+        assert_eq!(code, 0xb, "the code is ENHANCE_YOUR_CALM");
+        assert_eq!(Client::connect(addr).await.set("key", "value").await.grpc_status(), 0);
+    });
+}
+
+#[test]
+fn responses_that_a_client_does_not_take_are_limited() {
+    let limits = Limits { response_bytes: 200_000, ..Limits::default() };
+    with_limits(limits, |addr| async move {
+        let client = Client::connect(addr).await;
+        // A stream's window does not admit this value.
+        client.set("key", vec![0; 70_000]).await;
+        let mut unread = client.open("/api.KV/Get", &[]).await;
+        unread.body.send_data(framed(&get_request("key")), true).unwrap();
+        let late = client.open("/api.KV/Get", &[("grpc-timeout", "100m")]).await;
+        assert!(late.finish(framed(&get_request("key"))).await.messages.is_empty());
+        assert_eq!(unread.answer().await.grpc_status(), 0);
+        assert_eq!(client.get("key").await.grpc_status(), 0);
+    });
+}
+
+#[test]
+fn a_client_that_reads_nothing_holds_its_lists_for_a_limited_time() {
+    let limits =
+        Limits { max_unread_ms: 0, max_unread_stream_ms: 0, tick_ms: 500, ..Limits::default() };
+    with_limits(limits, |addr| async move {
+        let client = Client::connect(addr).await;
+        client.set(ENDLESS, vec![0; 100 << 10]).await;
+        // The window of this stream stays closed.
+        let mut unread = client.open("/api.KV/List", &[]).await;
+        unread.body.send_data(framed(&()), true).unwrap();
+        // The windows of this one are as large as possible, so the list fills the socket.
+        let mut frames = PREFACE[..24].to_vec();
+        frames.extend(b"\0\0\x06\x04\0\0\0\0\0\0\x04\x7f\xff\xff\xff");
+        frames.extend(b"\0\0\x04\x08\0\0\0\0\0\x7f\0\0\0");
+        let fields = b"\x83\x86\x04\x0c/api.KV/List\x0f\x10\x10application/grpc";
+        frames.extend([0, 0, fields.len() as u8, 1, 4, 0, 0, 0, 1]);
+        frames.extend(fields);
+        frames.extend(b"\0\0\x05\0\x01\0\0\0\x01\0\0\0\0\0");
+        let socket = connect_and_send(addr, &frames).await;
+        eventually(&client, CLOSED_CALLS, 2).await;
+        drop((unread, socket));
+    });
+}

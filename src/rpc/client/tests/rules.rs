@@ -1,0 +1,246 @@
+//! Runs the rules of overload over gRPC, over JSON on HTTP/2, and over JSON on HTTP/1.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use http::Request;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpSocket;
+use tokio::task::{JoinHandle, yield_now};
+
+use super::backend::CLOSED_CALLS;
+use super::client::framed;
+use super::*;
+use crate::proto::etcdserverpb as pb;
+use crate::service::{Code, Method};
+
+const OK: u16 = 0;
+const DEADLINE_EXCEEDED: u16 = Code::DeadlineExceeded as u16;
+const EXHAUSTED: u16 = Code::ResourceExhausted as u16;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Way {
+    Grpc,
+    Json2,
+    Json1,
+}
+
+/// A call whose request the test sends in parts.
+struct Begun {
+    rest: Bytes,
+    parts: tokio::sync::mpsc::UnboundedSender<(Bytes, bool)>,
+    /// The status code of gRPC, or `None` if the call is cut off.
+    code: JoinHandle<Option<u16>>,
+}
+
+fn on_each_way<S: Future<Output = ()>>(limits: Limits, story: impl Fn(Way, SocketAddr) -> S) {
+    for way in [Way::Grpc, Way::Json2, Way::Json1] {
+        println!("{way:?}");
+        with_limits(Limits { tick_ms: 50, ..limits }, |addr| story(way, addr));
+    }
+}
+
+impl Way {
+    /// Sends the head of a put with a value of this size, on a new connection.
+    async fn begin_put(self, addr: SocketAddr, value_bytes: usize, timeout: &str) -> Begun {
+        let put = pb::PutRequest {
+            key: "k".into(),
+            value: vec![0; value_bytes].into(),
+            ..Default::default()
+        };
+        let json = format!(r#"{{"key":"aw==","value":"{}"}}"#, STANDARD.encode(&put.value));
+        let rest = if self == Way::Grpc { framed(&put) } else { json.into() };
+        let (parts, mut to_send) = tokio::sync::mpsc::unbounded_channel::<(Bytes, bool)>();
+        let code_of = |body: &[u8]| {
+            let text = String::from_utf8_lossy(body);
+            let json: serde_json::Value = text[text.find('{')?..].parse().ok()?;
+            Some(json["code"].as_u64().unwrap_or(0) as u16)
+        };
+        if self == Way::Json1 {
+            let (mut reader, mut writer) =
+                send_head(addr, "kv/put", rest.len(), timeout).await.into_split();
+            tokio::spawn(async move {
+                while let Some((part, _)) = to_send.recv().await {
+                    let _ = writer.write_all(&part).await;
+                }
+            });
+            let code = tokio::spawn(async move {
+                let mut response = Vec::new();
+                reader.read_to_end(&mut response).await.ok().and_then(|_| code_of(&response))
+            });
+            return Begun { rest, parts, code };
+        }
+        let mut call = self.open(addr, Method::Put, "kv/put", rest.len(), timeout).await;
+        tokio::spawn(async move {
+            while let Some((part, is_last)) = to_send.recv().await {
+                let _ = call.body.send_data(part, is_last);
+            }
+        });
+        let code = tokio::spawn(async move {
+            let (head, mut body) = call.response.await.ok()?.into_parts();
+            let data = body.data().await.transpose().ok()?.unwrap_or_default();
+            if self == Way::Json2 {
+                return code_of(&data);
+            }
+            let trailers = body.trailers().await.ok()?.unwrap_or(head.headers);
+            trailers["grpc-status"].to_str().ok()?.parse().ok()
+        });
+        Begun { rest, parts, code }
+    }
+
+    async fn put(self, addr: SocketAddr, value_bytes: usize, timeout: &str) -> Option<u16> {
+        self.begin_put(addr, value_bytes, timeout).await.finish().await
+    }
+
+    async fn open(
+        self,
+        addr: SocketAddr,
+        method: Method,
+        path: &str,
+        len: usize,
+        timeout: &str,
+    ) -> client::OpenCall {
+        let client = Client::connect(addr).await;
+        if self == Way::Grpc {
+            return client.open(method.path(), &[("grpc-timeout", timeout)]).await;
+        }
+        let request =
+            Request::post(format!("http://server/v3/{path}")).header("content-length", len);
+        client.send(request.header("grpc-timeout", timeout).body(()).unwrap()).await
+    }
+}
+
+async fn send_head(
+    addr: SocketAddr,
+    path: &str,
+    len: usize,
+    timeout: &str,
+) -> tokio::net::TcpStream {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_recv_buffer_size(4096).unwrap();
+    let mut socket = socket.connect(addr).await.unwrap();
+    let head = format!(
+        "POST /v3/{path} HTTP/1.1\r\nConnection: close\r\nGrpc-Timeout: {timeout}\r\nContent-Length: {len}\r\n\r\n"
+    );
+    socket.write_all(head.as_bytes()).await.unwrap();
+    socket
+}
+
+impl Begun {
+    fn send(mut self, bytes: usize) -> Begun {
+        let _ = self.parts.send((self.rest.split_to(bytes), self.rest.is_empty()));
+        self
+    }
+
+    async fn finish(self) -> Option<u16> {
+        let bytes = self.rest.len();
+        self.send(bytes).wait().await
+    }
+
+    async fn wait(self) -> Option<u16> {
+        self.code.await.unwrap()
+    }
+}
+
+#[test]
+fn a_request_that_stays_incomplete_fails_at_its_deadline_or_at_the_limit() {
+    on_each_way(Limits { max_receiving_ms: 400, ..Limits::default() }, |way, addr| async move {
+        assert_eq!(
+            way.begin_put(addr, 100, "20m").await.send(10).wait().await,
+            Some(DEADLINE_EXCEEDED)
+        );
+        assert_eq!(way.begin_put(addr, 100, "1H").await.send(10).wait().await, Some(EXHAUSTED));
+    });
+}
+
+#[test]
+fn a_request_over_the_limit_is_refused_before_it_is_sent() {
+    on_each_way(Limits::default(), |way, addr| async move {
+        let call = way.begin_put(addr, 2 * Limits::MAX_MESSAGE_BYTES, "1H").await;
+        assert_eq!(call.send(10).wait().await, Some(EXHAUSTED));
+    });
+}
+
+#[test]
+fn a_large_request_that_stalls_gives_way_to_those_that_wait() {
+    on_each_way(Limits { request_bytes: 90_000, ..Limits::default() }, |way, addr| async move {
+        let holder = way.begin_put(addr, 40_000, "1H").await.send(10_000);
+        assert_eq!(way.put(addr, 10, "1H").await, Some(OK), "a small one needs no admission");
+        while !holder.code.is_finished() {
+            assert_eq!(way.put(addr, 40_000, "1H").await, Some(OK));
+        }
+        assert_eq!(holder.wait().await, Some(EXHAUSTED));
+    });
+}
+
+#[test]
+fn open_calls_are_charged_to_their_client() {
+    on_each_way(Limits { buffer_bytes: 6 << 10, ..Limits::default() }, |way, addr| async move {
+        let open = way.begin_put(addr, 10, "1H").await;
+        let mut other = way.put(addr, 10, "1H").await;
+        while other == Some(OK) && !open.code.is_finished() {
+            other = way.put(addr, 10, "1H").await;
+        }
+        // The two may have reached the server in either order.
+        assert!([other, open.finish().await].contains(&Some(EXHAUSTED)));
+        while way.put(addr, 10, "1H").await != Some(OK) {
+            yield_now().await;
+        }
+    });
+}
+
+#[test]
+fn a_response_that_is_not_read_is_ended() {
+    on_each_way(
+        Limits { max_unread_stream_ms: 100, ..Limits::default() },
+        |way, addr| async move {
+            let client = Client::connect(addr).await;
+            for key in 0..12 {
+                client.set(&format!("k{key}"), vec![0; 1 << 20]).await;
+            }
+            let closed = client.counter(CLOSED_CALLS).await;
+            let all = pb::RangeRequest {
+                key: vec![0].into(),
+                range_end: vec![0].into(),
+                ..Default::default()
+            };
+            let json = Bytes::from_static(br#"{"key":"AA==","range_end":"AA=="}"#);
+            let _unread: Box<dyn Send> = if way == Way::Json1 {
+                let mut socket = send_head(addr, "kv/range", json.len(), "1H").await;
+                socket.write_all(&json).await.unwrap();
+                Box::new(socket)
+            } else {
+                let mut call = way.open(addr, Method::Range, "kv/range", json.len(), "1H").await;
+                call.body
+                    .send_data(if way == Way::Grpc { framed(&all) } else { json }, true)
+                    .unwrap();
+                Box::new(call)
+            };
+            eventually(&client, CLOSED_CALLS, closed + 1).await;
+        },
+    );
+}
+
+#[test]
+fn a_shutdown_waits_for_an_open_call_until_the_drain_timeout() {
+    for way in [Way::Grpc, Way::Json2, Way::Json1] {
+        let limits = Limits { drain_ms: 1_000, tick_ms: 50, ..Limits::default() };
+        let Server { addr, stop, executor } = Server::start(limits);
+        run(async move {
+            let [finished, unfinished] = [
+                way.begin_put(addr, 10, "1H").await.send(5),
+                way.begin_put(addr, 10, "1H").await.send(5),
+            ];
+            let mut idle = tokio::net::TcpStream::connect(addr).await.unwrap();
+            assert_eq!(way.put(addr, 10, "1H").await, Some(OK), "all are accepted by now");
+            drop(stop);
+            let _ = idle.read_u8().await.expect_err("the drain has begun");
+            assert_eq!(
+                [finished.finish().await, unfinished.wait().await],
+                [Some(OK), None],
+                "{way:?}"
+            );
+        });
+        executor.join().unwrap();
+    }
+}

@@ -1,0 +1,144 @@
+//! Resolves the addresses that peers advertise. A name keeps its last addresses while it does not
+//! resolve, so a cluster outlasts its name servers.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use tokio_util::sync::CancellationToken;
+
+use crate::rpc::lookup;
+use crate::runtime::wait::within;
+use crate::runtime::{self, Address};
+
+/// The longest wait for a lookup of a name whose earlier addresses are known.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+/// The age at which the addresses for packets are looked up again. A dial always does that.
+const MAX_AGE: Duration = Duration::from_secs(30);
+/// The most names. One more clears them all.
+const MAX_NAMES: usize = 1024;
+
+#[derive(Default)]
+pub(super) struct Names(RefCell<BTreeMap<String, Rc<Name>>>);
+
+#[derive(Default)]
+struct Name {
+    /// The one that was last dialed with success comes first.
+    addrs: RefCell<Vec<SocketAddr>>,
+    /// The error of the last lookup.
+    error: RefCell<Option<String>>,
+    looked_up_at: Cell<Option<Instant>>,
+    /// Cancelled when the running lookup ends.
+    lookup: RefCell<Option<CancellationToken>>,
+}
+
+impl Names {
+    /// Returns the current addresses of `target`, or else its last ones.
+    pub(super) async fn resolve(&self, target: &str) -> io::Result<Vec<Address>> {
+        if let Some(addr) = literal(target) {
+            return Ok(vec![addr]);
+        }
+        let name = self.name(target);
+        let (ended, is_known) = (name.look_up(target), !name.addrs.borrow().is_empty());
+        match is_known {
+            true => drop(within(LOOKUP_TIMEOUT, ended.cancelled()).await),
+            false => ended.cancelled().await,
+        }
+        let error = || name.error.borrow().clone().unwrap_or("the name has no address".to_owned());
+        name.addresses().ok_or_else(|| io::Error::other(error()))
+    }
+
+    /// Returns the addresses of `target` without waiting, if they are known.
+    pub(super) fn known(&self, target: &str) -> Option<Vec<Address>> {
+        if let Some(addr) = literal(target) {
+            return Some(vec![addr]);
+        }
+        let name = self.name(target);
+        if name.looked_up_at.get().is_some_and(|at| at.elapsed() >= MAX_AGE) {
+            name.look_up(target);
+        }
+        name.addresses()
+    }
+
+    /// Notes that a peer has answered at this address of `target`.
+    pub(super) fn prefer(&self, target: &str, addr: &Address) {
+        if let Some(name) = self.0.borrow().get(target) {
+            name.addrs.borrow_mut().sort_by_key(|known| Some(*known) != addr.as_ip());
+        }
+    }
+
+    fn name(&self, target: &str) -> Rc<Name> {
+        let mut names = self.0.borrow_mut();
+        if names.len() >= MAX_NAMES {
+            names.clear();
+        }
+        Rc::clone(names.entry(target.to_owned()).or_default())
+    }
+}
+
+impl Name {
+    fn addresses(&self) -> Option<Vec<Address>> {
+        let addrs = self.addrs.borrow();
+        (!addrs.is_empty()).then(|| addrs.iter().copied().map(Address::Ip).collect())
+    }
+
+    /// Starts a lookup unless one runs. Returns a token that is cancelled at its end.
+    fn look_up(self: &Rc<Self>, target: &str) -> CancellationToken {
+        if let Some(running) = &*self.lookup.borrow() {
+            return running.clone();
+        }
+        let (ended, name, target) = (CancellationToken::new(), Rc::clone(self), target.to_owned());
+        self.lookup.replace(Some(ended.clone()));
+        self.looked_up_at.set(Some(Instant::now()));
+        runtime::spawn(async move {
+            let found = lookup::on_a_thread(move || target.to_socket_addrs()).await;
+            let found = found.unwrap_or_else(|| Err(io::Error::other("no thread for a lookup")));
+            name.record(found.map(Iterator::collect));
+            name.lookup.take().inspect(CancellationToken::cancel);
+        })
+        .detach();
+        ended
+    }
+
+    fn record(&self, found: io::Result<Vec<SocketAddr>>) {
+        self.error.replace(found.as_ref().err().map(ToString::to_string));
+        if let Some(mut found) = found.ok().filter(|found| !found.is_empty()) {
+            let preferred = self.addrs.borrow().first().copied();
+            found.sort_by_key(|addr| Some(*addr) != preferred);
+            self.addrs.replace(found);
+        }
+    }
+}
+
+/// Returns the address of a target that needs no lookup.
+fn literal(target: &str) -> Option<Address> {
+    let unix = target.strip_prefix("unix://").map(|path| Address::Unix(path.into()));
+    unix.or_else(|| target.parse().ok().map(Address::Ip))
+}
+
+/// Returns the host of a target, without the brackets of an IPv6 address. A Unix socket has none.
+pub(super) fn host_of(target: &str) -> Option<&str> {
+    let (host, _) = target.rsplit_once(':').filter(|_| !target.starts_with("unix://"))?;
+    Some(host.trim_matches(['[', ']']))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_keeps_its_addresses_and_their_order_while_lookups_fail() {
+        let [a, b, c] = [1, 2, 3].map(|last| SocketAddr::from(([10, 0, 0, last], 1)));
+        let names = Names::default();
+        assert_eq!(names.known("kv:1"), None);
+        names.name("kv:1").record(Ok(vec![a, b]));
+        names.prefer("kv:1", &b.into());
+        names.name("kv:1").record(Err(io::Error::other("no name server")));
+        assert_eq!(names.known("kv:1"), Some(vec![b.into(), a.into()]));
+        names.name("kv:1").record(Ok(vec![c, b]));
+        assert_eq!(names.known("kv:1"), Some(vec![b.into(), c.into()]));
+    }
+}

@@ -1,0 +1,289 @@
+//! Starts and stops the transport, and takes what the server sends.
+
+use std::cell::{Cell, RefCell};
+use std::io;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::{Bytes, BytesMut};
+use thiserror::Error;
+
+use super::acceptor::Acceptor;
+use super::datagram::{self, PacketQueue};
+use super::events::PeerEvents;
+use super::hello::Purpose;
+use super::links::Links;
+use super::local::{LocalNode, spawn_later};
+use super::names::Names;
+use super::port;
+use super::push_pull::{self, MAX_OUTGOING_PUSH_PULLS};
+use super::retry::FailureLogs;
+use super::seal::Timestamps;
+use super::tunnel::Tunnels;
+use crate::rpc::stream::Scheme;
+use crate::rpc::tls::Tls;
+use crate::runtime::{Address, Listener, Task, UdpSocket, wait};
+use crate::types::{ClusterId, NodeId, Timing};
+
+/// The time to send queued packets at shutdown.
+const PACKET_FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// The address and identity of this server.
+#[derive(Clone, Debug)]
+pub struct PeerConfig {
+    /// The addresses to listen on. The first one with a port also receives UDP. Port 0 selects a
+    /// free port.
+    pub listeners: Vec<(Address, Scheme)>,
+    /// The id of this server.
+    pub node: NodeId,
+    /// The seed for the jitter of reconnects. It must differ between servers.
+    pub seed: u64,
+    /// `None` for plaintext.
+    pub tls: Option<Arc<Tls>>,
+    /// Sends packets through tunnels instead of UDP. Peers answer to the first address, which this
+    /// server advertises. Those of release 0.2 answer to the second.
+    pub tunnel_from: Option<(String, SocketAddr)>,
+}
+
+/// The reason why the transport cannot start.
+#[derive(Debug, Error)]
+pub enum PeerError {
+    /// Another process uses the address.
+    #[error("{addr}/{protocol} is in use by another process; stop it, or bind another address")]
+    PortInUse {
+        /// "tcp" or "udp".
+        protocol: &'static str,
+        /// The requested address.
+        addr: SocketAddr,
+    },
+    /// The address cannot be bound.
+    #[error("cannot listen on {addr}: {source}; is it an address of this machine?")]
+    Bind {
+        /// The requested address.
+        addr: Address,
+        /// The error of the system.
+        source: io::Error,
+    },
+}
+
+/// The transport of one server, on one executor. It runs until [`shutdown`](Self::shutdown).
+pub struct PeerTransport {
+    local: Rc<LocalNode>,
+    addr: Option<SocketAddr>,
+    links: Rc<Links>,
+    /// The second links to the peers whose first one has been busy.
+    express: Rc<Links>,
+    acceptor: Rc<Acceptor>,
+    packets: Rc<PacketQueue>,
+    tunnels: Option<Rc<Tunnels>>,
+    outgoing_push_pulls: Rc<Cell<usize>>,
+    push_pull_failures: Rc<RefCell<FailureLogs>>,
+    /// `None` after the shutdown.
+    tasks: RefCell<Option<Tasks>>,
+}
+
+/// The tasks that own the sockets.
+struct Tasks {
+    receiving: Vec<Task<()>>,
+    sending: Option<Task<()>>,
+}
+
+impl PeerTransport {
+    /// Binds the port and starts to serve it. Must be called on an executor.
+    ///
+    /// # Errors
+    /// When the port is in use or the address cannot be bound.
+    pub fn start(
+        config: PeerConfig,
+        events: Rc<dyn PeerEvents>,
+    ) -> Result<PeerTransport, PeerError> {
+        let listen = |(addr, scheme): &(Address, Scheme)| Ok((listen(addr)?, *scheme));
+        let listeners = config.listeners.iter().map(listen).collect::<Result<Vec<_>, _>>()?;
+        let addr = listeners.iter().find_map(|(listener, _)| listener.addr().as_ip());
+        let socket = addr.map(bind_udp).transpose()?.map(Rc::new);
+        let local = Rc::new(LocalNode {
+            node: config.node,
+            seed: config.seed,
+            cluster: Cell::new(None),
+            tls: config.tls,
+            allows_plaintext: listeners.iter().any(|(_, scheme)| *scheme != Scheme::Tls),
+            names: Names::default(),
+            timestamps: Timestamps::default(),
+            timeout: Cell::new(Duration::from_millis(Timing::default().link_ms())),
+            events,
+        });
+        let links = Links::new(Rc::clone(&local), Purpose::Link);
+        let express = Links::new(Rc::clone(&local), Purpose::Express);
+        let acceptor = Acceptor::new(Rc::clone(&local), Rc::clone(&links));
+        let packets = Rc::new(PacketQueue::default());
+        let accept = |(listener, scheme)| spawn_later(Rc::clone(&acceptor).run(listener, scheme));
+        let mut receiving: Vec<_> = listeners.into_iter().map(accept).collect();
+        receiving.extend(socket.clone().map(|socket| {
+            let local = Rc::clone(&local);
+            spawn_later(async move { datagram::receive(&local, &socket).await })
+        }));
+        let sending = socket.map(|socket| {
+            let (local, packets) = (Rc::clone(&local), Rc::clone(&packets));
+            spawn_later(async move { packets.send_to(&local, &socket).await })
+        });
+        Ok(PeerTransport {
+            tunnels: config.tunnel_from.map(|sender| Tunnels::new(Rc::clone(&local), sender)),
+            local,
+            addr,
+            links,
+            express,
+            acceptor,
+            packets,
+            outgoing_push_pulls: Rc::default(),
+            push_pull_failures: Rc::default(),
+            tasks: RefCell::new(Some(Tasks { receiving, sending })),
+        })
+    }
+
+    /// Returns the first address with a port, which has the port that was bound.
+    #[must_use]
+    pub fn local_addr(&self) -> Option<SocketAddr> {
+        self.addr
+    }
+
+    /// Makes this server a member of `cluster`. Before that, it neither makes nor accepts links.
+    /// Existing links stay up.
+    pub fn set_cluster(&self, cluster: ClusterId) {
+        if self.local.cluster.replace(Some(cluster)) != Some(cluster) {
+            self.links.nudge_all();
+        }
+    }
+
+    /// Keeps a link to server `id` at `addr`, a `host:port` that is resolved at each attempt. A
+    /// changed address is dialed at once.
+    ///
+    /// # Panics
+    /// When `id` is this server.
+    pub fn set_peer(&self, id: NodeId, addr: String) {
+        self.express.remove(id);
+        self.links.set(id, addr);
+    }
+
+    /// Removes the link to server `id`, after a moment to send its queued messages.
+    pub fn remove_peer(&self, id: NodeId) {
+        self.express.remove(id);
+        self.links.remove(id);
+    }
+
+    /// Sets the timeouts of connections.
+    pub fn set_timing(&self, timing: &Timing) {
+        self.local.timeout.set(Duration::from_millis(timing.link_ms()));
+    }
+
+    /// Queues a message for server `to`: `write` appends 1 to [`MAX_FRAME_BYTES`](crate::rpc::peer::MAX_FRAME_BYTES) to the link's
+    /// buffer and must not change earlier bytes. All messages of one turn of the executor leave
+    /// together. Returns false if the link is down or its buffer is full. The
+    /// message is then dropped and `write` is not called. True does not guarantee delivery.
+    ///
+    /// # Panics
+    /// When the message is empty or over the limit, or `write` calls the transport.
+    pub fn send(&self, to: NodeId, write: impl FnOnce(&mut BytesMut)) -> bool {
+        self.links.send(to, write)
+    }
+
+    /// Does the same for a message that may overtake earlier ones. The peer must know format 3.
+    pub fn send_urgent(&self, to: NodeId, write: impl Fn(&mut BytesMut)) -> bool {
+        let is_busy = self.links.is_busy(to);
+        if is_busy {
+            self.express.mirror(to, &self.links);
+        }
+        is_busy && self.express.send(to, &write) || self.links.send(to, write)
+    }
+
+    /// Queues a packet. Drops it if [`datagram::MAX_QUEUED_PACKETS`] are waiting, or `to` does not resolve.
+    ///
+    /// # Panics
+    /// When it is over [`datagram::MAX_PACKET_BYTES`].
+    pub fn send_packet(&self, to: String, bytes: Bytes) {
+        if let Some(tunnels) = &self.tunnels {
+            return tunnels.send(to, &bytes);
+        }
+        if let Some(addrs) = self.local.names.known(&to) {
+            return self.packets.push(addrs, bytes);
+        }
+        let (local, packets) = (Rc::clone(&self.local), Rc::clone(&self.packets));
+        spawn_later(async move {
+            // Links and push-pulls report a name that does not resolve.
+            if let Ok(addrs) = local.names.resolve(&to).await {
+                packets.push(addrs, bytes);
+            }
+        })
+        .detach();
+    }
+
+    /// Starts a push-pull with the server at `to`. `push_pull_reply` always reports the result.
+    pub fn push_pull(&self, to: String, body: Bytes) {
+        let (local, under_way) = (Rc::clone(&self.local), Rc::clone(&self.outgoing_push_pulls));
+        let failures = Rc::clone(&self.push_pull_failures);
+        let full = under_way.get() >= MAX_OUTGOING_PUSH_PULLS;
+        under_way.set(under_way.get() + 1);
+        spawn_later(async move {
+            let result = if full {
+                Err(format!("{MAX_OUTGOING_PUSH_PULLS} push-pulls are under way already"))
+            } else {
+                push_pull::ask(&local, &to, body).await
+            };
+            under_way.set(under_way.get() - 1);
+            if let Err(cause) = &result
+                && failures.borrow_mut().is_news(&to, cause, Instant::now())
+            {
+                let cluster = local.cluster.get().map(|id| id.to_string()).unwrap_or_default();
+                tracing::warn!(%to, cause, cluster, "cannot exchange gossip; retrying");
+            }
+            local.events.push_pull_reply(&to, result);
+        })
+        .detach();
+    }
+
+    /// Stops accepting, sends queued messages for at most a second, and closes all connections.
+    pub async fn shutdown(&self) {
+        let Some(tasks) = self.tasks.take() else { return };
+        for task in tasks.receiving {
+            task.cancel().await;
+        }
+        futures_lite::future::zip(self.links.close(), self.express.close()).await;
+        self.packets.close();
+        let flushed = async {
+            if let Some(sending) = tasks.sending {
+                sending.await;
+            }
+            if let Some(tunnels) = &self.tunnels {
+                tunnels.close().await;
+            }
+        };
+        if wait::within(PACKET_FLUSH_TIMEOUT, flushed).await.is_none() {
+            tracing::debug!("some packets were not sent before the end");
+        }
+        self.acceptor.close_all();
+    }
+}
+
+/// Listens on an address, after checking that no other process uses it.
+fn listen(addr: &Address) -> Result<Listener, PeerError> {
+    addr.as_ip().map_or(Ok(()), |addr| refuse_if_taken("tcp", addr, port::is_tcp_taken(addr)))?;
+    Listener::bind(addr).map_err(|source| PeerError::Bind { addr: addr.clone(), source })
+}
+
+fn bind_udp(addr: SocketAddr) -> Result<UdpSocket, PeerError> {
+    refuse_if_taken("udp", addr, port::is_udp_taken(addr))?;
+    UdpSocket::bind(addr).map_err(|source| PeerError::Bind { addr: addr.into(), source })
+}
+
+fn refuse_if_taken(
+    protocol: &'static str,
+    addr: SocketAddr,
+    taken: io::Result<bool>,
+) -> Result<(), PeerError> {
+    match taken {
+        Ok(false) => Ok(()),
+        Ok(true) => Err(PeerError::PortInUse { protocol, addr }),
+        Err(source) => Err(PeerError::Bind { addr: addr.into(), source }),
+    }
+}

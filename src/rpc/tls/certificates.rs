@@ -1,0 +1,123 @@
+//! Makes certificates and keys: for `mokv dev --tls`, for etcd's `--auto-tls`, and for tests.
+
+use std::fs::{self, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use rcgen::{
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, Error, IsCa, KeyPair,
+    KeyUsagePurpose,
+};
+use ring::rand::{SecureRandom, SystemRandom};
+use x509_parser::time::ASN1Time;
+
+use super::config::{NamedFile, PeerRule, TlsConfig};
+
+/// The DNS name by which members know each other, unless a setting has another.
+pub const PEER_NAME: &str = "peer.mokv";
+
+const HOUR: Duration = Duration::from_secs(60 * 60);
+
+/// An authority with a new key, which exists only in memory.
+pub struct Authority(CertifiedIssuer<'static, KeyPair>);
+
+impl Authority {
+    /// Creates an authority.
+    ///
+    /// # Errors
+    /// When the system has no randomness.
+    pub fn new(common_name: &str) -> Result<Authority, Error> {
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, common_name);
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        CertifiedIssuer::self_signed(params, KeyPair::generate()?).map(Authority)
+    }
+
+    /// Returns the certificate of the authority, in PEM.
+    #[must_use]
+    pub fn pem(&self) -> String {
+        self.0.pem()
+    }
+
+    /// Returns a new certificate and its key, in PEM. `names` are DNS names and IP addresses.
+    ///
+    /// # Errors
+    /// When a name is invalid.
+    pub fn sign(&self, common_name: &str, names: &[&str]) -> Result<(String, String), Error> {
+        let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
+        let mut params = CertificateParams::new(names)?;
+        params.distinguished_name.push(DnType::CommonName, common_name);
+        let key = KeyPair::generate()?;
+        Ok((params.signed_by(&key, &self.0)?.pem(), key.serialize_pem()))
+    }
+}
+
+/// Returns a new key for gossip, as a line of its file.
+///
+/// # Panics
+/// When the system has no randomness.
+#[must_use]
+pub fn gossip_key() -> String {
+    let mut key = [0; 32];
+    SystemRandom::new().fill(&mut key).expect("the system has randomness");
+    BASE64.encode(key) + "\n"
+}
+
+/// Returns the TLS for peers on this machine, whose files are in `dir`. Writes them if there are none.
+///
+/// # Errors
+/// When a file cannot be written.
+pub fn local(dir: &Path) -> io::Result<TlsConfig> {
+    let files = ["tls.crt", "tls.key", "ca.crt", "gossip.key"]
+        .map(|name| NamedFile { flag: name.to_owned(), path: dir.join(name) });
+    if !files.iter().all(|file| file.path.exists()) {
+        // OpenSSL takes a certificate with the name of its authority for self-signed.
+        let authority = Authority::new("mokv dev CA").map_err(io::Error::other)?;
+        let names = ["localhost", "127.0.0.1", "::1", PEER_NAME];
+        let (cert, key) = authority.sign("mokv dev", &names).map_err(io::Error::other)?;
+        fs::create_dir_all(dir)?;
+        for (file, text) in files.iter().zip([cert, key, authority.pem(), gossip_key()]) {
+            write_secret(&file.path, &text)?;
+        }
+    }
+    let [cert, key, trusted_ca, gossip_keys] = files;
+    let peer_rule = PeerRule::Name(PEER_NAME.to_owned());
+    Ok(TlsConfig { cert, key, trusted_ca, gossip_keys, peer_rule, ..TlsConfig::default() })
+}
+
+/// Writes the certificate and the key of a port that signs its own, unless they exist.
+///
+/// # Errors
+/// When a file cannot be written.
+pub fn self_sign(tls: &TlsConfig) -> io::Result<()> {
+    let (cert_file, key_file) = (&tls.cert.path, &tls.key.path);
+    let Some(years) = tls.self_signed_years.filter(|_| !cert_file.exists() || !key_file.exists())
+    else {
+        return Ok(());
+    };
+    let mut params = CertificateParams::new(tls.hosts.clone()).map_err(io::Error::other)?;
+    let now = ASN1Time::now().to_datetime();
+    // The clock of a client may be behind.
+    (params.not_before, params.not_after) = (now - HOUR, now + HOUR * 24 * 365 * u32::from(years));
+    params.distinguished_name.push(DnType::CommonName, "mokv");
+    let key = KeyPair::generate().map_err(io::Error::other)?;
+    let cert = params.self_signed(&key).map_err(io::Error::other)?;
+    fs::create_dir_all(cert_file.parent().unwrap_or(cert_file))?;
+    // The certificate appears last and whole, so a crash leaves no broken pair.
+    let part = cert_file.with_extension("part");
+    write_secret(key_file, &key.serialize_pem())?;
+    write_secret(&part, &cert.pem())?;
+    fs::rename(part, cert_file)
+}
+
+fn write_secret(path: &Path, text: &str) -> io::Result<()> {
+    let mut file =
+        OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+    file.write_all(text.as_bytes())?;
+    file.sync_all()
+}

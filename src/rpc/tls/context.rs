@@ -1,0 +1,375 @@
+//! Holds what the files of one side contain, and reads them again when they change.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs};
+use std::ops::Range;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::{fmt, thread};
+
+use rustls::client::Resumption;
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::NoServerSessionStorage;
+use rustls::version::{TLS12, TLS13};
+use rustls::{
+    CertificateError, ClientConfig, ClientConnection, Connection, Error, ServerConfig,
+    ServerConnection, SupportedCipherSuite,
+};
+
+use super::config::{NamedFile, PeerRule, TlsConfig};
+use super::key_ring::KeyRing;
+use super::pem;
+use super::verifier::Verifier;
+use super::x509::{Certificate, KeyUsage};
+use crate::rpc::lookup;
+
+/// The interval at which the files are read again.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
+/// The interval between warnings about a certificate that expires soon.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(60 * 60);
+/// The most names that are resolved to check the address of one peer.
+const MAX_RESOLVED_NAMES: usize = 32;
+/// The longest revocation list.
+const MAX_CRL_BYTES: u64 = 16 << 20;
+
+/// The TLS of one side, shared by all executors.
+pub struct Tls {
+    config: TlsConfig,
+    /// The protocols that a handshake may choose, by their ALPN names.
+    protocols: &'static [&'static [u8]],
+    current: Mutex<Arc<Material>>,
+}
+
+/// The contents of the files, and what follows from them.
+struct Material {
+    files: [Vec<u8>; 7],
+    chain: Vec<CertificateDer<'static>>,
+    dial_chain: Vec<CertificateDer<'static>>,
+    verifier: Arc<Verifier>,
+    accept: Arc<ServerConfig>,
+    dial: Arc<ClientConfig>,
+    key_ring: Option<Arc<KeyRing>>,
+    /// The lifetime of the certificate, in Unix seconds.
+    valid: Range<u64>,
+}
+
+impl Tls {
+    /// Reads all files.
+    ///
+    /// # Errors
+    /// When a file cannot be read or does not fit the others: the problem, and what to do.
+    pub fn load(config: TlsConfig, protocols: &'static [&'static [u8]]) -> Result<Tls, String> {
+        let current = Mutex::new(Arc::new(Material::new(&config, protocols, read(&config)?)?));
+        Ok(Tls { config, protocols, current })
+    }
+
+    /// Returns why no peer would accept this server, which they dial at `host`. A certificate of an
+    /// unknown CA passes: the peers may trust other CAs than this server does.
+    pub fn refusal_by_peers(&self, host: Option<&str>) -> Option<String> {
+        let (config, current) = (&self.config, self.current());
+        match current.verify_own(config) {
+            Ok(()) | Err((_, Error::InvalidCertificate(CertificateError::UnknownIssuer))) => {}
+            Err(refusal) => return Some(refused_by_peers(config, refusal)),
+        }
+        let (own, host) = (Certificate::parse(&current.chain[0]).ok()?, host?);
+        // A name may resolve to an address, and the other way round.
+        let may_resolve = own.dns_names().next().is_some()
+            || own.has_addresses() && host.parse::<IpAddr>().is_err();
+        let is_checked =
+            config.trusted_ca.is_given() && !matches!(config.peer_rule, PeerRule::Name(_));
+        (is_checked && !own.is_valid_for(host) && !may_resolve).then(|| {
+            config.cert.fault(format!("peers would refuse it; add {host} to its subjectAltName"))
+        })
+    }
+
+    /// Returns the rule for the certificates of members.
+    pub(crate) fn peer_rule(&self) -> &PeerRule {
+        &self.config.peer_rule
+    }
+
+    /// Begins the handshake with an end that has connected.
+    pub(crate) fn accept(&self) -> Connection {
+        let accepting = ServerConnection::new(Arc::clone(&self.current().accept));
+        accepting.expect("the configuration is valid").into()
+    }
+
+    /// Begins the handshake with a peer at `host`. [`Tls::is_peer`] checks its names afterwards,
+    /// because that may need a lookup.
+    pub(crate) fn dial(&self, host: Option<&str>) -> Connection {
+        let name = match &self.config.peer_rule {
+            PeerRule::Name(name) => Some(name.as_str()),
+            _ => host,
+        };
+        let name = name.and_then(|name| ServerName::try_from(name.to_owned()).ok());
+        let name = name.unwrap_or(IpAddr::from(Ipv4Addr::UNSPECIFIED).into());
+        let dialing = ClientConnection::new(Arc::clone(&self.current().dial), name);
+        dialing.expect("the configuration is valid").into()
+    }
+
+    /// Returns the gossip keys.
+    pub(in crate::rpc) fn key_ring(&self) -> Option<Arc<KeyRing>> {
+        self.current().key_ring.clone()
+    }
+
+    /// Returns whether a verified certificate is that of a member at `ip`. `dialed_host` is given if
+    /// this server has dialed. A Unix socket has neither.
+    pub(crate) async fn is_peer(
+        &self,
+        shown: Option<CertificateDer<'static>>,
+        ip: Option<IpAddr>,
+        dialed_host: Option<&str>,
+    ) -> bool {
+        let TlsConfig { trusted_ca, peer_rule, hosts, .. } = &self.config;
+        let Some(shown) = shown.as_ref().and_then(|it| Certificate::parse(it).ok()) else {
+            return !trusted_ca.is_given();
+        };
+        let ip = match (peer_rule, ip) {
+            (PeerRule::Name(name), _) => return shown.has_name(name),
+            (PeerRule::DialedAddress, _) if dialed_host.is_none() => return true,
+            (_, Some(ip)) if trusted_ca.is_given() => ip,
+            _ => return true,
+        };
+        let is_named = match dialed_host {
+            Some(host) => shown.is_valid_for(host),
+            // Like etcd, this accepts a certificate that is only for dialing and has no host.
+            None => shown.dns_names().next().is_none() && !shown.has_addresses(),
+        };
+        if is_named || shown.is_valid_for(&ip.to_string()) {
+            return true;
+        }
+        let known = hosts.iter().filter(|host| shown.is_valid_for(host)).cloned();
+        let own = shown.dns_names().filter(|name| !name.starts_with('*')).map(str::to_owned);
+        let names: Vec<String> = known.chain(own).take(MAX_RESOLVED_NAMES).collect();
+        let resolves = move |name: String| {
+            (name, 0).to_socket_addrs().is_ok_and(|mut found| found.any(|addr| addr.ip() == ip))
+        };
+        lookup::on_a_thread(move || names.into_iter().any(resolves)).await.unwrap_or(false)
+    }
+
+    /// Returns whether a client with this verified certificate may change the members and the leader.
+    pub(crate) fn is_admin(&self, shown: Option<&CertificateDer<'_>>) -> bool {
+        let Some(names) = &self.config.admin_names else { return true };
+        shown.and_then(|it| Certificate::parse(it).ok()).is_some_and(|shown| {
+            shown.common_name().is_some_and(|name| names.contains(&name))
+                || matches!(self.peer_rule(), PeerRule::Name(name) if shown.has_name(name))
+        })
+    }
+
+    /// Returns the user that a verified certificate names.
+    pub(crate) fn user_name(&self, shown: &CertificateDer<'_>) -> Option<String> {
+        Certificate::parse(shown).ok().filter(|_| self.config.names_users)?.common_name()
+    }
+
+    /// Reads the files again. Returns whether they have changed.
+    fn reload(&self) -> Result<bool, String> {
+        let files = read(&self.config)?;
+        if files == self.current().files {
+            return Ok(false);
+        }
+        let material = Arc::new(Material::new(&self.config, self.protocols, files)?);
+        *self.current.lock().expect("no code panics while it holds this lock") = material;
+        Ok(true)
+    }
+
+    fn current(&self) -> Arc<Material> {
+        Arc::clone(&self.current.lock().expect("no code panics while it holds this lock"))
+    }
+}
+
+impl fmt::Debug for Tls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Tls").field("config", &self.config).finish_non_exhaustive()
+    }
+}
+
+/// Reads the files of all `sides` again every few seconds, on a thread that runs as long as the
+/// process. New connections use what they contain.
+///
+/// # Errors
+/// When the thread cannot be started.
+pub fn keep_current(sides: Vec<Arc<Tls>>) -> io::Result<()> {
+    let reload = move || {
+        let (mut last_problem, mut warned) = (None, None);
+        loop {
+            let now = SystemTime::now();
+            if let Some(left) = sides.iter().filter_map(|it| it.current().expires_soon(now)).min()
+                && warned.is_none_or(|at: Instant| at.elapsed() >= EXPIRY_INTERVAL)
+            {
+                warned = Some(Instant::now());
+                let minutes = left.as_secs() / 60;
+                tracing::warn!(minutes, "the certificate expires soon; replace its file");
+            }
+            thread::sleep(RELOAD_INTERVAL);
+            let results: Vec<_> = sides.iter().map(|side| side.reload()).collect();
+            if results.contains(&Ok(true)) {
+                tracing::info!("read the changed certificates and keys");
+            }
+            // The files may be replaced one after the other, so this can pass by itself.
+            let problem = results.into_iter().find_map(Result::err);
+            if let Some(problem) = problem.as_ref().filter(|_| problem != last_problem) {
+                tracing::warn!(problem, "the old certificates and keys stay in use; retrying");
+            }
+            last_problem = problem;
+        }
+    };
+    thread::Builder::new().name("mokv-tls".to_owned()).spawn(reload).map(drop)
+}
+
+impl Material {
+    fn new(
+        config: &TlsConfig,
+        protocols: &[&[u8]],
+        files: [Vec<u8>; 7],
+    ) -> Result<Material, String> {
+        let [cert, key, dial_cert, dial_key, trusted_ca, gossip_keys, crl] = &files;
+        let (chain, key) = identity((&config.cert, cert), (&config.key, key))?;
+        let (dial_chain, dial_key) = match config.dial_cert.is_given() {
+            true => identity((&config.dial_cert, dial_cert), (&config.dial_key, dial_key))?,
+            false => (chain.clone(), key.clone_key()),
+        };
+        let verifier = Arc::new(Verifier::new(config, trusted_ca, crl)?);
+        let key_ring = config.gossip_keys.is_given().then(|| KeyRing::parse(gossip_keys));
+        let key_ring = key_ring.transpose().map_err(|error| config.gossip_keys.fault(error))?;
+        let own = Certificate::parse(&chain[0]);
+        let own = own.map_err(|error| config.cert.fault(pem::explain(&error.into())))?;
+
+        let provider = Arc::new(provider(&config.cipher_suites)?);
+        let versions = [(&TLS12, config.refuses_tls12), (&TLS13, config.refuses_tls13)];
+        let versions = Vec::from_iter(versions.into_iter().filter(|it| !it.1).map(|it| it.0));
+        let mut accept = ServerConfig::builder_with_provider(Arc::clone(&provider))
+            .with_protocol_versions(&versions)
+            .map(|builder| builder.with_client_cert_verifier(Arc::clone(&verifier) as _))
+            .and_then(|builder| builder.with_single_cert(chain.clone(), key))
+            .map_err(|error| config.cert.fault(error))?;
+        accept.session_storage = Arc::new(NoServerSessionStorage {});
+        accept.send_tls13_tickets = 0;
+        accept.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
+        let mut dial = ClientConfig::builder_with_provider(provider)
+            .with_protocol_versions(&versions)
+            .map(|it| it.dangerous().with_custom_certificate_verifier(Arc::clone(&verifier) as _))
+            .and_then(|builder| builder.with_client_auth_cert(dial_chain.clone(), dial_key))
+            .map_err(|error| config.cert.fault(error))?;
+        dial.resumption = Resumption::disabled();
+
+        if let PeerRule::Name(name) = &config.peer_rule
+            && !own.has_name(name)
+        {
+            return Err(config.cert.fault(format!(
+                "it does not have the DNS name {name}, by which members know each other; add it to \
+                 the certificate, or set tls-peer-name"
+            )));
+        }
+        let (accept, dial, valid) = (Arc::new(accept), Arc::new(dial), own.lifetime());
+        let key_ring = key_ring.map(Arc::new);
+        let material =
+            Material { files, chain, dial_chain, verifier, accept, dial, key_ring, valid };
+        // Members that know each other by one name also share their CAs.
+        if matches!(config.peer_rule, PeerRule::Name(_)) {
+            material.verify_own(config).map_err(|refusal| refused_by_peers(config, refusal))?;
+        }
+        Ok(material)
+    }
+
+    /// Verifies this server's certificates as a peer with the same trusted file would.
+    fn verify_own<'a>(&self, config: &'a TlsConfig) -> Result<(), (&'a NamedFile, Error)> {
+        let verify = |file, chain: &[CertificateDer<'_>], usage| {
+            let verified =
+                self.verifier.verify_chain(&chain[0], &chain[1..], usage, UnixTime::now());
+            verified.map_err(|error| (file, error))
+        };
+        let dial_file = if config.dial_cert.is_given() { &config.dial_cert } else { &config.cert };
+        verify(&config.cert, &self.chain, KeyUsage::Server)?;
+        verify(dial_file, &self.dial_chain, KeyUsage::Client)
+    }
+
+    /// Returns how long the certificate is still valid, if that is less than a tenth of its
+    /// lifetime.
+    fn expires_soon(&self, now: SystemTime) -> Option<Duration> {
+        let now = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+        let left = self.valid.end.saturating_sub(now);
+        let is_soon = left < (self.valid.end - self.valid.start) / 10;
+        is_soon.then_some(Duration::from_secs(left))
+    }
+}
+
+fn refused_by_peers(config: &TlsConfig, (file, error): (&NamedFile, Error)) -> String {
+    file.fault(format!(
+        "peers would refuse it: {}; it must be signed by {}, for servers and for clients",
+        pem::explain(&error),
+        config.trusted_ca.flag
+    ))
+}
+
+/// Returns the contents of the files. One that is not given is empty.
+fn read(config: &TlsConfig) -> Result<[Vec<u8>; 7], String> {
+    let read = |file: &NamedFile, read: fn(&Path) -> io::Result<Vec<u8>>| {
+        let read = if file.is_given() { read(&file.path) } else { Ok(Vec::new()) };
+        read.map_err(|error| file.fault(format!("{error}; give a file that this user can read")))
+    };
+    Ok([
+        read(&config.cert, pem::read)?,
+        read(&config.key, pem::read)?,
+        read(&config.dial_cert, pem::read)?,
+        read(&config.dial_key, pem::read)?,
+        read(&config.trusted_ca, pem::read)?,
+        read(&config.gossip_keys, pem::read)?,
+        read(&config.crl, read_crl)?,
+    ])
+}
+
+fn read_crl(path: &Path) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    File::open(path)?.take(MAX_CRL_BYTES).read_to_end(&mut bytes)?;
+    if x509_parser::parse_x509_crl(&bytes).is_ok() { Ok(bytes) } else { pem::read(path) }
+}
+
+fn identity(
+    (cert_file, cert): (&NamedFile, &[u8]),
+    (key_file, key): (&NamedFile, &[u8]),
+) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), String> {
+    let chain = pem::certificates(cert).map_err(|error| cert_file.fault(error))?;
+    let key = pem::private_key(key).map_err(|error| key_file.fault(error))?;
+    pem::check_pair(cert, key.clone_key()).map_err(|error| cert_file.fault(error))?;
+    Ok((chain, key))
+}
+
+/// Returns the algorithms, with only the `allowed` cipher suites for TLS 1.2 if there are any.
+fn provider(allowed: &[String]) -> Result<CryptoProvider, String> {
+    let mut provider = rustls::crypto::ring::default_provider();
+    if allowed.is_empty() {
+        return Ok(provider);
+    }
+    let name = |suite: &SupportedCipherSuite| suite.suite().as_str().unwrap_or_default();
+    let is_tls12 = |suite: &&SupportedCipherSuite| suite.tls13().is_none();
+    let known: Vec<_> = provider.cipher_suites.iter().filter(is_tls12).map(name).collect();
+    // Go also has names for ChaCha20 without the hash.
+    let is_listed =
+        |name: &str| allowed.iter().any(|it| name == it || name == format!("{it}_SHA256"));
+    if !known.iter().any(|name| is_listed(name)) {
+        return Err(format!("--cipher-suites: none is supported; give {}", known.join(",")));
+    }
+    provider.cipher_suites.retain(|suite| !is_tls12(&suite) || is_listed(name(suite)));
+    Ok(provider)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::certificates;
+    use super::*;
+
+    #[test]
+    fn a_certificate_expires_soon_in_the_last_tenth_of_its_lifetime() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let config = certificates::local(dir.path()).expect("the directory is writable");
+        let current = Tls::load(config, &[]).expect("sound files").current();
+        let Range { start, end } = current.valid;
+        let last_tenth = end - (end - start) / 10;
+        let soon = |at| current.expires_soon(UNIX_EPOCH + Duration::from_secs(at));
+        assert_eq!(soon(last_tenth), None);
+        assert_eq!(soon(end - 60), Some(Duration::from_secs(60)));
+        assert_eq!(soon(end + 60), Some(Duration::ZERO));
+    }
+}

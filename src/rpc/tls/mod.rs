@@ -1,0 +1,30 @@
+//! TLS for one side of a server: its clients or its peers.
+//!
+//! ```text
+//!   config         the files, and the rules for the other end
+//!   context        what the files contain now; they are read again when they change
+//!   verifier       checks the certificate of the other end, whichever end has dialed
+//!   x509           reads names, dates and revocations
+//!   pem            reads files as people save them, and explains refusals
+//!   key_ring       the keys of gossip packets
+//!   certificates   makes certificates and keys
+//! ```
+//!
+//! Without a CA there is encryption only: no certificate is requested or verified. With one, the other
+//! end needs a certificate that it has signed, or one that is itself in the trusted file.
+//!
+//! This module knows no protocol. Missing on purpose: resumed sessions, which would not check the
+//! certificate again.
+
+pub mod certificates;
+mod config;
+mod context;
+mod key_ring;
+pub mod pem;
+mod verifier;
+mod x509;
+
+pub use config::{NamedFile, PeerRule, TlsConfig};
+pub use context::{Tls, keep_current};
+pub(super) use key_ring::KeyRing;
+pub use verifier::server_verifier;

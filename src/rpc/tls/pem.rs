@@ -1,0 +1,187 @@
+//! Reads files of certificates and keys, and explains why TLS refuses one.
+
+use std::io;
+use std::path::Path;
+
+use rustls::pki_types::pem::{self, PemObject};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::CertifiedKey;
+use rustls::{AlertDescription, CertificateError, Error};
+
+/// Reads a file of PEM or base64, without byte order marks, indentation and `#` comments. Neither
+/// encoding uses these characters, and a PEM parser silently skips a block that follows them.
+///
+/// # Errors
+/// When the file cannot be read, or is too long.
+pub fn read(path: &Path) -> io::Result<Vec<u8>> {
+    Ok(normalize(&String::from_utf8_lossy(&crate::text::read(path)?)).into_bytes())
+}
+
+fn normalize(text: &str) -> String {
+    // Joined files have a mark each, and may lack the newline between them.
+    let text = text.replace('\u{feff}', "\n");
+    let lines = text.split(['\r', '\n']).filter_map(|line| line.split('#').next()).map(str::trim);
+    let text: String =
+        lines.filter(|line| !line.is_empty()).flat_map(|line| [line, "\n"]).collect();
+    text.replace("----------BEGIN", "-----\n-----BEGIN")
+}
+
+/// Returns the certificates in a PEM file.
+///
+/// # Errors
+/// When there is none, or one is damaged.
+pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
+    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
+    match found {
+        Ok(found) if found.is_empty() => {
+            Err("it has no certificate; give one in PEM (`openssl x509 -inform der` converts DER)"
+                .into())
+        }
+        Ok(found) => Ok(found),
+        Err(error) => Err(damaged(&error)),
+    }
+}
+
+/// Returns the private key in a PEM file.
+///
+/// # Errors
+/// When there is none, or it is encrypted, damaged or of an unsupported type.
+pub fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
+    let key = PrivateKeyDer::from_pem_slice(pem).map_err(|error| match error {
+        _ if String::from_utf8_lossy(pem).contains("ENCRYPTED") => {
+            "the key is encrypted; remove its passphrase with `openssl pkey -in OLD -out NEW`"
+                .into()
+        }
+        pem::Error::NoItemsFound => "it has no private key; give one in PEM".into(),
+        error => damaged(&error),
+    })?;
+    match rustls::crypto::ring::sign::any_supported_type(&key) {
+        Ok(_) => Ok(key),
+        Err(_) => {
+            Err("unsupported key; use ECDSA P-256 or P-384, Ed25519, or RSA of 2048 to 4096 bits"
+                .into())
+        }
+    }
+}
+
+/// Checks that the first certificate in a PEM file can be used with `key`.
+///
+/// # Errors
+/// When the certificate is invalid, or belongs to another key.
+pub fn check_pair(pem: &[u8], key: PrivateKeyDer<'static>) -> Result<(), String> {
+    let provider = rustls::crypto::ring::default_provider();
+    CertifiedKey::from_der(certificates(pem)?, key, &provider).map(drop).map_err(|it| explain(&it))
+}
+
+fn damaged(error: &pem::Error) -> String {
+    let problem = match error {
+        pem::Error::MissingSectionEnd { .. } => "a PEM block has no END line",
+        pem::Error::IllegalSectionStart { .. } => "a PEM block has an invalid BEGIN line",
+        _ => "a PEM block is not valid base64",
+    };
+    format!("{problem}; copy the whole file again, with its line breaks")
+}
+
+/// Returns the cause and the remedy of an error for which rustls has only a variant's name.
+pub(crate) fn explain(error: &Error) -> String {
+    // rustls does not export the type of the errors that it wraps in `Other`.
+    let text = error.to_string();
+    let explained = match error {
+        Error::InconsistentKeys(_) => {
+            "the certificate belongs to another key; give the key that it was made with"
+        }
+        Error::InvalidCertificate(
+            CertificateError::UnknownIssuer | CertificateError::BadSignature,
+        ) => {
+            "the certificate is from an unknown CA; add that CA to the trusted file, or append \
+             the intermediates to the certificate"
+        }
+        Error::InvalidCertificate(CertificateError::BadEncoding) => {
+            "the certificate is damaged; copy it again"
+        }
+        _ if text.contains("UnsupportedCertVersion") => {
+            "the certificate is X.509 version 1, and version 3 is required; sign it again with an \
+             extension, such as basicConstraints=CA:FALSE"
+        }
+        _ if text.contains("CaUsedAsEndEntity") => {
+            "the certificate is that of a CA; add it to the trusted file itself, or sign one with \
+             basicConstraints=CA:FALSE"
+        }
+        _ if text.contains("UnsupportedSignatureAlgorithm") => {
+            "the certificate has an unsupported signature; use ECDSA P-256 or P-384, Ed25519 or RSA, \
+             with SHA-256 or SHA-384"
+        }
+        _ if text.contains("UnsupportedCriticalExtension") => {
+            "the certificate has an unknown critical extension; sign it again without it"
+        }
+        Error::NoCertificatesPresented => {
+            "peer sent no certificates; it needs one of the CA, with a key of type ECDSA P-256 or \
+             P-384, Ed25519 or RSA"
+        }
+        Error::AlertReceived(AlertDescription::HandshakeFailure) => {
+            "the other end found no common TLS algorithm; its key must be ECDSA P-256 or P-384, \
+             Ed25519 or RSA"
+        }
+        Error::AlertReceived(AlertDescription::UnknownCA | AlertDescription::BadCertificate) => {
+            return format!(
+                "the other end refused this certificate; check its CA and hosts ({text})"
+            );
+        }
+        _ => return text,
+    };
+    explained.to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use base64::Engine;
+
+    use super::*;
+    use crate::rpc::tls::certificates::Authority;
+
+    #[test]
+    fn no_editor_or_concatenation_hides_a_certificate() {
+        let [a, b] = ["a", "b"].map(|name| Authority::new(name).expect("an authority").pem());
+        let clean = format!("{a}{b}");
+        for text in [
+            format!("\u{feff}{a}\u{feff}{b}"),
+            format!("{}{b}", a.trim_end()),
+            format!("# old\n{a}\n# {}\n{b}", a.replace('\n', "\n# ")),
+            clean.replace('\n', " \r\n    "),
+            clean.replace('\n', "\r"),
+        ] {
+            assert_eq!(normalize(&text), clean);
+        }
+    }
+
+    #[test]
+    fn an_unusable_key_is_explained() {
+        let block = |kind, body| format!("-----BEGIN {kind}-----\n{body}\n-----END {kind}-----\n");
+        for (text, cause) in [
+            (block("ENCRYPTED PRIVATE KEY", "AAAA"), "is encrypted"),
+            (block("RSA PRIVATE KEY", "Proc-Type: 4,ENCRYPTED\nAAAA"), "is encrypted"),
+            (block("CERTIFICATE", "AAAA"), "no private key"),
+            (block("PRIVATE KEY", "AAAA"), "unsupported key"),
+            (block("PRIVATE KEY", "AAAA")[..33].to_owned(), "no END line"),
+        ] {
+            let error = private_key(text.as_bytes()).expect_err(cause);
+            assert!(error.contains(cause), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_certificate_of_another_key_or_version_is_explained() {
+        let authority = Authority::new("a").expect("an authority");
+        let [(cert, key), (other, _)] =
+            ["b", "c"].map(|it| authority.sign(it, &[it]).expect("valid"));
+        let check = |cert: &str| check_pair(cert.as_bytes(), private_key(key.as_bytes())?);
+        assert_eq!(check(&cert), Ok(()));
+        assert!(check(&other).is_err_and(|error| error.contains("another key")));
+        let mut der = certificates(cert.as_bytes()).expect("valid")[0].to_vec();
+        let version = der.windows(5).position(|it| it == [0xa0, 3, 2, 1, 2]).expect("version 3");
+        der[version + 4] = 0;
+        let body = base64::engine::general_purpose::STANDARD.encode(der);
+        let old = format!("-----BEGIN CERTIFICATE-----\n{body}\n-----END CERTIFICATE-----\n");
+        assert!(check(&old).is_err_and(|error| error.contains("X.509 version 1")));
+    }
+}

@@ -1,0 +1,271 @@
+//! Verifies the certificate of the other end, whichever end has dialed.
+//!
+//! A certificate that is itself in the trusted file needs no chain, as in Go. `openssl req -x509`
+//! marks its certificates as CAs, and `webpki` would refuse those.
+
+use std::sync::Arc;
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::crypto::{
+    WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature,
+};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
+    SignatureScheme,
+};
+
+use super::config::TlsConfig;
+use super::pem;
+use super::x509::{Certificate, KeyUsage, revoked_serials};
+
+/// The most certificates between that of the other end and the authority. `webpki` looks for a path
+/// through all that were sent, which could block an executor for seconds.
+const MAX_INTERMEDIATES: usize = 4;
+
+#[derive(Debug)]
+pub(super) struct Verifier {
+    /// `None` accepts every certificate.
+    trusted: Option<TrustStore>,
+    allows_anonymous: bool,
+    allowed_common_names: Vec<String>,
+    allowed_hosts: Vec<String>,
+    revoked_serials: Vec<Vec<u8>>,
+    /// A server's certificate must be valid for the name that was dialed.
+    checks_server_name: bool,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+/// The contents of the trusted file.
+#[derive(Debug)]
+struct TrustStore {
+    certificates: Vec<CertificateDer<'static>>,
+    roots: Arc<RootCertStore>,
+    clients: Arc<dyn ClientCertVerifier>,
+}
+
+/// Returns a verifier for a client that trusts the certificates in a PEM file.
+///
+/// # Errors
+/// When there is none, or one is damaged.
+pub fn server_verifier(trusted: &[u8]) -> Result<Arc<dyn ServerCertVerifier>, String> {
+    let trusted = Some(TrustStore::parse(trusted)?);
+    let verifier = Verifier::new(&TlsConfig::default(), &[], &[])?;
+    Ok(Arc::new(Verifier { trusted, checks_server_name: true, ..verifier }))
+}
+
+impl Verifier {
+    /// Creates the verifier of `config`, whose files have these contents.
+    pub(super) fn new(config: &TlsConfig, trusted: &[u8], crl: &[u8]) -> Result<Verifier, String> {
+        let trusted = config.trusted_ca.is_given().then(|| TrustStore::parse(trusted)).transpose();
+        let revoked = config.crl.is_given().then(|| revoked_serials(crl)).transpose();
+        Ok(Verifier {
+            trusted: trusted.map_err(|error| config.trusted_ca.fault(error))?,
+            allows_anonymous: config.allows_anonymous,
+            allowed_common_names: config.allowed_common_names.clone(),
+            allowed_hosts: config.allowed_hosts.clone(),
+            revoked_serials: revoked.map_err(|error| config.crl.fault(error))?.unwrap_or_default(),
+            checks_server_name: false,
+            algorithms: ring::default_provider().signature_verification_algorithms,
+        })
+    }
+
+    /// Checks that a certificate is trusted for `usage` at the time `now`.
+    pub(super) fn verify_chain(
+        &self,
+        first: &CertificateDer<'_>,
+        rest: &[CertificateDer<'_>],
+        usage: KeyUsage,
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        let Some(TrustStore { certificates, roots, clients }) = &self.trusted else {
+            return Ok(());
+        };
+        if rest.len() > MAX_INTERMEDIATES {
+            let text = format!("the certificate has more than {MAX_INTERMEDIATES} intermediates");
+            return Err(Error::General(text));
+        }
+        match usage {
+            _ if certificates.contains(first) => Ok(check_alone(first, usage, now)?),
+            KeyUsage::Client => clients.verify_client_cert(first, rest, now).map(drop),
+            KeyUsage::Server => {
+                let (first, all) = (ParsedCertificate::try_from(first)?, self.algorithms.all);
+                verify_server_cert_signed_by_trust_anchor(&first, roots, rest, now, all)
+            }
+        }
+    }
+
+    /// Checks the revocations and the allowed names.
+    fn check_rules(
+        &self,
+        first: &CertificateDer<'_>,
+        rest: &[CertificateDer<'_>],
+    ) -> Result<(), Error> {
+        for certificate in std::iter::once(first).chain(rest).take(1 + MAX_INTERMEDIATES) {
+            if self
+                .revoked_serials
+                .binary_search(&Certificate::parse(certificate)?.serial())
+                .is_ok()
+            {
+                return Err(CertificateError::Revoked.into());
+            }
+        }
+        let first = Certificate::parse(first)?;
+        let (names, hosts) = (&self.allowed_common_names, &self.allowed_hosts);
+        if !names.is_empty() && !first.common_name().is_some_and(|name| names.contains(&name)) {
+            return Err(Error::General("the common name of the certificate is not allowed".into()));
+        }
+        if !hosts.is_empty() && !hosts.iter().any(|host| first.is_valid_for(host)) {
+            return Err(Error::General("the certificate has no allowed host name".into()));
+        }
+        Ok(())
+    }
+}
+
+/// Checks the dates and the usage of a certificate that needs no chain.
+fn check_alone(
+    certificate: &CertificateDer<'_>,
+    usage: KeyUsage,
+    now: UnixTime,
+) -> Result<(), CertificateError> {
+    let certificate = Certificate::parse(certificate)?;
+    let valid = certificate.lifetime();
+    match now.as_secs() {
+        now if now < valid.start => Err(CertificateError::NotValidYet),
+        now if now > valid.end => Err(CertificateError::Expired),
+        _ if !certificate.allows(usage) => Err(CertificateError::InvalidPurpose),
+        _ => Ok(()),
+    }
+}
+
+impl TrustStore {
+    fn parse(file: &[u8]) -> Result<TrustStore, String> {
+        let (certificates, mut roots) = (pem::certificates(file)?, RootCertStore::empty());
+        for authority in &certificates {
+            roots.add(authority.clone()).map_err(|error| pem::explain(&error))?;
+        }
+        let (roots, provider) = (Arc::new(roots), Arc::new(ring::default_provider()));
+        let clients = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider);
+        Ok(TrustStore {
+            certificates,
+            roots,
+            clients: clients.build().map_err(|it| it.to_string())?,
+        })
+    }
+}
+
+/// Defines the methods that both traits have in common.
+macro_rules! checks_signatures {
+    () => {
+        fn verify_tls12_signature(
+            &self,
+            message: &[u8],
+            cert: &CertificateDer<'_>,
+            signature: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            verify_tls12_signature(message, cert, signature, &self.algorithms)
+        }
+
+        fn verify_tls13_signature(
+            &self,
+            message: &[u8],
+            cert: &CertificateDer<'_>,
+            signature: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            verify_tls13_signature(message, cert, signature, &self.algorithms)
+        }
+
+        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+            self.algorithms.supported_schemes()
+        }
+    };
+}
+
+impl ClientCertVerifier for Verifier {
+    fn offer_client_auth(&self) -> bool {
+        self.trusted.is_some()
+    }
+
+    fn client_auth_mandatory(&self) -> bool {
+        self.trusted.is_some() && !self.allows_anonymous
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.trusted.as_ref().map_or(&[], |trusted| trusted.clients.root_hint_subjects())
+    }
+
+    fn verify_client_cert(
+        &self,
+        first: &CertificateDer<'_>,
+        rest: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        self.trusted.as_ref().ok_or(CertificateError::UnknownIssuer)?;
+        self.verify_chain(first, rest, KeyUsage::Client, now)?;
+        self.check_rules(first, rest).map(|()| ClientCertVerified::assertion())
+    }
+
+    checks_signatures!();
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        first: &CertificateDer<'_>,
+        rest: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        self.verify_chain(first, rest, KeyUsage::Server, now)?;
+        if self.checks_server_name {
+            verify_server_name(&ParsedCertificate::try_from(first)?, name)?;
+        }
+        self.check_rules(first, rest).map(|()| ServerCertVerified::assertion())
+    }
+
+    checks_signatures!();
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use rcgen::{
+        BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, KeyPair, date_time_ymd,
+    };
+
+    use super::*;
+
+    /// Returns a certificate for `kv` as `openssl req -x509` makes it, valid in the 2020s.
+    fn self_signed(usages: &[ExtendedKeyUsagePurpose]) -> rcgen::Certificate {
+        let mut params = CertificateParams::new(["kv".to_owned()]).unwrap();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.extended_key_usages = usages.to_vec();
+        (params.not_before, params.not_after) =
+            (date_time_ymd(2020, 1, 1), date_time_ymd(2030, 1, 1));
+        params.self_signed(&KeyPair::generate().unwrap()).unwrap()
+    }
+
+    #[test]
+    fn a_certificate_in_the_trusted_file_is_accepted_with_its_names_dates_and_usage() {
+        let [trusted, twin] = [(); 2].map(|()| self_signed(&[]));
+        let of_client = self_signed(&[ExtendedKeyUsagePurpose::ClientAuth]);
+        let verifier = server_verifier((trusted.pem() + &of_client.pem()).as_bytes()).unwrap();
+        let verify = |cert: &rcgen::Certificate, name: &str, year: u64, intermediates: usize| {
+            let now = UnixTime::since_unix_epoch(Duration::from_secs((year - 1970) * 31_557_600));
+            let rest = vec![twin.der().clone(); intermediates];
+            let name = ServerName::try_from(name).unwrap();
+            verifier.verify_server_cert(cert.der(), &rest, &name, &[], now).is_ok()
+        };
+        assert!(verify(&trusted, "kv", 2025, MAX_INTERMEDIATES));
+        assert!(!verify(&trusted, "other", 2025, 0));
+        assert!(!verify(&trusted, "kv", 2019, 0) && !verify(&trusted, "kv", 2031, 0));
+        assert!(!verify(&twin, "kv", 2025, 0), "it has only the same names");
+        assert!(!verify(&of_client, "kv", 2025, 0));
+        assert!(!verify(&trusted, "kv", 2025, MAX_INTERMEDIATES + 1), "that could take seconds");
+    }
+}

@@ -1,0 +1,125 @@
+//! Looks up the names in the settings: the server's own, and those of its seeds.
+//!
+//! A server needs its own name only to choose an address to listen on. Others resolve it for themselves.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, ToSocketAddrs};
+use std::sync::mpsc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use super::settings::{Settings, host_and_port};
+use super::shared::{Phase, Shared};
+use crate::replica::Seeds;
+use crate::rpc::nss;
+
+/// The address that Debian gives the name of a machine without a permanent one.
+const PLACEHOLDER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1));
+/// The pause between two lookups of the server's own name.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// The interval between two warnings that the server waits for its name.
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
+/// The longest wait for a lookup that the start does not depend on.
+const HINT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Returns the address on which the listeners of the server's own host listen. May block.
+///
+/// # Errors
+/// When the host has no address on this machine.
+pub(super) fn own_address(settings: &Settings) -> Result<IpAddr, String> {
+    let host = settings.bind_host().unwrap_or_default();
+    let found = (host, 0).to_socket_addrs();
+    let found = found
+        .map_err(|error| format!("the host of bind-addr, {host}, does not resolve: {error}"))?;
+    let mut problem = format!("{host} has no address");
+    for ip in found.map(|addr| addr.ip()) {
+        let shown = if host == ip.to_string() { host.to_owned() } else { format!("{host}, {ip},") };
+        match TcpListener::bind((ip, 0)) {
+            Ok(_) if is_placeholder(host, ip) && has_remote_seed(settings) => {
+                return Ok(Ipv4Addr::UNSPECIFIED.into());
+            }
+            Ok(_) => return Ok(ip),
+            Err(error) if error.kind() == std::io::ErrorKind::AddrNotAvailable => {
+                problem = format!("{shown} is not an address of this machine");
+            }
+            Err(error) => problem = format!("{shown} cannot be used: {error}"),
+        }
+    }
+    Err(problem)
+}
+
+/// Returns whether `host` is a name whose address `ip` says nothing about the machine's network.
+pub(super) fn is_placeholder(host: &str, ip: IpAddr) -> bool {
+    ip == PLACEHOLDER && host.parse::<IpAddr>().is_err()
+}
+
+/// Returns whether a seed may be on another machine.
+fn has_remote_seed(settings: &Settings) -> bool {
+    let mut hosts = settings.start_join_addrs.iter().filter_map(|addr| host_and_port(addr));
+    hosts.any(|(host, _)| {
+        let is_loopback = host.parse().map_or(host == "localhost", |ip: IpAddr| ip.is_loopback());
+        !is_loopback && Some(host) != settings.bind_host()
+    })
+}
+
+/// Does the same as [`own_address`], but waits while a name has no address on this machine: DNS may be
+/// down or late. Returns `None` if the server is told to stop.
+pub(super) fn wait_for_own_address(
+    settings: &Settings,
+    shared: &Shared,
+) -> Option<Result<IpAddr, String>> {
+    let is_name = settings.bind_host().is_some_and(|host| host.parse::<IpAddr>().is_err());
+    let mut warned_at: Option<Instant> = None;
+    while !shared.has_reached(Phase::Draining) {
+        match own_address(settings) {
+            Err(cause) if is_name => {
+                if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+                    warned_at = Some(Instant::now());
+                    tracing::warn!(
+                        cause,
+                        "waiting for DNS; with --listen-ip a server needs no lookup"
+                    );
+                }
+                thread::sleep(RETRY_INTERVAL);
+            }
+            found => return Some(found),
+        }
+    }
+    None
+}
+
+/// Returns the address to which members of release 0.2 send their gossip. They take no name.
+pub(super) fn gossip_hint(settings: &Settings, own: Option<IpAddr>) -> SocketAddr {
+    let (host, port) = host_and_port(&settings.bind_addr).unwrap_or(("127.0.0.1", 0));
+    let look_up = || {
+        let (name, (sender, found)) = ((host.to_owned(), port), mpsc::channel());
+        thread::Builder::new().spawn(move || sender.send(name.to_socket_addrs())).ok()?;
+        Some(found.recv_timeout(HINT_TIMEOUT).ok()?.ok()?.next()?.ip())
+    };
+    let known = own.or_else(|| host.parse().ok()).or_else(look_up);
+    let ip = known.filter(|ip| !ip.is_unspecified() && !is_placeholder(host, *ip));
+    let ip = ip.or_else(|| nss::interface_addresses().first().copied());
+    SocketAddr::new(ip.unwrap_or(Ipv4Addr::LOCALHOST.into()), port)
+}
+
+/// Returns the addresses of `names`, and the names without one. Logs those not in `reported`. May block.
+pub(super) fn resolve_seeds(
+    names: &[String],
+    reported: &BTreeSet<String>,
+) -> (Seeds, BTreeSet<String>) {
+    let (mut seeds, mut unresolved) = (Seeds::default(), BTreeSet::new());
+    for name in names {
+        match host_and_port(name).map(|name| name.to_socket_addrs()) {
+            None => seeds.resolved.push(vec![name.clone()]),
+            Some(Ok(addrs)) => seeds.resolved.push(addrs.map(|addr| addr.to_string()).collect()),
+            Some(Err(error)) => {
+                seeds.unresolved += 1;
+                if !reported.contains(name) {
+                    tracing::warn!(seed = name, %error, "a seed's name cannot be resolved");
+                }
+                unresolved.insert(name.clone());
+            }
+        }
+    }
+    (seeds, unresolved)
+}

@@ -1,0 +1,132 @@
+//! The listeners of a server and the TLS of its two sides. Both command lines produce this description.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use socket2::Type;
+
+use crate::rpc::Scheme;
+use crate::rpc::client::{ALPN, Services};
+use crate::rpc::tls::{Tls, TlsConfig, certificates, keep_current};
+use crate::runtime::{Address, bound};
+
+/// What a server listens on, and how others are told to reach it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Network {
+    /// The listeners for clients and for scrapers. Port 0 selects a free port.
+    pub clients: Vec<(ListenAddr, Services)>,
+    /// The listeners for peers.
+    pub peers: Vec<(ListenAddr, Scheme)>,
+    /// The listener that serves metrics on a thread of its own.
+    pub metrics: Option<ListenAddr>,
+    /// TLS for those of `clients` that are not plaintext.
+    pub client_tls: Option<TlsConfig>,
+    /// TLS for those of `peers` that are not plaintext, and for dialing.
+    pub peer_tls: Option<TlsConfig>,
+    /// Sends gossip over the connections of peers, and not over UDP.
+    pub tunnels_gossip: bool,
+    /// The URLs for clients in the member list. The first has the address `advertise_rpc_addr`.
+    pub client_urls: Vec<String>,
+    /// The URLs for peers in the member list. The first has the address `bind_addr`.
+    pub peer_urls: Vec<String>,
+}
+
+/// The address of a listener.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ListenAddr {
+    /// This address.
+    At(Address),
+    /// This port, at the address of the host that the server advertises to its peers.
+    OwnHost(u16),
+}
+
+/// The listeners of a [`Network`], with the server's own address filled in.
+#[derive(Clone)]
+pub(super) struct Listeners {
+    pub(super) clients: Vec<(Address, Services)>,
+    pub(super) peers: Vec<(Address, Scheme)>,
+    pub(super) metrics: Option<SocketAddr>,
+}
+
+/// The TLS of each side. `None` is plaintext.
+#[derive(Clone)]
+pub(super) struct Sides {
+    pub(super) clients: Option<Arc<Tls>>,
+    pub(super) peers: Option<Arc<Tls>>,
+}
+
+impl Network {
+    /// Returns whether the server must know the address of its own host to listen.
+    pub(super) fn needs_own_address(&self) -> bool {
+        let addrs = self.clients.iter().map(|it| &it.0).chain(self.peers.iter().map(|it| &it.0));
+        addrs.chain(&self.metrics).any(|addr| matches!(addr, ListenAddr::OwnHost(_)))
+    }
+
+    /// Returns the listeners of a server whose host has the address `own`, if that is needed.
+    pub(super) fn listeners(&self, own: Option<IpAddr>) -> Listeners {
+        let at = |addr: &ListenAddr| match addr {
+            ListenAddr::At(addr) => addr.clone(),
+            ListenAddr::OwnHost(port) => SocketAddr::new(own.expect("it is needed"), *port).into(),
+        };
+        Listeners {
+            clients: self.clients.iter().map(|(addr, services)| (at(addr), *services)).collect(),
+            peers: self.peers.iter().map(|(addr, scheme)| (at(addr), *scheme)).collect(),
+            metrics: self.metrics.as_ref().and_then(|addr| at(addr).as_ip()),
+        }
+    }
+
+    /// Returns whether all listeners for peers refuse plaintext.
+    pub(super) fn encrypts_peers(&self) -> bool {
+        self.peers.iter().all(|(_, scheme)| *scheme == Scheme::Tls)
+    }
+
+    /// Returns whether the peer port accepts a server without a trusted certificate.
+    pub(super) fn are_peers_open(&self) -> bool {
+        !self.encrypts_peers() || !self.peer_tls.as_ref().is_some_and(|it| it.trusted_ca.is_given())
+    }
+
+    /// Reads the certificates and keys, and keeps them current. Creates the self-signed ones.
+    pub(super) fn start_tls(&self) -> Result<Sides, String> {
+        let load = |config: &Option<TlsConfig>, protocols| {
+            let Some(config) = config else { return Ok(None) };
+            certificates::self_sign(config).map_err(|error| {
+                format!("cannot write the certificate {}: {error}", config.cert.path.display())
+            })?;
+            Tls::load(config.clone(), protocols).map(Arc::new).map(Some)
+        };
+        let (clients, peers) = (load(&self.client_tls, ALPN)?, load(&self.peer_tls, &[])?);
+        let all: Vec<_> = clients.iter().chain(&peers).cloned().collect();
+        if !all.is_empty() {
+            keep_current(all).map_err(|error| format!("cannot start a thread: {error}"))?;
+        }
+        Ok(Sides { clients, peers })
+    }
+}
+
+impl Listeners {
+    /// Gives each listener for clients with port 0 a free port, so that all executors share it. The
+    /// returned sockets keep these ports, and refuse connections.
+    pub(super) fn choose_ports(&mut self) -> std::io::Result<Vec<socket2::Socket>> {
+        let mut holders = Vec::new();
+        for (addr, _) in &mut self.clients {
+            if let Address::Ip(addr) = addr
+                && addr.port() == 0
+            {
+                let holder = bound(*addr, Type::STREAM, false)?;
+                addr.set_port(holder.local_addr()?.as_socket().map_or(0, |it| it.port()));
+                holders.push(holder);
+            }
+        }
+        Ok(holders)
+    }
+
+    /// Returns the ports at which other machines can reach the data in plaintext.
+    pub(super) fn open_ports(&self) -> Vec<String> {
+        let with_data = self.clients.iter().filter(|(_, it)| it.grpc || it.gateway);
+        let all = with_data
+            .map(|(addr, it)| (addr, &it.scheme))
+            .chain(self.peers.iter().map(|it| (&it.0, &it.1)));
+        let open = all.filter(|(_, scheme)| **scheme != Scheme::Tls).filter_map(|it| it.0.as_ip());
+        open.filter(|addr| !addr.ip().is_loopback()).map(|addr| addr.port().to_string()).collect()
+    }
+}

@@ -1,0 +1,54 @@
+//! The inputs and outputs of the replica, which the service owns.
+
+use bytes::Bytes;
+
+use super::Service;
+use crate::replica::{self, Answer, Replica};
+use crate::service::call_id::CallId;
+
+impl Service {
+    /// Passes an event of the network, the disk or the process to the replica.
+    pub fn tell(&mut self, input: replica::Input, now_ms: u64) {
+        self.replica.input(input, now_ms);
+    }
+
+    /// Returns the reply to a peer's push-pull, or `None` to refuse.
+    pub fn push_pull(&mut self, from: String, request: &[u8], now_ms: u64) -> Option<Bytes> {
+        self.replica.push_pull_request(from, request, now_ms)
+    }
+
+    /// Advances the replica, and passes its answers to their handlers after `observe` has seen them.
+    /// Returns whether it must be called again, once all actions are executed.
+    pub fn advance(
+        &mut self,
+        now_ms: u64,
+        mut observe: impl FnMut(&Answer<CallId>, &Replica<CallId>),
+    ) -> bool {
+        let has_more = self.replica.advance(now_ms);
+        while let Some(answer) = self.replica.poll_answer() {
+            observe(&answer, &self.replica);
+            match answer {
+                Answer::Serve(reads) => self.serve(reads, now_ms),
+                Answer::Written(writes) => self.written(writes, now_ms),
+                Answer::Failed(calls, failure) => self.failed(calls, failure, now_ms),
+            }
+        }
+        has_more
+    }
+
+    /// Returns the next action of the replica. These come before those of [`poll`](Service::poll).
+    pub fn poll_replica(&mut self) -> Option<replica::Action> {
+        self.replica.poll()
+    }
+
+    /// Returns the replica, to read its state.
+    #[must_use]
+    pub fn replica(&self) -> &Replica<CallId> {
+        &self.replica
+    }
+
+    /// Returns the replica to the simulator, which damages it and plays the operator.
+    pub fn tamper(&mut self) -> &mut Replica<CallId> {
+        &mut self.replica
+    }
+}

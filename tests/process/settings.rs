@@ -1,0 +1,146 @@
+//! Shows the effect of the settings that no other module needs, and checks that each setting has a test.
+
+use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use crate::cli;
+use crate::cluster::{READY_LIMIT, STOP_LIMIT};
+use crate::etcd_flags::{Machine, until_ready};
+use crate::poll::{self, ensure};
+use crate::ports::free_ports;
+use crate::process::Process;
+
+/// A cluster of one.
+struct Server {
+    process: Process,
+    port: u16,
+    _machine: Machine,
+}
+
+impl Server {
+    async fn start(flags: &str) -> Server {
+        let (machine, ports) = (Machine::new(), free_ports(3));
+        let [port, peer, metrics] = ports[..] else { panic!("three ports") };
+        let process = machine.serve(&format!(
+            "--bootstrap --data-dir data --rpc-port {port} --bind-addr 127.0.0.1:{peer} --metrics-port {metrics} {flags}"
+        ));
+        until_ready(&process).await;
+        Server { process, port, _machine: machine }
+    }
+
+    /// Sends a request, but only the first `sent` bytes of its body.
+    fn begin(&self, head: &str, body: &str, sent: usize) -> TcpStream {
+        let mut socket = TcpStream::connect(("127.0.0.1", self.port)).expect("it listens");
+        let request = format!("{head}\r\nContent-Length: {}\r\n\r\n{}", body.len(), &body[..sent]);
+        socket.set_read_timeout(Some(READY_LIMIT)).expect("a timeout");
+        socket.write_all(request.as_bytes()).expect("it reads");
+        socket
+    }
+
+    fn post(&self, path: &str, header: &str, body: &Value) -> Value {
+        let body = body.to_string();
+        let response =
+            rest(self.begin(&format!("POST /v3/{path} HTTP/1.0\r\n{header}"), &body, body.len()));
+        response.split_once("\r\n\r\n").and_then(|(_, body)| body.parse().ok()).expect(&response)
+    }
+}
+
+fn rest(mut socket: TcpStream) -> String {
+    let mut rest = String::new();
+    // A reset also ends it.
+    let _ = socket.read_to_string(&mut rest);
+    rest
+}
+
+#[tokio::test]
+async fn open_calls_have_the_drain_timeout_to_finish() {
+    for (timeout, at_least) in [("100ms", Duration::ZERO), ("6500ms", Duration::from_secs(6))] {
+        let mut server = Server::start(&format!("--drain-timeout-ms {timeout}")).await;
+        let mut unfinished =
+            server.begin("POST /v3/kv/txn HTTP/1.1\r\nExpect: 100-continue", "{}", 0);
+        unfinished.read_exact(&mut [0; 25]).expect("the server has the head");
+        let began = Instant::now();
+        server.process.signal(Signal::TERM);
+        assert_eq!(rest(unfinished), "");
+        assert!(
+            (at_least..at_least + Duration::from_millis(4_500)).contains(&began.elapsed()),
+            "{timeout}"
+        );
+        assert!(poll::until_exit(&mut server.process, STOP_LIMIT).await.success());
+    }
+}
+
+#[tokio::test]
+async fn browsers_get_the_console_at_the_listed_hosts_unless_it_is_off() {
+    let status = |server: &Server, host: &str| {
+        rest(server.begin(
+            &format!("GET /ui/ HTTP/1.0\r\nHost: {host}\r\nSec-Fetch-Site: none"),
+            "",
+            0,
+        ))[9..12]
+            .to_owned()
+    };
+    let server = Server::start("--host-whitelist kv.example").await;
+    assert_eq!(["kv.example", "other.example"].map(|host| status(&server, host)), ["200", "421"]);
+    assert_eq!(status(&Server::start("--console=false").await, "localhost"), "404");
+}
+
+#[tokio::test]
+async fn idle_watches_are_notified_and_idle_tokens_end() {
+    let flags = "--watch-progress-notify-interval 100ms --auth-token-ttl 1 --bcrypt-cost 4";
+    let server = Server::start(flags).await;
+    let request =
+        json!({ "create_request": { "key": "YQ==", "progress_notify": true } }).to_string();
+    let (mut watch, mut received) =
+        (server.begin("POST /v3/watch HTTP/1.0", &request, request.len()), Vec::new());
+    while String::from_utf8_lossy(&received).matches("result").count() < 3 {
+        let mut buffer = [0; 1024];
+        let read = watch.read(&mut buffer).expect("a notification comes");
+        assert!(read > 0);
+        received.extend(&buffer[..read]);
+    }
+    let root = json!({ "name": "root", "password": "secret", "user": "root", "role": "root" });
+    for path in ["user/add", "user/grant", "enable"] {
+        assert!(
+            server.post(&format!("auth/{path}"), "Accept: */*", &root)["header"].is_object(),
+            "{path}"
+        );
+    }
+    let log_in = || {
+        let token = server.post("auth/authenticate", "Accept: */*", &root)["token"].take();
+        format!("Authorization: {}", token.as_str().expect("a token"))
+    };
+    let is_valid = |header: &str| server.post("kv/txn", header, &json!({}))["header"].is_object();
+    assert!(is_valid(&log_in()));
+    // Each use would extend a token, so each is used once.
+    let mut tokens = Vec::from_iter((0..20).map(|_| log_in()));
+    let began = Instant::now();
+    poll::until("a token has ended", READY_LIMIT, async || {
+        let is_due = began.elapsed() > Duration::from_millis(500) * (21 - tokens.len() as u32);
+        ensure(is_due && !is_valid(&tokens.pop().expect("the tokens outlive their time")), ())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn every_setting_is_given_by_a_test_of_real_servers() {
+    let settings = cli::run(&mut cli::command("config -o plain"), b"").await.ok();
+    let tests =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/process").read_dir().expect("the tests");
+    let sources = tests.flatten().filter_map(|file| fs::read_to_string(file.path()).ok());
+    let text = sources.collect::<String>().to_lowercase().replace('_', "-");
+    let names = Vec::from_iter(settings.lines().filter_map(|line| line.split('\t').next()));
+    let is_given = |name: &&str| {
+        [format!("--{name}"), format!("mokv-{name}"), format!("{name}: ")]
+            .iter()
+            .any(|it| text.contains(it))
+    };
+    assert!(names.len() > 30);
+    assert_eq!(Vec::from_iter(names.into_iter().filter(|name| !is_given(name))), [""; 0]);
+}

@@ -1,0 +1,369 @@
+//! Checks the rules of the source tree: the imports of each module, the names that it may not use,
+//! and the size of files and functions.
+//!
+//! ARCHITECTURE.md explains the layers.
+
+mod source;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+
+use source::{Source, first_word, functions, modules_named, names, root};
+
+/// The most lines of code in a file, without blank lines, comments and its tests.
+const MAX_FILE_LINES: usize = 500;
+/// The most lines a function may have, its signature included.
+const MAX_FUNCTION_LINES: usize = 70;
+
+/// The modules of the crate that the files below a path may import. Imports point down only.
+const LAYERS: &[(&str, &[&str])] = &[
+    ("src/types", &["types", "proto"]),
+    ("src/prng.rs", &[]),
+    ("src/proto.rs", &[]),
+    ("src/text.rs", &[]),
+    ("src/raft", &["raft", "types", "prng"]),
+    ("src/gossip", &["gossip", "types", "prng"]),
+    ("src/storage", &["storage", "types", "proto", "prng"]),
+    ("src/store", &["store", "types", "proto"]),
+    ("src/replica", &["replica", "store", "storage", "raft", "gossip", "types", "proto", "prng"]),
+    ("src/service", &["service", "replica", "store", "storage", "raft", "types", "proto"]),
+    (
+        "sim/src",
+        &["service", "replica", "store", "storage", "raft", "gossip", "types", "proto", "prng"],
+    ),
+    ("src/runtime", &["runtime"]),
+    ("src/rpc", &["rpc", "text", "runtime", "service", "types", "proto", "prng"]),
+    (
+        "src/server",
+        &[
+            "server", "rpc", "runtime", "service", "replica", "store", "storage", "raft", "gossip",
+            "types", "proto",
+        ],
+    ),
+    ("src/cli", &["cli", "text", "server"]),
+];
+
+/// The paths of pure state machines: inputs and `now` go in, actions come out.
+const PURE: &[&str] = &[
+    "src/types",
+    "src/prng.rs",
+    "src/raft",
+    "src/gossip",
+    "src/storage",
+    "src/store",
+    "src/replica",
+    "src/service",
+    "sim/src",
+];
+
+/// Names that may not appear in the code of some paths. Comments and tests may have them.
+struct Ban {
+    names: &'static [&'static str],
+    /// The paths to which the ban applies.
+    within: &'static [&'static str],
+    /// The exceptions below these paths.
+    except: &'static [&'static str],
+    why: &'static str,
+}
+
+const BANS: &[Ban] = &[
+    Ban {
+        names: &["std::time", "Instant", "SystemTime"],
+        within: PURE,
+        except: &[],
+        why: "a pure module has no clock; time comes in as `now_ms`",
+    },
+    Ban {
+        names: &["rand", "getrandom", "RandomState"],
+        within: PURE,
+        except: &[],
+        why: "a pure module is repeatable; take numbers from the seeded `Prng`",
+    },
+    Ban {
+        names: &["HashMap", "HashSet"],
+        within: PURE,
+        except: &[],
+        why: "hash order differs from run to run; use BTreeMap or a sorted Vec",
+    },
+    Ban {
+        names: &["std::fs", "File", "TcpStream", "TcpListener", "UdpSocket", "ToSocketAddrs"],
+        within: PURE,
+        except: &[],
+        why: "a pure module does no I/O; effects go out as values",
+    },
+    Ban {
+        names: &["std::thread", "Mutex", "RwLock", "Condvar", "thread_local", "std::process"],
+        within: PURE,
+        except: &[],
+        why: "a pure module is one machine driven by one caller",
+    },
+    Ban {
+        names: &["std::env", "println", "eprintln", "async", "await"],
+        within: PURE,
+        except: &[],
+        why: "a pure module neither reads its surroundings nor waits",
+    },
+    Ban {
+        names: &["glommio"],
+        within: &["src", "client/src"],
+        except: &["src/runtime", "src/server/settings.rs"],
+        why: "`runtime` hides its back ends",
+    },
+    Ban {
+        names: &["tokio"],
+        within: &["src"],
+        except: &[
+            "src/rpc/client",
+            "src/rpc/lookup.rs",
+            "src/runtime",
+            "src/server/auth.rs",
+            "src/server/mesh.rs",
+            "src/server/metrics/endpoint.rs",
+            "src/cli",
+        ],
+        why: "the server runs on `runtime`; only HTTP's traits, channels, the metrics \
+              endpoint and the command line use tokio",
+    },
+    Ban {
+        names: &["prost"],
+        within: &["src"],
+        except: &[
+            "src/rpc/client/grpc",
+            "src/rpc/client/json",
+            "src/service",
+            "src/replica/message.rs",
+            "src/types",
+            "src/storage/snapshot",
+            "src/server/backup/etcd",
+        ],
+        why: "only the log, snapshots, peer messages, the service and its transports encode messages",
+    },
+    Ban {
+        names: &["etcdserverpb", "proto::api", "proto::mokv", "proto::grpc"],
+        within: &["src/rpc", "src/server"],
+        except: &[],
+        why: "only the service knows the messages of a method",
+    },
+    Ban {
+        names: &["h2"],
+        within: &["src"],
+        except: &["src/rpc/client/http2", "src/rpc/client/mod.rs"],
+        why: "HTTP stays at the edge",
+    },
+    Ban {
+        names: &["rpc::client", "rpc::peer", "rpc::stream"],
+        within: &["src/rpc/tls"],
+        except: &[],
+        why: "TLS knows no protocol",
+    },
+    Ban {
+        names: &["tamper"],
+        within: &["src"],
+        except: &["src/service/dispatch/replica.rs"],
+        why: "only the service changes its replica",
+    },
+    Ban {
+        names: &["mokv_client", "clap"],
+        within: &["src"],
+        except: &["src/cli", "src/main.rs"],
+        why: "only a command line is a client or reads arguments",
+    },
+];
+
+#[test]
+fn imports_point_down() {
+    let mut faults = Vec::new();
+    for source in Source::all() {
+        let Some((_, allowed)) = LAYERS.iter().find(|(path, _)| source.is_within(path)) else {
+            continue;
+        };
+        let code = source.code();
+        let product = if source.is_within("src") { "crate::" } else { "mokv::" };
+        for (number, module) in modules_named(product, &code) {
+            let is_module = LAYERS.iter().any(|(path, _)| module_of(path) == module);
+            if is_module && !allowed.contains(&module) {
+                let may = allowed.join(", ");
+                let what = format!("imports `{module}`; this module may import only: {may}");
+                faults.push(source.fault(number, &what));
+            }
+        }
+    }
+    assert_none(&faults);
+}
+
+#[test]
+fn the_parts_of_the_service_and_of_rpc_import_each_other_in_no_circle() {
+    let sources = Source::all();
+    let is_checked =
+        |it: &&Source| !it.is_test && (it.is_within("src/rpc") || it.is_within("src/service"));
+    for directory in
+        sources.iter().filter(is_checked).filter_map(|it| it.path.strip_suffix("mod.rs"))
+    {
+        let prefix = directory.replacen("src", "crate", 1).replace('/', "::");
+        let mut parts: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
+        for source in &sources {
+            let Some(part) = source.path.strip_prefix(directory).map(first_word) else { continue };
+            let code = source.with_absolute_paths();
+            let imports = modules_named(&prefix, &code).map(|(_, it)| it.to_owned());
+            parts
+                .entry(part)
+                .or_default()
+                .extend(imports.filter(|it| !it.is_empty() && it != part));
+        }
+        // Removes the parts that import only removed ones. An import through `mod.rs` remains.
+        let mut removed = BTreeSet::new();
+        while let Some((&leaf, _)) = parts.iter().find(|(_, imports)| imports.is_subset(&removed)) {
+            parts.remove(leaf);
+            removed.insert(leaf.to_owned());
+        }
+        assert!(parts.is_empty(), "{directory} has a circle among: {parts:?}");
+    }
+}
+
+#[test]
+fn the_types_of_rpc_have_distinct_names() {
+    let (mut known, mut faults) = (BTreeMap::new(), Vec::new());
+    for source in Source::all().iter().filter(|source| source.is_within("src/rpc")) {
+        for (number, line) in source.code_lines() {
+            let declared = ["struct ", "enum ", "trait "].iter().find_map(|it| line.split_once(it));
+            if let Some(name) = declared.map(|(_, rest)| first_word(rest))
+                && let Some(other) = known.insert(name.to_owned(), source.path.clone())
+            {
+                faults.push(source.fault(number, &format!("`{name}` is also in {other}")));
+            }
+        }
+    }
+    assert!(known.len() > 50, "the declarations are found");
+    assert_none(&faults);
+}
+
+#[test]
+fn no_module_names_what_it_must_not_know() {
+    let mut faults = Vec::new();
+    for source in Source::all() {
+        for ban in BANS {
+            let held = ban.within.iter().any(|path| source.is_within(path))
+                && !ban.except.iter().any(|path| source.is_within(path));
+            if !held {
+                continue;
+            }
+            for (number, line) in source.code_lines() {
+                for name in ban.names.iter().filter(|name| names(line, name)) {
+                    faults.push(source.fault(number, &format!("names `{name}`: {}", ban.why)));
+                }
+            }
+        }
+    }
+    assert_none(&faults);
+}
+
+#[test]
+fn nothing_is_left_half_done() {
+    // Each is split in two, so that the test does not find this file.
+    let marks = [
+        concat!("TO", "DO"),
+        concat!("FIX", "ME"),
+        concat!("XX", "X"),
+        concat!("todo", "!("),
+        concat!("unimple", "mented!("),
+        concat!("db", "g!("),
+    ];
+    let mut faults = Vec::new();
+    for source in Source::all() {
+        for (number, line) in source.lines() {
+            for mark in marks.iter().filter(|mark| line.contains(**mark)) {
+                faults.push(
+                    source.fault(number, &format!("has `{mark}`: finish it, or open an issue")),
+                );
+            }
+        }
+    }
+    assert_none(&faults);
+}
+
+#[test]
+fn no_file_names_a_path_of_one_machine() {
+    let checkout = concat!(env!("CARGO_MANIFEST_DIR"), "/");
+    let mut homes = vec![concat!("/ho", "me/"), concat!("/ro", "ot/"), concat!("/Us", "ers/")];
+    // A checkout directly below `/` is not searched for, because its name is a part of other paths.
+    homes.extend(Some(checkout).filter(|checkout| checkout.matches('/').count() > 2));
+    let mut faults = Vec::new();
+    for source in Source::all() {
+        for (number, line) in source.lines() {
+            for home in homes.iter().filter(|home| line.contains(**home)) {
+                faults.push(
+                    source.fault(number, &format!("names `{home}`, which is not everywhere")),
+                );
+            }
+        }
+    }
+    assert_none(&faults);
+}
+
+#[test]
+fn every_file_says_what_it_is() {
+    let silent = Source::all().into_iter().filter(|source| !source.text.starts_with("//!"));
+    let faults: Vec<_> =
+        silent.map(|source| source.fault(1, "does not begin with a module doc (`//!`)")).collect();
+    assert_none(&faults);
+}
+
+#[test]
+fn files_have_one_purpose() {
+    let mut faults = Vec::new();
+    for source in Source::all() {
+        let lines = source.code_lines().filter(|(_, line)| !line.trim().is_empty()).count();
+        if lines > MAX_FILE_LINES {
+            faults.push(source.fault(
+                1,
+                &format!(
+                    "has {lines} lines of code, more than {MAX_FILE_LINES}: split it by purpose"
+                ),
+            ));
+        }
+    }
+    assert_none(&faults);
+}
+
+#[test]
+fn functions_do_one_thing() {
+    let mut faults = Vec::new();
+    for source in Source::all() {
+        for function in functions(&source.text) {
+            if function.lines > MAX_FUNCTION_LINES {
+                faults.push(source.fault(
+                    function.line,
+                    &format!(
+                        "`{}` has {} lines, more than {MAX_FUNCTION_LINES}: name its parts",
+                        function.name, function.lines
+                    ),
+                ));
+            }
+        }
+    }
+    assert_none(&faults);
+}
+
+#[test]
+fn the_rules_cover_every_module() {
+    let covered: BTreeSet<&str> = LAYERS.iter().map(|(path, _)| module_of(path)).collect();
+    for entry in fs::read_dir(root().join("src")).expect("src/ can be listed") {
+        let path = entry.expect("src/ can be listed").path();
+        let name = path.file_stem().expect("an entry has a name").to_string_lossy().into_owned();
+        // The console is a web page.
+        let is_module = !["lib", "main", "console"].contains(&&*name);
+        assert!(
+            !is_module || covered.contains(&*name),
+            "add src/{name} to LAYERS in tests/tidy/main.rs"
+        );
+    }
+}
+
+fn assert_none(faults: &[String]) {
+    assert!(faults.is_empty(), "\n{}\n{} faults\n", faults.join("\n"), faults.len());
+}
+
+/// Returns the module of a path in [`LAYERS`].
+fn module_of(path: &str) -> &str {
+    path.trim_start_matches("src/").trim_end_matches(".rs")
+}
