@@ -77,7 +77,7 @@ clear-skipped:
 interop: deny lint-scripts scripts conformance etcd-compat control-plane-slice monitoring chart ## The suites that need other programs, which they install
 	$(call step,interop passed)
 
-interop-full: interop install-test upgrade porcupine chart-both kubernetes-storage etcd-auto-tls envtest import-kubernetes import-keys import-histories patroni traefik console ## The same, and the suites that take too long for CI
+interop-full: interop install-test upgrade porcupine chart-both kubernetes-storage etcd-auto-tls envtest import-kubernetes import-keys import-histories mixin-alerts patroni traefik console ## The same, and the suites that take too long for CI
 	$(call step,interop-full passed)
 
 setup: ## Install the Debian packages without which `make test` skips tests
@@ -135,7 +135,7 @@ PROCESS := $(CARGO) test $(CHECKED) --test process --
 # These modules mostly wait, so their tests share the machine. The others measure time or need all cores.
 CONCURRENT := auth:: backup:: bad_input:: bad_start:: chaos:: check:: commands:: config_files:: dev:: logs:: \
 	coordination:: credentials:: etcd_flags:: failover:: healing:: import:: membership:: namespaces:: networks:: \
-	same_flags:: settings:: tls::
+	recovery:: same_flags:: settings:: tls:: tools::
 # $(call process_tests,variables,arguments of the test harness)
 define process_tests
 $(1) CONCURRENT_CLUSTERS=1 $(PROCESS) $(2) --test-threads 4 $(CONCURRENT)
@@ -213,13 +213,16 @@ etcd-auto-tls: binaries ## Run etcd's tests also on clusters with self-signed ce
 envtest: binaries ## Start controller-runtime's envtest with mökv as its etcd; builds it the first time (some minutes)
 	tests/etcd/envtest/run $(TOOLS) $(BUILT)/mokv
 
-import-kubernetes: binaries ## Move a real Kubernetes control plane from etcd to three members, by a snapshot
+import-kubernetes: binaries ## Move a real Kubernetes control plane from etcd to three members and back, by snapshots
 	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
 
-import-keys: binaries ## Import 100,000 and 1,000,000 keys, compare them with etcd's, and mirror keys back
+import-keys: binaries ## Import 0, 100,000 and 1,000,000 keys, compare them with etcd's, and export them for etcdutl
 	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
 
-import-histories: binaries ## Import random histories of etcd, and compare with an etcd that restored the same files
+import-histories: binaries ## Move random histories from etcd and back, and compare with an etcd that restored the same files
+	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
+
+mixin-alerts: binaries ## Check the alerts of etcd's mixin with promtool, on a healthy and on a failing cluster
 	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
 
 patroni: binaries ## Check that Patroni fails PostgreSQL over, but not when only mökv's leader dies
@@ -341,6 +344,9 @@ picture: build ## Draw docs/dashboard.png: the dashboard's queries on a cluster 
 image: ## Build the container image for this machine, or with ARCH=arm64 for another
 	deploy/docker/build
 
+image-etcd: ## Build the image that takes the place of etcd's, with etcdctl and etcdutl
+	VARIANT=etcd deploy/docker/build
+
 seccomp: ## Write deploy/docker/seccomp.json: Docker's default profile and io_uring
 	$(call need,python3,Debian package python3)
 	deploy/docker/seccomp/generate
@@ -356,6 +362,9 @@ control-plane: build ## Run Kubernetes with 500 kwok nodes and 5,000 pods: under
 NODES_ARGS ?=
 nodes: setup build ## Run the Helm chart on three real Kubernetes nodes, in namespaces; needs root
 	tests/kubernetes/run $(TOOLS) target/release/mokv $(NODES_ARGS)
+
+kubeadm: setup build ## Have kubeadm found, grow and shrink a control plane on three real nodes, with mökv as its etcd; needs root
+	tests/kubernetes/run $(TOOLS) target/release/mokv kubeadm
 
 kind: ## Run mökv on a local Kubernetes: make the cluster if it is missing, build, load, install, wait
 	deploy/kind/local up

@@ -36,6 +36,11 @@ fn main() -> Result<(), Box<dyn Error>> {
     for field in messages.flat_map(|message| &mut message.field) {
         field.name = Some(field.name().replace("URLs", "_urls"));
     }
+    // Programs construct this message, and get no file of etcd from this client.
+    let messages = descriptors.file.iter_mut().flat_map(|file| &mut file.message_type);
+    for message in messages.filter(|message| message.name() == "SnapshotResponse") {
+        message.field.retain(|field| field.name() != "version");
+    }
     let admin = descriptors.file.iter_mut().find(|file| file.package() == "mokv.v1");
     let admin = admin.ok_or("no Admin service")?;
     // Programs construct and match `Status`, so later fields are only in a copy that may grow.

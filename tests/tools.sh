@@ -158,6 +158,22 @@ install_etcd() {
         quietly go -C "$directory" build -o etcd go.etcd.io/etcd/server/v3
 }
 
+# Builds etcdctl or etcdutl, as install_etcd builds etcd: build_etcd_tool NAME ABSOLUTE_PATH
+build_etcd_tool() {
+    local directory=$tools/$1-$ETCD_VERSION
+    install_go && mkdir -p "$directory" &&
+        echo "module $1" >"$directory/go.mod" &&
+        quietly go -C "$directory" get "go.etcd.io/etcd/$1/v3@$ETCD_VERSION" &&
+        quietly go -C "$directory" build -o "$2" "go.etcd.io/etcd/$1/v3"
+}
+
+# Sets ETCDCTL or ETCDUTL: install_etcd_tool etcdctl|etcdutl
+install_etcd_tool() {
+    local program=$tools/$1-$ETCD_VERSION/$1
+    export "${1^^}=$program"
+    [[ -x $program ]] || build_etcd_tool "$1" "$program"
+}
+
 # Sets ETCD_TESTS, a directory with the tests of etcd (common.test, and their source), etcdctl, restarts, and
 # the tests of python-etcd3: install_etcd_tests SUITE, the directory with the Go files to add to etcd's. It
 # needs install_python python-etcd.

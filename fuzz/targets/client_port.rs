@@ -64,7 +64,7 @@ struct Ignored;
 
 impl Observer for Ignored {
     fn connections_changed(&self, _change: i64) {}
-    fn call_began(&self) {}
+    fn call_began(&self, _: Method) {}
     fn call_ended(&self, _method: Method, _end: CallEnd, _took: Duration) {}
     fn call_refused(&self) {}
 }

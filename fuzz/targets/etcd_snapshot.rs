@@ -1,4 +1,4 @@
-//! Overwrites parts of a real snapshot of etcd, cuts it, and imports it into a store.
+//! Overwrites parts of a real snapshot of etcd, cuts it, and imports it into a store. Reads each part as a log of etcd too.
 
 #![no_main]
 
@@ -8,6 +8,7 @@ use std::sync::LazyLock;
 use flate2::read::GzDecoder;
 use libfuzzer_sys::fuzz_target;
 use mokv::server::backup::etcd::Import;
+use mokv::server::backup::etcd::directory::restored_member;
 use mokv::storage::SnapshotPart;
 use mokv::store::Store;
 
@@ -21,6 +22,7 @@ static INTACT: LazyLock<Vec<u8>> = LazyLock::new(|| {
 
 fuzz_target!(|input: (u16, Vec<(u32, &[u8])>)| {
     let ((cut_bytes, edits), mut file) = (input, INTACT.clone());
+    edits.iter().for_each(|(_, log)| _ = restored_member(log));
     for (offset, bytes) in edits {
         let rest = &mut file[offset as usize % INTACT.len()..];
         rest.iter_mut().zip(bytes).for_each(|(old, new)| *old = *new);
@@ -28,10 +30,13 @@ fuzz_target!(|input: (u16, Vec<(u32, &[u8])>)| {
     file.truncate(file.len().saturating_sub(cut_bytes.into()));
     let len_bytes = file.len() as u64;
     let scanned = Import::scan(Cursor::new(file), len_bytes, true, 1 << 20, &|_, _, _| {});
-    let Ok(mut import) = scanned else { return };
+    let Ok(import) = scanned else { return };
+    let keys = import.contents.keys;
+    // The limit leaves room for some of the history.
+    let Ok(parts) = import.select((24 << 10) + usize::from(cut_bytes), 0, |_| {}) else { return };
     let mut store = Store::new(0, false, usize::MAX);
-    while let Some(part) = import.next_part().expect("the first pass has accepted the file") {
-        match part {
+    for part in parts {
+        match part.expect("the first pass has accepted the file") {
             SnapshotPart::Header { meta, compacted, .. } => store.restore(meta.revision, compacted),
             SnapshotPart::Items(items) => store.load(&items),
             SnapshotPart::Leases(leases) => store.load_leases(&leases),
@@ -41,5 +46,5 @@ fuzz_target!(|input: (u16, Vec<(u32, &[u8])>)| {
         }
     }
     store.loaded();
-    assert_eq!(store.len() as u64, import.contents.keys);
+    assert_eq!(store.len() as u64, keys);
 });

@@ -240,7 +240,7 @@ fn parse_faults(text: &str) -> Result<BTreeSet<Fault>, String> {
 }
 
 fn parse_founding(text: &str) -> Result<Founding, String> {
-    parse_one(text, &[Founding::One, Founding::Together])
+    parse_one(text, &[Founding::One, Founding::Together, Founding::Majority])
 }
 
 fn parse_requests(text: &str) -> Result<BTreeSet<Request>, String> {

@@ -26,7 +26,9 @@ use mokv::replica::{self, Action, HealRequester, Replica};
 use mokv::service::Limits;
 use mokv::storage::{Disk, DiskOp, Identity, RecoveryError, Storage};
 use mokv::store::Table;
-use mokv::types::{ClusterId, Entry, Format, HardState, Index, NodeId, SnapshotMeta};
+use mokv::types::{
+    ClusterId, Entry, Format, HardState, Index, NodeId, Profile, Seat, SnapshotMeta,
+};
 
 /// One machine.
 #[derive(Debug)]
@@ -37,7 +39,7 @@ pub(super) struct Host {
     pub(super) process: Process,
     /// The number of its current process. Events for an earlier process are dropped.
     pub(super) life: u32,
-    /// True if the process may create a cluster alone when no seed belongs to one.
+    /// True if the process may create a cluster, alone or with a majority, when no seed belongs to one.
     pub(super) may_bootstrap: bool,
     /// True if its data directory has the mark of a server that set its data aside.
     pub(super) is_former_member: bool,
@@ -130,7 +132,7 @@ impl Host {
             clock,
             process: Process::Down,
             life: 0,
-            may_bootstrap: number == 0,
+            may_bootstrap: number == 0 || plan.is_managed() && number < plan.servers,
             is_former_member: false,
             aside_at: None,
             granted: None,
@@ -172,6 +174,10 @@ impl Host {
     /// Returns the address that it announces to peers. Every other move changes the host name too.
     pub(super) fn peer_addr(&self) -> String {
         format!("{}.v{}:8401", self.name(), self.moves / 2)
+    }
+
+    pub(super) fn peer_url(&self) -> String {
+        format!("http://{}", self.peer_addr())
     }
 
     /// Returns the number of the machine that has or had this address.
@@ -329,10 +335,16 @@ impl Host {
     fn config(&mut self, identity: Identity, plan: &Plan, now_us: u64) -> replica::Config {
         let bootstrap = match plan.founding {
             Founding::One if self.may_bootstrap => replica::Bootstrap::Alone,
-            Founding::One => replica::Bootstrap::Never,
+            Founding::Majority if self.may_bootstrap => replica::Bootstrap::Majority(plan.servers),
+            Founding::One | Founding::Majority => replica::Bootstrap::Never,
             Founding::Together => replica::Bootstrap::Together(plan.servers),
         };
         let member = self.member(identity, now_us);
+        let seat = |n| Seat {
+            name: format!("n{n}"),
+            peer_urls: vec![format!("http://n{n}.v0:8401")],
+            ..Seat::default()
+        };
         replica::Config {
             raft: raft::Config {
                 max_append_bytes: plan.append_bytes,
@@ -341,6 +353,12 @@ impl Host {
             },
             gossip: gossip::Config::lan(member, self.prng.next_u64()),
             bootstrap,
+            listed: (1..=plan.servers).filter(|_| plan.is_managed()).map(seat).collect(),
+            profile: Profile {
+                peer_urls: vec![self.peer_url()],
+                client_urls: vec![format!("http://{}:8400", self.name())],
+                is_managed: plan.is_managed(),
+            },
             is_former_member: self.is_former_member,
             is_healing: self.aside_at.is_some(),
             check_interval_ms: plan.check_interval_ms,
@@ -358,6 +376,8 @@ impl Host {
             max_memory_bytes: plan.max_memory_bytes,
             history_bytes: plan.snapshot_log_bytes as usize / 8,
             history_ms: plan.history_ms,
+            history_revisions: None,
+            spare_history_bytes: if plan.is_managed() { usize::MAX } else { 0 },
             apply_work: 1 << self.prng.below(8),
             trim_steps: 1 + self.prng.below(8) as usize,
             latest_format: self.latest_format(plan),

@@ -61,6 +61,8 @@ enum Sequel {
     Return(usize),
     /// An operator asks all servers to remove a dead member.
     Remove(NodeId),
+    /// A tool asks them to remove a member.
+    Expel(NodeId),
 }
 
 impl Nemesis {
@@ -204,6 +206,9 @@ impl Nemesis {
                 self.bring_down(host, world, World::kill);
                 request = Sequel::Remove(id);
             }
+            if world.plan.is_managed() && self.prng.below(4) > 0 {
+                request = Sequel::Expel(id);
+            }
             for time in 0..=self.prng.below(REMOVAL_TIMES) {
                 let at_us = world.now_us + 1 + time * REMOVAL_INTERVAL_US;
                 self.sequels.entry(at_us).or_default().push(request.clone());
@@ -256,6 +261,7 @@ impl Sequel {
                     world.tell(host, Input::Leave);
                 }
             }
+            Sequel::Expel(id) => world.expel(id),
             Sequel::Stay(host) => world.tell(host, Input::Stay),
             Sequel::Return(host) => {
                 if world.hosts[host].is_retired {

@@ -115,6 +115,8 @@ pub enum Founding {
     One,
     /// All initial servers, which expect each other. Servers that join later have the same setting.
     Together,
+    /// A majority of the initial servers, as under etcd's flags. A tool then manages the members.
+    Majority,
 }
 
 /// All parameters that a seed determines before a run begins.
@@ -304,7 +306,8 @@ impl Plan {
             // With slow round trips or disks, one entry per round trip would take too long.
             append_bytes: (1 << (22 * prng.below(3) / 2)).max(usize::from(waits_long) << 22),
             appends: 1 << (4 * prng.below(3)),
-            founding: if prng.below(2) == 0 { Founding::One } else { Founding::Together },
+            founding: [Founding::One, Founding::Together, Founding::Majority]
+                [prng.below(3) as usize],
             dead_after_ms: DEAD_AFTER_MS * prng.below(2),
             history_ms: 1_000 * prng.below(2),
             max_memory_bytes: if prng.below(4) == 0 {
@@ -333,6 +336,12 @@ impl Plan {
     #[must_use]
     pub fn limits_memory(&self) -> bool {
         self.max_memory_bytes < usize::MAX
+    }
+
+    /// Returns whether a tool adds, promotes and removes the members.
+    #[must_use]
+    pub fn is_managed(&self) -> bool {
+        self.founding == Founding::Majority
     }
 
     /// Returns whether `fault` is enabled.

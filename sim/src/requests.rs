@@ -13,7 +13,7 @@ use mokv::proto::etcdserverpb::{
     TxnRequest, WatchCreateRequest,
 };
 use mokv::service;
-use mokv::store::{check_txn, has_filters, is_by_key};
+use mokv::store::{TxnLimits, check_txn, has_filters, is_by_key};
 
 use crate::history::{Call, Key};
 use crate::model::Model;
@@ -120,7 +120,7 @@ impl Requests {
                     ..Compare::default()
                 },
             );
-            if check_txn(&request).is_ok() {
+            if check_txn(&request, TxnLimits::DEFAULT).is_ok() {
                 return service::Request::Txn(request);
             }
         }

@@ -34,7 +34,7 @@ use mokv::replica::{self, Answer, DiskQueue, Event, FileRead, PeerMessage, Repli
 use mokv::service::{self, CallId, Job, Limits, Request, Service, Shard};
 use mokv::storage::DiskOp;
 use mokv::store::{Table, Version};
-use mokv::types::{ClusterId, Index, NodeId};
+use mokv::types::{ClusterId, Index, MemberChange, NodeId};
 
 /// The time to load one KiB of a snapshot into the store, in µs. A few items stand for millions.
 const LOAD_KIB_US: u64 = 20_000;
@@ -73,6 +73,8 @@ pub(super) enum Input {
     Leave,
     Stay,
     Remove(NodeId),
+    /// A tool asks once for a change of the members.
+    Change(Box<MemberChange>),
     Stop,
 }
 
@@ -161,7 +163,7 @@ pub(super) enum Kind {
 pub(super) enum Exit {
     /// It was told to stop, and all requests are answered.
     Drained,
-    /// It was removed from its cluster at its own request.
+    /// It was removed from its cluster at its own request, or by a tool.
     Left,
     /// It learned that it was removed from its cluster, and had no pending request to leave.
     Removed,
@@ -232,12 +234,7 @@ impl Server {
             id,
             service: Service::new(
                 replica,
-                service::Config {
-                    limits,
-                    executors: EXECUTORS,
-                    has_tls: false,
-                    has_peer_tls: false,
-                },
+                service::Config { limits, executors: EXECUTORS, jwt: None },
             ),
             limits,
             shard: Shard { keys, has_caught_up: false },
@@ -389,6 +386,7 @@ impl Server {
                 // A server refuses this if it knows no leader, or the member is alive.
                 let _ = service.tamper().remove(id, true, now_ms);
             }
+            Input::Change(mut change) => service.tamper().ask_for_change(&mut change, now_ms),
             Input::Stop => {
                 self.service.drain(now_ms);
                 turn.actions
@@ -419,7 +417,7 @@ impl Server {
             Do::RemovePeer { id } => turn.actions.push(Action::RemovePeer { id }),
             Do::ResolveSeeds { members } => turn.actions.push(Action::Resolve { members }),
             Do::EnterCluster { cluster } => turn.watch.enters(self.id, cluster),
-            Do::Leave => {
+            Do::Leave { .. } => {
                 (self.is_stopping, self.is_stopped) = (true, true);
                 if self.why == Exit::Drained {
                     self.why = Exit::Left;

@@ -25,6 +25,8 @@ pub enum Property {
     VotersFloor,
     /// A removed server does not become a member again.
     Removal,
+    /// A reservation is taken once, a learner waits for its promotion, and a removed URL stays out.
+    Seats,
     /// All servers belong to one cluster.
     OneCluster,
     /// Recovery succeeds if the data directory is undamaged, and reports damage otherwise.
@@ -82,6 +84,7 @@ impl Property {
             Property::QuorumOverlap => "quorums overlap",
             Property::VotersFloor => "no vote lost by silence",
             Property::Removal => "removed for good",
+            Property::Seats => "managed members",
             Property::OneCluster => "one cluster",
             Property::Recovery => "recovery",
             Property::Healing => "healing",

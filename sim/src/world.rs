@@ -20,6 +20,7 @@ mod processes;
 mod sessions;
 mod strangers;
 mod summary;
+mod tool;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::AddAssign;
@@ -82,6 +83,8 @@ enum Event {
     Reply { request: RequestId, reply: Reply },
     /// The member of another cluster sends messages.
     Stranger,
+    /// The tool that manages the members looks at them.
+    Tool,
     /// An answer reaches its client.
     Answer { request: RequestId, answer: Return },
 }
@@ -220,6 +223,9 @@ impl World {
             world.queue.push(BEGIN_US, Event::Session(number));
         }
         world.queue.push(BEGIN_US, Event::Stranger);
+        if world.plan.is_managed() && !world.plan.faults.is_empty() {
+            world.queue.push(BEGIN_US, Event::Tool);
+        }
         world
     }
 
@@ -279,6 +285,7 @@ impl World {
             Event::Session(number) => self.session_acts(number),
             Event::Reply { request, reply } => self.replied(request, reply),
             Event::Stranger => self.stranger_acts(),
+            Event::Tool => self.tool_acts(),
             Event::Answer { request, answer } => self.answered(request, answer),
         }
     }

@@ -308,6 +308,11 @@ mod tests {
 
     #[test]
     fn a_batch_fits_into_a_transaction() {
-        const { assert!(BATCH_BYTES + MAX_KEY_BYTES + MAX_VALUE_BYTES < crate::types::MAX_TXN_BYTES) };
+        const {
+            assert!(
+                BATCH_BYTES + MAX_KEY_BYTES + MAX_VALUE_BYTES
+                    < crate::store::TxnLimits::DEFAULT.bytes
+            )
+        };
     }
 }

@@ -2,13 +2,13 @@
 
 use super::config::{self, Resolved, ServeArgs};
 use super::exit::{CliError, Exit};
-use super::parent;
+use super::{etcd, parent};
 use crate::server::preflight::Check;
 use crate::server::{self, Settings, logging};
 
 pub(crate) fn run(args: ServeArgs) -> Result<(), CliError> {
     let Resolved { settings, warnings, .. } = config::resolve(&args)?;
-    start(settings, warnings, None)
+    start(settings, warnings, etcd::unread_variables())
 }
 
 /// Starts the log, with `warning` as its first line, and runs the server.

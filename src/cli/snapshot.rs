@@ -1,4 +1,4 @@
-//! Saves and restores backups: `mokv snapshot save`, `restore` and `status`.
+//! Saves and restores backups: `mokv snapshot save`, `restore`, `status` and `convert`.
 
 use std::fs;
 use std::io::{self, IsTerminal, Write};
@@ -29,7 +29,7 @@ pub(crate) enum SnapshotCommand {
         #[command(flatten)]
         client: Box<ClientArgs>,
     },
-    /// Restore a backup in an empty data directory, for the first member of a new cluster
+    /// Restore a backup in an empty data directory, for a member of a new cluster
     Restore {
         #[command(flatten)]
         input: Input,
@@ -49,6 +49,13 @@ pub(crate) enum SnapshotCommand {
         /// plain, table or json [default: plain]
         #[arg(short, long, value_name = "FORMAT", value_enum, hide_possible_values = true)]
         output: Option<Format>,
+    },
+    /// Convert a backup to a snapshot of etcd, or the reverse, with its history, leases and users
+    Convert {
+        #[command(flatten)]
+        input: Input,
+        /// The new file, in the other format
+        converted: PathBuf,
     },
 }
 
@@ -95,11 +102,7 @@ pub(crate) fn run(command: SnapshotCommand) -> Result<(), CliError> {
                     format!("{} exists, and may have more data; give a new name", file.display());
                 return Err(CliError::Usage(why));
             }
-            // Another kind of file, such as a device, would be replaced.
-            if file::regular_target(&file).map_err(|error| about(&file, error))?.is_none() {
-                let why = format!("{} is not a file; give another name", file.display());
-                return Err(CliError::Usage(why));
-            }
+            check_target(&file)?;
             if keep.is_some() && file.extension().is_none() {
                 let why = "--keep finds other backups by their extension; give the file one";
                 return Err(CliError::Usage(why.to_owned()));
@@ -121,7 +124,25 @@ pub(crate) fn run(command: SnapshotCommand) -> Result<(), CliError> {
         SnapshotCommand::Status { input, output } => {
             print(Printer::stdout(), &verify(&input.file, input.skip_hash_check)?.summary, output)
         }
+        SnapshotCommand::Convert { input, converted } => {
+            check_target(&converted)?;
+            let backup = verify(&input.file, input.skip_hash_check)?;
+            let summary = file::replace(&converted, |part| {
+                backup::convert(backup, &mut part.as_file(), progress())
+                    .map_err(|error| about(&converted, error))?;
+                Ok(verify(part.path(), false)?.summary)
+            })?;
+            print(Printer::stdout(), &Summary { etcd: None, ..summary }, None)
+        }
     }
+}
+
+/// Refuses another kind of file, such as a device, which would be replaced.
+fn check_target(path: &Path) -> Result<(), CliError> {
+    let target = file::regular_target(path).map_err(|error| about(path, error))?;
+    let refusal =
+        || CliError::Usage(format!("{} is not a file; give another name", path.display()));
+    target.map(drop).ok_or_else(refusal)
 }
 
 fn save_to_stdout(source: &Source, client: &ClientArgs) -> Result<(), CliError> {

@@ -289,6 +289,12 @@ impl Gossip {
         self.round_trips.longest()
     }
 
+    /// Returns the number of the last ping that a live member has answered, and its round trip in ms.
+    #[must_use]
+    pub fn last_round_trip(&self, id: NodeId) -> Option<(u32, u64)> {
+        self.round_trips.last(id)
+    }
+
     /// Sets the timeouts of later probes and suspicions.
     pub fn set_timing(&mut self, timing: &Timing) {
         self.config.set_timing(timing);

@@ -14,7 +14,8 @@ const MAX_PINGS: usize = 64;
 pub(super) struct RoundTrips {
     /// The number, the target and the time of each, oldest first.
     pings: VecDeque<(u32, NodeId, u64)>,
-    samples: BTreeMap<NodeId, [u64; 2]>,
+    /// The last two samples of each member, and the number of the ping of the last one.
+    samples: BTreeMap<NodeId, ([u64; 2], u32)>,
 }
 
 impl RoundTrips {
@@ -29,8 +30,8 @@ impl RoundTrips {
         let ping = self.pings.iter().find(|ping| (ping.0, ping.1) == (seq, sender));
         let Some(&(.., sent_ms)) = ping else { return };
         self.pings.retain(|(_, target, _)| *target != sender);
-        let samples = self.samples.entry(sender).or_default();
-        *samples = [samples[1], now_ms.saturating_sub(sent_ms)];
+        let (samples, last) = self.samples.entry(sender).or_default();
+        (*samples, *last) = ([samples[1], now_ms.saturating_sub(sent_ms)], seq);
     }
 
     /// Forgets the pings whose acks may have waited for this node.
@@ -43,9 +44,13 @@ impl RoundTrips {
         self.samples.retain(|id, _| is_live(*id));
     }
 
+    pub(super) fn last(&self, id: NodeId) -> Option<(u32, u64)> {
+        self.samples.get(&id).map(|([_, last_ms], seq)| (*seq, *last_ms))
+    }
+
     /// Returns the longest round trip, and its member.
     pub(super) fn longest(&self) -> Option<(u64, NodeId)> {
-        self.samples.iter().map(|(id, [before, last])| (*before.min(last), *id)).max()
+        self.samples.iter().map(|(id, ([before, last], _))| (*before.min(last), *id)).max()
     }
 }
 

@@ -14,7 +14,9 @@ use super::trace::Step;
 use crate::raft::StepDown;
 use crate::storage::{DiskOp, RecoveryError};
 use crate::store::{Applied, Garbage, Version};
-use crate::types::{ClusterId, Configuration, Format, Index, LogRoom, NodeId, SnapshotMeta};
+use crate::types::{
+    ChangeKind, ClusterId, Configuration, Format, Index, LogRoom, NodeId, SnapshotMeta,
+};
 
 /// The outcome of requests. `R` is the service's handle for the reply to a client.
 #[derive(Debug)]
@@ -93,7 +95,10 @@ pub enum Action {
         cluster: ClusterId,
     },
     /// Stop this server and set its data aside. It was removed from its cluster.
-    Leave,
+    Leave {
+        /// No server may start in its directory again.
+        is_final: bool,
+    },
     /// End the process at once. An older process runs with this server's identity, and both would
     /// vote under one id.
     Duplicate {
@@ -247,6 +252,10 @@ pub enum Event {
         /// The address of the other server.
         at: String,
     },
+    /// A client of this server asks for a change of the member with this id in etcd's API.
+    ChangeAsked(ChangeKind, u64),
+    /// The server with this name wants to join at the address of a member that a tool has removed.
+    Barred(String),
     /// A server wants to join with the name of a living member.
     NameTaken {
         /// The name.

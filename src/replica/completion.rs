@@ -29,6 +29,7 @@ impl<R> Replica<R> {
                     self.raft.snapshot_rejected(index, now_ms + REJECTED_PAUSE_MS);
                 }
                 LogStep::SnapshotInstalled(meta) => self.snapshot_installed(meta, now_ms),
+                LogStep::Pledged => self.founding.stored(),
                 LogStep::Entered(cluster, first) => self.cluster_entered(cluster, first, now_ms),
             }
         }

@@ -260,7 +260,7 @@ impl<R> Replica<R> {
     /// Continues the stop or the removal of this server.
     pub(super) fn depart(&mut self, now_ms: u64) {
         if self.applied.configuration.has_removed(self.id) {
-            self.removed(now_ms);
+            self.removed(self.applied.configuration.roster.expelled.contains(&self.id.0), now_ms);
         } else if self.departure == Departure::Stopping {
             if self.leadership.leader.is_none() {
                 self.fail_waiting();
@@ -287,7 +287,7 @@ impl<R> Replica<R> {
         if self.links.contains_key(&from) {
             self.note_leaving(from, is_forced, now_ms);
             if self.is_leader() && self.is_gone(from) {
-                self.send(from, PeerMessage::Removed);
+                self.send(from, self.removal_notice(from));
             }
         }
     }
@@ -309,28 +309,44 @@ impl<R> Replica<R> {
     /// Handles a notice that this server was removed. It counts only from the leader that this
     /// server follows or, if there is none, from a server in `links`: a member by the local log, or
     /// one that joined later.
-    pub(super) fn removal_received(&mut self, from: NodeId, now_ms: u64) {
+    pub(super) fn removal_received(&mut self, from: NodeId, is_expelled: bool, now_ms: u64) {
         let is_believed = match self.leadership.leader {
             Some(leader) => from == leader,
             None => self.links.contains_key(&from),
         };
         if is_believed {
-            self.removed(now_ms);
+            self.removed(is_expelled, now_ms);
         }
+    }
+
+    /// Returns the message that tells a server of its removal.
+    pub(super) fn removal_notice(&self, id: NodeId) -> PeerMessage {
+        let is_expelled = self.applied.configuration.roster.expelled.contains(&id.0);
+        if is_expelled && self.knows(id, Format::SEATED) {
+            PeerMessage::Expelled
+        } else {
+            PeerMessage::Removed
+        }
+    }
+
+    /// Returns whether this server knows that it was removed.
+    pub(super) fn has_left(&self) -> bool {
+        self.departure == Departure::Left
     }
 
     /// Stops this server after its removal. The removal is reported unless this process asked for
     /// it; a crash forgets the request.
-    fn removed(&mut self, now_ms: u64) {
+    fn removed(&mut self, is_expelled: bool, now_ms: u64) {
         if self.departure == Departure::Left {
             return;
         }
-        if !self.leaving_members.contains_key(&self.id) {
+        let is_final = is_expelled && self.config.profile.is_managed;
+        if !is_final && !self.leaving_members.contains_key(&self.id) {
             self.event(Event::Removed);
         }
         self.departure = Departure::Left;
         self.gossip.leave(now_ms);
         self.fail_waiting();
-        self.actions.push_back(Action::Leave);
+        self.actions.push_back(Action::Leave { is_final });
     }
 }

@@ -229,6 +229,11 @@ impl<R> Replica<R> {
             return (HealAnswer::Unconfirmed, String::new());
         } else if self.is_corrupt() {
             return (HealAnswer::Unconfirmed, "the alarm CORRUPT is raised".to_owned());
+        } else if request
+            .old_node
+            .is_some_and(|old| self.raft.configuration().roster.expelled.contains(&old))
+        {
+            return (HealAnswer::Refused, "this member was removed from the cluster".to_owned());
         } else if self.applied.configuration.learners.contains(&id) {
             return (HealAnswer::Granted, String::new());
         } else if !self.is_current() || self.raft.configuration().contains(id) {

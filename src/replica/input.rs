@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use super::Replica;
 use super::disk::DiskQueue;
-use super::joining::Seeds;
 use super::report::Traffic;
+use super::seeds::Seeds;
 use super::snapshot_reader::FileRead;
 use crate::storage::DiskOp;
 use crate::types::{ClusterId, Format, NodeId};
@@ -57,13 +57,19 @@ impl<R> Replica<R> {
             Input::Message(from, body) => self.message(from, body, now_ms),
             Input::Receiving(peer, since_ms) => self.receiving(peer, since_ms, now_ms),
             Input::DialRefused(peer) => self.dial_refused(peer, now_ms),
-            Input::LinkUp(peer) => drop(self.connected.insert(peer)),
+            Input::LinkUp(peer) => {
+                self.connected.insert(peer);
+                self.introduce(peer);
+            }
             Input::LinkDown(peer) => {
                 self.connected.remove(&peer);
                 self.messages_lost(peer);
             }
             Input::PeerLinked(peer, latest) => {
                 self.upkeep.formats.insert(peer, latest);
+                // The peer may have other settings now.
+                self.seating.profiles.retain(|id, _| *id != peer || *id == self.id);
+                self.introduce(peer);
                 self.messages_lost(peer);
             }
             Input::NamedBy(cluster) => self.joining.named_by = Some(cluster),

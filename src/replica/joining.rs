@@ -16,6 +16,9 @@
 //! founder may lose its volume once a majority of the others has that entry. Until then the creator
 //! must not lose its own; no write is acknowledged in that time.
 //!
+//! With a list of the members instead, a majority of them is enough (`founding`). The absent ones get
+//! reservations.
+//!
 //! Another server may take over an address. So a server with seeds enters only a cluster that its
 //! seeds report, or one whose configuration has its id, as the creator need not be a seed. Any
 //! other cluster that contacts it only keeps it from creating one.
@@ -30,6 +33,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::policy::MAX_MEMBERS;
+use super::seeds::Seeds;
 use crate::gossip;
 use crate::types::{ClusterId, NodeId};
 
@@ -49,33 +53,8 @@ pub enum Bootstrap {
     Alone,
     /// This many servers with the same setting create one together, itself included.
     Together(usize),
-}
-
-/// The result of resolving the seeds.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Seeds {
-    /// The addresses of each name that has some. This server may be among them.
-    pub resolved: Vec<Vec<String>>,
-    /// The number of names without an address at present.
-    pub unresolved: usize,
-}
-
-impl Seeds {
-    /// Returns the addresses of all names.
-    #[must_use]
-    pub fn addrs(&self) -> BTreeSet<&String> {
-        self.resolved.iter().flatten().collect()
-    }
-
-    /// Returns whether each name is resolved, and all its addresses of one family pass `test`. A server
-    /// need not listen on both families.
-    pub(super) fn are_all(&self, test: impl Fn(&str) -> bool) -> bool {
-        let passes = |addrs: &Vec<String>| {
-            let (v6, v4): (Vec<_>, Vec<_>) = addrs.iter().partition(|addr| addr.starts_with('['));
-            [v4, v6].iter().any(|family| !family.is_empty() && family.iter().all(|it| test(it)))
-        };
-        self.unresolved == 0 && self.resolved.iter().all(passes)
-    }
+    /// A majority of this many servers, which are itself and its seeds, creates one.
+    Majority(usize),
 }
 
 /// The part of gossip's state that a server without a cluster needs.
@@ -91,6 +70,8 @@ pub(super) struct DiscoveryView {
     pub(super) has_namesakes: bool,
     /// Whether every seed is resolved and alive.
     pub(super) seeds_answer: bool,
+    /// The servers that have chosen this one to create their cluster.
+    pub(super) founders: Option<BTreeSet<NodeId>>,
 }
 
 /// The state of a search that has not found a cluster.
@@ -128,7 +109,8 @@ pub(super) struct Joining {
     bootstrap: Bootstrap,
     /// See [`Config::is_former_member`](super::Config::is_former_member).
     is_former_member: bool,
-    started_ms: u64,
+    /// The time from which a server that bootstraps alone waits for its seeds.
+    pub(super) started_ms: u64,
     /// The last result of resolving the seeds. Before the first, one counts as unresolved.
     pub(super) seeds: Seeds,
     /// The server that last answered at the address of a seed, and its cluster.
@@ -261,6 +243,9 @@ impl Joining {
                     && self.others().all(|addr| self.tried.contains(addr));
                 (view.seeds_answer || is_late).then(|| BTreeSet::from([self.local]))
             }
+            Bootstrap::Majority(_) => {
+                view.founders.clone().filter(|it| it.is_subset(&view.searching))
+            }
             Bootstrap::Together(expected) => {
                 let all_search = view.searching.len() >= expected;
                 let is_first = view.searching.first() == Some(&self.local);
@@ -284,6 +269,7 @@ mod tests {
             seeds_answer,
             has_replaced: false,
             has_namesakes: false,
+            founders: None,
         }
     }
 

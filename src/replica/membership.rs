@@ -2,16 +2,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Replica;
+use bytes::Bytes;
+
 use super::action::{Action, Event};
-use super::joining::{DiscoveryView, Found};
+use super::founding::{Choice, Electorate, Founding};
+use super::joining::{Bootstrap, DiscoveryView, Found};
 use super::log::LogRequest;
-use super::message::PeerMessage;
 use super::policy::{Change, View, to_member};
 use super::trace::Step;
+use super::{Config, Replica};
 use crate::gossip::{self, State};
 use crate::raft::{self, Raft};
-use crate::types::{ClusterId, Configuration, Entry, HardState, Index, NodeId, SnapshotMeta, Term};
+use crate::types::{
+    ClusterId, Configuration, Entry, HardState, Index, NodeId, Pledge, Seat, SnapshotMeta,
+    Standing, Term,
+};
 
 /// The interval at which a server without a cluster, or that knows no living server, asks its
 /// seeds.
@@ -21,7 +26,35 @@ const REJOIN_INTERVAL_MS: u64 = 10_000;
 /// The interval at which the leader notifies living servers that they were removed.
 const NOTIFY_REMOVED_INTERVAL_MS: u64 = 1_000;
 
+impl Config {
+    /// Returns this server's part in the choice of a creator. `pledge` is the stored one.
+    pub(super) fn founding(&self, pledge: Option<Pledge>) -> Founding {
+        let listed = if let Bootstrap::Majority(listed) = self.bootstrap { listed } else { 1 };
+        let own = Standing { may_create: listed > 1 && !self.is_former_member, ..self.standing() };
+        Founding::new(own, Electorate { listed, wait_ms: Founding::WAIT_MS }, pledge)
+    }
+
+    fn standing(&self) -> Standing {
+        let gossip::Identity { id, name, peer_addr, .. } = self.gossip.identity.clone();
+        Standing { node: id.0, name, peer_addr, ..Standing::default() }
+    }
+}
+
 impl<R> Replica<R> {
+    /// Returns the answer to a server that may create a cluster.
+    pub(super) fn standing_asked(&mut self, asker: &Standing, now_ms: u64) -> Bytes {
+        if let Some(ClusterId(cluster)) = self.cluster {
+            let (number, origin) = (asker.number, self.raft.configuration().roster.origin);
+            let has_leader = self.leadership.leader.is_some();
+            return Standing { number, origin, cluster, has_leader, ..self.config.standing() }
+                .to_bytes();
+        }
+        let is_open = !self.joining.is_over && !self.config.is_former_member;
+        let (answer, pledge) = self.founding.answer(asker, is_open, now_ms);
+        self.log.queue.extend(pledge.map(LogRequest::Pledge));
+        answer
+    }
+
     /// Notes that the cluster id is durable. This server has entered the cluster. If it created the
     /// cluster, Raft restarts from its `first` entry.
     pub(super) fn cluster_entered(
@@ -82,7 +115,16 @@ impl<R> Replica<R> {
         if self.cluster.is_some() || self.joining.is_over {
             return;
         }
-        let view = self.view();
+        let mut view = self.view();
+        if let Some(Choice::Create(founders)) = self.founding.choose(now_ms) {
+            view.founders = Some(founders);
+        } else if self.founding.stranger().is_some() {
+            // A restored server is about to become the cluster.
+            (view.seeds_answer, self.joining.started_ms) = (false, now_ms);
+        }
+        let questions = self.founding.questions(&self.joining.seeds, now_ms);
+        self.actions
+            .extend(questions.into_iter().map(|(to, bytes)| Action::PushPull { to, bytes }));
         if let Some(waiting) = self.joining.report_waiting(&view, now_ms) {
             self.event(Event::NoCluster(waiting));
         }
@@ -111,6 +153,7 @@ impl<R> Replica<R> {
             has_namesakes: names.len() < searching.len(),
             searching: searching.into_iter().map(|member| member.id).collect(),
             seeds_answer: self.joining.seeds.are_all(|addr| self.is_alive_seed(addr)),
+            founders: None,
         }
     }
 
@@ -150,10 +193,16 @@ impl<R> Replica<R> {
         let conflicts = Vec::from_iter(view.name_conflicts().map(|it| (it.id, it.name.clone())));
         let too_old =
             Vec::from_iter(view.too_old().map(|(it, known)| (it.id, it.name.clone(), known)));
+        let barred = Vec::from_iter(view.barred().map(|it| (it.id, it.name.clone())));
         let (required, change) = (view.required_format(), view.next_change());
         for (id, name) in conflicts {
             if self.reported_conflicts.insert(id) {
                 self.event(Event::NameTaken { name, id });
+            }
+        }
+        for (id, name) in barred {
+            if self.reported_conflicts.insert(id) {
+                self.event(Event::Barred(name));
             }
         }
         self.reported_too_old.retain(|id| too_old.iter().any(|(old, ..)| old == id));
@@ -188,6 +237,7 @@ impl<R> Replica<R> {
             format: self.store.format(),
             latest_format: self.config.latest_format,
             formats: &self.upkeep.formats,
+            profiles: &self.seating.profiles,
         }
     }
 
@@ -212,7 +262,7 @@ impl<R> Replica<R> {
         let removed: Vec<NodeId> =
             self.gossip.members().filter(is_removed).map(|member| member.id).collect();
         for id in removed {
-            self.send(id, PeerMessage::Removed);
+            self.send(id, self.removal_notice(id));
         }
     }
 
@@ -221,12 +271,22 @@ impl<R> Replica<R> {
     pub(super) fn refresh_links(&mut self) {
         let Some(cluster) = self.cluster else { return };
         let configuration = self.raft.configuration();
+        let moved =
+            configuration.roster.seats.iter().filter(|seat| seat.peer_urls != seat.advertised);
+        let moved =
+            Vec::from_iter(moved.filter_map(|seat| Some((NodeId(seat.node), seat.moved_to()?))));
         let mut wanted: BTreeMap<&NodeId, &String> =
             configuration.members.iter().map(|(id, member)| (id, &member.peer_addr)).collect();
         for member in self.gossip.members() {
             let is_wanted = member.state.is_live() || wanted.contains_key(&member.id);
             if member.cluster == Some(cluster) && is_wanted {
                 wanted.insert(&member.id, &member.peer_addr);
+            }
+        }
+        // `MemberUpdate` must not cut off a member that still answers at its old address.
+        for (id, addr) in moved.iter().filter(|(id, _)| configuration.contains(*id)) {
+            if !self.gossip.member(*id).is_some_and(|member| member.state.is_live()) {
+                wanted.insert(id, addr);
             }
         }
         wanted.remove(&self.id);
@@ -238,6 +298,7 @@ impl<R> Replica<R> {
         for id in self.links.keys().filter(|id| !wanted.contains_key(id)) {
             self.actions.push_back(Action::RemovePeer { id: *id });
             self.connected.remove(id);
+            self.seating.profiles.remove(id);
         }
         for (id, addr) in wanted.iter().filter(|(id, addr)| self.links.get(id) != Some(addr)) {
             self.actions.push_back(Action::SetPeer { id: *id, addr: addr.clone() });
@@ -245,11 +306,18 @@ impl<R> Replica<R> {
         self.links = wanted;
     }
 
-    /// Returns the first entry of a new cluster: a configuration with the founders as voters.
-    fn first_entry(&self, founders: BTreeSet<NodeId>) -> (Entry, HardState) {
+    /// Returns the first entry of a new cluster: a configuration with the founders as voters, and
+    /// reservations for the absent servers of the list.
+    fn first_entry(&mut self, founders: BTreeSet<NodeId>) -> (Entry, HardState) {
         let known = self.gossip.members().filter(|member| founders.contains(&member.id));
         let members = known.map(|member| (member.id, to_member(member))).collect();
-        let configuration = Configuration { voters: founders, members, ..Configuration::default() };
+        let mut configuration =
+            Configuration { voters: founders, members, ..Configuration::default() };
+        for seat in self.config.listed.clone() {
+            if configuration.members.values().all(|member| member.name != seat.name) {
+                configuration.roster.seats.push(Seat { id: self.new_member_id(), ..seat });
+            }
+        }
         let term = Term(1);
         (configuration.to_entry().seal(Index(1), term), HardState { term, vote: None })
     }

@@ -109,6 +109,12 @@ impl<R> Replica<R> {
         self.used_bytes() > self.sixteenths(16)
     }
 
+    /// Returns whether a call may take this much memory beside the budgets.
+    #[must_use]
+    pub fn has_memory_for(&self, bytes: usize) -> bool {
+        self.used_bytes().saturating_add(bytes) <= self.sixteenths(18)
+    }
+
     fn is_memory_exceeded(&self) -> bool {
         self.used_bytes() > self.sixteenths(18)
     }

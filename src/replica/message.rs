@@ -28,6 +28,9 @@
 //!          buckets u8, u64 ..., version ...   then us, reads and writes of each bucket
 //!   18     a `google.protobuf.UInt64Value`    Received, from format 3 on
 //!   19     a `Proposal`                       Propose, from format 3 on
+//!   20     a `Profile`                        Profile, from format 3 on
+//!   21     a `MemberChange`                   Change, from format 3 on
+//!   22                                        Expelled, from format 3 on
 //!   24     a `google.protobuf.UInt64Value`    AskHash, from format 3 on
 //!   25     a `StoreHash`                      Hash
 //!   26     a `HashVerdict`                    Verdict
@@ -49,8 +52,8 @@ use super::status::Role;
 use crate::raft;
 use crate::store::{Applied, AuthError, Effect, StoreError};
 use crate::types::{
-    CommandError, HashVerdict, Index, LogRoom, NodeId, Revision, StoreHash, Term, decode_response,
-    encode_response,
+    CommandError, HashVerdict, Index, LogRoom, MAX_TXN_BYTES, MemberChange, NodeId, Profile,
+    Revision, StoreHash, Term, decode_response, encode_response,
 };
 
 /// The place of a batch in the log.
@@ -120,6 +123,12 @@ pub enum PeerMessage {
     Stay,
     /// The receiver was removed from the cluster, and cannot rejoin under its id.
     Removed,
+    /// The same after `MemberRemove`.
+    Expelled,
+    /// The settings of the sender.
+    Profile(Profile),
+    /// A follower forwards a tool's request, or the leader refuses it.
+    Change(MemberChange),
     /// The sender's disk is full, and its log has this much room left.
     LogRoom(LogRoom),
     /// A follower forwards an operator's request to remove a dead member.
@@ -190,6 +199,9 @@ pub enum PeerMessageError {
     /// A message in the encoding of protobuf does not decode.
     #[error("a peer's message is malformed: {0}")]
     Protobuf(#[from] prost::DecodeError),
+    /// A profile has invalid URLs, or too many.
+    #[error("a peer's URLs are invalid")]
+    Urls,
     /// The Raft message does not decode.
     #[error("a peer's Raft message is malformed: {0}")]
     Raft(#[from] raft::wire::WireError),
@@ -215,6 +227,9 @@ const ASK_REPORT: u8 = 16;
 const REPORT: u8 = 17;
 const RECEIVED: u8 = 18;
 const PROPOSE: u8 = 19;
+const PROFILE: u8 = 20;
+const CHANGE: u8 = 21;
+const EXPELLED: u8 = 22;
 const ASK_HASH: u8 = 24;
 const HASH: u8 = 25;
 const VERDICT: u8 = 26;
@@ -234,7 +249,7 @@ const RESULTS: [Result<Effect, StoreError>; 10] = [
 ];
 
 /// The largest batch that a follower may forward.
-const MAX_FORWARDED_BYTES: usize = 4 << 20;
+const MAX_FORWARDED_BYTES: usize = MAX_TXN_BYTES + (4 << 10);
 
 const ROOMS: [LogRoom; 4] = [LogRoom::Reserved, LogRoom::Deletes, LogRoom::Short, LogRoom::Enough];
 
@@ -260,14 +275,8 @@ impl PeerMessage {
             PeerMessage::Placed { id, place } => encode_place(*id, place, out),
             PeerMessage::Received(id) => encode_protobuf(RECEIVED, id, out),
             PeerMessage::Propose(proposal) => encode_protobuf(PROPOSE, proposal, out),
-            PeerMessage::Leave { is_forced } => {
-                out.put_u8(LEAVE);
-                out.put_u8(u8::from(*is_forced));
-            }
-            PeerMessage::Patient(is_patient) => {
-                out.put_u8(PATIENT);
-                out.put_u8(u8::from(*is_patient));
-            }
+            PeerMessage::Leave { is_forced } => out.put_slice(&[LEAVE, u8::from(*is_forced)]),
+            PeerMessage::Patient(is_patient) => out.put_slice(&[PATIENT, u8::from(*is_patient)]),
             PeerMessage::Remove { term, id, is_forced } => {
                 out.put_u8(REMOVE);
                 out.put_u64_le(term.0);
@@ -284,6 +293,9 @@ impl PeerMessage {
             PeerMessage::AskReport => out.put_u8(ASK_REPORT),
             PeerMessage::Report(report) => encode_report(report, out),
             PeerMessage::Removed => out.put_u8(REMOVED),
+            PeerMessage::Expelled => out.put_u8(EXPELLED),
+            PeerMessage::Profile(profile) => encode_protobuf(PROFILE, profile, out),
+            PeerMessage::Change(change) => encode_protobuf(CHANGE, change, out),
             PeerMessage::Stay => out.put_u8(STAY),
             PeerMessage::Delegate { id, command } => {
                 out.put_u8(DELEGATE);
@@ -351,6 +363,9 @@ impl PeerMessage {
             ASK_REPORT => PeerMessage::AskReport,
             REPORT => decode_report(&mut bytes)?,
             REMOVED => PeerMessage::Removed,
+            EXPELLED => PeerMessage::Expelled,
+            PROFILE => decode_profile(&mut bytes)?,
+            CHANGE => PeerMessage::Change(Message::decode(&mut bytes)?),
             STAY => PeerMessage::Stay,
             DELEGATE => {
                 return Ok(PeerMessage::Delegate { id: bytes.try_get_u64_le()?, command: bytes });
@@ -385,6 +400,11 @@ fn decode_proposal(bytes: &mut Bytes) -> Result<PeerMessage, PeerMessageError> {
         0 => Ok(PeerMessage::Propose(proposal)),
         excess => Err(PeerMessageError::Long(excess)),
     }
+}
+
+fn decode_profile(bytes: &mut Bytes) -> Result<PeerMessage, PeerMessageError> {
+    let profile = Some(Profile::decode(bytes)?).filter(Profile::is_valid);
+    profile.map(PeerMessage::Profile).ok_or(PeerMessageError::Urls)
 }
 
 fn encode_place(id: u64, Place { index, term, position }: &Place, out: &mut BytesMut) {

@@ -20,7 +20,8 @@
 //! | `log/` | orders and groups the writes of the log |
 //! | `disk`, `completion` | queue disk writes, and act on what has become durable |
 //! | `snapshot_schedule`, `snapshot_writer`, `snapshot_reader` | time, write and read snapshots |
-//! | `joining`, `membership`, `policy` | find or create a cluster; decide on its members |
+//! | `joining`, `founding`, `seeds`, `membership`, `policy` | find or create a cluster; decide on its members |
+//! | `seating` | lists the members for etcd's tools, and takes their changes |
 //! | `departure` | stops this server, and removes members |
 //! | `room`, `memory`, `alarms` | make room on disks and in memory, refuse writes without it, and report that |
 //! | `upkeep`, `lease_clock` | compact the store, upgrade its format, and log the time by which leases expire |
@@ -35,11 +36,13 @@ mod action;
 mod alarms;
 mod comparison;
 mod completion;
+mod config;
 mod delegate;
 mod deliver;
 mod departure;
 mod disk;
 mod forwarding;
+mod founding;
 mod healing;
 mod input;
 mod joining;
@@ -56,6 +59,8 @@ mod report;
 mod requests;
 mod room;
 mod scrub;
+mod seating;
+mod seeds;
 mod snapshot_reader;
 mod snapshot_schedule;
 mod snapshot_writer;
@@ -72,17 +77,20 @@ use bytes::Bytes;
 
 pub use action::{Action, Answer, Event, Failure};
 pub use alarms::Alarms;
+pub use config::Config;
 pub use departure::LeaveError;
 pub use disk::DiskQueue;
+pub use founding::{Choice, Electorate, Founding};
 pub use healing::{HealRequester, Integrity};
 pub use input::Input;
-pub use joining::{Bootstrap, Seeds, Waiting};
+pub use joining::{Bootstrap, Waiting};
 pub use log::{Persist, Rejection};
 pub use message::{PeerMessage, PeerMessageError, Proposal};
 pub use pace::Slowness;
 pub use policy::{MAX_MEMBERS, MembershipPolicy};
 pub use progress::MemberProgress;
 pub use report::{Bucket, Report, Traffic};
+pub use seeds::Seeds;
 pub use snapshot_reader::FileRead;
 pub use snapshot_schedule::SnapshotPolicy;
 pub use status::{Contents, Role, ServerView, Status};
@@ -92,7 +100,7 @@ use crate::gossip::{self, Gossip, PacketError};
 use crate::raft::{self, Raft, Ready, ReadyNumber};
 use crate::storage::Storage;
 use crate::store::Store;
-use crate::types::{ClusterId, Format, HealRequest, Index, LogRoom, NodeId, SnapshotMeta, Term};
+use crate::types::{ClusterId, HealRequest, Index, LogRoom, NodeId, SnapshotMeta, Standing, Term};
 use deliver::Backlog;
 use disk::Disk;
 use joining::Joining;
@@ -119,47 +127,6 @@ const TRIM_INTERVAL_MS: u64 = 2;
 /// Otherwise a restart would queue the actions of the whole log.
 const MAX_ACTIONS: usize = 4 << 10;
 
-/// The settings of a replica.
-#[derive(Debug)]
-pub struct Config {
-    /// The settings of Raft.
-    pub raft: raft::Config,
-    /// The settings of gossip: the replica's id, and the cluster that it has already entered.
-    pub gossip: gossip::Config,
-    /// Whether to create a cluster if no seed has one.
-    pub bootstrap: Bootstrap,
-    /// An earlier server with this data directory has left a cluster, or was removed from one.
-    pub is_former_member: bool,
-    /// The data directory holds the damaged files of an earlier server, until [`Action::Healed`].
-    pub is_healing: bool,
-    /// The interval at which files are verified and stores are compared; 0: only when needed.
-    pub check_interval_ms: u64,
-    /// The id of the cluster that this replica would create.
-    pub fresh_cluster: ClusterId,
-    /// The rules for taking snapshots.
-    pub snapshots: SnapshotPolicy,
-    /// The rules for removing dead members.
-    pub membership: MembershipPolicy,
-    /// The memory of the process at which new values are refused.
-    pub max_memory_bytes: usize,
-    /// The memory of overwritten versions that is kept at any age.
-    pub history_bytes: usize,
-    /// The time for which more history is kept, up to a quarter of the memory.
-    pub history_ms: u64,
-    /// The [work](Store::work) after which apply pauses until the next millisecond. At least 1.
-    pub apply_work: u64,
-    /// The number of versions that the store frees at once.
-    pub trim_steps: usize,
-    /// The latest format that this server knows.
-    pub latest_format: Format,
-    /// Determines where keys lie in memory. If it is secret, clients cannot cause collisions.
-    pub hash_seed: u64,
-    /// Publishes changes of the store as [`Action::Changed`], for copies of parts of it.
-    pub publishes_changes: bool,
-    /// Whether to publish internal steps as [`Action::Trace`], for the simulator's invariants.
-    pub traces: bool,
-}
-
 /// The term and the leader that this replica last saw.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Leadership {
@@ -178,6 +145,8 @@ pub struct Replica<R> {
     cluster: Option<ClusterId>,
     /// The search for a cluster, while this replica has none.
     joining: Joining,
+    founding: Founding,
+    seating: seating::Seating,
     /// The last time when this member asked its seeds for others.
     asked_at_ms: Option<u64>,
 
@@ -257,7 +226,9 @@ impl<R> Replica<R> {
         now_ms: u64,
     ) -> Replica<R> {
         let id = config.raft.id;
-        let mut replica = Replica {
+        let Config { bootstrap, is_former_member, .. } = config;
+        let gossip = gossip::Config { is_hidden: is_former_member, ..config.gossip.clone() };
+        let replica = Replica {
             id,
             snapshots: SnapshotSchedule::new(config.snapshots, id),
             cluster: config.gossip.identity.cluster,
@@ -265,16 +236,10 @@ impl<R> Replica<R> {
             writes: Writes::new(config.raft.seed),
             applied: recovered.snapshot.clone(),
             raft: Raft::new(config.raft.clone(), recovered, now_ms),
-            gossip: Gossip::new(
-                gossip::Config { is_hidden: config.is_former_member, ..config.gossip.clone() },
-                now_ms,
-            ),
-            joining: Joining::new(
-                &config.gossip.identity,
-                config.bootstrap,
-                config.is_former_member,
-                now_ms,
-            ),
+            gossip: Gossip::new(gossip, now_ms),
+            joining: Joining::new(&config.gossip.identity, bootstrap, is_former_member, now_ms),
+            founding: config.founding(storage.pledge()),
+            seating: seating::Seating::new(id, config.profile.clone(), config.raft.seed),
             asked_at_ms: None,
             reads: Reads::default(),
             caught_up_in: None,
@@ -316,11 +281,15 @@ impl<R> Replica<R> {
             answers: VecDeque::new(),
             config,
         };
-        if replica.applied.index > Index(0) {
-            replica.load_snapshot(replica.applied.index);
+        replica.started(now_ms)
+    }
+
+    fn started(mut self, now_ms: u64) -> Replica<R> {
+        if self.applied.index > Index(0) {
+            self.load_snapshot(self.applied.index);
         }
-        replica.notice_founding(now_ms);
-        replica
+        self.notice_founding(now_ms);
+        self
     }
 
     /// Returns the time by which [`tick`](Replica::tick) must be called.
@@ -417,7 +386,10 @@ impl<R> Replica<R> {
             Ok(PeerMessage::Patient(is_patient)) => self.raft.set_patient(from, is_patient),
             Ok(PeerMessage::AskReport) => self.report_asked(from),
             Ok(PeerMessage::Report(report)) => self.report_received(from, *report, now_ms),
-            Ok(PeerMessage::Removed) => self.removal_received(from, now_ms),
+            Ok(PeerMessage::Removed) => self.removal_received(from, false, now_ms),
+            Ok(PeerMessage::Expelled) => self.removal_received(from, true, now_ms),
+            Ok(PeerMessage::Profile(profile)) => drop(self.seating.profiles.insert(from, profile)),
+            Ok(PeerMessage::Change(change)) => self.change_received(from, change, now_ms),
             Ok(PeerMessage::AskHash(index)) => self.hash_asked(from, Index(index), now_ms),
             Ok(PeerMessage::Hash(hash)) => self.hash_received(from, hash),
             Ok(PeerMessage::Verdict(verdict)) => self.verdict_received(from, verdict),
@@ -446,10 +418,12 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Handles a peer's full gossip state, or its request to heal. Returns the reply, or `None` to refuse.
+    /// Handles a peer's full gossip state, or its request to heal or to found. Returns the reply, or `None` to refuse.
     pub fn push_pull_request(&mut self, from: String, bytes: &[u8], now_ms: u64) -> Option<Bytes> {
         if let Some(request) = HealRequest::from_bytes(bytes) {
             return self.heal_requested(request, now_ms);
+        } else if let Some(asker) = Standing::from_bytes(bytes) {
+            return Some(self.standing_asked(&asker, now_ms));
         }
         match self.gossip.push_pull_request(bytes, now_ms) {
             Ok(reply) => Some(reply),
@@ -465,8 +439,11 @@ impl<R> Replica<R> {
         let Some(bytes) = reply else {
             self.gossip.push_pull_failed(now_ms);
             self.joining.failed(&from);
-            return;
+            return self.founding.answered(&from, None, now_ms);
         };
+        if let answer @ Some(_) = Standing::from_bytes(&bytes) {
+            return self.founding.answered(&from, answer, now_ms);
+        }
         match self.gossip.push_pull_reply(&bytes, now_ms) {
             Ok((node, cluster)) => self.joining.answered(&from, node, cluster),
             Err(error) => {

@@ -20,15 +20,20 @@
 //! - A server with damaged data becomes a learner at its request, while no other member heals.
 //! - A server is removed at its own request if enough voters remain or it forces that, and if a
 //!   majority is healthy before and after. An operator may request it for a dead member.
+//! - A server with a reservation takes it when it joins. `seats` has the changes that tools ask for.
 //! - A removed id is not admitted again. The leader notifies its server, which sets its data
 //!   aside and stops. Started again, it joins as a new one.
+
+pub(super) mod seats;
 
 use std::collections::BTreeMap;
 
 use super::departure::LeaveRequest;
 use crate::gossip;
 use crate::raft::PeerStatus;
-use crate::types::{ClusterId, Configuration, Format, Index, Member, NodeId, Timing};
+use crate::types::{
+    ClusterId, Configuration, Format, Index, Member, NodeId, Profile, Seat, Timing,
+};
 
 /// The most entries that a learner may lack when it is promoted.
 const MAX_PROMOTION_LAG: u64 = 64;
@@ -74,6 +79,8 @@ pub(super) struct View<'a> {
     pub(super) latest_format: Format,
     /// The latest format of each server that has made a link to the leader.
     pub(super) formats: &'a BTreeMap<NodeId, Format>,
+    /// The profile of the leader, and of those servers that have sent one.
+    pub(super) profiles: &'a BTreeMap<NodeId, Profile>,
 }
 
 /// A change that the leader should propose.
@@ -92,6 +99,12 @@ impl View<'_> {
             .or_else(|| self.abandoned_healing())
             .or_else(|| self.address_change())
             .or_else(|| self.admission())
+            .or_else(|| self.publication())
+    }
+
+    /// Returns the servers that cannot join until a tool adds them again.
+    pub(super) fn barred(&self) -> impl Iterator<Item = &gossip::Member> {
+        self.non_members().filter(|server| self.is_barred(server.id))
     }
 
     /// Returns the servers that cannot join, or change their name, because a member has that name.
@@ -112,7 +125,9 @@ impl View<'_> {
     /// format that no member is known to lack.
     pub(super) fn required_format(&self) -> Format {
         let known = self.configuration.members.keys().filter_map(|id| self.formats.get(id));
-        known.copied().fold(self.latest_format, Format::min).max(self.format)
+        let of_roster =
+            if self.configuration.roster.is_empty() { Format::FIRST } else { Format::SEATED };
+        known.copied().fold(self.latest_format, Format::min).max(self.format).max(of_roster)
     }
 
     fn removal(&self) -> Option<Change> {
@@ -179,7 +194,8 @@ impl View<'_> {
     fn promotion(&self) -> Option<Change> {
         let ready = |id: &NodeId| self.caught_up(*id) && !self.leaving.contains_key(id);
         let learners = self.configuration.learners.iter().copied();
-        learners.filter(ready).find_map(|id| self.promotion_of(id))
+        let unheld = learners.filter(|id| !self.configuration.roster.holds(*id));
+        unheld.filter(ready).find_map(|id| self.promotion_of(id))
     }
 
     /// Returns the promotion of a learner that has caught up, unless it must wait.
@@ -224,6 +240,7 @@ impl View<'_> {
             let known = self.formats.get(&server.id);
             known.is_some_and(|known| *known >= self.required_format())
                 && !self.living_namesake(server)
+                && !self.keeps_out(server.id)
         })?;
         let target = self.with_learner(server.id, to_member(server));
         Some(Change { target, reason: format!("{} joins as a learner", server.name) })
@@ -234,8 +251,17 @@ impl View<'_> {
         let mut target = self.configuration.clone();
         let old_learners: Vec<NodeId> =
             self.namesakes(&member.name, id).filter(|id| target.learners.contains(id)).collect();
+        let held = old_learners
+            .iter()
+            .filter_map(|old| target.roster.seat_of(*old))
+            .find(|it| it.is_learner);
+        let inherited = held.map(|seat| Seat { id: id.0, node: id.0, ..seat.clone() });
         for old in old_learners {
             target.remove(old);
+        }
+        self.profiles.get(&id).into_iter().for_each(|profile| target.roster.take(id, profile));
+        if target.roster.seat_of(id).is_none() {
+            target.roster.seats.extend(inherited);
         }
         target.learners.insert(id);
         target.members.insert(id, member);
@@ -381,6 +407,7 @@ mod tests {
         policy: MembershipPolicy,
         format: Format,
         formats: BTreeMap<NodeId, Format>,
+        profiles: BTreeMap<NodeId, Profile>,
     }
 
     impl Scene {
@@ -393,6 +420,7 @@ mod tests {
                 policy: MembershipPolicy { dead_after_ms: 5_000, min_voters: 3 },
                 format: Format::LATEST,
                 formats: BTreeMap::new(),
+                profiles: BTreeMap::new(),
             };
             for id in ids {
                 let member = scene.hear_of(*id, &format!("n{id}"), gossip::State::Alive);
@@ -454,6 +482,7 @@ mod tests {
                 format: self.format,
                 latest_format: Format::LATEST,
                 formats: &self.formats,
+                profiles: &self.profiles,
             }
         }
 

@@ -178,7 +178,7 @@ impl<R> Replica<R> {
     pub fn header(&self) -> ResponseHeader {
         ResponseHeader {
             cluster_id: self.cluster.map_or(0, |cluster| cluster.0),
-            member_id: self.id.0,
+            member_id: self.member_id(self.id),
             revision: self.store.revision().0.cast_signed(),
             raft_term: self.leadership.term.0,
         }

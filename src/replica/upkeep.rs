@@ -3,7 +3,7 @@
 //! The leader logs both as commands, so all members do them at the same revision.
 //!
 //! History is kept for [`history_ms`](super::Config::history_ms), unless it exceeds a quarter of the
-//! memory limit or the room that the keys leave. Up to `history_bytes` stay longer. None is kept
+//! memory limit, [or more](super::Config::spare_history_bytes), or the room that the keys leave. Up to `history_bytes` stay longer. None is kept
 //! while the disks of a quorum are full: snapshots contain it, and only a snapshot frees space.
 //!
 //! An upgrade waits until each member has said that it knows the format. A new cluster answers no
@@ -17,6 +17,8 @@ use crate::types::{Command, Format, LogRoom, NodeId, Revision};
 
 /// The age of a revision is known to this part of the time for which history is kept.
 const AGE_PARTS: u64 = 60;
+/// The interval at which all but the last `history_revisions` expire, as in etcd.
+const COUNT_INTERVAL_MS: u64 = 300_000;
 /// The least time for which the leader of a new cluster waits to learn the formats of the other founders.
 /// Those that stay silent must know the leader's format, like any server that joins later.
 const FOUNDERS_WAIT_MS: u64 = 1_000;
@@ -38,6 +40,8 @@ pub(super) struct Upkeep {
     revisions: VecDeque<(u64, Revision)>,
     /// The last revision that is older than the time for which history is kept.
     expired: Revision,
+    /// The last time when revisions expired by their number.
+    counted_at_ms: u64,
 }
 
 impl<R> Replica<R> {
@@ -111,9 +115,11 @@ impl<R> Replica<R> {
     }
 
     fn max_history_bytes(&self) -> usize {
+        let quarter_bytes = self.config.max_memory_bytes / 4;
+        let spare_bytes = (3 * quarter_bytes).saturating_sub(self.store.present_bytes());
         let max_bytes = match self.config.history_ms {
             0 => self.config.history_bytes,
-            _ => self.config.max_memory_bytes / 4,
+            _ => quarter_bytes.max(spare_bytes.min(self.config.spare_history_bytes)),
         };
         max_bytes.min(self.history_room_bytes())
     }
@@ -126,9 +132,15 @@ impl<R> Replica<R> {
             revisions.push_back((now_ms, self.store.revision()));
         }
         while let Some((_, revision)) =
-            revisions.pop_front_if(|(at_ms, _)| now_ms >= *at_ms + keep_ms)
+            revisions.pop_front_if(|(at_ms, _)| now_ms >= at_ms.saturating_add(keep_ms))
         {
             *expired = revision;
+        }
+        if let Some(kept) = self.config.history_revisions
+            && now_ms >= self.upkeep.counted_at_ms + COUNT_INTERVAL_MS
+        {
+            self.upkeep.counted_at_ms = now_ms;
+            self.upkeep.expired = Revision(self.store.revision().0.saturating_sub(kept));
         }
     }
 

@@ -2,41 +2,38 @@
 //!
 //! ```text
 //!   running member ── Maintenance.Snapshot ──┐
-//!                                            +──> file ── restore ──> data directory of a new server,
-//!   data directory of a stopped member ──────+                        the only member of a new cluster
-//!   etcd ────────────────────────────────────┘
+//!                                            +──> file ── restore ──> data directory of a new cluster
+//!   data directory of a stopped member ──────+     │
+//!   etcd ────────────────────────────────────┘     └── convert ──> file in the other format
 //! ```
 //!
-//! `service/backup.rs` defines the file, and `etcd` converts that of etcd.
+//! `service/backup.rs` writes both formats, and `etcd` reads that of etcd.
 
 mod bolt;
-mod bump;
 pub mod etcd;
+mod history;
+mod restore;
 mod stopped;
 mod verifier;
 
 pub use bolt::BoltError;
-pub use stopped::{copy_stopped, salvage};
+pub use restore::restore;
+pub(super) use restore::{restore_alone, take_over};
+pub(super) use stopped::copy_locked;
+pub use stopped::{convert, copy_stopped, salvage};
 pub use verifier::Verifier;
 
-use std::fs::{self, File, TryLockError};
-use std::io::{self, Read};
-use std::path::{Path, PathBuf};
+use std::fs::{File, TryLockError};
+use std::io::{Read, Seek};
+use std::path::Path;
 
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use serde::Serialize;
 
-use super::disk::{DataDir, StdDisk};
-use super::startup::random_u64;
-use super::{ServeError, Settings, cannot_open, machine, preflight, runtime_failed};
-use crate::runtime;
-use crate::storage::{
-    BLOCK_BYTES, Disk, FileName, Identity, SEGMENT_BYTES, SnapshotDecoder, SnapshotEncoder,
-    SnapshotPart, SnapshotSource, Storage,
-};
-use crate::types::{ClusterId, Configuration, Index, Member, NodeId, SnapshotMeta, Term};
-use bump::Bump;
+use super::{ServeError, machine};
+use crate::storage::{BLOCK_BYTES, SnapshotDecoder, SnapshotPart};
 use etcd::Import;
+use history::{Compaction, Parts, Survey};
 
 /// The number of bytes that are read from a file at once.
 const PIECE_BYTES: u64 = 1 << 20;
@@ -54,16 +51,23 @@ pub struct Verified {
     pub summary: Summary,
     /// Warnings about the data, for the user.
     pub warnings: Vec<String>,
+    /// A hash of the contents.
+    origin: u64,
     source: Source,
 }
 
 enum Source {
-    Backup(PathBuf),
+    Backup {
+        file: Box<Backup>,
+        compacted: u64,
+        /// The most memory that all its versions need in a store.
+        stored_bytes: usize,
+    },
     Etcd(Box<Import<File>>),
 }
 
-/// Returns the next part of a file or `None` at its end, and the number of bytes that were read.
-type Parts = Box<dyn FnMut() -> Result<(Option<SnapshotPart>, u64), ServeError> + Send>;
+/// The parts of a file that are restored.
+pub type Selected = Box<dyn Iterator<Item = Result<SnapshotPart, ServeError>> + Send>;
 
 /// Reads a whole backup, or a snapshot of etcd. With `skips_hash`, the latter needs no valid SHA-256.
 ///
@@ -81,8 +85,7 @@ pub fn verify(
     }
     let mut file = File::open(path)?;
     if !bolt::is_bolt(&mut file) {
-        let summary = Backup::open(path)?.verify(progress)?;
-        return Ok(Verified { summary, warnings: Vec::new(), source: Source::Backup(path.into()) });
+        return Backup::open(path)?.verify(progress);
     }
     // etcd locks its database, and overwrites its pages while it runs.
     if let Err(TryLockError::WouldBlock) = file.try_lock_shared() {
@@ -92,44 +95,71 @@ pub fn verify(
     let import = Import::scan(file, len_bytes, skips_hash, memory_bytes, progress)?;
     let summary = Summary {
         revision: import.revision,
-        versions: import.contents.keys + import.last_events,
+        versions: import.survey.versions,
         bytes: import.bytes,
         cluster: "etcd".to_owned(),
         etcd: Some(import.contents.clone()),
     };
-    Ok(Verified { summary, warnings: import.warnings.clone(), source: Source::Etcd(import.into()) })
+    Ok(Verified {
+        summary,
+        warnings: import.warnings.clone(),
+        origin: import.origin,
+        source: Source::Etcd(import.into()),
+    })
 }
 
 impl Verified {
-    /// Reads the file again, for a member with these settings.
-    fn into_parts(self, settings: &Settings, bump: u64) -> Result<Parts, ServeError> {
+    /// Reads the file again, for a member with this memory limit. With a `bump`, the revision is raised
+    /// and has no history.
+    fn select(
+        self,
+        limit_bytes: usize,
+        bump: u64,
+        progress: impl Progress,
+    ) -> Result<Selected, ServeError> {
+        let Summary { revision, bytes, .. } = self.summary;
+        let progress = move |read_bytes| progress("restoring", read_bytes, bytes);
         match self.source {
-            Source::Backup(path) => {
-                let mut backup = Backup::open(&path)?;
-                if bump > 0 {
-                    backup.bump = Some(Bump::plan(Backup::open(&path)?, bump)?);
-                }
-                let len_bytes = backup.left_bytes;
-                Ok(Box::new(move || Ok((backup.next_part()?, len_bytes - backup.left_bytes))))
-            }
-            Source::Etcd(mut import) => {
-                import.check_memory(machine::memory_limit_bytes(settings.max_memory_bytes))?;
-                import.bump(bump);
-                Ok(Box::new(move || Ok((import.next_part()?, import.read_bytes()))))
+            Source::Etcd(import) => import.select(limit_bytes, bump, progress),
+            Source::Backup { mut file, compacted, stored_bytes } => {
+                let first = match bump {
+                    0 if stored_bytes <= history::share(limit_bytes) => compacted,
+                    0 => Survey::of(&mut *file, compacted, revision)?.first_kept(limit_bytes),
+                    _ => revision + bump,
+                };
+                let plan = (first > compacted)
+                    .then(|| Compaction::plan(&mut *file, first, revision + bump));
+                selected(*file, plan.transpose()?, progress)
             }
         }
     }
 }
 
+/// Returns the parts of a file after a compaction. `progress` gets the bytes that were read.
+fn selected(
+    mut file: impl Parts + Send + 'static,
+    mut compaction: Option<Compaction>,
+    progress: impl Fn(u64) + Send + 'static,
+) -> Result<Selected, ServeError> {
+    file.rewind()?;
+    let mut next = move || {
+        let Some(mut part) = file.next_part()? else { return Ok(None) };
+        compaction.iter_mut().try_for_each(|compaction| compaction.apply(&mut part))?;
+        progress(file.read_bytes());
+        Ok(Some(part))
+    };
+    Ok(Box::new(std::iter::from_fn(move || next().transpose())))
+}
+
 /// A backup that is read from a file, and verified.
 struct Backup {
     file: File,
-    /// The size of the part that was not read, without the SHA-256.
+    /// The size without the SHA-256, and of the part of that which was not read.
+    len_bytes: u64,
     left_bytes: u64,
     has_digest: bool,
     digest: Context,
     decoder: SnapshotDecoder,
-    bump: Option<Bump>,
 }
 
 impl Backup {
@@ -144,36 +174,46 @@ impl Backup {
         }
         let left_bytes = if has_digest { len_bytes - rest } else { len_bytes };
         let (digest, decoder) = (Context::new(&SHA256), SnapshotDecoder::new());
-        Ok(Backup { file, left_bytes, has_digest, digest, decoder, bump: None })
+        Ok(Backup { file, len_bytes: left_bytes, left_bytes, has_digest, digest, decoder })
     }
 
     /// Reads the whole file.
-    fn verify(mut self, progress: &impl Progress) -> Result<Summary, ServeError> {
-        let mut summary = Summary { bytes: self.left_bytes, ..Summary::default() };
+    fn verify(mut self, progress: &impl Progress) -> Result<Verified, ServeError> {
+        let mut summary = Summary { bytes: self.len_bytes, ..Summary::default() };
+        let (mut compacted, mut stored_bytes) = (0, 0);
         while let Some(part) = self.next_part()? {
-            match part {
-                SnapshotPart::Header { cluster, meta, .. } => {
-                    summary.revision = meta.revision.0;
-                    summary.cluster = cluster.to_string();
-                }
-                SnapshotPart::Items(items) => summary.versions += items.len() as u64,
-                SnapshotPart::Leases(_)
-                | SnapshotPart::Auth(_)
-                | SnapshotPart::Claims(_)
-                | SnapshotPart::Footer => {}
+            if let SnapshotPart::Header { cluster, meta, compacted: start, .. } = part {
+                (summary.revision, summary.cluster) = (meta.revision.0, cluster.to_string());
+                compacted = start.map_or(meta.revision, |start| start.revision).0;
+            } else if let SnapshotPart::Items(items) = part {
+                summary.versions += items.len() as u64;
+                stored_bytes += items.iter().map(history::stored_bytes).sum::<usize>();
             }
-            progress("verifying", summary.bytes - self.left_bytes, summary.bytes);
+            progress("verifying", self.read_bytes(), summary.bytes);
         }
-        Ok(summary)
+        let origin = u64::from_le_bytes(
+            *self.digest.clone().finish().as_ref().first_chunk().expect("32 bytes"),
+        );
+        let source = Source::Backup { file: Box::new(self), compacted, stored_bytes };
+        Ok(Verified { summary, warnings: Vec::new(), origin, source })
+    }
+}
+
+impl Parts for Backup {
+    fn rewind(&mut self) -> Result<(), ServeError> {
+        (self.left_bytes, self.digest, self.decoder) =
+            (self.len_bytes, Context::new(&SHA256), SnapshotDecoder::new());
+        Ok(self.file.rewind()?)
     }
 
-    /// Returns the next part, or `None` once the whole file is verified.
+    fn read_bytes(&self) -> u64 {
+        self.len_bytes - self.left_bytes
+    }
+
+    /// The whole file is verified once this returns `None`.
     fn next_part(&mut self) -> Result<Option<SnapshotPart>, ServeError> {
         loop {
-            if let Some(mut part) = self.decoder.next_part()? {
-                if let Some(bump) = &mut self.bump {
-                    bump.apply(&mut part);
-                }
+            if let Some(part) = self.decoder.next_part()? {
                 return Ok(Some(part));
             }
             if self.left_bytes == 0 {
@@ -218,117 +258,4 @@ pub struct Summary {
     /// The contents of a snapshot of etcd.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub etcd: Option<etcd::Contents>,
-}
-
-/// Restores a backup in an empty data directory. The server that starts there is the only member of
-/// a new cluster, which others can join. With a `bump` above 0, the store advances by that many
-/// revisions without a change, and is then compacted.
-///
-/// # Errors
-/// When the data directory has data or cannot be written, or the keys do not fit in the member's
-/// memory. Then nothing is left of the attempt.
-pub fn restore(
-    settings: &Settings,
-    backup: Verified,
-    bump: u64,
-    progress: impl Progress,
-) -> Result<Identity, ServeError> {
-    let (dir, len_bytes) = (&settings.data_dir, backup.summary.bytes);
-    let mut parts = backup.into_parts(settings, bump)?;
-    let next_part = move || {
-        let (part, read_bytes) = parts()?;
-        progress("restoring", read_bytes, len_bytes);
-        Ok(part)
-    };
-    let new_dirs: Vec<_> = dir.ancestors().take_while(|dir| !dir.exists()).collect();
-    let _lock = preflight::lock(dir).map_err(|failure| failure.to_string())?;
-    if preflight::has_data(dir) {
-        let dir = dir.display();
-        return Err(format!("{dir} has data; move it aside, or choose another --data-dir").into());
-    }
-    // A restore that was killed leaves an unfinished snapshot.
-    remove_files(dir)?;
-    let restored = create_member(settings, next_part);
-    if restored.is_err() {
-        // The first error names the cause.
-        let _ = remove_files(dir).and(fs::remove_file(dir.join(preflight::LOCK_FILE)));
-        new_dirs.iter().for_each(|dir| _ = fs::remove_dir(dir));
-    }
-    restored
-}
-
-/// Removes the files that a server would use. Those of other programs stay.
-fn remove_files(dir: &Path) -> io::Result<()> {
-    let names = StdDisk::new(dir).list()?;
-    let mut own = names.iter().filter(|name| FileName::parse(name).is_some());
-    own.try_for_each(|name| fs::remove_file(dir.join(name)))
-}
-
-fn create_member(
-    settings: &Settings,
-    next_part: impl FnMut() -> Result<Option<SnapshotPart>, ServeError>,
-) -> Result<Identity, ServeError> {
-    let identity = Identity { node: NodeId(random_u64()), cluster: Some(ClusterId(random_u64())) };
-    let member = Member {
-        name: settings.node_name.clone(),
-        peer_addr: settings.bind_addr.clone(),
-        rpc_addr: settings.advertise_rpc_addr.clone(),
-    };
-    let configuration = Configuration {
-        voters: [identity.node].into(),
-        members: [(identity.node, member)].into(),
-        ..Configuration::default()
-    };
-    let write = write_data_dir(&settings.data_dir, identity, configuration, next_part);
-    runtime::block_on(settings.io, write).map_err(runtime_failed)??;
-    Ok(identity)
-}
-
-async fn write_data_dir(
-    dir: &Path,
-    identity: Identity,
-    configuration: Configuration,
-    mut next_part: impl FnMut() -> Result<Option<SnapshotPart>, ServeError>,
-) -> Result<(), ServeError> {
-    const SOURCE: SnapshotSource = SnapshotSource::Received;
-    let cluster = identity.cluster.expect("a restored server has a cluster");
-    let disk = DataDir::open(dir).map_err(cannot_open)?;
-    let (mut storage, first_ops) = Storage::create(identity, SEGMENT_BYTES);
-    // The new cluster has one entry, which is all that was restored.
-    let mut meta =
-        SnapshotMeta { index: Index(1), term: Term(1), configuration, ..SnapshotMeta::default() };
-    let mut ops = storage.snapshot_begin(SOURCE, meta.index);
-    let (mut encoder, mut offset) = (None, 0);
-    while let Some(part) = next_part()? {
-        let mut pieces = Vec::new();
-        match (part, &mut encoder) {
-            (SnapshotPart::Header { meta: saved, compacted, keys, .. }, _) => {
-                meta.revision = saved.revision;
-                encoder = Some(SnapshotEncoder::with_keys(cluster, &meta, compacted, keys));
-            }
-            (SnapshotPart::Items(items), Some(encoder)) => {
-                pieces.extend(items.iter().filter_map(|item| encoder.push(item)));
-            }
-            (SnapshotPart::Leases(leases), Some(encoder)) => {
-                pieces.extend(encoder.push_leases(&leases))
-            }
-            (SnapshotPart::Auth(part), Some(encoder)) => pieces.push(encoder.push_auth(&part)),
-            (SnapshotPart::Claims(part), Some(encoder)) => pieces.push(encoder.push_claims(&part)),
-            (_, None) => unreachable!("a snapshot begins with its header"),
-            (SnapshotPart::Footer, _) => pieces.extend(encoder.take().map(SnapshotEncoder::finish)),
-        }
-        for piece in pieces {
-            let len_bytes = piece.len() as u64;
-            ops.extend(storage.snapshot_write(SOURCE, offset, piece)?);
-            offset += len_bytes;
-        }
-        for op in ops.drain(..) {
-            disk.execute(&op).await?;
-        }
-    }
-    // The identity comes last. Without it, no server starts here.
-    for op in storage.snapshot_finish(SOURCE).iter().chain(&first_ops) {
-        disk.execute(op).await?;
-    }
-    Ok(())
 }

@@ -16,6 +16,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use super::marks::{self, FORMER_MEMBER};
 use crate::storage::FileName;
 use crate::types::NodeId;
 
@@ -25,8 +26,6 @@ const LEFT: &str = "left-";
 const DAMAGED: &str = "damaged-";
 /// Marks an archive until all files are moved into it.
 const INCOMPLETE: &str = "incomplete";
-/// Marks a data directory that has belonged to a cluster.
-const FORMER_MEMBER: &str = "former-member";
 
 /// Moves the files of `node` into an archive in `data_dir` and returns the archive's path.
 ///
@@ -60,8 +59,8 @@ pub(super) fn damaged_archives(data_dir: &Path) -> io::Result<Vec<PathBuf>> {
 
 fn archive(data_dir: &Path, archive: PathBuf) -> io::Result<PathBuf> {
     fs::create_dir_all(&archive)?;
-    mark(data_dir, FORMER_MEMBER)?;
-    mark(&archive, INCOMPLETE)?;
+    marks::set(data_dir, FORMER_MEMBER)?;
+    marks::set(&archive, INCOMPLETE)?;
     move_files(data_dir, &archive)?;
     Ok(archive)
 }
@@ -90,7 +89,7 @@ pub(super) fn is_former_member(data_dir: &Path) -> io::Result<bool> {
     }
     let has_archive = !archives(data_dir)?.is_empty();
     if has_archive {
-        mark(data_dir, FORMER_MEMBER)?;
+        marks::set(data_dir, FORMER_MEMBER)?;
     }
     Ok(has_archive)
 }
@@ -115,12 +114,6 @@ fn archives_named(data_dir: &Path, prefix: &str) -> io::Result<Vec<PathBuf>> {
         }
     }
     Ok(archives)
-}
-
-/// Creates an empty file, and makes it and all other names in `dir` durable.
-fn mark(dir: &Path, name: &str) -> io::Result<()> {
-    fs::File::create(dir.join(name))?.sync_all()?;
-    fs::File::open(dir)?.sync_all()
 }
 
 fn move_files(data_dir: &Path, archive: &Path) -> io::Result<()> {

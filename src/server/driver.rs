@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use futures_lite::future::{or, yield_now};
 
 use super::disk::{DataDir, may_retry};
@@ -15,10 +15,11 @@ use super::executor::Common;
 use super::healing::Damage;
 use super::memory::Resident;
 use super::mesh::{Mesh, Message};
+use super::metrics::PeerTally;
 use super::shared::Phase;
 use super::startup::Startup;
 use super::{ServeError, cannot_open, decommission, event_log, fail_stop, names};
-use crate::replica::{Action, DiskQueue, FileRead, Input, Replica, Seeds};
+use crate::replica::{Action, DiskQueue, FileRead, Input, PeerMessage, Replica, Seeds};
 use crate::rpc::client::Router;
 use crate::rpc::lookup;
 use crate::rpc::peer::{PeerConfig, PeerEvents, PeerTransport};
@@ -63,6 +64,7 @@ pub(super) struct Driver {
     warned_full_at: Cell<Option<Instant>>,
     /// Set once, before the replica sends a message.
     transport: OnceCell<PeerTransport>,
+    pub(super) peer_tally: PeerTally,
     pub(super) common: Common,
     pub(super) mesh: Rc<Mesh>,
     /// `host:port` of the configured seeds.
@@ -86,13 +88,8 @@ impl Driver {
         let (addr, is_healing) =
             (plan.config.gossip.identity.peer_addr.clone(), plan.config.is_healing);
         let replica = Replica::new(plan.config, plan.storage, plan.recovered, 0);
-        let (has_tls, has_peer_tls) = plan.has_tls;
-        let config = service::Config {
-            limits: common.limits,
-            executors: mesh.executors(),
-            has_tls,
-            has_peer_tls,
-        };
+        let (limits, jwt) = (common.limits, common.port.jwt.clone());
+        let config = service::Config { limits, executors: mesh.executors(), jwt };
         let mut driver = Driver {
             service: RefCell::new(Service::new(replica, config)),
             has_work: Signal::default(),
@@ -105,6 +102,7 @@ impl Driver {
             resident: Resident::open(),
             warned_full_at: Cell::new(None),
             transport: OnceCell::new(),
+            peer_tally: PeerTally::default(),
             common: common.clone(),
             mesh: Rc::clone(mesh),
             seeds: plan.seeds,
@@ -239,13 +237,7 @@ impl Driver {
 
     fn execute(self: &Rc<Self>, action: Action) {
         match action {
-            Action::Send { to, message } => {
-                // If the queue is full, the message is lost. Raft sends it again.
-                let _ = match self.replica().is_urgent(&message) {
-                    true => self.transport().send_urgent(to, |out| message.encode(out)),
-                    false => self.transport().send(to, |out| message.encode(out)),
-                };
-            }
+            Action::Send { to, message } => self.send_to(to, &message),
             Action::Write { queue, op } => self.write(queue, op),
             Action::Read(read) => self.read(read),
             Action::Changed(changes) => {
@@ -269,8 +261,9 @@ impl Driver {
                 tracing::info!(%cluster, "entered a cluster");
                 self.transport().set_cluster(cluster);
             }
-            Action::Leave => {
+            Action::Leave { is_final } => {
                 tracing::info!("this server was removed from its cluster");
+                self.common.shared.expelled.store(is_final, Ordering::Release);
                 self.common.shared.removed.store(true, Ordering::Release);
                 self.common.shared.enter(Phase::Draining);
             }
@@ -287,6 +280,22 @@ impl Driver {
             Action::NoRoomToHeal => fail_stop::no_room_to_heal(),
             Action::Event(event) => event_log::record(&event, &self.common.flag_names),
             Action::Trace(_) => unreachable!("only the simulator has steps traced"),
+        }
+    }
+
+    /// Sends a message, unless the link is down or full. Raft sends it again.
+    fn send_to(&self, to: NodeId, message: &PeerMessage) {
+        let write = |out: &mut BytesMut| {
+            let start = out.len();
+            message.encode(out);
+            self.peer_tally.count(to, |counts| counts.sent_bytes += (out.len() - start) as u64);
+        };
+        let is_queued = match self.replica().is_urgent(message) {
+            true => self.transport().send_urgent(to, write),
+            false => self.transport().send(to, write),
+        };
+        if !is_queued {
+            self.peer_tally.count(to, |counts| counts.failures += 1);
         }
     }
 
@@ -408,6 +417,7 @@ impl Driver {
 
 impl PeerEvents for Driver {
     fn message(&self, from: NodeId, body: Bytes) {
+        self.peer_tally.count(from, |counts| counts.received_bytes += body.len() as u64);
         self.tell(Input::Message(from, body));
     }
 

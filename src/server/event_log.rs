@@ -40,22 +40,22 @@ pub(super) fn record(event: &Event, flags: &FlagNames) {
         Event::SnapshotInstalled(meta) => {
             info!(index = meta.index.0, "installed a snapshot from the leader");
         }
-        // This event repeats for every part after a rejected one.
-        Event::SnapshotRejected(rejection @ Rejection::Part(_)) => {
-            debug!(%rejection, "dropped a part of a snapshot");
-        }
-        Event::SnapshotRejected(rejection) => {
-            warn!(%rejection, "dropped a snapshot from the leader; it starts over");
-        }
+        Event::SnapshotRejected(rejection) => record_rejection(rejection),
         Event::RemovalAsked(member) => info!(?member, "asking for the removal of a member"),
+        Event::ChangeAsked(change, id) => {
+            info!(?change, member = format!("{id:x}"), "asking for a change of the members")
+        }
+        Event::Barred(name) => warn!(
+            name,
+            "a server wants to join at the URL of a removed member; stop it, or run `etcdctl member add`"
+        ),
         Event::RemovalUnfinished => info!("removal not finished in time; it may still complete"),
         Event::DamagedSnapshot(error) => warn!(error, "a received snapshot is damaged"),
         Event::Alarms { alarms, max_memory_bytes } => record_alarms(*alarms, *max_memory_bytes),
         Event::SlowDisk(took_ms) => record_disk(*took_ms),
         Event::SlowLink(link) => record_link(*link),
         Event::Integrity(event) => record_integrity(*event),
-        Event::LogRoom(LogRoom::Enough) => info!("the disk has room for the log again"),
-        Event::LogRoom(room) => warn!(?room, "disk full: the log cannot grow much more"),
+        Event::LogRoom(room) => record_room(*room),
         Event::TooOld { name, known, required } => error!(
             name,
             known_format = known.0,
@@ -72,6 +72,21 @@ pub(super) fn record(event: &Event, flags: &FlagNames) {
             "a server wants to join with the name of a living member; give it another {}",
             flags.name
         ),
+    }
+}
+
+fn record_room(room: LogRoom) {
+    match room {
+        LogRoom::Enough => info!("the disk has room for the log again"),
+        _ => warn!(?room, "disk full: the log cannot grow much more"),
+    }
+}
+
+fn record_rejection(rejection: &Rejection) {
+    match rejection {
+        // This repeats for every part after a rejected one.
+        Rejection::Part(_) => debug!(%rejection, "dropped a part of a snapshot"),
+        _ => warn!(%rejection, "dropped a snapshot from the leader; it starts over"),
     }
 }
 
@@ -158,6 +173,8 @@ fn waiting_advice(waiting: &Waiting, flags: &FlagNames) -> String {
             "the data directory has belonged to a cluster, so this server creates no other. To \
              join again, {to_join}. To start afresh, give it an empty --data-dir"
         )
+    } else if matches!(waiting.bootstrap, Bootstrap::Majority(_)) {
+        format!("it needs a majority of the servers in {founders}, each with its own {name}")
     } else if matches!(waiting.bootstrap, Bootstrap::Together(_)) {
         format!(
             "it needs the number of servers in {founders}, each with its own {name}, and an \

@@ -49,6 +49,7 @@ pub(super) async fn run_replica(driver: Rc<Driver>) -> Result<(), ServeError> {
         publisher.transport().set_timing(publisher.replica().timing());
         monitor.observe(&mut publisher.service.borrow_mut(), publisher.now_ms());
         publisher.common.metrics.observe(&publisher.service.borrow(), publisher.now_ms());
+        publisher.peer_tally.publish(&publisher.common.metrics, &publisher.replica());
         let traffic = publisher.common.metrics.traffic(publisher.now_ms());
         publisher.service.borrow_mut().tell(Input::Traffic(traffic), publisher.now_ms());
     };

@@ -40,9 +40,10 @@ struct Queue {
 /// When the thread cannot be started, or logging was started before.
 pub fn start(settings: &Settings) -> Result<(), ServeError> {
     thread::Builder::new().name("mokv-log".to_owned()).spawn(write_lines)?;
+    let has_etcd_fields = settings.etcd_monitoring && settings.log_format == LogFormat::Json;
     let builder = tracing_subscriber::fmt()
         .with_env_filter(EnvFilter::new(settings.log_directives()))
-        .with_writer(|| Writer)
+        .with_writer(move || Writer { has_etcd_fields })
         .log_internal_errors(false)
         .with_ansi(io::stderr().is_terminal());
     match settings.log_format {
@@ -113,12 +114,23 @@ fn write_line(mut line: &[u8]) -> bool {
     true
 }
 
+/// Returns a line of JSON that also has its time, source and message under the names of etcd's log.
+fn with_etcd_fields(line: &[u8]) -> Option<Vec<u8>> {
+    let event: serde_json::Value = serde_json::from_slice(line).ok()?;
+    let [ts, caller, msg] = ["timestamp", "target", "message"].map(|name| &event[name]);
+    let fields = format!(",\"ts\":{ts},\"caller\":{caller},\"msg\":{msg}}}\n");
+    Some([line.trim_ascii_end().strip_suffix(b"}")?, fields.as_bytes()].concat())
+}
+
 /// Takes the output of the subscriber, which writes each event at once.
-struct Writer;
+struct Writer {
+    has_etcd_fields: bool,
+}
 
 impl Write for Writer {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        push(line);
+        let longer = self.has_etcd_fields.then(|| with_etcd_fields(line)).flatten();
+        push(longer.as_deref().unwrap_or(line));
         Ok(line.len())
     }
 

@@ -19,9 +19,13 @@ mod driver;
 mod event_log;
 mod executor;
 mod fail_stop;
+mod forced;
 mod healing;
+mod inquiry;
+mod jwt;
 pub mod logging;
 mod machine;
+mod marks;
 mod memory;
 mod mesh;
 mod metrics;
@@ -30,6 +34,7 @@ mod network;
 mod open_files;
 pub mod preflight;
 mod readiness;
+mod restored;
 mod settings;
 mod shards;
 mod shared;
@@ -50,20 +55,22 @@ pub use crate::runtime::{Address, Io};
 pub use crate::service::ETCD_VERSION;
 pub use crate::types::MAX_KEY_BYTES;
 pub use decommission::was_member;
+pub use jwt::JwtConfig;
 pub use network::{ListenAddr, Network};
 pub use settings::{
-    FlagNames, LogFormat, MAX_NODE_NAME_BYTES, Settings, SettingsError, host_and_port,
+    FlagNames, LogFormat, MAX_NODE_NAME_BYTES, Retention, Settings, SettingsError, host_and_port,
 };
 
 use crate::rpc::client::PortConfig;
 use crate::runtime::{self, Priority};
-use crate::service::{Limits, SERVICE_EXECUTOR};
+use crate::service::{Limits, SERVICE_EXECUTOR, TxnLimits};
+use crate::types::NodeId;
 use driver::Driver;
 use executor::Common;
 use mesh::{Channels, Mesh};
 use metrics::Metrics;
 use network::Listeners;
-use preflight::Outcome;
+use preflight::{Check, Outcome};
 use shards::ShardDriver;
 use shared::{Phase, Shared};
 use startup::Startup;
@@ -86,27 +93,26 @@ pub fn run(mut settings: Settings) -> Result<(), ServeError> {
         .then(|| names::wait_for_own_address(&settings, &shared));
     let Some(own) = own.map_or(Some(None), |found| found.map(Some)) else { return Ok(()) };
     let checks = preflight::run_at(&settings, own.clone());
-    for check in checks.iter().filter(|check| check.outcome == Outcome::Warn) {
-        tracing::warn!(check = check.name, finding = %check, "preflight");
-    }
-    let failures = preflight::failures(&checks);
-    if !failures.is_empty() {
-        return Err(failures.join("\n").into());
-    }
+    report(&checks)?;
     let lock = preflight::lock(&settings.data_dir).map_err(|failure| failure.to_string())?;
     let own = own.transpose()?;
     let mut listeners = settings.network.listeners(own);
     let _ports = listeners.choose_ports().map_err(|error| cannot_listen("port 0", error))?;
     advertise_free_port(&mut settings, &listeners);
     let tls = settings.network.start_tls()?;
+    let jwt = settings.jwt.as_ref().map(JwtConfig::load).transpose();
+    let jwt = jwt.map_err(|problem| format!("auth-token: {problem}"))?.map(Arc::new);
     warn_of_plaintext(&settings, &listeners);
-    let metrics = Arc::new(Metrics::new(&settings.data_dir));
+    let metrics = Arc::new(Metrics::new(&settings.data_dir, settings.etcd_monitoring));
     if let Some(addr) = listeners.metrics {
         metrics::serve(Arc::clone(&metrics), Arc::clone(&shared), addr)
             .map_err(|error| cannot_listen(addr, error))?;
     }
     let peer_addr = names::gossip_hint(&settings, own);
-    let plan = startup::prepare(&settings, peer_addr, listeners.peers, tls.peers, &shared)?;
+    let plan = match startup::prepare(&settings, peer_addr, listeners.peers, tls.peers, &shared) {
+        Err(error) if error.is::<inquiry::Stopped>() => return Ok(()),
+        plan => plan?,
+    };
     let (node, rpc_addr) = (plan.config.raft.id, listeners.clients[0].0.clone());
     let limits = limits(&settings, plan.config.max_memory_bytes);
     let common = Common {
@@ -119,6 +125,7 @@ pub fn run(mut settings: Settings) -> Result<(), ServeError> {
             tls: tls.clients,
             hosts: settings.browser_hosts(),
             has_console: settings.console,
+            jwt,
         },
         limits,
         may_heal: settings.heal_timeout_ms > 0,
@@ -129,18 +136,50 @@ pub fn run(mut settings: Settings) -> Result<(), ServeError> {
     let result =
         run_executors(&settings, preflight::usable_io(settings.io, &checks), &common, plan);
     if shared.removed.load(Ordering::Acquire) {
-        let archive = decommission::set_aside(&settings.data_dir, node).map_err(cannot_open)?;
-        tracing::info!(archive = %archive.display(), "set this server's data aside");
+        leave(&settings, node, shared.expelled.load(Ordering::Acquire)).map_err(cannot_open)?;
     }
     drop(lock);
     tracing::info!("stopped");
     result
 }
 
+/// Logs the warnings among the checks, and returns their failures.
+fn report(checks: &[Check]) -> Result<(), ServeError> {
+    for check in checks.iter().filter(|check| check.outcome == Outcome::Warn) {
+        tracing::warn!(check = check.name, finding = %check, "preflight");
+    }
+    let failures = preflight::failures(checks);
+    if failures.is_empty() { Ok(()) } else { Err(failures.join("\n").into()) }
+}
+
+/// Sets the data of a removed server aside. If that `is_final`, no server starts there again.
+fn leave(settings: &Settings, node: NodeId, is_final: bool) -> std::io::Result<()> {
+    if is_final {
+        marks::set(&settings.data_dir, marks::EXPELLED)?;
+    }
+    let archive = decommission::set_aside(&settings.data_dir, node)?;
+    tracing::info!(archive = %archive.display(), "set this server's data aside");
+    Ok(())
+}
+
 fn limits(settings: &Settings, memory_bytes: usize) -> Limits {
     let executors = settings.executor_count();
     let limits = Limits::new(memory_bytes, executors);
+    let within = |setting: &str, given: usize, ceiling: usize| {
+        if given > ceiling {
+            tracing::warn!(given, ceiling, "{setting} is above its ceiling, which applies instead");
+        }
+        given.min(ceiling)
+    };
     Limits {
+        txn: TxnLimits {
+            bytes: within(
+                "max-request-bytes",
+                settings.max_request_bytes,
+                TxnLimits::CEILING.bytes,
+            ),
+            operations: within("max-txn-ops", settings.max_txn_ops, TxnLimits::CEILING.operations),
+        },
         max_connections: open_files::max_connections(limits.max_connections, executors),
         progress_interval_ms: settings.watch_progress_ms.max(Limits::MIN_PROGRESS_INTERVAL_MS),
         password_jobs: auth::Hashers::count(),

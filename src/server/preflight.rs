@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
-pub use data_dir::{LOCK_FILE, has_data, lock, lock_to_read};
+pub use data_dir::{LOCK_FILE, has_data, knows_members, lock, lock_to_read};
 pub use data_format::{check_data, known_formats};
 
 use super::names;

@@ -7,10 +7,12 @@ use std::thread::available_parallelism;
 
 use tracing::Level;
 
+use super::jwt::JwtConfig;
 use super::network::Network;
 use crate::replica::MAX_MEMBERS;
 use crate::rpc::client;
 use crate::runtime::Io;
+use crate::store::TxnLimits;
 
 /// The longest node name, in bytes. It must fit into gossip packets of one MTU.
 pub const MAX_NODE_NAME_BYTES: usize = 64;
@@ -68,6 +70,19 @@ impl Default for FlagNames {
     }
 }
 
+/// The history that a cluster keeps without a request to compact it. Only etcd's flags change it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Retention {
+    /// The time for which history is kept, in milliseconds.
+    pub ms: u64,
+    /// The number of last revisions that are kept, in place of a time.
+    pub revisions: Option<u64>,
+    /// The history that is kept at any age.
+    pub min_bytes: usize,
+    /// The history that may exceed a quarter of the memory limit, while the keys leave room.
+    pub spare_bytes: usize,
+}
+
 /// The settings of one server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
@@ -90,6 +105,13 @@ pub struct Settings {
     /// Like `bootstrap`, but for this many servers with the same setting, itself included; 0:
     /// never.
     pub bootstrap_expect: usize,
+    /// The names and peer URLs of the others of these servers, if they are known. A majority is then
+    /// enough. Only etcd's flags change it.
+    pub listed: Vec<(String, Vec<String>)>,
+    /// The server stays out of its cluster after `MemberRemove`. Only etcd's flags change it.
+    pub is_managed: bool,
+    /// Makes the data of this member that of a new cluster, without the other members.
+    pub force_new_cluster: bool,
     /// The user's flags. Only etcd's flags change it.
     pub flag_names: FlagNames,
     /// The time after which a dead member is removed, in milliseconds; 0 disables removal.
@@ -106,10 +128,18 @@ pub struct Settings {
     /// 75% of the memory that this process may have.
     pub max_memory_bytes: usize,
     /// The memory of overwritten versions at which the leader compacts the store, in bytes.
-    /// Without it, history is kept for `history_ms`.
+    /// Without it, `retention` decides.
     pub history_bytes: Option<usize>,
-    /// The time for which history is kept, in milliseconds. Only etcd's flags change it.
-    pub history_ms: u64,
+    /// The history that is kept.
+    pub retention: Retention,
+    /// The most operations in one list of a transaction.
+    pub max_txn_ops: usize,
+    /// The largest write, in bytes.
+    pub max_request_bytes: usize,
+    /// The keys with which logins get a JWT.
+    pub jwt: Option<JwtConfig>,
+    /// Adds etcd's series to the metrics, and its fields to a log in JSON.
+    pub etcd_monitoring: bool,
     /// The interval of progress notifications for idle watches, in milliseconds.
     pub watch_progress_ms: u64,
     /// The time after its issue or its last use at which a token ends, in seconds.
@@ -157,6 +187,9 @@ impl Default for Settings {
             start_join_addrs: Vec::new(),
             bootstrap: false,
             bootstrap_expect: 0,
+            listed: Vec::new(),
+            is_managed: false,
+            force_new_cluster: false,
             flag_names: FlagNames::default(),
             dead_server_timeout_ms: 600_000,
             min_voters: 3,
@@ -165,7 +198,16 @@ impl Default for Settings {
             max_memory_bytes: 0,
             history_bytes: None,
             // Kubernetes expects five minutes.
-            history_ms: 10 * 60 * 1_000,
+            retention: Retention {
+                ms: 10 * 60 * 1_000,
+                revisions: None,
+                min_bytes: 64 << 20,
+                spare_bytes: 0,
+            },
+            max_txn_ops: TxnLimits::DEFAULT.operations,
+            max_request_bytes: TxnLimits::DEFAULT.bytes,
+            jwt: None,
+            etcd_monitoring: false,
             watch_progress_ms: crate::service::Limits::default().progress_interval_ms,
             auth_token_ttl_s: crate::service::Limits::default().token_ttl_ms / 1000,
             bcrypt_cost: crate::service::Limits::default().bcrypt_cost,
@@ -229,6 +271,10 @@ impl Settings {
             ("auth-token-ttl", "no token would be valid; give at least 1s".to_owned())
         } else if !(4..=31).contains(&self.bcrypt_cost) {
             ("bcrypt-cost", format!("{} is no cost of bcrypt; give 4 to 31", self.bcrypt_cost))
+        } else if self.max_txn_ops == 0 {
+            ("max-txn-ops", "no transaction would be accepted; give at least 1".to_owned())
+        } else if self.max_request_bytes == 0 {
+            ("max-request-bytes", "no write would be accepted; give a size such as 2Mi".to_owned())
         } else if self.min_voters == 0 {
             ("min-voters", "a cluster needs a voter; give at least 1".to_owned())
         } else {

@@ -32,6 +32,8 @@ pub(super) struct Shared {
     pub(super) corrupt: AtomicBool,
     /// True once this server was removed from its cluster.
     pub(super) removed: AtomicBool,
+    /// True if it may not return.
+    pub(super) expelled: AtomicBool,
     /// By [`Phase`]. Each is cancelled when its phase or a later one begins.
     phases: [CancellationToken; 2],
     /// The executors beside the replica's that have not ended.
@@ -46,6 +48,7 @@ impl Shared {
             serving: AtomicBool::new(false),
             corrupt: AtomicBool::new(false),
             removed: AtomicBool::new(false),
+            expelled: AtomicBool::new(false),
             phases: Default::default(),
             shards: AtomicUsize::new(executors - 1),
             seen_running: Mutex::default(),

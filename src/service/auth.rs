@@ -64,6 +64,10 @@ pub(super) fn authenticate(
     request: &pb::AuthenticateRequest,
     cx: &mut Context<'_>,
 ) -> Handled<pb::AuthenticateResponse> {
+    if let Some(token) = cx.progress.job.as_mut().and_then(|result| result.token.take()) {
+        let token = token.map_err(Error::Refused)?;
+        return Ok(pb::AuthenticateResponse { header: Some(cx.replica.header()), token });
+    }
     cx.outlast_election()?;
     cx.read(!cx.has_leader() && cx.replica.has_caught_up())?;
     if !cx.replica.store().auth().is_enabled() {
@@ -72,6 +76,11 @@ pub(super) fn authenticate(
     let user = verify(&request.name, password_of(request), cx)?;
     if cx.replica.store().auth().token_key().is_none() {
         commit(cx, |cx| new_key(cx).map(AuthChange::SetTokenKey))?;
+    }
+    if let Some(jwt) = cx.shared.jwt.clone() {
+        let (name, revision) = (request.name.clone(), cx.replica.store().auth().revision());
+        let unix_ms = cx.shared.tokens.borrow().epoch_ms + cx.now_ms;
+        return Err(start(Task::Sign { jwt, name, revision, unix_ms }, cx));
     }
     let (auth, tokens) = (cx.replica.store().auth(), cx.shared.tokens.borrow());
     let token = tokens.issue(auth, user, cx.now_ms).ok_or(Error::AuthNotEnabled)?;

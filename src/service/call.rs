@@ -40,6 +40,8 @@ pub struct Head {
     /// The transport cannot [share](super::Encode::put_sharing) values with the store, and sends each
     /// message of a stream whole.
     pub copies_values: bool,
+    /// A backup is asked for by mökv's client, which expects mökv's format.
+    pub is_own_client: bool,
 }
 
 /// An event of a call, for the service. Those of ended calls are ignored.
@@ -107,6 +109,7 @@ impl Call {
             give_up_ms: now_ms.saturating_add(patience_ms),
             has_read_index: false,
             copies_values: head.copies_values,
+            is_own_client: head.is_own_client,
             applied: None,
             is_in_doubt: false,
             is_cancelled: false,

@@ -16,11 +16,13 @@
 
 use std::cell::RefCell;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use super::budget::{Budget, Permit};
 pub use super::call_id::CallId;
 use super::claims::Claims;
 use super::error::Error;
+use super::jwt::Jwt;
 use super::limits::Limits;
 use super::password::{Job, JobResult};
 use super::token::Tokens;
@@ -127,10 +129,8 @@ pub(super) struct Shared {
     pub(super) budgets: [Budget; RESOURCES],
     /// See [`Limits::watcher_bytes`].
     pub(super) watcher_bytes: Budget,
-    /// The scheme of the members' client URLs: `http`, or `https` with TLS.
-    pub(super) scheme: &'static str,
-    /// The scheme of their peer URLs.
-    pub(super) peer_scheme: &'static str,
+    /// Signs the tokens of logins, in place of `tokens`.
+    pub(super) jwt: Option<Arc<Jwt>>,
     /// The time when the shutdown began.
     pub(super) draining_since_ms: Option<u64>,
     /// The last time when a leader was known. `None` once that is longer ago than an election takes.
@@ -162,6 +162,7 @@ pub(super) struct Progress {
     pub(super) give_up_ms: u64,
     pub(super) has_read_index: bool,
     pub(super) copies_values: bool,
+    pub(super) is_own_client: bool,
     pub(super) applied: Option<Applied>,
     /// The call's last command is in flight, or its outcome is unknown.
     pub(super) is_in_doubt: bool,
@@ -185,7 +186,7 @@ pub(super) struct Context<'a> {
 }
 
 impl Shared {
-    pub(super) fn new(limits: Limits, has_tls: bool, has_peer_tls: bool) -> Shared {
+    pub(super) fn new(limits: Limits, jwt: Option<Arc<Jwt>>) -> Shared {
         let Limits { health_watches, backups, txn_keys, event_bytes, response_bytes, .. } = limits;
         Shared {
             limits,
@@ -199,8 +200,7 @@ impl Shared {
             ]
             .map(Budget::new),
             watcher_bytes: Budget::new(limits.watcher_bytes),
-            scheme: if has_tls { "https" } else { "http" },
-            peer_scheme: if has_peer_tls { "https" } else { "http" },
+            jwt,
             draining_since_ms: None,
             led_at_ms: None,
             tokens: RefCell::new(Tokens::new(limits.token_ttl_ms)),

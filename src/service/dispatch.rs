@@ -8,11 +8,13 @@ mod replica;
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
+use std::sync::Arc;
 
 use super::budget::{Budget, Permit};
 use super::call::{Call, Calls, Head, Input, Output, Wait};
 use super::context::{CallId, Context, Halt, Next, POLL_MS, Progress, Reply, Resource, Shared};
 use super::error::Error;
+use super::jwt::Jwt;
 use super::limits::Limits;
 use super::methods::{Mode, Request, Response, Shape};
 use super::password::{Job, JobResult};
@@ -28,16 +30,14 @@ use crate::store::{Applied, PREFETCH_KEYS};
 const FEW_ITEMS: usize = 8;
 
 /// The settings of a service.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Config {
     /// The limits for clients.
     pub limits: Limits,
     /// The number of executors. All but the service's have a [`Shard`].
     pub executors: usize,
-    /// True if the members' URLs begin with `https`.
-    pub has_tls: bool,
-    /// True if the links between members use TLS.
-    pub has_peer_tls: bool,
+    /// The keys with which logins get a JWT.
+    pub jwt: Option<Arc<Jwt>>,
 }
 
 /// One action of the service.
@@ -64,6 +64,8 @@ pub struct Service {
     timers: BTreeSet<(u64, CallId)>,
     /// The writes that wait for memory, by the time when they opened.
     lacking_memory: BTreeSet<(u64, CallId)>,
+    /// The number of calls that wait for a commit.
+    pending_writes: usize,
     watchers: Watchers<CallId>,
     /// The version of the users and roles that idle streams were last checked against.
     auth_version: u64,
@@ -75,16 +77,17 @@ impl Service {
     /// Creates a service without calls.
     #[must_use]
     pub fn new(replica: Replica<CallId>, config: Config) -> Service {
-        let Config { limits, executors, has_tls, has_peer_tls } = config;
+        let Config { limits, executors, jwt } = config;
 
         Service {
             replica,
-            shared: Shared::new(limits, has_tls, has_peer_tls),
+            shared: Shared::new(limits, jwt),
             executors,
             calls: Calls::default(),
             turns: Rc::default(),
             timers: BTreeSet::new(),
             lacking_memory: BTreeSet::new(),
+            pending_writes: 0,
             watchers: Watchers::new(),
             auth_version: 0,
             actions: VecDeque::new(),
@@ -310,12 +313,19 @@ impl Service {
         self.watchers.counts()
     }
 
+    /// Returns the number of writes of this server's clients that wait for their commit.
+    #[must_use]
+    pub fn pending_writes(&self) -> usize {
+        self.pending_writes
+    }
+
     /// Returns whether no budget, watcher or timer is in use, as must be the case without open calls.
     #[must_use]
     pub fn is_at_rest(&self) -> bool {
         let is_unused = |budget: &Budget| budget.used() == 0 && !budget.is_contended();
         self.timers.is_empty()
             && self.lacking_memory.is_empty()
+            && self.pending_writes == 0
             && !self.shared.claims.borrow().has_open_calls()
             && self.watchers.counts().open == 0
             && is_unused(&self.shared.watcher_bytes)
@@ -502,9 +512,12 @@ impl Service {
     /// Replaces the wait and the timer of a call.
     fn wait(&mut self, id: CallId, wait: Wait, timer_ms: Option<u64>) {
         let call = self.calls.open(id);
-        if std::mem::replace(&mut call.wait, wait) == Wait::Memory {
-            self.lacking_memory.remove(&(call.opened_ms, id));
+        match std::mem::replace(&mut call.wait, wait) {
+            Wait::Memory => _ = self.lacking_memory.remove(&(call.opened_ms, id)),
+            Wait::Commit => self.pending_writes -= 1,
+            _ => {}
         }
+        self.pending_writes += usize::from(wait == Wait::Commit);
         if let Some(at_ms) = std::mem::replace(&mut call.timer_ms, timer_ms) {
             self.timers.remove(&(at_ms, id));
         }

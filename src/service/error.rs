@@ -9,7 +9,7 @@ use strum::{IntoStaticStr, VariantArray};
 use super::limits::Limits;
 use crate::replica::Failure;
 use crate::store::{AuthError, StoreError};
-use crate::types::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use crate::types::{ChangeRefusal, MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
 /// The retry delay when an election or a full queue is the cause, in milliseconds.
 const SOON: Option<u64> = Some(100);
@@ -97,11 +97,12 @@ pub enum Error {
     Refused(String),
     #[error("etcdserver: bad leader transferee")]
     BadTransferee,
+    #[error(transparent)]
+    Change(#[from] ChangeRefusal),
     #[error(
-        "members join by themselves: start a server with --start-join-addrs; it becomes a voter \
-         once it has caught up"
+        "the members were not changed in time, and may still be; list them before trying again"
     )]
-    MembersJoinThemselves,
+    ChangeUnfinished,
     #[error(
         "the member was not removed in time; that takes a leader and a majority of the other \
          voters. It stays, unless its removal is under way: see `mokv servers`"
@@ -136,11 +137,8 @@ pub enum Error {
     UnknownMethod(String),
     #[error("the grpc-encoding {0:?} is not supported; use gzip or identity")]
     UnsupportedEncoding(String),
-    #[error(
-        "the message has {0} bytes or more, {max} are allowed. Nothing was done",
-        max = Limits::MAX_MESSAGE_BYTES
-    )]
-    MessageTooLarge(usize),
+    #[error("the message has {0} bytes or more, {1} are allowed. Nothing was done")]
+    MessageTooLarge(usize, usize),
     #[error("the message cannot be decoded: {0}. Nothing was done")]
     MalformedMessage(String),
     #[error("{0}")]
@@ -248,7 +246,8 @@ impl Error {
             Error::NoSuchMember(_)         => (NotFound,           NotDone, None,  Some("etcdserver: member not found")),
             Error::Refused(_)              => (FailedPrecondition, NotDone, None,  None),
             Error::BadTransferee           => (FailedPrecondition, NotDone, None,  None),
-            Error::MembersJoinThemselves   => (FailedPrecondition, NotDone, None,  None),
+            Error::Change(refusal)         => (change_code(*refusal), NotDone, None, None),
+            Error::ChangeUnfinished        => (Unavailable,        Unknown, None,  Some("etcdserver: request timed out")),
             Error::LeaveUnfinished         => (DeadlineExceeded,   Unknown, None,  None),
             Error::TransferUnfinished      => (DeadlineExceeded,   Unknown, None,  None),
             Error::NotAdmin                => (PermissionDenied,   NotDone, None,  Some("etcdserver: permission denied")),
@@ -258,7 +257,7 @@ impl Error {
             Error::Unsent                  => (ResourceExhausted,  Unknown, None,  None),
             Error::UnknownMethod(_)        => (Unimplemented,      NotDone, None,  None),
             Error::UnsupportedEncoding(_)  => (Unimplemented,      NotDone, None,  None),
-            Error::MessageTooLarge(_)      => (ResourceExhausted,  NotDone, None,  Some("grpc: received message larger than max")),
+            Error::MessageTooLarge(..)     => (ResourceExhausted,  NotDone, None,  Some("grpc: received message larger than max")),
             Error::MalformedMessage(_)     => (InvalidArgument,    NotDone, None,  None),
             Error::MalformedHeader(_)      => (InvalidArgument,    NotDone, None,  None),
             Error::ProtocolViolation(_)    => (Internal,           NotDone, None,  None),
@@ -281,14 +280,13 @@ impl Error {
         let reason = match self {
             Error::Store(StoreError::Auth(error)) => error.into(),
             Error::Store(error) => error.into(),
+            Error::Change(refusal) => refusal.into(),
             _ => self.into(),
         };
         let metadata = match self {
             Error::InvalidKey(_) => Some(("max_key_bytes", MAX_KEY_BYTES.to_string())),
             Error::ValueTooLarge(_) => Some(("max_value_bytes", MAX_VALUE_BYTES.to_string())),
-            Error::MessageTooLarge(_) => {
-                Some(("max_message_bytes", Limits::MAX_MESSAGE_BYTES.to_string()))
-            }
+            Error::MessageTooLarge(_, max) => Some(("max_message_bytes", max.to_string())),
             Error::NotLeader(addr) => Some(("leader_rpc_addr", addr.clone())),
             _ => None,
         };
@@ -364,6 +362,7 @@ fn auth_code(error: AuthError) -> Code {
         RootUserMissing | RootRoleMissing | UserExists | UserNotFound | RoleExists
         | RoleNotFound | RoleNotGranted | PermissionNotGranted => Code::FailedPrecondition,
         UserEmpty
+        | OldAuthRevision
         | RoleEmpty
         | AuthFailed
         | PermissionNotGiven
@@ -373,6 +372,18 @@ fn auth_code(error: AuthError) -> Code {
         | LongPassword
         | InvalidPasswordHash => Code::InvalidArgument,
         TooManyRoles | TooManyPermissions | TooManyUsers => Code::ResourceExhausted,
+    }
+}
+
+fn change_code(refusal: ChangeRefusal) -> Code {
+    use ChangeRefusal::*;
+    match refusal {
+        Unhealthy => Code::Unavailable,
+        NoSuchMember => Code::NotFound,
+        InvalidUrls => Code::InvalidArgument,
+        UrlExists | NotLearner | LearnerNotReady | LastVoter | TooManyMembers => {
+            Code::FailedPrecondition
+        }
     }
 }
 

@@ -57,6 +57,12 @@ pub(super) fn admit(
         Credential::Token(token) => {
             cx.shared.tokens.borrow_mut().verify(token, auth, was_valid, cx.now_ms)
         }
+        // A stream outlives its token, but not the password of its user.
+        Credential::Jwt(_) if was_valid && has_begun => cx.progress.caller.user,
+        Credential::Jwt(bearer) => {
+            let is_for_keys = row.right == Right::Keys || matches!(request, Request::Watch(_));
+            bearer.user(auth, is_for_keys, cx.shared.tokens.borrow().epoch_ms + cx.now_ms)
+        }
         Credential::Name(name) => auth.id_of(*name).ok_or(AuthError::PermissionDenied),
         Credential::Server => Ok(UserId::SERVER),
     };

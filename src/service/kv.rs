@@ -10,16 +10,18 @@ use super::error::Error;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{self as pb, RequestOp, TxnRequest, TxnResponse};
-use crate::store::{Effect, Estimate, MAX_TXN_VISITS, Query, StoreError, check_txn, is_read_only};
-use crate::types::{
-    Command, Format, MAX_KEY_BYTES, MAX_TXN_BYTES, MAX_VALUE_BYTES, Revision, UserId,
+use crate::store::{
+    Effect, Estimate, MAX_TXN_VISITS, Query, StoreError, TxnLimits, check_txn, is_read_only,
 };
+use crate::types::{Command, Format, MAX_KEY_BYTES, MAX_VALUE_BYTES, Revision, UserId};
 
 pub(super) fn put(request: &pb::PutRequest, cx: &mut Context<'_>) -> Handled<pb::PutResponse> {
     let (header, effect) = cx.commit(|cx| {
         let pb::PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease } = request;
         let has_options = *lease != 0 || *prev_kv || *ignore_value || *ignore_lease;
-        if has_options || !is_storable(key) || value.len() > MAX_VALUE_BYTES {
+        let is_large =
+            value.len() > MAX_VALUE_BYTES || key.len() + value.len() > cx.shared.limits.txn.bytes;
+        if has_options || !is_storable(key) || is_large {
             return single(Request::RequestPut(request.clone()), cx);
         }
         Ok(Command::Set { key: key.clone(), value: value.clone() })
@@ -56,7 +58,7 @@ pub(super) fn txn(
     if !is_read_only(request) {
         return commit_txn(request, cx).map(Reply::Done);
     }
-    check(request)?;
+    check(request, cx.shared.limits.txn)?;
     cx.read(is_serializable(request))?;
     admit(request, cx)?;
     let mut query = Query::new(request.clone());
@@ -115,7 +117,7 @@ fn single(operation: Request, cx: &mut Context<'_>) -> Handled<Command> {
 }
 
 pub(super) fn command(request: TxnRequest, cx: &mut Context<'_>) -> Handled<Command> {
-    check(&request)?;
+    check(&request, cx.shared.limits.txn)?;
     if !cx.replica.has_caught_up() {
         // The cost of a transaction depends on the data.
         cx.read(false)?;
@@ -124,10 +126,10 @@ pub(super) fn command(request: TxnRequest, cx: &mut Context<'_>) -> Handled<Comm
     Ok(Command::Txn(Box::new(request)))
 }
 
-fn check(request: &TxnRequest) -> Result<(), Error> {
-    check_txn(request)?;
+fn check(request: &TxnRequest, limits: TxnLimits) -> Result<(), Error> {
+    check_txn(request, limits)?;
     // This may be more than the client sent: some numbers have several encodings.
-    if request.encoded_len() > MAX_TXN_BYTES { Err(Error::RequestTooLarge) } else { Ok(()) }
+    if request.encoded_len() > limits.bytes { Err(Error::RequestTooLarge) } else { Ok(()) }
 }
 
 /// Waits until the budgets cover the keys that a transaction may visit, and its response.

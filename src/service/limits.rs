@@ -1,9 +1,9 @@
 //! Every limit for clients. `docs/limits.md` lists them for users.
 //!
-//! The limits of keys, values and transactions are part of the log's format, so `types` and `store`
-//! define them.
+//! The limits of keys and values, and the ceilings of transactions, are part of the log's format, so
+//! `types` and `store` define them.
 
-use crate::types::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use crate::store::TxnLimits;
 
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
@@ -58,6 +58,8 @@ pub struct Limits {
     /// An executor's budget for open calls, waiting requests and small unread responses. That
     /// memory is already in use, so a call beyond it is refused.
     pub buffer_bytes: usize,
+    /// The limits of one transaction. That of every request follows from them.
+    pub txn: TxnLimits,
     /// The key budget of transactions in flight. It bounds the delay of the writes behind them.
     pub txn_keys: usize,
     /// Transactions up to this many keys skip admission. Those of Kubernetes read one.
@@ -85,9 +87,8 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// The largest request, before and after decompression: twice the longest key and value, which
-    /// leaves space for fields of later versions.
-    pub const MAX_MESSAGE_BYTES: usize = 2 * (MAX_KEY_BYTES + MAX_VALUE_BYTES);
+    /// The largest request with the default settings.
+    pub const MAX_MESSAGE_BYTES: usize = TxnLimits::DEFAULT.message_bytes();
     /// The largest head of a request.
     pub const MAX_HEAD_BYTES: usize = 16 * KIB;
     /// The time limit for a client's HTTP/2 preface, or its first HTTP/1 head.
@@ -133,6 +134,7 @@ impl Limits {
             response_bytes: (memory_bytes / 16).clamp(8 * MIB, 512 * MIB),
             small_response_bytes: 8 * KIB,
             buffer_bytes,
+            txn: TxnLimits::DEFAULT,
             txn_keys: 3 * crate::store::MAX_TXN_VISITS,
             small_txn_keys: 32,
             turn_keys: 1024,

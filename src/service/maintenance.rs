@@ -7,7 +7,7 @@ use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::{self as pb, AlarmType};
 use crate::replica::Role;
 use crate::store::{StateHash, Version, View};
-use crate::types::{NodeId, Revision};
+use crate::types::Revision;
 
 /// The version of etcd whose API this is. Kubernetes asks for at least 3.5.13.
 pub const ETCD_VERSION: &str = "3.6.0";
@@ -43,14 +43,15 @@ pub(super) fn status(
     recovered(cx)?;
     let status = cx.replica.status();
     let no_leader = status.leader.is_none().then(|| "etcdserver: no leader".to_owned());
-    let alarm = |it: AlarmType| format!("memberID:{} alarm:{}", status.id.0, it.as_str_name());
+    let header = cx.replica.header();
+    let alarm = |it: AlarmType| format!("memberID:{} alarm:{}", header.member_id, it.as_str_name());
     // etcdctl divides by this size.
     let db_size = cx.replica.store().payload_bytes().max(1) as i64;
     Ok(Box::new(pb::StatusResponse {
-        header: Some(cx.replica.header()),
+        header: Some(header),
         version: ETCD_VERSION.to_owned(),
         db_size,
-        leader: status.leader.map_or(0, |leader| leader.0),
+        leader: status.leader.map_or(0, |leader| cx.replica.member_id(leader)),
         raft_index: status.commit.0,
         raft_term: status.term.0,
         raft_applied_index: status.applied.0,
@@ -95,14 +96,13 @@ pub(super) fn move_leader(
     request: &pb::MoveLeaderRequest,
     cx: &mut Context<'_>,
 ) -> Handled<Reply<pb::MoveLeaderRequest, pb::MoveLeaderResponse>> {
-    let to = NodeId(request.target_id);
     if cx.replica.status().role != Role::Leader {
         return Err(not_leader(cx));
     }
-    if !cx.replica.raft().configuration().voters.contains(&to) {
-        return Err(Error::BadTransferee.into());
-    }
-    transfer(Some(to), cx)
+    let configuration = cx.replica.raft().configuration();
+    let to =
+        configuration.node_of(request.target_id).filter(|to| configuration.voters.contains(to));
+    transfer(Some(to.ok_or(Error::BadTransferee)?), cx)
 }
 
 fn begin_hash<Q, R: 'static>(

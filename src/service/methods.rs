@@ -18,6 +18,7 @@ use crate::proto::grpc::health::v1::{HealthCheckRequest, HealthCheckResponse};
 use crate::proto::grpc::reflection::v1::{ServerReflectionRequest, ServerReflectionResponse};
 use crate::proto::mokv::v1;
 use crate::proto::{api, etcdserverpb as pb, v3electionpb, v3lockpb};
+use crate::store::TxnLimits;
 
 /// Defines [`Method`], [`Request`] and [`Response`], each with a variant for each row.
 ///
@@ -88,8 +89,8 @@ macro_rules! methods {
             ///
             /// # Errors
             /// When the bytes are no request of this method, or it has too many operations.
-            pub fn decode(self, message: Bytes) -> Result<Request, Error> {
-                self.nesting().map(|nesting| nesting.check(&message)).transpose()?;
+            pub fn decode(self, message: Bytes, limits: TxnLimits) -> Result<Request, Error> {
+                self.nesting().map(|nesting| nesting.check(&message, limits)).transpose()?;
                 match self { $(Method::$name => Message::decode(message).map(Request::$name)),+ }
                     .map_err(|error| Error::MalformedMessage(error.to_string()))
             }
@@ -200,12 +201,12 @@ methods! {
         => cluster::member_list, pb::MemberListRequest, pb::MemberListResponse;
     MemberRemove:       Etcd   Admin  Root   Write Unary  "/etcdserverpb.Cluster/MemberRemove" ["cluster/member/remove"]
         => cluster::member_remove, pb::MemberRemoveRequest, pb::MemberRemoveResponse;
-    MemberChange:       Etcd   Client Root   Read  Unary  "/etcdserverpb.Cluster/MemberAdd"
-                                                        | "/etcdserverpb.Cluster/MemberUpdate"
-                                                        | "/etcdserverpb.Cluster/MemberPromote"
-                                                          ["cluster/member/add", "cluster/member/update", "cluster/member/promote"]
-        => cluster::member_change, (), ();
-
+    MemberAdd:          Etcd   Admin  Root   Write Unary  "/etcdserverpb.Cluster/MemberAdd" ["cluster/member/add"]
+        => cluster::member_add, pb::MemberAddRequest, pb::MemberAddResponse;
+    MemberUpdate:       Etcd   Admin  Root   Write Unary  "/etcdserverpb.Cluster/MemberUpdate" ["cluster/member/update"]
+        => cluster::member_update, pb::MemberUpdateRequest, pb::MemberUpdateResponse;
+    MemberPromote:      Etcd   Admin  Root   Write Unary  "/etcdserverpb.Cluster/MemberPromote" ["cluster/member/promote"]
+        => cluster::member_promote, pb::MemberPromoteRequest, pb::MemberPromoteResponse;
     Alarm:              Etcd   Client User   Read  Unary  "/etcdserverpb.Maintenance/Alarm" ["maintenance/alarm"]
         => maintenance::alarm, pb::AlarmRequest, pb::AlarmResponse;
     EtcdStatus:         Etcd   Client User   Read  Unary  "/etcdserverpb.Maintenance/Status" ["maintenance/status"]
@@ -352,14 +353,22 @@ impl Method {
 
     /// Returns the memory of a decoded request of this length. Without the `message`, it returns the most.
     #[must_use]
-    pub fn decoded_bytes(self, len_bytes: usize, message: Option<&[u8]>) -> usize {
-        len_bytes + self.nesting().map_or(0, |nesting| nesting.element_bytes(len_bytes, message))
+    pub fn decoded_bytes(
+        self,
+        len_bytes: usize,
+        message: Option<&[u8]>,
+        limits: TxnLimits,
+    ) -> usize {
+        len_bytes
+            + self.nesting().map_or(0, |nesting| nesting.element_bytes(len_bytes, message, limits))
     }
 
     pub(super) fn nesting(self) -> Option<Nesting> {
         match self {
             Method::Txn => Some(Nesting::Txn),
             Method::Watch => Some(Nesting::Watch),
+            Method::MemberAdd => Some(Nesting::Urls(1)),
+            Method::MemberUpdate => Some(Nesting::Urls(2)),
             _ => None,
         }
     }

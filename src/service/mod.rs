@@ -8,8 +8,8 @@
 //!   pages       the checks of /health and the like
 //!   methods     one row for each method                        decoding
 //!   handlers    native, kv, range, range_stream, watch, lease, lock, election, queue, cluster,
-//!               maintenance, backup, auth, admin, overview, health, reflection
-//!   context     the waits of a handler, and streams            response, watchers, claims, token, password
+//!               maintenance, backup, etcd_backup, auth, admin, overview, health, reflection
+//!   context     the waits of a handler, and streams            response, watchers, claims, token, jwt, password
 //!   budget, limits, error
 //! ```
 //!
@@ -29,8 +29,10 @@ mod decoding;
 mod dispatch;
 mod election;
 mod error;
+mod etcd_backup;
 mod guard;
 mod health;
+mod jwt;
 mod kv;
 mod lease;
 mod limits;
@@ -52,13 +54,15 @@ mod turns;
 mod watch;
 mod watchers;
 
-pub(crate) use backup::BackupEncoder;
+pub(crate) use backup::{BackupEncoder, BackupFile};
 pub use budget::{Budget, Permit};
 pub use call::{Head, Input, Output};
 pub use context::CallId;
 pub use dispatch::{Action, Config, Service};
 pub use error::{Api, Code, Error, Outcome, Status};
+pub(crate) use etcd_backup::{EtcdEncoder, LeaseRecord};
 pub use health::Probe;
+pub use jwt::{Bearer, Jwt};
 pub use limits::Limits;
 pub use maintenance::ETCD_VERSION;
 pub use methods::{Access, Method, Mode, Request, Response, Right, Row, Shape};
@@ -68,6 +72,8 @@ pub use response::{Encode, Prefix, RangePart, Several, Values, WatchPart};
 pub use shard::{SERVICE_EXECUTOR, Shard, ShardRead, point_key};
 pub use token::{Credential, Token};
 pub use watchers::WatchCounts;
+
+pub use crate::store::TxnLimits;
 
 #[cfg(test)]
 pub(crate) mod testing;

@@ -55,9 +55,12 @@ impl Stream<v1::OverviewRequest, v1::OverviewResponse> for Collecting {
 impl Collecting {
     fn member(&self, server: ServerView, cx: &Context<'_>) -> v1::MemberOverview {
         let progress = self.progress.iter().flatten().find(|it| it.id == server.id);
+        let seat = cx.replica.seats().into_iter().find(|seat| seat.node == server.id.0);
         v1::MemberOverview {
             node_id: server.id.to_string(),
-            client_url: format!("{}://{}", cx.shared.scheme, server.rpc_addr),
+            client_url: seat
+                .and_then(|seat| seat.client_urls.into_iter().next())
+                .unwrap_or_default(),
             is_voter: server.is_voter,
             progress: progress.map(|it| v1::MemberProgress {
                 node_id: it.id.to_string(),

@@ -183,6 +183,7 @@ mod tests {
             timeout_ms: None,
             requires_leader,
             copies_values: true,
+            is_own_client: true,
         };
         let id = CallId { executor: 0, slot: 0, generation: 0 };
         solo.service.input(id, Input::Open(head, request), solo.now_ms);

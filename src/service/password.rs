@@ -1,13 +1,15 @@
-//! Hashes and checks passwords with bcrypt. That takes tens of milliseconds, so a handler returns
+//! Hashes and checks passwords with bcrypt, and signs JWTs. That takes milliseconds, so a handler returns
 //! a [`Job`], and the driver runs it on another thread.
 
 use std::fmt;
+use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bcrypt::{HashParts, Version};
 use bytes::Bytes;
 
+use super::jwt::Jwt;
 use crate::store::AuthError;
 
 /// bcrypt ignores the bytes of a password after these.
@@ -22,6 +24,7 @@ pub(super) enum Task {
     Hash { password: Vec<u8>, cost: u32 },
     Verify { password: Vec<u8>, hash: Bytes },
     MakeKey,
+    Sign { jwt: Arc<Jwt>, name: String, revision: u64, unix_ms: u64 },
 }
 
 /// The result of a [`Job`].
@@ -32,6 +35,8 @@ pub struct JobResult {
     pub(super) matches: bool,
     /// A new key for tokens. Every job makes one.
     pub(super) key: Bytes,
+    /// The JWT that was to be signed.
+    pub(super) token: Option<Result<String, String>>,
 }
 
 impl Job {
@@ -42,6 +47,7 @@ impl Job {
     #[must_use]
     pub fn run(self, random: [u8; 48]) -> JobResult {
         let (salt, key) = random.split_first_chunk().expect("16 of 48 bytes");
+        let mut token = None;
         let (hash, matches) = match *self.0 {
             Task::Hash { password, cost } => {
                 let parts = bcrypt::hash_with_salt(password, cost, *salt).expect("a valid cost");
@@ -53,8 +59,12 @@ impl Job {
                 (hash, matches)
             }
             Task::MakeKey => (Bytes::new(), false),
+            Task::Sign { jwt, name, revision, unix_ms } => {
+                token = Some(jwt.sign(&name, revision, unix_ms));
+                (Bytes::new(), false)
+            }
         };
-        JobResult { hash, matches, key: Bytes::copy_from_slice(key) }
+        JobResult { hash, matches, key: Bytes::copy_from_slice(key), token }
     }
 }
 

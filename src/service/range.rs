@@ -10,7 +10,6 @@ use super::error::Error;
 use super::response::{Encode, RangePart};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use crate::store::{Reading, Version, check_range};
-use crate::types::MAX_TXN_BYTES;
 
 /// The memory of a collected version in a sorted range, without its key and value.
 const COLLECTED_BYTES: usize = 48;
@@ -51,7 +50,7 @@ pub(super) fn range(
 
 /// Returns the memory of a response that is sent in parts. The store counts its keys and values.
 fn sending_bytes(reading: &Reading, cx: &Context<'_>) -> usize {
-    let largest_part_bytes = cx.shared.limits.part_bytes + MAX_TXN_BYTES;
+    let largest_part_bytes = cx.shared.limits.part_bytes + cx.shared.limits.txn.bytes;
     reading.max_encoded_bytes().min(reading.found() * COLLECTED_BYTES + largest_part_bytes)
 }
 

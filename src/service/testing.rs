@@ -3,7 +3,7 @@
 use crate::replica::{self, Action, Bootstrap, Input, Replica};
 use crate::service::{self, CallId, Limits, Output, Service};
 use crate::storage::{Identity, SEGMENT_BYTES, Storage};
-use crate::types::{ClusterId, Format, NodeId};
+use crate::types::{ClusterId, Format, NodeId, Profile};
 use crate::{gossip, raft};
 
 pub(crate) struct Solo {
@@ -37,6 +37,12 @@ impl Solo {
             raft: raft::Config::lan(id, 1),
             gossip: gossip::Config::lan(member, 1),
             bootstrap: Bootstrap::Alone,
+            listed: Vec::new(),
+            profile: Profile {
+                peer_urls: vec!["http://127.0.0.1:8401".to_owned()],
+                client_urls: vec!["http://127.0.0.1:8400".to_owned()],
+                is_managed: false,
+            },
             is_former_member: false,
             is_healing: false,
             check_interval_ms: 0,
@@ -46,6 +52,8 @@ impl Solo {
             max_memory_bytes,
             history_bytes,
             history_ms: 0,
+            history_revisions: None,
+            spare_history_bytes: 0,
             apply_work: 1 << 10,
             trim_steps: 128,
             latest_format: Format::LATEST,
@@ -56,7 +64,7 @@ impl Solo {
         let (storage, _) = Storage::create(Identity { node: id, cluster: None }, SEGMENT_BYTES);
         let replica =
             Replica::new(config.scaled_to_memory(), storage, raft::Recovered::default(), 0);
-        let config = service::Config { limits, executors: 1, has_tls: false, has_peer_tls: false };
+        let config = service::Config { limits, executors: 1, jwt: None };
         Solo { service: Service::new(replica, config), now_ms: 0 }
     }
 

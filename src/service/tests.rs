@@ -16,7 +16,7 @@ use super::*;
 use crate::proto::api;
 use crate::proto::etcdserverpb::request_op::Request as Operation;
 use crate::proto::etcdserverpb::{self as pb, RangeRequest, RangeResponse};
-use crate::types::{MAX_KEY_BYTES, MAX_TXN_BYTES, MAX_VALUE_BYTES};
+use crate::types::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
 const HEAD: Head = Head {
     client: std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST),
@@ -25,6 +25,7 @@ const HEAD: Head = Head {
     timeout_ms: None,
     requires_leader: false,
     copies_values: false,
+    is_own_client: true,
 };
 
 /// A slot that [`Solo::call_all`] does not use.
@@ -127,10 +128,23 @@ fn only_administrators_change_the_members_or_the_leader() {
     let mut solo = ready(Limits::default());
     let methods = Method::VARIANTS.iter().filter(|method| !method.is_endless());
     let refused = methods.filter(|method| {
-        solo.call::<()>(method.decode(Bytes::new()).unwrap()) == Err(Error::NotAdmin)
+        solo.call::<()>(method.decode(Bytes::new(), TxnLimits::DEFAULT).unwrap())
+            == Err(Error::NotAdmin)
     });
     let refused: Vec<&str> = refused.map(AsRef::as_ref).collect();
-    assert_eq!(refused, ["MemberRemove", "MoveLeader", "Leave", "Remove", "TransferLeadership"]);
+    assert_eq!(
+        refused,
+        [
+            "MemberRemove",
+            "MemberAdd",
+            "MemberUpdate",
+            "MemberPromote",
+            "MoveLeader",
+            "Leave",
+            "Remove",
+            "TransferLeadership"
+        ]
+    );
 }
 
 #[test]
@@ -145,10 +159,11 @@ fn requests_are_accepted_up_to_their_limits() {
     assert_eq!(set(MAX_KEY_BYTES + 1, 0), Err(Error::InvalidKey(MAX_KEY_BYTES + 1)));
     assert_eq!(set(1, MAX_VALUE_BYTES + 1), Err(Error::ValueTooLarge(MAX_VALUE_BYTES + 1)));
     // The transaction around this delete is too large to be logged.
-    let range_end = vec![b'x'; MAX_TXN_BYTES - 8].into();
+    let range_end = vec![b'x'; TxnLimits::DEFAULT.bytes - 8].into();
     let delete = pb::DeleteRangeRequest { key: "a".into(), range_end, prev_kv: false };
     assert_eq!(solo.call::<()>(Request::DeleteRange(delete)), Err(Error::RequestTooLarge));
-    let not_utf8 = Method::Get.decode(Bytes::from_static(&[0x0a, 1, 0xff])).unwrap_err();
+    let not_utf8 =
+        Method::Get.decode(Bytes::from_static(&[0x0a, 1, 0xff]), TxnLimits::DEFAULT).unwrap_err();
     assert_eq!(not_utf8.status(Api::Native).reason, "MALFORMED_MESSAGE");
 }
 

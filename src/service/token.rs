@@ -19,6 +19,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use ring::hmac::{self, HMAC_SHA256};
 
+use super::jwt::{Bearer, Jwt};
 use crate::store::{Auth, AuthError};
 use crate::types::{NameHash, UserId};
 
@@ -32,6 +33,8 @@ pub enum Credential {
     None,
     /// A token, which is not verified yet.
     Token(Token),
+    /// A JWT whose signature is right.
+    Jwt(Bearer),
     /// A text that is no token.
     Malformed,
     /// The common name of a verified certificate.
@@ -72,10 +75,14 @@ pub(super) struct Tokens {
 impl Credential {
     /// Reads the value of the header `token` or `authorization`.
     #[must_use]
-    pub fn of_header(value: &[u8]) -> Credential {
+    pub fn of_header(value: &[u8], jwt: Option<&Jwt>) -> Credential {
         let mut bytes = [0; 48];
         let text = value.strip_prefix(b"Bearer ").unwrap_or(value);
-        let Ok(40) = BASE64.decode_slice(text, &mut bytes) else { return Credential::Malformed };
+        let Ok(40) = BASE64.decode_slice(text, &mut bytes) else {
+            return jwt
+                .and_then(|jwt| jwt.read(text))
+                .map_or(Credential::Malformed, Credential::Jwt);
+        };
         let number = |at: usize| u64::from_le_bytes(*bytes[at..].first_chunk().expect("inside"));
         Credential::Token(Token {
             claims: Claims { user: number(0), version: number(8), expires_ms: number(16) },
@@ -86,6 +93,7 @@ impl Credential {
     /// Returns whether this is a token from a member that knows later changes than `auth` has.
     pub(super) fn is_newer_than(&self, auth: &Auth) -> bool {
         matches!(self, Credential::Token(token) if token.claims.version > auth.version())
+            || matches!(self, Credential::Jwt(bearer) if bearer.revision > auth.revision())
     }
 }
 

@@ -18,7 +18,7 @@ use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use crate::store::{Allowance, Cursor, Events, Filter, StoreError, Use};
-use crate::types::{Format, MAX_TXN_BYTES, Revision};
+use crate::types::{Format, Revision};
 
 /// The id of a response that belongs to no single watch.
 const NO_WATCH: i64 = -1;
@@ -382,7 +382,9 @@ impl Watches {
         let head = response(watcher.options.id, revision, cx);
         match part.len_bytes() {
             0 => {}
-            _ if watcher.options.takes_fragments && large.len_bytes > MAX_TXN_BYTES => {
+            _ if watcher.options.takes_fragments
+                && large.len_bytes > cx.shared.limits.txn.bytes =>
+            {
                 self.out.0.push(part.first(WatchResponse { fragment: later_bytes > 0, ..head }, 0));
             }
             _ if large.len_bytes > MAX_MESSAGE_BYTES => {

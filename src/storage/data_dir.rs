@@ -12,7 +12,7 @@ use super::recovery::{self, Recovered, RecoveryError};
 use super::scrub::Scrubbed;
 use super::snapshot::SnapshotWriteError;
 use super::wal::Wal;
-use crate::types::{ClusterId, Entry, HardState, Index, LogRoom, SnapshotMeta};
+use crate::types::{ClusterId, Entry, HardState, Index, LogRoom, Pledge, SnapshotMeta};
 
 /// The number of snapshots kept. A transfer to a slow follower may still read the older one.
 const SNAPSHOTS_KEPT: usize = 2;
@@ -22,6 +22,7 @@ const SNAPSHOTS_KEPT: usize = 2;
 pub struct Storage {
     identity: Identity,
     identity_record: DualRecord,
+    pub(super) pledge: Option<Pledge>,
     /// The last hard state written. The next one must not be older.
     hard_state: HardState,
     hard_state_record: DualRecord,
@@ -77,6 +78,7 @@ impl Storage {
         Storage {
             identity,
             identity_record,
+            pledge: None,
             hard_state,
             hard_state_record,
             wal,
@@ -93,7 +95,7 @@ impl Storage {
     /// Returns the bytes of a copy in the file of one of the [`records`](Storage::records).
     pub(super) fn record_copy(&self, file: FileName) -> Bytes {
         match file {
-            Identity::FILE => self.identity_record.encode(&self.identity.encode()),
+            Identity::FILE => self.identity_record.encode(&self.identity.encode_with(self.pledge)),
             _ => self.hard_state_record.encode(&hard_state::encode(self.hard_state)),
         }
     }
@@ -136,8 +138,21 @@ impl Storage {
     pub fn join_cluster(&mut self, cluster: ClusterId) -> Vec<DiskOp> {
         let known = self.identity.cluster;
         assert!(known.is_none_or(|known| known == cluster), "a server never changes its cluster");
-        self.identity.cluster = Some(cluster);
+        (self.identity.cluster, self.pledge) = (Some(cluster), None);
         self.identity_record.update(&self.identity.encode())
+    }
+
+    /// Returns the last pledge of a server without a cluster.
+    #[must_use]
+    pub fn pledge(&self) -> Option<Pledge> {
+        self.pledge
+    }
+
+    /// Stores a pledge in place of the last one.
+    #[must_use]
+    pub fn store_pledge(&mut self, pledge: Pledge) -> Vec<DiskOp> {
+        self.pledge = Some(pledge);
+        self.identity_record.update(&self.identity.encode_with(self.pledge))
     }
 
     /// Writes a new term or vote, then `entries`. All of it is durable when the ops are done. The

@@ -1,11 +1,12 @@
 //! Encodes the identity of a server, which it keeps from its first start on.
 //!
 //! The payload is the node id, then the cluster id or 0, both u64 little-endian. An id is never
-//! zero, so 0 means that the server has not joined a cluster yet.
+//! zero, so 0 means that the server has not joined a cluster yet. Until it has, the two numbers of a
+//! [`Pledge`] may follow.
 
 use super::dual_record::RecordKind;
 use super::op::FileName;
-use crate::types::{ClusterId, NodeId};
+use crate::types::{ClusterId, NodeId, Pledge};
 
 /// The ids of a server and its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,12 +31,23 @@ impl Identity {
     }
 
     pub(super) fn decode(payload: &[u8]) -> Option<Identity> {
-        let payload: &[u8; 16] = payload.try_into().ok()?;
+        let payload: &[u8; 16] =
+            payload.first_chunk().filter(|_| matches!(payload.len(), 16 | 32))?;
         let [node, cluster] = [0, 8].map(|at| {
             u64::from_le_bytes(*payload[at..].first_chunk().expect("sixteen bytes hold two ids"))
         });
         let cluster = (cluster != 0).then_some(ClusterId(cluster));
         (node != 0).then_some(Identity { node: NodeId(node), cluster })
+    }
+
+    pub(super) fn encode_with(&self, pledge: Option<Pledge>) -> Vec<u8> {
+        let numbers = pledge.into_iter().flat_map(|pledge| [pledge.node.0, pledge.name]);
+        self.encode().into_iter().chain(numbers.flat_map(u64::to_le_bytes)).collect()
+    }
+
+    pub(super) fn pledge_in(payload: &[u8]) -> Option<Pledge> {
+        let number = |at: usize| Some(u64::from_le_bytes(*payload.get(at..)?.first_chunk()?));
+        Some(Pledge { node: NodeId(number(16)?), name: number(24)? })
     }
 }
 

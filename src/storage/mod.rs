@@ -31,6 +31,7 @@
 //! it from memory. Recovery cannot: it reports a [`RecoveryError`], and the server gets its data back
 //! from its peers. Without peers, an operator can [`salvage()`] what is intact.
 
+pub mod bolt;
 mod crash_disk;
 mod data_dir;
 mod dual_record;

@@ -26,7 +26,7 @@ use super::dual_record::{DUAL_RECORD_BYTES, DualRecord, RecordKind, RecordRead};
 use super::hard_state;
 use super::identity::Identity;
 use super::op::{BLOCK_BYTES, Disk, DiskOp, FileName, UNREADABLE};
-use super::snapshot::{self, MAX_FRAME_BYTES, SnapshotError};
+use super::snapshot::{self, MAX_HEADER_BYTES, SnapshotError};
 use super::wal::{self, Replay, SegmentId};
 use crate::types::{Entry, HardState, Index, SnapshotMeta};
 
@@ -238,12 +238,13 @@ pub(super) fn recover(
         wal.restart(Index(0), &mut repairs);
         entries.clear();
     }
-    let storage = Storage::recovered(
+    let mut storage = Storage::recovered(
         (identity, identity_record.record),
         (hard_state, hard_state_record.record),
         wal,
         snapshots,
     );
+    storage.pledge = Identity::pledge_in(&identity_record.payload);
     Ok(Some(Recovered { storage, identity, hard_state, snapshot, entries, repairs, report }))
 }
 
@@ -258,7 +259,7 @@ pub fn file_versions(disk: &impl Disk) -> Result<Vec<(FileName, u32)>, RecoveryE
             FileName::Snapshot(_) => snapshot::version_of,
             _ => return None,
         };
-        Some((file, version_of(&disk.read_at(file, 0, MAX_FRAME_BYTES).ok()?)?))
+        Some((file, version_of(&disk.read_at(file, 0, MAX_HEADER_BYTES).ok()?)?))
     };
     Ok(list(disk)?.into_iter().filter_map(version).collect())
 }
@@ -318,7 +319,7 @@ fn read_meta(
 ) -> Result<SnapshotMeta, RecoveryError> {
     let file = FileName::Snapshot(index);
     let bytes = disk
-        .read_at(file, 0, MAX_FRAME_BYTES)
+        .read_at(file, 0, MAX_HEADER_BYTES)
         .map_err(|source| RecoveryError::Read { file, source })?;
     let (cluster, meta) =
         snapshot::read_header(&bytes).map_err(|source| RecoveryError::of_snapshot(file, source))?;

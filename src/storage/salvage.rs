@@ -15,7 +15,7 @@ use thiserror::Error;
 use super::identity::Identity;
 use super::op::{BLOCK_BYTES, Disk, FileName};
 use super::recovery::{self, RecoveryError};
-use super::snapshot::{self, MAX_FRAME_BYTES, SnapshotPart, read_intact_parts, read_snapshot};
+use super::snapshot::{self, SnapshotPart, read_intact_parts, read_snapshot};
 use super::wal::{self, Run, SEGMENT_BYTES, WAL_VERSION};
 use crate::types::{ClusterId, Configuration, Entry, EntryKind, Index, NodeId, SnapshotMeta};
 
@@ -85,7 +85,7 @@ pub fn remains(disk: &impl Disk) -> Result<Remains, RecoveryError> {
     let identity = read_identity(disk);
     let header =
         files.iter().rev().filter(|file| matches!(file, FileName::Snapshot(_))).find_map(|file| {
-            snapshot::read_header(&read_or_zeros(disk, *file, 0, MAX_FRAME_BYTES)).ok()
+            snapshot::read_header(&read_or_zeros(disk, *file, 0, snapshot::MAX_HEADER_BYTES)).ok()
         });
     let (cluster, meta) = header.unzip();
     let meta = meta.unwrap_or_default();

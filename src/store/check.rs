@@ -1,33 +1,66 @@
 //! Checks requests before they are logged. What passes has an outcome on every state of the store.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
 use super::StoreError;
-use super::meter::TESTED_KEYS;
-use super::range::contains;
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
-use crate::types::{Command, Format, MAX_KEY_BYTES};
+use crate::types::{Command, Format, MAX_KEY_BYTES, MAX_TXN_BYTES, MAX_VALUE_BYTES, request_bytes};
 
-/// The most operations or compares in one list of a transaction.
-const MAX_OPERATIONS: usize = 128;
-/// The most operations and compares of a transaction and those in it. Each pair is compared.
-pub const MAX_ALL_OPERATIONS: usize = 1024;
+/// An end of a range that is beyond every key.
+static BEYOND: [u8; MAX_KEY_BYTES + 1] = [u8::MAX; MAX_KEY_BYTES + 1];
+
+/// The limits of a transaction. A member checks its own settings when it admits one. Apply checks
+/// only those [of the format](TxnLimits::of), so members with different settings stay the same.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TxnLimits {
+    /// Its encoded size.
+    pub bytes: usize,
+    /// The operations or compares in one of its lists.
+    pub operations: usize,
+}
+
+impl TxnLimits {
+    /// The defaults of etcd.
+    pub const DEFAULT: TxnLimits = TxnLimits { bytes: 3 << 19, operations: 128 };
+    /// The most that a setting can allow.
+    pub const CEILING: TxnLimits = TxnLimits { bytes: MAX_TXN_BYTES, operations: 1 << 16 };
+
+    /// Returns the limits of the log.
+    #[must_use]
+    pub fn of(format: Format) -> TxnLimits {
+        if format < Format::LARGE { TxnLimits::DEFAULT } else { TxnLimits::CEILING }
+    }
+
+    /// Returns the most operations and compares of a transaction and those in it.
+    #[must_use]
+    pub fn all_operations(self) -> usize {
+        (8 * self.operations).clamp(1024, TxnLimits::CEILING.operations)
+    }
+
+    /// Returns the largest request of any call, before and after decompression. It leaves space for
+    /// fields of later versions.
+    #[must_use]
+    pub const fn message_bytes(self) -> usize {
+        let (least, padded) = (2 * (MAX_KEY_BYTES + MAX_VALUE_BYTES), self.bytes + (512 << 10));
+        if padded > least { padded } else { least }
+    }
+}
 
 /// Checks a transaction and those in it. Returns the [work](super::Store::work) of the check.
 ///
 /// # Errors
 /// When a key or an option is invalid, or the transaction writes a key twice.
-pub fn check_txn(request: &TxnRequest) -> Result<usize, StoreError> {
-    let mut left = MAX_ALL_OPERATIONS;
-    check_operations(request, &mut left)?;
+pub fn check_txn(request: &TxnRequest, limits: TxnLimits) -> Result<usize, StoreError> {
+    let mut left = limits.all_operations();
+    check_operations(request, limits.operations, &mut left)?;
     let Written { puts, deletes } = Written::by_txn(request)?;
-    Ok((MAX_ALL_OPERATIONS - left) / 4 + puts.len() * deletes.len() / TESTED_KEYS)
+    Ok((limits.all_operations() - left + puts.len() + deletes.len()) / 4)
 }
 
 /// Checks a read.
@@ -44,8 +77,15 @@ pub fn check_range(request: &RangeRequest) -> Result<(), StoreError> {
 /// Returns whether members of this format can apply a command that a client sent.
 #[must_use]
 pub fn is_known_in(format: Format, command: &Command) -> bool {
+    let is_large = |txn: &TxnRequest| {
+        let (limits, mut left) = (TxnLimits::DEFAULT, TxnLimits::DEFAULT.all_operations());
+        request_bytes(txn) > limits.bytes
+            || check_operations(txn, limits.operations, &mut left)
+                == Err(StoreError::TooManyOperations)
+    };
     match command {
         Command::Set { .. } | Command::Delete { .. } => true,
+        _ if format < Format::LARGE && command.txn().is_some_and(is_large) => false,
         Command::Txn(request) if format == Format::VERSIONED => {
             longest_start(request) <= MAX_KEY_BYTES
         }
@@ -93,11 +133,11 @@ fn check_put(request: &PutRequest) -> Result<(), StoreError> {
     Ok(())
 }
 
-fn check_operations(request: &TxnRequest, left: &mut usize) -> Result<(), StoreError> {
+fn check_operations(request: &TxnRequest, most: usize, left: &mut usize) -> Result<(), StoreError> {
     let TxnRequest { compare, success, failure } = request;
     for count in [compare.len(), success.len(), failure.len()] {
         *left = left.checked_sub(count).ok_or(StoreError::TooManyOperations)?;
-        if count > MAX_OPERATIONS {
+        if count > most {
             return Err(StoreError::TooManyOperations);
         }
     }
@@ -107,7 +147,7 @@ fn check_operations(request: &TxnRequest, left: &mut usize) -> Result<(), StoreE
             Request::RequestRange(range) => check_range(range)?,
             Request::RequestPut(put) => check_put(put)?,
             Request::RequestDeleteRange(delete) => check_start(&delete.key)?,
-            Request::RequestTxn(txn) => check_operations(txn, left)?,
+            Request::RequestTxn(txn) => check_operations(txn, most, left)?,
         }
     }
     Ok(())
@@ -117,8 +157,8 @@ fn check_operations(request: &TxnRequest, left: &mut usize) -> Result<(), StoreE
 #[derive(Default)]
 struct Written {
     puts: BTreeSet<Bytes>,
-    /// The starts and ends of ranges.
-    deletes: Vec<(Bytes, Bytes)>,
+    /// The starts and ends of ranges, of which none touches another.
+    deletes: BTreeMap<Bytes, Bytes>,
 }
 
 impl Written {
@@ -140,14 +180,19 @@ impl Written {
                 Some(Request::RequestDeleteRange(DeleteRangeRequest {
                     key, range_end, ..
                 })) => {
-                    all.deletes.push((key.clone(), range_end.clone()));
-                    !all.puts.iter().any(|put| contains(key, range_end, put))
+                    let end = match **range_end {
+                        [] => [key, &[0][..]].concat().into(),
+                        [0] => Bytes::from_static(&BEYOND),
+                        _ => range_end.clone(),
+                    };
+                    all.delete(key.clone(), end.clone());
+                    !all.puts_within(key, &end)
                 }
                 Some(Request::RequestTxn(txn)) => {
                     let next = Written::by_txn(txn)?;
                     let is_new =
                         !next.puts.iter().any(|key| all.puts.contains(key) || all.deletes(key))
-                            && !all.puts.iter().any(|key| next.deletes(key));
+                            && !next.deletes.iter().any(|(start, end)| all.puts_within(start, end));
                     all.add(next);
                     is_new
                 }
@@ -160,12 +205,29 @@ impl Written {
         Ok(all)
     }
 
-    fn add(&mut self, mut other: Written) {
-        self.puts.append(&mut other.puts);
-        self.deletes.append(&mut other.deletes);
+    fn add(&mut self, other: Written) {
+        self.puts.extend(other.puts);
+        other.deletes.into_iter().for_each(|(start, end)| self.delete(start, end));
     }
 
-    fn deletes(&self, key: &[u8]) -> bool {
-        self.deletes.iter().any(|(start, end)| contains(start, end, key))
+    fn delete(&mut self, mut start: Bytes, mut end: Bytes) {
+        while start < end {
+            let before = self.deletes.range::<Bytes, _>(..=&end).next_back();
+            let Some((first, last)) = before.filter(|(_, last)| **last >= start) else {
+                return drop(self.deletes.insert(start, end));
+            };
+            let first = first.clone();
+            end = end.max(last.clone());
+            self.deletes.remove(&first);
+            start = start.min(first);
+        }
+    }
+
+    fn deletes(&self, key: &Bytes) -> bool {
+        self.deletes.range::<Bytes, _>(..=key).next_back().is_some_and(|(_, end)| key < end)
+    }
+
+    fn puts_within(&self, start: &Bytes, end: &Bytes) -> bool {
+        self.puts.range::<Bytes, _>(start..).next().is_some_and(|put| put < end)
     }
 }

@@ -58,7 +58,7 @@ use strum::IntoStaticStr;
 use thiserror::Error;
 
 pub use auth::{Auth, AuthError, MAX_AUTH_BYTES, ROOT, Rights, Use, check_change};
-pub use check::{MAX_ALL_OPERATIONS, check_range, check_txn, is_known_in};
+pub use check::{TxnLimits, check_range, check_txn, is_known_in};
 pub use decide::MAX_TXN_VISITS;
 pub use estimate::{Estimate, max_copied_bytes};
 pub use events::{Allowance, Cursor, Event, Events, Filter, Watched};
@@ -353,7 +353,7 @@ impl Store {
 
     fn begin_txn(&self, request: TxnRequest, responds: bool) -> Result<Transaction, StoreError> {
         // A faulty peer may have logged it.
-        self.work.charge(1 + check_txn(&request)?);
+        self.work.charge(1 + check_txn(&request, TxnLimits::of(self.format))?);
         if self.format < Format::METERED
             && let longest = check::longest_start(&request)
             && longest > MAX_KEY_BYTES
@@ -587,6 +587,12 @@ impl Store {
     #[must_use]
     pub fn len(&self) -> usize {
         self.order.live()
+    }
+
+    /// Returns at least the number of versions that a snapshot has.
+    #[must_use]
+    pub fn max_versions(&self) -> usize {
+        self.events.len() + if self.compacted > Revision(1) { self.len() } else { 0 }
     }
 
     /// Returns whether no key has a value.

@@ -40,8 +40,8 @@ pub const MAX_KEY_BYTES: usize = 4 << 10;
 /// The maximum length of a value, in bytes. A value may be empty.
 pub const MAX_VALUE_BYTES: usize = 1 << 20;
 
-/// The maximum size of an encoded transaction. No value in it is larger.
-pub const MAX_TXN_BYTES: usize = 3 << 19;
+/// The maximum size of an encoded transaction, with any setting. No value is larger.
+pub const MAX_TXN_BYTES: usize = super::MAX_ENTRY_BYTES - (64 << 10);
 /// The most leases that one command renews.
 pub const MAX_RENEWALS: usize = 1 << 10;
 
@@ -367,6 +367,12 @@ pub fn are_renewals(body: &[u8]) -> bool {
 #[must_use]
 pub fn encode_response(response: &TxnResponse) -> Vec<u8> {
     response.encode_to_vec()
+}
+
+/// Returns the encoded size of a transaction.
+#[must_use]
+pub fn request_bytes(request: &TxnRequest) -> usize {
+    request.encoded_len()
 }
 
 /// Returns the size of an [encoded](encode_response) response.

@@ -9,9 +9,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use prost::Message;
 use thiserror::Error;
 
-use super::{EntryBuilder, EntryKind, NodeId};
+use super::{EntryBuilder, EntryKind, NodeId, Roster};
 
 /// The maximum number of members, including learners.
 const MAX_MEMBERS: usize = 64;
@@ -20,6 +21,8 @@ const MAX_LABEL_BYTES: usize = 255;
 /// The maximum number of removed ids that are kept. A server whose id was dropped from the list may
 /// join again as a learner, which is safe.
 const MAX_REMOVED: usize = 256;
+/// The maximum size of a roster. The header of a snapshot must hold it.
+const MAX_ROSTER_BYTES: usize = 1 << 20;
 
 /// The name and addresses of one member.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -55,6 +58,8 @@ pub struct Configuration {
     /// The ids removed last, oldest first. In a joint configuration, `outgoing` may still contain
     /// them.
     pub removed: Vec<NodeId>,
+    /// The member ids, URLs and reservations of etcd's API. Raft does not read them.
+    pub roster: Roster,
 }
 
 /// The reason why bytes are not a configuration.
@@ -69,6 +74,9 @@ pub enum ConfigurationError {
     /// A name or address is not UTF-8.
     #[error("a member's name or address is not UTF-8")]
     Text,
+    /// The roster does not decode.
+    #[error("a configuration's roster is malformed")]
+    Roster,
     /// The role is unknown to this version, or missing.
     #[error("a member has the unknown role {0}")]
     Role(u8),
@@ -108,10 +116,24 @@ impl Configuration {
         self.voters.remove(&id);
         self.learners.remove(&id);
         if self.members.remove(&id).is_some() {
-            self.removed.push(id);
-            let forgotten = self.removed.len().saturating_sub(MAX_REMOVED);
-            self.removed.drain(..forgotten);
+            self.retire(self.roster.member_id(id));
+            self.retire(id.0);
         }
+    }
+
+    /// Removes the seat with this member id, if there is one. The id is not used again.
+    pub fn retire(&mut self, id: u64) {
+        self.roster.seats.retain(|seat| seat.id != id);
+        self.removed.retain(|removed| removed.0 != id);
+        self.removed.push(NodeId(id));
+        self.removed.drain(..self.removed.len().saturating_sub(MAX_REMOVED));
+    }
+
+    /// Returns the member with this id in etcd's API.
+    #[must_use]
+    pub fn node_of(&self, id: u64) -> Option<NodeId> {
+        let mut nodes = self.voters.iter().chain(&self.learners).copied();
+        nodes.find(|node| self.roster.member_id(*node) == id)
     }
 
     /// Encodes the configuration into an entry without index and term.
@@ -126,7 +148,7 @@ impl Configuration {
     }
 
     /// Appends the encoding: a count, then the id, the roles and three strings of each member; a
-    /// count, then the removed ids.
+    /// count, then the removed ids; unless it is empty, a length and the roster.
     pub fn encode(&self, out: &mut BytesMut) {
         assert!(
             self.members.len() <= MAX_MEMBERS,
@@ -150,6 +172,9 @@ impl Configuration {
         assert!(self.removed.len() <= MAX_REMOVED, "too many removed ids");
         out.put_u16_le(self.removed.len() as u16);
         self.removed.iter().for_each(|id| out.put_u64_le(id.0));
+        if !self.roster.is_empty() {
+            self.roster.encode_length_delimited(out).expect("the buffer grows");
+        }
     }
 
     /// Decodes the output of [`encode`](Configuration::encode).
@@ -190,6 +215,13 @@ impl Configuration {
         for _ in 0..count {
             let id = bytes.try_get_u64_le().map_err(|_| ConfigurationError::Length)?;
             configuration.removed.push(NodeId(id));
+        }
+        if bytes.len() > MAX_ROSTER_BYTES {
+            return Err(ConfigurationError::Limit);
+        } else if bytes.has_remaining() {
+            let roster =
+                Roster::decode_length_delimited(&mut bytes).ok().filter(|it| !it.is_empty());
+            configuration.roster = roster.ok_or(ConfigurationError::Roster)?;
         }
         if bytes.has_remaining() { Err(ConfigurationError::Length) } else { Ok(configuration) }
     }

@@ -40,6 +40,10 @@ impl Format {
     pub const GUARDED: Format = Format(2);
     /// Calls for a lock log claims on its key.
     pub const CLAIMED: Format = Format(3);
+    /// A configuration may have a [`Roster`](super::Roster).
+    pub const SEATED: Format = Format(3);
+    /// A transaction may exceed etcd's default limits.
+    pub const LARGE: Format = Format(3);
     /// The latest format that this release knows.
     pub const LATEST: Format = Format::CLAIMED;
 }

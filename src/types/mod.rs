@@ -9,8 +9,10 @@ mod claim;
 mod command;
 mod configuration;
 mod entry;
+mod founding;
 mod healing;
 mod id;
+mod roster;
 mod timing;
 
 pub use auth::{AuthChange, AuthPart, MAX_AUTH_CHANGE_BYTES, NameHash, Role, User, UserId};
@@ -18,14 +20,19 @@ pub use claim::{Claim, ClaimPart, KeyClaim, Withdrawal};
 pub use command::{
     BatchId, Command, CommandError, Commands, LeaseCommand, MAX_KEY_BYTES, MAX_RENEWALS,
     MAX_TXN_BYTES, MAX_VALUE_BYTES, are_renewals, check_commands, command_sizes, decode_response,
-    encode_response, inspect_commands, response_bytes,
+    encode_response, inspect_commands, request_bytes, response_bytes,
 };
 pub use configuration::{Configuration, ConfigurationError, Member};
 pub use entry::{
     Entry, EntryBuilder, EntryError, EntryKind, HEADER_BYTES, LOG_HEADER_BYTES, MAX_ENTRY_BYTES,
 };
+pub use founding::{Pledge, Standing};
 pub use healing::{Corruption, HashVerdict, HealAnswer, HealReply, HealRequest, StoreHash};
 pub use id::{ClusterId, Format, Index, NodeId, Revision, Term};
+pub use roster::{
+    ChangeKind, ChangeRefusal, MAX_URLS, MemberChange, Profile, Roster, Seat, addresses, are_urls,
+    overlap,
+};
 pub use timing::{ELECTION_TIMEOUT_MS, HEARTBEAT_INTERVAL_MS, Timing};
 
 /// Returns the CRC-32 of the encoding of a message.

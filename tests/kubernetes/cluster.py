@@ -51,6 +51,9 @@ USERS = {
 }
 TOKENS = {user: secrets.token_hex() for user in USERS}
 
+# An entry in the manifest of a Docker archive, and its files there.
+Image = tuple[dict[str, Any], dict[str, bytes]]
+
 
 class Late(Exception):
     """A condition did not become true in time."""
@@ -70,8 +73,8 @@ def until(what: str, limit_s: float, condition: Callable[[], Any]) -> Any:
     return result
 
 
-def start() -> None:
-    """Starts the control plane and all nodes, and returns when the nodes are ready."""
+def start_network() -> None:
+    """Makes the directories, and the bridge between this machine and the nodes."""
     CONTROL.mkdir()
     LOGS.mkdir()
     for command in [
@@ -84,11 +87,16 @@ def start() -> None:
         *(f"ip route add 10.244.{node}.0/24 via 10.97.0.1{node}" for node in NODES),
     ]:
         run(*command.split())
+
+
+def start() -> None:
+    """Starts the control plane and all nodes, and returns when the nodes are ready."""
+    start_network()
     # This machine uses the DNS server of the cluster.
     (CONTROL / "resolv.conf").write_text(f"nameserver {HOST}\n")
     run("mount", "--bind", str(CONTROL / "resolv.conf"), "/etc/resolv.conf")
     _start_control_plane()
-    save_images()
+    save_images([image(["mokv:one", "mokv:two"], {"/mokv": Path(os.environ["MOKV"])}, {"Entrypoint": ["/mokv"]})])
     for node in NODES:
         start_node(node)
     ready = "--output=jsonpath={.items[*].status.conditions[?(@.type=='Ready')].status}"
@@ -97,6 +105,12 @@ def start() -> None:
 
 def start_node(node: int) -> None:
     """Starts a node; after `crash_node` it has the files from before, like a machine that restarts."""
+    name = f"node-{node}"
+    boot(node, str(HERE / "services"), str(node), str(WORK / name), config_of(f"system:node:{name}"))
+
+
+def boot(node: int, *command: str) -> None:
+    """Starts the machine of a node, which runs a command once containerd has the images."""
     name = f"node-{node}"
     if not Path(f"/run/netns/{name}").exists():
         run("ip", "netns", "add", name)
@@ -107,14 +121,18 @@ def start_node(node: int) -> None:
     _spawn(
         name,
         *("nsenter", f"--net=/run/netns/{name}", "unshare", *namespaces),
-        *("bash", str(HERE / "node"), str(node), others, str(WORK / name), config_of(f"system:node:{name}")),
+        *("bash", str(HERE / "node"), str(node), others, str(WORK / name), *command),
     )
 
 
 def crash_node(node: int) -> None:
     """Ends all processes of a node at once, like a power failure."""
-    init = run("pgrep", "--full", f"^bash {HERE}/node {node} ").split()
-    run("kill", "-KILL", *init)
+    run("kill", "-KILL", init_of(node))
+
+
+def init_of(node: int) -> str:
+    """Returns the id of a node's first process."""
+    return run("pgrep", "--oldest", "--full", f"^bash {HERE}/node {node} ").strip()
 
 
 def kubectl(*arguments: str, stdin: str = "") -> str:
@@ -252,17 +270,12 @@ def _objects() -> Any:
             yield {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": meta, "spec": spec}
 
 
-def save_images() -> None:
-    """Writes mokv's image, with two tags, and that of the container that holds a pod's namespaces."""
-    mokv = Path(os.environ["MOKV"])
-    libraries = re.findall(r"(/\S+) \(0x", run("ldd", str(mokv)))
+def save_images(images: list[Image]) -> None:
+    """Writes the images for the nodes, and that of the container that holds a pod's namespaces."""
     pause = CONTROL / "pause"
     source = "#include <signal.h>\n#include <unistd.h>\nint main() { signal(SIGTERM, _exit); for (;;) pause(); }"
     run("cc", "-static", "-x", "c", "-o", str(pause), "-", stdin=source)
-    images = [
-        _image(["mokv:one", "mokv:two"], {"/mokv": mokv} | {path: Path(path) for path in libraries}),
-        _image(["pause:local"], {"/pause": pause}),
-    ]
+    images = [*images, image(["pause:local"], {"/pause": pause}, {"Entrypoint": ["/pause"]})]
     with tarfile.open(CONTROL / "images.tar", "w") as archive:
         for _, files in images:
             for name, content in files.items():
@@ -270,8 +283,10 @@ def save_images() -> None:
         _add(archive, "manifest.json", json.dumps([manifest for manifest, _ in images]).encode())
 
 
-def _image(tags: list[str], files: dict[str, Path]) -> tuple[dict[str, Any], dict[str, bytes]]:
-    """Returns an image's entry in the manifest of a Docker archive, and its files there."""
+def image(tags: list[str], programs: dict[str, Path], settings: dict[str, Any]) -> Image:
+    """Makes an image of programs, and of the libraries that they load."""
+    linked = subprocess.run(["ldd", *programs.values()], capture_output=True, text=True, check=False).stdout
+    files = programs | {os.path.normpath(path): Path(path) for path in re.findall(r"(/\S+) \(0x", linked)}
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as archive:
         for name, path in files.items():
@@ -281,7 +296,7 @@ def _image(tags: list[str], files: dict[str, Path]) -> tuple[dict[str, Any], dic
     config = {
         "architecture": {"x86_64": "amd64", "aarch64": "arm64"}[os.uname().machine],
         "os": "linux",
-        "config": {"Entrypoint": [next(iter(files))]},
+        "config": settings,
         "rootfs": {"type": "layers", "diff_ids": [f"sha256:{digest}"]},
     }
     text = json.dumps(config).encode()

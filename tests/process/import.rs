@@ -5,7 +5,8 @@ use std::io::{Cursor, Read};
 use std::path::Path;
 
 use flate2::read::GzDecoder;
-use mokv::server::backup::etcd::{Import, ImportError};
+use mokv::server::ServeError;
+use mokv::server::backup::etcd::Import;
 use mokv::storage::SnapshotPart;
 use mokv_client::etcdserverpb::WatchCreateRequest;
 use serde_json::{Value, json};
@@ -30,7 +31,7 @@ async fn the_status_names_what_would_be_imported() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     fs::write(dir.path().join("db"), fixture("users-3.4.db")).expect("it is writable");
     let plain = snapshot(dir.path(), "status db").await.ok();
-    assert!(plain.starts_with("revision 17, 118 versions"), "{plain}");
+    assert!(plain.starts_with("revision 17, 143 versions"), "{plain}");
     assert!(
         plain.ends_with("from etcd: 117 keys, 3 leases, 3 users, 4 roles, auth on\n"),
         "{plain}"
@@ -62,7 +63,7 @@ async fn a_snapshot_of_a_restored_etcd_has_its_revision_and_its_leases() {
 async fn a_key_that_the_last_revision_changed_twice_is_watched_and_outlasts_a_compaction() {
     let cluster = start_from("repeated", "").await;
     let status = snapshot(cluster.directory(), "status db").await.ok();
-    assert!(status.starts_with("revision 7, 11 versions"), "{status}");
+    assert!(status.starts_with("revision 7, 15 versions"), "{status}");
     for (key, range_end, expected) in
         [("a", "z", "-a -b -c -e +a +b +d +e -d -e"), ("a", "", "-a +a"), ("e", "", "-e +e -e")]
     {
@@ -112,7 +113,7 @@ async fn the_db_of_a_member_needs_a_flag_and_a_stopped_etcd() {
 }
 
 #[tokio::test]
-async fn a_watch_gets_the_whole_last_revision_and_nothing_earlier() {
+async fn a_watch_gets_the_history_that_etcd_has_not_compacted() {
     let cluster = start_from("member", " --skip-hash-check").await;
     let addr = &cluster.nodes[0].rpc_addr;
     let request = |start_revision| WatchCreateRequest {
@@ -125,7 +126,10 @@ async fn a_watch_gets_the_whole_last_revision_and_nothing_earlier() {
     let events = watch.next().await.expect("the revision is kept");
     let changes = events.iter().map(|it| (it.r#type, it.kv.clone().expect("it has a key").key));
     assert_eq!(changes.collect::<Vec<_>>(), [(0, "app/txn".into()), (1, "app/last".into())]);
-    at(addr, "watch app/txn --revision 16").await.says(1, "were compacted");
+    let mut watch = cluster.client().watch(request(16)).await.expect("the server serves");
+    let events = watch.next().await.expect("the revision is kept");
+    assert_eq!(events[0].kv.as_ref().map(|kv| kv.mod_revision), Some(16));
+    at(addr, "watch app/txn --revision 2").await.says(1, "were compacted");
 }
 
 #[tokio::test]
@@ -193,7 +197,7 @@ async fn a_restore_keeps_other_files_and_replaces_only_an_unfinished_one() {
     snapshot(dir.path(), line).await.ok();
     snapshot(dir.path(), line).await.says(1, "has data");
     let saved = snapshot(dir.path(), "save copy.mokv --data-dir .").await.ok();
-    assert!(saved.starts_with("revision 17, 118 versions"), "{saved}");
+    assert!(saved.starts_with("revision 17, 144 versions"), "{saved}");
     assert!(fs::read(path("member/snap/db")).expect("it stays") == fixture("member.db"));
 }
 
@@ -243,14 +247,14 @@ fn no_damage_to_the_start_of_a_page_panics_or_loses_a_key_silently() {
     assert!(refusals > 100, "{refusals}");
 }
 
-fn convert(file: &[u8], max_memory_bytes: usize) -> Result<Vec<SnapshotPart>, ImportError> {
+fn convert(file: &[u8], max_memory_bytes: usize) -> Result<Vec<SnapshotPart>, ServeError> {
     let len_bytes = file.len() as u64;
-    let mut import =
-        Import::scan(Cursor::new(file), len_bytes, true, max_memory_bytes, &|_, _, _| {})?;
-    std::iter::from_fn(|| import.next_part().transpose()).collect()
+    let import =
+        Import::scan(Cursor::new(file.to_vec()), len_bytes, true, max_memory_bytes, &|_, _, _| {})?;
+    import.select(usize::MAX, 0, |_| {})?.collect()
 }
 
-fn fixture(name: &str) -> Vec<u8> {
+pub(crate) fn fixture(name: &str) -> Vec<u8> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/import/{name}.gz"));
     let mut bytes = Vec::new();
     GzDecoder::new(File::open(path).expect(name)).read_to_end(&mut bytes).expect(name);
@@ -298,13 +302,19 @@ fn compare(name: &str, cluster: &Cluster) {
         }
         answer
     };
-    for (login, path, body, expected) in recorded(name) {
+    let calls = recorded(name);
+    // The script has compacted etcd before its questions.
+    if name != "repeated" {
+        let compaction = json!({ "revision": calls[0].2["revision"] });
+        call(&cluster.nodes[0].rpc_addr, &calls[0].0, "kv/compaction", &compaction);
+    }
+    for (login, path, body, expected) in calls {
         let answer = call(&cluster.nodes[0].rpc_addr, &login, &path, &body);
         assert_eq!(comparable(answer), comparable(expected), "{name}: {login} {path} {body}");
     }
 }
 
-fn call(addr: &str, login: &Value, path: &str, body: &Value) -> Value {
+pub(crate) fn call(addr: &str, login: &Value, path: &str, body: &Value) -> Value {
     let config = ureq::Agent::config_builder().proxy(None).http_status_as_error(false).build();
     let mut request = config.new_agent().post(format!("http://{addr}/v3/{path}"));
     if !login.is_null() {

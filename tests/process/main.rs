@@ -13,6 +13,9 @@
 //! | `endpoints`    | clients stay with the cluster of their endpoints; `mokv status`         |
 //! | `typed_input`  | flags, variables and files as people write them                         |
 //! | `etcd_flags`   | a member and a static cluster start with the flags of etcd              |
+//! | `etcd_settings`| etcd's limits, JWT, compaction and monitoring                           |
+//! | `tools`        | etcd's tools add, promote, update and remove members                    |
+//! | `recovery`     | restores on every member, forced clusters, backups in etcd's format     |
 //! | `networks`     | odd names, late DNS, IPv6, Unix sockets, self-signed certificates       |
 //! | `settings`     | each setting has its effect                                             |
 //! | `coordination` | `mokv watch`, `lease`, `lock` and `elect`, also while members fail      |
@@ -59,6 +62,7 @@ mod credentials;
 mod dev;
 mod endpoints;
 mod etcd_flags;
+mod etcd_settings;
 mod failover;
 mod flood;
 mod forged;
@@ -74,14 +78,17 @@ mod namespaces;
 mod networks;
 mod pause;
 mod poll;
+mod recovery;
 mod releases;
 mod room;
 mod salvage;
 mod same_flags;
 mod settings;
 mod shutdown;
+mod site;
 mod snapshot;
 mod tls;
+mod tools;
 mod typed_input;
 mod wire;
 mod workload;

@@ -1,18 +1,18 @@
-"""Imports seeded random histories of etcd, and compares mökv with an etcd that restored the same file.
+"""Moves seeded random histories from etcd to mökv and back, and compares both with an etcd that restored the same file.
 
 usage: import_histories.py [FIRST_SEED [SEEDS]]
 """
 
+import bisect
 import functools
 import json
-import os
 import random
 import subprocess
 import sys
 from pathlib import Path
 from typing import Any
 
-from import_keys import restore
+from import_keys import etcdutl, restore
 from sandbox import Failed, Sandbox, sandbox
 from store import Store
 
@@ -47,18 +47,22 @@ def revision_of(store: Store) -> int:
     return int(store.call("KV", "Range", key=b"k").header.revision)
 
 
+def first_revision(store: Store) -> int:
+    """Returns the oldest revision that can be read."""
+    revisions = range(1, revision_of(store) + 1)
+
+    def is_kept(revision: int) -> bool:
+        return COMPACTED not in str(answer(store, "KV", "Range", {"key": b"k", "revision": revision}))
+
+    return revisions[bisect.bisect(revisions, False, key=is_kept)]
+
+
 def etcdctl(store: Store, line: str) -> tuple[int, Any]:
     """Returns the exit status, and the response without its header."""
     ran = subprocess.run([*store.etcdctl(), "-w", "json", *line.split()], capture_output=True, text=True, check=False)
     response = json.loads(ran.stdout) if ran.stdout.startswith("{") else {}
     response.pop("header", None)
     return ran.returncode, response
-
-
-def etcdutl(file: Path, extra: list[str], options: list[str]) -> None:
-    member = [it for it in options if it.startswith(("--name=", "--data-dir=", "--initial-"))]
-    command = [os.environ["ETCDUTL"], "snapshot", "restore", str(file), *member, *extra]
-    subprocess.run(command, cwd=file.parent, check=True, capture_output=True)
 
 
 class History:
@@ -130,10 +134,10 @@ class History:
 
 
 class Comparison:
-    """Asks both stores the same. mökv can be read from revision `first` on."""
+    """Asks both stores the same, about the revisions from `first` on."""
 
     def __init__(self, history: History, etcd: Store, mokv: Store) -> None:
-        self.history, self.etcd, self.mokv, self.first = history, etcd, mokv, revision_of(etcd)
+        self.history, self.etcd, self.mokv, self.first = history, etcd, mokv, first_revision(etcd)
         self.answers = self.events = 0
 
     def same(self, what: object, etcd: object, mokv: object) -> None:
@@ -231,7 +235,7 @@ def check(box: Sandbox, seed: int) -> None:
     etcd = Store(box, etcd=True, members=["etcd"], restore=functools.partial(etcdutl, file, options))
     mokv = Store(box, members=["mokv"], restore=lambda member: restore(file, member + options))
     both = Comparison(history, etcd, mokv)
-    imported = both.first
+    imported = revision_of(etcd)
     both.all()
     both.write_and_compact()
     mokv.stop()
@@ -245,6 +249,12 @@ def check(box: Sandbox, seed: int) -> None:
     if has_users:
         both.users()
     both.write_and_compact()
+    backup = both.mokv.save("way-back")
+    both.mokv.stop()
+    both.mokv = Store(box, etcd=True, members=["back"], restore=functools.partial(etcdutl, backup, []))
+    both.all()
+    if has_users:
+        both.users()
     print(f"seed {seed}: revision {imported}; {both.answers} answers with {both.events} events equal etcd's")
 
 

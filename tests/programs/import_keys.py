@@ -1,7 +1,8 @@
-"""Imports large snapshots of etcd, compares the result with etcd's answers, and mirrors keys back."""
+"""Imports large snapshots of etcd, compares the result with etcd's answers, and exports them again."""
 
 import functools
 import itertools
+import json
 import os
 import re
 import subprocess
@@ -13,7 +14,7 @@ from typing import Any, NamedTuple
 from sandbox import Failed, Sandbox, flags, sandbox
 from store import Store
 
-SIZES = [100_000, 1_000_000]
+SIZES = [0, 100_000, 1_000_000]
 # A range and a batch of writes have this many keys. etcd allows 128 operations in a list.
 PAGE_KEYS = 10_000
 TXN_KEYS = 100
@@ -22,6 +23,7 @@ TXN_BYTES = 1 << 20
 MAX_GROWTH = 2.5
 LEASES = [1, 2, 3]
 MIB = 1 << 20
+SMALL_MEMORY_MIB = 128
 
 
 class Cost(NamedTuple):
@@ -44,6 +46,23 @@ def restore(file: Path, options: list[str], costs: list[Cost] | None = None) -> 
         raise Failed(f"the restore of {file.name} ended with status {process.returncode}")
     if costs is not None:
         costs.append(Cost(ended[2].ru_utime + ended[2].ru_stime, peak_kib / 1024))
+
+
+def etcdutl(file: Path, extra: list[str], options: list[str]) -> None:
+    """Restores a file for the member of etcd with these options."""
+    member = [it for it in options if it.startswith(("--name=", "--data-dir=", "--initial-"))]
+    command = [os.environ["ETCDUTL"], "snapshot", "restore", str(file), *member, *extra]
+    subprocess.run(command, cwd=file.parent, check=True, capture_output=True)
+
+
+def export(mokv: Store, keys: int, revision: int) -> float:
+    """Saves a snapshot with etcdctl, and has etcdutl read it, which runs bbolt's check. Returns the server's CPU time."""
+    before, file = mokv.usage().cpu_s, mokv.save("way-back.db")
+    cpu_s = mokv.usage().cpu_s - before
+    status = json.loads(subprocess.check_output([os.environ["ETCDUTL"], "snapshot", "status", "-w", "json", file]))
+    if (status["totalKey"], max(status["revision"], 1)) != (keys, revision):
+        raise Failed(f"etcdutl finds {status}, not {keys} keys at revision {revision}")
+    return cpu_s
 
 
 def key(number: int) -> bytes:
@@ -93,20 +112,21 @@ def start_etcd(box: Sandbox) -> Store:
     return etcd
 
 
-def measure(box: Sandbox, etcd: Store, size: int) -> tuple[Cost, float]:
-    """Imports and compares a snapshot. Returns the cost, and the size of the file in MiB."""
+def measure(box: Sandbox, etcd: Store, size: int) -> tuple[float, float]:
+    """Imports, compares and exports a snapshot. Returns the CPU time of the import and of the export."""
     file, costs = etcd.save("etcd.db"), list[Cost]()
     mokv = Store(box, members=[f"mokv-{size}"], restore=functools.partial(restore, file, costs=costs))
     keys, revision = compare(etcd, mokv, size)
+    export_s = export(mokv, keys, revision)
     mokv.stop()
     if keys != size:
         raise Failed(f"etcd has {keys} keys, not {size}")
     (cost,), file_mib = costs, file.stat().st_size / MIB
     print(
         f"{keys:>9,} keys equal etcd's at revision {revision:>4}: a file of {file_mib:3.0f} MiB took "
-        f"{cost.cpu_s:5.2f} s of CPU ({cost.cpu_s / keys * 1e6:.1f} µs a key) and {cost.peak_mib:3.0f} MiB of memory"
+        f"{cost.cpu_s:5.2f} s of CPU and {cost.peak_mib:3.0f} MiB of memory; the export took {export_s:.2f} s"
     )
-    return cost, file_mib
+    return cost.cpu_s, export_s
 
 
 def check_time(box: Sandbox) -> None:
@@ -116,21 +136,26 @@ def check_time(box: Sandbox) -> None:
         put(etcd, range(written, size + size // 100), 100)
         put(etcd, range(written, size, 10), 120)
         etcd.call("KV", "DeleteRange", key=key(size), range_end=b"\0")
-        times.append(measure(box, etcd, size)[0].cpu_s / size)
-    if times[1] > MAX_GROWTH * times[0]:
+        times.append([cpu_s / max(size, 1) for cpu_s in measure(box, etcd, size)])
+    if any(large > MAX_GROWTH * small for small, large in zip(*times[-2:])):
         raise Failed("the time grows faster than the keys")
 
 
-def check_memory(box: Sandbox) -> None:
+def check_history(box: Sandbox) -> None:
     etcd = start_etcd(box)
     for _ in range(100):
         put(etcd, range(1000), 2000)
-    cost, file_mib = measure(box, etcd, 1000)
-    if cost.peak_mib > file_mib / 3:
-        raise Failed("the memory grows with the history")
+    file, costs = etcd.save("etcd.db"), list[Cost]()
+    limit = f"--max-memory={SMALL_MEMORY_MIB}MiB"
+    mokv = Store(box, members=["mokv"], restore=lambda options: restore(file, [*options, limit], costs))
+    _, revision = compare(etcd, mokv, 1000)
+    mokv.call("KV", "Range", key=key(0), revision=revision - 10)
+    if costs[0].peak_mib > SMALL_MEMORY_MIB:
+        raise Failed(f"the restore took {costs[0].peak_mib} MiB with {limit}")
+    print(f"a history of {file.stat().st_size // MIB} MiB is cut to its newest part in {costs[0].peak_mib:.0f} MiB")
 
 
-def check_way_back(box: Sandbox) -> None:
+def check_mirror(box: Sandbox) -> None:
     mokv, etcd = Store(box), Store(box, etcd=True, members=["etcd"])
 
     def is_mirrored() -> bool:
@@ -151,7 +176,7 @@ def check_way_back(box: Sandbox) -> None:
 
 
 def main() -> None:
-    for check in (check_way_back, check_memory, check_time):
+    for check in (check_mirror, check_history, check_time):
         with sandbox("import-keys") as box:
             check(box)
 

@@ -1,11 +1,14 @@
-"""Fills a real Kubernetes control plane on etcd, and moves it to three members of mökv as docs/migrate.md says."""
+"""Fills a real Kubernetes control plane on etcd, and moves it to mökv and back as docs/migrate.md says."""
 
 import argparse
 import base64
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 from control_plane import CONFIG_MAPS, Phase
-from import_keys import compare, restore
+from import_keys import compare, etcdutl, restore
 from kubernetes import ELECTED
 from sandbox import Failed, sandbox
 from store import Store
@@ -31,18 +34,22 @@ WIDGETS = {
 class Move(Phase):
     def move(self) -> None:
         self._fill()
+        self._move_to("mokv", "2", lambda file: Store(self._box, members=NEW_MEMBERS, restore=partial(restore, file)))
+        self._move_to("etcd", "3", lambda file: Store(self._box, True, ["etcd-again"], partial(etcdutl, file, [])))
+
+    def _move_to(self, target: str, version: str, restored: Callable[[Path], Store]) -> None:
+        """Moves the objects by a snapshot, compares them, and rolls the pods over to a version."""
         for name in ELECTED:
             self._box.kill(name)
         before = self._objects()
         self._box.kill("kube-apiserver")
-        etcd, file = self._store, self._store.save("etcd.db")
-        self._name = "mokv"
-        self._store = Store(self._box, members=NEW_MEMBERS, restore=lambda options: restore(file, options))
-        keys, revision = compare(etcd, self._store)
-        self._report(f"each member has the {keys} keys and the leases of etcd, at revision {revision}")
-        etcd.stop()
+        source = self._store
+        self._name, self._store = target, restored(source.save(f"to-{target}.db"))
+        keys, revision = compare(source, self._store)
+        self._report(f"each member has the {keys} keys and the leases of the source, at revision {revision}")
+        source.stop()
 
-        self._box.log("kube-apiserver").rename(self._box.log("kube-apiserver-on-etcd"))
+        self._box.log("kube-apiserver").rename(self._box.log(f"kube-apiserver-before-{target}"))
         self._api.start_api_server(self._store)
         after = self._objects()
         if different := [path for path in before.keys() | after.keys() if before.get(path) != after.get(path)]:
@@ -54,7 +61,7 @@ class Move(Phase):
         self._report(f"{objects} objects of {kinds} resources have their content and resourceVersion")
 
         self._api.start_controllers()
-        self._roll_out("2")
+        self._roll_out(version)
         self._check_objects()
         self._api.check_store_errors()
 

@@ -136,7 +136,10 @@ pub(crate) fn names(line: &str, name: &str) -> bool {
 
 /// Returns the modules that follow `start`, the name of the crate, each with its line number. For a
 /// group in braces, returns each member.
-pub(crate) fn modules_named<'a>(start: &'a str, code: &'a str) -> impl Iterator<Item = (usize, &'a str)> {
+pub(crate) fn modules_named<'a>(
+    start: &'a str,
+    code: &'a str,
+) -> impl Iterator<Item = (usize, &'a str)> {
     code.match_indices(start).flat_map(move |(at, _)| {
         let line = code[..at].matches('\n').count() + 1;
         let rest = &code[at + start.len()..];

@@ -20,6 +20,7 @@ mod one_change;
 mod one_cluster;
 mod overlap;
 mod removed;
+mod seats;
 mod seen;
 mod state_machine;
 
@@ -54,6 +55,7 @@ use mokv::types::{
 use monotonic::Monotonic;
 use one_cluster::{Directory, OneCluster};
 use removed::Removed;
+use seats::Seats;
 pub use seen::{Counts, Seen};
 use state_machine::StateMachine;
 
@@ -84,6 +86,7 @@ pub(super) struct Watch {
     pub(super) installed: u64,
     lifetimes: Lifetimes,
     removed: Removed,
+    seats: Seats,
     seen: BTreeMap<NodeId, Outline>,
     /// Every server that has ever started.
     existing: BTreeSet<NodeId>,
@@ -285,6 +288,8 @@ impl Watch {
             if is_first {
                 let gone = self.removed.commits(&configuration);
                 self.hold(Property::Removal, gone);
+                let seated = self.seats.commits(&configuration, &mut self.counts);
+                self.hold(Property::Seats, seated);
             }
         }
     }
@@ -329,6 +334,16 @@ impl Watch {
     /// Notes that server `id` asked to leave, so it may lose its vote.
     pub(super) fn may_go(&mut self, id: NodeId) {
         self.floor.may_go(id);
+    }
+
+    /// Notes that a tool has asked for the promotion of the member with this id.
+    pub(super) fn may_promote(&mut self, id: u64) {
+        self.seats.may_promote(id);
+    }
+
+    /// Returns whether the removal of server `id` by a tool is committed.
+    pub(super) fn is_expelled(&self, id: NodeId) -> bool {
+        self.seats.is_expelled(id)
     }
 
     /// Notes that server `id` lost its disk, so no leader can have its log any more.

@@ -32,6 +32,10 @@ situations! {
     DroppedGrant "grants cancelled on their way",
     WithdrawnKey "keys deleted by a withdrawal",
     SparedKey "keys kept despite a withdrawal",
+    AbsentFounder "clusters founded without a listed server",
+    TakenSeat "reservations taken",
+    PromotedSeat "learners promoted by a tool",
+    ExpelledMember "members removed by a tool",
 }
 
 /// The number of times that each situation occurred.

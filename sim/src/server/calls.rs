@@ -99,6 +99,7 @@ impl Rpc {
             timeout_ms: None,
             requires_leader: false,
             copies_values,
+            is_own_client: true,
         };
         Rpc { head, caller: Caller::Nobody, request, pace: Pace::Fast, recorded: None }
             .by(Caller::ROOT)
@@ -109,7 +110,7 @@ impl Rpc {
         self.head.credential = match &caller {
             Caller::Nobody => Credential::None,
             Caller::Certificate(name) => Credential::Name(NameHash::of(name)),
-            Caller::Token(token) => Credential::of_header(token.as_bytes()),
+            Caller::Token(token) => Credential::of_header(token.as_bytes(), None),
         };
         Rpc { caller, ..self }
     }

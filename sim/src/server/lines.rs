@@ -23,6 +23,8 @@ pub(super) fn event_line(event: &Event) -> String {
         | Event::SnapshotRejected(_)
         | Event::RemovalAsked(_)
         | Event::RemovalUnfinished
+        | Event::ChangeAsked(..)
+        | Event::Barred(_)
         | Event::DamagedSnapshot(_)
         | Event::Integrity(_)
         | Event::LogRoom(_)
@@ -61,6 +63,9 @@ pub(super) fn message_line(message: &PeerMessage) -> String {
         | PeerMessage::Hash(_)
         | PeerMessage::Verdict(_)
         | PeerMessage::Removed
+        | PeerMessage::Expelled
+        | PeerMessage::Profile(_)
+        | PeerMessage::Change(_)
         | PeerMessage::LogRoom(_) => format!("{message:?}"),
     }
 }

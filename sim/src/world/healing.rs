@@ -41,7 +41,11 @@ impl World {
             Some(Err(reason)) => {
                 self.say(|| format!("n{} cannot heal: {reason}", at + 1));
                 self.kill(at);
-                self.start_later(at);
+                match self.hosts[at].identity.is_some_and(|id| self.watch.is_expelled(id)) {
+                    // The tool that has removed it empties its directory.
+                    true => self.return_after_removal(at),
+                    false => self.start_later(at),
+                }
             }
             None => {
                 self.resolve(at, &asking.requester.members());

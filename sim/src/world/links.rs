@@ -280,7 +280,8 @@ impl World {
     /// Resolves the seeds: all machines. In half of the runs, the first process of each machine
     /// gets only two. Later processes need more, because these two may have lost their volumes.
     pub(super) fn resolve(&mut self, host: usize, members: &[String]) {
-        let knows_few = self.plan.seed % 2 == 1 && self.hosts[host].life == FIRST_LIFE;
+        let is_first_life = self.hosts[host].life == FIRST_LIFE;
+        let knows_few = self.plan.seed % 2 == 1 && is_first_life && !self.plan.is_managed();
         let seeds = if knows_few { FEW_SEEDS } else { self.hosts.len() };
         let is_known = |it: &&Host| !it.is_retired && it.unresolved_until_us <= self.now_us;
         let machines = self.hosts.iter().filter(is_known);

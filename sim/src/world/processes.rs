@@ -14,6 +14,8 @@ use mokv::storage::RecoveryError;
 const DOWNTIME_US: u64 = 5_000_000;
 /// The longest downtime of a process in a crash loop, in µs.
 const CRASH_LOOP_US: u64 = 50_000;
+/// The longest delay of the first start of a managed server, in µs. The other founders wait less.
+const LATE_US: u64 = 12_000_000;
 /// The grace period of a process that is told to stop, in µs.
 const GRACE_US: u64 = 5_000_000;
 /// The longest time for which a former member cannot resolve its seeds after a start, in µs. A
@@ -31,7 +33,10 @@ impl World {
         let clock = Clock::draw(has(Fault::Drift), has(Fault::Skew), &mut self.prng);
         let disk = SimDisk::new(self.prng.next_u64(), disk_plan(&self.plan, number));
         self.hosts.push(Host::new(number, disk, clock, &self.plan));
-        self.plan_event(0, Event::Start { host: number });
+        let is_late =
+            self.plan.is_managed() && !self.plan.faults.is_empty() && self.prng.below(2) == 0;
+        let after_us = if is_late { self.prng.below(LATE_US) } else { 0 };
+        self.plan_event(after_us, Event::Start { host: number });
         Some(number)
     }
 

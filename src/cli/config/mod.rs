@@ -11,6 +11,7 @@ mod former;
 mod ports;
 mod report;
 mod table;
+mod token;
 pub(super) mod yaml;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -392,18 +393,23 @@ mod tests {
         ("listen-ip", "0.0.0.0"),
         ("bootstrap", "false"), // true is invalid beside the next one
         ("bootstrap-expect", "5"),
+        ("force-new-cluster", "true"),
         ("dead-server-timeout-ms", "1m30s"),
         ("min-voters", "2"),
         ("heal-timeout", "0"),
         ("corrupt-check-time", "1h"),
         ("max-memory-bytes", "2Gi"),
         ("history-bytes", "100"),
+        ("max-txn-ops", "1000"),
+        ("max-request-bytes", "4Mi"),
         ("watch-progress-notify-interval", "5s"),
+        ("auth-token", "jwt,sign-method=ES256,priv-key=/j,ttl=10m"),
         ("auth-token-ttl", "90"),
         ("bcrypt-cost", "12"),
         ("host-whitelist", "kv.example,kv"),
         ("console", "off"),
         ("metrics-port", "9000"),
+        ("etcd-monitoring", "on"),
         ("shards", "0"),
         ("io", "epoll"),
         ("log-level", "DEBUG"),
@@ -421,17 +427,8 @@ mod tests {
         ("tls-allow-plaintext", "yes"),
     ];
 
-    #[test]
-    fn every_key_means_the_same_in_all_three_sources() {
-        let keys = EXAMPLES.iter().map(|(key, _)| *key);
-        assert!(keys.eq(SETTINGS.iter().map(|key| key.name)), "a key has no example");
-        let yaml: String =
-            EXAMPLES.iter().map(|(key, value)| format!("{key}: {value}\n")).collect();
-        let line: String =
-            EXAMPLES.iter().map(|(key, value)| format!(" --{key}={value}")).collect();
-        let names: Vec<String> = SETTINGS.iter().map(Setting::variable).collect();
-        let env: Vec<(&str, &str)> =
-            names.iter().zip(EXAMPLES).map(|(name, (_, value))| (name.as_str(), *value)).collect();
+    /// Returns what [`EXAMPLES`] mean.
+    fn examples() -> Options {
         let server = Settings {
             data_dir: "/d".into(),
             node_name: "n".to_owned(),
@@ -447,7 +444,19 @@ mod tests {
             corrupt_check_ms: 3_600_000,
             max_memory_bytes: 2 << 30,
             history_bytes: Some(100),
-            history_ms: 600_000,
+            retention: Settings::default().retention,
+            listed: Vec::new(),
+            is_managed: false,
+            force_new_cluster: true,
+            max_txn_ops: 1000,
+            max_request_bytes: 4 << 20,
+            jwt: Some(crate::server::JwtConfig {
+                method: "ES256".to_owned(),
+                private_key: Some("/j".into()),
+                ttl_s: 600,
+                ..Default::default()
+            }),
+            etcd_monitoring: true,
             network: Default::default(),
             watch_progress_ms: 5000,
             auth_token_ttl_s: 90,
@@ -477,6 +486,21 @@ mod tests {
         };
         let mut expected = Options { server, ports };
         expected.derive_network().expect("valid");
+        expected
+    }
+
+    #[test]
+    fn every_key_means_the_same_in_all_three_sources() {
+        let keys = EXAMPLES.iter().map(|(key, _)| *key);
+        assert!(keys.eq(SETTINGS.iter().map(|key| key.name)), "a key has no example");
+        let yaml: String =
+            EXAMPLES.iter().map(|(key, value)| format!("{key}: {value}\n")).collect();
+        let line: String =
+            EXAMPLES.iter().map(|(key, value)| format!(" --{key}={value}")).collect();
+        let names: Vec<String> = SETTINGS.iter().map(Setting::variable).collect();
+        let env: Vec<(&str, &str)> =
+            names.iter().zip(EXAMPLES).map(|(name, (_, value))| (name.as_str(), *value)).collect();
+        let expected = examples();
         assert_eq!(options(&yaml, &[], ""), Ok(expected.clone()));
         assert_eq!(options("", &env, ""), Ok(expected.clone()));
         let printed = |key: &Setting| format!("{}: {}\n", key.name, (key.get)(&expected));

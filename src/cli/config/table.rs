@@ -10,8 +10,9 @@ use std::time::Duration;
 use tracing::Level;
 
 use super::ports::Options;
+use super::token;
 use crate::cli::values;
-use crate::server::{Io, LogFormat};
+use crate::server::{Io, JwtConfig, LogFormat};
 
 /// One setting of a server.
 pub(in crate::cli) struct Setting {
@@ -73,6 +74,8 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
         "Make a new cluster unless a member to join or the data directory knows one";
     "bootstrap-expect" => server.bootstrap_expect: COUNT,
         "Make a new cluster once this many servers with this flag know each other; 0 is never";
+    "force-new-cluster" => server.force_new_cluster: SWITCH,
+        "Make this member's data that of a new cluster, after the loss of a majority; acts once";
     "dead-server-timeout-ms" => server.dead_server_timeout_ms: MILLISECONDS,
         "Remove a member that is dead for this long; 0 is never";
     "min-voters" => server.min_voters: COUNT, "Remove no voter if fewer would remain, unless forced";
@@ -87,8 +90,12 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
     "history-bytes" => server.history_bytes: OPTIONAL_SIZE,
         "Compact the store once overwritten values need this much memory",
         default "ten minutes of history, up to a quarter of the memory limit";
+    "max-txn-ops" => server.max_txn_ops: COUNT, "The most operations in one list of a transaction, up to 65536";
+    "max-request-bytes" => server.max_request_bytes: SIZE, "The largest write of etcd's API, up to 8323072 bytes";
     "watch-progress-notify-interval" => server.watch_progress_ms: MILLISECONDS,
         "Interval of the progress notifications that idle watches ask for; at least 100ms";
+    "auth-token" => server.jwt: TOKEN,
+        "simple, or jwt,sign-method=RS256,priv-key=FILE with the further options pub-key=FILE and ttl=5m";
     "auth-token-ttl" => server.auth_token_ttl_s: SECONDS,
         "End a token that was not used for this long; a plain number is seconds";
     "bcrypt-cost" => server.bcrypt_cost: COST, "The bcrypt cost of new passwords, from 4 to 31";
@@ -98,6 +105,8 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
     "console" => server.console: SWITCH,
         "Serve the console at /ui on the client port; --console=false turns it off";
     "metrics-port" => ports.metrics: PORT, "Port for metrics over HTTP";
+    "etcd-monitoring" => server.etcd_monitoring: SWITCH,
+        "Add the series of etcd's dashboards and alerts to the metrics, and its fields to a log in JSON";
     "shards" => server.shards: COUNT, "Executors that serve clients; 0 is one a core";
     "io" => server.io: choice::<Io>("KIND"), "uring, epoll, or auto: io_uring where it is allowed";
     "log-level" => server.log_level: LEVEL, "error, warn, info, debug or trace";
@@ -188,6 +197,8 @@ const SECONDS: Kind<u64> = Kind {
         text.parse().or_else(|_| values::milliseconds(text).map(|ms| ms / 1000))
     })
 };
+const TOKEN: Kind<Option<JwtConfig>> =
+    Kind { value_name: "KIND", shape: Shape::Text, parse: token::parse, show: token::show };
 const COST: Kind<u32> = scalar("COST", |text| parsed(text, "a cost; give a number from 4 to 31"));
 const IP: Kind<Option<IpAddr>> = Kind {
     value_name: "IP",

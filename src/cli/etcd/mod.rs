@@ -25,6 +25,7 @@ use nix::unistd::dup2;
 use super::exit::CliError;
 use super::{print, serve};
 use crate::server::ETCD_VERSION;
+use crate::server::preflight::knows_members;
 use sources::Flags;
 use translate::{Plan, translate};
 
@@ -92,7 +93,25 @@ fn plan(
         })?;
         flags = flags.replaced_by_file(&path, &yaml)?;
     }
-    translate(&flags, env)
+    translate(&flags, env).or_else(|fault| match translate(&flags.for_restart(), env) {
+        Ok(mut plan) if knows_members(&plan.settings.data_dir) => {
+            plan.ignored.push(format!("the flags of the first start ({fault})"));
+            Ok(plan)
+        }
+        _ => Err(fault),
+    })
+}
+
+/// Returns a warning if variables of etcd's flags are set, for a server that does not read them.
+pub(super) fn unread_variables() -> Option<String> {
+    let is_flag = |name: &str| table::find(&name.to_ascii_lowercase().replace('_', "-")).is_some();
+    let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    let mut names: Vec<_> = names
+        .filter(|it| it != "ETCD_VERSION" && it.strip_prefix("ETCD_").is_some_and(is_flag))
+        .collect();
+    names.sort_unstable();
+    let advice = "only `mokv etcd` and the image for etcd's place read these";
+    (!names.is_empty()).then(|| format!("ignored: {}; {advice}", names.join(", ")))
 }
 
 /// Makes stderr, which the log is written to, lead to stdout or to a file.

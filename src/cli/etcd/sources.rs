@@ -16,11 +16,18 @@ const MAX_TYPO_EDITS: usize = 3;
 /// The durations that a file may give as a number of nanoseconds.
 const NANOSECONDS: [&str; 2] = ["watch-progress-notify-interval", "corrupt-check-time"];
 /// The flags with an effect whose value in a file is a number, in any notation of YAML.
-const NUMBERS: [&str; 4] =
-    ["auto-compaction-retention", "auth-token-ttl", "bcrypt-cost", "self-signed-cert-validity"];
+const NUMBERS: [&str; 7] = [
+    "auto-compaction-retention",
+    "auth-token-ttl",
+    "bcrypt-cost",
+    "self-signed-cert-validity",
+    "max-txn-ops",
+    "max-request-bytes",
+    "quota-backend-bytes",
+];
 
 /// The flags that are given.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Flags {
     values: BTreeMap<&'static str, Given>,
     /// The variables and keys that are no flags, and the flags that a file replaces.
@@ -64,10 +71,9 @@ impl Flags {
             let Some(name) = variable.strip_prefix("ETCD_") else { continue };
             if name == "ROOT_PASSWORD" {
                 // The start script of some images enables access control with it.
-                return Err(format!(
-                    "{variable} is not supported; unset it, and run `etcdctl user add root` and \
-                     `etcdctl auth enable`"
-                ));
+                self.unused
+                    .push(format!("{variable} (access control needs `etcdctl auth enable`)"));
+                continue;
             }
             // Images state their version in ETCD_VERSION.
             let flag = table::find(&name.to_ascii_lowercase().replace('_', "-"));
@@ -193,6 +199,15 @@ impl Flags {
             },
         };
         Ok(self.values.insert(flag.name, Given { text: text.to_owned(), origin, former }))
+    }
+
+    /// Returns the flags without those that count only for the first start.
+    pub(super) fn for_restart(&self) -> Flags {
+        let mut flags = self.clone();
+        flags.values.remove("initial-cluster");
+        let existing = Given::new("existing".to_owned(), self.origin("initial-cluster-state"));
+        flags.values.insert("initial-cluster-state", existing);
+        flags
     }
 
     /// Returns the flags that have a value.

@@ -37,18 +37,27 @@ pub(super) const MAPPED: Rows = &[
     ("listen-peer-urls", "serve peers at each URL; default `http://localhost:2380`"),
     ("advertise-client-urls", "the URLs in the member list; default the listening URL"),
     ("initial-advertise-peer-urls", "other members dial one of these; default the listening URL"),
-    ("initial-cluster", "the members, as `NAME=URL,...`; default this member alone"),
-    ("initial-cluster-state", "`new` waits for all members and forms a cluster; `existing` joins"),
+    (
+        "initial-cluster",
+        "the members, as `NAME=URL,...`; default this member alone. A member with data needs none",
+    ),
+    ("initial-cluster-state", "`new` forms a cluster with a majority of them; `existing` joins"),
+    ("force-new-cluster?", "make this member's data that of a new cluster; acts once"),
     (
         "auto-compaction-retention auto-compaction-mode",
-        "`periodic`: the time for which history is kept; `revision` is ignored",
+        "the time (`periodic`) or the number of revisions (`revision`) of the history; by default it stays until memory needs it",
     ),
+    (
+        "quota-backend-bytes",
+        "the most history, if that is above a quarter of the memory limit; default 2 GiB",
+    ),
+    ("max-txn-ops max-request-bytes", "as for `mokv serve`"),
     ("watch-progress-notify-interval", "the interval of progress notifications"),
     ("heartbeat-interval election-timeout", "as for `mokv serve`, and with its defaults"),
     ("corrupt-check-time", "the interval of the checks of files and hashes; `0s` means `10m`"),
     ("heal-timeout", "not a flag of etcd; as for `mokv serve`, and `0` turns healing off"),
     (
-        "max-memory-bytes min-voters shards io drain-timeout-ms",
+        "max-memory-bytes min-voters shards io drain-timeout-ms etcd-monitoring?",
         "not flags of etcd; as for `mokv serve`",
     ),
     ("log-level debug?", "the level; `panic` and `fatal` mean `error`"),
@@ -82,8 +91,7 @@ pub(super) const SECURITY: Rows = &[
     ("cipher-suites", "limit TLS 1.2 to those of these that use ECDHE with GCM or ChaCha20"),
     ("host-whitelist", "further names that browsers may use without TLS"),
     ("enable-grpc-gateway?", "`false` turns JSON and the console off"),
-    ("auth-token", "`simple`; `jwt` is refused"),
-    ("auth-token-ttl bcrypt-cost", "as for `mokv serve`"),
+    ("auth-token auth-token-ttl bcrypt-cost", "as for `mokv serve`"),
 ];
 
 pub(super) const REFUSED: Rows = &[
@@ -92,10 +100,6 @@ pub(super) const REFUSED: Rows = &[
          discovery-proxy discovery-cert discovery-key discovery-cacert discovery-user \
          discovery-password discovery-insecure-skip-tls-verify?",
         "there is no discovery service; list the members in `--initial-cluster`",
-    ),
-    (
-        "force-new-cluster?",
-        "save the data with `mokv snapshot save --data-dir`, and restore it with `mokv snapshot restore`",
     ),
     ("proxy", "there is no proxy mode; let clients connect to the members"),
     ("cors", "web pages of other origins are always refused; serve them through one proxy"),
@@ -115,10 +119,10 @@ pub(super) const IGNORED: &str = "\
     enable-log-rotation? enable-pprof? enable-v2? enable-v2v3 feature-gates grpc-keepalive-interval \
     grpc-keepalive-min-time grpc-keepalive-timeout initial-cluster-token \
     initial-corrupt-check? initial-election-tick-advance? log-output log-package-levels \
-    log-rotation-config-json logger max-concurrent-streams max-learners max-request-bytes \
-    max-snapshots max-txn-ops max-wals memory-mlock? metrics next-cluster-version-compatible? \
+    log-rotation-config-json logger max-concurrent-streams max-learners \
+    max-snapshots max-wals memory-mlock? metrics next-cluster-version-compatible? \
     pre-vote? proxy-dial-timeout proxy-failure-wait proxy-read-timeout proxy-refresh-interval \
-    proxy-write-timeout quota-backend-bytes raft-read-timeout raft-write-timeout \
+    proxy-write-timeout raft-read-timeout raft-write-timeout \
     snapshot-catchup-entries snapshot-count socket-reuse-address? socket-reuse-port? \
     stop-grpc-service-on-defrag? strict-reconfig-check? txn-mode-write-with-shared-buffer? \
     unsafe-no-fsync? v2-deprecation wal-dir warning-apply-duration warning-unary-request-duration";

@@ -115,7 +115,7 @@ fn kwokctl_advertises_an_unspecified_address_and_envtest_takes_any_peer_port() {
         ("127.0.0.1:32766", &at("0.0.0.0:32766"))
     );
     assert_eq!(
-        (&*settings.advertise_rpc_addr, settings.history_ms),
+        (&*settings.advertise_rpc_addr, settings.retention.ms),
         ("127.0.0.1:32765", 3_600_000)
     );
     let (settings, ports, _) =
@@ -227,6 +227,25 @@ fn the_flags_of_access_control_are_mapped() {
 }
 
 #[test]
+fn history_stays_unless_a_flag_limits_it() {
+    let kept = |line| {
+        let retention = planned(line).0.retention;
+        (retention.ms, retention.revisions, retention.spare_bytes)
+    };
+    assert_eq!(kept(""), (u64::MAX, None, 2 << 30));
+    assert_eq!(kept("--auto-compaction-retention 5m --quota-backend-bytes 9"), (300_000, None, 9));
+    let by_revision =
+        "--auto-compaction-mode revision --auto-compaction-retention 1000 --quota-backend-bytes -1";
+    assert_eq!(kept(by_revision), (u64::MAX, Some(1000), usize::MAX));
+}
+
+#[test]
+fn the_root_password_of_other_images_gets_a_warning_without_its_value() {
+    let ignored = planned("ETCD_ROOT_PASSWORD=secret").2.concat();
+    assert!(ignored.contains("auth enable") && !ignored.contains("secret"), "{ignored}");
+}
+
+#[test]
 fn long_names_stay_different() {
     let [a, b] =
         ["a", "b"].map(|end| planned(&format!("--name {}{end}", "ö".repeat(40))).0.node_name);
@@ -301,15 +320,14 @@ fn an_error_names_the_flag_and_the_remedy() {
         ("--debug true", "\"true\" is not a flag"),
         ("--debug=maybe", "--debug: \"maybe\" is neither"),
         ("ETCD_NAME=a --name b", "--name and ETCD_NAME differ"),
-        ("ETCD_ROOT_PASSWORD=a", "ETCD_ROOT_PASSWORD is not supported"),
         ("MOKV_TLS_CLIENT_CERT_AUTH=true", "MOKV_TLS_CLIENT_CERT_AUTH: it has no effect"),
         (
             "--config-file f.yaml --client-cert-auth",
             "--client-cert-auth has no effect beside f.yaml",
         ),
-        ("--force-new-cluster", "--force-new-cluster is not supported: save"),
         ("ETCD_DISCOVERY_SRV=a", "ETCD_DISCOVERY_SRV is not supported"),
-        ("--auth-token jwt,pub-key=a", "--auth-token: only `simple`"),
+        ("--auth-token oauth", "--auth-token: \"oauth\" is not simple or jwt"),
+        ("--auth-token jwt,RS256", "--auth-token: \"RS256\" is not NAME=VALUE"),
         (
             "--listen-client-urls 127.0.0.1:1",
             "--listen-client-urls: \"127.0.0.1:1\" is not http://",

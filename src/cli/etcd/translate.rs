@@ -10,17 +10,24 @@ use crate::cli::config::{self, Given, Layer, Resolved};
 use crate::cli::values;
 use crate::server::preflight::Check;
 use crate::server::{
-    Address, FlagNames, ListenAddr, LogFormat, MAX_NODE_NAME_BYTES, Network, Scheme, Services,
-    Settings,
+    Address, FlagNames, ListenAddr, LogFormat, MAX_NODE_NAME_BYTES, Network, Retention, Scheme,
+    Services, Settings,
 };
 
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
+/// The default of `--quota-backend-bytes`.
+const QUOTA_BYTES: usize = 2 << 30;
 /// The value with which sample files say that the member is alone, whatever its name.
 const DEFAULT_CLUSTER: &str = "default=http://localhost:2380";
 
 /// The flags that mean the same as a setting with their name.
-const SAME: [&str; 10] = [
+const SAME: [&str; 15] = [
+    "force-new-cluster",
+    "max-txn-ops",
+    "max-request-bytes",
+    "etcd-monitoring",
+    "auth-token",
     "data-dir",
     "host-whitelist",
     "auth-token-ttl",
@@ -80,25 +87,28 @@ pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<P
     for (setting, given) in SAME.iter().filter_map(|name| Some((*name, flags.get(name)?))) {
         match (setting, given.text.parse::<u64>()) {
             // etcd takes its default in place of these.
-            ("auth-token-ttl", Ok(0)) | ("bcrypt-cost", Ok(..4 | 32..)) => {
-                it.ignored.push(given.origin.clone())
-            }
+            ("auth-token-ttl" | "max-txn-ops" | "max-request-bytes", Ok(0))
+            | ("bcrypt-cost", Ok(..4 | 32..)) => it.ignored.push(given.origin.clone()),
             _ => drop(it.layer.insert(setting, given.clone())),
         }
     }
     it.clients()?;
-    it.peers(name)?;
-    let mut defaults = Settings {
+    let listed = it.peers(name)?;
+    let defaults = Settings {
         data_dir: default_dir.text.clone().into(),
         // etcd removes a member only on request, and down to the last.
         dead_server_timeout_ms: 0,
         min_voters: 1,
+        listed,
+        is_managed: true,
+        retention: retention(flags)?,
+        etcd_monitoring: true,
         flag_names: FLAG_NAMES,
         log_format: LogFormat::Json,
         network: std::mem::take(&mut it.network),
         ..Settings::default()
     };
-    it.times(&mut defaults)?;
+    it.times()?;
     let log_output = it.logging()?;
     let variable = |name: &str| env.iter().find(|it| it.0 == name).map(|it| it.1.clone());
     let Resolved { mut settings, warnings, .. } =
@@ -128,13 +138,7 @@ impl Translation<'_> {
                 Effect::Mapped | Effect::Security | Effect::Refused(_) => {}
             }
         }
-        match self.flags.get("auth-token").filter(|given| given.text != "simple") {
-            Some(_) => Err(self.flags.fault(
-                "auth-token",
-                "only `simple` is supported, whose tokens work on every member; remove the flag",
-            )),
-            None => Ok(()),
-        }
+        Ok(())
     }
 
     /// Returns the addresses of the URLs of a flag. One with both schemes takes either.
@@ -190,8 +194,9 @@ impl Translation<'_> {
         Ok(())
     }
 
-    /// Sets the listeners for peers, their TLS, and the addresses of all members.
-    fn peers(&mut self, name: &str) -> Result<(), String> {
+    /// Sets the listeners for peers, their TLS, and the addresses of all members. Returns the names
+    /// and URLs of the others.
+    fn peers(&mut self, name: &str) -> Result<Vec<(String, Vec<String>)>, String> {
         const ADVERTISE: &str = "initial-advertise-peer-urls";
         let flags = self.flags;
         let listening = Url::list_or(flags, "listen-peer-urls", PEER_PORT)?;
@@ -224,9 +229,17 @@ impl Translation<'_> {
         self.set("bind-addr", flag, Url { port, ..own.clone() }.to_peer_addr());
         let urls = [&advertised, &listed, &listening].into_iter().find(|urls| urls.contains(&own));
         self.network.peer_urls = with_first(&own, urls.unwrap_or(&all));
+        if !members.is_empty()
+            && !listed.iter().any(|url| urls.is_some_and(|urls| urls.contains(url)))
+        {
+            // The others have reserved this member's seat under that URL.
+            self.network.peer_urls.extend(Url::best(&listed).map(Url::to_string));
+        }
         let seeds = members.iter().filter_map(|(_, urls)| Url::best(urls)).map(Url::to_peer_addr);
         self.set("start-join-addrs", "initial-cluster", seeds.collect::<Vec<_>>().join(","));
-        self.bootstrap(members.len() + 1)
+        self.bootstrap(members.len() + 1)?;
+        let texts = |urls: &[Url]| urls.iter().map(Url::to_string).collect();
+        Ok(members.iter().map(|(name, urls)| (node_name(name), texts(urls))).collect())
     }
 
     /// Sets the listeners for peers and their TLS. `all` are the peer URLs of all members.
@@ -265,42 +278,15 @@ impl Translation<'_> {
         Ok(())
     }
 
-    fn times(&mut self, settings: &mut Settings) -> Result<(), String> {
-        const RETENTION: &str = "auto-compaction-retention";
-        let flags = self.flags;
-        // Zero means the default. A number without a unit gets `unit`.
-        let milliseconds = |name, unit| {
-            let Some(Given { text, .. }) = flags.get(name) else { return Ok(None) };
-            if text.trim_end_matches(char::is_alphabetic) == "0"
-                || values::duration(text).is_some_and(|it| it.is_zero())
-            {
-                return Ok(None);
-            }
-            let unit = if text.bytes().all(|byte| byte.is_ascii_digit()) { unit } else { "" };
-            let time = values::time_limit(&format!("{text}{unit}"));
-            let time = time.map_err(|problem| flags.fault(name, problem))?;
-            Ok::<_, String>(Some((time.as_millis() as u64).max(1)))
-        };
+    fn times(&mut self) -> Result<(), String> {
         for (name, unit) in [
             ("watch-progress-notify-interval", ""),
             ("corrupt-check-time", ""),
             ("heartbeat-interval", "ms"),
             ("election-timeout", "ms"),
         ] {
-            if let Some(ms) = milliseconds(name, unit)? {
+            if let Some(ms) = milliseconds(self.flags, name, unit)? {
                 self.set(name, name, format!("{ms}ms"));
-            }
-        }
-        match flags.get("auto-compaction-mode").map(|given| &*given.text) {
-            None | Some("periodic") => {
-                settings.history_ms = milliseconds(RETENTION, "h")?.unwrap_or(settings.history_ms);
-            }
-            Some("revision") => {
-                self.ignored.extend(flags.get(RETENTION).map(|it| it.origin.clone()))
-            }
-            Some(text) => {
-                let problem = format!("{text:?} is not periodic or revision");
-                return Err(flags.fault("auto-compaction-mode", problem));
             }
         }
         Ok(())
@@ -330,6 +316,45 @@ impl Translation<'_> {
         // systemd passes stderr on to the journal.
         Ok(first.filter(|it| !matches!(&**it, "default" | "stderr" | "systemd/journal")))
     }
+}
+
+/// Returns the time of a flag, unless that is zero. A number without a unit gets `unit`.
+fn milliseconds(flags: &Flags, name: &str, unit: &str) -> Result<Option<u64>, String> {
+    let Some(Given { text, .. }) = flags.get(name) else { return Ok(None) };
+    if text.trim_end_matches(char::is_alphabetic) == "0"
+        || values::duration(text).is_some_and(|it| it.is_zero())
+    {
+        return Ok(None);
+    }
+    let unit = if text.bytes().all(|byte| byte.is_ascii_digit()) { unit } else { "" };
+    let time = values::time_limit(&format!("{text}{unit}"))
+        .map_err(|problem| flags.fault(name, problem))?;
+    Ok(Some((time.as_millis() as u64).max(1)))
+}
+
+fn retention(flags: &Flags) -> Result<Retention, String> {
+    const RETENTION: &str = "auto-compaction-retention";
+    let text = |name| flags.get(name).map(|given| &*given.text);
+    let (ms, revisions) = match (text("auto-compaction-mode"), text(RETENTION).map(str::parse)) {
+        (None | Some("periodic"), _) => (milliseconds(flags, RETENTION, "h")?, None),
+        (Some("revision"), Some(Ok(revisions @ 1..))) => (None, Some(revisions)),
+        // etcd counts the nanoseconds of a time as revisions.
+        (Some("revision"), _) => {
+            (None, milliseconds(flags, RETENTION, "h")?.map(|ms| ms.saturating_mul(1_000_000)))
+        }
+        (Some(mode), _) => {
+            return Err(flags
+                .fault("auto-compaction-mode", format!("{mode:?} is not periodic or revision")));
+        }
+    };
+    let spare_bytes = match text("quota-backend-bytes") {
+        // A negative quota is none.
+        Some(quota) if quota.starts_with('-') => usize::MAX,
+        quota => {
+            quota.and_then(|it| values::size(it).ok()).filter(|it| *it > 0).unwrap_or(QUOTA_BYTES)
+        }
+    };
+    Ok(Retention { ms: ms.unwrap_or(u64::MAX), revisions, min_bytes: 0, spare_bytes })
 }
 
 /// Returns the name of this member, and its former reading if that differs. A file whose

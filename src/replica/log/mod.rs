@@ -60,7 +60,7 @@ use thiserror::Error;
 
 use crate::raft::{ReadyNumber, SnapshotWrite};
 use crate::storage::{DiskOp, SnapshotSource, SnapshotWriteError, Storage};
-use crate::types::{ClusterId, Entry, HardState, Index, SnapshotMeta};
+use crate::types::{ClusterId, Entry, HardState, Index, Pledge, SnapshotMeta};
 
 /// The source of the snapshots written here. This server's own snapshot has a separate queue.
 const SOURCE: SnapshotSource = SnapshotSource::Received;
@@ -90,6 +90,8 @@ pub(super) enum LogRequest {
     /// Write the id of the cluster to enter. If this server creates the cluster, first write its
     /// first entry and term.
     Enter(ClusterId, Option<(Entry, HardState)>),
+    /// Write the pledge of a server without a cluster.
+    Pledge(Pledge),
 }
 
 /// The next step to execute.
@@ -112,6 +114,8 @@ pub(super) enum LogStep {
     SnapshotInstalled(SnapshotMeta),
     /// The cluster's id is durable. A cluster that this server created comes with its first entry.
     Entered(ClusterId, Option<(Entry, HardState)>),
+    /// A pledge is durable.
+    Pledged,
 }
 
 /// The reason why a snapshot from the leader was dropped.
@@ -150,6 +154,7 @@ enum Item {
     Truncate(Index),
     Repair,
     JoinCluster(ClusterId),
+    Pledge(Pledge),
     BeginSnapshot(Index),
     WriteSnapshot(SnapshotWrite),
     CheckSnapshot,
@@ -225,7 +230,10 @@ impl LogWriter {
     fn make_room(&self, storage: &mut Storage) -> Option<LogStep> {
         let truncation = self.queue.iter().find_map(|request| match request {
             LogRequest::Truncate(first_retained) => write(storage.truncate_before(*first_retained)),
-            LogRequest::Persist(_) | LogRequest::Repair | LogRequest::Enter(..) => None,
+            LogRequest::Persist(_)
+            | LogRequest::Repair
+            | LogRequest::Enter(..)
+            | LogRequest::Pledge(_) => None,
         });
         truncation.or_else(|| storage.prepare_spare().map(LogStep::PrepareSpare))
     }
@@ -238,6 +246,9 @@ impl LogWriter {
                 self.agenda.push_back(Item::Truncate(first_retained));
             }
             LogRequest::Repair => self.agenda.push_back(Item::Repair),
+            LogRequest::Pledge(pledge) => {
+                self.agenda.extend([Item::Pledge(pledge), Item::Step(LogStep::Pledged)])
+            }
             LogRequest::Enter(cluster, first) => {
                 let (entry, hard_state) = first.clone().unzip();
                 self.agenda.extend([
@@ -283,6 +294,7 @@ impl LogWriter {
             Item::Truncate(first_retained) => write(storage.truncate_before(first_retained)),
             Item::Repair => write(storage.repair()),
             Item::JoinCluster(cluster) => write(storage.join_cluster(cluster)),
+            Item::Pledge(pledge) => write(storage.store_pledge(pledge)),
             Item::BeginSnapshot(index) => write(storage.snapshot_begin(SOURCE, index)),
             Item::WriteSnapshot(chunk) => {
                 let index = chunk.meta.index;

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::codec::Decoder;
 use super::exchange::{Abort, RequestBody};
-use crate::service::{Budget, Error, Limits, Method, Mode, Permit};
+use crate::service::{Budget, Error, Limits, Method, Mode, Permit, TxnLimits};
 
 /// The memory of a decoded message beside its bytes.
 const MESSAGE_BYTES: usize = 128;
@@ -43,6 +43,9 @@ pub(super) struct RequestBudgets {
     pub(super) request_bytes: Budget,
     pub(super) buffer_bytes: Budget,
     pub(super) small_request_bytes: usize,
+    pub(super) txn: TxnLimits,
+    /// The bytes of the messages that were not reported to the metrics.
+    pub(super) received_bytes: usize,
     /// The work of decompressing and translating in this turn. Two kilobytes of gzip can hold the
     /// largest message.
     pub(super) work_bytes: usize,
@@ -198,8 +201,9 @@ impl<S: RequestBody> Body<S> {
         if let (Some(permit), Some(message)) = (&mut self.admission, &message)
             && self.decoder.translates()
         {
-            permit.charge(self.method.decoded_bytes(message.len(), Some(message)));
+            permit.charge(self.method.decoded_bytes(message.len(), Some(message), budgets.txn));
         }
+        budgets.received_bytes += message.as_ref().map_or(0, Bytes::len);
         Poll::Ready(Ok(message))
     }
 }

@@ -41,8 +41,7 @@ use super::slots::Usage;
 use super::streaming::{NextStep, Streaming};
 use super::{grpc, reply};
 use crate::service::{
-    Code, Encode, Error, Head, Input, Mode, Outcome, Output, Page, Permit, Request,
-    Response, Shape,
+    Code, Encode, Error, Head, Input, Mode, Outcome, Output, Page, Permit, Request, Response, Shape,
 };
 
 /// The size of the buffer that small responses are written into.
@@ -82,7 +81,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
     pub(super) fn new(port: Rc<Port<B>>, remote: Remote, accepted: Instant, waker: Waker) -> Self {
         Calls {
             remote,
-            credentials: CredentialReader::new(remote.user),
+            credentials: CredentialReader::new(remote.user, port.config.jwt.clone()),
             ready: ReadyStreams::new(waker.clone()),
             inbox: Inbox::new(waker),
             budgets: RequestBudgets {
@@ -90,6 +89,8 @@ impl<B: Backend, R: Responder> Calls<B, R> {
                 request_bytes: port.request_bytes.clone(),
                 buffer_bytes: port.buffer_bytes.clone(),
                 small_request_bytes: port.limits.small_request_bytes,
+                txn: port.limits.txn,
+                received_bytes: 0,
                 work_bytes: 0,
             },
             memory: CallMemory::new(&port.buffer_bytes, remote.origin),
@@ -189,7 +190,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         let mut call =
             Call { token: 0, options, began: self.now, deadline: None, id: None, page: None };
         self.begin(&mut call);
-        self.port.observer.call_began();
+        self.port.observer.call_began(options.method);
         let row = options.method.row();
         if !self.memory.admits(self.open_calls(), row.mode == Mode::Renew) {
             let error = Error::Overloaded("too many calls of this client are open");
@@ -200,9 +201,9 @@ impl<B: Backend, R: Responder> Calls<B, R> {
             Route::Metrics => return self.send_metrics(call, responder),
             _ => {}
         }
-        let body =
-            Body::new(body, options.method, options.codec.decoder(options.method, &head.headers));
-        let receiving = Receiving { call, body, responder };
+        let decoder = options.codec.decoder(options.method, self.budgets.txn, &head.headers);
+        let receiving =
+            Receiving { call, body: Body::new(body, options.method, decoder), responder };
         if row.shape == Shape::Duplex {
             self.open_duplex(receiving)
         } else {
@@ -346,7 +347,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         if self.is_draining && call.options.method.is_endless() {
             return Err(Error::ShuttingDown.into());
         }
-        Ok(call.options.method.decode(message)?)
+        Ok(call.options.method.decode(message, self.budgets.txn)?)
     }
 
     fn submit(&self, call: &mut Call, request: Request, permit: Option<Permit>) {
@@ -357,6 +358,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
             timeout_ms: call.deadline.map(|deadline| (deadline - self.now).as_millis() as u64),
             requires_leader: call.options.requires_leader,
             copies_values: call.options.codec == Codec::Json,
+            is_own_client: call.options.is_own_client,
         };
         let id = *call.id.insert(self.port.backend.router().open(&self.inbox, call.token, permit));
         self.port.backend.send(id, Input::Open(head, request));
@@ -435,7 +437,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
     }
 
     fn encode_whole(&mut self, response: &Response, bytes: usize) -> Bytes {
-        self.room_bytes -= bytes;
+        self.count_moved(bytes);
         if self.out.capacity() < bytes {
             self.out.reserve(bytes.max(ANSWER_BLOCK_BYTES));
         }
@@ -502,11 +504,17 @@ impl<B: Backend, R: Responder> Calls<B, R> {
             }
         };
         let moved_bytes = streaming.outflow.moved_bytes - moved_before;
-        self.room_bytes = self.room_bytes.saturating_sub(moved_bytes);
+        self.count_moved(moved_bytes);
         match polled {
             Poll::Pending => drop(self.sending.insert(call.token, sending)),
             Poll::Ready(end) => self.finish(*sending, end.map(drop)),
         }
+    }
+
+    /// Counts the bytes of a response, and those of the requests since the last one.
+    fn count_moved(&mut self, sent_bytes: usize) {
+        self.room_bytes = self.room_bytes.saturating_sub(sent_bytes);
+        self.port.observer.moved(std::mem::take(&mut self.budgets.received_bytes), sent_bytes);
     }
 
     /// Ends the open call `token`, in whichever table it is.

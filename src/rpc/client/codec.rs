@@ -9,7 +9,7 @@ use super::grpc::framing::{PREFIX_BYTES, put_prefix};
 use super::grpc::{self, GrpcDecoder};
 use super::json::{self, JsonDecoder, JsonEncoder};
 use super::reply;
-use crate::service::{Api, Encode, Error, Limits, Method, Response, Status};
+use crate::service::{Api, Encode, Error, Limits, Method, Response, Status, TxnLimits};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Codec {
@@ -30,10 +30,10 @@ pub(super) enum Encoder {
 }
 
 impl Codec {
-    pub(super) fn decoder(self, method: Method, headers: &HeaderMap) -> Decoder {
+    pub(super) fn decoder(self, method: Method, limits: TxnLimits, headers: &HeaderMap) -> Decoder {
         match self {
-            Codec::Grpc { is_gzip } => Decoder::Grpc(GrpcDecoder::new(method, is_gzip)),
-            Codec::Json => Decoder::Json(Box::new(JsonDecoder::new(method, headers))),
+            Codec::Grpc { is_gzip } => Decoder::Grpc(GrpcDecoder::new(method, limits, is_gzip)),
+            Codec::Json => Decoder::Json(Box::new(JsonDecoder::new(method, limits, headers))),
         }
     }
 

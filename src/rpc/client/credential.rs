@@ -1,52 +1,59 @@
 //! Reads the credential of a call from its headers.
 
-use http::HeaderMap;
-use http::header::AUTHORIZATION;
+use std::sync::Arc;
 
-use crate::service::Credential;
+use http::header::AUTHORIZATION;
+use http::{HeaderMap, HeaderValue};
+
+use crate::service::{Credential, Jwt};
 use crate::types::NameHash;
 
-/// Reads the credentials of the gRPC calls of one connection.
+/// Reads the credentials of the calls of one connection.
 pub(super) struct CredentialReader {
     /// The common name of the client's certificate.
     name: Option<NameHash>,
+    jwt: Option<Arc<Jwt>>,
     /// The last token, and its text. Most calls repeat it.
     last: Option<(Box<[u8]>, Credential)>,
 }
 
 impl CredentialReader {
-    pub(super) fn new(name: Option<NameHash>) -> CredentialReader {
-        CredentialReader { name, last: None }
+    pub(super) fn new(name: Option<NameHash>, jwt: Option<Arc<Jwt>>) -> CredentialReader {
+        CredentialReader { name, jwt, last: None }
     }
 
-    /// Returns the credential of a call. A token wins over the common name.
+    /// Returns the credential of a gRPC call. A token wins over the common name.
     pub(super) fn read(&mut self, headers: &HeaderMap) -> Credential {
         // A call has few headers. Comparing their names is faster than hashing one.
         let token = headers.iter().find(|(name, _)| name.as_str() == "token").map(|it| it.1);
-        let Some(text) = token.or_else(|| headers.get(AUTHORIZATION)).map(|it| it.as_bytes())
-        else {
+        let Some(token) = token.or_else(|| headers.get(AUTHORIZATION)) else {
             // A gateway in front of this server would lend its certificate to all its clients.
             let name = self.name.filter(|_| !headers.contains_key("grpcgateway-accept"));
             return name.map_or(Credential::None, Credential::Name);
         };
+        self.of_token(token)
+    }
+
+    /// Returns the credential of a call of the gateway. A certificate never counts: a browser sends it
+    /// for any page.
+    pub(super) fn read_http(&mut self, headers: &HeaderMap) -> Credential {
+        let token = headers.get("grpc-metadata-token").or_else(|| headers.get(AUTHORIZATION));
+        token.map_or(Credential::None, |token| self.of_token(token))
+    }
+
+    fn of_token(&mut self, token: &HeaderValue) -> Credential {
+        let text = token.as_bytes();
         if let Some((last, credential)) = &self.last
             && **last == *text
         {
             return *credential;
         }
-        let credential = Credential::of_header(text);
-        if let Credential::Token(_) = credential {
+        let credential = Credential::of_header(text, self.jwt.as_deref());
+        if !matches!(credential, Credential::Malformed) {
             self.last = Some((text.into(), credential));
         }
         credential
     }
-}
-
-/// Returns the credential of a call of the gateway. A certificate never counts: a browser sends it
-/// for any page.
-pub(super) fn of_http(headers: &HeaderMap) -> Credential {
-    let value = headers.get("grpc-metadata-token").or_else(|| headers.get(AUTHORIZATION));
-    value.map_or(Credential::None, |value| Credential::of_header(value.as_bytes()))
 }
 
 #[cfg(test)]
@@ -55,7 +62,7 @@ mod tests {
 
     #[test]
     fn a_call_has_its_own_token_or_else_the_name_of_its_connection() {
-        let mut reader = CredentialReader::new(Some(NameHash::of("alice")));
+        let mut reader = CredentialReader::new(Some(NameHash::of("alice")), None);
         let mut read = |name: &'static str, value: &str| {
             let header = (name.parse().unwrap(), value.parse().unwrap());
             reader.read(&HeaderMap::from_iter([header]))

@@ -18,7 +18,10 @@ pub trait Observer: 'static {
     fn connections_changed(&self, change: i64);
 
     /// Notes that a call was accepted.
-    fn call_began(&self);
+    fn call_began(&self, method: Method);
+
+    /// Notes the bytes of requests and of responses.
+    fn moved(&self, _received_bytes: usize, _sent_bytes: usize) {}
 
     /// Notes that a call ended, `took` after its head was read: its response was handed to HTTP,
     /// or its client had cancelled it or disconnected.

@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 use super::observe::Observer;
 use crate::rpc::stream::{Scheme, Stream};
 use crate::rpc::tls::Tls;
-use crate::service::{Access, Budget, Limits};
+use crate::service::{Access, Budget, Jwt, Limits};
 use crate::types::NameHash;
 
 /// The settings that all listeners share.
@@ -21,6 +21,8 @@ pub struct PortConfig {
     pub hosts: Vec<String>,
     /// Serves the files of the console wherever the gateway is served.
     pub has_console: bool,
+    /// The keys that verify JWTs.
+    pub jwt: Option<Arc<Jwt>>,
 }
 
 /// What one listener serves, beside the health pages.

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::CONTENT_TYPE;
+use http::header::{CONTENT_TYPE, USER_AGENT};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, Method as Verb, Response, StatusCode, Version};
 
 use super::browser::{is_cross_origin, is_misdirected};
 use super::codec::Codec;
-use super::credential::{self, CredentialReader};
+use super::credential::CredentialReader;
 use super::port::{PortConfig, Remote};
 use super::reply::{self, TEXT};
 use super::timeout::parse_timeout;
@@ -38,6 +38,7 @@ pub(super) struct CallOptions {
     pub(super) timeout: Option<Duration>,
     pub(super) requires_leader: bool,
     pub(super) credential: Credential,
+    pub(super) is_own_client: bool,
 }
 
 impl CallOptions {
@@ -48,6 +49,7 @@ impl CallOptions {
         timeout: None,
         requires_leader: false,
         credential: Credential::Server,
+        is_own_client: false,
     };
 }
 
@@ -65,7 +67,7 @@ pub(super) fn route(
             Err(error) => grpc::failure(&error.status(Api::Native)),
         }
     } else if !serves_grpc || Method::by_path(head.uri.path()).is_none() {
-        return of_http(head, remote, config);
+        return of_http(head, remote, config, credentials);
     } else if head.method == Verb::POST {
         reply::whole(StatusCode::UNSUPPORTED_MEDIA_TYPE, TEXT, "")
     } else {
@@ -100,11 +102,23 @@ fn of_grpc(head: &Parts, credentials: &mut CredentialReader) -> Result<CallOptio
         timeout: timeout(headers)?,
         requires_leader: headers.get(HAS_LEADER).is_some_and(|value| value == "true"),
         credential: credentials.read(headers),
+        is_own_client: method == Method::Snapshot && is_tonic(headers),
     })
 }
 
+/// Returns whether the client may be mökv's. Its releases send only the name of their library.
+fn is_tonic(headers: &HeaderMap) -> bool {
+    let agent = headers.get(USER_AGENT).and_then(|value| value.to_str().ok());
+    agent.is_some_and(|agent| agent.starts_with("tonic/"))
+}
+
 #[cold]
-fn of_http(head: &Parts, remote: &Remote, config: &PortConfig) -> Route {
+fn of_http(
+    head: &Parts,
+    remote: &Remote,
+    config: &PortConfig,
+    credentials: &mut CredentialReader,
+) -> Route {
     let (Parts { method: verb, uri, headers, .. }, services) = (head, remote.services);
     let is_misdirected = is_misdirected(headers, remote.is_encrypted, &config.hosts);
     let has_console = config.has_console && services.gateway && !is_misdirected;
@@ -125,7 +139,7 @@ fn of_http(head: &Parts, remote: &Remote, config: &PortConfig) -> Route {
         // Load balancers check a server with it. No header allows another origin.
         return Route::Static(Box::new(reply::whole(StatusCode::OK, TEXT, "")));
     } else if let Some(path) = path.filter(|_| services.gateway) {
-        match of_gateway(path, head) {
+        match of_gateway(path, head, credentials) {
             Ok(options) => return Route::Call(options),
             Err((code, message)) => json::failure(code, &message),
         }
@@ -142,7 +156,11 @@ fn of_http(head: &Parts, remote: &Remote, config: &PortConfig) -> Route {
     Route::Refusal(Box::new(refusal))
 }
 
-fn of_gateway(path: &str, head: &Parts) -> Result<CallOptions, (Code, String)> {
+fn of_gateway(
+    path: &str,
+    head: &Parts,
+    credentials: &mut CredentialReader,
+) -> Result<CallOptions, (Code, String)> {
     let method = Method::by_http_path(path).ok_or((Code::NotFound, "Not Found".to_owned()))?;
     if head.method != Verb::POST {
         return Err((Code::Unimplemented, "Method Not Allowed".to_owned()));
@@ -154,7 +172,8 @@ fn of_gateway(path: &str, head: &Parts) -> Result<CallOptions, (Code, String)> {
         // In etcd's gateway, zero means no deadline.
         timeout: timeout.filter(|it| !it.is_zero()),
         requires_leader: head.headers.get("grpc-metadata-hasleader").is_some_and(|it| it == "true"),
-        credential: credential::of_http(&head.headers),
+        credential: credentials.read_http(&head.headers),
+        is_own_client: false,
     })
 }
 
@@ -185,7 +204,7 @@ mod tests {
         let remote = Remote { origin, services, access: Access::Client, user: None, is_encrypted };
         let config = PortConfig { hosts: vec!["*".to_owned()], ..PortConfig::default() };
         let head = request.body(()).unwrap().into_parts().0;
-        match route(&head, &remote, &config, &mut CredentialReader::new(None)) {
+        match route(&head, &remote, &config, &mut CredentialReader::new(None, None)) {
             Route::Call(options) => Ok(options),
             Route::Refusal(it) => {
                 let code = it.headers().get("grpc-status").map_or("-", |it| it.to_str().unwrap());

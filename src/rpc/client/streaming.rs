@@ -48,7 +48,7 @@ impl<R: Responder> Streaming<R> {
                 let mut decoded = Vec::with_capacity(messages.len());
                 let result = messages
                     .into_iter()
-                    .try_for_each(|it| method.decode(it).map(|it| decoded.push(it)));
+                    .try_for_each(|it| method.decode(it, budgets.txn).map(|it| decoded.push(it)));
                 match result {
                     Err(error) if !decoded.is_empty() => requests.failure = Some(error.into()),
                     result => result?,

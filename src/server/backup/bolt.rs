@@ -1,17 +1,6 @@
 //! Reads the buckets of a bbolt file, the database of etcd.
 //!
-//! The file is an array of pages. The first two describe the last two commits. A bucket is a B+ tree,
-//! and the values of the root bucket describe the others. Numbers are little-endian.
-//!
-//! ```text
-//!  page     id u64, kind u16, count u16, further pages u32, then one of:
-//!  meta     magic u32, version u32, page size u32, flags u32, root u64, sequence u64,
-//!           free list u64, pages u64, transaction u64, FNV-1a of these fields u64
-//!  branch   `count` times: offset u32, key length u32, child u64;                   the keys
-//!  leaf     `count` times: flags u32, offset u32, key length u32, value length u32; keys and values
-//!
-//!  bucket   root u64, sequence u64; if the root is 0, its only page follows
-//! ```
+//! `storage/bolt.rs` draws its layout.
 //!
 //! Only the first two pages have a checksum, so every number is checked before it is used. A cursor
 //! holds one path of its tree, and reads no more pages than the file has.
@@ -24,17 +13,8 @@ use std::io::{self, Read, Seek, SeekFrom};
 use bytes::{Buf, Bytes};
 use thiserror::Error;
 
-const MAGIC: u32 = 0xed0c_daed;
-const VERSION: u32 = 2;
-const BRANCH: u16 = 1;
-const LEAF: u16 = 2;
-/// The flag of a leaf's element whose value is a bucket.
-const BUCKET: u32 = 1;
+use crate::storage::bolt::{BRANCH, BUCKET, HEADER_BYTES, LEAF, MAGIC, META_BYTES, VERSION, fnv1a};
 
-/// The size of the header of a page, of an element, and of the header of a bucket.
-const HEADER_BYTES: usize = 16;
-/// The size of the fields of a meta page that its checksum covers.
-const META_BYTES: usize = 56;
 /// etcd uses the page size of its machine.
 const PAGE_SIZES: [u64; 5] = [4 << 10, 8 << 10, 16 << 10, 32 << 10, 64 << 10];
 /// The most bytes of a node. bbolt keeps up to four values in one, however large they are.
@@ -308,11 +288,6 @@ fn read_meta(
         return Err(BoltError::Page(page, "states an invalid page size"));
     }
     Ok(Meta { page_bytes: page_bytes.into(), root, pages, transaction })
-}
-
-fn fnv1a(bytes: &[u8]) -> u64 {
-    let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, step)
 }
 
 fn read_at(file: &mut (impl Read + Seek), offset: u64, bytes: &mut [u8]) -> io::Result<()> {

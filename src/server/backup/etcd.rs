@@ -13,11 +13,11 @@
 //!  authRoles  name                                          authpb.Role
 //! ```
 //!
-//! The bucket `key` is the history, in order. It is read twice: the first pass finds the present
-//! version of each key, and the second one returns those. No value stays in memory. The result is
-//! compacted to its revision: it has the present keys, and all changes of that revision for watches.
+//! The bucket `key` is the history, in order. It may still have what a compaction was to remove, and versions
+//! beyond mökv's limits. `history.rs` leaves those out.
 
-use std::collections::HashMap;
+pub mod directory;
+
 use std::fmt;
 use std::io::{self, Read, Seek};
 
@@ -28,12 +28,14 @@ use serde::Serialize;
 use thiserror::Error;
 
 use super::bolt::{Bolt, BoltError, Cursor};
-use super::{MAX_BUMPED_REVISION, PIECE_BYTES, Progress};
+use super::history::{Compaction, Parts, Survey};
+use super::{MAX_BUMPED_REVISION, PIECE_BYTES, Progress, Selected, selected};
 use crate::proto::authpb::{Role, User};
 use crate::proto::mvccpb::KeyValue;
-use crate::service::Limits;
+use crate::server::ServeError;
+use crate::service::{LeaseRecord, Limits};
 use crate::storage::SnapshotPart;
-use crate::store::{Auth, MAX_AUTH_BYTES, Version};
+use crate::store::{Auth, MAX_AUTH_BYTES};
 use crate::types::{
     ClusterId, Format, HistoryStart, Lease, MAX_KEY_BYTES, MAX_TXN_BYTES, Revision, SnapshotMeta,
 };
@@ -44,10 +46,6 @@ const NEWEST: (u32, u32) = (3, 7);
 const SECTOR_BYTES: u64 = 512;
 /// The most leases of one part.
 const PART_LEASES: usize = 8 << 10;
-/// The memory of a key in the first pass, beside its bytes, while the table grows.
-const SCANNED_KEY_BYTES: usize = 160;
-/// The memory of a key in the indexes of a store.
-const INDEXED_KEY_BYTES: usize = 24;
 /// The most bytes of a key that an error shows.
 const SHOWN_KEY_BYTES: usize = 80;
 
@@ -83,9 +81,6 @@ pub enum ImportError {
     /// The data exceeds a limit.
     #[error("{0}")]
     Limit(String),
-    /// The second pass differs from the first.
-    #[error("the file changed while it was read; stop the program that writes it")]
-    Changed,
 }
 
 /// The contents of a file of etcd.
@@ -123,46 +118,21 @@ pub struct Import<R> {
     pub warnings: Vec<String>,
     /// The size of the file without its SHA-256.
     pub(super) bytes: u64,
-    /// The memory that the keys need in a store.
-    memory_bytes: usize,
-    /// The number of changes at `revision` that are no present version.
-    pub(super) last_events: u64,
+    pub(super) survey: Survey,
     pub(super) revision: u64,
-    /// The parts that were not returned, and that come before the items.
-    front: std::vec::IntoIter<SnapshotPart>,
-    /// The positions in the history of the present versions that were not returned, last first.
-    present: Vec<u64>,
-    /// The second pass. It is `None` after the footer.
+    /// A hash of the contents. Unlike that of the file, it is the same after each restore by `etcdutl`.
+    pub(super) origin: u64,
+    /// The parts that come before the items, and the number of those that were returned.
+    front: (Vec<SnapshotPart>, usize),
+    /// `None` after the footer.
     history: Option<History>,
 }
 
 /// A position in the bucket `key`.
 struct History {
     cursor: Cursor,
-    position: u64,
     /// The revision of the last record that was read.
     revision: u64,
-}
-
-/// The present version of a key, in the first pass.
-struct Present {
-    position: u64,
-    revision: u64,
-    value_bytes: u32,
-    /// The memory in a store, or 0 if the version is beyond the limits.
-    memory_bytes: u32,
-    lacks_lease: bool,
-}
-
-#[derive(Message)]
-struct LeaseRecord {
-    #[prost(int64, tag = "1")]
-    id: i64,
-    #[prost(int64, tag = "2")]
-    ttl_s: i64,
-    /// The time that was left at the last checkpoint, or 0.
-    #[prost(int64, tag = "3")]
-    left_s: i64,
 }
 
 impl<R: Read + Seek> Import<R> {
@@ -198,53 +168,44 @@ impl<R: Read + Seek> Import<R> {
         let mut contents = Contents { leases: leases.len() as u64, ..Contents::default() };
         let auth = read_auth(&mut bolt, &mut contents)?;
         let mut import = Import {
-            history: Some(History::open(&mut bolt)?),
             bolt,
             contents,
             warnings: warning.into_iter().chain(lost_commit).map(str::to_owned).collect(),
             bytes: len_bytes - len_bytes % SECTOR_BYTES,
-            memory_bytes: 0,
-            last_events: 0,
+            survey: Survey::new(compacted),
             // A compaction may have removed the last change.
             revision: compacted.max(1),
-            front: Vec::new().into_iter(),
-            present: Vec::new(),
+            origin: 0,
+            front: Default::default(),
+            history: None,
         };
-        let keys = import.find_keys(&leases, max_memory_bytes, progress)?;
-        import.accept(keys)?;
+        import.find_keys(max_memory_bytes, progress)?;
+        import.accept(&leases)?;
+        let numbers = [import.revision, compacted, auth.revision(), leases.len() as u64];
+        import.origin =
+            numbers.iter().fold(import.survey.hash.0, |hash, it| hash.rotate_left(16) ^ it);
         let leases = leases.chunks(PART_LEASES).map(|part| SnapshotPart::Leases(part.to_vec()));
         let auth = auth.parts().into_iter().map(SnapshotPart::Auth);
-        let front: Vec<_> =
-            [header(import.revision)].into_iter().chain(auth).chain(leases).collect();
-        import.front = front.into_iter();
+        let header = SnapshotPart::Header {
+            keys: import.survey.keys.len(),
+            cluster: ClusterId(0),
+            meta: SnapshotMeta::default(),
+            compacted: Some(HistoryStart { format: Format::LATEST, revision: Revision(compacted) }),
+        };
+        import.front.0 = [header].into_iter().chain(auth).chain(leases).collect();
         Ok(import)
     }
 
     /// Replays the history, without the values.
     fn find_keys(
         &mut self,
-        leases: &[Lease],
         max_memory_bytes: usize,
         progress: &impl Progress,
-    ) -> Result<HashMap<Box<[u8]>, Present>, ImportError> {
-        let mut history = History::open(&mut self.bolt)?;
-        let (mut keys, mut used_bytes, mut reported) = (HashMap::new(), 0, 0);
-        while let Some((position, item)) = history.next(&mut self.bolt)? {
-            let revision = item.mod_revision.cast_unsigned();
-            if revision > self.revision {
-                (self.revision, self.last_events) = (revision, 0);
-            }
-            self.last_events += u64::from(self.is_last_event(&item));
-            let key_bytes = item.key.len() + SCANNED_KEY_BYTES;
-            if item.version == 0 {
-                used_bytes -= keys.remove(&item.key[..]).map_or(0, |_| key_bytes);
-            } else if keys
-                .insert(item.key[..].into(), Present::of(&item, position, leases))
-                .is_none()
-            {
-                used_bytes += key_bytes;
-            }
-            if used_bytes > max_memory_bytes {
+    ) -> Result<(), ImportError> {
+        let (mut history, mut reported) = (History::open(&mut self.bolt)?, 0);
+        while let Some(item) = history.next(&mut self.bolt)? {
+            self.survey.add(&item);
+            if self.survey.table_bytes > max_memory_bytes {
                 return Err(ImportError::Limit(format!(
                     "the file is too large: its keys need more than {} MiB of memory; use a machine \
                      with more",
@@ -257,14 +218,13 @@ impl<R: Read + Seek> Import<R> {
                 reported = read_bytes;
             }
         }
-        if history.revision > self.revision {
-            (self.revision, self.last_events) = (history.revision, 0);
-        }
-        Ok(keys)
+        self.revision = self.revision.max(history.revision);
+        Ok(())
     }
 
     /// Checks the limits of the present keys. Earlier versions do not matter.
-    fn accept(&mut self, keys: HashMap<Box<[u8]>, Present>) -> Result<(), ImportError> {
+    fn accept(&mut self, leases: &[Lease]) -> Result<(), ImportError> {
+        let keys = &self.survey.keys;
         let excess = keys.iter().filter(|(_, present)| present.memory_bytes == 0);
         if let Some((key, present)) = excess.clone().min_by_key(|(key, _)| *key) {
             let (what, bytes, limit) = match key.len() > MAX_KEY_BYTES {
@@ -278,7 +238,9 @@ impl<R: Read + Seek> Import<R> {
                 excess.count()
             )));
         }
-        let orphans = keys.iter().filter(|(_, present)| present.lacks_lease).map(|(key, _)| key);
+        let lacks =
+            |lease: i64| lease != 0 && leases.binary_search_by_key(&lease, |it| it.id).is_err();
+        let orphans = keys.iter().filter(|(_, present)| lacks(present.lease)).map(|(key, _)| key);
         if let Some(key) = orphans.clone().min() {
             self.warnings.push(format!(
                 "key {} has a lease that does not exist, so it never expires, as in etcd (such keys: {})",
@@ -287,16 +249,7 @@ impl<R: Read + Seek> Import<R> {
             ));
         }
         self.contents.keys = keys.len() as u64;
-        self.last_events -= keys.values().filter(|it| it.revision == self.revision).count() as u64;
-        self.memory_bytes = keys.values().map(|present| present.memory_bytes as usize).sum();
-        self.present = keys.into_values().map(|present| present.position).collect();
-        self.present.sort_unstable_by(|a, b| b.cmp(a));
         Ok(())
-    }
-
-    /// Returns whether a watch from the last revision must get this change.
-    fn is_last_event(&self, item: &KeyValue) -> bool {
-        item.mod_revision.cast_unsigned() == self.revision && fits(item)
     }
 
     /// Checks that the keys fit in their share of a member's memory.
@@ -304,7 +257,7 @@ impl<R: Read + Seek> Import<R> {
     /// # Errors
     /// When they do not.
     pub fn check_memory(&self, limit_bytes: usize) -> Result<(), ImportError> {
-        let needed_bytes = self.memory_bytes.div_ceil(7) * 8;
+        let needed_bytes = self.survey.present_bytes().div_ceil(7) * 8;
         if needed_bytes <= limit_bytes {
             return Ok(());
         }
@@ -315,58 +268,63 @@ impl<R: Read + Seek> Import<R> {
             limit_bytes >> 20
         )))
     }
+}
 
-    /// Adds to the revision, before the first part is taken. No change has a raised revision.
-    pub(super) fn bump(&mut self, revisions: u64) {
-        self.revision += revisions;
-        self.front.as_mut_slice()[0] = header(self.revision);
-    }
-
-    /// Returns the number of bytes that the second pass has read.
-    pub(super) fn read_bytes(&self) -> u64 {
-        self.history.as_ref().map_or(self.bytes, |history| self.bolt.read_bytes(&history.cursor))
-    }
-
-    /// Returns the next part of the backup, or `None` after its footer.
+impl<R: Read + Seek + Send + 'static> Import<R> {
+    /// Returns the parts for a member with this memory limit. With a `bump`, the revision is raised and has
+    /// no history. `progress` gets the bytes that were read.
     ///
     /// # Errors
-    /// When the file cannot be read again.
-    pub fn next_part(&mut self) -> Result<Option<SnapshotPart>, ImportError> {
-        if let Some(part) = self.front.next() {
-            return Ok(Some(part));
+    /// When the keys do not fit, or the file cannot be read again.
+    pub fn select(
+        mut self,
+        limit_bytes: usize,
+        bump: u64,
+        progress: impl Fn(u64) + Send + 'static,
+    ) -> Result<Selected, ServeError> {
+        self.check_memory(limit_bytes)?;
+        let (survey, last) = (std::mem::take(&mut self.survey), self.revision + bump);
+        let first = if bump > 0 { last } else { survey.first_kept(limit_bytes) };
+        drop(survey);
+        let compaction = Compaction::plan(&mut self, first, last)?;
+        selected(self, Some(compaction), progress)
+    }
+}
+
+impl<R: Read + Seek> Parts for Import<R> {
+    fn rewind(&mut self) -> Result<(), ServeError> {
+        (self.front.1, self.history) = (0, Some(History::open(&mut self.bolt)?));
+        Ok(())
+    }
+
+    fn next_part(&mut self) -> Result<Option<SnapshotPart>, ServeError> {
+        if let Some(part) = self.front.0.get(self.front.1) {
+            self.front.1 += 1;
+            return Ok(Some(part.clone()));
         }
-        let Some(mut history) = self.history.take() else { return Ok(None) };
+        let Some(history) = &mut self.history else { return Ok(None) };
         let (mut items, start) = (Vec::new(), self.bolt.read_bytes(&history.cursor));
         while self.bolt.read_bytes(&history.cursor) < start + PIECE_BYTES
-            && let Some((position, item)) = history.next(&mut self.bolt)?
+            && let Some(item) = history.next(&mut self.bolt)?
         {
-            let is_present = self.present.pop_if(|next| *next == position).is_some();
-            if is_present && !fits(&item) || item.mod_revision.cast_unsigned() > self.revision {
-                return Err(ImportError::Changed);
-            }
-            if is_present || self.is_last_event(&item) {
-                items.push(item);
-            }
+            items.push(item);
         }
-        if items.is_empty() && self.bolt.read_bytes(&history.cursor) < start + PIECE_BYTES {
-            let footer = self.present.is_empty().then_some(Some(SnapshotPart::Footer));
-            return footer.ok_or(ImportError::Changed);
-        }
-        self.history = Some(history);
-        Ok(Some(SnapshotPart::Items(items)))
+        self.history.take_if(|_| items.is_empty());
+        Ok(Some(if items.is_empty() { SnapshotPart::Footer } else { SnapshotPart::Items(items) }))
+    }
+
+    fn read_bytes(&self) -> u64 {
+        self.history.as_ref().map_or(self.bytes, |history| self.bolt.read_bytes(&history.cursor))
     }
 }
 
 impl History {
     fn open(bolt: &mut Bolt<impl Read + Seek>) -> Result<History, ImportError> {
-        Ok(History { cursor: bucket(bolt, "key")?, position: 0, revision: 0 })
+        Ok(History { cursor: bucket(bolt, "key")?, revision: 0 })
     }
 
-    /// Returns the next change and its position. A delete has version 0.
-    fn next(
-        &mut self,
-        bolt: &mut Bolt<impl Read + Seek>,
-    ) -> Result<Option<(u64, KeyValue)>, ImportError> {
+    /// Returns the next change. A delete has version 0.
+    fn next(&mut self, bolt: &mut Bolt<impl Read + Seek>) -> Result<Option<KeyValue>, ImportError> {
         let (revision, is_delete, value) = loop {
             let Some((at, value)) = bolt.next(&mut self.cursor)? else { return Ok(None) };
             let (revision, is_delete) = read_revision(&at, "key")?;
@@ -392,44 +350,13 @@ impl History {
             }
             _ => return Err(ImportError::Record("key")),
         };
-        self.position += 1;
-        Ok(Some((self.position, item)))
-    }
-}
-
-impl Present {
-    fn of(item: &KeyValue, position: u64, leases: &[Lease]) -> Present {
-        let memory_bytes = fits(item).then(|| Version::from(item).memory_bytes());
-        Present {
-            position,
-            revision: item.mod_revision.cast_unsigned(),
-            value_bytes: item.value.len() as u32,
-            memory_bytes: memory_bytes.map_or(0, |bytes| (bytes + INDEXED_KEY_BYTES) as u32),
-            lacks_lease: item.lease != 0
-                && leases.binary_search_by_key(&item.lease, |lease| lease.id).is_err(),
-        }
+        Ok(Some(item))
     }
 }
 
 /// Opens a bucket. etcd creates all of them at its first start.
 fn bucket(bolt: &mut Bolt<impl Read + Seek>, name: &'static str) -> Result<Cursor, ImportError> {
     bolt.bucket(name)?.ok_or(ImportError::Foreign(name))
-}
-
-fn fits(item: &KeyValue) -> bool {
-    item.key.len() <= MAX_KEY_BYTES && item.value.len() <= MAX_TXN_BYTES
-}
-
-/// Returns the header of a store that is compacted to its revision.
-fn header(revision: u64) -> SnapshotPart {
-    // A store that was never written has no compaction.
-    let compacted = Revision(if revision > 1 { revision } else { 0 });
-    SnapshotPart::Header {
-        keys: 0,
-        cluster: ClusterId(0),
-        meta: SnapshotMeta { revision: Revision(revision), ..SnapshotMeta::default() },
-        compacted: Some(HistoryStart { format: Format::LATEST, revision: compacted }),
-    }
 }
 
 fn check_hash(

@@ -1,19 +1,21 @@
-//! Makes a backup from the data directory of a stopped server, which it only reads.
+//! Makes a backup without a running server: from a data directory, which it only reads, or from a backup
+//! in the other format.
 
 use std::io::Write;
 use std::path::Path;
 
 use bytes::Bytes;
 
+use super::{Progress, Verified};
 use crate::server::disk::StdDisk;
 use crate::server::startup::random_u64;
 use crate::server::{ServeError, memory, preflight};
-use crate::service::BackupEncoder;
+use crate::service::{BackupEncoder, BackupFile, EtcdEncoder};
 use crate::storage::{
     self, FileName, Finding, SEGMENT_BYTES, SnapshotEncoder, SnapshotPart, Storage,
     read_intact_parts, read_parts,
 };
-use crate::store::{Reader, Store};
+use crate::store::{Page, Reader, Store, Version};
 use crate::types::{ClusterId, Command, Entry, Format, Index, SnapshotMeta, UserId};
 
 /// The payload of one page of a view.
@@ -26,6 +28,14 @@ const PAGE_BYTES: usize = 1 << 20;
 /// When a server runs in the data directory, or its data is damaged.
 pub fn copy_stopped(data_dir: &Path, out: &mut impl Write) -> Result<(), ServeError> {
     let _lock = preflight::lock_to_read(data_dir).map_err(|failure| failure.to_string())?;
+    copy_locked(data_dir, out)
+}
+
+/// Does the same for a caller that has locked the directory.
+pub(in crate::server) fn copy_locked(
+    data_dir: &Path,
+    out: &mut impl Write,
+) -> Result<(), ServeError> {
     let disk = StdDisk::new(data_dir);
     let found = Storage::recover(&disk, SEGMENT_BYTES)?;
     let found = found.ok_or("no server has run in this data directory")?;
@@ -71,6 +81,56 @@ pub fn salvage(
     }
     entries.into_iter().try_for_each(|entry| state.apply(&entry))?;
     state.write(out)
+}
+
+/// Writes a backup of mökv as a snapshot of etcd, for which it holds all versions in memory, or the reverse.
+///
+/// # Errors
+/// When a file cannot be read or written.
+pub fn convert(
+    backup: Verified,
+    out: &mut impl Write,
+    progress: impl Progress,
+) -> Result<(), ServeError> {
+    let is_for_etcd = backup.summary.etcd.is_none();
+    let mut parts =
+        backup.select(usize::MAX, 0, move |_, done, total| progress("converting", done, total))?;
+    let Some(SnapshotPart::Header { cluster, meta, compacted, keys }) = parts.next().transpose()?
+    else {
+        unreachable!("a snapshot begins with its header");
+    };
+    let mut file = BackupFile::new(match is_for_etcd {
+        true => BackupEncoder::Etcd(
+            EtcdEncoder::new(&meta, compacted.map_or(meta.revision, |it| it.revision)).into(),
+        ),
+        false => BackupEncoder::Own(Some(
+            SnapshotEncoder::with_keys(cluster, &meta, compacted, keys).into(),
+        )),
+    });
+    for part in parts {
+        let mut page = Page::default();
+        match part? {
+            SnapshotPart::Items(items) => page.versions = items.iter().map(Version::from).collect(),
+            SnapshotPart::Leases(leases) => page.leases = leases,
+            SnapshotPart::Auth(part) => page.auth = Some(part.into()),
+            SnapshotPart::Header { .. } | SnapshotPart::Claims(_) => {}
+            SnapshotPart::Footer => page.is_last = true,
+        }
+        write_page(&mut file, page, out)?;
+    }
+    Ok(())
+}
+
+/// Adds a page to a file, and writes the bytes that follow from it.
+fn write_page(file: &mut BackupFile, page: Page, out: &mut impl Write) -> Result<(), ServeError> {
+    let is_last = page.is_last;
+    file.push(page);
+    loop {
+        std::iter::from_fn(|| file.take()).try_for_each(|piece| out.write_all(&piece))?;
+        if !is_last || !file.finish_some(PAGE_BYTES) {
+            return Ok(());
+        }
+    }
 }
 
 /// Copies recovered entries, which would keep whole segments in memory.
@@ -127,21 +187,17 @@ impl State {
     fn write(self, out: &mut impl Write) -> Result<(), ServeError> {
         let State { cluster, mut meta, mut store, .. } = self;
         meta.revision = store.revision();
-        let mut file = BackupEncoder::new(SnapshotEncoder::with_keys(
-            cluster,
-            &meta,
-            store.history_start(),
-            store.len(),
-        ));
+        let encoder =
+            SnapshotEncoder::with_keys(cluster, &meta, store.history_start(), store.len());
+        let mut file = BackupFile::new(BackupEncoder::Own(Some(encoder.into())));
         let mut view = store.open_snapshot(Reader::Server);
         loop {
             let page = store.next_page(&mut view, PAGE_BYTES).expect("the view is open");
-            file.push(&page).iter().try_for_each(|piece| out.write_all(piece))?;
-            if page.is_last {
-                break;
+            let is_last = page.is_last;
+            write_page(&mut file, page, out)?;
+            if is_last {
+                return Ok(());
             }
         }
-        file.finish().iter().try_for_each(|piece| out.write_all(piece))?;
-        Ok(())
     }
 }

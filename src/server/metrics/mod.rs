@@ -5,12 +5,14 @@
 //!  rpc       calls and connections      counted on each executor, published 4 times a second
 //!  replica   Raft, gossip and storage   read 4 times a second; actions counted when executed
 //!  system    process and disk space     measured at each scrape
+//!  etcd      the series of etcd         copied at each scrape, or counted beside the others
 //!  endpoint  the HTTP server
 //! ```
 //!
 //! The replica contains no metrics: they are derived from its status and its actions.
 
 mod endpoint;
+mod etcd;
 mod replica;
 mod rpc;
 mod system;
@@ -23,18 +25,21 @@ use prometheus::TextEncoder;
 use strum::VariantArray;
 
 pub(super) use endpoint::serve;
+pub(super) use etcd::PeerTally;
 pub(super) use rpc::RpcTally;
 pub(super) use table::Metrics;
 
 use crate::replica::Failure;
+use table::EtcdMetrics;
 
 /// The interval at which the executors' counts and the replica's status are published.
 pub(super) const PUBLISH_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Metrics {
     /// Creates the metrics of a server whose data is in `data_dir`.
-    pub(super) fn new(data_dir: &Path) -> Metrics {
-        let metrics = Metrics::register(data_dir);
+    pub(super) fn new(data_dir: &Path, has_etcd_series: bool) -> Metrics {
+        let etcd = has_etcd_series.then(EtcdMetrics::new);
+        let metrics = Metrics::register(data_dir.to_owned(), Default::default(), etcd);
         metrics.mokv_build_info.with_label_values(&[env!("CARGO_PKG_VERSION")]).set(1);
         metrics.set_start_time();
         // All series exist from the start: one that begins at 1 has no rate in Prometheus.
@@ -51,7 +56,12 @@ impl Metrics {
         self.measure_system();
         let families = {
             let _reading = self.gauges.lock().expect("no update of the gauges panics");
-            self.registry.gather()
+            let own = self.registry.gather();
+            let of_etcd = self.etcd.as_ref().map(|etcd| etcd.gather(&own)).unwrap_or_default();
+            own.into_iter()
+                .chain(of_etcd)
+                .filter(|it| !it.get_metric().is_empty())
+                .collect::<Vec<_>>()
         };
         TextEncoder::new().encode_to_string(&families)
     }
@@ -65,7 +75,7 @@ mod tests {
 
     #[test]
     fn a_new_server_has_every_kind_of_metric_with_its_help() {
-        let metrics = Arc::new(Metrics::new(&std::env::temp_dir()));
+        let metrics = Arc::new(Metrics::new(&std::env::temp_dir(), false));
         RpcTally::new(&metrics).publish();
         let text = metrics.text().expect("all metrics have values");
         for name in [

@@ -11,7 +11,7 @@ use crate::gossip::State;
 use crate::raft::{PeerStatus, Status};
 use crate::replica::{Action, Answer, Contents, Event, Failure, Integrity, Role, Slowness};
 use crate::service::{Service, WatchCounts};
-use crate::storage::DiskOp;
+use crate::storage::{BlockWrite, DiskOp, FileName};
 use crate::types::{Configuration, NodeId, Timing};
 
 /// A voter that has not answered the leader for this time counts as failed. This is many
@@ -65,13 +65,22 @@ impl Metrics {
             false => &self.mokv_raft_reads_failed_total,
         };
         counters.with_label_values(&[<&str>::from(failure)]).inc();
+        if let Some(etcd) = self.etcd.as_ref().filter(|_| is_write) {
+            etcd.etcd_server_proposals_failed_total.inc();
+        }
     }
 
-    /// Counts a durable write: of the log, of term and vote, or of the identity.
+    /// Counts a durable write (of the log, of term and vote, or of the identity), or one of a snapshot.
     pub(in crate::server) fn count_write(&self, op: &DiskOp, took: Duration) {
         if let DiskOp::WriteDurable(write) = op {
             self.mokv_wal_written_bytes_total.inc_by(write.padded_bytes as u64);
             self.mokv_wal_fsync_duration_seconds.observe(took.as_secs_f64());
+        } else if let (
+            Some(etcd),
+            DiskOp::Write(BlockWrite { file: FileName::SnapshotTemp(..), .. }),
+        ) = (&self.etcd, op)
+        {
+            etcd.etcd_disk_backend_commit_duration_seconds.observe(took.as_secs_f64());
         }
     }
 
@@ -84,6 +93,7 @@ impl Metrics {
         for role in Role::VARIANTS {
             self.mokv_raft_role.with_label_values(&[role]).set(i64::from(*role == status.role));
         }
+        self.etcd.iter().for_each(|etcd| etcd.observe(service, status.role));
         self.observe_term(status.term.0 as i64);
         self.mokv_raft_has_leader.set(i64::from(status.leader.is_some()));
         show(&self.mokv_raft_last_index, status.last_index.0);
@@ -236,7 +246,7 @@ mod tests {
 
     #[test]
     fn the_term_at_startup_is_not_counted_as_an_election() {
-        let metrics = Metrics::new(&std::env::temp_dir());
+        let metrics = Metrics::new(&std::env::temp_dir(), false);
         for term in [7, 7, 8, 10] {
             metrics.observe_term(term);
         }

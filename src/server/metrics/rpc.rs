@@ -12,6 +12,7 @@ use prometheus::local::{LocalHistogram, LocalIntCounter};
 use strum::VariantArray;
 
 use super::Metrics;
+use super::etcd::call_labels;
 use super::table::CALL_BOUNDS;
 use crate::replica::{Bucket, Traffic};
 use crate::rpc::client::{CallEnd, Observer};
@@ -29,6 +30,10 @@ pub(in crate::server) struct RpcTally {
     requests: Vec<Vec<(CallEnd, LocalIntCounter)>>,
     /// Indexed by the method. `None` for calls that last as long as the client wants.
     durations: Vec<Option<LocalHistogram>>,
+    /// Indexed by the method. `None` without etcd's series for it.
+    started: Vec<Option<LocalIntCounter>>,
+    /// The bytes that were received and sent since the last publication.
+    moved_bytes: Cell<(u64, u64)>,
     /// The change of the calls in flight since the last publication.
     in_flight: Cell<i64>,
 }
@@ -48,7 +53,19 @@ impl RpcTally {
                 || metrics.mokv_rpc_request_duration_seconds.with_label_values(&[method]);
             (!method.is_endless()).then(|| histogram().local())
         };
+        let started = |method: &Method| {
+            Some(
+                metrics
+                    .etcd
+                    .as_ref()?
+                    .grpc_server_started_total
+                    .with_label_values(&call_labels(*method)?)
+                    .local(),
+            )
+        };
         RpcTally {
+            started: Method::VARIANTS.iter().map(started).collect(),
+            moved_bytes: Cell::default(),
             metrics: Arc::clone(metrics),
             requests: Method::VARIANTS.iter().map(requests).collect(),
             durations: Method::VARIANTS.iter().map(duration).collect(),
@@ -61,6 +78,11 @@ impl RpcTally {
         self.requests.iter().flatten().for_each(|(_, counter)| counter.flush());
         self.durations.iter().flatten().for_each(LocalHistogram::flush);
         self.metrics.mokv_rpc_in_flight.add(self.in_flight.take());
+        self.started.iter().flatten().for_each(LocalIntCounter::flush);
+        if let (Some(etcd), (received, sent)) = (&self.metrics.etcd, self.moved_bytes.take()) {
+            etcd.etcd_network_client_grpc_received_bytes_total.inc_by(received);
+            etcd.etcd_network_client_grpc_sent_bytes_total.inc_by(sent);
+        }
     }
 }
 
@@ -98,8 +120,15 @@ impl Observer for RpcTally {
         self.metrics.mokv_rpc_connections.add(change);
     }
 
-    fn call_began(&self) {
+    fn moved(&self, received_bytes: usize, sent_bytes: usize) {
+        self.moved_bytes.update(|(received, sent)| {
+            (received + received_bytes as u64, sent + sent_bytes as u64)
+        });
+    }
+
+    fn call_began(&self, method: Method) {
         self.in_flight.update(|calls| calls + 1);
+        self.started[method as usize].iter().for_each(LocalIntCounter::inc);
     }
 
     fn call_ended(&self, method: Method, end: CallEnd, took: Duration) {
@@ -127,12 +156,12 @@ mod tests {
 
     #[test]
     fn the_counts_of_all_executors_are_summed() {
-        let metrics = Arc::new(Metrics::new(&std::env::temp_dir()));
+        let metrics = Arc::new(Metrics::new(&std::env::temp_dir(), false));
         let (one, two) = (RpcTally::new(&metrics), RpcTally::new(&metrics));
         for tally in [&one, &two, &two] {
-            tally.call_began();
+            tally.call_began(Method::Set);
             tally.call_ended(Method::Set, CallEnd::Succeeded, Duration::from_millis(2));
-            tally.call_began();
+            tally.call_began(Method::Set);
         }
         one.publish();
         two.publish();
@@ -145,7 +174,7 @@ mod tests {
 
     #[test]
     fn the_traffic_has_the_calls_of_keys_by_duration() {
-        let metrics = Arc::new(Metrics::new(&std::env::temp_dir()));
+        let metrics = Arc::new(Metrics::new(&std::env::temp_dir(), false));
         let tally = RpcTally::new(&metrics);
         for (method, ms) in
             [(Method::Set, 2), (Method::Txn, 2), (Method::Range, 60_000), (Method::Overview, 2)]

@@ -51,7 +51,7 @@ mod tests {
 
     #[test]
     fn a_process_has_used_memory_files_and_time() {
-        let metrics = Metrics::new(&std::env::temp_dir());
+        let metrics = Metrics::new(&std::env::temp_dir(), false);
         metrics.measure_system();
         let before = metrics.process_cpu_seconds_total.get();
         metrics.measure_system();

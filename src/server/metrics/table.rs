@@ -1,6 +1,6 @@
 //! Lists all metrics. docs/metrics.md has the same list for users.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Mutex;
 
 use prometheus::{
@@ -19,10 +19,13 @@ const FSYNC_BOUNDS: [f64; 16] = [
     0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5,
     1.0, 2.5, 5.0,
 ];
+/// In seconds. Gossip measures whole milliseconds.
+const ROUND_TRIP_BOUNDS: [f64; 12] =
+    [0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 4.096];
 /// In seconds. A snapshot takes long, because it leaves the disk to the log most of the time.
 const SNAPSHOT_BOUNDS: [f64; 10] = [0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0];
 
-/// Defines [`Metrics`] with a field for each metric. The name of the field is the name of the
+/// Defines a struct with a field for each metric. The name of the field is the name of the
 /// metric, and its doc comment is the help text.
 ///
 /// ```text
@@ -33,23 +36,20 @@ const SNAPSHOT_BOUNDS: [f64; 10] = [0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 6
 macro_rules! metrics {
     (@create $type:ident $options:ident) => { $type::with_opts($options) };
     (@create $type:ident $options:ident $labels:tt) => { $type::new($options, &$labels) };
-    ($(
+    ($(#[$about:meta])* $set:ident { $($(#[$note:meta])* $field:ident: $field_type:ty,)* } $(
         $(#[doc = $help:literal])+
         $name:ident: $type:ident $([$($label:literal),*])? $(in $bounds:ident)?,
     )+) => {
-        /// All metrics of this server.
-        pub(in crate::server) struct Metrics {
+        $(#[$about])*
+        pub(in crate::server) struct $set {
             $($(#[doc = $help])+ pub(in crate::server) $name: $type,)+
             pub(super) registry: Registry,
-            pub(super) data_dir: PathBuf,
-            /// Held while the gauges are updated or read: a scrape shows them at one moment.
-            pub(super) gauges: Mutex<()>,
+            $($(#[$note])* pub(super) $field: $field_type,)*
         }
 
-        impl Metrics {
-            /// Registers the metrics of a server whose data is in `data_dir`. An invalid or
-            /// duplicate name panics, so the first test finds it.
-            pub(super) fn register(data_dir: &Path) -> Metrics {
+        impl $set {
+            /// Registers the metrics. An invalid or duplicate name panics, so the first test finds it.
+            pub(super) fn register($($field: $field_type),*) -> $set {
                 let registry = Registry::new();
                 $(
                     let options = Opts::new(stringify!($name), concat!($($help),+).trim_start());
@@ -58,14 +58,21 @@ macro_rules! metrics {
                         .expect("the name and the labels of a metric are valid");
                     registry.register(Box::new($name.clone())).expect("each name is used once");
                 )+
-                let (data_dir, gauges) = (data_dir.to_owned(), Mutex::default());
-                Metrics { $($name,)+ registry, data_dir, gauges }
+                $set { $($name,)+ registry, $($field),* }
             }
         }
     };
 }
 
 metrics! {
+    /// All metrics of this server.
+    Metrics {
+        data_dir: PathBuf,
+        /// Held while the gauges are updated or read: a scrape shows them at one moment.
+        gauges: Mutex<()>,
+        etcd: Option<EtcdMetrics>,
+    }
+
     /// 1 for the server's current role
     mokv_raft_role: IntGaugeVec["role"],
     /// 1 if this server knows a leader
@@ -206,4 +213,38 @@ metrics! {
     process_open_fds: IntGauge,
     /// The most file descriptors it may have
     process_max_fds: IntGauge,
+}
+
+metrics! {
+    /// The series of etcd that are no [copies](super::etcd::COPIES) of others.
+    EtcdMetrics {}
+
+    /// 1 if this member leads
+    etcd_server_is_leader: IntGauge,
+    /// 1 if this member has no vote
+    etcd_server_is_learner: IntGauge,
+    /// The id of this member, always 1
+    etcd_server_id: IntGaugeVec["server_id"],
+    /// The version of etcd's API, always 1
+    etcd_server_version: IntGaugeVec["server_version"],
+    /// Writes of this server's clients that failed, or whose outcome is unknown
+    etcd_server_proposals_failed_total: IntCounter,
+    /// Writes of this server's clients that wait for their commit
+    etcd_server_proposals_pending: IntGauge,
+    /// Duration of each write of a piece of a snapshot
+    etcd_disk_backend_commit_duration_seconds: Histogram in FSYNC_BOUNDS,
+    /// Bytes of the requests of clients
+    etcd_network_client_grpc_received_bytes_total: IntCounter,
+    /// Bytes of the responses to clients
+    etcd_network_client_grpc_sent_bytes_total: IntCounter,
+    /// Bytes of the messages from a member
+    etcd_network_peer_received_bytes_total: IntCounterVec["From"],
+    /// Bytes of the messages to a member
+    etcd_network_peer_sent_bytes_total: IntCounterVec["To"],
+    /// Messages that were dropped because the link to a member was down or full
+    etcd_network_peer_sent_failures_total: IntCounterVec["To"],
+    /// Round trips of gossip's probes
+    etcd_network_peer_round_trip_time_seconds: HistogramVec["To"] in ROUND_TRIP_BOUNDS,
+    /// Calls that have begun
+    grpc_server_started_total: IntCounterVec["grpc_method", "grpc_service", "grpc_type"],
 }

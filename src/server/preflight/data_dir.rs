@@ -11,7 +11,8 @@ use std::time::Duration;
 use rustix::fs::{Access, access, statfs};
 
 use super::{Check, Settings, retry};
-use crate::server::disk;
+use crate::server::backup::etcd::directory::{self, EtcdData};
+use crate::server::{disk, marks};
 use crate::storage::FileName;
 
 const NAME: &str = "data directory";
@@ -34,6 +35,13 @@ pub fn has_data(dir: &Path) -> bool {
         matches!(name, Some(Identity | HardState | Segment(_) | Snapshot(_)))
     };
     dir.read_dir().map_or_else(|_| dir.is_dir(), |entries| entries.flatten().any(is_data))
+}
+
+/// Returns whether the server of `dir` needs no list of members to find its cluster.
+#[must_use]
+pub fn knows_members(dir: &Path) -> bool {
+    has_data(dir) && !dir.join(marks::RESTORED).exists()
+        || matches!(directory::inspect(dir), EtcdData::Restored(_))
 }
 
 /// Locks `dir` until the returned file is dropped, and creates `dir` if it does not exist.
@@ -85,18 +93,14 @@ pub(super) fn check(dir: &Path) -> [Check; 2] {
 /// Fails if the directory has data of etcd that was not imported. A server would start without it.
 pub(super) fn check_for_etcd(settings: &Settings) -> Option<Check> {
     let dir = &settings.data_dir;
-    let etcd_log = dir.join("member/wal");
-    if !(dir.join("member/snap/db").exists() || etcd_log.exists()) {
+    if directory::inspect(dir) != EtcdData::Used {
         return None;
     }
     if has_data(dir) {
-        let modified = |path: &Path| path.metadata().and_then(|it| it.modified()).ok();
-        let imported = modified(&dir.join(FileName::Identity.to_string()))?;
-        let written = etcd_log.read_dir().ok()?.flatten().filter_map(|it| modified(&it.path()));
         let finding = format!("etcd has written to {} since the import", dir.display());
         let fix = "to keep those writes, move all but `member` out of it and import again; to \
                    keep the data of mokv, move `member` out of it";
-        return (written.max()? > imported).then(|| Check::fail(NAME, finding, fix));
+        return Some(Check::fail(NAME, finding, fix));
     }
     let quoted = |word: &str| shlex::try_quote(word).map_or_else(|_| word.into(), String::from);
     let options = [
@@ -107,8 +111,7 @@ pub(super) fn check_for_etcd(settings: &Settings) -> Option<Check> {
     ]
     .map(|(flag, value)| format!("--{flag} {}", quoted(value)));
     let fix = format!(
-        "import it on one member only, because each import makes a cluster of its own, and start the \
-         others with empty directories: `etcdctl snapshot save etcd.db`, then `mokv snapshot restore \
+        "import it on one member, and start the others with empty directories: `etcdctl snapshot save etcd.db`, then `mokv snapshot restore \
          etcd.db {}`; docs/migrate.md shows how to import without a running etcd",
         options.join(" ")
     );

@@ -69,7 +69,7 @@ impl Solo {
 
     fn login(&mut self, name: &str, password: &str) -> Result<Credential, Error> {
         let response: pb::AuthenticateResponse = self.call(login(name, password))?;
-        Ok(Credential::of_header(response.token.as_bytes()))
+        Ok(Credential::of_header(response.token.as_bytes(), None))
     }
 
     fn range_as(&mut self, credential: Credential) -> Result<(), Error> {
@@ -104,12 +104,15 @@ fn a_token_ends_when_it_is_not_used_and_with_its_password_its_user_or_access_con
 fn a_token_with_any_change_is_refused() {
     let (mut solo, _) = guarded();
     let token = solo.call::<pb::AuthenticateResponse>(login("alice", "secret")).unwrap().token;
-    assert_eq!(solo.range_as(Credential::of_header(format!("Bearer {token}").as_bytes())), Ok(()));
+    assert_eq!(
+        solo.range_as(Credential::of_header(format!("Bearer {token}").as_bytes(), None)),
+        Ok(())
+    );
     for at in 0..token.len() {
         let mut changed = token.clone().into_bytes();
         changed[at] = if changed[at] == b'A' { b'Q' } else { b'A' };
         assert_eq!(
-            solo.range_as(Credential::of_header(&changed)),
+            solo.range_as(Credential::of_header(&changed, None)),
             refused(InvalidAuthToken),
             "{at}"
         );

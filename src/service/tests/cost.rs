@@ -7,7 +7,7 @@ use super::*;
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
-use crate::store::{MAX_ALL_OPERATIONS, StoreError, steps};
+use crate::store::{StoreError, steps};
 
 const TURN_KEYS: usize = 64;
 /// The most real steps for a unit of the meter. The count of a past revision checks 32 events for one.
@@ -402,21 +402,28 @@ fn a_request_is_decoded_within_the_memory_that_it_was_admitted_with() {
     // A group with a malformed transaction, which decoding skips.
     let group =
         [&[0x23, 0x12, 0x02, 0x22, 0x7f, 0x24][..], &empty(100_000).encode_to_vec()].concat();
-    let too_many = Err(StoreError::TooManyOperations.into());
+    let (too_many, limits) = (Err(StoreError::TooManyOperations.into()), TxnLimits::DEFAULT);
+    let urls = |count| {
+        pb::MemberAddRequest { peer_urls: vec![String::new(); count], is_learner: false }
+            .encode_to_vec()
+    };
     for (method, message, expected) in [
-        (Method::Txn, empty(MAX_ALL_OPERATIONS).encode_to_vec(), Ok(())),
+        (Method::Txn, empty(limits.all_operations()).encode_to_vec(), Ok(())),
         (Method::Txn, nested(empty(1)).encode_to_vec(), Ok(())),
         (Method::Txn, nested(empty(33)).encode_to_vec(), Ok(())),
         (Method::Txn, empty(100_000).encode_to_vec(), too_many.clone()),
         (Method::Txn, nested(nested(empty(30))).encode_to_vec(), too_many.clone()),
         (Method::Txn, group, too_many),
+        (Method::MemberAdd, urls(1000), Ok(())),
+        (Method::MemberAdd, urls(100_000), Err(crate::types::ChangeRefusal::InvalidUrls.into())),
         (Method::Watch, watch(1000), Ok(())),
         (Method::Watch, watch(1_000_000), Err(Error::RequestTooLarge)),
     ] {
-        let admitted = method.decoded_bytes(message.len(), Some(&message));
-        assert!(admitted <= method.decoded_bytes(message.len(), None));
+        let admitted = method.decoded_bytes(message.len(), Some(&message), limits);
+        assert!(admitted <= method.decoded_bytes(message.len(), None, limits));
         let (message, mut result) = (Bytes::from(message), Ok(()));
-        let used = allocation_counter::measure(|| result = method.decode(message).map(drop));
+        let used =
+            allocation_counter::measure(|| result = method.decode(message, limits).map(drop));
         assert_eq!(result, expected);
         assert!(used.bytes_max as usize <= 2 * admitted, "{} for {admitted}", used.bytes_max);
     }
@@ -432,8 +439,7 @@ fn only_the_requests_whose_elements_are_counted_have_repeated_fields() {
     for service in pool.services() {
         for declared in service.methods() {
             let method = Method::by_path(&format!("/{}/{}", service.full_name(), declared.name()));
-            // Its request is decoded without its fields.
-            if let Some(method) = method.filter(|method| *method != Method::MemberChange) {
+            if let Some(method) = method {
                 assert_eq!(
                     has_repeated(&declared.input()),
                     method.nesting().is_some(),

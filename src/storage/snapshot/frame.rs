@@ -7,7 +7,9 @@ use crate::storage::op::BLOCK_BYTES;
 use crate::types::{MAX_KEY_BYTES, MAX_TXN_BYTES};
 
 /// The maximum size of a frame, zeros included. It bounds the buffers of readers.
-pub const MAX_FRAME_BYTES: usize = 2 << 20;
+pub const MAX_FRAME_BYTES: usize = 9 << 20;
+/// The same for the first frame.
+pub(in crate::storage) const MAX_HEADER_BYTES: usize = 2 << 20;
 
 /// The payload size at which a frame of items is closed.
 pub(super) const FULL_PAYLOAD_BYTES: usize = 256 << 10;

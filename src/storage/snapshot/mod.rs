@@ -36,7 +36,7 @@
 //! ```
 //!
 //! The version is one more than the [`Format`](crate::types::Format) of the store. Version 2 has no
-//! leases and no users. Version 3 has no claims.
+//! leases and no users. Version 3 has no claims, no roster in its configuration, and no value above 1.5 MiB.
 //!
 //! `number` counts the frames from 0. `crc32` covers a frame from byte 4 to its payload's end and
 //! begins with the checksum of the frame before (the first one with 0). So each checksum covers all
@@ -57,6 +57,7 @@ pub use self::decoder::{
 pub(super) use self::decoder::{read_header, version_of};
 pub use self::encoder::SnapshotEncoder;
 pub use self::frame::MAX_FRAME_BYTES;
+pub(super) use self::frame::MAX_HEADER_BYTES;
 
 /// Single keys, without history.
 const FIRST_VERSION: u32 = 1;

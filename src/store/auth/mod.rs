@@ -76,6 +76,9 @@ pub enum AuthError {
     UserEmpty,
     #[error("etcdserver: invalid auth token")]
     InvalidAuthToken,
+    /// Users or roles have changed since a JWT was signed.
+    #[error("etcdserver: revision of auth store is old")]
+    OldAuthRevision,
     #[error("etcdserver: permission denied")]
     PermissionDenied,
     #[error("etcdserver: authentication failed, invalid user ID or password")]

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use flate2::bufread::MultiGzDecoder;
 
 use super::framing::{Announced, Assembler, FramingError, PREFIX_BYTES};
-use crate::service::{Error, Limits, Method, Mode, Shape};
+use crate::service::{Error, Method, Mode, Shape, TxnLimits};
 
 /// The most bytes to which gzip expands one.
 const MAX_INFLATION: usize = 1032;
@@ -16,6 +16,7 @@ const INFLATION_START_BYTES: usize = 16 << 10;
 /// See [`Decoder`](crate::rpc::client::codec::Decoder), which describes the methods.
 pub(in crate::rpc::client) struct GrpcDecoder {
     method: Method,
+    limits: TxnLimits,
     pub(in crate::rpc::client) is_gzip: bool,
     pub(in crate::rpc::client) assembler: Assembler,
     /// The prefix of the next message, as of the last call of `is_complete`.
@@ -23,15 +24,23 @@ pub(in crate::rpc::client) struct GrpcDecoder {
 }
 
 impl GrpcDecoder {
-    pub(in crate::rpc::client) fn new(method: Method, is_gzip: bool) -> GrpcDecoder {
-        GrpcDecoder { method, is_gzip, assembler: Assembler::default(), next: None }
+    pub(in crate::rpc::client) fn new(
+        method: Method,
+        limits: TxnLimits,
+        is_gzip: bool,
+    ) -> GrpcDecoder {
+        GrpcDecoder { method, limits, is_gzip, assembler: Assembler::default(), next: None }
     }
 
     pub(in crate::rpc::client) fn is_complete(&mut self, has_ended: bool) -> Result<bool, Error> {
         self.next = self.assembler.announced()?;
         let (buffered, needed) = (self.assembler.buffered_bytes(), self.framed_bytes());
         let is_only = self.method.row().shape != Shape::Duplex;
+        let max_bytes = self.limits.message_bytes();
         let fault = match self.next {
+            Some(next) if next.bytes > max_bytes => {
+                return Err(Error::MessageTooLarge(next.bytes, max_bytes));
+            }
             _ if is_only && buffered > needed => FramingError::Surplus,
             Some(next) if next.is_compressed && !self.is_gzip => FramingError::Compressed,
             _ if buffered >= needed => return Ok(has_ended || !is_only),
@@ -46,11 +55,13 @@ impl GrpcDecoder {
         let Some(Announced { bytes, is_compressed }) = self.next else { return 0 };
         match self.assembler.peek(bytes) {
             _ if is_compressed && self.is_renewal() => bytes,
-            _ if is_compressed => self
-                .method
-                .decoded_bytes(Limits::MAX_MESSAGE_BYTES.min(bytes * MAX_INFLATION), None),
+            _ if is_compressed => self.method.decoded_bytes(
+                self.limits.message_bytes().min(bytes * MAX_INFLATION),
+                None,
+                self.limits,
+            ),
             None if bytes <= small_bytes => bytes,
-            message => self.method.decoded_bytes(bytes, message),
+            message => self.method.decoded_bytes(bytes, message, self.limits),
         }
     }
 
@@ -73,14 +84,14 @@ impl GrpcDecoder {
         else {
             return Ok(message);
         };
-        let max_bytes = if self.is_renewal() { small_bytes } else { Limits::MAX_MESSAGE_BYTES };
+        let max_bytes = if self.is_renewal() { small_bytes } else { self.limits.message_bytes() };
         let mut message = Vec::new();
         let result =
             MultiGzDecoder::new(&**compressed).take(max_bytes as u64 + 1).read_to_end(&mut message);
         *work_bytes += message.len().max(INFLATION_START_BYTES);
         result.map_err(|error| Error::MalformedMessage(format!("gzip: {error}")))?;
         if message.len() > max_bytes {
-            return Err(Error::MessageTooLarge(message.len()));
+            return Err(Error::MessageTooLarge(message.len(), max_bytes));
         }
         Ok(Some(message.into_boxed_slice().into()))
     }

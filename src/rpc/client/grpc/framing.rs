@@ -12,7 +12,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use thiserror::Error;
 
-use crate::service::{self, Limits};
+use crate::service;
 
 /// The length of the prefix of each message.
 pub(in crate::rpc::client) const PREFIX_BYTES: usize = 5;
@@ -27,9 +27,6 @@ pub(in crate::rpc::client) struct Announced {
 /// The reason why a request body is invalid.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub(in crate::rpc::client) enum FramingError {
-    /// The length in the prefix is over [`Limits::MAX_MESSAGE_BYTES`]. The message was not read.
-    #[error("the message has {0} bytes")]
-    TooLarge(usize),
     /// The compressed flag is set, but the call has no `grpc-encoding`.
     #[error("the message is marked compressed, and the call names no grpc-encoding")]
     Compressed,
@@ -49,10 +46,7 @@ pub(in crate::rpc::client) enum FramingError {
 
 impl From<FramingError> for service::Error {
     fn from(error: FramingError) -> service::Error {
-        match error {
-            FramingError::TooLarge(bytes) => service::Error::MessageTooLarge(bytes),
-            other => service::Error::ProtocolViolation(other.to_string()),
-        }
+        service::Error::ProtocolViolation(error.to_string())
     }
 }
 
@@ -137,12 +131,7 @@ impl Assembler {
             flag @ (0 | 1) => flag == 1,
             flag => return Err(FramingError::Flag(flag)),
         };
-        let length = bytes.get_u32() as usize;
-        if length > Limits::MAX_MESSAGE_BYTES {
-            Err(FramingError::TooLarge(length))
-        } else {
-            Ok(Some(Announced { bytes: length, is_compressed }))
-        }
+        Ok(Some(Announced { bytes: bytes.get_u32() as usize, is_compressed }))
     }
 }
 
@@ -180,13 +169,6 @@ mod tests {
         assert_eq!(message, "hello");
         assert_eq!(message.as_ptr(), body[PREFIX_BYTES..].as_ptr());
         assert_eq!(assembler.buffered_bytes(), 0);
-    }
-
-    #[test]
-    fn a_length_over_the_limit_is_refused_before_the_message_arrives() {
-        let mut assembler = Assembler::default();
-        assembler.push(Bytes::from_static(&[0, 0xff, 0xff, 0xff, 0xff]));
-        assert_eq!(assembler.next_message(), Err(FramingError::TooLarge(0xffff_ffff)));
     }
 
     #[test]

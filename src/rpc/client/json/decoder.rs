@@ -8,12 +8,11 @@ use prost_reflect::{DeserializeOptions, DynamicMessage, Kind};
 use serde_json::Value;
 
 use super::schema::describe;
-use crate::service::{Error, Limits, Method, Shape};
+use crate::service::{Error, Method, Shape, TxnLimits};
 
-/// The largest message as JSON. Base64 adds a third.
-const MAX_JSON_BYTES: usize = Limits::MAX_MESSAGE_BYTES / 2 * 3;
-/// The most values in a message. A parsed value needs far more memory than its text.
-const MAX_VALUES: usize = 32 << 10;
+/// The most values in a message, for each operation that it may have. A parsed value needs far more
+/// memory than its text.
+const VALUES_PER_OPERATION: usize = 32;
 /// The work of translating a message, in bytes that could be decompressed in that time: for each
 /// byte, and for the message.
 const WORK: (usize, usize) = (4, 4 << 10);
@@ -21,6 +20,7 @@ const WORK: (usize, usize) = (4, 4 << 10);
 /// See [`Decoder`](crate::rpc::client::codec::Decoder), which describes the methods.
 pub(in crate::rpc::client) struct JsonDecoder {
     method: Method,
+    limits: TxnLimits,
     /// The size of the body, if the head states it.
     stated_bytes: Option<usize>,
     /// The next message, once it is complete.
@@ -41,11 +41,15 @@ struct Scanner {
 }
 
 impl JsonDecoder {
-    pub(in crate::rpc::client) fn new(method: Method, headers: &HeaderMap) -> JsonDecoder {
+    pub(in crate::rpc::client) fn new(
+        method: Method,
+        limits: TxnLimits,
+        headers: &HeaderMap,
+    ) -> JsonDecoder {
         let stated_bytes =
             headers.get(CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
         let (buffer, scanner) = Default::default();
-        JsonDecoder { method, stated_bytes, message: None, buffer, scanner }
+        JsonDecoder { method, limits, stated_bytes, message: None, buffer, scanner }
     }
 
     pub(in crate::rpc::client) fn push(&mut self, data: &[u8]) {
@@ -64,11 +68,15 @@ impl JsonDecoder {
         work_bytes: &mut usize,
     ) -> Result<bool, Error> {
         let is_only = self.method.row().shape != Shape::Duplex;
-        check_size(self.stated_bytes.filter(|_| is_only).unwrap_or(self.buffer.len()))?;
+        self.check_size(
+            self.stated_bytes.filter(|_| is_only).unwrap_or(self.buffer.len()),
+            self.max_json_bytes(),
+        )?;
         if self.message.is_some() || is_only && !has_ended {
             return Ok(self.message.is_some());
         }
-        let Some(len) = self.scanner.find_end(&self.buffer)? else {
+        let max_values = VALUES_PER_OPERATION * self.limits.all_operations();
+        let Some(len) = self.scanner.find_end(&self.buffer, max_values)? else {
             if has_ended && !self.buffer.is_empty() {
                 return Err(Error::MalformedMessage("unexpected EOF".into()));
             }
@@ -76,7 +84,9 @@ impl JsonDecoder {
             return Ok(has_ended);
         };
         *work_bytes += len * WORK.0 + WORK.1;
-        self.message = Some(translate(self.method, &self.buffer[..len])?);
+        let message = translate(self.method, &self.buffer[..len])?;
+        self.check_size(message.len(), self.limits.message_bytes())?;
+        self.message = Some(message);
         let rest = if is_only { &[] } else { self.buffer[len..].trim_ascii_start() };
         match rest.len() {
             // The buffer of a large message is freed.
@@ -88,9 +98,9 @@ impl JsonDecoder {
 
     pub(in crate::rpc::client) fn needed_bytes(&self, small_bytes: usize) -> usize {
         match &self.message {
-            Some(message) => self.method.decoded_bytes(message.len(), Some(message)),
+            Some(message) => self.method.decoded_bytes(message.len(), Some(message), self.limits),
             None if self.buffer.len() <= small_bytes => self.buffer.len(),
-            None => self.stated_bytes.unwrap_or(usize::MAX).min(MAX_JSON_BYTES),
+            None => self.stated_bytes.unwrap_or(usize::MAX).min(self.max_json_bytes()),
         }
     }
 
@@ -107,6 +117,19 @@ impl JsonDecoder {
     pub(in crate::rpc::client) fn buffered_bytes(&self) -> usize {
         self.buffer.len() + self.message.as_ref().map_or(0, Bytes::len)
     }
+
+    /// Returns the largest message as JSON. Base64 adds a third.
+    fn max_json_bytes(&self) -> usize {
+        self.limits.message_bytes() / 2 * 3
+    }
+
+    fn check_size(&self, bytes: usize, max_bytes: usize) -> Result<(), Error> {
+        if bytes > max_bytes {
+            Err(Error::MessageTooLarge(bytes, self.limits.message_bytes()))
+        } else {
+            Ok(())
+        }
+    }
 }
 
 fn translate(method: Method, json: &[u8]) -> Result<Bytes, Error> {
@@ -122,11 +145,7 @@ fn translate(method: Method, json: &[u8]) -> Result<Bytes, Error> {
         join_base64(&mut value, &Kind::Message(request.clone()));
         message = DynamicMessage::deserialize_with_options(request, value, &options);
     }
-    let encoded = message.map_err(|it| Error::MalformedMessage(it.to_string()))?.encode_to_vec();
-    match encoded.len() {
-        0..=Limits::MAX_MESSAGE_BYTES => Ok(encoded.into()),
-        bytes => Err(Error::MessageTooLarge(bytes)),
-    }
+    Ok(message.map_err(|it| Error::MalformedMessage(it.to_string()))?.encode_to_vec().into())
 }
 
 /// Removes the line breaks from base64, as Go does. MIME and the program `base64` write them.
@@ -145,13 +164,9 @@ fn join_base64(value: &mut Value, kind: &Kind) {
     }
 }
 
-fn check_size(json_bytes: usize) -> Result<(), Error> {
-    if json_bytes > MAX_JSON_BYTES { Err(Error::MessageTooLarge(json_bytes)) } else { Ok(()) }
-}
-
 impl Scanner {
     /// Returns the length of the object at the start of `bytes`, once it is complete.
-    fn find_end(&mut self, bytes: &[u8]) -> Result<Option<usize>, Error> {
+    fn find_end(&mut self, bytes: &[u8], max_values: usize) -> Result<Option<usize>, Error> {
         if bytes.first().is_some_and(|first| *first != b'{') {
             return Err(Error::MalformedMessage("expected a JSON object".into()));
         }
@@ -164,7 +179,7 @@ impl Scanner {
                 b'{' | b'[' => (self.depth, self.values) = (self.depth + 1, self.values + 1),
                 b',' => self.values += 1,
                 b'}' | b']' if self.depth > 1 => self.depth -= 1,
-                b'}' | b']' if self.values > MAX_VALUES => return Err(Error::RequestTooLarge),
+                b'}' | b']' if self.values > max_values => return Err(Error::RequestTooLarge),
                 b'}' | b']' => return Ok(Some(std::mem::take(self).scanned_bytes)),
                 _ => {}
             }
@@ -183,8 +198,8 @@ mod tests {
         let bytes = [&object[..], b"{}"].concat();
         let mut scanner = Scanner::default();
         for split in 0..object.len() {
-            assert_eq!(scanner.find_end(&bytes[..split]), Ok(None));
-            assert_eq!(scanner.find_end(&bytes), Ok(Some(object.len())));
+            assert_eq!(scanner.find_end(&bytes[..split], 100), Ok(None));
+            assert_eq!(scanner.find_end(&bytes, 100), Ok(Some(object.len())));
         }
     }
 }

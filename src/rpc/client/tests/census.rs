@@ -25,7 +25,7 @@ impl Observer for Census {
         self.connections.update(|open| open + change);
     }
 
-    fn call_began(&self) {
+    fn call_began(&self, _: Method) {
         self.began.set(self.began.get() + 1);
     }
 

@@ -1,0 +1,71 @@
+//! The members that a tool manages. A reservation is taken once, a learner votes only after its promotion,
+//! and the server of a removed member stays out until it is added again.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Counts, Seen};
+use mokv::types::{Configuration, NodeId, overlap};
+
+/// The last committed configuration, and what the tool has asked for.
+#[derive(Debug, Default)]
+pub(super) struct Seats {
+    last: Configuration,
+    /// The node that has taken each member id.
+    taken: BTreeMap<u64, u64>,
+    /// The member ids that were learners by a tool's request, until it asks for their promotion.
+    held: BTreeSet<u64>,
+    promoted: BTreeSet<u64>,
+}
+
+impl Seats {
+    pub(super) fn may_promote(&mut self, id: u64) {
+        self.promoted.insert(id);
+    }
+
+    pub(super) fn is_expelled(&self, node: NodeId) -> bool {
+        self.last.roster.expelled.contains(&node.0)
+    }
+
+    /// Checks the next committed configuration.
+    pub(super) fn commits(
+        &mut self,
+        next: &Configuration,
+        counts: &mut Counts,
+    ) -> Result<(), String> {
+        let last = std::mem::replace(&mut self.last, next.clone());
+        for seat in &next.roster.seats {
+            self.held.extend(seat.is_learner.then_some(seat.id));
+            let (id, node) = (seat.id, NodeId(seat.node));
+            if self.taken.get(&id).is_some_and(|first| *first != seat.node) {
+                return Err(format!("the reservation {id:x} is taken twice"));
+            } else if next.is_voter(node) && self.held.contains(&id) && !self.promoted.contains(&id)
+            {
+                return Err(format!("the learner {node} votes without its promotion"));
+            } else if seat.node != 0
+                && self.taken.insert(id, seat.node).is_none()
+                && id != seat.node
+            {
+                counts.add(Seen::TakenSeat);
+            }
+            if next.is_voter(node) && self.held.remove(&id) {
+                counts.add(Seen::PromotedSeat);
+            }
+        }
+        if next.roster.expelled != last.roster.expelled {
+            counts.add(Seen::ExpelledMember);
+        } else if last.members.is_empty() && next.roster.reservations().next().is_some() {
+            counts.add(Seen::AbsentFounder);
+        }
+        for (node, member) in
+            next.members.iter().filter(|(node, _)| !last.members.contains_key(node))
+        {
+            let url = [format!("http://{}", member.peer_addr)];
+            let is_listed = last.roster.seats.iter().any(|seat| overlap(&seat.peer_urls, &url))
+                || last.members.values().any(|other| other.name == member.name);
+            if last.roster.bars(&url) && !is_listed {
+                return Err(format!("{node} joins at the URL of a removed member"));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,73 @@
+//! Manages the members as etcd's tools do: it lists them through any server, and asks that one for a change.
+//!
+//! Its list may be outdated, and its requests get lost. The nemesis decides on removals.
+
+use super::{Event, World};
+use crate::server::Input;
+use crate::sessions::Phase;
+use mokv::types::{ChangeKind, MemberChange, NodeId, Seat};
+
+/// The longest pause between two requests, in µs.
+const PAUSE_US: u64 = 300_000;
+
+impl World {
+    pub(super) fn tool_acts(&mut self) {
+        let after_us = 1 + self.prng.below(PAUSE_US);
+        self.plan_event(after_us, Event::Tool);
+        let [via, subject] = [(); 2].map(|()| self.prng.below(self.hosts.len() as u64) as usize);
+        let Some(server) = self.hosts[via].server() else { return };
+        if let Some((kind, id, peer_urls)) =
+            self.change_for(subject, &server.service.replica().seats())
+        {
+            if kind == ChangeKind::Promote {
+                self.watch.may_promote(id);
+            }
+            let change =
+                MemberChange { kind: kind.into(), id, peer_urls, ..MemberChange::default() };
+            self.tell(via, Input::Change(Box::new(change)));
+        }
+    }
+
+    /// Returns the next step for the server of a machine.
+    fn change_for(&mut self, at: usize, seats: &[Seat]) -> Option<(ChangeKind, u64, Vec<String>)> {
+        let (host, url) = (&self.hosts[at], self.hosts[at].peer_url());
+        let is_active = self.sessions.phase == Phase::Active;
+        // The tool is slow while there are faults, so that they meet each state.
+        let mut is_time = |one_in| is_active && self.prng.below(one_in) == 0;
+        let own = seats.iter().find(|seat| Some(NodeId(seat.node)) == host.identity);
+        let listed = seats.iter().find(|seat| seat.peer_urls.contains(&url));
+        match (own, listed) {
+            (Some(seat), _) if seat.is_learner && (!is_active || is_time(4)) => {
+                Some((ChangeKind::Promote, seat.id, Vec::new()))
+            }
+            (Some(seat), _) if is_time(32) => {
+                let alias = format!("https://{}.alias:{}", host.name(), seat.peer_urls.len());
+                Some((ChangeKind::Update, seat.id, vec![url, alias]))
+            }
+            (None, Some(seat)) if seat.node == 0 && is_time(32) => {
+                Some((ChangeKind::Remove, seat.id, Vec::new()))
+            }
+            (None, None) if !host.is_retired && (!is_active || is_time(2)) => {
+                let kind = if self.prng.below(2) == 0 {
+                    ChangeKind::AddVoter
+                } else {
+                    ChangeKind::AddLearner
+                };
+                Some((kind, self.prng.next_u64(), vec![url]))
+            }
+            _ => None,
+        }
+    }
+
+    /// Asks all servers to remove a member, which may run.
+    pub(crate) fn expel(&mut self, node: NodeId) {
+        for at in 0..self.hosts.len() {
+            let Some(server) = self.hosts[at].server() else { continue };
+            let (kind, id) = (ChangeKind::Remove.into(), server.service.replica().member_id(node));
+            self.tell(
+                at,
+                Input::Change(Box::new(MemberChange { kind, id, ..MemberChange::default() })),
+            );
+        }
+    }
+}

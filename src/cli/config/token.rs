@@ -1,0 +1,47 @@
+//! Reads and writes the value of `auth-token`, which has etcd's syntax.
+
+use crate::cli::values;
+use crate::server::JwtConfig;
+
+const DEFAULT_TTL_S: u64 = 300;
+
+pub(super) fn parse(text: &str) -> Result<Option<JwtConfig>, String> {
+    let mut options = text.split(',').map(str::trim).filter(|option| !option.is_empty());
+    match options.next() {
+        None | Some("simple") => return Ok(None),
+        Some("jwt") => {}
+        Some(kind) => return Err(format!("{kind:?} is not simple or jwt")),
+    }
+    let mut config = JwtConfig { ttl_s: DEFAULT_TTL_S, ..JwtConfig::default() };
+    for option in options {
+        let (name, value) =
+            option.split_once('=').ok_or_else(|| format!("{option:?} is not NAME=VALUE"))?;
+        let path = || {
+            Some(value)
+                .filter(|it| !it.is_empty())
+                .map(|it| values::expand_home(it.into()))
+                .transpose()
+        };
+        match name {
+            "sign-method" => config.method = value.to_owned(),
+            "priv-key" => config.private_key = path()?,
+            "pub-key" => config.public_key = path()?,
+            "ttl" if value.is_empty() => {}
+            "ttl" => config.ttl_s = values::time_limit(value)?.as_secs(),
+            _ => config.unknown.push(name.to_owned()),
+        }
+    }
+    Ok(Some(config))
+}
+
+#[allow(clippy::ref_option, reason = "the table passes each setting by reference")]
+pub(super) fn show(config: &Option<JwtConfig>) -> String {
+    let Some(JwtConfig { method, private_key, public_key, ttl_s, .. }) = config else {
+        return "simple".to_owned();
+    };
+    let keys = [("priv-key", private_key), ("pub-key", public_key)].into_iter();
+    let keys: String = keys
+        .filter_map(|(name, path)| Some(format!(",{name}={}", path.as_ref()?.display())))
+        .collect();
+    format!("jwt,sign-method={method}{keys},ttl={ttl_s}s")
+}

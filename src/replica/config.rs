@@ -1,0 +1,54 @@
+//! The settings of a replica.
+
+use super::{Bootstrap, MembershipPolicy, SnapshotPolicy};
+use crate::types::{ClusterId, Format, Profile, Seat};
+use crate::{gossip, raft};
+
+/// The settings of a replica.
+#[derive(Debug)]
+pub struct Config {
+    /// The settings of Raft.
+    pub raft: raft::Config,
+    /// The settings of gossip: the replica's id, and the cluster that it has already entered.
+    pub gossip: gossip::Config,
+    /// Whether to create a cluster if no seed has one.
+    pub bootstrap: Bootstrap,
+    /// The other servers of [`Bootstrap::Majority`], as reservations without an id.
+    pub listed: Vec<Seat>,
+    /// The URLs of this server, and whether a tool manages it.
+    pub profile: Profile,
+    /// An earlier server with this data directory has left a cluster, or was removed from one.
+    pub is_former_member: bool,
+    /// The data directory holds the damaged files of an earlier server, until [`Healed`](super::Action::Healed).
+    pub is_healing: bool,
+    /// The interval at which files are verified and stores are compared; 0: only when needed.
+    pub check_interval_ms: u64,
+    /// The id of the cluster that this replica would create.
+    pub fresh_cluster: ClusterId,
+    /// The rules for taking snapshots.
+    pub snapshots: SnapshotPolicy,
+    /// The rules for removing dead members.
+    pub membership: MembershipPolicy,
+    /// The memory of the process at which new values are refused.
+    pub max_memory_bytes: usize,
+    /// The memory of overwritten versions that is kept at any age.
+    pub history_bytes: usize,
+    /// The time for which more history is kept, up to a quarter of the memory.
+    pub history_ms: u64,
+    /// The number of last revisions that are kept, in place of a time.
+    pub history_revisions: Option<u64>,
+    /// The history that may exceed that quarter, while it and the keys take three quarters at most.
+    pub spare_history_bytes: usize,
+    /// The [work](crate::store::Store::work) after which apply pauses until the next millisecond. At least 1.
+    pub apply_work: u64,
+    /// The number of versions that the store frees at once.
+    pub trim_steps: usize,
+    /// The latest format that this server knows.
+    pub latest_format: Format,
+    /// Determines where keys lie in memory. If it is secret, clients cannot cause collisions.
+    pub hash_seed: u64,
+    /// Publishes changes of the store as [`Changed`](super::Action::Changed), for copies of parts of it.
+    pub publishes_changes: bool,
+    /// Whether to publish internal steps as [`Trace`](super::Action::Trace), for the simulator's invariants.
+    pub traces: bool,
+}

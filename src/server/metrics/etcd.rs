@@ -1,0 +1,155 @@
+//! Adds the series that the alerts and dashboards for etcd read.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
+use prometheus::proto::{LabelPair, Metric, MetricFamily};
+use strum::VariantArray;
+
+use super::Metrics;
+use super::table::EtcdMetrics;
+use crate::replica::{Replica, Role};
+use crate::service::{Api, CallId, ETCD_VERSION, Method, Service, Shape};
+use crate::types::NodeId;
+
+/// The series that are copied at each scrape, and etcd's name for each.
+pub(super) const COPIES: [(&str, &str); 14] = [
+    ("mokv_raft_has_leader", "etcd_server_has_leader"),
+    ("mokv_raft_leader_changes_total", "etcd_server_leader_changes_seen_total"),
+    ("mokv_raft_commit_index", "etcd_server_proposals_committed_total"),
+    ("mokv_raft_applied_index", "etcd_server_proposals_applied_total"),
+    ("mokv_store_memory_limit_bytes", "etcd_server_quota_backend_bytes"),
+    ("mokv_store_payload_bytes", "etcd_mvcc_db_total_size_in_bytes"),
+    ("mokv_store_payload_bytes", "etcd_mvcc_db_total_size_in_use_in_bytes"),
+    ("mokv_store_keys", "etcd_debugging_mvcc_keys_total"),
+    ("mokv_store_revision", "etcd_debugging_mvcc_current_revision"),
+    ("mokv_store_compacted_revision", "etcd_debugging_mvcc_compact_revision"),
+    ("mokv_watchers", "etcd_debugging_mvcc_watcher_total"),
+    ("mokv_wal_fsync_duration_seconds", "etcd_disk_wal_fsync_duration_seconds"),
+    ("mokv_rpc_requests_total", "grpc_server_handled_total"),
+    ("mokv_rpc_request_duration_seconds", "grpc_server_handling_seconds"),
+];
+
+impl EtcdMetrics {
+    pub(super) fn new() -> EtcdMetrics {
+        let metrics = EtcdMetrics::register();
+        metrics.etcd_server_version.with_label_values(&[ETCD_VERSION]).set(1);
+        metrics
+    }
+
+    pub(super) fn observe(&self, service: &Service, role: Role) {
+        self.etcd_server_is_leader.set((role == Role::Leader).into());
+        self.etcd_server_is_learner.set((role == Role::Learner).into());
+        self.etcd_server_proposals_pending.set(service.pending_writes() as i64);
+        self.etcd_server_id.reset();
+        self.etcd_server_id
+            .with_label_values(&[format!("{:x}", service.replica().header().member_id)])
+            .set(1);
+    }
+
+    /// Returns all series of etcd, given those of mökv.
+    pub(super) fn gather(&self, own: &[MetricFamily]) -> Vec<MetricFamily> {
+        let copies = COPIES.iter().filter_map(|(source, name)| {
+            let mut copy = own.iter().find(|family| family.name() == *source)?.clone();
+            let metrics = copy.take_metric().into_iter().filter_map(relabel).collect();
+            copy.set_name((*name).to_owned());
+            copy.set_metric(metrics);
+            Some(copy)
+        });
+        copies.chain(self.registry.gather()).collect()
+    }
+}
+
+/// Returns the method, the service and the type under which etcd counts a call, if it serves that.
+pub(super) fn call_labels(method: Method) -> Option<[&'static str; 3]> {
+    let (service, name) = method.path()[1..].split_once('/')?;
+    let kind = match method.row().shape {
+        Shape::Unary | Shape::Wait => "unary",
+        Shape::Stream | Shape::Watch => "server_stream",
+        Shape::Duplex => "bidi_stream",
+    };
+    (method.row().api == Api::Etcd).then_some([name, service, kind])
+}
+
+/// Replaces the labels of a call by those of etcd.
+fn relabel(mut metric: Metric) -> Option<Metric> {
+    let mut labels = Vec::new();
+    for label in metric.take_label() {
+        if label.name() == "code" {
+            labels.push(("grpc_code", code_name(label.value())));
+        } else {
+            let method = Method::VARIANTS.iter().find(|method| method.as_ref() == label.value())?;
+            let values = call_labels(*method)?.map(str::to_owned);
+            labels.extend(["grpc_method", "grpc_service", "grpc_type"].into_iter().zip(values));
+        }
+    }
+    let pair = |(name, value): (&str, String)| {
+        let mut pair = LabelPair::default();
+        pair.set_name(name.to_owned());
+        pair.set_value(value);
+        pair
+    };
+    metric.set_label(labels.into_iter().map(pair).collect());
+    Some(metric)
+}
+
+/// Returns Go's name of a status code.
+fn code_name(code: &str) -> String {
+    match code {
+        "OK" => code.to_owned(),
+        "CANCELLED" => "Canceled".to_owned(),
+        _ => code.split('_').map(|word| word[..1].to_owned() + &word[1..].to_lowercase()).collect(),
+    }
+}
+
+/// The traffic with each peer since the last publication.
+#[derive(Default)]
+pub(in crate::server) struct PeerTally(RefCell<BTreeMap<NodeId, PeerCounts>>);
+
+#[derive(Default)]
+pub(in crate::server) struct PeerCounts {
+    pub(in crate::server) received_bytes: u64,
+    pub(in crate::server) sent_bytes: u64,
+    pub(in crate::server) failures: u64,
+    /// The member id, once it has series.
+    label: String,
+    /// The number of the last probe whose round trip was counted.
+    probe: Option<u32>,
+}
+
+impl PeerTally {
+    pub(in crate::server) fn count(&self, peer: NodeId, count: impl FnOnce(&mut PeerCounts)) {
+        count(self.0.borrow_mut().entry(peer).or_default());
+    }
+
+    /// Adds the counts to the series of the members, and removes the series of former members.
+    pub(in crate::server) fn publish(&self, metrics: &Metrics, replica: &Replica<CallId>) {
+        let Some(etcd) = &metrics.etcd else { return self.0.borrow_mut().clear() };
+        let round_trips = &etcd.etcd_network_peer_round_trip_time_seconds;
+        self.0.borrow_mut().retain(|peer, counts| {
+            let is_member = replica.raft().configuration().contains(*peer);
+            if is_member && counts.label.is_empty() {
+                counts.label = format!("{:x}", replica.member_id(*peer));
+            }
+            let label = [&counts.label];
+            for (series, count) in [
+                (&etcd.etcd_network_peer_received_bytes_total, &mut counts.received_bytes),
+                (&etcd.etcd_network_peer_sent_bytes_total, &mut counts.sent_bytes),
+                (&etcd.etcd_network_peer_sent_failures_total, &mut counts.failures),
+            ] {
+                match is_member {
+                    true => series.with_label_values(&label).inc_by(std::mem::take(count)),
+                    false => _ = series.remove_label_values(&label),
+                }
+            }
+            if !is_member {
+                _ = round_trips.remove_label_values(&label);
+            } else if let Some((probe, took_ms)) = replica.gossip().last_round_trip(*peer)
+                && counts.probe.replace(probe) != Some(probe)
+            {
+                round_trips.with_label_values(&label).observe(took_ms as f64 / 1000.0);
+            }
+            is_member
+        });
+    }
+}

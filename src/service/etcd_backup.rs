@@ -1,0 +1,227 @@
+//! Encodes a store as the database of etcd, whose buckets `server/backup/etcd.rs` lists.
+//!
+//! ```text
+//!   push ... ──> runs of versions ── merge by revision ──> count the pages
+//!                                 └─ merge again ────────> write them
+//! ```
+//!
+//! etcd orders versions by revision, and a view returns the compacted ones by key. So each page is sorted
+//! by itself, and the pages are merged. That takes eight bytes for a version, and copies no value.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
+use std::slice;
+
+use bytes::{BufMut, Bytes};
+use prost::Message;
+
+use super::maintenance::ETCD_VERSION;
+use crate::proto::authpb;
+use crate::storage::bolt::BoltWriter;
+use crate::store::{Page, Store, Version, messages};
+use crate::types::{AuthPart, Revision, SnapshotMeta};
+
+/// All buckets of etcd, in the order of their names.
+const BUCKETS: [&str; 10] = [
+    "alarm",
+    "auth",
+    "authRoles",
+    "authUsers",
+    "cluster",
+    "key",
+    "lease",
+    "members",
+    "members_removed",
+    "meta",
+];
+/// The memory of a record that is no version, beside its bytes.
+const RECORD_BYTES: usize = 160;
+
+/// The keys and values of the small buckets, by bucket.
+type Records = BTreeMap<(&'static str, Vec<u8>), Vec<u8>>;
+
+/// A lease, as etcd stores it.
+#[derive(Message)]
+pub(crate) struct LeaseRecord {
+    #[prost(int64, tag = "1")]
+    pub(crate) id: i64,
+    #[prost(int64, tag = "2")]
+    pub(crate) ttl_s: i64,
+    /// The time that was left at the last checkpoint, or 0. Without checkpoints, etcd never resets it.
+    #[prost(int64, tag = "3")]
+    pub(crate) left_s: i64,
+}
+
+/// Takes all pages of a view, and then returns the file in steps.
+pub(crate) struct EtcdEncoder {
+    runs: Vec<Vec<Version>>,
+    /// The next version of each run in this pass: its revision, the run and the position.
+    heads: BinaryHeap<Reverse<(Revision, usize, usize)>>,
+    /// The revision of the last version, and its number within that revision.
+    last: (Revision, u64),
+    /// The records that this pass has yet to visit, and those for the next pass.
+    records: [Records; 2],
+    /// The position in [`BUCKETS`].
+    bucket: usize,
+    writer: BoltWriter,
+    /// The size of the file, once it is counted.
+    len_bytes: Option<u64>,
+}
+
+impl EtcdEncoder {
+    /// Returns the most memory that the encoding of a store takes.
+    pub(super) fn memory_bytes(store: &Store) -> usize {
+        size_of::<Version>() * store.max_versions()
+            + RECORD_BYTES * store.leases().len()
+            + 2 * store.auth().memory_bytes()
+    }
+
+    /// Begins the file of a store that can be read from the revision `compacted` on.
+    pub(crate) fn new(meta: &SnapshotMeta, compacted: Revision) -> EtcdEncoder {
+        let mut encoder = EtcdEncoder {
+            runs: Vec::new(),
+            heads: BinaryHeap::new(),
+            last: Default::default(),
+            records: Default::default(),
+            bucket: 0,
+            writer: BoltWriter::new(None),
+            len_bytes: None,
+        };
+        encoder.insert("meta", "consistent_index", meta.index.0.to_be_bytes());
+        encoder.insert("meta", "term", meta.term.0.to_be_bytes());
+        encoder.insert("meta", "storageVersion", ETCD_VERSION);
+        if compacted > Revision(0) {
+            encoder.insert("meta", "finishedCompactRev", place(compacted, 0));
+            encoder.insert("meta", "scheduledCompactRev", place(compacted, 0));
+        }
+        encoder
+    }
+
+    /// Adds a page. etcd has no claims, so a lock stays until its lease ends.
+    pub(crate) fn push(&mut self, Page { mut versions, leases, auth, .. }: Page) {
+        for lease in leases {
+            let record = LeaseRecord { id: lease.id, ttl_s: lease.ttl_s.cast_signed(), left_s: 0 };
+            self.insert("lease", lease.id.to_be_bytes(), record.encode_to_vec());
+        }
+        auth.into_iter().for_each(|part| self.push_auth(*part));
+        versions.sort_by_key(Version::revision);
+        versions.shrink_to_fit();
+        self.runs.push(versions);
+        self.advance(self.runs.len() - 1, 0);
+    }
+
+    fn push_auth(&mut self, part: AuthPart) {
+        self.insert("auth", "authEnabled", [u8::from(part.is_enabled)]);
+        self.insert("auth", "authRevision", part.revision.max(1).to_be_bytes());
+        for user in part.users {
+            let options = Some(authpb::UserAddOptions { no_password: user.no_password });
+            let name = Bytes::from(user.name);
+            let record = authpb::User {
+                name: name.clone(),
+                password: user.password,
+                roles: user.roles,
+                options,
+            };
+            self.insert("authUsers", name, record.encode_to_vec());
+        }
+        for role in part.roles {
+            let record =
+                authpb::Role { name: role.name.clone().into(), key_permission: role.permissions };
+            self.insert("authRoles", role.name, record.encode_to_vec());
+        }
+    }
+
+    /// Returns the size of the file, once it is known.
+    pub(super) fn len_bytes(&self) -> Option<u64> {
+        self.len_bytes
+    }
+
+    /// Visits records of about `max_bytes`. Returns the next bytes of the file, which may be none, or
+    /// `None` after its end.
+    pub(crate) fn next(&mut self, max_bytes: usize) -> Option<Bytes> {
+        let mut bytes = 0;
+        while bytes < max_bytes {
+            let bucket = *BUCKETS.get(self.bucket)?;
+            let visited =
+                if bucket == "key" { self.visit_version() } else { self.visit_record(bucket) };
+            bytes += RECORD_BYTES + visited.unwrap_or(0);
+            if visited.is_none() {
+                self.writer.end_bucket(bucket);
+                self.bucket += 1;
+            }
+            if self.bucket == BUCKETS.len() {
+                self.end_pass();
+                break;
+            }
+        }
+        Some(self.writer.take())
+    }
+
+    /// Frees about `max_items` versions or records. Returns whether none is left.
+    pub(super) fn shed(&mut self, mut max_items: usize) -> bool {
+        while max_items > 0 {
+            let record = || self.records.iter_mut().find_map(Records::pop_last).map(|_| 1);
+            let Some(freed) = self.runs.pop().map(|run| run.len()).or_else(record) else {
+                return true;
+            };
+            max_items = max_items.saturating_sub(freed);
+        }
+        false
+    }
+
+    fn end_pass(&mut self) {
+        let len_bytes = self.writer.finish();
+        if self.len_bytes.replace(len_bytes).is_none() {
+            (self.writer, self.bucket, self.last) =
+                (BoltWriter::new(Some(len_bytes)), 0, Default::default());
+            self.records.swap(0, 1);
+            (0..self.runs.len()).for_each(|run| self.advance(run, 0));
+        }
+    }
+
+    /// Passes the next version to the writer, and returns its size.
+    fn visit_version(&mut self) -> Option<usize> {
+        let Reverse((revision, run, position)) = self.heads.pop()?;
+        self.last = (revision, if revision == self.last.0 { self.last.1 + 1 } else { 0 });
+        let version = &self.runs[run][position];
+        let (mut key, mut item) =
+            (place(revision, self.last.1), messages(slice::from_ref(version), true).pop()?);
+        if version.is_deleted() {
+            key.push(b't');
+            item.mod_revision = 0;
+        }
+        let len_bytes = item.encoded_len();
+        self.writer.push(&key, len_bytes, |out| item.encode(out).expect("the buffer grows"));
+        self.advance(run, position + 1);
+        Some(len_bytes)
+    }
+
+    /// Passes the next record of a small bucket to the writer, and returns its size.
+    fn visit_record(&mut self, bucket: &str) -> Option<usize> {
+        let [this_pass, next_pass] = &mut self.records;
+        let (key, value) =
+            this_pass.first_entry().filter(|it| it.key().0 == bucket)?.remove_entry();
+        let len_bytes = value.len();
+        self.writer.push(&key.1, len_bytes, |out| out.put_slice(&value));
+        next_pass.extend(self.len_bytes.is_none().then_some((key, value)));
+        Some(len_bytes)
+    }
+
+    /// Makes the version at `position` the head of its run. The last pass frees a run at its end.
+    fn advance(&mut self, run: usize, position: usize) {
+        match self.runs[run].get(position) {
+            Some(version) => self.heads.push(Reverse((version.revision(), run, position))),
+            None if self.len_bytes.is_some() => self.runs[run] = Vec::new(),
+            None => {}
+        }
+    }
+
+    fn insert(&mut self, bucket: &'static str, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) {
+        self.records[0].insert((bucket, key.into()), value.into());
+    }
+}
+
+/// Returns etcd's key for the change with this number in a revision.
+fn place(revision: Revision, number: u64) -> Vec<u8> {
+    [&revision.0.to_be_bytes()[..], b"_", &number.to_be_bytes()].concat()
+}

@@ -1,0 +1,201 @@
+//! Writes a bbolt file, the database of etcd, from front to back.
+//!
+//! The file is an array of pages. The first two describe the last two commits. A bucket is a B+ tree,
+//! and the values of the root bucket describe the others. Numbers are little-endian.
+//!
+//! ```text
+//!  page     id u64, kind u16, count u16, further pages u32, then one of:
+//!  meta     magic u32, version u32, page size u32, flags u32, root u64, sequence u64,
+//!           free list u64, pages u64, transaction u64, FNV-1a of these fields u64
+//!  branch   `count` times: offset u32, key length u32, child u64;                   the keys
+//!  leaf     `count` times: flags u32, offset u32, key length u32, value length u32; keys and values
+//!
+//!  bucket   root u64, sequence u64; if the root is 0, its only page follows
+//! ```
+//!
+//! The first two pages state the number of pages, and a stream cannot return to them. So the caller
+//! passes the records twice: to a writer that only counts, and then to one that knows the count. Each
+//! node follows its children, and the root is the last page.
+
+use bytes::{BufMut, Bytes};
+
+pub(crate) const MAGIC: u32 = 0xed0c_daed;
+pub(crate) const VERSION: u32 = 2;
+pub(crate) const BRANCH: u16 = 1;
+pub(crate) const LEAF: u16 = 2;
+/// The flag of a leaf's element whose value is a bucket.
+pub(crate) const BUCKET: u32 = 1;
+
+/// The size of the header of a page, of an element, and of the header of a bucket.
+pub(crate) const HEADER_BYTES: usize = 16;
+/// The size of the fields of a meta page that its checksum covers.
+pub(crate) const META_BYTES: usize = 56;
+const META: u16 = 4;
+const FREE_LIST: u16 = 16;
+const PAGE_BYTES: usize = 4 << 10;
+/// The size at which a leaf is closed. The rest of its last page is wasted.
+const LEAF_BYTES: usize = 32 << 10;
+/// The most children of a branch.
+const MAX_CHILDREN: usize = 112;
+/// The two meta pages and the free list.
+const FIRST_PAGES: u64 = 3;
+
+/// Takes the buckets in the order of their names, and the records of each in the order of their keys.
+#[derive(Debug)]
+pub struct BoltWriter {
+    /// The bytes that were not taken. `None` if the writer only counts.
+    out: Option<Vec<u8>>,
+    pages: u64,
+    /// The open leaf.
+    leaf: Node,
+    /// The first key and the page of each closed leaf of the bucket.
+    leaves: Vec<(Vec<u8>, u64)>,
+    /// The leaf of the root bucket.
+    root: Node,
+}
+
+#[derive(Debug, Default)]
+struct Node {
+    first_key: Vec<u8>,
+    /// For each element: the lengths of its key and its value, and its flags or its child.
+    elements: Vec<(usize, usize, u64)>,
+    /// The keys and values, unless the writer only counts.
+    data: Vec<u8>,
+    data_bytes: usize,
+}
+
+impl BoltWriter {
+    /// Begins a file of this size. Without the size, the writer only counts.
+    #[must_use]
+    pub fn new(len_bytes: Option<u64>) -> BoltWriter {
+        let (leaf, root) = Default::default();
+        BoltWriter {
+            out: len_bytes.map(|len| first_pages(len / PAGE_BYTES as u64)),
+            pages: FIRST_PAGES,
+            leaf,
+            leaves: Vec::new(),
+            root,
+        }
+    }
+
+    /// Adds a record to the open bucket. `put_value` must append `value_bytes`.
+    pub fn push(&mut self, key: &[u8], value_bytes: usize, put_value: impl FnOnce(&mut Vec<u8>)) {
+        self.leaf.note(key, value_bytes, 0);
+        if self.out.is_some() {
+            self.leaf.data.put_slice(key);
+            put_value(&mut self.leaf.data);
+        }
+        if self.leaf.len_bytes() >= LEAF_BYTES {
+            self.close_leaf();
+        }
+    }
+
+    /// Closes the open bucket, and gives it its name.
+    pub fn end_bucket(&mut self, name: &str) {
+        if self.leaves.is_empty() || !self.leaf.elements.is_empty() {
+            self.close_leaf();
+        }
+        let mut level = std::mem::take(&mut self.leaves);
+        while level.len() > 1 {
+            // bbolt cannot delete below a branch with one child, so the children are divided evenly.
+            let (len, count) = (level.len(), level.len().div_ceil(MAX_CHILDREN));
+            let children = |at: usize| &level[at * len / count..(at + 1) * len / count];
+            level = (0..count).map(|at| self.write_branch(children(at))).collect();
+        }
+        self.root.note(name.as_bytes(), HEADER_BYTES, BUCKET.into());
+        self.root.data.put_slice(name.as_bytes());
+        self.root.data.put_u128_le(level[0].1.into());
+    }
+
+    /// Ends the file, and returns its size.
+    pub fn finish(&mut self) -> u64 {
+        let root = std::mem::take(&mut self.root);
+        assert!(root.len_bytes() <= PAGE_BYTES, "the names of the buckets fit into the last page");
+        self.write(LEAF, root);
+        self.pages * PAGE_BYTES as u64
+    }
+
+    /// Returns the next bytes of the file.
+    pub fn take(&mut self) -> Bytes {
+        self.out.as_mut().map(std::mem::take).unwrap_or_default().into()
+    }
+
+    fn close_leaf(&mut self) {
+        let leaf = std::mem::take(&mut self.leaf);
+        let closed = self.write(LEAF, leaf);
+        self.leaves.push(closed);
+    }
+
+    fn write_branch(&mut self, children: &[(Vec<u8>, u64)]) -> (Vec<u8>, u64) {
+        let mut branch = Node::default();
+        for (key, page) in children {
+            branch.note(key, 0, *page);
+            branch.data.put_slice(key);
+        }
+        self.write(BRANCH, branch)
+    }
+
+    /// Returns the first key of the node, and its page.
+    fn write(&mut self, kind: u16, node: Node) -> (Vec<u8>, u64) {
+        let (page, pages) = (self.pages, node.len_bytes().div_ceil(PAGE_BYTES));
+        self.pages += pages as u64;
+        let Some(out) = &mut self.out else { return (node.first_key, page) };
+        assert!(node.data.len() == node.data_bytes, "a value has its announced length");
+        let end = out.len() + pages * PAGE_BYTES;
+        put_header(out, page, kind, node.elements.len(), pages);
+        // An offset counts from its element.
+        let mut offset = HEADER_BYTES * node.elements.len();
+        for (key_bytes, value_bytes, extra) in node.elements {
+            let fields = match kind {
+                LEAF => [extra as u32, offset as u32, key_bytes as u32, value_bytes as u32],
+                _ => [offset as u32, key_bytes as u32, extra as u32, (extra >> 32) as u32],
+            };
+            fields.into_iter().for_each(|field| out.put_u32_le(field));
+            offset = offset + key_bytes + value_bytes - HEADER_BYTES;
+        }
+        out.put_slice(&node.data);
+        out.resize(end, 0);
+        (node.first_key, page)
+    }
+}
+
+impl Node {
+    fn note(&mut self, key: &[u8], value_bytes: usize, extra: u64) {
+        if self.elements.is_empty() {
+            self.first_key = key.to_vec();
+        }
+        self.elements.push((key.len(), value_bytes, extra));
+        self.data_bytes += key.len() + value_bytes;
+    }
+
+    fn len_bytes(&self) -> usize {
+        HEADER_BYTES * (1 + self.elements.len()) + self.data_bytes
+    }
+}
+
+/// Returns the meta pages of a file with this many pages, and its empty free list.
+fn first_pages(pages: u64) -> Vec<u8> {
+    let mut out = Vec::new();
+    for page in 0..2 {
+        put_header(&mut out, page, META, 0, 1);
+        [MAGIC, VERSION, PAGE_BYTES as u32, 0].into_iter().for_each(|it| out.put_u32_le(it));
+        [pages - 1, 0, FIRST_PAGES - 1, pages, page].into_iter().for_each(|it| out.put_u64_le(it));
+        out.put_u64_le(fnv1a(&out[out.len() - META_BYTES..]));
+        out.resize(out.len().next_multiple_of(PAGE_BYTES), 0);
+    }
+    put_header(&mut out, FIRST_PAGES - 1, FREE_LIST, 0, 1);
+    out.resize(FIRST_PAGES as usize * PAGE_BYTES, 0);
+    out
+}
+
+fn put_header(out: &mut Vec<u8>, page: u64, kind: u16, count: usize, pages: usize) {
+    out.put_u64_le(page);
+    out.put_u16_le(kind);
+    out.put_u16_le(count as u16);
+    out.put_u32_le(pages as u32 - 1);
+}
+
+pub(crate) fn fnv1a(bytes: &[u8]) -> u64 {
+    let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
+    bytes.iter().fold(0xcbf2_9ce4_8422_2325, step)
+}

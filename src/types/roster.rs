@@ -1,0 +1,302 @@
+//! Defines the part of a configuration that etcd's tools manage: member ids, URLs and reservations.
+//!
+//! ```text
+//!   MemberAdd ──> reserved ── the first server with its URL ──> taken ── MemberRemove ──> gone
+//! ```
+//!
+//! A member id is separate from the node id, which stays the random id of a data directory. So a
+//! tool can name a member before it exists, and an empty disk never inherits a vote. A member needs
+//! no seat while its id and its URLs follow from its node id and its addresses.
+
+use std::net::SocketAddr;
+
+use prost::{Enumeration, Message};
+
+use super::NodeId;
+
+/// The most URLs of one kind that a member has.
+pub const MAX_URLS: usize = 16;
+/// The longest URL without its scheme, in bytes.
+const MAX_ADDRESS_BYTES: usize = 248;
+/// The most expelled nodes that are kept, and the most barred addresses.
+const MAX_EXPELLED: usize = 256;
+
+/// The seats of a cluster, and who may not return to it. Field numbers are a format on disk.
+#[derive(Clone, PartialEq, Eq, Hash, Message)]
+pub struct Roster {
+    /// The reservations, and the members that have a seat.
+    #[prost(message, repeated, tag = "1")]
+    pub seats: Vec<Seat>,
+    /// The nodes that `MemberRemove` has removed, oldest first.
+    #[prost(fixed64, repeated, tag = "2")]
+    pub expelled: Vec<u64>,
+    /// The peer addresses of those that were running, until `MemberAdd` names them.
+    #[prost(string, repeated, tag = "3")]
+    pub barred: Vec<String>,
+    /// The hash of the backup that the cluster was restored from, or 0.
+    #[prost(fixed64, tag = "4")]
+    pub origin: u64,
+}
+
+/// A member as etcd's API shows it.
+#[derive(Clone, PartialEq, Eq, Hash, Message)]
+pub struct Seat {
+    /// The member id.
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// The node that has taken the seat, or 0 while it is reserved.
+    #[prost(fixed64, tag = "2")]
+    pub node: u64,
+    /// The name of a founder that has not started.
+    #[prost(string, tag = "3")]
+    pub name: String,
+    /// The peer URLs in the member list.
+    #[prost(string, repeated, tag = "4")]
+    pub peer_urls: Vec<String>,
+    /// The peer URLs in the node's settings. They replace the others when they change.
+    #[prost(string, repeated, tag = "5")]
+    pub advertised: Vec<String>,
+    /// The client URLs in the node's settings.
+    #[prost(string, repeated, tag = "6")]
+    pub client_urls: Vec<String>,
+    /// The member gets no vote until `MemberPromote`.
+    #[prost(bool, tag = "7")]
+    pub is_learner: bool,
+}
+
+/// What a server tells each peer about its settings.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Profile {
+    /// Its URLs for peers.
+    #[prost(string, repeated, tag = "1")]
+    pub peer_urls: Vec<String>,
+    /// Its URLs for clients.
+    #[prost(string, repeated, tag = "2")]
+    pub client_urls: Vec<String>,
+    /// It stays out of the cluster after `MemberRemove`, and does not join again by itself.
+    #[prost(bool, tag = "3")]
+    pub is_managed: bool,
+}
+
+/// A tool's request to change a member. It may be repeated.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct MemberChange {
+    /// The change.
+    #[prost(enumeration = "ChangeKind", tag = "1")]
+    pub kind: i32,
+    /// The member id.
+    #[prost(fixed64, tag = "2")]
+    pub id: u64,
+    /// The URLs of a member that is added or updated.
+    #[prost(string, repeated, tag = "3")]
+    pub peer_urls: Vec<String>,
+    /// The number of this attempt.
+    #[prost(fixed64, tag = "4")]
+    pub number: u64,
+    /// The leader sets it, and returns the request.
+    #[prost(enumeration = "ChangeRefusal", optional, tag = "5")]
+    pub refusal: Option<i32>,
+}
+
+/// The kind of a [`MemberChange`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
+#[repr(i32)]
+pub enum ChangeKind {
+    /// Replaces the peer URLs.
+    Update = 0,
+    /// Reserves a seat whose member votes once it has caught up.
+    AddVoter = 1,
+    /// Reserves a seat whose member waits for its promotion.
+    AddLearner = 2,
+    /// Makes a learner a voter.
+    Promote = 3,
+    /// Removes a member or a reservation.
+    Remove = 4,
+}
+
+/// The reason why a [`MemberChange`] is refused. The texts are etcd's, because tools compare them.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, Enumeration, thiserror::Error, strum::IntoStaticStr,
+)]
+#[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
+#[repr(i32)]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum ChangeRefusal {
+    #[error("etcdserver: unhealthy cluster")]
+    Unhealthy = 0,
+    #[error("etcdserver: member not found")]
+    NoSuchMember = 1,
+    #[error("etcdserver: given member URLs are invalid")]
+    InvalidUrls = 2,
+    #[error("etcdserver: Peer URLs already exists")]
+    UrlExists = 3,
+    #[error("etcdserver: can only promote a learner member")]
+    NotLearner = 4,
+    #[error("etcdserver: can only promote a learner member which is in sync with leader")]
+    LearnerNotReady = 5,
+    #[error("etcdserver: re-configuration failed due to not enough started members")]
+    LastVoter = 6,
+    #[error("the cluster has as many members as it may have; remove one")]
+    TooManyMembers = 7,
+}
+
+impl Roster {
+    /// Returns whether a configuration of release 0.2 could say the same.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        *self == Roster::default()
+    }
+
+    /// Returns the seat of a node.
+    #[must_use]
+    pub fn seat_of(&self, node: NodeId) -> Option<&Seat> {
+        self.seats.iter().find(|seat| seat.node == node.0)
+    }
+
+    /// Returns the id of a node in etcd's API.
+    #[must_use]
+    pub fn member_id(&self, node: NodeId) -> u64 {
+        self.seat_of(node).map_or(node.0, |seat| seat.id)
+    }
+
+    /// Returns whether a node waits for `MemberPromote`.
+    #[must_use]
+    pub fn holds(&self, node: NodeId) -> bool {
+        self.seat_of(node).is_some_and(|seat| seat.is_learner)
+    }
+
+    /// Returns the seats that no node has taken.
+    pub fn reservations(&self) -> impl Iterator<Item = &Seat> {
+        self.seats.iter().filter(|seat| seat.node == 0)
+    }
+
+    /// Returns the seat with this member id. If there is none, the id is that of a node, which gets one.
+    pub fn seat_mut(&mut self, id: u64) -> &mut Seat {
+        let at = self.seats.iter().position(|seat| seat.id == id).unwrap_or_else(|| {
+            self.seats.push(Seat { id, node: id, ..Seat::default() });
+            self.seats.len() - 1
+        });
+        &mut self.seats[at]
+    }
+
+    /// Gives a node the reservation that has one of its URLs, if there is one.
+    pub fn take(&mut self, node: NodeId, profile: &Profile) {
+        let is_its =
+            |seat: &&mut Seat| seat.node == 0 && overlap(&seat.peer_urls, &profile.peer_urls);
+        if let Some(seat) = self.seats.iter_mut().find(is_its) {
+            let Profile { peer_urls, client_urls, .. } = profile.clone();
+            (seat.node, seat.advertised, seat.client_urls) = (node.0, peer_urls, client_urls);
+        }
+    }
+
+    /// Notes the removal of a node by a tool. `urls` stay out, too.
+    pub fn expel(&mut self, node: NodeId, urls: &[String]) {
+        self.expelled.push(node.0);
+        self.expelled.drain(..self.expelled.len().saturating_sub(MAX_EXPELLED));
+        self.barred.extend(addresses(urls));
+        self.barred.drain(..self.barred.len().saturating_sub(MAX_EXPELLED));
+    }
+
+    /// Returns whether one of these URLs stays out.
+    #[must_use]
+    pub fn bars(&self, urls: &[String]) -> bool {
+        addresses(urls).any(|address| self.barred.contains(&address))
+    }
+}
+
+impl Seat {
+    /// Returns the address of the seat if a tool has given it none of the node's own.
+    #[must_use]
+    pub fn moved_to(&self) -> Option<String> {
+        let best = addresses(&self.peer_urls).min_by_key(|address| address.starts_with("127."));
+        best.filter(|_| !overlap(&self.peer_urls, &self.advertised))
+    }
+}
+
+impl Profile {
+    /// Returns whether a roster can hold the URLs.
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        are_urls(&self.peer_urls) && are_urls(&self.client_urls)
+    }
+}
+
+/// Returns whether these are 1 to [`MAX_URLS`] URLs that etcd accepts for a member.
+#[must_use]
+pub fn are_urls(urls: &[String]) -> bool {
+    (1..=MAX_URLS).contains(&urls.len()) && addresses(urls).count() == urls.len()
+}
+
+/// Returns whether two lists have a URL with the same address.
+#[must_use]
+pub fn overlap(one: &[String], other: &[String]) -> bool {
+    addresses(one).any(|address| addresses(other).any(|it| it == address))
+}
+
+/// Returns the addresses that the valid URLs lead to, as `host:port` or `unix://path`.
+pub fn addresses(urls: &[String]) -> impl Iterator<Item = String> {
+    urls.iter().filter_map(|url| address_of(url))
+}
+
+fn address_of(url: &str) -> Option<String> {
+    let (scheme, rest) = url.split_once("://")?;
+    if !(1..=MAX_ADDRESS_BYTES).contains(&rest.len()) || rest.contains(char::is_control) {
+        return None;
+    } else if matches!(scheme, "unix" | "unixs") {
+        return Some(format!("unix://{rest}"));
+    }
+    let (host, port) = rest.rsplit_once(':').filter(|_| matches!(scheme, "http" | "https"))?;
+    let (host, port) = (host.to_ascii_lowercase(), port.parse::<u16>().ok()?);
+    let is_name = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
+    match rest.parse::<SocketAddr>() {
+        Ok(addr) if !addr.ip().is_unspecified() => Some(addr.to_string()),
+        Err(_) if host != "localhost" => {
+            (!host.is_empty() && host.chars().all(is_name)).then(|| format!("{host}:{port}"))
+        }
+        _ => Some(format!("127.0.0.1:{port}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_spellings_of_a_url_have_one_address() {
+        for (url, address) in [
+            ("https://Node-1:2380", "node-1:2380"),
+            ("http://localhost:1", "127.0.0.1:1"),
+            ("http://0.0.0.0:1", "127.0.0.1:1"),
+            ("http://[fd00:0::1]:1", "[fd00::1]:1"),
+            ("unixs://a:1", "unix://a:1"),
+        ] {
+            assert_eq!(address_of(url).as_deref(), Some(address));
+        }
+        for url in [
+            "a:1",
+            "ftp://a:1",
+            "http://a",
+            "http://:1",
+            "http://a:1/b",
+            "http://a b:1",
+            "unix://\n",
+        ] {
+            assert_eq!(address_of(url), None, "{url}");
+        }
+    }
+
+    #[test]
+    fn a_reservation_is_taken_once_and_only_with_its_url() {
+        let urls = |url: &str| vec![url.to_owned()];
+        let profile = |url| Profile { peer_urls: urls(url), ..Profile::default() };
+        let seat = Seat { id: 9, peer_urls: urls("http://a:1"), ..Seat::default() };
+        let mut roster = Roster { seats: vec![seat], ..Roster::default() };
+        for (node, url) in [(1, "http://b:1"), (2, "https://a:1"), (3, "http://a:1")] {
+            roster.take(NodeId(node), &profile(url));
+        }
+        assert_eq!([1, 2, 3].map(|node| roster.member_id(NodeId(node))), [1, 9, 3]);
+        assert_eq!(roster.seats[0].moved_to(), None);
+        roster.seat_mut(9).peer_urls = urls("http://c:1");
+        assert_eq!(roster.seats[0].moved_to().as_deref(), Some("c:1"));
+    }
+}

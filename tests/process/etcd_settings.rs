@@ -1,0 +1,150 @@
+//! The settings of etcd that change what clients can do, and what monitoring sees.
+
+use std::fs;
+
+use jsonwebtoken::{EncodingKey, Header};
+use serde_json::{Value, json};
+
+use crate::bad_input::http_get;
+use crate::cluster::READY_LIMIT;
+use crate::etcd_flags::until_logged;
+use crate::poll::{self, ensure};
+use crate::site::{Site, base64};
+
+#[tokio::test]
+async fn each_member_admits_by_its_own_limits_and_all_store_the_same() {
+    let mut site = Site::new();
+    site.start('a', "abc", "--max-txn-ops 16384 --max-request-bytes 104857600");
+    site.start('b', "abc", "");
+    site.start('c', "abc", "--max-txn-ops 2 --max-request-bytes 1000");
+    site.until_ready("abc").await;
+    assert!(site.servers[&'a'].output().contains("max-request-bytes is above its ceiling"));
+    let puts = |count| {
+        let put =
+            |n: usize| json!({ "request_put": { "key": base64(n.to_string()), "value": "dg==" } });
+        ("kv/txn", json!({ "success": Vec::from_iter((0..count).map(put)) }))
+    };
+    let value = |bytes| ("kv/put", json!({ "key": "YQ==", "value": base64("v".repeat(bytes)) }));
+    for (name, (path, request), refusal) in [
+        ('b', puts(129), "too many operations"),
+        ('c', puts(3), "too many operations"),
+        ('b', value(1_800_000), "request is too large"),
+        ('c', value(1_001), "request is too large"),
+        ('a', value(8_400_000), "request is too large"),
+        ('a', puts(16_384), "revision"),
+        ('a', value(8_000_000), "revision"),
+    ] {
+        let response = site.post(name, path, "", &request);
+        assert!(response.contains(refusal), "{name} {path}: {response}");
+    }
+    site.save('a', "large.db");
+    assert!(site.run("snapshot status large.db").await.ok().contains("16385 keys"));
+    site.start('c', "abc", "");
+    site.until_ready("c").await;
+    assert_eq!((site.get('c', "a", 0).len(), site.get('b', "16383", 0)), (8_000_000, "v".into()));
+}
+
+#[tokio::test]
+async fn a_jwt_is_valid_until_it_expires_or_the_users_change() {
+    let mut site = Site::new();
+    let key = rcgen::KeyPair::generate().expect("a key");
+    for (name, text) in [("key", key.serialize_pem()), ("public", key.public_key_pem())] {
+        fs::write(site.machine.path().join(name), text.replace('\n', "\r\n")).expect("a file");
+    }
+    site.start(
+        'a',
+        "ab",
+        "--bcrypt-cost 4 --auth-token jwt,priv-key=key,sign-method=ES256,ttl=10m",
+    );
+    site.start('b', "ab", "--auth-token jwt,pub-key=public,sign-method=ES256");
+    site.until_ready("ab").await;
+    let root = json!({ "name": "root", "password": "secret", "user": "root", "role": "root" });
+    for path in ["user/add", "user/grant", "enable"] {
+        site.ok('a', &format!("auth/{path}"), &root);
+    }
+    assert!(site.post('b', "auth/authenticate", "", &root).contains("verify-only"));
+    let login = site.ok('a', "auth/authenticate", &root);
+    let token = login["token"].as_str().expect("a token");
+    let read = |token: &str| site.post('b', "kv/range", token, &json!({ "key": "YQ==" }));
+    assert!(
+        read(token).contains("header")
+            && read(&token[..token.len() - 2]).contains("invalid auth token")
+    );
+    assert!(site.post('a', "auth/role/add", token, &json!({ "name": "app" })).contains("header"));
+    assert!(read(token).contains("revision of auth store is old"));
+    let issue = |claims: Value| {
+        let header = Header::new(jsonwebtoken::Algorithm::ES256);
+        jsonwebtoken::encode(&header, &claims, &EncodingKey::from_ec_der(&key.serialize_der()))
+            .expect("it signs")
+    };
+    for (claims, expected) in [
+        (json!({ "username": "root", "revision": 4 }), "header"),
+        (json!({ "username": "root", "revision": 4, "exp": 1 }), "invalid auth token"),
+        (json!({ "username": "nobody", "revision": 4 }), "permission denied"),
+    ] {
+        assert!(read(&issue(claims)).contains(expected), "{expected}");
+    }
+    let other = rcgen::KeyPair::generate().expect("a key").public_key_pem();
+    fs::write(site.machine.path().join("other"), other).expect("a file");
+    for (options, cause) in [
+        ("priv-key=key,pub-key=other,sign-method=ES256", "does not belong"),
+        ("priv-key=key,sign-method=RS256", "RSA"),
+        ("priv-key=key,sign-method=none", "is not supported"),
+        ("sign-method=HS256", "give priv-key"),
+    ] {
+        site.start('c', "c", &format!("--auth-token jwt,{options}"));
+        let (code, log) = site.until_exit('c').await;
+        assert!(code == Some(1) && log.contains(cause), "{options}: {log}");
+    }
+}
+
+#[tokio::test]
+async fn history_is_compacted_after_its_retention() {
+    let site = Site::found("a", "--auto-compaction-retention 1s").await;
+    ["old", "new"].into_iter().for_each(|value| site.put('a', "key", value));
+    poll::until("it is compacted", READY_LIMIT, async || {
+        let value = site.get('a', "key", 2);
+        ensure(value.contains("compacted"), value)
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn monitoring_finds_the_series_and_the_fields_of_etcd_unless_that_is_off() {
+    let mut site = Site::new();
+    site.start('a', "ab", "");
+    site.start('b', "ab", "--etcd-monitoring=false");
+    site.until_ready("ab").await;
+    site.put('a', "key", "value");
+    site.get('a', "key", 9);
+    let id: u64 =
+        site.member('a', 'b')["ID"].as_str().and_then(|id| id.parse().ok()).expect("an id");
+    let call = |method| {
+        format!(r#"grpc_method="{method}",grpc_service="etcdserverpb.KV",grpc_type="unary""#)
+    };
+    for series in [
+        "etcd_server_has_leader 1".to_owned(),
+        "etcd_mvcc_db_total_size_in_bytes 8".to_owned(),
+        format!("grpc_server_started_total{{{}}} 1", call("Put")),
+        format!("grpc_server_handling_seconds_count{{{}}} 1", call("Put")),
+        format!(r#"grpc_server_handled_total{{grpc_code="OutOfRange",{}}} 1"#, call("Range")),
+        format!(r#"etcd_network_peer_round_trip_time_seconds_count{{To="{id:x}"}}"#),
+        format!(r#"etcd_network_peer_sent_failures_total{{To="{id:x}"}}"#),
+    ] {
+        poll::until(&series, READY_LIMIT, async || {
+            ensure(http_get(&site.addr('a'), "/metrics").await.contains(&series), ())
+        })
+        .await;
+    }
+    assert!(!http_get(&site.addr('b'), "/metrics").await.contains("etcd_"));
+    let lines =
+        ['a', 'b'].map(|name| site.servers[&name].output().lines().next().map(str::parse::<Value>));
+    let [Some(Ok(with)), Some(Ok(without))] = lines else { panic!("{lines:?}") };
+    assert!(with["msg"] == with["message"] && with["ts"].is_string() && without["msg"].is_null());
+
+    let mut command =
+        std::process::Command::new(fs::canonicalize(crate::binary::mokv()).expect("it exists"));
+    let server =
+        site.machine.spawn(command.env("ETCD_DATA_DIR", "d").args(["--data-dir", "/dev/null/d"]));
+    until_logged(&server, "ignored: ETCD_DATA_DIR").await;
+}

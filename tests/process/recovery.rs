@@ -1,0 +1,184 @@
+//! etcd's ways to recover a cluster, and backups in its format.
+
+use std::fs;
+use std::process::Command;
+
+use serde_json::json;
+
+use crate::etcd_flags::until_logged;
+use crate::site::{Site, base64, url};
+
+const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
+
+/// Replaces the data of a server by a backup.
+async fn restore(site: &mut Site, name: char, file: &str, flags: &str) {
+    site.servers.remove(&name);
+    let _ = fs::remove_dir_all(site.dir(name));
+    let line = format!("snapshot restore {file} --data-dir {name}.etcd --node-name {name} {flags}");
+    site.run(line.trim_end()).await.ok();
+}
+
+fn cluster_id(site: &Site, name: char) -> String {
+    site.ok(name, "kv/txn", &json!({}))["header"]["cluster_id"].to_string()
+}
+
+#[tokio::test]
+async fn a_restore_on_every_member_gives_one_cluster_however_late_they_start() {
+    let mut site = Site::found("d", "").await;
+    site.put('d', "saved", "yes");
+    site.save('d', "etcd.db");
+    site.put('d', "saved", "later");
+    site.save('d', "other.db");
+    for name in "abc".chars() {
+        restore(&mut site, name, if name == 'b' { "other.db" } else { "etcd.db" }, "").await;
+    }
+    "ab".chars().for_each(|name| site.start(name, "abc", ""));
+    until_logged(&site.servers[&'a'], "the data of another backup").await;
+    restore(&mut site, 'b', "etcd.db", "").await;
+    site.start('b', "abc", "");
+    site.until_ready("ab").await;
+    site.put('b', "before", "c");
+    site.start('c', "abc", "");
+    site.until_voters("abc").await;
+    assert_eq!([site.get('c', "saved", 0), site.get('c', "before", 0)], ["yes", "c"]);
+}
+
+#[tokio::test]
+async fn what_etcdutl_has_restored_is_taken_over_by_a_majority_and_stays() {
+    let mut site = Site::new();
+    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/import/etcdutl.tar.gz");
+    let unpack = |site: &Site| {
+        assert!(
+            Command::new("tar")
+                .args(["-xmzf", archive])
+                .current_dir(site.machine.path())
+                .status()
+                .expect("tar")
+                .success()
+        );
+    };
+    unpack(&site);
+    let database = site.dir('a').join("member/snap/db");
+    let before = fs::read(&database).expect("it was unpacked");
+    // The members are in the files.
+    site.start('a', "a", "");
+    until_logged(&site.servers[&'a'], "waiting for a majority").await;
+    "bc".chars().for_each(|name| site.start(name, "abc", ""));
+    site.until_voters("abc").await;
+    assert_eq!(site.get('b', "kept", 0), "v");
+    site.put('a', "kept", "changed");
+    "abc".chars().for_each(|name| site.start(name, "abc", ""));
+    site.until_ready("abc").await;
+    assert!(
+        site.get('a', "kept", 0) == "changed" && fs::read(&database).expect("it stays") == before
+    );
+
+    // An operator of etcd replaces only `member`.
+    site.servers.clear();
+    "abc"
+        .chars()
+        .for_each(|name| fs::remove_dir_all(site.dir(name).join("member")).expect("it exists"));
+    unpack(&site);
+    "abc".chars().for_each(|name| site.start(name, "abc", ""));
+    site.until_ready("abc").await;
+    assert_eq!(site.get('c', "kept", 0), "v");
+}
+
+#[tokio::test]
+async fn a_new_cluster_is_forced_once_and_never_beside_a_working_one() {
+    const FORCE: &str = "--force-new-cluster";
+    let mut site = Site::found("abc", "").await;
+    ["old", "new"].into_iter().for_each(|value| site.put('a', "kept", value));
+    let former = cluster_id(&site, 'a');
+    site.start('a', "a", FORCE);
+    let (code, log) = site.until_exit('a').await;
+    assert!(code == Some(1) && log.contains("has a leader"), "{log}");
+
+    site.servers.clear();
+    site.start('a', "a", FORCE);
+    site.until_voters("a").await;
+    let forced = cluster_id(&site, 'a');
+    assert!(
+        forced != former && site.get('a', "kept", 2) == "old" && site.get('a', "kept", 0) == "new"
+    );
+    site.start('b', "abc", "");
+    until_logged(&site.servers[&'b'], "cannot reach a peer").await;
+    site.ok('a', "cluster/member/add", &json!({ "peerURLs": [url('d')] }));
+    site.start('d', "ad", "--initial-cluster-state existing");
+    site.until_voters("ad").await;
+    site.start('a', "a", FORCE);
+    site.until_voters("ad").await;
+    assert_eq!(cluster_id(&site, 'a'), forced);
+}
+
+#[tokio::test]
+async fn both_formats_have_history_leases_and_users_and_convert_into_each_other() {
+    let mut site = Site::found("a", "--bcrypt-cost 4").await;
+    site.ok('a', "lease/grant", &json!({ "ID": -7, "TTL": 1000 }));
+    // The keys from before the compaction are not in the order of their revisions.
+    (0..3000).rev().step_by(100).for_each(|first| {
+        let put = |n| json!({ "request_put": { "key": base64(format!("k{}", first - n)), "value": "dg==" } });
+        site.ok('a', "kv/txn", &json!({ "success": Vec::from_iter((0..100).map(put)) }));
+    });
+    ["32", "33", "34"].into_iter().for_each(|value| site.put('a', "key", value));
+    site.ok('a', "kv/deleterange", &json!({ "key": base64("k1"), "range_end": base64("k2") }));
+    site.ok('a', "kv/put", &json!({ "key": base64("leased"), "lease": -7 }));
+    site.ok('a', "kv/compaction", &json!({ "revision": 33 }));
+    site.ok('a', "auth/user/add", &json!({ "name": "alice", "password": "secret" }));
+    site.ok('a', "auth/role/add", &json!({ "name": "app" }));
+    site.ok(
+        'a',
+        "auth/role/grant",
+        &json!({ "name": "app", "perm": { "key": "YQ==", "permType": "WRITE" } }),
+    );
+    site.ok('a', "auth/user/grant", &json!({ "user": "alice", "role": "app" }));
+    let state = |site: &Site, name| {
+        let all = |revision| {
+            ("kv/range", json!({ "key": "AA==", "range_end": "AA==", "revision": revision }))
+        };
+        let others = [
+            ("lease/timetolive", json!({ "ID": -7, "keys": true })),
+            ("auth/user/get", json!({ "name": "alice" })),
+            ("auth/role/get", json!({ "role": "app" })),
+            ("auth/status", json!({})),
+        ];
+        Vec::from_iter((32..38).map(all).chain(others).map(|(path, request)| {
+            let mut response = site.call(name, path, &request);
+            (response["header"], response["TTL"]) =
+                (response["header"]["revision"].take(), json!(0));
+            response
+        }))
+    };
+    let expected = state(&site, 'a');
+    assert_eq!([32, 33].map(|revision| site.get('a', "key", revision)), [COMPACTED, "33"]);
+    site.save('a', "live.db");
+    site.run(&format!("snapshot save live.mokv --endpoints {}", site.addr('a'))).await.ok();
+    site.run("snapshot convert live.db converted.mokv").await.ok();
+    site.run("snapshot convert live.mokv converted.db").await.ok();
+    for file in ["live.db", "live.mokv", "converted.db", "converted.mokv"] {
+        let status = site.run(&format!("snapshot status {file}")).await.ok();
+        assert_eq!(status.contains("from etcd"), file.ends_with(".db"), "{file}");
+        restore(&mut site, 'b', file, "").await;
+        site.start('b', "b", "");
+        site.until_ready("b").await;
+        assert!(state(&site, 'b') == expected, "{file}");
+    }
+}
+
+#[tokio::test]
+async fn a_restore_keeps_the_newest_history_that_fits() {
+    let mut site = Site::found("a", "").await;
+    (2..50).for_each(|revision| site.put('a', "key", &format!("{revision:100}").repeat(1000)));
+    site.save('a', "etcd.db");
+    site.run("snapshot convert etcd.db own.mokv").await.ok();
+    for file in ["etcd.db", "own.mokv"] {
+        restore(&mut site, 'b', file, "--max-memory-bytes 2Mi").await;
+        site.start('b', "b", "");
+        site.until_ready("b").await;
+        let kept =
+            Vec::from_iter((2..50).filter(|revision| site.get('b', "key", *revision) != COMPACTED));
+        // Three quarters of the limit hold fifteen values.
+        assert_eq!(kept, Vec::from_iter(35..50), "{file}");
+        assert!(site.get('b', "key", 35).trim_start().starts_with("35 "));
+    }
+}

@@ -1,0 +1,152 @@
+//! Servers with etcd's flags on one machine, which a test manages as etcd's tools do.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use serde_json::{Value, json};
+
+use crate::cli::{self, Ran};
+use crate::cluster::{READY_LIMIT, STOP_LIMIT};
+use crate::etcd_flags::{Machine, until_ready};
+use crate::poll::{self, ensure};
+use crate::ports::free_ports;
+use crate::process::Process;
+
+/// The name of each server is one letter. Its peer URL is a Unix socket.
+pub(crate) struct Site {
+    pub(crate) servers: BTreeMap<char, Process>,
+    ports: Vec<u16>,
+    pub(crate) machine: Machine,
+}
+
+pub(crate) fn url(name: char) -> String {
+    format!("unix://{name}:2")
+}
+
+pub(crate) fn base64(bytes: impl AsRef<[u8]>) -> String {
+    BASE64.encode(bytes)
+}
+
+impl Site {
+    pub(crate) fn new() -> Site {
+        Site { servers: BTreeMap::new(), ports: free_ports(4), machine: Machine::new() }
+    }
+
+    /// Starts a new cluster, and waits until it serves.
+    pub(crate) async fn found(names: &str, flags: &str) -> Site {
+        let mut site = Site::new();
+        names.chars().for_each(|name| site.start(name, names, flags));
+        site.until_ready(names).await;
+        site
+    }
+
+    /// Starts a server whose `--initial-cluster` has `members`. Kills its earlier process.
+    pub(crate) fn start(&mut self, name: char, members: &str, flags: &str) {
+        self.servers.remove(&name);
+        let members =
+            Vec::from_iter(members.chars().map(|it| format!("{it}={}", url(it)))).join(",");
+        let (addr, url) = (self.addr(name), url(name));
+        let flags = format!(
+            "--listen-client-urls http://{addr} --listen-peer-urls {url} --initial-cluster {members} {flags}"
+        );
+        self.servers.insert(name, self.machine.start(&name.to_string(), &flags));
+    }
+
+    pub(crate) async fn until_ready(&self, names: &str) {
+        for name in names.chars() {
+            until_ready(&self.servers[&name]).await;
+        }
+    }
+
+    /// Waits for the end of a server, and returns its exit code and its log.
+    pub(crate) async fn until_exit(&mut self, name: char) -> (Option<i32>, String) {
+        let mut server = self.servers.remove(&name).expect("it was started");
+        (poll::until_exit(&mut server, STOP_LIMIT).await.code(), server.output())
+    }
+
+    pub(crate) fn addr(&self, name: char) -> String {
+        format!("127.0.0.1:{}", self.ports[usize::from(name as u8 - b'a')])
+    }
+
+    pub(crate) fn dir(&self, name: char) -> PathBuf {
+        self.machine.path().join(format!("{name}.etcd"))
+    }
+
+    /// Runs a command of `mokv` in the directory of the servers.
+    pub(crate) async fn run(&self, line: &str) -> Ran {
+        cli::run(cli::command(line).current_dir(self.machine.path()), b"").await
+    }
+
+    /// Returns the body of a call of the gateway.
+    pub(crate) fn post(&self, name: char, path: &str, token: &str, body: &Value) -> String {
+        let config = ureq::Agent::config_builder().proxy(None).http_status_as_error(false).build();
+        let request = config.new_agent().post(format!("http://{}/v3/{path}", self.addr(name)));
+        let request =
+            if token.is_empty() { request } else { request.header("Authorization", token) };
+        let mut response = request.send_json(body).expect("the server serves");
+        response.body_mut().with_config().read_to_string().expect("it is text")
+    }
+
+    pub(crate) fn call(&self, name: char, path: &str, body: &Value) -> Value {
+        self.post(name, path, "", body).parse().expect("it is JSON")
+    }
+
+    /// Makes a call that must succeed.
+    #[track_caller]
+    pub(crate) fn ok(&self, name: char, path: &str, body: &Value) -> Value {
+        let response = self.call(name, path, body);
+        assert!(response["header"].is_object(), "{path}: {response}");
+        response
+    }
+
+    pub(crate) fn put(&self, name: char, key: &str, value: &str) {
+        self.ok(name, "kv/put", &json!({ "key": base64(key), "value": base64(value) }));
+    }
+
+    /// Returns the value of a key at a revision, or the error.
+    pub(crate) fn get(&self, name: char, key: &str, revision: u64) -> String {
+        let response =
+            self.call(name, "kv/range", &json!({ "key": base64(key), "revision": revision }));
+        match response["kvs"][0]["value"].as_str() {
+            Some(value) => String::from_utf8_lossy(&BASE64.decode(value).expect("base64")).into(),
+            None => response["message"].as_str().unwrap_or_default().to_owned(),
+        }
+    }
+
+    /// Saves a snapshot as any client of etcd gets it.
+    pub(crate) fn save(&self, name: char, file: &str) {
+        let blob = |line: &str| {
+            let message: Value = line.parse().expect("it is JSON");
+            BASE64.decode(message["result"]["blob"].as_str().expect(line)).expect("base64")
+        };
+        let bytes = Vec::from_iter(
+            self.post(name, "maintenance/snapshot", "", &json!({})).lines().flat_map(blob),
+        );
+        std::fs::write(self.machine.path().join(file), bytes).expect("the directory is writable");
+    }
+
+    pub(crate) fn members(&self, name: char) -> Vec<Value> {
+        let mut response = self.ok(name, "cluster/member/list", &json!({ "linearizable": true }));
+        serde_json::from_value(response["members"].take()).expect("it is a list")
+    }
+
+    /// Returns the entry of a member in the list of the server `via`.
+    pub(crate) fn member(&self, via: char, name: char) -> Value {
+        self.members(via).into_iter().find(|it| it["peerURLs"][0] == url(name)).unwrap_or_default()
+    }
+
+    /// Waits until exactly these servers are the members, and all vote.
+    pub(crate) async fn until_voters(&self, names: &str) {
+        self.until_ready(names).await;
+        let first = names.chars().next().expect("there is one");
+        poll::until("all vote", READY_LIMIT, async || {
+            let status = cli::at(&self.addr(first), "servers -o json").await.stdout;
+            let are_voters =
+                status.matches("\"name\"").count() == names.len() && !status.contains("learner");
+            ensure(are_voters && self.members(first).len() == names.len(), status)
+        })
+        .await;
+    }
+}

@@ -1,0 +1,124 @@
+"""Has promtool evaluate the unchanged alerts of etcd's mixin on the metrics of real members with etcd's flags.
+
+The alerts wait for up to 20 minutes. So each state is measured for some seconds, and promtool gets half an hour in
+which the counters go on rising at the measured rates.
+"""
+
+import contextlib
+import itertools
+import json
+import os
+import re
+import subprocess
+import time
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from sandbox import HOST, Failed, Sandbox, flags, sandbox
+
+MEMBERS = ["member-1", "member-2", "member-3"]
+MEASURE_S = 8
+SCRAPE_INTERVAL_S = 15
+MINUTES = 30
+SLOW_FLUSH = "700ms"
+JOB = "etcd"
+RULES = "((import 'config.libsonnet') + (import 'alerts/alerts.libsonnet')).prometheusAlerts"
+SAMPLE = re.compile(r"^(\w+)(?:\{(.*)\})? (\S+)$", re.MULTILINE)
+GAUGE = re.compile(r"^# TYPE (\w+) gauge$", re.MULTILINE)
+
+
+class Cluster:
+    def __init__(self, box: Sandbox) -> None:
+        self.box = box
+        self.urls = {name: f"http://{HOST}:{next(box.ports)}" for name in MEMBERS}
+        peers = {name: f"http://{HOST}:{next(box.ports)}" for name in MEMBERS}
+        etcd = box.directory / "etcd"
+        etcd.symlink_to(os.environ["MOKV"])
+        for name, url in self.urls.items():
+            options = flags(
+                name=name,
+                listen_client_urls=url,
+                advertise_client_urls=url,
+                listen_peer_urls=peers[name],
+                initial_advertise_peer_urls=peers[name],
+                initial_cluster=",".join(f"{peer}={address}" for peer, address in peers.items()),
+            )
+            # On epoll a flush is a system call, which strace can delay.
+            box.start(name, [str(etcd), *options], MOKV_IO="epoll")
+        box.until("all members serve", lambda: all(self.put(name) for name in MEMBERS))
+
+    def fetch(self, member: str, path: str, body: bytes | None = None) -> str:
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with opener.open(self.urls[member] + path, body, timeout=MEASURE_S) as response:
+            return str(response.read().decode())
+
+    def put(self, member: str) -> str:
+        return self.fetch(member, "/v3/kv/put", b'{"key": "a2V5"}')
+
+    def has_leader(self, member: str) -> bool:
+        return "\netcd_server_has_leader 1" in self.fetch(member, "/metrics")
+
+    def series(self, member: str) -> dict[str, str]:
+        """Measures a member under writes, and returns its series in promtool's notation."""
+        target, steps = f'job="{JOB}",instance="{member}"', MINUTES * 60 // SCRAPE_INTERVAL_S
+        if member not in self.box.processes:
+            return {f"up{{{target}}}": f"0x{steps}"}
+        before = {(name, labels): float(value) for name, labels, value in SAMPLE.findall(self.fetch(member, "/metrics"))}
+        began = time.monotonic()
+        while time.monotonic() - began < MEASURE_S:
+            with contextlib.suppress(OSError):
+                self.put(member)
+            time.sleep(0.05)
+        after, scale = self.fetch(member, "/metrics"), SCRAPE_INTERVAL_S / (time.monotonic() - began)
+        series, gauges = {f"up{{{target}}}": f"1x{steps}"}, set(GAUGE.findall(after))
+        for name, labels, value in SAMPLE.findall(after):
+            if name.startswith(("etcd_", "grpc_", "process_")):
+                rise = 0 if name in gauges else (float(value) - before.get((name, labels), 0)) * scale
+                series[f"{name}{{{target},{labels}}}"] = f"{float(value):f}+{rise:f}x{steps}"
+        return series
+
+    def expect(self, state: str, firing: set[str], possible: frozenset[str] = frozenset()) -> None:
+        """Fails unless the alerts `firing` fire, and no other but those that are `possible`."""
+        with ThreadPoolExecutor() as pool:
+            series = list(itertools.chain.from_iterable(it.items() for it in pool.map(self.series, MEMBERS)))
+        check = {
+            "expr": f'group by (alertname) (ALERTS{{alertstate="firing",alertname!~"{"|".join(possible)}"}})',
+            "eval_time": f"{MINUTES}m",
+            "exp_samples": [{"labels": f'{{alertname="{name}"}}', "value": 1} for name in firing],
+        }
+        inputs = [{"series": name, "values": values} for name, values in series]
+        test = {"interval": f"{SCRAPE_INTERVAL_S}s", "input_series": inputs, "promql_expr_test": [check]}
+        file = self.box.write("test.yaml", json.dumps({"rule_files": ["rules.yaml"], "tests": [test]}))
+        ran = subprocess.run([os.environ["PROMTOOL"], "test", "rules", file], capture_output=True, text=True, check=False)
+        if ran.returncode:
+            raise Failed(f"{state}: {ran.stdout}{ran.stderr}")
+        print(f"{state}: {', '.join(sorted(firing)) or 'no alert'}")
+
+
+def main() -> None:
+    with sandbox("mixin-alerts") as box:
+        rules = subprocess.check_output(["jsonnet", "--exec", RULES], cwd=Path(os.environ["MIXIN"]), text=True)
+        box.write("rules.yaml", rules)
+        cluster = Cluster(box)
+        cluster.expect("healthy", set())
+
+        processes = [f"--attach={box.processes[name].pid}" for name in MEMBERS]
+        delay = ["--trace=fsync,fdatasync", f"--inject=fsync,fdatasync:delay_exit={SLOW_FLUSH}"]
+        box.start("strace", ["strace", "--follow-forks", *delay, *processes])
+        box.until("strace is attached", lambda: box.log("strace").read_text().count(" attached") >= len(MEMBERS))
+        cluster.expect("slow disks", {"etcdHighFsyncDurations"}, frozenset({"etcdHighCommitDurations", "etcdGRPCRequestsSlow"}))
+        box.kill("strace")
+
+        box.kill(MEMBERS[0])
+        box.until("two members serve", lambda: all(cluster.put(name) for name in MEMBERS[1:]))
+        cluster.expect("a member is down", {"etcdMembersDown"})
+
+        box.kill(MEMBERS[1])
+        box.until("the last member has no leader", lambda: not cluster.has_leader(MEMBERS[2]))
+        failures = frozenset({"etcdHighNumberOfFailedGRPCRequests", "etcdGRPCRequestsSlow"})
+        cluster.expect("two members are down", {"etcdMembersDown", "etcdInsufficientMembers", "etcdNoLeader"}, failures)
+
+
+if __name__ == "__main__":
+    main()
