@@ -285,7 +285,9 @@ def save_images(images: list[Image]) -> None:
 
 def image(tags: list[str], programs: dict[str, Path], settings: dict[str, Any]) -> Image:
     """Makes an image of programs, and of the libraries that they load."""
-    linked = subprocess.run(["ldd", *programs.values()], capture_output=True, text=True, check=False).stdout
+    # ldd names no loader for a program that needs nothing else.
+    ldd: list[str | Path] = ["ldd", "/bin/true", *programs.values()]
+    linked = subprocess.run(ldd, capture_output=True, text=True, check=False).stdout
     files = programs | {os.path.normpath(path): Path(path) for path in re.findall(r"(/\S+) \(0x", linked)}
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as archive:

@@ -68,7 +68,9 @@ def start_nodes() -> None:
     for node in NODES:
         # kubeadm writes below /etc, so each node gets its own.
         etc = WORK / f"node-{node}" / "own-etc"
-        cluster.boot(node, "sh", "-ec", 'cp -a /etc "$0"; mount --bind "$0" /etc; touch "$0/booted"', str(etc))
+        names = f"echo {address(node)} node-{node} >>/etc/hosts; : >/etc/resolv.conf"
+        script = f'cp -a /etc "$0"; rm -f "$0/resolv.conf"; mount --bind "$0" /etc; {names}; touch "$0/booted"'
+        cluster.boot(node, "sh", "-ec", script, str(etc))
         until(f"node {node} has booted", START_LIMIT_S, (etc / "booted").exists)
 
 
@@ -145,6 +147,8 @@ def voters(node: int) -> list[str]:
     pki = "/etc/kubernetes/pki/etcd"
     tls = [f"--cacert={pki}/ca.crt", f"--cert={pki}/healthcheck-client.crt", f"--key={pki}/healthcheck-client.key"]
     kubectl = ["kubectl", "--kubeconfig=/etc/kubernetes/admin.conf", "--namespace=kube-system"]
+    # The API has a static pod some time after its start.
+    until("the pod is listed", START_LIMIT_S, lambda: f"etcd-node-{node}" in on(node, *kubectl, "get", "pods"))
     listed = on(node, *kubectl, "exec", f"etcd-node-{node}", "--", "etcdctl", *tls, "member", "list", "-w", "json")
     members = json.loads(listed)["members"]
     if any(member.get("isLearner") for member in members):

@@ -139,6 +139,8 @@ class Comparison:
     def __init__(self, history: History, etcd: Store, mokv: Store) -> None:
         self.history, self.etcd, self.mokv, self.first = history, etcd, mokv, first_revision(etcd)
         self.answers = self.events = 0
+        # A snapshot in the format of etcd starts each lease again.
+        self.has_remaining_times = True
 
     def same(self, what: object, etcd: object, mokv: object) -> None:
         self.answers += 1
@@ -179,7 +181,8 @@ class Comparison:
         for lease in [*LEASES, *EDITED_LEASES]:
             found = [store.call("Lease", "LeaseTimeToLive", ID=lease, keys=True) for store in stores]
             self.same(f"lease {lease}", *((it.grantedTTL, sorted(it.keys)) for it in found))
-            self.same(f"the time of {found}", True, abs(found[0].TTL - found[1].TTL) <= TTL_SLACK_S)
+            ttl = found[0].TTL if self.has_remaining_times or found[0].TTL < 0 else found[0].grantedTTL
+            self.same(f"the time of {found}", True, abs(ttl - found[1].TTL) <= TTL_SLACK_S)
 
     def users(self) -> None:
         lines = ["auth status", "user list", "role list", "role get one", "role get two", "--user=bob:wrong get k01"]
@@ -242,7 +245,7 @@ def check(box: Sandbox, seed: int) -> None:
     mokv.start("mokv")
     box.until("mökv serves", lambda: revision_of(mokv))
     both.all()
-    backup = mokv.save("backup")
+    backup, both.has_remaining_times = mokv.save("backup"), False
     mokv.stop()
     both.mokv = Store(box, members=["restored"], restore=functools.partial(restore, backup))
     both.all()

@@ -146,7 +146,7 @@ def check_history(box: Sandbox) -> None:
     for _ in range(100):
         put(etcd, range(1000), 2000)
     file, costs = etcd.save("etcd.db"), list[Cost]()
-    limit = f"--max-memory={SMALL_MEMORY_MIB}MiB"
+    limit = f"--max-memory-bytes={SMALL_MEMORY_MIB}MiB"
     mokv = Store(box, members=["mokv"], restore=lambda options: restore(file, [*options, limit], costs))
     _, revision = compare(etcd, mokv, 1000)
     mokv.call("KV", "Range", key=key(0), revision=revision - 10)

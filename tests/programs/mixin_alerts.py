@@ -44,7 +44,7 @@ class Cluster:
                 initial_advertise_peer_urls=peers[name],
                 initial_cluster=",".join(f"{peer}={address}" for peer, address in peers.items()),
             )
-            # On epoll a flush is a system call, which strace can delay.
+            # On epoll a durable write is a system call, which strace can delay.
             box.start(name, [str(etcd), *options], MOKV_IO="epoll")
         box.until("all members serve", lambda: all(self.put(name) for name in MEMBERS))
 
@@ -104,7 +104,7 @@ def main() -> None:
         cluster.expect("healthy", set())
 
         processes = [f"--attach={box.processes[name].pid}" for name in MEMBERS]
-        delay = ["--trace=fsync,fdatasync", f"--inject=fsync,fdatasync:delay_exit={SLOW_FLUSH}"]
+        delay = ["--trace=pwrite64", f"--inject=pwrite64:delay_exit={SLOW_FLUSH}"]
         box.start("strace", ["strace", "--follow-forks", *delay, *processes])
         box.until("strace is attached", lambda: box.log("strace").read_text().count(" attached") >= len(MEMBERS))
         cluster.expect("slow disks", {"etcdHighFsyncDurations"}, frozenset({"etcdHighCommitDurations", "etcdGRPCRequestsSlow"}))

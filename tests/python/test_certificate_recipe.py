@@ -14,7 +14,7 @@ PAGE = pathlib.Path(__file__).parents[2] / "docs/security.md"
 
 class CertificateRecipe(unittest.TestCase):
     def test_a_client_reaches_a_member_at_its_ip_address(self):
-        [recipe] = [block for block in PAGE.read_text().split("```") if "openssl req" in block]
+        [recipe] = [block for block in PAGE.read_text().split("```") if "openssl req" in block and "-CAkey" in block]
         directory = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))
         subprocess.run(["sh", "-ec", recipe.removeprefix("sh")], cwd=directory, check=True)
         (directory / "gossip.key").write_bytes(base64.b64encode(os.urandom(32)))
