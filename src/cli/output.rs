@@ -52,8 +52,15 @@ impl<W: Write> Printer<W> {
 
     /// Writes one JSON value on a line of its own.
     pub(crate) fn json(&mut self, value: &impl Serialize) -> Result<(), CliError> {
-        serde_json::to_writer(&mut self.out, value)
-            .map_err(|error| CliError::stdout(error.into()))?;
+        let text = serde_json::to_string(value).map_err(|error| CliError::stdout(error.into()))?;
+        // serde escapes only the controls of ASCII. The others can only be within strings.
+        let mut written = 0;
+        for (at, control) in text.char_indices().filter(|(_, c)| is_control(*c)) {
+            write!(self.out, "{}\\u{:04x}", &text[written..at], u32::from(control))
+                .map_err(CliError::stdout)?;
+            written = at + control.len_utf8();
+        }
+        self.bytes(&text.as_bytes()[written..])?;
         self.bytes(b"\n")
     }
 
@@ -110,7 +117,7 @@ pub(crate) fn printed(
 /// Escapes bytes for a terminal or a field between tabs: control characters, backslashes and
 /// invalid UTF-8 become `\n`, `\t`, `\\` or `\xNN`. So no value can move the cursor or add a line.
 pub(crate) fn escape(bytes: &[u8]) -> Cow<'_, str> {
-    let is_plain = |text: &str| text.chars().all(|c| !c.is_control() && c != '\\');
+    let is_plain = |text: &str| text.chars().all(|c| !is_control(c) && c != '\\');
     if let Ok(text) = std::str::from_utf8(bytes)
         && is_plain(text)
     {
@@ -123,9 +130,7 @@ pub(crate) fn escape(bytes: &[u8]) -> Cow<'_, str> {
                 '\n' => escaped.push_str("\\n"),
                 '\t' => escaped.push_str("\\t"),
                 '\\' => escaped.push_str("\\\\"),
-                c if c.is_control() => {
-                    c.to_string().bytes().for_each(|b| push_hex(&mut escaped, b))
-                }
+                c if is_control(c) => c.to_string().bytes().for_each(|b| push_hex(&mut escaped, b)),
                 c => escaped.push(c),
             }
         }
@@ -142,6 +147,12 @@ pub(crate) fn json_value(bytes: &[u8]) -> (Cow<'_, str>, &'static str) {
     }
 }
 
+/// Returns whether a character controls a terminal, or the direction of the text around it.
+fn is_control(c: char) -> bool {
+    c.is_control()
+        || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
 fn push_hex(text: &mut String, byte: u8) {
     write!(text, "\\x{byte:02x}").expect("writing to a String does not fail");
 }
@@ -149,6 +160,13 @@ fn push_hex(text: &mut String, byte: u8) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_control_of_a_terminal_or_of_the_direction_is_printed() {
+        let text = "ö\u{9b}2J\u{202e}\u{7f}";
+        assert_eq!(escape(text.as_bytes()), r"ö\xc2\x9b2J\xe2\x80\xae\x7f");
+        assert_eq!(printed(|printer| printer.json(&text)), "\"ö\\u009b2J\\u202e\\u007f\"\n");
+    }
 
     #[test]
     fn no_value_can_move_the_cursor_or_fake_a_line() {

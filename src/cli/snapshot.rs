@@ -1,11 +1,13 @@
 //! Saves and restores backups: `mokv snapshot save`, `restore`, `status` and `convert`.
 
 use std::fs;
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, BufRead, BufReader, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
+use flate2::bufread::MultiGzDecoder;
 use indicatif::{ProgressBar, ProgressStyle};
+use tempfile::NamedTempFile;
 
 use super::client::ClientArgs;
 use super::config::{self, ServeArgs};
@@ -62,7 +64,7 @@ pub(crate) enum SnapshotCommand {
 // A file to verify or restore.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Input {
-    /// The backup, or a snapshot of etcd 3.4 to 3.7
+    /// The backup, or a snapshot of etcd 3.4 to 3.7; it may be gzipped, and - is standard input
     file: PathBuf,
     /// Accept a file of etcd without a valid SHA-256, such as member/snap/db of a stopped member
     #[arg(long)]
@@ -122,11 +124,16 @@ pub(crate) fn run(command: SnapshotCommand) -> Result<(), CliError> {
             restore(&input, bump_revision, &serve)
         }
         SnapshotCommand::Status { input, output } => {
-            print(Printer::stdout(), &verify(&input.file, input.skip_hash_check)?.summary, output)
+            print(Printer::stdout(), &input.verify()?.0.summary, output)
         }
         SnapshotCommand::Convert { input, converted } => {
+            if converted.as_os_str() == "-" || converted == input.file {
+                return Err(CliError::Usage(
+                    "give the converted backup a file name of its own".into(),
+                ));
+            }
             check_target(&converted)?;
-            let backup = verify(&input.file, input.skip_hash_check)?;
+            let (backup, _copy) = input.verify()?;
             let summary = file::replace(&converted, |part| {
                 backup::convert(backup, &mut part.as_file(), progress())
                     .map_err(|error| about(&converted, error))?;
@@ -135,6 +142,45 @@ pub(crate) fn run(command: SnapshotCommand) -> Result<(), CliError> {
             print(Printer::stdout(), &Summary { etcd: None, ..summary }, None)
         }
     }
+}
+
+impl Input {
+    /// Verifies the backup. It is read several times, so a stream or a gzipped file is copied first.
+    fn verify(&self) -> Result<(Verified, Option<NamedTempFile>), CliError> {
+        let failed = |error: io::Error| about(&self.file, error);
+        let mut stream: Box<dyn BufRead> = if self.file.as_os_str() == "-" {
+            if io::stdin().is_terminal() {
+                return Err(CliError::Usage(
+                    "a backup is binary; redirect standard input, or name a file".into(),
+                ));
+            }
+            Box::new(io::stdin().lock())
+        } else {
+            let open = || fs::File::open(&self.file).map(BufReader::new);
+            match verify(&self.file, self.skip_hash_check) {
+                Err(_)
+                    if self.file.is_file() && open().is_ok_and(|mut file| is_gzip(&mut file)) =>
+                {
+                    Box::new(open().map_err(failed)?)
+                }
+                verified => return Ok((verified?, None)),
+            }
+        };
+        if is_gzip(&mut stream) {
+            stream = Box::new(BufReader::new(MultiGzDecoder::new(stream)));
+        }
+        let dir = std::env::temp_dir();
+        let copy = NamedTempFile::new()
+            .and_then(|mut copy| io::copy(&mut stream, &mut copy).map(|_| copy));
+        let copy = copy.map_err(|error| {
+            about(&self.file, format!("cannot unpack it in {} (TMPDIR): {error}", dir.display()))
+        })?;
+        Ok((verify_as(&self.file, copy.path(), self.skip_hash_check)?, Some(copy)))
+    }
+}
+
+fn is_gzip(stream: &mut impl BufRead) -> bool {
+    stream.fill_buf().is_ok_and(|front| front.starts_with(&[0x1f, 0x8b, 8]))
 }
 
 /// Refuses another kind of file, such as a device, which would be replaced.
@@ -211,7 +257,7 @@ fn remove_older(path: &Path, cluster: &str, keep: usize) -> Result<(), CliError>
 fn restore(input: &Input, bump: u64, serve: &ServeArgs) -> Result<(), CliError> {
     let settings = config::resolve(serve)?.settings;
     // A damaged backup must leave the data directory empty.
-    let backup = verify(&input.file, input.skip_hash_check)?;
+    let (backup, _copy) = input.verify()?;
     let max_bump = backup::MAX_BUMPED_REVISION.saturating_sub(backup.summary.revision);
     if bump > max_bump {
         return Err(CliError::Usage(format!(
@@ -234,10 +280,15 @@ fn restore(input: &Input, bump: u64, serve: &ServeArgs) -> Result<(), CliError> 
 }
 
 fn verify(path: &Path, skips_hash: bool) -> Result<Verified, CliError> {
+    verify_as(path, path, skips_hash)
+}
+
+/// Verifies a file that messages call `name`.
+fn verify_as(name: &Path, path: &Path, skips_hash: bool) -> Result<Verified, CliError> {
     let backup =
-        backup::verify(path, skips_hash, &progress()).map_err(|error| about(path, error))?;
+        backup::verify(path, skips_hash, &progress()).map_err(|error| about(name, error))?;
     for warning in &backup.warnings {
-        tell(&format!("mokv: warning: {}: {warning}", path.display()));
+        tell(&format!("mokv: warning: {}: {warning}", name.display()));
     }
     Ok(backup)
 }

@@ -42,6 +42,27 @@ async fn the_status_names_what_would_be_imported() {
 }
 
 #[tokio::test]
+async fn a_file_may_be_gzipped_or_piped_and_is_restored_for_the_owner_of_the_directory() {
+    use std::os::unix::fs::{MetadataExt, chown};
+
+    let dir = tempfile::tempdir().expect("a temporary directory");
+    let gzipped = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/import/users-3.4.db.gz");
+    let status = snapshot(dir.path(), &format!("status {gzipped}")).await.ok();
+    for input in [fixture("users-3.4.db"), fs::read(gzipped).expect("it exists")] {
+        assert_eq!(cli::run(&mut cli::command("snapshot status -"), &input).await.ok(), status);
+        let cut = cli::run(&mut cli::command("snapshot status -"), &input[..input.len() / 2]).await;
+        cut.says(1, "-: ");
+    }
+    // Only root can give the directory away.
+    let _ = chown(dir.path(), Some(65532), None);
+    snapshot(dir.path(), &format!("restore {gzipped} --data-dir data")).await.ok();
+    let owner = |path: &Path| path.metadata().expect("it exists").uid();
+    for file in fs::read_dir(dir.path().join("data")).expect("it exists").flatten() {
+        assert_eq!(owner(&file.path()), owner(dir.path()), "{file:?}");
+    }
+}
+
+#[tokio::test]
 async fn the_revision_is_kept_without_a_key_that_has_it() {
     for name in ["deleted", "compacted", "empty"] {
         compare(name, &start_from(name, "").await);

@@ -1,5 +1,6 @@
 //! Writes the data directory of a new cluster from a backup, or from the files that `etcdutl` has restored.
 
+use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::Path;
 use std::{fs, io};
 
@@ -33,15 +34,19 @@ pub fn restore(
     bump: u64,
     progress: impl Progress,
 ) -> Result<Identity, ServeError> {
-    let (dir, mark) = (&settings.data_dir, mark(&backup, bump));
+    let (dir, mark) = (&std::path::absolute(&settings.data_dir)?, mark(&backup, bump));
     let parts = backup.select(memory_bytes(settings), bump, progress)?;
     let new_dirs: Vec<_> = dir.ancestors().take_while(|dir| !dir.exists()).collect();
+    let owner = dir.ancestors().find_map(|dir| dir.metadata().ok());
     let _lock = preflight::lock(dir).map_err(|failure| failure.to_string())?;
     if preflight::has_data(dir) {
-        let dir = dir.display();
+        let dir = settings.data_dir.display();
         return Err(format!("{dir} has data; move it aside, or choose another --data-dir").into());
     }
-    let restored = create_member(settings, parts, Some(mark), Vec::new());
+    let restored = create_member(settings, parts, Some(mark), Vec::new()).and_then(|identity| {
+        owner.map(|owner| give_files(dir, &new_dirs, &owner)).transpose()?;
+        Ok(identity)
+    });
     if restored.is_err() {
         // The first error names the cause.
         let _ = remove_files(dir).and(fs::remove_file(dir.join(preflight::LOCK_FILE)));
@@ -96,6 +101,21 @@ fn memory_bytes(settings: &Settings) -> usize {
 fn mark(backup: &Verified, bump: u64) -> Restored {
     let origin = backup.origin.wrapping_add(bump).max(1);
     Restored { origin, bytes: backup.summary.bytes, ..Restored::default() }
+}
+
+/// Gives what root has restored to the owner of the directory around it, who is the server's user.
+fn give_files(dir: &Path, new_dirs: &[&Path], owner: &fs::Metadata) -> io::Result<()> {
+    if !rustix::process::geteuid().is_root() || owner.uid() == 0 {
+        return Ok(());
+    }
+    let names = StdDisk::new(dir).list()?;
+    let is_own = |name: &&String| {
+        FileName::parse(name).is_some()
+            || [marks::RESTORED, preflight::LOCK_FILE].contains(&name.as_str())
+    };
+    let files = names.iter().filter(is_own).map(|name| dir.join(name));
+    let mut paths = files.chain(new_dirs.iter().map(|dir| dir.to_path_buf()));
+    paths.try_for_each(|path| lchown(path, Some(owner.uid()), Some(owner.gid())))
 }
 
 /// Removes the files that a server would use. Those of other programs stay.
