@@ -68,14 +68,14 @@ class ReleaseBuild(ScriptTest):
         self.assert_done(self.build())
         self.assertIn("-Cprofile-use", self.binary.read_text())
 
-    def test_without_the_tool_of_rustcs_llvm_it_says_so_and_builds_without_a_profile(self) -> None:
+    def test_without_the_tool_of_rustcs_llvm_it_fails(self) -> None:
         tool = self.bin / "llvm-profdata"
         for change in (lambda: tool.write_text(STAND_IN + 'echo "LLVM version 14.0.6"'), tool.unlink):
             change()
             done = self.build()
-            self.assert_done(done)
-            self.assertIn("without PGO: llvm-profdata 22 is missing", done.stderr)
-            self.assert_built_without_a_profile()
+            self.assertNotEqual(done.returncode, 0)
+            self.assertIn("llvm-profdata 22 is missing", done.stderr)
+            self.assertFalse(self.binary.exists())
 
     def test_it_can_be_turned_off(self) -> None:
         self.assert_done(self.build(PGO="off"))

@@ -1,0 +1,27 @@
+name: Weekly
+on:
+  schedule:
+    - cron: "17 3 * * 0"
+  workflow_dispatch:
+permissions:
+  contents: read
+jobs:
+  # The suites that take too long for each change.
+  suite:
+    strategy:
+      fail-fast: false
+      matrix:
+        targets: [interop-full, control-plane, nodes kubeadm, containers, chaos, soak, mutations, fuzz FUZZ_SECONDS=120]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # `make upgrade` builds the releases from the history.
+          fetch-depth: 0
+      - uses: dtolnay/rust-toolchain@stable
+        with:
+          components: llvm-tools
+      - uses: mamba-org/setup-micromamba@v2
+      - run: sudo apt-get install --yes ipset
+      - run: sudo --preserve-env=HOME,PATH make setup ${{ matrix.targets }}
