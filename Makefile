@@ -1,4 +1,4 @@
-# The commands of this project; `make help` lists them. Targets that drive mökv with other programs
+# The commands of this project; `make help-all` lists them. Targets that drive mökv with other programs
 # install these first (tests/tools.sh). Rust itself comes from https://rustup.rs.
 
 SHELL := /bin/bash
@@ -36,9 +36,16 @@ with_tools := tools=$(CURDIR)/$(TOOLS); source tests/tools.sh;
 
 ##@ Build and run
 
-help: ## List the targets
-	@awk -F ':.*## ' '/^##@/ { printf "\n%s\n", substr($$0, 5) } \
-		/^[a-z-]+:.*## / { printf "  make %-19s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+FIRST_TARGETS := help-all dev build dist fmt clean check test interop interop-full bench image image-etcd kind kind-clean
+# Prints the targets whose names match a pattern, below their groups.
+list = @awk -F ':.*\#\# ' -v names='^($(1))$$' '/^\#\#@/ { group = "\n" substr($$0, 5) "\n" } \
+	/^[a-z-]+:.*\#\# / && $$1 ~ names { printf "%s  make %-19s %s\n", group, $$1, $$2; group = "" }' $(MAKEFILE_LIST)
+
+help: ## List the targets that a newcomer needs
+	$(call list,$(subst $() ,|,$(FIRST_TARGETS)))
+
+help-all: ## List all targets
+	$(call list,.*)
 
 dev: build ## Build and run a three-node cluster on this machine
 	target/release/mokv dev
@@ -77,7 +84,7 @@ clear-skipped:
 interop: deny lint-scripts scripts conformance etcd-compat control-plane-slice monitoring chart ## The suites that need other programs, which they install
 	$(call step,interop passed)
 
-interop-full: interop install-test upgrade porcupine chart-both kubernetes-storage etcd-auto-tls envtest import-kubernetes import-keys import-histories mixin-alerts patroni traefik console ## The same, and the suites that take too long for CI
+interop-full: interop install-test upgrade porcupine chart-both kubernetes-storage etcd-auto-tls etcd-e2e envtest import-kubernetes import-keys import-histories mixin-alerts patroni traefik console ## The same, and the suites that take too long for CI
 	$(call step,interop-full passed)
 
 setup: ## Install the Debian packages without which `make test` skips tests
@@ -134,7 +141,7 @@ sim: binaries ## Run SEEDS (200) seeds of the simulated cluster, with a minute o
 PROCESS := $(CARGO) test $(CHECKED) --test process --
 # These modules mostly wait, so their tests share the machine. The others measure time or need all cores.
 CONCURRENT := auth:: backup:: bad_input:: bad_start:: chaos:: check:: commands:: config_files:: dev:: logs:: \
-	coordination:: credentials:: etcd_flags:: failover:: healing:: import:: membership:: namespaces:: networks:: \
+	coordination:: credentials:: etcd_flags:: executors:: failover:: healing:: import:: membership:: namespaces:: networks:: \
 	recovery:: same_flags:: settings:: tls:: tools::
 # $(call process_tests,variables,arguments of the test harness)
 define process_tests
@@ -210,6 +217,9 @@ kubernetes-storage: binaries ## Run the storage tests of Kubernetes against real
 etcd-auto-tls: binaries ## Run etcd's tests also on clusters with self-signed certificates
 	E2E_TEST_MINIMAL=false tests/etcd/run $(TOOLS) $(BUILT)/mokv '^go-'
 
+etcd-e2e: binaries ## Run the member, snapshot, metrics and Unix socket tests of etcd's tests/e2e
+	tests/etcd/run $(TOOLS) $(BUILT)/mokv '^e2e-'
+
 envtest: binaries ## Start controller-runtime's envtest with mökv as its etcd; builds it the first time (some minutes)
 	tests/etcd/envtest/run $(TOOLS) $(BUILT)/mokv
 
@@ -250,7 +260,7 @@ soak: ## Run seeds that no soak has run before for SOAK_MINUTES (60), with 10 mi
 	$(SIM) --soak $(SOAK_MINUTES)
 
 MUTATIONS := $(CARGO) run --locked --quiet --package mokv-sim --bin mutations --
-mutations: ## Check that the simulator finds each mistake of sim/mutations.toml, and write docs/mutations.md (many minutes)
+mutations: ## Check that the simulator finds each mistake of sim/mutations.toml, and write target/mutations.md (many minutes)
 	$(MUTATIONS)
 
 COVERAGE := $(CURDIR)/target/coverage

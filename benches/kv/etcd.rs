@@ -37,6 +37,7 @@ pub(crate) fn start(data: &Path, tls: bool) -> Result<Store> {
         let mut command = Command::new(program());
         command
             .args(["--name", &format!("e{i}"), "--log-level", "error", "--logger", "zap"])
+            .arg("--quota-backend-bytes=6442450944")
             .arg("--data-dir")
             .arg(data.join(format!("e{i}")))
             .args(["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer])

@@ -321,12 +321,14 @@ pub(crate) async fn call(
     Ok(made)
 }
 
-/// A call that streams in both directions, on a connection of its own. It receives up to 2 GiB.
+/// A call that streams in both directions, on a connection of its own.
 pub(crate) struct Stream {
     connection: Connection,
     id: u32,
     /// The received messages, with their prefixes.
     messages: BytesMut,
+    /// The received bytes since the window of the stream was renewed.
+    received: usize,
 }
 
 impl Stream {
@@ -335,7 +337,7 @@ impl Stream {
     }
 
     pub(crate) fn on(mut connection: Connection) -> Stream {
-        Stream { id: connection.begin(), connection, messages: BytesMut::new() }
+        Stream { id: connection.begin(), connection, messages: BytesMut::new(), received: 0 }
     }
 
     /// Queues a message. The next wait sends it.
@@ -362,7 +364,18 @@ impl Stream {
                     return Err(format!("{name} ended").into());
                 } else if frame.kind == DATA {
                     self.messages.extend_from_slice(payload);
+                    self.received += payload.len();
                 }
+            }
+            if self.received >= RENEWAL_BYTES {
+                let bytes = mem::take(&mut self.received) as u32;
+                write(
+                    &mut self.connection.output,
+                    WINDOW_UPDATE,
+                    0,
+                    self.id,
+                    &[&bytes.to_be_bytes()],
+                );
             }
         }
     }

@@ -5,6 +5,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
+use bytes::Bytes;
 use mokv::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use mokv::proto::etcdserverpb::request_op::Request;
 use mokv::proto::etcdserverpb::{
@@ -32,7 +33,8 @@ const FILLERS: usize = 16;
 const FILL_LIMIT: Duration = Duration::from_millis(1);
 
 pub(crate) const PUT: &str = "/etcdserverpb.KV/Put";
-const TXN: &str = "/etcdserverpb.KV/Txn";
+pub(crate) const COMPACT: &str = "/etcdserverpb.KV/Compact";
+pub(crate) const TXN: &str = "/etcdserverpb.KV/Txn";
 pub(crate) const RANGE: &str = "/etcdserverpb.KV/Range";
 
 /// A kind of call. Those that leave less work behind come first.
@@ -77,7 +79,9 @@ impl Workload {
                 let first = key - key % PAGE_KEYS;
                 fields(&[&digits(first), &digits(first + PAGE_KEYS)], message);
             }
-            Workload::Update => update(key, revisions[key].get()).encode_raw(message),
+            Workload::Update => {
+                update(name(key).into(), VALUE[..].into(), revisions[key].get()).encode_raw(message)
+            }
         }
     }
 
@@ -123,17 +127,22 @@ pub(crate) async fn revisions(member: &Endpoint, keys: usize) -> Result<(i64, Ve
     Ok((header.ok_or("a response without a header")?.revision, revisions))
 }
 
-fn update(key: usize, revision: i64) -> TxnRequest {
+/// Returns the transaction with which Kubernetes changes an object.
+pub(crate) fn update(key: Bytes, value: Bytes, revision: i64) -> TxnRequest {
     TxnRequest {
         compare: vec![Compare {
             result: CompareResult::Equal.into(),
             target: CompareTarget::Mod.into(),
-            key: name(key).into(),
+            key: key.clone(),
             target_union: Some(TargetUnion::ModRevision(revision)),
             ..Compare::default()
         }],
-        success: vec![operation(Request::RequestPut(put(key)))],
-        failure: vec![operation(Request::RequestRange(range(key)))],
+        success: vec![operation(Request::RequestPut(PutRequest {
+            key: key.clone(),
+            value,
+            ..<_>::default()
+        }))],
+        failure: vec![operation(Request::RequestRange(RangeRequest { key, ..<_>::default() }))],
     }
 }
 

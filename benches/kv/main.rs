@@ -49,7 +49,7 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 #[derive(Parser)]
 #[command(bin_name = "make bench", after_help = parts::help())]
 struct Options {
-    /// Parts and rows to measure [default: all but restart]
+    /// Parts and rows to measure [default: all but restart, cores, large and kubernetes]
     names: Vec<String>,
     /// Number of rounds [default: 5; watch: 3; failover: 200]
     #[arg(long, env = "MOKV_BENCH_ROUNDS")]
@@ -63,7 +63,7 @@ struct Options {
     /// Measures mökv only
     #[arg(long)]
     alone: bool,
-    /// Number of keys of memory and tail [default: 1000000], and of restart [default: 10000000]
+    /// Number of keys of memory and tail [default: 1000000], of restart [10000000] and of large [250000]; first size of kubernetes [130000]
     #[arg(long)]
     keys: Option<NonZeroUsize>,
     /// Directory for the results [default: target/bench]

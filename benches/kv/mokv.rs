@@ -34,6 +34,8 @@ pub(crate) fn start_with(
         let mut command = Command::new(binary);
         command
             .args(["serve", "--node-name", &format!("m{i}"), "--log-level", "warn"])
+            // The members share this machine.
+            .env("MOKV_SHARDS", "1")
             .args(flags)
             .arg("--data-dir")
             .arg(data.join(format!("m{i}")))

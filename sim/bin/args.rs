@@ -82,6 +82,9 @@ struct Overrides {
     /// The size of the log after which a server takes a snapshot
     #[arg(long)]
     snapshot_log_bytes: Option<u64>,
+    /// 1 if the disks have room for a log of the size of a snapshot, else 0
+    #[arg(long)]
+    long_logs: Option<u8>,
     /// The size of the log that is retained behind a snapshot
     #[arg(long)]
     retained_log_bytes: Option<u64>,
@@ -158,6 +161,7 @@ impl Overrides {
             value_bytes: self.value_bytes.unwrap_or(drawn.value_bytes),
             latency_us: self.latency_us.unwrap_or(drawn.latency_us),
             snapshot_log_bytes: self.snapshot_log_bytes.unwrap_or(drawn.snapshot_log_bytes),
+            has_long_logs: self.long_logs.map_or(drawn.has_long_logs, |it| it > 0),
             retained_log_bytes: self.retained_log_bytes.unwrap_or(drawn.retained_log_bytes),
             segment_bytes: self.segment_bytes.unwrap_or(drawn.segment_bytes),
             chunk_bytes: self.chunk_bytes.unwrap_or(drawn.chunk_bytes),
@@ -198,6 +202,7 @@ pub(crate) fn options_for(plan: &Plan) -> String {
     number_differs("keys", drawn.keys.into(), plan.keys.into());
     number_differs("value-bytes", drawn.value_bytes as u64, plan.value_bytes as u64);
     number_differs("snapshot-log-bytes", drawn.snapshot_log_bytes, plan.snapshot_log_bytes);
+    number_differs("long-logs", drawn.has_long_logs.into(), plan.has_long_logs.into());
     number_differs("retained-log-bytes", drawn.retained_log_bytes, plan.retained_log_bytes);
     number_differs("segment-bytes", drawn.segment_bytes, plan.segment_bytes);
     number_differs("chunk-bytes", drawn.chunk_bytes as u64, plan.chunk_bytes as u64);

@@ -51,11 +51,11 @@ const SOURCES: &[&str] = &[
     "tests",
 ];
 const SIMULATOR: &str = "target/mutations/release/sim";
-const TABLE: &str = "docs/mutations.md";
+const TABLE: &str = "target/mutations.md";
 /// The longest text of a failure in the table.
 const MAX_DETAIL_CHARS: usize = 120;
 
-/// Check that the simulator finds each mutation of sim/mutations.toml, and write docs/mutations.md
+/// Check that the simulator finds each mutation of sim/mutations.toml, and write target/mutations.md
 #[derive(Parser)]
 #[command(name = "mutations")]
 struct Args {
@@ -283,7 +283,7 @@ fn sim(seeds: u64) -> Command {
     sim
 }
 
-/// Returns the text of docs/mutations.md.
+/// Returns the text of target/mutations.md.
 fn page(mutations: &[Mutation], hunts: &[Hunt], control_seeds: u64) -> String {
     let found = hunts.iter().filter(|hunt| hunt.property.is_some()).count();
     let most = hunts.iter().map(|hunt| hunt.seeds).max().unwrap_or(0);

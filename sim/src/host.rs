@@ -290,10 +290,15 @@ impl Host {
         let recovered = raft::Recovered {
             hard_state: found.hard_state,
             snapshot: found.snapshot.unwrap_or_default(),
-            entries: found.entries,
+            stored: found.entries.iter().collect(),
+            entries: Vec::new(),
         };
         let now_ms = self.clock.steady_ms(now_us);
         let mut replica = Replica::new(config, storage, recovered, now_ms);
+        replica.input(
+            replica::Input::FreeSpace(if plan.has_long_logs { u64::MAX } else { 0 }),
+            now_ms,
+        );
         let mut copy = Table::new(2);
         let disk = self.disk.view();
         while let Some(action) = replica.poll() {
@@ -365,7 +370,7 @@ impl Host {
             fresh_cluster: ClusterId(self.prng.next_u64().max(1)),
             snapshots: replica::SnapshotPolicy {
                 min_log_bytes: plan.snapshot_log_bytes,
-                max_log_bytes: plan.snapshot_log_bytes * 8,
+                short_log_bytes: plan.snapshot_log_bytes * 8,
                 retained_bytes: plan.retained_log_bytes,
                 max_chunk_bytes: plan.chunk_bytes,
             },
@@ -399,6 +404,7 @@ fn limits(plan: &Plan) -> Limits {
         response_bytes: 3 * part_bytes,
         // Each response counts as one byte, so one or two streams exhaust it.
         event_bytes: 1 + plan.servers % 2,
+        shard_bytes: 16 * part_bytes,
         watched_history_bytes: 4 * part_bytes,
         txn_keys: part_bytes.div_ceil(8),
         small_txn_keys: part_bytes / 64,

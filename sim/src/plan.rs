@@ -146,6 +146,8 @@ pub struct Plan {
     pub latency_us: (u64, u64),
     /// The size of the log after which a server takes a snapshot.
     pub snapshot_log_bytes: u64,
+    /// The disks have room for a log of the size of a snapshot.
+    pub has_long_logs: bool,
     /// The size of the log that is retained behind a snapshot.
     pub retained_log_bytes: u64,
     /// The size of a log segment.
@@ -300,6 +302,7 @@ impl Plan {
                 usual => usual,
             },
             snapshot_log_bytes: log_bytes,
+            has_long_logs: seed.is_multiple_of(3),
             retained_log_bytes: log_bytes >> prng.below(4),
             segment_bytes: (32 << 10) << prng.below(4),
             chunk_bytes: (4 << 10) << prng.below(5),

@@ -12,6 +12,7 @@
 mod calls;
 mod damage;
 mod lines;
+mod shards;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -25,13 +26,13 @@ use self::calls::{EXECUTORS, Open, request_of};
 use self::lines::{event_line, message_line};
 use super::disk::{DiskFault, SimDisk, Submitted};
 use super::history::Return;
-use super::invariants::Watch;
+use super::invariants::{Seen, Watch};
 use super::trace::Trace;
 use super::violation::Property;
 use super::workload::RequestId;
 use mokv::prng::Prng;
 use mokv::replica::{self, Answer, DiskQueue, Event, FileRead, PeerMessage, Replica, Step};
-use mokv::service::{self, CallId, Job, Limits, Request, Service, Shard};
+use mokv::service::{self, CallId, Job, Limits, Message, Request, Service, Shard};
 use mokv::storage::DiskOp;
 use mokv::store::{Table, Version};
 use mokv::types::{ClusterId, Index, MemberChange, NodeId};
@@ -67,6 +68,8 @@ pub(super) enum Input {
     Job(CallId, Job),
     /// The pause between the turns of calls is over.
     Work,
+    /// The delay of the messages from the shard is over.
+    Delayed,
     /// All clients know that the server drains.
     StopListening,
     Transfer,
@@ -197,9 +200,10 @@ pub(super) struct Turn<'a> {
 pub(super) struct Server {
     pub(super) id: NodeId,
     pub(super) service: Service,
-    limits: Limits,
-    /// A copy of the store, like those of the other executors in production.
+    /// The second executor. It has a copy of all keys.
     shard: Shard,
+    /// Its messages that are on their way to the service.
+    delayed: Vec<Message>,
     calls: BTreeMap<CallId, Open>,
     /// True until [`Input::Work`] arrives.
     is_work_paused: bool,
@@ -236,8 +240,8 @@ impl Server {
                 replica,
                 service::Config { limits, executors: EXECUTORS, jwt: None },
             ),
-            limits,
-            shard: Shard { keys, has_caught_up: false },
+            shard: Shard::new(1, EXECUTORS, limits, keys),
+            delayed: Vec::new(),
             calls: BTreeMap::new(),
             is_work_paused: false,
             is_listening: true,
@@ -303,6 +307,7 @@ impl Server {
                 return;
             }
             self.handle(input, turn);
+            self.execute_shard(turn);
         }
         self.service.tick(turn.now_ms);
         let mut has_more = true;
@@ -321,7 +326,7 @@ impl Server {
             }
             turn.watch.stepped(self.id, self.service.replica());
             has_more |= self.work(turn) | self.execute_calls(turn);
-            self.shard.has_caught_up = self.service.may_shards_answer();
+            self.shard.receive(vec![Message::CaughtUp(self.service.may_shards_answer())]);
         }
     }
 
@@ -372,6 +377,7 @@ impl Server {
                 self.service.job_done(id, job.run(random), now_ms);
             }
             Input::Work => self.is_work_paused = false,
+            Input::Delayed => self.delayed.drain(..).for_each(|it| service.receive(it, now_ms)),
             Input::StopListening => self.stop_listening(now_ms),
             Input::Transfer => {
                 // Only the leader accepts this; the operator asks all servers.
@@ -402,14 +408,8 @@ impl Server {
             Do::Send { to, message } => self.send(to, &message, turn),
             Do::Write { queue, op } => turn.write(queue, op),
             Do::Read(read) => self.read(read, turn),
-            Do::Changed(changes) => {
-                self.shard.has_caught_up &= !self.service.replica().store().auth().is_enabled();
-                changes.into_iter().for_each(|change| self.shard.keys.copy(change));
-            }
-            Do::Cleared => {
-                self.shard.has_caught_up = false;
-                drop(self.shard.keys.clear());
-            }
+            Do::Changed(changes) => self.shard.receive(vec![Message::Changes(changes)]),
+            Do::Cleared => self.shard.receive(vec![Message::Clear]),
             Do::Free(garbage) => drop(garbage),
             Do::SendPacket { to, bytes } => turn.actions.push(Action::Packet { to, bytes }),
             Do::PushPull { to, bytes } => turn.actions.push(Action::PushPull { to, bytes }),
@@ -456,6 +456,11 @@ impl Server {
 
     fn read(&self, read: FileRead, turn: &mut Turn<'_>) {
         let result = turn.disk.read(read.file, read.offset, read.max_bytes);
+        match read.log_reader() {
+            Some(reader) if reader == self.id => turn.watch.counts.add(Seen::ReplayFromDisk),
+            Some(_) => turn.watch.counts.add(Seen::FollowerFromDisk),
+            None => {}
+        }
         let mut after_us = turn.disk.read_delay_us();
         if self.service.replica().is_loading() {
             let len_bytes = result.as_ref().map_or(0, Bytes::len) as u64;

@@ -1,6 +1,6 @@
 //! The input of a starting server: its settings, its limits and the state recovered from its disk.
 
-use crate::types::{Entry, HardState, MAX_ENTRY_BYTES, NodeId, SnapshotMeta, Timing};
+use crate::types::{Entry, HardState, MAX_ENTRY_BYTES, NodeId, SnapshotMeta, StoredLog, Timing};
 
 /// The most bytes of entries that a leader holds uncommitted or not on its own disk. Above it,
 /// proposals are refused with [`ProposeError::Full`](super::ProposeError::Full).
@@ -46,8 +46,10 @@ pub struct Recovered {
     /// its first servers with a snapshot at index 0 that holds their configuration, or with a
     /// configuration as their first entry.
     pub snapshot: SnapshotMeta,
-    /// The durable log. It is contiguous and begins at the latest with the entry after the
-    /// snapshot. Entries up to the snapshot are dropped.
+    /// The entries after the snapshot that are only on disk.
+    pub stored: StoredLog,
+    /// The rest of the durable log. It is contiguous and begins at the latest with the entry after
+    /// those. Entries up to the snapshot are dropped.
     pub entries: Vec<Entry>,
 }
 

@@ -1,16 +1,22 @@
-//! The log in memory, and the configurations that it contains.
+//! The log, and the configurations that it contains. Only its recent entries are in memory.
 //!
 //! ```text
-//!            base                                commit          handed   last
-//!  compacted  |  kept for slow followers            |               |      |
-//!  -----------+----------------------+--------------+---------------+------+
-//!             first        ^         ^ emitted            passed to the disk
-//!                       snapshot
+//!            base     snapshot                   emitted   commit    handed   last
+//!  compacted  |          |                          |        |         |       |
+//!  -----------+----------+---------------+----------+--------+---------+-------+
+//!             |      only on disk        |              in memory              |
 //! ```
+//!
+//! After a restart all entries are only on disk, so the store too gets them from there.
 
-use super::entries::Entries;
+use std::collections::VecDeque;
+
+use super::fetched::{Fetched, bounded};
 use super::message::Position;
-use crate::types::{Configuration, Entry, EntryKind, Index, NodeId, SnapshotMeta};
+use crate::types::{Configuration, Entry, EntryKind, Index, NodeId, SnapshotMeta, StoredLog};
+
+/// The most entries in memory, unless they are not emitted. Each may keep a larger buffer allocated.
+const MAX_RECENT: usize = 512;
 
 /// The log of one server.
 #[derive(Clone, Debug)]
@@ -18,8 +24,13 @@ pub(super) struct Log {
     /// The position before the first entry kept. Everything up to it is committed and in the
     /// snapshot.
     base: Position,
-    /// The entries after `base`: contiguous, with terms that never decrease.
-    entries: Entries,
+    /// The entries after `base` that are only on disk.
+    stored: StoredLog,
+    /// The entries after those. All are contiguous, with terms that never decrease.
+    recent: VecDeque<Entry>,
+    recent_bytes: usize,
+    /// Stored entries that are not emitted yet.
+    fetched: Fetched,
     /// The newest durable snapshot. Its index is at least `base.index` and at most `emitted`.
     snapshot: SnapshotMeta,
     /// The commit index: a majority has stored the entries up to it, and they never change. It
@@ -41,14 +52,24 @@ impl Log {
     ///
     /// # Panics
     /// When entries between the snapshot and the log are missing.
-    pub(super) fn recover(snapshot: SnapshotMeta, entries: Vec<Entry>) -> Log {
+    pub(super) fn recover(snapshot: SnapshotMeta, stored: StoredLog, entries: Vec<Entry>) -> Log {
+        assert!(
+            stored.first().is_none_or(|first| first == snapshot.index.next()),
+            "the stored entries do not follow the snapshot at {}",
+            snapshot.index
+        );
+        let mut configurations = vec![(snapshot.index, snapshot.configuration.clone())];
+        configurations.extend(stored.configurations().iter().map(configuration_in));
         let mut log = Log {
             base: Position { index: snapshot.index, term: snapshot.term },
-            entries: Entries::default(),
+            stored,
+            recent: VecDeque::new(),
+            recent_bytes: 0,
+            fetched: Fetched::default(),
             commit: snapshot.index,
             emitted: snapshot.index,
             handed: snapshot.index,
-            configurations: vec![(snapshot.index, snapshot.configuration.clone())],
+            configurations,
             snapshot,
         };
         let base_index = log.base.index;
@@ -61,15 +82,18 @@ impl Log {
         for entry in entries.into_iter().skip_while(|entry| entry.index() <= base_index) {
             log.append(entry);
         }
-        // The last entries would keep their whole segment in memory.
-        log.entries.pack();
         log.handed = log.last_index();
         log
     }
 
     /// Returns the position of the last entry, or of the base if the log is empty.
     pub(super) fn last(&self) -> Position {
-        self.entries.last().unwrap_or(self.base)
+        self.recent.back().map_or(self.last_stored(), Position::from)
+    }
+
+    /// Returns whether the entry at `index` must be read from the disk.
+    pub(super) fn is_stored(&self, index: Index) -> bool {
+        index > self.base.index && index <= self.last_stored().index
     }
 
     pub(super) fn last_index(&self) -> Index {
@@ -83,7 +107,7 @@ impl Log {
 
     /// Returns the size of the entries in memory.
     pub(super) fn memory_bytes(&self) -> usize {
-        self.entries.memory_bytes()
+        self.recent_bytes
     }
 
     /// Returns the commit index.
@@ -123,7 +147,8 @@ impl Log {
         if index == self.base.index {
             return Some(self.base);
         }
-        self.get(index).as_ref().map(Position::from)
+        let term = self.get(index).map(Entry::term).or_else(|| self.stored.term(index))?;
+        Some(Position { index, term })
     }
 
     /// Returns whether the log holds the entry at `position`.
@@ -145,20 +170,16 @@ impl Log {
         position(within)
     }
 
-    /// Returns entries from `from` on: at least one if any, then as many as fit in `max_bytes`.
-    pub(super) fn slice(&self, from: Index, max_bytes: usize) -> Vec<Entry> {
-        self.bounded(from, self.last_index(), max_bytes)
+    /// Returns the entries in memory from `index` on.
+    pub(super) fn from(&self, index: Index) -> impl Iterator<Item = &Entry> {
+        let skipped = index.0.saturating_sub(self.last_stored().index.next().0) as usize;
+        self.recent.range(skipped.min(self.recent.len())..)
     }
 
-    /// Returns the size of the entry at `index` in bytes, or 0 if there is none.
-    pub(super) fn len_bytes(&self, index: Index) -> usize {
-        self.get(index).map_or(0, |entry| entry.len_bytes())
-    }
-
-    /// Returns the size in bytes of all entries that are uncommitted or after `durable`.
+    /// Returns the size of the entries in memory that are uncommitted or after `durable`.
     pub(super) fn unsettled_bytes(&self, durable: Index) -> usize {
         let settled = self.commit.min(durable);
-        self.entries.from(settled.next()).map(|entry| entry.len_bytes()).sum()
+        self.from(settled.next()).map(Entry::len_bytes).sum()
     }
 
     /// Appends an entry. A configuration becomes active at once.
@@ -169,11 +190,10 @@ impl Log {
             "entry {entry:?} does not follow {last}: the log would have a gap"
         );
         if entry.kind() == EntryKind::Configuration {
-            let configuration = Configuration::decode(entry.body())
-                .expect("a configuration is checked when it is received, proposed or recovered");
-            self.configurations.push((entry.index(), configuration));
+            self.configurations.push(configuration_in(&entry));
         }
-        self.entries.push(entry);
+        self.recent_bytes += entry.len_bytes();
+        self.recent.push_back(entry);
     }
 
     /// Drops the entries from `from` on. Configurations among them are no longer active (§6).
@@ -183,7 +203,11 @@ impl Log {
             "entry {from} conflicts with the leader's, but entries up to {} are committed",
             self.commit
         );
-        self.entries.truncate(from);
+        while let Some(entry) = self.recent.pop_back_if(|entry| entry.index() >= from) {
+            self.recent_bytes -= entry.len_bytes();
+        }
+        self.stored.truncate(from);
+        self.fetched.clear();
         self.handed = self.handed.min(from.prev());
         self.configurations.retain(|(index, _)| *index < from);
     }
@@ -201,7 +225,7 @@ impl Log {
 
     /// Returns the entries that were not yet passed to the disk, and marks them as passed.
     pub(super) fn take_unhanded(&mut self) -> Vec<Entry> {
-        let entries = self.bounded(self.handed.next(), self.last_index(), usize::MAX);
+        let entries = self.from(self.handed.next()).cloned().collect();
         self.handed = self.last_index();
         entries
     }
@@ -209,9 +233,44 @@ impl Log {
     /// Returns the next committed entries to apply: none after `durable`, and up to `max_bytes`.
     /// Each entry is returned once.
     pub(super) fn take_committed(&mut self, durable: Index, max_bytes: usize) -> Vec<Entry> {
-        let entries = self.bounded(self.emitted.next(), self.commit.min(durable), max_bytes);
+        let (first, last) = (self.emitted.next(), self.commit.min(durable));
+        let is_due = |entry: &&Entry| entry.index() <= last;
+        let entries = if self.is_stored(first) {
+            bounded(self.fetched.from(first).take_while(is_due), max_bytes)
+        } else {
+            self.fetched.clear();
+            bounded(self.from(first).take_while(is_due), max_bytes)
+        };
         self.emitted = entries.last().map_or(self.emitted, Entry::index);
         entries
+    }
+
+    /// Returns the next entry to emit, once, if it must be read from the disk.
+    pub(super) fn begin_read(&mut self) -> Option<Index> {
+        let next = self.emitted.next();
+        (self.is_stored(next) && self.fetched.begin_read(next)).then_some(next)
+    }
+
+    /// Ends that read.
+    pub(super) fn end_read(&mut self, entries: Vec<Entry>) {
+        self.fetched.fill(entries);
+    }
+
+    /// Drops emitted entries from the memory while all take more than `max_bytes`.
+    pub(super) fn evict(&mut self, max_bytes: usize) {
+        while (self.recent_bytes > max_bytes || self.recent.len() > MAX_RECENT)
+            && self.evict_before(self.emitted.next())
+        {}
+    }
+
+    /// Drops the first entry from the memory if it is before `end`. Returns whether it was.
+    fn evict_before(&mut self, end: Index) -> bool {
+        let Some(entry) = self.recent.pop_front_if(|entry| entry.index() < end) else {
+            return false;
+        };
+        self.recent_bytes -= entry.len_bytes();
+        self.stored.push(&entry);
+        true
     }
 
     /// Records a durable snapshot of the applied state and drops the entries before `first_kept`.
@@ -238,7 +297,8 @@ impl Log {
         }
         if first_kept > self.first_index() {
             let base = self.position(first_kept.prev()).expect("applied entries are in the log");
-            self.entries.drop_before(first_kept);
+            while self.evict_before(first_kept) {}
+            self.stored.drop_before(first_kept);
             self.base = base;
         }
         let in_force =
@@ -254,7 +314,7 @@ impl Log {
             meta.index,
             self.commit
         );
-        *self = Log::recover(meta, Vec::new());
+        *self = Log::recover(meta, StoredLog::default(), Vec::new());
     }
 
     fn committed_configuration(&self) -> &(Index, Configuration) {
@@ -266,22 +326,18 @@ impl Log {
         self.configurations.last().expect("the first configuration is never dropped")
     }
 
-    fn get(&self, index: Index) -> Option<Entry> {
-        if index > self.base.index { self.entries.from(index).next() } else { None }
+    /// Returns the position before the entries in memory.
+    fn last_stored(&self) -> Position {
+        self.stored.last().map_or(self.base, |(index, term)| Position { index, term })
     }
 
-    /// Returns entries `from..=to`: at least one if it exists, then as many as fit in `max_bytes`.
-    fn bounded(&self, from: Index, to: Index, max_bytes: usize) -> Vec<Entry> {
-        assert!(from > self.base.index, "entry {from} was dropped");
-        if from > to {
-            return Vec::new();
-        }
-        let mut bytes = 0;
-        let fits = |entry: &Entry| {
-            let is_first = bytes == 0;
-            bytes += entry.len_bytes();
-            is_first || bytes <= max_bytes
-        };
-        self.entries.from(from).take_while(|entry| entry.index() <= to).take_while(fits).collect()
+    fn get(&self, index: Index) -> Option<&Entry> {
+        self.from(index).next().filter(|entry| entry.index() == index)
     }
+}
+
+fn configuration_in(entry: &Entry) -> (Index, Configuration) {
+    let configuration = Configuration::decode(entry.body())
+        .expect("a configuration is checked when it is received, proposed or recovered");
+    (entry.index(), configuration)
 }

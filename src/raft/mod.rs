@@ -42,7 +42,7 @@
 //! - `transfer`: leadership transfer (thesis §3.10).
 //! - `snapshot`: transfer of snapshots to followers that need compacted entries (§7).
 //! - `check`: refusal of messages that no correct member sends.
-//! - `log`, `durability`, `quorum`: the log in memory, its durable part, and majorities.
+//! - `log`, `fetched`, `durability`, `quorum`: the log, entries read from the disk, its durable part, and majorities.
 //!
 //! # Architecture invariants
 //! There is no clock, no I/O, and no randomness except the seeded [`Prng`]. A message that a crash
@@ -57,7 +57,7 @@ mod check;
 mod config;
 mod durability;
 mod election;
-mod entries;
+mod fetched;
 mod follower;
 mod liveness;
 mod log;
@@ -87,7 +87,9 @@ pub use membership::ChangeError;
 pub use message::{Message, Position};
 pub use progress::ProgressState;
 pub use read_index::ReadError;
-pub use ready::{ReadLost, ReadState, Ready, ReadyNumber, SnapshotRead, SnapshotWrite, StepDown};
+pub use ready::{
+    LogRead, ReadLost, ReadState, Ready, ReadyNumber, SnapshotRead, SnapshotWrite, StepDown,
+};
 pub use replication::ProposeError;
 pub use status::{Outline, PeerStatus, RoleName, Status};
 pub use transfer::TransferError;
@@ -101,7 +103,7 @@ use snapshot::Incoming;
 use transfer::Transfer;
 
 use crate::prng::Prng;
-use crate::types::{HardState, Index, NodeId, SnapshotMeta, Term};
+use crate::types::{Entry, HardState, Index, NodeId, SnapshotMeta, Term};
 
 /// The Raft state machine of one server.
 #[derive(Clone, Debug)]
@@ -180,7 +182,7 @@ impl Raft {
     #[must_use]
     pub fn new(config: Config, recovered: Recovered, now_ms: u64) -> Raft {
         config.check();
-        let log = Log::recover(recovered.snapshot, recovered.entries);
+        let log = Log::recover(recovered.snapshot, recovered.stored, recovered.entries);
         let mut prng = Prng::new(config.seed);
         let mut raft = Raft {
             now_ms,
@@ -218,8 +220,8 @@ impl Raft {
     pub fn next_deadline_ms(&self) -> u64 {
         match &self.role {
             Role::Leader(leader) => {
-                let notices = leader.progress.values().filter_map(|it| it.notice_ms(&self.log));
-                notices.fold(leader.heartbeat_deadline_ms, u64::min)
+                let delayed = leader.progress.values().filter_map(|it| it.deadline_ms(&self.log));
+                delayed.fold(leader.heartbeat_deadline_ms, u64::min)
             }
             Role::Follower | Role::PreCandidate(_) | Role::Candidate(_) => {
                 let expiry_ms = self.forwarded.expiry_ms(self.read_timeout_ms());
@@ -312,6 +314,8 @@ impl Raft {
             if !self.holds_committed {
                 self.outbox.committed = self.log.take_committed(durable, MAX_COMMITTED_BYTES);
             }
+            let read = self.log.begin_read().map(|first| LogRead { to: self.config.id, first });
+            self.outbox.log_reads.extend(read);
         }
         if self.outbox.is_empty() {
             return None;
@@ -369,6 +373,27 @@ impl Raft {
         {
             progress.lost(&self.log, self.now_ms);
             leader.reads.forget_quickest();
+        }
+    }
+
+    /// Drops applied entries from the memory while the log there has more than `max_bytes`.
+    pub fn evict(&mut self, max_bytes: usize) {
+        self.log.evict(max_bytes);
+    }
+
+    /// Answers a [`LogRead`] with consecutive entries from the disk, or with none if they are gone or
+    /// damaged. A follower then gets a snapshot.
+    pub fn entries_read(&mut self, read: LogRead, mut entries: Vec<Entry>, now_ms: u64) {
+        self.advance_clock(now_ms);
+        // The log may have changed meanwhile. An entry with the same index and term is the same (§5.3).
+        entries.truncate(entries.iter().take_while(|it| self.log.holds((*it).into())).count());
+        if read.to == self.config.id {
+            self.log.end_read(entries);
+        } else if let Role::Leader(leader) = &mut self.role
+            && let Some(progress) = leader.progress.get_mut(&read.to)
+        {
+            let snapshot = progress.entries_read(read.first, entries, &self.log, self.now_ms);
+            self.send_outgoing(read.to, snapshot);
         }
     }
 

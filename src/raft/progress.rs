@@ -11,11 +11,13 @@
 //! ```
 //!
 //! `Probe` sends one append at a time, until the leader knows where the logs match. `Replicate`
-//! sends appends before earlier ones are acknowledged, within a window.
+//! sends appends before earlier ones are acknowledged, within a window. It has entries that are only on
+//! disk read first.
 
 use std::collections::VecDeque;
 
 use super::config::{Config, MAX_SNAPSHOT_CHUNK_BYTES};
+use super::fetched::{Fetched, bounded};
 use super::log::Log;
 use super::message::Position;
 use crate::types::{Entry, Index, SnapshotMeta};
@@ -32,10 +34,17 @@ pub(super) struct Progress {
     told_commit: Index,
     /// The time at which `told_commit` last rose.
     told_ms: u64,
-    /// The follower has no watchers, so a commit notice may wait for the next append.
+    /// The follower has no watchers, so entries and commit notices may wait.
     pub(super) is_patient: bool,
     /// The last entry whose commit a client of the follower waits for.
     pub(super) awaited: Index,
+    /// The time until which the follower counts as one whose clients read. They need each entry.
+    pub(super) reads_until_ms: u64,
+    /// The time since which entries wait, because the quorum does not need this follower.
+    held_ms: Option<u64>,
+    /// The moving average of the time from an append to its acknowledgement, in µs.
+    pub(super) append_us: u64,
+    fetched: Fetched,
     /// The latest heartbeat that the follower answered.
     round: u64,
     /// The time of the follower's last message in this term.
@@ -50,7 +59,7 @@ enum State {
         sent_ms: Option<u64>,
     },
     Replicate(Pipeline),
-    Snapshot(Transfer),
+    Snapshot(Box<Transfer>),
 }
 
 /// Appends in flight, oldest first.
@@ -97,9 +106,10 @@ enum Wait {
 const MIN_CHUNK_BYTES: usize = 64 << 10;
 /// The most times that the wait for the reply to a chunk doubles.
 const MAX_DOUBLINGS: u32 = 3;
-/// The least interval between two commit notices to a patient follower. Its stale reads lag by at most
-/// this much more.
-const NOTICE_INTERVAL_MS: u64 = 3;
+/// The longest time for which entries or a commit notice wait, if no client of the follower does.
+const PATIENCE_MS: u64 = 10;
+/// The time by which an acknowledgement may exceed twice the average before it is late.
+const LATE_MS: u64 = 2;
 
 /// An output for one follower.
 #[derive(Debug, PartialEq, Eq)]
@@ -108,6 +118,8 @@ pub(super) enum Outgoing {
     Entries { prev: Position, entries: Vec<Entry> },
     /// A new commit index.
     Commit(Index),
+    /// A request to read entries from this index on.
+    Read(Index),
     /// A request to read a snapshot chunk and then send it.
     Snapshot { meta: SnapshotMeta, offset: u64, max_bytes: usize },
 }
@@ -133,6 +145,10 @@ impl Progress {
             told_ms: 0,
             is_patient: false,
             awaited: Index(0),
+            reads_until_ms: 0,
+            held_ms: None,
+            append_us: 0,
+            fetched: Fetched::default(),
             round: 0,
             contact_ms: now_ms,
             state: State::Probe { sent_ms: None },
@@ -141,6 +157,35 @@ impl Progress {
 
     pub(super) fn match_index(&self) -> Index {
         self.match_index
+    }
+
+    /// Returns the last entry that was sent, if the follower acknowledges entries in its usual time.
+    pub(super) fn expected_index(&self, now_ms: u64) -> Option<Index> {
+        let State::Replicate(Pipeline { flights, progress_ms, .. }) = &self.state else {
+            return None;
+        };
+        let is_late = now_ms > progress_ms + 2 * self.append_us / 1000 + LATE_MS;
+        (flights.is_empty() || !is_late).then_some(self.next_index.prev())
+    }
+
+    /// Makes new entries wait for a larger append, if they may. Returns whether they do.
+    pub(super) fn hold(&mut self, log: &Log, now_ms: u64) -> bool {
+        let may_wait = self.may_wait()
+            && now_ms >= self.reads_until_ms
+            && matches!(self.state, State::Replicate(_))
+            && self.next_index <= log.last_index()
+            && !log.is_stored(self.next_index);
+        self.held_ms = may_wait.then(|| self.held_ms.unwrap_or(now_ms));
+        self.held_ms.is_some_and(|since_ms| now_ms < since_ms + PATIENCE_MS)
+    }
+
+    pub(super) fn is_held(&self) -> bool {
+        self.held_ms.is_some()
+    }
+
+    /// Returns when the entries or the commit notice that wait are due.
+    pub(super) fn deadline_ms(&self, log: &Log) -> Option<u64> {
+        self.held_ms.map(|since_ms| since_ms + PATIENCE_MS).or_else(|| self.notice_ms(log))
     }
 
     pub(super) fn contact_ms(&self) -> u64 {
@@ -179,6 +224,7 @@ impl Progress {
 
     /// Returns the next output that may be sent now. Callers repeat the call until it is `None`.
     pub(super) fn next(&mut self, log: &Log, config: &Config, now_ms: u64) -> Option<Outgoing> {
+        self.held_ms = None;
         match &mut self.state {
             State::Snapshot(_) | State::Probe { sent_ms: Some(_) } => None,
             State::Probe { sent_ms: None } => {
@@ -193,8 +239,14 @@ impl Progress {
                 let Some(prev) = log.position(self.next_index.prev()) else {
                     return Some(self.start_snapshot(log));
                 };
-                let room = pipeline.room(log.len_bytes(self.next_index), config)?;
-                let entries = log.slice(self.next_index, room.min(config.max_append_bytes));
+                let entries = if !log.is_stored(self.next_index) {
+                    self.fetched.clear();
+                    pipeline.fitting(log.from(self.next_index), config)?
+                } else if self.fetched.begin_read(self.next_index) {
+                    return Some(Outgoing::Read(self.next_index));
+                } else {
+                    pipeline.fitting(self.fetched.from(self.next_index), config)?
+                };
                 let last = entries.last().expect("there is an entry to send").index();
                 pipeline.depart(last, entries.iter().map(Entry::len_bytes).sum(), now_ms);
                 self.next_index = last.next();
@@ -204,13 +256,37 @@ impl Progress {
         }
     }
 
+    /// Takes the entries that were read from `first` on. Without any, starts a snapshot transfer if
+    /// that helps, or else tries again later.
+    pub(super) fn entries_read(
+        &mut self,
+        first: Index,
+        entries: Vec<Entry>,
+        log: &Log,
+        now_ms: u64,
+    ) -> Option<Outgoing> {
+        let has_failed = entries.is_empty()
+            && first == self.next_index
+            && matches!(self.state, State::Replicate(_));
+        self.fetched.fill(entries);
+        if has_failed && first <= log.snapshot().index {
+            return Some(self.start_snapshot(log));
+        } else if has_failed {
+            self.probe(first, Some(now_ms));
+        }
+        None
+    }
+
+    fn may_wait(&self) -> bool {
+        self.is_patient && self.awaited <= self.told_commit
+    }
+
     /// Returns when a commit notice is due, if the follower lacks one and no append will carry it.
-    pub(super) fn notice_ms(&self, log: &Log) -> Option<u64> {
+    fn notice_ms(&self, log: &Log) -> Option<u64> {
         let is_needed = matches!(self.state, State::Replicate(_))
             && self.next_index > log.last_index()
             && log.commit().min(self.match_index) > self.told_commit;
-        let may_wait = self.is_patient && self.awaited <= self.told_commit;
-        is_needed.then_some(if may_wait { self.told_ms + NOTICE_INTERVAL_MS } else { 0 })
+        is_needed.then_some(if self.may_wait() { self.told_ms + PATIENCE_MS } else { 0 })
     }
 
     /// Returns an append without entries that follows all entries sent. Its answer shows whether an
@@ -227,7 +303,9 @@ impl Progress {
         match &mut self.state {
             State::Probe { .. } => self.replicate(),
             State::Replicate(pipeline) => {
-                pipeline.arrive(index, now_ms);
+                if let Some(took_ms) = pipeline.arrive(index, now_ms) {
+                    self.append_us = (7 * self.append_us + 1000 * took_ms) / 8;
+                }
                 self.next_index = self.next_index.max(index.next());
             }
             State::Snapshot(transfer) => {
@@ -366,13 +444,14 @@ impl Progress {
     }
 
     /// Returns a probe with at least one entry and up to `max_bytes` of them, or without entries if that
-    /// is `None`. Starts a snapshot transfer if the next entry was compacted.
+    /// is `None` or they are on disk. Starts a snapshot transfer if the next entry was compacted.
     fn send_probe(&mut self, log: &Log, max_bytes: Option<usize>, now_ms: u64) -> Outgoing {
         let Some(prev) = log.position(self.next_index.prev()) else {
             return self.start_snapshot(log);
         };
         self.state = State::Probe { sent_ms: Some(now_ms) };
-        let entries = max_bytes.map(|max_bytes| log.slice(self.next_index, max_bytes));
+        let max_bytes = max_bytes.filter(|_| !log.is_stored(self.next_index));
+        let entries = max_bytes.map(|max_bytes| bounded(log.from(self.next_index), max_bytes));
         Outgoing::Entries { prev, entries: entries.unwrap_or_default() }
     }
 
@@ -392,7 +471,7 @@ impl Progress {
         };
         let read = transfer.read();
         self.told_commit = Index(0);
-        self.state = State::Snapshot(transfer);
+        self.state = State::Snapshot(Box::new(transfer));
         read
     }
 
@@ -421,12 +500,18 @@ impl Progress {
 }
 
 impl Pipeline {
-    /// Returns the free bytes of the window, or `None` if the next entry must wait.
-    fn room(&self, next_bytes: usize, config: &Config) -> Option<usize> {
+    /// Returns those of `entries` that fit into the next append, or `None` if the first one must wait.
+    fn fitting<'a>(
+        &self,
+        entries: impl Iterator<Item = &'a Entry>,
+        config: &Config,
+    ) -> Option<Vec<Entry>> {
+        let mut entries = entries.peekable();
+        let next_bytes = entries.peek()?.len_bytes();
         let room = config.max_inflight_bytes.saturating_sub(self.bytes);
         let is_open = self.flights.is_empty()
             || (self.flights.len() < config.max_inflight_appends && next_bytes <= room);
-        is_open.then_some(room)
+        is_open.then(|| bounded(entries, room.min(config.max_append_bytes)))
     }
 
     fn depart(&mut self, last: Index, bytes: usize, now_ms: u64) {
@@ -437,14 +522,17 @@ impl Pipeline {
         self.bytes += bytes;
     }
 
-    fn arrive(&mut self, index: Index, now_ms: u64) {
+    /// Returns the time since the last progress, if an append has arrived.
+    fn arrive(&mut self, index: Index, now_ms: u64) -> Option<u64> {
+        let mut took_ms = None;
         while let Some(&(last, bytes)) = self.flights.front()
             && last <= index
         {
             self.flights.pop_front();
             self.bytes -= bytes;
-            self.progress_ms = now_ms;
+            took_ms.get_or_insert(now_ms - std::mem::replace(&mut self.progress_ms, now_ms));
         }
+        took_ms
     }
 }
 

@@ -172,6 +172,8 @@ impl Raft {
             }
             Reader::Follower { id, batch } => {
                 self.await_commit(id, index);
+                let until_ms = self.now_ms + self.config.timing.heartbeat_ms();
+                self.progress_of(id).into_iter().for_each(|it| it.reads_until_ms = until_ms);
                 self.send(id, Message::ReadIndexReply { term: self.term(), batch, index });
             }
         }

@@ -6,7 +6,7 @@
 //! 2. makes `hard_state`, `entries` and `snapshot_writes` durable, Ready by Ready in order,
 //! 3. then sends `send_after_persist` and calls [`Raft::persisted`](super::Raft::persisted),
 //! 4. applies `committed`, serves `read_states` once their index is applied, and answers each of
-//!    `snapshot_reads` with [`Raft::snapshot_chunk`](super::Raft::snapshot_chunk).
+//!    `log_reads` with [`Raft::entries_read`](super::Raft::entries_read), and each of `snapshot_reads` with [`Raft::snapshot_chunk`](super::Raft::snapshot_chunk).
 //!
 //! If [`must_sync`](Ready::must_sync) is false, the Ready has nothing to write. Its
 //! `send_after_persist` still waits for the Readys before it.
@@ -43,6 +43,8 @@ pub struct Ready {
     pub committed: Vec<Entry>,
     /// Reads that were confirmed or lost.
     pub read_states: Vec<ReadState>,
+    /// Entries to read from the disk.
+    pub log_reads: Vec<LogRead>,
     /// Snapshot chunks to read for followers.
     pub snapshot_reads: Vec<SnapshotRead>,
     /// Set when this leader steps down because it lacks a majority or a working disk.
@@ -69,6 +71,15 @@ pub struct SnapshotWrite {
     pub data: Bytes,
     /// Whether this is the last chunk of the file.
     pub last: bool,
+}
+
+/// A request to read entries that are only on disk. The driver answers each request once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LogRead {
+    /// The server that needs them: a follower, or this one.
+    pub to: NodeId,
+    /// The first entry. The driver chooses how many further ones it reads.
+    pub first: Index,
 }
 
 /// A request to read a snapshot chunk for a follower. The driver answers each request once.
@@ -121,6 +132,7 @@ impl Ready {
             && self.send_after_persist.is_empty()
             && self.committed.is_empty()
             && self.read_states.is_empty()
+            && self.log_reads.is_empty()
             && self.snapshot_reads.is_empty()
             && self.step_down.is_none()
     }

@@ -3,18 +3,26 @@
 //! The leader sends entries before they are on its own disk, and counts itself once they are
 //! durable (thesis §10.2.1). Appends are created when a [`Ready`] is taken, so they combine all
 //! proposals, acknowledgements and commits since the previous one.
+//!
+//! An append costs a follower a wake-up and a disk write, whatever its size. So new entries go at once
+//! only to the followers whose clients need them, and to as many others as a majority needs. The quick
+//! ones take turns at that, and the rest gets them a few milliseconds later.
 
 use std::collections::BTreeMap;
 
 use thiserror::Error;
 
 use super::config::MAX_UNSETTLED_BYTES;
+use super::log::Log;
 use super::message::{Message, Position};
 use super::progress::{Outgoing, Progress};
 use super::quorum;
-use super::ready::{Ready, SnapshotRead};
+use super::ready::{LogRead, Ready, SnapshotRead};
 use super::{Raft, Role};
 use crate::types::{Entry, EntryBuilder, EntryKind, Index, NodeId, Term};
+
+/// The time by which the appends of a quick follower may exceed 5/4 of those of the quickest, in µs.
+const QUICK_US: u64 = 300;
 
 /// The reason why a batch was not proposed. It is in no log and will never be applied.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
@@ -92,13 +100,47 @@ impl Raft {
 
     /// Sends each follower everything that its progress allows now.
     pub(super) fn replicate(&mut self) {
+        self.replicate_to(|peer, progress, log, now_ms| {
+            !log.configuration().is_voter(peer) || !progress.hold(log, now_ms)
+        });
+        while let Some(needed) = self.needed_follower() {
+            self.replicate_to(|peer, _, _, _| peer == needed);
+        }
+    }
+
+    fn replicate_to(&mut self, is_chosen: impl Fn(NodeId, &mut Progress, &Log, u64) -> bool) {
         let term = self.term();
         let Role::Leader(leader) = &mut self.role else { return };
         for (&peer, progress) in &mut leader.progress {
-            while let Some(outgoing) = progress.next(&self.log, &self.config, self.now_ms) {
-                dispatch(&mut self.outbox, peer, term, self.log.commit(), outgoing);
+            if is_chosen(peer, progress, &self.log, self.now_ms) {
+                while let Some(outgoing) = progress.next(&self.log, &self.config, self.now_ms) {
+                    dispatch(&mut self.outbox, peer, term, self.log.commit(), outgoing);
+                }
             }
         }
+    }
+
+    /// Returns a follower whose entries wait, unless a majority of quick ones will store them all.
+    fn needed_follower(&self) -> Option<NodeId> {
+        let Role::Leader(leader) = &self.role else { return None };
+        let held = leader.progress.iter().filter(|(_, progress)| progress.is_held());
+        held.clone().next()?;
+        let punctual =
+            leader.progress.values().filter(|it| it.expected_index(self.now_ms).is_some());
+        let limit_us = punctual.map(|it| it.append_us).min().unwrap_or(0) * 5 / 4 + QUICK_US;
+        let expected = |progress: &Progress| {
+            progress.expected_index(self.now_ms).filter(|_| progress.append_us <= limit_us)
+        };
+        let last = self.log.last_index();
+        let stored = |voter| match leader.progress.get(&voter) {
+            Some(progress) => expected(progress).unwrap_or(progress.match_index()),
+            None => last,
+        };
+        if quorum::agreed(self.log.configuration(), stored) == Some(last) {
+            return None;
+        }
+        let needed = held.min_by_key(|(_, progress)| expected(progress).unwrap_or(last));
+        needed.map(|(peer, _)| *peer)
     }
 
     /// Sends `outgoing`, if any, to one follower.
@@ -108,8 +150,8 @@ impl Raft {
         }
     }
 
-    /// Records whether the follower `peer` can wait a moment for new commit indexes, which then travel
-    /// with the next append. This is only a hint, and ends with the term or the link.
+    /// Records whether the follower `peer` can wait a moment for entries and commit indexes, which then travel
+    /// together. This is only a hint, and ends with the term or the link.
     pub fn set_patient(&mut self, peer: NodeId, is_patient: bool) {
         if let Some(progress) = self.progress_of(peer) {
             progress.is_patient = is_patient;
@@ -203,6 +245,7 @@ fn dispatch(outbox: &mut Ready, to: NodeId, term: Term, commit: Index, outgoing:
             outbox.send(to, Message::Append { term, prev, commit, entries });
         }
         Outgoing::Commit(commit) => outbox.send(to, Message::Commit { term, commit }),
+        Outgoing::Read(first) => outbox.log_reads.push(LogRead { to, first }),
         Outgoing::Snapshot { meta, offset, max_bytes } => {
             outbox.snapshot_reads.push(SnapshotRead { to, meta, offset, max_bytes });
         }

@@ -152,7 +152,7 @@ impl<R> Replica<R> {
     /// Applies further commands of an entry. Returns the results that clients of this server wait for.
     fn apply(&mut self, committed: &mut Committed<R>) -> Vec<(R, Applied)> {
         let Committed { entry, commands, done, waiters, .. } = committed;
-        let began = self.store.work();
+        let (began, done_before) = (self.store.work(), *done);
         let until = began.saturating_add(self.backlog.left);
         let mut written = Vec::with_capacity(waiters.len());
         while *done < entry.count() && self.store.work() < until {
@@ -189,7 +189,7 @@ impl<R> Replica<R> {
             *done += 1;
         }
         self.backlog.left = until.saturating_sub(self.store.work());
-        self.snapshots.worked(self.store.work() - began);
+        self.snapshots.worked(*done - done_before, self.store.work() - began);
         written
     }
 

@@ -44,6 +44,8 @@ pub enum Input {
     FileRead(Box<FileRead>, io::Result<Bytes>),
     /// The resident memory of the process, in bytes.
     ResidentMemory(usize),
+    /// The free space of the disk, in bytes.
+    FreeSpace(u64),
     /// The calls that this server has answered.
     Traffic(Traffic),
     /// The process stops. The replica takes no more requests.
@@ -80,6 +82,7 @@ impl<R> Replica<R> {
             Input::DiskFull(queue, op) => self.disk_full(queue, op, now_ms),
             Input::FileRead(read, result) => self.file_read(*read, result, now_ms),
             Input::ResidentMemory(bytes) => self.resident_memory(bytes),
+            Input::FreeSpace(bytes) => self.snapshots.free_bytes = bytes,
             Input::Traffic(traffic) => self.traffic(traffic),
             Input::Stop => self.stop(now_ms),
         }

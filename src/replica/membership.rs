@@ -69,7 +69,12 @@ impl<R> Replica<R> {
         self.actions.push_back(Action::EnterCluster { cluster });
         if let Some((entry, hard_state)) = first {
             let snapshot = SnapshotMeta::default();
-            let recovered = raft::Recovered { hard_state, snapshot, entries: vec![entry] };
+            let recovered = raft::Recovered {
+                hard_state,
+                snapshot,
+                entries: vec![entry],
+                ..Default::default()
+            };
             let config = raft::Config { timing: *self.raft.timing(), ..self.config.raft.clone() };
             self.raft = Raft::new(config, recovered, now_ms);
         }

@@ -5,12 +5,12 @@
 //!
 //! | of the limit | step |
 //! |---|---|
-//! | 7/8, scarce | takes snapshots early and without pauses, and cuts the log |
+//! | 7/8, scarce | writes a snapshot without pauses, and keeps less of the log |
 //! | 1, full | makes new values wait |
 //! | 1, and nothing is being freed | defragments the store; the leader compacts all history |
 //! | 9/8, exceeded | accepts and applies no entries until its snapshot is written |
 //!
-//! Keys may take 7/8 of the limit. The history gives way to them (`upkeep`), but not to the log.
+//! Keys may take 7/8 of the limit. The history gives way to them (`upkeep`).
 
 use super::room::needed_room_of_batch;
 use super::{Config, Replica};
@@ -53,7 +53,7 @@ impl Config {
         let share = |parts: usize| (self.max_memory_bytes / parts).max(1);
         let snapshots = &mut self.snapshots;
         snapshots.min_log_bytes = snapshots.min_log_bytes.min(share(8) as u64);
-        snapshots.max_log_bytes = snapshots.max_log_bytes.min(share(8) as u64);
+        snapshots.short_log_bytes = snapshots.short_log_bytes.min(share(8) as u64);
         snapshots.retained_bytes = snapshots.retained_bytes.min(share(32) as u64);
         self.raft.max_append_bytes = self.raft.max_append_bytes.min(share(256));
         self.raft.max_inflight_bytes = self.raft.max_inflight_bytes.min(share(64));
@@ -119,11 +119,10 @@ impl<R> Replica<R> {
         self.used_bytes() > self.sixteenths(18)
     }
 
-    /// Returns whether a snapshot is due because it frees enough of a scarce memory.
-    pub(super) fn log_takes_memory(&self) -> bool {
-        let parts = if self.is_memory_full() { 128 } else { 16 };
-        self.is_memory_scarce()
-            && self.snapshots.uncut_bytes() > (self.config.max_memory_bytes / parts) as u64
+    /// Leaves only the recent entries of the log in memory.
+    pub(super) fn evict_entries(&mut self) {
+        let parts = if self.is_memory_scarce() { 4 } else { 1 };
+        self.raft.evict(self.config.snapshots.retained_bytes as usize / parts);
     }
 
     /// Returns whether apply waits: the view of a snapshot keeps all that is overwritten.
@@ -163,7 +162,6 @@ impl<R> Replica<R> {
         if !self.is_memory_scarce() {
             return;
         }
-        self.drop_retained_log(!is_stuck && !self.is_memory_exceeded());
         // Slow readers lose their views before all clients lose the history.
         if self.memory.stuck_ms >= LAST_RESORT_MS / 2 || self.is_memory_exceeded() {
             self.store.end_views(Reader::Backup, self.sixteenths(1) / 8);

@@ -17,7 +17,7 @@
 //! |---|---|
 //! | `requests`, `writes`, `window`, `forwarding`, `reads`, `delegate` | handle client requests from arrival to answer |
 //! | `deliver` | applies committed entries and answers their requests |
-//! | `log/` | orders and groups the writes of the log |
+//! | `log/`, `log_reader` | order and group the writes of the log; read its older entries |
 //! | `disk`, `completion` | queue disk writes, and act on what has become durable |
 //! | `snapshot_schedule`, `snapshot_writer`, `snapshot_reader` | time, write and read snapshots |
 //! | `joining`, `founding`, `seeds`, `membership`, `policy` | find or create a cluster; decide on its members |
@@ -48,6 +48,7 @@ mod input;
 mod joining;
 mod lease_clock;
 mod log;
+mod log_reader;
 mod membership;
 mod memory;
 mod message;
@@ -489,6 +490,7 @@ impl<R> Replica<R> {
         self.start_reads(now_ms);
         self.report_patience();
         let has_more = self.take_readies(now_ms);
+        self.evict_entries();
         self.pace.due_ms = Some(self.housekeeping_ms().max(now_ms));
         self.continue_log(now_ms) || has_more
     }
@@ -541,6 +543,9 @@ impl<R> Replica<R> {
         self.apply_backlog(now_ms);
         for read in ready.read_states {
             self.reads.round_ended(read.result.ok());
+        }
+        for read in ready.log_reads {
+            self.read_entries(read, now_ms);
         }
         for request in ready.snapshot_reads {
             self.read_chunk(request);

@@ -104,7 +104,7 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Tells the leader whether commit notices may wait, if that has changed. Watchers need them at once.
+    /// Tells the leader whether entries and commit notices may wait, if that has changed. Watchers need them at once.
     pub(super) fn report_patience(&mut self) {
         let is_patient = self.store.format() >= Format::METERED && !self.store.is_watched();
         if is_patient != (self.patient_in == Some(self.leadership))

@@ -83,7 +83,7 @@ impl<R> Replica<R> {
         self.room.others.retain(|_, (_, until_ms)| now_ms < *until_ms);
         let room = self.storage.log_room();
         if room < LogRoom::Enough {
-            self.drop_retained_log(false);
+            self.drop_retained_log();
         }
         if std::mem::replace(&mut self.room.known, room) != room {
             self.event(Event::LogRoom(room));

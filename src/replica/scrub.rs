@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::healing::Integrity;
 use super::log::LogRequest;
 use super::{Action, FileRead, Replica};
-use crate::storage::Scrub;
+use crate::storage::{FileName, Scrub};
 
 /// The size of one read. Verifying it takes about a millisecond at most.
 const PIECE_BYTES: usize = 512 << 10;
@@ -68,6 +68,13 @@ impl<R> Replica<R> {
             self.integrity(Integrity::FileDamaged(file));
         }
         self.read_to_scrub(now_ms);
+    }
+
+    /// Reports damage that another read has found, unless a repair is under way. That read may be repeated.
+    pub(super) fn file_damaged(&mut self, file: FileName) {
+        if !std::mem::replace(&mut self.scrubbing.is_repairing, true) {
+            self.integrity(Integrity::FileDamaged(file));
+        }
     }
 
     fn read_to_scrub(&mut self, now_ms: u64) {

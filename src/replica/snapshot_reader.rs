@@ -11,9 +11,11 @@ use std::io;
 use bytes::Bytes;
 
 use super::{Action, Event, Replica};
-use crate::raft::SnapshotRead;
-use crate::storage::{FileName, RecoveryError, SnapshotDecoder, SnapshotPart, SnapshotSource};
-use crate::types::{Index, SnapshotMeta};
+use crate::raft::{LogRead, SnapshotRead};
+use crate::storage::{
+    Extent, FileName, RecoveryError, SnapshotDecoder, SnapshotPart, SnapshotSource,
+};
+use crate::types::{Index, NodeId, SnapshotMeta};
 
 /// The size of the pieces of a whole file. Loading one into the store takes some milliseconds.
 const PIECE_BYTES: usize = 1 << 20;
@@ -41,6 +43,8 @@ enum Purpose {
     Whole,
     /// The file is verified in the background.
     Scrub,
+    /// Raft needs entries.
+    Log(LogRead, Extent),
 }
 
 impl FileRead {
@@ -48,10 +52,21 @@ impl FileRead {
         FileRead { file, offset, max_bytes, purpose: Purpose::Scrub }
     }
 
+    pub(super) fn of_log(read: LogRead, extent: Extent) -> FileRead {
+        let (file, offset, max_bytes) = (extent.file(), extent.offset(), extent.len_bytes());
+        FileRead { file, offset, max_bytes, purpose: Purpose::Log(read, extent) }
+    }
+
+    /// Returns the server that needs the entries, if this reads the log.
+    #[must_use]
+    pub fn log_reader(&self) -> Option<NodeId> {
+        if let Purpose::Log(read, _) = self.purpose { Some(read.to) } else { None }
+    }
+
     /// Returns whether the file may be renamed or replaced during this read.
     #[must_use]
-    pub fn is_scrub(&self) -> bool {
-        matches!(self.purpose, Purpose::Scrub)
+    pub fn may_change(&self) -> bool {
+        matches!(self.purpose, Purpose::Scrub | Purpose::Log(..))
     }
 
     /// Returns whether this read begins the transfer of a snapshot to a follower.
@@ -82,7 +97,7 @@ pub(super) struct SnapshotReader {
 
 impl<R> Replica<R> {
     /// Returns whether the store is being loaded from a snapshot. At startup, only
-    /// [`file_read`](Replica::file_read) may be called until that is done.
+    /// [`FileRead`](super::Input::FileRead) may be passed until that is done.
     #[must_use]
     pub fn is_loading(&self) -> bool {
         self.snapshot_reader.as_ref().is_some_and(|reader| reader.expected.is_none())
@@ -142,6 +157,7 @@ impl<R> Replica<R> {
             Purpose::Chunk(request) => request,
             Purpose::Whole => return self.piece_read(result, now_ms),
             Purpose::Scrub => return self.scrub_read(result, now_ms),
+            Purpose::Log(read, extent) => return self.entries_read(read, &extent, result, now_ms),
         };
         // A snapshot that is no longer kept may have been truncated meanwhile.
         let is_kept = self.storage.keeps_snapshot(request.meta.index);
@@ -181,6 +197,9 @@ impl<R> Replica<R> {
         let damaged = |source| RecoveryError::Snapshot { file, source };
         let piece = result.map_err(|source| RecoveryError::Read { file, source })?;
         if piece.is_empty() {
+            if reader.expected.is_none() {
+                self.snapshots.last_bytes = reader.offset;
+            }
             return reader.decoder.finish().map(|summary| Some(summary.meta)).map_err(damaged);
         }
         let is_loading = reader.expected.is_none();

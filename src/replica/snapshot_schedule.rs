@@ -1,14 +1,17 @@
 //! Decides when to take a snapshot, and how much of the log before it to retain.
 //!
-//! The log is kept in memory as well as on disk. Regular snapshots bound its size. Some of the log
-//! before a snapshot is retained: a follower that was briefly away catches up from the log, which
+//! A snapshot is due once the log is about as large as the last one, so each byte is written about twice.
+//! A *short* log has half that size, and an upper limit. It is all that a small disk gets.
+//!
+//! Some of the log before a snapshot is retained: a follower that was briefly away catches up from the log, which
 //! is cheaper than a snapshot. More is retained while a follower receives a snapshot or catches up,
 //! or it would need the next snapshot, again and again.
 //!
 //! Servers that apply the same log would take their snapshots, and load their disks, at once. So
 //! each takes its own up to a quarter earlier, depending on its id.
 //!
-//! A few bytes of log can cause much work, which a restart would repeat. So work counts as log, too.
+//! A restart repeats the work of the log, and small or costly commands take much longer than their bytes.
+//! So they count too, against the short log.
 //!
 //! If the disk is nearly full, a snapshot is taken early and no log before it is retained.
 
@@ -22,9 +25,9 @@ use crate::types::{Index, LogRoom, NodeId, SnapshotMeta};
 pub struct SnapshotPolicy {
     /// The log between two snapshots, if the last one was small.
     pub min_log_bytes: u64,
-    /// The most log between two snapshots, however large the last one was.
-    pub max_log_bytes: u64,
-    /// The log that is retained before a snapshot. For a follower that needs more, up to the log of
+    /// The upper limit of a short log.
+    pub short_log_bytes: u64,
+    /// The log that stays in memory, and on disk before a snapshot. For a follower that needs more, up to the log of
     /// two snapshots is retained.
     pub retained_bytes: u64,
     /// The largest chunk of a snapshot that is sent to a follower.
@@ -35,7 +38,7 @@ impl Default for SnapshotPolicy {
     fn default() -> SnapshotPolicy {
         SnapshotPolicy {
             min_log_bytes: 32 << 20,
-            max_log_bytes: 512 << 20,
+            short_log_bytes: 512 << 20,
             retained_bytes: 8 << 20,
             max_chunk_bytes: MAX_SNAPSHOT_CHUNK_BYTES,
         }
@@ -46,6 +49,10 @@ impl Default for SnapshotPolicy {
 const MAX_MARKS: u64 = 256;
 /// The log that a unit of the store's work counts as. 32 MiB are then about a second of replay.
 const WORK_BYTES: u64 = 32;
+/// The log that a command counts as: that of a small put.
+const COMMAND_BYTES: u64 = 96;
+/// The free space that a long log leaves beside room for two snapshots, in units of the least log.
+const SPARE_LOGS: u64 = 16;
 
 /// The sizes of the log and of the last snapshot, which decide when the next one is due.
 #[derive(Debug)]
@@ -61,14 +68,18 @@ pub(super) struct SnapshotSchedule {
     previous_cut_bytes: u64,
     /// The work of the store since the last cut, in bytes of log.
     work_bytes: u64,
+    /// The commands since the last cut.
+    commands: u64,
+    /// The free space of the disk, at the last report.
+    pub(super) free_bytes: u64,
     /// The largest size of the store since the last snapshot was saved, and its present size.
     store_bytes: (u64, u64),
     /// The size of the store at the last cut.
     cut_store_bytes: u64,
-    /// The last snapshot and the first entry of the log, if that is retained from before it.
-    pub(super) retained: Option<(SnapshotMeta, Index)>,
-    /// The size of the last snapshot. The next one is due after about half as much log.
-    last_bytes: u64,
+    /// The last snapshot, if log from before it is retained.
+    pub(super) retained: Option<SnapshotMeta>,
+    /// The size of the last snapshot.
+    pub(super) last_bytes: u64,
     /// Entries at which the retained log may begin, oldest first, and `applied_bytes` before each.
     marks: VecDeque<(Index, u64)>,
 }
@@ -84,6 +95,8 @@ impl SnapshotSchedule {
             previous_cut_bytes: 0,
             last_bytes: 0,
             work_bytes: 0,
+            commands: 0,
+            free_bytes: 0,
             store_bytes: (0, 0),
             cut_store_bytes: 0,
             retained: None,
@@ -107,8 +120,9 @@ impl SnapshotSchedule {
         self.applied_bytes = after_bytes;
     }
 
-    /// Counts work of the store.
-    pub(super) fn worked(&mut self, work: u64) {
+    /// Counts applied commands, and the work of the store.
+    pub(super) fn worked(&mut self, commands: u32, work: u64) {
+        self.commands += u64::from(commands);
         self.work_bytes += work * WORK_BYTES;
     }
 
@@ -125,7 +139,9 @@ impl SnapshotSchedule {
     /// Returns whether a snapshot is due while the log has this much room.
     pub(super) fn is_due(&self, room: LogRoom) -> bool {
         if room == LogRoom::Enough {
-            return self.uncut_bytes().max(self.work_bytes) >= self.enough_bytes();
+            let small_bytes = self.uncut_bytes().min(self.commands * COMMAND_BYTES);
+            return self.uncut_bytes() >= self.enough_bytes()
+                || self.work_bytes.max(small_bytes) >= self.staggered(self.short_bytes());
         }
         // A store that has shrunk has a smaller snapshot.
         let (largest_bytes, bytes) = self.store_bytes;
@@ -134,15 +150,23 @@ impl SnapshotSchedule {
     }
 
     /// Returns the amount of log after which a snapshot is due.
-    fn enough_bytes(&self) -> u64 {
-        let SnapshotPolicy { min_log_bytes, max_log_bytes, .. } = self.policy;
-        let log_bytes = (self.last_bytes / 2).clamp(min_log_bytes, max_log_bytes);
+    pub(super) fn enough_bytes(&self) -> u64 {
+        let needed_bytes = 2 * self.store_bytes.1 + SPARE_LOGS * self.policy.min_log_bytes;
+        let long_bytes = if self.free_bytes >= needed_bytes { self.last_bytes } else { 0 };
+        self.staggered(self.short_bytes().max(long_bytes))
+    }
+
+    fn short_bytes(&self) -> u64 {
+        (self.last_bytes / 2).clamp(self.policy.min_log_bytes, self.policy.short_log_bytes)
+    }
+
+    fn staggered(&self, log_bytes: u64) -> u64 {
         log_bytes - log_bytes * self.stagger / 1024
     }
 
     /// Notes that a snapshot is cut here.
     pub(super) fn cut(&mut self) {
-        (self.work_bytes, self.cut_store_bytes) = (0, self.store_bytes.1);
+        (self.work_bytes, self.commands, self.cut_store_bytes) = (0, 0, self.store_bytes.1);
         self.previous_cut_bytes = std::mem::replace(&mut self.cut_bytes, self.applied_bytes);
     }
 
@@ -153,7 +177,7 @@ impl SnapshotSchedule {
 
     /// Notes that a snapshot from the leader replaced the log and the store.
     pub(super) fn installed(&mut self) {
-        (self.work_bytes, self.retained) = (0, None);
+        (self.work_bytes, self.commands, self.retained) = (0, 0, None);
         self.cut_bytes = self.applied_bytes;
         self.previous_cut_bytes = self.applied_bytes;
         self.marks.clear();
@@ -211,9 +235,9 @@ mod tests {
     fn a_snapshot_is_due_after_enough_work() {
         let mut snapshots = unstaggered();
         snapshots.applied(Index(1), 100);
-        snapshots.worked(1_000_000);
+        snapshots.worked(1, 1_000_000);
         assert!(!snapshots.is_due(LogRoom::Enough));
-        snapshots.worked(100_000);
+        snapshots.worked(1, 100_000);
         assert!(snapshots.is_due(LogRoom::Enough));
         snapshots.cut();
         assert!(!snapshots.is_due(LogRoom::Enough));
@@ -278,15 +302,23 @@ mod tests {
     }
 
     #[test]
-    fn a_large_state_is_written_less_often() {
-        let mut snapshots = unstaggered();
-        snapshots.applied(Index(1), 64 * MIB);
-        snapshots.cut();
-        snapshots.saved(Index(1), 400 << 20, None, LogRoom::Enough);
-        snapshots.applied(Index(2), 199 * MIB);
-        assert!(!snapshots.is_due(LogRoom::Enough));
-        snapshots.applied(Index(3), MIB);
-        assert!(snapshots.is_due(LogRoom::Enough));
+    fn the_log_grows_to_the_size_of_a_snapshot_if_the_disk_has_room_and_replay_is_quick() {
+        for (snapshot_mib, free_mib, command_bytes, log_mib) in [
+            (3000, 7000, 4096, 3000),
+            (3000, 6000, 4096, 512),
+            (400, 0, 4096, 200),
+            (3000, 7000, 64, 512),
+        ] {
+            let mut snapshots = unstaggered();
+            snapshots.store_has(snapshot_mib << 20);
+            (snapshots.last_bytes, snapshots.free_bytes) = (snapshot_mib << 20, free_mib << 20);
+            let due_at = (1..).find(|index| {
+                snapshots.applied(Index(*index), MIB);
+                snapshots.worked((MIB / command_bytes) as u32, 0);
+                snapshots.is_due(LogRoom::Enough)
+            });
+            assert_eq!(due_at, Some(log_mib));
+        }
     }
 
     #[test]

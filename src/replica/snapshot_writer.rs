@@ -26,9 +26,8 @@ const WRITE_PAUSE_FACTOR: u64 = 2;
 const MAX_WRITE_PAUSE_MS: u64 = 100;
 /// The delay before the next snapshot after one was dropped because the disk is full.
 const ABANDONED_PAUSE_MS: u64 = 5_000;
-/// Above this size of the log, or while memory is scarce, the writer does not pause: only a snapshot
-/// shrinks the log.
-const MAX_PACED_LOG_BYTES: u64 = 2 << 30;
+/// After this much log since the cut, or while memory is scarce, the writer does not pause.
+const MAX_PACED_LOG_BYTES: u64 = 1 << 30;
 
 /// A snapshot that is being written.
 #[derive(Debug)]
@@ -63,8 +62,8 @@ impl<R> Replica<R> {
     /// Begins to write the store as of the last applied entry to a snapshot, if one is due.
     pub(super) fn cut_snapshot(&mut self, now_ms: u64) {
         self.snapshots.store_has(self.store.memory_bytes() as u64);
-        let is_due = self.snapshots.is_due(self.storage.log_room()) || self.log_takes_memory();
-        let is_due = is_due || self.storage.needs_snapshot(self.applied.index);
+        let is_due = self.snapshots.is_due(self.storage.log_room())
+            || self.storage.needs_snapshot(self.applied.index);
         // The files on disk hold the state before the damage.
         if !is_due || self.snapshot_writer.is_some() || self.store.is_damaged() {
             return;
@@ -102,7 +101,8 @@ impl<R> Replica<R> {
 
     /// Notes that the last writes of the snapshot are done.
     pub(super) fn snapshot_written(&mut self, now_ms: u64) {
-        let is_paced = self.storage.log_bytes() <= MAX_PACED_LOG_BYTES && !self.is_memory_scarce();
+        let is_paced =
+            self.snapshots.uncut_bytes() <= MAX_PACED_LOG_BYTES && !self.is_memory_scarce();
         let Some(writer) = &mut self.snapshot_writer else { return };
         let took_ms = now_ms.saturating_sub(writer.write_began_ms);
         let pause_ms = match writer.stage {
@@ -185,8 +185,8 @@ impl<R> Replica<R> {
             let first_retained = self.snapshots.saved(index, len_bytes, first_needed, room);
             self.raft.compact(writer.meta.clone(), first_retained);
             self.log.queue.push_back(LogRequest::Truncate(first_retained));
-            self.snapshots.retained =
-                (first_retained <= index).then(|| (writer.meta.clone(), first_retained));
+            self.snapshots.retained = (first_retained <= index).then(|| writer.meta.clone());
+            self.storage.keep_spares(self.snapshots.enough_bytes());
         }
         let is_repair = self.storage.is_damaged();
         let mut ops = self.storage.snapshot_durable(SOURCE);
@@ -196,7 +196,7 @@ impl<R> Replica<R> {
         ops
     }
 
-    /// Returns whether a snapshot is being written, which will cut the log and release its view.
+    /// Returns whether a snapshot is being written, which will release its view.
     pub(super) fn is_snapshotting(&self) -> bool {
         let is_writing = |writer: &SnapshotWriter| {
             !matches!(writer.stage, Stage::Saved | Stage::Abandoned { .. })
@@ -205,20 +205,12 @@ impl<R> Replica<R> {
             && !self.disk.waits_for_room(DiskQueue::Snapshot)
     }
 
-    /// Drops the log that is retained before the last snapshot. With `spares_followers`, keeps the
-    /// part that a follower needs.
-    pub(super) fn drop_retained_log(&mut self, spares_followers: bool) {
-        if self.raft.is_installing() {
-            return;
+    /// Drops the log that is retained before the last snapshot.
+    pub(super) fn drop_retained_log(&mut self) {
+        if let Some(meta) = self.snapshots.retained.take_if(|_| !self.raft.is_installing()) {
+            self.log.queue.push_back(LogRequest::Truncate(meta.index.next()));
+            self.raft.compact(meta.clone(), meta.index.next());
         }
-        let Some((meta, before)) = self.snapshots.retained.take() else { return };
-        let needed = self.raft.first_needed().filter(|_| spares_followers);
-        let first = needed.unwrap_or(meta.index.next()).clamp(before, meta.index.next());
-        if first > before {
-            self.raft.compact(meta.clone(), first);
-            self.log.queue.push_back(LogRequest::Truncate(first));
-        }
-        self.snapshots.retained = (first <= meta.index).then_some((meta, first));
     }
 
     /// Drops the snapshot, because the disk is full.

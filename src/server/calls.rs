@@ -4,10 +4,9 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use super::driver::Driver;
-use super::mesh::Message;
 use crate::rpc::client::{Backend, Router};
 use crate::runtime;
-use crate::service::{Action, CallId, Input, Mode};
+use crate::service::{Action, CallId, Input, Message, Mode};
 
 /// The time after which calls that take turns let the executor look for new I/O.
 const WORK_SLICE: Duration = Duration::from_millis(1);
@@ -28,18 +27,7 @@ impl Driver {
     /// Handles messages from another executor.
     pub(super) fn receive(&self, messages: Vec<Message>) {
         let (mut service, now_ms) = (self.service.borrow_mut(), self.now_ms());
-        for message in messages {
-            match message {
-                Message::Input(call, input) => service.input(call, input, now_ms),
-                Message::Read(read) => service.resume(read, now_ms),
-                Message::Output(..)
-                | Message::Changes(_)
-                | Message::Clear
-                | Message::CaughtUp(_) => {
-                    unreachable!("the service's executor has no shard")
-                }
-            }
-        }
+        messages.into_iter().for_each(|message| service.receive(message, now_ms));
         self.has_input.raise();
     }
 
@@ -84,7 +72,7 @@ impl Driver {
                     executor if executor == self.mesh.local => self.deliver(call, output),
                     executor => self.mesh.send(executor, Message::Output(call, output)),
                 },
-                Action::Delegate(owner, read) => self.mesh.send(owner, Message::Read(read)),
+                Action::Send(to, message) => self.mesh.send(to, message),
                 Action::Run(call, job) => {
                     self.jobs.borrow_mut().push((call, job));
                     self.has_input.raise();

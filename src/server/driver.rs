@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use futures_lite::future::{or, yield_now};
 
-use super::disk::{DataDir, may_retry};
+use super::disk::{DataDir, free_bytes, may_retry};
 use super::executor::Common;
 use super::healing::Damage;
 use super::memory::Resident;
-use super::mesh::{Mesh, Message};
+use super::mesh::Mesh;
 use super::metrics::PeerTally;
 use super::shared::Phase;
 use super::startup::Startup;
@@ -25,7 +25,7 @@ use crate::rpc::lookup;
 use crate::rpc::peer::{PeerConfig, PeerEvents, PeerTransport};
 use crate::runtime::wait::Signal;
 use crate::runtime::{self, Task, Timer};
-use crate::service::{self, CallId, Job, Service};
+use crate::service::{self, CallId, Job, Message, Service};
 use crate::storage::DiskOp;
 use crate::store::Garbage;
 use crate::types::{ClusterId, Format, NodeId};
@@ -160,13 +160,16 @@ impl Driver {
     }
 
     /// Ends the process once one of its files is gone. Writes to a deleted file succeed, so the
-    /// server would acknowledge data that no restart finds.
+    /// server would acknowledge data that no restart finds. Also reports the free space.
     pub(super) async fn guard_files(self: Rc<Self>) {
         loop {
             Timer::new(VERIFY_INTERVAL).await;
             if let Err(error) = self.disk.verify_files().await {
                 fail_stop::disk_failed(&error);
             }
+            let dir = self.disk.dir().to_owned();
+            let free = runtime::unblock(move || free_bytes(&dir)).await.unwrap_or(0);
+            self.service.borrow_mut().tell(Input::FreeSpace(free), self.now_ms());
         }
     }
 
@@ -353,7 +356,7 @@ impl Driver {
         runtime::spawn(async move {
             let result = match read.is_sequential() {
                 true => driver.read_in_sequence(&read).await,
-                false if read.is_scrub() => {
+                false if read.may_change() => {
                     driver.disk.read_once(read.file, read.offset, read.max_bytes).await
                 }
                 false => driver.disk.read_at(read.file, read.offset, read.max_bytes).await,

@@ -115,7 +115,7 @@ async fn drain_on_stop(driver: Rc<Driver>) {
     driver.has_input.raise();
 }
 
-async fn every(interval: Duration, act: impl Fn()) {
+pub(super) async fn every(interval: Duration, act: impl Fn()) {
     loop {
         act();
         Timer::new(interval).await;

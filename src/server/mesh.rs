@@ -12,7 +12,7 @@ use tokio::sync::mpsc::{Receiver, Sender, channel};
 
 use crate::runtime::wait::Signal;
 use crate::runtime::{self, Timer};
-use crate::service::{CallId, Input, Output, Shard, ShardRead};
+use crate::service::{Message, Shard};
 use crate::store::Version;
 
 /// The most batches on their way from all executors to one.
@@ -21,22 +21,6 @@ const MAX_BATCHES: usize = 1 << 10;
 const MAX_WAITING: usize = 64 << 10;
 /// The pause between two checks whether they are fewer.
 const ROOM_INTERVAL: Duration = Duration::from_millis(1);
-
-/// A message between executors.
-pub(super) enum Message {
-    /// An event of a call, for the service.
-    Input(CallId, Input),
-    /// An event of a call, for the executor of its connection.
-    Output(CallId, Output),
-    /// A read for the receiver's shard, or one that a shard returns to the service.
-    Read(ShardRead),
-    /// Changes to the receiver's part of the store. A large delete has millions, of 8 bytes each.
-    Changes(Vec<Version>),
-    /// The receiver's part of the store is empty now.
-    Clear,
-    /// True if the receiver's part of the store may answer stale reads.
-    CaughtUp(bool),
-}
 
 /// The ends of the channels that one executor has: to all executors, and from them.
 pub(super) type Channels = (Vec<Sender<Vec<Message>>>, Receiver<Vec<Message>>);
@@ -86,6 +70,7 @@ impl Mesh {
     pub(super) async fn has_room(&self) {
         let weight = |message: &Message| match message {
             Message::Changes(changes) => changes.len(),
+            Message::Events(batch) => batch.count(),
             _ => 1,
         };
         while self

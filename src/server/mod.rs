@@ -1,14 +1,14 @@
 //! Runs a server: the replica, the disk, the peer links and the client connections.
 //!
 //! ```text
-//!  executor 0                                      executor 1 ..., with --shards
+//!  executor 0                                      executor 1 ...
 //!  +-----------------------------------------+     +------------------------------+
 //!  | driver    service <-> disk, peer links  | <-> | shards   a part of the keys  |
 //!  | calls     gRPC connections              |     |          gRPC connections    |
 //!  +-----------------------------------------+     +------------------------------+
 //! ```
 //!
-//! By default there is one executor, and no request crosses cores.
+//! With one executor, no request crosses cores.
 
 mod auth;
 pub mod backup;
@@ -63,7 +63,7 @@ pub use settings::{
 
 use crate::rpc::client::PortConfig;
 use crate::runtime::{self, Priority};
-use crate::service::{Limits, SERVICE_EXECUTOR, TxnLimits};
+use crate::service::{Limits, SERVICE_EXECUTOR, Shard, TxnLimits};
 use crate::types::NodeId;
 use driver::Driver;
 use executor::Common;
@@ -84,6 +84,8 @@ pub type ServeError = Box<dyn Error + Send + Sync>;
 /// When the server cannot start, or its runtime fails.
 pub fn run(mut settings: Settings) -> Result<(), ServeError> {
     let executors = settings.executor_count();
+    // The cores of a container may change, and the number of executors must not.
+    settings.shards.get_or_insert(executors);
     let shared = Arc::new(Shared::new(executors));
     // Comes first: the kernel ignores signals to PID 1 of a container that have no handler.
     signals::watch(Arc::clone(&shared)).map_err(runtime_failed)?;
@@ -239,7 +241,7 @@ fn run_executors(
     common: &Common,
     plan: Startup,
 ) -> Result<(), ServeError> {
-    let (executors, is_pinned) = (settings.executor_count(), settings.shards == 0);
+    let (executors, is_pinned) = (settings.executor_count(), settings.shards == Some(0));
     let mut plan = Some(plan);
     let (ended, results) = mpsc::channel();
     for (executor, channels) in mesh::channels(executors).into_iter().enumerate() {
@@ -283,7 +285,12 @@ async fn run_executor(
     }
     let shard = ShardDriver::new(&mesh, common.limits, common.hash_seed);
     let receiver = Rc::clone(&shard);
-    mesh.connect(channels, move |batch| receiver.receive(batch));
+    mesh.connect(channels, move |batch| receiver.step(|shard| shard.receive(batch)));
+    let reporter = Rc::clone(&shard);
+    runtime::spawn(executor::every(metrics::PUBLISH_INTERVAL, move || {
+        reporter.step(Shard::report)
+    }))
+    .detach();
     // The store is loaded from the disk first, unless the server stops before.
     common.shared.reaches(Phase::Running).await;
     let serve = async {

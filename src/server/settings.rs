@@ -22,6 +22,8 @@ const MAX_ADDR_BYTES: usize = 255;
 const MAX_JOIN_ADDRS: usize = 64;
 /// The most executors.
 const MAX_SHARDS: usize = 256;
+/// The memory limit that allows one executor by default. Each has budgets of its own.
+const EXECUTOR_BYTES: usize = 256 << 20;
 
 /// The format of the log on stderr.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::Display, strum::VariantArray)]
@@ -146,8 +148,8 @@ pub struct Settings {
     pub auth_token_ttl_s: u64,
     /// The bcrypt cost of new passwords.
     pub bcrypt_cost: u32,
-    /// The number of executors that serve clients; 0 means one per core.
-    pub shards: usize,
+    /// The number of executors that serve clients; 0 means one per core. `None` leaves it to the server.
+    pub shards: Option<usize>,
     /// The kernel interface for sockets and files.
     pub io: Io,
     /// The least severe level that is logged.
@@ -211,7 +213,7 @@ impl Default for Settings {
             watch_progress_ms: crate::service::Limits::default().progress_interval_ms,
             auth_token_ttl_s: crate::service::Limits::default().token_ttl_ms / 1000,
             bcrypt_cost: crate::service::Limits::default().bcrypt_cost,
-            shards: 1,
+            shards: None,
             io: Io::Auto,
             log_level: Level::INFO,
             log_format: LogFormat::Text,
@@ -256,8 +258,8 @@ impl Settings {
             ("start-join-addrs", problem)
         } else if let Some(addr) = self.start_join_addrs.iter().find(|addr| !is_addr(addr)) {
             ("start-join-addrs", no_addr(addr))
-        } else if self.shards > MAX_SHARDS {
-            ("shards", format!("{} is too many; give at most {MAX_SHARDS}", self.shards))
+        } else if let Some(shards) = self.shards.filter(|shards| *shards > MAX_SHARDS) {
+            ("shards", format!("{shards} is too many; give at most {MAX_SHARDS}"))
         } else if self.bootstrap && expected > 0 {
             let problem = "it says the same as bootstrap, for many servers; give one of the two";
             ("bootstrap-expect", problem.to_owned())
@@ -290,10 +292,14 @@ impl Settings {
 
     /// Returns the number of executors on this machine.
     pub fn executor_count(&self) -> usize {
+        // If the number of cores is unknown, one executor runs.
+        let cores = available_parallelism().map_or(1, usize::from);
         match self.shards {
-            // If the number of cores is unknown, one executor runs.
-            0 => available_parallelism().map_or(1, usize::from).min(MAX_SHARDS),
-            given => given,
+            None => {
+                usual_executors(cores, super::machine::memory_limit_bytes(self.max_memory_bytes))
+            }
+            Some(0) => cores.min(MAX_SHARDS),
+            Some(given) => given,
         }
     }
 
@@ -353,6 +359,12 @@ fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
+/// Returns the default number of executors. On fewer than four cores, the kernel and the disk threads
+/// need the others, and crossing cores costs more than it gains.
+fn usual_executors(cores: usize, memory_bytes: usize) -> usize {
+    if cores < 4 { 1 } else { cores.min(memory_bytes / EXECUTOR_BYTES).clamp(1, 8) }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -391,7 +403,7 @@ mod tests {
                 with(|s| s.start_join_addrs = vec!["a:8401".to_owned(), "b:+1".to_owned()]),
                 "start-join-addrs: \"b:+1\" is not host:port, such as 127.0.0.1:8401 or node-1.kv:8401",
             ),
-            (with(|s| s.shards = 257), "shards: 257 is too many; give at most 256"),
+            (with(|s| s.shards = Some(257)), "shards: 257 is too many; give at most 256"),
         ];
         for (settings, expected) in cases {
             let error = settings.validate().expect_err(expected);
@@ -400,9 +412,15 @@ mod tests {
     }
 
     #[test]
+    fn by_default_there_is_an_executor_for_each_core_from_four_to_eight_that_the_memory_allows() {
+        let machines = [(3, 8192), (4, 8192), (64, 8192), (8, 768), (8, 100)];
+        assert_eq!(machines.map(|(cores, mib)| usual_executors(cores, mib << 20)), [1, 4, 8, 3, 1]);
+    }
+
+    #[test]
     fn zero_shards_means_one_executor_per_core() {
-        assert_eq!(with(|s| s.shards = 3).executor_count(), 3);
-        assert!(with(|s| s.shards = 0).executor_count() >= 1);
+        assert_eq!(with(|s| s.shards = Some(3)).executor_count(), 3);
+        assert!(with(|s| s.shards = Some(0)).executor_count() >= 1);
     }
 
     #[test]

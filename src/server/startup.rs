@@ -22,7 +22,7 @@ use crate::rpc::tls::Tls;
 use crate::runtime::Address;
 use crate::storage::{DiskOp, Identity, Recovered, SEGMENT_BYTES, Storage};
 use crate::types::{
-    ClusterId, Configuration, EntryKind, Format, MAX_URLS, NodeId, Profile, Seat, Timing, are_urls,
+    ClusterId, Configuration, Format, MAX_URLS, NodeId, Profile, Seat, StoredLog, Timing, are_urls,
 };
 use crate::{gossip, raft, replica};
 
@@ -106,12 +106,12 @@ fn choose_data(inquirer: &Inquirer<'_>) -> Result<Option<String>, ServeError> {
 fn recover(
     inquirer: &Inquirer<'_>,
     new: &gossip::Identity,
-) -> Result<(Option<Recovered>, Option<Grant>), ServeError> {
+) -> Result<(Option<Recovered<StoredLog>>, Option<Grant>), ServeError> {
     let ask = |damage: &dyn Display| healing::ask(damage, new, inquirer);
     if let Some(damage) = Damage::inherited() {
         return Ok((None, Some(ask(&damage.text).unwrap_or_else(|| damage.stop()))));
     }
-    match Storage::recover(&StdDisk::new(&inquirer.settings.data_dir), SEGMENT_BYTES) {
+    match Storage::open(&StdDisk::new(&inquirer.settings.data_dir), SEGMENT_BYTES) {
         Err(error) if error.is_damage() && inquirer.settings.heal_timeout_ms > 0 => {
             Ok((None, Some(ask(&error).ok_or(error)?)))
         }
@@ -120,7 +120,10 @@ fn recover(
 }
 
 /// Returns the storage of the data that was found or of the server `new`, its first ops, and its log.
-fn open(found: Option<Recovered>, new: Identity) -> (Storage, Vec<DiskOp>, raft::Recovered) {
+fn open(
+    found: Option<Recovered<StoredLog>>,
+    new: Identity,
+) -> (Storage, Vec<DiskOp>, raft::Recovered) {
     let Some(Recovered { storage, identity, hard_state, snapshot, entries, repairs, report }) =
         found
     else {
@@ -132,13 +135,17 @@ fn open(found: Option<Recovered>, new: Identity) -> (Storage, Vec<DiskOp>, raft:
         tracing::info!(%file, offset, "dropped a write that a crash had cut short");
     }
     let snapshot = snapshot.unwrap_or_default();
-    tracing::info!(node = %identity.node, entries = entries.len(), snapshot = snapshot.index.0, "recovered");
-    (storage, repairs, raft::Recovered { hard_state, snapshot, entries })
+    tracing::info!(node = %identity.node, entries = entries.count(), snapshot = snapshot.index.0, "recovered");
+    (
+        storage,
+        repairs,
+        raft::Recovered { hard_state, snapshot, stored: entries, entries: Vec::new() },
+    )
 }
 
 /// Returns the address that a tool has given this member, unless its settings have changed since.
 fn moved_to(recovered: &raft::Recovered, node: NodeId, profile: &Profile) -> Option<String> {
-    let entry = recovered.entries.iter().rfind(|entry| entry.kind() == EntryKind::Configuration);
+    let entry = recovered.stored.configurations().last();
     let logged = entry.and_then(|entry| Configuration::decode(entry.body()).ok());
     let seat = logged.as_ref().unwrap_or(&recovered.snapshot.configuration).roster.seat_of(node)?;
     seat.moved_to().filter(|_| seat.advertised == profile.peer_urls)

@@ -46,6 +46,10 @@ pub struct Head {
 
 /// An event of a call, for the service. Those of ended calls are ignored.
 #[derive(Debug)]
+#[allow(
+    clippy::large_enum_variant,
+    reason = "most inputs open a call, and a box would cost an allocation"
+)]
 pub enum Input {
     /// A call begins.
     Open(Head, Request),
@@ -145,6 +149,10 @@ pub(super) enum Wait {
     /// The replica has memory for new values again.
     Memory,
     Idle,
+    /// The executor of its connection sends its events.
+    Lent,
+    /// That executor gives the stream back.
+    Return,
     Credit,
     Close,
 }

@@ -1,5 +1,8 @@
 //! The id of a call.
 
+/// The executor that runs the service. It has the whole store, and needs no copy.
+pub const SERVICE_EXECUTOR: usize = 0;
+
 /// Names a call. The executor of its connection chooses the slot, and may use it for the next
 /// generation once the call has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

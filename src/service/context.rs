@@ -24,6 +24,7 @@ use super::claims::Claims;
 use super::error::Error;
 use super::jwt::Jwt;
 use super::limits::Limits;
+use super::loans::{Loan, Loans};
 use super::password::{Job, JobResult};
 use super::token::Tokens;
 use super::watchers::Watchers;
@@ -58,6 +59,8 @@ pub(super) enum Halt {
     Sleep(u64),
     /// Waits for a message of the client, a woken watcher, or this time. The call keeps no budget.
     Idle(Option<u64>),
+    /// Has the executor of the connection send the events, until this time at the latest.
+    Lend(Loan, u64),
 }
 
 impl<E: Into<Error>> From<E> for Halt {
@@ -137,6 +140,7 @@ pub(super) struct Shared {
     pub(super) led_at_ms: Option<u64>,
     pub(super) tokens: RefCell<Tokens>,
     pub(super) claims: RefCell<Claims>,
+    pub(super) loans: RefCell<Loans>,
 }
 
 /// The result of the last check of a call's credential.
@@ -205,6 +209,7 @@ impl Shared {
             led_at_ms: None,
             tokens: RefCell::new(Tokens::new(limits.token_ttl_ms)),
             claims: RefCell::default(),
+            loans: RefCell::default(),
         }
     }
 

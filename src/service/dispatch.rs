@@ -4,6 +4,7 @@
 //! wait it runs in a turn ([`Service::work`]), which the driver gives the priority of clients.
 
 mod replica;
+mod shards;
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
@@ -16,10 +17,11 @@ use super::context::{CallId, Context, Halt, Next, POLL_MS, Progress, Reply, Reso
 use super::error::Error;
 use super::jwt::Jwt;
 use super::limits::Limits;
+use super::mesh::Message;
 use super::methods::{Mode, Request, Response, Shape};
 use super::password::{Job, JobResult};
 use super::response::Encode;
-use super::shard::{SERVICE_EXECUTOR, Shard, ShardRead, point_key};
+use super::shard::point_key;
 use super::turns::Turns;
 use super::watchers::{WatchCounts, Watchers};
 use super::{auth, guard};
@@ -34,7 +36,7 @@ const FEW_ITEMS: usize = 8;
 pub struct Config {
     /// The limits for clients.
     pub limits: Limits,
-    /// The number of executors. All but the service's have a [`Shard`].
+    /// The number of executors. All but the service's have a [`Shard`](super::Shard).
     pub executors: usize,
     /// The keys with which logins get a JWT.
     pub jwt: Option<Arc<Jwt>>,
@@ -45,8 +47,8 @@ pub struct Config {
 pub enum Action {
     /// Pass this to the transport of the call.
     Output(CallId, Output),
-    /// Pass the call to the [`Shard`] of this executor, behind the changes published so far.
-    Delegate(usize, ShardRead),
+    /// Send this to another executor, behind the changes published so far.
+    Send(usize, Message),
     /// Run the job on another thread, and pass its result to [`Service::job_done`].
     Run(CallId, Job),
     /// Count a read or a write that the replica did not serve.
@@ -120,11 +122,6 @@ impl Service {
         }
     }
 
-    /// Takes over a call that a [`Shard`] could not answer.
-    pub fn resume(&mut self, ShardRead { id, head, request, .. }: ShardRead, now_ms: u64) {
-        self.open(id, head, request, true, now_ms);
-    }
-
     /// Continues reads whose read index the store has reached.
     pub(super) fn serve(&mut self, mut reads: Vec<CallId>, now_ms: u64) {
         reads.retain(|id| !self.delegate(*id));
@@ -137,21 +134,6 @@ impl Service {
                 self.run(id, false, now_ms);
             }
         }
-    }
-
-    /// Passes a read of another executor's connection to a shard. Returns false if none may answer it.
-    fn delegate(&mut self, id: CallId) -> bool {
-        if usize::from(id.executor) != SERVICE_EXECUTOR
-            && !self.replica.store().auth().is_enabled()
-            && let Some(call) = self.calls.get(id)
-            && let Some(owner) = Shard::serving(&call.head, &call.request, true, self.executors)
-        {
-            let Call { head, request, .. } = self.calls.remove(id);
-            let read = ShardRead { id, head, request, header: Some(self.replica.header()) };
-            self.actions.push_back(Action::Delegate(owner, read));
-            return true;
-        }
-        false
     }
 
     /// Continues writes that were applied.
@@ -181,12 +163,6 @@ impl Service {
     /// Notes the Unix time at `now_ms`. Tokens expire by it.
     pub fn set_wall_clock(&mut self, unix_ms: u64, now_ms: u64) {
         self.shared.tokens.get_mut().epoch_ms = unix_ms.saturating_sub(now_ms);
-    }
-
-    /// Returns whether shards may answer reads. They know no users.
-    #[must_use]
-    pub fn may_shards_answer(&self) -> bool {
-        self.replica.has_caught_up() && !self.replica.store().auth().is_enabled()
     }
 
     /// Handles calls that the replica did not serve. Those that may succeed soon try again.
@@ -226,6 +202,7 @@ impl Service {
     pub fn has_work(&self) -> bool {
         !self.turns.borrow().is_empty()
             || self.must_scan()
+            || self.must_relay()
             || self.auth_version != self.replica.store().auth().version()
     }
 
@@ -241,6 +218,9 @@ impl Service {
             for id in self.watchers.scan(self.replica.store(), 4 * self.shared.limits.turn_keys) {
                 self.wake(id, Wait::Idle, now_ms);
             }
+        }
+        if self.must_relay() {
+            self.relay_events();
         }
         let next = self.turns.borrow_mut().pop();
         // A call may end between the grant of its budget and its turn.
@@ -276,13 +256,13 @@ impl Service {
     }
 
     /// Begins a shutdown: reports the server as not ready, and hands leadership over. Calls are
-    /// served until [`Replica::stop`], so that those on their way do not fail.
+    /// served until [`Stop`](crate::replica::Input::Stop), so that those on their way do not fail.
     pub fn drain(&mut self, now_ms: u64) {
         self.shared.draining_since_ms.get_or_insert(now_ms);
         self.shared.hand_over(&mut self.replica, now_ms);
     }
 
-    /// Returns whether [`Replica::stop`] should wait, so that the calls that a shutdown has ended leave
+    /// Returns whether [`Stop`](crate::replica::Input::Stop) should wait, so that the calls that a shutdown has ended leave
     /// the queues of their locks.
     #[must_use]
     pub fn is_withdrawing(&self, now_ms: u64) -> bool {
@@ -328,6 +308,7 @@ impl Service {
             && self.pending_writes == 0
             && !self.shared.claims.borrow().has_open_calls()
             && self.watchers.counts().open == 0
+            && self.shared.loans.borrow().is_empty()
             && is_unused(&self.shared.watcher_bytes)
             && self.shared.budgets.iter().all(is_unused)
     }
@@ -421,6 +402,7 @@ impl Service {
                 self.wait(id, Wait::Budget, Some(give_up_ms));
             }
             Halt::Turn => self.wait(id, Wait::Turn, None),
+            Halt::Lend(loan, until_ms) => self.lend(id, loan, until_ms),
             Halt::Sleep(for_ms) => self.wait(id, Wait::Sleep, Some(now_ms + for_ms)),
             Halt::Idle(until_ms) => {
                 self.calls.open(id).progress.permits = None;
@@ -457,7 +439,7 @@ impl Service {
         let is_contended =
             call.progress.permits.as_ref().is_some_and(|permits| permits.iter().any(is_wanted));
         match call.wait {
-            Wait::Idle => self.wake(id, Wait::Idle, now_ms),
+            Wait::Idle | Wait::Lent => self.wake(id, Wait::Idle, now_ms),
             Wait::Memory => self.end(id, Err(Error::MemoryFull), now_ms),
             Wait::Budget if call.request.method().is_endless() => {
                 self.end(id, Err(Error::Stalled), now_ms)
@@ -493,10 +475,12 @@ impl Service {
         }
     }
 
-    /// Gives a stream its next turn if it has this wait.
+    /// Gives a stream its next turn if it has this wait. A lent one counts as idle, and must return first.
     fn wake(&mut self, id: CallId, from: Wait, now_ms: u64) {
         if self.ends_wait(id, from, now_ms) {
             self.wait(id, Wait::Turn, None);
+        } else if from == Wait::Idle && self.calls.open(id).wait == Wait::Lent {
+            self.wait(id, Wait::Return, None);
         }
     }
 
@@ -512,11 +496,7 @@ impl Service {
     /// Replaces the wait and the timer of a call.
     fn wait(&mut self, id: CallId, wait: Wait, timer_ms: Option<u64>) {
         let call = self.calls.open(id);
-        match std::mem::replace(&mut call.wait, wait) {
-            Wait::Memory => _ = self.lacking_memory.remove(&(call.opened_ms, id)),
-            Wait::Commit => self.pending_writes -= 1,
-            _ => {}
-        }
+        let before = std::mem::replace(&mut call.wait, wait);
         self.pending_writes += usize::from(wait == Wait::Commit);
         if let Some(at_ms) = std::mem::replace(&mut call.timer_ms, timer_ms) {
             self.timers.remove(&(at_ms, id));
@@ -526,6 +506,12 @@ impl Service {
             self.turns.borrow_mut().push(call.head.client, id);
         } else if wait == Wait::Memory {
             self.lacking_memory.insert((call.opened_ms, id));
+        }
+        match before {
+            Wait::Memory if wait != before => _ = self.lacking_memory.remove(&(call.opened_ms, id)),
+            Wait::Commit => self.pending_writes -= 1,
+            Wait::Lent => self.recall(id),
+            _ => {}
         }
     }
 
@@ -578,9 +564,9 @@ impl Service {
 
     fn keep_watched_history(&mut self) {
         let share = if self.replica.is_memory_scarce() { 4 } else { 1 };
-        let watched = self
-            .watchers
-            .watched(self.replica.store(), self.shared.limits.watched_history_bytes / share);
+        let (max_bytes, loans) =
+            (self.shared.limits.watched_history_bytes / share, self.shared.loans.get_mut());
+        let watched = self.watchers.watched(self.replica.store(), loans, max_bytes);
         self.replica.reader().set_watched(watched);
     }
 

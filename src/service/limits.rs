@@ -36,6 +36,9 @@ pub struct Limits {
     /// The budget for events, until the client has taken them. A stream waits for it. This is also
     /// the largest message of a JSON stream that is sent as one chunk.
     pub event_bytes: usize,
+    /// An executor's budget for the events and large values that it sends by itself. The service sends
+    /// those beyond it.
+    pub shard_bytes: usize,
     /// The compacted history that is kept for watchers that have not read it.
     pub watched_history_bytes: usize,
     /// The interval of progress notifications.
@@ -108,6 +111,11 @@ impl Limits {
     /// The most memory of a list of the keys of a lease, which is one response.
     pub const MAX_LISTED_BYTES: usize = 32 * MIB;
 
+    /// Returns the most events that wait for one stream on another executor. They need no fragments.
+    pub(super) fn relayed_bytes(&self) -> usize {
+        self.txn.bytes.min(8 * self.part_bytes)
+    }
+
     /// Derives the limits from a server's memory limit. Each executor gets its own part of the
     /// transport's budgets, so that no call touches a shared counter.
     #[must_use]
@@ -125,6 +133,7 @@ impl Limits {
             token_ttl_ms: 300_000,
             watcher_bytes: (memory_bytes / 8).clamp(8 * MIB, 1024 * MIB),
             event_bytes: (memory_bytes / 32).clamp(8 * MIB, 256 * MIB),
+            shard_bytes: (memory_bytes / 64 / executors).clamp(MIB, 64 * MIB),
             watched_history_bytes: memory_bytes / 16,
             progress_interval_ms: 600_000,
             max_leaderless_ms: 2_500,

@@ -4,7 +4,8 @@
 //! the same inputs. It has no task, timer or lock.
 //!
 //! ```text
-//!   dispatch    runs the calls and their waits                 call, turns, shard, guard
+//!   dispatch    runs the calls and their waits                 call, turns, guard
+//!   shard       the other executors: reads and events          relay, loans, mesh
 //!   pages       the checks of /health and the like
 //!   methods     one row for each method                        decoding
 //!   handlers    native, kv, range, range_stream, watch, lease, lock, election, queue, cluster,
@@ -36,8 +37,10 @@ mod jwt;
 mod kv;
 mod lease;
 mod limits;
+mod loans;
 mod lock;
 mod maintenance;
+mod mesh;
 mod methods;
 mod native;
 mod overview;
@@ -47,6 +50,7 @@ mod queue;
 mod range;
 mod range_stream;
 mod reflection;
+mod relay;
 mod response;
 mod shard;
 mod token;
@@ -57,6 +61,7 @@ mod watchers;
 pub(crate) use backup::{BackupEncoder, BackupFile};
 pub use budget::{Budget, Permit};
 pub use call::{Head, Input, Output};
+pub use call_id::SERVICE_EXECUTOR;
 pub use context::CallId;
 pub use dispatch::{Action, Config, Service};
 pub use error::{Api, Code, Error, Outcome, Status};
@@ -64,12 +69,14 @@ pub(crate) use etcd_backup::{EtcdEncoder, LeaseRecord};
 pub use health::Probe;
 pub use jwt::{Bearer, Jwt};
 pub use limits::Limits;
+pub use loans::{Batch, Loan, Relayed, Returned};
 pub use maintenance::ETCD_VERSION;
+pub use mesh::{Message, ShardRead};
 pub use methods::{Access, Method, Mode, Request, Response, Right, Row, Shape};
 pub use pages::Page;
 pub use password::{Job, JobResult};
 pub use response::{Encode, Prefix, RangePart, Several, Values, WatchPart};
-pub use shard::{SERVICE_EXECUTOR, Shard, ShardRead, point_key};
+pub use shard::{Shard, ShardAction};
 pub use token::{Credential, Token};
 pub use watchers::WatchCounts;
 

@@ -75,7 +75,12 @@ impl Queue {
             Filter { key: key.into(), range_end: end.into(), ..Filter::default() },
             cx.replica.store(),
         );
-        self.watchers.push(cx.watchers.add(cx.id, filter, store.revision().next(), store));
+        self.watchers.push(cx.watchers.add(
+            cx.id,
+            filter,
+            store.revision().next(),
+            store.revision(),
+        ));
     }
 
     pub(super) fn is_searching(&self) -> bool {

@@ -117,7 +117,7 @@ impl Solo {
                 service::Action::Run(call, job) => {
                     service.job_done(call, job.run([now_ms as u8; 48]), now_ms)
                 }
-                service::Action::Delegate(..) | service::Action::Failed(..) => {}
+                service::Action::Send(..) | service::Action::Failed(..) => {}
             }
         }
         outputs

@@ -10,8 +10,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::budget::Permit;
+use super::call_id::SERVICE_EXECUTOR;
 use super::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
 use super::error::{Api, Error};
+use super::loans::Loan;
 use super::response::{Encode, Several, WatchPart};
 use super::watchers::{Options, Slot, Watcher};
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
@@ -25,7 +27,7 @@ const NO_WATCH: i64 = -1;
 /// The memory of a watcher beside its keys.
 const WATCHER_BYTES: usize = 192;
 /// The most bytes of a response beside its events.
-const RESPONSE_BYTES: usize = 64;
+pub(super) const RESPONSE_BYTES: usize = 64;
 /// The size of events as text, as a multiple of their size in protobuf: less for values, more for deletes.
 const TEXT_FACTOR: usize = 2;
 /// The largest message that gRPC's libraries accept.
@@ -52,6 +54,7 @@ pub(super) fn watch(
         notifying_from: None,
         large: None,
         gathered_bytes: 0,
+        sent_parts: 0,
         auth_version: cx.replica.store().auth().version(),
         checking_from: None,
         out: Several(Vec::new()),
@@ -78,6 +81,8 @@ struct Watches {
     large: Option<Box<LargeRevision>>,
     /// The memory in which a transport that copies values gathers the parts of the current message.
     gathered_bytes: usize,
+    /// The responses since the stream began or returned from a loan.
+    sent_parts: usize,
     /// The version of the users and roles that the watches are checked against.
     auth_version: u64,
     /// The id of the next watch to check. Until the last one, each is also checked before it reads.
@@ -103,6 +108,7 @@ impl Stream<WatchRequest, Several<WatchPart>> for Watches {
                 cx.release(Resource::EventBytes);
             }
             cx.whole_store()?;
+            self.take_back(cx);
             self.turn(cx)?;
         }
         if !self.out.0.is_empty() {
@@ -117,6 +123,7 @@ impl Stream<WatchRequest, Several<WatchPart>> for Watches {
             }
             cx.watchers.sent_events +=
                 self.out.0.iter().map(|part| part.events.len() as u64).sum::<u64>();
+            self.sent_parts += self.out.0.len();
             return Ok(Next::More(Several(std::mem::take(&mut self.out.0))));
         }
         let is_idle = self.requests.is_empty()
@@ -124,7 +131,7 @@ impl Stream<WatchRequest, Several<WatchPart>> for Watches {
             && self.progress_asked.is_none()
             && self.notifying_from.or(self.checking_from).is_none()
             && !cx.watchers.has_woken(cx.id);
-        Err(if is_idle { Halt::Idle(Some(self.notify_at_ms)) } else { Halt::Turn })
+        Err(if is_idle { self.rest(cx) } else { Halt::Turn })
     }
 
     fn is_receptive(&self) -> bool {
@@ -151,9 +158,41 @@ impl Stream<WatchRequest, Several<WatchPart>> for Watches {
         }
         false
     }
+
+    fn close(&mut self, cx: &mut Context<'_>) {
+        cx.shared.loans.borrow_mut().take(cx.id);
+    }
 }
 
 impl Watches {
+    /// Waits for further events, on the executor of the connection if that pays. A loan visits every
+    /// watcher, so it comes only after more responses than their creation gave.
+    fn rest(&mut self, cx: &mut Context<'_>) -> Halt {
+        let is_worthwhile = (1..=cx.shared.limits.turn_keys).contains(&self.slots.len())
+            && self.sent_parts > self.slots.len();
+        if !is_worthwhile
+            || cx.progress.copies_values
+            || usize::from(cx.id.executor) == SERVICE_EXECUTOR
+        {
+            return Halt::Idle(Some(self.notify_at_ms));
+        }
+        self.sent_parts = 0;
+        let lend = |(id, slot): (&i64, &Slot)| {
+            (*id, cx.watchers[*slot].filter.clone(), cx.watchers.lend(*slot))
+        };
+        Halt::Lend(Loan(self.slots.iter().map(lend).collect()), self.notify_at_ms)
+    }
+
+    /// Continues where the executor of the connection has stopped, if it had the stream.
+    fn take_back(&self, cx: &mut Context<'_>) {
+        let Some(returned) = cx.shared.loans.borrow_mut().take(cx.id) else { return };
+        for (&slot, (next, was_active)) in self.slots.values().zip(returned.watchers) {
+            cx.watchers[slot].options.was_active |= was_active;
+            cx.watchers.advance(slot, next);
+            cx.watchers.release(slot);
+        }
+    }
+
     /// Produces the responses of one turn.
     fn turn(&mut self, cx: &mut Context<'_>) -> Result<(), Error> {
         let limits = &cx.shared.limits;
@@ -238,7 +277,7 @@ impl Watches {
             return Err("too many watches; cancel some, or raise max-memory-bytes".into());
         }
         let next = if start == Revision(0) { store.revision().next() } else { start };
-        let slot = cx.watchers.add(cx.id, filter, next, store);
+        let slot = cx.watchers.add(cx.id, filter, next, store.revision());
         let (takes_fragments, takes_progress) = (request.fragment, request.progress_notify);
         cx.watchers[slot].options =
             Options { id, start, takes_fragments, takes_progress, ..Options::default() };

@@ -18,10 +18,14 @@ use std::ops::{Index, IndexMut};
 use slab::Slab;
 use smallvec::SmallVec;
 
+use super::loans::Loans;
 use crate::store::{Cursor, Filter, Store, Version, Watched};
 use crate::types::Revision;
 
-/// All watchers of a server. `C` names a call.
+/// The next revision of a watcher while another executor has its stream.
+const LENT: Revision = Revision(u64::MAX);
+
+/// All watchers of an executor. `C` names a call.
 pub(super) struct Watchers<C> {
     all: Slab<Watcher<C>>,
     /// The parked watchers, by the hash of their prefix.
@@ -76,7 +80,7 @@ pub(super) type Slot = u32;
 pub(super) struct Watcher<C> {
     pub(super) filter: Filter,
     pub(super) options: Options,
-    call: C,
+    pub(super) call: C,
     /// It needs no event before this revision. While it is parked, it needs none before the scan.
     next: Revision,
     prefix_hash: u32,
@@ -115,7 +119,12 @@ impl<C: Copy + Ord> Watchers<C> {
 
     pub(super) fn counts(&self) -> WatchCounts {
         let (open, events, compacted) = (self.all.len(), self.sent_events, self.compacted);
-        WatchCounts { open, behind: self.behind.values().sum(), events, compacted }
+        WatchCounts {
+            open,
+            behind: self.behind.range(..LENT).map(|(_, count)| count).sum(),
+            events,
+            compacted,
+        }
     }
 
     /// Returns the last revision whose events have woken their watchers.
@@ -128,10 +137,10 @@ impl<C: Copy + Ord> Watchers<C> {
         self[slot].next
     }
 
-    /// Adds a watcher of the events from revision `next` on.
-    pub(super) fn add(&mut self, call: C, filter: Filter, next: Revision, store: &Store) -> Slot {
+    /// Adds a watcher of the events from revision `next` on, to a store at revision `last`.
+    pub(super) fn add(&mut self, call: C, filter: Filter, next: Revision, last: Revision) -> Slot {
         if self.all.is_empty() {
-            (self.scan, self.waking) = (Cursor::at(store.revision().next()), None);
+            (self.scan, self.waking) = (Cursor::at(last.next()), None);
         }
         let prefix = range_prefix(&filter);
         prefix.inspect(|prefix| count_up(&mut self.prefix_lengths, prefix.len()));
@@ -150,6 +159,24 @@ impl<C: Copy + Ord> Watchers<C> {
         let before = std::mem::replace(&mut self[slot].next, next);
         count_up(&mut self.behind, next);
         count_down(&mut self.behind, before);
+    }
+
+    /// Takes a parked watcher, for another executor. Returns the first revision that it needs.
+    pub(super) fn lend(&mut self, slot: Slot) -> Revision {
+        self.unpark(slot);
+        let next = self[slot].next;
+        self.advance(slot, LENT);
+        next
+    }
+
+    /// Returns the parked watchers that want an event.
+    pub(super) fn matching(&self, event: &Version) -> impl Iterator<Item = Slot> {
+        let mut hashes = self.hashes_of(event.key());
+        // Two prefixes of a key may have one hash.
+        hashes.sort_unstable();
+        hashes.dedup();
+        let parked = hashes.into_iter().flat_map(|hash| &self.parked[&hash]);
+        parked.copied().filter(|slot| self[*slot].wants(event))
     }
 
     /// Parks a taken watcher, or wakes it again if the scan has passed it.
@@ -245,10 +272,16 @@ impl<C: Copy + Ord> Watchers<C> {
     }
 
     /// Returns the history that the store should keep. Watchers that have lost events need no more.
-    pub(super) fn watched(&self, store: &Store, max_bytes: usize) -> Option<Watched> {
-        let needed = self.scan.revision;
+    pub(super) fn watched(
+        &self,
+        store: &Store,
+        loans: &Loans,
+        max_bytes: usize,
+    ) -> Option<Watched> {
+        let needed = loans.next().unwrap_or(self.scan.revision);
         let wanted =
             self.behind.range(store.first_kept_event()..).next().map_or(needed, |(next, _)| *next);
+        let wanted = wanted.min(loans.first_needed().unwrap_or(wanted)).min(needed);
         (!self.all.is_empty()).then_some(Watched { needed, wanted, max_bytes })
     }
 
@@ -271,9 +304,7 @@ impl<C: Copy + Ord> Watchers<C> {
             waking.left = parked.len().saturating_sub(*visits);
             *visits = visits.saturating_sub(parked.len().max(1));
             let wants = |slot: &Slot| match &waking.cause {
-                Cause::Event(it) => {
-                    self[*slot].next <= it.revision() && self[*slot].filter.matches(it)
-                }
+                Cause::Event(it) => self[*slot].wants(it),
                 Cause::Loss(_) => true,
             };
             let slots: Vec<_> = parked[waking.left..].iter().copied().filter(wants).collect();
@@ -309,6 +340,12 @@ impl<C: Copy + Ord> Watchers<C> {
             parked.remove();
         }
         true
+    }
+}
+
+impl<C> Watcher<C> {
+    fn wants(&self, event: &Version) -> bool {
+        self.next <= event.revision() && self.filter.matches(event)
     }
 }
 

@@ -11,8 +11,8 @@ use super::op::{BLOCK_BYTES, BlockWrite, Disk, DiskOp, FileName, SnapshotSource}
 use super::recovery::{self, Recovered, RecoveryError};
 use super::scrub::Scrubbed;
 use super::snapshot::SnapshotWriteError;
-use super::wal::Wal;
-use crate::types::{ClusterId, Entry, HardState, Index, LogRoom, Pledge, SnapshotMeta};
+use super::wal::{Extent, Wal};
+use crate::types::{ClusterId, Entry, HardState, Index, LogRoom, Pledge, SnapshotMeta, StoredLog};
 
 /// The number of snapshots kept. A transfer to a slow follower may still read the older one.
 const SNAPSHOTS_KEPT: usize = 2;
@@ -61,11 +61,52 @@ impl Storage {
     ///
     /// # Errors
     /// Returns an error if durable data is missing, damaged or unreadable.
+    pub fn open(
+        disk: &impl Disk,
+        segment_bytes: u64,
+    ) -> Result<Option<Recovered<StoredLog>>, RecoveryError> {
+        recovery::recover(disk, segment_bytes)
+    }
+
+    /// Does the same, and reads all entries into the memory. Tests compare them.
+    ///
+    /// # Errors
+    /// As for [`open`](Storage::open).
     pub fn recover(
         disk: &impl Disk,
         segment_bytes: u64,
     ) -> Result<Option<Recovered>, RecoveryError> {
-        recovery::recover(disk, segment_bytes)
+        let Some(found) = Storage::open(disk, segment_bytes)? else { return Ok(None) };
+        let mut entries = Vec::new();
+        found.read_entries::<RecoveryError>(disk, |entry| {
+            entries.push(entry);
+            Ok(())
+        })?;
+        assert_eq!(entries.len() as u64, found.entries.count(), "the extents have every entry");
+        let Recovered { storage, identity, hard_state, snapshot, repairs, report, .. } = found;
+        Ok(Some(Recovered { storage, identity, hard_state, snapshot, entries, repairs, report }))
+    }
+
+    /// Returns the place on disk of the entries from `first` on, if the log has that one.
+    #[must_use]
+    pub fn find_entries(&self, first: Index) -> Option<Extent> {
+        self.wal.find(first)
+    }
+
+    /// Returns whether the segment of an extent is not retired. Otherwise its file may have changed.
+    #[must_use]
+    pub fn keeps_entries(&self, extent: &Extent) -> bool {
+        self.wal.keeps(extent.segment())
+    }
+
+    /// Notes damage in an extent that is kept, for a [repair](Storage::repair).
+    pub fn note_damage(&mut self, extent: &Extent) {
+        self.wal.note_damage(extent.segment());
+    }
+
+    /// Keeps retired segments as spares for this much log.
+    pub fn keep_spares(&mut self, log_bytes: u64) {
+        self.wal.keep_spares(log_bytes);
     }
 
     pub(super) fn recovered(

@@ -50,7 +50,7 @@ pub use crash_disk::{CrashDisk, Replaced, SECTOR_BYTES};
 pub use data_dir::Storage;
 pub use identity::Identity;
 pub use op::{BLOCK_BYTES, BlockWrite, Disk, DiskOp, FileName, SnapshotSource, UNREADABLE};
-pub use recovery::{Damage, Recovered, RecoveryError, RecoveryReport, file_versions};
+pub use recovery::{Damage, Recovered, RecoveryError, RecoveryReport, entries_in, file_versions};
 pub use salvage::{Finding, Remains, Salvage, remains, salvage};
 pub use scrub::Scrub;
 pub use snapshot::{
@@ -58,4 +58,4 @@ pub use snapshot::{
     SnapshotSummary, SnapshotWriteError, VERSION as SNAPSHOT_VERSION, read_intact_parts,
     read_parts, read_snapshot,
 };
-pub use wal::{SEGMENT_BYTES, SegmentId, WAL_VERSION};
+pub use wal::{Extent, SEGMENT_BYTES, SegmentId, WAL_VERSION};

@@ -19,6 +19,7 @@
 
 use std::io;
 
+use bytes::Bytes;
 use thiserror::Error;
 
 use super::data_dir::{Snapshots, Storage};
@@ -27,12 +28,12 @@ use super::hard_state;
 use super::identity::Identity;
 use super::op::{BLOCK_BYTES, Disk, DiskOp, FileName, UNREADABLE};
 use super::snapshot::{self, MAX_HEADER_BYTES, SnapshotError};
-use super::wal::{self, Replay, SegmentId};
-use crate::types::{Entry, HardState, Index, SnapshotMeta};
+use super::wal::{self, Extent, Replay, SegmentId};
+use crate::types::{Entry, HardState, Index, SnapshotMeta, StoredLog};
 
-/// The recovered state of a server.
+/// The recovered state of a server. `E` has its entries, or describes them.
 #[derive(Debug)]
-pub struct Recovered {
+pub struct Recovered<E = Vec<Entry>> {
     /// The storage, ready for appends once `repairs` are done.
     pub storage: Storage,
     /// The node id and cluster id of the server.
@@ -42,12 +43,46 @@ pub struct Recovered {
     /// The newest snapshot. [`read_snapshot`](super::read_snapshot) reads its items.
     pub snapshot: Option<SnapshotMeta>,
     /// The consecutive entries after the snapshot, from its index + 1 on.
-    pub entries: Vec<Entry>,
+    pub entries: E,
     /// The first ops of the log. The server must send no message before they are done, because the
     /// data that recovery read may not be durable yet.
     pub repairs: Vec<DiskOp>,
     /// Findings to be logged.
     pub report: RecoveryReport,
+}
+
+impl Recovered<StoredLog> {
+    /// Reads the entries, and passes each to `take`.
+    ///
+    /// # Errors
+    /// When a segment cannot be read, or `take` fails.
+    pub fn read_entries<E: From<RecoveryError>>(
+        &self,
+        disk: &impl Disk,
+        mut take: impl FnMut(Entry) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut next = self.entries.first();
+        while let Some(extent) = next.and_then(|next| self.storage.find_entries(next)) {
+            let bytes = disk.read_at(extent.file(), extent.offset(), extent.len_bytes());
+            let entries = entries_in(&extent, bytes.map(Bytes::from))?;
+            next = entries.last().map(|entry| entry.index().next());
+            entries.into_iter().try_for_each(&mut take)?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the entries in the bytes that were read of an extent.
+///
+/// # Errors
+/// When the read has failed, or not even the first entry is sound.
+pub fn entries_in(extent: &Extent, read: io::Result<Bytes>) -> Result<Vec<Entry>, RecoveryError> {
+    let (file, offset) = (extent.file(), extent.offset());
+    let entries = extent.entries(&read.map_err(|source| RecoveryError::Read { file, source })?);
+    if entries.is_empty() {
+        return Err(RecoveryError::Damaged { file, offset, damage: Damage::Block });
+    }
+    Ok(entries)
 }
 
 /// Findings of recovery that are no errors.
@@ -201,7 +236,7 @@ pub enum Damage {
 pub(super) fn recover(
     disk: &impl Disk,
     segment_bytes: u64,
-) -> Result<Option<Recovered>, RecoveryError> {
+) -> Result<Option<Recovered<StoredLog>>, RecoveryError> {
     let files = list(disk)?;
     if !files.contains(&FileName::Identity) {
         let mut has_started = has_seen_a_term(disk);
@@ -231,12 +266,12 @@ pub(super) fn recover(
     repairs.extend(identity_record.repairs);
     repairs.extend(hard_state_record.repairs);
     let (mut wal, mut entries) = reconcile(replay, snapshot.as_ref(), &mut repairs, &mut report)?;
-    if identity.cluster.is_none() && !entries.is_empty() {
+    if identity.cluster.is_none() && entries.count() > 0 {
         // The server crashed after it stored the first entry of a cluster and before it stored the
         // cluster's id. No other server knows that cluster. The entry must not reappear after this
         // server has joined another one.
         wal.restart(Index(0), &mut repairs);
-        entries.clear();
+        entries = StoredLog::default();
     }
     let mut storage = Storage::recovered(
         (identity, identity_record.record),
@@ -350,7 +385,7 @@ fn reconcile(
     snapshot: Option<&SnapshotMeta>,
     repairs: &mut Vec<DiskOp>,
     report: &mut RecoveryReport,
-) -> Result<(wal::Wal, Vec<Entry>), RecoveryError> {
+) -> Result<(wal::Wal, StoredLog), RecoveryError> {
     let Replay { mut wal, base, mut entries, repairs: log_repairs, .. } = replay;
     repairs.extend(log_repairs);
     let snapshot_index = snapshot.map_or(Index(0), |meta| meta.index);
@@ -358,17 +393,14 @@ fn reconcile(
     if base > snapshot_index {
         return Err(RecoveryError::Unjoined { base, snapshot: snapshot_index });
     }
-    let covered = (snapshot_index.0 - base.0) as usize;
     // Compares the entry at the snapshot's index. A log that begins right after it has none.
-    let agrees = match (covered.checked_sub(1), snapshot) {
-        (None, _) | (_, None) => true,
-        (Some(at), Some(meta)) => entries.get(at).is_some_and(|entry| entry.term() == meta.term),
-    };
+    let agrees =
+        base == snapshot_index || entries.term(snapshot_index) == snapshot.map(|meta| meta.term);
+    entries.drop_before(snapshot_index.next());
     if !agrees {
-        report.discarded_entries = entries.len().saturating_sub(covered);
+        report.discarded_entries = entries.count() as usize;
         wal.restart(snapshot_index, repairs);
-        return Ok((wal, Vec::new()));
+        return Ok((wal, StoredLog::default()));
     }
-    entries.drain(..covered);
     Ok((wal, entries))
 }

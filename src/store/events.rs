@@ -22,7 +22,7 @@ pub struct Cursor {
 }
 
 /// The events that a watcher wants.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Filter {
     /// The first key.
     pub key: Box<[u8]>,
@@ -89,6 +89,23 @@ impl Filter {
     pub fn matches(&self, version: &Version) -> bool {
         let is_omitted = if version.is_deleted() { self.omits_deletes } else { self.omits_puts };
         !is_omitted && contains(&self.key, &self.range_end, version.key())
+    }
+
+    /// Returns whether that event comes with the version that it replaced.
+    #[must_use]
+    pub fn wants_previous(&self, version: &Version) -> bool {
+        // In an imported history, one revision may delete a key and create it again.
+        self.previous_after.is_some_and(|after| version.revision() > after)
+            && version.item().writes != 1
+    }
+}
+
+impl Event {
+    /// Returns the most bytes of its encoding.
+    #[must_use]
+    pub fn max_bytes(&self) -> usize {
+        let size = |version: &Version| version.payload_bytes() + NUMBERS_BYTES;
+        size(&self.version) + self.previous.as_ref().map_or(0, size)
     }
 }
 
@@ -231,10 +248,10 @@ impl Store {
         if !filter.matches(version) {
             return None;
         }
-        let asked = filter.previous_after.filter(|after| version.revision() > *after);
-        let previous = asked.and_then(|_| self.at(version, version.revision().prev()));
-        let size = |version: &Version| version.payload_bytes() + NUMBERS_BYTES;
-        allowance.spend(0, size(version) + previous.map_or(0, size));
-        Some(Event { version: version.clone(), previous: previous.cloned() })
+        let previous =
+            filter.wants_previous(version).then(|| self.at(version, version.revision().prev()));
+        let event = Event { version: version.clone(), previous: previous.flatten().cloned() };
+        allowance.spend(0, event.max_bytes());
+        Some(event)
     }
 }

@@ -13,6 +13,7 @@ mod founding;
 mod healing;
 mod id;
 mod roster;
+mod stored_log;
 mod timing;
 
 pub use auth::{AuthChange, AuthPart, MAX_AUTH_CHANGE_BYTES, NameHash, Role, User, UserId};
@@ -33,6 +34,7 @@ pub use roster::{
     ChangeKind, ChangeRefusal, MAX_URLS, MemberChange, Profile, Roster, Seat, addresses, are_urls,
     overlap,
 };
+pub use stored_log::StoredLog;
 pub use timing::{ELECTION_TIMEOUT_MS, HEARTBEAT_INTERVAL_MS, Timing};
 
 /// Returns the CRC-32 of the encoding of a message.

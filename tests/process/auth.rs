@@ -184,7 +184,7 @@ pub(crate) async fn assert_guarded(addr: &str, alice: &str) {
     assert_eq!(texts, ["", DENIED, NO_USER]);
 }
 
-async fn start(size: usize, settings: &str) -> (Cluster, String) {
+pub(crate) async fn start(size: usize, settings: &str) -> (Cluster, String) {
     let mut cluster = Cluster::empty();
     cluster.settings = format!("{SETTINGS}{settings}");
     let cluster = cluster.grow(size).await;
@@ -264,7 +264,7 @@ async fn each_method_refuses_a_caller_without_its_right_or_is_public() {
 
 #[tokio::test]
 async fn no_executor_answers_a_read_without_the_right() {
-    let (_cluster, addr) = &start(1, "shards: 2\n").await;
+    let (_cluster, addr) = &start(1, "shards: 4\n").await;
     // Each call has a new connection, so both executors get calls for the keys of both.
     let keys: Vec<_> = (0..16).map(|number| format!("app/{number}")).collect();
     for key in &keys {

@@ -47,6 +47,37 @@ async fn no_acknowledged_write_is_lost_or_applied_twice_when_leaders_are_killed(
 }
 
 #[tokio::test]
+async fn a_follower_that_is_killed_while_it_catches_up_gets_the_log_from_the_disks_of_leaders() {
+    let mut cluster = Cluster::start(3).await;
+    let follower = (cluster.leader().await + 1) % 3;
+    cluster.kill(follower);
+    // This is more than stays in memory, and less than is due for a snapshot.
+    let (client, value) = (cluster.client(), |number: u8| vec![number; 128 << 10]);
+    for number in 0..160 {
+        client.set(number.to_string(), value(number)).await.expect("a majority takes a write");
+    }
+    // After a restart, the others have no entry in memory.
+    for restarts_others in [true, false] {
+        cluster.start_node(follower);
+        poll::until("it applies entries", READY_LIMIT, async || {
+            let status = cluster.status(follower).await.map_err(|error| error.to_string())?;
+            ensure(status.applied_index > 0, format!("{status:?}"))
+        })
+        .await;
+        cluster.kill(follower);
+        for other in cluster.running().into_iter().filter(|_| restarts_others) {
+            cluster.kill(other);
+            cluster.start_node(other);
+        }
+    }
+    cluster.start_node(follower);
+    cluster.wait_until_ready().await;
+    let items = wire::list(&cluster.nodes[follower].rpc_addr).await.expect("a ready member lists");
+    assert!((0..160).all(|number| items[&number.to_string()].0 == value(number)));
+    assert_eq!(cluster.status(follower).await.expect("it answers").snapshot_index, 0);
+}
+
+#[tokio::test]
 async fn a_member_that_restarts_alone_does_not_say_that_a_key_has_no_value() {
     let mut cluster = Cluster::start(3).await;
     cluster.client().set("key", "value").await.expect("a healthy cluster takes a write");

@@ -63,6 +63,7 @@ mod dev;
 mod endpoints;
 mod etcd_flags;
 mod etcd_settings;
+mod executors;
 mod failover;
 mod flood;
 mod forged;

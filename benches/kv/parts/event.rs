@@ -23,7 +23,13 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
                 let member = store.endpoints()?.swap_remove(number).addr;
                 let mut delays = load::block_on(duration, async {
                     let watcher = Watchers::create(member, vec![watch(number)]).await?;
-                    watchers::delays(store, vec![watcher], number, duration).await
+                    watchers::delays(
+                        &crate::http2::Endpoint::plain(&store.leader),
+                        vec![watcher],
+                        number,
+                        duration,
+                    )
+                    .await
                 })?;
                 bench.report.record(row, store.name, &[("p50_ms", quantile_ms(&mut delays, 0.5))]);
             }

@@ -2,9 +2,11 @@
 
 mod auth;
 mod event;
+mod kubernetes;
 mod limit;
 mod million;
 mod plot;
+mod rates;
 mod rest;
 mod shards;
 mod table;
@@ -34,6 +36,7 @@ struct Part {
 
 const PARTS: &[Part] = &[
     table::PART,
+    rates::EVERYDAY,
     limit::PART,
     event::PART,
     shards::PART,
@@ -41,10 +44,13 @@ const PARTS: &[Part] = &[
     rest::IDLE,
     million::PART,
     rest::RESTART,
+    shards::CORES,
+    rates::LARGE,
+    kubernetes::PART,
 ];
 
-/// The part that runs only if it is named.
-const OPTIONAL: &str = "restart";
+/// The parts that run only if they are named.
+const OPTIONAL: [&str; 4] = ["restart", "cores", "large", "kubernetes"];
 
 /// The settings and the results of a run.
 pub(crate) struct Bench<'a> {
@@ -61,7 +67,7 @@ pub(crate) struct Bench<'a> {
 
 /// Lists the parts and their rows.
 pub(crate) fn help() -> String {
-    let parts = PARTS.iter().map(|part| format!("\n  {:9}{}", part.name, (part.rows)().join(" ")));
+    let parts = PARTS.iter().map(|part| format!("\n  {:11}{}", part.name, (part.rows)().join(" ")));
     format!("Parts and their rows:{}", String::from_iter(parts))
 }
 
@@ -97,7 +103,7 @@ impl<'a> Bench<'a> {
         let (began, mut failed) = (Instant::now(), Vec::new());
         for part in PARTS {
             let is_whole = names.iter().any(|name| name == part.name)
-                || (names.is_empty() && part.name != OPTIONAL);
+                || (names.is_empty() && !OPTIONAL.contains(&part.name));
             let mut rows = (part.rows)();
             rows.retain(|row| is_whole || names.contains(row));
             if rows.is_empty() {

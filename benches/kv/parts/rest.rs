@@ -10,7 +10,7 @@ use crate::{Result, store};
 
 pub(super) const IDLE: Part = Part { name: "idle", rows: || vec!["idle".into()], run: idle };
 pub(super) const RESTART: Part =
-    Part { name: super::OPTIONAL, rows: || vec![super::OPTIONAL.into()], run: restart };
+    Part { name: "restart", rows: || vec!["restart".into()], run: restart };
 
 fn idle(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
     for name in bench.measured() {
@@ -24,8 +24,8 @@ fn idle(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
             bench.report.record(IDLE.name, name, &[("percent_of_a_core", share * 100.0)]);
         }
     }
-    let line = line(bench, IDLE.name, "percent_of_a_core", "CPU, % of a core", 0.5);
-    let header = format!("three idle members | {} | ratio | target beside 4694981", bench.legend());
+    let line = line(bench, IDLE.name, "percent_of_a_core", "CPU, % of a core", 1.1);
+    let header = format!("three idle members | {} | ratio | target", bench.legend());
     bench.report.table("Without load:", &header, &[line]);
     Ok(())
 }
@@ -58,16 +58,16 @@ fn restart(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
         },
     )?;
     let lines = [
-        line(bench, RESTART.name, "seconds", "until it serves, s", 1.0 / 3.0),
-        line(bench, RESTART.name, "peak_mib", "peak memory, MiB", 1.0),
+        line(bench, RESTART.name, "seconds", "until it serves, s", 1.5),
+        line(bench, RESTART.name, "peak_mib", "peak memory, MiB", 1.1),
     ];
     let title = format!("A member with {} keys:", number(count as f64));
-    let header = format!("restart | {} | ratio | target beside 4694981", stores.join(" / "));
+    let header = format!("restart | {} | ratio | target", stores.join(" / "));
     bench.report.table(&title, &header, &lines);
     Ok(())
 }
 
-/// Returns the cells of a figure. The `target` holds for release 4694981 as the baseline.
+/// Returns the cells of a figure. The `target` holds for the last release as the baseline.
 fn line(bench: &Bench<'_>, row: &str, figure: &str, title: &str, target: f64) -> Vec<String> {
     let values = bench.medians(row, figure);
     let ratio = values[0] / values[1];

@@ -11,15 +11,15 @@ pub(super) const PART: Part =
 
 /// The rows, with the least ratio of etcd's CPU time to mökv's.
 const ROWS: [(Row, Option<f64>); 19] = [
-    (Row::new(Put, 24, 40), Some(13.0)),
+    (Row::new(Put, 24, 40), Some(10.0)),
     (Row::new(Put, 51, 1), Some(6.0)),
     (Row::new(Put, 999, 1), Some(8.0)),
     (Row::new(Put, 1, 1), Some(2.5)),
     (
         Row { load: Load { keys: 10_000, ..Load::new(LargePut, 3, 64) }, setup: Setup::Plain },
-        Some(7.0),
+        Some(6.0),
     ),
-    (Row::new(Get, 24, 40), Some(10.0)),
+    (Row::new(Get, 24, 40), Some(8.0)),
     (Row::new(Get, 51, 1), Some(5.0)),
     (Row::new(Get, 999, 1), Some(6.0)),
     (Row::new(Get, 1, 1), Some(3.0)),

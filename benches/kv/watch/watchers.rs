@@ -82,7 +82,8 @@ pub(super) async fn latency(trial: &mut Trial<'_>) -> Result<()> {
     ];
     for (key, (case, members, count, per_stream)) in cases.into_iter().enumerate() {
         let streams = create(members, count, per_stream, |_| watch(key)).await?;
-        let mut delays = delays(store, streams, key, trial.duration / 4).await?;
+        let mut delays =
+            delays(&Endpoint::plain(&store.leader), streams, key, trial.duration / 4).await?;
         trial.record(&format!("{case}: median, us"), quantile_ms(&mut delays, 0.5) * 1e3);
         trial.record(&format!("{case}: 90%, us"), quantile_ms(&mut delays, 0.9) * 1e3);
     }
@@ -92,12 +93,12 @@ pub(super) async fn latency(trial: &mut Trial<'_>) -> Result<()> {
 /// Puts `key` at the leader for `duration`, one call at a time. Returns the time from the sending
 /// of each put until all watchers have its event.
 pub(crate) async fn delays(
-    store: &Store,
+    leader: &Endpoint,
     mut streams: Vec<Watchers>,
     key: usize,
     duration: Duration,
 ) -> Result<Vec<Duration>> {
-    let mut writer = Connection::open(&Endpoint::plain(&store.leader), PUT).await?;
+    let mut writer = Connection::open(leader, PUT).await?;
     let (end, request, mut delays) =
         (Instant::now() + duration, put(key).encode_to_vec(), Vec::new());
     while delays.is_empty() || Instant::now() < end {

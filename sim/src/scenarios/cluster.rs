@@ -49,6 +49,7 @@ impl Cluster {
             value_bytes: 16,
             latency_us: (200, 1_000),
             snapshot_log_bytes: 1 << 20,
+            has_long_logs: false,
             segment_bytes: 1 << 20,
             founding: Founding::One,
             dead_after_ms: DEAD_AFTER_MS,

@@ -12,8 +12,8 @@ use crate::violation::Property;
 use crate::workload::RequestId;
 use mokv::prng::Prng;
 use mokv::service::{
-    self, Access, CallId, Credential, Encode, Error, Head, Output, Request, Response,
-    SERVICE_EXECUTOR, Shape, Shard, ShardRead,
+    self, Access, CallId, Credential, Encode, Error, Head, Message, Output, Request, Response,
+    SERVICE_EXECUTOR, Shape,
 };
 use mokv::store::ROOT;
 use mokv::types::{Format, LogRoom, NameHash};
@@ -214,21 +214,11 @@ impl Server {
                 known_until_ms: turn.now_ms + OUTAGE_MS,
             },
         );
-        if usize::from(executor) != SERVICE_EXECUTOR
-            && self.shard.has_caught_up
-            && Shard::serving(&head, &request, false, EXECUTORS).is_some()
-        {
-            return self.ask_shard(ShardRead { id, head, request, header: None }, turn);
-        }
-        self.service.input(id, service::Input::Open(head, request), turn.now_ms);
+        self.pass(id, service::Input::Open(head, request), turn.now_ms);
     }
 
-    fn ask_shard(&mut self, read: ShardRead, turn: &mut Turn<'_>) {
-        let Some(result) = self.shard.answer(&read, &self.limits) else {
-            return self.service.resume(read, turn.now_ms);
-        };
-        turn.watch.counts.add(Seen::ShardRead);
-        self.output(read.id, Output::End(result.map(Some)), turn);
+    pub(super) fn request(&self, id: CallId) -> Option<&Request> {
+        self.calls.get(&id).map(|open| &open.rpc.request)
     }
 
     /// Passes a client's message to its stream. Without a message, cancels the call.
@@ -251,7 +241,7 @@ impl Server {
     /// Cancels a call. If it has ended, the service must ignore this.
     pub(super) fn cancel(&mut self, id: CallId, now_ms: u64) {
         self.calls.entry(id).and_modify(|open| open.is_cancelled = true);
-        self.service.input(id, service::Input::Cancel, now_ms);
+        self.pass(id, service::Input::Cancel, now_ms);
     }
 
     /// Tells the service that a client has read its response.
@@ -260,7 +250,7 @@ impl Server {
             open.send_grant(request_of(id), turn);
             open.unread.take()
         });
-        self.service.input(id, input.unwrap_or(service::Input::Credit), turn.now_ms);
+        self.pass(id, input.unwrap_or(service::Input::Credit), turn.now_ms);
     }
 
     /// Notes that the open writes may end with an unknown outcome: the cluster has an old format, or this
@@ -291,8 +281,11 @@ impl Server {
         while let Some(action) = self.service.poll() {
             had_any = true;
             match action {
-                service::Action::Output(id, output) => self.output(id, output, turn),
-                service::Action::Delegate(_, read) => self.ask_shard(read, turn),
+                service::Action::Output(id, output) => match usize::from(id.executor) {
+                    SERVICE_EXECUTOR => self.output(id, output, turn),
+                    _ => self.send_to_shard(Message::Output(id, output), turn),
+                },
+                service::Action::Send(_, message) => self.send_to_shard(message, turn),
                 service::Action::Run(id, job) => {
                     let after_us = turn.prng.below(JOB_US);
                     turn.actions.push(Action::Later { after_us, input: Input::Job(id, job) });
@@ -300,7 +293,10 @@ impl Server {
                 service::Action::Failed(..) => {}
             }
         }
-        if had_any && self.calls.is_empty() && !self.service.is_at_rest() {
+        if had_any
+            && self.calls.is_empty()
+            && !(self.service.is_at_rest() && self.shard.is_at_rest())
+        {
             let detail =
                 format!("{} has no call, but a budget, a watcher or a timer is in use", self.id);
             turn.watch.report(Property::Calls, detail);
@@ -308,7 +304,7 @@ impl Server {
         had_any
     }
 
-    fn output(&mut self, id: CallId, output: Output, turn: &mut Turn<'_>) {
+    pub(super) fn output(&mut self, id: CallId, output: Output, turn: &mut Turn<'_>) {
         let Some(open) = self.calls.get_mut(&id) else {
             let detail = format!("{} continues call {} after its end", self.id, id.generation);
             return turn.watch.report(Property::Calls, detail);
@@ -345,11 +341,8 @@ impl Server {
     fn pass_messages(&mut self, id: CallId, now_ms: u64) {
         let open = self.calls.get_mut(&id).expect("the call is open");
         if !open.unsent.is_empty() && std::mem::take(&mut open.is_receiving) {
-            self.service.input(
-                id,
-                service::Input::Messages(std::mem::take(&mut open.unsent)),
-                now_ms,
-            );
+            let messages = std::mem::take(&mut open.unsent);
+            self.pass(id, service::Input::Messages(messages), now_ms);
         }
     }
 

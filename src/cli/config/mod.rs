@@ -463,7 +463,7 @@ mod tests {
             bcrypt_cost: 12,
             host_whitelist: vec!["kv.example".into(), "kv".into()],
             console: false,
-            shards: 0,
+            shards: Some(0),
             io: Io::Epoll,
             log_level: tracing::Level::DEBUG,
             log_format: LogFormat::Json,
@@ -620,7 +620,7 @@ mod tests {
                 "--bootstrap-expect: it says the same as bootstrap, for many servers; give one of \
                  the two",
             ),
-            ("", "--shards x", "--shards: \"x\" is not a whole number from 0"),
+            ("", "--shards x", "--shards: \"x\" is not a whole number from 0, or auto"),
             (
                 "",
                 "--log-level loud",

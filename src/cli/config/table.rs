@@ -107,7 +107,8 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
     "metrics-port" => ports.metrics: PORT, "Port for metrics over HTTP";
     "etcd-monitoring" => server.etcd_monitoring: SWITCH,
         "Add the series of etcd's dashboards and alerts to the metrics, and its fields to a log in JSON";
-    "shards" => server.shards: COUNT, "Executors that serve clients; 0 is one a core";
+    "shards" => server.shards: COUNT_OR_AUTO,
+        "Executors that serve clients; auto is one a core from four cores on, up to 8; 0 is one on each core, pinned";
     "io" => server.io: choice::<Io>("KIND"), "uring, epoll, or auto: io_uring where it is allowed";
     "log-level" => server.log_level: LEVEL, "error, warn, info, debug or trace";
     "log-format" => server.log_format: choice::<LogFormat>("FORMAT"), "text or json";
@@ -161,6 +162,14 @@ struct Kind<T> {
 const PORT: Kind<u16> =
     scalar("PORT", |text| parsed(text, "a port; give a number from 1 to 65535"));
 const COUNT: Kind<usize> = scalar("N", |text| parsed(text, "a whole number from 0"));
+const COUNT_OR_AUTO: Kind<Option<usize>> = Kind {
+    value_name: "N",
+    shape: Shape::One,
+    parse: |text| {
+        (text != "auto").then(|| parsed(text, "a whole number from 0, or auto")).transpose()
+    },
+    show: |count| count.map_or("auto".to_owned(), |count| count.to_string()),
+};
 const SIZE: Kind<usize> = scalar("SIZE", values::size);
 const OPTIONAL_SIZE: Kind<Option<usize>> = Kind {
     value_name: "SIZE",

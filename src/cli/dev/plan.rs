@@ -49,7 +49,7 @@ impl NodePlan {
             ("--rpc-port", self.ports.rpc.to_string()),
             ("--metrics-port", self.ports.metrics.to_string()),
             ("--start-join-addrs", settings.start_join_addrs.join(",")),
-            ("--shards", settings.shards.to_string()),
+            ("--shards", settings.executor_count().to_string()),
             ("--log-level", settings.log_level.to_string()),
         ] {
             arguments.extend([flag.into(), value.into()]);
@@ -94,6 +94,8 @@ pub(crate) fn plan(
                 bind_addr: gossip_addr(node),
                 start_join_addrs: others.map(gossip_addr).collect(),
                 bootstrap: node == 0,
+                // The servers share this machine.
+                shards: Some(1),
                 ..Settings::default()
             };
             let [rpc, metrics] = [base_port, metrics_base_port].map(|base| base + node * PORT_STEP);

@@ -257,7 +257,7 @@ fn other_variables_are_named_and_those_of_mokv_apply() {
     let line = "ETCD_VERSION=3.5 ETCD_COLOUR=red ETCD_PORT=tcp://10.0.0.1:2379 ETCDCTL_API=3 MOKV_SHARDS=2";
     let (settings, _, ignored) = planned(line);
     assert_eq!(ignored, ["ETCD_VERSION", "ETCD_COLOUR"]);
-    assert_eq!(settings.shards, 2);
+    assert_eq!(settings.shards, Some(2));
 }
 
 #[test]

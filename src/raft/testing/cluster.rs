@@ -392,7 +392,8 @@ impl Cluster {
             }
             // Checked at the step of the commit, before another configuration may be active.
             for index in before.commit.0.max(raft.log.first_index().0 - 1)..now.commit.0 {
-                let entry = raft.log.slice(Index(index + 1), 0).remove(0);
+                let entry =
+                    raft.log.from(Index(index + 1)).next().expect("it is in the log").clone();
                 let disk_of = |voter: NodeId| &self.servers[&voter].disk;
                 self.invariants.is_durable(&entry, &now.configuration, disk_of);
             }

@@ -80,6 +80,7 @@ impl Disk {
 
     pub(super) fn recover(&self) -> Recovered {
         Recovered {
+            stored: Default::default(),
             hard_state: self.hard_state,
             snapshot: self.newest_snapshot(),
             entries: self.entries.clone(),

@@ -364,7 +364,7 @@ impl Script {
 
     fn show_log(&mut self, id: u64) -> Result<(), Box<dyn Error>> {
         let log = &self.cluster.raft(NodeId(id)).ok_or("it is down")?.log;
-        let entries = log.slice(log.first_index(), usize::MAX);
+        let entries = Vec::from_iter(log.from(log.first_index()).cloned());
         let terms: Vec<String> = entries.iter().map(|entry| entry.term().to_string()).collect();
         let _ = writeln!(self.cluster.trace, "{id} terms: {}", terms.join(" "));
         Ok(())

@@ -40,11 +40,14 @@ pub(super) struct Http1 {
     is_established: bool,
 }
 
+/// A request, and the queue of its response.
+type Arrival = (Request<Incoming>, Rc<ResponseQueue>);
+
 /// What hyper has done with the socket.
 #[derive(Default)]
 struct SocketState {
-    /// The request that it has just read, and the queue of its response.
-    request: Cell<Option<Box<(Request<Incoming>, Rc<ResponseQueue>)>>>,
+    /// The request that it has just read.
+    request: Cell<Option<Box<Arrival>>>,
     /// Its last read waits, so it will notice the end of the stream.
     is_reading: Cell<bool>,
     /// Its last write waits.

@@ -37,16 +37,15 @@ pub(in crate::server) fn copy_locked(
     out: &mut impl Write,
 ) -> Result<(), ServeError> {
     let disk = StdDisk::new(data_dir);
-    let found = Storage::recover(&disk, SEGMENT_BYTES)?;
+    let found = Storage::open(&disk, SEGMENT_BYTES)?;
     let found = found.ok_or("no server has run in this data directory")?;
     let cluster = found.identity.cluster.ok_or("this server was in no cluster, and has no data")?;
-    let entries = detach(found.entries);
     let mut state = State::new(cluster);
-    if let Some(meta) = found.snapshot {
+    if let Some(meta) = &found.snapshot {
         read_parts(&disk, FileName::Snapshot(meta.index), |part| state.load(part))?;
         state.store.loaded();
     }
-    entries.into_iter().try_for_each(|entry| state.apply(&entry))?;
+    found.read_entries(&disk, |entry| state.apply(&entry))?;
     state.write(out)
 }
 

@@ -44,7 +44,7 @@ fn describe(dir: &Path) -> Result<Check, RecoveryError> {
     if data_dir::lock_to_read(dir).is_err() {
         return Ok(Check::ok(NAME, format!("{versions}; in use, so not verified")));
     }
-    let Some(found) = Storage::recover(&disk, SEGMENT_BYTES)? else {
+    let Some(found) = Storage::open(&disk, SEGMENT_BYTES)? else {
         return Ok(Check::ok(NAME, "no data yet"));
     };
     if let Some(meta) = found.snapshot {

@@ -60,7 +60,7 @@ mod tests {
     use super::super::{Replay, SegmentId, replay};
     use super::*;
     use crate::prng::Prng;
-    use crate::storage::{BLOCK_BYTES, CrashDisk, Damage, DiskOp, FileName, RecoveryError};
+    use crate::storage::{BLOCK_BYTES, CrashDisk, Damage, Disk, DiskOp, FileName, RecoveryError};
     use crate::types::{Entry, EntryBuilder, EntryKind, Term};
 
     const NODE: NodeId = NodeId(7);
@@ -116,6 +116,15 @@ mod tests {
         replay(disk, NODE, FILE_BYTES, &disk.files().collect::<Vec<_>>())
     }
 
+    fn entries(disk: &CrashDisk, found: &Replay) -> Vec<Entry> {
+        let first_of = |index| {
+            let extent = found.wal.find(Index(index))?;
+            let bytes = disk.read_at(extent.file(), extent.offset(), extent.len_bytes());
+            extent.entries(&bytes.ok()?.into()).into_iter().next()
+        };
+        (1..=found.wal.last().0).filter_map(first_of).collect()
+    }
+
     /// Upgrades a log, appends, and retires the old segments, with a power loss at every op.
     fn crash_at_every_op(old: impl Fn() -> CrashDisk, last: u64) {
         let Replay { mut wal, repairs: mut ops, .. } = read(&old()).expect("the log is sound");
@@ -128,17 +137,18 @@ mod tests {
             disk.begin(&ops[crash_at]);
             disk.lose_power(&mut Prng::new(seed));
             let mut found = read(&disk).expect("a crash damages nothing");
+            let before = entries(&disk, &found);
             if crash_at < durable_at {
-                assert!(found.entries.starts_with(&(1..=last).map(entry).collect::<Vec<_>>()));
+                assert!(before.starts_with(&(1..=last).map(entry).collect::<Vec<_>>()));
             } else {
-                assert_eq!(found.entries.last(), Some(&entry(last + 1)));
+                assert_eq!(before.last(), Some(&entry(last + 1)));
             }
             let next = [entry(found.wal.last().0 + 1)];
             found.wal.append(&next, &mut found.repairs);
             execute(&mut disk, &found.repairs);
             disk.lose_power(&mut Prng::new(seed));
             let again = read(&disk).expect("the log is sound");
-            assert_eq!(again.entries, [&found.entries[..], &next].concat());
+            assert_eq!(entries(&disk, &again), [&before[..], &next].concat());
             assert_eq!(again.version, segment::VERSION);
         }
     }

@@ -1,5 +1,5 @@
-//! Stores the log on disk in segments of blocks. It is appended to, read once at start, and
-//! truncated from the front.
+//! Stores the log on disk in segments of blocks. It is appended to, verified at the start, read in
+//! [extents](extent), and truncated from the front.
 //!
 //! ```text
 //!  wal-07                            wal-08 (being written)                 spare-3
@@ -46,6 +46,7 @@
 //! [`mod@replay`] describes recovery, [`scrub`] the removal of damaged segments, and [`first_version`] the logs of the first release.
 
 mod block;
+mod extent;
 mod first_version;
 mod replay;
 mod salvage;
@@ -57,12 +58,14 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use self::block::{ALIGN_BYTES, MAX_BLOCK_BYTES, Place};
+use self::extent::Extents;
 use self::segment::SegmentHeader;
 use super::op::{BLOCK_BYTES, BlockWrite, DiskOp, FileName};
 use crate::types::{Entry, Index, LOG_HEADER_BYTES, LogRoom, MAX_ENTRY_BYTES, NodeId};
 
-pub(super) use self::replay::{Replay, Run, replay};
-pub(super) use self::salvage::{intact_runs, named_node};
+pub use self::extent::Extent;
+pub(super) use self::replay::{Replay, replay};
+pub(super) use self::salvage::{Run, intact_runs, named_node};
 pub(super) use self::scrub::SegmentScan;
 pub(super) use self::segment::version_of;
 pub use self::segment::{SegmentId, VERSION as WAL_VERSION};
@@ -73,8 +76,8 @@ pub const SEGMENT_BYTES: u64 = 32 << 20;
 /// The longest segment that recovery reads, in bytes. It bounds the size of one allocation.
 const MAX_SEGMENT_BYTES: u64 = 256 << 20;
 
-/// The number of spares kept. Further retired segments are removed.
-const MAX_SPARES: usize = 4;
+/// The number of spares that are kept in any case.
+const MIN_SPARES: usize = 4;
 
 const _: () = assert!(MAX_BLOCK_BYTES as u64 + BLOCK_BYTES as u64 <= SEGMENT_BYTES);
 const _: () = assert!(block::HEADER_BYTES + MAX_ENTRY_BYTES <= MAX_BLOCK_BYTES);
@@ -97,6 +100,7 @@ pub(super) struct Wal {
     next_sequence: u64,
     /// The last index in the log, or the index after which an empty log continues.
     last: Index,
+    extents: Extents,
     spares: Spares,
     /// The newest segment in which damage was found, until it is removed.
     damaged: Option<SegmentId>,
@@ -115,8 +119,10 @@ struct Segment {
 /// Files of a segment's length that can become segments.
 #[derive(Debug)]
 struct Spares {
-    /// Their numbers. Retired segments are added up to [`MAX_SPARES`].
+    /// Their numbers.
     ready: Vec<u64>,
+    /// The most that are kept. Further retired segments are removed.
+    limit: usize,
     /// The spare being created in the background.
     preparing: Option<u64>,
     /// Whether the disk was too full for the spare being created.
@@ -137,7 +143,8 @@ impl Wal {
             unfilled: Bytes::new(),
             next_sequence: 1,
             last: Index(0),
-            spares: Spares { ready: Vec::new(), preparing: None, is_refused: false, next: 1 },
+            extents: Extents::default(),
+            spares: Spares::new(1),
             damaged: None,
         };
         wal.add_segment(SegmentId(1), ops);
@@ -170,9 +177,12 @@ impl Wal {
                 continue;
             }
             let (now, later) = rest.split_at(fitting);
-            let parts = block::encode_entries(self.place(), self.next_sequence, now);
-            self.write_block(now[0].index(), parts, ops);
-            self.last = now[fitting - 1].index();
+            let (place, first, last) = (self.place(), now[0].index(), now[fitting - 1].index());
+            self.write_block(first, block::encode_entries(place, self.next_sequence, now), ops);
+            let block =
+                Extent { place, version: WAL_VERSION, end_bytes: self.tail_bytes, first, last };
+            self.extents.push(block, self.segment_bytes);
+            self.last = last;
             rest = later;
         }
     }
@@ -184,7 +194,7 @@ impl Wal {
         }
         let block = block::encode_restart(self.place(), self.next_sequence, base);
         self.write_block(base.next(), vec![block], ops);
-        self.last = base;
+        (self.last, self.extents) = (base, Extents::default());
         self.retire(self.segments.len() - 1, ops);
     }
 
@@ -197,6 +207,16 @@ impl Wal {
             .iter()
             .rposition(|segment| segment.first.is_some_and(|first| first <= first_retained));
         self.retire(begins.unwrap_or(0), ops);
+    }
+
+    /// Returns the place of the entries from `first` on, if the log has that one.
+    pub(super) fn find(&self, first: Index) -> Option<Extent> {
+        self.extents.find(first)
+    }
+
+    /// Keeps retired segments for this much log. Creating a segment costs as much as filling it.
+    pub(super) fn keep_spares(&mut self, log_bytes: u64) {
+        self.spares.limit = MIN_SPARES.max(log_bytes.div_ceil(self.segment_bytes) as usize + 1);
     }
 
     /// Returns how many of `entries` fit into the last segment and the spares.
@@ -357,6 +377,9 @@ impl Wal {
             let reusable = segment.file_bytes == self.segment_bytes && !is_damaged;
             self.spares.retire(FileName::Segment(segment.id), reusable, ops);
         }
+        let surplus = self.spares.ready.drain(self.spares.limit.min(self.spares.ready.len())..);
+        ops.extend(surplus.map(|number| DiskOp::Remove { file: FileName::Spare(number) }));
+        self.extents.drop_before(self.segments[0].id);
         self.damaged.take_if(|damaged| *damaged < self.segments[0].id);
         if count > 0 {
             // A spare may be written only when its old name is durably gone.
@@ -366,6 +389,10 @@ impl Wal {
 }
 
 impl Spares {
+    fn new(next: u64) -> Spares {
+        Spares { ready: Vec::new(), limit: MIN_SPARES, preparing: None, is_refused: false, next }
+    }
+
     fn take_number(&mut self) -> u64 {
         let number = self.next;
         self.next += 1;
@@ -374,7 +401,7 @@ impl Spares {
 
     /// Renames a segment to a spare, or removes it.
     fn retire(&mut self, from: FileName, reusable: bool, ops: &mut Vec<DiskOp>) {
-        if reusable && self.ready.len() < MAX_SPARES {
+        if reusable && self.ready.len() < self.limit {
             let number = self.take_number();
             ops.push(DiskOp::Rename { from, to: FileName::Spare(number) });
             self.ready.push(number);

@@ -41,12 +41,12 @@ use bytes::Bytes;
 use super::block::{ALIGN_BYTES, BlockHeader, Content, Place};
 use super::segment::{HeaderError, SegmentHeader};
 use super::{
-    MAX_SEGMENT_BYTES, MAX_SPARES, Segment, SegmentId, Spares, WAL_VERSION, Wal,
+    Extent, Extents, MAX_SEGMENT_BYTES, Segment, SegmentId, Spares, WAL_VERSION, Wal,
     check_segment_bytes, first_version,
 };
 use crate::storage::op::{BLOCK_BYTES, Disk, DiskOp, FileName};
 use crate::storage::recovery::{Damage, RecoveryError};
-use crate::types::{Entry, Index, NodeId};
+use crate::types::{Index, NodeId, StoredLog};
 
 /// The log that was read.
 pub(in crate::storage) struct Replay {
@@ -54,7 +54,7 @@ pub(in crate::storage) struct Replay {
     /// The index before the first entry; `None` when the log has no block yet.
     pub(in crate::storage) base: Option<Index>,
     /// The consecutive entries after `base`.
-    pub(in crate::storage) entries: Vec<Entry>,
+    pub(in crate::storage) entries: StoredLog,
     /// The file and offset of a torn block.
     pub(in crate::storage) torn: Option<(FileName, u64)>,
     /// The version of the newest segment, before the repairs.
@@ -72,14 +72,17 @@ pub(in crate::storage) fn replay(
 ) -> Result<Replay, RecoveryError> {
     check_segment_bytes(segment_bytes);
     let (ids, leftovers) = living_segments(files)?;
-    let images: Vec<Image> =
-        ids.iter().map(|id| Image::read(disk, node, *id)).collect::<Result<_, _>>()?;
-    let mut reader = Reader::new(images[0].header.first_sequence);
-    for (at, image) in images.iter().enumerate() {
-        reader.read_segment(image, images.get(at + 1).map(|next| next.header.first_sequence))?;
+    // The log may exceed the memory, so only two segments are there at once.
+    let mut image = Image::read(disk, node, ids[0])?;
+    let mut reader = Reader { next_sequence: image.header.first_sequence, ..Reader::default() };
+    for id in &ids[1..] {
+        let next = Image::read(disk, node, *id)?;
+        reader.read_segment(&image, Some(next.header.first_sequence))?;
+        image = next;
     }
+    reader.read_segment(&image, None)?;
     let first = &reader.segments[0];
-    if reader.run.base.is_none() && first.id != SegmentId(1) {
+    if reader.base.is_none() && first.id != SegmentId(1) {
         // Older segments are retired only when a later one has a block, so one is missing.
         let file = FileName::Segment(SegmentId(first.id.0 - 1));
         return Err(RecoveryError::Missing { file });
@@ -87,9 +90,10 @@ pub(in crate::storage) fn replay(
     let (spares, mut repairs) = recover_spares(disk, segment_bytes, files, &leftovers)?;
     let active = ids.last().expect("there is a living segment");
     let tail = reader.position as usize;
-    let unfilled = &images[images.len() - 1].bytes[tail / BLOCK_BYTES * BLOCK_BYTES..tail];
+    let unfilled = &image.bytes[tail / BLOCK_BYTES * BLOCK_BYTES..tail];
     // A block that a killed process wrote may have been read from a cache, so sync it.
     repairs.push(DiskOp::Sync { file: FileName::Segment(*active) });
+    let last = reader.last();
     let mut wal = Wal {
         node,
         segment_bytes,
@@ -98,16 +102,17 @@ pub(in crate::storage) fn replay(
         // A copy, because a slice would keep the whole segment in memory.
         unfilled: Bytes::copy_from_slice(unfilled),
         next_sequence: reader.next_sequence,
-        last: reader.run.last(),
+        last,
+        extents: reader.extents,
         spares,
         damaged: None,
     };
-    let version = images[images.len() - 1].header.version;
+    let version = image.header.version;
     if version != WAL_VERSION {
         wal.add_segment(active.next(), &mut repairs);
     }
-    let Run { base, entries } = reader.run;
-    Ok(Replay { wal, base, entries, torn: reader.torn, version, repairs })
+    let Reader { base, entries, torn, .. } = reader;
+    Ok(Replay { wal, base, entries, torn, version, repairs })
 }
 
 /// Returns the ids of the log's segments in order, and of those that were being retired.
@@ -147,12 +152,12 @@ fn recover_spares(
         })
     };
     let next = numbers().max().map_or(1, |number| number + 1);
-    let mut spares = Spares { ready: Vec::new(), preparing: None, is_refused: false, next };
+    let mut spares = Spares::new(next);
     let mut ops = Vec::new();
     for number in numbers() {
         let file = FileName::Spare(number);
         let whole = length_of(disk, file)? == segment_bytes;
-        if whole && spares.ready.len() < MAX_SPARES {
+        if whole && spares.ready.len() < spares.limit {
             spares.ready.push(number);
         } else {
             ops.push(DiskOp::Remove { file });
@@ -278,54 +283,23 @@ fn verdict(found: Found, in_order: bool, follows: Follows) -> Verdict {
     }
 }
 
-/// The entries that result from the blocks read so far.
-#[derive(Default)]
-pub(in crate::storage) struct Run {
-    pub(in crate::storage) base: Option<Index>,
-    pub(in crate::storage) entries: Vec<Entry>,
-}
-
-impl Run {
-    pub(in crate::storage) fn last(&self) -> Index {
-        Index(self.base.unwrap_or_default().0 + self.entries.len() as u64)
-    }
-
-    /// Applies a block. Returns false if it would leave a gap.
-    pub(super) fn apply(&mut self, block_base: Index, content: Content) -> bool {
-        match content {
-            Content::Restart => {
-                self.base = Some(block_base);
-                self.entries.clear();
-                true
-            }
-            Content::Entries(entries) => {
-                let base = *self.base.get_or_insert(block_base);
-                if block_base > self.last() {
-                    return false;
-                }
-                self.base = Some(base.min(block_base));
-                self.entries.truncate(block_base.0.saturating_sub(base.0) as usize);
-                self.entries.extend(entries);
-                true
-            }
-        }
-    }
-}
-
 /// Reads the segments, oldest first.
+#[derive(Default)]
 struct Reader {
     segments: Vec<Segment>,
     next_sequence: u64,
     /// The offset in the last segment read so far.
     position: u64,
-    run: Run,
+    /// The index before the first entry.
+    base: Option<Index>,
+    entries: StoredLog,
+    extents: Extents,
     torn: Option<(FileName, u64)>,
 }
 
 impl Reader {
-    fn new(first_sequence: u64) -> Reader {
-        let (segments, run) = (Vec::new(), Run::default());
-        Reader { segments, next_sequence: first_sequence, position: 0, run, torn: None }
+    fn last(&self) -> Index {
+        self.entries.last().map(|(index, _)| index).or(self.base).unwrap_or_default()
     }
 
     /// Reads one segment. `ends_before` is the first sequence number of the next one, if any.
@@ -352,9 +326,7 @@ impl Reader {
             match self.judge(image, block, content.is_some(), ends_before) {
                 Verdict::Replay => {
                     let (block, content) = block.zip(content).expect("only sound blocks replay");
-                    self.replay(block, content).map_err(|damage| corrupt(offset, damage))?;
-                    self.position = image.align(offset + block.len_bytes() as u64);
-                    self.segments.last_mut().expect("it was added").end_bytes = self.position;
+                    self.replay(image, block, content).map_err(|damage| corrupt(offset, damage))?;
                 }
                 Verdict::End => return Ok(()),
                 Verdict::Torn => {
@@ -392,12 +364,33 @@ impl Reader {
         verdict(found, in_order, follows)
     }
 
-    fn replay(&mut self, block: BlockHeader, content: Content) -> Result<(), Damage> {
-        if !self.run.apply(block.base, content) {
-            return Err(Damage::Gap);
+    fn replay(
+        &mut self,
+        image: &Image,
+        block: BlockHeader,
+        content: Content,
+    ) -> Result<(), Damage> {
+        let (place, first) = (image.place(self.position), block.base.next());
+        self.position = image.align(self.position + block.len_bytes() as u64);
+        if let Content::Entries(entries) = content {
+            let base = *self.base.get_or_insert(block.base);
+            if block.base > self.last() {
+                return Err(Damage::Gap);
+            }
+            self.base = Some(base.min(block.base));
+            self.entries.truncate(first);
+            entries.iter().for_each(|entry| self.entries.push(entry));
+            let SegmentHeader { version, file_bytes, .. } = image.header;
+            let extent =
+                Extent { place, version, end_bytes: self.position, first, last: self.last() };
+            self.extents.push(extent, file_bytes);
+        } else {
+            (self.base, self.entries, self.extents) =
+                (Some(block.base), <_>::default(), <_>::default());
         }
         let segment = self.segments.last_mut().expect("a segment is being read");
-        segment.first.get_or_insert(block.base.next());
+        segment.first.get_or_insert(first);
+        segment.end_bytes = self.position;
         self.next_sequence += 1;
         Ok(())
     }
@@ -458,7 +451,7 @@ mod tests {
             let block = encode_restart(place, sequence, Index(0));
             bytes[offset..offset + block.len()].copy_from_slice(&block);
         }
-        let mut reader = Reader::new(1);
+        let mut reader = Reader { next_sequence: 1, ..Reader::default() };
         reader.read_segment(&Image { header, bytes: bytes.into() }, None).map(|()| reader)
     }
 

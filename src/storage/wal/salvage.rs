@@ -4,12 +4,12 @@
 //! checksum proves it without its neighbours. A gap in the sequence numbers shows a lost block.
 
 use super::block::Content;
-use super::replay::{Image, Run};
+use super::replay::Image;
 use super::segment::SegmentHeader;
 use super::{MAX_SEGMENT_BYTES, WAL_VERSION, first_version};
 use crate::storage::op::{BLOCK_BYTES, Disk, FileName};
 use crate::storage::salvage::read_or_zeros;
-use crate::types::NodeId;
+use crate::types::{Entry, Index, NodeId};
 
 /// Returns the parts of the log between lost blocks and restarts, oldest first. Without `node`, the
 /// segments' headers name the server.
@@ -63,5 +63,39 @@ fn scan(image: &Image, runs: &mut Vec<Run>, last_sequence: &mut u64) {
         runs.last_mut().expect("there is a run").apply(block.base, content);
         *last_sequence = block.sequence;
         offset = image.align(offset + block.len_bytes() as u64);
+    }
+}
+
+/// The entries that result from the blocks read so far.
+#[derive(Default)]
+pub(in crate::storage) struct Run {
+    pub(in crate::storage) base: Option<Index>,
+    pub(in crate::storage) entries: Vec<Entry>,
+}
+
+impl Run {
+    pub(in crate::storage) fn last(&self) -> Index {
+        Index(self.base.unwrap_or_default().0 + self.entries.len() as u64)
+    }
+
+    /// Applies a block. Returns false if it would leave a gap.
+    pub(super) fn apply(&mut self, block_base: Index, content: Content) -> bool {
+        match content {
+            Content::Restart => {
+                self.base = Some(block_base);
+                self.entries.clear();
+                true
+            }
+            Content::Entries(entries) => {
+                let base = *self.base.get_or_insert(block_base);
+                if block_base > self.last() {
+                    return false;
+                }
+                self.base = Some(base.min(block_base));
+                self.entries.truncate(block_base.0.saturating_sub(base.0) as usize);
+                self.entries.extend(entries);
+                true
+            }
+        }
     }
 }

@@ -143,7 +143,7 @@ impl Server {
     }
 
     pub(super) fn log(&self) -> Vec<Entry> {
-        self.raft.log.slice(Index(1), usize::MAX)
+        self.raft.log.from(Index(1)).cloned().collect()
     }
 
     /// Returns a hash of all state that affects the server's future. It omits times, random numbers

@@ -35,7 +35,7 @@ struct Begun {
 
 fn on_each_way<S: Future<Output = ()>>(limits: Limits, story: impl Fn(Way, SocketAddr) -> S) {
     for way in [Way::Grpc, Way::Json2, Way::Json1] {
-        println!("{way:?}");
+        eprintln!("{way:?}");
         with_limits(Limits { tick_ms: 50, ..limits }, |addr| story(way, addr));
     }
 }

@@ -1,0 +1,269 @@
+//! Finds the largest Kubernetes cluster whose traffic a store keeps up with.
+//!
+//! Each of N nodes has a lease that is updated every 10 s, and a pod that is updated every 100 s. Three API
+//! servers, one at each member, share these writes. Each watches both kinds with `prev_kv`, and lists them in
+//! pages once a minute. One compacts once a minute.
+
+use std::cell::Cell;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use bytes::{Buf, Bytes};
+use mokv::proto::etcdserverpb::watch_request::RequestUnion;
+use mokv::proto::etcdserverpb::{
+    CompactionRequest, RangeRequest, RangeResponse, TxnResponse, WatchCreateRequest, WatchRequest,
+    WatchResponse,
+};
+use prost::Message;
+use tokio::time::{sleep_until, timeout_at};
+
+use super::{Bench, ETCD, Part};
+use crate::Result;
+use crate::http2::{self, Connection, Endpoint, Stream};
+use crate::keys::{self, COMPACT, RANGE, TXN};
+use crate::load::{self, quantile_ms};
+use crate::report::{Target, number, pair};
+use crate::watch::watchers::WATCH;
+
+pub(super) const PART: Part = Part { name: "kubernetes", rows: || vec!["kubernetes".into()], run };
+
+const KINDS: [Kind; 2] = [
+    Kind { prefix: "/registry/leases/kube-node-lease", value_bytes: 500, period_s: 10.0 },
+    Kind { prefix: "/registry/pods/default", value_bytes: 4096, period_s: 100.0 },
+];
+const API_SERVERS: usize = 3;
+const PAGE_KEYS: i64 = 500;
+const MINUTE: Duration = Duration::from_secs(60);
+const PROBE: Duration = Duration::from_secs(20);
+const CONFIRMATION: Duration = Duration::from_secs(180);
+const MAX_P99_MS: f64 = 100.0;
+const MAX_LAG: Duration = Duration::from_secs(1);
+/// The most writes in flight on a connection.
+const MAX_BACKLOG: usize = 1000;
+/// The ratio of the sizes of two probes. The search ends with the first size whose next one fails.
+const STEP: f64 = 1.2;
+/// Three quarters of 6 GiB, as in a container of that size.
+const MEMORY: &str = "--max-memory-bytes=4608MiB";
+
+#[derive(Clone, Copy)]
+struct Kind {
+    prefix: &'static str,
+    value_bytes: usize,
+    period_s: f64,
+}
+
+/// The objects of one kind during a probe.
+struct Objects {
+    kind: Kind,
+    revisions: Vec<Cell<i64>>,
+    /// The revision of the last creation.
+    created: i64,
+    began: Instant,
+    duration: Duration,
+}
+
+type Task = Pin<Box<dyn Future<Output = Result<Vec<Duration>>>>>;
+
+fn run(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
+    for name in bench.measured() {
+        let first =
+            bench.options.keys.map_or(130_000, usize::from) / if name == ETCD { 8 } else { 1 };
+        let nodes = |step: i32| (first as f64 * STEP.powi(step) / 100.0).round() as usize * 100;
+        let mut step = 0;
+        if probe(bench, name, nodes(step), PROBE)? {
+            while probe(bench, name, nodes(step + 1), PROBE)? {
+                step += 1;
+            }
+        } else {
+            step -= 1;
+            while !probe(bench, name, nodes(step), PROBE)? {
+                step -= 1;
+            }
+        }
+        while !probe(bench, name, nodes(step), CONFIRMATION)? {
+            step -= 1;
+        }
+        bench.report.record(PART.name, name, &[("nodes", nodes(step) as f64)]);
+    }
+    let nodes = bench.medians(PART.name, "nodes");
+    let (size, ratio) = (Target::AtLeast(130_000.0).judge(nodes[0]), nodes[0] / nodes[1]);
+    let line = vec![
+        "nodes".into(),
+        pair(nodes),
+        size,
+        number(ratio),
+        bench.judge(ETCD, Target::AtLeast(5.0), ratio),
+    ];
+    let header = format!("largest cluster | {} | target | ratio | target", bench.legend());
+    bench.report.table("The traffic of Kubernetes:", &header, &[line]);
+    Ok(())
+}
+
+/// Returns whether new servers keep up with this many nodes.
+fn probe(bench: &Bench<'_>, name: &'static str, nodes: usize, duration: Duration) -> Result<bool> {
+    if nodes == 0 {
+        return Err(format!("{name} keeps up with no cluster").into());
+    }
+    let store = bench.start(name, &[MEMORY], false)?;
+    let create = |kind: Kind| load::block_on(duration, kind.create(&store.leader, nodes));
+    let revisions = KINDS.into_iter().map(create).collect::<Result<Vec<_>>>()?;
+    store.settle()?;
+    let (began, endpoints, cpu) = (Instant::now(), store.endpoints()?, store.cpu()?);
+    let mut tasks: Vec<Task> = vec![Box::pin(compact(endpoints[0].clone(), began, duration))];
+    for (kind, revisions) in KINDS.into_iter().zip(revisions) {
+        let created = revisions.iter().map(Cell::get).max().unwrap_or(0);
+        let objects = Rc::new(Objects { kind, revisions, created, began, duration });
+        for (number, member) in endpoints.iter().enumerate() {
+            tasks.push(Box::pin(objects.clone().write(member.clone(), number)));
+            tasks.push(Box::pin(objects.clone().watch(member.clone())));
+            tasks.push(Box::pin(objects.clone().list(member.clone(), number)));
+        }
+    }
+    let times = load::block_on(duration, load::join(tasks.into_iter()));
+    let p99_ms = times.map(|times| quantile_ms(&mut times.concat(), 0.99));
+    let cores = (store.cpu()? - cpu).div_duration_f64(began.elapsed());
+    let result =
+        p99_ms.as_ref().map_or_else(ToString::to_string, |ms| format!("p99 {} ms", number(*ms)));
+    eprintln!("  {name}, {nodes} nodes for {duration:?}: {result}; {cores:.2} cores");
+    Ok(p99_ms.is_ok_and(|ms| ms < MAX_P99_MS))
+}
+
+impl Kind {
+    fn range(self) -> (Bytes, Bytes) {
+        (format!("{}/", self.prefix).into(), format!("{}0", self.prefix).into())
+    }
+
+    /// Returns Kubernetes' transaction. The value begins with the planned time of the write.
+    fn update(self, node: usize, revision: i64, planned: Duration) -> Vec<u8> {
+        let mut value = (planned.as_micros() as u64).to_be_bytes().to_vec();
+        value.resize(self.value_bytes, b'v');
+        keys::update(format!("{}/node-{node:07}", self.prefix).into(), value.into(), revision)
+            .encode_to_vec()
+    }
+
+    /// Creates the objects, and returns their revisions.
+    async fn create(self, member: &str, nodes: usize) -> Result<Vec<Cell<i64>>> {
+        let (revisions, mut callers, mut rest) = (vec![Cell::new(0); nodes], [0; 256], 0..nodes);
+        http2::call(member, TXN, callers.len(), |caller, response| {
+            if let Some(response) = response {
+                revisions[callers[caller]].set(written(response).ok()?);
+            }
+            callers[caller] = rest.next()?;
+            Some(self.update(callers[caller], 0, Duration::ZERO))
+        })
+        .await?;
+        Ok(revisions)
+    }
+}
+
+impl Objects {
+    fn planned(&self, write: u64) -> Duration {
+        Duration::from_secs_f64(write as f64 * self.kind.period_s / self.revisions.len() as f64)
+    }
+
+    fn writes(&self) -> u64 {
+        (self.duration.as_secs_f64() * self.revisions.len() as f64 / self.kind.period_s) as u64
+    }
+
+    /// Makes an API server's share of the writes, each at its time. Returns their latencies.
+    async fn write(self: Rc<Self>, member: Endpoint, number: usize) -> Result<Vec<Duration>> {
+        let mut connection = Connection::open(&member, TXN).await?;
+        let (mut writes, mut times) =
+            ((number as u64..self.writes()).step_by(API_SERVERS).peekable(), Vec::new());
+        let node = |write: u64| write as usize % self.revisions.len();
+        loop {
+            while connection.backlog() < MAX_BACKLOG
+                && let Some(write) = writes.next_if(|it| self.planned(*it) <= self.began.elapsed())
+            {
+                let revision = self.revisions[node(write)].get();
+                connection
+                    .send(write, &self.kind.update(node(write), revision, self.planned(write)));
+            }
+            connection.flush().await?;
+            let next = writes.peek().filter(|_| connection.backlog() < MAX_BACKLOG);
+            let due = next.map(|write| (self.began + self.planned(*write)).into());
+            match due {
+                Some(due) => timeout_at(due, connection.read()).await.unwrap_or(Ok(()))?,
+                None if connection.backlog() > 0 => connection.read().await?,
+                None => return Ok(times),
+            }
+            while let Some((write, response)) = connection.response()? {
+                self.revisions[node(write)].set(written(response)?);
+                times.push(self.began.elapsed() - self.planned(write));
+            }
+        }
+    }
+
+    /// Receives the event of every write. Fails if one comes late.
+    async fn watch(self: Rc<Self>, member: Endpoint) -> Result<Vec<Duration>> {
+        let (mut stream, (key, range_end)) =
+            (Stream::open(&member.addr, WATCH).await?, self.kind.range());
+        let start_revision = self.created + 1;
+        let request =
+            WatchCreateRequest { key, range_end, start_revision, prev_kv: true, ..<_>::default() };
+        stream.send(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) });
+        let mut missing = self.writes();
+        while missing > 0 {
+            let response: WatchResponse = stream.receive().await?;
+            if response.canceled {
+                return Err("a watch was cancelled".into());
+            }
+            for event in response.events {
+                let (mut new, _) = event.kv.zip(event.prev_kv).ok_or("an event lacks a value")?;
+                if self.began.elapsed() > Duration::from_micros(new.value.get_u64()) + MAX_LAG {
+                    return Err("a watcher is a second behind".into());
+                }
+                missing -= 1;
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    /// Lists all objects at one revision, once a minute. The API servers take turns.
+    async fn list(self: Rc<Self>, member: Endpoint, number: usize) -> Result<Vec<Duration>> {
+        for at in minutes(MINUTE * number as u32 / API_SERVERS as u32, self.duration) {
+            sleep_until((self.began + at).into()).await;
+            // A connection that is left alone would not answer the server's pings.
+            let mut connection = Connection::open(&member, RANGE).await?;
+            let (key, range_end) = self.kind.range();
+            let (mut request, mut listed) =
+                (RangeRequest { key, range_end, limit: PAGE_KEYS, ..<_>::default() }, 0);
+            while listed < self.revisions.len() {
+                let page = RangeResponse::decode(Bytes::from(
+                    connection.call(&request.encode_to_vec()).await?,
+                ))?;
+                listed += page.kvs.len();
+                request.key = [&page.kvs.last().ok_or("a list lacks objects")?.key[..], b"\0"]
+                    .concat()
+                    .into();
+                if request.revision == 0 {
+                    request.revision = page.header.unwrap_or_default().revision;
+                }
+            }
+        }
+        Ok(Vec::new())
+    }
+}
+
+/// Compacts once a minute, to the revision at the time before.
+async fn compact(member: Endpoint, began: Instant, duration: Duration) -> Result<Vec<Duration>> {
+    let mut revision = keys::revisions(&member, 0).await?.0 / 2;
+    for at in minutes(PROBE / 2, duration) {
+        sleep_until((began + at).into()).await;
+        let mut connection = Connection::open(&member, COMPACT).await?;
+        connection.call(&CompactionRequest { revision, physical: false }.encode_to_vec()).await?;
+        revision = keys::revisions(&member, 0).await?.0;
+    }
+    Ok(Vec::new())
+}
+
+fn minutes(first: Duration, end: Duration) -> impl Iterator<Item = Duration> {
+    (0..).map(move |minute| first + MINUTE * minute).take_while(move |at| *at < end)
+}
+
+/// Returns the revision of a transaction that has succeeded.
+fn written(response: &[u8]) -> Result<i64> {
+    let response = TxnResponse::decode(response)?;
+    Ok(response.header.filter(|_| response.succeeded).ok_or("an update met a conflict")?.revision)
+}

@@ -1,0 +1,91 @@
+//! The service's side of the other executors: passes reads, streams and events to them, and takes them back.
+
+use std::sync::Arc;
+
+use super::{Action, Service};
+use crate::proto::etcdserverpb::ResponseHeader;
+use crate::service::call::{Call, Wait};
+use crate::service::call_id::{CallId, SERVICE_EXECUTOR};
+use crate::service::loans::{Batch, Loan, Returned};
+use crate::service::mesh::{Message, ShardRead};
+use crate::service::shard::Shard;
+
+impl Service {
+    /// Handles a message from another executor.
+    pub fn receive(&mut self, message: Message, now_ms: u64) {
+        match message {
+            Message::Input(id, input) => self.input(id, input, now_ms),
+            Message::Read(ShardRead { id, head, request, .. }) => {
+                self.open(id, head, request, true, now_ms);
+            }
+            Message::Return(id, returned) => self.take_back(id, returned, now_ms),
+            Message::Relayed(report) => {
+                self.watchers.sent_events += report.sent_events;
+                self.shared.loans.get_mut().report(report);
+            }
+            _ => unreachable!("the service's executor has no shard"),
+        }
+    }
+
+    /// Returns whether shards may answer stale reads by themselves. They know no users.
+    #[must_use]
+    pub fn may_shards_answer(&self) -> bool {
+        self.replica.has_caught_up() && !self.replica.store().auth().is_enabled()
+    }
+
+    /// Passes a read of another executor's connection to a shard. Returns false if none may answer it.
+    pub(super) fn delegate(&mut self, id: CallId) -> bool {
+        if usize::from(id.executor) != SERVICE_EXECUTOR
+            && let Some(call) = self.calls.get(id)
+            && call.progress.caller.checked == Some(self.replica.store().auth().version())
+            && let Some(owner) = Shard::serving(&call.head, &call.request, true, self.executors)
+        {
+            let Call { head, request, .. } = self.calls.remove(id);
+            let read = ShardRead { id, head, request, header: Some(self.replica.header()) };
+            self.actions.push_back(Action::Send(owner, Message::Read(read)));
+            return true;
+        }
+        false
+    }
+
+    pub(super) fn lend(&mut self, id: CallId, loan: Loan, until_ms: u64) {
+        self.calls.open(id).progress.permits = None;
+        self.wait(id, Wait::Lent, Some(until_ms));
+        self.shared.loans.get_mut().lend(id, self.watchers.scanned());
+        self.actions.push_back(Action::Send(id.executor.into(), Message::Lend(id, loan)));
+    }
+
+    /// Ends the loan of a stream that has ceased to wait as a lent one.
+    pub(super) fn recall(&mut self, id: CallId) {
+        self.shared.loans.get_mut().recall(id);
+        self.actions.push_back(Action::Send(id.executor.into(), Message::Recall(id)));
+    }
+
+    fn take_back(&mut self, id: CallId, returned: Returned, now_ms: u64) {
+        if self.calls.get(id).is_some_and(|call| matches!(call.wait, Wait::Lent | Wait::Return)) {
+            self.wait(id, Wait::Credit, None);
+            if !returned.awaits_credit {
+                self.wake(id, Wait::Credit, now_ms);
+            }
+            self.shared.loans.get_mut().returned(id, returned);
+        }
+    }
+
+    pub(super) fn must_relay(&self) -> bool {
+        let next = self.shared.loans.borrow().next();
+        next.is_some_and(|next| next <= self.watchers.scanned()) && self.replica.has_caught_up()
+    }
+
+    /// Passes the next scanned events to the executors that have streams, or else recalls all streams.
+    pub(super) fn relay_events(&mut self) {
+        let loans = self.shared.loans.get_mut();
+        let read = loans.read(self.replica.store(), self.watchers.scanned(), &self.shared.limits);
+        let Some((events, last)) = read else {
+            return loans.lent().into_iter().for_each(|id| self.wait(id, Wait::Return, None));
+        };
+        let header = ResponseHeader { revision: last.0.cast_signed(), ..self.replica.header() };
+        let batch = Arc::new(Batch { header, events });
+        let send = |executor| Action::Send(executor, Message::Events(Arc::clone(&batch)));
+        self.actions.extend(loans.executors().map(send));
+    }
+}

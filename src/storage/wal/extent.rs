@@ -1,0 +1,107 @@
+//! Finds entries in the segments, and reads them while the log goes on.
+//!
+//! ```text
+//!   wal-07  | 1-40 | 41-55 | 56-70 | 68-80 | 81-92 |      68-80 replaced 68-70
+//!           '-- extent from 1 -----+-- from 68 ----'
+//! ```
+//!
+//! An extent is a run of blocks in one segment, in which no block replaces entries. The next extent
+//! says where its valid entries end.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+
+use super::SegmentId;
+use super::block::{Content, Place};
+use super::replay::{align, decode_header};
+use crate::storage::op::FileName;
+use crate::types::{Entry, Index};
+
+/// The least number of extents in a full segment. An extent is read at once.
+const PER_SEGMENT: u64 = 32;
+
+/// The extents of a log, by rising index.
+#[derive(Debug, Default)]
+pub(super) struct Extents(VecDeque<Extent>);
+
+/// A part of a segment, and the entries that are wanted of it.
+#[derive(Clone, Copy, Debug)]
+pub struct Extent {
+    /// The place of the first block.
+    pub(super) place: Place,
+    /// The version of the segment.
+    pub(super) version: u32,
+    /// The offset after the last block.
+    pub(super) end_bytes: u64,
+    pub(super) first: Index,
+    pub(super) last: Index,
+}
+
+impl Extents {
+    /// Adds a block of a segment of `file_bytes`. It replaces the entries from its first one on.
+    pub(super) fn push(&mut self, block: Extent, file_bytes: u64) {
+        while self.0.pop_back_if(|extent| extent.first >= block.first).is_some() {}
+        if let Some(before) = self.0.back_mut() {
+            let is_next = (before.place.segment, before.end_bytes, before.last.next())
+                == (block.place.segment, block.place.offset, block.first);
+            if is_next && (before.len_bytes() as u64) < file_bytes / PER_SEGMENT {
+                (before.end_bytes, before.last) = (block.end_bytes, block.last);
+                return;
+            }
+            before.last = block.first.prev();
+        }
+        self.0.push_back(block);
+    }
+
+    /// Drops the extents of the segments before `first_kept`.
+    pub(super) fn drop_before(&mut self, first_kept: SegmentId) {
+        while self.0.pop_front_if(|extent| extent.place.segment < first_kept).is_some() {}
+    }
+
+    /// Returns the extent that has the entries from `first` on.
+    pub(super) fn find(&self, first: Index) -> Option<Extent> {
+        let extent = self.0.get(self.0.partition_point(|extent| extent.last < first))?;
+        (extent.first <= first).then_some(Extent { first, ..*extent })
+    }
+}
+
+impl Extent {
+    pub(in crate::storage) fn segment(&self) -> SegmentId {
+        self.place.segment
+    }
+
+    /// Returns the file to read.
+    #[must_use]
+    pub fn file(&self) -> FileName {
+        FileName::Segment(self.place.segment)
+    }
+
+    /// Returns the offset to read at.
+    #[must_use]
+    pub fn offset(&self) -> u64 {
+        self.place.offset
+    }
+
+    /// Returns the number of bytes to read.
+    #[must_use]
+    pub fn len_bytes(&self) -> usize {
+        (self.end_bytes - self.place.offset) as usize
+    }
+
+    /// Returns the wanted entries in the bytes that were read, up to the first block that is not
+    /// sound. That one may be damaged or not written yet, or its file may be another segment now.
+    #[must_use]
+    pub(in crate::storage) fn entries(&self, bytes: &Bytes) -> Vec<Entry> {
+        let (mut place, mut found) = (self.place, Vec::new());
+        while let rest = bytes.slice(bytes.len().min((place.offset - self.place.offset) as usize)..)
+            && let Some(block) = decode_header(self.version, place, &rest)
+            && let Some(Content::Entries(entries)) = block.content(&rest)
+        {
+            let is_wanted = |entry: &Entry| (self.first..=self.last).contains(&entry.index());
+            found.extend(entries.into_iter().filter(is_wanted));
+            place.offset = align(self.version, place.offset + block.len_bytes() as u64);
+        }
+        found
+    }
+}
