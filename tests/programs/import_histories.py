@@ -200,7 +200,7 @@ class Comparison:
         if (last := revision_of(self.etcd)) > self.first:
             compaction = self.history.compaction(self.first + 1, last)
             self.call("KV", "Compact", compaction)
-            self.first = compaction["revision"]
+            self.first = max(self.first, compaction["revision"])
             self.all()
 
 
