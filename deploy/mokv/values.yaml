@@ -2,7 +2,7 @@
 # (values.schema.json). Each comment is also the description in the schema and in README.md, which a
 # test compares.
 
-# How many members the cluster has. An odd number: one more that makes it even survives no more.
+# The number of members. Choose an odd one: four tolerate no more failures than three.
 replicas: 3
 
 # The size of each member's volume, which holds its log and its snapshots.
@@ -43,17 +43,17 @@ fullnameOverride: ""
 
 # How many executors serve clients; null is one for each CPU of the limit, rounded up, else one.
 shards: null
-# The I/O back end: auto, uring or epoll. auto uses io_uring where the pod may, and else epoll; with
-# uring, a member that may not does not start.
+# The I/O back end: auto, uring or epoll. Where io_uring is blocked, auto uses epoll, and uring does not
+# start.
 io: auto
 # error, warn, info, debug or trace.
 logLevel: info
 # How log lines look: text or json.
 logFormat: text
-# How long a member that stops waits for its clients, in milliseconds.
+# How long a stopping member gives open calls to finish, in milliseconds.
 drainTimeoutMs: 10000
-# How long a pod may take to stop, in seconds. It uses them only while other members are not healthy:
-# so long a rollout waits for them.
+# How long a pod may take to stop, in seconds. A pod waits up to this long for the other members to be
+# healthy, which pauses a rollout.
 terminationGracePeriodSeconds: 600
 # A dead voter is removed only if at least this many voters remain.
 minVoters: 3
@@ -73,7 +73,8 @@ serviceAccount:
   # Annotations of the service account.
   annotations: {}
 
-# Requests and limits of a member. The limit of memory must hold all keys; shards follows the CPU's.
+# Requests and limits of a member. The memory limit must hold all data; the CPU limit sets the default of
+# shards.
 resources:
   requests:
     cpu: 250m
@@ -126,7 +127,7 @@ service:
   annotations: {}
 
 networkPolicy:
-  # Whether to restrict who reaches the members: on serfPort only members, ever.
+  # Whether to create a NetworkPolicy. It admits only members to serfPort.
   enabled: true
   # Who reaches rpcPort, as a list of NetworkPolicyPeer; [] is everyone.
   clients: []
@@ -177,7 +178,7 @@ monitoring:
     # More labels, for a Prometheus that selects by them.
     labels: {}
   prometheusRule:
-    # Whether to install the alerts: true, false or auto. One release of a Prometheus is enough.
+    # Whether to install the alerts: true, false or auto. They cover all releases that a Prometheus scrapes.
     enabled: auto
     # More labels, for a Prometheus that selects by them.
     labels: {}

@@ -1,4 +1,4 @@
-//! The model of users, roles and rights, written from `docs/access.md`. It keeps every state.
+//! The model of users, roles and rights, written from `docs/security.md`. It keeps every state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
