@@ -1,12 +1,13 @@
 //! The options that all commands of a client share, and their runtime.
 
+use std::ffi::OsString;
 use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mokv_client::{Client, ClientTlsConfig, Credentials, Identity, Options};
 
-use super::environment::{self, Unknown};
+use super::environment::{self, Unknown, Value};
 use super::exit::{CliError, tell};
 use super::file::about;
 use super::output::Format;
@@ -16,30 +17,34 @@ use crate::server::pem;
 
 /// The heading of these flags in the help.
 pub(super) const HEADING: &str = "Client options";
+const ENDPOINTS_ENV: &str = "MOKV_ENDPOINTS";
+const CACERT_ENV: &str = "MOKV_CACERT";
+const CERT_ENV: &str = "MOKV_CERT";
 const KEY_ENV: &str = "MOKV_KEY";
+const SERVER_NAME_ENV: &str = "MOKV_TLS_SERVER_NAME";
 
 /// The address of the cluster, the caller's identity, the time limit and the output format.
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = HEADING)]
 pub(crate) struct ClientArgs {
     /// Members to talk to, comma separated; the others are found through them
-    #[arg(long, value_name = "HOST:PORT", env = "MOKV_ENDPOINTS")]
+    #[arg(long, value_name = "HOST:PORT", env = ENDPOINTS_ENV)]
     #[arg(default_value = "127.0.0.1:8400")]
     endpoints: Vec<String>,
     /// Give up after this time: 500ms, 1.5s, 1m30s
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = values::time_limit)]
     pub(super) timeout: Duration,
     /// Use TLS, and trust members whose certificate this CA has signed, in PEM
-    #[arg(long, value_name = "FILE", env = "MOKV_CACERT")]
+    #[arg(long, value_name = "FILE", env = CACERT_ENV)]
     cacert: Option<PathBuf>,
     /// The certificate of this client, in PEM, if the members require one
-    #[arg(long, value_name = "FILE", env = "MOKV_CERT", requires_all = ["cacert", "key_file"])]
+    #[arg(long, value_name = "FILE", env = CERT_ENV, requires_all = ["cacert", "key_file"])]
     cert: Option<PathBuf>,
     /// The private key of that certificate
     #[arg(long = "key", value_name = "FILE", env = KEY_ENV)]
     key_file: Option<PathBuf>,
     /// Expect this name in the members' certificates instead of the host, as through a tunnel
-    #[arg(long, value_name = "NAME", env = "MOKV_TLS_SERVER_NAME", requires = "cacert")]
+    #[arg(long, value_name = "NAME", env = SERVER_NAME_ENV, requires = "cacert")]
     tls_server_name: Option<String>,
     #[command(flatten)]
     user: UserArgs,
@@ -52,6 +57,21 @@ impl ClientArgs {
     /// Returns the given endpoints.
     pub(super) fn endpoints(&self) -> Vec<String> {
         values::list(&self.endpoints.join(","))
+    }
+
+    /// Returns the variables with which a child's `mokv` calls this cluster as this user. An
+    /// environment that names another cluster gets none, and one that names another user keeps it.
+    pub(super) fn variables_for_command(&self) -> Vec<(&'static str, OsString)> {
+        let cluster = environment::additions(&[
+            (ENDPOINTS_ENV, Some(Value::Text(&self.endpoints.join(",")))),
+            (CACERT_ENV, self.cacert.as_deref().map(Value::File)),
+            (CERT_ENV, self.cert.as_deref().map(Value::File)),
+            (KEY_ENV, self.key_file.as_deref().map(Value::File)),
+            (SERVER_NAME_ENV, self.tls_server_name.as_deref().map(Value::Text)),
+        ]);
+        let Some(mut variables) = cluster else { return Vec::new() };
+        variables.extend(self.user.variables_for_command().unwrap_or_default());
+        variables
     }
 
     /// Returns whether an endless output is JSON. Refuses a table, which needs all rows first.

@@ -1,9 +1,42 @@
-//! Finds `MOKV_*` variables that mökv does not read, so that a typing error is not ignored.
+//! Finds `MOKV_*` variables that mökv does not read, so that a typing error is not ignored. Turns
+//! options into variables for a child process.
+
+use std::ffi::OsString;
+use std::path::Path;
 
 use clap::Args;
 
 use super::client::ClientArgs;
-use super::{config, lock, marks, parent};
+use super::{config, lock, marks, parent, values};
+
+/// The value of an option that a variable can also set.
+pub(super) enum Value<'a> {
+    Text(&'a str),
+    File(&'a Path),
+}
+
+/// Returns the variables that a child needs in addition to this environment to have `options`.
+/// Returns `None` if the environment has another value for one of them: it is meant for the child.
+pub(super) fn additions(
+    options: &[(&'static str, Option<Value<'_>>)],
+) -> Option<Vec<(&'static str, OsString)>> {
+    let mut added = Vec::new();
+    for (name, value) in options {
+        match (std::env::var_os(name).filter(|it| !it.is_empty()), value) {
+            (None, None) => {}
+            (None, Some(Value::Text(text))) => added.push((*name, text.into())),
+            (None, Some(Value::File(path))) => {
+                // The child may change its directory.
+                let path = values::expand_home(path.to_path_buf()).ok()?;
+                added.push((*name, std::path::absolute(path).ok()?.into()));
+            }
+            (Some(set), Some(Value::Text(text))) if set == **text => {}
+            (Some(set), Some(Value::File(path))) if set == path.as_os_str() => {}
+            (Some(_), _) => return None,
+        }
+    }
+    Some(added)
+}
 
 /// A variable that begins with `MOKV_` and has no meaning.
 #[derive(Debug, PartialEq, Eq)]
@@ -15,7 +48,7 @@ pub(super) struct Unknown {
 
 /// Returns the unknown variables of this process.
 pub(super) fn unknown() -> Vec<Unknown> {
-    let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
+    let text = |text: OsString| text.to_string_lossy().into_owned();
     unknown_among(std::env::vars_os().map(|(name, value)| (text(name), text(value))))
 }
 

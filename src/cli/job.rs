@@ -41,7 +41,7 @@ pub(super) struct Job {
 }
 
 impl Job {
-    pub(super) fn start(words: &[OsString], variables: &[(&str, &str)]) -> io::Result<Job> {
+    pub(super) fn start(words: &[OsString], variables: &[(&str, OsString)]) -> io::Result<Job> {
         // Ctrl-Z must not suspend the renewals, nor leave the terminal to a stopped group.
         let events = Signals::new(&[Signal::TSTP, Signal::TTIN, Signal::CHILD, Signal::WINCH]);
         let events = events.map_err(io::Error::other)?;
@@ -53,7 +53,7 @@ impl Job {
         // rustix's `getpgrp` assumes that the group has an id.
         let own_group = Pid::from_raw(nix::unistd::getpgrp().as_raw());
         let mut command = Command::new(&words[0]);
-        command.args(&words[1..]).envs(variables.iter().copied());
+        command.args(&words[1..]).envs(variables.iter().cloned());
         let mut to_guard = pipe.try_clone()?;
         // The child itself tells the guard, because this process may be killed once the command runs.
         let enter_group = move || {

@@ -26,12 +26,19 @@ pub(super) const KEY_ENV: &str = "MOKV_LOCK_KEY";
 /// The variable with the fencing revision.
 pub(super) const REVISION_ENV: &str = "MOKV_LOCK_REVISION";
 /// The exit code after the loss of a lock (EX_TEMPFAIL of sysexits.h).
-const EXIT_LOST: i32 = 75;
+pub(super) const EXIT_LOST: i32 = 75;
+/// The exit code if the command cannot be started, as in shells.
+pub(super) const EXIT_CANNOT_RUN: i32 = 126;
+/// The exit code if the command does not exist, as in shells.
+pub(super) const EXIT_NO_COMMAND: i32 = 127;
 
 const LOCK_HELP: &str = "\
 Waits for the lock without a time limit. COMMAND gets the lock's key in MOKV_LOCK_KEY and the fencing \
 revision in MOKV_LOCK_REVISION. Signals are passed on to it, and its exit code is returned. If the \
 lock is or may be lost, COMMAND gets SIGTERM and then SIGKILL, and the exit code is 75.
+
+COMMAND also gets the endpoints, the TLS files and the user in their MOKV_* variables, unless the \
+environment names others. It does not get a password that was typed at the prompt.
 
 Without COMMAND, holds the lock until Ctrl-C, and prints the line of `mokv elect`.";
 
@@ -112,7 +119,7 @@ fn campaign(name: &str, value: &str, holder: &Holder) -> Result<(), CliError> {
                 Ok(_) if holder.command.is_empty() => {
                     hold(&candidate, value, is_json, &mut signals).await
                 }
-                Ok(held_at) => Ok(supervise(&candidate, held_at, &holder.command, &mut signals).await),
+                Ok(held_at) => Ok(supervise(&candidate, held_at, holder, &mut signals).await),
                 Err(Error::NotFound) => Ok(lost(&candidate)),
                 Err(error) => Err(error.into()),
             },
@@ -146,21 +153,22 @@ async fn hold(
 async fn supervise(
     candidate: &Candidate,
     held_at: u64,
-    command: &[OsString],
+    holder: &Holder,
     signals: &mut Signals,
 ) -> i32 {
-    let variables = [
-        (KEY_ENV, candidate.key()),
-        (REVISION_ENV, &candidate.revision().to_string()),
-        ("ETCD_LOCK_KEY", candidate.key()),
-        ("ETCD_LOCK_REV", &held_at.to_string()),
-    ];
+    let (command, mut variables) = (&holder.command, holder.client.variables_for_command());
+    variables.extend([
+        (KEY_ENV, candidate.key().into()),
+        (REVISION_ENV, candidate.revision().to_string().into()),
+        ("ETCD_LOCK_KEY", candidate.key().into()),
+        ("ETCD_LOCK_REV", held_at.to_string().into()),
+    ]);
     let mut job = match Job::start(command, &variables) {
         Ok(job) => job,
         Err(error) => {
             tell(&format!("mokv: cannot run {:?}: {error}", command[0]));
-            // The codes of shells.
-            return if error.kind() == ErrorKind::NotFound { 127 } else { 126 };
+            let is_missing = error.kind() == ErrorKind::NotFound;
+            return if is_missing { EXIT_NO_COMMAND } else { EXIT_CANNOT_RUN };
         }
     };
     let ttl = candidate.lease().ttl;

@@ -1,6 +1,6 @@
 //! Finds the user and the password of a client: in flags, in variables, in a file, or at a prompt.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::fmt;
 use std::fs::File;
 use std::io::{self, IsTerminal, Read, Write};
@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use mokv_client::Credentials;
 use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, tcsetattr};
 
+use super::environment::{self, Value};
 use super::exit::CliError;
 use super::values;
 
@@ -60,8 +61,6 @@ enum Password<'a> {
 impl UserArgs {
     /// Returns the credentials for the cluster at `endpoints`, or `None` without a user.
     pub(super) fn credentials(&self, endpoints: &str) -> Result<Option<Credentials>, CliError> {
-        let is_variable =
-            |name: &str, value: &OsStr| std::env::var_os(name).is_some_and(|it| it == value);
         let chosen = self.choose(is_variable).map_err(|why| CliError::Usage(why.to_owned()))?;
         let Some((name, password)) = chosen else { return Ok(None) };
         let password = match password {
@@ -70,6 +69,19 @@ impl UserArgs {
             Password::Prompt => ask(name, endpoints),
         };
         Ok(Some(Credentials::new(name, password.map_err(CliError::Usage)?)))
+    }
+
+    /// Returns the variables that name this user for a child. They omit a password from the prompt,
+    /// so they reveal no more than the command line of this process does.
+    pub(super) fn variables_for_command(&self) -> Option<Vec<(&'static str, OsString)>> {
+        let (name, password) = self.choose(is_variable).ok()??;
+        let (text, file) = match password {
+            Password::Given(text) => (Some(Value::Text(text)), None),
+            Password::File(path) => (None, Some(Value::File(path))),
+            Password::Prompt => (None, None),
+        };
+        let name = Some(Value::Text(name));
+        environment::additions(&[(USER_ENV, name), (PASSWORD_ENV, text), (FILE_ENV, file)])
     }
 
     /// Returns the name, and the origin of the password. Any flag wins over all variables.
@@ -114,6 +126,10 @@ impl UserArgs {
         }
         Ok(Some((name, password)))
     }
+}
+
+fn is_variable(name: &str, value: &OsStr) -> bool {
+    std::env::var_os(name).is_some_and(|it| it == value)
 }
 
 fn read_file(path: &Path) -> Result<String, String> {

@@ -201,6 +201,36 @@ async fn a_password_comes_from_a_flag_a_variable_or_a_file() {
 }
 
 #[tokio::test]
+async fn the_fencing_recipe_of_the_manual_runs_as_the_user_of_the_lock() {
+    let cluster = start(1).await;
+    enable(&cluster).await;
+    let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/locks.md"));
+    let page = page.expect("the page exists");
+    let recipe = page.split("```").find_map(|it| it.strip_prefix("sh\n#!/bin/sh\n"));
+    let recipe = recipe.expect("the page has the recipe").replace("put app/", "put ann/");
+    let script = format!("mokv() {{ \"$MOKV\" --timeout=30s \"$@\"; }}; cd /\n{recipe}");
+    fs::write(cluster.directory().join("password"), ANN_PASSWORD).expect("it is writable");
+    let addr = &cluster.nodes[0].rpc_addr;
+    let lock = async |flags: &str, variables: &[(&str, &str)], script: &str| {
+        let mut lock = command(&format!("lock ann/l --timeout=30s --endpoints={addr} {flags}"));
+        lock.args(["--", "/bin/sh", "-c", script]).current_dir(cluster.directory());
+        cli::run(lock.env("MOKV", mokv()).envs(variables.iter().copied()), b"").await.ok()
+    };
+    let both = format!("--user=ann:{ANN_PASSWORD}");
+    for (flags, variables) in [
+        (both.as_str(), &[][..]),
+        ("--user=ann --password-file=password", &[("MOKV_ENDPOINTS", addr.as_str())]),
+        ("--user=ann", &[("MOKV_PASSWORD", ANN_PASSWORD)]),
+    ] {
+        assert!(lock(flags, variables, &script).await.starts_with("SUCCESS"), "{flags}");
+    }
+    // An environment for another cluster or user stays as it is, and gets no password.
+    let show = "echo $MOKV_ENDPOINTS,$MOKV_USER,$MOKV_PASSWORD";
+    assert_eq!(lock(&both, &[("MOKV_ENDPOINTS", "other:1")], show).await, "other:1,,\n");
+    assert_eq!(lock(&both, &[("MOKV_USER", "bob")], show).await, format!("{addr},bob,\n"));
+}
+
+#[tokio::test]
 async fn a_terminal_is_asked_for_the_password_and_shows_none_of_it() {
     skip::unless!(skip::succeeds(
         "script and setsid",
