@@ -7,6 +7,7 @@ use mokv_client::Error as ClientError;
 
 /// The exit codes of commands. `--help` documents them, so the numbers must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(test, derive(strum::VariantArray))]
 #[repr(u8)]
 pub enum Exit {
     /// The command succeeded.
@@ -25,19 +26,21 @@ pub enum Exit {
     Denied = 6,
 }
 
-/// The exit codes, for the end of `--help`.
+/// The exit codes, for the end of `--help` and for docs/errors.md.
 pub(crate) const HELP: &str = "\
 Exit codes:
   0  done
   1  failed; stderr says why and what to do
-  2  the command line, the environment or the config file is wrong
+  2  the command line, the environment or the config file is invalid
   3  the key has no value, or there is no such member or lease
   4  unavailable, or the outcome of a write is unknown; stderr says which
   5  the cluster needs a user, or the name or the password is wrong
   6  the user lacks the permission
- 74  a server's disk failed under it; it must not go on
+ 74  a server's disk failed, its files are gone, or it found damage that it cannot heal
  75  the lock of `mokv lock` or `mokv elect` is or may be lost
- 78  another server runs with a copy of this one's data directory";
+ 78  another server runs with a copy of this one's data directory
+126  `mokv lock` or `mokv elect` cannot start its command
+127  that command does not exist";
 
 /// The reason why a command failed.
 #[derive(Debug, thiserror::Error)]

@@ -1,14 +1,18 @@
-//! Generates the reference parts of docs/configuration.md, docs/cli.md and docs/etcd-flags.md, and
-//! fails if they are stale.
+//! Generates the reference parts of docs/configuration.md, docs/cli.md, docs/etcd-flags.md and
+//! docs/errors.md. Fails if they are stale, or if a link of the manual leads nowhere.
 
+use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use clap::{Arg, Args, Command, CommandFactory};
+use strum::VariantArray;
 
 use super::client::{self, ClientArgs};
 use super::config::{self, SETTINGS};
-use super::{Cli, etcd, exit};
+use super::exit::{self, Exit};
+use super::{Cli, etcd, lock};
+use crate::server::{Code, EXIT_DISK_FAILED, EXIT_DUPLICATE};
 
 /// The line of a page after which everything is generated.
 const MARK: &str = "<!-- Generated from here on: UPDATE_DOCS=1 cargo test --lib cli::manual -->\n";
@@ -29,7 +33,7 @@ fn the_page_of_settings_is_current() {
 fn the_page_of_commands_is_current() {
     let mut shared = ClientArgs::augment_args(Command::new("client").disable_help_flag(true));
     shared.build();
-    let mut text = format!("\n```text\n{}\n```\n\n## {}\n", exit::HELP, client::HEADING);
+    let mut text = format!("\n## {}\n", client::HEADING);
     text += &table(shared.get_arguments());
     let mut root = Cli::command().disable_help_subcommand(true).disable_help_flag(true);
     root.build();
@@ -40,6 +44,74 @@ fn the_page_of_commands_is_current() {
 #[test]
 fn the_page_of_etcds_flags_is_current() {
     compare("etcd-flags.md", &etcd::manual());
+}
+
+#[test]
+fn the_page_of_errors_is_current() {
+    let mut by_status: BTreeMap<u16, Vec<String>> = BTreeMap::new();
+    for &code in Code::VARIANTS {
+        let named = format!("{} `{}`", code as u8, <&str>::from(code));
+        by_status.entry(code.http_status()).or_default().push(named);
+    }
+    let mut text = "\n## HTTP statuses\n\n| status | gRPC codes |\n|---:|---|\n".to_owned();
+    text.extend(by_status.iter().map(|(status, it)| format!("| {status} | {} |\n", it.join(", "))));
+    text += "\n## Exit codes\n\n| code | meaning |\n|---:|---|\n";
+    text.extend(exit_codes().map(|(code, meaning)| format!("| {code} | {} |\n", cell(meaning))));
+    compare("errors.md", &text);
+}
+
+#[test]
+fn the_help_lists_every_exit_code() {
+    let mut used: Vec<i32> = Exit::VARIANTS.iter().map(|it| *it as i32).collect();
+    used.extend([EXIT_DISK_FAILED, EXIT_DUPLICATE]);
+    used.extend([lock::EXIT_LOST, lock::EXIT_CANNOT_RUN, lock::EXIT_NO_COMMAND]);
+    used.sort_unstable();
+    assert_eq!(exit_codes().map(|(code, _)| code).collect::<Vec<_>>(), used);
+}
+
+#[test]
+fn every_link_leads_to_a_file_and_a_heading() {
+    let (mut links, mut broken) = (0, Vec::new());
+    for page in pages() {
+        let text = fs::read_to_string(&page).expect("the page is text");
+        let targets = text.split("](").skip(1).filter_map(|rest| Some(rest.split_once(')')?.0));
+        for target in targets.filter(|it| !it.contains("://")) {
+            let (file, anchor) = target.split_once('#').unwrap_or((target, ""));
+            let file = if file.is_empty() { page.clone() } else { page.with_file_name(file) };
+            links += 1;
+            if !file.exists() || !(anchor.is_empty() || has_anchor(&file, anchor)) {
+                broken.push(format!("{}: {target}", page.display()));
+            }
+        }
+    }
+    assert!(links > 100 && broken.is_empty(), "of {links} links, these are broken: {broken:#?}");
+}
+
+/// Returns the exit codes of the help, with their meanings.
+fn exit_codes() -> impl Iterator<Item = (i32, &'static str)> {
+    exit::HELP.lines().skip(1).map(|line| {
+        let (code, meaning) = line.trim_start().split_once("  ").expect("two spaces follow a code");
+        (code.parse().expect("a code is a number"), meaning)
+    })
+}
+
+/// Returns the Markdown files of the manual.
+fn pages() -> impl Iterator<Item = PathBuf> {
+    ["", "docs", "deploy/docker", "deploy/mokv", "jepsen", "tests/kubernetes"]
+        .into_iter()
+        .map(|directory| Path::new(env!("CARGO_MANIFEST_DIR")).join(directory))
+        .flat_map(|directory| fs::read_dir(directory).expect("the directory exists"))
+        .map(|entry| entry.expect("the directory can be listed").path())
+        .filter(|path| path.extension().is_some_and(|it| it == "md"))
+}
+
+/// Returns whether GitHub gives this anchor to a heading of the page.
+fn has_anchor(page: &Path, anchor: &str) -> bool {
+    let text = fs::read_to_string(page).unwrap_or_default();
+    text.lines().filter(|line| line.starts_with('#')).any(|line| {
+        let heading = line.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+        heading.chars().filter(|it| it.is_alphanumeric() || "-_".contains(*it)).eq(anchor.chars())
+    })
 }
 
 fn section(command: &Command) -> String {

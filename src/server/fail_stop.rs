@@ -8,9 +8,9 @@ use std::fmt::Display;
 use super::logging;
 
 /// The exit code after a disk failure (EX_IOERR of sysexits.h).
-const EXIT_DISK_FAILED: i32 = 74;
+pub(crate) const EXIT_DISK_FAILED: i32 = 74;
 /// The exit code when the data directory is a copy (EX_CONFIG).
-const EXIT_DUPLICATE: i32 = 78;
+pub(crate) const EXIT_DUPLICATE: i32 = 78;
 
 /// Ends the process because the disk failed. Deleted files are noticed only after a while.
 pub(super) fn disk_failed(error: &dyn Display) -> ! {

@@ -60,6 +60,12 @@ pub use network::{ListenAddr, Network};
 pub use settings::{
     FlagNames, LogFormat, MAX_NODE_NAME_BYTES, Retention, Settings, SettingsError, host_and_port,
 };
+// `cli::manual` generates the tables of docs/errors.md from these.
+#[cfg(test)]
+pub(crate) use {
+    crate::service::Code,
+    fail_stop::{EXIT_DISK_FAILED, EXIT_DUPLICATE},
+};
 
 use crate::rpc::client::PortConfig;
 use crate::runtime::{self, Priority};

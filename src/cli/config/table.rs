@@ -71,11 +71,11 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
     "listen-ip" => ports.listen_ip: IP, "Listen on this address; 0.0.0.0 is all, of IPv4 and IPv6",
         default "the address of --bind-addr's host";
     "bootstrap" => server.bootstrap: SWITCH,
-        "Make a new cluster unless a member to join or the data directory knows one";
+        "Create a cluster, unless the data directory or a server in --start-join-addrs has one";
     "bootstrap-expect" => server.bootstrap_expect: COUNT,
-        "Make a new cluster once this many servers with this flag know each other; 0 is never";
+        "Create a cluster once this many servers with this flag have met; 0 is never";
     "force-new-cluster" => server.force_new_cluster: SWITCH,
-        "Make this member's data that of a new cluster, after the loss of a majority; acts once";
+        "Create a cluster from this member's data, after the loss of a majority; acts once";
     "dead-server-timeout-ms" => server.dead_server_timeout_ms: MILLISECONDS,
         "Remove a member that is dead for this long; 0 is never";
     "min-voters" => server.min_voters: COUNT, "Remove no voter if fewer would remain, unless forced";
@@ -86,7 +86,7 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
         "Verify the files and compare the members' hashes at this interval; 0 is never";
     "max-memory-bytes" => server.max_memory_bytes: SIZE,
         "Refuse new values once the process needs this much memory, such as 2Gi; 0 is \
-         75% of what this process may have";
+         75% of the memory of the container or the machine";
     "history-bytes" => server.history_bytes: OPTIONAL_SIZE,
         "Compact the store once overwritten values need this much memory",
         default "ten minutes of history, up to a quarter of the memory limit";

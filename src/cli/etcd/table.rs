@@ -42,7 +42,7 @@ pub(super) const MAPPED: Rows = &[
         "the members, as `NAME=URL,...`; default this member alone. A member with data needs none",
     ),
     ("initial-cluster-state", "`new` forms a cluster with a majority of them; `existing` joins"),
-    ("force-new-cluster?", "make this member's data that of a new cluster; acts once"),
+    ("force-new-cluster?", "create a cluster from this member's data; acts once"),
     (
         "auto-compaction-retention auto-compaction-mode",
         "the time (`periodic`) or the number of revisions (`revision`) of the history; by default it stays until memory needs it",
