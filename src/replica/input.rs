@@ -46,6 +46,8 @@ pub enum Input {
     ResidentMemory(usize),
     /// The free space of the disk, in bytes.
     FreeSpace(u64),
+    /// The sizes of this server's files and of their disk.
+    DiskUse(super::DiskUse),
     /// The calls that this server has answered.
     Traffic(Traffic),
     /// The process stops. The replica takes no more requests.
@@ -83,6 +85,7 @@ impl<R> Replica<R> {
             Input::FileRead(read, result) => self.file_read(*read, result, now_ms),
             Input::ResidentMemory(bytes) => self.resident_memory(bytes),
             Input::FreeSpace(bytes) => self.snapshots.free_bytes = bytes,
+            Input::DiskUse(disk) => self.survey.disk = disk,
             Input::Traffic(traffic) => self.traffic(traffic),
             Input::Stop => self.stop(now_ms),
         }

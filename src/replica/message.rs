@@ -34,6 +34,7 @@
 //!   24     a `google.protobuf.UInt64Value`    AskHash, from format 3 on
 //!   25     a `StoreHash`                      Hash
 //!   26     a `HashVerdict`                    Verdict
+//!   27     a `Condition`                      Condition, from format 3 on
 //! ```
 //!
 //! Tags 8 and 9 are not sent to members of release 0.1.
@@ -82,6 +83,32 @@ pub struct Proposal {
     /// Any number of commands, encoded as in the body of an entry.
     #[prost(bytes = "bytes", tag = "4")]
     pub commands: Bytes,
+}
+
+/// The state of a member beyond its [`Report`], whose encoding cannot grow.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Condition {
+    /// The duration of a durable write if the disk is [slow](super::Slowness), or 0.
+    #[prost(uint64, tag = "1")]
+    pub slow_disk_ms: u64,
+    /// The same for a link.
+    #[prost(uint64, tag = "2")]
+    pub slow_link_ms: u64,
+    /// The member at the other end of that link.
+    #[prost(fixed64, optional, tag = "3")]
+    pub slow_peer: Option<u64>,
+    /// The member has the alarm `CORRUPT`.
+    #[prost(bool, tag = "4")]
+    pub is_corrupt: bool,
+    /// See [`DiskUse`](super::DiskUse).
+    #[prost(uint64, tag = "5")]
+    pub data_bytes: u64,
+    /// See [`DiskUse`](super::DiskUse).
+    #[prost(uint64, tag = "6")]
+    pub disk_bytes: u64,
+    /// The free space of the disk.
+    #[prost(uint64, tag = "7")]
+    pub free_disk_bytes: u64,
 }
 
 /// A message on a peer link.
@@ -173,6 +200,8 @@ pub enum PeerMessage {
     AskReport,
     /// The state of the sender.
     Report(Box<Report>),
+    /// More of that state. It precedes the report.
+    Condition(Box<Condition>),
     /// The leader asks for the hash of the store at this index.
     AskHash(u64),
     /// The answer to that, or a report that the sender's store is damaged.
@@ -233,6 +262,7 @@ const EXPELLED: u8 = 22;
 const ASK_HASH: u8 = 24;
 const HASH: u8 = 25;
 const VERDICT: u8 = 26;
+const CONDITION: u8 = 27;
 
 /// The other results of a checked command without puts, by their code from 1 on.
 const RESULTS: [Result<Effect, StoreError>; 10] = [
@@ -292,6 +322,7 @@ impl PeerMessage {
             PeerMessage::Progress(members) => encode_progress(members, out),
             PeerMessage::AskReport => out.put_u8(ASK_REPORT),
             PeerMessage::Report(report) => encode_report(report, out),
+            PeerMessage::Condition(condition) => encode_protobuf(CONDITION, condition, out),
             PeerMessage::Removed => out.put_u8(REMOVED),
             PeerMessage::Expelled => out.put_u8(EXPELLED),
             PeerMessage::Profile(profile) => encode_protobuf(PROFILE, profile, out),
@@ -362,6 +393,7 @@ impl PeerMessage {
             PROGRESS => decode_progress(&mut bytes),
             ASK_REPORT => PeerMessage::AskReport,
             REPORT => decode_report(&mut bytes)?,
+            CONDITION => PeerMessage::Condition(Message::decode(&mut bytes)?),
             REMOVED => PeerMessage::Removed,
             EXPELLED => PeerMessage::Expelled,
             PROFILE => decode_profile(&mut bytes)?,
@@ -537,6 +569,10 @@ mod tests {
             any::<bool>().prop_map(PeerMessage::Patient),
             Just(PeerMessage::AskReport),
             any_report(),
+            any::<(u64, Option<u64>)>().prop_map(|(data_bytes, slow_peer)| {
+                let condition = Condition { data_bytes, slow_peer, ..Condition::default() };
+                PeerMessage::Condition(Box::new(condition))
+            }),
             (any::<[u64; 3]>(), 0..=MAX_MEMBERS).prop_map(|([id, index, silent_ms], count)| {
                 let (id, match_index) = (NodeId(id), Index(index));
                 PeerMessage::Progress(vec![MemberProgress { id, match_index, silent_ms }; count])

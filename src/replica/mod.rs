@@ -86,11 +86,11 @@ pub use healing::{HealRequester, Integrity};
 pub use input::Input;
 pub use joining::{Bootstrap, Waiting};
 pub use log::{Persist, Rejection};
-pub use message::{PeerMessage, PeerMessageError, Proposal};
+pub use message::{Condition, PeerMessage, PeerMessageError, Proposal};
 pub use pace::Slowness;
 pub use policy::{MAX_MEMBERS, MembershipPolicy};
 pub use progress::MemberProgress;
-pub use report::{Bucket, Report, Traffic};
+pub use report::{Bucket, DiskUse, Report, Traffic};
 pub use seeds::Seeds;
 pub use snapshot_reader::FileRead;
 pub use snapshot_schedule::SnapshotPolicy;
@@ -387,6 +387,7 @@ impl<R> Replica<R> {
             Ok(PeerMessage::Patient(is_patient)) => self.raft.set_patient(from, is_patient),
             Ok(PeerMessage::AskReport) => self.report_asked(from),
             Ok(PeerMessage::Report(report)) => self.report_received(from, *report, now_ms),
+            Ok(PeerMessage::Condition(condition)) => self.condition_received(from, *condition),
             Ok(PeerMessage::Removed) => self.removal_received(from, false, now_ms),
             Ok(PeerMessage::Expelled) => self.removal_received(from, true, now_ms),
             Ok(PeerMessage::Profile(profile)) => drop(self.seating.profiles.insert(from, profile)),

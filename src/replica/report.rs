@@ -1,15 +1,15 @@
 //! Collects the state of every member, so that any one of them can show the whole cluster.
 //!
 //! ```text
-//!   client ──> member ── AskReport ──> each other member
-//!                     <── Report ────
+//!   client ──> member ── AskReport ───────────> each other member
+//!                     <── Condition, Report ──
 //! ```
 //!
 //! Nothing is sent unless a client asks.
 
 use std::collections::BTreeMap;
 
-use super::{Alarms, PeerMessage, Replica, Role};
+use super::{Alarms, Condition, PeerMessage, Replica, Role};
 use crate::types::{Format, Index, NodeId};
 
 /// The time for which a report counts as new. The others are asked at most once in this time.
@@ -56,13 +56,24 @@ pub struct Bucket {
     pub writes: u64,
 }
 
-/// The reports of the other members, and this member's traffic.
+/// The use of a server's disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DiskUse {
+    /// The size of the files of the log and the snapshots.
+    pub data_bytes: u64,
+    /// The size of their file system, or 0 if that reports none.
+    pub disk_bytes: u64,
+}
+
+/// The reports of the other members, and the driver's measurements of this one.
 #[derive(Debug, Default)]
 pub(super) struct Survey {
     ask_at_ms: u64,
     /// Each with the time of its arrival.
     reports: BTreeMap<NodeId, (Report, u64)>,
+    conditions: BTreeMap<NodeId, Condition>,
     traffic: Traffic,
+    pub(super) disk: DiskUse,
 }
 
 impl<R> Replica<R> {
@@ -77,6 +88,7 @@ impl<R> Replica<R> {
             self.survey.ask_at_ms = now_ms + FRESH_MS;
             let asked = self.reporters();
             self.survey.reports.retain(|id, _| asked.contains(id));
+            self.survey.conditions.retain(|id, _| asked.contains(id));
             asked.into_iter().for_each(|to| self.send(to, PeerMessage::AskReport));
         }
     }
@@ -98,7 +110,34 @@ impl<R> Replica<R> {
         (now_ms < at_ms + KEEP_MS).then(|| report.clone())
     }
 
+    /// Returns the condition that came with a member's last report. It is empty if none did.
+    #[must_use]
+    pub fn condition_of(&self, id: NodeId) -> Condition {
+        if id != self.id {
+            return self.survey.conditions.get(&id).copied().unwrap_or_default();
+        }
+        let (slowness, disk) = (self.slowness(), self.survey.disk);
+        Condition {
+            slow_disk_ms: slowness.disk_ms.unwrap_or(0),
+            slow_link_ms: slowness.link.map_or(0, |(took_ms, _)| took_ms),
+            slow_peer: slowness.link.map(|(_, peer)| peer.0),
+            is_corrupt: self.is_corrupt(),
+            data_bytes: disk.data_bytes,
+            disk_bytes: disk.disk_bytes,
+            free_disk_bytes: self.snapshots.free_bytes,
+        }
+    }
+
+    pub(super) fn condition_received(&mut self, from: NodeId, condition: Condition) {
+        if self.raft.configuration().contains(from) {
+            self.survey.conditions.insert(from, condition);
+        }
+    }
+
     pub(super) fn report_asked(&mut self, from: NodeId) {
+        if self.store.format() >= Format::CLAIMED {
+            self.send(from, PeerMessage::Condition(Box::new(self.condition_of(self.id))));
+        }
         self.send(from, PeerMessage::Report(Box::new(self.report())));
     }
 

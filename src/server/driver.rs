@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use futures_lite::future::{or, yield_now};
 
-use super::disk::{DataDir, free_bytes, may_retry};
+use super::disk::{DataDir, disk_use, free_bytes, may_retry};
 use super::executor::Common;
 use super::healing::Damage;
 use super::memory::Resident;
@@ -160,7 +160,7 @@ impl Driver {
     }
 
     /// Ends the process once one of its files is gone. Writes to a deleted file succeed, so the
-    /// server would acknowledge data that no restart finds. Also reports the free space.
+    /// server would acknowledge data that no restart finds. Also reports the use of the disk.
     pub(super) async fn guard_files(self: Rc<Self>) {
         loop {
             Timer::new(VERIFY_INTERVAL).await;
@@ -168,8 +168,9 @@ impl Driver {
                 fail_stop::disk_failed(&error);
             }
             let dir = self.disk.dir().to_owned();
-            let free = runtime::unblock(move || free_bytes(&dir)).await.unwrap_or(0);
-            self.service.borrow_mut().tell(Input::FreeSpace(free), self.now_ms());
+            let (free, used) = runtime::unblock(move || (free_bytes(&dir), disk_use(&dir))).await;
+            self.service.borrow_mut().tell(Input::FreeSpace(free.unwrap_or(0)), self.now_ms());
+            self.service.borrow_mut().tell(Input::DiskUse(used), self.now_ms());
         }
     }
 

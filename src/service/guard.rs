@@ -4,6 +4,7 @@
 //! meanwhile. So a linearizable read is checked as of its read index, and a stream ends with its
 //! permission. Each member checks a write again when it applies it (`store/auth`).
 
+use super::browse;
 use super::context::{Caller, Context, Halt, Handled};
 use super::error::Error;
 use super::methods::{Access, Request, Right};
@@ -97,6 +98,10 @@ fn check(request: &Request, right: Right, rights: Rights<'_>) -> Result<(), Auth
         Request::List(()) | Request::Leases(_) => rights.check(Use::Read, &[0], &[0]),
         Request::Range(range) | Request::RangeStream(range) => {
             rights.check(Use::Read, &range.key, &range.range_end)
+        }
+        Request::Browse(request) => {
+            let [key, range_end] = browse::bounds(request);
+            rights.check(Use::Read, &key, &range_end)
         }
         Request::Put(put) => rights.check_put(put),
         Request::DeleteRange(delete) => rights.check_delete(delete),

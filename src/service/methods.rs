@@ -11,8 +11,8 @@ use super::decoding::Nesting;
 use super::error::{Api, Error, Outcome};
 use super::response::{Encode, Prefix, RangePart, Several, Values, WatchPart};
 use super::{
-    admin, auth, backup, cluster, election, health, kv, lease, lock, maintenance, native, overview,
-    range, range_stream, reflection, watch,
+    admin, auth, backup, browse, cluster, election, health, kv, lease, lock, maintenance, native,
+    overview, range, range_stream, reflection, watch,
 };
 use crate::proto::grpc::health::v1::{HealthCheckRequest, HealthCheckResponse};
 use crate::proto::grpc::reflection::v1::{ServerReflectionRequest, ServerReflectionResponse};
@@ -265,6 +265,8 @@ methods! {
         => overview::overview, v1::OverviewRequest, v1::OverviewResponse;
     Leases:             Native Client Keys   Read  Unary  "/mokv.v1.Admin/Leases" ["mokv/leases"]
         => overview::leases, v1::LeasesRequest, v1::LeasesResponse;
+    Browse:             Native Client Keys   Read  Unary  "/mokv.v1.Admin/Browse" ["mokv/browse"]
+        => browse::browse, v1::BrowseRequest, v1::BrowseResponse;
     Leave:              Native Admin  Root   Write Unary  "/mokv.v1.Admin/Leave" []
         => admin::leave, v1::LeaveRequest, v1::LeaveResponse;
     Remove:             Native Admin  Root   Write Unary  "/mokv.v1.Admin/Remove" []

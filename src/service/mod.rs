@@ -9,7 +9,7 @@
 //!   pages       the checks of /health and the like
 //!   methods     one row for each method                        decoding
 //!   handlers    native, kv, range, range_stream, watch, lease, lock, election, queue, cluster,
-//!               maintenance, backup, etcd_backup, auth, admin, overview, health, reflection
+//!               maintenance, backup, etcd_backup, auth, admin, overview, browse, health, reflection
 //!   context     the waits of a handler, and streams            response, watchers, claims, token, jwt, password
 //!   budget, limits, error
 //! ```
@@ -20,6 +20,7 @@
 mod admin;
 mod auth;
 mod backup;
+mod browse;
 mod budget;
 mod call;
 mod call_id;

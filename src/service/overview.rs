@@ -2,8 +2,8 @@
 
 use super::context::{Context, Halt, Handled, Next, POLL_MS, Reply, Stream};
 use crate::proto::mokv::v1;
-use crate::replica::{MemberProgress, Report, ServerView};
-use crate::types::Lease;
+use crate::replica::{Condition, MemberProgress, Report, ServerView};
+use crate::types::{Lease, NodeId};
 
 /// The longest wait for the other members, beyond a round trip.
 const MAX_WAIT_MS: u64 = 500;
@@ -47,6 +47,7 @@ impl Stream<v1::OverviewRequest, v1::OverviewResponse> for Collecting {
             keys: contents.keys,
             leases: contents.leases,
             members: members.collect(),
+            size_bytes: contents.payload_bytes,
             recovering: status.contents.is_none(),
         }))
     }
@@ -56,6 +57,7 @@ impl Collecting {
     fn member(&self, server: ServerView, cx: &Context<'_>) -> v1::MemberOverview {
         let progress = self.progress.iter().flatten().find(|it| it.id == server.id);
         let seat = cx.replica.seats().into_iter().find(|seat| seat.node == server.id.0);
+        let report = cx.replica.report_of(server.id, cx.now_ms);
         v1::MemberOverview {
             node_id: server.id.to_string(),
             client_url: seat
@@ -67,14 +69,18 @@ impl Collecting {
                 match_index: it.match_index.0,
                 silent_ms: it.silent_ms,
             }),
-            report: cx.replica.report_of(server.id, cx.now_ms).map(member_report),
+            report: report.map(|it| member_report(it, cx.replica.condition_of(server.id))),
             name: server.name,
         }
     }
 }
 
-fn member_report(report: Report) -> v1::MemberReport {
-    let alarms = [("memory", report.alarms.memory), ("disk", report.alarms.disk)];
+fn member_report(report: Report, condition: Condition) -> v1::MemberReport {
+    let alarms = [
+        ("memory", report.alarms.memory),
+        ("disk", report.alarms.disk),
+        ("corrupt", condition.is_corrupt),
+    ];
     let buckets = report.traffic.buckets.iter();
     v1::MemberReport {
         version: report.version,
@@ -87,6 +93,12 @@ fn member_report(report: Report) -> v1::MemberReport {
         calls: buckets
             .map(|it| v1::CallBucket { max_us: it.max_us, reads: it.reads, writes: it.writes })
             .collect(),
+        slow_disk_ms: condition.slow_disk_ms,
+        slow_link_ms: condition.slow_link_ms,
+        slow_peer_id: condition.slow_peer.map(|id| NodeId(id).to_string()).unwrap_or_default(),
+        data_bytes: condition.data_bytes,
+        disk_bytes: condition.disk_bytes,
+        free_disk_bytes: condition.free_disk_bytes,
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod allocations;
 mod auth;
+mod browse;
 mod cost;
 mod leases;
 mod locks;

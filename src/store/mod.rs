@@ -40,6 +40,7 @@ mod order;
 mod query;
 mod queue;
 mod range;
+mod scan;
 #[cfg(test)]
 pub(crate) mod steps;
 mod table;
@@ -66,6 +67,7 @@ pub use found::{has_filters, is_by_key};
 pub use leased_keys::LeasedKeys;
 pub use query::Query;
 pub use range::Reading;
+pub use scan::Scan;
 pub use table::{Keyed, PREFETCH_KEYS, Table};
 pub use txn::{has_puts, is_read_only};
 pub use version::{Item, StateHash, Version, messages};

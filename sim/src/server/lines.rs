@@ -59,6 +59,7 @@ pub(super) fn message_line(message: &PeerMessage) -> String {
         | PeerMessage::Patient(_)
         | PeerMessage::AskReport
         | PeerMessage::Report(_)
+        | PeerMessage::Condition(_)
         | PeerMessage::AskHash(_)
         | PeerMessage::Hash(_)
         | PeerMessage::Verdict(_)

@@ -173,7 +173,7 @@ fn of_gateway(
         timeout: timeout.filter(|it| !it.is_zero()),
         requires_leader: head.headers.get("grpc-metadata-hasleader").is_some_and(|it| it == "true"),
         credential: credentials.read_http(&head.headers),
-        is_own_client: false,
+        is_own_client: head.headers.get("mokv-backup-format").is_some_and(|it| it == "mokv"),
     })
 }
 

@@ -16,6 +16,7 @@ use rustix::fs::{OFlags, statvfs};
 
 use super::StdDisk;
 use super::std_disk::classify_read;
+use crate::replica::DiskUse;
 use crate::runtime;
 use crate::storage::{BlockWrite, Disk, DiskOp, FileName};
 
@@ -266,6 +267,15 @@ impl DataDir {
 pub(crate) fn free_bytes(dir: &Path) -> Option<u64> {
     let disk = statvfs(dir).ok().filter(|disk| disk.f_blocks > 0)?;
     Some(disk.f_bavail.saturating_mul(disk.f_frsize))
+}
+
+/// Measures the files in `dir` and their filesystem. What cannot be read counts as 0.
+pub(crate) fn disk_use(dir: &Path) -> DiskUse {
+    let files = fs::read_dir(dir).into_iter().flatten().filter_map(|it| it.ok()?.metadata().ok());
+    DiskUse {
+        data_bytes: files.filter(fs::Metadata::is_file).map(|file| file.len()).sum(),
+        disk_bytes: statvfs(dir).map_or(0, |disk| disk.f_blocks.saturating_mul(disk.f_frsize)),
+    }
 }
 
 /// Writes zeros from the start of the file to `len_bytes`.

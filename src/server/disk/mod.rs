@@ -27,7 +27,7 @@
 mod data_dir;
 mod std_disk;
 
-pub(super) use data_dir::{DataDir, free_bytes, may_retry};
+pub(super) use data_dir::{DataDir, disk_use, free_bytes, may_retry};
 pub(super) use std_disk::StdDisk;
 
 #[cfg(test)]

@@ -101,6 +101,33 @@ fn a_token_ends_when_it_is_not_used_and_with_its_password_its_user_or_access_con
 }
 
 #[test]
+fn browsing_needs_the_right_to_read_all_keys_that_it_could_count() {
+    let (mut solo, alice) = guarded();
+    solo.root(grant(Type::Read, "motd", ""));
+    solo.root(grant(Type::Write, "w", "x"));
+    for (prefix, from, end, is_allowed) in [
+        ("k", "", "", true),
+        ("k", "a", "z", true),
+        ("", "k", "l", true),
+        ("m", "motd", "motd\0", true),
+        ("", "", "", false),
+        ("", "k", "", false),
+        ("", "k", "\0", false),
+        ("", "j", "l", false),
+        ("", "k", "l\0", false),
+        ("motd", "", "", false),
+        ("w", "", "", false),
+    ] {
+        let [prefix, from, end] = [prefix, from, end].map(Bytes::from);
+        let request =
+            crate::proto::mokv::v1::BrowseRequest { prefix, from, end, ..Default::default() };
+        let expected = if is_allowed { Ok(()) } else { refused(PermissionDenied) };
+        let result = solo.call_as(alice.clone(), Request::Browse(request.clone()));
+        assert_eq!(result, expected, "{request:?}");
+    }
+}
+
+#[test]
 fn a_token_with_any_change_is_refused() {
     let (mut solo, _) = guarded();
     let token = solo.call::<pb::AuthenticateResponse>(login("alice", "secret")).unwrap().token;

@@ -293,6 +293,17 @@ proptest! {
 }
 
 #[test]
+fn browsing_pauses_among_deleted_keys_and_in_the_past() {
+    let mut server = Metered::awkward();
+    for (revision, search) in [(0, ""), (150, ""), (200, "9"), (400, "missing")] {
+        let search = search.into();
+        let request =
+            crate::proto::mokv::v1::BrowseRequest { revision, search, ..Default::default() };
+        assert_eq!(server.call(Request::Browse(request)), Ok(()));
+    }
+}
+
+#[test]
 fn a_read_of_the_present_passes_deleted_keys_without_loading_them() {
     let mut server = Metered::awkward();
     let range = RangeRequest { key: "d".into(), range_end: "e".into(), ..Default::default() };

@@ -230,7 +230,8 @@ mod tests {
         let (mut prng, options) =
             (Prng::new(1), SerializeOptions::new().use_proto_field_name(true));
         let has_json = |method: &&Method| {
-            method.row().api == Api::Etcd || matches!(method, Method::Overview | Method::Leases)
+            method.row().api == Api::Etcd
+                || matches!(method, Method::Overview | Method::Leases | Method::Browse)
         };
         for method in Method::VARIANTS.iter().filter(has_json) {
             let descriptor = describe(*method).output();

@@ -1,0 +1,147 @@
+//! Tests of `Browse`. `auth.rs` has its rights, and `cost.rs` its work.
+
+use std::collections::BTreeMap;
+
+use super::*;
+use crate::prng::Prng;
+use crate::proto::mokv::v1::browse_request::Grouping;
+use crate::proto::mokv::v1::{BrowseRequest, BrowseResponse};
+use crate::store::StoreError;
+
+/// The number of keys and their size, by the name of their entry.
+type Sums = BTreeMap<Bytes, (u64, u64)>;
+
+impl Solo {
+    fn put_key(&mut self, key: &[u8], value: &'static str, lease: i64) -> i64 {
+        let (key, value) = (Bytes::copy_from_slice(key), value.into());
+        let put = Request::Put(pb::PutRequest { key, value, lease, ..Default::default() });
+        self.call::<pb::PutResponse>(put).unwrap().header.unwrap().revision
+    }
+
+    fn browse(&mut self, request: &BrowseRequest) -> Result<BrowseResponse, Error> {
+        self.call(Request::Browse(request.clone()))
+    }
+
+    /// Follows `next` to the end. Returns the sums and the number of calls.
+    fn browse_all(&mut self, mut request: BrowseRequest) -> (Sums, usize) {
+        let (mut sums, mut calls) = (Sums::new(), 0);
+        while calls == 0 || !request.from.is_empty() {
+            let response = self.browse(&request).unwrap();
+            assert!(request.limit == 0 || response.entries.len() <= request.limit as usize);
+            for entry in response.entries {
+                let sum = sums.entry(entry.name).or_default();
+                *sum = (sum.0 + entry.keys, sum.1 + entry.size_bytes);
+            }
+            (request.from, calls) = (response.next, calls + 1);
+        }
+        (sums, calls)
+    }
+}
+
+fn any_text(prng: &mut Prng, max_bytes: u64) -> Bytes {
+    let len = prng.next_u64() % (max_bytes + 1);
+    (0..len).map(|_| b"aAb/\0\xff"[prng.next_u64() as usize % 6]).collect()
+}
+
+fn expected(keys: &BTreeMap<Bytes, u64>, request: &BrowseRequest) -> Sums {
+    let (mut sums, search) = (Sums::new(), request.search.to_ascii_lowercase());
+    for (key, size_bytes) in keys.range(request.from.clone()..) {
+        let Some(rest) = key.strip_prefix(&request.prefix[..]) else { continue };
+        let is_inside = matches!(request.end[..], [] | [0]) || *key < request.end;
+        if is_inside
+            && (0..=rest.len()).any(|at| rest[at..].to_ascii_lowercase().starts_with(&search))
+        {
+            let first = rest.split_inclusive(|byte| *byte == b'/').next().unwrap_or_default();
+            let name = if request.grouping() == Grouping::Keys { rest } else { first };
+            let sum = sums.entry([&request.prefix, name].concat().into()).or_default();
+            *sum = (sum.0 + 1, sum.1 + size_bytes);
+        }
+    }
+    sums
+}
+
+#[test]
+fn folders_and_searches_match_a_model_now_and_in_the_past() {
+    let mut solo = ready(Limits { turn_keys: 3, ..Limits::default() });
+    let (prng, mut keys, mut past) = (&mut Prng::new(1), BTreeMap::new(), (0, BTreeMap::new()));
+    for round in 0..600 {
+        let (key, value) = (any_text(prng, 4), &"value"[round % 5..]);
+        if key.is_empty() {
+            continue;
+        } else if round % 4 == 3 {
+            keys.remove(&key);
+            let delete = Request::DeleteRange(pb::DeleteRangeRequest { key, ..Default::default() });
+            solo.call::<pb::DeleteRangeResponse>(delete).unwrap();
+        } else {
+            let revision = solo.put_key(&key, value, 0);
+            keys.insert(key.clone(), (key.len() + value.len()) as u64);
+            past = if round < 300 { (revision, keys.clone()) } else { past };
+        }
+    }
+    for round in 0..400u32 {
+        let (revision, keys) = if round % 2 == 0 { (0, &keys) } else { (past.0, &past.1) };
+        let request = BrowseRequest {
+            prefix: any_text(prng, 2),
+            from: any_text(prng, 1),
+            end: any_text(prng, u64::from(round % 3)),
+            search: any_text(prng, u64::from(round % 5 / 2)),
+            grouping: (round % 7 % 2) as i32,
+            limit: round % 11,
+            revision,
+            stale: false,
+        };
+        assert_eq!(solo.browse_all(request.clone()).0, expected(keys, &request), "{request:?}");
+    }
+}
+
+#[test]
+fn a_call_visits_and_returns_a_limited_number_of_keys() {
+    let mut solo = ready(Limits { turn_keys: 2, ..Limits::default() });
+    (0..1200).for_each(|key| _ = solo.put_key(format!("f/{key:04}").as_bytes(), "v", 0));
+    let folder = Sums::from([("f/".into(), (1200, 1200 * 7))]);
+    assert_eq!(solo.browse_all(BrowseRequest::default()), (folder, 3));
+    let inside = BrowseRequest { prefix: "f/".into(), limit: u32::MAX, ..Default::default() };
+    assert_eq!(solo.browse(&inside).unwrap().next, "f/0200");
+
+    (0..20).for_each(|byte| _ = solo.put_key(&[b'g' + byte; MAX_KEY_BYTES], "", 0));
+    let long = BrowseRequest { from: "g".into(), ..Default::default() };
+    assert_eq!(solo.browse(&long).unwrap().entries.len(), 8);
+}
+
+#[test]
+fn a_queue_has_its_length_and_its_oldest_key() {
+    let mut solo = ready(Limits::default());
+    for id in [0xb, 0xa, -0xc] {
+        let grant = Request::LeaseGrant(pb::LeaseGrantRequest { id, ttl: 600 });
+        solo.call::<pb::LeaseGrantResponse>(grant).unwrap();
+    }
+    let created = solo.put_key(b"jobs/lock/b", "first", 0xb);
+    for (key, lease) in
+        [("jobs/lock/a", 0xa), ("jobs/lock/-c", -0xc), ("other/a", 0xb), ("plain/0", 0)]
+    {
+        solo.put_key(key.as_bytes(), "later", lease);
+    }
+    solo.put_key(b"jobs/lock/b", "proclaimed", 0xb);
+    let queues = BrowseRequest { grouping: Grouping::Queues.into(), ..Default::default() };
+    let [queue] = &solo.browse(&queues).unwrap().entries[..] else { panic!("one queue") };
+    assert_eq!((&queue.name[..], &queue.value[..]), (&b"jobs/lock/"[..], &b"proclaimed"[..]));
+    assert_eq!((queue.keys, queue.lease, queue.create_revision), (3, 0xb, created as u64));
+}
+
+#[test]
+fn missing_revisions_and_malformed_requests_are_refused() {
+    let mut solo = ready(Limits::default());
+    solo.fill(3, 1);
+    let compact = Request::Compact(pb::CompactionRequest { revision: 3, physical: false });
+    solo.call::<pb::CompactionResponse>(compact).unwrap();
+    for (revision, error) in [(2, StoreError::Compacted), (9, StoreError::FutureRevision)] {
+        let request = BrowseRequest { revision, ..Default::default() };
+        assert_eq!(solo.browse(&request), Err(error.into()));
+    }
+    for request in [
+        BrowseRequest { search: vec![b'a'; 257].into(), ..Default::default() },
+        BrowseRequest { grouping: 3, ..Default::default() },
+    ] {
+        assert!(matches!(solo.browse(&request), Err(Error::MalformedMessage(_))));
+    }
+}
