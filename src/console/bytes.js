@@ -23,7 +23,9 @@ const decoder = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
 
 /** @param {Bytes} bytes */
 export function toArray(bytes) {
-  return new Uint8Array(bytes.length).map((_, at) => bytes.charCodeAt(at));
+  const array = new Uint8Array(bytes.length);
+  for (let at = 0; at < bytes.length; at++) array[at] = bytes.charCodeAt(at);
+  return array;
 }
 
 /**
@@ -88,6 +90,12 @@ export function keyPieces(key) {
 export const keyText = (key) => keyPieces(key).map((piece) => piece.text).join("");
 
 /**
+ * Escapes the invisible characters of a name or a message.
+ * @param {string} text
+ */
+export const visible = (text) => text.toWellFormed().replace(new RegExp(HIDDEN_IN_KEY, "gu"), (it) => keyText(utf8(it)));
+
+/**
  * Returns a value for display.
  * @param {Bytes} value
  * @param {Notation} notation
@@ -99,12 +107,12 @@ export function valuePieces(value, notation) {
 }
 
 /**
- * Returns whether a text area can hold the value as it is. It would drop carriage returns, for example.
+ * Returns whether a text area can show the value as it is. It would drop carriage returns, and obey bidirectional controls.
  * @param {Bytes} value
  */
 export function isText(value) {
   try {
-    return !/(?![\n\t])\p{Cc}/u.test(decoder.decode(toArray(value)));
+    return !/(?![\n\t])[\p{Cc}\p{Bidi_Control}]/u.test(decoder.decode(toArray(value)));
   } catch {
     return false;
   }

@@ -1,8 +1,10 @@
 // Shows the members and their traffic, and the state of the connection.
 
+import { showDisconnected, showFindings } from "./banner.js";
 import { byId, describe, emptyRow, fact, h, nameLabel, numberCell, show } from "./dom.js";
 import { count, duration, int, latency, rate, size } from "./format.js";
 import { call, Code, hasCode, repeat } from "./gateway.js";
+import { findings, spareVoters } from "./health.js";
 import { plot } from "./plot.js";
 import { percentile, total, Traffic } from "./traffic.js";
 
@@ -12,6 +14,8 @@ import { percentile, total, Traffic } from "./traffic.js";
 const INTERVAL_MS = 1_000;
 /** Keys may take this share of the memory limit. */
 const SCARCE = 7 / 8;
+/** The alert `MokvDiskFilling` begins at this share of a disk. */
+const FILLING = 4 / 5;
 /** @type {Record<string, string>} */
 const ROLE_TONES = { leader: "accent", follower: "good" };
 
@@ -36,6 +40,19 @@ function memory({ memory_bytes = "0", max_memory_bytes = "0" }) {
   ];
 }
 
+/**
+ * Shows the use of a member's file system, and the size of the member's files.
+ * @param {Report} report
+ */
+function disk({ data_bytes, disk_bytes, free_disk_bytes = "0" }) {
+  if (!data_bytes) return [h("span", { class: "muted" }, "–")];
+  const [all, free] = [Number(disk_bytes ?? 0), Number(free_disk_bytes)];
+  return [
+    all > 0 && h("progress", { value: all - free, max: all, class: all - free > all * FILLING && "warn", title: `The file system has ${size(all)}` }),
+    h("span", {}, all > 0 && `${size(free)} free, `, h("span", { class: "muted" }, `files ${size(Number(data_bytes))}`)),
+  ];
+}
+
 /** @type {(member: Member, overview: Overview, leader: Member | undefined) => Element} */
 function memberRow(member, overview, leader) {
   const { node_id, report, progress } = member;
@@ -45,25 +62,29 @@ function memberRow(member, overview, leader) {
   const lags = leader?.progress ? known.map((index) => int(leader.progress?.match_index) - index) : [];
   const lag = lags.length ? lags.reduce((a, b) => (a < b ? a : b)) : undefined;
   const role = report?.role ?? "unreachable";
-  const alarms = report?.alarms?.map((alarm) => h("span", { class: "tag bad" }, `${alarm} full`));
+  const alarms = [
+    ...(report?.alarms ?? []).map((alarm) => h("span", { class: "tag bad" }, nameLabel(alarm), alarm !== "corrupt" && " full")),
+    report?.slow_disk_ms && h("span", { class: "tag warn" }, "slow disk"),
+    report?.slow_link_ms && h("span", { class: "tag warn" }, "slow link"),
+  ];
   const silence = progress && `no message to the present leader for ${duration(Number(progress.silent_ms ?? 0) / 1000)}`;
   const own = report && [
-    numberCell(count(report.applied_index)),
     numberCell(rates ? rate(total(rates, "reads")) : "–"),
     numberCell(rates ? rate(total(rates, "writes")) : "–"),
     h("td", {}, ...memory(report)),
-    h("td", {}, ...(alarms ?? [h("span", { class: "muted" }, "none")])),
+    h("td", {}, ...disk(report)),
+    h("td", {}, ...(alarms.some(Boolean) ? alarms : [h("span", { class: "muted" }, "none")])),
     numberCell(duration(Number(report.uptime_ms ?? 0) / 1000)),
     numberCell(nameLabel(report.version), "muted"),
   ];
   return h(
     "tr",
     {},
-    h("td", { title: `ID ${node_id}` }, nameLabel(member.name), node_id === overview.node_id && h("span", { class: "tag" }, "this page")),
+    h("td", { title: `ID ${node_id}${report ? `, applied index ${count(report.applied_index)}` : ""}` }, nameLabel(member.name), node_id === overview.node_id && h("span", { class: "tag" }, "this page")),
     h("td", {}, h("span", { class: `state ${report ? (ROLE_TONES[role] ?? "warn") : "bad"}` }, role)),
     h("td", { class: "mono" }, consoleLink(member, nameLabel(member.client_url.replace(/^\w+:\/\//, "")))),
     numberCell(lag === undefined ? "–" : count(lag > 0n ? lag : 0n)),
-    ...(own ?? [h("td", { colspan: 3 }), h("td", { class: "muted", colspan: 4 }, silence)]),
+    ...(own ?? [h("td", { colspan: 2 }), h("td", { class: "muted", colspan: 5 }, silence)]),
   );
 }
 
@@ -87,19 +108,13 @@ function showPlots() {
   );
 }
 
-/** @type {(tone: string, label: Node | string, ...banner: (Node | string)[]) => void} */
-function showConnection(tone, label, ...banner) {
-  byId("connection", Element).className = `state ${tone}`;
-  show("connection", label);
-  show("banner", ...banner);
-}
-
 /** @param {Overview} overview */
 function showOverview(overview) {
   const members = (overview.members ?? []).toSorted((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
   const leader = members.find((member) => member.node_id === overview.leader_id);
   const own = members.find((member) => member.node_id === overview.node_id);
   const answering = members.filter((member) => member.report);
+  const spare = spareVoters(overview);
   /** @type {(label: string, value: string) => ReturnType<typeof fact>} */
   const stored = (label, value) => fact(label, overview.recovering ? "–" : value);
   latest = { ...overview, members };
@@ -108,10 +123,12 @@ function showOverview(overview) {
     "summary",
     leader ? fact("Leader", nameLabel(leader.name)) : fact("Leader", "none", "bad"),
     fact("Members up", `${answering.length} of ${members.length}`, answering.length < members.length ? "warn" : ""),
+    fact("Failures tolerated", count(Math.max(spare, 0)), spare > 0 ? "" : spare ? "bad" : "warn"),
     fact("Term", count(overview.term)),
     stored("Revision", count(overview.revision)),
     stored("Oldest revision", count(int(overview.compacted_revision) || 1n)),
     stored("Keys", count(overview.keys)),
+    stored("Size", size(Number(overview.size_bytes ?? 0))),
     stored("Leases", count(overview.leases)),
   );
   show("cluster-id", overview.cluster_id && h("span", { class: "mono" }, `cluster ${overview.cluster_id}`));
@@ -119,12 +136,7 @@ function showOverview(overview) {
   show("members", ...(rows.length ? rows : [emptyRow(11, "This server has not joined a cluster yet.")]));
   showPlots();
   byId("cluster", Element).classList.remove("stale");
-  const name = nameLabel(own?.name ?? "joining");
-  const alarms = [...new Set(answering.flatMap((member) => member.report?.alarms ?? []))].join(" and ");
-  if (!leader) showConnection("bad", name, "This member knows no leader. Reads and writes wait until a majority has elected one.");
-  else if (overview.recovering) showConnection("warn", name, "This member is recovering its data. Reads wait until it has caught up.");
-  else if (alarms) showConnection("warn", name, `New values are refused: ${alarms} full. Delete keys, or give the members more room.`);
-  else showConnection("good", name);
+  showFindings(nameLabel(own?.name ?? "joining"), findings(latest));
 }
 
 /** @param {unknown} error */
@@ -132,11 +144,11 @@ function showFailure(error) {
   byId("cluster", Element).classList.add("stale");
   if (hasCode(error, Code.DENIED)) {
     show("members", emptyRow(11, "This user may not see the members."));
-    return showConnection("good", location.host);
+    return showFindings(location.host, []);
   }
   const others = latest?.members?.filter((member) => member.node_id !== latest?.node_id) ?? [];
   const links = others.map((member) => consoleLink(member, nameLabel(member.name)));
-  showConnection("bad", "disconnected", `${describe(error)} The page keeps trying.`, links.length ? " Other members:" : "", ...links);
+  showDisconnected(`${describe(error)} The page keeps trying.`, links.length ? " Other members:" : "", ...links);
 }
 
 /** Follows the cluster while the page is open, so that the plots go on behind other views. */

@@ -1,28 +1,31 @@
 // Shows one key: its value, and its past revisions.
 
-import { indentJson, isText, keyText, toArray, valuePieces } from "./bytes.js";
-import { button, describe, fact, h, keyLabel, marked, numberCell, onAction, rowLink, setTabStops, show } from "./dom.js";
+import { keyText, toArray } from "./bytes.js";
+import { button, describe, fact, h, keyLabel, numberCell, onAction, rowLink, saveFile, setTabStops, show } from "./dom.js";
 import { edit } from "./editor.js";
 import { count, int, leaseId, size } from "./format.js";
 import { call, Code, hasCode } from "./gateway.js";
+import { isStale } from "./listing.js";
 import { address, here } from "./place.js";
+import { changesPart, objectPart, valuePart } from "./value.js";
 
-/** @import { Bytes, Notation } from "./bytes.js" */
+/** @import { Bytes } from "./bytes.js" */
 /** @import { KeyValue } from "./gateway.js" */
 
 /**
  * The key, the revision of the whole view, and that of the shown value. A revision of "0" is the newest.
- * @typedef {{ key: Bytes, revision: string, at: string }} Selection
+ * The value is compared with that at revision `versus`, unless this is "0".
+ * @typedef {{ key: Bytes, revision: string, at: string, versus: string }} Selection
  * @typedef {object} Detail
  * @property {Selection} selection
  * @property {{ kv: KeyValue, at: string }[]} history  Newest first, without values. `at` can be read.
  * @property {"created" | "compacted" | "more"} end  What comes after the history.
+ * @property {string} newestAt  A revision at which the first version of the history can be read.
  * @property {KeyValue | undefined} shown
+ * @property {KeyValue | undefined} [compared]
  * @property {string} [lastSeen]  A revision at which a deleted key existed.
  */
 
-/** The most bytes of a value on the screen. */
-const MAX_SHOWN_BYTES = 64 << 10;
 /** The revisions that are read at once. Each takes a call. */
 const HISTORY_STEP = 10;
 
@@ -37,7 +40,7 @@ let renderedFor = "";
 let reload = () => {};
 
 /** @type {(key: Bytes, revision: string, keys_only: boolean, signal: AbortSignal) => Promise<import("./gateway.js").RangeResponse>} */
-const readKey = (key, revision, keys_only, signal) => call("kv/range", { key: btoa(key), revision, keys_only }, signal);
+const readKey = (key, revision, keys_only, signal) => call("kv/range", { key: btoa(key), revision, keys_only, serializable: isStale() }, signal);
 
 /**
  * Walks back from a version: the previous one is the key just before its revision.
@@ -60,35 +63,20 @@ async function readHistory(key, newest, signal) {
   return { history, end: "created" };
 }
 
-/** @param {Bytes} value */
-function valuePart(value) {
-  const isPlain = isText(value);
-  const json = isPlain && value.length <= MAX_SHOWN_BYTES ? indentJson(value) : undefined;
-  const formats = [...(json ? ["JSON"] : []), isPlain ? "Text" : "Escaped", "Hex"];
-  const format = formats.find((it) => it === chosenFormat) ?? formats[0];
-  const notation = /** @type {Notation} */ (format === "JSON" ? "text" : format?.toLowerCase());
-  const bytes = format === "JSON" && json ? json : value.slice(0, MAX_SHOWN_BYTES);
-  return [
-    h(
-      "div",
-      { class: "part" },
-      h("h3", {}, "Value"),
-      ...formats.map((it) => button(it, `format ${it}`, { class: "quiet", "aria-pressed": String(it === format) })),
-      button("Download", "download", { class: "quiet" }),
-    ),
-    h("pre", { id: "value", tabindex: 0, role: "region", "aria-label": "Value" }, marked(valuePieces(bytes, notation))),
-    value.length > MAX_SHOWN_BYTES && h("p", { class: "remark" }, `These are the first ${size(MAX_SHOWN_BYTES)}. The editor and the download have all.`),
-  ];
-}
-
 /** @param {Detail} it */
-function historyPart({ history, end, shown }) {
+function historyPart({ history, end, shown, compared, newestAt }) {
+  /** @type {(kv: KeyValue, at: string) => Element} */
+  const compare = (kv, at) => {
+    const isPressed = kv.mod_revision === compared?.mod_revision;
+    return button("Compare", `versus ${isPressed ? "" : at === "0" ? newestAt : at}`, { class: "quiet", "aria-pressed": String(isPressed) });
+  };
   const rows = history.map(({ kv, at }) =>
     h(
       "tr",
       {},
       rowLink(kv.mod_revision, here({ at: at === "0" ? "" : at }), kv.mod_revision === shown?.mod_revision, `Revision ${count(kv.mod_revision)}`),
       numberCell(kv.version === "1" ? "created" : `version ${count(kv.version)}`, "muted"),
+      numberCell(kv.mod_revision !== shown?.mod_revision && compare(kv, at), "medium"),
     ),
   );
   return [
@@ -103,11 +91,11 @@ const titleBar = (key, ...buttons) => h("div", { class: "bar" }, h("h2", { class
 
 function render() {
   if (!detail) return;
-  const { selection, history, shown, lastSeen } = detail;
-  const mayEdit = selection.revision === "0";
+  const { selection, history, shown, compared, lastSeen } = detail;
+  const mayEdit = selection.revision === "0" && !isStale();
   if (!shown) {
     const past = lastSeen && h("a", { href: here({ revision: lastSeen, at: "" }) }, `Show it at revision ${count(lastSeen)}`);
-    const text = mayEdit ? "This key does not exist. " : "This key did not exist at this revision. ";
+    const text = selection.revision === "0" ? "This key does not exist. " : "This key did not exist at this revision. ";
     return show("key-detail", titleBar(selection.key, mayEdit && button("Create", "create")), h("p", { class: "empty" }, text, past));
   }
   const value = atob(shown.value ?? "");
@@ -117,13 +105,15 @@ function render() {
     fact("Revision", count(shown.mod_revision)),
     fact("Created", count(shown.create_revision)),
     fact("Version", count(shown.version)),
-    fact("Size", size(value.length)),
+    fact("Value", size(value.length)),
     fact("Lease", lease || "none"),
   ];
+  const content = compared && compared.mod_revision !== shown.mod_revision ? changesPart(compared, shown) : valuePart(value, chosenFormat);
+  const absent = selection.versus !== "0" && !compared && h("p", { class: "remark" }, `The key did not exist at revision ${count(selection.versus)}.`);
   show(
     "key-detail",
-    titleBar(selection.key, mayEdit && button(isNewest ? "Edit" : "Restore", "edit"), mayEdit && isNewest && button("Delete", "delete")),
-    h("div", { class: "scroll" }, h("dl", { class: "facts" }, ...facts), h("div", {}, ...valuePart(value)), h("div", {}, ...historyPart(detail))),
+    titleBar(selection.key, isStale() && h("span", { class: "tag warn" }, "stale"), mayEdit && button(isNewest ? "Edit" : "Restore", "edit"), mayEdit && isNewest && button("Delete", "delete")),
+    h("div", { class: "scroll" }, h("dl", { class: "facts" }, ...facts), h("div", {}, objectPart(value), ...content, absent), h("div", {}, ...historyPart(detail))),
   );
   setTabStops(document);
 }
@@ -134,21 +124,24 @@ function render() {
  * @param {AbortSignal} signal
  */
 export async function showDetail(selection, signal) {
-  const { key, revision, at } = selection;
+  const { key, revision, at, versus } = selection;
   reload = () => void showDetail(selection, signal).catch(() => {});
   if (detail?.selection.key !== key) [detail, depth] = [undefined, HISTORY_STEP];
   if (!key) return void show("key-detail", h("p", { class: "empty" }, "Select a key to see its value and history."));
   try {
     const { header, kvs: [newest] = [] } = await readKey(key, revision, true, signal);
     const lastSeen = detail?.history[0]?.kv.mod_revision ?? detail?.lastSeen;
+    const newestAt = revision !== "0" ? revision : header.revision;
     /** @type {Detail} */
-    const next = { selection, history: [], end: "created", shown: undefined, lastSeen };
+    const next = { selection, history: [], end: "created", newestAt, shown: undefined, lastSeen };
     if (newest) {
       Object.assign(next, await readHistory(key, newest, signal));
       const wanted = next.history.find((it) => it.at === at)?.kv.mod_revision;
-      const valueAt = at !== "0" ? at : revision !== "0" ? revision : header.revision;
+      const valueAt = at !== "0" ? at : newestAt;
       const isKnown = wanted && wanted === detail?.shown?.mod_revision;
       next.shown = isKnown ? detail?.shown : (await readKey(key, valueAt, false, signal)).kvs?.[0];
+      const known = versus === detail?.selection.versus ? detail.compared : undefined;
+      if (versus !== "0") next.compared = known ?? (await readKey(key, versus, false, signal)).kvs?.[0];
     }
     signal.throwIfAborted();
     const isSame = JSON.stringify([detail?.selection, detail?.history, detail?.end]) === JSON.stringify([selection, next.history, next.end]);
@@ -159,21 +152,12 @@ export async function showDetail(selection, signal) {
   } catch (error) {
     if (signal.aborted) return undefined;
     detail = undefined;
-    const present = at !== "0" && h("a", { href: here({ at: "" }) }, "Show the newest value");
+    const present = (at !== "0" || versus !== "0") && h("a", { href: here({ at: "", versus: "" }) }, "Show the newest value");
     show("key-detail", titleBar(key), h("p", { class: "empty" }, `${describe(error)} `, present));
     // The caller tries again.
     if (!hasCode(error, Code.DENIED, Code.OUT_OF_RANGE)) throw error;
     return undefined;
   }
-}
-
-/** @type {(key: Bytes, value: Bytes) => void} */
-function download(key, value) {
-  const link = document.createElement("a");
-  link.href = URL.createObjectURL(new Blob([toArray(value)], { type: "application/octet-stream" }));
-  link.download = `${key.replace(/[^\w-]+/g, "_").slice(-64)}.bin`;
-  link.click();
-  URL.revokeObjectURL(link.href);
 }
 
 onAction("key-detail", (action) => {
@@ -183,7 +167,9 @@ onAction("key-detail", (action) => {
   if (action === "create" || action === "edit" || action === "delete") {
     edit({ action, keyText: keyText(selection.key), value, base: history[0]?.kv });
   } else if (action === "download") {
-    download(selection.key, value);
+    saveFile(`${selection.key.replace(/[^\w-]+/g, "_").slice(-64)}.bin`, [toArray(value)]);
+  } else if (action.startsWith("versus")) {
+    location.hash = here({ versus: action.split(" ")[1] });
   } else if (action === "older") {
     depth += HISTORY_STEP;
     reload();

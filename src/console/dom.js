@@ -1,6 +1,6 @@
 // Builds and updates the page. Strings only ever become text nodes.
 
-import { keyPieces } from "./bytes.js";
+import { keyPieces, utf8, visible } from "./bytes.js";
 
 /** @import { Bytes, Piece } from "./bytes.js" */
 /** @typedef {Node | string | false | undefined} Child */
@@ -92,21 +92,30 @@ export function onAction(id, handle) {
   });
 }
 
-/** @param {Piece[]} pieces */
-export function marked(pieces) {
+/**
+ * @param {Piece[]} pieces
+ * @param {string} found  The text to highlight, whatever the case of ASCII letters.
+ */
+export function marked(pieces, found = "") {
+  const lower = (/** @type {string} */ text) => text.replace(/[A-Z]/g, (letter) => letter.toLowerCase());
   const nodes = document.createDocumentFragment();
-  for (const { text, isEscape } of pieces) nodes.append(isEscape ? h("span", { class: "escape" }, text) : text);
+  for (const { text, isEscape } of pieces) {
+    const at = found ? lower(text).lastIndexOf(lower(found)) : -1;
+    if (isEscape) nodes.append(h("span", { class: "escape" }, text));
+    else if (at < 0) nodes.append(text);
+    else nodes.append(text.slice(0, at), h("mark", {}, text.slice(at, at + found.length)), text.slice(at + found.length));
+  }
   return nodes;
 }
 
-/** @param {Bytes} key */
-export const keyLabel = (key) => h("span", { class: "bytes" }, marked(keyPieces(key)));
+/** @type {(key: Bytes, found?: string) => Element} */
+export const keyLabel = (key, found) => h("span", { class: "bytes" }, marked(keyPieces(key), found));
 
 /**
  * Shows a name that a member or a user has chosen.
  * @param {string} name
  */
-export const nameLabel = (name) => h("bdi", {}, name.replace(/\p{C}/gu, "\ufffd"));
+export const nameLabel = (name) => h("bdi", {}, marked(keyPieces(utf8(name.toWellFormed()))));
 
 /** @type {(term: string, value: Child, tone?: string) => Element} */
 export const fact = (term, value, tone) => h("div", {}, h("dt", {}, term), h("dd", { class: tone }, value));
@@ -137,8 +146,20 @@ export function setTabStops(root) {
   }
 }
 
+/**
+ * Hands a file to the browser's downloads.
+ * @type {(name: string, parts: BlobPart[]) => void}
+ */
+export function saveFile(name, parts) {
+  const link = document.createElement("a");
+  link.href = URL.createObjectURL(new Blob(parts, { type: "application/octet-stream" }));
+  link.download = name;
+  link.click();
+  URL.revokeObjectURL(link.href);
+}
+
 /** @param {unknown} error */
 export function describe(error) {
-  const text = (error instanceof Error ? error.message : String(error)).replace(/^etcdserver: (mvcc: )?/, "");
+  const text = visible(error instanceof Error ? error.message : String(error)).replace(/^etcdserver: (mvcc: )?/, "");
   return `${text.charAt(0).toUpperCase()}${text.slice(1)}.`;
 }

@@ -1,19 +1,18 @@
 // Creates, changes and deletes a key. Each write is a transaction that compares the revision that
 // the user has seen, so it never overwrites a change unnoticed.
 
-import { isText, keyText, read, valuePieces, write } from "./bytes.js";
+import { isText, keyText, read, valuePieces, visible, write } from "./bytes.js";
 import { byId, describe, h, marked, show } from "./dom.js";
 import { count, leaseId, size } from "./format.js";
 import { call, Code, hasCode } from "./gateway.js";
 import { here, place } from "./place.js";
+import { MAX_SHOWN_BYTES } from "./value.js";
 
 /** @import { Bytes, Notation } from "./bytes.js" */
 /** @import { KeyValue } from "./gateway.js" */
 /** @typedef {"create" | "edit" | "delete"} Action */
 
 const TITLES = { create: "New key", edit: "Edit key", delete: "Delete key" };
-/** The most bytes of a conflicting value on the screen. */
-const MAX_SHOWN_BYTES = 64 << 10;
 
 const dialog = byId("editor", HTMLDialogElement);
 const form = byId("editor-form", HTMLFormElement);
@@ -55,7 +54,7 @@ export function edit({ action, keyText, value = "", base }) {
   show("editor-title", TITLES[action]);
   show("editor-error");
   show("editor-theirs");
-  keyInput.value = keyText;
+  keyInput.value = visible(keyText);
   keyInput.readOnly = action !== "create";
   byId("editor-fields", HTMLElement).hidden = action === "delete";
   saveButton.classList.toggle("bad", action === "delete");
@@ -102,7 +101,7 @@ async function save() {
   // The key may be as wanted already, through an earlier attempt whose response was lost.
   if (!succeeded && (isDelete ? theirs : !theirs || (theirs.value ?? "") !== value)) return showConflict(theirs);
   dialog.close();
-  if (place().view === "keys") location.hash = here({ key: keyText(atob(key)), at: "", revision: "" });
+  if (place().view === "keys") location.hash = here({ key: keyText(atob(key)), at: "", versus: "", revision: "" });
 }
 
 form.addEventListener("submit", async (event) => {

@@ -11,6 +11,9 @@ export const int = (value) => BigInt(value ?? 0);
 /** @param {Int64 | bigint | number} value */
 export const count = (value) => exact.format(int(value));
 
+/** @type {(value: Int64 | bigint | number, noun: string) => string} */
+export const counted = (value, noun) => `${count(value)} ${noun}${int(value) === 1n ? "" : "s"}`;
+
 /**
  * Returns the id of a lease as `mokv lease` and etcdctl print it.
  * @param {Int64} id

@@ -11,27 +11,38 @@ import { toFields } from "./ranges.js";
  * @typedef {{ header: { revision: string }, kvs?: KeyValue[], count?: Int64, more?: boolean }} RangeResponse
  * @typedef {{ max_us: string, reads?: Int64, writes?: Int64 }} Bucket
  * @typedef {{ version: string, role: string, alarms?: string[], applied_index?: Int64, memory_bytes?: Int64,
- *   max_memory_bytes?: Int64, uptime_ms?: Int64, calls?: Bucket[] }} Report
+ *   max_memory_bytes?: Int64, uptime_ms?: Int64, calls?: Bucket[], slow_disk_ms?: Int64, slow_link_ms?: Int64,
+ *   slow_peer_id?: string, data_bytes?: Int64, disk_bytes?: Int64, free_disk_bytes?: Int64 }} Report
  * @typedef {{ node_id: string, name: string, client_url: string, is_voter?: boolean, report?: Report,
  *   progress?: { match_index?: Int64, silent_ms?: Int64 } }} Member
  * @typedef {{ cluster_id?: string, node_id: string, leader_id?: string, term?: Int64, revision?: Int64,
- *   compacted_revision?: Int64, keys?: Int64, leases?: Int64, members?: Member[], recovering?: boolean }} Overview
+ *   compacted_revision?: Int64, keys?: Int64, leases?: Int64, members?: Member[], recovering?: boolean,
+ *   size_bytes?: Int64 }} Overview
+ * @typedef {{ name: string, is_folder?: boolean, keys: string, size_bytes: string, create_revision?: Int64,
+ *   mod_revision?: Int64, lease?: Int64, value?: string }} Entry
+ * @typedef {{ permType?: string, key?: string, range_end?: string }} Permission
  * @typedef {{ id: string, granted_ttl?: Int64, left_ms?: Int64, keys?: number }} Lease
  * @typedef {{ TTL?: Int64, grantedTTL?: Int64, keys?: string[] }} TimeToLive
  * @typedef {{
  *   "auth/authenticate": { token: string },
- *   "auth/role/get": { perm?: { permType?: string, key?: string, range_end?: string }[] },
+ *   "auth/role/get": { perm?: Permission[] },
+ *   "auth/role/list": { roles?: string[] },
+ *   "auth/status": { enabled?: boolean },
  *   "auth/user/get": { roles?: string[] },
+ *   "auth/user/list": { users?: string[] },
  *   "kv/range": RangeResponse,
  *   "kv/txn": { succeeded?: boolean, responses?: { response_range?: RangeResponse }[] },
+ *   "lease/revoke": {},
  *   "lease/timetolive": TimeToLive,
+ *   "maintenance/snapshot": { header?: { revision: string }, remaining_bytes?: Int64, blob?: string },
+ *   "mokv/browse": { entries?: Entry[], next?: string, revision?: Int64 },
  *   "mokv/leases": { leases?: Lease[], next?: Int64, count?: Int64 },
  *   "mokv/overview": Overview,
  * }} Responses
  */
 
 /** The gRPC codes that the console tells apart. */
-export const Code = { UNKNOWN: 2, DEADLINE: 4, DENIED: 7, PRECONDITION: 9, OUT_OF_RANGE: 11, UNAVAILABLE: 14, NO_LOGIN: 16 };
+export const Code = { UNKNOWN: 2, DEADLINE: 4, NOT_FOUND: 5, DENIED: 7, PRECONDITION: 9, OUT_OF_RANGE: 11, UNAVAILABLE: 14, NO_LOGIN: 16 };
 
 /** The time for a response. A member waits 5 s for a leader. */
 const TIMEOUT_MS = 20_000;
@@ -111,6 +122,34 @@ export async function call(path, request, signal) {
 }
 
 /**
+ * Yields the messages of a stream whose request is empty. It holds one line at a time.
+ * @template {keyof Responses} P
+ * @param {P} path
+ * @param {object} headers
+ * @param {AbortSignal} signal
+ * @returns {AsyncGenerator<Responses[P]>}
+ */
+export async function* stream(path, headers, signal) {
+  try {
+    const response = await post(path, "", credentials.token, signal, headers);
+    const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();
+    for (let [rest, isDone] = ["", false]; reader && !isDone; ) {
+      const { done, value = "\n" } = await reader.read();
+      const lines = value.split("\n");
+      lines[0] = rest + lines[0];
+      [rest, isDone] = [lines.pop() ?? "", done];
+      for (const message of lines.filter(Boolean).map((line) => JSON.parse(line))) {
+        const { code = Code.UNKNOWN, message: text = `HTTP ${response.status}` } = message.error ?? message;
+        if (!message.result) throw new CallError(code, text);
+        yield message.result;
+      }
+    }
+  } catch (error) {
+    throw error instanceof CallError ? error : new CallError(Code.UNAVAILABLE, "the connection to the member failed");
+  }
+}
+
+/**
  * Waits until a key may have changed after a revision. The watch ends at its first event, so a busy
  * store cannot flood the page. It also ends when the page is hidden: a browser has few connections.
  * @param {KeyRange[]} ranges
@@ -141,6 +180,9 @@ export async function changed(ranges, revision, signal) {
   }
 }
 
+/** @param {number} ms */
+export const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
+
 /**
  * Runs `step` until `signal` aborts, at most once in each interval, and only while the page is visible.
  * @param {number} intervalMs
@@ -149,8 +191,6 @@ export async function changed(ranges, revision, signal) {
  * @param {(error: unknown) => void} fail
  */
 export async function repeat(intervalMs, signal, step, fail) {
-  /** @param {number} ms */
-  const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
   while (!signal.aborted) {
     const interval = sleep(intervalMs);
     try {

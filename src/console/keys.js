@@ -1,117 +1,114 @@
-// Lists the keys with a prefix, a page at a time, and follows their changes.
+// Lists the keys with a prefix as folders, or those that a search finds, and follows their changes.
 
-import { keyText, read } from "./bytes.js";
+import { keyText, read, visible } from "./bytes.js";
 import { showDetail } from "./detail.js";
 import { byId, describe, emptyRow, h, keyLabel, numberCell, rowLink, setTabStops, show } from "./dom.js";
 import { edit } from "./editor.js";
-import { count, int, leaseId } from "./format.js";
-import { call, changed, Code, hasCode, repeat } from "./gateway.js";
+import { count, counted, int, leaseId, size } from "./format.js";
+import { call } from "./gateway.js";
+import { follow, isStale, MAX_RANGES, readListing, showStaleness } from "./listing.js";
 import { address, here, Pager, place } from "./place.js";
-import { below, clip, END, only, toFields } from "./ranges.js";
-import { readableRanges } from "./session.js";
+import { below, clip, only, toFields } from "./ranges.js";
 
 /** @import { Bytes } from "./bytes.js" */
-/** @import { KeyValue } from "./gateway.js" */
-/** @import { Settings } from "./place.js" */
+/** @import { Entry } from "./gateway.js" */
+/** @import { Listing, Query } from "./listing.js" */
 /** @import { KeyRange } from "./ranges.js" */
 
-const PAGE_KEYS = 50;
-/** The most ranges of a user's roles that one list covers. Each takes a call. */
-const MAX_RANGES = 100;
-/** The least time between two reads of a page whose keys keep changing. */
-const INTERVAL_MS = 500;
 /** The pause in typing after which the search begins. */
 const TYPING_MS = 150;
+/** The server's limit. */
+const MAX_SEARCH_BYTES = 256;
 
-const prefixInput = byId("prefix", HTMLInputElement);
-const revisionInput = byId("revision", HTMLInputElement);
+const inputs = { prefix: byId("prefix", HTMLInputElement), search: byId("find", HTMLInputElement), revision: byId("revision", HTMLInputElement) };
+const newKey = byId("new-key", HTMLButtonElement);
 const rows = byId("key-rows", Element);
 const pager = new Pager("key-pager");
 
-/** The settings of the list on the screen. */
+/** The query of the list on the screen. */
 let listed = "";
 /** @type {ReturnType<typeof setTimeout> | undefined} */
 let typing;
 
-/**
- * Reads the keys of a page without their values, and counts those before and after it.
- * @type {(ranges: KeyRange[], from: Bytes, revision: string, signal: AbortSignal) => Promise<{
- *   kvs: KeyValue[], before: bigint, rest: bigint, readAt: bigint | undefined }>}
- */
-async function readPage(ranges, from, revision, signal) {
-  const page = { kvs: /** @type {KeyValue[]} */ ([]), before: 0n, rest: 0n, readAt: /** @type {bigint | undefined} */ (undefined) };
-  /** @type {(range: KeyRange, limit: number) => Promise<bigint>} */
-  const readRange = async (range, limit) => {
-    const request = { ...toFields(range), revision, limit, keys_only: true, count_only: limit === 0 };
-    const response = await call("kv/range", request, signal);
-    page.kvs.push(...(response.kvs ?? []));
-    page.readAt ??= int(response.header.revision);
-    return int(response.count);
-  };
-  for (const range of clip(ranges, { start: "", end: from })) page.before += await readRange(range, 0);
-  for (const range of clip(ranges, { start: from, end: END })) {
-    page.rest += await readRange(range, PAGE_KEYS + 1 - page.kvs.length);
-  }
-  return page;
-}
+/** @type {(prefix: Bytes) => Bytes} */
+const folderOf = (prefix) => prefix.slice(0, prefix.lastIndexOf("/") + 1);
+/** @type {(folder: Bytes) => string} */
+const folderAddress = (folder) => here({ prefix: keyText(folder), search: "", from: "" });
 
-/** @type {(kv: KeyValue, selected: Bytes) => Element} */
-function keyRow(kv, selected) {
-  const key = atob(kv.key);
+/** @type {(entry: Entry, query: Query, selected: Bytes) => Element} */
+function entryRow(entry, { prefix, search }, selected) {
+  const name = atob(entry.name);
+  const label = keyLabel(name.slice(folderOf(prefix).length) || name, keyText(search));
+  const href = entry.is_folder ? folderAddress(name) : here({ key: keyText(name), at: "", versus: "" });
   return h(
     "tr",
-    {},
-    rowLink(kv.key, here({ key: keyText(key), at: "" }), key === selected, keyLabel(key)),
-    h("td", {}, kv.lease && h("span", { class: "tag", title: leaseId(kv.lease) }, "leased")),
-    numberCell(count(kv.version), "muted"),
-    numberCell(count(kv.mod_revision), "muted"),
+    { class: entry.is_folder ? "folder" : "key" },
+    rowLink(entry.name, href, !entry.is_folder && name === selected, label),
+    numberCell(entry.is_folder ? count(entry.keys) : entry.lease && h("span", { class: "tag", title: leaseId(entry.lease) }, "leased")),
+    numberCell(size(Number(entry.size_bytes)), entry.is_folder ? "" : "muted"),
+    numberCell(!entry.is_folder && count(entry.mod_revision), "muted wide"),
   );
 }
 
+/** @param {Bytes} prefix */
+function showPath(prefix) {
+  const parts = folderOf(prefix).match(/[^/]*\//g) ?? [];
+  const links = parts.map((part, at) => h("a", { href: folderAddress(parts.slice(0, at + 1).join("")) }, keyLabel(part)));
+  show("path", h("a", { href: folderAddress("") }, "All keys"), ...links);
+}
+
 /** @param {string} text */
-function readRevision(text) {
+function readRevision(text = "") {
   const digits = text.replace(/[,\s]/g, "");
   if (!/^\d*$/.test(digits) || int(digits) >= 2n ** 63n) throw new SyntaxError("a revision is a whole number below 2^63");
   return String(int(digits));
 }
 
 /**
- * Shows a page of the keys that the user may read. Returns their ranges, and the store's revision.
- * @param {Settings} settings
- * @param {boolean} isRetry
- * @param {AbortSignal} signal
- * @returns {Promise<{ ranges: KeyRange[], readAt: bigint | undefined }>}
+ * Returns the text below the list. The store counts a range without visiting its keys.
+ * @type {(query: Query, listing: Listing, signal: AbortSignal) => Promise<string>}
  */
-async function showList(settings, isRetry, signal) {
-  const { prefix = "", from = "", key = "", revision = "" } = settings;
-  const [bounds, at] = [below(read(prefix, "escaped")), readRevision(revision)];
-  const readable = clip(await readableRanges(isRetry, signal), bounds);
-  const ranges = readable.slice(0, MAX_RANGES);
-  let page;
-  try {
-    page = await readPage(ranges, read(from, "escaped"), at, signal);
-  } catch (error) {
-    if (hasCode(error, Code.DENIED) && !isRetry) return showList(settings, true, signal);
-    throw error;
-  }
-  const [kvs, next] = [page.kvs.slice(0, PAGE_KEYS), page.kvs[PAGE_KEYS]];
-  const isLimited = ranges[0]?.start !== bounds.start || ranges[0]?.end !== bounds.end;
-  const nothing = from ? "There are no further keys." : prefix ? "No key has this prefix." : "There are no keys.";
-  const selected = read(key, "escaped");
-  show(rows, ...(kvs.length ? kvs.map((kv) => keyRow(kv, selected)) : [emptyRow(4, ranges.length ? nothing : "This user may not read these keys.")]));
-  setTabStops(document);
-  const span = kvs.length ? `${count(page.before + 1n)}–${count(page.before + int(kvs.length))} of ` : "";
-  const all = page.before + page.rest;
-  pager.show(`${span}${count(all)} ${all === 1n ? "key" : "keys"}${isLimited ? " that you may read" : ""}`, next ? keyText(atob(next.key)) : "");
+async function summarize({ prefix, from, search, revision }, { entries, next, ranges }, signal) {
+  /** @param {KeyRange[]} parts */
+  const countKeys = async (parts) => {
+    const counts = parts.map((it) => call("kv/range", { ...toFields(it), revision, count_only: true, serializable: isStale() }, signal));
+    return (await Promise.all(counts)).reduce((sum, it) => sum + int(it.count), 0n);
+  };
+  const [all, before] = await Promise.all([countKeys(ranges), countKeys(search ? [] : clip(ranges, { start: "", end: from }))]);
+  const isLimited = ranges[0]?.start !== below(prefix).start || ranges[0]?.end !== below(prefix).end;
+  const total = `${counted(all, "key")}${isLimited ? " that you may read" : ""}`;
+  if (search) return `${count(entries.length)} found${next || from ? " on this page" : ""}, among ${total}`;
+  const shown = entries.reduce((sum, it) => sum + int(it.keys), 0n);
+  return shown && (next || from) ? `${count(before + 1n)}–${count(before + shown)} of ${total}` : total;
+}
+
+/** @type {(query: Query, selected: Bytes, signal: AbortSignal) => Promise<Listing>} */
+async function showList(query, selected, signal) {
+  const { prefix, from, search, revision } = query;
+  const wanted = JSON.stringify([query, isStale()]);
+  rows.classList.toggle("busy", listed !== wanted);
+  const listing = await readListing(query, signal);
+  const { entries, ranges } = listing;
+  pager.show(await summarize(query, listing, signal), keyText(listing.next));
+  const absent = search ? "No name has this text." : prefix ? "No key has this prefix." : "There are no keys.";
+  const nothing = !ranges.length ? "This user may not read these keys." : from ? "There are no further keys." : absent;
+  const hadFocus = rows.contains(document.activeElement);
+  show(rows, ...(entries.length ? entries.map((it) => entryRow(it, query, selected)) : [emptyRow(4, nothing)]));
+  showPath(prefix);
+  showStaleness("keys-stale", listing.readAt);
   show(
     "keys-note",
-    readable.length > ranges.length && `Only the first ${MAX_RANGES} ranges of your roles are listed. Type a longer prefix. `,
-    at !== "0" && h("span", {}, `These are the keys at revision ${count(at)}. `, h("a", { href: here({ revision: "", at: "" }) }, "Show the present")),
+    listing.isCut && `Only the first ${MAX_RANGES} ranges of your roles are listed. Type a longer prefix. `,
+    revision !== "0" && h("span", {}, `These are the keys at revision ${count(revision)}. `, h("a", { href: here({ revision: "", at: "" }) }, "Show the present")),
   );
-  const settled = JSON.stringify([prefix, from, revision]);
-  if (listed !== settled) rows.closest(".scroll")?.scrollTo(0, 0);
-  listed = settled;
-  return { ranges, readAt: page.readAt };
+  if (listed !== wanted) {
+    rows.closest(".scroll")?.scrollTo(0, 0);
+    if (hadFocus) rows.querySelector("a")?.focus();
+  }
+  listed = wanted;
+  rows.classList.remove("busy");
+  setTabStops(document);
+  return listing;
 }
 
 /** @param {unknown} error */
@@ -126,45 +123,50 @@ function showFailure(error) {
  */
 export function showKeys(signal) {
   const { settings } = place();
-  if (typing === undefined) [prefixInput.value, revisionInput.value] = [settings.prefix ?? "", settings.revision ?? ""];
+  if (typing === undefined) for (const [name, input] of Object.entries(inputs)) input.value = visible(settings[name] ?? "");
+  newKey.hidden = isStale();
+  showStaleness("keys-stale");
   const step = async () => {
-    const [key, revision] = [read(settings.key ?? "", "escaped"), readRevision(settings.revision ?? "")];
+    const [prefix = "", from = "", search = "", key = ""] = ["prefix", "from", "search", "key"].map((name) => read(settings[name] ?? "", "escaped"));
+    if (search.length > MAX_SEARCH_BYTES) throw new SyntaxError(`a search has at most ${MAX_SEARCH_BYTES} bytes`);
+    const revision = readRevision(settings.revision);
     const [{ ranges, readAt }, detailAt] = await Promise.all([
-      showList(settings, false, signal),
-      showDetail({ key, revision, at: readRevision(settings.at ?? "") }, signal),
+      showList({ prefix, from, search, grouping: search ? "KEYS" : "FOLDERS", revision }, key, signal),
+      showDetail({ key, revision, at: readRevision(settings.at), versus: readRevision(settings.versus) }, signal),
     ]);
     show("keys-error");
     rows.classList.remove("stale");
     // The past does not change.
     const watched = revision === "0" ? [...ranges, ...(detailAt ? [only(key)] : [])] : [];
     const since = readAt && detailAt && detailAt < readAt ? detailAt : (readAt ?? detailAt ?? 0n);
-    await changed(watched, since, signal);
+    return { ranges: watched, readAt: since };
   };
-  void repeat(INTERVAL_MS, signal, step, showFailure);
+  follow(signal, step, showFailure);
 }
 
-function search() {
+function applyInputs() {
   clearTimeout(typing);
   typing = undefined;
-  location.replace(here({ prefix: prefixInput.value, revision: revisionInput.value, from: "", at: "" }));
+  const { prefix, search, revision } = inputs;
+  location.replace(here({ prefix: prefix.value, search: search.value, revision: revision.value, from: "", at: "", versus: "" }));
 }
 
 export function focusSearch() {
   if (place().view !== "keys") location.hash = address("keys", {});
   byId("keys", HTMLElement).hidden = false;
-  prefixInput.focus();
-  prefixInput.select();
+  inputs.search.focus();
+  inputs.search.select();
 }
 
 const form = byId("search", HTMLFormElement);
 form.addEventListener("submit", (event) => event.preventDefault());
 form.addEventListener("input", () => {
   clearTimeout(typing);
-  typing = setTimeout(() => (place().view === "keys" ? search() : (typing = undefined)), TYPING_MS);
+  typing = setTimeout(() => (place().view === "keys" ? applyInputs() : (typing = undefined)), TYPING_MS);
 });
 form.addEventListener("keydown", (event) => {
   if (event.key !== "ArrowDown") return;
   event.preventDefault();
   rows.querySelector("a")?.focus();
 });
-byId("new-key", Element).addEventListener("click", () => edit({ action: "create", keyText: prefixInput.value }));
+newKey.addEventListener("click", () => edit({ action: "create", keyText: inputs.prefix.value }));

@@ -1,9 +1,9 @@
-// Lists the leases, a page at a time, and the keys of one.
+// Lists the leases, a page at a time, and the keys of one. Revokes a lease.
 
 import { keyText } from "./bytes.js";
-import { byId, describe, emptyRow, fact, h, keyLabel, numberCell, rowLink, setTabStops, show } from "./dom.js";
-import { count, duration, leaseId } from "./format.js";
-import { call, repeat } from "./gateway.js";
+import { button, byId, describe, emptyRow, fact, h, keyLabel, numberCell, onAction, rowLink, setTabStops, show } from "./dom.js";
+import { count, counted, duration, leaseId } from "./format.js";
+import { call, Code, hasCode, repeat } from "./gateway.js";
 import { address, here, Pager, place } from "./place.js";
 
 /** @import { Lease } from "./gateway.js" */
@@ -15,6 +15,10 @@ const INTERVAL_MS = 1_000;
 
 const rows = byId("lease-rows", Element);
 const pager = new Pager("lease-pager");
+const dialog = byId("revoke", HTMLDialogElement);
+
+/** The id of the lease that the dialog asks about. */
+let doomed = "";
 
 /** @param {string} hex */
 function readId(hex) {
@@ -30,9 +34,9 @@ function leaseRow({ id, granted_ttl = "0", left_ms = "0", keys = 0 }, selected) 
     {},
     rowLink(hex, here({ lease: hex }), hex === selected, h("span", { class: "mono" }, hex)),
     numberCell(keys < MAX_KEYS ? count(keys) : `${MAX_KEYS}+`),
-    numberCell(duration(granted), "muted"),
+    numberCell(duration(granted), "muted wide"),
     numberCell(duration(left)),
-    numberCell(h("progress", { value: left, max: granted, "aria-hidden": "true" })),
+    numberCell(h("progress", { value: left, max: granted, "aria-hidden": "true" }), "wide"),
   );
 }
 
@@ -42,7 +46,8 @@ function leaseRow({ id, granted_ttl = "0", left_ms = "0", keys = 0 }, selected) 
  * @param {AbortSignal} signal
  */
 function followLease(hex, signal) {
-  const title = () => h("div", { class: "bar" }, h("h2", { class: "title" }, "Lease ", h("span", { class: "bytes" }, hex.replace(/\W/g, "?"))));
+  /** @param {Element[]} buttons */
+  const title = (...buttons) => h("div", { class: "bar" }, h("h2", { class: "title" }, "Lease ", h("span", { class: "bytes" }, hex.replace(/\W/g, "?"))), ...buttons);
   /** @type {string[]} */
   let keys = [];
   let keyCount = 0;
@@ -56,7 +61,7 @@ function followLease(hex, signal) {
     const keyRows = keys.map((key) => h("tr", {}, rowLink(key, address("keys", { key: keyText(atob(key)) }), false, keyLabel(atob(key)))));
     const list = h("table", { class: "list", "aria-label": "Keys of the lease" }, h("tbody", {}, ...keyRows));
     const remark = keyCount > MAX_KEYS && h("p", { class: "remark" }, `These are the first ${MAX_KEYS} keys.`);
-    show("lease-detail", title(), h("dl", { class: "facts" }, ...facts), h("div", { class: "scroll" }, list, remark));
+    show("lease-detail", title(button("Revoke", `${hex} ${keyCount}`)), h("dl", { class: "facts" }, ...facts), h("div", { class: "scroll" }, list, remark));
     setTabStops(document);
   };
   void repeat(INTERVAL_MS, signal, step, (error) => show("lease-detail", title(), h("p", { class: "empty" }, describe(error))));
@@ -74,7 +79,7 @@ export function showLeases(signal) {
     const { leases = [], next, count: all } = await call("mokv/leases", { from: readId(from), limit: PAGE_LEASES }, signal);
     show(rows, ...(leases.length ? leases.map((it) => leaseRow(it, selected)) : [emptyRow(5, `There are no ${all ? "further " : ""}leases.`)]));
     setTabStops(document);
-    pager.show(`${count(all)} ${all === "1" ? "lease" : "leases"}`, next ? leaseId(next) : "");
+    pager.show(counted(all, "lease"), next ? leaseId(next) : "");
     show("leases-error");
     rows.classList.remove("stale");
   };
@@ -83,3 +88,25 @@ export function showLeases(signal) {
     rows.classList.add("stale");
   });
 }
+
+onAction("lease-detail", (action) => {
+  const [hex = "", keys = "0"] = action.split(" ");
+  doomed = readId(hex);
+  show("revoke-title", "Revoke lease ", h("span", { class: "mono" }, hex));
+  show("revoke-text", `This ends the lease and deletes its ${counted(keys, "key")}. Its client loses the locks that depend on it.`);
+  show("revoke-error");
+  dialog.showModal();
+});
+
+byId("revoke-cancel", Element).addEventListener("click", () => dialog.close());
+byId("revoke-form", Element).addEventListener("submit", async (event) => {
+  event.preventDefault();
+  show("revoke-error");
+  try {
+    await call("lease/revoke", { ID: doomed });
+  } catch (error) {
+    // A lease that is gone needs no revocation.
+    if (!hasCode(error, Code.NOT_FOUND)) return show("revoke-error", describe(error));
+  }
+  dialog.close();
+});

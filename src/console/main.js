@@ -1,14 +1,18 @@
 // Starts the console: its views, the keyboard and the theme.
 
+import { showAccess } from "./access.js";
+import { offerBackup } from "./backup.js";
+import { showRemedies } from "./banner.js";
 import { followCluster } from "./cluster.js";
 import { byId, setTabStops, show } from "./dom.js";
 import { focusSearch, showKeys } from "./keys.js";
 import { showLeases } from "./leases.js";
+import { showLocks } from "./locks.js";
 import { place } from "./place.js";
 import { startSession } from "./session.js";
 
 /** @type {Map<string, (signal: AbortSignal) => void>} */
-const VIEWS = new Map([["cluster", () => {}], ["keys", showKeys], ["leases", showLeases]]);
+const VIEWS = new Map([["cluster", () => {}], ["keys", showKeys], ["locks", showLocks], ["leases", showLeases], ["access", showAccess], ["help", showRemedies]]);
 const THEMES = ["auto", "light", "dark"];
 
 let visit = new AbortController();
@@ -19,7 +23,7 @@ function navigate() {
   const view = VIEWS.has(place().view) ? place().view : "cluster";
   [...VIEWS.keys()].forEach((name, at) => {
     byId(name, HTMLElement).hidden = name !== view;
-    const link = document.querySelectorAll("nav a")[at];
+    const link = document.querySelectorAll(".top nav a")[at];
     if (!link) return;
     link.ariaCurrent = name === view ? "page" : null;
     if (name !== view) return;
@@ -67,4 +71,5 @@ addEventListener("hashchange", navigate);
 addEventListener("keydown", handleKey);
 startSession();
 followCluster();
+offerBackup();
 navigate();

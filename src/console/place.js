@@ -25,20 +25,22 @@ export function address(view, settings) {
  */
 export const here = (changes) => address(place().view, { ...place().settings, ...changes });
 
-/** The buttons below a list. The setting `from` has the first item of the page. */
+/** The buttons below a list. A setting of the address has the first item of the page. */
 export class Pager {
   /** The page from which each page was reached. The store cannot cheaply be read backwards. */
   #previous = /** @type {Map<string | undefined, string | undefined>} */ (new Map());
   #next = "";
   #id;
+  #setting;
 
   /** @param {string} id */
-  constructor(id) {
+  constructor(id, setting = "from") {
     this.#id = id;
+    this.#setting = setting;
     onAction(id, (action) => {
-      const { from } = place().settings;
+      const from = place().settings[setting];
       if (action === "next" && this.#next !== from) this.#previous.set(this.#next, from);
-      location.hash = here({ from: { next: this.#next, previous: this.#previous.get(from) }[action] });
+      location.hash = here({ [setting]: { next: this.#next, previous: this.#previous.get(from) }[action] });
     });
   }
 
@@ -48,7 +50,7 @@ export class Pager {
    */
   show(summary, next) {
     this.#next = next;
-    const { from } = place().settings;
+    const from = place().settings[this.#setting];
     show(
       this.#id,
       h("span", { class: "muted grow" }, summary),

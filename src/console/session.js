@@ -89,13 +89,19 @@ export function startSession() {
   });
 }
 
+/** Returns the name of the user, which is empty without a login. */
+export const userName = () => user;
+
 /**
  * Returns the ranges that the user's roles may read.
- * @param {boolean} isOutdated  A read was refused, so the roles have changed.
+ * @param {object} options
+ * @param {boolean} options.isOutdated  A read was refused, so the roles have changed.
+ * @param {boolean} options.isStale  The roles cannot be read without a quorum. The member checks each read anyway.
  * @param {AbortSignal} signal
  */
-export async function readableRanges(isOutdated, signal) {
+export async function readableRanges({ isOutdated, isStale }, signal) {
   if (!user) return [below("")];
+  if (isStale) return (!isOutdated && rights?.ranges) || [below("")];
   if (isOutdated || !rights || performance.now() > rights.untilMs) {
     const { roles = [] } = await call("auth/user/get", { name: user }, signal);
     let ranges = [below("")];

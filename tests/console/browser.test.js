@@ -2,121 +2,42 @@
 
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
-import { after, before, test } from "node:test";
-import { setTimeout as sleep } from "node:timers/promises";
-import { fileURLToPath } from "node:url";
-import { chromium } from "playwright-core";
+import { test } from "node:test";
 
 import { utf8 } from "../../src/console/bytes.js";
-import { eventually, freePorts, PATIENCE_MS, Process, startCluster, WORK } from "./cluster.js";
-
-/** @import { Browser, Page } from "playwright-core" */
-/** @import { TestContext } from "node:test" */
+import { count, size } from "../../src/console/format.js";
+import { eventually, freePorts, Process, startCluster } from "./cluster.js";
+import { call, enableAccessControl, first, get, LEASE, members, open, press, put, saved, shoot, shootNarrow, shows, signIn, valueOf } from "./harness.js";
 
 const KEYS = Number(process.env.KEYS ?? 1_000_000);
-/** The time for which the picture of the cluster shows load. */
-const LOAD_MS = Number(process.env.LOAD_SECONDS ?? 5) * 1000;
-/** A lease whose id a float cannot hold. */
-const LEASE = { id: "9007199254740993", hex: "0020000000000001" };
-
-/** @type {Browser} */
-let browser;
-/** @type {Process[]} */
-let members = [];
-/** The token of root, while authentication is on. */
-let token = "";
-
-const first = () => members[0] ?? assert.fail("no members");
-/** @type {(path: string, request?: object) => Promise<any>} */
-const call = (path, request) => eventually(() => first().call(path, request, token));
-/** @type {(key: string, value: string, lease?: string) => Promise<any>} */
-const put = (key, value, lease) => call("kv/put", { key: btoa(key), value: btoa(value), lease });
-/** @param {string} key */
-const get = async (key) => (await call("kv/range", { key: btoa(key) })).kvs?.[0];
-/** @param {string} key */
-const valueOf = async (key) => atob((await get(key)).value ?? "");
-
-/** @type {(page: Page, selector: string, expected: RegExp | string[]) => Promise<void>} */
-const shows = (page, selector, expected) =>
-  eventually(async () => {
-    const texts = await page.locator(selector).allTextContents();
-    if (expected instanceof RegExp) assert.match(texts.join("\n"), expected);
-    else assert.deepEqual(texts, expected);
-  });
-/** @type {(page: Page, name: string) => Promise<void>} */
-const press = (page, name) => page.getByRole("button", { name, exact: true }).last().click();
-/** @type {(page: Page, name: string) => Promise<unknown>} */
-const shoot = (page, name) => page.screenshot({ path: `${WORK}/${name}.png` });
-/** @param {Page} page */
-const saved = (page) => page.locator("#editor").waitFor({ state: "hidden" });
-
-/**
- * Opens the console. The test fails if the page throws, breaks its policy, or asks another server.
- * @param {TestContext} t
- * @param {string} hash
- * @param {{ origin?: string, colorScheme?: "dark", height?: number, width?: number }} options
- */
-async function open(t, hash, { origin = first().url, colorScheme, width = 1280, height = 720 } = {}) {
-  const context = await browser.newContext({ viewport: { width, height }, colorScheme, ignoreHTTPSErrors: true });
-  context.setDefaultTimeout(PATIENCE_MS);
-  const page = await context.newPage();
-  /** @type {string[]} */
-  const faults = [];
-  page.on("pageerror", (error) => faults.push(String(error.stack)));
-  page.on("console", (line) => line.type() === "error" && !/^Failed to load/.test(line.text()) && faults.push(line.text()));
-  page.on("request", (it) => new URL(it.url()).origin === new URL(it.isNavigationRequest() ? it.url() : page.url()).origin || faults.push(it.url()));
-  if (process.env.FROM_DISK) {
-    const policy = (await context.request.get(`${origin}/ui/`)).headers()["content-security-policy"] ?? "";
-    await context.route("**/ui/*", (route) => {
-      const file = new URL(`../../src/console/${route.request().url().split("/ui/")[1] || "index.html"}`, import.meta.url);
-      return route.fulfill({ path: fileURLToPath(file), headers: { "content-security-policy": policy } });
-    });
-  }
-  t.after(async () => {
-    await shoot(page, `end-${t.name.replace(/\W+/g, "-")}`);
-    await context.close();
-    assert.deepEqual(faults, []);
-  });
-  await page.goto(`${origin}/ui${process.env.FROM_DISK ? "/" : ""}#${hash}`);
-  return page;
-}
-
-before(async () => {
-  const args = ["--disable-gpu", "--disable-quic", "--disable-background-networking", "--disable-component-update", "--disable-sync"];
-  browser = await chromium.launch({ executablePath: process.env.CHROMIUM, args });
-  members = await startCluster(["node-1", "node-2", "node-3"], "--max-memory-bytes=2Gi");
-  await call("lease/grant", { ID: LEASE.id, TTL: 7200 });
-});
-
-after(async () => {
-  await browser?.close();
-  for (const member of members) await member.remove();
-});
+/** The seconds of load that the picture of the cluster shows. */
+const LOAD_SECONDS = Number(process.env.LOAD_SECONDS ?? 5);
 
 test("the members and their traffic are shown through one of them", async (t) => {
   const page = await open(t, "", { height: 620 });
   await shows(page, "#members tr > :nth-child(2)", /^(?=[^]*leader)(follower|leader)\n(follower|leader)\n(follower|leader)$/);
-  await shows(page, "#members tr > :nth-child(8)", /^([\d.]+ MiB of 2 GiB\n?){3}$/);
-  let isLoading = true;
-  // Only the others get calls, so their counts must cross the cluster.
-  const load = [1, 2, 1, 2].map(async (at, worker) => {
-    for (let round = 0; isLoading; round++) {
-      const path = round % 4 ? "kv/range" : "kv/put";
-      await members[at]?.call(path, { key: btoa(`load/${worker}/${round % 1000}`) }).catch(() => sleep(100));
-    }
-  });
+  await shows(page, "#members tr > :nth-child(7)", /^([\d.]+ MiB of 2 GiB\n?){3}$/);
+  await shows(page, "#members tr > :nth-child(8)", /^([\d.]+ .iB free, files [\d.]+ MiB\n?){3}$/);
+  await shows(page, "#summary", /Failures tolerated1/);
+  const end = new AbortController();
+  const startLoad = (/** @type {Process} */ member) => Array.from({ length: 3 }, () => member.load(end.signal));
+  // At first only the others get calls, so their counts must cross the cluster.
+  const load = members.slice(1).flatMap(startLoad);
   try {
-    await shows(page, "#members tr > :nth-child(7)", /^0\n[1-9].*\n[1-9]/);
+    await shows(page, "#members tr > :nth-child(6)", /^0\n[1-9].*\n[1-9]/);
+    load.push(...startLoad(first()));
     await shows(page, ".legend", /^reads[1-9].*\nwrites[1-9].*(\np(50|99)[\d.]+ m?s){4}$/);
-    await sleep(LOAD_MS);
+    const endMs = await page.evaluate((seconds) => performance.now() + 1000 * seconds, LOAD_SECONDS);
+    await page.waitForFunction((ms) => performance.now() >= ms, endMs, { polling: 1000, timeout: 0 });
     await shoot(page, "cluster-light");
     await page.emulateMedia({ colorScheme: "dark" });
     await shoot(page, "cluster-dark");
   } finally {
-    isLoading = false;
+    end.abort();
     await Promise.all(load);
   }
   await shows(page, "#members tr > :nth-child(4)", ["0", "0", "0"]);
+  await shootNarrow(page, "cluster");
   const background = () => page.evaluate(() => getComputedStyle(document.body).backgroundColor);
   const dark = await background();
   await press(page, "Theme: auto");
@@ -133,7 +54,9 @@ test("keys are searched, followed and edited by keyboard alone", async (t) => {
   const page = await open(t, "");
   await shows(page, "#connection", ["node-1"]);
   await page.keyboard.press("/");
-  await page.keyboard.type("app/");
+  await page.keyboard.type("ap");
+  await shows(page, "#key-rows a", ["app/config", "app/leader", "apq"]);
+  await page.keyboard.type("p/");
   await shows(page, "#key-rows a", ["app/config", "app/leader"]);
   for (const key of ["ArrowDown", "ArrowDown", "Enter"]) await page.keyboard.press(key);
   await shows(page, "#value", ["worker-7"]);
@@ -154,8 +77,67 @@ test("keys are searched, followed and edited by keyboard alone", async (t) => {
   await page.getByRole("link", { name: "app/config" }).click();
   await shows(page, "#value", /"replicas": 3,\n {2}"id": 9007199254740993/);
   await shoot(page, "keys-light");
-  await page.setViewportSize({ width: 420, height: 900 });
-  assert.ok(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth));
+  await shootNarrow(page, "keys");
+});
+
+test("keys are shown as folders with counts and sizes, and found by a part of their name", async (t) => {
+  for (const key of ["shop/", "shop/carts/1", "shop/carts/2", "shop/carts/old/Red", "shop/motd", "shop/stock/red-hat"]) await put(key, "12345");
+  const page = await open(t, "keys");
+  await shows(page, "#key-rows tr:has-text('shop/') > :is(:nth-child(2), :nth-child(3))", ["6", "104 B"]);
+  await page.getByRole("link", { name: "shop/" }).click();
+  await shows(page, "#key-rows td:not(:last-child)", ["shop/", "", "10 B", "carts/", "3", "57 B", "motd", "", "14 B", "stock/", "1", "23 B"]);
+  await page.getByRole("link", { name: "motd" }).click();
+  await shows(page, "#value", ["12345"]);
+  await shoot(page, "folders");
+  await page.getByRole("link", { name: "carts/" }).press("Enter");
+  await shows(page, "#path a", ["All keys", "shop/", "carts/"]);
+  await shows(page, ":focus", ["1"]);
+  await put("shop/carts/old/blue", "");
+  await shows(page, "#key-rows .folder > :nth-child(2)", ["2"]);
+
+  await page.locator("#path").getByRole("link", { name: "shop/" }).click();
+  await shows(page, "#path a", ["All keys", "shop/"]);
+  await page.getByLabel("Search in names").fill("RED");
+  await shows(page, "#key-rows a", ["carts/old/Red", "stock/red-hat"]);
+  await shows(page, "#key-rows mark", ["Red", "red"]);
+  await shows(page, "#key-pager span", ["2 found, among 7 keys"]);
+  await shoot(page, "search");
+  await page.getByLabel("Search in names").fill("shop");
+  await shows(page, "#key-rows", ["No name has this text."]);
+  await page.getByLabel("Search in names").fill("x".repeat(257));
+  await shows(page, "#keys-error", ["A search has at most 256 bytes."]);
+});
+
+test("two revisions are compared, and an object of Kubernetes is named", async (t) => {
+  const config = { name: "web", a: 1, b: 2, c: 3, d: 4, e: 5, image: "web:1.0", f: 6, debug: true };
+  for (const change of [{}, { image: "web:1.1" }, { image: "web:2.1", debug: undefined, zone: "\u202eb" }]) await put("diff/a", utf8(JSON.stringify({ ...config, ...change })));
+  await put("diff/b", JSON.stringify(config));
+  await put("diff/b", JSON.stringify({ ...config, image: "web:1.1", debug: undefined }));
+  const page = await open(t, "keys?prefix=diff/&key=diff/b");
+  await press(page, "Compare");
+  await shows(page, "#changes del", ['  "image": "web:1.0",', '  "f": 6,', '  "debug": true']);
+  await shows(page, "#changes ins", ['  "image": "web:1.1",', '  "f": 6']);
+  await shows(page, "#changes .gap", ["4 unchanged lines"]);
+  await shoot(page, "changes");
+  await press(page, "Show the value");
+  await shows(page, "#value", /web:1.1/);
+
+  await page.getByRole("link", { name: "a", exact: true }).click();
+  await shows(page, "#key-detail .facts", /Version3/);
+  await press(page, "Compare");
+  await shows(page, "#changes ins mark", ['2.1","f":6,"zone":"\\xe2\\x80\\xaeb"']);
+  await page.getByRole("row", { name: "version 2" }).getByRole("link").click();
+  await shows(page, "#changes mark", ["0", "1"]);
+  await page.reload();
+  await shows(page, "#changes mark", ["0", "1"]);
+
+  /** @type {(number: number, bytes: string) => string} */
+  const field = (number, bytes) => String.fromCharCode(number * 8 + 2, bytes.length) + bytes;
+  const meta = field(1, "web-0") + field(2, "web-") + field(3, "shop");
+  await put("/registry/pods/shop/web-0", `k8s\0${field(1, field(1, "v1") + field(2, "Pod"))}${field(2, field(1, meta))}`);
+  await page.goto(`${first().url}/ui/#keys?prefix=/registry/pods/shop/&key=/registry/pods/shop/web-0`);
+  await shows(page, "#object dd", ["Pod", "web-0", "shop", "v1"]);
+  await shoot(page, "kubernetes");
 });
 
 test("past revisions are shown and restored until they are compacted", async (t) => {
@@ -175,10 +157,10 @@ test("past revisions are shown and restored until they are compacted", async (t)
   await shows(page, "#key-rows", ["No key has this prefix."]);
   await page.getByLabel("At revision").fill(revisions[4]);
   await shows(page, "#value", ["v5"]);
-  await shows(page, "#key-rows a", ["past/a"]);
+  await shows(page, "#key-rows a", ["a"]);
   await call("kv/compaction", { revision: revisions[3] });
   await page.reload();
-  await shows(page, "#key-detail", /version 5.*version 4Earlier revisions are compacted/);
+  await shows(page, "#key-detail", /version 5.*version 4CompareEarlier revisions are compacted/);
   await page.getByLabel("At revision").fill(revisions[0]);
   await shows(page, "#keys-error", /has been compacted/);
 });
@@ -211,14 +193,16 @@ test("a conflicting edit writes nothing, and keeps the draft", async (t) => {
   await shows(page, "#editor-error", /already exists/);
   await page.locator("#editor-key").fill("edit/b");
   await press(page, "Save");
-  await shows(page, "#key-rows a", ["edit/a", "edit/b"]);
+  await shows(page, "#key-rows a", ["a", "b"]);
   assert.equal(await valueOf("edit/a"), "again");
 });
 
 test("markup, control characters and invalid UTF-8 stay text, and survive an edit", async (t) => {
   const markup = `<img src=x onerror="document.title='run'"><script>document.title='run'</script>`;
   const cases = [
-    [`odd/${markup}`, `odd/${markup}`, `</pre>${markup}&amp;`],
+    [utf8("odd/c1\u009b\u2066"), "odd/c1\\xc2\\x9b\\xe2\\x81\\xa6", utf8("\u0085a\u202eb\u061c")],
+    ["odd/bidi", "odd/bidi", utf8("admin\u202e\u2066")],
+    [`odd/${markup.split("</")[0]}`, `odd/${markup.split("</")[0]}`, `</pre>${markup}&amp;`],
     ["odd/\0\n\x1b[31m", "odd/\\x00\\n\\x1b[31m", "line\r\nline\0\\x41\n"],
     ["odd/\\xff", "odd/\\\\xff", utf8("\ufeffC:\\new\n")],
     ["odd/a&key=b#c%20 ", "odd/a&key=b#c%20\\x20", ""],
@@ -228,12 +212,13 @@ test("markup, control characters and invalid UTF-8 stay text, and survive an edi
   ].sort(([a = ""], [b = ""]) => (a < b ? -1 : 1));
   for (const [key = "", , value = ""] of cases) await put(key, value, LEASE.id);
   const page = await open(t, "keys?prefix=odd/", { colorScheme: "dark" });
-  await shows(page, "#key-rows a", cases.map(([, label = ""]) => label));
+  await shows(page, "#key-rows a", cases.map(([, label = ""]) => label.slice("odd/".length)));
   for (const [at, [key = "", label = "", value = ""]] of cases.entries()) {
     await page.locator("#key-rows a").nth(at).click();
     await shows(page, "#key-detail h2", [label]);
     assert.equal(await page.locator("main img, main script").count(), 0);
     await press(page, "Edit");
+    assert.doesNotMatch(`${await page.locator("body").textContent()}${await page.locator("#editor-value").inputValue()}`, /[\x7f-\x9f\p{Bidi_Control}]/u);
     await page.keyboard.press("ControlOrMeta+End");
     await page.keyboard.type("!");
     await press(page, "Save");
@@ -256,10 +241,10 @@ test("markup, control characters and invalid UTF-8 stay text, and survive an edi
   await shows(page, "#editor-error", /two digits/);
   await press(page, "Cancel");
   await page.getByLabel("Prefix").fill("odd/\\xff");
-  await shows(page, "#key-rows a", ["odd/\\xff\\xc3("]);
+  await shows(page, "#key-rows a", ["\\xff\\xc3("]);
 });
 
-test("leases are listed in pages, with their keys", async (t) => {
+test("leases are listed in pages with their keys, and revoked", async (t) => {
   await Promise.all(Array.from({ length: 55 }, (_, at) => call("lease/grant", { ID: -1 - at, TTL: 600 + 60 * at })));
   await put("leased/a", "", "-1");
   const page = await open(t, "leases");
@@ -270,9 +255,17 @@ test("leases are listed in pages, with their keys", async (t) => {
   await press(page, "Next");
   await page.getByRole("link", { name: "ffffffffffffffff" }).click();
   await shows(page, "#lease-detail a", ["leased/a"]);
-  await call("lease/revoke", { ID: -1 });
+  await press(page, "Revoke");
+  await shows(page, "#revoke:modal :focus", ["Cancel"]);
+  await shoot(page, "revoke");
+  await press(page, "Cancel");
+  assert.equal((await get("leased/a")).lease, "-1");
+  await press(page, "Revoke");
+  await press(page, "Revoke");
   await shows(page, "#lease-detail", /expired, or was revoked/);
   await shows(page, "#lease-pager span", ["55 leases"]);
+  assert.equal(await get("leased/a"), undefined);
+  await shootNarrow(page, "leases");
 });
 
 test("a failover is shown, and the page goes on", async (t) => {
@@ -294,19 +287,19 @@ test("a failover is shown, and the page goes on", async (t) => {
   await leader.kill();
   await shows(page, "#summary", new RegExp(`Leader(${follower.name}|${other.name})Members up2 of 3`));
   await eventually(() => other.call("kv/put", { key: btoa("failover/a") }));
-  await shows(keys, "#key-rows a", ["failover/a"]);
+  await shows(keys, "#key-rows a", ["a"]);
   await shows(page, "#members tr:has-text('unreachable') > :first-child", [name]);
   await shoot(page, "failover");
   await shows(orphan, "#banner a", [follower.name, other.name]);
   await shoot(orphan, "disconnected");
 
   await other.kill();
-  await shows(page, "#banner", /knows no leader/);
+  await shows(page, "#banner", /No quorum/);
   other.start();
   leader.start();
   await shows(page, "#summary", /Leadernode-\dMembers up3 of 3/);
-  await shows(orphan, "#key-rows a", ["failover/a"]);
-  await shows(orphan, "#banner", [""]);
+  await shows(orphan, "#key-rows a", ["a"]);
+  await shows(orphan, "#banner .bad", []);
   await page.locator("#members tr", { hasText: other.name }).getByRole("link").click();
   await shows(page, "#connection", [other.name]);
 
@@ -322,34 +315,21 @@ test("a failover is shown, and the page goes on", async (t) => {
 
 test("a user signs in, and sees the keys of the user's roles", async (t) => {
   for (const key of ["team/a/1", "team/a/2", "team/b/secret", "team/motd"]) await put(key, key);
-  for (const name of ["root", "alice"]) {
-    await call("auth/user/add", { name, password: `${name} pässword` });
-    await call("auth/role/add", { name });
-    await call("auth/user/grant", { user: name, role: name });
-  }
-  await call("auth/role/grant", { name: "alice", perm: { permType: "READWRITE", key: btoa("team/a/"), range_end: btoa("team/a0") } });
-  await call("auth/role/grant", { name: "alice", perm: { permType: "READ", key: btoa("team/motd") } });
-  await call("auth/enable");
-  ({ token } = await call("auth/authenticate", { name: "root", password: "root pässword" }));
+  await enableAccessControl(t);
   const page = await open(t, "keys");
-  t.after(() => call("auth/disable").then(() => (token = "")));
-  /** @type {(name: string, password: string) => Promise<void>} */
-  const signIn = async (name, password) => {
-    await page.getByLabel("User").fill(name);
-    await page.getByLabel("Password").fill(password);
-    await page.keyboard.press("Enter");
-  };
-  await signIn("alice", "wrong");
+  await signIn(page, "alice", "wrong");
   await shows(page, "#login-error", /invalid user ID or password/);
   await shoot(page, "login");
-  await signIn("alice", "alice pässword");
-  await shows(page, "#key-rows a", ["team/a/1", "team/a/2", "team/motd"]);
+  await signIn(page, "alice");
+  await shows(page, "#key-rows td", ["team/", "3", "50 B", ""]);
   await put("team/a/3", "");
-  await shows(page, "#key-pager span", ["1–4 of 4 keys that you may read"]);
+  await shows(page, "#key-pager span", ["4 keys that you may read"]);
+  await page.getByLabel("Search in names").fill("t");
+  await shows(page, "#key-rows a", ["team/a/1", "team/a/2", "team/a/3", "team/motd"]);
   await page.getByLabel("Prefix").fill("team/b");
   await shows(page, "#key-rows", /may not read/);
 
-  await page.goto(`${first().url}/ui/#keys?key=team/b/secret`);
+  await page.goto(`${first().url}/ui/#keys?search=team&key=team/b/secret`);
   await shows(page, "#key-detail", /Permission denied/);
   await page.reload();
   await page.getByRole("link", { name: "team/motd" }).click();
@@ -367,50 +347,58 @@ test("a user signs in, and sees the keys of the user's roles", async (t) => {
   await page.locator("#editor-value").fill("by alice");
   await call("auth/user/changepw", { name: "alice", password: "new" });
   await shows(page, "#login-error", /login has ended/);
-  await signIn("alice", "new");
+  await signIn(page, "alice", "new");
   await page.locator("#login").waitFor({ state: "hidden" });
   await press(page, "Save");
   await shows(page, "#value", ["by alice"]);
 
   await press(page, "Sign out");
-  await signIn("root", "root pässword");
+  await signIn(page, "root");
   await shows(page, "#summary", /Members up3 of 3/);
   await page.getByRole("link", { name: "Keys" }).click();
   await page.getByLabel("Prefix").fill("team/b");
-  await shows(page, "#key-rows a", ["team/b/secret"]);
+  await shows(page, "#key-rows a", ["b/"]);
 });
 
-test("a million keys are searched and paged, with small responses", async (t) => {
+test("a million keys are summed, searched and paged, with small responses", async (t) => {
   /** @param {number} number */
-  const key = (number) => `many/${String(number).padStart(7, "0")}`;
+  const name = (number) => String(number).padStart(7, "0");
   const page = await open(t, "keys?prefix=many/");
   let [next, mostBytes] = [0, 0];
   page.on("response", (it) => (mostBytes = Math.max(mostBytes, it.url().includes("/v3/") ? Number(it.headers()["content-length"] ?? 0) : 0)));
-  // The page follows while the keys arrive.
+  // The page follows while the keys arrive. They come out of order, so that neighbours are apart in memory.
   const fill = async () => {
     while (next < KEYS) {
-      const numbers = Array.from({ length: Math.min(125, KEYS - next) }, () => next++);
-      await call("kv/txn", { success: numbers.map((it) => ({ request_put: { key: btoa(key(it)), value: "dg==" } })) });
+      const numbers = Array.from({ length: Math.min(125, KEYS - next) }, () => (next++ * 7919) % KEYS);
+      await call("kv/txn", { success: numbers.map((it) => ({ request_put: { key: btoa(`many/${name(it)}`), value: "dg==" } })) });
     }
   };
   await Promise.all([fill(), fill(), fill(), fill()]);
-  const all = KEYS.toLocaleString("en");
+  const all = count(KEYS);
   await shows(page, "#key-pager span", [`1–50 of ${all} keys`]);
-  const began = Date.now();
+  /** @type {(what: string, act: () => Promise<unknown>, selector: string, expected: RegExp | string[]) => Promise<void>} */
+  const timed = async (what, act, selector, expected) => {
+    const began = Date.now();
+    await act();
+    await shows(page, selector, expected);
+    t.diagnostic(`${what} with ${all} keys: ${Date.now() - began} ms`);
+  };
+  await timed("the next page", () => press(page, "Next"), "#key-pager span", [`51–100 of ${all} keys`]);
   await press(page, "Next");
-  await shows(page, "#key-pager span", [`51–100 of ${all} keys`]);
-  t.diagnostic(`the next page of ${all} keys took ${Date.now() - began} ms`);
-  await press(page, "Next");
-  await shows(page, "#key-rows tr:first-child a", [key(100)]);
+  await shows(page, "#key-rows tr:first-child a", [name(100)]);
   await press(page, "Previous");
-  await shows(page, "#key-rows a", Array.from({ length: 50 }, (_, at) => key(50 + at)));
+  await shows(page, "#key-rows a", Array.from({ length: 50 }, (_, at) => name(50 + at)));
+  const sums = "#key-rows .folder:has-text('many/') > :is(:nth-child(2), :nth-child(3))";
+  await timed("the folders", () => page.getByRole("link", { name: "All keys" }).click(), sums, [all, size(13 * KEYS)]);
   await shoot(page, "million");
-  await page.getByLabel("Prefix").fill(key(KEYS - 1).slice(0, -1));
-  await shows(page, "#key-pager span", ["1–10 of 10 keys"]);
+  await timed("a search of all names", () => page.getByLabel("Search in names").fill(name(KEYS - 1)), "#key-rows a", [`many/${name(KEYS - 1)}`]);
+  await timed("the list of locks", () => page.getByRole("link", { name: "Locks" }).click(), "#lock-rows", ["There are no locks or elections."]);
+  await page.goto(`${first().url}/ui/#keys?prefix=many/${name(KEYS - 1).slice(0, -1)}`);
+  await shows(page, "#key-pager span", ["10 keys"]);
   await page.getByLabel("Prefix").fill("many/");
   await shows(page, "#key-pager span", [`1–50 of ${all} keys`]);
-  await call("kv/deleterange", { key: btoa(key(0)), range_end: btoa(key(KEYS / 100)) });
-  await shows(page, "#key-pager span", [`1–50 of ${(KEYS - KEYS / 100).toLocaleString("en")} keys`]);
+  await call("kv/deleterange", { key: btoa("many/"), range_end: btoa(`many/${name(KEYS / 100)}`) });
+  await shows(page, "#key-pager span", [`1–50 of ${count(KEYS - KEYS / 100)} keys`]);
   assert.ok(mostBytes > 0 && mostBytes < 16_000, `${mostBytes} bytes`);
 });
 
@@ -422,8 +410,10 @@ test("an alarm is shown, and a flag turns the console off", async (t) => {
     await member.call("kv/put", { key: btoa(String(key)), value: "A".repeat(1 << 20) }).catch(() => {});
   }
   await shows(page, "#members .tag.bad", ["memory full"]);
-  await shows(page, "#banner", /New values are refused/);
+  await shows(page, "#banner", /^Alarm: memory full. New values are refused on small.*can lose no member/);
   await shoot(page, "alarm");
+  await page.getByRole("link", { name: "What to do" }).first().click();
+  await shows(page, "#help :focus h2", ["Memory full"]);
 
   await member.kill();
   member.args.push("--console=false");

@@ -3,7 +3,9 @@
 import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { closeSync, openSync, rmSync } from "node:fs";
-import { createServer } from "node:net";
+import { request as httpRequest } from "node:http";
+import { connect, createServer } from "node:net";
+import { text } from "node:stream/consumers";
 import { setTimeout as sleep } from "node:timers/promises";
 
 export const { MOKV = "", WORK = "" } = process.env;
@@ -62,6 +64,11 @@ export class Process {
   }
 
   /** @param {NodeJS.Signals} signal */
+  signal(signal) {
+    this.#child?.kill(signal);
+  }
+
+  /** @param {NodeJS.Signals} signal */
   async kill(signal = "SIGKILL") {
     if (this.#child?.kill(signal)) await once(this.#child, "exit");
   }
@@ -77,11 +84,30 @@ export class Process {
    * @returns {Promise<any>}
    */
   async call(path, request = {}, token = "") {
-    const headers = token ? { Authorization: token } : undefined;
-    const signal = AbortSignal.timeout(PATIENCE_MS);
-    const response = await fetch(`${this.url}/v3/${path}`, { method: "POST", body: JSON.stringify(request), headers, signal });
-    if (!response.ok) throw new Error(`${path}: ${await response.text()}`);
-    return response.json();
+    // `fetch` takes too much CPU time to write a million keys.
+    const options = { method: "POST", headers: token ? { Authorization: token } : {}, timeout: PATIENCE_MS };
+    const sent = httpRequest(`${this.url}/v3/${path}`, options).end(JSON.stringify(request));
+    sent.on("timeout", () => sent.destroy(new Error(`${path}: no answer`)));
+    const response = await new Promise((resolve, reject) => sent.on("response", resolve).on("error", reject));
+    const body = await text(response);
+    if (response.statusCode !== 200) throw new Error(`${path}: ${body}`);
+    return JSON.parse(body);
+  }
+
+  /**
+   * Reads and writes keys on one connection, a call at a time, until `signal` aborts. A bare socket leaves the CPU to the servers.
+   * @param {AbortSignal} signal
+   */
+  async load(signal) {
+    const socket = connect({ host: "127.0.0.1", port: Number(new URL(this.url).port), noDelay: true });
+    for (let round = 0; !signal.aborted; round++) {
+      const key = btoa(`load/${Math.floor(Math.random() * 100_000)}`);
+      const [path, body] = round % 4 ? ["range", JSON.stringify({ key })] : ["put", JSON.stringify({ key, value: btoa("v".repeat(200)) })];
+      socket.write(`POST /v3/kv/${path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: ${body.length}\r\n\r\n${body}`);
+      // The small body may come after its head.
+      for (let segment = ""; !segment.trimEnd().endsWith("}"); ) segment = String(await once(socket, "data"));
+    }
+    socket.destroy();
   }
 }
 

@@ -1,10 +1,14 @@
 // Tests the console's pure functions, the parsers with random input too.
 
 import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
 import { test } from "node:test";
 
-import { indentJson, isText, keyText, read, utf8, write } from "../../src/console/bytes.js";
+import { indentJson, isText, keyText, read, utf8, visible, write } from "../../src/console/bytes.js";
+import { diff } from "../../src/console/diff.js";
 import { count, leaseId } from "../../src/console/format.js";
+import { findings } from "../../src/console/health.js";
+import { kubernetesObject } from "../../src/console/kubernetes.js";
 import { below, clip, END, fromFields, only, toFields } from "../../src/console/ranges.js";
 import { percentile, total, Traffic } from "../../src/console/traffic.js";
 
@@ -78,4 +82,62 @@ test("rates come from two reports of one process", () => {
   assert.equal(traffic.samples.length, 1);
   const buckets = traffic.samples[0]?.buckets ?? [];
   assert.deepEqual([total(buckets, "reads"), percentile(buckets, "reads", 0.625), percentile(buckets, "writes", 0.5)], [40, 200, undefined]);
+});
+
+test("names and messages have no control characters", () => {
+  assert.equal(visible("a b\u009b\u202e\u2066ö\ud800"), "a b\\xc2\\x9b\\xe2\\x80\\xae\\xe2\\x81\\xa6ö\ufffd");
+});
+
+test("a difference gives both values back, and marks what differs", () => {
+  /** @type {(before: string, after: string) => string} */
+  const signs = (before, after) => diff(before, after).map((line) => line.sign).join("");
+  for (let round = 0; round < ROUNDS; round++) {
+    const [before = "", after = ""] = [0, 1].map(() => mix(["a\n", "b\n", "\n", "c", utf8("ö"), utf8("ä")]));
+    const lines = diff(before, after);
+    const side = (/** @type {string} */ other) => lines.filter((line) => line.sign !== other);
+    assert.deepEqual(["+", "-"].map((it) => side(it).map((line) => line.text).join("\n")), [before, after]);
+    const unmarked = (/** @type {string} */ other) => side(other).flatMap(({ text, change }) => (change ? [text.slice(0, change[0]), text.slice(change[1])] : []));
+    assert.deepEqual(unmarked("+"), unmarked("-"));
+  }
+  assert.equal(signs("a\nb\nc\nd", "b\nx\nc\ne"), "- + -+");
+  assert.deepEqual(diff(utf8("aöb"), utf8("aäb"))[0]?.change, [1, 3]);
+  const [many, other] = ["a\n".repeat(300_000), "b\n".repeat(300_000)];
+  assert.equal(signs(many, other), `${"-".repeat(300_000)}${"+".repeat(300_000)} `);
+});
+
+test("an object of Kubernetes is named, and no other value", () => {
+  // The object has a length of two bytes, and a number before its metadata.
+  const node = `k8s\0\n\n\n\x02v1\x12\x04Node\x12\x89\x01\x38\x80\x01\n\x04\n\x02n1\x12\x7e${"x".repeat(126)}`;
+  assert.deepEqual(kubernetesObject(node), { apiVersion: "v1", kind: "Node", name: "n1", namespace: "" });
+  assert.equal(kubernetesObject(node.slice(0, -1))?.name, "");
+  for (const value of ["", "k8s\0", "k8s:enc:aescbc:v1:", `k8s\0\n${"\xff".repeat(400)}\x01`, node.slice(1)]) assert.equal(kubernetesObject(value), undefined);
+  for (let round = 0; round < ROUNDS; round++) {
+    const value = `k8s\0${mix(["\n\x03\x12\x01K", "\n", "\x12", "\x80", "\x01", "\x08"])}`;
+    assert.ok(value.includes(kubernetesObject(value)?.kind ?? ""));
+  }
+});
+
+test("each finding has a remedy, whose section of the runbook exists", () => {
+  const [page = "", runbook = ""] = ["src/console/index.html", "docs/runbook.md"].map((it) => readFileSync(new URL(`../../${it}`, import.meta.url), "utf8"));
+  /**
+   * Returns the titles for members that are voters (v), learners (l), down (in upper case), or not heard by the leader (s).
+   * @type {(kinds: string, overview?: object, more?: object) => string[]}
+   */
+  const titles = (kinds, overview, more) => {
+    const members = [...kinds].map((kind, at) => {
+      const report = /[a-z]/.test(kind) ? { version: "", role: "", ...(at ? {} : more) } : undefined;
+      return { node_id: `${at}`, name: `n${at}`, client_url: "", is_voter: !/l/i.test(kind), report, progress: { silent_ms: kind === "s" ? "9000" : "0" } };
+    });
+    const found = findings({ node_id: "0", leader_id: "0", members, ...overview });
+    for (const { topic } of found) assert.ok(page.includes(`data-topic="${topic}"`), topic);
+    return found.map((it) => it.title);
+  };
+  for (const kinds of ["vvv", "vvvl", "vvvv"]) assert.deepEqual(titles(kinds), []);
+  for (const kinds of ["vvV", "vvs", "vvVl", "vvvV", "vvvVV"]) assert.deepEqual(titles(kinds), ["The cluster can lose no further member."]);
+  for (const kinds of ["vvvvV", "vvvL"]) assert.deepEqual(titles(kinds), ["A member is down."]);
+  for (const kinds of ["v", "vvl"]) assert.deepEqual(titles(kinds), ["The cluster can lose no member."]);
+  assert.deepEqual(["vVVl", "vvV", ""].flatMap((kinds) => titles(kinds, { leader_id: undefined })), ["No quorum.", "No leader.", "No cluster."]);
+  const all = titles("vvV", { recovering: true }, { alarms: ["memory", "disk", "corrupt"], slow_disk_ms: "200", slow_link_ms: "300" });
+  assert.deepEqual([all.length, all[0], all.at(-1)], [7, "Alarm: the stores differ.", "Slow link."]);
+  for (const section of page.match(/Mokv\w+/g) ?? assert.fail("no sections")) assert.ok(runbook.includes(`## ${section}\n`), section);
 });

@@ -1,0 +1,88 @@
+// Finds what is wrong with a cluster, from the overview of one member.
+
+import { visible } from "./bytes.js";
+import { latency } from "./format.js";
+
+/** @import { Member, Overview } from "./gateway.js" */
+/**
+ * @typedef {object} Finding
+ * @property {"bad" | "warn"} tone
+ * @property {string} title
+ * @property {string} text
+ * @property {string} topic  The section of the remedies.
+ */
+
+/** A member that the leader has not heard for this long counts for no majority. */
+const SILENT_MS = 3_000;
+
+/** @type {[alarm: string, title: string, effect: string][]} */
+const ALARMS = [
+  ["corrupt", "Alarm: the stores differ.", "Some answers may be wrong"],
+  ["memory", "Alarm: memory full.", "New values are refused"],
+  ["disk", "Alarm: disk full.", "New values are refused"],
+];
+
+const list = new Intl.ListFormat("en");
+
+/** Isolates each name, so that one in a right-to-left script does not reorder the sentence. */
+const names = (/** @type {Member[]} */ members) => list.format(members.map(({ name }) => visible(name).replace(/.*[^ -~].*/, "\u2068$&\u2069")));
+
+/** @param {Member} member */
+const isUp = ({ report, progress }) => Boolean(report) && Number(progress?.silent_ms ?? 0) < SILENT_MS;
+
+/**
+ * Returns the number of voters that may fail. It is negative without a majority.
+ * @param {Overview} overview
+ */
+export function spareVoters({ members = [] }) {
+  const voters = members.filter((member) => member.is_voter);
+  return voters.filter(isUp).length - (Math.floor(voters.length / 2) + 1);
+}
+
+/** @type {(overview: Overview) => Finding | undefined} */
+function quorumFinding(overview) {
+  const { members = [], leader_id } = overview;
+  const [voters, down, spare] = [members.filter((it) => it.is_voter), members.filter((it) => !isUp(it)), spareVoters(overview)];
+  const up = voters.filter(isUp).length;
+  const tally = `${up} of ${voters.length} voters ${up === 1 ? "answers" : "answer"}`;
+  const silent = down.length ? ` No answer from ${names(down)}.` : "";
+  if (!members.length) return { tone: "bad", title: "No cluster.", text: "This server has not joined one yet.", topic: "quorum" };
+  if (!leader_id) {
+    const [title, cause] = spare < 0 ? ["No quorum.", `${tally}, and ${up - spare} are needed`] : ["No leader.", `${tally}, but this member knows no leader`];
+    return { tone: "bad", title, text: `${cause}. Writes and linearizable reads fail.${silent}`, topic: "quorum" };
+  }
+  if (spare <= 0 && up < voters.length) {
+    return { tone: "warn", title: "The cluster can lose no further member.", text: `${tally}.${silent}`, topic: "member" };
+  }
+  if (spare <= 0) {
+    return { tone: "warn", title: "The cluster can lose no member.", text: `It has ${up === 1 ? "one voter" : "two voters"}; three tolerate a failure.`, topic: "size" };
+  }
+  if (!down.length) return undefined;
+  return { tone: "warn", title: "A member is down.", text: `${tally}, and ${spare} more may fail.${silent}`, topic: "member" };
+}
+
+/**
+ * Returns the findings, the grave ones first.
+ * @param {Overview} overview
+ */
+export function findings(overview) {
+  const { members = [] } = overview;
+  /** @type {(Finding | undefined)[]} */
+  const all = [quorumFinding(overview)];
+  for (const [topic, title, effect] of ALARMS) {
+    const raised = members.filter((member) => member.report?.alarms?.includes(topic));
+    if (raised.length) all.push({ tone: "bad", title, text: `${effect} on ${names(raised)}.`, topic });
+  }
+  if (overview.recovering && members.length) {
+    all.push({ tone: "warn", title: "This member is recovering its data.", text: "Reads wait until it has caught up with a leader.", topic: "recovery" });
+  }
+  const took = (/** @type {string} */ ms) => latency(1000 * Number(ms));
+  const disks = members.flatMap((it) => (it.report?.slow_disk_ms ? [`${took(it.report.slow_disk_ms)} on ${names([it])}`] : []));
+  if (disks.length) all.push({ tone: "warn", title: "Slow disk.", text: `A durable write took ${list.format(disks)}.`, topic: "slow-disk" });
+  const links = members.flatMap((member) => {
+    const peer = names(members.filter((it) => it.node_id === member.report?.slow_peer_id)) || "another server";
+    return member.report?.slow_link_ms ? [`${took(member.report.slow_link_ms)} between ${names([member])} and ${peer}`] : [];
+  });
+  if (links.length) all.push({ tone: "warn", title: "Slow link.", text: `A message took ${links.join("; ")}.`, topic: "slow-link" });
+  return all.filter((it) => it !== undefined).sort((a, b) => Number(b.tone === "bad") - Number(a.tone === "bad"));
+}

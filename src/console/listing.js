@@ -1,0 +1,116 @@
+// Reads pages of `mokv/browse` within the user's rights, with a quorum or stale, and follows changes.
+
+import { h, show } from "./dom.js";
+import { count, int } from "./format.js";
+import { call, changed, Code, hasCode, repeat, sleep } from "./gateway.js";
+import { here, place } from "./place.js";
+import { below, clip, END } from "./ranges.js";
+import { readableRanges } from "./session.js";
+
+/** @import { Bytes } from "./bytes.js" */
+/** @import { Entry } from "./gateway.js" */
+/** @import { KeyRange } from "./ranges.js" */
+/**
+ * @typedef {{ prefix: Bytes, from: Bytes, search: Bytes, grouping: "FOLDERS" | "KEYS" | "QUEUES", revision: string }} Query
+ * @typedef {object} Listing
+ * @property {Entry[]} entries
+ * @property {Bytes} next  The first key of the next page, or empty on the last one.
+ * @property {bigint | undefined} readAt  The revision of the store at the first call.
+ * @property {KeyRange[]} ranges  The keys with the prefix that the user may read.
+ * @property {boolean} isCut  The user's roles have further ranges.
+ */
+
+const PAGE_ENTRIES = 50;
+/** The most ranges of a user's roles that one list covers. Each takes a call. */
+export const MAX_RANGES = 100;
+/** The least time between two reads of keys that keep changing. */
+const INTERVAL_MS = 500;
+/** A list is read again only after this many times the duration of its last read, which may visit all keys. */
+const REST_FACTOR = 5;
+const MAX_REST_MS = 10_000;
+/** The time between two stale reads. */
+const STALE_MS = 2_000;
+
+/** Returns whether the address asks for reads without a quorum. */
+export const isStale = () => Boolean(place().settings.stale);
+
+/**
+ * Adds up two parts of a folder.
+ * @type {(one: Entry, other: Entry) => Entry}
+ */
+function merge(one, other) {
+  const oldest = int(other.create_revision) < int(one.create_revision) ? other : one;
+  return { ...oldest, keys: String(int(one.keys) + int(other.keys)), size_bytes: String(int(one.size_bytes) + int(other.size_bytes)) };
+}
+
+/** @type {(query: Query, ranges: KeyRange[], signal: AbortSignal) => Promise<Pick<Listing, "entries" | "next" | "readAt">>} */
+async function readPage({ prefix, from, search, grouping, revision }, ranges, signal) {
+  /** @type {Map<string, Entry>} */
+  const entries = new Map();
+  let [folder, readAt] = ["", /** @type {bigint | undefined} */ (undefined)];
+  for (const { start, end } of clip(ranges, { start: from, end: END })) {
+    for (let next = start; next; ) {
+      // A folder may go on in the next call, or in the next range.
+      const isInFolder = folder !== "" && next.startsWith(folder);
+      if (entries.size >= PAGE_ENTRIES && !isInFolder) return { entries: [...entries.values()], next, readAt };
+      const limit = Math.max(PAGE_ENTRIES - entries.size + Number(isInFolder), 1);
+      const bounds = { prefix: btoa(prefix), from: btoa(next), end: end === END ? "" : btoa(end) };
+      const response = await call("mokv/browse", { ...bounds, search: btoa(search), grouping, limit, revision, stale: isStale() }, signal);
+      for (const entry of response.entries ?? []) {
+        const known = entries.get(entry.name);
+        entries.set(entry.name, known ? merge(known, entry) : entry);
+        folder = entry.is_folder ? atob(entry.name) : "";
+      }
+      [next, readAt] = [atob(response.next ?? ""), readAt ?? int(response.revision)];
+    }
+  }
+  return { entries: [...entries.values()], next: "", readAt };
+}
+
+/**
+ * Reads a page of the keys that the user may read.
+ * @param {Query} query
+ * @param {AbortSignal} signal
+ * @returns {Promise<Listing>}
+ */
+export async function readListing(query, signal, isRetry = false) {
+  const readable = clip(await readableRanges({ isOutdated: isRetry, isStale: isStale() }, signal), below(query.prefix));
+  const ranges = readable.slice(0, MAX_RANGES);
+  try {
+    return { ...(await readPage(query, ranges, signal)), ranges, isCut: readable.length > ranges.length };
+  } catch (error) {
+    if (hasCode(error, Code.DENIED) && !isRetry) return readListing(query, signal, true);
+    throw error;
+  }
+}
+
+/**
+ * Runs `read` until `signal` aborts: at once, and after each change of the ranges that it returns.
+ * @param {AbortSignal} signal
+ * @param {() => Promise<Pick<Listing, "ranges" | "readAt">>} read
+ * @param {(error: unknown) => void} fail
+ */
+export function follow(signal, read, fail) {
+  let lastMs = 0;
+  const step = async () => {
+    const beganMs = performance.now();
+    const { ranges, readAt = 0n } = await read();
+    const tookMs = performance.now() - beganMs;
+    // A single long read may have waited for a login or an election.
+    const restMs = Math.min(REST_FACTOR * Math.min(tookMs, lastMs), MAX_REST_MS);
+    lastMs = tookMs;
+    await Promise.all([sleep(restMs), isStale() ? sleep(STALE_MS) : changed(ranges, readAt, signal)]);
+  };
+  void repeat(INTERVAL_MS, signal, step, fail);
+}
+
+/**
+ * Marks a stale read, or offers one. The style sheet shows the offer only while there is no leader.
+ * @param {string} id
+ * @param {bigint} [readAt]
+ */
+export function showStaleness(id, readAt) {
+  const link = h("a", { href: here({ stale: isStale() ? "" : "1" }) }, isStale() ? "Read with a quorum" : "Read this member's data, which may be stale");
+  const text = ` This is the data of one member${readAt ? `, at revision ${count(readAt)}` : ""}. The cluster may have newer data. `;
+  show(id, isStale() ? h("p", { class: "notice warn" }, h("b", {}, "Stale read."), text, link) : h("p", { class: "notice offer" }, "Reads wait for a quorum. ", link));
+}
