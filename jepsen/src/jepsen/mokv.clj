@@ -16,13 +16,14 @@
                          [nemesis :as nemesis]
                          [recovery :as recovery]
                          [register :as register]
+                         [security :as security]
                          [set :as set]
                          [txn :as txn]
                          [watch :as watch]]))
 
 (def workloads
-  "Each has a client, a checker, and a generator: a function that returns operations which write no key
-  and no value below a number."
+  "Each has a client, the permissions that it needs, a checker, and a generator: a function that returns
+  operations which write no key and no value below a number."
   {:register register/workload
    :delete   register/delete-workload
    :cas      register/cas-workload
@@ -52,29 +53,33 @@
 
 (defn mokv-test
   "Returns the test that the options of the command line describe."
-  [{:keys [workload nemesis nemesis-interval nodes time-limit rate shards] :as opts}]
-  (let [{:keys [client checker generator final-generator]} ((workloads workload) opts)
+  [{:keys [workload nemesis nemesis-interval nodes time-limit rate shards secure] :as opts}]
+  (let [{:keys [client permissions checker generator final-generator]} ((workloads workload) opts)
         faults     (filter (comp (set nemesis) :name) nemesis/faults)
         operations #(gen/stagger (/ rate) (generator %))
         db         (db/->DB)]
     (merge tests/noop-test
            opts
+           (when secure
+             {:secrets (security/secrets), :permissions permissions, :nonserializable-keys [:secrets]})
            {:name      (str/join " " ["mokv" (name workload) (str/join "," (map name nemesis))
-                                      (str "n" (count nodes)) (str "s" shards)])
+                                      (str "n" (count nodes)) (str "s" shards) (if secure "secure" "plain")])
             :faults    (set nemesis)
             :os        (if (:skip-os opts) os/noop debian/os)
             :db        db
             :client    client
             :nemesis   (nemesis/nemesis db)
             :checker   (checker/compose
-                         {:workload   checker
-                          :recovery   (recovery/checker)
-                          :faults     (nemesis/checker faults)
-                          :perf       (checker/perf {:nemeses (nemesis/perf faults)})
-                          :stats      (checker/stats)
-                          :exceptions (checker/unhandled-exceptions)
-                          :crash      (checker/log-file-pattern (crash nemesis) "mokv.log")})
+                         (cond-> {:workload   checker
+                                  :recovery   (recovery/checker)
+                                  :faults     (nemesis/checker faults)
+                                  :perf       (checker/perf {:nemeses (nemesis/perf faults)})
+                                  :stats      (checker/stats)
+                                  :exceptions (checker/unhandled-exceptions)
+                                  :crash      (checker/log-file-pattern (crash nemesis) "mokv.log")}
+                           secure (assoc :security (security/checker))))
             :generator (gen/phases
+                         (gen/nemesis (security/generator opts))
                          (->> (operations 0)
                               (gen/nemesis (gen/phases (gen/sleep 5)
                                                        (nemesis/generator nodes nemesis-interval faults)))
@@ -83,24 +88,39 @@
                          (->> (operations 1000000)
                               (gen/nemesis recovery/generator)
                               (gen/time-limit recovery/limit-s))
-                         (gen/clients final-generator))})))
+                         (gen/clients final-generator)
+                         (gen/nemesis (security/generator opts)))})))
+
+(def setups
+  "Every combination of a size, executors and security. Plain and secure ones alternate, so that two rounds
+  of `all-tests` run each case in both ways."
+  [{:size 3, :shards 1, :secure false}
+   {:size 5, :shards 2, :secure true}
+   {:size 5, :shards 1, :secure false}
+   {:size 3, :shards 2, :secure true}
+   {:size 3, :shards 2, :secure false}
+   {:size 5, :shards 1, :secure true}
+   {:size 5, :shards 2, :secure false}
+   {:size 3, :shards 1, :secure true}])
 
 (defn all-tests
-  "Returns every workload under all faults at once, and the register workload under each fault, in turn
-  on three and five nodes, and with one and two executors."
+  "Returns every workload under all faults at once, and the register workload under each fault. The
+  tests take `setups` in turn."
   [opts]
   (let [cases (concat (for [workload (keys workloads)] [workload mixed-faults])
-                      (for [fault faults] [:register [fault]]))]
+                      (when-not (:only-mixed opts)
+                        (for [fault faults] [:register [fault]])))]
     (for [round                (range (:test-count opts))
           [i [workload faults]] (map-indexed vector cases)
-          :let [turn  (+ i round)
-                nodes (take (if (even? turn) 3 5) (:nodes opts))]]
+          :let [{:keys [size shards secure]} (setups (mod (+ i round) (count setups)))
+                nodes                        (take size (:nodes opts))]]
       (mokv-test (assoc opts
                         :workload    workload
                         :nemesis     faults
                         :nodes       nodes
                         :concurrency (* threads-per-node (count nodes))
-                        :shards      (if (< (mod turn 4) 2) 1 2))))))
+                        :shards      shards
+                        :secure      secure)))))
 
 (def options
   [[nil "--binary FILE" "The server to test."
@@ -138,7 +158,11 @@
     :default (str threads-per-node "n")]
    [nil "--shards NUMBER" "The executors of a server."
     :default  1
-    :parse-fn parse-long]])
+    :parse-fn parse-long]
+   [nil "--secure" "Turn on TLS and access control."]])
+
+(def options-of-all-tests
+  [[nil "--only-mixed" "Run only the workloads under mixed faults."]])
 
 (defn- summarize
   "Prints the result of each test in the store, and where its plots are."
@@ -152,7 +176,7 @@
 
 (defn -main [& args]
   (cli/run! (merge (cli/single-test-cmd {:test-fn mokv-test, :opt-spec (into options options-of-one-test)})
-                   (cli/test-all-cmd {:tests-fn all-tests, :opt-spec options})
+                   (cli/test-all-cmd {:tests-fn all-tests, :opt-spec (into options options-of-all-tests)})
                    (cli/serve-cmd)
                    {"summary" {:opt-spec [], :usage "Prints the results in the store.", :run summarize}})
             args))

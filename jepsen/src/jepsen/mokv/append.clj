@@ -34,7 +34,7 @@
 
 (defrecord Client [channel]
   client/Client
-  (open! [this _ node] (assoc this :channel (c/connect node)))
+  (open! [this test node] (assoc this :channel (c/connect test node)))
   (setup! [_ _])
   (invoke! [_ _ op]
     (c/with-errors [channel op true]
@@ -59,6 +59,7 @@
     (update op :value (partial mapv (fn [[f k v]] [f (+ first-list k) v])))))
 
 (defn workload [_]
-  {:client    (Client. nil)
-   :checker   (append/checker {:consistency-models [:strict-serializable]})
-   :generator generator})
+  {:client      (Client. nil)
+   :permissions [[:read-write "append/"]]
+   :checker     (append/checker {:consistency-models [:strict-serializable]})
+   :generator   generator})

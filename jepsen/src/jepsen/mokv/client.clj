@@ -3,14 +3,16 @@
 
   proto/kv.proto, proto/etcd/*.proto and proto/mokv/v1/admin.proto describe the calls. Their messages
   are small, so this file reads and writes the fields by number, and nothing has to be generated."
-  (:require [clojure.string :as str])
+  (:require [clojure.string :as str]
+            [clojure.tools.logging :refer [info]])
   (:import (com.google.protobuf Any CodedInputStream CodedOutputStream WireFormat)
            (com.google.rpc ErrorInfo)
-           (io.grpc CallOptions ManagedChannel ManagedChannelBuilder MethodDescriptor
-                    MethodDescriptor$Marshaller MethodDescriptor$MethodType Status$Code
-                    StatusRuntimeException)
+           (io.grpc CallOptions Channel ClientInterceptors Grpc InsecureChannelCredentials ManagedChannel
+                    Metadata Metadata$Key MethodDescriptor MethodDescriptor$Marshaller
+                    MethodDescriptor$MethodType Status Status$Code StatusRuntimeException
+                    TlsChannelCredentials)
            (io.grpc.protobuf StatusProto)
-           (io.grpc.stub ClientCalls StreamObserver)
+           (io.grpc.stub ClientCalls MetadataUtils StreamObserver)
            (java.io ByteArrayInputStream ByteArrayOutputStream InputStream)
            (java.net ConnectException NoRouteToHostException)
            (java.util.concurrent TimeUnit)))
@@ -78,11 +80,11 @@
       (.setFullMethodName name)
       .build))
 
-(defn- call
-  [^ManagedChannel channel name request]
-  (ClientCalls/blockingUnaryCall
-    channel (method MethodDescriptor$MethodType/UNARY name)
-    (.withDeadlineAfter CallOptions/DEFAULT timeout-ms TimeUnit/MILLISECONDS) request))
+(defn- deadline ^CallOptions []
+  (.withDeadlineAfter CallOptions/DEFAULT timeout-ms TimeUnit/MILLISECONDS))
+
+(defn- unary [^Channel grpc name request]
+  (ClientCalls/blockingUnaryCall grpc (method MethodDescriptor$MethodType/UNARY name) (deadline) request))
 
 (defn- text
   "Returns the text of a field, which is empty where the field is missing."
@@ -98,18 +100,83 @@
   (map #(.parse ^MethodDescriptor$Marshaller marshaller (ByteArrayInputStream. %)) (fields number)))
 
 (defn connect
-  "Returns a channel to a node."
-  ^ManagedChannel [node]
-  (-> (ManagedChannelBuilder/forAddress node port) .usePlaintext .build))
+  "Returns a channel to a node. In a test with `:secrets`, it uses TLS and calls as their user."
+  [{:keys [secrets]} ^String node]
+  (let [credentials (if-let [^String ca (:cert (:ca secrets))]
+                      (-> (TlsChannelCredentials/newBuilder)
+                          (.trustManager (ByteArrayInputStream. (.getBytes ca)))
+                          .build)
+                      (InsecureChannelCredentials/create))]
+    {:grpc (.build (Grpc/newChannelBuilderForAddress node (int port) credentials)), :login secrets}))
 
-(defn close! [^ManagedChannel channel]
-  (.shutdownNow channel))
+(defn anonymous
+  "Returns the same channel without a user."
+  [channel]
+  (dissoc channel :login))
+
+(defn close! [channel]
+  (.shutdownNow ^ManagedChannel (:grpc channel)))
 
 (defmacro with-channel
   "Evaluates the body with `channel` bound to a channel to `node`, and closes it."
-  [[channel node] & body]
-  `(let [~channel (connect ~node)]
+  [[channel test node] & body]
+  `(let [~channel (connect ~test ~node)]
      (try ~@body (finally (close! ~channel)))))
+
+(def login-failed
+  "Ends the message of a failed login. The call that needed the login had no effect."
+  "(at the login)")
+
+(defn- log-in!
+  "Replaces the shared token by a new one, and returns that."
+  [{:keys [^ManagedChannel grpc], {:keys [user password token]} :login}]
+  (info "Logging in at" (.authority grpc))
+  (try (reset! token (text (unary grpc "etcdserverpb.Auth/Authenticate" {1 user, 2 password}) 2))
+       (catch StatusRuntimeException e
+         (let [status (.getStatus e)]
+           (throw (.asRuntimeException
+                    (.withDescription status (str (.getDescription status) " " login-failed))))))))
+
+(defn- with-token [^Channel grpc token]
+  (let [headers (doto (Metadata.)
+                  (.put (Metadata$Key/of "token" Metadata/ASCII_STRING_MARSHALLER) token))]
+    (ClientInterceptors/intercept grpc ^java.util.List (list (MetadataUtils/newAttachHeadersInterceptor headers)))))
+
+(defn- as-user
+  "Calls `f` with a gRPC channel that sends the user's token. A call whose token was refused had no effect,
+  so it is repeated once, after a login."
+  [{:keys [grpc login] :as channel} f]
+  (if-not login
+    (f grpc)
+    (let [token (or @(:token login) (log-in! channel))]
+      (try (f (with-token grpc token))
+           (catch StatusRuntimeException e
+             (if (= Status$Code/UNAUTHENTICATED (.. e getStatus getCode))
+               (f (with-token grpc (log-in! channel)))
+               (throw e)))))))
+
+(defn- call [channel name request]
+  (as-user channel #(unary % name request)))
+
+(defn- permission
+  "Returns the message of a permission for all keys that begin with `prefix`."
+  [[type prefix]]
+  (merge {1 ({:read 0, :write 1, :read-write 2} type)}
+         (if (empty? prefix)
+           {2 "\0", 3 "\0"}
+           {2 prefix, 3 (str (subs prefix 0 (dec (count prefix))) (char (inc (int (last prefix)))))})))
+
+(defn user-requests
+  "Returns the methods and requests that add a user, and a role of that name with `permissions`. Each is
+  :read, :write or :read-write, and a prefix."
+  [name password permissions]
+  (concat [["UserAdd" {1 name, 2 password}]
+           ["RoleAdd" {1 name}]
+           ["UserGrantRole" {1 name, 2 name}]]
+          (for [p permissions] ["RoleGrantPermission" {1 name, 2 (permission p)}])))
+
+(defn manage-users! [channel method request]
+  (call channel (str "etcdserverpb.Auth/" method) request))
 
 (defn- item [fields]
   {:value (text fields 2), :revision (number fields 3)})
@@ -134,14 +201,15 @@
 
 (defn fetch-all
   "Returns a map of all keys that begin with `prefix` to their values and revisions."
-  [^ManagedChannel channel prefix]
-  (->> (ClientCalls/blockingServerStreamingCall
-         channel (method MethodDescriptor$MethodType/SERVER_STREAMING "api.KV/List")
-         (.withDeadlineAfter CallOptions/DEFAULT timeout-ms TimeUnit/MILLISECONDS) {})
-       iterator-seq
-       (map (juxt #(text % 1) item))
-       (filter #(str/starts-with? (first %) prefix))
-       (into {})))
+  [channel prefix]
+  (as-user channel
+           (fn [^Channel grpc]
+             (->> (ClientCalls/blockingServerStreamingCall
+                    grpc (method MethodDescriptor$MethodType/SERVER_STREAMING "api.KV/List") (deadline) {})
+                  iterator-seq
+                  (map (juxt #(text % 1) item))
+                  (filter #(str/starts-with? (first %) prefix))
+                  (into {})))))
 
 (defn- txn [channel request]
   (call channel "etcdserverpb.KV/Txn" request))
@@ -215,20 +283,27 @@
                                       [(number pair 3) (text pair 1) (text pair 5)]))}
         :else         {:progress (revision response)}))
 
-(defn watch
-  "Watches a range of keys from revision `start` on, until `duration-ms` after the watch was created or until
-  its stream fails. Returns the responses: `:events` of a revision, a key and a value, `:progress`, or
-  `:compacted`."
-  [^ManagedChannel channel key end start duration-ms]
+(defn- watch-refusal
+  "Returns the error in the first response to a watch, or nil. etcd's API reports it without a status code."
+  [response]
+  (when (response 4)
+    (let [reason (text response 6)]
+      (-> (if (str/includes? reason "invalid auth token") Status/UNAUTHENTICATED Status/UNKNOWN)
+          (.withDescription reason)
+          .asRuntimeException))))
+
+(defn- watch-once [^Channel grpc key end start duration-ms]
   (let [responses (atom [])
         refusal   (promise)
-        stream    (.newCall channel
+        stream    (.newCall grpc
                             (method MethodDescriptor$MethodType/BIDI_STREAMING "etcdserverpb.Watch/Watch")
-                            (.withDeadlineAfter CallOptions/DEFAULT timeout-ms TimeUnit/MILLISECONDS))
+                            (deadline))
         requests  (ClientCalls/asyncBidiStreamingCall
                     stream
                     (reify StreamObserver
-                      (onNext [_ response] (swap! responses conj response) (deliver refusal nil))
+                      (onNext [_ response]
+                        (swap! responses conj response)
+                        (deliver refusal (watch-refusal response)))
                       (onError [_ error] (deliver refusal error))
                       (onCompleted [_] (deliver refusal (IllegalStateException. "no watch was created")))))]
     (try (.onNext requests {1 {1 key, 2 end, 3 start}})
@@ -239,10 +314,18 @@
          (mapv watch-response (rest @responses))
          (finally (.cancel stream "the operation is over" nil)))))
 
+(defn watch
+  "Watches a range of keys from revision `start` on, until `duration-ms` after the watch was created or until
+  its stream fails. Returns the responses: `:events` of a revision, a key and a value, `:progress`, or
+  `:compacted`."
+  [channel key end start duration-ms]
+  (as-user channel #(watch-once % key end start duration-ms)))
+
 (defn status
   "Returns the role and the term of a member, and the names of the voters that it knows."
   [channel]
-  (let [status  (call channel "mokv.v1.Admin/Status" {})
+  (let [channel (anonymous channel)
+        status  (call channel "mokv.v1.Admin/Status" {})
         servers (messages (call channel "api.KV/GetServers" {}) 1)]
     {:role   (keyword (text status 5))
      :term   (number status 7)
@@ -252,9 +335,10 @@
   (some #(instance? % (.getCause error)) [ConnectException NoRouteToHostException]))
 
 (defn- not-done?
-  "Returns whether a failed call certainly had no effect: no member was reached, or one said so."
+  "Returns whether a failed call certainly had no effect: it was not sent, or a member said so."
   [^StatusRuntimeException error]
   (or (unreachable? error)
+      (str/ends-with? (.getMessage error) login-failed)
       (contains? #{Status$Code/INVALID_ARGUMENT Status$Code/RESOURCE_EXHAUSTED
                    Status$Code/FAILED_PRECONDITION Status$Code/UNIMPLEMENTED}
                  (.. error getStatus getCode))
@@ -263,17 +347,22 @@
                    (= "not_done" (.getMetadataOrDefault ^ErrorInfo (.unpack detail ErrorInfo) "outcome" ""))))
             (some-> (StatusProto/fromThrowable error) .getDetailsList))))
 
+(defn describe
+  "Returns the code and the message of an error."
+  [^StatusRuntimeException error]
+  [(-> error .getStatus .getCode str keyword) (.. error getStatus getDescription)])
+
 (defn failed
   "Completes an operation whose call failed. A read has no effect, so it always fails."
-  [^ManagedChannel channel op read? ^StatusRuntimeException error]
+  [channel op read? ^StatusRuntimeException error]
   ; Without this, a channel waits longer and longer before it connects again.
-  (.resetConnectBackoff channel)
+  (.resetConnectBackoff ^ManagedChannel (:grpc channel))
   ; Calls to a dead member fail at once. They would use up the operations of a test.
   (when (unreachable? error)
     (Thread/sleep unreachable-pause-ms))
   (assoc op
          :type  (if (or read? (not-done? error)) :fail :info)
-         :error [(-> error .getStatus .getCode str keyword) (.. error getStatus getDescription)]))
+         :error (describe error)))
 
 (defmacro with-errors
   "Evaluates the body, which completes `op`. Completes it as failed or indeterminate when a call fails."

@@ -6,7 +6,8 @@
                     [util :as util]]
             [jepsen.control [net :as net]
                             [util :as cu]]
-            [jepsen.mokv.client :as client])
+            [jepsen.mokv [client :as client]
+                         [security :as security]])
   (:import (io.grpc StatusRuntimeException)))
 
 (def dir "/opt/mokv")
@@ -35,7 +36,8 @@
       :--bind-addr        (peer-address node)
       :--start-join-addrs (str/join "," (map peer-address (:nodes test)))
       :--bootstrap-expect (count (:nodes test))
-      :--shards           (:shards test))))
+      :--shards           (:shards test)
+      (security/server-flags test))))
 
 (defn running? []
   (try (c/exec :pgrep :-x "mokv") true
@@ -61,7 +63,7 @@
   [test]
   (into {} (util/real-pmap
              (fn [node]
-               [node (try (client/with-channel [channel node] (client/status channel))
+               [node (try (client/with-channel [channel test node] (client/status channel))
                           (catch StatusRuntimeException _ nil))])
              (:nodes test))))
 
@@ -81,8 +83,11 @@
       (c/exec :chmod :+x binary)
       (when (some #{:disk-full} (:faults test))
         (c/exec :mount :-t :tmpfs :-o (str "size=" disk-size) :tmpfs data-dir)))
+    (when (:secure test)
+      (security/install! test node))
     (start! test node)
-    (util/await-fn #(client/with-channel [channel node] (client/fetch channel "ready" false))
+    (util/await-fn #(client/with-channel [channel test node]
+                      (client/fetch (client/anonymous channel) "ready" false))
                    {:retry-interval 200, :log-interval 5000, :timeout 60000
                     :log-message "Waiting for mokv to serve"}))
 
@@ -90,10 +95,12 @@
     (c/su
       (cu/stop-daemon! "mokv" nil)
       (util/meh (c/exec :umount data-dir))
-      (c/exec :rm :-rf data-dir log-file)))
+      (c/exec :rm :-rf data-dir log-file security/dir)))
 
   db/Primary
-  (setup-primary! [_ test node])
+  (setup-primary! [_ test node]
+    (when (:secure test)
+      (security/enable! test node)))
   (primaries [_ test]
     (->> (statuses test)
          (filter #(= :leader (:role (val %))))

@@ -14,7 +14,7 @@
   client/Client
   ; Jepsen opens a client for each process. A process ends with a write whose outcome is unknown, so
   ; a counter never has two writes at once.
-  (open! [_ _ node] (Client. (c/connect node) (atom 0)))
+  (open! [_ test node] (Client. (c/connect test node) (atom 0)))
   (setup! [_ _])
   (invoke! [_ _ op]
     (c/with-errors [channel op (= :read (:f op))]
@@ -63,6 +63,7 @@
          :stale     (take 5 stale)}))))
 
 (defn workload [_]
-  {:client    (Client. nil nil)
-   :checker   (checker)
-   :generator (fn [_] (cycle (cons {:f :read} (repeat 9 {:f :count}))))})
+  {:client      (Client. nil nil)
+   :permissions [[:write prefix] [:read ""]]
+   :checker     (checker)
+   :generator   (fn [_] (cycle (cons {:f :read} (repeat 9 {:f :count}))))})

@@ -37,7 +37,7 @@
 
 (defrecord Client [channel]
   client/Client
-  (open! [this _ node] (assoc this :channel (c/connect node)))
+  (open! [this test node] (assoc this :channel (c/connect test node)))
   (setup! [_ _])
   (invoke! [_ _ op]
     (c/with-errors [channel op true]
@@ -80,9 +80,10 @@
                :fenced     (count fenced))))))
 
 (defn workload [_]
-  {:client    (Client. nil)
-   :checker   (checker)
-   :generator (fn [_]
-                (repeatedly (fn [] {:f      :increment
-                                    :value  (rand-int locks)
-                                    :stall? (zero? (rand-int holders-per-stall))})))})
+  {:client      (Client. nil)
+   :permissions [[:read-write "lock/"] [:read-write "counter/"]]
+   :checker     (checker)
+   :generator   (fn [_]
+                  (repeatedly (fn [] {:f      :increment
+                                      :value  (rand-int locks)
+                                      :stall? (zero? (rand-int holders-per-stall))})))})

@@ -8,7 +8,8 @@
                     [util :as util]]
             [jepsen.control.util :as cu]
             [jepsen.mokv [client :as client]
-                         [db :as db]]
+                         [db :as db]
+                         [security :as security]]
             [jepsen.nemesis.combined :as nc]))
 
 (def faults
@@ -50,14 +51,17 @@
   (db/stop!)
   (db/start! test node))
 
-(defn- endpoints [nodes]
-  (str/join "," (map #(str % ":" client/port) nodes)))
+(defn- administer!
+  "Runs a command of mökv on this node, as an administrator of the members on `nodes`."
+  [test nodes & command]
+  (c/su (c/exec db/binary command (security/admin-flags test)
+                :--endpoints (str/join "," (map #(str % ":" client/port) nodes)))))
 
 (defn- transfer! [test _]
-  (c/exec db/binary :transfer-leadership :--endpoints (endpoints (:nodes test))))
+  (administer! test (:nodes test) :transfer-leadership))
 
-(defn- leave! [_ node]
-  (c/exec db/binary :leave :--yes :--force :--endpoints (endpoints [node])))
+(defn- leave! [test node]
+  (administer! test [node] :leave :--yes :--force))
 
 (defn- lose-disk!
   "Replaces the disk of a node by an empty one."
@@ -128,7 +132,7 @@
     (teardown! [_ _])))
 
 (defn nemesis [db]
-  (n/compose [(nc/db-nemesis db) (nc/partition-nemesis db) (member-nemesis)]))
+  (n/compose [(nc/db-nemesis db) (nc/partition-nemesis db) (member-nemesis) (security/nemesis)]))
 
 (defn- partitions
   "Returns the partitions to choose from. In the last ones, a node sends and does not receive."

@@ -25,7 +25,7 @@
 
 (defrecord Client [channel stale?]
   client/Client
-  (open! [this _ node] (assoc this :channel (c/connect node)))
+  (open! [this test node] (assoc this :channel (c/connect test node)))
   (setup! [_ _])
   (invoke! [_ _ op]
     (let [[k v] (:value op)
@@ -50,16 +50,17 @@
 (defn- cas-op [_ _] {:f :cas, :value [(rand-int 5) (rand-int 5)]})
 
 (defn- workload-of [opts ops stale?]
-  {:client    (map->Client {:stale? stale?})
-   :checker   (independent/checker
-                (checker/compose
-                  {:linear   (checker/linearizable {:model (model/cas-register absent)})
-                   :timeline (timeline/html)}))
-   :generator (fn [first-key]
-                (independent/concurrent-generator
-                  (* 2 (count (:nodes opts)))
-                  (iterate inc first-key)
-                  (fn [_] (gen/limit (:ops-per-key opts) (gen/mix ops)))))})
+  {:client      (map->Client {:stale? stale?})
+   :permissions [[:read-write "register/"]]
+   :checker     (independent/checker
+                  (checker/compose
+                    {:linear   (checker/linearizable {:model (model/cas-register absent)})
+                     :timeline (timeline/html)}))
+   :generator   (fn [first-key]
+                  (independent/concurrent-generator
+                    (* 2 (count (:nodes opts)))
+                    (iterate inc first-key)
+                    (fn [_] (gen/limit (:ops-per-key opts) (gen/mix ops)))))})
 
 (defn workload
   "Reads and writes."

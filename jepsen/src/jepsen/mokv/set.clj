@@ -13,7 +13,7 @@
 
 (defrecord Client [channel]
   client/Client
-  (open! [this _ node] (assoc this :channel (c/connect node)))
+  (open! [this test node] (assoc this :channel (c/connect test node)))
   (setup! [_ _])
   (invoke! [_ _ op]
     (c/with-errors [channel op (= :read (:f op))]
@@ -29,6 +29,7 @@
 
 (defn workload [_]
   {:client          (Client. nil)
+   :permissions     [[:write prefix] [:read ""]]
    :checker         (checker/set-full {:linearizable? true})
    :generator       (fn [first-element]
                       (for [x (iterate inc first-element)]

@@ -20,7 +20,7 @@
 
 (defrecord Client [channel]
   client/Client
-  (open! [this _ node] (assoc this :channel (c/connect node)))
+  (open! [this test node] (assoc this :channel (c/connect test node)))
   (setup! [_ _])
   (invoke! [_ _ op]
     (let [[[f k v]] (:value op)]
@@ -91,6 +91,7 @@
             [[:append (rand-nth (group n)) n]])})
 
 (defn workload [_]
-  {:client    (Client. nil)
-   :checker   (checker)
-   :generator (fn [n] (map txn (iterate inc n)))})
+  {:client      (Client. nil)
+   :permissions [[:write prefix] [:read ""]]
+   :checker     (checker)
+   :generator   (fn [n] (map txn (iterate inc n)))})

@@ -35,7 +35,7 @@
 
 (defrecord Client [positions channel]
   client/Client
-  (open! [this _ node] (assoc this :channel (c/connect node)))
+  (open! [this test node] (assoc this :channel (c/connect test node)))
   (setup! [_ _])
   (invoke! [_ _ {:keys [f value] :as op}]
     (c/with-errors [channel op (= :watch f)]
@@ -88,6 +88,7 @@
 
 (defn workload [_]
   {:client          (Client. (atom {}) nil)
+   :permissions     [[:read-write "watch/"] [:write "padding"]]
    :checker         (checker)
    :generator       (fn [first-value]
                       (for [x (iterate inc first-value)]
