@@ -49,7 +49,7 @@ const ANY_USER: &[Method] = &[
 ];
 
 const NO_USER: &str = "user name is empty";
-const BAD_TOKEN: &str = "invalid auth token";
+pub(crate) const BAD_TOKEN: &str = "invalid auth token";
 const DENIED: &str = "permission denied";
 /// The password of all users.
 pub(crate) const PASSWORD: &str = "correct-horse";
@@ -84,8 +84,12 @@ async fn call(addr: &str, method: Method, token: &str, message: &[u8]) -> Result
 
 /// Makes a call that must succeed. It is repeated only if it had no effect for lack of a leader.
 async fn send(addr: &str, method: Method, token: &str, request: impl Message) -> Bytes {
+    send_encoded(addr, method, token, &request.encode_to_vec()).await
+}
+
+async fn send_encoded(addr: &str, method: Method, token: &str, message: &[u8]) -> Bytes {
     poll::until("the cluster has a leader", READY_LIMIT, async || {
-        match call(addr, method, token, &request.encode_to_vec()).await {
+        match call(addr, method, token, message).await {
             Err(text) if text.contains("no leader") || text.contains("not capable") => Err(text),
             result => Ok(result.unwrap_or_else(|text| panic!("{method:?}: {text}"))),
         }
@@ -120,23 +124,32 @@ pub(crate) async fn login(addr: &str, name: &str) -> String {
 
 /// Adds root, the user `nobody` without a role, and alice, who may use the keys below `app/`.
 pub(crate) async fn add_users(addr: &str) {
-    send(addr, Method::RoleAdd, "", pb::AuthRoleAddRequest { name: "app".into() }).await;
+    for (method, message) in calls_that_add_users() {
+        send_encoded(addr, method, "", &message).await;
+    }
+}
+
+/// Returns the calls of [`add_users`].
+pub(crate) fn calls_that_add_users() -> Vec<(Method, Vec<u8>)> {
+    let role = pb::AuthRoleAddRequest { name: "app".into() };
+    let mut calls = vec![(Method::RoleAdd, role.encode_to_vec())];
     let (key, range_end) = ("app/".into(), "app0".into());
     let perm = Some(Permission { perm_type: Type::Readwrite.into(), key, range_end });
     let grant = pb::AuthRoleGrantPermissionRequest { name: "app".into(), perm };
-    send(addr, Method::RoleGrantPermission, "", grant).await;
+    calls.push((Method::RoleGrantPermission, grant.encode_to_vec()));
     for (name, role) in [("root", Some("root")), ("alice", Some("app")), ("nobody", None)] {
         let user = pb::AuthUserAddRequest {
             name: name.into(),
             password: PASSWORD.into(),
             ..Default::default()
         };
-        send(addr, Method::UserAdd, "", user).await;
+        calls.push((Method::UserAdd, user.encode_to_vec()));
         if let Some(role) = role {
             let grant = pb::AuthUserGrantRoleRequest { user: name.into(), role: role.into() };
-            send(addr, Method::UserGrantRole, "", grant).await;
+            calls.push((Method::UserGrantRole, grant.encode_to_vec()));
         }
     }
+    calls
 }
 
 pub(crate) async fn enable(addr: &str) {

@@ -43,7 +43,13 @@ impl Files {
     }
 
     fn sign(&self, authority: &Authority) {
-        let (cert, key) = authority.sign("member", &["127.0.0.1", PEER_NAME]).expect("valid names");
+        self.sign_for(authority, &["127.0.0.1"]);
+    }
+
+    /// Replaces the members' certificate with one for these hosts.
+    pub(crate) fn sign_for(&self, authority: &Authority, hosts: &[&str]) {
+        let names = [hosts, &[PEER_NAME]].concat();
+        let (cert, key) = authority.sign("member", &names).expect("valid names");
         self.write("tls.crt", &cert);
         self.write("tls.key", &key);
     }

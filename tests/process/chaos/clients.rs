@@ -8,15 +8,15 @@ use std::time::{Duration, Instant};
 
 use mokv::prng::Prng;
 use mokv::types::Revision;
-use mokv_client::{Client, Deleted, Error, Options};
+use mokv_client::{Client, Deleted, Error};
 use mokv_sim::history::{Call, History, Key, Return, Value};
 use tokio::task::JoinSet;
 
 use super::RECOVERY_LIMIT;
 use super::faults::{self, Fault};
 use super::leases::{self, Leases};
+use super::security::{self, Endpoint};
 use super::watches::{self, Watches};
-use crate::cluster::Cluster;
 use crate::poll;
 
 const CLIENTS_OF_A_MEMBER: usize = 4;
@@ -111,17 +111,22 @@ pub(super) struct Clients {
     tasks: JoinSet<()>,
     watchers: JoinSet<()>,
     holders: JoinSet<()>,
-    addrs: Vec<String>,
+    strangers: JoinSet<()>,
+    endpoints: Vec<Endpoint>,
 }
 
 impl Clients {
-    /// Starts some clients of each member, the watchers, and the holders of leases.
-    pub(super) fn start(cluster: &Cluster, recording: &Arc<Recording>, prng: &mut Prng) -> Clients {
+    /// Starts some clients of each member, the watchers, the holders of leases, and strangers.
+    pub(super) fn start(
+        endpoints: &[Endpoint],
+        recording: &Arc<Recording>,
+        prng: &mut Prng,
+    ) -> Clients {
         let stopping = Arc::new(AtomicBool::new(false));
         let mut tasks = JoinSet::new();
-        for node in &cluster.nodes {
+        for endpoint in endpoints {
             for _ in 0..CLIENTS_OF_A_MEMBER {
-                let client = client_of(&node.rpc_addr);
+                let client = endpoint.client();
                 let (recording, stopping) = (recording.clone(), stopping.clone());
                 let (number, mut prng) = (tasks.len() as u32, Prng::new(prng.next_u64()));
                 tasks.spawn(async move {
@@ -132,16 +137,18 @@ impl Clients {
                 });
             }
         }
-        let addrs: Vec<_> = cluster.nodes.iter().map(|node| node.rpc_addr.clone()).collect();
-        tasks.spawn(record_leaders(recording.clone(), addrs.clone(), stopping.clone()));
+        let all = || endpoints.to_vec();
+        tasks.spawn(record_leaders(recording.clone(), all(), stopping.clone()));
         let watchers = (0..watches::WATCHED.len())
-            .map(|number| watches::run(number, recording.clone(), addrs.clone(), prng.next_u64()))
+            .map(|number| watches::run(number, recording.clone(), all(), prng.next_u64()))
             .collect();
         let holders = (tasks.len() as u32..)
             .take(LEASE_HOLDERS)
-            .map(|number| leases::run(number, recording.clone(), addrs.clone(), prng.next_u64()))
+            .map(|number| leases::run(number, recording.clone(), all(), prng.next_u64()))
             .collect();
-        Clients { stopping, tasks, watchers, holders, addrs }
+        let secure = all().into_iter().filter(|endpoint| endpoint.security.is_some());
+        let strangers = secure.map(security::run_stranger).collect();
+        Clients { stopping, tasks, watchers, holders, strangers, endpoints: all() }
     }
 
     /// Stops the holders of leases.
@@ -153,13 +160,15 @@ impl Clients {
     /// watchers have reached the last revision.
     pub(super) async fn stop(mut self, recording: &Recording) {
         self.stopping.store(true, Ordering::Relaxed);
+        abort(&mut self.strangers);
         self.tasks.join_all().await;
         let (end, mut last) = (Instant::now() + SETTLE_LIMIT, 0);
-        for addr in &self.addrs {
+        for endpoint in &self.endpoints {
             let (remaining, revision) =
                 poll::until("a member lists its leases", 2 * SETTLE_LIMIT, async || {
-                    let found = leases::remaining(addr).await;
-                    found.filter(|(left, _)| left.is_empty() || Instant::now() > end).ok_or(addr)
+                    let found = leases::remaining(endpoint).await;
+                    let settled = found.filter(|(left, _)| left.is_empty() || Instant::now() > end);
+                    settled.ok_or(&endpoint.addr)
                 })
                 .await;
             recording.now().1.leases.remaining.extend(remaining);
@@ -180,14 +189,13 @@ fn abort(tasks: &mut JoinSet<()>) {
     tasks.abort_all();
 }
 
-/// Returns a client of one member. With discovery, calls to others would hide its faults.
-pub(super) fn client_of(addr: &str) -> Client {
-    Client::new([addr], Options { discover: false, ..Options::default() }).expect("a valid address")
-}
-
-async fn record_leaders(recording: Arc<Recording>, addrs: Vec<String>, stopping: Arc<AtomicBool>) {
+async fn record_leaders(
+    recording: Arc<Recording>,
+    endpoints: Vec<Endpoint>,
+    stopping: Arc<AtomicBool>,
+) {
     while !stopping.load(Ordering::Relaxed) {
-        let leader = faults::latest_leader(&faults::statuses(&addrs).await);
+        let leader = faults::latest_leader(&faults::statuses(&endpoints).await);
         recording.note_leader(leader);
         tokio::time::sleep(LEADER_INTERVAL).await;
     }
@@ -206,7 +214,7 @@ async fn call_once(recording: &Recording, client: &Client, number: u32, prng: &m
         };
         (recorded.history.begin(number, call, now_us), call)
     };
-    let answer = match ask(client, call).await {
+    let answer = match ask(client, call).await.inspect_err(security::assert_admitted) {
         Ok(answer) => answer,
         Err(Error::NotFound) => Return::Read(None),
         Err(Error::OutcomeUnknown { .. }) => Return::Unknown,

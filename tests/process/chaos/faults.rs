@@ -15,6 +15,7 @@ use rustix::process::Signal;
 
 use super::clients::{FaultEvent, Recording};
 use super::network::{self, Link};
+use super::security::{Endpoint, administrator};
 use crate::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
 use crate::poll;
 
@@ -81,15 +82,20 @@ impl Fault {
 /// Injects faults into a cluster.
 pub(super) struct Nemesis {
     cluster: Cluster,
+    endpoints: Vec<Endpoint>,
     recording: Arc<Recording>,
     /// The state of each member's link.
     links: Vec<Link>,
 }
 
 impl Nemesis {
-    pub(super) fn new(cluster: Cluster, recording: Arc<Recording>) -> Nemesis {
+    pub(super) fn new(
+        cluster: Cluster,
+        endpoints: Vec<Endpoint>,
+        recording: Arc<Recording>,
+    ) -> Nemesis {
         let links = vec![Link::default(); cluster.nodes.len()];
-        Nemesis { cluster, recording, links }
+        Nemesis { cluster, endpoints, recording, links }
     }
 
     /// Begins a fault and records its effect.
@@ -235,8 +241,7 @@ impl Nemesis {
             }
             _ => {
                 let addr = self.cluster.nodes[number].rpc_addr.clone();
-                self.cluster
-                    .client()
+                administrator(&self.cluster)
                     .leave(&addr, true)
                     .await
                     .map_err(|error| error.to_string())?;
@@ -272,7 +277,7 @@ impl Nemesis {
         let to = &self.cluster.nodes[others[prng.below(others.len() as u64) as usize]].name;
         let end = Instant::now() + WHOLE_LIMIT;
         loop {
-            match self.cluster.client().transfer_leadership(to).await {
+            match administrator(&self.cluster).transfer_leadership(to).await {
                 Ok(()) => return Ok(format!("to {to}")),
                 Err(error) if Instant::now() > end => return Err(error.to_string()),
                 // There may be no leader at the moment.
@@ -450,19 +455,18 @@ impl Nemesis {
 
     /// Returns the status of each member, or `None` for one that does not answer.
     async fn statuses(&self) -> Vec<Option<Status>> {
-        let addrs: Vec<_> = self.cluster.nodes.iter().map(|it| it.rpc_addr.clone()).collect();
-        statuses(&addrs).await
+        statuses(&self.endpoints).await
     }
 }
 
-/// Returns the status of the member at each address, or `None` for one that does not answer.
-pub(super) async fn statuses(addrs: &[String]) -> Vec<Option<Status>> {
-    let asked = addrs.iter().cloned().map(|addr| {
+/// Returns the status of the member at each endpoint, or `None` for one that does not answer.
+pub(super) async fn statuses(endpoints: &[Endpoint]) -> Vec<Option<Status>> {
+    let asked = endpoints.iter().cloned().map(|endpoint| {
         tokio::spawn(async move {
-            let options =
-                Options { discover: false, timeout: STATUS_TIMEOUT, ..Options::default() };
-            let client = Client::new([&addr], options).expect("the address is well formed");
-            client.status(&addr).await.ok()
+            let options = Options { timeout: STATUS_TIMEOUT, ..endpoint.options() };
+            let client =
+                Client::new([&endpoint.addr], options).expect("the address is well formed");
+            client.status(&endpoint.addr).await.ok()
         })
     });
     let asked: Vec<_> = asked.collect();

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mokv::prng::Prng;
+use mokv::service::Method;
 use mokv::types::Revision;
 use mokv_client::Error;
 use mokv_client::etcdserverpb::{self as pb, request_op::Request};
@@ -17,9 +18,9 @@ use mokv_sim::history::{Call, History, Operation, Return, Value};
 use prost::Message;
 use tokio::time::{sleep, timeout};
 
-use super::clients::{Recording, client_of, text_of};
+use super::clients::{Recording, text_of};
+use super::security::{self, Endpoint};
 use super::watches::Watches;
-use crate::grpc;
 
 pub(super) const KEYS: Range<&str> = "lease/".."lease0";
 /// Longer than a new leader's grace period, and shorter than the calm at the end of a round.
@@ -56,21 +57,26 @@ pub(super) fn lease_of(key: &str) -> Option<usize> {
 }
 
 /// Holds one lease after another until its task is dropped. Each call goes to a random member.
-pub(super) async fn run(client: u32, recording: Arc<Recording>, addrs: Vec<String>, seed: u64) {
+pub(super) async fn run(
+    client: u32,
+    recording: Arc<Recording>,
+    endpoints: Vec<Endpoint>,
+    seed: u64,
+) {
     let mut prng = Prng::new(seed);
-    let any = |prng: &mut Prng| &addrs[prng.below(addrs.len() as u64) as usize];
+    let any = |prng: &mut Prng| &endpoints[prng.below(endpoints.len() as u64) as usize];
     loop {
         sleep(RETRY_PAUSE).await;
         let mut lease = Lease { renewed_us: recording.now().0, refused_us: None };
         let grant = pb::LeaseGrantRequest { ttl: TTL.as_secs().cast_signed(), id: 0 };
-        let granted = call(any(&mut prng), "Lease/LeaseGrant", grant).await;
+        let granted = call(any(&mut prng), Method::LeaseGrant, grant).await;
         let Some(pb::LeaseGrantResponse { id, .. }) = granted else { continue };
         let number = attach_keys(client, &recording, any(&mut prng), id).await;
         recording.now().1.leases.granted.insert(number, lease);
         for _ in 0..prng.below(MAX_RENEWALS + 1) {
             sleep(Duration::from_millis(prng.below(MAX_PAUSE_MS))).await;
             let (sent_us, renewal) = (recording.now().0, pb::LeaseKeepAliveRequest { id });
-            match call(any(&mut prng), "Lease/LeaseKeepAlive", renewal).await {
+            match call(any(&mut prng), Method::LeaseKeepAlive, renewal).await {
                 Some(pb::LeaseKeepAliveResponse { ttl: 1.., .. }) => lease.renewed_us = sent_us,
                 Some(_) => lease.refused_us = lease.refused_us.or(Some(recording.now().0)),
                 None => {}
@@ -81,7 +87,7 @@ pub(super) async fn run(client: u32, recording: Arc<Recording>, addrs: Vec<Strin
 }
 
 /// Writes the keys of a lease. Returns the position of the transaction in the history.
-async fn attach_keys(client: u32, recording: &Recording, addr: &str, lease: i64) -> usize {
+async fn attach_keys(client: u32, recording: &Recording, endpoint: &Endpoint, lease: i64) -> usize {
     let id = {
         let (now_us, mut recorded) = recording.now();
         recorded.history.begin(client, Call::Txn, now_us)
@@ -92,7 +98,7 @@ async fn attach_keys(client: u32, recording: &Recording, addr: &str, lease: i64)
         pb::RequestOp { request: Some(Request::RequestPut(put)) }
     });
     let txn = pb::TxnRequest { success: puts.collect(), ..Default::default() };
-    let answer = match client_of(addr).txn(txn).await {
+    let answer = match endpoint.client().txn(txn).await.inspect_err(security::assert_admitted) {
         Ok(done) => Return::Written(Revision(done.header.unwrap_or_default().revision as u64)),
         Err(Error::OutcomeUnknown { .. }) => Return::Unknown,
         Err(_) => Return::NotDone,
@@ -103,21 +109,25 @@ async fn attach_keys(client: u32, recording: &Recording, addr: &str, lease: i64)
 }
 
 /// Returns a member's leases and leased keys, and its revision.
-pub(super) async fn remaining(addr: &str) -> Option<(Vec<String>, u64)> {
-    let listed: pb::LeaseLeasesResponse = call(addr, "Lease/LeaseLeases", ()).await?;
+pub(super) async fn remaining(endpoint: &Endpoint) -> Option<(Vec<String>, u64)> {
+    let listed: pb::LeaseLeasesResponse = call(endpoint, Method::LeaseLeases, ()).await?;
     let (key, range_end) = (KEYS.start.into(), KEYS.end.into());
     let range = pb::RangeRequest { key, range_end, keys_only: true, ..Default::default() };
-    let found: pb::RangeResponse = call(addr, "KV/Range", range).await?;
+    let found: pb::RangeResponse = call(endpoint, Method::Range, range).await?;
+    let addr = &endpoint.addr;
     let leases = listed.leases.iter().map(|lease| format!("lease {:x} at {addr}", lease.id));
     let keys = found.kvs.iter().map(|pair| format!("{} at {addr}", pair.key.escape_ascii()));
     Some((leases.chain(keys).collect(), found.header?.revision.cast_unsigned()))
 }
 
-/// Sends one message without a retry, and returns the response if there is one.
-async fn call<M: Message + Default>(addr: &str, method: &str, request: impl Message) -> Option<M> {
-    let (path, body) = (&format!("/etcdserverpb.{method}"), grpc::framed(&request.encode_to_vec()));
-    let call = grpc::Call { path, headers: &[], body };
-    let answer = timeout(CALL_LIMIT, grpc::call(addr, &call)).await.ok()?.ok()?;
+/// Sends one message that takes effect at most once, and returns the response if there is one.
+async fn call<M: Message + Default>(
+    endpoint: &Endpoint,
+    method: Method,
+    request: impl Message,
+) -> Option<M> {
+    let answer =
+        timeout(CALL_LIMIT, endpoint.call(method, &request.encode_to_vec())).await.ok()??;
     Some(M::decode(answer.body.get(5..)?).expect("a member sends valid messages"))
 }
 

@@ -3,6 +3,7 @@
 //! ```text
 //!   seed ──> faults, up to three at a time; then all are healed        faults
 //!            members, each with its own network and volume             network
+//!            TLS and access control in half of the rounds               security
 //!            clients, each at one member, record calls and responses   clients
 //!            watchers and holders of leases move between members        watches, leases
 //!              |
@@ -21,11 +22,13 @@ mod leases;
 mod mutations;
 mod network;
 mod report;
+mod security;
 mod thin_links;
 mod watches;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::env;
+use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -45,7 +48,7 @@ use crate::skip;
 
 /// The seed of the first round, unless `MOKV_CHAOS_SEED` is set.
 const SEED: u64 = 1;
-/// Two consecutive seeds have both sizes of a cluster. `MOKV_CHAOS_MINUTES` asks for more rounds.
+/// Seeds 1 and 2 differ in all parts of their [`Setup`]. `MOKV_CHAOS_MINUTES` asks for more rounds.
 const MIN_ROUNDS: u64 = 2;
 /// Up to this many rounds run until each fault has taken effect and a recovery was checked.
 const MAX_ROUNDS_TO_COVER: u64 = 6;
@@ -65,6 +68,40 @@ const TIMER: Duration = Duration::from_millis(5);
 const FAILURE: &str = "the round failed: ";
 /// The prefix of a reason that the checker gave.
 const WRONG_ANSWER: &str = "wrong answer: ";
+
+/// The kind of cluster in a round.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct Setup {
+    size: usize,
+    executors: usize,
+    /// True with TLS and access control.
+    is_secure: bool,
+}
+
+impl Setup {
+    fn of(seed: u64) -> Setup {
+        Setup {
+            size: if seed.is_multiple_of(2) { 3 } else { 5 },
+            executors: if seed % 4 < 2 { 1 } else { 2 },
+            is_secure: (2..6).contains(&(seed % 8)),
+        }
+    }
+}
+
+impl fmt::Display for Setup {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let plural = if self.executors == 1 { "" } else { "s" };
+        let security = if self.is_secure { "TLS and access control" } else { "plain" };
+        write!(out, "{} members, {} executor{plural}, {security}", self.size, self.executors)
+    }
+}
+
+#[test]
+fn eight_consecutive_seeds_have_every_setup_and_the_first_two_are_plain_and_secure() {
+    let setups: BTreeSet<_> = (SEED..SEED + 8).map(Setup::of).collect();
+    assert_eq!(setups.len(), 8);
+    assert_ne!(Setup::of(SEED).is_secure, Setup::of(SEED + 1).is_secure);
+}
 
 #[test]
 fn clusters_under_faults_stay_linearizable_on_io_uring() {
@@ -143,9 +180,9 @@ async fn round(seed: u64, parent: &Path, effects: &mut BTreeMap<Fault, usize>) -
         *effects.entry(event.fault).or_default() += 1;
     }
     report::write(&directory, seed, &recorded, error.as_deref());
-    let operations = recorded.history.operations.len();
+    let (setup, operations) = (Setup::of(seed), recorded.history.operations.len());
     let Some(error) = error else {
-        println!("seed {seed}: {operations} operations, {}", report_in(&directory));
+        println!("seed {seed} ({setup}): {operations} operations, {}", report_in(&directory));
         check_coverage(&recorded);
         return is_recovery_checked;
     };
@@ -153,7 +190,7 @@ async fn round(seed: u64, parent: &Path, effects: &mut BTreeMap<Fault, usize>) -
     let kept = parent.with_file_name("chaos-failed");
     remove(&kept);
     fs::rename(&directory, &kept).expect("the target directory is writable");
-    println!("seed {seed}: {operations} operations, {}", report_in(&kept));
+    println!("seed {seed} ({setup}): {operations} operations, {}", report_in(&kept));
     assert!(operations > 0, "the cluster did not start: {error}");
     println!("{FAILURE}{error}");
     panic!("{error}\nrepeat these faults with: make chaos CHAOS_MINUTES=0 CHAOS_SEED={seed}");
@@ -199,11 +236,10 @@ fn report_in(directory: &Path) -> String {
 /// recovery.
 async fn run_cluster(seed: u64, directory: PathBuf, recording: Arc<Recording>) -> bool {
     let mut prng = Prng::new(seed);
-    let size = if seed.is_multiple_of(2) { 3 } else { 5 };
-    let executors = if seed % 4 < 2 { 1 } else { 2 };
-    let cluster = network::start_cluster(size, executors, &directory).await;
-    let mut clients = Clients::start(&cluster, &recording, &mut prng);
-    let mut nemesis = Nemesis::new(cluster, recording.clone());
+    let setup = Setup::of(seed);
+    let (cluster, endpoints) = network::start_cluster(setup, &directory).await;
+    let mut clients = Clients::start(&endpoints, &recording, &mut prng);
+    let mut nemesis = Nemesis::new(cluster, endpoints.clone(), recording.clone());
     let mut faults = Fault::ALL;
     prng.shuffle(&mut faults);
     for group in faults.chunks_mut(FAULTS_AT_ONCE) {
@@ -221,6 +257,9 @@ async fn run_cluster(seed: u64, directory: PathBuf, recording: Arc<Recording>) -
     let after = nemesis.terms().await;
     nemesis.check_ends();
     clients.stop(&recording).await;
+    if setup.is_secure {
+        security::check_refusals(&endpoints).await;
+    }
     if late > MAX_LATENESS {
         println!("recovery is not checked: the machine was too busy, timers were {late:?} late");
         return false;

@@ -6,7 +6,10 @@ use std::fs;
 use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 
+use super::Setup;
+use super::security::{self, Endpoint, Security};
 use crate::cluster::Cluster;
 use crate::skip::{self, Requirement};
 
@@ -61,8 +64,10 @@ pub(super) fn open() {
 }
 
 /// Starts a cluster whose members each have a network and a volume, with the logs in `directory`.
-pub(super) async fn start_cluster(size: usize, executors: usize, directory: &Path) -> Cluster {
+pub(super) async fn start_cluster(setup: Setup, directory: &Path) -> (Cluster, Vec<Endpoint>) {
+    let Setup { size, executors, is_secure } = setup;
     let mut cluster = Cluster::empty();
+    let security = is_secure.then(|| Arc::new(Security::new(&mut cluster, size)));
     for number in 0..size {
         cluster.add_node();
         let node = &mut cluster.nodes[number];
@@ -80,11 +85,12 @@ pub(super) async fn start_cluster(size: usize, executors: usize, directory: &Pat
         let config = format!(
             "data-dir: {}\nnode-name: {}\nbind-addr: {}\nrpc-port: {RPC_PORT}\n\
              metrics-port: {METRICS_PORT}\nstart-join-addrs: [{}]\nbootstrap-expect: {size}\n\
-             shards: {executors}\n",
+             shards: {executors}\n{}",
             node.data_dir.display(),
             node.name,
             node.gossip_addr,
-            seeds.join(", ")
+            seeds.join(", "),
+            cluster.settings
         );
         fs::write(&node.config, config).expect("the test's directory is writable");
     }
@@ -93,11 +99,17 @@ pub(super) async fn start_cluster(size: usize, executors: usize, directory: &Pat
     }
     cluster.wait_until_ready().await;
     cluster.wait_for_voters(&(0..size).collect::<Vec<_>>()).await;
-    cluster
+    let addrs = cluster.nodes.iter().map(|node| node.rpc_addr.clone());
+    let endpoints: Vec<_> =
+        addrs.map(|addr| Endpoint { addr, security: security.clone() }).collect();
+    if is_secure {
+        security::enable(&endpoints).await;
+    }
+    (cluster, endpoints)
 }
 
 /// Returns the address of a member.
-fn host(number: usize) -> String {
+pub(super) fn host(number: usize) -> String {
     format!("{NETWORK}.{}", number + 1)
 }
 

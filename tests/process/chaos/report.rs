@@ -9,6 +9,7 @@ use mokv_sim::history::Return;
 use plotters::coord::Shift;
 use plotters::prelude::*;
 
+use super::Setup;
 use super::clients::Recorded;
 
 type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
@@ -55,11 +56,12 @@ pub(super) fn write(directory: &Path, seed: u64, recorded: &Recorded, error: Opt
         drop(area);
         format!("<h2>{title}</h2>\n{svg}\n")
     });
+    let setup = Setup::of(seed);
     let page = format!(
         "<!doctype html><meta charset=utf-8><title>mökv under faults, seed {seed}</title>
 <style>body {{ font: 14px sans-serif; margin: 2em }} h2 {{ font-size: 14px }} pre {{ white-space: pre-wrap }}
 td, th {{ text-align: left; padding: 2px 12px }} .none {{ color: #999 }}</style>
-<h1>mökv under faults, seed {seed}</h1>
+<h1>mökv under faults, seed {seed} ({setup})</h1>
 <pre>{} calls: {verdict}</pre>
 {}
 <p>Grey bands are the times of faults.</p>

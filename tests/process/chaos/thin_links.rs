@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use super::Setup;
 use super::network::{self, Link};
 use crate::cli::run;
 use crate::cluster::Cluster;
@@ -21,7 +22,8 @@ async fn in_namespaces() {
     network::open();
     let logs =
         tempfile::tempdir_in(PathBuf::from(env!("CARGO_TARGET_TMPDIR"))).expect("it is writable");
-    let cluster = network::start_cluster(3, 1, logs.path()).await.patient();
+    let setup = Setup { size: 3, executors: 1, is_secure: false };
+    let cluster = network::start_cluster(setup, logs.path()).await.0.patient();
     let (leader, client) = (cluster.leader().await, cluster.client());
     let term = cluster.status(leader).await.expect("it answers").term;
     for node in &cluster.nodes {

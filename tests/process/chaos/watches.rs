@@ -18,11 +18,11 @@ use mokv::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse}
 use mokv::proto::mvccpb::{self, event::EventType};
 use mokv_sim::history::{Call, History, Return, Value};
 use prost::Message;
-use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use super::clients::{Recording, value_of};
 use super::leases;
+use super::security::{self, Endpoint};
 use crate::grpc;
 
 const ALL_KEYS: Range<&str> = "a".."z";
@@ -32,7 +32,6 @@ pub(super) const WATCHED: [Range<&str>; 3] = [ALL_KEYS, "k2".."k3", leases::KEYS
 const MAX_STAY_MS: u64 = 4000;
 /// The interval of progress requests, and the pause between two streams.
 const INTERVAL: Duration = Duration::from_millis(100);
-const WINDOW_BYTES: u32 = 1 << 20;
 
 /// A revision, a key, and its new value unless it was deleted.
 pub(super) type Event = (u64, String, Option<Value>);
@@ -78,10 +77,15 @@ pub(super) fn reached(watch: &[Received]) -> u64 {
 }
 
 /// Runs a watcher until its task is dropped.
-pub(super) async fn run(watcher: usize, recording: Arc<Recording>, addrs: Vec<String>, seed: u64) {
+pub(super) async fn run(
+    watcher: usize,
+    recording: Arc<Recording>,
+    endpoints: Vec<Endpoint>,
+    seed: u64,
+) {
     let mut prng = Prng::new(seed);
     loop {
-        let member = prng.below(addrs.len() as u64) as usize;
+        let member = prng.below(endpoints.len() as u64) as usize;
         let request = WatchCreateRequest {
             key: WATCHED[watcher].start.into(),
             range_end: WATCHED[watcher].end.into(),
@@ -94,23 +98,25 @@ pub(super) async fn run(watcher: usize, recording: Arc<Recording>, addrs: Vec<St
         };
         let stay = Duration::from_millis(prng.below(MAX_STAY_MS));
         // Faults end streams in many ways. A watcher that never catches up fails the round.
-        let _ = timeout(stay, watch(&addrs[member], request, record)).await;
+        let _ = timeout(stay, watch(&endpoints[member], request, record)).await;
         sleep(INTERVAL).await;
     }
 }
 
 /// Watches at one member, and asks it for progress, until the stream ends.
 async fn watch(
-    addr: &str,
+    endpoint: &Endpoint,
     request: WatchCreateRequest,
     record: impl Fn(Response),
 ) -> Result<Infallible, Box<dyn Error + Send + Sync>> {
-    let mut builder = h2::client::Builder::new();
-    builder.initial_window_size(WINDOW_BYTES).initial_connection_window_size(WINDOW_BYTES);
-    let (mut sender, connection) = builder.handshake(TcpStream::connect(addr).await?).await?;
-    let head = http::Request::post(format!("http://{addr}/etcdserverpb.Watch/Watch"))
-        .header("content-type", "application/grpc")
-        .header("te", "trailers");
+    let (mut sender, _connection) = endpoint.connect().await?;
+    let mut head =
+        http::Request::post(format!("http://{}/etcdserverpb.Watch/Watch", endpoint.addr))
+            .header("content-type", "application/grpc")
+            .header("te", "trailers");
+    if let Some(token) = endpoint.token() {
+        head = head.header("token", token);
+    }
     let (response, mut requests) = sender.send_request(head.body(())?, false)?;
     let send = async {
         requests.send_data(framed(RequestUnion::CreateRequest(request)), false)?;
@@ -126,7 +132,10 @@ async fn watch(
             body.flow_control().release_capacity(data.len())?;
             input.extend_from_slice(&data);
             while let Some(response) = take_message(&mut input) {
-                if response.canceled {
+                if security::refuses_token(&response) {
+                    endpoint.log_in().await;
+                    return Err("the token has ended".into());
+                } else if response.canceled {
                     assert!(response.compact_revision > 0, "a watch ended: {response:?}");
                     record(Response::Compacted(response.compact_revision.cast_unsigned()));
                     return Err("the watch was compacted".into());
@@ -139,7 +148,6 @@ async fn watch(
         }
     };
     tokio::select! {
-        _ = connection => Err("the connection ended".into()),
         failure = send => failure,
         failure = receive => failure,
     }
