@@ -376,6 +376,9 @@ test("a million keys are summed, searched and paged, with small responses", asyn
   await Promise.all([fill(), fill(), fill(), fill()]);
   const all = count(KEYS);
   await shows(page, "#key-pager span", [`1–50 of ${all} keys`]);
+  // The keys may have been counted after the page was read, so its end may not be final yet.
+  await page.reload();
+  await shows(page, "#key-pager span", [`1–50 of ${all} keys`]);
   /** @type {(what: string, act: () => Promise<unknown>, selector: string, expected: RegExp | string[]) => Promise<void>} */
   const timed = async (what, act, selector, expected) => {
     const began = Date.now();
