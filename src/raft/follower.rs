@@ -38,6 +38,7 @@ impl Raft {
     pub(super) fn on_heartbeat(&mut self, from: NodeId, commit: Index, round: u64) {
         self.on_commit(from, commit);
         self.send(from, Message::HeartbeatReply { term: self.term(), round });
+        self.retry_snapshot(from);
     }
 
     pub(super) fn on_commit(&mut self, from: NodeId, commit: Index) {

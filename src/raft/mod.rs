@@ -135,8 +135,8 @@ pub struct Raft {
     durability: Durability,
     /// The snapshot being received.
     incoming: Option<Incoming>,
-    /// No snapshot chunk is accepted before this time.
-    ignore_chunks_until_ms: u64,
+    /// The index of a snapshot that was dropped, and the time before which no chunk is accepted.
+    rejected: Option<(Index, u64)>,
     /// The driver takes no committed entries for now.
     holds_committed: bool,
     /// Reads that this server forwards to the leader.
@@ -199,7 +199,7 @@ impl Raft {
             durability: Durability::recovered(recovered.hard_state, log.last_index()),
             log,
             incoming: None,
-            ignore_chunks_until_ms: 0,
+            rejected: None,
             holds_committed: false,
             forwarded: ForwardedReads::new(prng.next_u64()),
             taken: ReadyNumber(0),

@@ -82,11 +82,11 @@ impl Raft {
     }
 
     /// Records that the snapshot at `index` was dropped before its end or as a whole. Chunks are
-    /// ignored until `retry_at_ms`; then the leader's next one starts the transfer again. Another
-    /// snapshot that is being received goes on.
+    /// ignored until `retry_at_ms`; then the transfer starts again. Another snapshot that is being
+    /// received goes on.
     pub fn snapshot_rejected(&mut self, index: Index, retry_at_ms: u64) {
         if self.incoming.take_if(|incoming| incoming.meta.index == index).is_some() {
-            self.ignore_chunks_until_ms = retry_at_ms;
+            self.rejected = Some((index, retry_at_ms));
         }
     }
 
@@ -102,6 +102,14 @@ impl Raft {
         self.incoming.as_ref().is_some_and(|incoming| incoming.is_complete)
     }
 
+    /// Asks for a dropped snapshot once the pause is over. The leader would repeat its last chunk only
+    /// after a wait that has doubled with each ignored one.
+    pub(super) fn retry_snapshot(&mut self, leader: NodeId) {
+        if let Some((index, _)) = self.rejected.take_if(|(_, at_ms)| *at_ms <= self.now_ms) {
+            self.send(leader, Message::SnapshotAck { term: self.term(), index, offset: 0 });
+        }
+    }
+
     pub(super) fn on_snapshot_ack(&mut self, from: NodeId, index: Index, offset: u64) {
         let Role::Leader(leader) = &mut self.role else { return };
         let Some(progress) = leader.progress.get_mut(&from) else { return };
@@ -111,7 +119,8 @@ impl Raft {
 
     pub(super) fn on_snapshot_chunk(&mut self, from: NodeId, chunk: SnapshotWrite) {
         self.follow(from);
-        if self.is_installing() || self.now_ms < self.ignore_chunks_until_ms {
+        self.rejected.take_if(|(_, retry_at_ms)| *retry_at_ms <= self.now_ms);
+        if self.is_installing() || self.rejected.is_some() {
             return;
         }
         if self.log.holds(Position { index: chunk.meta.index, term: chunk.meta.term }) {

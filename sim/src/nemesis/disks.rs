@@ -32,6 +32,8 @@ impl Nemesis {
             return;
         }
         let is_done = match self.prng.below(3) {
+            // It could run on and become a voter, which the atlas does not foresee.
+            _ if !world.is_member(host) => false,
             0 if fault == Fault::BitRot => world.rot_in_use(host),
             // A leader would answer the clients of a follower with a full disk.
             1 if fault == Fault::BitRot && !world.plan.has(Fault::FullDisk) => {

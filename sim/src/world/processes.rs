@@ -242,6 +242,12 @@ impl World {
             && self.atlas.permits(&self.watch.configurations_in_play(), id)
     }
 
+    /// Returns whether a configuration that may be in force has the server of a machine.
+    pub(crate) fn is_member(&self, at: usize) -> bool {
+        let in_play = self.watch.configurations_in_play();
+        self.hosts[at].identity.is_some_and(|id| in_play.iter().any(|known| known.contains(id)))
+    }
+
     /// Notes that the data of a machine is damaged, and whether it is beyond repair.
     pub(crate) fn is_damaged(&mut self, at: usize, beyond_repair: bool) {
         if let (true, Some(id)) = (beyond_repair, self.hosts[at].identity) {
