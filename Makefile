@@ -84,7 +84,7 @@ clear-skipped:
 interop: deny lint-scripts scripts conformance etcd-compat control-plane-slice monitoring chart ## The suites that need other programs, which they install
 	$(call step,interop passed)
 
-interop-full: interop install-test upgrade porcupine chart-both kubernetes-storage etcd-auto-tls etcd-e2e envtest import-kubernetes import-keys import-histories mixin-alerts patroni traefik console ## The same, and the suites that take too long for CI
+interop-full: interop process-sharded install-test upgrade porcupine chart-both kubernetes-storage etcd-auto-tls etcd-e2e envtest import-kubernetes import-keys import-histories mixin-alerts patroni traefik console ## The same, and the suites that take too long for CI
 	$(call step,interop-full passed)
 
 setup: ## Install the Debian packages without which `make test` skips tests
@@ -143,15 +143,13 @@ PROCESS := $(CARGO) test $(CHECKED) --test process --
 CONCURRENT := auth:: backup:: bad_input:: bad_start:: chaos:: check:: commands:: config_files:: dev:: logs:: \
 	coordination:: credentials:: etcd_flags:: executors:: failover:: healing:: import:: membership:: namespaces:: networks:: \
 	recovery:: same_flags:: settings:: tls:: tools::
-# $(call process_tests,variables,arguments of the test harness)
-define process_tests
-$(1) CONCURRENT_CLUSTERS=1 $(PROCESS) $(2) --test-threads 4 $(CONCURRENT)
-$(1) $(PROCESS) $(2) $(addprefix --skip ,$(CONCURRENT))
-endef
+TOGETHER := CONCURRENT_CLUSTERS=1 $(PROCESS) --test-threads 4 $(CONCURRENT)
+ONE_BY_ONE := $(PROCESS) $(addprefix --skip ,$(CONCURRENT))
 
 process: ## Run the tests of real server processes: on io_uring where it is allowed, and chaos on epoll too
 	$(call step,$@)
-	$(call process_tests)
+	$(TOGETHER)
+	$(ONE_BY_ONE)
 
 process-epoll: ## Run the crash and snapshot tests on epoll
 	$(call step,$@)
@@ -250,9 +248,13 @@ chart-both: binaries ## Test the chart, and that another Helm renders the same; 
 
 ##@ Longer searches for bugs
 
-process-sharded: ## Run the process tests with two executors a server, but for the longest ones
+LONGEST := $(addprefix --skip ,snapshot:: chaos:: healing:: memory:: releases:: machine:: salvage:: typed_input::)
+process-sharded: process-sharded-quick ## Run the process tests with two executors a server, but for the longest ones
+	MOKV_SHARDS=2 $(ONE_BY_ONE) $(LONGEST)
+
+process-sharded-quick: ## Run those of them that can share the machine
 	$(call step,$@)
-	$(call process_tests,MOKV_SHARDS=2,$(addprefix --skip ,snapshot:: chaos:: healing:: memory:: releases:: machine:: salvage:: typed_input::))
+	MOKV_SHARDS=2 $(TOGETHER) $(LONGEST)
 
 SIM := $(CARGO) run --release --locked --quiet --package mokv-sim --
 SOAK_MINUTES ?= 60
