@@ -187,6 +187,8 @@ pub(super) struct Writes<R> {
     unreceived: Window,
     /// After the leader refused forwarded renewals, none are sent before this time.
     pub(super) renew_after_ms: u64,
+    /// The size of the last batch that left the queue.
+    last_bytes: usize,
 }
 
 impl<R> Writes<R> {
@@ -202,6 +204,7 @@ impl<R> Writes<R> {
             uncommitted: Window::new(),
             unreceived: Window::new(),
             renew_after_ms: 0,
+            last_bytes: 0,
         }
     }
 
@@ -314,7 +317,9 @@ impl<R> Writes<R> {
         if in_flight >= max_batches || !is_closed && in_flight >= ENOUGH_IN_FLIGHT {
             return None;
         }
-        self.queue.front_mut()?.cut(max_bytes).or_else(|| self.queue.pop_front())
+        let batch = self.queue.front_mut()?.cut(max_bytes).or_else(|| self.queue.pop_front())?;
+        self.last_bytes = batch.builder.len_bytes();
+        Some(batch)
     }
 
     fn in_flight(&self, class: Class) -> usize {
@@ -491,6 +496,9 @@ impl<R> Writes<R> {
     /// Returns the last batch of a queue, or a new one if that is closed or lacks the room for
     /// `len_bytes` more.
     fn open_batch(&mut self, is_renewal: bool, len_bytes: usize, now_ms: u64) -> &mut Batch<R> {
+        // Under load, batches have similar sizes, and a buffer that grows copies its commands again.
+        let is_busy = !is_renewal && self.proposed.len() + self.forwarded.len() > 0;
+        let expected_bytes = if is_busy { self.last_bytes.min(MAX_BATCH_BYTES) } else { 0 };
         let (queue, class) = match is_renewal {
             true => (&mut self.renewals, Class::Renewals),
             false => (&mut self.queue, Class::Writes),
@@ -501,8 +509,7 @@ impl<R> Writes<R> {
                 && now_ms.saturating_sub(batch.since_ms) < MAX_BATCH_AGE_MS
         };
         if !queue.back().is_some_and(is_open) {
-            // The buffer grows with the batch. In an idle store, most batches are one small write.
-            let builder = EntryBuilder::new(EntryKind::Commands, 128);
+            let builder = EntryBuilder::new(EntryKind::Commands, expected_bytes.max(128));
             queue.push_back(Batch {
                 builder,
                 waiters: Vec::new(),

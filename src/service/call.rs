@@ -25,7 +25,7 @@ use super::token::Credential;
 const ANSWER_MS: u64 = 200;
 
 /// The caller of a method, and the options of the call.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Head {
     /// The address of the client's account.
     pub client: IpAddr,

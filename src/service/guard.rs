@@ -64,7 +64,7 @@ pub(super) fn admit(
             let is_for_keys = row.right == Right::Keys || matches!(request, Request::Watch(_));
             bearer.user(auth, is_for_keys, cx.shared.tokens.borrow().epoch_ms + cx.now_ms)
         }
-        Credential::Name(name) => auth.id_of(*name).ok_or(AuthError::PermissionDenied),
+        Credential::Name(name) => auth.id_of(**name).ok_or(AuthError::PermissionDenied),
         Credential::Server => Ok(UserId::SERVER),
     };
     if auth.is_enabled()

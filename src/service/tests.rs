@@ -50,7 +50,7 @@ impl Solo {
         let mut results: Vec<Result<_, Error>> = vec![Ok(BytesMut::new()); requests.len()];
         let mut open = requests.len();
         for (slot, request) in requests.into_iter().enumerate() {
-            self.input(slot, Input::Open(head, request));
+            self.input(slot, Input::Open(head.clone(), request));
         }
         while open > 0 {
             for (call, output) in self.run(1) {

@@ -14,6 +14,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
@@ -26,19 +27,19 @@ use crate::types::{NameHash, UserId};
 /// The most tokens that a member remembers, and the most passwords.
 const MAX_REMEMBERED: usize = 128 << 10;
 
-/// The proof of a caller's identity.
-#[derive(Clone, Copy, Debug)]
+/// The proof of a caller's identity. The calls of a connection share it, which keeps their state small.
+#[derive(Clone, Debug)]
 pub enum Credential {
     /// The caller has none.
     None,
     /// A token, which is not verified yet.
-    Token(Token),
+    Token(Arc<Token>),
     /// A JWT whose signature is right.
-    Jwt(Bearer),
+    Jwt(Arc<Bearer>),
     /// A text that is no token.
     Malformed,
     /// The common name of a verified certificate.
-    Name(NameHash),
+    Name(Arc<NameHash>),
     /// The server makes the call itself, for a health page.
     Server,
 }
@@ -81,13 +82,13 @@ impl Credential {
         let Ok(40) = BASE64.decode_slice(text, &mut bytes) else {
             return jwt
                 .and_then(|jwt| jwt.read(text))
-                .map_or(Credential::Malformed, Credential::Jwt);
+                .map_or(Credential::Malformed, |bearer| Credential::Jwt(bearer.into()));
         };
         let number = |at: usize| u64::from_le_bytes(*bytes[at..].first_chunk().expect("inside"));
-        Credential::Token(Token {
+        Credential::Token(Arc::new(Token {
             claims: Claims { user: number(0), version: number(8), expires_ms: number(16) },
             mac: Mac(*bytes[24..].first_chunk().expect("inside")),
-        })
+        }))
     }
 
     /// Returns whether this is a token from a member that knows later changes than `auth` has.

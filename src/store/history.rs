@@ -12,6 +12,7 @@
 use std::collections::VecDeque;
 use std::mem::size_of;
 
+use super::order::Place;
 use super::{Keyed, PREFETCH_KEYS, Store, Version, Watched};
 use crate::types::Revision;
 
@@ -20,13 +21,16 @@ const MARK_PARTS: usize = 64;
 /// The number of last events that a search tries first.
 const RECENT_EVENTS: usize = 16;
 
-/// The replaced versions of a key, oldest first. There is at least one.
+/// The replaced versions of a key, oldest first. There is at least one. The key's place in the order
+/// costs no memory here, and only keys that are overwritten need it.
 #[derive(Debug)]
 pub(super) enum Older {
-    One(Version),
+    One(Version, Place),
     #[allow(clippy::box_collection, reason = "halves the table that a large delete fills")]
-    Many(Box<VecDeque<Version>>),
+    Many(Box<VecDeque<Version>>, Place),
 }
+
+const _: () = assert!(size_of::<Older>() == 2 * size_of::<u64>());
 
 impl Keyed for Older {
     fn key(&self) -> &[u8] {
@@ -35,14 +39,22 @@ impl Keyed for Older {
 }
 
 impl Older {
-    pub(super) fn push(&mut self, version: Version) {
+    pub(super) fn place(&self) -> Place {
+        let (Older::One(_, place) | Older::Many(_, place)) = self;
+        *place
+    }
+
+    pub(super) fn push(&mut self, version: Version, place: Place) {
         match self {
-            Older::One(first) => {
+            Older::One(first, _) => {
                 let mut versions = VecDeque::with_capacity(4);
                 versions.extend([first.clone(), version]);
-                *self = Older::Many(Box::new(versions));
+                *self = Older::Many(Box::new(versions), place);
             }
-            Older::Many(versions) => versions.push_back(version),
+            Older::Many(versions, seen) => {
+                versions.push_back(version);
+                *seen = place;
+            }
         }
     }
 
@@ -50,8 +62,8 @@ impl Older {
     pub(super) fn at(&self, revision: Revision) -> Option<&Version> {
         let is_visible = |version: &Version| version.revision() <= revision;
         match self {
-            Older::One(version) => is_visible(version).then_some(version),
-            Older::Many(versions) => {
+            Older::One(version, _) => is_visible(version).then_some(version),
+            Older::Many(versions, _) => {
                 versions.get(versions.partition_point(is_visible).checked_sub(1)?)
             }
         }
@@ -61,8 +73,8 @@ impl Older {
     fn iter_from(&self, revision: Revision) -> impl Iterator<Item = &Version> {
         let is_earlier = |version: &Version| version.revision() < revision;
         let parts = match self {
-            Older::One(version) => [std::slice::from_ref(version), &[]],
-            Older::Many(versions) => versions.as_slices().into(),
+            Older::One(version, _) => [std::slice::from_ref(version), &[]],
+            Older::Many(versions, _) => versions.as_slices().into(),
         };
         // Most watchers need none, and each step of a search may miss the cache.
         let [front, back] = parts.map(|part| match part.last() {
@@ -74,8 +86,8 @@ impl Older {
 
     fn first(&self) -> &Version {
         match self {
-            Older::One(version) => version,
-            Older::Many(versions) => &versions[0],
+            Older::One(version, _) => version,
+            Older::Many(versions, _) => &versions[0],
         }
     }
 }
@@ -225,10 +237,10 @@ impl Store {
         let Some(older) = self.older.get_mut(key) else { return };
         while is_outdated(older.first()) {
             self.history_bytes -= older.first().memory_bytes();
-            let Older::Many(versions) = older else { return drop(self.older.remove(key)) };
+            let Older::Many(versions, place) = older else { return drop(self.older.remove(key)) };
             versions.pop_front();
             if versions.len() == 1 {
-                *older = Older::One(versions[0].clone());
+                *older = Older::One(versions[0].clone(), *place);
             }
         }
     }

@@ -1,6 +1,7 @@
 //! Measures the memory of the store, and defragments it.
 
 use super::meter::VISIT_BYTES;
+use super::order::Place;
 use super::version::LARGE_BYTES;
 use super::{Store, Version};
 
@@ -118,7 +119,7 @@ impl Store {
             changes.push(new.clone());
         }
         self.leases.attach(&new);
-        self.order.replace(old, new.clone());
+        self.order.replace(old, new.clone(), Place::default());
         self.newest.insert(new);
     }
 }

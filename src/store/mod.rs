@@ -80,7 +80,7 @@ use history::Older;
 use lease::Leases;
 use memory::Sizes;
 use meter::{Meter, VISIT_BYTES};
-use order::Order;
+use order::{Order, Place};
 use queue::Queue;
 use txn::Transaction;
 use view::Pin;
@@ -227,7 +227,7 @@ pub enum StoreError {
 pub struct Garbage {
     newest: Vec<HashTable<Version>>,
     older: Vec<HashTable<Older>>,
-    order: BTreeMap<order::Key, order::Chunk>,
+    order: Order,
     leases: Leases,
     events: Queue<Version, EventIndex>,
 }
@@ -245,7 +245,7 @@ impl Store {
             compacted: Revision(0),
             newest: Table::new(hash_seed),
             older: Table::new(hash_seed),
-            order: Order::new(),
+            order: Order::default(),
             events: Queue::default(),
             released: 0,
             forgotten_before: Revision(0),
@@ -445,7 +445,7 @@ impl Store {
         }
         self.order.delete_all(&olds, deletes);
         olds.iter().for_each(|old| self.leases.detach(old));
-        olds.into_iter().for_each(|old| self.retire(old));
+        olds.into_iter().for_each(|old| self.retire(old, None));
     }
 
     fn add_event(&mut self, version: &Version) {
@@ -469,20 +469,23 @@ impl Store {
         let Some(old) = old else {
             return self.order.insert(version);
         };
-        self.order.replace(&old, version);
-        self.retire(old);
+        self.retire(old, Some(version));
     }
 
-    /// Moves a version that was replaced to the history.
-    fn retire(&mut self, old: Version) {
+    /// Moves a version that was replaced to the history, and puts `new` in its place in the order.
+    fn retire(&mut self, old: Version, new: Option<Version>) {
         self.sizes.subtract(&old);
         // A deleted version was counted with its event.
         if !old.is_deleted() {
             self.add_history(old.memory_bytes());
         }
-        match self.older.entry(old.key()) {
-            Entry::Occupied(older) => older.into_mut().push(old),
-            Entry::Vacant(vacant) => drop(vacant.insert(Older::One(old))),
+        let entry = self.older.entry(old.key());
+        let seen =
+            if let Entry::Occupied(it) = &entry { it.get().place() } else { Place::default() };
+        let place = new.map_or(seen, |new| self.order.replace(&old, new, seen));
+        match entry {
+            Entry::Occupied(older) => older.into_mut().push(old, place),
+            Entry::Vacant(vacant) => drop(vacant.insert(Older::One(old, place))),
         }
     }
 
@@ -537,7 +540,7 @@ impl Store {
         self.is_damaged.set(false);
         Garbage {
             older: self.older.take_slots(),
-            order: self.order.clear(),
+            order: std::mem::take(&mut self.order),
             leases: self.leases.clear(),
             events: std::mem::take(&mut self.events),
             ..self.newest.clear()
@@ -635,7 +638,7 @@ impl Garbage {
         let parts = [
             self.newest.pop().is_some(),
             self.older.pop().is_some(),
-            self.order.pop_first().is_some(),
+            self.order.free_some(),
             (0..EVENTS).all(|_| self.events.pop_front_if(|_| true).is_some()),
             (0..EVENTS).all(|_| self.leases.free_one()),
         ];

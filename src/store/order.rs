@@ -9,9 +9,10 @@
 //! A deleted key stays until its delete is compacted, because earlier revisions still have it. A chunk
 //! marks such keys, so that a read of the present passes them without loading them.
 
-use std::collections::{BTreeMap, btree_map};
+use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
 
+use slab::Slab;
 use smallvec::SmallVec;
 
 use super::meter::Meter;
@@ -26,11 +27,11 @@ const GROWTH_KEYS: usize = 32;
 const COUNTED_CHUNKS: usize = 16;
 
 /// A key. Short ones need no allocation.
-pub(super) type Key = SmallVec<[u8; 16]>;
+type Key = SmallVec<[u8; 16]>;
 
 /// A part of the sorted versions.
 #[derive(Debug, Default)]
-pub(super) struct Chunk {
+struct Chunk {
     versions: Vec<Version>,
     /// The number of versions that have a value.
     live: usize,
@@ -40,20 +41,29 @@ pub(super) struct Chunk {
     counted_from: Revision,
 }
 
+/// The chunk and position at which a key was last seen. It may have moved since.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Place(u32);
+
 /// The newest versions of all keys, in the order of the keys.
 #[derive(Debug)]
 pub(super) struct Order {
-    /// By a lower bound of their keys. The first bound is the empty key.
-    chunks: BTreeMap<Key, Chunk>,
+    /// The number of each chunk, by a lower bound of its keys. The first bound is the empty key.
+    bounds: BTreeMap<Key, usize>,
+    chunks: Slab<Chunk>,
     /// The number of keys that have a value.
     live: usize,
 }
 
-impl Order {
-    pub(super) fn new() -> Order {
-        Order { chunks: BTreeMap::from([(Key::new(), Chunk::default())]), live: 0 }
+impl Default for Order {
+    fn default() -> Order {
+        let mut chunks = Slab::new();
+        let bounds = BTreeMap::from([(Key::new(), chunks.insert(Chunk::default()))]);
+        Order { bounds, chunks, live: 0 }
     }
+}
 
+impl Order {
     /// Returns the number of keys that have a value.
     pub(super) fn live(&self) -> usize {
         self.live
@@ -61,12 +71,12 @@ impl Order {
 
     /// Adds the first version of a key.
     pub(super) fn insert(&mut self, version: Version) {
-        let is_last =
-            self.chunks.last_key_value().is_some_and(|(bound, _)| **bound <= *version.key());
+        let (bound, last) = self.bounds.last_key_value().expect("there is a last chunk");
+        let is_last = **bound <= *version.key();
         let is_deleted = version.is_deleted();
         let added = usize::from(!is_deleted);
         let chunk = match is_last {
-            true => self.chunks.last_entry().expect("there is a last chunk").into_mut(),
+            true => &mut self.chunks[*last],
             false => self.chunk_mut(version.key()),
         };
         // A snapshot has its keys in ascending order.
@@ -89,18 +99,17 @@ impl Order {
         if chunk.versions.len() > MAX_CHUNK_KEYS {
             let is_appended = is_last && position + 1 == chunk.versions.len();
             let (bound, upper) = chunk.split(is_appended);
-            self.chunks.insert(bound, upper);
+            self.bounds.insert(bound, self.chunks.insert(upper));
         }
         self.live += added;
     }
 
-    /// Replaces the version of a key.
-    pub(super) fn replace(&mut self, old: &Version, version: Version) {
+    /// Replaces the version of a key, and returns its place. Passing that for the next replacement spares
+    /// the search.
+    pub(super) fn replace(&mut self, old: &Version, version: Version, seen: Place) -> Place {
         let (was_live, is_live) = (!old.is_deleted(), !version.is_deleted());
-        let chunk = self.chunk_mut(version.key());
-        // Comparing keys would load versions from all over the memory.
-        let position = chunk.versions.iter().position(|other| other.is(old));
-        let position = position.expect("the key is in the store");
+        let (number, position) = self.find(old, seen);
+        let chunk = &mut self.chunks[number];
         if is_live != was_live {
             chunk.counted_from = chunk.counted_from.max(version.revision());
             chunk.mark(position, !is_live);
@@ -109,6 +118,20 @@ impl Order {
         let changed = |live: usize| live + usize::from(is_live) - usize::from(was_live);
         chunk.live = changed(chunk.live);
         self.live = changed(self.live);
+        Place((number * MAX_CHUNK_KEYS + position) as u32)
+    }
+
+    /// Returns the number of a version's chunk, and its position there.
+    fn find(&self, version: &Version, Place(seen): Place) -> (usize, usize) {
+        let (number, position) = (seen as usize / MAX_CHUNK_KEYS, seen as usize % MAX_CHUNK_KEYS);
+        let there = self.chunks.get(number).and_then(|chunk| chunk.versions.get(position));
+        if there.is_some_and(|other| other.is(version)) {
+            return (number, position);
+        }
+        let (_, number) = self.chunk_of(version.key());
+        // Comparing keys would load versions from all over the memory.
+        let position = self.chunks[number].versions.iter().position(|other| other.is(version));
+        (number, position.expect("the key is in the store"))
     }
 
     /// Replaces versions that have a value, in the order of their keys, with their deletes.
@@ -142,9 +165,10 @@ impl Order {
             chunk.versions.shrink_to_fit();
         }
         if chunk.versions.is_empty() {
-            let bound = self.chunk_of(key).clone();
+            let (bound, number) = self.chunk_of(key);
             if !bound.is_empty() {
-                self.chunks.remove(&bound);
+                self.bounds.remove(&bound.clone());
+                self.chunks.remove(number);
             }
         }
     }
@@ -209,29 +233,33 @@ impl Order {
         (count, None)
     }
 
-    /// Removes all keys. Returns their chunks.
-    pub(super) fn clear(&mut self) -> BTreeMap<Key, Chunk> {
-        std::mem::replace(self, Order::new()).chunks
+    /// Frees a chunk of an order that is no longer used. Returns false if none is left.
+    pub(super) fn free_some(&mut self) -> bool {
+        self.bounds.pop_first().map(|(_, number)| self.chunks.remove(number)).is_some()
     }
 
     /// Returns the chunks that have or would have the keys from `start` on, and before `end`.
-    fn chunks_of(&self, start: &[u8], end: Option<&[u8]>) -> btree_map::Range<'_, Key, Chunk> {
-        let first = &self.chunk_of(start)[..];
+    fn chunks_of<'a>(
+        &'a self,
+        start: &[u8],
+        end: Option<&[u8]>,
+    ) -> impl Iterator<Item = (&'a Key, &'a Chunk)> + use<'a> {
+        let first = &self.chunk_of(start).0[..];
         let end = end.map_or(Bound::Unbounded, |end| Bound::Excluded(end.max(first)));
-        self.chunks.range::<[u8], _>((Bound::Included(first), end))
+        let bounds = self.bounds.range::<[u8], _>((Bound::Included(first), end));
+        bounds.map(|(bound, number)| (bound, &self.chunks[*number]))
     }
 
-    /// Returns the bound of the chunk that has or would have a key.
-    fn chunk_of(&self, key: &[u8]) -> &Key {
+    /// Returns the bound and the number of the chunk that has or would have a key.
+    fn chunk_of(&self, key: &[u8]) -> (&Key, usize) {
         let upto = (Bound::Unbounded, Bound::Included(key));
-        let last = self.chunks.range::<[u8], _>(upto).next_back();
-        last.expect("the first bound is the empty key").0
+        let last = self.bounds.range::<[u8], _>(upto).next_back();
+        last.map(|(bound, number)| (bound, *number)).expect("the first bound is the empty key")
     }
 
     fn chunk_mut(&mut self, key: &[u8]) -> &mut Chunk {
-        let upto = (Bound::Unbounded, Bound::Included(key));
-        let last = self.chunks.range_mut::<[u8], _>(upto).next_back();
-        last.expect("the first bound is the empty key").1
+        let (_, number) = self.chunk_of(key);
+        &mut self.chunks[number]
     }
 }
 
@@ -319,7 +347,7 @@ mod tests {
 
     #[test]
     fn keys_in_ascending_order_fill_their_chunks() {
-        let mut order = Order::new();
+        let mut order = Order::default();
         for number in 0..10_000u16 {
             order.insert(version(&number.to_be_bytes(), true));
         }
@@ -328,7 +356,7 @@ mod tests {
 
     #[test]
     fn keys_in_descending_order_share_chunks() {
-        let mut order = Order::new();
+        let mut order = Order::default();
         // The first chunk is full when the others come.
         let first = 0..MAX_CHUNK_KEYS as u16;
         for number in first.chain((1_000..10_000).rev()) {
@@ -343,7 +371,8 @@ mod tests {
             steps in proptest::collection::vec((0u16..2_000, 0u8..4), 0..4_000),
             ranges in proptest::collection::vec((0u16..2_000, proptest::option::of(0u16..2_000)), 8),
         ) {
-            let mut order = Order::new();
+            let mut order = Order::default();
+            let mut places: BTreeMap<Vec<u8>, Place> = BTreeMap::new();
             let mut model: BTreeMap<Vec<u8>, Version> = BTreeMap::new();
             for (number, step) in steps {
                 let key = key(number);
@@ -356,7 +385,10 @@ mod tests {
                         model.remove(&key);
                         continue;
                     }
-                    Some(old) => order.replace(old, new.clone()),
+                    Some(old) => {
+                        let seen = places.entry(new.key().to_vec()).or_default();
+                        *seen = order.replace(old, new.clone(), *seen);
+                    }
                 }
                 model.insert(key, new);
             }

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 use mokv::proto::etcdserverpb::CompactionRequest;
 use prost::Message;
 
-use super::{Bench, ETCD, Part};
+use super::rest::time_restart;
+use super::{BASELINE, Bench, ETCD, Part};
 use crate::Result;
 use crate::http2::{self, Connection, Endpoint};
 use crate::keys::{self, PUT, Workload};
@@ -75,7 +76,7 @@ fn large(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
     let keys = bench.options.keys.map_or(LARGE_KEYS, usize::from);
     let history = (keys as f64 * HISTORY) as usize;
     for name in bench.measured() {
-        let store = bench.start(name, &[], false)?;
+        let mut store = bench.start(name, &[], false)?;
         let planned = Duration::from_secs_f64((keys + history) as f64 / LARGE_RATE);
         let (load, endpoints) =
             (Load { keys, ..Load::new(Workload::LargePut, 3, 0) }, store.endpoints()?);
@@ -103,9 +104,19 @@ fn large(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
             ("cpu_us", micros_each(store.cpu()? - cpu, puts)),
         ];
         bench.report.record(LARGE.name, name, &figures);
+        // Each member is at another point between two snapshots.
+        for member in 0..store.servers.len() {
+            let seconds = time_restart(&mut store, member, 0)?.0;
+            bench.report.record(LARGE.name, name, &[("restart_s", seconds)]);
+        }
     }
-    let [disk, memory, cpu] =
-        ["disk_bytes_a_byte", "resident_mb", "cpu_us"].map(|it| bench.medians(LARGE.name, it));
+    report_large(bench, keys, history);
+    Ok(())
+}
+
+fn report_large(bench: &mut Bench<'_>, keys: usize, history: usize) {
+    let [disk, memory, cpu, restart] = ["disk_bytes_a_byte", "resident_mb", "cpu_us", "restart_s"]
+        .map(|it| bench.medians(LARGE.name, it));
     let data_mb = (keys + history) as f64 * VALUE_BYTES / 1e6;
     let lines = [
         [
@@ -123,6 +134,11 @@ fn large(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
             pair(cpu),
             bench.judge(ETCD, Target::AtLeast(3.0), cpu[1] / cpu[0]),
         ],
+        [
+            "restart until it serves, s".into(),
+            pair(restart),
+            bench.judge(BASELINE, Target::AtMost(1.5), restart[0] / restart[1]),
+        ],
     ];
     let title = format!(
         "{} values of 4 KiB, {} MB with their history, overwritten at 2,500/s:",
@@ -134,7 +150,6 @@ fn large(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
         &format!("measure | {} | target", bench.legend()),
         &lines.map(Vec::from),
     );
-    Ok(())
 }
 
 async fn fill(store: &Store, mut keys: impl Iterator<Item = usize>) -> Result<u64> {

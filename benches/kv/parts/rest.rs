@@ -6,6 +6,7 @@ use std::time::Instant;
 use super::{BASELINE, Bench, ETCD, Part};
 use crate::keys::{self, VALUE};
 use crate::report::{Target, number, pair};
+use crate::store::Store;
 use crate::{Result, store};
 
 pub(super) const IDLE: Part = Part { name: "idle", rows: || vec!["idle".into()], run: idle };
@@ -39,17 +40,11 @@ fn restart(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
         &stores,
         |_, store| keys::fill(store, count),
         |bench, store| {
-            let (at, last) =
-                ((store.leader_index()? + 1) % store.members.len(), keys::name(count - 1));
-            store.wait_for_value(&store.members[at], &last)?;
-            store.settle()?;
-            store.servers[at].kill();
-            let began = Instant::now();
-            store.servers[at].start()?;
-            if store.wait_for_value(&store.members[at], &last)?.as_bytes() != VALUE {
+            let at = (store.leader_index()? + 1) % store.members.len();
+            let (seconds, value) = time_restart(store, at, count - 1)?;
+            if value.as_bytes() != VALUE {
                 return Err("a restarted member has a wrong value".into());
             }
-            let seconds = began.elapsed().as_secs_f64();
             store.settle()?;
             let peak = store::memory_of(store.servers[at].process.id(), "VmHWM")? >> 20;
             let figures = [("seconds", seconds), ("peak_mib", peak as f64)];
@@ -65,6 +60,18 @@ fn restart(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
     let header = format!("restart | {} | ratio | target", stores.join(" / "));
     bench.report.table(&title, &header, &lines);
     Ok(())
+}
+
+/// Kills a member and starts it. Returns the seconds until it has answered a get of a key, and the value.
+pub(super) fn time_restart(store: &mut Store, at: usize, key: usize) -> Result<(f64, String)> {
+    let key = keys::name(key);
+    store.wait_for_value(&store.members[at], &key)?;
+    store.settle()?;
+    store.servers[at].kill();
+    let began = Instant::now();
+    store.servers[at].start()?;
+    let value = store.wait_for_value(&store.members[at], &key)?;
+    Ok((began.elapsed().as_secs_f64(), value))
 }
 
 /// Returns the cells of a figure. The `target` holds for the last release as the baseline.

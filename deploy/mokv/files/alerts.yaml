@@ -215,8 +215,7 @@ groups:
         annotations:
           summary: mökv {{ $labels.job }}{{ with $labels.namespace }} in {{ . }}{{ end }} had {{ $value | humanize }} elections in 15 minutes
           description: >-
-            Means: leaders do not stay. Each change delays writes, and leaves the outcome of some
-            unknown.
+            Means: leaders do not stay. Each change delays reads and writes.
             Look at: MokvSlowFsync, CPU throttling, lost packets between members, restarts.
             Do: remove the cause; more CPU or a faster disk most often.
           runbook: docs/runbook.md#mokvleaderflapping

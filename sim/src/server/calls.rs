@@ -109,7 +109,7 @@ impl Rpc {
     pub(crate) fn by(mut self, caller: Caller) -> Rpc {
         self.head.credential = match &caller {
             Caller::Nobody => Credential::None,
-            Caller::Certificate(name) => Credential::Name(NameHash::of(name)),
+            Caller::Certificate(name) => Credential::Name(NameHash::of(name).into()),
             Caller::Token(token) => Credential::of_header(token.as_bytes(), None),
         };
         Rpc { caller, ..self }
@@ -200,7 +200,7 @@ impl Server {
             turn.actions
                 .push(Action::Later { after_us: timeout_ms * 1_000, input: Input::Deadline(id) });
         }
-        let (head, request) = (rpc.head, rpc.request.clone());
+        let (head, request) = (rpc.head.clone(), rpc.request.clone());
         let (buffer, unsent) = (BytesMut::new(), Vec::new());
         self.calls.insert(
             id,

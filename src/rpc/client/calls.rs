@@ -179,7 +179,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
     pub(super) fn open(&mut self, head: &Parts, body: R::Body, responder: R, cx: &mut Context<'_>) {
         let route = route(head, &self.remote, &self.port.config, &mut self.credentials);
         let options = match route {
-            Route::Call(options) => options,
+            Route::Call(ref options) => options.clone(),
             Route::Page(_) | Route::Metrics => CallOptions::PAGE,
             Route::Static(response) => return drop(self.reply(responder, *response)),
             Route::Refusal(response) => {
@@ -187,11 +187,12 @@ impl<B: Backend, R: Responder> Calls<B, R> {
                 return drop(self.reply(responder, *response));
             }
         };
+        let CallOptions { method, codec, .. } = options;
         let mut call =
             Call { token: 0, options, began: self.now, deadline: None, id: None, page: None };
         self.begin(&mut call);
-        self.port.observer.call_began(options.method);
-        let row = options.method.row();
+        self.port.observer.call_began(method);
+        let row = method.row();
         if !self.memory.admits(self.open_calls(), row.mode == Mode::Renew) {
             let error = Error::Overloaded("too many calls of this client are open");
             return self.fail(call, responder, error.into());
@@ -201,9 +202,8 @@ impl<B: Backend, R: Responder> Calls<B, R> {
             Route::Metrics => return self.send_metrics(call, responder),
             _ => {}
         }
-        let decoder = options.codec.decoder(options.method, self.budgets.txn, &head.headers);
-        let receiving =
-            Receiving { call, body: Body::new(body, options.method, decoder), responder };
+        let decoder = codec.decoder(method, self.budgets.txn, &head.headers);
+        let receiving = Receiving { call, body: Body::new(body, method, decoder), responder };
         if row.shape == Shape::Duplex {
             self.open_duplex(receiving)
         } else {
@@ -354,7 +354,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         let head = Head {
             client: self.remote.origin,
             access: self.remote.access,
-            credential: call.options.credential,
+            credential: call.options.credential.clone(),
             timeout_ms: call.deadline.map(|deadline| (deadline - self.now).as_millis() as u64),
             requires_leader: call.options.requires_leader,
             copies_values: call.options.codec == Codec::Json,
@@ -378,7 +378,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         self.close(&call, true);
         let timeout = Some(Duration::from_millis(Page::TIMEOUT_MS));
         (call.page, call.options) =
-            (Some(page), CallOptions { timeout, requires_leader, ..call.options });
+            (Some(page), CallOptions { timeout, requires_leader, ..CallOptions::PAGE });
         self.begin(&mut call);
         self.submit(&mut call, request, None);
         self.waiting.insert(call.token, Waiting { call, responder });
@@ -554,7 +554,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
 
     /// Ends a call of `sending`.
     fn finish(&mut self, Sending { call, streaming, .. }: Sending<R>, result: Result<(), Abort>) {
-        let (outflow, CallOptions { method, codec, .. }) = (streaming.outflow, call.options);
+        let (outflow, &CallOptions { method, codec, .. }) = (streaming.outflow, &call.options);
         let failure = match result {
             Ok(()) => None,
             Err(Abort::Failed(error)) if outflow.has_begun => Some(codec.status(method, &error)),

@@ -5,13 +5,14 @@ use std::sync::Arc;
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue};
 
+use super::grpc::Metadata;
 use crate::service::{Credential, Jwt};
 use crate::types::NameHash;
 
 /// Reads the credentials of the calls of one connection.
 pub(super) struct CredentialReader {
     /// The common name of the client's certificate.
-    name: Option<NameHash>,
+    name: Option<Arc<NameHash>>,
     jwt: Option<Arc<Jwt>>,
     /// The last token, and its text. Most calls repeat it.
     last: Option<(Box<[u8]>, Credential)>,
@@ -19,16 +20,14 @@ pub(super) struct CredentialReader {
 
 impl CredentialReader {
     pub(super) fn new(name: Option<NameHash>, jwt: Option<Arc<Jwt>>) -> CredentialReader {
-        CredentialReader { name, jwt, last: None }
+        CredentialReader { name: name.map(Arc::new), jwt, last: None }
     }
 
     /// Returns the credential of a gRPC call. A token wins over the common name.
-    pub(super) fn read(&mut self, headers: &HeaderMap) -> Credential {
-        // A call has few headers. Comparing their names is faster than hashing one.
-        let token = headers.iter().find(|(name, _)| name.as_str() == "token").map(|it| it.1);
-        let Some(token) = token.or_else(|| headers.get(AUTHORIZATION)) else {
+    pub(super) fn read(&mut self, metadata: &Metadata<'_>) -> Credential {
+        let Some(token) = metadata.token.or(metadata.authorization) else {
             // A gateway in front of this server would lend its certificate to all its clients.
-            let name = self.name.filter(|_| !headers.contains_key("grpcgateway-accept"));
+            let name = self.name.clone().filter(|_| metadata.gateway.is_none());
             return name.map_or(Credential::None, Credential::Name);
         };
         self.of_token(token)
@@ -46,11 +45,11 @@ impl CredentialReader {
         if let Some((last, credential)) = &self.last
             && **last == *text
         {
-            return *credential;
+            return credential.clone();
         }
         let credential = Credential::of_header(text, self.jwt.as_deref());
         if !matches!(credential, Credential::Malformed) {
-            self.last = Some((text.into(), credential));
+            self.last = Some((text.into(), credential.clone()));
         }
         credential
     }
@@ -65,7 +64,7 @@ mod tests {
         let mut reader = CredentialReader::new(Some(NameHash::of("alice")), None);
         let mut read = |name: &'static str, value: &str| {
             let header = (name.parse().unwrap(), value.parse().unwrap());
-            reader.read(&HeaderMap::from_iter([header]))
+            reader.read(&Metadata::of(&HeaderMap::from_iter([header])))
         };
         let token = "A".repeat(54);
         assert!(matches!(read("token", &token), Credential::Token(_)));

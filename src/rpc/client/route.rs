@@ -3,23 +3,19 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{CONTENT_TYPE, USER_AGENT};
+use http::header::USER_AGENT;
 use http::request::Parts;
-use http::{HeaderMap, HeaderName, Method as Verb, Response, StatusCode, Version};
+use http::{HeaderMap, HeaderValue, Method as Verb, Response, StatusCode, Version};
 
 use super::browser::{is_cross_origin, is_misdirected};
 use super::codec::Codec;
 use super::credential::CredentialReader;
+use super::grpc::Metadata;
 use super::port::{PortConfig, Remote};
 use super::reply::{self, TEXT};
 use super::timeout::parse_timeout;
 use super::{console, grpc, json};
 use crate::service::{Api, Code, Credential, Error, Method, Page};
-
-const ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
-const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
-/// The metadata with which etcd's clients ask to fail at once without a leader.
-const HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 
 /// What a request asks for.
 pub(super) enum Route {
@@ -31,7 +27,7 @@ pub(super) enum Route {
     Refusal(Box<Response<Bytes>>),
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct CallOptions {
     pub(super) method: Method,
     pub(super) codec: Codec,
@@ -61,8 +57,10 @@ pub(super) fn route(
     credentials: &mut CredentialReader,
 ) -> Route {
     let serves_grpc = remote.services.grpc && head.version == Version::HTTP_2;
-    let refusal = if serves_grpc && head.method == Verb::POST && is_grpc(&head.headers) {
-        match of_grpc(head, credentials) {
+    let metadata = Metadata::of(&head.headers);
+    let is_call = head.method == Verb::POST && metadata.content_type.is_some_and(is_grpc);
+    let refusal = if serves_grpc && is_call {
+        match of_grpc(head, &metadata, credentials) {
             Ok(options) => return Route::Call(options),
             Err(error) => grpc::failure(&error.status(Api::Native)),
         }
@@ -77,19 +75,22 @@ pub(super) fn route(
 }
 
 /// Returns true for `application/grpc`, alone or followed by `+proto` or parameters.
-fn is_grpc(headers: &HeaderMap) -> bool {
-    let Some(value) = headers.get(CONTENT_TYPE) else { return false };
-    match value.as_bytes().strip_prefix(b"application/grpc") {
+fn is_grpc(content_type: &HeaderValue) -> bool {
+    match content_type.as_bytes().strip_prefix(b"application/grpc") {
         Some(b"" | b"+proto") => true,
         Some(rest) => rest.starts_with(b";") || rest.starts_with(b"+proto;"),
         None => false,
     }
 }
 
-fn of_grpc(head: &Parts, credentials: &mut CredentialReader) -> Result<CallOptions, Error> {
+fn of_grpc(
+    head: &Parts,
+    metadata: &Metadata<'_>,
+    credentials: &mut CredentialReader,
+) -> Result<CallOptions, Error> {
     let (path, headers) = (head.uri.path(), &head.headers);
     let method = Method::by_path(path).ok_or_else(|| Error::UnknownMethod(path.to_owned()))?;
-    let is_gzip = match headers.get(ENCODING).map(|value| value.as_bytes()) {
+    let is_gzip = match metadata.encoding.map(HeaderValue::as_bytes) {
         None | Some(b"identity") => false,
         Some(b"gzip") => true,
         Some(other) => {
@@ -99,9 +100,9 @@ fn of_grpc(head: &Parts, credentials: &mut CredentialReader) -> Result<CallOptio
     Ok(CallOptions {
         method,
         codec: Codec::Grpc { is_gzip },
-        timeout: timeout(headers)?,
-        requires_leader: headers.get(HAS_LEADER).is_some_and(|value| value == "true"),
-        credential: credentials.read(headers),
+        timeout: timeout(metadata.timeout)?,
+        requires_leader: metadata.has_leader.is_some_and(|value| value == "true"),
+        credential: credentials.read(metadata),
         is_own_client: method == Method::Snapshot && is_tonic(headers),
     })
 }
@@ -165,7 +166,8 @@ fn of_gateway(
     if head.method != Verb::POST {
         return Err((Code::Unimplemented, "Method Not Allowed".to_owned()));
     }
-    let timeout = timeout(&head.headers).map_err(|it| (Code::InvalidArgument, it.to_string()))?;
+    let timeout = timeout(head.headers.get("grpc-timeout"))
+        .map_err(|it| (Code::InvalidArgument, it.to_string()))?;
     Ok(CallOptions {
         method,
         codec: Codec::Json,
@@ -177,8 +179,8 @@ fn of_gateway(
     })
 }
 
-fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, Error> {
-    let timeout = headers.get(TIMEOUT).map(|value| parse_timeout(value.as_bytes())).transpose();
+fn timeout(header: Option<&HeaderValue>) -> Result<Option<Duration>, Error> {
+    let timeout = header.map(|value| parse_timeout(value.as_bytes())).transpose();
     timeout.map_err(|error| Error::MalformedHeader(error.to_string()))
 }
 

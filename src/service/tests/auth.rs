@@ -83,20 +83,20 @@ fn a_token_ends_when_it_is_not_used_and_with_its_password_its_user_or_access_con
     let unused = solo.login("root", "secret").unwrap();
     for _ in 0..4 {
         solo.run(TTL_MS / 2);
-        assert_eq!(solo.range_as(alice), Ok(()));
+        assert_eq!(solo.range_as(alice.clone()), Ok(()));
     }
     assert_eq!(solo.range_as(unused), refused(InvalidAuthToken));
     solo.run(TTL_MS);
-    assert_eq!(solo.range_as(alice), refused(InvalidAuthToken));
+    assert_eq!(solo.range_as(alice.clone()), refused(InvalidAuthToken));
 
     let restart =
         vec![Request::AuthDisable(Default::default()), Request::AuthEnable(Default::default())];
     let delete = Request::UserDelete(pb::AuthUserDeleteRequest { name: "alice".into() });
     for changes in [vec![new_password("secret")], restart, vec![delete]] {
         let alice = solo.login("alice", "secret").unwrap();
-        assert_eq!(solo.range_as(alice), Ok(()));
+        assert_eq!(solo.range_as(alice.clone()), Ok(()));
         changes.into_iter().for_each(|change| solo.root(change));
-        assert_eq!(solo.range_as(alice), refused(InvalidAuthToken));
+        assert_eq!(solo.range_as(alice.clone()), refused(InvalidAuthToken));
     }
 }
 
@@ -227,12 +227,18 @@ fn every_part_of_a_transaction_needs_its_permission() {
         (range("r"), range("w")),
         (compare("r"), compare("w")),
     ] {
-        assert_eq!(solo.call_as(alice, never_run(allowed)), Ok(()));
-        assert_eq!(solo.call_as(alice, never_run(forbidden.clone())), refused(PermissionDenied));
-        assert_eq!(solo.call_as(alice, txn(forbidden)), refused(PermissionDenied));
+        assert_eq!(solo.call_as(alice.clone(), never_run(allowed)), Ok(()));
+        assert_eq!(
+            solo.call_as(alice.clone(), never_run(forbidden.clone())),
+            refused(PermissionDenied)
+        );
+        assert_eq!(solo.call_as(alice.clone(), txn(forbidden)), refused(PermissionDenied));
     }
-    assert_eq!(solo.range_as(Credential::Name(NameHash::of("alice"))), Ok(()));
-    assert_eq!(solo.range_as(Credential::Name(NameHash::of("mallory"))), refused(PermissionDenied));
+    assert_eq!(solo.range_as(Credential::Name(NameHash::of("alice").into())), Ok(()));
+    assert_eq!(
+        solo.range_as(Credential::Name(NameHash::of("mallory").into())),
+        refused(PermissionDenied)
+    );
 }
 
 #[test]
@@ -287,7 +293,7 @@ fn a_watch_outlives_the_time_of_its_token_but_not_its_permission() {
 fn a_wait_for_a_lock_ends_with_its_permission_and_leaves_the_queue() {
     let (mut solo, alice) = guarded();
     let lock = || Request::Lock(LockRequest { name: "k".into(), lease: 0 });
-    assert_eq!(solo.call_as(alice, lock()), Ok(()));
+    assert_eq!(solo.call_as(alice.clone(), lock()), Ok(()));
     solo.input(STREAM, Input::Open(head(alice), lock()));
     assert!((0..5).all(|_| solo.run(1).is_empty()) && solo.service.replica.store().len() == 2);
     solo.input(0, Input::Open(head(ROOT), revoke("k", "l")));

@@ -5,7 +5,9 @@
 
 mod decoder;
 pub(super) mod framing;
+mod metadata;
 mod trailers;
 
 pub(super) use decoder::GrpcDecoder;
+pub(super) use metadata::Metadata;
 pub(super) use trailers::{failure, head, trailers};
