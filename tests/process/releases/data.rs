@@ -23,7 +23,7 @@ use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
 
-use super::{FIRST, FIRST_IMPORT, client_of, fixtures, locks, releases, run};
+use super::{FIRST, FIRST_IMPORT, client_of, fixtures, locks, members, releases, run};
 use crate::binary::mokv;
 use crate::cluster::{Cluster, STOP_LIMIT};
 use crate::{auth, import, poll};
@@ -51,6 +51,9 @@ struct Contents {
     /// The leases in the queue of each lock. The first one holds it.
     #[serde(default)]
     locks: BTreeMap<String, Vec<i64>>,
+    /// The members that were added and have not started. Backups do not have them.
+    #[serde(default)]
+    reserved: Vec<String>,
 }
 
 #[tokio::test]
@@ -68,6 +71,7 @@ async fn released_data_directories_open_and_take_writes() {
             assert_eq!(client.get("new").await.expect("it is durable").revision, revision);
             client.delete("new").await.expect("the server takes writes");
             compare(&cluster, &expected).await;
+            assert_eq!(members::reserved(&cluster.nodes[0].rpc_addr).await, expected.reserved);
             pass_locks_on(&cluster, &expected).await;
         }
     }
@@ -303,7 +307,11 @@ pub(super) async fn record(release: &str) {
     for (name, snapshots) in DIRECTORIES {
         let mut cluster = Cluster::start(1).await;
         let mut client = client_of(&cluster, 0);
-        let (mut revision, mut queues) = (0, BTreeMap::new());
+        let (mut revision, mut queues, mut reserved) = (0, BTreeMap::new(), Vec::new());
+        if has_leases && release != FIRST_IMPORT {
+            members::reserve(&cluster.nodes[0].rpc_addr).await;
+            reserved = members::reserved(&cluster.nodes[0].rpc_addr).await;
+        }
         for round in 0..3 {
             let mut waiter = None;
             if has_leases {
@@ -338,7 +346,8 @@ pub(super) async fn record(release: &str) {
         }
         let leases = if has_leases { leases(&cluster).await } else { Vec::new() };
         let (has_users, locks) = (has_leases, queues);
-        let contents = Contents { revision, leases, has_users, locks, ..Contents::default() };
+        let contents =
+            Contents { revision, leases, has_users, locks, reserved, ..Contents::default() };
         write_expected(&cluster, contents, has_history).await;
         if has_users {
             auth::enable(&cluster.nodes[0].rpc_addr).await;

@@ -6,6 +6,7 @@
 pub(crate) mod data;
 mod interfaces;
 mod locks;
+mod members;
 mod rolling;
 
 use std::env;
