@@ -41,7 +41,13 @@ async fn the_limit_holds_through_fill_overwrites_a_transfer_and_a_restart() {
     write(&cluster, 0..keys, KIB).await;
     check_peaks(&cluster, "overwritten");
     cluster.kill(behind);
-    write(&cluster, 0..keys, KIB).await;
+    write(&cluster, 0..keys / 2, KIB).await;
+    let others = [(behind + 1) % 3, (behind + 2) % 3];
+    for (other, before) in others.map(|other| (other, newest_snapshot(&cluster, other))) {
+        while newest_snapshot(&cluster, other) == before {
+            write(&cluster, 0..keys / 8, KIB).await;
+        }
+    }
     cluster.start_node(behind);
     poll::until("it installs a snapshot", LIMIT, async || {
         let output = cluster.nodes[behind].output();
@@ -199,4 +205,10 @@ async fn read_large(client: &Client) {
 fn txn(requests: impl IntoIterator<Item = Request>) -> TxnRequest {
     let success = requests.into_iter().map(|request| RequestOp { request: Some(request) });
     TxnRequest { success: success.collect(), ..TxnRequest::default() }
+}
+
+fn newest_snapshot(cluster: &Cluster, node: usize) -> Option<String> {
+    let entries = std::fs::read_dir(&cluster.nodes[node].data_dir).expect("it runs").flatten();
+    let names = entries.map(|entry| entry.file_name().display().to_string());
+    names.filter(|name| name.starts_with("snapshot-") && !name.contains('.')).max()
 }
