@@ -151,7 +151,10 @@ impl Restore {
         let Some(founding) = self.choosing(at, life) else { return };
         match founding.choose(now_ms) {
             Some(Choice::Create(_)) => {
-                self.servers[at].state = State::Chosen(now_ms + self.prng.below(LOAD_MS))
+                self.servers[at].state = State::Chosen(now_ms + self.prng.below(LOAD_MS));
+                if self.is_faulty() && self.prng.below(2) == 0 {
+                    self.isolate(at);
+                }
             }
             Some(Choice::Join(..)) => self.servers[at].state = State::Joined,
             None => {
@@ -203,6 +206,17 @@ impl Restore {
             }
             let most_ms = 8_000 >> self.prng.below(8);
             self.queue.push(self.now_ms + self.prng.below(most_ms), Event::Start(at));
+        }
+    }
+
+    /// Cuts the chosen server off and restarts the others, so that only their pledges tell of it.
+    fn isolate(&mut self, chosen: usize) {
+        for (at, server) in self.servers.iter_mut().enumerate() {
+            server.side = u64::from(at == chosen);
+            if matches!(server.state, State::Choosing(_)) {
+                server.state = State::Down;
+                self.queue.push(self.now_ms, Event::Start(at));
+            }
         }
     }
 
