@@ -297,7 +297,7 @@ fuzz: $(CARGO_FUZZ) ## Fuzz each decoder that reads the network or the disk for 
 	tar -xzf fuzz/corpus.tar.gz -C target/fuzz-corpus
 	for target in $$($(CARGO_FUZZ) list); do \
 		mkdir -p target/fuzz-corpus/$$target; \
-		$(CARGO_FUZZ) run --sanitizer none --target-dir target/fuzz $$target \
+		$(CARGO_FUZZ) run --release --sanitizer none --target-dir target/fuzz $$target \
 			$(CURDIR)/target/fuzz-corpus/$$target -- -max_total_time=$(FUZZ_SECONDS) -timeout=90; \
 	done
 

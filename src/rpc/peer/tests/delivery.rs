@@ -274,8 +274,12 @@ fn a_taken_port_is_named() {
         let taken = Node::at(B, a.addr()).err().expect("a has the port").to_string();
         assert!(taken.starts_with(&format!("{}/tcp is in use by another", a.addr())), "{taken}");
 
-        let udp = std::net::UdpSocket::bind("127.0.0.1:0").expect("a free port");
-        let addr = udp.local_addr().expect("it is bound");
+        // A port that is free for UDP may have a TCP connection, so the port is chosen for TCP.
+        let with_udp = || {
+            let addr = std::net::TcpListener::bind("127.0.0.1:0").ok()?.local_addr().ok()?;
+            Some((addr, std::net::UdpSocket::bind(addr).ok()?))
+        };
+        let (addr, _udp) = (0..100).find_map(|_| with_udp()).expect("a free port");
         let taken = Node::at(B, addr).err().expect("the socket has the port").to_string();
         assert!(taken.starts_with(&format!("{addr}/udp is in use")), "{taken}");
 
