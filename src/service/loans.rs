@@ -38,12 +38,13 @@ pub struct Returned {
     pub(super) awaits_credit: bool,
 }
 
-/// What an executor has done since its last report.
+/// A progress report from an executor that relays watch events.
 #[derive(Clone, Copy, Debug)]
 pub struct Relayed {
     pub(super) executor: u16,
     /// None of its streams needs an event before this revision.
     pub(super) needed: Revision,
+    /// The number of events sent since the previous report.
     pub(super) sent_events: u64,
 }
 
