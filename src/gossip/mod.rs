@@ -319,7 +319,7 @@ impl Gossip {
             self.next_gossip_ms += late_ms;
             self.next_push_pull_ms += late_ms;
             self.health.worsen();
-            self.round_trips.stalled();
+            self.round_trips.stalled(late_ms);
         }
     }
 

@@ -1,7 +1,8 @@
 //! Measures the round trips to other members by their acks, also by those that come too late for a probe.
 //!
 //! The estimate is the lesser of a member's last two samples, so one delay does not count. A paused
-//! member answers all its pings at once, and that gives one sample.
+//! member answers all its pings at once, and that gives one sample. An ack that may have waited for this
+//! node moves the estimate only as far as it proves.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,10 +13,19 @@ const MAX_PINGS: usize = 64;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct RoundTrips {
-    /// The number, the target and the time of each, oldest first.
-    pings: VecDeque<(u32, NodeId, u64)>,
+    /// Oldest first.
+    pings: VecDeque<Ping>,
     /// The last two samples of each member, and the number of the ping of the last one.
     samples: BTreeMap<NodeId, ([u64; 2], u32)>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Ping {
+    seq: u32,
+    target: NodeId,
+    sent_ms: u64,
+    /// The longest stall of this node since then. The ack is read after the stall in which it arrives.
+    stall_ms: u64,
 }
 
 impl RoundTrips {
@@ -23,20 +33,22 @@ impl RoundTrips {
         if self.pings.len() == MAX_PINGS {
             self.pings.pop_front();
         }
-        self.pings.push_back((seq, target, now_ms));
+        self.pings.push_back(Ping { seq, target, sent_ms: now_ms, stall_ms: 0 });
     }
 
     pub(super) fn acked(&mut self, seq: u32, sender: NodeId, now_ms: u64) {
-        let ping = self.pings.iter().find(|ping| (ping.0, ping.1) == (seq, sender));
-        let Some(&(.., sent_ms)) = ping else { return };
-        self.pings.retain(|(_, target, _)| *target != sender);
+        let ping = self.pings.iter().find(|ping| (ping.seq, ping.target) == (seq, sender));
+        let Some(&Ping { sent_ms, stall_ms, .. }) = ping else { return };
+        self.pings.retain(|ping| ping.target != sender);
         let (samples, last) = self.samples.entry(sender).or_default();
-        (*samples, *last) = ([samples[1], now_ms.saturating_sub(sent_ms)], seq);
+        let took_ms = now_ms.saturating_sub(sent_ms);
+        let sample_ms = samples[1].clamp(took_ms.saturating_sub(stall_ms), took_ms);
+        (*samples, *last) = ([samples[1], sample_ms], seq);
     }
 
-    /// Forgets the pings whose acks may have waited for this node.
-    pub(super) fn stalled(&mut self) {
-        self.pings.clear();
+    /// Notes that this node did not run for this time.
+    pub(super) fn stalled(&mut self, stall_ms: u64) {
+        self.pings.iter_mut().for_each(|ping| ping.stall_ms = ping.stall_ms.max(stall_ms));
     }
 
     /// Forgets the members for which `is_live` is false.
@@ -67,5 +79,19 @@ mod tests {
         trips.pinged(3, peer, 3_500);
         trips.acked(3, peer, 4_500);
         assert_eq!(trips.longest(), Some((1_000, peer)));
+    }
+
+    #[test]
+    fn a_throttled_node_measures_a_long_round_trip_but_not_its_own_stalls() {
+        for (took_ms, stalls, stall_ms, expected_ms) in [(600, 6, 90, 510), (2_001, 1, 2_000, 1)] {
+            let (mut trips, peer) = (RoundTrips::default(), NodeId(2));
+            for seq in 0..2 {
+                let sent_ms = u64::from(seq) * 5_000;
+                trips.pinged(seq, peer, sent_ms);
+                (0..stalls).for_each(|_| trips.stalled(stall_ms));
+                trips.acked(seq, peer, sent_ms + took_ms);
+            }
+            assert_eq!(trips.longest(), Some((expected_ms, peer)));
+        }
     }
 }
