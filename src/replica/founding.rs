@@ -158,7 +158,8 @@ impl Founding {
         let is_free = self.pledge.is_none() && self.candidacy.is_none();
         let new = (asker.is_candidate && consents && is_free).then(|| asker.to_pledge());
         self.unstored += usize::from(new.is_some());
-        if new.is_some() || self.pledge.is_some_and(|(pledge, _)| pledge.node.0 == asker.node) {
+        // On a slow link, the questions of a former candidate would pass each answer that ends the pledge.
+        if new.is_some() || asker.is_candidate && self.is_pledged_to(asker.node) {
             self.pledge = Some((asker.to_pledge(), self.own.number));
         }
         (Standing { number: asker.number, ..self.standing() }.to_bytes(), new)
@@ -237,6 +238,10 @@ impl Founding {
         }
     }
 
+    fn is_pledged_to(&self, node: u64) -> bool {
+        self.pledge.is_some_and(|(pledge, _)| pledge.node.0 == node)
+    }
+
     fn sees_all(&self) -> bool {
         self.seeds.are_all(|addr| self.peers.get(addr).is_some_and(|peer| peer.answer.is_some()))
     }
@@ -250,5 +255,30 @@ impl Founding {
     /// Returns those of the servers that have no cluster, and the same origin.
     fn alike(&self) -> impl Iterator<Item = &Standing> {
         self.answers().filter(|it| it.cluster == 0 && it.origin == self.own.origin)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_question_of_a_candidate_outdates_its_withdrawal() {
+        for is_candidate in [false, true] {
+            let standing = |node: u64| Standing {
+                node,
+                name: format!("n{node}"),
+                may_create: true,
+                ..Standing::default()
+            };
+            let electorate = Electorate { listed: 3, wait_ms: Founding::WAIT_MS };
+            let mut founding =
+                Founding::new(standing(2), electorate, Some(standing(1).to_pledge()));
+            let seeds = Seeds { resolved: vec![vec!["n1:2380".to_owned()]], unresolved: 0 };
+            assert_eq!(founding.questions(&seeds, 0).len(), 1);
+            founding.answer(&Standing { is_candidate, ..standing(1) }, true, 1);
+            founding.answered("n1:2380", Some(Standing { number: 1, ..standing(1) }), 2);
+            assert_eq!(founding.is_pledged_to(1), is_candidate);
+        }
     }
 }
