@@ -295,10 +295,9 @@ impl Host {
         };
         let now_ms = self.clock.steady_ms(now_us);
         let mut replica = Replica::new(config, storage, recovered, now_ms);
-        replica.input(
-            replica::Input::FreeSpace(if plan.has_long_logs { u64::MAX } else { 0 }),
-            now_ms,
-        );
+        let free_bytes = if plan.has_long_logs { u64::MAX } else { 0 };
+        let disk_use = replica::DiskUse { free_bytes, ..<_>::default() };
+        replica.input(replica::Input::DiskUse(disk_use), now_ms);
         let mut copy = Table::new(2);
         let disk = self.disk.view();
         while let Some(action) = replica.poll() {

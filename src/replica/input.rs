@@ -44,8 +44,6 @@ pub enum Input {
     FileRead(Box<FileRead>, io::Result<Bytes>),
     /// The resident memory of the process, in bytes.
     ResidentMemory(usize),
-    /// The free space of the disk, in bytes.
-    FreeSpace(u64),
     /// The sizes of this server's files and of their disk.
     DiskUse(super::DiskUse),
     /// The calls that this server has answered.
@@ -84,8 +82,9 @@ impl<R> Replica<R> {
             Input::DiskFull(queue, op) => self.disk_full(queue, op, now_ms),
             Input::FileRead(read, result) => self.file_read(*read, result, now_ms),
             Input::ResidentMemory(bytes) => self.resident_memory(bytes),
-            Input::FreeSpace(bytes) => self.snapshots.free_bytes = bytes,
-            Input::DiskUse(disk) => self.survey.disk = disk,
+            Input::DiskUse(disk) => {
+                (self.survey.disk, self.snapshots.free_bytes) = (disk, disk.free_bytes)
+            }
             Input::Traffic(traffic) => self.traffic(traffic),
             Input::Stop => self.stop(now_ms),
         }

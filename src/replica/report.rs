@@ -63,6 +63,8 @@ pub struct DiskUse {
     pub data_bytes: u64,
     /// The size of their file system, or 0 if that reports none.
     pub disk_bytes: u64,
+    /// Its free space.
+    pub free_bytes: u64,
 }
 
 /// The reports of the other members, and the driver's measurements of this one.
@@ -124,7 +126,7 @@ impl<R> Replica<R> {
             is_corrupt: self.is_corrupt(),
             data_bytes: disk.data_bytes,
             disk_bytes: disk.disk_bytes,
-            free_disk_bytes: self.snapshots.free_bytes,
+            free_disk_bytes: disk.free_bytes,
         }
     }
 

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use futures_lite::future::{or, yield_now};
 
-use super::disk::{DataDir, disk_use, free_bytes, may_retry};
+use super::disk::{DataDir, disk_use, may_retry};
 use super::executor::Common;
 use super::healing::Damage;
 use super::memory::Resident;
@@ -168,8 +168,7 @@ impl Driver {
                 fail_stop::disk_failed(&error);
             }
             let dir = self.disk.dir().to_owned();
-            let (free, used) = runtime::unblock(move || (free_bytes(&dir), disk_use(&dir))).await;
-            self.service.borrow_mut().tell(Input::FreeSpace(free.unwrap_or(0)), self.now_ms());
+            let used = runtime::unblock(move || disk_use(&dir)).await;
             self.service.borrow_mut().tell(Input::DiskUse(used), self.now_ms());
         }
     }

@@ -265,17 +265,21 @@ impl DataDir {
 
 /// Returns the free space at `dir`, or `None` if its filesystem reports no size, as ramfs does.
 pub(crate) fn free_bytes(dir: &Path) -> Option<u64> {
+    space_bytes(dir).map(|[free_bytes, _]| free_bytes)
+}
+
+/// Returns the free and the whole space of the filesystem of `dir`, if it reports any.
+fn space_bytes(dir: &Path) -> Option<[u64; 2]> {
     let disk = statvfs(dir).ok().filter(|disk| disk.f_blocks > 0)?;
-    Some(disk.f_bavail.saturating_mul(disk.f_frsize))
+    Some([disk.f_bavail, disk.f_blocks].map(|blocks| blocks.saturating_mul(disk.f_frsize)))
 }
 
 /// Measures the files in `dir` and their filesystem. What cannot be read counts as 0.
 pub(crate) fn disk_use(dir: &Path) -> DiskUse {
     let files = fs::read_dir(dir).into_iter().flatten().filter_map(|it| it.ok()?.metadata().ok());
-    DiskUse {
-        data_bytes: files.filter(fs::Metadata::is_file).map(|file| file.len()).sum(),
-        disk_bytes: statvfs(dir).map_or(0, |disk| disk.f_blocks.saturating_mul(disk.f_frsize)),
-    }
+    let data_bytes = files.filter(fs::Metadata::is_file).map(|file| file.len()).sum();
+    let [free_bytes, disk_bytes] = space_bytes(dir).unwrap_or_default();
+    DiskUse { data_bytes, disk_bytes, free_bytes }
 }
 
 /// Writes zeros from the start of the file to `len_bytes`.
