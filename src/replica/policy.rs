@@ -274,6 +274,9 @@ impl View<'_> {
         let name = member.name.clone();
         if self.namesakes(&name, id).any(|old| self.may_be_alive(old)) {
             return Err(format!("the member {name} is alive"));
+        } else if self.namesakes(&name, id).next().is_none() && self.bars_address(&member.peer_addr)
+        {
+            return Err("a tool has removed the member at this address; add it again".to_owned());
         }
         let is_healing = |other: &NodeId| {
             self.name(*other) != name
@@ -769,5 +772,20 @@ mod tests {
         scene.gossip[1].rpc_addr = "elsewhere:8400".to_owned();
         let target = scene.change().expect("a change is due");
         assert_eq!(target.members[&NodeId(2)].rpc_addr, "elsewhere:8400");
+    }
+
+    #[test]
+    fn a_damaged_server_at_a_barred_address_returns_only_as_a_member_or_with_a_reservation() {
+        let mut scene = Scene::of_voters(&[1, 2, 3]);
+        let urls = ["n3", "n4"].map(|name| format!("http://{name}:8401"));
+        scene.configuration.roster.expel(NodeId(7), &urls);
+        scene.follower(3, 100, 0);
+        let [member, stranger] =
+            [3, 4].map(|id| scene.hear_of(id, &format!("n{id}"), gossip::State::Dead));
+        scene.view().healing(NodeId(8), member).expect("it is a member");
+        scene.view().healing(NodeId(8), stranger.clone()).expect_err("it is barred");
+        let seat = crate::types::Seat { id: 5, peer_urls: urls[1..].into(), ..<_>::default() };
+        scene.configuration.roster.seats.push(seat);
+        scene.view().healing(NodeId(8), stranger).expect("a tool has added it again");
     }
 }

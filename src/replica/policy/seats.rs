@@ -127,6 +127,12 @@ impl View<'_> {
         })
     }
 
+    /// Returns whether a server is barred of which only the address is known.
+    pub(super) fn bars_address(&self, peer_addr: &str) -> bool {
+        let (roster, urls) = (&self.configuration.roster, [format!("http://{peer_addr}")]);
+        roster.bars(&urls) && !roster.reservations().any(|seat| overlap(&seat.peer_urls, &urls))
+    }
+
     /// Returns the change that logs the URLs of the members, if some are new.
     pub(super) fn publication(&self) -> Option<Change> {
         let Configuration { members, roster, .. } = self.configuration;
