@@ -326,7 +326,7 @@ impl Server {
             }
             turn.watch.stepped(self.id, self.service.replica());
             has_more |= self.work(turn) | self.execute_calls(turn);
-            self.shard.receive(vec![Message::CaughtUp(self.service.may_shards_answer())]);
+            self.shard.receive(vec![Message::AnswerStaleReads(self.service.may_shards_answer())]);
         }
     }
 

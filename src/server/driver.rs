@@ -225,7 +225,7 @@ impl Driver {
         let service = self.service.borrow();
         self.common.shared.serving.store(service.is_ready(), Ordering::Relaxed);
         self.common.shared.corrupt.store(service.replica().is_corrupt(), Ordering::Relaxed);
-        self.mesh.set_caught_up(service.may_shards_answer());
+        self.mesh.allow_stale_reads(service.may_shards_answer());
         has_more
     }
 
@@ -246,12 +246,12 @@ impl Driver {
             Action::Changed(changes) => {
                 // No shard may answer with a value that was written under access control.
                 if self.replica().store().auth().is_enabled() {
-                    self.mesh.set_caught_up(false);
+                    self.mesh.allow_stale_reads(false);
                 }
                 self.mesh.publish(changes);
             }
             Action::Cleared => {
-                self.mesh.set_caught_up(false);
+                self.mesh.allow_stale_reads(false);
                 self.mesh.send_others(|| Message::Clear);
             }
             Action::Free(garbage) => free(garbage),

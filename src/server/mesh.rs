@@ -40,8 +40,8 @@ pub(super) struct Mesh {
     batches: Vec<RefCell<Vec<Message>>>,
     /// Raised when there are messages.
     has_messages: Signal,
-    /// The last value that was sent as [`Message::CaughtUp`].
-    has_caught_up: Cell<bool>,
+    /// The last value that was sent as [`Message::AnswerStaleReads`].
+    may_answer: Cell<bool>,
 }
 
 impl Mesh {
@@ -50,7 +50,7 @@ impl Mesh {
             local,
             batches: (0..executors).map(|_| RefCell::default()).collect(),
             has_messages: Signal::default(),
-            has_caught_up: Cell::new(false),
+            may_answer: Cell::new(false),
         })
     }
 
@@ -95,9 +95,9 @@ impl Mesh {
     }
 
     /// Tells the other executors whether their copies may answer stale reads, if that has changed.
-    pub(super) fn set_caught_up(&self, has_caught_up: bool) {
-        if self.has_caught_up.replace(has_caught_up) != has_caught_up {
-            self.send_others(|| Message::CaughtUp(has_caught_up));
+    pub(super) fn allow_stale_reads(&self, may_answer: bool) {
+        if self.may_answer.replace(may_answer) != may_answer {
+            self.send_others(|| Message::AnswerStaleReads(may_answer));
         }
     }
 

@@ -28,7 +28,7 @@ pub enum Message {
     /// The receiver's part of the store is empty now.
     Clear,
     /// True if the receiver may answer stale reads without the service.
-    CaughtUp(bool),
+    AnswerStaleReads(bool),
     /// The receiver sends the events of this stream from now on.
     Lend(CallId, Loan),
     /// The next events, for the streams that the receiver has.

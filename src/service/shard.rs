@@ -152,7 +152,7 @@ impl Shard {
                 self.answers_stale_reads = false;
                 self.actions.push_back(ShardAction::Free(Box::new(self.keys.clear())));
             }
-            Message::CaughtUp(has_caught_up) => self.answers_stale_reads = has_caught_up,
+            Message::AnswerStaleReads(may_answer) => self.answers_stale_reads = may_answer,
             Message::Lend(id, loan) => self.relay.borrow(id, loan),
             Message::Events(batch) => self.relay_all(&batch),
             Message::Recall(id) => self.give_back(id),
