@@ -3,6 +3,7 @@
 use super::cluster::Cluster;
 use crate::history::Return;
 use crate::server::{Input, Pace, Reply, Rpc};
+use crate::sessions::Phase;
 use crate::values::decode;
 use crate::workload::RequestId;
 use mokv::proto::etcdserverpb::watch_request::RequestUnion;
@@ -26,9 +27,9 @@ fn call(cluster: &mut Cluster, at: usize, request: Request) {
 }
 
 /// Opens a stream with a watch of one key.
-fn watch(cluster: &mut Cluster, at: usize, key: &'static str, requires_leader: bool) -> RequestId {
+fn watch(cluster: &mut Cluster, at: usize, key: &'static str, change: fn(&mut Rpc)) -> RequestId {
     let mut rpc = Rpc::new(0, Request::Watch(WatchRequest::default()));
-    rpc.head.requires_leader = requires_leader;
+    change(&mut rpc);
     let stream = cluster.world.open(at, rpc);
     let create = RequestUnion::CreateRequest(pb::WatchCreateRequest {
         key: key.into(),
@@ -104,7 +105,7 @@ fn writes_wait_for_memory() {
 #[test]
 fn a_quiet_watch_outlasts_compactions() {
     let mut cluster = Cluster::settled(3);
-    let stream = watch(&mut cluster, 1, "quiet", false);
+    let stream = watch(&mut cluster, 1, "quiet", |_| {});
     for key in ["other", "other", "other", "quiet"] {
         call(&mut cluster, 0, put(key, 1));
         let revision = cluster.world.watch.model().revision();
@@ -125,10 +126,35 @@ fn a_quiet_watch_outlasts_compactions() {
 }
 
 #[test]
+fn slow_watchers_on_either_executor_get_every_event() {
+    let mut cluster = Cluster::planned(1, |plan| {
+        (plan.part_bytes, plan.history_ms, plan.snapshot_log_bytes) = (512, 60_000, 8 << 20);
+    })
+    .settle();
+    let slow = |_| watch(&mut cluster, 0, "busy", |rpc| rpc.pace = Pace::Slow);
+    let streams: Vec<_> = (0..8).map(slow).collect();
+    // In the pauses the streams catch up and are lent. The bursts fill their queues.
+    for number in 0..400 {
+        call(&mut cluster, 0, put("busy", 400));
+        cluster.run_for(if number % 50 < 5 { 200 } else { 0 });
+    }
+    cluster.world.sessions.phase = Phase::Settling;
+    cluster.run_for(10_000);
+    let events = |reply: &Reply| match reply {
+        Reply::Message(message) => decode(message).map_or(0, |it: WatchResponse| it.events.len()),
+        _ => 0,
+    };
+    for stream in streams {
+        let replies = &cluster.world.sessions.scripted[&stream];
+        assert_eq!(replies.iter().map(events).sum::<usize>(), 400, "{:?}", replies.last());
+    }
+}
+
+#[test]
 fn a_watch_ends_as_compacted_if_a_snapshot_skips_its_event() {
     let mut cluster = super::snapshots::with_short_logs(3);
     let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
-    let stream = watch(&mut cluster, follower, "quiet", false);
+    let stream = watch(&mut cluster, follower, "quiet", |_| {});
     cluster.cut_off(follower, true);
     call(&mut cluster, leader, put("quiet", 1));
     for _ in 0..20 {
@@ -146,7 +172,7 @@ fn a_watch_ends_as_compacted_if_a_snapshot_skips_its_event() {
 fn a_stream_that_requires_a_leader_outlasts_an_election_but_no_partition() {
     let mut cluster = Cluster::settled(3);
     let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
-    let stream = watch(&mut cluster, follower, "quiet", true);
+    let stream = watch(&mut cluster, follower, "quiet", |rpc| rpc.head.requires_leader = true);
     cluster.stop(leader);
     cluster.run_for(5_000);
     assert_eq!(cluster.world.sessions.scripted[&stream].len(), 1, "the stream is open");
