@@ -4,7 +4,7 @@ import { showDisconnected, showFindings } from "./banner.js";
 import { byId, describe, emptyRow, fact, h, nameLabel, numberCell, show } from "./dom.js";
 import { count, duration, int, latency, rate, size } from "./format.js";
 import { call, Code, hasCode, repeat } from "./gateway.js";
-import { findings, spareVoters } from "./health.js";
+import { findings, isUp, spareVoters } from "./health.js";
 import { plot } from "./plot.js";
 import { percentile, total, Traffic } from "./traffic.js";
 
@@ -113,7 +113,7 @@ function showOverview(overview) {
   const members = (overview.members ?? []).toSorted((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
   const leader = members.find((member) => member.node_id === overview.leader_id);
   const own = members.find((member) => member.node_id === overview.node_id);
-  const answering = members.filter((member) => member.report);
+  const answering = members.filter(isUp);
   const spare = spareVoters(overview);
   /** @type {(label: string, value: string) => ReturnType<typeof fact>} */
   const stored = (label, value) => fact(label, overview.recovering ? "–" : value);

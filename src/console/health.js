@@ -28,7 +28,7 @@ const list = new Intl.ListFormat("en");
 const names = (/** @type {Member[]} */ members) => list.format(members.map(({ name }) => visible(name).replace(/.*[^ -~].*/, "\u2068$&\u2069")));
 
 /** @param {Member} member */
-const isUp = ({ report, progress }) => Boolean(report) && Number(progress?.silent_ms ?? 0) < SILENT_MS;
+export const isUp = ({ report, progress }) => Boolean(report) && Number(progress?.silent_ms ?? 0) < SILENT_MS;
 
 /**
  * Returns the number of voters that may fail. It is negative without a majority.

@@ -93,7 +93,7 @@ onAction("lease-detail", (action) => {
   const [hex = "", keys = "0"] = action.split(" ");
   doomed = readId(hex);
   show("revoke-title", "Revoke lease ", h("span", { class: "mono" }, hex));
-  show("revoke-text", `This ends the lease and deletes its ${counted(keys, "key")}. Its client loses the locks that depend on it.`);
+  show("revoke-text", `This ends the lease and deletes ${Number(keys) > MAX_KEYS ? "all its keys" : `its ${counted(keys, "key")}`}. Its client loses the locks that depend on it.`);
   show("revoke-error");
   dialog.showModal();
 });
