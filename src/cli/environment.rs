@@ -28,7 +28,10 @@ pub(super) fn additions(
             (None, Some(Value::File(path))) => {
                 // The child may change its directory.
                 let path = values::expand_home(path.to_path_buf()).ok()?;
-                added.push((*name, std::path::absolute(path).ok()?.into()));
+                // This process has emptied a pipe, and the child would wait for another writer.
+                if path.is_file() {
+                    added.push((*name, std::path::absolute(path).ok()?.into()));
+                }
             }
             (Some(set), Some(Value::Text(text))) if set == **text => {}
             (Some(set), Some(Value::File(path))) if set == path.as_os_str() => {}

@@ -18,7 +18,7 @@ use super::client::ClientArgs;
 use super::exit::{CliError, tell};
 use super::file::{self, about};
 use super::list::{Pages, with_prefix};
-use super::output::{Format, Printer, escape};
+use super::output::{Format, Printer, escape, write_json};
 use crate::server::MAX_KEY_BYTES;
 
 /// More than the longest key and value, with each byte escaped as `\u0000`.
@@ -132,8 +132,7 @@ fn write_lines(
                     encoding: Some(encoding),
                     revision: Some(pair.mod_revision.into()),
                 };
-                serde_json::to_writer(&mut out, &line).map_err(|error| failed(error.into()))?;
-                out.write_all(b"\n").map_err(&failed)?;
+                write_json(&mut out, &line).map_err(&failed)?;
             }
         }
         out.flush().map_err(failed)?;

@@ -12,12 +12,12 @@ use serde::Serialize;
 
 use super::client::ClientArgs;
 use super::exit::{CliError, tell};
-use super::output::{Format, Printer, escape, json_value};
+use super::output::{Format, Printer, escape, for_terminal, json_value};
 use super::{lease, list, values};
 
 const GET_HELP: &str = "\
 Output:
-  plain  the value's bytes as they are; a newline follows only on a terminal (the default)
+  plain  the value's bytes as they are; on a terminal, whole lines with controls as \\xNN (the default)
   table  KEY, VALUE, REVISION; unprintable bytes as \\n, \\t, \\xNN
   json   {\"key\", \"value\", \"encoding\", \"revision\"}; encoding is utf8, or base64 for other values
 
@@ -131,12 +131,10 @@ pub(crate) fn get(args: GetArgs) -> Result<(), CliError> {
         };
         let mut printer = Printer::stdout();
         match args.client.output.unwrap_or(Format::Plain) {
-            Format::Plain => {
-                printer.bytes(&found.value)?;
-                if io::stdout().is_terminal() && !found.value.ends_with(b"\n") {
-                    printer.bytes(b"\n")?;
-                }
+            Format::Plain if io::stdout().is_terminal() => {
+                printer.bytes(for_terminal(&found.value).as_bytes())?;
             }
+            Format::Plain => printer.bytes(&found.value)?,
             Format::Table => printer.table(&PAIR_HEADER, [pair_row(&item_of(args.key, found))])?,
             Format::Json => print_json_pair(&mut printer, &item_of(args.key, found))?,
         }

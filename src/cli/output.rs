@@ -52,16 +52,7 @@ impl<W: Write> Printer<W> {
 
     /// Writes one JSON value on a line of its own.
     pub(crate) fn json(&mut self, value: &impl Serialize) -> Result<(), CliError> {
-        let text = serde_json::to_string(value).map_err(|error| CliError::stdout(error.into()))?;
-        // serde escapes only the controls of ASCII. The others can only be within strings.
-        let mut written = 0;
-        for (at, control) in text.char_indices().filter(|(_, c)| is_control(*c)) {
-            write!(self.out, "{}\\u{:04x}", &text[written..at], u32::from(control))
-                .map_err(CliError::stdout)?;
-            written = at + control.len_utf8();
-        }
-        self.bytes(&text.as_bytes()[written..])?;
-        self.bytes(b"\n")
+        write_json(&mut self.out, value).map_err(CliError::stdout)
     }
 
     /// Writes aligned columns. All cells must be free of control characters; see [`escape`].
@@ -114,9 +105,30 @@ pub(crate) fn printed(
     String::from_utf8(bytes).expect("the answer is text")
 }
 
+/// Writes one JSON value on a line of its own, without any control character.
+pub(crate) fn write_json(out: &mut impl Write, value: &impl Serialize) -> io::Result<()> {
+    let text = serde_json::to_string(value)?;
+    // serde escapes only the controls of ASCII. The others can only be within strings.
+    let mut written = 0;
+    for (at, control) in text.char_indices().filter(|(_, c)| is_control(*c)) {
+        write!(out, "{}\\u{:04x}", &text[written..at], u32::from(control))?;
+        written = at + control.len_utf8();
+    }
+    writeln!(out, "{}", &text[written..])
+}
+
+/// [Escapes](escape) a value but for its line feeds, tabs and backslashes, and ends its last line.
+pub(crate) fn for_terminal(value: &[u8]) -> String {
+    format!("{}\n", escape_except(value.strip_suffix(b"\n").unwrap_or(value), "\n\t\\"))
+}
+
 /// Escapes bytes for a terminal or a field between tabs: control characters, backslashes and
 /// invalid UTF-8 become `\n`, `\t`, `\\` or `\xNN`. So no value can move the cursor or add a line.
 pub(crate) fn escape(bytes: &[u8]) -> Cow<'_, str> {
+    escape_except(bytes, "")
+}
+
+fn escape_except<'a>(bytes: &'a [u8], kept: &str) -> Cow<'a, str> {
     let is_plain = |text: &str| text.chars().all(|c| !is_control(c) && c != '\\');
     if let Ok(text) = std::str::from_utf8(bytes)
         && is_plain(text)
@@ -127,6 +139,7 @@ pub(crate) fn escape(bytes: &[u8]) -> Cow<'_, str> {
     for chunk in bytes.utf8_chunks() {
         for c in chunk.valid().chars() {
             match c {
+                c if kept.contains(c) => escaped.push(c),
                 '\n' => escaped.push_str("\\n"),
                 '\t' => escaped.push_str("\\t"),
                 '\\' => escaped.push_str("\\\\"),
@@ -166,6 +179,8 @@ mod tests {
         let text = "ö\u{9b}2J\u{202e}\u{7f}";
         assert_eq!(escape(text.as_bytes()), r"ö\xc2\x9b2J\xe2\x80\xae\x7f");
         assert_eq!(printed(|printer| printer.json(&text)), "\"ö\\u009b2J\\u202e\\u007f\"\n");
+        assert_eq!(for_terminal(b"a\\\tb\n\r\x1b[2J\xff\n"), "a\\\tb\n\\x0d\\x1b[2J\\xff\n");
+        assert_eq!(for_terminal(b""), "\n");
     }
 
     #[test]

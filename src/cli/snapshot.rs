@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::{self, BufRead, BufReader, IsTerminal, Write};
+use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
@@ -148,6 +149,7 @@ impl Input {
     /// Verifies the backup. It is read several times, so a stream or a gzipped file is copied first.
     fn verify(&self) -> Result<(Verified, Option<NamedTempFile>), CliError> {
         let failed = |error: io::Error| about(&self.file, error);
+        let open = || fs::File::open(&self.file).map(BufReader::new);
         let mut stream: Box<dyn BufRead> = if self.file.as_os_str() == "-" {
             if io::stdin().is_terminal() {
                 return Err(CliError::Usage(
@@ -155,8 +157,9 @@ impl Input {
                 ));
             }
             Box::new(io::stdin().lock())
+        } else if self.file.metadata().is_ok_and(|file| file.file_type().is_fifo()) {
+            Box::new(open().map_err(failed)?)
         } else {
-            let open = || fs::File::open(&self.file).map(BufReader::new);
             match verify(&self.file, self.skip_hash_check) {
                 Err(_)
                     if self.file.is_file() && open().is_ok_and(|mut file| is_gzip(&mut file)) =>
@@ -173,7 +176,11 @@ impl Input {
         let copy = NamedTempFile::new()
             .and_then(|mut copy| io::copy(&mut stream, &mut copy).map(|_| copy));
         let copy = copy.map_err(|error| {
-            about(&self.file, format!("cannot unpack it in {} (TMPDIR): {error}", dir.display()))
+            let what = match error.raw_os_error() {
+                Some(_) => format!("cannot unpack it in {} (TMPDIR)", dir.display()),
+                None => "the gzipped file is incomplete or damaged".to_owned(),
+            };
+            about(&self.file, format!("{what}: {error}"))
         })?;
         Ok((verify_as(&self.file, copy.path(), self.skip_hash_check)?, Some(copy)))
     }

@@ -121,20 +121,23 @@ async fn an_import_of_an_export_has_the_same_bytes() {
     // The longest keys, each twice.
     let line = |n: usize| format!("{{\"key\":\"{:04096}\",\"value\":\"{n}\"}}\n", n / 2);
     assert_eq!(run("import", &(0..400).map(line).collect::<String>()).await.ok(), "400\n");
-    run("txn", "\nput \"\\xff\\n\" \"\\x00\\xfe\"\nput empty ''").await.ok();
+    run("txn", "\nput \"\\xff\\n\" \"\\x00\\xfe\"\nput empty ''\nput odd \"\\u009b\\u202e\"")
+        .await
+        .ok();
     for key in ["large-1", "large-2"] {
         cluster.client().set(key, vec![0; 1 << 20]).await.expect("the server serves");
     }
     let before = contents().await;
     assert_eq!(before[0].1, "1");
-    run("export keys.jsonl", "").await.says(0, "exported 204 keys");
+    run("export keys.jsonl", "").await.says(0, "exported 205 keys");
     let text = fs::read_to_string(cluster.directory().join("keys.jsonl")).expect("it was written");
     assert!(run("export -", "").await.ok() == text);
+    assert!(text.contains(r"\u009b\u202e"), "no control reaches a terminal");
     run("txn", "\ndel '' --prefix").await.ok();
     fs::write(cluster.directory().join("cut.jsonl"), &text[..text.len() - 9]).expect("writable");
-    run("import cut.jsonl", "").await.says(FAILED, "cut.jsonl: line 204");
+    run("import cut.jsonl", "").await.says(FAILED, "cut.jsonl: line 205");
     assert!(contents().await.is_empty());
-    assert_eq!(run("import keys.jsonl", "").await.ok(), "204\n");
+    assert_eq!(run("import keys.jsonl", "").await.ok(), "205\n");
     assert!(contents().await == before);
 }
 

@@ -224,6 +224,10 @@ async fn the_fencing_recipe_of_the_manual_runs_as_the_user_of_the_lock() {
     ] {
         assert!(lock(flags, variables, &script).await.starts_with("SUCCESS"), "{flags}");
     }
+    let mut piped =
+        command(&format!("lock ann/l --user=ann --password-file=/dev/stdin --endpoints={addr}"));
+    piped.args(["--timeout=30s", "--", "/bin/sh", "-c", "echo $MOKV_USER,$MOKV_PASSWORD_FILE"]);
+    assert_eq!(cli::run(&mut piped, ANN_PASSWORD.as_bytes()).await.ok(), "ann,\n");
     // An environment for another cluster or user stays as it is, and gets no password.
     let show = "echo $MOKV_ENDPOINTS,$MOKV_USER,$MOKV_PASSWORD";
     assert_eq!(lock(&both, &[("MOKV_ENDPOINTS", "other:1")], show).await, "other:1,,\n");

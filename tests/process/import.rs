@@ -48,10 +48,15 @@ async fn a_file_may_be_gzipped_or_piped_and_is_restored_for_the_owner_of_the_dir
     let dir = tempfile::tempdir().expect("a temporary directory");
     let gzipped = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/import/users-3.4.db.gz");
     let status = snapshot(dir.path(), &format!("status {gzipped}")).await.ok();
-    for input in [fixture("users-3.4.db"), fs::read(gzipped).expect("it exists")] {
-        assert_eq!(cli::run(&mut cli::command("snapshot status -"), &input).await.ok(), status);
+    let packed = fs::read(gzipped).expect("it exists");
+    for (input, why) in
+        [(fixture("users-3.4.db"), "-: "), (packed, "-: the gzipped file is incomplete")]
+    {
+        for command in ["snapshot status -", "snapshot status /dev/stdin"] {
+            assert_eq!(cli::run(&mut cli::command(command), &input).await.ok(), status);
+        }
         let cut = cli::run(&mut cli::command("snapshot status -"), &input[..input.len() / 2]).await;
-        cut.says(1, "-: ");
+        cut.says(1, why);
     }
     // Only root can give the directory away.
     let _ = chown(dir.path(), Some(65532), None);
