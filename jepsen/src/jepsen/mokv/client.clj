@@ -7,8 +7,8 @@
             [clojure.tools.logging :refer [info]])
   (:import (com.google.protobuf Any CodedInputStream CodedOutputStream WireFormat)
            (com.google.rpc ErrorInfo)
-           (io.grpc CallOptions Channel ClientInterceptors Grpc InsecureChannelCredentials ManagedChannel
-                    Metadata Metadata$Key MethodDescriptor MethodDescriptor$Marshaller
+           (io.grpc CallOptions Channel ClientCall$Listener ClientInterceptors Grpc InsecureChannelCredentials
+                    ManagedChannel Metadata Metadata$Key MethodDescriptor MethodDescriptor$Marshaller
                     MethodDescriptor$MethodType Status Status$Code StatusRuntimeException
                     TlsChannelCredentials)
            (io.grpc.protobuf StatusProto)
@@ -199,17 +199,27 @@
   [channel key]
   (number (call channel "api.KV/Delete" {1 key}) 2))
 
+(defn- whole-stream
+  "Returns all responses of a streaming call. gRPC's own iterator changes threads for each one, and is too slow
+  for a long list."
+  [^Channel grpc name request]
+  (let [call      (.newCall grpc (method MethodDescriptor$MethodType/SERVER_STREAMING name) (deadline))
+        responses (volatile! [])
+        closed    (promise)
+        listener  (proxy [ClientCall$Listener] []
+                    (onMessage [response] (vswap! responses conj response))
+                    (onClose [status trailers] (deliver closed [status trailers])))]
+    (doto call (.start listener (Metadata.)) (.request Integer/MAX_VALUE) (.sendMessage request) .halfClose)
+    (let [[^Status status ^Metadata trailers] @closed]
+      (if (.isOk status) @responses (throw (.asRuntimeException status trailers))))))
+
 (defn fetch-all
   "Returns a map of all keys that begin with `prefix` to their values and revisions."
   [channel prefix]
-  (as-user channel
-           (fn [^Channel grpc]
-             (->> (ClientCalls/blockingServerStreamingCall
-                    grpc (method MethodDescriptor$MethodType/SERVER_STREAMING "api.KV/List") (deadline) {})
-                  iterator-seq
-                  (map (juxt #(text % 1) item))
-                  (filter #(str/starts-with? (first %) prefix))
-                  (into {})))))
+  (->> (as-user channel #(whole-stream % "api.KV/List" {}))
+       (map (juxt #(text % 1) item))
+       (filter #(str/starts-with? (first %) prefix))
+       (into {})))
 
 (defn- txn [channel request]
   (call channel "etcdserverpb.KV/Txn" request))
