@@ -128,15 +128,22 @@ fn a_quiet_watch_outlasts_compactions() {
 #[test]
 fn slow_watchers_on_either_executor_get_every_event() {
     let mut cluster = Cluster::planned(1, |plan| {
-        (plan.part_bytes, plan.history_ms, plan.snapshot_log_bytes) = (512, 60_000, 8 << 20);
+        (plan.part_bytes, plan.history_ms, plan.snapshot_log_bytes) = (2 << 10, 600_000, 8 << 20);
+        // Under an even seed, frequent progress notifications end each loan.
+        plan.seed = 1;
     })
     .settle();
-    let slow = |_| watch(&mut cluster, 0, "busy", |rpc| rpc.pace = Pace::Slow);
+    // A stream whose values are copied is never lent.
+    let change = |rpc: &mut Rpc| (rpc.pace, rpc.head.copies_values) = (Pace::Slow, false);
+    let slow = |_| watch(&mut cluster, 0, "busy", change);
     let streams: Vec<_> = (0..8).map(slow).collect();
-    // In the pauses the streams catch up and are lent. The bursts fill their queues.
-    for number in 0..400 {
-        call(&mut cluster, 0, put("busy", 400));
-        cluster.run_for(if number % 50 < 5 { 200 } else { 0 });
+    // Single writes let the streams be lent, and a burst then fills their queues.
+    for burst in [1, 1, 1, 97].repeat(4) {
+        let open = |_| cluster.world.open(0, Rpc::new(0, put("busy", 100)));
+        for write in Vec::from_iter((0..burst).map(open)) {
+            finish(&mut cluster, write).expect("the write gets its turn");
+        }
+        cluster.run_for(5_000);
     }
     cluster.world.sessions.phase = Phase::Settling;
     cluster.run_for(10_000);
