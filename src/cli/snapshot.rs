@@ -176,9 +176,11 @@ impl Input {
         let copy = NamedTempFile::new()
             .and_then(|mut copy| io::copy(&mut stream, &mut copy).map(|_| copy));
         let copy = copy.map_err(|error| {
-            let what = match error.raw_os_error() {
-                Some(_) => format!("cannot unpack it in {} (TMPDIR)", dir.display()),
-                None => "the gzipped file is incomplete or damaged".to_owned(),
+            let what = match error.kind() {
+                io::ErrorKind::InvalidInput | io::ErrorKind::UnexpectedEof => {
+                    "the gzipped file is incomplete or damaged".to_owned()
+                }
+                _ => format!("cannot unpack it in {} (TMPDIR)", dir.display()),
             };
             about(&self.file, format!("{what}: {error}"))
         })?;

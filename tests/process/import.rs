@@ -58,6 +58,8 @@ async fn a_file_may_be_gzipped_or_piped_and_is_restored_for_the_owner_of_the_dir
         let cut = cli::run(&mut cli::command("snapshot status -"), &input[..input.len() / 2]).await;
         cut.says(1, why);
     }
+    let mut homeless = cli::command(&format!("snapshot status {gzipped}"));
+    cli::run(homeless.env("TMPDIR", dir.path().join("missing")), b"").await.says(1, "(TMPDIR)");
     // Only root can give the directory away.
     let _ = chown(dir.path(), Some(65532), None);
     snapshot(dir.path(), &format!("restore {gzipped} --data-dir data")).await.ok();
