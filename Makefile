@@ -19,8 +19,7 @@ ifeq ($(shell command -v nft),)
 export PATH := $(PATH):/usr/sbin
 endif
 
-CARGO_DENY_VERSION := 0.20.2
-CARGO_DENY := $(TOOLS)/cargo-deny-$(CARGO_DENY_VERSION)/bin/cargo-deny
+CARGO_DENY_VERSION := 0.19.0
 CARGO_FUZZ_VERSION := 0.13.2
 CARGO_FUZZ := $(CURDIR)/$(TOOLS)/cargo-fuzz-$(CARGO_FUZZ_VERSION)/bin/cargo-fuzz
 
@@ -157,13 +156,10 @@ process-epoll: ## Run the crash and snapshot tests on epoll
 
 ##@ Parts of `make interop`
 
-deny: $(CARGO_DENY) ## Check licences, banned crates and sources of dependencies (deny.toml)
+deny: ## Check licences, banned crates and sources of dependencies (deny.toml)
 	$(call step,$@)
-	$(CARGO_DENY) --locked check --hide-inclusion-graph licenses bans sources
-
-$(CARGO_DENY):
-	CARGO_PROFILE_DEV_DEBUG=false CARGO_INCREMENTAL=0 $(CARGO) install cargo-deny --version $(CARGO_DENY_VERSION) --locked --debug \
-		--root $(dir $(@D)) --target-dir $(TOOLS)/build
+	$(with_tools) install_conda cargo-deny $(CARGO_DENY_VERSION); \
+		cargo-deny --locked check --hide-inclusion-graph licenses bans sources
 
 lint-scripts: ## Run shellcheck, ruff, mypy, go vet, eslint and tsc
 	$(call step,$@)
