@@ -86,7 +86,8 @@ impl Recording {
 
     /// Checks that every call succeeded that began after the time limit for the recovery.
     pub(super) fn check_recovery(&self) {
-        let recorded = self.now().1;
+        // A panic under the lock would leave the round without a report.
+        let recorded = self.now().1.clone();
         let healed_us = recorded.healed_us.expect("the run ended");
         let calm_us = healed_us + RECOVERY_LIMIT.as_micros() as u64;
         let calls = recorded.history.operations.iter().filter(|call| call.invoked_us > calm_us);

@@ -19,8 +19,9 @@ const NETWORK: &str = "198.18.0";
 const RPC_PORT: u16 = 8400;
 const PEER_PORT: u16 = 8401;
 const METRICS_PORT: u16 = 4000;
-/// The size of a member's volume: the log, its spare files and two snapshots.
-const VOLUME_MIB: u64 = 384;
+/// The size of a member's volume: the log, its spare files, two snapshots with the history of a long
+/// round (150 MiB each), and the files that a replaced member has set aside.
+const VOLUME_MIB: u64 = 768;
 /// The longest time that a packet waits in the queue of a slow link.
 const QUEUE_MS: u64 = 200;
 /// The directory where the volumes are mounted.
