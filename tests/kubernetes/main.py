@@ -69,7 +69,7 @@ class Watch:
 
 class Release:
     def __init__(self, is_secure: bool) -> None:
-        """Installs the chart; if `is_secure`, with TLS and users from the start."""
+        """Installs the chart; if `is_secure`, with TLS, users and two executors from the start."""
         self._values = VALUES.copy()
         self.authorities = certificates.Authority("old"), certificates.Authority("new")
         self.has_users = is_secure
@@ -77,7 +77,9 @@ class Release:
             certificates.create(self.authorities[0])
             self.dial_with_tls()
             users.create_secret()
-            self.upgrade(tls_enabled="true", tls_existingSecret=certificates.SECRET, auth_existingSecret=users.SECRET)
+            self.upgrade(
+                tls_enabled="true", tls_existingSecret=certificates.SECRET, auth_existingSecret=users.SECRET, shards="2"
+            )
         else:
             self.upgrade()
         self.settle()
