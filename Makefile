@@ -201,7 +201,7 @@ upgrade: ## Upgrade running clusters of each release under load; builds them the
 HISTORIES := $(CURDIR)/target/porcupine
 porcupine: ## Have the Go checker porcupine judge 2,000 histories that ours has judged
 	rm -rf $(HISTORIES)
-	MOKV_HISTORIES=$(HISTORIES) $(CARGO) test --locked --package mokv-sim --lib histories_for_porcupine -- --ignored
+	MOKV_HISTORIES=$(HISTORIES) $(CARGO) test $(CHECKED) --lib histories_for_porcupine -- --ignored
 	$(with_tools) install_go; cd tests/porcupine && go run . -expect valid $(HISTORIES)/linearizable $(HISTORIES)/fault-across-keys
 	$(with_tools) install_go; cd tests/porcupine && go run . -expect invalid $(HISTORIES)/fault-of-a-key
 

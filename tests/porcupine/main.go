@@ -151,6 +151,9 @@ func translate(operations []operation) []porcupine.Operation {
 		isUnknown := op.Return == "" || op.Return == "unknown"
 		switch {
 		case op.Return == "not_done":
+		case op.Call == "delete" && op.Return == "read":
+			// It found nothing to delete.
+			add(input{key: op.Key}, register{}, op.ReturnedUs)
 		case op.Call == "set" || op.Call == "delete":
 			in := input{key: op.Key, write: true, after: found(op.Value)}
 			if isUnknown {
