@@ -361,8 +361,9 @@ impl Nemesis {
             fs::remove_file(self.cluster.nodes[number].data_dir.join(name)).expect("it was listed");
         }
         let mut ballast = File::create(self.ballast(number)).expect("the volume is mounted");
-        // The loop ends when the volume is full.
-        while ballast.write_all(&[1; 1 << 12]).is_ok() {}
+        // The loop ends when the volume is full. The clients go on meanwhile.
+        let fill = move || while ballast.write_all(&[1; 1 << 12]).is_ok() {};
+        tokio::task::spawn_blocking(fill).await.expect("it does not panic");
         let logged = self.cluster.nodes[number].output().len();
         self.cluster.start_node(number);
         let node = &self.cluster.nodes[number];

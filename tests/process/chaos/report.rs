@@ -128,7 +128,7 @@ fn draw_rates(recorded: &Recorded, area: &Area<'_>) -> DrawResult {
     let faults = recorded.faults.iter().filter(|event| event.effect.is_ok()).enumerate();
     chart.draw_series(faults.map(|(i, event)| {
         // The names of consecutive faults are at different heights, so that they do not overlap.
-        let height = most * (1.0 - 0.07 * (i % 3) as f64);
+        let height = most * (0.97 - 0.07 * (i % 3) as f64);
         let at = (event.began_us as f64 / 1e6, height);
         Text::new(format!("{:?}", event.fault), at, ("sans-serif", 12))
     }))?;
