@@ -349,7 +349,7 @@ async fn store_format(root: &Client) -> Format {
 }
 
 fn has_leases_and_users() -> bool {
-    run(Command::new(released()).arg("version")) != "mokv 0.1.0\n"
+    run(Command::new(released()).arg("--version")) != "mokv 0.1.0\n"
 }
 
 fn released() -> OsString {
