@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::mem;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use mokv::prng::Prng;
@@ -70,7 +70,7 @@ impl Recording {
 
     /// Returns the time since the beginning, and the events recorded so far.
     pub(super) fn now(&self) -> (u64, MutexGuard<'_, Recorded>) {
-        let recorded = self.recorded.lock().expect("no panic happens while it is locked");
+        let recorded = self.recorded.lock().expect("a panic under the lock ends the round");
         // The time is read under the lock, so that the recorded times never decrease.
         (self.began.elapsed().as_micros() as u64, recorded)
     }
@@ -80,14 +80,14 @@ impl Recording {
         recorded.leaders.push((now_us, leader));
     }
 
+    /// Takes the events, also after a check has panicked under the lock.
     pub(super) fn take(&self) -> Recorded {
-        mem::take(&mut self.now().1)
+        mem::take(&mut self.recorded.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Checks that every call succeeded that began after the time limit for the recovery.
     pub(super) fn check_recovery(&self) {
-        // A panic under the lock would leave the round without a report.
-        let recorded = self.now().1.clone();
+        let recorded = self.now().1;
         let healed_us = recorded.healed_us.expect("the run ended");
         let calm_us = healed_us + RECOVERY_LIMIT.as_micros() as u64;
         let calls = recorded.history.operations.iter().filter(|call| call.invoked_us > calm_us);
