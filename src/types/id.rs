@@ -44,8 +44,11 @@ impl Format {
     pub const SEATED: Format = Format(3);
     /// A transaction may exceed etcd's default limits.
     pub const LARGE: Format = Format(3);
+    /// The latest format to which a leader raises a cluster at once. A later one closes the way back to
+    /// the previous release, so it waits until the upgrade is finished.
+    pub const AUTOMATIC: Format = Format(3);
     /// The latest format that this release knows.
-    pub const LATEST: Format = Format::CLAIMED;
+    pub const LATEST: Format = Format(4);
 }
 
 impl Revision {
