@@ -271,7 +271,8 @@ fn read_data(tls: &mut Connection, io: &mut TlsIo<'_, '_>, out: &mut [u8]) -> io
     }
 }
 
-/// Decrypts what was received. Tells the other end if it is invalid.
+/// Decrypts what was received. Tells the other end if it is invalid. A refused certificate has the kind
+/// `PermissionDenied`.
 fn process(tls: &mut Connection, io: &mut TlsIo<'_, '_>) -> io::Result<()> {
     let Err(error) = tls.process_new_packets() else { return Ok(()) };
     // The other end may have gone already.
@@ -279,6 +280,10 @@ fn process(tls: &mut Connection, io: &mut TlsIo<'_, '_>) -> io::Result<()> {
     Err(match error {
         rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
             io::Error::other("the other end does not use TLS")
+        }
+        refusal @ (rustls::Error::InvalidCertificate(_)
+        | rustls::Error::NoCertificatesPresented) => {
+            io::Error::new(ErrorKind::PermissionDenied, pem::explain(&refusal))
         }
         other => io::Error::other(pem::explain(&other)),
     })

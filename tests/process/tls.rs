@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use mokv::rpc::tls::certificates::{Authority, gossip_key};
 use mokv_client::{Certificate, Client, ClientTlsConfig, Identity, Options};
+use rcgen::{CertificateParams, DnType, Issuer, KeyPair};
 use rustix::process::Signal;
 
 use crate::bad_input::http_get;
@@ -194,4 +195,39 @@ async fn neither_a_stranger_nor_a_client_can_join_or_send_messages_of_a_member()
     user.set("key", "value").await.expect("a user may write");
     let refused = user.leave(&addr, true).await.expect_err("a user may not remove a member");
     assert!(refused.to_string().contains("tls-admin-names"), "{refused}");
+}
+
+#[tokio::test]
+async fn a_trusted_client_certificate_admits_only_itself_and_both_ports_log_the_cause() {
+    let mut cluster = Cluster::empty();
+    let authority = Authority::new("authority").expect("an authority");
+    let files = Files::new(&cluster, &authority);
+    let [alice, forged] = [(); 2].map(|()| KeyPair::generate().expect("a key"));
+    let params = |name: &str| {
+        let mut params = CertificateParams::new([PEER_NAME.to_owned()]).expect("a valid name");
+        params.distinguished_name.push(DnType::CommonName, name);
+        params
+    };
+    let own = params("alice").self_signed(&alice).expect("it signs");
+    let issued = params("root").signed_by(&forged, &Issuer::new(params("alice"), &alice));
+    files.write("ca.crt", &(authority.pem() + &own.pem()));
+    let showing = |cert: &rcgen::Certificate, key: &KeyPair| {
+        Some(trusting(&[&authority]).identity(Identity::from_pem(cert.pem(), key.serialize_pem())))
+    };
+    cluster.settings = files.settings() + "tls-client-cert-auth: true\n";
+    cluster.options.tls = showing(&own, &alice);
+    let cluster = cluster.grow(1).await;
+    cluster.client().set("key", "value").await.expect("alice is trusted");
+
+    let (node, tls) = (&cluster.nodes[0], showing(&issued.expect("it signs"), &forged));
+    for (addr, line) in [(&node.rpc_addr, "was closed"), (&node.gossip_addr, "of a peer")] {
+        let options = Options { discover: false, tls: tls.clone(), ..Options::default() };
+        let client = Client::new([addr], options).expect("valid");
+        client.get("key").await.expect_err("alice is no CA");
+        poll::until("the cause is logged", READY_LIMIT, async || {
+            let log = node.output();
+            ensure(log.lines().any(|it| it.contains(line) && it.contains("is no CA")), line)
+        })
+        .await;
+    }
 }

@@ -8,11 +8,13 @@
 //! ```
 //!
 //! A new link of a peer replaces its older one, because a peer dials only when the older one is
-//! broken. The dialer logs refusals, because it knows how often it retries.
+//! broken. The dialer logs refusals, because it knows how often it retries. Only this end knows
+//! what is wrong with the dialer's certificate, so it logs that.
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -45,12 +47,16 @@ pub const MAX_INBOUND_PUSH_PULLS: usize = 32;
 /// The pause after a failed accept, usually for lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
+/// The shortest interval between warnings about refused certificates.
+const REFUSAL_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Accepts connections and tracks the open ones.
 pub(super) struct Acceptor {
     local: Rc<LocalNode>,
     links: Rc<Links>,
     inbound: RefCell<BTreeMap<ConnectionId, Inbound>>,
     next_id: Cell<ConnectionId>,
+    refused_certificates: RefCell<FailureLog>,
 }
 
 /// Numbers connections in the order of their arrival.
@@ -72,7 +78,13 @@ enum Role {
 impl Acceptor {
     /// Creates an acceptor. `links` redials a peer at once when that peer connects.
     pub(super) fn new(local: Rc<LocalNode>, links: Rc<Links>) -> Rc<Acceptor> {
-        Rc::new(Acceptor { local, links, inbound: RefCell::default(), next_id: Cell::new(0) })
+        Rc::new(Acceptor {
+            local,
+            links,
+            inbound: RefCell::default(),
+            next_id: Cell::new(0),
+            refused_certificates: RefCell::new(FailureLog::new(REFUSAL_INTERVAL)),
+        })
     }
 
     /// Accepts connections until the future is dropped.
@@ -125,7 +137,14 @@ impl Acceptor {
             };
             if let Err(cause) = served {
                 let remote = connection.remote();
-                tracing::debug!(%remote, %cause, "a peer's connection ended");
+                // Anyone can send certificates, so one text stands for all causes.
+                if matches!(&cause, Broken::Io(it) if it.kind() == ErrorKind::PermissionDenied)
+                    && acceptor.refused_certificates.borrow_mut().is_news("", Instant::now())
+                {
+                    tracing::warn!(%remote, %cause, "refused the certificate of a peer");
+                } else {
+                    tracing::debug!(%remote, %cause, "a peer's connection ended");
+                }
             }
             acceptor.inbound.borrow_mut().remove(&id);
         })

@@ -54,6 +54,8 @@ struct Material {
     key_ring: Option<Arc<KeyRing>>,
     /// The lifetime of the certificate, in Unix seconds.
     valid: Range<u64>,
+    /// The lifetime of the trusted CA at the end of `chain`.
+    ca_valid: Option<Range<u64>>,
 }
 
 impl Tls {
@@ -194,13 +196,10 @@ pub fn keep_current(sides: Vec<Arc<Tls>>) -> io::Result<()> {
     let reload = move || {
         let (mut last_problem, mut warned) = (None, None);
         loop {
-            let now = SystemTime::now();
-            if let Some(left) = sides.iter().filter_map(|it| it.current().expires_soon(now)).min()
-                && warned.is_none_or(|at: Instant| at.elapsed() >= EXPIRY_INTERVAL)
+            if warned.is_none_or(|at: Instant| at.elapsed() >= EXPIRY_INTERVAL)
+                && warn_of_expiry(&sides)
             {
                 warned = Some(Instant::now());
-                let minutes = left.as_secs() / 60;
-                tracing::warn!(minutes, "the certificate expires soon; replace its file");
             }
             thread::sleep(RELOAD_INTERVAL);
             let results: Vec<_> = sides.iter().map(|side| side.reload()).collect();
@@ -216,6 +215,31 @@ pub fn keep_current(sides: Vec<Arc<Tls>>) -> io::Result<()> {
         }
     };
     thread::Builder::new().name("mokv-tls".to_owned()).spawn(reload).map(drop)
+}
+
+/// Warns if a certificate of this server, or its CA, expires soon. Returns whether one does.
+fn warn_of_expiry(sides: &[Arc<Tls>]) -> bool {
+    let minutes_left = |lifetime: fn(&Material) -> Option<Range<u64>>| {
+        let lifetimes = sides.iter().filter_map(|side| lifetime(&side.current()));
+        let left = lifetimes.filter_map(|it| expires_soon(it, SystemTime::now())).min();
+        left.map(|left| left.as_secs() / 60)
+    };
+    let (own, ca) =
+        (minutes_left(|it| Some(it.valid.clone())), minutes_left(|it| it.ca_valid.clone()));
+    if let Some(minutes) = own {
+        tracing::warn!(minutes, "the certificate expires soon; replace its file");
+    }
+    if let Some(minutes) = ca {
+        tracing::warn!(minutes, "the CA expires soon; add a renewed one to the trusted file");
+    }
+    own.or(ca).is_some()
+}
+
+/// Returns the rest of a lifetime, if that is less than a tenth of it.
+fn expires_soon(valid: Range<u64>, now: SystemTime) -> Option<Duration> {
+    let now = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+    let left = valid.end.saturating_sub(now);
+    (left < (valid.end - valid.start) / 10).then_some(Duration::from_secs(left))
 }
 
 impl Material {
@@ -264,8 +288,19 @@ impl Material {
         }
         let (accept, dial, valid) = (Arc::new(accept), Arc::new(dial), own.lifetime());
         let key_ring = key_ring.map(Arc::new);
-        let material =
-            Material { files, chain, dial_chain, verifier, accept, dial, key_ring, valid };
+        let last = chain.last().and_then(|it| Certificate::parse(it).ok());
+        let ca_valid = last.and_then(|it| verifier.lifetime_of_issuer(&it));
+        let material = Material {
+            files,
+            chain,
+            dial_chain,
+            verifier,
+            accept,
+            dial,
+            key_ring,
+            valid,
+            ca_valid,
+        };
         // Members that know each other by one name also share their CAs.
         if matches!(config.peer_rule, PeerRule::Name(_)) {
             material.verify_own(config).map_err(|refusal| refused_by_peers(config, refusal))?;
@@ -283,15 +318,6 @@ impl Material {
         let dial_file = if config.dial_cert.is_given() { &config.dial_cert } else { &config.cert };
         verify(&config.cert, &self.chain, KeyUsage::Server)?;
         verify(dial_file, &self.dial_chain, KeyUsage::Client)
-    }
-
-    /// Returns how long the certificate is still valid, if that is less than a tenth of its
-    /// lifetime.
-    fn expires_soon(&self, now: SystemTime) -> Option<Duration> {
-        let now = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
-        let left = self.valid.end.saturating_sub(now);
-        let is_soon = left < (self.valid.end - self.valid.start) / 10;
-        is_soon.then_some(Duration::from_secs(left))
     }
 }
 
@@ -367,7 +393,7 @@ mod tests {
         let current = Tls::load(config, &[]).expect("sound files").current();
         let Range { start, end } = current.valid;
         let last_tenth = end - (end - start) / 10;
-        let soon = |at| current.expires_soon(UNIX_EPOCH + Duration::from_secs(at));
+        let soon = |at| expires_soon(start..end, UNIX_EPOCH + Duration::from_secs(at));
         assert_eq!(soon(last_tenth), None);
         assert_eq!(soon(end - 60), Some(Duration::from_secs(60)));
         assert_eq!(soon(end + 60), Some(Duration::ZERO));

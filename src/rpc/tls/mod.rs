@@ -4,6 +4,8 @@
 //!   config         the files, and the rules for the other end
 //!   context        what the files contain now; they are read again when they change
 //!   verifier       checks the certificate of the other end, whichever end has dialed
+//!   rules          what Go refuses in a chain, and `webpki` does not
+//!   format         the same for the fields of one certificate
 //!   x509           reads names, dates and revocations
 //!   pem            reads files as people save them, and explains refusals
 //!   key_ring       the keys of gossip packets
@@ -19,8 +21,12 @@
 pub mod certificates;
 mod config;
 mod context;
+mod format;
 mod key_ring;
 pub mod pem;
+mod rules;
+#[cfg(test)]
+mod tests;
 mod verifier;
 mod x509;
 

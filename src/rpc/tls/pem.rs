@@ -6,7 +6,51 @@ use std::path::Path;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
-use rustls::{AlertDescription, CertificateError, Error};
+use rustls::{AlertDescription, CertificateError, Error, OtherError};
+
+use super::rules::Flaw;
+
+/// The names of errors of `webpki`, with their cause and remedy.
+const CAUSES: &[(&str, &str)] = &[
+    (
+        "EndEntityUsedAsCa",
+        "an intermediate certificate is no CA; sign it again with basicConstraints=CA:TRUE",
+    ),
+    (
+        "PathLenConstraintViolated",
+        "an intermediate certificate has more below it than its pathlen allows; use fewer",
+    ),
+    (
+        "NameConstraintViolation",
+        "the certificate has a name that its CA excludes, or the CA constrains URIs, e-mail \
+         addresses or subjects, which is not supported; sign it again with allowed DNS names \
+         and IP addresses",
+    ),
+    (
+        "UnsupportedCertVersion",
+        "the certificate is X.509 version 1, and version 3 is required; sign it again with an \
+         extension, such as basicConstraints=CA:FALSE",
+    ),
+    (
+        "CaUsedAsEndEntity",
+        "the certificate is that of a CA; add it to the trusted file itself, or sign one with \
+         basicConstraints=CA:FALSE",
+    ),
+    (
+        "UnsupportedSignatureAlgorithm",
+        "the certificate has an unsupported signature, such as one with P-521, SHA-1, or ECDSA \
+         and SHA-512; sign it again with ECDSA P-256 or P-384, Ed25519 or RSA, and SHA-256 or \
+         SHA-384",
+    ),
+    (
+        "UnsupportedCriticalExtension",
+        "the certificate has an unknown critical extension; sign it again without it",
+    ),
+    (
+        "MalformedDnsIdentifier",
+        "the certificate has an invalid DNS name, such as one with a final dot; correct it",
+    ),
+];
 
 /// Reads a file of PEM or base64, without byte order marks, indentation and `#` comments. Neither
 /// encoding uses these characters, and a PEM parser silently skips a block that follows them.
@@ -58,7 +102,7 @@ pub fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
     match rustls::crypto::ring::sign::any_supported_type(&key) {
         Ok(_) => Ok(key),
         Err(_) => {
-            Err("unsupported key; use ECDSA P-256 or P-384, Ed25519, or RSA of 2048 to 4096 bits"
+            Err("unsupported key, such as P-521; use ECDSA P-256 or P-384, Ed25519, or RSA of 2048 to 4096 bits"
                 .into())
         }
     }
@@ -84,7 +128,12 @@ fn damaged(error: &pem::Error) -> String {
 
 /// Returns the cause and the remedy of an error for which rustls has only a variant's name.
 pub(crate) fn explain(error: &Error) -> String {
-    // rustls does not export the type of the errors that it wraps in `Other`.
+    if let Error::InvalidCertificate(CertificateError::Other(OtherError(cause))) = error
+        && cause.is::<Flaw>()
+    {
+        return cause.to_string();
+    }
+    // rustls has variants of its own for some errors of `webpki`, and wraps the others.
     let text = error.to_string();
     let explained = match error {
         Error::InconsistentKeys(_) => {
@@ -99,35 +148,33 @@ pub(crate) fn explain(error: &Error) -> String {
         Error::InvalidCertificate(CertificateError::BadEncoding) => {
             "the certificate is damaged; copy it again"
         }
-        _ if text.contains("UnsupportedCertVersion") => {
-            "the certificate is X.509 version 1, and version 3 is required; sign it again with an \
-             extension, such as basicConstraints=CA:FALSE"
+        Error::InvalidCertificate(CertificateError::InvalidPurpose) => {
+            "the certificate or an intermediate lacks an extended key usage; sign it again with \
+             clientAuth for a client, serverAuth for a server, and both for a member"
         }
-        _ if text.contains("CaUsedAsEndEntity") => {
-            "the certificate is that of a CA; add it to the trusted file itself, or sign one with \
-             basicConstraints=CA:FALSE"
-        }
-        _ if text.contains("UnsupportedSignatureAlgorithm") => {
-            "the certificate has an unsupported signature; use ECDSA P-256 or P-384, Ed25519 or RSA, \
-             with SHA-256 or SHA-384"
-        }
-        _ if text.contains("UnsupportedCriticalExtension") => {
-            "the certificate has an unknown critical extension; sign it again without it"
+        Error::InvalidCertificate(CertificateError::Expired) => {
+            "the certificate expired before it began; sign it again with valid dates"
         }
         Error::NoCertificatesPresented => {
             "peer sent no certificates; it needs one of the CA, with a key of type ECDSA P-256 or \
-             P-384, Ed25519 or RSA"
+             P-384, Ed25519 or RSA, and not P-521"
         }
         Error::AlertReceived(AlertDescription::HandshakeFailure) => {
             "the other end found no common TLS algorithm; its key must be ECDSA P-256 or P-384, \
-             Ed25519 or RSA"
+             Ed25519 or RSA, and not P-521"
+        }
+        Error::AlertReceived(AlertDescription::CertificateUnknown) => {
+            "the other end refused this certificate or its CA; its log has the cause"
         }
         Error::AlertReceived(AlertDescription::UnknownCA | AlertDescription::BadCertificate) => {
             return format!(
                 "the other end refused this certificate; check its CA and hosts ({text})"
             );
         }
-        _ => return text,
+        _ => match CAUSES.iter().find(|(name, _)| text.contains(name)) {
+            Some((_, cause)) => cause,
+            None => return text,
+        },
     };
     explained.to_owned()
 }

@@ -3,24 +3,28 @@
 //! A certificate that is itself in the trusted file needs no chain, as in Go. `openssl req -x509`
 //! marks its certificates as CAs, and `webpki` would refuse those.
 
+use std::cell::Cell;
+use std::iter::once;
+use std::ops::Range;
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::client::verify_server_name;
 use rustls::crypto::{
     WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature,
 };
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore,
     SignatureScheme,
 };
+use webpki::{EndEntityCert, VerifiedPath};
 
 use super::config::TlsConfig;
-use super::pem;
 use super::x509::{Certificate, KeyUsage, revoked_serials};
+use super::{pem, rules};
 
 /// The most certificates between that of the other end and the authority. `webpki` looks for a path
 /// through all that were sent, which could block an executor for seconds.
@@ -43,8 +47,9 @@ pub(super) struct Verifier {
 #[derive(Debug)]
 struct TrustStore {
     certificates: Vec<CertificateDer<'static>>,
-    roots: Arc<RootCertStore>,
-    clients: Arc<dyn ClientCertVerifier>,
+    /// One for each of the `certificates`, in their order.
+    anchors: RootCertStore,
+    subjects: Vec<DistinguishedName>,
 }
 
 /// Returns a verifier for a client that trusts the certificates in a PEM file.
@@ -81,21 +86,35 @@ impl Verifier {
         usage: KeyUsage,
         now: UnixTime,
     ) -> Result<(), Error> {
-        let Some(TrustStore { certificates, roots, clients }) = &self.trusted else {
-            return Ok(());
-        };
+        let Some(trusted) = &self.trusted else { return Ok(()) };
         if rest.len() > MAX_INTERMEDIATES {
             let text = format!("the certificate has more than {MAX_INTERMEDIATES} intermediates");
             return Err(Error::General(text));
         }
-        match usage {
-            _ if certificates.contains(first) => Ok(check_alone(first, usage, now)?),
-            KeyUsage::Client => clients.verify_client_cert(first, rest, now).map(drop),
-            KeyUsage::Server => {
-                let (first, all) = (ParsedCertificate::try_from(first)?, self.algorithms.all);
-                verify_server_cert_signed_by_trust_anchor(&first, roots, rest, now, all)
-            }
+        let shown = parse_all(once(first).chain(rest))?;
+        shown.iter().try_for_each(rules::check_format)?;
+        rules::check_key(&shown[0])?;
+        if trusted.certificates.contains(first) {
+            return Ok(rules::check_path(&shown[..1], usage, now)?);
         }
+        let found = trusted.find_path(first, rest, usage, now, self.algorithms);
+        if found == Err(CertificateError::BadSignature.into()) {
+            let all = trusted.certificates.iter().chain(rest);
+            let is_issuer = |issuer: &Certificate<'_>| {
+                shown.iter().any(|it| it.fields.issuer() == issuer.fields.subject())
+            };
+            let mut issuers = all.filter_map(|it| Certificate::parse(it).ok()).filter(is_issuer);
+            issuers.try_for_each(|issuer| rules::check_key(&issuer))?;
+        }
+        found
+    }
+
+    /// Returns the lifetime of the trusted CA that `certificate` names. A renewed CA has the latest.
+    pub(super) fn lifetime_of_issuer(&self, certificate: &Certificate<'_>) -> Option<Range<u64>> {
+        let trusted = self.trusted.iter().flat_map(|it| &it.certificates);
+        let issuers = (trusted.filter_map(|it| Certificate::parse(it).ok()))
+            .filter(|it| it.fields.subject() == certificate.fields.issuer());
+        issuers.map(|it| it.lifetime()).max_by_key(|it| it.end)
     }
 
     /// Checks the revocations and the allowed names.
@@ -104,7 +123,7 @@ impl Verifier {
         first: &CertificateDer<'_>,
         rest: &[CertificateDer<'_>],
     ) -> Result<(), Error> {
-        for certificate in std::iter::once(first).chain(rest).take(1 + MAX_INTERMEDIATES) {
+        for certificate in once(first).chain(rest).take(1 + MAX_INTERMEDIATES) {
             if self
                 .revoked_serials
                 .binary_search(&Certificate::parse(certificate)?.serial())
@@ -125,35 +144,81 @@ impl Verifier {
     }
 }
 
-/// Checks the dates and the usage of a certificate that needs no chain.
-fn check_alone(
-    certificate: &CertificateDer<'_>,
-    usage: KeyUsage,
-    now: UnixTime,
-) -> Result<(), CertificateError> {
-    let certificate = Certificate::parse(certificate)?;
-    let valid = certificate.lifetime();
-    match now.as_secs() {
-        now if now < valid.start => Err(CertificateError::NotValidYet),
-        now if now > valid.end => Err(CertificateError::Expired),
-        _ if !certificate.allows(usage) => Err(CertificateError::InvalidPurpose),
-        _ => Ok(()),
-    }
+fn parse_all<'a>(
+    certificates: impl Iterator<Item = &'a CertificateDer<'a>>,
+) -> Result<Vec<Certificate<'a>>, CertificateError> {
+    certificates.map(Certificate::parse).collect()
+}
+
+/// Converts an error of `webpki`. The variant decides which alert the other end gets.
+fn convert(error: webpki::Error) -> Error {
+    use webpki::Error as Pki;
+    Error::InvalidCertificate(match error {
+        Pki::BadDer | Pki::BadDerTime | Pki::TrailingData(_) => CertificateError::BadEncoding,
+        Pki::UnknownIssuer => CertificateError::UnknownIssuer,
+        Pki::InvalidSignatureForPublicKey => CertificateError::BadSignature,
+        Pki::InvalidCertValidity => CertificateError::Expired,
+        Pki::CertExpired { time, not_after } => {
+            CertificateError::ExpiredContext { time, not_after }
+        }
+        Pki::CertNotValidYet { time, not_before } => {
+            CertificateError::NotValidYetContext { time, not_before }
+        }
+        Pki::RequiredEkuNotFoundContext(_) | Pki::EmptyEkuExtension => {
+            CertificateError::InvalidPurpose
+        }
+        other => CertificateError::Other(OtherError(Arc::new(other))),
+    })
 }
 
 impl TrustStore {
     fn parse(file: &[u8]) -> Result<TrustStore, String> {
-        let (certificates, mut roots) = (pem::certificates(file)?, RootCertStore::empty());
+        let (certificates, mut anchors) = (pem::certificates(file)?, RootCertStore::empty());
         for authority in &certificates {
-            roots.add(authority.clone()).map_err(|error| pem::explain(&error))?;
+            anchors.add(authority.clone()).map_err(|error| pem::explain(&error))?;
         }
-        let (roots, provider) = (Arc::new(roots), Arc::new(ring::default_provider()));
-        let clients = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider);
-        Ok(TrustStore {
-            certificates,
-            roots,
-            clients: clients.build().map_err(|it| it.to_string())?,
-        })
+        Ok(TrustStore { certificates, subjects: anchors.subjects(), anchors })
+    }
+
+    /// Has `webpki` search for a path to a trusted certificate that also keeps the [`rules`].
+    fn find_path(
+        &self,
+        first: &CertificateDer<'_>,
+        rest: &[CertificateDer<'_>],
+        usage: KeyUsage,
+        now: UnixTime,
+        algorithms: WebPkiSupportedAlgorithms,
+    ) -> Result<(), Error> {
+        let (anchors, refusal) = (&self.anchors.roots, Cell::new(None));
+        let check = |path: &VerifiedPath<'_>| -> Result<(), Error> {
+            // A renewed CA has the name and the key of the old one, so their anchors are equal.
+            let index = anchors.iter().position(|it| std::ptr::eq(it, path.anchor()));
+            let trusted = &self.certificates[index.ok_or(CertificateError::UnknownIssuer)?];
+            let between: Vec<_> = path.intermediate_certificates().map(|it| it.der()).collect();
+            let path = parse_all(once(first).chain(&between).chain([trusted]))?;
+            Ok(rules::check_path(&path, usage, now)?)
+        };
+        let accept = |path: &VerifiedPath<'_>| {
+            check(path).map_err(|error| {
+                refusal.set(Some(error));
+                webpki::Error::UnknownIssuer
+            })
+        };
+        let purpose = match usage {
+            KeyUsage::Server => webpki::KeyUsage::server_auth(),
+            KeyUsage::Client => webpki::KeyUsage::client_auth(),
+        };
+        let first = EndEntityCert::try_from(first).map_err(convert)?;
+        let found = first.verify_for_usage(
+            algorithms.all,
+            anchors,
+            rest,
+            now,
+            purpose,
+            None,
+            Some(&accept),
+        );
+        found.map(drop).map_err(|error| refusal.take().unwrap_or_else(|| convert(error)))
     }
 }
 
@@ -194,7 +259,7 @@ impl ClientCertVerifier for Verifier {
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.trusted.as_ref().map_or(&[], |trusted| trusted.clients.root_hint_subjects())
+        self.trusted.as_ref().map_or(&[], |trusted| &trusted.subjects)
     }
 
     fn verify_client_cert(

@@ -7,8 +7,11 @@ use rustls::client::verify_server_name;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, ServerName};
 use rustls::server::ParsedCertificate;
+use x509_parser::asn1_rs::{Any, Class, Oid, Tag};
 use x509_parser::certificate::X509Certificate;
-use x509_parser::extensions::GeneralName;
+use x509_parser::extensions::{GeneralName, ParsedExtension, X509Extension};
+use x509_parser::num_bigint::BigUint;
+use x509_parser::public_key::PublicKey;
 use x509_parser::time::ASN1Time;
 
 /// The end of a connection for which a certificate is used.
@@ -21,19 +24,20 @@ pub(super) enum KeyUsage {
 /// A parsed certificate. It is not verified.
 pub(super) struct Certificate<'a> {
     der: &'a CertificateDer<'a>,
-    fields: X509Certificate<'a>,
+    pub(super) fields: X509Certificate<'a>,
 }
 
 impl<'a> Certificate<'a> {
     pub(super) fn parse(der: &'a CertificateDer<'a>) -> Result<Certificate<'a>, CertificateError> {
         let parsed = x509_parser::parse_x509_certificate(der);
-        let (_, fields) = parsed.map_err(|_| CertificateError::BadEncoding)?;
+        let Ok(([], fields)) = parsed else { return Err(CertificateError::BadEncoding) };
         Ok(Certificate { der, fields })
     }
 
+    /// Returns the last common name, as Go does: `/CN=Users/CN=alice` is alice.
     pub(super) fn common_name(&self) -> Option<String> {
-        let name = self.fields.subject().iter_common_name().next()?;
-        name.as_str().ok().map(str::to_owned)
+        let name = self.fields.subject().iter_common_name().last()?;
+        text_of(name.attr_value()).filter(|name| !name.is_empty())
     }
 
     pub(super) fn serial(&self) -> Vec<u8> {
@@ -47,14 +51,33 @@ impl<'a> Certificate<'a> {
         unix(start)..unix(end).max(unix(start))
     }
 
-    /// Returns whether its extended key usage, if it has one, includes `usage`.
+    /// Returns whether its extended key usages, if it has any, include `usage`.
     pub(super) fn allows(&self, usage: KeyUsage) -> bool {
-        self.fields.extended_key_usage().is_ok_and(|extension| {
-            extension.map(|it| it.value).is_none_or(|it| match usage {
-                KeyUsage::Server => it.any || it.server_auth,
-                KeyUsage::Client => it.any || it.client_auth,
-            })
+        const EMPTY_SEQUENCE: [u8; 2] = [0x30, 0];
+        self.extensions().all(|extension| match extension.parsed_extension() {
+            ParsedExtension::ExtendedKeyUsage(it) if extension.value != EMPTY_SEQUENCE => {
+                it.any || if usage == KeyUsage::Server { it.server_auth } else { it.client_auth }
+            }
+            _ => true,
         })
+    }
+
+    /// Returns the length of its key, if that is an RSA key.
+    pub(super) fn rsa_bits(&self) -> Option<u64> {
+        let Ok(PublicKey::RSA(key)) = self.fields.public_key().parsed() else { return None };
+        Some(BigUint::from_bytes_be(key.modulus).bits())
+    }
+
+    pub(super) fn extensions(&self) -> impl Iterator<Item = &X509Extension<'a>> {
+        self.fields.iter_extensions()
+    }
+
+    pub(super) fn policies(&self) -> impl Iterator<Item = &Oid<'a>> {
+        let lists = self.extensions().filter_map(|extension| match extension.parsed_extension() {
+            ParsedExtension::CertificatePolicies(policies) => Some(policies),
+            _ => None,
+        });
+        lists.flatten().map(|policy| &policy.policy_id)
     }
 
     pub(super) fn dns_names(&self) -> impl Iterator<Item = &str> {
@@ -81,9 +104,38 @@ impl<'a> Certificate<'a> {
         }
     }
 
-    fn alternative_names(&self) -> &[GeneralName<'_>] {
+    pub(super) fn alternative_names(&self) -> &[GeneralName<'_>] {
         let extension = self.fields.subject_alternative_name().ok().flatten();
         extension.map_or(&[], |it| &it.value.general_names)
+    }
+}
+
+/// Decodes an attribute of a name as Go does. Returns `None` if Go refuses its type or its bytes.
+pub(super) fn text_of(value: &Any<'_>) -> Option<String> {
+    let bytes = value.data;
+    let latin1 = |is_allowed: fn(&u8) -> bool| {
+        bytes.iter().map(|byte| is_allowed(byte).then_some(char::from(*byte))).collect()
+    };
+    match value.tag() {
+        _ if value.class() != Class::Universal || value.header.is_constructed() => None,
+        Tag::Utf8String => String::from_utf8(bytes.to_vec()).ok(),
+        Tag::T61String => latin1(|_| true),
+        Tag::Ia5String => latin1(u8::is_ascii),
+        Tag::NumericString => latin1(|it| it.is_ascii_digit() || *it == b' '),
+        Tag::PrintableString => {
+            latin1(|it| it.is_ascii_alphanumeric() || b" &'()*+,-./:=?".contains(it))
+        }
+        Tag::BmpString => {
+            let (units, []) = bytes.strip_suffix(&[0, 0]).unwrap_or(bytes).as_chunks() else {
+                return None;
+            };
+            let character = |unit: &[u8; 2]| match u16::from_be_bytes(*unit) {
+                0xfdd0..=0xfdef | 0xfffe.. => None,
+                unit => char::from_u32(unit.into()),
+            };
+            units.iter().map(character).collect()
+        }
+        _ => None,
     }
 }
 

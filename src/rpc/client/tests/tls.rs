@@ -80,7 +80,7 @@ fn a_client_needs_a_certificate_of_the_trusted_authority() {
                     .map(|tls| client(addr, Some(tls)));
             async move {
                 known.set("key", "value").await.unwrap();
-                let errors = [refused(anonymous).await, refused(forged).await];
+                let errors: [_; 2] = tokio::join!(refused(anonymous), refused(forged)).into();
                 assert!(errors[0].contains("CertificateRequired"), "{errors:?}");
                 assert!(errors[1].contains("UnknownCA"), "{errors:?}");
             }

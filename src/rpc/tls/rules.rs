@@ -1,0 +1,166 @@
+//! The rules that Go's `crypto/x509` applies to certificates, and `webpki` does not.
+//!
+//! `webpki` finds a path and checks its signatures and name constraints, and the dates, usages and
+//! lengths below the trusted certificate. Of that one it reads only the name, the key and the name
+//! constraints. These rules only refuse: they run on each path that `webpki` has accepted, and it
+//! continues with the next path after a refusal.
+
+use rustls::pki_types::UnixTime;
+use rustls::{CertificateError, Error, OtherError};
+use x509_parser::asn1_rs::{Oid, oid};
+use x509_parser::extensions::{ParsedExtension, X509Extension};
+use x509_parser::x509::X509Version;
+
+use super::format;
+use super::x509::{Certificate, KeyUsage};
+
+const ANY_POLICY: Oid<'static> = oid!(2.5.29.32.0);
+/// The shortest RSA key that `ring` verifies with.
+const MIN_RSA_BITS: u64 = 2048;
+/// The most characters of a subject in a message. Anyone can send one.
+const MAX_SUBJECT_CHARS: usize = 128;
+
+/// The certificate that breaks a rule, the rule, and the remedy.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct Flaw(String);
+
+impl Flaw {
+    fn of(certificate: &Certificate<'_>, problem: &str) -> Flaw {
+        let subject = certificate.fields.subject().to_string();
+        let subject: String = subject.chars().take(MAX_SUBJECT_CHARS).collect();
+        Flaw(format!("the certificate {subject:?} {problem}"))
+    }
+}
+
+impl From<Flaw> for Error {
+    fn from(flaw: Flaw) -> Error {
+        CertificateError::Other(OtherError(std::sync::Arc::new(flaw))).into()
+    }
+}
+
+/// Checks a path from the certificate of the other end to a trusted one, which may be the same.
+pub(super) fn check_path(
+    path: &[Certificate<'_>],
+    usage: KeyUsage,
+    now: UnixTime,
+) -> Result<(), Flaw> {
+    for (depth, certificate) in path.iter().enumerate() {
+        check_format(certificate)?;
+        let (below, above) = (&path[..depth], &path[depth + 1..]);
+        check_use(certificate, usage, now)
+            .and_then(|()| check_issuer(certificate, below))
+            .and_then(|()| check_constrained(certificate, above))
+            .map_err(|problem| Flaw::of(certificate, &problem))?;
+    }
+    check_policies(&path[..path.len() - 1])
+}
+
+/// Checks the fields of a certificate, even if it is in no path.
+pub(super) fn check_format(certificate: &Certificate<'_>) -> Result<(), Flaw> {
+    format::check(certificate).map_err(|problem| Flaw::of(certificate, &problem))
+}
+
+/// Checks the length of an RSA key, for which `webpki` reports only a bad signature.
+pub(super) fn check_key(certificate: &Certificate<'_>) -> Result<(), Flaw> {
+    let Some(bits) = certificate.rsa_bits().filter(|bits| *bits < MIN_RSA_BITS) else {
+        return Ok(());
+    };
+    let problem = format!("has an RSA key of {bits} bits; make one of {MIN_RSA_BITS} or more");
+    Err(Flaw::of(certificate, &problem))
+}
+
+fn check_use(certificate: &Certificate<'_>, usage: KeyUsage, now: UnixTime) -> Result<(), String> {
+    let (valid, now) = (certificate.fields.validity(), now.as_secs().cast_signed());
+    let is_unknown = |it: &&X509Extension<'_>| it.critical && !format::is_understood(it);
+    let problem = if now < valid.not_before.timestamp() {
+        format!("is not valid yet, only from {}; correct the clock, or wait", valid.not_before)
+    } else if now > valid.not_after.timestamp() {
+        format!("expired on {}; renew it", valid.not_after)
+    } else if !certificate.allows(usage) {
+        let name = if usage == KeyUsage::Server { "serverAuth" } else { "clientAuth" };
+        format!("lacks the extended key usage {name}; sign it again with that usage")
+    } else if let Some(X509Extension { oid, .. }) = certificate.extensions().find(is_unknown) {
+        format!("has the unsupported critical extension {oid}; sign it again without it")
+    } else {
+        return Ok(());
+    };
+    Err(problem)
+}
+
+/// Checks that a certificate may sign the last one of `below`, if there is any.
+fn check_issuer(issuer: &Certificate<'_>, below: &[Certificate<'_>]) -> Result<(), String> {
+    let Some(intermediates) = below.len().checked_sub(1) else { return Ok(()) };
+    let fields = &issuer.fields;
+    let basic = fields.basic_constraints().ok().flatten().map(|it| it.value);
+    let usage = fields.key_usage().ok().flatten().map(|it| it.value);
+    let is_twin = |other: &Certificate<'_>| {
+        other.fields.subject().as_raw() == fields.subject().as_raw()
+            && other.fields.public_key().raw == fields.public_key().raw
+            && other.alternative_names() == issuer.alternative_names()
+    };
+    // Version 1 has no extensions, and is a CA because it is trusted.
+    let problem = if fields.version() == X509Version::V3 && !basic.is_some_and(|it| it.ca) {
+        "has signed another, but is no CA; sign with one that has basicConstraints=CA:TRUE"
+    } else if usage.is_some_and(|it| it.flags != 0 && !it.key_cert_sign()) {
+        "has signed another, but lacks the key usage keyCertSign; sign it again with that usage"
+    } else if basic.and_then(|it| it.path_len_constraint).is_some_and(|it| intermediates > it as _)
+    {
+        "has more intermediates below it than its pathlen allows; use fewer, or raise pathlen"
+    } else if below.iter().any(is_twin) {
+        "has signed one with its own names and key; add that one to the trusted file"
+    } else {
+        return Ok(());
+    };
+    Err(problem.to_owned())
+}
+
+/// Checks that the names of a certificate can be compared with constraints, if its issuers have any.
+fn check_constrained(
+    certificate: &Certificate<'_>,
+    issuers: &[Certificate<'_>],
+) -> Result<(), String> {
+    let constrains = |it: &Certificate<'_>| matches!(it.fields.name_constraints(), Ok(Some(_)));
+    let is_comparable = certificate.alternative_names().iter().all(format::is_comparable);
+    if is_comparable || !issuers.iter().any(constrains) {
+        return Ok(());
+    }
+    Err("has a subjectAltName that name constraints cannot judge; sign it again without it".into())
+}
+
+/// Checks the policies of a path without its trusted certificate. If one is required, all must name
+/// the same: this refuses some paths that the algorithm of RFC 5280, section 6.1, accepts.
+fn check_policies(path: &[Certificate<'_>]) -> Result<(), Flaw> {
+    let (mut requiring, mut has_mappings, mut inhibits_any) = (None, false, false);
+    for (depth, certificate) in path.iter().enumerate() {
+        for extension in certificate.extensions().map(X509Extension::parsed_extension) {
+            match extension {
+                ParsedExtension::PolicyConstraints(constraints)
+                    if constraints.require_explicit_policy.is_some_and(|it| depth >= it as _) =>
+                {
+                    requiring = Some(certificate);
+                }
+                ParsedExtension::InhibitAnyPolicy(it) => inhibits_any |= depth > it.skip_certs as _,
+                ParsedExtension::PolicyMappings(policies) if depth > 0 => {
+                    let mut mapped = (policies.mappings.iter())
+                        .flat_map(|it| [&it.issuer_domain_policy, &it.subject_domain_policy]);
+                    if mapped.any(|it| *it == ANY_POLICY) {
+                        return Err(Flaw::of(certificate, "maps anyPolicy; remove that mapping"));
+                    }
+                    has_mappings = true;
+                }
+                _ => {}
+            }
+        }
+    }
+    let Some(requiring) = requiring else { return Ok(()) };
+    let is_shared = |policy: &Oid<'_>| {
+        let covers = |it: &Oid<'_>| if *it == ANY_POLICY { !inhibits_any } else { it == policy };
+        path.iter().all(|certificate| certificate.policies().any(covers))
+    };
+    if !has_mappings && path.iter().flat_map(Certificate::policies).any(is_shared) {
+        return Ok(());
+    }
+    let problem = "requires a policy; name the same in all certificates of the chain, unmapped";
+    Err(Flaw::of(requiring, problem))
+}
