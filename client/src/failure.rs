@@ -51,12 +51,12 @@ const TLS_CAUSES: &[(&[&str], &str)] = &[
     (
         &["UnsupportedCertificate", "BadCertificate", "CertificateUnknown"],
         "the server refused the client certificate; it must be X.509 version 3, allow clientAuth \
-         and not be a CA",
+         and not be a CA, and its CA must be valid; the server's log has the cause",
     ),
 ];
 
 /// The reasons for which a server refuses the caller's identity with INVALID_ARGUMENT, as etcd does.
-const UNAUTHENTICATED_REASONS: [&str; 2] = ["AUTH_FAILED", "USER_EMPTY"];
+const UNAUTHENTICATED_REASONS: [&str; 3] = ["AUTH_FAILED", "OLD_AUTH_REVISION", "USER_EMPTY"];
 
 /// The reason why a call failed, and whether the data may have changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -238,9 +238,9 @@ async fn probe(member: &Try, key: Bytes) -> Result<ResponseHeader, Status> {
 fn refusal(reason: &str) -> Status {
     match reason.split_once(" desc = ").map_or(reason, |(_, text)| text) {
         text @ "etcdserver: permission denied" => Status::permission_denied(text),
-        text @ ("etcdserver: invalid auth token" | "etcdserver: user name is empty") => {
-            Status::unauthenticated(text)
-        }
+        text @ ("etcdserver: invalid auth token"
+        | "etcdserver: revision of auth store is old"
+        | "etcdserver: user name is empty") => Status::unauthenticated(text),
         _ => Status::invalid_argument(reason),
     }
 }

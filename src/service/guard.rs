@@ -50,23 +50,7 @@ pub(super) fn admit(
     if is_unsure && (cx.has_leader() || may_leave()) {
         return Err(cx.poll_or(Error::NotCaughtUp));
     }
-    let was_valid = cx.progress.caller.was_valid;
-    let user = match credential {
-        _ if !auth.is_enabled() => Ok(UserId::NOBODY),
-        Credential::None => Err(AuthError::UserEmpty),
-        Credential::Malformed => Err(AuthError::InvalidAuthToken),
-        Credential::Token(token) => {
-            cx.shared.tokens.borrow_mut().verify(token, auth, was_valid, cx.now_ms)
-        }
-        // A stream outlives its token, but not the password of its user.
-        Credential::Jwt(_) if was_valid && has_begun => cx.progress.caller.user,
-        Credential::Jwt(bearer) => {
-            let is_for_keys = row.right == Right::Keys || matches!(request, Request::Watch(_));
-            bearer.user(auth, is_for_keys, cx.shared.tokens.borrow().epoch_ms + cx.now_ms)
-        }
-        Credential::Name(name) => auth.id_of(**name).ok_or(AuthError::PermissionDenied),
-        Credential::Server => Ok(UserId::SERVER),
-    };
+    let user = identify(request, credential, has_begun, cx);
     if auth.is_enabled()
         && let Err(refusal) = user.and_then(|user| check(request, row.right, auth.rights(user)?))
     {
@@ -82,9 +66,58 @@ pub(super) fn admit(
             return Err(refusal.into());
         }
     }
-    let was_valid = was_valid || auth.is_enabled() && user.is_ok();
+    let was_valid = cx.progress.caller.was_valid || auth.is_enabled() && user.is_ok();
     cx.progress.caller = Caller { user, was_valid, checked: (!is_unsure).then(|| auth.version()) };
     Ok(())
+}
+
+/// Returns the user that a credential proves. No other function judges one.
+///
+/// The id of a user changes with its password, so the id of a simple token or of an open stream may
+/// name no user any more. [`Auth::rights`](crate::store::Auth::rights) refuses that, also at apply.
+fn identify(
+    request: &Request,
+    credential: &Credential,
+    has_begun: bool,
+    cx: &Context<'_>,
+) -> Result<UserId, AuthError> {
+    let (auth, caller) = (cx.replica.store().auth(), &cx.progress.caller);
+    match credential {
+        _ if !auth.is_enabled() => Ok(UserId::NOBODY),
+        Credential::None => Err(AuthError::UserEmpty),
+        Credential::Malformed => Err(AuthError::InvalidAuthToken),
+        Credential::Token(token) => {
+            cx.shared.tokens.borrow_mut().verify(token, auth, caller.was_valid, cx.now_ms)
+        }
+        // A stream outlives its token, but not the password of its user.
+        Credential::Jwt(_) if caller.was_valid && has_begun => caller.user,
+        Credential::Jwt(bearer) => {
+            let user = auth.id_of(bearer.name).ok_or(AuthError::PermissionDenied);
+            let oldest = match names_keys(request) {
+                true => auth.revision(),
+                false => auth.password_revision(user.unwrap_or(UserId::NOBODY)),
+            };
+            if !bearer.is_valid_at(cx.shared.tokens.borrow().epoch_ms + cx.now_ms) {
+                Err(AuthError::InvalidAuthToken)
+            } else if bearer.revision < oldest {
+                Err(AuthError::OldAuthRevision)
+            } else {
+                user
+            }
+        }
+        Credential::Name(name) => auth.id_of(**name).ok_or(AuthError::PermissionDenied),
+        Credential::Server => Ok(UserId::SERVER),
+    }
+}
+
+/// Returns whether a request reads, lists or changes keys. As in etcd, a JWT must then be as new as all
+/// users and roles. For the others, such as a series of `UserAdd`, it must be as new as its password.
+fn names_keys(request: &Request) -> bool {
+    match request {
+        Request::Watch(_) | Request::LeaseRevoke(_) | Request::LeaseLeases(_) => true,
+        Request::LeaseTimeToLive(request) => request.keys,
+        _ => request.method().row().right == Right::Keys,
+    }
 }
 
 /// Checks what a request shows. The keys of a lease are checked when they are used.

@@ -1,15 +1,13 @@
 //! Signs and verifies JSON Web Tokens with the claims of etcd, so that other programs can issue them.
 //!
-//! A token names the revision of the users and roles. As in etcd, it gives no access to keys after a
-//! change of these, and its client logs in again.
+//! A token names a user, and the revision of the users and roles at the login. `guard.rs` judges it.
 
 use std::fmt;
 
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 use serde::{Deserialize, Serialize};
 
-use crate::store::{Auth, AuthError};
-use crate::types::{NameHash, UserId};
+use crate::types::NameHash;
 
 /// The keys of a server.
 pub struct Jwt {
@@ -24,7 +22,7 @@ pub struct Jwt {
 /// The claims of a token whose signature is right.
 #[derive(Clone, Copy, Debug)]
 pub struct Bearer {
-    name: NameHash,
+    pub(super) name: NameHash,
     pub(super) revision: u64,
     /// The Unix times between which it is valid.
     valid_s: (u64, u64),
@@ -86,20 +84,9 @@ impl Jwt {
 }
 
 impl Bearer {
-    /// Returns the user of the token. With `is_for_keys`, it must have the present revision.
-    pub(super) fn user(
-        self,
-        auth: &Auth,
-        is_for_keys: bool,
-        unix_ms: u64,
-    ) -> Result<UserId, AuthError> {
-        if !(self.valid_s.0..self.valid_s.1).contains(&(unix_ms / 1000)) {
-            Err(AuthError::InvalidAuthToken)
-        } else if is_for_keys && self.revision < auth.revision() {
-            Err(AuthError::OldAuthRevision)
-        } else {
-            auth.id_of(self.name).ok_or(AuthError::PermissionDenied)
-        }
+    /// Returns whether the token has begun and not expired.
+    pub(super) fn is_valid_at(self, unix_ms: u64) -> bool {
+        (self.valid_s.0..self.valid_s.1).contains(&(unix_ms / 1000))
     }
 }
 

@@ -26,9 +26,12 @@ const DENIED: i32 = 6;
 
 /// Starts a cluster with the users root and ann, who has the prefix `ann/`. Access control is off.
 async fn start(size: usize) -> Cluster {
-    let mut cluster = Cluster::empty().patient();
-    cluster.settings = "bcrypt-cost: 4\n".to_owned();
-    let cluster = cluster.grow(size).await;
+    start_in(Cluster::empty(), size).await
+}
+
+async fn start_in(mut cluster: Cluster, size: usize) -> Cluster {
+    cluster.settings += "bcrypt-cost: 4\n";
+    let cluster = cluster.patient().grow(size).await;
     for (name, password) in [("root", ROOT_PASSWORD), ("ann", ANN_PASSWORD)] {
         let (name, password) = (|| name.to_owned(), password.to_owned());
         let user = pb::AuthUserAddRequest { name: name(), password, ..Default::default() };
@@ -81,6 +84,23 @@ fn watch_of(key: &'static str) -> WatchCreateRequest {
 async fn a_client_goes_on_when_access_control_begins_and_when_its_token_ends() {
     let cluster = start(3).await;
     goes_on_after(&cluster, enable(&cluster)).await;
+    goes_on_after(&cluster, async {
+        set_password(&cluster, "ann", ANN_PASSWORD).await;
+        set_password(&cluster, "root", ROOT_PASSWORD).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_client_goes_on_when_its_jwt_is_old() {
+    let mut cluster = Cluster::empty();
+    let secret = cluster.directory().join("secret");
+    fs::write(&secret, "0123456789abcdef".repeat(4)).expect("the directory is writable");
+    cluster.settings = format!("auth-token: jwt,sign-method=HS256,priv-key={}\n", secret.display());
+    let cluster = start_in(cluster, 1).await;
+    enable(&cluster).await;
+    let role = pb::AuthRoleAddRequest { name: "other".to_owned() };
+    goes_on_after(&cluster, manage(&cluster, "RoleAdd", role)).await;
     goes_on_after(&cluster, async {
         set_password(&cluster, "ann", ANN_PASSWORD).await;
         set_password(&cluster, "root", ROOT_PASSWORD).await;

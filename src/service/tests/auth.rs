@@ -1,11 +1,16 @@
 //! Tests of access control. `tests/process/auth.rs` walks all methods on real servers.
 
+use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey};
+
 use super::*;
 use crate::proto::authpb::permission::Type;
 use crate::proto::authpb::{Permission, UserAddOptions};
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
+use crate::proto::v3electionpb::{CampaignRequest, LeaderRequest};
 use crate::proto::v3lockpb::LockRequest;
-use crate::store::AuthError::{self, AuthFailed, InvalidAuthToken, PermissionDenied};
+use crate::store::AuthError::{
+    self, AuthFailed, InvalidAuthToken, OldAuthRevision, PermissionDenied, UserEmpty,
+};
 use crate::types::NameHash;
 
 const TTL_MS: u64 = 5_000;
@@ -77,6 +82,203 @@ impl Solo {
     }
 }
 
+/// The kinds of token.
+#[derive(Clone, Copy, Debug)]
+enum Kind {
+    Simple,
+    Jwt,
+}
+
+fn keys(secret: &[u8]) -> Jwt {
+    let (signing, verifying) = (EncodingKey::from_secret(secret), DecodingKey::from_secret(secret));
+    Jwt::new(Algorithm::HS256, Some(signing), verifying, TTL_MS / 1000).unwrap()
+}
+
+/// Returns the changes that add alice as an administrator, so that only her credentials can fail.
+fn add_alice() -> [Request; 2] {
+    let (name, password, role) = ("alice".to_owned(), "secret".into(), "root".into());
+    let add = pb::AuthUserAddRequest { name: name.clone(), password, ..Default::default() };
+    [
+        Request::UserAdd(add),
+        Request::UserGrantRole(pb::AuthUserGrantRoleRequest { user: name, role }),
+    ]
+}
+
+fn delete_alice() -> Request {
+    Request::UserDelete(pb::AuthUserDeleteRequest { name: "alice".into() })
+}
+
+fn add_role(name: &str) -> Request {
+    Request::RoleAdd(pb::AuthRoleAddRequest { name: name.into() })
+}
+
+fn administered() -> Solo {
+    let (mut solo, _) = guarded();
+    [delete_alice()].into_iter().chain(add_alice()).for_each(|change| solo.root(change));
+    solo
+}
+
+fn create_watch() -> Request {
+    let create = pb::WatchCreateRequest { key: "k".into(), ..Default::default() };
+    Request::Watch(pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })
+}
+
+impl Solo {
+    fn jwt(&self, signer: &Jwt) -> Credential {
+        let revision = self.service.replica.store().auth().revision();
+        let token = signer.sign("alice", revision, self.now_ms).unwrap();
+        Credential::of_header(token.as_bytes(), Some(&keys(b"ours")))
+    }
+
+    fn token(&mut self, kind: Kind) -> Credential {
+        match kind {
+            Kind::Simple => self.login("alice", "secret").unwrap(),
+            Kind::Jwt => self.jwt(&keys(b"ours")),
+        }
+    }
+
+    /// Runs the call in slot [`STREAM`] for a while. Returns the text of its error or cancelled watch.
+    fn refusal(&mut self) -> Option<String> {
+        for _ in 0..10 {
+            for (_, output) in self.run(1).into_iter().filter(|it| it.0 == id(STREAM)) {
+                match output {
+                    Output::End(result) => return result.err().map(|error| error.to_string()),
+                    Output::More(response @ Response::Watch(_)) => {
+                        let mut bytes = BytesMut::new();
+                        response.put(&mut bytes, |_, _| {});
+                        let watch = pb::WatchResponse::decode(bytes).unwrap();
+                        if let Some((_, text)) = watch.cancel_reason.split_once("desc = ") {
+                            return Some(text.to_owned());
+                        }
+                    }
+                    _ => {}
+                }
+                self.input(STREAM, Input::Credit);
+            }
+        }
+        None
+    }
+
+    /// Opens a call in slot [`STREAM`], and returns its refusal.
+    fn open_as(&mut self, credential: &Credential, request: Request) -> Option<String> {
+        let is_watch = request.method() == Method::Watch;
+        let head = Head { access: Access::Admin, ..head(credential.clone()) };
+        self.input(STREAM, Input::Open(head, request));
+        let refusal = self.refusal();
+        if !is_watch {
+            return refusal;
+        }
+        self.input(STREAM, Input::Messages(vec![create_watch()]));
+        self.refusal()
+    }
+
+    fn close(&mut self) {
+        self.input(STREAM, Input::Close);
+        (0..5).for_each(|_| drop(self.run(1)));
+    }
+
+    /// Asserts that all methods but the public ones refuse a credential, with one of these errors.
+    fn assert_refused_everywhere(&mut self, credential: &Credential, errors: &[AuthError]) {
+        for method in Method::VARIANTS {
+            let request = method.decode(Bytes::new(), TxnLimits::DEFAULT).unwrap();
+            let refusal = self.open_as(credential, request);
+            let is_refused = errors.iter().any(|error| refusal == Some(error.to_string()));
+            let is_public = method.row().right == Right::Public;
+            assert_eq!(is_refused, !is_public, "{method:?} with {credential:?}: {refusal:?}");
+            self.close();
+        }
+    }
+}
+
+#[test]
+fn every_method_that_is_not_public_refuses_missing_wrong_and_expired_credentials() {
+    let mut solo = administered();
+    let expired = [Kind::Simple, Kind::Jwt].map(|kind| solo.token(kind));
+    solo.run(2 * TTL_MS);
+    let wrong = [Credential::of_header(&[b'A'; 54], None), solo.jwt(&keys(b"theirs"))];
+    assert!(matches!(wrong, [Credential::Token(_), Credential::Malformed]));
+    for credential in expired.iter().chain(&wrong) {
+        solo.assert_refused_everywhere(credential, &[InvalidAuthToken]);
+    }
+    solo.assert_refused_everywhere(&Credential::None, &[UserEmpty]);
+    let stranger = Credential::Name(NameHash::of("mallory").into());
+    solo.assert_refused_everywhere(&stranger, &[PermissionDenied]);
+}
+
+#[test]
+fn every_method_that_is_not_public_refuses_a_token_from_before_its_password() {
+    let restart =
+        || [Request::AuthDisable(Default::default()), Request::AuthEnable(Default::default())];
+    for (kind, errors) in
+        [(Kind::Simple, &[InvalidAuthToken][..]), (Kind::Jwt, &[OldAuthRevision, PermissionDenied])]
+    {
+        for changes in [
+            vec![new_password("secret")],
+            vec![add_role("before"), new_password("new"), add_role("after")],
+            [new_password("new")].into_iter().chain(restart()).collect(),
+            restart().into(),
+            vec![delete_alice()],
+            [delete_alice()].into_iter().chain(add_alice()).collect(),
+        ] {
+            let mut solo = administered();
+            let token = solo.token(kind);
+            assert_eq!(solo.call_as(token.clone(), Request::UserList(Default::default())), Ok(()));
+            changes.into_iter().for_each(|change| solo.root(change));
+            solo.assert_refused_everywhere(&token, errors);
+        }
+    }
+}
+
+#[test]
+fn a_jwt_outlives_changes_of_others_except_for_keys() {
+    let mut solo = administered();
+    solo.root(new_password("secret"));
+    let token = solo.token(Kind::Jwt);
+    for request in [add_role("a"), add_role("b"), Request::LeaseGrant(Default::default())] {
+        assert_eq!(solo.call_as(token.clone(), request), Ok(()));
+    }
+    assert_eq!(solo.range_as(token.clone()), refused(OldAuthRevision));
+    let revoke = Request::LeaseRevoke(Default::default());
+    assert_eq!(solo.call_as(token, revoke), refused(OldAuthRevision));
+}
+
+#[test]
+fn an_open_stream_outlives_changes_of_others_but_not_its_password() {
+    let queue = || Bytes::from("k");
+    for kind in [Kind::Simple, Kind::Jwt] {
+        for method in Method::VARIANTS.iter().filter(|it| it.is_endless()) {
+            let request = match method {
+                _ if method.row().right == Right::Public => continue,
+                Method::Lock => Request::Lock(LockRequest { name: queue(), lease: 0 }),
+                Method::Campaign => {
+                    Request::Campaign(CampaignRequest { name: queue(), ..Default::default() })
+                }
+                Method::Observe => Request::Observe(LeaderRequest { name: queue() }),
+                _ => method.decode(Bytes::new(), TxnLimits::DEFAULT).unwrap(),
+            };
+            let mut solo = administered();
+            solo.root(Request::Lock(LockRequest { name: queue(), lease: 0 }));
+            let token = solo.token(kind);
+            assert_eq!(solo.open_as(&token, request), None, "{method:?}");
+            solo.input(0, Input::Open(head(ROOT), add_role("other")));
+            assert_eq!(solo.refusal(), None, "{method:?}");
+            solo.input(0, Input::Open(head(ROOT), new_password("new")));
+            assert_eq!(solo.refusal(), Some(InvalidAuthToken.to_string()), "{kind:?} {method:?}");
+        }
+    }
+}
+
+#[test]
+fn a_write_behind_a_new_password_in_the_log_has_no_effect() {
+    for kind in [Kind::Simple, Kind::Jwt] {
+        let mut solo = administered();
+        let token = solo.token(kind);
+        solo.input(0, Input::Open(head(ROOT), new_password("")));
+        assert!(solo.open_as(&token, add_role("late")).is_some(), "{kind:?}");
+        assert!(solo.service.replica.store().auth().role("late").is_none(), "{kind:?}");
+    }
+}
+
 #[test]
 fn a_token_ends_when_it_is_not_used_and_with_its_password_its_user_or_access_control() {
     let (mut solo, alice) = guarded();
@@ -91,8 +293,7 @@ fn a_token_ends_when_it_is_not_used_and_with_its_password_its_user_or_access_con
 
     let restart =
         vec![Request::AuthDisable(Default::default()), Request::AuthEnable(Default::default())];
-    let delete = Request::UserDelete(pb::AuthUserDeleteRequest { name: "alice".into() });
-    for changes in [vec![new_password("secret")], restart, vec![delete]] {
+    for changes in [vec![new_password("secret")], restart, vec![delete_alice()]] {
         let alice = solo.login("alice", "secret").unwrap();
         assert_eq!(solo.range_as(alice.clone()), Ok(()));
         changes.into_iter().for_each(|change| solo.root(change));

@@ -225,6 +225,17 @@ impl Auth {
         (!token_key.is_empty()).then_some((token_key, *token_key_version))
     }
 
+    /// Returns the first revision at which a user certainly had its present password.
+    ///
+    /// The id of a user is the version that set its password. Each change since the key for tokens was
+    /// made has raised both the version and the revision, so the result is exact for later passwords,
+    /// and the revision of the key for earlier ones. Without a key, it is the present revision.
+    #[must_use]
+    pub fn password_revision(&self, user: UserId) -> u64 {
+        let since = self.token_key().map_or(self.version(), |(_, since)| since.max(user.0));
+        self.revision().saturating_sub(self.version().saturating_sub(since))
+    }
+
     /// Returns the user with this name.
     #[must_use]
     pub fn user(&self, name: &str) -> Option<&User> {
