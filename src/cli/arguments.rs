@@ -1,5 +1,5 @@
 //! Accepts what clap does not: client flags before the command, and empty variables. Refuses
-//! what clap would take for a key or a value: flags and quotes that an editor has changed.
+//! a flag whose dashes an editor has changed, which clap would take for a key or a value.
 
 use std::ffi::OsString;
 
@@ -13,22 +13,20 @@ use super::marks::{self, VERBATIM_ENV};
 /// The flags with a password. It may have any character, and no message shows it.
 const SECRET_FLAGS: [&str; 2] = ["--password", "--user"];
 
-/// Refuses an argument with a typographic mark, unless it follows `--`, names a server's data, or is
-/// the value of `set`. Scripts pass any text there.
+/// Refuses a typographic dash before the name of a flag, and returns a warning for each other argument
+/// with a typographic mark. Scripts pass any text after `--` and as the value of `set`, so these get
+/// no warning.
 pub(super) fn check_marks(
     words: &[OsString],
     env: &dyn Fn(&str) -> Option<OsString>,
-) -> Result<(), String> {
+) -> Result<Vec<String>, String> {
+    let mut warnings = Vec::new();
     if marks::is_verbatim(env) {
-        return Ok(());
+        return Ok(warnings);
     }
-    let is_value = |word: &str| {
-        let name = word.trim_start_matches(marks::is_dash);
-        let is_flag = name != word && name.starts_with(|it: char| it.is_ascii_alphabetic());
-        !is_flag && value_of_set(words).is_some_and(|value| value == word)
-    };
-    let mut words =
-        words.iter().skip(1).map(|word| word.to_string_lossy()).take_while(|it| it != "--");
+    let if_meant = || format!("if it is meant, put it after -- or set {VERBATIM_ENV}=1");
+    let (all, words) = (words, words.iter().skip(1));
+    let mut words = words.map(|word| word.to_string_lossy()).take_while(|it| it != "--");
     while let Some(word) = words.next() {
         let (flag, value) =
             word.split_once('=').filter(|it| it.0.starts_with('-')).unwrap_or((&word, &word));
@@ -40,15 +38,33 @@ pub(super) fn check_marks(
         }
         // Only real quotes keep these in an argument, so no editor has changed it.
         let was_quoted = word.contains([' ', '\t', '\n', '"', '\'']);
-        if let Some(mark) =
-            marks::in_word(&word).filter(|_| !was_quoted && !holds_data(value) && !is_value(&word))
+        let Some(mark) = marks::in_word(&word).filter(|_| !holds_data(value)) else { continue };
+        if let Some((dash, name)) = marks::dashed_name(&word)
+            && is_flag_of_command(&name, all)
         {
-            return Err(format!(
-                "the argument {word:?} has {mark}; if it is meant, put it after -- or set {VERBATIM_ENV}=1"
-            ));
+            return Err(format!("the argument {word:?} has {dash}; {}", if_meant()));
+        }
+        if !was_quoted && value_of_set(all).is_none_or(|value| value != word) {
+            let problem = format!("the argument {word:?} is used as it is, but has {mark}");
+            warnings.push(format!("{problem}; {}", if_meant()));
         }
     }
-    Ok(())
+    Ok(warnings)
+}
+
+/// Returns whether the command that `words` run has a flag with this name.
+fn is_flag_of_command(name: &str, words: &[OsString]) -> bool {
+    let mut root = Cli::command();
+    root.build();
+    let words = command_first(&root, words.to_vec());
+    let command = (words.iter().skip(1).take_while(|word| *word != "--"))
+        .fold(&root, |command, word| command.find_subcommand(word).unwrap_or(command));
+    command.get_arguments().any(|flag| {
+        // An editor may also begin the name with a capital.
+        let mut longs = flag.get_all_aliases().into_iter().flatten().chain(flag.get_long());
+        longs.any(|long| long.eq_ignore_ascii_case(name))
+            || flag.get_short().is_some_and(|short| name.chars().eq([short]))
+    })
 }
 
 fn value_of_set(words: &[OsString]) -> Option<String> {
@@ -101,29 +117,46 @@ mod tests {
     use super::*;
 
     #[test]
-    fn typographic_marks_are_refused_unless_they_are_meant() {
+    fn only_a_long_dash_before_a_flag_is_refused_and_other_marks_get_a_warning() {
         let check = |line: &str, verbatim: &str| {
             let words: Vec<OsString> = line.split('|').map(OsString::from).collect();
             check_marks(&words, &|name| (name == VERBATIM_ENV).then(|| verbatim.into()))
         };
         for line in [
             "mokv|del|a|—prefix",
-            "mokv|set|“my|key”",
-            "mokv|set|k|—ttl=5",
-            "mokv|set|k|—-ttl=5",
-            "mokv|--user=a|--node-name=‘a’",
+            "mokv|del|a|–Prefix",
+            "mokv|del|a|-–prefix",
+            "mokv|del|a|ーーprefix",
+            "mokv|set|k|—timeout=5s",
+            "mokv|–o|json|get|k",
+            "mokv|snapshot|save|f|—data–dir=/my data",
+            "mokv|—node-name|a",
         ] {
             assert!(check(line, "").is_err() && check(line, "0").is_err(), "{line}");
-            assert_eq!(check(line, "1"), Ok(()));
+            assert_eq!(check(line, "1"), Ok(vec![]));
+        }
+        for line in [
+            "mokv|get|«x»",
+            "mokv|set|“k”|v",
+            "mokv|del|—note",
+            "mokv|del|—node-name",
+            "mokv|get|−5",
+            "mokv|get|a\u{a0}b",
+            "mokv|get|k\u{200b}",
+            "mokv|--user=a|--node-name=‘a’",
+        ] {
+            assert_eq!(check(line, "").map(|warnings| warnings.len()), Ok(1), "{line}");
+            assert_eq!(check(line, "1"), Ok(vec![]));
         }
         for line in [
             "mokv|del|--|—prefix",
             "mokv|set|k|«oui»",
+            "mokv|set|k|—yes",
             "mokv|-o|json|set|k|−5\u{a0}°C",
             "mokv|set|größe|“two words”",
             "mokv|get|k|--password|“p”|--user=a:“p”",
         ] {
-            assert_eq!(check(line, ""), Ok(()));
+            assert_eq!(check(line, ""), Ok(vec![]), "{line}");
         }
     }
 

@@ -104,8 +104,16 @@ pub(super) fn in_setting(word: &str) -> Option<Mark> {
     in_word(word).or_else(|| dash().filter(|_| !word.contains(is_foreign)))
 }
 
+/// Reads a word as a flag with a typographic dash before its name. Returns that dash, and the name
+/// with the dashes of ASCII.
+pub(super) fn dashed_name(word: &str) -> Option<(Mark, String)> {
+    let dash = leading_dash(word.trim_start_matches('-'))?;
+    let name = word.trim_start_matches(is_dash).split('=').next()?;
+    Some((dash, name.replace(is_dash, "-")))
+}
+
 /// Returns whether a character may be meant as the `-` of a flag.
-pub(super) fn is_dash(character: char) -> bool {
+fn is_dash(character: char) -> bool {
     character == '-' || leading_dash(character.encode_utf8(&mut [0; 4])).is_some()
 }
 

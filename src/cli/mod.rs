@@ -164,8 +164,9 @@ enum Command {
 /// Runs the program with the arguments of this process. It was built from `commit`.
 pub fn main(commit: &str) -> Exit {
     let words: Vec<OsString> = std::env::args_os().collect();
-    if let Err(problem) = arguments::check_marks(&words, &|name| std::env::var_os(name)) {
-        return Exit::report(Err(exit::CliError::Usage(problem)));
+    match arguments::check_marks(&words, &|name| std::env::var_os(name)) {
+        Ok(warnings) => warnings.iter().for_each(|it| exit::tell(&format!("mokv: warning: {it}"))),
+        Err(problem) => return Exit::report(Err(exit::CliError::Usage(problem))),
     }
     if let Some(flags) = etcd::arguments(&words) {
         return Exit::report(etcd::run(flags, commit));

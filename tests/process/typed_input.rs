@@ -90,12 +90,15 @@ async fn a_member_whose_name_was_read_as_a_number_keeps_its_data_and_its_vote() 
 }
 
 #[tokio::test]
-async fn an_argument_that_an_editor_has_changed_is_refused_unless_it_is_meant() {
+async fn a_flag_that_an_editor_has_changed_is_refused_and_a_key_with_marks_gets_a_warning() {
     let cluster = Cluster::start(1).await;
     let addr = &cluster.nodes[0].rpc_addr;
     at(addr, "set größe l’été").await.ok();
     at(addr, "del größe —prefix").await.says(2, "\"—prefix\" has a typographic dash (U+2014)");
     assert_eq!(at(addr, "get größe").await.ok(), "l’été");
+    at(addr, "set «x» v").await.says(0, "warning: the argument \"«x»\"");
+    assert_eq!(cluster.client().get("«x»").await.expect("it was written").value, "v");
+    assert_eq!(at(addr, "get «x»").await.stdout, "v");
     run(&mut command(&format!("set --endpoints {addr} -- “k” −5")), b"").await.ok();
     let mut get = command(&format!("get “k” --endpoints {addr}"));
     assert_eq!(run(get.env("MOKV_VERBATIM", "1"), b"").await.ok(), "−5");
