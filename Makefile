@@ -23,7 +23,7 @@ CARGO_DENY_VERSION := 0.19.0
 CARGO_FUZZ_VERSION := 0.13.2
 CARGO_FUZZ := $(CURDIR)/$(TOOLS)/cargo-fuzz-$(CARGO_FUZZ_VERSION)/bin/cargo-fuzz
 
-# Starts a step of a suite, with the seconds since make began.
+# Starts a step of a suite, with the seconds since make began. .ci/run sets BEGAN, and reads these lines.
 BEGAN := $(shell date +%s)
 step = @echo; echo "== $(1) (at $$(( $$(date +%s) - $(BEGAN) )) s)"
 # Fails, saying what is missing: $(call need,command,where it comes from)
@@ -80,16 +80,21 @@ test: clear-skipped binaries unit doc-tests sim process process-epoll ## All Rus
 clear-skipped:
 	@mkdir -p target && : >$(SKIPPED_TESTS)
 
-interop: deny lint-scripts scripts conformance etcd-compat control-plane-slice monitoring chart ## The suites that need other programs, which they install
+interop: tool-checks clients ## The checks and suites that need other programs, which they install
 	$(call step,interop passed)
 
-interop-full: interop process-sharded install-test upgrade porcupine chart-both kubernetes-storage etcd-auto-tls etcd-e2e envtest import-kubernetes import-keys import-histories mixin-alerts patroni traefik console ## The same, and the suites that take too long for CI
+interop-full: interop package lower-bounds process-matrix install-test upgrade porcupine chart-units chart-both \
+	control-plane-slice kubernetes-storage etcd-auto-tls etcd-e2e envtest import-kubernetes import-keys import-histories \
+	mixin-alerts patroni traefik console
+interop-full: ## The same, and the suites that take too long for CI
 	$(call step,interop-full passed)
 
 setup: ## Install the Debian packages without which `make test` skips tests
 	tests/setup $(TOOLS)
 
 ##@ Static checks
+
+rust-checks: lint lint-fuzz doc ## Run clippy and rustdoc
 
 format-check: ## Check the formatting
 	$(call step,$@)
@@ -113,6 +118,10 @@ package: ## Package the crates, and build the client from its package
 	$(call step,$@)
 	$(CARGO) package --locked --workspace --allow-dirty --quiet --no-verify
 	$(CARGO) package --locked --package mokv-client --allow-dirty --quiet
+
+lower-bounds: ## Check that the client compiles with the oldest direct dependencies that its Cargo.toml allows
+	$(call step,$@)
+	tests/lower-bounds target/lower-bounds
 
 ##@ Parts of `make test`
 
@@ -142,19 +151,28 @@ PROCESS := $(CARGO) test $(CHECKED) --test process --
 CONCURRENT := auth:: backup:: bad_input:: bad_start:: chaos:: check:: commands:: config_files:: dev:: logs:: \
 	coordination:: credentials:: etcd_flags:: executors:: failover:: healing:: import:: membership:: namespaces:: networks:: \
 	recovery:: same_flags:: settings:: tls:: tools::
-TOGETHER := CONCURRENT_CLUSTERS=1 $(PROCESS) --test-threads 4 $(CONCURRENT)
+# Of those, these give each server two executors. `make process-matrix` runs the other combinations.
+SHARDED := backup:: bad_input:: check:: commands:: coordination:: credentials:: failover:: recovery:: tls::
+TOGETHER := CONCURRENT_CLUSTERS=1 $(PROCESS) --test-threads 4
 ONE_BY_ONE := $(PROCESS) $(addprefix --skip ,$(CONCURRENT))
 
 process: ## Run the tests of real server processes: on io_uring where it is allowed, and chaos on epoll too
-	$(call step,$@)
-	$(TOGETHER)
+	$(call step,$@: together)
+	$(TOGETHER) $(CONCURRENT) $(addprefix --skip ,$(SHARDED))
+	$(call step,$@: two executors)
+	MOKV_SHARDS=2 $(TOGETHER) $(SHARDED)
+	$(call step,$@: one by one)
 	$(ONE_BY_ONE)
 
-process-epoll: ## Run the crash and snapshot tests on epoll
+process-epoll: ## Run the crash tests on epoll
 	$(call step,$@)
-	MOKV_IO=epoll $(PROCESS) crash:: snapshot::
+	MOKV_IO=epoll $(PROCESS) crash::
 
 ##@ Parts of `make interop`
+
+tool-checks: lint-scripts deny scripts ## Run the checks that need no server
+
+clients: conformance etcd-compat monitoring chart ## Run the suites that need a server
 
 deny: ## Check licences, banned crates and sources of dependencies (deny.toml)
 	$(call step,$@)
@@ -178,19 +196,31 @@ etcd-compat: binaries ## Run the tests of etcd and python-etcd3, a comparison wi
 	$(call step,$@)
 	tests/etcd/run $(TOOLS) $(BUILT)/mokv
 
-control-plane-slice: binaries ## Roll 200 pods over on a real Kubernetes control plane, and kill the leader once
-	$(call step,$@)
-	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
-
 monitoring: binaries ## Check metrics, alerts and dashboard with promtool and a real cluster
 	$(call step,$@)
 	tests/monitoring/run $(TOOLS) $(BUILT)/mokv
 
-chart: binaries ## Test the Helm chart: lint, unit tests, bad values, and Kubernetes' schemas
+chart: binaries ## Test the Helm chart: lint, bad values, and Kubernetes' schemas
 	$(call step,$@)
 	tests/chart/run $(TOOLS) $(BUILT)/mokv
 
 ##@ Further parts of `make interop-full`
+
+LONGEST := $(addprefix --skip ,snapshot:: chaos:: healing:: memory:: releases:: machine:: salvage:: typed_input::)
+process-matrix: ## Run the process tests with the executors and the back end that `make test` does not give them
+	$(call step,$@)
+	MOKV_SHARDS=1 $(TOGETHER) $(SHARDED)
+	MOKV_SHARDS=2 $(TOGETHER) $(CONCURRENT) $(addprefix --skip ,$(SHARDED)) $(LONGEST)
+	MOKV_SHARDS=2 $(ONE_BY_ONE) $(LONGEST)
+	MOKV_IO=epoll $(PROCESS) snapshot::
+
+control-plane-slice: binaries ## Roll 200 pods over on a real Kubernetes control plane, and kill the leader once
+	$(call step,$@)
+	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
+
+chart-units: ## Run the unit tests of the chart's templates; builds helm-unittest the first time (some minutes)
+	$(call step,$@)
+	$(with_tools) install_unittest; "$$UNITTEST" deploy/mokv
 
 install-test: dist ## Install from the archive, the packaged crates and a git URL, and run `mokv dev` of each
 	tests/install/run $(TOOLS) target/dist
@@ -243,14 +273,6 @@ chart-both: binaries ## Test the chart, and that another Helm renders the same; 
 	tests/chart/run $(TOOLS) $(BUILT)/mokv $(OTHER_HELM_VERSION)
 
 ##@ Longer searches for bugs
-
-LONGEST := $(addprefix --skip ,snapshot:: chaos:: healing:: memory:: releases:: machine:: salvage:: typed_input::)
-process-sharded: process-sharded-quick ## Run the process tests with two executors a server, but for the longest ones
-	MOKV_SHARDS=2 $(ONE_BY_ONE) $(LONGEST)
-
-process-sharded-quick: ## Run those of them that can share the machine
-	$(call step,$@)
-	MOKV_SHARDS=2 $(TOGETHER) $(LONGEST)
 
 SIM := $(CARGO) run --release --locked --quiet --package mokv-sim --
 SOAK_MINUTES ?= 60

@@ -17,6 +17,7 @@ GHZ_VERSION=v0.120.0
 ETCD_VERSION=v3.7.4
 PYTHON_ETCD_VERSION=0.12.0
 HELM_VERSION=v3.22.0
+PACKAGED_HELM_VERSION=3.19.0
 UNITTEST_VERSION=v1.1.2
 export KUBERNETES_VERSION=1.34.3
 
@@ -118,6 +119,12 @@ install_helm() {
     install_go && quietly env GOBIN="$(dirname "$HELM")" go install "helm.sh/helm/${version%%.*}/cmd/helm@$version"
 }
 
+# Sets HELM to conda-forge's, which is older than HELM_VERSION but needs no build.
+install_packaged_helm() {
+    export HELM=$tools/kubernetes-helm-$PACKAGED_HELM_VERSION/bin/helm
+    install_conda kubernetes-helm "$PACKAGED_HELM_VERSION"
+}
+
 # Prints the directory of a Go module's files.
 module_directory() {
     go mod download -json "$1" | sed -n 's/^\t"Dir": "\(.*\)",$/\1/p'
@@ -135,7 +142,7 @@ count_go_tests() {
 }
 
 # Sets UNITTEST. `go install` refuses modules that replace others. It is built with HELM_VERSION, so that
-# Helm and Kubernetes' client are compiled once.
+# it shares its packages with that of install_helm.
 install_unittest() {
     local module=github.com/helm-unittest/helm-unittest@$UNITTEST_VERSION source
     local directory=$tools/helm-unittest-$UNITTEST_VERSION
