@@ -83,7 +83,7 @@ clear-skipped:
 interop: tool-checks clients ## The checks and suites that need other programs, which they install
 	$(call step,interop passed)
 
-interop-full: interop package lower-bounds process-matrix install-test upgrade porcupine chart-units chart-both \
+interop-full: interop package lower-bounds sim-more process-matrix monitoring install-test upgrade porcupine chart-units chart-both \
 	control-plane-slice kubernetes-storage etcd-auto-tls etcd-e2e envtest import-kubernetes import-keys import-histories \
 	mixin-alerts patroni traefik console
 interop-full: ## The same, and the suites that take too long for CI
@@ -172,7 +172,7 @@ process-epoll: ## Run the crash tests on epoll
 
 tool-checks: lint-scripts deny scripts ## Run the checks that need no server
 
-clients: conformance etcd-compat monitoring chart ## Run the suites that need a server
+clients: conformance etcd-compat chart ## Run the suites that need a server
 
 deny: ## Check licences, banned crates and sources of dependencies (deny.toml)
 	$(call step,$@)
@@ -196,10 +196,6 @@ etcd-compat: binaries ## Run the tests of etcd and python-etcd3, a comparison wi
 	$(call step,$@)
 	tests/etcd/run $(TOOLS) $(BUILT)/mokv
 
-monitoring: binaries ## Check metrics, alerts and dashboard with promtool and a real cluster
-	$(call step,$@)
-	tests/monitoring/run $(TOOLS) $(BUILT)/mokv
-
 chart: binaries ## Test the Helm chart: lint, bad values, and Kubernetes' schemas
 	$(call step,$@)
 	tests/chart/run $(TOOLS) $(BUILT)/mokv
@@ -213,6 +209,14 @@ process-matrix: ## Run the process tests with the executors and the back end tha
 	MOKV_SHARDS=2 $(TOGETHER) $(CONCURRENT) $(addprefix --skip ,$(SHARDED)) $(LONGEST)
 	MOKV_SHARDS=2 $(ONE_BY_ONE) $(LONGEST)
 	MOKV_IO=epoll $(PROCESS) snapshot::
+
+sim-more: binaries ## Run 500 seeds of the simulated cluster
+	$(call step,$@)
+	$(BUILT)/sim --seeds 500 --minutes 1
+
+monitoring: binaries ## Check metrics, alerts and dashboard with promtool and a real cluster
+	$(call step,$@)
+	tests/monitoring/run $(TOOLS) $(BUILT)/mokv
 
 control-plane-slice: binaries ## Roll 200 pods over on a real Kubernetes control plane, and kill the leader once
 	$(call step,$@)
