@@ -10,7 +10,8 @@ import yaml
 from rendering import render
 from values import CHART
 
-RELEASED = [CHART / "tests" / "released" / f"{commit}.yaml" for commit in ("45b0ea4", "4694981", "576a86a")]
+COMMITS = ("45b0ea4", "4694981", "576a86a", "b2ae629")
+RELEASED = [CHART / "tests" / "released" / f"{commit}.yaml" for commit in COMMITS]
 
 
 def member(objects):
