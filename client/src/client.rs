@@ -20,8 +20,8 @@ use crate::proto::health::health_check_response::ServingStatus;
 use crate::proto::health::health_client::HealthClient;
 use crate::proto::v1::admin_client::AdminClient;
 use crate::proto::v1::{
-    DetailedStatus, LeaveRequest, MemberProgress, ProgressRequest, RemoveRequest, StatusRequest,
-    StatusResponse, TransferLeadershipRequest,
+    DetailedStatus, FinishUpgradeRequest, LeaveRequest, MemberProgress, ProgressRequest,
+    RemoveRequest, StatusRequest, StatusResponse, TransferLeadershipRequest,
 };
 use crate::tries::Try;
 
@@ -332,6 +332,27 @@ impl Client {
             Ok(())
         })
         .await
+    }
+
+    /// Finishes an upgrade, which closes the way back to the previous release. Returns the format of the
+    /// store. Succeeds also if no upgrade is unfinished.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] when a member runs an older release or does not answer;
+    /// [`Error::OutcomeUnknown`] when the upgrade was not committed in time.
+    pub async fn finish_upgrade(&self) -> Result<u32, Error> {
+        self.find_leader().await?;
+        let finish = |this: Try| async move {
+            let request = this.request(FinishUpgradeRequest {});
+            let response = AdminClient::new(this.channel).finish_upgrade(request).await;
+            let advice = "cannot finish the upgrade: this member runs an older release; upgrade it";
+            let explain = |status: tonic::Status| match status.code() {
+                tonic::Code::Unimplemented => tonic::Status::failed_precondition(advice),
+                _ => status,
+            };
+            Ok(response.map_err(explain)?.into_inner().store_format)
+        };
+        self.try_until_answered(Intent::Write, finish).await
     }
 
     /// Connects to the leader, if its address leads to it. Otherwise a follower must forward the

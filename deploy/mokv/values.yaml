@@ -59,6 +59,9 @@ terminationGracePeriodSeconds: 600
 minVoters: 3
 # After how many milliseconds a dead member is removed from the cluster; 0 is never.
 deadServerTimeoutMs: 600000
+# For how long all members run a new release before the way back to the previous one closes:
+# a time such as 72h, 0 or never. Empty is a day.
+finishUpgradeAfter: ""
 # Whether a pod reads its StatefulSet before it stops: to leave the cluster after a scale-down, and else
 # to wait until the other members are healthy.
 preStopHook: true

@@ -151,6 +151,8 @@ impl Overrides {
         Plan {
             seed: drawn.seed,
             duration_ms: drawn.duration_ms,
+            old_format: drawn.old_format,
+            finish_after_ms: drawn.finish_after_ms,
             servers: self.servers.unwrap_or(drawn.servers),
             faults: self.faults.clone().unwrap_or(drawn.faults),
             fault_interval_ms: self.fault_interval_ms.unwrap_or(drawn.fault_interval_ms),

@@ -16,6 +16,7 @@ mod calm;
 mod core;
 mod failover;
 mod service;
+mod upgrade;
 mod whole;
 
 use super::checker;
@@ -34,6 +35,7 @@ const LOOK_US: u64 = 10_000;
 pub(super) fn close(world: &mut World) -> Result<(), Violation> {
     world.workload.stop(world.now_us);
     world.sessions.phase = Phase::Settling;
+    upgrade::end_rollout(world);
     let core = core::recovers(world)?;
     core::finds_the_dead(world, &core)?;
     whole::heal(world);
@@ -44,6 +46,7 @@ pub(super) fn close(world: &mut World) -> Result<(), Violation> {
         service::recovers_from_full_memory(world)?;
     }
     whole::agrees(world)?;
+    upgrade::is_finished(world)?;
     calm::leader_stays(world)?;
     whole::agrees(world)?;
     calm::nobody_is_blamed(world)?;

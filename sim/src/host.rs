@@ -16,7 +16,7 @@ use bytes::Bytes;
 
 use super::clock::Clock;
 use super::disk::{Answer, SimDisk};
-use super::plan::{Fault, Founding, MIN_VOTERS, Plan};
+use super::plan::{Founding, MIN_VOTERS, Plan};
 use super::server::Server;
 use super::workload::RequestId;
 use mokv::gossip;
@@ -41,6 +41,10 @@ pub(super) struct Host {
     pub(super) life: u32,
     /// True if the process may create a cluster, alone or with a majority, when no seed belongs to one.
     pub(super) may_bootstrap: bool,
+    /// The latest format that the release of its process knows.
+    pub(super) latest_format: Format,
+    /// The format of the release that a scenario has installed.
+    pub(super) pinned_format: Option<Format>,
     /// True if its data directory has the mark of a server that set its data aside.
     pub(super) is_former_member: bool,
     /// While it keeps damaged files: the last committed entry when it asked to set them aside.
@@ -133,6 +137,8 @@ impl Host {
             process: Process::Down,
             life: 0,
             may_bootstrap: number == 0 || plan.is_managed() && number < plan.servers,
+            latest_format: Format::LATEST,
+            pinned_format: None,
             is_former_member: false,
             aside_at: None,
             granted: None,
@@ -192,16 +198,6 @@ impl Host {
     /// Changes its address.
     pub(super) fn move_away(&mut self) {
         self.moves = self.moves.wrapping_add(1);
-    }
-
-    /// Returns the latest format that its process knows.
-    pub(super) fn latest_format(&self, plan: &Plan) -> Format {
-        // A server of the previous release cannot join after the upgrade. These are all members
-        // from the beginning.
-        let is_founder = plan.founding == Founding::Together && self.number < plan.servers;
-        let is_old = plan.has(Fault::Upgrade) && is_founder && self.life == 1;
-        let old = if plan.seed.is_multiple_of(3) { Format::VERSIONED } else { Format::FIRST };
-        if is_old { old } else { Format::LATEST }
     }
 
     /// Returns its server, if one runs.
@@ -384,7 +380,8 @@ impl Host {
             spare_history_bytes: if plan.is_managed() { usize::MAX } else { 0 },
             apply_work: 1 << self.prng.below(8),
             trim_steps: 1 + self.prng.below(8) as usize,
-            latest_format: self.latest_format(plan),
+            latest_format: self.latest_format,
+            finish_after_ms: plan.finish_after_ms,
             hash_seed: 1,
             publishes_changes: true,
             traces: true,

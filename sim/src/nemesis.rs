@@ -23,6 +23,9 @@ const PAUSE_US: u64 = 3_000_000;
 const REMOVAL_TIMES: u64 = 40;
 /// The interval between these requests, in µs. A server forgets such a request a little later.
 const REMOVAL_INTERVAL_US: u64 = 250_000;
+/// The most requests of an operator for the finish of an upgrade, and their interval in µs.
+const FINISH_TIMES: u64 = 10;
+const FINISH_INTERVAL_US: u64 = 100_000;
 /// The time without other faults after a bootstrapping machine has lost its disk, in µs. The
 /// operator replaces its volume while the cluster can be reached.
 const QUIET_US: u64 = 8_000_000;
@@ -63,6 +66,8 @@ enum Sequel {
     Remove(NodeId),
     /// A tool asks them to remove a member.
     Expel(NodeId),
+    /// An operator asks the server of this machine to finish the upgrade.
+    FinishUpgrade(usize),
 }
 
 impl Nemesis {
@@ -102,6 +107,9 @@ impl Nemesis {
         world.say(|| format!("--- {fault:?}"));
         let host = self.victim(world);
         self.strike(fault, host, world);
+        if world.plan.can_go_back() {
+            self.roll_out(world);
+        }
         if self.prng.below(2) == 0 {
             world.burst(host);
         }
@@ -156,6 +164,20 @@ impl Nemesis {
             | Fault::ShortWrite
             | Fault::Drift
             | Fault::Upgrade => unreachable!("{fault:?} is there all the time"),
+        }
+    }
+
+    /// Restarts a server of the previous release. Without one, sometimes asks for the finish.
+    fn roll_out(&mut self, world: &mut World) {
+        let is_old = |at: &usize| world.has_previous_release(*at) && !world.hosts[*at].is_down();
+        if let Some(old) = (0..world.hosts.len()).find(is_old) {
+            self.strike(Fault::Restart, old, world);
+        } else if self.prng.below(3) == 0 {
+            let asked = self.victim(world);
+            for time in 0..=self.prng.below(FINISH_TIMES) {
+                let at_us = world.now_us + 1 + time * FINISH_INTERVAL_US;
+                self.sequels.entry(at_us).or_default().push(Sequel::FinishUpgrade(asked));
+            }
         }
     }
 
@@ -262,6 +284,7 @@ impl Sequel {
                 }
             }
             Sequel::Expel(id) => world.expel(id),
+            Sequel::FinishUpgrade(host) => world.finish_upgrade(host),
             Sequel::Stay(host) => world.tell(host, Input::Stay),
             Sequel::Return(host) => {
                 if world.hosts[host].is_retired {

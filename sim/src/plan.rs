@@ -11,6 +11,7 @@ use std::fmt;
 use crate::sessions::USERS;
 use crate::speeds::Speeds;
 use mokv::prng::Prng;
+use mokv::types::Format;
 
 /// The most machines in a run, including those that join later.
 pub const MAX_HOSTS: usize = 9;
@@ -85,7 +86,7 @@ pub enum Fault {
     Restart,
     /// A server returns with another address.
     Move,
-    /// The servers are of the previous release until they first restart.
+    /// The servers begin with an earlier release, and are upgraded when they restart.
     Upgrade,
 }
 
@@ -179,6 +180,10 @@ pub struct Plan {
     pub work_us: u64,
     /// The interval at which servers verify their files and compare their stores, in ms.
     pub check_interval_ms: u64,
+    /// The latest format of the release with which [`Fault::Upgrade`] begins.
+    pub old_format: Format,
+    /// The time after which a leader finishes an upgrade, in ms; `None`: never.
+    pub finish_after_ms: Option<u64>,
     /// The slow machines.
     pub speeds: Speeds,
 }
@@ -325,6 +330,8 @@ impl Plan {
             users: if prng.below(3) == 0 { 1 + prng.below(MAX_USERS as u64) as usize } else { 0 },
             work_us: (1 << (2 * prng.below(7))) / 4,
             check_interval_ms: 5_000,
+            old_format: Format([1, 0, 3, 2, 3][(seed % 5) as usize]),
+            finish_after_ms: [None, None, Some(0), Some(5_000)][(seed / 5 % 4) as usize],
             speeds,
         }
     }
@@ -345,6 +352,12 @@ impl Plan {
     #[must_use]
     pub fn is_managed(&self) -> bool {
         self.founding == Founding::Majority
+    }
+
+    /// Returns whether the servers begin with the release to which they can go back.
+    #[must_use]
+    pub fn can_go_back(&self) -> bool {
+        self.has(Fault::Upgrade) && self.old_format == Format::AUTOMATIC
     }
 
     /// Returns whether `fault` is enabled.
@@ -382,6 +395,10 @@ impl fmt::Display for Plan {
         )?;
         writeln!(f, "{} users, {} µs for a unit of work", self.users, self.work_us)?;
         writeln!(f, "{:?}", self.speeds)?;
+        if self.has(Fault::Upgrade) {
+            let Plan { old_format, finish_after_ms, .. } = self;
+            writeln!(f, "upgrade from {old_format:?}, finished after {finish_after_ms:?} ms")?;
+        }
         let dead_after_ms = self.dead_after_ms;
         writeln!(
             f,

@@ -73,6 +73,7 @@ pub(super) enum Input {
     /// All clients know that the server drains.
     StopListening,
     Transfer,
+    FinishUpgrade,
     Leave,
     Stay,
     Remove(NodeId),
@@ -387,6 +388,7 @@ impl Server {
                 // The last voter and a server without a cluster refuse this.
                 let _ = service.tamper().leave(true, now_ms);
             }
+            Input::FinishUpgrade => drop(service.tamper().finish_upgrade(now_ms)),
             Input::Stay => service.tamper().stay(None),
             Input::Remove(id) => {
                 // A server refuses this if it knows no leader, or the member is alive.
@@ -433,6 +435,7 @@ impl Server {
             Do::Healed => {
                 turn.actions.push(Action::Healed(self.service.replica().status().applied))
             }
+            Do::UnknownFormat(format) => self.fence(format!("too old for {format:?}"), turn),
             Do::NoRoomToHeal => self.fence("no room to heal".to_owned(), turn),
             Do::Fail(error) => self.fence(error.to_string(), turn),
             Do::Event(event) => self.note(&event, turn),

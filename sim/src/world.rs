@@ -17,6 +17,7 @@ mod clients;
 mod healing;
 mod links;
 mod processes;
+mod releases;
 mod sessions;
 mod strangers;
 mod summary;
@@ -26,6 +27,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::AddAssign;
 
 use self::links::Link;
+pub(super) use self::releases::Rollout;
 use super::disk::Atlas;
 use super::host::{Host, Process};
 use super::invariants::{Counts, Watch};
@@ -190,6 +192,7 @@ pub(super) struct World {
     links: BTreeMap<(usize, NodeId), Link>,
     /// Machines whose processes must not be started.
     pub(super) kept_down: BTreeSet<usize>,
+    pub(super) rollout: Rollout,
 }
 
 impl World {
@@ -210,6 +213,7 @@ impl World {
             queue: Queue::default(),
             links: BTreeMap::new(),
             kept_down: BTreeSet::new(),
+            rollout: plan.finish_after_ms.map_or(Rollout::Open, |_| Rollout::MayFinish),
             plan,
         };
         for _ in 0..world.plan.servers {

@@ -11,6 +11,7 @@
 //!   mokv lock|elect         runs a command under a lock     lock.rs, job.rs
 //!   mokv status             judges the health of a cluster  status.rs
 //!   mokv snapshot           saves and restores backups      snapshot.rs
+//!   mokv upgrade finish     closes the way back             upgrade.rs
 //!   mokv check              checks each endpoint            check.rs
 //!   mokv seccomp-profile    prints a profile for containers seccomp.rs
 //!   mokv pre-stop           is the preStop hook of a pod    pre_stop.rs, kubernetes.rs
@@ -49,6 +50,7 @@ mod signals;
 mod snapshot;
 mod status;
 mod txn;
+mod upgrade;
 mod user;
 mod values;
 mod watch;
@@ -148,6 +150,9 @@ enum Command {
     PreStop(pre_stop::PreStopArgs),
     /// Hand leadership to another member
     TransferLeadership(members::TransferLeadershipArgs),
+    /// Manage an upgrade of the cluster
+    #[command(subcommand)]
+    Upgrade(upgrade::UpgradeCommand),
     /// Print a script that completes commands and flags: source <(mokv completion bash)
     Completion {
         /// The shell
@@ -219,6 +224,7 @@ fn run(cli: Cli, commit: &str) -> Result<(), exit::CliError> {
         Some(Command::Remove(args)) => members::remove(args),
         Some(Command::PreStop(args)) => pre_stop::run(args),
         Some(Command::TransferLeadership(args)) => members::transfer_leadership(args),
+        Some(Command::Upgrade(command)) => upgrade::run(&command),
         Some(Command::Completion { shell }) => completion(shell),
         Some(Command::Version { verbose }) => version(verbose, commit),
     }

@@ -22,11 +22,14 @@ cannot be reached from here counts as healthy if it answers the leader and has s
 
 Output:
   table  a line a member; one that does not answer says so (the default)
-  plain  the same without a header, with tabs between the fields
+  plain  the same without the header and the last column, with tabs between the fields
   json   a list of {\"endpoint\", \"error\", \"status\"}, where either error or status is null; status
          has name, node_id, cluster_id, role, leader, term, commit_index, applied_index, last_index,
-         snapshot_index, revision, keys, version, slow_disk_ms and slow_link_ms; revision and keys
-         are null while the member recovers its data, and the last two unless it is slow
+         snapshot_index, revision, keys, version, slow_disk_ms, slow_link_ms, store_format and
+         can_go_back; revision and keys are null while the member recovers its data, the next two
+         unless it is slow, and the last two if it does not know them
+
+WAY BACK is open while the previous release can run on a member's data; `mokv upgrade finish` closes it.
 
 A slow disk or link is also named on stderr. It does not change the exit code.
 
@@ -67,6 +70,8 @@ struct StatusFields<'a> {
     version: &'a str,
     slow_disk_ms: Option<u64>,
     slow_link_ms: Option<u64>,
+    store_format: Option<u32>,
+    can_go_back: Option<bool>,
 }
 
 /// The address of a member and its response.
@@ -287,13 +292,28 @@ fn print_status(
     answers: &[Answer],
 ) -> Result<(), CliError> {
     let lines: Vec<_> = answers.iter().map(status_line).collect();
-    printer.rows(format, &STATUS_HEADER, answers.iter().map(status_row), &lines)
+    let mut rows = answers.iter().map(status_row);
+    match format {
+        // Scripts read the version as the rest of the line.
+        Format::Plain => {
+            rows.try_for_each(|[row @ .., _]| printer.line(format_args!("{}", row.join("\t"))))
+        }
+        Format::Table | Format::Json => printer.rows(format, &STATUS_HEADER, rows, &lines),
+    }
 }
 
-const STATUS_HEADER: [&str; 9] =
-    ["ENDPOINT", "NAME", "ROLE", "LEADER", "TERM", "COMMIT", "APPLIED", "KEYS", "VERSION"];
+/// Returns whether the previous release opens a member's data, if the member knows that.
+fn can_go_back(status: &Status) -> Option<bool> {
+    let is_open = status.store_format < status.latest_store_format;
+    (status.latest_store_format > 0 && !(is_open && status.recovering)).then_some(is_open)
+}
 
-fn status_row((endpoint, answer): &Answer) -> [String; 9] {
+const STATUS_HEADER: [&str; 10] = [
+    "ENDPOINT", "NAME", "ROLE", "LEADER", "TERM", "COMMIT", "APPLIED", "KEYS", "VERSION",
+    "WAY BACK",
+];
+
+fn status_row((endpoint, answer): &Answer) -> [String; 10] {
     let dash = || "-".to_owned();
     match answer {
         Ok(s) => [
@@ -306,9 +326,12 @@ fn status_row((endpoint, answer): &Answer) -> [String; 9] {
             s.applied_index.to_string(),
             if s.recovering { dash() } else { s.keys.to_string() },
             escape(s.version.as_bytes()).into_owned(),
+            can_go_back(s)
+                .map_or("-", |is_open| if is_open { "open" } else { "closed" })
+                .to_owned(),
         ],
         Err(_) => {
-            let mut row: [String; 9] = std::array::from_fn(|_| dash());
+            let mut row: [String; 10] = std::array::from_fn(|_| dash());
             row[0] = escape(endpoint.as_bytes()).into_owned();
             row[2] = "unreachable".to_owned();
             row
@@ -335,6 +358,8 @@ fn status_line((endpoint, answer): &Answer) -> StatusLine<'_> {
                 version: &s.version,
                 slow_disk_ms: Some(s.slow_disk_ms).filter(|ms| *ms > 0),
                 slow_link_ms: Some(s.slow_link_ms).filter(|ms| *ms > 0),
+                store_format: can_go_back(s).map(|_| s.store_format),
+                can_go_back: can_go_back(s),
             };
             StatusLine { endpoint, error: None, status: Some(fields) }
         }
@@ -399,6 +424,22 @@ mod tests {
     }
 
     #[test]
+    fn the_table_says_whether_the_way_back_is_open() {
+        for (formats, recovering, expected) in [
+            ((3, 4), false, "open"),
+            ((4, 4), false, "closed"),
+            ((4, 4), true, "closed"),
+            ((0, 4), true, "-"),
+            ((0, 0), false, "-"),
+        ] {
+            let status = status(|it| {
+                ((it.store_format, it.latest_store_format), it.recovering) = (formats, recovering);
+            });
+            assert_eq!(status_row(&("a:1".to_owned(), Ok(status)))[9], expected);
+        }
+    }
+
+    #[test]
     fn a_silent_member_has_a_line_of_its_own() {
         assert_eq!(
             printed(|p| print_status(p, Format::Plain, &answers())),
@@ -410,7 +451,8 @@ mod tests {
             "[{\"endpoint\":\"a:1\",\"error\":null,\"status\":{\"name\":\"node-1\",\"node_id\":\"a1\",\
              \"cluster_id\":\"c1\",\"role\":\"candidate\",\"leader\":\"\",\"term\":3,\"commit_index\":10,\
              \"applied_index\":9,\"last_index\":12,\"snapshot_index\":4,\"revision\":8,\"keys\":5,\
-             \"version\":\"0.1.0\",\"slow_disk_ms\":null,\"slow_link_ms\":null}},\
+             \"version\":\"0.1.0\",\"slow_disk_ms\":null,\"slow_link_ms\":null,\
+             \"store_format\":null,\"can_go_back\":null}},\
              {\"endpoint\":\"b:1\",\
              \"error\":\"unavailable, nothing was changed: it is down\",\"status\":null}]\n"
         );

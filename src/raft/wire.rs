@@ -21,8 +21,8 @@ use thiserror::Error;
 use super::config::MAX_SNAPSHOT_CHUNK_BYTES;
 use super::message::{Message, Position};
 use crate::types::{
-    CommandError, Configuration, ConfigurationError, Entry, EntryError, EntryKind, Index, Revision,
-    SnapshotMeta, Term, check_commands,
+    CommandError, Configuration, ConfigurationError, Entry, EntryError, EntryKind, Format, Index,
+    Revision, SnapshotMeta, Term, check_commands,
 };
 
 /// The largest index and revision that a snapshot may have. No log reaches it, and later numbers do
@@ -242,6 +242,12 @@ fn entries(input: &mut Bytes, prev: Position, term: Term) -> Result<Vec<Entry>, 
             && (before.term..=term).contains(&entry.term());
         if !follows {
             return Err(WireError::Order(entry.index()));
+        }
+        if entry.upgrade() > Some(Format::LATEST) {
+            // The rest may have unknown commands. The replica does not pass this message to Raft.
+            input.clear();
+            entries.push(entry);
+            break;
         }
         let count = match entry.kind() {
             EntryKind::Commands => check_commands(&entry.body())?,

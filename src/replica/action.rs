@@ -121,6 +121,8 @@ pub enum Action {
     Healed,
     /// End the process at once. The disk has no room for a copy beside the damaged files.
     NoRoomToHeal,
+    /// End the process at once. The leader has sent data in this format, which only a later release knows.
+    UnknownFormat(Format),
     /// Log and count this event.
     Event(Event),
     /// Check this step. It comes only if [`Config::traces`](super::Config::traces) is set.
@@ -245,6 +247,13 @@ pub enum Event {
         /// The format that it must know.
         required: Format,
     },
+    /// This leader has found that all members run the new release, and the way back is open.
+    UnfinishedUpgrade {
+        /// The time after which it finishes the upgrade, if it does.
+        after_ms: Option<u64>,
+    },
+    /// This leader has proposed the format that closes the way back.
+    FinishingUpgrade(Format),
     /// Another living server has this server's name.
     Namesake {
         /// The name.

@@ -45,6 +45,8 @@ pub struct Config {
     pub trim_steps: usize,
     /// The latest format that this server knows.
     pub latest_format: Format,
+    /// The time for which all members must run this release before the leader finishes the upgrade; `None`: never.
+    pub finish_after_ms: Option<u64>,
     /// Determines where keys lie in memory. If it is secret, clients cannot cause collisions.
     pub hash_seed: u64,
     /// Publishes changes of the store as [`Changed`](super::Action::Changed), for copies of parts of it.

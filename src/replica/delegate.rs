@@ -52,6 +52,9 @@ impl<R> Replica<R> {
         let waiter = Waiter::Delegated { from, id };
         match (Commands::decode(command).next().unwrap_or(Err(CommandError::Short)), failure) {
             (Err(error), _) => self.refuse_message(from, &error, now_ms),
+            (Ok(Command::Upgrade(_)), _) => {
+                self.refuse_message(from, &CommandError::Upgrade, now_ms)
+            }
             (Ok(_), Some(failure)) => self.fail(vec![waiter], failure),
             (Ok(command), None) if command.len_bytes() > MAX_TXN_BYTES => {
                 self.fail(vec![waiter], Failure::DiskFull)

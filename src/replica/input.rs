@@ -68,7 +68,7 @@ impl<R> Replica<R> {
                 self.messages_lost(peer);
             }
             Input::PeerLinked(peer, latest) => {
-                self.upkeep.formats.insert(peer, latest);
+                self.format_received(peer, latest);
                 // The peer may have other settings now.
                 self.seating.profiles.retain(|id, _| *id != peer || *id == self.id);
                 self.introduce(peer);

@@ -240,7 +240,7 @@ impl<R> Replica<R> {
             gossip: self.gossip.members().map(|member| (member.id, member)).collect(),
             leaving: &self.leaving_members,
             format: self.store.format(),
-            latest_format: self.config.latest_format,
+            reachable_format: self.reachable_format(),
             formats: &self.upkeep.formats,
             profiles: &self.seating.profiles,
         }

@@ -35,6 +35,9 @@
 //!   25     a `StoreHash`                      Hash
 //!   26     a `HashVerdict`                    Verdict
 //!   27     a `Condition`                      Condition, from format 3 on
+//!   28     a `google.protobuf.UInt64Value`    Poll, to members that know format 4
+//!   29     a `google.protobuf.UInt64Value`    PollReply
+//!   30     a `google.protobuf.UInt64Value`    Finish, to members that know format 4
 //! ```
 //!
 //! Tags 8 and 9 are not sent to members of release 0.1.
@@ -208,6 +211,12 @@ pub enum PeerMessage {
     Hash(StoreHash),
     /// The leader's result of a comparison of the hashes.
     Verdict(HashVerdict),
+    /// A member asks whether the receiver still runs, before it finishes an upgrade.
+    Poll(u64),
+    /// The answer to the poll with this number.
+    PollReply(u64),
+    /// A follower forwards an operator's request to finish the upgrade, to the leader of this term.
+    Finish(u64),
 }
 
 /// The reason why bytes are not a message.
@@ -263,6 +272,9 @@ const ASK_HASH: u8 = 24;
 const HASH: u8 = 25;
 const VERDICT: u8 = 26;
 const CONDITION: u8 = 27;
+const POLL: u8 = 28;
+const POLL_REPLY: u8 = 29;
+const FINISH: u8 = 30;
 
 /// The other results of a checked command without puts, by their code from 1 on.
 const RESULTS: [Result<Effect, StoreError>; 10] = [
@@ -344,6 +356,9 @@ impl PeerMessage {
             PeerMessage::AskHash(index) => encode_protobuf(ASK_HASH, index, out),
             PeerMessage::Hash(hash) => encode_protobuf(HASH, hash, out),
             PeerMessage::Verdict(verdict) => encode_protobuf(VERDICT, verdict, out),
+            PeerMessage::Poll(number) => encode_protobuf(POLL, number, out),
+            PeerMessage::PollReply(number) => encode_protobuf(POLL_REPLY, number, out),
+            PeerMessage::Finish(term) => encode_protobuf(FINISH, term, out),
         }
     }
 
@@ -415,6 +430,9 @@ impl PeerMessage {
             ASK_HASH => PeerMessage::AskHash(Message::decode(&mut bytes)?),
             HASH => PeerMessage::Hash(Message::decode(&mut bytes)?),
             VERDICT => PeerMessage::Verdict(Message::decode(&mut bytes)?),
+            POLL => PeerMessage::Poll(Message::decode(&mut bytes)?),
+            POLL_REPLY => PeerMessage::PollReply(Message::decode(&mut bytes)?),
+            FINISH => PeerMessage::Finish(Message::decode(&mut bytes)?),
             other => return Err(PeerMessageError::Tag(other)),
         };
         if bytes.is_empty() { Ok(message) } else { Err(PeerMessageError::Long(bytes.len())) }
@@ -560,6 +578,9 @@ mod tests {
                 PeerMessage::Transfer { term: Term(term), to: to.map(NodeId) }
             }),
             any::<u64>().prop_map(PeerMessage::Received),
+            any::<u64>().prop_map(PeerMessage::Poll),
+            any::<u64>().prop_map(PeerMessage::PollReply),
+            any::<u64>().prop_map(PeerMessage::Finish),
             any::<[u64; 3]>().prop_map(|[term, origin, number]| {
                 PeerMessage::Propose(Proposal { term, origin, number, commands: "commands".into() })
             }),

@@ -24,7 +24,8 @@
 //! | `seating` | lists the members for etcd's tools, and takes their changes |
 //! | `departure` | stops this server, and removes members |
 //! | `room`, `memory`, `alarms` | make room on disks and in memory, refuse writes without it, and report that |
-//! | `upkeep`, `lease_clock` | compact the store, upgrade its format, and log the time by which leases expire |
+//! | `upkeep`, `lease_clock` | compact the store, and log the time by which leases expire |
+//! | `upgrade` | raises the format of the store once the way back may close |
 //! | `pace` | measures the disk, the links and pauses, for the timeouts and for operators |
 //! | `scrub`, `comparison`, `healing` | find damage in files and in stores; let a damaged server copy the data |
 //! | `progress`, `report` | ask the leader and the other members for their state |
@@ -67,6 +68,7 @@ mod snapshot_schedule;
 mod snapshot_writer;
 mod status;
 mod trace;
+mod upgrade;
 mod upkeep;
 mod window;
 mod writes;
@@ -96,6 +98,7 @@ pub use snapshot_reader::FileRead;
 pub use snapshot_schedule::SnapshotPolicy;
 pub use status::{Contents, Role, ServerView, Status};
 pub use trace::Step;
+pub use upgrade::Finishing;
 
 use crate::gossip::{self, Gossip, PacketError};
 use crate::raft::{self, Raft, Ready, ReadyNumber};
@@ -169,6 +172,7 @@ pub struct Replica<R> {
     store: Store,
     backlog: Backlog<R>,
     upkeep: Upkeep,
+    upgrade: upgrade::Upgrade,
     lease_clock: lease_clock::LeaseClock,
     /// The last entry that was applied to the store, which never exceeds the commit index, and the
     /// configuration as of that entry. The revision is that of the last snapshot.
@@ -251,6 +255,7 @@ impl<R> Replica<R> {
             patient_in: None,
             store: Store::new(config.hash_seed, config.publishes_changes, config.trim_steps),
             upkeep: Upkeep::default(),
+            upgrade: upgrade::Upgrade::new(config.raft.seed),
             lease_clock: lease_clock::LeaseClock::default(),
             storage,
             log: LogWriter::default(),
@@ -351,12 +356,7 @@ impl<R> Replica<R> {
     fn message(&mut self, from: NodeId, body: Bytes, now_ms: u64) {
         self.notice_pause(now_ms);
         match PeerMessage::decode(body) {
-            Ok(PeerMessage::Raft(message)) if self.defers(&message) => {}
-            Ok(PeerMessage::Raft(message)) => {
-                if let Err(error) = self.raft.step(from, message, now_ms) {
-                    self.impossible_message(from, error, now_ms);
-                }
-            }
+            Ok(PeerMessage::Raft(message)) => self.raft_message(from, message, now_ms),
             Ok(PeerMessage::Forward { id, commands }) => {
                 self.forward_received(from, id, None, &commands, now_ms);
             }
@@ -395,7 +395,20 @@ impl<R> Replica<R> {
             Ok(PeerMessage::AskHash(index)) => self.hash_asked(from, Index(index), now_ms),
             Ok(PeerMessage::Hash(hash)) => self.hash_received(from, hash),
             Ok(PeerMessage::Verdict(verdict)) => self.verdict_received(from, verdict),
+            Ok(PeerMessage::Poll(number)) => self.send(from, PeerMessage::PollReply(number)),
+            Ok(PeerMessage::PollReply(number)) => self.poll_replied(from, number),
+            Ok(PeerMessage::Finish(term)) => self.finish_received(from, Term(term), now_ms),
             Err(error) => self.refuse_message(from, &error, now_ms),
+        }
+    }
+
+    fn raft_message(&mut self, from: NodeId, message: raft::Message, now_ms: u64) {
+        if let Some(format) = self.unknown_format_in(&message) {
+            self.refuse_format(from, message.term(), format);
+        } else if !self.defers(&message)
+            && let Err(error) = self.raft.step(from, message, now_ms)
+        {
+            self.impossible_message(from, error, now_ms);
         }
     }
 

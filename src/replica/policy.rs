@@ -75,8 +75,8 @@ pub(super) struct View<'a> {
     pub(super) leaving: &'a BTreeMap<NodeId, LeaveRequest>,
     /// The format of the leader's store.
     pub(super) format: Format,
-    /// The latest format that the leader knows.
-    pub(super) latest_format: Format,
+    /// The latest format to which the log may have an upgrade.
+    pub(super) reachable_format: Format,
     /// The latest format of each server that has made a link to the leader.
     pub(super) formats: &'a BTreeMap<NodeId, Format>,
     /// The profile of the leader, and of those servers that have sent one.
@@ -122,12 +122,12 @@ impl View<'_> {
     }
 
     /// Returns the format that a new member must know. The log may already have an upgrade to any
-    /// format that no member is known to lack.
+    /// reachable format that no member is known to lack.
     pub(super) fn required_format(&self) -> Format {
         let known = self.configuration.members.keys().filter_map(|id| self.formats.get(id));
         let of_roster =
             if self.configuration.roster.is_empty() { Format::FIRST } else { Format::SEATED };
-        known.copied().fold(self.latest_format, Format::min).max(self.format).max(of_roster)
+        known.copied().fold(self.reachable_format, Format::min).max(self.format).max(of_roster)
     }
 
     fn removal(&self) -> Option<Change> {
@@ -483,7 +483,7 @@ mod tests {
                 gossip: self.gossip.iter().map(|member| (member.id, member)).collect(),
                 leaving: &self.leaving,
                 format: self.format,
-                latest_format: Format::LATEST,
+                reachable_format: Format::LATEST,
                 formats: &self.formats,
                 profiles: &self.profiles,
             }

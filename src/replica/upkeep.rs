@@ -6,8 +6,7 @@
 //! memory limit, [or more](super::Config::spare_history_bytes), or the room that the keys leave. Up to `history_bytes` stay longer. None is kept
 //! while the disks of a quorum are full: snapshots contain it, and only a snapshot frees space.
 //!
-//! An upgrade waits until each member has said that it knows the format. A new cluster answers no
-//! request before its upgrade.
+//! A new cluster answers no request before its first [upgrade](super::upgrade).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -51,24 +50,33 @@ impl<R> Replica<R> {
         // Backups may keep more history, as long as there is memory.
         self.store.end_views(Reader::Client, self.config.max_memory_bytes / 4);
         self.shed_deletes();
-        // The store of a new leader may be far behind its log.
-        if !self.is_leader() || self.upkeep.is_busy || self.applied.term < self.leadership.term {
+        if !self.may_maintain() {
             return;
         }
         let is_overdue =
             self.upkeep.is_founding && now_ms >= self.upkeep.led_since_ms + self.founders_wait_ms();
         let format = self.common_format(if is_overdue { Format::LATEST } else { Format::FIRST });
-        let command = if format > self.store.format() {
-            Command::Upgrade(format)
-        } else if let target = self.compaction_target()
-            && target > self.store.compacted()
-        {
-            Command::Compact(target)
-        } else {
-            return;
-        };
-        self.upkeep.is_busy = true;
-        self.writes.push_first(&command, now_ms);
+        let format = if self.upkeep.is_founding { format } else { format.min(Format::AUTOMATIC) };
+        if format > self.store.format() {
+            return self.propose_upgrade(format, now_ms);
+        }
+        self.finish_upgrade_if_due(now_ms);
+        let target = self.compaction_target();
+        if target > self.store.compacted() && !self.upkeep.is_busy {
+            self.upkeep.is_busy = true;
+            self.writes.push_first(&Command::Compact(target), now_ms);
+        }
+    }
+
+    /// Returns whether this server may log a command of its own.
+    pub(super) fn may_maintain(&self) -> bool {
+        // The store of a new leader may be far behind its log.
+        self.is_leader() && !self.upkeep.is_busy && self.applied.term >= self.leadership.term
+    }
+
+    pub(super) fn propose_upgrade(&mut self, format: Format, now_ms: u64) {
+        (self.upkeep.is_busy, self.upgrade.proposed) = (true, self.upgrade.proposed.max(format));
+        self.writes.push_first(&Command::Upgrade(format), now_ms);
     }
 
     /// Decides whether requests wait for the first upgrade.
@@ -145,9 +153,12 @@ impl<R> Replica<R> {
     }
 
     /// Returns the latest format that all members know. Those that have not said count as `silent`.
-    fn common_format(&self, silent: Format) -> Format {
-        let others = self.raft.configuration().members.keys().filter(|id| **id != self.id);
-        let formats = others.map(|id| self.upkeep.formats.get(id).copied().unwrap_or(silent));
-        formats.fold(self.config.latest_format, Format::min)
+    pub(super) fn common_format(&self, silent: Format) -> Format {
+        let known = |id| self.upkeep.formats.get(&id).copied().unwrap_or(silent);
+        self.other_members().map(known).fold(self.config.latest_format, Format::min)
+    }
+
+    pub(super) fn other_members(&self) -> impl Iterator<Item = NodeId> {
+        self.raft.configuration().members.keys().copied().filter(|id| *id != self.id)
     }
 }

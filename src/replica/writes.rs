@@ -23,7 +23,7 @@ use super::window::Window;
 use crate::store::max_copied_bytes;
 use crate::types::{
     BatchId, Command, CommandError, Entry, EntryBuilder, EntryKind, Index, NodeId, Term,
-    are_renewals, command_sizes, inspect_commands,
+    are_renewals, command_sizes, has_upgrade, inspect_commands,
 };
 
 /// The largest batch. A command that is larger has a batch of its own.
@@ -260,6 +260,8 @@ impl<R> Writes<R> {
         let mut count = inspect_commands(commands, |txn| copied_bytes += max_copied_bytes(txn))?;
         if count == 0 && origin.is_none() {
             return Err(CommandError::Short);
+        } else if has_upgrade(commands) {
+            return Err(CommandError::Upgrade);
         }
         let is_renewal = origin.is_none() && are_renewals(commands);
         let batch = self.open_batch(is_renewal, commands.len(), now_ms);

@@ -280,6 +280,7 @@ impl Driver {
                 self.heal(true, format!("the log ends at entry {last}, but it had entry {commit}"))
             }
             Action::Healed => self.delete_damaged_files(),
+            Action::UnknownFormat(format) => fail_stop::unknown_format(format),
             Action::NoRoomToHeal => fail_stop::no_room_to_heal(),
             Action::Event(event) => event_log::record(&event, &self.common.flag_names),
             Action::Trace(_) => unreachable!("only the simulator has steps traced"),

@@ -23,7 +23,7 @@ pub(super) fn record(event: &Event, flags: &FlagNames) {
              is set aside, and it joins as a new member when it is started again"
         ),
         Event::BadMessage { from, cause } => {
-            warn!(%from, cause, "refused a peer's message");
+            warn!(%from, cause, "refused a peer's message")
         }
         Event::Member { name, id, state } => info!(name, %id, ?state, "gossip"),
         Event::BadGossip { from, cause } => debug!(%from, cause, "refused a gossip message"),
@@ -62,6 +62,8 @@ pub(super) fn record(event: &Event, flags: &FlagNames) {
             required_format = required.0,
             "refused a server that is too old for this cluster; upgrade it to the members' version"
         ),
+        Event::UnfinishedUpgrade { after_ms } => record_unfinished_upgrade(*after_ms),
+        Event::FinishingUpgrade(to) => info!(format = to.0, "finishing the upgrade"),
         Event::Namesake { name, at } => warn!(
             name, %at,
             "another server has this server's name; unless this one replaces it, give each its own {}",
@@ -199,4 +201,11 @@ fn describe(configuration: &Configuration) -> String {
     let words: Vec<String> =
         members.map(|(id, member)| format!("{} {} ({id})", role(id), member.name)).collect();
     words.join(", ")
+}
+
+fn record_unfinished_upgrade(after_ms: Option<u64>) {
+    info!(
+        finish_after_s = after_ms.map(|ms| ms / 1_000),
+        "all members run this release; `mokv upgrade finish` closes the way back to the previous one"
+    );
 }

@@ -6,11 +6,14 @@
 use std::fmt::Display;
 
 use super::logging;
+use crate::types::Format;
 
 /// The exit code after a disk failure (EX_IOERR of sysexits.h).
 pub(crate) const EXIT_DISK_FAILED: i32 = 74;
 /// The exit code when the data directory is a copy (EX_CONFIG).
 pub(crate) const EXIT_DUPLICATE: i32 = 78;
+/// The exit code when the cluster needs a later release. A start on such data has the same.
+const EXIT_TOO_OLD: i32 = 1;
 
 /// Ends the process because the disk failed. Deleted files are noticed only after a while.
 pub(super) fn disk_failed(error: &dyn Display) -> ! {
@@ -39,6 +42,17 @@ pub(super) fn no_room_to_heal() -> ! {
          (`mokv status`), delete the directories damaged-* in the data directory"
     );
     logging::exit(EXIT_DISK_FAILED);
+}
+
+/// Ends the process because its cluster has a format of a later release.
+pub(super) fn unknown_format(format: Format) -> ! {
+    tracing::error!(
+        known_format = Format::LATEST.0,
+        required_format = format.0,
+        "this server is too old for its cluster; stopping. Nothing was changed. Start the members' \
+         version with the same data directory"
+    );
+    logging::exit(EXIT_TOO_OLD);
 }
 
 /// Ends the process because another one, at `at`, runs with the same identity.

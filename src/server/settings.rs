@@ -126,6 +126,9 @@ pub struct Settings {
     /// The interval at which files are verified and stores are compared, in milliseconds; 0 disables
     /// the periodic checks.
     pub corrupt_check_ms: u64,
+    /// The time for which all members must run this release before the leader closes the way back, in
+    /// milliseconds; `None` leaves that to an operator.
+    pub finish_upgrade_after_ms: Option<u64>,
     /// The resident memory at which new values are refused, in bytes; 0 means
     /// 75% of the memory that this process may have.
     pub max_memory_bytes: usize,
@@ -197,6 +200,7 @@ impl Default for Settings {
             min_voters: 3,
             heal_timeout_ms: 30_000,
             corrupt_check_ms: 10 * 60 * 1_000,
+            finish_upgrade_after_ms: Some(24 * 60 * 60 * 1_000),
             max_memory_bytes: 0,
             history_bytes: None,
             // Kubernetes expects five minutes.

@@ -220,6 +220,7 @@ fn config(
         apply_work: APPLY_WORK,
         trim_steps: TRIM_STEPS,
         latest_format: Format::LATEST,
+        finish_after_ms: settings.finish_upgrade_after_ms,
         hash_seed: random_u64(),
         publishes_changes: settings.executor_count() > 1,
         traces: false,

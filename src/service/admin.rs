@@ -1,10 +1,10 @@
-//! `mokv.v1.Admin`: the status of a member, removals, and transfers of leadership.
+//! `mokv.v1.Admin`: the status of a member, removals, transfers of leadership, and the end of an upgrade.
 
 use super::context::{Context, Halt, Handled, Next, POLL_MS, Reply, Stream};
 use super::error::Error;
 use crate::proto::mokv::v1;
 use crate::raft::TransferError;
-use crate::replica::{Event, LeaveError};
+use crate::replica::{Event, Finishing, LeaveError};
 use crate::types::NodeId;
 
 /// The interval at which the request for a removal is repeated.
@@ -38,6 +38,8 @@ pub(super) fn status(
         slow_link_ms: slow_link_ms.unwrap_or(0),
         slow_peer: slow_peer.map(|server| server.name).unwrap_or_default(),
         settle_ms: cx.replica.timing().settle_ms(),
+        store_format: cx.replica.stored_format().0.into(),
+        latest_store_format: cx.replica.latest_format().0.into(),
     }))
 }
 
@@ -81,6 +83,48 @@ pub(super) fn transfer_leadership(
         return Err(Error::NoSuchMember(request.to.clone()).into());
     }
     transfer(to, cx)
+}
+
+pub(super) fn finish_upgrade(
+    _: &v1::FinishUpgradeRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<v1::FinishUpgradeRequest, v1::FinishUpgradeResponse>> {
+    // The members and the format must be those of the cluster, also where this member is behind.
+    cx.read(false)?;
+    Ok(Reply::Stream(Box::new(Finish { was_asked: false })))
+}
+
+/// Waits until this member has applied the upgrade.
+struct Finish {
+    /// The leader may have logged it.
+    was_asked: bool,
+}
+
+impl Stream<v1::FinishUpgradeRequest, v1::FinishUpgradeResponse> for Finish {
+    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<v1::FinishUpgradeResponse>> {
+        let state = cx.replica.finish_upgrade(cx.now_ms);
+        let refusal = |ids: Vec<NodeId>, problem: &str| {
+            let members = cx.replica.servers().into_iter().filter(|it| ids.contains(&it.id));
+            let names = Vec::from_iter(members.map(|member| member.name)).join(", ");
+            Error::Refused(format!("cannot finish the upgrade: {problem}: {names}"))
+        };
+        self.was_asked |= state == Finishing::Asked;
+        let error = match state {
+            Finishing::Done => {
+                let store_format = cx.replica.store().format().0.into();
+                return Ok(Next::Last(v1::FinishUpgradeResponse { store_format }));
+            }
+            Finishing::Older(ids) if !self.was_asked => {
+                return Err(refusal(ids, "first upgrade the members of an older release").into());
+            }
+            Finishing::Silent(ids) if !self.was_asked => {
+                refusal(ids, "first start or remove the members that do not answer")
+            }
+            Finishing::Leaderless if !self.was_asked => Error::NoLeader,
+            _ => Error::OutcomeUnknown,
+        };
+        Err(cx.poll_or(error))
+    }
 }
 
 /// Returns the members with this name or id.

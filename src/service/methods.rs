@@ -273,6 +273,8 @@ methods! {
         => admin::remove, v1::RemoveRequest, v1::RemoveResponse;
     TransferLeadership: Native Admin  Root   Write Unary  "/mokv.v1.Admin/TransferLeadership" []
         => admin::transfer_leadership, v1::TransferLeadershipRequest, v1::TransferLeadershipResponse;
+    FinishUpgrade:      Native Admin  Root   Write Unary  "/mokv.v1.Admin/FinishUpgrade" []
+        => admin::finish_upgrade, v1::FinishUpgradeRequest, v1::FinishUpgradeResponse;
 
     HealthCheck:        Native Client Public Read  Unary  "/grpc.health.v1.Health/Check" []
         => health::check, HealthCheckRequest, HealthCheckResponse;

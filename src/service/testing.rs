@@ -57,6 +57,7 @@ impl Solo {
             apply_work: 1 << 10,
             trim_steps: 128,
             latest_format: Format::LATEST,
+            finish_after_ms: None,
             hash_seed: 1,
             publishes_changes: false,
             traces: false,

@@ -12,7 +12,9 @@ use super::recovery::{self, Recovered, RecoveryError};
 use super::scrub::Scrubbed;
 use super::snapshot::SnapshotWriteError;
 use super::wal::{Extent, Wal};
-use crate::types::{ClusterId, Entry, HardState, Index, LogRoom, Pledge, SnapshotMeta, StoredLog};
+use crate::types::{
+    ClusterId, Entry, Format, HardState, Index, LogRoom, Pledge, SnapshotMeta, StoredLog,
+};
 
 /// The number of snapshots kept. A transfer to a slow follower may still read the older one.
 const SNAPSHOTS_KEPT: usize = 2;
@@ -145,6 +147,13 @@ impl Storage {
     #[must_use]
     pub fn identity(&self) -> Identity {
         self.identity
+    }
+
+    /// Returns the format that a reader of the log must know, if that is above [`Format::AUTOMATIC`]. The
+    /// upgrade to it may not be committed.
+    #[must_use]
+    pub fn log_format(&self) -> Option<Format> {
+        self.wal.format()
     }
 
     /// Returns the size of the log's segments in bytes, without spares.

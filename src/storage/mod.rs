@@ -56,6 +56,6 @@ pub use scrub::Scrub;
 pub use snapshot::{
     MAX_FRAME_BYTES, SnapshotDecoder, SnapshotEncoder, SnapshotError, SnapshotPart,
     SnapshotSummary, SnapshotWriteError, VERSION as SNAPSHOT_VERSION, read_intact_parts,
-    read_parts, read_snapshot,
+    read_parts, read_snapshot, snapshot_format,
 };
 pub use wal::{Extent, SEGMENT_BYTES, SegmentId, WAL_VERSION};

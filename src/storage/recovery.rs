@@ -29,7 +29,7 @@ use super::identity::Identity;
 use super::op::{BLOCK_BYTES, Disk, DiskOp, FileName, UNREADABLE};
 use super::snapshot::{self, MAX_HEADER_BYTES, SnapshotError};
 use super::wal::{self, Extent, Replay, SegmentId};
-use crate::types::{Entry, HardState, Index, SnapshotMeta, StoredLog};
+use crate::types::{Entry, Format, HardState, Index, SnapshotMeta, StoredLog};
 
 /// The recovered state of a server. `E` has its entries, or describes them.
 #[derive(Debug)]
@@ -155,6 +155,17 @@ pub enum RecoveryError {
         /// The version.
         version: u32,
     },
+    /// The log has an upgrade to an unknown format of the store.
+    #[error(
+        "{file} has entries of store format {}, which this mokv cannot read; run the one that wrote it",
+        format.0
+    )]
+    Format {
+        /// The segment.
+        file: FileName,
+        /// The format.
+        format: Format,
+    },
     /// A snapshot is damaged.
     #[error("{file} is damaged: {source}. {ADVICE}")]
     Snapshot {
@@ -183,6 +194,7 @@ impl RecoveryError {
             | RecoveryError::Unjoined { .. } => true,
             RecoveryError::List(_)
             | RecoveryError::Foreign { .. }
+            | RecoveryError::Format { .. }
             | RecoveryError::Version { .. } => false,
         }
     }

@@ -18,19 +18,22 @@
 //!  kind 11 claims the key of a lock: the value is a `Claim`
 //!  kind 12 withdraws a claim: the value is a `Withdrawal`
 //!  kind 13 begins a forwarded batch: the value is its origin and its number, u64 each
+//!  kind 14 upgrades like kind 5, to a format above 3
 //!
 //!  If 128 is added to the kind, the id of the command's user follows the value's length, u64.
 //! ```
 //!
-//! Kinds from 3 on are logged only once all members know them.
+//! Kinds from 3 on are logged only once all members know them. An upgrade is the first command of its
+//! entry, and keeps its encoding in all later formats: a server finds there that it is too old. Release
+//! 0.3.0 would apply kind 5 with any format, but refuses an entry with kind 14 from a leader.
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
 use thiserror::Error;
 
 use super::{
-    AuthChange, Claim, Entry, EntryBuilder, EntryKind, Format, MAX_AUTH_CHANGE_BYTES, Revision,
-    UserId, Withdrawal,
+    AuthChange, Claim, Entry, EntryBuilder, EntryKind, Format, HEADER_BYTES, MAX_AUTH_CHANGE_BYTES,
+    Revision, UserId, Withdrawal,
 };
 use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
 
@@ -58,6 +61,7 @@ const AUTH: u8 = 10;
 const CLAIM: u8 = 11;
 const WITHDRAW: u8 = 12;
 const BATCH: u8 = 13;
+const FINISH: u8 = 14;
 const HAS_USER: u8 = 128;
 const COMMAND_HEADER_BYTES: usize = 7;
 
@@ -170,6 +174,9 @@ pub enum CommandError {
     /// The kind is unknown to this version.
     #[error("unknown command kind {0}")]
     Kind(u8),
+    /// A follower has sent an upgrade.
+    #[error("only the leader upgrades the format")]
+    Upgrade,
     /// The transaction does not decode.
     #[error("a transaction is malformed")]
     Txn,
@@ -272,7 +279,7 @@ impl EntryBuilder {
             }
             Command::Upgrade(to) => {
                 format = [to.0];
-                (UPGRADE, &[][..], &format[..])
+                (if *to > Format::AUTOMATIC { FINISH } else { UPGRADE }, &[][..], &format[..])
             }
             Command::Lease(command) => {
                 let (kind, numbers) = command.encoding();
@@ -363,6 +370,12 @@ pub fn are_renewals(body: &[u8]) -> bool {
     Header::all(body).all(|header| header.kind == RENEW)
 }
 
+/// Returns whether a batch has an upgrade, which only a leader may add.
+#[must_use]
+pub fn has_upgrade(body: &[u8]) -> bool {
+    Header::all(body).any(|header| matches!(header.kind, UPGRADE | FINISH))
+}
+
 /// Encodes the response to a transaction for another member.
 #[must_use]
 pub fn encode_response(response: &TxnResponse) -> Vec<u8> {
@@ -407,7 +420,7 @@ impl Header {
         let kind = first & !HAS_USER;
         let key_bytes = body.get_u16_le() as usize;
         let value_bytes = body.get_u32_le() as usize;
-        if !(SET..=BATCH).contains(&kind) {
+        if !(SET..=FINISH).contains(&kind) {
             return Err(CommandError::Kind(first));
         }
         let user = (first != kind).then(|| body.try_get_u64_le().map(UserId));
@@ -443,6 +456,17 @@ impl Entry {
         match self.kind() {
             EntryKind::Commands => Commands { rest: self.body() },
             EntryKind::Noop | EntryKind::Configuration => Commands { rest: Bytes::new() },
+        }
+    }
+
+    /// Returns the format to which the entry upgrades the store, if it does.
+    #[must_use]
+    pub fn upgrade(&self) -> Option<Format> {
+        match self.record()[HEADER_BYTES..] {
+            [UPGRADE | FINISH, 0, 0, 1, 0, 0, 0, format, ..] => {
+                (self.kind() == EntryKind::Commands).then_some(Format(format))
+            }
+            _ => None,
         }
     }
 }
@@ -495,7 +519,7 @@ impl Commands {
                 Command::Txn(Box::new(request))
             }
             COMPACT => Command::Compact(Revision(value.get_u64_le())),
-            UPGRADE => Command::Upgrade(Format(value.get_u8())),
+            UPGRADE | FINISH => Command::Upgrade(Format(value.get_u8())),
             AUTH => Command::Auth(Box::new(AuthChange::decode(&value).ok_or(CommandError::Auth)?)),
             CLAIM => Command::Claim(Message::decode(value).map_err(|_| CommandError::Claim)?),
             WITHDRAW => Command::Withdraw(Message::decode(value).map_err(|_| CommandError::Claim)?),

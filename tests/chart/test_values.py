@@ -46,6 +46,8 @@ REFUSED = [
     ({"terminationGracePeriodSeconds": 0}, "/terminationGracePeriodSeconds"),
     ({"minVoters": 0}, "/minVoters"),
     ({"deadServerTimeoutMs": -1}, "/deadServerTimeoutMs"),
+    ({"finishUpgradeAfter": 24}, "/finishUpgradeAfter"),
+    ({"finishUpgradeAfter": "soon"}, "/finishUpgradeAfter"),
     ({"preStopHook": "yes"}, "/preStopHook"),
     ({"leaveOnScaleDown": "yes"}, "/leaveOnScaleDown"),
     ({"io": "poll"}, "/io"),

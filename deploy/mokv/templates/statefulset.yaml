@@ -97,6 +97,11 @@ spec:
                 configMapKeyRef:
                   name: {{ include "mokv.fullname" . }}
                   key: bootstrap-expect
+            {{- /* Older images ignore the variable, and would refuse the flag. */}}
+            {{- if or .Values.finishUpgradeAfter (eq (toString .Values.finishUpgradeAfter) "0") }}
+            - name: MOKV_FINISH_UPGRADE_AFTER
+              value: {{ toString .Values.finishUpgradeAfter | quote }}
+            {{- end }}
             # For the preStop hook, and for `kubectl exec POD -- /mokv ...`.
             - name: MOKV_ENDPOINTS
               value: {{ include "mokv.ownEndpoint" . | quote }}

@@ -27,6 +27,15 @@ tests:
             - --log-format=text
       - notExists: {path: spec.template.spec.initContainers}
 
+  - it: sets the end of an upgrade by a variable, which older images ignore
+    template: statefulset.yaml
+    set:
+      finishUpgradeAfter: 0
+    asserts:
+      - contains:
+          path: spec.template.spec.containers[0].env
+          content: {name: MOKV_FINISH_UPGRADE_AFTER, value: "0"}
+
   - it: hands each setting to its flag
     template: statefulset.yaml
     set:

@@ -36,6 +36,8 @@ impl Ledger {
     /// Notes the effect of an op that may have reached the disk.
     pub(super) fn begun(&mut self, op: &DiskOp) {
         match op {
+            // A segment's header is no block.
+            DiskOp::WriteDurable(write) if write.offset == 0 => {}
             DiskOp::Write(write) | DiskOp::WriteDurable(write) => {
                 let FileName::Segment(segment) = write.file else { return };
                 let len_bytes: usize = write.parts.iter().map(bytes::Bytes::len).sum();
@@ -56,7 +58,7 @@ impl Ledger {
     /// Marks the block of an op as durable, if the op is a durable write.
     pub(super) fn finished(&mut self, op: &DiskOp) {
         let DiskOp::WriteDurable(write) = op else { return };
-        let FileName::Segment(segment) = write.file else { return };
+        let (FileName::Segment(segment), 1..) = (write.file, write.offset) else { return };
         let last = self.segments.get_mut(&segment).and_then(|blocks| blocks.last_mut());
         last.expect("a write was begun before it is done").durable = true;
     }

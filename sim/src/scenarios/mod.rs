@@ -8,6 +8,7 @@ mod room;
 mod service;
 mod snapshots;
 mod speeds;
+mod upgrade;
 mod work;
 
 use std::collections::BTreeSet;

@@ -31,6 +31,8 @@ pub(super) fn event_line(event: &Event) -> String {
         | Event::SlowDisk(_)
         | Event::SlowLink(_)
         | Event::TooOld { .. }
+        | Event::UnfinishedUpgrade { .. }
+        | Event::FinishingUpgrade(_)
         | Event::Namesake { .. }
         | Event::NameTaken { .. } => format!("{event:?}"),
     }
@@ -63,6 +65,9 @@ pub(super) fn message_line(message: &PeerMessage) -> String {
         | PeerMessage::AskHash(_)
         | PeerMessage::Hash(_)
         | PeerMessage::Verdict(_)
+        | PeerMessage::Poll(_)
+        | PeerMessage::PollReply(_)
+        | PeerMessage::Finish(_)
         | PeerMessage::Removed
         | PeerMessage::Expelled
         | PeerMessage::Profile(_)

@@ -91,7 +91,7 @@ impl World {
                 let from = self.hosts[host].identity.expect("a process that dials has an identity");
                 let input = Input::Replica(replica::Input::PeerLinked(
                     from,
-                    self.hosts[host].latest_format(&self.plan),
+                    self.hosts[host].latest_format,
                 ));
                 let (host, life) = (to.host, Some(to.life));
                 self.plan_event(round_trip_us, Event::Arrive { host, life, input });

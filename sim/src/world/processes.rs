@@ -47,6 +47,7 @@ impl World {
             return;
         }
         self.tally.starts += 1;
+        self.install(at);
         let result = self.hosts[at].start(&self.plan);
         if let Err(error) = result {
             return self.refuses_to_start(at, &error);
@@ -224,7 +225,7 @@ impl World {
         });
         host.hung_until_us = host.hung_until_us.min(self.now_us);
         host.stalled_until_us = host.stalled_until_us.min(self.now_us);
-        if host.server().is_some_and(Server::is_stopping) {
+        if host.server().is_some_and(Server::is_stopping) || self.has_previous_release(at) {
             self.kill(at);
         }
         if self.hosts[at].is_down() {

@@ -84,6 +84,9 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
          healing off";
     "corrupt-check-time" => server.corrupt_check_ms: TIME_WITH_UNIT,
         "Verify the files and compare the members' hashes at this interval; 0 is never";
+    "finish-upgrade-after" => server.finish_upgrade_after_ms: TIME_OR_NEVER,
+        "Close the way back to the previous release once all members have run this one for so long; 0 is \
+         at once, and never leaves it to `mokv upgrade finish`";
     "max-memory-bytes" => server.max_memory_bytes: SIZE,
         "Refuse new values once the process needs this much memory, such as 2Gi; 0 is \
          75% of the memory of the container or the machine";
@@ -191,6 +194,15 @@ const TIME_WITH_UNIT: Kind<u64> = Kind {
         Ok(1..) => Err(format!("{text:?} has no unit; write {text}s or {text}m")),
         _ => values::milliseconds(text),
     })
+};
+const TIME_OR_NEVER: Kind<Option<u64>> = Kind {
+    value_name: "TIME",
+    shape: Shape::One,
+    parse: |text| {
+        let time = || (TIME_WITH_UNIT.parse)(text).map_err(|problem| problem + ", or never");
+        (!text.eq_ignore_ascii_case("never")).then(time).transpose()
+    },
+    show: |ms| ms.as_ref().map_or("never".to_owned(), MILLISECONDS.show),
 };
 /// etcd has the same upper limit.
 const RAFT_TIME: Kind<u64> = Kind {

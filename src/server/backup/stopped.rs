@@ -170,6 +170,10 @@ impl State {
     }
 
     fn apply(&mut self, entry: &Entry) -> Result<(), ServeError> {
+        if let Some(Format(format)) = entry.upgrade().filter(|format| *format > Format::LATEST) {
+            let advice = "which this mokv cannot read; run the one that wrote it";
+            return Err(format!("the log has entries of store format {format}, {advice}").into());
+        }
         if entry.index() > self.meta.index.next() {
             // The lost entries may have had the upgrade that later commands need.
             self.store.replay(Command::Upgrade(Format::VERSIONED));

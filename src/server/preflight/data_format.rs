@@ -50,10 +50,10 @@ fn describe(dir: &Path) -> Result<Check, RecoveryError> {
     if let Some(meta) = found.snapshot {
         read_snapshot(&disk, FileName::Snapshot(meta.index), drop)?;
     }
-    if found.report.wal_version < WAL_VERSION {
+    if found.report.wal_version == 1 {
         return Ok(Check::warn(
             NAME,
-            format!("{versions}; intact, and continued in WAL version {WAL_VERSION} at the start"),
+            format!("{versions}; intact, and continued in WAL version 2 at the start"),
             "copy the directory first if you may go back to the release that wrote it",
         ));
     }

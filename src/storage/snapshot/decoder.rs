@@ -151,6 +151,13 @@ pub(in crate::storage) fn version_of(front: &[u8]) -> Option<u32> {
     frames.next_frame().ok()??.payload.try_get_u32_le().ok()
 }
 
+/// Returns the store's format in the snapshot that begins with `front`, unless its header is damaged or cut.
+#[must_use]
+pub fn snapshot_format(front: &[u8]) -> Option<Format> {
+    let format = version_of(front)?.checked_sub(FIRST_VERSION)?;
+    Some(Format(format.try_into().unwrap_or(u8::MAX)))
+}
+
 /// Reads the header at the start of a snapshot file.
 pub(in crate::storage) fn read_header(
     front: &[u8],

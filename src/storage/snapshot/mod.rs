@@ -37,6 +37,7 @@
 //!
 //! The version is one more than the [`Format`](crate::types::Format) of the store. Version 2 has no
 //! leases and no users. Version 3 has no claims, no roster in its configuration, and no value above 1.5 MiB.
+//! Version 5 has the layout of version 4.
 //!
 //! `number` counts the frames from 0. `crc32` covers a frame from byte 4 to its payload's end and
 //! begins with the checksum of the frame before (the first one with 0). So each checksum covers all
@@ -53,6 +54,7 @@ use thiserror::Error;
 
 pub use self::decoder::{
     SnapshotDecoder, SnapshotPart, SnapshotSummary, read_intact_parts, read_parts, read_snapshot,
+    snapshot_format,
 };
 pub(super) use self::decoder::{read_header, version_of};
 pub use self::encoder::SnapshotEncoder;

@@ -10,6 +10,7 @@ mod model;
 mod salvage_tests;
 mod scripts;
 mod server;
+mod upgrade_tests;
 
 use bytes::Bytes;
 

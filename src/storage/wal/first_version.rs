@@ -149,7 +149,7 @@ mod tests {
             disk.lose_power(&mut Prng::new(seed));
             let again = read(&disk).expect("the log is sound");
             assert_eq!(entries(&disk, &again), [&before[..], &next].concat());
-            assert_eq!(again.version, segment::VERSION);
+            assert_eq!(again.version, segment::PACKED_VERSION);
         }
     }
 

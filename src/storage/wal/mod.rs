@@ -43,6 +43,9 @@
 //! after it. All older segments are retired once that block is durable, not before. Otherwise a
 //! crash could leave the end of the old log without its beginning.
 //!
+//! **Upgrade.** Before the first entry that finishes an upgrade, the header of the last segment is
+//! written again with version 3, so that earlier releases refuse the log. It lies in one sector.
+//!
 //! [`mod@replay`] describes recovery, [`scrub`] the removal of damaged segments, and [`first_version`] the logs of the first release.
 
 mod block;
@@ -59,9 +62,9 @@ use bytes::Bytes;
 
 use self::block::{ALIGN_BYTES, MAX_BLOCK_BYTES, Place};
 use self::extent::Extents;
-use self::segment::SegmentHeader;
+use self::segment::{PACKED_VERSION, SegmentHeader, VERSION_FORMAT};
 use super::op::{BLOCK_BYTES, BlockWrite, DiskOp, FileName};
-use crate::types::{Entry, Index, LOG_HEADER_BYTES, LogRoom, MAX_ENTRY_BYTES, NodeId};
+use crate::types::{Entry, Format, Index, LOG_HEADER_BYTES, LogRoom, MAX_ENTRY_BYTES, NodeId};
 
 pub use self::extent::Extent;
 pub(super) use self::replay::{Replay, replay};
@@ -87,6 +90,8 @@ const _: () = assert!(block::HEADER_BYTES + ALIGN_BYTES <= LOG_HEADER_BYTES);
 #[derive(Debug)]
 pub(super) struct Wal {
     node: NodeId,
+    /// The header of the last segment. New segments get its version, or [`PACKED_VERSION`].
+    header: SegmentHeader,
     /// The length of new segments.
     segment_bytes: u64,
     /// Oldest first, with consecutive ids; never empty. Blocks are appended to the last one.
@@ -135,8 +140,16 @@ impl Wal {
     /// Creates an empty log. `ops` creates its first segment.
     pub(super) fn create(node: NodeId, segment_bytes: u64, ops: &mut Vec<DiskOp>) -> Wal {
         check_segment_bytes(segment_bytes);
+        let (version, id) = (PACKED_VERSION, SegmentId(1));
         let mut wal = Wal {
             node,
+            header: SegmentHeader {
+                version,
+                node,
+                id,
+                file_bytes: segment_bytes,
+                first_sequence: 1,
+            },
             segment_bytes,
             segments: VecDeque::new(),
             tail_bytes: 0,
@@ -147,7 +160,7 @@ impl Wal {
             spares: Spares::new(1),
             damaged: None,
         };
-        wal.add_segment(SegmentId(1), ops);
+        wal.add_segment(id, ops);
         wal
     }
 
@@ -166,9 +179,21 @@ impl Wal {
         self.segments.len()
     }
 
+    /// Returns the format that a reader must know, if the log has ever had an upgrade beyond
+    /// [`Format::AUTOMATIC`].
+    pub(super) fn format(&self) -> Option<Format> {
+        (self.header.version == WAL_VERSION).then_some(VERSION_FORMAT)
+    }
+
     /// Appends consecutive entries. They replace all existing entries from their first index on.
     pub(super) fn append(&mut self, entries: &[Entry], ops: &mut Vec<DiskOp>) {
         self.check_append(entries);
+        if self.format().is_none() && entries.iter().any(|it| it.upgrade() >= Some(VERSION_FORMAT))
+        {
+            self.header.version = WAL_VERSION;
+            let file = FileName::Segment(self.header.id);
+            ops.push(DiskOp::WriteDurable(BlockWrite::new(file, 0, vec![self.header.encode()])));
+        }
         let mut rest = entries;
         while !rest.is_empty() {
             let fitting = block::fitting(rest, self.room_bytes());
@@ -180,7 +205,7 @@ impl Wal {
             let (place, first, last) = (self.place(), now[0].index(), now[fitting - 1].index());
             self.write_block(first, block::encode_entries(place, self.next_sequence, now), ops);
             let block =
-                Extent { place, version: WAL_VERSION, end_bytes: self.tail_bytes, first, last };
+                Extent { place, version: PACKED_VERSION, end_bytes: self.tail_bytes, first, last };
             self.extents.push(block, self.segment_bytes);
             self.last = last;
             rest = later;
@@ -357,9 +382,9 @@ impl Wal {
         });
         let (from, to) = (FileName::Spare(spare), FileName::Segment(id));
         let first_sequence = self.next_sequence;
-        let header =
-            SegmentHeader { version: WAL_VERSION, node: self.node, id, file_bytes, first_sequence };
-        ops.push(DiskOp::Write(BlockWrite::new(from, 0, vec![header.encode()])));
+        let version = self.header.version.max(PACKED_VERSION);
+        self.header = SegmentHeader { version, node: self.node, id, file_bytes, first_sequence };
+        ops.push(DiskOp::Write(BlockWrite::new(from, 0, vec![self.header.encode()])));
         ops.push(DiskOp::Sync { file: from });
         ops.push(DiskOp::Rename { from, to });
         ops.push(DiskOp::SyncDir);

@@ -41,12 +41,12 @@ use bytes::Bytes;
 use super::block::{ALIGN_BYTES, BlockHeader, Content, Place};
 use super::segment::{HeaderError, SegmentHeader};
 use super::{
-    Extent, Extents, MAX_SEGMENT_BYTES, Segment, SegmentId, Spares, WAL_VERSION, Wal,
-    check_segment_bytes, first_version,
+    Extent, Extents, MAX_SEGMENT_BYTES, Segment, SegmentId, Spares, Wal, check_segment_bytes,
+    first_version,
 };
 use crate::storage::op::{BLOCK_BYTES, Disk, DiskOp, FileName};
 use crate::storage::recovery::{Damage, RecoveryError};
-use crate::types::{Index, NodeId, StoredLog};
+use crate::types::{Entry, Format, Index, NodeId, StoredLog};
 
 /// The log that was read.
 pub(in crate::storage) struct Replay {
@@ -96,6 +96,7 @@ pub(in crate::storage) fn replay(
     let last = reader.last();
     let mut wal = Wal {
         node,
+        header: image.header,
         segment_bytes,
         segments: reader.segments.into(),
         tail_bytes: reader.position,
@@ -108,7 +109,7 @@ pub(in crate::storage) fn replay(
         damaged: None,
     };
     let version = image.header.version;
-    if version != WAL_VERSION {
+    if version == first_version::VERSION {
         wal.add_segment(active.next(), &mut repairs);
     }
     let Reader { base, entries, torn, .. } = reader;
@@ -326,6 +327,12 @@ impl Reader {
             match self.judge(image, block, content.is_some(), ends_before) {
                 Verdict::Replay => {
                     let (block, content) = block.zip(content).expect("only sound blocks replay");
+                    if let Content::Entries(entries) = &content
+                        && let Some(format) = entries.iter().filter_map(Entry::upgrade).max()
+                        && format > Format::LATEST
+                    {
+                        return Err(RecoveryError::Format { file, format });
+                    }
                     self.replay(image, block, content).map_err(|damage| corrupt(offset, damage))?;
                 }
                 Verdict::End => return Ok(()),
@@ -398,6 +405,7 @@ impl Reader {
 
 #[cfg(test)]
 mod tests {
+    use super::super::PACKED_VERSION;
     use super::super::block::{HEADER_BYTES, encode_restart};
     use super::*;
 
@@ -439,7 +447,7 @@ mod tests {
     /// Reads a segment of two blocks, of which the second has this sequence number.
     fn second_block_is(sequence: u64) -> Result<Reader, RecoveryError> {
         let header = SegmentHeader {
-            version: WAL_VERSION,
+            version: PACKED_VERSION,
             node: NodeId(1),
             id: SegmentId(1),
             file_bytes: 4 * BLOCK_BYTES as u64,

@@ -6,7 +6,7 @@
 use super::block::Content;
 use super::replay::Image;
 use super::segment::SegmentHeader;
-use super::{MAX_SEGMENT_BYTES, WAL_VERSION, first_version};
+use super::{MAX_SEGMENT_BYTES, PACKED_VERSION, first_version};
 use crate::storage::op::{BLOCK_BYTES, Disk, FileName};
 use crate::storage::salvage::read_or_zeros;
 use crate::types::{Entry, Index, NodeId};
@@ -24,7 +24,7 @@ pub(in crate::storage) fn intact_runs(
         let FileName::Segment(id) = *file else { continue };
         let bytes = read_or_zeros(disk, *file, 0, MAX_SEGMENT_BYTES as usize);
         // The header may be damaged. A block is sound in only one version.
-        for version in first_version::VERSION..=WAL_VERSION {
+        for version in first_version::VERSION..=PACKED_VERSION {
             let file_bytes = bytes.len() as u64;
             let header = SegmentHeader { version, node, id, file_bytes, first_sequence: 0 };
             scan(&Image { header, bytes: bytes.clone() }, &mut runs, &mut last_sequence);

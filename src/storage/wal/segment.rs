@@ -17,15 +17,20 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::first_version;
-use crate::types::NodeId;
+use crate::types::{Format, NodeId};
 
 /// The id of a segment. Ids are consecutive and never reused, but files are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SegmentId(pub u64);
 
 const MAGIC: u32 = 0x6773_6b6d; // "mksg"
-/// The version of new segments. All earlier ones are read.
-pub const VERSION: u32 = 2;
+/// The version of new segments, until the log has an upgrade beyond [`Format::AUTOMATIC`].
+pub(super) const PACKED_VERSION: u32 = 2;
+/// The version from then on. It has the same layout, but keeps out the releases that would replay any
+/// upgrade.
+pub const VERSION: u32 = 3;
+/// The format of the store that introduced that version.
+pub(super) const VERSION_FORMAT: Format = Format(4);
 const HEADER_BYTES: usize = 48;
 
 /// The header of a segment.

@@ -23,7 +23,7 @@ use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
 
-use super::{FIRST, FIRST_IMPORT, client_of, fixtures, locks, members, releases, run};
+use super::{FIRST, FIRST_IMPORT, PREVIOUS, client_of, fixtures, locks, members, releases, run};
 use crate::binary::mokv;
 use crate::cluster::{Cluster, STOP_LIMIT};
 use crate::{auth, import, poll};
@@ -35,7 +35,7 @@ const EXPECTED: &str = "expected.json";
 
 /// Everything that a client can read.
 #[derive(Default, Deserialize, Serialize)]
-struct Contents {
+pub(super) struct Contents {
     /// The revision of the last write.
     revision: u64,
     /// The answer to `api.KV/List`.
@@ -139,7 +139,8 @@ fn doctor_reports_the_format_of_released_data() {
             FIRST => (1, 1),
             "4694981" => (2, 2),
             "576a86a" => (2, 3),
-            _ => (2, 4),
+            PREVIOUS => (2, 4),
+            _ => (3, 5),
         };
         let (cluster, _) = unpack(&release, "snapshot");
         let report = run(Command::new(mokv())
@@ -233,7 +234,7 @@ async fn compare(cluster: &Cluster, expected: &Contents) {
 }
 
 /// Returns a stopped cluster of one member with the files of an archive.
-fn unpack(release: &str, name: &str) -> (Cluster, Contents) {
+pub(super) fn unpack(release: &str, name: &str) -> (Cluster, Contents) {
     println!("{name} of {release}");
     let mut cluster = Cluster::empty();
     cluster.add_node();

@@ -4,6 +4,7 @@
 //! makes these files once; they never change afterwards.
 
 pub(crate) mod data;
+mod finishing;
 mod interfaces;
 mod locks;
 mod members;
@@ -24,6 +25,9 @@ const FIRST: &str = "45b0ea4";
 
 /// The release whose import could write a delete and a put of one key, and then lost that key.
 const FIRST_IMPORT: &str = "576a86a";
+
+/// The release to which an upgrade can be undone.
+const PREVIOUS: &str = "b2ae629";
 
 /// The fixtures of formats that no release has yet. They have data, but no interfaces.
 const UNRELEASED: &str = "unreleased";
@@ -50,7 +54,7 @@ fn the_version_has_the_commit_and_the_formats_on_request() {
     let long = run(Command::new(mokv()).args(["version", "--verbose"]));
     let rest = long.strip_prefix(&format!("{short}commit: ")).and_then(|it| it.split_once('\n'));
     let (commit, formats) = rest.expect("the second line has the commit");
-    assert!(formats.starts_with("WAL formats: 1 to 2\nsnapshot formats: 1 to "), "{long}");
+    assert!(formats.starts_with("WAL formats: 1 to 3\nsnapshot formats: 1 to "), "{long}");
     let head = Command::new("git").args(["rev-parse", "HEAD"]).output();
     if root().join(".git").exists() && head.is_ok_and(|head| head.status.success()) {
         assert_eq!(run(Command::new("git").args(["cat-file", "-t", commit])), "commit\n");

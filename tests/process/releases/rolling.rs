@@ -1,6 +1,8 @@
 //! Upgrades running clusters of a release under load. `make upgrade` runs these tests for each
 //! release, with its executable in `RELEASED_BINARY`.
 
+mod way_back;
+
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::env;
@@ -12,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mokv::proto::etcdserverpb::AuthUserAddRequest;
 use mokv::service::Method;
-use mokv::storage::{SnapshotDecoder, SnapshotPart};
+use mokv::storage::snapshot_format;
 use mokv::types::Format;
 use mokv_client::etcdserverpb::WatchCreateRequest;
 use mokv_client::{Client, Credentials, Error, KeepAlive, prefix_end};
@@ -121,33 +123,50 @@ async fn leases_locks_and_users_outlast_an_upgrade() {
         return println!("this release has no leases, locks or users");
     }
     for signal in [Signal::TERM, Signal::KILL] {
-        let mut cluster = Cluster::empty();
-        (cluster.binary, cluster.settings) = (released(), "bcrypt-cost: 4\n".into());
-        let mut cluster = cluster.grow(3).await;
-        let load = Load::start(&cluster).await;
-        let ledger = Arc::new(Mutex::new(Ledger::default()));
-        let writers = [0, 1, 2].map(|number| {
-            let client = as_user(&client_of(&cluster, number), "alice");
-            Writers::start(&ledger, &client, &format!("app/at-{number}"), WRITERS)
-        });
-        let on_member = async |at| tokio::join!(load.wait_for_held(at), load.take_turns(at));
-        let upgrade = upgrade_under(&load, &mut cluster, signal, &writers[0]);
-        tokio::join!(upgrade, on_member(0), on_member(1), on_member(2));
-        for writers in writers {
-            writers.stop().await;
-        }
-        for (number, addr) in load.addrs.iter().enumerate() {
-            auth::login(addr, &format!("user-{number}")).await;
-        }
-        let revisions = load.finish().await;
-        ledger.lock().expect("no writer panics").other_revisions = revisions;
+        let steps = async |load: &_, cluster: &mut _, writers: &_| {
+            upgrade(load, cluster, signal, writers).await
+        };
+        let (mut cluster, ledger) = under_load(steps).await;
+        way_back::go_back_through_etcd_format(&mut cluster).await;
         verify(&ledger, &cluster).await;
     }
 }
 
-/// Upgrades each member, restarts one in the new format, and then ends the load.
-async fn upgrade_under(load: &Load, cluster: &mut Cluster, signal: Signal, writers: &Writers) {
-    load.check().await;
+/// Runs `steps` on a cluster of the release, with writers, leases, locks and users. They must add a user
+/// for each member. Checks that nothing is lost, and turns access control off.
+async fn under_load(
+    steps: impl AsyncFnOnce(&Load, &mut Cluster, &Writers),
+) -> (Cluster, Arc<Mutex<Ledger>>) {
+    let mut cluster = Cluster::empty();
+    (cluster.binary, cluster.settings) = (released(), "bcrypt-cost: 4\n".into());
+    let mut cluster = cluster.grow(3).await;
+    let load = Load::start(&cluster).await;
+    let ledger = Arc::new(Mutex::new(Ledger::default()));
+    let writers = [0, 1, 2].map(|number| {
+        let client = as_user(&client_of(&cluster, number), "alice");
+        Writers::start(&ledger, &client, &format!("app/at-{number}"), WRITERS)
+    });
+    let on_member = async |at| tokio::join!(load.wait_for_held(at), load.take_turns(at));
+    let steps = async {
+        load.check().await;
+        steps(&load, &mut cluster, &writers[0]).await;
+        load.end().await;
+    };
+    tokio::join!(steps, on_member(0), on_member(1), on_member(2));
+    for writers in writers {
+        writers.stop().await;
+    }
+    for (number, addr) in load.addrs.iter().enumerate() {
+        auth::login(addr, &format!("user-{number}")).await;
+    }
+    let revisions = load.finish().await;
+    ledger.lock().expect("no writer panics").other_revisions = revisions;
+    verify(&ledger, &cluster).await;
+    (cluster, ledger)
+}
+
+/// Upgrades each member, finishes the upgrade, and restarts a member in the new format.
+async fn upgrade(load: &Load, cluster: &mut Cluster, signal: Signal, writers: &Writers) {
     while cluster.nodes.iter().any(|node| count_snapshots(&node.data_dir) == 0) {
         fill_log(&load.root, true).await;
     }
@@ -159,25 +178,18 @@ async fn upgrade_under(load: &Load, cluster: &mut Cluster, signal: Signal, write
         restart(cluster, number, signal, &load.root, writers).await;
         load.check().await;
     }
-    poll::until("the store has the latest format", READY_LIMIT, async || {
-        let format = store_format(&load.root).await;
-        ensure(format == Format::LATEST, format)
-    })
-    .await;
+    let reach = async |expected: Format| {
+        poll::until(&format!("the store has {expected:?}"), READY_LIMIT, async || {
+            let format = store_format(&load.root).await;
+            ensure(format == expected, format)
+        })
+        .await;
+    };
+    reach(Format::AUTOMATIC).await;
+    load.root.finish_upgrade().await.expect("all members answer");
+    reach(Format::LATEST).await;
     println!("the store went from {released:?} to {:?}", Format::LATEST);
     restart(cluster, 0, signal, &load.root, writers).await;
-    poll::until("a lease without renewals expires", SHORT_TTL + READY_LIMIT, async || {
-        let found = load.alice.get(format!("{LEASED}expiring")).await;
-        ensure(found == Err(Error::NotFound), found)
-    })
-    .await;
-    load.check().await;
-    let left_s = load.alice.time_to_live(load.idle, false).await.expect("it has time left").ttl;
-    assert!(left_s.cast_unsigned() <= (LONG_TTL - SHORT_TTL).as_secs(), "its time began again");
-    // The holder's key is of the earlier format. A retry finds it.
-    let key = load.acquire(0, HELD, load.renewed[HOLDER].lease().id).await;
-    load.is_ending.set(true);
-    locks::unlock(&load.addrs[0], &load.token, key).await;
 }
 
 /// Restarts a member with the cluster's executable, and lets it and the next member lead.
@@ -309,6 +321,22 @@ impl Load {
         }
     }
 
+    /// Checks that the leases have aged, and lets the clients of the locks end.
+    async fn end(&self) {
+        poll::until("a lease without renewals expires", SHORT_TTL + READY_LIMIT, async || {
+            let found = self.alice.get(format!("{LEASED}expiring")).await;
+            ensure(found == Err(Error::NotFound), found)
+        })
+        .await;
+        self.check().await;
+        let left_s = self.alice.time_to_live(self.idle, false).await.expect("it has time left").ttl;
+        assert!(left_s.cast_unsigned() <= (LONG_TTL - SHORT_TTL).as_secs(), "its time began again");
+        // The holder's key may be of an earlier format. A retry finds it.
+        let key = self.acquire(0, HELD, self.renewed[HOLDER].lease().id).await;
+        self.is_ending.set(true);
+        locks::unlock(&self.addrs[0], &self.token, key).await;
+    }
+
     /// Ends all leases and access control. Returns the number of revisions that the load has made.
     async fn finish(self) -> u64 {
         for lease in self.root.leases().await.expect("the cluster serves") {
@@ -339,17 +367,16 @@ fn as_user(client: &Client, name: &str) -> Client {
 async fn store_format(root: &Client) -> Format {
     let mut backup =
         poll::until("a backup begins", READY_LIMIT, async || root.backup().await).await;
-    let mut decoder = SnapshotDecoder::new();
-    loop {
-        if let Some(SnapshotPart::Header { compacted, .. }) = decoder.next_part().expect("intact") {
-            return compacted.map_or(Format::FIRST, |start| start.format);
-        }
-        decoder.feed(&backup.next().await.expect("the member serves").expect("it has a header").0);
-    }
+    let (header, _) = backup.next().await.expect("the member serves").expect("it has a header");
+    snapshot_format(&header).expect("it is intact")
 }
 
 fn has_leases_and_users() -> bool {
     run(Command::new(released()).arg("--version")) != "mokv 0.1.0\n"
+}
+
+fn is_previous_release() -> bool {
+    run(Command::new(released()).arg("--version")) == "mokv 0.3.0\n"
 }
 
 fn released() -> OsString {

@@ -1,0 +1,38 @@
+//! Checks that an upgrade stays open until it is finished, and that a healthy cluster finishes it.
+
+use crate::violation::{Property, Violation};
+use crate::world::{Rollout, World};
+use mokv::types::Format;
+
+/// The limit for the finish, in µs.
+const FINISH_US: u64 = 30_000_000;
+/// The interval at which the request is repeated, in µs.
+const REPEAT_US: u64 = 50_000;
+
+/// Checks each disk, and ends the starts of the previous release.
+pub(super) fn end_rollout(world: &mut World) {
+    if world.plan.can_go_back() {
+        (0..world.hosts.len()).for_each(|at| _ = world.may_go_back(at));
+    }
+    world.rollout = Rollout::Over;
+}
+
+/// Asks any member to finish the upgrade, and waits until all have the latest format.
+pub(super) fn is_finished(world: &mut World) -> Result<(), Violation> {
+    if !world.plan.can_go_back() {
+        return Ok(());
+    }
+    let members = Vec::from_iter((0..world.hosts.len()).filter(|at| !world.hosts[*at].is_retired));
+    let asked = members[world.prng.below(members.len() as u64) as usize];
+    let end_us = world.deadline_us(FINISH_US);
+    while world.now_us < end_us {
+        let mut servers = members.iter().filter_map(|at| world.hosts[*at].server());
+        if servers.all(|server| server.service.replica().store().format() == Format::LATEST) {
+            return Ok(());
+        }
+        world.finish_upgrade(asked);
+        world.run_for(REPEAT_US)?;
+    }
+    let detail = "a healed cluster does not finish its upgrade".to_owned();
+    Err(Violation { property: Property::Liveness, detail })
+}

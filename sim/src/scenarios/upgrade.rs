@@ -1,0 +1,133 @@
+//! Scenarios with an upgrade from the previous release: the way back, and its end.
+
+use super::cluster::Cluster;
+use crate::plan::{Fault, Founding};
+use mokv::replica::Finishing;
+use mokv::types::Format;
+
+const OLD: Format = Format::AUTOMATIC;
+const NEW: Format = Format::LATEST;
+/// The time after which the leader finishes the upgrade, where it does.
+const DAY_MS: u64 = 200_000;
+
+#[test]
+fn members_go_back_and_old_servers_join_until_the_upgrade_is_finished() {
+    let mut cluster = upgraded(None);
+    cluster.run_for(DAY_MS);
+    let added = cluster.add();
+    install(&mut cluster, added, OLD);
+    cluster.run_until("the old server votes", |cluster| cluster.voters().contains(&added));
+    let (follower, old) = (cluster.followers()[0], vec![cluster.id(added)]);
+    assert_eq!(ask(&mut cluster, follower), Finishing::Older(old));
+    assert!((0..4).all(|at| cluster.replica(at).stored_format() == OLD));
+    install(&mut cluster, added, NEW);
+    let follower = cluster.followers()[0];
+    finish(&mut cluster, follower);
+    assert!((0..4).all(|at| !cluster.world.may_go_back(at)));
+}
+
+#[test]
+fn a_member_that_was_new_and_is_silent_keeps_the_way_back_open() {
+    let mut cluster = upgraded(Some(DAY_MS));
+    let (leader, silent) = (cluster.leader(), cluster.followers()[0]);
+    cluster.run_for(DAY_MS - 10_000);
+    cluster.stop(silent);
+    cluster.run_for(20_000);
+    assert_eq!(ask(&mut cluster, leader), Finishing::Silent(vec![cluster.id(silent)]));
+    install(&mut cluster, silent, OLD);
+    cluster.write(silent, 0);
+    assert!((0..3).all(|at| cluster.replica(at).stored_format() == OLD));
+}
+
+#[test]
+fn the_day_begins_anew_with_a_leader_a_rollback_and_a_long_silence() {
+    let interruptions: [fn(&mut Cluster, usize); 3] = [
+        |cluster, at| {
+            let (leader, to) = (cluster.leader(), Some(cluster.id(at)));
+            cluster.tell(leader, |it, now_ms| it.request_transfer(to, now_ms)).expect("it leads");
+            cluster.run_until("it leads", |cluster| cluster.world.leader() == Some(at));
+        },
+        |cluster, at| [OLD, NEW].into_iter().for_each(|format| install(cluster, at, format)),
+        |cluster, at| {
+            cluster.stop(at);
+            cluster.run_for(DAY_MS / 3);
+            cluster.start(at);
+        },
+    ];
+    for interrupt in interruptions {
+        let mut cluster = upgraded(Some(DAY_MS));
+        cluster.run_for(DAY_MS / 2);
+        let follower = cluster.followers()[0];
+        interrupt(&mut cluster, follower);
+        cluster.run_for(DAY_MS - 10_000);
+        assert!((0..3).all(|at| cluster.replica(at).stored_format() == OLD));
+        cluster.run_until("the upgrade is finished", is_finished);
+    }
+}
+
+#[test]
+fn a_member_that_goes_back_after_its_reply_stops_before_it_stores_the_new_format() {
+    for needs_snapshot in [false, true] {
+        let mut cluster = upgraded(None);
+        let (leader, late) = (cluster.leader(), cluster.followers()[0]);
+        ask(&mut cluster, leader);
+        cluster.run_for(100);
+        cluster.stop(late);
+        finish_without_waiting(&mut cluster, leader);
+        let last = cluster.replica(leader).status().last_index;
+        while needs_snapshot && cluster.replica(leader).storage().find_entries(last).is_some() {
+            cluster.write(leader, 0);
+        }
+        cluster.world.hosts[late].pinned_format = Some(OLD);
+        cluster.start(late);
+        cluster.run_until("it stops", |cluster| !cluster.runs(late));
+        assert!(cluster.world.may_go_back(late));
+        install(&mut cluster, late, NEW);
+        cluster.run_until("it has caught up", is_finished);
+    }
+}
+
+/// Returns three members that the previous release has founded, and that all run the new one.
+fn upgraded(finish_after_ms: Option<u64>) -> Cluster {
+    let mut cluster = Cluster::planned(3, |plan| {
+        (plan.faults, plan.founding) = ([Fault::Upgrade].into(), Founding::Together);
+        (plan.old_format, plan.finish_after_ms, plan.dead_after_ms) = (OLD, finish_after_ms, 0);
+        (plan.snapshot_log_bytes, plan.retained_log_bytes) = (8 << 10, 0);
+        plan.segment_bytes = 32 << 10;
+    })
+    .settle();
+    (0..3).for_each(|at| install(&mut cluster, at, NEW));
+    cluster.run_for(3_000);
+    cluster
+}
+
+/// Restarts a server with the release of a format.
+fn install(cluster: &mut Cluster, at: usize, format: Format) {
+    cluster.world.hosts[at].pinned_format = Some(format);
+    cluster.restart(at);
+    cluster.run_until("it serves", |cluster| cluster.replica(at).is_serving());
+}
+
+/// Asks a server once to finish the upgrade.
+fn ask(cluster: &mut Cluster, at: usize) -> Finishing {
+    cluster.world.rollout = crate::world::Rollout::MayFinish;
+    cluster.tell(at, |replica, now_ms| replica.finish_upgrade(now_ms))
+}
+
+/// Repeats the request until the server has the latest format.
+fn finish_without_waiting(cluster: &mut Cluster, at: usize) {
+    let is_done = |_| {
+        cluster.run_for(20);
+        ask(cluster, at) == Finishing::Done
+    };
+    assert!((0..500).any(is_done), "the upgrade is not finished");
+}
+
+fn finish(cluster: &mut Cluster, at: usize) {
+    finish_without_waiting(cluster, at);
+    cluster.run_until("all have the latest format", is_finished);
+}
+
+fn is_finished(cluster: &Cluster) -> bool {
+    (0..cluster.world.hosts.len()).all(|at| cluster.replica(at).store().format() == NEW)
+}

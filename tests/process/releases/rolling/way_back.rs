@@ -1,0 +1,148 @@
+//! Undoes an upgrade from the previous release under load, and then finishes it.
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::fs;
+use std::path::PathBuf;
+
+use mokv::storage::FileName;
+use mokv::types::Format;
+use rustix::process::Signal;
+use tokio::process::Command;
+
+use super::{Load, is_previous_release, released, restart, store_format, under_load};
+use crate::auth::PASSWORD;
+use crate::binary::mokv;
+use crate::cli::{self, Ran};
+use crate::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
+use crate::healing::flip;
+use crate::poll::{self, ensure};
+use crate::releases::data::fill_log;
+use crate::releases::finishing::wait_for_way_back;
+use crate::workload::{Writers, verify};
+
+#[tokio::test]
+#[ignore = "needs a released executable; run `make upgrade`"]
+async fn an_upgrade_is_undone_and_then_finished() {
+    if !is_previous_release() {
+        return println!("there is no way back to this release");
+    }
+    for signal in [Signal::TERM, Signal::KILL] {
+        let (mut cluster, ledger) = under_load(async |load, cluster, writers| {
+            undo(load, cluster, signal, writers).await;
+            finish(load, cluster, signal, writers).await;
+        })
+        .await;
+        run(&released(), &cluster, "snapshot save last.mokv").await.ok();
+        restore_in_release(&mut cluster, "last.mokv").await;
+        verify(&ledger, &cluster).await;
+    }
+}
+
+/// Takes the data of an upgraded cluster back to the release, in the format of etcd.
+pub(super) async fn go_back_through_etcd_format(cluster: &mut Cluster) {
+    run(&mokv(), cluster, "snapshot save last.mokv").await.ok();
+    run(&mokv(), cluster, "snapshot convert last.mokv last.db").await.ok();
+    restore_in_release(cluster, "last.db").await;
+}
+
+/// Replaces the cluster by one of the release, with the data of a backup.
+async fn restore_in_release(cluster: &mut Cluster, file: &str) {
+    cluster.kill_all();
+    cluster.nodes.iter().for_each(|it| fs::remove_dir_all(&it.data_dir).expect("it exists"));
+    run(&released(), cluster, &format!("snapshot restore {file} --config-file=node-0.yaml"))
+        .await
+        .ok();
+    cluster.binary = released();
+    (0..3).for_each(|number| cluster.start_node(number));
+    cluster.wait_until_ready().await;
+}
+
+/// Upgrades all members, has them write snapshots, heals one, and goes back.
+async fn undo(load: &Load, cluster: &mut Cluster, signal: Signal, writers: &Writers) {
+    install(&mokv(), load, cluster, signal, writers).await;
+    wait_for_way_back(cluster, true).await;
+    let before = [0, 1, 2].map(|at| newest_snapshot(cluster, at));
+    while (0..3).any(|at| newest_snapshot(cluster, at) == before[at]) {
+        fill_log(&load.root, true).await;
+    }
+    let damaged_id = cluster.status(1).await.expect("it runs").node_id;
+    cluster.kill(1);
+    flip(&newest_snapshot(cluster, 1).expect("it has written one"), 0);
+    cluster.start_node(1);
+    poll::until("the member votes under a new id", 2 * READY_LIMIT, async || {
+        let status = cluster.status(1).await.map_err(|error| error.to_string())?;
+        ensure(status.node_id != damaged_id && status.role == "follower", format!("{status:?}"))
+    })
+    .await;
+    cluster.wait_for_voters(&[0, 1, 2]).await;
+    wait_for_way_back(cluster, true).await;
+    for number in 0..3 {
+        load.add_user(number).await;
+    }
+    run(&mokv(), cluster, "snapshot save open.mokv").await.ok();
+    run(&released(), cluster, "snapshot status open.mokv").await.ok();
+    install(&released(), load, cluster, signal, writers).await;
+}
+
+/// Upgrades all members again, and finishes. The release then refuses their data, but saves backups.
+async fn finish(load: &Load, cluster: &mut Cluster, signal: Signal, writers: &Writers) {
+    cluster.binary = mokv();
+    for number in 0..3 {
+        run(&mokv(), cluster, "upgrade finish").await.says(1, "older release");
+        restart(cluster, number, signal, &load.root, writers).await;
+    }
+    assert_eq!(store_format(&load.root).await, Format::AUTOMATIC);
+    run(&mokv(), cluster, "upgrade finish").await.ok();
+    wait_for_way_back(cluster, false).await;
+    cluster.kill(2);
+    let contents = |cluster: &Cluster| {
+        BTreeMap::from_iter(files(cluster, 2).map(|path| (path.clone(), fs::read(path).ok())))
+    };
+    let before = contents(cluster);
+    cluster.binary = released();
+    cluster.start_node(2);
+    assert_eq!(poll::until_exit(&mut cluster.take_process(2), STOP_LIMIT).await.code(), Some(1));
+    let output = cluster.nodes[2].output();
+    assert!(output.contains("this mokv cannot read") && !output.contains("panicked"), "{output}");
+    assert!(contents(cluster) == before, "the release has changed the files");
+    cluster.binary = mokv();
+    cluster.start_node(2);
+    cluster.wait_until_ready().await;
+    run(&released(), cluster, "snapshot save finished.mokv").await.ok();
+    load.check().await;
+}
+
+/// Restarts each member with an executable.
+async fn install(
+    binary: &OsStr,
+    load: &Load,
+    cluster: &mut Cluster,
+    signal: Signal,
+    writers: &Writers,
+) {
+    cluster.binary = binary.to_owned();
+    for number in 0..3 {
+        restart(cluster, number, signal, &load.root, writers).await;
+        load.check().await;
+    }
+}
+
+/// Returns the entries of a member's data directory, without its lock.
+fn files(cluster: &Cluster, number: usize) -> impl Iterator<Item = PathBuf> {
+    let entries = fs::read_dir(&cluster.nodes[number].data_dir).expect("it exists").flatten();
+    entries.map(|entry| entry.path()).filter(|path| !path.ends_with("LOCK"))
+}
+
+fn newest_snapshot(cluster: &Cluster, number: usize) -> Option<PathBuf> {
+    let name = |path: &PathBuf| FileName::parse(path.file_name()?.to_str()?);
+    files(cluster, number).filter(|path| matches!(name(path), Some(FileName::Snapshot(_)))).max()
+}
+
+/// Runs a command of an executable as root, in the cluster's directory.
+async fn run(binary: &OsStr, cluster: &Cluster, line: &str) -> Ran {
+    let mut command = Command::new(fs::canonicalize(binary).expect("it exists"));
+    command.args(line.split(' ')).current_dir(cluster.directory()).env_clear();
+    command.env("MOKV_ENDPOINTS", &cluster.nodes[0].rpc_addr);
+    cli::run(command.env("MOKV_USER", format!("root:{PASSWORD}")), b"").await
+}
