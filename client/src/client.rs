@@ -3,18 +3,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tonic::{Response, Streaming};
 
-use crate::etcd::MAX_RESPONSE_BYTES;
 use crate::failure::{Error, Intent};
-use crate::list::{Backup, List, Messages};
+use crate::list::{List, Messages};
 use crate::login::{Credentials, Login};
 use crate::options::Options;
 use crate::pool::Pool;
 use crate::proto::api::kv_client::KvClient;
 use crate::proto::api::{DeleteRequest, GetRequest, Server, SetRequest};
-use crate::proto::etcdserverpb::SnapshotRequest;
-use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::proto::health::HealthCheckRequest;
 use crate::proto::health::health_check_response::ServingStatus;
 use crate::proto::health::health_client::HealthClient;
@@ -188,39 +184,12 @@ impl Client {
     /// # Errors
     /// When no member began to respond in time.
     pub async fn list(&self) -> Result<List, Error> {
-        let open = async |this: Try| {
+        let open = |this: Try| async move {
             let request = this.stream_request(());
-            KvClient::new(this.channel).list(request).await
+            let stream = KvClient::new(this.channel).list(request).await?.into_inner();
+            Messages::start(this.addr, self.pool.options().clone(), stream).await
         };
-        Ok(List(self.stream(open).await?))
-    }
-
-    /// Copies the store of one member, as it is there.
-    ///
-    /// # Errors
-    /// When no member began to respond in time.
-    pub async fn backup(&self) -> Result<Backup, Error> {
-        let open = async |this: Try| {
-            let request = this.stream_request(SnapshotRequest {});
-            let client = MaintenanceClient::new(this.channel);
-            let mut client = client.max_decoding_message_size(MAX_RESPONSE_BYTES);
-            client.snapshot(request).await
-        };
-        Ok(Backup(self.stream(open).await?))
-    }
-
-    /// Makes a read with a streamed response.
-    async fn stream<M>(
-        &self,
-        open: impl AsyncFn(Try) -> Result<Response<Streaming<M>>, tonic::Status>,
-    ) -> Result<Messages<M>, Error> {
-        let (open, options) = (&open, self.pool.options());
-        self.call(Intent::Read, |this| async move {
-            let addr = this.addr.clone();
-            let stream = open(this).await?.into_inner();
-            Messages::start(addr, options.clone(), stream).await
-        })
-        .await
+        Ok(List(self.call(Intent::Read, open).await?))
     }
 
     /// Returns the members of the cluster, as the member that answers knows them.

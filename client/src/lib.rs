@@ -41,6 +41,7 @@
 //! # }
 //! ```
 
+mod backup;
 mod client;
 mod connection;
 mod details;
@@ -59,11 +60,12 @@ mod watch;
 #[cfg(test)]
 mod fake;
 
+pub use backup::Backup;
 pub use client::{Client, Deleted, MAX_VALUE_BYTES, Value};
 pub use etcd::prefix_end;
 pub use failure::Error;
 pub use lease::{KeepAlive, Lease};
-pub use list::{Backup, Item, List};
+pub use list::{Item, List};
 pub use lock::{Candidate, Observer};
 pub use login::Credentials;
 pub use options::Options;

@@ -6,7 +6,6 @@ use tonic::Streaming;
 use crate::failure::{Error, Failure, Intent};
 use crate::options::Options;
 use crate::proto::api::GetResponse;
-use crate::proto::etcdserverpb::SnapshotResponse;
 
 /// One key of a list.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,26 +39,12 @@ impl List {
     }
 }
 
-/// A backup of the store, as the bytes of a file.
-#[derive(Debug)]
-pub struct Backup(pub(crate) Messages<SnapshotResponse>);
-
-impl Backup {
-    /// Returns the next bytes and an estimate of how many will follow, or `None` at the end.
-    ///
-    /// # Errors
-    /// When the stream broke or stalled. The file is incomplete then.
-    pub async fn next(&mut self) -> Result<Option<(Bytes, u64)>, Error> {
-        Ok(self.0.next().await?.map(|message| (message.blob, message.remaining_bytes)))
-    }
-}
-
 /// The messages of a streamed response.
 #[derive(Debug)]
 pub(crate) struct Messages<M> {
-    addr: String,
+    pub(crate) addr: String,
     options: Options,
-    first: Option<M>,
+    pub(crate) first: Option<M>,
     stream: Option<Streaming<M>>,
 }
 
@@ -75,7 +60,7 @@ impl<M> Messages<M> {
         Ok(Messages { addr, options, first, stream })
     }
 
-    async fn next(&mut self) -> Result<Option<M>, Error> {
+    pub(crate) async fn next(&mut self) -> Result<Option<M>, Error> {
         if let Some(first) = self.first.take() {
             return Ok(Some(first));
         }

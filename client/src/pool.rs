@@ -95,6 +95,14 @@ impl Pool {
         candidates.into_iter().next().expect("a pool has at least one seed")
     }
 
+    /// Returns each known address once, in the order of preference for a read.
+    pub(crate) fn addresses(&self) -> Vec<String> {
+        let (mut addrs, mut seen) =
+            (self.lock().candidates(Intent::Read, &self.seeds), BTreeSet::new());
+        addrs.retain(|addr| seen.insert(addr.clone()));
+        addrs
+    }
+
     /// Returns the connection to `addr`. Replaces one that is closed.
     pub(crate) fn connection(&self, addr: &str) -> Result<Connection, Error> {
         let addr = normalize(addr)?;

@@ -112,6 +112,21 @@ impl Client {
         tried.await?.map_err(|failure| failure.into_error(intent))
     }
 
+    /// Makes one try of a read at an address of the pool, if a member of this cluster answers there.
+    pub(crate) async fn try_at<T, F, Fut>(
+        &self,
+        addr: &str,
+        deadline: Instant,
+        send: F,
+    ) -> Result<T, Error>
+    where
+        F: Fn(Try) -> Fut,
+        Fut: Future<Output = Result<T, tonic::Status>>,
+    {
+        let tried = self.try_as_user(addr, Target::Chosen, Duration::MAX, deadline, send);
+        tried.await?.map_err(|failure| failure.into_error(Intent::Read))
+    }
+
     /// Makes one try of at most `limit`, and another one if the member refuses the token. Logins
     /// count only towards `deadline`. The outer error means that `addr` is not a valid address.
     async fn try_as_user<T, F, Fut>(

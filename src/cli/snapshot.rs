@@ -110,12 +110,17 @@ pub(crate) fn run(command: SnapshotCommand) -> Result<(), CliError> {
                 let why = "--keep finds other backups by their extension; give the file one";
                 return Err(CliError::Usage(why.to_owned()));
             }
-            let summary = file::replace(&file, |part| {
-                copy(&source, &client, &mut part.as_file(), &file)?;
-                Ok(verify(part.path(), false)?.summary)
+            let (may_be_old, summary) = file::replace(&file, |part| {
+                let may_be_old = copy(&source, &client, &mut part.as_file(), &file)?;
+                Ok((may_be_old, verify(part.path(), false)?.summary))
             })?;
             print(Printer::stdout(), &summary, client.output)?;
-            keep.map_or(Ok(()), |keep| remove_older(&file, &summary.cluster, keep as usize))
+            match keep {
+                Some(_) if may_be_old => tell("mokv: --keep removes nothing: others may have more"),
+                Some(keep) => remove_older(&file, &summary.cluster, keep as usize)?,
+                None => {}
+            }
+            Ok(())
         }
         SnapshotCommand::Restore { input, bump_revision, mark_compacted, serve } => {
             if mark_compacted != (bump_revision > 0) {
@@ -211,34 +216,46 @@ fn save_to_stdout(source: &Source, client: &ClientArgs) -> Result<(), CliError> 
     print(Printer::new(io::stderr()), &summary, client.output)
 }
 
-/// Writes a backup to `out`, which errors call `name`.
+/// Writes a backup to `out`, which errors call `name`. Returns true if it is that of a running member
+/// without a quorum.
 fn copy(
     source: &Source,
     client: &ClientArgs,
     out: &mut impl Write,
     name: &Path,
-) -> Result<(), CliError> {
-    let failed = |error: io::Error| about(name, error);
-    match (&source.data_dir, source.salvage) {
-        (Some(dir), None) => backup::copy_stopped(dir, out).map_err(|error| about(dir, error)),
-        (Some(dir), Some(extent)) => {
-            backup::salvage(dir, extent == Extent::All, out, |finding| {
-                // A closed stderr must not end the salvage.
-                let _ = writeln!(io::stderr(), "{finding}");
-            })
-            .map_err(|error| about(dir, error))
-        }
-        (None, _) => client.run(|client| async move {
-            let mut backup = client.backup().await?;
-            let (progress, mut saved) = (progress(), 0);
-            while let Some((bytes, left)) = backup.next().await? {
-                out.write_all(&bytes).map_err(failed)?;
-                saved += bytes.len() as u64;
-                progress("saving", saved, saved + left);
-            }
-            Ok(())
+) -> Result<bool, CliError> {
+    let Some(dir) = &source.data_dir else { return download(client, out, name) };
+    let copied = match source.salvage {
+        None => backup::copy_stopped(dir, out),
+        Some(extent) => backup::salvage(dir, extent == Extent::All, out, |finding| {
+            // A closed stderr must not end the salvage.
+            let _ = writeln!(io::stderr(), "{finding}");
         }),
-    }
+    };
+    copied.map(|()| false).map_err(|error| about(dir, error))
+}
+
+fn download(client: &ClientArgs, out: &mut impl Write, name: &Path) -> Result<bool, CliError> {
+    let mut may_be_old = false;
+    client.run(async |client| {
+        let mut backup = client.backup().await?;
+        may_be_old = !backup.is_current();
+        if may_be_old {
+            tell(&format!(
+                "mokv: warning: no member has reached a quorum, so the backup may lack acknowledged \
+                 writes; saving the newest data, that of {}",
+                backup.source()
+            ));
+        }
+        let (progress, mut saved) = (progress(), 0);
+        while let Some((bytes, left)) = backup.next().await? {
+            out.write_all(&bytes).map_err(|error| about(name, error))?;
+            saved += bytes.len() as u64;
+            progress("saving", saved, saved + left);
+        }
+        Ok(())
+    })?;
+    Ok(may_be_old)
 }
 
 /// Removes the oldest backups of `cluster` beside a new one, which is always kept.

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use mokv_client::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use mokv_client::mvccpb::KeyValue;
 use mokv_client::{Client, WatchError};
+use rustix::process::Signal;
 use tokio::process::Command;
 
 use crate::binary::mokv;
@@ -15,6 +16,8 @@ use crate::cli::{self, at, command};
 use crate::cluster::{Cluster, READY_LIMIT};
 use crate::large::overwrite;
 use crate::poll::{self, ensure};
+use crate::ports::free_ports;
+use crate::releases::client_of;
 use crate::snapshot::write_all;
 
 const KEYS: u64 = 20_000;
@@ -62,6 +65,61 @@ async fn the_data_of_a_lost_cluster_is_recovered_from_one_member() {
     run(&["snapshot", "save", file, "--data-dir", &data_dir]).await;
     start_from(&mut cluster, file, &[]).await;
     assert!(all(&cluster.client(), 0).await == expected, "the restored data differs");
+}
+
+#[tokio::test]
+async fn a_backup_has_all_acknowledged_writes_or_a_warning() {
+    let mut cluster = Cluster::start(3).await;
+    let addrs = Vec::from_iter(cluster.nodes.iter().map(|node| node.rpc_addr.clone()));
+    cut_off_last(&mut cluster).await;
+    client_of(&cluster, 0).set("k", "v").await.expect("the majority serves");
+    let (older, file) = (cluster.directory().join("0.mokv"), backup_of(&cluster));
+    let save = async |order: &[usize], file: &Path| {
+        let endpoints = Vec::from_iter(order.iter().map(|at| addrs[*at].as_str())).join(",");
+        at(&endpoints, &format!("snapshot save {} --keep 1", file.display())).await
+    };
+    for order in [[2, 0, 1], [0, 2, 1], [0, 1, 2]] {
+        let saved = save(&order, &older).await;
+        assert!(saved.stderr.is_empty() && saved.stdout.starts_with("revision 2,"), "{saved:?}");
+    }
+    cluster.kill(1);
+    for (order, newest, revision) in [(&[2, 1, 0][..], 0, 2), (&[0, 2], 0, 2), (&[1, 2], 2, 1)] {
+        // Through discovery, the client would find the first member.
+        (newest == 2).then(|| cluster.kill(0));
+        let saved = save(order, &file).await;
+        saved.says(0, "may lack acknowledged writes");
+        saved.says(0, &addrs[newest]);
+        assert!(saved.stdout.starts_with(&format!("revision {revision},")), "{saved:?}");
+        assert!(older.exists(), "a backup that may be old has replaced another");
+    }
+}
+
+/// Makes the last of three members run without contact to the others, which remove it and move.
+async fn cut_off_last(cluster: &mut Cluster) {
+    let client = client_of(cluster, 0);
+    cluster.signal(2, Signal::STOP);
+    // An open link would hold the notice of the removal for it.
+    (0..2).for_each(|number| cluster.kill(number));
+    (0..2).for_each(|number| cluster.start_node(number));
+    let remove = async || match client.remove("node-2", true).await {
+        Err(mokv_client::Error::NotFound) => Ok(()),
+        removed => removed,
+    };
+    poll::until("the member is removed", 2 * READY_LIMIT, remove).await;
+    cluster.wait_for_voters(&[0, 1]).await;
+    let moved = Vec::from_iter(free_ports(2).iter().map(|port| format!("127.0.0.1:{port}")));
+    (0..2).for_each(|number| cluster.kill(number));
+    for number in 0..2 {
+        let config = &cluster.nodes[number].config;
+        let mut text = fs::read_to_string(config).expect("it was written");
+        for (node, addr) in cluster.nodes.iter().zip(&moved) {
+            text = text.replace(&node.gossip_addr, addr);
+        }
+        fs::write(config, text).expect("the directory is writable");
+        cluster.start_node(number);
+    }
+    cluster.signal(2, Signal::CONT);
+    poll::until("the others serve", READY_LIMIT, async || client.list().await).await;
 }
 
 #[tokio::test]
