@@ -13,8 +13,8 @@ use crate::proto::etcdserverpb::{
     TxnResponse,
 };
 
-/// The longest response that a server sends, with room for its keys.
-pub(crate) const MAX_RESPONSE_BYTES: usize = 512 << 20;
+/// The longest response that a server sends.
+pub(crate) const MAX_RESPONSE_BYTES: usize = i32::MAX as usize;
 
 impl Client {
     /// Reads keys, as they are now or were at a revision.

@@ -18,6 +18,8 @@ use crate::types::{Commands, Configuration, Entry, EntryKind, Format, Index, Rev
 
 /// The length of the backlog at which further committed entries stay in the log.
 const MAX_BACKLOG: usize = 16;
+/// The size of the unapplied writes that cannot change the cost of a transaction by much.
+const FEW_PENDING_BYTES: usize = 16 << 10;
 
 /// The committed entries that are not completely applied.
 #[derive(Debug)]
@@ -88,6 +90,12 @@ impl<R> Replica<R> {
     /// Returns the last entry that is applied or in the backlog.
     pub(super) fn delivered(&self) -> Index {
         self.backlog.entries.back().map_or(self.applied.index, |last| last.entry.index())
+    }
+
+    /// Returns whether so many writes are not applied that a new one may find much more data.
+    #[must_use]
+    pub fn is_store_behind(&self) -> bool {
+        self.backlog.is_full() || self.pending_bytes() > FEW_PENDING_BYTES
     }
 
     /// Returns whether the store has a part of an entry.

@@ -15,6 +15,9 @@ use crate::store::{
 };
 use crate::types::{Command, Format, MAX_KEY_BYTES, MAX_VALUE_BYTES, Revision, UserId};
 
+/// The most transactions in flight whose cost the store could not tell at their admission.
+const UNCERTAIN_TXNS: usize = 64;
+
 pub(super) fn put(request: &pb::PutRequest, cx: &mut Context<'_>) -> Handled<pb::PutResponse> {
     let (header, effect) = cx.commit(|cx| {
         let pb::PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease } = request;
@@ -60,7 +63,7 @@ pub(super) fn txn(
     }
     check(request, cx.shared.limits.txn)?;
     cx.read(is_serializable(request))?;
-    admit(request, cx)?;
+    admit(request, false, cx)?;
     let mut query = Query::new(request.clone());
     Ok(match continue_query(&mut query, cx)? {
         Some(response) => Reply::Done(response),
@@ -122,7 +125,7 @@ pub(super) fn command(request: TxnRequest, cx: &mut Context<'_>) -> Handled<Comm
         // The cost of a transaction depends on the data.
         cx.read(false)?;
     }
-    admit(&request, cx)?;
+    admit(&request, true, cx)?;
     Ok(Command::Txn(Box::new(request)))
 }
 
@@ -133,9 +136,9 @@ fn check(request: &TxnRequest, limits: TxnLimits) -> Result<(), Error> {
 }
 
 /// Waits until the budgets cover the keys that a transaction may visit, and its response.
-fn admit(request: &TxnRequest, cx: &mut Context<'_>) -> Handled<()> {
+fn admit(request: &TxnRequest, is_logged: bool, cx: &mut Context<'_>) -> Handled<()> {
     let (store, limits) = (cx.replica.store(), &cx.shared.limits);
-    let Estimate { keys, bytes } = match store.estimate(request, limits.small_txn_keys) {
+    let estimate = match store.estimate(request, limits.small_txn_keys) {
         Some(estimate) => estimate,
         // Members of that format neither limit a transaction nor pause within it.
         None if store.format() < Format::METERED => {
@@ -147,6 +150,14 @@ fn admit(request: &TxnRequest, cx: &mut Context<'_>) -> Handled<()> {
             store.estimate(request, 4 * limits.turn_keys).unwrap_or(Estimate::MOST)
         }
     };
+    let Estimate { mut keys, bytes, has_ranges } = estimate;
+    if is_logged && estimate == Estimate::MOST {
+        store.check_work(request)?;
+    }
+    if is_logged && has_ranges && cx.replica.is_store_behind() {
+        // The writes before it may fill its ranges.
+        keys = keys.max(limits.txn_keys / UNCERTAIN_TXNS);
+    }
     cx.reserve(Resource::TxnKeys, keys)?;
     cx.reserve(Resource::ResponseBytes, bytes)
 }

@@ -9,7 +9,7 @@ use super::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
 use super::error::Error;
 use super::response::{Encode, RangePart};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
-use crate::store::{Reading, Version, check_range};
+use crate::store::{MAX_RANGE_BYTES, Reading, StoreError, Version, check_range};
 
 /// The memory of a collected version in a sorted range, without its key and value.
 const COLLECTED_BYTES: usize = 48;
@@ -122,7 +122,11 @@ impl Stream<RangeRequest, RangePart> for LargeRange {
                 self.phase = Phase::Sending;
                 let first = self.parts.pop_front().unwrap_or(part);
                 let later_bytes = self.parts.iter().map(Encode::len_bytes).sum();
-                first.first(self.reading.summary(cx.replica.header()), later_bytes)
+                let first = first.first(self.reading.summary(cx.replica.header()), later_bytes);
+                if first.len_bytes() + later_bytes > MAX_RANGE_BYTES {
+                    return Err(StoreError::LargeResponse.into());
+                }
+                first
             }
             Phase::Sending => self.parts.pop_front().expect("the last part ends the stream"),
         };

@@ -2,6 +2,7 @@
 
 use std::cmp::Ordering;
 
+use super::meter::COMPARED_BYTES;
 use super::{Item, Store, Version};
 use crate::proto::etcdserverpb::Compare;
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -31,8 +32,12 @@ pub(super) fn matches(compare: &Compare, version: Option<&Version>, store: &Stor
         (CompareTarget::Mod, _) => number(|item| item.revision.0.cast_signed()).cmp(&expected),
         (CompareTarget::Lease, _) => number(|item| item.lease).cmp(&expected),
         (CompareTarget::Value, Some(version)) => {
-            store.rely_on(version);
-            store.work.compare(version.value(), expected_value(compare))
+            let expected = expected_value(compare);
+            // The checksum covers the whole value, so a small request could have it read gigabytes.
+            if version.value_bytes() <= expected.len() + COMPARED_BYTES {
+                store.rely_on(version);
+            }
+            store.work.compare(version.value_prefix(expected.len() + 1), expected)
         }
         // A missing value is not the empty one.
         (CompareTarget::Value, None) => return false,

@@ -10,7 +10,8 @@
 //! the way of counting it is a part of the format. The real work is on the store's meter. Each loop
 //! over keys pauses by that, and leaves a [`Task`] to continue with.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Bound;
 use std::vec;
 
 use bytes::Bytes;
@@ -19,8 +20,8 @@ use smallvec::SmallVec;
 use super::compare::{expected_value, matches};
 use super::found::{has_filters, needs_first};
 use super::meter::{TESTED_KEYS, VISIT_BYTES};
-use super::range::{MAX_RESPONSE_BYTES, Reading, contains, upper_bound};
-use super::txn::Step;
+use super::range::{Reading, contains, upper_bound};
+use super::txn::{Step, is_read_only};
 use super::{Store, StoreError, Version};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
@@ -30,6 +31,11 @@ use crate::types::{Format, Revision};
 
 /// The most keys that a transaction may be charged for.
 pub const MAX_TXN_VISITS: usize = 1 << 16;
+/// The most bytes that a transaction with writes may be charged for its sorts by value. That is enough
+/// to sort all values that it may return.
+pub(super) const MAX_COMPARED_BYTES: usize = 512 << 20;
+/// The most bytes of its response.
+const MAX_RESPONSE_BYTES: usize = 256 << 20;
 /// The count of a range is charged as one key in so many.
 const COUNTED_KEYS: usize = 1024;
 
@@ -45,10 +51,12 @@ pub(super) struct Deciding {
     tasks: SmallVec<[Task; 2]>,
     /// The keys that it may still be charged for.
     pub(super) left: usize,
+    /// The bytes that its sorts by value may still be charged for.
+    left_compared_bytes: usize,
     /// The first reason for a refusal, unless the charge exceeds its limit later.
     refusal: Option<StoreError>,
     /// The keys that the operations so far put, with their sizes.
-    puts: SmallVec<[(Bytes, usize); 1]>,
+    puts: BTreeMap<Bytes, usize>,
     /// The starts and ends of the ranges that they delete.
     deletes: Vec<(Bytes, Bytes)>,
     /// The most bytes that they read.
@@ -99,14 +107,17 @@ enum Stage {
 impl Deciding {
     /// Begins to decide a [checked](super::check_txn) transaction, as of the store's revision.
     pub(super) fn new(request: TxnRequest, responds: bool, store: &Store) -> Deciding {
+        // A transaction that only reads is not logged, so it delays no write.
+        let limits_sorts = store.format >= Format::SORTS_METERED && !is_read_only(&request);
         Deciding {
             revision: store.revision,
             responds,
             plan: VecDeque::with_capacity(request.success.len() + 2),
             tasks: SmallVec::from_iter([Task::Compare { request, next: 0, has_keys: false }]),
             left: if store.format < Format::METERED { usize::MAX } else { MAX_TXN_VISITS },
+            left_compared_bytes: if limits_sorts { MAX_COMPARED_BYTES } else { usize::MAX },
             refusal: None,
-            puts: SmallVec::new(),
+            puts: BTreeMap::new(),
             deletes: Vec::new(),
             read_bytes: 0,
             put_bytes: 0,
@@ -243,7 +254,7 @@ impl Deciding {
         let sent_bytes = put.key.len() + put.value.len();
         self.add_read_bytes(read_bytes);
         self.put_bytes += sent_bytes + read_bytes;
-        self.puts.push((put.key.clone(), read_bytes.max(sent_bytes)));
+        self.puts.insert(put.key.clone(), read_bytes.max(sent_bytes));
         self.plan.push_back(Step::Put(put));
         Ok(())
     }
@@ -267,7 +278,9 @@ impl Deciding {
             self.charge(self.deletes.len())?;
         }
         match store.read_as_of(range.clone(), self.revision) {
-            Ok(reading) => {
+            Ok(mut reading) => {
+                // Without a limit, the order matters only to the response.
+                reading.found.is_unsorted = limit <= 0 && !self.is_response(delete.is_some());
                 let stage = if is_range { Stage::Widen(0) } else { Stage::Charge };
                 let read = Read { reading, delete, limit, max_bytes, visits: 0, stage };
                 self.tasks.push(Task::Read(Box::new(read)));
@@ -285,7 +298,7 @@ impl Deciding {
         let Read { reading, delete, limit, max_bytes, visits, stage } = &mut *read;
         let is_response = self.is_response(delete.is_some());
         match stage {
-            Stage::Widen(next) if *limit > 0 && *next < self.deletes.len() => {
+            Stage::Widen(next) if can_widen(&reading.request) && *next < self.deletes.len() => {
                 let overlap = overlap(&reading.request, &self.deletes[*next], store);
                 reading.restart(reading.request.limit.saturating_add(overlap as i64));
                 *next += 1;
@@ -303,7 +316,8 @@ impl Deciding {
                 *stage = Stage::CountPast { next: reading.request.key.clone(), most };
             }
             Stage::CountPast { next, most } => {
-                let keys = store.order.range(next, upper_bound(&reading.request.range_end));
+                let end = upper_bound(&reading.request.range_end);
+                let keys = store.order.range_at(next, end, store.compacted);
                 let paused = store.work.walk(keys, until, |newest| {
                     let is_kept = !newest.is_deleted() || newest.revision() > store.compacted;
                     *visits += usize::from(is_kept && *visits < *most);
@@ -317,7 +331,16 @@ impl Deciding {
                     }
                 }
             }
-            Stage::Charge if store.visit(reading, until, *max_bytes, is_response) => {
+            Stage::Charge => {
+                let is_complete = store.visit(reading, until, *max_bytes, is_response);
+                // The charge only grows, so a check at a pause has the result of the one at the end.
+                let left_bytes = self.left_compared_bytes.checked_sub(reading.found.compared_bytes);
+                let left_bytes = left_bytes.ok_or(StoreError::LargeTxn)?;
+                if !is_complete {
+                    self.tasks.push(Task::Read(read));
+                    return Ok(());
+                }
+                self.left_compared_bytes = left_bytes;
                 let bytes =
                     reading.found.encoded_bytes + self.put_bytes_in(&reading.request, store);
                 self.charge((bytes / VISIT_BYTES).saturating_sub(*visits))?;
@@ -332,7 +355,7 @@ impl Deciding {
                 self.plan_read(*read);
                 return Ok(());
             }
-            Stage::Charge | Stage::Measure => {}
+            Stage::Measure => {}
         }
         self.tasks.push(Task::Read(read));
         Ok(())
@@ -345,8 +368,9 @@ impl Deciding {
 
     /// Returns the size of the earlier puts that a read may find.
     fn put_bytes_in(&self, range: &RangeRequest, store: &Store) -> usize {
-        store.work.charge(self.puts.len() / TESTED_KEYS);
-        let found = self.puts.iter().filter(|(key, _)| contains(&range.key, &range.range_end, key));
+        let later = self.puts.range::<Bytes, _>((Bound::Included(&range.key), Bound::Unbounded));
+        let found = later.take_while(|(key, _)| contains(&range.key, &range.range_end, key));
+        store.work.charge(found.clone().count() / TESTED_KEYS);
         found.map(|(_, bytes)| bytes).sum()
     }
 
@@ -373,8 +397,13 @@ fn present_visits(Reading { request, found, .. }: &Reading, store: &Store) -> us
     all / COUNTED_KEYS + if ends_early { all.min(found.most) } else { all }
 }
 
+/// Returns whether earlier deletes can bring further keys within the limit of a range.
+pub(super) fn can_widen(range: &RangeRequest) -> bool {
+    !range.range_end.is_empty() && range.limit > 0 && !range.count_only
+}
+
 /// Returns how many keys of a range a delete removes, at most.
-fn overlap(range: &RangeRequest, (start, end): &(Bytes, Bytes), store: &Store) -> usize {
+pub(super) fn overlap(range: &RangeRequest, (start, end): &(Bytes, Bytes), store: &Store) -> usize {
     if end.is_empty() {
         return 1;
     }

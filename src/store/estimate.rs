@@ -1,18 +1,28 @@
 //! Estimates what a transaction will cost, so that it can be admitted before it is logged.
 //!
 //! Earlier writes may change the result of the compares, so both branches count.
+//!
+//! Apply limits each transaction by a charge that replicated state determines (`decide`). The charge of
+//! a released format cannot change, so the work that it misses is limited here ([`Store::check_work`]).
+
+use bytes::Bytes;
 
 use super::compare::expected_value;
-use super::decide::{MAX_TXN_VISITS, range_of};
+use super::decide::{MAX_COMPARED_BYTES, MAX_TXN_VISITS, can_widen, overlap, range_of};
 use super::meter::VISIT_BYTES;
 use super::range::upper_bound;
-use super::{Store, Version};
+use super::{Store, StoreError, Version};
+use crate::proto::etcdserverpb::compare::CompareTarget;
+use crate::proto::etcdserverpb::range_request::SortTarget;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest};
-use crate::types::MAX_TXN_BYTES;
+use crate::types::{Format, MAX_TXN_BYTES};
 
 /// The most bytes that a transaction may read.
 const MAX_READ_BYTES: usize = MAX_TXN_VISITS * VISIT_BYTES;
+/// The most deleted keys in the ranges that a transaction reads at past revisions, without the range
+/// that has the most. Passing those once takes less than their delete took.
+const MAX_PASSED_KEYS: usize = 4 * MAX_TXN_VISITS;
 
 /// The cost of a transaction on the present data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -21,11 +31,14 @@ pub struct Estimate {
     pub keys: usize,
     /// The size of its response.
     pub bytes: usize,
+    /// It visits ranges, so that new keys raise its cost.
+    pub has_ranges: bool,
 }
 
 impl Estimate {
     /// The cost of the largest transaction.
-    pub const MOST: Estimate = Estimate { keys: MAX_TXN_VISITS, bytes: MAX_READ_BYTES };
+    pub const MOST: Estimate =
+        Estimate { keys: MAX_TXN_VISITS, bytes: MAX_READ_BYTES, has_ranges: true };
 }
 
 struct Estimating<'a> {
@@ -34,6 +47,8 @@ struct Estimating<'a> {
     sum: Estimate,
     /// The size of the puts so far. Later operations may read them.
     put_bytes: usize,
+    /// The starts and ends of the deletes so far.
+    deletes: Vec<(Bytes, Bytes)>,
 }
 
 impl Store {
@@ -42,12 +57,52 @@ impl Store {
     #[must_use]
     pub fn estimate(&self, request: &TxnRequest, max_work: usize) -> Option<Estimate> {
         let (began, until) = (self.work(), self.work.after(max_work));
-        let mut estimating =
-            Estimating { store: self, until, sum: Estimate::default(), put_bytes: 0 };
+        let (sum, deletes) = (Estimate::default(), Vec::new());
+        let mut estimating = Estimating { store: self, until, sum, put_bytes: 0, deletes };
         estimating.add_txn(request)?;
-        let Estimate { keys, bytes } = estimating.sum;
+        let Estimate { keys, bytes, has_ranges } = estimating.sum;
         let keys = keys + ((self.work() - began) as usize).max(bytes / VISIT_BYTES);
-        (keys <= MAX_TXN_VISITS).then_some(Estimate { keys, bytes })
+        (keys <= MAX_TXN_VISITS).then_some(Estimate { keys, bytes, has_ranges })
+    }
+
+    /// Checks the work that apply does not charge a transaction for: the deleted keys among those of a past
+    /// revision, and sorts by value in earlier formats. It takes up to [`MAX_TXN_VISITS`] units.
+    ///
+    /// # Errors
+    /// When the transaction would delay the writes of all members for too long.
+    pub fn check_work(&self, request: &TxnRequest) -> Result<(), StoreError> {
+        let until = self.work.after(MAX_TXN_VISITS);
+        let (mut passed, mut most_passed, mut compared_bytes) = (0, 0, 0);
+        for range in ranges(request) {
+            if range.revision > 0 {
+                let (start, end) = (&range.key, upper_bound(&range.range_end));
+                let deleted = self.order.count_all(start, end, &self.work) - self.count(start, end);
+                (passed, most_passed) = (passed + deleted, most_passed.max(deleted));
+            }
+            if range.sort_target() == SortTarget::Value
+                && self.format < Format::SORTS_METERED
+                && let Ok(mut reading) = self.read(self.readable(range))
+            {
+                reading.found.is_unsorted = true;
+                self.visit(&mut reading, until, usize::MAX, false);
+                compared_bytes += reading.found.compared_bytes;
+            }
+            if passed - most_passed > MAX_PASSED_KEYS
+                || compared_bytes > MAX_COMPARED_BYTES
+                || self.work() >= until
+            {
+                return Err(StoreError::LargeTxn);
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces a future revision by the present one. It may exist when the range is applied.
+    fn readable(&self, range: &RangeRequest) -> RangeRequest {
+        RangeRequest {
+            revision: range.revision.min(self.revision.0.cast_signed()),
+            ..range.clone()
+        }
     }
 
     /// Returns the number of keys that a transaction would delete now if it is a single delete
@@ -68,7 +123,12 @@ impl Store {
 
 impl Estimating<'_> {
     fn add_txn(&mut self, request: &TxnRequest) -> Option<()> {
-        for compare in request.compare.iter().filter(|compare| !compare.range_end.is_empty()) {
+        for compare in &request.compare {
+            if compare.range_end.is_empty() {
+                self.sum.keys += usize::from(compare.target() == CompareTarget::Value);
+                continue;
+            }
+            self.sum.has_ranges = true;
             let keys = self.store.count(&compare.key, upper_bound(&compare.range_end));
             self.sum.keys += keys * (1 + expected_value(compare).len() / VISIT_BYTES);
             self.has_time()?;
@@ -77,7 +137,7 @@ impl Estimating<'_> {
             match &operation.request {
                 Some(Request::RequestRange(range)) => {
                     self.sum.bytes += self.put_bytes;
-                    self.add_read(range.clone())?;
+                    self.add_read(range)?;
                 }
                 Some(Request::RequestPut(put)) if put.prev_kv || put.ignore_value => {
                     self.store.work.charge(1);
@@ -86,20 +146,35 @@ impl Estimating<'_> {
                     self.put_bytes += read_bytes.max(put.key.len() + put.value.len());
                 }
                 Some(Request::RequestPut(put)) => self.put_bytes += put.key.len() + put.value.len(),
-                Some(Request::RequestDeleteRange(delete)) if delete.prev_kv => {
-                    self.add_read(range_of(delete))?;
+                Some(Request::RequestDeleteRange(delete)) => {
+                    if delete.prev_kv {
+                        self.add_read(&range_of(delete))?;
+                    }
+                    self.deletes.push((delete.key.clone(), delete.range_end.clone()));
                 }
                 Some(Request::RequestTxn(txn)) => self.add_txn(txn)?,
-                Some(Request::RequestDeleteRange(_)) | None => {}
+                None => {}
             }
             self.has_time()?;
         }
         Some(())
     }
 
-    fn add_read(&mut self, range: RangeRequest) -> Option<()> {
+    fn add_read(&mut self, range: &RangeRequest) -> Option<()> {
         // A read of a revision that is not kept fails later.
-        let Ok(mut reading) = self.store.read(range) else { return Some(()) };
+        let Ok(mut reading) = self.store.read(self.store.readable(range)) else { return Some(()) };
+        let is_range = !range.range_end.is_empty();
+        self.sum.has_ranges |= is_range;
+        if is_range && range.revision > 0 {
+            // Apply counts the keys that the revision may have, whatever the limit.
+            let end = upper_bound(&range.range_end);
+            self.sum.keys += self.store.order.count_all(&range.key, end, &self.store.work);
+        }
+        for delete in self.deletes.iter().take_while(|_| can_widen(range)) {
+            self.sum.keys += overlap(range, delete, self.store);
+            self.store.work.charge(1);
+            self.has_time()?;
+        }
         let is_complete = self.store.visit(&mut reading, self.until, MAX_READ_BYTES, true);
         self.sum.bytes += reading.found.encoded_bytes;
         is_complete.then_some(())
@@ -108,6 +183,17 @@ impl Estimating<'_> {
     fn has_time(&self) -> Option<()> {
         (self.store.work() <= self.until).then_some(())
     }
+}
+
+/// Returns the reads of more than one key in both branches of a transaction and of those in it.
+fn ranges(request: &TxnRequest) -> Vec<&RangeRequest> {
+    let operations = request.success.iter().chain(&request.failure);
+    let ranges = operations.flat_map(|operation| match &operation.request {
+        Some(Request::RequestRange(range)) if !range.range_end.is_empty() => vec![range],
+        Some(Request::RequestTxn(txn)) => ranges(txn),
+        _ => Vec::new(),
+    });
+    ranges.collect()
 }
 
 /// Returns the most bytes that a transaction copies from present values to new versions. The log does not

@@ -27,6 +27,11 @@ pub(super) struct Found {
     len: usize,
     /// The most bytes that all versions need in the response, with those that were taken.
     pub(super) encoded_bytes: usize,
+    /// The charge for a sort by value: each value counts once for each step of a binary search among
+    /// the kept ones. This way of counting is a part of the format.
+    pub(super) compared_bytes: usize,
+    /// The versions stay in the order of their keys. Without a limit, the sizes above are the same.
+    pub(super) is_unsorted: bool,
 }
 
 /// A version with the number by which it is sorted, or with 0 if the target has bytes.
@@ -43,6 +48,11 @@ impl Found {
         self.len
     }
 
+    /// Returns the size of the keys and values of the response, before any is taken.
+    pub(super) fn payload_bytes(&self) -> usize {
+        self.encoded_bytes - self.len * MAX_NUMBERS_BYTES
+    }
+
     /// Returns whether no later key can be a part of the response.
     pub(super) fn is_full(&self, request: &RangeRequest) -> bool {
         self.len == self.most && (self.most == 0 || needs_first(request))
@@ -54,10 +64,13 @@ impl Found {
         if self.is_full(request) || !passes(version, request) {
             return;
         }
+        if request.sort_target() == SortTarget::Value {
+            self.compared_bytes += version.value_bytes() * (1 + (1 + self.len).ilog2() as usize);
+        }
         let new = (rank(version, request), version.clone());
         let is_before = |old: &Ranked| order(old, &new, request, meter).is_le();
         let last = self.blocks.back().and_then(VecDeque::back);
-        if is_by_key(request) || last.is_none_or(is_before) {
+        if self.is_unsorted || is_by_key(request) || last.is_none_or(is_before) {
             if self.len == self.most {
                 return;
             }

@@ -1,7 +1,9 @@
 //! Finds damage in the memory of the store, and hashes the store for a comparison with others.
 //!
 //! Each version has a checksum from its creation on. It is verified wherever damage could get a new
-//! checksum and spread: in a snapshot, in a backup, and when apply compares or copies a value.
+//! checksum and spread: in a snapshot, in a backup, and when apply copies a value or
+//! compares it with one of about its length. A much longer value is unequal, whatever its bytes are.
+//!
 //! Reads of clients verify nothing. Leases and users have no checksum; only the hash covers them.
 
 use super::meter::COMPARED_BYTES;

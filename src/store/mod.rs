@@ -66,7 +66,7 @@ pub use events::{Allowance, Cursor, Event, Events, Filter, Watched};
 pub use found::{has_filters, is_by_key};
 pub use leased_keys::LeasedKeys;
 pub use query::Query;
-pub use range::Reading;
+pub use range::{MAX_RANGE_BYTES, Reading};
 pub use scan::Scan;
 pub use table::{Keyed, PREFETCH_KEYS, Table};
 pub use txn::{has_puts, is_read_only};

@@ -7,7 +7,8 @@
 //! ```
 //!
 //! A deleted key stays until its delete is compacted, because earlier revisions still have it. A chunk
-//! marks such keys, so that a read of the present passes them without loading them.
+//! marks such keys, so that a read of the present passes them without loading them. Chunks with no other
+//! keys are missing from a second index, so that such a read does not visit them at all.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
@@ -50,6 +51,10 @@ pub(super) struct Place(u32);
 pub(super) struct Order {
     /// The number of each chunk, by a lower bound of its keys. The first bound is the empty key.
     bounds: BTreeMap<Key, usize>,
+    /// The same for the chunks in which a key has a value.
+    live_bounds: BTreeMap<Key, usize>,
+    /// No key of the other chunks has had a value from this revision on.
+    emptied_at: Revision,
     chunks: Slab<Chunk>,
     /// The number of keys that have a value.
     live: usize,
@@ -59,7 +64,7 @@ impl Default for Order {
     fn default() -> Order {
         let mut chunks = Slab::new();
         let bounds = BTreeMap::from([(Key::new(), chunks.insert(Chunk::default()))]);
-        Order { bounds, chunks, live: 0 }
+        Order { bounds, live_bounds: BTreeMap::new(), emptied_at: Revision(0), chunks, live: 0 }
     }
 }
 
@@ -88,6 +93,7 @@ impl Order {
             chunk.versions.reserve_exact(GROWTH_KEYS);
         }
         chunk.counted_from = chunk.counted_from.max(version.revision());
+        let in_dead_chunk = (chunk.live == 0).then(|| version.clone());
         chunk.versions.insert(position, version);
         chunk.live += added;
         if position < chunk.deleted.len() {
@@ -99,7 +105,12 @@ impl Order {
         if chunk.versions.len() > MAX_CHUNK_KEYS {
             let is_appended = is_last && position + 1 == chunk.versions.len();
             let (bound, upper) = chunk.split(is_appended);
-            self.bounds.insert(bound, self.chunks.insert(upper));
+            let lower = chunk.versions[0].clone();
+            self.bounds.insert(bound.clone(), self.chunks.insert(upper));
+            self.reindex(lower.key());
+            self.reindex(&bound);
+        } else if let Some(version) = in_dead_chunk {
+            self.reindex(version.key());
         }
         self.live += added;
     }
@@ -110,7 +121,7 @@ impl Order {
         let (was_live, is_live) = (!old.is_deleted(), !version.is_deleted());
         let (number, position) = self.find(old, seen);
         let chunk = &mut self.chunks[number];
-        if is_live != was_live {
+        if !(is_live && was_live) {
             chunk.counted_from = chunk.counted_from.max(version.revision());
             chunk.mark(position, !is_live);
         }
@@ -118,7 +129,22 @@ impl Order {
         let changed = |live: usize| live + usize::from(is_live) - usize::from(was_live);
         chunk.live = changed(chunk.live);
         self.live = changed(self.live);
+        if chunk.live <= usize::from(!was_live) {
+            self.reindex(old.key());
+        }
         Place((number * MAX_CHUNK_KEYS + position) as u32)
+    }
+
+    /// Adds the chunk of a key to `live_bounds`, or removes it.
+    fn reindex(&mut self, key: &[u8]) {
+        let (bound, number) = self.chunk_of(key);
+        let (bound, chunk) = (bound.clone(), &self.chunks[number]);
+        if chunk.live > 0 {
+            self.live_bounds.insert(bound, number);
+        } else {
+            self.live_bounds.remove(&bound);
+            self.emptied_at = self.emptied_at.max(chunk.counted_from);
+        }
     }
 
     /// Returns the number of a version's chunk, and its position there.
@@ -138,7 +164,7 @@ impl Order {
     pub(super) fn delete_all(&mut self, olds: &[Version], deletes: Vec<Version>) {
         self.live -= olds.len();
         let mut pairs = olds.iter().zip(deletes).peekable();
-        while let Some((first, _)) = pairs.peek() {
+        while let Some(&(first, _)) = pairs.peek() {
             let chunk = self.chunk_mut(first.key());
             let live = chunk.live;
             for at in 0..chunk.versions.len() {
@@ -149,6 +175,9 @@ impl Order {
                 }
             }
             assert!(chunk.live < live, "the key is in the store");
+            if chunk.live == 0 {
+                self.reindex(first.key());
+            }
         }
     }
 
@@ -183,20 +212,21 @@ impl Order {
     }
 
     /// Returns the same, without most keys that have had no value since `revision`. The last key of
-    /// each chunk is always there, so that a reader can pause among millions of deleted keys.
+    /// each visited chunk is there, so that a reader can pause among millions of deleted keys.
     pub(super) fn range_at<'a>(
         &'a self,
         start: &'a [u8],
         end: Option<&'a [u8]>,
         revision: Revision,
     ) -> impl Iterator<Item = &'a Version> {
-        let versions =
-            self.chunks_of(start, end).enumerate().flat_map(move |(number, (_, chunk))| {
+        let versions = self.chunks_of(start, end, revision).enumerate().flat_map(
+            move |(number, (_, chunk))| {
                 #[cfg(test)]
                 super::steps::count(1);
                 // Only the first chunk may have earlier keys.
                 chunk.versions_from(if number == 0 { chunk.first_from(start) } else { 0 }, revision)
-            });
+            },
+        );
         versions.take_while(move |version| end.is_none_or(|end| version.key() < end))
     }
 
@@ -211,7 +241,7 @@ impl Order {
         max_keys: usize,
         meter: &Meter,
     ) -> (usize, Option<&[u8]>) {
-        let mut chunks = self.chunks_of(start, end).enumerate().peekable();
+        let mut chunks = self.chunks_of(start, end, revision).enumerate().peekable();
         let (mut count, mut visited) = (0, 0);
         while let Some((number, (bound, chunk))) = chunks.next() {
             if visited > max_keys {
@@ -233,20 +263,38 @@ impl Order {
         (count, None)
     }
 
+    /// Counts the keys from `start` on, and before `end`, with the deleted ones.
+    pub(super) fn count_all(&self, start: &[u8], end: Option<&[u8]>, meter: &Meter) -> usize {
+        let mut chunks = self.chunks_of(start, end, Revision(0)).enumerate().peekable();
+        let mut count = 0;
+        while let Some((number, (_, chunk))) = chunks.next() {
+            #[cfg(test)]
+            super::steps::count(1);
+            meter.charge(usize::from(number.is_multiple_of(COUNTED_CHUNKS)));
+            let is_inside = number > 0 && chunks.peek().is_some();
+            count += if is_inside { chunk.versions.len() } else { chunk.between(start, end).len() };
+        }
+        count
+    }
+
     /// Frees a chunk of an order that is no longer used. Returns false if none is left.
     pub(super) fn free_some(&mut self) -> bool {
+        self.live_bounds.pop_first();
         self.bounds.pop_first().map(|(_, number)| self.chunks.remove(number)).is_some()
     }
 
-    /// Returns the chunks that have or would have the keys from `start` on, and before `end`.
+    /// Returns the chunks that have or would have the keys from `start` on, and before `end`. It may omit
+    /// those in which no key has a value at `revision`.
     fn chunks_of<'a>(
         &'a self,
         start: &[u8],
         end: Option<&[u8]>,
+        revision: Revision,
     ) -> impl Iterator<Item = (&'a Key, &'a Chunk)> + use<'a> {
         let first = &self.chunk_of(start).0[..];
         let end = end.map_or(Bound::Unbounded, |end| Bound::Excluded(end.max(first)));
-        let bounds = self.bounds.range::<[u8], _>((Bound::Included(first), end));
+        let bounds = if revision >= self.emptied_at { &self.live_bounds } else { &self.bounds };
+        let bounds = bounds.range::<[u8], _>((Bound::Included(first), end));
         bounds.map(|(bound, number)| (bound, &self.chunks[*number]))
     }
 
@@ -365,6 +413,30 @@ mod tests {
         assert!(order.chunks.len() < 4 * 10_000 / MAX_CHUNK_KEYS, "{} chunks", order.chunks.len());
     }
 
+    #[test]
+    fn chunks_of_deleted_keys_are_visited_only_in_the_past_and_again_once_a_key_returns() {
+        let mut order = Order::default();
+        let olds: Vec<_> =
+            (0..2_000u16).map(|number| version(&number.to_be_bytes(), true)).collect();
+        olds.iter().for_each(|old| order.insert(old.clone()));
+        let delete = |old: &Version| Version::new(&Item::deleted(old.key(), Revision(2)));
+        let deletes: Vec<_> = olds.iter().map(delete).collect();
+        order.delete_all(&olds, deletes.clone());
+        let at = |order: &Order, at| order.range_at(b"", None, Revision(at)).count();
+        assert_eq!((at(&order, 1), at(&order, 2)), (2_000, 0));
+
+        let live =
+            |order: &Order| order.range_at(b"", None, Revision(2)).filter(|it| is_live(it)).count();
+        order.replace(&deletes[700], olds[700].clone(), Place::default());
+        assert_eq!(live(&order), 1);
+        // This splits a full chunk of deleted keys.
+        order.insert(version(&[0, 9, 9], true));
+        order.insert(version(&[9], true));
+        assert_eq!((live(&order), order.live_bounds.len()), (3, 3));
+        order.replace(&olds[700], deletes[700].clone(), Place::default());
+        assert_eq!((live(&order), order.live_bounds.len()), (2, 2));
+    }
+
     proptest! {
         #[test]
         fn an_order_is_a_sorted_map(
@@ -403,6 +475,8 @@ mod tests {
                 prop_assert!(present.eq(inside.clone().map(|(_, version)| version).filter(|it| is_live(it))));
                 let (count, _) =
                     order.count((&start, end.as_deref()), Revision(1), is_live, 0, &Meter::default());
+                let all = order.count_all(&start, end.as_deref(), &Meter::default());
+                prop_assert_eq!(all, inside.clone().count());
                 prop_assert_eq!(count, inside.filter(|(_, version)| is_live(version)).count());
             }
         }

@@ -9,8 +9,8 @@ use super::{Item, Reader, Store, StoreError, Version};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use crate::types::Revision;
 
-/// The most bytes of a response.
-pub(super) const MAX_RESPONSE_BYTES: usize = 256 << 20;
+/// The most bytes of the response to a range, as in etcd. Clients of gRPC take no larger message.
+pub const MAX_RANGE_BYTES: usize = i32::MAX as usize;
 
 /// Checking this many events takes about as long as visiting a key and encoding it.
 const COUNTED_EVENTS: usize = 32;
@@ -84,7 +84,8 @@ impl Store {
     /// The read starts over if its versions were freed or a snapshot replaced the store.
     ///
     /// # Errors
-    /// When the request names a revision that was dropped meanwhile, or the response is too large.
+    /// When the request names a revision that was dropped meanwhile, or the keys and values alone
+    /// exceed [`MAX_RANGE_BYTES`].
     pub fn read_on(&mut self, reading: &mut Reading, max_work: usize) -> Result<bool, StoreError> {
         if reading.pin.is_some_and(|pin| !self.pins.contains_key(&pin)) {
             if self.is_loading || !reading.discard(max_work) {
@@ -92,16 +93,18 @@ impl Store {
             }
             *reading = self.read(reading.request.clone())?;
         }
-        let is_complete = self.visit(reading, self.work.after(max_work), MAX_RESPONSE_BYTES, true);
-        if reading.max_encoded_bytes() > MAX_RESPONSE_BYTES {
-            self.give_up(reading);
-            return Err(StoreError::LargeResponse);
-        }
+        let is_complete = self.visit(reading, self.work.after(max_work), usize::MAX, true);
         if is_complete {
             self.give_up(reading);
             reading.finish();
         } else {
             self.hold(reading);
+        }
+        // Until a range with a limit is complete, smaller versions may replace the found ones.
+        let is_certain = is_complete || reading.request.limit <= 0;
+        if is_certain && reading.found.payload_bytes() > MAX_RANGE_BYTES {
+            self.give_up(reading);
+            return Err(StoreError::LargeResponse);
         }
         Ok(is_complete)
     }

@@ -154,6 +154,19 @@ impl Version {
         &self.fields()[self.key_start() + self.key_bytes()..]
     }
 
+    /// Returns the first `max_bytes` of the value, or all of a shorter one.
+    pub(super) fn value_prefix(&self, max_bytes: usize) -> &[u8] {
+        let len = self.value_bytes().min(max_bytes);
+        #[cfg(test)]
+        super::steps::count(len / super::steps::STEP_BYTES);
+        &self.fields()[self.key_start() + self.key_bytes()..][..len]
+    }
+
+    /// Returns the size of the value.
+    pub(super) fn value_bytes(&self) -> usize {
+        self.payload_bytes() - self.key_bytes()
+    }
+
     /// Returns the value without a copy.
     #[must_use]
     pub fn shared_value(&self) -> Bytes {
@@ -269,15 +282,15 @@ impl AsRef<[u8]> for SharedValue {
 /// faster than one allocation each. Without `has_values`, the values are omitted.
 #[must_use]
 pub fn messages(versions: &[Version], has_values: bool) -> Vec<KeyValue> {
-    let is_shared = |version: &Version| version.value().len() >= SHARED_BYTES;
+    let is_shared = |version: &Version| version.value_bytes() >= SHARED_BYTES;
     let value_bytes = |version: &Version| {
-        if has_values && !is_shared(version) { version.value().len() } else { 0 }
+        if has_values && !is_shared(version) { version.value_bytes() } else { 0 }
     };
     let size = |version: &Version| version.key().len() + value_bytes(version);
     let mut buffer = BytesMut::with_capacity(versions.iter().map(size).sum());
     for version in versions {
         buffer.extend_from_slice(version.key());
-        buffer.extend_from_slice(&version.value()[..value_bytes(version)]);
+        buffer.extend_from_slice(version.value_prefix(value_bytes(version)));
     }
     let mut buffer = buffer.freeze();
     let mut message = |version: &Version| {

@@ -357,6 +357,38 @@ fn puts_that_keep_values_are_admitted_as_if_these_had_grown() {
 }
 
 #[test]
+fn few_transactions_with_ranges_are_admitted_behind_writes_that_may_fill_these() {
+    const TXNS: usize = 200;
+    let mut solo = ready(Limits::default());
+    let count = Operation::RequestRange(RangeRequest { count_only: true, ..all_keys() });
+    let request = Request::Txn(txn_of([count, put_of('x', 0, Bytes::new())]));
+    for (ahead, expected) in [(Bytes::new(), TXNS), (large_value(), 32)] {
+        solo.input(TXNS, Input::Open(HEAD, txn(put_of('k', 0, ahead))));
+        (0..TXNS).for_each(|slot| solo.input(slot, Input::Open(HEAD, request.clone())));
+        assert_eq!(solo.service.pending_writes() - 1, expected);
+        let mut open = TXNS + 1;
+        while open > 0 {
+            let outputs = solo.run(1);
+            assert!(outputs.iter().all(|(_, output)| matches!(output, Output::End(Ok(_)))));
+            open -= outputs.len();
+        }
+    }
+}
+
+#[test]
+fn a_transaction_that_passes_deleted_keys_again_and_again_is_not_logged() {
+    let mut server = Metered::awkward();
+    let store = server.solo.service.replica.store();
+    let revision = store.revision().0.cast_signed();
+    let range = RangeRequest { key: "d".into(), range_end: "e".into(), revision, ..all_keys() };
+    let reads = vec![Operation::RequestRange(range); 100];
+    let request = txn_of(reads.into_iter().chain([put_of('x', 0, Bytes::new())]));
+    server.admitted_bytes = 0;
+    assert_eq!(server.call(Request::Txn(request)), Err(StoreError::LargeTxn.into()));
+    assert_eq!(server.admitted_bytes, 0);
+}
+
+#[test]
 fn watchers_that_resume_share_the_work_of_passing_other_events() {
     const WATCHERS: usize = 500;
     const EVENTS: usize = 200_000;

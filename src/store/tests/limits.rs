@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::proto::etcdserverpb::Compare;
-use crate::proto::etcdserverpb::compare::CompareResult;
+use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 
 fn filled(format: Format, keys: usize, value: &str) -> Store {
     let mut store = Store::new(1, false, 128);
@@ -164,4 +164,122 @@ fn defragmentation_moves_values_and_changes_nothing() {
     assert_eq!(state(&mut store), before);
     let new = store.get(b"k004999").expect("it is set");
     assert!(!new.is(&old) && store.events.back().is_some_and(|event| event.is(new)));
+}
+
+/// Returns a transaction that puts a key after its operations, so that it is logged.
+fn logged(operations: impl IntoIterator<Item = Request>) -> TxnRequest {
+    let put = Request::RequestPut(PutRequest { key: "a".into(), ..PutRequest::default() });
+    let success = operations.into_iter().chain([put]).map(|it| RequestOp { request: Some(it) });
+    TxnRequest { success: success.collect(), ..TxnRequest::default() }
+}
+
+fn repeated(range: RangeRequest, times: usize) -> TxnRequest {
+    logged(vec![Request::RequestRange(range); times])
+}
+
+/// Returns the result of a transaction that pauses often, and its work.
+fn work_of(store: &mut Store, txn: &TxnRequest, responds: bool) -> (Result<(), StoreError>, u64) {
+    let began = store.work();
+    let mut applied = store.begin(Command::Txn(Box::new(txn.clone())), responds, began + 100);
+    while applied.is_none() {
+        applied = store.resume(store.work() + 100);
+    }
+    (applied.expect("it has ended").result.map(drop), store.work() - began)
+}
+
+fn by_value(limit: i64) -> RangeRequest {
+    let (sort_order, sort_target) = (SortOrder::Descend.into(), SortTarget::Value.into());
+    RangeRequest { sort_order, sort_target, limit, keys_only: true, ..prefix() }
+}
+
+#[test]
+fn sorts_by_value_are_limited_at_admission_and_from_format_4_on_at_apply() {
+    let mut store = filled(Format::LARGE, 16, &"v".repeat(1 << 20));
+    let (few, many) = (repeated(by_value(0), 2), repeated(by_value(0), 127));
+    assert_eq!(store.check_work(&few), Ok(()));
+    assert_eq!(store.check_work(&many), Err(StoreError::LargeTxn));
+    let (result, work) = work_of(&mut store, &many, false);
+    assert_eq!(result, Ok(()), "old logs have no limit");
+    assert!(work < 127 * 50, "a member without the client has sorted: {work} units");
+
+    store.apply(&Command::Upgrade(Format::SORTS_METERED));
+    for responds in [true, false] {
+        assert_eq!(work_of(&mut store, &few, responds).0, Ok(()));
+        for request in [&many, &repeated(by_value(9), 127)] {
+            let (result, work) = work_of(&mut store, request, responds);
+            assert_eq!(result, Err(StoreError::LargeTxn));
+            assert!(work < 3 * MAX_TXN_VISITS as u64, "{work} units");
+            assert_eq!(outcome(&mut store, request, responds), Err(StoreError::LargeTxn));
+        }
+    }
+    let mut only_reads = many;
+    only_reads.success.pop();
+    assert_eq!(outcome(&mut store, &only_reads, false), Ok(0));
+}
+
+#[test]
+fn a_compare_reads_no_more_of_a_value_than_its_request_has() {
+    let mut store = filled(Format::LATEST, 16, &"v".repeat(1 << 20));
+    let of = |range_end: &'static str, result: CompareResult| Compare {
+        key: "k000000".into(),
+        range_end: range_end.into(),
+        target: CompareTarget::Value.into(),
+        result: result.into(),
+        target_union: Some(TargetUnion::Value("vv".into())),
+    };
+    for compare in [of("", CompareResult::Greater), of("l", CompareResult::NotEqual)] {
+        let request = TxnRequest { compare: vec![compare; 128], ..logged([]) };
+        let revision = store.revision();
+        assert!(work_of(&mut store, &request, true).1 < 128 * 20);
+        assert_eq!(store.revision(), revision.next(), "the compares hold");
+    }
+}
+
+#[test]
+fn deleted_keys_cost_a_transaction_nothing_in_the_present_and_are_limited_in_the_past() {
+    let mut store = filled(Format::LATEST, 50_000, "");
+    store.apply(&set("k999999", ""));
+    let (key, range_end) = ("k".into(), "k9".into());
+    let delete = DeleteRangeRequest { key, range_end, prev_kv: false };
+    let deletes = vec![Request::RequestDeleteRange(delete); 60];
+    let page = RangeRequest { limit: 1, ..prefix() };
+    let mut request = logged(deletes.into_iter().chain(vec![Request::RequestRange(page); 60]));
+    assert_eq!(store.estimate(&request, MAX_TXN_VISITS), None, "the deletes widen the reads");
+    store.apply(&Command::Txn(Box::new(logged(request.success[0].request.clone()))));
+
+    let result = CompareResult::Greater.into();
+    let exists = Compare { key: "k".into(), range_end: "l".into(), result, ..Compare::default() };
+    request.compare = vec![exists; 60];
+    let (result, work) = work_of(&mut store, &request, true);
+    assert!(result.is_ok() && work < 2 * 60 * 60, "{result:?} after {work} units");
+
+    let present = store.revision().0.cast_signed();
+    for revision in [present, present + 1] {
+        let past = |times| repeated(RangeRequest { revision, limit: 1, ..prefix() }, times);
+        assert!(store.estimate(&past(1), 1_000).is_some_and(|it| it.keys > 50_000));
+        assert_eq!(store.check_work(&past(6)), Ok(()));
+        assert_eq!(store.check_work(&past(7)), Err(StoreError::LargeTxn));
+    }
+}
+
+#[test]
+fn a_read_tests_only_the_earlier_puts_that_it_finds() {
+    let mut store = filled(Format::LATEST, 0, "");
+    let key = |number| Bytes::from(format!("k{number}"));
+    let put = |number| Request::RequestPut(PutRequest { key: key(number), ..Default::default() });
+    let get = |n| Request::RequestRange(RangeRequest { key: key(n), ..Default::default() });
+    let request = logged((0..2_000).map(put).chain((0..2_000).map(get)));
+    let (result, work) = work_of(&mut store, &request, false);
+    assert!(result.is_ok() && work < 10_000, "{result:?} after {work} units");
+}
+
+#[test]
+fn a_range_may_have_2_gib_of_keys_and_values() {
+    let mut store = filled(Format::LATEST, 1, &"v".repeat(1 << 20));
+    let version = store.get(b"k000000").cloned().expect("it is set");
+    for (found, expected) in [(2046, Ok(true)), (2047, Err(StoreError::LargeResponse))] {
+        let mut reading = store.read(prefix()).expect("the present can be read");
+        (0..found).for_each(|_| reading.found.add(&version, &prefix(), &store.work));
+        assert_eq!(store.read_on(&mut reading, usize::MAX), expected);
+    }
 }
