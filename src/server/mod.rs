@@ -67,7 +67,7 @@ pub(crate) use {
     fail_stop::{EXIT_DISK_FAILED, EXIT_DUPLICATE},
 };
 
-use crate::rpc::client::PortConfig;
+use crate::rpc::client::{PortConfig, Totals};
 use crate::runtime::{self, Priority};
 use crate::service::{Limits, SERVICE_EXECUTOR, Shard, TxnLimits};
 use crate::types::NodeId;
@@ -134,6 +134,7 @@ pub fn run(mut settings: Settings) -> Result<(), ServeError> {
             hosts: settings.browser_hosts(),
             has_console: settings.console,
             jwt,
+            totals: Totals::default(),
         },
         limits,
         may_heal: settings.heal_timeout_ms > 0,

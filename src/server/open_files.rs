@@ -4,17 +4,25 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::service::Limits;
 
-/// The descriptors for the disk, the peers, the metrics and the executors.
-const RESERVED: u64 = 512;
+/// The descriptors for 32 files of the data directory, six connections with each of eight peers, and
+/// the listeners, lookups and scrapes.
+const SERVER_FILES: usize = 102;
+/// The descriptors of an executor: its rings, a listener, and one connection beyond the limit.
+const EXECUTOR_FILES: usize = 6;
+/// The most executors by default. Fewer get the same reserve, so that more cores cost no connection.
+const USUAL_EXECUTORS: usize = 8;
+/// The reserve that also covers 32 members, and floods of the peer port and the metrics port. It takes
+/// an eighth of the limit at most.
+const AMPLE_FILES: usize = 512;
 
-/// Raises the limit of open files as far as the process may. Returns the most connections that each
-/// executor may have, if its memory allows `wanted`.
+/// Raises the limit of open files as far as the process may. Returns the most connections of clients, if
+/// the memory allows `wanted`.
 pub(super) fn max_connections(wanted: usize, executors: usize) -> usize {
     let maximum = getrlimit(Resource::Nofile).maximum;
     // If the limit cannot be raised, the current one counts.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
     let Some(files) = getrlimit(Resource::Nofile).current else { return wanted };
-    let connections = connections_within(files, executors);
+    let connections = connections_within(usize::try_from(files).unwrap_or(usize::MAX), executors);
     if connections < Limits::MIN_CONNECTIONS {
         tracing::warn!(
             files,
@@ -25,9 +33,9 @@ pub(super) fn max_connections(wanted: usize, executors: usize) -> usize {
     connections.min(wanted)
 }
 
-fn connections_within(files: u64, executors: usize) -> usize {
-    let for_clients = usize::try_from(files.saturating_sub(RESERVED)).unwrap_or(usize::MAX);
-    (for_clients / executors).max(1)
+fn connections_within(files: usize, executors: usize) -> usize {
+    let needed = SERVER_FILES + EXECUTOR_FILES * executors.max(USUAL_EXECUTORS);
+    files.saturating_sub(needed.max(AMPLE_FILES.min(files / 8))).max(1)
 }
 
 #[cfg(test)]
@@ -35,8 +43,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn executors_divide_what_the_server_itself_does_not_need() {
-        assert_eq!(connections_within(1024, 2), 256);
-        assert_eq!(connections_within(100, 2), 1);
+    fn clients_get_what_the_server_does_not_need_with_any_usual_number_of_executors() {
+        for executors in 1..=USUAL_EXECUTORS {
+            let connections = [100, 1024, 2048, 65_536].map(|it| connections_within(it, executors));
+            assert_eq!(connections, [1, 874, 1792, 65_024]);
+        }
+        assert_eq!(connections_within(1024, 64), 538);
     }
 }

@@ -6,11 +6,20 @@
 //!
 //! Claims that do not fit wait in a fair queue: the client that holds least goes first, and the
 //! claims of one client keep their order.
+//!
+//! Executors can [share](Budget::shared) a budget. Each has its own accounts and queue, and may use what
+//! the others leave. So a client on one executor gets as much as on a server that has no other.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// An executor reports its use of a shared budget in steps of this size, so most calls touch no shared
+/// counter.
+const REPORTED_STEP: usize = 64 << 10;
 
 /// A limited resource: bytes, keys or jobs. Clones share it.
 #[derive(Clone)]
@@ -28,6 +37,10 @@ pub struct Permit {
 #[derive(Default)]
 struct Accounts {
     capacity: usize,
+    /// The part of the capacity that the other executors cannot take away.
+    own_capacity: usize,
+    /// The sum of `used` over all executors, each rounded down to [`REPORTED_STEP`].
+    all_used: Arc<AtomicUsize>,
     /// The sum of `held`. Only [`Permit::charge`] raises it above the capacity.
     used: usize,
     /// Without the clients that hold nothing.
@@ -46,7 +59,22 @@ impl Budget {
     /// Creates a budget of this size.
     #[must_use]
     pub fn new(capacity: usize) -> Budget {
-        Budget(Rc::new(RefCell::new(Accounts { capacity, ..Accounts::default() })))
+        Budget::shared(capacity, capacity, Arc::default())
+    }
+
+    /// Creates an executor's view of the budget whose use `all_used` counts. The executor can always
+    /// use `own_capacity`, even if the sum then exceeds `capacity`.
+    #[must_use]
+    pub fn shared(capacity: usize, own_capacity: usize, all_used: Arc<AtomicUsize>) -> Budget {
+        let own_capacity = own_capacity.min(capacity);
+        let accounts = Accounts { capacity, own_capacity, all_used, ..Accounts::default() };
+        Budget(Rc::new(RefCell::new(accounts)))
+    }
+
+    /// Returns the size of the budget, without the use of other executors.
+    #[must_use]
+    pub fn capacity(&self) -> usize {
+        self.0.borrow().present_capacity()
     }
 
     /// Returns an empty permit for a client.
@@ -180,6 +208,15 @@ impl Accounts {
         self.held.get(&client).copied().unwrap_or(0)
     }
 
+    fn present_capacity(&self) -> usize {
+        // Only a permit of this executor can wake a waiting claim.
+        if self.used == 0 {
+            return self.capacity;
+        }
+        let others = self.all_used.load(Ordering::Relaxed) - reported(self.used);
+        self.capacity.saturating_sub(others).max(self.own_capacity)
+    }
+
     /// Counts a larger amount as a third of the budget. A client then gets one such claim at a
     /// time, and its smaller ones fit beside it.
     fn cap(&self, amount: usize) -> usize {
@@ -193,7 +230,7 @@ impl Accounts {
     /// Returns whether a client would then hold at most `factor` times as much as is free.
     fn admits_up_to(&self, factor: usize, client: IpAddr, more: usize) -> bool {
         let held = self.held_by(client);
-        let left = self.capacity.checked_sub(self.used + more);
+        let left = self.present_capacity().checked_sub(self.used + more);
         left.is_some_and(|left| held == 0 || held + more <= left.saturating_mul(factor))
     }
 
@@ -203,7 +240,13 @@ impl Accounts {
             0 => self.held.remove(&client),
             held => self.held.insert(client, held),
         };
+        let was_reported = reported(self.used);
         self.used = self.used - before + after;
+        if reported(self.used) != was_reported {
+            // The sum wraps, so this also subtracts.
+            let change = reported(self.used).wrapping_sub(was_reported);
+            self.all_used.fetch_add(change, Ordering::Relaxed);
+        }
     }
 
     fn dequeue(&mut self, client: IpAddr, number: u64) -> Option<Claim> {
@@ -236,6 +279,10 @@ impl Accounts {
     }
 }
 
+fn reported(used: usize) -> usize {
+    used - used % REPORTED_STEP
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -259,6 +306,20 @@ mod tests {
         let mut permits = [1, 2, 3].map(|last| budget.permit(client(last)));
         let most = permits.each_mut().map(|permit| (1..).take_while(|n| permit.resize(*n)).count());
         assert_eq!(most, [50, 25, 12]);
+    }
+
+    #[test]
+    fn an_executor_uses_what_the_others_leave_and_always_its_own_part() {
+        let all_used = Arc::<AtomicUsize>::default();
+        let budget = || Budget::shared(64 * REPORTED_STEP, 8 * REPORTED_STEP, all_used.clone());
+        let mut permits = [(); 5].map(|()| budget().permit(client(1)));
+        let most =
+            |permit: &mut Permit| (1..).take_while(|n| permit.resize(n * REPORTED_STEP)).count();
+        assert_eq!(permits.each_mut().map(most), [32, 16, 8, 4, 4]);
+        // No release on another executor would wake this claim.
+        assert!(!claim(&budget(), 1, 20 * REPORTED_STEP).is_waiting());
+        drop(permits);
+        assert_eq!(all_used.load(Ordering::Relaxed), 0);
     }
 
     #[test]

@@ -13,7 +13,7 @@ const CONNECTION_BYTES: usize = 56 * KIB;
 /// The limits of a server. Each budget is divided among the clients: see [`Budget`](super::Budget).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// The most open connections of an executor. A further one replaces an unfinished handshake, a
+    /// The most open connections. A further one replaces an unfinished handshake, a
     /// connection of the client with the most, or an idle one.
     pub max_connections: usize,
     /// The time after which a connection counts as idle.
@@ -49,18 +49,21 @@ pub struct Limits {
     /// calls fit into its client's half of `buffer_bytes`.
     pub stream_window_bytes: u32,
 
-    /// An executor's budget for requests, from their first byte until their answer. A request
-    /// waits for it.
+    /// The budget for requests, from their first byte until their answer. A request waits for it.
     pub request_bytes: usize,
+    /// The part of it that an executor has whatever the others use.
+    pub own_request_bytes: usize,
     /// Requests up to this size skip admission, so that deletes and reads pass waiting values.
     pub small_request_bytes: usize,
     /// The budget for responses, until the client has taken them. A call waits for it.
     pub response_bytes: usize,
     /// Responses up to this size skip admission.
     pub small_response_bytes: usize,
-    /// An executor's budget for open calls, waiting requests and small unread responses. That
-    /// memory is already in use, so a call beyond it is refused.
+    /// The budget for open calls, waiting requests and small unread responses. That memory is already
+    /// in use, so a call beyond it is refused.
     pub buffer_bytes: usize,
+    /// The part of it that an executor has whatever the others use.
+    pub own_buffer_bytes: usize,
     /// The limits of one transaction. That of every request follows from them.
     pub txn: TxnLimits,
     /// The key budget of transactions in flight. It bounds the delay of the writes behind them.
@@ -96,7 +99,7 @@ impl Limits {
     pub const MAX_HEAD_BYTES: usize = 16 * KIB;
     /// The time limit for a client's HTTP/2 preface, or its first HTTP/1 head.
     pub const HANDSHAKE_MS: u64 = 10_000;
-    /// The connections that an executor takes with any memory limit.
+    /// The connections for each executor with any memory limit.
     pub const MIN_CONNECTIONS: usize = 4096;
     /// The most messages of one [`Input::Messages`](super::Input::Messages).
     pub const MAX_BATCHED_MESSAGES: usize = crate::types::MAX_RENEWALS;
@@ -116,14 +119,16 @@ impl Limits {
         self.txn.bytes.min(8 * self.part_bytes)
     }
 
-    /// Derives the limits from a server's memory limit. Each executor gets its own part of the
-    /// transport's budgets, so that no call touches a shared counter.
+    /// Derives the limits from a server's memory limit. All calls of a client may reach one executor, so
+    /// no limit of a client is divided by their number.
     #[must_use]
     pub fn new(memory_bytes: usize, executors: usize) -> Limits {
-        let buffer_bytes = (memory_bytes / 8 / executors).clamp(16 * MIB, 512 * MIB);
+        let buffer_part = |parts: usize| (memory_bytes / 8 / parts).clamp(16 * MIB, 512 * MIB);
+        let request_part = |parts: usize| (memory_bytes / 16 / parts).clamp(8 * MIB, 128 * MIB);
+        let buffer_bytes = buffer_part(1);
         Limits {
-            max_connections: (memory_bytes / CONNECTION_BYTES / executors)
-                .max(Limits::MIN_CONNECTIONS),
+            max_connections: (memory_bytes / CONNECTION_BYTES)
+                .max(executors * Limits::MIN_CONNECTIONS),
             min_idle_ms: 30_000,
             max_streams: (buffer_bytes / (32 * KIB)).max(1024) as u32,
             health_watches: 32 << 10,
@@ -138,11 +143,13 @@ impl Limits {
             progress_interval_ms: 600_000,
             max_leaderless_ms: 2_500,
             stream_window_bytes: (buffer_bytes / 3072).min(64 * KIB) as u32,
-            request_bytes: (memory_bytes / 16 / executors).clamp(8 * MIB, 128 * MIB),
+            request_bytes: request_part(1),
+            own_request_bytes: request_part(executors),
             small_request_bytes: 2 * KIB,
             response_bytes: (memory_bytes / 16).clamp(8 * MIB, 512 * MIB),
             small_response_bytes: 8 * KIB,
             buffer_bytes,
+            own_buffer_bytes: buffer_part(executors),
             txn: TxnLimits::DEFAULT,
             txn_keys: 3 * crate::store::MAX_TXN_VISITS,
             small_txn_keys: 32,
@@ -163,5 +170,41 @@ impl Default for Limits {
     /// Returns the limits of a server with ample memory.
     fn default() -> Limits {
         Limits::new(usize::MAX, 1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn more_executors_change_no_limit_of_a_client_but_the_connections() {
+        for memory_bytes in (24..40).map(|bits| 1 << bits) {
+            let one = Limits::new(memory_bytes, 1);
+            for executors in 2..=256 {
+                let many = Limits::new(memory_bytes, executors);
+                assert!(many.max_connections >= one.max_connections.max(4096 * executors));
+                // The first executor sends what exceeds `shard_bytes`.
+                let Limits { max_connections, shard_bytes, .. } = many;
+                let Limits { own_request_bytes, own_buffer_bytes, .. } = many;
+                let own = Limits { own_request_bytes, own_buffer_bytes, ..one };
+                assert_eq!(many, Limits { max_connections, shard_bytes, ..own });
+            }
+        }
+    }
+
+    #[test]
+    fn more_memory_lowers_no_limit_and_a_client_can_open_all_its_streams() {
+        let scaled = |it: Limits| {
+            let (streams, window) = (it.max_streams as usize, it.stream_window_bytes as usize);
+            let budgets = [it.watcher_bytes, it.event_bytes, it.request_bytes, it.response_bytes];
+            assert!(streams * 2 * KIB < it.buffer_bytes / 2);
+            [budgets, [streams, window, it.max_connections, it.buffer_bytes]].concat()
+        };
+        for memory_bytes in (1..2000).map(|steps| steps * 16 * MIB) {
+            let [less, more] = [0, 16 * MIB].map(|it| scaled(Limits::new(memory_bytes + it, 8)));
+            assert!(less.iter().zip(&more).all(|(less, more)| less <= more), "{less:?} {more:?}");
+        }
+        assert_eq!(Limits::new(2048 * MIB, 8).max_streams, 8192, "as in release 0.2.0");
     }
 }

@@ -7,7 +7,7 @@ use std::process::Stdio;
 
 use bytes::Bytes;
 use rustix::fs::{OFlags, fcntl_setfl};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, setrlimit};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
@@ -133,6 +133,33 @@ async fn too_little_locked_memory_falls_back_to_epoll() {
     let script = "ulimit -l 64; exec \"$@\" --io=auto --shards=2";
     stop(start(node, &["sh"], script, log_of(node)).await).await;
     assert_eq!(node.output().matches("using epoll").count(), 1, "{}", node.output());
+}
+
+#[tokio::test]
+async fn executors_share_the_connections_that_1024_descriptors_allow() {
+    const CONNECTIONS: usize = 860;
+    skip::unless!(skip::open_files(2 * CONNECTIONS as u64));
+    let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("up to the maximum");
+    let cluster = one_node();
+    let node = &cluster.nodes[0];
+    let server = start(node, &["sh"], "ulimit -n 1024; exec \"$@\" --shards=8", log_of(node)).await;
+    let ask = async |socket: &mut tokio::net::TcpStream| {
+        socket.write_all(b"GET /version HTTP/1.1\r\nhost: localhost\r\n\r\n").await?;
+        while socket.read_u8().await? != b'}' {}
+        io::Result::Ok(())
+    };
+    let mut sockets = Vec::new();
+    for _ in 0..CONNECTIONS {
+        let mut socket = tokio::net::TcpStream::connect(&node.rpc_addr).await.expect("it listens");
+        ask(&mut socket).await.expect("the connection is accepted");
+        sockets.push(socket);
+    }
+    client_of(node).set("key", Bytes::new()).await.expect("a write beside them");
+    for mut socket in sockets {
+        ask(&mut socket).await.expect("the connection is still open");
+    }
+    stop(server).await;
 }
 
 #[tokio::test]

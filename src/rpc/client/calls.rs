@@ -144,7 +144,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
     pub(super) fn is_congested(&self) -> bool {
         let admissions = || self.receiving.values().filter_map(|it| it.body.admission.as_ref());
         admissions().next().is_some()
-            && self.port.buffer_bytes.used() > self.port.limits.buffer_bytes / 8
+            && self.port.buffer_bytes.used() > self.port.buffer_bytes.capacity() / 8
             && admissions().all(Permit::is_waiting)
             && self
                 .sending

@@ -57,8 +57,11 @@ pub async fn serve<B: Backend>(
     limits: Limits,
     shutdown: impl Future<Output = ()>,
 ) {
-    let [request_bytes, buffer_bytes] =
-        [limits.request_bytes, limits.buffer_bytes].map(Budget::new);
+    let all = config.totals.clone();
+    let request_bytes =
+        Budget::shared(limits.request_bytes, limits.own_request_bytes, all.request_bytes);
+    let buffer_bytes =
+        Budget::shared(limits.buffer_bytes, limits.own_buffer_bytes, all.buffer_bytes);
     let drain = CancellationToken::new();
     let connections = Rc::new(Connections {
         port: Rc::new(Port {
@@ -70,7 +73,7 @@ pub async fn serve<B: Backend>(
             buffer_bytes,
             drain,
         }),
-        slots: RefCell::default(),
+        slots: RefCell::new(Slots::new(all.connections)),
         tasks: Cell::new(0),
         task_ended: Signal::default(),
         faults: RefCell::new(FailureLog::new(LOG_INTERVAL)),

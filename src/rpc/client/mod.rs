@@ -53,7 +53,7 @@ pub use backend::{Backend, Router};
 pub(crate) use http2::LOG_FILTER;
 pub use listen::serve;
 pub use observe::{CallEnd, Observer};
-pub use port::{PortConfig, Services};
+pub use port::{PortConfig, Services, Totals};
 
 #[cfg(test)]
 mod tests;

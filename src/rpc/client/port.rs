@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 
 use tokio_util::sync::CancellationToken;
 
@@ -23,6 +24,16 @@ pub struct PortConfig {
     pub has_console: bool,
     /// The keys that verify JWTs.
     pub jwt: Option<Arc<Jwt>>,
+    /// The counters through which the executors share their limits.
+    pub totals: Totals,
+}
+
+/// The use of the limits by all executors. Clones share it.
+#[derive(Clone, Default)]
+pub struct Totals {
+    pub(super) connections: Arc<AtomicUsize>,
+    pub(super) request_bytes: Arc<AtomicUsize>,
+    pub(super) buffer_bytes: Arc<AtomicUsize>,
 }
 
 /// What one listener serves, beside the health pages.

@@ -1,9 +1,12 @@
-//! Limits the connections of an executor, and chooses the one that makes room for another.
+//! Limits the connections of all executors together. At the limit, a new connection replaces one of its
+//! own executor.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
@@ -17,6 +20,8 @@ const SAMPLE: usize = 512;
 #[derive(Default)]
 pub(super) struct Slots {
     open: BTreeMap<u64, Rc<Slot>>,
+    /// Their number on all executors.
+    all_open: Arc<AtomicUsize>,
     /// The number of connections of each client that has one.
     held: BTreeMap<IpAddr, usize>,
     next_number: u64,
@@ -48,6 +53,10 @@ pub(super) struct Usage {
 }
 
 impl Slots {
+    pub(super) fn new(all_open: Arc<AtomicUsize>) -> Slots {
+        Slots { all_open, ..Slots::default() }
+    }
+
     /// Returns the slot for a new connection of `origin`, or `None` if none can be freed.
     pub(super) fn admit(
         &mut self,
@@ -55,8 +64,14 @@ impl Slots {
         limits: &Limits,
         now: Instant,
     ) -> Option<Rc<Slot>> {
-        if self.open.len() >= limits.max_connections {
-            let evicted = self.choose(origin, Duration::from_millis(limits.min_idle_ms), now)?;
+        let is_full = self.all_open.fetch_add(1, Ordering::Relaxed) >= limits.max_connections;
+        // An executor without connections could never replace one.
+        if is_full && !self.open.is_empty() {
+            let min_idle = Duration::from_millis(limits.min_idle_ms);
+            let Some(evicted) = self.choose(origin, min_idle, now) else {
+                self.all_open.fetch_sub(1, Ordering::Relaxed);
+                return None;
+            };
             self.remove(&evicted);
             evicted.is_evicted.set(true);
             evicted.task.borrow().iter().for_each(Waker::wake_by_ref);
@@ -77,6 +92,7 @@ impl Slots {
     /// Frees a slot, unless it was evicted.
     pub(super) fn remove(&mut self, slot: &Slot) {
         if self.open.remove(&slot.number).is_some() {
+            self.all_open.fetch_sub(1, Ordering::Relaxed);
             match self.held_by(slot.origin) - 1 {
                 0 => self.held.remove(&slot.origin),
                 held => self.held.insert(slot.origin, held),
@@ -113,6 +129,20 @@ impl Slots {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn one_executor_may_have_all_connections_and_another_still_takes_one() {
+        let limits = Limits { max_connections: 10, ..Limits::default() };
+        let (all_open, client, now) = (Arc::default(), [127, 0, 0, 1].into(), Instant::now());
+        let [mut first, mut second] = [(); 2].map(|()| Slots::new(Arc::clone(&all_open)));
+        let fill = |slots: &mut Slots| {
+            std::iter::from_fn(|| slots.admit(client, &limits, now)).collect::<Vec<_>>()
+        };
+        let open = fill(&mut first);
+        assert_eq!((open.len(), fill(&mut second).len()), (10, 1));
+        open.iter().for_each(|slot| first.remove(slot));
+        assert_eq!(fill(&mut second).len(), 9);
+    }
 
     #[test]
     fn among_many_connections_only_the_client_with_the_most_loses_any() {

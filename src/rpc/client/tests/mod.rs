@@ -73,7 +73,7 @@ impl Server {
             let listeners =
                 vec![(listener, Services::api(tls.as_ref().map_or(Scheme::Plaintext, |it| it.1)))];
             let tls = tls.map(|(config, _)| Arc::new(Tls::load(config, ALPN).unwrap()));
-            let config = PortConfig { tls, hosts, has_console: true, jwt: None };
+            let config = PortConfig { tls, hosts, has_console: true, ..PortConfig::default() };
             serve(listeners, backend, Rc::clone(&census) as _, config, limits, stopped).await;
             census.close()
         };
