@@ -3,12 +3,14 @@
 import { toArray } from "./bytes.js";
 import { byId, describe, h, saveFile, show } from "./dom.js";
 import { count, size } from "./format.js";
-import { stream } from "./gateway.js";
+import { call, stream } from "./gateway.js";
 
 /** The bytes that the page collects for one blob. */
 const BLOB_BYTES = 8 << 20;
 /** The last message of a backup is its SHA-256. */
 const DIGEST_BYTES = 32;
+/** The format of etcd is larger, and needs memory on the member. The page takes any store format. */
+const HEADERS = { "Mokv-Backup-Format": "mokv", "Mokv-Store-Format": "255" };
 
 const button = byId("backup", HTMLButtonElement);
 
@@ -26,8 +28,9 @@ async function download(signal) {
   const parts = [];
   let [bytes, storedBytes, lastBytes, revision] = [0, 0, 0, "0"];
   showState("accent", "Waiting for the backup.");
-  // The format of etcd is larger, and needs memory on the member.
-  for await (const message of stream("maintenance/snapshot", { "Mokv-Backup-Format": "mokv" }, signal)) {
+  // A member that answers a linearizable read has every acknowledged write.
+  const isCurrent = await call("kv/range", { key: btoa("\0"), count_only: true }, signal).then(() => true, () => false);
+  for await (const message of stream("maintenance/snapshot", HEADERS, signal)) {
     const part = toArray(atob(message.blob ?? ""));
     parts.push(part);
     [bytes, lastBytes, revision] = [bytes + part.length, part.length, message.header?.revision ?? revision];
@@ -40,7 +43,8 @@ async function download(signal) {
   if (lastBytes !== DIGEST_BYTES) throw new Error("the backup ended before its checksum");
   const name = `backup-${new Date().toISOString().replace(/[-:]|\.\d+/g, "")}-${revision}.mokv`;
   saveFile(name, [...blobs, ...parts]);
-  showState("good", `The backup has revision ${count(revision)} and ${size(bytes)}. Verify it with `, h("code", {}, `mokv snapshot status ${name}`));
+  const warning = isCurrent ? "" : "This member has reached no quorum, so the backup may lack acknowledged writes. ";
+  showState(isCurrent ? "good" : "bad", `${warning}The backup has revision ${count(revision)} and ${size(bytes)}. Verify it with `, h("code", {}, `mokv snapshot status ${name}`));
 }
 
 export function offerBackup() {

@@ -427,6 +427,21 @@ mod tests {
         assert_eq!(decode(encoded(&future)), Err(WireError::Order(Index(5))));
     }
 
+    #[test]
+    fn nothing_after_an_upgrade_to_an_unknown_format_is_decoded() {
+        let upgrade = |index, format| {
+            let mut builder = EntryBuilder::new(EntryKind::Commands, 0);
+            builder.push(&Command::Upgrade(format));
+            builder.push_encoded(&[99; 16], 1);
+            builder.seal(Index(index), Term(3))
+        };
+        let prev = Position { index: Index(4), term: Term(2) };
+        let append = |entries| Message::Append { term: Term(3), prev, commit: Index(0), entries };
+        let later = [5, 6].map(|index| upgrade(index, Format(Format::LATEST.0 + 1)));
+        assert_eq!(decode(encoded(&append(later.to_vec()))), Ok(append(later[..1].to_vec())));
+        assert!(decode(encoded(&append(vec![upgrade(5, Format::LATEST)]))).is_err());
+    }
+
     /// Returns an entry of one command whose record was modified, with a valid checksum.
     fn forged(change: impl FnOnce(&mut [u8])) -> Entry {
         let mut builder = EntryBuilder::new(EntryKind::Commands, 0);

@@ -602,6 +602,17 @@ mod tests {
             .prop_map(|(command, user)| user.map(UserId).into_iter().fold(command, Command::by))
     }
 
+    #[test]
+    fn an_upgrade_beyond_format_3_has_a_kind_that_its_releases_refuse() {
+        for (format, kind) in [(3, 5), (4, 14), (5, 14)] {
+            let mut builder = EntryBuilder::new(EntryKind::Commands, 0);
+            builder.push(&Command::Upgrade(Format(format)));
+            let entry = builder.seal(Index(1), Term(1));
+            assert_eq!(entry.body()[..], [kind, 0, 0, 1, 0, 0, 0, format]);
+            assert!(entry.upgrade() == Some(Format(format)) && has_upgrade(&entry.body()));
+        }
+    }
+
     proptest! {
         #[test]
         fn a_batch_decodes_to_its_input(commands in proptest::collection::vec(any_command(), 0..20)) {

@@ -121,7 +121,11 @@ pub fn convert(
 }
 
 /// Adds a page to a file, and writes the bytes that follow from it.
-fn write_page(file: &mut BackupFile, page: Page, out: &mut impl Write) -> Result<(), ServeError> {
+pub(super) fn write_page(
+    file: &mut BackupFile,
+    page: Page,
+    out: &mut impl Write,
+) -> Result<(), ServeError> {
     let is_last = page.is_last;
     file.push(page);
     loop {
