@@ -374,6 +374,8 @@ impl Host {
                 min_voters: MIN_VOTERS,
             },
             max_memory_bytes: plan.max_memory_bytes,
+            quota_bytes: None,
+            was_quota_enforced: false,
             history_bytes: plan.snapshot_log_bytes as usize / 8,
             history_ms: plan.history_ms,
             history_revisions: None,

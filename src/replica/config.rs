@@ -31,6 +31,10 @@ pub struct Config {
     pub membership: MembershipPolicy,
     /// The memory of the process at which new values are refused.
     pub max_memory_bytes: usize,
+    /// The size of the present keys and values above which new values are refused.
+    pub quota_bytes: Option<usize>,
+    /// An earlier process has enforced a quota, so it applies whatever the size of the store.
+    pub was_quota_enforced: bool,
     /// The memory of overwritten versions that is kept at any age.
     pub history_bytes: usize,
     /// The time for which more history is kept, up to a quarter of the memory.

@@ -126,6 +126,7 @@ impl<R> Replica<R> {
             let misplaced = committed.waiters.into_iter().map(|(_, waiter)| waiter).collect();
             self.fail(misplaced, Failure::OutcomeUnknown);
             self.entry_applied(&committed.entry);
+            self.check_quota();
             self.cut_snapshot(now_ms);
         }
     }

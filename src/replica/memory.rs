@@ -10,13 +10,16 @@
 //! | 1, and nothing is being freed | defragments the store; the leader compacts all history |
 //! | 9/8, exceeded | accepts and applies no entries until its snapshot is written |
 //!
-//! Keys may take 7/8 of the limit. The history gives way to them (`upkeep`).
+//! Keys may take 7/8 of the limit. The history gives way to them (`upkeep`). An operator can
+//! limit them further (`quota`).
+
+mod quota;
 
 use super::room::needed_room_of_batch;
 use super::{Config, Replica};
 use crate::raft;
 use crate::store::Reader;
-use crate::types::{Entry, EntryKind, LogRoom};
+use crate::types::{Entry, EntryKind, LogRoom, QuotaState};
 
 /// The most memory that a byte of a write needs once it is applied. Tiny keys need this much.
 const WRITE_FACTOR: usize = 8;
@@ -44,6 +47,7 @@ pub(super) struct Memory {
     pub(super) defragment_from: Option<Vec<u8>>,
     /// The bytes that the store had freed when defragmentation last began.
     defragmented_bytes: usize,
+    quota: QuotaState,
 }
 
 impl Config {
@@ -73,10 +77,11 @@ impl<R> Replica<R> {
         self.memory_bytes() + self.memory.other_bytes
     }
 
-    /// Returns whether this server has no memory for new values until keys are deleted.
+    /// Returns whether this server has no memory or quota for new values until keys are deleted.
     pub(super) fn is_memory_exhausted(&self) -> bool {
         self.store.present_bytes() + self.reserved_bytes() > self.sixteenths(14)
             || self.memory.stuck_ms >= EXHAUSTED_MS
+            || self.exceeds_quota(0)
     }
 
     /// Returns whether new values are refused in this moment.
@@ -85,6 +90,7 @@ impl<R> Replica<R> {
         let free_bytes = self.sixteenths(17).saturating_sub(self.used_bytes());
         now_ms < self.memory.leader_full_until_ms
             || self.is_memory_exhausted()
+            || self.exceeds_quota(self.pending_bytes())
             || self.is_memory_full()
             || self.pending_bytes() > MAX_PENDING_BYTES.min(free_bytes / WRITE_FACTOR)
     }
@@ -154,6 +160,7 @@ impl<R> Replica<R> {
 
     /// Frees memory by the steps that need no entry in the log.
     pub(super) fn relieve_memory(&mut self, now_ms: u64) {
+        self.check_quota();
         let is_stuck = self.is_memory_full() && !self.is_freeing();
         if !is_stuck {
             self.memory.relieved_at_ms = now_ms;

@@ -16,6 +16,7 @@ use super::healing::Damage;
 use super::memory::Resident;
 use super::mesh::Mesh;
 use super::metrics::PeerTally;
+use super::quota::QuotaRecord;
 use super::shared::Phase;
 use super::startup::Startup;
 use super::{ServeError, cannot_open, decommission, event_log, fail_stop, names};
@@ -61,6 +62,7 @@ pub(super) struct Driver {
     /// The next piece of the file that the replica reads sequentially.
     read_ahead: Cell<Option<Task<io::Result<Bytes>>>>,
     resident: Resident,
+    quota: QuotaRecord,
     warned_full_at: Cell<Option<Instant>>,
     /// Set once, before the replica sends a message.
     transport: OnceCell<PeerTransport>,
@@ -91,6 +93,7 @@ impl Driver {
         let (limits, jwt) = (common.limits, common.port.jwt.clone());
         let config = service::Config { limits, executors: mesh.executors(), jwt };
         let mut driver = Driver {
+            quota: QuotaRecord::new(replica.quota_state()),
             service: RefCell::new(Service::new(replica, config)),
             has_work: Signal::default(),
             router: Router::new(mesh.local),
@@ -226,6 +229,7 @@ impl Driver {
         self.common.shared.serving.store(service.is_ready(), Ordering::Relaxed);
         self.common.shared.corrupt.store(service.replica().is_corrupt(), Ordering::Relaxed);
         self.mesh.allow_stale_reads(service.may_shards_answer());
+        self.quota.update(service.replica(), self.disk.dir(), self.now_ms());
         has_more
     }
 

@@ -14,6 +14,8 @@ pub(super) const IMPORTED: &str = "member/imported";
 pub(super) const RESTORED: &str = "restored";
 /// `force-new-cluster` has acted (`forced.rs`).
 pub(super) const FORCED: &str = "forced";
+/// The store has been within its quota, so the quota applies (`quota.rs`).
+pub(super) const QUOTA_ENFORCED: &str = "quota-enforced";
 
 /// Creates an empty file, and makes it and all other names beside it durable.
 pub(super) fn set(dir: &Path, name: &str) -> io::Result<()> {

@@ -33,6 +33,7 @@ mod names;
 mod network;
 mod open_files;
 pub mod preflight;
+mod quota;
 mod readiness;
 mod restored;
 mod settings;

@@ -132,6 +132,8 @@ pub struct Settings {
     /// The resident memory at which new values are refused, in bytes; 0 means
     /// 75% of the memory that this process may have.
     pub max_memory_bytes: usize,
+    /// The size of the present keys and values above which new values are refused; 0 means no limit.
+    pub quota_bytes: usize,
     /// The memory of overwritten versions at which the leader compacts the store, in bytes.
     /// Without it, `retention` decides.
     pub history_bytes: Option<usize>,
@@ -202,6 +204,7 @@ impl Default for Settings {
             corrupt_check_ms: 10 * 60 * 1_000,
             finish_upgrade_after_ms: Some(24 * 60 * 60 * 1_000),
             max_memory_bytes: 0,
+            quota_bytes: 0,
             history_bytes: None,
             // Kubernetes expects five minutes.
             retention: Retention {

@@ -213,6 +213,8 @@ fn config(
             min_voters: settings.min_voters,
         },
         max_memory_bytes,
+        quota_bytes: Some(settings.quota_bytes).filter(|bytes| *bytes > 0),
+        was_quota_enforced: super::quota::was_enforced(&settings.data_dir),
         history_bytes: settings.history_bytes.unwrap_or(retention.min_bytes),
         history_ms: if settings.history_bytes.is_some() { 0 } else { retention.ms },
         history_revisions: retention.revisions,

@@ -50,6 +50,8 @@ impl Solo {
             snapshots: replica::SnapshotPolicy::default(),
             membership: replica::MembershipPolicy { dead_after_ms: 0, min_voters: 1 },
             max_memory_bytes,
+            quota_bytes: None,
+            was_quota_enforced: false,
             history_bytes,
             history_ms: 0,
             history_revisions: None,

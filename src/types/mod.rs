@@ -52,6 +52,18 @@ pub struct HardState {
     pub vote: Option<NodeId>,
 }
 
+/// The effect of a quota on a server.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum QuotaState {
+    /// There is no quota, or the store has not caught up.
+    #[default]
+    Unknown,
+    /// The store has always been above the quota, and takes new values.
+    Waived,
+    /// New values are refused above the quota.
+    Enforced,
+}
+
 /// The free space for a server's log, from least to most. It is less than `Enough` only while the
 /// disk has no space for another segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -148,3 +148,78 @@ async fn monitoring_finds_the_series_and_the_fields_of_etcd_unless_that_is_off()
         site.machine.spawn(command.env("ETCD_DATA_DIR", "d").args(["--data-dir", "/dev/null/d"]));
     until_logged(&server, "ignored: ETCD_DATA_DIR").await;
 }
+
+/// Allows three values of [`try_put`], and a fourth one exceeds it.
+const QUOTA: &str = "--quota-backend-bytes 35000";
+
+/// Puts 10 KB. Returns false if the store has no space.
+fn try_put(site: &Site, name: char, key: &str) -> bool {
+    let put = json!({ "key": base64(key), "value": base64("v".repeat(10_000)) });
+    let response = site.post(name, "kv/put", "", &put);
+    let is_full = response.contains("etcdserver: mvcc: database space exceeded");
+    assert!(is_full || response.contains("revision"), "{response}");
+    !is_full
+}
+
+/// Returns the number of new keys that the store takes, up to ten.
+fn fill(site: &Site, name: char, prefix: &str) -> usize {
+    (0..10).take_while(|number| try_put(site, name, &format!("{prefix}{number}"))).count()
+}
+
+fn delete_all(site: &Site, name: char) {
+    site.ok(name, "kv/deleterange", &json!({ "key": "AA==", "range_end": "AA==" }));
+}
+
+async fn until_alarm(site: &Site, name: char, is_raised: bool) {
+    let check = async || {
+        let alarms = site.post(name, "maintenance/alarm", "", &json!({}));
+        ensure(alarms.contains("NOSPACE") == is_raised, alarms)
+    };
+    poll::until("the alarm follows the size of the store", READY_LIMIT, check).await;
+}
+
+async fn until_enforced(site: &Site, name: char) {
+    let check = async || fs::metadata(site.dir(name).join("quota-enforced"));
+    poll::until("the member records that the quota applies", READY_LIMIT, check).await;
+}
+
+#[tokio::test]
+async fn a_quota_stops_writers_across_restarts_until_keys_are_deleted() {
+    let mut site = Site::found("abc", QUOTA).await;
+    assert_eq!(fill(&site, 'b', "k"), 4);
+    for name in "abc".chars() {
+        until_alarm(&site, name, true).await;
+        until_enforced(&site, name).await;
+        until_logged(&site.servers[&name], "quota exceeded").await;
+    }
+
+    // A member that has never seen the store within the quota follows the leader.
+    drop(site.servers.remove(&'c'));
+    fs::remove_file(site.dir('c').join("quota-enforced")).expect("it exists");
+    site.until_ready("ab").await;
+    site.ok('a', "kv/range", &json!({ "key": "AA==" }));
+    site.start('c', "abc", QUOTA);
+    until_enforced(&site, 'c').await;
+
+    site.servers.clear();
+    "abc".chars().for_each(|name| site.start(name, "abc", QUOTA));
+    site.until_ready("abc").await;
+    assert!("abc".chars().all(|name| !try_put(&site, name, "more")));
+    delete_all(&site, 'c');
+    until_alarm(&site, 'c', false).await;
+    assert!(try_put(&site, 'c', "more"));
+}
+
+#[tokio::test]
+async fn a_store_above_its_new_quota_only_warns_until_it_first_falls_below() {
+    let mut site = Site::found("a", "").await;
+    assert_eq!(fill(&site, 'a', "old"), 10);
+    for prefix in ["first", "second"] {
+        site.start('a', "a", QUOTA);
+        site.until_ready("a").await;
+        assert_eq!(fill(&site, 'a', prefix), 10);
+        until_logged(&site.servers[&'a'], "the keys and values exceed the quota").await;
+    }
+    delete_all(&site, 'a');
+    assert_eq!(fill(&site, 'a', "new"), 4);
+}

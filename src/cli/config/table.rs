@@ -90,6 +90,8 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
     "max-memory-bytes" => server.max_memory_bytes: SIZE,
         "Refuse new values once the process needs this much memory, such as 2Gi; 0 is \
          75% of the memory of the container or the machine";
+    "quota-bytes" => server.quota_bytes: SIZE,
+        "Refuse new values while the present keys and values exceed this size; 0 is no limit";
     "history-bytes" => server.history_bytes: OPTIONAL_SIZE,
         "Compact the store once overwritten values need this much memory",
         default "ten minutes of history, up to a quarter of the memory limit";

@@ -49,7 +49,7 @@ pub(super) const MAPPED: Rows = &[
     ),
     (
         "quota-backend-bytes",
-        "the most history, if that is above a quarter of the memory limit; default 2 GiB",
+        "if given, the limit of the present keys and values; also the most history, if that is above a quarter of the memory limit, with a default of 2 GiB",
     ),
     ("max-txn-ops max-request-bytes", "as for `mokv serve`"),
     ("watch-progress-notify-interval", "the interval of progress notifications"),

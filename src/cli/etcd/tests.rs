@@ -227,6 +227,12 @@ fn the_flags_of_access_control_are_mapped() {
 }
 
 #[test]
+fn only_a_given_quota_limits_the_keys() {
+    let quota = |bytes| planned(&format!("--quota-backend-bytes={bytes}")).0.quota_bytes;
+    assert_eq!([planned("").0.quota_bytes, quota(0), quota(-1), quota(9)], [0, 0, 0, 9]);
+}
+
+#[test]
 fn history_stays_unless_a_flag_limits_it() {
     let kept = |line| {
         let retention = planned(line).0.retention;

@@ -16,7 +16,7 @@ use crate::server::{
 
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
-/// The default of `--quota-backend-bytes`.
+/// The default of `--quota-backend-bytes`. It bounds only the history.
 const QUOTA_BYTES: usize = 2 << 30;
 /// The value with which sample files say that the member is alone, whatever its name.
 const DEFAULT_CLUSTER: &str = "default=http://localhost:2380";
@@ -102,6 +102,7 @@ pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<P
         listed,
         is_managed: true,
         retention: retention(flags)?,
+        quota_bytes: given_quota(flags).unwrap_or(0),
         etcd_monitoring: true,
         flag_names: FLAG_NAMES,
         log_format: LogFormat::Json,
@@ -332,6 +333,11 @@ fn milliseconds(flags: &Flags, name: &str, unit: &str) -> Result<Option<u64>, St
     Ok(Some((time.as_millis() as u64).max(1)))
 }
 
+/// Returns `--quota-backend-bytes` if it is positive.
+fn given_quota(flags: &Flags) -> Option<usize> {
+    values::size(&flags.get("quota-backend-bytes")?.text).ok().filter(|bytes| *bytes > 0)
+}
+
 fn retention(flags: &Flags) -> Result<Retention, String> {
     const RETENTION: &str = "auto-compaction-retention";
     let text = |name| flags.get(name).map(|given| &*given.text);
@@ -350,9 +356,7 @@ fn retention(flags: &Flags) -> Result<Retention, String> {
     let spare_bytes = match text("quota-backend-bytes") {
         // A negative quota is none.
         Some(quota) if quota.starts_with('-') => usize::MAX,
-        quota => {
-            quota.and_then(|it| values::size(it).ok()).filter(|it| *it > 0).unwrap_or(QUOTA_BYTES)
-        }
+        _ => given_quota(flags).unwrap_or(QUOTA_BYTES),
     };
     Ok(Retention { ms: ms.unwrap_or(u64::MAX), revisions, min_bytes: 0, spare_bytes })
 }

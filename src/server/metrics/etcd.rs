@@ -13,12 +13,11 @@ use crate::service::{Api, CallId, ETCD_VERSION, Method, Service, Shape};
 use crate::types::NodeId;
 
 /// The series that are copied at each scrape, and etcd's name for each.
-pub(super) const COPIES: [(&str, &str); 14] = [
+pub(super) const COPIES: [(&str, &str); 13] = [
     ("mokv_raft_has_leader", "etcd_server_has_leader"),
     ("mokv_raft_leader_changes_total", "etcd_server_leader_changes_seen_total"),
     ("mokv_raft_commit_index", "etcd_server_proposals_committed_total"),
     ("mokv_raft_applied_index", "etcd_server_proposals_applied_total"),
-    ("mokv_store_memory_limit_bytes", "etcd_server_quota_backend_bytes"),
     ("mokv_store_payload_bytes", "etcd_mvcc_db_total_size_in_bytes"),
     ("mokv_store_payload_bytes", "etcd_mvcc_db_total_size_in_use_in_bytes"),
     ("mokv_store_keys", "etcd_debugging_mvcc_keys_total"),
@@ -41,6 +40,7 @@ impl EtcdMetrics {
         self.etcd_server_is_leader.set((role == Role::Leader).into());
         self.etcd_server_is_learner.set((role == Role::Learner).into());
         self.etcd_server_proposals_pending.set(service.pending_writes() as i64);
+        self.etcd_server_quota_backend_bytes.set(service.replica().quota_bytes() as i64);
         self.etcd_server_id.reset();
         self.etcd_server_id
             .with_label_values(&[format!("{:x}", service.replica().header().member_id)])

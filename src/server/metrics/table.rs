@@ -231,6 +231,8 @@ metrics! {
     etcd_server_proposals_failed_total: IntCounter,
     /// Writes of this server's clients that wait for their commit
     etcd_server_proposals_pending: IntGauge,
+    /// The quota, or the memory limit if that is lower
+    etcd_server_quota_backend_bytes: IntGauge,
     /// Duration of each write of a piece of a snapshot
     etcd_disk_backend_commit_duration_seconds: Histogram in FSYNC_BOUNDS,
     /// Bytes of the requests of clients
