@@ -11,7 +11,7 @@ use super::log::LogRequest;
 use super::{DiskQueue, Event, Replica};
 use crate::storage::{DiskOp, SnapshotEncoder, SnapshotSource};
 use crate::store::{Reader, View, messages};
-use crate::types::{LogRoom, SnapshotMeta};
+use crate::types::{Format, HistoryStart, LogRoom, SnapshotMeta};
 
 const SOURCE: SnapshotSource = SnapshotSource::Local;
 /// The payload of one page of the view. Encoding it takes some tenths of a millisecond.
@@ -69,7 +69,9 @@ impl<R> Replica<R> {
             return;
         }
         self.shed_deletes();
-        let Some((view, encoder)) = self.open_snapshot(Reader::Server) else { return };
+        let Some((view, encoder)) = self.open_snapshot(Reader::Server, Format::LATEST) else {
+            return;
+        };
         self.snapshots.cut();
         self.trace_hash();
         let meta = self.applied.clone();
@@ -87,14 +89,20 @@ impl<R> Replica<R> {
         self.write(DiskQueue::Snapshot, ops);
     }
 
-    /// Opens a view of the store as of the last applied entry, and an encoder for its pages. Returns
-    /// `None` if that is not possible in this moment.
-    pub fn open_snapshot(&mut self, reader: Reader) -> Option<(View, SnapshotEncoder)> {
+    /// Opens a view of the store as of the last applied entry, and an encoder for its pages in the
+    /// store's format, or in `latest` if that is earlier. Returns `None` if that is not possible in this moment.
+    pub fn open_snapshot(
+        &mut self,
+        reader: Reader,
+        latest: Format,
+    ) -> Option<(View, SnapshotEncoder)> {
         if self.raft.is_installing() || self.is_within_entry() {
             return None;
         }
         self.applied.revision = self.store.revision();
         let (start, keys) = (self.store.history_start(), self.store.len());
+        // Formats from 3 on have the same parts. One that adds a part must leave it out here.
+        let start = start.map(|start| HistoryStart { format: start.format.min(latest), ..start });
         let encoder = SnapshotEncoder::with_keys(self.cluster?, &self.applied, start, keys);
         Some((self.store.open_snapshot(reader), encoder))
     }

@@ -1,7 +1,7 @@
 //! `etcdserverpb.Maintenance/Snapshot`: sends the store as a file, and then its SHA-256.
 //!
-//! mökv's client gets a snapshot as members write it to their disks (`storage/snapshot`). All others get
-//! the database of etcd (`etcd_backup`).
+//! mökv's client gets a snapshot as members write it to their disks (`storage/snapshot`), in a
+//! format that it knows. All others get the database of etcd (`etcd_backup`).
 
 use std::collections::VecDeque;
 
@@ -15,7 +15,7 @@ use super::maintenance::ETCD_VERSION;
 use crate::proto::etcdserverpb::{ResponseHeader, SnapshotRequest, SnapshotResponse};
 use crate::storage::SnapshotEncoder;
 use crate::store::{Page, Reader, View, messages};
-use crate::types::{AuthPart, SnapshotMeta};
+use crate::types::{AuthPart, Format, SnapshotMeta};
 
 /// The most bytes of the file in one message. Most clients refuse messages above 4 MiB.
 const MAX_BLOB_BYTES: usize = 1 << 20;
@@ -33,7 +33,8 @@ pub(super) fn snapshot(
                       save`, and then `mokv snapshot convert`";
         return Err(cx.poll_or(Error::Refused(advice.to_owned())));
     }
-    let Some((view, snapshot)) = cx.replica.open_snapshot(Reader::Backup) else {
+    let opened = cx.replica.open_snapshot(Reader::Backup, Format::AUTOMATIC);
+    let Some((view, snapshot)) = opened else {
         return Err(cx.poll_or(Error::Overloaded("the member is applying a large write")));
     };
     let (status, store) = (cx.replica.status(), cx.replica.store());

@@ -16,6 +16,7 @@ use super::reply::{self, TEXT};
 use super::timeout::parse_timeout;
 use super::{console, grpc, json};
 use crate::service::{Api, Code, Credential, Error, Method, Page};
+use crate::types::Format;
 
 /// What a request asks for.
 pub(super) enum Route {
@@ -34,7 +35,7 @@ pub(super) struct CallOptions {
     pub(super) timeout: Option<Duration>,
     pub(super) requires_leader: bool,
     pub(super) credential: Credential,
-    pub(super) is_own_client: bool,
+    pub(super) backup_format: Option<Format>,
 }
 
 impl CallOptions {
@@ -45,7 +46,7 @@ impl CallOptions {
         timeout: None,
         requires_leader: false,
         credential: Credential::Server,
-        is_own_client: false,
+        backup_format: None,
     };
 }
 
@@ -103,11 +104,27 @@ fn of_grpc(
         timeout: timeout(metadata.timeout)?,
         requires_leader: metadata.has_leader.is_some_and(|value| value == "true"),
         credential: credentials.read(metadata),
-        is_own_client: method == Method::Snapshot && is_tonic(headers),
+        backup_format: match method {
+            Method::Snapshot => backup_format(headers, is_tonic(headers))?,
+            _ => None,
+        },
     })
 }
 
-/// Returns whether the client may be mökv's. Its releases send only the name of their library.
+/// Returns the latest store format of mökv's backups that a client reads, or `None` for etcd's format.
+/// A client that states none gets what release 0.3.0 would send it.
+fn backup_format(headers: &HeaderMap, may_be_own: bool) -> Result<Option<Format>, Error> {
+    if !headers.get("mokv-backup-format").map_or(may_be_own, |format| format == "mokv") {
+        return Ok(None);
+    }
+    let Some(stated) = headers.get("mokv-store-format") else { return Ok(Some(Format::AUTOMATIC)) };
+    let format = stated.to_str().ok().and_then(|text| text.parse().ok()).map(Format);
+    format.filter(|format| *format >= Format::AUTOMATIC).map(Some).ok_or_else(|| {
+        Error::MalformedHeader(format!("mokv-store-format is {stated:?}; give 3 to 255"))
+    })
+}
+
+/// Returns whether the client may be mökv's. Up to release 0.3.0, it sends only the name of its library.
 fn is_tonic(headers: &HeaderMap) -> bool {
     let agent = headers.get(USER_AGENT).and_then(|value| value.to_str().ok());
     agent.is_some_and(|agent| agent.starts_with("tonic/"))
@@ -175,7 +192,8 @@ fn of_gateway(
         timeout: timeout.filter(|it| !it.is_zero()),
         requires_leader: head.headers.get("grpc-metadata-hasleader").is_some_and(|it| it == "true"),
         credential: credentials.read_http(&head.headers),
-        is_own_client: head.headers.get("mokv-backup-format").is_some_and(|it| it == "mokv"),
+        backup_format: backup_format(&head.headers, false)
+            .map_err(|it| (Code::InvalidArgument, it.to_string()))?,
     })
 }
 

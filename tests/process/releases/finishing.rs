@@ -2,14 +2,18 @@
 
 use std::fs;
 
+use mokv::service::Method;
 use mokv::storage::snapshot_format;
 use mokv::types::Format;
+use mokv_client::etcdserverpb::SnapshotResponse;
+use prost::Message;
 
 use super::data::unpack;
 use super::{PREVIOUS, client_of};
 use crate::auth;
 use crate::cli::at;
 use crate::cluster::{Cluster, READY_LIMIT};
+use crate::grpc::{self, Call};
 use crate::poll::{self, ensure};
 
 #[tokio::test]
@@ -33,7 +37,6 @@ async fn the_way_back_is_open_until_all_members_answer_a_finish() {
         assert_eq!(at(&follower, "upgrade finish").await.ok(), "OK\n");
         wait_for_way_back(&cluster, false).await;
     }
-    assert_eq!(backup_format(&cluster).await, Format::LATEST);
 }
 
 #[tokio::test]
@@ -58,6 +61,31 @@ async fn a_restored_cluster_has_the_format_of_its_backup_and_a_new_one_the_lates
     cluster.start_node(0);
     cluster.wait_until_ready().await;
     wait_for_way_back(&cluster, false).await;
+}
+
+#[tokio::test]
+async fn a_client_gets_the_backup_format_that_it_states_or_that_of_the_previous_release() {
+    let cluster = Cluster::start(1).await;
+    let (own, stated) = (("mokv-backup-format", "mokv"), |format| ("mokv-store-format", format));
+    let released = ("user-agent", "tonic/0.14.2");
+    for (headers, expected) in [
+        (&[][..], Ok(None)),
+        (&[released], Ok(Some(Format::AUTOMATIC))),
+        (&[released, ("mokv-backup-format", "etcd")], Ok(None)),
+        (&[own], Ok(Some(Format::AUTOMATIC))),
+        (&[own, stated("3")], Ok(Some(Format::AUTOMATIC))),
+        (&[own, stated("2")], Err(())),
+        (&[own, stated("new")], Err(())),
+    ] {
+        let call = Call { path: Method::Snapshot.path(), headers, body: grpc::framed(&[]) };
+        let answer = grpc::call(&cluster.nodes[0].rpc_addr, &call).await.expect("it answers");
+        let sent = ensure(answer.status == Some(0), ()).map(|()| {
+            let len_bytes = u32::from_be_bytes(*answer.body[1..].first_chunk().expect("a message"));
+            let first = SnapshotResponse::decode(&answer.body[5..][..len_bytes as usize]);
+            snapshot_format(&first.expect("it decodes").blob)
+        });
+        assert_eq!(sent, expected, "{headers:?}: {}", answer.message);
+    }
 }
 
 /// Waits until `mokv status` says of each member that the way back is open, or that it is closed.

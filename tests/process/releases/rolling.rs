@@ -178,16 +178,12 @@ async fn upgrade(load: &Load, cluster: &mut Cluster, signal: Signal, writers: &W
         restart(cluster, number, signal, &load.root, writers).await;
         load.check().await;
     }
-    let reach = async |expected: Format| {
-        poll::until(&format!("the store has {expected:?}"), READY_LIMIT, async || {
-            let format = store_format(&load.root).await;
-            ensure(format == expected, format)
-        })
-        .await;
-    };
-    reach(Format::AUTOMATIC).await;
-    load.root.finish_upgrade().await.expect("all members answer");
-    reach(Format::LATEST).await;
+    poll::until("the leader raises the format", READY_LIMIT, async || {
+        let format = store_format(&load.root).await;
+        ensure(format == Format::AUTOMATIC, format)
+    })
+    .await;
+    assert_eq!(load.root.finish_upgrade().await, Ok(Format::LATEST.0.into()));
     println!("the store went from {released:?} to {:?}", Format::LATEST);
     restart(cluster, 0, signal, &load.root, writers).await;
 }
