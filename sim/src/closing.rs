@@ -16,6 +16,7 @@ mod calm;
 mod core;
 mod failover;
 mod service;
+mod serving;
 mod upgrade;
 mod whole;
 
@@ -54,6 +55,8 @@ pub(super) fn close(world: &mut World) -> Result<(), Violation> {
     calm::transfer_is_given_up(world)?;
     whole::agrees(world)?;
     failover::goes_unnoticed(world)?;
+    whole::agrees(world)?;
+    serving::ready_voters_serve(world)?;
     whole::agrees(world)?;
     read_all(world)?;
     service::sessions_are_served(world)?;

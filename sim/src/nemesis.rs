@@ -134,6 +134,7 @@ impl Nemesis {
             Fault::Partition => self.partition(host, world),
             Fault::OneWay => self.cut_one_way(world),
             Fault::Flapping => self.flap(host, world),
+            Fault::BlackHole => self.narrow(host, world),
             Fault::SlowDisk => self.slow_down(host, world),
             Fault::HungDisk => self.hang(host, world),
             Fault::FullDisk => self.fill(host, world),

@@ -24,6 +24,9 @@ const SLOW_FACTOR: u64 = 40;
 /// The longest delay of a slow message, in µs.
 const MAX_DELAY_US: u64 = 1_500_000;
 
+/// The largest message that passes a path which drops full-size packets. A few bytes stand for many.
+const PACKET_BYTES: usize = 400;
+
 /// The paths between all machines.
 #[derive(Debug)]
 pub(super) struct Network {
@@ -36,6 +39,8 @@ pub(super) struct Network {
     corrupts: bool,
     /// Paths that deliver nothing.
     blocked: BTreeSet<Path>,
+    /// Paths that drop full-size packets.
+    narrow: BTreeSet<Path>,
     /// True if no faults happen except for blocked paths: in the liveness phase.
     is_calm: bool,
 }
@@ -61,6 +66,7 @@ impl Network {
             reorders: plan.has(Fault::Reordering),
             corrupts: plan.has(Fault::Corruption),
             blocked: BTreeSet::new(),
+            narrow: BTreeSet::new(),
             is_calm: false,
         }
     }
@@ -76,11 +82,23 @@ impl Network {
 
     pub(super) fn unblock(&mut self, path: Path) {
         self.blocked.remove(&path);
+        self.narrow.remove(&path);
+    }
+
+    /// Makes a path drop full-size packets until it is unblocked.
+    pub(super) fn narrow(&mut self, path: Path) {
+        self.narrow.insert(path);
+    }
+
+    /// Returns whether a path drops a message of this size.
+    pub(super) fn drops(&self, path: Path, len_bytes: usize) -> bool {
+        len_bytes > PACKET_BYTES && self.narrow.contains(&path)
     }
 
     /// Unblocks all paths.
     pub(super) fn heal(&mut self) {
         self.blocked.clear();
+        self.narrow.clear();
     }
 
     pub(super) fn is_open(&self, path: Path) -> bool {

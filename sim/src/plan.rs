@@ -88,6 +88,8 @@ pub enum Fault {
     Move,
     /// The servers begin with an earlier release, and are upgraded when they restart.
     Upgrade,
+    /// Some paths drop large messages only.
+    BlackHole,
 }
 
 /// The kinds of client requests.
@@ -190,7 +192,7 @@ pub struct Plan {
 
 impl Fault {
     /// Every fault.
-    pub const ALL: [Fault; 29] = [
+    pub const ALL: [Fault; 30] = [
         Fault::Kill,
         Fault::PowerLoss,
         Fault::Blackout,
@@ -220,6 +222,7 @@ impl Fault {
         Fault::Restart,
         Fault::Move,
         Fault::Upgrade,
+        Fault::BlackHole,
     ];
 }
 
@@ -256,7 +259,8 @@ impl Fault {
             | Fault::Leave
             | Fault::Transfer
             | Fault::Restart
-            | Fault::Move => false,
+            | Fault::Move
+            | Fault::BlackHole => false,
         }
     }
 }

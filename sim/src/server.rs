@@ -24,7 +24,7 @@ pub(super) use self::calls::Pace;
 pub(super) use self::calls::{Caller, Reply, Rpc};
 use self::calls::{EXECUTORS, Open, request_of};
 use self::lines::{event_line, message_line};
-use super::disk::{DiskFault, SimDisk, Submitted};
+use super::disk::{Block, DiskFault, SimDisk, Submitted};
 use super::history::Return;
 use super::invariants::{Seen, Watch};
 use super::trace::Trace;
@@ -219,6 +219,8 @@ pub(super) struct Server {
     is_fenced: bool,
     /// The version in its store that faulty memory has left.
     flipped: Option<Version>,
+    /// The last block of the log that it may have acknowledged.
+    acknowledged: Option<Block>,
 }
 
 impl fmt::Debug for Server {
@@ -252,6 +254,7 @@ impl Server {
             why: Exit::Drained,
             is_fenced: false,
             flipped: None,
+            acknowledged: None,
         }
     }
 
@@ -298,6 +301,7 @@ impl Server {
             self.service.tell(replica::Input::Stop, turn.now_ms);
         }
         if self.is_stopped && !self.is_fenced && self.service.replica().is_drained() {
+            self.check_last_mark(turn);
             turn.actions.push(Action::Exit(self.why.clone()));
         }
     }
@@ -499,10 +503,13 @@ impl Server {
         turn.say(|| event_line(event), self.id);
     }
 
-    fn check(&self, step: &Step, turn: &mut Turn<'_>) {
+    fn check(&mut self, step: &Step, turn: &mut Turn<'_>) {
         match step {
             Step::Persist(persist) => turn.watch.persists(self.id, persist, self.service.replica()),
-            Step::Persisted(number) => turn.watch.persisted(self.id, *number),
+            Step::Persisted(number) => {
+                self.acknowledges(turn);
+                turn.watch.persisted(self.id, *number);
+            }
             Step::Applied(entry) => {
                 turn.watch.applies(self.id, entry, self.service.replica(), turn.now_us)
             }

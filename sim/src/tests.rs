@@ -9,6 +9,8 @@ use super::trace::Trace;
 use super::{Outcome, Seen, Tally, run};
 
 const SEEDS: u64 = 24;
+/// Further seeds, for events that those lack.
+const RARE_SEEDS: [u64; 1] = [48];
 const DURATION_MS: u64 = 40_000;
 
 fn silently(plan: Plan) -> Outcome {
@@ -19,7 +21,7 @@ fn silently(plan: Plan) -> Outcome {
 fn a_few_seeds_inject_every_fault_and_find_no_violation() {
     let mut all = Tally::default();
     let mut seen = BTreeSet::new();
-    for seed in 0..SEEDS {
+    for seed in (0..SEEDS).chain(RARE_SEEDS) {
         let outcome = silently(Plan::draw(seed, DURATION_MS));
         assert_eq!(outcome.violation, None, "seed {seed}");
         all += outcome.tally;

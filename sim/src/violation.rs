@@ -50,6 +50,8 @@ pub enum Property {
     Linearizability,
     /// A healthy majority commits, and a healthy cluster converges.
     Liveness,
+    /// A voter that stays ready serves.
+    Serving,
     /// A surviving member knows the outcome of its writes, and no call fails with the leader.
     Failover,
     /// Connected members consider each other alive, and failed ones dead (SWIM §3).
@@ -96,6 +98,7 @@ impl Property {
             Property::Access => "access control",
             Property::Linearizability => "linearizability",
             Property::Liveness => "liveness",
+            Property::Serving => "serving",
             Property::Failover => "failover",
             Property::Membership => "membership",
             Property::Messages => "possible messages",

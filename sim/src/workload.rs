@@ -216,7 +216,6 @@ impl Workload {
     }
 
     /// Returns whether a client still waits for the answer to an operation.
-    #[cfg(test)]
     pub(super) fn is_open(&self, operation: OperationId) -> bool {
         self.open.values().any(|open| open.operation == operation)
     }

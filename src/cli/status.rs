@@ -35,7 +35,7 @@ A slow disk or link is also named on stderr. It does not change the exit code.
 
 Exits with 4 when no member answers. Exits with 1, and names the cause, when a member does not answer, \
 belongs to another cluster or to none, has no leader or another one, does not serve, has the alarm \
-CORRUPT, or stays behind for a second, or for as long as slow members need.";
+NOSPACE or CORRUPT, or stays behind for a second, or for as long as slow members need.";
 
 /// Prints the status of every member.
 #[derive(Debug, clap::Args)]
@@ -260,11 +260,25 @@ fn faults(answers: &[Answer], committed: u64) -> Vec<String> {
                 format!("is behind: it has applied {} of {committed} entries", status.applied_index)
             }
             _ if status.recovering => "is recovering its data".to_owned(),
+            _ if !status.unready.is_empty() => "does not serve".to_owned(),
             _ => return None,
         };
-        Some(format!("{} ({addr}) {problem}", status.name))
+        let is_new = !status.unready.is_empty() && !status.leader.is_empty();
+        let cause = if is_new { format!(" ({})", status.unready) } else { String::new() };
+        Some(format!("{} ({addr}) {problem}{cause}", status.name))
     };
-    answered(answers).filter_map(fault).collect()
+    let alarms = [
+        ("memory", "the memory is full or the quota is reached", "delete keys, or raise the limit"),
+        ("disk", "a disk is full", "delete keys, or enlarge the volumes"),
+    ];
+    let no_space = alarms.into_iter().filter_map(|(alarm, cause, remedy)| {
+        let raised = answered(answers).filter(|(_, it)| it.alarms.iter().any(|it| it == alarm));
+        let names = Vec::from_iter(raised.map(|(_, status)| status.name.as_str())).join(", ");
+        (!names.is_empty()).then(|| {
+            format!("alarm NOSPACE on {names}: {cause}, so new values are refused; {remedy}")
+        })
+    });
+    answered(answers).filter_map(fault).chain(no_space).collect()
 }
 
 /// Returns an error if a member did not respond or has a fault, so that scripts can check the exit

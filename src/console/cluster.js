@@ -64,6 +64,7 @@ function memberRow(member, overview, leader) {
   const role = report?.role ?? "unreachable";
   const alarms = [
     ...(report?.alarms ?? []).map((alarm) => h("span", { class: "tag bad" }, nameLabel(alarm), alarm !== "corrupt" && " full")),
+    report?.unready && h("span", { class: "tag bad", title: report.unready }, "not serving"),
     report?.slow_disk_ms && h("span", { class: "tag warn" }, "slow disk"),
     report?.slow_link_ms && h("span", { class: "tag warn" }, "slow link"),
   ];

@@ -76,6 +76,9 @@ export function findings(overview) {
   if (overview.recovering && members.length) {
     all.push({ tone: "warn", title: "This member is recovering its data.", text: "Reads wait until it has caught up with a leader.", topic: "recovery" });
   }
+  // Without a leader, no member serves.
+  const unready = members.flatMap((it) => (it.report?.unready && overview.leader_id ? [`${names([it])}: ${visible(it.report.unready)}.`] : []));
+  if (unready.length) all.push({ tone: "warn", title: "A member does not serve.", text: unready.join(" "), topic: "serving" });
   const took = (/** @type {string} */ ms) => latency(1000 * Number(ms));
   const disks = members.flatMap((it) => (it.report?.slow_disk_ms ? [`${took(it.report.slow_disk_ms)} on ${names([it])}`] : []));
   if (disks.length) all.push({ tone: "warn", title: "Slow disk.", text: `A durable write took ${list.format(disks)}.`, topic: "slow-disk" });

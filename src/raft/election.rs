@@ -160,12 +160,17 @@ impl Raft {
             self.hand_over_and_step_down();
             return;
         }
+        if !self.reaches_majority() {
+            self.outbox.step_down = Some(StepDown::Undelivered);
+            return self.step_aside();
+        }
         self.expire_transfer();
         let Role::Leader(leader) = &mut self.role else { return };
         if self.now_ms >= leader.heartbeat_deadline_ms {
             leader.heartbeat_deadline_ms = self.now_ms + self.config.timing.heartbeat_ms();
             leader.reads.next_heartbeat();
             self.send_heartbeats(|_| true);
+            self.watch_deliveries();
         }
     }
 
@@ -325,7 +330,8 @@ impl Raft {
     }
 
     /// Returns whether a leader was in contact within the election timeout.
-    fn hears_a_leader(&self) -> bool {
+    #[must_use]
+    pub fn hears_a_leader(&self) -> bool {
         let silent_ms = self.now_ms - self.leader_contact_ms;
         match self.role {
             Role::Leader(_) => true,

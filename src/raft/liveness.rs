@@ -46,8 +46,8 @@ impl Raft {
             progress.contacted(now_ms);
         } else if self.known_leader() == Some(peer) {
             self.follow(peer);
-            // The leader's heartbeats may be behind that message. Round 0 confirms no read.
-            self.send(peer, Message::HeartbeatReply { term: self.term(), round: 0 });
+            // The leader's heartbeats may be behind that message.
+            self.send(peer, Message::HeartbeatReply { term: self.term(), round: Message::TRAILER });
         }
     }
 

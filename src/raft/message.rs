@@ -158,6 +158,10 @@ pub enum Message {
 }
 
 impl Message {
+    /// The round of a heartbeat that follows the entries on their link, and of its reply (`delivery`). It
+    /// confirms no read.
+    pub(super) const TRAILER: u64 = 0;
+
     /// Returns the term that the message carries.
     #[must_use]
     pub fn term(&self) -> Term {
@@ -213,11 +217,11 @@ impl Message {
     #[must_use]
     pub fn is_urgent(&self) -> bool {
         match self {
+            Message::Heartbeat { round, .. } => *round != Message::TRAILER,
             Message::PreVote { .. }
             | Message::PreVoteReply { .. }
             | Message::Vote { .. }
             | Message::VoteReply { .. }
-            | Message::Heartbeat { .. }
             | Message::HeartbeatReply { .. }
             | Message::ReadIndex { .. }
             | Message::ReadIndexReply { .. }

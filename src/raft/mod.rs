@@ -29,11 +29,12 @@
 //!     +----------+ <---------------- +--------------+      +-----------+      +--------+
 //!          ^        leader, newer term or refusals              |                 |
 //!          +----------------------------------------------------+-----------------+
-//!           newer term; leader only: no majority, outpaced disk, or removed from the voters
+//!           newer term; leader only: no majority, undelivered entries, outpaced disk, or removal
 //! ```
 //!
 //! - `election`: pre-votes, votes, stickiness, check-quorum (§5.2, §5.4.1, thesis §6.2, §9.6).
 //! - `liveness`: evidence that a peer is dead or alive, and pauses of this server.
+//! - `delivery`: evidence that entries reach the followers.
 //! - `replication`: the leader's pipelined appends and the commit index (§5.3, §5.4.2, thesis
 //!   §10.2.1); `progress` tracks one follower.
 //! - `follower`: received appends, heartbeats and commits.
@@ -55,6 +56,7 @@
 
 mod check;
 mod config;
+mod delivery;
 mod durability;
 mod election;
 mod fetched;
@@ -395,6 +397,14 @@ impl Raft {
             let snapshot = progress.entries_read(read.first, entries, &self.log, self.now_ms);
             self.send_outgoing(read.to, snapshot);
         }
+    }
+
+    /// Returns whether an entry is not on this server's disk although it is committed, as far as Raft
+    /// knows or up to `committed`. A snapshot that is being installed has them all.
+    #[must_use]
+    pub fn lacks(&self, committed: Index) -> bool {
+        let commit = self.log.commit();
+        !self.is_installing() && committed.max(commit) > commit.min(self.durability.index())
     }
 
     /// Returns the size of the entries in memory.

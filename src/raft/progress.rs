@@ -44,6 +44,8 @@ pub(super) struct Progress {
     held_ms: Option<u64>,
     /// The moving average of the time from an append to its acknowledgement, in µs.
     pub(super) append_us: u64,
+    /// The time for which bytes have been in flight since any were known to arrive. It outlasts a link.
+    pub(super) undelivered_ms: u64,
     fetched: Fetched,
     /// The latest heartbeat that the follower answered.
     round: u64,
@@ -148,6 +150,7 @@ impl Progress {
             reads_until_ms: 0,
             held_ms: None,
             append_us: 0,
+            undelivered_ms: 0,
             fetched: Fetched::default(),
             round: 0,
             contact_ms: now_ms,
@@ -177,6 +180,17 @@ impl Progress {
             && !log.is_stored(self.next_index);
         self.held_ms = may_wait.then(|| self.held_ms.unwrap_or(now_ms));
         self.held_ms.is_some_and(|since_ms| now_ms < since_ms + PATIENCE_MS)
+    }
+
+    /// Returns whether appends or a snapshot chunk were sent on the present link, and are unanswered.
+    pub(super) fn is_sending(&self) -> bool {
+        match &self.state {
+            State::Probe { .. } => false,
+            State::Replicate(pipeline) => !pipeline.flights.is_empty(),
+            State::Snapshot(transfer) => {
+                matches!(transfer.waits_for, Wait::Follower { passed_ms, .. } if passed_ms != Some(0))
+            }
+        }
     }
 
     pub(super) fn is_held(&self) -> bool {
@@ -299,7 +313,9 @@ impl Progress {
 
     /// Records that the follower's log is durable up to `index`.
     pub(super) fn appended(&mut self, index: Index, now_ms: u64) {
-        self.match_index = self.match_index.max(index);
+        if index > self.match_index {
+            (self.match_index, self.undelivered_ms) = (index, 0);
+        }
         match &mut self.state {
             State::Probe { .. } => self.replicate(),
             State::Replicate(pipeline) => {
@@ -432,7 +448,7 @@ impl Progress {
         if transfer.meta.index != index || transfer.offset == offset {
             return None;
         }
-        transfer.offset = offset;
+        (transfer.offset, self.undelivered_ms) = (offset, 0);
         transfer.adjust(config.timing.heartbeat_ms(), now_ms);
         Some(transfer.read())
     }

@@ -47,7 +47,7 @@ pub struct Ready {
     pub log_reads: Vec<LogRead>,
     /// Snapshot chunks to read for followers.
     pub snapshot_reads: Vec<SnapshotRead>,
-    /// Set when this leader steps down because it lacks a majority or a working disk.
+    /// Set when this leader steps down because it lacks a majority, working links or a working disk.
     pub step_down: Option<StepDown>,
 }
 
@@ -58,6 +58,8 @@ pub enum StepDown {
     NoMajority,
     /// The leader's disk has not confirmed a write that a majority stored long ago.
     StalledDisk,
+    /// A majority answers heartbeats, but has received no entries for several election timeouts.
+    Undelivered,
 }
 
 /// A received snapshot chunk.

@@ -205,6 +205,9 @@ impl Raft {
         let Role::Leader(leader) = &mut self.role else { return };
         let Some(progress) = leader.progress.get_mut(&from) else { return };
         progress.confirmed(round);
+        if round == Message::TRAILER {
+            progress.undelivered_ms = 0;
+        }
         let overdue = progress.heard(round, &self.log, &self.config, self.now_ms);
         self.send_outgoing(from, overdue);
         self.finish_read_rounds();

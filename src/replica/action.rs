@@ -9,6 +9,7 @@ use super::healing::Integrity;
 use super::joining::Waiting;
 use super::log::Rejection;
 use super::message::PeerMessage;
+use super::serving::Unready;
 use super::snapshot_reader::FileRead;
 use super::trace::Step;
 use crate::raft::StepDown;
@@ -232,6 +233,8 @@ pub enum Event {
         /// The memory limit of this server.
         max_memory_bytes: usize,
     },
+    /// This server has begun to send its clients away, for this reason; or it has ceased to.
+    SendsAway(Option<Unready>),
     /// The disk has become slow, and a durable write took this many ms; or it is fast again.
     SlowDisk(Option<u64>),
     /// The link of this peer has become slow, and took this many ms; or all are fast again.

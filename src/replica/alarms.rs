@@ -39,11 +39,16 @@ impl<R> Replica<R> {
     /// Returns why new values that are sent to this member are refused.
     #[must_use]
     pub fn alarms(&self) -> Alarms {
-        let (leader, _) = self.reports.heard.filter(|_| !self.is_leader()).unwrap_or_default();
+        let leader = self.leader_alarms();
         Alarms {
             memory: leader.memory || self.is_memory_exhausted(),
             disk: leader.disk || self.is_full_for(LogRoom::Short),
         }
+    }
+
+    /// Returns the alarms that the leader has reported to this follower.
+    pub(super) fn leader_alarms(&self) -> Alarms {
+        self.reports.heard.filter(|_| !self.is_leader()).unwrap_or_default().0
     }
 
     pub(super) fn alarms_received(&mut self, from: NodeId, alarms: Alarms, now_ms: u64) {

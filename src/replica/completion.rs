@@ -15,6 +15,7 @@ impl<R> Replica<R> {
         let mut has_news = false;
         while self.snapshot_reader.is_none()
             && !self.disk.is_busy[DiskQueue::Log as usize]
+            && !self.awaits_mark()
             && let Some(step) = self.log.next(&mut self.storage)
         {
             has_news |= !matches!(step, LogStep::Write(_) | LogStep::PrepareSpare(_));

@@ -8,6 +8,7 @@
 
 use bytes::Bytes;
 
+use super::departure::Departure;
 use super::room::{needed_room, needed_room_of_batch};
 use super::writes::Waiter;
 use super::{Answer, Failure, PeerMessage, Replica};
@@ -36,9 +37,9 @@ impl<R> Replica<R> {
         let leader = self.leadership.leader.filter(|leader| self.connected.contains(leader))?;
         let has_room =
             needed_room(&self.store, command) <= self.room_of(leader).min(LogRoom::Deletes);
-        let is_refused =
-            self.refuses_request(self.writes.forwarded.len() >= MAX_DELEGATED).is_some();
-        (has_room && !is_refused).then_some(leader)
+        let is_open =
+            self.departure == Departure::Staying && self.writes.forwarded.len() < MAX_DELEGATED;
+        (has_room && is_open).then_some(leader)
     }
 
     /// Handles a command that a follower delegates.

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use thiserror::Error;
 
 use super::Replica;
-use super::action::{Action, Event};
+use super::action::{Action, Event, Failure};
 use super::message::PeerMessage;
 use super::policy::follows;
 use crate::gossip;
@@ -128,7 +128,8 @@ impl<R> Replica<R> {
         self.hand_over(now_ms);
     }
 
-    /// Returns whether all requests are answered, and a leader with other voters has stepped down.
+    /// Returns whether all requests are answered, the end of the log is marked, and a leader with other
+    /// voters has stepped down.
     #[must_use]
     pub fn is_drained(&self) -> bool {
         let alone = self.raft.configuration().voters.len() <= 1;
@@ -136,6 +137,7 @@ impl<R> Replica<R> {
             && !self.backlog.has_waiters()
             && self.reads.is_empty()
             && !self.is_handing_over
+            && !self.is_mark_coming()
             && (alone || !self.is_leader())
     }
 
@@ -263,7 +265,7 @@ impl<R> Replica<R> {
             self.removed(self.applied.configuration.roster.expelled.contains(&self.id.0), now_ms);
         } else if self.departure == Departure::Stopping {
             if self.leadership.leader.is_none() {
-                self.fail_waiting();
+                self.fail_waiting(Failure::ShuttingDown);
             }
             self.hand_over(now_ms);
         }
@@ -346,7 +348,7 @@ impl<R> Replica<R> {
         }
         self.departure = Departure::Left;
         self.gossip.leave(now_ms);
-        self.fail_waiting();
+        self.fail_waiting(Failure::ShuttingDown);
         self.actions.push_back(Action::Leave { is_final });
     }
 }

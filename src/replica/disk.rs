@@ -1,9 +1,10 @@
-//! Queues writes to the disk in three concurrent queues, and retries those that found it full.
+//! Queues writes to the disk in four concurrent queues, and retries those that found it full.
 //!
 //! ```text
 //!   Log       the log, term and vote, the cluster's id, a snapshot from the leader
 //!   Spare     new segments for the log to continue in
 //!   Snapshot  this server's own snapshot
+//!   Mark      the mark of the log's end
 //! ```
 //!
 //! On a full disk, the creation of a file is retried: nothing depends on the file yet. A write of a
@@ -26,15 +27,17 @@ pub enum DiskQueue {
     Spare,
     /// The snapshot of this server's own store.
     Snapshot,
+    /// The mark of the log's end.
+    Mark,
 }
 
 /// The state of the queues.
 #[derive(Debug, Default)]
 pub(super) struct Disk {
     /// By queue: the writes after the one in flight.
-    following: [VecDeque<DiskOp>; 3],
+    following: [VecDeque<DiskOp>; 4],
     /// By queue: whether a write is in flight or waits for room.
-    pub(super) is_busy: [bool; 3],
+    pub(super) is_busy: [bool; 4],
     /// Writes that found the disk full, and when to retry them.
     refused: Vec<(u64, DiskQueue, DiskOp)>,
 }
@@ -68,6 +71,7 @@ impl<R> Replica<R> {
         self.notice_pause(now_ms);
         if queue == DiskQueue::Log {
             self.flushed(now_ms);
+            self.serving.progressed(now_ms);
         }
         self.write_next(queue);
         if self.disk.is_busy[queue as usize] {
@@ -77,6 +81,7 @@ impl<R> Replica<R> {
             DiskQueue::Log => self.storage.log_written(),
             DiskQueue::Spare => self.storage.spare_ready(),
             DiskQueue::Snapshot => self.snapshot_written(now_ms),
+            DiskQueue::Mark => self.storage.marked(),
         }
         self.continue_log(now_ms);
     }
@@ -101,7 +106,7 @@ impl<R> Replica<R> {
                 return self.log.snapshot_refused();
             }
             (DiskQueue::Spare, _) => self.storage.spare_refused(),
-            (DiskQueue::Log | DiskQueue::Snapshot, _) => {}
+            (DiskQueue::Log | DiskQueue::Snapshot | DiskQueue::Mark, _) => {}
         }
         self.disk.refused.push((now_ms + FULL_PAUSE_MS, queue, op));
     }

@@ -269,7 +269,7 @@ impl<R> Replica<R> {
     }
 
     /// Handles a message that Raft has refused. A leader commits only entries that the follower has
-    /// acknowledged, so it reveals damage at the end of the log, which recovery takes for a crash.
+    /// acknowledged, so it reveals damage above the mark, which recovery takes for a crash.
     pub(super) fn impossible_message(
         &mut self,
         from: NodeId,
@@ -279,9 +279,7 @@ impl<R> Replica<R> {
         let members = &self.raft.configuration().members;
         let is_member = members.is_empty() || members.contains_key(&from);
         match error {
-            ImpossibleMessage::Commit { commit, last } if is_member => {
-                self.actions.push_back(Action::LostEntries { commit, last });
-            }
+            ImpossibleMessage::Commit { commit, .. } if is_member => self.mark_loss(commit),
             _ => self.refuse_message(from, &error, now_ms),
         }
     }

@@ -1,16 +1,21 @@
 //! The events that a driver passes to a replica.
 
+use std::error::Error;
 use std::io;
 
 use bytes::Bytes;
 
-use super::Replica;
 use super::disk::DiskQueue;
 use super::report::Traffic;
 use super::seeds::Seeds;
 use super::snapshot_reader::FileRead;
+use super::{Event, PeerMessage, Replica};
+use crate::raft;
 use crate::storage::DiskOp;
-use crate::types::{ClusterId, Format, NodeId};
+use crate::types::{ClusterId, Format, Index, NodeId, Term};
+
+/// The least interval between two reports of refused messages.
+const REFUSAL_INTERVAL_MS: u64 = 1_000;
 
 /// One event of the network, the disk or the process.
 #[derive(Debug)]
@@ -65,6 +70,7 @@ impl<R> Replica<R> {
             }
             Input::LinkDown(peer) => {
                 self.connected.remove(&peer);
+                self.link_ended(peer, now_ms);
                 self.messages_lost(peer);
             }
             Input::PeerLinked(peer, latest) => {
@@ -88,5 +94,79 @@ impl<R> Replica<R> {
             Input::Traffic(traffic) => self.traffic(traffic),
             Input::Stop => self.stop(now_ms),
         }
+    }
+
+    /// Handles a message from the peer `from`.
+    fn message(&mut self, from: NodeId, body: Bytes, now_ms: u64) {
+        self.notice_pause(now_ms);
+        match PeerMessage::decode(body) {
+            Ok(PeerMessage::Raft(message)) => self.raft_message(from, message, now_ms),
+            Ok(PeerMessage::Forward { id, commands }) => {
+                self.forward_received(from, id, None, &commands, now_ms);
+            }
+            Ok(PeerMessage::Propose(proposal)) => self.proposal_received(from, proposal, now_ms),
+            Ok(PeerMessage::ForwardReply { id, outcome }) => {
+                self.forward_answered(from, id, outcome, now_ms);
+            }
+            Ok(PeerMessage::Placed { id, place }) => self.forward_placed(from, id, place, now_ms),
+            Ok(PeerMessage::Received(id)) => self.proposal_queued(from, id, now_ms),
+            Ok(PeerMessage::Leave { is_forced }) => self.leave_received(from, is_forced, now_ms),
+            Ok(PeerMessage::Remove { term, id, is_forced }) => {
+                self.remove_received(from, term, id, is_forced, now_ms);
+            }
+            Ok(PeerMessage::Transfer { term, to }) => {
+                self.transfer_received(from, term, to, now_ms)
+            }
+            Ok(PeerMessage::Stay) => {
+                self.leaving_members.remove(&from);
+            }
+            Ok(PeerMessage::LogRoom(room)) => self.log_room_received(from, room, now_ms),
+            Ok(PeerMessage::Delegate { id, command }) => {
+                self.delegate_received(from, id, command, now_ms)
+            }
+            Ok(PeerMessage::Outcome { id, applied }) => self.outcome_received(from, id, applied),
+            Ok(PeerMessage::Alarms(alarms)) => self.alarms_received(from, alarms, now_ms),
+            Ok(PeerMessage::AskProgress) => self.progress_asked(from, now_ms),
+            Ok(PeerMessage::Progress(members)) => self.progress_received(from, members, now_ms),
+            Ok(PeerMessage::Patient(is_patient)) => self.raft.set_patient(from, is_patient),
+            Ok(PeerMessage::AskReport) => self.report_asked(from),
+            Ok(PeerMessage::Report(report)) => self.report_received(from, *report, now_ms),
+            Ok(PeerMessage::Condition(condition)) => self.condition_received(from, *condition),
+            Ok(PeerMessage::Removed) => self.removal_received(from, false, now_ms),
+            Ok(PeerMessage::Expelled) => self.removal_received(from, true, now_ms),
+            Ok(PeerMessage::Profile(profile)) => drop(self.seating.profiles.insert(from, profile)),
+            Ok(PeerMessage::Change(change)) => self.change_received(from, change, now_ms),
+            Ok(PeerMessage::AskHash(index)) => self.hash_asked(from, Index(index), now_ms),
+            Ok(PeerMessage::Hash(hash)) => self.hash_received(from, hash),
+            Ok(PeerMessage::Verdict(verdict)) => self.verdict_received(from, verdict),
+            Ok(PeerMessage::Poll(number)) => self.send(from, PeerMessage::PollReply(number)),
+            Ok(PeerMessage::PollReply(number)) => self.poll_replied(from, number),
+            Ok(PeerMessage::Finish(term)) => self.finish_received(from, Term(term), now_ms),
+            Err(error) => self.refuse_message(from, &error, now_ms),
+        }
+    }
+
+    fn raft_message(&mut self, from: NodeId, message: raft::Message, now_ms: u64) {
+        if let Some(format) = self.unknown_format_in(&message) {
+            self.refuse_format(from, message.term(), format);
+        } else if !self.defers(&message)
+            && let Err(error) = self.raft.step(from, message, now_ms)
+        {
+            self.impossible_message(from, error, now_ms);
+        }
+    }
+
+    /// Reports a refused message, but at most one a second: a faulty peer may send many.
+    pub(super) fn refuse_message(&mut self, from: NodeId, error: &dyn Error, now_ms: u64) {
+        if now_ms >= self.report_refusal_at_ms {
+            self.report_refusal_at_ms = now_ms + REFUSAL_INTERVAL_MS;
+            self.event(Event::BadMessage { from, cause: error.to_string() });
+        }
+    }
+
+    fn messages_lost(&mut self, peer: NodeId) {
+        self.raft.link_broke(peer);
+        self.patient_in.take_if(|told| told.leader == Some(peer));
+        self.forwards_lost(peer);
     }
 }

@@ -67,6 +67,7 @@ impl<R> Replica<R> {
         self.cluster = Some(cluster);
         self.gossip.set_cluster(cluster);
         self.actions.push_back(Action::EnterCluster { cluster });
+        self.await_founding(now_ms);
         if let Some((entry, hard_state)) = first {
             let snapshot = SnapshotMeta::default();
             let recovered = raft::Recovered {

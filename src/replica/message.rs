@@ -112,6 +112,9 @@ pub struct Condition {
     /// The free space of the disk.
     #[prost(uint64, tag = "7")]
     pub free_disk_bytes: u64,
+    /// The place of the [reason](super::Unready) why the member is not ready, if there is one.
+    #[prost(uint32, optional, tag = "8")]
+    pub unready: Option<u32>,
 }
 
 /// A message on a peer link.

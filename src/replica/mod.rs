@@ -18,7 +18,8 @@
 //! | `requests`, `writes`, `window`, `forwarding`, `reads`, `delegate` | handle client requests from arrival to answer |
 //! | `deliver` | applies committed entries and answers their requests |
 //! | `log/`, `log_reader` | order and group the writes of the log; read its older entries |
-//! | `disk`, `completion` | queue disk writes, and act on what has become durable |
+//! | `disk`, `completion`, `marking` | queue disk writes, act on what has become durable, and mark the end of the log |
+//! | `serving` | says whether this server is ready, and sends clients away |
 //! | `snapshot_schedule`, `snapshot_writer`, `snapshot_reader` | time, write and read snapshots |
 //! | `joining`, `founding`, `seeds`, `membership`, `policy` | find or create a cluster; decide on its members |
 //! | `seating` | lists the members for etcd's tools, and takes their changes |
@@ -50,6 +51,7 @@ mod joining;
 mod lease_clock;
 mod log;
 mod log_reader;
+mod marking;
 mod membership;
 mod memory;
 mod message;
@@ -63,6 +65,7 @@ mod room;
 mod scrub;
 mod seating;
 mod seeds;
+mod serving;
 mod snapshot_reader;
 mod snapshot_schedule;
 mod snapshot_writer;
@@ -74,7 +77,6 @@ mod window;
 mod writes;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::error::Error;
 
 use bytes::Bytes;
 
@@ -94,6 +96,7 @@ pub use policy::{MAX_MEMBERS, MembershipPolicy};
 pub use progress::MemberProgress;
 pub use report::{Bucket, DiskUse, Report, Traffic};
 pub use seeds::Seeds;
+pub use serving::Unready;
 pub use snapshot_reader::FileRead;
 pub use snapshot_schedule::SnapshotPolicy;
 pub use status::{Contents, Role, ServerView, Status};
@@ -117,8 +120,6 @@ use snapshot_writer::SnapshotWriter;
 use upkeep::Upkeep;
 use writes::Writes;
 
-/// The least interval between two reports of refused messages.
-const REFUSAL_INTERVAL_MS: u64 = 1_000;
 /// The interval of the timers that belong neither to Raft nor to gossip.
 const HOUSEKEEPING_INTERVAL_MS: u64 = 25;
 /// The same while nothing happens. Waking up is most of the work of an idle server.
@@ -158,6 +159,7 @@ pub struct Replica<R> {
     reads: Reads<R>,
     /// The leadership in which this replica last applied an index that a ReadIndex round returned.
     caught_up_in: Option<Leadership>,
+    serving: serving::Serving,
     forwarding: forwarding::Forwarding,
     /// The last time when this replica had a leader and a working disk, or saw an election.
     served_at_ms: u64,
@@ -181,6 +183,7 @@ pub struct Replica<R> {
     storage: Storage,
     log: LogWriter,
     disk: Disk,
+    marking: marking::Marking,
     snapshots: SnapshotSchedule,
     snapshot_writer: Option<SnapshotWriter>,
     snapshot_reader: Option<SnapshotReader>,
@@ -248,6 +251,7 @@ impl<R> Replica<R> {
             asked_at_ms: None,
             reads: Reads::default(),
             caught_up_in: None,
+            serving: serving::Serving::default(),
             forwarding: forwarding::Forwarding::default(),
             served_at_ms: now_ms,
             pace: pace::Pace::default(),
@@ -260,6 +264,7 @@ impl<R> Replica<R> {
             storage,
             log: LogWriter::default(),
             disk: Disk::default(),
+            marking: marking::Marking::default(),
             snapshot_writer: None,
             snapshot_reader: None,
             room: Room::default(),
@@ -316,6 +321,7 @@ impl<R> Replica<R> {
         let Some((at_ms, applied)) = self.housekept else { return 0 };
         let is_idle = applied == self.applied.index
             && self.is_serving()
+            && self.storage.is_marked()
             && self.writes.is_empty()
             && self.reads.is_empty()
             && self.store.leases().len() == 0
@@ -335,6 +341,7 @@ impl<R> Replica<R> {
         if now_ms >= self.housekeeping_ms() {
             self.housekept = Some((now_ms, self.applied.index));
             self.adjust_timing(now_ms);
+            self.judge_serving(now_ms);
             self.expire_requests(now_ms);
             self.look_for_cluster(now_ms);
             self.depart(now_ms);
@@ -350,80 +357,6 @@ impl<R> Replica<R> {
             self.retry_writes(now_ms);
             self.cut_snapshot(now_ms);
         }
-    }
-
-    /// Handles a message from the peer `from`.
-    fn message(&mut self, from: NodeId, body: Bytes, now_ms: u64) {
-        self.notice_pause(now_ms);
-        match PeerMessage::decode(body) {
-            Ok(PeerMessage::Raft(message)) => self.raft_message(from, message, now_ms),
-            Ok(PeerMessage::Forward { id, commands }) => {
-                self.forward_received(from, id, None, &commands, now_ms);
-            }
-            Ok(PeerMessage::Propose(proposal)) => self.proposal_received(from, proposal, now_ms),
-            Ok(PeerMessage::ForwardReply { id, outcome }) => {
-                self.forward_answered(from, id, outcome, now_ms);
-            }
-            Ok(PeerMessage::Placed { id, place }) => self.forward_placed(from, id, place, now_ms),
-            Ok(PeerMessage::Received(id)) => self.proposal_queued(from, id, now_ms),
-            Ok(PeerMessage::Leave { is_forced }) => self.leave_received(from, is_forced, now_ms),
-            Ok(PeerMessage::Remove { term, id, is_forced }) => {
-                self.remove_received(from, term, id, is_forced, now_ms);
-            }
-            Ok(PeerMessage::Transfer { term, to }) => {
-                self.transfer_received(from, term, to, now_ms)
-            }
-            Ok(PeerMessage::Stay) => {
-                self.leaving_members.remove(&from);
-            }
-            Ok(PeerMessage::LogRoom(room)) => self.log_room_received(from, room, now_ms),
-            Ok(PeerMessage::Delegate { id, command }) => {
-                self.delegate_received(from, id, command, now_ms)
-            }
-            Ok(PeerMessage::Outcome { id, applied }) => self.outcome_received(from, id, applied),
-            Ok(PeerMessage::Alarms(alarms)) => self.alarms_received(from, alarms, now_ms),
-            Ok(PeerMessage::AskProgress) => self.progress_asked(from, now_ms),
-            Ok(PeerMessage::Progress(members)) => self.progress_received(from, members, now_ms),
-            Ok(PeerMessage::Patient(is_patient)) => self.raft.set_patient(from, is_patient),
-            Ok(PeerMessage::AskReport) => self.report_asked(from),
-            Ok(PeerMessage::Report(report)) => self.report_received(from, *report, now_ms),
-            Ok(PeerMessage::Condition(condition)) => self.condition_received(from, *condition),
-            Ok(PeerMessage::Removed) => self.removal_received(from, false, now_ms),
-            Ok(PeerMessage::Expelled) => self.removal_received(from, true, now_ms),
-            Ok(PeerMessage::Profile(profile)) => drop(self.seating.profiles.insert(from, profile)),
-            Ok(PeerMessage::Change(change)) => self.change_received(from, change, now_ms),
-            Ok(PeerMessage::AskHash(index)) => self.hash_asked(from, Index(index), now_ms),
-            Ok(PeerMessage::Hash(hash)) => self.hash_received(from, hash),
-            Ok(PeerMessage::Verdict(verdict)) => self.verdict_received(from, verdict),
-            Ok(PeerMessage::Poll(number)) => self.send(from, PeerMessage::PollReply(number)),
-            Ok(PeerMessage::PollReply(number)) => self.poll_replied(from, number),
-            Ok(PeerMessage::Finish(term)) => self.finish_received(from, Term(term), now_ms),
-            Err(error) => self.refuse_message(from, &error, now_ms),
-        }
-    }
-
-    fn raft_message(&mut self, from: NodeId, message: raft::Message, now_ms: u64) {
-        if let Some(format) = self.unknown_format_in(&message) {
-            self.refuse_format(from, message.term(), format);
-        } else if !self.defers(&message)
-            && let Err(error) = self.raft.step(from, message, now_ms)
-        {
-            self.impossible_message(from, error, now_ms);
-        }
-    }
-
-    /// Reports a refused message, but at most one a second: a faulty peer may send many.
-    fn refuse_message(&mut self, from: NodeId, error: &dyn Error, now_ms: u64) {
-        if now_ms >= self.report_refusal_at_ms {
-            self.report_refusal_at_ms = now_ms + REFUSAL_INTERVAL_MS;
-            self.event(Event::BadMessage { from, cause: error.to_string() });
-        }
-    }
-
-    fn messages_lost(&mut self, peer: NodeId) {
-        self.raft.link_broke(peer);
-        self.patient_in.take_if(|told| told.leader == Some(peer));
-        self.forwards_lost(peer);
     }
 
     /// Handles a gossip datagram.
@@ -506,7 +439,9 @@ impl<R> Replica<R> {
         let has_more = self.take_readies(now_ms);
         self.evict_entries();
         self.pace.due_ms = Some(self.housekeeping_ms().max(now_ms));
-        self.continue_log(now_ms) || has_more
+        let has_news = self.continue_log(now_ms);
+        self.mark_log(now_ms);
+        has_news || has_more
     }
 
     /// Returns the time of the next step of trimming. Writes may be waiting for memory.
@@ -557,6 +492,7 @@ impl<R> Replica<R> {
         self.apply_backlog(now_ms);
         for read in ready.read_states {
             self.reads.round_ended(read.result.ok());
+            read.result.into_iter().for_each(|index| self.serving.confirmed(index, now_ms));
         }
         for read in ready.log_reads {
             self.read_entries(read, now_ms);
@@ -579,6 +515,9 @@ impl<R> Replica<R> {
                 // Followers send their writes to the next leader themselves.
                 self.request_queued_again(now_ms);
                 self.is_handing_over = true;
+            }
+            if before.term != term {
+                self.serving.term_changed();
             }
             self.reads.leader_changed();
             self.upkeep.led_since_ms = now_ms;

@@ -100,6 +100,9 @@ impl<R> Replica<R> {
             self.pace.link_took(since_ms, peer, now_ms);
         }
         self.raft.receiving(peer, now_ms);
+        if self.leadership.leader == Some(peer) {
+            self.serving.progressed(now_ms);
+        }
     }
 
     /// Leaves the time in which this process did not run out of all measurements. Returns whether there
@@ -113,6 +116,7 @@ impl<R> Replica<R> {
         self.pace.due_ms = Some(now_ms);
         self.pace.pause_ms = (due_ms, now_ms);
         self.served_at_ms += paused_ms;
+        self.serving.postpone(paused_ms);
         self.raft.paused(paused_ms, now_ms);
         true
     }

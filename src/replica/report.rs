@@ -124,6 +124,7 @@ impl<R> Replica<R> {
             slow_link_ms: slowness.link.map_or(0, |(took_ms, _)| took_ms),
             slow_peer: slowness.link.map(|(_, peer)| peer.0),
             is_corrupt: self.is_corrupt(),
+            unready: self.unready().map(|reason| reason as u32),
             data_bytes: disk.data_bytes,
             disk_bytes: disk.disk_bytes,
             free_disk_bytes: disk.free_bytes,

@@ -97,7 +97,7 @@ impl<R> Replica<R> {
     /// Starts a ReadIndex round, if one is needed.
     pub(super) fn start_reads(&mut self, now_ms: u64) {
         if self.leadership.leader.is_some()
-            && self.reads.begin_round(self.is_current())
+            && self.reads.begin_round(self.is_current() && !self.is_uninformed(now_ms))
             && self.raft.read_index(READ_ROUND, now_ms).is_err()
         {
             self.reads.round_ended(None);
@@ -189,12 +189,12 @@ impl<R> Replica<R> {
     }
 
     /// Fails all reads, and the writes that were neither proposed nor forwarded.
-    pub(super) fn fail_waiting(&mut self) {
+    pub(super) fn fail_waiting(&mut self, failure: Failure) {
         let writes =
             self.writes.take_queued().into_iter().flat_map(|batch| batch.waiters).collect();
-        self.fail(writes, Failure::ShuttingDown);
+        self.fail(writes, failure);
         let reads = self.reads.expire(u64::MAX);
-        self.fail_all(reads, Failure::ShuttingDown);
+        self.fail_all(reads, failure);
     }
 
     /// Drops the writes that were neither proposed nor forwarded, and returns their reply handles.
@@ -224,8 +224,8 @@ impl<R> Replica<R> {
     pub(super) fn refuses_request(&self, is_overloaded: bool) -> Option<Failure> {
         if self.departure != Departure::Staying {
             Some(Failure::ShuttingDown)
-        } else if self.cluster.is_none() {
-            Some(Failure::NotJoined)
+        } else if let Some(reason) = self.sends_away() {
+            Some(reason.failure())
         } else {
             is_overloaded.then_some(Failure::Overloaded)
         }

@@ -6,8 +6,9 @@
 //!
 //! All members append the same entries, so equal disks fill up together. The leader accepts only
 //! writes that fit on its own disk and on those of a majority. One full member does not block the
-//! others: its log waits for room, and catches up later. Until then it refuses new values, and the
-//! leader answers its deletes (`delegate`). A leader that alone is full transfers leadership.
+//! others: its log waits for room, and catches up later. Until then it sends its clients away
+//! (`serving`), and the leader answers its deletes (`delegate`). A leader whose disk alone fills up transfers
+//! leadership before it has to refuse values.
 //!
 //! Deletes of single keys can use up the room for deletes. The delete of a large range may then use
 //! the reserve, so that a full cluster can always be emptied.
@@ -64,6 +65,14 @@ impl<R> Replica<R> {
             }
     }
 
+    /// Returns whether this follower has no room for new values, while the leader accepts them.
+    pub(super) fn is_full_alone(&self) -> bool {
+        let has_room = |id| self.room_of(id) >= LogRoom::Short;
+        !has_room(self.id)
+            && self.leadership.leader.is_some_and(has_room)
+            && !self.leader_alarms().disk
+    }
+
     /// Returns whether every reachable majority has a voter with less than this room.
     pub(super) fn quorum_lacks(&self, needed: LogRoom) -> bool {
         let voters = &self.raft.configuration().voters;
@@ -91,11 +100,14 @@ impl<R> Replica<R> {
             return;
         }
         self.room.tell_at_ms = now_ms + TELL_INTERVAL_MS;
+        // A new leader has no reports yet. Equally full members would pass the leadership around.
+        let has_reports = now_ms >= self.upkeep.led_since_ms + 2 * TELL_INTERVAL_MS;
+        let wanted = if has_reports { LogRoom::Enough } else { LogRoom::Short };
         match self.leadership.leader {
             Some(leader) if leader != self.id && room < LogRoom::Enough => {
                 self.send(leader, PeerMessage::LogRoom(room));
             }
-            Some(leader) if leader == self.id && room < LogRoom::Short => {
+            Some(leader) if leader == self.id && room < wanted => {
                 let full = self.room.others.keys().chain(self.leaving_members.keys());
                 let excluded = full.copied().collect();
                 // Refused during another transfer, or if no other voter has room.

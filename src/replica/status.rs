@@ -56,8 +56,8 @@ pub struct Status {
     pub snapshot_index: Index,
     /// `None` while the store is being recovered: see [`Replica::has_caught_up`].
     pub contents: Option<Contents>,
-    /// True if the replica is ready: see [`Replica::is_serving`].
-    pub serving: bool,
+    /// The reason why the replica is not ready.
+    pub unready: Option<super::Unready>,
     /// The parts of the server that are slow.
     pub slowness: super::Slowness,
 }
@@ -128,7 +128,7 @@ impl<R> Replica<R> {
                 payload_bytes: self.store.payload_bytes() as u64,
                 leases: self.store.leases().len() as u64,
             }),
-            serving: self.is_serving(),
+            unready: self.unready(),
             slowness: self.slowness(),
         }
     }
@@ -194,14 +194,6 @@ impl<R> Replica<R> {
     #[must_use]
     pub fn gossip(&self) -> &gossip::Gossip {
         &self.gossip
-    }
-
-    /// Returns whether this replica has caught up with a known leader and is not stopping.
-    #[must_use]
-    pub fn is_serving(&self) -> bool {
-        self.departure == Departure::Staying
-            && self.leadership.leader.is_some()
-            && self.is_current()
     }
 
     /// Returns whether this replica has caught up with the current leader.

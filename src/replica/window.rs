@@ -91,6 +91,11 @@ impl Window {
         }
     }
 
+    /// Returns the time at which the oldest batch in flight was sent.
+    pub(super) fn oldest_ms(&self) -> Option<u64> {
+        self.flights.front().map(|flight| flight.sent_ms)
+    }
+
     /// Forgets the batches that will not arrive.
     pub(super) fn clear(&mut self) {
         self.flights.clear();

@@ -349,6 +349,11 @@ impl<R> Writes<R> {
         }
     }
 
+    /// Returns the time at which the oldest batch was forwarded that the leader has not received.
+    pub(super) fn unreceived_since_ms(&self) -> Option<u64> {
+        self.unreceived.oldest_ms().filter(|_| !self.forwarded.is_empty())
+    }
+
     /// Records the place of a batch.
     pub(super) fn proposed(&mut self, proposed: Proposed<R>) {
         let position = self.proposed.partition_point(|other| other.place <= proposed.place);

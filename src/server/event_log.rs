@@ -4,7 +4,7 @@ use tracing::{debug, error, info, warn};
 
 use super::FlagNames;
 use crate::raft::StepDown;
-use crate::replica::{Alarms, Bootstrap, Event, Integrity, Rejection, Waiting};
+use crate::replica::{Alarms, Bootstrap, Event, Integrity, Rejection, Unready, Waiting};
 use crate::types::{Configuration, Corruption, LogRoom, NodeId};
 
 /// Logs `event` as one line.
@@ -52,6 +52,7 @@ pub(super) fn record(event: &Event, flags: &FlagNames) {
         Event::RemovalUnfinished => info!("removal not finished in time; it may still complete"),
         Event::DamagedSnapshot(error) => warn!(error, "a received snapshot is damaged"),
         Event::Alarms { alarms, max_memory_bytes } => record_alarms(*alarms, *max_memory_bytes),
+        Event::SendsAway(reason) => record_serving(*reason),
         Event::SlowDisk(took_ms) => record_disk(*took_ms),
         Event::SlowLink(link) => record_link(*link),
         Event::Integrity(event) => record_integrity(*event),
@@ -101,7 +102,21 @@ fn record_step_down(reason: StepDown) {
             "stopped leading: the disk has written nothing for several election timeouts, while \
              the others did; check what else uses it"
         ),
+        StepDown::Undelivered => warn!(
+            "stopped leading: heartbeats reach a majority, but entries do not; check the MTU of the \
+             paths to the other members"
+        ),
     }
+}
+
+fn record_serving(sent_away: Option<Unready>) {
+    let Some(reason) = sent_away else { return info!("no longer sending clients away") };
+    let advice = match reason {
+        Unready::DiskFull => "free some space, or enlarge the volume",
+        Unready::Stalled => "check the disk, and the MTU of the path from the leader",
+        _ => "check the MTU of the path to the leader",
+    };
+    warn!("sending the clients of this member to the others, because {reason}; {advice}");
 }
 
 fn record_disk(took_ms: Option<u64>) {
@@ -122,7 +137,7 @@ fn record_alarms(alarms: Alarms, max_memory_bytes: usize) {
     if alarms.memory {
         warn!(
             max_memory_bytes,
-            "memory full: refusing new values; delete keys or raise max-memory-bytes"
+            "memory full: refusing new values; delete keys or raise max-memory-bytes or the quota"
         );
     }
     if alarms.disk {

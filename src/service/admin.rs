@@ -4,7 +4,7 @@ use super::context::{Context, Halt, Handled, Next, POLL_MS, Reply, Stream};
 use super::error::Error;
 use crate::proto::mokv::v1;
 use crate::raft::TransferError;
-use crate::replica::{Event, Finishing, LeaveError};
+use crate::replica::{Alarms, Event, Finishing, LeaveError};
 use crate::types::NodeId;
 
 /// The interval at which the request for a removal is repeated.
@@ -38,9 +38,17 @@ pub(super) fn status(
         slow_link_ms: slow_link_ms.unwrap_or(0),
         slow_peer: slow_peer.map(|server| server.name).unwrap_or_default(),
         settle_ms: cx.replica.timing().settle_ms(),
+        unready: cx.shared.unready(cx.replica).map(|it| it.to_string()).unwrap_or_default(),
+        alarms: alarm_names(cx.replica.alarms(), cx.replica.is_corrupt()),
         store_format: cx.replica.stored_format().0.into(),
         latest_store_format: cx.replica.latest_format().0.into(),
     }))
+}
+
+/// Returns the names of the alarms that are raised.
+pub(super) fn alarm_names(alarms: Alarms, is_corrupt: bool) -> Vec<String> {
+    let all = [("memory", alarms.memory), ("disk", alarms.disk), ("corrupt", is_corrupt)];
+    all.iter().filter(|(_, is_raised)| *is_raised).map(|(name, _)| (*name).to_owned()).collect()
 }
 
 pub(super) fn progress(

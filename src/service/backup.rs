@@ -1,7 +1,7 @@
 //! `etcdserverpb.Maintenance/Snapshot`: sends the store as a file, and then its SHA-256.
 //!
-//! mökv's client gets a snapshot as members write it to their disks (`storage/snapshot`), in a
-//! format that it knows. All others get the database of etcd (`etcd_backup`).
+//! mökv's client gets a snapshot as members write it to their disks (`storage/snapshot`), in the latest
+//! format that both know. All others get the database of etcd (`etcd_backup`).
 
 use std::collections::VecDeque;
 
@@ -27,13 +27,13 @@ pub(super) fn snapshot(
 ) -> Handled<Reply<SnapshotRequest, SnapshotResponse>> {
     cx.read(true)?;
     cx.reserve(Resource::Backups, 1)?;
-    let is_own = cx.progress.is_own_client;
+    let (format, is_own) = (cx.progress.backup_format, cx.progress.backup_format.is_some());
     if !is_own && !cx.replica.has_memory_for(EtcdEncoder::memory_bytes(cx.replica.store())) {
         let advice = "too little memory is free to sort the keys for etcd's format; use `mokv snapshot \
                       save`, and then `mokv snapshot convert`";
         return Err(cx.poll_or(Error::Refused(advice.to_owned())));
     }
-    let opened = cx.replica.open_snapshot(Reader::Backup, Format::AUTOMATIC);
+    let opened = cx.replica.open_snapshot(Reader::Backup, format.unwrap_or(Format::LATEST));
     let Some((view, snapshot)) = opened else {
         return Err(cx.poll_or(Error::Overloaded("the member is applying a large write")));
     };

@@ -20,6 +20,7 @@ use super::error::Error;
 use super::limits::Limits;
 use super::methods::{Access, Request, Response};
 use super::token::Credential;
+use crate::types::Format;
 
 /// The assumed time for an answer to reach its client.
 const ANSWER_MS: u64 = 200;
@@ -40,8 +41,8 @@ pub struct Head {
     /// The transport cannot [share](super::Encode::put_sharing) values with the store, and sends each
     /// message of a stream whole.
     pub copies_values: bool,
-    /// A backup is asked for by mökv's client, which expects mökv's format.
-    pub is_own_client: bool,
+    /// The latest store format of mökv's backups that the client reads. Without one, it gets etcd's format.
+    pub backup_format: Option<Format>,
 }
 
 /// An event of a call, for the service. Those of ended calls are ignored.
@@ -113,7 +114,7 @@ impl Call {
             give_up_ms: now_ms.saturating_add(patience_ms),
             has_read_index: false,
             copies_values: head.copies_values,
-            is_own_client: head.is_own_client,
+            backup_format: head.backup_format,
             applied: None,
             is_in_doubt: false,
             is_cancelled: false,

@@ -29,9 +29,9 @@ use super::password::{Job, JobResult};
 use super::token::Tokens;
 use super::watchers::Watchers;
 use crate::proto::etcdserverpb::ResponseHeader;
-use crate::replica::Replica;
+use crate::replica::{Replica, Unready};
 use crate::store::{Applied, AuthError, Effect, Rights};
-use crate::types::{Command, Revision, UserId};
+use crate::types::{Command, Format, Revision, UserId};
 
 /// The interval at which a waiting call checks the state of the replica.
 pub(super) const POLL_MS: u64 = 20;
@@ -166,7 +166,7 @@ pub(super) struct Progress {
     pub(super) give_up_ms: u64,
     pub(super) has_read_index: bool,
     pub(super) copies_values: bool,
-    pub(super) is_own_client: bool,
+    pub(super) backup_format: Option<Format>,
     pub(super) applied: Option<Applied>,
     /// The call's last command is in flight, or its outcome is unknown.
     pub(super) is_in_doubt: bool,
@@ -217,9 +217,9 @@ impl Shared {
         &self.budgets[resource as usize]
     }
 
-    /// Returns whether clients should be sent to this server.
-    pub(super) fn is_ready(&self, replica: &Replica<CallId>) -> bool {
-        replica.is_serving() && self.draining_since_ms.is_none()
+    /// Returns the reason why clients should not be sent to this server, if there is one.
+    pub(super) fn unready(&self, replica: &Replica<CallId>) -> Option<Unready> {
+        self.draining_since_ms.map(|_| Unready::Stopping).or_else(|| replica.unready())
     }
 
     /// Returns true, once, when there has been no leader for longer than an election takes.
@@ -260,12 +260,17 @@ impl Context<'_> {
     /// Waits until the store may be read. A stale read does not wait, and needs no quorum.
     pub(super) fn read(&mut self, is_stale: bool) -> Handled<()> {
         if is_stale {
-            return self.replica.has_caught_up().then_some(()).ok_or(Error::NotCaughtUp.into());
+            return self.replica.sends_away().map_or_else(|| self.inspect(), |it| Err(it.into()));
         }
         if !self.progress.has_read_index {
             return Err(Halt::ReadIndex);
         }
         self.whole_store()
+    }
+
+    /// Fails unless the store may be read to describe this member. That works while clients are sent away.
+    pub(super) fn inspect(&self) -> Handled<()> {
+        self.replica.has_caught_up().then_some(()).ok_or(Error::NotCaughtUp.into())
     }
 
     /// Waits while a snapshot replaces the store. That may begin between two runs of a handler.

@@ -3,6 +3,7 @@
 //! A handler runs at once when its call opens, gets its read index or is committed. After any other
 //! wait it runs in a turn ([`Service::work`]), which the driver gives the priority of clients.
 
+mod outages;
 mod replica;
 mod shards;
 
@@ -192,7 +193,7 @@ impl Service {
             } else {
                 let mode = if call.wait == Wait::Commit { Mode::Write } else { Mode::Read };
                 self.actions.push_back(Action::Failed(mode, failure));
-                self.end(id, Err(failure.into()), now_ms);
+                self.end(id, Err(self.error_of(failure)), now_ms);
             }
         }
     }
@@ -244,6 +245,7 @@ impl Service {
             self.replica.tick(now_ms);
             self.keep_watched_history();
             self.notice_leader(now_ms);
+            self.send_streams_away(now_ms);
             self.admit_writes(now_ms);
             self.shared.hand_over(&mut self.replica, now_ms);
         }
@@ -284,7 +286,7 @@ impl Service {
     /// Returns whether clients should be sent to this server.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        self.shared.is_ready(&self.replica)
+        self.shared.unready(&self.replica).is_none()
     }
 
     /// Returns the numbers for the metrics of watches.
@@ -327,11 +329,8 @@ impl Service {
         if head.access < request.method().row().access {
             return self.output(id, Output::End(Err(Error::NotAdmin)));
         }
-        if head.requires_leader {
-            self.notice_leader(now_ms);
-            if self.shared.led_at_ms.is_none() {
-                return self.output(id, Output::End(Err(Error::NoLeader)));
-            }
+        if let Some(error) = self.refusal(&head, request.method(), now_ms) {
+            return self.output(id, Output::End(Err(error)));
         }
         let mut call = Call::new(id, head, request, &self.shared.limits, now_ms);
         call.progress.has_read_index = has_read_index;
@@ -568,19 +567,5 @@ impl Service {
             (self.shared.limits.watched_history_bytes / share, self.shared.loans.get_mut());
         let watched = self.watchers.watched(self.replica.store(), loans, max_bytes);
         self.replica.reader().set_watched(watched);
-    }
-
-    /// Ends the calls that require a leader at the start of an outage. A write ends when the replica
-    /// gives it up.
-    fn notice_leader(&mut self, now_ms: u64) {
-        if self.shared.notice_outage(&self.replica, now_ms) {
-            let must_end = |call: &Call| {
-                let is_stream = call.request.method().is_endless() && call.wait != Wait::Close;
-                call.head.requires_leader && (is_stream || call.wait == Wait::ReadIndex)
-            };
-            let ids: Vec<_> =
-                self.calls.iter().filter_map(|(id, call)| must_end(call).then_some(id)).collect();
-            ids.into_iter().for_each(|id| self.end(id, Err(Error::NoLeader), now_ms));
-        }
     }
 }

@@ -7,7 +7,7 @@
 use strum::{IntoStaticStr, VariantArray};
 
 use super::limits::Limits;
-use crate::replica::Failure;
+use crate::replica::{Failure, Unready};
 use crate::store::{AuthError, StoreError};
 use crate::types::{ChangeRefusal, MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
@@ -49,12 +49,16 @@ pub enum Error {
          or make room on the disks"
     )]
     DiskFull,
-    #[error("memory limit reached; nothing was done. Delete keys, or raise max-memory-bytes")]
+    #[error(
+        "memory limit reached; nothing was done. Delete keys, or raise max-memory-bytes or the quota"
+    )]
     MemoryFull,
     #[error("this member is shutting down; nothing was done. Ask another member")]
     ShuttingDown,
     #[error("this member belongs to no cluster yet; nothing was done. Ask another member")]
     NotAMember,
+    #[error("this member cannot serve, because {0}; nothing was done. Ask another member")]
+    NotServing(Unready),
     #[error("some members run an older version; nothing was done. Finish the upgrade, and retry")]
     NotUpgraded,
     #[error(
@@ -214,6 +218,8 @@ impl Error {
         use Code::*;
         use Outcome::{NotDone, Unknown};
         const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
+        // etcd's Go client repeats even a write on another endpoint after this text.
+        const ELSEWHERE: &str = "there is no connection available";
         const LEADER_FAILED: &str =
             "etcdserver: request timed out, possibly due to previous leader failure";
         match self {
@@ -229,7 +235,8 @@ impl Error {
             Error::DiskFull                => (ResourceExhausted,  NotDone, None,  Some(NO_SPACE)),
             Error::MemoryFull              => (ResourceExhausted,  NotDone, None,  Some(NO_SPACE)),
             Error::ShuttingDown            => (Unavailable,        NotDone, LATER, Some("etcdserver: server stopped")),
-            Error::NotAMember              => (Unavailable,        NotDone, LATER, Some("etcdserver: no leader")),
+            Error::NotAMember              => (Unavailable,        NotDone, LATER, Some(ELSEWHERE)),
+            Error::NotServing(_)           => (Unavailable,        NotDone, LATER, Some(ELSEWHERE)),
             Error::NotUpgraded             => (FailedPrecondition, NotDone, LATER, Some("etcdserver: not capable")),
             Error::NotCaughtUp             => (Unavailable,        NotDone, LATER, Some("etcdserver: no leader")),
             Error::BackupEnded             => (Unavailable,        NotDone, None,  None),
@@ -315,6 +322,12 @@ impl Code {
 impl From<AuthError> for Error {
     fn from(error: AuthError) -> Error {
         Error::Store(error.into())
+    }
+}
+
+impl From<Unready> for Error {
+    fn from(reason: Unready) -> Error {
+        if reason == Unready::NotAdmitted { Error::NotAMember } else { Error::NotServing(reason) }
     }
 }
 

@@ -21,7 +21,7 @@ pub(super) fn alarm(
         return Err(Error::Refused("alarms cannot be raised by hand".to_owned()).into());
     }
     // Probes list the alarms, and must not wait for a leader.
-    cx.read(true)?;
+    cx.inspect()?;
     let header = cx.replica.header();
     let is_asked = |alarm: &AlarmType| {
         request.action() == AlarmAction::Get && [AlarmType::None, *alarm].contains(&request.alarm())
@@ -59,7 +59,7 @@ pub(super) fn status(
         db_size_in_use: db_size,
         is_learner: status.role == Role::Learner,
         storage_version: ETCD_VERSION.to_owned(),
-        db_size_quota: i64::try_from(cx.replica.max_memory_bytes()).unwrap_or(i64::MAX),
+        db_size_quota: i64::try_from(cx.replica.quota_bytes()).unwrap_or(i64::MAX),
     }))
 }
 
@@ -74,7 +74,7 @@ pub(super) fn defragment(
 
 /// Waits as a linearizable read does while the store is being recovered. Needs no leader otherwise.
 fn recovered(cx: &mut Context<'_>) -> Handled<()> {
-    cx.read(cx.replica.has_caught_up())
+    cx.inspect().or_else(|_| cx.read(false))
 }
 
 pub(super) fn hash(
@@ -110,7 +110,7 @@ fn begin_hash<Q, R: 'static>(
     respond: fn(pb::HashKvResponse) -> R,
     cx: &mut Context<'_>,
 ) -> Handled<Reply<Q, R>> {
-    cx.read(true)?;
+    cx.inspect()?;
     cx.reserve(Resource::ResponseBytes, cx.shared.limits.part_bytes)?;
     let view = cx.replica.reader().open_view(revision)?;
     Ok(Reply::Stream(Box::new(Hashing { view, hash: StateHash::default(), respond })))

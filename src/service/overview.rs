@@ -1,8 +1,11 @@
 //! `mokv.v1.Admin/Overview` and `Leases`: the data of the console that etcd's API lacks.
 
+use strum::VariantArray;
+
+use super::admin::alarm_names;
 use super::context::{Context, Halt, Handled, Next, POLL_MS, Reply, Stream};
 use crate::proto::mokv::v1;
-use crate::replica::{Condition, MemberProgress, Report, ServerView};
+use crate::replica::{Condition, MemberProgress, Report, ServerView, Unready};
 use crate::types::{Lease, NodeId};
 
 /// The longest wait for the other members, beyond a round trip.
@@ -76,16 +79,12 @@ impl Collecting {
 }
 
 fn member_report(report: Report, condition: Condition) -> v1::MemberReport {
-    let alarms = [
-        ("memory", report.alarms.memory),
-        ("disk", report.alarms.disk),
-        ("corrupt", condition.is_corrupt),
-    ];
+    let unready = condition.unready.and_then(|at| Unready::VARIANTS.get(at as usize));
     let buckets = report.traffic.buckets.iter();
     v1::MemberReport {
         version: report.version,
         role: report.role.as_ref().to_owned(),
-        alarms: alarms.iter().filter(|it| it.1).map(|it| it.0.to_owned()).collect(),
+        alarms: alarm_names(report.alarms, condition.is_corrupt),
         applied_index: report.applied.0,
         memory_bytes: report.memory_bytes,
         max_memory_bytes: report.max_memory_bytes,
@@ -99,6 +98,7 @@ fn member_report(report: Report, condition: Condition) -> v1::MemberReport {
         data_bytes: condition.data_bytes,
         disk_bytes: condition.disk_bytes,
         free_disk_bytes: condition.free_disk_bytes,
+        unready: unready.map(Unready::to_string).unwrap_or_default(),
     }
 }
 

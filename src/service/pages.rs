@@ -32,10 +32,13 @@ enum Format {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Check {
     NoAlarm(AlarmType),
-    /// A stale read, which also passes before the member has caught up: a restart would not help.
+    /// A stale read, which also passes while the member does not serve: a restart would not help.
     Answers,
     StaleRead,
     Read,
+    /// The member is ready.
+    Serves,
+    /// The same, and it is no learner.
     Voter,
 }
 
@@ -61,7 +64,12 @@ impl Page {
                 if !has("exclude", AlarmType::Corrupt.as_str_name()) {
                     checks.push(Check::NoAlarm(AlarmType::Corrupt));
                 }
-                checks.push(if has("serializable", "true") { Check::Answers } else { Check::Read });
+                let is_local = has("serializable", "true");
+                checks.extend(if is_local {
+                    &[Check::Answers][..]
+                } else {
+                    &[Check::Read, Check::Serves]
+                });
                 (Format::Health, checks)
             }
             ("", "livez") => (list, included(LIVEZ)),
@@ -81,7 +89,7 @@ impl Page {
             Check::NoAlarm(alarm) => {
                 Request::Alarm(pb::AlarmRequest { alarm: alarm.into(), ..Default::default() })
             }
-            Check::Voter => Request::Status(v1::StatusRequest {}),
+            Check::Serves | Check::Voter => Request::Status(v1::StatusRequest {}),
             Check::Answers | Check::StaleRead | Check::Read => Request::Range(pb::RangeRequest {
                 key: "health".into(),
                 keys_only: true,
@@ -101,8 +109,18 @@ impl Page {
             (Check::Voter, Ok(Some(Response::Status(it)))) if it.role == Role::Learner.as_ref() => {
                 Err(Error::Refused("not supported for learner".to_owned()))
             }
-            // The reads of a page report a member that is still recovering.
-            (Check::Answers | Check::NoAlarm(_), Err(Error::NotCaughtUp)) => Ok(()),
+            (Check::Serves | Check::Voter, Ok(Some(Response::Status(it))))
+                if !it.unready.is_empty() =>
+            {
+                Err(Error::Refused(it.unready))
+            }
+            // The other checks of a page report a member that is recovering, or sends its clients away.
+            (
+                Check::Answers | Check::NoAlarm(_),
+                Err(Error::NotCaughtUp | Error::NotAMember | Error::NotServing(_)),
+            ) => Ok(()),
+            (_, Err(Error::NotAMember)) => Err(Error::NoLeader),
+            (_, Err(Error::NotServing(reason))) => Err(Error::Refused(reason.to_string())),
             (_, result) => result.map(drop),
         });
     }
@@ -160,7 +178,7 @@ impl Check {
             Check::NoAlarm(alarm) => alarm.as_str_name(),
             Check::Answers | Check::StaleRead => "serializable_read",
             Check::Read => "linearizable_read",
-            Check::Voter => "non_learner",
+            Check::Serves | Check::Voter => "non_learner",
         }
     }
 }
@@ -183,7 +201,7 @@ mod tests {
             timeout_ms: None,
             requires_leader,
             copies_values: true,
-            is_own_client: true,
+            backup_format: None,
         };
         let id = CallId { executor: 0, slot: 0, generation: 0 };
         solo.service.input(id, Input::Open(head, request), solo.now_ms);

@@ -26,7 +26,7 @@ const HEAD: Head = Head {
     timeout_ms: None,
     requires_leader: false,
     copies_values: false,
-    is_own_client: true,
+    backup_format: Some(crate::types::Format::LATEST),
 };
 
 /// A slot that [`Solo::call_all`] does not use.
@@ -143,7 +143,8 @@ fn only_administrators_change_the_members_or_the_leader() {
             "MoveLeader",
             "Leave",
             "Remove",
-            "TransferLeadership"
+            "TransferLeadership",
+            "FinishUpgrade"
         ]
     );
 }
@@ -253,7 +254,7 @@ fn a_server_without_a_cluster_lists_no_members_and_honours_hasleader() {
     let mut solo = Solo::new(Limits::default(), 1 << 30);
     let status = vec![Request::EtcdStatus(Default::default())];
     let results = solo.call_all(Head { requires_leader: true, ..HEAD }, status);
-    assert_eq!(results, [Err(Error::NoLeader)]);
+    assert_eq!(results, [Err(Error::NotAMember)]);
 }
 
 #[test]

@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::dual_record::{DUAL_RECORD_BYTES, DualRecord, RecordKind};
+use super::end_mark::EndMark;
 use super::hard_state;
 use super::identity::Identity;
 use super::op::{BLOCK_BYTES, BlockWrite, Disk, DiskOp, FileName, SnapshotSource};
 use super::recovery::{self, Recovered, RecoveryError};
 use super::scrub::Scrubbed;
 use super::snapshot::SnapshotWriteError;
-use super::wal::{Extent, Wal};
+use super::wal::{Extent, LastBlock, Wal};
 use crate::types::{
     ClusterId, Entry, Format, HardState, Index, LogRoom, Pledge, SnapshotMeta, StoredLog,
 };
@@ -29,6 +30,7 @@ pub struct Storage {
     hard_state: HardState,
     hard_state_record: DualRecord,
     pub(super) wal: Wal,
+    pub(super) end_mark: EndMark,
     pub(super) snapshots: Snapshots,
     pub(super) scrubbed: Scrubbed,
 }
@@ -55,7 +57,7 @@ impl Storage {
         let identity_record = identity_record.renamed(Identity::FILE);
         let hard_state = (HardState::default(), hard_state_record);
         let snapshots = Snapshots::default();
-        (Storage::recovered((identity, identity_record), hard_state, wal, snapshots), ops)
+        (Storage::recovered((identity, identity_record), hard_state, (wal, None), snapshots), ops)
     }
 
     /// Recovers the storage from a data directory. Returns `None` if no server has started there
@@ -114,7 +116,7 @@ impl Storage {
     pub(super) fn recovered(
         (identity, identity_record): (Identity, DualRecord),
         (hard_state, hard_state_record): (HardState, DualRecord),
-        wal: Wal,
+        (wal, mark): (Wal, Option<LastBlock>),
         snapshots: Snapshots,
     ) -> Storage {
         let scrubbed = Scrubbed::new([identity_record, hard_state_record], &wal);
@@ -124,6 +126,7 @@ impl Storage {
             pledge: None,
             hard_state,
             hard_state_record,
+            end_mark: EndMark::new(wal.last_block(), mark),
             wal,
             snapshots,
             scrubbed,

@@ -46,6 +46,7 @@ const MAX_PAYLOAD_BYTES: usize = 512 - HEADER_BYTES;
 pub(super) enum RecordKind {
     Identity = 1,
     HardState = 2,
+    LogEnd = 3,
 }
 
 /// Writes a record, and counts how often it was written.
@@ -131,7 +132,7 @@ impl DualRecord {
 }
 
 /// Returns the sequence number and payload of one copy, if it is sound.
-fn decode(kind: RecordKind, copy: &[u8]) -> Option<(u64, Bytes)> {
+pub(super) fn decode(kind: RecordKind, copy: &[u8]) -> Option<(u64, Bytes)> {
     let header = copy.first_chunk::<HEADER_BYTES>()?;
     let u32_at = |at: usize| u32::from_le_bytes(*header[at..].first_chunk().expect("in header"));
     let u16_at = |at: usize| u16::from_le_bytes(*header[at..].first_chunk().expect("in header"));

@@ -8,6 +8,7 @@
 //!  data directory
 //!  +-- identity              node id, cluster id              two copies   dual_record, identity
 //!  +-- hard-state            term, vote                       two copies   dual_record, hard_state
+//!  +-- log-end               the last durable block           one copy     end_mark
 //!  +-- wal-<id>              the log, in segments             append only  wal
 //!  +-- spare-<number>        zeroed or retired segments       a pool       wal
 //!  +-- snapshot-<index>      the store at one index           write once   snapshot
@@ -21,7 +22,8 @@
 //! - the **log**: lists from `create`, `repairs`, `join_cluster`, `append`, `truncate_before`,
 //!   `reset_after` and received snapshots, in the order in which they were returned;
 //! - the **background**: lists from `prepare_spare` and from local snapshots. They only touch files
-//!   that the log doesn't use yet.
+//!   that the log doesn't use yet;
+//! - the **mark**: lists from `mark`.
 //!
 //! [`Storage`] treats an op as done once it has returned it. This is sound because a failed op ends
 //! the process, unless it [may wait for free space](DiskOp::can_wait_for_room).
@@ -35,6 +37,7 @@ pub mod bolt;
 mod crash_disk;
 mod data_dir;
 mod dual_record;
+mod end_mark;
 mod hard_state;
 mod identity;
 mod op;

@@ -31,6 +31,8 @@ pub enum FileName {
     Snapshot(Index),
     /// An unfinished snapshot. Recovery removes it.
     SnapshotTemp(SnapshotSource, Index),
+    /// The mark of the log's last durable block.
+    LogEnd,
 }
 
 /// The source of a snapshot. Each source writes at most one at a time.
@@ -165,6 +167,7 @@ impl FileName {
             "identity" => FileName::Identity,
             "identity.tmp" => FileName::IdentityTemp,
             "hard-state" => FileName::HardState,
+            "log-end" => FileName::LogEnd,
             other => FileName::parse_numbered(other)?,
         };
         // Each file has exactly one name: "wal-1" is not segment 1.
@@ -196,6 +199,7 @@ impl fmt::Display for FileName {
             FileName::Identity => write!(f, "identity"),
             FileName::IdentityTemp => write!(f, "identity.tmp"),
             FileName::HardState => write!(f, "hard-state"),
+            FileName::LogEnd => write!(f, "log-end"),
             FileName::Segment(id) => write!(f, "wal-{:016x}", id.0),
             FileName::Spare(number) => write!(f, "spare-{number:016x}"),
             FileName::Snapshot(index) => write!(f, "snapshot-{:016x}", index.0),
@@ -221,6 +225,7 @@ mod tests {
             FileName::Identity,
             FileName::IdentityTemp,
             FileName::HardState,
+            FileName::LogEnd,
             FileName::Segment(SegmentId(u64::MAX)),
             FileName::Spare(0),
             FileName::Snapshot(Index(77)),
@@ -230,6 +235,11 @@ mod tests {
         for file in files {
             assert_eq!(FileName::parse(&file.to_string()), Some(file));
         }
+    }
+
+    #[test]
+    fn a_copy_in_the_order_of_names_takes_the_mark_before_the_log() {
+        assert!(FileName::LogEnd.to_string() < FileName::Segment(SegmentId(0)).to_string());
     }
 
     #[test]

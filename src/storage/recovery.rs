@@ -24,11 +24,11 @@ use thiserror::Error;
 
 use super::data_dir::{Snapshots, Storage};
 use super::dual_record::{DUAL_RECORD_BYTES, DualRecord, RecordKind, RecordRead};
-use super::hard_state;
 use super::identity::Identity;
 use super::op::{BLOCK_BYTES, Disk, DiskOp, FileName, UNREADABLE};
 use super::snapshot::{self, MAX_HEADER_BYTES, SnapshotError};
 use super::wal::{self, Extent, Replay, SegmentId};
+use super::{end_mark, hard_state};
 use crate::types::{Entry, Format, HardState, Index, SnapshotMeta, StoredLog};
 
 /// The recovered state of a server. `E` has its entries, or describes them.
@@ -122,6 +122,19 @@ pub enum RecoveryError {
         /// The kind of damage.
         damage: Damage,
     },
+    /// The log ends before a block that was durable.
+    #[error(
+        "the end of {file} is damaged or missing: the log ends at entry {last}, but it had entry \
+         {marked}. {ADVICE}. {ACCEPT_SHORTER}"
+    )]
+    Shortened {
+        /// The segment that had the block.
+        file: FileName,
+        /// The last entry that was found.
+        last: Index,
+        /// The last entry of that block.
+        marked: Index,
+    },
     /// A required file is missing.
     #[error("{file} is missing. {ADVICE}")]
     Missing {
@@ -181,6 +194,9 @@ const ADVICE: &str = "Nothing was changed. Keep this directory: it may be the la
     Otherwise restore a backup, or save what is intact: `mokv snapshot save FILE --data-dir DIR \
     --salvage`";
 
+const ACCEPT_SHORTER: &str = "The only member of a cluster may also go on without those last \
+    writes: delete the file log-end in the data directory, and start again";
+
 impl RecoveryError {
     /// Returns whether the server's own data is damaged. A file of a later release or of another
     /// server is not, and neither is one that the process may not read.
@@ -190,6 +206,7 @@ impl RecoveryError {
             RecoveryError::Read { source, .. } => source.kind() == UNREADABLE,
             RecoveryError::Snapshot { source, .. } => !matches!(source, SnapshotError::Version(_)),
             RecoveryError::Damaged { .. }
+            | RecoveryError::Shortened { .. }
             | RecoveryError::Missing { .. }
             | RecoveryError::Unjoined { .. } => true,
             RecoveryError::List(_)
@@ -208,7 +225,9 @@ impl RecoveryError {
     }
 
     pub(super) fn without_advice(&self) -> String {
-        self.to_string().replace(&format!(". {ADVICE}"), "")
+        let mut text = self.to_string();
+        text.truncate(text.find(&format!(". {ADVICE}")).unwrap_or(text.len()));
+        text
     }
 }
 
@@ -268,6 +287,7 @@ pub(super) fn recover(
         None => None,
     };
     let replay = wal::replay(disk, identity.node, segment_bytes, &files)?;
+    let mark = end_mark::check(disk, identity.node, replay.wal.last_block())?;
     let mut report = RecoveryReport {
         torn_block: replay.torn,
         discarded_entries: 0,
@@ -288,7 +308,7 @@ pub(super) fn recover(
     let mut storage = Storage::recovered(
         (identity, identity_record.record),
         (hard_state, hard_state_record.record),
-        wal,
+        (wal, mark),
         snapshots,
     );
     storage.pledge = Identity::pledge_in(&identity_record.payload);
@@ -328,6 +348,8 @@ fn holds_history(disk: &impl Disk, file: FileName) -> Result<bool, RecoveryError
             Ok(blocks.iter().any(|byte| *byte != 0))
         }
         FileName::Segment(_) | FileName::Snapshot(_) | FileName::SnapshotTemp(..) => Ok(true),
+        // Earlier releases leave the mark behind when they set the other files aside.
+        FileName::LogEnd => Ok(false),
         FileName::Identity | FileName::IdentityTemp | FileName::HardState | FileName::Spare(_) => {
             Ok(false)
         }
@@ -384,9 +406,11 @@ fn tidy(files: &[FileName], snapshots: &Snapshots) -> Vec<DiskOp> {
     let outdated = |file: &FileName| match file {
         FileName::IdentityTemp | FileName::SnapshotTemp(..) => true,
         FileName::Snapshot(index) => !snapshots.contains(*index),
-        FileName::Identity | FileName::HardState | FileName::Segment(_) | FileName::Spare(_) => {
-            false
-        }
+        FileName::Identity
+        | FileName::HardState
+        | FileName::LogEnd
+        | FileName::Segment(_)
+        | FileName::Spare(_) => false,
     };
     files.iter().copied().filter(outdated).map(|file| DiskOp::Remove { file }).collect()
 }

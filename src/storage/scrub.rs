@@ -158,10 +158,12 @@ impl Part {
 }
 
 impl Storage {
-    /// Notes that all ops of the log are done, so that a [`Scrub`] may read what they wrote.
+    /// Notes that all ops of the log are done, so that a [`Scrub`] may read what they wrote, and the
+    /// [mark](Storage::mark) may name it.
     pub fn log_written(&mut self) {
         self.scrubbed.sequences = self.records().map(|record| record.sequence());
         self.scrubbed.log_end = self.wal.end();
+        self.end_mark.follow(self.wal.last_block());
     }
 
     /// Returns whether a [`Scrub`] has found damage that is not repaired.

@@ -6,6 +6,9 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use mokv_client::Error;
+use rustix::process::Signal;
+
 use crate::bad_input::http_get;
 use crate::cli;
 use crate::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
@@ -15,6 +18,7 @@ use crate::releases::client_of;
 const KEY: &str = "the key of the test";
 const VALUE: &str = "a value that only this test writes";
 const FIRST_SEGMENT: &str = "wal-0000000000000001";
+const MARK: &str = "log-end";
 /// An offset in the first block of a segment, and in the second frame of a snapshot.
 const FIRST_DATA: u64 = 4096 + 40;
 
@@ -47,16 +51,48 @@ async fn a_member_without_seeds_heals_its_log_and_its_snapshot_and_repairs_files
 }
 
 #[tokio::test]
-async fn a_follower_that_lost_the_end_of_its_log_heals() {
-    let mut cluster = written(3, "").await;
+async fn a_follower_that_lost_the_end_of_its_log_and_the_mark_records_that_and_heals() {
+    let mut cluster = written(3, "heal-timeout: 0\n").await;
     let follower = (cluster.leader().await + 1) % 3;
-    let old = id_of(&cluster, follower).await;
+    let (old, dir) = (id_of(&cluster, follower).await, cluster.nodes[follower].data_dir.clone());
     cluster.kill(follower);
-    let log =
-        File::options().write(true).open(cluster.nodes[follower].data_dir.join(FIRST_SEGMENT));
+    let log = File::options().write(true).open(dir.join(FIRST_SEGMENT));
     log.expect("it exists").write_all_at(&[0; 1 << 16], FIRST_DATA).expect("it is writable");
+    fs::remove_file(dir.join(MARK)).expect("it exists");
+    // The leader reveals the loss to the first process, and the mark to the second.
+    for code in [74, 1] {
+        cluster.start_node(follower);
+        let status = poll::until_exit(&mut cluster.take_process(follower), STOP_LIMIT).await;
+        assert_eq!(status.code(), Some(code), "{}", cluster.nodes[follower].output());
+    }
+    let config = fs::read_to_string(&cluster.nodes[follower].config).expect("it was written");
+    fs::write(&cluster.nodes[follower].config, config.replace("heal-timeout: 0", ""))
+        .expect("a file");
+    fs::remove_file(dir.join(MARK)).expect("it exists");
     cluster.start_node(follower);
     healed(&mut cluster, follower, &old).await;
+}
+
+#[tokio::test]
+async fn a_sole_member_stops_at_a_damaged_last_write_until_the_operator_accepts_the_loss() {
+    let mut cluster = written(1, "heal-timeout: 0\n").await;
+    cluster.client().set("last", "the last write").await.expect("it serves");
+    cluster.signal(0, Signal::TERM);
+    poll::until_exit(&mut cluster.take_process(0), STOP_LIMIT).await;
+    let dir = cluster.nodes[0].data_dir.clone();
+    let log = fs::read(dir.join(FIRST_SEGMENT)).expect("it exists");
+    let at = log.windows(14).position(|it| it == b"the last write").expect("the log has it");
+    flip(&dir.join(FIRST_SEGMENT), at as u64);
+    cluster.start_node(0);
+    let status = poll::until_exit(&mut cluster.take_process(0), STOP_LIMIT).await;
+    let output = cluster.nodes[0].output();
+    assert!(status.code() == Some(1) && output.contains("delete the file log-end"), "{output}");
+
+    fs::remove_file(dir.join(MARK)).expect("it exists");
+    cluster.start_node(0);
+    cluster.wait_until_ready().await;
+    has_value(&cluster, 0).await;
+    assert!(matches!(cluster.client().get("last").await, Err(Error::NotFound)));
 }
 
 #[tokio::test]

@@ -35,6 +35,7 @@
 //! | `healing`      | damage in files and memory heals, but never without a majority          |
 //! | `salvage`      | the intact keys of a damaged last copy are saved                        |
 //! | `room`         | small writes take little memory and disk; full disks refuse only writes |
+//! | `serving`      | a member that cannot serve says so everywhere, and sends clients away   |
 //! | `memory`       | no member's resident memory passes 4/3 of its limit                     |
 //! | `shutdown`     | SIGTERM transfers leadership and drains                                 |
 //! | `tls`          | a cluster changes to TLS and rotates certificates; strangers stay out   |
@@ -84,6 +85,7 @@ mod releases;
 mod room;
 mod salvage;
 mod same_flags;
+mod serving;
 mod settings;
 mod shutdown;
 mod site;

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use mokv_client::{Client, Error};
 
+use crate::cli;
 use crate::cluster::Cluster;
 use crate::large::delete_all;
 use crate::poll;
@@ -108,6 +109,7 @@ async fn full_memory_refuses_only_values_until_keys_are_deleted() {
         }
     }
     assert!(written as usize * VALUE_BYTES > 64 << 20, "{written} values fill the memory");
+    cli::at(&cluster.nodes[0].rpc_addr, "status").await.says(1, "the memory is full");
     delete_all(&client).await;
     wait_for_room(&client).await;
 }
@@ -169,7 +171,7 @@ async fn wait_for_room(client: &Client) {
 }
 
 /// Returns the path of the other file on a member's volume, which only the member has mounted.
-fn ballast_of(cluster: &Cluster, number: usize) -> PathBuf {
+pub(crate) fn ballast_of(cluster: &Cluster, number: usize) -> PathBuf {
     let data_dir = &cluster.nodes[number].data_dir;
     let root = PathBuf::from(format!("/proc/{}/root", cluster.nodes[number].id()));
     root.join(data_dir.strip_prefix("/").expect("it is absolute")).join("ballast")

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::disk::Answer;
 use crate::history::{Call, Key, OperationId, Return};
+use crate::host::Host;
 use crate::violation::{Property, Violation};
 use crate::world::World;
 use mokv::gossip::State;
@@ -53,9 +54,7 @@ fn heal(world: &mut World) -> Result<Vec<usize>, Violation> {
         if in_play.iter().all(|configuration| decides(configuration, &ids)) {
             break;
         }
-        let host = &world.hosts[at];
-        let is_sound = matches!(host.lied, None | Some(Answer::Repair)) && !host.is_retired;
-        let sound = host.identity.filter(|_| is_sound);
+        let sound = sound_server(&world.hosts[at]);
         if let Some(id) = sound.filter(|id| in_play.iter().any(|known| known.is_voter(*id))) {
             ids.insert(id);
             core.push(at);
@@ -77,11 +76,17 @@ fn heal(world: &mut World) -> Result<Vec<usize>, Violation> {
     Ok(core)
 }
 
+/// Returns the server of a machine, unless its data is damaged or it has left.
+fn sound_server(host: &Host) -> Option<NodeId> {
+    host.identity.filter(|_| matches!(host.lied, None | Some(Answer::Repair)) && !host.is_retired)
+}
+
 /// Returns every configuration that the core may have to act under. It includes those in which a
-/// connected learner has become a voter and has replaced the earlier server of the same name.
+/// sound learner has become a voter and has replaced the earlier server of the same name. A leader may admit
+/// a server that has just stopped with damage, but that one never catches up.
 fn in_play(world: &World) -> Vec<Configuration> {
     let mut in_play = world.watch.configurations_in_play();
-    let present: BTreeSet<NodeId> = world.hosts.iter().filter_map(|host| host.identity).collect();
+    let present: BTreeSet<NodeId> = world.hosts.iter().filter_map(sound_server).collect();
     for mut grown in in_play.clone() {
         let name = |id: &NodeId| grown.members.get(id).map(|member| &member.name);
         let joining: Vec<NodeId> = grown.learners.intersection(&present).copied().collect();

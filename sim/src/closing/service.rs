@@ -70,7 +70,7 @@ pub(super) fn recovers_from_full_memory(world: &mut World) -> Result<(), Violati
     members.into_iter().try_for_each(|host| succeeds(world, host, put("f".to_owned(), len_bytes)))
 }
 
-/// Closes the sessions. Then all calls must end, and none may keep history from being freed.
+/// Closes the sessions. Then all calls must end, none may keep history from being freed, and the logs are marked.
 pub(super) fn comes_to_rest(world: &mut World) -> Result<(), Violation> {
     world.sessions.phase = Phase::Closed;
     let host = members(world)[0];
@@ -80,10 +80,13 @@ pub(super) fn comes_to_rest(world: &mut World) -> Result<(), Violation> {
     // It is refused if the cluster has compacted by itself.
     let _ = world.call(host, Request::Compact(CompactionRequest { revision, physical: false }))?;
     eventually(world, |world| {
-        for server in world.hosts.iter().filter_map(Host::server) {
+        for (server, disk) in world.hosts.iter().filter_map(|it| Some((it.server()?, &it.disk))) {
             let (id, first) = (server.id, server.service.replica().store().first_kept_event());
             if let Some(request) = server.open_call() {
                 return fail(Property::Calls, format!("{id} never ends {request:?}"));
+            }
+            if !disk.is_marked(disk.last_durable_block()) {
+                return fail(Property::Durability, format!("{id} never marks the end of its log"));
             }
             if server.service.has_withdrawals() {
                 return fail(Property::Locks, format!("{id} never finishes a withdrawal"));
@@ -135,7 +138,7 @@ fn write(
     world.call(world.leader().unwrap_or(host), request)
 }
 
-fn put(key: String, len_bytes: usize) -> Request {
+pub(super) fn put(key: String, len_bytes: usize) -> Request {
     Request::Put(PutRequest {
         key: key.into(),
         value: vec![0; len_bytes].into(),

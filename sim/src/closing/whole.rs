@@ -6,6 +6,7 @@ use crate::server::Server;
 use crate::violation::{Property, Violation};
 use crate::world::World;
 use mokv::gossip::State;
+use mokv::replica::Unready;
 use mokv::types::{Configuration, NodeId};
 
 /// The limit for a healed cluster to converge, in µs.
@@ -45,7 +46,8 @@ fn agree(world: &World) -> Result<(), Violation> {
             return lacks(Property::Liveness, format!("{name} does not run"));
         };
         let status = server.service.replica().status();
-        if status.cluster.is_none() || !status.serving {
+        // Whether a learner may stay one is checked below.
+        if status.unready.is_some_and(|reason| reason != Unready::NotVoting) {
             return lacks(Property::Liveness, format!("{name} does not serve: {status:?}"));
         }
         if host.lied.is_some() || host.aside_at.is_some() || server.service.replica().is_corrupt() {

@@ -10,12 +10,15 @@
 //! ```
 //!
 //! A block is *covered* if later durable data proves that it existed: a later durable block of its
-//! segment, or a later segment, whose header counts the blocks before it. Only damage to a covered
-//! block can be distinguished from a torn write: see `storage/wal/replay.rs`.
+//! segment, a later segment, whose header counts the blocks before it, or the mark. Only damage to a
+//! covered block can be distinguished from a torn write: see `storage/wal/replay.rs`.
 
 use std::collections::BTreeMap;
 
 use mokv::storage::{BLOCK_BYTES, DiskOp, FileName, SegmentId};
+
+/// The offset of the sequence number in a block.
+const SEQUENCE_AT: usize = 8;
 
 /// The blocks of each segment, in order.
 #[derive(Debug, Default)]
@@ -25,7 +28,8 @@ pub(super) struct Ledger {
 
 /// A block of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Block {
+pub(crate) struct Block {
+    pub(super) sequence: u64,
     pub(super) segment: SegmentId,
     pub(super) start: u64,
     pub(super) end: u64,
@@ -41,10 +45,12 @@ impl Ledger {
             DiskOp::Write(write) | DiskOp::WriteDurable(write) => {
                 let FileName::Segment(segment) = write.file else { return };
                 let len_bytes: usize = write.parts.iter().map(bytes::Bytes::len).sum();
+                let mut bytes = write.parts.iter().flatten().skip(write.kept_bytes + SEQUENCE_AT);
+                let sequence = u64::from_le_bytes([(); 8].map(|()| *bytes.next().unwrap_or(&0)));
                 let (start, end) = (write.start(), write.offset + len_bytes as u64);
                 let blocks = self.segments.entry(segment).or_default();
                 blocks.retain(|block| block.end <= start);
-                blocks.push(Block { segment, start, end, durable: false });
+                blocks.push(Block { sequence, segment, start, end, durable: false });
             }
             DiskOp::Rename { from, to } => {
                 self.forget(*from);
@@ -69,18 +75,28 @@ impl Ledger {
         self.segments.retain(|segment, _| kept.contains(segment));
     }
 
-    /// Returns the covered blocks of `living`, the segments of the log, oldest first.
-    pub(super) fn covered(&self, living: &[SegmentId]) -> Vec<Block> {
+    /// Returns the covered blocks of `living`, the segments of the log, oldest first. The mark names the
+    /// block with the number `marked`.
+    pub(super) fn covered(&self, living: &[SegmentId], marked: u64) -> Vec<Block> {
         let mut covered = Vec::new();
         for segment in living {
             let blocks = self.segments.get(segment).map_or(&[][..], Vec::as_slice);
             let durable = blocks.iter().filter(|block| block.durable).copied();
             covered.extend(durable);
-            if Some(segment) == living.last() && blocks.iter().any(|block| block.durable) {
-                covered.pop();
-            }
         }
+        covered.pop_if(|last| Some(&last.segment) == living.last() && last.sequence > marked);
         covered
+    }
+
+    /// Returns the last durable block of `living`.
+    pub(super) fn last_durable(&self, living: &[SegmentId]) -> Option<Block> {
+        let blocks = living.iter().filter_map(|segment| self.segments.get(segment)).flatten();
+        blocks.copied().rfind(|block| block.durable)
+    }
+
+    /// Returns the first block of a segment.
+    pub(super) fn first(&self, segment: SegmentId) -> Option<Block> {
+        self.segments.get(&segment)?.first().copied()
     }
 
     /// Returns the end of the last write to a segment, if any is known.

@@ -10,9 +10,11 @@
 //!  lost write         | detect        | -         | repair        | -
 //!  misdirected write  | detect        | detect    | repair        | -
 //!
-//!  lost file: identity, hard state              detect
-//!             any segment but the newest,
-//!             any snapshot                      either
+//!  lost end: zeros from a marked block on       detect
+//!  lost file: identity, hard state,
+//!             the newest segment, once marked   detect
+//!             any other segment, any snapshot   either
+//!  bit rot in the mark, or its loss             repair
 //! ```
 //!
 //! A misdirected write may land on a segment's header; its own block is then lost as well. Recovery
@@ -20,8 +22,8 @@
 //!
 //! # Excluded corruption
 //! The simulator causes only damage that recovery can detect from the remaining bytes:
-//! - No later data proves that the last block of the log or its newest segment existed
-//!   (`storage/wal/replay.rs`). The same applies to a lost or misdirected last write.
+//! - Until the mark names them, nothing proves that the last block of the log or its newest segment
+//!   existed (`storage/end_mark.rs`).
 //! - A misdirected write never lands where data was written later: that would have replaced it.
 //! - A dual record is damaged only while both copies should agree. Otherwise an update is in
 //!   progress, and only one copy is valid.
@@ -37,6 +39,8 @@ use mokv::storage::{BLOCK_BYTES, Disk, FileName, Replaced, SegmentId, Storage, r
 
 /// The length of a segment's header: the bytes that its checksum covers, and the checksum.
 const SEGMENT_HEADER_BYTES: u64 = 48;
+/// The length of the mark of the log's end.
+const MARK_BYTES: u64 = 52;
 /// The length of a dual record's header, whatever its contents.
 const TWIN_HEADER_BYTES: u64 = 20;
 /// The length of the header of a snapshot frame. Offset 16 holds the length of the payload.
@@ -51,6 +55,8 @@ pub enum Lie {
     LostWrite,
     /// A write that was reported durable went to another position of the same file.
     MisdirectedWrite,
+    /// The last blocks of the log are zeros.
+    LostEnd,
     /// A whole file is missing.
     LostFile,
 }
@@ -79,6 +85,8 @@ pub struct Corruption {
     pub offset: u64,
     /// The required result of recovery.
     pub answer: Answer,
+    /// True if the log alone does not show the damage.
+    pub needs_mark: bool,
 }
 
 /// A range of bytes whose damage has a known result.
@@ -110,6 +118,7 @@ impl SimDisk {
             Lie::BitRot => self.rot(),
             Lie::LostWrite => self.lose_write(),
             Lie::MisdirectedWrite => self.misdirect(),
+            Lie::LostEnd => self.lose_end(),
             Lie::LostFile => self.lose_file(),
         }?;
         self.lied |= told.answer != Answer::Repair;
@@ -156,9 +165,30 @@ impl SimDisk {
         self.has_rotted = true;
     }
 
+    /// Flips a bit in the last durable block of the log.
+    #[cfg(test)]
+    pub(crate) fn flip_last_block(&mut self) {
+        let block = self.last_durable_block().expect("the log has a block");
+        self.flip(FileName::Segment(block.segment), block.end as usize - 1);
+    }
+
+    /// Removes a file.
+    #[cfg(test)]
+    pub(crate) fn lose(&mut self, file: FileName) {
+        self.bytes.lose(file);
+    }
+
     fn rot(&mut self) -> Option<Corruption> {
-        let mut kinds = [self.record_copies(), Vec::new(), Vec::new()];
+        let mut kinds = [self.record_copies(), Vec::new(), Vec::new(), Vec::new()];
         if !self.lied {
+            let mark = Target {
+                file: FileName::LogEnd,
+                start: 0,
+                end: MARK_BYTES,
+                answer: Answer::Repair,
+            };
+            kinds[0].extend(self.marked().map(|_| mark));
+            kinds[3].extend(self.marked_end().last().map(target));
             kinds[1] = self.log_parts();
             kinds[2] = self.snapshot_frames();
         }
@@ -169,13 +199,14 @@ impl SimDisk {
         let offset = start + self.prng.below(end - start);
         let bit = self.prng.below(8);
         self.bytes.corrupt(file, |bytes| bytes[offset as usize] ^= 1 << bit);
-        Some(Corruption { lie: Lie::BitRot, file, offset, answer })
+        let needs_mark = self.ends_log(file, start);
+        Some(Corruption { lie: Lie::BitRot, file, offset, answer, needs_mark })
     }
 
     fn lose_write(&mut self) -> Option<Corruption> {
         let write = self.pick_write()?;
         self.put(write.file, write.offset, &write.before());
-        Some(told(Lie::LostWrite, &write))
+        Some(self.told(Lie::LostWrite, &write))
     }
 
     fn misdirect(&mut self) -> Option<Corruption> {
@@ -185,7 +216,15 @@ impl SimDisk {
         let bytes = self.bytes_at(write.file, write.offset, write.end());
         self.put(write.file, write.offset, &write.before());
         self.put(write.file, stray, &bytes);
-        Some(told(Lie::MisdirectedWrite, &write))
+        Some(self.told(Lie::MisdirectedWrite, &write))
+    }
+
+    fn lose_end(&mut self) -> Option<Corruption> {
+        let blocks = if self.lied { Vec::new() } else { self.marked_end() };
+        let Block { segment, start, .. } = *pick(&blocks, &mut self.prng)?;
+        let (file, answer) = (FileName::Segment(segment), Answer::Detect);
+        self.bytes.corrupt(file, |bytes| bytes[start as usize..].fill(0));
+        Some(Corruption { lie: Lie::LostEnd, file, offset: start, answer, needs_mark: true })
     }
 
     fn lose_file(&mut self) -> Option<Corruption> {
@@ -198,7 +237,9 @@ impl SimDisk {
         let answer_of = |file: &FileName| match file {
             FileName::Identity => has_history.then_some(Answer::Detect),
             FileName::HardState => Some(Answer::Detect),
-            FileName::Segment(id) => (Some(*id) != newest).then_some(Answer::Either),
+            FileName::Segment(id) if Some(*id) != newest => Some(Answer::Either),
+            FileName::Segment(_) => self.marked_end().first().map(|_| Answer::Detect),
+            FileName::LogEnd => Some(Answer::Repair),
             FileName::Snapshot(_) => Some(Answer::Either),
             FileName::IdentityTemp | FileName::Spare(_) | FileName::SnapshotTemp(..) => None,
         };
@@ -206,7 +247,8 @@ impl SimDisk {
             self.bytes.files().filter_map(|file| Some((file, answer_of(&file)?))).collect();
         let (file, answer) = *pick(&candidates, &mut self.prng)?;
         self.bytes.lose(file);
-        Some(Corruption { lie: Lie::LostFile, file, offset: 0, answer })
+        let needs_mark = Some(file) == newest.map(FileName::Segment);
+        Some(Corruption { lie: Lie::LostFile, file, offset: 0, answer, needs_mark })
     }
 
     /// Picks a recorded durable write whose loss has a known result.
@@ -224,6 +266,7 @@ impl SimDisk {
                 }
                 FileName::Identity | FileName::HardState => self.is_settled(write.file),
                 FileName::IdentityTemp
+                | FileName::LogEnd
                 | FileName::Spare(_)
                 | FileName::Snapshot(_)
                 | FileName::SnapshotTemp(..) => false,
@@ -245,6 +288,7 @@ impl SimDisk {
             FileName::Identity
             | FileName::IdentityTemp
             | FileName::HardState
+            | FileName::LogEnd
             | FileName::Spare(_)
             | FileName::Snapshot(_)
             | FileName::SnapshotTemp(..) => write.offset..write.end(),
@@ -256,7 +300,27 @@ impl SimDisk {
     }
 
     fn covered(&self) -> Vec<Block> {
-        self.ledger.covered(&living(self.bytes.files()))
+        self.ledger.covered(&living(self.bytes.files()), self.marked().unwrap_or(0))
+    }
+
+    /// Returns the marked blocks of the newest segment.
+    fn marked_end(&self) -> Vec<Block> {
+        let (newest, marked) = (living(self.bytes.files()).pop(), self.marked().unwrap_or(0));
+        let is_marked = |block: &Block| Some(block.segment) == newest && block.sequence <= marked;
+        self.covered().into_iter().filter(is_marked).collect()
+    }
+
+    /// Returns whether the last durable block begins at this place.
+    fn ends_log(&self, file: FileName, start: u64) -> bool {
+        self.last_durable_block()
+            .is_some_and(|it| (FileName::Segment(it.segment), it.start) == (file, start))
+    }
+
+    fn told(&self, lie: Lie, write: &Replaced) -> Corruption {
+        let Replaced { file, offset, start, .. } = *write;
+        let is_record = matches!(file, FileName::Identity | FileName::HardState);
+        let answer = if is_record { Answer::Repair } else { Answer::Detect };
+        Corruption { lie, file, offset, answer, needs_mark: self.ends_log(file, start) }
     }
 
     /// Returns the headers of the log's segments, and the covered blocks.
@@ -268,11 +332,7 @@ impl SimDisk {
             end: SEGMENT_HEADER_BYTES,
             answer,
         });
-        let blocks = self.covered().into_iter().map(|block| {
-            let Block { segment, start, end, .. } = block;
-            Target { file: FileName::Segment(segment), start, end, answer }
-        });
-        headers.chain(blocks).collect()
+        headers.chain(self.covered().iter().map(target)).collect()
     }
 
     /// Returns both copies of each dual record whose copies should agree.
@@ -327,16 +387,8 @@ impl SimDisk {
     }
 }
 
-fn told(lie: Lie, write: &Replaced) -> Corruption {
-    let answer = match write.file {
-        FileName::Identity | FileName::HardState => Answer::Repair,
-        FileName::IdentityTemp
-        | FileName::Segment(_)
-        | FileName::Spare(_)
-        | FileName::Snapshot(_)
-        | FileName::SnapshotTemp(..) => Answer::Detect,
-    };
-    Corruption { lie, file: write.file, offset: write.offset, answer }
+fn target(&Block { segment, start, end, .. }: &Block) -> Target {
+    Target { file: FileName::Segment(segment), start, end, answer: Answer::Detect }
 }
 
 fn pick<'a, T>(items: &'a [T], prng: &mut Prng) -> Option<&'a T> {

@@ -19,6 +19,7 @@
 mod atlas;
 mod ledger;
 mod lies;
+mod mark;
 mod plan;
 #[cfg(test)]
 mod tests;
@@ -31,6 +32,7 @@ use bytes::Bytes;
 use thiserror::Error;
 
 pub use self::atlas::Atlas;
+pub(crate) use self::ledger::Block;
 use self::ledger::Ledger;
 pub use self::lies::{Answer, Corruption, Lie};
 pub use self::plan::DiskPlan;
@@ -53,6 +55,8 @@ pub struct SimDisk {
     in_flight: Vec<DiskOp>,
     hung: bool,
     full: bool,
+    /// True if the disk has ever been full.
+    was_full: bool,
     /// The factor by which all ops are slowed down; at least 1.
     slow_factor: u64,
     /// True if a corruption that recovery may refuse was applied, and no op was submitted since.
@@ -104,6 +108,7 @@ impl SimDisk {
             in_flight: Vec::new(),
             hung: false,
             full: false,
+            was_full: false,
             slow_factor: 1,
             lied: false,
             has_rotted: false,
@@ -227,6 +232,7 @@ impl SimDisk {
     /// Fills the disk with foreign data, or frees it again.
     pub fn set_full(&mut self, full: bool) {
         self.full = full;
+        self.was_full |= full;
     }
 
     /// Returns the total size of the files, in bytes.

@@ -22,6 +22,9 @@ const SEGMENT_BYTES: u64 = 7 * 4096;
 const CLUSTER: ClusterId = ClusterId(9);
 const IDENTITY: Identity = Identity { node: NodeId(5), cluster: Some(CLUSTER) };
 
+const LIES: [Lie; 5] =
+    [Lie::BitRot, Lie::LostWrite, Lie::MisdirectedWrite, Lie::LostEnd, Lie::LostFile];
+
 /// The state that recovery must find: the newest snapshot and the entries after it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct State {
@@ -113,7 +116,7 @@ impl Machine {
 
     /// Executes a random operation of a server.
     fn live(&mut self) -> Result<(), End> {
-        match self.prng.below(10) {
+        match self.prng.below(13) {
             0 => self.vote(),
             1 => self.snapshot(),
             2 => self.truncate(),
@@ -126,6 +129,11 @@ impl Machine {
             }
             5 => {
                 let ops = self.storage.join_cluster(CLUSTER);
+                self.run(&ops)
+            }
+            6..=8 => {
+                self.storage.log_written();
+                let ops = self.storage.mark();
                 self.run(&ops)
             }
             _ => self.append(),
@@ -348,22 +356,23 @@ fn holds_all_of(found: &Recovered, state: &State) -> bool {
 
 #[test]
 fn recovery_returns_the_required_result_after_each_corruption() {
-    const LIES: [Lie; 4] = [Lie::BitRot, Lie::LostWrite, Lie::MisdirectedWrite, Lie::LostFile];
     let mut kinds = BTreeMap::new();
     for seed in 0..2000 {
         let mut machine = crashed_machine(seed);
         let tries = [1, 1, 3][machine.prng.below(3) as usize];
         let told: Vec<Corruption> = (0..tries)
-            .filter_map(|_| machine.disk.lie(LIES[machine.prng.below(4) as usize]))
+            .filter_map(|_| machine.disk.lie(LIES[machine.prng.below(LIES.len() as u64) as usize]))
             .collect();
         for told in &told {
-            *kinds.entry(format!("{:?}, {:?}", told.lie, told.answer)).or_insert(0) += 1;
+            *kinds
+                .entry(format!("{:?}, {:?}, {}", told.lie, told.answer, told.needs_mark))
+                .or_insert(0) += 1;
         }
         if !told.is_empty() {
             check(&mut machine, &told, seed);
         }
     }
-    assert_eq!(kinds.len(), 8, "{kinds:?}");
+    assert_eq!(kinds.len(), 14, "{kinds:?}");
 }
 
 #[test]
@@ -374,7 +383,7 @@ fn a_server_that_never_started_is_not_corrupted() {
         disk.submit(op);
         disk.complete(op).expect("a perfect disk");
     }
-    for lie in [Lie::BitRot, Lie::LostWrite, Lie::MisdirectedWrite, Lie::LostFile] {
+    for lie in LIES {
         assert_eq!(disk.lie(lie), None);
     }
 }
@@ -394,7 +403,7 @@ fn the_same_seed_gives_the_same_disk() {
 fn a_failed_read_is_not_reported_as_damage_and_a_retry_may_succeed() {
     let mut machine = crashed_machine(3);
     let (mut failed, mut succeeded) = (false, false);
-    machine.disk.plan.read_error_one_in = Some(8);
+    machine.disk.plan.read_error_one_in = Some(16);
     while !(failed && succeeded) {
         match machine.recover() {
             Ok(_) => succeeded = true,

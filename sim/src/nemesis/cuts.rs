@@ -30,6 +30,14 @@ impl Nemesis {
         self.cut(paths, world);
     }
 
+    /// Makes the paths of a partition drop large messages only, some of them in one direction.
+    pub(super) fn narrow(&mut self, victim: usize, world: &mut World) {
+        let mut paths = self.shape(victim, world);
+        paths.retain(|_| self.prng.below(4) > 0);
+        paths.iter().for_each(|path| world.network.narrow(*path));
+        self.later(2 * LASTING_US, Sequel::Mend(paths), world);
+    }
+
     /// Blocks and unblocks the paths of a partition repeatedly.
     pub(super) fn flap(&mut self, victim: usize, world: &mut World) {
         let paths = self.shape(victim, world);

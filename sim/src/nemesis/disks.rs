@@ -2,6 +2,7 @@
 
 use super::{LASTING_US, Nemesis, Sequel};
 use crate::disk::{Answer, Lie};
+use crate::invariants::Seen;
 use crate::plan::Fault;
 use crate::world::World;
 
@@ -46,13 +47,16 @@ impl Nemesis {
         }
         world.kill(host);
         let kinds: &[Lie] = match fault {
-            Fault::LostWrite => &[Lie::LostWrite, Lie::LostFile],
+            Fault::LostWrite => &[Lie::LostWrite, Lie::LostEnd, Lie::LostFile],
             Fault::MisdirectedWrite => &[Lie::MisdirectedWrite],
             _ => &[Lie::BitRot],
         };
         let kind = kinds[self.prng.below(kinds.len() as u64) as usize];
         if let Some(told) = world.hosts[host].disk.lie(kind) {
             world.say(|| format!("n{}: {told:?}", host + 1));
+            if told.needs_mark {
+                world.watch.counts.add(Seen::DamagedEnd);
+            }
             world.is_damaged(host, told.answer != Answer::Repair);
             world.hosts[host].lied = Some(told.answer);
         }

@@ -243,3 +243,18 @@ fn heals(cluster: &mut Cluster, at: usize, old: NodeId) {
     cluster.run_for(500);
     assert_eq!(cluster.world.hosts[at].aside_at, None, "its damaged files are deleted");
 }
+
+#[test]
+fn a_damaged_learner_beside_a_damaged_voter_leaves_a_majority() {
+    let mut cluster = written(3);
+    let learner = cluster.add();
+    cluster.run_until("it is admitted", |it| it.replica(it.leader()).servers().len() == 4);
+    assert_eq!(cluster.voter_count(), 3);
+    for at in [learner, cluster.followers()[0]] {
+        cluster.stop(at);
+        cluster.world.hosts[at].disk.flip(FIRST_SEGMENT, 20);
+        cluster.world.hosts[at].lied = Some(Answer::Detect);
+        cluster.world.is_damaged(at, true);
+    }
+    assert_eq!(crate::closing::close(&mut cluster.world), Ok(()));
+}

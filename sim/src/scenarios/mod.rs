@@ -3,9 +3,11 @@
 mod cluster;
 mod founding;
 mod healing;
+mod log_end;
 mod reads;
 mod room;
 mod service;
+mod serving;
 mod snapshots;
 mod speeds;
 mod upgrade;

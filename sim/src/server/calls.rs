@@ -99,7 +99,7 @@ impl Rpc {
             timeout_ms: None,
             requires_leader: false,
             copies_values,
-            is_own_client: true,
+            backup_format: Some(Format::LATEST),
         };
         Rpc { head, caller: Caller::Nobody, request, pace: Pace::Fast, recorded: None }
             .by(Caller::ROOT)

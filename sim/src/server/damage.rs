@@ -1,4 +1,4 @@
-//! Damages the memory of a process, and checks that a process finds only damage that exists.
+//! Damages the memory of a process, and checks that a process finds only damage that exists, and marks its log.
 
 use super::{Action, Exit, Server, Turn};
 use crate::violation::Property;
@@ -54,6 +54,23 @@ impl Server {
         }
         self.is_fenced = true;
         turn.actions.push(Action::Exit(Exit::Damaged { is_on_disk }));
+    }
+
+    /// Checks that the loss of a segment would show before any of its blocks is acknowledged.
+    pub(super) fn acknowledges(&mut self, turn: &mut Turn<'_>) {
+        self.acknowledged = turn.disk.last_durable_block();
+        if !turn.disk.is_segment_marked() {
+            let detail = format!("{} acknowledges a block of a segment without a mark", self.id);
+            turn.watch.report(Property::Durability, detail);
+        }
+    }
+
+    /// Checks that a process that stops cleanly has marked all that it has acknowledged.
+    pub(super) fn check_last_mark(&self, turn: &mut Turn<'_>) {
+        if !turn.disk.is_marked(self.acknowledged) {
+            let detail = format!("{} stops without a mark for {:?}", self.id, self.acknowledged);
+            turn.watch.report(Property::Durability, detail);
+        }
     }
 
     pub(super) fn check_finding(&self, event: Integrity, turn: &mut Turn<'_>) {

@@ -28,6 +28,7 @@ pub(super) fn event_line(event: &Event) -> String {
         | Event::DamagedSnapshot(_)
         | Event::Integrity(_)
         | Event::LogRoom(_)
+        | Event::SendsAway(_)
         | Event::SlowDisk(_)
         | Event::SlowLink(_)
         | Event::TooOld { .. }

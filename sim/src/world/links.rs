@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::{Event, World};
 use crate::host::Host;
+use crate::invariants::Seen;
 use crate::server::{Input, Kind, Origin};
 use crate::sessions::Phase;
 use mokv::replica::{self, Seeds};
@@ -23,6 +24,8 @@ const NOTICE_US: u64 = 2_000_000;
 const BUSY_US: u64 = 100_000;
 /// The interval at which a process learns that a message is still arriving, in µs.
 const RECEIVING_US: u64 = 50_000;
+/// The time after which a connection without any bytes is closed, in µs.
+const SILENT_US: u64 = 5_000_000;
 /// The timeout of a push-pull, in µs.
 const PUSH_PULL_TIMEOUT_US: u64 = 2_000_000;
 
@@ -43,6 +46,10 @@ enum State {
     Up {
         to: Origin,
         last_us: u64,
+    },
+    /// Connected, but no message passes a large one that the path drops. Urgent ones take the second connection.
+    Stuck {
+        to: Origin,
     },
     /// Broken, which the process has not noticed yet.
     Broken,
@@ -166,7 +173,11 @@ impl World {
     /// Sends a message over a link. It is lost if the link is not up.
     pub(super) fn send(&mut self, host: usize, peer: NodeId, bytes: Bytes, kind: Kind) {
         let Some(link) = self.links.get(&(host, peer)) else { return };
-        let State::Up { to, last_us } = link.state else { return };
+        let (to, last_us) = match link.state {
+            State::Up { to, last_us } => (to, last_us),
+            State::Stuck { to } if kind == Kind::Urgent => (to, u64::MAX),
+            State::Dialing | State::Stuck { .. } | State::Broken => return,
+        };
         self.trace.note_bytes(&bytes);
         if self.network.breaks_frame()
             || !self.network.is_open((host, to.host))
@@ -176,6 +187,12 @@ impl World {
             return self.break_link(host, peer, after_us);
         }
         let path = (host, to.host);
+        if self.network.drops(path, bytes.len()) {
+            self.watch.counts.add(Seen::DroppedLarge);
+            self.break_link(host, peer, SILENT_US);
+            self.links.entry((host, peer)).and_modify(|link| link.state = State::Stuck { to });
+            return;
+        }
         let transmit_us = self.plan.speeds.between(path).transmit_us(bytes.len());
         let deliveries = match kind {
             Kind::Ordered => vec![self.network.message(bytes)],
@@ -219,11 +236,11 @@ impl World {
         let ended = self.links.extract_if(.., |(from, _), _| *from == host);
         let last_us = |(_, link): (_, Link)| match link.state {
             State::Up { last_us, .. } => last_us,
-            State::Dialing | State::Broken => 0,
+            State::Dialing | State::Stuck { .. } | State::Broken => 0,
         };
         // A connection ends after its last message.
         let sent_us = ended.map(last_us).max().unwrap_or(0).saturating_sub(self.now_us);
-        let to_it = |link: &Link| matches!(link.state, State::Up { to, .. } if to.host == host);
+        let to_it = |link: &Link| matches!(link.state, State::Up { to, .. } | State::Stuck { to } if to.host == host);
         let broken: Vec<(usize, NodeId)> =
             self.links.iter().filter(|(_, link)| to_it(link)).map(|(key, _)| *key).collect();
         let closes = self.sessions.phase != Phase::Active || self.prng.below(2) == 0;
@@ -322,6 +339,6 @@ impl World {
 
 impl Link {
     fn is_up(&self) -> bool {
-        matches!(self.state, State::Up { .. })
+        matches!(self.state, State::Up { .. } | State::Stuck { .. })
     }
 }

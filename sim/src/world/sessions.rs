@@ -57,6 +57,11 @@ impl World {
         call
     }
 
+    /// Returns whether a scripted call has ended.
+    pub(crate) fn has_ended(&self, call: RequestId) -> bool {
+        matches!(self.sessions.scripted[&call].last(), Some(Reply::End(_)))
+    }
+
     /// Runs until a scripted call ends. Returns its first message, or its error.
     pub(crate) fn finish(&mut self, call: RequestId) -> Result<Result<Bytes, Error>, Violation> {
         for _ in 0..CALL_US * self.plan.speeds.patience() / LOOK_US {

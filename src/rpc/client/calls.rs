@@ -358,7 +358,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
             timeout_ms: call.deadline.map(|deadline| (deadline - self.now).as_millis() as u64),
             requires_leader: call.options.requires_leader,
             copies_values: call.options.codec == Codec::Json,
-            is_own_client: call.options.backup_format.is_some(),
+            backup_format: call.options.backup_format,
         };
         let id = *call.id.insert(self.port.backend.router().open(&self.inbox, call.token, permit));
         self.port.backend.send(id, Input::Open(head, request));

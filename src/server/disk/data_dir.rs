@@ -331,11 +331,12 @@ fn start_freeing() -> io::Result<Sender<File>> {
 }
 
 /// Returns whether each write to `file` is acknowledged separately, so that it is opened with
-/// `O_DSYNC`. Other files are written as a whole and synced once.
+/// `O_DSYNC`. Other files are written as a whole and synced once, or as the mark, only at times.
 pub(super) fn is_durable(file: &FileName) -> bool {
     match file {
         FileName::Identity | FileName::HardState | FileName::Segment(_) => true,
         FileName::IdentityTemp
+        | FileName::LogEnd
         | FileName::Spare(_)
         | FileName::Snapshot(_)
         | FileName::SnapshotTemp(..) => false,

@@ -72,7 +72,9 @@ impl Metrics {
 
     /// Counts a durable write (of the log, of term and vote, or of the identity), or one of a snapshot.
     pub(in crate::server) fn count_write(&self, op: &DiskOp, took: Duration) {
-        if let DiskOp::WriteDurable(write) = op {
+        if let DiskOp::WriteDurable(write) = op
+            && write.file != FileName::LogEnd
+        {
             self.mokv_wal_written_bytes_total.inc_by(write.padded_bytes as u64);
             self.mokv_wal_fsync_duration_seconds.observe(took.as_secs_f64());
         } else if let (

@@ -30,7 +30,9 @@ impl Service {
     /// Returns whether shards may answer stale reads by themselves. They know no users.
     #[must_use]
     pub fn may_shards_answer(&self) -> bool {
-        self.replica.has_caught_up() && !self.replica.store().auth().is_enabled()
+        self.replica.has_caught_up()
+            && self.replica.sends_away().is_none()
+            && !self.replica.store().auth().is_enabled()
     }
 
     /// Passes a read of another executor's connection to a shard. Returns false if none may answer it.

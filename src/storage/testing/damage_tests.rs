@@ -1,5 +1,5 @@
 //! Checks that recovery reports damage. No bad sector, lost write or missing file may shorten the
-//! log without an error, except in the two cases that recovery cannot detect.
+//! log without an error, except at its end while that has no mark.
 
 use super::server::{Event, Server, live_through};
 use super::{SEGMENT_BYTES, meta};
@@ -115,6 +115,45 @@ fn a_log_without_any_other_file_is_no_empty_directory() {
     server.disk.lose(FileName::HardState);
     let found = Storage::recover(&server.disk, SEGMENT_BYTES);
     assert!(matches!(found, Err(RecoveryError::Missing { file: FileName::Identity })), "{found:?}");
+}
+
+#[test]
+fn no_damage_shortens_a_marked_log() {
+    let (mut server, segments) = whole();
+    server.mark();
+    let is_whole =
+        |disk: &CrashDisk| recovered(disk).is_ok_and(|it| it.entries == server.model.tail());
+    let newest = *segments.last().expect("there are segments");
+    assert!(is_whole(&server.disk));
+    for at in (0..SEGMENT_BYTES as usize).step_by(61) {
+        let damages: [fn(&mut [u8]); 2] = [|rest| rest[0] ^= 4, |rest| rest.fill(0)];
+        for damage in damages {
+            let mut disk = server.disk.clone();
+            disk.corrupt(newest, |bytes| damage(&mut bytes[at..]));
+            assert!(
+                is_whole(&disk) || recovered(&disk).is_err_and(|it| it.is_damage()),
+                "byte {at}"
+            );
+        }
+    }
+    server.disk.lose(newest);
+    let found = recovered(&server.disk);
+    assert!(
+        matches!(found, Err(RecoveryError::Shortened { file, .. }) if file == newest),
+        "{found:?}"
+    );
+}
+
+#[test]
+fn the_mark_of_another_server_proves_nothing() {
+    let (mut server, _) = whole();
+    server.mark();
+    let mut disk = server.disk.clone();
+    server.disk.files().filter(|file| *file != FileName::LogEnd).for_each(|file| disk.lose(file));
+    assert!(matches!(Storage::recover(&disk, SEGMENT_BYTES), Ok(None)), "it is a new server");
+    let (_, ops) = Storage::create(Identity { node: NodeId(99), cluster: None }, SEGMENT_BYTES);
+    ops.iter().for_each(|op| disk.execute(op));
+    assert!(recovered(&disk).expect("it has no damage").storage.needs_mark());
 }
 
 #[test]

@@ -70,6 +70,10 @@ enum Command {
     Truncate(u64),
     /// Creates a spare if the log will soon need one.
     Spare,
+    /// Marks the end of the log.
+    Mark,
+    /// Marks that the log has lost this entry.
+    MarkLoss(u64),
     /// Makes the next command crash after some ops, in the middle of a write.
     Crash {
         #[arg(key, optional)]
@@ -140,6 +144,11 @@ impl Script {
                 self.storage()?.spare_ready();
                 Ok(shown)
             }
+            Command::Mark => self.mark(),
+            Command::MarkLoss(entry) => {
+                self.storage()?.note_lost(Index(*entry));
+                self.mark()
+            }
             Command::Crash { after_ops, sectors } => {
                 self.crash = Some(Crash { after_ops: *after_ops, sectors: *sectors });
                 Ok(String::new())
@@ -172,6 +181,12 @@ impl Script {
         let (storage, ops) = Storage::create(identity, self.segment_bytes);
         self.storage = Some(storage);
         self.execute(&ops)
+    }
+
+    fn mark(&mut self) -> Result<String, Box<dyn Error>> {
+        self.storage()?.log_written();
+        let ops = self.storage()?.mark();
+        Ok(self.execute(&ops))
     }
 
     fn storage(&mut self) -> Result<&mut Storage, Box<dyn Error>> {

@@ -105,6 +105,12 @@ impl Server {
         }
     }
 
+    /// Marks the end of the log, without a crash.
+    pub(super) fn mark(&mut self) {
+        self.storage.log_written();
+        self.storage.mark().iter().for_each(|op| self.disk.execute(op));
+    }
+
     fn append(&mut self, first: u64, term: u64, sizes: &[usize]) -> Result<(), Box<Wreck>> {
         let entries: Vec<Entry> =
             (first..).zip(sizes).map(|(index, size)| entry(index, term, *size)).collect();

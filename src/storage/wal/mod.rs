@@ -121,6 +121,21 @@ struct Segment {
     end_bytes: u64,
 }
 
+/// The last block of a log.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LastBlock {
+    pub(super) sequence: u64,
+    pub(super) segment: SegmentId,
+    /// The last index of the log with this block.
+    pub(super) index: Index,
+}
+
+impl LastBlock {
+    /// Stands for the last block of a log without any.
+    pub(super) const NONE: LastBlock =
+        LastBlock { sequence: 0, segment: SegmentId(0), index: Index(0) };
+}
+
 /// Files of a segment's length that can become segments.
 #[derive(Debug)]
 struct Spares {
@@ -167,6 +182,13 @@ impl Wal {
     /// Returns the last index in the log, or the index after which an empty log continues.
     pub(super) fn last(&self) -> Index {
         self.last
+    }
+
+    /// Returns the last block whose ops were returned.
+    pub(super) fn last_block(&self) -> LastBlock {
+        let used = self.segments.iter().rev().find(|segment| segment.first.is_some());
+        let (sequence, index) = (self.next_sequence - 1, self.last);
+        used.map_or(LastBlock::NONE, |segment| LastBlock { sequence, segment: segment.id, index })
     }
 
     /// Returns the size of the segments in bytes, without spares.

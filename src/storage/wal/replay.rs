@@ -30,11 +30,8 @@
 //! A broken block at the end of a complete segment was torn by a crash, and the next append did not
 //! fit into its place.
 //!
-//! Recovery cannot detect two kinds of damage. If the very last block is damaged after it was
-//! acknowledged, it looks like a torn one, because no later block proves that it was durable. The
-//! same is true of all blocks that end in the last 4 KiB if all of that is damaged. And if the
-//! whole file of the newest segment is lost, no other file shows that it existed. Such a server
-//! loses its last appends; the other servers of the quorum that acknowledged them do not.
+//! The log alone cannot show damage that reaches its end, or the loss of its newest segment. Recovery
+//! finds these by the [mark](crate::storage::end_mark).
 
 use bytes::Bytes;
 
@@ -147,6 +144,7 @@ fn recover_spares(
             FileName::Identity
             | FileName::IdentityTemp
             | FileName::HardState
+            | FileName::LogEnd
             | FileName::Segment(_)
             | FileName::Snapshot(_)
             | FileName::SnapshotTemp(..) => None,

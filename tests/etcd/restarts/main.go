@@ -1,7 +1,9 @@
 // Restarts uses etcd's client with its default settings while each of three members gets SIGTERM and
 // starts again. No call may fail, a watch must see every write once, and a session must keep its lock.
 //
-// usage: restarts MOKV_BINARY
+// With full-disk, the disk of the member that has the watch and the session fills up instead. That needs the right to mount.
+//
+// usage: restarts MOKV_BINARY [full-disk]
 package main
 
 import (
@@ -10,7 +12,9 @@ import (
 	"fmt"
 	"log"
 	"os"
+	"path/filepath"
 	"strconv"
+	"strings"
 	"sync/atomic"
 	"syscall"
 	"time"
@@ -34,6 +38,9 @@ const (
 type test struct {
 	members  cluster.Cluster
 	client   *clientv3.Client
+	// The volume of the first member, if that is to fill up.
+	volume   string
+	padding  atomic.Int64
 	restarts int
 	stopping atomic.Bool
 	writes   atomic.Int64
@@ -41,15 +48,21 @@ type test struct {
 }
 
 func main() {
-	if len(os.Args) != 2 {
-		log.Fatal("usage: restarts MOKV_BINARY")
+	fillsDisk := len(os.Args) == 3 && os.Args[2] == "full-disk"
+	if len(os.Args) != 2 && !fillsDisk {
+		log.Fatal("usage: restarts MOKV_BINARY [full-disk]")
 	}
 	directory, err := os.MkdirTemp("", "mokv-restarts-")
 	if err != nil {
 		log.Fatal(err)
 	}
 	t := test{members: cluster.New(os.Args[1], directory)}
-	err = t.run()
+	if fillsDisk {
+		t.volume = filepath.Join(directory, "member-0")
+		err = t.runOnVolume()
+	} else {
+		err = t.run(t.restart)
+	}
 	t.members.Kill()
 	logs := t.members.Logs()
 	if err = errors.Join(err, os.RemoveAll(directory)); err != nil {
@@ -59,7 +72,7 @@ func main() {
 		t.restarts, t.writes.Load(), t.events.Load())
 }
 
-func (t *test) run() (err error) {
+func (t *test) run(disturb func(context.Context) error) (err error) {
 	if err = t.members.Start(); err != nil {
 		return err
 	}
@@ -68,11 +81,8 @@ func (t *test) run() (err error) {
 	// The first failure ends everything, and is the cause of the context.
 	ctx, fail := context.WithCancelCause(limited)
 	defer fail(nil)
-	config := clientv3.Config{Context: ctx}
-	for _, member := range t.members {
-		config.Endpoints = append(config.Endpoints, member.Endpoint)
-	}
-	if t.client, err = clientv3.New(config); err != nil {
+	// The watch and the session begin on the first member.
+	if t.client, err = clientv3.New(clientv3.Config{Context: ctx, Endpoints: []string{t.members[0].Endpoint}}); err != nil {
 		return err
 	}
 	session, err := concurrency.NewSession(t.client, concurrency.WithTTL(sessionTTL))
@@ -93,7 +103,21 @@ func (t *test) run() (err error) {
 	for i := range writers {
 		group.Go(func() error { return t.write(running, fmt.Sprint(prefix, i), lock.IsOwner()) })
 	}
-	group.Go(func() error { return t.restart(running) })
+	group.Go(func() error {
+		defer t.stopping.Store(true)
+		if err := waitFor(running, &t.events, 1); err != nil {
+			return err
+		}
+		var endpoints []string
+		for _, member := range t.members {
+			endpoints = append(endpoints, member.Endpoint)
+		}
+		t.client.SetEndpoints(endpoints...)
+		if err := t.waitUntilUsed(running); err != nil {
+			return err
+		}
+		return disturb(running)
+	})
 	if err = group.Wait(); err == nil {
 		err = waitFor(ctx, &t.events, t.writes.Load())
 	}
@@ -102,7 +126,6 @@ func (t *test) run() (err error) {
 
 // restart goes on for longer than the session would live without renewals.
 func (t *test) restart(ctx context.Context) error {
-	defer t.stopping.Store(true)
 	end := time.Now().Add(2 * sessionTTL * time.Second)
 	for ; t.restarts < minRounds*cluster.Size || time.Now().Before(end); t.restarts++ {
 		member := t.members[t.restarts%cluster.Size]
@@ -137,7 +160,7 @@ func (t *test) waitUntilUsed(ctx context.Context) error {
 // write counts in a key, so that its value equals its version unless a write is lost or repeated.
 func (t *test) write(ctx context.Context, key string, holdsLock clientv3.Cmp) error {
 	for count := 2; !t.stopping.Load(); count += 2 {
-		put, err := t.client.Put(ctx, key, strconv.Itoa(count-1))
+		put, err := t.client.Put(ctx, key, strconv.Itoa(count-1)+strings.Repeat(" ", int(t.padding.Load())))
 		if err != nil {
 			return fmt.Errorf("put: %w", err)
 		}
@@ -170,7 +193,7 @@ func (t *test) watch(ctx context.Context, first int64) error {
 		}
 		for _, event := range response.Events {
 			kv, next := event.Kv, first+t.events.Load()
-			if kv.ModRevision != next || string(kv.Value) != fmt.Sprint(kv.Version) ||
+			if kv.ModRevision != next || strings.TrimSpace(string(kv.Value)) != fmt.Sprint(kv.Version) ||
 				event.PrevKv.GetVersion() != kv.Version-1 {
 				return fmt.Errorf("wrong event for revision %d: %v", next, event)
 			}

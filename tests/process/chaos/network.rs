@@ -34,6 +34,8 @@ pub(super) struct Link {
     pub(super) cut: Vec<usize>,
     /// The share of all packets that are lost on their way to it.
     pub(super) loss_percent: u64,
+    /// The members from which it receives no full-size packets.
+    pub(super) narrow: Vec<usize>,
     /// The limit of the rate at which it sends.
     pub(super) mbits: Option<u64>,
 }
@@ -151,6 +153,9 @@ pub(super) fn set_link(name: &str, link: &Link) {
     let mut rules = String::new();
     if !sources.is_empty() {
         rules += &format!("ip saddr {{ {} }} counter drop\n", sources.join(", "));
+    }
+    for number in &link.narrow {
+        rules += &format!("ip saddr {} meta length > 1450 drop\n", host(*number));
     }
     if link.loss_percent > 0 {
         let share = link.loss_percent;

@@ -1,11 +1,16 @@
-//! Writes the largest values over links of 10 Mbit/s, each of which needs a second for one.
+//! Writes the largest values over links of 10 Mbit/s, each of which needs a second for one, and over
+//! links that drop full-size packets.
 
 use std::path::PathBuf;
+
+use tempfile::TempDir;
 
 use super::Setup;
 use super::network::{self, Link};
 use crate::cli::run;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, READY_LIMIT};
+use crate::poll::{self, ensure};
+use crate::releases::client_of;
 use crate::skip;
 
 #[test]
@@ -19,11 +24,7 @@ fn large_values_on_thin_links_cause_no_failure_and_no_election() {
 #[tokio::test]
 #[ignore = "runs within namespaces of its own, which the test above makes"]
 async fn in_namespaces() {
-    network::open();
-    let logs =
-        tempfile::tempdir_in(PathBuf::from(env!("CARGO_TARGET_TMPDIR"))).expect("it is writable");
-    let setup = Setup { size: 3, executors: 1, is_secure: false };
-    let cluster = network::start_cluster(setup, logs.path()).await.0.patient();
+    let (cluster, _logs) = start().await;
     let (leader, client) = (cluster.leader().await, cluster.client());
     let term = cluster.status(leader).await.expect("it answers").term;
     for node in &cluster.nodes {
@@ -44,4 +45,46 @@ async fn in_namespaces() {
     let told = run(command.args(["status", "--endpoints", &follower.rpc_addr]), b"").await.stderr;
     assert!(told.contains(&report), "{told}");
     assert!(follower.output().contains("slow link to a peer"));
+}
+
+#[test]
+fn a_leader_whose_full_size_packets_vanish_gives_way() {
+    skip::unless!(network::available());
+    let _turn = Cluster::empty();
+    let status = super::isolated("chaos::thin_links::with_a_black_hole").status();
+    assert!(status.expect("unshare can be started").success());
+}
+
+#[tokio::test]
+#[ignore = "runs within namespaces of its own, which the test above makes"]
+async fn with_a_black_hole() {
+    let (cluster, _logs) = start().await;
+    let leader = cluster.leader().await;
+    let large = move |client: mokv_client::Client| async move {
+        client.set("large", vec![0; 500_000]).await
+    };
+    // A busy link gets a second connection for heartbeats.
+    for _ in 0..20 {
+        large(client_of(&cluster, leader)).await.expect("it is written");
+    }
+    for node in cluster.nodes.iter().filter(|node| node.name != cluster.nodes[leader].name) {
+        network::set_link(&node.name, &Link { narrow: vec![leader], ..Link::default() });
+    }
+    let stuck = tokio::spawn(large(client_of(&cluster, leader)));
+    poll::until("the leader steps down", READY_LIMIT, async || {
+        let output = cluster.nodes[leader].output();
+        ensure(output.contains("stopped leading"), output)
+    })
+    .await;
+    client_of(&cluster, (leader + 1) % 3).set("small", "").await.expect("the others serve");
+    assert_ne!(cluster.leader().await, leader);
+    stuck.abort();
+}
+
+async fn start() -> (Cluster, TempDir) {
+    network::open();
+    let logs =
+        tempfile::tempdir_in(PathBuf::from(env!("CARGO_TARGET_TMPDIR"))).expect("it is writable");
+    let setup = Setup { size: 3, executors: 1, is_secure: false };
+    (network::start_cluster(setup, logs.path()).await.0.patient(), logs)
 }

@@ -37,6 +37,7 @@ async fn the_way_back_is_open_until_all_members_answer_a_finish() {
         assert_eq!(at(&follower, "upgrade finish").await.ok(), "OK\n");
         wait_for_way_back(&cluster, false).await;
     }
+    assert_eq!(backup_format(&cluster).await, Format::LATEST);
 }
 
 #[tokio::test]
@@ -74,6 +75,7 @@ async fn a_client_gets_the_backup_format_that_it_states_or_that_of_the_previous_
         (&[released, ("mokv-backup-format", "etcd")], Ok(None)),
         (&[own], Ok(Some(Format::AUTOMATIC))),
         (&[own, stated("3")], Ok(Some(Format::AUTOMATIC))),
+        (&[own, stated("255")], Ok(Some(Format::LATEST))),
         (&[own, stated("2")], Err(())),
         (&[own, stated("new")], Err(())),
     ] {

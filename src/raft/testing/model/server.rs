@@ -126,6 +126,7 @@ impl Server {
             raft.tick(NOW_MS);
             if let Role::Leader(leader) = &mut raft.role {
                 leader.heartbeat_deadline_ms = NOW_MS;
+                leader.progress.values_mut().for_each(|progress| progress.undelivered_ms = 0);
             }
         })
     }

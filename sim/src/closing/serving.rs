@@ -1,0 +1,128 @@
+//! Gives one voter a lasting fault that leaves its heartbeats intact. The others must go on, and a voter
+//! that stays ready must serve.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{calm, core, service};
+use crate::history::{Call, Key, OperationId, Return};
+use crate::invariants::Seen;
+use crate::server::Rpc;
+use crate::violation::{Property, Violation};
+use crate::workload::RequestId;
+use crate::world::World;
+use mokv::types::{Format, NodeId};
+
+/// The check runs for one seed in this many.
+const ONE_IN: u64 = 4;
+/// The interval between two large writes to a server, and two looks at the servers, in µs.
+const STEP_US: u64 = 250_000;
+/// The number of such steps in which the large writes fill a disk.
+const FILL_STEPS: u64 = 32;
+/// The limit for a ready voter to serve, as a multiple of the timeout of its calls.
+const CALL_TIMEOUTS: u64 = 16;
+
+/// A voter's fault, and the clients that write large values through it and through another voter.
+struct Trouble {
+    /// The hosts, each with its last write.
+    writers: [(usize, Option<RequestId>); 2],
+}
+
+pub(super) fn ready_voters_serve(world: &mut World) -> Result<(), Violation> {
+    let Some((leader, _)) = calm::leadership(world) else { return Ok(()) };
+    let replica = world.hosts[leader].server().expect("the leader runs").service.replica();
+    let running = world.hosts.iter().filter_map(|host| Some((host.number, host.server()?.id)));
+    let voters: BTreeMap<usize, NodeId> =
+        running.filter(|(_, id)| replica.raft().configuration().is_voter(*id)).collect();
+    let is_upgraded = replica.store().format() >= Format::CLAIMED;
+    let mut hosts = Vec::from_iter(voters.keys().copied());
+    world.prng.shuffle(&mut hosts);
+    let victim = if world.prng.below(3) == 0 { leader } else { hosts[0] };
+    let others = Vec::from_iter(hosts.iter().copied().filter(|at| *at != victim));
+    let ids: BTreeSet<NodeId> = others.iter().map(|at| voters[at]).collect();
+    if world.prng.below(ONE_IN) > 0
+        || !is_upgraded
+        || world.plan.limits_memory()
+        || world.plan.speeds.patience() > 1
+        || !world.watch.configurations_in_play().iter().all(|it| core::decides(it, &ids))
+    {
+        return Ok(());
+    }
+    strike(world, victim);
+    let mut trouble = Trouble { writers: [(victim, None), (others[0], None)] };
+    (0..FILL_STEPS).try_for_each(|_| trouble.step(world))?;
+    if let Some(at) = trouble.unserved(world, &others, |_, _| false)? {
+        let detail = format!("n{} does not serve because of the fault of n{}", at + 1, victim + 1);
+        return Err(Violation { property: Property::Liveness, detail });
+    }
+    let is_unready =
+        |world: &World, at: usize| world.hosts[at].server().is_none_or(|it| !it.service.is_ready());
+    if trouble.unserved(world, &[victim], is_unready)?.is_some() {
+        let detail = format!("n{} stays ready, and does not serve", victim + 1);
+        return Err(Violation { property: Property::Serving, detail });
+    }
+    if is_unready(world, victim) {
+        world.watch.counts.add(Seen::UnreadyVoter);
+    }
+    super::whole::heal(world);
+    Ok(())
+}
+
+fn strike(world: &mut World, victim: usize) {
+    let fault = world.prng.below(5);
+    world.say(|| format!("=== n{} has the lasting fault {fault}", victim + 1));
+    match fault {
+        0 => world.hosts[victim].disk.set_full(true),
+        1 => world.hosts[victim].hung_until_us = u64::MAX,
+        _ => {
+            for other in 0..world.hosts.len() {
+                let paths = [((victim, other), fault != 2), ((other, victim), fault != 3)];
+                paths.into_iter().filter(|it| it.1).for_each(|it| world.network.narrow(it.0));
+            }
+        }
+    }
+}
+
+impl Trouble {
+    /// A client waits for its last write, because writes that wait become one entry, which must fit into a segment.
+    fn step(&mut self, world: &mut World) -> Result<(), Violation> {
+        for (host, write) in &mut self.writers {
+            if write.is_none_or(|call| world.has_ended(call)) {
+                let put = service::put("f".to_owned(), world.plan.segment_bytes as usize / 8);
+                *write = Some(world.open(*host, Rpc::new(0, put)));
+            }
+        }
+        world.run_for(STEP_US)
+    }
+
+    /// Repeats a write and a read on each host until they succeed. Returns a host on which they do not,
+    /// unless it `is_excused` at some time.
+    fn unserved(
+        &mut self,
+        world: &mut World,
+        hosts: &[usize],
+        is_excused: impl Fn(&World, usize) -> bool,
+    ) -> Result<Option<usize>, Violation> {
+        let servers = world.hosts.iter().filter_map(|host| host.server());
+        let call_ms = servers.map(|it| it.service.replica().timing().call_ms()).max();
+        let end_us = world.now_us + CALL_TIMEOUTS * 1_000 * call_ms.unwrap_or(0);
+        let mut open: Vec<(usize, bool, Option<OperationId>)> =
+            hosts.iter().flat_map(|at| [(*at, true, None), (*at, false, None)]).collect();
+        while !open.is_empty() && world.now_us < end_us {
+            for (at, is_write, asked) in &mut open {
+                if asked.is_none_or(|id| !world.workload.is_open(id)) {
+                    let (client, key, value) =
+                        (world.workload.add_client(), Key(0), world.workload.value());
+                    let call = if *is_write { Call::Set { key, value } } else { Call::Get { key } };
+                    *asked = Some(world.ask(client, call, *at));
+                }
+            }
+            self.step(world)?;
+            open.retain(|(at, _, asked)| {
+                let answer = asked.and_then(|id| world.workload.answer_of(id));
+                !matches!(answer, Some(Return::Written(_) | Return::Read(_)))
+                    && !is_excused(world, *at)
+            });
+        }
+        Ok(open.first().map(|(at, ..)| *at))
+    }
+}

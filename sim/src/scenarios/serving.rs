@@ -1,0 +1,178 @@
+//! Scenarios with members that answer heartbeats and cannot serve.
+
+use super::cluster::Cluster;
+use crate::history::{Call, Key, Return};
+use crate::server::{Reply, Rpc};
+use crate::speeds::Speeds;
+use crate::workload::RequestId;
+use mokv::proto::etcdserverpb::{PutRequest, RangeRequest, WatchRequest};
+use mokv::replica::Unready;
+use mokv::service::{Error, Request};
+
+/// More than a packet.
+const LARGE_BYTES: usize = 20_000;
+
+fn put(len_bytes: usize) -> Request {
+    let (key, value) = ("f".into(), vec![0; len_bytes].into());
+    Request::Put(PutRequest { key, value, ..PutRequest::default() })
+}
+
+fn range(serializable: bool) -> Request {
+    Request::Range(RangeRequest { key: "f".into(), serializable, ..RangeRequest::default() })
+}
+
+fn open(cluster: &mut Cluster, at: usize, request: Request) -> RequestId {
+    cluster.world.open(at, Rpc::new(0, request))
+}
+
+fn error_of(cluster: &mut Cluster, at: usize, request: Request) -> Option<Error> {
+    cluster.world.call(at, request).expect("the call ends").err()
+}
+
+/// Checks that a member ends a stream, and refuses new calls at once.
+fn sends_away(cluster: &mut Cluster, at: usize, stream: RequestId, reason: Unready) {
+    cluster.run_until("it sends clients away", |it| it.replica(at).sends_away() == Some(reason));
+    assert!(!cluster.world.hosts[at].server().expect("it runs").service.is_ready());
+    cluster.run_for(250);
+    let (error, began_us) = (Error::from(reason), cluster.world.now_us);
+    let last = cluster.world.sessions.scripted[&stream].last();
+    assert!(matches!(last, Some(Reply::End(Err(it))) if *it == error), "{last:?}");
+    for request in [put(1), range(false), range(true), Request::Watch(WatchRequest::default())] {
+        assert_eq!(error_of(cluster, at, request), Some(error.clone()));
+    }
+    assert!(cluster.world.now_us - began_us < 50_000);
+}
+
+fn watch(cluster: &mut Cluster, at: usize) -> RequestId {
+    open(cluster, at, Request::Watch(WatchRequest::default()))
+}
+
+fn serves_again(cluster: &mut Cluster, at: usize) {
+    cluster.world.network.heal();
+    cluster.world.heal(at);
+    cluster.run_until("it is ready", |cluster| cluster.replica(at).is_serving());
+    cluster.write(at, 0);
+}
+
+#[test]
+fn a_leader_whose_large_messages_are_dropped_gives_way() {
+    for size in [3, 5] {
+        let mut cluster = Cluster::settled(size);
+        let (leader, followers) = (cluster.leader(), cluster.followers());
+        followers.iter().for_each(|at| cluster.world.network.narrow((leader, *at)));
+        open(&mut cluster, leader, put(LARGE_BYTES));
+        cluster.run_for(10);
+        let began_us = cluster.world.now_us;
+        cluster.write(followers[0], 0);
+        assert!(cluster.world.now_us - began_us < 4_000_000);
+        assert_ne!(cluster.leader(), leader);
+    }
+}
+
+#[test]
+fn a_leader_stays_while_its_entries_wait_for_disks_or_slow_links() {
+    let thin = Speeds { hosts: u64::MAX, mbits: 10, ..Speeds::default() };
+    for (speeds, hung_ms) in [(Speeds::default(), 20_000), (thin, 0)] {
+        let mut cluster = Cluster::planned(3, |plan| plan.speeds = speeds).settle();
+        let (leader, until_us) = (cluster.leader(), cluster.world.now_us + hung_ms * 1_000);
+        let term = cluster.replica(leader).status().term;
+        cluster.followers().iter().for_each(|at| cluster.world.hosts[*at].hung_until_us = until_us);
+        assert_eq!(error_of(&mut cluster, leader, put(10 * LARGE_BYTES)), None);
+        assert_eq!(cluster.replica(leader).status().term, term);
+        assert!((0..3).all(|at| cluster.replica(at).sends_away().is_none()));
+    }
+}
+
+#[test]
+fn a_follower_that_gets_or_stores_no_entries_sends_its_clients_away() {
+    for is_hung in [false, true] {
+        let mut cluster = Cluster::settled(3);
+        let (leader, at) = (cluster.leader(), cluster.followers()[0]);
+        let stream = watch(&mut cluster, at);
+        match is_hung {
+            true => cluster.world.hosts[at].hung_until_us = u64::MAX,
+            false => cluster.world.network.narrow((leader, at)),
+        }
+        assert_eq!(error_of(&mut cluster, leader, put(LARGE_BYTES)), None);
+        sends_away(&mut cluster, at, stream, Unready::Stalled);
+        serves_again(&mut cluster, at);
+    }
+}
+
+#[test]
+fn a_follower_whose_large_writes_are_dropped_sends_its_clients_away() {
+    let mut cluster = Cluster::settled(3);
+    let (leader, at) = (cluster.leader(), cluster.followers()[0]);
+    (0..3).for_each(|other| cluster.world.network.narrow((at, other)));
+    open(&mut cluster, at, put(LARGE_BYTES));
+    cluster.run_until("another leads", |it| it.world.leader().is_some_and(|it| it != leader));
+    cluster.run_until("it is ready", |it| it.replica(at).is_serving());
+    let (next, stream) = (cluster.leader(), watch(&mut cluster, at));
+    let write = open(&mut cluster, at, put(LARGE_BYTES));
+    sends_away(&mut cluster, at, stream, Unready::Undelivered);
+    let result = cluster.world.finish(write).expect("it ends");
+    assert_eq!(result, Err(Error::NotServing(Unready::Undelivered)), "it was never committed");
+    assert_eq!(cluster.leader(), next, "it asks for another leader only once");
+    serves_again(&mut cluster, at);
+}
+
+#[test]
+fn a_leader_that_receives_no_large_writes_is_asked_to_hand_over() {
+    let mut cluster = Cluster::settled(3);
+    let (leader, at) = (cluster.leader(), cluster.followers()[0]);
+    (0..3).for_each(|other| cluster.world.network.narrow((other, leader)));
+    let errors = [(); 2].map(|()| error_of(&mut cluster, at, put(LARGE_BYTES)));
+    cluster.run_until("it is ready", |it| it.replica(at).is_serving());
+    assert_eq!(error_of(&mut cluster, at, put(LARGE_BYTES)), None, "after {errors:?}");
+}
+
+#[test]
+fn a_follower_whose_disk_alone_is_full_sends_its_clients_away() {
+    let mut cluster = Cluster::settled(3);
+    let (leader, at) = (cluster.leader(), cluster.followers()[0]);
+    cluster.write(leader, 0);
+    let stream = watch(&mut cluster, at);
+    cluster.world.hosts[at].disk.set_full(true);
+    while cluster.replica(at).is_serving() {
+        assert_eq!(error_of(&mut cluster, leader, put(LARGE_BYTES)), None);
+    }
+    assert_eq!(error_of(&mut cluster, at, put(1)), Some(Error::NotServing(Unready::DiskFull)));
+    assert_eq!(error_of(&mut cluster, at, range(false)), None, "it still follows the leader");
+    (0..60).for_each(|_| assert_eq!(error_of(&mut cluster, leader, put(LARGE_BYTES)), None));
+    sends_away(&mut cluster, at, stream, Unready::DiskFull);
+    let delete = cluster.ask(at, Call::Delete { key: Key(0) });
+    assert!(matches!(cluster.answer(delete), Return::Written(_)));
+    serves_again(&mut cluster, at);
+}
+
+#[test]
+fn a_write_in_flight_is_never_sent_away() {
+    let mut cluster = Cluster::settled(3);
+    let at = cluster.followers()[0];
+    cluster.world.hosts[at].hung_until_us = u64::MAX;
+    assert_eq!(error_of(&mut cluster, at, put(1)), Some(Error::OutcomeUnknown));
+}
+
+#[test]
+fn disks_can_be_replaced_as_quickly_as_the_members_become_ready() {
+    let mut cluster = Cluster::planned(3, |plan| plan.latency_us = (5_000, 20_000)).settle();
+    cluster.write(0, 0);
+    for at in [1, 2, 0, 1, 2] {
+        cluster.stop(at);
+        cluster.world.wipe(at);
+        cluster.start(at);
+        assert_eq!(error_of(&mut cluster, at, put(1)), Some(Error::NotAMember));
+        cluster.run_until("it is ready", |cluster| cluster.replica(at).is_serving());
+    }
+    assert!(cluster.read(0, 0).is_some());
+}
+
+#[test]
+fn a_leader_whose_disk_alone_fills_up_refuses_no_value() {
+    let mut cluster = Cluster::settled(3);
+    let (leader, other) = (cluster.leader(), cluster.followers()[0]);
+    cluster.run_for(2_000);
+    cluster.world.hosts[leader].disk.set_full(true);
+    (0..100).for_each(|_| assert_eq!(error_of(&mut cluster, other, put(LARGE_BYTES)), None));
+    assert_eq!(cluster.replica(leader).sends_away(), Some(Unready::DiskFull));
+}

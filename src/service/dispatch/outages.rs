@@ -1,0 +1,69 @@
+//! Refuses and ends calls while there is no leader, or while other servers can serve them and this one cannot.
+
+use super::Service;
+use crate::replica::{Failure, Unready};
+use crate::service::call::{Call, Head, Wait};
+use crate::service::error::Error;
+use crate::service::methods::{Method, Mode, Right};
+
+impl Service {
+    /// Returns the error of a call that may not open now. The replica refuses reads and writes itself.
+    pub(super) fn refusal(&mut self, head: &Head, method: Method, now_ms: u64) -> Option<Error> {
+        let is_stream = follows_store(method);
+        if !is_stream && !head.requires_leader {
+            return None;
+        }
+        self.notice_leader(now_ms);
+        let lacks_leader = head.requires_leader && self.shared.led_at_ms.is_none();
+        match self.replica.sends_away() {
+            Some(reason) if is_stream || lacks_leader => Some(reason.into()),
+            _ => lacks_leader.then_some(Error::NoLeader),
+        }
+    }
+
+    /// Returns the error of a request that the replica did not serve.
+    pub(super) fn error_of(&self, failure: Failure) -> Error {
+        match (failure, self.replica.unready()) {
+            (Failure::DiskFull, Some(reason @ Unready::DiskFull)) => reason.into(),
+            (Failure::NoLeader | Failure::Superseded, _) => {
+                self.replica.sends_away().map_or(Error::NoLeader, Error::from)
+            }
+            _ => failure.into(),
+        }
+    }
+
+    /// Ends the streams of a server that sends its clients away. One with a write in flight ends after that,
+    /// because its client would repeat the write.
+    pub(super) fn send_streams_away(&mut self, now_ms: u64) {
+        let Some(reason) = self.replica.sends_away() else { return };
+        let must_end = |call: &Call| {
+            let (method, progress) = (call.request.method(), &call.progress);
+            let is_writing = method.row().mode == Mode::Write && progress.is_in_doubt;
+            follows_store(method) && !is_writing && !call.is_closed && call.wait != Wait::Close
+        };
+        self.end_all(must_end, &reason.into(), now_ms);
+    }
+
+    /// Ends the calls that require a leader at the start of an outage. A write ends when the replica
+    /// gives it up.
+    pub(super) fn notice_leader(&mut self, now_ms: u64) {
+        if self.shared.notice_outage(&self.replica, now_ms) {
+            let must_end = |call: &Call| {
+                let is_stream = call.request.method().is_endless() && call.wait != Wait::Close;
+                call.head.requires_leader && (is_stream || call.wait == Wait::ReadIndex)
+            };
+            self.end_all(must_end, &Error::NoLeader, now_ms);
+        }
+    }
+
+    fn end_all(&mut self, must_end: impl Fn(&Call) -> bool, error: &Error, now_ms: u64) {
+        let ids: Vec<_> =
+            self.calls.iter().filter_map(|(id, call)| must_end(call).then_some(id)).collect();
+        ids.into_iter().for_each(|id| self.end(id, Err(error.clone()), now_ms));
+    }
+}
+
+/// Returns whether a call lasts for as long as its client wants, and goes silent if the store does.
+fn follows_store(method: Method) -> bool {
+    method.is_endless() && method.row().right != Right::Public
+}

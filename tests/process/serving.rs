@@ -1,0 +1,88 @@
+//! Tests that a member which cannot serve says so to every probe, and sends its clients to the others.
+
+use std::fs;
+
+use serde_json::{Value, json};
+
+use crate::bad_input::http_get;
+use crate::cli;
+use crate::cluster::{Cluster, READY_LIMIT};
+use crate::poll::{self, ensure};
+use crate::room::ballast_of;
+use crate::site::{Site, base64};
+use crate::skip;
+
+/// The message on which etcd's Go client repeats any call on another endpoint.
+const ELSEWHERE: &str = "there is no connection available";
+/// Room for two segments of the log.
+const VOLUME_MIB: u64 = 80;
+
+fn post(addr: &str, path: &str, body: &Value) -> String {
+    let config = ureq::Agent::config_builder().proxy(None).http_status_as_error(false).build();
+    let mut response = config.new_agent().post(format!("http://{addr}/v3/{path}")).send_json(body);
+    response.as_mut().expect("it answers").body_mut().read_to_string().expect("it is text")
+}
+
+/// Checks the answers of a member that sends its clients away.
+async fn sends_away(addr: &str, reason: &str) {
+    let key = json!({ "key": base64("k") });
+    let calls = [
+        ("kv/put", key.clone()),
+        ("kv/range", key.clone()),
+        ("kv/range", json!({ "key": base64("k"), "serializable": true })),
+        ("watch", json!({ "create_request": key })),
+        ("lease/keepalive", json!({ "ID": 1 })),
+    ];
+    for (path, body) in calls {
+        let answer = post(addr, path, &body);
+        assert!(answer.contains(ELSEWHERE) && answer.contains(":14"), "{path}: {answer}");
+    }
+    for (page, status) in [
+        ("/readyz", 503),
+        ("/health?exclude=NOSPACE", 503),
+        ("/livez", 200),
+        ("/health?exclude=NOSPACE&serializable=true", 200),
+    ] {
+        let answer = http_get(addr, page).await;
+        assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{page}: {answer}");
+    }
+    cli::at(addr, "status").await.says(1, reason);
+}
+
+#[tokio::test]
+async fn a_server_that_is_not_admitted_sends_its_clients_away() {
+    let mut site = Site::found("abc", "").await;
+    site.until_voters("abc").await;
+    let id = json!({ "ID": site.member('a', 'c')["ID"] });
+    poll::until("it is removed", READY_LIMIT, async || {
+        let answer = site.call('a', "cluster/member/remove", &id);
+        ensure(answer["header"].is_object(), answer.to_string())
+    })
+    .await;
+    site.until_exit('c').await;
+    fs::remove_dir_all(site.dir('c')).expect("it exists");
+    site.start('c', "abc", "--initial-cluster-state existing");
+    crate::etcd_flags::until_logged(&site.servers[&'c'], "entered a cluster").await;
+    sends_away(&site.addr('c'), "has not joined a cluster").await;
+}
+
+#[tokio::test]
+async fn a_member_whose_disk_alone_is_full_sends_its_clients_away_until_it_has_room() {
+    skip::unless!(skip::mounts());
+    let mut cluster = Cluster::start_on(3, Some(4 * VOLUME_MIB)).await.patient();
+    let (full, client) = (cluster.leader().await, cluster.client());
+    let (addr, ballast) = (cluster.nodes[full].rpc_addr.clone(), ballast_of(&cluster, full));
+    fs::write(&ballast, vec![1; (3 * VOLUME_MIB as usize + 20) << 20]).expect("it has room");
+    client.set("deleted", "").await.expect("it serves");
+    for _ in 0..200 {
+        client.set("k", vec![0; 200_000]).await.expect("the others take values");
+    }
+    sends_away(&addr, "its disk is full").await;
+    assert_eq!(client.health(&addr, "").await, Ok(false));
+    let deleted = post(&addr, "kv/deleterange", &json!({ "key": base64("deleted") }));
+    assert!(deleted.contains(r#""deleted":"1""#), "{deleted}");
+
+    fs::remove_file(ballast).expect("it is there");
+    cluster.wait_until_ready().await;
+    assert!(post(&addr, "kv/put", &json!({ "key": base64("k") })).contains("header"));
+}
