@@ -129,11 +129,25 @@ async fn idle_watches_are_notified_and_idle_tokens_end() {
 }
 
 #[tokio::test]
+async fn a_quota_refuses_values_and_shows_in_the_status() {
+    let server = Server::start("--quota-bytes 35000").await;
+    assert_eq!(server.post("maintenance/status", "", &json!({}))["dbSizeQuota"], "35000");
+    let put =
+        |key| server.post("kv/put", "", &json!({ "key": key, "value": "dnZ2".repeat(7_000) }));
+    let codes = ["YQ==", "Yg==", "Yw=="].map(|key| put(key)["code"].as_u64());
+    assert_eq!(codes, [None, None, Some(8)]);
+}
+
+#[tokio::test]
 async fn every_setting_is_given_by_a_test_of_real_servers() {
     let settings = cli::run(&mut cli::command("config -o plain"), b"").await.ok();
-    let tests =
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/process").read_dir().expect("the tests");
-    let sources = tests.flatten().filter_map(|file| fs::read_to_string(file.path()).ok());
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/process");
+    let tests = [root.join("releases"), root].map(|dir| dir.read_dir().expect("the tests"));
+    let sources = tests
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(|file| fs::read_to_string(file.path()).ok());
     let text = sources.collect::<String>().to_lowercase().replace('_', "-");
     let names = Vec::from_iter(settings.lines().filter_map(|line| line.split('\t').next()));
     let is_given = |name: &&str| {
