@@ -45,6 +45,8 @@ pub(super) struct Host {
     pub(super) latest_format: Format,
     /// The format of the release that a scenario has installed.
     pub(super) pinned_format: Option<Format>,
+    /// The quota that a scenario has set.
+    pub(super) quota_bytes: Option<usize>,
     /// True if its data directory has the mark of a server that set its data aside.
     pub(super) is_former_member: bool,
     /// While it keeps damaged files: the last committed entry when it asked to set them aside.
@@ -139,6 +141,7 @@ impl Host {
             may_bootstrap: number == 0 || plan.is_managed() && number < plan.servers,
             latest_format: Format::LATEST,
             pinned_format: None,
+            quota_bytes: None,
             is_former_member: false,
             aside_at: None,
             granted: None,
@@ -374,7 +377,7 @@ impl Host {
                 min_voters: MIN_VOTERS,
             },
             max_memory_bytes: plan.max_memory_bytes,
-            quota_bytes: None,
+            quota_bytes: self.quota_bytes,
             was_quota_enforced: false,
             history_bytes: plan.snapshot_log_bytes as usize / 8,
             history_ms: plan.history_ms,

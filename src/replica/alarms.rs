@@ -14,6 +14,8 @@ const RELY_MS: u64 = 4 * TELL_INTERVAL_MS;
 pub struct Alarms {
     /// The keys fill the memory of this member or of the leader.
     pub memory: bool,
+    /// A quota is the cause of `memory`.
+    pub quota: bool,
     /// The disk of this member, of the leader, or of half of the voters is full.
     pub disk: bool,
 }
@@ -23,6 +25,15 @@ impl Alarms {
     #[must_use]
     pub fn any(self) -> bool {
         self.memory || self.disk
+    }
+
+    /// Encodes the alarms for peers. Earlier releases take any first byte but 0 for `memory`.
+    pub(super) fn to_bytes(self) -> [u8; 2] {
+        [u8::from(self.memory) + u8::from(self.quota), self.disk.into()]
+    }
+
+    pub(super) fn from_bytes([memory, disk]: [u8; 2]) -> Alarms {
+        Alarms { memory: memory > 0, quota: memory > 1, disk: disk > 0 }
     }
 }
 
@@ -42,6 +53,7 @@ impl<R> Replica<R> {
         let leader = self.leader_alarms();
         Alarms {
             memory: leader.memory || self.is_memory_exhausted(),
+            quota: leader.quota || self.exceeds_quota(0),
             disk: leader.disk || self.is_full_for(LogRoom::Short),
         }
     }

@@ -16,7 +16,7 @@
 //!          position u32
 //!   8      term u64, id u64, is_forced u8     Remove
 //!   9      term u64, to u64                   Transfer; to 0: any voter
-//!   10     memory u8, disk u8                 Alarms, from format 2 on
+//!   10     memory u8, disk u8                 Alarms, from format 2 on; memory is 2 for a quota
 //!   11     id u64, command ...                Delegate, from format 2 on
 //!   12     id u64, revision u64, result u8,   Outcome; result 0: a transaction's response follows
 //!          response ...
@@ -349,8 +349,9 @@ impl PeerMessage {
                 out.put_slice(command);
             }
             PeerMessage::Outcome { id, applied } => encode_outcome(*id, applied, out),
-            PeerMessage::Alarms(Alarms { memory, disk }) => {
-                out.put_slice(&[ALARMS, u8::from(*memory), u8::from(*disk)])
+            PeerMessage::Alarms(alarms) => {
+                out.put_u8(ALARMS);
+                out.put_slice(&alarms.to_bytes());
             }
             PeerMessage::LogRoom(room) => {
                 out.put_u8(LOG_ROOM);
@@ -421,10 +422,7 @@ impl PeerMessage {
                 return Ok(PeerMessage::Delegate { id: bytes.try_get_u64_le()?, command: bytes });
             }
             OUTCOME => decode_outcome(&mut bytes)?,
-            ALARMS => PeerMessage::Alarms(Alarms {
-                memory: bytes.try_get_u8()? != 0,
-                disk: bytes.try_get_u8()? != 0,
-            }),
+            ALARMS => PeerMessage::Alarms(Alarms::from_bytes(bytes.try_get_u16()?.to_be_bytes())),
             LOG_ROOM => {
                 let room = bytes.try_get_u8()?;
                 let known = ROOMS.get(usize::from(room)).ok_or(PeerMessageError::Tag(room))?;
@@ -485,7 +483,8 @@ fn decode_progress(bytes: &mut Bytes) -> PeerMessage {
 fn encode_report(report: &Report, out: &mut BytesMut) {
     let Report { role, alarms, applied, memory_bytes, max_memory_bytes, traffic, version } = report;
     let buckets = &traffic.buckets[..traffic.buckets.len().min(u8::MAX.into())];
-    out.put_slice(&[REPORT, *role as u8, alarms.memory.into(), alarms.disk.into()]);
+    out.put_slice(&[REPORT, *role as u8]);
+    out.put_slice(&alarms.to_bytes());
     out.put_u8(buckets.len() as u8);
     let numbers = [applied.0, *memory_bytes, *max_memory_bytes, traffic.at_ms].into_iter();
     let counts = buckets.iter().flat_map(|it| [it.max_us, it.reads, it.writes]);
@@ -504,7 +503,7 @@ fn decode_report(bytes: &mut Bytes) -> Result<PeerMessage, PeerMessageError> {
     let version = bytes.split_to(bytes.len().min(u8::MAX.into()));
     Ok(PeerMessage::Report(Box::new(Report {
         role: *Role::VARIANTS.get(usize::from(role)).ok_or(PeerMessageError::Tag(role))?,
-        alarms: Alarms { memory: memory != 0, disk: disk != 0 },
+        alarms: Alarms::from_bytes([memory, disk]),
         applied,
         memory_bytes,
         max_memory_bytes,
@@ -543,12 +542,12 @@ mod tests {
     use super::*;
 
     fn any_report() -> impl Strategy<Value = PeerMessage> {
-        let parts = (proptest::sample::select(Role::VARIANTS), any::<([u64; 7], [bool; 2])>());
+        let parts = (proptest::sample::select(Role::VARIANTS), any::<([u64; 7], [u8; 2])>());
         (parts, 0..20usize, ".{0,8}").prop_map(|((role, (numbers, alarms)), count, version)| {
             let [applied, memory_bytes, max_memory_bytes, at_ms, max_us, reads, writes] = numbers;
             PeerMessage::Report(Box::new(Report {
                 role,
-                alarms: Alarms { memory: alarms[0], disk: alarms[1] },
+                alarms: Alarms::from_bytes(alarms),
                 applied: Index(applied),
                 memory_bytes,
                 max_memory_bytes,
@@ -606,8 +605,7 @@ mod tests {
                 let result = RESULTS.get(at).cloned().unwrap_or(Ok(Effect::Txn(Box::default())));
                 PeerMessage::Outcome { id, applied: Applied { revision: Revision(7), result } }
             }),
-            any::<(bool, bool)>()
-                .prop_map(|(memory, disk)| PeerMessage::Alarms(Alarms { memory, disk })),
+            [0..3u8, 0..2].prop_map(|bytes| PeerMessage::Alarms(Alarms::from_bytes(bytes))),
             proptest::sample::select(&ROOMS[..]).prop_map(PeerMessage::LogRoom),
         ]
     }

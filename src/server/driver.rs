@@ -229,7 +229,7 @@ impl Driver {
         self.common.shared.serving.store(service.is_ready(), Ordering::Relaxed);
         self.common.shared.corrupt.store(service.replica().is_corrupt(), Ordering::Relaxed);
         self.mesh.allow_stale_reads(service.may_shards_answer());
-        self.quota.update(service.replica(), self.disk.dir(), self.now_ms());
+        self.quota.update(service.replica(), self.disk.dir());
         has_more
     }
 

@@ -134,10 +134,12 @@ fn record_link(link: Option<(u64, NodeId)>) {
 }
 
 fn record_alarms(alarms: Alarms, max_memory_bytes: usize) {
-    if alarms.memory {
+    if alarms.quota {
+        warn!("quota exceeded: refusing new values; delete keys or raise the quota");
+    } else if alarms.memory {
         warn!(
             max_memory_bytes,
-            "memory full: refusing new values; delete keys or raise max-memory-bytes or the quota"
+            "memory full: refusing new values; delete keys or raise max-memory-bytes"
         );
     }
     if alarms.disk {

@@ -1,4 +1,4 @@
-//! Logs the effect of the quota, and keeps across restarts that it is enforced.
+//! Logs that the quota is waived, and keeps across restarts that it is enforced.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -9,13 +9,9 @@ use crate::runtime;
 use crate::service::CallId;
 use crate::types::QuotaState;
 
-/// The least interval between two warnings that the quota refuses values.
-const WARNING_INTERVAL_MS: u64 = 60_000;
-
 /// The last state of the quota that was recorded.
 pub(super) struct QuotaRecord {
     state: Cell<QuotaState>,
-    warn_at_ms: Cell<u64>,
 }
 
 /// Returns whether an earlier server with this data directory has enforced a quota.
@@ -25,20 +21,12 @@ pub(super) fn was_enforced(dir: &Path) -> bool {
 
 impl QuotaRecord {
     pub(super) fn new(state: QuotaState) -> QuotaRecord {
-        QuotaRecord { state: Cell::new(state), warn_at_ms: Cell::new(0) }
+        QuotaRecord { state: Cell::new(state) }
     }
 
     /// Records a change since the last call.
-    pub(super) fn update(&self, replica: &Replica<CallId>, dir: &Path, now_ms: u64) {
+    pub(super) fn update(&self, replica: &Replica<CallId>, dir: &Path) {
         let (payload_bytes, quota_bytes) = (replica.store().payload_bytes(), replica.quota_bytes());
-        if replica.exceeds_quota(0) && now_ms >= self.warn_at_ms.get() {
-            self.warn_at_ms.set(now_ms + WARNING_INTERVAL_MS);
-            tracing::warn!(
-                payload_bytes,
-                quota_bytes,
-                "quota exceeded: refusing new values; delete keys or raise the quota"
-            );
-        }
         let state = replica.quota_state();
         if self.state.replace(state) == state {
             return;

@@ -3,7 +3,7 @@
 use super::cluster::Cluster;
 use crate::history::{Call, Key, Return};
 use mokv::replica::Alarms;
-use mokv::types::{LogRoom, Revision};
+use mokv::types::{LogRoom, QuotaState, Revision};
 
 const MEMORY_BYTES: usize = 4 << 20;
 const VALUE_BYTES: usize = 20_000;
@@ -46,8 +46,9 @@ fn all_have(cluster: &Cluster, alarms: Alarms) -> bool {
 #[test]
 fn full_memory_raises_an_alarm_until_keys_are_deleted() {
     let mut cluster = limited(MEMORY_BYTES);
-    let keys =
-        fill(&mut cluster, |cluster| all_have(cluster, Alarms { memory: true, disk: false }));
+    let keys = fill(&mut cluster, |cluster| {
+        all_have(cluster, Alarms { memory: true, ..Alarms::default() })
+    });
     let bytes = cluster.replica(0).store().payload_bytes();
     assert!((MEMORY_BYTES / 4 * 3..MEMORY_BYTES / 10 * 9).contains(&bytes), "{bytes} bytes");
     for key in 0..keys {
@@ -66,10 +67,25 @@ fn the_resident_memory_of_the_leader_counts_on_every_member() {
         cluster.tell(cluster.leader(), |replica, _| {
             replica.input(mokv::replica::Input::ResidentMemory(bytes), 0)
         });
-        cluster
-            .run_until("all know it", |cluster| all_have(cluster, Alarms { memory, disk: false }));
+        cluster.run_until("all know it", |cluster| {
+            all_have(cluster, Alarms { memory, ..Alarms::default() })
+        });
         assert_eq!(try_write(&mut cluster, 0), !memory);
     }
+}
+
+#[test]
+fn a_leader_whose_memory_is_full_does_not_make_a_waived_quota_apply() {
+    let mut cluster = limited(MEMORY_BYTES);
+    fill(&mut cluster, |cluster| cluster.replica(0).store().payload_bytes() > MEMORY_BYTES / 4);
+    let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
+    let resident = mokv::replica::Input::ResidentMemory(2 * MEMORY_BYTES);
+    cluster.tell(leader, |replica, _| replica.input(resident, 0));
+    cluster.world.hosts[follower].quota_bytes = Some(VALUE_BYTES);
+    cluster.restart(follower);
+    cluster.run_until("it has the alarm", |cluster| cluster.replica(follower).alarms().memory);
+    cluster.run_for(REPORT_MS);
+    assert_eq!(cluster.replica(follower).quota_state(), QuotaState::Waived);
 }
 
 #[test]

@@ -46,10 +46,8 @@ impl<R> Replica<R> {
         if self.quota_state() == QuotaState::Enforced || !is_current || self.is_within_entry() {
             return;
         }
-        // A member that joins a stopped cluster never sees the store within the quota. The leader's alarm
-        // names no cause, but the same keys leave this member enough memory.
-        let is_leader_stopped = self.alarms().memory && !self.is_memory_scarce();
-        let is_enforced = self.store.payload_bytes() <= quota_bytes || is_leader_stopped;
+        // A member that joins a stopped cluster never sees the store within the quota.
+        let is_enforced = self.store.payload_bytes() <= quota_bytes || self.leader_alarms().quota;
         self.memory.quota = if is_enforced { QuotaState::Enforced } else { QuotaState::Waived };
     }
 }
