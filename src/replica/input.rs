@@ -71,6 +71,7 @@ impl<R> Replica<R> {
             Input::LinkDown(peer) => {
                 self.connected.remove(&peer);
                 self.link_ended(peer, now_ms);
+                self.forget_reply(peer);
                 self.messages_lost(peer);
             }
             Input::PeerLinked(peer, latest) => {

@@ -146,10 +146,15 @@ impl<R> Replica<R> {
     /// Notes the latest format of a peer that has connected. It may be a new process.
     pub(super) fn format_received(&mut self, peer: NodeId, latest: Format) {
         self.upkeep.formats.insert(peer, latest);
-        self.upgrade.poll.iter_mut().for_each(|poll| _ = poll.replied.remove(&peer));
+        self.forget_reply(peer);
         if latest < self.config.latest_format && self.raft.configuration().contains(peer) {
             self.upgrade.counted = None;
         }
+    }
+
+    /// Stops counting the reply of a peer whose process may have ended.
+    pub(super) fn forget_reply(&mut self, peer: NodeId) {
+        self.upgrade.poll.iter_mut().for_each(|poll| _ = poll.replied.remove(&peer));
     }
 
     /// Begins a poll unless a recent one exists. Returns the members that have not replied to it.

@@ -40,6 +40,17 @@ fn a_member_that_was_new_and_is_silent_keeps_the_way_back_open() {
 }
 
 #[test]
+fn the_reply_of_a_member_that_has_died_since_does_not_count() {
+    let mut cluster = upgraded(None);
+    let (leader, dead) = (cluster.leader(), cluster.followers()[0]);
+    assert!(matches!(ask(&mut cluster, leader), Finishing::Silent(_)));
+    cluster.run_for(100);
+    cluster.stop(dead);
+    cluster.run_for(200);
+    assert_eq!(ask(&mut cluster, leader), Finishing::Silent(vec![cluster.id(dead)]));
+}
+
+#[test]
 fn the_day_begins_anew_with_a_leader_a_rollback_and_a_long_silence() {
     let interruptions: [fn(&mut Cluster, usize); 3] = [
         |cluster, at| {
