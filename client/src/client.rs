@@ -197,8 +197,15 @@ impl Client {
     /// # Errors
     /// When no member answered in time.
     pub async fn servers(&self) -> Result<Vec<Server>, Error> {
-        let learn = |this| self.learn_members(this);
-        Ok(self.anonymous().try_until_answered(Intent::Read, learn).await?.servers)
+        let (client, learn) = (self.anonymous(), |this| self.learn_members(this));
+        let mut servers = client.try_until_answered(Intent::Read, learn).await?.servers;
+        // A server that no cluster has admitted knows no members, but another endpoint may.
+        let mut others = self.pool.addresses().into_iter();
+        while let Some(addr) = servers.is_empty().then(|| others.next()).flatten() {
+            let deadline = tokio::time::Instant::now() + self.pool.options().try_timeout;
+            servers = client.try_at(&addr, deadline, learn).await.unwrap_or_default().servers;
+        }
+        Ok(servers)
     }
 
     /// Returns what the leader knows of each member.

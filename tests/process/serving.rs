@@ -64,6 +64,11 @@ async fn a_server_that_is_not_admitted_sends_its_clients_away() {
     site.start('c', "abc", "--initial-cluster-state existing");
     crate::etcd_flags::until_logged(&site.servers[&'c'], "entered a cluster").await;
     sends_away(&site.addr('c'), "has not joined a cluster").await;
+    for order in ["cab", "acb"] {
+        let endpoints = Vec::from_iter(order.chars().map(|name| site.addr(name))).join(",");
+        let members = cli::at(&endpoints, "servers").await.ok();
+        assert!(members.contains(&site.addr('b')), "{members}");
+    }
 }
 
 #[tokio::test]
