@@ -107,7 +107,8 @@ impl Nemesis {
         world.say(|| format!("--- {fault:?}"));
         let host = self.victim(world);
         self.strike(fault, host, world);
-        if world.plan.can_go_back() {
+        // After a wipe, the other servers may have to stay up (`take_volume`).
+        if world.plan.can_go_back() && fault != Fault::Wipe {
             self.roll_out(world);
         }
         if self.prng.below(2) == 0 {

@@ -2,7 +2,7 @@
 
 use crate::violation::{Property, Violation};
 use crate::world::{Rollout, World};
-use mokv::types::Format;
+use mokv::types::{Configuration, Format};
 
 /// The limit for the finish, in µs.
 const FINISH_US: u64 = 30_000_000;
@@ -32,6 +32,14 @@ pub(super) fn is_finished(world: &mut World) -> Result<(), Violation> {
         }
         world.finish_upgrade(asked);
         world.run_for(REPEAT_US)?;
+    }
+    // A dead member that nothing removes keeps the way back open.
+    let running = Vec::from_iter(world.hosts.iter().filter_map(|host| Some(host.server()?.id)));
+    let has_dead = |it: &Configuration| it.members.keys().any(|id| !running.contains(id));
+    let configuration =
+        |at: usize| Some(world.hosts[at].server()?.service.replica().raft().configuration());
+    if world.leader().and_then(configuration).is_some_and(has_dead) {
+        return Ok(());
     }
     let detail = "a healed cluster does not finish its upgrade".to_owned();
     Err(Violation { property: Property::Liveness, detail })

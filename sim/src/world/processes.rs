@@ -206,7 +206,8 @@ impl World {
     /// Returns whether a machine with an empty disk would soon find its cluster.
     pub(crate) fn can_hear_of_cluster(&self, at: usize) -> bool {
         self.hosts.iter().any(|other| {
-            let is_member = other.server().is_some_and(|server| server.cluster().is_some());
+            let is_member =
+                other.server().is_some_and(|it| it.cluster().is_some() && !it.is_stopping());
             other.number != at
                 && is_member
                 && other.stalled_until_us.max(other.unresolved_until_us) <= self.now_us
