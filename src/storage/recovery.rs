@@ -194,8 +194,9 @@ const ADVICE: &str = "Nothing was changed. Keep this directory: it may be the la
     Otherwise restore a backup, or save what is intact: `mokv snapshot save FILE --data-dir DIR \
     --salvage`";
 
-const ACCEPT_SHORTER: &str = "The only member of a cluster may also go on without those last \
-    writes: delete the file log-end in the data directory, and start again";
+const ACCEPT_SHORTER: &str = "If the cluster has no other member, you may also give up those last \
+    writes: delete the file log-end in the data directory, and start again. Never do that in a \
+    larger cluster";
 
 impl RecoveryError {
     /// Returns whether the server's own data is damaged. A file of a later release or of another
