@@ -83,8 +83,10 @@ fn a_member_that_goes_back_after_its_reply_stops_before_it_stores_the_new_format
         let (leader, late) = (cluster.leader(), cluster.followers()[0]);
         ask(&mut cluster, leader);
         cluster.run_for(100);
-        cluster.stop(late);
+        cluster.world.network.block((leader, late));
         finish_without_waiting(&mut cluster, leader);
+        cluster.stop(late);
+        cluster.world.network.heal();
         let last = cluster.replica(leader).status().last_index;
         while needs_snapshot && cluster.replica(leader).storage().find_entries(last).is_some() {
             cluster.write(leader, 0);
