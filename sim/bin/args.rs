@@ -307,7 +307,11 @@ mod tests {
             ..Plan::draw(77, 600_000)
         };
         let none = Plan { faults: BTreeSet::new(), ..shrunk.clone() };
-        let other_seed = Plan { seed: 78, ..shrunk.clone() };
+        // These have no option, and follow from the seed.
+        let Plan { seed, check_interval_ms, old_format, finish_after_ms, .. } =
+            Plan::draw(78, 600_000);
+        let other_seed =
+            Plan { seed, check_interval_ms, old_format, finish_after_ms, ..shrunk.clone() };
         for plan in [shrunk, none, other_seed] {
             let options = options_for(&plan);
             assert_eq!(parsed(&options).plan(plan.seed), plan, "{options}");
