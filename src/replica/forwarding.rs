@@ -117,7 +117,7 @@ impl<R> Replica<R> {
 
     /// Handles the leader's receipt for a proposal.
     pub(super) fn proposal_queued(&mut self, from: NodeId, id: u64, now_ms: u64) {
-        self.writes.received(from, id, now_ms);
+        self.received(from, id, now_ms);
         if self.writes.forwarded.contains_key(&(from, id)) {
             self.forwarding.resume_at_ms = 0;
         }
@@ -132,8 +132,13 @@ impl<R> Replica<R> {
         self.writes.proposed(batch.at(place));
     }
 
-    fn take_answered(&mut self, from: NodeId, id: u64, now_ms: u64) -> Option<Batch<R>> {
+    fn received(&mut self, from: NodeId, id: u64, now_ms: u64) {
         self.writes.received(from, id, now_ms);
+        self.serving.delivered();
+    }
+
+    fn take_answered(&mut self, from: NodeId, id: u64, now_ms: u64) -> Option<Batch<R>> {
+        self.received(from, id, now_ms);
         let batch = self.writes.answered(from, id)?;
         *self.pause_of(batch.class) = 0;
         Some(batch)

@@ -531,6 +531,7 @@ impl<R> Replica<R> {
 
     /// Fails the writes in flight. Their outcome stays unknown.
     fn give_up_writes(&mut self) {
+        self.serving.given_up(self.writes.unreceived_since_ms());
         let lost = self.writes.give_up();
         self.fail(lost, Failure::OutcomeUnknown);
     }

@@ -53,6 +53,8 @@ pub(super) struct Serving {
     /// The last time when the log took data, or lacked none.
     progress_ms: u64,
     is_stalled: bool,
+    /// The time at which a write was forwarded that was given up, if the leader has received none since.
+    given_up_ms: Option<u64>,
     /// The time until which forwarded writes count as undeliverable.
     undelivered_until_ms: Option<u64>,
     /// The time until which a founder's calls wait for the first entry, because no other server does better.
@@ -81,7 +83,17 @@ impl Serving {
 
     /// Forgets the evidence about the path to the former leader.
     pub(super) fn term_changed(&mut self) {
-        self.undelivered_until_ms = None;
+        (self.undelivered_until_ms, self.given_up_ms) = (None, None);
+    }
+
+    /// Notes that writes are given up, of which the oldest that the leader lacks was forwarded at `sent_ms`.
+    pub(super) fn given_up(&mut self, sent_ms: Option<u64>) {
+        self.given_up_ms = self.given_up_ms.or(sent_ms);
+    }
+
+    /// Notes that the leader has received forwarded writes.
+    pub(super) fn delivered(&mut self) {
+        self.given_up_ms = None;
     }
 }
 
@@ -167,10 +179,11 @@ impl<R> Replica<R> {
     /// large write could show that the path works again.
     pub(super) fn link_ended(&mut self, peer: NodeId, now_ms: u64) {
         let timing = *self.timing();
-        let is_overdue = |sent_ms| now_ms >= sent_ms + timing.link_ms() / 2;
         if self.leadership.leader == Some(peer)
+            && let Some(sent_ms) =
+                self.serving.given_up_ms.take().or(self.writes.unreceived_since_ms())
+            && now_ms >= sent_ms + timing.link_ms() / 2
             && self.raft.hears_a_leader()
-            && self.writes.unreceived_since_ms().is_some_and(is_overdue)
         {
             self.serving.undelivered_until_ms = Some(now_ms + UNDELIVERED_CALLS * timing.call_ms());
             self.judge_serving(now_ms);

@@ -100,6 +100,24 @@ fn a_follower_that_gets_or_stores_no_entries_sends_its_clients_away() {
 }
 
 #[test]
+fn snapshots_do_not_hide_that_a_followers_writes_are_dropped() {
+    let mut cluster = Cluster::planned(3, |plan| {
+        (plan.snapshot_log_bytes, plan.retained_log_bytes) = (8 << 10, 1 << 10);
+        (plan.segment_bytes, plan.chunk_bytes, plan.appends) = (64 << 10, 64 << 10, 1);
+    })
+    .settle();
+    let (leader, at) = (cluster.leader(), cluster.followers()[0]);
+    cluster.world.network.narrow((at, leader));
+    open(&mut cluster, at, put(LARGE_BYTES));
+    let has_handed_over = (0..30).any(|_| {
+        open(&mut cluster, leader, put(LARGE_BYTES));
+        cluster.run_for(250);
+        cluster.world.leader().is_some_and(|it| it != leader)
+    });
+    assert_eq!((cluster.world.watch.installed > 0, has_handed_over), (true, true));
+}
+
+#[test]
 fn a_follower_whose_large_writes_are_dropped_sends_its_clients_away() {
     let mut cluster = Cluster::settled(3);
     let (leader, at) = (cluster.leader(), cluster.followers()[0]);
