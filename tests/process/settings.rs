@@ -131,9 +131,17 @@ async fn idle_watches_are_notified_and_idle_tokens_end() {
 #[tokio::test]
 async fn a_quota_refuses_values_and_shows_in_the_status() {
     let server = Server::start("--quota-bytes 35000").await;
-    assert_eq!(server.post("maintenance/status", "", &json!({}))["dbSizeQuota"], "35000");
-    let put =
-        |key| server.post("kv/put", "", &json!({ "key": key, "value": "dnZ2".repeat(7_000) }));
+    assert_eq!(
+        server.post("maintenance/status", "Host: localhost", &json!({}))["dbSizeQuota"],
+        "35000"
+    );
+    let put = |key| {
+        server.post(
+            "kv/put",
+            "Host: localhost",
+            &json!({ "key": key, "value": "dnZ2".repeat(7_000) }),
+        )
+    };
     let codes = ["YQ==", "Yg==", "Yw=="].map(|key| put(key)["code"].as_u64());
     assert_eq!(codes, [None, None, Some(8)]);
 }
