@@ -18,6 +18,9 @@ use super::{Raft, Role, quorum};
 /// The number of election timeouts for which bytes may stay undelivered. TCP needs about half of that to
 /// repeat a segment three times.
 const UNDELIVERED_TIMEOUTS: u64 = 8;
+/// The number of election timeouts that a leader which gives way leaves to the others: enough to begin two
+/// elections, which needs no disk. If they have no majority, the cluster waits this long.
+const ASIDE_TIMEOUTS: u64 = 4;
 
 impl Raft {
     /// Counts one heartbeat interval against each follower with bytes in flight, and sends trailers to those
@@ -50,7 +53,7 @@ impl Raft {
     /// Steps down, and leaves the election to the others. This server has the longest log and would win it.
     pub(super) fn step_aside(&mut self) {
         self.step_down();
-        self.election_deadline_ms += self.undelivered_limit_ms() + self.config.timing.voting_ms();
+        self.election_deadline_ms += ASIDE_TIMEOUTS * self.config.timing.election_ms();
     }
 
     fn undelivered_limit_ms(&self) -> u64 {
