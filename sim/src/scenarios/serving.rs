@@ -70,6 +70,18 @@ fn a_leader_whose_large_messages_are_dropped_gives_way() {
 }
 
 #[test]
+fn a_leader_that_gave_way_returns_soon_if_no_other_can_win() {
+    let mut cluster = Cluster::settled(3);
+    let (leader, followers) = (cluster.leader(), cluster.followers());
+    cluster.stop(followers[1]);
+    cluster.world.network.narrow((leader, followers[0]));
+    open(&mut cluster, leader, put(LARGE_BYTES));
+    cluster.run_until("it gives way", |it| it.world.leader().is_none());
+    cluster.run_for(2_200);
+    assert_eq!(cluster.world.leader(), Some(leader));
+}
+
+#[test]
 fn a_leader_stays_while_its_entries_wait_for_disks_or_slow_links() {
     let thin = Speeds { hosts: u64::MAX, mbits: 10, ..Speeds::default() };
     for (speeds, hung_ms) in [(Speeds::default(), 20_000), (thin, 0)] {
