@@ -361,8 +361,8 @@ bench-watch: build ## Measure watchers and leases beside etcd; PARTS selects of:
 ghz: build ## Load a cluster with ghz: each member of one that it starts, or HOST=host:port; reports in target/ghz
 	benches/ghz/run $(TOOLS) target/release/mokv target/ghz $(HOST)
 
-failover: build ## Kill and freeze leaders of mökv and of etcd: how long writes wait, and whether calls fail (15 minutes)
-	$(with_tools) install_etcd; $(BENCH) -- failover
+failover: build ## Kill and freeze leaders of mökv, and of etcd or MOKV_BASELINE: how long writes wait, and whether calls fail (15 minutes)
+	$(with_tools) install_etcd; $(BENCH) -- failover $(BENCH_ARGS)
 
 idle: build ## Leave a cluster with 3 million keys alone for half an hour, load it for as long, and run one beside busy neighbours
 	MOKV_BINARY=$(CURDIR)/target/release/mokv $(CARGO) test $(CHECKED) --test process -- idle:: failover:: --ignored --nocapture --test-threads 1

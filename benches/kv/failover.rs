@@ -41,15 +41,20 @@ struct Calls {
     failed: usize,
 }
 
-/// Measures both stores on empty data directories below `data`.
-pub(crate) fn run(data: &Path, rounds: usize) -> Result<()> {
+/// Measures both stores on empty data directories below `data`. A `baseline` takes the place of etcd.
+pub(crate) fn run(data: &Path, rounds: usize, baseline: Option<&Path>) -> Result<()> {
     let few = rounds.min(MAX_SLOW_ROUNDS);
     for (signal, name, rounds) in
         [(Signal::KILL, "SIGKILL", rounds), (Signal::STOP, "SIGSTOP", few)]
     {
         println!("{name} to the leader:");
         let ours = measure(mokv::start("mökv", &binary::mokv(), data, false)?, signal, rounds)?;
-        let theirs = measure(etcd::start(data, false)?, signal, few)?;
+        let theirs = match baseline {
+            Some(path) => {
+                measure(mokv::start("baseline", path.as_ref(), data, false)?, signal, rounds)?
+            }
+            None => measure(etcd::start(data, false)?, signal, few)?,
+        };
         println!("  ratio of the median pauses: {:.3}", ours.div_duration_f64(theirs));
     }
     Ok(())

@@ -93,7 +93,9 @@ fn run(options: &Options) -> Result<()> {
     let rounds = |default| options.rounds.map_or(default, NonZeroUsize::get);
     let duration = |default| options.seconds.unwrap_or(Duration::from_secs(default));
     match options.names.split_first() {
-        Some((first, _)) if first == "failover" => failover::run(&data, rounds(200)),
+        Some((first, _)) if first == "failover" => {
+            failover::run(&data, rounds(200), options.baseline.as_deref())
+        }
         Some((first, parts)) if first == "watch" => {
             watch::run(&data, parts, rounds(3), duration(4))
         }
