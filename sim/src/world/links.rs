@@ -56,6 +56,11 @@ enum State {
 }
 
 impl World {
+    /// Returns whether a link is stuck behind a message that was dropped.
+    pub(crate) fn has_stuck_link(&self) -> bool {
+        self.links.values().any(|link| matches!(link.state, State::Stuck { .. }))
+    }
+
     pub(super) fn set_peer(&mut self, host: usize, peer: NodeId, target: String) {
         let dial = self.links.get(&(host, peer)).map_or(0, |link| link.dial) + 1;
         let link = Link { target, state: State::Dialing, dial };
