@@ -16,9 +16,7 @@ use crate::skip;
 #[test]
 fn large_values_on_thin_links_cause_no_failure_and_no_election() {
     skip::unless!(network::available());
-    let _turn = Cluster::empty();
-    let status = super::isolated("chaos::thin_links::in_namespaces").status();
-    assert!(status.expect("unshare can be started").success());
+    passes_isolated("chaos::thin_links::in_namespaces");
 }
 
 #[tokio::test]
@@ -50,9 +48,7 @@ async fn in_namespaces() {
 #[test]
 fn a_leader_whose_full_size_packets_vanish_gives_way() {
     skip::unless!(network::available());
-    let _turn = Cluster::empty();
-    let status = super::isolated("chaos::thin_links::with_a_black_hole").status();
-    assert!(status.expect("unshare can be started").success());
+    passes_isolated("chaos::thin_links::with_a_black_hole");
 }
 
 #[tokio::test]
@@ -87,4 +83,11 @@ async fn start() -> (Cluster, TempDir) {
         tempfile::tempdir_in(PathBuf::from(env!("CARGO_TARGET_TMPDIR"))).expect("it is writable");
     let setup = Setup { size: 3, executors: 1, is_secure: false };
     (network::start_cluster(setup, logs.path()).await.0.patient(), logs)
+}
+
+/// Runs an ignored test within namespaces of its own, once no other cluster runs.
+fn passes_isolated(test: &str) {
+    let _turn = Cluster::empty();
+    let status = super::isolated(test).status();
+    assert!(status.expect("unshare can be started").success());
 }
