@@ -31,8 +31,8 @@ pub use founding::{Pledge, Standing};
 pub use healing::{Corruption, HashVerdict, HealAnswer, HealReply, HealRequest, StoreHash};
 pub use id::{ClusterId, Format, Index, NodeId, Revision, Term};
 pub use roster::{
-    ChangeKind, ChangeRefusal, MAX_URLS, MemberChange, Profile, Roster, Seat, addresses, are_urls,
-    overlap,
+    ChangeKind, ChangeRefusal, MAX_URLS, MemberChange, Predecessor, Profile, Roster, Seat,
+    addresses, are_urls, overlap,
 };
 pub use stored_log::StoredLog;
 pub use timing::{ELECTION_TIMEOUT_MS, HEARTBEAT_INTERVAL_MS, Timing};

@@ -20,6 +20,8 @@ pub const MAX_URLS: usize = 16;
 const MAX_ADDRESS_BYTES: usize = 248;
 /// The most expelled nodes that are kept, and the most barred addresses.
 const MAX_EXPELLED: usize = 256;
+/// The most predecessors that are kept.
+const MAX_PREDECESSORS: usize = 8;
 
 /// The seats of a cluster, and who may not return to it. Field numbers are a format on disk.
 #[derive(Clone, PartialEq, Eq, Hash, Message)]
@@ -36,6 +38,29 @@ pub struct Roster {
     /// The hash of the backup that the cluster was restored from, or 0.
     #[prost(fixed64, tag = "4")]
     pub origin: u64,
+    /// The clusters that `force-new-cluster` has replaced with this one, oldest first.
+    #[prost(message, repeated, tag = "5")]
+    pub predecessors: Vec<Predecessor>,
+}
+
+/// The member from whose data a cluster was forced.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Message)]
+pub struct Predecessor {
+    /// Its cluster.
+    #[prost(fixed64, tag = "1")]
+    pub cluster: u64,
+    /// Its node id in that cluster.
+    #[prost(fixed64, tag = "2")]
+    pub node: u64,
+    /// The last entry of its log that the new cluster took.
+    #[prost(uint64, tag = "3")]
+    pub index: u64,
+    /// The term of that entry.
+    #[prost(uint64, tag = "4")]
+    pub term: u64,
+    /// The revision of its store after that entry.
+    #[prost(uint64, tag = "5")]
+    pub revision: u64,
 }
 
 /// A member as etcd's API shows it.
@@ -195,6 +220,12 @@ impl Roster {
         self.expelled.drain(..self.expelled.len().saturating_sub(MAX_EXPELLED));
         self.barred.extend(addresses(urls));
         self.barred.drain(..self.barred.len().saturating_sub(MAX_EXPELLED));
+    }
+
+    /// Notes that this cluster was forced from `predecessor`. Keeps only the newest ones.
+    pub fn succeed(&mut self, predecessor: Predecessor) {
+        self.predecessors.push(predecessor);
+        self.predecessors.drain(..self.predecessors.len().saturating_sub(MAX_PREDECESSORS));
     }
 
     /// Returns whether one of these URLs stays out.
