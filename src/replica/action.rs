@@ -3,14 +3,14 @@
 use bytes::Bytes;
 use strum::{IntoStaticStr, VariantArray};
 
-use super::alarms::Alarms;
-use super::disk::DiskQueue;
+use super::capacity::alarms::Alarms;
+use super::disk::queues::DiskQueue;
+use super::disk::snapshot_reader::FileRead;
 use super::healing::Integrity;
-use super::joining::Waiting;
 use super::log::Rejection;
+use super::membership::joining::Waiting;
 use super::message::PeerMessage;
-use super::serving::Unready;
-use super::snapshot_reader::FileRead;
+use super::requests::serving::Unready;
 use super::trace::Step;
 use crate::raft::StepDown;
 use crate::storage::{DiskOp, RecoveryError};

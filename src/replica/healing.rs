@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::policy::MAX_MEMBERS;
+use super::membership::policy::MAX_MEMBERS;
 use super::{Action, Event, Replica, Seeds};
 use crate::gossip;
 use crate::raft::ImpossibleMessage;

@@ -5,10 +5,10 @@ use std::io;
 
 use bytes::Bytes;
 
-use super::disk::DiskQueue;
+use super::disk::queues::DiskQueue;
+use super::disk::snapshot_reader::FileRead;
 use super::report::Traffic;
 use super::seeds::Seeds;
-use super::snapshot_reader::FileRead;
 use super::{Event, PeerMessage, Replica};
 use crate::raft;
 use crate::storage::DiskOp;

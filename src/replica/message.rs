@@ -48,8 +48,8 @@ use strum::VariantArray;
 use thiserror::Error;
 
 use super::action::Failure;
-use super::alarms::Alarms;
-use super::policy::MAX_MEMBERS;
+use super::capacity::alarms::Alarms;
+use super::membership::policy::MAX_MEMBERS;
 use super::progress::MemberProgress;
 use super::report::{Bucket, Report, Traffic};
 use super::status::Role;

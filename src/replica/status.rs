@@ -3,7 +3,7 @@
 use strum::{AsRefStr, VariantArray};
 
 use super::Replica;
-use super::departure::Departure;
+use super::node::departure::Departure;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::storage::Storage;
 use crate::store::{Store, Version};

@@ -1,7 +1,7 @@
 //! Makes one cluster of the servers that were restored from one backup.
 //!
 //! Each has a whole cluster of one member on its disk, and the file `restored`. While that exists, the
-//! server does not start: it chooses with the others whose copy counts (`replica/founding.rs`). That one
+//! server does not start: it chooses with the others whose copy counts (`replica/membership/founding.rs`). That one
 //! removes the file. The others discard their data, and join it.
 
 use std::fs;

@@ -1,4 +1,4 @@
-//! `etcdserverpb.Cluster`. `replica/seating.rs` explains how a change reaches the leader.
+//! `etcdserverpb.Cluster`. `replica/node/seating.rs` explains how a change reaches the leader.
 
 use super::admin::removal;
 use super::context::{Context, Halt, Handled, Next, POLL_MS, Reply, Stream};

@@ -13,7 +13,7 @@
 //! names thus gets a mark that its copy of the log reaches.
 //!
 //! The file has one copy of a [record](super::dual_record). Its payload is the node id, the block's
-//! sequence number, its segment and its last index, each u64 little-endian. `replica/marking.rs`
+//! sequence number, its segment and its last index, each u64 little-endian. `replica/disk/marking.rs`
 //! decides when it is written.
 
 use std::io::ErrorKind;

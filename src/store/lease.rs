@@ -1,6 +1,6 @@
 //! Leases, and the keys that are attached to them.
 //!
-//! Apply reads no clock. The leader logs the time that passes as ticks (`replica/lease_clock.rs`), so
+//! Apply reads no clock. The leader logs the time that passes as ticks (`replica/apply/lease_clock.rs`), so
 //! all members expire the same leases at the same position of the log.
 //!
 //! ```text

@@ -1,4 +1,4 @@
-//! Defines the messages with which servers choose the creator of their cluster. `replica/founding.rs`
+//! Defines the messages with which servers choose the creator of their cluster. `replica/membership/founding.rs`
 //! explains their use.
 
 use bytes::Bytes;

@@ -1,0 +1,325 @@
+//! Compares the stores of the members from time to time.
+//!
+//! ```text
+//!   leader ── AskHash(its last index) ──> each member: applies up to there, opens a view
+//!          <── Hash ───────────────────── hashes it, a page at a time
+//!          ── Verdict ──────────────────> a member that differs from a majority stops and heals
+//! ```
+//!
+//! The question precedes all later entries on the link, so no member has applied past its index,
+//! and a comparison writes nothing to the log.
+//!
+//! If stores differ and no hash has a majority of the voters, all members raise the alarm `CORRUPT`
+//! and keep their data. The leader repeats the comparison until a majority agrees. A member that
+//! finds a wrong checksum in its own store (`store/integrity.rs`) raises the alarm at once, and has
+//! no hash. While it is unknown which store is right, the leader sends no snapshot: a copy of its
+//! store would count as a second opinion.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::raft::SnapshotRead;
+use crate::replica::healing::Integrity;
+use crate::replica::{Action, PeerMessage, Replica};
+use crate::store::{StateHash, View};
+use crate::types::{Corruption, Format, HashVerdict, Index, NodeId, StoreHash};
+
+/// The payload of one page of the view. Hashing it takes some tenths of a millisecond.
+const PAGE_BYTES: usize = 128 << 10;
+/// The pause after each page.
+const PAGE_PAUSE_MS: u64 = 2;
+/// The time for which the leader waits for the hashes of an empty store.
+const ANSWER_MS: u64 = 15_000;
+/// The pause before the leader repeats a comparison that has left an alarm or a suspect.
+const REPEAT_MS: u64 = 2_000;
+/// Both times grow by a millisecond for this much memory of the store. Hashing is several times
+/// faster.
+const BYTES_PER_MS: usize = 8 << 10;
+/// The time for which the agreement of a majority counts as recent.
+const RECENT_MS: u64 = 30_000;
+/// The interval at which the leader repeats an open question, and a member reports its damage.
+const REPORT_MS: u64 = 1_000;
+
+/// The state of the comparisons.
+#[derive(Debug, Default)]
+pub(crate) struct Comparison {
+    /// The leader that waits for a hash at an index that this member has not applied.
+    asked: Option<(NodeId, Index)>,
+    hashing: Option<Hashing>,
+    /// The last answer of this member.
+    answered: Option<StoreHash>,
+    /// The time of the last question, or of the start.
+    asked_ms: u64,
+    /// The alarm of the last verdict.
+    alarm: Corruption,
+    /// The value of [`Replica::is_corrupt`] that was logged last.
+    is_logged: bool,
+    report_at_ms: u64,
+
+    /// The comparison that this leader runs.
+    round: Option<Round>,
+    /// This leader repeats no comparison before this time.
+    repeat_at_ms: u64,
+    /// The time at which this leader last saw a majority agree.
+    agreed_ms: Option<u64>,
+    /// A server that wants to heal waits for that.
+    is_wanted: bool,
+    /// The members that differed. They may return from a restart with the same damage.
+    suspects: BTreeSet<NodeId>,
+    /// The chunks of snapshots that wait for the end of the alarm.
+    held: BTreeMap<NodeId, SnapshotRead>,
+}
+
+#[derive(Debug)]
+struct Hashing {
+    leader: NodeId,
+    index: Index,
+    view: View,
+    hash: StateHash,
+    continue_at_ms: u64,
+}
+
+#[derive(Debug)]
+struct Round {
+    index: Index,
+    waiting: BTreeSet<NodeId>,
+    answers: BTreeMap<NodeId, StoreHash>,
+    ask_at_ms: u64,
+    until_ms: u64,
+}
+
+impl Comparison {
+    pub(crate) fn new(now_ms: u64) -> Comparison {
+        Comparison { asked_ms: now_ms, ..Comparison::default() }
+    }
+
+    /// Returns the time of the next page.
+    pub(crate) fn deadline_ms(&self) -> u64 {
+        self.hashing.as_ref().map_or(u64::MAX, |hashing| hashing.continue_at_ms)
+    }
+}
+
+impl<R> Replica<R> {
+    /// Returns whether the alarm `CORRUPT` is raised.
+    #[must_use]
+    pub fn is_corrupt(&self) -> bool {
+        self.comparison.alarm != Corruption::None || self.store.is_damaged()
+    }
+
+    /// Returns whether a majority has agreed lately. Otherwise this leader begins a comparison.
+    pub(crate) fn confirm_agreement(&mut self, now_ms: u64) -> bool {
+        let is_recent = self.comparison.agreed_ms.is_some_and(|at_ms| now_ms < at_ms + RECENT_MS);
+        let is_confirmed = is_recent || self.store.format() < Format::CLAIMED;
+        self.comparison.is_wanted |= !is_confirmed && self.comparison.round.is_none();
+        is_confirmed
+    }
+
+    /// Returns the request for a chunk of a snapshot, unless it must wait for the end of the alarm.
+    pub(crate) fn admit_chunk(&mut self, request: SnapshotRead) -> Option<SnapshotRead> {
+        if self.comparison.alarm != Corruption::Disputed {
+            return Some(request);
+        }
+        self.comparison.held.insert(request.to, request);
+        None
+    }
+
+    /// Reports a change of the alarm. The leader begins or ends a comparison if that is due.
+    pub(crate) fn compare_stores(&mut self, now_ms: u64) {
+        let is_corrupt = self.is_corrupt();
+        if std::mem::replace(&mut self.comparison.is_logged, is_corrupt) != is_corrupt {
+            let own = self.store.is_damaged().then_some(Integrity::MemoryDamaged);
+            self.integrity(own.unwrap_or(Integrity::Alarm(self.comparison.alarm)));
+        }
+        self.hash_if_applied();
+        let is_known = self.store.format() >= Format::CLAIMED;
+        if !self.is_leader() {
+            (self.comparison.round, self.comparison.agreed_ms) = (None, None);
+            if let Some(leader) = self.leadership.leader.filter(|_| is_known)
+                && self.store.is_damaged()
+                && now_ms >= self.comparison.report_at_ms
+            {
+                self.comparison.report_at_ms = now_ms + REPORT_MS;
+                let report = StoreHash { is_damaged: true, ..StoreHash::default() };
+                self.send(leader, PeerMessage::Hash(report));
+            }
+        } else if let Some(round) = &mut self.comparison.round {
+            round.waiting.retain(|id| *id == self.id || self.connected.contains(id));
+            if round.waiting.is_empty() || now_ms >= round.until_ms {
+                self.end_round(now_ms);
+            } else if now_ms >= round.ask_at_ms {
+                // A new link may have lost the question or the answer.
+                round.ask_at_ms = now_ms + REPORT_MS;
+                let (index, me) = (round.index, self.id);
+                for to in round.waiting.clone().into_iter().filter(|id| *id != me) {
+                    self.send(to, PeerMessage::AskHash(index.0));
+                }
+            }
+        } else if is_known && self.is_current() && self.is_round_due(now_ms) {
+            self.begin_round(now_ms);
+        }
+    }
+
+    fn is_round_due(&self, now_ms: u64) -> bool {
+        let Comparison { asked_ms, repeat_at_ms, is_wanted, suspects, .. } = &self.comparison;
+        let is_open = self.is_corrupt() || !suspects.is_disjoint(&self.connected);
+        *is_wanted || is_open && now_ms >= *repeat_at_ms || self.is_check_due(*asked_ms, now_ms)
+    }
+
+    fn begin_round(&mut self, now_ms: u64) {
+        let (index, members) = (self.raft.outline().last.index, &self.raft.configuration().members);
+        self.comparison.suspects.retain(|id| members.contains_key(id));
+        let others: Vec<_> =
+            members.keys().copied().filter(|id| self.connected.contains(id)).collect();
+        self.comparison.is_wanted = false;
+        self.comparison.round = Some(Round {
+            index,
+            waiting: others.iter().copied().chain([self.id]).collect(),
+            answers: BTreeMap::new(),
+            ask_at_ms: now_ms + REPORT_MS,
+            until_ms: now_ms + ANSWER_MS + self.hashing_allowance_ms(),
+        });
+        others.into_iter().for_each(|to| self.send(to, PeerMessage::AskHash(index.0)));
+        self.hash_asked(self.id, index, now_ms);
+    }
+
+    fn hashing_allowance_ms(&self) -> u64 {
+        (self.store.present_bytes() / BYTES_PER_MS) as u64
+    }
+
+    /// Handles the leader's question for the hash at `index`.
+    pub(crate) fn hash_asked(&mut self, leader: NodeId, index: Index, now_ms: u64) {
+        let Comparison { hashing, answered, .. } = &self.comparison;
+        let is_begun = hashing.as_ref().is_some_and(|it| (it.leader, it.index) == (leader, index));
+        if is_begun || self.raft.leadership().1 != Some(leader) {
+            return;
+        }
+        // The verdict clears the answer, so this question is a repeated one.
+        if let Some(answer) = answered.filter(|answer| answer.index == index.0) {
+            return self.answer_hash(leader, index, answer.hash.map(StateHash));
+        }
+        if let Some(earlier) = self.comparison.hashing.take() {
+            self.store.close(&earlier.view);
+        }
+        (self.comparison.asked, self.comparison.asked_ms) = (Some((leader, index)), now_ms);
+        self.hash_if_applied();
+    }
+
+    /// Begins the hash that the leader asked for, once its index is applied.
+    pub(crate) fn hash_if_applied(&mut self) {
+        let Some((leader, index)) = self.comparison.asked else { return };
+        // The leader does not wait for a member that may need a snapshot first.
+        let can_hash = self.has_caught_up() && !self.store.is_damaged();
+        if can_hash && self.applied.index < index {
+            return;
+        }
+        self.comparison.asked = None;
+        if can_hash && self.applied.index == index && !self.is_within_entry() {
+            let (hash, view) = (StateHash(self.store.revision().0), self.store.open_state());
+            self.comparison.hashing =
+                Some(Hashing { leader, index, view, hash, continue_at_ms: 0 });
+        } else {
+            self.answer_hash(leader, index, None);
+        }
+    }
+
+    /// Hashes the next page, if it is due.
+    pub(crate) fn continue_hashing(&mut self, now_ms: u64) {
+        let is_due = |hashing: &mut Hashing| now_ms >= hashing.continue_at_ms;
+        let Some(mut hashing) = self.comparison.hashing.take_if(is_due) else { return };
+        let page = self.store.next_page(&mut hashing.view, PAGE_BYTES);
+        let page = page.filter(|page| self.store.verify(page));
+        let hash = page.as_ref().map(|page| hashing.hash.plus(page.state_hash()));
+        match hash.filter(|_| page.is_some_and(|page| !page.is_last)) {
+            Some(hash) => {
+                let continue_at_ms = now_ms + PAGE_PAUSE_MS;
+                self.comparison.hashing = Some(Hashing { hash, continue_at_ms, ..hashing });
+            }
+            None => {
+                self.store.close(&hashing.view);
+                self.answer_hash(hashing.leader, hashing.index, hash);
+            }
+        }
+    }
+
+    fn answer_hash(&mut self, leader: NodeId, index: Index, hash: Option<StateHash>) {
+        let (hash, is_damaged) = (hash.map(|hash| hash.0), self.store.is_damaged());
+        let answer = StoreHash { index: index.0, hash, is_damaged };
+        self.comparison.answered = Some(answer);
+        match leader == self.id {
+            true => self.hash_received(leader, answer),
+            false => self.send(leader, PeerMessage::Hash(answer)),
+        }
+    }
+
+    /// Handles the hash of a member, or its report of damage.
+    pub(crate) fn hash_received(&mut self, from: NodeId, answer: StoreHash) {
+        if answer.is_damaged && self.raft.configuration().contains(from) {
+            self.comparison.suspects.insert(from);
+        }
+        if let Some(round) = &mut self.comparison.round
+            && round.index.0 == answer.index
+            && round.waiting.remove(&from)
+        {
+            round.answers.insert(from, answer);
+        }
+    }
+
+    /// Judges the answers, and tells all members the result.
+    fn end_round(&mut self, now_ms: u64) {
+        let Some(Round { index, answers, .. }) = self.comparison.round.take() else { return };
+        let hashes: BTreeSet<u64> = answers.values().filter_map(|answer| answer.hash).collect();
+        let agreed = hashes.iter().copied().find(|hash| {
+            let agrees = |id| answers.get(&id).is_some_and(|it| it.hash == Some(*hash));
+            self.raft.is_majority(agrees)
+        });
+        let alarm = match agreed {
+            Some(_) => Corruption::None,
+            None if hashes.len() > 1 => Corruption::Disputed,
+            None if self.comparison.alarm != Corruption::None => self.comparison.alarm,
+            None if answers.values().any(|answer| answer.is_damaged) => Corruption::Damaged,
+            None => Corruption::None,
+        };
+        let verdict = HashVerdict { index: index.0, agreed, alarm: alarm.into() };
+        if agreed.is_some() {
+            self.comparison.agreed_ms = Some(now_ms);
+            self.integrity(Integrity::Agreed(index));
+        }
+        for (id, answer) in answers {
+            if differs(answer, verdict) {
+                self.comparison.suspects.insert(id);
+                self.integrity(Integrity::Differs(id));
+            } else if agreed.is_some() && answer.hash == agreed {
+                self.comparison.suspects.remove(&id);
+            }
+        }
+        if alarm != Corruption::None || !self.comparison.suspects.is_empty() {
+            self.comparison.repeat_at_ms = now_ms + REPEAT_MS + self.hashing_allowance_ms();
+        }
+        let members = self.connected.iter().filter(|id| self.raft.configuration().contains(**id));
+        for to in members.copied().collect::<Vec<_>>() {
+            self.send(to, PeerMessage::Verdict(verdict));
+        }
+        self.verdict_received(self.id, verdict);
+    }
+
+    /// Handles the leader's result of a comparison.
+    pub(crate) fn verdict_received(&mut self, from: NodeId, verdict: HashVerdict) {
+        if self.raft.leadership().1 != Some(from) {
+            return;
+        }
+        self.comparison.alarm = verdict.alarm();
+        for request in std::mem::take(&mut self.comparison.held).into_values() {
+            self.read_chunk(request);
+        }
+        if self.comparison.answered.take().is_some_and(|answer| differs(answer, verdict)) {
+            self.actions.push_back(Action::Differs(Index(verdict.index)));
+        }
+    }
+}
+
+/// Returns whether a majority has agreed on another store than that of `answer`.
+fn differs(answer: StoreHash, verdict: HashVerdict) -> bool {
+    let Some(agreed) = verdict.agreed.filter(|_| answer.index == verdict.index) else {
+        return false;
+    };
+    answer.is_damaged || answer.hash.is_some_and(|hash| hash != agreed)
+}

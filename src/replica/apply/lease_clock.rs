@@ -1,0 +1,118 @@
+//! Measures the time by which leases expire. The leader logs it as ticks (`store/lease.rs`).
+//!
+//! Every member measures the time since it applied the last tick, so a new leader continues where the
+//! old one stopped. The clock never runs faster than real time. It stops while clients cannot renew:
+//! without a leader, while the log accepts no tick or applies it late, and while the process is paused.
+
+use crate::replica::Replica;
+use crate::types::{Command, EntryBuilder, EntryKind, Lease, LeaseCommand, LogRoom, Term};
+
+/// The longest wait of a renewal for its tick. A lease may live this much longer than its TTL.
+const RENEWAL_TICK_MS: u64 = 200;
+/// The longest interval between ticks while there are leases. A restart of all members loses it.
+const CHECKPOINT_MS: u64 = 5_000;
+/// A longer interval between two readings is a pause of the process or a jump of its clock.
+const MAX_STEP_MS: u64 = 500;
+/// The least time for which a new leader expires no lease, so that the old one's clients can reconnect.
+const GRACE_MS: u64 = 2_000;
+
+#[derive(Debug, Default)]
+pub(crate) struct LeaseClock {
+    /// The time of the last reading.
+    read_at_ms: u64,
+    /// The lease time of the store then.
+    logged_ms: u64,
+    /// The time that has passed since the tick that set `logged_ms`, or less.
+    elapsed_ms: u64,
+    /// The term in which this member proposed a tick that it has not applied.
+    proposed_in: Option<Term>,
+    /// The number of ids that this process has chosen.
+    chosen_ids: u64,
+}
+
+impl<R> Replica<R> {
+    /// Returns a positive id for a new lease or claim. Each process counts up from a random number.
+    pub fn choose_id(&mut self) -> i64 {
+        self.lease_clock.chosen_ids += 1;
+        ((self.config.raft.seed >> 2) + self.lease_clock.chosen_ids).cast_signed()
+    }
+
+    /// Returns the time until a lease of the store expires, which is less than its TTL.
+    #[must_use]
+    pub fn lease_left_ms(&self, lease: Lease) -> u64 {
+        let LeaseClock { logged_ms, elapsed_ms, .. } = self.lease_clock;
+        let unlogged_ms = (logged_ms + elapsed_ms).saturating_sub(self.store.lease_time_ms());
+        let left_ms = lease.left_ms.map(|left_ms| left_ms.saturating_sub(unlogged_ms));
+        left_ms.unwrap_or(lease.ttl_s.saturating_mul(1000)).saturating_sub(1)
+    }
+
+    /// Reads the clock. The leader proposes a tick if one is due.
+    pub(crate) fn tick_leases(&mut self, now_ms: u64) {
+        let (term, leader) = self.raft.leadership();
+        self.lease_clock.read(self.store.lease_time_ms(), leader.map(|_| term), now_ms);
+        // A new leader first applies the ticks of earlier ones.
+        let is_next = self.applied.term == term && self.lease_clock.proposed_in.is_none();
+        if is_next
+            && self.raft.accepts_proposals()
+            && self.is_tick_due(now_ms)
+            && !self.is_full_for(LogRoom::Deletes)
+            // No lease expires while its renewal waits here.
+            && self.propose_renewals(true, now_ms)
+        {
+            // The tick skips the queue: a renewal that overtook it there would start too early.
+            let tick = Command::Lease(LeaseCommand::Tick(self.lease_clock.elapsed_ms));
+            let mut entry = EntryBuilder::new(EntryKind::Commands, tick.len_bytes());
+            entry.push(&tick);
+            self.lease_clock.proposed_in = self.raft.propose(entry).ok().map(|_| term);
+        }
+    }
+
+    fn is_tick_due(&self, now_ms: u64) -> bool {
+        let ends = [self.store.lease_ids().next(), self.store.lease_ids().next_back()];
+        let [Some(first), Some(last)] = ends.map(|id| self.store.lease(id?)) else { return false };
+        let elapsed_ms = self.lease_clock.elapsed_ms;
+        if let Some(left_ms) = first.left_ms.filter(|left_ms| *left_ms <= elapsed_ms) {
+            let grace_ms = GRACE_MS.max(2 * self.timing().settle_ms());
+            return left_ms < elapsed_ms && now_ms >= self.upkeep.led_since_ms + grace_ms;
+        }
+        elapsed_ms >= if last.left_ms.is_none() { RENEWAL_TICK_MS } else { CHECKPOINT_MS }
+    }
+}
+
+impl LeaseClock {
+    /// Adds the time since the last reading. `led_term` is the term, if it has a leader.
+    fn read(&mut self, logged_ms: u64, led_term: Option<Term>, now_ms: u64) {
+        let step_ms = now_ms.saturating_sub(std::mem::replace(&mut self.read_at_ms, now_ms));
+        if led_term.is_some() {
+            self.elapsed_ms =
+                (self.elapsed_ms + step_ms.min(MAX_STEP_MS)).min(CHECKPOINT_MS + MAX_STEP_MS);
+        }
+        self.proposed_in.take_if(|term| Some(*term) != led_term);
+        let ticked_ms = logged_ms - std::mem::replace(&mut self.logged_ms, logged_ms);
+        if ticked_ms > 0 {
+            // Only the member that measured a tick knows how long ago that was. The answers to the
+            // renewals before it were as late as the tick, and a client may wait for each answer.
+            let own = self.proposed_in.take();
+            self.elapsed_ms =
+                own.map_or(0, |_| self.elapsed_ms.saturating_sub(ticked_ms).min(MAX_STEP_MS));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_wait_for_a_late_tick_counts_only_in_part() {
+        for (waited_ms, counted_ms) in [(100, 100), (20_000, MAX_STEP_MS)] {
+            let led_term = Some(Term(1));
+            let mut clock = LeaseClock::default();
+            clock.read(0, led_term, 200);
+            clock.proposed_in = led_term;
+            (200..200 + waited_ms).step_by(25).for_each(|now_ms| clock.read(0, led_term, now_ms));
+            clock.read(200, led_term, 200 + waited_ms);
+            assert_eq!(clock.elapsed_ms, counted_ms);
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! Reads this server's files slowly in the background, and drives the repair of damage
+//! (`storage/scrub.rs`). The reads ride on the housekeeping, so an idle server wakes no more often.
+
+use std::io;
+
+use bytes::Bytes;
+
+use crate::replica::healing::Integrity;
+use crate::replica::log::LogRequest;
+use crate::replica::{Action, FileRead, Replica};
+use crate::storage::{FileName, Scrub};
+
+/// The size of one read. Verifying it takes about a millisecond at most.
+const PIECE_BYTES: usize = 512 << 10;
+/// The speed of the reads: 4 MB/s.
+const BYTES_PER_MS: usize = 4 << 10;
+
+/// The passes over the files.
+#[derive(Debug)]
+pub(crate) struct Scrubbing {
+    pass: Scrub,
+    /// The time at which the last pass began.
+    began_ms: u64,
+    /// The next pass begins as soon as possible.
+    pub(crate) is_wanted: bool,
+    /// The earliest time of the next read; `u64::MAX` while one is in flight.
+    read_at_ms: u64,
+    /// Damage was reported, and its repair was not.
+    is_repairing: bool,
+}
+
+impl Scrubbing {
+    pub(crate) fn new(now_ms: u64) -> Scrubbing {
+        let pass = Scrub::default();
+        Scrubbing { pass, began_ms: now_ms, is_wanted: false, read_at_ms: 0, is_repairing: false }
+    }
+}
+
+impl<R> Replica<R> {
+    /// Continues the repairs, and begins the next read if it is due.
+    pub(crate) fn scrub_files(&mut self, now_ms: u64) {
+        let is_repair = |request: &LogRequest| matches!(request, LogRequest::Repair);
+        if self.storage.is_damaged() {
+            if !self.log.queue.iter().any(is_repair) {
+                self.log.queue.push_back(LogRequest::Repair);
+            }
+        } else if std::mem::take(&mut self.scrubbing.is_repairing) {
+            self.integrity(Integrity::FilesRepaired);
+        }
+        let is_due = self.scrubbing.is_wanted || self.is_check_due(self.scrubbing.began_ms, now_ms);
+        // A pass must not read a snapshot while a repair replaces it.
+        if is_due
+            && !self.scrubbing.is_repairing
+            && self.scrubbing.pass.next_read(PIECE_BYTES).is_none()
+        {
+            self.scrubbing.pass = Scrub::new(&self.storage);
+            (self.scrubbing.began_ms, self.scrubbing.is_wanted) = (now_ms, false);
+        }
+        self.read_to_scrub(now_ms);
+    }
+
+    /// Handles the result of a read of the pass.
+    pub(crate) fn scrub_read(&mut self, result: io::Result<Bytes>, now_ms: u64) {
+        let len_bytes = result.as_ref().map_or(0, Bytes::len);
+        self.scrubbing.read_at_ms = now_ms + (len_bytes.saturating_sub(1) / BYTES_PER_MS) as u64;
+        if let Some(file) = self.scrubbing.pass.verify(result, &mut self.storage) {
+            self.scrubbing.is_repairing = true;
+            self.integrity(Integrity::FileDamaged(file));
+        }
+        self.read_to_scrub(now_ms);
+    }
+
+    /// Reports damage that another read has found, unless a repair is under way. That read may be repeated.
+    pub(crate) fn file_damaged(&mut self, file: FileName) {
+        if !std::mem::replace(&mut self.scrubbing.is_repairing, true) {
+            self.integrity(Integrity::FileDamaged(file));
+        }
+    }
+
+    fn read_to_scrub(&mut self, now_ms: u64) {
+        if now_ms >= self.scrubbing.read_at_ms
+            && let Some((file, offset, max_bytes)) = self.scrubbing.pass.next_read(PIECE_BYTES)
+        {
+            self.scrubbing.read_at_ms = u64::MAX;
+            self.actions.push_back(Action::Read(FileRead::to_scrub(file, offset, max_bytes)));
+        }
+    }
+}

@@ -1,0 +1,335 @@
+//! Decides when to take a snapshot, and how much of the log before it to retain.
+//!
+//! A snapshot is due once the log is about as large as the last one, so each byte is written about twice.
+//! A *short* log has half that size, and an upper limit. It is all that a small disk gets.
+//!
+//! Some of the log before a snapshot is retained: a follower that was briefly away catches up from the log, which
+//! is cheaper than a snapshot. More is retained while a follower receives a snapshot or catches up,
+//! or it would need the next snapshot, again and again.
+//!
+//! Servers that apply the same log would take their snapshots, and load their disks, at once. So
+//! each takes its own up to a quarter earlier, depending on its id.
+//!
+//! A restart repeats the work of the log, and small or costly commands take much longer than their bytes.
+//! So they count too, against the short log.
+//!
+//! If the disk is nearly full, a snapshot is taken early and no log before it is retained.
+
+use std::collections::VecDeque;
+
+use crate::raft::MAX_SNAPSHOT_CHUNK_BYTES;
+use crate::types::{Index, LogRoom, NodeId, SnapshotMeta};
+
+/// The amount of log between snapshots, and the amount retained before one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SnapshotPolicy {
+    /// The log between two snapshots, if the last one was small.
+    pub min_log_bytes: u64,
+    /// The upper limit of a short log.
+    pub short_log_bytes: u64,
+    /// The log that stays in memory, and on disk before a snapshot. For a follower that needs more, up to the log of
+    /// two snapshots is retained.
+    pub retained_bytes: u64,
+    /// The largest chunk of a snapshot that is sent to a follower.
+    pub max_chunk_bytes: usize,
+}
+
+impl Default for SnapshotPolicy {
+    fn default() -> SnapshotPolicy {
+        SnapshotPolicy {
+            min_log_bytes: 32 << 20,
+            short_log_bytes: 512 << 20,
+            retained_bytes: 8 << 20,
+            max_chunk_bytes: MAX_SNAPSHOT_CHUNK_BYTES,
+        }
+    }
+}
+
+/// The approximate number of places at which the retained log may begin.
+const MAX_MARKS: u64 = 256;
+/// The log that a unit of the store's work counts as. 32 MiB are then about a second of replay.
+const WORK_BYTES: u64 = 32;
+/// The log that a command counts as: that of a small put.
+const COMMAND_BYTES: u64 = 96;
+/// The free space that a long log leaves beside room for two snapshots, in units of the least log.
+const SPARE_LOGS: u64 = 16;
+
+/// The sizes of the log and of the last snapshot, which decide when the next one is due.
+#[derive(Debug)]
+pub(crate) struct SnapshotSchedule {
+    policy: SnapshotPolicy,
+    /// The log between snapshots is shorter by `stagger / 1024` on this server: at most a quarter.
+    stagger: u64,
+    /// The log that this process has applied.
+    applied_bytes: u64,
+    /// The value of `applied_bytes` when the last snapshot was cut.
+    cut_bytes: u64,
+    /// The value of `cut_bytes` before that, for a snapshot that is dropped.
+    previous_cut_bytes: u64,
+    /// The work of the store since the last cut, in bytes of log.
+    work_bytes: u64,
+    /// The commands since the last cut.
+    commands: u64,
+    /// The free space of the disk, at the last report.
+    pub(crate) free_bytes: u64,
+    /// The largest size of the store since the last snapshot was saved, and its present size.
+    store_bytes: (u64, u64),
+    /// The size of the store at the last cut.
+    cut_store_bytes: u64,
+    /// The last snapshot, if log from before it is retained.
+    pub(crate) retained: Option<SnapshotMeta>,
+    /// The size of the last snapshot.
+    pub(crate) last_bytes: u64,
+    /// Entries at which the retained log may begin, oldest first, and `applied_bytes` before each.
+    marks: VecDeque<(Index, u64)>,
+}
+
+impl SnapshotSchedule {
+    /// Returns the schedule of server `id`.
+    pub(crate) fn new(policy: SnapshotPolicy, id: NodeId) -> SnapshotSchedule {
+        SnapshotSchedule {
+            stagger: id.0 % 256,
+            policy,
+            applied_bytes: 0,
+            cut_bytes: 0,
+            previous_cut_bytes: 0,
+            last_bytes: 0,
+            work_bytes: 0,
+            commands: 0,
+            free_bytes: 0,
+            store_bytes: (0, 0),
+            cut_store_bytes: 0,
+            retained: None,
+            marks: VecDeque::new(),
+        }
+    }
+
+    /// Counts an applied entry that takes `log_bytes` of the log.
+    pub(crate) fn applied(&mut self, index: Index, log_bytes: usize) {
+        let before_bytes = self.applied_bytes;
+        let after_bytes = before_bytes + log_bytes as u64;
+        let since = |(_, mark_bytes): &(Index, u64)| after_bytes - mark_bytes;
+        let interval_bytes = self.policy.retained_bytes / MAX_MARKS;
+        if self.marks.back().map(since).is_none_or(|bytes| bytes > interval_bytes) {
+            self.marks.push_back((index, before_bytes));
+        }
+        let most_bytes = self.policy.retained_bytes.max(2 * self.enough_bytes());
+        while self.marks.get(1).map(since).is_some_and(|bytes| bytes >= most_bytes) {
+            self.marks.pop_front();
+        }
+        self.applied_bytes = after_bytes;
+    }
+
+    /// Counts applied commands, and the work of the store.
+    pub(crate) fn worked(&mut self, commands: u32, work: u64) {
+        self.commands += u64::from(commands);
+        self.work_bytes += work * WORK_BYTES;
+    }
+
+    /// Notes the size of the keys and their history.
+    pub(crate) fn store_has(&mut self, bytes: u64) {
+        self.store_bytes = (self.store_bytes.0.max(bytes), bytes);
+    }
+
+    /// Returns the size of the log that a snapshot would replace.
+    pub(crate) fn uncut_bytes(&self) -> u64 {
+        self.applied_bytes - self.cut_bytes
+    }
+
+    /// Returns whether a snapshot is due while the log has this much room.
+    pub(crate) fn is_due(&self, room: LogRoom) -> bool {
+        if room == LogRoom::Enough {
+            let small_bytes = self.uncut_bytes().min(self.commands * COMMAND_BYTES);
+            return self.uncut_bytes() >= self.enough_bytes()
+                || self.work_bytes.max(small_bytes) >= self.staggered(self.short_bytes());
+        }
+        // A store that has shrunk has a smaller snapshot.
+        let (largest_bytes, bytes) = self.store_bytes;
+        let freed_bytes = self.uncut_bytes() + (largest_bytes - bytes);
+        self.uncut_bytes() > 0 && freed_bytes >= self.policy.min_log_bytes / 8
+    }
+
+    /// Returns the amount of log after which a snapshot is due.
+    pub(crate) fn enough_bytes(&self) -> u64 {
+        let needed_bytes = 2 * self.store_bytes.1 + SPARE_LOGS * self.policy.min_log_bytes;
+        let long_bytes = if self.free_bytes >= needed_bytes { self.last_bytes } else { 0 };
+        self.staggered(self.short_bytes().max(long_bytes))
+    }
+
+    fn short_bytes(&self) -> u64 {
+        (self.last_bytes / 2).clamp(self.policy.min_log_bytes, self.policy.short_log_bytes)
+    }
+
+    fn staggered(&self, log_bytes: u64) -> u64 {
+        log_bytes - log_bytes * self.stagger / 1024
+    }
+
+    /// Notes that a snapshot is cut here.
+    pub(crate) fn cut(&mut self) {
+        (self.work_bytes, self.commands, self.cut_store_bytes) = (0, 0, self.store_bytes.1);
+        self.previous_cut_bytes = std::mem::replace(&mut self.cut_bytes, self.applied_bytes);
+    }
+
+    /// Notes that the snapshot was dropped, because the disk is full. Its log counts again.
+    pub(crate) fn abandoned(&mut self) {
+        self.cut_bytes = self.previous_cut_bytes;
+    }
+
+    /// Notes that a snapshot from the leader replaced the log and the store.
+    pub(crate) fn installed(&mut self) {
+        (self.work_bytes, self.commands, self.retained) = (0, 0, None);
+        self.cut_bytes = self.applied_bytes;
+        self.previous_cut_bytes = self.applied_bytes;
+        self.marks.clear();
+    }
+
+    /// Notes that the snapshot cut at `index` is durable and has `len_bytes`. Returns the first
+    /// index of the log to retain. A follower may need the log from `first_needed` on.
+    pub(crate) fn saved(
+        &mut self,
+        index: Index,
+        len_bytes: u64,
+        first_needed: Option<Index>,
+        room: LogRoom,
+    ) -> Index {
+        self.last_bytes = len_bytes;
+        self.store_bytes.0 = self.cut_store_bytes.max(self.store_bytes.1);
+        let after = index.next();
+        let Some((oldest, _)) = self.marks.front().filter(|_| room == LogRoom::Enough) else {
+            return after;
+        };
+        let is_enough = |(_, at_bytes): &&(Index, u64)| {
+            self.applied_bytes - at_bytes >= self.policy.retained_bytes
+        };
+        let usual = self.marks.iter().rev().find(is_enough).map_or(oldest, |(index, _)| index);
+        first_needed.map_or(*usual, |needed| needed.clamp(*oldest, *usual)).min(after)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    fn unstaggered() -> SnapshotSchedule {
+        SnapshotSchedule::new(SnapshotPolicy::default(), NodeId(0))
+    }
+
+    #[test]
+    fn a_snapshot_is_due_after_enough_log() {
+        let mut snapshots = unstaggered();
+        for index in 1..32 {
+            snapshots.applied(Index(index), MIB);
+            assert!(!snapshots.is_due(LogRoom::Enough));
+        }
+        snapshots.applied(Index(32), MIB);
+        assert!(snapshots.is_due(LogRoom::Enough));
+        snapshots.cut();
+        assert!(!snapshots.is_due(LogRoom::Enough));
+        snapshots.applied(Index(33), 32 * MIB);
+        assert!(snapshots.is_due(LogRoom::Enough));
+    }
+
+    #[test]
+    fn a_snapshot_is_due_after_enough_work() {
+        let mut snapshots = unstaggered();
+        snapshots.applied(Index(1), 100);
+        snapshots.worked(1, 1_000_000);
+        assert!(!snapshots.is_due(LogRoom::Enough));
+        snapshots.worked(1, 100_000);
+        assert!(snapshots.is_due(LogRoom::Enough));
+        snapshots.cut();
+        assert!(!snapshots.is_due(LogRoom::Enough));
+    }
+
+    #[test]
+    fn on_a_full_disk_a_snapshot_is_due_once_the_store_has_shrunk() {
+        let mut snapshots = unstaggered();
+        snapshots.store_has(100 << 20);
+        snapshots.applied(Index(1), 100);
+        assert!(!snapshots.is_due(LogRoom::Deletes));
+        snapshots.store_has(1 << 20);
+        assert!(snapshots.is_due(LogRoom::Deletes));
+        snapshots.cut();
+        snapshots.saved(Index(1), 1 << 20, None, LogRoom::Deletes);
+        snapshots.applied(Index(2), 100);
+        assert!(!snapshots.is_due(LogRoom::Deletes));
+    }
+
+    #[test]
+    fn servers_with_the_same_log_take_snapshots_at_different_times() {
+        let mut snapshots = SnapshotSchedule::new(SnapshotPolicy::default(), NodeId(128));
+        snapshots.applied(Index(1), 27 * MIB);
+        assert!(!snapshots.is_due(LogRoom::Enough));
+        snapshots.applied(Index(2), MIB);
+        assert!(snapshots.is_due(LogRoom::Enough));
+    }
+
+    #[test]
+    fn some_log_before_the_cut_is_retained() {
+        let mut snapshots = unstaggered();
+        for index in 1..=64 {
+            snapshots.applied(Index(index), MIB);
+        }
+        snapshots.cut();
+        assert_eq!(snapshots.saved(Index(64), 1, None, LogRoom::Enough), Index(57));
+    }
+
+    #[test]
+    fn more_log_is_retained_for_a_follower_that_needs_it_up_to_a_limit() {
+        let first_retained = |first_needed: u64| {
+            let mut snapshots = unstaggered();
+            for index in 1..=200 {
+                snapshots.applied(Index(index), MIB);
+            }
+            snapshots.cut();
+            snapshots.saved(Index(200), 1, Some(Index(first_needed)), LogRoom::Enough)
+        };
+        assert_eq!(first_retained(150), Index(150));
+        assert_eq!(first_retained(1), Index(200 + 1 - 2 * 32), "the log of two snapshots");
+        assert_eq!(first_retained(200), Index(200 + 1 - 8), "as if no follower needed any");
+    }
+
+    #[test]
+    fn retention_never_reaches_past_the_cut() {
+        let mut snapshots = unstaggered();
+        snapshots.applied(Index(1), 64 * MIB);
+        snapshots.cut();
+        snapshots.applied(Index(2), 20 * MIB);
+        snapshots.applied(Index(3), 20 * MIB);
+        assert_eq!(snapshots.saved(Index(1), 1, None, LogRoom::Enough), Index(2));
+    }
+
+    #[test]
+    fn the_log_grows_to_the_size_of_a_snapshot_if_the_disk_has_room_and_replay_is_quick() {
+        for (snapshot_mib, free_mib, command_bytes, log_mib) in [
+            (3000, 7000, 4096, 3000),
+            (3000, 6000, 4096, 512),
+            (400, 0, 4096, 200),
+            (3000, 7000, 64, 512),
+        ] {
+            let mut snapshots = unstaggered();
+            snapshots.store_has(snapshot_mib << 20);
+            (snapshots.last_bytes, snapshots.free_bytes) = (snapshot_mib << 20, free_mib << 20);
+            let due_at = (1..).find(|index| {
+                snapshots.applied(Index(*index), MIB);
+                snapshots.worked((MIB / command_bytes) as u32, 0);
+                snapshots.is_due(LogRoom::Enough)
+            });
+            assert_eq!(due_at, Some(log_mib));
+        }
+    }
+
+    #[test]
+    fn on_a_full_disk_a_snapshot_is_early_and_retains_no_log() {
+        let mut snapshots = unstaggered();
+        snapshots.applied(Index(1), 8 * MIB);
+        assert!(!snapshots.is_due(LogRoom::Enough) && snapshots.is_due(LogRoom::Short));
+        snapshots.cut();
+        assert!(!snapshots.is_due(LogRoom::Short));
+        snapshots.abandoned();
+        assert!(snapshots.is_due(LogRoom::Short));
+        assert_eq!(snapshots.saved(Index(1), 1, None, LogRoom::Short), Index(2));
+    }
+}

@@ -1,0 +1,354 @@
+//! Stops this server, and removes members at their own request or an operator's.
+//!
+//! Any member takes an operator's request. A follower checks it against its own view, forwards it,
+//! and watches for the effect. The leader checks it again and sends no reply.
+
+use std::collections::BTreeSet;
+
+use thiserror::Error;
+
+use crate::gossip;
+use crate::raft::TransferError;
+use crate::replica::Replica;
+use crate::replica::action::{Action, Event, Failure};
+use crate::replica::membership::policy::follows;
+use crate::replica::message::PeerMessage;
+use crate::types::{Format, NodeId, Term};
+
+/// A request to leave expires after this time unless it is repeated. Its server may have crashed or
+/// lost its connections.
+const LEAVE_REQUEST_MS: u64 = 1_000;
+
+/// The state of this server's stop or removal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Departure {
+    /// The server keeps running.
+    Staying,
+    /// The server stops and stays a member, as for a restart.
+    Stopping,
+    /// The server was removed from its cluster.
+    Left,
+}
+
+/// A request to remove a member.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LeaveRequest {
+    /// Allows fewer than `min_voters` voters to remain.
+    pub(crate) is_forced: bool,
+    pub(crate) expires_ms: u64,
+}
+
+/// The reason why a member is not removed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+pub enum LeaveError {
+    /// This server does not lead, and knows no leader to forward the request to.
+    #[error("this server cannot forward the request; ask the leader")]
+    NotLeader,
+    /// Another member can be removed only if it is dead.
+    #[error(
+        "the member is alive; remove it with `mokv leave --endpoints` and its address, or stop it \
+         and try again after some seconds"
+    )]
+    Alive,
+    /// This server has not joined a cluster.
+    #[error("this server is not a member of a cluster")]
+    NotMember,
+    /// The cluster would have no voter left.
+    #[error("this server is the cluster's only voter; stop it instead, or delete its data")]
+    LastVoter,
+    /// Fewer than `min_voters` voters would remain.
+    #[error(
+        "{remaining} voters would remain, and min-voters is {min_voters}; add a member first, or \
+         force it with --force"
+    )]
+    TooFewVoters {
+        /// The number of voters that would remain.
+        remaining: usize,
+        /// See [`MembershipPolicy::min_voters`](crate::replica::MembershipPolicy::min_voters).
+        min_voters: usize,
+    },
+    /// This server is shutting down.
+    #[error("this server is shutting down")]
+    ShuttingDown,
+}
+
+impl<R> Replica<R> {
+    /// Transfers leadership to `to`, or to the most up-to-date voter if `None`. Returns the target.
+    ///
+    /// # Errors
+    /// When this server does not lead, or there is no valid target.
+    pub fn transfer_leadership(
+        &mut self,
+        to: Option<NodeId>,
+        now_ms: u64,
+    ) -> Result<NodeId, TransferError> {
+        let leaving: BTreeSet<NodeId> = self.leaving_members.keys().copied().collect();
+        self.raft.transfer_leadership(to, &leaving, now_ms)
+    }
+
+    /// Asks the leader, which may be this server, to transfer leadership as
+    /// [`Replica::transfer_leadership`] does. Returns that leader, for [`Replica::is_transferred`].
+    ///
+    /// # Errors
+    /// When no leader takes the request, or there is no valid target.
+    pub fn request_transfer(
+        &mut self,
+        to: Option<NodeId>,
+        now_ms: u64,
+    ) -> Result<NodeId, TransferError> {
+        let leader = self
+            .admin_leader()
+            .ok_or(TransferError::NotLeader { leader: self.leadership.leader })?;
+        match to {
+            Some(to) if to == leader => {}
+            _ if self.is_leader() => _ = self.transfer_leadership(to, now_ms)?,
+            Some(to) if !self.raft.configuration().voters.contains(&to) => {
+                return Err(TransferError::NotAVoter(to));
+            }
+            Some(to) if self.leaving_members.contains_key(&to) => {
+                return Err(TransferError::Leaving(to));
+            }
+            _ => self.send(leader, PeerMessage::Transfer { term: self.leadership.term, to }),
+        }
+        Ok(leader)
+    }
+
+    /// Returns whether `to` leads or, if it is `None`, any member but `from`.
+    #[must_use]
+    pub fn is_transferred(&self, from: NodeId, to: Option<NodeId>) -> bool {
+        self.leadership.leader.is_some_and(|leader| to.map_or(leader != from, |to| leader == to))
+    }
+
+    /// Refuses new requests and transfers leadership. [`Replica::is_drained`] reports the end.
+    pub(crate) fn stop(&mut self, now_ms: u64) {
+        self.stay(None);
+        if self.departure != Departure::Left {
+            self.departure = Departure::Stopping;
+        }
+        self.hand_over(now_ms);
+    }
+
+    /// Returns whether all requests are answered, the end of the log is marked, and a leader with other
+    /// voters has stepped down.
+    #[must_use]
+    pub fn is_drained(&self) -> bool {
+        let alone = self.raft.configuration().voters.len() <= 1;
+        self.writes.is_empty()
+            && !self.backlog.has_waiters()
+            && self.reads.is_empty()
+            && !self.is_handing_over
+            && !self.is_mark_coming()
+            && (alone || !self.is_leader())
+    }
+
+    /// Asks to be removed from the cluster for good. Returns whether that is done. Until then, the
+    /// call must be repeated within a second, or the request expires. A removal may go on even so.
+    ///
+    /// # Errors
+    /// When there is no cluster to leave, or too few voters would remain. With `is_forced`, one is
+    /// enough.
+    pub fn leave(&mut self, is_forced: bool, now_ms: u64) -> Result<bool, LeaveError> {
+        match self.departure {
+            Departure::Left => return Ok(true),
+            Departure::Stopping => return Err(LeaveError::ShuttingDown),
+            Departure::Staying => self.check_removal(self.id, is_forced)?,
+        }
+        self.note_leaving(self.id, is_forced, now_ms);
+        // The leader removes this server, and no other peer transfers leadership to it.
+        self.send_to_peers(&PeerMessage::Leave { is_forced });
+        self.hand_over(now_ms);
+        Ok(false)
+    }
+
+    /// Withdraws the request to remove `member`, or this server. A removal that has begun goes on.
+    pub fn stay(&mut self, member: Option<NodeId>) {
+        let id = member.unwrap_or(self.id);
+        if self.leaving_members.remove(&id).is_some() && id == self.id {
+            self.send_to_peers(&PeerMessage::Stay);
+        }
+    }
+
+    /// Removes a dead member from the cluster for good. Returns whether that is done. Until then,
+    /// the caller must repeat the call within a second.
+    ///
+    /// # Errors
+    /// When no leader takes the request, the member is alive, or too few voters would remain.
+    pub fn remove(&mut self, id: NodeId, is_forced: bool, now_ms: u64) -> Result<bool, LeaveError> {
+        let leader = self.admin_leader().ok_or(LeaveError::NotLeader)?;
+        if self.is_gone(id) {
+            return Ok(true);
+        }
+        if id == leader || self.is_alive(id, now_ms) {
+            return Err(LeaveError::Alive);
+        }
+        self.check_removal(id, is_forced)?;
+        if self.is_leader() {
+            self.note_leaving(id, is_forced, now_ms);
+        } else {
+            self.send(leader, PeerMessage::Remove { term: self.leadership.term, id, is_forced });
+        }
+        Ok(false)
+    }
+
+    /// Returns the leader, unless it is of release 0.1, which takes no forwarded request of an operator.
+    fn admin_leader(&self) -> Option<NodeId> {
+        let is_new = |id| self.upkeep.formats.get(&id).is_some_and(|it| *it > Format::VERSIONED);
+        self.leadership.leader.filter(|leader| *leader == self.id || is_new(*leader))
+    }
+
+    /// Handles a forwarded removal. If it is refused, the request times out at the follower.
+    pub(crate) fn remove_received(
+        &mut self,
+        from: NodeId,
+        term: Term,
+        id: NodeId,
+        is_forced: bool,
+        now_ms: u64,
+    ) {
+        if self.leads(from, term) {
+            let _ = self.remove(id, is_forced, now_ms);
+        }
+    }
+
+    /// Handles a forwarded transfer. If it is refused, the request times out at the follower.
+    pub(crate) fn transfer_received(
+        &mut self,
+        from: NodeId,
+        term: Term,
+        to: Option<NodeId>,
+        now_ms: u64,
+    ) {
+        if self.leads(from, term) {
+            let _ = self.transfer_leadership(to, now_ms);
+        }
+    }
+
+    /// Returns whether this server is the leader of `term`, and `member` is in its cluster.
+    fn leads(&self, member: NodeId, term: Term) -> bool {
+        self.is_leader()
+            && self.leadership.term == term
+            && self.raft.configuration().contains(member)
+    }
+
+    /// Returns whether `id` is this server, is alive as far as gossip knows, or has lately stored
+    /// entries of this leader.
+    #[must_use]
+    pub fn is_alive(&self, id: NodeId, now_ms: u64) -> bool {
+        let known = self.gossip.member(id);
+        id == self.id
+            || known.is_some_and(|member| member.state == gossip::State::Alive)
+            || self
+                .raft
+                .status()
+                .progress
+                .get(&id)
+                .is_some_and(|peer| follows(peer, self.timing(), now_ms))
+    }
+
+    fn check_removal(&self, id: NodeId, is_forced: bool) -> Result<(), LeaveError> {
+        let voters = &self.raft.configuration().voters;
+        let min_voters = self.config.membership.min_voters;
+        if self.cluster.is_none() {
+            Err(LeaveError::NotMember)
+        } else if voters.iter().eq([&id]) {
+            Err(LeaveError::LastVoter)
+        } else if voters.contains(&id) && voters.len() <= min_voters && !is_forced {
+            Err(LeaveError::TooFewVoters { remaining: voters.len() - 1, min_voters })
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Continues the stop or the removal of this server.
+    pub(crate) fn depart(&mut self, now_ms: u64) {
+        if self.applied.configuration.has_removed(self.id) {
+            self.removed(self.applied.configuration.roster.expelled.contains(&self.id.0), now_ms);
+        } else if self.departure == Departure::Stopping {
+            if self.leadership.leader.is_none() {
+                self.fail_waiting(Failure::ShuttingDown);
+            }
+            self.hand_over(now_ms);
+        }
+    }
+
+    /// Transfers leadership, if this server leads.
+    fn hand_over(&mut self, now_ms: u64) {
+        if self.is_leader() {
+            // Refused during another transfer, or without a valid target. `depart` tries again.
+            let _ = self.transfer_leadership(None, now_ms);
+        }
+    }
+
+    fn send_to_peers(&mut self, message: &PeerMessage) {
+        let send = |to: &NodeId| Action::Send { to: *to, message: message.clone() };
+        self.actions.extend(self.links.keys().map(send));
+    }
+
+    /// Handles a member's request to be removed. The reply follows once the removal is committed.
+    pub(crate) fn leave_received(&mut self, from: NodeId, is_forced: bool, now_ms: u64) {
+        if self.links.contains_key(&from) {
+            self.note_leaving(from, is_forced, now_ms);
+            if self.is_leader() && self.is_gone(from) {
+                self.send(from, self.removal_notice(from));
+            }
+        }
+    }
+
+    /// Returns whether the latest configuration is committed and does not contain `id`.
+    fn is_gone(&self, id: NodeId) -> bool {
+        let status = self.raft.status();
+        !status.has_pending_change && !status.configuration.contains(id)
+    }
+
+    fn note_leaving(&mut self, id: NodeId, is_forced: bool, now_ms: u64) {
+        let request = LeaveRequest {
+            is_forced,
+            expires_ms: now_ms + LEAVE_REQUEST_MS + self.timing().round_trip_ms(),
+        };
+        self.leaving_members.insert(id, request);
+    }
+
+    /// Handles a notice that this server was removed. It counts only from the leader that this
+    /// server follows or, if there is none, from a server in `links`: a member by the local log, or
+    /// one that joined later.
+    pub(crate) fn removal_received(&mut self, from: NodeId, is_expelled: bool, now_ms: u64) {
+        let is_believed = match self.leadership.leader {
+            Some(leader) => from == leader,
+            None => self.links.contains_key(&from),
+        };
+        if is_believed {
+            self.removed(is_expelled, now_ms);
+        }
+    }
+
+    /// Returns the message that tells a server of its removal.
+    pub(crate) fn removal_notice(&self, id: NodeId) -> PeerMessage {
+        let is_expelled = self.applied.configuration.roster.expelled.contains(&id.0);
+        if is_expelled && self.knows(id, Format::SEATED) {
+            PeerMessage::Expelled
+        } else {
+            PeerMessage::Removed
+        }
+    }
+
+    /// Returns whether this server knows that it was removed.
+    pub(crate) fn has_left(&self) -> bool {
+        self.departure == Departure::Left
+    }
+
+    /// Stops this server after its removal. The removal is reported unless this process asked for
+    /// it; a crash forgets the request.
+    fn removed(&mut self, is_expelled: bool, now_ms: u64) {
+        if self.departure == Departure::Left {
+            return;
+        }
+        let is_final = is_expelled && self.config.profile.is_managed;
+        if !is_final && !self.leaving_members.contains_key(&self.id) {
+            self.event(Event::Removed);
+        }
+        self.departure = Departure::Left;
+        self.gossip.leave(now_ms);
+        self.fail_waiting(Failure::ShuttingDown);
+        self.actions.push_back(Action::Leave { is_final });
+    }
+}

@@ -1,0 +1,249 @@
+//! Passes the writes of a follower's clients to the leader, so that their outcome is known.
+//!
+//! ```text
+//!   follower ── Propose(term, name, commands) ──> leader: logs the name, then the commands
+//!
+//!   the follower then finds in the committed log    so the batch
+//!     the name                                        is applied here
+//!     a later name of its own, or a later term        can never be committed, and is sent again
+//! ```
+//!
+//! That holds because the leader proposes a batch only in its term, and the batches of one origin in
+//! rising order. No answer is needed, so neither a broken link nor the leader's death leaves an outcome
+//! unknown; only a snapshot in place of those entries does. If a batch may be lost, the follower sends an
+//! empty one after it.
+//!
+//! Renewals of leases overtake other batches, and may be applied twice. They go as `Forward`, as all
+//! writes do before format 3: the leader answers with their place, and a lost answer leaves the outcome
+//! unknown.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+
+use super::writes::{Batch, Class, MAX_FORWARDED, Placement, Waiter};
+use crate::replica::Replica;
+use crate::replica::action::Failure;
+use crate::replica::capacity::room::needed_room_of_batch;
+use crate::replica::message::{PeerMessage, Place, Proposal};
+use crate::types::{BatchId, Format, LogRoom, NodeId, Revision, are_renewals};
+
+/// The pause of a follower after the leader refused a forwarded batch.
+const REFUSED_PAUSE_MS: u64 = 50;
+/// The most origins that a leader remembers: many processes of each member.
+const MAX_ORIGINS: usize = 256;
+
+/// The state of forwarding under one leader.
+#[derive(Debug, Default)]
+pub(crate) struct Forwarding {
+    /// After the leader refused a batch, none is sent before this time. 0 if it did not.
+    resume_at_ms: u64,
+    /// The time at which proposals without an outcome may be lost.
+    overdue_at_ms: u64,
+    /// As the leader: the last proposal of each origin, the most recent first.
+    last_received: VecDeque<BatchId>,
+}
+
+impl Forwarding {
+    /// Records a proposal. Returns false if it is repeated, or a later one has passed it.
+    fn is_next(&mut self, id: BatchId) -> bool {
+        let known = self.last_received.iter().position(|last| last.origin == id.origin);
+        if known.is_some_and(|at| self.last_received[at].number >= id.number) {
+            return false;
+        }
+        self.last_received.remove(known.unwrap_or(MAX_ORIGINS - 1));
+        self.last_received.push_front(id);
+        true
+    }
+}
+
+/// The follower's side.
+impl<R> Replica<R> {
+    /// Forwards the queued writes, if the leader can be reached.
+    pub(crate) fn forward_writes(&mut self, now_ms: u64) {
+        let Some(leader) = self.leadership.leader.filter(|it| self.connected.contains(it)) else {
+            return;
+        };
+        if self.raft.awaits_snapshot() {
+            // It would leave the outcome of all writes in flight unknown.
+            return;
+        }
+        let term = self.leadership.term;
+        while !self.upkeep.is_founding
+            && let Some(mut batch) = self.next_to_forward(now_ms)
+        {
+            let is_named = batch.class != Class::Renewals && self.store.format() >= Format::CLAIMED;
+            batch.term = is_named.then_some(term);
+            let (id, commands) = self.writes.forward(leader, batch, now_ms);
+            match is_named {
+                true => self.send_proposal(leader, id, commands, now_ms),
+                false => self.send(leader, PeerMessage::Forward { id: id.number, commands }),
+            }
+        }
+        if now_ms >= self.forwarding.overdue_at_ms
+            && self.writes.forwarded.values().any(|batch| batch.term == Some(term))
+        {
+            let id = self.writes.take_name();
+            self.send_proposal(leader, id, Bytes::new(), now_ms);
+        }
+    }
+
+    fn next_to_forward(&mut self, now_ms: u64) -> Option<Batch<R>> {
+        if now_ms >= self.writes.renew_after_ms
+            && let Some(renewals) = self.writes.next_renewals(false, now_ms)
+        {
+            return Some(renewals);
+        }
+        // After a refusal, a single batch tests whether the leader accepts writes again.
+        let resume_at_ms = self.forwarding.resume_at_ms;
+        let max_forwarded = if resume_at_ms > 0 { 1 } else { MAX_FORWARDED };
+        (now_ms >= resume_at_ms).then(|| self.writes.next_to_forward(max_forwarded))?
+    }
+
+    fn send_proposal(&mut self, leader: NodeId, id: BatchId, commands: Bytes, now_ms: u64) {
+        self.forwarding.overdue_at_ms = now_ms + 2 * self.raft.timing().settle_ms();
+        let (term, BatchId { origin, number }) = (self.leadership.term.0, id);
+        self.send(leader, PeerMessage::Propose(Proposal { term, origin, number, commands }));
+    }
+
+    /// Handles a broken link to or from `peer`.
+    pub(crate) fn forwards_lost(&mut self, peer: NodeId) {
+        if self.leadership.leader == Some(peer) {
+            self.forwarding.overdue_at_ms = 0;
+        }
+        let lost = self.writes.give_up_forwarded(|to, _| to == peer);
+        self.fail(lost, Failure::OutcomeUnknown);
+    }
+
+    /// Handles the leader's receipt for a proposal.
+    pub(crate) fn proposal_queued(&mut self, from: NodeId, id: u64, now_ms: u64) {
+        self.received(from, id, now_ms);
+        if self.writes.forwarded.contains_key(&(from, id)) {
+            self.forwarding.resume_at_ms = 0;
+        }
+    }
+
+    /// Handles the place of a forwarded batch in the log.
+    pub(crate) fn forward_placed(&mut self, from: NodeId, id: u64, place: Place, now_ms: u64) {
+        let Some(batch) = self.take_answered(from, id, now_ms) else { return };
+        if place.index <= self.delivered() {
+            return self.fail(batch.waiters, Failure::OutcomeUnknown);
+        }
+        self.writes.proposed(batch.at(place));
+    }
+
+    fn received(&mut self, from: NodeId, id: u64, now_ms: u64) {
+        self.writes.received(from, id, now_ms);
+        self.serving.delivered();
+    }
+
+    fn take_answered(&mut self, from: NodeId, id: u64, now_ms: u64) -> Option<Batch<R>> {
+        self.received(from, id, now_ms);
+        let batch = self.writes.answered(from, id)?;
+        *self.pause_of(batch.class) = 0;
+        Some(batch)
+    }
+
+    /// Returns the time before which no batch of a class is forwarded.
+    fn pause_of(&mut self, class: Class) -> &mut u64 {
+        match class {
+            Class::Renewals => &mut self.writes.renew_after_ms,
+            Class::Writes | Class::Part => &mut self.forwarding.resume_at_ms,
+        }
+    }
+
+    /// Handles the answer to a forwarded batch.
+    pub(crate) fn forward_answered(
+        &mut self,
+        from: NodeId,
+        id: u64,
+        outcome: Result<Revision, Failure>,
+        now_ms: u64,
+    ) {
+        let Some(batch) = self.take_answered(from, id, now_ms) else { return };
+        match outcome {
+            Ok(first_revision) => self.answer_numbered(batch.waiters, first_revision),
+            Err(Failure::DiskFull) => {
+                // The leader may still accept the writes that need less room.
+                let commands = Bytes::copy_from_slice(batch.builder.body());
+                let room = match needed_room_of_batch(&self.store, &commands) {
+                    LogRoom::Reserved => return self.fail(batch.waiters, Failure::DiskFull),
+                    LogRoom::Deletes => LogRoom::Reserved,
+                    LogRoom::Short | LogRoom::Enough => LogRoom::Deletes,
+                };
+                self.log_room_received(from, room, now_ms);
+                self.request_again(batch, Failure::DiskFull, now_ms);
+            }
+            Err(Failure::OutcomeUnknown) => self.fail(batch.waiters, Failure::OutcomeUnknown),
+            Err(Failure::MemoryFull) => {
+                self.memory.leader_full_until_ms = now_ms + REFUSED_PAUSE_MS;
+                self.request_again(batch, Failure::MemoryFull, now_ms);
+            }
+            Err(_) => {
+                if self.leadership.leader == Some(from) {
+                    *self.pause_of(batch.class) = now_ms + REFUSED_PAUSE_MS;
+                }
+                // It was not proposed, so it may be sent again.
+                self.writes.push_refused(batch);
+            }
+        }
+    }
+}
+
+/// The leader's side.
+impl<R> Replica<R> {
+    /// Handles a proposal. A follower of another term learns the outcome from the log.
+    pub(crate) fn proposal_received(&mut self, from: NodeId, proposal: Proposal, now_ms: u64) {
+        let Proposal { term, origin, number, commands } = proposal;
+        if self.is_leader()
+            && self.leadership.term.0 == term
+            && self.forwarding.is_next(BatchId { origin, number })
+        {
+            self.forward_received(from, number, Some(origin), &commands, now_ms);
+        }
+    }
+
+    /// Queues a batch of writes that a follower forwarded, or refuses it.
+    pub(crate) fn forward_received(
+        &mut self,
+        from: NodeId,
+        id: u64,
+        origin: Option<u64>,
+        commands: &Bytes,
+        now_ms: u64,
+    ) {
+        let is_renewal = origin.is_none() && are_renewals(commands);
+        let needed = || needed_room_of_batch(&self.store, commands);
+        let failure = match self.is_leader() {
+            true => self.refuses_write(is_renewal, needed, now_ms),
+            false => Some(Failure::NoLeader),
+        };
+        if let Some(failure) = failure {
+            self.send(from, PeerMessage::ForwardReply { id, outcome: Err(failure) });
+        } else if let Err(error) = self.writes.push_forwarded(from, id, origin, commands, now_ms) {
+            self.refuse_message(from, &error, now_ms);
+        } else if origin.is_some() {
+            // The follower must not take the wait in this queue for a slow link.
+            self.send(from, PeerMessage::Received(id));
+        }
+    }
+
+    /// Tells followers the places of their unnamed batches in a new entry. Members of release 0.1 do
+    /// not know that message, and get the first revision once the entry is committed.
+    pub(crate) fn tell_places(&mut self, waiters: &mut [Waiter<R>], mut place: Place) {
+        for waiter in waiters {
+            let count = waiter.count();
+            if let Waiter::Forwarded { from, id, placement, .. } = waiter {
+                let known = self.upkeep.formats.get(from).copied().unwrap_or(Format::FIRST);
+                let common = known.min(self.config.latest_format).max(self.store.format());
+                if *placement == Placement::Named || common > Format::FIRST {
+                    self.raft.await_commit(*from, place.index);
+                    if std::mem::replace(placement, Placement::Known) == Placement::Untold {
+                        self.send(*from, PeerMessage::Placed { id: *id, place });
+                    }
+                }
+            }
+            place.position += count;
+        }
+    }
+}

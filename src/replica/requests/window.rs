@@ -1,0 +1,180 @@
+//! Limits the bytes in flight to what the links and disks move in a short time.
+//!
+//! Renewals of leases and heartbeats cannot overtake bytes that were sent, so other writes should wait
+//! in the queue instead. Each batch that arrives gives a sample:
+//!
+//! ```text
+//!   window = bytes in flight when it was sent / its latency * (base latency + MAX_DELAY_MS)
+//! ```
+//!
+//! The base latency is that of a batch that waited for no others. So a long round trip or a slow sync
+//! widens the window, and only a lack of bandwidth narrows it.
+
+use std::collections::VecDeque;
+
+/// The time for which a batch should wait behind earlier ones, at most. It is well below the election
+/// timeout.
+const MAX_DELAY_MS: u64 = 100;
+/// The least window.
+const MIN_BYTES: usize = 64 << 10;
+/// The window before the first sample.
+const FIRST_BYTES: usize = 256 << 10;
+/// The largest window. The limits on the number of batches are lower.
+const MAX_BYTES: usize = 32 << 20;
+
+/// The batches on one path, which arrive in the order in which they were sent.
+#[derive(Debug)]
+pub(crate) struct Window {
+    limit_bytes: usize,
+    base_ms: u64,
+    flights: VecDeque<Flight>,
+    /// The size of all flights.
+    len_bytes: usize,
+}
+
+#[derive(Debug)]
+struct Flight {
+    /// Ascending, with wraparound.
+    number: u64,
+    len_bytes: usize,
+    /// The size of this flight and of those before it.
+    total_bytes: usize,
+    sent_ms: u64,
+    /// No smaller window would have made it faster.
+    is_base: bool,
+}
+
+impl Window {
+    pub(crate) fn new() -> Window {
+        Window {
+            limit_bytes: FIRST_BYTES,
+            base_ms: u64::MAX,
+            flights: VecDeque::new(),
+            len_bytes: 0,
+        }
+    }
+
+    /// Returns the size to which the next batch is cut, or `None` if it must wait.
+    pub(crate) fn batch_bytes(&self) -> Option<usize> {
+        (self.len_bytes < self.limit_bytes).then_some(self.limit_bytes / 4)
+    }
+
+    /// Records a batch. `is_divisible` is false if it cannot be cut.
+    pub(crate) fn sent(&mut self, number: u64, len_bytes: usize, is_divisible: bool, now_ms: u64) {
+        self.len_bytes += len_bytes;
+        let total_bytes = self.len_bytes;
+        let is_base = total_bytes <= 2 * MIN_BYTES || self.flights.is_empty() && !is_divisible;
+        // Batches of one moment may share a message and a write, and then arrive together.
+        for flight in self.flights.iter_mut().rev().take_while(|it| it.sent_ms == now_ms) {
+            flight.is_base = is_base;
+        }
+        self.flights.push_back(Flight { number, len_bytes, total_bytes, sent_ms: now_ms, is_base });
+    }
+
+    /// Records that the batches up to `number` have arrived.
+    pub(crate) fn arrived(&mut self, number: u64, now_ms: u64) {
+        let has_arrived =
+            |flight: &mut Flight| number.wrapping_sub(flight.number).cast_signed() >= 0;
+        while let Some(flight) = self.flights.pop_front_if(has_arrived) {
+            self.len_bytes -= flight.len_bytes;
+            let latency_ms = now_ms.saturating_sub(flight.sent_ms).max(1);
+            self.base_ms = if flight.is_base { latency_ms } else { self.base_ms.min(latency_ms) };
+            let target_ms = self.base_ms + MAX_DELAY_MS;
+            let sample = (flight.total_bytes as u64 * target_ms / latency_ms) as usize;
+            let bytes = match latency_ms <= target_ms {
+                // It shows only that the path moves at least this much.
+                true => sample.max(self.limit_bytes),
+                // If batches stay late, one is soon sent alone, and shows the present base latency.
+                false => sample.min(flight.total_bytes - flight.len_bytes),
+            };
+            self.limit_bytes = bytes.clamp(MIN_BYTES, MAX_BYTES);
+        }
+    }
+
+    /// Returns the time at which the oldest batch in flight was sent.
+    pub(crate) fn oldest_ms(&self) -> Option<u64> {
+        self.flights.front().map(|flight| flight.sent_ms)
+    }
+
+    /// Forgets the batches that will not arrive.
+    pub(crate) fn clear(&mut self) {
+        self.flights.clear();
+        self.len_bytes = 0;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A path that is kept busy with values of one size, and has room for eight batches of 1 MiB.
+    struct Path {
+        window: Window,
+        value_bytes: usize,
+        now_ms: u64,
+        /// The number of the last batch that was sent.
+        number: u64,
+        free_at_ms: u64,
+        /// The number, the time of sending, the time of arrival and the size of each batch.
+        flights: VecDeque<(u64, u64, u64, usize)>,
+    }
+
+    impl Path {
+        /// Runs for five seconds. Returns the bytes that arrived, and their longest latency.
+        fn run(&mut self, bytes_per_ms: usize, base_ms: u64) -> (usize, u64) {
+            let (mut moved_bytes, mut longest_ms) = (0, 0);
+            for now_ms in self.now_ms..self.now_ms + 5_000 {
+                while let Some((number, sent_ms, _, bytes)) =
+                    self.flights.pop_front_if(|it| it.2 <= now_ms)
+                {
+                    self.window.arrived(number, now_ms);
+                    (moved_bytes, longest_ms) =
+                        (moved_bytes + bytes, longest_ms.max(now_ms - sent_ms));
+                }
+                while let Some(max_bytes) = self.window.batch_bytes()
+                    && self.flights.iter().map(|it| it.3).sum::<usize>() < 8 << 20
+                {
+                    let values = (max_bytes.min(1 << 20) / self.value_bytes).max(1);
+                    let bytes = values * self.value_bytes;
+                    self.number = self.number.wrapping_add(1);
+                    self.window.sent(self.number, bytes, values > 1, now_ms);
+                    self.free_at_ms = self.free_at_ms.max(now_ms) + (bytes / bytes_per_ms) as u64;
+                    self.flights.push_back((self.number, now_ms, self.free_at_ms + base_ms, bytes));
+                }
+            }
+            self.now_ms += 5_000;
+            (moved_bytes, longest_ms)
+        }
+    }
+
+    #[test]
+    fn batches_that_travel_together_do_not_raise_the_base_latency() {
+        let (mut window, mut now_ms, mut number) = (Window::new(), 0, 0);
+        for _ in 0..20 {
+            while window.batch_bytes().is_some() {
+                number += 1;
+                window.sent(number, 256 << 10, false, now_ms);
+            }
+            let latency_ms = (window.len_bytes / 12_500) as u64;
+            assert!(latency_ms < 2 * MAX_DELAY_MS, "{latency_ms}");
+            now_ms += latency_ms;
+            window.arrived(number, now_ms);
+        }
+    }
+
+    #[test]
+    fn a_path_stays_busy_with_a_short_queue_when_its_bandwidth_or_latency_changes() {
+        for value_bytes in [1 << 10, 256 << 10] {
+            let (window, flights, number) = (Window::new(), VecDeque::new(), u64::MAX - 9);
+            let mut path = Path { window, value_bytes, now_ms: 0, number, free_at_ms: 0, flights };
+            for (bytes_per_ms, base_ms) in [(12_500, 1), (500_000, 1), (2_500, 1), (12_500, 200)] {
+                path.run(bytes_per_ms, base_ms);
+                let (moved_bytes, longest_ms) = path.run(bytes_per_ms, base_ms);
+                let case =
+                    format!("{value_bytes} {bytes_per_ms} {base_ms}: {moved_bytes} {longest_ms}");
+                assert!(moved_bytes >= bytes_per_ms * 4_000, "{case}");
+                assert!(longest_ms <= (base_ms + MAX_DELAY_MS) * 3, "{case}");
+            }
+        }
+    }
+}

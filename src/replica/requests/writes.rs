@@ -1,0 +1,804 @@
+//! Collects writes into batches, and tracks each batch until its outcome is known.
+//!
+//! ```text
+//!   push ──> queue of batches ──┬─ leader:   propose ──> proposed ──> committed | lost
+//!                               └─ follower: forward ──> forwarded ─> committed | lost
+//! ```
+//!
+//! Batches are not timed. Writes that arrive while earlier batches are in flight form the next one,
+//! so batches are small when the store is idle and large when it is busy. A batch with an unknown
+//! outcome is never sent again: its writes fail as
+//! [`Failure::OutcomeUnknown`](crate::replica::Failure::OutcomeUnknown). A change of the leader leaves no
+//! outcome unknown: the committed entries show it (`forwarding`).
+//!
+//! Renewals of leases have a queue of their own, which goes first. Other writes wait for a [`Window`], so
+//! that little is ahead of a renewal on the links and disks.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+
+use super::window::Window;
+use crate::replica::message::Place;
+use crate::store::max_copied_bytes;
+use crate::types::{
+    BatchId, Command, CommandError, Entry, EntryBuilder, EntryKind, Index, NodeId, Term,
+    are_renewals, command_sizes, has_upgrade, inspect_commands,
+};
+
+/// The largest batch. A command that is larger has a batch of its own.
+const MAX_BATCH_BYTES: usize = 1 << 20;
+/// A batch closes at this number of commands.
+const MAX_BATCH_COMMANDS: u32 = 16 << 10;
+/// A batch closes at this age, because its commands expire together.
+const MAX_BATCH_AGE_MS: u64 = 100;
+/// The size of the queue at which new writes are refused as overload.
+const MAX_QUEUED_BYTES: usize = 64 << 20;
+/// The same for renewals. It has room for a renewal of the most leases, each in a command of its own.
+const MAX_RENEWAL_BYTES: usize = 48 << 20;
+/// The most batches that a follower has in flight to the leader.
+pub(crate) const MAX_FORWARDED: usize = 8;
+/// The most uncommitted entries that the leader has in flight.
+const MAX_PROPOSED: usize = 4;
+/// The number of batches in flight from which the open batch waits for further writes. Each batch costs
+/// every member messages and a disk write, and a disk takes one at a time anyway.
+const ENOUGH_IN_FLIGHT: usize = 2;
+
+/// The requester of consecutive commands in a batch.
+#[derive(Debug)]
+pub(crate) enum Waiter<R> {
+    /// A client of this server, with one command.
+    Local(R),
+    /// A follower, with `count` commands that it forwarded.
+    Forwarded {
+        /// The follower.
+        from: NodeId,
+        /// The follower's number for its batch.
+        id: u64,
+        /// The number of commands.
+        count: u32,
+        /// The state of the follower's knowledge of their place in the log.
+        placement: Placement,
+    },
+    /// A follower that cannot apply its one command, and waits for the result.
+    Delegated {
+        /// The follower.
+        from: NodeId,
+        /// The follower's number for the command.
+        id: u64,
+    },
+    /// This server itself, with one command.
+    Upkeep,
+}
+
+/// The way in which a follower learns the place of its commands in the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Placement {
+    /// The leader must answer.
+    Untold,
+    /// The first command names the batch, which is not proposed yet.
+    Named,
+    /// The follower knows the place or will find it, and answers its clients itself.
+    Known,
+}
+
+impl<R> Waiter<R> {
+    /// Returns the number of its commands.
+    pub(crate) fn count(&self) -> u32 {
+        match self {
+            Waiter::Local(_) | Waiter::Delegated { .. } | Waiter::Upkeep => 1,
+            Waiter::Forwarded { count, .. } => *count,
+        }
+    }
+}
+
+/// The limit that a batch counts against while it is in flight.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Class {
+    Writes,
+    /// It was cut off the front of a batch of writes, and only the last part of that counts.
+    Part,
+    Renewals,
+}
+
+/// Commands that are proposed or forwarded together.
+#[derive(Debug)]
+pub(crate) struct Batch<R> {
+    pub(crate) builder: EntryBuilder,
+    /// In the order of their commands. Their counts add up to the builder's.
+    pub(crate) waiters: Vec<Waiter<R>>,
+    /// The time when the first command arrived.
+    pub(crate) since_ms: u64,
+    pub(crate) class: Class,
+    /// The [most bytes](max_copied_bytes) that its commands copy. The last part of a cut batch has all.
+    pub(crate) copied_bytes: usize,
+    /// The term of its [`Proposal`](crate::replica::message::Proposal), if it was forwarded as one.
+    pub(crate) term: Option<Term>,
+}
+
+impl<R> Batch<R> {
+    fn of(waiter: Waiter<R>, command: &Command, since_ms: u64) -> Batch<R> {
+        let mut builder = EntryBuilder::new(EntryKind::Commands, command.len_bytes());
+        builder.push(command);
+        let copied_bytes = command.txn().map_or(0, max_copied_bytes);
+        let (waiters, class) = (vec![waiter], Class::Writes);
+        Batch { builder, waiters, since_ms, class, copied_bytes, term: None }
+    }
+
+    /// Returns the batch as one that has `place` in the log.
+    pub(crate) fn at(self, place: Place) -> Proposed<R> {
+        let Batch { builder, waiters, since_ms, class, copied_bytes, .. } = self;
+        Proposed { place, len_bytes: builder.len_bytes(), waiters, since_ms, class, copied_bytes }
+    }
+
+    /// Takes the commands of the first waiters that fit into `max_bytes`, or of the first one. Returns
+    /// `None` if that would be the whole batch.
+    fn cut(&mut self, max_bytes: usize) -> Option<Batch<R>> {
+        let body = Some(self.builder.body()).filter(|body| body.len() > max_bytes)?;
+        let (mut sizes, mut taken, mut count, mut len_bytes) = (command_sizes(body), 0, 0, 0);
+        for waiter in &self.waiters {
+            let more_bytes: usize = sizes.by_ref().take(waiter.count() as usize).sum();
+            if taken > 0 && len_bytes + more_bytes > max_bytes {
+                break;
+            }
+            (taken, count, len_bytes) = (taken + 1, count + waiter.count(), len_bytes + more_bytes);
+        }
+        drop(sizes);
+        let rest = Some(&body[len_bytes..]).filter(|rest| !rest.is_empty())?;
+        let parts = [(&body[..len_bytes], count), (rest, self.builder.count() - count)];
+        let [builder, rest] = parts.map(|(commands, count)| {
+            let mut builder = EntryBuilder::new(EntryKind::Commands, commands.len());
+            builder.push_encoded(commands, count);
+            builder
+        });
+        self.builder = rest;
+        let waiters = self.waiters.drain(..taken).collect();
+        Some(Batch { builder, waiters, class: Class::Part, copied_bytes: 0, ..*self })
+    }
+}
+
+/// A batch that has a place in the log. This server proposed it, or the leader did.
+#[derive(Debug)]
+pub(crate) struct Proposed<R> {
+    pub(crate) place: Place,
+    pub(crate) len_bytes: usize,
+    pub(crate) waiters: Vec<Waiter<R>>,
+    pub(crate) since_ms: u64,
+    pub(crate) class: Class,
+    pub(crate) copied_bytes: usize,
+}
+
+/// All writes that this server has accepted and not answered.
+#[derive(Debug)]
+pub(crate) struct Writes<R> {
+    /// Writes join the last batch, unless it is closed.
+    pub(crate) queue: VecDeque<Batch<R>>,
+    /// The same for the commands that renew leases.
+    renewals: VecDeque<Batch<R>>,
+    /// In ascending order of their places.
+    proposed: Vec<Proposed<R>>,
+    /// Batches without a known place, by that leader and their number.
+    pub(crate) forwarded: BTreeMap<(NodeId, u64), Batch<R>>,
+    /// The name of the next forwarded batch.
+    next: BatchId,
+    /// The entries that this server has proposed, by their index, until they are committed.
+    uncommitted: Window,
+    /// The forwarded batches, by their number, until the leader has them.
+    unreceived: Window,
+    /// After the leader refused forwarded renewals, none are sent before this time.
+    pub(crate) renew_after_ms: u64,
+    /// The size of the last batch that left the queue.
+    last_bytes: usize,
+}
+
+impl<R> Writes<R> {
+    /// Returns an empty queue. `origin` must be random in each process: the leader may still answer
+    /// or commit a batch of an earlier process, which must match no batch of this one.
+    pub(crate) fn new(origin: u64) -> Writes<R> {
+        Writes {
+            queue: VecDeque::new(),
+            proposed: Vec::new(),
+            forwarded: BTreeMap::new(),
+            next: BatchId { origin, number: origin >> 1 },
+            renewals: VecDeque::new(),
+            uncommitted: Window::new(),
+            unreceived: Window::new(),
+            renew_after_ms: 0,
+            last_bytes: 0,
+        }
+    }
+
+    /// Returns whether new renewals, or other new writes, are refused as overload.
+    pub(crate) fn is_full(&self, is_renewal: bool) -> bool {
+        match is_renewal {
+            true => queued_bytes(&self.renewals) >= MAX_RENEWAL_BYTES,
+            false => queued_bytes(&self.queue) >= MAX_QUEUED_BYTES,
+        }
+    }
+
+    /// Returns the size of all writes.
+    pub(crate) fn len_bytes(&self) -> usize {
+        let forwarded = self.forwarded.values().map(|batch| batch.builder.len_bytes());
+        let proposed = self.proposed.iter().map(|proposed| proposed.len_bytes);
+        queued_bytes(&self.queue)
+            + queued_bytes(&self.renewals)
+            + forwarded.chain(proposed).sum::<usize>()
+    }
+
+    /// Returns the most bytes that all writes copy from present values.
+    pub(crate) fn copied_bytes(&self) -> usize {
+        let batches = self.queue.iter().chain(self.forwarded.values());
+        let proposed = self.proposed.iter().map(|proposed| proposed.copied_bytes);
+        batches.map(|batch| batch.copied_bytes).chain(proposed).sum()
+    }
+
+    /// Adds a command of this server before all others.
+    pub(crate) fn push_first(&mut self, command: &Command, now_ms: u64) {
+        let since_ms = self.queue.front().map_or(now_ms, |first| first.since_ms);
+        self.queue.push_front(Batch::of(Waiter::Upkeep, command, since_ms));
+    }
+
+    /// Adds the command of a client or of this server.
+    pub(crate) fn push(&mut self, waiter: Waiter<R>, command: &Command, now_ms: u64) {
+        let batch = self.open_batch(command.is_renewal(), command.len_bytes(), now_ms);
+        batch.builder.push(command);
+        batch.copied_bytes += command.txn().map_or(0, max_copied_bytes);
+        batch.waiters.push(waiter);
+    }
+
+    /// Adds a batch that a follower forwarded. If it has an `origin`, its name goes before it.
+    pub(crate) fn push_forwarded(
+        &mut self,
+        from: NodeId,
+        id: u64,
+        origin: Option<u64>,
+        commands: &Bytes,
+        now_ms: u64,
+    ) -> Result<(), CommandError> {
+        // A malformed batch must not open one here, which would stay empty.
+        let mut copied_bytes = 0;
+        let mut count = inspect_commands(commands, |txn| copied_bytes += max_copied_bytes(txn))?;
+        if count == 0 && origin.is_none() {
+            return Err(CommandError::Short);
+        } else if has_upgrade(commands) {
+            return Err(CommandError::Upgrade);
+        }
+        let is_renewal = origin.is_none() && are_renewals(commands);
+        let batch = self.open_batch(is_renewal, commands.len(), now_ms);
+        if let Some(origin) = origin {
+            batch.builder.push(&Command::Batch(BatchId { origin, number: id }));
+        }
+        batch.builder.push_encoded(commands, count);
+        batch.copied_bytes += copied_bytes;
+        count += u32::from(origin.is_some());
+        let placement = origin.map_or(Placement::Untold, |_| Placement::Named);
+        batch.waiters.push(Waiter::Forwarded { from, id, count, placement });
+        Ok(())
+    }
+
+    /// Puts a batch that the leader refused back into the queue, which is in the order of age.
+    pub(crate) fn push_refused(&mut self, batch: Batch<R>) {
+        let queue =
+            if batch.class == Class::Renewals { &mut self.renewals } else { &mut self.queue };
+        let place = queue.partition_point(|queued| queued.since_ms <= batch.since_ms);
+        queue.insert(place, batch);
+    }
+
+    /// Takes all batches that were neither proposed nor forwarded.
+    pub(crate) fn take_queued(&mut self) -> Vec<Batch<R>> {
+        self.renewals.drain(..).chain(self.queue.drain(..)).collect()
+    }
+
+    /// Takes the next batch of renewals. Unless all must go, the open one may wait for further ones.
+    pub(crate) fn next_renewals(&mut self, takes_all: bool, now_ms: u64) -> Option<Batch<R>> {
+        let is_closed =
+            now_ms >= self.renewals.front()?.since_ms + MAX_BATCH_AGE_MS || self.renewals.len() > 1;
+        let is_due = takes_all || is_closed || self.in_flight(Class::Renewals) < ENOUGH_IN_FLIGHT;
+        self.renewals.pop_front_if(|_| is_due)
+    }
+
+    /// Takes the next other batch to propose, unless too much is in flight.
+    pub(crate) fn next_to_propose(&mut self) -> Option<Batch<R>> {
+        if self.proposed.is_empty() {
+            self.uncommitted.clear();
+        }
+        self.next_batch(MAX_PROPOSED, self.uncommitted.batch_bytes()?)
+    }
+
+    /// Takes the next other batch to forward, unless too much is in flight.
+    pub(crate) fn next_to_forward(&mut self, max_forwarded: usize) -> Option<Batch<R>> {
+        if self.forwarded.is_empty() {
+            self.unreceived.clear();
+        }
+        self.next_batch(max_forwarded, self.unreceived.batch_bytes()?)
+    }
+
+    fn next_batch(&mut self, max_batches: usize, max_bytes: usize) -> Option<Batch<R>> {
+        let is_closed = self.queue.len().checked_sub(1)? > 0;
+        let in_flight = self.in_flight(Class::Writes);
+        if in_flight >= max_batches || !is_closed && in_flight >= ENOUGH_IN_FLIGHT {
+            return None;
+        }
+        let batch = self.queue.front_mut()?.cut(max_bytes).or_else(|| self.queue.pop_front())?;
+        self.last_bytes = batch.builder.len_bytes();
+        Some(batch)
+    }
+
+    fn in_flight(&self, class: Class) -> usize {
+        let forwarded = self.forwarded.values().map(|batch| batch.class);
+        let proposed = self.proposed.iter().map(|proposed| proposed.class);
+        forwarded.chain(proposed).filter(|other| *other == class).count()
+    }
+
+    /// Records an entry that this server has proposed.
+    pub(crate) fn appended(&mut self, proposed: Proposed<R>, now_ms: u64) {
+        let Proposed { place, len_bytes, waiters, .. } = &proposed;
+        self.uncommitted.sent(place.index.0, *len_bytes, waiters.len() > 1, now_ms);
+        self.proposed(proposed);
+    }
+
+    /// Notes that the entries up to `index` are committed.
+    pub(crate) fn notice_commit(&mut self, index: Index, now_ms: u64) {
+        self.uncommitted.arrived(index.0, now_ms);
+    }
+
+    /// Notes that a leader has received a forwarded batch.
+    pub(crate) fn received(&mut self, from: NodeId, id: u64, now_ms: u64) {
+        if self.forwarded.contains_key(&(from, id)) {
+            self.unreceived.arrived(id, now_ms);
+        }
+    }
+
+    /// Returns the time at which the oldest batch was forwarded that the leader has not received.
+    pub(crate) fn unreceived_since_ms(&self) -> Option<u64> {
+        self.unreceived.oldest_ms().filter(|_| !self.forwarded.is_empty())
+    }
+
+    /// Records the place of a batch.
+    pub(crate) fn proposed(&mut self, proposed: Proposed<R>) {
+        let position = self.proposed.partition_point(|other| other.place <= proposed.place);
+        self.proposed.insert(position, proposed);
+    }
+
+    /// Takes a forwarded batch that its receiver has answered.
+    pub(crate) fn answered(&mut self, from: NodeId, id: u64) -> Option<Batch<R>> {
+        self.forwarded.remove(&(from, id))
+    }
+
+    /// Records a batch that is sent to the leader. Returns its name and commands.
+    pub(crate) fn forward(&mut self, to: NodeId, batch: Batch<R>, now_ms: u64) -> (BatchId, Bytes) {
+        let (len_bytes, is_divisible) = (batch.builder.len_bytes(), batch.waiters.len() > 1);
+        self.unreceived.sent(self.next.number, len_bytes, is_divisible, now_ms);
+        self.number(to, batch)
+    }
+
+    /// Records a command that the leader will answer. Returns its number and its encoding.
+    pub(crate) fn delegate(
+        &mut self,
+        to: NodeId,
+        reply: R,
+        command: &Command,
+        now_ms: u64,
+    ) -> (u64, Bytes) {
+        let (id, command) = self.number(to, Batch::of(Waiter::Local(reply), command, now_ms));
+        (id.number, command)
+    }
+
+    /// Returns a new name for a forwarded batch.
+    pub(crate) fn take_name(&mut self) -> BatchId {
+        let next = BatchId { number: self.next.number + 1, ..self.next };
+        std::mem::replace(&mut self.next, next)
+    }
+
+    fn number(&mut self, to: NodeId, batch: Batch<R>) -> (BatchId, Bytes) {
+        let id = self.take_name();
+        let commands = Bytes::copy_from_slice(batch.builder.body());
+        self.forwarded.insert((to, id.number), batch);
+        (id, commands)
+    }
+
+    /// Places the proposals of this process that a committed entry names. Takes the waiters of those
+    /// that can never be committed: they are of an earlier term, or a later proposal has passed them.
+    pub(crate) fn find_proposals(&mut self, entry: &Entry) -> Vec<Waiter<R>> {
+        let (index, term, origin) = (entry.index(), entry.term(), self.next.origin);
+        let mut passed = 0;
+        if self.forwarded.is_empty() {
+            return Vec::new();
+        }
+        for (id, position) in entry.commands().batches().filter(|(id, _)| id.origin == origin) {
+            passed = id.number;
+            let is_named = |(_, number): &(NodeId, u64), batch: &mut Batch<R>| {
+                *number == id.number && batch.term.is_some()
+            };
+            let named = self.forwarded.extract_if(.., is_named).next();
+            if let Some((_, batch)) = named {
+                self.proposed(batch.at(Place { index, position, term }));
+            }
+        }
+        let is_lost = |(_, number): &(NodeId, u64), batch: &mut Batch<R>| {
+            batch.term.is_some_and(|own| own < term || *number < passed)
+        };
+        self.forwarded.extract_if(.., is_lost).flat_map(|(_, batch)| batch.waiters).collect()
+    }
+
+    /// Takes the waiters of the placed batches that can never be committed, now that this entry is.
+    pub(crate) fn superseded(&mut self, index: Index, term: Term) -> Vec<Waiter<R>> {
+        let is_superseded = |Proposed { place, .. }: &mut Proposed<R>| {
+            place.term < term || place.index == index && place.term != term
+        };
+        self.proposed.extract_if(.., is_superseded).flat_map(|proposed| proposed.waiters).collect()
+    }
+
+    /// Takes the waiters of the committed entry at `index`, each with the number of its first
+    /// command in the entry.
+    pub(crate) fn committed(
+        &mut self,
+        index: Index,
+        term: Term,
+    ) -> impl Iterator<Item = (u32, Waiter<R>)> + use<R> {
+        let is_later = |proposed: &Proposed<R>| proposed.place.index > index;
+        let after = self.proposed.iter().position(is_later).unwrap_or(self.proposed.len());
+        let batches: Vec<Proposed<R>> = self.proposed.drain(..after).collect();
+        batches.into_iter().flat_map(move |Proposed { place, waiters, .. }| {
+            assert!(place.index == index, "an entry was committed twice or out of order");
+            assert!(place.term == term, "superseded batches are taken first");
+            let mut next = place.position;
+            waiters.into_iter().map(move |waiter| {
+                let at = next;
+                next += waiter.count();
+                (at, waiter)
+            })
+        })
+    }
+
+    /// Takes the waiters of all writes in flight. Their outcome stays unknown.
+    pub(crate) fn give_up(&mut self) -> Vec<Waiter<R>> {
+        let proposed = self.proposed.drain(..).flat_map(|proposed| proposed.waiters);
+        let forwarded = std::mem::take(&mut self.forwarded).into_values();
+        proposed.chain(forwarded.flat_map(|batch| batch.waiters)).collect()
+    }
+
+    /// Takes the waiters of the batches that need an answer from their receiver, if that is lost.
+    pub(crate) fn give_up_forwarded(
+        &mut self,
+        is_lost: impl Fn(NodeId, &Batch<R>) -> bool,
+    ) -> Vec<Waiter<R>> {
+        let is_lost = |(to, _): &(NodeId, u64), batch: &mut Batch<R>| {
+            batch.term.is_none() && is_lost(*to, batch)
+        };
+        let lost = self.forwarded.extract_if(.., is_lost);
+        lost.flat_map(|(_, batch)| batch.waiters).collect()
+    }
+
+    /// Takes the waiters since before `cutoff_ms` whose commands were neither proposed nor forwarded.
+    pub(crate) fn expire_queued(&mut self, cutoff_ms: u64) -> Vec<Waiter<R>> {
+        let mut not_done = Vec::new();
+        for queue in [&mut self.renewals, &mut self.queue] {
+            while let Some(batch) = queue.pop_front_if(|batch| batch.since_ms < cutoff_ms) {
+                not_done.extend(batch.waiters);
+            }
+        }
+        not_done
+    }
+
+    /// Takes the waiters since before `cutoff_ms` whose commands are in flight.
+    pub(crate) fn expire_in_flight(&mut self, cutoff_ms: u64) -> Vec<Waiter<R>> {
+        let mut unknown = Vec::new();
+        for proposed in self.proposed.iter_mut().filter(|entry| entry.since_ms < cutoff_ms) {
+            unknown.append(&mut proposed.waiters);
+        }
+        let late = self.forwarded.extract_if(.., |_, batch| batch.since_ms < cutoff_ms);
+        unknown.extend(late.flat_map(|(_, batch)| batch.waiters));
+        unknown
+    }
+
+    /// Returns whether all writes are answered.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.queue.is_empty()
+            && self.renewals.is_empty()
+            && self.proposed.is_empty()
+            && self.forwarded.is_empty()
+    }
+
+    /// Returns the last batch of a queue, or a new one if that is closed or lacks the room for
+    /// `len_bytes` more.
+    fn open_batch(&mut self, is_renewal: bool, len_bytes: usize, now_ms: u64) -> &mut Batch<R> {
+        // Under load, batches have similar sizes, and a buffer that grows copies its commands again.
+        let is_busy = !is_renewal && self.proposed.len() + self.forwarded.len() > 0;
+        let expected_bytes = if is_busy { self.last_bytes.min(MAX_BATCH_BYTES) } else { 0 };
+        let (queue, class) = match is_renewal {
+            true => (&mut self.renewals, Class::Renewals),
+            false => (&mut self.queue, Class::Writes),
+        };
+        let is_open = |batch: &Batch<R>| {
+            batch.builder.len_bytes() + len_bytes <= MAX_BATCH_BYTES
+                && batch.builder.count() < MAX_BATCH_COMMANDS
+                && now_ms.saturating_sub(batch.since_ms) < MAX_BATCH_AGE_MS
+        };
+        if !queue.back().is_some_and(is_open) {
+            let builder = EntryBuilder::new(EntryKind::Commands, expected_bytes.max(128));
+            queue.push_back(Batch {
+                builder,
+                waiters: Vec::new(),
+                since_ms: now_ms,
+                class,
+                copied_bytes: 0,
+                term: None,
+            });
+        }
+        queue.back_mut().expect("the queue has an open batch")
+    }
+}
+
+fn queued_bytes<R>(queue: &VecDeque<Batch<R>>) -> usize {
+    queue.iter().map(|batch| batch.builder.len_bytes()).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{LeaseCommand, UserId};
+
+    fn set(key: &str, value_bytes: usize) -> Command {
+        let value = Bytes::from(vec![b'v'; value_bytes]);
+        Command::Set { key: Bytes::copy_from_slice(key.as_bytes()), value }
+    }
+
+    fn tickets(waiters: &[Waiter<u64>]) -> Vec<u64> {
+        let ticket = |waiter: &Waiter<u64>| match waiter {
+            Waiter::Local(ticket) => *ticket,
+            Waiter::Forwarded { id, .. } | Waiter::Delegated { id, .. } => 1000 + id,
+            Waiter::Upkeep => 0,
+        };
+        waiters.iter().map(ticket).collect()
+    }
+
+    fn propose(writes: &mut Writes<u64>, index: u64, position: u32, waiters: Vec<Waiter<u64>>) {
+        let place = Place { index: Index(index), position, term: Term(1) };
+        writes.proposed(Proposed {
+            place,
+            waiters,
+            since_ms: 0,
+            len_bytes: 0,
+            class: Class::Writes,
+            copied_bytes: 0,
+        });
+    }
+
+    fn forward(writes: &mut Writes<u64>) -> (u64, Bytes) {
+        let batch = writes.next_to_forward(MAX_FORWARDED).expect("a batch");
+        let (id, commands) = writes.forward(NodeId(1), batch, 0);
+        (id.number, commands)
+    }
+
+    fn renewal() -> Command {
+        Command::Lease(LeaseCommand::Renew(vec![7])).by(UserId(3))
+    }
+
+    /// Returns the number and the ticket of each command of an entry that has a waiter.
+    fn committed(writes: &mut Writes<u64>, index: u64) -> Vec<(u32, u64)> {
+        let committed = writes.committed(Index(index), Term(1));
+        committed.map(|(at, waiter)| (at, tickets(&[waiter])[0])).collect()
+    }
+
+    #[test]
+    fn an_entry_may_have_several_batches_of_a_follower_and_commands_of_others() {
+        let mut writes: Writes<u64> = Writes::new(0);
+        propose(&mut writes, 7, 2, vec![Waiter::Local(1), Waiter::Local(2)]);
+        propose(&mut writes, 7, 9, vec![Waiter::Local(3)]);
+        propose(&mut writes, 8, 0, vec![Waiter::Local(4)]);
+
+        assert_eq!(committed(&mut writes, 6), []);
+        assert_eq!(committed(&mut writes, 7), [(2, 1), (3, 2), (9, 3)]);
+        assert_eq!(committed(&mut writes, 8), [(0, 4)]);
+    }
+
+    #[test]
+    fn an_entry_of_a_later_term_supersedes_the_batches_from_its_index_on() {
+        let mut writes: Writes<u64> = Writes::new(0);
+        for index in 7..10 {
+            propose(&mut writes, index, 0, vec![Waiter::Local(index)]);
+        }
+        assert!(writes.superseded(Index(7), Term(1)).is_empty());
+        assert_eq!(committed(&mut writes, 7), [(0, 7)]);
+        assert_eq!(tickets(&writes.superseded(Index(8), Term(2))), [8, 9]);
+    }
+
+    #[test]
+    fn the_log_shows_the_outcome_of_each_proposal() {
+        let (mut follower, mut leader): (Writes<u64>, Writes<u64>) =
+            (Writes::new(9), Writes::new(0));
+        for ticket in 1..=3 {
+            let batch = Batch::of(Waiter::Local(ticket), &set("a", 1), 0);
+            let (id, commands) =
+                follower.forward(NodeId(1), Batch { term: Some(Term(1)), ..batch }, 0);
+            // The second one arrives, and one of an earlier process has the number of each.
+            for origin in [Some(8), (ticket == 2).then_some(id.origin)].into_iter().flatten() {
+                let pushed =
+                    leader.push_forwarded(NodeId(2), id.number, Some(origin), &commands, 0);
+                pushed.expect("a valid batch");
+            }
+        }
+        let entry = leader.next_to_propose().expect("one batch").builder.seal(Index(7), Term(1));
+        assert_eq!(tickets(&follower.find_proposals(&entry)), [1]);
+        assert_eq!(committed(&mut follower, 7), [(5, 2)]);
+        assert!(follower.find_proposals(&Entry::noop(Index(8), Term(1))).is_empty());
+        assert_eq!(tickets(&follower.find_proposals(&Entry::noop(Index(9), Term(2)))), [3]);
+    }
+
+    #[test]
+    fn queued_commands_form_one_batch_in_the_order_of_arrival() {
+        let mut writes: Writes<u64> = Writes::new(0);
+        for ticket in 1..=3 {
+            writes.push(Waiter::Local(ticket), &set("a", 1), 10);
+        }
+        let batch = writes.next_to_propose().expect("three commands wait");
+        assert_eq!(batch.builder.count(), 3);
+        assert_eq!(tickets(&batch.waiters), [1, 2, 3]);
+        assert!(writes.next_to_propose().is_none(), "nothing is left");
+    }
+
+    #[test]
+    fn a_batch_closes_when_it_is_large_enough() {
+        let mut writes: Writes<u64> = Writes::new(0);
+        writes.push(Waiter::Local(1), &set("a", MAX_BATCH_BYTES), 0);
+        writes.push(Waiter::Local(2), &set("b", 1), 0);
+        assert_eq!(tickets(&writes.next_to_propose().expect("first").waiters), [1]);
+        assert_eq!(tickets(&writes.next_to_propose().expect("second").waiters), [2]);
+    }
+
+    #[test]
+    fn forwarded_batches_never_add_up_to_a_larger_one() {
+        let (mut follower, mut leader): (Writes<u64>, Writes<u64>) =
+            (Writes::new(0), Writes::new(0));
+        follower.push(Waiter::Local(1), &set("a", MAX_BATCH_BYTES / 2), 0);
+        let (id, commands) = forward(&mut follower);
+        for from in 1..=3 {
+            leader.push_forwarded(NodeId(from), id, None, &commands, 0).expect("a valid batch");
+        }
+        let batches = std::iter::from_fn(|| leader.next_to_propose());
+        assert!(batches.map(|batch| batch.builder.count()).eq([1, 1, 1]));
+    }
+
+    #[test]
+    fn refused_batches_keep_their_order() {
+        let mut writes: Writes<u64> = Writes::new(0);
+        for ticket in 1..=3 {
+            writes.push(Waiter::Local(ticket), &set("a", MAX_BATCH_BYTES), ticket);
+        }
+        for id in 0..2 {
+            assert_eq!(forward(&mut writes).0, id);
+            writes.received(NodeId(1), id, 0);
+        }
+        for (_, batch) in std::mem::take(&mut writes.forwarded) {
+            writes.push_refused(batch);
+        }
+        let batches = std::iter::from_fn(|| writes.next_to_propose());
+        assert!(batches.flat_map(|batch| tickets(&batch.waiters)).eq([1, 2, 3]));
+    }
+
+    #[test]
+    fn no_more_entries_are_proposed_than_may_be_in_flight() {
+        let mut writes: Writes<u64> = Writes::new(0);
+        for index in 1..=MAX_PROPOSED as u64 {
+            propose(&mut writes, index, 0, vec![Waiter::Local(index)]);
+        }
+        writes.push(Waiter::Local(98), &set("a", MAX_BATCH_BYTES), 0);
+        writes.push(Waiter::Local(99), &set("a", 1), 0);
+        assert!(writes.next_to_propose().is_none());
+        assert_eq!(committed(&mut writes, 1), [(0, 1)]);
+        assert!(writes.next_to_propose().is_some(), "the first batch is full");
+        for index in 2..=3 {
+            assert!(writes.next_to_propose().is_none(), "the second one may grow");
+            committed(&mut writes, index);
+        }
+        assert!(writes.next_to_propose().is_some());
+    }
+
+    #[test]
+    fn renewals_pass_a_full_queue_and_a_full_window_on_the_follower_and_the_leader() {
+        let (mut follower, mut leader): (Writes<u64>, Writes<u64>) =
+            (Writes::new(0), Writes::new(0));
+        for writes in [&mut follower, &mut leader] {
+            while !writes.is_full(false) {
+                writes.push(Waiter::Local(0), &set("a", 1 << 20), 0);
+            }
+            assert!(!writes.is_full(true));
+        }
+        forward(&mut follower);
+        follower.push(Waiter::Local(1), &renewal(), 0);
+        assert!(follower.next_to_forward(MAX_FORWARDED).is_none(), "the link is busy");
+        let batch = follower.next_renewals(false, 0).expect("it does not wait");
+        let (id, commands) = follower.forward(NodeId(1), batch, 0);
+        leader.push_forwarded(NodeId(2), id.number, None, &commands, 0).expect("a valid batch");
+        assert_eq!(tickets(&leader.next_renewals(false, 0).expect("it is first").waiters), [1001]);
+    }
+
+    #[test]
+    fn renewals_wait_for_earlier_ones_only_briefly_and_never_beyond_a_tick() {
+        let mut writes: Writes<u64> = Writes::new(0);
+        for _ in 0..ENOUGH_IN_FLIGHT {
+            writes.push(Waiter::Local(0), &renewal(), 0);
+            let batch = writes.next_renewals(false, 0).expect("few are in flight");
+            writes.forward(NodeId(1), batch, 0);
+        }
+        for (takes_all, now_ms) in [(true, 0), (false, MAX_BATCH_AGE_MS)] {
+            writes.push(Waiter::Local(0), &renewal(), 0);
+            assert!(writes.next_renewals(false, 0).is_none());
+            assert!(writes.next_renewals(takes_all, now_ms).is_some());
+        }
+    }
+
+    #[test]
+    fn a_batch_is_cut_between_its_waiters() {
+        let mut writes: Writes<u64> = Writes::new(0);
+        let commands = [set("a", 100), set("b", 100), set("c", 100), set("d", 100)];
+        let mut all = EntryBuilder::new(EntryKind::Commands, 0);
+        commands.iter().for_each(|command| all.push(command));
+        let size = commands[0].len_bytes();
+        writes.push(Waiter::Local(1), &commands[0], 0);
+        let forwarded = Bytes::copy_from_slice(&all.body()[size..3 * size]);
+        writes.push_forwarded(NodeId(2), 2, None, &forwarded, 0).expect("a valid batch");
+        writes.push(Waiter::Local(3), &commands[3], 0);
+        let parts: Vec<_> = std::iter::from_fn(|| writes.next_batch(1, 2 * size)).collect();
+        assert!(parts.iter().map(|part| tickets(&part.waiters)).eq([[1], [1002], [3]]));
+        assert!(parts.iter().map(|part| part.builder.count()).eq([1, 2, 1]));
+        assert!(parts.iter().flat_map(|part| part.builder.body()).eq(all.body()));
+    }
+
+    #[test]
+    fn an_expired_command_does_not_expire_later_ones() {
+        let mut writes: Writes<u64> = Writes::new(0);
+        writes.push(Waiter::Local(1), &set("a", 1), 0);
+        writes.push(Waiter::Local(2), &set("b", 1), 4_999);
+        assert_eq!(tickets(&writes.expire_queued(1)), [1]);
+        assert_eq!(tickets(&writes.expire_queued(5_000)), [2]);
+    }
+
+    #[test]
+    fn the_queue_is_full_at_64_mib() {
+        let mut writes: Writes<u64> = Writes::new(0);
+        let mut taken = 0;
+        while !writes.is_full(false) {
+            writes.push(Waiter::Local(taken), &set("a", 1 << 20), 0);
+            taken += 1;
+        }
+        assert_eq!(taken, 64);
+        assert!(writes.next_to_propose().is_some());
+        assert!(!writes.is_full(false));
+    }
+
+    #[test]
+    fn a_malformed_forwarded_batch_leaves_the_queue_empty() {
+        let mut writes: Writes<u64> = Writes::new(0);
+        for commands in [&b""[..], b"garbage"] {
+            let refused =
+                writes.push_forwarded(NodeId(7), 1, None, &Bytes::from_static(commands), 0);
+            refused.expect_err("it has no command");
+            assert!(writes.is_empty());
+            assert!(writes.expire_queued(10).is_empty());
+        }
+    }
+
+    #[test]
+    fn writes_in_flight_are_given_up_and_queued_ones_are_not() {
+        let mut writes: Writes<u64> = Writes::new(0);
+        writes.push(Waiter::Local(1), &set("a", 1), 0);
+        forward(&mut writes);
+        writes.push(Waiter::Local(2), &set("b", 1), 0);
+        assert_eq!(tickets(&writes.give_up()), [1]);
+        assert_eq!(tickets(&writes.next_to_propose().expect("it was queued").waiters), [2]);
+        assert!(writes.is_empty());
+    }
+
+    #[test]
+    fn expired_writes_are_separated_by_whether_they_were_forwarded() {
+        let mut writes: Writes<u64> = Writes::new(0);
+        writes.push(Waiter::Local(1), &set("a", 1), 0);
+        forward(&mut writes);
+        writes.push(Waiter::Local(2), &set("b", 1), 5);
+        let (not_done, unknown) = (writes.expire_queued(6), writes.expire_in_flight(6));
+        assert_eq!((tickets(&not_done), tickets(&unknown)), (vec![2], vec![1]));
+        assert!(writes.is_empty());
+    }
+}
