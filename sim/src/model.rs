@@ -22,14 +22,14 @@ use mokv::proto::etcdserverpb::{
 };
 use mokv::proto::mvccpb::event::EventType;
 use mokv::proto::mvccpb::{Event, KeyValue};
-use mokv::store::{Applied, Effect, StoreError};
-use mokv::types::{Command, Lease, Revision};
+use mokv::store::{Applied, Effect, Store, StoreError};
+use mokv::types::{Command, Entry, Lease, Revision};
 
 use self::access::Versions;
 pub(super) use self::access::{Need, Rights, user_of};
 
 /// All keys and their history.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Model {
     revision: i64,
     compacted: i64,
@@ -57,6 +57,29 @@ impl Model {
 
     pub(super) fn compacted(&self) -> i64 {
         self.compacted
+    }
+
+    /// Drops the history before a revision, as a restore may.
+    pub(super) fn keep_from(&mut self, revision: i64) {
+        self.compacted = self.compacted.max(revision);
+    }
+
+    /// Returns whether a store has the revision, the present keys and the leases of this model.
+    pub(super) fn is_in(&self, store: &Store) -> bool {
+        let present = self.within(&[0], &[0], i64::MAX);
+        let is_kept =
+            |it: &KeyValue| store.get(&it.key).is_some_and(|kept| kept.value() == it.value);
+        store.revision().0.cast_signed() == self.revision
+            && (store.len(), store.leases().len()) == (present.len(), self.leases.len())
+            && present.iter().all(is_kept)
+    }
+
+    /// Applies entries that no invariant checks.
+    pub(super) fn replay(&mut self, entries: &[&Entry]) {
+        for command in entries.iter().flat_map(|entry| entry.commands().map_while(Result::ok)) {
+            self.apply(&command);
+        }
+        (self.expired, self.refused, self.withdrawn) = Default::default();
     }
 
     /// Returns whether the store has a history.

@@ -277,7 +277,7 @@ impl Server {
     pub(super) fn run(&mut self, turn: &mut Turn<'_>) {
         let inbox = std::mem::take(&mut self.inbox);
         let metered = self.service.replica().store().work();
-        turn.watch.begins_turn(self.service.replica());
+        turn.watch.begins_turn(self.id, self.service.replica());
         self.excuse_unknown_outcomes();
         if turn.timers_first {
             self.handle_all(VecDeque::new(), turn);
@@ -422,7 +422,7 @@ impl Server {
             Do::SetPeer { id, addr } => turn.actions.push(Action::SetPeer { id, addr }),
             Do::RemovePeer { id } => turn.actions.push(Action::RemovePeer { id }),
             Do::ResolveSeeds { members } => turn.actions.push(Action::Resolve { members }),
-            Do::EnterCluster { cluster } => turn.watch.enters(self.id, cluster),
+            Do::EnterCluster { cluster } => self.enter(cluster, turn),
             Do::Leave { .. } => {
                 (self.is_stopping, self.is_stopped) = (true, true);
                 if self.why == Exit::Drained {

@@ -27,8 +27,16 @@ pub enum Property {
     Removal,
     /// A reservation is taken once, a learner waits for its promotion, and a removed URL stays out.
     Seats,
-    /// All servers belong to one cluster.
+    /// One founding or restore gives one cluster that acknowledges writes.
     OneCluster,
+    /// A member of a cluster that was forced anew stops once it reaches its successor.
+    Succession,
+    /// Only the operator deletes the last copy of acknowledged data.
+    LastCopy,
+    /// A restore is used or refused, never ignored.
+    Restore,
+    /// A server that does not serve names a remedy, and that remedy works.
+    Remedy,
     /// Recovery succeeds if the data directory is undamaged, and reports damage otherwise.
     Recovery,
     /// Servers find the damage that exists, and no other. None discards data without a majority.
@@ -88,6 +96,10 @@ impl Property {
             Property::Removal => "removed for good",
             Property::Seats => "managed members",
             Property::OneCluster => "one cluster",
+            Property::Succession => "superseded members stop",
+            Property::LastCopy => "last copy",
+            Property::Restore => "restores are used",
+            Property::Remedy => "remedies work",
             Property::Recovery => "recovery",
             Property::Healing => "healing",
             Property::Answers => "true answers",

@@ -33,7 +33,7 @@ use mokv::service::{Error, Method, Mode, Request};
 use mokv::store::{AuthError, StoreError, is_read_only};
 use mokv::types::{Command, Entry, UserId};
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Access {
     /// The version of the member that has its turn, from before the turn.
     pub(super) turn_version: usize,
@@ -47,7 +47,7 @@ pub(super) struct Access {
     refused: BTreeSet<Bytes>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Open {
     caller: Caller,
     method: Method,

@@ -23,7 +23,7 @@ use mokv::store::{Applied, Effect, StoreError, is_read_only};
 use mokv::types::{Command, Entry, Index, Revision};
 
 /// The requests that servers received, and the results of all committed commands.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Answers {
     pub(super) model: Model,
     /// The last entry that any server had applied when a request arrived, and the revision after it.
@@ -41,6 +41,10 @@ pub(super) struct Answers {
 }
 
 impl Answers {
+    pub(super) fn new(model: Model) -> Answers {
+        Answers { model, ..Answers::default() }
+    }
+
     /// Applies the commands of an entry to the model, when a server is the first to apply it.
     pub(super) fn commits(&mut self, entry: &Entry) -> Result<(), String> {
         for command in entry.commands().map_while(Result::ok) {

@@ -13,7 +13,7 @@ use mokv::replica::Persist;
 use mokv::types::{Configuration, Entry, HardState, Index, NodeId, SnapshotMeta, Term};
 
 /// The durable state of every server, including lost disks: their copies counted for commits.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Durability {
     disks: BTreeMap<NodeId, Kept>,
     /// The recovered state of servers that are still making it durable.
@@ -21,7 +21,7 @@ pub(super) struct Durability {
 }
 
 /// The durable state of one disk, and the writes in flight.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct Kept {
     hard_state: HardState,
     /// Entries up to this index are in a snapshot or were dropped.
@@ -31,7 +31,7 @@ struct Kept {
     pending: VecDeque<Pending>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Pending {
     number: ReadyNumber,
     hard_state: Option<HardState>,

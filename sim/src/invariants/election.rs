@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use mokv::types::{NodeId, Term};
 
 /// The leader of each term.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Elections {
     leaders: BTreeMap<Term, NodeId>,
 }

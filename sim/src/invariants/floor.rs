@@ -8,13 +8,12 @@ use std::collections::BTreeSet;
 
 use mokv::types::{Configuration, Index, NodeId};
 
-/// The voters, and the servers that may lose their votes.
-#[derive(Debug, Default)]
+/// The voters.
+#[derive(Clone, Debug, Default)]
 pub(super) struct Floor {
     /// The voters of the last committed configuration, including outgoing ones, and its index.
     voters: BTreeSet<NodeId>,
     index: Index,
-    may_go: BTreeSet<NodeId>,
     /// Dead voters may be removed while at least this many remain; `None`: never.
     spares: Option<usize>,
 }
@@ -24,20 +23,17 @@ impl Floor {
         Floor { spares, ..Floor::default() }
     }
 
-    pub(super) fn may_go(&mut self, id: NodeId) {
-        self.may_go.insert(id);
-    }
-
     /// Returns the index of the last committed configuration.
     pub(super) fn index(&self) -> Index {
         self.index
     }
 
-    /// Checks a configuration that was committed at `index`.
+    /// Checks a configuration that was committed at `index`. The servers in `may_go` may lose their votes.
     pub(super) fn commits(
         &mut self,
         index: Index,
         configuration: &Configuration,
+        may_go: &BTreeSet<NodeId>,
     ) -> Result<(), String> {
         if index <= self.index {
             return Ok(());
@@ -46,8 +42,7 @@ impl Floor {
         let voters = &configuration.voters | &configuration.outgoing;
         let before = std::mem::replace(&mut self.voters, voters);
         let is_spared = self.spares.is_some_and(|floor| configuration.voters.len() >= floor);
-        let lost =
-            before.iter().find(|id| !configuration.is_voter(**id) && !self.may_go.contains(id));
+        let lost = before.iter().find(|id| !configuration.is_voter(**id) && !may_go.contains(id));
         match lost {
             Some(id) if !is_spared => {
                 Err(format!("{id} lost its vote at {index} without asking to leave"))

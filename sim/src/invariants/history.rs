@@ -7,7 +7,7 @@ use super::overlap;
 use mokv::types::{Configuration, Entry, EntryKind, Index, NodeId, SnapshotMeta};
 
 /// For each server, the configurations in its log by index. The first may come from a snapshot.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Configurations {
     logs: BTreeMap<NodeId, BTreeMap<Index, Configuration>>,
 }

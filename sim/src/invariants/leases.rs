@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Lifetimes {
     /// The time until which each lease must live.
     promised_us: BTreeMap<i64, u64>,

@@ -22,7 +22,7 @@ use mokv::proto::v3lockpb::LockRequest;
 use mokv::service::Request;
 use mokv::types::NodeId;
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Locks {
     /// The key of each call that is open or leaving.
     calls: BTreeMap<RequestId, Bytes>,

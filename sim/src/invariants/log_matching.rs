@@ -9,12 +9,22 @@ use super::Stamp;
 use mokv::types::{Entry, Index, Term};
 
 /// Each entry that any server wrote, with the term of the previous entry.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct LogMatching {
-    written: BTreeMap<(Index, Term), (Stamp, Option<Term>)>,
+    written: BTreeMap<(Index, Term), (Entry, Option<Term>)>,
 }
 
 impl LogMatching {
+    /// Returns the entries of the log that ends with this one, without those of its first snapshot.
+    pub(super) fn up_to(&self, index: Index, term: Term) -> Vec<&Entry> {
+        let entries = std::iter::successors(self.written.get(&(index, term)), |(entry, before)| {
+            self.written.get(&(entry.index().prev(), (*before)?))
+        });
+        let mut entries: Vec<&Entry> = entries.map(|(entry, _)| entry).collect();
+        entries.reverse();
+        entries
+    }
+
     /// Checks consecutive entries. `before` is the term of the entry before them, if it is known.
     pub(super) fn writes(
         &mut self,
@@ -23,9 +33,8 @@ impl LogMatching {
     ) -> Result<(), String> {
         for entry in entries {
             let key = (entry.index(), entry.term());
-            let stamp = Stamp::of(entry);
-            let known = self.written.entry(key).or_insert((stamp, before));
-            if known.0 != stamp {
+            let known = self.written.entry(key).or_insert_with(|| (entry.clone(), before));
+            if Stamp::of(&known.0) != Stamp::of(entry) {
                 return Err(format!("two different entries at {} of term {}", key.0, key.1));
             }
             known.1 = known.1.or(before);

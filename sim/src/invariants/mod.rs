@@ -2,10 +2,12 @@
 //!
 //! The simulator reports the actions of each server to the [`Watch`], which keeps its own records
 //! of writes, leaders and commits. Where it can, the watch checks these records instead of what a
-//! server reports about itself.
+//! server reports about itself. It keeps them for each cluster (`clusters`).
 
 mod access;
 mod answers;
+mod calls;
+mod clusters;
 mod completeness;
 mod durability;
 mod election;
@@ -17,7 +19,6 @@ mod locks;
 mod log_matching;
 mod monotonic;
 mod one_change;
-mod one_cluster;
 mod overlap;
 mod removed;
 mod seats;
@@ -26,16 +27,12 @@ mod state_machine;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
-
-use super::history::{Call, Return};
 use super::model::Model;
-use super::server::Rpc;
 use super::stranger::STRANGER;
 use super::violation::{Property, Violation};
-use super::workload::RequestId;
 use access::Access;
 use answers::Answers;
+use clusters::{Directory, Genesis};
 use durability::Durability;
 use election::Elections;
 use floor::Floor;
@@ -46,14 +43,11 @@ use log_matching::LogMatching;
 use mokv::gossip::Member;
 use mokv::raft::{Message, Outline, ReadyNumber, RoleName};
 use mokv::replica::{PeerMessage, Persist, Replica};
-use mokv::service::{Error, Request};
 use mokv::store::StateHash;
 use mokv::types::{
-    ClusterId, Configuration, Entry, EntryKind, Format, HardState, Index, NodeId, Revision,
-    SnapshotMeta,
+    ClusterId, Configuration, Entry, EntryKind, HardState, Index, NodeId, Revision, SnapshotMeta,
 };
 use monotonic::Monotonic;
-use one_cluster::{Directory, OneCluster};
 use removed::Removed;
 use seats::Seats;
 pub use seen::{Counts, Seen};
@@ -70,6 +64,43 @@ pub(super) struct Stamp {
 #[derive(Debug, Default)]
 pub(super) struct Watch {
     violation: Option<Violation>,
+    pub(super) counts: Counts,
+    /// The number of snapshots that servers have installed.
+    pub(super) installed: u64,
+    /// Dead voters may be removed while more than this many are left.
+    spares: Option<usize>,
+    /// The records of the cluster whose server has its turn, and their number.
+    own: Records,
+    selected: usize,
+    /// The records of all clusters. The selected place is empty.
+    clusters: Vec<Records>,
+    /// The number of the cluster that the clients and the operator use.
+    followed: usize,
+    /// The foundings, restores and forces so far.
+    geneses: Vec<Genesis>,
+    /// The last founding or restore that the operator has ordered.
+    ordered: usize,
+    /// Every server that has ever started, and the number of its records.
+    homes: BTreeMap<NodeId, usize>,
+    /// The servers that have asked to leave, or lost their data.
+    may_go: BTreeSet<NodeId>,
+    /// Clusters that are being created: their first entry and its hard state.
+    founding: BTreeMap<NodeId, (HardState, Entry)>,
+    /// The data directory of each server.
+    directories: BTreeMap<NodeId, Directory>,
+    /// The directories of all servers that have joined a cluster.
+    used: BTreeSet<Directory>,
+}
+
+/// The records of one cluster.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Records {
+    /// Its id, once a server has entered it.
+    id: Option<ClusterId>,
+    /// The number of its genesis.
+    genesis: usize,
+    /// The compacted revision of its first snapshot, once a server has loaded that.
+    first_compacted: Option<Revision>,
     elections: Elections,
     monotonic: Monotonic,
     log_matching: LogMatching,
@@ -77,27 +108,28 @@ pub(super) struct Watch {
     durability: Durability,
     configurations: Configurations,
     floor: Floor,
-    one_cluster: OneCluster,
     answers: Answers,
     access: Access,
     locks: Locks,
-    pub(super) counts: Counts,
-    /// The number of snapshots that servers have installed.
-    pub(super) installed: u64,
     lifetimes: Lifetimes,
     removed: Removed,
     seats: Seats,
     seen: BTreeMap<NodeId, Outline>,
-    /// Every server that has ever started.
-    existing: BTreeSet<NodeId>,
-    /// Clusters that are being created: their first entry and its hard state.
-    founding: BTreeMap<NodeId, (HardState, Entry)>,
+}
+
+impl Records {
+    fn configurations_in_play(&self) -> Vec<Configuration> {
+        self.configurations.since(self.floor.index())
+    }
 }
 
 impl Watch {
     /// Creates a watch. Dead voters may be removed while more than `spares` are left.
     pub(super) fn new(spares: Option<usize>) -> Watch {
-        Watch { floor: Floor::new(spares), ..Watch::default() }
+        let mut watch = Watch { spares, ..Watch::default() };
+        watch.expect_founding();
+        watch.own = std::mem::take(&mut watch.clusters[0]);
+        watch
     }
 
     /// Returns the first violation.
@@ -110,43 +142,23 @@ impl Watch {
         self.violation.get_or_insert(Violation { property, detail });
     }
 
-    /// Checks the state that server `id` recovered at its start.
-    pub(super) fn starts(
-        &mut self,
-        id: NodeId,
-        hard_state: HardState,
-        snapshot: &SnapshotMeta,
-        entries: &[Entry],
-    ) {
-        self.seen.remove(&id);
-        self.existing.insert(id);
-        let kept = self.durability.recovers(id, hard_state, snapshot, entries);
-        // A crash may undo the creation of a cluster: no other server knows of it yet.
-        if !self.founding.contains_key(&id) {
-            self.hold(Property::Durability, kept);
-        }
-        self.monotonic.restarts(id);
-        self.locks.restarts(id);
-        self.configurations.starts(id, snapshot, entries);
-    }
-
     /// Notes that the repairs of server `id` are durable, and that it begins to send messages.
     pub(super) fn runs(&mut self, id: NodeId) {
         self.founding.remove(&id);
-        self.durability.repaired(id);
+        self.own.durability.repaired(id);
     }
 
     /// Checks server `id` after it has processed its inputs.
     pub(super) fn stepped<R>(&mut self, id: NodeId, replica: &Replica<R>) {
         let raft = replica.raft();
         let outline = raft.outline();
-        let before = self.seen.insert(id, outline);
+        let before = self.own.seen.insert(id, outline);
         if before == Some(outline) {
             return;
         }
-        let monotonic = self.monotonic.stepped(id, outline);
+        let monotonic = self.own.monotonic.stepped(id, outline);
         self.hold(Property::Monotonicity, monotonic);
-        let in_force = self.configurations.in_force(id, outline.configuration_index);
+        let in_force = self.own.configurations.in_force(id, outline.configuration_index);
         self.hold(Property::OneChange, in_force);
         if outline.role != RoleName::Leader {
             return;
@@ -155,15 +167,15 @@ impl Watch {
         let elected =
             before.is_none_or(|seen| seen.role != RoleName::Leader || seen.hard_state.term != term);
         if elected {
-            let safe = self.elections.leads(id, term);
+            let safe = self.own.elections.leads(id, term);
             self.hold(Property::ElectionSafety, safe);
-            let complete = completeness::leads(&self.state_machine, id, term, raft);
+            let complete = completeness::leads(&self.own.state_machine, id, term, raft);
             self.hold(Property::LeaderCompleteness, complete);
         }
         let votes = leader_votes::leads(id, outline, raft.configuration());
         self.hold(Property::QuorumOverlap, votes);
-        let commit = self.monotonic.last_commit().max(self.state_machine.last());
-        let one = one_change::leads(&self.configurations, id, commit);
+        let commit = self.own.monotonic.last_commit().max(self.own.state_machine.last());
+        let one = one_change::leads(&self.own.configurations, id, commit);
         self.hold(Property::OneChange, one);
     }
 
@@ -172,9 +184,9 @@ impl Watch {
         let raft = replica.raft();
         if let Some(first) = persist.entries.first() {
             let before = raft.term_at(first.index().prev());
-            let matching = self.log_matching.writes(before, &persist.entries);
+            let matching = self.own.log_matching.writes(before, &persist.entries);
             self.hold(Property::LogMatching, matching);
-            self.configurations.truncates(id, first.index());
+            self.own.configurations.truncates(id, first.index());
         }
         for entry in persist.entries.iter().filter(|e| e.kind() == EntryKind::Configuration) {
             let leads = raft.outline().role == RoleName::Leader;
@@ -183,50 +195,22 @@ impl Watch {
                 let after_commit = one_change::proposes(entry, commit_term);
                 self.hold(Property::OneChange, after_commit);
             }
-            let overlaps = self.configurations.appends(id, entry);
+            let overlaps = self.own.configurations.appends(id, entry);
             self.hold(Property::QuorumOverlap, overlaps);
         }
-        self.durability.hands_over(id, persist);
+        self.own.durability.hands_over(id, persist);
     }
 
     /// Notes that the writes of server `id` are durable up to this number.
     pub(super) fn persisted(&mut self, id: NodeId, number: ReadyNumber) {
-        self.durability.persisted(id, number);
+        self.own.durability.persisted(id, number);
     }
 
     /// Notes that server `id` replaced its log and its store by a snapshot.
     pub(super) fn installs(&mut self, id: NodeId, meta: &SnapshotMeta) {
         self.installed += 1;
-        self.durability.installs(id, meta.index);
-        self.configurations.starts(id, meta, &[]);
-    }
-
-    /// Notes that server `id` creates a cluster with this first entry.
-    pub(super) fn founds(&mut self, id: NodeId, hard_state: HardState, entry: Entry) {
-        let is_first = self.one_cluster.founds(&entry);
-        self.hold(Property::OneCluster, is_first);
-        self.founding.insert(id, (hard_state, entry));
-    }
-
-    /// Notes the data directory of server `id`.
-    pub(super) fn uses(&mut self, id: NodeId, directory: Directory) {
-        self.one_cluster.uses(id, directory);
-    }
-
-    /// Returns whether a cluster exists.
-    pub(super) fn has_cluster(&self) -> bool {
-        self.one_cluster.exists()
-    }
-
-    /// Notes that server `id` joined `cluster`.
-    pub(super) fn enters(&mut self, id: NodeId, cluster: ClusterId) {
-        if let Some((hard_state, entry)) = self.founding.remove(&id) {
-            self.durability.founds(id, hard_state, &entry);
-            let entries = std::slice::from_ref(&entry);
-            self.configurations.starts(id, &SnapshotMeta::default(), entries);
-        }
-        let same = self.one_cluster.enters(id, cluster);
-        self.hold(Property::OneCluster, same);
+        self.own.durability.installs(id, meta.index);
+        self.own.configurations.starts(id, meta, &[]);
     }
 
     /// Checks a message of server `id` to `to`.
@@ -243,10 +227,10 @@ impl Watch {
                 // The entries of an earlier term may have been replaced since.
                 let is_current = *term == replica.raft().outline().hard_state.term;
                 let held = replica.raft().term_at(*match_index).filter(|_| is_current);
-                let durable = self.durability.acknowledges(id, *term, *match_index, held);
-                durable.and_then(|()| self.durability.is_in(id, *term))
+                let durable = self.own.durability.acknowledges(id, *term, *match_index, held);
+                durable.and_then(|()| self.own.durability.is_in(id, *term))
             }
-            Message::VoteReply { term, granted: true } => self.durability.votes(id, *term, to),
+            Message::VoteReply { term, granted: true } => self.own.durability.votes(id, *term, to),
             _ => Ok(()),
         };
         self.hold(Property::Durability, kept);
@@ -262,33 +246,34 @@ impl Watch {
     ) {
         let stamp = Stamp::of(entry);
         let term = replica.raft().outline().hard_state.term;
-        let (same, is_first) = self.state_machine.applies(id, term, entry);
+        let (same, is_first) = self.own.state_machine.applies(id, term, entry);
         self.hold(Property::StateMachineSafety, same);
         if is_first {
-            let once = self.answers.commits(entry);
+            let once = self.own.answers.commits(entry);
             self.hold(Property::Answers, once);
-            let refused = std::mem::take(&mut self.answers.model.refused);
+            let refused = std::mem::take(&mut self.own.answers.model.refused);
             refused.iter().for_each(|_| self.counts.add(Seen::RefusedCommand));
-            let named = self.access.commits(entry, &refused, &self.answers.model);
+            let named = self.own.access.commits(entry, &refused, &self.own.answers.model);
             self.hold(Property::Access, named);
             self.check_withdrawals();
-            for lease in std::mem::take(&mut self.answers.model.expired) {
-                let in_time = self.lifetimes.expires(lease, now_us);
+            for lease in std::mem::take(&mut self.own.answers.model.expired) {
+                let in_time = self.own.lifetimes.expires(lease, now_us);
                 self.hold(Property::Leases, in_time);
             }
-            let configuration = self.deciding_configuration(replica);
-            let durable = self.durability.is_committed(entry.index(), stamp, &configuration);
+            // A follower that learns of a commit may have a later configuration than its leader used.
+            let configuration = self.own.configurations.around(replica.raft().configuration());
+            let durable = self.own.durability.is_committed(entry.index(), stamp, &configuration);
             self.hold(Property::Durability, durable);
         }
         if entry.kind() == EntryKind::Configuration {
             let configuration = Configuration::decode(entry.body())
                 .expect("an entry that was applied passed its checks");
-            let fair = self.floor.commits(entry.index(), &configuration);
+            let fair = self.own.floor.commits(entry.index(), &configuration, &self.may_go);
             self.hold(Property::VotersFloor, fair);
             if is_first {
-                let gone = self.removed.commits(&configuration);
+                let gone = self.own.removed.commits(&configuration);
                 self.hold(Property::Removal, gone);
-                let seated = self.seats.commits(&configuration, &mut self.counts);
+                let seated = self.own.seats.commits(&configuration, &mut self.counts);
                 self.hold(Property::Seats, seated);
             }
         }
@@ -296,17 +281,17 @@ impl Watch {
 
     fn check_withdrawals(&mut self) {
         let mut deleted = Vec::new();
-        for (version, is_deleted) in std::mem::take(&mut self.answers.model.withdrawn) {
+        for (version, is_deleted) in std::mem::take(&mut self.own.answers.model.withdrawn) {
             self.counts.add(if is_deleted { Seen::WithdrawnKey } else { Seen::SparedKey });
             deleted.extend(is_deleted.then_some(version));
         }
-        let kept = self.locks.commits(&deleted, &self.answers.model);
+        let kept = self.own.locks.commits(&deleted, &self.own.answers.model);
         self.hold(Property::Locks, kept);
     }
 
     /// Checks the hash of the store of server `id` after the entry at `index`.
     pub(super) fn reaches(&mut self, id: NodeId, index: Index, hash: StateHash) {
-        let same = self.state_machine.reaches(id, index, hash);
+        let same = self.own.state_machine.reaches(id, index, hash);
         self.hold(Property::StateMachineSafety, same);
     }
 
@@ -317,169 +302,92 @@ impl Watch {
             let detail = format!("{id} knows a member of another cluster");
             self.report(Property::Membership, detail);
         }
-        if member.id != STRANGER && !self.existing.contains(&member.id) {
+        if member.id != STRANGER && !self.homes.contains_key(&member.id) {
             let detail = format!("{id} knows {}, which never existed", member.id);
             self.report(Property::Membership, detail);
         }
-        let newer = self.monotonic.hears(id, member);
+        let newer = self.own.monotonic.hears(id, member);
         self.hold(Property::Membership, newer);
     }
 
     /// Returns whether the cluster survives the loss of a disk. Before a majority of the first
     /// voters has the first entry, only its creator may have it, and nothing was acknowledged.
     pub(super) fn is_founded(&self) -> bool {
-        self.entries() > 0
+        self.entries() > u64::from(self.geneses[self.current().genesis].source.is_some())
     }
 
     /// Notes that server `id` asked to leave, so it may lose its vote.
     pub(super) fn may_go(&mut self, id: NodeId) {
-        self.floor.may_go(id);
+        self.may_go.insert(id);
     }
 
     /// Notes that a tool has asked for the promotion of the member with this id.
     pub(super) fn may_promote(&mut self, id: u64) {
-        self.seats.may_promote(id);
+        self.select(self.followed);
+        self.own.seats.may_promote(id);
     }
 
     /// Returns whether the removal of server `id` by a tool is committed.
     pub(super) fn is_expelled(&self, id: NodeId) -> bool {
-        self.seats.is_expelled(id)
+        self.records(self.home_of(id)).seats.is_expelled(id)
     }
 
     /// Notes that server `id` lost its disk, so no leader can have its log any more.
     pub(super) fn is_gone(&mut self, id: NodeId) {
-        self.floor.may_go(id);
-        self.configurations.forget(id);
+        self.may_go(id);
+        self.select(self.home_of(id));
+        self.own.configurations.forget(id);
+    }
+
+    /// Returns the number of committed entries in the cluster of server `id`.
+    pub(super) fn entries_for(&self, id: NodeId) -> u64 {
+        self.records(self.home_of(id)).state_machine.last().0
     }
 
     /// Checks that a majority without server `id` has stored an entry since it asked to set its data
     /// aside. `committed` entries were committed then.
     pub(super) fn discards(&mut self, id: NodeId, committed: u64) {
-        let last = self.state_machine.last_before(mokv::types::Term(u64::MAX));
+        let own = self.records(self.home_of(id));
+        let last = own.state_machine.last_before(mokv::types::Term(u64::MAX));
         let is_held = last.is_some_and(|(index, stamp)| {
-            let in_play = self.configurations_in_play();
-            index.0 > committed && self.durability.is_held_without(id, index, stamp, &in_play)
+            let in_play = own.configurations_in_play();
+            index.0 > committed && own.durability.is_held_without(id, index, stamp, &in_play)
         });
         if !is_held {
             self.report(Property::Healing, format!("{id} discards its data without a majority"));
         }
     }
 
-    /// Notes that a server begins a turn.
-    pub(super) fn begins_turn<R>(&mut self, replica: &Replica<R>) {
-        let (version, known) = (replica.store().auth().version(), self.model().versions().len());
-        self.access.turn_version = (version as usize).min(known - 1);
-        if version as usize >= known {
-            let detail = format!("change {version} of users and roles is made without the right");
-            self.report(Property::Access, detail);
-        }
-    }
-
-    /// Notes that a server received a request.
-    pub(super) fn asks<R>(&mut self, id: RequestId, rpc: &Rpc, replica: &Replica<R>) {
-        self.answers.asks(id, self.state_machine.last());
-        let has_leader = replica.raft().leadership().1.is_some();
-        self.access.opens(id, rpc, has_leader, &self.answers.model);
-        self.locks.opens(id, &rpc.request, replica.store().format() >= Format::CLAIMED);
-    }
-
-    /// Notes that a server received a further message of a call.
-    pub(super) fn continues(&mut self, id: RequestId, message: &Request) {
-        self.access.continues(id, message);
-    }
-
-    /// Checks that the caller has the right to a response. See [`Access::responds`].
-    pub(super) fn responds(
-        &mut self,
-        id: RequestId,
-        rpc: &Rpc,
-        messages: &[Bytes],
-        is_whole: bool,
-    ) {
-        let Watch { access, answers, counts, .. } = self;
-        let checked =
-            access.responds((id, &rpc.request), messages, is_whole, &answers.model, counts);
-        self.hold(Property::Access, checked);
-    }
-
-    /// Checks the grant of a lock when its client gets it.
-    pub(super) fn grants(&mut self, id: RequestId, message: &Bytes) {
-        let kept = self.locks.grants(id, message, &self.answers.model);
-        self.hold(Property::Locks, kept);
-    }
-
-    /// Checks the locks when server `id` has no withdrawal left to log.
-    pub(super) fn has_withdrawn(&mut self, id: NodeId) {
-        let released = self.locks.has_withdrawn(id, &self.answers.model, &mut self.counts);
-        self.hold(Property::Locks, released);
-    }
-
-    /// Checks the result with which server `member` ends a call.
-    pub(super) fn ends(&mut self, member: NodeId, id: RequestId, result: &Result<(), Error>) {
-        self.locks.ends(member, id);
-        let checked = self.access.ends(id, result, &self.answers.model, &mut self.counts);
-        self.hold(Property::Access, checked);
-    }
-
-    /// Checks that a replica may serve a linearizable read.
-    pub(super) fn serves<R>(&mut self, request: RequestId, replica: &Replica<R>) {
-        let is_current = self.answers.serves(request, replica.status().applied);
-        self.hold(Property::Answers, is_current);
-    }
-
-    /// Checks the result of a call of the history, and returns its answer.
-    pub(super) fn answers<R>(
-        &mut self,
-        id: RequestId,
-        call: Call,
-        request: &Request,
-        result: Result<Vec<Bytes>, Error>,
-        replica: &Replica<R>,
-    ) -> Return {
-        if result.is_ok() && matches!(call, Call::Get { .. } | Call::List | Call::Range) {
-            self.serves(id, replica);
-        }
-        self.answers.answers(id, call, request, result).unwrap_or_else(|detail| {
-            self.report(Property::Answers, format!("call {}: {detail}", id.0));
-            Return::Unknown
-        })
-    }
-
     /// Notes that a client may rely on a lease until this time.
     pub(super) fn promises(&mut self, lease: i64, until_us: u64) {
-        let in_time = self.lifetimes.promises(lease, until_us);
+        self.select(self.followed);
+        let in_time = self.own.lifetimes.promises(lease, until_us);
         self.hold(Property::Leases, in_time);
     }
 
     /// Returns the model, which has all committed commands.
     pub(super) fn model(&self) -> &Model {
-        &self.answers.model
+        &self.current().answers.model
     }
 
     /// Returns the revisions that neither a call of the history nor the upgrade made.
     pub(super) fn unrecorded(&self) -> &[Revision] {
-        &self.answers.unrecorded
+        &self.current().answers.unrecorded
     }
 
     /// Returns the revision of the cluster's upgrade, if there was one.
     pub(super) fn upgrade(&self) -> Option<Revision> {
-        self.answers.upgrade
+        self.current().answers.upgrade
     }
 
     /// Returns the number of committed entries.
     pub(super) fn entries(&self) -> u64 {
-        self.state_machine.last().0
+        self.current().state_machine.last().0
     }
 
     /// Returns the last committed configuration and all later ones in any log. Any may be in force.
     pub(super) fn configurations_in_play(&self) -> Vec<Configuration> {
-        self.configurations.since(self.floor.index())
-    }
-
-    /// Returns the configurations under which an entry may have been committed: a follower that
-    /// learns of a commit may have a later one in its log than its leader used.
-    fn deciding_configuration<R>(&self, replica: &Replica<R>) -> Vec<Configuration> {
-        self.configurations.around(replica.raft().configuration())
+        self.current().configurations_in_play()
     }
 
     fn hold(&mut self, property: Property, result: Result<(), String>) {

@@ -8,7 +8,7 @@ use mokv::raft::Outline;
 use mokv::types::{Index, NodeId, Term};
 
 /// The commit index, term and vote of each server, and what it knows of the members.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Monotonic {
     last_commit: Index,
     commits: BTreeMap<NodeId, Index>,

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use mokv::types::{Configuration, NodeId};
 
 /// The members of the last committed configuration, and those of earlier ones.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Removed {
     members: BTreeSet<NodeId>,
     removed: BTreeSet<NodeId>,

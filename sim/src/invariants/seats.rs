@@ -7,7 +7,7 @@ use super::{Counts, Seen};
 use mokv::types::{Configuration, NodeId, overlap};
 
 /// The last committed configuration, and what the tool has asked for.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Seats {
     last: Configuration,
     /// The node that has taken each member id.

@@ -8,7 +8,7 @@ use mokv::store::StateHash;
 use mokv::types::{Entry, Index, NodeId, Term};
 
 /// The entries that any server applied.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct StateMachine {
     /// For each index from 1: the first applied entry, and the term of the server that applied it.
     applied: Vec<(Stamp, Term)>,
@@ -17,6 +17,17 @@ pub(super) struct StateMachine {
 }
 
 impl StateMachine {
+    /// Creates the record of a cluster whose first entry is a snapshot.
+    pub(super) fn after_snapshot() -> StateMachine {
+        let first = (Stamp { term: Term(1), crc: 0 }, Term(0));
+        StateMachine { applied: vec![first], ..StateMachine::default() }
+    }
+
+    /// Returns whether the entry with this index and term was applied.
+    pub(super) fn has(&self, index: Index, term: Term) -> bool {
+        self.applied.get(at(index)).is_some_and(|(stamp, _)| stamp.term == term)
+    }
+
     /// Checks `entry`, which `id` applies in `term`. Returns whether `id` is the first to do so.
     pub(super) fn applies(
         &mut self,

@@ -32,7 +32,7 @@ pub(crate) struct User {
 }
 
 /// All states, by version.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Versions(Vec<Rights>);
 
 /// A right that a request or a command needs.

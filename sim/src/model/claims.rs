@@ -10,7 +10,7 @@ use mokv::proto::etcdserverpb::request_op::Request;
 use mokv::store::{Effect, StoreError};
 use mokv::types::{Claim, Withdrawal};
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Claims {
     epoch: u64,
     by_key: BTreeMap<Bytes, BTreeSet<u64>>,

@@ -16,7 +16,7 @@ use mokv::service::{
     SERVICE_EXECUTOR, Shape,
 };
 use mokv::store::ROOT;
-use mokv::types::{Format, LogRoom, NameHash};
+use mokv::types::{ClusterId, Format, LogRoom, NameHash};
 
 /// The number of executors. The second one has a shard.
 pub(super) const EXECUTORS: usize = 2;
@@ -215,6 +215,16 @@ impl Server {
             },
         );
         self.pass(id, service::Input::Open(head, request), turn.now_ms);
+    }
+
+    /// Notes that this server has entered a cluster, whose records must know its open calls.
+    pub(super) fn enter(&self, cluster: ClusterId, turn: &mut Turn<'_>) {
+        if turn.watch.enters(self.id, cluster) {
+            turn.watch.begins_turn(self.id, self.service.replica());
+            for (id, open) in &self.calls {
+                turn.watch.asks(request_of(*id), &open.rpc, self.service.replica());
+            }
+        }
     }
 
     pub(super) fn request(&self, id: CallId) -> Option<&Request> {

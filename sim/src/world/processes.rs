@@ -56,7 +56,7 @@ impl World {
         let Process::Starting(start) = &host.process else { panic!("it has just been started") };
         let found = &start.found;
         let snapshot = found.snapshot.clone().unwrap_or_default();
-        self.watch.starts(found.identity.node, found.hard_state, &snapshot, &found.entries);
+        self.watch.starts(found.identity, (found.hard_state, &snapshot, &found.entries), None);
         let (id, entries) = (found.identity.node, found.entries.len());
         let is_empty = start.ops.is_empty();
         self.watch.uses(id, (at, host.lost_disks));

@@ -1,0 +1,100 @@
+//! Passes the calls of a server to the checks of answers, access control and locks.
+
+use bytes::Bytes;
+
+use super::{Records, Watch};
+use crate::history::{Call, Return};
+use crate::server::Rpc;
+use crate::violation::Property;
+use crate::workload::RequestId;
+use mokv::replica::Replica;
+use mokv::service::{Error, Request};
+use mokv::types::{Format, NodeId};
+
+impl Watch {
+    /// Notes that server `id` begins a turn. The following checks are those of its cluster.
+    pub(crate) fn begins_turn<R>(&mut self, id: NodeId, replica: &Replica<R>) {
+        self.select(self.home_of(id));
+        let (version, known) =
+            (replica.store().auth().version(), self.own.answers.model.versions().len());
+        self.own.access.turn_version = (version as usize).min(known - 1);
+        if version as usize >= known {
+            let detail = format!("change {version} of users and roles is made without the right");
+            self.report(Property::Access, detail);
+        }
+    }
+
+    /// Notes that a server received a request.
+    pub(crate) fn asks<R>(&mut self, id: RequestId, rpc: &Rpc, replica: &Replica<R>) {
+        self.own.answers.asks(id, self.own.state_machine.last());
+        let has_leader = replica.raft().leadership().1.is_some();
+        self.own.access.opens(id, rpc, has_leader, &self.own.answers.model);
+        self.own.locks.opens(id, &rpc.request, replica.store().format() >= Format::CLAIMED);
+    }
+
+    /// Notes that a server received a further message of a call.
+    pub(crate) fn continues(&mut self, id: RequestId, message: &Request) {
+        self.own.access.continues(id, message);
+    }
+
+    /// Checks that the caller has the right to a response. See `Access::responds`.
+    pub(crate) fn responds(
+        &mut self,
+        id: RequestId,
+        rpc: &Rpc,
+        messages: &[Bytes],
+        is_whole: bool,
+    ) {
+        let Watch { own: Records { access, answers, .. }, counts, .. } = self;
+        let checked =
+            access.responds((id, &rpc.request), messages, is_whole, &answers.model, counts);
+        self.hold(Property::Access, checked);
+    }
+
+    /// Checks the grant of a lock when its client gets it.
+    pub(crate) fn grants(&mut self, id: RequestId, message: &Bytes) {
+        let kept = self.own.locks.grants(id, message, &self.own.answers.model);
+        self.hold(Property::Locks, kept);
+    }
+
+    /// Checks the locks when server `id` has no withdrawal left to log.
+    pub(crate) fn has_withdrawn(&mut self, id: NodeId) {
+        let released = self.own.locks.has_withdrawn(id, &self.own.answers.model, &mut self.counts);
+        self.hold(Property::Locks, released);
+    }
+
+    /// Checks the result with which server `member` ends a call.
+    pub(crate) fn ends(&mut self, member: NodeId, id: RequestId, result: &Result<(), Error>) {
+        self.own.locks.ends(member, id);
+        let checked = self.own.access.ends(id, result, &self.own.answers.model, &mut self.counts);
+        self.hold(Property::Access, checked);
+    }
+
+    /// Checks that a replica may serve a linearizable read.
+    pub(crate) fn serves<R>(&mut self, request: RequestId, replica: &Replica<R>) {
+        let is_current = self.own.answers.serves(request, replica.status().applied);
+        self.hold(Property::Answers, is_current);
+    }
+
+    /// Checks the result of a call of the history, and returns its answer.
+    pub(crate) fn answers<R>(
+        &mut self,
+        id: RequestId,
+        call: Call,
+        request: &Request,
+        result: Result<Vec<Bytes>, Error>,
+        replica: &Replica<R>,
+    ) -> Return {
+        if result.is_ok() && matches!(call, Call::Get { .. } | Call::List | Call::Range) {
+            self.serves(id, replica);
+        }
+        let answer = self.own.answers.answers(id, call, request, result).unwrap_or_else(|detail| {
+            self.report(Property::Answers, format!("call {}: {detail}", id.0));
+            Return::Unknown
+        });
+        if let Return::Written(_) = answer {
+            self.acknowledges();
+        }
+        answer
+    }
+}

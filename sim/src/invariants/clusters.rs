@@ -1,0 +1,245 @@
+//! One founding or restore gives one cluster that acknowledges writes. A server that lost its disk never
+//! founds a second one while the first can be reached, even if it may bootstrap. A data directory that
+//! has belonged to a cluster never founds another, alone or with others, whatever can be reached.
+//!
+//! ```text
+//!   founding ──> cluster A ── backup ──> restore ──> copy 1, copy 2, copy 3 ──> cluster B
+//!                    └─────── the log of one member ──> force ──> cluster C
+//! ```
+//!
+//! Each cluster has its own [`Records`], and so has each restored copy. The model of one that begins with
+//! a snapshot comes from the entries of its source, never from that snapshot.
+
+use super::answers::Answers;
+use super::floor::Floor;
+use super::state_machine::StateMachine;
+use super::{Counts, Records, Watch};
+use crate::model::Model;
+use crate::violation::Property;
+use mokv::storage::Identity;
+use mokv::store::Store;
+use mokv::types::{
+    ClusterId, Configuration, Entry, HardState, Index, NodeId, Predecessor, SnapshotMeta, Term,
+};
+
+/// A data directory: the number of its machine, and how many directories that machine lost before.
+pub(crate) type Directory = (usize, u32);
+
+/// A state of a cluster: the number of its records, and the last entry of a log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Point {
+    pub(super) cluster: usize,
+    pub(super) index: Index,
+    pub(super) term: Term,
+}
+
+/// A founding, a restore or a force.
+#[derive(Debug, Default)]
+pub(super) struct Genesis {
+    /// The first state, unless that is empty.
+    pub(super) source: Option<Point>,
+    model: Model,
+    /// The cluster that has acknowledged a write.
+    acknowledger: Option<ClusterId>,
+}
+
+impl Watch {
+    /// Notes that the operator founds a new cluster.
+    pub(crate) fn expect_founding(&mut self) {
+        self.ordered = self.begin(None);
+        self.followed = self.add(None, self.ordered);
+    }
+
+    /// Returns whether the cluster of the clients exists.
+    pub(crate) fn has_cluster(&self) -> bool {
+        self.current().id.is_some()
+    }
+
+    /// Checks the state that a server recovered at its start. `restore` is the genesis of the last restore
+    /// on its machine.
+    pub(crate) fn starts(
+        &mut self,
+        Identity { node: id, cluster }: Identity,
+        (hard_state, snapshot, entries): (HardState, &SnapshotMeta, &[Entry]),
+        restore: Option<usize>,
+    ) {
+        let home = match cluster {
+            None => self.followed,
+            Some(cluster) => self.find(cluster).unwrap_or_else(|| {
+                let genesis = self.genesis_of(&snapshot.configuration.roster.predecessors, restore);
+                self.discover(id, cluster, genesis)
+            }),
+        };
+        self.moves_in(id, home, (hard_state, snapshot, entries));
+    }
+
+    /// Checks the store that server `id` has loaded from the first snapshot of its cluster.
+    pub(crate) fn loads_first(&mut self, id: NodeId, snapshot: &SnapshotMeta, store: &Store) {
+        self.select(self.home_of(id));
+        if self.geneses[self.own.genesis].source.is_none() {
+            return;
+        }
+        let compacted = store.compacted();
+        if self.own.first_compacted.is_none() {
+            self.own.first_compacted = Some(compacted);
+            self.own.answers.model.keep_from(compacted.0.cast_signed());
+            let (own, first) = (&mut self.own, &snapshot.configuration);
+            // No configuration precedes this one.
+            let _ = own.floor.commits(snapshot.index, first, &self.may_go);
+            let _ = (own.removed.commits(first), own.seats.commits(first, &mut Counts::default()));
+        }
+        let model = &self.geneses[self.own.genesis].model;
+        if self.own.first_compacted != Some(compacted) || !model.is_in(store) {
+            let detail = format!("{id} begins with another state than was restored or forced");
+            self.report(Property::Restore, detail);
+        }
+    }
+
+    /// Notes that server `id` creates a cluster with this first entry.
+    pub(crate) fn founds(&mut self, id: NodeId, hard_state: HardState, entry: Entry) {
+        let founders = Configuration::decode(entry.body()).expect("it is a configuration").voters;
+        let is_used =
+            |id: &&NodeId| self.directories.get(id).is_some_and(|it| self.used.contains(it));
+        if let Some(id) = founders.iter().find(is_used) {
+            let detail = format!("{id} founds a cluster in a directory that has had one");
+            self.report(Property::OneCluster, detail);
+        }
+        self.founding.insert(id, (hard_state, entry));
+    }
+
+    /// Notes the data directory of server `id`.
+    pub(crate) fn uses(&mut self, id: NodeId, directory: Directory) {
+        self.directories.insert(id, directory);
+    }
+
+    /// Notes that server `id` joined `cluster`. Returns whether other records had its calls so far.
+    pub(crate) fn enters(&mut self, id: NodeId, cluster: ClusterId) -> bool {
+        self.used.extend(self.directories.get(&id));
+        let home = self.find(cluster).unwrap_or_else(|| self.discover(id, cluster, self.ordered));
+        let has_moved = home != self.home_of(id);
+        if has_moved {
+            self.moves_in(id, home, (HardState::default(), &SnapshotMeta::default(), &[]));
+            self.own.durability.repaired(id);
+        }
+        if let Some((hard_state, entry)) = self.founding.remove(&id) {
+            let entries = std::slice::from_ref(&entry);
+            self.own.durability.founds(id, hard_state, &entry);
+            self.own.configurations.starts(id, &SnapshotMeta::default(), entries);
+            let matching = self.own.log_matching.writes(None, entries);
+            self.hold(Property::LogMatching, matching);
+        }
+        has_moved
+    }
+
+    /// Checks the cluster that acknowledges a write.
+    pub(super) fn acknowledges(&mut self) {
+        let Some(cluster) = self.own.id else { return };
+        let first = *self.geneses[self.own.genesis].acknowledger.get_or_insert(cluster);
+        if first != cluster {
+            let detail = format!("{first} and {cluster} of one restore both acknowledge writes");
+            self.report(Property::OneCluster, detail);
+        }
+    }
+
+    /// Returns the records of the cluster that the clients use.
+    pub(super) fn current(&self) -> &Records {
+        self.records(self.followed)
+    }
+
+    pub(super) fn records(&self, number: usize) -> &Records {
+        if number == self.selected { &self.own } else { &self.clusters[number] }
+    }
+
+    /// Returns the number of the records that have server `id`. One without a cluster is in any.
+    pub(super) fn home_of(&self, id: NodeId) -> usize {
+        self.homes.get(&id).copied().unwrap_or(self.followed)
+    }
+
+    pub(super) fn select(&mut self, number: usize) {
+        if number != self.selected {
+            std::mem::swap(&mut self.own, &mut self.clusters[self.selected]);
+            std::mem::swap(&mut self.own, &mut self.clusters[number]);
+            self.selected = number;
+        }
+    }
+
+    /// Returns the number of a cluster's records. After a rollback, the later ones count.
+    pub(super) fn find(&self, cluster: ClusterId) -> Option<usize> {
+        (0..self.clusters.len()).rfind(|number| self.records(*number).id == Some(cluster))
+    }
+
+    fn moves_in(
+        &mut self,
+        id: NodeId,
+        home: usize,
+        (hard_state, snapshot, entries): (HardState, &SnapshotMeta, &[Entry]),
+    ) {
+        self.homes.insert(id, home);
+        self.select(home);
+        self.own.seen.remove(&id);
+        let kept = self.own.durability.recovers(id, hard_state, snapshot, entries);
+        // A crash may undo the creation of a cluster: no other server knows of it yet.
+        if !self.founding.contains_key(&id) {
+            self.hold(Property::Durability, kept);
+        }
+        self.own.monotonic.restarts(id);
+        self.own.locks.restarts(id);
+        self.own.configurations.starts(id, snapshot, entries);
+        let matching = self.own.log_matching.writes(Some(snapshot.term), entries);
+        self.hold(Property::LogMatching, matching);
+    }
+
+    /// Returns the genesis of an unknown cluster. The predecessor of a forced one may never have run.
+    fn genesis_of(&mut self, predecessors: &[Predecessor], restore: Option<usize>) -> usize {
+        let restore = restore.unwrap_or(self.ordered);
+        if predecessors.is_empty() {
+            return restore;
+        }
+        let known = predecessors.iter().rev().find_map(|it| {
+            let cluster = self.find(ClusterId(it.cluster))?;
+            Some(Point { cluster, index: Index(it.index), term: Term(it.term) })
+        });
+        self.begin(known.or(self.geneses[restore].source))
+    }
+
+    /// Returns the number of the records of a cluster that server `id` is the first to name.
+    pub(super) fn discover(&mut self, id: NodeId, cluster: ClusterId, genesis: usize) -> usize {
+        if self.geneses[genesis].source.is_some() {
+            return self.add(Some(cluster), genesis);
+        }
+        let number = (0..self.clusters.len()).find(|it| self.records(*it).genesis == genesis);
+        self.select(number.expect("a founding has its records"));
+        let known = *self.own.id.get_or_insert(cluster);
+        if known != cluster {
+            let detail = format!("{id} joined {cluster}, but another server joined {known}");
+            self.report(Property::OneCluster, detail);
+        }
+        self.selected
+    }
+
+    /// Adds a genesis, and returns its number.
+    pub(super) fn begin(&mut self, source: Option<Point>) -> usize {
+        let model = source.map_or_else(Model::default, |Point { cluster, index, term }| {
+            let records = self.records(cluster);
+            let mut model = self.geneses[records.genesis].model.clone();
+            model.keep_from(records.first_compacted.unwrap_or_default().0.cast_signed());
+            model.replay(&records.log_matching.up_to(index, term));
+            model
+        });
+        self.geneses.push(Genesis { source, model, acknowledger: None });
+        self.geneses.len() - 1
+    }
+
+    fn add(&mut self, id: Option<ClusterId>, genesis: usize) -> usize {
+        let Genesis { source, model, .. } = &self.geneses[genesis];
+        self.clusters.push(Records {
+            id,
+            genesis,
+            state_machine: source.map(|_| StateMachine::after_snapshot()).unwrap_or_default(),
+            floor: Floor::new(self.spares),
+            answers: Answers::new(model.clone()),
+            ..Records::default()
+        });
+        self.clusters.len() - 1
+    }
+}
