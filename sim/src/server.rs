@@ -6,7 +6,7 @@
 //!     +────────────── completed reads, writes <┘
 //! ```
 //!
-//! This is the simulator's counterpart of `server/driver.rs`: it executes actions and decides
+//! This is the simulator's counterpart of `server/executor/driver.rs`: it executes actions and decides
 //! nothing.
 
 mod calls;

@@ -1,4 +1,4 @@
-//! The actions that a replica requests. `server/driver.rs` executes them in order.
+//! The actions that a replica requests. `server/executor/driver.rs` executes them in order.
 
 use bytes::Bytes;
 use strum::{IntoStaticStr, VariantArray};

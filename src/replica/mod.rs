@@ -1,6 +1,6 @@
 //! One server as a state machine: Raft, gossip, client requests, the log, the store and snapshots.
 //!
-//! `server/driver.rs` passes each input to the replica, with the time: requests, messages of peers,
+//! `server/executor/driver.rs` passes each input to the replica, with the time: requests, messages of peers,
 //! datagrams, completed disk operations. Then it calls [`Replica::advance`] and executes the
 //! [`Action`]s in order. A replica never waits, reads no clock and does no I/O. Production and the
 //! simulator run the same code.

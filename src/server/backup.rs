@@ -30,7 +30,8 @@ use std::path::Path;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use serde::Serialize;
 
-use super::{ServeError, machine};
+use super::ServeError;
+use super::host::machine;
 use crate::storage::{BLOCK_BYTES, SnapshotDecoder, SnapshotPart};
 use etcd::Import;
 use history::{Compaction, Parts, Survey};

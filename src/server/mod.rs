@@ -12,42 +12,33 @@
 
 mod auth;
 pub mod backup;
-mod calls;
 mod decommission;
 mod disk;
-mod driver;
 mod event_log;
 mod executor;
 mod fail_stop;
 mod forced;
 mod healing;
+mod host;
 mod inquiry;
 mod jwt;
 pub mod logging;
-mod machine;
 mod marks;
-mod memory;
-mod mesh;
 mod metrics;
 mod names;
 mod network;
-mod open_files;
 pub mod preflight;
 mod quota;
 mod readiness;
 mod restored;
 mod settings;
-mod shards;
 mod shared;
-mod signals;
 mod startup;
 
 use std::error::Error;
 use std::fmt::Display;
-use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, mpsc};
-use std::thread;
 
 pub use crate::rpc::Scheme;
 pub use crate::rpc::client::Services;
@@ -69,18 +60,14 @@ pub(crate) use {
 };
 
 use crate::rpc::client::{PortConfig, Totals};
-use crate::runtime::{self, Priority};
-use crate::service::{Limits, SERVICE_EXECUTOR, Shard, TxnLimits};
+use crate::service::{Limits, TxnLimits};
 use crate::types::NodeId;
-use driver::Driver;
 use executor::Common;
-use mesh::{Channels, Mesh};
+use host::{open_files, signals};
 use metrics::Metrics;
 use network::Listeners;
 use preflight::{Check, Outcome};
-use shards::ShardDriver;
-use shared::{Phase, Shared};
-use startup::Startup;
+use shared::Shared;
 
 /// The reason why a server cannot start or had to stop. The message says what to do.
 pub type ServeError = Box<dyn Error + Send + Sync>;
@@ -144,7 +131,7 @@ pub fn run(mut settings: Settings) -> Result<(), ServeError> {
     };
     tracing::info!(name = settings.node_name, %peer_addr, %rpc_addr, executors, "starting");
     let result =
-        run_executors(&settings, preflight::usable_io(settings.io, &checks), &common, plan);
+        executor::run_all(&settings, preflight::usable_io(settings.io, &checks), &common, plan);
     if shared.removed.load(Ordering::Acquire) {
         leave(&settings, node, shared.expelled.load(Ordering::Acquire)).map_err(cannot_open)?;
     }
@@ -239,74 +226,4 @@ fn cannot_open(cause: impl Display) -> String {
 /// Explains that an executor could not be started.
 fn runtime_failed(cause: impl Display) -> String {
     format!("the runtime failed: {cause}; `mokv doctor` checks what it needs")
-}
-
-/// Runs each executor on a thread, until all have ended. Returns early if one cannot start, because
-/// the others would run on without it.
-fn run_executors(
-    settings: &Settings,
-    io: Io,
-    common: &Common,
-    plan: Startup,
-) -> Result<(), ServeError> {
-    let (executors, is_pinned) = (settings.executor_count(), settings.shards == Some(0));
-    let mut plan = Some(plan);
-    let (ended, results) = mpsc::channel();
-    for (executor, channels) in mesh::channels(executors).into_iter().enumerate() {
-        let plan = plan.take_if(|_| executor == SERVICE_EXECUTOR);
-        let (common, ended) = (common.clone(), ended.clone());
-        let main = async move || {
-            if is_pinned && let Err(error) = machine::pin(executor, executors) {
-                tracing::warn!(executor, %error, "cannot pin an executor to its core");
-            }
-            let shared = Arc::clone(&common.shared);
-            let result = run_executor(Mesh::new(executor, executors), channels, common, plan).await;
-            // If one executor ends, the others must end too.
-            shared.enter(Phase::Draining);
-            result
-        };
-        let thread = thread::Builder::new().name(format!("mokv-{executor}"));
-        thread.spawn(move || ended.send(runtime::block_on(io, main()))).map_err(runtime_failed)?;
-    }
-    drop(ended);
-    let mut result = Ok(());
-    for ended in results {
-        result = result.and(ended.map_err(runtime_failed)?);
-    }
-    result
-}
-
-/// Runs one executor. The executor with a `plan` runs the replica.
-async fn run_executor(
-    mesh: Rc<Mesh>,
-    channels: Channels,
-    common: Common,
-    plan: Option<Startup>,
-) -> Result<(), ServeError> {
-    if let Some(plan) = plan {
-        let peers = plan.peers.clone();
-        let driver = Driver::open(plan, &common, &mesh).await?;
-        let receiver = Rc::clone(&driver);
-        mesh.connect(channels, move |batch| receiver.receive(batch));
-        driver.recover(peers).await?;
-        return executor::run_replica(driver).await;
-    }
-    let shard = ShardDriver::new(&mesh, common.limits, common.hash_seed);
-    let receiver = Rc::clone(&shard);
-    mesh.connect(channels, move |batch| receiver.step(|shard| shard.receive(batch)));
-    let reporter = Rc::clone(&shard);
-    runtime::spawn(executor::every(metrics::PUBLISH_INTERVAL, move || {
-        reporter.step(Shard::report)
-    }))
-    .detach();
-    // The store is loaded from the disk first, unless the server stops before.
-    common.shared.reaches(Phase::Running).await;
-    let serve = async {
-        let listeners = executor::listen(&common, false)?;
-        executor::serve_clients(&common, listeners, &shard, Priority::Consensus).await;
-        Ok(())
-    };
-    let result = serve.await;
-    common.shared.shards.fetch_sub(1, Ordering::AcqRel);
-    result
 }

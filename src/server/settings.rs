@@ -302,9 +302,10 @@ impl Settings {
         // If the number of cores is unknown, one executor runs.
         let cores = available_parallelism().map_or(1, usize::from);
         match self.shards {
-            None => {
-                usual_executors(cores, super::machine::memory_limit_bytes(self.max_memory_bytes))
-            }
+            None => usual_executors(
+                cores,
+                super::host::machine::memory_limit_bytes(self.max_memory_bytes),
+            ),
             Some(0) => cores.min(MAX_SHARDS),
             Some(given) => given,
         }

@@ -10,11 +10,10 @@ use rustix::rand::{GetRandomFlags, getrandom};
 
 use super::disk::StdDisk;
 use super::healing::{self, Damage, Grant};
+use super::host::machine;
 use super::inquiry::Inquirer;
 use super::shared::Shared;
-use super::{
-    ServeError, Settings, backup, cannot_open, decommission, forced, machine, marks, restored,
-};
+use super::{ServeError, Settings, backup, cannot_open, decommission, forced, marks, restored};
 use crate::replica::Bootstrap;
 use crate::rpc::Scheme;
 use crate::rpc::peer::PeerConfig;

@@ -117,7 +117,7 @@ const BANS: &[Ban] = &[
             "src/rpc/lookup.rs",
             "src/runtime",
             "src/server/auth.rs",
-            "src/server/mesh.rs",
+            "src/server/executor/mesh.rs",
             "src/server/metrics/endpoint.rs",
             "src/cli",
         ],

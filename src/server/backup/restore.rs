@@ -8,10 +8,11 @@ use super::etcd::directory::{self, DATABASE, EtcdData};
 use super::{Progress, Selected, Verified, verify};
 use crate::runtime;
 use crate::server::disk::{DataDir, StdDisk};
+use crate::server::host::machine;
 use crate::server::restored::Restored;
 use crate::server::startup::{listable, random_u64};
 use crate::server::{
-    ServeError, Settings, cannot_open, decommission, machine, marks, preflight, runtime_failed,
+    ServeError, Settings, cannot_open, decommission, marks, preflight, runtime_failed,
 };
 use crate::storage::{
     Disk, FileName, Identity, SEGMENT_BYTES, SnapshotEncoder, SnapshotPart, SnapshotSource,

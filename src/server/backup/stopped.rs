@@ -8,8 +8,9 @@ use bytes::Bytes;
 
 use super::{Progress, Verified};
 use crate::server::disk::StdDisk;
+use crate::server::host::memory;
 use crate::server::startup::random_u64;
-use crate::server::{ServeError, memory, preflight};
+use crate::server::{ServeError, preflight};
 use crate::service::{BackupEncoder, BackupFile, EtcdEncoder};
 use crate::storage::{
     self, FileName, Finding, SEGMENT_BYTES, SnapshotEncoder, SnapshotPart, Storage,

@@ -1,19 +1,29 @@
-//! Runs one executor: client connections, and on the first executor the replica.
+//! Runs the executors. Each serves client connections, and the first one runs the replica.
+
+mod calls;
+mod driver;
+mod mesh;
+mod shards;
 
 use std::rc::Rc;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, mpsc};
+use std::thread;
 use std::time::Duration;
 
 use super::auth::{Hashers, Monitor};
-use super::driver::Driver;
+use super::host::machine;
 use super::metrics::{Metrics, PUBLISH_INTERVAL, RpcTally};
 use super::shared::{POLL_INTERVAL, Phase, Shared};
-use super::{FlagNames, ServeError, cannot_listen, readiness};
+use super::startup::Startup;
+use super::{FlagNames, ServeError, Settings, cannot_listen, readiness, runtime_failed};
 use crate::replica::Input;
 use crate::rpc::client::{self, Backend, PortConfig, Services};
-use crate::runtime::{self, Address, Listener, Priority, Timer, wait};
-use crate::service::Limits;
+use crate::runtime::{self, Address, Io, Listener, Priority, Timer, wait};
+use crate::service::{Limits, SERVICE_EXECUTOR, Shard};
+use driver::Driver;
+use mesh::{Channels, Mesh};
+use shards::ShardDriver;
 
 /// The context of every executor.
 #[derive(Clone)]
@@ -33,8 +43,75 @@ pub(super) struct Common {
     pub(super) peers_are_open: bool,
 }
 
+/// Runs each executor on a thread, until all have ended. Returns early if one cannot start, because
+/// the others would run on without it.
+pub(super) fn run_all(
+    settings: &Settings,
+    io: Io,
+    common: &Common,
+    plan: Startup,
+) -> Result<(), ServeError> {
+    let (executors, is_pinned) = (settings.executor_count(), settings.shards == Some(0));
+    let mut plan = Some(plan);
+    let (ended, results) = mpsc::channel();
+    for (executor, channels) in mesh::channels(executors).into_iter().enumerate() {
+        let plan = plan.take_if(|_| executor == SERVICE_EXECUTOR);
+        let (common, ended) = (common.clone(), ended.clone());
+        let main = async move || {
+            if is_pinned && let Err(error) = machine::pin(executor, executors) {
+                tracing::warn!(executor, %error, "cannot pin an executor to its core");
+            }
+            let shared = Arc::clone(&common.shared);
+            let result = run_one(Mesh::new(executor, executors), channels, common, plan).await;
+            // If one executor ends, the others must end too.
+            shared.enter(Phase::Draining);
+            result
+        };
+        let thread = thread::Builder::new().name(format!("mokv-{executor}"));
+        thread.spawn(move || ended.send(runtime::block_on(io, main()))).map_err(runtime_failed)?;
+    }
+    drop(ended);
+    let mut result = Ok(());
+    for ended in results {
+        result = result.and(ended.map_err(runtime_failed)?);
+    }
+    result
+}
+
+/// Runs one executor. The executor with a `plan` runs the replica.
+async fn run_one(
+    mesh: Rc<Mesh>,
+    channels: Channels,
+    common: Common,
+    plan: Option<Startup>,
+) -> Result<(), ServeError> {
+    if let Some(plan) = plan {
+        let peers = plan.peers.clone();
+        let driver = Driver::open(plan, &common, &mesh).await?;
+        let receiver = Rc::clone(&driver);
+        mesh.connect(channels, move |batch| receiver.receive(batch));
+        driver.recover(peers).await?;
+        return run_replica(driver).await;
+    }
+    let shard = ShardDriver::new(&mesh, common.limits, common.hash_seed);
+    let receiver = Rc::clone(&shard);
+    mesh.connect(channels, move |batch| receiver.step(|shard| shard.receive(batch)));
+    let reporter = Rc::clone(&shard);
+    runtime::spawn(every(PUBLISH_INTERVAL, move || reporter.step(Shard::report))).detach();
+    // The store is loaded from the disk first, unless the server stops before.
+    common.shared.reaches(Phase::Running).await;
+    let serve = async {
+        let listeners = listen(&common, false)?;
+        serve_clients(&common, listeners, &shard, Priority::Consensus).await;
+        Ok(())
+    };
+    let result = serve.await;
+    common.shared.shards.fetch_sub(1, Ordering::AcqRel);
+    result
+}
+
 /// Runs the replica and serves clients until the server closes.
-pub(super) async fn run_replica(driver: Rc<Driver>) -> Result<(), ServeError> {
+async fn run_replica(driver: Rc<Driver>) -> Result<(), ServeError> {
     let common = &driver.common;
     let monitor = Monitor::new(common.peers_are_open.then_some(common.flag_names.peer_ca));
     monitor.observe(&mut driver.service.borrow_mut(), driver.now_ms());
@@ -69,10 +146,7 @@ pub(super) async fn run_replica(driver: Rc<Driver>) -> Result<(), ServeError> {
 }
 
 /// Binds the addresses for clients on this executor. Only one can have a Unix socket.
-pub(super) fn listen(
-    common: &Common,
-    is_first: bool,
-) -> Result<Vec<(Listener, Services)>, ServeError> {
+fn listen(common: &Common, is_first: bool) -> Result<Vec<(Listener, Services)>, ServeError> {
     let bind = |(addr, services): &(Address, Services)| {
         Ok((Listener::bind(addr).map_err(|error| cannot_listen(addr, error))?, *services))
     };
@@ -86,7 +160,7 @@ pub(super) fn listen(
 
 /// Serves clients on one executor until the server closes and all connections have ended. Their
 /// tasks have `priority`.
-pub(super) async fn serve_clients(
+async fn serve_clients(
     common: &Common,
     listeners: Vec<(Listener, Services)>,
     backend: &Rc<impl Backend>,
@@ -115,7 +189,7 @@ async fn drain_on_stop(driver: Rc<Driver>) {
     driver.has_input.raise();
 }
 
-pub(super) async fn every(interval: Duration, act: impl Fn()) {
+async fn every(interval: Duration, act: impl Fn()) {
     loop {
         act();
         Timer::new(interval).await;

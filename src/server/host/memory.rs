@@ -18,13 +18,13 @@ const MEASURE_INTERVAL_MS: u64 = 10;
 const BASE_BYTES: usize = 32 << 20;
 
 /// The source of the measurements, and the time of the next one.
-pub(super) struct Resident {
+pub(crate) struct Resident {
     statm: Option<File>,
     measure_at_ms: Cell<u64>,
 }
 
 impl Resident {
-    pub(super) fn open() -> Resident {
+    pub(crate) fn open() -> Resident {
         let statm = File::open("/proc/self/statm").inspect_err(|error| {
             tracing::warn!(%error, "cannot open /proc/self/statm; the memory limit counts only data");
         });
@@ -33,7 +33,7 @@ impl Resident {
 
     /// Reports the resident memory to the replica, if that is due. Near the limit, it first returns
     /// freed pages to the kernel.
-    pub(super) fn report(&self, service: &mut Service, now_ms: u64) {
+    pub(crate) fn report(&self, service: &mut Service, now_ms: u64) {
         if now_ms < self.measure_at_ms.get() {
             return;
         }
@@ -58,7 +58,7 @@ impl Resident {
 
 /// Returns all freed pages to the kernel. The allocator does that by itself only while it is busy.
 #[allow(unsafe_code, reason = "the safe wrapper of jemalloc has no call without a value")]
-pub(super) fn purge() {
+pub(crate) fn purge() {
     // SAFETY: the name ends with a zero byte, and this command takes no buffers. 4096 is all arenas.
     unsafe { mallctl(c"arena.4096.purge".as_ptr(), null_mut(), null_mut(), null_mut(), 0) };
 }

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
-use super::logging;
-use super::shared::{Phase, Shared};
+use crate::server::logging;
+use crate::server::shared::{Phase, Shared};
 
 /// Watches for SIGTERM and SIGINT on a separate thread.
-pub(super) fn watch(shared: Arc<Shared>) -> io::Result<()> {
+pub(crate) fn watch(shared: Arc<Shared>) -> io::Result<()> {
     let mut signals = Signals::new([SIGTERM, SIGINT])?;
     let watch = move || {
         let mut signals = signals.forever();

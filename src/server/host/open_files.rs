@@ -17,7 +17,7 @@ const AMPLE_FILES: usize = 512;
 
 /// Raises the limit of open files as far as the process may. Returns the most connections of clients, if
 /// the memory allows `wanted`.
-pub(super) fn max_connections(wanted: usize, executors: usize) -> usize {
+pub(crate) fn max_connections(wanted: usize, executors: usize) -> usize {
     let maximum = getrlimit(Resource::Nofile).maximum;
     // If the limit cannot be raised, the current one counts.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });

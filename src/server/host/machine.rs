@@ -10,7 +10,7 @@ use rustix::system::sysinfo;
 
 /// Returns the least of the machine's memory, the process's resource limits and the limits of its
 /// control groups.
-pub(super) fn memory_bytes() -> usize {
+pub(crate) fn memory_bytes() -> usize {
     let system = sysinfo();
     let machine_bytes = system.totalram as usize * system.mem_unit as usize;
     let rlimits = [Resource::As, Resource::Data].map(|resource| getrlimit(resource).current);
@@ -20,13 +20,13 @@ pub(super) fn memory_bytes() -> usize {
 }
 
 /// Returns the limit that a value of `max-memory-bytes` stands for.
-pub(super) fn memory_limit_bytes(setting: usize) -> usize {
+pub(crate) fn memory_limit_bytes(setting: usize) -> usize {
     if setting == 0 { memory_bytes() / 4 * 3 } else { setting }
 }
 
 /// Pins this thread to the `executor`th core of its affinity mask, if the mask has one core for
 /// each executor. Otherwise, as under a CPU quota, the kernel places the executors better.
-pub(super) fn pin(executor: usize, executors: usize) -> nix::Result<()> {
+pub(crate) fn pin(executor: usize, executors: usize) -> nix::Result<()> {
     let this_thread = Pid::from_raw(0);
     let mask = sched_getaffinity(this_thread)?;
     let cores: Vec<_> =

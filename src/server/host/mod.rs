@@ -1,0 +1,6 @@
+//! The process and its machine: memory, cores, file descriptors and signals.
+
+pub(super) mod machine;
+pub(super) mod memory;
+pub(super) mod open_files;
+pub(super) mod signals;
