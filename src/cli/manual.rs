@@ -8,10 +8,11 @@ use std::path::{Path, PathBuf};
 use clap::{Arg, Args, Command, CommandFactory};
 use strum::VariantArray;
 
+use super::Cli;
 use super::client::{self, ClientArgs};
-use super::config::{self, SETTINGS};
+use super::commands::lock;
+use super::config::{self, SETTINGS, etcd};
 use super::exit::{self, Exit};
-use super::{Cli, etcd, lock};
 use crate::server::{Code, EXIT_DISK_FAILED, EXIT_DUPLICATE};
 
 /// The line of a page after which everything is generated.

@@ -1,14 +1,14 @@
 //! Parses the command line and runs the command.
 //!
 //! ```text
-//!   mokv [serve]            runs a server                   serve.rs, settings from config/
-//!   mokv etcd               runs one with etcd's flags      etcd/
+//!   mokv [serve]            runs a server                   serve.rs
+//!   mokv etcd               runs one with etcd's flags      etcd.rs
 //!   mokv doctor             checks if a server can start    doctor.rs
 //!   mokv dev                runs a local cluster            dev/
 //!   mokv get|set|...        makes one call to a cluster     kv.rs, members.rs, with mokv-client
 //!   mokv list|export|import reads or writes many keys       list.rs, export.rs
 //!   mokv watch|lease        follows keys, or expires them   watch.rs, lease.rs
-//!   mokv lock|elect         runs a command under a lock     lock.rs, job.rs
+//!   mokv lock|elect         runs a command under a lock     lock.rs
 //!   mokv status             judges the health of a cluster  status.rs
 //!   mokv snapshot           saves and restores backups      snapshot.rs
 //!   mokv upgrade finish     closes the way back             upgrade.rs
@@ -17,53 +17,39 @@
 //!   mokv pre-stop           is the preStop hook of a pod    pre_stop.rs, kubernetes.rs
 //! ```
 //!
+//! These files are in `commands/`. They share `config/` for the settings of a server, `client/` for
+//! the options of a client, `input/` for what people type, and `process/` for signals and children.
+//!
 //! Verbs and flags follow etcdctl where it has them. Results go to stdout. Everything else goes to
 //! stderr, one line per error. `exit.rs` defines the exit codes.
 
-mod arguments;
-mod check;
 mod client;
+mod commands;
 mod config;
-mod dev;
-mod doctor;
-mod environment;
-mod etcd;
 mod exit;
-mod export;
 mod file;
-mod job;
-mod kubernetes;
-mod kv;
-mod lease;
-mod list;
-mod lock;
+mod input;
 #[cfg(test)]
 mod manual;
-mod marks;
-mod members;
 mod output;
-mod parent;
-mod pre_stop;
-mod seccomp;
-mod serve;
-mod signals;
-mod snapshot;
-mod status;
-mod txn;
-mod upgrade;
-mod user;
-mod values;
-mod watch;
-mod words;
+mod process;
 
 use std::ffi::OsString;
 
-use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 
-pub use etcd::check as check_etcd_flags;
+pub use commands::txn::parse as parse_txn;
+pub use config::etcd::check as check_etcd_flags;
 pub use exit::Exit;
-pub use txn::parse as parse_txn;
+
+use commands::{
+    check, dev, doctor, etcd, export, kv, lease, list, lock, members, pre_stop, seccomp, serve,
+    snapshot, status, txn, upgrade, watch,
+};
+use input::arguments::{self, Syntax};
+use output::print;
+use process::{job, signals};
 
 const ABOUT: &str = "A replicated in-memory key-value store";
 
@@ -169,16 +155,20 @@ enum Command {
 /// Runs the program with the arguments of this process. It was built from `commit`.
 pub fn main(commit: &str) -> Exit {
     let words: Vec<OsString> = std::env::args_os().collect();
-    match arguments::check_marks(&words, &|name| std::env::var_os(name)) {
+    let syntax = syntax();
+    match arguments::check_marks(&syntax, &words, &|name| std::env::var_os(name)) {
         Ok(warnings) => warnings.iter().for_each(|it| exit::tell(&format!("mokv: warning: {it}"))),
         Err(problem) => return Exit::report(Err(exit::CliError::Usage(problem))),
     }
     if let Some(flags) = etcd::arguments(&words) {
         return Exit::report(etcd::run(flags, commit));
     }
-    let command = arguments::without_empty_variables(Cli::command());
-    let words = arguments::command_first(&command, words);
-    match command.try_get_matches_from(words).and_then(|matches| Cli::from_arg_matches(&matches)) {
+    let words = arguments::command_first(&syntax, words);
+    match syntax
+        .program
+        .try_get_matches_from(words)
+        .and_then(|matches| Cli::from_arg_matches(&matches))
+    {
         Ok(cli) => Exit::report(run(cli, commit)),
         Err(error) => {
             let exit = if error.use_stderr() { Exit::Usage } else { Exit::Success };
@@ -187,6 +177,13 @@ pub fn main(commit: &str) -> Exit {
                 Err(source) => Exit::report(Err(exit::CliError::stdout(source))),
             }
         }
+    }
+}
+
+fn syntax() -> Syntax {
+    Syntax {
+        program: arguments::without_empty_variables(Cli::command()),
+        client: client::ClientArgs::augment_args(clap::Command::new("client")),
     }
 }
 
@@ -245,12 +242,6 @@ fn completion(shell: Shell) -> Result<(), exit::CliError> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "mokv", &mut script);
     print(&script)
-}
-
-fn print(text: &[u8]) -> Result<(), exit::CliError> {
-    let mut printer = output::Printer::stdout();
-    printer.bytes(text)?;
-    printer.finish()
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use std::io::{self, BufWriter, StdoutLock, Write};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use comfy_table::{Table, presets};
+use mokv_client::Item;
 use serde::Serialize;
 
 use super::exit::CliError;
@@ -95,6 +96,46 @@ impl<W: Write> Printer<W> {
     }
 }
 
+/// Writes `text` to stdout.
+pub(crate) fn print(text: &[u8]) -> Result<(), CliError> {
+    let mut printer = Printer::stdout();
+    printer.bytes(text)?;
+    printer.finish()
+}
+
+/// A key and its value in JSON.
+#[derive(Serialize)]
+pub(crate) struct Pair<'a> {
+    pub(crate) key: &'a str,
+    pub(crate) value: &'a str,
+    pub(crate) encoding: &'static str,
+    pub(crate) revision: u64,
+}
+
+pub(crate) const PAIR_HEADER: [&str; 3] = ["KEY", "VALUE", "REVISION"];
+
+pub(crate) fn pair_row(item: &Item) -> [String; 3] {
+    let key = escape(item.key.as_bytes()).into_owned();
+    [key, escape(&item.value).into_owned(), item.revision.to_string()]
+}
+
+pub(crate) fn print_plain_pair(
+    printer: &mut Printer<impl Write>,
+    item: &Item,
+) -> Result<(), CliError> {
+    let (key, value) = (escape(item.key.as_bytes()), escape(&item.value));
+    printer.line(format_args!("{key}\t{value}"))
+}
+
+pub(crate) fn print_json_pair(
+    printer: &mut Printer<impl Write>,
+    item: &Item,
+) -> Result<(), CliError> {
+    let (value, encoding) = json_value(&item.value);
+    let Item { key, revision, .. } = item;
+    printer.json(&Pair { key, value: &value, encoding, revision: *revision })
+}
+
 /// Returns the output of `print`, for tests.
 #[cfg(test)]
 pub(crate) fn printed(
@@ -173,6 +214,23 @@ fn push_hex(text: &mut String, byte: u8) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn item(value: &'static [u8]) -> Item {
+        Item { key: "a\tkey".to_owned(), value: value.into(), revision: 7 }
+    }
+
+    #[test]
+    fn a_pair_is_one_line_whatever_its_bytes_are() {
+        assert_eq!(printed(|p| print_plain_pair(p, &item(b"1\n2"))), "a\\tkey\t1\\n2\n");
+        assert_eq!(
+            printed(|p| print_json_pair(p, &item(b"1\n2"))),
+            "{\"key\":\"a\\tkey\",\"value\":\"1\\n2\",\"encoding\":\"utf8\",\"revision\":7}\n"
+        );
+        assert_eq!(
+            printed(|p| print_json_pair(p, &item(b"\xff"))),
+            "{\"key\":\"a\\tkey\",\"value\":\"/w==\",\"encoding\":\"base64\",\"revision\":7}\n"
+        );
+    }
 
     #[test]
     fn no_control_of_a_terminal_or_of_the_direction_is_printed() {

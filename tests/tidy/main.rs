@@ -192,10 +192,10 @@ fn imports_point_down() {
 }
 
 #[test]
-fn the_parts_of_the_service_and_of_rpc_import_each_other_in_no_circle() {
+fn the_parts_of_a_module_import_each_other_in_no_circle() {
     let sources = Source::all();
-    let is_checked =
-        |it: &&Source| !it.is_test && (it.is_within("src/rpc") || it.is_within("src/service"));
+    let checked = ["src/cli", "src/rpc", "src/service"];
+    let is_checked = |it: &&Source| !it.is_test && checked.iter().any(|path| it.is_within(path));
     for directory in
         sources.iter().filter(is_checked).filter_map(|it| it.path.strip_suffix("mod.rs"))
     {

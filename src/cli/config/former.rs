@@ -4,23 +4,9 @@
 //! curly quotes for a part of the path. A member's name needs no such care: its identity is the id
 //! in its data directory, and the leader records a new name.
 
-use super::{ConfigError, Given, Layer};
-use crate::cli::values::expand_data_dir;
-use crate::server::preflight::has_data;
-use crate::server::{Settings, was_member};
-
-/// Returns whether `text` names the data of a server: as its directory, as its name under etcd's
-/// flags, or as the directory of a dev cluster.
-pub(in crate::cli) fn holds_data(text: &str) -> bool {
-    [text.to_owned(), format!("{text}.etcd"), format!("{text}/node-1")]
-        .iter()
-        .any(|it| is_in_use(it))
-}
-
-/// Counts the directory of a removed member too: in an empty one, it could create a second cluster.
-fn is_in_use(dir: &str) -> bool {
-    expand_data_dir(dir.into()).is_ok_and(|dir| has_data(&dir) || was_member(&dir))
-}
+use super::layer::{ConfigError, Given, Layer};
+use crate::cli::input::values::is_in_use;
+use crate::server::Settings;
 
 /// Replaces the data directory by its former reading, if only that holds data. Returns the problems
 /// to warn of, each with its remedy.

@@ -4,334 +4,39 @@
 //!   flag  >  MOKV_* environment  >  YAML file  >  default
 //! ```
 //!
-//! Each source has a text for a row of [`SETTINGS`]. So a value means the same and fails the same
+//! Each source has a text for a row of `table.rs`. So a value means the same and fails the same
 //! way in all, and an error names the source. The keys of the file are the names of the flags.
+//! `etcd/` translates the flags of etcd into the same rows.
 
+pub(super) mod etcd;
 mod former;
+mod layer;
 mod ports;
 mod report;
+mod resolve;
+mod sources;
 mod table;
 mod token;
-pub(super) mod yaml;
+mod yaml;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsString;
-use std::io;
-use std::path::{Path, PathBuf};
-
-use clap::{Arg, ArgAction, ArgMatches};
-
-pub(super) use former::holds_data;
-pub(crate) use ports::{Options, Ports};
+pub(super) use ports::{Options, Ports};
 pub(super) use report::{ConfigArgs, print};
-pub(super) use table::SETTINGS;
-
-use super::environment::{is_service_link, similar};
-use super::exit::CliError;
-use super::marks::{self, VERBATIM_ENV};
-use super::values;
-use crate::server::preflight::Check;
-use crate::server::{Settings, SettingsError};
-use table::{Setting, Shape};
-use yaml::{Node, Type};
-
-/// The most edits between an unknown key and the key that is suggested for it.
-const MAX_TYPO_EDITS: usize = 3;
-const CONFIG_FILE: &str = "config-file";
-const CONFIG_FILE_ENV: &str = "MOKV_CONFIG_FILE";
-/// The heading of these flags in the help.
-pub(super) const HEADING: &str = "Server options";
-
-/// The flags of a server. All are optional, because another source may have the value.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct ServeArgs {
-    config_file: Option<PathBuf>,
-    flags: Layer,
-}
-
-impl clap::Args for ServeArgs {
-    fn augment_args(command: clap::Command) -> clap::Command {
-        let help = format!(
-            "Read options from this YAML file; its keys are the names of these flags [env: {CONFIG_FILE_ENV}]"
-        );
-        let file = Arg::new(CONFIG_FILE)
-            .long(CONFIG_FILE)
-            .value_name("FILE")
-            .value_parser(clap::value_parser!(PathBuf))
-            .help(help);
-        command.next_help_heading(HEADING).arg(file).args(SETTINGS.iter().map(flag))
-    }
-
-    fn augment_args_for_update(command: clap::Command) -> clap::Command {
-        Self::augment_args(command)
-    }
-}
-
-impl clap::FromArgMatches for ServeArgs {
-    fn from_arg_matches(matches: &ArgMatches) -> Result<ServeArgs, clap::Error> {
-        let given = |&Setting { name, .. }| {
-            let texts: Vec<String> = matches.get_many(name)?.cloned().collect();
-            Some((name, Given::new(texts.join(","), format!("--{name}"))))
-        };
-        let flags = SETTINGS.iter().filter_map(given).collect();
-        Ok(ServeArgs { config_file: matches.get_one(CONFIG_FILE).cloned(), flags })
-    }
-
-    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        Self::from_arg_matches(matches).map(|args| *self = args)
-    }
-}
-
-fn flag(setting: &Setting) -> Arg {
-    let mut help = format!("{} [env: {}]", setting.help, setting.variable());
-    let default = setting.default_text();
-    if !default.is_empty() {
-        help += &format!(" [default: {default}]");
-    }
-    let flag = Arg::new(setting.name).long(setting.name).value_name(setting.value_name).help(help);
-    match setting.shape {
-        Shape::One | Shape::Text => flag,
-        Shape::Switch => flag.num_args(0..=1).require_equals(true).default_missing_value("true"),
-        Shape::List => flag.action(ArgAction::Append),
-    }
-}
-
-/// The value that a source has for a key.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Given {
-    /// The value. Commas separate the items of a list.
-    pub(super) text: String,
-    /// The place to correct: `--rpc-port`, `MOKV_RPC_PORT`, `mokv.yaml: rpc-port`.
-    pub(super) origin: String,
-    /// The text that release 0.2 read from a file, if that was another. Empty if it saw no value.
-    pub(super) former: Option<String>,
-}
-
-impl Given {
-    pub(super) fn new(text: String, origin: String) -> Given {
-        Given { text, origin, former: None }
-    }
-}
-
-/// Valid settings, and what is probably not meant in them.
-#[derive(Debug)]
-pub(crate) struct Resolved {
-    pub(crate) settings: Settings,
-    /// The flags of `mokv serve` from which the network of `settings` follows.
-    pub(crate) ports: Ports,
-    pub(crate) warnings: Vec<Check>,
-}
-
-pub(super) type Layer = BTreeMap<&'static str, Given>;
-
-/// The reason why the settings are invalid.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum ConfigError {
-    /// The file cannot be read.
-    #[error("{path}: {source}; give --config-file a file that can be read")]
-    Unreadable {
-        path: String,
-        /// The error of the operating system.
-        source: io::Error,
-    },
-    /// The file is not YAML, or not a list of keys and values.
-    #[error("{path}: {problem}")]
-    Malformed {
-        path: String,
-        /// The error and its position.
-        problem: String,
-    },
-    /// The file has an unknown key.
-    #[error("{path}: unknown key {key}; {hint}")]
-    UnknownKey {
-        path: String,
-        /// The key as written.
-        key: String,
-        /// The closest known key, or where to find all.
-        hint: String,
-    },
-    /// A value is invalid.
-    #[error("{origin}: {problem}")]
-    BadValue {
-        /// The place to correct.
-        origin: String,
-        /// The error and the valid values.
-        problem: String,
-    },
-}
-
-impl From<ConfigError> for CliError {
-    fn from(error: ConfigError) -> CliError {
-        CliError::Usage(error.to_string())
-    }
-}
-
-/// Returns the settings from the flags, the environment, and the config file if one is given.
-pub(crate) fn resolve(args: &ServeArgs) -> Result<Resolved, ConfigError> {
-    resolve_with(args, &|name| std::env::var_os(name))
-}
-
-/// Returns the names of all environment variables that a server reads.
-pub(crate) fn env_names() -> impl Iterator<Item = String> {
-    SETTINGS.iter().map(Setting::variable).chain([CONFIG_FILE_ENV.to_owned()])
-}
-
-pub(crate) fn resolve_with(
-    args: &ServeArgs,
-    env: &dyn Fn(&str) -> Option<OsString>,
-) -> Result<Resolved, ConfigError> {
-    apply(Settings::default(), merge(args, env)?, Options::derive_network)
-}
-
-/// Returns the settings from those that etcd's flags decide, the other sources, and `defaults`.
-/// `default_dir` is the data directory that follows from a name with a former reading.
-pub(super) fn resolve_for_etcd(
-    defaults: Settings,
-    default_dir: Option<Given>,
-    flags: Layer,
-    env: &dyn Fn(&str) -> Option<OsString>,
-) -> Result<Resolved, ConfigError> {
-    let mut merged = merge(&ServeArgs { config_file: None, flags }, env)?;
-    if let Some(dir) = default_dir {
-        merged.entry("data-dir").or_insert(dir);
-    }
-    if let Some((_, given)) = merged.iter().find(|(name, _)| name.starts_with("tls-")) {
-        let problem = "it has no effect with etcd's flags, which decide TLS; remove it".to_owned();
-        return Err(ConfigError::BadValue { origin: given.origin.clone(), problem });
-    }
-    apply(defaults, merged, |_| Ok(()))
-}
-
-/// Returns the text of each given setting, from the source with the highest precedence.
-fn merge(args: &ServeArgs, env: &dyn Fn(&str) -> Option<OsString>) -> Result<Layer, ConfigError> {
-    let env = |name: &str| env(name).filter(|text| !text.is_empty());
-    let file = args.config_file.clone().or_else(|| env(CONFIG_FILE_ENV).map(PathBuf::from));
-    let mut merged = match file.map(values::expand_home) {
-        Some(Ok(path)) => file_layer(&path)?,
-        Some(Err(problem)) => {
-            return Err(ConfigError::BadValue { origin: CONFIG_FILE.to_owned(), problem });
-        }
-        None => Layer::new(),
-    };
-    merged.extend(env_layer(&env)?);
-    merged.extend(args.flags.clone());
-    Ok(merged)
-}
-
-/// Applies the given values to `defaults`. `complete` sets what follows from them.
-fn apply(
-    defaults: Settings,
-    mut merged: Layer,
-    complete: fn(&mut Options) -> Result<(), SettingsError>,
-) -> Result<Resolved, ConfigError> {
-    let mut options = Options { server: defaults, ports: Ports::default() };
-    let of_former = former::keep_data(&mut merged)?;
-    for setting in SETTINGS {
-        if let Some(Given { text, origin, .. }) = merged.get(setting.name) {
-            (setting.set)(&mut options, text.trim())
-                .map_err(|problem| ConfigError::BadValue { origin: origin.clone(), problem })?;
-        }
-    }
-    options.server.validate().and_then(|()| complete(&mut options)).map_err(|error| {
-        let by_default = || format!("--{} (not given, this is its default)", error.key);
-        let origin = merged.get(error.key).map_or_else(by_default, |given| given.origin.clone());
-        ConfigError::BadValue { origin, problem: error.problem }
-    })?;
-    let Options { server: settings, ports } = options;
-    Ok(Resolved { warnings: report::warnings(&settings, of_former), settings, ports })
-}
-
-fn env_layer(env: &dyn Fn(&str) -> Option<OsString>) -> Result<Layer, ConfigError> {
-    let mut layer = Layer::new();
-    for key in SETTINGS {
-        let origin = key.variable();
-        match env(&origin).map(OsString::into_string) {
-            None => {}
-            Some(Ok(text)) if is_service_link(&origin, &text) => {}
-            Some(Ok(text)) => match check_variable(&text, env) {
-                Ok(()) => drop(layer.insert(key.name, Given::new(text, origin))),
-                Err(problem) => return Err(ConfigError::BadValue { origin, problem }),
-            },
-            Some(Err(bytes)) => {
-                let problem = format!("{bytes:?} is not UTF-8");
-                return Err(ConfigError::BadValue { origin, problem });
-            }
-        }
-    }
-    Ok(layer)
-}
-
-/// Refuses the value of a variable if it has a typographic mark, unless it names a server's data.
-pub(super) fn check_variable(
-    text: &str,
-    env: &dyn Fn(&str) -> Option<OsString>,
-) -> Result<(), String> {
-    match text.trim().split_ascii_whitespace().find_map(marks::in_word) {
-        Some(mark) if !marks::is_verbatim(env) && !holds_data(text.trim()) => {
-            Err(format!("{text:?} has {mark}, or set {VERBATIM_ENV}=1 if it is meant"))
-        }
-        _ => Ok(()),
-    }
-}
-
-fn file_layer(path: &Path) -> Result<Layer, ConfigError> {
-    let shown = path.display().to_string();
-    let text = crate::text::read(path)
-        .map_err(|source| ConfigError::Unreadable { path: shown.clone(), source })?;
-    let malformed = |problem: String| ConfigError::Malformed { path: shown.clone(), problem };
-    let documents = yaml::documents(&text).map_err(malformed)?;
-    if documents.len() > 1 {
-        return Err(malformed("it has more than one document; remove the line `---`".to_owned()));
-    }
-    let (mut layer, mut keys) = (Layer::new(), BTreeSet::new());
-    for (key, value) in documents.iter().flatten() {
-        let Some(key) = key.name() else {
-            return Err(malformed(format!("a key is {key}, not a name")));
-        };
-        if !keys.insert(key) {
-            return Err(malformed(format!("duplicate entry with key {key:?}")));
-        }
-        let Some(known) = SETTINGS.iter().find(|known| known.name == key) else {
-            let (path, key, hint) = (shown.clone(), key.escape_debug().to_string(), closest(key));
-            return Err(ConfigError::UnknownKey { path, key, hint });
-        };
-        let origin = format!("{shown}: {key}");
-        match text_of(known, value) {
-            Ok(Some(text)) => {
-                drop(layer.insert(known.name, Given { text, origin, former: value.former_text() }))
-            }
-            Ok(None) => {} // `key:` without a value has no effect
-            Err(problem) => return Err(ConfigError::BadValue { origin, problem }),
-        }
-    }
-    Ok(layer)
-}
-
-/// Returns a YAML value as the text that a flag would have, or `None` if it is empty.
-fn text_of(setting: &Setting, value: &Node) -> Result<Option<String>, String> {
-    match (value, setting.shape) {
-        (Node::Scalar(scalar), _) if scalar.kind == Type::Null => Ok(None),
-        (Node::Scalar(scalar), Shape::One | Shape::Switch) => Ok(Some(scalar.typed.clone())),
-        (Node::Scalar(_), _) | (_, Shape::List) => value.list_text().map(Some),
-        _ => Err(format!("expected one value, found {value}")),
-    }
-}
-
-fn closest(key: &str) -> String {
-    let names = SETTINGS.iter().map(|setting| setting.name);
-    match similar(&key.to_lowercase().replace('_', "-"), names, MAX_TYPO_EDITS) {
-        Some(known) => format!("did you mean {known}?"),
-        None => "`mokv config` lists the keys".to_owned(),
-    }
-}
+pub(super) use resolve::{Resolved, resolve};
+pub(super) use sources::{ServeArgs, env_names};
+#[cfg(test)]
+pub(super) use {resolve::resolve_with, sources::HEADING, table::SETTINGS};
 
 #[cfg(test)]
 mod tests {
+    use std::ffi::OsString;
     use std::io::Write;
     use std::net::IpAddr;
+    use std::path::Path;
 
+    use super::table::Setting;
     use super::*;
-    use crate::server::{Io, LogFormat};
+    use crate::cli::input::marks::VERBATIM_ENV;
+    use crate::server::{Io, LogFormat, Settings};
 
     /// Returns the settings from the text of a file, some variables and a command line.
     fn settle(yaml: &str, env: &[(&str, &str)], line: &str) -> Result<Settings, String> {

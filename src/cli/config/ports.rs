@@ -18,7 +18,7 @@ use crate::server::{
     host_and_port,
 };
 
-/// The values of all rows of [`SETTINGS`](super::SETTINGS).
+/// The values of all rows of [`SETTINGS`](super::table::SETTINGS).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Options {
     pub(crate) server: Settings,

@@ -1,14 +1,14 @@
-//! Reports the effective settings (`mokv config`), and those that are valid but probably not meant.
+//! Reports the effective settings: `mokv config`.
 
 use serde::Serialize;
 
-use super::{Options, Resolved, SETTINGS, ServeArgs, apply, merge};
-use crate::cli::environment::{self, Unknown};
+use super::ports::Options;
+use super::resolve::{Resolved, apply};
+use super::sources::{ServeArgs, merge};
+use super::table::SETTINGS;
 use crate::cli::exit::{CliError, tell};
-use crate::cli::marks;
 use crate::cli::output::{Format, Printer, escape};
 use crate::server::Settings;
-use crate::server::preflight::{Check, Outcome, has_data};
 
 const HELP: &str = "\
 Takes the same flags, variables and file as a server, and starts nothing.
@@ -63,46 +63,4 @@ pub(crate) fn print(args: &ConfigArgs) -> Result<(), CliError> {
         &lines,
     )?;
     printer.finish()
-}
-
-/// Returns warnings about unknown variables, and about a data directory that is easily lost.
-/// `others` are further problems, each with its remedy.
-pub(super) fn warnings(settings: &Settings, others: Vec<(String, String)>) -> Vec<Check> {
-    let mut found = Vec::new();
-    let mut warn = |detail: String, fix: &str| {
-        found.push(Check {
-            name: "settings",
-            outcome: Outcome::Warn,
-            detail,
-            fix: Some(fix.to_owned()),
-        });
-    };
-    others.into_iter().for_each(|(detail, fix)| warn(detail, &fix));
-    for Unknown { name, similar } in environment::unknown() {
-        let fix = similar.map(|similar| format!("did you mean {similar}?"));
-        warn(
-            format!("unknown variable {name} is ignored"),
-            fix.as_deref().unwrap_or("`mokv --help` lists the variables"),
-        );
-    }
-    let dir = settings.data_dir.display().to_string();
-    if settings.data_dir == Settings::default().data_dir {
-        warn(
-            format!("the data directory {dir} is temporary, and the system may delete it"),
-            "to keep the data, stop the server, move the directory and set --data-dir",
-        );
-    } else if dir.starts_with(['~', '$']) {
-        warn(
-            format!("the data directory is ./{dir}, below the working directory"),
-            "if that is not meant, stop the server, move the directory and give its full path",
-        );
-    } else if dir.split(' ').any(|it| marks::in_setting(it).is_some())
-        && has_data(&settings.data_dir)
-    {
-        warn(
-            format!("the data directory {dir:?} has a typographic mark in its name"),
-            "if that is not meant, stop the server, move the directory and correct the setting",
-        );
-    }
-    found
 }

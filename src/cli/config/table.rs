@@ -11,7 +11,7 @@ use tracing::Level;
 
 use super::ports::Options;
 use super::token;
-use crate::cli::values;
+use crate::cli::input::values;
 use crate::server::{Io, JwtConfig, LogFormat};
 
 /// One setting of a server.

@@ -1,6 +1,6 @@
 //! Reads and writes the value of `auth-token`, which has etcd's syntax.
 
-use crate::cli::values;
+use crate::cli::input::values;
 use crate::server::JwtConfig;
 
 const DEFAULT_TTL_S: u64 = 300;

@@ -7,8 +7,8 @@ use std::fmt;
 
 use serde::de::{self, Deserialize, DeserializeSeed, Deserializer, IgnoredAny, Visitor};
 
-use super::former::holds_data;
-use crate::cli::marks;
+use crate::cli::input::marks;
+use crate::cli::input::values::holds_data;
 
 /// The keys and values of a file or of a section, in their order.
 pub(in crate::cli) type Mapping = Vec<(Node, Node)>;

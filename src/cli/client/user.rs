@@ -1,0 +1,248 @@
+//! Finds the user and the password of a client: in flags, in variables, in a file, or at a prompt.
+
+use std::ffi::{OsStr, OsString};
+use std::fmt;
+use std::fs::File;
+use std::io::{self, IsTerminal, Read, Write};
+use std::path::{Path, PathBuf};
+
+use mokv_client::Credentials;
+use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, tcgetattr, tcsetattr};
+
+use crate::cli::exit::CliError;
+use crate::cli::input::environment::{self, PASSWORD_ENV, PASSWORD_FILE_ENV, USER_ENV, Value};
+use crate::cli::input::values;
+
+/// The longest line that a terminal of Linux delivers.
+const MAX_LINE_BYTES: usize = 4096;
+
+// The user as which a command makes its calls.
+#[derive(Clone, Debug, clap::Args)]
+pub(super) struct UserArgs {
+    /// Make the calls as this user; asks at the terminal if no password is given
+    #[arg(long, value_name = "NAME[:PASSWORD]", env = USER_ENV, hide_env_values = true)]
+    user: Option<Secret>,
+    /// The user's password; with it, NAME may have a colon. Others on this machine can see flags
+    #[arg(long, value_name = "PASSWORD", env = PASSWORD_ENV, hide_env_values = true)]
+    #[arg(allow_hyphen_values = true)]
+    password: Option<Secret>,
+    /// A file with the user's password on one line
+    #[arg(long, value_name = "FILE", env = PASSWORD_FILE_ENV)]
+    password_file: Option<PathBuf>,
+}
+
+/// Text that `Debug` omits.
+#[derive(Clone, PartialEq, Eq)]
+struct Secret(String);
+
+impl From<String> for Secret {
+    fn from(text: String) -> Secret {
+        Secret(text)
+    }
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret")
+    }
+}
+
+/// The origin of a password.
+#[derive(Debug, PartialEq, Eq)]
+enum Password<'a> {
+    Given(&'a str),
+    File(&'a Path),
+    Prompt,
+}
+
+impl UserArgs {
+    /// Returns the credentials for the cluster at `endpoints`, or `None` without a user.
+    pub(super) fn credentials(&self, endpoints: &str) -> Result<Option<Credentials>, CliError> {
+        let chosen = self.choose(is_variable).map_err(|why| CliError::Usage(why.to_owned()))?;
+        let Some((name, password)) = chosen else { return Ok(None) };
+        let password = match password {
+            Password::Given(password) => Ok(password.to_owned()),
+            Password::File(path) => read_file(path),
+            Password::Prompt => ask(name, endpoints),
+        };
+        Ok(Some(Credentials::new(name, password.map_err(CliError::Usage)?)))
+    }
+
+    /// Returns the variables that name this user for a child. They omit a password from the prompt,
+    /// so they reveal no more than the command line of this process does.
+    pub(super) fn variables_for_command(&self) -> Option<Vec<(&'static str, OsString)>> {
+        let (name, password) = self.choose(is_variable).ok()??;
+        let (text, file) = match password {
+            Password::Given(text) => (Some(Value::Text(text)), None),
+            Password::File(path) => (None, Some(Value::File(path))),
+            Password::Prompt => (None, None),
+        };
+        let name = Some(Value::Text(name));
+        environment::additions(&[(USER_ENV, name), (PASSWORD_ENV, text), (PASSWORD_FILE_ENV, file)])
+    }
+
+    /// Returns the name, and the origin of the password. Any flag wins over all variables.
+    fn choose(
+        &self,
+        is_variable: impl Fn(&str, &OsStr) -> bool,
+    ) -> Result<Option<(&str, Password<'_>)>, &'static str> {
+        let (mut of_flags, mut of_variables) = (Vec::new(), Vec::new());
+        let given =
+            self.password.iter().map(|Secret(it)| (PASSWORD_ENV, it.as_ref(), Password::Given(it)));
+        let file = self
+            .password_file
+            .iter()
+            .map(|it| (PASSWORD_FILE_ENV, it.as_os_str(), Password::File(it)));
+        for (variable, value, password) in given.chain(file) {
+            if is_variable(variable, value) { &mut of_variables } else { &mut of_flags }
+                .push(password);
+        }
+        let Some(Secret(user)) = &self.user else {
+            return if of_flags.is_empty() {
+                Ok(None)
+            } else {
+                Err("a password needs its user; give --user")
+            };
+        };
+        if of_flags.len() > 1 {
+            return Err("--password and --password-file exclude each other; give one");
+        }
+        let inline = user.split_once(':').map(|(name, password)| (name, Password::Given(password)));
+        let (name, password) = match (of_flags.pop(), inline) {
+            (Some(password), _) => (user.as_str(), password),
+            (None, Some(both))
+                if of_variables.is_empty() || !is_variable(USER_ENV, user.as_ref()) =>
+            {
+                both
+            }
+            _ if of_variables.len() > 1 => {
+                return Err("MOKV_PASSWORD and MOKV_PASSWORD_FILE exclude each other; unset one");
+            }
+            _ => (user.as_str(), of_variables.pop().unwrap_or(Password::Prompt)),
+        };
+        if name.is_empty() {
+            return Err("the name of the user is empty; write --user NAME or NAME:PASSWORD");
+        }
+        Ok(Some((name, password)))
+    }
+}
+
+fn is_variable(name: &str, value: &OsStr) -> bool {
+    std::env::var_os(name).is_some_and(|it| it == value)
+}
+
+fn read_file(path: &Path) -> Result<String, String> {
+    let path = values::expand_home(path.to_owned())?;
+    let text = crate::text::read(&path).map_err(|error| error.to_string());
+    let password = text.and_then(|text| line_of(&text).map_err(str::to_owned));
+    password.map_err(|problem| format!("{}: {problem}", path.display()))
+}
+
+/// Returns the password in `text`. Line ends after it are not part of it, but spaces are.
+fn line_of(text: &[u8]) -> Result<String, &'static str> {
+    let text = str::from_utf8(text).map_err(|_| "the password is not UTF-8")?;
+    match text.trim_end_matches(['\r', '\n']) {
+        "" => Err("the password is empty"),
+        line if line.contains('\n') => Err("there are several lines; keep only the password"),
+        line => Ok(line.to_owned()),
+    }
+}
+
+/// Asks for the password at the terminal of this process. Standard input may carry data.
+fn ask(name: &str, endpoints: &str) -> Result<String, String> {
+    let terminal = File::options().read(true).write(true).open("/dev/tty").map_err(|_| {
+        format!(
+            "the user {name:?} needs a password, and there is no terminal to ask at; give \
+             --password-file or {PASSWORD_ENV}"
+        )
+    })?;
+    // In `mokv export | mokv import`, two commands ask. A lock on /dev/tty would span all terminals.
+    let turn = io::stderr().is_terminal().then(|| File::open("/proc/self/fd/2").ok()).flatten();
+    let _unordered = turn.as_ref().map(File::lock);
+    let prompt = format!("Password of {} at {}: ", name.escape_debug(), endpoints.escape_debug());
+    let line = read_unseen(&terminal, &prompt).map_err(|error| format!("/dev/tty: {error}"))?;
+    if !line.ends_with(b"\n") {
+        return Err("no password was entered".to_owned());
+    }
+    line_of(&line).map_err(str::to_owned)
+}
+
+/// Reads a line without echo. Ctrl-C and Ctrl-D end it without a line feed.
+fn read_unseen(mut terminal: &File, prompt: &str) -> io::Result<Vec<u8>> {
+    let before = tcgetattr(terminal)?;
+    let mut unseen = before.clone();
+    // A signal would end the process, and leave the echo off.
+    unseen.local_modes.remove(LocalModes::ECHO | LocalModes::ECHONL | LocalModes::ISIG);
+    unseen.local_modes.insert(LocalModes::ICANON);
+    unseen.special_codes[SpecialCodeIndex::VEOL] = before.special_codes[SpecialCodeIndex::VINTR];
+    tcsetattr(terminal, OptionalActions::Now, &unseen)?;
+    let mut line = [0; MAX_LINE_BYTES];
+    let read = terminal.write_all(prompt.as_bytes()).and_then(|()| terminal.read(&mut line));
+    tcsetattr(terminal, OptionalActions::Now, &before)?;
+    terminal.write_all(b"\n")?;
+    Ok(line[..read?].to_vec())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the choice among these values of user, password and file. `$` marks a variable's.
+    fn choice([user, password, file]: [&str; 3]) -> String {
+        let value =
+            |text: &str| (!text.is_empty()).then(|| text.trim_start_matches('$').to_owned());
+        let args = UserArgs {
+            user: value(user).map(Secret),
+            password: value(password).map(Secret),
+            password_file: value(file).map(PathBuf::from),
+        };
+        let is_variable = |name: &str, _: &OsStr| {
+            let all = [(USER_ENV, user), (PASSWORD_ENV, password), (PASSWORD_FILE_ENV, file)];
+            all.iter().any(|(variable, value)| *variable == name && value.starts_with('$'))
+        };
+        match args.choose(is_variable) {
+            Ok(Some((name, password))) => format!("{name} {password:?}"),
+            Ok(None) => "nobody".to_owned(),
+            Err(problem) => problem.to_owned(),
+        }
+    }
+
+    #[test]
+    fn a_password_in_a_flag_wins_over_those_in_variables() {
+        for (values, expected) in [
+            (["", "", ""], "nobody"),
+            (["", "$p", ""], "nobody"),
+            (["", "p", ""], "a password needs its user"),
+            (["ann", "", ""], "ann Prompt"),
+            (["ann:p:q", "", ""], r#"ann Given("p:q")"#),
+            (["$ann:p", "", ""], r#"ann Given("p")"#),
+            (["system:ann", "p", ""], r#"system:ann Given("p")"#),
+            (["$system:ann", "", "$f"], r#"system:ann File("f")"#),
+            (["ann:p", "$q", "$f"], r#"ann Given("p")"#),
+            (["$ann", "$p", "f"], r#"ann File("f")"#),
+            (["ann", "p", "$f"], r#"ann Given("p")"#),
+            (["ann", "p", "f"], "--password and --password-file exclude"),
+            (["ann", "$p", "$f"], "MOKV_PASSWORD and MOKV_PASSWORD_FILE exclude"),
+            ([":p", "", ""], "the name of the user is empty"),
+        ] {
+            assert!(choice(values).starts_with(expected), "{values:?}: {}", choice(values));
+        }
+    }
+
+    #[test]
+    fn a_password_is_one_line_with_its_spaces() {
+        for text in [" p w ", " p w \n", " p w \r\n", " p w \r\n\r\n"] {
+            assert_eq!(line_of(text.as_bytes()).as_deref(), Ok(" p w "));
+        }
+        for text in [&b""[..], b"\n", b"ann\npassword\n", b"\xff"] {
+            assert!(line_of(text).is_err());
+        }
+    }
+
+    #[test]
+    fn debug_shows_no_password() {
+        let secret = || Some(Secret("ann:hidden".to_owned()));
+        let args = UserArgs { user: secret(), password: secret(), password_file: None };
+        assert!(!format!("{args:?}").contains("hidden"));
+    }
+}

@@ -1,0 +1,140 @@
+//! Checks that every endpoint serves by itself: `mokv check`.
+//!
+//! Other commands choose the best member for a call, so they succeed while any member serves. This
+//! one has a client for each endpoint that calls no other member.
+
+use std::time::Instant;
+
+use mokv_client::Client;
+use serde::Serialize;
+
+use crate::cli::client::ClientArgs;
+use crate::cli::exit::CliError;
+use crate::cli::output::{Format, Printer};
+
+const CHECK_HELP: &str = "\
+A value of its own is written to the key through each endpoint, and read back through all of them. \
+The key is removed at the end. A key with a value that this command did not write is refused. \
+Without --cert, --key KEY also names the key.
+
+Output:
+  table  ENDPOINT, WRITTEN IN, READ IN; a line an endpoint (the default)
+  plain  the same without a header, with tabs between the fields
+  json   a list of {\"endpoint\", \"written_in_ms\", \"read_in_ms\"}
+
+Exits with 4 when an endpoint does not serve, and with 1 when one reads anything but what was \
+written.";
+
+const DEFAULT_KEY: &str = "mokv-check";
+/// The start of each written value. The endpoint follows.
+const MARK: &str = "written through ";
+
+/// Writes and reads a key through every endpoint.
+#[derive(Debug, clap::Args)]
+#[command(after_help = CHECK_HELP)]
+pub(crate) struct CheckArgs {
+    /// The key to write [default: mokv-check]
+    #[arg(value_name = "KEY")]
+    key: Option<String>,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+/// The result of one endpoint.
+#[derive(Serialize)]
+struct Checked<'a> {
+    endpoint: &'a str,
+    /// The duration of the write.
+    written_in_ms: f64,
+    /// The duration of the first read of the written value.
+    read_in_ms: f64,
+}
+
+pub(crate) fn run(mut args: CheckArgs) -> Result<(), CliError> {
+    let key = args.key.or_else(|| args.client.take_lone_key());
+    let key = key.as_deref().unwrap_or(DEFAULT_KEY);
+    let format = args.client.output.unwrap_or(Format::Table);
+    args.client.run_at_each(|clients| async move {
+        // The endpoints may belong to different clusters.
+        for (_, client) in &clients {
+            refuse_used_key(client, key).await?;
+        }
+        let mut checked = Vec::new();
+        for (endpoint, client) in &clients {
+            checked.push(check_one(endpoint, client, &clients, key).await?);
+        }
+        let (_, last) = clients.last().expect("there is a default endpoint");
+        last.delete(key).await?;
+        print(format, &checked)
+    })
+}
+
+/// Fails if the key has a value, unless an interrupted check left it.
+async fn refuse_used_key(client: &Client, key: &str) -> Result<(), CliError> {
+    let port_in = |value: &[u8]| {
+        let endpoint = str::from_utf8(value).ok()?.strip_prefix(MARK)?.trim();
+        let (_, port) = endpoint.rsplit_once(':').filter(|(host, _)| !host.contains(' '))?;
+        port.trim_end_matches('/').parse::<u16>().ok()
+    };
+    match client.get(key).await {
+        Ok(found) if port_in(&found.value).is_none() => Err(CliError::Failed(format!(
+            "{key:?} has a value that `mokv check` did not write; name an unused key"
+        ))),
+        Ok(_) | Err(mokv_client::Error::NotFound) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Writes through one endpoint, then reads through all of them, beginning with the same one.
+async fn check_one<'a>(
+    endpoint: &'a str,
+    client: &Client,
+    clients: &[(String, Client)],
+    key: &str,
+) -> Result<Checked<'a>, CliError> {
+    let value = format!("{MARK}{endpoint}");
+    let began = Instant::now();
+    client.set(key, value.clone()).await?;
+    let written_in_ms = ms_since(began);
+    let began = Instant::now();
+    read(endpoint, client, key, &value).await?;
+    let read_in_ms = ms_since(began);
+    for (other, client) in clients.iter().filter(|(other, _)| other != endpoint) {
+        read(other, client, key, &value).await?;
+    }
+    Ok(Checked { endpoint, written_in_ms, read_in_ms })
+}
+
+/// Reads through one endpoint and checks that the value is `written`.
+async fn read(endpoint: &str, client: &Client, key: &str, written: &str) -> Result<(), CliError> {
+    let found = match client.get(key).await {
+        Ok(found) if found.value == written => return Ok(()),
+        Ok(found) => format!("{:?}", String::from_utf8_lossy(&found.value)),
+        Err(mokv_client::Error::NotFound) => "nothing".to_owned(),
+        Err(error) => return Err(error.into()),
+    };
+    Err(CliError::Failed(format!(
+        "{endpoint} reads {found} where {written:?} was written: does another client write this \
+         key, or do the endpoints belong to different clusters?"
+    )))
+}
+
+/// Returns the milliseconds since `began`, with a precision of microseconds.
+fn ms_since(began: Instant) -> f64 {
+    began.elapsed().as_micros() as f64 / 1_000.0
+}
+
+fn print(format: Format, checked: &[Checked<'_>]) -> Result<(), CliError> {
+    let ms = |ms: f64| format!("{ms:.1} ms");
+    let row = |line: &Checked<'_>| {
+        [line.endpoint.to_owned(), ms(line.written_in_ms), ms(line.read_in_ms)]
+    };
+    let mut printer = Printer::stdout();
+    printer.rows(
+        format,
+        &["ENDPOINT", "WRITTEN IN", "READ IN"],
+        checked.iter().map(row),
+        &checked,
+    )?;
+    printer.finish()
+}

@@ -1,0 +1,230 @@
+//! Keeps the servers of a dev cluster running, with one task per node.
+//!
+//! ```text
+//!             spawned            SERVING
+//!   (start) ──────────► starting ────────► ready
+//!                 ▲        │                 │
+//!                 │        │ process ends    │ process ends
+//!     after a     │        ▼                 ▼
+//!     pause       └──────── ended ◄──────────┘
+//!
+//!   Order::Stop in any state: SIGTERM, then SIGKILL after a time limit or on Order::Kill
+//! ```
+
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::os::unix::process::ExitStatusExt;
+use std::process::{ExitStatus, Stdio};
+use std::time::Duration;
+
+use mokv_client::Options;
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::process::{Child, Command};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::plan::NodePlan;
+use crate::cli::client::client;
+use crate::cli::config;
+use crate::cli::input::environment::PARENT_PID_ENV;
+use crate::cli::input::marks::VERBATIM_ENV;
+use crate::cli::process::parent::own_program;
+
+/// The pause before the first restart of a server. It doubles with each restart.
+const FIRST_PAUSE: Duration = Duration::from_millis(500);
+/// The longest pause before a restart.
+const LONGEST_PAUSE: Duration = Duration::from_secs(10);
+/// After a server ran for this time, the pause is [`FIRST_PAUSE`] again.
+const STEADY_AFTER: Duration = Duration::from_secs(30);
+/// The pause between two health checks.
+const HEALTH_PAUSE: Duration = Duration::from_millis(50);
+/// The time limit of a health check.
+const HEALTH_TIMEOUT: Duration = Duration::from_millis(500);
+/// The time after the drain timeout at which a server that does not stop is killed.
+const STOP_GRACE: Duration = Duration::from_secs(5);
+
+/// The order to the servers. It never goes back to an earlier variant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Order {
+    /// Run, and restart after an end.
+    Run,
+    /// Stop gracefully.
+    Stop,
+    /// Stop at once.
+    Kill,
+}
+
+/// An event of the server with this index in the plan.
+#[derive(Debug)]
+pub(crate) struct Event {
+    pub(crate) node: usize,
+    pub(crate) news: News,
+}
+
+#[derive(Debug)]
+pub(crate) enum News {
+    /// The server responds to health checks with SERVING: it knows a leader and has caught up.
+    Ready,
+    /// The server ended without an order, by itself or by a signal. It restarts after `pause`.
+    Ended { how: String, was_killed: bool, pause: Duration },
+}
+
+/// Keeps one server running until the order to stop, then stops it. Clears the log file of the plan
+/// first.
+///
+/// # Errors
+/// When the log file or the process cannot be created.
+pub(crate) async fn keep_running(
+    node: usize,
+    plan: NodePlan,
+    mut orders: watch::Receiver<Order>,
+    events: mpsc::Sender<Event>,
+) -> io::Result<()> {
+    File::create(&plan.log_path)?;
+    let mut pause = FIRST_PAUSE;
+    loop {
+        let mut child = spawn(&plan)?;
+        let started = Instant::now();
+        let health = tokio::spawn(tell_when_ready(node, plan.clone(), events.clone()));
+        let ended = tokio::select! {
+            ended = child.wait() => Some(ended?),
+            () = ordered_to_stop(&mut orders) => None,
+        };
+        health.abort();
+        let Some(status) = ended else {
+            let patience = Duration::from_millis(plan.settings.drain_timeout_ms) + STOP_GRACE;
+            return stop(child, &mut orders, patience).await;
+        };
+        if started.elapsed() >= STEADY_AFTER {
+            pause = FIRST_PAUSE;
+        }
+        let was_killed = status.signal().is_some();
+        let news = News::Ended { how: describe(status), was_killed, pause };
+        if events.send(Event { node, news }).await.is_err() {
+            return Ok(()); // the supervisor is stopping
+        }
+        tokio::select! {
+            () = sleep(pause) => {}
+            () = ordered_to_stop(&mut orders) => return Ok(()),
+        }
+        pause = (pause * 2).min(LONGEST_PAUSE);
+    }
+}
+
+fn spawn(plan: &NodePlan) -> io::Result<Child> {
+    let log = OpenOptions::new().append(true).open(&plan.log_path)?;
+    let mut command = Command::new(own_program(std::env::current_exe().ok()));
+    // The user's variables are meant for other servers. The plan is complete without them.
+    for name in config::env_names() {
+        command.env_remove(name);
+    }
+    command
+        .args(plan.arguments())
+        .env(PARENT_PID_ENV, std::process::id().to_string())
+        .env(VERBATIM_ENV, "1")
+        .stdin(Stdio::null())
+        .stdout(log.try_clone()?)
+        .stderr(log)
+        // In a process group of its own it gets no SIGINT from Ctrl-C, and the supervisor stops it.
+        .process_group(0)
+        .kill_on_drop(true)
+        .spawn()
+}
+
+/// Polls the health of the server until it is ready, then sends [`News::Ready`].
+async fn tell_when_ready(node: usize, plan: NodePlan, events: mpsc::Sender<Event>) {
+    let cacert = plan.ports.has_tls().then_some(&*plan.ports.trusted_ca_file);
+    let (rpc_addr, tls) = (&plan.settings.advertise_rpc_addr, cacert.map(|_| Default::default()));
+    let options = Options { timeout: HEALTH_TIMEOUT, tls, ..Options::default() };
+    let client = client(vec![rpc_addr.clone()], options, cacert, None).expect("the plan is valid");
+    // Any error means "not yet": the process may still be opening its port.
+    while !matches!(client.health(rpc_addr, "").await, Ok(true)) {
+        sleep(HEALTH_PAUSE).await;
+    }
+    // The supervisor may have stopped listening.
+    let _closed = events.send(Event { node, news: News::Ready }).await;
+}
+
+/// Waits until the order is to stop or the supervisor has ended.
+async fn ordered_to_stop(orders: &mut watch::Receiver<Order>) {
+    let _closed = orders.wait_for(|order| *order >= Order::Stop).await;
+}
+
+async fn stop(
+    mut child: Child,
+    orders: &mut watch::Receiver<Order>,
+    patience: Duration,
+) -> io::Result<()> {
+    if let Some(pid) = child.id().and_then(|id| Pid::from_raw(id as i32)) {
+        match kill_process(pid, Signal::TERM) {
+            Ok(()) | Err(rustix::io::Errno::SRCH) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    tokio::select! {
+        ended = timeout(patience, child.wait()) => {
+            if let Ok(ended) = ended {
+                return ended.map(drop);
+            }
+        }
+        _killed = orders.wait_for(|order| *order >= Order::Kill) => {}
+    }
+    child.kill().await
+}
+
+fn describe(status: ExitStatus) -> String {
+    match (status.code(), status.signal()) {
+        (Some(code), _) => format!("ended with exit code {code}"),
+        (None, Some(signal)) => format!("was killed by signal {signal}"),
+        (None, None) => format!("ended: {status}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::commands::dev::plan::plan;
+
+    /// Starts the test harness instead of `mokv`. It rejects the flags of a server, so each process
+    /// ends at once.
+    #[tokio::test]
+    async fn a_server_that_ends_is_reported_and_restarted_until_the_order_to_stop() {
+        let temp = tempfile::tempdir().expect("a temporary directory");
+        let plan = plan(1, temp.path(), 8400, 4000).expect("no collision").remove(0);
+        let log_path = plan.log_path.clone();
+        let (orders, order) = watch::channel(Order::Run);
+        let (sender, mut events) = mpsc::channel(8);
+        let running = tokio::spawn(keep_running(0, plan, order, sender));
+        for expected in [FIRST_PAUSE, FIRST_PAUSE * 2] {
+            let Some(Event { news: News::Ended { how, pause, .. }, .. }) = events.recv().await
+            else {
+                panic!("the server did not end")
+            };
+            assert!(how.starts_with("ended with exit code"), "{how}");
+            assert_eq!(pause, expected);
+        }
+        orders.send_replace(Order::Stop);
+        running.await.expect("no panic").expect("no error");
+        let log = std::fs::read_to_string(log_path).expect("the log is kept");
+        assert!(log.contains("data-dir"), "what the server printed is in its log: {log}");
+    }
+
+    #[tokio::test]
+    async fn a_server_is_killed_after_the_time_limit_or_on_the_second_order() {
+        let deaf = || {
+            let script = "trap '' TERM; echo deaf; while true; do sleep 1; done";
+            Command::new("sh").args(["-c", script]).stdout(Stdio::piped()).spawn().expect("sh")
+        };
+        for (patience, order) in
+            [(Duration::from_millis(50), Order::Stop), (Duration::from_secs(3600), Order::Kill)]
+        {
+            let mut child = deaf();
+            // After this output, the process ignores SIGTERM.
+            let mut stdout = child.stdout.take().expect("piped");
+            let mut word = [0; 4];
+            tokio::io::AsyncReadExt::read_exact(&mut stdout, &mut word).await.expect("it speaks");
+            let (_orders, mut orders) = watch::channel(order);
+            stop(child, &mut orders, patience).await.expect("it can be killed");
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! Runs a server with the flags of etcd: `mokv etcd`, or this program under the name `etcd`.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd;
+use std::path::Path;
+
+use nix::unistd::dup2;
+
+use super::serve;
+use crate::cli::config::etcd::{Flags, Plan, help, plan};
+use crate::cli::exit::CliError;
+use crate::cli::output::print;
+use crate::server::ETCD_VERSION;
+
+/// Returns the arguments for etcd, if the command line begins with `etcd` or `mokv etcd`.
+pub(crate) fn arguments(words: &[OsString]) -> Option<&[OsString]> {
+    // A container's command follows the image's entry point, and may be a path.
+    let is_etcd = |word| Path::new(word).file_name() == Some("etcd".as_ref());
+    match words {
+        [first, rest @ ..] if is_etcd(first) => Some(rest),
+        [_, second, rest @ ..]
+            if is_etcd(second) && !second.as_encoded_bytes().starts_with(b"-") =>
+        {
+            Some(rest)
+        }
+        _ => None,
+    }
+}
+
+pub(crate) fn run(words: &[OsString], commit: &str) -> Result<(), CliError> {
+    let Some(flags) = Flags::from_words(words).map_err(CliError::Usage)? else {
+        return print(help().as_bytes());
+    };
+    if flags.on("version").is_some() {
+        let own = env!("CARGO_PKG_VERSION");
+        let text =
+            format!("etcd Version: {ETCD_VERSION}\nGit SHA: {commit}\nmokv Version: {own}\n");
+        return print(text.as_bytes());
+    }
+    let env: Vec<_> = std::env::vars_os().collect();
+    let Plan { settings, warnings, log_output, ignored } =
+        plan(flags, &env, crate::text::read).map_err(CliError::Usage)?;
+    if let Some(output) = log_output {
+        redirect_log(&output).map_err(|error| {
+            CliError::Usage(format!(
+                "--log-outputs {output}: {error}; give a file that can be written"
+            ))
+        })?;
+    }
+    let warning = (!ignored.is_empty()).then(|| format!("ignored: {}", ignored.join(", ")));
+    serve::start(settings, warnings, warning)
+}
+
+/// Makes stderr, which the log is written to, lead to stdout or to a file.
+fn redirect_log(output: &str) -> io::Result<()> {
+    let stderr = io::stderr().as_raw_fd();
+    match output {
+        "stdout" => dup2(io::stdout().as_raw_fd(), stderr)?,
+        path => dup2(File::options().append(true).create(true).open(path)?.as_raw_fd(), stderr)?,
+    };
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_name_of_the_program_or_the_command_selects_etcd() {
+        let count = |line: &str| {
+            arguments(&Vec::from_iter(line.split(' ').map(Into::into))).map(<[_]>::len)
+        };
+        assert_eq!(
+            ["/bin/etcd -a", "mokv /bin/etcd -a -b", "etcd"].map(count),
+            [Some(1), Some(2), Some(0)]
+        );
+        assert_eq!(
+            ["mokv get etcd", "/etcd/mokv", "mokv --data-dir=/a/etcd"].map(count),
+            [None; 3]
+        );
+    }
+}

@@ -1,0 +1,317 @@
+//! Copies keys and values out of a cluster and into one, as JSON Lines: `mokv export` and `import`.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, BufWriter, IsTerminal, Read, Seek, Write};
+use std::path::{Path, PathBuf};
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use bytes::Bytes;
+use indicatif::{ProgressBar, ProgressStyle};
+use mokv_client::etcdserverpb::request_op::Request;
+use mokv_client::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
+use mokv_client::{Client, MAX_VALUE_BYTES};
+use serde::{Deserialize, Serialize};
+
+use super::list::{Pages, with_prefix};
+use crate::cli::client::ClientArgs;
+use crate::cli::exit::{CliError, tell};
+use crate::cli::file::{self, about};
+use crate::cli::output::{Format, Printer, escape, write_json};
+use crate::server::MAX_KEY_BYTES;
+
+/// More than the longest key and value, with each byte escaped as `\u0000`.
+const MAX_LINE_BYTES: usize = 8 << 20;
+/// The most operations that a server accepts in a transaction.
+const BATCH_KEYS: usize = 128;
+/// A batch is sent once it has this size. With one more value it still fits into a transaction.
+const BATCH_BYTES: usize = 256 << 10;
+
+const EXPORT_HELP: &str = "\
+All keys are written as they were at one moment, a line each, whatever --output says:
+
+  {\"key\":\"greeting\",\"value\":\"hello\",\"encoding\":\"utf8\",\"revision\":2}
+
+A value that is not UTF-8 has the encoding base64, and such a key has \"key_encoding\":\"base64\". \
+The export fails if that moment is compacted before its end; FILE is replaced only by a complete one. \
+`mokv snapshot save` also keeps history and revisions.";
+
+/// Writes keys and values as JSON Lines.
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXPORT_HELP)]
+pub(crate) struct ExportArgs {
+    /// The file to write, or - for stdout
+    #[arg(default_value = "-")]
+    file: PathBuf,
+    /// Only keys that begin with this
+    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
+    prefix: String,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+const IMPORT_HELP: &str = "\
+Reads the lines of `mokv export` or `mokv list -o json`; only key and value are required. Empty lines \
+and those that begin with # are skipped. Existing keys are overwritten, and all get new revisions.
+
+A file is checked before the first write; a pipe is not. An import is not atomic, and may be repeated \
+after a failure.
+
+Output:
+  plain  the number of keys (the default)
+  table  KEYS
+  json   {\"keys\"}";
+
+/// Sets the keys and values of an export.
+#[derive(Debug, clap::Args)]
+#[command(after_help = IMPORT_HELP)]
+pub(crate) struct ImportArgs {
+    /// The file to read, or - for stdin
+    #[arg(default_value = "-")]
+    file: PathBuf,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+/// One line. Unknown fields are refused: etcdctl's JSON has `key` and `value` too, but in base64.
+#[derive(Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+struct Line {
+    key: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_encoding: Option<Encoding>,
+    value: String,
+    encoding: Option<Encoding>,
+    /// An import ignores it, in whatever form other tools have left it.
+    revision: Option<serde_json::Value>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Encoding {
+    #[serde(alias = "utf-8")]
+    Utf8,
+    Base64,
+}
+
+pub(crate) fn export(args: &ExportArgs) -> Result<(), CliError> {
+    let path = &args.file;
+    let failed = |error| about(path, error);
+    if path == Path::new("-") || path == Path::new("/dev/stdout") {
+        return write_lines(args, io::stdout().lock(), CliError::stdout);
+    }
+    match file::regular_target(path).map_err(failed)? {
+        Some(target) => file::replace(&target, |part| write_lines(args, part.as_file(), failed)),
+        None => write_lines(args, File::options().append(true).open(path).map_err(failed)?, failed),
+    }
+}
+
+fn write_lines(
+    args: &ExportArgs,
+    out: impl Write,
+    failed: impl Fn(io::Error) -> CliError,
+) -> Result<(), CliError> {
+    let is_on_screen = args.file == Path::new("-") && io::stdout().is_terminal();
+    let bar = if is_on_screen { ProgressBar::hidden() } else { progress(Some(0)) };
+    let mut out = BufWriter::new(out);
+    args.client.run(|client| async move {
+        let (mut pages, mut leased) = (Pages::new(&client, with_prefix(&args.prefix)), 0);
+        while let Some(page) = pages.next().await? {
+            bar.set_length(pages.count);
+            bar.inc(page.len() as u64);
+            leased += page.iter().filter(|pair| pair.lease != 0).count();
+            for pair in page {
+                let ((key, key_encoding), (value, encoding)) =
+                    (encode(&pair.key), encode(&pair.value));
+                let key_encoding = Some(key_encoding).filter(|it| *it != Encoding::Utf8);
+                let line = Line {
+                    key,
+                    key_encoding,
+                    value,
+                    encoding: Some(encoding),
+                    revision: Some(pair.mod_revision.into()),
+                };
+                write_json(&mut out, &line).map_err(&failed)?;
+            }
+        }
+        out.flush().map_err(failed)?;
+        bar.finish_and_clear();
+        tell(&format!("mokv: exported {} keys", bar.position()));
+        if leased > 0 {
+            tell(&format!(
+                "mokv: {leased} of them have a lease, and will not expire after an import"
+            ));
+        }
+        Ok(())
+    })
+}
+
+pub(crate) fn import(args: &ImportArgs) -> Result<(), CliError> {
+    let is_stdin = args.file == Path::new("-");
+    let path = if is_stdin { Path::new("stdin") } else { &args.file };
+    let mut count = None;
+    let input: Box<dyn Read> = if is_stdin {
+        if io::stdin().is_terminal() {
+            tell("mokv: reading the keys from the terminal; Ctrl-D ends it");
+        }
+        Box::new(io::stdin())
+    } else {
+        let mut file = File::open(path).map_err(|error| about(path, error))?;
+        if path.is_file() {
+            count = Some(pairs(path, &file).try_fold(0, |count, pair| pair.map(|_| count + 1))?);
+            file.rewind().map_err(|error| about(path, error))?;
+        }
+        Box::new(file)
+    };
+    let bar = &progress(count);
+    let stored = args.client.run(|client| store(client, pairs(path, input), bar));
+    let keys = bar.position();
+    bar.finish_and_clear();
+    stored.inspect_err(|_| tell(&format!("mokv: the import stopped after {keys} keys")))?;
+    let (mut printer, format) = (Printer::stdout(), args.client.output.unwrap_or(Format::Plain));
+    printer.rows(
+        format,
+        &["KEYS"],
+        [[keys.to_string()]].into_iter(),
+        &serde_json::json!({"keys": keys}),
+    )?;
+    printer.finish()
+}
+
+/// Writes the pairs in batches, one after the other, so that the last value of a key wins.
+async fn store(
+    client: Client,
+    pairs: impl Iterator<Item = Result<(Bytes, Bytes), CliError>>,
+    bar: &ProgressBar,
+) -> Result<(), CliError> {
+    let mut pairs = pairs.peekable();
+    while pairs.peek().is_some() {
+        // A transaction may put a key only once.
+        let (mut batch, mut count, mut bytes) = (BTreeMap::new(), 0, 0);
+        while count < BATCH_KEYS
+            && bytes < BATCH_BYTES
+            && let Some(pair) = pairs.next()
+        {
+            let (key, value) = pair?;
+            (count, bytes) = (count + 1, bytes + key.len() + value.len());
+            batch.insert(key, value);
+        }
+        let put = |(key, value)| RequestOp {
+            request: Some(Request::RequestPut(PutRequest { key, value, ..PutRequest::default() })),
+        };
+        let success = batch.into_iter().map(put).collect();
+        client.txn(TxnRequest { success, ..TxnRequest::default() }).await?;
+        bar.inc(count as u64);
+    }
+    Ok(())
+}
+
+/// Returns the keys and values in `input`. An error names the line.
+fn pairs(path: &Path, input: impl Read) -> impl Iterator<Item = Result<(Bytes, Bytes), CliError>> {
+    let mut input = BufReader::new(crate::text::decoded(input));
+    let lines = std::iter::from_fn(move || {
+        let mut line = String::new();
+        match input.by_ref().take(MAX_LINE_BYTES as u64).read_line(&mut line) {
+            Ok(0) => None,
+            Ok(MAX_LINE_BYTES) => Some(Err(format!("it has {MAX_LINE_BYTES} bytes or more"))),
+            read => Some(read.map(|_| line).map_err(|error| error.to_string())),
+        }
+    });
+    lines.zip(1_u64..).filter_map(move |(line, number)| {
+        let wrong =
+            |problem: String| about(path, format!("line {number}: {}", escape(problem.as_bytes())));
+        line.and_then(|line| parse(&line)).map_err(wrong).transpose()
+    })
+}
+
+/// Returns the key and value of a line, or `None` if it is empty or a comment.
+fn parse(line: &str) -> Result<Option<(Bytes, Bytes)>, String> {
+    // Joined files have a byte order mark each.
+    let line = line.trim_start_matches('\u{feff}').trim().trim_end_matches(',');
+    if line.is_empty() || line.starts_with('#') || line.starts_with("//") {
+        return Ok(None);
+    }
+    let form = r#"write one {"key":"TEXT","value":"TEXT"} on each line"#;
+    if !line.starts_with('{') {
+        return Err(format!("it is not a JSON object; {form}"));
+    }
+    let line: Line = serde_json::from_str(line)
+        .map_err(|error| format!("{error}; {form}").replace(" line 1 column ", " column "))?;
+    let (key, value) = (decode(line.key, line.key_encoding)?, decode(line.value, line.encoding)?);
+    if !(1..=MAX_KEY_BYTES).contains(&key.len()) {
+        return Err(format!("the key has {} bytes; give 1 to {MAX_KEY_BYTES}", key.len()));
+    }
+    if value.len() > MAX_VALUE_BYTES {
+        return Err(format!("the value is longer than {MAX_VALUE_BYTES} bytes"));
+    }
+    Ok(Some((key, value)))
+}
+
+fn encode(bytes: &[u8]) -> (String, Encoding) {
+    match str::from_utf8(bytes) {
+        Ok(text) => (text.to_owned(), Encoding::Utf8),
+        Err(_) => (BASE64.encode(bytes), Encoding::Base64),
+    }
+}
+
+fn decode(text: String, encoding: Option<Encoding>) -> Result<Bytes, String> {
+    match encoding {
+        Some(Encoding::Base64) => {
+            BASE64.decode(text).map(Bytes::from).map_err(|error| format!("invalid base64: {error}"))
+        }
+        Some(Encoding::Utf8) | None => Ok(text.into()),
+    }
+}
+
+/// Returns a count of keys on stderr, which is only visible in a terminal.
+fn progress(total: Option<u64>) -> ProgressBar {
+    let (bar, template) = match total {
+        Some(total) => {
+            (ProgressBar::new(total), "{bar:40} {human_pos} of {human_len} keys, {eta} left")
+        }
+        None => (ProgressBar::no_length(), "{human_pos} keys"),
+    };
+    bar.with_style(ProgressStyle::with_template(template).expect("the template is valid"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(input: impl Read) -> Result<Vec<(Bytes, Bytes)>, String> {
+        pairs(Path::new("x"), input).collect::<Result<_, _>>().map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn marks_comments_empty_lines_and_a_trailing_comma_are_skipped() {
+        let text = "\u{feff}# keys\r\n\r\n\u{feff} {\"value\": \" #\", \"key\": \"k\", \"revision\": 5.0},";
+        assert_eq!(read(text.as_bytes()), Ok(vec![("k".into(), " #".into())]));
+    }
+
+    #[test]
+    fn an_error_names_the_line_and_the_cause() {
+        for (line, cause) in [
+            (r#"{"key":"k"}"#, "missing field `value`"),
+            (r#"{"key":"k","value":1.10}"#, "expected a string"),
+            (r#"{"key":"aw==","value":"dg==","mod_revision":2}"#, "unknown field"),
+            (r#"{"key":"k","value":"?","encoding":"base64"}"#, "invalid base64"),
+            (r#"{"key":"","value":"v"}"#, "the key has 0 bytes"),
+            ("[", "not a JSON object"),
+        ] {
+            let error = read(format!("\n{line}").as_bytes()).expect_err(line);
+            assert!(error.starts_with("x: line 2: ") && error.contains(cause), "{error}");
+        }
+        assert!(read(io::repeat(b' ')).is_err_and(|error| error.contains("bytes or more")));
+    }
+
+    #[test]
+    fn a_batch_fits_into_a_transaction() {
+        const {
+            assert!(
+                BATCH_BYTES + MAX_KEY_BYTES + MAX_VALUE_BYTES
+                    < crate::store::TxnLimits::DEFAULT.bytes
+            )
+        };
+    }
+}

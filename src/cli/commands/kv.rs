@@ -1,0 +1,317 @@
+//! The commands `mokv get`, `set` and `delete`.
+
+use std::io::{self, IsTerminal, Read, Write};
+use std::time::Duration;
+
+use mokv_client::etcdserverpb::request_op::Request;
+use mokv_client::etcdserverpb::response_op::Response;
+use mokv_client::etcdserverpb::{DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest};
+use mokv_client::{Client, Error, Item, MAX_VALUE_BYTES, Value};
+use serde::Serialize;
+
+use super::{lease, list};
+use crate::cli::client::ClientArgs;
+use crate::cli::exit::{CliError, tell};
+use crate::cli::input::values::{self, range_of};
+use crate::cli::output::{
+    Format, PAIR_HEADER, Printer, escape, for_terminal, pair_row, print_json_pair,
+};
+
+const GET_HELP: &str = "\
+Output:
+  plain  the value's bytes as they are; on a terminal, whole lines with controls as \\xNN (the default)
+  table  KEY, VALUE, REVISION; unprintable bytes as \\n, \\t, \\xNN
+  json   {\"key\", \"value\", \"encoding\", \"revision\"}; encoding is utf8, or base64 for other values
+
+With --prefix, the output is that of `mokv list`. Exits with 3 when no key has a value.";
+
+/// Prints the value of a key.
+#[derive(Debug, clap::Args)]
+#[command(after_help = GET_HELP)]
+pub(crate) struct GetArgs {
+    /// The key
+    key: String,
+    /// Print all keys that begin with KEY, and their values
+    #[arg(long)]
+    prefix: bool,
+    /// Read from any member, even if its data is old; works without a quorum
+    #[arg(long)]
+    stale: bool,
+    /// Read the value that the key had at this revision, unless it was compacted
+    #[arg(long, value_name = "N", conflicts_with = "stale")]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=i64::MAX as u64))]
+    revision: Option<u64>,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+const SET_HELP: &str = "\
+The value is stored byte for byte: `echo` adds a newline, `printf %s` does not. \
+A value that begins with a dash goes after two dashes: mokv set KEY -- --VALUE
+
+Output:
+  plain  OK (the default)
+  table  KEY, REVISION
+  json   {\"key\", \"revision\"}
+
+Exits with 4 when there is no quorum and nothing was written, and when it is unknown whether the \
+value was written; stderr says which.";
+
+/// Sets the value of a key.
+#[derive(Debug, clap::Args)]
+#[command(after_help = SET_HELP)]
+pub(crate) struct SetArgs {
+    /// The key
+    key: String,
+    /// The value; read from stdin when it is left out or is -
+    #[arg(allow_negative_numbers = true)]
+    value: Option<String>,
+    /// Write only if this is the revision of the key's last write; 0: only if it has no value
+    #[arg(long, value_name = "N")]
+    if_revision: Option<u64>,
+    /// Remove the key after this time, at least 2 seconds, unless it is set again: 60, 90s, 1h
+    #[arg(long, value_name = "TIME", value_parser = values::ttl)]
+    ttl: Option<Duration>,
+    /// Remove the key when this lease ends
+    #[arg(long, value_name = "ID", value_parser = values::lease_id, conflicts_with = "ttl")]
+    lease: Option<i64>,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+const DELETE_HELP: &str = "\
+Removing a key that has no value succeeds. All keys, at most 128, are removed at one moment. \
+With --prefix, stderr has the number of removed keys. An empty prefix removes all keys.
+
+Output, for each key:
+  plain  OK (the default)
+  table  KEY, REVISION
+  json   {\"key\", \"revision\"}";
+
+/// Removes keys and their values.
+#[derive(Debug, clap::Args)]
+#[command(after_help = DELETE_HELP)]
+pub(crate) struct DeleteArgs {
+    /// The keys
+    #[arg(required = true, value_name = "KEY")]
+    keys: Vec<String>,
+    /// Remove all keys that begin with KEY
+    #[arg(long)]
+    prefix: bool,
+    /// Remove one key only if this is the revision of its last write
+    #[arg(long, value_name = "N", conflicts_with = "prefix")]
+    if_revision: Option<u64>,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+/// An acknowledged write in JSON.
+#[derive(Serialize)]
+struct Written<'a> {
+    key: &'a str,
+    revision: u64,
+}
+
+pub(crate) fn get(args: GetArgs) -> Result<(), CliError> {
+    if args.prefix {
+        return get_prefix(&args);
+    }
+    args.client.run(|client| async move {
+        let found = match args.revision {
+            Some(revision) => read_at(&client, &args.key, revision).await?,
+            None if args.stale => client.get_stale(args.key.as_str()).await?,
+            None => client.get(args.key.as_str()).await?,
+        };
+        let mut printer = Printer::stdout();
+        match args.client.output.unwrap_or(Format::Plain) {
+            Format::Plain if io::stdout().is_terminal() => {
+                printer.bytes(for_terminal(&found.value).as_bytes())?;
+            }
+            Format::Plain => printer.bytes(&found.value)?,
+            Format::Table => printer.table(&PAIR_HEADER, [pair_row(&item_of(args.key, found))])?,
+            Format::Json => print_json_pair(&mut printer, &item_of(args.key, found))?,
+        }
+        printer.finish()
+    })
+}
+
+fn get_prefix(args: &GetArgs) -> Result<(), CliError> {
+    let revision = args.revision.unwrap_or(0).cast_signed();
+    let request =
+        RangeRequest { revision, serializable: args.stale, ..list::with_prefix(&args.key) };
+    let print = |client| async move {
+        let count = list::print(&client, request, u64::MAX, args.client.output).await?;
+        if count == 0 { Err(Error::NotFound.into()) } else { Ok(()) }
+    };
+    if !args.stale {
+        return args.client.run(print);
+    }
+    // Another member may not have the revision of the first page yet, so one endpoint serves all.
+    args.client.run_at_each(|mut clients| async move {
+        loop {
+            let (endpoint, client) = clients.remove(0);
+            if clients.is_empty() || client.status(&endpoint).await.is_ok() {
+                return print(client).await;
+            }
+        }
+    })
+}
+
+pub(crate) fn set(args: SetArgs) -> Result<(), CliError> {
+    let value = match args.value {
+        Some(text) if text != "-" => text.into_bytes(),
+        Some(_) | None => read_stdin("value", MAX_VALUE_BYTES)?,
+    };
+    let key = args.key;
+    let format = args.client.output;
+    args.client.run(|client| async move {
+        let lease = match args.ttl {
+            Some(ttl) => client.grant(ttl).await?.id,
+            None => args.lease.unwrap_or(0),
+        };
+        let written = match args.if_revision {
+            None if lease == 0 => client.set(&key, value).await.map(Some),
+            None => client.set_with_lease(&key, value, lease).await.map(Some),
+            Some(expected) => client.set_with_lease_if_revision(&key, value, lease, expected).await,
+        };
+        let is_refused =
+            matches!(written, Ok(None) | Err(Error::Invalid { .. } | Error::Other { .. }));
+        if args.ttl.is_some() && is_refused {
+            // If this fails, the unused lease expires.
+            let _ = client.revoke(lease).await;
+        }
+        let written = written.map_err(lease::about(lease))?;
+        let revision = written.ok_or_else(|| changed(&key, args.if_revision.unwrap_or(0)))?;
+        let mut printer = Printer::stdout();
+        print_written(&mut printer, format, &[(key, revision)])?;
+        printer.finish()
+    })
+}
+
+pub(crate) fn delete(args: DeleteArgs) -> Result<(), CliError> {
+    args.client.run(|client| async move {
+        let revision = match (&args.keys[..], args.if_revision) {
+            ([key], Some(expected)) => {
+                let deleted = client.delete_if_revision(key.as_str(), expected).await?;
+                deleted.ok_or_else(|| changed(key, expected))?
+            }
+            (_, Some(_)) => {
+                return Err(CliError::Usage(
+                    "--if-revision takes one key; for more, use `mokv txn`".to_owned(),
+                ));
+            }
+            ([key], None) if !args.prefix => client.delete(key.as_str()).await?.revision,
+            (keys, None) => delete_all(&client, keys, args.prefix).await?,
+        };
+        let deleted: Vec<_> = args.keys.into_iter().map(|key| (key, revision)).collect();
+        let mut printer = Printer::stdout();
+        print_written(&mut printer, args.client.output, &deleted)?;
+        printer.finish()
+    })
+}
+
+/// Reads the value that a key had at a revision.
+async fn read_at(client: &Client, key: &str, revision: u64) -> Result<Value, CliError> {
+    let (key, revision) = (key.to_owned().into(), revision.cast_signed());
+    let request = RangeRequest { key, revision, ..RangeRequest::default() };
+    let found = client.range(request).await?.kvs.pop().ok_or(Error::NotFound)?;
+    Ok(Value { value: found.value, revision: found.mod_revision.cast_unsigned() })
+}
+
+fn changed(key: &str, expected: u64) -> CliError {
+    let key = escape(key.as_bytes());
+    let problem = match expected {
+        0 => format!("{key} has a value; nothing was written"),
+        _ => format!("{key} has another revision than {expected}; nothing was written"),
+    };
+    CliError::Failed(problem)
+}
+
+/// Removes keys, or all that begin with them, in one transaction. Returns its revision.
+async fn delete_all(client: &Client, keys: &[String], prefix: bool) -> Result<u64, CliError> {
+    let operation = |key: &String| {
+        let (key, range_end) = range_of(key.as_bytes(), prefix);
+        let delete = DeleteRangeRequest { key, range_end, prev_kv: false };
+        RequestOp { request: Some(Request::RequestDeleteRange(delete)) }
+    };
+    let success = keys.iter().map(operation).collect();
+    let response = client.txn(TxnRequest { success, ..TxnRequest::default() }).await?;
+    if prefix {
+        let counts = response.responses.iter().map(|it| match &it.response {
+            Some(Response::ResponseDeleteRange(range)) => range.deleted,
+            _ => 0,
+        });
+        let note = if keys.iter().any(String::is_empty) {
+            "; the empty prefix matches all keys"
+        } else {
+            ""
+        };
+        tell(&format!("mokv: removed {} keys{note}", counts.sum::<i64>()));
+    }
+    Ok(response.header.unwrap_or_default().revision.cast_unsigned())
+}
+
+/// Reads stdin. Refuses more than `max_bytes`.
+pub(super) fn read_stdin(what: &str, max_bytes: usize) -> Result<Vec<u8>, CliError> {
+    let stdin = io::stdin();
+    if stdin.is_terminal() {
+        tell(&format!("mokv: reading the {what} from the terminal; Ctrl-D ends it"));
+    }
+    let mut bytes = Vec::new();
+    stdin
+        .lock()
+        .take(max_bytes as u64 + 1)
+        .read_to_end(&mut bytes)
+        .map_err(|source| CliError::Stream { stream: "stdin", source })?;
+    if bytes.len() > max_bytes {
+        return Err(CliError::Failed(format!("the {what} is longer than {max_bytes} bytes")));
+    }
+    Ok(bytes)
+}
+
+fn item_of(key: String, found: Value) -> Item {
+    Item { key, value: found.value, revision: found.revision }
+}
+
+fn print_written(
+    printer: &mut Printer<impl Write>,
+    format: Option<Format>,
+    written: &[(String, u64)],
+) -> Result<(), CliError> {
+    let mut written = written.iter();
+    match format.unwrap_or(Format::Plain) {
+        Format::Plain => written.try_for_each(|_| printer.line(format_args!("OK"))),
+        Format::Table => {
+            let rows = written
+                .map(|(key, revision)| [escape(key.as_bytes()).into_owned(), revision.to_string()]);
+            printer.table(&["KEY", "REVISION"], rows)
+        }
+        Format::Json => written
+            .try_for_each(|(key, revision)| printer.json(&Written { key, revision: *revision })),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::output::printed;
+
+    #[test]
+    fn a_write_is_acknowledged_in_each_format() {
+        let written = [("k".to_owned(), 7), ("l".to_owned(), 8)];
+        assert_eq!(printed(|p| print_written(p, None, &written)), "OK\nOK\n");
+        assert_eq!(
+            printed(|p| print_written(p, Some(Format::Table), &written)),
+            "KEY   REVISION\nk     7\nl     8\n"
+        );
+        assert_eq!(
+            printed(|p| print_written(p, Some(Format::Json), &written)),
+            "{\"key\":\"k\",\"revision\":7}\n{\"key\":\"l\",\"revision\":8}\n"
+        );
+    }
+
+    #[test]
+    fn the_client_and_the_server_agree_on_the_longest_value() {
+        assert_eq!(mokv_client::MAX_VALUE_BYTES, crate::types::MAX_VALUE_BYTES);
+    }
+}

@@ -1,0 +1,172 @@
+//! Grants, renews, revokes and shows leases: `mokv lease`. Ids are hexadecimal, as in etcdctl.
+
+use std::time::Duration;
+
+use mokv_client::{Client, Error, Lease};
+use serde_json::json;
+
+use crate::cli::client::ClientArgs;
+use crate::cli::exit::{CliError, tell};
+use crate::cli::input::values;
+use crate::cli::output::{Format, Printer, escape};
+
+const GRANT_HELP: &str = "\
+Output:
+  plain  the id, in hexadecimal (the default)
+  table  ID, TTL in seconds
+  json   {\"id\", \"ttl\"}";
+
+const KEEP_ALIVE_HELP: &str = "\
+Prints the id and the TTL in seconds after each renewal. Once it runs, it waits through any outage. \
+Exits with 3 when the lease is gone.";
+
+const TTL_HELP: &str = "\
+Output:
+  plain  the whole seconds that are left, then a line a key (the default)
+  table  ID, TTL, GRANTED, KEYS
+  json   {\"id\", \"ttl\", \"granted_ttl\", \"keys\"}
+
+Unprintable bytes of keys appear as \\n, \\t, \\xNN. Exits with 3 when there is no such lease.";
+
+/// The commands for leases.
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum LeaseCommand {
+    /// Create a lease, for `mokv set --lease`
+    #[command(after_help = GRANT_HELP)]
+    Grant {
+        /// Its time to live, which is raised to 2 seconds: 60, 90s, 1h
+        #[arg(value_parser = values::ttl)]
+        ttl: Duration,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// End a lease, and remove its keys
+    #[command(after_help = "Exits with 3 when there is no such lease.")]
+    Revoke(Target),
+    /// Renew a lease until Ctrl-C
+    #[command(after_help = KEEP_ALIVE_HELP)]
+    KeepAlive {
+        /// Renew it only once
+        #[arg(long)]
+        once: bool,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Print the time that a lease has left
+    #[command(visible_alias = "timetolive", after_help = TTL_HELP)]
+    Ttl {
+        /// Also print its keys
+        #[arg(long)]
+        keys: bool,
+        #[command(flatten)]
+        target: Target,
+    },
+    /// Print the ids of all leases
+    #[command(visible_alias = "ls")]
+    List(ClientArgs),
+}
+
+// An existing lease.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Target {
+    /// The id of the lease, in hexadecimal
+    #[arg(value_parser = values::lease_id)]
+    id: i64,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+pub(crate) fn run(command: &LeaseCommand) -> Result<(), CliError> {
+    match command {
+        LeaseCommand::Grant { ttl, client: args } => args.run(|client| async move {
+            let lease = client.grant(*ttl).await?;
+            print_lease(args, &hex(lease.id), lease)
+        }),
+        LeaseCommand::Revoke(Target { id, client: args }) => args.run(|client| async move {
+            client.revoke(*id).await.map_err(about(*id))?;
+            print(args, "OK", &["ID"], [hex(*id)], &json!({"id": hex(*id)}))
+        }),
+        LeaseCommand::KeepAlive { once, target } => {
+            target.client.run(|client| keep_alive(client, target, *once))
+        }
+        LeaseCommand::Ttl { keys, target } => {
+            target.client.run(|client| time_to_live(client, target, *keys))
+        }
+        LeaseCommand::List(args) => args.run(|client| async move {
+            let ids: Vec<_> = client.leases().await?.into_iter().map(hex).collect();
+            let (mut printer, format) = (Printer::stdout(), args.output.unwrap_or(Format::Plain));
+            printer.rows(format, &["ID"], ids.iter().map(|id| [id.clone()]), &ids)?;
+            printer.finish()
+        }),
+    }
+}
+
+async fn keep_alive(client: Client, target: &Target, is_once: bool) -> Result<(), CliError> {
+    let id = target.id;
+    let renewals = client.keep_alive(client.renew(id).await.map_err(about(id))?);
+    loop {
+        let lease = renewals.lease();
+        print_lease(&target.client, &format!("{}\t{}", hex(id), lease.ttl.as_secs()), lease)?;
+        if is_once {
+            return Ok(());
+        }
+        let renewed = match tokio::time::timeout_at(lease.valid_until, renewals.renewed()).await {
+            Ok(renewed) => renewed,
+            Err(_) => {
+                tell("mokv: no member renewed the lease in time, so it may have expired; retrying");
+                renewals.renewed().await
+            }
+        };
+        if renewed.is_none() {
+            // The renewals also end if the user is refused. Another one tells the cause.
+            return Err(client.renew(id).await.map_or_else(about(id), |_| CliError::NoLease(id)));
+        }
+    }
+}
+
+async fn time_to_live(client: Client, target: &Target, with_keys: bool) -> Result<(), CliError> {
+    let found = client.time_to_live(target.id, with_keys).await.map_err(about(target.id))?;
+    let (id, ttl, granted) = (hex(target.id), found.ttl, found.granted_ttl);
+    let keys: Vec<_> = found.keys.iter().map(|key| escape(key)).collect();
+    let plain = keys.iter().fold(ttl.to_string(), |text, key| text + "\n" + key.as_ref());
+    let json =
+        json!({"id": id, "ttl": ttl, "granted_ttl": granted, "keys": with_keys.then_some(&keys)});
+    let row = [id, ttl.to_string(), granted.to_string(), keys.join(" ")];
+    print(&target.client, &plain, &["ID", "TTL", "GRANTED", "KEYS"], row, &json)
+}
+
+/// Returns the conversion of errors for a call that names the lease `id`.
+pub(super) fn about(id: i64) -> impl Fn(Error) -> CliError {
+    move |error| if error == Error::NotFound { CliError::NoLease(id) } else { error.into() }
+}
+
+fn hex(id: i64) -> String {
+    format!("{id:016x}")
+}
+
+fn print_lease(args: &ClientArgs, plain: &str, lease: Lease) -> Result<(), CliError> {
+    let (id, ttl) = (hex(lease.id), lease.ttl.as_secs());
+    print(
+        args,
+        plain,
+        &["ID", "TTL"],
+        [id.clone(), ttl.to_string()],
+        &json!({"id": id, "ttl": ttl}),
+    )
+}
+
+fn print<const N: usize>(
+    args: &ClientArgs,
+    plain: &str,
+    header: &[&str; N],
+    row: [String; N],
+    json: &serde_json::Value,
+) -> Result<(), CliError> {
+    let mut printer = Printer::stdout();
+    match args.output.unwrap_or(Format::Plain) {
+        Format::Plain => printer.line(format_args!("{plain}"))?,
+        Format::Table => printer.table(header, [row])?,
+        Format::Json => printer.json(json)?,
+    }
+    printer.finish()
+}

@@ -1,0 +1,194 @@
+//! Reads many keys at one revision, a page at a time: `mokv list`, `get --prefix` and `export`.
+
+use bytes::Bytes;
+use mokv_client::etcdserverpb::RangeRequest;
+use mokv_client::mvccpb::KeyValue;
+use mokv_client::{Client, Error, Item};
+
+use crate::cli::client::ClientArgs;
+use crate::cli::exit::CliError;
+use crate::cli::input::values::range_of;
+use crate::cli::output::{
+    Format, PAIR_HEADER, Printer, escape, pair_row, print_json_pair, print_plain_pair,
+};
+
+/// The most rows of a table. All rows are held in memory to align the columns.
+const MAX_TABLE_ROWS: usize = 10_000;
+/// The keys of the first page, and of a page of the largest values.
+const MIN_PAGE_KEYS: i64 = 4;
+/// The keys of a page of small values. The largest values would still fit into one response.
+const MAX_PAGE_KEYS: i64 = 128;
+/// The intended size of a page. A try of a read has one second.
+const PAGE_BYTES: usize = 2 << 20;
+
+const LIST_HELP: &str = "\
+All keys are shown as they were at one moment, in their order. Keys that are not UTF-8 are left \
+out; `mokv export` has them.
+
+Output:
+  plain  a line a key: KEY, tab, VALUE; unprintable bytes as \\n, \\t, \\xNN (the default)
+  table  KEY, VALUE, REVISION, sorted by key; at most 10000 keys
+  json   a line a key: {\"key\", \"value\", \"encoding\", \"revision\"}";
+
+/// Prints all keys and values.
+#[derive(Debug, clap::Args)]
+#[command(after_help = LIST_HELP)]
+pub(crate) struct ListArgs {
+    /// Only keys that begin with this
+    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
+    prefix: String,
+    /// Leave the values out
+    #[arg(long)]
+    keys_only: bool,
+    /// Print at most this many keys; 0 is all
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    limit: u64,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+/// A range that is being read.
+pub(super) struct Pages<'a> {
+    client: &'a Client,
+    request: RangeRequest,
+    /// The last key that was returned. The next page begins with it, because the key after it may be
+    /// longer than a server accepts.
+    last_key: Option<Bytes>,
+    has_more: bool,
+    /// The number of keys in the range, known after the first page.
+    pub(super) count: u64,
+}
+
+impl Pages<'_> {
+    pub(super) fn new(client: &Client, request: RangeRequest) -> Pages<'_> {
+        let request = RangeRequest { limit: MIN_PAGE_KEYS, ..request };
+        Pages { client, request, last_key: None, has_more: true, count: 0 }
+    }
+
+    /// Returns the next keys, or `None` after the last.
+    pub(super) async fn next(&mut self) -> Result<Option<Vec<KeyValue>>, Error> {
+        if !self.has_more {
+            return Ok(None);
+        }
+        let request = &mut self.request;
+        let mut page = match self.client.range(request.clone()).await {
+            // The values may have become much larger.
+            Err(_) if request.limit > MIN_PAGE_KEYS => {
+                self.client.range(RangeRequest { limit: MIN_PAGE_KEYS, ..request.clone() }).await?
+            }
+            page => page?,
+        };
+        if request.revision == 0 {
+            request.revision = page.header.unwrap_or_default().revision;
+        }
+        let largest = page.kvs.iter().map(|pair| pair.value.len()).max().unwrap_or(0);
+        request.limit = ((PAGE_BYTES / (largest + 1)) as i64).clamp(MIN_PAGE_KEYS, MAX_PAGE_KEYS);
+        page.kvs.retain(|pair| Some(&pair.key) != self.last_key.as_ref());
+        if let Some(last) = page.kvs.last() {
+            request.key = last.key.clone();
+            self.last_key = Some(last.key.clone());
+        }
+        self.has_more = page.more;
+        self.count = self.count.max(page.count.cast_unsigned());
+        Ok(Some(page.kvs))
+    }
+}
+
+pub(crate) fn run(args: &ListArgs) -> Result<(), CliError> {
+    let request = RangeRequest { keys_only: args.keys_only, ..with_prefix(&args.prefix) };
+    let limit = if args.limit == 0 { u64::MAX } else { args.limit };
+    args.client.run(|client| async move {
+        print(&client, request, limit, args.client.output).await.map(drop)
+    })
+}
+
+/// Returns the request for all keys that begin with `prefix`.
+pub(super) fn with_prefix(prefix: &str) -> RangeRequest {
+    let (key, range_end) = range_of(prefix.as_bytes(), true);
+    RangeRequest { key, range_end, ..RangeRequest::default() }
+}
+
+/// Prints up to `limit` keys of a range. Returns their number.
+pub(super) async fn print(
+    client: &Client,
+    request: RangeRequest,
+    limit: u64,
+    format: Option<Format>,
+) -> Result<u64, CliError> {
+    let (format, keys_only) = (format.unwrap_or(Format::Plain), request.keys_only);
+    let (mut printer, mut rows, mut count) = (Printer::stdout(), Vec::new(), 0);
+    let show = |item: Item| {
+        match format {
+            Format::Plain if keys_only => {
+                printer.line(format_args!("{}", escape(item.key.as_bytes())))
+            }
+            Format::Json if keys_only => {
+                printer.json(&serde_json::json!({"key": item.key, "revision": item.revision}))
+            }
+            Format::Plain => print_plain_pair(&mut printer, &item),
+            Format::Json => print_json_pair(&mut printer, &item),
+            Format::Table => keep_row(&mut rows, &item),
+        }?;
+        count += 1;
+        Ok(count < limit)
+    };
+    each_item(client, request, show).await?;
+    rows.sort();
+    match format {
+        Format::Table if keys_only => {
+            let rows = rows.into_iter().map(|[key, _, revision]| [key, revision]);
+            printer.table(&["KEY", "REVISION"], rows)?;
+        }
+        Format::Table => printer.table(&PAIR_HEADER, rows)?,
+        Format::Plain | Format::Json => {}
+    }
+    printer.finish().map(|()| count)
+}
+
+/// Passes the keys of a range that are text to `show`, until that returns false.
+async fn each_item(
+    client: &Client,
+    request: RangeRequest,
+    mut show: impl FnMut(Item) -> Result<bool, CliError>,
+) -> Result<(), CliError> {
+    if request == with_prefix("") {
+        let mut list = client.list().await?;
+        while let Some(item) = list.next().await?
+            && show(item)?
+        {}
+        return Ok(());
+    }
+    let mut pages = Pages::new(client, request);
+    while let Some(page) = pages.next().await? {
+        for KeyValue { key, value, mod_revision, .. } in page {
+            if let Ok(key) = String::from_utf8(key.into())
+                && !show(Item { key, value, revision: mod_revision.cast_unsigned() })?
+            {
+                return Ok(());
+            }
+        }
+    }
+    Ok(())
+}
+
+fn keep_row(rows: &mut Vec<[String; 3]>, item: &Item) -> Result<(), CliError> {
+    if rows.len() == MAX_TABLE_ROWS {
+        let problem = format!("more than {MAX_TABLE_ROWS} keys; use -o plain or -o json");
+        return Err(CliError::Failed(problem));
+    }
+    rows.push(pair_row(item));
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_table_that_would_not_fit_in_memory_is_refused() {
+        let item = Item { key: "k".to_owned(), value: "v".into(), revision: 7 };
+        let mut rows = vec![pair_row(&item); MAX_TABLE_ROWS - 1];
+        keep_row(&mut rows, &item).expect("the last one that fits");
+        assert!(keep_row(&mut rows, &item).is_err());
+    }
+}

@@ -1,0 +1,208 @@
+//! Holds a lock or leads an election, for a command or until a signal: `mokv lock` and `elect`.
+//!
+//! ```text
+//!   share of the TTL   0               1/4               3/4       19/20     1
+//!                      last renewal    next one is due   SIGTERM   SIGKILL   earliest expiry
+//! ```
+
+use std::ffi::OsString;
+use std::io::ErrorKind;
+use std::time::Duration;
+
+use mokv_client::mvccpb::KeyValue;
+use mokv_client::{Candidate, Client, Error};
+use rustix::process::Signal;
+use tokio::time::{Instant, timeout_at};
+
+use super::watch;
+use crate::cli::client::ClientArgs;
+use crate::cli::exit::{CliError, tell};
+use crate::cli::input::environment::{LOCK_KEY_ENV, LOCK_REVISION_ENV};
+use crate::cli::input::values;
+use crate::cli::output::{Printer, escape};
+use crate::cli::process::job::Job;
+use crate::cli::process::signals::{Signals, killed_by};
+
+/// The exit code after the loss of a lock (EX_TEMPFAIL of sysexits.h).
+pub(crate) const EXIT_LOST: i32 = 75;
+/// The exit code if the command cannot be started, as in shells.
+pub(crate) const EXIT_CANNOT_RUN: i32 = 126;
+/// The exit code if the command does not exist, as in shells.
+pub(crate) const EXIT_NO_COMMAND: i32 = 127;
+
+const LOCK_HELP: &str = "\
+Waits for the lock without a time limit. COMMAND gets the lock's key in MOKV_LOCK_KEY and the fencing \
+revision in MOKV_LOCK_REVISION. Signals are passed on to it, and its exit code is returned. If the \
+lock is or may be lost, COMMAND gets SIGTERM and then SIGKILL, and the exit code is 75.
+
+COMMAND also gets the endpoints, the TLS files and the user in their MOKV_* variables, unless the \
+environment names others. It does not get a password that was typed at the prompt.
+
+Without COMMAND, holds the lock until Ctrl-C, and prints the line of `mokv elect`.";
+
+const ELECT_HELP: &str = "\
+An election is a lock whose holder publishes a value. COMMAND and the exit codes are those of `mokv lock`.
+
+Output, once elected without COMMAND, or with --listen at each change:
+  plain  KEY, fencing REVISION and VALUE between tabs; an empty line without a leader (the default)
+  json   {\"key\", \"value\", \"encoding\", \"revision\"}; null without a leader";
+
+/// Runs a command under a lock.
+#[derive(Debug, clap::Args)]
+#[command(after_help = LOCK_HELP)]
+pub(crate) struct LockArgs {
+    /// The name of the lock; its keys begin with NAME/
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    name: String,
+    #[command(flatten)]
+    holder: Holder,
+}
+
+/// Takes part in an election, or observes it.
+#[derive(Debug, clap::Args)]
+#[command(after_help = ELECT_HELP)]
+pub(crate) struct ElectArgs {
+    /// The name of the election; its keys begin with NAME/
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    name: String,
+    /// The value that observers see while this candidate leads
+    #[arg(required_unless_present = "listen", allow_negative_numbers = true)]
+    value: Option<String>,
+    /// Print the leader and its changes, instead of taking part
+    #[arg(short, long, alias = "observe", conflicts_with_all = ["value", "command", "ttl"])]
+    listen: bool,
+    #[command(flatten)]
+    holder: Holder,
+}
+
+#[derive(Debug, clap::Args)]
+struct Holder {
+    /// The program to run meanwhile and its arguments, after two dashes
+    #[arg(last = true)]
+    command: Vec<OsString>,
+    /// The time for which others wait if this process dies
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = values::ttl)]
+    ttl: Duration,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+pub(crate) fn lock(args: &LockArgs) -> Result<(), CliError> {
+    campaign(&args.name, "", &args.holder)
+}
+
+pub(crate) fn elect(args: &ElectArgs) -> Result<(), CliError> {
+    match &args.value {
+        Some(value) => campaign(&args.name, value, &args.holder),
+        None => args.holder.client.run(|client| listen(client, args)),
+    }
+}
+
+async fn listen(client: Client, args: &ElectArgs) -> Result<(), CliError> {
+    let (is_json, mut observer) = (args.holder.client.streams_json()?, client.observe(&args.name));
+    loop {
+        print(observer.next().await?, is_json)?;
+    }
+}
+
+fn campaign(name: &str, value: &str, holder: &Holder) -> Result<(), CliError> {
+    let is_json = holder.client.streams_json()?;
+    holder.client.run(|client| async move {
+        let mut signals = Signals::forwarded()?;
+        let candidate = client.campaign(name, value.to_owned(), holder.ttl).await?;
+        let code = tokio::select! {
+            biased;
+            signal = signals.next() => Ok(killed_by(signal.as_raw())),
+            elected = candidate.elected() => match elected {
+                Ok(_) if holder.command.is_empty() => {
+                    hold(&candidate, value, is_json, &mut signals).await
+                }
+                Ok(held_at) => Ok(supervise(&candidate, held_at, holder, &mut signals).await),
+                Err(Error::NotFound) => Ok(lost(&candidate)),
+                Err(error) => Err(error.into()),
+            },
+        };
+        // Without a command, the end of this process is the only notice of the loss.
+        let must_hurry = holder.command.is_empty() && matches!(code, Ok(EXIT_LOST));
+        if !must_hurry && let Err(error) = candidate.release().await {
+            tell(&format!("mokv: cannot release {name:?}, so others wait for its TTL: {error}"));
+        }
+        std::process::exit(code?)
+    })
+}
+
+/// Holds the lock until a signal arrives. Returns the exit code.
+async fn hold(
+    candidate: &Candidate,
+    value: &str,
+    is_json: bool,
+    signals: &mut Signals,
+) -> Result<i32, CliError> {
+    let (key, value) = (candidate.key().to_owned().into(), value.to_owned().into());
+    let create_revision = candidate.revision().cast_signed();
+    print(Some(KeyValue { key, value, create_revision, ..KeyValue::default() }), is_json)?;
+    tokio::select! {
+        _ = signals.next() => Ok(0),
+        () = candidate.lost(candidate.lease().ttl / 4) => Ok(lost(candidate)),
+    }
+}
+
+/// Runs the command for as long as the lock is safe. Returns the exit code.
+async fn supervise(
+    candidate: &Candidate,
+    held_at: u64,
+    holder: &Holder,
+    signals: &mut Signals,
+) -> i32 {
+    let (command, mut variables) = (&holder.command, holder.client.variables_for_command());
+    variables.extend([
+        (LOCK_KEY_ENV, candidate.key().into()),
+        (LOCK_REVISION_ENV, candidate.revision().to_string().into()),
+        ("ETCD_LOCK_KEY", candidate.key().into()),
+        ("ETCD_LOCK_REV", held_at.to_string().into()),
+    ]);
+    let mut job = match Job::start(command, &variables) {
+        Ok(job) => job,
+        Err(error) => {
+            tell(&format!("mokv: cannot run {:?}: {error}", command[0]));
+            let is_missing = error.kind() == ErrorKind::NotFound;
+            return if is_missing { EXIT_NO_COMMAND } else { EXIT_CANNOT_RUN };
+        }
+    };
+    let ttl = candidate.lease().ttl;
+    tokio::select! {
+        // After a pause of this process, the command may have ended without the lock.
+        biased;
+        () = candidate.lost(ttl / 4) => {}
+        code = job.wait(signals) => return code,
+    }
+    job.signal(Signal::TERM);
+    let kill_at = (candidate.lease().valid_until - ttl / 20).min(Instant::now() + ttl / 5);
+    let _ = timeout_at(kill_at, job.wait(signals)).await;
+    job.signal(Signal::KILL);
+    job.wait(signals).await;
+    lost(candidate)
+}
+
+/// Reports the loss of the lock. Returns the exit code.
+fn lost(candidate: &Candidate) -> i32 {
+    let lease = candidate.lease();
+    let cause = match lease.valid_until <= Instant::now() + lease.ttl / 4 {
+        true => "may be lost: no member renewed its lease in time",
+        false => "is lost: it was removed, or its lease has ended",
+    };
+    tell(&format!("mokv: the key {:?} {cause}", candidate.key()));
+    EXIT_LOST
+}
+
+fn print(leader: Option<KeyValue>, is_json: bool) -> Result<(), CliError> {
+    let mut printer = Printer::stdout();
+    match leader.map(|it| KeyValue { mod_revision: it.create_revision, ..it }) {
+        leader if is_json => printer.json(&leader.as_ref().map(watch::json_pair))?,
+        Some(KeyValue { key, value, create_revision, .. }) => {
+            printer.line(format_args!("{}\t{create_revision}\t{}", escape(&key), escape(&value)))?
+        }
+        None => printer.bytes(b"\n")?,
+    }
+    printer.finish()
+}

@@ -1,0 +1,232 @@
+//! The commands `mokv servers`, `leave`, `remove` and `transfer-leadership`.
+
+use std::io::{self, IsTerminal, Write};
+
+use mokv_client::{Client, Server};
+use serde::Serialize;
+
+use super::kubernetes::Pod;
+use crate::cli::client::{ClientArgs, check_credentials};
+use crate::cli::exit::CliError;
+use crate::cli::output::{self, Format, Printer, escape};
+
+const SERVERS_HELP: &str = "\
+Output:
+  table  NAME, ADDRESS, ROLE, NODE ID; the role is leader, voter or learner (the default)
+  plain  the same without a header, with tabs between the fields
+  json   a list of {\"name\", \"rpc_addr\", \"role\", \"node_id\"}";
+
+/// Prints the members of the cluster.
+#[derive(Debug, clap::Args)]
+#[command(after_help = SERVERS_HELP)]
+pub(crate) struct ServersArgs {
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+const LEAVE_HELP: &str = "\
+The member is the one at --endpoints, which must be one address. It stops when its removal is \
+committed, and sets its data aside. If that takes longer than --timeout, it stays a member. \
+To stop it for a while, send it SIGTERM instead: a restart needs no leave.";
+
+/// Removes one member from its cluster for good.
+#[derive(Debug, clap::Args)]
+#[command(after_help = LEAVE_HELP)]
+pub(crate) struct LeaveArgs {
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
+    /// Leave even if fewer voters remain than the servers' --min-voters
+    #[arg(long)]
+    force: bool,
+    /// Leave only if this pod's StatefulSet was scaled down below it; implies --yes and --force.
+    /// `mokv pre-stop` also waits for the other members
+    #[arg(long)]
+    if_scaled_down: bool,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+const REMOVE_HELP: &str = "\
+For a member that will not come back. It must be dead, and a majority of the other voters healthy. If its \
+server starts again, it sets its data aside and stops, and joins as a new member at the next start. \
+`mokv leave` removes a member that runs.";
+
+/// Removes a dead member from its cluster for good.
+#[derive(Debug, clap::Args)]
+#[command(after_help = REMOVE_HELP)]
+pub(crate) struct RemoveArgs {
+    /// The name of the member, as `mokv servers` prints it
+    name: String,
+    /// Remove it even if fewer voters remain than the servers' --min-voters
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+/// Hands leadership to another member.
+#[derive(Debug, clap::Args)]
+pub(crate) struct TransferLeadershipArgs {
+    /// The name of the voter to lead next [default: the leader chooses]
+    #[arg(default_value = "", hide_default_value = true)]
+    name: String,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+/// A member in JSON.
+#[derive(Serialize)]
+struct ServerLine<'a> {
+    name: &'a str,
+    rpc_addr: &'a str,
+    role: &'static str,
+    node_id: &'a str,
+}
+
+pub(crate) fn servers(args: ServersArgs) -> Result<(), CliError> {
+    let format = args.client.output.unwrap_or(Format::Table);
+    args.client.run(|client| async move {
+        let mut servers = client.servers().await?;
+        servers.sort_by(|a, b| (&a.id, &a.node_id).cmp(&(&b.id, &b.node_id)));
+        let mut printer = Printer::stdout();
+        print_servers(&mut printer, format, &servers)?;
+        printer.finish()?;
+        check_credentials(&client).await
+    })
+}
+
+pub(crate) fn leave(args: LeaveArgs) -> Result<(), CliError> {
+    let [endpoint] = &args.client.endpoints()[..] else {
+        let problem = "name the one member that shall leave: --endpoints HOST:PORT";
+        return Err(CliError::Usage(problem.to_owned()));
+    };
+    if args.if_scaled_down && !super::pre_stop::is_scaled_down(&Pod::from_env()?)? {
+        return output::print(b"not scaled down: this member stays one\n");
+    }
+    args.client.run(|client| async move {
+        if !args.yes && !args.if_scaled_down {
+            confirm_leave(&client, endpoint, args.force).await?;
+        }
+        client.leave(endpoint, args.force || args.if_scaled_down).await?;
+        output::print(b"OK\n")
+    })
+}
+
+/// Asks for confirmation on the terminal that the member at `endpoint` leaves.
+async fn confirm_leave(client: &Client, endpoint: &str, force: bool) -> Result<(), CliError> {
+    if !io::stdin().is_terminal() {
+        let force = if force { " --force" } else { "" };
+        return Err(CliError::Usage(format!(
+            "this removes the member at {endpoint} for good, and there is no terminal to confirm it; \
+             run `mokv leave --yes{force} --endpoints {endpoint}`"
+        )));
+    }
+    let name = client.status(endpoint).await?.name;
+    let _unseen =
+        write!(io::stderr(), "Remove {name} ({endpoint}) from its cluster for good? [y/N] ");
+    let mut answer = String::new();
+    let read = io::stdin().read_line(&mut answer);
+    read.map_err(|source| CliError::Stream { stream: "stdin", source })?;
+    match answer.trim() {
+        "y" | "Y" | "yes" => Ok(()),
+        _ => Err(CliError::Failed(format!("not confirmed; {name} stays a member"))),
+    }
+}
+
+pub(crate) fn remove(args: RemoveArgs) -> Result<(), CliError> {
+    args.client.run(|client| async move {
+        client
+            .remove(&args.name, args.force)
+            .await
+            .map_err(|error| about_member(&args.name, error))?;
+        output::print(b"OK\n")
+    })
+}
+
+pub(crate) fn transfer_leadership(args: TransferLeadershipArgs) -> Result<(), CliError> {
+    args.client.run(|client| async move {
+        client
+            .transfer_leadership(&args.name)
+            .await
+            .map_err(|error| about_member(&args.name, error))?;
+        output::print(b"OK\n")
+    })
+}
+
+/// Returns the error of a call that names a member.
+fn about_member(name: &str, error: mokv_client::Error) -> CliError {
+    match error {
+        mokv_client::Error::NotFound => CliError::NoMember(name.to_owned()),
+        error => error.into(),
+    }
+}
+
+fn print_servers(
+    printer: &mut Printer<impl Write>,
+    format: Format,
+    servers: &[Server],
+) -> Result<(), CliError> {
+    let row = |server: &Server| {
+        let fields = [server.id.as_str(), &server.rpc_addr, role(server), &server.node_id];
+        fields.map(|field| escape(field.as_bytes()).into_owned())
+    };
+    let header = ["NAME", "ADDRESS", "ROLE", "NODE ID"];
+    let lines: Vec<_> = servers.iter().map(server_line).collect();
+    printer.rows(format, &header, servers.iter().map(row), &lines)
+}
+
+fn role(server: &Server) -> &'static str {
+    match (server.is_leader, server.is_voter) {
+        (true, _) => "leader",
+        (false, true) => "voter",
+        (false, false) => "learner",
+    }
+}
+
+fn server_line(server: &Server) -> ServerLine<'_> {
+    ServerLine {
+        name: &server.id,
+        rpc_addr: &server.rpc_addr,
+        role: role(server),
+        node_id: &server.node_id,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::output::printed;
+
+    fn servers() -> [Server; 3] {
+        let server = |id: &str, port, is_leader, is_voter| Server {
+            id: id.to_owned(),
+            rpc_addr: format!("127.0.0.1:{port}"),
+            is_leader,
+            node_id: "00000000000000a1".to_owned(),
+            is_voter,
+        };
+        [
+            server("node-1", 8400, false, true),
+            server("node-2", 8410, true, true),
+            server("node-3", 8420, false, false),
+        ]
+    }
+
+    #[test]
+    fn members_are_shown_with_their_roles() {
+        assert_eq!(
+            printed(|p| print_servers(p, Format::Table, &servers())),
+            "NAME     ADDRESS          ROLE      NODE ID\n\
+             node-1   127.0.0.1:8400   voter     00000000000000a1\n\
+             node-2   127.0.0.1:8410   leader    00000000000000a1\n\
+             node-3   127.0.0.1:8420   learner   00000000000000a1\n"
+        );
+        let json = printed(|p| print_servers(p, Format::Json, &servers()[1..2]));
+        assert_eq!(
+            json,
+            "[{\"name\":\"node-2\",\"rpc_addr\":\"127.0.0.1:8410\",\"role\":\"leader\",\
+             \"node_id\":\"00000000000000a1\"}]\n"
+        );
+    }
+}

@@ -1,0 +1,37 @@
+//! Prints the seccomp profile that containers of mökv need, because container runtimes block
+//! io_uring by default: `mokv seccomp-profile`.
+
+use std::fs;
+use std::path::PathBuf;
+
+use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
+
+use crate::cli::exit::CliError;
+use crate::cli::output::Printer;
+
+/// Docker's default profile, extended by io_uring.
+const PROFILE: &str = include_str!("../../../deploy/docker/seccomp.json");
+
+/// Prints the profile, or installs it.
+#[derive(Debug, clap::Args)]
+pub(crate) struct SeccompArgs {
+    /// Write the profile to this file and wait for SIGTERM; for the DaemonSet of the Helm chart
+    #[arg(long, value_name = "FILE")]
+    install: Option<PathBuf>,
+}
+
+pub(crate) fn run(args: SeccompArgs) -> Result<(), CliError> {
+    let Some(file) = args.install else {
+        let mut printer = Printer::stdout();
+        printer.line(format_args!("{}", PROFILE.trim_end()))?;
+        return printer.finish();
+    };
+    let problem = |error| CliError::Failed(format!("cannot install {}: {error}", file.display()));
+    let mut signals = Signals::new([SIGTERM, SIGINT]).map_err(problem)?;
+    // The rename is atomic, so a kubelet never reads an incomplete profile.
+    let partial = file.with_extension("partial");
+    fs::write(&partial, PROFILE).and_then(|()| fs::rename(&partial, &file)).map_err(problem)?;
+    signals.forever().next();
+    Ok(())
+}

@@ -1,0 +1,34 @@
+//! Runs one server in this process until a signal stops it: `mokv` and `mokv serve`.
+
+use crate::cli::config::{self, Resolved, ServeArgs, etcd};
+use crate::cli::exit::{CliError, Exit};
+use crate::cli::process::parent;
+use crate::server::preflight::Check;
+use crate::server::{self, Settings, logging};
+
+pub(crate) fn run(args: ServeArgs) -> Result<(), CliError> {
+    let Resolved { settings, warnings, .. } = config::resolve(&args)?;
+    start(settings, warnings, etcd::unread_variables())
+}
+
+/// Starts the log, with `warning` as its first line, and runs the server.
+pub(super) fn start(
+    settings: Settings,
+    warnings: Vec<Check>,
+    warning: Option<String>,
+) -> Result<(), CliError> {
+    parent::end_with_parent()?;
+    logging::start(&settings)
+        .map_err(|error| CliError::Failed(format!("cannot start logging: {error}")))?;
+    let of_settings = warnings.into_iter().map(|check| check.to_string());
+    for warning in warning.into_iter().chain(of_settings) {
+        tracing::warn!("{warning}");
+    }
+    if let Err(error) = server::run(settings) {
+        // Stderr may be stuck, so this line goes through the log's queue, too.
+        logging::push(format!("mokv: {error}\n").as_bytes());
+        logging::exit(Exit::Failure as i32);
+    }
+    logging::flush();
+    Ok(())
+}

@@ -1,0 +1,355 @@
+//! Saves and restores backups: `mokv snapshot save`, `restore`, `status` and `convert`.
+
+use std::fs;
+use std::io::{self, BufRead, BufReader, IsTerminal, Write};
+use std::os::unix::fs::FileTypeExt;
+use std::path::{Path, PathBuf};
+
+use clap::Subcommand;
+use flate2::bufread::MultiGzDecoder;
+use indicatif::{ProgressBar, ProgressStyle};
+use tempfile::NamedTempFile;
+
+use crate::cli::client::ClientArgs;
+use crate::cli::config::{self, ServeArgs};
+use crate::cli::exit::{CliError, tell};
+use crate::cli::file::{self, about, directory_of};
+use crate::cli::output::{Format, Printer};
+use crate::server::backup::{self, Progress, Summary, Verified, Verifier};
+
+/// The commands for backups.
+#[derive(Debug, Subcommand)]
+pub(crate) enum SnapshotCommand {
+    /// Save all keys and their history to a file, while clients go on
+    Save {
+        /// The new file, or - for standard output
+        file: PathBuf,
+        #[command(flatten)]
+        source: Source,
+        /// Then remove the oldest backups of this cluster beside it with the same extension, and keep this many
+        #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+        keep: Option<u32>,
+        #[command(flatten)]
+        client: Box<ClientArgs>,
+    },
+    /// Restore a backup in an empty data directory, for a member of a new cluster
+    Restore {
+        #[command(flatten)]
+        input: Input,
+        /// Add this to the revision, so that none repeats: more than the writes since the backup
+        #[arg(long, value_name = "N", default_value_t = 0)]
+        bump_revision: u64,
+        /// Drop the history, so that watchers read the keys again; goes with --bump-revision
+        #[arg(long)]
+        mark_compacted: bool,
+        #[command(flatten)]
+        serve: Box<ServeArgs>,
+    },
+    /// Verify a backup, and print its revision and size
+    Status {
+        #[command(flatten)]
+        input: Input,
+        /// plain, table or json [default: plain]
+        #[arg(short, long, value_name = "FORMAT", value_enum, hide_possible_values = true)]
+        output: Option<Format>,
+    },
+    /// Convert a backup to a snapshot of etcd, or the reverse, with its history, leases and users
+    Convert {
+        #[command(flatten)]
+        input: Input,
+        /// The new file, in the other format
+        converted: PathBuf,
+    },
+}
+
+// A file to verify or restore.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Input {
+    /// The backup, or a snapshot of etcd 3.4 to 3.7; it may be gzipped, and - is standard input
+    file: PathBuf,
+    /// Accept a file of etcd without a valid SHA-256, such as member/snap/db of a stopped member
+    #[arg(long)]
+    skip_hash_check: bool,
+}
+
+// The origin of a backup, if it is not a running member.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Source {
+    /// Read this data directory of a stopped server, instead of asking a member
+    #[arg(long, value_name = "DIR", value_parser = crate::cli::input::values::data_dir())]
+    data_dir: Option<PathBuf>,
+    /// Save what is intact in a damaged data directory, and report what is missing: the last state
+    /// before the damage (consistent, the default), or also the data behind it (all)
+    #[arg(long, value_name = "EXTENT", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "consistent", requires = "data_dir", conflicts_with = "keep")]
+    salvage: Option<Extent>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum Extent {
+    Consistent,
+    All,
+}
+
+pub(crate) fn run(command: SnapshotCommand) -> Result<(), CliError> {
+    match command {
+        SnapshotCommand::Save { file, source, keep, client } if file.as_os_str() == "-" => {
+            if keep.is_some() {
+                return Err(CliError::Usage("--keep needs a file, not standard output".to_owned()));
+            }
+            save_to_stdout(&source, &client)
+        }
+        SnapshotCommand::Save { file, source, keep, client } => {
+            if source.salvage.is_some() && file.exists() {
+                let why =
+                    format!("{} exists, and may have more data; give a new name", file.display());
+                return Err(CliError::Usage(why));
+            }
+            check_target(&file)?;
+            if keep.is_some() && file.extension().is_none() {
+                let why = "--keep finds other backups by their extension; give the file one";
+                return Err(CliError::Usage(why.to_owned()));
+            }
+            let (may_be_old, summary) = file::replace(&file, |part| {
+                let may_be_old = copy(&source, &client, &mut part.as_file(), &file)?;
+                Ok((may_be_old, verify(part.path(), false)?.summary))
+            })?;
+            print(Printer::stdout(), &summary, client.output)?;
+            match keep {
+                Some(_) if may_be_old => tell("mokv: --keep removes nothing: others may have more"),
+                Some(keep) => remove_older(&file, &summary.cluster, keep as usize)?,
+                None => {}
+            }
+            Ok(())
+        }
+        SnapshotCommand::Restore { input, bump_revision, mark_compacted, serve } => {
+            if mark_compacted != (bump_revision > 0) {
+                let why = "--bump-revision above 0 and --mark-compacted need each other; give both";
+                return Err(CliError::Usage(why.to_owned()));
+            }
+            restore(&input, bump_revision, &serve)
+        }
+        SnapshotCommand::Status { input, output } => {
+            print(Printer::stdout(), &input.verify()?.0.summary, output)
+        }
+        SnapshotCommand::Convert { input, converted } => {
+            if converted.as_os_str() == "-" || converted == input.file {
+                return Err(CliError::Usage(
+                    "give the converted backup a file name of its own".into(),
+                ));
+            }
+            check_target(&converted)?;
+            let (backup, _copy) = input.verify()?;
+            let summary = file::replace(&converted, |part| {
+                backup::convert(backup, &mut part.as_file(), progress())
+                    .map_err(|error| about(&converted, error))?;
+                Ok(verify(part.path(), false)?.summary)
+            })?;
+            print(Printer::stdout(), &Summary { etcd: None, ..summary }, None)
+        }
+    }
+}
+
+impl Input {
+    /// Verifies the backup. It is read several times, so a stream or a gzipped file is copied first.
+    fn verify(&self) -> Result<(Verified, Option<NamedTempFile>), CliError> {
+        let failed = |error: io::Error| about(&self.file, error);
+        let open = || fs::File::open(&self.file).map(BufReader::new);
+        let mut stream: Box<dyn BufRead> = if self.file.as_os_str() == "-" {
+            if io::stdin().is_terminal() {
+                return Err(CliError::Usage(
+                    "a backup is binary; redirect standard input, or name a file".into(),
+                ));
+            }
+            Box::new(io::stdin().lock())
+        } else if self.file.metadata().is_ok_and(|file| file.file_type().is_fifo()) {
+            Box::new(open().map_err(failed)?)
+        } else {
+            match verify(&self.file, self.skip_hash_check) {
+                Err(_)
+                    if self.file.is_file() && open().is_ok_and(|mut file| is_gzip(&mut file)) =>
+                {
+                    Box::new(open().map_err(failed)?)
+                }
+                verified => return Ok((verified?, None)),
+            }
+        };
+        if is_gzip(&mut stream) {
+            stream = Box::new(BufReader::new(MultiGzDecoder::new(stream)));
+        }
+        let dir = std::env::temp_dir();
+        let copy = NamedTempFile::new()
+            .and_then(|mut copy| io::copy(&mut stream, &mut copy).map(|_| copy));
+        let copy = copy.map_err(|error| {
+            let what = match error.kind() {
+                io::ErrorKind::InvalidInput | io::ErrorKind::UnexpectedEof => {
+                    "the gzipped file is incomplete or damaged".to_owned()
+                }
+                _ => format!("cannot unpack it in {} (TMPDIR)", dir.display()),
+            };
+            about(&self.file, format!("{what}: {error}"))
+        })?;
+        Ok((verify_as(&self.file, copy.path(), self.skip_hash_check)?, Some(copy)))
+    }
+}
+
+fn is_gzip(stream: &mut impl BufRead) -> bool {
+    stream.fill_buf().is_ok_and(|front| front.starts_with(&[0x1f, 0x8b, 8]))
+}
+
+/// Refuses another kind of file, such as a device, which would be replaced.
+fn check_target(path: &Path) -> Result<(), CliError> {
+    let target = file::regular_target(path).map_err(|error| about(path, error))?;
+    let refusal =
+        || CliError::Usage(format!("{} is not a file; give another name", path.display()));
+    target.map(drop).ok_or_else(refusal)
+}
+
+fn save_to_stdout(source: &Source, client: &ClientArgs) -> Result<(), CliError> {
+    if io::stdout().is_terminal() {
+        let why = "a backup is binary; redirect standard output, or name a file";
+        return Err(CliError::Usage(why.to_owned()));
+    }
+    let (mut out, name) = (Verifier::new(io::stdout()), Path::new("standard output"));
+    copy(source, client, &mut out, name)?;
+    let summary = out.finish().map_err(|error| about(name, error))?;
+    print(Printer::new(io::stderr()), &summary, client.output)
+}
+
+/// Writes a backup to `out`, which errors call `name`. Returns true if it is that of a running member
+/// without a quorum.
+fn copy(
+    source: &Source,
+    client: &ClientArgs,
+    out: &mut impl Write,
+    name: &Path,
+) -> Result<bool, CliError> {
+    let Some(dir) = &source.data_dir else { return download(client, out, name) };
+    let copied = match source.salvage {
+        None => backup::copy_stopped(dir, out),
+        Some(extent) => backup::salvage(dir, extent == Extent::All, out, |finding| {
+            // A closed stderr must not end the salvage.
+            let _ = writeln!(io::stderr(), "{finding}");
+        }),
+    };
+    copied.map(|()| false).map_err(|error| about(dir, error))
+}
+
+fn download(client: &ClientArgs, out: &mut impl Write, name: &Path) -> Result<bool, CliError> {
+    let mut may_be_old = false;
+    client.run(async |client| {
+        let mut backup = client.backup().await?;
+        may_be_old = !backup.is_current();
+        if may_be_old {
+            tell(&format!(
+                "mokv: warning: no member has reached a quorum, so the backup may lack acknowledged \
+                 writes; saving the newest data, that of {}",
+                backup.source()
+            ));
+        }
+        let (progress, mut saved) = (progress(), 0);
+        while let Some((bytes, left)) = backup.next().await? {
+            out.write_all(&bytes).map_err(|error| about(name, error))?;
+            saved += bytes.len() as u64;
+            progress("saving", saved, saved + left);
+        }
+        Ok(())
+    })?;
+    Ok(may_be_old)
+}
+
+/// Removes the oldest backups of `cluster` beside a new one, which is always kept.
+fn remove_older(path: &Path, cluster: &str, keep: usize) -> Result<(), CliError> {
+    let dir = directory_of(path);
+    let failed = |error: io::Error| about(dir, error);
+    let mut backups = Vec::new();
+    for entry in fs::read_dir(dir).map_err(failed)? {
+        let other = entry.map_err(failed)?.path();
+        let metadata = fs::symlink_metadata(&other).map_err(failed)?;
+        let is_new = other.file_name() == path.file_name();
+        if metadata.is_file()
+            && !is_new
+            && other.extension() == path.extension()
+            && backup::cluster_of(&other).is_some_and(|id| id == cluster)
+        {
+            backups.push((metadata.modified().map_err(failed)?, other));
+        }
+    }
+    backups.sort_unstable();
+    let older = (backups.len() + 1).saturating_sub(keep);
+    backups[..older].iter().try_for_each(|(_, backup)| fs::remove_file(backup)).map_err(failed)
+}
+
+fn restore(input: &Input, bump: u64, serve: &ServeArgs) -> Result<(), CliError> {
+    let settings = config::resolve(serve)?.settings;
+    // A damaged backup must leave the data directory empty.
+    let (backup, _copy) = input.verify()?;
+    let max_bump = backup::MAX_BUMPED_REVISION.saturating_sub(backup.summary.revision);
+    if bump > max_bump {
+        return Err(CliError::Usage(format!(
+            "--bump-revision {bump} is too large; give at most {max_bump}"
+        )));
+    }
+    let etcd = backup.summary.etcd.clone();
+    let identity = backup::restore(&settings, backup, bump, progress())
+        .map_err(|error| about(&input.file, error))?;
+    let mut printer = Printer::stdout();
+    etcd.iter().try_for_each(|contents| printer.line(format_args!("{contents}")))?;
+    printer.line(format_args!(
+        "restored in {} as {} ({}); start it with the same options, and others with empty data \
+         directories",
+        settings.data_dir.display(),
+        settings.node_name,
+        identity.node
+    ))?;
+    printer.finish()
+}
+
+fn verify(path: &Path, skips_hash: bool) -> Result<Verified, CliError> {
+    verify_as(path, path, skips_hash)
+}
+
+/// Verifies a file that messages call `name`.
+fn verify_as(name: &Path, path: &Path, skips_hash: bool) -> Result<Verified, CliError> {
+    let backup =
+        backup::verify(path, skips_hash, &progress()).map_err(|error| about(name, error))?;
+    for warning in &backup.warnings {
+        tell(&format!("mokv: warning: {}: {warning}", name.display()));
+    }
+    Ok(backup)
+}
+
+fn print(
+    mut printer: Printer<impl Write>,
+    summary: &Summary,
+    format: Option<Format>,
+) -> Result<(), CliError> {
+    let Summary { revision, versions, bytes, cluster, etcd } = summary;
+    match format.unwrap_or(Format::Plain) {
+        Format::Plain => {
+            printer
+                .line(format_args!("revision {revision}, {versions} versions, {bytes} bytes"))?;
+            etcd.iter().try_for_each(|contents| printer.line(format_args!("{contents}")))?;
+        }
+        Format::Table => printer.table(
+            &["REVISION", "VERSIONS", "BYTES", "CLUSTER"],
+            [[revision.to_string(), versions.to_string(), bytes.to_string(), cluster.clone()]],
+        )?,
+        Format::Json => printer.json(summary)?,
+    }
+    printer.finish()
+}
+
+/// Returns a bar on stderr, which is only visible in a terminal.
+fn progress() -> impl Progress {
+    let style = ProgressStyle::with_template("{msg} {bar:40} {bytes} of {total_bytes}, {eta} left");
+    let bar = ProgressBar::new(0).with_style(style.expect("the template is valid"));
+    move |stage, done, total| {
+        if bar.message() != stage {
+            bar.reset();
+            bar.set_message(stage);
+        }
+        bar.set_length(total);
+        bar.set_position(done);
+    }
+}

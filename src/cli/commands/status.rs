@@ -1,0 +1,485 @@
+//! Asks all members for their status, and judges whether they are one healthy cluster.
+
+use std::io::Write;
+use std::time::{Duration, Instant};
+
+use mokv_client::{Client, DetailedStatus as Status, Error, MemberProgress, Server};
+use serde::Serialize;
+use tokio::task::JoinSet;
+
+use crate::cli::client::{ClientArgs, check_credentials};
+use crate::cli::exit::{CliError, tell};
+use crate::cli::output::{Format, Printer, escape};
+
+/// The least time in which a healthy member applies what is committed, and an election ends.
+const SETTLE_LIMIT: Duration = Duration::from_secs(1);
+/// The pause between two rounds of requests within that time.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+const STATUS_HELP: &str = "\
+Asks every endpoint, and every member those know of. Through a tunnel or port-forward, a member that \
+cannot be reached from here counts as healthy if it answers the leader and has stored the committed log.
+
+Output:
+  table  a line a member; one that does not answer says so (the default)
+  plain  the same without the header and the last column, with tabs between the fields
+  json   a list of {\"endpoint\", \"error\", \"status\"}, where either error or status is null; status
+         has name, node_id, cluster_id, role, leader, term, commit_index, applied_index, last_index,
+         snapshot_index, revision, keys, version, slow_disk_ms, slow_link_ms, store_format and
+         can_go_back; revision and keys are null while the member recovers its data, the next two
+         unless it is slow, and the last two if it does not know them
+
+WAY BACK is open while the previous release can run on a member's data; `mokv upgrade finish` closes it.
+
+A slow disk or link is also named on stderr. It does not change the exit code.
+
+Exits with 4 when no member answers. Exits with 1, and names the cause, when a member does not answer, \
+belongs to another cluster or to none, has no leader or another one, does not serve, has the alarm \
+NOSPACE or CORRUPT, or stays behind for a second, or for as long as slow members need.";
+
+/// Prints the status of every member.
+#[derive(Debug, clap::Args)]
+#[command(after_help = STATUS_HELP)]
+pub(crate) struct StatusArgs {
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+/// The status of a member, or the error of the request, in JSON.
+#[derive(Serialize)]
+struct StatusLine<'a> {
+    endpoint: &'a str,
+    error: Option<String>,
+    status: Option<StatusFields<'a>>,
+}
+
+#[derive(Serialize)]
+struct StatusFields<'a> {
+    name: &'a str,
+    node_id: &'a str,
+    cluster_id: &'a str,
+    role: &'a str,
+    leader: &'a str,
+    term: u64,
+    commit_index: u64,
+    applied_index: u64,
+    last_index: u64,
+    snapshot_index: u64,
+    revision: Option<u64>,
+    keys: Option<u64>,
+    version: &'a str,
+    slow_disk_ms: Option<u64>,
+    slow_link_ms: Option<u64>,
+    store_format: Option<u32>,
+    can_go_back: Option<bool>,
+}
+
+/// The address of a member and its response.
+type Answer = (String, Result<Status, Error>);
+
+pub(crate) fn run(args: &StatusArgs) -> Result<(), CliError> {
+    args.client.run_at_each(|mut clients| async move {
+        clients.sort_by(|a, b| a.0.cmp(&b.0));
+        clients.dedup_by(|a, b| a.0 == b.0);
+        let (_, client) = &clients[0];
+        let mut answers = ask(client, clients.iter().map(|(addr, _)| addr.clone())).await;
+        let newest = answered(&answers).max_by_key(|(_, it)| (it.term, it.commit_index));
+        let newest = newest.and_then(|(addr, status)| {
+            let (_, client) = clients.iter().find(|(endpoint, _)| endpoint == addr)?;
+            Some((client, status.clone()))
+        });
+        let beyond_tunnel = match newest {
+            Some((client, status)) => discover(client, &status, &mut answers).await?,
+            None => Vec::new(),
+        };
+        let faults = settle(client, &mut answers).await;
+        let mut shown = [&answers[..], &beyond_tunnel].concat();
+        shown.sort_by(|a, b| a.0.cmp(&b.0));
+        let mut printer = Printer::stdout();
+        print_status(&mut printer, args.client.output.unwrap_or(Format::Table), &shown)?;
+        printer.finish()?;
+        if !beyond_tunnel.is_empty() {
+            let (count, total) = (beyond_tunnel.len(), shown.len());
+            tell(&format!(
+                "mokv: {count} of {total} members are alive but cannot be reached from here; \
+                 the leader reports that they have stored its log"
+            ));
+        }
+        answered(&answers).for_each(|(_, status)| tell_slowness(status));
+        judge(&answers, faults)?;
+        check_credentials(client).await
+    })
+}
+
+fn tell_slowness(status: &Status) {
+    let Status { slow_disk_ms, slow_link_ms, .. } = status;
+    let (name, peer) = (escape(status.name.as_bytes()), escape(status.slow_peer.as_bytes()));
+    if *slow_disk_ms > 0 {
+        tell(&format!("mokv: {name} has a slow disk: a durable write took {slow_disk_ms} ms"));
+    }
+    if *slow_link_ms > 0 {
+        let peer = if peer.is_empty() { "a server outside the cluster" } else { &peer };
+        tell(&format!("mokv: {name} has a slow link to {peer}: it took {slow_link_ms} ms"));
+    }
+}
+
+/// Requests the status at all addresses concurrently. Sorts the responses by address.
+async fn ask(client: &Client, addrs: impl Iterator<Item = String>) -> Vec<Answer> {
+    let ask_one = |addr: String| {
+        let client = client.clone();
+        async move { (addr.clone(), client.detailed_status(&addr).await) }
+    };
+    let mut answers = addrs.map(ask_one).collect::<JoinSet<_>>().join_all().await;
+    answers.sort_by(|a, b| a.0.cmp(&b.0));
+    answers
+}
+
+fn answered(answers: &[Answer]) -> impl Iterator<Item = (&String, &Status)> + Clone {
+    answers.iter().filter_map(|(addr, answer)| Some((addr, answer.as_ref().ok()?)))
+}
+
+/// Adds the other members that `source`, the endpoint of `client`, knows. If that endpoint is a
+/// tunnel, returns the members that follow the leader but cannot be reached instead of adding them.
+async fn discover(
+    client: &Client,
+    source: &Status,
+    answers: &mut Vec<Answer>,
+) -> Result<Vec<Answer>, CliError> {
+    let members = client.servers().await?;
+    let is_asked = |member: &Server| {
+        answers.iter().any(|(addr, answer)| match answer {
+            Ok(status) => status.node_id == member.node_id,
+            Err(_) => *addr == member.rpc_addr,
+        })
+    };
+    let ask_one = |member: &Server| {
+        let (client, member, cluster) = (client.clone(), member.clone(), source.cluster_id.clone());
+        async move { (ask_member(&client, &member, &cluster).await, member) }
+    };
+    let asked: JoinSet<_> = members.iter().filter(|it| !is_asked(it)).map(ask_one).collect();
+    let found = asked.join_all().await;
+    let mut alive = Vec::new();
+    // Where the advertised addresses work, a member must also answer clients.
+    if found.iter().any(|(answer, _)| answer.is_err())
+        && let Some(own) = members.iter().find(|member| member.node_id == source.node_id)
+        && ask_member(client, own, &source.cluster_id).await.is_err()
+    {
+        alive = following(client, source.commit_index).await;
+    }
+    let mut beyond_tunnel = Vec::new();
+    for (answer, member) in found {
+        match answer.is_err() && alive.contains(&member.node_id) {
+            true => beyond_tunnel.push((member.rpc_addr, answer)),
+            false => answers.push((member.rpc_addr, answer)),
+        }
+    }
+    Ok(beyond_tunnel)
+}
+
+/// Returns the node ids of the members that have stored `committed`, and answer the leader from now on.
+async fn following(client: &Client, committed: u64) -> Vec<String> {
+    let start = Instant::now();
+    loop {
+        let waited = start.elapsed();
+        let Ok(mut members) = client.progress().await else { return Vec::new() };
+        let count = members.len();
+        members.retain(|member| follows(member, committed, waited));
+        if members.len() == count || waited >= SETTLE_LIMIT {
+            return members.into_iter().map(|member| member.node_id).collect();
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Counts only a message from the second half of the wait: an earlier one may have been in flight.
+fn follows(member: &MemberProgress, committed: u64, waited: Duration) -> bool {
+    member.match_index >= committed
+        && waited >= POLL_INTERVAL
+        && Duration::from_millis(member.silent_ms) < waited / 2
+}
+
+/// Requests the status at an advertised address. Fails if another server answers there.
+async fn ask_member(client: &Client, member: &Server, cluster: &str) -> Result<Status, Error> {
+    let status = client.detailed_status(&member.rpc_addr).await?;
+    let other = match status.cluster_id == cluster {
+        true if status.node_id == member.node_id => return Ok(status),
+        true => "another server",
+        false => "a server outside this cluster",
+    };
+    let message = format!("{other} answers at {}, the address of {}", member.rpc_addr, member.id);
+    Err(Error::Unavailable { message })
+}
+
+/// Asks the members again until they show no fault, or have had the time to settle. Returns the
+/// remaining faults.
+async fn settle(client: &Client, answers: &mut Vec<Answer>) -> Vec<String> {
+    let committed = answered(answers).map(|(_, status)| status.commit_index).max().unwrap_or(0);
+    let settle_ms = answered(answers).map(|(_, status)| status.settle_ms).max().unwrap_or(0);
+    let deadline = Instant::now() + SETTLE_LIMIT.max(Duration::from_millis(settle_ms));
+    loop {
+        let mut found = faults(answers, committed);
+        if found.is_empty() {
+            for (addr, status) in answered(answers) {
+                if client.health(addr, "").await != Ok(true) {
+                    found.push(format!("{} ({addr}) does not serve; see its log", status.name));
+                } else if client.health(addr, "integrity").await == Ok(false) {
+                    found.push(format!(
+                        "{} ({addr}) has the alarm CORRUPT; see its log",
+                        status.name
+                    ));
+                }
+            }
+        }
+        if found.is_empty() || Instant::now() >= deadline {
+            return found;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let addrs = answers.extract_if(.., |(_, answer)| answer.is_ok()).map(|(addr, _)| addr);
+        let again = ask(client, addrs).await;
+        answers.extend(again);
+    }
+}
+
+/// Returns what keeps the servers that answered from being one cluster that has applied `committed`.
+fn faults(answers: &[Answer], committed: u64) -> Vec<String> {
+    let mut joined = answered(answers).filter(|(_, status)| !status.cluster_id.is_empty());
+    if let Some((addr, first)) = joined.next()
+        && let Some((other, _)) = joined.find(|(_, status)| status.cluster_id != first.cluster_id)
+    {
+        return vec![format!("{addr} and {other} belong to different clusters")];
+    }
+    let led = answered(answers).filter(|(_, status)| !status.leader.is_empty());
+    let term = led.map(|(_, status)| status.term).max().unwrap_or(0);
+    let fault = |(addr, status): (&String, &Status)| {
+        let problem = match status.role.as_str() {
+            "joining" => "has not joined a cluster".to_owned(),
+            "removed" => "was removed from the cluster".to_owned(),
+            _ if status.leader.is_empty() => "knows no leader".to_owned(),
+            _ if status.term < term => format!("is still in term {}, not {term}", status.term),
+            _ if status.applied_index < committed => {
+                format!("is behind: it has applied {} of {committed} entries", status.applied_index)
+            }
+            _ if status.recovering => "is recovering its data".to_owned(),
+            _ if !status.unready.is_empty() => "does not serve".to_owned(),
+            _ => return None,
+        };
+        let is_new = !status.unready.is_empty() && !status.leader.is_empty();
+        let cause = if is_new { format!(" ({})", status.unready) } else { String::new() };
+        Some(format!("{} ({addr}) {problem}{cause}", status.name))
+    };
+    let alarms = [
+        ("memory", "the memory is full or the quota is reached", "delete keys, or raise the limit"),
+        ("disk", "a disk is full", "delete keys, or enlarge the volumes"),
+    ];
+    let no_space = alarms.into_iter().filter_map(|(alarm, cause, remedy)| {
+        let raised = answered(answers).filter(|(_, it)| it.alarms.iter().any(|it| it == alarm));
+        let names = Vec::from_iter(raised.map(|(_, status)| status.name.as_str())).join(", ");
+        (!names.is_empty()).then(|| {
+            format!("alarm NOSPACE on {names}: {cause}, so new values are refused; {remedy}")
+        })
+    });
+    answered(answers).filter_map(fault).chain(no_space).collect()
+}
+
+/// Returns an error if a member did not respond or has a fault, so that scripts can check the exit
+/// code.
+fn judge(answers: &[Answer], mut faults: Vec<String>) -> Result<(), CliError> {
+    let silent: Vec<_> = answers.iter().filter_map(|(_, answer)| answer.as_ref().err()).collect();
+    if let Some(first) = silent.first() {
+        let (count, total) = (silent.len(), answers.len());
+        if count == total {
+            return Err(CliError::Unreachable(format!(
+                "no member answered ({first}); `mokv dev` starts a cluster on this machine"
+            )));
+        }
+        faults.insert(0, format!("{count} of {total} members did not answer ({first})"));
+    }
+    if faults.is_empty() {
+        return Ok(());
+    }
+    Err(CliError::Failed(escape(faults.join("; ").as_bytes()).into_owned()))
+}
+
+fn print_status(
+    printer: &mut Printer<impl Write>,
+    format: Format,
+    answers: &[Answer],
+) -> Result<(), CliError> {
+    let lines: Vec<_> = answers.iter().map(status_line).collect();
+    let mut rows = answers.iter().map(status_row);
+    match format {
+        // Scripts read the version as the rest of the line.
+        Format::Plain => {
+            rows.try_for_each(|[row @ .., _]| printer.line(format_args!("{}", row.join("\t"))))
+        }
+        Format::Table | Format::Json => printer.rows(format, &STATUS_HEADER, rows, &lines),
+    }
+}
+
+/// Returns whether the previous release opens a member's data, if the member knows that.
+fn can_go_back(status: &Status) -> Option<bool> {
+    let is_open = status.store_format < status.latest_store_format;
+    (status.latest_store_format > 0 && !(is_open && status.recovering)).then_some(is_open)
+}
+
+const STATUS_HEADER: [&str; 10] = [
+    "ENDPOINT", "NAME", "ROLE", "LEADER", "TERM", "COMMIT", "APPLIED", "KEYS", "VERSION",
+    "WAY BACK",
+];
+
+fn status_row((endpoint, answer): &Answer) -> [String; 10] {
+    let dash = || "-".to_owned();
+    match answer {
+        Ok(s) => [
+            escape(endpoint.as_bytes()).into_owned(),
+            escape(s.name.as_bytes()).into_owned(),
+            escape(s.role.as_bytes()).into_owned(),
+            if s.leader.is_empty() { dash() } else { escape(s.leader.as_bytes()).into_owned() },
+            s.term.to_string(),
+            s.commit_index.to_string(),
+            s.applied_index.to_string(),
+            if s.recovering { dash() } else { s.keys.to_string() },
+            escape(s.version.as_bytes()).into_owned(),
+            can_go_back(s)
+                .map_or("-", |is_open| if is_open { "open" } else { "closed" })
+                .to_owned(),
+        ],
+        Err(_) => {
+            let mut row: [String; 10] = std::array::from_fn(|_| dash());
+            row[0] = escape(endpoint.as_bytes()).into_owned();
+            row[2] = "unreachable".to_owned();
+            row
+        }
+    }
+}
+
+fn status_line((endpoint, answer): &Answer) -> StatusLine<'_> {
+    match answer {
+        Ok(s) => {
+            let fields = StatusFields {
+                name: &s.name,
+                node_id: &s.node_id,
+                cluster_id: &s.cluster_id,
+                role: &s.role,
+                leader: &s.leader,
+                term: s.term,
+                commit_index: s.commit_index,
+                applied_index: s.applied_index,
+                last_index: s.last_index,
+                snapshot_index: s.snapshot_index,
+                revision: (!s.recovering).then_some(s.revision),
+                keys: (!s.recovering).then_some(s.keys),
+                version: &s.version,
+                slow_disk_ms: Some(s.slow_disk_ms).filter(|ms| *ms > 0),
+                slow_link_ms: Some(s.slow_link_ms).filter(|ms| *ms > 0),
+                store_format: can_go_back(s).map(|_| s.store_format),
+                can_go_back: can_go_back(s),
+            };
+            StatusLine { endpoint, error: None, status: Some(fields) }
+        }
+        Err(error) => StatusLine { endpoint, error: Some(error.to_string()), status: None },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::output::printed;
+
+    /// Returns the status of a healthy member after `change`.
+    fn status(change: impl FnOnce(&mut Status)) -> Status {
+        let mut status = Status::default();
+        (status.name, status.cluster_id, status.leader) = ("n".into(), "c".into(), "l".into());
+        (status.term, status.applied_index) = (3, 10);
+        change(&mut status);
+        status
+    }
+
+    fn answers() -> [Answer; 2] {
+        let status = status(|it| {
+            (it.version, it.name, it.node_id) = ("0.1.0".into(), "node-1".into(), "a1".into());
+            (it.cluster_id, it.role, it.leader) = ("c1".into(), "candidate".into(), String::new());
+            (it.commit_index, it.applied_index, it.last_index) = (10, 9, 12);
+            (it.snapshot_index, it.revision, it.keys) = (4, 8, 5);
+        });
+        let silent = mokv_client::Error::Unavailable { message: "it is down".to_owned() };
+        [("a:1".to_owned(), Ok(status)), ("b:1".to_owned(), Err(silent))]
+    }
+
+    #[test]
+    fn each_fault_of_a_member_that_answers_is_named() {
+        let healthy = || status(|_| {});
+        for (status, expected) in [
+            (healthy(), ""),
+            (
+                status(|it| it.applied_index = 9),
+                "n (b:1) is behind: it has applied 9 of 10 entries",
+            ),
+            (status(|it| (it.leader, it.term) = (String::new(), 4)), "n (b:1) knows no leader"),
+            (status(|it| it.recovering = true), "n (b:1) is recovering its data"),
+            (status(|it| it.term = 2), "n (b:1) is still in term 2, not 3"),
+            (status(|it| it.role = "joining".into()), "n (b:1) has not joined a cluster"),
+            (status(|it| it.cluster_id = "d".into()), "a:1 and b:1 belong to different clusters"),
+        ] {
+            let answers = [("a:1".to_owned(), Ok(healthy())), ("b:1".to_owned(), Ok(status))];
+            let found = faults(&answers, 10);
+            assert_eq!(found.concat(), expected);
+            assert_eq!(judge(&answers, found).is_ok(), expected.is_empty());
+        }
+    }
+
+    #[test]
+    fn a_member_beyond_a_tunnel_must_answer_the_leader_and_have_its_log() {
+        for (match_index, silent_ms, expected) in [(10, 40, true), (9, 40, false), (10, 990, false)]
+        {
+            let member = MemberProgress { match_index, silent_ms, ..MemberProgress::default() };
+            assert_eq!(follows(&member, 10, SETTLE_LIMIT), expected, "{member:?}");
+        }
+    }
+
+    #[test]
+    fn the_table_says_whether_the_way_back_is_open() {
+        for (formats, recovering, expected) in [
+            ((3, 4), false, "open"),
+            ((4, 4), false, "closed"),
+            ((4, 4), true, "closed"),
+            ((0, 4), true, "-"),
+            ((0, 0), false, "-"),
+        ] {
+            let status = status(|it| {
+                ((it.store_format, it.latest_store_format), it.recovering) = (formats, recovering);
+            });
+            assert_eq!(status_row(&("a:1".to_owned(), Ok(status)))[9], expected);
+        }
+    }
+
+    #[test]
+    fn a_silent_member_has_a_line_of_its_own() {
+        assert_eq!(
+            printed(|p| print_status(p, Format::Plain, &answers())),
+            "a:1\tnode-1\tcandidate\t-\t3\t10\t9\t5\t0.1.0\n\
+             b:1\t-\tunreachable\t-\t-\t-\t-\t-\t-\n"
+        );
+        assert_eq!(
+            printed(|p| print_status(p, Format::Json, &answers())),
+            "[{\"endpoint\":\"a:1\",\"error\":null,\"status\":{\"name\":\"node-1\",\"node_id\":\"a1\",\
+             \"cluster_id\":\"c1\",\"role\":\"candidate\",\"leader\":\"\",\"term\":3,\"commit_index\":10,\
+             \"applied_index\":9,\"last_index\":12,\"snapshot_index\":4,\"revision\":8,\"keys\":5,\
+             \"version\":\"0.1.0\",\"slow_disk_ms\":null,\"slow_link_ms\":null,\
+             \"store_format\":null,\"can_go_back\":null}},\
+             {\"endpoint\":\"b:1\",\
+             \"error\":\"unavailable, nothing was changed: it is down\",\"status\":null}]\n"
+        );
+    }
+
+    #[test]
+    fn the_exit_code_tells_whether_some_or_all_members_are_unreachable() {
+        use crate::cli::exit::Exit;
+        let [one, other] = answers();
+        assert!(judge(std::slice::from_ref(&one), Vec::new()).is_ok());
+        let some = judge(&[one, other.clone()], Vec::new()).expect_err("one is silent");
+        assert_eq!(Exit::from(&some), Exit::Failure);
+        let all = judge(&[other], Vec::new()).expect_err("all are silent");
+        assert_eq!(Exit::from(&all), Exit::Unavailable);
+    }
+}

@@ -1,0 +1,434 @@
+//! Runs a transaction that is written as text: `mokv txn`.
+
+use std::io::{self, Write};
+
+use bytes::Bytes;
+use mokv_client::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use mokv_client::etcdserverpb::request_op::Request;
+use mokv_client::etcdserverpb::response_op::Response;
+use mokv_client::etcdserverpb::{
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
+
+use super::kv::read_stdin;
+use crate::cli::client::ClientArgs;
+use crate::cli::exit::{CliError, tell};
+use crate::cli::input::marks::{self, Mark};
+use crate::cli::input::values::range_of;
+use crate::cli::input::words::{split, unquote};
+use crate::cli::output::{Format, Pair, Printer, escape, json_value};
+
+/// More than the text of any transaction that a server accepts.
+const MAX_TEXT_BYTES: usize = 8 << 20;
+/// The flag of a put, which its lease follows.
+const LEASE: &str = "--lease=";
+/// The end of an error about a typographic mark.
+const IF_MEANT: &str = "or put the word in straight quotes if it is meant";
+
+const HELP: &str = "\
+Stdin has three parts, with an empty line between them: comparisons, what to do if all are true, and \
+what to do otherwise. It looks as in etcdctl:
+
+  mod(\"stock/7\") = \"12\"          also value, version, create, lease; = != < >
+
+  put stock/7 \"sold out\"
+  del reserved/7 --prefix
+
+  get stock/7
+
+A word is stored as written, unless it begins with a quote. Double quotes know \\n, \\t, \\\", \\\\, \
+\\xNN and the other escapes of Go; single quotes know none. A # begins a comment at the start of a \
+line, and after its last word. A part with only comments is refused if another part follows.
+
+Curly quotes, long dashes and invisible characters are refused where an editor has probably put \
+them. Within straight quotes they are stored as written.
+
+Output:
+  plain  SUCCESS or FAILURE, then a line for each operation and each key that was read (the default)
+  json   {\"succeeded\", \"revision\", \"results\"}";
+
+/// Reads a transaction from stdin, and runs it.
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct TxnArgs {
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+pub(crate) fn txn(args: &TxnArgs) -> Result<(), CliError> {
+    let format = args.client.output.unwrap_or(Format::Plain);
+    if format == Format::Table {
+        return Err(CliError::Usage(
+            "there is no table of a transaction; use plain or json".into(),
+        ));
+    }
+    let bytes = read_stdin("transaction", MAX_TEXT_BYTES)?;
+    let text = io::read_to_string(crate::text::decoded(&bytes[..]));
+    let text = text.map_err(|_| CliError::Usage("the transaction is not UTF-8".into()))?;
+    let request = parse(&text).map_err(CliError::Usage)?;
+    if request.compare.is_empty() && !request.failure.is_empty() {
+        tell("mokv: without a comparison, nothing after the second empty line is done");
+    }
+    args.client.run(|client| async move {
+        let response = client.txn(request).await?;
+        let mut printer = Printer::stdout();
+        let responses = response.responses.into_iter().filter_map(|it| it.response);
+        if format == Format::Json {
+            printer.json(&serde_json::json!({
+                "succeeded": response.succeeded,
+                "revision": response.header.unwrap_or_default().revision,
+                "results": responses.map(|it| json_result(&it)).collect::<Vec<_>>(),
+            }))?;
+        } else {
+            printer
+                .line(format_args!("{}", if response.succeeded { "SUCCESS" } else { "FAILURE" }))?;
+            print_plain(&mut printer, responses)?;
+        }
+        printer.finish()
+    })
+}
+
+/// Parses the input of `mokv txn`.
+///
+/// # Errors
+/// Names the first invalid line.
+pub fn parse(text: &str) -> Result<TxnRequest, String> {
+    let mut request = TxnRequest::default();
+    let mut part = 0;
+    // The first line of this part if it has only comments so far, and of an earlier such part.
+    let (mut comment, mut lone_comment, mut is_empty) = (None, None, true);
+    // Some editors end lines with CR alone.
+    let lines = text.split(if text.contains('\n') { '\n' } else { '\r' });
+    for (number, line) in (1..).zip(lines.map(str::trim)) {
+        let wrong = |problem: String| {
+            let mark = marks::anywhere(line).filter(|_| !problem.ends_with(IF_MEANT));
+            let cause = mark.map(|mark| format!("; the line has {mark}")).unwrap_or_default();
+            format!("line {number}: {line:?}: {problem}{cause}")
+        };
+        if line.starts_with('#') {
+            comment = comment.or((is_empty && part > 0).then_some(number));
+            continue;
+        }
+        if line.is_empty() {
+            (part, lone_comment, is_empty) = (part + 1, lone_comment.or(comment.take()), true);
+            continue;
+        }
+        if let Some(number) = lone_comment {
+            return Err(format!(
+                "line {number}: a comment between empty lines moves {line:?} to the next part; \
+                 remove one of those empty lines, or the comment if the part is meant to be empty"
+            ));
+        }
+        (comment, is_empty) = (None, false);
+        match part {
+            0 => request.compare.push(comparison(line).map_err(wrong)?),
+            1 => request.success.push(operation(line).map_err(wrong)?),
+            2 => request.failure.push(operation(line).map_err(wrong)?),
+            _ => return Err(wrong("a transaction has three parts".to_owned())),
+        }
+    }
+    Ok(request)
+}
+
+/// Returns the bytes that a word stands for. Refuses typographic marks outside of quotes.
+fn bytes_of(word: &str) -> Result<Vec<u8>, String> {
+    match marks::in_word(word) {
+        Some(mark) if !word.starts_with(['"', '\'']) => Err(refusal(word, mark)),
+        _ => Ok(unquote(word)?),
+    }
+}
+
+fn refusal(word: &str, mark: Mark) -> String {
+    format!("{word:?} has {mark}, {IF_MEANT}")
+}
+
+fn comparison(line: &str) -> Result<Compare, String> {
+    let form = || "write a comparison as mod(\"KEY\") = \"NUMBER\"".to_owned();
+    let (target, rest) = line.split_once('(').ok_or_else(form)?;
+    let mut words = split(rest, b"\"'`");
+    let [Some(key), Some(sign), Some(expected), comment] = std::array::from_fn(|_| words.next())
+    else {
+        return Err(form());
+    };
+    if comment.is_some_and(|word| !word.starts_with('#')) {
+        return Err(form());
+    }
+    // etcdctl reads the raw strings of Go only here.
+    let operand = |word: &str| match word.strip_prefix('`').and_then(|it| it.strip_suffix('`')) {
+        Some(raw) => Ok(raw.into()),
+        None => bytes_of(word),
+    };
+    let (key, value) = (operand(key.strip_suffix(')').ok_or_else(form)?)?, operand(expected)?);
+    let number = || {
+        String::from_utf8_lossy(&value).parse().map_err(|_| format!("{expected:?} is not a number"))
+    };
+    let (target, expected) = match target {
+        "value" | "val" => (CompareTarget::Value, TargetUnion::Value(value.into())),
+        "version" | "ver" => (CompareTarget::Version, TargetUnion::Version(number()?)),
+        "create" | "c" => (CompareTarget::Create, TargetUnion::CreateRevision(number()?)),
+        "mod" | "m" => (CompareTarget::Mod, TargetUnion::ModRevision(number()?)),
+        "lease" => (CompareTarget::Lease, TargetUnion::Lease(number()?)),
+        _ => return Err(format!("{target:?} is not value, version, create, mod or lease")),
+    };
+    let result = match sign.trim_matches(['"', '\'']) {
+        "=" => CompareResult::Equal,
+        "!=" => CompareResult::NotEqual,
+        "<" => CompareResult::Less,
+        ">" => CompareResult::Greater,
+        _ => return Err(format!("{sign:?} is not =, !=, < or >")),
+    };
+    Ok(Compare {
+        result: result.into(),
+        target: target.into(),
+        key: key.into(),
+        range_end: Bytes::new(),
+        target_union: Some(expected),
+    })
+}
+
+fn operation(line: &str) -> Result<RequestOp, String> {
+    let (words, mut flags) = arguments(line)?;
+    let keys_only = flags.extract_if(.., |flag| *flag == "--keys-only").count() > 0;
+    let lease = flags.extract_if(.., |flag| flag.starts_with(LEASE)).last();
+    let lease = lease.map_or(Ok(0), |flag| u64::from_str_radix(&flag[LEASE.len()..], 16));
+    let lease = lease.map_err(|_| "the id of a lease is hexadecimal")?.cast_signed();
+    let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
+    let bytes = Bytes::copy_from_slice;
+    let range = || match (&words[1..], &flags[..]) {
+        ([key], [] | ["--prefix"]) => Ok(range_of(key, !flags.is_empty())),
+        ([key], ["--from-key"]) => Ok((range_of(key, true).0, bytes(b"\0"))),
+        // An unknown flag must not become the end of a range.
+        ([key, end], []) if !end.starts_with(b"-") => Ok((bytes(key), bytes(end))),
+        _ => Err("after get or del, write KEY, KEY --prefix, KEY --from-key or KEY END"),
+    };
+    let request = match (&words[..], &flags[..]) {
+        ([b"put", key, value], []) => Request::RequestPut(PutRequest {
+            key: bytes(key),
+            value: bytes(value),
+            lease,
+            ..PutRequest::default()
+        }),
+        ([b"put", key], ["--ignore-value"]) => Request::RequestPut(PutRequest {
+            key: bytes(key),
+            ignore_value: true,
+            lease,
+            ..PutRequest::default()
+        }),
+        ([b"put", ..], _) => {
+            return Err(
+                "write put KEY VALUE [--lease=ID], and a value with spaces in quotes".into()
+            );
+        }
+        ([b"get", ..], _) => {
+            let (key, range_end) = range()?;
+            Request::RequestRange(RangeRequest { key, range_end, keys_only, ..Default::default() })
+        }
+        ([b"del", ..], _) => {
+            let (key, range_end) = range()?;
+            Request::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false })
+        }
+        _ => return Err("write put KEY VALUE, get KEY [--prefix] or del KEY [--prefix]".into()),
+    };
+    Ok(RequestOp { request: Some(request) })
+}
+
+/// Returns the verb and operands of an operation, and its flags. No flag follows `--`.
+fn arguments(line: &str) -> Result<(Vec<Vec<u8>>, Vec<&str>), String> {
+    let required = if line.starts_with("put") { 3 } else { 2 };
+    let is_flag = |word: &str| match word {
+        _ if line.starts_with("put") => word == "--ignore-value" || word.starts_with(LEASE),
+        "--keys-only" => line.starts_with("get"),
+        _ => word == "--prefix" || word == "--from-key",
+    };
+    let (mut words, mut flags, mut takes_flags) = (Vec::new(), Vec::new(), true);
+    for word in split(line, b"\"'") {
+        match word {
+            "--" if takes_flags => takes_flags = false,
+            _ if takes_flags && is_flag(word) => flags.push(word),
+            _ if word.starts_with('#') && words.len() >= required => break,
+            // A flag in any language must not become the end of a range.
+            _ if words.len() == 2
+                && required == 2
+                && let Some(mark) = marks::leading_dash(word) =>
+            {
+                return Err(refusal(word, mark));
+            }
+            _ => words.push(bytes_of(word)?),
+        }
+    }
+    Ok((words, flags))
+}
+
+fn print_plain(
+    printer: &mut Printer<impl Write>,
+    responses: impl Iterator<Item = Response>,
+) -> Result<(), CliError> {
+    for response in responses {
+        match response {
+            Response::ResponseRange(range) => {
+                for pair in &range.kvs {
+                    let (key, value) = (escape(&pair.key), escape(&pair.value));
+                    printer.line(format_args!("{key}\t{value}"))?;
+                }
+            }
+            Response::ResponseDeleteRange(range) => {
+                printer.line(format_args!("{} deleted", range.deleted))?;
+            }
+            Response::ResponsePut(_) | Response::ResponseTxn(_) => {
+                printer.line(format_args!("OK"))?;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn json_result(response: &Response) -> serde_json::Value {
+    match response {
+        Response::ResponseRange(range) => {
+            let pairs = range.kvs.iter().map(|pair| {
+                let (value, encoding) = json_value(&pair.value);
+                let key = String::from_utf8_lossy(&pair.key);
+                let revision = pair.mod_revision.cast_unsigned();
+                serde_json::json!(Pair { key: &key, value: &value, encoding, revision })
+            });
+            pairs.collect()
+        }
+        Response::ResponseDeleteRange(range) => serde_json::json!({"deleted": range.deleted}),
+        Response::ResponsePut(_) | Response::ResponseTxn(_) => serde_json::json!({}),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_transaction_has_three_parts() {
+        let text = "mod(\"a b\") > \"7\"\nval(\"c\") = \"x y\"\n\nput c 'new value'\ndel d --prefix\n\nget c\n";
+        let request = parse(text).expect("it is valid");
+        assert_eq!([&request.compare[0].key[..], &request.compare[1].key], [&b"a b"[..], b"c"]);
+        assert_eq!(request.compare[0].target_union, Some(TargetUnion::ModRevision(7)));
+        assert_eq!(request.compare[1].target_union, Some(TargetUnion::Value("x y".into())));
+        assert_eq!((request.success.len(), request.failure.len()), (2, 1));
+        let Some(Request::RequestDeleteRange(delete)) = &request.success[1].request else {
+            panic!("the second operation deletes");
+        };
+        assert_eq!((&delete.key[..], &delete.range_end[..]), (&b"d"[..], &b"e"[..]));
+    }
+
+    fn request(line: &str) -> Request {
+        operation(line).expect(line).request.expect("it has a request")
+    }
+
+    #[test]
+    fn a_value_has_the_same_bytes_as_in_etcdctl() {
+        for (written, stored) in [
+            (r#"{"x":"y"}"#, &br#"{"x":"y"}"#[..]),
+            (r#"'{"x": "y\n"}'"#, br#"{"x": "y\n"}"#),
+            (r#""{\"x\": 1}""#, br#"{"x": 1}"#),
+            (r#""a\n\t\\\xff\101\u00f6ö""#, b"a\n\t\\\xffA\xc3\xb6\xc3\xb6"),
+            (r"C:\new\dir", br"C:\new\dir"),
+            ("it's", b"it's"),
+            ("#fff", b"#fff"),
+            ("v # it's a comment", b"v"),
+            ("\"\"", b""),
+            ("-- -5", b"-5"),
+            // etcdctl refuses or truncates these.
+            ("-5", b"-5"),
+            (r"'it'\''s so'", b"it's so"),
+            (r#""C:\dir""#, br"C:\dir"),
+        ] {
+            let put = PutRequest { key: "k".into(), value: stored.into(), ..PutRequest::default() };
+            assert_eq!(request(&format!("put k {written}")), Request::RequestPut(put), "{written}");
+        }
+    }
+
+    #[test]
+    fn ranges_and_comparisons_are_written_as_in_etcdctl() {
+        for (line, end) in [
+            ("del --prefix a", "b"),
+            ("del a c", "c"),
+            ("del a --from-key", "\0"),
+            ("del a # c", ""),
+        ] {
+            let delete =
+                DeleteRangeRequest { key: "a".into(), range_end: end.into(), prev_kv: false };
+            assert_eq!(request(line), Request::RequestDeleteRange(delete), "{line}");
+        }
+        assert!(
+            matches!(request("put a b --lease=1f"), Request::RequestPut(put) if put.lease == 31)
+        );
+        let keys = request("get a --prefix --keys-only");
+        assert!(
+            matches!(keys, Request::RequestRange(get) if get.keys_only && get.range_end == "b")
+        );
+        let compare = comparison(r#"val("a) \x41") = `b \n` # why"#).expect("it is valid");
+        assert_eq!(compare.key, "a) A");
+        assert_eq!(compare.target_union, Some(TargetUnion::Value(r"b \n".into())));
+    }
+
+    #[test]
+    fn typographic_marks_are_refused_outside_of_straight_quotes() {
+        for (text, cause) in [
+            ("create(“k”) = \"0\"", "U+201C"),
+            ("value(“my key”) = \"v\"", "U+201C"),
+            ("value(\"k\") = ‘v’", "U+2018"),
+            ("value(k\u{200b}) = v", "U+200B"),
+            ("mod(\"k\") > \"−1\"", "U+2212"),
+            ("\ndel a —prefix", "U+2014"),
+            ("\ndel a –préfixe", "U+2013"),
+            ("\ndel a\u{a0}--prefix", "U+00A0"),
+            ("\nget “my key”", "U+201C"),
+            ("\nput k \"v”", "U+201D"),
+            ("\nput k —ignore-value", "U+2014"),
+            ("\nput k {“x”:1}", "U+201C"),
+        ] {
+            let error = parse(text).expect_err(text);
+            let line = format!("line {}: ", text.lines().count());
+            assert!(error.starts_with(&line) && error.contains(cause), "{error}");
+        }
+        for (written, stored) in
+            [("'“v”'", "“v”"), ("\"—a\u{a0}b\"", "—a\u{a0}b"), ("l’été # “—”", "l’été")]
+        {
+            let put =
+                PutRequest { key: "ö".into(), value: stored.into(), ..PutRequest::default() };
+            assert_eq!(request(&format!("put ö {written}")), Request::RequestPut(put));
+        }
+    }
+
+    #[test]
+    fn a_comment_moves_no_operation_to_another_part() {
+        for text in ["c(k) = 0\n\n# then\n\nput k v", "# about\n\n# then\n# so\n\n# put\nput k v"] {
+            assert!(parse(text).expect_err(text).starts_with("line 3: a comment"), "{text}");
+        }
+        for (text, counts) in [
+            ("c(k) = 0\n# if\n\n# then\nput k v\n# done\n\n# else\nget k\n\n# end\n\n", (1, 1)),
+            ("c(k) = 0\n\n\n# else\nput k v", (0, 1)),
+            ("# if\rc(k) = 0\r\rput k v\r", (1, 0)),
+            ("# no comparison\n\nput k v\n\n# nothing else\n\n", (1, 0)),
+        ] {
+            let request = parse(text).expect(text);
+            assert_eq!((request.success.len(), request.failure.len()), counts, "{text}");
+        }
+    }
+
+    #[test]
+    fn an_error_names_the_line() {
+        for line in [
+            "mod(a)",
+            "mod(a) = x",
+            "size(a) = 1",
+            "mod(a) ~ 1",
+            "\nput a",
+            "\nput a {\"x\":\"y z\"}",
+            "\nput a \"{\"x\":\"y\"}\"",
+            "\nput a b --lease=xyz",
+            "\ndel a --prefx",
+            "\nget 'a",
+            "\n\n\nget a",
+        ] {
+            let error = parse(line).expect_err(line);
+            assert!(error.contains(&format!("{:?}", line.trim())), "{error}");
+        }
+    }
+}

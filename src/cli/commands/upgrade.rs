@@ -1,0 +1,32 @@
+//! Finishes an upgrade of the cluster: `mokv upgrade finish`.
+
+use clap::Subcommand;
+
+use crate::cli::client::ClientArgs;
+use crate::cli::exit::CliError;
+use crate::cli::output;
+
+const FINISH_HELP: &str = "\
+Raises the store to the latest format of the members' release. The previous release then refuses their \
+data directories. Every member must run the new release, and answer. Without this command, the leader \
+finishes the upgrade after the members' --finish-upgrade-after.
+
+Prints OK, also if no upgrade is unfinished. `mokv status` shows whether the way back is open.";
+
+/// The commands for upgrades.
+#[derive(Debug, Subcommand)]
+pub(crate) enum UpgradeCommand {
+    /// Turn on the new release's format, and close the way back to the previous release for good
+    #[command(after_help = FINISH_HELP)]
+    Finish {
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+}
+
+pub(crate) fn run(UpgradeCommand::Finish { client }: &UpgradeCommand) -> Result<(), CliError> {
+    client.run(|client| async move {
+        client.finish_upgrade().await?;
+        output::print(b"OK\n")
+    })
+}

@@ -1,0 +1,111 @@
+//! Reads the settings of a server from the flags of etcd.
+//!
+//! ```text
+//!   words, ETCD_* variables, file ──sources──> flags ──translate, tls, url──> settings
+//! ```
+//!
+//! `table` says what becomes of each flag. A flag for security is honoured or refused.
+
+mod sources;
+mod table;
+#[cfg(test)]
+mod tests;
+mod tls;
+mod translate;
+mod url;
+
+use std::ffi::OsString;
+use std::io;
+use std::path::Path;
+
+pub(crate) use sources::Flags;
+pub(crate) use translate::Plan;
+
+use crate::server::preflight::knows_members;
+use translate::translate;
+
+/// The width to which the help is wrapped.
+const HELP_COLUMNS: usize = 110;
+
+/// Translates a command line, variables and the text of a config file, and starts nothing. This is
+/// for the fuzzer.
+///
+/// # Errors
+/// When they are invalid.
+pub fn check(words: &[OsString], env: &[(OsString, OsString)], file: &[u8]) -> Result<(), String> {
+    let Some(flags) = Flags::from_words(words)? else { return Ok(()) };
+    plan(flags, env, |_| Ok(file.to_vec())).map(drop)
+}
+
+/// Returns the server that `flags`, the variables `env` and a config file describe.
+pub(crate) fn plan(
+    mut flags: Flags,
+    env: &[(OsString, OsString)],
+    read: impl FnOnce(&Path) -> io::Result<Vec<u8>>,
+) -> Result<Plan, String> {
+    flags.add_variables(env)?;
+    if let Some(path) = flags.get("config-file").map(|given| given.text.clone()) {
+        let yaml = read(Path::new(&path)).map_err(|error| {
+            format!("{path}: {error}; give --config-file a file that can be read")
+        })?;
+        flags = flags.replaced_by_file(&path, &yaml)?;
+    }
+    translate(&flags, env).or_else(|fault| match translate(&flags.for_restart(), env) {
+        Ok(mut plan) if knows_members(&plan.settings.data_dir) => {
+            plan.ignored.push(format!("the flags of the first start ({fault})"));
+            Ok(plan)
+        }
+        _ => Err(fault),
+    })
+}
+
+/// Returns a warning if variables of etcd's flags are set, for a server that does not read them.
+pub(crate) fn unread_variables() -> Option<String> {
+    let is_flag = |name: &str| table::find(&name.to_ascii_lowercase().replace('_', "-")).is_some();
+    let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    let mut names: Vec<_> = names
+        .filter(|it| it != "ETCD_VERSION" && it.strip_prefix("ETCD_").is_some_and(is_flag))
+        .collect();
+    names.sort_unstable();
+    let advice = "only `mokv etcd` and the image for etcd's place read these";
+    (!names.is_empty()).then(|| format!("ignored: {}; {advice}", names.join(", ")))
+}
+
+pub(crate) fn help() -> String {
+    let wrapped = |names| {
+        let mut lines = vec![String::new()];
+        for name in table::dashed(names) {
+            match lines.last_mut().filter(|line| line.len() + name.len() < HELP_COLUMNS) {
+                Some(line) => *line += &format!(" {name}"),
+                None => lines.push(format!(" {name}")),
+            }
+        }
+        lines.iter().map(|line| format!(" {line}\n")).collect::<String>()
+    };
+    let rows = |rows: &[(&'static str, &str)]| {
+        rows.iter().map(|(names, text)| format!("{}      {text}\n", wrapped(names))).collect()
+    };
+    let [mapped, security, refused]: [String; 3] =
+        [table::MAPPED, table::SECURITY, table::REFUSED].map(rows);
+    format!(
+        "Start a server with the flags of etcd. Each flag has a variable, such as ETCD_DATA_DIR.\n\n\
+         Usage: mokv etcd [FLAGS]\n\nMapped:\n{mapped}\nSecurity:\n{security}\nRefused:\n{refused}\n\
+         Ignored, with a warning:\n{}",
+        wrapped(table::IGNORED)
+    )
+}
+
+/// Returns the reference part of docs/etcd-flags.md.
+#[cfg(test)]
+pub(crate) fn manual() -> String {
+    let names = |names| Vec::from_iter(table::dashed(names).map(|it| format!("`{it}`"))).join(", ");
+    let section = |title, column, rows: &[(&'static str, &str)]| {
+        let rows: String =
+            rows.iter().map(|it| format!("| {} | {} |\n", names(it.0), it.1)).collect();
+        format!("\n## {title}\n\n| flag | {column} |\n|---|---|\n{rows}")
+    };
+    section("Mapped", "meaning", table::MAPPED)
+        + &section("Mapped, for security", "meaning", table::SECURITY)
+        + &section("Refused", "instead", table::REFUSED)
+        + &format!("\n## Ignored, with a warning\n\n{}.\n", names(table::IGNORED))
+}

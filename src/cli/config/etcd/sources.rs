@@ -1,0 +1,273 @@
+//! Reads etcd's flags from the command line, the `ETCD_*` variables, or a file.
+//!
+//! As in etcd, a file replaces both other sources, and a flag conflicts with its variable.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+
+use super::table::{self, Effect, Flag};
+use crate::cli::config::layer::Given;
+use crate::cli::config::sources::check_variable;
+use crate::cli::config::yaml::{self, Mapping, Node, Scalar, Type};
+use crate::cli::input::environment::{is_service_link, similar};
+use crate::cli::input::values;
+
+/// The most edits between an unknown flag and the flag that is suggested for it.
+const MAX_TYPO_EDITS: usize = 3;
+/// The durations that a file may give as a number of nanoseconds.
+const NANOSECONDS: [&str; 2] = ["watch-progress-notify-interval", "corrupt-check-time"];
+/// The flags with an effect whose value in a file is a number, in any notation of YAML.
+const NUMBERS: [&str; 7] = [
+    "auto-compaction-retention",
+    "auth-token-ttl",
+    "bcrypt-cost",
+    "self-signed-cert-validity",
+    "max-txn-ops",
+    "max-request-bytes",
+    "quota-backend-bytes",
+];
+
+/// The flags that are given.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Flags {
+    values: BTreeMap<&'static str, Given>,
+    /// The variables and keys that are no flags, and the flags that a file replaces.
+    pub(super) unused: Vec<String>,
+}
+
+impl Flags {
+    /// Parses a command line with the syntax of Go's package `flag`. Returns `None` if it asks for help.
+    pub(crate) fn from_words(words: &[OsString]) -> Result<Option<Flags>, String> {
+        let mut flags = Flags::default();
+        let mut words = words.iter().map(|word| word.to_str().ok_or_else(|| not_utf8(word)));
+        while let Some(word) = words.next().transpose()? {
+            let word = match word {
+                "--" => match words.next().transpose()? {
+                    Some(word) => return Err(no_flag(word)),
+                    None => break,
+                },
+                word => word,
+            };
+            let rest = word.strip_prefix("--").or(word.strip_prefix('-'));
+            let rest = rest.ok_or_else(|| no_flag(word))?;
+            let (name, value) = rest.split_once('=').map_or((rest, None), |it| (it.0, Some(it.1)));
+            if matches!(name, "h" | "help") {
+                return Ok(None);
+            }
+            let flag = table::find(name).ok_or_else(|| unknown(name))?;
+            let value = match value {
+                Some(value) => value,
+                None if flag.is_switch => "true",
+                None => words.next().ok_or_else(|| format!("--{name} needs a value"))??,
+            };
+            flags.set(flag, Given::new(value.to_owned(), format!("--{name}")))?;
+        }
+        Ok(Some(flags))
+    }
+
+    /// Adds the `ETCD_*` variables. An empty one counts as not set.
+    pub(super) fn add_variables(&mut self, env: &[(OsString, OsString)]) -> Result<(), String> {
+        for (variable, value) in env.iter().filter(|(_, value)| !value.is_empty()) {
+            let variable = variable.to_string_lossy();
+            let Some(name) = variable.strip_prefix("ETCD_") else { continue };
+            if name == "ROOT_PASSWORD" {
+                // The start script of some images enables access control with it.
+                self.unused
+                    .push(format!("{variable} (access control needs `etcdctl auth enable`)"));
+                continue;
+            }
+            // Images state their version in ETCD_VERSION.
+            let flag = table::find(&name.to_ascii_lowercase().replace('_', "-"));
+            let Some(flag) = flag.filter(|flag| flag.name != "version") else {
+                if !is_service_link(&variable, &value.to_string_lossy()) {
+                    self.unused.push(variable.escape_debug().to_string());
+                }
+                continue;
+            };
+            let value = value.to_str().ok_or_else(|| format!("{variable}: {}", not_utf8(value)))?;
+            let lookup = |name: &str| env.iter().find(|it| it.0 == name).map(|it| it.1.clone());
+            check_variable(value, &lookup).map_err(|it| format!("{variable}: {it}"))?;
+            if let Some(earlier) =
+                self.set(flag, Given::new(value.to_owned(), variable.to_string()))?
+                && earlier.text != self.values[flag.name].text
+            {
+                if flag.name != "config-file" {
+                    let other = earlier.origin;
+                    return Err(format!("{other} and {variable} differ; remove one of them"));
+                }
+                self.values.insert(flag.name, earlier);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the flags of a config file, which replace these. `shown` is its name.
+    pub(super) fn replaced_by_file(mut self, shown: &str, yaml: &[u8]) -> Result<Flags, String> {
+        let documents = yaml::documents(yaml).map_err(|problem| format!("{shown}: {problem}"))?;
+        let mut file = Flags { unused: std::mem::take(&mut self.unused), ..Flags::default() };
+        // etcd reads only the first document.
+        for (number, document) in (1..).zip(&documents) {
+            match number {
+                1 => file.add_section(&format!("{shown}: "), None, document)?,
+                _ => self.add_section(&format!("{shown}, document {number}: "), None, document)?,
+            }
+        }
+        file.unused.append(&mut self.unused);
+        for (flag, given) in self.iter().filter(|(flag, _)| flag.name != "config-file") {
+            let remedy = format!("has no effect beside {shown}; move it into the file");
+            file.drop_value(flag, given, &remedy)?;
+        }
+        Ok(file)
+    }
+
+    /// Notes a value that has no effect, unless its flag has the same. Refuses one for security.
+    fn drop_value(&mut self, flag: Flag, dropped: &Given, remedy: &str) -> Result<(), String> {
+        match flag.effect {
+            _ if self.get(flag.name).is_some_and(|given| given.text == dropped.text) => {}
+            Effect::Mapped | Effect::Ignored => self.unused.push(dropped.origin.clone()),
+            Effect::Security | Effect::Refused(_) => {
+                return Err(format!("{} {remedy}", dropped.origin));
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the keys of a file, or of a section whose flags begin with `prefix`. As in etcd, the case of
+    /// a key does not matter, and the last value of a repeated key counts.
+    fn add_section(
+        &mut self,
+        at: &str,
+        prefix: Option<&str>,
+        keys: &Mapping,
+    ) -> Result<(), String> {
+        for (key, value) in keys {
+            let written =
+                key.name().map_or_else(|| key.to_string(), |it| it.escape_debug().to_string());
+            let (origin, key) = (format!("{at}{written}"), &*written.to_ascii_lowercase());
+            let section = match key {
+                "client-transport-security" | "discovery-config" => Some(""),
+                "peer-transport-security" => Some("peer-"),
+                _ => None,
+            };
+            let is_off = matches!(value, Node::Scalar(it) if matches!(&*it.typed, "false" | ""));
+            let name = match (prefix.unwrap_or_default(), key) {
+                ("", "allowed-hostname") => "client-cert-allowed-hostname".to_owned(),
+                ("peer-", "allowed-cn" | "allowed-hostname") => format!("peer-cert-{key}"),
+                // etcd ignores a key that repeats the prefix. Its author wants the protection.
+                ("peer-", _) if key.starts_with("peer-") && !is_off => key.to_owned(),
+                (prefix, key) => format!("{prefix}{key}"),
+            };
+            match (section, table::find(&name), value) {
+                (_, _, Node::Scalar(Scalar { kind: Type::Null, .. })) => {}
+                (_, _, Node::List(items)) if items.is_empty() => {}
+                (Some(_), _, Node::Mapping(keys)) => {
+                    self.add_section(&format!("{origin}."), section, keys)?;
+                }
+                (Some(_), _, _) => return Err(format!("{origin}: expected keys of its own")),
+                (None, Some(flag), _) => {
+                    let text = text_of(flag, value).map_err(|it| format!("{origin}: {it}"))?;
+                    let earlier =
+                        self.set(flag, Given { text, origin, former: value.former_text() })?;
+                    if let Some(mut earlier) =
+                        earlier.filter(|it| !matches!(&*it.text, "false" | ""))
+                    {
+                        earlier.origin += " (an earlier value)";
+                        self.drop_value(
+                            flag,
+                            &earlier,
+                            "differs from the last one; remove one of them",
+                        )?;
+                    }
+                }
+                (None, None, _) if prefix.is_none() || is_off => self.unused.push(origin),
+                (None, None, _) => {
+                    return Err(format!("{origin}: unknown key; remove or correct it"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Sets a flag, and returns its earlier value.
+    fn set(&mut self, flag: Flag, given: Given) -> Result<Option<Given>, String> {
+        let Given { text, origin, former } = given;
+        let text = match text.trim() {
+            text if !flag.is_switch => text,
+            text => match text.to_ascii_lowercase().as_str() {
+                "true" | "t" | "1" | "yes" | "on" => "true",
+                "false" | "f" | "0" | "no" | "off" => "false",
+                _ => return Err(format!("{origin}: {text:?} is neither true nor false")),
+            },
+        };
+        Ok(self.values.insert(flag.name, Given { text: text.to_owned(), origin, former }))
+    }
+
+    /// Returns the flags without those that count only for the first start.
+    pub(super) fn for_restart(&self) -> Flags {
+        let mut flags = self.clone();
+        flags.values.remove("initial-cluster");
+        let existing = Given::new("existing".to_owned(), self.origin("initial-cluster-state"));
+        flags.values.insert("initial-cluster-state", existing);
+        flags
+    }
+
+    /// Returns the flags that have a value.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (Flag, &Given)> {
+        table::flags().filter_map(|flag| Some((flag, self.get(flag.name)?)))
+    }
+
+    /// Returns the value of a flag, unless it is missing or empty.
+    pub(super) fn get(&self, name: &str) -> Option<&Given> {
+        debug_assert!(table::find(name).is_some(), "{name} is a flag");
+        self.values.get(name).filter(|given| !given.text.is_empty())
+    }
+
+    /// Returns the value of a flag, unless it is missing, empty or `false`.
+    pub(crate) fn on(&self, name: &str) -> Option<&Given> {
+        self.get(name).filter(|given| given.text != "false")
+    }
+
+    /// Returns the items of a list.
+    pub(super) fn list(&self, name: &str) -> Vec<String> {
+        self.get(name).map(|given| values::list(&given.text)).unwrap_or_default()
+    }
+
+    /// Returns the text of an error about a flag, which names its source.
+    pub(super) fn fault(&self, name: &str, problem: impl std::fmt::Display) -> String {
+        format!("{}: {problem}", self.origin(name))
+    }
+
+    /// Returns the place where a flag is given, or else its name.
+    pub(super) fn origin(&self, name: &str) -> String {
+        self.get(name).map_or_else(|| format!("--{name}"), |given| given.origin.clone())
+    }
+}
+
+/// Returns a value of a file as the text of its flag.
+fn text_of(flag: Flag, value: &Node) -> Result<String, String> {
+    let is_typed =
+        flag.is_switch || matches!(flag.effect, Effect::Refused(_)) || NUMBERS.contains(&flag.name);
+    match value {
+        Node::Scalar(it) if it.kind == Type::Number && NANOSECONDS.contains(&flag.name) => {
+            Ok(format!("{}ns", it.typed))
+        }
+        Node::Scalar(it) if is_typed => Ok(it.typed.clone()),
+        _ => value.list_text(),
+    }
+}
+
+fn not_utf8(text: &OsString) -> String {
+    format!("{text:?} is not UTF-8")
+}
+
+fn no_flag(word: &str) -> String {
+    format!("{word:?} is not a flag; write the value of a switch as --flag=true")
+}
+
+fn unknown(name: &str) -> String {
+    let hint = match similar(name, table::flags().map(|flag| flag.name), MAX_TYPO_EDITS) {
+        Some(known) => format!("did you mean --{known}?"),
+        None => "--help lists the flags".to_owned(),
+    };
+    format!("unknown flag --{}; {hint}", name.escape_debug())
+}

@@ -1,0 +1,143 @@
+//! Translates the TLS flags of one port. A flag that would have no effect is an error.
+
+use super::sources::Flags;
+use crate::cli::config::layer::Given;
+use crate::cli::input::values;
+use crate::server::{NamedFile, PeerRule, TlsConfig};
+
+/// The longest lifetime of a self-signed certificate, in years.
+const MAX_YEARS: u16 = 1000;
+
+/// The flags of one port.
+pub(super) struct Port {
+    name: &'static str,
+    /// Begins the flags that both ports have.
+    prefix: &'static str,
+    crl: &'static str,
+    allowed_hosts: &'static str,
+    /// The other flags that only this port has.
+    own: &'static [&'static str],
+}
+
+pub(super) const CLIENT: Port = Port {
+    name: "client",
+    prefix: "",
+    crl: "client-crl-file",
+    allowed_hosts: "client-cert-allowed-hostname",
+    own: &[],
+};
+
+pub(super) const PEER: Port = Port {
+    name: "peer",
+    prefix: "peer-",
+    crl: "peer-crl-file",
+    allowed_hosts: "peer-cert-allowed-hostname",
+    own: &["peer-cert-allowed-cn", "peer-client-cert-file", "peer-client-key-file"],
+};
+
+impl Port {
+    /// Returns the TLS of this port if it has an `https` URL. Peers may have certificates before their
+    /// URLs change, which is the first step of etcd's procedure. The paths of a self-signed
+    /// certificate are relative to the data directory.
+    pub(super) fn tls(
+        &self,
+        flags: &Flags,
+        has_https: bool,
+        hosts: Vec<String>,
+    ) -> Result<Option<TlsConfig>, String> {
+        let [cert, key, ca, auth, auto] =
+            ["cert-file", "key-file", "trusted-ca-file", "client-cert-auth", "auto-tls"]
+                .map(|name| format!("{}{name}", self.prefix));
+        let with_ca = [&[&*auth, self.crl, self.allowed_hosts], self.own].concat();
+        let first_on = |names: &[&str]| names.iter().find_map(|name| flags.on(name));
+        let port = self.name;
+        let protocols = protocols(flags)?;
+        let is_prepared = self.name == PEER.name && first_on(&[&cert, &auto]).is_some();
+        if !has_https && !is_prepared {
+            return match first_on(&[&cert, &key, &ca, &auto]).or(first_on(&with_ca)) {
+                Some(given) => Err(format!(
+                    "{} has no effect, because no URL of --listen-{port}-urls is https; change the \
+                     URL, or remove the flag",
+                    given.origin
+                )),
+                None => Ok(None),
+            };
+        }
+        let needs = |given: Option<&Given>, name: &str| match given {
+            Some(Given { origin, .. }) if flags.on(name).is_none() => {
+                Err(format!("{origin} needs --{name}; give that, too"))
+            }
+            _ => Ok(()),
+        };
+        needs(flags.on(&cert), &key)?;
+        needs(flags.on(&key), &cert)?;
+        needs(first_on(&with_ca), &ca)?;
+        let mut tls = TlsConfig {
+            cert: file(flags, &cert)?,
+            key: file(flags, &key)?,
+            trusted_ca: file(flags, &ca)?,
+            crl: file(flags, self.crl)?,
+            allowed_hosts: flags.list(self.allowed_hosts),
+            names_users: flags.on("client-cert-auth").is_some(),
+            hosts,
+            ..protocols
+        };
+        if self.name == PEER.name {
+            needs(flags.on(&cert), &ca)?;
+            needs(flags.on(&ca), &cert)?;
+            needs(flags.on("peer-client-cert-file"), "peer-client-key-file")?;
+            needs(flags.on("peer-client-key-file"), "peer-client-cert-file")?;
+            tls.dial_cert = file(flags, "peer-client-cert-file")?;
+            tls.dial_key = file(flags, "peer-client-key-file")?;
+            tls.allowed_common_names = flags.list("peer-cert-allowed-cn");
+            if flags.on("peer-skip-client-san-verification").is_some() {
+                tls.peer_rule = PeerRule::DialedAddress;
+            }
+        }
+        if !tls.cert.is_given() {
+            if flags.on(&auto).is_none() {
+                return Err(format!(
+                    "an https URL for {port}s needs --{cert} and --{key}, or --{auto}"
+                ));
+            }
+            tls.self_signed_years = Some(years(flags)?);
+            [tls.cert, tls.key] = ["crt", "key"].map(|kind| NamedFile {
+                flag: flags.origin(&auto),
+                path: format!("auto-tls/{port}.{kind}").into(),
+            });
+        }
+        Ok(Some(tls))
+    }
+}
+
+fn file(flags: &Flags, name: &str) -> Result<NamedFile, String> {
+    let path = flags.get(name).map(|given| values::expand_home((&given.text).into())).transpose();
+    let path = path.map_err(|problem| flags.fault(name, problem))?;
+    Ok(NamedFile { flag: flags.origin(name), path: path.unwrap_or_default() })
+}
+
+/// Returns the versions and cipher suites, which both ports share.
+fn protocols(flags: &Flags) -> Result<TlsConfig, String> {
+    let is = |name, version| match flags.get(name).map(|given| &*given.text) {
+        None => Ok(false),
+        Some(text @ ("TLS1.2" | "TLS1.3")) => Ok(text == version),
+        Some(text) => Err(flags.fault(name, format!("{text:?} is not TLS1.2 or TLS1.3"))),
+    };
+    let (refuses_tls12, refuses_tls13) =
+        (is("tls-min-version", "TLS1.3")?, is("tls-max-version", "TLS1.2")?);
+    let cipher_suites = flags.list("cipher-suites");
+    if refuses_tls12 && refuses_tls13 {
+        return Err(flags.fault("tls-min-version", "it is above --tls-max-version; lower it"));
+    }
+    if refuses_tls12 && !cipher_suites.is_empty() {
+        return Err(flags.fault("cipher-suites", "it has no effect on TLS 1.3; remove it"));
+    }
+    Ok(TlsConfig { refuses_tls12, refuses_tls13, cipher_suites, ..TlsConfig::default() })
+}
+
+fn years(flags: &Flags) -> Result<u16, String> {
+    const NAME: &str = "self-signed-cert-validity";
+    let Some(given) = flags.get(NAME) else { return Ok(1) };
+    let years = given.text.parse().ok().filter(|years| (1..=MAX_YEARS).contains(years));
+    years.ok_or_else(|| flags.fault(NAME, format!("give 1 to {MAX_YEARS} years")))
+}

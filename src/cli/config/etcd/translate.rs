@@ -1,0 +1,441 @@
+//! Translates etcd's flags into the settings of a server.
+
+use std::ffi::OsString;
+
+use super::sources::Flags;
+use super::table::Effect;
+use super::tls;
+use super::url::{MAX_URLS, Url};
+use crate::cli::config::layer::{Given, Layer};
+use crate::cli::config::resolve::{Resolved, resolve_for_etcd};
+use crate::cli::input::values;
+use crate::server::preflight::Check;
+use crate::server::{
+    Address, FlagNames, ListenAddr, LogFormat, MAX_NODE_NAME_BYTES, Network, Retention, Scheme,
+    Services, Settings,
+};
+
+const CLIENT_PORT: u16 = 2379;
+const PEER_PORT: u16 = 2380;
+/// The default of `--quota-backend-bytes`. It bounds only the history.
+const QUOTA_BYTES: usize = 2 << 30;
+/// The value with which sample files say that the member is alone, whatever its name.
+const DEFAULT_CLUSTER: &str = "default=http://localhost:2380";
+
+/// The flags that mean the same as a setting with their name.
+const SAME: [&str; 15] = [
+    "force-new-cluster",
+    "max-txn-ops",
+    "max-request-bytes",
+    "etcd-monitoring",
+    "auth-token",
+    "data-dir",
+    "host-whitelist",
+    "auth-token-ttl",
+    "bcrypt-cost",
+    "heal-timeout",
+    "max-memory-bytes",
+    "min-voters",
+    "shards",
+    "io",
+    "drain-timeout-ms",
+];
+
+const FLAG_NAMES: FlagNames = FlagNames {
+    seeds: "--initial-cluster",
+    founders: "--initial-cluster",
+    name: "--name",
+    to_join: "name this server and the members in --initial-cluster, with \
+              --initial-cluster-state=existing",
+    to_create: "start all servers of --initial-cluster with --initial-cluster-state=new",
+    tls: "--cert-file and --peer-cert-file",
+    peer_ca: "--peer-trusted-ca-file",
+    to_require_tls: "change --listen-peer-urls to https",
+};
+
+/// A server to run.
+#[derive(Debug)]
+pub(crate) struct Plan {
+    pub(crate) settings: Settings,
+    pub(crate) warnings: Vec<Check>,
+    /// `stdout` or a file. Otherwise the log goes to stderr.
+    pub(crate) log_output: Option<String>,
+    /// The flags, variables and values without an effect.
+    pub(crate) ignored: Vec<String>,
+}
+
+struct Translation<'a> {
+    flags: &'a Flags,
+    /// The settings that the flags decide. The `MOKV_*` variables may change the others.
+    layer: Layer,
+    network: Network,
+    ignored: Vec<String>,
+}
+
+/// Returns the server that `flags` describe. `env` has the `MOKV_*` variables.
+pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<Plan, String> {
+    let network = Network { tunnels_gossip: true, ..Network::default() };
+    let mut it = Translation { flags, layer: Layer::new(), network, ignored: flags.unused.clone() };
+    it.check_effects()?;
+    let (name, former) = name(flags);
+    let named = |to_text: fn(&str) -> String| Given {
+        text: to_text(name),
+        origin: flags.origin("name"),
+        former: former.map(to_text),
+    };
+    it.layer.insert("node-name", named(node_name));
+    let default_dir = named(|name| format!("{name}.etcd"));
+    for (setting, given) in SAME.iter().filter_map(|name| Some((*name, flags.get(name)?))) {
+        match (setting, given.text.parse::<u64>()) {
+            // etcd takes its default in place of these.
+            ("auth-token-ttl" | "max-txn-ops" | "max-request-bytes", Ok(0))
+            | ("bcrypt-cost", Ok(..4 | 32..)) => it.ignored.push(given.origin.clone()),
+            _ => drop(it.layer.insert(setting, given.clone())),
+        }
+    }
+    it.clients()?;
+    let listed = it.peers(name)?;
+    let defaults = Settings {
+        data_dir: default_dir.text.clone().into(),
+        // etcd removes a member only on request, and down to the last.
+        dead_server_timeout_ms: 0,
+        min_voters: 1,
+        listed,
+        is_managed: true,
+        retention: retention(flags)?,
+        quota_bytes: given_quota(flags).unwrap_or(0),
+        etcd_monitoring: true,
+        flag_names: FLAG_NAMES,
+        log_format: LogFormat::Json,
+        network: std::mem::take(&mut it.network),
+        ..Settings::default()
+    };
+    it.times()?;
+    let log_output = it.logging()?;
+    let variable = |name: &str| env.iter().find(|it| it.0 == name).map(|it| it.1.clone());
+    let Resolved { mut settings, warnings, .. } =
+        resolve_for_etcd(defaults, former.map(|_| default_dir), it.layer, &variable)
+            .map_err(|it| it.to_string())?;
+    let sides = [&mut settings.network.client_tls, &mut settings.network.peer_tls];
+    for tls in sides.into_iter().flatten().filter(|tls| tls.self_signed_years.is_some()) {
+        tls.cert.path = settings.data_dir.join(&tls.cert.path);
+        tls.key.path = settings.data_dir.join(&tls.key.path);
+    }
+    Ok(Plan { settings, warnings, log_output, ignored: it.ignored })
+}
+
+impl Translation<'_> {
+    /// Gives a setting a value. An error about it names `flag`.
+    fn set(&mut self, setting: &'static str, flag: &str, text: impl ToString) {
+        self.layer.insert(setting, Given::new(text.to_string(), self.flags.origin(flag)));
+    }
+
+    fn check_effects(&mut self) -> Result<(), String> {
+        for (flag, Given { text, origin, .. }) in self.flags.iter() {
+            match flag.effect {
+                Effect::Refused(remedy) if !matches!(&**text, "false" | "off") => {
+                    return Err(format!("{origin} is not supported: {remedy}"));
+                }
+                Effect::Ignored => self.ignored.push(origin.clone()),
+                Effect::Mapped | Effect::Security | Effect::Refused(_) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the addresses of the URLs of a flag. One with both schemes takes either.
+    fn listeners(&self, name: &str, urls: &[Url]) -> Result<Vec<(ListenAddr, Scheme)>, String> {
+        let mut listeners: Vec<(ListenAddr, Scheme)> = Vec::new();
+        for url in urls {
+            let addr =
+                ListenAddr::At(url.to_bind().map_err(|problem| self.flags.fault(name, problem))?);
+            let is_taken = self.network.clients.iter().any(|(other, _)| overlap(other, &addr));
+            match listeners.iter_mut().find(|(other, _)| overlap(other, &addr)) {
+                None if !is_taken => listeners.push((addr, url.scheme())),
+                Some((other, scheme)) if *other == addr && *scheme == url.scheme() => {}
+                Some((other, scheme)) if *other == addr => *scheme = Scheme::Either,
+                _ => {
+                    let problem =
+                        format!("another URL has the address of {url}; choose another port");
+                    return Err(self.flags.fault(name, problem));
+                }
+            }
+        }
+        Ok(listeners)
+    }
+
+    /// Sets the listeners for clients and scrapers, their TLS, and the URLs by which they are reached.
+    fn clients(&mut self) -> Result<(), String> {
+        let flags = self.flags;
+        let grpc = Url::list_or(flags, "listen-client-urls", CLIENT_PORT)?;
+        let http = Url::list(flags, "listen-client-http-urls")?;
+        let metrics = Url::list(flags, "listen-metrics-urls")?;
+        let gateway = flags.get("enable-grpc-gateway").is_none_or(|given| given.text == "true");
+        for (name, urls, grpc, gateway) in [
+            ("listen-client-urls", &grpc, true, gateway && http.is_empty()),
+            ("listen-client-http-urls", &http, false, gateway),
+            ("listen-metrics-urls", &metrics, false, false),
+        ] {
+            for (addr, scheme) in self.listeners(name, urls)? {
+                self.network
+                    .clients
+                    .push((addr, Services { scheme, grpc, gateway, metrics: true }));
+            }
+        }
+        let advertised = Url::list(flags, "advertise-client-urls")?;
+        let urls = if advertised.is_empty() { &grpc } else { &advertised };
+        // An address has no scheme, so clients take that of any listener with TLS.
+        let is_https = grpc.iter().any(|url| url.is_https);
+        let best =
+            Url::best(urls.iter().filter(|url| url.is_https == is_https)).unwrap_or(&urls[0]);
+        self.set("advertise-rpc-addr", "advertise-client-urls", best.to_dial());
+        self.network.client_urls = with_first(best, urls);
+        let has_https = self.network.clients.iter().any(|(_, it)| it.scheme != Scheme::Plaintext);
+        let hosts = hosts([&grpc[..], &http, &metrics, &advertised].concat());
+        self.network.client_tls = tls::CLIENT.tls(flags, has_https, hosts)?;
+        Ok(())
+    }
+
+    /// Sets the listeners for peers, their TLS, and the addresses of all members. Returns the names
+    /// and URLs of the others.
+    fn peers(&mut self, name: &str) -> Result<Vec<(String, Vec<String>)>, String> {
+        const ADVERTISE: &str = "initial-advertise-peer-urls";
+        let flags = self.flags;
+        let listening = Url::list_or(flags, "listen-peer-urls", PEER_PORT)?;
+        let advertised = Url::list(flags, ADVERTISE)?;
+        let mut members = members(flags)?;
+        let listed = match members.iter().position(|(member, _)| member == name) {
+            Some(at) => members.remove(at).1,
+            None if members.is_empty() => Vec::new(),
+            None => {
+                let problem = format!("it has no member {name:?}; add it, or correct --name");
+                return Err(flags.fault("initial-cluster", problem));
+            }
+        };
+        let others = members.iter().flat_map(|(_, urls)| urls.clone()).collect::<Vec<_>>();
+        let all = [&listening[..], &advertised, &listed, &others].concat();
+        self.listen_to_peers(&listening, &all)?;
+        let (flag, own) = match (Url::best(&listed), Url::best(&advertised)) {
+            (Some(url), None) => ("initial-cluster", url.clone()),
+            (Some(url), _) if advertised.contains(url) => ("initial-cluster", url.clone()),
+            (Some(url), Some(other)) if !members.is_empty() && !may_be_same(url, other) => {
+                let problem =
+                    format!("{other} is not {url}, as in --initial-cluster; give the same");
+                return Err(flags.fault(ADVERTISE, problem));
+            }
+            (_, Some(url)) => (ADVERTISE, url.clone()),
+            (None, None) => ("listen-peer-urls", Url::best(&listening).unwrap_or(&all[0]).clone()),
+        };
+        // No other member dials a member that is alone.
+        let port = if own.port == 0 && members.is_empty() { PEER_PORT } else { own.port };
+        self.set("bind-addr", flag, Url { port, ..own.clone() }.to_peer_addr());
+        let urls = [&advertised, &listed, &listening].into_iter().find(|urls| urls.contains(&own));
+        self.network.peer_urls = with_first(&own, urls.unwrap_or(&all));
+        if !members.is_empty()
+            && !listed.iter().any(|url| urls.is_some_and(|urls| urls.contains(url)))
+        {
+            // The others have reserved this member's seat under that URL.
+            self.network.peer_urls.extend(Url::best(&listed).map(Url::to_string));
+        }
+        let seeds = members.iter().filter_map(|(_, urls)| Url::best(urls)).map(Url::to_peer_addr);
+        self.set("start-join-addrs", "initial-cluster", seeds.collect::<Vec<_>>().join(","));
+        self.bootstrap(members.len() + 1)?;
+        let texts = |urls: &[Url]| urls.iter().map(Url::to_string).collect();
+        Ok(members.iter().map(|(name, urls)| (node_name(name), texts(urls))).collect())
+    }
+
+    /// Sets the listeners for peers and their TLS. `all` are the peer URLs of all members.
+    fn listen_to_peers(&mut self, listening: &[Url], all: &[Url]) -> Result<(), String> {
+        const LISTEN: &str = "listen-peer-urls";
+        let has_https = listening.iter().any(|url| url.is_https);
+        let tls = tls::PEER.tls(self.flags, has_https, hosts(all.to_vec()))?;
+        if let Some(url) = all.iter().find(|url| url.is_https && tls.is_none()) {
+            let problem =
+                format!("{} and {url} differ in their scheme; give --peer-cert-file", all[0]);
+            return Err(self.flags.fault(LISTEN, problem));
+        }
+        self.network.peers = self.listeners(LISTEN, listening)?;
+        // Members whose URLs are https already reach this one with TLS.
+        for (_, scheme) in
+            self.network.peers.iter_mut().filter(|it| tls.is_some() && it.1 != Scheme::Tls)
+        {
+            *scheme = Scheme::Either;
+        }
+        self.network.peer_tls = tls;
+        Ok(())
+    }
+
+    fn bootstrap(&mut self, members: usize) -> Result<(), String> {
+        const STATE: &str = "initial-cluster-state";
+        let is_new = match self.flags.get(STATE).map(|given| &*given.text) {
+            None | Some("new") => true,
+            Some("existing") => false,
+            Some(text) => {
+                return Err(self.flags.fault(STATE, format!("{text:?} is not new or existing")));
+            }
+        };
+        self.set("bootstrap", STATE, is_new && members == 1);
+        let expected = if is_new && members > 1 { members } else { 0 };
+        self.set("bootstrap-expect", "initial-cluster", expected);
+        Ok(())
+    }
+
+    fn times(&mut self) -> Result<(), String> {
+        for (name, unit) in [
+            ("watch-progress-notify-interval", ""),
+            ("corrupt-check-time", ""),
+            ("heartbeat-interval", "ms"),
+            ("election-timeout", "ms"),
+        ] {
+            if let Some(ms) = milliseconds(self.flags, name, unit)? {
+                self.set(name, name, format!("{ms}ms"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Sets the level and the format of the log, and returns its destination.
+    fn logging(&mut self) -> Result<Option<String>, String> {
+        let flags = self.flags;
+        match flags.get("log-level").map(|given| &*given.text) {
+            _ if flags.on("debug").is_some() => self.set("log-level", "debug", "debug"),
+            Some("dpanic" | "panic" | "fatal") => self.set("log-level", "log-level", "error"),
+            Some(level) => self.set("log-level", "log-level", level),
+            None => {}
+        }
+        match flags.get("log-format").map(|given| &*given.text) {
+            Some("console") => self.set("log-format", "log-format", LogFormat::Text),
+            Some("json") => self.set("log-format", "log-format", LogFormat::Json),
+            Some(text) => {
+                return Err(flags.fault("log-format", format!("{text:?} is not json or console")));
+            }
+            None => {}
+        }
+        let mut outputs = flags.list("log-outputs").into_iter();
+        let first = outputs.next();
+        let origin = flags.origin("log-outputs");
+        self.ignored.extend(outputs.map(|output| format!("{output:?} in {origin}")));
+        // systemd passes stderr on to the journal.
+        Ok(first.filter(|it| !matches!(&**it, "default" | "stderr" | "systemd/journal")))
+    }
+}
+
+/// Returns the time of a flag, unless that is zero. A number without a unit gets `unit`.
+fn milliseconds(flags: &Flags, name: &str, unit: &str) -> Result<Option<u64>, String> {
+    let Some(Given { text, .. }) = flags.get(name) else { return Ok(None) };
+    if text.trim_end_matches(char::is_alphabetic) == "0"
+        || values::duration(text).is_some_and(|it| it.is_zero())
+    {
+        return Ok(None);
+    }
+    let unit = if text.bytes().all(|byte| byte.is_ascii_digit()) { unit } else { "" };
+    let time = values::time_limit(&format!("{text}{unit}"))
+        .map_err(|problem| flags.fault(name, problem))?;
+    Ok(Some((time.as_millis() as u64).max(1)))
+}
+
+/// Returns `--quota-backend-bytes` if it is positive.
+fn given_quota(flags: &Flags) -> Option<usize> {
+    values::size(&flags.get("quota-backend-bytes")?.text).ok().filter(|bytes| *bytes > 0)
+}
+
+fn retention(flags: &Flags) -> Result<Retention, String> {
+    const RETENTION: &str = "auto-compaction-retention";
+    let text = |name| flags.get(name).map(|given| &*given.text);
+    let (ms, revisions) = match (text("auto-compaction-mode"), text(RETENTION).map(str::parse)) {
+        (None | Some("periodic"), _) => (milliseconds(flags, RETENTION, "h")?, None),
+        (Some("revision"), Some(Ok(revisions @ 1..))) => (None, Some(revisions)),
+        // etcd counts the nanoseconds of a time as revisions.
+        (Some("revision"), _) => {
+            (None, milliseconds(flags, RETENTION, "h")?.map(|ms| ms.saturating_mul(1_000_000)))
+        }
+        (Some(mode), _) => {
+            return Err(flags
+                .fault("auto-compaction-mode", format!("{mode:?} is not periodic or revision")));
+        }
+    };
+    let spare_bytes = match text("quota-backend-bytes") {
+        // A negative quota is none.
+        Some(quota) if quota.starts_with('-') => usize::MAX,
+        _ => given_quota(flags).unwrap_or(QUOTA_BYTES),
+    };
+    Ok(Retention { ms: ms.unwrap_or(u64::MAX), revisions, min_bytes: 0, spare_bytes })
+}
+
+/// Returns the name of this member, and its former reading if that differs. A file whose
+/// `initial-cluster` has only the former reading keeps that name.
+fn name(flags: &Flags) -> (&str, Option<&str>) {
+    let Some(Given { text, former, .. }) = flags.get("name") else { return ("default", None) };
+    let members = flags.list("initial-cluster");
+    let is_listed =
+        |name| members.iter().any(|it| it.split_once('=').is_some_and(|it| it.0 == name));
+    match former.as_deref() {
+        Some(former) if is_listed(former) && !is_listed(text) => (former, None),
+        former => (text, former),
+    }
+}
+
+/// Returns the members in `--initial-cluster`, each with its URLs.
+fn members(flags: &Flags) -> Result<Vec<(String, Vec<Url>)>, String> {
+    const NAME: &str = "initial-cluster";
+    let mut members: Vec<(String, Vec<Url>)> = Vec::new();
+    if flags.get(NAME).is_some_and(|given| given.text == DEFAULT_CLUSTER) {
+        return Ok(members);
+    }
+    let items = flags.list(NAME);
+    if items.len() > MAX_URLS {
+        return Err(flags.fault(NAME, format!("give at most {MAX_URLS} URLs")));
+    }
+    for item in items {
+        let (name, url) = item
+            .split_once('=')
+            .ok_or_else(|| flags.fault(NAME, format!("{item:?} is not NAME=URL")))?;
+        let url = Url::parse(url).map_err(|problem| flags.fault(NAME, problem))?;
+        if members.iter().any(|(other, urls)| other != name && urls.contains(&url)) {
+            return Err(flags.fault(NAME, format!("two members have {url}; give each its own")));
+        }
+        match members.iter_mut().find(|(known, _)| known == name) {
+            Some((_, urls)) => urls.push(url),
+            None => members.push((name.to_owned(), vec![url])),
+        }
+    }
+    Ok(members)
+}
+
+/// Returns whether two URLs can resolve to one address.
+fn may_be_same(a: &Url, b: &Url) -> bool {
+    !a.is_unix && !b.is_unix && a.port == b.port && a.ip().zip(b.ip()).is_none_or(|(a, b)| a == b)
+}
+
+/// Returns whether two listeners would get the same connections. Their sockets may share a port,
+/// so the kernel would not refuse that.
+fn overlap(a: &ListenAddr, b: &ListenAddr) -> bool {
+    let (ListenAddr::At(Address::Ip(a)), ListenAddr::At(Address::Ip(b))) = (a, b) else {
+        return a == b;
+    };
+    let share_an_address = a.ip() == b.ip() || a.ip().is_unspecified() || b.ip().is_unspecified();
+    a.port() == b.port() && a.port() != 0 && share_an_address
+}
+
+/// Returns `first` and the other URLs, as text.
+fn with_first(first: &Url, urls: &[Url]) -> Vec<String> {
+    [first].into_iter().chain(urls.iter().filter(|url| *url != first)).map(Url::to_string).collect()
+}
+
+fn hosts(urls: Vec<Url>) -> Vec<String> {
+    let with_ip = |url: Url| url.ip().map(|ip| ip.to_string()).into_iter().chain([url.host]);
+    let hosts: std::collections::BTreeSet<String> =
+        urls.into_iter().filter(|url| !url.is_unix).flat_map(with_ip).collect();
+    hosts.into_iter().collect()
+}
+
+/// Returns a valid node name. Names that differ stay different.
+fn node_name(name: &str) -> String {
+    let valid = name.replace(|c: char| c.is_whitespace() || c.is_control(), "-");
+    if valid == name && name.len() <= MAX_NODE_NAME_BYTES {
+        return valid;
+    }
+    let checksum = format!("-{:08x}", crc32fast::hash(name.as_bytes()));
+    let kept = valid.floor_char_boundary(MAX_NODE_NAME_BYTES - checksum.len());
+    format!("{}{checksum}", &valid[..kept])
+}

@@ -1,0 +1,118 @@
+//! Turns the texts of the settings into valid settings, and warns of those that are probably not meant.
+
+use std::ffi::OsString;
+
+use super::former;
+use super::layer::{ConfigError, Given, Layer};
+use super::ports::{Options, Ports};
+use super::sources::{ServeArgs, env_names, merge};
+use super::table::SETTINGS;
+use crate::cli::input::environment::{self, Unknown};
+use crate::cli::input::marks;
+use crate::server::preflight::{Check, Outcome, has_data};
+use crate::server::{Settings, SettingsError};
+
+/// Valid settings, and what is probably not meant in them.
+#[derive(Debug)]
+pub(crate) struct Resolved {
+    pub(crate) settings: Settings,
+    /// The flags of `mokv serve` from which the network of `settings` follows.
+    pub(crate) ports: Ports,
+    pub(crate) warnings: Vec<Check>,
+}
+
+/// Returns the settings from the flags, the environment, and the config file if one is given.
+pub(crate) fn resolve(args: &ServeArgs) -> Result<Resolved, ConfigError> {
+    resolve_with(args, &|name| std::env::var_os(name))
+}
+
+pub(crate) fn resolve_with(
+    args: &ServeArgs,
+    env: &dyn Fn(&str) -> Option<OsString>,
+) -> Result<Resolved, ConfigError> {
+    apply(Settings::default(), merge(args, env)?, Options::derive_network)
+}
+
+/// Returns the settings from those that etcd's flags decide, the other sources, and `defaults`.
+/// `default_dir` is the data directory that follows from a name with a former reading.
+pub(super) fn resolve_for_etcd(
+    defaults: Settings,
+    default_dir: Option<Given>,
+    flags: Layer,
+    env: &dyn Fn(&str) -> Option<OsString>,
+) -> Result<Resolved, ConfigError> {
+    let mut merged = merge(&ServeArgs { config_file: None, flags }, env)?;
+    if let Some(dir) = default_dir {
+        merged.entry("data-dir").or_insert(dir);
+    }
+    if let Some((_, given)) = merged.iter().find(|(name, _)| name.starts_with("tls-")) {
+        let problem = "it has no effect with etcd's flags, which decide TLS; remove it".to_owned();
+        return Err(ConfigError::BadValue { origin: given.origin.clone(), problem });
+    }
+    apply(defaults, merged, |_| Ok(()))
+}
+
+/// Applies the given values to `defaults`. `complete` sets what follows from them.
+pub(super) fn apply(
+    defaults: Settings,
+    mut merged: Layer,
+    complete: fn(&mut Options) -> Result<(), SettingsError>,
+) -> Result<Resolved, ConfigError> {
+    let mut options = Options { server: defaults, ports: Ports::default() };
+    let of_former = former::keep_data(&mut merged)?;
+    for setting in SETTINGS {
+        if let Some(Given { text, origin, .. }) = merged.get(setting.name) {
+            (setting.set)(&mut options, text.trim())
+                .map_err(|problem| ConfigError::BadValue { origin: origin.clone(), problem })?;
+        }
+    }
+    options.server.validate().and_then(|()| complete(&mut options)).map_err(|error| {
+        let by_default = || format!("--{} (not given, this is its default)", error.key);
+        let origin = merged.get(error.key).map_or_else(by_default, |given| given.origin.clone());
+        ConfigError::BadValue { origin, problem: error.problem }
+    })?;
+    let Options { server: settings, ports } = options;
+    Ok(Resolved { warnings: warnings(&settings, of_former), settings, ports })
+}
+
+/// Returns warnings about unknown variables, and about a data directory that is easily lost.
+/// `others` are further problems, each with its remedy.
+fn warnings(settings: &Settings, others: Vec<(String, String)>) -> Vec<Check> {
+    let mut found = Vec::new();
+    let mut warn = |detail: String, fix: &str| {
+        found.push(Check {
+            name: "settings",
+            outcome: Outcome::Warn,
+            detail,
+            fix: Some(fix.to_owned()),
+        });
+    };
+    others.into_iter().for_each(|(detail, fix)| warn(detail, &fix));
+    for Unknown { name, similar } in environment::unknown(env_names()) {
+        let fix = similar.map(|similar| format!("did you mean {similar}?"));
+        warn(
+            format!("unknown variable {name} is ignored"),
+            fix.as_deref().unwrap_or("`mokv --help` lists the variables"),
+        );
+    }
+    let dir = settings.data_dir.display().to_string();
+    if settings.data_dir == Settings::default().data_dir {
+        warn(
+            format!("the data directory {dir} is temporary, and the system may delete it"),
+            "to keep the data, stop the server, move the directory and set --data-dir",
+        );
+    } else if dir.starts_with(['~', '$']) {
+        warn(
+            format!("the data directory is ./{dir}, below the working directory"),
+            "if that is not meant, stop the server, move the directory and give its full path",
+        );
+    } else if dir.split(' ').any(|it| marks::in_setting(it).is_some())
+        && has_data(&settings.data_dir)
+    {
+        warn(
+            format!("the data directory {dir:?} has a typographic mark in its name"),
+            "if that is not meant, stop the server, move the directory and correct the setting",
+        );
+    }
+    found
+}

@@ -1,0 +1,183 @@
+//! Reads the texts of the settings from flags, `MOKV_*` variables and a YAML file.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+
+use clap::{Arg, ArgAction, ArgMatches};
+
+use super::layer::{ConfigError, Given, Layer};
+use super::table::{SETTINGS, Setting, Shape};
+use super::yaml::{self, Node, Type};
+use crate::cli::input::environment::{is_service_link, similar};
+use crate::cli::input::marks::{self, VERBATIM_ENV};
+use crate::cli::input::values::{self, holds_data};
+
+/// The most edits between an unknown key and the key that is suggested for it.
+const MAX_TYPO_EDITS: usize = 3;
+const CONFIG_FILE: &str = "config-file";
+const CONFIG_FILE_ENV: &str = "MOKV_CONFIG_FILE";
+/// The heading of these flags in the help.
+pub(crate) const HEADING: &str = "Server options";
+
+/// The flags of a server. All are optional, because another source may have the value.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ServeArgs {
+    pub(super) config_file: Option<PathBuf>,
+    pub(super) flags: Layer,
+}
+
+impl clap::Args for ServeArgs {
+    fn augment_args(command: clap::Command) -> clap::Command {
+        let help = format!(
+            "Read options from this YAML file; its keys are the names of these flags [env: {CONFIG_FILE_ENV}]"
+        );
+        let file = Arg::new(CONFIG_FILE)
+            .long(CONFIG_FILE)
+            .value_name("FILE")
+            .value_parser(clap::value_parser!(PathBuf))
+            .help(help);
+        command.next_help_heading(HEADING).arg(file).args(SETTINGS.iter().map(flag))
+    }
+
+    fn augment_args_for_update(command: clap::Command) -> clap::Command {
+        Self::augment_args(command)
+    }
+}
+
+impl clap::FromArgMatches for ServeArgs {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<ServeArgs, clap::Error> {
+        let given = |&Setting { name, .. }| {
+            let texts: Vec<String> = matches.get_many(name)?.cloned().collect();
+            Some((name, Given::new(texts.join(","), format!("--{name}"))))
+        };
+        let flags = SETTINGS.iter().filter_map(given).collect();
+        Ok(ServeArgs { config_file: matches.get_one(CONFIG_FILE).cloned(), flags })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        Self::from_arg_matches(matches).map(|args| *self = args)
+    }
+}
+
+fn flag(setting: &Setting) -> Arg {
+    let mut help = format!("{} [env: {}]", setting.help, setting.variable());
+    let default = setting.default_text();
+    if !default.is_empty() {
+        help += &format!(" [default: {default}]");
+    }
+    let flag = Arg::new(setting.name).long(setting.name).value_name(setting.value_name).help(help);
+    match setting.shape {
+        Shape::One | Shape::Text => flag,
+        Shape::Switch => flag.num_args(0..=1).require_equals(true).default_missing_value("true"),
+        Shape::List => flag.action(ArgAction::Append),
+    }
+}
+
+/// Returns the names of all environment variables that a server reads.
+pub(crate) fn env_names() -> impl Iterator<Item = String> {
+    SETTINGS.iter().map(Setting::variable).chain([CONFIG_FILE_ENV.to_owned()])
+}
+
+/// Returns the text of each given setting, from the source with the highest precedence.
+pub(super) fn merge(
+    args: &ServeArgs,
+    env: &dyn Fn(&str) -> Option<OsString>,
+) -> Result<Layer, ConfigError> {
+    let env = |name: &str| env(name).filter(|text| !text.is_empty());
+    let file = args.config_file.clone().or_else(|| env(CONFIG_FILE_ENV).map(PathBuf::from));
+    let mut merged = match file.map(values::expand_home) {
+        Some(Ok(path)) => file_layer(&path)?,
+        Some(Err(problem)) => {
+            return Err(ConfigError::BadValue { origin: CONFIG_FILE.to_owned(), problem });
+        }
+        None => Layer::new(),
+    };
+    merged.extend(env_layer(&env)?);
+    merged.extend(args.flags.clone());
+    Ok(merged)
+}
+
+fn env_layer(env: &dyn Fn(&str) -> Option<OsString>) -> Result<Layer, ConfigError> {
+    let mut layer = Layer::new();
+    for key in SETTINGS {
+        let origin = key.variable();
+        match env(&origin).map(OsString::into_string) {
+            None => {}
+            Some(Ok(text)) if is_service_link(&origin, &text) => {}
+            Some(Ok(text)) => match check_variable(&text, env) {
+                Ok(()) => drop(layer.insert(key.name, Given::new(text, origin))),
+                Err(problem) => return Err(ConfigError::BadValue { origin, problem }),
+            },
+            Some(Err(bytes)) => {
+                let problem = format!("{bytes:?} is not UTF-8");
+                return Err(ConfigError::BadValue { origin, problem });
+            }
+        }
+    }
+    Ok(layer)
+}
+
+/// Refuses the value of a variable if it has a typographic mark, unless it names a server's data.
+pub(super) fn check_variable(
+    text: &str,
+    env: &dyn Fn(&str) -> Option<OsString>,
+) -> Result<(), String> {
+    match text.trim().split_ascii_whitespace().find_map(marks::in_word) {
+        Some(mark) if !marks::is_verbatim(env) && !holds_data(text.trim()) => {
+            Err(format!("{text:?} has {mark}, or set {VERBATIM_ENV}=1 if it is meant"))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn file_layer(path: &Path) -> Result<Layer, ConfigError> {
+    let shown = path.display().to_string();
+    let text = crate::text::read(path)
+        .map_err(|source| ConfigError::Unreadable { path: shown.clone(), source })?;
+    let malformed = |problem: String| ConfigError::Malformed { path: shown.clone(), problem };
+    let documents = yaml::documents(&text).map_err(malformed)?;
+    if documents.len() > 1 {
+        return Err(malformed("it has more than one document; remove the line `---`".to_owned()));
+    }
+    let (mut layer, mut keys) = (Layer::new(), BTreeSet::new());
+    for (key, value) in documents.iter().flatten() {
+        let Some(key) = key.name() else {
+            return Err(malformed(format!("a key is {key}, not a name")));
+        };
+        if !keys.insert(key) {
+            return Err(malformed(format!("duplicate entry with key {key:?}")));
+        }
+        let Some(known) = SETTINGS.iter().find(|known| known.name == key) else {
+            let (path, key, hint) = (shown.clone(), key.escape_debug().to_string(), closest(key));
+            return Err(ConfigError::UnknownKey { path, key, hint });
+        };
+        let origin = format!("{shown}: {key}");
+        match text_of(known, value) {
+            Ok(Some(text)) => {
+                drop(layer.insert(known.name, Given { text, origin, former: value.former_text() }))
+            }
+            Ok(None) => {} // `key:` without a value has no effect
+            Err(problem) => return Err(ConfigError::BadValue { origin, problem }),
+        }
+    }
+    Ok(layer)
+}
+
+/// Returns a YAML value as the text that a flag would have, or `None` if it is empty.
+fn text_of(setting: &Setting, value: &Node) -> Result<Option<String>, String> {
+    match (value, setting.shape) {
+        (Node::Scalar(scalar), _) if scalar.kind == Type::Null => Ok(None),
+        (Node::Scalar(scalar), Shape::One | Shape::Switch) => Ok(Some(scalar.typed.clone())),
+        (Node::Scalar(_), _) | (_, Shape::List) => value.list_text().map(Some),
+        _ => Err(format!("expected one value, found {value}")),
+    }
+}
+
+fn closest(key: &str) -> String {
+    let names = SETTINGS.iter().map(|setting| setting.name);
+    match similar(&key.to_lowercase().replace('_', "-"), names, MAX_TYPO_EDITS) {
+        Some(known) => format!("did you mean {known}?"),
+        None => "`mokv config` lists the keys".to_owned(),
+    }
+}

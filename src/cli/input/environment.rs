@@ -1,0 +1,165 @@
+//! Finds `MOKV_*` variables that mökv does not read, so that a typing error is not ignored. Turns
+//! options into variables for a child process.
+
+use std::ffi::OsString;
+use std::path::Path;
+
+use super::marks::VERBATIM_ENV;
+use super::values;
+
+pub(crate) const ENDPOINTS_ENV: &str = "MOKV_ENDPOINTS";
+pub(crate) const CACERT_ENV: &str = "MOKV_CACERT";
+pub(crate) const CERT_ENV: &str = "MOKV_CERT";
+pub(crate) const KEY_ENV: &str = "MOKV_KEY";
+pub(crate) const SERVER_NAME_ENV: &str = "MOKV_TLS_SERVER_NAME";
+pub(crate) const USER_ENV: &str = "MOKV_USER";
+pub(crate) const PASSWORD_ENV: &str = "MOKV_PASSWORD";
+pub(crate) const PASSWORD_FILE_ENV: &str = "MOKV_PASSWORD_FILE";
+/// The variable with the key of the lock.
+pub(crate) const LOCK_KEY_ENV: &str = "MOKV_LOCK_KEY";
+/// The variable with the fencing revision.
+pub(crate) const LOCK_REVISION_ENV: &str = "MOKV_LOCK_REVISION";
+/// The variable in which `mokv dev` passes its process id to its servers.
+pub(crate) const PARENT_PID_ENV: &str = "MOKV_DEV_PARENT_PID";
+
+/// The variables that are no settings of a server.
+const OTHER_NAMES: [&str; 12] = [
+    ENDPOINTS_ENV,
+    CACERT_ENV,
+    CERT_ENV,
+    KEY_ENV,
+    SERVER_NAME_ENV,
+    USER_ENV,
+    PASSWORD_ENV,
+    PASSWORD_FILE_ENV,
+    LOCK_KEY_ENV,
+    LOCK_REVISION_ENV,
+    PARENT_PID_ENV,
+    VERBATIM_ENV,
+];
+
+/// The value of an option that a variable can also set.
+pub(crate) enum Value<'a> {
+    Text(&'a str),
+    File(&'a Path),
+}
+
+/// Returns the variables that a child needs in addition to this environment to have `options`.
+/// Returns `None` if the environment has another value for one of them: it is meant for the child.
+pub(crate) fn additions(
+    options: &[(&'static str, Option<Value<'_>>)],
+) -> Option<Vec<(&'static str, OsString)>> {
+    let mut added = Vec::new();
+    for (name, value) in options {
+        match (std::env::var_os(name).filter(|it| !it.is_empty()), value) {
+            (None, None) => {}
+            (None, Some(Value::Text(text))) => added.push((*name, text.into())),
+            (None, Some(Value::File(path))) => {
+                // The child may change its directory.
+                let path = values::expand_home(path.to_path_buf()).ok()?;
+                // This process has emptied a pipe, and the child would wait for another writer.
+                if path.is_file() {
+                    added.push((*name, std::path::absolute(path).ok()?.into()));
+                }
+            }
+            (Some(set), Some(Value::Text(text))) if set == **text => {}
+            (Some(set), Some(Value::File(path))) if set == path.as_os_str() => {}
+            (Some(_), _) => return None,
+        }
+    }
+    Some(added)
+}
+
+/// A variable that begins with `MOKV_` and has no meaning.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Unknown {
+    pub(crate) name: String,
+    /// The known variable with almost this name.
+    pub(crate) similar: Option<String>,
+}
+
+/// Returns the unknown variables of this process. `settings` are the variables of a server.
+pub(crate) fn unknown(settings: impl Iterator<Item = String>) -> Vec<Unknown> {
+    let text = |text: OsString| text.to_string_lossy().into_owned();
+    unknown_among(settings, std::env::vars_os().map(|(name, value)| (text(name), text(value))))
+}
+
+fn unknown_among(
+    settings: impl Iterator<Item = String>,
+    variables: impl Iterator<Item = (String, String)>,
+) -> Vec<Unknown> {
+    let known: Vec<String> = settings.chain(OTHER_NAMES.map(str::to_owned)).collect();
+    variables
+        .filter(|(name, _)| name.to_ascii_uppercase().starts_with("MOKV_") && !known.contains(name))
+        .filter(|(name, value)| !value.is_empty() && !is_service_link(name, value))
+        .map(|(name, _)| Unknown {
+            similar: similar(&name.to_ascii_uppercase(), known.iter().map(String::as_str), 2)
+                .map(str::to_owned),
+            name: name.escape_debug().to_string(),
+        })
+        .collect()
+}
+
+/// Returns whether Kubernetes set the variable. For a service `mokv-rpc`, it sets
+/// `MOKV_RPC_PORT=tcp://10.0.0.1:8400`, `MOKV_RPC_SERVICE_HOST`, `MOKV_RPC_PORT_8400_TCP_ADDR` and
+/// others in the pods of the namespace.
+pub(crate) fn is_service_link(name: &str, value: &str) -> bool {
+    ["tcp://", "udp://"].iter().any(|scheme| value.starts_with(scheme))
+        || ["_SERVICE_HOST", "_SERVICE_PORT", "_PORT_"].iter().any(|part| name.contains(part))
+}
+
+/// Returns the closest of the known names, if it is within `max_edits` of `name`.
+pub(crate) fn similar<'a>(
+    name: &str,
+    known: impl Iterator<Item = &'a str>,
+    max_edits: usize,
+) -> Option<&'a str> {
+    let (edits, closest) =
+        known.map(|known| (strsim::damerau_levenshtein(name, known), known)).min()?;
+    (edits <= max_edits).then_some(closest)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Args;
+
+    use super::*;
+    use crate::cli::client::ClientArgs;
+
+    #[test]
+    fn every_variable_of_a_client_is_known() {
+        let client = ClientArgs::augment_args(clap::Command::new("client"));
+        for name in client.get_arguments().filter_map(|arg| arg.get_env()?.to_str()) {
+            assert!(OTHER_NAMES.contains(&name), "{name}");
+        }
+    }
+
+    #[test]
+    fn mistyped_variables_are_found_and_those_of_kubernetes_are_not() {
+        let variables = [
+            ("MOKV_DATADIR", "/d"),
+            ("MOKV_ENDPOINT", "a:1"),
+            ("mokv_shards", "2"),
+            ("MOKV_COLOUR", "red"),
+            ("MOKV_DATA_DIR", "/d"),
+            ("MOKV_ENDPOINTS", "a:1"),
+            ("MOKV_EMPTY", ""),
+            ("MOKV_PORT", "tcp://10.0.0.1:8400"),
+            ("MOKV_PORT_8400_TCP_PROTO", "tcp"),
+            ("MOKV_SERVICE_PORT_RPC", "8400"),
+            ("PATH", "/bin"),
+        ];
+        let found = unknown_among(
+            crate::cli::config::env_names(),
+            variables.into_iter().map(|(name, value)| (name.into(), value.into())),
+        );
+        let found: Vec<_> = found.iter().map(|it| (&*it.name, it.similar.as_deref())).collect();
+        let expected = [
+            ("MOKV_DATADIR", Some("MOKV_DATA_DIR")),
+            ("MOKV_ENDPOINT", Some("MOKV_ENDPOINTS")),
+            ("mokv_shards", Some("MOKV_SHARDS")),
+            ("MOKV_COLOUR", None),
+        ];
+        assert_eq!(found, expected);
+    }
+}

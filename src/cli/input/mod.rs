@@ -1,0 +1,7 @@
+//! Reads what people type: arguments, variables, and the values in them.
+
+pub(super) mod arguments;
+pub(super) mod environment;
+pub(super) mod marks;
+pub(super) mod values;
+pub(super) mod words;

@@ -1,0 +1,172 @@
+//! Parses sizes, durations, lists and paths as people type them, for servers and clients alike.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::builder::{PathBufValueParser, TypedValueParser};
+use mokv_client::prefix_end;
+
+use crate::server::preflight::has_data;
+use crate::server::was_member;
+
+/// The longest duration. A `grpc-timeout` can carry it, and no deadline overflows.
+const MAX_DURATION: Duration = Duration::from_secs(60 << 32);
+
+/// Parses a number of bytes, or a size with a decimal (`MB`, `M`) or binary (`MiB`, `Mi`) unit.
+pub(crate) fn size(text: &str) -> Result<usize, String> {
+    // A fraction without a unit would be rounded to a few bytes.
+    let with_unit =
+        || parse_size::parse_size(text).ok().filter(|_| text.ends_with(char::is_alphabetic));
+    let bytes = text.parse().ok().or_else(|| with_unit()?.try_into().ok());
+    bytes.ok_or_else(|| format!("{text:?} is not a size; give bytes, or write 512MB or 2Gi"))
+}
+
+/// Parses a time limit, which needs a unit and is not zero.
+pub(crate) fn time_limit(text: &str) -> Result<Duration, String> {
+    let limit = duration(text).filter(|limit| !limit.is_zero());
+    limit.ok_or_else(|| format!("{text:?} is not a time; write 500ms, 1.5s or 1m30s"))
+}
+
+/// Parses a time to live: a number of seconds, or a duration of whole seconds with units.
+pub(crate) fn ttl(text: &str) -> Result<Duration, String> {
+    let ttl = text.parse().ok().map(Duration::from_secs).or_else(|| duration(text));
+    ttl.filter(|ttl| !ttl.is_zero() && ttl.subsec_nanos() == 0).ok_or_else(|| {
+        format!("{text:?} is not a time to live; give whole seconds, or write 90s or 1h")
+    })
+}
+
+/// Parses the id of a lease, in hexadecimal.
+pub(crate) fn lease_id(text: &str) -> Result<i64, String> {
+    let id =
+        u64::from_str_radix(text.trim().trim_start_matches("0x"), 16).ok().filter(|id| *id != 0);
+    id.map(u64::cast_signed)
+        .ok_or_else(|| format!("{text:?} is not the id of a lease; `mokv lease list` has them"))
+}
+
+/// Parses a number of milliseconds, or a duration with units.
+pub(crate) fn milliseconds(text: &str) -> Result<u64, String> {
+    // Rounding could give 0, which some settings read as "never".
+    let whole = || duration(text).filter(|time| time.subsec_nanos().is_multiple_of(1_000_000));
+    let ms = text.parse().ok().or_else(|| whole()?.as_millis().try_into().ok());
+    ms.ok_or_else(|| {
+        format!("{text:?} is not a time; give whole milliseconds, or write 1.5s or 10m")
+    })
+}
+
+/// Parses a duration with units.
+pub(crate) fn duration(text: &str) -> Option<Duration> {
+    // To humantime, `10M` is ten months.
+    humantime::parse_duration(&text.to_ascii_lowercase()).ok().filter(|time| *time <= MAX_DURATION)
+}
+
+/// Splits a list at its commas. Drops spaces and empty items.
+pub(crate) fn list(text: &str) -> Vec<String> {
+    text.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect()
+}
+
+/// Returns the range of one key, or of all that begin with it.
+pub(crate) fn range_of(key: &[u8], is_prefix: bool) -> (Bytes, Bytes) {
+    let end = if is_prefix { prefix_end(key) } else { Bytes::new() };
+    // An empty prefix means all keys, from the least one on.
+    let start = if is_prefix && key.is_empty() { b"\0" } else { key };
+    (Bytes::from(start.to_owned()), end)
+}
+
+/// Returns whether `text` names the data of a server: as its directory, as its name under etcd's
+/// flags, or as the directory of a dev cluster.
+pub(crate) fn holds_data(text: &str) -> bool {
+    [text.to_owned(), format!("{text}.etcd"), format!("{text}/node-1")]
+        .iter()
+        .any(|it| is_in_use(it))
+}
+
+/// Counts the directory of a removed member too: in an empty one, it could create a second cluster.
+pub(crate) fn is_in_use(dir: &str) -> bool {
+    expand_data_dir(dir.into()).is_ok_and(|dir| has_data(&dir) || was_member(&dir))
+}
+
+/// Returns the parser of a data directory. Shells do not expand `--flag=~/path`.
+pub(crate) fn data_dir() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().try_map(expand_data_dir)
+}
+
+/// Returns the parser of the directory of a dev cluster.
+pub(crate) fn dev_dir() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().try_map(|path| {
+        let mut nodes = path.read_dir().into_iter().flatten().flatten();
+        match path.starts_with("~") && nodes.any(|node| has_data(&node.path())) {
+            // A new node must not expand it either.
+            true => Ok(Path::new(".").join(path)),
+            false => below_home(path),
+        }
+    })
+}
+
+/// Replaces a leading `~` with the home directory, unless the path as written holds a server's data:
+/// release 0.1 created a directory named `~`.
+pub(crate) fn expand_data_dir(path: PathBuf) -> Result<PathBuf, String> {
+    if path.starts_with("~") && has_data(&path) { Ok(path) } else { below_home(path) }
+}
+
+/// Replaces a leading `~` with the home directory, unless the path as written is a file.
+pub(crate) fn expand_home(path: PathBuf) -> Result<PathBuf, String> {
+    if path.is_file() { Ok(path) } else { below_home(path) }
+}
+
+fn below_home(path: PathBuf) -> Result<PathBuf, String> {
+    let Ok(rest) = path.strip_prefix("~") else { return Ok(path) };
+    let home = std::env::home_dir()
+        .ok_or("the home directory is unknown; set HOME, or give the full path")?;
+    Ok(home.join(rest))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_have_decimal_or_binary_units() {
+        for (text, bytes) in [
+            ("0", 0),
+            ("1000", 1000),
+            ("2Gi", 2 << 30),
+            ("512MB", 512_000_000),
+            ("1.5 GiB", 3 << 29),
+            ("64k", 64_000),
+        ] {
+            assert_eq!(size(text), Ok(bytes), "{text}");
+        }
+        for bad in ["", "Gi", "-1", "-1Gi", "0.75", "75%", "1,5GB", "2Gx", "99999999999GB"] {
+            assert!(size(bad).is_err(), "{bad:?} must be refused");
+        }
+    }
+
+    #[test]
+    fn durations_have_units_and_may_have_fractions_and_several_parts() {
+        for (text, ms) in [
+            ("500ms", 500),
+            ("1.5s", 1_500),
+            ("1m30s", 90_000),
+            ("10m", 600_000),
+            ("10M", 600_000),
+            ("2 h", 7_200_000),
+        ] {
+            assert_eq!(milliseconds(text), Ok(ms), "{text}");
+            assert_eq!(time_limit(text), Ok(Duration::from_millis(ms)), "{text}");
+        }
+        for bad in ["", "s", "-5s", "1.5", "1,5s", "1m30", "9999999999999999s"] {
+            assert!(milliseconds(bad).is_err() && time_limit(bad).is_err(), "{bad:?}");
+        }
+        assert_eq!((milliseconds("250"), milliseconds("0s")), (Ok(250), Ok(0)));
+        assert!(milliseconds("500us").is_err());
+        assert!(time_limit("5").is_err() && time_limit("0s").is_err());
+    }
+
+    #[test]
+    fn only_a_tilde_that_is_the_first_component_is_expanded() {
+        for path in ["a/~/b", "./~/b", "~b"] {
+            assert_eq!(expand_home(path.into()), Ok(path.into()));
+        }
+    }
+}

@@ -1,0 +1,35 @@
+//! Stops the servers of a dev cluster when the process that started them dies, even by SIGKILL.
+//!
+//! The kernel sends the signal (PR_SET_PDEATHSIG), but only the child can request it. The parent
+//! may die before that, so the child then compares its parent with the id in the environment.
+
+use std::path::PathBuf;
+
+use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
+
+use crate::cli::exit::CliError;
+use crate::cli::input::environment::PARENT_PID_ENV;
+
+/// Returns the program with which to start a child `mokv`: `from_proc`, or the name by which this
+/// process was started if `/proc` is not mounted.
+pub(crate) fn own_program(from_proc: Option<PathBuf>) -> PathBuf {
+    let as_started = || std::env::args_os().next().unwrap_or_default().into();
+    from_proc.filter(|path| path.exists()).unwrap_or_else(as_started)
+}
+
+/// Requests SIGTERM for the death of the process in [`PARENT_PID_ENV`], if that is set.
+///
+/// # Errors
+/// When that process has ended or is not the parent.
+pub(crate) fn end_with_parent() -> Result<(), CliError> {
+    let Ok(expected) = std::env::var(PARENT_PID_ENV) else { return Ok(()) };
+    let failed = |problem: String| CliError::Failed(format!("{PARENT_PID_ENV}: {problem}"));
+    set_parent_process_death_signal(Some(Signal::TERM))
+        .map_err(|error| failed(format!("cannot watch the parent process: {error}")))?;
+    let parent = getppid().map(Pid::as_raw_nonzero);
+    if parent.is_some_and(|parent| parent.to_string() == expected) {
+        Ok(())
+    } else {
+        Err(failed(format!("process {expected} is not the parent of this one, or has ended")))
+    }
+}

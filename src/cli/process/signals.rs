@@ -1,0 +1,78 @@
+//! Receives signals in the commands that run other processes, and as PID 1 of a container.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock};
+use std::task::Poll;
+
+use rustix::process::Signal;
+use signal_hook::flag::register_conditional_shutdown;
+use tokio::signal::unix::{self, SignalKind};
+
+use crate::cli::exit::CliError;
+
+/// The signals that a wrapper passes on to its command.
+const FORWARDED: [Signal; 6] =
+    [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2];
+
+/// True until the command receives signals itself.
+static IS_UNHANDLED: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(AtomicBool::new(true)));
+
+/// Lets signals end this process if it is PID 1, for which the kernel drops those without a handler.
+pub(crate) fn end_as_init() -> Result<(), CliError> {
+    if std::process::id() != 1 {
+        return Ok(());
+    }
+    let ending = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT];
+    for signal in ending.into_iter().filter(|it| !is_ignored(*it)).map(Signal::as_raw) {
+        register_conditional_shutdown(signal, killed_by(signal), Arc::clone(&IS_UNHANDLED))
+            .map_err(no_handler)?;
+    }
+    Ok(())
+}
+
+/// Returns the exit code by which shells report a signal.
+pub(crate) fn killed_by(signal: i32) -> i32 {
+    128 + signal
+}
+
+fn is_ignored(signal: Signal) -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0);
+    mask & 1 << (signal.as_raw() - 1) != 0
+}
+
+fn no_handler(error: std::io::Error) -> CliError {
+    CliError::Failed(format!("no signal handler: {error}"))
+}
+
+/// Signals that no longer have their default action.
+pub(crate) struct Signals(Vec<(Signal, unix::Signal)>);
+
+impl Signals {
+    pub(crate) fn new(signals: &[Signal]) -> Result<Signals, CliError> {
+        let listen = |signal: &Signal| {
+            let stream = unix::signal(SignalKind::from_raw(signal.as_raw()));
+            Ok((*signal, stream.map_err(no_handler)?))
+        };
+        let streams = signals.iter().map(listen).collect::<Result<_, CliError>>()?;
+        IS_UNHANDLED.store(false, Ordering::SeqCst);
+        Ok(Signals(streams))
+    }
+
+    /// Receives the [`FORWARDED`] signals, except SIGHUP under `nohup`.
+    pub(crate) fn forwarded() -> Result<Signals, CliError> {
+        let is_wanted = |it: &Signal| *it != Signal::HUP || !is_ignored(*it);
+        Signals::new(&FORWARDED.into_iter().filter(is_wanted).collect::<Vec<_>>())
+    }
+
+    pub(crate) async fn next(&mut self) -> Signal {
+        std::future::poll_fn(|cx| {
+            let mut streams = self.0.iter_mut();
+            let ready =
+                streams.find_map(|(signal, it)| it.poll_recv(cx).is_ready().then_some(*signal));
+            ready.map_or(Poll::Pending, Poll::Ready)
+        })
+        .await
+    }
+}
