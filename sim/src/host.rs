@@ -22,7 +22,8 @@ use super::workload::RequestId;
 use mokv::gossip;
 use mokv::prng::Prng;
 use mokv::raft;
-use mokv::replica::{self, Action, HealRequester, Replica};
+use mokv::replica::startup::HealRequester;
+use mokv::replica::{self, Action, Replica};
 use mokv::service::Limits;
 use mokv::storage::{Disk, DiskOp, Identity, RecoveryError, Storage};
 use mokv::store::Table;
@@ -364,6 +365,7 @@ impl Host {
             },
             is_former_member: self.is_former_member,
             is_healing: self.aside_at.is_some(),
+            restored: None,
             check_interval_ms: plan.check_interval_ms,
             fresh_cluster: ClusterId(self.prng.next_u64().max(1)),
             snapshots: replica::SnapshotPolicy {

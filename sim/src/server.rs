@@ -423,7 +423,7 @@ impl Server {
             Do::RemovePeer { id } => turn.actions.push(Action::RemovePeer { id }),
             Do::ResolveSeeds { members } => turn.actions.push(Action::Resolve { members }),
             Do::EnterCluster { cluster } => self.enter(cluster, turn),
-            Do::Leave { .. } => {
+            Do::End(_) => {
                 (self.is_stopping, self.is_stopped) = (true, true);
                 if self.why == Exit::Drained {
                     self.why = Exit::Left;

@@ -11,6 +11,7 @@ use super::log::Rejection;
 use super::membership::joining::Waiting;
 use super::message::PeerMessage;
 use super::requests::serving::Unready;
+use super::startup::Ending;
 use super::trace::Step;
 use crate::raft::StepDown;
 use crate::storage::{DiskOp, RecoveryError};
@@ -95,11 +96,8 @@ pub enum Action {
         /// Its cluster.
         cluster: ClusterId,
     },
-    /// Stop this server and set its data aside. It was removed from its cluster.
-    Leave {
-        /// No server may start in its directory again.
-        is_final: bool,
-    },
+    /// Record this [ending](super::startup::end), and end the process. Only a removed server drains first.
+    End(Ending),
     /// End the process at once. An older process runs with this server's identity, and both would
     /// vote under one id.
     Duplicate {

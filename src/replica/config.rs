@@ -1,5 +1,6 @@
 //! The settings of a replica.
 
+use super::startup::Restored;
 use super::{Bootstrap, MembershipPolicy, SnapshotPolicy};
 use crate::types::{ClusterId, Format, Profile, Seat};
 use crate::{gossip, raft};
@@ -21,6 +22,8 @@ pub struct Config {
     pub is_former_member: bool,
     /// The data directory holds the damaged files of an earlier server, until [`Healed`](super::Action::Healed).
     pub is_healing: bool,
+    /// The data is a restored copy, which belongs to no cluster yet.
+    pub restored: Option<Restored>,
     /// The interval at which files are verified and stores are compared; 0: only when needed.
     pub check_interval_ms: u64,
     /// The id of the cluster that this replica would create.

@@ -1,4 +1,4 @@
-//! Lets a server with damaged data copy it from the others.
+//! Lets a server with damaged data copy it from the others. `startup/healing.rs` has that server's side.
 //!
 //! ```text
 //!   damaged server                            leader
@@ -17,25 +17,14 @@
 //! The damaged server runs no replica and writes nothing until the grant, so it never votes with
 //! state that it may have lost. Its requests travel as push-pulls, which need no cluster.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
 
-use super::membership::policy::MAX_MEMBERS;
-use super::{Action, Event, Replica, Seeds};
-use crate::gossip;
+use super::{Action, Event, Replica};
 use crate::raft::ImpossibleMessage;
-use crate::storage::{FileName, Identity, Remains};
+use crate::storage::FileName;
 use crate::types::{
-    ClusterId, Corruption, Format, HealAnswer, HealReply, HealRequest, Index, Member, NodeId,
+    ClusterId, Corruption, HealAnswer, HealReply, HealRequest, Index, Member, NodeId,
 };
-
-/// The time for which a server that knows no other one waits for a member's gossip.
-const ALONE_MS: u64 = 2_000;
-/// A leader that works on a request extends its timeout, up to this many times as long.
-const MAX_TIMEOUTS: u64 = 20;
-/// The most addresses that a server learns from replies, and the most from gossip.
-const MAX_LEARNED: usize = 2 * MAX_MEMBERS;
 
 /// An event of the checks for damage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,135 +41,6 @@ pub enum Integrity {
     Differs(NodeId),
     /// The alarm `CORRUPT` was raised or cleared.
     Alarm(Corruption),
-}
-
-/// The side of the damaged server. At each [interval](HealRequester::INTERVAL_MS), the driver checks
-/// the [outcome](HealRequester::outcome), resolves the seeds and the
-/// [members](HealRequester::members), and sends the [requests](HealRequester::requests).
-#[derive(Debug)]
-pub struct HealRequester {
-    request: HealRequest,
-    /// The addresses at which this server would ask itself.
-    local: [String; 2],
-    members: BTreeSet<String>,
-    /// The senders of gossip. They may be all that a server without seeds knows.
-    heard: BTreeSet<String>,
-    /// The servers whose reply is outstanding.
-    asked: BTreeSet<String>,
-    /// No other server was known at the last requests.
-    is_alone: bool,
-    began_ms: u64,
-    timeout_ms: u64,
-    /// The last time at which a leader worked on the request.
-    pending_ms: u64,
-    /// The reason in the last reply.
-    reason: Option<String>,
-    outcome: Option<Result<Identity, String>>,
-}
-
-impl HealRequester {
-    /// The pause between two rounds of requests.
-    pub const INTERVAL_MS: u64 = 250;
-
-    /// Begins to ask for the return as `server`, whose disk has `free_bytes` beside the `remains`.
-    #[must_use]
-    pub fn new(
-        server: &gossip::Identity,
-        remains: Remains,
-        free_bytes: u64,
-        timeout_ms: u64,
-        now_ms: u64,
-    ) -> HealRequester {
-        let members = remains.configuration.members.into_iter();
-        let others = members.filter(|(id, _)| Some(*id) != remains.node);
-        HealRequester {
-            request: HealRequest {
-                node: server.id.0,
-                name: server.name.clone(),
-                peer_addr: server.peer_addr.clone(),
-                rpc_addr: server.rpc_addr.clone(),
-                format: Format::LATEST.0.into(),
-                free_bytes: free_bytes.saturating_add(remains.spare_bytes),
-                cluster: remains.cluster.map(|cluster| cluster.map_or(0, |cluster| cluster.0)),
-                old_node: remains.node.map(|node| node.0),
-            },
-            local: [server.peer_addr.clone(), server.addr.to_string()],
-            members: others.map(|(_, member)| member.peer_addr).collect(),
-            heard: BTreeSet::new(),
-            asked: BTreeSet::new(),
-            is_alone: false,
-            began_ms: now_ms,
-            timeout_ms,
-            pending_ms: now_ms,
-            reason: None,
-            outcome: None,
-        }
-    }
-
-    /// Returns `host:port` of the known members.
-    #[must_use]
-    pub fn members(&self) -> Vec<String> {
-        self.members.iter().cloned().collect()
-    }
-
-    /// Notes the sender of a gossip packet.
-    pub fn heard_from(&mut self, addr: String) {
-        if self.heard.len() < MAX_LEARNED {
-            self.is_alone &= !self.heard.insert(addr);
-        }
-    }
-
-    /// Returns the push-pulls to send, given the addresses of the seeds and the members.
-    pub fn requests(&mut self, seeds: &Seeds) -> Vec<(String, Bytes)> {
-        let others = seeds
-            .resolved
-            .iter()
-            .flatten()
-            .chain(&self.heard)
-            .filter(|it| !self.local.contains(it));
-        self.is_alone = seeds.unresolved == 0 && others.clone().next().is_none();
-        let idle = others.filter(|addr| self.asked.insert((*addr).clone()));
-        idle.map(|addr| (addr.clone(), self.request.to_bytes())).collect()
-    }
-
-    /// Handles the reply to a request, or `None` if it failed.
-    pub fn replied(&mut self, from: &str, reply: Option<Bytes>, now_ms: u64) {
-        self.asked.remove(from);
-        let Some(reply) = reply.and_then(|bytes| HealReply::from_bytes(&bytes)) else { return };
-        let answer = reply.answer();
-        let HealReply { reason, cluster, members, .. } = reply;
-        self.members
-            .extend(members.into_iter().take(MAX_LEARNED.saturating_sub(self.members.len())));
-        match answer {
-            HealAnswer::Granted if cluster != 0 => {
-                let (node, cluster) = (NodeId(self.request.node), Some(ClusterId(cluster)));
-                self.outcome = Some(Ok(Identity { node, cluster }));
-            }
-            HealAnswer::Refused => _ = self.outcome.get_or_insert(Err(reason)),
-            HealAnswer::Pending => (self.pending_ms, self.reason) = (now_ms, Some(reason)),
-            HealAnswer::Granted | HealAnswer::Unconfirmed if reason.is_empty() => {}
-            HealAnswer::Granted | HealAnswer::Unconfirmed => self.reason = Some(reason),
-        }
-    }
-
-    /// Returns the identity with which the server may start afresh, or the reason why it may not.
-    /// Returns `None` while that is open.
-    #[must_use]
-    pub fn outcome(&self, now_ms: u64) -> Option<Result<Identity, String>> {
-        let waited_ms = now_ms.saturating_sub(self.began_ms);
-        let is_late = now_ms.saturating_sub(self.pending_ms) >= self.timeout_ms
-            || waited_ms / MAX_TIMEOUTS >= self.timeout_ms;
-        if self.outcome.is_some() {
-            self.outcome.clone()
-        } else if self.is_alone && (is_late || waited_ms >= ALONE_MS) {
-            Some(Err("this server knows no other member".to_owned()))
-        } else {
-            let last = self.reason.iter().map(|reason| format!("; the last answer: {reason}"));
-            is_late.then(|| {
-                Err(format!("no leader has confirmed a majority{}", last.collect::<String>()))
-            })
-        }
-    }
 }
 
 impl<R> Replica<R> {

@@ -22,6 +22,7 @@
 //! | `serving` | says whether this server is ready, and sends clients away |
 //! | `snapshot_schedule`, `snapshot_writer`, `snapshot_reader` | time, write and read snapshots |
 //! | `joining`, `founding`, `seeds`, `membership`, `policy` | find or create a cluster; decide on its members |
+//! | `startup/` | takes a server from the state of its data directory to a replica, and records its end |
 //! | `seating` | lists the members for etcd's tools, and takes their changes |
 //! | `departure` | stops this server, and removes members |
 //! | `room`, `memory`, `alarms` | make room on disks and in memory, refuse writes without it, and report that |
@@ -50,6 +51,7 @@ mod progress;
 mod report;
 mod requests;
 mod seeds;
+pub mod startup;
 mod status;
 mod trace;
 
@@ -60,7 +62,7 @@ pub use config::Config;
 pub use disk::queues::DiskQueue;
 pub use disk::snapshot_reader::FileRead;
 pub use disk::snapshot_schedule::SnapshotPolicy;
-pub use healing::{HealRequester, Integrity};
+pub use healing::Integrity;
 pub use input::Input;
 pub use log::{Persist, Rejection};
 pub use membership::founding::{Choice, Electorate, Founding};

@@ -17,9 +17,8 @@ mod stopped;
 mod verifier;
 
 pub use bolt::BoltError;
+pub(super) use restore::import;
 pub use restore::restore;
-pub(super) use restore::{restore_alone, take_over};
-pub(super) use stopped::copy_locked;
 pub use stopped::{convert, copy_stopped, salvage};
 pub use verifier::Verifier;
 
@@ -32,9 +31,10 @@ use serde::Serialize;
 
 use super::ServeError;
 use super::host::machine;
+use crate::replica::startup::Parts;
 use crate::storage::{BLOCK_BYTES, SnapshotDecoder, SnapshotPart};
 use etcd::Import;
-use history::{Compaction, Parts, Survey};
+use history::{Compaction, PartReader, Survey};
 
 /// The number of bytes that are read from a file at once.
 const PIECE_BYTES: u64 = 1 << 20;
@@ -66,9 +66,6 @@ enum Source {
     },
     Etcd(Box<Import<File>>),
 }
-
-/// The parts of a file that are restored.
-pub type Selected = Box<dyn Iterator<Item = Result<SnapshotPart, ServeError>> + Send>;
 
 /// Reads a whole backup, or a snapshot of etcd. With `skips_hash`, the latter needs no valid SHA-256.
 ///
@@ -117,7 +114,7 @@ impl Verified {
         limit_bytes: usize,
         bump: u64,
         progress: impl Progress,
-    ) -> Result<Selected, ServeError> {
+    ) -> Result<Parts, ServeError> {
         let Summary { revision, bytes, .. } = self.summary;
         let progress = move |read_bytes| progress("restoring", read_bytes, bytes);
         match self.source {
@@ -138,10 +135,10 @@ impl Verified {
 
 /// Returns the parts of a file after a compaction. `progress` gets the bytes that were read.
 fn selected(
-    mut file: impl Parts + Send + 'static,
+    mut file: impl PartReader + Send + 'static,
     mut compaction: Option<Compaction>,
     progress: impl Fn(u64) + Send + 'static,
-) -> Result<Selected, ServeError> {
+) -> Result<Parts, ServeError> {
     file.rewind()?;
     let mut next = move || {
         let Some(mut part) = file.next_part()? else { return Ok(None) };
@@ -200,7 +197,7 @@ impl Backup {
     }
 }
 
-impl Parts for Backup {
+impl PartReader for Backup {
     fn rewind(&mut self) -> Result<(), ServeError> {
         (self.left_bytes, self.digest, self.decoder) =
             (self.len_bytes, Context::new(&SHA256), SnapshotDecoder::new());

@@ -12,8 +12,8 @@ use crate::types::Format;
 pub(crate) const EXIT_DISK_FAILED: i32 = 74;
 /// The exit code when the data directory is a copy (EX_CONFIG).
 pub(crate) const EXIT_DUPLICATE: i32 = 78;
-/// The exit code when the cluster needs a later release. A start on such data has the same.
-const EXIT_TOO_OLD: i32 = 1;
+/// The exit code when the next start would be refused, too.
+const EXIT_REFUSED: i32 = 1;
 
 /// Ends the process because the disk failed. Deleted files are noticed only after a while.
 pub(super) fn disk_failed(error: &dyn Display) -> ! {
@@ -39,7 +39,7 @@ pub(super) fn differs(error: &str) -> ! {
 pub(super) fn no_room_to_heal() -> ! {
     tracing::error!(
         "disk full: cannot heal; stopping. Enlarge the volume or, if the other members serve \
-         (`mokv status`), delete the directories damaged-* in the data directory"
+         (`mokv status`), delete the directories damaged-* and replaced-* in the data directory"
     );
     logging::exit(EXIT_DISK_FAILED);
 }
@@ -52,7 +52,13 @@ pub(super) fn unknown_format(format: Format) -> ! {
         "this server is too old for its cluster; stopping. Nothing was changed. Start the members' \
          version with the same data directory"
     );
-    logging::exit(EXIT_TOO_OLD);
+    logging::exit(EXIT_REFUSED);
+}
+
+/// Ends the process because a forced cluster has replaced its own.
+pub(super) fn superseded(text: &str) -> ! {
+    tracing::error!("{text}");
+    logging::exit(EXIT_REFUSED);
 }
 
 /// Ends the process because another one, at `at`, runs with the same identity.

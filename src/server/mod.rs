@@ -12,33 +12,26 @@
 
 mod auth;
 pub mod backup;
-mod decommission;
+pub mod data_dir;
 mod disk;
 mod event_log;
 mod executor;
 mod fail_stop;
-mod forced;
-mod healing;
 mod host;
-mod inquiry;
 mod jwt;
 pub mod logging;
-mod marks;
 mod metrics;
 mod names;
 mod network;
+mod plan;
 pub mod preflight;
-mod quota;
 mod readiness;
-mod restored;
 mod settings;
 mod shared;
-mod startup;
 
 use std::error::Error;
 use std::fmt::Display;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 pub use crate::rpc::Scheme;
 pub use crate::rpc::client::Services;
@@ -46,7 +39,6 @@ pub use crate::rpc::tls::{NamedFile, PeerRule, TlsConfig, certificates, pem, ser
 pub use crate::runtime::{Address, Io};
 pub use crate::service::ETCD_VERSION;
 pub use crate::types::MAX_KEY_BYTES;
-pub use decommission::was_member;
 pub use jwt::JwtConfig;
 pub use network::{ListenAddr, Network};
 pub use settings::{
@@ -59,9 +51,9 @@ pub(crate) use {
     fail_stop::{EXIT_DISK_FAILED, EXIT_DUPLICATE},
 };
 
+use crate::replica::startup;
 use crate::rpc::client::{PortConfig, Totals};
 use crate::service::{Limits, TxnLimits};
-use crate::types::NodeId;
 use executor::Common;
 use host::{open_files, signals};
 use metrics::Metrics;
@@ -90,7 +82,7 @@ pub fn run(mut settings: Settings) -> Result<(), ServeError> {
     let Some(own) = own.map_or(Some(None), |found| found.map(Some)) else { return Ok(()) };
     let checks = preflight::run_at(&settings, own.clone());
     report(&checks)?;
-    let lock = preflight::lock(&settings.data_dir).map_err(|failure| failure.to_string())?;
+    let mut lock = plan::lock(&settings)?;
     let own = own.transpose()?;
     let mut listeners = settings.network.listeners(own);
     let _ports = listeners.choose_ports().map_err(|error| cannot_listen("port 0", error))?;
@@ -105,11 +97,13 @@ pub fn run(mut settings: Settings) -> Result<(), ServeError> {
             .map_err(|error| cannot_listen(addr, error))?;
     }
     let peer_addr = names::gossip_hint(&settings, own);
-    let plan = match startup::prepare(&settings, peer_addr, listeners.peers, tls.peers, &shared) {
-        Err(error) if error.is::<inquiry::Stopped>() => return Ok(()),
+    let plan = match plan::prepare(&settings, peer_addr, listeners.peers, tls.peers, &shared) {
+        Err(error) if error.is::<data_dir::Stopped>() => return Ok(()),
         plan => plan?,
     };
-    let (node, rpc_addr) = (plan.config.raft.id, listeners.clients[0].0.clone());
+    let (mut files, home, node) = (plan.files.clone(), plan.home, plan.config.raft.id);
+    lock.add(&settings.data_dir, &files.path(home.dir()))?;
+    let rpc_addr = listeners.clients[0].0.clone();
     let limits = limits(&settings, plan.config.max_memory_bytes);
     let common = Common {
         hashers: auth::Hashers::start(limits.password_jobs).map_err(runtime_failed)?,
@@ -127,13 +121,15 @@ pub fn run(mut settings: Settings) -> Result<(), ServeError> {
         limits,
         may_heal: settings.heal_timeout_ms > 0,
         flag_names: settings.flag_names,
-        hash_seed: startup::random_u64(),
+        hash_seed: plan::random_u64(),
     };
     tracing::info!(name = settings.node_name, %peer_addr, %rpc_addr, executors, "starting");
     let result =
         executor::run_all(&settings, preflight::usable_io(settings.io, &checks), &common, plan);
-    if shared.removed.load(Ordering::Acquire) {
-        leave(&settings, node, shared.expelled.load(Ordering::Acquire)).map_err(cannot_open)?;
+    if let Some(ending) = shared.ending.get()
+        && let Some(archive) = startup::end(&mut files, home, node, ending).map_err(cannot_open)?
+    {
+        tracing::info!(archive = %files.path(&archive).display(), "set this server's data aside");
     }
     drop(lock);
     tracing::info!("stopped");
@@ -147,16 +143,6 @@ fn report(checks: &[Check]) -> Result<(), ServeError> {
     }
     let failures = preflight::failures(checks);
     if failures.is_empty() { Ok(()) } else { Err(failures.join("\n").into()) }
-}
-
-/// Sets the data of a removed server aside. If that `is_final`, no server starts there again.
-fn leave(settings: &Settings, node: NodeId, is_final: bool) -> std::io::Result<()> {
-    if is_final {
-        marks::set(&settings.data_dir, marks::EXPELLED)?;
-    }
-    let archive = decommission::set_aside(&settings.data_dir, node)?;
-    tracing::info!(archive = %archive.display(), "set this server's data aside");
-    Ok(())
 }
 
 fn limits(settings: &Settings, memory_bytes: usize) -> Limits {

@@ -16,6 +16,7 @@ mod data_dir;
 mod data_format;
 mod disk_io;
 mod io_uring;
+mod life_cycle;
 mod memlock;
 mod network;
 
@@ -26,8 +27,8 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
-pub use data_dir::{LOCK_FILE, has_data, knows_members, lock, lock_to_read};
-pub use data_format::{check_data, known_formats};
+pub use data_format::known_formats;
+pub use life_cycle::check_data;
 
 use super::names;
 use super::settings::Settings;
@@ -74,7 +75,7 @@ pub(super) fn run_at(settings: &Settings, own: Option<Result<IpAddr, String>>) -
     let mut checks = check_io(settings);
     checks.push(network::check_address(settings, own.as_ref()));
     checks.extend(data_dir::check(&settings.data_dir));
-    checks.extend(data_dir::check_for_etcd(settings));
+    checks.extend(life_cycle::check_for_etcd(settings));
     checks.extend(check_tls(settings));
     if let Ok(own) = own.transpose() {
         checks.extend(network::check_ports(settings.network.listeners(own)));
@@ -168,7 +169,7 @@ impl fmt::Display for Check {
 }
 
 /// Repeats `attempt` until it succeeds, or still fails after `patience`.
-fn retry<T, E>(patience: Duration, attempt: impl Fn() -> Result<T, E>) -> Result<T, E> {
+pub(super) fn retry<T, E>(patience: Duration, attempt: impl Fn() -> Result<T, E>) -> Result<T, E> {
     let start = Instant::now();
     loop {
         match attempt() {

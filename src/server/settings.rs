@@ -90,6 +90,10 @@ pub struct Retention {
 pub struct Settings {
     /// The directory of the log, the snapshots and the identity. Only one server may use it.
     pub data_dir: PathBuf,
+    /// A new member keeps its files in `member/mokv` below that. Only etcd's flags change it.
+    pub has_data_in_member: bool,
+    /// The directory in which `etcdutl` may have restored a log. Only etcd's flags change it.
+    pub etcd_wal_dir: Option<PathBuf>,
     /// The name of the server, for people. Its identity is in `data_dir`.
     pub node_name: String,
     /// The `host:port` or `unix://path` that other members dial. They resolve it for themselves.
@@ -186,6 +190,8 @@ impl Default for Settings {
     fn default() -> Self {
         Settings {
             data_dir: std::env::temp_dir().join("mokv"),
+            has_data_in_member: false,
+            etcd_wal_dir: None,
             node_name: host_name(),
             bind_addr: "127.0.0.1:8401".to_owned(),
             advertise_rpc_addr: String::new(),

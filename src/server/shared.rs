@@ -1,11 +1,12 @@
 //! The state that the executors and the thread for signals share.
 
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use tokio_util::sync::CancellationToken;
 
+use crate::replica::startup::Ending;
 use crate::service::Probe;
 
 /// The interval at which an executor polls this state while the server starts or stops.
@@ -30,10 +31,8 @@ pub(super) struct Shared {
     pub(super) serving: AtomicBool,
     /// True while the alarm `CORRUPT` is raised.
     pub(super) corrupt: AtomicBool,
-    /// True once this server was removed from its cluster.
-    pub(super) removed: AtomicBool,
-    /// True if it may not return.
-    pub(super) expelled: AtomicBool,
+    /// Set once this server was removed from its cluster. It is recorded after the drain.
+    pub(super) ending: OnceLock<Ending>,
     /// By [`Phase`]. Each is cancelled when its phase or a later one begins.
     phases: [CancellationToken; 2],
     /// The executors beside the replica's that have not ended.
@@ -47,8 +46,7 @@ impl Shared {
         Shared {
             serving: AtomicBool::new(false),
             corrupt: AtomicBool::new(false),
-            removed: AtomicBool::new(false),
-            expelled: AtomicBool::new(false),
+            ending: OnceLock::new(),
             phases: Default::default(),
             shards: AtomicUsize::new(executors - 1),
             seen_running: Mutex::default(),

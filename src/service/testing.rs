@@ -45,6 +45,7 @@ impl Solo {
             },
             is_former_member: false,
             is_healing: false,
+            restored: None,
             check_interval_ms: 0,
             fresh_cluster: ClusterId(2),
             snapshots: replica::SnapshotPolicy::default(),

@@ -54,7 +54,7 @@ pub use data_dir::Storage;
 pub use identity::Identity;
 pub use op::{BLOCK_BYTES, BlockWrite, Disk, DiskOp, FileName, SnapshotSource, UNREADABLE};
 pub use recovery::{Damage, Recovered, RecoveryError, RecoveryReport, entries_in, file_versions};
-pub use salvage::{Finding, Remains, Salvage, remains, salvage};
+pub use salvage::{Finding, Remains, Salvage, read_identity, remains, salvage};
 pub use scrub::Scrub;
 pub use snapshot::{
     MAX_FRAME_BYTES, SnapshotDecoder, SnapshotEncoder, SnapshotError, SnapshotPart,

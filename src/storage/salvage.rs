@@ -9,11 +9,13 @@
 //! Salvage only reads. Its result is never a member's state: a
 //! server that lost acknowledged entries must not vote.
 
+use std::io;
+
 use bytes::Bytes;
 use thiserror::Error;
 
 use super::identity::Identity;
-use super::op::{BLOCK_BYTES, Disk, FileName};
+use super::op::{BLOCK_BYTES, Disk, FileName, UNREADABLE};
 use super::recovery::{self, RecoveryError};
 use super::snapshot::{self, SnapshotPart, read_intact_parts, read_snapshot};
 use super::wal::{self, Run, SEGMENT_BYTES, WAL_VERSION};
@@ -82,7 +84,7 @@ pub fn remains(disk: &impl Disk) -> Result<Remains, RecoveryError> {
         }
     }
     let files = recovery::list(disk)?;
-    let identity = read_identity(disk);
+    let identity = read_identity(disk).ok().flatten();
     let header =
         files.iter().rev().filter(|file| matches!(file, FileName::Snapshot(_))).find_map(|file| {
             snapshot::read_header(&read_or_zeros(disk, *file, 0, snapshot::MAX_HEADER_BYTES)).ok()
@@ -105,9 +107,15 @@ pub fn remains(disk: &impl Disk) -> Result<Remains, RecoveryError> {
     })
 }
 
-fn read_identity(disk: &impl Disk) -> Option<Identity> {
-    let read = recovery::read_dual_record(disk, Identity::FILE, Identity::KIND, Identity::decode);
-    read.ok().map(|(identity, _)| identity)
+/// Returns the identity, unless it is missing or damaged.
+///
+/// # Errors
+/// When a read fails for another cause.
+pub fn read_identity(disk: &impl Disk) -> io::Result<Option<Identity>> {
+    match recovery::read_dual_record(disk, Identity::FILE, Identity::KIND, Identity::decode) {
+        Err(RecoveryError::Read { source, .. }) if source.kind() != UNREADABLE => Err(source),
+        read => Ok(read.ok().map(|(identity, _)| identity)),
+    }
 }
 
 /// Finds the last state before any damage. With `skips_damage`, adds the intact data behind it.
@@ -116,7 +124,7 @@ fn read_identity(disk: &impl Disk) -> Option<Identity> {
 /// When the directory cannot be listed, or a later release wrote it.
 pub fn salvage(disk: &impl Disk, skips_damage: bool) -> Result<Salvage, RecoveryError> {
     let files = recovery::list(disk)?;
-    let identity = read_identity(disk);
+    let identity = read_identity(disk).ok().flatten();
     let mut found = Salvage { cluster: identity.and_then(|it| it.cluster), ..Salvage::default() };
     match recovery::recover(disk, SEGMENT_BYTES) {
         Ok(recovered) => {

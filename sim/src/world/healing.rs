@@ -6,7 +6,8 @@ use crate::disk::Answer;
 use crate::host::{Asking, Process};
 use crate::server::Input;
 use crate::violation::Property;
-use mokv::replica::{self, HealRequester};
+use mokv::replica;
+use mokv::replica::startup::{HealRequester, Home, Intent, Startup};
 use mokv::storage::{Identity, remains};
 use mokv::types::{Format, Index};
 
@@ -19,10 +20,20 @@ impl World {
         let host = &mut self.hosts[at];
         let remains = remains(&host.disk.view()).expect("all files are of this release");
         let identity = host.new_identity();
-        let (server, now_ms) =
-            (host.member(identity, self.now_us), host.clock.steady_ms(self.now_us));
-        let requester =
-            HealRequester::new(&server, remains, host.disk.room_bytes(), TIMEOUT_MS, now_ms);
+        let mokv::gossip::Identity { name, peer_addr, rpc_addr, addr, .. } =
+            host.member(identity, self.now_us);
+        let intent = Intent {
+            dir: String::new(),
+            home: Home::Top,
+            server: mokv::types::Member { name, peer_addr, rpc_addr },
+            addr,
+            has_others: true,
+            is_forced: false,
+            heal_timeout_ms: TIMEOUT_MS,
+            damage: None,
+            segment_bytes: 0,
+        };
+        let requester = HealRequester::new(identity.node, &intent, remains, host.disk.room_bytes());
         host.process =
             Process::Asking(Box::new(Asking { requester, committed: self.watch.entries() }));
         let life = host.life;
@@ -49,7 +60,7 @@ impl World {
             }
             None => {
                 self.resolve(at, &asking.requester.members());
-                self.plan_event(HealRequester::INTERVAL_MS * 1_000, Event::Ask { host: at, life });
+                self.plan_event(Startup::INTERVAL_MS * 1_000, Event::Ask { host: at, life });
             }
         }
     }
@@ -60,7 +71,9 @@ impl World {
         let Process::Asking(asking) = &mut host.process else { panic!("it asks to heal") };
         match input {
             Input::Replica(replica::Input::Seeds(seeds)) => {
-                for (to, bytes) in asking.requester.requests(&seeds) {
+                for (to, bytes) in
+                    asking.requester.requests(&seeds, host.clock.steady_ms(self.now_us))
+                {
                     self.push_pull(at, to, bytes);
                 }
             }

@@ -19,7 +19,7 @@ pub(crate) fn run(args: DoctorArgs) -> Result<(), CliError> {
     let config::Resolved { settings, warnings, .. } = config::resolve(&args.serve)?;
     let mut checks = preflight::run_with_disk_io(&settings);
     checks.extend(warnings);
-    checks.push(preflight::check_data(&settings.data_dir));
+    checks.extend(preflight::check_data(&settings));
     let mut printer = Printer::stdout();
     match args.output.unwrap_or(Format::Plain) {
         Format::Plain => {

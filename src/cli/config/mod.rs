@@ -138,6 +138,8 @@ mod tests {
     fn examples() -> Options {
         let server = Settings {
             data_dir: "/d".into(),
+            has_data_in_member: false,
+            etcd_wal_dir: None,
             node_name: "n".to_owned(),
             bind_addr: "10.0.0.1:9401".to_owned(),
             advertise_rpc_addr: "kv.example:443".to_owned(),

@@ -9,7 +9,8 @@ use super::sources::{ServeArgs, env_names, merge};
 use super::table::SETTINGS;
 use crate::cli::input::environment::{self, Unknown};
 use crate::cli::input::marks;
-use crate::server::preflight::{Check, Outcome, has_data};
+use crate::server::data_dir::has_data;
+use crate::server::preflight::{Check, Outcome};
 use crate::server::{Settings, SettingsError};
 
 /// Valid settings, and what is probably not meant in them.

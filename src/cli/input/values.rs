@@ -7,8 +7,8 @@ use bytes::Bytes;
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use mokv_client::prefix_end;
 
-use crate::server::preflight::has_data;
-use crate::server::was_member;
+use crate::server::data_dir::has_data;
+use crate::server::data_dir::was_member;
 
 /// The longest duration. A `grpc-timeout` can carry it, and no deadline overflows.
 const MAX_DURATION: Duration = Duration::from_secs(60 << 32);

@@ -13,6 +13,7 @@ use crate::replica::Replica;
 use crate::replica::action::{Action, Event, Failure};
 use crate::replica::membership::policy::follows;
 use crate::replica::message::PeerMessage;
+use crate::replica::startup::Ending;
 use crate::types::{Format, NodeId, Term};
 
 /// A request to leave expires after this time unless it is repeated. Its server may have crashed or
@@ -349,6 +350,6 @@ impl<R> Replica<R> {
         self.departure = Departure::Left;
         self.gossip.leave(now_ms);
         self.fail_waiting(Failure::ShuttingDown);
-        self.actions.push_back(Action::Leave { is_final });
+        self.actions.push_back(Action::End(Ending::Removed { is_final }));
     }
 }

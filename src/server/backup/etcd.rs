@@ -28,10 +28,11 @@ use serde::Serialize;
 use thiserror::Error;
 
 use super::bolt::{Bolt, BoltError, Cursor};
-use super::history::{Compaction, Parts, Survey};
-use super::{MAX_BUMPED_REVISION, PIECE_BYTES, Progress, Selected, selected};
+use super::history::{Compaction, PartReader, Survey};
+use super::{MAX_BUMPED_REVISION, PIECE_BYTES, Progress, selected};
 use crate::proto::authpb::{Role, User};
 use crate::proto::mvccpb::KeyValue;
+use crate::replica::startup::Parts;
 use crate::server::ServeError;
 use crate::service::{LeaseRecord, Limits};
 use crate::storage::SnapshotPart;
@@ -281,7 +282,7 @@ impl<R: Read + Seek + Send + 'static> Import<R> {
         limit_bytes: usize,
         bump: u64,
         progress: impl Fn(u64) + Send + 'static,
-    ) -> Result<Selected, ServeError> {
+    ) -> Result<Parts, ServeError> {
         self.check_memory(limit_bytes)?;
         let (survey, last) = (std::mem::take(&mut self.survey), self.revision + bump);
         let first = if bump > 0 { last } else { survey.first_kept(limit_bytes) };
@@ -291,7 +292,7 @@ impl<R: Read + Seek + Send + 'static> Import<R> {
     }
 }
 
-impl<R: Read + Seek> Parts for Import<R> {
+impl<R: Read + Seek> PartReader for Import<R> {
     fn rewind(&mut self) -> Result<(), ServeError> {
         (self.front.1, self.history) = (0, Some(History::open(&mut self.bolt)?));
         Ok(())

@@ -27,7 +27,7 @@ const EVENT_BYTES: usize = 24;
 const MARK_BYTES: usize = 16 << 10;
 
 /// A file whose parts can be read several times.
-pub(super) trait Parts {
+pub(super) trait PartReader {
     /// Begins again with the header.
     fn rewind(&mut self) -> Result<(), ServeError>;
 
@@ -72,7 +72,7 @@ impl Survey {
 
     /// Surveys the versions of a file up to a revision.
     pub(super) fn of(
-        file: &mut impl Parts,
+        file: &mut impl PartReader,
         compacted: u64,
         last: u64,
     ) -> Result<Survey, ServeError> {
@@ -164,7 +164,7 @@ pub(super) struct Compaction {
 impl Compaction {
     /// Plans a store that can be read from the revision `first` to `last`, which may exceed that of the file.
     pub(super) fn plan(
-        file: &mut impl Parts,
+        file: &mut impl PartReader,
         first: u64,
         last: u64,
     ) -> Result<Compaction, ServeError> {

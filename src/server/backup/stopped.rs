@@ -7,17 +7,18 @@ use std::path::Path;
 use bytes::Bytes;
 
 use super::{Progress, Verified};
+use crate::replica::startup::{Parts, Rebuilt};
 use crate::server::disk::StdDisk;
 use crate::server::host::memory;
-use crate::server::startup::random_u64;
-use crate::server::{ServeError, preflight};
+use crate::server::plan::random_u64;
+use crate::server::{ServeError, data_dir};
 use crate::service::{BackupEncoder, BackupFile, EtcdEncoder};
 use crate::storage::{
     self, FileName, Finding, SEGMENT_BYTES, SnapshotEncoder, SnapshotPart, Storage,
-    read_intact_parts, read_parts,
+    read_intact_parts,
 };
-use crate::store::{Page, Reader, Store, Version};
-use crate::types::{ClusterId, Command, Entry, Format, Index, SnapshotMeta, UserId};
+use crate::store::{Page, Version};
+use crate::types::{ClusterId, Entry, Index};
 
 /// The payload of one page of a view.
 const PAGE_BYTES: usize = 1 << 20;
@@ -27,27 +28,11 @@ const PAGE_BYTES: usize = 1 << 20;
 ///
 /// # Errors
 /// When a server runs in the data directory, or its data is damaged.
-pub fn copy_stopped(data_dir: &Path, out: &mut impl Write) -> Result<(), ServeError> {
-    let _lock = preflight::lock_to_read(data_dir).map_err(|failure| failure.to_string())?;
-    copy_locked(data_dir, out)
-}
-
-/// Does the same for a caller that has locked the directory.
-pub(in crate::server) fn copy_locked(
-    data_dir: &Path,
-    out: &mut impl Write,
-) -> Result<(), ServeError> {
-    let disk = StdDisk::new(data_dir);
+pub fn copy_stopped(dir: &Path, out: &mut impl Write) -> Result<(), ServeError> {
+    let (_lock, disk) = (data_dir::lock_to_read(dir)?, StdDisk::new(&data_dir::home_of(dir)));
     let found = Storage::open(&disk, SEGMENT_BYTES)?;
     let found = found.ok_or("no server has run in this data directory")?;
-    let cluster = found.identity.cluster.ok_or("this server was in no cluster, and has no data")?;
-    let mut state = State::new(cluster);
-    if let Some(meta) = &found.snapshot {
-        read_parts(&disk, FileName::Snapshot(meta.index), |part| state.load(part))?;
-        state.store.loaded();
-    }
-    found.read_entries(&disk, |entry| state.apply(&entry))?;
-    state.write(out)
+    write(Rebuilt::of(&disk, &found, random_u64())?.into_parts(), false, out)
 }
 
 /// Writes the last state before any damage to `out`, or with `skips_damage` all intact data.
@@ -56,20 +41,19 @@ pub(in crate::server) fn copy_locked(
 /// # Errors
 /// When a server runs in the data directory, or nothing can be saved.
 pub fn salvage(
-    data_dir: &Path,
+    dir: &Path,
     skips_damage: bool,
     out: &mut impl Write,
     report: impl FnMut(&Finding),
 ) -> Result<(), ServeError> {
-    let _lock = preflight::lock_to_read(data_dir).map_err(|failure| failure.to_string())?;
-    let disk = StdDisk::new(data_dir);
+    let (_lock, disk) = (data_dir::lock_to_read(dir)?, StdDisk::new(&data_dir::home_of(dir)));
     let found = storage::salvage(&disk, skips_damage)?;
     found.findings.iter().for_each(report);
     if found.last() == Index(0) {
         return Err("found no state to save".into());
     }
     let entries = detach(found.entries);
-    let mut state = State::new(found.cluster.unwrap_or(ClusterId(0)));
+    let mut state = Rebuilt::new(found.cluster.unwrap_or(ClusterId(0)), random_u64());
     if found.snapshot.index > Index(0) {
         let file = FileName::Snapshot(found.snapshot.index);
         let missing = read_intact_parts(&disk, file, |part| state.load(part));
@@ -80,7 +64,7 @@ pub fn salvage(
         }
     }
     entries.into_iter().try_for_each(|entry| state.apply(&entry))?;
-    state.write(out)
+    write(state.into_parts(), false, out)
 }
 
 /// Writes a backup of mökv as a snapshot of etcd, for which it holds all versions in memory, or the reverse.
@@ -93,8 +77,13 @@ pub fn convert(
     progress: impl Progress,
 ) -> Result<(), ServeError> {
     let is_for_etcd = backup.summary.etcd.is_none();
-    let mut parts =
+    let parts =
         backup.select(usize::MAX, 0, move |_, done, total| progress("converting", done, total))?;
+    write(parts, is_for_etcd, out)
+}
+
+/// Writes a backup in one of the two formats.
+fn write(mut parts: Parts, is_for_etcd: bool, out: &mut impl Write) -> Result<(), ServeError> {
     let Some(SnapshotPart::Header { cluster, meta, compacted, keys }) = parts.next().transpose()?
     else {
         unreachable!("a snapshot begins with its header");
@@ -113,7 +102,8 @@ pub fn convert(
             SnapshotPart::Items(items) => page.versions = items.iter().map(Version::from).collect(),
             SnapshotPart::Leases(leases) => page.leases = leases,
             SnapshotPart::Auth(part) => page.auth = Some(part.into()),
-            SnapshotPart::Header { .. } | SnapshotPart::Claims(_) => {}
+            SnapshotPart::Claims(part) => page.claims = Some(part),
+            SnapshotPart::Header { .. } => {}
             SnapshotPart::Footer => page.is_last = true,
         }
         write_page(&mut file, page, out)?;
@@ -143,69 +133,4 @@ fn detach(entries: Vec<Entry>) -> Vec<Entry> {
     let entries = entries.into_iter().map(copy).collect();
     memory::purge();
     entries
-}
-
-/// A store that is rebuilt from files.
-struct State {
-    cluster: ClusterId,
-    meta: SnapshotMeta,
-    store: Store,
-    /// Entries or parts of the snapshot are lost.
-    has_gap: bool,
-}
-
-impl State {
-    fn new(cluster: ClusterId) -> State {
-        let store = Store::new(random_u64(), false, usize::MAX);
-        State { cluster, meta: SnapshotMeta::default(), store, has_gap: false }
-    }
-
-    fn load(&mut self, part: SnapshotPart) {
-        match part {
-            SnapshotPart::Header { cluster, meta, compacted, .. } => {
-                self.store.restore(meta.revision, compacted);
-                (self.cluster, self.meta) = (cluster, meta);
-            }
-            SnapshotPart::Items(items) => self.store.load(&items),
-            SnapshotPart::Leases(leases) => self.store.load_leases(&leases),
-            SnapshotPart::Auth(part) => self.store.load_auth(part),
-            SnapshotPart::Claims(part) => self.store.load_claims(&part),
-            SnapshotPart::Footer => {}
-        }
-    }
-
-    fn apply(&mut self, entry: &Entry) -> Result<(), ServeError> {
-        if let Some(Format(format)) = entry.upgrade().filter(|format| *format > Format::LATEST) {
-            let advice = "which this mokv cannot read; run the one that wrote it";
-            return Err(format!("the log has entries of store format {format}, {advice}").into());
-        }
-        if entry.index() > self.meta.index.next() {
-            // The lost entries may have had the upgrade that later commands need.
-            self.store.replay(Command::Upgrade(Format::VERSIONED));
-            self.has_gap = true;
-        }
-        for command in entry.commands() {
-            // The user of a write, or the grant that allowed it, may be among the lost data.
-            self.store.replay(if self.has_gap { command?.by(UserId::SERVER) } else { command? });
-        }
-        self.meta.index = entry.index();
-        Ok(())
-    }
-
-    fn write(self, out: &mut impl Write) -> Result<(), ServeError> {
-        let State { cluster, mut meta, mut store, .. } = self;
-        meta.revision = store.revision();
-        let encoder =
-            SnapshotEncoder::with_keys(cluster, &meta, store.history_start(), store.len());
-        let mut file = BackupFile::new(BackupEncoder::Own(Some(encoder.into())));
-        let mut view = store.open_snapshot(Reader::Server);
-        loop {
-            let page = store.next_page(&mut view, PAGE_BYTES).expect("the view is open");
-            let is_last = page.is_last;
-            write_page(&mut file, page, out)?;
-            if is_last {
-                return Ok(());
-            }
-        }
-    }
 }

@@ -350,7 +350,7 @@ pub(crate) fn may_retry(op: &DiskOp, error: &io::Error) -> bool {
 }
 
 /// Adds the action and its path to an error of the system.
-fn failed(action: &str, path: &Path) -> impl FnOnce(io::Error) -> io::Error {
+pub(crate) fn failed(action: &str, path: &Path) -> impl FnOnce(io::Error) -> io::Error {
     move |source| {
         let cause = format!("cannot {action} {}: {source}", path.display());
         match source.kind() {

@@ -27,8 +27,8 @@
 mod data_dir;
 mod std_disk;
 
-pub(super) use data_dir::{DataDir, disk_use, free_bytes, may_retry};
-pub(super) use std_disk::StdDisk;
+pub(super) use data_dir::{DataDir, disk_use, failed, free_bytes, may_retry};
+pub(super) use std_disk::{StdDisk, read_range};
 
 #[cfg(test)]
 mod tests;

@@ -61,13 +61,18 @@ impl Disk for StdDisk {
     }
 
     fn read_at(&self, file: FileName, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>> {
-        let file = File::open(self.path(file))?;
-        // Allocate no more than the file has: `len_bytes` may be a caller's limit.
-        let rest = file.metadata()?.len().saturating_sub(offset);
-        let mut bytes = vec![0; len_bytes.min(usize::try_from(rest).unwrap_or(len_bytes))];
-        file.read_exact_at(&mut bytes, offset).map_err(classify_read)?;
-        Ok(bytes)
+        read_range(&self.path(file), offset, len_bytes)
     }
+}
+
+/// Reads `len_bytes` at `offset`, or fewer if the file ends before.
+pub(crate) fn read_range(path: &Path, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>> {
+    let file = File::open(path)?;
+    // Allocate no more than the file has: `len_bytes` may be a caller's limit.
+    let rest = file.metadata()?.len().saturating_sub(offset);
+    let mut bytes = vec![0; len_bytes.min(usize::try_from(rest).unwrap_or(len_bytes))];
+    file.read_exact_at(&mut bytes, offset).map_err(classify_read)?;
+    Ok(bytes)
 }
 
 /// Marks the errors with which devices and filesystems report bad sectors and wrong checksums.

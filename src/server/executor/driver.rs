@@ -12,20 +12,21 @@ use futures_lite::future::{or, yield_now};
 
 use super::Common;
 use super::mesh::Mesh;
+use crate::replica::startup::{self, Ending, Home};
 use crate::replica::{Action, DiskQueue, FileRead, Input, PeerMessage, Replica, Seeds};
 use crate::rpc::client::Router;
 use crate::rpc::lookup;
 use crate::rpc::peer::{PeerConfig, PeerEvents, PeerTransport};
 use crate::runtime::wait::Signal;
 use crate::runtime::{self, Task, Timer};
+use crate::server::data_dir::quota::QuotaRecord;
+use crate::server::data_dir::{Damage, StdFiles, restart};
 use crate::server::disk::{DataDir, disk_use, may_retry};
-use crate::server::healing::Damage;
 use crate::server::host::memory::Resident;
 use crate::server::metrics::PeerTally;
-use crate::server::quota::QuotaRecord;
+use crate::server::plan::Plan;
 use crate::server::shared::Phase;
-use crate::server::startup::Startup;
-use crate::server::{ServeError, cannot_open, decommission, event_log, fail_stop, names};
+use crate::server::{ServeError, cannot_open, event_log, fail_stop, logging, names};
 use crate::service::{self, CallId, Job, Message, Service};
 use crate::storage::DiskOp;
 use crate::store::Garbage;
@@ -59,6 +60,8 @@ pub(super) struct Driver {
     /// The jobs of calls that have not started.
     pub(super) jobs: RefCell<Vec<(CallId, Job)>>,
     disk: DataDir,
+    files: StdFiles,
+    home: Home,
     /// The next piece of the file that the replica reads sequentially.
     read_ahead: Cell<Option<Task<io::Result<Bytes>>>>,
     resident: Resident,
@@ -82,11 +85,11 @@ pub(super) struct Driver {
 impl Driver {
     /// Opens the disk and executes the first ops. The replica has not loaded its store yet.
     pub(super) async fn open(
-        plan: Startup,
+        plan: Plan,
         common: &Common,
         mesh: &Rc<Mesh>,
     ) -> Result<Rc<Driver>, ServeError> {
-        let disk = DataDir::open(&plan.data_dir).map_err(cannot_open)?;
+        let disk = DataDir::open(&plan.files.path(plan.home.dir())).map_err(cannot_open)?;
         let (addr, is_healing) =
             (plan.config.gossip.identity.peer_addr.clone(), plan.config.is_healing);
         let replica = Replica::new(plan.config, plan.storage, plan.recovered, 0);
@@ -101,6 +104,8 @@ impl Driver {
             started: Instant::now(),
             has_input: Signal::default(),
             disk,
+            files: plan.files,
+            home: plan.home,
             read_ahead: Cell::new(None),
             resident: Resident::open(),
             warned_full_at: Cell::new(None),
@@ -229,7 +234,7 @@ impl Driver {
         self.common.shared.serving.store(service.is_ready(), Ordering::Relaxed);
         self.common.shared.corrupt.store(service.replica().is_corrupt(), Ordering::Relaxed);
         self.mesh.allow_stale_reads(service.may_shards_answer());
-        self.quota.update(service.replica(), self.disk.dir());
+        self.quota.update(service.replica(), &self.files, self.home);
         has_more
     }
 
@@ -268,12 +273,7 @@ impl Driver {
                 tracing::info!(%cluster, "entered a cluster");
                 self.transport().set_cluster(cluster);
             }
-            Action::Leave { is_final } => {
-                tracing::info!("this server was removed from its cluster");
-                self.common.shared.expelled.store(is_final, Ordering::Release);
-                self.common.shared.removed.store(true, Ordering::Release);
-                self.common.shared.enter(Phase::Draining);
-            }
+            Action::End(ending) => self.end(ending),
             Action::Duplicate { at } => fail_stop::duplicate(&at),
             Action::Fail(error) if error.is_damage() => self.heal(true, error.to_string()),
             Action::Fail(error) => fail_stop::disk_failed(&error),
@@ -311,13 +311,44 @@ impl Driver {
     fn heal(&self, is_on_disk: bool, text: String) -> ! {
         let damage = Damage { is_on_disk, text };
         let is_stopping = self.common.shared.has_reached(Phase::Draining);
-        if self.common.may_heal && !is_stopping { damage.restart() } else { damage.stop() }
+        if self.common.may_heal && !is_stopping {
+            tracing::error!(error = damage.text, "the data is damaged; restarting to heal");
+            restart(Some(&damage));
+        }
+        damage.stop()
+    }
+
+    /// Drains a removed server. Any other ends at once, and starts again unless it is superseded.
+    fn end(&self, ending: Ending) {
+        let shared = &self.common.shared;
+        if let Ending::Removed { .. } = ending {
+            tracing::info!("this server was removed from its cluster");
+            shared.ending.get_or_init(|| ending);
+            return shared.enter(Phase::Draining);
+        }
+        let node = self.replica().storage().identity().node;
+        let recorded = startup::end(&mut self.files.clone(), self.home, node, &ending);
+        match (&ending, recorded) {
+            (Ending::Superseded(text), _) => fail_stop::superseded(text),
+            (_, Err(error)) => fail_stop::disk_failed(&error),
+            _ if shared.has_reached(Phase::Draining) => logging::exit(0),
+            _ => {
+                tracing::info!("this server's cluster has changed; restarting");
+                restart(None);
+                logging::exit(1)
+            }
+        }
     }
 
     fn delete_damaged_files(self: &Rc<Self>) {
-        let driver = Rc::clone(self);
+        let (driver, identity) = (Rc::clone(self), self.replica().storage().identity());
         runtime::spawn(async move {
-            let archives = decommission::damaged_archives(driver.disk.dir());
+            let (files, home) = (driver.files.clone(), driver.home);
+            let archives = runtime::unblock(move || {
+                let names = startup::awaited_archives(&files, home, Some(identity));
+                names.map(|names| names.iter().map(|name| files.path(name)).collect())
+            });
+            let archives = archives.await;
             match async { driver.disk.remove_dirs(archives?).await }.await {
                 Ok(()) => tracing::info!("healed: caught up, and deleted the damaged files"),
                 Err(error) => tracing::warn!(%error, "healed, but cannot delete the damaged files"),

@@ -14,8 +14,8 @@ use std::time::Duration;
 use super::auth::{Hashers, Monitor};
 use super::host::machine;
 use super::metrics::{Metrics, PUBLISH_INTERVAL, RpcTally};
+use super::plan::Plan;
 use super::shared::{POLL_INTERVAL, Phase, Shared};
-use super::startup::Startup;
 use super::{FlagNames, ServeError, Settings, cannot_listen, readiness, runtime_failed};
 use crate::replica::Input;
 use crate::rpc::client::{self, Backend, PortConfig, Services};
@@ -49,7 +49,7 @@ pub(super) fn run_all(
     settings: &Settings,
     io: Io,
     common: &Common,
-    plan: Startup,
+    plan: Plan,
 ) -> Result<(), ServeError> {
     let (executors, is_pinned) = (settings.executor_count(), settings.shards == Some(0));
     let mut plan = Some(plan);
@@ -83,7 +83,7 @@ async fn run_one(
     mesh: Rc<Mesh>,
     channels: Channels,
     common: Common,
-    plan: Option<Startup>,
+    plan: Option<Plan>,
 ) -> Result<(), ServeError> {
     if let Some(plan) = plan {
         let peers = plan.peers.clone();

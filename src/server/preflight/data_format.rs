@@ -5,7 +5,8 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use super::{Check, Outcome, data_dir};
+use super::{Check, Outcome};
+use crate::server::data_dir;
 use crate::server::disk::StdDisk;
 use crate::storage::{
     FileName, RecoveryError, SEGMENT_BYTES, SNAPSHOT_VERSION, Storage, WAL_VERSION, file_versions,
@@ -23,8 +24,7 @@ pub fn known_formats() -> [(&'static str, u32, u32); 3] {
 }
 
 /// Reports the versions of the files in `dir`, and verifies them unless a server uses them.
-#[must_use]
-pub fn check_data(dir: &Path) -> Check {
+pub(super) fn check_formats(dir: &Path) -> Check {
     if !dir.is_dir() {
         return Check::ok(NAME, "no data yet");
     }
@@ -35,7 +35,7 @@ pub fn check_data(dir: &Path) -> Check {
 }
 
 fn describe(dir: &Path) -> Result<Check, RecoveryError> {
-    let disk = StdDisk::new(dir);
+    let disk = StdDisk::new(&data_dir::home_of(dir));
     let names = file_versions(&disk)?.into_iter().map(|(file, version)| match file {
         FileName::Segment(_) => format!("WAL version {version}"),
         _ => format!("snapshot version {version}"),

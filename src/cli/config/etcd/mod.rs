@@ -21,7 +21,7 @@ use std::path::Path;
 pub(crate) use sources::Flags;
 pub(crate) use translate::Plan;
 
-use crate::server::preflight::knows_members;
+use crate::server::data_dir::knows_members;
 use translate::translate;
 
 /// The width to which the help is wrapped.
@@ -51,7 +51,7 @@ pub(crate) fn plan(
         flags = flags.replaced_by_file(&path, &yaml)?;
     }
     translate(&flags, env).or_else(|fault| match translate(&flags.for_restart(), env) {
-        Ok(mut plan) if knows_members(&plan.settings.data_dir) => {
+        Ok(mut plan) if knows_members(&plan.settings) => {
             plan.ignored.push(format!("the flags of the first start ({fault})"));
             Ok(plan)
         }

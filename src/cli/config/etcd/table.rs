@@ -28,6 +28,7 @@ pub(super) const MAPPED: Rows = &[
     ("config-file", "etcd's YAML file; other flags and variables then have no effect"),
     ("name", "the node name, shortened to 64 bytes; default `default`"),
     ("data-dir", "the data directory; default `NAME.etcd`"),
+    ("wal-dir", "where `etcdutl` has restored a log; the log of mokv is in the data directory"),
     (
         "listen-client-urls",
         "serve clients at each URL: `http`, `https`, `unix` or `unixs`; default `http://localhost:2379`",
@@ -125,7 +126,7 @@ pub(super) const IGNORED: &str = "\
     proxy-write-timeout raft-read-timeout raft-write-timeout \
     snapshot-catchup-entries snapshot-count socket-reuse-address? socket-reuse-port? \
     stop-grpc-service-on-defrag? strict-reconfig-check? txn-mode-write-with-shared-buffer? \
-    unsafe-no-fsync? v2-deprecation wal-dir warning-apply-duration warning-unary-request-duration";
+    unsafe-no-fsync? v2-deprecation warning-apply-duration warning-unary-request-duration";
 
 /// Returns all flags.
 pub(super) fn flags() -> impl Iterator<Item = Flag> {

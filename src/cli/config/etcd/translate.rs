@@ -97,6 +97,8 @@ pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<P
     let listed = it.peers(name)?;
     let defaults = Settings {
         data_dir: default_dir.text.clone().into(),
+        has_data_in_member: true,
+        etcd_wal_dir: flags.get("wal-dir").map(|given| given.text.clone().into()),
         // etcd removes a member only on request, and down to the last.
         dead_server_timeout_ms: 0,
         min_voters: 1,

@@ -9,7 +9,7 @@
 //! ```
 
 use std::fs::File;
-use std::io::Read;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use bytes::Buf;
@@ -18,8 +18,9 @@ use serde::Deserialize;
 
 use super::{Bolt, ImportError, bucket};
 use crate::replica::MAX_MEMBERS;
-use crate::server::{MAX_NODE_NAME_BYTES, ServeError, marks, preflight};
-use crate::storage::FileName;
+use crate::replica::startup::{EtcdFiles, GUARD};
+use crate::server::disk::{failed, read_range};
+use crate::server::{MAX_NODE_NAME_BYTES, ServeError};
 use crate::types::Seat;
 
 /// The database, below the data directory.
@@ -28,21 +29,15 @@ const LOG: &str = "member/wal";
 /// The most bytes of the log of a restore. It has one small entry for each member.
 const MAX_LOG_BYTES: u64 = 1 << 20;
 
+/// Covers the two meta pages of a database, at any size of pages.
+const META_PAGES_BYTES: u64 = 128 << 10;
+/// Covers a log, which etcd ends soon after 64 MB.
+const MAX_LAST_LOG_BYTES: u64 = 128 << 20;
+
 /// The kinds of records whose first field is the member id, the term, and the index of a snapshot.
 const METADATA: i64 = 1;
 const STATE: i64 = 3;
 const SNAPSHOT: i64 = 5;
-
-/// The files of etcd in a data directory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::server) enum EtcdData {
-    /// There are none, or mökv has imported them.
-    Irrelevant,
-    /// They are restored for the member with this id, and no etcd has served them.
-    Restored(u64),
-    /// They are those of a member, and may lack what is only in its log.
-    Used,
-}
 
 #[derive(Message)]
 struct Record {
@@ -61,24 +56,53 @@ struct Member {
     peer_urls: Vec<String>,
 }
 
-pub(in crate::server) fn inspect(dir: &Path) -> EtcdData {
-    let logs: Vec<PathBuf> =
-        dir.join(LOG).read_dir().into_iter().flatten().flatten().map(|it| it.path()).collect();
-    let modified = |path: &PathBuf| path.metadata().and_then(|it| it.modified()).ok();
-    let imported = modified(&dir.join(FileName::Identity.to_string()));
-    let is_newer = imported.is_some() && logs.iter().filter_map(modified).max() > imported;
-    if !dir.join(DATABASE).exists() && !dir.join(LOG).exists()
-        || preflight::has_data(dir) && !is_newer
-    {
-        return EtcdData::Irrelevant;
+/// Describes the files of etcd in `dir`, if it has any. `wal_dir` is etcd's `--wal-dir`.
+pub(in crate::server) fn inspect(
+    dir: &Path,
+    wal_dir: Option<&Path>,
+) -> io::Result<Option<EtcdFiles>> {
+    let (database, logs) = (dir.join(DATABASE), logs(&dir.join(LOG)));
+    if !database.exists() && logs.is_empty() {
+        return Ok(None);
     }
-    let mut logs = logs.iter().filter(|path| path.extension().is_some_and(|it| it == "wal"));
-    match logs.next().filter(|_| logs.next().is_none()).and_then(|log| restored_member(&read(log)?))
-    {
-        Some(_) if dir.join(marks::IMPORTED).exists() => EtcdData::Irrelevant,
-        Some(id) => EtcdData::Restored(id),
-        None => EtcdData::Used,
+    // Each commit changes a meta page of the database, and each start of etcd appends to its last log.
+    let database = database.exists().then(|| checksum(&database, META_PAGES_BYTES)).transpose()?;
+    let log = logs.last().map(|log| checksum(log, MAX_LAST_LOG_BYTES)).transpose()?;
+    Ok(Some(EtcdFiles {
+        is_restored: restored_for(dir, wal_dir).is_some(),
+        fingerprint: database.unwrap_or(0) << 32 | log.unwrap_or(0),
+    }))
+}
+
+/// Returns the member id for which `etcdutl` has restored the files, unless an etcd has served them.
+pub(in crate::server) fn restored_for(dir: &Path, wal_dir: Option<&Path>) -> Option<u64> {
+    let dirs = [dir.join(LOG)].into_iter().chain(wal_dir.map(Path::to_owned));
+    let [log] = &dirs.map(|dir| logs(&dir)).find(|logs| !logs.is_empty())?[..] else { return None };
+    restored_member(&read(log)?)
+}
+
+/// Returns the logs of etcd in a folder, oldest first.
+fn logs(dir: &Path) -> Vec<PathBuf> {
+    let paths = dir.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
+    let is_log = |path: &PathBuf| path.extension().is_some_and(|it| it == "wal");
+    let mut logs = Vec::from_iter(paths.filter(|path| is_log(path) && !path.ends_with(GUARD)));
+    logs.sort();
+    logs
+}
+
+/// Returns a checksum of a file's name and first bytes, up to a run of zeros. It is never 0.
+fn checksum(path: &Path, most_bytes: u64) -> io::Result<u64> {
+    const PIECE_BYTES: u64 = 64 << 10;
+    let mut hasher = crc32fast::Hasher::new();
+    hasher.update(path.file_name().unwrap_or_default().as_encoded_bytes());
+    for offset in (0..most_bytes).step_by(PIECE_BYTES as usize) {
+        let piece = read_range(path, offset, PIECE_BYTES as usize).map_err(failed("read", path))?;
+        if piece.iter().all(|byte| *byte == 0) {
+            break;
+        }
+        hasher.update(&piece);
     }
+    Ok(hasher.finalize().max(1).into())
 }
 
 fn read(path: &Path) -> Option<Vec<u8>> {

@@ -1,27 +1,25 @@
 //! Prepares a server before any executor runs: its identity, configuration and recovered data.
 
-use std::fmt::Display;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustix::rand::{GetRandomFlags, getrandom};
 
+use super::data_dir::{self, Damage, Lock, StdFiles};
 use super::disk::StdDisk;
-use super::healing::{self, Damage, Grant};
 use super::host::machine;
-use super::inquiry::Inquirer;
 use super::shared::Shared;
-use super::{ServeError, Settings, backup, cannot_open, decommission, forced, marks, restored};
+use super::{ServeError, Settings, cannot_open};
 use crate::replica::Bootstrap;
+use crate::replica::startup::{DirState, Home, Intent, Launch, Refusal, Remedy, Startup};
 use crate::rpc::Scheme;
 use crate::rpc::peer::PeerConfig;
 use crate::rpc::tls::Tls;
 use crate::runtime::Address;
-use crate::storage::{DiskOp, Identity, Recovered, SEGMENT_BYTES, Storage};
+use crate::storage::{DiskOp, Identity, Storage};
 use crate::types::{
-    ClusterId, Configuration, Format, MAX_URLS, NodeId, Profile, Seat, StoredLog, Timing, are_urls,
+    ClusterId, Configuration, Format, MAX_URLS, NodeId, Profile, Seat, Timing, are_urls,
 };
 use crate::{gossip, raft, replica};
 
@@ -32,8 +30,9 @@ const TRIM_STEPS: usize = 128;
 const APPLY_WORK: u64 = 4 << 10;
 
 /// Everything that a server needs to run.
-pub(super) struct Startup {
-    pub(super) data_dir: PathBuf,
+pub(super) struct Plan {
+    pub(super) files: StdFiles,
+    pub(super) home: Home,
     pub(super) storage: Storage,
     /// Must be durable before the server sends any message.
     pub(super) first_ops: Vec<DiskOp>,
@@ -43,103 +42,46 @@ pub(super) struct Startup {
     pub(super) peers: PeerConfig,
 }
 
-/// Recovers the data directory, or plans a new one if it is empty or may heal. `addr` is the hint for gossip.
+/// Locks the data directory, and waits for the writes of a process that was just killed there.
+pub(super) fn lock(settings: &Settings) -> Result<Lock, ServeError> {
+    let files = StdFiles::new(settings);
+    let state = DirState::read(&files, data_dir::intent(settings).home).map_err(cannot_open)?;
+    let home = files.path(state.home.dir());
+    let lock = data_dir::lock(&settings.data_dir, &home)?;
+    StdDisk::new(&home).settle().map_err(cannot_open)?;
+    Ok(lock)
+}
+
+/// Runs the start in a locked directory, and returns its result. `addr` is the hint for gossip.
 pub(super) fn prepare(
     settings: &Settings,
     addr: SocketAddr,
     listeners: Vec<(Address, Scheme)>,
     tls: Option<Arc<Tls>>,
     shared: &Shared,
-) -> Result<Startup, ServeError> {
-    let (mut settings, mut new) =
-        (settings.clone(), Identity { node: NodeId(random_u64()), cluster: None });
+) -> Result<Plan, ServeError> {
+    let (mut settings, damage) = (settings.clone(), Damage::inherited());
+    let finding = damage.as_ref().map(|damage| damage.text.clone());
+    let intent = Intent { addr, damage: finding, ..data_dir::intent(&settings) };
+    let startup = Startup::new(intent, random_u64());
     let tunnel_from = settings.network.tunnels_gossip.then(|| (settings.bind_addr.clone(), addr));
-    let mut peers = PeerConfig { listeners, node: new.node, seed: random_u64(), tls, tunnel_from };
-    let (dir, mut seeds) = (settings.data_dir.clone(), settings.start_join_addrs.clone());
-    let inquirer = Inquirer { settings: &settings, shared, peers: &peers };
-    seeds.extend(choose_data(&inquirer)?);
-    let (found, grant) = recover(&inquirer, &member(&settings, new, addr))?;
-    if let Some(Grant { identity, members }) = grant {
-        let archive = decommission::set_damaged_aside(&dir, identity.node).map_err(cannot_open)?;
-        tracing::warn!(archive = %archive.display(), "set the damaged data aside; healing");
-        if seeds.is_empty() {
-            seeds = members;
+    let mut peers =
+        PeerConfig { listeners, node: startup.asker(), seed: random_u64(), tls, tunnel_from };
+    let launch = data_dir::start(startup, &settings, &peers, shared).inspect_err(|error| {
+        if let Some(Refusal { remedy: Remedy::Salvage(_), .. }) = error.downcast_ref() {
+            damage.inspect(|damage| damage.stop());
         }
-        new = identity;
-    }
-    let (storage, first_ops, recovered) = open(found, new);
-    let identity = storage.identity();
-    if let Some(moved) = moved_to(&recovered, identity.node, &profile(&settings)) {
+    })?;
+    peers.node = launch.storage.identity().node;
+    if let Some(moved) = moved_to(&launch.recovered, peers.node, &profile(&settings)) {
         tracing::info!(addr = moved, "advertising the address that `member update` has set");
         peers.tunnel_from.iter_mut().for_each(|(from, _)| from.clone_from(&moved));
         settings.bind_addr = moved;
     }
-    let is_former_member =
-        identity.cluster.is_none() && decommission::is_former_member(&dir).map_err(cannot_open)?;
-    let damaged = decommission::damaged_archives(&dir).map_err(cannot_open)?;
-    let config = config(&settings, identity, is_former_member, !damaged.is_empty(), addr);
-    peers.node = identity.node;
-    Ok(Startup { data_dir: dir, storage, first_ops, config, recovered, seeds, peers })
-}
-
-/// Acts on what an operator has done to the data directory. Returns a further seed, if there is one.
-fn choose_data(inquirer: &Inquirer<'_>) -> Result<Option<String>, ServeError> {
-    let dir = &inquirer.settings.data_dir;
-    decommission::finish(dir).map_err(cannot_open)?;
-    // This compares the times of files, which the next step changes.
-    backup::take_over(inquirer.settings)?;
-    StdDisk::new(dir).settle().map_err(cannot_open)?;
-    if dir.join(marks::EXPELLED).exists() {
-        let dir = dir.display();
-        return Err(format!(
-            "the member has been permanently removed from the cluster; to return, run `etcdctl member \
-             add` and empty {dir}"
-        )
-        .into());
-    }
-    forced::apply(inquirer)?;
-    restored::settle(inquirer)
-}
-
-/// Returns the data of the directory, or the permission for `new` to replace it if it is damaged.
-fn recover(
-    inquirer: &Inquirer<'_>,
-    new: &gossip::Identity,
-) -> Result<(Option<Recovered<StoredLog>>, Option<Grant>), ServeError> {
-    let ask = |damage: &dyn Display| healing::ask(damage, new, inquirer);
-    if let Some(damage) = Damage::inherited() {
-        return Ok((None, Some(ask(&damage.text).unwrap_or_else(|| damage.stop()))));
-    }
-    match Storage::open(&StdDisk::new(&inquirer.settings.data_dir), SEGMENT_BYTES) {
-        Err(error) if error.is_damage() && inquirer.settings.heal_timeout_ms > 0 => {
-            Ok((None, Some(ask(&error).ok_or(error)?)))
-        }
-        recovered => Ok((recovered?, None)),
-    }
-}
-
-/// Returns the storage of the data that was found or of the server `new`, its first ops, and its log.
-fn open(
-    found: Option<Recovered<StoredLog>>,
-    new: Identity,
-) -> (Storage, Vec<DiskOp>, raft::Recovered) {
-    let Some(Recovered { storage, identity, hard_state, snapshot, entries, repairs, report }) =
-        found
-    else {
-        tracing::info!(node = %new.node, "the data directory is empty: this is a new server");
-        let (storage, first_ops) = Storage::create(new, SEGMENT_BYTES);
-        return (storage, first_ops, raft::Recovered::default());
-    };
-    if let Some((file, offset)) = report.torn_block {
-        tracing::info!(%file, offset, "dropped a write that a crash had cut short");
-    }
-    let snapshot = snapshot.unwrap_or_default();
-    tracing::info!(node = %identity.node, entries = entries.count(), snapshot = snapshot.index.0, "recovered");
-    (
-        storage,
-        repairs,
-        raft::Recovered { hard_state, snapshot, stored: entries, entries: Vec::new() },
-    )
+    let (files, config) = (StdFiles::new(&settings), config(&settings, &launch, addr));
+    let Launch { home, storage, first_ops, recovered, seeds, .. } = launch;
+    let seeds = [settings.start_join_addrs, seeds].concat();
+    Ok(Plan { files, home, storage, first_ops, config, recovered, seeds, peers })
 }
 
 /// Returns the address that a tool has given this member, unless its settings have changed since.
@@ -173,13 +115,8 @@ fn member(settings: &Settings, identity: Identity, addr: SocketAddr) -> gossip::
     }
 }
 
-fn config(
-    settings: &Settings,
-    identity: Identity,
-    is_former_member: bool,
-    is_healing: bool,
-    addr: SocketAddr,
-) -> replica::Config {
+fn config(settings: &Settings, launch: &Launch, addr: SocketAddr) -> replica::Config {
+    let identity = launch.storage.identity();
     let member = member(settings, identity, addr);
     let max_memory_bytes = machine::memory_limit_bytes(settings.max_memory_bytes);
     let seat = |(name, urls): &(String, Vec<String>)| Seat {
@@ -202,8 +139,9 @@ fn config(
         },
         listed: settings.listed.iter().map(seat).collect(),
         profile: profile(settings),
-        is_former_member,
-        is_healing,
+        is_former_member: launch.is_former_member,
+        is_healing: launch.is_healing,
+        restored: launch.restored.clone(),
         check_interval_ms: settings.corrupt_check_ms,
         fresh_cluster: ClusterId(random_u64()),
         snapshots: replica::SnapshotPolicy::default(),
@@ -213,7 +151,7 @@ fn config(
         },
         max_memory_bytes,
         quota_bytes: Some(settings.quota_bytes).filter(|bytes| *bytes > 0),
-        was_quota_enforced: super::quota::was_enforced(&settings.data_dir),
+        was_quota_enforced: launch.was_quota_enforced,
         history_bytes: settings.history_bytes.unwrap_or(retention.min_bytes),
         history_ms: if settings.history_bytes.is_some() { 0 } else { retention.ms },
         history_revisions: retention.revisions,

@@ -1,31 +1,31 @@
 //! Logs that the quota is waived, and keeps across restarts that it is enforced.
 
 use std::cell::Cell;
-use std::path::Path;
 
-use super::marks::{self, QUOTA_ENFORCED};
+use super::StdFiles;
 use crate::replica::Replica;
+use crate::replica::startup::{Home, enforce_quota};
 use crate::runtime;
 use crate::service::CallId;
 use crate::types::QuotaState;
 
 /// The last state of the quota that was recorded.
-pub(super) struct QuotaRecord {
+pub(in crate::server) struct QuotaRecord {
     state: Cell<QuotaState>,
 }
 
-/// Returns whether an earlier server with this data directory has enforced a quota.
-pub(super) fn was_enforced(dir: &Path) -> bool {
-    dir.join(QUOTA_ENFORCED).exists()
-}
-
 impl QuotaRecord {
-    pub(super) fn new(state: QuotaState) -> QuotaRecord {
+    pub(in crate::server) fn new(state: QuotaState) -> QuotaRecord {
         QuotaRecord { state: Cell::new(state) }
     }
 
     /// Records a change since the last call.
-    pub(super) fn update(&self, replica: &Replica<CallId>, dir: &Path) {
+    pub(in crate::server) fn update(
+        &self,
+        replica: &Replica<CallId>,
+        files: &StdFiles,
+        home: Home,
+    ) {
         let (payload_bytes, quota_bytes) = (replica.store().payload_bytes(), replica.quota_bytes());
         let state = replica.quota_state();
         if self.state.replace(state) == state {
@@ -40,15 +40,15 @@ impl QuotaRecord {
                  delete keys or raise the quota"
             ),
             QuotaState::Enforced => {
-                let dir = dir.to_owned();
-                runtime::spawn(runtime::unblock(move || mark(&dir))).detach();
+                let files = files.clone();
+                runtime::spawn(runtime::unblock(move || mark(files, home))).detach();
             }
         }
     }
 }
 
-fn mark(dir: &Path) {
-    if let Err(error) = marks::set(dir, QUOTA_ENFORCED) {
+fn mark(mut files: StdFiles, home: Home) {
+    if let Err(error) = enforce_quota(&mut files, home) {
         tracing::warn!(%error, "cannot record that the quota applies; a restart may waive it");
     }
 }

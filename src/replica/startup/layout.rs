@@ -1,0 +1,167 @@
+//! Names all files of a data directory other than those of `storage`, and defines their contents.
+//!
+//! ```text
+//!  DATA_DIR
+//!  +-- member/             etcd's folder, which its tools delete, copy and replace
+//!  |   +-- snap/, wal/     etcd's files, and the guard
+//!  |   +-- imported        the restore in this folder was taken over into DATA_DIR
+//!  |   +-- removed         a tool has removed the member
+//!  |   +-- mokv/           the home of a member that began under etcd's flags
+//!  +-- ...                 the home of any other member
+//!
+//!  a home
+//!  +-- identity, wal-<id>, ...    the files of `storage`
+//!  +-- restored, founded, ...     marks
+//!  +-- left-<node>/, ...          archives: the files of earlier servers
+//!  +-- mokv-incoming/             the files of the next server
+//! ```
+
+use bytes::BytesMut;
+use serde::{Deserialize, Serialize};
+
+use super::files::join;
+use crate::storage::FileName;
+use crate::types::{ClusterId, Configuration, NodeId};
+
+/// The home has belonged to a cluster, so its server founds no other. This is no archive, because
+/// operators delete those to free space.
+pub(super) const FORMER_MEMBER: &str = "former-member";
+/// The data is restored, and belongs to no cluster yet: [`Restored`].
+pub(super) const RESTORED: &str = "restored";
+/// The restored server knows its cluster: [`Founded`].
+pub(super) const FOUNDED: &str = "founded";
+/// `force-new-cluster` has acted.
+pub(super) const FORCED: &str = "forced";
+/// The backup with which release 0.3.0 has begun to force a cluster.
+pub(super) const FORCED_BACKUP: &str = "forced.mokv";
+/// A forced cluster has replaced that of this member. The file has the text for the operator.
+pub(super) const SUPERSEDED: &str = "superseded";
+/// The fingerprint of the files of etcd whose data this member has, in hexadecimal.
+pub(super) const IMPORTED: &str = "imported";
+/// The store has been within its quota, so the quota applies.
+pub(super) const QUOTA_ENFORCED: &str = "quota-enforced";
+
+/// A tool has removed the member, so no server starts.
+pub(super) const EXPELLED: &str = "member/removed";
+/// Tells a restore that [`Home::Top`] has taken over from a second one of the same backup.
+pub(super) const TAKEN_OVER: &str = "member/imported";
+/// A file with the name of a log of etcd. It makes etcd and releases up to 0.3.0 refuse a directory
+/// whose data they would not find.
+pub const GUARD: &str = "member/wal/ffffffffffffffff-0000000000000000.wal";
+pub(super) const GUARD_TEXT: &str = "This is no log of etcd: the data is in ../mokv.\n";
+/// `mv` puts a restored `member` here, if a server has created `member` again.
+pub(super) const MISPLACED: &str = "member/member/snap/db";
+
+/// The folder in which the files of the next server are written.
+pub(super) const STAGED: &str = "mokv-incoming";
+/// In that folder: its files are complete. Names the archive for the old ones, or is empty.
+pub(super) const READY: &str = "ready";
+/// In that folder: the old files are gone.
+pub(super) const MOVING: &str = "moving";
+/// In an archive: not all files are moved into it yet.
+pub(super) const INCOMPLETE: &str = "incomplete";
+
+/// The folder that has a member's files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Home {
+    /// The data directory itself.
+    Top,
+    /// `member/mokv` in it.
+    Member,
+}
+
+impl Home {
+    /// Returns the path below the data directory.
+    #[must_use]
+    pub fn dir(self) -> &'static str {
+        match self {
+            Home::Top => "",
+            Home::Member => "member/mokv",
+        }
+    }
+
+    pub(super) fn path(self, name: &str) -> String {
+        join(self.dir(), name)
+    }
+}
+
+/// A folder with the files of an earlier server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Archive {
+    /// This server was removed or replaced. Only the operator deletes its files.
+    Left(NodeId),
+    /// The files are damaged, and this server copies their data from the others.
+    Damaged(NodeId),
+    /// This server has restored them, and copies the data of another founder instead.
+    Replaced(NodeId),
+}
+
+impl Archive {
+    pub(super) fn parse(name: &str) -> Option<Archive> {
+        let node = NodeId(u64::from_str_radix(name.split_once('-')?.1, 16).ok()?);
+        let kinds = [Archive::Left(node), Archive::Damaged(node), Archive::Replaced(node)];
+        kinds.into_iter().find(|archive| archive.name() == name)
+    }
+
+    pub(super) fn name(self) -> String {
+        match self {
+            Archive::Left(node) => format!("left-{node}"),
+            Archive::Damaged(node) => format!("damaged-{node}"),
+            Archive::Replaced(node) => format!("replaced-{node}"),
+        }
+    }
+}
+
+pub(super) fn is_of_storage(name: &str) -> bool {
+    FileName::parse(name).is_some()
+}
+
+/// Returns whether a server would recover a file with this name.
+pub(super) fn is_data(name: &str) -> bool {
+    use FileName::{HardState, Identity, Segment, Snapshot};
+    matches!(FileName::parse(name), Some(Identity | HardState | Segment(_) | Snapshot(_)))
+}
+
+/// Describes a restored copy. The keys are a format on disk.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub struct Restored {
+    /// The server whose data it describes.
+    pub node: u64,
+    /// A hash of what was restored.
+    pub origin: u64,
+    /// The size of the backup.
+    pub bytes: u64,
+    /// The number of members that the restore has named, or 0.
+    pub listed: usize,
+    /// The peer addresses of the others of these.
+    pub others: Vec<String>,
+    /// The candidate that release 0.3.0 has chosen, and the checksum of its name.
+    pub pledge: Option<(u64, u64)>,
+}
+
+/// The cluster of a restored server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Founded {
+    pub(super) cluster: ClusterId,
+    /// The first configuration, if the copy is the cluster's first state.
+    pub(super) first: Option<Configuration>,
+    pub(super) seed: Option<String>,
+}
+
+impl Founded {
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let first = self.first.as_ref().map(|first| {
+            let mut bytes = BytesMut::new();
+            first.encode(&mut bytes);
+            bytes.to_vec()
+        });
+        serde_json::to_vec(&(self.cluster.0, first, &self.seed)).expect("these are plain values")
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> Option<Founded> {
+        let (cluster, first, seed): (u64, Option<Vec<u8>>, _) =
+            serde_json::from_slice(bytes).ok()?;
+        let first = first.map(|bytes| Configuration::decode(bytes.into())).transpose().ok()?;
+        (cluster != 0).then_some(Founded { cluster: ClusterId(cluster), first, seed })
+    }
+}

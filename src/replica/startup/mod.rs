@@ -1,0 +1,46 @@
+//! Takes a server from any state of its data directory to a running replica, or refuses.
+//!
+//! ```text
+//!        +────────────────────────── execute <──────────────────────────+
+//!        v                                                              |
+//!   DirState::read ──> next(state, intent) ──> finish, import, force, adopt
+//!                                         ├──> open ──> Launch ──> the replica runs ──> Ending
+//!                                         |      └── damage ──> ask to heal ──> archive ──> Launch
+//!                                         └──> Refusal, with its remedy
+//! ```
+//!
+//! Each step changes the directory so that a crash after any [`FileOp`] leaves a state of the same table.
+//! The ops run through [`Files`], so the simulator runs this code too. docs/life-cycle.md explains the
+//! states to operators.
+//!
+//! | file | what it does |
+//! |---|---|
+//! | `layout`, `state` | name the files, and read their state |
+//! | `table`, `refusal` | choose the next step |
+//! | `sequence` | executes the steps |
+//! | `stage`, `rebuilt`, `switch` | write the files of a new member, and put them in place |
+//! | `watching`, `healing` | ask other servers before a force, and before damaged data is set aside |
+//! | `ending` | records how a replica has ended |
+
+mod ending;
+mod files;
+mod healing;
+mod layout;
+mod rebuilt;
+mod refusal;
+mod sequence;
+mod stage;
+mod state;
+mod switch;
+mod table;
+mod watching;
+
+pub use ending::{Ending, end, enforce_quota, resume};
+pub use files::{Backup, BoxedError, EtcdFiles, FileOp, Files, Folder, Parts};
+pub use healing::HealRequester;
+pub use layout::{GUARD, Home, Restored};
+pub use rebuilt::Rebuilt;
+pub use refusal::{Refusal, Remedy};
+pub use sequence::{Launch, Note, Startup, restore};
+pub use state::{DirState, awaited_archives, find_home};
+pub use table::{Intent, Step, next};

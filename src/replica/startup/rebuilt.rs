@@ -1,0 +1,118 @@
+//! Rebuilds the store of a stopped server from its files.
+
+use bytes::Bytes;
+
+use super::files::{BoxedError, Parts};
+use crate::storage::{Disk, FileName, Recovered, SnapshotPart, read_parts};
+use crate::store::{Page, Reader, Store, messages};
+use crate::types::{AuthPart, ClusterId, Command, Entry, Format, SnapshotMeta, StoredLog, UserId};
+
+/// The payload of one page.
+const PAGE_BYTES: usize = 1 << 20;
+
+/// A store that is rebuilt from files.
+#[derive(Debug)]
+pub struct Rebuilt {
+    /// The cluster that the files name.
+    pub cluster: ClusterId,
+    /// The snapshot's header, with the index of the last entry that was applied.
+    pub meta: SnapshotMeta,
+    /// The keys, leases and users.
+    pub store: Store,
+    /// Entries or parts of the snapshot are lost.
+    pub has_gap: bool,
+}
+
+impl Rebuilt {
+    /// Returns an empty store.
+    #[must_use]
+    pub fn new(cluster: ClusterId, hash_seed: u64) -> Rebuilt {
+        let store = Store::new(hash_seed, false, usize::MAX);
+        Rebuilt { cluster, meta: SnapshotMeta::default(), store, has_gap: false }
+    }
+
+    /// Loads the newest snapshot, and applies all entries of the log, whether they are committed or not.
+    ///
+    /// # Errors
+    /// When the server was in no cluster, or a file is damaged or of a later release.
+    pub fn of(
+        disk: &impl Disk,
+        found: &Recovered<StoredLog>,
+        hash_seed: u64,
+    ) -> Result<Rebuilt, BoxedError> {
+        let cluster = found.identity.cluster;
+        let cluster = cluster.ok_or("this server was in no cluster, and has no data")?;
+        let mut state = Rebuilt::new(cluster, hash_seed);
+        if let Some(meta) = &found.snapshot {
+            read_parts(disk, FileName::Snapshot(meta.index), |part| state.load(part))?;
+            state.store.loaded();
+        }
+        found.read_entries(disk, |entry| state.apply(&entry))?;
+        Ok(state)
+    }
+
+    /// Adds a part of a snapshot.
+    pub fn load(&mut self, part: SnapshotPart) {
+        match part {
+            SnapshotPart::Header { cluster, meta, compacted, .. } => {
+                self.store.restore(meta.revision, compacted);
+                (self.cluster, self.meta) = (cluster, meta);
+            }
+            SnapshotPart::Items(items) => self.store.load(&items),
+            SnapshotPart::Leases(leases) => self.store.load_leases(&leases),
+            SnapshotPart::Auth(part) => self.store.load_auth(part),
+            SnapshotPart::Claims(part) => self.store.load_claims(&part),
+            SnapshotPart::Footer => {}
+        }
+    }
+
+    /// Applies an entry, which need not follow the last one.
+    ///
+    /// # Errors
+    /// When it is malformed, or of a later release.
+    pub fn apply(&mut self, entry: &Entry) -> Result<(), BoxedError> {
+        if let Some(Format(format)) = entry.upgrade().filter(|format| *format > Format::LATEST) {
+            let advice = "which this mokv cannot read; run the one that wrote it";
+            return Err(format!("the log has entries of store format {format}, {advice}").into());
+        }
+        if entry.index() > self.meta.index.next() {
+            // The lost entries may have had the upgrade that later commands need.
+            self.store.replay(Command::Upgrade(Format::VERSIONED));
+            self.has_gap = true;
+        }
+        for command in entry.commands() {
+            // The user of a write, or the grant that allowed it, may be among the lost data.
+            self.store.replay(if self.has_gap { command?.by(UserId::SERVER) } else { command? });
+        }
+        self.meta.index = entry.index();
+        Ok(())
+    }
+
+    /// Returns the state as the parts of a backup, which lacks the key of tokens.
+    #[must_use]
+    pub fn into_parts(self) -> Parts {
+        let Rebuilt { cluster, meta, mut store, .. } = self;
+        let meta = SnapshotMeta { revision: store.revision(), ..meta };
+        let (compacted, keys) = (store.history_start(), store.len());
+        let mut view = Some(store.open_snapshot(Reader::Server));
+        let pages = std::iter::from_fn(move || {
+            let page = store.next_page(view.as_mut()?, PAGE_BYTES).expect("the view is open");
+            view.take_if(|_| page.is_last);
+            Some(page)
+        });
+        let header = SnapshotPart::Header { cluster, meta, compacted, keys };
+        Box::new([header].into_iter().chain(pages.flat_map(parts_of)).map(Ok))
+    }
+}
+
+fn parts_of(Page { versions, leases, auth, claims, is_last }: Page) -> Vec<SnapshotPart> {
+    let auth = auth.map(|it| SnapshotPart::Auth(AuthPart { token_key: Bytes::new(), ..*it }));
+    let parts = [
+        Some(SnapshotPart::Leases(leases)),
+        auth,
+        Some(SnapshotPart::Items(messages(&versions, true))),
+        claims.map(SnapshotPart::Claims),
+        is_last.then_some(SnapshotPart::Footer),
+    ];
+    parts.into_iter().flatten().collect()
+}

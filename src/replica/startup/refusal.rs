@@ -1,0 +1,191 @@
+//! Defines the reasons why a server does not start, each with its remedy.
+
+use std::{fmt, io};
+
+use super::layout::{self, Home};
+use crate::storage::RecoveryError;
+use crate::types::Member;
+
+/// The reason why a server does not start.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Refusal {
+    /// What is wrong.
+    pub cause: String,
+    /// What to do, unless the cause says that.
+    pub fix: Option<String>,
+    /// The same as a value.
+    pub remedy: Remedy,
+}
+
+/// An operator's action after which a refused server starts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Remedy {
+    /// Repair the disk or make room on it, and start again.
+    Retry,
+    /// Run the release that wrote the files.
+    Upgrade,
+    /// Import a snapshot of the etcd whose files these are.
+    Import,
+    /// Move one of two sets of files away.
+    KeepOne,
+    /// Restore the backup again, in an empty directory.
+    RestoreAgain,
+    /// Add the member again, and empty its directory.
+    Rejoin,
+    /// Do the same, or stop the forced cluster and resume.
+    RejoinOrResume,
+    /// Remove `force-new-cluster`.
+    Unforce,
+    /// Empty the directory if the other members serve. Otherwise salvage this folder, and restore that.
+    Salvage(String),
+}
+
+impl Refusal {
+    fn new(cause: impl Into<String>, fix: impl Into<String>, remedy: Remedy) -> Refusal {
+        Refusal { cause: cause.into(), fix: Some(fix.into()), remedy }
+    }
+
+    pub(super) fn two_members(dir: &str) -> Refusal {
+        let inner = Home::Member.dir();
+        Refusal::new(
+            format!("both {dir} and {dir}/{inner} have the data of a member"),
+            "move `member` out of it, or all but `member`",
+            Remedy::KeepOne,
+        )
+    }
+
+    pub(super) fn misplaced(dir: &str) -> Refusal {
+        Refusal::new(
+            format!("{dir}/member/member has the files of etcd, one folder too deep"),
+            "to use that restore, put it in the place of `member`; otherwise move it away",
+            Remedy::KeepOne,
+        )
+    }
+
+    pub(super) fn used_by_both(dir: &str, home: Home) -> Refusal {
+        let fix = match home {
+            Home::Top => {
+                "to keep those writes, move all but `member` out of it and import again; to keep the \
+                 data of mokv, move `member` out of it"
+            }
+            Home::Member => {
+                "to keep those writes, move `member/mokv` out of it and import again; to keep the \
+                 data of mokv, move `member/snap` and `member/wal` out of it"
+            }
+        };
+        Refusal::new(format!("etcd has written to {dir} since the import"), fix, Remedy::KeepOne)
+    }
+
+    pub(super) fn used_by_etcd(dir: &str, server: &Member) -> Refusal {
+        let options = [
+            ("data-dir", dir),
+            ("node-name", &server.name),
+            ("bind-addr", &server.peer_addr),
+            ("advertise-rpc-addr", &server.rpc_addr),
+        ]
+        .map(|(flag, value)| format!("--{flag} {}", quoted(value)));
+        let fix = format!(
+            "import it on one member, and start the others with empty directories: `etcdctl snapshot \
+             save etcd.db`, then `mokv snapshot restore etcd.db {}`; docs/migrate.md shows how to \
+             import without a running etcd",
+            options.join(" ")
+        );
+        Refusal::new(format!("{dir} has etcd's data"), fix, Remedy::Import)
+    }
+
+    pub(super) fn expelled(dir: &str) -> Refusal {
+        Refusal::new(
+            "the member has been permanently removed from the cluster",
+            format!("to return, run `etcdctl member add` and empty {dir}"),
+            Remedy::Rejoin,
+        )
+    }
+
+    pub(super) fn superseded(text: &str) -> Refusal {
+        Refusal { cause: text.to_owned(), fix: None, remedy: Remedy::RejoinOrResume }
+    }
+
+    pub(super) fn damaged_mark(dir: &str, home: Home, cause: &str) -> Refusal {
+        Refusal::new(
+            format!("{dir}/{} is damaged: {cause}", home.path(layout::RESTORED)),
+            "restore the backup again, in an empty directory",
+            Remedy::RestoreAgain,
+        )
+    }
+
+    pub(super) fn unreadable_restore(dir: &str, cause: impl fmt::Display) -> Refusal {
+        let cause = format!("{dir}/member/snap/db: {cause}");
+        Refusal { cause, fix: None, remedy: Remedy::RestoreAgain }
+    }
+
+    pub(super) fn still_healing(dir: &str, archives: &[String]) -> Refusal {
+        let archive = archives.first().cloned().unwrap_or_default();
+        let path = quoted(&format!("{dir}/{archive}"));
+        Refusal::new(
+            format!(
+                "force-new-cluster: this member has not finished healing, and {path} may be the last \
+                 copy of the data"
+            ),
+            format!(
+                "force another member, or salvage: `mokv snapshot save FILE --salvage --data-dir \
+                 {path}`, the same with --data-dir {}, and restore the one with the higher revision \
+                 in an empty directory",
+                quoted(dir)
+            ),
+            Remedy::Salvage(archive),
+        )
+    }
+
+    pub(super) fn has_leader(name: &str) -> Refusal {
+        Refusal::new(
+            format!(
+                "force-new-cluster: the member {name:?} has a leader, so the cluster works without \
+                 this server"
+            ),
+            "remove the setting, or stop the other members",
+            Remedy::Unforce,
+        )
+    }
+
+    pub(super) fn nothing_to_force() -> Refusal {
+        Refusal::new(
+            "force-new-cluster: this server has received none of its cluster's data",
+            "remove the setting, and force a member that has the data, or restore a backup",
+            Remedy::Unforce,
+        )
+    }
+
+    pub(super) fn failed(cause: impl fmt::Display) -> Refusal {
+        Refusal { cause: cause.to_string(), fix: None, remedy: Remedy::Retry }
+    }
+
+    /// Explains that the files in `folder` cannot be recovered.
+    pub(super) fn unrecovered(error: &RecoveryError, folder: &str) -> Refusal {
+        let remedy = match error {
+            RecoveryError::Version { .. } | RecoveryError::Format { .. } => Remedy::Upgrade,
+            RecoveryError::Foreign { .. } => Remedy::Salvage(folder.to_owned()),
+            _ if error.is_damage() => Remedy::Salvage(folder.to_owned()),
+            _ => Remedy::Retry,
+        };
+        Refusal { remedy, ..Refusal::failed(error) }
+    }
+}
+
+impl From<io::Error> for Refusal {
+    fn from(error: io::Error) -> Refusal {
+        Refusal::failed(format!("cannot open the data directory: {error}"))
+    }
+}
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.cause)?;
+        self.fix.iter().try_for_each(|fix| write!(f, "; {fix}"))
+    }
+}
+
+impl std::error::Error for Refusal {}
+
+fn quoted(word: &str) -> String {
+    shlex::try_quote(word).map_or_else(|_| word.into(), String::from)
+}

@@ -1,0 +1,487 @@
+//! Executes the steps of a start, and asks other servers where a step needs their answer.
+
+use std::collections::VecDeque;
+use std::io;
+
+use bytes::Bytes;
+
+use super::files::{Backup, BoxedError, Durable, Files, Folder};
+use super::healing::HealRequester;
+use super::layout::{self, Archive, Founded, Home, Restored};
+use super::rebuilt::Rebuilt;
+use super::refusal::{Refusal, Remedy};
+use super::stage::{Source, Successor, guard};
+use super::state::{DirState, Staged};
+use super::switch::{self, free_archive};
+use super::table::{Intent, Step, next};
+use super::watching::Watching;
+use crate::prng::Prng;
+use crate::raft;
+use crate::replica::seeds::Seeds;
+use crate::storage::{DiskOp, FileName, Identity, Recovered, RecoveryError, Storage, remains};
+use crate::types::{ClusterId, Index, NodeId, Predecessor, Revision, Roster, StoredLog};
+
+/// One start of a server. The driver calls [`advance`](Startup::advance). While that returns `None`, it
+/// resolves the seeds and the [names](Startup::names), sends the [requests](Startup::requests) as
+/// push-pulls, and calls again after [`INTERVAL_MS`](Startup::INTERVAL_MS).
+#[derive(Debug)]
+pub struct Startup {
+    intent: Intent,
+    prng: Prng,
+    /// The id of the server, if the directory turns out to have none.
+    new: Identity,
+    inquiry: Option<Inquiry>,
+    /// `force-new-cluster` has acted in this start, or has found nothing to act on.
+    has_forced: bool,
+    seeds: Vec<String>,
+    notes: VecDeque<Note>,
+}
+
+#[derive(Debug)]
+enum Inquiry {
+    Leader(Watching),
+    /// The request, and the refusal if it fails.
+    Heal(Box<HealRequester>, Refusal),
+}
+
+/// All that the replica of a start needs.
+#[derive(Debug)]
+pub struct Launch {
+    /// The folder of its files.
+    pub home: Home,
+    /// Its storage.
+    pub storage: Storage,
+    /// Must be durable before the server sends any message.
+    pub first_ops: Vec<DiskOp>,
+    /// Its log.
+    pub recovered: raft::Recovered,
+    /// Addresses of other servers, beside the configured seeds.
+    pub seeds: Vec<String>,
+    /// It has no cluster, and founds none.
+    pub is_former_member: bool,
+    /// An archive stands for its data until it has caught up.
+    pub is_healing: bool,
+    /// An earlier process has enforced a quota.
+    pub was_quota_enforced: bool,
+    /// Its data is a restored copy, which belongs to no cluster yet.
+    pub restored: Option<Restored>,
+}
+
+/// An event of a start, for the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Note {
+    /// It has staged what `etcdutl` has restored, at this revision and for this many members.
+    Imported(Revision, usize),
+    /// It has staged a forced cluster at this revision.
+    Forced(Revision),
+    /// `force-new-cluster` has acted at an earlier start.
+    ForceIgnored,
+    /// A restored server belongs to this cluster. With `true`, its copy is the cluster's first state.
+    Adopted(ClusterId, bool),
+    /// It has moved the files of the former server into this archive.
+    SetAside(String),
+    /// It has found this damage, and asks to heal.
+    Damaged(String),
+    /// It may not heal, for this reason.
+    CannotHeal(String),
+    /// It has moved the damaged files into this archive.
+    Healing(String),
+    /// The directory has no data, and the server gets this id.
+    New(NodeId),
+    /// A crash had cut the write at this offset short.
+    Torn(FileName, u64),
+    /// It has recovered this server, with so many entries after the snapshot at this index.
+    Recovered(NodeId, u64, Index),
+    /// It cannot write a mark that only later starts need.
+    Unmarked(String),
+}
+
+impl Startup {
+    /// The pause between two rounds of requests.
+    pub const INTERVAL_MS: u64 = 250;
+
+    /// Begins a start. New ids derive from `seed`.
+    #[must_use]
+    pub fn new(intent: Intent, seed: u64) -> Startup {
+        let mut prng = Prng::new(seed);
+        let new = Identity { cluster: None, ..draw(&mut prng) };
+        let (seeds, notes) = Default::default();
+        Startup { intent, prng, new, inquiry: None, has_forced: false, seeds, notes }
+    }
+
+    /// Executes steps until the replica can run, or `None` while it waits for other servers.
+    ///
+    /// # Errors
+    /// When the server must not start, or the directory cannot be read or written.
+    pub fn advance(
+        &mut self,
+        files: &mut impl Files,
+        now_ms: u64,
+    ) -> Result<Option<Launch>, Refusal> {
+        match &self.inquiry {
+            None => switch::settle(files)?,
+            Some(Inquiry::Leader(watching)) => match watching.outcome(now_ms) {
+                None => return Ok(None),
+                Some(Some(name)) => return Err(Refusal::has_leader(name)),
+                Some(None) => self.force(files)?,
+            },
+            Some(Inquiry::Heal(requester, refusal)) => match requester.outcome(now_ms) {
+                None => return Ok(None),
+                Some(Ok(identity)) => self.heal(files, identity, requester.members())?,
+                Some(Err(reason)) => {
+                    self.notes.push_back(Note::CannotHeal(reason));
+                    return Err(refusal.clone());
+                }
+            },
+        }
+        self.inquiry = None;
+        while self.inquiry.is_none() {
+            let state = DirState::read(files, self.intent.home)?;
+            let is_forced = self.intent.is_forced && !self.has_forced;
+            match next(&state, &Intent { is_forced, ..self.intent.clone() }) {
+                Step::FinishArchive(home, path) => switch::finish_archive(files, home, &path)?,
+                Step::DropStaged(home) => files.clear(&home.path(layout::STAGED))?,
+                Step::Switch(home) => {
+                    self.notes.extend(switch::switch(files, home)?.map(Note::SetAside));
+                }
+                Step::Import => self.import(files, &state)?,
+                Step::FinishForce => {
+                    let backup = Source::stored(state.home.path(layout::FORCED_BACKUP));
+                    self.stage_forced(files, state.home, backup, Roster::default())?;
+                }
+                Step::Force => self.watch(files, &state)?,
+                Step::Adopt => self.adopt(files, state)?,
+                Step::Open => return self.open(files, state),
+                Step::Refuse(refusal) => return Err(refusal),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the next event.
+    pub fn poll(&mut self) -> Option<Note> {
+        self.notes.pop_front()
+    }
+
+    /// Returns the id under which this server asks others.
+    #[must_use]
+    pub fn asker(&self) -> NodeId {
+        self.new.node
+    }
+
+    /// Returns `host:port` of the servers to ask beside the seeds.
+    #[must_use]
+    pub fn names(&self) -> Vec<String> {
+        match &self.inquiry {
+            Some(Inquiry::Leader(watching)) => watching.members.clone(),
+            Some(Inquiry::Heal(requester, _)) => requester.members(),
+            None => Vec::new(),
+        }
+    }
+
+    /// Returns the push-pulls to send, given the addresses of the seeds and the names.
+    pub fn requests(&mut self, found: &Seeds, now_ms: u64) -> Vec<(String, Bytes)> {
+        match &mut self.inquiry {
+            Some(Inquiry::Leader(watching)) => watching.requests(found, now_ms),
+            Some(Inquiry::Heal(requester, _)) => requester.requests(found, now_ms),
+            None => Vec::new(),
+        }
+    }
+
+    /// Handles the reply of the server at `from`, or `None` if it gave none.
+    pub fn replied(&mut self, from: &str, reply: Option<Bytes>, now_ms: u64) {
+        match &mut self.inquiry {
+            Some(Inquiry::Leader(watching)) => watching.replied(from, reply),
+            Some(Inquiry::Heal(requester, _)) => requester.replied(from, reply, now_ms),
+            None => {}
+        }
+    }
+
+    /// Notes the sender of a gossip packet.
+    pub fn heard_from(&mut self, addr: String) {
+        if let Some(Inquiry::Heal(requester, _)) = &mut self.inquiry {
+            requester.heard_from(addr);
+        }
+    }
+
+    fn import(&mut self, files: &mut impl Files, state: &DirState) -> Result<(), Refusal> {
+        let unreadable = |cause| Refusal::unreadable_restore(&self.intent.dir, cause);
+        let backup = files.import().map_err(unreadable)?;
+        let (listed, identity) = (backup.listed, draw(&mut self.prng));
+        let mut copy = Successor::restored(identity, &self.intent.server, backup);
+        copy.marks.extend(import_record(state));
+        copy.archive = Some(free_archive(files, state.identity.unwrap_or(self.new).node)?);
+        let home = if self.intent.home == Home::Member { Home::Member } else { state.home };
+        let revision = copy.stage(files, home, self.intent.segment_bytes).map_err(|cause| {
+            if cause.is::<io::Error>() { Refusal::failed(cause) } else { unreadable(cause) }
+        })?;
+        self.intent.damage = None;
+        self.notes.push_back(Note::Imported(revision, listed));
+        Ok(())
+    }
+
+    /// Begins to ask the other members for their leader, unless this server has no cluster.
+    fn watch(&mut self, files: &impl Files, state: &DirState) -> Result<(), Refusal> {
+        let dir = state.home.dir();
+        let found = remains(&Folder(files, dir)).map_err(|it| Refusal::unrecovered(&it, dir))?;
+        let (Some(node), Some(Some(cluster))) = (found.node, found.cluster) else {
+            self.has_forced = true;
+            return Ok(());
+        };
+        let copy = state.restored.clone().and_then(Result::ok).unwrap_or_default();
+        let others = found.configuration.members.into_iter().filter(|(id, _)| *id != node);
+        let members = others.map(|(_, member)| member.peer_addr).chain(copy.others).collect();
+        self.inquiry = Some(Inquiry::Leader(Watching::new(node, cluster, copy.origin, members)));
+        Ok(())
+    }
+
+    /// Stages all that the member has in its log as the first state of a new cluster. That gets new ids,
+    /// so the former members cannot join it with their logs.
+    fn force(&mut self, files: &mut impl Files) -> Result<(), Refusal> {
+        let home = DirState::read(files, self.intent.home)?.home;
+        let (disk, dir) = (Folder(&*files, home.dir()), home.dir());
+        let unrecovered = |error: RecoveryError| Refusal::unrecovered(&error, dir);
+        let found = Storage::open(&disk, self.intent.segment_bytes).map_err(unrecovered)?;
+        let found = found.filter(|it| it.snapshot.is_some() || it.entries.count() > 0);
+        let found = found.ok_or_else(Refusal::nothing_to_force)?;
+        let state = Rebuilt::of(&disk, &found, self.prng.next_u64());
+        let state = state
+            .map_err(|it| it.downcast().map_or_else(Refusal::failed, |it| unrecovered(*it)))?;
+        let (index, term) = found.entries.last().unwrap_or((state.meta.index, state.meta.term));
+        let former = remains(&disk).map_err(unrecovered)?.configuration.roster;
+        let mut roster = Roster { predecessors: former.predecessors, ..Roster::default() };
+        roster.succeed(Predecessor {
+            cluster: state.cluster.0,
+            node: found.identity.node.0,
+            index: index.0,
+            term: term.0,
+            revision: state.store.revision().0,
+        });
+        self.stage_forced(files, home, Source::Parts(state.into_parts()), roster)
+    }
+
+    fn stage_forced(
+        &mut self,
+        files: &mut impl Files,
+        home: Home,
+        state: Source,
+        roster: Roster,
+    ) -> Result<(), Refusal> {
+        let old = DirState::read(files, home)?.identity.unwrap_or(self.new);
+        let forced = Successor {
+            marks: vec![(layout::FORCED, Vec::new())],
+            archive: Some(free_archive(files, old.node)?),
+            ..Successor::alone(draw(&mut self.prng), &self.intent.server, state, roster)
+        };
+        let revision = forced.stage(files, home, self.intent.segment_bytes).map_err(|cause| {
+            Refusal::failed(format!("force-new-cluster: {cause}; nothing was changed"))
+        })?;
+        self.has_forced = true;
+        self.notes.push_back(Note::Forced(revision));
+        Ok(())
+    }
+
+    /// Makes a restored copy a member. Without a decision of several founders, its own cluster counts.
+    fn adopt(&mut self, files: &mut impl Files, state: DirState) -> Result<(), Refusal> {
+        let (old, own) = (state.home, state.identity.expect("a restored copy has an identity"));
+        let found = remains(&Folder(files, old.dir()));
+        let alone = Founded {
+            cluster: own.cluster.unwrap_or_else(|| draw_cluster(&mut self.prng)),
+            first: Some(found.map_err(|it| Refusal::unrecovered(&it, old.dir()))?.configuration),
+            seed: None,
+        };
+        let home =
+            if state.is_beside_etcd() || old == Home::Member { old } else { self.intent.home };
+        let Founded { cluster, first, seed } = state.founded.unwrap_or_else(|| alone.clone());
+        self.notes.push_back(Note::Adopted(cluster, first.is_some()));
+        if (home, cluster, &first) == (old, alone.cluster, &alone.first) {
+            return Ok(files.clear(&home.path(layout::RESTORED))?);
+        }
+        let others = state.restored.and_then(Result::ok).unwrap_or_default().others;
+        self.seeds.extend(seed.into_iter().chain(others));
+        let copy = Source::stored(old.path(&FileName::Snapshot(Index(1)).to_string()));
+        let member = Successor {
+            identity: Identity { node: own.node, cluster: Some(cluster) },
+            archive: first.is_none().then_some(Archive::Replaced(own.node)),
+            first: first.map(|first| (copy, first)),
+            marks: Vec::new(),
+        };
+        member.stage(files, home, self.intent.segment_bytes).map(drop).map_err(|cause| {
+            if cause.is::<io::Error>() {
+                return Refusal::failed(cause);
+            }
+            let fix = Some("restore the backup again, in an empty directory".to_owned());
+            let cause = format!("the restored data is damaged: {cause}");
+            Refusal { cause, fix, remedy: Remedy::RestoreAgain }
+        })
+    }
+
+    /// Recovers the data, or begins to ask for permission to heal.
+    fn open(&mut self, files: &mut impl Files, state: DirState) -> Result<Option<Launch>, Refusal> {
+        let (disk, dir) = (Folder(&*files, state.home.dir()), state.home.dir());
+        let refusal = match self.intent.damage.take() {
+            Some(cause) => Refusal { cause, fix: None, remedy: Remedy::Salvage(dir.to_owned()) },
+            None => match Storage::open(&disk, self.intent.segment_bytes) {
+                Ok(found) => return self.launch(files, state, found).map(Some),
+                Err(error) if error.is_damage() => Refusal::unrecovered(&error, dir),
+                Err(error) => return Err(Refusal::unrecovered(&error, dir)),
+            },
+        };
+        if self.intent.heal_timeout_ms == 0 {
+            return Err(refusal);
+        }
+        // The advice that follows the first sentence is for a server that cannot heal.
+        let finding = refusal.cause.split(". ").next().unwrap_or_default();
+        self.notes.push_back(Note::Damaged(finding.to_owned()));
+        let remains = remains(&disk).map_err(|it| Refusal::unrecovered(&it, dir))?;
+        let requester =
+            HealRequester::new(self.new.node, &self.intent, remains, files.free_bytes());
+        self.inquiry = Some(Inquiry::Heal(requester.into(), refusal));
+        Ok(None)
+    }
+
+    /// Sets the damaged files aside for the server that a leader has admitted.
+    fn heal(
+        &mut self,
+        files: &mut impl Files,
+        new: Identity,
+        members: Vec<String>,
+    ) -> io::Result<()> {
+        let home = DirState::read(files, self.intent.home)?.home;
+        // Spare segments hold no data, and the copy needs the room.
+        for name in files.names(home.dir())? {
+            if let Some(FileName::Spare(_)) = FileName::parse(&name) {
+                files.clear(&home.path(&name))?;
+            }
+        }
+        let archive = switch::set_aside(files, home, Archive::Damaged(new.node))?;
+        self.notes.push_back(Note::Healing(archive));
+        self.seeds.extend(members.into_iter().filter(|_| !self.intent.has_others));
+        self.new = new;
+        Ok(())
+    }
+
+    fn launch(
+        &mut self,
+        files: &mut impl Files,
+        state: DirState,
+        found: Option<Recovered<StoredLog>>,
+    ) -> Result<Launch, Refusal> {
+        if self.intent.is_forced && state.is_forced && !self.has_forced {
+            self.notes.push_back(Note::ForceIgnored);
+        }
+        if state.home == Home::Member && found.is_none() {
+            guard(files)?;
+            files.make_dirs(state.home.dir())?;
+        }
+        self.mark_state(files, &state)?;
+        // A full disk must not keep a member from running.
+        let remembered = remember_etcd(files, &state, self.intent.home);
+        self.notes.extend(remembered.err().map(|error| Note::Unmarked(error.to_string())));
+        let (storage, first_ops, recovered) = self.recover(found);
+        let restored = state.restored.and_then(Result::ok);
+        self.seeds.extend(restored.iter().flat_map(|copy| copy.others.clone()));
+        Ok(Launch {
+            home: state.home,
+            is_former_member: state.is_former_member && storage.identity().cluster.is_none(),
+            is_healing: !state.awaited.is_empty(),
+            was_quota_enforced: files.has(&state.home.path(layout::QUOTA_ENFORCED))?,
+            seeds: std::mem::take(&mut self.seeds),
+            storage,
+            first_ops,
+            recovered,
+            restored,
+        })
+    }
+
+    /// Sets and removes the marks whose state is outdated.
+    fn mark_state(&self, files: &mut impl Files, state: &DirState) -> io::Result<()> {
+        let is_restored = state.restored.is_some();
+        for (name, is_due) in [
+            (layout::FORCED, self.intent.is_forced),
+            // Releases up to 0.2.0 left only an archive.
+            (layout::FORMER_MEMBER, state.is_former_member),
+            (layout::RESTORED, is_restored),
+            (layout::FOUNDED, false),
+        ] {
+            let path = state.home.path(name);
+            match (is_due, files.has(&path)?) {
+                (true, false) => files.set(&path)?,
+                (false, true) => files.clear(&path)?,
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn recover(
+        &mut self,
+        found: Option<Recovered<StoredLog>>,
+    ) -> (Storage, Vec<DiskOp>, raft::Recovered) {
+        let Some(Recovered { storage, identity, hard_state, snapshot, entries, repairs, report }) =
+            found
+        else {
+            self.notes.push_back(Note::New(self.new.node));
+            let (storage, first_ops) = Storage::create(self.new, self.intent.segment_bytes);
+            return (storage, first_ops, raft::Recovered::default());
+        };
+        let snapshot = snapshot.unwrap_or_default();
+        self.notes.extend(report.torn_block.map(|(file, offset)| Note::Torn(file, offset)));
+        self.notes.push_back(Note::Recovered(identity.node, entries.count(), snapshot.index));
+        let log = raft::Recovered { hard_state, snapshot, stored: entries, entries: Vec::new() };
+        (storage, repairs, log)
+    }
+}
+
+/// Restores a backup in a directory without data, and returns the ids and the home of the copy.
+///
+/// # Errors
+/// When the directory has data or cannot be written, or the backup cannot be read.
+pub fn restore(
+    files: &mut impl Files,
+    intent: &Intent,
+    backup: Backup,
+    seed: u64,
+) -> Result<(Identity, Home), BoxedError> {
+    switch::settle(files)?;
+    let state = DirState::read(files, intent.home)?;
+    if state.has_data || state.has_forced_backup || matches!(state.staged, Staged::Complete(_)) {
+        let dir = &intent.dir;
+        return Err(format!("{dir} has data; move it aside, or choose another --data-dir").into());
+    }
+    state
+        .unfinished
+        .iter()
+        .try_for_each(|(home, path)| switch::finish_archive(files, *home, path))?;
+    let identity = draw(&mut Prng::new(seed));
+    let mut copy = Successor::restored(identity, &intent.server, backup);
+    copy.marks.extend(import_record(&state));
+    copy.stage(files, state.home, intent.segment_bytes)?;
+    switch::switch(files, state.home)?;
+    Ok((identity, state.home))
+}
+
+/// Returns the mark that says that a member has the data of the etcd beside it.
+fn import_record(state: &DirState) -> Option<(&'static str, Vec<u8>)> {
+    state.etcd.map(|etcd| (layout::IMPORTED, format!("{:016x}\n", etcd.fingerprint).into()))
+}
+
+/// Lets later starts notice new files of etcd in a directory of release 0.3.0, and keeps etcd out of one
+/// whose guard was deleted.
+fn remember_etcd(files: &mut impl Files, state: &DirState, preferred: Home) -> io::Result<()> {
+    if state.home == Home::Member {
+        return guard(files);
+    } else if (state.etcd.is_some() || preferred == Home::Member) && !files.has(layout::IMPORTED)? {
+        let record = import_record(state).map_or(b"0\n".into(), |(_, record)| record);
+        files.replace(layout::IMPORTED, record)?;
+    }
+    Ok(())
+}
+
+fn draw(prng: &mut Prng) -> Identity {
+    Identity { node: NodeId(prng.next_u64().max(1)), cluster: Some(draw_cluster(prng)) }
+}
+
+fn draw_cluster(prng: &mut Prng) -> ClusterId {
+    ClusterId(prng.next_u64().max(1))
+}

@@ -1,0 +1,187 @@
+//! Writes the files of the next server: a restored, forced or newly founded member.
+
+use std::io;
+
+use super::files::{Backup, BoxedError, Durable, FileOp, Files, Parts, join};
+use super::layout::{self, Archive, Home, Restored};
+use crate::storage::{
+    BLOCK_BYTES, DiskOp, Identity, SnapshotDecoder, SnapshotEncoder, SnapshotPart, SnapshotSource,
+    Storage,
+};
+use crate::types::{Configuration, Index, Member, Revision, Roster, Seat, SnapshotMeta, Term};
+
+/// The number of bytes that are read from a file at once.
+const PIECE_BYTES: u64 = 1 << 20;
+
+/// The files of a new member.
+pub(super) struct Successor {
+    pub(super) identity: Identity,
+    /// The state and the configuration of the cluster's first entry, unless a leader is to send them.
+    pub(super) first: Option<(Source, Configuration)>,
+    /// The names and contents of its marks.
+    pub(super) marks: Vec<(&'static str, Vec<u8>)>,
+    /// The archive for the old files. Without one, they have the same data and are deleted.
+    pub(super) archive: Option<Archive>,
+}
+
+/// The origin of a state.
+pub(super) enum Source {
+    Parts(Parts),
+    /// A snapshot or a backup in the data directory, and the offset of its unread bytes.
+    Stored(String, u64, Box<SnapshotDecoder>),
+}
+
+impl Source {
+    pub(super) fn stored(path: String) -> Source {
+        Source::Stored(path, 0, SnapshotDecoder::new().into())
+    }
+
+    fn next(&mut self, files: &impl Files) -> Result<SnapshotPart, BoxedError> {
+        let part = match self {
+            Source::Parts(parts) => parts.next().transpose()?,
+            Source::Stored(path, offset, decoder) => loop {
+                let part = decoder.next_part()?;
+                // A backup ends with a hash, after its last whole block.
+                let left_bytes = files.len_bytes(path)?.saturating_sub(*offset);
+                let len_bytes = left_bytes.min(PIECE_BYTES) as usize / BLOCK_BYTES * BLOCK_BYTES;
+                if part.is_some() || len_bytes == 0 {
+                    break part;
+                }
+                decoder.feed(&files.read_at(path, *offset, len_bytes)?);
+                *offset += len_bytes as u64;
+            },
+        };
+        Ok(part.ok_or("the snapshot ends before its footer")?)
+    }
+
+    /// Reads to the end. A source may check its file only there.
+    fn finish(self) -> Result<(), BoxedError> {
+        let Source::Parts(mut parts) = self else { return Ok(()) };
+        parts.try_for_each(|part| part.map(drop))
+    }
+}
+
+impl Successor {
+    /// Returns the only member of a cluster with this state.
+    pub(super) fn alone(
+        identity: Identity,
+        server: &Member,
+        state: Source,
+        roster: Roster,
+    ) -> Self {
+        let configuration = Configuration {
+            voters: [identity.node].into(),
+            members: [(identity.node, server.clone())].into(),
+            roster,
+            ..Configuration::default()
+        };
+        Successor {
+            identity,
+            first: Some((state, configuration)),
+            marks: Vec::new(),
+            archive: None,
+        }
+    }
+
+    /// Returns a restored copy, which has yet to found its cluster.
+    pub(super) fn restored(identity: Identity, server: &Member, backup: Backup) -> Successor {
+        let Backup { parts, origin, bytes, listed, others: seats } = backup;
+        let others = seats.iter().filter_map(Seat::moved_to).collect();
+        let mark = Restored { node: identity.node.0, origin, bytes, listed, others, pledge: None };
+        let mark = serde_json::to_vec(&mark).expect("these are plain values");
+        let roster = Roster { seats, origin, ..Roster::default() };
+        let alone = Successor::alone(identity, server, Source::Parts(parts), roster);
+        Successor { marks: vec![(layout::RESTORED, mark)], ..alone }
+    }
+
+    /// Writes all files beside those of `home`, and returns the revision of the state. After an error,
+    /// nothing is left of them.
+    pub(super) fn stage(
+        self,
+        files: &mut impl Files,
+        home: Home,
+        segment_bytes: u64,
+    ) -> Result<Revision, BoxedError> {
+        let dir = home.path(layout::STAGED);
+        let archive = self.archive.map(Archive::name).unwrap_or_default();
+        files.clear(&dir)?;
+        if home == Home::Member {
+            guard(files)?;
+        }
+        // The first error names the cause.
+        let revision =
+            self.write(files, &dir, segment_bytes).inspect_err(|_| drop(files.clear(&dir)))?;
+        files.replace(&join(&dir, layout::READY), archive)?;
+        Ok(revision)
+    }
+
+    fn write(
+        self,
+        files: &mut impl Files,
+        dir: &str,
+        segment_bytes: u64,
+    ) -> Result<Revision, BoxedError> {
+        files.make_dirs(dir)?;
+        let (mut storage, ops) = Storage::create(self.identity, segment_bytes);
+        let first = self.first.map(|first| write_snapshot(files, dir, &mut storage, first));
+        let revision = first.transpose()?.unwrap_or_default();
+        execute(files, dir, ops)?;
+        for (name, bytes) in self.marks {
+            files.execute(&FileOp::Put(join(dir, name), bytes.into()))?;
+        }
+        files.sync(dir)?;
+        Ok(revision)
+    }
+}
+
+/// Creates the guard of [`Home::Member`], if it is missing.
+pub(super) fn guard(files: &mut impl Files) -> io::Result<()> {
+    if !files.has(layout::GUARD)? {
+        // Start scripts of etcd empty a directory that lacks this folder.
+        files.make_dirs("member/snap")?;
+        files.make_dirs("member/wal")?;
+        files.execute(&FileOp::Put(layout::GUARD.to_owned(), layout::GUARD_TEXT.into()))?;
+        files.sync("member/wal")?;
+    }
+    Ok(())
+}
+
+/// Writes a state as the snapshot of a cluster that has one entry.
+fn write_snapshot(
+    files: &mut impl Files,
+    dir: &str,
+    storage: &mut Storage,
+    (mut state, configuration): (Source, Configuration),
+) -> Result<Revision, BoxedError> {
+    const SOURCE: SnapshotSource = SnapshotSource::Received;
+    let cluster = storage.identity().cluster.expect("a server with a state has a cluster");
+    let SnapshotPart::Header { meta, compacted, keys, .. } = state.next(files)? else {
+        unreachable!("a snapshot begins with its header");
+    };
+    let meta = SnapshotMeta { index: Index(1), term: Term(1), configuration, ..meta };
+    execute(files, dir, storage.snapshot_begin(SOURCE, meta.index))?;
+    let (mut encoder, mut offset) =
+        (Some(SnapshotEncoder::with_keys(cluster, &meta, compacted, keys)), 0);
+    while let Some(open) = &mut encoder {
+        let pieces = match state.next(files)? {
+            SnapshotPart::Header { .. } => unreachable!("a snapshot has one header"),
+            SnapshotPart::Items(items) => items.iter().filter_map(|it| open.push(it)).collect(),
+            SnapshotPart::Leases(leases) => Vec::from_iter(open.push_leases(&leases)),
+            SnapshotPart::Auth(part) => vec![open.push_auth(&part)],
+            SnapshotPart::Claims(part) => vec![open.push_claims(&part)],
+            SnapshotPart::Footer => Vec::from_iter(encoder.take().map(SnapshotEncoder::finish)),
+        };
+        for piece in pieces {
+            let len_bytes = piece.len() as u64;
+            execute(files, dir, storage.snapshot_write(SOURCE, offset, piece)?)?;
+            offset += len_bytes;
+        }
+    }
+    state.finish()?;
+    execute(files, dir, storage.snapshot_finish(SOURCE))?;
+    Ok(meta.revision)
+}
+
+fn execute(files: &mut impl Files, dir: &str, ops: Vec<DiskOp>) -> io::Result<()> {
+    ops.into_iter().try_for_each(|op| files.execute(&FileOp::Storage(dir.to_owned(), op)))
+}

@@ -1,0 +1,112 @@
+//! Moves the files of a server into an archive, and those of the next server into their place.
+//!
+//! ```text
+//!   write mokv-incoming/ ──> ready ──> archive the old files ──> moving ──> move the new files in
+//!   a start deletes it       a start continues from here on
+//! ```
+//!
+//! So a crash leaves the old member or the new one, and no old file is touched before the new ones
+//! are durable.
+
+use std::io;
+
+use super::files::{Durable, FileOp, Files, join};
+use super::layout::{self, Archive, Home, is_data, is_of_storage};
+use crate::types::NodeId;
+
+/// Returns the archive for the files of a server that has left. It is never one that has files
+/// already, as after an operator has copied those back.
+pub(super) fn free_archive(files: &impl Files, mut node: NodeId) -> io::Result<Archive> {
+    let is_used = |node| -> io::Result<bool> {
+        let name = Archive::Left(node).name();
+        let [top, member] = [Home::Top, Home::Member].map(|home| files.names(&home.path(&name)));
+        Ok(!top?.is_empty() || !member?.is_empty())
+    };
+    while is_used(node)? {
+        node = NodeId(node.0.wrapping_add(1));
+    }
+    Ok(Archive::Left(node))
+}
+
+/// Moves the files of storage into an archive, and returns its path.
+pub(super) fn set_aside(
+    files: &mut impl Files,
+    home: Home,
+    archive: Archive,
+) -> io::Result<String> {
+    let path = home.path(&archive.name());
+    files.set(&home.path(layout::FORMER_MEMBER))?;
+    files.set(&join(&path, layout::INCOMPLETE))?;
+    finish_archive(files, home, &path)?;
+    Ok(path)
+}
+
+pub(super) fn finish_archive(files: &mut impl Files, home: Home, path: &str) -> io::Result<()> {
+    files.move_all(home.dir(), path, is_of_storage)?;
+    // If a power cut brought the mark back, the files of the next server would be moved.
+    files.clear(&join(path, layout::INCOMPLETE))
+}
+
+/// Replaces the old files by those that are staged in `home`. Returns the archive of the old ones, if
+/// this call has made it.
+pub(super) fn switch(files: &mut impl Files, home: Home) -> io::Result<Option<String>> {
+    let (staged, mut archived) = (home.path(layout::STAGED), None);
+    let [ready, moving] = [layout::READY, layout::MOVING].map(|name| join(&staged, name));
+    if let Some(name) = files.read_mark(&ready)? {
+        let archive = Archive::parse(&String::from_utf8_lossy(&name));
+        for old in [Home::Top, Home::Member] {
+            archived = archived.or(retire(files, old, archive)?.map(|it| home.path(&it.name())));
+        }
+        if home == Home::Member {
+            let marks = [layout::FORMER_MEMBER, layout::FORCED, layout::QUOTA_ENFORCED];
+            let is_kept = |name: &str| marks.contains(&name) || Archive::parse(name).is_some();
+            files.move_all("", home.dir(), is_kept)?;
+            files.clear(layout::IMPORTED)?;
+        } else if files.has(&join(&staged, layout::IMPORTED))?
+            && files.etcd()?.is_some_and(|etcd| etcd.is_restored)
+        {
+            files.set(layout::TAKEN_OVER)?;
+        }
+        files.clear(layout::EXPELLED)?;
+        files.execute(&FileOp::Rename { from: ready, to: moving })?;
+        files.sync(&staged)?;
+    }
+    files.move_all(&staged, home.dir(), |name| name != layout::MOVING)?;
+    files.clear(&staged)?;
+    Ok(archived)
+}
+
+/// Empties a home of its server's files and marks. Returns the archive, if it got any.
+fn retire(
+    files: &mut impl Files,
+    home: Home,
+    archive: Option<Archive>,
+) -> io::Result<Option<Archive>> {
+    let has_data = files.names(home.dir())?.iter().any(|name| is_data(name));
+    let archive = archive.filter(|_| has_data);
+    archive.map(|archive| set_aside(files, home, archive)).transpose()?;
+    let marks = [layout::RESTORED, layout::FOUNDED, layout::SUPERSEDED, layout::FORCED_BACKUP];
+    let is_old = |name: &String| is_of_storage(name) || marks.contains(&name.as_str());
+    for name in files.names(home.dir())?.into_iter().filter(is_old) {
+        files.clear(&home.path(&name))?;
+    }
+    Ok(archive)
+}
+
+/// Makes all names durable that a killed process may have changed. The next steps rely on them.
+pub(super) fn settle(files: &mut impl Files) -> io::Result<()> {
+    let mut dirs = vec!["member".to_owned()];
+    for home in [Home::Top, Home::Member] {
+        let is_folder = |name: &String| name == layout::STAGED || Archive::parse(name).is_some();
+        dirs.extend(
+            files.names(home.dir())?.into_iter().filter(is_folder).map(|it| home.path(&it)),
+        );
+        dirs.push(home.dir().to_owned());
+    }
+    for dir in dirs {
+        if files.has(&dir)? {
+            files.sync(&dir)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,129 @@
+//! Chooses the next step of a start from the state of the directory and the operator's settings.
+
+use std::fmt;
+use std::net::SocketAddr;
+
+use super::layout::Home;
+use super::refusal::Refusal;
+use super::state::{DirState, Staged};
+use crate::types::Member;
+
+/// The settings that a start depends on.
+#[derive(Clone, Debug)]
+pub struct Intent {
+    /// The path of the data directory, for messages.
+    pub dir: String,
+    /// The home of a new or newly restored member.
+    pub home: Home,
+    /// The name and the addresses of this server.
+    pub server: Member,
+    /// The address at which it may find itself among its seeds.
+    pub addr: SocketAddr,
+    /// It has seeds other than itself, or expects other servers.
+    pub has_others: bool,
+    /// `force-new-cluster` is set.
+    pub is_forced: bool,
+    /// The time for which it asks to heal; 0: it does not.
+    pub heal_timeout_ms: u64,
+    /// The damage that it has found while it ran.
+    pub damage: Option<String>,
+    /// The size of a segment of the log.
+    pub segment_bytes: u64,
+}
+
+/// One step of a start. All but the last two are followed by another.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Move the remaining files of a home into this archive.
+    FinishArchive(Home, String),
+    /// Delete the unfinished files of the next server.
+    DropStaged(Home),
+    /// Replace the files of this home by those of the next server.
+    Switch(Home),
+    /// Stage what `etcdutl` has restored.
+    Import,
+    /// Stage the backup with which release 0.3.0 has begun to force a cluster.
+    FinishForce,
+    /// Ask whether the cluster has a leader. If not, stage the data as that of a new one.
+    Force,
+    /// Stage a restored copy as a member of the cluster that it has founded or found.
+    Adopt,
+    /// Recover the data, or heal if it is damaged, and run.
+    Open,
+    /// End the process, and change nothing.
+    Refuse(Refusal),
+}
+
+/// Returns the next step. The first rule that matches wins.
+#[must_use]
+pub fn next(state: &DirState, intent: &Intent) -> Step {
+    if let Some((home, archive)) = state.unfinished.clone() {
+        return Step::FinishArchive(home, archive);
+    }
+    match state.staged {
+        Staged::Unfinished(home) => return Step::DropStaged(home),
+        Staged::Complete(home) => return Step::Switch(home),
+        Staged::Nothing => {}
+    }
+    let new_etcd = state.etcd.filter(|_| !state.is_imported);
+    let forces = intent.is_forced && !state.is_forced;
+    let refusal = match (new_etcd, &state.superseded, &state.restored) {
+        _ if state.has_rival => Refusal::two_members(&intent.dir),
+        _ if state.is_misplaced => Refusal::misplaced(&intent.dir),
+        (Some(etcd), ..) if etcd.is_restored => return Step::Import,
+        (Some(_), ..) if state.has_data => Refusal::used_by_both(&intent.dir, state.home),
+        (Some(_), ..) => Refusal::used_by_etcd(&intent.dir, &intent.server),
+        _ if state.is_expelled => Refusal::expelled(&intent.dir),
+        (_, Some(text), _) => Refusal::superseded(text),
+        _ if state.has_forced_backup => return Step::FinishForce,
+        (.., Some(Err(cause))) => Refusal::damaged_mark(&intent.dir, state.home, cause),
+        // The other founders rely on this server's id.
+        (.., Some(Ok(_))) if state.founded.is_some() => return Step::Adopt,
+        _ if forces && !state.awaited.is_empty() => {
+            Refusal::still_healing(&intent.dir, &state.awaited)
+        }
+        _ if forces && state.has_data => return Step::Force,
+        (.., Some(Ok(copy))) if copy.listed <= 1 && !intent.has_others => return Step::Adopt,
+        _ => return Step::Open,
+    };
+    Step::Refuse(refusal)
+}
+
+impl DirState {
+    /// Says what a server does after [`Step::Open`], for an operator.
+    #[must_use]
+    pub fn outlook(&self, intent: &Intent) -> &'static str {
+        match self.identity.and_then(|identity| identity.cluster) {
+            _ if self.restored.is_some() => {
+                "founds a cluster with a majority of the servers, or joins theirs"
+            }
+            _ if !self.awaited.is_empty() => {
+                "copies the data from the others, and then deletes the archive"
+            }
+            Some(_) if intent.is_forced => {
+                "runs as that member; force-new-cluster has acted, and is ignored"
+            }
+            Some(_) => "runs as that member",
+            None if self.is_former_member => {
+                "joins the cluster of its seeds as a new member, and founds none"
+            }
+            None => "joins the cluster of its seeds, or founds one if its settings allow that",
+        }
+    }
+}
+
+/// Says what a start does, for an operator.
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Step::FinishArchive(..) => "finishes setting its files aside",
+            Step::DropStaged(_) => "deletes the files of an unfinished restore or force",
+            Step::Switch(_) | Step::FinishForce => "finishes replacing its data",
+            Step::Import => "takes the restored data over, and sets any other data aside",
+            Step::Force => "forces a new cluster of this data, unless another member has a leader",
+            Step::Adopt => "makes the restored data that of its new cluster",
+            Step::Open => "runs",
+            Step::Refuse(refusal) => return write!(f, "is refused: {}", refusal.cause),
+        })
+    }
+}

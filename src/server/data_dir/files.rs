@@ -1,0 +1,112 @@
+//! Executes the ops of a start with blocking calls.
+
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use crate::replica::startup::{Backup, BoxedError, EtcdFiles, FileOp, Files};
+use crate::server::Settings;
+use crate::server::backup::{self, etcd::directory};
+use crate::server::disk::{StdDisk, failed, free_bytes, read_range};
+use crate::storage::{BlockWrite, Disk, DiskOp, FileName};
+
+/// A data directory.
+#[derive(Clone, Debug)]
+pub(in crate::server) struct StdFiles {
+    dir: PathBuf,
+    etcd_wal_dir: Option<PathBuf>,
+    /// The setting that bounds the history of an import.
+    max_memory_bytes: usize,
+}
+
+impl StdFiles {
+    pub(in crate::server) fn new(settings: &Settings) -> StdFiles {
+        let Settings { data_dir, etcd_wal_dir, max_memory_bytes, .. } = settings.clone();
+        StdFiles { dir: data_dir, etcd_wal_dir, max_memory_bytes }
+    }
+
+    /// Returns the directory of a server whose settings are unknown.
+    pub(in crate::server) fn at(dir: &Path) -> StdFiles {
+        StdFiles { dir: dir.to_owned(), etcd_wal_dir: None, max_memory_bytes: 0 }
+    }
+
+    pub(in crate::server) fn path(&self, path: &str) -> PathBuf {
+        if path.is_empty() { self.dir.clone() } else { self.dir.join(path) }
+    }
+}
+
+impl Files for StdFiles {
+    fn list(&self, dir: &str) -> io::Result<Vec<String>> {
+        let dir = self.path(dir);
+        StdDisk::new(&dir).list().map_err(failed("list", &dir))
+    }
+
+    fn len_bytes(&self, path: &str) -> io::Result<u64> {
+        Ok(fs::metadata(self.path(path))?.len())
+    }
+
+    fn read_at(&self, path: &str, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>> {
+        read_range(&self.path(path), offset, len_bytes)
+    }
+
+    fn free_bytes(&self) -> u64 {
+        free_bytes(&self.dir).unwrap_or(u64::MAX)
+    }
+
+    fn execute(&mut self, op: &FileOp) -> io::Result<()> {
+        let (FileOp::MakeDir(name)
+        | FileOp::Put(name, _)
+        | FileOp::Rename { from: name, .. }
+        | FileOp::Remove(name)
+        | FileOp::SyncDir(name)
+        | FileOp::Storage(name, _)) = op;
+        let path = self.path(name);
+        let done = match op {
+            FileOp::MakeDir(_) => fs::create_dir(&path),
+            FileOp::Put(_, bytes) => File::create(&path)
+                .and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all())),
+            FileOp::Rename { to, .. } => fs::rename(&path, self.path(to)),
+            FileOp::Remove(_) if path.is_dir() => fs::remove_dir_all(&path),
+            FileOp::Remove(_) => fs::remove_file(&path),
+            FileOp::SyncDir(_) => sync(&path),
+            FileOp::Storage(_, op) => execute_in(&path, op),
+        };
+        done.map_err(failed("write", &path))
+    }
+
+    fn etcd(&self) -> io::Result<Option<EtcdFiles>> {
+        directory::inspect(&self.dir, self.etcd_wal_dir.as_deref())
+    }
+
+    fn import(&self) -> Result<Backup, BoxedError> {
+        // This may take minutes, and the events of a start come only after its steps.
+        tracing::info!("taking over the data that etcdutl has restored");
+        backup::import(&self.dir, self.etcd_wal_dir.as_deref(), self.max_memory_bytes)
+    }
+}
+
+fn execute_in(dir: &Path, op: &DiskOp) -> io::Result<()> {
+    let path = |file: &FileName| dir.join(file.to_string());
+    let write = |write: &BlockWrite| {
+        let mut bytes = write.parts.concat();
+        bytes.resize(write.padded_bytes, 0);
+        File::options().write(true).open(path(&write.file))?.write_all_at(&bytes, write.offset)
+    };
+    match op {
+        DiskOp::Create { file, len_bytes } => {
+            let mut file = io::BufWriter::with_capacity(1 << 20, File::create(path(file))?);
+            io::copy(&mut io::repeat(0).take(*len_bytes), &mut file).and_then(|_| file.flush())
+        }
+        DiskOp::Write(block) => write(block),
+        DiskOp::WriteDurable(block) => write(block).and_then(|()| sync(&path(&block.file))),
+        DiskOp::Sync { file } => sync(&path(file)),
+        DiskOp::Rename { from, to } => fs::rename(path(from), path(to)),
+        DiskOp::Remove { file } => fs::remove_file(path(file)),
+        DiskOp::SyncDir => sync(dir),
+    }
+}
+
+fn sync(path: &Path) -> io::Result<()> {
+    File::open(path)?.sync_all()
+}

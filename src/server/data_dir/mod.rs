@@ -1,0 +1,77 @@
+//! Runs `replica::startup` on a real directory and network: before a replica runs, and when it ends.
+
+mod files;
+mod lock;
+pub(super) mod quota;
+mod restart;
+mod start;
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+pub(super) use files::StdFiles;
+pub use lock::LOCK_FILE;
+pub(super) use lock::{Lock, LockError, lock, lock_to_read};
+pub(super) use restart::{Damage, restart};
+pub(super) use start::{Stopped, start};
+
+use super::{ServeError, Settings, cannot_open};
+use crate::replica::startup::{self, DirState, Home, Intent, find_home};
+use crate::storage::SEGMENT_BYTES;
+use crate::types::Member;
+
+/// Returns what the settings ask of a start.
+pub(super) fn intent(settings: &Settings) -> Intent {
+    let has_seeds = settings.start_join_addrs.iter().any(|seed| *seed != settings.bind_addr);
+    Intent {
+        dir: settings.data_dir.display().to_string(),
+        home: if settings.has_data_in_member { Home::Member } else { Home::Top },
+        server: Member {
+            name: settings.node_name.clone(),
+            peer_addr: settings.bind_addr.clone(),
+            rpc_addr: settings.advertise_rpc_addr.clone(),
+        },
+        addr: SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
+        has_others: has_seeds || settings.bootstrap_expect > 1,
+        is_forced: settings.force_new_cluster,
+        heal_timeout_ms: settings.heal_timeout_ms,
+        damage: None,
+        segment_bytes: SEGMENT_BYTES,
+    }
+}
+
+/// Returns the folder of `dir` that has a member's files, or else `dir`.
+#[must_use]
+pub fn home_of(dir: &Path) -> PathBuf {
+    let files = StdFiles::at(dir);
+    files.path(find_home(&files, Home::Top).unwrap_or(Home::Top).dir())
+}
+
+/// Returns whether `dir` has a file that a server would recover, or may have one that cannot be read.
+#[must_use]
+pub fn has_data(dir: &Path) -> bool {
+    DirState::read(&StdFiles::at(dir), Home::Top).map_or(dir.is_dir(), |state| state.has_data)
+}
+
+/// Returns whether a server of `dir` has set its files aside.
+#[must_use]
+pub fn was_member(dir: &Path) -> bool {
+    DirState::read(&StdFiles::at(dir), Home::Top).is_ok_and(|state| state.is_former_member)
+}
+
+/// Returns whether a server with these settings needs no list of members to find its cluster.
+#[must_use]
+pub fn knows_members(settings: &Settings) -> bool {
+    let state = DirState::read(&StdFiles::new(settings), Home::Top);
+    state.map_or(settings.data_dir.is_dir(), |state| state.knows_members())
+}
+
+/// Lets a member start again that a forced cluster has stopped. Returns false if `dir` has none.
+///
+/// # Errors
+/// When a server uses `dir`, or it cannot be written.
+pub fn resume(dir: &Path) -> Result<bool, ServeError> {
+    let (mut files, _lock) = (StdFiles::at(dir), lock_to_read(dir)?);
+    let home = find_home(&files, Home::Top).map_err(cannot_open)?;
+    Ok(startup::resume(&mut files, home).map_err(cannot_open)?)
+}

@@ -1,0 +1,166 @@
+//! Drives a start: logs its events, and carries its questions to other servers.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+
+use super::StdFiles;
+use crate::replica::Seeds;
+use crate::replica::startup::{Launch, Note, Refusal, Startup};
+use crate::rpc::lookup;
+use crate::rpc::peer::{PeerConfig, PeerEvents, PeerTransport};
+use crate::runtime::{self, Io, Timer, wait};
+use crate::server::shared::{Phase, Shared};
+use crate::server::{ServeError, Settings, names};
+use crate::types::{ClusterId, Format, NodeId};
+
+/// The longest wait for the addresses of the others.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A signal has ended a start.
+#[derive(Debug, thiserror::Error)]
+#[error("this server was told to stop")]
+pub(in crate::server) struct Stopped;
+
+/// Blocks until the replica can run. Opens the peer port meanwhile, if other servers must be asked.
+pub(in crate::server) fn start(
+    startup: Startup,
+    settings: &Settings,
+    peers: &PeerConfig,
+    shared: &Shared,
+) -> Result<Launch, ServeError> {
+    let peers = PeerConfig { node: startup.asker(), ..peers.clone() };
+    let starting = Rc::new(Starting { startup: RefCell::new(startup), began: Instant::now() });
+    let mut files = StdFiles::new(settings);
+    if let Some(launch) = starting.advance(&mut files)? {
+        return Ok(launch);
+    }
+    runtime::block_on(Io::Epoll, async {
+        let transport = PeerTransport::start(peers, Rc::clone(&starting) as _)?;
+        let launch = starting.ask(&mut files, &transport, settings, shared).await;
+        transport.shutdown().await;
+        launch
+    })?
+}
+
+/// Passes the events of the transport to a start.
+struct Starting {
+    startup: RefCell<Startup>,
+    began: Instant,
+}
+
+impl Starting {
+    fn advance(&self, files: &mut StdFiles) -> Result<Option<Launch>, Refusal> {
+        let mut startup = self.startup.borrow_mut();
+        let launch = startup.advance(files, self.now_ms());
+        std::iter::from_fn(|| startup.poll()).for_each(|note| log(note, files));
+        launch
+    }
+
+    async fn ask(
+        &self,
+        files: &mut StdFiles,
+        transport: &PeerTransport,
+        settings: &Settings,
+        shared: &Shared,
+    ) -> Result<Launch, ServeError> {
+        let (mut found, mut unresolved) =
+            (Seeds { unresolved: 1, ..Seeds::default() }, BTreeSet::new());
+        while !shared.has_reached(Phase::Draining) {
+            // A liveness probe must not end the wait.
+            shared.note_running();
+            let mut names =
+                [settings.start_join_addrs.clone(), self.startup.borrow().names()].concat();
+            names.retain(|name| *name != settings.bind_addr);
+            let reported = unresolved.clone();
+            let lookup = lookup::on_a_thread(move || names::resolve_seeds(&names, &reported));
+            if let Some(result) = wait::within(LOOKUP_TIMEOUT, lookup).await.flatten() {
+                (found, unresolved) = result;
+            }
+            let requests = self.startup.borrow_mut().requests(&found, self.now_ms());
+            requests.into_iter().for_each(|(to, bytes)| transport.push_pull(to, bytes));
+            Timer::new(Duration::from_millis(Startup::INTERVAL_MS)).await;
+            if let Some(launch) = self.advance(files)? {
+                return Ok(launch);
+            }
+        }
+        Err(Stopped.into())
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.began.elapsed().as_millis() as u64
+    }
+}
+
+/// A server without a cluster has no links.
+impl PeerEvents for Starting {
+    fn message(&self, _: NodeId, _: Bytes) {}
+
+    fn receiving(&self, _: NodeId, _: Duration) {}
+
+    fn dial_refused(&self, _: NodeId) {}
+
+    fn link_up(&self, _: NodeId) {}
+
+    fn link_down(&self, _: NodeId) {}
+
+    fn peer_linked(&self, _: NodeId, _: Format) {}
+
+    fn named_by(&self, _: ClusterId) {}
+
+    fn packet(&self, from: &str, _: &[u8]) {
+        self.startup.borrow_mut().heard_from(from.to_owned());
+    }
+
+    fn push_pull_request(&self, _: &str, _: Bytes) -> Option<Bytes> {
+        None
+    }
+
+    fn push_pull_reply(&self, to: &str, result: Result<Bytes, String>) {
+        self.startup.borrow_mut().replied(to, result.ok(), self.now_ms());
+    }
+}
+
+fn log(note: Note, files: &StdFiles) {
+    use tracing::{error, info, warn};
+    let path = |archive: String| files.path(&archive).display().to_string();
+    match note {
+        Note::Imported(revision, listed) => info!(
+            revision = revision.0,
+            listed, "took the restored data over; the files of etcd stay in `member`"
+        ),
+        Note::Forced(revision) => warn!(
+            revision = revision.0,
+            "forced a new cluster; add the other members again, with empty data directories"
+        ),
+        Note::ForceIgnored => {
+            warn!("force-new-cluster has acted at an earlier start, and is ignored; remove it");
+        }
+        Note::Adopted(cluster, true) => {
+            info!(%cluster, "the restored data is that of a new cluster")
+        }
+        Note::Adopted(cluster, false) => {
+            info!(%cluster, "another server has restored the same backup; joining it");
+        }
+        Note::SetAside(archive) => warn!(archive = path(archive), "set the earlier data aside"),
+        Note::Damaged(finding) => warn!(
+            finding,
+            "the data is damaged; asking the leader to confirm a majority without it"
+        ),
+        Note::CannotHeal(reason) => error!(%reason, "cannot heal"),
+        Note::Healing(archive) => {
+            warn!(archive = path(archive), "set the damaged data aside; healing");
+        }
+        Note::New(node) => info!(%node, "the data directory is empty: this is a new server"),
+        Note::Torn(file, offset) => {
+            info!(%file, offset, "dropped a write that a crash had cut short");
+        }
+        Note::Recovered(node, entries, snapshot) => {
+            info!(%node, entries, snapshot = snapshot.0, "recovered");
+        }
+        Note::Unmarked(error) => warn!(error, "cannot record which files of etcd are known"),
+    }
+}

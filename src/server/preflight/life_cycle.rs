@@ -1,0 +1,67 @@
+//! Reports the state of a data directory, and what the next start does with it.
+
+use super::data_format::check_formats;
+use super::{Check, Outcome, Settings};
+use crate::replica::startup::{DirState, Home, Refusal, Remedy, Step, next};
+use crate::server::data_dir::{self, StdFiles};
+
+const NAME: &str = "life cycle";
+
+/// Fails if the directory has data of etcd that was not imported. It then gets no lock file.
+pub(super) fn check_for_etcd(settings: &Settings) -> Option<Check> {
+    let intent = data_dir::intent(settings);
+    match next(&DirState::read(&StdFiles::new(settings), intent.home).ok()?, &intent) {
+        Step::Refuse(Refusal {
+            cause,
+            fix: Some(fix),
+            remedy: Remedy::Import | Remedy::KeepOne,
+        }) => Some(Check::fail("data directory", cause, fix)),
+        _ => None,
+    }
+}
+
+/// Verifies the files of a member, and names its state. Changes nothing.
+#[must_use]
+pub fn check_data(settings: &Settings) -> Vec<Check> {
+    let formats = check_formats(&settings.data_dir);
+    let intent = data_dir::intent(settings);
+    let state = match DirState::read(&StdFiles::new(settings), intent.home) {
+        Ok(state) => state,
+        Err(error) => return vec![formats, Check::fail(NAME, error.to_string(), "check the disk")],
+    };
+    let home = StdFiles::new(settings).path(state.home.dir());
+    let say = |what: &str| format!("{state}, in {}; the next start {what}", home.display());
+    let check = match next(&state, &intent) {
+        Step::Refuse(Refusal { cause, fix, remedy }) => {
+            // Another check has failed for the files of etcd.
+            let is_known = matches!(remedy, Remedy::Import | Remedy::KeepOne);
+            let outcome = if is_known { Outcome::Warn } else { Outcome::Fail };
+            Check { outcome, fix, ..Check::ok(NAME, say(&format!("is refused: {cause}"))) }
+        }
+        Step::Open if formats.outcome == Outcome::Fail => Check::warn(
+            NAME,
+            say(match intent.heal_timeout_ms {
+                0 => "is refused",
+                _ => {
+                    "heals if the files are damaged and the other members serve, or else is refused"
+                }
+            }),
+            "keep the directory until the data is safe elsewhere",
+        ),
+        Step::Open => Check::ok(NAME, say(state.outlook(&intent))),
+        step => Check { outcome: Outcome::Warn, ..Check::ok(NAME, say(&step.to_string())) },
+    };
+    let is_outside = intent.home == Home::Member && state.home == Home::Top && state.has_data;
+    [formats, check].into_iter().chain(is_outside.then(|| check_layout(&intent.dir))).collect()
+}
+
+fn check_layout(dir: &str) -> Check {
+    Check::warn(
+        "layout",
+        format!(
+            "the member is not in {dir}/member, which the tools of etcd delete, copy and restore"
+        ),
+        "once the upgrade is finished, stop the server, move any `member` out of the directory, \
+         create `member/mokv`, and move all but `fixtures` and `auto-tls` into it",
+    )
+}
