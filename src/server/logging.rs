@@ -5,8 +5,9 @@
 //! counted.
 
 use std::collections::VecDeque;
+use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
@@ -15,6 +16,7 @@ use nix::sys::signal::{SigSet, Signal};
 use rustix::io::Errno;
 use tracing_subscriber::EnvFilter;
 
+use super::preflight::has_data;
 use super::{LogFormat, ServeError, Settings};
 
 /// The most bytes of lines that wait for the destination.
@@ -23,10 +25,13 @@ const MAX_QUEUED_BYTES: usize = 1 << 20;
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(250);
 /// The pause before a non-blocking destination that was full is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
+/// The target of the event with which a server stops after an error.
+const FATAL: &str = "mokv::fatal";
 
 static QUEUE: Mutex<Queue> = Mutex::new(Queue { lines: VecDeque::new(), unwritten_bytes: 0 });
 static CHANGED: Condvar = Condvar::new();
 static DROPPED_LINES: AtomicU64 = AtomicU64::new(0);
+static LOGS_FATAL: AtomicBool = AtomicBool::new(false);
 
 struct Queue {
     lines: VecDeque<Vec<u8>>,
@@ -41,6 +46,10 @@ struct Queue {
 pub fn start(settings: &Settings) -> Result<(), ServeError> {
     thread::Builder::new().name("mokv-log".to_owned()).spawn(write_lines)?;
     let has_etcd_fields = settings.etcd_monitoring && settings.log_format == LogFormat::Json;
+    // Bitnami's start script deletes the directory after such a line. etcd would start on its own files.
+    let awaits_import =
+        settings.data_dir.join("member/snap/db").exists() && !has_data(&settings.data_dir);
+    LOGS_FATAL.store(has_etcd_fields && !awaits_import, Ordering::Relaxed);
     let builder = tracing_subscriber::fmt()
         .with_env_filter(EnvFilter::new(settings.log_directives()))
         .with_writer(move || Writer { has_etcd_fields })
@@ -53,7 +62,7 @@ pub fn start(settings: &Settings) -> Result<(), ServeError> {
 }
 
 /// Queues a line, which includes its line break.
-pub fn push(line: &[u8]) {
+fn push(line: &[u8]) {
     let mut queue = queue();
     if queue.unwritten_bytes + line.len() > MAX_QUEUED_BYTES {
         DROPPED_LINES.fetch_add(1, Ordering::Relaxed);
@@ -69,10 +78,29 @@ pub fn flush() {
     drop(CHANGED.wait_timeout_while(queue(), FLUSH_TIMEOUT, |queue| queue.unwritten_bytes > 0));
 }
 
-/// Flushes the log and ends the process.
+/// Flushes the log and ends the process. A code below 128 means that an error was logged.
 pub fn exit(code: i32) -> ! {
+    if code < 128 {
+        log_fatal(&format_args!("exit code {code}; the lines above have the cause"));
+    }
     flush();
     std::process::exit(code);
+}
+
+/// Ends the process, with `error` in plain text as the last line of the log.
+pub fn fail(code: i32, error: &dyn Display) -> ! {
+    log_fatal(error);
+    // Stderr may be stuck, so this line goes through the queue, too.
+    push(format!("mokv: {error}\n").as_bytes());
+    flush();
+    std::process::exit(code);
+}
+
+/// Logs the line with etcd's level `fatal`, from which start scripts learn that the server has ended.
+fn log_fatal(error: &dyn Display) {
+    if LOGS_FATAL.load(Ordering::Relaxed) {
+        tracing::error!(target: FATAL, %error, "the server has failed");
+    }
 }
 
 /// Returns the number of lines that were dropped since the last call.
@@ -119,7 +147,9 @@ fn with_etcd_fields(line: &[u8]) -> Option<Vec<u8>> {
     let event: serde_json::Value = serde_json::from_slice(line).ok()?;
     let [ts, caller, msg] = ["timestamp", "target", "message"].map(|name| &event[name]);
     let fields = format!(",\"ts\":{ts},\"caller\":{caller},\"msg\":{msg}}}\n");
-    Some([line.trim_ascii_end().strip_suffix(b"}")?, fields.as_bytes()].concat())
+    let line = [str::from_utf8(line).ok()?.trim_end().strip_suffix('}')?, &fields].concat();
+    let count = usize::from(caller == FATAL);
+    Some(line.replacen(r#""level":"ERROR""#, r#""level":"fatal""#, count).into_bytes())
 }
 
 /// Takes the output of the subscriber, which writes each event at once.

@@ -89,10 +89,10 @@ impl Network {
     pub(super) fn start_tls(&self) -> Result<Sides, String> {
         let load = |config: &Option<TlsConfig>, protocols| {
             let Some(config) = config else { return Ok(None) };
-            certificates::self_sign(config).map_err(|error| {
+            let config = certificates::self_sign(config).map_err(|error| {
                 format!("cannot write the certificate {}: {error}", config.cert.path.display())
             })?;
-            Tls::load(config.clone(), protocols).map(Arc::new).map(Some)
+            Tls::load(config, protocols).map(Arc::new).map(Some)
         };
         let (clients, peers) = (load(&self.client_tls, ALPN)?, load(&self.peer_tls, &[])?);
         let all: Vec<_> = clients.iter().chain(&peers).cloned().collect();

@@ -1,8 +1,10 @@
 """The image for etcd's place, used as a compose file uses etcd's."""
 
+import io
 import json
 import os
 import subprocess
+import tarfile
 import unittest
 
 from cluster import wait_until
@@ -39,6 +41,15 @@ class EtcdImage(unittest.TestCase):
         docker("restart", container)
         self.wait_for(container)
         self.assertEqual(docker("exec", container, "etcdctl", "get", "--print-value-only", "greeting"), "hello")
+
+    def test_it_has_mokv_once_and_that_finds_the_server(self):
+        container = self.start("--env=ETCD_NAME=first")
+        archive = subprocess.run(["docker", "cp", f"{container}:/usr/local/bin", "-"], capture_output=True, check=True)
+        with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
+            links = {os.path.basename(it.name): it.linkname for it in files if not it.isdir()}
+        self.assertEqual(links, {"etcd": "mokv", "etcdctl": "", "etcdutl": "", "mokv": ""})
+        self.assertIn("first", docker("exec", container, "mokv", "status"))
+        self.assertIn("first.etcd", attempt("exec", container, "mokv", "doctor").stdout)
 
     def test_its_tools_save_and_check_a_backup(self):
         container = self.start()

@@ -25,9 +25,7 @@ pub(super) fn start(
         tracing::warn!("{warning}");
     }
     if let Err(error) = server::run(settings) {
-        // Stderr may be stuck, so this line goes through the log's queue, too.
-        logging::push(format!("mokv: {error}\n").as_bytes());
-        logging::exit(Exit::Failure as i32);
+        logging::fail(Exit::Failure as i32, &error);
     }
     logging::flush();
     Ok(())

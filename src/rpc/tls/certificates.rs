@@ -3,7 +3,7 @@
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -16,6 +16,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 use x509_parser::time::ASN1Time;
 
 use super::config::{NamedFile, PeerRule, TlsConfig};
+use super::pem;
 
 /// The DNS name by which members know each other, unless a setting has another.
 pub const PEER_NAME: &str = "peer.mokv";
@@ -90,28 +91,61 @@ pub fn local(dir: &Path) -> io::Result<TlsConfig> {
     Ok(TlsConfig { cert, key, trusted_ca, gossip_keys, peer_rule, ..TlsConfig::default() })
 }
 
-/// Writes the certificate and the key of a port that signs its own, unless they exist.
+/// Writes the certificate and the key of a port that signs its own, unless they exist. Returns the
+/// configuration with the files to use.
+///
+/// Scripts read these files at etcd's paths, so a preferred pair is copied there. Files that etcd
+/// has left there stay. Their key is on the curve P-521, so the server then needs a preferred pair.
 ///
 /// # Errors
 /// When a file cannot be written.
-pub fn self_sign(tls: &TlsConfig) -> io::Result<()> {
-    let (cert_file, key_file) = (&tls.cert.path, &tls.key.path);
-    let Some(years) = tls.self_signed_years.filter(|_| !cert_file.exists() || !key_file.exists())
-    else {
-        return Ok(());
-    };
-    let mut params = CertificateParams::new(tls.hosts.clone()).map_err(io::Error::other)?;
+pub fn self_sign(tls: &TlsConfig) -> io::Result<TlsConfig> {
+    let Some(years) = tls.self_signed_years else { return Ok(tls.clone()) };
+    let own = [tls.cert.path.clone(), tls.key.path.clone()];
+    match (exists(&own), &tls.preferred_pair) {
+        (false, Some(pair @ [cert, key])) if exists(pair) => {
+            write_pair(&own, &fs::read_to_string(cert)?, &fs::read_to_string(key)?)?;
+        }
+        (false, _) => generate(&own, &tls.hosts, years)?,
+        (true, Some(pair)) if !exists(pair) && pem::private_key(&fs::read(&own[1])?).is_err() => {
+            generate(pair, &tls.hosts, years)?;
+        }
+        (true, _) => {}
+    }
+    Ok(in_use(tls))
+}
+
+/// Returns the configuration with its preferred pair as the certificate and key, if that exists.
+#[must_use]
+pub fn in_use(tls: &TlsConfig) -> TlsConfig {
+    let mut tls = tls.clone();
+    if let Some(pair) = tls.preferred_pair.take().filter(exists) {
+        [tls.cert.path, tls.key.path] = pair;
+    }
+    tls
+}
+
+fn exists(pair: &[PathBuf; 2]) -> bool {
+    pair.iter().all(|file| file.exists())
+}
+
+fn generate(pair: &[PathBuf; 2], hosts: &[String], years: u16) -> io::Result<()> {
+    let mut params = CertificateParams::new(hosts).map_err(io::Error::other)?;
     let now = ASN1Time::now().to_datetime();
     // The clock of a client may be behind.
     (params.not_before, params.not_after) = (now - HOUR, now + HOUR * 24 * 365 * u32::from(years));
     params.distinguished_name.push(DnType::CommonName, "mokv");
     let key = KeyPair::generate().map_err(io::Error::other)?;
     let cert = params.self_signed(&key).map_err(io::Error::other)?;
+    write_pair(pair, &cert.pem(), &key.serialize_pem())
+}
+
+fn write_pair([cert_file, key_file]: &[PathBuf; 2], cert: &str, key: &str) -> io::Result<()> {
     fs::create_dir_all(cert_file.parent().unwrap_or(cert_file))?;
     // The certificate appears last and whole, so a crash leaves no broken pair.
     let part = cert_file.with_extension("part");
-    write_secret(key_file, &key.serialize_pem())?;
-    write_secret(&part, &cert.pem())?;
+    write_secret(key_file, key)?;
+    write_secret(&part, cert)?;
     fs::rename(part, cert_file)
 }
 
@@ -120,4 +154,35 @@ fn write_secret(path: &Path, text: &str) -> io::Result<()> {
         OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_self_signed_certificate_is_kept_and_scripts_find_one_at_the_path_of_etcd() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = |name: &str| ["crt", "key"].map(|it| dir.path().join(name).join(it));
+        let read = |pair: [PathBuf; 2]| pair.map(|file| fs::read_to_string(file).unwrap());
+        let start = |own, preferred| {
+            let [cert, key] = files(own).map(|path| NamedFile { path, ..NamedFile::default() });
+            let (self_signed_years, preferred_pair) = (Some(1), Some(files(preferred)));
+            let tls =
+                TlsConfig { cert, key, self_signed_years, preferred_pair, ..TlsConfig::default() };
+            let used = self_sign(&tls).unwrap();
+            read([used.cert.path, used.key.path])
+        };
+        let first = start("new", "none");
+        assert_eq!([start("new", "none"), read(files("new"))], [first.clone(), first.clone()]);
+        assert!(!exists(&files("none")));
+
+        assert_eq!([start("upgraded", "new"), read(files("upgraded"))], [first.clone(), first]);
+
+        write_pair(&files("etcd"), "certificate", "unsupported key").unwrap();
+        let beside = start("etcd", "beside");
+        assert!(pem::private_key(beside[1].as_bytes()).is_ok());
+        assert_eq!(start("etcd", "beside"), beside);
+        assert_eq!(read(files("etcd")), ["certificate", "unsupported key"]);
+    }
 }

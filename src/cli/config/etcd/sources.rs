@@ -67,6 +67,8 @@ impl Flags {
 
     /// Adds the `ETCD_*` variables. An empty one counts as not set.
     pub(super) fn add_variables(&mut self, env: &[(OsString, OsString)]) -> Result<(), String> {
+        let has_file = self.get("config-file").is_some()
+            || env.iter().any(|(name, value)| name == "ETCD_CONFIG_FILE" && !value.is_empty());
         for (variable, value) in env.iter().filter(|(_, value)| !value.is_empty()) {
             let variable = variable.to_string_lossy();
             let Some(name) = variable.strip_prefix("ETCD_") else { continue };
@@ -91,7 +93,8 @@ impl Flags {
                 self.set(flag, Given::new(value.to_owned(), variable.to_string()))?
                 && earlier.text != self.values[flag.name].text
             {
-                if flag.name != "config-file" {
+                // A file replaces both values.
+                if !has_file || flag.is_binding(&self.values[flag.name].text) {
                     let other = earlier.origin;
                     return Err(format!("{other} and {variable} differ; remove one of them"));
                 }
@@ -122,13 +125,13 @@ impl Flags {
 
     /// Notes a value that has no effect, unless its flag has the same. Refuses one for security.
     fn drop_value(&mut self, flag: Flag, dropped: &Given, remedy: &str) -> Result<(), String> {
-        match flag.effect {
-            _ if self.get(flag.name).is_some_and(|given| given.text == dropped.text) => {}
-            Effect::Mapped | Effect::Ignored => self.unused.push(dropped.origin.clone()),
-            Effect::Security | Effect::Refused(_) => {
-                return Err(format!("{} {remedy}", dropped.origin));
-            }
+        if self.get(flag.name).is_some_and(|given| given.text == dropped.text) {
+            return Ok(());
         }
+        if flag.is_binding(&dropped.text) {
+            return Err(format!("{} {remedy}", dropped.origin));
+        }
+        self.unused.push(dropped.origin.clone());
         Ok(())
     }
 

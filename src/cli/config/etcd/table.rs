@@ -86,7 +86,7 @@ pub(super) const SECURITY: Rows = &[
     ("client-crl-file peer-crl-file", "refuse the certificates in this revocation list"),
     (
         "auto-tls? peer-auto-tls? self-signed-cert-validity",
-        "encrypt with a self-signed certificate in `DATA_DIR/auto-tls`",
+        "encrypt with a self-signed certificate in `DATA_DIR/fixtures/client` or `peer`",
     ),
     ("tls-min-version tls-max-version", "`TLS1.2` or `TLS1.3`"),
     ("cipher-suites", "limit TLS 1.2 to those of these that use ECDHE with GCM or ChaCha20"),
@@ -127,6 +127,30 @@ pub(super) const IGNORED: &str = "\
     snapshot-catchup-entries snapshot-count socket-reuse-address? socket-reuse-port? \
     stop-grpc-service-on-defrag? strict-reconfig-check? txn-mode-write-with-shared-buffer? \
     unsafe-no-fsync? v2-deprecation warning-apply-duration warning-unary-request-duration";
+
+/// The defaults of etcd for the flags of security and the refused ones, other than `false` for a switch.
+const DEFAULTS: [(&str, &str); 9] = [
+    ("auth-token", "simple"),
+    ("auth-token-ttl", "300"),
+    ("bcrypt-cost", "10"),
+    ("cors", "*"),
+    ("enable-grpc-gateway", "true"),
+    ("host-whitelist", "*"),
+    ("proxy", "off"),
+    ("self-signed-cert-validity", "1"),
+    ("tls-min-version", "TLS1.2"),
+];
+
+impl Flag {
+    /// Returns whether this value must not be dropped: it asks for a protection or a refused feature.
+    /// Start scripts export etcd's defaults, which ask for nothing.
+    pub(super) fn is_binding(self, text: &str) -> bool {
+        let default = DEFAULTS.iter().find(|it| it.0 == self.name).map(|it| it.1);
+        matches!(self.effect, Effect::Security | Effect::Refused(_))
+            && !text.is_empty()
+            && Some(text) != default.or(self.is_switch.then_some("false"))
+    }
+}
 
 /// Returns all flags.
 pub(super) fn flags() -> impl Iterator<Item = Flag> {

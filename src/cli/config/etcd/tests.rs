@@ -139,7 +139,7 @@ fn each_listener_serves_what_its_flags_say() {
         listener("[::1]:2", Scheme::Tls, false, true),
     ];
     assert_eq!(ports.clients, expected);
-    assert_eq!(ports.client_tls.expect("TLS").key.path, Path::new("/d/auto-tls/client.key"));
+    assert_eq!(ports.client_tls.expect("TLS").key.path, Path::new("/d/fixtures/client/key.pem"));
     assert!(!planned("--enable-grpc-gateway=false").1.clients[0].1.gateway);
 }
 
@@ -273,6 +273,32 @@ fn a_file_replaces_flags_and_variables() {
     assert!(
         typo.expect_err("a typo").starts_with("f.yaml: peer-transport-security.ca-file: unknown")
     );
+}
+
+#[test]
+fn only_a_value_that_asks_for_protection_is_refused_beside_a_file() {
+    let beside = |given: &str| with_file(&format!("{given} --config-file f.yaml"), "name: a");
+    for given in [
+        "ETCD_AUTO_TLS=false ETCD_PEER_AUTO_TLS=false ETCD_CLIENT_CERT_AUTH=false ETCD_CERT_FILE=",
+        "ETCD_PEER_CLIENT_CERT_AUTH=0 ETCD_AUTH_TOKEN=simple ETCD_AUTH_TOKEN_TTL=300 --key-file=",
+        "ETCD_ENABLE_GRPC_GATEWAY=true ETCD_PROXY=off ETCD_CORS=* ETCD_TLS_MIN_VERSION=TLS1.2",
+        "ETCD_LOG_LEVEL=info --log-level=debug",
+    ] {
+        assert_eq!(beside(given).expect(given).settings.node_name, "a");
+    }
+    for given in [
+        "ETCD_AUTO_TLS=true",
+        "ETCD_CERT_FILE=false",
+        "ETCD_ENABLE_GRPC_GATEWAY=false",
+        "ETCD_TLS_MIN_VERSION=TLS1.3",
+        "ETCD_CLIENT_CERT_AUTH=false --client-cert-auth",
+        "ETCD_CLIENT_CERT_AUTH=true --client-cert-auth=false",
+    ] {
+        assert!(beside(given).is_err(), "{given}");
+    }
+    let yaml = "peer-transport-security: {auto-tls: true}";
+    let plan = with_file("ETCD_PEER_AUTO_TLS=false ETCD_CONFIG_FILE=f.yaml", yaml).expect("valid");
+    assert!(plan.settings.network.peer_tls.is_some());
 }
 
 #[test]

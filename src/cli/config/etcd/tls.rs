@@ -101,10 +101,12 @@ impl Port {
                 ));
             }
             tls.self_signed_years = Some(years(flags)?);
-            [tls.cert, tls.key] = ["crt", "key"].map(|kind| NamedFile {
+            [tls.cert, tls.key] = ["cert", "key"].map(|kind| NamedFile {
                 flag: flags.origin(&auto),
-                path: format!("auto-tls/{port}.{kind}").into(),
+                path: format!("fixtures/{port}/{kind}.pem").into(),
             });
+            tls.preferred_pair =
+                Some(["crt", "key"].map(|it| format!("auto-tls/{port}.{it}").into()));
         }
         Ok(Some(tls))
     }

@@ -120,8 +120,10 @@ pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<P
             .map_err(|it| it.to_string())?;
     let sides = [&mut settings.network.client_tls, &mut settings.network.peer_tls];
     for tls in sides.into_iter().flatten().filter(|tls| tls.self_signed_years.is_some()) {
-        tls.cert.path = settings.data_dir.join(&tls.cert.path);
-        tls.key.path = settings.data_dir.join(&tls.key.path);
+        let own = [&mut tls.cert.path, &mut tls.key.path];
+        for path in own.into_iter().chain(tls.preferred_pair.iter_mut().flatten()) {
+            *path = settings.data_dir.join(&*path);
+        }
     }
     Ok(Plan { settings, warnings, log_output, ignored: it.ignored })
 }
