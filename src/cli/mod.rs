@@ -163,12 +163,7 @@ pub fn main(commit: &str) -> Exit {
     if let Some(flags) = etcd::arguments(&words) {
         return Exit::report(etcd::run(flags, commit));
     }
-    let words = arguments::command_first(&syntax, words);
-    match syntax
-        .program
-        .try_get_matches_from(words)
-        .and_then(|matches| Cli::from_arg_matches(&matches))
-    {
+    match parse(syntax, words) {
         Ok(cli) => Exit::report(run(cli, commit)),
         Err(error) => {
             let exit = if error.use_stderr() { Exit::Usage } else { Exit::Success };
@@ -178,6 +173,14 @@ pub fn main(commit: &str) -> Exit {
             }
         }
     }
+}
+
+fn parse(mut syntax: Syntax, words: Vec<OsString>) -> Result<Cli, clap::Error> {
+    let words = arguments::command_first(&syntax, words);
+    let matches = syntax.program.try_get_matches_from_mut(&words).or_else(|error| {
+        syntax.program.try_get_matches_from(doctor::with_word_etcd(&words).ok_or(error)?)
+    })?;
+    Cli::from_arg_matches(&matches)
 }
 
 fn syntax() -> Syntax {
@@ -204,11 +207,11 @@ fn run(cli: Cli, commit: &str) -> Result<(), exit::CliError> {
         Some(Command::Get(args)) => kv::get(args),
         Some(Command::Set(args)) => kv::set(args),
         Some(Command::Delete(args)) => kv::delete(args),
-        Some(Command::List(args)) => list::run(&args),
+        Some(Command::List(args)) => list::run(args),
         Some(Command::Export(args)) => export::export(&args),
         Some(Command::Import(args)) => export::import(&args),
         Some(Command::Txn(args)) => txn::txn(&args),
-        Some(Command::Watch(args)) => watch::run(&args),
+        Some(Command::Watch(args)) => watch::run(args),
         Some(Command::Lease(command)) => lease::run(&command),
         Some(Command::Lock(args)) => lock::lock(&args),
         Some(Command::Elect(args)) => lock::elect(&args),
@@ -216,7 +219,7 @@ fn run(cli: Cli, commit: &str) -> Result<(), exit::CliError> {
         Some(Command::Snapshot(command)) => snapshot::run(command),
         Some(Command::Check(args)) => check::run(args),
         Some(Command::Servers(args)) => members::servers(args),
-        Some(Command::Status(args)) => status::run(&args),
+        Some(Command::Status(args)) => status::run(args),
         Some(Command::Leave(args)) => members::leave(args),
         Some(Command::Remove(args)) => members::remove(args),
         Some(Command::PreStop(args)) => pre_stop::run(args),

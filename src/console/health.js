@@ -49,7 +49,8 @@ function quorumFinding(overview) {
   if (!members.length) return { tone: "bad", title: "No cluster.", text: "This server has not joined one yet.", topic: "quorum" };
   if (!leader_id) {
     const [title, cause] = spare < 0 ? ["No quorum.", `${tally}, and ${up - spare} are needed`] : ["No leader.", `${tally}, but this member knows no leader`];
-    return { tone: "bad", title, text: `${cause}. Writes and linearizable reads fail.${silent}`, topic: "quorum" };
+    const remedy = spare < 0 ? " Start the missing members. If they are lost for good, recover with --force-new-cluster." : "";
+    return { tone: "bad", title, text: `${cause}. Writes and linearizable reads fail.${silent}${remedy}`, topic: "quorum" };
   }
   if (spare <= 0 && up < voters.length) {
     return { tone: "warn", title: "The cluster can lose no further member.", text: `${tally}.${silent}`, topic: "member" };

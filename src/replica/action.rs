@@ -233,6 +233,8 @@ pub enum Event {
     },
     /// This server has begun to send its clients away, for this reason; or it has ceased to.
     SendsAway(Option<Unready>),
+    /// This server has no leader, and has reached no majority for long. These voters are missing.
+    NoMajority(Vec<String>),
     /// The disk has become slow, and a durable write took this many ms; or it is fast again.
     SlowDisk(Option<u64>),
     /// The link of this peer has become slow, and took this many ms; or all are fast again.

@@ -4,7 +4,9 @@ use tracing::{debug, error, info, warn};
 
 use super::FlagNames;
 use crate::raft::StepDown;
-use crate::replica::{Alarms, Bootstrap, Event, Integrity, Rejection, Unready, Waiting};
+use crate::replica::{
+    Alarms, Bootstrap, Event, Integrity, LOST_MAJORITY_REMEDY, Rejection, Unready, Waiting,
+};
 use crate::types::{Configuration, Corruption, LogRoom, NodeId};
 
 /// Logs `event` as one line.
@@ -53,6 +55,7 @@ pub(super) fn record(event: &Event, flags: &FlagNames) {
         Event::DamagedSnapshot(error) => warn!(error, "a received snapshot is damaged"),
         Event::Alarms { alarms, max_memory_bytes } => record_alarms(*alarms, *max_memory_bytes),
         Event::SendsAway(reason) => record_serving(*reason),
+        Event::NoMajority(missing) => record_lost_majority(missing),
         Event::SlowDisk(took_ms) => record_disk(*took_ms),
         Event::SlowLink(link) => record_link(*link),
         Event::Integrity(event) => record_integrity(*event),
@@ -117,6 +120,14 @@ fn record_serving(sent_away: Option<Unready>) {
         _ => "check the MTU of the path to the leader",
     };
     warn!("sending the clients of this member to the others, because {reason}; {advice}");
+}
+
+fn record_lost_majority(missing: &[String]) {
+    let missing = missing.join(", ");
+    warn!(
+        missing,
+        "no leader, and a majority of the voters is out of reach; {LOST_MAJORITY_REMEDY}"
+    );
 }
 
 fn record_disk(took_ms: Option<u64>) {

@@ -16,7 +16,6 @@ use nix::sys::signal::{SigSet, Signal};
 use rustix::io::Errno;
 use tracing_subscriber::EnvFilter;
 
-use super::preflight::has_data;
 use super::{LogFormat, ServeError, Settings};
 
 /// The most bytes of lines that wait for the destination.
@@ -46,10 +45,9 @@ struct Queue {
 pub fn start(settings: &Settings) -> Result<(), ServeError> {
     thread::Builder::new().name("mokv-log".to_owned()).spawn(write_lines)?;
     let has_etcd_fields = settings.etcd_monitoring && settings.log_format == LogFormat::Json;
-    // Bitnami's start script deletes the directory after such a line. etcd would start on its own files.
-    let awaits_import =
-        settings.data_dir.join("member/snap/db").exists() && !has_data(&settings.data_dir);
-    LOGS_FATAL.store(has_etcd_fields && !awaits_import, Ordering::Relaxed);
+    // Bitnami's start script deletes the directory after such a line, and etcd's files may await an import.
+    let has_etcd_files = settings.data_dir.join("member/snap/db").exists();
+    LOGS_FATAL.store(has_etcd_fields && !has_etcd_files, Ordering::Relaxed);
     let builder = tracing_subscriber::fmt()
         .with_env_filter(EnvFilter::new(settings.log_directives()))
         .with_writer(move || Writer { has_etcd_fields })
@@ -78,9 +76,9 @@ pub fn flush() {
     drop(CHANGED.wait_timeout_while(queue(), FLUSH_TIMEOUT, |queue| queue.unwritten_bytes > 0));
 }
 
-/// Flushes the log and ends the process. A code below 128 means that an error was logged.
+/// Flushes the log and ends the process. A code from 1 to 127 means that an error was logged.
 pub fn exit(code: i32) -> ! {
-    if code < 128 {
+    if (1..128).contains(&code) {
         log_fatal(&format_args!("exit code {code}; the lines above have the cause"));
     }
     flush();

@@ -33,6 +33,7 @@ use std::error::Error;
 use std::fmt::Display;
 use std::sync::Arc;
 
+pub use crate::replica::LOST_MAJORITY_REMEDY;
 pub use crate::rpc::Scheme;
 pub use crate::rpc::client::Services;
 pub use crate::rpc::tls::{NamedFile, PeerRule, TlsConfig, certificates, pem, server_verifier};

@@ -137,6 +137,11 @@ test("each finding has a remedy, whose section of the runbook exists", () => {
   for (const kinds of ["vvvvV", "vvvL"]) assert.deepEqual(titles(kinds), ["A member is down."]);
   for (const kinds of ["v", "vvl"]) assert.deepEqual(titles(kinds), ["The cluster can lose no member."]);
   assert.deepEqual(["vVVl", "vvV", ""].flatMap((kinds) => titles(kinds, { leader_id: undefined })), ["No quorum.", "No leader.", "No cluster."]);
+  const advises = (/** @type {number} */ up) => {
+    const members = [0, 1, 2].map((at) => ({ node_id: `${at}`, name: `n${at}`, client_url: "", is_voter: true, report: at < up ? { version: "", role: "" } : undefined }));
+    return findings({ node_id: "0", members }).some((it) => it.text.includes("--force-new-cluster"));
+  };
+  assert.deepEqual([1, 2].map(advises), [true, false]);
   const all = titles("vvV", { recovering: true }, { alarms: ["memory", "disk", "corrupt"], slow_disk_ms: "200", slow_link_ms: "300" });
   assert.deepEqual([all.length, all[0], all.at(-1)], [7, "Alarm: the stores differ.", "Slow link."]);
   for (const section of page.match(/Mokv\w+/g) ?? assert.fail("no sections")) assert.ok(runbook.includes(`## ${section}\n`), section);

@@ -4,6 +4,8 @@ use std::fs;
 
 use serde_json::{Value, json};
 
+use crate::bad_input::http_get;
+use crate::cli;
 use crate::cluster::READY_LIMIT;
 use crate::etcd_flags::until_logged;
 use crate::poll::{self, ensure};
@@ -105,6 +107,52 @@ async fn running_members_are_removed_down_to_one_and_stay_out_until_they_are_add
         (site.member('b', 'b')["ID"].take(), site.get('b', "alone", 0)),
         (id, "serves".into())
     );
+}
+
+#[tokio::test]
+async fn each_start_logs_the_line_that_the_script_of_bitnami_waits_for() {
+    const MEMBER: &str = "established TCP streaming connection with remote peer";
+    const REMOVED: &str = "the member has been permanently removed from the cluster";
+    let mut site = Site::found("abc", "").await;
+    site.until_voters("abc").await;
+    let c = json!({ "ID": site.member('a', 'c')["ID"] });
+    site.start('c', "abc", "");
+    until_logged(&site.servers[&'c'], MEMBER).await;
+    site.servers.remove(&'c');
+    site.put('a', "leader", "elected");
+    site.ok('a', "cluster/member/remove", &c);
+    for line in [REMOVED, r#""level":"fatal""#] {
+        site.start('c', "abc", "");
+        let (_, log) = site.until_exit('c').await;
+        assert!(log.contains(REMOVED) && log.contains(line) && !log.contains(MEMBER), "{log}");
+    }
+}
+
+#[tokio::test]
+async fn commands_follow_the_variables_of_etcd_and_name_a_lost_majority() {
+    let mut site = Site::found("ab", "").await;
+    site.until_voters("ab").await;
+    let (addr, remedy) = (site.addr('a'), "--force-new-cluster");
+    let with = async |name: &str, line: &str| {
+        cli::run(cli::command(line).env(name, format!("http://{addr}")), b"").await
+    };
+    with("ETCDCTL_ENDPOINTS", "servers").await.says(0, "from ETCDCTL_ENDPOINTS");
+    with("ETCD_LISTEN_CLIENT_URLS", "status").await.says(0, "from the ETCD_* variables");
+    let own = format!("servers --endpoints {}", site.addr('b'));
+    assert_eq!(with("ETCDCTL_ENDPOINTS", &own).await.stderr, "");
+
+    site.servers.remove(&'b');
+    poll::until("the status names the remedy", READY_LIMIT, async || {
+        let ran = cli::at(&addr, "status").await;
+        ensure(ran.code == Some(1) && ran.stderr.contains(remedy), ran.stderr)
+    })
+    .await;
+    for line in ["check --timeout 200ms", "set k v --timeout 200ms"] {
+        cli::at(&addr, line).await.says(4, remedy);
+    }
+    until_logged(&site.servers[&'a'], remedy).await;
+    let ready = http_get(&addr, "/readyz").await;
+    assert!(ready.contains("etcdserver: no leader") && ready.contains(remedy), "{ready}");
 }
 
 #[tokio::test]

@@ -55,6 +55,26 @@ fn serves_again(cluster: &mut Cluster, at: usize) {
 }
 
 #[test]
+fn a_member_names_a_lost_majority_but_not_during_an_election() {
+    let mut cluster = Cluster::settled(3);
+    let (leader, followers) = (cluster.leader(), cluster.followers());
+    let is_lost = |it: &Cluster, at: usize| it.replica(at).unready() == Some(Unready::NoMajority);
+    cluster.stop(leader);
+    for _ in 0..300 {
+        cluster.run_for(10);
+        assert!(!followers.iter().any(|at| is_lost(&cluster, *at)));
+    }
+    cluster.cut_off(followers[1], true);
+    cluster.run_until("both name the cause", |it| followers.iter().all(|at| is_lost(it, *at)));
+    cluster.restart(followers[0]);
+    cluster.run_for(1_000);
+    assert!(!is_lost(&cluster, followers[0]), "its links may not be up yet");
+    cluster.run_until("it names the cause again", |it| is_lost(it, followers[0]));
+    cluster.start(leader);
+    cluster.run_until("it is ready", |it| it.replica(followers[0]).is_serving());
+}
+
+#[test]
 fn a_leader_whose_large_messages_are_dropped_gives_way() {
     for size in [3, 5] {
         let mut cluster = Cluster::settled(size);

@@ -29,6 +29,7 @@ pub(super) fn event_line(event: &Event) -> String {
         | Event::Integrity(_)
         | Event::LogRoom(_)
         | Event::SendsAway(_)
+        | Event::NoMajority(_)
         | Event::SlowDisk(_)
         | Event::SlowLink(_)
         | Event::TooOld { .. }

@@ -1,35 +1,41 @@
 //! The options that all commands of a client share, and their runtime.
 
+mod etcd;
 mod user;
 
 use std::ffi::OsString;
 use std::future::Future;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use mokv_client::{Client, ClientTlsConfig, Credentials, Identity, Options};
+use mokv_client::{Client, ClientTlsConfig, Credentials, DetailedStatus, Identity, Options};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use crate::cli::config;
-use crate::cli::exit::{CliError, tell};
+use crate::cli::exit::{CliError, Exit, tell};
 use crate::cli::file::about;
 use crate::cli::input::environment::{
     self, CACERT_ENV, CERT_ENV, ENDPOINTS_ENV, KEY_ENV, SERVER_NAME_ENV, Unknown, Value,
 };
 use crate::cli::input::values;
-use crate::cli::output::Format;
-use crate::server::pem;
+use crate::cli::output::{Format, escape};
+use crate::server::{LOST_MAJORITY_REMEDY, pem};
 use user::UserArgs;
 
 /// The heading of these flags in the help.
 pub(crate) const HEADING: &str = "Client options";
+const DEFAULT_ENDPOINT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 8400);
+/// The time limit of the requests that explain a failure.
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The address of the cluster, the caller's identity, the time limit and the output format.
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = HEADING)]
 pub(crate) struct ClientArgs {
-    /// Members to talk to, comma separated; the others are found through them
+    /// Members to talk to, comma separated; the others are found through them [default: 127.0.0.1:8400]
     #[arg(long, value_name = "HOST:PORT", env = ENDPOINTS_ENV)]
-    #[arg(default_value = "127.0.0.1:8400")]
     endpoints: Vec<String>,
     /// Give up after this time: 500ms, 1.5s, 1m30s
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = values::time_limit)]
@@ -56,14 +62,70 @@ pub(crate) struct ClientArgs {
 impl ClientArgs {
     /// Returns the given endpoints.
     pub(crate) fn endpoints(&self) -> Vec<String> {
-        values::list(&self.endpoints.join(","))
+        values::list(&self.endpoints_text())
+    }
+
+    fn endpoints_text(&self) -> String {
+        if self.endpoints.is_empty() {
+            DEFAULT_ENDPOINT.to_string()
+        } else {
+            self.endpoints.join(",")
+        }
+    }
+
+    /// Takes the missing options from the variables of etcdctl and etcd, and says so. The variables may
+    /// be meant for another cluster, so no command that writes or makes a backup calls this.
+    pub(crate) fn or_of_etcd(&mut self) {
+        let given = (!self.endpoints.is_empty()).then(|| self.endpoints_text());
+        // Given endpoints get no credentials that they work without.
+        if given.as_ref().is_some_and(|it| !it.contains("https://") || self.cacert.is_some()) {
+            return;
+        }
+        let found = match etcd::find(&Vec::from_iter(std::env::vars_os()), given.clone()) {
+            Ok(Some(found)) if given.is_none() || found.cacert.is_some() => found,
+            Ok(_) => return,
+            Err(problem) => {
+                return tell(&format!("mokv: ignoring the ETCD_* variables: {problem}"));
+            }
+        };
+        let mut used = Vec::new();
+        if given.is_none() {
+            used.push(format!("{} from {}", found.endpoints, found.source));
+            self.endpoints = vec![found.endpoints];
+        }
+        if let Some(cacert) = found.cacert.filter(|_| self.cacert.is_none()) {
+            used.push(format!("the CA {}", cacert.display()));
+            self.cacert = Some(cacert);
+        }
+        if let Some([cert, key]) = found.identity.filter(|_| self.key_file.is_none()) {
+            used.push(format!("the certificate {}", cert.display()));
+            (self.cert, self.key_file) = (Some(cert), Some(key));
+        }
+        if found.user.is_some_and(|user| self.user.set_if_missing(user, found.password)) {
+            used.push("ETCDCTL_USER".to_owned());
+        }
+        tell(&format!("mokv: using {}", escape(used.join(", ").as_bytes())));
+    }
+
+    /// Does the same for a command that prints keys, unless a server listens at the default endpoint.
+    pub(crate) fn or_of_etcd_if_no_default(&mut self) {
+        let has_default = || TcpStream::connect_timeout(&DEFAULT_ENDPOINT, self.timeout).is_ok();
+        if !self.endpoints.is_empty() || self.unused_cluster().is_some() && !has_default() {
+            self.or_of_etcd();
+        }
+    }
+
+    /// Returns the cluster of etcd's variables, if this client has the default endpoint.
+    fn unused_cluster(&self) -> Option<etcd::Found> {
+        let find = || etcd::find(&Vec::from_iter(std::env::vars_os()), None).ok()?;
+        self.endpoints.is_empty().then(find)?
     }
 
     /// Returns the variables with which a child's `mokv` calls this cluster as this user. An
     /// environment that names another cluster gets none, and one that names another user keeps it.
     pub(crate) fn variables_for_command(&self) -> Vec<(&'static str, OsString)> {
         let cluster = environment::additions(&[
-            (ENDPOINTS_ENV, Some(Value::Text(&self.endpoints.join(",")))),
+            (ENDPOINTS_ENV, Some(Value::Text(&self.endpoints_text()))),
             (CACERT_ENV, self.cacert.as_deref().map(Value::File)),
             (CERT_ENV, self.cert.as_deref().map(Value::File)),
             (KEY_ENV, self.key_file.as_deref().map(Value::File)),
@@ -100,7 +162,8 @@ impl ClientArgs {
         let options = self.options()?;
         let credentials = self.credentials()?;
         on_this_thread(async {
-            work(client(self.endpoints(), options, self.cacert.as_deref(), credentials)?).await
+            let client = client(self.endpoints(), options, self.cacert.as_deref(), credentials)?;
+            self.explained(work(client.clone()).await, &client).await
         })
     }
 
@@ -149,9 +212,75 @@ impl ClientArgs {
                 Ok((endpoint.clone(), client))
             };
             let clients: Result<_, CliError> = self.endpoints().iter().map(client_at).collect();
-            work(clients?).await
+            let clients: Vec<_> = clients?;
+            let first = clients[0].1.clone();
+            self.explained(work(clients).await, &first).await
         })
     }
+
+    /// Adds the remedy to the error of a call that no member has served.
+    async fn explained(
+        &self,
+        result: Result<(), CliError>,
+        client: &Client,
+    ) -> Result<(), CliError> {
+        let Err(CliError::Client(error)) = result else { return result };
+        if Exit::from(&error) != Exit::Unavailable {
+            return Err(error.into());
+        }
+        let mut statuses = statuses(client, self.endpoints()).await;
+        if statuses.is_empty()
+            && let Some(etcd::Found { endpoints, source, .. }) = self.unused_cluster()
+        {
+            let advice = format!(
+                "this command ignores {source}; for that cluster, give --endpoints {endpoints}"
+            );
+            return Err(CliError::Unreachable(format!("{error}; {advice}")));
+        }
+        // The endpoints may be cut off from a majority that serves.
+        if has_lost_majority(&statuses)
+            && let Ok(Ok(members)) = timeout(DIAGNOSIS_TIMEOUT, client.servers()).await
+        {
+            let cluster = statuses[0].cluster_id.clone();
+            let others =
+                self::statuses(client, members.into_iter().map(|it| it.rpc_addr).collect()).await;
+            statuses.extend(others.into_iter().filter(|it| it.cluster_id == cluster));
+        }
+        Err(match has_lost_majority(&statuses) {
+            true => CliError::Unreachable(format!("{error}; {}", lost_majority())),
+            false => error.into(),
+        })
+    }
+}
+
+/// Returns the statuses of the servers at `addrs` that answer at once.
+async fn statuses(client: &Client, addrs: Vec<String>) -> Vec<DetailedStatus> {
+    let ask = |addr: String| {
+        let client = client.clone();
+        async move { timeout(DIAGNOSIS_TIMEOUT, client.detailed_status(&addr)).await.ok()?.ok() }
+    };
+    addrs
+        .into_iter()
+        .map(ask)
+        .collect::<JoinSet<_>>()
+        .join_all()
+        .await
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
+/// Returns whether one of these members reaches no majority, and none knows a leader.
+pub(crate) fn has_lost_majority<'a>(
+    statuses: impl IntoIterator<Item = &'a DetailedStatus> + Clone,
+) -> bool {
+    statuses.clone().into_iter().any(|it| it.unready.ends_with(LOST_MAJORITY_REMEDY))
+        && statuses.into_iter().all(|it| it.leader.is_empty())
+}
+
+/// Returns the cause and the remedy for a cluster that [`has_lost_majority`].
+pub(crate) fn lost_majority() -> String {
+    format!("a majority of the voters is out of reach; {LOST_MAJORITY_REMEDY}")
 }
 
 /// Returns a client that trusts the file `cacert` as a member would.

@@ -68,6 +68,16 @@ impl UserArgs {
         Ok(Some(Credentials::new(name, password.map_err(CliError::Usage)?)))
     }
 
+    /// Sets the user and the password, unless any is given. Returns whether it did.
+    pub(super) fn set_if_missing(&mut self, user: String, password: Option<String>) -> bool {
+        let is_missing =
+            self.user.is_none() && self.password.is_none() && self.password_file.is_none();
+        if is_missing {
+            (self.user, self.password) = (Some(Secret(user)), password.map(Secret));
+        }
+        is_missing
+    }
+
     /// Returns the variables that name this user for a child. They omit a password from the prompt,
     /// so they reveal no more than the command line of this process does.
     pub(super) fn variables_for_command(&self) -> Option<Vec<(&'static str, OsString)>> {

@@ -1,23 +1,88 @@
 //! Runs the checks of a server's start without starting one: `mokv doctor`.
 
-use crate::cli::config::{self, ServeArgs};
+use std::ffi::OsString;
+
+use super::etcd::is_etcd;
+use crate::cli::config::etcd::{self, Flags, Plan};
+use crate::cli::config::{self, Resolved, ServeArgs};
 use crate::cli::exit::CliError;
 use crate::cli::output::{Format, Printer};
-use crate::server::preflight::{self, Check};
+use crate::server::Settings;
+use crate::server::preflight::{self, Check, Outcome};
+
+const HELP: &str = "\
+With etcd's flags, examines the server that `mokv etcd` would start, and says so in its first line: \
+`mokv doctor etcd --config-file etcd.yaml`. ETCD_* variables have the same effect, unless a server \
+option names a data directory, a name, an address, members or TLS.";
 
 /// Prints each check as ok, warn or fail, with what to do. Exits with 1 if a check fails.
 #[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
 pub(crate) struct DoctorArgs {
     /// plain, table or json (a list of {name, outcome, detail, fix}) [default: plain]
     #[arg(short, long, value_name = "FORMAT", value_enum, hide_possible_values = true)]
     output: Option<Format>,
+    /// The word `etcd`, and the flags of etcd
+    #[arg(value_name = "ETCD", trailing_var_arg = true)]
+    etcd: Vec<OsString>,
     #[command(flatten)]
     serve: ServeArgs,
 }
 
+/// The server that the command examines.
+struct Examined {
+    settings: Settings,
+    /// Says whether etcd's flags and variables were used, if there are any.
+    source: Option<Check>,
+    warnings: Vec<Check>,
+}
+
+/// Inserts the word `etcd` into `mokv doctor FLAGS`, if these are flags of etcd.
+pub(crate) fn with_word_etcd(words: &[OsString]) -> Option<Vec<OsString>> {
+    let (command, flags) = words.split_at_checked(2).filter(|it| it.0[1] == "doctor")?;
+    Flags::from_words(flags).ok()??;
+    Some([command, &["etcd".into()], flags].concat())
+}
+
+fn examined(args: &DoctorArgs, env: &[(OsString, OsString)]) -> Result<Examined, CliError> {
+    let variable = |name: &str| env.iter().find(|it| it.0 == name).map(|it| it.1.clone());
+    let mut sources = etcd::variables(env);
+    let own = args.serve.own_server(&variable)?;
+    let check = |outcome, detail, fix| Check { name: "settings", outcome, detail, fix };
+    if args.etcd.is_empty() && (sources.is_empty() || own.is_some()) {
+        let Resolved { settings, warnings, .. } = config::resolve_with(&args.serve, &variable)?;
+        let source = own.filter(|_| !sources.is_empty()).map(|own| {
+            let detail =
+                format!("those of `mokv serve`, because of {own}; ignored: {}", sources.join(", "));
+            check(
+                Outcome::Warn,
+                detail,
+                Some("`mokv doctor etcd` reads these variables".to_owned()),
+            )
+        });
+        return Ok(Examined { settings, source, warnings });
+    }
+    if let Some(own) = args.serve.own_server(&|_| None)? {
+        return Err(CliError::Usage(format!(
+            "{own} is not among the flags of etcd; put those after the word `etcd`"
+        )));
+    }
+    let words = &args.etcd[usize::from(args.etcd.first().is_some_and(|word| is_etcd(word)))..];
+    let env = [&args.serve.to_variables(), env].concat();
+    let Plan { settings, warnings, .. } = etcd::plan_of(words, &env).map_err(CliError::Usage)?;
+    if !words.is_empty() {
+        sources.insert(0, "the flags");
+    }
+    let sources = if sources.is_empty() { "its defaults".to_owned() } else { sources.join(", ") };
+    let detail = format!("those of `mokv etcd`, from {sources}");
+    Ok(Examined { settings, source: Some(check(Outcome::Ok, detail, None)), warnings })
+}
+
 pub(crate) fn run(args: DoctorArgs) -> Result<(), CliError> {
-    let config::Resolved { settings, warnings, .. } = config::resolve(&args.serve)?;
-    let mut checks = preflight::run_with_disk_io(&settings);
+    let env = Vec::from_iter(std::env::vars_os());
+    let Examined { settings, source, warnings } = examined(&args, &env)?;
+    let mut checks = Vec::from_iter(source);
+    checks.extend(preflight::run_with_disk_io(&settings));
     checks.extend(warnings);
     checks.extend(preflight::check_data(&settings));
     let mut printer = Printer::stdout();
@@ -44,6 +109,55 @@ pub(crate) fn run(args: DoctorArgs) -> Result<(), CliError> {
         count => {
             let checks = if count == 1 { "check" } else { "checks" };
             Err(CliError::Failed(format!("a server cannot start here: {count} {checks} failed")))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::{Command, parse, syntax};
+
+    /// Returns the data directory and the first line. Leading `NAME=value` words are variables.
+    fn examine(line: &str) -> Result<String, String> {
+        let (env, line) = line.split_once("mokv ").expect("a command");
+        let env = env.split_whitespace().filter_map(|it| it.split_once('='));
+        let env = Vec::from_iter(env.map(|(name, value)| (name.into(), value.into())));
+        let words = ["mokv"].into_iter().chain(line.split(' ')).map(OsString::from).collect();
+        let cli = parse(syntax(), words).map_err(|it| it.to_string())?;
+        let Some(Command::Doctor(args)) = cli.command else { panic!("{line}") };
+        let Examined { settings, source, .. } =
+            examined(&args, &env).map_err(|it| it.to_string())?;
+        let source = source.map(|it| it.detail).unwrap_or_default();
+        Ok(format!("{} {:?} {source}", settings.data_dir.display(), settings.io))
+    }
+
+    #[test]
+    fn the_server_of_etcds_flags_and_variables_is_examined_unless_another_is_named() {
+        let of_etcd = "those of `mokv etcd`, from";
+        for (line, expected) in [
+            ("ETCD_NAME=a mokv doctor", format!("a.etcd Auto {of_etcd} ETCD_NAME")),
+            ("ETCD_NAME=a MOKV_IO=epoll mokv doctor", format!("a.etcd Epoll {of_etcd} ETCD_NAME")),
+            ("ETCD_NAME=a mokv doctor --io epoll", format!("a.etcd Epoll {of_etcd} ETCD_NAME")),
+            ("mokv doctor etcd", format!("default.etcd Auto {of_etcd} its defaults")),
+            ("mokv doctor -o json /bin/etcd --data-dir /e", format!("/e Auto {of_etcd} the flags")),
+            ("mokv doctor -- --data-dir /e", format!("/e Auto {of_etcd} the flags")),
+            ("mokv doctor --data-dir=/e --name=a", format!("/e Auto {of_etcd} the flags")),
+            ("ETCD_VERSION=3 ETCD_NAME= mokv doctor --data-dir /m", "/m Auto ".to_owned()),
+            (
+                "ETCD_NAME=a MOKV_DATA_DIR=/m mokv doctor",
+                "/m Auto those of `mokv serve`, because of MOKV_DATA_DIR; ignored: ETCD_NAME"
+                    .to_owned(),
+            ),
+        ] {
+            assert_eq!(examine(line), Ok(expected), "{line}");
+        }
+        for (line, expected) in [
+            ("mokv doctor --rpc-prot 1", "--rpc-port"),
+            ("mokv doctor --data-dir /m etcd", "--data-dir is not among the flags of etcd"),
+            ("ETCD_CONFIG_FILE=/missing mokv doctor", "/missing"),
+        ] {
+            assert!(examine(line).is_err_and(|it| it.contains(expected)), "{line}");
         }
     }
 }

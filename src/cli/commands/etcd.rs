@@ -1,6 +1,6 @@
 //! Runs a server with the flags of etcd: `mokv etcd`, or this program under the name `etcd`.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
@@ -14,10 +14,13 @@ use crate::cli::exit::CliError;
 use crate::cli::output::print;
 use crate::server::ETCD_VERSION;
 
+/// Returns whether a word names the program `etcd`. A container's command may be a path.
+pub(super) fn is_etcd(word: &OsStr) -> bool {
+    Path::new(word).file_name() == Some("etcd".as_ref())
+}
+
 /// Returns the arguments for etcd, if the command line begins with `etcd` or `mokv etcd`.
 pub(crate) fn arguments(words: &[OsString]) -> Option<&[OsString]> {
-    // A container's command follows the image's entry point, and may be a path.
-    let is_etcd = |word| Path::new(word).file_name() == Some("etcd".as_ref());
     match words {
         [first, rest @ ..] if is_etcd(first) => Some(rest),
         [_, second, rest @ ..]

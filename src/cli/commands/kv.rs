@@ -112,7 +112,8 @@ struct Written<'a> {
     revision: u64,
 }
 
-pub(crate) fn get(args: GetArgs) -> Result<(), CliError> {
+pub(crate) fn get(mut args: GetArgs) -> Result<(), CliError> {
+    args.client.or_of_etcd_if_no_default();
     if args.prefix {
         return get_prefix(&args);
     }

@@ -94,7 +94,9 @@ impl Pages<'_> {
     }
 }
 
-pub(crate) fn run(args: &ListArgs) -> Result<(), CliError> {
+pub(crate) fn run(mut args: ListArgs) -> Result<(), CliError> {
+    args.client.or_of_etcd_if_no_default();
+    let args = &args;
     let request = RangeRequest { keys_only: args.keys_only, ..with_prefix(&args.prefix) };
     let limit = if args.limit == 0 { u64::MAX } else { args.limit };
     args.client.run(|client| async move {

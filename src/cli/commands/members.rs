@@ -84,7 +84,8 @@ struct ServerLine<'a> {
     node_id: &'a str,
 }
 
-pub(crate) fn servers(args: ServersArgs) -> Result<(), CliError> {
+pub(crate) fn servers(mut args: ServersArgs) -> Result<(), CliError> {
+    args.client.or_of_etcd();
     let format = args.client.output.unwrap_or(Format::Table);
     args.client.run(|client| async move {
         let mut servers = client.servers().await?;

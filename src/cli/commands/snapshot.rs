@@ -282,6 +282,7 @@ fn remove_older(path: &Path, cluster: &str, keep: usize) -> Result<(), CliError>
 
 fn restore(input: &Input, bump: u64, serve: &ServeArgs) -> Result<(), CliError> {
     let settings = config::resolve(serve)?.settings;
+    config::etcd::unread_variables().inspect(|it| tell(&format!("mokv: warning: {it}")));
     // A damaged backup must leave the data directory empty.
     let (backup, _copy) = input.verify()?;
     let max_bump = backup::MAX_BUMPED_REVISION.saturating_sub(backup.summary.revision);

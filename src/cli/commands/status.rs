@@ -7,7 +7,7 @@ use mokv_client::{Client, DetailedStatus as Status, Error, MemberProgress, Serve
 use serde::Serialize;
 use tokio::task::JoinSet;
 
-use crate::cli::client::{ClientArgs, check_credentials};
+use crate::cli::client::{ClientArgs, check_credentials, has_lost_majority, lost_majority};
 use crate::cli::exit::{CliError, tell};
 use crate::cli::output::{Format, Printer, escape};
 
@@ -77,7 +77,8 @@ struct StatusFields<'a> {
 /// The address of a member and its response.
 type Answer = (String, Result<Status, Error>);
 
-pub(crate) fn run(args: &StatusArgs) -> Result<(), CliError> {
+pub(crate) fn run(mut args: StatusArgs) -> Result<(), CliError> {
+    args.client.or_of_etcd();
     args.client.run_at_each(|mut clients| async move {
         clients.sort_by(|a, b| a.0.cmp(&b.0));
         clients.dedup_by(|a, b| a.0 == b.0);
@@ -278,7 +279,8 @@ fn faults(answers: &[Answer], committed: u64) -> Vec<String> {
             format!("alarm NOSPACE on {names}: {cause}, so new values are refused; {remedy}")
         })
     });
-    answered(answers).filter_map(fault).chain(no_space).collect()
+    let remedy = has_lost_majority(answered(answers).map(|(_, status)| status)).then(lost_majority);
+    answered(answers).filter_map(fault).chain(no_space).chain(remedy).collect()
 }
 
 /// Returns an error if a member did not respond or has a fault, so that scripts can check the exit
@@ -425,6 +427,22 @@ mod tests {
             let found = faults(&answers, 10);
             assert_eq!(found.concat(), expected);
             assert_eq!(judge(&answers, found).is_ok(), expected.is_empty());
+        }
+    }
+
+    #[test]
+    fn only_a_cluster_without_a_majority_gets_its_remedy() {
+        let leaderless =
+            |unready: &str| status(|it| (it.leader, it.unready) = (String::new(), unready.into()));
+        let alone = || leaderless(crate::server::LOST_MAJORITY_REMEDY);
+        for (statuses, expected) in [
+            (vec![alone()], true),
+            (vec![alone(), leaderless("it knows no leader")], true),
+            (vec![leaderless("it knows no leader")], false),
+            (vec![alone(), status(|_| {})], false),
+        ] {
+            let answers = Vec::from_iter(statuses.into_iter().map(|it| ("a:1".to_owned(), Ok(it))));
+            assert_eq!(faults(&answers, 10).concat().contains("--force-new-cluster"), expected);
         }
     }
 

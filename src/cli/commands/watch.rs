@@ -44,7 +44,9 @@ pub(crate) struct WatchArgs {
     client: ClientArgs,
 }
 
-pub(crate) fn run(args: &WatchArgs) -> Result<(), CliError> {
+pub(crate) fn run(mut args: WatchArgs) -> Result<(), CliError> {
+    args.client.or_of_etcd_if_no_default();
+    let args = &args;
     let is_json = args.client.streams_json()?;
     let (key, range_end) = range_of(args.key.as_bytes(), args.prefix);
     if key.is_empty() {

@@ -21,10 +21,10 @@ mod yaml;
 
 pub(super) use ports::{Options, Ports};
 pub(super) use report::{ConfigArgs, print};
-pub(super) use resolve::{Resolved, resolve};
+pub(super) use resolve::{Resolved, resolve, resolve_with};
 pub(super) use sources::{ServeArgs, env_names};
 #[cfg(test)]
-pub(super) use {resolve::resolve_with, sources::HEADING, table::SETTINGS};
+pub(super) use {sources::HEADING, table::SETTINGS};
 
 #[cfg(test)]
 mod tests {

@@ -2,6 +2,7 @@
 
 use serde::Serialize;
 
+use super::etcd;
 use super::ports::Options;
 use super::resolve::{Resolved, apply};
 use super::sources::{ServeArgs, merge};
@@ -41,7 +42,7 @@ pub(crate) fn print(args: &ConfigArgs) -> Result<(), CliError> {
     let Resolved { settings: server, ports, warnings } =
         apply(Settings::default(), given.clone(), Options::derive_network)?;
     let options = Options { server, ports };
-    for warning in warnings {
+    for warning in warnings.iter().map(ToString::to_string).chain(etcd::unread_variables()) {
         tell(&format!("mokv: {warning}"));
     }
     let lines: Vec<Line<'_>> = SETTINGS

@@ -17,6 +17,19 @@ use crate::cli::input::values::{self, holds_data};
 const MAX_TYPO_EDITS: usize = 3;
 const CONFIG_FILE: &str = "config-file";
 const CONFIG_FILE_ENV: &str = "MOKV_CONFIG_FILE";
+/// The settings that say which server is meant, apart from those of TLS.
+const OF_OWN_SERVER: [&str; 10] = [
+    "data-dir",
+    "node-name",
+    "bind-addr",
+    "rpc-port",
+    "advertise-rpc-addr",
+    "listen-ip",
+    "metrics-port",
+    "start-join-addrs",
+    "bootstrap",
+    "bootstrap-expect",
+];
 /// The heading of these flags in the help.
 pub(crate) const HEADING: &str = "Server options";
 
@@ -77,6 +90,26 @@ fn flag(setting: &Setting) -> Arg {
 /// Returns the names of all environment variables that a server reads.
 pub(crate) fn env_names() -> impl Iterator<Item = String> {
     SETTINGS.iter().map(Setting::variable).chain([CONFIG_FILE_ENV.to_owned()])
+}
+
+impl ServeArgs {
+    /// Returns the source of a setting that describes a server of `mokv serve`, if one is given. The
+    /// other settings only tune a server, also under etcd's flags.
+    pub(crate) fn own_server(
+        &self,
+        env: &dyn Fn(&str) -> Option<OsString>,
+    ) -> Result<Option<String>, ConfigError> {
+        let is_own = |name: &str| OF_OWN_SERVER.contains(&name) || name.starts_with("tls-");
+        Ok(merge(self, env)?.into_iter().find(|(name, _)| is_own(name)).map(|(_, it)| it.origin))
+    }
+
+    /// Returns the variables that mean the same as these flags.
+    pub(crate) fn to_variables(&self) -> Vec<(OsString, OsString)> {
+        let file = self.config_file.iter().map(|path| (CONFIG_FILE_ENV.into(), path.into()));
+        let variable =
+            |it: &Setting| Some((it.variable().into(), (&self.flags.get(it.name)?.text).into()));
+        SETTINGS.iter().filter_map(variable).chain(file).collect()
+    }
 }
 
 /// Returns the text of each given setting, from the source with the highest precedence.

@@ -12,6 +12,8 @@
 use strum::VariantArray;
 use thiserror::Error;
 
+use crate::gossip::State;
+use crate::replica::majority::{LOST_MAJORITY_REMEDY, Majority};
 use crate::replica::node::departure::Departure;
 use crate::replica::{Bootstrap, Event, Failure, Replica};
 use crate::types::{Index, LogRoom, NodeId};
@@ -41,6 +43,8 @@ pub enum Unready {
     CatchingUp,
     #[error("it does not vote yet")]
     NotVoting,
+    #[error("it knows no leader, and reaches no majority of the voters; {LOST_MAJORITY_REMEDY}")]
+    NoMajority,
 }
 
 /// The evidence of whether this server gets the cluster's entries, and the leader its writes.
@@ -63,6 +67,7 @@ pub(crate) struct Serving {
     ask_at_ms: u64,
     /// The reason for which clients were sent away at the last housekeeping.
     logged: Option<Unready>,
+    majority: Majority,
 }
 
 impl Serving {
@@ -123,7 +128,7 @@ impl<R> Replica<R> {
         } else if !is_leader && !self.raft.configuration().contains(self.id) {
             Unready::NotAdmitted
         } else if self.leadership.leader.is_none() {
-            Unready::NoLeader
+            if self.serving.majority.is_lost() { Unready::NoMajority } else { Unready::NoLeader }
         } else if !is_leader && self.is_full_alone() {
             Unready::DiskFull
         } else if !is_leader && self.serving.is_stalled {
@@ -155,9 +160,11 @@ impl<R> Replica<R> {
             Unready::DiskFull => {
                 self.storage.log_room() < LogRoom::Deletes || self.serving.is_stalled
             }
-            Unready::Stopping | Unready::NoLeader | Unready::CatchingUp | Unready::NotVoting => {
-                false
-            }
+            Unready::Stopping
+            | Unready::NoLeader
+            | Unready::NoMajority
+            | Unready::CatchingUp
+            | Unready::NotVoting => false,
         })
     }
 
@@ -205,8 +212,24 @@ impl<R> Replica<R> {
         }
     }
 
+    fn judge_majority(&mut self, now_ms: u64) {
+        let is_reachable = |id| {
+            let is_dead = self.gossip.member(id).is_some_and(|it| it.state == State::Dead);
+            id == self.id || self.connected.contains(&id) && !is_dead
+        };
+        let (configuration, has_leader) =
+            (self.raft.configuration(), self.leadership.leader.is_some());
+        let timing = self.raft.timing();
+        if let Some(missing) =
+            self.serving.majority.observe(configuration, is_reachable, has_leader, timing, now_ms)
+        {
+            self.event(Event::NoMajority(missing));
+        }
+    }
+
     /// Updates the evidence, and fails the requests that wait in a server that sends its clients away.
     pub(crate) fn judge_serving(&mut self, now_ms: u64) {
+        self.judge_majority(now_ms);
         let serving = &mut self.serving;
         if self.leadership.leader.is_none() && !serving.is_stalled
             || !self.raft.lacks(serving.committed)

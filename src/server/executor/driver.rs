@@ -11,6 +11,7 @@ use bytes::{Bytes, BytesMut};
 use futures_lite::future::{or, yield_now};
 
 use super::Common;
+use super::contact::Contact;
 use super::mesh::Mesh;
 use crate::replica::startup::{self, Ending, Home};
 use crate::replica::{Action, DiskQueue, FileRead, Input, PeerMessage, Replica, Seeds};
@@ -70,6 +71,7 @@ pub(super) struct Driver {
     /// Set once, before the replica sends a message.
     transport: OnceCell<PeerTransport>,
     pub(super) peer_tally: PeerTally,
+    pub(super) contact: RefCell<Contact>,
     pub(super) common: Common,
     pub(super) mesh: Rc<Mesh>,
     /// `host:port` of the configured seeds.
@@ -111,6 +113,7 @@ impl Driver {
             warned_full_at: Cell::new(None),
             transport: OnceCell::new(),
             peer_tally: PeerTally::default(),
+            contact: RefCell::default(),
             common: common.clone(),
             mesh: Rc::clone(mesh),
             seeds: plan.seeds,
@@ -322,7 +325,9 @@ impl Driver {
     fn end(&self, ending: Ending) {
         let shared = &self.common.shared;
         if let Ending::Removed { .. } = ending {
-            tracing::info!("this server was removed from its cluster");
+            // Start scripts wait for these words of etcd.
+            let error = "the member has been permanently removed from the cluster";
+            tracing::warn!(error, "this server was removed from its cluster");
             shared.ending.get_or_init(|| ending);
             return shared.enter(Phase::Draining);
         }
@@ -469,6 +474,7 @@ impl PeerEvents for Driver {
     }
 
     fn link_up(&self, peer: NodeId) {
+        self.contact.borrow_mut().linked(peer, self.now_ms());
         self.tell(Input::LinkUp(peer));
     }
 

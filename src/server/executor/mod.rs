@@ -1,6 +1,7 @@
 //! Runs the executors. Each serves client connections, and the first one runs the replica.
 
 mod calls;
+mod contact;
 mod driver;
 mod mesh;
 mod shards;
@@ -127,6 +128,11 @@ async fn run_replica(driver: Rc<Driver>) -> Result<(), ServeError> {
         monitor.observe(&mut publisher.service.borrow_mut(), publisher.now_ms());
         publisher.common.metrics.observe(&publisher.service.borrow(), publisher.now_ms());
         publisher.peer_tally.publish(&publisher.common.metrics, &publisher.replica());
+        if !publisher.common.shared.has_reached(Phase::Draining) {
+            let is_serving = publisher.replica().is_serving();
+            let finding = publisher.contact.borrow_mut().poll(is_serving, publisher.now_ms());
+            finding.into_iter().for_each(contact::Finding::log);
+        }
         let traffic = publisher.common.metrics.traffic(publisher.now_ms());
         publisher.service.borrow_mut().tell(Input::Traffic(traffic), publisher.now_ms());
     };

@@ -59,16 +59,29 @@ pub(crate) fn plan(
     })
 }
 
-/// Returns a warning if variables of etcd's flags are set, for a server that does not read them.
-pub(crate) fn unread_variables() -> Option<String> {
+/// Returns the server that `mokv etcd` would start with `words` and the variables `env`.
+pub(crate) fn plan_of(words: &[OsString], env: &[(OsString, OsString)]) -> Result<Plan, String> {
+    let flags = Flags::from_words(words)?.ok_or("`mokv etcd --help` lists the flags of etcd")?;
+    plan(flags, env, crate::text::read)
+}
+
+/// Returns the names of the variables in `env` that set a flag of etcd.
+pub(crate) fn variables(env: &[(OsString, OsString)]) -> Vec<&str> {
     let is_flag = |name: &str| table::find(&name.to_ascii_lowercase().replace('_', "-")).is_some();
-    let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    let names = env.iter().filter(|it| !it.1.is_empty()).filter_map(|it| it.0.to_str());
     let mut names: Vec<_> = names
-        .filter(|it| it != "ETCD_VERSION" && it.strip_prefix("ETCD_").is_some_and(is_flag))
+        .filter(|it| *it != "ETCD_VERSION" && it.strip_prefix("ETCD_").is_some_and(is_flag))
         .collect();
     names.sort_unstable();
+    names
+}
+
+/// Returns a warning if variables of etcd's flags are set, for a command that does not read them.
+pub(crate) fn unread_variables() -> Option<String> {
+    let env = Vec::from_iter(std::env::vars_os());
+    let names = variables(&env).join(", ");
     let advice = "only `mokv etcd` and the image for etcd's place read these";
-    (!names.is_empty()).then(|| format!("ignored: {}; {advice}", names.join(", ")))
+    (!names.is_empty()).then(|| format!("ignored: {names}; {advice}"))
 }
 
 pub(crate) fn help() -> String {

@@ -1,0 +1,140 @@
+//! Finds the cluster that the variables of etcdctl or of etcd name, for a client without endpoints.
+//!
+//! ```text
+//!   endpoints   ETCDCTL_ENDPOINTS            >  a client URL of ETCD_*   >  127.0.0.1:2379
+//!   TLS         ETCDCTL_CACERT, _CERT, _KEY  >  the files of ETCD_*
+//!   user        ETCDCTL_USER, _PASSWORD
+//! ```
+
+use std::ffi::OsString;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+
+use crate::cli::config::etcd::{plan_of, variables};
+use crate::cli::input::values;
+use crate::server::{Address, ListenAddr, Network, Scheme, certificates};
+
+const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
+
+/// The options of a client that follow from these variables.
+#[derive(Default)]
+pub(super) struct Found {
+    /// Separated by commas.
+    pub(super) endpoints: String,
+    /// Names the variables from which the endpoints come.
+    pub(super) source: &'static str,
+    pub(super) cacert: Option<PathBuf>,
+    /// A certificate and its key.
+    pub(super) identity: Option<[PathBuf; 2]>,
+    pub(super) user: Option<String>,
+    pub(super) password: Option<String>,
+}
+
+/// Returns the options that `env` has, or `None` if it names no cluster. `given` replaces the endpoints.
+///
+/// # Errors
+/// When the endpoints depend on `ETCD_*` variables that are invalid.
+pub(super) fn find(
+    env: &[(OsString, OsString)],
+    given: Option<String>,
+) -> Result<Option<Found>, String> {
+    let of_etcdctl = |name: &str| {
+        let name = format!("ETCDCTL_{name}");
+        let found = env.iter().find(|it| it.0 == *name && !it.1.is_empty());
+        found.map(|it| it.1.to_string_lossy().into_owned())
+    };
+    let (cacert, user) = (of_etcdctl("CACERT").map(PathBuf::from), of_etcdctl("USER"));
+    let server =
+        (!variables(env).is_empty()).then(|| plan_of(&[], env).map(|it| it.settings.network));
+    let (endpoints, source) = match (given.or(of_etcdctl("ENDPOINTS")), &server) {
+        (Some(endpoints), _) => (endpoints, "ETCDCTL_ENDPOINTS"),
+        (None, Some(network)) => (client_url(network.as_ref()?)?, "the ETCD_* variables"),
+        (None, None) if cacert.is_some() => {
+            (DEFAULT_ENDPOINT.to_owned(), "the ETCDCTL_* variables")
+        }
+        (None, None) => return Ok(None),
+    };
+    let password = of_etcdctl("PASSWORD");
+    let mut found = Found { endpoints, source, user, password, ..Found::default() };
+    // As in etcdctl, the scheme decides, and without one the CA does.
+    let has = |scheme| values::list(&found.endpoints).iter().any(|it| it.starts_with(scheme));
+    if has("https://") || cacert.is_some() && !has("http://") {
+        let tls = server.and_then(|it| Some(certificates::in_use(&it.ok()?.client_tls?)));
+        let (trusted, identity) = match tls {
+            // Such a server asks for a certificate. Its own usually allows both uses.
+            Some(it) if it.trusted_ca.is_given() => {
+                (Some(it.trusted_ca.path), Some([it.cert.path, it.key.path]))
+            }
+            tls => (tls.map(|it| it.cert.path), None),
+        };
+        let pair = of_etcdctl("CERT").zip(of_etcdctl("KEY"));
+        found.cacert = cacert.or(trusted);
+        found.identity = pair.map(|(cert, key)| [cert.into(), key.into()]).or(identity);
+    }
+    Ok(Some(found))
+}
+
+/// Returns a URL at which this machine reaches the server. An advertised one may work only from
+/// outside of a container, but the certificate has its host.
+fn client_url(network: &Network) -> Result<String, String> {
+    let listeners = network.clients.iter().filter_map(|(addr, services)| match addr {
+        ListenAddr::At(Address::Ip(addr)) if services.grpc => Some((*addr, services.scheme)),
+        _ => None,
+    });
+    let (mut addr, scheme): (SocketAddr, _) = listeners
+        .min_by_key(|(_, scheme)| *scheme == Scheme::Tls)
+        .ok_or("--listen-client-urls has only Unix sockets")?;
+    if addr.ip().is_unspecified() {
+        addr.set_ip(Ipv4Addr::LOCALHOST.into());
+    }
+    if scheme != Scheme::Tls {
+        return Ok(format!("http://{addr}"));
+    }
+    let advertised = network.client_urls.iter().find(|url| url.starts_with("https://"));
+    Ok(advertised.cloned().unwrap_or_else(|| format!("https://{addr}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the endpoints, the files and the user that these variables name.
+    fn found(env: &str) -> String {
+        let env = env.split_whitespace().filter_map(|it| it.split_once('='));
+        let env = Vec::from_iter(env.map(|(name, value)| (name.into(), value.into())));
+        let Some(found) = find(&env, None).expect("valid") else { return String::new() };
+        let files = found.cacert.into_iter().chain(found.identity.into_iter().flatten());
+        let files = files.map(|path| path.display().to_string());
+        Vec::from_iter([found.endpoints].into_iter().chain(files).chain(found.user)).join(" ")
+    }
+
+    #[test]
+    fn the_variables_of_etcdctl_come_before_those_of_the_server() {
+        let tls =
+            "ETCD_LISTEN_CLIENT_URLS=https://0.0.0.0:1 ETCD_ADVERTISE_CLIENT_URLS=https://a:1";
+        let files = format!("{tls} ETCD_CERT_FILE=c ETCD_KEY_FILE=k ETCD_TRUSTED_CA_FILE=t");
+        for (env, expected) in [
+            ("ETCD_VERSION=3 ETCDCTL_API=3 ETCDCTL_ENDPOINTS= ETCDCTL_USER=u", ""),
+            ("ETCD_NAME=a", "http://127.0.0.1:2379"),
+            (
+                "ETCD_LISTEN_CLIENT_URLS=http://0.0.0.0:1 ETCD_ADVERTISE_CLIENT_URLS=http://a:2",
+                "http://127.0.0.1:1",
+            ),
+            ("ETCD_DEBUG=maybe ETCDCTL_ENDPOINTS=a:1,b:1 ETCDCTL_USER=u:p", "a:1,b:1 u:p"),
+            ("ETCDCTL_ENDPOINTS=http://a:1 ETCDCTL_CACERT=ca", "http://a:1"),
+            ("ETCDCTL_CACERT=ca ETCDCTL_CERT=cc ETCDCTL_KEY=ck", "127.0.0.1:2379 ca cc ck"),
+            (&files, "https://a:1 t c k"),
+            (&format!("{files} ETCDCTL_CERT=cc ETCDCTL_KEY=ck"), "https://a:1 t cc ck"),
+            (
+                &format!("{files} ETCDCTL_ENDPOINTS=https://b:1 ETCDCTL_CACERT=ca"),
+                "https://b:1 ca c k",
+            ),
+            (
+                &format!("{tls} ETCD_AUTO_TLS=true ETCD_DATA_DIR=/d"),
+                "https://a:1 /d/fixtures/client/cert.pem",
+            ),
+        ] {
+            assert_eq!(found(env), expected, "{env}");
+        }
+    }
+}

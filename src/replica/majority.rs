@@ -1,0 +1,65 @@
+//! Tells a lost majority from an election, so that only the former gets the advice to recover.
+//!
+//! The result goes only to people: no request and no vote depends on it.
+
+use std::collections::BTreeSet;
+
+use crate::types::{Configuration, NodeId, Timing};
+
+/// The advice for a cluster that has lost its majority. `mokv` recognizes that state by this text.
+pub const LOST_MAJORITY_REMEDY: &str = "start the missing members, or repair the network; if they \
+    are lost for good, recover with --force-new-cluster (\"Recover from a lost majority\" in \
+    docs/backup.md)";
+
+/// The interval at which a lost majority is logged again.
+const REPEAT_MS: u64 = 60_000;
+
+/// Tracks whether this server reaches a majority of the voters.
+#[derive(Debug, Default)]
+pub(crate) struct Majority {
+    was_reached: bool,
+    /// The time since which too few voters are reachable.
+    missing_since_ms: Option<u64>,
+    is_lost: bool,
+    logged_ms: Option<u64>,
+}
+
+impl Majority {
+    /// Returns whether too few voters have been reachable for longer than it takes to dial them.
+    pub(crate) fn is_lost(&self) -> bool {
+        self.is_lost
+    }
+
+    /// Notes which voters are reachable. Returns the names of the others when they are to be logged.
+    pub(crate) fn observe(
+        &mut self,
+        configuration: &Configuration,
+        is_reachable: impl Fn(NodeId) -> bool,
+        has_leader: bool,
+        timing: &Timing,
+        now_ms: u64,
+    ) -> Option<Vec<String>> {
+        let suffices = |voters: &BTreeSet<NodeId>| {
+            voters.is_empty()
+                || voters.iter().filter(|id| is_reachable(**id)).count() > voters.len() / 2
+        };
+        if suffices(&configuration.voters) && suffices(&configuration.outgoing) {
+            *self =
+                Majority { was_reached: !configuration.voters.is_empty(), ..Majority::default() };
+            return None;
+        }
+        let missing_ms = now_ms - *self.missing_since_ms.get_or_insert(now_ms);
+        // After a start, the links are not up yet and their round trips are unknown.
+        let patience_ms =
+            if self.was_reached { timing.election_ms() } else { timing.call_ms() / 2 };
+        self.is_lost = missing_ms >= patience_ms;
+        let is_due = self.logged_ms.is_none_or(|at_ms| now_ms >= at_ms + REPEAT_MS);
+        if has_leader || missing_ms < timing.call_ms() || !is_due {
+            return None;
+        }
+        self.logged_ms = Some(now_ms);
+        let members = configuration.members.iter();
+        let missing = members.filter(|(id, _)| configuration.is_voter(**id) && !is_reachable(**id));
+        Some(missing.map(|(_, member)| member.name.clone()).collect())
+    }
+}
