@@ -1,13 +1,13 @@
 //! One machine: its disk, its clocks, its address, and its process, if one runs.
 //!
 //! ```text
-//!             start                 repairs are durable
-//!    down ───────────> starting ───────────────────────> running
-//!     ^                   |                                 |
-//!     +─── kill, power ───+─ kill, power, disk error, left ─+
+//!          start           launch             repairs are durable
+//!    down ───────> asking ────────> starting ─────────────────────> running
+//!     ^              |                 |                               |
+//!     +── refusal ───+── kill, power ──+── disk error, damage, ending ─+
 //! ```
 //!
-//! A process that finds damage at its start, or in its store, asks to heal (`world/healing.rs`).
+//! A process stays in the second state only while its start asks other servers (`world/start.rs`).
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -22,14 +22,15 @@ use super::workload::RequestId;
 use mokv::gossip;
 use mokv::prng::Prng;
 use mokv::raft;
-use mokv::replica::startup::HealRequester;
+use mokv::replica::startup::{Home, Intent, Launch, Refusal, Startup};
 use mokv::replica::{self, Action, Replica};
 use mokv::service::Limits;
-use mokv::storage::{Disk, DiskOp, Identity, RecoveryError, Storage};
+use mokv::storage::{Disk, DiskOp, Identity, RecoveryError};
 use mokv::store::Table;
-use mokv::types::{
-    ClusterId, Entry, Format, HardState, Index, NodeId, Profile, Seat, SnapshotMeta,
-};
+use mokv::types::{ClusterId, Format, Member, NodeId, Profile, Seat, SnapshotMeta};
+
+/// The time for which a server with damaged data waits for a leader, in ms.
+const HEAL_TIMEOUT_MS: u64 = 10_000;
 
 /// One machine.
 #[derive(Debug)]
@@ -48,12 +49,16 @@ pub(super) struct Host {
     pub(super) pinned_format: Option<Format>,
     /// The quota that a scenario has set.
     pub(super) quota_bytes: Option<usize>,
-    /// True if its data directory has the mark of a server that set its data aside.
-    pub(super) is_former_member: bool,
-    /// While it keeps damaged files: the last committed entry when it asked to set them aside.
-    pub(super) aside_at: Option<Index>,
-    /// The identity with which its next process heals.
-    pub(super) granted: Option<Identity>,
+    /// True if its process has `force-new-cluster`.
+    pub(super) is_forced: bool,
+    /// The reason why its last start was refused, until its directory changes or a replica runs.
+    pub(super) refusal: Option<Refusal>,
+    /// The seeds that its start has found.
+    pub(super) seeds: Vec<String>,
+    /// The genesis of the last restore on this machine.
+    pub(super) restore: Option<usize>,
+    /// True from that restore until its server starts as a member.
+    pub(super) owes_restore: bool,
     /// The number of disks that it has lost.
     pub(super) lost_disks: u32,
     /// It resolves no seeds until this time, and its own name as a seed has no address.
@@ -81,8 +86,6 @@ pub(super) struct Host {
     pub(super) asked: BTreeSet<RequestId>,
     /// The identity on its disk.
     pub(super) identity: Option<NodeId>,
-    /// The number of identities that it has had, including the current one.
-    identities: u64,
     /// The number of its address changes.
     moves: u8,
     prng: Prng,
@@ -97,11 +100,15 @@ pub(super) enum Process {
     Running(Box<Server>),
 }
 
-/// A process with damaged data that asks to heal.
+/// A process whose start is not over.
 #[derive(Debug)]
 pub(super) struct Asking {
-    pub(super) requester: HealRequester,
-    /// The number of committed entries when it began.
+    pub(super) startup: Startup,
+    /// True if an earlier process has found damage.
+    pub(super) has_damage: bool,
+    /// True if it has sent requests.
+    pub(super) has_asked: bool,
+    /// The number of committed entries when it began to ask for permission to heal.
     pub(super) committed: u64,
 }
 
@@ -110,24 +117,7 @@ pub(super) struct Asking {
 pub(super) struct Start {
     /// The op in flight, and the following ones.
     pub(super) ops: VecDeque<DiskOp>,
-    storage: Storage,
-    pub(super) found: Found,
-}
-
-/// The state that a process recovered from its disk.
-#[derive(Debug)]
-pub(super) struct Found {
-    pub(super) identity: Identity,
-    pub(super) hard_state: HardState,
-    pub(super) snapshot: Option<SnapshotMeta>,
-    pub(super) entries: Vec<Entry>,
-}
-
-impl Found {
-    /// Returns the state of a server without a cluster.
-    fn nothing(identity: Identity) -> Found {
-        Found { identity, hard_state: HardState::default(), snapshot: None, entries: Vec::new() }
-    }
+    pub(super) launch: Launch,
 }
 
 impl Host {
@@ -143,9 +133,11 @@ impl Host {
             latest_format: Format::LATEST,
             pinned_format: None,
             quota_bytes: None,
-            is_former_member: false,
-            aside_at: None,
-            granted: None,
+            is_forced: false,
+            refusal: None,
+            seeds: Vec::new(),
+            restore: None,
+            owes_restore: false,
             lost_disks: 0,
             unresolved_until_us: 0,
             is_retired: false,
@@ -159,7 +151,6 @@ impl Host {
             lied: None,
             asked: BTreeSet::new(),
             identity: None,
-            identities: 0,
             moves: 0,
             sees_own_address: plan.seed % 7 > 1,
             prng: Prng::new(plan.seed ^ (0x686f_7374 + ((number as u64) << 40))),
@@ -225,74 +216,46 @@ impl Host {
         self.busy_until_us = 0;
     }
 
-    /// Replaces its volume by an empty one.
-    pub(super) fn wipe(&mut self) {
-        assert!(self.is_down(), "a volume is taken from a machine that is down");
-        self.disk.wipe();
-        self.identity = None;
-        self.lied = None;
-    }
-
-    /// Starts a process: recovers the data on the disk, or creates a new identity.
-    ///
-    /// # Errors
-    /// When recovery fails. The process ends with that error.
-    pub(super) fn start(&mut self, plan: &Plan) -> Result<(), RecoveryError> {
+    /// Starts a process.
+    pub(super) fn start(&mut self, plan: &Plan, has_others: bool, damage: Option<String>) {
         assert!(self.is_down(), "one process at a time");
         self.life += 1;
-        let segment_bytes = plan.segment_bytes;
-        let recovered = Storage::recover(&self.disk.view(), segment_bytes)?;
-        let start = match recovered {
-            Some(recovered) => Start {
-                ops: recovered.repairs.into(),
-                storage: recovered.storage,
-                found: Found {
-                    identity: recovered.identity,
-                    hard_state: recovered.hard_state,
-                    snapshot: recovered.snapshot,
-                    entries: recovered.entries,
-                },
-            },
-            None => self.start_anew(segment_bytes),
-        };
-        self.identity = Some(start.found.identity.node);
-        self.process = Process::Starting(Box::new(start));
-        Ok(())
+        let has_damage = damage.is_some();
+        let startup = Startup::new(self.intent(plan, has_others, damage), self.prng.next_u64());
+        let asking = Asking { startup, has_damage, has_asked: false, committed: 0 };
+        self.process = Process::Asking(Box::new(asking));
     }
 
-    /// Draws the identity of a server without a cluster.
-    pub(super) fn new_identity(&mut self) -> Identity {
-        self.identities += 1;
-        // The order of ids is independent of the order of hosts.
-        let node = NodeId(
-            (self.prng.next_u64() >> 40 << 16) | (self.number as u64 + 1) << 8 | self.identities,
-        );
-        Identity { node, cluster: None }
+    /// Returns the settings of a start. A managed server has etcd's flags, with which only this release
+    /// keeps a member in `member`.
+    pub(super) fn intent(&self, plan: &Plan, has_others: bool, damage: Option<String>) -> Intent {
+        let is_in_member = plan.is_managed() && self.latest_format == Format::LATEST;
+        let (name, peer_addr) = (self.name(), self.peer_addr());
+        Intent {
+            dir: "DATA".to_owned(),
+            home: if is_in_member { Home::Member } else { Home::Top },
+            server: Member { rpc_addr: format!("{name}:8400"), name, peer_addr },
+            addr: self.own_addr(),
+            has_others: has_others || plan.expected() > 1,
+            is_forced: self.is_forced,
+            heal_timeout_ms: HEAL_TIMEOUT_MS,
+            damage,
+            segment_bytes: plan.segment_bytes,
+        }
     }
 
-    fn start_anew(&mut self, segment_bytes: u64) -> Start {
-        let identity = self.granted.take().unwrap_or_else(|| self.new_identity());
-        let (storage, ops) = Storage::create(identity, segment_bytes);
-        Start { ops: ops.into(), storage, found: Found::nothing(identity) }
-    }
-
-    /// Loads the snapshot and begins to run. The repairs must be durable.
+    /// Loads the snapshot, begins to run, and returns the snapshot's header. The repairs must be durable.
     ///
     /// # Errors
     /// When the snapshot is damaged.
-    pub(super) fn run(&mut self, plan: &Plan, now_us: u64) -> Result<(), RecoveryError> {
+    pub(super) fn run(&mut self, plan: &Plan, now_us: u64) -> Result<SnapshotMeta, RecoveryError> {
         let Process::Starting(start) = std::mem::replace(&mut self.process, Process::Down) else {
             panic!("only what is starting begins to run");
         };
-        let Start { storage, found, .. } = *start;
-        let id = found.identity.node;
-        let config = self.config(found.identity, plan, now_us);
-        let recovered = raft::Recovered {
-            hard_state: found.hard_state,
-            snapshot: found.snapshot.unwrap_or_default(),
-            stored: found.entries.iter().collect(),
-            entries: Vec::new(),
-        };
+        let config = self.config(&start.launch, plan, now_us);
+        let Launch { storage, recovered, seeds, is_healing, .. } = start.launch;
+        let (id, snapshot) = (storage.identity().node, recovered.snapshot.clone());
+        self.seeds = seeds;
         let now_ms = self.clock.steady_ms(now_us);
         let mut replica = Replica::new(config, storage, recovered, now_ms);
         let free_bytes = if plan.has_long_logs { u64::MAX } else { 0 };
@@ -318,17 +281,24 @@ impl Host {
                 other => panic!("a server that starts only fills its store: {other:?}"),
             }
         }
-        self.process = Process::Running(Box::new(Server::new(id, replica, copy, limits(plan))));
-        Ok(())
+        let mut server = Server::new(id, replica, copy, limits(plan));
+        server.is_healing = is_healing;
+        self.process = Process::Running(Box::new(server));
+        Ok(snapshot)
+    }
+
+    /// Returns the address that its own name has for it.
+    fn own_addr(&self) -> SocketAddr {
+        if self.sees_own_address { self.addr() } else { ([127, 0, 1, 1], 8401).into() }
     }
 
     /// Returns the entry in gossip of a process that starts now.
-    pub(super) fn member(&self, identity: Identity, now_us: u64) -> gossip::Identity {
+    fn member(&self, identity: Identity, now_us: u64) -> gossip::Identity {
         let name = self.name();
         gossip::Identity {
             id: identity.node,
             cluster: identity.cluster,
-            addr: if self.sees_own_address { self.addr() } else { ([127, 0, 1, 1], 8401).into() },
+            addr: self.own_addr(),
             peer_addr: self.peer_addr(),
             rpc_addr: format!("{name}:8400"),
             incarnation: self.clock.wall_ms(now_us),
@@ -336,7 +306,8 @@ impl Host {
         }
     }
 
-    fn config(&mut self, identity: Identity, plan: &Plan, now_us: u64) -> replica::Config {
+    fn config(&mut self, launch: &Launch, plan: &Plan, now_us: u64) -> replica::Config {
+        let identity = launch.storage.identity();
         let bootstrap = match plan.founding {
             Founding::One if self.may_bootstrap => replica::Bootstrap::Alone,
             Founding::Majority if self.may_bootstrap => replica::Bootstrap::Majority(plan.servers),
@@ -363,9 +334,9 @@ impl Host {
                 client_urls: vec![format!("http://{}:8400", self.name())],
                 is_managed: plan.is_managed(),
             },
-            is_former_member: self.is_former_member,
-            is_healing: self.aside_at.is_some(),
-            restored: None,
+            is_former_member: launch.is_former_member,
+            is_healing: launch.is_healing,
+            restored: launch.restored.clone(),
             check_interval_ms: plan.check_interval_ms,
             fresh_cluster: ClusterId(self.prng.next_u64().max(1)),
             snapshots: replica::SnapshotPolicy {
@@ -380,7 +351,7 @@ impl Host {
             },
             max_memory_bytes: plan.max_memory_bytes,
             quota_bytes: self.quota_bytes,
-            was_quota_enforced: false,
+            was_quota_enforced: launch.was_quota_enforced,
             history_bytes: plan.snapshot_log_bytes as usize / 8,
             history_ms: plan.history_ms,
             history_revisions: None,

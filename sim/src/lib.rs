@@ -6,7 +6,6 @@
 //!
 //! ```text
 //!   seed ──> plan: number of servers, faults, kinds of requests               plan, shrink
-//!              |── before any start: restored servers choose one copy         restores
 //!              |
 //!              v
 //!            world: executes events in the order of time                       world, queue, clock
@@ -44,7 +43,6 @@ mod network;
 pub mod plan;
 mod queue;
 mod requests;
-mod restores;
 mod run;
 mod server;
 mod sessions;

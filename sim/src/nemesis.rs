@@ -9,6 +9,7 @@ use super::plan::{Fault, Founding, Plan};
 use super::server::Input;
 use super::world::World;
 use mokv::prng::Prng;
+use mokv::replica::startup::Home;
 use mokv::types::NodeId;
 
 /// The least number of machines that stay members.
@@ -248,7 +249,11 @@ impl Nemesis {
             return;
         }
         world.kill(host);
-        world.wipe(host);
+        if world.hosts[host].disk.home() == Home::Member && self.prng.below(2) == 0 {
+            world.empty(host, "member");
+        } else {
+            world.wipe(host);
+        }
         if host == 0 && world.can_hear_of_cluster(host) {
             self.end_all(world);
             self.next_us = world.now_us + QUIET_US;

@@ -352,6 +352,12 @@ impl Plan {
         self.max_memory_bytes < usize::MAX
     }
 
+    /// Returns the value of `bootstrap-expect`.
+    #[must_use]
+    pub fn expected(&self) -> usize {
+        if self.founding == Founding::Together { self.servers } else { 0 }
+    }
+
     /// Returns whether a tool adds, promotes and removes the members.
     #[must_use]
     pub fn is_managed(&self) -> bool {

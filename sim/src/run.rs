@@ -6,7 +6,6 @@ use super::closing;
 use super::history::History;
 use super::nemesis::Nemesis;
 use super::plan::Plan;
-use super::restores;
 use super::trace::Trace;
 use super::violation::{Property, Violation};
 use super::world::{Tally, World};
@@ -60,8 +59,6 @@ pub fn run(plan: Plan, trace: Trace) -> Outcome {
 }
 
 fn live(world: &mut World) -> Result<(), Violation> {
-    restores::check(world.plan.seed)
-        .map_err(|detail| Violation { property: Property::OneCluster, detail })?;
     let end_us = world.now_us + world.plan.duration_ms * 1_000;
     let mut nemesis = Nemesis::new(&world.plan, world.now_us);
     while world.now_us < end_us {

@@ -31,11 +31,12 @@ use super::trace::Trace;
 use super::violation::Property;
 use super::workload::RequestId;
 use mokv::prng::Prng;
+use mokv::replica::startup::Ending;
 use mokv::replica::{self, Answer, DiskQueue, Event, FileRead, PeerMessage, Replica, Step};
 use mokv::service::{self, CallId, Job, Limits, Message, Request, Service, Shard};
 use mokv::storage::DiskOp;
 use mokv::store::{Table, Version};
-use mokv::types::{ClusterId, Index, MemberChange, NodeId};
+use mokv::types::{ClusterId, MemberChange, NodeId};
 
 /// The time to load one KiB of a snapshot into the store, in µs. A few items stand for millions.
 const LOAD_KIB_US: u64 = 20_000;
@@ -144,8 +145,8 @@ pub(super) enum Action {
         after_us: u64,
         input: Input,
     },
-    /// Deletes the damaged files. The server has applied the entries up to this index.
-    Healed(Index),
+    /// Deletes the archives whose data the server has copied.
+    Healed,
     Exit(Exit),
 }
 
@@ -167,10 +168,8 @@ pub(super) enum Kind {
 pub(super) enum Exit {
     /// It was told to stop, and all requests are answered.
     Drained,
-    /// It was removed from its cluster at its own request, or by a tool.
-    Left,
-    /// It learned that it was removed from its cluster, and had no pending request to leave.
-    Removed,
+    /// Its replica has ended. A removal `is_wanted` if the server or a tool has asked for it.
+    Ended { ending: Ending, is_wanted: bool },
     /// Its disk failed.
     Fenced(String),
     /// Its snapshot is damaged, or its store differs. It starts again to heal.
@@ -215,6 +214,10 @@ pub(super) struct Server {
     is_stopping: bool,
     /// The reason why it will exit once it is drained.
     why: Exit,
+    /// True if it has learned of a removal that it had not asked for.
+    is_dismissed: bool,
+    /// True until it has deleted the archives that stand for its data.
+    pub(super) is_healing: bool,
     /// True if its disk failed: it handles nothing more.
     is_fenced: bool,
     /// The version in its store that faulty memory has left.
@@ -252,6 +255,8 @@ impl Server {
             inbox: VecDeque::new(),
             is_stopping: false,
             why: Exit::Drained,
+            is_dismissed: false,
+            is_healing: false,
             is_fenced: false,
             flipped: None,
             acknowledged: None,
@@ -423,12 +428,7 @@ impl Server {
             Do::RemovePeer { id } => turn.actions.push(Action::RemovePeer { id }),
             Do::ResolveSeeds { members } => turn.actions.push(Action::Resolve { members }),
             Do::EnterCluster { cluster } => self.enter(cluster, turn),
-            Do::End(_) => {
-                (self.is_stopping, self.is_stopped) = (true, true);
-                if self.why == Exit::Drained {
-                    self.why = Exit::Left;
-                }
-            }
+            Do::End(ending) => self.end_with(ending, turn),
             Do::Duplicate { at } => {
                 let detail = format!("{} finds another server with its id at {at}", self.id);
                 turn.watch.report(Property::Membership, detail);
@@ -436,9 +436,7 @@ impl Server {
             Do::Fail(error) if error.is_damage() => self.stop_to_heal(true, turn),
             Do::Differs(_) => self.stop_to_heal(false, turn),
             Do::LostEntries { .. } => self.stop_to_heal(true, turn),
-            Do::Healed => {
-                turn.actions.push(Action::Healed(self.service.replica().status().applied))
-            }
+            Do::Healed => turn.actions.push(Action::Healed),
             Do::UnknownFormat(format) => self.fence(format!("too old for {format:?}"), turn),
             Do::NoRoomToHeal => self.fence("no room to heal".to_owned(), turn),
             Do::Fail(error) => self.fence(error.to_string(), turn),
@@ -497,7 +495,7 @@ impl Server {
             }
             Event::SnapshotInstalled(meta) => turn.watch.installs(self.id, meta),
             Event::Integrity(event) => self.check_finding(*event, turn),
-            Event::Removed => self.why = Exit::Removed,
+            Event::Removed => self.is_dismissed = true,
             _ => {}
         }
         turn.say(|| event_line(event), self.id);
@@ -525,6 +523,14 @@ impl Server {
                 turn.watch.founds(self.id, *hard_state, entry.clone());
             }
         }
+    }
+
+    /// Drains a removed server. Any other exits at once.
+    fn end_with(&mut self, ending: Ending, turn: &mut Turn<'_>) {
+        let drains = matches!(ending, Ending::Removed { .. });
+        self.why = Exit::Ended { ending, is_wanted: !self.is_dismissed };
+        (self.is_stopping, self.is_stopped, self.is_fenced) = (true, true, !drains);
+        turn.actions.extend((!drains).then(|| Action::Exit(self.why.clone())));
     }
 
     fn fence(&mut self, cause: String, turn: &mut Turn<'_>) {

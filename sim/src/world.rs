@@ -14,11 +14,13 @@
 //! The work of a turn takes time. Its actions take effect afterwards, and inputs and timers wait.
 
 mod clients;
-mod healing;
+mod damage;
 mod links;
+mod operations;
 mod processes;
 mod releases;
 mod sessions;
+mod start;
 mod strangers;
 mod summary;
 mod tool;
@@ -27,6 +29,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::AddAssign;
 
 use self::links::Link;
+pub(super) use self::operations::{Backup, Restore};
 pub(super) use self::releases::Rollout;
 use super::disk::Atlas;
 use super::host::{Host, Process};
@@ -73,8 +76,8 @@ enum Event {
     LinkEnds { host: usize, life: u32, peer: NodeId, dial: u32 },
     /// A process is started.
     Start { host: usize },
-    /// A process with damaged data asks to heal.
-    Ask { host: usize, life: u32 },
+    /// A process that asks other servers continues its start.
+    Advance { host: usize, life: u32 },
     /// The grace period of a stopping process ends.
     GraceEnds { host: usize, life: u32 },
     /// A step of a client is due.
@@ -279,7 +282,7 @@ impl World {
             Event::Dial { host, life, peer } => self.dial(host, life, peer),
             Event::LinkEnds { host, life, peer, dial } => self.link_ends(host, life, peer, dial),
             Event::Start { host } => self.start(host),
-            Event::Ask { host, life } => self.asks(host, life),
+            Event::Advance { host, life } => self.advance(host, life),
             Event::GraceEnds { host, life } => {
                 if self.hosts[host].life == life {
                     self.kill(host);
@@ -412,7 +415,7 @@ impl World {
             Action::Later { after_us, input } => {
                 self.plan_event(after_us, Event::Arrive { host, life: Some(life), input });
             }
-            Action::Healed(applied) => self.healed(host, applied),
+            Action::Healed => self.healed(host),
             Action::Exit(exit) => self.exits(host, exit),
         }
     }
@@ -421,19 +424,10 @@ impl World {
         self.say(|| format!("n{} exits: {exit:?}", host + 1));
         match exit {
             Exit::Drained => self.kill(host),
-            Exit::Left => {
-                self.hosts[host].is_retired = true;
-                self.kill(host);
-            }
-            Exit::Removed => {
-                // The process manager starts it again.
-                self.kill(host);
-                self.return_after_removal(host);
-            }
+            Exit::Ended { ending, is_wanted } => self.ends(host, &ending, is_wanted),
             Exit::Damaged { is_on_disk } => {
                 self.tally.differed += u64::from(!is_on_disk);
-                self.kill(host);
-                self.ask_to_heal(host);
+                self.restart(host, Some("the data is damaged".to_owned()));
             }
             Exit::Fenced(_) => {
                 self.tally.deaths += 1;

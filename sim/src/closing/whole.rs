@@ -43,14 +43,14 @@ fn agree(world: &World) -> Result<(), Violation> {
     for host in members.clone() {
         let name = host.name();
         let Some(server) = host.server() else {
-            return lacks(Property::Liveness, format!("{name} does not run"));
+            return lacks(Property::Liveness, format!("{name} does not run: {:?}", host.refusal));
         };
         let status = server.service.replica().status();
         // Whether a learner may stay one is checked below.
         if status.unready.is_some_and(|reason| reason != Unready::NotVoting) {
             return lacks(Property::Liveness, format!("{name} does not serve: {status:?}"));
         }
-        if host.lied.is_some() || host.aside_at.is_some() || server.service.replica().is_corrupt() {
+        if host.lied.is_some() || server.is_healing || server.service.replica().is_corrupt() {
             return lacks(Property::Healing, format!("{name} keeps its damage, or an alarm"));
         }
         let raft = server.service.replica().raft();

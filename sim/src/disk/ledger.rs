@@ -94,9 +94,9 @@ impl Ledger {
         blocks.copied().rfind(|block| block.durable)
     }
 
-    /// Returns the first block of a segment.
+    /// Returns the first block of a segment, if it is known.
     pub(super) fn first(&self, segment: SegmentId) -> Option<Block> {
-        self.segments.get(&segment)?.first().copied()
+        self.segments.get(&segment)?.first().copied().filter(|it| it.start == BLOCK_BYTES as u64)
     }
 
     /// Returns the end of the last write to a segment, if any is known.

@@ -111,7 +111,7 @@ impl SimDisk {
     pub fn lie(&mut self, lie: Lie) -> Option<Corruption> {
         assert!(self.in_flight.is_empty(), "a running disk is never corrupted");
         let started = self.bytes.files().any(|file| file == FileName::Identity);
-        if !started {
+        if !started || self.is_changing {
             return None;
         }
         let told = match lie {

@@ -13,10 +13,14 @@
 //! not access the files of an op in flight. Only a crash exposes a partial op, so the partial state
 //! is drawn at the crash.
 //!
+//! Start-up sees the same disk as a directory with folders (`dir`), and so does the operator (`image`).
+//!
 //! Corruption ([`Lie`]) changes durable bytes while the machine is down. While it runs, its disk may
 //! return errors, and bits may rot. The [`Atlas`] decides which machines may be corrupted.
 
 mod atlas;
+mod dir;
+mod image;
 mod ledger;
 mod lies;
 mod mark;
@@ -25,19 +29,22 @@ mod plan;
 mod tests;
 
 use std::cell::Cell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use bytes::Bytes;
 use thiserror::Error;
 
 pub use self::atlas::Atlas;
+pub(crate) use self::dir::{Crash, Deletion, Dir, Holding, Saved};
+pub(crate) use self::image::Image;
 pub(crate) use self::ledger::Block;
 use self::ledger::Ledger;
 pub use self::lies::{Answer, Corruption, Lie};
 pub use self::plan::DiskPlan;
 use self::plan::one_in;
 use mokv::prng::Prng;
+use mokv::replica::startup::Home;
 use mokv::storage::{BlockWrite, CrashDisk, Disk, DiskOp, FileName, SECTOR_BYTES};
 
 /// The most ops in flight: one for each disk queue of the replica, and a margin.
@@ -65,6 +72,14 @@ pub struct SimDisk {
     has_rotted: bool,
     /// Files whose last write was interrupted or corrupted: the copies of a dual record may differ.
     unsettled: BTreeSet<FileName>,
+    /// The folder of the replica's files.
+    home: Home,
+    /// True if the directory has changed since a replica ran. Its next server may have other files.
+    is_changing: bool,
+    /// The crash that a scenario has planned.
+    pub(crate) planned_crash: Option<Crash>,
+    /// The backups that `etcdutl` has restored here, by their origin.
+    imports: BTreeMap<u64, Saved>,
 }
 
 /// The time at which an op completes.
@@ -113,6 +128,10 @@ impl SimDisk {
             lied: false,
             has_rotted: false,
             unsettled: BTreeSet::new(),
+            home: Home::Top,
+            is_changing: false,
+            planned_crash: None,
+            imports: BTreeMap::new(),
         }
     }
 
@@ -185,6 +204,11 @@ impl SimDisk {
         ReadView { bytes: &self.bytes, fails_in: Cell::new(fails_in) }
     }
 
+    /// Returns the files of the replica, whose reads never fail.
+    pub(crate) fn files(&self) -> &CrashDisk {
+        &self.bytes
+    }
+
     /// Kills the process. Completed ops stay visible; any part of the ops in flight may be written.
     pub fn kill(&mut self) {
         for op in std::mem::take(&mut self.in_flight) {
@@ -197,19 +221,23 @@ impl SimDisk {
     pub fn lose_power(&mut self) {
         self.kill();
         self.bytes.lose_power(&mut self.prng);
+        self.bytes.enter(self.home.dir());
         self.ledger.keep_only(self.bytes.files());
     }
 
-    /// Replaces the disk by an empty one. The machine must be down.
-    ///
-    /// # Panics
-    /// When ops are in flight.
-    pub fn wipe(&mut self) {
-        assert!(self.in_flight.is_empty(), "the disk of a running machine is never wiped");
-        self.bytes = CrashDisk::default();
-        self.ledger = Ledger::default();
-        (self.lied, self.has_rotted) = (false, false);
-        self.unsettled.clear();
+    /// Chooses the folder of a replica that is about to start. A new one has none of the earlier damage.
+    pub(crate) fn enter(&mut self, home: Home, is_new: bool) {
+        self.home = home;
+        self.bytes.enter(home.dir());
+        self.is_changing = false;
+        if is_new {
+            (self.lied, self.has_rotted) = (false, false);
+        }
+    }
+
+    /// Returns the folder of the last replica.
+    pub(crate) fn home(&self) -> Home {
+        self.home
     }
 
     /// Suspends or resumes the disk. While it hangs, no op completes. After it resumes, each op

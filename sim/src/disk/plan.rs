@@ -26,6 +26,10 @@ pub struct DiskPlan {
     pub read_error_one_in: Option<u64>,
     /// The odds that a write ends early.
     pub short_write_one_in: Option<u64>,
+    /// The odds that a process crashes while it changes its directory.
+    pub crash_one_in: Option<u64>,
+    /// Half of those crashes are power losses.
+    pub loses_power: bool,
     /// The capacity of the disk; `None` is no limit.
     pub capacity_bytes: Option<u64>,
 }

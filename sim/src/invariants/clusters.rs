@@ -39,6 +39,8 @@ pub(super) struct Genesis {
     /// The first state, unless that is empty.
     pub(super) source: Option<Point>,
     model: Model,
+    /// The number of members that a restore is meant for, or 0.
+    members: usize,
     /// The cluster that has acknowledged a write.
     acknowledger: Option<ClusterId>,
 }
@@ -48,6 +50,20 @@ impl Watch {
     pub(crate) fn expect_founding(&mut self) {
         self.ordered = self.begin(None);
         self.followed = self.add(None, self.ordered);
+    }
+
+    /// Notes that the operator restores this state for so many members. Returns the genesis.
+    pub(crate) fn expect_restore(&mut self, source: Point, members: usize) -> usize {
+        self.ordered = self.begin(Some(source));
+        self.geneses[self.ordered].members = members;
+        self.ordered
+    }
+
+    /// Notes that the restored server `id` has chosen its cluster.
+    pub(crate) fn adopts(&mut self, id: NodeId, cluster: ClusterId) {
+        if self.find(cluster).is_none() {
+            self.discover(id, cluster, self.records(self.home_of(id)).genesis);
+        }
     }
 
     /// Returns whether the cluster of the clients exists.
@@ -84,6 +100,7 @@ impl Watch {
             self.own.first_compacted = Some(compacted);
             self.own.answers.model.keep_from(compacted.0.cast_signed());
             let (own, first) = (&mut self.own, &snapshot.configuration);
+            own.first_voters = first.voters.len();
             // No configuration precedes this one.
             let _ = own.floor.commits(snapshot.index, first, &self.may_go);
             let _ = (own.removed.commits(first), own.seats.commits(first, &mut Counts::default()));
@@ -131,12 +148,19 @@ impl Watch {
         has_moved
     }
 
-    /// Checks the cluster that acknowledges a write.
+    /// Checks the cluster that acknowledges a write. A restored one must have begun with a majority of its
+    /// members as voters, so that no write depends on one disk.
     pub(super) fn acknowledges(&mut self) {
         let Some(cluster) = self.own.id else { return };
         let first = *self.geneses[self.own.genesis].acknowledger.get_or_insert(cluster);
         if first != cluster {
             let detail = format!("{first} and {cluster} of one restore both acknowledge writes");
+            self.report(Property::OneCluster, detail);
+        }
+        let (voters, members) = (self.own.first_voters, self.geneses[self.own.genesis].members);
+        if members > 0 && voters <= members / 2 {
+            let detail =
+                format!("{cluster} acknowledges writes with {voters} of {members} members");
             self.report(Property::OneCluster, detail);
         }
     }
@@ -197,9 +221,10 @@ impl Watch {
         }
         let known = predecessors.iter().rev().find_map(|it| {
             let cluster = self.find(ClusterId(it.cluster))?;
-            Some(Point { cluster, index: Index(it.index), term: Term(it.term) })
+            Some((NodeId(it.node), Point { cluster, index: Index(it.index), term: Term(it.term) }))
         });
-        self.begin(known.or(self.geneses[restore].source))
+        known.inspect(|(id, point)| self.check_forced(*id, *point));
+        self.begin(known.map(|(_, point)| point).or(self.geneses[restore].source))
     }
 
     /// Returns the number of the records of a cluster that server `id` is the first to name.
@@ -226,7 +251,7 @@ impl Watch {
             model.replay(&records.log_matching.up_to(index, term));
             model
         });
-        self.geneses.push(Genesis { source, model, acknowledger: None });
+        self.geneses.push(Genesis { source, model, members: 0, acknowledger: None });
         self.geneses.len() - 1
     }
 

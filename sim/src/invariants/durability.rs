@@ -149,6 +149,14 @@ impl Durability {
         is_majority(configurations, |id| *id != absent && self.holds(*id, index, stamp))
     }
 
+    /// Returns the last durable entry of a server that no write in flight replaces.
+    pub(super) fn last_of(&self, id: NodeId) -> Index {
+        let Some(kept) = self.disks.get(&id) else { return Index(0) };
+        let replaced =
+            kept.pending.iter().flat_map(|it| &it.entries).map(|(index, _)| index.prev());
+        replaced.fold(kept.last(), Index::min)
+    }
+
     fn holds(&self, id: NodeId, index: Index, stamp: Stamp) -> bool {
         let kept = self.disks.get(&id);
         kept.is_some_and(|kept| index <= kept.base || kept.get(index) == Some(stamp))

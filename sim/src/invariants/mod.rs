@@ -9,6 +9,7 @@ mod answers;
 mod calls;
 mod clusters;
 mod completeness;
+mod copies;
 mod durability;
 mod election;
 mod floor;
@@ -32,6 +33,7 @@ use super::stranger::STRANGER;
 use super::violation::{Property, Violation};
 use access::Access;
 use answers::Answers;
+pub(crate) use clusters::Point;
 use clusters::{Directory, Genesis};
 use durability::Durability;
 use election::Elections;
@@ -101,6 +103,8 @@ pub(super) struct Records {
     genesis: usize,
     /// The compacted revision of its first snapshot, once a server has loaded that.
     first_compacted: Option<Revision>,
+    /// The number of voters in that snapshot.
+    first_voters: usize,
     elections: Elections,
     monotonic: Monotonic,
     log_matching: LogMatching,

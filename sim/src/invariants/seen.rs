@@ -43,6 +43,16 @@ situations! {
     TakenSeat "reservations taken",
     PromotedSeat "learners promoted by a tool",
     ExpelledMember "members removed by a tool",
+    EmptiedMember "members emptied by deleting `member`",
+    CrashInDirectory "crashes between file operations",
+    DeletedCopy "deletions of data that the disk keeps",
+    RestoredCopy "copies restored by mokv",
+    Import "restores of etcdutl taken over",
+    ReplacedCopy "restored copies replaced by another",
+    Force "clusters forced",
+    Superseded "superseded members stopped",
+    Resumed "superseded members resumed",
+    Blank "empty servers that gave their cluster up",
 }
 
 /// The number of times that each situation occurred.

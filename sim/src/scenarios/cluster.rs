@@ -104,6 +104,11 @@ impl Cluster {
         self.world.hosts[at].server().is_some()
     }
 
+    /// Returns whether a path in the directory of a machine has this text.
+    pub(super) fn has_file(&self, at: usize, part: &str) -> bool {
+        self.world.hosts[at].disk.paths().iter().any(|path| path.contains(part))
+    }
+
     /// Returns the leader; if several servers claim to lead, the one of the latest term.
     pub(super) fn leader(&self) -> usize {
         self.world.leader().expect("there is a leader")

@@ -56,7 +56,12 @@ fn restart_first(cluster: &mut Cluster, count: usize) -> Result<(), Violation> {
 
 /// Removes the marks from the data directories, and expects that the next starts found a cluster.
 fn assert_founds_without_marks(mut cluster: Cluster, count: usize) {
-    cluster.world.hosts.iter_mut().for_each(|host| host.is_former_member = false);
+    for at in 0..count {
+        cluster.stop(at);
+        let disk = &mut cluster.world.hosts[at].disk;
+        let is_mark = |path: &String| path == "former-member" || path.starts_with("left-");
+        disk.paths().into_iter().filter(is_mark).for_each(|path| disk.delete(&path));
+    }
     let violation = restart_first(&mut cluster, count).expect_err("a cluster is founded");
     assert_eq!(violation.property, Property::OneCluster);
     assert!(violation.detail.ends_with("in a directory that has had one"), "{violation:?}");
@@ -85,7 +90,7 @@ fn a_first_member_that_was_removed_while_down_founds_no_cluster() {
         cluster.run_for(100);
     }
     cluster.start(0);
-    cluster.run_until("it learns of its removal", |it| it.world.hosts[0].is_former_member);
+    cluster.run_until("it learns of its removal", |it| it.has_file(0, "former-member"));
     cluster.cut_off(0, true);
     assert_eq!(restart_first(&mut cluster, 1), Ok(()));
     assert_founds_without_marks(cluster, 1);
@@ -107,7 +112,7 @@ fn servers_that_left_found_no_cluster_with_each_other_or_with_a_new_one() {
     // The server with the least id is the one that would create the cluster.
     let least = (0..3).min_by_key(|at| cluster.id(*at)).expect("there are three");
     let id = (0..3).filter(|at| *at != least).map(|at| cluster.id(at)).min();
-    while cluster.world.hosts[least].is_former_member || Some(cluster.id(least)) > id {
+    while cluster.has_file(least, "former-member") || Some(cluster.id(least)) > id {
         cluster.stop(least);
         cluster.world.wipe(least);
         cluster.start(least);

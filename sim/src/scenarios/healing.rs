@@ -241,7 +241,7 @@ fn heals(cluster: &mut Cluster, at: usize, old: NodeId) {
     });
     assert!(cluster.read(at, 0).is_some());
     cluster.run_for(500);
-    assert_eq!(cluster.world.hosts[at].aside_at, None, "its damaged files are deleted");
+    assert!(!cluster.has_file(at, "damaged-"), "its damaged files are deleted");
 }
 
 #[test]

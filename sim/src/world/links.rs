@@ -308,7 +308,8 @@ impl World {
         let is_known = |it: &&Host| !it.is_retired && it.unresolved_until_us <= self.now_us;
         let machines = self.hosts.iter().filter(is_known);
         let mut addrs: BTreeSet<_> = machines.take(seeds).map(Host::addr).collect();
-        let named = members.iter().filter_map(|name| self.host_named(name));
+        let names = members.iter().chain(&self.hosts[host].seeds);
+        let named = names.filter_map(|name| self.host_named(name));
         addrs.extend(named.map(|member| self.hosts[member].addr()));
         // A server finds itself among its seeds only if they have another name for it.
         if self.hosts[host].sees_own_address {

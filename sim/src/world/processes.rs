@@ -1,14 +1,11 @@
-//! Starts, stops, kills and wipes machines and their processes.
+//! Adds, stops and kills machines and their processes.
 
 use super::{Event, World};
 use crate::clock::Clock;
-use crate::disk::{Answer, DiskPlan, SimDisk, Submitted};
-use crate::host::{Host, Process};
+use crate::disk::{Answer, DiskPlan, SimDisk};
+use crate::host::Host;
 use crate::plan::{Fault, MAX_HOSTS, Plan};
 use crate::server::{Input, Server};
-use crate::violation::Property;
-use mokv::replica::DiskQueue;
-use mokv::storage::RecoveryError;
 
 /// The longest downtime of a process before it is started again, in µs.
 const DOWNTIME_US: u64 = 5_000_000;
@@ -18,9 +15,6 @@ const CRASH_LOOP_US: u64 = 50_000;
 const LATE_US: u64 = 12_000_000;
 /// The grace period of a process that is told to stop, in µs.
 const GRACE_US: u64 = 5_000_000;
-/// The longest time for which a former member cannot resolve its seeds after a start, in µs. A
-/// server that bootstraps waits less for them.
-const UNRESOLVED_US: u64 = 10_000_000;
 
 impl World {
     /// Adds a machine without data, and starts its process.
@@ -38,99 +32,6 @@ impl World {
         let after_us = if is_late { self.prng.below(LATE_US) } else { 0 };
         self.plan_event(after_us, Event::Start { host: number });
         Some(number)
-    }
-
-    /// Starts the process of a machine, if none runs.
-    pub(crate) fn start(&mut self, at: usize) {
-        let is_kept_down = self.hosts[at].is_retired || self.kept_down.contains(&at);
-        if !self.hosts[at].is_down() || is_kept_down {
-            return;
-        }
-        self.tally.starts += 1;
-        self.install(at);
-        let result = self.hosts[at].start(&self.plan);
-        if let Err(error) = result {
-            return self.refuses_to_start(at, &error);
-        }
-        let host = &mut self.hosts[at];
-        let Process::Starting(start) = &host.process else { panic!("it has just been started") };
-        let found = &start.found;
-        let snapshot = found.snapshot.clone().unwrap_or_default();
-        self.watch.starts(found.identity, (found.hard_state, &snapshot, &found.entries), None);
-        let (id, entries) = (found.identity.node, found.entries.len());
-        let is_empty = start.ops.is_empty();
-        self.watch.uses(id, (at, host.lost_disks));
-        if host.is_former_member && found.identity.cluster.is_none() {
-            host.unresolved_until_us = self.now_us + self.prng.below(UNRESOLVED_US);
-        }
-        self.say(|| {
-            format!("n{} starts as {id}: {entries} entries after {}", at + 1, snapshot.index)
-        });
-        if is_empty { self.runs(at) } else { self.submit_start(at) }
-    }
-
-    /// Completes an op of a process that is starting.
-    pub(super) fn start_goes_on(&mut self, at: usize) {
-        let host = &mut self.hosts[at];
-        let Process::Starting(start) = &mut host.process else { panic!("it is starting") };
-        let op = start.ops.pop_front().expect("an op was under way");
-        let is_done = start.ops.is_empty();
-        if host.disk.complete(&op).is_err() {
-            self.tally.deaths += 1;
-            self.kill(at);
-            return self.start_later(at);
-        }
-        if is_done { self.runs(at) } else { self.submit_start(at) }
-    }
-
-    fn submit_start(&mut self, at: usize) {
-        let host = &mut self.hosts[at];
-        let Process::Starting(start) = &host.process else { panic!("it is starting") };
-        let op = start.ops.front().expect("there is an op to do").clone();
-        let Submitted::Done { after_us } = host.disk.submit(&op) else { return };
-        let life = Some(host.life);
-        let input = Input::Written(DiskQueue::Log, op);
-        self.plan_event(after_us, Event::Arrive { host: at, life, input });
-    }
-
-    fn runs(&mut self, at: usize) {
-        match self.hosts[at].run(&self.plan, self.now_us) {
-            Ok(()) => self.runs_after(at),
-            Err(error) => self.refuses_to_start(at, &error),
-        }
-    }
-
-    /// Handles a successful recovery. It is a violation if damage should have been detected.
-    fn runs_after(&mut self, at: usize) {
-        let lied = self.hosts[at].lied.take();
-        if lied == Some(Answer::Detect) {
-            let detail = format!("n{} accepts a damaged disk", at + 1);
-            self.report(Property::Recovery, detail);
-        }
-        let id = self.hosts[at].identity.expect("what runs has an identity");
-        self.watch.runs(id);
-        if lied == Some(Answer::Either) {
-            self.atlas.replaced(id);
-        }
-        self.plan_turn(at);
-    }
-
-    /// Handles a process that rejects its disk. This is a violation if the disk is undamaged.
-    /// Otherwise the process asks to heal.
-    fn refuses_to_start(&mut self, at: usize, error: &RecoveryError) {
-        self.say(|| format!("n{} rejects its disk: {error}", at + 1));
-        if matches!(error, RecoveryError::Read { .. } | RecoveryError::List(_)) {
-            // The read failed, and the next one may succeed.
-            self.hosts[at].end();
-            return self.start_later(at);
-        }
-        if matches!(self.hosts[at].lied, None | Some(Answer::Repair)) || !error.is_damage() {
-            let detail = format!("n{} rejects an undamaged disk: {error}", at + 1);
-            self.report(Property::Recovery, detail);
-        }
-        self.tally.damage_found += 1;
-        self.hosts[at].end();
-        self.ask_to_heal(at);
     }
 
     pub(super) fn start_later(&mut self, host: usize) {
@@ -167,40 +68,17 @@ impl World {
         self.dies(at);
     }
 
-    fn dies(&mut self, at: usize) {
+    pub(super) fn dies(&mut self, at: usize) {
         self.say(|| format!("n{} is down", at + 1));
         self.forget_links(at);
         self.hosts[at].end();
         self.fail_requests_of(at);
     }
 
-    /// Gives a machine that is down an empty disk. Its old identity may lose its vote.
-    pub(crate) fn wipe(&mut self, at: usize) {
-        self.say(|| format!("n{} has an empty disk", at + 1));
-        self.tally.wipes += 1;
-        self.remove_files(at);
-        let host = &mut self.hosts[at];
-        host.lost_disks += 1;
-        (host.is_former_member, host.aside_at, host.unresolved_until_us) = (false, None, 0);
-        // If it could bootstrap while the others are unreachable, it would create a second cluster.
-        host.may_bootstrap &= !self.watch.has_cluster();
-    }
-
-    /// Sets the data of a removed server aside, and starts it again with the same settings.
+    /// Starts a server that has left again, with the same settings.
     pub(crate) fn return_after_removal(&mut self, at: usize) {
-        self.say(|| format!("n{} has set its data aside", at + 1));
-        self.remove_files(at);
-        self.hosts[at].is_former_member = true;
         self.hosts[at].is_retired = false;
         self.start_later(at);
-    }
-
-    pub(super) fn remove_files(&mut self, at: usize) {
-        if let Some(id) = self.hosts[at].identity {
-            self.watch.is_gone(id);
-            self.atlas.damaged(id);
-        }
-        self.hosts[at].wipe();
     }
 
     /// Returns whether a machine with an empty disk would soon find its cluster.
@@ -293,6 +171,8 @@ fn disk_plan(plan: &Plan, host: usize) -> DiskPlan {
         error_one_in: odds(Fault::WriteError, 3_000),
         read_error_one_in: odds(Fault::ReadError, 50),
         short_write_one_in: odds(Fault::ShortWrite, 3_000),
+        crash_one_in: odds(Fault::Kill, 2).or(odds(Fault::PowerLoss, 2)),
+        loses_power: plan.has(Fault::PowerLoss),
         capacity_bytes: None,
     }
 }

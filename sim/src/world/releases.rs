@@ -45,7 +45,7 @@ impl World {
 
     /// Returns whether the previous release opens a disk. It must, until the upgrade may be finished.
     pub(crate) fn may_go_back(&mut self, at: usize) -> bool {
-        let opens = opens_in_previous_release(&self.hosts[at].disk.view());
+        let opens = opens_in_previous_release(self.hosts[at].disk.files());
         if !opens && self.rollout == Rollout::Open {
             let detail = format!("n{} cannot go back, and no upgrade was finished", at + 1);
             self.report(Property::Recovery, detail);

@@ -16,8 +16,11 @@ impl World {
 fn state_of(host: &Host) -> String {
     let state = match &host.process {
         Process::Down if host.is_retired => "has left".to_owned(),
-        Process::Down => "is down".to_owned(),
-        Process::Asking(_) => "asks to heal".to_owned(),
+        Process::Down => match &host.refusal {
+            Some(refusal) => format!("is refused: {refusal}"),
+            None => "is down".to_owned(),
+        },
+        Process::Asking(_) => "asks the others".to_owned(),
         Process::Starting(_) => "is starting".to_owned(),
         Process::Running(server) => running_state(server),
     };

@@ -37,7 +37,6 @@ mod watching;
 
 pub use ending::{Ending, end, enforce_quota, resume};
 pub use files::{Backup, BoxedError, EtcdFiles, FileOp, Files, Folder, Parts};
-pub use healing::HealRequester;
 pub use layout::{GUARD, Home, Restored};
 pub use rebuilt::Rebuilt;
 pub use refusal::{Refusal, Remedy};

@@ -17,10 +17,14 @@
 //!                                ^ durable_len_bytes: a power loss may cut the file here
 //! ```
 
+mod names;
+mod paths;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::ops::Range;
 
+use self::names::{Name, Names, Place};
 use super::op::{BLOCK_BYTES, BlockWrite, Disk, DiskOp, FileName};
 use crate::prng::Prng;
 
@@ -35,11 +39,11 @@ const MAX_REPLACED: usize = 16;
 pub struct CrashDisk {
     /// By number. A file keeps its number when it is renamed.
     files: BTreeMap<u64, Contents>,
-    names: BTreeMap<FileName, u64>,
-    durable_names: BTreeMap<FileName, u64>,
-    /// The changes since the last sync of the directory, in order.
-    pending: Vec<NameChange>,
-    next_file: u64,
+    names: Names,
+    /// The number of the newest file or folder.
+    last_number: u64,
+    /// The number of the folder that ops change.
+    folder: u64,
     /// The last durable writes and their files' numbers, oldest first; at most [`MAX_REPLACED`].
     replaced: VecDeque<(u64, Replaced)>,
 }
@@ -70,13 +74,6 @@ struct Contents {
     is_damaged: bool,
 }
 
-#[derive(Clone, Copy, Debug)]
-enum NameChange {
-    Add { name: FileName, file: u64 },
-    Move { from: FileName, to: FileName, file: u64 },
-    Remove { name: FileName },
-}
-
 impl CrashDisk {
     /// Executes an op completely.
     #[cfg(test)]
@@ -91,18 +88,18 @@ impl CrashDisk {
     /// Panics if the file doesn't exist, or if the write begins beyond its end.
     pub fn begin(&mut self, op: &DiskOp) {
         match op {
-            DiskOp::Create { file, len_bytes } => self.create(*file, *len_bytes as usize),
+            DiskOp::Create { file, len_bytes } => {
+                self.create(self.place(*file), *len_bytes as usize)
+            }
             DiskOp::Write(write) | DiskOp::WriteDurable(write) => {
                 self.contents(write.file).write(write);
             }
             DiskOp::Rename { from, to } => {
-                let file = self.names.remove(from).expect("the renamed file exists");
-                self.names.insert(*to, file);
-                self.pending.push(NameChange::Move { from: *from, to: *to, file });
+                let (from, to) = (self.place(*from), self.place(*to));
+                self.names.change(from, Some(to)).expect("the renamed file exists");
             }
             DiskOp::Remove { file } => {
-                self.names.remove(file).expect("the removed file exists");
-                self.pending.push(NameChange::Remove { name: *file });
+                self.names.change(self.place(*file), None).expect("the removed file exists");
             }
             DiskOp::Sync { .. } | DiskOp::SyncDir => {}
         }
@@ -117,8 +114,7 @@ impl CrashDisk {
             DiskOp::WriteDurable(write) => self.finish_write(write),
             DiskOp::Sync { file } => self.contents(*file).sync(),
             DiskOp::SyncDir => {
-                self.durable_names.clone_from(&self.names);
-                self.pending.clear();
+                self.names.sync(self.folder);
                 self.drop_nameless();
             }
             DiskOp::Create { .. }
@@ -153,26 +149,7 @@ impl CrashDisk {
         for contents in self.files.values_mut() {
             contents.settle(prng);
         }
-        for change in std::mem::take(&mut self.pending) {
-            if prng.below(2) == 0 {
-                continue;
-            }
-            match change {
-                NameChange::Add { name, file } => {
-                    self.durable_names.insert(name, file);
-                }
-                NameChange::Move { from, to, file } => {
-                    if self.durable_names.get(&from) == Some(&file) {
-                        self.durable_names.remove(&from);
-                    }
-                    self.durable_names.insert(to, file);
-                }
-                NameChange::Remove { name } => {
-                    self.durable_names.remove(&name);
-                }
-            }
-        }
-        self.names.clone_from(&self.durable_names);
+        self.names.lose_power(Some(prng));
         self.drop_nameless();
     }
 
@@ -192,23 +169,21 @@ impl CrashDisk {
     /// # Panics
     /// Panics if there is no such file.
     pub fn lose(&mut self, name: FileName) {
-        let lost = self.names.remove(&name).expect("the lost file exists");
-        self.durable_names.remove(&name);
-        self.pending.retain(|change| match change {
-            NameChange::Add { file, .. } | NameChange::Move { file, .. } => *file != lost,
-            NameChange::Remove { .. } => true,
-        });
+        self.names.lose(&self.place(name));
     }
 
-    /// Returns the names of all files.
+    /// Returns the names of all files of storage.
     pub fn files(&self) -> impl Iterator<Item = FileName> {
-        self.names.keys().copied()
+        let of_storage =
+            |name: &Name| if let Name::Storage(file) = name { Some(*file) } else { None };
+        self.names.within(self.folder).filter_map(of_storage)
     }
 
     /// Returns the size of all files in bytes.
     #[must_use]
     pub fn used_bytes(&self) -> u64 {
-        self.names.values().map(|file| self.files[file].live.len() as u64).sum()
+        let files = self.names.live.values().filter_map(|number| self.files.get(number));
+        files.map(|file| file.live.len() as u64).sum()
     }
 
     /// Returns the last durable writes that no later one has overwritten, newest first.
@@ -220,17 +195,24 @@ impl CrashDisk {
                     self.replaced.iter().rev().take(*at).any(|(later_file, later)| {
                         later_file == file && later.offset < this.end() && this.offset < later.end()
                     });
-                !overwritten && self.names.get(&this.file) == Some(file)
+                !overwritten && self.number(this.file) == Some(*file)
             })
             .map(|(_, (_, this))| this)
     }
 
-    fn create(&mut self, name: FileName, len_bytes: usize) {
-        let file = self.next_file;
-        self.next_file += 1;
+    fn create(&mut self, place: Place, len_bytes: usize) {
+        self.last_number += 1;
+        let file = self.last_number;
         self.files.insert(file, Contents { live: vec![0; len_bytes], ..Contents::default() });
-        self.names.insert(name, file);
-        self.pending.push(NameChange::Add { name, file });
+        self.names.add(place, file);
+    }
+
+    fn place(&self, file: FileName) -> Place {
+        (self.folder, Name::Storage(file))
+    }
+
+    fn number(&self, file: FileName) -> Option<u64> {
+        self.names.live.get(&self.place(file)).copied()
     }
 
     fn finish_write(&mut self, write: &BlockWrite) {
@@ -240,17 +222,17 @@ impl CrashDisk {
         if self.replaced.len() == MAX_REPLACED {
             self.replaced.pop_front();
         }
-        self.replaced.push_back((self.names[&write.file], replaced));
+        self.replaced.push_back((self.names.live[&self.place(file)], replaced));
     }
 
     fn contents(&mut self, name: FileName) -> &mut Contents {
-        let file = self.names.get(&name).unwrap_or_else(|| panic!("{name} does not exist"));
-        self.files.get_mut(file).expect("a name leads to a file")
+        let file = self.number(name).unwrap_or_else(|| panic!("{name} does not exist"));
+        self.files.get_mut(&file).expect("a name leads to a file")
     }
 
     /// Drops files that have neither a live nor a durable name.
     fn drop_nameless(&mut self) {
-        let named: Vec<u64> = self.names.values().copied().collect();
+        let named = self.names.prune();
         self.files.retain(|file, _| named.contains(file));
     }
 }
@@ -378,16 +360,16 @@ fn blocks(write: &BlockWrite) -> Range<usize> {
 
 impl Disk for CrashDisk {
     fn list(&self) -> io::Result<Vec<String>> {
-        Ok(self.names.keys().map(FileName::to_string).collect())
+        Ok(self.names.within(self.folder).map(Name::to_string).collect())
     }
 
     fn len_bytes(&self, file: FileName) -> io::Result<u64> {
-        let file = self.names.get(&file).ok_or(io::ErrorKind::NotFound)?;
+        let file = &self.number(file).ok_or(io::ErrorKind::NotFound)?;
         Ok(self.files[file].live.len() as u64)
     }
 
     fn read_at(&self, file: FileName, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>> {
-        let file = self.names.get(&file).ok_or(io::ErrorKind::NotFound)?;
+        let file = &self.number(file).ok_or(io::ErrorKind::NotFound)?;
         let rest = self.files[file].live.get(offset as usize..).unwrap_or_default();
         Ok(rest[..len_bytes.min(rest.len())].to_vec())
     }

@@ -1,0 +1,285 @@
+//! The disk as start-up sees it: a directory with folders, in which a crash may follow any op.
+//!
+//! Ops take no time here. After a crash all further ops fail, and the caller kills the process.
+//!
+//! The database of etcd holds only the number of a backup, and its log only that `etcdutl` wrote it.
+
+use std::cell::Cell;
+use std::io::{self, ErrorKind};
+
+use super::image::{join, paths};
+use super::ledger::Ledger;
+use super::plan::one_in;
+use super::{SimDisk, unreadable};
+use mokv::replica::startup::{Backup, BoxedError, EtcdFiles, FileOp, Files};
+use mokv::storage::{CrashDisk, Disk, DiskOp, FileName, SnapshotPart, remains, salvage};
+use mokv::types::{ClusterId, Index, Seat, Term};
+
+pub(super) const ETCD_DATABASE: &str = "member/snap/db";
+pub(super) const ETCD_LOG: &str = "member/wal/0000000000000000-0000000000000000.wal";
+/// A drawn crash comes within 2 to the power of this many ops. The longest start has about that many.
+const CRASH_BITS: u64 = 8;
+
+/// The directory during one call of start-up.
+#[derive(Debug)]
+pub(crate) struct Dir<'a> {
+    disk: &'a mut SimDisk,
+    /// The number of reads that succeed before one fails; `None` if none will.
+    fails_in: Cell<Option<u64>>,
+    /// The crash that the plan has drawn. It waits for the first change.
+    drawn: Option<Crash>,
+    has_changed: bool,
+    /// The crash that has happened.
+    pub(crate) crash: Option<Crash>,
+    pub(crate) deletions: Vec<Deletion>,
+}
+
+/// The end of a process that changes its directory.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Crash {
+    /// The number of ops before the last one.
+    pub(crate) ops: u64,
+    /// Any part of the last one is done, instead of all.
+    pub(crate) is_torn: bool,
+    pub(crate) loses_power: bool,
+}
+
+/// The log in one folder, by its last entry.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Holding {
+    pub(crate) cluster: ClusterId,
+    pub(crate) index: Index,
+    pub(crate) term: Term,
+}
+
+/// An op that has deleted a file of a log or a snapshot.
+#[derive(Debug)]
+pub(crate) struct Deletion {
+    pub(crate) path: String,
+    pub(crate) lost: Holding,
+    /// The logs in all other folders, as a power loss would leave them.
+    pub(crate) kept: Vec<Holding>,
+}
+
+/// A backup that can be restored many times.
+#[derive(Clone, Debug)]
+pub(crate) struct Saved {
+    pub(crate) parts: Vec<SnapshotPart>,
+    pub(crate) origin: u64,
+    /// The number of members that `etcdutl` lists, and the others of these.
+    pub(crate) listed: usize,
+    pub(crate) others: Vec<Seat>,
+}
+
+impl Saved {
+    pub(crate) fn open(&self) -> Backup {
+        let Saved { parts, origin, listed, others } = self.clone();
+        let bytes = 4_096 * parts.len() as u64;
+        Backup { parts: Box::new(parts.into_iter().map(Ok)), origin, bytes, listed, others }
+    }
+}
+
+impl SimDisk {
+    /// Returns the directory. By plan, one of its reads may fail, and its process may crash.
+    pub(crate) fn dir(&mut self) -> Dir<'_> {
+        let prng = &mut self.prng;
+        let fails_in = self.plan.read_error_one_in.filter(|_| prng.below(2) == 0);
+        let fails_in = Cell::new(fails_in.map(|odds| prng.below(odds)));
+        let drawn = one_in(self.plan.crash_one_in, prng).then(|| {
+            let most = 1 << (1 + prng.below(CRASH_BITS));
+            let loses_power = self.plan.loses_power && prng.below(2) == 0;
+            Crash { ops: prng.below(most), is_torn: prng.below(2) == 0, loses_power }
+        });
+        Dir { disk: self, fails_in, drawn, has_changed: false, crash: None, deletions: Vec::new() }
+    }
+
+    /// Returns one folder, whose reads never fail.
+    pub(crate) fn folder<'a>(&'a self, dir: &'a str) -> impl Disk + 'a {
+        Within(&self.bytes, dir)
+    }
+
+    /// Returns the log in a folder, with all that a salvage finds of it.
+    pub(crate) fn holding(&self, dir: &str) -> Option<Holding> {
+        holding(&self.bytes, dir)
+    }
+}
+
+impl Dir<'_> {
+    /// Counts an op, and returns the crash if that is due.
+    fn count(&mut self, op: &FileOp) -> Option<Crash> {
+        self.has_changed |= !matches!(op, FileOp::SyncDir(_));
+        self.disk.is_changing |= self.has_changed;
+        let planned = &mut self.disk.planned_crash;
+        let next = if planned.is_some() { planned } else { &mut self.drawn };
+        let crash = next.as_mut().filter(|_| self.has_changed)?;
+        let Some(ops) = crash.ops.checked_sub(1) else { return next.take() };
+        crash.ops = ops;
+        None
+    }
+
+    /// Applies an op, or with `is_torn` any part of it.
+    fn apply(&mut self, op: &FileOp, is_torn: bool) -> io::Result<()> {
+        let is_full = self.disk.room_bytes() == 0;
+        if is_torn && self.disk.prng.below(2) == 0 {
+            return Ok(());
+        }
+        match op {
+            FileOp::MakeDir(_) if is_full => Err(ErrorKind::StorageFull.into()),
+            FileOp::MakeDir(path) => self.disk.bytes.make_dir(path),
+            FileOp::Put(path, bytes) if is_full && !bytes.is_empty() => {
+                self.disk.bytes.put(path, &[]).and(Err(ErrorKind::StorageFull.into()))
+            }
+            FileOp::Put(path, bytes) => {
+                let all = bytes.len() as u64;
+                let len_bytes = if is_torn { self.disk.prng.below(all + 1) } else { all };
+                self.disk.bytes.put(path, &bytes[..len_bytes as usize])
+            }
+            FileOp::Rename { from, to } => {
+                self.disk.forget_blocks(from);
+                self.note_deletion(to, &[to.clone()]);
+                self.disk.bytes.rename(from, to)
+            }
+            FileOp::Remove(path) => self.remove(path, is_torn),
+            FileOp::SyncDir(_) if is_torn => Ok(()),
+            FileOp::SyncDir(dir) => self.disk.bytes.sync_dir(dir),
+            FileOp::Storage(dir, op) => self.store(dir, op, is_torn),
+        }
+    }
+
+    /// Removes the files of a folder one by one, in any order.
+    fn remove(&mut self, path: &str, is_torn: bool) -> io::Result<()> {
+        let mut doomed = paths(&self.disk.bytes, path);
+        self.disk.forget_blocks(path);
+        self.note_deletion(path, &doomed);
+        doomed.retain(|_| !is_torn || self.disk.prng.below(2) == 0);
+        let results = Vec::from_iter(doomed.iter().rev().map(|it| self.disk.bytes.remove(it)));
+        results.into_iter().collect()
+    }
+
+    fn store(&mut self, dir: &str, op: &DiskOp, is_torn: bool) -> io::Result<()> {
+        let disk = &mut *self.disk;
+        disk.bytes.names_in(dir)?;
+        disk.bytes.enter(dir);
+        let (ledger, growth_bytes) = (std::mem::take(&mut disk.ledger), disk.growth_bytes(op));
+        let fits = growth_bytes <= disk.room_bytes();
+        if fits && is_torn {
+            disk.land_partly(op);
+        } else if fits {
+            disk.bytes.begin(op);
+            disk.bytes.finish(op);
+        }
+        disk.ledger = ledger;
+        if fits { Ok(()) } else { Err(ErrorKind::StorageFull.into()) }
+    }
+
+    /// Notes the logs that lose a file with these paths, which are `path` and all below it.
+    fn note_deletion(&mut self, path: &str, doomed: &[String]) {
+        let bytes = &self.disk.bytes;
+        let mut dirs = Vec::from_iter(doomed.iter().filter_map(|path| {
+            let (dir, name) = path.rsplit_once('/').unwrap_or(("", path));
+            let is_data =
+                matches!(FileName::parse(name), Some(FileName::Segment(_) | FileName::Snapshot(_)));
+            (is_data && bytes.bytes_of(path).is_ok()).then_some(dir)
+        }));
+        dirs.dedup();
+        for lost in dirs.iter().filter_map(|dir| holding(bytes, dir)) {
+            let mut durable = bytes.clone();
+            durable.lose_names();
+            let others = paths(&durable, "").into_iter().filter(|it| !dirs.contains(&it.as_str()));
+            let kept = others.filter_map(|dir| holding(&durable, &dir)).collect();
+            self.deletions.push(Deletion { path: path.to_owned(), lost, kept });
+        }
+    }
+}
+
+impl SimDisk {
+    /// Forgets the positions of all blocks, if a file of storage moves or goes.
+    fn forget_blocks(&mut self, path: &str) {
+        if path.rsplit('/').next().and_then(FileName::parse).is_some() {
+            self.ledger = Ledger::default();
+        }
+    }
+}
+
+impl Files for Dir<'_> {
+    fn list(&self, dir: &str) -> io::Result<Vec<String>> {
+        self.disk.bytes.names_in(dir)
+    }
+
+    fn len_bytes(&self, path: &str) -> io::Result<u64> {
+        Ok(self.disk.bytes.bytes_of(path)?.len() as u64)
+    }
+
+    fn read_at(&self, path: &str, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>> {
+        let fails_in = self.fails_in.get();
+        self.fails_in.set(fails_in.and_then(|reads| reads.checked_sub(1)));
+        if fails_in == Some(0) {
+            return Err(unreadable());
+        }
+        read_at(&self.disk.bytes, path, offset, len_bytes)
+    }
+
+    fn free_bytes(&self) -> u64 {
+        self.disk.room_bytes()
+    }
+
+    fn execute(&mut self, op: &FileOp) -> io::Result<()> {
+        if self.crash.is_some() {
+            return Err(io::Error::other("the process has crashed"));
+        }
+        self.crash = self.count(op);
+        let fails = one_in(self.disk.plan.error_one_in, &mut self.disk.prng);
+        let result = self.apply(op, fails || self.crash.is_some_and(|crash| crash.is_torn));
+        self.disk.bytes.enter(self.disk.home.dir());
+        if fails || self.crash.is_some() {
+            return Err(io::Error::other("the device or the process failed"));
+        }
+        result
+    }
+
+    fn etcd(&self) -> io::Result<Option<EtcdFiles>> {
+        let [database, log] = [ETCD_DATABASE, ETCD_LOG].map(|path| {
+            self.disk.bytes.bytes_of(path).map_or(0, |bytes| origin_in(bytes) as u32 | 1)
+        });
+        let fingerprint = u64::from(database) << 32 | u64::from(log);
+        Ok((fingerprint != 0).then_some(EtcdFiles { is_restored: database != 0, fingerprint }))
+    }
+
+    fn import(&self) -> Result<Backup, BoxedError> {
+        let origin = origin_in(&self.read_at(ETCD_DATABASE, 0, usize::MAX)?);
+        Ok(self.disk.imports.get(&origin).ok_or("this is no database of etcd")?.open())
+    }
+}
+
+/// One folder of a disk.
+struct Within<'a>(&'a CrashDisk, &'a str);
+
+impl Disk for Within<'_> {
+    fn list(&self) -> io::Result<Vec<String>> {
+        self.0.names_in(self.1)
+    }
+
+    fn len_bytes(&self, file: FileName) -> io::Result<u64> {
+        Ok(self.0.bytes_of(&join(self.1, &file.to_string()))?.len() as u64)
+    }
+
+    fn read_at(&self, file: FileName, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>> {
+        read_at(self.0, &join(self.1, &file.to_string()), offset, len_bytes)
+    }
+}
+
+fn read_at(disk: &CrashDisk, path: &str, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>> {
+    let rest = disk.bytes_of(path)?.get(offset as usize..).unwrap_or_default();
+    Ok(rest[..len_bytes.min(rest.len())].to_vec())
+}
+
+fn holding(disk: &CrashDisk, dir: &str) -> Option<Holding> {
+    let cluster = remains(&Within(disk, dir)).ok()?.cluster??;
+    let found = salvage(&Within(disk, dir), true).ok()?;
+    let term = found.entries.last().map_or(found.snapshot.term, |entry| entry.term());
+    (found.last() > Index(0)).then_some(Holding { cluster, index: found.last(), term })
+}
+
+fn origin_in(file: &[u8]) -> u64 {
+    file.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))
+}

@@ -1,0 +1,82 @@
+//! The disk as an operator changes it: with `rm -r`, `cp -r` and `etcdutl`. These never fail, and are durable.
+
+use super::dir::{ETCD_DATABASE, ETCD_LOG};
+use super::ledger::Ledger;
+use super::{Saved, SimDisk};
+use mokv::storage::{CrashDisk, FileName};
+
+/// A copy of a directory: the paths of its folders, and of its files with their bytes.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Image(Vec<(String, Option<Vec<u8>>)>);
+
+impl SimDisk {
+    /// Returns the paths of all files and folders.
+    pub(crate) fn paths(&self) -> Vec<String> {
+        paths(&self.bytes, "").split_off(1)
+    }
+
+    /// Removes a file or a folder, if it exists. The directory itself stays.
+    pub(crate) fn delete(&mut self, path: &str) {
+        for path in paths(&self.bytes, path).iter().rev().filter(|path| !path.is_empty()) {
+            // The path may be missing.
+            let _ = self.bytes.remove(path);
+        }
+        self.settle();
+    }
+
+    /// Returns a copy of the directory.
+    pub(crate) fn copy(&self) -> Image {
+        let copy = |path: String| {
+            let bytes = self.bytes.bytes_of(&path).ok().map(<[u8]>::to_vec);
+            (path, bytes)
+        };
+        Image(self.paths().into_iter().map(copy).collect())
+    }
+
+    /// Copies files into the directory. Other files stay.
+    pub(crate) fn paste(&mut self, image: &Image) {
+        for (path, bytes) in &image.0 {
+            match bytes {
+                Some(bytes) => self.bytes.put(path, bytes).expect("its folder precedes a file"),
+                // The folder may exist.
+                None => drop(self.bytes.make_dir(path)),
+            }
+        }
+        self.ledger = Ledger::default();
+        self.unsettled.insert(FileName::LogEnd);
+        self.settle();
+    }
+
+    /// Writes a folder as `etcdutl snapshot restore` does.
+    pub(crate) fn restore_as_etcdutl(&mut self, dir: &str, backup: Saved) {
+        let folders =
+            ["member".into(), dir.into(), join(dir, "snap"), join(dir, "wal")].map(|it| (it, None));
+        let bytes = backup.origin.to_le_bytes().to_vec();
+        let files = [ETCD_DATABASE, ETCD_LOG]
+            .map(|path| (path.replacen("member", dir, 1), Some(bytes.clone())));
+        self.imports.insert(backup.origin, backup);
+        self.paste(&Image(folders.into_iter().chain(files).collect()));
+    }
+
+    fn settle(&mut self) {
+        assert!(self.in_flight.is_empty(), "the operator stops a server first");
+        for path in paths(&self.bytes, "") {
+            // Some are files.
+            let _ = self.bytes.sync_dir(&path);
+        }
+        self.bytes.enter(self.home.dir());
+        self.ledger.keep_only(self.bytes.files());
+        self.is_changing = true;
+    }
+}
+
+/// Returns a path and all below it. A folder precedes its contents.
+pub(super) fn paths(disk: &CrashDisk, path: &str) -> Vec<String> {
+    let names = disk.names_in(path).unwrap_or_default();
+    let below = names.iter().flat_map(|name| paths(disk, &join(path, name)));
+    [path.to_owned()].into_iter().chain(below).collect()
+}
+
+pub(super) fn join(dir: &str, name: &str) -> String {
+    if dir.is_empty() { name.to_owned() } else { format!("{dir}/{name}") }
+}

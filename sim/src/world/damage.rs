@@ -1,0 +1,53 @@
+//! Damages running servers, and tracks the damage that they have yet to find.
+
+use super::World;
+use crate::disk::Answer;
+use crate::host::Process;
+use mokv::types::Format;
+
+impl World {
+    /// Flips a bit in the store of a running server. Its answers may be wrong from now on, so it gets
+    /// no more calls. Returns false if it has no value, or if the members compare no stores yet.
+    pub(crate) fn flip_memory(&mut self, at: usize) -> bool {
+        let host = &mut self.hosts[at];
+        let Process::Running(server) = &mut host.process else { return false };
+        let is_compared = server.service.replica().store().format() >= Format::CLAIMED;
+        if !is_compared || !server.flip_bit(&mut self.prng, host.clock.steady_ms(self.now_us)) {
+            return false;
+        }
+        host.lied = Some(Answer::Either);
+        self.say(|| format!("n{}: a bit of a value flips", at + 1));
+        self.is_damaged(at, true);
+        self.plan_turn(at);
+        true
+    }
+
+    /// Flips a bit in a file of a running server. Returns false while its disk is busy.
+    pub(crate) fn rot_in_use(&mut self, at: usize) -> bool {
+        let host = &mut self.hosts[at];
+        let Some(told) = host.server().map(drop).and_then(|()| host.disk.rot_in_use()) else {
+            return false;
+        };
+        host.lied = Some(told.answer.min(Answer::Either));
+        self.say(|| format!("n{}, while it runs: {told:?}", at + 1));
+        self.is_damaged(at, told.answer != Answer::Repair);
+        true
+    }
+
+    /// Notes the servers that have repaired their files. Restarts those whose flipped value was
+    /// overwritten before any check, so that they get calls again.
+    pub(crate) fn note_repaired(&mut self) {
+        for at in 0..self.hosts.len() {
+            let host = &mut self.hosts[at];
+            let Some(server) = host.server().filter(|_| host.lied.is_some()) else { continue };
+            if server.has_lost_flip() {
+                self.kill(at);
+                self.start(at);
+            } else if !server.is_flipped() && host.disk.is_sound(self.plan.segment_bytes) {
+                self.tally.repaired += 1;
+                self.atlas.replaced(server.id);
+                host.lied = None;
+            }
+        }
+    }
+}

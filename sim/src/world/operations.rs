@@ -1,0 +1,171 @@
+//! The commands with which an operator changes the directory of a machine that is down.
+
+use super::World;
+use crate::disk::{Holding, Saved};
+use crate::invariants::{Point, Seen};
+use mokv::replica::startup::{self, Home, Rebuilt};
+use mokv::storage::{FileName, SnapshotPart, Storage, read_intact_parts, salvage};
+use mokv::types::{ClusterId, Command, Entry, Index, Revision, Seat, UserId};
+
+/// A backup, and the state that it was taken from.
+#[derive(Clone, Debug)]
+pub(crate) struct Backup {
+    parts: Vec<SnapshotPart>,
+    source: Point,
+    origin: u64,
+}
+
+/// One restore of a backup, on any number of machines.
+#[derive(Clone, Debug)]
+pub(crate) struct Restore {
+    backup: Backup,
+    pub(crate) genesis: usize,
+    /// The machines that `etcdutl` lists.
+    listed: Vec<usize>,
+}
+
+impl Backup {
+    fn new(state: Rebuilt, source: Point) -> Backup {
+        let origin = (state.cluster.0 ^ state.meta.index.0) | 1;
+        Backup { parts: parts_of(state), source, origin }
+    }
+}
+
+impl Restore {
+    /// Returns the same restore for a member whose memory has no room for the history.
+    pub(crate) fn without_history(&self) -> Restore {
+        let mut state = Rebuilt::new(ClusterId(0), 1);
+        self.backup.parts.iter().for_each(|part| state.load(part.clone()));
+        state.store.loaded();
+        let revision: Revision = state.store.revision();
+        state.store.replay(Command::Compact(revision).by(UserId::SERVER));
+        let mut restore = self.clone();
+        restore.backup.parts = parts_of(state);
+        restore
+    }
+
+    fn saved(&self, listed: usize, others: Vec<Seat>) -> Saved {
+        Saved { parts: self.backup.parts.clone(), origin: self.backup.origin, listed, others }
+    }
+}
+
+impl World {
+    /// Saves the data of a machine, as `mokv snapshot save --data-dir` does. Returns `None` if it has
+    /// none, or damage.
+    pub(crate) fn save(&self, at: usize) -> Option<Backup> {
+        let files = self.hosts[at].disk.files();
+        let found = Storage::open(files, self.plan.segment_bytes).ok()??;
+        let state = Rebuilt::of(files, &found, 1).ok()?;
+        let (index, term) = found.entries.last().unwrap_or((state.meta.index, state.meta.term));
+        let source = self.watch.point(Holding { cluster: state.cluster, index, term })?;
+        (index > Index(0)).then(|| Backup::new(state, source))
+    }
+
+    /// Saves the last state before any damage in a folder, as `--salvage` does.
+    pub(crate) fn salvage(&self, at: usize, dir: &str) -> Option<Backup> {
+        let disk = &self.hosts[at].disk;
+        let (files, cluster) = (disk.folder(dir), disk.holding(dir)?.cluster);
+        let found = salvage(&files, false).ok().filter(|it| it.last() > Index(0))?;
+        let mut state = Rebuilt::new(cluster, 1);
+        if found.snapshot.index > Index(0) {
+            read_intact_parts(&files, FileName::Snapshot(found.snapshot.index), |it| {
+                state.load(it)
+            });
+            state.store.loaded();
+        }
+        found.entries.iter().try_for_each(|entry| state.apply(entry)).ok()?;
+        let term = found.entries.last().map_or(found.snapshot.term, Entry::term);
+        let source = self.watch.point(Holding { cluster, index: found.last(), term })?;
+        Some(Backup::new(state, source))
+    }
+
+    /// Begins a restore. `etcdutl` will list the machines `listed`; `mokv snapshot restore` lists none.
+    pub(crate) fn order_restore(&mut self, backup: Backup, listed: &[usize]) -> Restore {
+        let members = if listed.is_empty() { self.plan.expected() } else { listed.len() };
+        let genesis = self.watch.expect_restore(backup.source, members);
+        Restore { backup, genesis, listed: listed.to_vec() }
+    }
+
+    /// Runs `mokv snapshot restore`, which may fail or crash. Returns whether it has succeeded.
+    pub(crate) fn restore(&mut self, at: usize, restore: &Restore) -> bool {
+        let (backup, seed) = (restore.saved(0, Vec::new()).open(), self.prng.next_u64());
+        let intent = self.hosts[at].intent(&self.plan, self.hosts.len() > 1, None);
+        self.hosts[at].restore = Some(restore.genesis);
+        let result = self.in_dir(at, |dir| startup::restore(dir, &intent, backup, seed));
+        self.say(|| format!("n{} is restored: {result:?}", at + 1));
+        let is_done = result.is_some_and(|it| it.is_ok());
+        if is_done {
+            self.watch.counts.add(Seen::RestoredCopy);
+            self.hosts[at].owes_restore = true;
+        }
+        is_done
+    }
+
+    /// Replaces `member` by what `etcdutl snapshot restore` writes.
+    pub(crate) fn restore_as_etcdutl(&mut self, at: usize, restore: &Restore) {
+        self.empty(at, "member");
+        self.add_etcdutl_files(at, restore, "member");
+    }
+
+    /// Moves what `etcdutl` has written to this folder.
+    pub(crate) fn add_etcdutl_files(&mut self, at: usize, restore: &Restore, dir: &str) {
+        self.say(|| format!("n{} has the files of etcdutl in {dir}", at + 1));
+        let seat = |other: &usize| Seat {
+            id: *other as u64 + 1,
+            name: self.hosts[*other].name(),
+            peer_urls: vec![self.hosts[*other].peer_url()],
+            ..Seat::default()
+        };
+        let others = restore.listed.iter().filter(|other| **other != at).map(seat).collect();
+        let host = &mut self.hosts[at];
+        host.disk.restore_as_etcdutl(dir, restore.saved(restore.listed.len(), others));
+        (host.restore, host.owes_restore, host.refusal) = (Some(restore.genesis), true, None);
+    }
+
+    /// Gives a machine an empty disk. Its old identity may lose its vote.
+    pub(crate) fn wipe(&mut self, at: usize) {
+        self.tally.wipes += 1;
+        self.empty(at, "");
+    }
+
+    /// Deletes all in the data directory, or its folder `member`.
+    pub(crate) fn empty(&mut self, at: usize, path: &str) {
+        self.say(|| format!("n{}: rm -rf DATA/{path}", at + 1));
+        let host = &mut self.hosts[at];
+        assert!(host.is_down(), "a volume is taken from a machine that is down");
+        host.disk.delete(path);
+        host.refusal = None;
+        if path.is_empty() || host.disk.home() == Home::Member {
+            host.lost_disks += 1;
+            (host.owes_restore, host.unresolved_until_us) = (false, 0);
+            // If it could bootstrap while the others are unreachable, it would create a second cluster.
+            host.may_bootstrap &= !self.watch.has_cluster();
+            if !path.is_empty() {
+                self.watch.counts.add(Seen::EmptiedMember);
+            }
+            self.forget_server(at);
+        }
+    }
+
+    /// Lets a superseded member start again. The command may fail or crash.
+    pub(crate) fn resume(&mut self, at: usize) {
+        let home = self.hosts[at].disk.home();
+        if let Some(Ok(true)) = self.in_dir(at, |dir| startup::resume(dir, home)) {
+            self.watch.counts.add(Seen::Resumed);
+        }
+        self.hosts[at].refusal = None;
+    }
+
+    /// Notes that the server of a machine will not run again.
+    pub(super) fn forget_server(&mut self, at: usize) {
+        self.hosts[at].lied = None;
+        if let Some(id) = self.hosts[at].identity.take() {
+            self.watch.is_gone(id);
+            self.atlas.damaged(id);
+        }
+    }
+}
+
+fn parts_of(state: Rebuilt) -> Vec<SnapshotPart> {
+    state.into_parts().map(|part| part.expect("a store has no damage")).collect()
+}

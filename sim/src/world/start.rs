@@ -1,0 +1,295 @@
+//! Runs `replica::startup` on the disk of a machine, as `server/data_dir/` does: before a replica runs, and
+//! when it ends. A process manager starts a process again that is refused or crashes.
+
+use super::{Event, HUNG_LOOK_US, World};
+use crate::disk::{Answer, Dir, Submitted};
+use crate::host::{Asking, Process, Start};
+use crate::invariants::Seen;
+use crate::server::Input;
+use crate::sessions::Phase;
+use crate::violation::Property;
+use mokv::replica::startup::{self, Ending, FileOp, Files, Launch, Note, Refusal, Remedy, Startup};
+use mokv::replica::{self, DiskQueue};
+use mokv::storage::Storage;
+use mokv::types::Index;
+
+/// The longest time for which a former member cannot resolve its seeds after a start, in µs. A
+/// server that bootstraps waits less for them.
+const UNRESOLVED_US: u64 = 10_000_000;
+
+impl World {
+    /// Starts the process of a machine, if none runs.
+    pub(crate) fn start(&mut self, at: usize) {
+        let is_kept_down = self.hosts[at].is_retired || self.kept_down.contains(&at);
+        if self.hosts[at].is_down() && !is_kept_down {
+            self.install(at);
+            self.restart(at, None);
+        }
+    }
+
+    /// Replaces a process by a new start of its program, which gets the damage that it has found.
+    pub(super) fn restart(&mut self, at: usize, damage: Option<String>) {
+        self.kill(at);
+        self.tally.starts += 1;
+        let has_others = self.hosts.len() > 1;
+        self.hosts[at].start(&self.plan, has_others, damage);
+        self.advance(at, self.hosts[at].life);
+    }
+
+    /// Executes the steps of a start that wait for no other server.
+    pub(super) fn advance(&mut self, at: usize, life: u32) {
+        let host = &mut self.hosts[at];
+        if host.life != life {
+            return;
+        } else if host.hung_until_us > self.now_us {
+            return self.plan_event(HUNG_LOOK_US, Event::Advance { host: at, life });
+        }
+        let Process::Asking(mut asking) = std::mem::replace(&mut host.process, Process::Down)
+        else {
+            panic!("only a start advances");
+        };
+        let now_ms = host.clock.steady_ms(self.now_us);
+        let result = self.in_dir(at, |dir| asking.startup.advance(dir, now_ms));
+        while let Some(note) = asking.startup.poll() {
+            self.check_note(at, &note, &mut asking);
+        }
+        match result {
+            None => self.start_later(at),
+            Some(Ok(None)) => {
+                self.resolve(at, &asking.startup.names());
+                asking.has_asked = true;
+                self.hosts[at].process = Process::Asking(asking);
+                self.plan_event(Startup::INTERVAL_MS * 1_000, Event::Advance { host: at, life });
+            }
+            Some(Ok(Some(launch))) => {
+                // The replica gets no replies to the requests of the start.
+                self.hosts[at].life += u32::from(asking.has_asked);
+                self.launch(at, launch);
+            }
+            Some(Err(refusal)) => self.is_refused(at, refusal),
+        }
+    }
+
+    /// Lets a program use the directory of a machine, and checks what it deletes. Returns `None` if it has
+    /// crashed, and the machine is down.
+    pub(super) fn in_dir<T>(
+        &mut self,
+        at: usize,
+        run: impl FnOnce(&mut Dir<'_>) -> T,
+    ) -> Option<T> {
+        let mut dir = self.hosts[at].disk.dir();
+        let result = run(&mut dir);
+        let Dir { crash, deletions, .. } = dir;
+        // Damage may hide the data that is kept.
+        for deletion in deletions.iter().filter(|_| self.hosts[at].lied.is_none()) {
+            self.watch.deletes(at, deletion);
+        }
+        let Some(crash) = crash else { return Some(result) };
+        self.say(|| format!("n{} crashes in its directory: {crash:?}", at + 1));
+        self.watch.counts.add(Seen::CrashInDirectory);
+        self.tally.deaths += 1;
+        self.hosts[at].disk.kill();
+        if crash.loses_power {
+            self.lose_power(at)
+        } else {
+            self.dies(at)
+        }
+        None
+    }
+
+    /// Passes an input to a process that asks other servers.
+    pub(super) fn tell_asking(&mut self, at: usize, input: Input) {
+        let host = &mut self.hosts[at];
+        let now_ms = host.clock.steady_ms(self.now_us);
+        let Process::Asking(asking) = &mut host.process else { panic!("it asks") };
+        match input {
+            Input::Replica(replica::Input::Seeds(seeds)) => {
+                for (to, bytes) in asking.startup.requests(&seeds, now_ms) {
+                    self.push_pull(at, to, bytes);
+                }
+            }
+            Input::Replica(replica::Input::PushPullReply(from, reply)) => {
+                asking.startup.replied(&from, reply, now_ms);
+            }
+            Input::Replica(replica::Input::Packet(from, _)) => asking.startup.heard_from(from),
+            other => self.refuse(at, other),
+        }
+    }
+
+    fn check_note(&mut self, at: usize, note: &Note, asking: &mut Asking) {
+        self.say(|| format!("n{}: {note:?}", at + 1));
+        let id = self.hosts[at].identity;
+        match note {
+            Note::Damaged(cause) => {
+                asking.committed = id.map_or(0, |id| self.watch.entries_for(id));
+                if !asking.has_damage {
+                    self.finds_damage(at, cause);
+                }
+            }
+            Note::Healing(_) => {
+                self.watch.discards(id.expect("it had data"), asking.committed);
+                self.forget_server(at);
+            }
+            Note::Imported(..) if !self.hosts[at].owes_restore => {
+                let detail = format!("n{} takes a restore over for the second time", at + 1);
+                self.report(Property::Restore, detail);
+            }
+            Note::Imported(..) => self.watch.counts.add(Seen::Import),
+            Note::Forced(_) => self.watch.counts.add(Seen::Force),
+            Note::Adopted(_, false) => self.watch.counts.add(Seen::ReplacedCopy),
+            _ => {}
+        }
+    }
+
+    /// Checks that the damage exists which a start reports.
+    fn finds_damage(&mut self, at: usize, cause: &str) {
+        self.tally.damage_found += 1;
+        if matches!(self.hosts[at].lied, None | Some(Answer::Repair)) {
+            let detail = format!("n{} rejects an undamaged disk: {cause}", at + 1);
+            self.report(Property::Recovery, detail);
+        }
+    }
+
+    fn is_refused(&mut self, at: usize, refusal: Refusal) {
+        self.say(|| format!("n{} is refused: {refusal}", at + 1));
+        self.dies(at);
+        let is_expelled = self.hosts[at].identity.is_some_and(|id| self.watch.is_expelled(id));
+        // The tool that has removed a member empties it.
+        match refusal.remedy {
+            Remedy::Rejoin => self.empty(at, "member"),
+            Remedy::Salvage(_) if is_expelled => self.empty(at, ""),
+            Remedy::Upgrade => self.report(Property::Recovery, format!("n{}: {refusal}", at + 1)),
+            _ => self.hosts[at].refusal = Some(refusal),
+        }
+        self.start_later(at);
+    }
+
+    /// Checks what a start has recovered, and begins its first ops.
+    fn launch(&mut self, at: usize, launch: Launch) {
+        let identity = launch.storage.identity();
+        let (id, is_new) = (identity.node, self.hosts[at].identity != Some(identity.node));
+        if is_new {
+            self.forget_server(at);
+        }
+        let host = &mut self.hosts[at];
+        (host.identity, host.refusal) = (Some(id), None);
+        host.disk.enter(launch.home, is_new);
+        // The launch has only the terms of the entries.
+        let found = Storage::recover(host.disk.files(), self.plan.segment_bytes);
+        let entries =
+            found.expect("the start has read it").map(|it| it.entries).unwrap_or_default();
+        let (hard_state, snapshot) = (launch.recovered.hard_state, &launch.recovered.snapshot);
+        assert_eq!(launch.recovered.stored.count(), entries.len() as u64, "the log is whole");
+        self.watch.starts(identity, (hard_state, snapshot, &entries), host.restore);
+        self.watch.uses(id, (at, host.lost_disks));
+        if let Some(restore) = host.restore.filter(|_| host.owes_restore) {
+            self.watch.uses_restore(identity, restore);
+            host.owes_restore = launch.restored.is_some();
+        }
+        if launch.is_former_member && self.sessions.phase != Phase::Closed {
+            host.unresolved_until_us = self.now_us + self.prng.below(UNRESOLVED_US);
+        }
+        let ops = launch.first_ops.clone().into();
+        host.process = Process::Starting(Box::new(Start { ops, launch }));
+        self.say(|| format!("n{} starts as {identity:?} with {} entries", at + 1, entries.len()));
+        self.submit_start(at);
+    }
+
+    /// Completes an op of a process that is starting.
+    pub(super) fn start_goes_on(&mut self, at: usize) {
+        let host = &mut self.hosts[at];
+        let Process::Starting(start) = &mut host.process else { panic!("it is starting") };
+        let op = start.ops.pop_front().expect("an op was under way");
+        if host.disk.complete(&op).is_err() {
+            self.tally.deaths += 1;
+            self.kill(at);
+            return self.start_later(at);
+        }
+        self.submit_start(at);
+    }
+
+    fn submit_start(&mut self, at: usize) {
+        let host = &mut self.hosts[at];
+        let Process::Starting(start) = &host.process else { panic!("it is starting") };
+        let Some(op) = start.ops.front().cloned() else { return self.runs(at) };
+        let Submitted::Done { after_us } = host.disk.submit(&op) else { return };
+        let life = Some(host.life);
+        let input = Input::Written(DiskQueue::Log, op);
+        self.plan_event(after_us, Event::Arrive { host: at, life, input });
+    }
+
+    /// Runs the replica. It is a violation if damage should have been detected.
+    fn runs(&mut self, at: usize) {
+        let snapshot = match self.hosts[at].run(&self.plan, self.now_us) {
+            Ok(snapshot) => snapshot,
+            Err(error) => {
+                self.say(|| format!("n{} cannot load its snapshot: {error}", at + 1));
+                self.dies(at);
+                if !error.is_damage() {
+                    return self.start_later(at);
+                }
+                self.finds_damage(at, &error.to_string());
+                return self.restart(at, Some(error.to_string()));
+            }
+        };
+        let lied = self.hosts[at].lied.take();
+        if lied == Some(Answer::Detect) {
+            self.report(Property::Recovery, format!("n{} accepts a damaged disk", at + 1));
+        }
+        let server = self.hosts[at].server().expect("it runs");
+        self.watch.runs(server.id);
+        if snapshot.index == Index(1) {
+            self.watch.loads_first(server.id, &snapshot, server.service.replica().store());
+        }
+        if lied == Some(Answer::Either) {
+            self.atlas.replaced(server.id);
+        }
+        self.plan_turn(at);
+    }
+
+    /// Records how a replica has ended. `is_wanted` is true if it has asked for its removal.
+    pub(super) fn ends(&mut self, at: usize, ending: &Ending, is_wanted: bool) {
+        let id = self.hosts[at].identity.expect("it has run");
+        self.kill(at);
+        if let Ending::Founded { cluster, .. } = ending {
+            self.watch.adopts(id, *cluster);
+        }
+        let home = self.hosts[at].disk.home();
+        let result = self.in_dir(at, |dir| startup::end(dir, home, id, ending));
+        let is_recorded = result.is_some_and(|it| it.is_ok());
+        if is_recorded && matches!(ending, Ending::Removed { .. } | Ending::Blank) {
+            self.forget_server(at);
+        }
+        match ending {
+            Ending::Removed { .. } if is_wanted => return self.hosts[at].is_retired = true,
+            Ending::Superseded(_) => self.watch.counts.add(Seen::Superseded),
+            Ending::Blank => self.watch.counts.add(Seen::Blank),
+            Ending::Removed { .. } | Ending::Founded { .. } => {}
+        }
+        match ending {
+            Ending::Founded { .. } | Ending::Blank if is_recorded => self.restart(at, None),
+            _ => self.start_later(at),
+        }
+    }
+
+    /// Deletes the archives that a server has copied from its cluster. If that fails, the server is
+    /// restarted, and tries again.
+    pub(super) fn healed(&mut self, at: usize) {
+        let host = &mut self.hosts[at];
+        let Process::Running(server) = &host.process else { return };
+        let (identity, home) = (server.service.replica().storage().identity(), host.disk.home());
+        let result = self.in_dir(at, |dir| {
+            let archives = startup::awaited_archives(dir, home, Some(identity))?;
+            archives.into_iter().try_for_each(|path| dir.execute(&FileOp::Remove(path)))?;
+            dir.execute(&FileOp::SyncDir(home.dir().to_owned()))
+        });
+        let host = &mut self.hosts[at];
+        if let (Some(Ok(())), Process::Running(server)) = (result, &mut host.process) {
+            self.tally.healed += 1;
+            server.is_healing = false;
+            return host.disk.enter(home, false);
+        }
+        self.kill(at);
+        self.start_later(at);
+    }
+}

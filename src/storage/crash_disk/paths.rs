@@ -1,0 +1,131 @@
+//! Reads and changes a [`CrashDisk`] by paths. They have `/`, and the empty one is the top folder.
+
+#![allow(clippy::missing_errors_doc, reason = "each error is that of a file system")]
+
+use std::io::{self, ErrorKind};
+
+use super::names::{Name, Place};
+use super::{Contents, CrashDisk};
+
+impl CrashDisk {
+    /// Chooses the folder of all later [ops](crate::storage::DiskOp) and reads by file name. A missing
+    /// one has no files.
+    pub fn enter(&mut self, dir: &str) {
+        self.folder = self.folder_at(dir).unwrap_or(u64::MAX);
+    }
+
+    /// Returns the names in a folder.
+    pub fn names_in(&self, dir: &str) -> io::Result<Vec<String>> {
+        Ok(self.names.within(self.folder_at(dir)?).map(Name::to_string).collect())
+    }
+
+    /// Returns the contents of a file.
+    pub fn bytes_of(&self, path: &str) -> io::Result<&[u8]> {
+        Ok(&self.files.get(&self.names.find(path)?).ok_or(ErrorKind::IsADirectory)?.live)
+    }
+
+    /// Creates a folder.
+    pub fn make_dir(&mut self, path: &str) -> io::Result<()> {
+        if self.names.find(path).is_ok() {
+            return Err(ErrorKind::AlreadyExists.into());
+        }
+        self.last_number += 1;
+        self.names.add(self.new_place(path)?, self.last_number);
+        Ok(())
+    }
+
+    /// Creates or overwrites a file. Its bytes are durable, and its name is not.
+    pub fn put(&mut self, path: &str, bytes: &[u8]) -> io::Result<()> {
+        if self.names.find(path).is_err() {
+            self.create(self.new_place(path)?, 0);
+        }
+        let file = self.files.get_mut(&self.names.find(path)?).ok_or(ErrorKind::IsADirectory)?;
+        *file = Contents { live: bytes.to_vec(), ..Contents::default() };
+        file.sync();
+        Ok(())
+    }
+
+    /// Renames a file or a folder. It replaces a file or an empty folder.
+    pub fn rename(&mut self, from: &str, to: &str) -> io::Result<()> {
+        self.check_childless(to)?;
+        self.names.change(self.names.place(from)?, Some(self.new_place(to)?))
+    }
+
+    /// Removes a file or an empty folder.
+    pub fn remove(&mut self, path: &str) -> io::Result<()> {
+        self.check_childless(path)?;
+        self.names.change(self.names.place(path)?, None)
+    }
+
+    /// Makes the names in a folder durable.
+    pub fn sync_dir(&mut self, dir: &str) -> io::Result<()> {
+        self.names.sync(self.folder_at(dir)?);
+        self.drop_nameless();
+        Ok(())
+    }
+
+    /// Undoes all changes of names that are not durable.
+    pub fn lose_names(&mut self) {
+        self.names.lose_power(None);
+        self.drop_nameless();
+    }
+
+    fn folder_at(&self, dir: &str) -> io::Result<u64> {
+        let number = self.names.find(dir)?;
+        if self.files.contains_key(&number) {
+            return Err(ErrorKind::NotADirectory.into());
+        }
+        Ok(number)
+    }
+
+    fn new_place(&self, path: &str) -> io::Result<Place> {
+        self.folder_at(path.rsplit_once('/').map_or("", |(dir, _)| dir))?;
+        self.names.place(path)
+    }
+
+    fn check_childless(&self, path: &str) -> io::Result<()> {
+        match self.names_in(path) {
+            Ok(names) if !names.is_empty() => Err(ErrorKind::DirectoryNotEmpty.into()),
+            _ => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::prng::Prng;
+
+    /// Returns the sets of these paths that a power loss may leave.
+    fn survivors<'a>(disk: &CrashDisk, paths: [&'a str; 2]) -> BTreeSet<Vec<&'a str>> {
+        let left = |seed| {
+            let mut disk = disk.clone();
+            disk.lose_power(&mut Prng::new(seed));
+            paths.into_iter().filter(|path| disk.bytes_of(path).is_ok()).collect()
+        };
+        (0..50).map(left).collect()
+    }
+
+    #[test]
+    fn a_move_is_atomic_and_durable_only_with_the_name_of_its_folder() -> io::Result<()> {
+        let (mut disk, paths) = (CrashDisk::default(), ["file", "folder/file"]);
+        disk.put("file", b"data")?;
+        assert_eq!(survivors(&disk, paths), [vec![], vec!["file"]].into());
+        disk.sync_dir("")?;
+        disk.make_dir("folder")?;
+
+        let mut early = disk.clone();
+        early.rename("file", "folder/file")?;
+        early.sync_dir("folder")?;
+        assert_eq!(survivors(&early, paths), [vec![], vec!["folder/file"]].into());
+
+        disk.sync_dir("")?;
+        disk.rename("file", "folder/file")?;
+        assert_eq!(survivors(&disk, paths), [vec!["file"], vec!["folder/file"]].into());
+        disk.sync_dir("folder")?;
+        assert_eq!(survivors(&disk, paths), [vec!["folder/file"]].into());
+        Ok(())
+    }
+}
