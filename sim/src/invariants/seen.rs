@@ -56,8 +56,14 @@ situations! {
 }
 
 /// The number of times that each situation occurred.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Counts([u64; Seen::ALL.len()]);
+
+impl Default for Counts {
+    fn default() -> Counts {
+        Counts([0; Seen::ALL.len()])
+    }
+}
 
 impl Counts {
     pub(crate) fn add(&mut self, seen: Seen) {

@@ -20,7 +20,7 @@ const MAX_LEARNED: usize = 2 * MAX_MEMBERS;
 
 /// The request of a damaged server.
 #[derive(Debug)]
-pub struct HealRequester {
+pub(super) struct HealRequester {
     request: HealRequest,
     /// The addresses at which this server would ask itself.
     local: [String; 2],
@@ -43,7 +43,7 @@ pub struct HealRequester {
 
 impl HealRequester {
     /// Begins to ask for the return as `node`, whose disk has `free_bytes` beside the `remains`.
-    pub fn new(node: NodeId, intent: &Intent, remains: Remains, free_bytes: u64) -> Self {
+    pub(super) fn new(node: NodeId, intent: &Intent, remains: Remains, free_bytes: u64) -> Self {
         let server = &intent.server;
         let members = remains.configuration.members.into_iter();
         let others = members.filter(|(id, _)| Some(*id) != remains.node);
@@ -72,19 +72,19 @@ impl HealRequester {
     }
 
     /// Returns `host:port` of the known members.
-    pub fn members(&self) -> Vec<String> {
+    pub(super) fn members(&self) -> Vec<String> {
         self.members.iter().cloned().collect()
     }
 
     /// Notes the sender of a gossip packet.
-    pub fn heard_from(&mut self, addr: String) {
+    pub(super) fn heard_from(&mut self, addr: String) {
         if self.heard.len() < MAX_LEARNED {
             self.is_alone &= !self.heard.insert(addr);
         }
     }
 
     /// Returns the push-pulls to send, given the addresses of the seeds and the members.
-    pub fn requests(&mut self, seeds: &Seeds, now_ms: u64) -> Vec<(String, Bytes)> {
+    pub(super) fn requests(&mut self, seeds: &Seeds, now_ms: u64) -> Vec<(String, Bytes)> {
         self.pending_ms = self.pending_ms.max(*self.began_ms.get_or_insert(now_ms));
         let others = seeds
             .resolved
@@ -98,7 +98,7 @@ impl HealRequester {
     }
 
     /// Handles the reply to a request, or `None` if it failed.
-    pub fn replied(&mut self, from: &str, reply: Option<Bytes>, now_ms: u64) {
+    pub(super) fn replied(&mut self, from: &str, reply: Option<Bytes>, now_ms: u64) {
         self.asked.remove(from);
         let Some(reply) = reply.and_then(|bytes| HealReply::from_bytes(&bytes)) else { return };
         let answer = reply.answer();
@@ -119,7 +119,7 @@ impl HealRequester {
 
     /// Returns the identity with which the server may start afresh, or the reason why it may not.
     /// Returns `None` while that is open.
-    pub fn outcome(&self, now_ms: u64) -> Option<Result<Identity, String>> {
+    pub(super) fn outcome(&self, now_ms: u64) -> Option<Result<Identity, String>> {
         let waited_ms = now_ms.saturating_sub(self.began_ms?);
         let is_late = now_ms.saturating_sub(self.pending_ms) >= self.timeout_ms
             || waited_ms / MAX_TIMEOUTS >= self.timeout_ms;
