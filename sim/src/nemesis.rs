@@ -5,7 +5,7 @@ mod disks;
 
 use std::collections::BTreeMap;
 
-use super::plan::{Fault, Founding, Plan};
+use super::plan::{Fault, Plan};
 use super::server::Input;
 use super::world::World;
 use mokv::prng::Prng;
@@ -213,8 +213,7 @@ impl Nemesis {
             world.wipe(host);
             world.hosts[host].is_retired = false;
             world.start_in(host, 0);
-        } else if world.plan.founding == Founding::One || world.watch.has_cluster() {
-            // A spare founder could form a second cluster without a creator that has crashed.
+        } else {
             world.add_host();
         }
     }

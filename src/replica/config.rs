@@ -1,9 +1,22 @@
 //! The settings of a replica.
 
 use super::startup::Restored;
-use super::{Bootstrap, MembershipPolicy, SnapshotPolicy};
+use super::{MembershipPolicy, SnapshotPolicy};
 use crate::types::{ClusterId, Format, Profile, Seat};
 use crate::{gossip, raft};
+
+/// The rule by which a server may found a cluster, if none of its seeds has one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Bootstrap {
+    /// The server never founds one.
+    Never,
+    /// The server founds one alone, once all seeds have answered or after some seconds.
+    Alone,
+    /// This many servers found one together, itself included. A restored server needs a majority of them.
+    Together(usize),
+    /// A majority of this many servers, which are itself and its seeds, founds one.
+    Majority(usize),
+}
 
 /// The settings of a replica.
 #[derive(Debug)]
@@ -60,4 +73,18 @@ pub struct Config {
     pub publishes_changes: bool,
     /// Whether to publish internal steps as [`Trace`](super::Action::Trace), for the simulator's invariants.
     pub traces: bool,
+}
+
+impl Config {
+    /// Returns the cluster that the server has entered before this start. That of a restored copy is none.
+    pub(crate) fn cluster(&self) -> Option<ClusterId> {
+        self.gossip.identity.cluster.filter(|_| self.restored.is_none())
+    }
+
+    /// Returns the settings of gossip. It hides a server that must found no empty cluster.
+    pub(crate) fn to_gossip(&self) -> gossip::Config {
+        let identity = gossip::Identity { cluster: self.cluster(), ..self.gossip.identity.clone() };
+        let is_hidden = self.is_former_member || self.restored.is_some();
+        gossip::Config { identity, is_hidden, ..self.gossip.clone() }
+    }
 }

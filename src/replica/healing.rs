@@ -19,7 +19,7 @@
 
 use bytes::Bytes;
 
-use super::{Action, Event, Replica};
+use super::{Event, Replica};
 use crate::raft::ImpossibleMessage;
 use crate::storage::FileName;
 use crate::types::{
@@ -46,7 +46,7 @@ pub enum Integrity {
 impl<R> Replica<R> {
     /// Returns the reply to a server with damaged data, or `None` if this one has no cluster.
     pub(super) fn heal_requested(&mut self, request: HealRequest, now_ms: u64) -> Option<Bytes> {
-        let cluster = self.cluster?;
+        let cluster = self.membership.cluster()?;
         let HealRequest { name, peer_addr, rpc_addr, .. } = request.clone();
         let member = Member { name, peer_addr, rpc_addr };
         if request.node == 0 || !member.is_within_limits() {
@@ -144,14 +144,10 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Runs the checks for damage, and ends the healing of this server once it has caught up.
+    /// Runs the checks for damage.
     pub(super) fn check_integrity(&mut self, now_ms: u64) {
         self.scrub_files(now_ms);
         self.compare_stores(now_ms);
-        if self.config.is_healing && self.has_caught_up() {
-            self.config.is_healing = false;
-            self.actions.push_back(Action::Healed);
-        }
     }
 
     /// Returns whether a periodic check that last began at `began_ms` is due.

@@ -12,7 +12,7 @@ use super::seeds::Seeds;
 use super::{Event, PeerMessage, Replica};
 use crate::raft;
 use crate::storage::DiskOp;
-use crate::types::{ClusterId, Format, Index, NodeId, Term};
+use crate::types::{ClusterId, Format, Index, NodeId, Standing, Term};
 
 /// The least interval between two reports of refused messages.
 const REFUSAL_INTERVAL_MS: u64 = 1_000;
@@ -35,6 +35,8 @@ pub enum Input {
     PeerLinked(NodeId, Format),
     /// A member of this cluster has dialed this server, so its configuration has this server's id.
     NamedBy(ClusterId),
+    /// The server at an address has refused a push-pull, because it belongs to this other cluster.
+    OtherCluster(String, NodeId, ClusterId),
     /// A gossip packet has come from an address.
     Packet(String, Bytes),
     /// The reply to [`Action::PushPull`](super::Action::PushPull), or `None` if it failed.
@@ -81,10 +83,14 @@ impl<R> Replica<R> {
                 self.introduce(peer);
                 self.messages_lost(peer);
             }
-            Input::NamedBy(cluster) => self.joining.named_by = Some(cluster),
+            Input::NamedBy(cluster) => self.membership.named_by(cluster),
+            Input::OtherCluster(from, NodeId(node), ClusterId(cluster)) => {
+                let answer = Standing { node, cluster, ..Standing::default() };
+                self.membership.answered(&from, Some(answer), now_ms);
+            }
             Input::Packet(from, bytes) => self.packet(from, &bytes, now_ms),
             Input::PushPullReply(from, reply) => self.push_pull_reply(from, reply, now_ms),
-            Input::Seeds(seeds) => self.seeds(seeds, now_ms),
+            Input::Seeds(seeds) => self.membership.resolved(seeds, &mut self.gossip, now_ms),
             Input::DiskDone(queue) => self.disk_done(queue, now_ms),
             Input::DiskFull(queue, op) => self.disk_full(queue, op, now_ms),
             Input::FileRead(read, result) => self.file_read(*read, result, now_ms),

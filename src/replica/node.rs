@@ -1,6 +1,7 @@
 //! Holds the parts of a replica, and runs them in order.
 
 pub(super) mod departure;
+mod lifecycle;
 mod membership;
 mod seating;
 
@@ -22,20 +23,18 @@ use super::disk::snapshot_writer::SnapshotWriter;
 use super::disk::{marking, scrub};
 use super::log::Persist;
 use super::log::{LogRequest, LogWriter};
-use super::membership::founding::Founding;
-use super::membership::joining::Joining;
+use super::membership::lifecycle::Membership;
 use super::message::PeerMessage;
 use super::requests::reads::Reads;
 use super::requests::writes::Writes;
 use super::requests::{forwarding, serving};
-use super::seeds::Seeds;
 use super::trace::Step;
 use super::{pace, progress, report};
-use crate::gossip::{self, Gossip, PacketError};
+use crate::gossip::{Gossip, PacketError};
 use crate::raft::{self, Raft, Ready, ReadyNumber};
 use crate::storage::Storage;
 use crate::store::Store;
-use crate::types::{ClusterId, HealRequest, Index, LogRoom, NodeId, SnapshotMeta, Standing, Term};
+use crate::types::{HealRequest, Index, LogRoom, NodeId, SnapshotMeta, Standing, Term};
 
 /// The interval of the timers that belong neither to Raft nor to gossip.
 const HOUSEKEEPING_INTERVAL_MS: u64 = 25;
@@ -63,14 +62,8 @@ pub struct Replica<R> {
     pub(super) config: Config,
     pub(super) raft: Raft,
     pub(super) gossip: Gossip,
-    /// `None` until this replica enters a cluster. It never changes afterwards.
-    pub(super) cluster: Option<ClusterId>,
-    /// The search for a cluster, while this replica has none.
-    pub(super) joining: Joining,
-    pub(super) founding: Founding,
+    pub(super) membership: Membership,
     pub(super) seating: seating::Seating,
-    /// The last time when this member asked its seeds for others.
-    pub(super) asked_at_ms: Option<u64>,
 
     pub(super) writes: Writes<R>,
     pub(super) reads: Reads<R>,
@@ -151,21 +144,18 @@ impl<R> Replica<R> {
         now_ms: u64,
     ) -> Replica<R> {
         let id = config.raft.id;
-        let Config { bootstrap, is_former_member, .. } = config;
-        let gossip = gossip::Config { is_hidden: is_former_member, ..config.gossip.clone() };
+        let (last_led, applied) = ((recovered.hard_state.term, now_ms), recovered.snapshot.clone());
+        let raft = Raft::new(config.raft.clone(), recovered, now_ms);
         let replica = Replica {
             id,
             snapshots: SnapshotSchedule::new(config.snapshots, id),
-            cluster: config.gossip.identity.cluster,
-            last_led: (recovered.hard_state.term, now_ms),
+            last_led,
             writes: Writes::new(config.raft.seed),
-            applied: recovered.snapshot.clone(),
-            raft: Raft::new(config.raft.clone(), recovered, now_ms),
-            gossip: Gossip::new(gossip, now_ms),
-            joining: Joining::new(&config.gossip.identity, bootstrap, is_former_member, now_ms),
-            founding: config.founding(storage.pledge()),
+            applied,
+            membership: Membership::new(&config, &storage, &raft, now_ms),
+            raft,
+            gossip: Gossip::new(config.to_gossip(), now_ms),
             seating: seating::Seating::new(id, config.profile.clone(), config.raft.seed),
-            asked_at_ms: None,
             reads: Reads::default(),
             caught_up_in: None,
             serving: serving::Serving::default(),
@@ -223,7 +213,9 @@ impl<R> Replica<R> {
     /// Returns the time by which [`tick`](Replica::tick) must be called.
     #[must_use]
     pub fn next_deadline_ms(&self) -> u64 {
-        let consensus_ms = self.raft.next_deadline_ms().min(self.gossip.next_deadline_ms());
+        let raft_ms =
+            if self.membership.is_restored() { u64::MAX } else { self.raft.next_deadline_ms() };
+        let consensus_ms = raft_ms.min(self.gossip.next_deadline_ms());
         let snapshot_ms =
             self.snapshot_writer.as_ref().map_or(u64::MAX, |writer| writer.continue_at_ms);
         let is_trimming = self.has_garbage || self.memory.defragment_from.is_some();
@@ -251,7 +243,9 @@ impl<R> Replica<R> {
     /// Runs the timers that are due.
     pub fn tick(&mut self, now_ms: u64) {
         self.notice_pause(now_ms);
-        self.raft.tick(now_ms);
+        if !self.membership.is_restored() {
+            self.raft.tick(now_ms);
+        }
         self.gossip.tick(now_ms);
         self.continue_snapshot(now_ms);
         self.continue_hashing(now_ms);
@@ -260,7 +254,7 @@ impl<R> Replica<R> {
             self.adjust_timing(now_ms);
             self.judge_serving(now_ms);
             self.expire_requests(now_ms);
-            self.look_for_cluster(now_ms);
+            self.continue_lifecycle(now_ms);
             self.depart(now_ms);
             self.update_membership(now_ms);
             self.notify_removed(now_ms);
@@ -303,16 +297,15 @@ impl<R> Replica<R> {
     pub(super) fn push_pull_reply(&mut self, from: String, reply: Option<Bytes>, now_ms: u64) {
         let Some(bytes) = reply else {
             self.gossip.push_pull_failed(now_ms);
-            self.joining.failed(&from);
-            return self.founding.answered(&from, None, now_ms);
+            return self.membership.answered(&from, None, now_ms);
         };
         if let answer @ Some(_) = Standing::from_bytes(&bytes) {
-            return self.founding.answered(&from, answer, now_ms);
+            return self.membership.answered(&from, answer, now_ms);
         }
         match self.gossip.push_pull_reply(&bytes, now_ms) {
-            Ok((node, cluster)) => self.joining.answered(&from, node, cluster),
+            Ok((node, cluster)) => self.membership.gossiped(&from, node, cluster),
             Err(error) => {
-                self.joining.failed(&from);
+                self.membership.answered(&from, None, now_ms);
                 self.refuse_gossip(from, error);
             }
         }
@@ -324,14 +317,6 @@ impl<R> Replica<R> {
         } else {
             self.event(Event::BadGossip { from, cause: error.to_string() });
         }
-    }
-
-    /// Handles the result of [`Action::ResolveSeeds`].
-    pub(super) fn seeds(&mut self, seeds: Seeds, now_ms: u64) {
-        self.joining.found(seeds);
-        let is_known = |addr: &&String| self.cluster.is_some() && self.is_alive_seed(addr);
-        let unknown = Vec::from_iter(self.joining.others().filter(|it| !is_known(it)).cloned());
-        self.gossip.join(&unknown, now_ms);
     }
 
     /// Processes the inputs since the last call. Returns whether it must be called again, once the

@@ -3,7 +3,6 @@
 use strum::{AsRefStr, VariantArray};
 
 use super::Replica;
-use super::node::departure::Departure;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::storage::Storage;
 use crate::store::{Store, Version};
@@ -27,6 +26,8 @@ pub enum Role {
     Leader,
     /// Was removed from its cluster.
     Removed,
+    /// Has a restored copy, and waits for a majority of the servers that its settings expect.
+    Restored,
 }
 
 /// The state of a replica at one moment.
@@ -112,7 +113,7 @@ impl<R> Replica<R> {
         Status {
             name: self.gossip.name().to_owned(),
             id: self.id,
-            cluster: self.cluster,
+            cluster: self.membership.cluster(),
             role: self.role(&raft),
             leader: raft.leader,
             leader_name: leader.map(|member| member.name.clone()).unwrap_or_default(),
@@ -177,7 +178,7 @@ impl<R> Replica<R> {
     #[must_use]
     pub fn header(&self) -> ResponseHeader {
         ResponseHeader {
-            cluster_id: self.cluster.map_or(0, |cluster| cluster.0),
+            cluster_id: self.membership.cluster().map_or(0, |cluster| cluster.0),
             member_id: self.member_id(self.id),
             revision: self.store.revision().0.cast_signed(),
             raft_term: self.leadership.term.0,
@@ -203,10 +204,11 @@ impl<R> Replica<R> {
 
     /// Returns whether this replica has caught up with a leader since it started, and is not
     /// replacing its store with a snapshot. Otherwise the store may miss entries of its own log,
-    /// and cannot serve even a stale read.
+    /// and cannot serve even a stale read. A restored copy has no log.
     #[must_use]
     pub fn has_caught_up(&self) -> bool {
         self.caught_up_in.is_some() && !self.raft.is_installing()
+            || self.membership.is_outnumbered()
     }
 
     /// Returns the members of the latest configuration, by id.
@@ -225,10 +227,12 @@ impl<R> Replica<R> {
     }
 
     fn role(&self, raft: &raft::Status<'_>) -> Role {
-        if self.departure == Departure::Left {
+        if self.membership.is_removed() {
             return Role::Removed;
+        } else if self.membership.is_outnumbered() {
+            return Role::Restored;
         }
-        if self.cluster.is_none() || !raft.configuration.contains(self.id) {
+        if self.membership.cluster().is_none() || !raft.configuration.contains(self.id) {
             return Role::Joining;
         }
         match raft.role {

@@ -4,9 +4,7 @@ use tracing::{debug, error, info, warn};
 
 use super::FlagNames;
 use crate::raft::StepDown;
-use crate::replica::{
-    Alarms, Bootstrap, Event, Integrity, LOST_MAJORITY_REMEDY, Rejection, Unready, Waiting,
-};
+use crate::replica::{Alarms, Event, Integrity, LOST_MAJORITY_REMEDY, Rejection, Unready, Waiting};
 use crate::types::{Configuration, Corruption, LogRoom, NodeId};
 
 /// Logs `event` as one line.
@@ -29,9 +27,8 @@ pub(super) fn record(event: &Event, flags: &FlagNames) {
         }
         Event::Member { name, id, state } => info!(name, %id, ?state, "gossip"),
         Event::BadGossip { from, cause } => debug!(%from, cause, "refused a gossip message"),
-        Event::NoCluster(waiting @ Waiting { bootstrap, seeds, searching, clusters, .. }) => {
-            let advice = waiting_advice(waiting, flags);
-            warn!(?bootstrap, seeds, searching, ?clusters, "waiting for a cluster: {advice}");
+        Event::NoCluster(waiting) => {
+            warn!("waiting for a cluster: {}", waiting_advice(waiting, flags))
         }
         Event::SnapshotTaken { index, len_bytes, .. } => {
             info!(index = index.0, bytes = len_bytes, "took a snapshot");
@@ -187,31 +184,59 @@ fn record_integrity(event: Integrity) {
     }
 }
 
-/// Returns the advice for a server without a cluster.
+/// Returns the reason why a server has no cluster, with the remedy.
 fn waiting_advice(waiting: &Waiting, flags: &FlagNames) -> String {
     let FlagNames { seeds, founders, name, to_join, to_create, .. } = flags;
-    if waiting.invitations.len() > 1 {
-        format!("the servers in {seeds} belong to more than one cluster; name only members of one")
-    } else if waiting.invitations.is_empty() && !waiting.clusters.is_empty() {
-        format!(
-            "members of a cluster contact this server, but none of {seeds} belongs to it. One \
-             address now belongs to another server: correct it, here or on those members, and \
-             restart this server"
-        )
-    } else if waiting.is_former_member {
-        format!(
-            "the data directory has belonged to a cluster, so this server creates no other. To \
-             join again, {to_join}. To start afresh, give it an empty --data-dir"
-        )
-    } else if matches!(waiting.bootstrap, Bootstrap::Majority(_)) {
-        format!("it needs a majority of the servers in {founders}, each with its own {name}")
-    } else if matches!(waiting.bootstrap, Bootstrap::Together(_)) {
-        format!(
-            "it needs the number of servers in {founders}, each with its own {name}, and an \
-             answer from each of {seeds}. A server that has left a cluster does not count"
-        )
-    } else {
-        format!("{to_join}; or make a new cluster: {to_create}")
+    match waiting {
+        Waiting::SeveralClusters => {
+            format!("the servers in {seeds} belong to more than one cluster; name only members of one")
+        }
+        Waiting::Uninvited => format!(
+            "members of a cluster contact this server, but none of {seeds} belongs to it. One address now \
+             belongs to another server: correct it, here or on those members, and restart this server"
+        ),
+        Waiting::NoData => format!(
+            "the servers in {seeds} have a cluster, but none of its data; start a member that has the data, or \
+             restore a backup"
+        ),
+        Waiting::FormerMember => format!(
+            "the data directory has belonged to a cluster, so this server creates no other. To join again, \
+             {to_join}. To start afresh, give it an empty --data-dir"
+        ),
+        Waiting::NoBootstrap => format!("{to_join}; or make a new cluster: {to_create}"),
+        Waiting::TooFew { found, needed } => format!(
+            "{founders} needs {needed} servers, and {found} have met; start the others, and check {seeds}. A \
+             server that has left a cluster does not count"
+        ),
+        Waiting::SilentSeeds => format!(
+            "each of {seeds} must resolve and answer, and none may have left a cluster; start the missing \
+             servers with this release, or remove them from that list"
+        ),
+        Waiting::Namesakes(twin) => format!("several servers are named {twin:?}; give each its own {name}"),
+        Waiting::EarlierRelease(other) => {
+            format!("{other:?} runs an earlier release; found a cluster with one release on all servers")
+        }
+        Waiting::Pledged => "under an earlier release, this server has agreed to a cluster of a server that does not \
+            answer; start that server, or begin again with a new --data-dir".to_owned(),
+        Waiting::AbsentFounders(names) => format!(
+            "a cluster may have been founded with {names:?}; start them, or begin again with a new --data-dir on \
+             all servers"
+        ),
+        Waiting::BesideRestored(other) => format!(
+            "{other:?} has restored a backup, so this server creates no empty cluster; see the log of that \
+             server. If the restore was given up, stop that server and give this one an empty --data-dir"
+        ),
+        Waiting::OtherBackup(other) => {
+            format!("{other:?} has the data of another backup; restore the same one on all, or stop that server")
+        }
+        Waiting::RestoredMinority { found, needed } => format!(
+            "the restored data takes no write while it is waiting for a majority: {needed} members, of which \
+             {found} have met. Start the others, with the same backup or an empty --data-dir. For a smaller \
+             cluster, restore the backup for fewer members, or correct {founders} and {seeds}"
+        ),
+        Waiting::Ballot => {
+            "enough servers have met, but have not agreed yet; if this lasts, check their disks and links".to_owned()
+        }
     }
 }
 

@@ -222,6 +222,11 @@ impl Shared {
         self.draining_since_ms.map(|_| Unready::Stopping).or_else(|| replica.unready())
     }
 
+    /// Returns whether readiness probes pass.
+    pub(super) fn is_ready(&self, replica: &Replica<CallId>) -> bool {
+        self.draining_since_ms.is_none() && replica.is_ready()
+    }
+
     /// Returns true, once, when there has been no leader for longer than an election takes.
     pub(super) fn notice_outage(&mut self, replica: &Replica<CallId>, now_ms: u64) -> bool {
         let has_leader = replica.raft().leadership().1.is_some();
@@ -260,7 +265,9 @@ impl Context<'_> {
     /// Waits until the store may be read. A stale read does not wait, and needs no quorum.
     pub(super) fn read(&mut self, is_stale: bool) -> Handled<()> {
         if is_stale {
-            return self.replica.sends_away().map_or_else(|| self.inspect(), |it| Err(it.into()));
+            // No other server has later data than a restored one.
+            let reason = self.replica.sends_away().filter(|it| *it != Unready::Restored);
+            return reason.map_or_else(|| self.inspect(), |it| Err(it.into()));
         }
         if !self.progress.has_read_index {
             return Err(Halt::ReadIndex);

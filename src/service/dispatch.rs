@@ -286,7 +286,7 @@ impl Service {
     /// Returns whether clients should be sent to this server.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        self.shared.unready(&self.replica).is_none()
+        self.shared.is_ready(&self.replica)
     }
 
     /// Returns the numbers for the metrics of watches.

@@ -55,7 +55,7 @@ pub(super) fn watch(
 
 fn response(probe: Option<Probe>, cx: &Context<'_>) -> HealthCheckResponse {
     let status = match probe {
-        Some(Probe::Ready) if cx.shared.unready(cx.replica).is_some() => ServingStatus::NotServing,
+        Some(Probe::Ready) if !cx.shared.is_ready(cx.replica) => ServingStatus::NotServing,
         Some(Probe::Intact) if cx.replica.is_corrupt() => ServingStatus::NotServing,
         Some(_) => ServingStatus::Serving,
         None => ServingStatus::ServiceUnknown,

@@ -7,14 +7,14 @@ use bytes::Bytes;
 use super::dual_record::{DUAL_RECORD_BYTES, DualRecord, RecordKind};
 use super::end_mark::EndMark;
 use super::hard_state;
-use super::identity::Identity;
+use super::identity::{Identity, Promise};
 use super::op::{BLOCK_BYTES, BlockWrite, Disk, DiskOp, FileName, SnapshotSource};
 use super::recovery::{self, Recovered, RecoveryError};
 use super::scrub::Scrubbed;
 use super::snapshot::SnapshotWriteError;
 use super::wal::{Extent, LastBlock, Wal};
 use crate::types::{
-    ClusterId, Entry, Format, HardState, Index, LogRoom, Pledge, SnapshotMeta, StoredLog,
+    Acceptor, ClusterId, Entry, Format, HardState, Index, LogRoom, SnapshotMeta, StoredLog,
 };
 
 /// The number of snapshots kept. A transfer to a slow follower may still read the older one.
@@ -25,7 +25,9 @@ const SNAPSHOTS_KEPT: usize = 2;
 pub struct Storage {
     identity: Identity,
     identity_record: DualRecord,
-    pub(super) pledge: Option<Pledge>,
+    /// The promise in the identity's record.
+    pub(super) promise: Option<Promise>,
+    pub(super) acceptor: Acceptor,
     /// The last hard state written. The next one must not be older.
     hard_state: HardState,
     hard_state_record: DualRecord,
@@ -123,7 +125,8 @@ impl Storage {
         Storage {
             identity,
             identity_record,
-            pledge: None,
+            promise: None,
+            acceptor: Acceptor::default(),
             hard_state,
             hard_state_record,
             end_mark: EndMark::new(wal.last_block(), mark),
@@ -141,7 +144,7 @@ impl Storage {
     /// Returns the bytes of a copy in the file of one of the [`records`](Storage::records).
     pub(super) fn record_copy(&self, file: FileName) -> Bytes {
         match file {
-            Identity::FILE => self.identity_record.encode(&self.identity.encode_with(self.pledge)),
+            Identity::FILE => self.identity_record.encode(&self.identity.encode_with(self.promise)),
             _ => self.hard_state_record.encode(&hard_state::encode(self.hard_state)),
         }
     }
@@ -191,21 +194,14 @@ impl Storage {
     pub fn join_cluster(&mut self, cluster: ClusterId) -> Vec<DiskOp> {
         let known = self.identity.cluster;
         assert!(known.is_none_or(|known| known == cluster), "a server never changes its cluster");
-        (self.identity.cluster, self.pledge) = (Some(cluster), None);
-        self.identity_record.update(&self.identity.encode())
+        self.identity.cluster = Some(cluster);
+        self.drop_acceptor()
     }
 
-    /// Returns the last pledge of a server without a cluster.
-    #[must_use]
-    pub fn pledge(&self) -> Option<Pledge> {
-        self.pledge
-    }
-
-    /// Stores a pledge in place of the last one.
-    #[must_use]
-    pub fn store_pledge(&mut self, pledge: Pledge) -> Vec<DiskOp> {
-        self.pledge = Some(pledge);
-        self.identity_record.update(&self.identity.encode_with(self.pledge))
+    /// Writes the identity with this promise.
+    pub(super) fn store_promise(&mut self, promise: Option<Promise>) -> Vec<DiskOp> {
+        self.promise = promise;
+        self.identity_record.update(&self.identity.encode_with(promise))
     }
 
     /// Writes a new term or vote, then `entries`. All of it is durable when the ops are done. The

@@ -1,12 +1,23 @@
 //! Encodes the identity of a server, which it keeps from its first start on.
 //!
 //! The payload is the node id, then the cluster id or 0, both u64 little-endian. An id is never
-//! zero, so 0 means that the server has not joined a cluster yet. Until it has, the two numbers of a
-//! [`Pledge`] may follow.
+//! zero, so 0 means that the server has not joined a cluster yet. Until it has, two numbers may follow:
+//! a candidate's id, and the round of its ballot with the highest bit set. Release 0.3.0 wrote a [`Pledge`]
+//! there, and takes a ballot for one.
 
 use super::dual_record::RecordKind;
 use super::op::FileName;
-use crate::types::{ClusterId, NodeId, Pledge};
+use crate::types::{Ballot, ClusterId, NodeId, Pledge};
+
+/// Marks the round of a ballot. The checksum in a pledge has 32 bits.
+const BALLOT_BIT: u64 = 1 << 63;
+
+/// What a server without a cluster has promised to a candidate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Promise {
+    Ballot(Ballot),
+    Pledge(Pledge),
+}
 
 /// The ids of a server and its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,14 +51,21 @@ impl Identity {
         (node != 0).then_some(Identity { node: NodeId(node), cluster })
     }
 
-    pub(super) fn encode_with(&self, pledge: Option<Pledge>) -> Vec<u8> {
-        let numbers = pledge.into_iter().flat_map(|pledge| [pledge.node.0, pledge.name]);
+    pub(super) fn encode_with(&self, promise: Option<Promise>) -> Vec<u8> {
+        let numbers = promise.into_iter().flat_map(|promise| match promise {
+            Promise::Ballot(ballot) => [ballot.node, BALLOT_BIT | u64::from(ballot.round)],
+            Promise::Pledge(pledge) => [pledge.node.0, pledge.name],
+        });
         self.encode().into_iter().chain(numbers.flat_map(u64::to_le_bytes)).collect()
     }
 
-    pub(super) fn pledge_in(payload: &[u8]) -> Option<Pledge> {
+    pub(super) fn promise_in(payload: &[u8]) -> Option<Promise> {
         let number = |at: usize| Some(u64::from_le_bytes(*payload.get(at..)?.first_chunk()?));
-        Some(Pledge { node: NodeId(number(16)?), name: number(24)? })
+        let (node, second) = (number(16)?, number(24)?);
+        Some(match second & BALLOT_BIT {
+            0 => Promise::Pledge(Pledge { node: NodeId(node), name: second }),
+            _ => Promise::Ballot(Ballot { round: second as u32, node }),
+        })
     }
 }
 
@@ -60,6 +78,17 @@ mod tests {
         for cluster in [None, Some(ClusterId(7))] {
             let identity = Identity { node: NodeId(3), cluster };
             assert_eq!(Identity::decode(&identity.encode()), Some(identity));
+        }
+    }
+
+    #[test]
+    fn a_ballot_is_told_from_a_pledge_of_the_previous_release() {
+        let identity = Identity { node: NodeId(3), cluster: None };
+        let pledge = Promise::Pledge(Pledge { node: NodeId(4), name: u32::MAX.into() });
+        for promise in [None, Some(pledge), Some(Promise::Ballot(Ballot { round: 9, node: 4 }))] {
+            let payload = identity.encode_with(promise);
+            assert_eq!(Identity::decode(&payload), Some(identity));
+            assert_eq!(Identity::promise_in(&payload), promise);
         }
     }
 

@@ -33,6 +33,7 @@
 //! it from memory. Recovery cannot: it reports a [`RecoveryError`], and the server gets its data back
 //! from its peers. Without peers, an operator can [`salvage()`] what is intact.
 
+mod acceptor;
 pub mod bolt;
 mod crash_disk;
 mod data_dir;

@@ -33,6 +33,10 @@ pub enum FileName {
     SnapshotTemp(SnapshotSource, Index),
     /// The mark of the log's last durable block.
     LogEnd,
+    /// The first entry that a server without a cluster has accepted.
+    Founding,
+    /// That file before its sync. Recovery removes it.
+    FoundingTemp,
 }
 
 /// The source of a snapshot. Each source writes at most one at a time.
@@ -168,6 +172,8 @@ impl FileName {
             "identity.tmp" => FileName::IdentityTemp,
             "hard-state" => FileName::HardState,
             "log-end" => FileName::LogEnd,
+            "founding" => FileName::Founding,
+            "founding.tmp" => FileName::FoundingTemp,
             other => FileName::parse_numbered(other)?,
         };
         // Each file has exactly one name: "wal-1" is not segment 1.
@@ -200,6 +206,8 @@ impl fmt::Display for FileName {
             FileName::IdentityTemp => write!(f, "identity.tmp"),
             FileName::HardState => write!(f, "hard-state"),
             FileName::LogEnd => write!(f, "log-end"),
+            FileName::Founding => write!(f, "founding"),
+            FileName::FoundingTemp => write!(f, "founding.tmp"),
             FileName::Segment(id) => write!(f, "wal-{:016x}", id.0),
             FileName::Spare(number) => write!(f, "spare-{number:016x}"),
             FileName::Snapshot(index) => write!(f, "snapshot-{:016x}", index.0),
@@ -226,6 +234,8 @@ mod tests {
             FileName::IdentityTemp,
             FileName::HardState,
             FileName::LogEnd,
+            FileName::Founding,
+            FileName::FoundingTemp,
             FileName::Segment(SegmentId(u64::MAX)),
             FileName::Spare(0),
             FileName::Snapshot(Index(77)),

@@ -28,7 +28,7 @@ use super::identity::Identity;
 use super::op::{BLOCK_BYTES, Disk, DiskOp, FileName, UNREADABLE};
 use super::snapshot::{self, MAX_HEADER_BYTES, SnapshotError};
 use super::wal::{self, Extent, Replay, SegmentId};
-use super::{end_mark, hard_state};
+use super::{acceptor, end_mark, hard_state};
 use crate::types::{Entry, Format, HardState, Index, SnapshotMeta, StoredLog};
 
 /// The recovered state of a server. `E` has its entries, or describes them.
@@ -238,6 +238,9 @@ pub enum Damage {
     /// Neither copy of the record is sound.
     #[error("neither copy of the record is sound")]
     Copies,
+    /// The only copy of a record is not sound.
+    #[error("the record is not sound")]
+    Record,
     /// A segment's header is not sound.
     #[error("the segment's header is not sound")]
     Header,
@@ -298,11 +301,12 @@ pub(super) fn recover(
     let mut repairs = tidy(&files, &snapshots);
     repairs.extend(identity_record.repairs);
     repairs.extend(hard_state_record.repairs);
+    let promise = Identity::promise_in(&identity_record.payload);
+    let acceptor = acceptor::recover(disk, &files, (identity.node, promise), &mut repairs)?;
     let (mut wal, mut entries) = reconcile(replay, snapshot.as_ref(), &mut repairs, &mut report)?;
     if identity.cluster.is_none() && entries.count() > 0 {
         // The server crashed after it stored the first entry of a cluster and before it stored the
-        // cluster's id. No other server knows that cluster. The entry must not reappear after this
-        // server has joined another one.
+        // cluster's id. The entry must not reappear after this server has joined another cluster.
         wal.restart(Index(0), &mut repairs);
         entries = StoredLog::default();
     }
@@ -312,7 +316,7 @@ pub(super) fn recover(
         (wal, mark),
         snapshots,
     );
-    storage.pledge = Identity::pledge_in(&identity_record.payload);
+    (storage.promise, storage.acceptor) = (promise, acceptor);
     Ok(Some(Recovered { storage, identity, hard_state, snapshot, entries, repairs, report }))
 }
 
@@ -349,8 +353,8 @@ fn holds_history(disk: &impl Disk, file: FileName) -> Result<bool, RecoveryError
             Ok(blocks.iter().any(|byte| *byte != 0))
         }
         FileName::Segment(_) | FileName::Snapshot(_) | FileName::SnapshotTemp(..) => Ok(true),
-        // Earlier releases leave the mark behind when they set the other files aside.
-        FileName::LogEnd => Ok(false),
+        // Earlier releases leave these behind when they set the other files aside.
+        FileName::LogEnd | FileName::Founding | FileName::FoundingTemp => Ok(false),
         FileName::Identity | FileName::IdentityTemp | FileName::HardState | FileName::Spare(_) => {
             Ok(false)
         }
@@ -405,11 +409,12 @@ fn read_meta(
 /// Removes temporary files that a crash left behind, and snapshots that are not needed any more.
 fn tidy(files: &[FileName], snapshots: &Snapshots) -> Vec<DiskOp> {
     let outdated = |file: &FileName| match file {
-        FileName::IdentityTemp | FileName::SnapshotTemp(..) => true,
+        FileName::IdentityTemp | FileName::FoundingTemp | FileName::SnapshotTemp(..) => true,
         FileName::Snapshot(index) => !snapshots.contains(*index),
         FileName::Identity
         | FileName::HardState
         | FileName::LogEnd
+        | FileName::Founding
         | FileName::Segment(_)
         | FileName::Spare(_) => false,
     };

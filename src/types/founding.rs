@@ -1,16 +1,16 @@
-//! Defines the messages with which servers choose the creator of their cluster. `replica/membership/founding.rs`
-//! explains their use.
+//! Defines the messages and the durable state with which servers agree on a new cluster.
+//! `replica/membership/founding.rs` explains their use.
 
 use bytes::Bytes;
 use prost::Message;
 
-use super::NodeId;
+use super::{Configuration, Member, NodeId};
 
-/// Tells these messages from the gossip that shares their connections. Servers of earlier releases
+/// Tells these messages from the gossip that shares their connections. Servers before release 0.3.0
 /// close the connection.
 const PREFIX: &[u8] = b"mokv-found";
 
-/// A server's promise to help only this candidate create a cluster.
+/// A promise that a server of release 0.3.0 has stored: it helps only this candidate to create a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pledge {
     /// The candidate.
@@ -19,7 +19,64 @@ pub struct Pledge {
     pub name: u64,
 }
 
-/// The state of a server, as a question or as the answer to one.
+/// One attempt to choose a first entry. The default precedes all attempts.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
+pub struct Ballot {
+    /// The number of the attempt, from 1 on.
+    #[prost(uint32, tag = "1")]
+    pub round: u32,
+    /// The candidate.
+    #[prost(fixed64, tag = "2")]
+    pub node: u64,
+}
+
+/// A proposed cluster. Field numbers are a format on disk.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct FirstEntry {
+    /// The cluster's id. No other first entry has the same.
+    #[prost(fixed64, tag = "1")]
+    pub cluster: u64,
+    /// Its encoded [`Configuration`].
+    #[prost(bytes = "bytes", tag = "2")]
+    pub configuration: Bytes,
+    /// The hash of the backup that its data comes from, or 0 if it begins empty.
+    #[prost(fixed64, tag = "3")]
+    pub origin: u64,
+    /// The state of the restored copy that it begins with.
+    #[prost(message, optional, tag = "4")]
+    pub state: Option<CopyState>,
+}
+
+/// The state of a restored store. Copies of one backup differ if they keep different amounts of history.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct CopyState {
+    /// The hash of the revision, keys, history, leases and users.
+    #[prost(fixed64, tag = "1")]
+    pub hash: u64,
+    /// The first revision that can be read.
+    #[prost(uint64, tag = "2")]
+    pub compacted: u64,
+    /// The format of the store.
+    #[prost(uint32, tag = "3")]
+    pub format: u32,
+}
+
+/// The durable state of a server in the ballots. Field numbers are a format on disk.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Acceptor {
+    /// The server accepts nothing in an earlier ballot.
+    #[prost(message, required, tag = "1")]
+    pub promised: Ballot,
+    /// The last ballot in which it has accepted an entry.
+    #[prost(message, required, tag = "2")]
+    pub accepted: Ballot,
+    /// That entry.
+    #[prost(message, optional, tag = "3")]
+    pub entry: Option<FirstEntry>,
+}
+
+/// The state of a server, as a question or as the answer to one. Release 0.3.0 also uses the fields 4, 8
+/// and 11.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Standing {
     /// The server.
@@ -31,9 +88,6 @@ pub struct Standing {
     /// Its `host:port` for peers.
     #[prost(string, tag = "3")]
     pub peer_addr: String,
-    /// The number of the question.
-    #[prost(uint64, tag = "4")]
-    pub number: u64,
     /// The hash of the backup that its data comes from, or 0.
     #[prost(fixed64, tag = "5")]
     pub origin: u64,
@@ -43,18 +97,70 @@ pub struct Standing {
     /// That cluster has a leader.
     #[prost(bool, tag = "7")]
     pub has_leader: bool,
-    /// It may become a candidate.
-    #[prost(bool, tag = "8")]
-    pub may_create: bool,
-    /// It asks for pledges.
+    /// It runs release 0.3.0, and asks for pledges.
     #[prost(bool, tag = "9")]
-    pub is_candidate: bool,
-    /// All servers of its list answer it.
+    pub wants_pledges: bool,
+    /// All its seeds answer it.
     #[prost(bool, tag = "10")]
     pub sees_all: bool,
-    /// The candidate that has its durable pledge, or 0.
-    #[prost(fixed64, tag = "11")]
-    pub pledge: u64,
+    /// Its `host:port` for clients.
+    #[prost(string, tag = "12")]
+    pub rpc_addr: String,
+    /// Its state in the ballots. A member has none, and neither has a server of release 0.3.0.
+    #[prost(message, optional, tag = "13")]
+    pub acceptor: Option<Acceptor>,
+    /// The state of its restored copy, once that is hashed.
+    #[prost(message, optional, tag = "14")]
+    pub state: Option<CopyState>,
+    /// Enough servers answer it for a ballot.
+    #[prost(bool, tag = "15")]
+    pub is_candidate: bool,
+    /// In an answer: it takes part in the ballots of the asker.
+    #[prost(bool, tag = "16")]
+    pub consents: bool,
+    /// In a question: the receiver is one of its seeds.
+    #[prost(bool, tag = "17")]
+    pub asks_seed: bool,
+    /// It has a cluster, but no entry, snapshot or vote.
+    #[prost(bool, tag = "18")]
+    pub is_blank: bool,
+}
+
+impl Pledge {
+    /// Returns whether `server` has the candidate's name.
+    #[must_use]
+    pub fn names(&self, server: &Standing) -> bool {
+        self.name == u64::from(crc32fast::hash(server.name.as_bytes()))
+    }
+}
+
+impl FirstEntry {
+    /// Returns the configuration.
+    ///
+    /// # Panics
+    /// When the entry is part of no [valid](Acceptor::is_valid) state.
+    #[must_use]
+    pub fn configuration(&self) -> Configuration {
+        Configuration::decode(self.configuration.clone()).expect("it was checked")
+    }
+}
+
+impl Acceptor {
+    /// Returns whether a correct server can have this state.
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        let is_sound = |entry: &FirstEntry| {
+            let has_only_voters = |it: Configuration| {
+                it.voters.iter().eq(it.members.keys()) && !it.voters.is_empty() && !it.is_joint()
+            };
+            entry.cluster != 0
+                && (entry.origin != 0) == entry.state.is_some()
+                && Configuration::decode(entry.configuration.clone()).is_ok_and(has_only_voters)
+        };
+        self.accepted <= self.promised
+            && self.promised.round < u32::MAX
+            && self.entry.as_ref().map_or(self.accepted == Ballot::default(), is_sound)
+    }
 }
 
 impl Standing {
@@ -67,13 +173,32 @@ impl Standing {
     /// Decodes the body of a push-pull. Returns `None` if it is anything else.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Standing> {
-        let is_valid = |it: &Standing| it.node != 0 && it.name.len().max(it.peer_addr.len()) <= 255;
+        let is_valid = |it: &Standing| {
+            let may_found =
+                |acceptor: &Acceptor| acceptor.is_valid() && it.member().is_within_limits();
+            it.node != 0
+                && it.name.len().max(it.peer_addr.len()) <= 255
+                && it.acceptor.as_ref().is_none_or(may_found)
+        };
         Standing::decode(bytes.strip_prefix(PREFIX)?).ok().filter(is_valid)
     }
 
-    /// Returns a pledge to this server.
+    /// Returns the name and the addresses of the server.
     #[must_use]
-    pub fn to_pledge(&self) -> Pledge {
-        Pledge { node: NodeId(self.node), name: crc32fast::hash(self.name.as_bytes()).into() }
+    pub fn member(&self) -> Member {
+        let Standing { name, peer_addr, rpc_addr, .. } = self;
+        Member { name: name.clone(), peer_addr: peer_addr.clone(), rpc_addr: rpc_addr.clone() }
+    }
+
+    /// Returns the first entry that the server has accepted last.
+    #[must_use]
+    pub fn entry(&self) -> Option<&FirstEntry> {
+        self.acceptor.as_ref()?.entry.as_ref()
+    }
+
+    /// Returns whether the server has a restored copy, and no cluster yet.
+    #[must_use]
+    pub fn is_restored(&self) -> bool {
+        self.cluster == 0 && self.origin != 0
     }
 }

@@ -241,7 +241,11 @@ impl SimDisk {
             FileName::Segment(_) => self.marked_end().first().map(|_| Answer::Detect),
             FileName::LogEnd => Some(Answer::Repair),
             FileName::Snapshot(_) => Some(Answer::Either),
-            FileName::IdentityTemp | FileName::Spare(_) | FileName::SnapshotTemp(..) => None,
+            FileName::IdentityTemp
+            | FileName::Founding
+            | FileName::FoundingTemp
+            | FileName::Spare(_)
+            | FileName::SnapshotTemp(..) => None,
         };
         let candidates: Vec<(FileName, Answer)> =
             self.bytes.files().filter_map(|file| Some((file, answer_of(&file)?))).collect();
@@ -267,6 +271,8 @@ impl SimDisk {
                 FileName::Identity | FileName::HardState => self.is_settled(write.file),
                 FileName::IdentityTemp
                 | FileName::LogEnd
+                | FileName::Founding
+                | FileName::FoundingTemp
                 | FileName::Spare(_)
                 | FileName::Snapshot(_)
                 | FileName::SnapshotTemp(..) => false,
@@ -289,6 +295,8 @@ impl SimDisk {
             | FileName::IdentityTemp
             | FileName::HardState
             | FileName::LogEnd
+            | FileName::Founding
+            | FileName::FoundingTemp
             | FileName::Spare(_)
             | FileName::Snapshot(_)
             | FileName::SnapshotTemp(..) => write.offset..write.end(),

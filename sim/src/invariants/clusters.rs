@@ -18,9 +18,7 @@ use crate::model::Model;
 use crate::violation::Property;
 use mokv::storage::Identity;
 use mokv::store::Store;
-use mokv::types::{
-    ClusterId, Configuration, Entry, HardState, Index, NodeId, Predecessor, SnapshotMeta, Term,
-};
+use mokv::types::{ClusterId, Entry, HardState, Index, NodeId, Predecessor, SnapshotMeta, Term};
 
 /// A data directory: the number of its machine, and how many directories that machine lost before.
 pub(crate) type Directory = (usize, u32);
@@ -112,12 +110,9 @@ impl Watch {
         }
     }
 
-    /// Notes that server `id` creates a cluster with this first entry.
+    /// Notes that server `id` founds a cluster with this first entry.
     pub(crate) fn founds(&mut self, id: NodeId, hard_state: HardState, entry: Entry) {
-        let founders = Configuration::decode(entry.body()).expect("it is a configuration").voters;
-        let is_used =
-            |id: &&NodeId| self.directories.get(id).is_some_and(|it| self.used.contains(it));
-        if let Some(id) = founders.iter().find(is_used) {
+        if self.directories.get(&id).is_some_and(|it| self.used.contains(it)) {
             let detail = format!("{id} founds a cluster in a directory that has had one");
             self.report(Property::OneCluster, detail);
         }

@@ -15,6 +15,8 @@ use crate::cli::output::{Format, Printer, escape};
 const SETTLE_LIMIT: Duration = Duration::from_secs(1);
 /// The pause between two rounds of requests within that time.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The role of a restored server that waits for the other members, which are started next.
+const RESTORED: &str = "restored";
 
 const STATUS_HELP: &str = "\
 Asks every endpoint, and every member those know of. Through a tunnel or port-forward, a member that \
@@ -31,7 +33,8 @@ Output:
 
 WAY BACK is open while the previous release can run on a member's data; `mokv upgrade finish` closes it.
 
-A slow disk or link is also named on stderr. It does not change the exit code.
+A slow disk or link is also named on stderr, and so is a restored member that waits for the others. \
+Neither changes the exit code.
 
 Exits with 4 when no member answers. Exits with 1, and names the cause, when a member does not answer, \
 belongs to another cluster or to none, has no leader or another one, does not serve, has the alarm \
@@ -106,15 +109,19 @@ pub(crate) fn run(mut args: StatusArgs) -> Result<(), CliError> {
                  the leader reports that they have stored its log"
             ));
         }
-        answered(&answers).for_each(|(_, status)| tell_slowness(status));
+        answered(&answers).for_each(|(_, status)| tell_remarks(status));
         judge(&answers, faults)?;
         check_credentials(client).await
     })
 }
 
-fn tell_slowness(status: &Status) {
+/// Names what does not change the exit code.
+fn tell_remarks(status: &Status) {
     let Status { slow_disk_ms, slow_link_ms, .. } = status;
     let (name, peer) = (escape(status.name.as_bytes()), escape(status.slow_peer.as_bytes()));
+    if status.role == RESTORED {
+        tell(&format!("mokv: {name} takes no write yet: {}", escape(status.unready.as_bytes())));
+    }
     if *slow_disk_ms > 0 {
         tell(&format!("mokv: {name} has a slow disk: a durable write took {slow_disk_ms} ms"));
     }
@@ -255,6 +262,7 @@ fn faults(answers: &[Answer], committed: u64) -> Vec<String> {
         let problem = match status.role.as_str() {
             "joining" => "has not joined a cluster".to_owned(),
             "removed" => "was removed from the cluster".to_owned(),
+            RESTORED => return None,
             _ if status.leader.is_empty() => "knows no leader".to_owned(),
             _ if status.term < term => format!("is still in term {}, not {term}", status.term),
             _ if status.applied_index < committed => {

@@ -38,7 +38,7 @@ impl<R> Replica<R> {
                     self.raft.snapshot_rejected(index, now_ms + REJECTED_PAUSE_MS);
                 }
                 LogStep::SnapshotInstalled(meta) => self.snapshot_installed(meta, now_ms),
-                LogStep::Pledged => self.founding.stored(),
+                LogStep::BallotStored => self.membership.stored(now_ms),
                 LogStep::Entered(cluster, first) => self.cluster_entered(cluster, first, now_ms),
             }
         }

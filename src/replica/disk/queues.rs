@@ -92,7 +92,7 @@ impl<R> Replica<R> {
     /// When the write [cannot wait](DiskOp::can_wait_for_room).
     pub(crate) fn disk_full(&mut self, queue: DiskQueue, op: DiskOp, now_ms: u64) {
         assert!(op.can_wait_for_room(), "the log relies on {op:?}");
-        if self.config.is_healing {
+        if self.membership.is_healing() && !self.has_caught_up() {
             self.actions.push_back(Action::NoRoomToHeal);
         }
         match (queue, &op) {

@@ -103,7 +103,8 @@ impl<R> Replica<R> {
         let (start, keys) = (self.store.history_start(), self.store.len());
         // Formats from 3 on have the same parts. One that adds a part must leave it out here.
         let start = start.map(|start| HistoryStart { format: start.format.min(latest), ..start });
-        let encoder = SnapshotEncoder::with_keys(self.cluster?, &self.applied, start, keys);
+        let encoder =
+            SnapshotEncoder::with_keys(self.membership.cluster()?, &self.applied, start, keys);
         Some((self.store.open_snapshot(reader), encoder))
     }
 

@@ -60,7 +60,7 @@ use thiserror::Error;
 
 use crate::raft::{ReadyNumber, SnapshotWrite};
 use crate::storage::{DiskOp, SnapshotSource, SnapshotWriteError, Storage};
-use crate::types::{ClusterId, Entry, HardState, Index, Pledge, SnapshotMeta};
+use crate::types::{Acceptor, ClusterId, Entry, HardState, Index, SnapshotMeta};
 
 /// The source of the snapshots written here. This server's own snapshot has a separate queue.
 const SOURCE: SnapshotSource = SnapshotSource::Received;
@@ -87,11 +87,11 @@ pub(super) enum LogRequest {
     Truncate(Index),
     /// Take the next step of the [repair](Storage::repair) of damaged files.
     Repair,
-    /// Write the id of the cluster to enter. If this server creates the cluster, first write its
+    /// Write the id of the cluster to enter. If this server is a founder, first write its
     /// first entry and term.
     Enter(ClusterId, Option<(Entry, HardState)>),
-    /// Write the pledge of a server without a cluster.
-    Pledge(Pledge),
+    /// Write the state in the ballots of a server without a cluster.
+    Ballot(Acceptor),
 }
 
 /// The next step to execute.
@@ -112,10 +112,10 @@ pub(super) enum LogStep {
     SnapshotRejected(Index, Rejection),
     /// The snapshot from the leader is durable and loaded, and the log continues after it.
     SnapshotInstalled(SnapshotMeta),
-    /// The cluster's id is durable. A cluster that this server created comes with its first entry.
+    /// The cluster's id is durable. A founder also has the first entry.
     Entered(ClusterId, Option<(Entry, HardState)>),
-    /// A pledge is durable.
-    Pledged,
+    /// The state in the ballots is durable.
+    BallotStored,
 }
 
 /// The reason why a snapshot from the leader was dropped.
@@ -154,7 +154,7 @@ enum Item {
     Truncate(Index),
     Repair,
     JoinCluster(ClusterId),
-    Pledge(Pledge),
+    Ballot(Acceptor),
     BeginSnapshot(Index),
     WriteSnapshot(SnapshotWrite),
     CheckSnapshot,
@@ -233,7 +233,7 @@ impl LogWriter {
             LogRequest::Persist(_)
             | LogRequest::Repair
             | LogRequest::Enter(..)
-            | LogRequest::Pledge(_) => None,
+            | LogRequest::Ballot(_) => None,
         });
         truncation.or_else(|| storage.prepare_spare().map(LogStep::PrepareSpare))
     }
@@ -246,8 +246,8 @@ impl LogWriter {
                 self.agenda.push_back(Item::Truncate(first_retained));
             }
             LogRequest::Repair => self.agenda.push_back(Item::Repair),
-            LogRequest::Pledge(pledge) => {
-                self.agenda.extend([Item::Pledge(pledge), Item::Step(LogStep::Pledged)])
+            LogRequest::Ballot(acceptor) => {
+                self.agenda.extend([Item::Ballot(acceptor), Item::Step(LogStep::BallotStored)])
             }
             LogRequest::Enter(cluster, first) => {
                 let (entry, hard_state) = first.clone().unzip();
@@ -294,7 +294,7 @@ impl LogWriter {
             Item::Truncate(first_retained) => write(storage.truncate_before(first_retained)),
             Item::Repair => write(storage.repair()),
             Item::JoinCluster(cluster) => write(storage.join_cluster(cluster)),
-            Item::Pledge(pledge) => write(storage.store_pledge(pledge)),
+            Item::Ballot(acceptor) => write(storage.store_acceptor(acceptor)),
             Item::BeginSnapshot(index) => write(storage.snapshot_begin(SOURCE, index)),
             Item::WriteSnapshot(chunk) => {
                 let index = chunk.meta.index;

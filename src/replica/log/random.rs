@@ -132,7 +132,9 @@ impl World {
                 self.pushed = Log { base: meta.index, ..Log::default() };
                 self.on_disk = self.pushed.clone();
             }
-            Some(LogStep::Entered(..) | LogStep::Pledged) => unreachable!("no cluster is entered"),
+            Some(LogStep::Entered(..) | LogStep::BallotStored) => {
+                unreachable!("no cluster is entered")
+            }
         }
     }
 

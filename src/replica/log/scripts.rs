@@ -191,7 +191,7 @@ fn show(step: &LogStep) -> String {
         LogStep::SnapshotRejected(_, reason) => format!("rejected; {reason}\n"),
         LogStep::SnapshotInstalled(meta) => format!("installed {}@{}\n", meta.index, meta.term),
         LogStep::Entered(cluster, _) => format!("entered {}\n", cluster.0),
-        LogStep::Pledged => "pledged\n".to_owned(),
+        LogStep::BallotStored => "ballot stored\n".to_owned(),
     }
 }
 

@@ -1,284 +1,521 @@
-//! Chooses the one server that creates a cluster, although some servers of its list may be absent.
+//! Lets servers agree on the id and the first entry of a new cluster: single-decree Paxos (Lamport, "Paxos
+//! Made Simple") over push-pulls.
 //!
 //! ```text
-//!   candidate: the least id that it sees          each other server
-//!   Standing(is_candidate) ─────────────────────> stores a pledge, unless it has one
-//!   Standing(is_candidate) ─────────────────────>
-//!             <────────────────────────────────── Standing(pledge)
-//!   creates the cluster once all have pledged, or a majority and the others stay absent
+//!   candidate: the least id with enough servers           each other server
+//!   stores a promise for its new ballot
+//!   Standing(promised) ─────────────────────────────────> stores that promise, unless it has a later one
+//!             <────────────────────────────────────────── Standing(promised, accepted)
+//!   with a quorum: accepts the entry of the latest ballot among them, or a new one that names them as voters
+//!   Standing(accepted) ─────────────────────────────────> stores that entry, unless it has a later promise
+//!             <─────────────────────────────────────────> each server that sees a quorum with it enters the cluster
 //! ```
 //!
-//! Any two majorities of the list share a server, and a server has one pledge, so there is one
-//! creator. A pledge never expires. It ends when its candidate answers a later question and is no
-//! candidate, or has lost its disk. So rivals cannot block each other for good, and no clock matters.
+//! Every message is the durable state of its sender. So a lost one needs no handling, and a candidate that
+//! restarts continues its ballot. If it stays away, the next one completes its entry or replaces it. No server
+//! has a cluster before that is chosen. Clocks only decide who tries, and when.
 //!
-//! Restored servers choose in the same way whose copy becomes the cluster. Only servers with the same
-//! origin count for each other. The others then join with an empty directory.
+//! Restored copies take part in the same way, together with empty servers. Their entry names the state of the
+//! candidate's copy. It is chosen only once a voter with that state has accepted it, so the data reaches the
+//! cluster. Entries of different origins do not compete: a restore replaces any other cluster.
+//!
+//! # Lost disks
+//! A server that lost its disk has a new id, and has forgotten its promises. It does not count for an entry that
+//! names its predecessor, unless the whole electorate is present. An entry that has lost too many voters for a
+//! majority is dropped. If the disks of founders that have entered the cluster are lost, and the other members
+//! cannot be reached, nothing prevents a second cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 
-use crate::replica::seeds::Seeds;
-use crate::types::{ClusterId, NodeId, Pledge, Standing};
+use super::discovery::Discovery;
+use super::electorate::{Census, Electorate, Servers};
+use super::policy::MAX_MEMBERS;
+use super::poll::Poll;
+use crate::prng::Prng;
+use crate::replica::config::Bootstrap;
+use crate::replica::waiting::Waiting;
+use crate::types::{
+    Acceptor, Ballot, ClusterId, Configuration, CopyState, FirstEntry, NodeId, Pledge, Roster,
+    Seat, Standing, addresses,
+};
 
-/// The interval between two questions to a server.
-const INTERVAL_MS: u64 = 500;
-/// The same while the answers change.
-const BUSY_INTERVAL_MS: u64 = 40;
-/// The time after a change for which that interval applies.
-const BUSY_MS: u64 = 1_000;
-/// The time after which a question counts as lost.
-const LOST_MS: u64 = 10_000;
+/// The time for which a candidate waits for absent servers, unless they have much to load.
+pub(super) const WAIT_MS: u64 = 5_000;
+/// The time after which a server whose write is not durable stops taking part.
+const STALLED_MS: u64 = 30_000;
+/// A candidate pauses at most this long after its first ballot. Each further one doubles that.
+const BACKOFF_MS: u64 = 100;
+const MAX_DOUBLINGS: u32 = 7;
 /// The most servers that are asked because they have asked this one.
-const MAX_LEARNED: usize = 64;
+const MAX_LEARNED: usize = 2 * MAX_MEMBERS;
 
-/// The servers whose consent a candidate needs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Electorate {
-    /// The number of servers in the list, of which it needs a majority. With 0, it needs all that answer.
-    pub listed: usize,
-    /// The time for which it waits for absent ones.
-    pub wait_ms: u64,
+/// The settings of a founder.
+#[derive(Clone, Debug)]
+pub(super) struct Founder {
+    /// The id, name and addresses of this server, and the origin of its copy.
+    pub(super) own: Standing,
+    pub(super) bootstrap: Bootstrap,
+    /// Its data directory has belonged to a cluster, so it founds no empty one.
+    pub(super) is_former_member: bool,
+    /// The number of members that a restore has named, or 0.
+    pub(super) listed: usize,
+    /// The other listed members. Those that are no founders keep these reservations.
+    pub(super) seats: Vec<Seat>,
+    /// The cluster id of its first proposal.
+    pub(super) cluster: ClusterId,
+    /// The time for which it waits for absent servers.
+    pub(super) wait_ms: u64,
+    pub(super) seed: u64,
 }
 
-/// The result of the choice.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Choice {
-    /// This server creates the cluster. These servers have consented, itself included.
-    Create(BTreeSet<NodeId>),
-    /// The server at this address belongs to a cluster of this server's origin.
-    Join(ClusterId, String),
+/// The next step of a founder.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    /// Store this state, then call [`Founding::stored`].
+    Store(Acceptor),
+    /// This entry is chosen.
+    Chosen(FirstEntry),
+    /// Nothing is to be done now.
+    Wait(Waiting),
 }
 
-/// One server's part in the choice. The driver passes on the [questions](Founding::questions).
+/// One server's part in the ballots.
 #[derive(Debug)]
-pub struct Founding {
-    /// The name, the origin and whether this server may create a cluster.
-    own: Standing,
-    electorate: Electorate,
-    /// The pledge, and the last question that was sent before this server last confirmed it.
-    pledge: Option<(Pledge, u64)>,
-    /// The number of pledges that are being stored.
-    unstored: usize,
-    /// The first question that asked for pledges, and the time when that began.
-    candidacy: Option<(u64, u64)>,
-    seeds: Seeds,
-    peers: BTreeMap<String, Peer>,
-    /// The addresses of restored servers that are no seeds.
-    learned: BTreeSet<String>,
-    /// The name of a restored server of another origin.
-    stranger: Option<String>,
-    busy_until_ms: u64,
-}
-
-#[derive(Debug, Default)]
-struct Peer {
-    asked_ms: Option<u64>,
-    is_awaited: bool,
-    answer: Option<Standing>,
+pub(super) struct Founding {
+    founder: Founder,
+    /// The durable state.
+    acceptor: Acceptor,
+    /// The state that is being stored, and the time when that began.
+    storing: Option<(Acceptor, u64)>,
+    /// A pledge of release 0.3.0. It keeps this server out of all ballots.
+    pledge: Option<Pledge>,
+    poll: Poll,
+    /// The addresses of the servers that have asked this one, by id.
+    learned: BTreeMap<u64, String>,
+    /// Another server has this one as a seed.
+    is_seed: bool,
+    /// The name of a restored server that this empty one has heard of. It is never forgotten, because that
+    /// server does not answer while it restarts.
+    restored: Option<String>,
+    is_candidate: bool,
+    /// The time since when this server is the least candidate.
+    leads_since_ms: Option<u64>,
+    /// The number of ballots that this process has begun.
+    ballots: u32,
+    next_ballot_ms: u64,
+    prng: Prng,
 }
 
 impl Founding {
-    /// The time for which a candidate waits for absent servers, unless they have much to load.
-    pub const WAIT_MS: u64 = 5_000;
-
-    /// Begins the choice for the server `own`, which has stored this `pledge`.
-    #[must_use]
-    pub fn new(own: Standing, electorate: Electorate, pledge: Option<Pledge>) -> Founding {
+    /// Continues from the stored `acceptor` and `pledge`.
+    pub(super) fn new(founder: Founder, acceptor: Acceptor, pledge: Option<Pledge>) -> Founding {
+        let restored = acceptor.entry.as_ref().filter(|entry| entry.origin != 0).map(|entry| {
+            let mut members = entry.configuration().members;
+            let candidate = members.remove(&NodeId(acceptor.accepted.node));
+            candidate.map(|member| member.name).unwrap_or_default()
+        });
         Founding {
-            own,
-            electorate,
-            pledge: pledge.map(|pledge| (pledge, 0)),
-            unstored: 0,
-            candidacy: None,
-            seeds: Seeds { resolved: Vec::new(), unresolved: 1 },
-            peers: BTreeMap::new(),
-            learned: BTreeSet::new(),
-            stranger: None,
-            busy_until_ms: 0,
+            pledge: pledge.filter(|_| acceptor.promised == Ballot::default()),
+            acceptor,
+            storing: None,
+            poll: Poll::default(),
+            learned: BTreeMap::new(),
+            is_seed: false,
+            restored,
+            is_candidate: false,
+            leads_since_ms: None,
+            ballots: 0,
+            next_ballot_ms: 0,
+            prng: Prng::new(founder.seed),
+            founder,
         }
     }
 
-    /// Returns the addresses that are to be resolved with the seeds.
-    #[must_use]
-    pub fn learned(&self) -> Vec<String> {
-        self.learned.iter().cloned().collect()
+    pub(super) fn founder(&self) -> &Founder {
+        &self.founder
     }
 
-    /// Returns the name of a server whose restored data keeps this one from creating a cluster.
-    #[must_use]
-    pub fn stranger(&self) -> Option<&String> {
-        let is_other = |it: &&Standing| ![0, self.own.origin].contains(&it.origin);
-        self.stranger.as_ref().or(self.answers().find(is_other).map(|it| &it.name))
+    pub(super) fn poll(&self) -> &Poll {
+        &self.poll
     }
 
-    /// Returns the push-pulls that are due, given the addresses of the seeds.
-    pub fn questions(&mut self, seeds: &Seeds, now_ms: u64) -> Vec<(String, Bytes)> {
-        let addrs = seeds.addrs();
-        self.seeds.clone_from(seeds);
-        self.peers.retain(|addr, _| addrs.contains(addr));
-        if !self.own.may_create && self.pledge.is_none() {
-            return Vec::new();
+    /// Returns the entry that this server has accepted last.
+    pub(super) fn accepted(&self) -> Option<&FirstEntry> {
+        self.acceptor.entry.as_ref()
+    }
+
+    /// Notes the state of this server's restored copy.
+    pub(super) fn hashed(&mut self, state: CopyState) {
+        self.founder.own.state = Some(state);
+    }
+
+    /// Returns the state of this server for others.
+    pub(super) fn standing(&self, discovery: &Discovery) -> Standing {
+        let answers = |addr: &str| discovery.is_local(addr) || self.poll.at(addr).is_some();
+        Standing {
+            acceptor: Some(self.acceptor.clone()),
+            is_candidate: self.is_candidate,
+            sees_all: discovery.seeds().are_all(answers),
+            ..self.founder.own.clone()
         }
-        let interval_ms = if now_ms < self.busy_until_ms { BUSY_INTERVAL_MS } else { INTERVAL_MS };
-        let mut questions = Vec::new();
-        for addr in addrs {
-            let peer = self.peers.entry(addr.clone()).or_default();
-            let pause_ms = if peer.is_awaited { LOST_MS } else { interval_ms };
-            if peer.asked_ms.is_none_or(|at_ms| now_ms >= at_ms + pause_ms) {
-                (peer.asked_ms, peer.is_awaited) = (Some(now_ms), true);
-                self.own.number += 1;
-                questions.push((addr.clone(), self.standing().to_bytes()));
-            }
-        }
-        questions
     }
 
-    /// Returns the answer to a question, and a new pledge. The driver stores that, and then calls
-    /// [`stored`](Founding::stored). With `is_open` false, the server makes no pledge.
-    pub fn answer(
+    /// Returns the push-pulls that are due. `gossiped` has the addresses of further servers without a cluster.
+    pub(super) fn questions(
+        &mut self,
+        discovery: &Discovery,
+        gossiped: &BTreeMap<u64, String>,
+        now_ms: u64,
+    ) -> Vec<(String, Bytes)> {
+        let seeds: BTreeSet<_> = discovery.others().collect();
+        let seeded = seeds.iter().filter_map(|addr| Some(self.poll.at(addr)?.node));
+        let seeded: BTreeSet<_> = seeded.chain([self.founder.own.node]).collect();
+        let others = self.learned.iter().chain(gossiped).filter(|(id, _)| !seeded.contains(id));
+        let addrs = others.map(|(_, addr)| addr).chain(seeds.iter().copied()).collect();
+        let (due, own) = (self.poll.due(&addrs, now_ms), self.standing(discovery));
+        let ask = |addr: String| {
+            let question = Standing { asks_seed: seeds.contains(&addr), ..own.clone() };
+            (addr, question.to_bytes())
+        };
+        due.into_iter().map(ask).collect()
+    }
+
+    /// Returns the answer to a question, and a state that is to be stored.
+    pub(super) fn answer(
         &mut self,
         asker: &Standing,
-        is_open: bool,
+        discovery: &Discovery,
         now_ms: u64,
-    ) -> (Bytes, Option<Pledge>) {
-        let is_alike = asker.origin == self.own.origin && asker.node != self.own.node;
-        if self.own.origin == 0 && asker.origin != 0 {
-            // That server is about to become the cluster.
-            self.stranger = Some(asker.name.clone());
-        } else if is_alike && self.electorate.listed == 0 && self.learned.len() < MAX_LEARNED {
-            self.learned.insert(asker.peer_addr.clone());
-        }
-        if asker.may_create && !self.answers().any(|known| known.node == asker.node) {
-            self.busy_until_ms = now_ms + BUSY_MS;
-        }
-        // A server that was told to join helps only if no member of the list can have a cluster.
-        let consents = is_open && is_alike && (self.own.may_create || asker.sees_all);
-        let is_free = self.pledge.is_none() && self.candidacy.is_none();
-        let new = (asker.is_candidate && consents && is_free).then(|| asker.to_pledge());
-        self.unstored += usize::from(new.is_some());
-        // On a slow link, the questions of a former candidate would pass each answer that ends the pledge.
-        if new.is_some() || asker.is_candidate && self.is_pledged_to(asker.node) {
-            self.pledge = Some((asker.to_pledge(), self.own.number));
-        }
-        (Standing { number: asker.number, ..self.standing() }.to_bytes(), new)
-    }
-
-    /// Notes that the oldest pledge that was being stored is durable.
-    pub fn stored(&mut self) {
-        self.unstored -= 1;
-    }
-
-    /// Handles the answer of the server at `from`, or `None` if it gave none.
-    pub fn answered(&mut self, from: &str, answer: Option<Standing>, now_ms: u64) {
-        let Some(peer) = self.peers.get_mut(from) else { return };
-        if let (Some(answer), Some((pledge, confirmed))) = (&answer, self.pledge) {
-            let has_withdrawn = answer.node == pledge.node.0 && !answer.is_candidate;
-            let is_successor =
-                answer.node != pledge.node.0 && answer.to_pledge().name == pledge.name;
-            if (has_withdrawn || is_successor) && answer.cluster == 0 && answer.number > confirmed {
-                self.pledge = None;
+    ) -> (Standing, Option<Acceptor>) {
+        let is_other = asker.node != self.founder.own.node;
+        if is_other && asker.cluster == 0 {
+            self.heard(asker);
+            self.poll.overheard(asker);
+            self.is_seed |= asker.asks_seed;
+            self.learned.retain(|id, addr| *id == asker.node || *addr != asker.peer_addr);
+            if self.learned.len() < MAX_LEARNED
+                && self.learned.insert(asker.node, asker.peer_addr.clone()).is_none()
+            {
+                self.poll.hurry(now_ms);
             }
         }
-        let state = |it: &Standing| (it.node, it.is_candidate, it.may_create, it.pledge);
-        if peer.answer.as_ref().map(state) != answer.as_ref().map(state) {
-            self.busy_until_ms = now_ms + BUSY_MS;
-        }
-        (peer.is_awaited, peer.answer) = (false, answer);
-    }
-
-    /// Returns the choice, once it is made.
-    pub fn choose(&mut self, now_ms: u64) -> Option<Choice> {
-        let Standing { node, origin, .. } = self.own;
-        // A restore replaces the cluster that it was taken from, even if that still runs.
-        let is_home = |it: &&Standing| it.cluster != 0 && (origin == 0 || it.origin == origin);
-        if let Some(member) = self.answers().find(is_home) {
-            return Some(Choice::Join(ClusterId(member.cluster), member.peer_addr.clone()));
-        }
-        if !self.is_eligible() {
-            self.candidacy = None;
-            return None;
-        } else if self.candidacy.is_none() {
-            self.candidacy = Some((self.own.number + 1, now_ms));
-            self.busy_until_ms = now_ms + BUSY_MS;
-        }
-        let (first, since_ms) = self.candidacy?;
-        let pledged = self.alike().filter(|it| it.pledge == node && it.number >= first);
-        let founders: BTreeSet<_> = pledged.map(|it| it.node).chain([node]).map(NodeId).collect();
-        let is_unopposed = self.alike().all(|it| founders.contains(&NodeId(it.node)));
-        let has_waited = now_ms >= since_ms + self.electorate.wait_ms;
-        let is_chosen = match self.electorate.listed {
-            0 => is_unopposed && (has_waited || self.sees_all()),
-            listed => founders.len() >= listed || has_waited && founders.len() > listed / 2,
+        let consents = is_other && self.consents(asker, now_ms);
+        let asked = asker.acceptor.as_ref().filter(|it| consents && it.promised.node == asker.node);
+        let next =
+            asked.filter(|it| it.promised >= self.acceptor.promised).map(|asked| {
+                match asked.accepted == asked.promised {
+                    true => asked.clone(),
+                    false => Acceptor { promised: asked.promised, ..self.acceptor.clone() },
+                }
+            });
+        let is_new = |next: &Acceptor| {
+            (next.promised, next.accepted) != (self.acceptor.promised, self.acceptor.accepted)
         };
-        is_chosen.then_some(Choice::Create(founders))
+        let next = next.filter(|next| is_new(next) && self.storing.is_none());
+        self.storing = self.storing.take().or(next.clone().map(|next| (next, now_ms)));
+        (Standing { consents, ..self.standing(discovery) }, next)
     }
 
-    /// Returns whether this server has the least id among enough servers that may create a cluster.
-    fn is_eligible(&self) -> bool {
-        let named: BTreeSet<_> =
-            self.alike().chain([&self.own]).map(|it| (&it.name, it.node)).collect();
-        let names: BTreeSet<_> = named.iter().map(|(name, _)| name).collect();
-        // Each server of a list has its own name.
-        let are_enough = names.len() > self.electorate.listed / 2
-            && (names.len() == named.len() || self.electorate.listed == 0);
-        let has_rival = self.alike().any(|it| it.may_create && it.node < self.own.node);
-        self.standing().may_create && are_enough && !has_rival
+    /// Handles the answer of the server at `from`, or `None` if an exchange with it has failed.
+    pub(super) fn answered(&mut self, from: &str, answer: Option<Standing>, now_ms: u64) {
+        let Some(answer) = answer else {
+            // A server that still runs asks again.
+            if self.poll.at(from).is_none() {
+                self.learned.retain(|_, addr| addr != from);
+            }
+            return self.poll.failed(from);
+        };
+        self.heard(&answer);
+        // The candidate of a pledge has withdrawn, or has lost its disk.
+        self.pledge.take_if(|pledge| {
+            let is_over = match answer.node == pledge.node.0 {
+                true => !answer.wants_pledges,
+                false => pledge.names(&answer),
+            };
+            is_over && answer.cluster == 0
+        });
+        self.poll.answered(from, answer, now_ms);
     }
 
-    fn standing(&self) -> Standing {
-        let pledge = self.pledge.filter(|_| self.unstored == 0);
-        Standing {
-            may_create: self.own.may_create && self.pledge.is_none() && self.stranger().is_none(),
-            is_candidate: self.candidacy.is_some(),
-            sees_all: self.sees_all(),
-            pledge: pledge.map_or(0, |(pledge, _)| pledge.node.0),
-            ..self.own.clone()
+    /// Notes that the last state that was to be stored is durable.
+    pub(super) fn stored(&mut self, now_ms: u64) {
+        (self.acceptor, _) = self.storing.take().expect("a state is being stored");
+        self.poll.hurry(now_ms);
+    }
+
+    fn heard(&mut self, other: &Standing) {
+        if other.is_restored() {
+            self.restored = Some(other.name.clone());
         }
     }
 
-    fn is_pledged_to(&self, node: u64) -> bool {
-        self.pledge.is_some_and(|(pledge, _)| pledge.node.0 == node)
+    /// Returns whether this server takes part in the ballots of `asker`.
+    fn consents(&self, asker: &Standing, now_ms: u64) -> bool {
+        let Founder { own, bootstrap, is_former_member, .. } = &self.founder;
+        let may_found = *bootstrap != Bootstrap::Never && !is_former_member;
+        let is_welcome = if asker.origin == 0 {
+            own.origin == 0 && self.restored.is_none() && !is_former_member
+        } else {
+            let mut copies = self.poll.answers().chain([own]).filter(|it| it.is_restored());
+            copies.all(|copy| copy.origin == asker.origin)
+        };
+        // A server that was told to join may have lost its disk. It helps only if no seed can have a cluster.
+        is_welcome
+            && (own.origin != 0 || may_found || asker.sees_all)
+            && self.pledge.is_none()
+            && !self.is_stalled(now_ms)
     }
 
-    fn sees_all(&self) -> bool {
-        self.seeds.are_all(|addr| self.peers.get(addr).is_some_and(|peer| peer.answer.is_some()))
+    fn is_stalled(&self, now_ms: u64) -> bool {
+        self.storing.as_ref().is_some_and(|(_, since_ms)| now_ms >= since_ms + STALLED_MS)
     }
 
-    /// Returns the last answer of each other server that still answers.
-    fn answers(&self) -> impl Iterator<Item = &Standing> {
-        let all = self.peers.values().filter_map(|peer| peer.answer.as_ref());
-        all.filter(|it| it.node != self.own.node)
+    /// Ends the candidacy of this server, because it knows of a cluster.
+    pub(super) fn withdraw(&mut self) {
+        (self.is_candidate, self.leads_since_ms) = (false, None);
     }
 
-    /// Returns those of the servers that have no cluster, and the same origin.
-    fn alike(&self) -> impl Iterator<Item = &Standing> {
-        self.answers().filter(|it| it.cluster == 0 && it.origin == self.own.origin)
+    /// Returns the next step. `may_go_alone` says whether [`Bootstrap::Alone`] has waited for the seeds.
+    pub(super) fn step(&mut self, discovery: &Discovery, may_go_alone: bool, now_ms: u64) -> Step {
+        let own = self.standing(discovery);
+        let was_leading_ms = self.leads_since_ms;
+        self.withdraw();
+        let electorate = match self.electorate(may_go_alone) {
+            Ok(Some(electorate)) => electorate,
+            Ok(None) => return Step::Chosen(self.new_entry(&[(own.node, &own)].into())),
+            Err(reason) => return Step::Wait(reason),
+        };
+        let census =
+            Census { electorate, own: &own, is_seed: self.is_seed, discovery, poll: &self.poll };
+        if let Some(entry) = self.chosen(&census) {
+            return Step::Chosen(entry.clone());
+        }
+        let present = self.electors(&census, |it| it.consents);
+        if let Some(reason) = self.obstacle(&census, &present, now_ms) {
+            return Step::Wait(reason);
+        }
+        let has_rival = present
+            .values()
+            .any(|it| it.is_candidate && it.origin == own.origin && it.node < own.node);
+        let since_ms = (!has_rival).then(|| was_leading_ms.unwrap_or(now_ms));
+        let next = since_ms.filter(|_| self.storing.is_none()).and_then(|since_ms| {
+            self.lead(&census, &present, now_ms >= since_ms + self.founder.wait_ms, now_ms)
+        });
+        (self.is_candidate, self.leads_since_ms) = (true, since_ms);
+        if let Some(Step::Store(next)) = &next {
+            if next.promised != self.acceptor.promised {
+                let most_ms = BACKOFF_MS << self.ballots.min(MAX_DOUBLINGS);
+                self.next_ballot_ms = now_ms + self.prng.below(most_ms);
+                self.ballots += 1;
+            }
+            self.storing = Some((next.clone(), now_ms));
+        }
+        next.unwrap_or(Step::Wait(Waiting::Ballot))
+    }
+
+    /// Returns the electorate of this server, or `None` if it founds a cluster alone now.
+    fn electorate(&self, may_go_alone: bool) -> Result<Option<Electorate>, Waiting> {
+        let Founder { own, bootstrap, is_former_member, listed, .. } = &self.founder;
+        if self.pledge.is_some() {
+            return Err(Waiting::Pledged);
+        } else if own.origin != 0 {
+            return Ok(Some(match (*listed, *bootstrap) {
+                (0, Bootstrap::Never | Bootstrap::Alone) => Electorate::Answering,
+                (0, Bootstrap::Together(count)) => Electorate::Expected(count),
+                (0, Bootstrap::Majority(count)) | (count, _) => Electorate::Listed(count),
+            }));
+        }
+        match (&self.restored, *bootstrap) {
+            (Some(name), _) => Err(Waiting::BesideRestored(name.clone())),
+            _ if *is_former_member => Err(Waiting::FormerMember),
+            (None, Bootstrap::Never) => Err(Waiting::NoBootstrap),
+            (None, Bootstrap::Together(count)) => Ok(Some(Electorate::Expected(count))),
+            (None, Bootstrap::Majority(count)) => Ok(Some(Electorate::Listed(count))),
+            (None, Bootstrap::Alone) => match self.accepted() {
+                Some(entry) => Err(absent_founders(entry, &[(own.node, own)].into())),
+                None if self.storing.is_some() => Err(Waiting::Ballot),
+                None if may_go_alone => Ok(None),
+                None => Err(Waiting::SilentSeeds),
+            },
+        }
+    }
+
+    /// Returns this server, and the others of its electorate that answer, have no cluster and pass `test`.
+    fn electors<'a>(&self, census: &Census<'a>, test: impl Fn(&Standing) -> bool) -> Servers<'a> {
+        let Founder { listed, seats, .. } = &self.founder;
+        let is_listed =
+            |it: &&Standing| *listed == 0 || seats.iter().any(|seat| is_seat_of(seat, it));
+        let seeds = census.discovery.others().filter_map(|addr| census.poll.at(addr));
+        let all: Vec<_> = match census.electorate {
+            Electorate::Listed(_) => seeds.filter(is_listed).collect(),
+            Electorate::Expected(_) | Electorate::Answering => census.poll.answers().collect(),
+        };
+        let others = all.into_iter().filter(|it| it.acceptor.is_some() && test(it));
+        others.chain([census.own]).map(|it| (it.node, it)).collect()
+    }
+
+    /// Returns the entry that this server has accepted, if enough servers have done so in the same ballot.
+    fn chosen(&self, census: &Census<'_>) -> Option<&FirstEntry> {
+        let entry = self.accepted().filter(|entry| entry.origin == census.own.origin)?;
+        let agrees = |it: &Standing| state(it).accepted == self.acceptor.accepted;
+        carries(census, entry, &self.electors(census, agrees)).then_some(entry)
+    }
+
+    /// Returns the reason why a ballot with the servers that are `present` cannot succeed.
+    fn obstacle(&self, census: &Census<'_>, present: &Servers<'_>, now_ms: u64) -> Option<Waiting> {
+        let own = census.own;
+        let is_counted = census.electorate != Electorate::Answering;
+        let mut searching = self.poll.answers().filter(|it| it.cluster == 0);
+        let earlier = searching.find(|it| it.acceptor.is_none() && (is_counted || it.origin != 0));
+        // A restore replaces a running cluster. Without a count, nothing else keeps two backups apart.
+        let is_enough = census.is_quorum(present) && is_counted;
+        let mut copies =
+            self.poll.answers().filter(|it| it.origin != 0 && (it.cluster == 0 || !is_enough));
+        let mut names = BTreeSet::new();
+        if let Some(other) = copies.find(|it| own.origin != 0 && it.origin != own.origin) {
+            return Some(Waiting::OtherBackup(other.name.clone()));
+        } else if let Some(other) = earlier {
+            return Some(Waiting::EarlierRelease(other.name.clone()));
+        } else if let Some(twin) = present.values().find(|it| !names.insert(&it.name)) {
+            // Neither could replace a lost disk later.
+            return Some(Waiting::Namesakes(twin.name.clone()));
+        } else if self.is_stalled(now_ms) || own.origin != 0 && own.state.is_none() {
+            return Some(Waiting::Ballot);
+        }
+        let (found, needed) = (present.len(), census.needed());
+        match (pending(census, present), census.electorate) {
+            (Some(entry), _) if carries(census, entry, present) => None,
+            (Some(entry), _) if census.is_quorum(present) || !has_voters(entry, present) => {
+                Some(absent_founders(entry, present))
+            }
+            (_, Electorate::Expected(needed)) if own.origin == 0 && found < needed => {
+                Some(Waiting::TooFew { found, needed })
+            }
+            // An absent seed may belong to a cluster.
+            (_, Electorate::Expected(_)) if own.origin == 0 => {
+                (!census.is_complete(present)).then_some(Waiting::SilentSeeds)
+            }
+            _ if census.is_quorum(present) => None,
+            _ if own.origin == 0 => Some(Waiting::TooFew { found, needed }),
+            _ => Some(Waiting::RestoredMinority { found, needed: needed.max(found + 1) }),
+        }
+    }
+
+    /// Returns the next step of the least candidate, if one is due.
+    fn lead(
+        &self,
+        census: &Census<'_>,
+        present: &Servers<'_>,
+        has_waited: bool,
+        now_ms: u64,
+    ) -> Option<Step> {
+        let (own, Acceptor { promised, accepted, .. }) = (census.own, self.acceptor.clone());
+        let needs_all = own.origin == 0 && matches!(census.electorate, Electorate::Expected(_));
+        let may_begin = |servers: &Servers<'_>| match census.is_complete(servers) {
+            true => has_waited || servers.len() == present.len(),
+            false => has_waited && !needs_all && census.is_quorum(servers),
+        };
+        if present.len() == 1 && self.accepted().is_none() {
+            // No other server takes part, so a ballot would decide nothing.
+            return may_begin(present).then(|| Step::Chosen(self.new_entry(present)));
+        }
+        let latest = present.values().map(|it| state(it).promised).max()?;
+        let is_spent = accepted == promised && pending(census, present) != self.accepted();
+        if latest != promised || promised.node != own.node || is_spent {
+            let promised = Ballot { round: latest.round + 1, node: own.node };
+            let next = Acceptor { promised, ..self.acceptor.clone() };
+            return (now_ms >= self.next_ballot_ms && next.is_valid()).then_some(Step::Store(next));
+        } else if accepted == promised {
+            return None;
+        }
+        let promisers = self.electors(census, |it| it.consents && state(it).promised == promised);
+        let entry = match pending(census, &promisers) {
+            Some(entry) => carries(census, entry, &promisers).then(|| entry.clone())?,
+            None => may_begin(&promisers).then(|| self.new_entry(&promisers))?,
+        };
+        Some(Step::Store(Acceptor { promised, accepted: promised, entry: Some(entry) }))
+    }
+
+    /// Returns a first entry with the founders as voters, and reservations for the absent servers of the list.
+    fn new_entry(&self, founders: &Servers<'_>) -> FirstEntry {
+        let Founder { own, seats, cluster, .. } = &self.founder;
+        let others = founders.values().copied().filter(|it| it.node != own.node);
+        let founders = Vec::from_iter([own].into_iter().chain(others).take(MAX_MEMBERS));
+        let is_absent = |seat: &&Seat| !founders.iter().any(|it| is_seat_of(seat, it));
+        let seats = seats.iter().filter(is_absent).cloned().collect();
+        let configuration = Configuration {
+            voters: founders.iter().map(|it| NodeId(it.node)).collect(),
+            members: founders.iter().map(|it| (NodeId(it.node), it.member())).collect(),
+            roster: Roster { seats, origin: own.origin, ..Roster::default() },
+            ..Configuration::default()
+        };
+        let mut encoded = BytesMut::new();
+        configuration.encode(&mut encoded);
+        // This server accepts its own proposal first, so it has made none unless it has accepted one.
+        let cluster = match self.accepted() {
+            None => cluster.0,
+            Some(_) => {
+                Prng::new(cluster.0 ^ u64::from(self.acceptor.promised.round)).next_u64().max(1)
+            }
+        };
+        FirstEntry {
+            cluster,
+            configuration: encoded.freeze(),
+            origin: own.origin,
+            state: own.state,
+        }
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Returns the state in the ballots of an elector.
+fn state(elector: &Standing) -> &Acceptor {
+    elector.acceptor.as_ref().expect("an elector takes part in ballots")
+}
 
-    #[test]
-    fn only_the_question_of_a_candidate_outdates_its_withdrawal() {
-        for is_candidate in [false, true] {
-            let standing = |node: u64| Standing {
-                node,
-                name: format!("n{node}"),
-                may_create: true,
-                ..Standing::default()
-            };
-            let electorate = Electorate { listed: 3, wait_ms: Founding::WAIT_MS };
-            let mut founding =
-                Founding::new(standing(2), electorate, Some(standing(1).to_pledge()));
-            let seeds = Seeds { resolved: vec![vec!["n1:2380".to_owned()]], unresolved: 0 };
-            assert_eq!(founding.questions(&seeds, 0).len(), 1);
-            founding.answer(&Standing { is_candidate, ..standing(1) }, true, 1);
-            founding.answered("n1:2380", Some(Standing { number: 1, ..standing(1) }), 2);
-            assert_eq!(founding.is_pledged_to(1), is_candidate);
-        }
-    }
+fn is_seat_of(seat: &Seat, server: &Standing) -> bool {
+    seat.name == server.name || addresses(&seat.peer_urls).any(|addr| addr == server.peer_addr)
+}
+
+/// Returns the entry of the latest ballot among `servers`, unless no cluster can run with it.
+fn pending<'a>(census: &Census<'_>, servers: &Servers<'a>) -> Option<&'a FirstEntry> {
+    let has_entry = |it: &&&Standing| it.entry().is_some_and(|it| it.origin == census.own.origin);
+    let entry = servers.values().filter(has_entry).max_by_key(|it| state(it).accepted)?.entry()?;
+    let voters = entry.configuration().members;
+    let is_replaced = |id: &NodeId| {
+        let is_heir =
+            |it: &&Standing| it.name == voters[id].name && it.peer_addr == voters[id].peer_addr;
+        !servers.contains_key(&id.0) && servers.values().any(is_heir)
+    };
+    let may_have_state = |id: &NodeId| {
+        let is_hashing = |it: &Standing| it.origin != 0 && it.state.is_none();
+        servers.get(&id.0).is_none_or(|it| it.state == entry.state || is_hashing(it))
+    };
+    let remaining = Vec::from_iter(voters.keys().filter(|id| !is_replaced(id)));
+    (remaining.len() > voters.len() / 2 && remaining.into_iter().any(may_have_state))
+        .then_some(entry)
+}
+
+/// Returns whether `servers` have a majority of the entry's voters, and one with the state that it names.
+fn has_voters(entry: &FirstEntry, servers: &Servers<'_>) -> bool {
+    let voters = entry.configuration().voters;
+    let present = Vec::from_iter(voters.iter().filter_map(|id| servers.get(&id.0)));
+    present.len() > voters.len() / 2 && present.iter().any(|it| it.state == entry.state)
+}
+
+/// Returns whether `servers` are enough to choose `entry`.
+fn carries(census: &Census<'_>, entry: &FirstEntry, servers: &Servers<'_>) -> bool {
+    let voters = entry.configuration().members;
+    let mut remembering = servers.clone();
+    remembering.retain(|id, it| {
+        voters.contains_key(&NodeId(*id)) || voters.values().all(|voter| voter.name != it.name)
+    });
+    has_voters(entry, servers) && (census.is_quorum(&remembering) || census.is_complete(servers))
+}
+
+fn absent_founders(entry: &FirstEntry, present: &Servers<'_>) -> Waiting {
+    let voters = entry.configuration().members.into_iter();
+    let absent = voters.filter(|(id, _)| !present.contains_key(&id.0));
+    Waiting::AbsentFounders(absent.map(|(_, member)| member.name).collect())
 }

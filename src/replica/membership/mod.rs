@@ -1,5 +1,13 @@
 //! Finds or creates a cluster, and decides on its members.
 
-pub(super) mod founding;
-pub(super) mod joining;
+mod blank;
+mod copy;
+mod discovery;
+mod electorate;
+mod founding;
+mod joining;
+pub(super) mod lifecycle;
 pub(super) mod policy;
+mod poll;
+#[cfg(test)]
+mod random;

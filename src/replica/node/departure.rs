@@ -25,10 +25,8 @@ const LEAVE_REQUEST_MS: u64 = 1_000;
 pub(crate) enum Departure {
     /// The server keeps running.
     Staying,
-    /// The server stops and stays a member, as for a restart.
+    /// The server stops. It stays a member, unless it was removed.
     Stopping,
-    /// The server was removed from its cluster.
-    Left,
 }
 
 /// A request to remove a member.
@@ -123,9 +121,7 @@ impl<R> Replica<R> {
     /// Refuses new requests and transfers leadership. [`Replica::is_drained`] reports the end.
     pub(crate) fn stop(&mut self, now_ms: u64) {
         self.stay(None);
-        if self.departure != Departure::Left {
-            self.departure = Departure::Stopping;
-        }
+        self.departure = Departure::Stopping;
         self.hand_over(now_ms);
     }
 
@@ -150,7 +146,7 @@ impl<R> Replica<R> {
     /// enough.
     pub fn leave(&mut self, is_forced: bool, now_ms: u64) -> Result<bool, LeaveError> {
         match self.departure {
-            Departure::Left => return Ok(true),
+            _ if self.has_left() => return Ok(true),
             Departure::Stopping => return Err(LeaveError::ShuttingDown),
             Departure::Staying => self.check_removal(self.id, is_forced)?,
         }
@@ -249,7 +245,7 @@ impl<R> Replica<R> {
     fn check_removal(&self, id: NodeId, is_forced: bool) -> Result<(), LeaveError> {
         let voters = &self.raft.configuration().voters;
         let min_voters = self.config.membership.min_voters;
-        if self.cluster.is_none() {
+        if self.membership.cluster().is_none() {
             Err(LeaveError::NotMember)
         } else if voters.iter().eq([&id]) {
             Err(LeaveError::LastVoter)
@@ -264,7 +260,7 @@ impl<R> Replica<R> {
     pub(crate) fn depart(&mut self, now_ms: u64) {
         if self.applied.configuration.has_removed(self.id) {
             self.removed(self.applied.configuration.roster.expelled.contains(&self.id.0), now_ms);
-        } else if self.departure == Departure::Stopping {
+        } else if self.departure == Departure::Stopping && !self.has_left() {
             if self.leadership.leader.is_none() {
                 self.fail_waiting(Failure::ShuttingDown);
             }
@@ -334,20 +330,21 @@ impl<R> Replica<R> {
 
     /// Returns whether this server knows that it was removed.
     pub(crate) fn has_left(&self) -> bool {
-        self.departure == Departure::Left
+        self.membership.is_removed()
     }
 
     /// Stops this server after its removal. The removal is reported unless this process asked for
     /// it; a crash forgets the request.
     fn removed(&mut self, is_expelled: bool, now_ms: u64) {
-        if self.departure == Departure::Left {
+        if self.has_left() {
             return;
         }
         let is_final = is_expelled && self.config.profile.is_managed;
         if !is_final && !self.leaving_members.contains_key(&self.id) {
             self.event(Event::Removed);
         }
-        self.departure = Departure::Left;
+        self.departure = Departure::Stopping;
+        self.membership.remove();
         self.gossip.leave(now_ms);
         self.fail_waiting(Failure::ShuttingDown);
         self.actions.push_back(Action::End(Ending::Removed { is_final }));

@@ -119,7 +119,9 @@ impl<R> Replica<R> {
         let status = self.raft.status();
         let is_free = self.is_leader() && self.is_current() && !status.has_pending_change;
         let is_known = status.configuration.contains(from) && self.store.format() >= Format::SEATED;
-        let Some(cluster) = self.cluster.filter(|_| is_free && is_known) else { return };
+        let Some(cluster) = self.membership.cluster().filter(|_| is_free && is_known) else {
+            return;
+        };
         match self.policy_view(&status, cluster, now_ms).judge(&change) {
             Ok(Verdict::Done) => {}
             Ok(Verdict::Propose(change)) => self.propose_change(*change),

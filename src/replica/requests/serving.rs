@@ -45,6 +45,10 @@ pub enum Unready {
     NotVoting,
     #[error("it knows no leader, and reaches no majority of the voters; {LOST_MAJORITY_REMEDY}")]
     NoMajority,
+    #[error(
+        "it is restored and lacks a majority (start the other members, empty or with the same backup)"
+    )]
+    Restored,
 }
 
 /// The evidence of whether this server gets the cluster's entries, and the leader its writes.
@@ -125,6 +129,8 @@ impl<R> Replica<R> {
         };
         Some(if self.departure != Departure::Staying {
             Unready::Stopping
+        } else if self.membership.is_restored() {
+            Unready::Restored
         } else if !is_leader && !self.raft.configuration().contains(self.id) {
             Unready::NotAdmitted
         } else if self.leadership.leader.is_none() {
@@ -150,12 +156,19 @@ impl<R> Replica<R> {
         self.unready().is_none()
     }
 
+    /// Returns whether readiness probes pass. A lone restored server passes them without serving, because the
+    /// operator waits for that before starting the members that it needs.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.unready().is_none_or(|it| it == Unready::Restored && self.membership.is_outnumbered())
+    }
+
     /// Returns the reason why streams and new requests are sent to other servers, if they are.
     #[must_use]
     pub fn sends_away(&self) -> Option<Unready> {
         self.unready().filter(|reason| match reason {
             Unready::NotAdmitted => self.serving.founding_until_ms.is_none(),
-            Unready::Stalled | Unready::Undelivered => true,
+            Unready::Stalled | Unready::Undelivered | Unready::Restored => true,
             // A log with room for deletes still follows the leader, and only new values are refused.
             Unready::DiskFull => {
                 self.storage.log_room() < LogRoom::Deletes || self.serving.is_stalled
@@ -246,8 +259,8 @@ impl<R> Replica<R> {
         if reason == Some(Unready::Undelivered) {
             self.ask_for_another_leader(now_ms);
         }
-        // Every new server begins as one that is not admitted.
-        let reason = reason.filter(|reason| *reason != Unready::NotAdmitted);
+        // Every new server begins as one that is not admitted, or is restored.
+        let reason = reason.filter(|it| ![Unready::NotAdmitted, Unready::Restored].contains(it));
         if std::mem::replace(&mut self.serving.logged, reason) != reason {
             self.event(Event::SendsAway(reason));
         }

@@ -291,7 +291,7 @@ async fn zero(file: &runtime::File, len_bytes: u64) -> io::Result<()> {
 }
 
 fn is_needed(file: &FileName) -> bool {
-    is_durable(file) || matches!(file, FileName::Snapshot(_))
+    is_durable(file) || matches!(file, FileName::Snapshot(_) | FileName::Founding)
 }
 
 /// Returns whether `path` is missing, empty, or another file than `id`.
@@ -337,6 +337,8 @@ pub(super) fn is_durable(file: &FileName) -> bool {
         FileName::Identity | FileName::HardState | FileName::Segment(_) => true,
         FileName::IdentityTemp
         | FileName::LogEnd
+        | FileName::Founding
+        | FileName::FoundingTemp
         | FileName::Spare(_)
         | FileName::Snapshot(_)
         | FileName::SnapshotTemp(..) => false,

@@ -145,6 +145,8 @@ fn recover_spares(
             | FileName::IdentityTemp
             | FileName::HardState
             | FileName::LogEnd
+            | FileName::Founding
+            | FileName::FoundingTemp
             | FileName::Segment(_)
             | FileName::Snapshot(_)
             | FileName::SnapshotTemp(..) => None,

@@ -1,0 +1,36 @@
+//! Hashes a restored copy, so that founders know which of them have the same state.
+
+use crate::store::{Reader, StateHash, Store, View};
+use crate::types::CopyState;
+
+/// The payload that is hashed at once. The server has no clients yet, but must answer other founders.
+const STEP_BYTES: usize = 8 << 20;
+
+/// A hash of all that a snapshot of the store has.
+#[derive(Debug)]
+pub(super) struct CopyHash {
+    view: View,
+    hash: StateHash,
+}
+
+impl CopyHash {
+    pub(super) fn new(store: &mut Store) -> CopyHash {
+        CopyHash { view: store.open_snapshot(Reader::Server), hash: StateHash(store.revision().0) }
+    }
+
+    /// Hashes the next part of the store. Returns the result after the last one.
+    pub(super) fn step(&mut self, store: &mut Store) -> Option<CopyState> {
+        loop {
+            let page =
+                store.next_page(&mut self.view, STEP_BYTES).expect("a server's view never ends");
+            self.hash = self.hash.plus(page.state_hash());
+            if page.is_last {
+                store.close(&self.view);
+                let (compacted, format) = (store.compacted().0, store.format().0.into());
+                return Some(CopyState { hash: self.hash.0, compacted, format });
+            } else if !page.versions.is_empty() {
+                return None;
+            }
+        }
+    }
+}

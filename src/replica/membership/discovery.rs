@@ -1,0 +1,108 @@
+//! Keeps what a server knows of its seeds: their addresses, and the servers that have answered there.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::gossip::{Gossip, State};
+use crate::replica::seeds::Seeds;
+use crate::types::{ClusterId, NodeId, Standing};
+
+/// The seeds of a server.
+#[derive(Debug)]
+pub(super) struct Discovery {
+    local: NodeId,
+    /// The address that this server advertises.
+    local_addr: String,
+    /// The last result of resolving the seeds. Before the first, one counts as unresolved.
+    seeds: Seeds,
+    /// The last answer at the address of each seed.
+    reported: BTreeMap<String, Report>,
+    /// The seeds with which an exchange has ended, with an answer or without.
+    tried: BTreeSet<String>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Report {
+    node: NodeId,
+    cluster: Option<ClusterId>,
+    /// The server has nothing of that cluster but its id.
+    is_blank: bool,
+}
+
+impl Discovery {
+    pub(super) fn new(local: NodeId, local_addr: String) -> Discovery {
+        let seeds = Seeds { resolved: Vec::new(), unresolved: 1 };
+        Discovery { local, local_addr, seeds, reported: BTreeMap::new(), tried: BTreeSet::new() }
+    }
+
+    pub(super) fn seeds(&self) -> &Seeds {
+        &self.seeds
+    }
+
+    /// Records the result of resolving the seeds.
+    pub(super) fn resolved(&mut self, seeds: Seeds) {
+        let addrs = seeds.addrs();
+        self.reported.retain(|addr, _| addrs.contains(addr));
+        self.tried.retain(|addr| addrs.contains(addr));
+        self.seeds = seeds;
+    }
+
+    /// Records that the server at `addr` did not answer.
+    pub(super) fn failed(&mut self, addr: &str) {
+        self.tried.extend(self.seeds.resolved.iter().flatten().find(|it| *it == addr).cloned());
+    }
+
+    /// Records that the server `node` at `addr` has gossiped as a member of `cluster`, or of none.
+    pub(super) fn gossiped(&mut self, addr: &str, node: NodeId, cluster: Option<ClusterId>) {
+        let is_blank = self.reported.get(addr).is_some_and(|it| it.node == node && it.is_blank);
+        self.record(addr, Report { node, cluster, is_blank });
+    }
+
+    /// Records the answer of the server at `addr`.
+    pub(super) fn answered(&mut self, addr: &str, answer: &Standing) {
+        let cluster = Some(ClusterId(answer.cluster)).filter(|_| answer.cluster != 0);
+        self.record(addr, Report { node: NodeId(answer.node), cluster, is_blank: answer.is_blank });
+    }
+
+    fn record(&mut self, addr: &str, report: Report) {
+        if self.seeds.resolved.iter().flatten().any(|it| it == addr) {
+            self.tried.insert(addr.to_owned());
+            self.reported.insert(addr.to_owned(), report);
+        }
+    }
+
+    /// Returns the server that is known to have been at the address of a seed.
+    fn node_at(&self, addr: &str) -> Option<NodeId> {
+        let reported = || self.reported.get(addr).map(|report| report.node);
+        if addr == self.local_addr { Some(self.local) } else { reported() }
+    }
+
+    /// Returns the addresses of the seeds, without those that are known to be this server's.
+    pub(super) fn others(&self) -> impl Iterator<Item = &String> {
+        self.seeds.addrs().into_iter().filter(|addr| !self.is_local(addr))
+    }
+
+    pub(super) fn is_local(&self, addr: &str) -> bool {
+        self.node_at(addr) == Some(self.local)
+    }
+
+    /// Returns whether there is a seed other than this server, or may be one.
+    pub(super) fn has_seeds(&self) -> bool {
+        self.others().next().is_some() || self.seeds.unresolved > 0
+    }
+
+    /// Returns whether an exchange with each resolved seed has ended.
+    pub(super) fn has_tried_all(&self) -> bool {
+        self.others().all(|addr| self.tried.contains(addr))
+    }
+
+    /// Returns whether the server that last answered at the address of a seed is alive.
+    pub(super) fn is_alive(&self, addr: &str, gossip: &Gossip) -> bool {
+        let server = self.node_at(addr).and_then(|id| gossip.member(id));
+        server.is_some_and(|server| server.state == State::Alive)
+    }
+
+    /// Returns the cluster that each seed has reported, and whether that seed has only its id.
+    pub(super) fn clusters(&self) -> impl Iterator<Item = (ClusterId, bool)> {
+        self.reported.values().filter_map(|report| Some((report.cluster?, report.is_blank)))
+    }
+}

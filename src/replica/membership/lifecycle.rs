@@ -1,0 +1,361 @@
+//! Follows a server from its search for a cluster to its removal.
+//!
+//! ```text
+//!   Searching ──found──> Entering ──id is durable──> Member{healing} ──> Removed
+//!                           |                           |
+//!              a restored server restarts    without entry, snapshot or vote, it may
+//!              as a member                   give the cluster up, and restart (`blank`)
+//! ```
+//!
+//! Any state can stop, so that is no state. Raft knows whether a member votes.
+
+use bytes::Bytes;
+
+use super::blank::Blank;
+use super::copy::CopyHash;
+use super::discovery::Discovery;
+use super::founding::{Founder, Founding, WAIT_MS};
+use super::joining::{DiscoveryView, Found, Joining, Progress};
+use crate::gossip::{self, Gossip, State};
+use crate::prng::Prng;
+use crate::raft::Raft;
+use crate::replica::config::{Bootstrap, Config};
+use crate::replica::seeds::Seeds;
+use crate::replica::startup::Ending;
+use crate::replica::waiting::Waiting;
+use crate::storage::Storage;
+use crate::store::Store;
+use crate::types::{Acceptor, ClusterId, Configuration, Index, NodeId, Pledge, Seat, Standing};
+
+/// The interval at which a server without a cluster's data, or that knows no living server, asks its seeds.
+const ASK_INTERVAL_MS: u64 = 500;
+/// The interval at which a member asks the seeds that it does not know to be alive.
+const REJOIN_INTERVAL_MS: u64 = 10_000;
+/// The bytes of a backup that a slow server loads in a millisecond. It does not answer meanwhile.
+const LOADED_BYTES_PER_MS: u64 = 20 << 10;
+
+/// A step that the replica executes for its [`Membership`].
+#[derive(Debug)]
+pub(crate) enum Effect {
+    /// Send a push-pull to this address.
+    Ask(String, Bytes),
+    /// Store this state of the ballots, then call [`Membership::stored`].
+    Store(Acceptor),
+    /// Store the id of this cluster and a first entry with this configuration, then call [`Membership::entered`].
+    Enter(ClusterId, Option<Configuration>),
+    End(Ending),
+    Report(Waiting),
+}
+
+/// The place of one server in the life cycle.
+#[derive(Debug)]
+pub(crate) struct Membership {
+    /// The id, the name and the addresses of this server.
+    own: Standing,
+    lifecycle: Lifecycle,
+    discovery: Discovery,
+    /// The last time when the seeds were resolved.
+    asked_ms: Option<u64>,
+    /// The data is a restored copy. Such a process never becomes a member.
+    is_restored: bool,
+}
+
+#[derive(Debug)]
+enum Lifecycle {
+    Searching(Box<Search>),
+    /// The server stores its choice. It answers others with its last state meanwhile.
+    Entering(Box<Standing>),
+    Member {
+        cluster: ClusterId,
+        /// Data of an earlier server is set aside.
+        is_healing: bool,
+        /// `None` once the server has an entry, a snapshot or a vote.
+        blank: Option<Box<Blank>>,
+    },
+    Removed(ClusterId),
+}
+
+#[derive(Debug)]
+struct Search {
+    joining: Joining,
+    founding: Founding,
+    hash: Option<CopyHash>,
+}
+
+impl Membership {
+    /// Continues from what `storage` and `raft` have recovered.
+    pub(crate) fn new(config: &Config, storage: &Storage, raft: &Raft, now_ms: u64) -> Membership {
+        let gossip::Identity { id, name, peer_addr, rpc_addr, .. } = config.gossip.identity.clone();
+        let discovery = Discovery::new(id, peer_addr.clone());
+        let own = Standing { node: id.0, name, peer_addr, rpc_addr, ..Standing::default() };
+        let lifecycle = match config.cluster() {
+            Some(cluster) => Lifecycle::member(cluster, config.is_healing, now_ms),
+            None => {
+                let marked = config.restored.as_ref().and_then(|it| it.pledge);
+                let marked = marked.map(|(node, name)| Pledge { node: NodeId(node), name });
+                let (acceptor, pledge) = (storage.acceptor().clone(), storage.pledge().or(marked));
+                let founding = Founding::new(founder(&own, config, raft), acceptor, pledge);
+                Lifecycle::Searching(
+                    Search { joining: Joining::new(now_ms), founding, hash: None }.into(),
+                )
+            }
+        };
+        Membership {
+            own,
+            lifecycle,
+            discovery,
+            asked_ms: None,
+            is_restored: config.restored.is_some(),
+        }
+    }
+
+    /// Returns the cluster that this server has entered.
+    pub(crate) fn cluster(&self) -> Option<ClusterId> {
+        match self.lifecycle {
+            Lifecycle::Searching(_) | Lifecycle::Entering(_) => None,
+            Lifecycle::Member { cluster, .. } | Lifecycle::Removed(cluster) => Some(cluster),
+        }
+    }
+
+    /// Returns whether the data is a restored copy. Its Raft must not run.
+    pub(crate) fn is_restored(&self) -> bool {
+        self.is_restored
+    }
+
+    /// Returns whether this restored server has waited in vain for a majority that only its settings name.
+    pub(crate) fn is_outnumbered(&self) -> bool {
+        let is_unlisted = |search: &Search| search.founding.founder().listed == 0;
+        matches!(&self.lifecycle, Lifecycle::Searching(it) if it.joining.is_outnumbered() && is_unlisted(it))
+    }
+
+    pub(crate) fn is_healing(&self) -> bool {
+        matches!(self.lifecycle, Lifecycle::Member { is_healing: true, .. })
+    }
+
+    pub(crate) fn is_removed(&self) -> bool {
+        matches!(self.lifecycle, Lifecycle::Removed(_))
+    }
+
+    /// Returns the reason why the search has not ended.
+    pub(crate) fn waiting(&self) -> Option<&Waiting> {
+        if let Lifecycle::Searching(search) = &self.lifecycle {
+            search.joining.waiting()
+        } else {
+            None
+        }
+    }
+
+    /// Returns whether the server that last answered at the address of a seed is alive.
+    pub(crate) fn is_alive_seed(&self, addr: &str, gossip: &Gossip) -> bool {
+        self.discovery.is_alive(addr, gossip)
+    }
+
+    /// Returns true if the seeds are to be resolved now: often without a cluster or while gossip knows no living
+    /// server, and rarely otherwise. If all servers restart during a partition, each side finds only its own
+    /// servers, and must go on to find the other side.
+    pub(crate) fn resolves_seeds(&mut self, gossip: &Gossip, now_ms: u64) -> bool {
+        let has_data =
+            matches!(self.lifecycle, Lifecycle::Member { blank: None, .. } | Lifecycle::Removed(_));
+        let interval_ms =
+            if has_data && !gossip.is_alone() { REJOIN_INTERVAL_MS } else { ASK_INTERVAL_MS };
+        let is_due = self.asked_ms.is_none_or(|asked_ms| now_ms >= asked_ms + interval_ms);
+        if is_due {
+            self.asked_ms = Some(now_ms);
+        }
+        is_due
+    }
+
+    /// Takes the addresses of the seeds, and gossips with those that may know further servers.
+    pub(crate) fn resolved(&mut self, seeds: Seeds, gossip: &mut Gossip, now_ms: u64) {
+        self.discovery.resolved(seeds);
+        let is_known =
+            |addr: &&String| self.cluster().is_some() && self.is_alive_seed(addr, gossip);
+        let unknown = Vec::from_iter(self.discovery.others().filter(|it| !is_known(it)).cloned());
+        if !self.is_restored {
+            gossip.join(&unknown, now_ms);
+        }
+    }
+
+    /// Notes that a member of `cluster` has dialed this server by its id.
+    pub(crate) fn named_by(&mut self, cluster: ClusterId) {
+        if let Lifecycle::Searching(search) = &mut self.lifecycle {
+            search.joining.named_by(cluster);
+        }
+    }
+
+    /// Notes that the server `node` at `from` has gossiped as a member of `cluster`, or of none.
+    pub(crate) fn gossiped(&mut self, from: &str, node: NodeId, cluster: Option<ClusterId>) {
+        self.discovery.gossiped(from, node, cluster);
+    }
+
+    /// Handles the answer of the server at `from`, or `None` if an exchange with it has failed.
+    pub(crate) fn answered(&mut self, from: &str, answer: Option<Standing>, now_ms: u64) {
+        match &answer {
+            Some(answer) => self.discovery.answered(from, answer),
+            None => self.discovery.failed(from),
+        }
+        match (&mut self.lifecycle, answer) {
+            (Lifecycle::Searching(search), answer) => {
+                search.founding.answered(from, answer, now_ms)
+            }
+            (Lifecycle::Member { blank: Some(blank), .. }, Some(answer)) => {
+                blank.poll.answered(from, answer, now_ms)
+            }
+            (Lifecycle::Member { blank: Some(blank), .. }, None) => blank.poll.failed(from),
+            (Lifecycle::Entering(_) | Lifecycle::Member { .. } | Lifecycle::Removed(_), _) => {}
+        }
+    }
+
+    /// Returns the answer to the question of another server, and a state of the ballots that is to be stored.
+    pub(crate) fn asked(
+        &mut self,
+        asker: &Standing,
+        raft: &Raft,
+        now_ms: u64,
+    ) -> (Standing, Option<Acceptor>) {
+        match &mut self.lifecycle {
+            Lifecycle::Searching(search) => search.founding.answer(asker, &self.discovery, now_ms),
+            Lifecycle::Entering(last) => (Standing::clone(last), None),
+            Lifecycle::Member { cluster, .. } | Lifecycle::Removed(cluster) => {
+                (member_standing(&self.own, *cluster, raft), None)
+            }
+        }
+    }
+
+    /// Notes that the last [`Effect::Store`], or the state from [`asked`](Membership::asked), is durable.
+    pub(crate) fn stored(&mut self, now_ms: u64) {
+        if let Lifecycle::Searching(search) = &mut self.lifecycle {
+            search.founding.stored(now_ms);
+        }
+    }
+
+    /// Notes that the last [`Effect::Enter`] is durable.
+    pub(crate) fn entered(&mut self, cluster: ClusterId, is_healing: bool, now_ms: u64) {
+        assert!(
+            matches!(self.lifecycle, Lifecycle::Entering(_)),
+            "a server enters only one cluster"
+        );
+        self.lifecycle = Lifecycle::member(cluster, is_healing, now_ms);
+    }
+
+    /// Ends the healing of this server. Returns false if there is none.
+    pub(crate) fn healed(&mut self) -> bool {
+        let Lifecycle::Member { is_healing, .. } = &mut self.lifecycle else { return false };
+        std::mem::take(is_healing)
+    }
+
+    /// Notes that this server was removed from its cluster.
+    pub(crate) fn remove(&mut self) {
+        if let Some(cluster) = self.cluster() {
+            self.lifecycle = Lifecycle::Removed(cluster);
+        }
+    }
+
+    /// Hashes the next part of a restored copy, which must be loaded.
+    pub(crate) fn hash_copy(&mut self, store: &mut Store) {
+        if let Lifecycle::Searching(search) = &mut self.lifecycle
+            && self.is_restored
+            && search.founding.founder().own.state.is_none()
+            && let Some(state) = search.hash.get_or_insert_with(|| CopyHash::new(store)).step(store)
+        {
+            search.founding.hashed(state);
+        }
+    }
+
+    /// Returns the steps that are due.
+    pub(crate) fn advance(&mut self, gossip: &Gossip, raft: &Raft, now_ms: u64) -> Vec<Effect> {
+        let ask = |(to, bytes)| Effect::Ask(to, bytes);
+        match &mut self.lifecycle {
+            Lifecycle::Searching(search) => {
+                let (Search { joining, founding, .. }, discovery) =
+                    (&mut **search, &self.discovery);
+                let view = view(gossip, discovery);
+                let effect = match joining.advance(founding, discovery, &view, now_ms) {
+                    Some(Progress::Found(found)) => {
+                        let last = Standing { is_candidate: false, ..founding.standing(discovery) };
+                        self.lifecycle = Lifecycle::Entering(last.into());
+                        return vec![self.enter(found)];
+                    }
+                    Some(Progress::Store(acceptor)) => Some(Effect::Store(acceptor)),
+                    Some(Progress::Report(waiting)) => Some(Effect::Report(waiting)),
+                    None => None,
+                };
+                let questions = founding.questions(discovery, &view.searching, now_ms);
+                questions.into_iter().map(ask).chain(effect).collect()
+            }
+            Lifecycle::Member { cluster, blank, .. } => {
+                blank.take_if(|_| !is_blank(raft));
+                let Some(blank) = blank else { return Vec::new() };
+                let own = member_standing(&self.own, *cluster, raft);
+                let questions = blank.questions(&own, &self.discovery, now_ms);
+                if blank.gives_up(own.cluster, &self.discovery, now_ms) {
+                    self.lifecycle = Lifecycle::Entering(own.into());
+                    return vec![Effect::End(Ending::Blank)];
+                }
+                questions.into_iter().map(ask).collect()
+            }
+            Lifecycle::Entering(_) | Lifecycle::Removed(_) => Vec::new(),
+        }
+    }
+
+    fn enter(&self, Found { cluster, first, seed }: Found) -> Effect {
+        match self.is_restored {
+            true => Effect::End(Ending::Founded { cluster, first, seed }),
+            false => Effect::Enter(cluster, first),
+        }
+    }
+}
+
+impl Lifecycle {
+    fn member(cluster: ClusterId, is_healing: bool, now_ms: u64) -> Lifecycle {
+        Lifecycle::Member { cluster, is_healing, blank: Some(Blank::new(now_ms).into()) }
+    }
+}
+
+/// Returns the settings of the server `own` for the ballots.
+fn founder(own: &Standing, config: &Config, raft: &Raft) -> Founder {
+    let mut prng = Prng::new(config.fresh_cluster.0);
+    let restored = config.restored.clone().unwrap_or_default();
+    let reserve = |seat: &Seat| Seat { id: prng.next_u64().max(1), ..seat.clone() };
+    let seats = match (restored.listed, config.bootstrap) {
+        (0, Bootstrap::Majority(_)) => config.listed.iter().map(reserve).collect(),
+        (0, _) => Vec::new(),
+        _ => raft.configuration().roster.reservations().cloned().collect(),
+    };
+    Founder {
+        own: Standing { origin: restored.origin, ..own.clone() },
+        bootstrap: config.bootstrap,
+        is_former_member: config.is_former_member,
+        listed: restored.listed,
+        seats,
+        // A restored copy has a cluster of its own on disk, which no other server knows.
+        cluster: config.gossip.identity.cluster.unwrap_or(config.fresh_cluster),
+        wait_ms: WAIT_MS + restored.bytes / LOADED_BYTES_PER_MS,
+        seed: prng.next_u64(),
+    }
+}
+
+/// Returns whether a server has no entry, snapshot or vote.
+fn is_blank(raft: &Raft) -> bool {
+    let outline = raft.outline();
+    outline.last.index == Index(0) && outline.hard_state.vote.is_none() && !raft.is_installing()
+}
+
+fn member_standing(own: &Standing, cluster: ClusterId, raft: &Raft) -> Standing {
+    Standing {
+        origin: raft.configuration().roster.origin,
+        cluster: cluster.0,
+        has_leader: raft.leadership().1.is_some(),
+        is_blank: is_blank(raft),
+        ..own.clone()
+    }
+}
+
+fn view(gossip: &Gossip, discovery: &Discovery) -> DiscoveryView {
+    let searching = gossip.members().filter(|it| it.state == State::Alive && it.cluster.is_none());
+    DiscoveryView {
+        clusters: gossip.members().filter_map(|member| member.cluster).collect(),
+        searching: searching.map(|member| (member.id.0, member.peer_addr.clone())).collect(),
+        seeds_answer: discovery.seeds().are_all(|addr| discovery.is_alive(addr, gossip)),
+    }
+}

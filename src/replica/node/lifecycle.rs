@@ -1,0 +1,79 @@
+//! Connects the [life cycle](crate::replica::membership::lifecycle) to the network, the log and Raft.
+
+use bytes::Bytes;
+
+use crate::raft::{self, Raft};
+use crate::replica::Replica;
+use crate::replica::action::{Action, Event};
+use crate::replica::log::LogRequest;
+use crate::replica::membership::lifecycle::Effect;
+use crate::replica::trace::Step;
+use crate::replica::waiting::Waiting;
+use crate::types::{ClusterId, Entry, HardState, Index, Standing, Term};
+
+impl<R> Replica<R> {
+    /// Returns the reason why this server has neither entered nor founded a cluster.
+    #[must_use]
+    pub fn waiting(&self) -> Option<&Waiting> {
+        self.membership.waiting()
+    }
+
+    /// Continues the search for a cluster and for other servers, and ends the healing of this server.
+    pub(crate) fn continue_lifecycle(&mut self, now_ms: u64) {
+        if self.membership.resolves_seeds(&self.gossip, now_ms) {
+            let others = self.raft.configuration().members.iter().filter(|(id, _)| **id != self.id);
+            let members = others.map(|(_, member)| member.peer_addr.clone()).collect();
+            self.actions.push_back(Action::ResolveSeeds { members });
+        }
+        self.membership.hash_copy(&mut self.store);
+        for effect in self.membership.advance(&self.gossip, &self.raft, now_ms) {
+            match effect {
+                Effect::Ask(to, bytes) => self.actions.push_back(Action::PushPull { to, bytes }),
+                Effect::Store(acceptor) => self.log.queue.push_back(LogRequest::Ballot(acceptor)),
+                Effect::Enter(cluster, first) => {
+                    let hard_state = HardState { term: Term(1), vote: None };
+                    let first = first.map(|it| (it.to_entry().seal(Index(1), Term(1)), hard_state));
+                    if let Some((entry, _)) = &first {
+                        self.trace(|_| Step::Founding(hard_state, entry.clone()));
+                    }
+                    self.log.queue.push_back(LogRequest::Enter(cluster, first));
+                }
+                Effect::End(ending) => self.actions.push_back(Action::End(ending)),
+                Effect::Report(waiting) => self.event(Event::NoCluster(waiting)),
+            }
+        }
+        // A learner's copy counts for no quorum, so the cluster may still need the data that was set aside.
+        let is_whole = self.has_caught_up() && self.applied.configuration.voters.contains(&self.id);
+        if is_whole && self.membership.healed() {
+            self.actions.push_back(Action::Healed);
+        }
+    }
+
+    /// Returns the answer to a server that asks for this one's [`Standing`].
+    pub(crate) fn standing_asked(&mut self, asker: &Standing, now_ms: u64) -> Bytes {
+        let (answer, acceptor) = self.membership.asked(asker, &self.raft, now_ms);
+        self.log.queue.extend(acceptor.map(LogRequest::Ballot));
+        answer.to_bytes()
+    }
+
+    /// Notes that the cluster id is durable. This server has entered the cluster. If it is a founder, Raft
+    /// restarts from the `first` entry.
+    pub(crate) fn cluster_entered(
+        &mut self,
+        cluster: ClusterId,
+        first: Option<(Entry, HardState)>,
+        now_ms: u64,
+    ) {
+        self.membership.entered(cluster, self.config.is_healing, now_ms);
+        self.gossip.set_cluster(cluster);
+        self.actions.push_back(Action::EnterCluster { cluster });
+        self.await_founding(now_ms);
+        if let Some((entry, hard_state)) = first {
+            let recovered =
+                raft::Recovered { hard_state, entries: vec![entry], ..Default::default() };
+            let config = raft::Config { timing: *self.raft.timing(), ..self.config.raft.clone() };
+            self.raft = Raft::new(config, recovered, now_ms);
+        }
+        self.refresh_links();
+    }
+}

@@ -1,0 +1,49 @@
+//! Names the reasons why a server has no cluster yet. `server/event_log.rs` has their texts.
+
+/// The reason why a server has neither entered nor founded a cluster. Each variant states its remedy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Waiting {
+    /// Its seeds belong to several clusters. Name only members of one.
+    SeveralClusters,
+    /// A cluster contacts it that none of its seeds belongs to. Correct the addresses.
+    Uninvited,
+    /// The only servers with a cluster that answer it have none of its data. Start a member that has the
+    /// data, or recover the cluster.
+    NoData,
+    /// Its data directory has belonged to a cluster. Start a member that is its seed, or empty the directory.
+    FormerMember,
+    /// Its settings let it found no cluster. Start a member that is its seed, or change the settings.
+    NoBootstrap,
+    /// Too few founders answer it. Start the others, with directories that have not belonged to a cluster.
+    TooFew {
+        /// The founders that answer, including this server.
+        found: usize,
+        /// The least number of founders.
+        needed: usize,
+    },
+    /// A seed does not resolve, does not answer, or may not found a cluster. Start it, or remove it from the seeds.
+    SilentSeeds,
+    /// Several founders have this name. Give each its own.
+    Namesakes(String),
+    /// The server with this name runs an earlier release. Upgrade it.
+    EarlierRelease(String),
+    /// Under release 0.3.0 it has pledged itself to a server that does not answer. Start that server, or empty
+    /// this one's directory.
+    Pledged,
+    /// The servers with these names may have founded a cluster with it. Start them, or empty the directories of
+    /// all founders.
+    AbsentFounders(Vec<String>),
+    /// It is empty, and the server with this name is restored. See the reason of that server.
+    BesideRestored(String),
+    /// It is restored, and the server with this name has another backup. Restore the same one on both, or stop one.
+    OtherBackup(String),
+    /// It is restored, and lacks a majority. Start the other members, empty or with the same backup.
+    RestoredMinority {
+        /// The members that answer, including this server.
+        found: usize,
+        /// The least number of members.
+        needed: usize,
+    },
+    /// Enough servers answer, and no ballot has succeeded yet. Wait, or look for a disk that hangs.
+    Ballot,
+}

@@ -1,0 +1,116 @@
+//! Stores the state of a server in the ballots that found a cluster.
+//!
+//! The promise is part of the [identity](super::identity). The accepted entry is too large for that
+//! record, and has the file `founding`, which is replaced by a rename:
+//!
+//! ```text
+//!  0        4        8        16
+//!  +--------+--------+--------+----------+
+//!  | crc32  | length | node   | Acceptor |      the checksum covers all that follows it
+//!  +--------+--------+--------+----------+
+//! ```
+//!
+//! The file counts only while the identity has a promise and the same node. So release 0.3.0, which
+//! ignores it, may run in between.
+
+use bytes::{Buf, BufMut};
+use prost::Message;
+
+use super::Storage;
+use super::identity::Promise;
+use super::op::{BlockWrite, Disk, DiskOp, FileName};
+use super::recovery::{Damage, RecoveryError};
+use crate::types::{Acceptor, NodeId, Pledge};
+
+const FILE: FileName = FileName::Founding;
+/// The most bytes that are read. No push-pull carries more.
+const MAX_FILE_BYTES: usize = (1 << 20) + (4 << 10);
+
+impl Storage {
+    /// Returns the last state that was stored, until the server joins a cluster.
+    #[must_use]
+    pub fn acceptor(&self) -> &Acceptor {
+        &self.acceptor
+    }
+
+    /// Returns the pledge that release 0.3.0 has stored, if no ballot has replaced it.
+    #[must_use]
+    pub fn pledge(&self) -> Option<Pledge> {
+        if let Some(Promise::Pledge(pledge)) = self.promise { Some(pledge) } else { None }
+    }
+
+    /// Replaces the state. A crash may keep the new promise without the new entry.
+    #[must_use]
+    pub fn store_acceptor(&mut self, next: Acceptor) -> Vec<DiskOp> {
+        let mut ops = Vec::new();
+        if next.promised != self.acceptor.promised {
+            ops = self.store_promise(Some(Promise::Ballot(next.promised)));
+        }
+        if next.accepted != self.acceptor.accepted {
+            let temp = FileName::FoundingTemp;
+            let write = BlockWrite::new(temp, 0, vec![encode(self.identity().node, &next).into()]);
+            ops.extend([
+                DiskOp::Create { file: temp, len_bytes: write.end() },
+                DiskOp::Write(write),
+                DiskOp::Sync { file: temp },
+                DiskOp::Rename { from: temp, to: FILE },
+                DiskOp::SyncDir,
+            ]);
+        }
+        self.acceptor = next;
+        ops
+    }
+
+    /// Drops the state, and writes the identity without it.
+    pub(super) fn drop_acceptor(&mut self) -> Vec<DiskOp> {
+        let mut ops = self.store_promise(None);
+        ops.extend(std::mem::take(&mut self.acceptor).entry.map(|_| DiskOp::Remove { file: FILE }));
+        ops
+    }
+}
+
+/// Returns the state of `node`, whose identity has `promise`. Removes a file that does not count.
+pub(super) fn recover(
+    disk: &impl Disk,
+    files: &[FileName],
+    (node, promise): (NodeId, Option<Promise>),
+    repairs: &mut Vec<DiskOp>,
+) -> Result<Acceptor, RecoveryError> {
+    let promised = if let Some(Promise::Ballot(ballot)) = promise { Some(ballot) } else { None };
+    let mut stored = None;
+    if files.contains(&FILE) {
+        if promised.is_some() {
+            let read = disk.read_at(FILE, 0, MAX_FILE_BYTES);
+            let bytes = read.map_err(|source| RecoveryError::Read { file: FILE, source })?;
+            let damaged = RecoveryError::Damaged { file: FILE, offset: 0, damage: Damage::Record };
+            let (owner, acceptor) = decode(&bytes).ok_or(damaged)?;
+            stored = (owner == node).then_some(acceptor);
+        }
+        // The rename may not be durable yet.
+        repairs.push(if stored.is_some() {
+            DiskOp::SyncDir
+        } else {
+            DiskOp::Remove { file: FILE }
+        });
+    }
+    let stored = stored.unwrap_or_default();
+    Ok(Acceptor { promised: promised.unwrap_or_default().max(stored.promised), ..stored })
+}
+
+fn encode(node: NodeId, acceptor: &Acceptor) -> Vec<u8> {
+    let mut covered = Vec::new();
+    covered.put_u32_le(acceptor.encoded_len() as u32);
+    covered.put_u64_le(node.0);
+    covered.extend(acceptor.encode_to_vec());
+    [&crc32fast::hash(&covered).to_le_bytes(), &covered[..]].concat()
+}
+
+fn decode(mut bytes: &[u8]) -> Option<(NodeId, Acceptor)> {
+    let crc = bytes.try_get_u32_le().ok()?;
+    let covered = bytes;
+    let (len_bytes, node) = (bytes.try_get_u32_le().ok()? as usize, bytes.try_get_u64_le().ok()?);
+    let body = bytes.get(..len_bytes)?;
+    let is_sound = crc32fast::hash(&covered[..covered.len() - bytes.len() + len_bytes]) == crc;
+    let acceptor = Acceptor::decode(body).ok().filter(|it| is_sound && it.is_valid())?;
+    Some((NodeId(node), acceptor))
+}
