@@ -150,7 +150,7 @@ PROCESS := $(CARGO) test $(CHECKED) --test process --
 # These modules mostly wait, so their tests share the machine. The others measure time or need all cores.
 CONCURRENT := auth:: backup:: bad_input:: bad_start:: chaos:: check:: commands:: config_files:: dev:: logs:: \
 	coordination:: credentials:: etcd_flags:: executors:: failover:: healing:: import:: membership:: namespaces:: networks:: \
-	recovery:: same_flags:: settings:: tls:: tools::
+	recovery:: releases::states:: same_flags:: settings:: tls:: tools::
 # Of those, these give each server two executors. `make process-matrix` runs the other combinations.
 SHARDED := backup:: bad_input:: check:: commands:: coordination:: credentials:: failover:: recovery:: tls::
 TOGETHER := CONCURRENT_CLUSTERS=1 $(PROCESS) --test-threads 4

@@ -170,7 +170,7 @@ async fn a_static_cluster_with_peer_tls_forms_grows_survives_a_member_and_heals_
     assert_eq!(last.servers().await.expect("the members").len(), 4);
 
     // Its flags still say that the cluster is new.
-    crate::healing::flip(&machine.0.path().join("m0.etcd/wal-0000000000000001"), 20);
+    crate::healing::flip(&machine.0.path().join("m0.etcd/member/mokv/wal-0000000000000001"), 20);
     servers[0] = start(0, 3, "new");
     until_ready(&servers[0]).await;
     assert!(servers[0].output().contains("set the damaged data aside"));
@@ -195,14 +195,6 @@ async fn a_directory_of_etcd_is_refused_and_stays_as_it_is() {
         ran.says(1, &format!("mokv snapshot restore etcd.db --data-dir {}", dir.path().display()));
         assert_eq!(dir.path().read_dir().expect("it exists").count(), 1);
     }
-    // etcd ran again after an import.
-    let identity = std::fs::File::create(dir.path().join("identity")).expect("it is created");
-    identity.set_modified(std::time::UNIX_EPOCH).expect("it has a time");
-    std::fs::create_dir_all(dir.path().join("member/wal")).expect("it is created");
-    std::fs::write(dir.path().join("member/wal/0.wal"), "").expect("it is written");
-    let line = format!("--rpc-port {client} --bind-addr 127.0.0.1:{peer} --metrics-port {metrics}");
-    let ran = cli::run(cli::command(&line).arg("--data-dir").arg(dir.path()), b"").await;
-    ran.says(1, "since the import");
 }
 
 #[tokio::test]

@@ -179,7 +179,7 @@ async fn until_alarm(site: &Site, name: char, is_raised: bool) {
 }
 
 async fn until_enforced(site: &Site, name: char) {
-    let check = async || fs::metadata(site.dir(name).join("quota-enforced"));
+    let check = async || fs::metadata(site.home(name).join("quota-enforced"));
     poll::until("the member records that the quota applies", READY_LIMIT, check).await;
 }
 
@@ -195,7 +195,7 @@ async fn a_quota_stops_writers_across_restarts_until_keys_are_deleted() {
 
     // A member that has never seen the store within the quota follows the leader.
     drop(site.servers.remove(&'c'));
-    fs::remove_file(site.dir('c').join("quota-enforced")).expect("it exists");
+    fs::remove_file(site.home('c').join("quota-enforced")).expect("it exists");
     site.until_ready("ab").await;
     site.ok('a', "kv/range", &json!({ "key": "AA==" }));
     site.start('c', "abc", QUOTA);

@@ -46,18 +46,7 @@ async fn a_restore_on_every_member_gives_one_cluster_however_late_they_start() {
 #[tokio::test]
 async fn what_etcdutl_has_restored_is_taken_over_by_a_majority_and_stays() {
     let mut site = Site::new();
-    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/import/etcdutl.tar.gz");
-    let unpack = |site: &Site| {
-        assert!(
-            Command::new("tar")
-                .args(["-xmzf", archive])
-                .current_dir(site.machine.path())
-                .status()
-                .expect("tar")
-                .success()
-        );
-    };
-    unpack(&site);
+    site.unpack_etcdutl();
     let database = site.dir('a').join("member/snap/db");
     let before = fs::read(&database).expect("it was unpacked");
     // The members are in the files.
@@ -78,10 +67,56 @@ async fn what_etcdutl_has_restored_is_taken_over_by_a_majority_and_stays() {
     "abc"
         .chars()
         .for_each(|name| fs::remove_dir_all(site.dir(name).join("member")).expect("it exists"));
-    unpack(&site);
+    site.unpack_etcdutl();
     "abc".chars().for_each(|name| site.start(name, "abc", ""));
     site.until_ready("abc").await;
     assert_eq!(site.get('c', "kept", 0), "v");
+}
+
+#[tokio::test]
+async fn a_restore_with_its_log_elsewhere_is_taken_over_once() {
+    let mut site = Site::new();
+    site.unpack_etcdutl();
+    for name in "ab".chars() {
+        let logs = site.machine.path().join(format!("{name}.wal"));
+        fs::rename(site.dir(name).join("member/wal"), logs).expect("it was unpacked");
+        site.start(name, "abc", &format!("--wal-dir {name}.wal"));
+    }
+    site.until_ready("ab").await;
+    site.put('a', "kept", "changed");
+    "ab".chars().for_each(|name| site.start(name, "abc", ""));
+    site.until_ready("ab").await;
+    assert_eq!(site.get('b', "kept", 0), "changed");
+}
+
+#[tokio::test]
+async fn the_tools_of_etcd_copy_roll_back_and_empty_a_member_by_its_folder() {
+    let mut site = Site::found("a", "").await;
+    let shell = |site: &mut Site, script: &str| {
+        site.servers.clear();
+        let status =
+            Command::new("sh").args(["-ec", script]).current_dir(site.machine.path()).status();
+        assert!(status.expect("a shell").success());
+        site.start('a', "a", "");
+    };
+    site.put('a', "key", "copy");
+    shell(
+        &mut site,
+        "test \"$(ls a.etcd)\" = member; ls a.etcd/member/wal/*.wal >/dev/null; cp -r a.etcd copy",
+    );
+    site.until_ready("a").await;
+    (0..40).for_each(|_| site.put('a', "key", &"later".repeat(100_000)));
+    shell(&mut site, "rm -r a.etcd/member; cp -rT copy a.etcd");
+    site.until_ready("a").await;
+    assert_eq!(site.get('a', "key", 0), "copy");
+    let former = cluster_id(&site, 'a');
+    shell(&mut site, "rm -r a.etcd/member");
+    site.until_ready("a").await;
+    assert!(site.get('a', "key", 0).is_empty() && cluster_id(&site, 'a') != former);
+
+    // A supervisor has started the server between `rm` and `mv`.
+    shell(&mut site, "mkdir -p member/snap; touch member/snap/db; mv member a.etcd/member");
+    assert!(site.until_exit('a').await.1.contains("one folder too deep"));
 }
 
 #[tokio::test]

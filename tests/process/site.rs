@@ -74,6 +74,25 @@ impl Site {
         self.machine.path().join(format!("{name}.etcd"))
     }
 
+    /// Returns the folder that has the files of a server.
+    pub(crate) fn home(&self, name: char) -> PathBuf {
+        mokv::server::data_dir::home_of(&self.dir(name))
+    }
+
+    /// Returns the name of an archive of a server.
+    pub(crate) fn archive(&self, name: char, prefix: &str) -> Option<String> {
+        let entries = self.home(name).read_dir().ok()?.flatten();
+        entries.map(|it| it.file_name().display().to_string()).find(|it| it.starts_with(prefix))
+    }
+
+    /// Writes what `etcdutl` has restored for the members `a`, `b` and `c`, with its old times.
+    pub(crate) fn unpack_etcdutl(&self) {
+        let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/import/etcdutl.tar.gz");
+        let mut tar = std::process::Command::new("tar");
+        let status = tar.args(["-xzf", archive]).current_dir(self.machine.path()).status();
+        assert!(status.expect("tar is installed").success());
+    }
+
     /// Runs a command of `mokv` in the directory of the servers.
     pub(crate) async fn run(&self, line: &str) -> Ran {
         cli::run(cli::command(line).current_dir(self.machine.path()), b"").await

@@ -70,7 +70,7 @@ pub trait Files {
 pub struct EtcdFiles {
     /// `etcdutl` has restored them, and no etcd has served them.
     pub is_restored: bool,
-    /// A checksum of the database in the high half, and one of the log in the low half. A missing
+    /// A checksum of the keys in the high half, and one of the log in the low half. A missing
     /// part has 0.
     pub fingerprint: u64,
 }

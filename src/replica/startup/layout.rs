@@ -48,7 +48,9 @@ pub(super) const TAKEN_OVER: &str = "member/imported";
 /// A file with the name of a log of etcd. It makes etcd and releases up to 0.3.0 refuse a directory
 /// whose data they would not find.
 pub const GUARD: &str = "member/wal/ffffffffffffffff-0000000000000000.wal";
-pub(super) const GUARD_TEXT: &str = "This is no log of etcd: the data is in ../mokv.\n";
+/// One whole frame of 48 bytes that does not decode. etcd would repair a frame that is cut short.
+pub(super) const GUARD_TEXT: &str =
+    "0\0\0\0\0\0\0\0This is no log of etcd: the data is in ../mokv.\n";
 /// `mv` puts a restored `member` here, if a server has created `member` again.
 pub(super) const MISPLACED: &str = "member/member/snap/db";
 

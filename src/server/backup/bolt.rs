@@ -165,6 +165,17 @@ impl<R: Read + Seek> Bolt<R> {
         }
     }
 
+    /// Returns the last key of a bucket and its value.
+    pub(super) fn last(&mut self, mut cursor: Cursor) -> Result<Option<(Bytes, Bytes)>, BoltError> {
+        loop {
+            match cursor.path.last_mut().and_then(|node| node.elements.next_back()) {
+                Some((_, Target::Child(child))) => self.descend(&mut cursor, child)?,
+                Some((key, Target::Value(value))) => return Ok(Some((key, value))),
+                Some((_, Target::Bucket(_))) | None => return Ok(None),
+            }
+        }
+    }
+
     /// Returns the next element of a leaf, and its page.
     fn next_element(
         &mut self,

@@ -9,6 +9,7 @@ mod interfaces;
 mod locks;
 mod members;
 mod rolling;
+mod states;
 
 use std::env;
 use std::fs;
@@ -45,6 +46,13 @@ async fn record() {
     if release == FIRST_IMPORT {
         data::record_import().await;
     }
+}
+
+#[tokio::test]
+#[ignore = "writes the states of a data directory of the previous release, whose executable is MOKV_BINARY"]
+async fn record_states() {
+    assert!(env::var_os("MOKV_BINARY").is_some(), "MOKV_BINARY names the released executable");
+    states::record().await;
 }
 
 #[test]

@@ -16,7 +16,7 @@ use bytes::Buf;
 use prost::Message;
 use serde::Deserialize;
 
-use super::{Bolt, ImportError, bucket};
+use super::{Bolt, BoltError, ImportError, bucket};
 use crate::replica::MAX_MEMBERS;
 use crate::replica::startup::{EtcdFiles, GUARD};
 use crate::server::disk::{failed, read_range};
@@ -29,10 +29,8 @@ const LOG: &str = "member/wal";
 /// The most bytes of the log of a restore. It has one small entry for each member.
 const MAX_LOG_BYTES: u64 = 1 << 20;
 
-/// Covers the two meta pages of a database, at any size of pages.
-const META_PAGES_BYTES: u64 = 128 << 10;
 /// Covers a log, which etcd ends soon after 64 MB.
-const MAX_LAST_LOG_BYTES: u64 = 128 << 20;
+const MAX_CHECKED_BYTES: u64 = 128 << 20;
 
 /// The kinds of records whose first field is the member id, the term, and the index of a snapshot.
 const METADATA: i64 = 1;
@@ -65,13 +63,30 @@ pub(in crate::server) fn inspect(
     if !database.exists() && logs.is_empty() {
         return Ok(None);
     }
-    // Each commit changes a meta page of the database, and each start of etcd appends to its last log.
-    let database = database.exists().then(|| checksum(&database, META_PAGES_BYTES)).transpose()?;
-    let log = logs.last().map(|log| checksum(log, MAX_LAST_LOG_BYTES)).transpose()?;
-    Ok(Some(EtcdFiles {
-        is_restored: restored_for(dir, wal_dir).is_some(),
-        fingerprint: database.unwrap_or(0) << 32 | log.unwrap_or(0),
-    }))
+    let data = if database.exists() { last_change(&database)? } else { 0 };
+    // Each start of etcd appends to its last log.
+    let log = logs.last().map(|log| checksum(log)).transpose()?.unwrap_or(0);
+    let (is_restored, fingerprint) = (restored_for(dir, wal_dir).is_some(), data << 32 | log);
+    // etcd creates an empty database before it meets the guard.
+    let is_empty = fingerprint == 0 && !is_restored && dir.join(GUARD).exists();
+    Ok((!is_empty).then_some(EtcdFiles { is_restored, fingerprint }))
+}
+
+/// Returns a checksum of the newest version in a database, or 0 if it has none. Other pages change
+/// whenever etcd opens it.
+fn last_change(path: &Path) -> io::Result<u64> {
+    let file = File::open(path).map_err(failed("read", path))?;
+    let len_bytes = file.metadata()?.len();
+    let last = Bolt::open(file, len_bytes).and_then(|mut bolt| match bolt.bucket("key")? {
+        Some(versions) => bolt.last(versions),
+        None => Ok(None),
+    });
+    match last {
+        Ok(Some((key, value))) => Ok(crc32fast::hash(&[key, value].concat()).max(1).into()),
+        Err(BoltError::Io(error)) => Err(failed("read", path)(error)),
+        Err(_) if len_bytes > 0 => checksum(path),
+        Ok(None) | Err(_) => Ok(0),
+    }
 }
 
 /// Returns the member id for which `etcdutl` has restored the files, unless an etcd has served them.
@@ -91,11 +106,11 @@ fn logs(dir: &Path) -> Vec<PathBuf> {
 }
 
 /// Returns a checksum of a file's name and first bytes, up to a run of zeros. It is never 0.
-fn checksum(path: &Path, most_bytes: u64) -> io::Result<u64> {
+fn checksum(path: &Path) -> io::Result<u64> {
     const PIECE_BYTES: u64 = 64 << 10;
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(path.file_name().unwrap_or_default().as_encoded_bytes());
-    for offset in (0..most_bytes).step_by(PIECE_BYTES as usize) {
+    for offset in (0..MAX_CHECKED_BYTES).step_by(PIECE_BYTES as usize) {
         let piece = read_range(path, offset, PIECE_BYTES as usize).map_err(failed("read", path))?;
         if piece.iter().all(|byte| *byte == 0) {
             break;

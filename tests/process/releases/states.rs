@@ -1,0 +1,189 @@
+//! Opens each state in which release 0.3.0 can leave a data directory.
+//!
+//! `states.tar.gz` has a folder for each state, with the directories of the servers `a`, `b` and `c`. The key
+//! `kept` has the value `v` in all of them.
+
+use std::fs;
+use std::process::Command;
+
+use serde_json::json;
+
+use super::{PREVIOUS, fixtures, run};
+use crate::cluster::READY_LIMIT;
+use crate::etcd_flags::until_logged;
+use crate::healing::flip;
+use crate::poll::{self, ensure};
+use crate::ports::free_ports;
+use crate::site::{Site, url};
+
+const FORCE: &str = "--force-new-cluster";
+
+/// The state, its servers, their flags, and what `mokv doctor` says of `a`.
+const STATES: [(&str, &str, &str, &str); 7] = [
+    ("restored", "a", "", "restored, and in no cluster yet"),
+    ("forced", "a", FORCE, "member of the forced cluster"),
+    ("forcing", "a", FORCE, "interrupted while it replaced its data"),
+    ("beside-etcd", "a", "", "member of cluster"),
+    ("taken-over", "abc", "", "member of cluster"),
+    ("healing", "abc", "", "healing"),
+    ("left", "abc", "", "former member"),
+];
+
+#[tokio::test]
+async fn each_state_of_a_released_directory_is_named_and_opens() {
+    for (state, names, flags, named) in STATES {
+        let mut site = unpack(state);
+        let said = doctor(&site).await;
+        assert!(said.contains(&format!("life cycle: {named}")), "{state}: {said}");
+        names.chars().for_each(|name| site.start(name, names, flags));
+        site.until_voters(names).await;
+        assert_eq!(site.get('a', "kept", 0), "v", "{state}");
+        let is_moved = site.dir('a').join("member/mokv").exists();
+        assert_eq!(is_moved, state == "restored", "{state}");
+        poll::until("no damaged files are left", READY_LIMIT, async || {
+            ensure(site.archive('a', "damaged-").is_none(), state.to_owned())
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn a_released_member_that_a_tool_has_removed_returns_once_it_is_emptied() {
+    let mut site = unpack("removed");
+    "abc".chars().for_each(|name| site.start(name, "abc", ""));
+    let (code, log) = site.until_exit('a').await;
+    assert!(code == Some(1) && log.contains("permanently removed"), "{log}");
+    fs::remove_dir_all(site.dir('a').join("member")).expect("it exists");
+    site.until_ready("bc").await;
+    site.ok('b', "cluster/member/add", &json!({ "peerURLs": [url('a')] }));
+    site.start('a', "abc", "--initial-cluster-state existing");
+    site.until_voters("abc").await;
+}
+
+#[tokio::test]
+async fn a_member_that_has_not_finished_healing_is_not_forced() {
+    let mut site = unpack("healing");
+    site.start('a', "a", FORCE);
+    let (code, log) = site.until_exit('a').await;
+    let archive = site.archive('a', "damaged-").expect("the archive stays");
+    let salvage = format!("--salvage --data-dir a.etcd/{archive}");
+    assert!(code == Some(1) && log.contains(&salvage), "{log}");
+    site.run(&format!("snapshot save rescued.mokv {salvage}")).await.ok();
+}
+
+#[tokio::test]
+async fn a_restore_replaces_a_released_member_whatever_the_times_of_the_files() {
+    let mut site = unpack("taken-over");
+    "abc".chars().for_each(|name| site.start(name, "abc", ""));
+    site.until_ready("abc").await;
+    site.put('a', "kept", "changed");
+    site.servers.clear();
+    for name in "abc".chars() {
+        fs::remove_dir_all(site.dir(name).join("member")).expect("it exists");
+    }
+    site.unpack_etcdutl();
+    "abc".chars().for_each(|name| site.start(name, "abc", ""));
+    site.until_ready("abc").await;
+    assert_eq!(site.get('c', "kept", 0), "v");
+    let top = fs::read_dir(site.dir('a')).expect("it exists").flatten().map(|it| it.file_name());
+    assert_eq!(Vec::from_iter(top.filter(|name| name != "LOCK")), ["member"]);
+    assert!(site.archive('a', "left-").is_some(), "the earlier data stays");
+}
+
+#[tokio::test]
+async fn a_write_of_etcd_beside_a_released_import_is_noticed_by_its_content() {
+    let mut site = unpack("beside-etcd");
+    let database = site.dir('a').join("member/snap/db");
+    for (content, is_refused) in [("data", false), ("data", false), ("later", true)] {
+        fs::write(&database, content).expect("it is writable");
+        site.start('a', "a", "");
+        match is_refused {
+            true => assert!(site.until_exit('a').await.1.contains("since the import")),
+            false => site.until_ready("a").await,
+        }
+    }
+}
+
+fn unpack(state: &str) -> Site {
+    let site = Site::new();
+    let mut tar = Command::new("tar");
+    tar.args(["--strip-components=1", "-xzf"]).arg(fixtures().join(PREVIOUS).join("states.tar.gz"));
+    run(tar.arg(state).current_dir(site.machine.path()));
+    site
+}
+
+async fn doctor(site: &Site) -> String {
+    let [peer, metrics] = free_ports(2)[..] else { panic!("two ports") };
+    let client = site.addr('a').replace("127.0.0.1:", "");
+    let ports =
+        format!("--rpc-port {client} --metrics-port {metrics} --bind-addr 127.0.0.1:{peer}");
+    site.run(&format!("doctor --data-dir a.etcd {ports}")).await.stdout
+}
+
+/// Brings the released server into each state.
+pub(super) async fn record() {
+    let all = tempfile::tempdir().expect("a directory");
+    let keep = |site: &mut Site, state: &str| {
+        site.servers.clear();
+        let script = "mkdir \"$0\" && cp -a --sparse=always ?.etcd \"$0\"";
+        let mut copy = Command::new("sh");
+        run(copy.args(["-c", script]).arg(all.path().join(state)).current_dir(site.machine.path()));
+    };
+    let mut site = Site::found("a", "").await;
+    site.put('a', "kept", "v");
+    site.servers.clear();
+    site.run("snapshot save kept.mokv --data-dir a.etcd").await.ok();
+    fs::copy(site.machine.path().join("kept.mokv"), site.dir('a').join("forced.mokv"))
+        .expect("a copy");
+    keep(&mut site, "forcing");
+    site.start('a', "a", FORCE);
+    site.until_ready("a").await;
+    keep(&mut site, "forced");
+    fs::remove_dir_all(site.dir('a')).expect("it exists");
+    site.run("snapshot restore kept.mokv --data-dir a.etcd --node-name a").await.ok();
+    keep(&mut site, "restored");
+    fs::create_dir_all(site.dir('a').join("member/snap")).expect("a directory");
+    fs::write(site.dir('a').join("member/snap/db"), "data").expect("a file");
+    site.start('a', "a", "");
+    site.until_ready("a").await;
+    keep(&mut site, "beside-etcd");
+
+    for state in ["taken-over", "healing", "left", "removed"] {
+        let mut site = Site::new();
+        site.unpack_etcdutl();
+        "abc".chars().for_each(|name| site.start(name, "abc", ""));
+        site.until_voters("abc").await;
+        change(&mut site, state).await;
+        keep(&mut site, state);
+    }
+    let mut tar = Command::new("tar");
+    tar.arg("-Sczf").arg(fixtures().join(PREVIOUS).join("states.tar.gz"));
+    run(tar.args(STATES.map(|it| it.0)).arg("removed").current_dir(all.path()));
+}
+
+/// Brings the member `a` of a running cluster into a state.
+async fn change(site: &mut Site, state: &str) {
+    match state {
+        "healing" => {
+            site.servers.remove(&'a');
+            flip(&site.dir('a').join("wal-0000000000000001"), 20);
+            site.start('a', "abc", "");
+            let is_damaged = |entry: fs::DirEntry| entry.path().join("identity").exists();
+            let dir = site.dir('a');
+            let is_healing = || dir.read_dir().expect("it exists").flatten().any(is_damaged);
+            // It would heal within milliseconds.
+            while !is_healing() || !dir.join("identity").exists() {}
+            site.servers.clear();
+            assert!(is_healing(), "it has healed too soon");
+        }
+        "left" => drop(site.run(&format!("leave --yes --endpoints {}", site.addr('a'))).await.ok()),
+        "removed" => {
+            let id = site.member('b', 'a')["ID"].take();
+            site.ok('b', "cluster/member/remove", &json!({ "ID": id }));
+        }
+        _ => return,
+    }
+    if let Some(server) = site.servers.get(&'a') {
+        until_logged(server, "set this server's data aside").await;
+    }
+}
