@@ -1,7 +1,7 @@
 //! The settings of a replica.
 
 use super::startup::Restored;
-use super::{MembershipPolicy, SnapshotPolicy};
+use super::SnapshotPolicy;
 use crate::types::{ClusterId, Format, Profile, Seat};
 use crate::{gossip, raft};
 
@@ -16,6 +16,18 @@ pub enum Bootstrap {
     Together(usize),
     /// A majority of this many servers, which are itself and its seeds, founds one.
     Majority(usize),
+}
+
+/// The most members of a cluster, with learners and reservations.
+pub const MAX_MEMBERS: usize = 32;
+
+/// The rules for removing dead members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MembershipPolicy {
+    /// A member that is dead, and silent towards the leader, for this long is removed; 0: never.
+    pub dead_after_ms: u64,
+    /// Without force, a voter is removed only if at least this many remain.
+    pub min_voters: usize,
 }
 
 /// The settings of a replica.

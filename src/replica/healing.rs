@@ -19,12 +19,11 @@
 
 use bytes::Bytes;
 
+use super::membership::admission::{Refusal, Request, admit};
 use super::{Event, Replica};
 use crate::raft::ImpossibleMessage;
 use crate::storage::FileName;
-use crate::types::{
-    ClusterId, Corruption, HealAnswer, HealReply, HealRequest, Index, Member, NodeId,
-};
+use crate::types::{ClusterId, Corruption, HealAnswer, HealReply, HealRequest, Index, NodeId};
 
 /// An event of the checks for damage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,16 +46,14 @@ impl<R> Replica<R> {
     /// Returns the reply to a server with damaged data, or `None` if this one has no cluster.
     pub(super) fn heal_requested(&mut self, request: HealRequest, now_ms: u64) -> Option<Bytes> {
         let cluster = self.membership.cluster()?;
-        let HealRequest { name, peer_addr, rpc_addr, .. } = request.clone();
-        let member = Member { name, peer_addr, rpc_addr };
-        if request.node == 0 || !member.is_within_limits() {
+        if request.node == 0 || !request.member().is_within_limits() {
             return None;
         }
         let mut members = Vec::new();
         let (answer, reason) = if self.has_data_of(&request, cluster) {
             let known = self.raft.configuration().members.values();
             members.extend(known.map(|member| member.peer_addr.clone()));
-            self.decide_healing(&request, member, cluster, now_ms)
+            self.decide_healing(&request, cluster, now_ms)
         } else {
             (HealAnswer::Unconfirmed, format!("the data is not that of cluster {cluster}"))
         };
@@ -79,7 +76,6 @@ impl<R> Replica<R> {
     fn decide_healing(
         &mut self,
         request: &HealRequest,
-        member: Member,
         cluster: ClusterId,
         now_ms: u64,
     ) -> (HealAnswer, String) {
@@ -89,34 +85,21 @@ impl<R> Replica<R> {
             return (HealAnswer::Unconfirmed, String::new());
         } else if self.is_corrupt() {
             return (HealAnswer::Unconfirmed, "the alarm CORRUPT is raised".to_owned());
-        } else if request
-            .old_node
-            .is_some_and(|old| self.raft.configuration().roster.expelled.contains(&old))
-        {
-            return (HealAnswer::Refused, "this member was removed from the cluster".to_owned());
-        } else if self.applied.configuration.learners.contains(&id) {
-            return (HealAnswer::Granted, String::new());
-        } else if !self.is_current() || self.raft.configuration().contains(id) {
-            return pending("no majority has answered the leader");
         }
         let status = self.raft.status();
         let view = self.policy_view(&status, cluster, now_ms);
-        let (free_mib, needed_mib) =
-            (request.free_bytes >> 20, self.copy_bytes().div_ceil(1 << 20));
-        if free_mib < needed_mib {
-            let reason = format!("a copy needs {needed_mib} MiB, and {free_mib} MiB are free");
-            return (HealAnswer::Refused, reason);
-        } else if request.format < view.required_format().0.into() {
-            return (HealAnswer::Refused, "this server is too old for the cluster".to_owned());
+        match admit(&view, &Request::Heal(request, self.copy_bytes())) {
+            Err(refusal @ Refusal::Expelled) => return refusal.to_heal_answer(),
+            _ if self.applied.configuration.learners.contains(&id) => {
+                return (HealAnswer::Granted, String::new());
+            }
+            _ if !self.is_current() || self.raft.configuration().contains(id) => {}
+            Err(refusal) => return refusal.to_heal_answer(),
+            Ok(_) if !self.confirm_agreement(now_ms) => {
+                return pending("the hashes of a majority have not been compared");
+            }
+            Ok(change) => self.propose_change(change),
         }
-        let change = match view.healing(id, member) {
-            Ok(change) => change,
-            Err(obstacle) => return pending(&obstacle),
-        };
-        if !self.confirm_agreement(now_ms) {
-            return pending("the hashes of a majority have not been compared");
-        }
-        self.propose_change(change);
         pending("no majority has answered the leader")
     }
 

@@ -49,7 +49,7 @@ use thiserror::Error;
 
 use super::action::Failure;
 use super::capacity::alarms::Alarms;
-use super::membership::policy::MAX_MEMBERS;
+use super::config::MAX_MEMBERS;
 use super::progress::MemberProgress;
 use super::report::{Bucket, Report, Traffic};
 use super::status::Role;

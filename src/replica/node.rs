@@ -23,6 +23,7 @@ use super::disk::snapshot_writer::SnapshotWriter;
 use super::disk::{marking, scrub};
 use super::log::Persist;
 use super::log::{LogRequest, LogWriter};
+use super::membership::departure::LeaveRequest;
 use super::membership::lifecycle::Membership;
 use super::message::PeerMessage;
 use super::requests::reads::Reads;
@@ -113,13 +114,9 @@ pub struct Replica<R> {
     /// Peers whose link is up.
     pub(super) connected: BTreeSet<NodeId>,
     /// Members with a recent request to be removed, including this server.
-    pub(super) leaving_members: BTreeMap<NodeId, departure::LeaveRequest>,
+    pub(super) leaving_members: BTreeMap<NodeId, LeaveRequest>,
     /// As the leader: the next time to notify removed servers.
     pub(super) notify_removed_at_ms: u64,
-    /// Servers whose name conflict was reported.
-    pub(super) reported_conflicts: BTreeSet<NodeId>,
-    /// Living servers that were reported as too old to join.
-    pub(super) reported_too_old: BTreeSet<NodeId>,
     /// No refused message is reported before this time.
     pub(super) report_refusal_at_ms: u64,
     pub(super) departure: departure::Departure,
@@ -188,8 +185,6 @@ impl<R> Replica<R> {
             connected: BTreeSet::new(),
             leaving_members: BTreeMap::new(),
             notify_removed_at_ms: now_ms,
-            reported_conflicts: BTreeSet::new(),
-            reported_too_old: BTreeSet::new(),
             report_refusal_at_ms: now_ms,
             departure: departure::Departure::Staying,
             housekept: None,

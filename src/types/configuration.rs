@@ -12,7 +12,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
 use thiserror::Error;
 
-use super::{EntryBuilder, EntryKind, NodeId, Roster};
+use super::{ChangeKind, EntryBuilder, EntryKind, MemberChange, NodeId, Roster};
 
 /// The maximum number of members, including learners.
 const MAX_MEMBERS: usize = 64;
@@ -134,6 +134,22 @@ impl Configuration {
     pub fn node_of(&self, id: u64) -> Option<NodeId> {
         let mut nodes = self.voters.iter().chain(&self.learners).copied();
         nodes.find(|node| self.roster.member_id(*node) == id)
+    }
+
+    /// Returns whether a tool's change has taken effect.
+    #[must_use]
+    pub fn has_done(&self, change: &MemberChange) -> bool {
+        let seat = self.roster.seats.iter().find(|seat| seat.id == change.id);
+        let (node, is_retired) = (self.node_of(change.id), self.has_removed(NodeId(change.id)));
+        !self.is_joint()
+            && match change.kind() {
+                ChangeKind::AddVoter | ChangeKind::AddLearner => {
+                    seat.is_some() || node.is_some() || is_retired
+                }
+                ChangeKind::Update => seat.is_some_and(|seat| seat.peer_urls == change.peer_urls),
+                ChangeKind::Promote => node.is_some_and(|node| self.voters.contains(&node)),
+                ChangeKind::Remove => is_retired,
+            }
     }
 
     /// Encodes the configuration into an entry without index and term.

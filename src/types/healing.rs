@@ -5,6 +5,8 @@
 use bytes::Bytes;
 use prost::{Enumeration, Message};
 
+use super::Member;
+
 /// Tells a [`HealRequest`] from the gossip that shares its connections. Servers of earlier releases
 /// close the connection.
 const REQUEST_PREFIX: &[u8] = b"mokv-heal";
@@ -110,6 +112,13 @@ pub enum Corruption {
 }
 
 impl HealRequest {
+    /// Returns the server's entry in a configuration.
+    #[must_use]
+    pub fn member(&self) -> Member {
+        let HealRequest { name, peer_addr, rpc_addr, .. } = self.clone();
+        Member { name, peer_addr, rpc_addr }
+    }
+
     /// Encodes the request as the body of a push-pull.
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {

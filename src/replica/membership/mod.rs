@@ -1,13 +1,16 @@
 //! Finds or creates a cluster, and decides on its members.
 
+pub(super) mod admission;
 mod blank;
 mod copy;
+pub(super) mod departure;
 mod discovery;
 mod electorate;
 mod founding;
 mod joining;
 pub(super) mod lifecycle;
-pub(super) mod policy;
+mod policy;
 mod poll;
 #[cfg(test)]
 mod random;
+pub(super) mod view;

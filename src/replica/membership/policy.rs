@@ -1,4 +1,4 @@
-//! Decides which change of the members the leader proposes, as a function of what it knows.
+//! Chooses the change of the members that the leader proposes next. `admission` says which are allowed.
 //!
 //! ```text
 //!               gossip: alive, same cluster            caught up, in contact
@@ -7,302 +7,54 @@
 //!                                              +── leaves, dead or replaced ───+──> removed
 //! ```
 //!
-//! Only the leader proposes changes, one at a time. Gossip alone changes nothing.
-//! - A new server is a learner first, so adding it cannot cost a quorum. It becomes a voter once
-//!   the quorum does not depend on it, or in place of a voter that has been dead for long.
-//! - A server joins only if it knows the format that the members use, or are about to use.
-//! - No server joins with the name of a living member, and no member takes the name of another.
-//! - A server that restarts or crashes stays a voter.
-//! - A member that has been dead for [`MembershipPolicy::dead_after_ms`] is removed, one at a time.
-//!   If it is a voter, enough voters must remain, with a healthy majority before and after.
-//! - A server with a member's name and a new id has lost its disk. It replaces the old member in
-//!   one joint change, once it has caught up and the old member is not alive.
-//! - A server with damaged data becomes a learner at its request, while no other member heals.
-//! - A server is removed at its own request if enough voters remain or it forces that, and if a
-//!   majority is healthy before and after. An operator may request it for a dead member.
-//! - A server with a reservation takes it when it joins. `seats` has the changes that tools ask for.
-//! - A removed id is not admitted again. The leader notifies its server, which sets its data
-//!   aside and stops. Started again, it joins as a new one.
+//! Only the leader proposes changes, one at a time. Gossip alone changes nothing, and a server that
+//! restarts or crashes stays a voter. The leader notifies a removed server, which sets its data aside and
+//! stops. Started again, it joins as a new one.
 
-pub(crate) mod seats;
-
-use std::collections::BTreeMap;
-
+use super::admission::{Cause, Change, Request, admit};
+use super::view::{HEALING_SILENCE_MS, View, to_member};
 use crate::gossip;
-use crate::raft::PeerStatus;
-use crate::replica::node::departure::LeaveRequest;
-use crate::types::{
-    ClusterId, Configuration, Format, Index, Member, NodeId, Profile, Seat, Timing,
-};
-
-/// The most entries that a learner may lack when it is promoted.
-const MAX_PROMOTION_LAG: u64 = 64;
-/// A member is in contact if it has answered within this many election timeouts.
-const CONTACT_TIMEOUTS: u64 = 3;
-/// A removal relies only on voters that answered within this many heartbeats. Until the removal is
-/// committed, the cluster needs their votes.
-const RECENT_HEARTBEATS: u64 = 5;
-/// A learner that is to replace a member counts as healing until it is silent for this long.
-const HEALING_SILENCE_MS: u64 = 30_000;
-/// The most members that the policy admits, learners included.
-pub const MAX_MEMBERS: usize = 32;
-
-/// The rules for removing dead members.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct MembershipPolicy {
-    /// A member that is dead, and silent towards the leader, for this long is removed; 0: never.
-    pub dead_after_ms: u64,
-    /// Without force, a voter is removed only if at least this many remain.
-    pub min_voters: usize,
-}
-
-/// The inputs of the policy.
-#[derive(Debug)]
-pub(crate) struct View<'a> {
-    pub(crate) now_ms: u64,
-    pub(crate) timing: Timing,
-    /// The leader.
-    pub(crate) local: NodeId,
-    pub(crate) cluster: ClusterId,
-    pub(crate) policy: MembershipPolicy,
-    /// The latest configuration. No change is in flight.
-    pub(crate) configuration: &'a Configuration,
-    pub(crate) last_index: Index,
-    /// The followers' progress, without the leader itself.
-    pub(crate) followers: &'a BTreeMap<NodeId, PeerStatus>,
-    pub(crate) gossip: BTreeMap<NodeId, &'a gossip::Member>,
-    /// Members with a request to be removed.
-    pub(crate) leaving: &'a BTreeMap<NodeId, LeaveRequest>,
-    /// The format of the leader's store.
-    pub(crate) format: Format,
-    /// The latest format to which the log may have an upgrade.
-    pub(crate) reachable_format: Format,
-    /// The latest format of each server that has made a link to the leader.
-    pub(crate) formats: &'a BTreeMap<NodeId, Format>,
-    /// The profile of the leader, and of those servers that have sent one.
-    pub(crate) profiles: &'a BTreeMap<NodeId, Profile>,
-}
-
-/// A change that the leader should propose.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Change {
-    pub(crate) target: Configuration,
-    pub(crate) reason: String,
-}
+use crate::replica::action::Event;
+use crate::types::{Configuration, Format, NodeId, Profile};
 
 impl View<'_> {
     /// Returns the next change to propose, if one is due.
     pub(crate) fn next_change(&self) -> Option<Change> {
-        self.removal()
-            .or_else(|| self.promotion())
-            .or_else(|| self.dead_removal())
-            .or_else(|| self.abandoned_healing())
+        let Configuration { members, learners, roster, .. } = self.configuration;
+        let leaving = self.leaving.iter().filter(|(id, _)| members.contains_key(id));
+        let leaves =
+            leaving.map(|(id, it)| Request::Remove(*id, Cause::Leaves { is_forced: it.is_forced }));
+        let staying = learners.iter().filter(|id| !self.leaving.contains_key(id));
+        let promotions = staying.filter(|id| !roster.holds(**id)).map(|id| Request::Promote(*id));
+        let dead = members.keys().filter(|id| self.is_long_dead(**id));
+        let dead = dead.map(|id| Request::Remove(*id, Cause::Dead));
+        let abandoned = learners.iter().filter(|id| self.is_abandoned(**id));
+        let abandoned = abandoned.map(|id| Request::Remove(*id, Cause::Returned));
+        let mut joins = self.non_members().map(|it| Request::Join(it.id, to_member(it)));
+        let admitted = |request| admit(self, &request).ok();
+        (leaves.chain(promotions).chain(dead).chain(abandoned).find_map(admitted))
             .or_else(|| self.address_change())
-            .or_else(|| self.admission())
+            .or_else(|| joins.find_map(admitted))
             .or_else(|| self.publication())
     }
 
-    /// Returns the servers that cannot join until a tool adds them again.
-    pub(crate) fn barred(&self) -> impl Iterator<Item = &gossip::Member> {
-        self.non_members().filter(|server| self.is_barred(server.id))
+    /// Returns an event for each server that cannot join, or change its name, until an operator acts.
+    pub(crate) fn obstacles(&self) -> Vec<Event> {
+        let refused = self.non_members().filter_map(|it| {
+            admit(self, &Request::Join(it.id, to_member(it)))
+                .err()?
+                .to_event(it.id, it.name.clone())
+        });
+        let renamed = self.gossip.values().filter(|server| self.kept_name(server).is_some());
+        refused
+            .chain(renamed.map(|it| Event::NameTaken { name: it.name.clone(), id: it.id }))
+            .collect()
     }
 
-    /// Returns the servers that cannot join, or change their name, because a member has that name.
-    pub(crate) fn name_conflicts(&self) -> impl Iterator<Item = &gossip::Member> {
-        let renamed =
-            self.gossip.values().copied().filter(|server| self.kept_name(server).is_some());
-        self.non_members().filter(|server| self.living_namesake(server)).chain(renamed)
-    }
-
-    /// Returns the non-members that are too old to join, with the latest format that each knows.
-    pub(crate) fn too_old(&self) -> impl Iterator<Item = (&gossip::Member, Format)> {
-        self.non_members()
-            .filter_map(|server| Some((server, *self.formats.get(&server.id)?)))
-            .filter(|(_, known)| *known < self.required_format())
-    }
-
-    /// Returns the format that a new member must know. The log may already have an upgrade to any
-    /// reachable format that no member is known to lack.
-    pub(crate) fn required_format(&self) -> Format {
-        let known = self.configuration.members.keys().filter_map(|id| self.formats.get(id));
-        let of_roster =
-            if self.configuration.roster.is_empty() { Format::FIRST } else { Format::SEATED };
-        known.copied().fold(self.reachable_format, Format::min).max(self.format).max(of_roster)
-    }
-
-    fn removal(&self) -> Option<Change> {
-        let (&id, _) = self.leaving.iter().find(|(id, request)| {
-            **id != self.local
-                && self.configuration.contains(**id)
-                && (request.is_forced || self.is_spare(**id))
-                && self.survives_without(**id)
-        })?;
-        let mut target = self.configuration.clone();
-        target.remove(id);
-        Some(Change { target, reason: format!("{} leaves", self.name(id)) })
-    }
-
-    /// Returns whether at least `min_voters` voters remain without `id`.
-    fn is_spare(&self, id: NodeId) -> bool {
-        let voters = &self.configuration.voters;
-        !voters.contains(&id) || voters.len() > self.policy.min_voters
-    }
-
-    /// Returns whether a majority of the voters keeps up with the leader, with `id` and without it.
-    fn survives_without(&self, id: NodeId) -> bool {
-        let voters = self.configuration.voters.iter();
-        self.is_healthy(voters.clone()) && self.is_healthy(voters.filter(|voter| **voter != id))
-    }
-
-    /// Returns whether a majority of `voters` answered just now and has almost the whole log.
-    fn is_healthy<'b>(&self, voters: impl Iterator<Item = &'b NodeId> + Clone) -> bool {
-        let recent_ms = RECENT_HEARTBEATS * self.timing.heartbeat_ms();
-        let is_healthy =
-            |id: NodeId| id == self.local || self.caught_up(id) && self.silent_ms(id) < recent_ms;
-        voters.clone().filter(|voter| is_healthy(**voter)).count() > voters.count() / 2
-    }
-
-    fn dead_removal(&self) -> Option<Change> {
-        let voters = &self.configuration.voters;
-        let may_spare =
-            |id: NodeId| !voters.contains(&id) || self.is_spare(id) && self.survives_without(id);
-        let members = self.configuration.members.keys().copied();
-        let id = members.into_iter().find(|id| self.is_long_dead(*id) && may_spare(*id))?;
-        let mut target = self.configuration.clone();
-        target.remove(id);
-        let reason = format!("{} has been dead for {} ms", self.name(id), self.silent_ms(id));
-        Some(Change { target, reason })
-    }
-
-    /// Returns whether gossip has `id` as dead or left, or does not know it, and it was silent for
-    /// `dead_after_ms`.
-    fn is_long_dead(&self, id: NodeId) -> bool {
-        let state = self.gossip.get(&id).map(|member| member.state);
-        let is_gone = matches!(state, None | Some(gossip::State::Dead | gossip::State::Left));
-        let dead_after_ms = self.policy.dead_after_ms;
-        // A server that asks to heal does not gossip until it has learned of its admission.
-        let may_heal = state.is_none() && self.configuration.learners.contains(&id);
-        let limit_ms = dead_after_ms.max(if may_heal { HEALING_SILENCE_MS } else { 0 });
-        is_gone && dead_after_ms > 0 && self.silent_ms(id) >= limit_ms
-    }
-
-    fn silent_ms(&self, id: NodeId) -> u64 {
-        let last = self.followers.get(&id).map_or(self.now_ms, |follower| follower.last_contact_ms);
-        self.now_ms.saturating_sub(last)
-    }
-
-    fn promotion(&self) -> Option<Change> {
-        let ready = |id: &NodeId| self.caught_up(*id) && !self.leaving.contains_key(id);
-        let learners = self.configuration.learners.iter().copied();
-        let unheld = learners.filter(|id| !self.configuration.roster.holds(*id));
-        unheld.filter(ready).find_map(|id| self.promotion_of(id))
-    }
-
-    /// Returns the promotion of a learner that has caught up, unless it must wait.
-    fn promotion_of(&self, id: NodeId) -> Option<Change> {
-        let name = &self.configuration.members[&id].name;
-        let old_selves: Vec<NodeId> = self.namesakes(name, id).collect();
-        if old_selves.iter().any(|old| self.may_be_alive(*old)) {
-            return None;
-        }
-        let mut target = self.configuration.clone();
-        target.learners.remove(&id);
-        target.voters.insert(id);
-        for old in &old_selves {
-            target.remove(*old);
-        }
-        let reason = if let Some(old) = old_selves.first() {
-            format!("{name} has caught up and replaces its old member {old}")
-        } else if self.has_quorum_beside_another() {
-            format!("{name} has caught up")
-        } else {
-            let mut voters = self.configuration.voters.iter();
-            let dead = *voters.find(|voter| self.is_long_dead(**voter))?;
-            target.remove(dead);
-            format!("{name} has caught up and replaces {}, which is dead", self.name(dead))
-        };
-        Some(Change { target, reason })
-    }
-
-    /// Returns whether one more voter can join: all voters keep up with the leader, or enough for a
-    /// quorum without the new one.
-    fn has_quorum_beside_another(&self) -> bool {
-        let voters = &self.configuration.voters;
-        let keep_up = voters.iter().filter(|voter| self.keeps_up(**voter)).count();
-        keep_up == voters.len() || keep_up > voters.len().div_ceil(2)
-    }
-
-    fn admission(&self) -> Option<Change> {
-        if self.configuration.members.len() >= MAX_MEMBERS {
-            return None;
-        }
-        let server = self.non_members().find(|server| {
-            let known = self.formats.get(&server.id);
-            known.is_some_and(|known| *known >= self.required_format())
-                && !self.living_namesake(server)
-                && !self.keeps_out(server.id)
-        })?;
-        let target = self.with_learner(server.id, to_member(server));
-        Some(Change { target, reason: format!("{} joins as a learner", server.name) })
-    }
-
-    /// Returns the configuration with a new learner in place of the learners with its name.
-    fn with_learner(&self, id: NodeId, member: Member) -> Configuration {
-        let mut target = self.configuration.clone();
-        let old_learners: Vec<NodeId> =
-            self.namesakes(&member.name, id).filter(|id| target.learners.contains(id)).collect();
-        let held = old_learners
-            .iter()
-            .filter_map(|old| target.roster.seat_of(*old))
-            .find(|it| it.is_learner);
-        let inherited = held.map(|seat| Seat { id: id.0, node: id.0, ..seat.clone() });
-        for old in old_learners {
-            target.remove(old);
-        }
-        self.profiles.get(&id).into_iter().for_each(|profile| target.roster.take(id, profile));
-        if target.roster.seat_of(id).is_none() {
-            target.roster.seats.extend(inherited);
-        }
-        target.learners.insert(id);
-        target.members.insert(id, member);
-        target
-    }
-
-    /// Returns the admission of a server with damaged data under the new `id`, or the reason why it
-    /// must wait.
-    pub(crate) fn healing(&self, id: NodeId, member: Member) -> Result<Change, String> {
-        let name = member.name.clone();
-        if self.namesakes(&name, id).any(|old| self.may_be_alive(old)) {
-            return Err(format!("the member {name} is alive"));
-        } else if self.namesakes(&name, id).next().is_none() && self.bars_address(&member.peer_addr)
-        {
-            return Err("a tool has removed the member at this address; add it again".to_owned());
-        }
-        let is_healing = |other: &NodeId| {
-            self.name(*other) != name
-                && self.silent_ms(*other) < HEALING_SILENCE_MS
-                && self.namesakes(self.name(*other), *other).next().is_some()
-        };
-        if let Some(other) = self.configuration.learners.iter().copied().find(is_healing) {
-            return Err(format!("{} heals first", self.name(other)));
-        }
-        let target = self.with_learner(id, member);
-        if target.members.len() > MAX_MEMBERS || self.configuration.has_removed(id) {
-            return Err("the cluster cannot admit this server".to_owned());
-        }
-        Ok(Change { target, reason: format!("{name} has damaged data and returns as a learner") })
-    }
-
-    /// Returns the removal of a learner that never started, because the member that it was to
-    /// replace has returned.
-    fn abandoned_healing(&self) -> Option<Change> {
-        let id = self.configuration.learners.iter().copied().find(|id| {
-            self.silent_ms(*id) >= HEALING_SILENCE_MS
-                && self.namesakes(self.name(*id), *id).any(|old| self.keeps_up(old))
-        })?;
-        let mut target = self.configuration.clone();
-        target.remove(id);
-        Some(Change { target, reason: format!("{} has returned with its data", self.name(id)) })
+    /// Returns whether a learner never started, because the member that it was to replace has returned.
+    fn is_abandoned(&self, id: NodeId) -> bool {
+        self.silent_ms(id) >= HEALING_SILENCE_MS
+            && self.namesakes(self.name(id), id).any(|old| self.keeps_up(old))
     }
 
     fn address_change(&self) -> Option<Change> {
@@ -327,79 +79,63 @@ impl View<'_> {
         (*name != server.name && is_taken()).then_some(name)
     }
 
-    /// Returns the living servers of this cluster that are non-members and may join.
+    /// Returns the living servers of this cluster that are no members, and do not leave.
     fn non_members(&self) -> impl Iterator<Item = &gossip::Member> {
         self.gossip.values().copied().filter(|member| {
             member.state == gossip::State::Alive
                 && member.cluster == Some(self.cluster)
                 && !self.configuration.contains(member.id)
-                && !self.configuration.has_removed(member.id)
                 && !self.leaving.contains_key(&member.id)
         })
     }
 
-    fn living_namesake(&self, server: &gossip::Member) -> bool {
-        self.namesakes(&server.name, server.id).any(|id| self.may_be_alive(id))
-    }
-
-    /// Returns the members with this name and another id.
-    fn namesakes<'b>(&'b self, name: &'b str, id: NodeId) -> impl Iterator<Item = NodeId> + 'b {
-        let members = self.configuration.members.iter();
-        members.filter(move |(other, m)| **other != id && m.name == name).map(|(other, _)| *other)
-    }
-
-    fn may_be_alive(&self, id: NodeId) -> bool {
-        id == self.local
-            || self.gossip.get(&id).is_some_and(|m| m.state == gossip::State::Alive)
-            || self.followers.contains_key(&id) && self.silent_ms(id) < contact_ms(&self.timing)
-    }
-
-    fn keeps_up(&self, id: NodeId) -> bool {
-        id == self.local
-            || self.followers.get(&id).is_some_and(|peer| follows(peer, &self.timing, self.now_ms))
-    }
-
-    fn caught_up(&self, id: NodeId) -> bool {
-        let is_near = |follower: &PeerStatus| {
-            self.last_index.0.saturating_sub(follower.match_index.0) <= MAX_PROMOTION_LAG
+    /// Returns the change that logs the URLs of the members, if some are new.
+    fn publication(&self) -> Option<Change> {
+        let Configuration { members, roster, .. } = self.configuration;
+        let is_new = |node: &NodeId, profile: &Profile| {
+            let known = match roster.seat_of(*node) {
+                Some(seat) => (seat.advertised.clone(), seat.client_urls.clone()),
+                None => {
+                    let it = self.derived_profile(*node);
+                    (it.peer_urls, it.client_urls)
+                }
+            };
+            known.0 != profile.peer_urls || known.1 != profile.client_urls
         };
-        self.followers.get(&id).is_some_and(is_near) && self.keeps_up(id)
+        let mut target = None;
+        for (node, profile) in self.profiles.iter().filter(|_| self.format >= Format::SEATED) {
+            if members.contains_key(node) && self.keeps_up(*node) && is_new(node, profile) {
+                let target = target.get_or_insert_with(|| self.configuration.clone());
+                let seat = target.roster.seat_mut(roster.member_id(*node));
+                if std::mem::replace(&mut seat.advertised, profile.peer_urls.clone())
+                    != seat.advertised
+                {
+                    seat.peer_urls.clone_from(&profile.peer_urls);
+                }
+                seat.client_urls.clone_from(&profile.client_urls);
+            }
+        }
+        Some(Change { target: target?, reason: "members have new URLs".to_owned() })
     }
-
-    fn name(&self, id: NodeId) -> &str {
-        self.configuration.members.get(&id).map_or("a server", |member| member.name.as_str())
-    }
-}
-
-/// Returns the entry of a server in the configuration.
-pub(crate) fn to_member(member: &gossip::Member) -> Member {
-    Member {
-        name: member.name.clone(),
-        peer_addr: member.peer_addr.clone(),
-        rpc_addr: member.rpc_addr.clone(),
-    }
-}
-
-/// Returns whether a follower is in contact and has stored entries from this leader. A new leader
-/// counts all followers as in contact at first, even dead ones.
-pub(crate) fn follows(follower: &PeerStatus, timing: &Timing, now_ms: u64) -> bool {
-    follower.match_index > Index(0) && now_ms < follower.last_contact_ms + contact_ms(timing)
-}
-
-fn contact_ms(timing: &Timing) -> u64 {
-    CONTACT_TIMEOUTS * timing.election_ms()
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
+    use std::collections::{BTreeMap, BTreeSet};
 
     use super::*;
-    use crate::raft::ProgressState;
+    use crate::raft::{PeerStatus, ProgressState};
+    use crate::replica::config::{MAX_MEMBERS, MembershipPolicy};
+    use crate::replica::membership::admission::Refusal;
+    use crate::replica::membership::departure::LeaveRequest;
+    use crate::types::{
+        ChangeKind, ChangeRefusal, ClusterId, HealRequest, Index, Member, MemberChange, Seat,
+        Timing,
+    };
 
     const CLUSTER: ClusterId = ClusterId(9);
     const NOW_MS: u64 = 100_000;
-    const CONTACT_MS: u64 = CONTACT_TIMEOUTS * crate::types::ELECTION_TIMEOUT_MS;
+    const CONTACT_MS: u64 = 3 * crate::types::ELECTION_TIMEOUT_MS;
 
     /// A cluster as seen by its leader, server 1.
     struct Scene {
@@ -423,7 +159,7 @@ mod tests {
                 policy: MembershipPolicy { dead_after_ms: 5_000, min_voters: 3 },
                 format: Format::LATEST,
                 formats: BTreeMap::new(),
-                profiles: BTreeMap::new(),
+                profiles: [(NodeId(1), Profile::default())].into(),
             };
             for id in ids {
                 let member = scene.hear_of(*id, &format!("n{id}"), gossip::State::Alive);
@@ -664,8 +400,8 @@ mod tests {
         let mut scene = Scene::of_voters(&[1, 2, 3]);
         scene.hear_of(33, "n3", gossip::State::Alive);
         assert_eq!(scene.change(), None);
-        let conflicts = scene.view().name_conflicts().map(|member| member.id).collect::<Vec<_>>();
-        assert_eq!(conflicts, [NodeId(33)]);
+        let name = "n3".to_owned();
+        assert_eq!(scene.view().obstacles(), [Event::NameTaken { name, id: NodeId(33) }]);
     }
 
     #[test]
@@ -713,10 +449,10 @@ mod tests {
         let mut scene = Scene::of_voters(&[1, 2, 3]);
         scene.hear_of(4, "n4", gossip::State::Alive);
         scene.formats.remove(&NodeId(4));
-        assert_eq!((scene.change(), scene.view().too_old().count()), (None, 0));
+        assert_eq!((scene.change(), scene.view().obstacles().len()), (None, 0));
         for older in 0..Format::LATEST.0 {
             scene.formats.insert(NodeId(4), Format(older));
-            assert_eq!((scene.change(), scene.view().too_old().count()), (None, 1));
+            assert_eq!((scene.change(), scene.view().obstacles().len()), (None, 1));
         }
         scene.hear_of(5, "n5", gossip::State::Alive);
         assert_eq!(ids(&scene.change().expect("others still join").learners), [5]);
@@ -741,7 +477,7 @@ mod tests {
     fn a_member_that_restarts_with_the_name_of_another_keeps_its_own() {
         let mut scene = Scene::of_voters(&[1, 2, 3]);
         scene.gossip[2].name = "n2".to_owned();
-        assert_eq!((scene.change(), scene.view().name_conflicts().count()), (None, 1));
+        assert_eq!((scene.change(), scene.view().obstacles().len()), (None, 1));
         scene.gossip[2].rpc_addr = "elsewhere:8400".to_owned();
         let member = &scene.change().expect("a change is due").members[&NodeId(3)];
         assert_eq!((&*member.name, &*member.rpc_addr), ("n3", "elsewhere:8400"));
@@ -774,18 +510,106 @@ mod tests {
         assert_eq!(target.members[&NodeId(2)].rpc_addr, "elsewhere:8400");
     }
 
-    #[test]
-    fn a_damaged_server_at_a_barred_address_returns_only_as_a_member_or_with_a_reservation() {
+    /// Returns three voters, of which 3 is dead, the learner 4, which is behind, and the reservation 5.
+    /// A tool has removed 7, and has barred the URLs of 3, 5 and 7.
+    fn mixed_scene() -> Scene {
         let mut scene = Scene::of_voters(&[1, 2, 3]);
-        let urls = ["n3", "n4"].map(|name| format!("http://{name}:8401"));
-        scene.configuration.roster.expel(NodeId(7), &urls);
-        scene.follower(3, 100, 0);
-        let [member, stranger] =
-            [3, 4].map(|id| scene.hear_of(id, &format!("n{id}"), gossip::State::Dead));
-        scene.view().healing(NodeId(8), member).expect("it is a member");
-        scene.view().healing(NodeId(8), stranger.clone()).expect_err("it is barred");
-        let seat = crate::types::Seat { id: 5, peer_urls: urls[1..].into(), ..<_>::default() };
-        scene.configuration.roster.seats.push(seat);
-        scene.view().healing(NodeId(8), stranger).expect("a tool has added it again");
+        scene.hear_of(3, "n3", gossip::State::Dead);
+        scene.follower(3, 1, 0);
+        scene.learner(4, "n4");
+        scene.follower(4, 10, NOW_MS);
+        let roster = &mut scene.configuration.roster;
+        roster.seats.push(Seat { id: 5, peer_urls: urls("n5"), ..Seat::default() });
+        roster.expel(NodeId(7), &["n3", "n5", "n7"].map(urls).concat());
+        scene.configuration.retire(7);
+        scene
+    }
+
+    fn urls(name: &str) -> Vec<String> {
+        vec![format!("http://{name}:8401")]
+    }
+
+    /// Returns the request of a managed server that has sent its URLs.
+    fn join(scene: &mut Scene, id: u64, name: &str) -> Request<'static> {
+        let profile = Profile { peer_urls: urls(name), is_managed: true, ..Profile::default() };
+        scene.profiles.insert(NodeId(id), profile);
+        Request::Join(NodeId(id), scene.hear_of(id, name, gossip::State::Alive))
+    }
+
+    fn heal(name: &str) -> HealRequest {
+        let (name, peer_addr) = (name.to_owned(), format!("{name}:8401"));
+        HealRequest { node: 8, name, peer_addr, format: Format::LATEST.0.into(), ..<_>::default() }
+    }
+
+    fn tool(kind: ChangeKind, id: u64, name: &str) -> MemberChange {
+        MemberChange { kind: kind.into(), id, peer_urls: urls(name), ..MemberChange::default() }
+    }
+
+    #[test]
+    fn each_request_has_its_outcome() {
+        use ChangeKind::{AddVoter, Promote, Remove, Update};
+        use Refusal::*;
+        use Request::{Heal, Tool};
+        let mut scene = mixed_scene();
+        let remove = |id, cause| Request::Remove(NodeId(id), cause);
+        let (unforced, forced) =
+            (Cause::Leaves { is_forced: false }, Cause::Leaves { is_forced: true });
+        let too_few = TooFewVoters { remaining: 2, min_voters: 3 };
+        let healed = "n3 has damaged data and returns as a learner";
+        for (request, outcome) in [
+            (join(&mut scene, 10, "n10"), Ok("n10 joins as a learner")),
+            (join(&mut scene, 11, "n2"), Err(NameTaken("n2".to_owned()))),
+            (join(&mut scene, 12, "n7"), Err(Barred)),
+            (join(&mut scene, 13, "n5"), Ok("n5 joins as a learner")),
+            (join(&mut scene, 7, "n70"), Err(RemovedId)),
+            (Request::Join(NodeId(14), heal("n14").member()), Err(Unintroduced)),
+            (Heal(&heal("n3"), 0), Ok(healed)),
+            (Heal(&heal("n5"), 0), Ok("n5 has damaged data and returns as a learner")),
+            (Heal(&heal("n7"), 0), Err(Barred)),
+            (Heal(&heal("n2"), 0), Err(NameTaken("n2".to_owned()))),
+            (Heal(&heal("n3"), 1), Err(NoRoom { needed_mib: 1, free_mib: 0 })),
+            (Heal(&HealRequest { old_node: Some(7), ..heal("n3") }, 0), Err(Expelled)),
+            (
+                Heal(&HealRequest { format: 3, ..heal("n3") }, 0),
+                Err(TooOld { known: Format(3), required: Format::LATEST }),
+            ),
+            (Request::Promote(NodeId(4)), Err(Behind)),
+            (remove(3, Cause::Dead), Err(too_few.clone())),
+            (remove(3, unforced), Err(too_few)),
+            (remove(3, forced), Ok("n3 leaves")),
+            (remove(2, forced), Err(Unhealthy)),
+            (remove(4, unforced), Ok("n4 leaves")),
+            (Tool(&tool(Remove, 3, "")), Ok("n3 is removed")),
+            (Tool(&tool(Remove, 2, "")), Err(Unhealthy)),
+            (Tool(&tool(Remove, 5, "")), Ok("the reservation 5 is removed")),
+            (Tool(&tool(Remove, 6, "")), Err(Invalid(ChangeRefusal::NoSuchMember))),
+            (Tool(&tool(Promote, 5, "")), Err(Behind)),
+            (Tool(&tool(AddVoter, 6, "n7")), Ok("6 is reserved for http://n7:8401")),
+            (Tool(&tool(AddVoter, 6, "n5")), Err(Invalid(ChangeRefusal::UrlExists))),
+            (Tool(&tool(AddVoter, 6, "")), Err(Invalid(ChangeRefusal::InvalidUrls))),
+            (Tool(&tool(Update, 2, "n2")), Ok("2 has the URL http://n2:8401")),
+            (Tool(&tool(Update, 2, "n3")), Err(Invalid(ChangeRefusal::UrlExists))),
+        ] {
+            let reason = admit(&scene.view(), &request).map(|change| change.reason);
+            assert_eq!(reason, outcome.map(str::to_owned), "{request:?}");
+        }
+        for (voters, refusal) in [(&[1][..], LastVoter), (&[1, 2], Leads)] {
+            assert_eq!(admit(&Scene::of_voters(voters).view(), &remove(1, forced)), Err(refusal));
+        }
+    }
+
+    #[test]
+    fn a_reservation_counts_towards_the_limit_for_every_request() {
+        let mut scene = mixed_scene();
+        (100..).take(MAX_MEMBERS - 5).for_each(|id| scene.learner(id, &format!("n{id}")));
+        for (request, is_admitted) in [
+            (join(&mut scene, 10, "n10"), false),
+            (join(&mut scene, 11, "n5"), true),
+            (Request::Heal(&heal("n3"), 0), false),
+            (Request::Tool(&tool(ChangeKind::AddLearner, 6, "n6")), false),
+        ] {
+            let refusal = admit(&scene.view(), &request).err();
+            assert_eq!(refusal, (!is_admitted).then_some(Refusal::TooManyMembers), "{request:?}");
+        }
     }
 }

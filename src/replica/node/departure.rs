@@ -5,13 +5,13 @@
 
 use std::collections::BTreeSet;
 
-use thiserror::Error;
-
 use crate::gossip;
 use crate::raft::TransferError;
 use crate::replica::Replica;
 use crate::replica::action::{Action, Event, Failure};
-use crate::replica::membership::policy::follows;
+use crate::replica::membership::admission::{Cause, Request, admit};
+use crate::replica::membership::departure::{LeaveError, LeaveRequest};
+use crate::replica::membership::view::follows;
 use crate::replica::message::PeerMessage;
 use crate::replica::startup::Ending;
 use crate::types::{Format, NodeId, Term};
@@ -27,48 +27,6 @@ pub(crate) enum Departure {
     Staying,
     /// The server stops. It stays a member, unless it was removed.
     Stopping,
-}
-
-/// A request to remove a member.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct LeaveRequest {
-    /// Allows fewer than `min_voters` voters to remain.
-    pub(crate) is_forced: bool,
-    pub(crate) expires_ms: u64,
-}
-
-/// The reason why a member is not removed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum LeaveError {
-    /// This server does not lead, and knows no leader to forward the request to.
-    #[error("this server cannot forward the request; ask the leader")]
-    NotLeader,
-    /// Another member can be removed only if it is dead.
-    #[error(
-        "the member is alive; remove it with `mokv leave --endpoints` and its address, or stop it \
-         and try again after some seconds"
-    )]
-    Alive,
-    /// This server has not joined a cluster.
-    #[error("this server is not a member of a cluster")]
-    NotMember,
-    /// The cluster would have no voter left.
-    #[error("this server is the cluster's only voter; stop it instead, or delete its data")]
-    LastVoter,
-    /// Fewer than `min_voters` voters would remain.
-    #[error(
-        "{remaining} voters would remain, and min-voters is {min_voters}; add a member first, or \
-         force it with --force"
-    )]
-    TooFewVoters {
-        /// The number of voters that would remain.
-        remaining: usize,
-        /// See [`MembershipPolicy::min_voters`](crate::replica::MembershipPolicy::min_voters).
-        min_voters: usize,
-    },
-    /// This server is shutting down.
-    #[error("this server is shutting down")]
-    ShuttingDown,
 }
 
 impl<R> Replica<R> {
@@ -148,7 +106,7 @@ impl<R> Replica<R> {
         match self.departure {
             _ if self.has_left() => return Ok(true),
             Departure::Stopping => return Err(LeaveError::ShuttingDown),
-            Departure::Staying => self.check_removal(self.id, is_forced)?,
+            Departure::Staying => self.check_removal(self.id, is_forced, now_ms)?,
         }
         self.note_leaving(self.id, is_forced, now_ms);
         // The leader removes this server, and no other peer transfers leadership to it.
@@ -178,7 +136,7 @@ impl<R> Replica<R> {
         if id == leader || self.is_alive(id, now_ms) {
             return Err(LeaveError::Alive);
         }
-        self.check_removal(id, is_forced)?;
+        self.check_removal(id, is_forced, now_ms)?;
         if self.is_leader() {
             self.note_leaving(id, is_forced, now_ms);
         } else {
@@ -242,18 +200,11 @@ impl<R> Replica<R> {
                 .is_some_and(|peer| follows(peer, self.timing(), now_ms))
     }
 
-    fn check_removal(&self, id: NodeId, is_forced: bool) -> Result<(), LeaveError> {
-        let voters = &self.raft.configuration().voters;
-        let min_voters = self.config.membership.min_voters;
-        if self.membership.cluster().is_none() {
-            Err(LeaveError::NotMember)
-        } else if voters.iter().eq([&id]) {
-            Err(LeaveError::LastVoter)
-        } else if voters.contains(&id) && voters.len() <= min_voters && !is_forced {
-            Err(LeaveError::TooFewVoters { remaining: voters.len() - 1, min_voters })
-        } else {
-            Ok(())
-        }
+    fn check_removal(&self, id: NodeId, is_forced: bool, now_ms: u64) -> Result<(), LeaveError> {
+        let (status, cluster) = (self.raft.status(), self.membership.cluster().ok_or(LeaveError::NotMember)?);
+        let request = Request::Remove(id, Cause::Leaves { is_forced });
+        let refusal = admit(&self.policy_view(&status, cluster, now_ms), &request).err();
+        refusal.and_then(|it| it.to_leave_error()).map_or(Ok(()), Err)
     }
 
     /// Continues the stop or the removal of this server.

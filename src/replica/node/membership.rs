@@ -6,7 +6,8 @@ use crate::gossip::{self, State};
 use crate::raft;
 use crate::replica::Replica;
 use crate::replica::action::{Action, Event};
-use crate::replica::membership::policy::{Change, View};
+use crate::replica::membership::admission::Change;
+use crate::replica::membership::view::View;
 use crate::types::{ClusterId, NodeId};
 
 /// The interval at which the leader notifies living servers that they were removed.
@@ -57,27 +58,9 @@ impl<R> Replica<R> {
         }
         let Some(cluster) = self.membership.cluster() else { return };
         let view = self.policy_view(&status, cluster, now_ms);
-        let conflicts = Vec::from_iter(view.name_conflicts().map(|it| (it.id, it.name.clone())));
-        let too_old =
-            Vec::from_iter(view.too_old().map(|(it, known)| (it.id, it.name.clone(), known)));
-        let barred = Vec::from_iter(view.barred().map(|it| (it.id, it.name.clone())));
-        let (required, change) = (view.required_format(), view.next_change());
-        for (id, name) in conflicts {
-            if self.reported_conflicts.insert(id) {
-                self.event(Event::NameTaken { name, id });
-            }
-        }
-        for (id, name) in barred {
-            if self.reported_conflicts.insert(id) {
-                self.event(Event::Barred(name));
-            }
-        }
-        self.reported_too_old.retain(|id| too_old.iter().any(|(old, ..)| old == id));
-        for (id, name, known) in too_old {
-            if self.reported_too_old.insert(id) {
-                self.event(Event::TooOld { name, known, required });
-            }
-        }
+        let (obstacles, change) = (view.obstacles(), view.next_change());
+        let reported = std::mem::replace(&mut self.seating.reported, obstacles.clone());
+        obstacles.into_iter().filter(|it| !reported.contains(it)).for_each(|it| self.event(it));
         if let Some(change) = change {
             self.propose_change(change);
         }

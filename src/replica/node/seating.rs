@@ -1,7 +1,7 @@
 //! Lists the members as etcd's API shows them, and passes the changes that tools ask for to the leader.
 //!
 //! ```text
-//!   any member ── MemberChange ──> leader: proposes it (`policy/seats`), or returns it with a refusal
+//!   any member ── MemberChange ──> leader: proposes it (`admission`), or returns it with a refusal
 //!   the member finds the change in its own log, or asks again
 //! ```
 //!
@@ -11,8 +11,9 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use crate::prng::Prng;
-use crate::replica::membership::policy::seats::{Verdict, derived, is_done};
-use crate::replica::{PeerMessage, Replica};
+use crate::replica::membership::admission::{Refusal, Request, admit};
+use crate::replica::membership::view::derived;
+use crate::replica::{Event, PeerMessage, Replica};
 use crate::types::{ChangeKind, ChangeRefusal, Format, MemberChange, NodeId, Profile, Seat};
 
 /// The most refusals that wait for their calls.
@@ -24,13 +25,15 @@ pub(crate) struct Seating {
     /// The profiles of this server and its peers.
     pub(crate) profiles: BTreeMap<NodeId, Profile>,
     refusals: VecDeque<MemberChange>,
+    /// The obstacles to joining that this leader has logged, and that still exist.
+    pub(super) reported: Vec<Event>,
     prng: Prng,
 }
 
 impl Seating {
     pub(crate) fn new(id: NodeId, profile: Profile, seed: u64) -> Seating {
         let (profiles, prng) = ([(id, profile)].into(), Prng::new(!seed));
-        Seating { profiles, refusals: VecDeque::new(), prng }
+        Seating { profiles, refusals: VecDeque::new(), reported: Vec::new(), prng }
     }
 }
 
@@ -100,7 +103,7 @@ impl<R> Replica<R> {
         let is_own = applied.roster.member_id(self.id) == change.id
             || applied.removed.contains(&NodeId(change.id));
         let has_left = self.has_left() && is_own;
-        if is_done(change, applied) || has_left && change.kind() == ChangeKind::Remove {
+        if applied.has_done(change) || has_left && change.kind() == ChangeKind::Remove {
             return Some(Ok(()));
         }
         let refused = self.seating.refusals.iter().find(|it| it.number == change.number)?;
@@ -119,16 +122,15 @@ impl<R> Replica<R> {
         let status = self.raft.status();
         let is_free = self.is_leader() && self.is_current() && !status.has_pending_change;
         let is_known = status.configuration.contains(from) && self.store.format() >= Format::SEATED;
-        let Some(cluster) = self.membership.cluster().filter(|_| is_free && is_known) else {
-            return;
-        };
-        match self.policy_view(&status, cluster, now_ms).judge(&change) {
-            Ok(Verdict::Done) => {}
-            Ok(Verdict::Propose(change)) => self.propose_change(*change),
+        let is_due = is_free && is_known && !status.configuration.has_done(&change);
+        let Some(cluster) = self.membership.cluster().filter(|_| is_due) else { return };
+        match admit(&self.policy_view(&status, cluster, now_ms), &Request::Tool(&change)) {
+            Ok(change) => self.propose_change(change),
             // Refused during another transfer.
-            Ok(Verdict::HandOver) => drop(self.transfer_leadership(None, now_ms)),
+            Err(Refusal::Leads) => drop(self.transfer_leadership(None, now_ms)),
             Err(refusal) => {
-                let refused = MemberChange { refusal: Some(refusal.into()), ..change };
+                let refused =
+                    MemberChange { refusal: Some(refusal.to_change_refusal().into()), ..change };
                 match from == self.id {
                     true => self.change_received(from, refused, now_ms),
                     false => self.send(from, PeerMessage::Change(refused)),

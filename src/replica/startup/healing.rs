@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::table::Intent;
-use crate::replica::membership::policy::MAX_MEMBERS;
+use crate::replica::config::MAX_MEMBERS;
 use crate::replica::seeds::Seeds;
 use crate::storage::{Identity, Remains};
 use crate::types::{ClusterId, Format, HealAnswer, HealReply, HealRequest, NodeId};

@@ -1,0 +1,336 @@
+//! Decides whether a change of the members is allowed. Each rule stands here once, for requests of
+//! servers, operators, etcd's tools and the leader itself.
+//!
+//! - A new server is a learner first, so adding it cannot cost a quorum. It becomes a voter once
+//!   the quorum does not depend on it, or in place of a voter that has been dead for long.
+//! - A server joins only if it knows the format that the members use, or are about to use.
+//! - No server joins with the name of a living member, with a removed id, or at a barred URL.
+//! - A server with a reservation takes it when it joins.
+//! - A server with a member's name and a new id has lost its disk. It replaces the old member in
+//!   one joint change, once it has caught up and the old member is not alive.
+//! - A server with damaged data becomes a learner at its request, while no other member heals.
+//! - A voter is removed only if a majority is healthy before and after, and `min-voters` remain.
+//!   Force and `MemberRemove` ignore `min-voters`.
+
+use thiserror::Error;
+
+use super::departure::LeaveError;
+use super::view::{HEALING_SILENCE_MS, View};
+use crate::replica::action::Event;
+use crate::replica::config::MAX_MEMBERS;
+use crate::types::{
+    ChangeKind, ChangeRefusal, Configuration, Format, HealAnswer, HealRequest, Member,
+    MemberChange, NodeId, Profile, Seat, addresses, are_urls, overlap,
+};
+
+/// A request for one change of the members.
+#[derive(Clone, Debug)]
+pub(crate) enum Request<'a> {
+    /// Adds a living server of the cluster as a learner.
+    Join(NodeId, Member),
+    /// Adds a server with damaged data as a learner. A copy of the data needs this many bytes.
+    Heal(&'a HealRequest, u64),
+    /// Makes a learner a voter.
+    Promote(NodeId),
+    Remove(NodeId, Cause),
+    /// A request of etcd's tools that is not [done](Configuration::has_done).
+    Tool(&'a MemberChange),
+}
+
+/// The reason for a removal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Cause {
+    /// The member asks for it, or an operator does for a dead one.
+    Leaves {
+        is_forced: bool,
+    },
+    Dead,
+    /// The member that this learner was to replace has returned.
+    Returned,
+    /// `MemberRemove`.
+    Expelled,
+}
+
+/// A change that the leader should propose.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Change {
+    pub(crate) target: Configuration,
+    pub(crate) reason: String,
+}
+
+/// The reason why a request is not admitted now. A server that asks to heal logs the text.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub(crate) enum Refusal {
+    #[error("this member was removed from the cluster")]
+    Expelled,
+    #[error("a copy needs {needed_mib} MiB, and {free_mib} MiB are free")]
+    NoRoom { needed_mib: u64, free_mib: u64 },
+    #[error("this server is too old for the cluster")]
+    TooOld { known: Format, required: Format },
+    #[error("the member {0} is alive")]
+    NameTaken(String),
+    #[error("a tool has removed the member at this address; add it again")]
+    Barred,
+    #[error("{0} heals first")]
+    OtherHeals(String),
+    #[error("the cluster cannot admit this server")]
+    RemovedId,
+    #[error("the cluster cannot admit this server")]
+    TooManyMembers,
+    #[error("the server has not sent its format or its URLs yet")]
+    Unintroduced,
+    #[error("the learner has not caught up")]
+    Behind,
+    #[error("the change could cost the quorum")]
+    Unhealthy,
+    #[error("the member is the only voter")]
+    LastVoter,
+    #[error("fewer than min-voters would remain")]
+    TooFewVoters { remaining: usize, min_voters: usize },
+    #[error("the member leads, so its successor must remove it")]
+    Leads,
+    #[error(transparent)]
+    Invalid(ChangeRefusal),
+}
+
+impl Refusal {
+    /// Returns the answer to a server with damaged data.
+    pub(crate) fn to_heal_answer(&self) -> (HealAnswer, String) {
+        let is_final = matches!(self, Self::Expelled | Self::NoRoom { .. } | Self::TooOld { .. });
+        (if is_final { HealAnswer::Refused } else { HealAnswer::Pending }, self.to_string())
+    }
+
+    /// Returns the error for a tool.
+    pub(crate) fn to_change_refusal(&self) -> ChangeRefusal {
+        match *self {
+            Self::Invalid(refusal) => refusal,
+            Self::TooManyMembers => ChangeRefusal::TooManyMembers,
+            Self::Behind => ChangeRefusal::LearnerNotReady,
+            Self::LastVoter => ChangeRefusal::LastVoter,
+            _ => ChangeRefusal::Unhealthy,
+        }
+    }
+
+    /// Returns the error for an operator, or `None` if the removal only has to wait.
+    pub(crate) fn to_leave_error(&self) -> Option<LeaveError> {
+        match *self {
+            Self::LastVoter => Some(LeaveError::LastVoter),
+            Self::TooFewVoters { remaining, min_voters } => {
+                Some(LeaveError::TooFewVoters { remaining, min_voters })
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the leader's log event for a server that cannot join until an operator acts.
+    pub(super) fn to_event(&self, id: NodeId, name: String) -> Option<Event> {
+        match *self {
+            Self::TooOld { known, required } => Some(Event::TooOld { name, known, required }),
+            Self::NameTaken(_) => Some(Event::NameTaken { name, id }),
+            Self::Barred => Some(Event::Barred(name)),
+            _ => None,
+        }
+    }
+}
+
+type Admitted = Result<Change, Refusal>;
+
+/// Returns the change that fulfils a request.
+pub(crate) fn admit(view: &View<'_>, request: &Request<'_>) -> Admitted {
+    let change = match *request {
+        Request::Join(id, ref member) => join(view, id, member),
+        Request::Heal(request, copy_bytes) => heal(view, request, copy_bytes),
+        Request::Promote(id) => promote(view, id),
+        Request::Remove(id, cause) => remove(view, id, cause),
+        Request::Tool(change) => manage(view, change),
+    }?;
+    // A reservation counts as a member. Released clusters may be above the limit with theirs.
+    let size = |it: &Configuration| it.members.len() + it.roster.reservations().count();
+    let limit = MAX_MEMBERS.max(size(view.configuration));
+    if size(&change.target) > limit || change.target.members.len() > MAX_MEMBERS {
+        return Err(Refusal::TooManyMembers);
+    }
+    Ok(change)
+}
+
+fn join(view: &View<'_>, id: NodeId, member: &Member) -> Admitted {
+    let (known, profile) = (view.formats.get(&id).copied(), view.profiles.get(&id));
+    let managed_urls = profile.filter(|it| it.is_managed).map_or(&[][..], |it| &it.peer_urls);
+    let target = with_learner(view, id, member, known, managed_urls)?;
+    let roster = &view.configuration.roster;
+    let needs_urls = !roster.barred.is_empty() || roster.reservations().next().is_some();
+    if known.is_none() || needs_urls && profile.is_none() {
+        return Err(Refusal::Unintroduced);
+    }
+    Ok(Change { target, reason: format!("{} joins as a learner", member.name) })
+}
+
+fn heal(view: &View<'_>, request: &HealRequest, copy_bytes: u64) -> Admitted {
+    let (free_mib, needed_mib) = (request.free_bytes >> 20, copy_bytes.div_ceil(1 << 20));
+    if request.old_node.is_some_and(|old| view.configuration.roster.expelled.contains(&old)) {
+        return Err(Refusal::Expelled);
+    } else if free_mib < needed_mib {
+        return Err(Refusal::NoRoom { needed_mib, free_mib });
+    }
+    let (name, urls) = (&request.name, [format!("http://{}", request.peer_addr)]);
+    let known = Format(request.format.try_into().unwrap_or(u8::MAX));
+    let target = with_learner(view, NodeId(request.node), &request.member(), Some(known), &urls)?;
+    let is_healing = |other: &NodeId| {
+        view.name(*other) != name
+            && view.silent_ms(*other) < HEALING_SILENCE_MS
+            && view.namesakes(view.name(*other), *other).next().is_some()
+    };
+    if let Some(other) = view.configuration.learners.iter().copied().find(is_healing) {
+        return Err(Refusal::OtherHeals(view.name(other).to_owned()));
+    }
+    Ok(Change { target, reason: format!("{name} has damaged data and returns as a learner") })
+}
+
+/// Returns the configuration with a new learner in place of the learners with its name. The server
+/// knows formats up to `known`, and stays out if a tool has barred `urls`.
+fn with_learner(
+    view: &View<'_>,
+    id: NodeId,
+    member: &Member,
+    known: Option<Format>,
+    urls: &[String],
+) -> Result<Configuration, Refusal> {
+    let required = view.required_format();
+    if view.configuration.has_removed(id) {
+        return Err(Refusal::RemovedId);
+    } else if let Some(known) = known.filter(|known| *known < required) {
+        return Err(Refusal::TooOld { known, required });
+    } else if view.namesakes(&member.name, id).any(|old| view.may_be_alive(old)) {
+        return Err(Refusal::NameTaken(member.name.clone()));
+    } else if view.configuration.roster.bars(urls) && !is_listed(view, urls, None) {
+        return Err(Refusal::Barred);
+    }
+    let mut target = view.configuration.clone();
+    let old_learners: Vec<NodeId> =
+        view.namesakes(&member.name, id).filter(|id| target.learners.contains(id)).collect();
+    let held =
+        old_learners.iter().filter_map(|old| target.roster.seat_of(*old)).find(|it| it.is_learner);
+    let inherited = held.map(|seat| Seat { id: id.0, node: id.0, ..seat.clone() });
+    old_learners.into_iter().for_each(|old| target.remove(old));
+    view.profiles.get(&id).into_iter().for_each(|profile| target.roster.take(id, profile));
+    if target.roster.seat_of(id).is_none() {
+        target.roster.seats.extend(inherited);
+    }
+    target.learners.insert(id);
+    target.members.insert(id, member.clone());
+    Ok(target)
+}
+
+/// Returns whether a member or a reservation has one of the URLs, apart from the member id `except`.
+fn is_listed(view: &View<'_>, urls: &[String], except: Option<u64>) -> bool {
+    let Configuration { members, roster, .. } = view.configuration;
+    let mut others = members.keys().filter(|node| Some(roster.member_id(**node)) != except);
+    others.any(|node| overlap(&view.urls_of(*node), urls))
+        || roster.reservations().any(|it| Some(it.id) != except && overlap(&it.peer_urls, urls))
+}
+
+fn promote(view: &View<'_>, id: NodeId) -> Admitted {
+    let name = view.name(id);
+    let old_selves: Vec<NodeId> = view.namesakes(name, id).collect();
+    if !view.caught_up(id) {
+        return Err(Refusal::Behind);
+    } else if old_selves.iter().any(|old| view.may_be_alive(*old)) {
+        return Err(Refusal::NameTaken(name.to_owned()));
+    }
+    let mut target = view.configuration.clone();
+    target.learners.remove(&id);
+    target.voters.insert(id);
+    let seats = target.roster.seats.iter_mut();
+    seats.filter(|seat| seat.node == id.0).for_each(|seat| seat.is_learner = false);
+    old_selves.iter().for_each(|old| target.remove(*old));
+    let reason = if let Some(old) = old_selves.first() {
+        format!("{name} has caught up and replaces its old member {old}")
+    } else if view.has_quorum_beside_another() {
+        format!("{name} has caught up")
+    } else {
+        let mut voters = view.configuration.voters.iter();
+        let dead = *voters.find(|voter| view.is_long_dead(**voter)).ok_or(Refusal::Unhealthy)?;
+        target.remove(dead);
+        format!("{name} has caught up and replaces {}, which is dead", view.name(dead))
+    };
+    Ok(Change { target, reason })
+}
+
+fn remove(view: &View<'_>, id: NodeId, cause: Cause) -> Admitted {
+    let (voters, name) = (&view.configuration.voters, view.name(id));
+    let min_voters = match cause {
+        Cause::Leaves { is_forced: true } | Cause::Expelled => 1,
+        Cause::Leaves { is_forced: false } | Cause::Dead | Cause::Returned => {
+            view.policy.min_voters
+        }
+    };
+    // A dead or abandoned learner goes even while the voters are unhealthy.
+    let needs_health = voters.contains(&id) || !matches!(cause, Cause::Dead | Cause::Returned);
+    if voters.iter().eq([&id]) {
+        return Err(Refusal::LastVoter);
+    } else if voters.contains(&id) && voters.len() <= min_voters {
+        return Err(Refusal::TooFewVoters { remaining: voters.len() - 1, min_voters });
+    } else if needs_health && !view.survives_without(id) {
+        return Err(Refusal::Unhealthy);
+    } else if id == view.local {
+        return Err(Refusal::Leads);
+    }
+    let mut target = view.configuration.clone();
+    target.remove(id);
+    let reason = match cause {
+        Cause::Leaves { .. } => format!("{name} leaves"),
+        Cause::Dead => format!("{name} has been dead for {} ms", view.silent_ms(id)),
+        Cause::Returned => format!("{name} has returned with its data"),
+        Cause::Expelled => {
+            // A supervisor may restart a running member after its tool has emptied its directory.
+            let barred = if view.may_be_alive(id) { view.urls_of(id) } else { Vec::new() };
+            target.roster.expel(id, &barred);
+            format!("{name} is removed")
+        }
+    };
+    Ok(Change { target, reason })
+}
+
+fn manage(view: &View<'_>, change: &MemberChange) -> Admitted {
+    let (id, node) = (change.id, view.configuration.node_of(change.id));
+    let is_reserved = view.configuration.roster.reservations().any(|it| it.id == id);
+    match (change.kind(), node) {
+        (ChangeKind::AddVoter | ChangeKind::AddLearner, _) => {
+            let (mut target, peer_urls) = (unbarred(view, change)?, change.peer_urls.clone());
+            let is_learner = change.kind() == ChangeKind::AddLearner;
+            target.roster.seats.push(Seat { id, peer_urls, is_learner, ..Seat::default() });
+            Ok(Change { target, reason: format!("{id:x} is reserved for {}", change.peer_urls[0]) })
+        }
+        (_, None) if !is_reserved => Err(Refusal::Invalid(ChangeRefusal::NoSuchMember)),
+        (ChangeKind::Update, _) => {
+            let mut target = unbarred(view, change)?;
+            let seat = target.roster.seat_mut(id);
+            if let Some(node) = node.filter(|_| seat.advertised.is_empty()) {
+                let Profile { peer_urls, client_urls, .. } = view.profile_of(node);
+                (seat.advertised, seat.client_urls) = (peer_urls, client_urls);
+            }
+            seat.peer_urls.clone_from(&change.peer_urls);
+            Ok(Change { target, reason: format!("{id:x} has the URL {}", change.peer_urls[0]) })
+        }
+        (ChangeKind::Promote, _) => promote(view, node.ok_or(Refusal::Behind)?),
+        (ChangeKind::Remove, Some(node)) => remove(view, node, Cause::Expelled),
+        (ChangeKind::Remove, None) => {
+            let mut target = view.configuration.clone();
+            target.retire(id);
+            Ok(Change { target, reason: format!("the reservation {id:x} is removed") })
+        }
+    }
+}
+
+/// Returns the configuration in which the URLs of a request are not barred, unless another member has one.
+fn unbarred(view: &View<'_>, change: &MemberChange) -> Result<Configuration, Refusal> {
+    let urls = &change.peer_urls;
+    if !are_urls(urls) || change.id == 0 {
+        return Err(Refusal::Invalid(ChangeRefusal::InvalidUrls));
+    } else if is_listed(view, urls, Some(change.id)) {
+        return Err(Refusal::Invalid(ChangeRefusal::UrlExists));
+    }
+    let mut target = view.configuration.clone();
+    target.roster.barred.retain(|barred| !addresses(urls).any(|it| it == *barred));
+    Ok(target)
+}

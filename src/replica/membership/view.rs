@@ -1,0 +1,176 @@
+//! Holds what a server knows about the members, for decisions on their changes.
+
+use std::collections::BTreeMap;
+
+use super::departure::LeaveRequest;
+use crate::gossip;
+use crate::raft::PeerStatus;
+use crate::replica::config::MembershipPolicy;
+use crate::types::{ClusterId, Configuration, Format, Index, Member, NodeId, Profile, Timing};
+
+/// The most entries that a learner may lack when it is promoted.
+const MAX_PROMOTION_LAG: u64 = 64;
+/// A member is in contact if it has answered within this many election timeouts.
+const CONTACT_TIMEOUTS: u64 = 3;
+/// A removal relies only on voters that answered within this many heartbeats. Until the removal is
+/// committed, the cluster needs their votes.
+const RECENT_HEARTBEATS: u64 = 5;
+/// A learner that is to replace a member counts as healing until it is silent for this long.
+pub(super) const HEALING_SILENCE_MS: u64 = 30_000;
+
+/// One server's view of the members. Only a leader knows the followers, so others find none healthy.
+#[derive(Debug)]
+pub(crate) struct View<'a> {
+    pub(crate) now_ms: u64,
+    pub(crate) timing: Timing,
+    /// This server.
+    pub(crate) local: NodeId,
+    pub(crate) cluster: ClusterId,
+    pub(crate) policy: MembershipPolicy,
+    /// The latest configuration.
+    pub(crate) configuration: &'a Configuration,
+    pub(crate) last_index: Index,
+    /// The followers' progress, without the leader itself.
+    pub(crate) followers: &'a BTreeMap<NodeId, PeerStatus>,
+    pub(crate) gossip: BTreeMap<NodeId, &'a gossip::Member>,
+    /// Members with a request to be removed.
+    pub(crate) leaving: &'a BTreeMap<NodeId, LeaveRequest>,
+    /// The format of the leader's store.
+    pub(crate) format: Format,
+    /// The latest format to which the log may have an upgrade.
+    pub(crate) reachable_format: Format,
+    /// The latest format of each server that has made a link to the leader.
+    pub(crate) formats: &'a BTreeMap<NodeId, Format>,
+    /// The profile of the leader, and of those servers that have sent one.
+    pub(crate) profiles: &'a BTreeMap<NodeId, Profile>,
+}
+
+impl View<'_> {
+    /// Returns the format that a new member must know. The log may already have an upgrade to any
+    /// reachable format that no member is known to lack.
+    pub(super) fn required_format(&self) -> Format {
+        let known = self.configuration.members.keys().filter_map(|id| self.formats.get(id));
+        let of_roster =
+            if self.configuration.roster.is_empty() { Format::FIRST } else { Format::SEATED };
+        known.copied().fold(self.reachable_format, Format::min).max(self.format).max(of_roster)
+    }
+
+    /// Returns whether a majority of the voters keeps up with the leader, with `id` and without it.
+    pub(super) fn survives_without(&self, id: NodeId) -> bool {
+        let voters = self.configuration.voters.iter();
+        self.is_healthy(voters.clone()) && self.is_healthy(voters.filter(|voter| **voter != id))
+    }
+
+    /// Returns whether a majority of `voters` answered just now and has almost the whole log.
+    fn is_healthy<'b>(&self, voters: impl Iterator<Item = &'b NodeId> + Clone) -> bool {
+        let recent_ms = RECENT_HEARTBEATS * self.timing.heartbeat_ms();
+        let is_healthy =
+            |id: NodeId| id == self.local || self.caught_up(id) && self.silent_ms(id) < recent_ms;
+        voters.clone().filter(|voter| is_healthy(**voter)).count() > voters.count() / 2
+    }
+
+    /// Returns whether gossip has `id` as dead or left, or does not know it, and it was silent for
+    /// `dead_after_ms`.
+    pub(super) fn is_long_dead(&self, id: NodeId) -> bool {
+        let state = self.gossip.get(&id).map(|member| member.state);
+        let is_gone = matches!(state, None | Some(gossip::State::Dead | gossip::State::Left));
+        let dead_after_ms = self.policy.dead_after_ms;
+        // A server that asks to heal does not gossip until it has learned of its admission.
+        let may_heal = state.is_none() && self.configuration.learners.contains(&id);
+        let limit_ms = dead_after_ms.max(if may_heal { HEALING_SILENCE_MS } else { 0 });
+        is_gone && dead_after_ms > 0 && self.silent_ms(id) >= limit_ms
+    }
+
+    pub(super) fn silent_ms(&self, id: NodeId) -> u64 {
+        let last = self.followers.get(&id).map_or(self.now_ms, |follower| follower.last_contact_ms);
+        self.now_ms.saturating_sub(last)
+    }
+
+    /// Returns whether one more voter can join: all voters keep up with the leader, or enough for a
+    /// quorum without the new one.
+    pub(super) fn has_quorum_beside_another(&self) -> bool {
+        let voters = &self.configuration.voters;
+        let keep_up = voters.iter().filter(|voter| self.keeps_up(**voter)).count();
+        keep_up == voters.len() || keep_up > voters.len().div_ceil(2)
+    }
+
+    /// Returns the peer URLs of a member in the list.
+    pub(super) fn urls_of(&self, node: NodeId) -> Vec<String> {
+        let seat = self.configuration.roster.seat_of(node);
+        seat.map_or_else(|| self.profile_of(node).peer_urls, |seat| seat.peer_urls.clone())
+    }
+
+    pub(super) fn profile_of(&self, node: NodeId) -> Profile {
+        self.profiles.get(&node).cloned().unwrap_or_else(|| self.derived_profile(node))
+    }
+
+    pub(super) fn derived_profile(&self, node: NodeId) -> Profile {
+        derived(&self.configuration.members[&node], &self.profiles[&self.local])
+    }
+
+    /// Returns the members with this name and another id.
+    pub(super) fn namesakes<'b>(
+        &'b self,
+        name: &'b str,
+        id: NodeId,
+    ) -> impl Iterator<Item = NodeId> + 'b {
+        let members = self.configuration.members.iter();
+        members.filter(move |(other, m)| **other != id && m.name == name).map(|(other, _)| *other)
+    }
+
+    pub(super) fn may_be_alive(&self, id: NodeId) -> bool {
+        id == self.local
+            || self.gossip.get(&id).is_some_and(|m| m.state == gossip::State::Alive)
+            || self.followers.contains_key(&id) && self.silent_ms(id) < contact_ms(&self.timing)
+    }
+
+    pub(super) fn keeps_up(&self, id: NodeId) -> bool {
+        id == self.local
+            || self.followers.get(&id).is_some_and(|peer| follows(peer, &self.timing, self.now_ms))
+    }
+
+    pub(super) fn caught_up(&self, id: NodeId) -> bool {
+        let is_near = |follower: &PeerStatus| {
+            self.last_index.0.saturating_sub(follower.match_index.0) <= MAX_PROMOTION_LAG
+        };
+        self.followers.get(&id).is_some_and(is_near) && self.keeps_up(id)
+    }
+
+    pub(super) fn name(&self, id: NodeId) -> &str {
+        self.configuration.members.get(&id).map_or("a server", |member| member.name.as_str())
+    }
+}
+
+/// Returns the URLs of a member that has its addresses, and the schemes of `like`.
+pub(crate) fn derived(member: &Member, like: &Profile) -> Profile {
+    let url = |addr: &str, like: &[String]| {
+        let is_tls =
+            like.first().is_some_and(|url| url.starts_with("https") || url.starts_with("unixs"));
+        let (scheme, rest) = addr.split_once("://").unwrap_or(("http", addr));
+        vec![format!("{scheme}{}://{rest}", if is_tls { "s" } else { "" })]
+    };
+    Profile {
+        peer_urls: url(&member.peer_addr, &like.peer_urls),
+        client_urls: url(&member.rpc_addr, &like.client_urls),
+        is_managed: false,
+    }
+}
+
+/// Returns the entry of a server in the configuration.
+pub(crate) fn to_member(member: &gossip::Member) -> Member {
+    Member {
+        name: member.name.clone(),
+        peer_addr: member.peer_addr.clone(),
+        rpc_addr: member.rpc_addr.clone(),
+    }
+}
+
+/// Returns whether a follower is in contact and has stored entries from this leader. A new leader
+/// counts all followers as in contact at first, even dead ones.
+pub(crate) fn follows(follower: &PeerStatus, timing: &Timing, now_ms: u64) -> bool {
+    follower.match_index > Index(0) && now_ms < follower.last_contact_ms + contact_ms(timing)
+}
+
+fn contact_ms(timing: &Timing) -> u64 {
+    CONTACT_TIMEOUTS * timing.election_ms()
+}
