@@ -13,7 +13,7 @@ use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 use mokv::rpc::Scheme;
 use mokv::rpc::peer::{PeerConfig, PeerEvents, PeerTransport};
-use mokv::types::{ClusterId, Format, NodeId};
+use mokv::types::{ClusterId, ForeignDial, Format, NodeId, Predecessor};
 
 fuzz_target!(|input: &[u8]| {
     static ADDR: LazyLock<SocketAddr> = LazyLock::new(|| port::start(run));
@@ -32,13 +32,17 @@ async fn run(started: Sender<SocketAddr>) {
     port::tick().await;
 }
 
-/// Ignores all events of the transport.
+/// Ignores the events of the transport, and succeeds every other cluster.
 struct Ignored;
 
 impl PeerEvents for Ignored {
     fn message(&self, _from: NodeId, _body: Bytes) {}
     fn receiving(&self, _from: NodeId, _since: std::time::Duration) {}
     fn dial_refused(&self, _peer: NodeId) {}
+    fn foreign_dial(&self, dial: ForeignDial) -> Option<Predecessor> {
+        let (cluster, node) = (dial.cluster.0, dial.to.0);
+        (dial.latest >= Format::SUCCEEDED).then(|| Predecessor { cluster, node, ..Default::default() })
+    }
     fn link_up(&self, _peer: NodeId) {}
     fn link_down(&self, _peer: NodeId) {}
     fn peer_linked(&self, _peer: NodeId, _format: Format) {}

@@ -11,6 +11,7 @@
 //!   mokv lock|elect         runs a command under a lock     lock.rs
 //!   mokv status             judges the health of a cluster  status.rs
 //!   mokv snapshot           saves and restores backups      snapshot.rs
+//!   mokv resume             undoes the stop by a force      resume.rs
 //!   mokv upgrade finish     closes the way back             upgrade.rs
 //!   mokv check              checks each endpoint            check.rs
 //!   mokv seccomp-profile    prints a profile for containers seccomp.rs
@@ -44,8 +45,8 @@ pub use config::etcd::check as check_etcd_flags;
 pub use exit::Exit;
 
 use commands::{
-    check, dev, doctor, etcd, export, kv, lease, list, lock, members, pre_stop, seccomp, serve,
-    snapshot, status, txn, upgrade, watch,
+    check, dev, doctor, etcd, export, kv, lease, list, lock, members, pre_stop, resume, seccomp,
+    serve, snapshot, status, txn, upgrade, watch,
 };
 use input::arguments::{self, Syntax};
 use output::print;
@@ -122,6 +123,8 @@ enum Command {
     /// Save the store to a file, or restore it in a new cluster
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
+    /// Let a member start again that a forced cluster has stopped
+    Resume(resume::ResumeArgs),
     /// Write and read a key through every endpoint
     Check(check::CheckArgs),
     /// Print the members of the cluster
@@ -217,6 +220,7 @@ fn run(cli: Cli, commit: &str) -> Result<(), exit::CliError> {
         Some(Command::Elect(args)) => lock::elect(&args),
         Some(Command::Guard) => job::guard(),
         Some(Command::Snapshot(command)) => snapshot::run(command),
+        Some(Command::Resume(args)) => resume::run(&args),
         Some(Command::Check(args)) => check::run(args),
         Some(Command::Servers(args)) => members::servers(args),
         Some(Command::Status(args)) => status::run(args),

@@ -133,9 +133,14 @@ impl Raft {
         !configuration.is_joint() && configuration.voters.iter().eq([&id])
     }
 
+    /// Starts no pre-vote and grants no vote before `until_ms`. A later call replaces that time.
+    pub fn abstain_until(&mut self, until_ms: u64) {
+        self.abstains_until_ms = until_ms;
+    }
+
     /// Starts a pre-vote after the election deadline, if this server may campaign.
     pub(super) fn tick_election(&mut self) {
-        if self.now_ms < self.election_deadline_ms {
+        if self.now_ms < self.election_deadline_ms.max(self.abstains_until_ms) {
             return;
         }
         if !matches!(self.role, Role::Candidate(_)) {
@@ -209,6 +214,7 @@ impl Raft {
     pub(super) fn on_pre_vote(&mut self, from: NodeId, term: Term, last: Position) {
         let voting_ms = self.config.timing.voting_ms();
         let granted = term > self.term()
+            && self.now_ms >= self.abstains_until_ms
             && self.voted_at_ms.is_none_or(|at_ms| self.now_ms >= at_ms + voting_ms)
             && !self.hears_a_leader()
             && self.durability.has(self.hard_state)
@@ -240,6 +246,7 @@ impl Raft {
 
     pub(super) fn on_vote(&mut self, from: NodeId, last: Position) {
         let is_free = self.hard_state.vote.is_none() && self.leader.is_none();
+        let is_free = is_free && self.now_ms >= self.abstains_until_ms;
         let granted = (is_free || self.hard_state.vote == Some(from))
             && last.is_up_to_date_with(self.log.last());
         if granted {

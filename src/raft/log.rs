@@ -331,7 +331,7 @@ impl Log {
         self.stored.last().map_or(self.base, |(index, term)| Position { index, term })
     }
 
-    fn get(&self, index: Index) -> Option<&Entry> {
+    pub(super) fn get(&self, index: Index) -> Option<&Entry> {
         self.from(index).next().filter(|entry| entry.index() == index)
     }
 }

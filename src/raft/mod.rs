@@ -133,6 +133,8 @@ pub struct Raft {
     first_term: Term,
     /// The time at which a server that is not the leader starts a new pre-vote.
     election_deadline_ms: u64,
+    /// Before this time, the server starts no pre-vote and grants no vote.
+    abstains_until_ms: u64,
     log: Log,
     durability: Durability,
     /// The snapshot being received.
@@ -198,6 +200,7 @@ impl Raft {
             voted_at_ms: None,
             first_term: recovered.hard_state.term,
             election_deadline_ms: now_ms,
+            abstains_until_ms: 0,
             durability: Durability::recovered(recovered.hard_state, log.last_index()),
             log,
             incoming: None,
@@ -227,7 +230,8 @@ impl Raft {
             }
             Role::Follower | Role::PreCandidate(_) | Role::Candidate(_) => {
                 let expiry_ms = self.forwarded.expiry_ms(self.read_timeout_ms());
-                expiry_ms.map_or(self.election_deadline_ms, |ms| ms.min(self.election_deadline_ms))
+                let election_ms = self.election_deadline_ms.max(self.abstains_until_ms);
+                expiry_ms.map_or(election_ms, |ms| ms.min(election_ms))
             }
         }
     }

@@ -5,7 +5,7 @@ use std::fmt;
 
 use super::progress::{Progress, ProgressState};
 use super::{Position, Raft, Role, quorum};
-use crate::types::{Configuration, HardState, Index, NodeId, Term};
+use crate::types::{Configuration, EntryKind, HardState, Index, NodeId, Term};
 
 /// The state of one server at one moment.
 #[derive(Clone, Debug)]
@@ -140,6 +140,21 @@ impl Raft {
     #[must_use]
     pub fn term_at(&self, index: Index) -> Option<Term> {
         self.log.position(index).map(|position| position.term)
+    }
+
+    /// Returns whether the log may have commands in an entry that is later than `position`, by term and
+    /// then by index. Entries that are not in memory count as commands.
+    #[must_use]
+    pub fn has_commands_after(&self, position: Position) -> bool {
+        let is_later = |it: Position| (it.term, it.index) > (position.term, position.index);
+        let mut later = self.log.last();
+        while is_later(later) {
+            match (self.log.get(later.index), self.log.position(later.index.prev())) {
+                (Some(entry), Some(prev)) if entry.kind() != EntryKind::Commands => later = prev,
+                _ => return true,
+            }
+        }
+        false
     }
 
     fn role_name(&self) -> RoleName {

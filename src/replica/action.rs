@@ -264,6 +264,13 @@ pub enum Event {
         /// The address of the other server.
         at: String,
     },
+    /// A member of a cluster that this one has replaced keeps dialing this server.
+    FormerMember {
+        /// Its node id.
+        id: NodeId,
+        /// The host from which it dials.
+        host: String,
+    },
     /// A client of this server asks for a change of the member with this id in etcd's API.
     ChangeAsked(ChangeKind, u64),
     /// The server with this name wants to join at the address of a member that a tool has removed.

@@ -1,7 +1,7 @@
 //! The settings of a replica.
 
-use super::startup::Restored;
 use super::SnapshotPolicy;
+use super::startup::Restored;
 use crate::types::{ClusterId, Format, Profile, Seat};
 use crate::{gossip, raft};
 

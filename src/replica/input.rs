@@ -12,7 +12,7 @@ use super::seeds::Seeds;
 use super::{Event, PeerMessage, Replica};
 use crate::raft;
 use crate::storage::DiskOp;
-use crate::types::{ClusterId, Format, Index, NodeId, Standing, Term};
+use crate::types::{ClusterId, ForeignDial, Format, Index, NodeId, Standing, Successor, Term};
 
 /// The least interval between two reports of refused messages.
 const REFUSAL_INTERVAL_MS: u64 = 1_000;
@@ -26,6 +26,12 @@ pub enum Input {
     Receiving(NodeId, u64),
     /// No process listens at the address of a peer.
     DialRefused(NodeId),
+    /// A dial of a peer has failed for another reason.
+    DialFailed(NodeId),
+    /// The server at the address of a peer is in a cluster that was forced from that peer.
+    Superseded(NodeId, Successor),
+    /// A member of another cluster has dialed this server. [`Replica::predecessor_for`] has the answer.
+    ForeignDial(ForeignDial),
     /// The link to a peer is up, so messages can be sent.
     LinkUp(NodeId),
     /// The link to a peer is down. Messages that were sent recently may be lost.
@@ -65,8 +71,15 @@ impl<R> Replica<R> {
         match input {
             Input::Message(from, body) => self.message(from, body, now_ms),
             Input::Receiving(peer, since_ms) => self.receiving(peer, since_ms, now_ms),
-            Input::DialRefused(peer) => self.dial_refused(peer, now_ms),
+            Input::DialRefused(peer) => {
+                self.succession.dialed(peer, &mut self.raft);
+                self.dial_refused(peer, now_ms);
+            }
+            Input::DialFailed(peer) => self.succession.dialed(peer, &mut self.raft),
+            Input::Superseded(peer, successor) => self.superseded(peer, successor),
+            Input::ForeignDial(dial) => self.foreign_dial(dial, now_ms),
             Input::LinkUp(peer) => {
+                self.succession.dialed(peer, &mut self.raft);
                 self.connected.insert(peer);
                 self.introduce(peer);
             }

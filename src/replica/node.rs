@@ -4,6 +4,7 @@ pub(super) mod departure;
 mod lifecycle;
 mod membership;
 mod seating;
+mod succession;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -25,6 +26,7 @@ use super::log::Persist;
 use super::log::{LogRequest, LogWriter};
 use super::membership::departure::LeaveRequest;
 use super::membership::lifecycle::Membership;
+use super::membership::succession::Succession;
 use super::message::PeerMessage;
 use super::requests::reads::Reads;
 use super::requests::writes::Writes;
@@ -65,6 +67,7 @@ pub struct Replica<R> {
     pub(super) gossip: Gossip,
     pub(super) membership: Membership,
     pub(super) seating: seating::Seating,
+    pub(super) succession: Succession,
 
     pub(super) writes: Writes<R>,
     pub(super) reads: Reads<R>,
@@ -142,7 +145,7 @@ impl<R> Replica<R> {
     ) -> Replica<R> {
         let id = config.raft.id;
         let (last_led, applied) = ((recovered.hard_state.term, now_ms), recovered.snapshot.clone());
-        let raft = Raft::new(config.raft.clone(), recovered, now_ms);
+        let mut raft = Raft::new(config.raft.clone(), recovered, now_ms);
         let replica = Replica {
             id,
             snapshots: SnapshotSchedule::new(config.snapshots, id),
@@ -150,6 +153,7 @@ impl<R> Replica<R> {
             writes: Writes::new(config.raft.seed),
             applied,
             membership: Membership::new(&config, &storage, &raft, now_ms),
+            succession: Succession::new(id, &mut raft),
             raft,
             gossip: Gossip::new(config.to_gossip(), now_ms),
             seating: seating::Seating::new(id, config.profile.clone(), config.raft.seed),
@@ -238,6 +242,7 @@ impl<R> Replica<R> {
     /// Runs the timers that are due.
     pub fn tick(&mut self, now_ms: u64) {
         self.notice_pause(now_ms);
+        self.succession.tick(&mut self.raft, now_ms);
         if !self.membership.is_restored() {
             self.raft.tick(now_ms);
         }
@@ -355,7 +360,7 @@ impl<R> Replica<R> {
 
     /// Returns the next answer to requests.
     pub fn poll_answer(&mut self) -> Option<Answer<R>> {
-        self.answers.pop_front()
+        self.answers.pop_front().filter(|_| !self.succession.is_superseded())
     }
 
     /// Returns true if the limit of actions was reached before the end.

@@ -48,6 +48,11 @@ pub(super) fn record(event: &Event, flags: &FlagNames) {
             name,
             "a server wants to join at the URL of a removed member; stop it, or run `etcdctl member add`"
         ),
+        Event::FormerMember { id, host } => warn!(
+            %id,
+            host,
+            "a member of the cluster that this one has replaced still runs, and may serve clients; stop it"
+        ),
         Event::RemovalUnfinished => info!("removal not finished in time; it may still complete"),
         Event::DamagedSnapshot(error) => warn!(error, "a received snapshot is damaged"),
         Event::Alarms { alarms, max_memory_bytes } => record_alarms(*alarms, *max_memory_bytes),

@@ -19,6 +19,7 @@ pub(super) fn status(
     let (slow_link_ms, slow_peer) = status.slowness.link.unzip();
     let slow_peer =
         slow_peer.and_then(|id| cx.replica.servers().into_iter().find(|it| it.id == id));
+    let former_members = cx.replica.former_members(cx.now_ms);
     Ok(Box::new(v1::StatusResponse {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         name: status.name,
@@ -40,6 +41,7 @@ pub(super) fn status(
         settle_ms: cx.replica.timing().settle_ms(),
         unready: cx.shared.unready(cx.replica).map(|it| it.to_string()).unwrap_or_default(),
         alarms: alarm_names(cx.replica.alarms(), cx.replica.is_corrupt()),
+        former_members: former_members.map(|(id, host)| format!("{id} at {host}")).collect(),
         store_format: cx.replica.stored_format().0.into(),
         latest_store_format: cx.replica.latest_format().0.into(),
     }))

@@ -46,6 +46,8 @@ impl Format {
     pub const LARGE: Format = Format(3);
     /// Apply limits the bytes that a transaction compares to sort by value.
     pub const SORTS_METERED: Format = Format(4);
+    /// A member stops when a forced cluster answers that it has replaced the member's own.
+    pub const SUCCEEDED: Format = Format(4);
     /// The latest format to which a leader raises a cluster at once. A later one closes the way back to
     /// the previous release, so it waits until the upgrade is finished.
     pub const AUTOMATIC: Format = Format(3);

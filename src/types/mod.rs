@@ -14,6 +14,7 @@ mod healing;
 mod id;
 mod roster;
 mod stored_log;
+mod succession;
 mod timing;
 
 pub use auth::{AuthChange, AuthPart, MAX_AUTH_CHANGE_BYTES, NameHash, Role, User, UserId};
@@ -35,6 +36,7 @@ pub use roster::{
     addresses, are_urls, overlap,
 };
 pub use stored_log::StoredLog;
+pub use succession::{ForeignDial, Successor};
 pub use timing::{ELECTION_TIMEOUT_MS, HEARTBEAT_INTERVAL_MS, Timing};
 
 /// Returns the CRC-32 of the encoding of a message.

@@ -5,7 +5,9 @@ use std::process::Command;
 
 use serde_json::json;
 
+use crate::cluster::READY_LIMIT;
 use crate::etcd_flags::until_logged;
+use crate::poll::{self, ensure};
 use crate::site::{Site, base64, url};
 
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
@@ -136,14 +138,44 @@ async fn a_new_cluster_is_forced_once_and_never_beside_a_working_one() {
     assert!(
         forced != former && site.get('a', "kept", 2) == "old" && site.get('a', "kept", 0) == "new"
     );
-    site.start('b', "abc", "");
-    until_logged(&site.servers[&'b'], "cannot reach a peer").await;
     site.ok('a', "cluster/member/add", &json!({ "peerURLs": [url('d')] }));
     site.start('d', "ad", "--initial-cluster-state existing");
     site.until_voters("ad").await;
     site.start('a', "a", FORCE);
     site.until_voters("ad").await;
     assert_eq!(cluster_id(&site, 'a'), forced);
+}
+
+#[tokio::test]
+async fn a_forced_cluster_stops_the_former_members_until_they_are_resumed() {
+    let mut site = Site::found("abc", "").await;
+    site.servers.remove(&'a');
+    poll::until("two members take a write", READY_LIMIT, async || {
+        let put =
+            site.call('b', "kv/put", &json!({ "key": base64("later"), "value": base64("yes") }));
+        ensure(put["header"].is_object(), put.to_string())
+    })
+    .await;
+    site.servers.clear();
+    site.start('a', "abc", "--force-new-cluster");
+    site.until_ready("a").await;
+    "bc".chars().for_each(|name| site.start(name, "abc", ""));
+    for name in "bc".chars() {
+        let (code, log) = site.until_exit(name).await;
+        assert!(code != Some(0) && log.contains("has later writes"), "{log}");
+    }
+    let log = site.servers.remove(&'a').expect("it runs").output();
+    assert!(!log.contains("needs an empty"), "{log}");
+
+    site.start('b', "abc", "");
+    let (code, log) = site.until_exit('b').await;
+    assert!(code == Some(1) && log.contains("mokv resume"), "{log}");
+    for name in "bc".chars() {
+        site.run(&format!("resume --data-dir {name}.etcd")).await.ok();
+        site.start(name, "abc", "");
+    }
+    site.until_ready("bc").await;
+    assert_eq!(site.get('c', "later", 0), "yes");
 }
 
 #[tokio::test]

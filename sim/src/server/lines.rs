@@ -25,6 +25,7 @@ pub(super) fn event_line(event: &Event) -> String {
         | Event::RemovalUnfinished
         | Event::ChangeAsked(..)
         | Event::Barred(_)
+        | Event::FormerMember { .. }
         | Event::DamagedSnapshot(_)
         | Event::Integrity(_)
         | Event::LogRoom(_)

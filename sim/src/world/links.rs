@@ -10,7 +10,7 @@ use crate::invariants::Seen;
 use crate::server::{Input, Kind, Origin};
 use crate::sessions::Phase;
 use mokv::replica::{self, Seeds};
-use mokv::types::NodeId;
+use mokv::types::{ForeignDial, NodeId, Successor};
 
 /// The first process of a machine.
 const FIRST_LIFE: u32 = 1;
@@ -111,6 +111,7 @@ impl World {
             None => {
                 self.tell_named(host, peer);
                 self.tell_refused(host, peer);
+                self.tell_answer(host, peer);
                 let (least, most) = REDIAL_US;
                 let after_us = least + self.prng.below(most - least);
                 self.plan_event(after_us, Event::Dial { host, life, peer });
@@ -130,6 +131,36 @@ impl World {
             let (after_us, life) = (self.network.round_trip_us((host, to)), self.hosts[host].life);
             let input = Input::Replica(replica::Input::DialRefused(peer));
             self.plan_event(after_us, Event::Arrive { host, life: Some(life), input });
+        }
+    }
+
+    /// Tells `host` if a running server refuses its dial, and tells that server of a dial from another
+    /// cluster. A forced cluster answers that it has replaced its predecessor.
+    fn tell_answer(&mut self, host: usize, peer: NodeId) {
+        let Some(to) = self.host_named(&self.links[&(host, peer)].target) else { return };
+        let (Some(dialer), Some(acceptor)) = (self.hosts[host].server(), self.hosts[to].server())
+        else {
+            return;
+        };
+        if !self.network.connects((host, to)) || self.hosts[to].stalled_until_us > self.now_us {
+            return;
+        }
+        let (mut answer, mut foreign) = (replica::Input::DialFailed(peer), None);
+        if let (Some(cluster), Some(ours)) = (dialer.cluster(), acceptor.cluster())
+            && cluster != ours
+        {
+            let (latest, name) = (self.hosts[host].latest_format, self.hosts[host].addr().ip());
+            let dial =
+                ForeignDial { cluster, from: dialer.id, to: peer, latest, host: name.to_string() };
+            if let Some(predecessor) = acceptor.service.replica().predecessor_for(&dial) {
+                answer = replica::Input::Superseded(peer, Successor { cluster: ours, predecessor });
+            }
+            foreign = Some((to, replica::Input::ForeignDial(dial)));
+        }
+        let after_us = self.network.round_trip_us((host, to));
+        for (host, input) in foreign.into_iter().chain([(host, answer)]) {
+            let (life, input) = (Some(self.hosts[host].life), Input::Replica(input));
+            self.plan_event(after_us, Event::Arrive { host, life, input });
         }
     }
 

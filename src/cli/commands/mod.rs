@@ -12,6 +12,7 @@ pub(super) mod list;
 pub(super) mod lock;
 pub(super) mod members;
 pub(super) mod pre_stop;
+pub(super) mod resume;
 pub(super) mod seccomp;
 pub(super) mod serve;
 pub(super) mod snapshot;

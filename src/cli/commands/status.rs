@@ -38,7 +38,8 @@ Neither changes the exit code.
 
 Exits with 4 when no member answers. Exits with 1, and names the cause, when a member does not answer, \
 belongs to another cluster or to none, has no leader or another one, does not serve, has the alarm \
-NOSPACE or CORRUPT, or stays behind for a second, or for as long as slow members need.";
+NOSPACE or CORRUPT, or stays behind for a second, or for as long as slow members need. \
+The same holds while members of a cluster that --force-new-cluster has replaced keep running.";
 
 /// Prints the status of every member.
 #[derive(Debug, clap::Args)]
@@ -288,7 +289,12 @@ fn faults(answers: &[Answer], committed: u64) -> Vec<String> {
         })
     });
     let remedy = has_lost_majority(answered(answers).map(|(_, status)| status)).then(lost_majority);
-    answered(answers).filter_map(fault).chain(no_space).chain(remedy).collect()
+    let dialed = answered(answers).filter(|(_, status)| !status.former_members.is_empty());
+    let former = dialed.map(|(_, status)| {
+        let (name, servers) = (&status.name, status.former_members.join(", "));
+        format!("former members still run in the cluster from which {name} was forced: {servers}; stop them")
+    });
+    answered(answers).filter_map(fault).chain(no_space).chain(former).chain(remedy).collect()
 }
 
 /// Returns an error if a member did not respond or has a fault, so that scripts can check the exit
@@ -429,6 +435,10 @@ mod tests {
             (status(|it| it.recovering = true), "n (b:1) is recovering its data"),
             (status(|it| it.term = 2), "n (b:1) is still in term 2, not 3"),
             (status(|it| it.role = "joining".into()), "n (b:1) has not joined a cluster"),
+            (
+                status(|it| it.former_members = vec!["0a at h".into()]),
+                "former members still run in the cluster from which n was forced: 0a at h; stop them",
+            ),
             (status(|it| it.cluster_id = "d".into()), "a:1 and b:1 belong to different clusters"),
         ] {
             let answers = [("a:1".to_owned(), Ok(healthy())), ("b:1".to_owned(), Ok(status))];

@@ -31,10 +31,10 @@ use bytes::{Bytes, BytesMut};
 
 use super::discovery::Discovery;
 use super::electorate::{Census, Electorate, Servers};
-use super::policy::MAX_MEMBERS;
 use super::poll::Poll;
 use crate::prng::Prng;
 use crate::replica::config::Bootstrap;
+use crate::replica::config::MAX_MEMBERS;
 use crate::replica::waiting::Waiting;
 use crate::types::{
     Acceptor, Ballot, ClusterId, Configuration, CopyState, FirstEntry, NodeId, Pledge, Roster,

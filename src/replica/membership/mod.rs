@@ -13,4 +13,5 @@ mod policy;
 mod poll;
 #[cfg(test)]
 mod random;
+pub(super) mod succession;
 pub(super) mod view;

@@ -201,7 +201,8 @@ impl<R> Replica<R> {
     }
 
     fn check_removal(&self, id: NodeId, is_forced: bool, now_ms: u64) -> Result<(), LeaveError> {
-        let (status, cluster) = (self.raft.status(), self.membership.cluster().ok_or(LeaveError::NotMember)?);
+        let (status, cluster) =
+            (self.raft.status(), self.membership.cluster().ok_or(LeaveError::NotMember)?);
         let request = Request::Remove(id, Cause::Leaves { is_forced });
         let refusal = admit(&self.policy_view(&status, cluster, now_ms), &request).err();
         refusal.and_then(|it| it.to_leave_error()).map_or(Ok(()), Err)

@@ -32,7 +32,7 @@ use crate::rpc::failure_log::FailureLog;
 use crate::rpc::stream::{Scheme, Stream};
 use crate::runtime::wait::within;
 use crate::runtime::{self, Listener, Priority, Timer};
-use crate::types::{Format, NodeId};
+use crate::types::{Format, NodeId, Predecessor};
 
 /// The most connections without a hello. Beyond it, the oldest one of the address with the most is
 /// closed: peers have few, and send their hello at once.
@@ -174,7 +174,7 @@ impl Acceptor {
         let hello = match Hello::decode(&came.ok_or(Broken::TimedOut(timeout))??) {
             Ok(hello) => hello,
             Err(error @ HelloError::Version(_)) => {
-                self.answer(connection, Some(Refusal::Version)).await?;
+                self.answer(connection, Some(Refusal::Version), None).await?;
                 return Err(error.into());
             }
             Err(error @ (HelloError::Foreign | HelloError::Code(_))) => return Err(error.into()),
@@ -183,11 +183,15 @@ impl Acceptor {
             Some(tls) => connection.is_peer(tls, None).await,
             None => true,
         };
-        let refusal = match is_peer {
-            true => self.assign_role(id, &hello).err(),
-            false => Some(Refusal::Certificate),
+        let ours = self.local.cluster.get().filter(|_| is_peer);
+        let foreign = ours.and_then(|ours| hello.foreign_dial(ours, connection.host()));
+        let predecessor = foreign.and_then(|dial| self.local.events.foreign_dial(dial));
+        let refusal = match (is_peer, predecessor) {
+            (true, None) => self.assign_role(id, &hello).err(),
+            (true, Some(_)) => Some(Refusal::Superseded),
+            (false, _) => Some(Refusal::Certificate),
         };
-        self.answer(connection, refusal).await?;
+        self.answer(connection, refusal, predecessor).await?;
         if let Some(refusal) = refusal {
             let remote = connection.remote();
             tracing::debug!(%remote, from = %hello.from, ?refusal, "refused a peer");
@@ -247,6 +251,7 @@ impl Acceptor {
         &self,
         connection: &PeerConnection,
         refusal: Option<Refusal>,
+        predecessor: Option<Predecessor>,
     ) -> Result<(), Broken> {
         let answer = Answer {
             refusal,
@@ -254,6 +259,7 @@ impl Acceptor {
             cluster: self.local.cluster.get(),
             node: self.local.node,
             latest: Format::LATEST,
+            predecessor,
         };
         connection.write_all(frame::built(|out| answer.encode(out))).await
     }

@@ -20,7 +20,7 @@ use super::hello::{HelloError, MAX_HELLO_BYTES};
 use crate::rpc::stream::{Stream, origin_of};
 use crate::rpc::tls::Tls;
 use crate::runtime::{self, Timer};
-use crate::types::Format;
+use crate::types::{Format, Successor};
 
 /// The interval between keepalives on an idle connection.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -57,6 +57,8 @@ pub(super) enum Broken {
     Untrusted(String),
     #[error("the peer refuses: {0}")]
     Refused(String),
+    #[error("the peer refuses: it was forced into a new cluster, {}", .0.cluster)]
+    Superseded(Successor),
 }
 
 impl Broken {
@@ -108,6 +110,11 @@ impl PeerConnection {
     /// Returns the address of the other end, for the log.
     pub(super) fn remote(&self) -> String {
         self.remote.map_or_else(|| "a Unix socket".to_owned(), |addr| addr.to_string())
+    }
+
+    /// Returns the address of the other end without its port.
+    pub(super) fn host(&self) -> String {
+        self.remote.map_or_else(|| self.remote(), |addr| addr.ip().to_canonical().to_string())
     }
 
     pub(super) fn origin(&self) -> IpAddr {

@@ -34,6 +34,7 @@ pub(super) async fn call(
                 local.names.prefer(target, &addr);
                 return Ok(connection);
             }
+            Err(broken @ Broken::Superseded(_)) => return Err(broken),
             // Another address may have a process behind it.
             Err(broken) if broken.is_refused_dial() && last.is_some() => {}
             Err(broken) => last = Some(broken),
@@ -84,10 +85,16 @@ async fn connect(
         (Some(Refusal::Certificate), Some((tls, _))) => {
             Err(Broken::Untrusted(tls.peer_rule().requirement()))
         }
-        (Some(refusal), _) => Err(Broken::Refused(answer.explain(refusal))),
-        (None, Some((tls, host))) if !connection.is_peer(tls, host).await => {
+        // Only a member may stop this server.
+        (None | Some(Refusal::Superseded), Some((tls, host)))
+            if !connection.is_peer(tls, host).await =>
+        {
             Err(Broken::Certificate(tls.peer_rule().requirement()))
         }
+        (Some(refusal), _) => Err(match answer.successor() {
+            Some(successor) => Broken::Superseded(successor),
+            None => Broken::Refused(answer.explain(refusal)),
+        }),
         (None, _) => Ok(connection),
     }
 }

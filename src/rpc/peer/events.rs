@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::types::{ClusterId, Format, NodeId};
+use crate::types::{ClusterId, ForeignDial, Format, NodeId, Predecessor, Successor};
 
 /// Receives the events of the transport. No method may block or panic. The transport never calls
 /// them from inside a call of the transport, so they may call it.
@@ -17,6 +17,15 @@ pub trait PeerEvents: 'static {
     fn receiving(&self, from: NodeId, since: Duration);
     /// Notes that no process listens at the address of `peer`.
     fn dial_refused(&self, peer: NodeId);
+    /// Notes that a dial for the link to `peer` has failed for another reason.
+    fn dial_failed(&self, _peer: NodeId) {}
+    /// Notes that the server at the address of `peer` is in a cluster that was forced from `peer`.
+    fn superseded(&self, _peer: NodeId, _successor: Successor) {}
+    /// Notes a dial from another cluster. Returns the member that this server's cluster was forced
+    /// from, if the dialer is to learn of it.
+    fn foreign_dial(&self, _dial: ForeignDial) -> Option<Predecessor> {
+        None
+    }
     /// Notes that the link to `peer` is up, so messages can be sent.
     fn link_up(&self, peer: NodeId);
     /// Notes that the link to `peer` is down. Unsent messages are lost. The transport redials until

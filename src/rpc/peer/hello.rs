@@ -17,13 +17,15 @@
 //! ```
 //!
 //! Magic and version of a hello, and the whole answer, have the same layout in every version. So
-//! two servers of different versions can report the mismatch.
+//! two servers of different versions can report the mismatch. Only the refusal
+//! [`Superseded`](Refusal::Superseded) is longer: a [`Predecessor`] follows it.
 
 use bytes::{Buf, BufMut, BytesMut};
+use prost::Message;
 use strum::VariantArray;
 use thiserror::Error;
 
-use crate::types::{ClusterId, Format, NodeId};
+use crate::types::{ClusterId, ForeignDial, Format, NodeId, Predecessor, Successor};
 
 /// The version of the peer protocol, which includes the messages of Raft and gossip.
 pub(super) const PROTOCOL_VERSION: u16 = 1;
@@ -76,6 +78,8 @@ pub(super) struct Answer {
     pub(super) node: NodeId,
     /// The latest format that the acceptor knows. Release 0.2 sends 0.
     pub(super) latest: Format,
+    /// Present exactly if the refusal is [`Refusal::Superseded`].
+    pub(super) predecessor: Option<Predecessor>,
 }
 
 /// The reason why an acceptor refuses a dialer. The answer has its place in this list.
@@ -93,6 +97,8 @@ pub(super) enum Refusal {
     Busy,
     /// The dialer has the certificate of a client.
     Certificate,
+    /// The acceptor's cluster was forced from the member that the dialer wants. From format 4 on.
+    Superseded,
 }
 
 /// The reason why a hello or an answer is invalid.
@@ -171,6 +177,12 @@ impl Hello {
             (Purpose::Link | Purpose::Express, Some(_), None) => Err(Refusal::Cluster),
         }
     }
+
+    /// Returns the dial, if a member of a cluster other than `ours` wants a link.
+    pub(super) fn foreign_dial(&self, ours: ClusterId, host: String) -> Option<ForeignDial> {
+        let cluster = self.cluster.filter(|it| *it != ours && self.purpose == Purpose::Link)?;
+        Some(ForeignDial { cluster, from: self.from, to: self.to?, latest: self.latest, host })
+    }
 }
 
 impl Answer {
@@ -181,6 +193,7 @@ impl Answer {
         out.put_u8(self.latest.0);
         out.put_u64_le(self.cluster.map_or(0, |cluster| cluster.0));
         out.put_u64_le(self.node.0);
+        self.predecessor.inspect(|it| it.encode(out).expect("the buffer grows"));
     }
 
     /// Decodes the body of the acceptor's first frame, which may be of any version.
@@ -189,7 +202,7 @@ impl Answer {
     /// When it is not an answer.
     pub(super) fn decode(mut bytes: &[u8]) -> Result<Answer, HelloError> {
         let version = decode_preamble(&mut bytes)?;
-        if bytes.len() != ANSWER_BYTES - 6 {
+        if bytes.len() < ANSWER_BYTES - 6 {
             return Err(HelloError::Foreign);
         }
         let code = bytes.get_u8();
@@ -199,7 +212,18 @@ impl Answer {
         };
         let latest = Format(bytes.get_u8());
         let cluster = some_unless_zero(bytes.get_u64_le()).map(ClusterId);
-        Ok(Answer { refusal, version, cluster, node: NodeId(bytes.get_u64_le()), latest })
+        let node = NodeId(bytes.get_u64_le());
+        let predecessor = match (refusal == Some(Refusal::Superseded), bytes.is_empty()) {
+            (true, false) => Some(Predecessor::decode(bytes).map_err(|_| HelloError::Foreign)?),
+            (false, true) => None,
+            (true, true) | (false, false) => return Err(HelloError::Foreign),
+        };
+        Ok(Answer { refusal, version, cluster, node, latest, predecessor })
+    }
+
+    /// Returns the acceptor's cluster, if it has replaced that of the dialer.
+    pub(super) fn successor(&self) -> Option<Successor> {
+        Some(Successor { cluster: self.cluster?, predecessor: self.predecessor? })
     }
 
     /// Describes the refusal for the dialer's log.
@@ -209,10 +233,11 @@ impl Answer {
                 "it speaks version {} of the peer protocol, this node version {PROTOCOL_VERSION}",
                 self.version
             ),
-            Refusal::Cluster => match self.cluster {
+            // Either server may have the data that counts, so the text must not advise deleting any.
+            Refusal::Cluster | Refusal::Superseded => match self.cluster {
                 Some(theirs) => format!(
-                    "it belongs to another cluster, {theirs}; to join that one, this node needs an \
-                     empty data directory"
+                    "it belongs to another cluster, {theirs}; correct the address, or stop the \
+                     server that is in the wrong cluster"
                 ),
                 None => "it belongs to another cluster".to_owned(),
             },
@@ -280,6 +305,18 @@ mod tests {
     }
 
     #[test]
+    fn only_a_link_from_another_cluster_is_a_foreign_dial() {
+        let is_foreign = |purpose, cluster, to| {
+            hello(purpose, cluster, to).foreign_dial(ClusterId(7), String::new()).is_some()
+        };
+        assert!(is_foreign(Purpose::Link, FOREIGN, Some(NodeId(9))));
+        assert!(!is_foreign(Purpose::Link, OURS, Some(NodeId(9))));
+        assert!(!is_foreign(Purpose::Link, None, Some(NodeId(9))));
+        assert!(!is_foreign(Purpose::Link, FOREIGN, None));
+        assert!(!is_foreign(Purpose::Express, FOREIGN, Some(NodeId(9))));
+    }
+
+    #[test]
     fn a_hello_of_a_later_version_is_recognized() {
         let mut bytes = BytesMut::new();
         hello(Purpose::Link, OURS, None).encode(&mut bytes);
@@ -313,6 +350,7 @@ mod tests {
             version in any::<u16>(),
             cluster in any::<u64>(),
             node in any::<u64>(),
+            index in any::<u64>(),
         ) {
             let answer = Answer {
                 refusal,
@@ -320,10 +358,13 @@ mod tests {
                 cluster: some_unless_zero(cluster).map(ClusterId),
                 node: NodeId(node),
                 latest: Format::LATEST,
+                predecessor: (refusal == Some(Refusal::Superseded))
+                    .then_some(Predecessor { cluster: 1, node, index, term: index, revision: index }),
             };
             let mut bytes = BytesMut::new();
             answer.encode(&mut bytes);
-            prop_assert_eq!(bytes.len(), ANSWER_BYTES);
+            prop_assert_eq!(bytes.len() == ANSWER_BYTES, answer.predecessor.is_none());
+            prop_assert!(bytes.len() <= MAX_HELLO_BYTES);
             prop_assert_eq!(Answer::decode(&bytes), Ok(answer));
         }
 
@@ -331,9 +372,11 @@ mod tests {
         fn garbage_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..48)) {
             let _ = Hello::decode(&bytes);
             let _ = Answer::decode(&bytes);
-            let mut marked = BytesMut::from(&b"MOKV\x01\x00"[..]);
+            let mut marked = b"MOKV\x01\x00".to_vec();
             marked.put_slice(&bytes);
             let _ = Hello::decode(&marked);
+            let _ = Answer::decode(&marked);
+            marked.insert(6, 1 + Refusal::Superseded as u8);
             let _ = Answer::decode(&marked);
         }
     }

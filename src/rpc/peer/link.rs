@@ -112,8 +112,11 @@ impl Link {
                 None => None,
                 Some(Err(_)) if self.purpose == Purpose::Express => Some(()),
                 Some(Err(broken)) => {
-                    if broken.is_refused_dial() {
-                        self.local.events.dial_refused(self.peer);
+                    let events = &self.local.events;
+                    match broken {
+                        Broken::Superseded(successor) => events.superseded(self.peer, successor),
+                        _ if broken.is_refused_dial() => events.dial_refused(self.peer),
+                        _ => events.dial_failed(self.peer),
                     }
                     let (peer, cause) = (self.peer, broken.to_string());
                     if failures.is_news(&cause, Instant::now()) {

@@ -31,7 +31,7 @@ use crate::server::{ServeError, cannot_open, event_log, fail_stop, logging, name
 use crate::service::{self, CallId, Job, Message, Service};
 use crate::storage::DiskOp;
 use crate::store::Garbage;
-use crate::types::{ClusterId, Format, NodeId};
+use crate::types::{ClusterId, ForeignDial, Format, NodeId, Predecessor, Successor};
 
 /// The longest time for which garbage is freed without a pause.
 const FREE_SLICE: Duration = Duration::from_micros(500);
@@ -471,6 +471,20 @@ impl PeerEvents for Driver {
 
     fn dial_refused(&self, peer: NodeId) {
         self.tell(Input::DialRefused(peer));
+    }
+
+    fn dial_failed(&self, peer: NodeId) {
+        self.tell(Input::DialFailed(peer));
+    }
+
+    fn superseded(&self, peer: NodeId, successor: Successor) {
+        self.tell(Input::Superseded(peer, successor));
+    }
+
+    fn foreign_dial(&self, dial: ForeignDial) -> Option<Predecessor> {
+        let predecessor = self.replica().predecessor_for(&dial);
+        self.tell(Input::ForeignDial(dial));
+        predecessor
     }
 
     fn link_up(&self, peer: NodeId) {

@@ -90,6 +90,7 @@ fn messages_of_one_turn_leave_in_one_write() {
         a.transport.set_peer(B, listener.addr().to_string());
         let mut stream = listener.accept().await.expect("a dialer comes");
         let answer = Answer {
+            predecessor: None,
             latest: Format::LATEST,
             refusal: None,
             version: PROTOCOL_VERSION,

@@ -28,8 +28,8 @@ fn a_failed_push_pull_reports_the_cause() {
         outsider.transport.set_cluster(FOREIGN_CLUSTER);
         outsider.transport.push_pull(b.target(), "hello".into());
         let refused =
-            "the peer refuses: it belongs to another cluster, 0000000000000007; to join that one, this node needs \
-             an empty data directory".to_owned();
+            "the peer refuses: it belongs to another cluster, 0000000000000007; correct the address, or stop the \
+             server that is in the wrong cluster".to_owned();
         assert_eq!(outsider.replies(1).await, vec![Err(refused)]);
 
         a.transport.push_pull(b.target(), vec![0; MAX_PUSH_PULL_BYTES + 1].into());

@@ -12,8 +12,8 @@ fn a_refused_dialer_learns_the_cause() {
         let link = |cluster, to| (Purpose::Link, cluster, to);
         assert_eq!(
             refusal(link(Some(FOREIGN_CLUSTER), Some(A)), &member).await,
-            "it belongs to another cluster, 0000000000000007; to join that one, this node needs \
-             an empty data directory"
+            "it belongs to another cluster, 0000000000000007; correct the address, or stop the \
+             server that is in the wrong cluster"
         );
         assert_eq!(
             refusal(link(Some(CLUSTER), Some(B)), &member).await,
@@ -26,9 +26,29 @@ fn a_refused_dialer_learns_the_cause() {
         assert_eq!(*outsider.seen.named_by.borrow(), [CLUSTER], "a cluster knows its id");
         assert_eq!(
             refusal((Purpose::PushPull, Some(FOREIGN_CLUSTER), None), &member).await,
-            "it belongs to another cluster, 0000000000000007; to join that one, this node needs \
-             an empty data directory"
+            "it belongs to another cluster, 0000000000000007; correct the address, or stop the \
+             server that is in the wrong cluster"
         );
+    });
+}
+
+#[test]
+fn a_former_member_learns_of_the_cluster_that_was_forced_from_its_peer() {
+    run(async {
+        let (former, forced) = (Node::member(A), Node::outsider(C));
+        forced.transport.set_cluster(FOREIGN_CLUSTER);
+        former.transport.set_peer(B, forced.target());
+        until("the dial fails", || former.seen.failed.borrow().contains(&B)).await;
+        let (latest, host) = (Format::LATEST, "127.0.0.1".to_owned());
+        let dial = ForeignDial { cluster: CLUSTER, from: A, to: B, latest, host };
+        assert_eq!(forced.seen.foreign_dials.borrow()[0], dial);
+        assert!(former.seen.successors.borrow().is_empty());
+
+        let predecessor = Predecessor { cluster: 7, node: B.0, index: 9, term: 2, revision: 5 };
+        forced.seen.predecessor.set(Some(predecessor));
+        until("it is told", || !former.seen.successors.borrow().is_empty()).await;
+        let successor = Successor { cluster: FOREIGN_CLUSTER, predecessor };
+        assert_eq!(former.seen.successors.borrow()[0], (B, successor));
     });
 }
 

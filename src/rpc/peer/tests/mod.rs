@@ -16,7 +16,7 @@ use super::*;
 use crate::rpc::stream::{Scheme, Stream};
 use crate::rpc::tls::{Tls, TlsConfig};
 use crate::runtime::{self, Io, Listener, Timer, wait};
-use crate::types::{ClusterId, Format, NodeId, Timing};
+use crate::types::{ClusterId, ForeignDial, Format, NodeId, Predecessor, Successor, Timing};
 
 mod delivery;
 mod gossip;
@@ -43,6 +43,12 @@ struct Seen {
     callers: RefCell<Vec<NodeId>>,
     /// The peers whose machine refused a dial.
     refused: RefCell<Vec<NodeId>>,
+    /// The peers whose dial failed otherwise.
+    failed: RefCell<Vec<NodeId>>,
+    successors: RefCell<Vec<(NodeId, Successor)>>,
+    foreign_dials: RefCell<Vec<ForeignDial>>,
+    /// The answer to those dials.
+    predecessor: Cell<Option<Predecessor>>,
     /// The ages of the messages that arrived slowly.
     ages: RefCell<Vec<Duration>>,
     named_by: RefCell<Vec<ClusterId>>,
@@ -71,6 +77,19 @@ impl PeerEvents for Seen {
 
     fn dial_refused(&self, peer: NodeId) {
         self.refused.borrow_mut().push(peer);
+    }
+
+    fn dial_failed(&self, peer: NodeId) {
+        self.failed.borrow_mut().push(peer);
+    }
+
+    fn superseded(&self, peer: NodeId, successor: Successor) {
+        self.successors.borrow_mut().push((peer, successor));
+    }
+
+    fn foreign_dial(&self, dial: ForeignDial) -> Option<Predecessor> {
+        self.foreign_dials.borrow_mut().push(dial);
+        self.predecessor.get()
     }
 
     fn link_up(&self, peer: NodeId) {
@@ -224,6 +243,7 @@ async fn accept_by_hand(listener: &Listener, node: NodeId) -> Rc<PeerConnection>
         cluster: Some(CLUSTER),
         node,
         latest: Format::LATEST,
+        predecessor: None,
     };
     connection.write_all(frame::built(|out| answer.encode(out))).await.expect("it reads");
     connection.allow(MAX_FRAME_BYTES);

@@ -1,0 +1,308 @@
+//! Stops the members of a cluster that `force-new-cluster` has replaced.
+//!
+//! ```text
+//!   former member                              the forced member, at its old address
+//!        ├── hello: old cluster, old node id ──> finds both in `Roster::predecessors`
+//!        <── refusal: `Superseded`, log's end ──┤
+//!   stops, and keeps its files                 reports a dialer that does not stop
+//! ```
+//!
+//! Only a dial to that address gets the answer, so a forced copy elsewhere stops no member. A restore
+//! has no predecessor. Former members that cannot reach the address still serve if they are a majority.
+//!
+//! Former members often return together. So after its start, a server takes no part in elections until
+//! it has dialed each member once, or for an election timeout.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::raft::{Position, Raft};
+use crate::replica::action::Event;
+use crate::types::{ForeignDial, Format, Index, NodeId, Predecessor, Roster, Successor, Term};
+
+/// A former member that dials for this long has not stopped.
+const STOP_MS: u64 = 2_000;
+/// A former member counts as stopped after this time without a dial. A running one dials every second.
+const SILENCE_MS: u64 = 5_000;
+/// The least interval between two warnings about one former member.
+const WARNING_INTERVAL_MS: u64 = 60_000;
+/// The most former members that are tracked.
+const MAX_FORMER_MEMBERS: usize = 64;
+
+/// The state of a server as a possible predecessor, and as a successor.
+#[derive(Debug)]
+pub(crate) struct Succession {
+    /// The members whose first dial has not ended.
+    undialed: BTreeSet<NodeId>,
+    /// The first dials have begun, so the wait for them has its limit.
+    is_dialing: bool,
+    is_superseded: bool,
+    former_members: BTreeMap<NodeId, FormerMember>,
+}
+
+/// A member of a predecessor that dials this server.
+#[derive(Debug)]
+struct FormerMember {
+    host: String,
+    first_dial_ms: u64,
+    last_dial_ms: u64,
+    warn_at_ms: u64,
+}
+
+impl Succession {
+    /// Returns the state of the server `id` at its start, and keeps it out of elections.
+    pub(crate) fn new(id: NodeId, raft: &mut Raft) -> Succession {
+        let mut undialed = BTreeSet::from_iter(raft.configuration().members.keys().copied());
+        undialed.remove(&id);
+        if !undialed.is_empty() {
+            raft.abstain_until(u64::MAX);
+        }
+        let former_members = BTreeMap::new();
+        Succession { undialed, is_dialing: false, is_superseded: false, former_members }
+    }
+
+    /// Limits the wait for the first dials. They begin at the first tick, which may be long after the start.
+    pub(crate) fn tick(&mut self, raft: &mut Raft, now_ms: u64) {
+        if !std::mem::replace(&mut self.is_dialing, true) && !self.undialed.is_empty() {
+            raft.abstain_until(now_ms + raft.timing().election_ms());
+        }
+    }
+
+    /// Notes that a dial of `peer` has ended, and has found no successor.
+    pub(crate) fn dialed(&mut self, peer: NodeId, raft: &mut Raft) {
+        if self.undialed.remove(&peer) && self.undialed.is_empty() {
+            raft.abstain_until(0);
+        }
+    }
+
+    /// Handles the answer that this server's cluster was replaced. Returns the text for the operator if
+    /// the server must stop now.
+    pub(crate) fn supersede(&mut self, successor: Successor, raft: &Raft) -> Option<String> {
+        let outline = raft.outline();
+        // A blank server loses nothing if it enters the new cluster.
+        let is_blank = outline.last.index == Index(0) && outline.hard_state.vote.is_none();
+        if is_blank || std::mem::replace(&mut self.is_superseded, true) {
+            return None;
+        }
+        Some(explain(successor, raft))
+    }
+
+    /// Returns whether this server knows that its cluster was replaced.
+    pub(crate) fn is_superseded(&self) -> bool {
+        self.is_superseded
+    }
+
+    /// Notes a dial from another cluster. Returns a warning if one is due.
+    pub(crate) fn foreign_dial(
+        &mut self,
+        dial: ForeignDial,
+        roster: &Roster,
+        now_ms: u64,
+    ) -> Option<Event> {
+        self.former_members.retain(|_, member| now_ms < member.last_dial_ms + SILENCE_MS);
+        let is_former = roster.predecessors.iter().any(|it| it.cluster == dial.cluster.0);
+        let has_room = self.former_members.len() < MAX_FORMER_MEMBERS;
+        if !is_former || !has_room && !self.former_members.contains_key(&dial.from) {
+            return None;
+        }
+        let member = self.former_members.entry(dial.from).or_insert(FormerMember {
+            host: dial.host,
+            first_dial_ms: now_ms,
+            last_dial_ms: now_ms,
+            warn_at_ms: now_ms + STOP_MS,
+        });
+        member.last_dial_ms = now_ms;
+        (now_ms >= member.warn_at_ms).then(|| {
+            member.warn_at_ms = now_ms + WARNING_INTERVAL_MS;
+            Event::FormerMember { id: dial.from, host: member.host.clone() }
+        })
+    }
+
+    /// Returns the former members that keep dialing this server, with their hosts.
+    pub(crate) fn former_members(&self, now_ms: u64) -> impl Iterator<Item = (NodeId, &str)> {
+        let runs = move |it: &FormerMember| {
+            it.last_dial_ms >= it.first_dial_ms + STOP_MS && now_ms < it.last_dial_ms + SILENCE_MS
+        };
+        self.former_members.iter().filter(move |(_, it)| runs(it)).map(|(id, it)| (*id, &*it.host))
+    }
+}
+
+/// Returns the predecessor that a dialer wants to reach, if the dialer can read the answer.
+pub(crate) fn predecessor_for(dial: &ForeignDial, roster: &Roster) -> Option<Predecessor> {
+    let is_wanted = |it: &Predecessor| (it.cluster, it.node) == (dial.cluster.0, dial.to.0);
+    roster.predecessors.iter().copied().find(is_wanted).filter(|_| dial.latest >= Format::SUCCEEDED)
+}
+
+/// Returns the reason for the stop, and the operator's choices.
+fn explain(Successor { cluster, predecessor }: Successor, raft: &Raft) -> String {
+    let Predecessor { node, index, term, revision, .. } = predecessor;
+    let forced = match raft.configuration().members.get(&NodeId(node)) {
+        Some(member) => format!("{} at {}", member.name, member.peer_addr),
+        None => NodeId(node).to_string(),
+    };
+    let last = raft.outline().last;
+    let writes = match raft.has_commands_after(Position { index: Index(index), term: Term(term) }) {
+        true => format!(
+            "This member has later writes, which the new cluster lacks: its log ends at entry {} of term {}, \
+             and the forced one ended at entry {index} of term {term}. \
+             `mokv snapshot save FILE --data-dir DIR` saves them",
+            last.index, last.term
+        ),
+        false => "This member has no later writes".to_owned(),
+    };
+    format!(
+        "force-new-cluster on the member {forced} has replaced this member's cluster with the cluster \
+         {cluster}, at revision {revision}. {writes}. To join the new cluster, move this member's data \
+         directory aside and start it with an empty one; under etcd's flags, run `etcdctl member add` first. \
+         If the force was a mistake, stop all members of the new cluster, run `mokv resume --data-dir DIR` \
+         here, and start this member again"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::{self, Message, RoleName};
+    use crate::types::{
+        ClusterId, Configuration, ELECTION_TIMEOUT_MS, Entry, EntryBuilder, EntryKind, Member,
+    };
+
+    const A: NodeId = NodeId(1);
+    const B: NodeId = NodeId(2);
+    const C: NodeId = NodeId(3);
+    const FORCED: Predecessor =
+        Predecessor { cluster: 7, node: C.0, index: 2, term: 2, revision: 5 };
+    const SUCCESSOR: Successor = Successor { cluster: ClusterId(8), predecessor: FORCED };
+
+    /// Starts the voter A of three, whose log has these kinds and terms after its first entry.
+    fn start(log: &[(EntryKind, u64)]) -> (Succession, Raft) {
+        let member = |id: NodeId| {
+            let name = format!("n{}", id.0);
+            (id, Member { peer_addr: format!("{name}:1"), rpc_addr: format!("{name}:2"), name })
+        };
+        let (voters, members) = ([A, B, C].into(), [A, B, C].map(member).into());
+        let configuration = Configuration { voters, members, ..Configuration::default() };
+        let mut entries = vec![configuration.to_entry().seal(Index(1), Term(1))];
+        for (index, (kind, term)) in (2..).zip(log) {
+            entries.push(EntryBuilder::new(*kind, 0).seal(Index(index), Term(*term)));
+        }
+        start_with(entries)
+    }
+
+    fn start_with(entries: Vec<Entry>) -> (Succession, Raft) {
+        let config = raft::Config::lan(A, 1);
+        let mut raft = Raft::new(config, raft::Recovered { entries, ..Default::default() }, 0);
+        while let Some(ready) = raft.ready() {
+            raft.persisted(ready.number, 0);
+        }
+        (Succession::new(A, &mut raft), raft)
+    }
+
+    fn campaigns(raft: &mut Raft, now_ms: u64) -> bool {
+        raft.tick(now_ms);
+        raft.outline().role == RoleName::PreCandidate
+    }
+
+    fn dial(cluster: u64, to: NodeId, latest: Format) -> ForeignDial {
+        ForeignDial { cluster: ClusterId(cluster), from: A, to, latest, host: "h".to_owned() }
+    }
+
+    fn roster() -> Roster {
+        Roster { predecessors: vec![FORCED], ..Roster::default() }
+    }
+
+    #[test]
+    fn a_server_campaigns_once_it_has_dialed_all_members() {
+        let (mut succession, mut raft) = start(&[]);
+        succession.tick(&mut raft, 10_000);
+        succession.dialed(B, &mut raft);
+        assert!(!campaigns(&mut raft, 10_001));
+        succession.dialed(C, &mut raft);
+        assert!(campaigns(&mut raft, 10_002));
+    }
+
+    #[test]
+    fn a_silent_member_delays_the_campaign_by_one_election_timeout() {
+        let (mut succession, mut raft) = start(&[]);
+        succession.tick(&mut raft, 10_000);
+        succession.tick(&mut raft, 10_100);
+        assert_eq!(raft.next_deadline_ms(), 10_000 + ELECTION_TIMEOUT_MS);
+        assert!(!campaigns(&mut raft, 9_999 + ELECTION_TIMEOUT_MS));
+        assert!(campaigns(&mut raft, 10_000 + ELECTION_TIMEOUT_MS));
+    }
+
+    #[test]
+    fn a_server_grants_no_vote_before_it_has_dialed() {
+        let (term, last) = (Term(5), Position { index: Index(9), term: Term(4) });
+        for has_dialed in [false, true] {
+            let (mut succession, mut raft) = start(&[]);
+            if has_dialed {
+                [B, C].into_iter().for_each(|peer| succession.dialed(peer, &mut raft));
+            }
+            raft.step(B, Message::PreVote { term, last }, 1).expect("it is valid");
+            raft.step(B, Message::Vote { term, last, transfer: false }, 1).expect("it is valid");
+            let ready = raft.ready().expect("it replies");
+            let replies = ready.send_now.iter().chain(&ready.send_after_persist);
+            let grants = replies.map(|(_, reply)| match reply {
+                Message::PreVoteReply { granted, .. } | Message::VoteReply { granted, .. } => {
+                    *granted
+                }
+                other => panic!("{other:?} is no reply"),
+            });
+            assert_eq!(Vec::from_iter(grants), [has_dialed; 2]);
+        }
+    }
+
+    #[test]
+    fn the_text_says_whether_this_member_has_later_writes() {
+        use EntryKind::{Commands, Noop};
+        for (log, has_later) in [
+            (&[][..], false),
+            (&[(Commands, 2)], false),
+            (&[(Commands, 2), (Noop, 3)], false),
+            (&[(Commands, 1), (Commands, 1)], false),
+            (&[(Commands, 2), (Commands, 2), (Noop, 3)], true),
+            (&[(Commands, 3)], true),
+        ] {
+            let (mut succession, raft) = start(log);
+            let text = succession.supersede(SUCCESSOR, &raft).expect("it stops");
+            assert!(text.contains("n3 at n3:1") && text.contains("mokv resume"), "{text}");
+            assert_eq!(text.contains("has later writes"), has_later, "{log:?}");
+            assert_eq!(succession.supersede(SUCCESSOR, &raft), None, "it stops once");
+        }
+    }
+
+    #[test]
+    fn a_blank_server_does_not_stop() {
+        let (mut succession, raft) = start_with(Vec::new());
+        assert_eq!(succession.supersede(SUCCESSOR, &raft), None);
+        assert!(!succession.is_superseded());
+    }
+
+    #[test]
+    fn only_a_new_server_that_dials_the_forced_member_gets_the_answer() {
+        let answer = |cluster, to, latest| predecessor_for(&dial(cluster, to, latest), &roster());
+        assert_eq!(answer(7, C, Format::LATEST), Some(FORCED));
+        assert_eq!(answer(7, B, Format::LATEST), None, "the forced data was a copy");
+        assert_eq!(answer(6, C, Format::LATEST), None);
+        assert_eq!(answer(7, C, Format::SEATED), None, "release 0.3.0 cannot read it");
+    }
+
+    #[test]
+    fn a_former_member_is_reported_while_it_keeps_dialing() {
+        let (mut succession, _) = start(&[]);
+        for (cluster, now_ms, is_logged, is_listed) in [
+            (6, 0, false, false),
+            (6, 3_000, false, false),
+            (7, 4_000, false, false),
+            (7, 5_000, false, false),
+            (7, 6_000, true, true),
+            (7, 7_000, false, true),
+            (6, 7_000 + SILENCE_MS, false, false),
+        ] {
+            let event =
+                succession.foreign_dial(dial(cluster, C, Format::SEATED), &roster(), now_ms);
+            let listed = Vec::from_iter(succession.former_members(now_ms));
+            assert_eq!((event.is_some(), listed == [(A, "h")]), (is_logged, is_listed), "{now_ms}");
+        }
+    }
+}
