@@ -62,6 +62,7 @@ fn check_layout(dir: &str) -> Check {
             "the member is not in {dir}/member, which the tools of etcd delete, copy and restore"
         ),
         "once the upgrade is finished, stop the server, move any `member` out of the directory, \
-         create `member/mokv`, and move all but `fixtures` and `auto-tls` into it",
+         create `member/mokv`, and move all but `fixtures` and `auto-tls` into it; \
+         docs/life-cycle.md has the commands",
     )
 }
