@@ -239,7 +239,9 @@ async fn settle(client: &Client, answers: &mut Vec<Answer>) -> Vec<String> {
                 }
             }
         }
-        if found.is_empty() || Instant::now() >= deadline {
+        // A leader that has just lost its majority needs a moment to notice.
+        let is_minority = (1..=answers.len() / 2).contains(&answered(answers).count());
+        if found.is_empty() && !is_minority || Instant::now() >= deadline {
             return found;
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -100,15 +100,21 @@ impl Port {
                     "an https URL for {port}s needs --{cert} and --{key}, or --{auto}"
                 ));
             }
-            tls.self_signed_years = Some(years(flags)?);
-            [tls.cert, tls.key] = ["cert", "key"].map(|kind| NamedFile {
-                flag: flags.origin(&auto),
-                path: format!("fixtures/{port}/{kind}.pem").into(),
-            });
-            tls.preferred_pair =
-                Some(["crt", "key"].map(|it| format!("auto-tls/{port}.{it}").into()));
+            self.sign_itself(&mut tls, flags.origin(&auto), years(flags)?);
         }
         Ok(Some(tls))
+    }
+
+    /// Sets the files of a self-signed certificate: at etcd's paths, and at those of release 0.3.0.
+    fn sign_itself(&self, tls: &mut TlsConfig, flag: String, years: u16) {
+        let port = self.name;
+        tls.self_signed_years = Some(years);
+        [tls.cert, tls.key] = ["cert", "key"].map(|kind| NamedFile {
+            flag: flag.clone(),
+            path: format!("fixtures/{port}/{kind}.pem").into(),
+        });
+        tls.preferred_pair =
+            Some(["crt", "key"].map(|kind| format!("auto-tls/{port}.{kind}").into()));
     }
 }
 
