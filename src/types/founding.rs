@@ -124,6 +124,9 @@ pub struct Standing {
     /// It has a cluster, but no entry, snapshot or vote.
     #[prost(bool, tag = "18")]
     pub is_blank: bool,
+    /// The clusters from which its cluster was forced.
+    #[prost(fixed64, repeated, tag = "19")]
+    pub replaces: Vec<u64>,
 }
 
 impl Pledge {

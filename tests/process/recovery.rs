@@ -159,6 +159,8 @@ async fn a_forced_cluster_stops_the_former_members_until_they_are_resumed() {
     site.servers.clear();
     site.start('a', "abc", "--force-new-cluster");
     site.until_ready("a").await;
+    site.start('b', "abc", "--force-new-cluster");
+    assert!(site.until_exit('b').await.1.contains("was forced from this one"));
     "bc".chars().for_each(|name| site.start(name, "abc", ""));
     for name in "bc".chars() {
         let (code, log) = site.until_exit(name).await;

@@ -347,6 +347,7 @@ fn member_standing(own: &Standing, cluster: ClusterId, raft: &Raft) -> Standing 
         cluster: cluster.0,
         has_leader: raft.leadership().1.is_some(),
         is_blank: is_blank(raft),
+        replaces: raft.configuration().roster.predecessors.iter().map(|it| it.cluster).collect(),
         ..own.clone()
     }
 }

@@ -1,5 +1,4 @@
 //! Asks the cluster whether a server with damaged data may set it aside, and copy it from the others.
-#![allow(missing_docs)]
 
 use std::collections::BTreeSet;
 

@@ -147,6 +147,16 @@ impl Refusal {
         )
     }
 
+    pub(super) fn already_forced(name: &str) -> Refusal {
+        Refusal::new(
+            format!(
+                "force-new-cluster: the member {name:?} belongs to a cluster that was forced from this one"
+            ),
+            "remove the setting; to force this member instead, first stop that cluster",
+            Remedy::Unforce,
+        )
+    }
+
     pub(super) fn nothing_to_force() -> Refusal {
         Refusal::new(
             "force-new-cluster: this server has received none of its cluster's data",

@@ -122,8 +122,7 @@ impl Startup {
             None => switch::settle(files)?,
             Some(Inquiry::Leader(watching)) => match watching.outcome(now_ms) {
                 None => return Ok(None),
-                Some(Some(name)) => return Err(Refusal::has_leader(name)),
-                Some(None) => self.force(files)?,
+                Some(verdict) => verdict.and_then(|()| self.force(files))?,
             },
             Some(Inquiry::Heal(requester, refusal)) => match requester.outcome(now_ms) {
                 None => return Ok(None),
@@ -471,7 +470,10 @@ fn import_record(state: &DirState) -> Option<(&'static str, Vec<u8>)> {
 fn remember_etcd(files: &mut impl Files, state: &DirState, preferred: Home) -> io::Result<()> {
     if state.home == Home::Member {
         return guard(files);
-    } else if (state.etcd.is_some() || preferred == Home::Member) && !files.has(layout::IMPORTED)? {
+    }
+    // A `member` that seems empty may be one that this user cannot read.
+    let is_known = state.etcd.is_some() || preferred == Home::Member && !files.has("member")?;
+    if is_known && !files.has(layout::IMPORTED)? {
         let record = import_record(state).map_or(b"0\n".into(), |(_, record)| record);
         files.replace(layout::IMPORTED, record)?;
     }

@@ -104,7 +104,7 @@ pub(super) fn settle(files: &mut impl Files) -> io::Result<()> {
         dirs.push(home.dir().to_owned());
     }
     for dir in dirs {
-        if files.has(&dir)? {
+        if !files.names(&dir)?.is_empty() || dir != "member" && files.has(&dir)? {
             files.sync(&dir)?;
         }
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use super::refusal::Refusal;
 use crate::replica::seeds::Seeds;
 use crate::types::{ClusterId, NodeId, Standing};
 
@@ -39,16 +40,22 @@ impl Watching {
     pub(super) fn replied(&mut self, from: &str, reply: Option<Bytes>) {
         let answer = reply.and_then(|reply| Standing::from_bytes(&reply));
         let is_member = |it: &Standing| {
-            it.cluster == self.own.cluster || self.origin != 0 && it.origin == self.origin
+            it.cluster == self.own.cluster
+                || it.replaces.contains(&self.own.cluster)
+                || self.origin != 0 && it.origin == self.origin
         };
         self.answers.insert(from.to_owned(), Some(answer.filter(is_member)));
     }
 
-    /// Returns `Some` once the watch is over, with the name of a member that has a leader.
-    pub(super) fn outcome(&self, now_ms: u64) -> Option<Option<&str>> {
+    /// Returns `Some` once the watch is over, with a refusal if the cluster works or has a successor.
+    pub(super) fn outcome(&self, now_ms: u64) -> Option<Result<(), Refusal>> {
         let is_late = now_ms >= self.began_ms? + WATCH_MS;
         let are_gone = self.answers.values().all(|answer| *answer == Some(None));
-        let led = self.answers.values().flatten().flatten().find(|answer| answer.has_leader);
-        (are_gone || is_late).then(|| led.map(|answer| answer.name.as_str()))
+        let refusal = |answer: &Standing| match answer.replaces.contains(&self.own.cluster) {
+            true => Some(Refusal::already_forced(&answer.name)),
+            false => answer.has_leader.then(|| Refusal::has_leader(&answer.name)),
+        };
+        let mut members = self.answers.values().flatten().flatten();
+        (are_gone || is_late).then(|| members.find_map(refusal).map_or(Ok(()), Err))
     }
 }

@@ -5,6 +5,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use super::lock::LOCK_FILE;
 use crate::replica::startup::{Backup, BoxedError, EtcdFiles, FileOp, Files};
 use crate::server::Settings;
 use crate::server::backup::{self, etcd::directory};
@@ -34,12 +35,20 @@ impl StdFiles {
     pub(in crate::server) fn path(&self, path: &str) -> PathBuf {
         if path.is_empty() { self.dir.clone() } else { self.dir.join(path) }
     }
+
+    /// Returns whether an error in `member` only shows that etcd ran as another user, beside an import.
+    fn is_foreign(&self, error: &io::Error) -> bool {
+        error.kind() == io::ErrorKind::PermissionDenied && self.dir.join(LOCK_FILE).exists()
+    }
 }
 
 impl Files for StdFiles {
     fn list(&self, dir: &str) -> io::Result<Vec<String>> {
-        let dir = self.path(dir);
-        StdDisk::new(&dir).list().map_err(failed("list", &dir))
+        let path = self.path(dir);
+        match StdDisk::new(&path).list() {
+            Err(error) if dir.starts_with("member") && self.is_foreign(&error) => Ok(Vec::new()),
+            names => names.map_err(failed("list", &path)),
+        }
     }
 
     fn len_bytes(&self, path: &str) -> io::Result<u64> {
@@ -76,7 +85,10 @@ impl Files for StdFiles {
     }
 
     fn etcd(&self) -> io::Result<Option<EtcdFiles>> {
-        directory::inspect(&self.dir, self.etcd_wal_dir.as_deref())
+        match directory::inspect(&self.dir, self.etcd_wal_dir.as_deref()) {
+            Err(error) if self.is_foreign(&error) => Ok(None),
+            found => found,
+        }
     }
 
     fn import(&self) -> Result<Backup, BoxedError> {
