@@ -237,7 +237,7 @@ fn waiting_advice(waiting: &Waiting, flags: &FlagNames) -> String {
         Waiting::RestoredMinority { found, needed } => format!(
             "the restored data takes no write while it is waiting for a majority: {needed} members, of which \
              {found} have met. Start the others, with the same backup or an empty --data-dir. For a smaller \
-             cluster, restore the backup for fewer members, or correct {founders} and {seeds}"
+             cluster, restore the backup for fewer members, or set MOKV_RESTORE_EXPECT and correct {seeds}"
         ),
         Waiting::Ballot => {
             "enough servers have met, but have not agreed yet; if this lasts, check their disks and links".to_owned()

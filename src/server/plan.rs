@@ -132,6 +132,9 @@ fn config(settings: &Settings, launch: &Launch, addr: SocketAddr) -> replica::Co
         },
         gossip: gossip::Config::lan(member, random_u64()),
         bootstrap: match settings.bootstrap_expect {
+            _ if launch.restored.is_some() && settings.restore_expect > 0 => {
+                Bootstrap::Together(settings.restore_expect)
+            }
             0 if settings.bootstrap => Bootstrap::Alone,
             0 => Bootstrap::Never,
             expected if settings.listed.is_empty() => Bootstrap::Together(expected),

@@ -111,6 +111,8 @@ pub struct Settings {
     /// Like `bootstrap`, but for this many servers with the same setting, itself included; 0:
     /// never.
     pub bootstrap_expect: usize,
+    /// Replaces `bootstrap_expect` for a restored server, unless it is 0.
+    pub restore_expect: usize,
     /// The names and peer URLs of the others of these servers, if they are known. A majority is then
     /// enough. Only etcd's flags change it.
     pub listed: Vec<(String, Vec<String>)>,
@@ -200,6 +202,7 @@ impl Default for Settings {
             start_join_addrs: Vec::new(),
             bootstrap: false,
             bootstrap_expect: 0,
+            restore_expect: 0,
             listed: Vec::new(),
             is_managed: false,
             force_new_cluster: false,
@@ -278,6 +281,11 @@ impl Settings {
             ("bootstrap-expect", problem.to_owned())
         } else if expected > MAX_MEMBERS {
             ("bootstrap-expect", format!("{expected} is too many; give at most {MAX_MEMBERS}"))
+        } else if self.restore_expect > MAX_MEMBERS {
+            (
+                "restore-expect",
+                format!("{} is too many; give at most {MAX_MEMBERS}", self.restore_expect),
+            )
         } else if expected > 1 && self.start_join_addrs.is_empty() {
             let problem =
                 "servers that expect each other find each other through it; give addresses";

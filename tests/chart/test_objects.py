@@ -97,12 +97,13 @@ class Objects(unittest.TestCase):
         ports = [port["name"] for port in found[0]["spec"]["ports"]]
         self.assertIn(monitor["endpoints"][0]["port"], ports)
 
-    def test_scaling_changes_two_numbers_and_no_pod(self):
+    def test_scaling_changes_only_numbers_and_no_pod(self):
         before, after = render({"replicas": 3}), render({"replicas": 5})
         self.assertEqual(after["StatefulSet", "kv-mokv"]["spec"].pop("replicas"), 5)
         self.assertEqual(before["StatefulSet", "kv-mokv"]["spec"].pop("replicas"), 3)
-        self.assertEqual(after["ConfigMap", "kv-mokv"].pop("data"), {"bootstrap-expect": "5"})
-        self.assertEqual(before["ConfigMap", "kv-mokv"].pop("data"), {"bootstrap-expect": "3"})
+        for objects, count in [(before, "3"), (after, "5")]:
+            data = objects["ConfigMap", "kv-mokv"].pop("data")
+            self.assertEqual(data, {"bootstrap-expect": count, "restore-expect": count})
         # The pod of `helm test` names every member; it is not part of the release.
         for objects in [before, after]:
             del objects["Pod", "kv-mokv-test"]

@@ -12,3 +12,5 @@ metadata:
     {{- include "mokv.labels" . | nindent 4 }}
 data:
   bootstrap-expect: {{ max $expected .Values.replicas | quote }}
+  # A restored member needs a majority of the present number, also after a scale-down.
+  restore-expect: {{ .Values.replicas | quote }}

@@ -97,6 +97,13 @@ spec:
                 configMapKeyRef:
                   name: {{ include "mokv.fullname" . }}
                   key: bootstrap-expect
+            - name: MOKV_RESTORE_EXPECT
+              valueFrom:
+                configMapKeyRef:
+                  name: {{ include "mokv.fullname" . }}
+                  key: restore-expect
+                  # A rollback of the chart removes the key before it replaces the pods.
+                  optional: true
             {{- /* Older images ignore the variable, and would refuse the flag. */}}
             {{- if or .Values.finishUpgradeAfter (eq (toString .Values.finishUpgradeAfter) "0") }}
             - name: MOKV_FINISH_UPGRADE_AFTER

@@ -95,13 +95,18 @@ tests:
           content:
             name: MOKV_BOOTSTRAP_EXPECT
             valueFrom: {configMapKeyRef: {name: kv-mokv, key: bootstrap-expect}}
+      - contains:
+          path: spec.template.spec.containers[0].env
+          content:
+            name: MOKV_RESTORE_EXPECT
+            valueFrom: {configMapKeyRef: {name: kv-mokv, key: restore-expect, optional: true}}
 
   - it: has the replicas in the ConfigMap, as text
     template: configmap.yaml
     set: {replicas: 5}
     asserts:
       - equal: {path: metadata.name, value: kv-mokv}
-      - equal: {path: data, value: {bootstrap-expect: "5"}}
+      - equal: {path: data, value: {bootstrap-expect: "5", restore-expect: "5"}}
 
   - it: takes the image of the chart's version, or another
     template: statefulset.yaml

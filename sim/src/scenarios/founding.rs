@@ -1,10 +1,12 @@
-//! Scenarios with new clusters: their first requests, and the servers that must not found one.
+//! Scenarios with new clusters: their ballots, their first requests, and the servers that must not found one.
 
 use super::cluster::Cluster;
 use crate::history::Return;
 use crate::plan::Founding;
 use crate::violation::{Property, Violation};
-use mokv::types::{Format, Revision};
+use crate::world::Restore;
+use mokv::replica::{Role, Unready, Waiting};
+use mokv::types::{Acceptor, Ballot, ClusterId, Format, Index, Revision, Standing};
 
 #[test]
 fn the_first_write_has_revision_2() {
@@ -119,4 +121,185 @@ fn servers_that_left_found_no_cluster_with_each_other_or_with_a_new_one() {
     }
     assert_eq!(restart_first(&mut cluster, 3), Ok(()));
     assert_founds_without_marks(cluster, 3);
+}
+
+fn founders(size: usize, founding: Founding) -> Cluster {
+    Cluster::planned(size, |plan| plan.founding = founding)
+}
+
+fn cluster_of(cluster: &Cluster, at: usize) -> Option<ClusterId> {
+    cluster.runs(at).then(|| cluster.replica(at).status().cluster)?
+}
+
+fn acceptor(cluster: &Cluster, at: usize) -> Acceptor {
+    cluster.runs(at).then(|| cluster.replica(at).storage().acceptor().clone()).unwrap_or_default()
+}
+
+/// Runs in short steps until one of the first `count` servers passes `test`, and returns that server.
+fn first_that(
+    cluster: &mut Cluster,
+    count: usize,
+    test: impl Fn(&Cluster, usize) -> bool,
+) -> usize {
+    for _ in 0..200_000 {
+        if let Some(at) = (0..count).find(|at| test(cluster, *at)) {
+            return at;
+        }
+        cluster.world.run_for(100).expect("all invariants hold");
+    }
+    panic!("no server gets that far");
+}
+
+fn until_serving(cluster: &mut Cluster, servers: &[usize]) {
+    cluster.run_until("they serve", |it| {
+        servers.iter().all(|at| it.runs(*at) && it.replica(*at).is_serving())
+    });
+}
+
+#[test]
+fn the_death_of_a_candidate_at_any_step_blocks_no_other_founder() {
+    let steps: [fn(&Cluster, usize) -> bool; 4] = [
+        |cluster, at| acceptor(cluster, at).promised.round > 0,
+        |cluster, at| acceptor(cluster, at).entry.is_some(),
+        |cluster, at| {
+            (0..3).any(|it| {
+                it != at
+                    && cluster.runs(at)
+                    && acceptor(cluster, it).accepted.node == cluster.id(at).0
+            })
+        },
+        |cluster, at| cluster_of(cluster, at).is_some(),
+    ];
+    for (step, has_reached) in steps.into_iter().enumerate() {
+        for founding in [Founding::Majority, Founding::Together] {
+            let mut cluster = founders(3, founding);
+            let candidate = first_that(&mut cluster, 3, has_reached);
+            cluster.stop(candidate);
+            let mut others = Vec::from_iter((0..3).filter(|at| *at != candidate));
+            if founding == Founding::Together && step < 2 {
+                // No other server has its entry. A new one needs three servers, and all seeds.
+                cluster.world.hosts[candidate].is_retired = true;
+                others.push(cluster.add());
+            }
+            until_serving(&mut cluster, &others);
+            cluster.write(others[0], 0);
+            cluster.world.hosts[candidate].is_retired = false;
+            cluster.start(candidate);
+            assert!(cluster.settle().read(candidate, 0).is_some(), "{founding:?} {step}");
+        }
+    }
+}
+
+#[test]
+fn a_chosen_entry_outlasts_the_restart_of_its_founders() {
+    let mut cluster = founders(3, Founding::Majority);
+    cluster.stop(2);
+    let is_entering =
+        |it: &Cluster, at| it.runs(at) && it.replica(at).storage().identity().cluster.is_some();
+    let first = first_that(&mut cluster, 2, is_entering);
+    cluster.cut_off(first, true);
+    cluster.restart(1 - first);
+    cluster.start(2);
+    cluster.run_for(3 * FOUNDING_US / 1_000);
+    let name = cluster.world.hosts[first].name();
+    assert_eq!(cluster.replica(2).waiting(), Some(&Waiting::AbsentFounders(vec![name])));
+    cluster.cut_off(first, false);
+    cluster.settle();
+}
+
+#[test]
+fn a_minority_of_the_list_founds_nothing() {
+    let mut cluster = founders(3, Founding::Majority);
+    cluster.cut_off(0, true);
+    until_serving(&mut cluster, &[1, 2]);
+    assert_eq!(cluster.replica(0).waiting(), Some(&Waiting::TooFew { found: 1, needed: 2 }));
+    cluster.cut_off(0, false);
+    cluster.settle();
+}
+
+#[test]
+fn a_promise_keeps_earlier_ballots_out_after_a_restart() {
+    let mut cluster = founders(3, Founding::Majority);
+    cluster.cut_off(0, true);
+    cluster.run_until("it runs", |it| it.runs(0));
+    let ask = |cluster: &mut Cluster, round| {
+        let (promised, name) = (Ballot { round, node: 9 }, "n9".to_owned());
+        let acceptor = Some(Acceptor { promised, ..Acceptor::default() });
+        let (peer_addr, rpc_addr) = (name.clone(), name.clone());
+        let asker =
+            Standing { node: 9, name, peer_addr, rpc_addr, acceptor, ..Standing::default() };
+        let answer = cluster
+            .tell(0, |it, now_ms| it.push_pull_request(String::new(), &asker.to_bytes(), now_ms));
+        cluster.run_for(100);
+        answer.and_then(|it| Standing::from_bytes(&it)?.acceptor).map(|it| it.promised.round)
+    };
+    assert_eq!(ask(&mut cluster, 5), Some(0), "a promise is answered once it is durable");
+    cluster.world.lose_power(0);
+    cluster.start(0);
+    assert_eq!([4, 4, 6, 6].map(|round| ask(&mut cluster, round)), [5, 5, 5, 6].map(Some));
+}
+
+/// Stops a cluster of three that has overwritten a key, empties its machines, and orders a restore.
+fn lost_cluster() -> (Cluster, Restore) {
+    let mut cluster = founders(3, Founding::Together).settle();
+    let leader = cluster.leader();
+    (0..3).for_each(|_| _ = cluster.write(leader, 0));
+    (0..3).for_each(|at| cluster.stop(at));
+    let backup = cluster.world.save(leader).expect("it has data");
+    (0..3).for_each(|at| cluster.world.wipe(at));
+    let restore = cluster.world.order_restore(backup, &[]);
+    (cluster, restore)
+}
+
+#[test]
+fn a_lone_restored_server_is_ready_and_takes_no_write_until_an_empty_one_votes() {
+    let (mut cluster, restore) = lost_cluster();
+    assert!(cluster.world.restore(0, &restore) && cluster.world.restore(2, &restore));
+    cluster.start(0);
+    cluster.run_until("it is ready", |it| it.replica(0).is_ready());
+    assert_eq!(cluster.replica(0).status().role, Role::Restored);
+    assert_eq!(cluster.replica(0).unready(), Some(Unready::Restored));
+    cluster.start(1);
+    until_serving(&mut cluster, &[0, 1]);
+    assert_eq!(cluster.voters(), [0, 1]);
+    assert_eq!(cluster.replica(1).status().snapshot_index, Index(1));
+    // This copy comes too late.
+    cluster.start(2);
+    until_serving(&mut cluster, &[2]);
+    assert_eq!(cluster_of(&cluster, 2), cluster_of(&cluster, 0));
+}
+
+#[test]
+fn restored_founders_with_different_histories_begin_with_one() {
+    let (mut cluster, restore) = lost_cluster();
+    assert!(
+        cluster.world.restore(0, &restore) && cluster.world.restore(1, &restore.without_history())
+    );
+    (0..3).for_each(|at| cluster.start(at));
+    cluster.run_until("one leads", |it| it.world.leader().is_some());
+    assert_eq!(cluster.voter_count(), 3);
+    until_serving(&mut cluster, &[0, 1, 2]);
+    let compacted = [0, 1, 2].map(|at| cluster.replica(at).store().compacted());
+    assert_eq!(compacted, [compacted[0]; 3]);
+}
+
+#[test]
+fn empty_replacements_give_a_lost_cluster_up_for_its_restore() {
+    let mut cluster = founders(3, Founding::Together).settle();
+    cluster.write(0, 0);
+    let lost = cluster_of(&cluster, 0);
+    for at in [1, 2] {
+        cluster.stop(at);
+        cluster.world.wipe(at);
+    }
+    [1, 2].into_iter().for_each(|at| cluster.start(at));
+    cluster.run_until("they have its id", |it| [1, 2].iter().all(|at| cluster_of(it, *at) == lost));
+    cluster.stop(0);
+    let backup = cluster.world.save(0).expect("it has data");
+    cluster.world.wipe(0);
+    let restore = cluster.world.order_restore(backup, &[]);
+    assert!(cluster.world.restore(0, &restore));
+    cluster.start(0);
+    until_serving(&mut cluster, &[0, 1, 2]);
+    assert_ne!(cluster_of(&cluster, 1), lost);
 }

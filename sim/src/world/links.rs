@@ -302,7 +302,20 @@ impl World {
         let origin = Origin { host, life: self.hosts[host].life };
         let reached = self.host_at(&addr).filter(|to| self.network.connects((host, *to)));
         let from = self.hosts[host].addr().to_string();
+        let member =
+            |at: usize| self.hosts[at].server().and_then(|it| Some((it.id, it.cluster()?)));
+        let refuser = reached.and_then(member).zip(member(host)).filter(|(it, own)| it.1 != own.1);
         match reached.filter(|to| self.hosts[*to].server().is_some()) {
+            Some(to) if let Some(((node, cluster), _)) = refuser => {
+                let (after_us, life) =
+                    (2 * self.network.round_trip_us((host, to)), Some(origin.life));
+                let refusal = replica::Input::OtherCluster(addr.clone(), node, cluster);
+                for input in
+                    [refusal, replica::Input::PushPullReply(addr, None)].map(Input::Replica)
+                {
+                    self.plan_event(after_us, Event::Arrive { host, life, input });
+                }
+            }
             Some(to) => {
                 // The connection and the handshake take two round trips.
                 let after_us = self.network.delay_us() + 5 * self.network.distance_us((host, to));

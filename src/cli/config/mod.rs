@@ -98,6 +98,7 @@ mod tests {
         ("listen-ip", "0.0.0.0"),
         ("bootstrap", "false"), // true is invalid beside the next one
         ("bootstrap-expect", "5"),
+        ("restore-expect", "3"),
         ("force-new-cluster", "true"),
         ("dead-server-timeout-ms", "1m30s"),
         ("min-voters", "2"),
@@ -146,6 +147,7 @@ mod tests {
             start_join_addrs: vec!["a:1".to_owned(), "b:2".to_owned()],
             bootstrap: false,
             bootstrap_expect: 5,
+            restore_expect: 3,
             flag_names: Settings::default().flag_names,
             dead_server_timeout_ms: 90_000,
             min_voters: 2,

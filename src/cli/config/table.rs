@@ -74,6 +74,8 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
         "Create a cluster, unless the data directory or a server in --start-join-addrs has one";
     "bootstrap-expect" => server.bootstrap_expect: COUNT,
         "Create a cluster once this many servers with this flag have met; 0 is never";
+    "restore-expect" => server.restore_expect: COUNT,
+        "After a restore, wait for a majority of this many servers; 0 is the number of --bootstrap-expect";
     "force-new-cluster" => server.force_new_cluster: SWITCH,
         "Create a cluster from this member's data, after the loss of a majority; acts once";
     "dead-server-timeout-ms" => server.dead_server_timeout_ms: MILLISECONDS,

@@ -14,4 +14,6 @@ mod poll;
 #[cfg(test)]
 mod random;
 pub(super) mod succession;
+#[cfg(test)]
+mod tests;
 pub(super) mod view;

@@ -85,11 +85,14 @@ async fn connect(
         (Some(Refusal::Certificate), Some((tls, _))) => {
             Err(Broken::Untrusted(tls.peer_rule().requirement()))
         }
-        // Only a member may stop this server.
-        (None | Some(Refusal::Superseded), Some((tls, host)))
+        // Only a member may stop this server, or make it give its cluster up.
+        (None | Some(Refusal::Superseded | Refusal::Cluster), Some((tls, host)))
             if !connection.is_peer(tls, host).await =>
         {
             Err(Broken::Certificate(tls.peer_rule().requirement()))
+        }
+        (Some(refusal @ Refusal::Cluster), _) if let Some(cluster) = answer.cluster => {
+            Err(Broken::OtherCluster { cause: answer.explain(refusal), node: answer.node, cluster })
         }
         (Some(refusal), _) => Err(match answer.successor() {
             Some(successor) => Broken::Superseded(successor),

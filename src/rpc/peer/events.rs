@@ -41,6 +41,8 @@ pub trait PeerEvents: 'static {
     fn packet(&self, from: &str, bytes: &[u8]);
     /// Returns the reply to a push-pull, of up to [`MAX_PUSH_PULL_BYTES`](crate::rpc::peer::MAX_PUSH_PULL_BYTES), or `None` to decline.
     fn push_pull_request(&self, from: &str, body: Bytes) -> Option<Bytes>;
+    /// Notes that the server at `to` has refused a push-pull, because it belongs to this other cluster.
+    fn other_cluster(&self, _to: &str, _node: NodeId, _cluster: ClusterId) {}
     /// Handles the result of a push-pull: the reply or the cause of the
     /// failure.
     fn push_pull_reply(&self, to: &str, result: Result<Bytes, String>);

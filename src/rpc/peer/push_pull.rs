@@ -35,7 +35,12 @@ pub(super) async fn ask(local: &LocalNode, to: &str, request: Bytes) -> Result<B
     match exchange(local, to, &request).await {
         Ok(reply) => Ok(reply),
         Err(Broken::Closed) => Err("it declined: it closed without a reply".to_owned()),
-        Err(broken) => Err(broken.to_string()),
+        Err(broken) => {
+            if let Broken::OtherCluster { node, cluster, .. } = broken {
+                local.events.other_cluster(to, node, cluster);
+            }
+            Err(broken.to_string())
+        }
     }
 }
 

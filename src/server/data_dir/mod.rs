@@ -32,7 +32,7 @@ pub(super) fn intent(settings: &Settings) -> Intent {
             rpc_addr: settings.advertise_rpc_addr.clone(),
         },
         addr: SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
-        has_others: has_seeds || settings.bootstrap_expect > 1,
+        has_others: has_seeds || settings.bootstrap_expect.max(settings.restore_expect) > 1,
         is_forced: settings.force_new_cluster,
         heal_timeout_ms: settings.heal_timeout_ms,
         damage: None,

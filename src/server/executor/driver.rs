@@ -514,6 +514,10 @@ impl PeerEvents for Driver {
         self.service.borrow_mut().push_pull(from.to_owned(), &body, self.now_ms())
     }
 
+    fn other_cluster(&self, to: &str, node: NodeId, cluster: ClusterId) {
+        self.tell(Input::OtherCluster(to.to_owned(), node, cluster));
+    }
+
     fn push_pull_reply(&self, to: &str, result: Result<Bytes, String>) {
         self.tell(Input::PushPullReply(to.to_owned(), result.ok()));
     }

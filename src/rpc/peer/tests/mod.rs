@@ -226,7 +226,7 @@ async fn raw_link(from: NodeId, to: &Node) -> Rc<PeerConnection> {
 async fn refusal(hello: (Purpose, Option<ClusterId>, Option<NodeId>), to: &Node) -> String {
     let (purpose, cluster, wanted) = hello;
     match call(&non_member(C, cluster), &to.target(), purpose, wanted).await {
-        Err(Broken::Refused(cause)) => cause,
+        Err(Broken::Refused(cause) | Broken::OtherCluster { cause, .. }) => cause,
         Err(other) => panic!("refused otherwise: {other}"),
         Ok(_) => panic!("not refused"),
     }

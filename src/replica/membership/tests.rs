@@ -1,0 +1,322 @@
+//! Checks single decisions of a search. `random.rs` runs whole ballots.
+
+use std::collections::BTreeMap;
+
+use super::blank::Blank;
+use super::discovery::Discovery;
+use super::founding::{Founder, Founding, WAIT_MS};
+use super::joining::{DiscoveryView, Found, Joining, Progress};
+use crate::replica::config::{Bootstrap, MAX_MEMBERS};
+use crate::replica::seeds::Seeds;
+use crate::replica::waiting::Waiting;
+use crate::types::{Acceptor, ClusterId, CopyState, NodeId, Pledge, Seat, Standing};
+
+/// Server 1, whose disk is instant.
+struct Search {
+    joining: Joining,
+    founding: Founding,
+    discovery: Discovery,
+    view: DiscoveryView,
+    now_ms: u64,
+}
+
+fn addr(id: u64) -> String {
+    format!("10.0.0.{id}:8401")
+}
+
+/// Returns the answer of an empty server that takes part in any ballot.
+fn empty(node: u64) -> Standing {
+    Standing {
+        node,
+        name: format!("n{node}"),
+        peer_addr: addr(node),
+        rpc_addr: addr(node),
+        acceptor: Some(Acceptor::default()),
+        consents: true,
+        ..Standing::default()
+    }
+}
+
+fn restored(node: u64, origin: u64) -> Standing {
+    Standing { origin, state: Some(CopyState::default()), ..empty(node) }
+}
+
+fn member(node: u64, cluster: u64) -> Standing {
+    Standing { cluster, has_leader: true, acceptor: None, consents: false, ..empty(node) }
+}
+
+fn founder(bootstrap: Bootstrap) -> Founder {
+    let (own, cluster, seats) = (empty(1), ClusterId(100), Vec::new());
+    Founder {
+        own,
+        bootstrap,
+        is_former_member: false,
+        listed: 0,
+        seats,
+        cluster,
+        wait_ms: WAIT_MS,
+        seed: 1,
+    }
+}
+
+fn copy(bootstrap: Bootstrap) -> Founder {
+    Founder { own: restored(1, 7), ..founder(bootstrap) }
+}
+
+fn discovery(seeds: &[u64]) -> Discovery {
+    let mut discovery = Discovery::new(NodeId(1), addr(1));
+    discovery.resolved(Seeds {
+        resolved: seeds.iter().map(|id| vec![addr(*id)]).collect(),
+        unresolved: 0,
+    });
+    discovery
+}
+
+impl Search {
+    fn new(founder: Founder, seeds: &[u64]) -> Search {
+        let founding = Founding::new(founder, Acceptor::default(), None);
+        let (joining, view) = (Joining::new(0), DiscoveryView::default());
+        Search { joining, founding, discovery: discovery(seeds), view, now_ms: 0 }
+    }
+
+    /// Runs for this long. `others` answer, and follow each ballot if they consent. All other seeds are down.
+    fn run(&mut self, duration_ms: u64, others: &[Standing]) -> Result<Found, Waiting> {
+        for _ in 0..duration_ms / 100 {
+            let Search { joining, founding, discovery, view, now_ms } = self;
+            for (to, bytes) in founding.questions(discovery, &view.searching, *now_ms) {
+                let asked = Standing::from_bytes(&bytes).expect("it is a question").acceptor;
+                let mut answer = others.iter().find(|it| it.peer_addr == to).cloned();
+                match &mut answer {
+                    Some(answer) => {
+                        answer.acceptor =
+                            if answer.consents { asked } else { answer.acceptor.take() };
+                        discovery.answered(&to, answer);
+                    }
+                    None => discovery.failed(&to),
+                }
+                founding.answered(&to, answer, *now_ms);
+            }
+            match joining.advance(founding, discovery, view, *now_ms) {
+                Some(Progress::Found(found)) => return Ok(found),
+                Some(Progress::Store(_)) => founding.stored(*now_ms),
+                Some(Progress::Report(_)) | None => {}
+            }
+            *now_ms += 100;
+        }
+        Err(self.joining.waiting().expect("it waits").clone())
+    }
+
+    fn voters(&mut self, duration_ms: u64, others: &[Standing]) -> Result<Vec<u64>, Waiting> {
+        let first = self.run(duration_ms, others)?.first.expect("it is a founder");
+        Ok(first.voters.iter().map(|id| id.0).collect())
+    }
+
+    fn enters(&mut self, others: &[Standing]) -> Result<u64, Waiting> {
+        self.run(10_000, others)
+            .inspect(|found| assert_eq!(found.first, None))
+            .map(|found| found.cluster.0)
+    }
+}
+
+#[test]
+fn a_lone_bootstrapper_asks_its_seeds_first() {
+    let mut search = Search::new(founder(Bootstrap::Alone), &[2, 3]);
+    assert_eq!(search.voters(3_000, &[empty(2)]), Err(Waiting::SilentSeeds));
+    assert_eq!(search.voters(100, &[empty(2)]), Ok(vec![1]));
+    assert_eq!(Search::new(founder(Bootstrap::Alone), &[2, 3]).enters(&[member(2, 7)]), Ok(7));
+}
+
+#[test]
+fn expected_servers_need_their_number_all_seeds_and_their_own_names() {
+    let mut search = Search::new(founder(Bootstrap::Together(3)), &[2, 3, 4]);
+    assert_eq!(search.voters(10_000, &[empty(2)]), Err(Waiting::TooFew { found: 2, needed: 3 }));
+    assert_eq!(search.voters(10_000, &[empty(2), empty(3)]), Err(Waiting::SilentSeeds));
+    let twin = Standing { name: "n2".to_owned(), ..empty(4) };
+    assert_eq!(
+        search.voters(10_000, &[empty(2), empty(3), twin]),
+        Err(Waiting::Namesakes("n2".to_owned()))
+    );
+    assert_eq!(search.voters(1_000, &[2, 3, 4].map(empty)), Ok(vec![1, 2, 3, 4]));
+}
+
+#[test]
+fn a_new_cluster_has_at_most_the_allowed_number_of_members() {
+    let seeds = Vec::from_iter(2..50);
+    let others = Vec::from_iter(seeds.iter().copied().map(empty));
+    let voters = Search::new(founder(Bootstrap::Together(3)), &seeds).voters(1_000, &others);
+    assert_eq!(voters, Ok(Vec::from_iter(1..=MAX_MEMBERS as u64)));
+}
+
+#[test]
+fn a_majority_of_a_list_waits_for_the_others_and_reserves_their_seats() {
+    let seats = Vec::from([2, 3].map(|id| Seat { id, name: format!("n{id}"), ..Seat::default() }));
+    let mut search =
+        Search::new(Founder { seats: seats.clone(), ..founder(Bootstrap::Majority(3)) }, &[2, 3]);
+    assert_eq!(search.run(10_000, &[]), Err(Waiting::TooFew { found: 1, needed: 2 }));
+    assert_eq!(search.run(WAIT_MS, &[empty(2)]), Err(Waiting::Ballot));
+    let first =
+        search.run(2_000, &[empty(2)]).expect("two are enough").first.expect("it is a founder");
+    assert_eq!((first.voters.len(), &first.roster.seats[..]), (2, &seats[1..]));
+}
+
+#[test]
+fn founders_wait_for_a_server_of_an_earlier_release() {
+    let earlier = Standing { acceptor: None, consents: false, ..empty(3) };
+    let mut search = Search::new(founder(Bootstrap::Majority(3)), &[2, 3]);
+    assert_eq!(
+        search.run(20_000, &[empty(2), earlier]),
+        Err(Waiting::EarlierRelease("n3".to_owned()))
+    );
+}
+
+#[test]
+fn a_stored_pledge_holds_until_its_candidate_has_withdrawn_or_is_replaced() {
+    for ending in [empty(3), Standing { node: 9, ..empty(3) }] {
+        let pledge = Pledge { node: NodeId(3), name: crc32fast::hash(b"n3").into() };
+        let mut search = Search::new(founder(Bootstrap::Never), &[2, 3]);
+        search.founding =
+            Founding::new(founder(Bootstrap::Majority(3)), Acceptor::default(), Some(pledge));
+        assert_eq!(search.run(20_000, &[empty(2)]), Err(Waiting::Pledged));
+        assert!(!search.founding.answer(&empty(2), &search.discovery, 0).0.consents);
+        let candidate =
+            Standing { wants_pledges: true, acceptor: None, consents: false, ..empty(3) };
+        assert_eq!(search.run(20_000, &[empty(2), candidate]), Err(Waiting::Pledged));
+        assert!(search.run(2_000, &[empty(2), ending]).is_ok());
+    }
+}
+
+#[test]
+fn only_a_cluster_that_the_seeds_agree_on_is_entered() {
+    let mut search = Search::new(founder(Bootstrap::Alone), &[2, 3]);
+    search.view.clusters.insert(ClusterId(7));
+    assert_eq!(search.enters(&[]), Err(Waiting::Uninvited));
+    assert_eq!(search.enters(&[Standing { is_blank: true, ..member(2, 7) }]), Err(Waiting::NoData));
+    let mut search = Search::new(founder(Bootstrap::Alone), &[2, 3]);
+    assert_eq!(search.enters(&[member(2, 7), member(3, 8)]), Err(Waiting::SeveralClusters));
+    search.discovery.resolved(Seeds { resolved: vec![vec![addr(3)]], unresolved: 0 });
+    assert_eq!(search.enters(&[member(3, 8)]), Ok(8));
+}
+
+#[test]
+fn a_server_enters_the_cluster_that_dials_it_or_without_seeds_any_that_contacts_it() {
+    let mut search = Search::new(founder(Bootstrap::Never), &[2]);
+    assert_eq!(search.enters(&[empty(2)]), Err(Waiting::NoBootstrap));
+    search.joining.named_by(ClusterId(7));
+    assert_eq!(search.enters(&[empty(2)]), Ok(7));
+    // The seed turns out to be this server.
+    let mut search = Search::new(founder(Bootstrap::Never), &[9]);
+    search.view.clusters.insert(ClusterId(7));
+    assert_eq!(search.enters(&[Standing { peer_addr: addr(9), ..empty(1) }]), Ok(7));
+}
+
+#[test]
+fn a_former_member_founds_no_empty_cluster_and_says_so_at_once_without_seeds() {
+    for bootstrap in [Bootstrap::Alone, Bootstrap::Together(1), Bootstrap::Majority(2)] {
+        let former = Founder { is_former_member: true, ..founder(bootstrap) };
+        let mut search = Search::new(former.clone(), &[2]);
+        assert_eq!(search.enters(&[empty(2)]), Err(Waiting::FormerMember));
+        let mut consents = |asker| {
+            search
+                .founding
+                .answer(&Standing { sees_all: true, ..asker }, &search.discovery, 0)
+                .0
+                .consents
+        };
+        assert_eq!([consents(empty(2)), consents(restored(2, 7))], [false, true]);
+        assert_eq!(search.enters(&[member(2, 7)]), Ok(7));
+
+        let Search { mut joining, mut founding, discovery, view, .. } = Search::new(former, &[]);
+        let reports = [0, 59_999, 60_000]
+            .map(|now_ms| joining.advance(&mut founding, &discovery, &view, now_ms).is_some());
+        assert_eq!(reports, [true, false, true]);
+    }
+}
+
+#[test]
+fn an_empty_server_waits_for_a_restored_one_unless_a_cluster_has_a_leader() {
+    let beside = Err(Waiting::BesideRestored("n2".to_owned()));
+    let mut search = Search::new(founder(Bootstrap::Alone), &[2, 3]);
+    assert_eq!(search.enters(&[restored(2, 7)]), beside);
+    assert_eq!(search.enters(&[]), beside, "the restored server may be restarting");
+    let mut search = Search::new(founder(Bootstrap::Alone), &[2, 3]);
+    assert_eq!(
+        search.enters(&[restored(2, 7), Standing { has_leader: false, ..member(3, 8) }]),
+        beside
+    );
+    assert_eq!(search.enters(&[restored(2, 7), member(3, 8)]), Ok(8));
+}
+
+#[test]
+fn a_restore_needs_a_majority_of_the_expected_servers_and_of_the_seeds() {
+    let mut search = Search::new(copy(Bootstrap::Together(3)), &[1, 2, 3, 4, 5]);
+    assert_eq!(
+        search.voters(10_000, &[empty(2)]),
+        Err(Waiting::RestoredMinority { found: 2, needed: 3 })
+    );
+    assert!(search.joining.is_outnumbered());
+    // The old cluster still runs.
+    assert_eq!(search.voters(7_000, &[empty(2), empty(3), member(4, 8)]), Ok(vec![1, 2, 3]));
+}
+
+#[test]
+fn a_restore_counts_only_the_members_that_it_has_listed() {
+    let seats = Vec::from([2, 3].map(|id| Seat { id, name: format!("n{id}"), ..Seat::default() }));
+    let mut search =
+        Search::new(Founder { listed: 3, seats, ..copy(Bootstrap::Alone) }, &[2, 3, 4]);
+    assert_eq!(
+        search.voters(10_000, &[empty(4)]),
+        Err(Waiting::RestoredMinority { found: 1, needed: 2 })
+    );
+    assert_eq!(search.voters(7_000, &[empty(3), empty(4)]), Ok(vec![1, 3]));
+}
+
+#[test]
+fn a_copy_without_a_count_waits_for_silent_seeds_and_for_other_backups() {
+    let mut search = Search::new(copy(Bootstrap::Never), &[2, 3]);
+    assert_eq!(
+        search.voters(10_000, &[restored(2, 8)]),
+        Err(Waiting::OtherBackup("n2".to_owned()))
+    );
+    assert_eq!(search.voters(WAIT_MS, &[]), Err(Waiting::Ballot));
+    assert_eq!(search.voters(2_000, &[]), Ok(vec![1]));
+    let late =
+        Search::new(copy(Bootstrap::Never), &[2]).enters(&[Standing { origin: 7, ..member(2, 8) }]);
+    assert_eq!(late, Ok(8));
+}
+
+#[test]
+fn a_name_answers_with_all_its_addresses_of_one_family() {
+    let addrs = [addr(2), addr(3), "[fd00::2]:1".to_owned(), "[fd00::3]:1".to_owned()];
+    let mut search = Search::new(copy(Bootstrap::Together(3)), &[]);
+    search.discovery.resolved(Seeds { resolved: vec![addrs.to_vec()], unresolved: 0 });
+    assert_eq!(search.voters(1_000, &[empty(2), empty(3)]), Ok(vec![1, 2, 3]));
+}
+
+#[test]
+fn a_blank_server_gives_its_cluster_up_only_if_no_seed_has_its_data() {
+    let blank = Standing { is_blank: true, has_leader: false, ..member(1, 7) };
+    let gives_up = |own: &Standing, others: &[Standing]| {
+        let (mut state, discovery) = (Blank::new(0), discovery(&[2, 3]));
+        let others = BTreeMap::from_iter(others.iter().map(|it| (addr(it.node), it)));
+        (0..10_000).step_by(100).any(|now_ms| {
+            for (to, _) in state.questions(own, &discovery, now_ms) {
+                match others.get(&to) {
+                    Some(answer) => state.poll.answered(&to, Standing::clone(answer), now_ms),
+                    None => state.poll.failed(&to),
+                }
+            }
+            state.gives_up(7, &discovery, now_ms)
+        })
+    };
+    let other_blank = Standing { node: 3, ..blank.clone() };
+    assert!(
+        gives_up(&blank, &[member(2, 8)]) && gives_up(&blank, &[member(2, 8), other_blank.clone()])
+    );
+    assert!(gives_up(
+        &blank,
+        &[Standing { sees_all: true, ..restored(2, 9) }, other_blank.clone()]
+    ));
+    assert!(!gives_up(&blank, &[restored(2, 9)]) && !gives_up(&blank, &[empty(2), other_blank]));
+    assert!(!gives_up(&blank, &[member(2, 8), member(3, 7)]));
+    assert!(!gives_up(&Standing { has_leader: true, ..blank }, &[member(2, 8)]));
+}
