@@ -1,23 +1,19 @@
 //! The actions that a replica requests. `server/executor/driver.rs` executes them in order.
 
 use bytes::Bytes;
-use strum::{IntoStaticStr, VariantArray};
 
-use super::capacity::alarms::Alarms;
-use super::disk::queues::DiskQueue;
-use super::disk::snapshot_reader::FileRead;
-use super::healing::Integrity;
-use super::log::Rejection;
+use super::failure::{Failure, Unready};
+use super::file_read::FileRead;
+use super::log::{Persist, Rejection};
 use super::message::PeerMessage;
-use super::requests::serving::Unready;
-use super::startup::Ending;
-use super::trace::Step;
+use super::status::Alarms;
 use super::waiting::Waiting;
-use crate::raft::StepDown;
-use crate::storage::{DiskOp, RecoveryError};
-use crate::store::{Applied, Garbage, Version};
+use crate::raft::{ReadyNumber, StepDown};
+use crate::storage::{DiskOp, FileName, RecoveryError};
+use crate::store::{Applied, Garbage, StateHash, Version};
 use crate::types::{
-    ChangeKind, ClusterId, Configuration, Format, Index, LogRoom, NodeId, SnapshotMeta,
+    ChangeKind, ClusterId, Configuration, Corruption, Entry, Format, HardState, Index, LogRoom,
+    NodeId, SnapshotMeta,
 };
 
 /// The outcome of requests. `R` is the service's handle for the reply to a client.
@@ -29,6 +25,8 @@ pub enum Answer<R> {
     Written(Vec<(R, Applied)>),
     /// Answer these requests with a failure.
     Failed(Vec<R>, Failure),
+    /// Send the clients of these requests to other servers. The requests had no effect.
+    SentAway(Vec<R>, Unready),
 }
 
 /// One action.
@@ -128,29 +126,56 @@ pub enum Action {
     Trace(Step),
 }
 
-/// The reason why a request failed. The metrics have its name in snake case. Peers send its place
-/// in this list.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr, VariantArray)]
-#[strum(serialize_all = "snake_case")]
-pub enum Failure {
-    /// No leader answered in time. The request had no effect.
-    NoLeader,
-    /// The write was proposed or forwarded, and its outcome was not learned.
-    OutcomeUnknown,
-    /// The leader's disk, or the disks of a majority, are full. The write had no effect.
-    DiskFull,
-    /// Too many requests are queued. The request had no effect.
-    Overloaded,
-    /// This server has not joined a cluster. The request had no effect.
-    NotJoined,
-    /// This server is shutting down. The request had no effect.
-    ShuttingDown,
-    /// Not all members know this request yet. It had no effect.
-    NotUpgraded,
-    /// The store needs as much memory as it may have. The write had no effect.
-    MemoryFull,
-    /// The log has gone on without the write, which had no effect. Peers never send this.
-    Superseded,
+/// The reason why a replica ends by itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Ending {
+    /// It was removed from its cluster. Its log may have entries that the cluster lacks, so it may only
+    /// return as a new server.
+    Removed {
+        /// No server may start in its directory again.
+        is_final: bool,
+    },
+    /// A forced cluster has replaced its own. The text is for the operator.
+    Superseded(String),
+    /// It is restored, and knows its cluster now. Its process starts again.
+    Founded {
+        /// The cluster.
+        cluster: ClusterId,
+        /// The first configuration, if this copy is the cluster's first state.
+        first: Option<Configuration>,
+        /// The address of a member.
+        seed: Option<String>,
+    },
+    /// It has no entry, snapshot or vote, and gives its cluster up. Its process starts again.
+    Blank,
+}
+
+/// A queue of writes. They are executed one after another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DiskQueue {
+    /// The log, and everything that must be written in order with it.
+    Log,
+    /// Spare segments for the log.
+    Spare,
+    /// The snapshot of this server's own store.
+    Snapshot,
+    /// The mark of the log's end.
+    Mark,
+}
+
+/// A step that no other action shows.
+#[derive(Clone, Debug)]
+pub enum Step {
+    /// Raft gave this to the log.
+    Persist(Persist),
+    /// Everything up to this number is durable, and Raft is notified.
+    Persisted(ReadyNumber),
+    /// A committed entry is passed on to be applied.
+    Applied(Entry),
+    /// After the entry at this index, the keys and the history of the store had these hashes.
+    Hashed(Index, StateHash, StateHash),
+    /// The replica creates a cluster with this first entry.
+    Founding(HardState, Entry),
 }
 
 /// An event to log.
@@ -282,4 +307,21 @@ pub enum Event {
         /// The id of the server that wants to join.
         id: NodeId,
     },
+}
+
+/// An event of the checks for damage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Integrity {
+    /// A file of this server is damaged, and will be repaired.
+    FileDamaged(FileName),
+    /// All damage in the files is repaired.
+    FilesRepaired,
+    /// A version in this server's store has a wrong checksum.
+    MemoryDamaged,
+    /// This leader found that a majority has the same store at this index.
+    Agreed(Index),
+    /// This leader found that the store of a member differs from that of a majority.
+    Differs(NodeId),
+    /// The alarm `CORRUPT` was raised or cleared.
+    Alarm(Corruption),
 }

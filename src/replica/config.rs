@@ -1,7 +1,8 @@
 //! The settings of a replica.
 
-use super::SnapshotPolicy;
-use super::startup::Restored;
+use serde::{Deserialize, Serialize};
+
+use crate::raft::MAX_SNAPSHOT_CHUNK_BYTES;
 use crate::types::{ClusterId, Format, Profile, Seat};
 use crate::{gossip, raft};
 
@@ -98,5 +99,66 @@ impl Config {
         let identity = gossip::Identity { cluster: self.cluster(), ..self.gossip.identity.clone() };
         let is_hidden = self.is_former_member || self.restored.is_some();
         gossip::Config { identity, is_hidden, ..self.gossip.clone() }
+    }
+
+    /// Returns whether a periodic check that last began at `began_ms` is due.
+    pub(super) fn is_check_due(&self, began_ms: u64, now_ms: u64) -> bool {
+        (1..=now_ms.saturating_sub(began_ms)).contains(&self.check_interval_ms)
+    }
+
+    /// Lowers the limits of the log, the history and replication to their shares of the memory.
+    #[must_use]
+    pub fn scaled_to_memory(mut self) -> Config {
+        let share = |parts: usize| (self.max_memory_bytes / parts).max(1);
+        let snapshots = &mut self.snapshots;
+        snapshots.min_log_bytes = snapshots.min_log_bytes.min(share(8) as u64);
+        snapshots.short_log_bytes = snapshots.short_log_bytes.min(share(8) as u64);
+        snapshots.retained_bytes = snapshots.retained_bytes.min(share(32) as u64);
+        self.raft.max_append_bytes = self.raft.max_append_bytes.min(share(256));
+        self.raft.max_inflight_bytes = self.raft.max_inflight_bytes.min(share(64));
+        self.history_bytes = self.history_bytes.min(share(4));
+        self
+    }
+}
+
+/// Describes a restored copy. The keys are a format on disk.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+pub struct Restored {
+    /// The server whose data it describes.
+    pub node: u64,
+    /// A hash of what was restored.
+    pub origin: u64,
+    /// The size of the backup.
+    pub bytes: u64,
+    /// The number of members that the restore has named, or 0.
+    pub listed: usize,
+    /// The peer addresses of the others of these.
+    pub others: Vec<String>,
+    /// The candidate that release 0.3.0 has chosen, and the checksum of its name.
+    pub pledge: Option<(u64, u64)>,
+}
+
+/// The amount of log between snapshots, and the amount retained before one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SnapshotPolicy {
+    /// The log between two snapshots, if the last one was small.
+    pub min_log_bytes: u64,
+    /// The upper limit of a short log.
+    pub short_log_bytes: u64,
+    /// The log that stays in memory, and on disk before a snapshot. For a follower that needs more, up to the log of
+    /// two snapshots is retained.
+    pub retained_bytes: u64,
+    /// The largest chunk of a snapshot that is sent to a follower.
+    pub max_chunk_bytes: usize,
+}
+
+impl Default for SnapshotPolicy {
+    fn default() -> SnapshotPolicy {
+        SnapshotPolicy {
+            min_log_bytes: 32 << 20,
+            short_log_bytes: 512 << 20,
+            retained_bytes: 8 << 20,
+            max_chunk_bytes: MAX_SNAPSHOT_CHUNK_BYTES,
+        }
     }
 }

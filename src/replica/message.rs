@@ -47,12 +47,10 @@ use prost::Message;
 use strum::VariantArray;
 use thiserror::Error;
 
-use super::action::Failure;
-use super::capacity::alarms::Alarms;
 use super::config::MAX_MEMBERS;
-use super::progress::MemberProgress;
-use super::report::{Bucket, Report, Traffic};
-use super::status::Role;
+use super::failure::Failure;
+use super::report::{Bucket, MemberProgress, Report, Traffic};
+use super::status::{Alarms, Role};
 use crate::raft;
 use crate::store::{Applied, AuthError, Effect, StoreError};
 use crate::types::{

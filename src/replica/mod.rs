@@ -13,25 +13,25 @@
 //!   packet ────> gossip ──> joining, membership policy ──> raft
 //! ```
 //!
-//! | file | what it does |
-//! |---|---|
-//! | `requests`, `writes`, `window`, `forwarding`, `reads`, `delegate` | handle client requests from arrival to answer |
-//! | `deliver` | applies committed entries and answers their requests |
-//! | `log/`, `log_reader` | order and group the writes of the log; read its older entries |
-//! | `disk`, `completion`, `marking` | queue disk writes, act on what has become durable, and mark the end of the log |
-//! | `serving` | says whether this server is ready, and sends clients away |
-//! | `snapshot_schedule`, `snapshot_writer`, `snapshot_reader` | time, write and read snapshots |
-//! | `joining`, `founding`, `seeds`, `membership`, `policy` | find or create a cluster; decide on its members |
-//! | `startup/` | takes a server from the state of its data directory to a replica, and records its end |
-//! | `seating` | lists the members for etcd's tools, and takes their changes |
-//! | `departure` | stops this server, and removes members |
-//! | `room`, `memory`, `alarms` | make room on disks and in memory, refuse writes without it, and report that |
-//! | `upkeep`, `lease_clock` | compact the store, and log the time by which leases expire |
-//! | `upgrade` | raises the format of the store once the way back may close |
-//! | `pace` | measures the disk, the links and pauses, for the timeouts and for operators |
-//! | `scrub`, `comparison`, `healing` | find damage in files and in stores; let a damaged server copy the data |
-//! | `progress`, `report` | ask the leader and the other members for their state |
-//! | `action`, `message`, `status`, `trace` | define actions, peer messages, the status, and the steps that the simulator checks |
+//! Each row imports only from its own row and those below, and `tests/tidy` allows no circle.
+//!
+//! | module | type | what it does |
+//! |---|---|---|
+//! | `node` | [`Replica`] | holds the parts, runs them in order, and does what needs several at once |
+//! | `startup` | | decides what a start does with the data directory, before a replica exists |
+//! | `membership` | `Membership` | finds or creates a cluster; decides on its members |
+//! | `disk` | `Persistence` | writes and reads the log and the snapshots; finds damage in the files |
+//! | `apply` | `Applier` | applies committed entries to the store; compacts, upgrades and compares it; logs the time of leases |
+//! | `requests` | `Requests` | holds the writes and reads of clients from admission to answer; forwards writes |
+//! | `capacity` | `Capacity` | says whether memory, quota and disks have room for new values; raises alarms |
+//! | `context` | `Context` | lends a part the settings, the leadership, Raft, the peers and the output |
+//! | `peers` | `Peers` | keeps one record for each other server |
+//! | `pace` | `Pace` | measures the disk, the links and pauses, for the timeouts and for operators |
+//! | `output` | `Output` | queues actions and answers |
+//! | `log` | `LogWriter` | orders and groups the writes of the log |
+//! | `action`, `input`, `message`, `config`, `status`, `report`, `failure`, `file_read`, `seeds`, `waiting` | | define the values that enter and leave a replica |
+//!
+//! The fields of a part are private to its module, and no part sees the replica.
 //!
 //! `R` is the driver's reply handle of a request. A replica returns it with the answer.
 
@@ -39,43 +39,36 @@ mod action;
 mod apply;
 mod capacity;
 mod config;
+mod context;
 mod disk;
-mod healing;
+mod failure;
+mod file_read;
 mod input;
 mod log;
-mod majority;
 mod membership;
 mod message;
 mod node;
+mod output;
 mod pace;
-mod progress;
+mod peers;
 mod report;
 mod requests;
 mod seeds;
 pub mod startup;
 mod status;
-mod trace;
 mod waiting;
 
-pub use action::{Action, Answer, Event, Failure};
-pub use apply::upgrade::Finishing;
-pub use capacity::alarms::Alarms;
-pub use config::{Bootstrap, Config, MAX_MEMBERS, MembershipPolicy};
-pub use disk::queues::DiskQueue;
-pub use disk::snapshot_reader::FileRead;
-pub use disk::snapshot_schedule::SnapshotPolicy;
-pub use healing::Integrity;
+pub use action::{Action, Answer, DiskQueue, Event, Integrity, Step};
+pub use apply::Finishing;
+pub use config::{Bootstrap, Config, MAX_MEMBERS, MembershipPolicy, SnapshotPolicy};
+pub use failure::{Failure, LOST_MAJORITY_REMEDY, Unready};
+pub use file_read::FileRead;
 pub use input::Input;
 pub use log::{Persist, Rejection};
-pub use majority::LOST_MAJORITY_REMEDY;
 pub use membership::departure::LeaveError;
 pub use message::{Condition, PeerMessage, PeerMessageError, Proposal};
 pub use node::Replica;
-pub use pace::Slowness;
-pub use progress::MemberProgress;
-pub use report::{Bucket, DiskUse, Report, Traffic};
-pub use requests::serving::Unready;
+pub use report::{Bucket, DiskUse, MemberProgress, Report, Traffic};
 pub use seeds::Seeds;
-pub use status::{Contents, Role, ServerView, Status};
-pub use trace::Step;
+pub use status::{Alarms, Contents, Role, ServerView, Slowness, Status};
 pub use waiting::Waiting;

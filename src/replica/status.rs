@@ -1,13 +1,9 @@
-//! Reports the state of a replica.
+//! Defines the state that a replica reports.
 
 use strum::{AsRefStr, VariantArray};
 
-use super::Replica;
-use crate::proto::etcdserverpb::ResponseHeader;
-use crate::storage::Storage;
-use crate::store::{Store, Version};
-use crate::types::{ClusterId, Configuration, Index, Member, NodeId, Revision, Term};
-use crate::{gossip, raft};
+use super::failure::Unready;
+use crate::types::{ClusterId, Index, NodeId, Revision, Term};
 
 /// The role of a server in its cluster. `mokv.v1.StatusResponse` and the metrics have its name in
 /// lower case. A [`Report`](super::Report) has its position.
@@ -55,12 +51,12 @@ pub struct Status {
     pub last_index: Index,
     /// The last entry that the newest snapshot covers.
     pub snapshot_index: Index,
-    /// `None` while the store is being recovered: see [`Replica::has_caught_up`].
+    /// `None` while the store is being recovered: see [`has_caught_up`](super::Replica::has_caught_up).
     pub contents: Option<Contents>,
     /// The reason why the replica is not ready.
-    pub unready: Option<super::Unready>,
+    pub unready: Option<Unready>,
     /// The parts of the server that are slow.
-    pub slowness: super::Slowness,
+    pub slowness: Slowness,
 }
 
 /// A summary of the store. Its revision never decreases, not even across a restart.
@@ -104,142 +100,39 @@ impl ServerView {
     }
 }
 
-impl<R> Replica<R> {
-    /// Returns the current state of this replica.
+/// The parts of a server that are slow, now or in the last 30 seconds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Slowness {
+    /// The duration of a durable write.
+    pub disk_ms: Option<u64>,
+    /// The duration of a round trip or a message, and the peer at the other end.
+    pub link: Option<(u64, NodeId)>,
+}
+
+/// The lasting reasons for which new values are refused. A wait for a snapshot is none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Alarms {
+    /// The keys fill the memory of this member or of the leader.
+    pub memory: bool,
+    /// A quota is the cause of `memory`.
+    pub quota: bool,
+    /// The disk of this member, of the leader, or of half of the voters is full.
+    pub disk: bool,
+}
+
+impl Alarms {
+    /// Returns whether any alarm is raised.
     #[must_use]
-    pub fn status(&self) -> Status {
-        let raft = self.raft.status();
-        let leader = raft.leader.and_then(|leader| raft.configuration.members.get(&leader));
-        Status {
-            name: self.gossip.name().to_owned(),
-            id: self.id,
-            cluster: self.membership.cluster(),
-            role: self.role(&raft),
-            leader: raft.leader,
-            leader_name: leader.map(|member| member.name.clone()).unwrap_or_default(),
-            term: raft.term,
-            commit: raft.commit,
-            applied: self.applied.index,
-            last_index: raft.last_index,
-            snapshot_index: raft.snapshot_index,
-            contents: self.has_caught_up().then(|| Contents {
-                revision: self.store.revision(),
-                compacted: self.store.compacted(),
-                keys: self.store.len() as u64,
-                payload_bytes: self.store.payload_bytes() as u64,
-                leases: self.store.leases().len() as u64,
-            }),
-            unready: self.unready(),
-            slowness: self.slowness(),
-        }
+    pub fn any(self) -> bool {
+        self.memory || self.disk
     }
 
-    /// Returns the memory that keys, history and the log need.
-    #[must_use]
-    pub fn memory_bytes(&self) -> usize {
-        self.store.memory_bytes() + self.raft.memory_bytes()
+    /// Encodes the alarms for peers. Earlier releases take any first byte but 0 for `memory`.
+    pub(super) fn to_bytes(self) -> [u8; 2] {
+        [u8::from(self.memory) + u8::from(self.quota), self.disk.into()]
     }
 
-    /// Returns the memory at which new values are refused.
-    #[must_use]
-    pub fn max_memory_bytes(&self) -> usize {
-        self.config.max_memory_bytes
-    }
-
-    /// Returns the Raft state machine.
-    #[must_use]
-    pub fn raft(&self) -> &raft::Raft {
-        &self.raft
-    }
-
-    /// Returns the newest version of a key that has a value.
-    ///
-    /// # Panics
-    /// While the store is being loaded from a snapshot.
-    #[must_use]
-    pub fn get(&self, key: &[u8]) -> Option<&Version> {
-        assert!(!self.is_loading(), "the store holds a part of a snapshot");
-        self.store.get(key)
-    }
-
-    /// Returns the store. While it is being loaded from a snapshot, it holds a part of that.
-    #[must_use]
-    pub fn store(&self) -> &Store {
-        &self.store
-    }
-
-    /// Returns the store, to read ranges and views of it. Only the log changes its keys.
-    pub fn reader(&mut self) -> &mut Store {
-        &mut self.store
-    }
-
-    /// Returns the header of a response in etcd's API. Its revision may be sent only while this
-    /// replica [has caught up](Replica::has_caught_up).
-    #[must_use]
-    pub fn header(&self) -> ResponseHeader {
-        ResponseHeader {
-            cluster_id: self.membership.cluster().map_or(0, |cluster| cluster.0),
-            member_id: self.member_id(self.id),
-            revision: self.store.revision().0.cast_signed(),
-            raft_term: self.leadership.term.0,
-        }
-    }
-
-    /// Returns the state of the files on disk.
-    #[must_use]
-    pub fn storage(&self) -> &Storage {
-        &self.storage
-    }
-
-    /// Returns the gossip state machine.
-    #[must_use]
-    pub fn gossip(&self) -> &gossip::Gossip {
-        &self.gossip
-    }
-
-    /// Returns whether this replica has caught up with the current leader.
-    pub(super) fn is_current(&self) -> bool {
-        self.caught_up_in == Some(self.leadership)
-    }
-
-    /// Returns whether this replica has caught up with a leader since it started, and is not
-    /// replacing its store with a snapshot. Otherwise the store may miss entries of its own log,
-    /// and cannot serve even a stale read. A restored copy has no log.
-    #[must_use]
-    pub fn has_caught_up(&self) -> bool {
-        self.caught_up_in.is_some() && !self.raft.is_installing()
-            || self.membership.is_outnumbered()
-    }
-
-    /// Returns the members of the latest configuration, by id.
-    #[must_use]
-    pub fn servers(&self) -> Vec<ServerView> {
-        let Configuration { voters, outgoing, members, .. } = self.raft.configuration();
-        let view = |(id, member): (&NodeId, &Member)| ServerView {
-            id: *id,
-            name: member.name.clone(),
-            peer_addr: member.peer_addr.clone(),
-            rpc_addr: member.rpc_addr.clone(),
-            is_leader: self.leadership.leader == Some(*id),
-            is_voter: voters.contains(id) && (outgoing.is_empty() || outgoing.contains(id)),
-        };
-        members.iter().map(view).collect()
-    }
-
-    fn role(&self, raft: &raft::Status<'_>) -> Role {
-        if self.membership.is_removed() {
-            return Role::Removed;
-        } else if self.membership.is_outnumbered() {
-            return Role::Restored;
-        }
-        if self.membership.cluster().is_none() || !raft.configuration.contains(self.id) {
-            return Role::Joining;
-        }
-        match raft.role {
-            raft::RoleName::Leader => Role::Leader,
-            raft::RoleName::Follower => Role::Follower,
-            raft::RoleName::PreCandidate | raft::RoleName::Candidate => Role::Candidate,
-            raft::RoleName::Learner => Role::Learner,
-        }
+    pub(super) fn from_bytes([memory, disk]: [u8; 2]) -> Alarms {
+        Alarms { memory: memory > 0, quota: memory > 1, disk: disk > 0 }
     }
 }

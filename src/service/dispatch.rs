@@ -191,9 +191,9 @@ impl Service {
                     _ => self.wait(id, Wait::Sleep, Some((now_ms + 1).next_multiple_of(POLL_MS))),
                 }
             } else {
-                let mode = if call.wait == Wait::Commit { Mode::Write } else { Mode::Read };
-                self.actions.push_back(Action::Failed(mode, failure));
-                self.end(id, Err(self.error_of(failure)), now_ms);
+                // A write that has outlived its leader is repeated elsewhere, if that helps.
+                let reason = self.replica.sends_away().filter(|_| failure == Failure::Superseded);
+                self.fail(id, failure, reason.map_or(failure.into(), Error::from), now_ms);
             }
         }
     }

@@ -14,6 +14,8 @@ use source::{Source, first_word, functions, modules_named, names, root};
 const MAX_FILE_LINES: usize = 500;
 /// The most lines a function may have, its signature included.
 const MAX_FUNCTION_LINES: usize = 70;
+/// The most files with methods of `Replica`. They only connect its parts.
+const MAX_REPLICA_FILES: usize = 12;
 
 /// The modules of the crate that the files below a path may import. Imports point down only.
 const LAYERS: &[(&str, &[&str])] = &[
@@ -194,7 +196,7 @@ fn imports_point_down() {
 #[test]
 fn the_parts_of_a_module_import_each_other_in_no_circle() {
     let sources = Source::all();
-    let checked = ["src/cli", "src/rpc", "src/service"];
+    let checked = ["src/cli", "src/replica", "src/rpc", "src/service"];
     let is_checked = |it: &&Source| !it.is_test && checked.iter().any(|path| it.is_within(path));
     for directory in
         sources.iter().filter(is_checked).filter_map(|it| it.path.strip_suffix("mod.rs"))
@@ -218,6 +220,27 @@ fn the_parts_of_a_module_import_each_other_in_no_circle() {
         }
         assert!(parts.is_empty(), "{directory} has a circle among: {parts:?}");
     }
+}
+
+#[test]
+fn only_the_node_implements_the_replica() {
+    let mut implementing = Vec::new();
+    let mut faults = Vec::new();
+    for source in Source::all().iter().filter(|source| source.is_within("src")) {
+        let implements = |line: &str| line.starts_with("impl") && names(line, "Replica");
+        let Some((number, _)) = source.code_lines().find(|(_, line)| implements(line)) else {
+            continue;
+        };
+        if !source.is_within("src/replica/node") {
+            faults.push(source.fault(number, "implements `Replica` outside `replica/node`"));
+        }
+        implementing.push(source.path.clone());
+    }
+    assert_none(&faults);
+    assert!(
+        (1..=MAX_REPLICA_FILES).contains(&implementing.len()),
+        "more than {MAX_REPLICA_FILES} files implement `Replica`; put logic into a part: {implementing:?}"
+    );
 }
 
 #[test]

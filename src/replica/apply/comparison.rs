@@ -17,9 +17,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::Applier;
 use crate::raft::SnapshotRead;
-use crate::replica::healing::Integrity;
-use crate::replica::{Action, PeerMessage, Replica};
+use crate::replica::action::{Action, Integrity};
+use crate::replica::context::Context;
+use crate::replica::message::PeerMessage;
+use crate::replica::output::Output;
+use crate::replica::requests::Requests;
 use crate::store::{StateHash, View};
 use crate::types::{Corruption, Format, HashVerdict, Index, NodeId, StoreHash};
 
@@ -41,7 +45,7 @@ const REPORT_MS: u64 = 1_000;
 
 /// The state of the comparisons.
 #[derive(Debug, Default)]
-pub(crate) struct Comparison {
+pub(super) struct Comparison {
     /// The leader that waits for a hash at an index that this member has not applied.
     asked: Option<(NodeId, Index)>,
     hashing: Option<Hashing>,
@@ -51,7 +55,7 @@ pub(crate) struct Comparison {
     asked_ms: u64,
     /// The alarm of the last verdict.
     alarm: Corruption,
-    /// The value of [`Replica::is_corrupt`] that was logged last.
+    /// The value of [`Applier::is_corrupt`] that was logged last.
     is_logged: bool,
     report_at_ms: u64,
 
@@ -88,20 +92,19 @@ struct Round {
 }
 
 impl Comparison {
-    pub(crate) fn new(now_ms: u64) -> Comparison {
+    pub(super) fn new(now_ms: u64) -> Comparison {
         Comparison { asked_ms: now_ms, ..Comparison::default() }
     }
 
     /// Returns the time of the next page.
-    pub(crate) fn deadline_ms(&self) -> u64 {
+    pub(super) fn deadline_ms(&self) -> u64 {
         self.hashing.as_ref().map_or(u64::MAX, |hashing| hashing.continue_at_ms)
     }
 }
 
-impl<R> Replica<R> {
+impl<R> Applier<R> {
     /// Returns whether the alarm `CORRUPT` is raised.
-    #[must_use]
-    pub fn is_corrupt(&self) -> bool {
+    pub(crate) fn is_corrupt(&self) -> bool {
         self.comparison.alarm != Corruption::None || self.store.is_damaged()
     }
 
@@ -123,62 +126,71 @@ impl<R> Replica<R> {
     }
 
     /// Reports a change of the alarm. The leader begins or ends a comparison if that is due.
-    pub(crate) fn compare_stores(&mut self, now_ms: u64) {
+    /// Returns the verdict that it has sent to the others.
+    pub(crate) fn compare_stores(
+        &mut self,
+        requests: &Requests<R>,
+        cx: &mut Context<'_, R>,
+        now_ms: u64,
+    ) -> Option<HashVerdict> {
         let is_corrupt = self.is_corrupt();
         if std::mem::replace(&mut self.comparison.is_logged, is_corrupt) != is_corrupt {
             let own = self.store.is_damaged().then_some(Integrity::MemoryDamaged);
-            self.integrity(own.unwrap_or(Integrity::Alarm(self.comparison.alarm)));
+            cx.output.integrity(own.unwrap_or(Integrity::Alarm(self.comparison.alarm)));
         }
-        self.hash_if_applied();
+        self.hash_if_applied(requests, cx);
         let is_known = self.store.format() >= Format::CLAIMED;
-        if !self.is_leader() {
+        if !cx.leadership.is_local() {
             (self.comparison.round, self.comparison.agreed_ms) = (None, None);
-            if let Some(leader) = self.leadership.leader.filter(|_| is_known)
+            if let Some(leader) = cx.leadership.leader.filter(|_| is_known)
                 && self.store.is_damaged()
                 && now_ms >= self.comparison.report_at_ms
             {
                 self.comparison.report_at_ms = now_ms + REPORT_MS;
                 let report = StoreHash { is_damaged: true, ..StoreHash::default() };
-                self.send(leader, PeerMessage::Hash(report));
+                cx.output.send(leader, PeerMessage::Hash(report));
             }
         } else if let Some(round) = &mut self.comparison.round {
-            round.waiting.retain(|id| *id == self.id || self.connected.contains(id));
+            round.waiting.retain(|id| *id == cx.leadership.local || cx.peers.is_connected(*id));
             if round.waiting.is_empty() || now_ms >= round.until_ms {
-                self.end_round(now_ms);
+                return self.end_round(cx, now_ms);
             } else if now_ms >= round.ask_at_ms {
                 // A new link may have lost the question or the answer.
                 round.ask_at_ms = now_ms + REPORT_MS;
-                let (index, me) = (round.index, self.id);
-                for to in round.waiting.clone().into_iter().filter(|id| *id != me) {
-                    self.send(to, PeerMessage::AskHash(index.0));
+                let (index, me) = (round.index, cx.leadership.local);
+                for to in round.waiting.iter().copied().filter(|id| *id != me) {
+                    cx.output.send(to, PeerMessage::AskHash(index.0));
                 }
             }
-        } else if is_known && self.is_current() && self.is_round_due(now_ms) {
-            self.begin_round(now_ms);
+        } else if is_known && requests.is_current(cx.leadership) && self.is_round_due(cx, now_ms) {
+            self.begin_round(requests, cx, now_ms);
         }
+        None
     }
 
-    fn is_round_due(&self, now_ms: u64) -> bool {
+    fn is_round_due(&self, cx: &Context<'_, R>, now_ms: u64) -> bool {
         let Comparison { asked_ms, repeat_at_ms, is_wanted, suspects, .. } = &self.comparison;
-        let is_open = self.is_corrupt() || !suspects.is_disjoint(&self.connected);
-        *is_wanted || is_open && now_ms >= *repeat_at_ms || self.is_check_due(*asked_ms, now_ms)
+        let is_open = self.is_corrupt() || suspects.iter().any(|id| cx.peers.is_connected(*id));
+        *is_wanted
+            || is_open && now_ms >= *repeat_at_ms
+            || cx.config.is_check_due(*asked_ms, now_ms)
     }
 
-    fn begin_round(&mut self, now_ms: u64) {
-        let (index, members) = (self.raft.outline().last.index, &self.raft.configuration().members);
+    fn begin_round(&mut self, requests: &Requests<R>, cx: &mut Context<'_, R>, now_ms: u64) {
+        let (index, members) = (cx.raft.outline().last.index, &cx.raft.configuration().members);
         self.comparison.suspects.retain(|id| members.contains_key(id));
         let others: Vec<_> =
-            members.keys().copied().filter(|id| self.connected.contains(id)).collect();
+            members.keys().copied().filter(|id| cx.peers.is_connected(*id)).collect();
         self.comparison.is_wanted = false;
         self.comparison.round = Some(Round {
             index,
-            waiting: others.iter().copied().chain([self.id]).collect(),
+            waiting: others.iter().copied().chain([cx.leadership.local]).collect(),
             answers: BTreeMap::new(),
             ask_at_ms: now_ms + REPORT_MS,
             until_ms: now_ms + ANSWER_MS + self.hashing_allowance_ms(),
         });
-        others.into_iter().for_each(|to| self.send(to, PeerMessage::AskHash(index.0)));
-        self.hash_asked(self.id, index, now_ms);
+        others.into_iter().for_each(|to| cx.output.send(to, PeerMessage::AskHash(index.0)));
+        self.hash_asked(cx.leadership.local, index, requests, cx, now_ms);
     }
 
     fn hashing_allowance_ms(&self) -> u64 {
@@ -186,28 +198,35 @@ impl<R> Replica<R> {
     }
 
     /// Handles the leader's question for the hash at `index`.
-    pub(crate) fn hash_asked(&mut self, leader: NodeId, index: Index, now_ms: u64) {
+    pub(crate) fn hash_asked(
+        &mut self,
+        leader: NodeId,
+        index: Index,
+        requests: &Requests<R>,
+        cx: &mut Context<'_, R>,
+        now_ms: u64,
+    ) {
         let Comparison { hashing, answered, .. } = &self.comparison;
         let is_begun = hashing.as_ref().is_some_and(|it| (it.leader, it.index) == (leader, index));
-        if is_begun || self.raft.leadership().1 != Some(leader) {
+        if is_begun || cx.raft.leadership().1 != Some(leader) {
             return;
         }
         // The verdict clears the answer, so this question is a repeated one.
         if let Some(answer) = answered.filter(|answer| answer.index == index.0) {
-            return self.answer_hash(leader, index, answer.hash.map(StateHash));
+            return self.answer_hash(leader, index, answer.hash.map(StateHash), cx);
         }
         if let Some(earlier) = self.comparison.hashing.take() {
             self.store.close(&earlier.view);
         }
         (self.comparison.asked, self.comparison.asked_ms) = (Some((leader, index)), now_ms);
-        self.hash_if_applied();
+        self.hash_if_applied(requests, cx);
     }
 
     /// Begins the hash that the leader asked for, once its index is applied.
-    pub(crate) fn hash_if_applied(&mut self) {
+    pub(super) fn hash_if_applied(&mut self, requests: &Requests<R>, cx: &mut Context<'_, R>) {
         let Some((leader, index)) = self.comparison.asked else { return };
         // The leader does not wait for a member that may need a snapshot first.
-        let can_hash = self.has_caught_up() && !self.store.is_damaged();
+        let can_hash = requests.has_caught_up(cx.raft) && !self.store.is_damaged();
         if can_hash && self.applied.index < index {
             return;
         }
@@ -217,12 +236,12 @@ impl<R> Replica<R> {
             self.comparison.hashing =
                 Some(Hashing { leader, index, view, hash, continue_at_ms: 0 });
         } else {
-            self.answer_hash(leader, index, None);
+            self.answer_hash(leader, index, None, cx);
         }
     }
 
     /// Hashes the next page, if it is due.
-    pub(crate) fn continue_hashing(&mut self, now_ms: u64) {
+    pub(crate) fn continue_hashing(&mut self, cx: &mut Context<'_, R>, now_ms: u64) {
         let is_due = |hashing: &mut Hashing| now_ms >= hashing.continue_at_ms;
         let Some(mut hashing) = self.comparison.hashing.take_if(is_due) else { return };
         let page = self.store.next_page(&mut hashing.view, PAGE_BYTES);
@@ -235,24 +254,30 @@ impl<R> Replica<R> {
             }
             None => {
                 self.store.close(&hashing.view);
-                self.answer_hash(hashing.leader, hashing.index, hash);
+                self.answer_hash(hashing.leader, hashing.index, hash, cx);
             }
         }
     }
 
-    fn answer_hash(&mut self, leader: NodeId, index: Index, hash: Option<StateHash>) {
+    fn answer_hash(
+        &mut self,
+        leader: NodeId,
+        index: Index,
+        hash: Option<StateHash>,
+        cx: &mut Context<'_, R>,
+    ) {
         let (hash, is_damaged) = (hash.map(|hash| hash.0), self.store.is_damaged());
         let answer = StoreHash { index: index.0, hash, is_damaged };
         self.comparison.answered = Some(answer);
-        match leader == self.id {
-            true => self.hash_received(leader, answer),
-            false => self.send(leader, PeerMessage::Hash(answer)),
+        match leader == cx.leadership.local {
+            true => self.hash_received(leader, answer, cx),
+            false => cx.output.send(leader, PeerMessage::Hash(answer)),
         }
     }
 
     /// Handles the hash of a member, or its report of damage.
-    pub(crate) fn hash_received(&mut self, from: NodeId, answer: StoreHash) {
-        if answer.is_damaged && self.raft.configuration().contains(from) {
+    pub(crate) fn hash_received(&mut self, from: NodeId, answer: StoreHash, cx: &Context<'_, R>) {
+        if answer.is_damaged && cx.raft.configuration().contains(from) {
             self.comparison.suspects.insert(from);
         }
         if let Some(round) = &mut self.comparison.round
@@ -263,13 +288,13 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Judges the answers, and tells all members the result.
-    fn end_round(&mut self, now_ms: u64) {
-        let Some(Round { index, answers, .. }) = self.comparison.round.take() else { return };
+    /// Judges the answers, and tells the other members the result.
+    fn end_round(&mut self, cx: &mut Context<'_, R>, now_ms: u64) -> Option<HashVerdict> {
+        let Round { index, answers, .. } = self.comparison.round.take()?;
         let hashes: BTreeSet<u64> = answers.values().filter_map(|answer| answer.hash).collect();
         let agreed = hashes.iter().copied().find(|hash| {
             let agrees = |id| answers.get(&id).is_some_and(|it| it.hash == Some(*hash));
-            self.raft.is_majority(agrees)
+            cx.raft.is_majority(agrees)
         });
         let alarm = match agreed {
             Some(_) => Corruption::None,
@@ -281,12 +306,12 @@ impl<R> Replica<R> {
         let verdict = HashVerdict { index: index.0, agreed, alarm: alarm.into() };
         if agreed.is_some() {
             self.comparison.agreed_ms = Some(now_ms);
-            self.integrity(Integrity::Agreed(index));
+            cx.output.integrity(Integrity::Agreed(index));
         }
         for (id, answer) in answers {
             if differs(answer, verdict) {
                 self.comparison.suspects.insert(id);
-                self.integrity(Integrity::Differs(id));
+                cx.output.integrity(Integrity::Differs(id));
             } else if agreed.is_some() && answer.hash == agreed {
                 self.comparison.suspects.remove(&id);
             }
@@ -294,24 +319,25 @@ impl<R> Replica<R> {
         if alarm != Corruption::None || !self.comparison.suspects.is_empty() {
             self.comparison.repeat_at_ms = now_ms + REPEAT_MS + self.hashing_allowance_ms();
         }
-        let members = self.connected.iter().filter(|id| self.raft.configuration().contains(**id));
-        for to in members.copied().collect::<Vec<_>>() {
-            self.send(to, PeerMessage::Verdict(verdict));
+        for to in cx.peers.connected().filter(|id| cx.raft.configuration().contains(*id)) {
+            cx.output.send(to, PeerMessage::Verdict(verdict));
         }
-        self.verdict_received(self.id, verdict);
+        Some(verdict)
     }
 
-    /// Handles the leader's result of a comparison.
-    pub(crate) fn verdict_received(&mut self, from: NodeId, verdict: HashVerdict) {
-        if self.raft.leadership().1 != Some(from) {
-            return;
-        }
+    /// Adopts the alarm of the leader's verdict. Returns the requests for chunks that were held back.
+    pub(crate) fn adopt_alarm(
+        &mut self,
+        verdict: HashVerdict,
+    ) -> impl Iterator<Item = SnapshotRead> + use<R> {
         self.comparison.alarm = verdict.alarm();
-        for request in std::mem::take(&mut self.comparison.held).into_values() {
-            self.read_chunk(request);
-        }
+        std::mem::take(&mut self.comparison.held).into_values()
+    }
+
+    /// Stops this server if the verdict shows that its store differs from that of a majority.
+    pub(crate) fn check_own_hash(&mut self, verdict: HashVerdict, output: &mut Output<R>) {
         if self.comparison.answered.take().is_some_and(|answer| differs(answer, verdict)) {
-            self.actions.push_back(Action::Differs(Index(verdict.index)));
+            output.push(Action::Differs(Index(verdict.index)));
         }
     }
 }

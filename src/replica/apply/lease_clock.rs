@@ -4,8 +4,10 @@
 //! old one stopped. The clock never runs faster than real time. It stops while clients cannot renew:
 //! without a leader, while the log accepts no tick or applies it late, and while the process is paused.
 
-use crate::replica::Replica;
-use crate::types::{Command, EntryBuilder, EntryKind, Lease, LeaseCommand, LogRoom, Term};
+use super::Applier;
+use crate::replica::context::Context;
+use crate::replica::requests::Requests;
+use crate::types::{Command, EntryBuilder, EntryKind, Lease, LeaseCommand, Term};
 
 /// The longest wait of a renewal for its tick. A lease may live this much longer than its TTL.
 const RENEWAL_TICK_MS: u64 = 200;
@@ -17,7 +19,7 @@ const MAX_STEP_MS: u64 = 500;
 const GRACE_MS: u64 = 2_000;
 
 #[derive(Debug, Default)]
-pub(crate) struct LeaseClock {
+pub(super) struct LeaseClock {
     /// The time of the last reading.
     read_at_ms: u64,
     /// The lease time of the store then.
@@ -30,50 +32,55 @@ pub(crate) struct LeaseClock {
     chosen_ids: u64,
 }
 
-impl<R> Replica<R> {
-    /// Returns a positive id for a new lease or claim. Each process counts up from a random number.
-    pub fn choose_id(&mut self) -> i64 {
+impl<R> Applier<R> {
+    /// Returns a positive id for a new lease or claim. Each process counts up from its random `seed`.
+    pub(crate) fn choose_id(&mut self, seed: u64) -> i64 {
         self.lease_clock.chosen_ids += 1;
-        ((self.config.raft.seed >> 2) + self.lease_clock.chosen_ids).cast_signed()
+        ((seed >> 2) + self.lease_clock.chosen_ids).cast_signed()
     }
 
     /// Returns the time until a lease of the store expires, which is less than its TTL.
-    #[must_use]
-    pub fn lease_left_ms(&self, lease: Lease) -> u64 {
+    pub(crate) fn lease_left_ms(&self, lease: Lease) -> u64 {
         let LeaseClock { logged_ms, elapsed_ms, .. } = self.lease_clock;
         let unlogged_ms = (logged_ms + elapsed_ms).saturating_sub(self.store.lease_time_ms());
         let left_ms = lease.left_ms.map(|left_ms| left_ms.saturating_sub(unlogged_ms));
         left_ms.unwrap_or(lease.ttl_s.saturating_mul(1000)).saturating_sub(1)
     }
 
-    /// Reads the clock. The leader proposes a tick if one is due.
-    pub(crate) fn tick_leases(&mut self, now_ms: u64) {
-        let (term, leader) = self.raft.leadership();
+    /// Reads the clock. The leader proposes a tick if one is due, and the logs have room for it.
+    pub(crate) fn tick_leases(
+        &mut self,
+        has_room: bool,
+        requests: &mut Requests<R>,
+        cx: &mut Context<'_, R>,
+        now_ms: u64,
+    ) {
+        let (term, leader) = cx.raft.leadership();
         self.lease_clock.read(self.store.lease_time_ms(), leader.map(|_| term), now_ms);
         // A new leader first applies the ticks of earlier ones.
         let is_next = self.applied.term == term && self.lease_clock.proposed_in.is_none();
         if is_next
-            && self.raft.accepts_proposals()
-            && self.is_tick_due(now_ms)
-            && !self.is_full_for(LogRoom::Deletes)
+            && cx.raft.accepts_proposals()
+            && self.is_tick_due(cx, now_ms)
+            && has_room
             // No lease expires while its renewal waits here.
-            && self.propose_renewals(true, now_ms)
+            && requests.propose_renewals(true, self.store.format(), cx, now_ms)
         {
             // The tick skips the queue: a renewal that overtook it there would start too early.
             let tick = Command::Lease(LeaseCommand::Tick(self.lease_clock.elapsed_ms));
             let mut entry = EntryBuilder::new(EntryKind::Commands, tick.len_bytes());
             entry.push(&tick);
-            self.lease_clock.proposed_in = self.raft.propose(entry).ok().map(|_| term);
+            self.lease_clock.proposed_in = cx.raft.propose(entry).ok().map(|_| term);
         }
     }
 
-    fn is_tick_due(&self, now_ms: u64) -> bool {
+    fn is_tick_due(&self, cx: &Context<'_, R>, now_ms: u64) -> bool {
         let ends = [self.store.lease_ids().next(), self.store.lease_ids().next_back()];
         let [Some(first), Some(last)] = ends.map(|id| self.store.lease(id?)) else { return false };
         let elapsed_ms = self.lease_clock.elapsed_ms;
         if let Some(left_ms) = first.left_ms.filter(|left_ms| *left_ms <= elapsed_ms) {
-            let grace_ms = GRACE_MS.max(2 * self.timing().settle_ms());
-            return left_ms < elapsed_ms && now_ms >= self.upkeep.led_since_ms + grace_ms;
+            let grace_ms = GRACE_MS.max(2 * cx.raft.timing().settle_ms());
+            return left_ms < elapsed_ms && now_ms >= cx.leadership.since_ms + grace_ms;
         }
         elapsed_ms >= if last.left_ms.is_none() { RENEWAL_TICK_MS } else { CHECKPOINT_MS }
     }

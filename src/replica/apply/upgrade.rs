@@ -15,11 +15,15 @@
 
 use std::collections::BTreeSet;
 
+use super::Applier;
 use crate::prng::Prng;
 use crate::raft::Message;
-use crate::replica::{Event, PeerMessage, Replica};
+use crate::replica::action::{Action, Event};
+use crate::replica::context::Context;
+use crate::replica::message::PeerMessage;
+use crate::replica::requests::Requests;
 use crate::storage::snapshot_format;
-use crate::types::{Entry, Format, NodeId, Term};
+use crate::types::{Command, Entry, Format, NodeId, Term};
 
 /// The least time for which the replies to a poll count.
 const POLL_MS: u64 = 1_000;
@@ -28,13 +32,13 @@ const MAX_SILENCE_MS: u64 = 60_000;
 
 /// The state of an unfinished upgrade.
 #[derive(Debug)]
-pub(crate) struct Upgrade {
+pub(super) struct Upgrade {
     prng: Prng,
     poll: Option<Poll>,
     /// The term in which this server leads, and the time since which all members run the new release.
     counted: Option<(Term, u64)>,
     /// The latest format that this server has proposed. Its log may not have the entry yet.
-    pub(crate) proposed: Format,
+    proposed: Format,
 }
 
 #[derive(Debug)]
@@ -60,7 +64,7 @@ pub enum Finishing {
 }
 
 impl Upgrade {
-    pub(crate) fn new(seed: u64) -> Upgrade {
+    pub(super) fn new(seed: u64) -> Upgrade {
         Upgrade {
             prng: Prng::new(seed ^ 0x7570_6772),
             poll: None,
@@ -70,84 +74,92 @@ impl Upgrade {
     }
 }
 
-impl<R> Replica<R> {
+impl<R> Applier<R> {
     /// Takes the next step to finish the upgrade. The caller repeats this for as long as it waits.
-    pub fn finish_upgrade(&mut self, now_ms: u64) -> Finishing {
-        let latest = self.config.latest_format;
+    pub(crate) fn finish_upgrade(
+        &mut self,
+        requests: &mut Requests<R>,
+        cx: &mut Context<'_, R>,
+        now_ms: u64,
+    ) -> Finishing {
+        let latest = cx.config.latest_format;
         if self.store.format() >= latest {
             return Finishing::Done;
         }
-        let is_older = |id: &NodeId| self.upkeep.formats.get(id).is_some_and(|it| *it < latest);
-        let older = Vec::from_iter(self.other_members().filter(is_older));
+        let is_older = |id: &NodeId| cx.peers.format_of(*id).is_some_and(|it| it < latest);
+        let older =
+            Vec::from_iter(cx.peers.other_members(cx.raft.configuration()).filter(is_older));
         if !older.is_empty() {
             return Finishing::Older(older);
         }
-        let silent = self.poll_members(now_ms);
-        match self.leadership.leader {
+        let silent = self.poll_members(cx, now_ms);
+        match cx.leadership.leader {
             _ if !silent.is_empty() => return Finishing::Silent(silent),
             None => return Finishing::Leaderless,
-            Some(leader) if leader != self.id => {
-                self.send(leader, PeerMessage::Finish(self.leadership.term.0));
+            Some(leader) if leader != cx.leadership.local => {
+                cx.output.send(leader, PeerMessage::Finish(cx.leadership.term.0));
             }
-            Some(_) if self.may_maintain() => {
-                self.event(Event::FinishingUpgrade(latest));
-                self.propose_upgrade(latest, now_ms);
+            Some(_) if self.may_maintain(requests, cx.leadership) => {
+                cx.output.event(Event::FinishingUpgrade(latest));
+                self.propose_upgrade(latest, requests, now_ms);
             }
             Some(_) => {}
         }
         Finishing::Asked
     }
 
-    /// Returns the format that a program must know to open this server's data directory.
-    #[must_use]
-    pub fn stored_format(&self) -> Format {
-        self.store.format().max(self.storage.log_format().unwrap_or(Format::FIRST))
+    pub(super) fn propose_upgrade(
+        &mut self,
+        format: Format,
+        requests: &mut Requests<R>,
+        now_ms: u64,
+    ) {
+        self.upgrade.proposed = self.upgrade.proposed.max(format);
+        requests.write_own(&Command::Upgrade(format), now_ms);
     }
 
-    /// Returns the latest format that this server knows.
-    #[must_use]
-    pub fn latest_format(&self) -> Format {
-        self.config.latest_format
-    }
-
-    /// Returns the latest format to which the log may have an upgrade.
-    pub(crate) fn reachable_format(&self) -> Format {
-        let at_once = if self.upkeep.is_founding { Format::LATEST } else { Format::AUTOMATIC };
-        self.stored_format().max(self.upgrade.proposed).max(at_once).min(self.config.latest_format)
+    /// Returns the latest format that this server has proposed, or that a leader logs without being asked.
+    pub(crate) fn expected_format(&self, requests: &Requests<R>) -> Format {
+        let at_once = if requests.awaits_upgrade() { Format::LATEST } else { Format::AUTOMATIC };
+        self.upgrade.proposed.max(at_once)
     }
 
     /// Finishes the upgrade once all members have run the new release for long enough under this leader.
-    pub(crate) fn finish_upgrade_if_due(&mut self, now_ms: u64) {
-        let (latest, term) = (self.config.latest_format, self.leadership.term);
+    pub(super) fn finish_upgrade_if_due(
+        &mut self,
+        requests: &mut Requests<R>,
+        cx: &mut Context<'_, R>,
+        now_ms: u64,
+    ) {
+        let (latest, term) = (cx.config.latest_format, cx.leadership.term);
         let are_silent = || {
-            let followers = self.raft.status().progress;
+            let followers = cx.raft.status().progress;
             followers.values().any(|it| now_ms >= it.last_contact_ms + MAX_SILENCE_MS)
         };
         if self.store.format() >= latest
-            || self.common_format(Format::FIRST) < latest
+            || cx.peers.common_format(cx.raft.configuration(), Format::FIRST) < latest
             || are_silent()
         {
             self.upgrade.counted = None;
             return;
         }
-        let after_ms = self.config.finish_after_ms;
+        let after_ms = cx.config.finish_after_ms;
         let since_ms = match self.upgrade.counted {
             Some((counted_in, since_ms)) if counted_in == term => since_ms,
             _ => {
-                self.event(Event::UnfinishedUpgrade { after_ms });
+                cx.output.event(Event::UnfinishedUpgrade { after_ms });
                 self.upgrade.counted.insert((term, now_ms)).1
             }
         };
         if after_ms.is_some_and(|after_ms| now_ms - since_ms >= after_ms) {
-            self.finish_upgrade(now_ms);
+            self.finish_upgrade(requests, cx, now_ms);
         }
     }
 
     /// Notes the latest format of a peer that has connected. It may be a new process.
-    pub(crate) fn format_received(&mut self, peer: NodeId, latest: Format) {
-        self.upkeep.formats.insert(peer, latest);
+    pub(crate) fn format_received(&mut self, peer: NodeId, latest: Format, cx: &Context<'_, R>) {
         self.forget_reply(peer);
-        if latest < self.config.latest_format && self.raft.configuration().contains(peer) {
+        if latest < cx.config.latest_format && cx.raft.configuration().contains(peer) {
             self.upgrade.counted = None;
         }
     }
@@ -158,51 +170,51 @@ impl<R> Replica<R> {
     }
 
     /// Begins a poll unless a recent one exists. Returns the members that have not replied to it.
-    fn poll_members(&mut self, now_ms: u64) -> Vec<NodeId> {
+    fn poll_members(&mut self, cx: &mut Context<'_, R>, now_ms: u64) -> Vec<NodeId> {
         let recent = self.upgrade.poll.take().filter(|poll| now_ms < poll.ends_ms);
         let poll = recent.unwrap_or_else(|| {
-            let (number, latest) = (self.upgrade.prng.next_u64(), self.config.latest_format);
-            let asked = Vec::from_iter(self.other_members().filter(|id| self.knows(*id, latest)));
-            asked.into_iter().for_each(|to| self.send(to, PeerMessage::Poll(number)));
-            let ends_ms = now_ms + POLL_MS.max(self.timing().settle_ms());
+            let (number, latest) = (self.upgrade.prng.next_u64(), cx.config.latest_format);
+            let asked = cx
+                .peers
+                .other_members(cx.raft.configuration())
+                .filter(|id| cx.peers.knows(*id, latest));
+            asked.for_each(|to| cx.output.send(to, PeerMessage::Poll(number)));
+            let ends_ms = now_ms + POLL_MS.max(cx.raft.timing().settle_ms());
             Poll { number, ends_ms, replied: BTreeSet::new() }
         });
-        let silent = self.other_members().filter(|id| !poll.replied.contains(id)).collect();
+        let silent = cx
+            .peers
+            .other_members(cx.raft.configuration())
+            .filter(|id| !poll.replied.contains(id))
+            .collect();
         self.upgrade.poll = Some(poll);
         silent
     }
 
+    /// Notes the reply of a member.
     pub(crate) fn poll_replied(&mut self, from: NodeId, number: u64) {
-        if let Some(poll) = self.upgrade.poll.as_mut().filter(|poll| poll.number == number)
-            && self.raft.configuration().contains(from)
-        {
+        if let Some(poll) = self.upgrade.poll.as_mut().filter(|poll| poll.number == number) {
             poll.replied.insert(from);
         }
     }
+}
 
-    /// Handles a follower's request to the leader of `term`.
-    pub(crate) fn finish_received(&mut self, from: NodeId, term: Term, now_ms: u64) {
-        let is_member = self.raft.configuration().contains(from);
-        if self.is_leader() && self.leadership.term == term && is_member {
-            self.finish_upgrade(now_ms);
-        }
+/// Returns whether a message has entries or a snapshot in a format that this server does not know.
+/// Raft must never see it. The server stops if it may come from its leader.
+pub(crate) fn refuses_format<R>(from: NodeId, message: &Message, cx: &mut Context<'_, R>) -> bool {
+    let format = match message {
+        Message::Append { entries, .. } => entries.iter().filter_map(Entry::upgrade).max(),
+        Message::SnapshotChunk { offset: 0, data, .. } => snapshot_format(data),
+        _ => None,
+    };
+    let Some(format) = format.filter(|format| *format > cx.config.latest_format) else {
+        return false;
+    };
+    let members = &cx.raft.configuration().members;
+    if message.term() >= cx.raft.leadership().0
+        && (members.is_empty() || members.contains_key(&from))
+    {
+        cx.output.push(Action::UnknownFormat(format));
     }
-
-    /// Returns the format of the entries or the snapshot in a message, if this server does not know it.
-    pub(crate) fn unknown_format_in(&self, message: &Message) -> Option<Format> {
-        let format = match message {
-            Message::Append { entries, .. } => entries.iter().filter_map(Entry::upgrade).max(),
-            Message::SnapshotChunk { offset: 0, data, .. } => snapshot_format(data),
-            _ => None,
-        };
-        format.filter(|format| *format > self.config.latest_format)
-    }
-
-    /// Stops this server if a message in an unknown format may come from its leader. Raft never sees it.
-    pub(crate) fn refuse_format(&mut self, from: NodeId, term: Term, format: Format) {
-        let members = &self.raft.configuration().members;
-        if term >= self.raft.leadership().0 && (members.is_empty() || members.contains_key(&from)) {
-            self.actions.push_back(crate::replica::Action::UnknownFormat(format));
-        }
-    }
+    true
 }

@@ -1,6 +1,6 @@
-//! Keeps the store in order: bounds its history, and upgrades its format.
+//! Keeps the store in order: bounds its history, upgrades its format, and frees its memory.
 //!
-//! The leader logs both as commands, so all members do them at the same revision.
+//! The leader logs compactions and upgrades as commands, so all members do them at the same revision.
 //!
 //! History is kept for [`history_ms`](crate::replica::Config::history_ms), unless it exceeds a quarter of the
 //! memory limit, [or more](crate::replica::Config::spare_history_bytes), or the room that the keys leave. Up to `history_bytes` stay longer. None is kept
@@ -8,11 +8,16 @@
 //!
 //! A new cluster answers no request before its first [upgrade](super::upgrade).
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
-use crate::replica::Replica;
+use super::Applier;
+use crate::replica::capacity::{Capacity, Rooms};
+use crate::replica::config::Config;
+use crate::replica::context::{Context, Leadership};
+use crate::replica::output::Output;
+use crate::replica::requests::Requests;
 use crate::store::Reader;
-use crate::types::{Command, Format, LogRoom, NodeId, Revision};
+use crate::types::{Command, Format, LogRoom, Revision, Timing};
 
 /// The age of a revision is known to this part of the time for which history is kept.
 const AGE_PARTS: u64 = 60;
@@ -23,119 +28,125 @@ const COUNT_INTERVAL_MS: u64 = 300_000;
 const FOUNDERS_WAIT_MS: u64 = 1_000;
 /// A follower waits this many times as long for that upgrade. The leader may know of an older founder.
 const UPGRADE_WAITS: u64 = 3;
+/// The least interval between two steps of trimming the store. The rest of the time is for clients.
+const TRIM_INTERVAL_MS: u64 = 2;
 
 /// The upkeep of the store.
 #[derive(Debug, Default)]
-pub(crate) struct Upkeep {
-    /// The latest format that each peer knows.
-    pub(crate) formats: BTreeMap<NodeId, Format>,
-    /// A command of this server is queued or in flight.
-    pub(crate) is_busy: bool,
-    /// Requests wait for the first upgrade of a new cluster.
-    pub(crate) is_founding: bool,
-    /// The time of the last change of the leader.
-    pub(crate) led_since_ms: u64,
+pub(super) struct Upkeep {
     /// Times and the revisions of the store then, oldest first.
     revisions: VecDeque<(u64, Revision)>,
     /// The last revision that is older than the time for which history is kept.
     expired: Revision,
     /// The last time when revisions expired by their number.
     counted_at_ms: u64,
+    /// The time when the store was last trimmed.
+    trimmed_at_ms: u64,
+    /// The last trim stopped before the end.
+    has_garbage: bool,
+    /// The key at which defragmentation continues.
+    defragment_from: Option<Vec<u8>>,
 }
 
-impl<R> Replica<R> {
-    /// Logs a compaction or an upgrade, if one is due.
-    pub(crate) fn maintain_store(&mut self, now_ms: u64) {
-        self.age_history(now_ms);
+impl Upkeep {
+    pub(super) fn new(now_ms: u64) -> Upkeep {
+        Upkeep { trimmed_at_ms: now_ms, ..Upkeep::default() }
+    }
+}
+
+impl<R> Applier<R> {
+    /// Logs a compaction or an upgrade, if one is due. `room` is that of this server's log.
+    pub(crate) fn maintain(
+        &mut self,
+        room: LogRoom,
+        capacity: &Capacity,
+        requests: &mut Requests<R>,
+        cx: &mut Context<'_, R>,
+        now_ms: u64,
+    ) {
+        self.age_history(cx.config, now_ms);
         // Backups may keep more history, as long as there is memory.
-        self.store.end_views(Reader::Client, self.config.max_memory_bytes / 4);
-        self.shed_deletes();
-        if !self.may_maintain() {
+        self.store.end_views(Reader::Client, cx.config.max_memory_bytes / 4);
+        self.shed_deletes(room, capacity, cx.config);
+        if !self.may_maintain(requests, cx.leadership) {
             return;
         }
+        let is_first = requests.awaits_upgrade();
         let is_overdue =
-            self.upkeep.is_founding && now_ms >= self.upkeep.led_since_ms + self.founders_wait_ms();
-        let format = self.common_format(if is_overdue { Format::LATEST } else { Format::FIRST });
-        let format = if self.upkeep.is_founding { format } else { format.min(Format::AUTOMATIC) };
+            is_first && now_ms >= cx.leadership.since_ms + founders_wait_ms(cx.raft.timing());
+        let silent = if is_overdue { Format::LATEST } else { Format::FIRST };
+        let format = cx.peers.common_format(cx.raft.configuration(), silent);
+        let format = if is_first { format } else { format.min(Format::AUTOMATIC) };
         if format > self.store.format() {
-            return self.propose_upgrade(format, now_ms);
+            return self.propose_upgrade(format, requests, now_ms);
         }
-        self.finish_upgrade_if_due(now_ms);
-        let target = self.compaction_target();
-        if target > self.store.compacted() && !self.upkeep.is_busy {
-            self.upkeep.is_busy = true;
-            self.writes.push_first(&Command::Compact(target), now_ms);
+        self.finish_upgrade_if_due(requests, cx, now_ms);
+        let rooms = Rooms::new(room, cx.leadership, cx.raft, cx.peers);
+        let target = self.compaction_target(&rooms, capacity, cx.config);
+        if target > self.store.compacted() && !requests.has_own_command() {
+            requests.write_own(&Command::Compact(target), now_ms);
         }
     }
 
     /// Returns whether this server may log a command of its own.
-    pub(crate) fn may_maintain(&self) -> bool {
+    pub(super) fn may_maintain(&self, requests: &Requests<R>, leadership: &Leadership) -> bool {
         // The store of a new leader may be far behind its log.
-        self.is_leader() && !self.upkeep.is_busy && self.applied.term >= self.leadership.term
+        leadership.is_local() && !requests.has_own_command() && self.applied.term >= leadership.term
     }
 
-    pub(crate) fn propose_upgrade(&mut self, format: Format, now_ms: u64) {
-        (self.upkeep.is_busy, self.upgrade.proposed) = (true, self.upgrade.proposed.max(format));
-        self.writes.push_first(&Command::Upgrade(format), now_ms);
-    }
-
-    /// Decides whether requests wait for the first upgrade.
-    pub(crate) fn notice_founding(&mut self, now_ms: u64) {
-        let follows = self.leadership.leader.is_some() && !self.is_leader();
-        let is_founding = self.store.revision() == Revision(0)
-            && self.common_format(Format::LATEST) > Format::FIRST
-            && !(follows
-                && now_ms >= self.upkeep.led_since_ms + UPGRADE_WAITS * self.founders_wait_ms());
-        let was_founding = std::mem::replace(&mut self.upkeep.is_founding, is_founding);
-        if was_founding && !is_founding && self.store.format() < Format::LATEST {
-            // These were admitted without a check of the format.
-            self.request_queued_again(now_ms);
-        }
-    }
-
-    fn founders_wait_ms(&self) -> u64 {
-        FOUNDERS_WAIT_MS.max(self.timing().settle_ms())
+    /// Returns whether requests must wait for the first upgrade.
+    pub(crate) fn awaits_first_upgrade(&self, cx: &Context<'_, R>, now_ms: u64) -> bool {
+        let follows = cx.leadership.leader.is_some() && !cx.leadership.is_local();
+        let wait_ms = || UPGRADE_WAITS * founders_wait_ms(cx.raft.timing());
+        self.store.revision() == Revision(0)
+            && cx.peers.common_format(cx.raft.configuration(), Format::LATEST) > Format::FIRST
+            && !(follows && now_ms >= cx.leadership.since_ms + wait_ms())
     }
 
     /// Gives up the events of a compacted delete if their room is needed.
-    pub(crate) fn shed_deletes(&mut self) {
-        if self.storage.log_room() < LogRoom::Enough
-            || self.store.history_bytes() > self.max_history_bytes()
+    pub(crate) fn shed_deletes(&mut self, room: LogRoom, capacity: &Capacity, config: &Config) {
+        if room < LogRoom::Enough
+            || self.store.history_bytes() > self.max_history_bytes(capacity, config)
         {
             self.store.forget_deletes();
         }
     }
 
     /// Returns the first revision that should be readable.
-    fn compaction_target(&self) -> Revision {
-        if self.quorum_lacks(LogRoom::Enough) {
+    fn compaction_target(
+        &self,
+        rooms: &Rooms<'_>,
+        capacity: &Capacity,
+        config: &Config,
+    ) -> Revision {
+        if rooms.quorum_lacks(LogRoom::Enough) {
             return self.store.revision();
         }
-        let (bytes, max_bytes) = (self.store.readable_history_bytes(), self.max_history_bytes());
+        let (bytes, max_bytes) =
+            (self.store.readable_history_bytes(), self.max_history_bytes(capacity, config));
         if bytes > max_bytes {
-            let eighths = if self.config.history_ms == 0 { 4 } else { 7 };
+            let eighths = if config.history_ms == 0 { 4 } else { 7 };
             self.store.revision_keeping(max_bytes / 8 * eighths)
-        } else if bytes > self.config.history_bytes {
-            self.store.revision_keeping(self.config.history_bytes).min(self.upkeep.expired)
+        } else if bytes > config.history_bytes {
+            self.store.revision_keeping(config.history_bytes).min(self.upkeep.expired)
         } else {
             self.store.compacted()
         }
     }
 
-    fn max_history_bytes(&self) -> usize {
-        let quarter_bytes = self.config.max_memory_bytes / 4;
+    fn max_history_bytes(&self, capacity: &Capacity, config: &Config) -> usize {
+        let quarter_bytes = config.max_memory_bytes / 4;
         let spare_bytes = (3 * quarter_bytes).saturating_sub(self.store.present_bytes());
-        let max_bytes = match self.config.history_ms {
-            0 => self.config.history_bytes,
-            _ => quarter_bytes.max(spare_bytes.min(self.config.spare_history_bytes)),
+        let max_bytes = match config.history_ms {
+            0 => config.history_bytes,
+            _ => quarter_bytes.max(spare_bytes.min(config.spare_history_bytes)),
         };
-        max_bytes.min(self.history_room_bytes())
+        max_bytes.min(capacity.history_room_bytes(&self.store))
     }
 
     /// Notes the present revision, and which one has expired. After a restart, all count as new.
-    fn age_history(&mut self, now_ms: u64) {
-        let (Upkeep { revisions, expired, .. }, keep_ms) =
-            (&mut self.upkeep, self.config.history_ms);
+    fn age_history(&mut self, config: &Config, now_ms: u64) {
+        let (Upkeep { revisions, expired, .. }, keep_ms) = (&mut self.upkeep, config.history_ms);
         if revisions.back().is_none_or(|(at_ms, _)| now_ms > at_ms + keep_ms / AGE_PARTS) {
             revisions.push_back((now_ms, self.store.revision()));
         }
@@ -144,7 +155,7 @@ impl<R> Replica<R> {
         {
             *expired = revision;
         }
-        if let Some(kept) = self.config.history_revisions
+        if let Some(kept) = config.history_revisions
             && now_ms >= self.upkeep.counted_at_ms + COUNT_INTERVAL_MS
         {
             self.upkeep.counted_at_ms = now_ms;
@@ -152,13 +163,31 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Returns the latest format that all members know. Those that have not said count as `silent`.
-    pub(crate) fn common_format(&self, silent: Format) -> Format {
-        let known = |id| self.upkeep.formats.get(&id).copied().unwrap_or(silent);
-        self.other_members().map(known).fold(self.config.latest_format, Format::min)
+    /// Returns whether steps of trimming or of defragmentation are left.
+    pub(crate) fn is_trimming(&self) -> bool {
+        self.upkeep.has_garbage || self.upkeep.defragment_from.is_some()
     }
 
-    pub(crate) fn other_members(&self) -> impl Iterator<Item = NodeId> {
-        self.raft.configuration().members.keys().copied().filter(|id| *id != self.id)
+    /// Returns the time of the next such step. There is no pause if writes may wait for the memory.
+    pub(crate) fn trim_at_ms(&self, may_writes_wait: impl FnOnce() -> bool) -> u64 {
+        let is_urgent = self.upkeep.has_garbage && may_writes_wait();
+        self.upkeep.trimmed_at_ms + if is_urgent { 0 } else { TRIM_INTERVAL_MS }
     }
+
+    /// Frees a part of the compacted history, and takes the next step of defragmentation.
+    pub(crate) fn trim(&mut self, output: &mut Output<R>, now_ms: u64) {
+        (self.upkeep.trimmed_at_ms, self.upkeep.has_garbage) = (now_ms, self.store.trim());
+        if let Some(from) = self.upkeep.defragment_from.take_if(|_| !self.store.is_paused()) {
+            self.upkeep.defragment_from = self.store.defragment(&from);
+            self.publish_changes(output);
+        }
+    }
+
+    pub(crate) fn begin_defragmentation(&mut self) {
+        self.upkeep.defragment_from = Some(Vec::new());
+    }
+}
+
+fn founders_wait_ms(timing: &Timing) -> u64 {
+    FOUNDERS_WAIT_MS.max(timing.settle_ms())
 }

@@ -13,11 +13,9 @@
 //! Keys may take 7/8 of the limit. The history gives way to them (`upkeep`). An operator can
 //! limit them further (`quota`).
 
-use super::room::needed_room_of_batch;
-use crate::raft;
-use crate::replica::{Config, Replica};
-use crate::store::Reader;
-use crate::types::{Entry, EntryKind, LogRoom, QuotaState};
+use super::Capacity;
+use crate::raft::Raft;
+use crate::store::{Reader, Store};
 
 /// The most memory that a byte of a write needs once it is applied. Tiny keys need this much.
 const WRITE_FACTOR: usize = 8;
@@ -30,190 +28,191 @@ const LAST_RESORT_MS: u64 = 500;
 /// The time after which new values then fail instead of waiting.
 const EXHAUSTED_MS: u64 = 2_000;
 
+/// The used memory in relation to its limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Pressure {
+    Low,
+    /// Above 7/8 of the limit.
+    Scarce,
+    /// Above the limit.
+    Full,
+    /// Above 9/8 of the limit.
+    Exceeded,
+}
+
+/// The memory of the store and the log at one moment.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Usage {
+    own_bytes: usize,
+    /// The further memory that a delete of all keys needs.
+    delete_bytes: usize,
+    /// The store is being loaded from a snapshot.
+    is_loading: bool,
+}
+
+impl Usage {
+    pub(crate) fn of(store: &Store, raft: &Raft, is_loading: bool) -> Usage {
+        let own_bytes = store.memory_bytes() + raft.memory_bytes();
+        Usage { own_bytes, delete_bytes: store.delete_bytes(), is_loading }
+    }
+
+    pub(crate) fn own_bytes(self) -> usize {
+        self.own_bytes
+    }
+
+    /// Returns the size that counts for writes of `len_bytes`, which may copy `copied_bytes` of present
+    /// values. A copy takes far less than `WRITE_FACTOR` times its size, so only a part of it counts.
+    pub(crate) fn pending_bytes(len_bytes: usize, copied_bytes: usize) -> usize {
+        len_bytes + copied_bytes / (WRITE_FACTOR / 2)
+    }
+}
+
 /// The state of the memory.
 #[derive(Debug, Default)]
-pub(crate) struct Memory {
+pub(super) struct Memory {
+    max_bytes: usize,
     /// The resident memory beside the store and the log: code, buffers, and gaps between values.
     other_bytes: usize,
     /// Until then, the leader is taken to have no memory for new values.
-    pub(crate) leader_full_until_ms: u64,
+    leader_full_until_ms: u64,
     /// The last time at which the memory was not full, or some was being freed.
     relieved_at_ms: u64,
     /// The time since then, as of the last check.
     stuck_ms: u64,
-    /// The key at which defragmentation continues.
-    pub(crate) defragment_from: Option<Vec<u8>>,
     /// The bytes that the store had freed when defragmentation last began.
     defragmented_bytes: usize,
-    pub(super) quota: QuotaState,
 }
 
-impl Config {
-    /// Lowers the limits of the log, the history and replication to their shares of the memory.
-    #[must_use]
-    pub fn scaled_to_memory(mut self) -> Config {
-        let share = |parts: usize| (self.max_memory_bytes / parts).max(1);
-        let snapshots = &mut self.snapshots;
-        snapshots.min_log_bytes = snapshots.min_log_bytes.min(share(8) as u64);
-        snapshots.short_log_bytes = snapshots.short_log_bytes.min(share(8) as u64);
-        snapshots.retained_bytes = snapshots.retained_bytes.min(share(32) as u64);
-        self.raft.max_append_bytes = self.raft.max_append_bytes.min(share(256));
-        self.raft.max_inflight_bytes = self.raft.max_inflight_bytes.min(share(64));
-        self.history_bytes = self.history_bytes.min(share(4));
-        self
-    }
-}
-
-impl<R> Replica<R> {
-    /// Notes the resident memory of the process. Call it every few milliseconds under load.
-    pub(crate) fn resident_memory(&mut self, bytes: usize) {
-        self.memory.other_bytes = bytes.saturating_sub(self.memory_bytes());
+impl Memory {
+    pub(super) fn new(max_bytes: usize) -> Memory {
+        Memory { max_bytes, ..Memory::default() }
     }
 
-    /// Returns the memory of the process, as of the driver's last report.
-    pub(crate) fn process_bytes(&self) -> usize {
-        self.memory_bytes() + self.memory.other_bytes
-    }
-
-    /// Returns whether this server has no memory or quota for new values until keys are deleted.
-    pub(crate) fn is_memory_exhausted(&self) -> bool {
-        self.store.present_bytes() + self.reserved_bytes() > self.sixteenths(14)
-            || self.memory.stuck_ms >= EXHAUSTED_MS
-            || self.exceeds_quota(0)
-    }
-
-    /// Returns whether new values are refused in this moment.
-    #[must_use]
-    pub fn lacks_memory(&self, now_ms: u64) -> bool {
-        let free_bytes = self.sixteenths(17).saturating_sub(self.used_bytes());
-        now_ms < self.memory.leader_full_until_ms
-            || self.is_memory_exhausted()
-            || self.exceeds_quota(self.pending_bytes())
-            || self.is_memory_full()
-            || self.pending_bytes() > MAX_PENDING_BYTES.min(free_bytes / WRITE_FACTOR)
-    }
-
-    /// Returns the size of the writes that are admitted and not applied, with the values that they may
-    /// copy. A copy takes far less than `WRITE_FACTOR` times its size, so only a part of it counts.
-    #[must_use]
-    pub fn pending_bytes(&self) -> usize {
-        let copied_bytes = self.writes.copied_bytes() + self.backlog.copied_bytes();
-        self.writes.len_bytes() + self.backlog.len_bytes + copied_bytes / (WRITE_FACTOR / 2)
-    }
-
-    /// Returns whether the memory is near its limit.
-    #[must_use]
-    pub fn is_memory_scarce(&self) -> bool {
-        self.used_bytes() > self.sixteenths(14)
-    }
-
-    /// Returns whether the memory is at its limit.
-    #[must_use]
-    pub fn is_memory_full(&self) -> bool {
-        self.used_bytes() > self.sixteenths(16)
-    }
-
-    /// Returns whether a call may take this much memory beside the budgets.
-    #[must_use]
-    pub fn has_memory_for(&self, bytes: usize) -> bool {
-        self.used_bytes().saturating_add(bytes) <= self.sixteenths(18)
-    }
-
-    fn is_memory_exceeded(&self) -> bool {
-        self.used_bytes() > self.sixteenths(18)
-    }
-
-    /// Leaves only the recent entries of the log in memory.
-    pub(crate) fn evict_entries(&mut self) {
-        let parts = if self.is_memory_scarce() { 4 } else { 1 };
-        self.raft.evict(self.config.snapshots.retained_bytes as usize / parts);
-    }
-
-    /// Returns whether apply waits: the view of a snapshot keeps all that is overwritten.
-    pub(crate) fn waits_for_snapshot(&self) -> bool {
-        self.is_snapshotting() && self.is_memory_exceeded()
-    }
-
-    /// Returns whether a message is dropped because its new values must wait for memory. The leader
-    /// sends them again.
-    pub(crate) fn defers(&self, message: &raft::Message) -> bool {
-        let raft::Message::Append { entries, .. } = message else { return false };
-        let has_values = |entry: &Entry| {
-            entry.kind() == EntryKind::Commands
-                && needed_room_of_batch(&self.store, &entry.body()) >= LogRoom::Short
-        };
-        self.is_memory_exceeded() && self.is_freeing() && entries.iter().any(has_values)
-    }
-
-    /// Returns the memory that the keys leave for the history.
-    pub(crate) fn history_room_bytes(&self) -> usize {
-        if self.memory.stuck_ms >= LAST_RESORT_MS {
-            return 0;
-        }
-        // Buffers come and go, and must not cost much history.
-        let other_bytes = self.memory.other_bytes.min(self.sixteenths(2));
-        let taken_bytes = self.store.present_bytes() + self.reserved_bytes() + other_bytes;
-        self.sixteenths(14).saturating_sub(taken_bytes).max(self.sixteenths(1) / 2)
-    }
-
-    /// Frees memory by the steps that need no entry in the log.
-    pub(crate) fn relieve_memory(&mut self, now_ms: u64) {
-        self.check_quota();
-        let is_stuck = self.is_memory_full() && !self.is_freeing();
-        if !is_stuck {
-            self.memory.relieved_at_ms = now_ms;
-        }
-        self.memory.stuck_ms = now_ms.saturating_sub(self.memory.relieved_at_ms);
-        if !self.is_memory_scarce() {
-            return;
-        }
-        // Slow readers lose their views before all clients lose the history.
-        if self.memory.stuck_ms >= LAST_RESORT_MS / 2 || self.is_memory_exceeded() {
-            self.store.end_views(Reader::Backup, self.sixteenths(1) / 8);
-        }
-        let has_gaps = self.memory.other_bytes > self.sixteenths(if is_stuck { 1 } else { 4 });
-        let freed_bytes = self.store.freed_bytes() - self.memory.defragmented_bytes;
-        if has_gaps
-            && freed_bytes > self.sixteenths(1) / 2
-            && !self.has_garbage
-            && self.memory.defragment_from.is_none()
-        {
-            self.memory.defragmented_bytes += freed_bytes;
-            self.memory.defragment_from = Some(Vec::new());
-        }
-    }
-
-    /// Takes the next step of defragmentation, if one is under way.
-    pub(crate) fn defragment(&mut self) {
-        if let Some(from) = self.memory.defragment_from.take_if(|_| !self.store.is_paused()) {
-            self.memory.defragment_from = self.store.defragment(&from);
-            self.publish_changes();
-        }
-    }
-
-    /// Returns whether work is under way that ends by itself and may free memory.
-    fn is_freeing(&self) -> bool {
-        self.is_snapshotting()
-            || self.has_garbage
-            || !self.backlog.is_empty()
-            || self.memory.defragment_from.is_some()
-            || self.is_loading()
-    }
-
-    fn used_bytes(&self) -> usize {
-        let own_bytes = self.memory_bytes();
+    fn used_bytes(&self, Usage { own_bytes, delete_bytes, is_loading }: Usage) -> usize {
         // An emptied store accepts values, whatever else the process holds.
-        let is_small = own_bytes < self.sixteenths(1) && !self.is_loading();
-        own_bytes + self.reserved_bytes() + if is_small { 0 } else { self.memory.other_bytes }
+        let is_small = own_bytes < self.sixteenths(1) && !is_loading;
+        own_bytes + self.reserved_bytes(delete_bytes) + if is_small { 0 } else { self.other_bytes }
+    }
+
+    /// Returns the memory of the keys, and that which is set aside for their delete.
+    fn key_bytes(&self, store: &Store) -> usize {
+        store.present_bytes() + self.reserved_bytes(store.delete_bytes())
     }
 
     /// Returns the memory that is set aside, so that no delete takes more than 9/8 of the limit.
-    fn reserved_bytes(&self) -> usize {
-        self.store.delete_bytes().saturating_sub(self.sixteenths(2))
+    fn reserved_bytes(&self, delete_bytes: usize) -> usize {
+        delete_bytes.saturating_sub(self.sixteenths(2))
+    }
+
+    /// Returns the memory above which the pressure is [`Pressure::Scarce`]. The keys may take this much.
+    fn scarce_bytes(&self) -> usize {
+        self.sixteenths(14)
+    }
+
+    /// Returns the memory above which the pressure is [`Pressure::Exceeded`].
+    fn exceeded_bytes(&self) -> usize {
+        self.sixteenths(18)
     }
 
     /// Returns a share of the limit.
     fn sixteenths(&self, count: usize) -> usize {
-        (self.config.max_memory_bytes / 16).saturating_mul(count)
+        (self.max_bytes / 16).saturating_mul(count)
+    }
+}
+
+impl Capacity {
+    /// Notes the resident memory of the process. Call it every few milliseconds under load.
+    pub(crate) fn resident_memory(&mut self, bytes: usize, usage: Usage) {
+        self.memory.other_bytes = bytes.saturating_sub(usage.own_bytes);
+    }
+
+    /// Returns the memory of the process, as of the driver's last report.
+    pub(crate) fn process_bytes(&self, usage: Usage) -> usize {
+        usage.own_bytes + self.memory.other_bytes
+    }
+
+    /// Notes that the leader has refused new values. This follower refuses them until `until_ms`.
+    pub(crate) fn leader_lacks_memory(&mut self, until_ms: u64) {
+        self.memory.leader_full_until_ms = until_ms;
+    }
+
+    pub(crate) fn pressure(&self, usage: Usage) -> Pressure {
+        match self.memory.used_bytes(usage) {
+            bytes if bytes <= self.memory.scarce_bytes() => Pressure::Low,
+            bytes if bytes <= self.memory.sixteenths(16) => Pressure::Scarce,
+            bytes if bytes <= self.memory.exceeded_bytes() => Pressure::Full,
+            _ => Pressure::Exceeded,
+        }
+    }
+
+    /// Returns whether this server has no memory or quota for new values until keys are deleted.
+    pub(super) fn is_exhausted(&self, store: &Store) -> bool {
+        self.memory.key_bytes(store) > self.memory.scarce_bytes()
+            || self.memory.stuck_ms >= EXHAUSTED_MS
+            || self.exceeds_quota(store, 0)
+    }
+
+    /// Returns whether new values are refused in this moment, while writes of [`Usage::pending_bytes`]
+    /// are admitted and not applied.
+    pub(crate) fn lacks_memory(
+        &self,
+        store: &Store,
+        usage: Usage,
+        pending_bytes: usize,
+        now_ms: u64,
+    ) -> bool {
+        let free_bytes = self.memory.sixteenths(17).saturating_sub(self.memory.used_bytes(usage));
+        now_ms < self.memory.leader_full_until_ms
+            || self.is_exhausted(store)
+            || self.exceeds_quota(store, pending_bytes)
+            || self.pressure(usage) >= Pressure::Full
+            || pending_bytes > MAX_PENDING_BYTES.min(free_bytes / WRITE_FACTOR)
+    }
+
+    /// Returns whether a call may take this much memory beside the budgets.
+    pub(crate) fn has_memory_for(&self, bytes: usize, usage: Usage) -> bool {
+        self.memory.used_bytes(usage).saturating_add(bytes) <= self.memory.exceeded_bytes()
+    }
+
+    /// Returns the memory that the keys leave for the history.
+    pub(crate) fn history_room_bytes(&self, store: &Store) -> usize {
+        let memory = &self.memory;
+        if memory.stuck_ms >= LAST_RESORT_MS {
+            return 0;
+        }
+        // Buffers come and go, and must not cost much history.
+        let taken_bytes = memory.key_bytes(store) + memory.other_bytes.min(memory.sixteenths(2));
+        memory.scarce_bytes().saturating_sub(taken_bytes).max(memory.sixteenths(1) / 2)
+    }
+
+    /// Frees memory by the steps that need no entry in the log. Returns whether the store must be
+    /// defragmented, which it never is while it `is_trimming`.
+    pub(crate) fn relieve_memory(
+        &mut self,
+        store: &mut Store,
+        pressure: Pressure,
+        is_freeing: bool,
+        is_trimming: bool,
+        now_ms: u64,
+    ) -> bool {
+        let (memory, is_stuck) = (&mut self.memory, pressure >= Pressure::Full && !is_freeing);
+        if !is_stuck {
+            memory.relieved_at_ms = now_ms;
+        }
+        memory.stuck_ms = now_ms.saturating_sub(memory.relieved_at_ms);
+        if pressure < Pressure::Scarce {
+            return false;
+        }
+        // Slow readers lose their views before all clients lose the history.
+        if memory.stuck_ms >= LAST_RESORT_MS / 2 || pressure == Pressure::Exceeded {
+            store.end_views(Reader::Backup, memory.sixteenths(1) / 8);
+        }
+        let has_gaps = memory.other_bytes > memory.sixteenths(if is_stuck { 1 } else { 4 });
+        let freed_bytes = store.freed_bytes() - memory.defragmented_bytes;
+        let defragments = has_gaps && freed_bytes > memory.sixteenths(1) / 2 && !is_trimming;
+        if defragments {
+            memory.defragmented_bytes += freed_bytes;
+        }
+        defragments
     }
 }

@@ -13,109 +13,119 @@
 //! Deletes of single keys can use up the room for deletes. The delete of a large range may then use
 //! the reserve, so that a full cluster can always be emptied.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
+use super::{Capacity, RELY_MS, TELL_INTERVAL_MS};
+use crate::raft::Raft;
+use crate::replica::action::Event;
+use crate::replica::context::{Context, Leadership};
 use crate::replica::message::PeerMessage;
-use crate::replica::{Event, Replica};
+use crate::replica::peers::Peers;
 use crate::store::{Store, has_puts};
 use crate::types::{Command, Commands, LeaseCommand, LogRoom, NodeId};
 
-/// The interval at which a member reports its full disk to the leader.
-const TELL_INTERVAL_MS: u64 = 500;
-/// The time for which the leader relies on a report.
-const RELY_MS: u64 = 4 * TELL_INTERVAL_MS;
 /// A delete may use the reserve of the log if it removes at least one key in this many. About a
 /// thousand such deletes empty any store.
 const RESERVE_SHARE: usize = 64;
 /// The largest such delete.
 const RESERVE_BYTES: usize = 1 << 10;
 
-/// The room left in the logs of the cluster.
-#[derive(Debug, Default)]
-pub(crate) struct Room {
-    /// The room in this server's log at the last event.
-    known: LogRoom,
-    /// Members with less than enough room, and when their report expires. A follower knows only of
-    /// the leader, by its refusals.
-    others: BTreeMap<NodeId, (LogRoom, u64)>,
-    tell_at_ms: u64,
+/// The room left in the logs of the cluster, as far as this server knows it.
+#[derive(Debug)]
+pub(crate) struct Rooms<'a> {
+    own: LogRoom,
+    pub(super) leadership: &'a Leadership,
+    raft: &'a Raft,
+    peers: &'a Peers,
 }
 
-impl<R> Replica<R> {
-    /// Records that a member's log has less than enough room.
-    pub(crate) fn log_room_received(&mut self, from: NodeId, room: LogRoom, now_ms: u64) {
-        if self.links.contains_key(&from) {
-            self.room.others.insert(from, (room, now_ms + RELY_MS));
-        }
+impl<'a> Rooms<'a> {
+    pub(crate) fn new(
+        own: LogRoom,
+        leadership: &'a Leadership,
+        raft: &'a Raft,
+        peers: &'a Peers,
+    ) -> Rooms<'a> {
+        Rooms { own, leadership, raft, peers }
     }
 
-    /// Returns whether a write that needs this room must be refused: this server's log, the leader's or
-    /// those of half the voters lack the room. A server answers a write when it applies it. A
-    /// follower refuses new values, too, once the leader did. Otherwise they would share batches
-    /// with deletes, which the leader could then not accept.
-    pub(crate) fn is_full_for(&self, needed: LogRoom) -> bool {
-        if needed == LogRoom::Reserved {
+    /// Returns whether a write that needs this room must be refused, while `pending_bytes` of writes are not committed.
+    pub(crate) fn refuse(&self, needed: LogRoom, pending_bytes: usize) -> bool {
+        match needed {
             // Writes in flight may delete the same keys.
-            return self.is_full_for(LogRoom::Deletes) && self.writes.len_bytes() > RESERVE_BYTES;
+            LogRoom::Reserved => self.lack(LogRoom::Deletes) && pending_bytes > RESERVE_BYTES,
+            _ => self.lack(needed),
         }
-        self.room_of(self.id) < needed
-            || match self.is_leader() {
-                true => self.quorum_lacks(needed),
-                false => self.leadership.leader.is_some_and(|leader| self.room_of(leader) < needed),
-            }
     }
 
-    /// Returns whether this follower has no room for new values, while the leader accepts them.
-    pub(crate) fn is_full_alone(&self) -> bool {
-        let has_room = |id| self.room_of(id) >= LogRoom::Short;
-        !has_room(self.id)
-            && self.leadership.leader.is_some_and(has_room)
-            && !self.leader_alarms().disk
+    /// Returns whether this server's log, the leader's or those of half the voters lack this room. A
+    /// server answers a write when it applies it. A follower refuses new values, too, once the leader
+    /// did. Otherwise they would share batches with deletes, which the leader could then not accept.
+    pub(crate) fn lack(&self, needed: LogRoom) -> bool {
+        self.own < needed
+            || match self.leadership.is_local() {
+                true => self.quorum_lacks(needed),
+                false => self.leadership.leader.is_some_and(|leader| self.of(leader) < needed),
+            }
     }
 
     /// Returns whether every reachable majority has a voter with less than this room.
     pub(crate) fn quorum_lacks(&self, needed: LogRoom) -> bool {
         let voters = &self.raft.configuration().voters;
-        let is_full = |id: &NodeId| self.room_of(*id) < needed;
-        let is_away = |id: &NodeId| *id != self.id && !self.connected.contains(id);
+        let is_full = |id: &NodeId| self.of(*id) < needed;
+        let is_away = |id: &NodeId| *id != self.leadership.local && !self.peers.is_connected(*id);
         voters.iter().any(is_full)
             && 2 * voters.iter().filter(|id| is_full(id) || is_away(id)).count() >= voters.len()
     }
 
-    pub(crate) fn room_of(&self, id: NodeId) -> LogRoom {
-        let told = || self.room.others.get(&id).map_or(LogRoom::Enough, |(room, _)| *room);
-        if id == self.id { self.storage.log_room() } else { told() }
+    fn of(&self, id: NodeId) -> LogRoom {
+        if id == self.leadership.local { self.own } else { self.peers.room_of(id) }
+    }
+}
+
+impl Capacity {
+    /// Returns whether this follower has no room for new values, while the leader accepts them.
+    pub(crate) fn is_full_alone(&self, rooms: &Rooms<'_>) -> bool {
+        rooms.own < LogRoom::Short
+            && rooms.leadership.leader.is_some_and(|leader| rooms.of(leader) >= LogRoom::Short)
+            && !self.leader_alarms(rooms.leadership).disk
     }
 
-    /// Reports a full disk to the leader. A full leader transfers leadership to a voter with room.
-    pub(crate) fn report_log_room(&mut self, now_ms: u64) {
-        self.room.others.retain(|_, (_, until_ms)| now_ms < *until_ms);
-        let room = self.storage.log_room();
-        if room < LogRoom::Enough {
-            self.drop_retained_log();
-        }
-        if std::mem::replace(&mut self.room.known, room) != room {
-            self.event(Event::LogRoom(room));
-        } else if now_ms < self.room.tell_at_ms {
+    /// Reports a full disk to the leader. A full leader transfers leadership to a voter that has room,
+    /// and is not `leaving`.
+    pub(crate) fn report_room<R>(
+        &mut self,
+        room: LogRoom,
+        leaving: impl Iterator<Item = NodeId>,
+        cx: &mut Context<'_, R>,
+        now_ms: u64,
+    ) {
+        if std::mem::replace(&mut self.logged_room, room) != room {
+            cx.output.event(Event::LogRoom(room));
+        } else if now_ms < self.tell_room_at_ms {
             return;
         }
-        self.room.tell_at_ms = now_ms + TELL_INTERVAL_MS;
+        self.tell_room_at_ms = now_ms + TELL_INTERVAL_MS;
         // A new leader has no reports yet. Equally full members would pass the leadership around.
-        let has_reports = now_ms >= self.upkeep.led_since_ms + 2 * TELL_INTERVAL_MS;
+        let has_reports = now_ms >= cx.leadership.since_ms + 2 * TELL_INTERVAL_MS;
         let wanted = if has_reports { LogRoom::Enough } else { LogRoom::Short };
-        match self.leadership.leader {
-            Some(leader) if leader != self.id && room < LogRoom::Enough => {
-                self.send(leader, PeerMessage::LogRoom(room));
+        match cx.leadership.leader {
+            Some(leader) if !cx.leadership.is_local() && room < LogRoom::Enough => {
+                cx.output.send(leader, PeerMessage::LogRoom(room));
             }
-            Some(leader) if leader == self.id && room < wanted => {
-                let full = self.room.others.keys().chain(self.leaving_members.keys());
-                let excluded = full.copied().collect();
+            Some(_) if cx.leadership.is_local() && room < wanted => {
+                let excluded = BTreeSet::from_iter(cx.peers.full_logs().chain(leaving));
                 // Refused during another transfer, or if no other voter has room.
-                let _ = self.raft.transfer_leadership(None, &excluded, now_ms);
+                let _ = cx.raft.transfer_leadership(None, &excluded, now_ms);
             }
             Some(_) | None => {}
         }
     }
+}
+
+/// Records that the log of a peer has less than enough room.
+pub(crate) fn room_received(peers: &mut Peers, from: NodeId, room: LogRoom, now_ms: u64) {
+    peers.set_room(from, room, now_ms + RELY_MS);
 }
 
 /// Returns the room that the log must have for a command. New values need [`LogRoom::Short`].

@@ -4,43 +4,49 @@ use std::io;
 
 use bytes::Bytes;
 
+use super::Persistence;
 use crate::raft::LogRead;
-use crate::replica::{Action, FileRead, Replica};
+use crate::replica::action::Action;
+use crate::replica::context::Context;
+use crate::replica::file_read::{FileRead, Purpose};
 use crate::storage::{Extent, entries_in};
 
-impl<R> Replica<R> {
-    pub(crate) fn read_entries(&mut self, read: LogRead, now_ms: u64) {
-        match self.storage.find_entries(read.first) {
-            Some(extent) => self.actions.push_back(Action::Read(FileRead::of_log(read, extent))),
-            None => {
-                // A repair removes damaged segments as soon as a snapshot covers them.
-                assert!(read.to != self.id, "entry {} is in no segment", read.first);
-                self.raft.entries_read(read, Vec::new(), now_ms);
-            }
-        }
+impl Persistence {
+    /// Begins to read the entries that Raft has asked for.
+    pub(crate) fn read_entries<R>(&self, read: LogRead, cx: &mut Context<'_, R>, now_ms: u64) {
+        let Some(extent) = self.storage.find_entries(read.first) else {
+            // A repair removes damaged segments as soon as a snapshot covers them.
+            assert!(read.to != cx.leadership.local, "entry {} is in no segment", read.first);
+            return cx.raft.entries_read(read, Vec::new(), now_ms);
+        };
+        let (file, offset, max_bytes) = (extent.file(), extent.offset(), extent.len_bytes());
+        let purpose = Purpose::Log(read, extent);
+        cx.output.push(Action::Read(FileRead { file, offset, max_bytes, purpose }));
     }
 
-    pub(crate) fn entries_read(
+    /// Passes the result to Raft.
+    pub(crate) fn entries_read<R>(
         &mut self,
         read: LogRead,
         extent: &Extent,
         result: io::Result<Bytes>,
+        cx: &mut Context<'_, R>,
         now_ms: u64,
     ) {
         let entries = match entries_in(extent, result) {
             Ok(entries) => entries,
-            Err(_) if !self.storage.keeps_entries(extent) || self.raft.is_installing() => {
-                Vec::new()
+            Err(_) if !self.storage.keeps_entries(extent) || cx.raft.is_installing() => Vec::new(),
+            Err(error) if read.to == cx.leadership.local => {
+                return cx.output.push(Action::Fail(error));
             }
-            Err(error) if read.to == self.id => return self.actions.push_back(Action::Fail(error)),
             Err(error) => {
                 if error.is_damage() {
                     self.storage.note_damage(extent);
-                    self.file_damaged(extent.file());
+                    self.file_damaged(extent.file(), cx.output);
                 }
                 Vec::new()
             }
         };
-        self.raft.entries_read(read, entries, now_ms);
+        cx.raft.entries_read(read, entries, now_ms);
     }
 }

@@ -5,9 +5,12 @@ use std::io;
 
 use bytes::Bytes;
 
-use crate::replica::healing::Integrity;
+use super::Persistence;
+use crate::replica::action::{Action, Integrity};
+use crate::replica::config::Config;
+use crate::replica::file_read::{FileRead, Purpose};
 use crate::replica::log::LogRequest;
-use crate::replica::{Action, FileRead, Replica};
+use crate::replica::output::Output;
 use crate::storage::{FileName, Scrub};
 
 /// The size of one read. Verifying it takes about a millisecond at most.
@@ -17,12 +20,12 @@ const BYTES_PER_MS: usize = 4 << 10;
 
 /// The passes over the files.
 #[derive(Debug)]
-pub(crate) struct Scrubbing {
+pub(super) struct Scrubbing {
     pass: Scrub,
     /// The time at which the last pass began.
     began_ms: u64,
     /// The next pass begins as soon as possible.
-    pub(crate) is_wanted: bool,
+    pub(super) is_wanted: bool,
     /// The earliest time of the next read; `u64::MAX` while one is in flight.
     read_at_ms: u64,
     /// Damage was reported, and its repair was not.
@@ -30,24 +33,25 @@ pub(crate) struct Scrubbing {
 }
 
 impl Scrubbing {
-    pub(crate) fn new(now_ms: u64) -> Scrubbing {
+    pub(super) fn new(now_ms: u64) -> Scrubbing {
         let pass = Scrub::default();
         Scrubbing { pass, began_ms: now_ms, is_wanted: false, read_at_ms: 0, is_repairing: false }
     }
 }
 
-impl<R> Replica<R> {
+impl Persistence {
     /// Continues the repairs, and begins the next read if it is due.
-    pub(crate) fn scrub_files(&mut self, now_ms: u64) {
+    pub(crate) fn scrub_files<R>(&mut self, config: &Config, output: &mut Output<R>, now_ms: u64) {
         let is_repair = |request: &LogRequest| matches!(request, LogRequest::Repair);
         if self.storage.is_damaged() {
             if !self.log.queue.iter().any(is_repair) {
                 self.log.queue.push_back(LogRequest::Repair);
             }
         } else if std::mem::take(&mut self.scrubbing.is_repairing) {
-            self.integrity(Integrity::FilesRepaired);
+            output.integrity(Integrity::FilesRepaired);
         }
-        let is_due = self.scrubbing.is_wanted || self.is_check_due(self.scrubbing.began_ms, now_ms);
+        let is_due =
+            self.scrubbing.is_wanted || config.is_check_due(self.scrubbing.began_ms, now_ms);
         // A pass must not read a snapshot while a repair replaces it.
         if is_due
             && !self.scrubbing.is_repairing
@@ -56,33 +60,43 @@ impl<R> Replica<R> {
             self.scrubbing.pass = Scrub::new(&self.storage);
             (self.scrubbing.began_ms, self.scrubbing.is_wanted) = (now_ms, false);
         }
-        self.read_to_scrub(now_ms);
+        self.read_to_scrub(output, now_ms);
     }
 
     /// Handles the result of a read of the pass.
-    pub(crate) fn scrub_read(&mut self, result: io::Result<Bytes>, now_ms: u64) {
+    pub(crate) fn scrub_read<R>(
+        &mut self,
+        result: io::Result<Bytes>,
+        output: &mut Output<R>,
+        now_ms: u64,
+    ) {
         let len_bytes = result.as_ref().map_or(0, Bytes::len);
         self.scrubbing.read_at_ms = now_ms + (len_bytes.saturating_sub(1) / BYTES_PER_MS) as u64;
         if let Some(file) = self.scrubbing.pass.verify(result, &mut self.storage) {
             self.scrubbing.is_repairing = true;
-            self.integrity(Integrity::FileDamaged(file));
+            output.integrity(Integrity::FileDamaged(file));
         }
-        self.read_to_scrub(now_ms);
+        self.read_to_scrub(output, now_ms);
     }
 
     /// Reports damage that another read has found, unless a repair is under way. That read may be repeated.
-    pub(crate) fn file_damaged(&mut self, file: FileName) {
+    pub(super) fn file_damaged<R>(&mut self, file: FileName, output: &mut Output<R>) {
         if !std::mem::replace(&mut self.scrubbing.is_repairing, true) {
-            self.integrity(Integrity::FileDamaged(file));
+            output.integrity(Integrity::FileDamaged(file));
         }
     }
 
-    fn read_to_scrub(&mut self, now_ms: u64) {
+    fn read_to_scrub<R>(&mut self, output: &mut Output<R>, now_ms: u64) {
         if now_ms >= self.scrubbing.read_at_ms
             && let Some((file, offset, max_bytes)) = self.scrubbing.pass.next_read(PIECE_BYTES)
         {
             self.scrubbing.read_at_ms = u64::MAX;
-            self.actions.push_back(Action::Read(FileRead::to_scrub(file, offset, max_bytes)));
+            output.push(Action::Read(FileRead {
+                file,
+                offset,
+                max_bytes,
+                purpose: Purpose::Scrub,
+            }));
         }
     }
 }

@@ -17,33 +17,8 @@
 
 use std::collections::VecDeque;
 
-use crate::raft::MAX_SNAPSHOT_CHUNK_BYTES;
+use crate::replica::config::SnapshotPolicy;
 use crate::types::{Index, LogRoom, NodeId, SnapshotMeta};
-
-/// The amount of log between snapshots, and the amount retained before one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SnapshotPolicy {
-    /// The log between two snapshots, if the last one was small.
-    pub min_log_bytes: u64,
-    /// The upper limit of a short log.
-    pub short_log_bytes: u64,
-    /// The log that stays in memory, and on disk before a snapshot. For a follower that needs more, up to the log of
-    /// two snapshots is retained.
-    pub retained_bytes: u64,
-    /// The largest chunk of a snapshot that is sent to a follower.
-    pub max_chunk_bytes: usize,
-}
-
-impl Default for SnapshotPolicy {
-    fn default() -> SnapshotPolicy {
-        SnapshotPolicy {
-            min_log_bytes: 32 << 20,
-            short_log_bytes: 512 << 20,
-            retained_bytes: 8 << 20,
-            max_chunk_bytes: MAX_SNAPSHOT_CHUNK_BYTES,
-        }
-    }
-}
 
 /// The approximate number of places at which the retained log may begin.
 const MAX_MARKS: u64 = 256;
@@ -56,7 +31,7 @@ const SPARE_LOGS: u64 = 16;
 
 /// The sizes of the log and of the last snapshot, which decide when the next one is due.
 #[derive(Debug)]
-pub(crate) struct SnapshotSchedule {
+pub(super) struct SnapshotSchedule {
     policy: SnapshotPolicy,
     /// The log between snapshots is shorter by `stagger / 1024` on this server: at most a quarter.
     stagger: u64,
@@ -71,22 +46,22 @@ pub(crate) struct SnapshotSchedule {
     /// The commands since the last cut.
     commands: u64,
     /// The free space of the disk, at the last report.
-    pub(crate) free_bytes: u64,
+    pub(super) free_bytes: u64,
     /// The largest size of the store since the last snapshot was saved, and its present size.
     store_bytes: (u64, u64),
     /// The size of the store at the last cut.
     cut_store_bytes: u64,
     /// The last snapshot, if log from before it is retained.
-    pub(crate) retained: Option<SnapshotMeta>,
+    pub(super) retained: Option<SnapshotMeta>,
     /// The size of the last snapshot.
-    pub(crate) last_bytes: u64,
+    pub(super) last_bytes: u64,
     /// Entries at which the retained log may begin, oldest first, and `applied_bytes` before each.
     marks: VecDeque<(Index, u64)>,
 }
 
 impl SnapshotSchedule {
     /// Returns the schedule of server `id`.
-    pub(crate) fn new(policy: SnapshotPolicy, id: NodeId) -> SnapshotSchedule {
+    pub(super) fn new(policy: SnapshotPolicy, id: NodeId) -> SnapshotSchedule {
         SnapshotSchedule {
             stagger: id.0 % 256,
             policy,
@@ -105,7 +80,7 @@ impl SnapshotSchedule {
     }
 
     /// Counts an applied entry that takes `log_bytes` of the log.
-    pub(crate) fn applied(&mut self, index: Index, log_bytes: usize) {
+    pub(super) fn applied(&mut self, index: Index, log_bytes: usize) {
         let before_bytes = self.applied_bytes;
         let after_bytes = before_bytes + log_bytes as u64;
         let since = |(_, mark_bytes): &(Index, u64)| after_bytes - mark_bytes;
@@ -121,23 +96,23 @@ impl SnapshotSchedule {
     }
 
     /// Counts applied commands, and the work of the store.
-    pub(crate) fn worked(&mut self, commands: u32, work: u64) {
+    pub(super) fn worked(&mut self, commands: u32, work: u64) {
         self.commands += u64::from(commands);
         self.work_bytes += work * WORK_BYTES;
     }
 
     /// Notes the size of the keys and their history.
-    pub(crate) fn store_has(&mut self, bytes: u64) {
+    pub(super) fn store_has(&mut self, bytes: u64) {
         self.store_bytes = (self.store_bytes.0.max(bytes), bytes);
     }
 
     /// Returns the size of the log that a snapshot would replace.
-    pub(crate) fn uncut_bytes(&self) -> u64 {
+    pub(super) fn uncut_bytes(&self) -> u64 {
         self.applied_bytes - self.cut_bytes
     }
 
     /// Returns whether a snapshot is due while the log has this much room.
-    pub(crate) fn is_due(&self, room: LogRoom) -> bool {
+    pub(super) fn is_due(&self, room: LogRoom) -> bool {
         if room == LogRoom::Enough {
             let small_bytes = self.uncut_bytes().min(self.commands * COMMAND_BYTES);
             return self.uncut_bytes() >= self.enough_bytes()
@@ -150,7 +125,7 @@ impl SnapshotSchedule {
     }
 
     /// Returns the amount of log after which a snapshot is due.
-    pub(crate) fn enough_bytes(&self) -> u64 {
+    pub(super) fn enough_bytes(&self) -> u64 {
         let needed_bytes = 2 * self.store_bytes.1 + SPARE_LOGS * self.policy.min_log_bytes;
         let long_bytes = if self.free_bytes >= needed_bytes { self.last_bytes } else { 0 };
         self.staggered(self.short_bytes().max(long_bytes))
@@ -165,18 +140,18 @@ impl SnapshotSchedule {
     }
 
     /// Notes that a snapshot is cut here.
-    pub(crate) fn cut(&mut self) {
+    pub(super) fn cut(&mut self) {
         (self.work_bytes, self.commands, self.cut_store_bytes) = (0, 0, self.store_bytes.1);
         self.previous_cut_bytes = std::mem::replace(&mut self.cut_bytes, self.applied_bytes);
     }
 
     /// Notes that the snapshot was dropped, because the disk is full. Its log counts again.
-    pub(crate) fn abandoned(&mut self) {
+    pub(super) fn abandoned(&mut self) {
         self.cut_bytes = self.previous_cut_bytes;
     }
 
     /// Notes that a snapshot from the leader replaced the log and the store.
-    pub(crate) fn installed(&mut self) {
+    pub(super) fn installed(&mut self) {
         (self.work_bytes, self.commands, self.retained) = (0, 0, None);
         self.cut_bytes = self.applied_bytes;
         self.previous_cut_bytes = self.applied_bytes;
@@ -185,7 +160,7 @@ impl SnapshotSchedule {
 
     /// Notes that the snapshot cut at `index` is durable and has `len_bytes`. Returns the first
     /// index of the log to retain. A follower may need the log from `first_needed` on.
-    pub(crate) fn saved(
+    pub(super) fn saved(
         &mut self,
         index: Index,
         len_bytes: u64,

@@ -220,8 +220,8 @@ mod tests {
                 leaving: &self.leaving,
                 format: self.format,
                 reachable_format: Format::LATEST,
-                formats: &self.formats,
-                profiles: &self.profiles,
+                formats: self.formats.clone(),
+                profiles: self.profiles.iter().map(|(id, it)| (*id, it)).collect(),
             }
         }
 

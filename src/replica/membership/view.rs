@@ -40,9 +40,9 @@ pub(crate) struct View<'a> {
     /// The latest format to which the log may have an upgrade.
     pub(crate) reachable_format: Format,
     /// The latest format of each server that has made a link to the leader.
-    pub(crate) formats: &'a BTreeMap<NodeId, Format>,
+    pub(crate) formats: BTreeMap<NodeId, Format>,
     /// The profile of the leader, and of those servers that have sent one.
-    pub(crate) profiles: &'a BTreeMap<NodeId, Profile>,
+    pub(crate) profiles: BTreeMap<NodeId, &'a Profile>,
 }
 
 impl View<'_> {
@@ -101,11 +101,11 @@ impl View<'_> {
     }
 
     pub(super) fn profile_of(&self, node: NodeId) -> Profile {
-        self.profiles.get(&node).cloned().unwrap_or_else(|| self.derived_profile(node))
+        self.profiles.get(&node).copied().cloned().unwrap_or_else(|| self.derived_profile(node))
     }
 
     pub(super) fn derived_profile(&self, node: NodeId) -> Profile {
-        derived(&self.configuration.members[&node], &self.profiles[&self.local])
+        derived(&self.configuration.members[&node], self.profiles[&self.local])
     }
 
     /// Returns the members with this name and another id.

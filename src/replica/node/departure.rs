@@ -5,15 +5,15 @@
 
 use std::collections::BTreeSet;
 
+use super::Replica;
 use crate::gossip;
 use crate::raft::TransferError;
-use crate::replica::Replica;
-use crate::replica::action::{Action, Event, Failure};
+use crate::replica::action::{Action, Ending, Event};
+use crate::replica::failure::Failure;
 use crate::replica::membership::admission::{Cause, Request, admit};
 use crate::replica::membership::departure::{LeaveError, LeaveRequest};
 use crate::replica::membership::view::follows;
 use crate::replica::message::PeerMessage;
-use crate::replica::startup::Ending;
 use crate::types::{Format, NodeId, Term};
 
 /// A request to leave expires after this time unless it is repeated. Its server may have crashed or
@@ -65,7 +65,7 @@ impl<R> Replica<R> {
             Some(to) if self.leaving_members.contains_key(&to) => {
                 return Err(TransferError::Leaving(to));
             }
-            _ => self.send(leader, PeerMessage::Transfer { term: self.leadership.term, to }),
+            _ => self.output.send(leader, PeerMessage::Transfer { term: self.leadership.term, to }),
         }
         Ok(leader)
     }
@@ -88,11 +88,9 @@ impl<R> Replica<R> {
     #[must_use]
     pub fn is_drained(&self) -> bool {
         let alone = self.raft.configuration().voters.len() <= 1;
-        self.writes.is_empty()
-            && !self.backlog.has_waiters()
-            && self.reads.is_empty()
-            && !self.is_handing_over
-            && !self.is_mark_coming()
+        self.requests.is_drained()
+            && !self.applier.has_waiters()
+            && !self.persistence.is_mark_coming()
             && (alone || !self.is_leader())
     }
 
@@ -140,14 +138,15 @@ impl<R> Replica<R> {
         if self.is_leader() {
             self.note_leaving(id, is_forced, now_ms);
         } else {
-            self.send(leader, PeerMessage::Remove { term: self.leadership.term, id, is_forced });
+            self.output
+                .send(leader, PeerMessage::Remove { term: self.leadership.term, id, is_forced });
         }
         Ok(false)
     }
 
     /// Returns the leader, unless it is of release 0.1, which takes no forwarded request of an operator.
     fn admin_leader(&self) -> Option<NodeId> {
-        let is_new = |id| self.upkeep.formats.get(&id).is_some_and(|it| *it > Format::VERSIONED);
+        let is_new = |id| self.peers.format_of(id).is_some_and(|it| it > Format::VERSIONED);
         self.leadership.leader.filter(|leader| *leader == self.id || is_new(*leader))
     }
 
@@ -210,11 +209,14 @@ impl<R> Replica<R> {
 
     /// Continues the stop or the removal of this server.
     pub(crate) fn depart(&mut self, now_ms: u64) {
-        if self.applied.configuration.has_removed(self.id) {
-            self.removed(self.applied.configuration.roster.expelled.contains(&self.id.0), now_ms);
+        if self.applier.applied().configuration.has_removed(self.id) {
+            self.removed(
+                self.applier.applied().configuration.roster.expelled.contains(&self.id.0),
+                now_ms,
+            );
         } else if self.departure == Departure::Stopping && !self.has_left() {
             if self.leadership.leader.is_none() {
-                self.fail_waiting(Failure::ShuttingDown);
+                self.requests.fail_waiting(Failure::ShuttingDown, &mut self.output);
             }
             self.hand_over(now_ms);
         }
@@ -229,16 +231,16 @@ impl<R> Replica<R> {
     }
 
     fn send_to_peers(&mut self, message: &PeerMessage) {
-        let send = |to: &NodeId| Action::Send { to: *to, message: message.clone() };
-        self.actions.extend(self.links.keys().map(send));
+        let send = |to| Action::Send { to, message: message.clone() };
+        self.output.extend(self.peers.links().map(send));
     }
 
     /// Handles a member's request to be removed. The reply follows once the removal is committed.
     pub(crate) fn leave_received(&mut self, from: NodeId, is_forced: bool, now_ms: u64) {
-        if self.links.contains_key(&from) {
+        if self.peers.has_link(from) {
             self.note_leaving(from, is_forced, now_ms);
             if self.is_leader() && self.is_gone(from) {
-                self.send(from, self.removal_notice(from));
+                self.output.send(from, self.removal_notice(from));
             }
         }
     }
@@ -263,7 +265,7 @@ impl<R> Replica<R> {
     pub(crate) fn removal_received(&mut self, from: NodeId, is_expelled: bool, now_ms: u64) {
         let is_believed = match self.leadership.leader {
             Some(leader) => from == leader,
-            None => self.links.contains_key(&from),
+            None => self.peers.has_link(from),
         };
         if is_believed {
             self.removed(is_expelled, now_ms);
@@ -272,8 +274,8 @@ impl<R> Replica<R> {
 
     /// Returns the message that tells a server of its removal.
     pub(crate) fn removal_notice(&self, id: NodeId) -> PeerMessage {
-        let is_expelled = self.applied.configuration.roster.expelled.contains(&id.0);
-        if is_expelled && self.knows(id, Format::SEATED) {
+        let is_expelled = self.applier.applied().configuration.roster.expelled.contains(&id.0);
+        if is_expelled && self.peers.knows(id, Format::SEATED) {
             PeerMessage::Expelled
         } else {
             PeerMessage::Removed
@@ -298,7 +300,7 @@ impl<R> Replica<R> {
         self.departure = Departure::Stopping;
         self.membership.remove();
         self.gossip.leave(now_ms);
-        self.fail_waiting(Failure::ShuttingDown);
-        self.actions.push_back(Action::End(Ending::Removed { is_final }));
+        self.requests.fail_waiting(Failure::ShuttingDown, &mut self.output);
+        self.output.push(Action::End(Ending::Removed { is_final }));
     }
 }

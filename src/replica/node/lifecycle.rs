@@ -2,12 +2,11 @@
 
 use bytes::Bytes;
 
+use super::Replica;
 use crate::raft::{self, Raft};
-use crate::replica::Replica;
-use crate::replica::action::{Action, Event};
+use crate::replica::action::{Action, Event, Step};
 use crate::replica::log::LogRequest;
 use crate::replica::membership::lifecycle::Effect;
-use crate::replica::trace::Step;
 use crate::replica::waiting::Waiting;
 use crate::types::{ClusterId, Entry, HardState, Index, Standing, Term};
 
@@ -23,36 +22,39 @@ impl<R> Replica<R> {
         if self.membership.resolves_seeds(&self.gossip, now_ms) {
             let others = self.raft.configuration().members.iter().filter(|(id, _)| **id != self.id);
             let members = others.map(|(_, member)| member.peer_addr.clone()).collect();
-            self.actions.push_back(Action::ResolveSeeds { members });
+            self.output.push(Action::ResolveSeeds { members });
         }
-        self.membership.hash_copy(&mut self.store);
+        self.membership.hash_copy(self.applier.reader());
         for effect in self.membership.advance(&self.gossip, &self.raft, now_ms) {
             match effect {
-                Effect::Ask(to, bytes) => self.actions.push_back(Action::PushPull { to, bytes }),
-                Effect::Store(acceptor) => self.log.queue.push_back(LogRequest::Ballot(acceptor)),
+                Effect::Ask(to, bytes) => self.output.push(Action::PushPull { to, bytes }),
+                Effect::Store(acceptor) => self.persistence.request(LogRequest::Ballot(acceptor)),
                 Effect::Enter(cluster, first) => {
                     let hard_state = HardState { term: Term(1), vote: None };
                     let first = first.map(|it| (it.to_entry().seal(Index(1), Term(1)), hard_state));
                     if let Some((entry, _)) = &first {
-                        self.trace(|_| Step::Founding(hard_state, entry.clone()));
+                        self.output.trace(|| Step::Founding(hard_state, entry.clone()));
                     }
-                    self.log.queue.push_back(LogRequest::Enter(cluster, first));
+                    self.persistence.request(LogRequest::Enter(cluster, first));
                 }
-                Effect::End(ending) => self.actions.push_back(Action::End(ending)),
+                Effect::End(ending) => self.output.push(Action::End(ending)),
                 Effect::Report(waiting) => self.event(Event::NoCluster(waiting)),
             }
         }
         // A learner's copy counts for no quorum, so the cluster may still need the data that was set aside.
-        let is_whole = self.has_caught_up() && self.applied.configuration.voters.contains(&self.id);
+        let is_whole =
+            self.has_caught_up() && self.applier.applied().configuration.voters.contains(&self.id);
         if is_whole && self.membership.healed() {
-            self.actions.push_back(Action::Healed);
+            self.output.push(Action::Healed);
         }
     }
 
     /// Returns the answer to a server that asks for this one's [`Standing`].
     pub(crate) fn standing_asked(&mut self, asker: &Standing, now_ms: u64) -> Bytes {
         let (answer, acceptor) = self.membership.asked(asker, &self.raft, now_ms);
-        self.log.queue.extend(acceptor.map(LogRequest::Ballot));
+        if let Some(acceptor) = acceptor {
+            self.persistence.request(LogRequest::Ballot(acceptor));
+        }
         answer.to_bytes()
     }
 
@@ -66,7 +68,7 @@ impl<R> Replica<R> {
     ) {
         self.membership.entered(cluster, self.config.is_healing, now_ms);
         self.gossip.set_cluster(cluster);
-        self.actions.push_back(Action::EnterCluster { cluster });
+        self.output.push(Action::EnterCluster { cluster });
         self.await_founding(now_ms);
         if let Some((entry, hard_state)) = first {
             let recovered =

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use super::Replica;
 use crate::gossip::{self, State};
 use crate::raft;
-use crate::replica::Replica;
 use crate::replica::action::{Action, Event};
 use crate::replica::membership::admission::Change;
 use crate::replica::membership::view::View;
@@ -20,10 +20,10 @@ impl<R> Replica<R> {
         while let Some(effect) = self.gossip.poll() {
             match effect {
                 gossip::Effect::SendPacket { to, bytes } => {
-                    self.actions.push_back(Action::SendPacket { to, bytes });
+                    self.output.push(Action::SendPacket { to, bytes });
                 }
                 gossip::Effect::PushPull { to, bytes } => {
-                    self.actions.push_back(Action::PushPull { to, bytes });
+                    self.output.push(Action::PushPull { to, bytes });
                 }
                 gossip::Effect::Changed(member) => {
                     changed = true;
@@ -84,10 +84,10 @@ impl<R> Replica<R> {
             followers: &status.progress,
             gossip: self.gossip.members().map(|member| (member.id, member)).collect(),
             leaving: &self.leaving_members,
-            format: self.store.format(),
+            format: self.store().format(),
             reachable_format: self.reachable_format(),
-            formats: &self.upkeep.formats,
-            profiles: &self.seating.profiles,
+            formats: self.peers.formats().collect(),
+            profiles: self.peers.profiles().chain([(self.id, &self.config.profile)]).collect(),
         }
     }
 
@@ -107,12 +107,13 @@ impl<R> Replica<R> {
         }
         self.notify_removed_at_ms = now_ms + NOTIFY_REMOVED_INTERVAL_MS;
         let is_removed = |member: &&gossip::Member| {
-            member.state == State::Alive && self.applied.configuration.has_removed(member.id)
+            member.state == State::Alive
+                && self.applier.applied().configuration.has_removed(member.id)
         };
         let removed: Vec<NodeId> =
             self.gossip.members().filter(is_removed).map(|member| member.id).collect();
         for id in removed {
-            self.send(id, self.removal_notice(id));
+            self.output.send(id, self.removal_notice(id));
         }
     }
 
@@ -140,19 +141,6 @@ impl<R> Replica<R> {
             }
         }
         wanted.remove(&self.id);
-        if wanted.iter().map(|(id, addr)| (*id, *addr)).eq(&self.links) {
-            return;
-        }
-        let wanted: BTreeMap<NodeId, String> =
-            wanted.into_iter().map(|(id, addr)| (*id, addr.clone())).collect();
-        for id in self.links.keys().filter(|id| !wanted.contains_key(id)) {
-            self.actions.push_back(Action::RemovePeer { id: *id });
-            self.connected.remove(id);
-            self.seating.profiles.remove(id);
-        }
-        for (id, addr) in wanted.iter().filter(|(id, addr)| self.links.get(id) != Some(addr)) {
-            self.actions.push_back(Action::SetPeer { id: *id, addr: addr.clone() });
-        }
-        self.links = wanted;
+        self.peers.set_links(&wanted, &mut self.output);
     }
 }

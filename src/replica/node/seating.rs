@@ -8,12 +8,14 @@
 //! Each server sends its [`Profile`] over every new link, so all know the URLs of the living ones. The
 //! leader logs those that do not follow from a member's addresses.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
+use super::Replica;
 use crate::prng::Prng;
+use crate::replica::action::Event;
 use crate::replica::membership::admission::{Refusal, Request, admit};
 use crate::replica::membership::view::derived;
-use crate::replica::{Event, PeerMessage, Replica};
+use crate::replica::message::PeerMessage;
 use crate::types::{ChangeKind, ChangeRefusal, Format, MemberChange, NodeId, Profile, Seat};
 
 /// The most refusals that wait for their calls.
@@ -22,8 +24,6 @@ const MAX_REFUSALS: usize = 64;
 /// The state of a server for the members of etcd's API.
 #[derive(Debug)]
 pub(crate) struct Seating {
-    /// The profiles of this server and its peers.
-    pub(crate) profiles: BTreeMap<NodeId, Profile>,
     refusals: VecDeque<MemberChange>,
     /// The obstacles to joining that this leader has logged, and that still exist.
     pub(super) reported: Vec<Event>,
@@ -31,9 +31,8 @@ pub(crate) struct Seating {
 }
 
 impl Seating {
-    pub(crate) fn new(id: NodeId, profile: Profile, seed: u64) -> Seating {
-        let (profiles, prng) = ([(id, profile)].into(), Prng::new(!seed));
-        Seating { profiles, refusals: VecDeque::new(), reported: Vec::new(), prng }
+    pub(crate) fn new(seed: u64) -> Seating {
+        Seating { refusals: VecDeque::new(), reported: Vec::new(), prng: Prng::new(!seed) }
     }
 }
 
@@ -45,7 +44,8 @@ impl<R> Replica<R> {
         let taken = configuration.voters.iter().chain(&configuration.learners).map(|node| {
             let (member, seat) =
                 (&configuration.members[node], configuration.roster.seat_of(*node));
-            let profile = self.seating.profiles.get(node).cloned();
+            let own = (*node == self.id).then_some(&self.config.profile);
+            let profile = own.or(self.peers.profile_of(*node)).cloned();
             let Profile { peer_urls, client_urls, .. } = match (profile, seat) {
                 (Some(profile), _) => profile,
                 (None, Some(seat)) => {
@@ -86,11 +86,11 @@ impl<R> Replica<R> {
     /// so the caller repeats this until there is an [outcome](Replica::outcome_of).
     pub fn ask_for_change(&mut self, change: &mut MemberChange, now_ms: u64) {
         change.number = self.seating.prng.next_u64();
-        match self.leadership.leader.filter(|_| self.store.format() >= Format::SEATED) {
+        match self.leadership.leader.filter(|_| self.store().format() >= Format::SEATED) {
             Some(leader) if leader == self.id => {
                 self.change_received(leader, change.clone(), now_ms)
             }
-            Some(leader) => self.send(leader, PeerMessage::Change(change.clone())),
+            Some(leader) => self.output.send(leader, PeerMessage::Change(change.clone())),
             None => {}
         }
     }
@@ -99,7 +99,7 @@ impl<R> Replica<R> {
     #[must_use]
     pub fn outcome_of(&self, change: &MemberChange) -> Option<Result<(), ChangeRefusal>> {
         // The notice of its removal may overtake the commit.
-        let applied = &self.applied.configuration;
+        let applied = &self.applier.applied().configuration;
         let is_own = applied.roster.member_id(self.id) == change.id
             || applied.removed.contains(&NodeId(change.id));
         let has_left = self.has_left() && is_own;
@@ -121,7 +121,8 @@ impl<R> Replica<R> {
         }
         let status = self.raft.status();
         let is_free = self.is_leader() && self.is_current() && !status.has_pending_change;
-        let is_known = status.configuration.contains(from) && self.store.format() >= Format::SEATED;
+        let is_known =
+            status.configuration.contains(from) && self.store().format() >= Format::SEATED;
         let is_due = is_free && is_known && !status.configuration.has_done(&change);
         let Some(cluster) = self.membership.cluster().filter(|_| is_due) else { return };
         match admit(&self.policy_view(&status, cluster, now_ms), &Request::Tool(&change)) {
@@ -133,7 +134,7 @@ impl<R> Replica<R> {
                     MemberChange { refusal: Some(refusal.to_change_refusal().into()), ..change };
                 match from == self.id {
                     true => self.change_received(from, refused, now_ms),
-                    false => self.send(from, PeerMessage::Change(refused)),
+                    false => self.output.send(from, PeerMessage::Change(refused)),
                 }
             }
         }
@@ -141,14 +142,8 @@ impl<R> Replica<R> {
 
     /// Sends this server's profile to a peer, once both links are up and the peer can read it.
     pub(crate) fn introduce(&mut self, peer: NodeId) {
-        if self.connected.contains(&peer) && self.knows(peer, Format::SEATED) {
-            self.send(peer, PeerMessage::Profile(self.config.profile.clone()));
+        if self.peers.is_connected(peer) && self.peers.knows(peer, Format::SEATED) {
+            self.output.send(peer, PeerMessage::Profile(self.config.profile.clone()));
         }
-    }
-
-    /// Returns whether a peer has said that it knows a format, and this server knows it too.
-    pub(crate) fn knows(&self, peer: NodeId, format: Format) -> bool {
-        let known = self.upkeep.formats.get(&peer).copied().unwrap_or(Format::FIRST);
-        known.min(self.config.latest_format) >= format
     }
 }

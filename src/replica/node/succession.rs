@@ -1,9 +1,8 @@
 //! Connects [`Succession`](crate::replica::membership::succession::Succession) to the other parts.
 
-use crate::replica::Replica;
-use crate::replica::action::Action;
+use super::Replica;
+use crate::replica::action::{Action, Ending};
 use crate::replica::membership::succession::predecessor_for;
-use crate::replica::startup::Ending;
 use crate::types::{ForeignDial, NodeId, Predecessor, Successor};
 
 impl<R> Replica<R> {
@@ -34,7 +33,7 @@ impl<R> Replica<R> {
             && let Some(text) = self.succession.supersede(successor, &self.raft)
         {
             // Messages and writes that wait would acknowledge something.
-            self.actions.push_front(Action::End(Ending::Superseded(text)));
+            self.output.push_first(Action::End(Ending::Superseded(text)));
         } else if !self.succession.is_superseded() {
             self.succession.dialed(peer, &mut self.raft);
         }

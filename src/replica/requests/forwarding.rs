@@ -21,21 +21,23 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
+use super::Requests;
 use super::writes::{Batch, Class, MAX_FORWARDED, Placement, Waiter};
-use crate::replica::Replica;
-use crate::replica::action::Failure;
-use crate::replica::capacity::room::needed_room_of_batch;
+use crate::replica::context::{Context, Leadership};
+use crate::replica::failure::Failure;
 use crate::replica::message::{PeerMessage, Place, Proposal};
-use crate::types::{BatchId, Format, LogRoom, NodeId, Revision, are_renewals};
+use crate::replica::output::Output;
+use crate::store::{Applied, Effect};
+use crate::types::{BatchId, Format, Index, NodeId, Revision};
 
 /// The pause of a follower after the leader refused a forwarded batch.
-const REFUSED_PAUSE_MS: u64 = 50;
+pub(crate) const REFUSED_PAUSE_MS: u64 = 50;
 /// The most origins that a leader remembers: many processes of each member.
 const MAX_ORIGINS: usize = 256;
 
 /// The state of forwarding under one leader.
 #[derive(Debug, Default)]
-pub(crate) struct Forwarding {
+pub(super) struct Forwarding {
     /// After the leader refused a batch, none is sent before this time. 0 if it did not.
     resume_at_ms: u64,
     /// The time at which proposals without an outcome may be lost.
@@ -58,33 +60,33 @@ impl Forwarding {
 }
 
 /// The follower's side.
-impl<R> Replica<R> {
+impl<R> Requests<R> {
     /// Forwards the queued writes, if the leader can be reached.
-    pub(crate) fn forward_writes(&mut self, now_ms: u64) {
-        let Some(leader) = self.leadership.leader.filter(|it| self.connected.contains(it)) else {
+    pub(super) fn forward_writes(&mut self, format: Format, cx: &mut Context<'_, R>, now_ms: u64) {
+        let Some(leader) = cx.leadership.connected_leader(cx.peers) else {
             return;
         };
-        if self.raft.awaits_snapshot() {
+        if cx.raft.awaits_snapshot() {
             // It would leave the outcome of all writes in flight unknown.
             return;
         }
-        let term = self.leadership.term;
-        while !self.upkeep.is_founding
+        let term = cx.leadership.term;
+        while !self.awaits_upgrade
             && let Some(mut batch) = self.next_to_forward(now_ms)
         {
-            let is_named = batch.class != Class::Renewals && self.store.format() >= Format::CLAIMED;
+            let is_named = batch.class != Class::Renewals && format >= Format::CLAIMED;
             batch.term = is_named.then_some(term);
             let (id, commands) = self.writes.forward(leader, batch, now_ms);
             match is_named {
-                true => self.send_proposal(leader, id, commands, now_ms),
-                false => self.send(leader, PeerMessage::Forward { id: id.number, commands }),
+                true => self.send_proposal(leader, id, commands, cx, now_ms),
+                false => cx.output.send(leader, PeerMessage::Forward { id: id.number, commands }),
             }
         }
         if now_ms >= self.forwarding.overdue_at_ms
             && self.writes.forwarded.values().any(|batch| batch.term == Some(term))
         {
             let id = self.writes.take_name();
-            self.send_proposal(leader, id, Bytes::new(), now_ms);
+            self.send_proposal(leader, id, Bytes::new(), cx, now_ms);
         }
     }
 
@@ -100,45 +102,60 @@ impl<R> Replica<R> {
         (now_ms >= resume_at_ms).then(|| self.writes.next_to_forward(max_forwarded))?
     }
 
-    fn send_proposal(&mut self, leader: NodeId, id: BatchId, commands: Bytes, now_ms: u64) {
-        self.forwarding.overdue_at_ms = now_ms + 2 * self.raft.timing().settle_ms();
-        let (term, BatchId { origin, number }) = (self.leadership.term.0, id);
-        self.send(leader, PeerMessage::Propose(Proposal { term, origin, number, commands }));
+    fn send_proposal(
+        &mut self,
+        leader: NodeId,
+        id: BatchId,
+        commands: Bytes,
+        cx: &mut Context<'_, R>,
+        now_ms: u64,
+    ) {
+        self.forwarding.overdue_at_ms = now_ms + 2 * cx.raft.timing().settle_ms();
+        let (term, BatchId { origin, number }) = (cx.leadership.term.0, id);
+        cx.output.send(leader, PeerMessage::Propose(Proposal { term, origin, number, commands }));
     }
 
-    /// Handles a broken link to or from `peer`.
-    pub(crate) fn forwards_lost(&mut self, peer: NodeId) {
-        if self.leadership.leader == Some(peer) {
+    /// Gives up the batches that wait for an answer of `peer`, and checks on the proposals.
+    pub(super) fn forwards_lost(
+        &mut self,
+        peer: NodeId,
+        leadership: &Leadership,
+        output: &mut Output<R>,
+    ) {
+        if leadership.leader == Some(peer) {
             self.forwarding.overdue_at_ms = 0;
         }
         let lost = self.writes.give_up_forwarded(|to, _| to == peer);
-        self.fail(lost, Failure::OutcomeUnknown);
+        self.fail(lost, Failure::OutcomeUnknown, output);
     }
 
     /// Handles the leader's receipt for a proposal.
     pub(crate) fn proposal_queued(&mut self, from: NodeId, id: u64, now_ms: u64) {
-        self.received(from, id, now_ms);
+        self.writes.received(from, id, now_ms);
         if self.writes.forwarded.contains_key(&(from, id)) {
             self.forwarding.resume_at_ms = 0;
         }
     }
 
-    /// Handles the place of a forwarded batch in the log.
-    pub(crate) fn forward_placed(&mut self, from: NodeId, id: u64, place: Place, now_ms: u64) {
+    /// Handles the place of a forwarded batch in the log. The entries up to `delivered` have found their waiters.
+    pub(crate) fn forward_placed(
+        &mut self,
+        from: NodeId,
+        id: u64,
+        place: Place,
+        delivered: Index,
+        output: &mut Output<R>,
+        now_ms: u64,
+    ) {
         let Some(batch) = self.take_answered(from, id, now_ms) else { return };
-        if place.index <= self.delivered() {
-            return self.fail(batch.waiters, Failure::OutcomeUnknown);
+        if place.index <= delivered {
+            return self.fail(batch.waiters, Failure::OutcomeUnknown, output);
         }
         self.writes.proposed(batch.at(place));
     }
 
-    fn received(&mut self, from: NodeId, id: u64, now_ms: u64) {
-        self.writes.received(from, id, now_ms);
-        self.serving.delivered();
-    }
-
     fn take_answered(&mut self, from: NodeId, id: u64, now_ms: u64) -> Option<Batch<R>> {
-        self.received(from, id, now_ms);
+        self.writes.received(from, id, now_ms);
         let batch = self.writes.answered(from, id)?;
         *self.pause_of(batch.class) = 0;
         Some(batch)
@@ -152,98 +169,99 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Handles the answer to a forwarded batch.
+    /// Handles the answer to a forwarded batch. Returns the batch if the leader has no disk space or no
+    /// memory for it.
     pub(crate) fn forward_answered(
         &mut self,
         from: NodeId,
         id: u64,
         outcome: Result<Revision, Failure>,
+        cx: &mut Context<'_, R>,
         now_ms: u64,
-    ) {
-        let Some(batch) = self.take_answered(from, id, now_ms) else { return };
+    ) -> Option<(Batch<R>, Failure)> {
+        let batch = self.take_answered(from, id, now_ms)?;
         match outcome {
-            Ok(first_revision) => self.answer_numbered(batch.waiters, first_revision),
-            Err(Failure::DiskFull) => {
-                // The leader may still accept the writes that need less room.
-                let commands = Bytes::copy_from_slice(batch.builder.body());
-                let room = match needed_room_of_batch(&self.store, &commands) {
-                    LogRoom::Reserved => return self.fail(batch.waiters, Failure::DiskFull),
-                    LogRoom::Deletes => LogRoom::Reserved,
-                    LogRoom::Short | LogRoom::Enough => LogRoom::Deletes,
-                };
-                self.log_room_received(from, room, now_ms);
-                self.request_again(batch, Failure::DiskFull, now_ms);
+            Ok(first_revision) => cx.output.written(numbered(batch.waiters, first_revision)),
+            Err(failure @ (Failure::DiskFull | Failure::MemoryFull)) => {
+                return Some((batch, failure));
             }
-            Err(Failure::OutcomeUnknown) => self.fail(batch.waiters, Failure::OutcomeUnknown),
-            Err(Failure::MemoryFull) => {
-                self.memory.leader_full_until_ms = now_ms + REFUSED_PAUSE_MS;
-                self.request_again(batch, Failure::MemoryFull, now_ms);
-            }
+            Err(failure @ Failure::OutcomeUnknown) => self.fail(batch.waiters, failure, cx.output),
             Err(_) => {
-                if self.leadership.leader == Some(from) {
+                if cx.leadership.leader == Some(from) {
                     *self.pause_of(batch.class) = now_ms + REFUSED_PAUSE_MS;
                 }
                 // It was not proposed, so it may be sent again.
                 self.writes.push_refused(batch);
             }
         }
+        None
     }
 }
 
-/// The leader's side.
-impl<R> Replica<R> {
-    /// Handles a proposal. A follower of another term learns the outcome from the log.
-    pub(crate) fn proposal_received(&mut self, from: NodeId, proposal: Proposal, now_ms: u64) {
-        let Proposal { term, origin, number, commands } = proposal;
-        if self.is_leader()
-            && self.leadership.term.0 == term
-            && self.forwarding.is_next(BatchId { origin, number })
-        {
-            self.forward_received(from, number, Some(origin), &commands, now_ms);
+/// Returns the results of a batch that a leader of the first format committed. There, every
+/// command has a revision of its own, and only single keys are written.
+fn numbered<R>(waiters: Vec<Waiter<R>>, first_revision: Revision) -> Vec<(R, Applied)> {
+    let mut next = first_revision;
+    let mut written = Vec::with_capacity(waiters.len());
+    for waiter in waiters {
+        let revision = next;
+        next.0 += u64::from(waiter.count());
+        if let Waiter::Local(reply) = waiter {
+            written.push((reply, Applied { revision, result: Ok(Effect::Changed) }));
         }
     }
+    written
+}
 
-    /// Queues a batch of writes that a follower forwarded, or refuses it.
-    pub(crate) fn forward_received(
+/// The leader's side.
+impl<R> Requests<R> {
+    /// Returns whether this server may log a proposal. A follower of another term learns the outcome from the log.
+    pub(crate) fn takes_proposal(&mut self, proposal: &Proposal, leadership: &Leadership) -> bool {
+        let Proposal { term, origin, number, .. } = *proposal;
+        leadership.is_local()
+            && leadership.term.0 == term
+            && self.forwarding.is_next(BatchId { origin, number })
+    }
+
+    /// Queues an admitted batch of writes that a follower forwarded.
+    pub(crate) fn write_forwarded(
         &mut self,
         from: NodeId,
         id: u64,
         origin: Option<u64>,
         commands: &Bytes,
+        output: &mut Output<R>,
         now_ms: u64,
     ) {
-        let is_renewal = origin.is_none() && are_renewals(commands);
-        let needed = || needed_room_of_batch(&self.store, commands);
-        let failure = match self.is_leader() {
-            true => self.refuses_write(is_renewal, needed, now_ms),
-            false => Some(Failure::NoLeader),
-        };
-        if let Some(failure) = failure {
-            self.send(from, PeerMessage::ForwardReply { id, outcome: Err(failure) });
-        } else if let Err(error) = self.writes.push_forwarded(from, id, origin, commands, now_ms) {
-            self.refuse_message(from, &error, now_ms);
+        if let Err(error) = self.writes.push_forwarded(from, id, origin, commands, now_ms) {
+            output.refuse_message(from, &error, now_ms);
         } else if origin.is_some() {
             // The follower must not take the wait in this queue for a slow link.
-            self.send(from, PeerMessage::Received(id));
+            output.send(from, PeerMessage::Received(id));
         }
     }
+}
 
-    /// Tells followers the places of their unnamed batches in a new entry. Members of release 0.1 do
-    /// not know that message, and get the first revision once the entry is committed.
-    pub(crate) fn tell_places(&mut self, waiters: &mut [Waiter<R>], mut place: Place) {
-        for waiter in waiters {
-            let count = waiter.count();
-            if let Waiter::Forwarded { from, id, placement, .. } = waiter {
-                let known = self.upkeep.formats.get(from).copied().unwrap_or(Format::FIRST);
-                let common = known.min(self.config.latest_format).max(self.store.format());
-                if *placement == Placement::Named || common > Format::FIRST {
-                    self.raft.await_commit(*from, place.index);
-                    if std::mem::replace(placement, Placement::Known) == Placement::Untold {
-                        self.send(*from, PeerMessage::Placed { id: *id, place });
-                    }
-                }
+/// Tells followers the places of their unnamed batches in a new entry. Members of release 0.1 do
+/// not know that message, and get the first revision once the entry is committed.
+pub(super) fn tell_places<R>(
+    waiters: &mut [Waiter<R>],
+    mut place: Place,
+    format: Format,
+    cx: &mut Context<'_, R>,
+) {
+    for waiter in waiters {
+        let count = waiter.count();
+        if let Waiter::Forwarded { from, id, placement, .. } = waiter
+            && (*placement == Placement::Named
+                || format >= Format::VERSIONED
+                || cx.peers.knows(*from, Format::VERSIONED))
+        {
+            cx.raft.await_commit(*from, place.index);
+            if std::mem::replace(placement, Placement::Known) == Placement::Untold {
+                cx.output.send(*from, PeerMessage::Placed { id: *id, place });
             }
-            place.position += count;
         }
+        place.position += count;
     }
 }

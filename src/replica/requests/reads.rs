@@ -29,7 +29,7 @@ struct Read<R> {
 
 /// All linearizable reads that this server has accepted and not answered.
 #[derive(Debug)]
-pub(crate) struct Reads<R> {
+pub(super) struct Reads<R> {
     waiting: Vec<Read<R>>,
     /// The reads of the current round, until Raft reports its result.
     round: Option<Vec<Read<R>>>,
@@ -45,20 +45,20 @@ impl<R> Default for Reads<R> {
 
 impl<R> Reads<R> {
     /// Returns whether new reads are refused as overload.
-    pub(crate) fn is_full(&self) -> bool {
+    pub(super) fn is_full(&self) -> bool {
         let confirmed = self.round.iter().chain(self.confirmed.values()).map(Vec::len);
         self.waiting.len() + confirmed.sum::<usize>() >= MAX_UNANSWERED
     }
 
     /// Adds a read.
-    pub(crate) fn push(&mut self, reply: R, since_ms: u64) {
+    pub(super) fn push(&mut self, reply: R, since_ms: u64) {
         self.waiting.push(Read { reply, since_ms });
     }
 
     /// Begins a round for all waiting reads, unless one runs. Begins one without reads if this
     /// server neither `is_current` nor will be once it has applied a confirmed index. Returns
     /// whether a round has begun.
-    pub(crate) fn begin_round(&mut self, is_current: bool) -> bool {
+    pub(super) fn begin_round(&mut self, is_current: bool) -> bool {
         let is_needed = !self.waiting.is_empty() || !is_current && self.confirmed.is_empty();
         let begins = is_needed && self.round.is_none();
         if begins {
@@ -69,7 +69,7 @@ impl<R> Reads<R> {
 
     /// Notes the result of the round: its reads may be served once `index` is applied. If it is
     /// `None`, the round was lost, and its reads wait for the next one.
-    pub(crate) fn round_ended(&mut self, index: Option<Index>) {
+    pub(super) fn round_ended(&mut self, index: Option<Index>) {
         let mut reads = self.round.take().expect("Raft reports each round once");
         if let Some(index) = index {
             self.confirmed.entry(index).or_default().append(&mut reads);
@@ -81,7 +81,7 @@ impl<R> Reads<R> {
 
     /// Notes that the leader changed. Confirmed reads wait for a round of the new one, which proves
     /// that this server has caught up with it.
-    pub(crate) fn leader_changed(&mut self) {
+    pub(super) fn leader_changed(&mut self) {
         let mut reads: Vec<_> =
             std::mem::take(&mut self.confirmed).into_values().flatten().collect();
         reads.append(&mut self.waiting);
@@ -90,7 +90,7 @@ impl<R> Reads<R> {
 
     /// Takes the reads that may be served once all entries up to `applied` are applied. Returns
     /// `None` if no round was confirmed at such an index.
-    pub(crate) fn ready(&mut self, applied: Index) -> Option<Vec<R>> {
+    pub(super) fn ready(&mut self, applied: Index) -> Option<Vec<R>> {
         let mut replies = None;
         for (_, reads) in self.confirmed.extract_if(.., |index, _| *index <= applied) {
             let replies = replies.get_or_insert_with(Vec::new);
@@ -100,7 +100,7 @@ impl<R> Reads<R> {
     }
 
     /// Takes the reads that have waited since before `cutoff_ms`.
-    pub(crate) fn expire(&mut self, cutoff_ms: u64) -> Vec<R> {
+    pub(super) fn expire(&mut self, cutoff_ms: u64) -> Vec<R> {
         let queues = self.round.iter_mut().chain(self.confirmed.values_mut());
         let reads = queues.chain([&mut self.waiting]);
         let late = reads.flat_map(|reads| reads.extract_if(.., |read| read.since_ms < cutoff_ms));
@@ -108,7 +108,7 @@ impl<R> Reads<R> {
     }
 
     /// Returns whether all reads are answered.
-    pub(crate) fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         let mut queues = self.round.iter().chain(self.confirmed.values());
         self.waiting.is_empty() && queues.all(Vec::is_empty)
     }

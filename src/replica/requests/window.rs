@@ -24,7 +24,7 @@ const MAX_BYTES: usize = 32 << 20;
 
 /// The batches on one path, which arrive in the order in which they were sent.
 #[derive(Debug)]
-pub(crate) struct Window {
+pub(super) struct Window {
     limit_bytes: usize,
     base_ms: u64,
     flights: VecDeque<Flight>,
@@ -45,7 +45,7 @@ struct Flight {
 }
 
 impl Window {
-    pub(crate) fn new() -> Window {
+    pub(super) fn new() -> Window {
         Window {
             limit_bytes: FIRST_BYTES,
             base_ms: u64::MAX,
@@ -55,12 +55,12 @@ impl Window {
     }
 
     /// Returns the size to which the next batch is cut, or `None` if it must wait.
-    pub(crate) fn batch_bytes(&self) -> Option<usize> {
+    pub(super) fn batch_bytes(&self) -> Option<usize> {
         (self.len_bytes < self.limit_bytes).then_some(self.limit_bytes / 4)
     }
 
     /// Records a batch. `is_divisible` is false if it cannot be cut.
-    pub(crate) fn sent(&mut self, number: u64, len_bytes: usize, is_divisible: bool, now_ms: u64) {
+    pub(super) fn sent(&mut self, number: u64, len_bytes: usize, is_divisible: bool, now_ms: u64) {
         self.len_bytes += len_bytes;
         let total_bytes = self.len_bytes;
         let is_base = total_bytes <= 2 * MIN_BYTES || self.flights.is_empty() && !is_divisible;
@@ -72,7 +72,7 @@ impl Window {
     }
 
     /// Records that the batches up to `number` have arrived.
-    pub(crate) fn arrived(&mut self, number: u64, now_ms: u64) {
+    pub(super) fn arrived(&mut self, number: u64, now_ms: u64) {
         let has_arrived =
             |flight: &mut Flight| number.wrapping_sub(flight.number).cast_signed() >= 0;
         while let Some(flight) = self.flights.pop_front_if(has_arrived) {
@@ -92,12 +92,12 @@ impl Window {
     }
 
     /// Returns the time at which the oldest batch in flight was sent.
-    pub(crate) fn oldest_ms(&self) -> Option<u64> {
+    pub(super) fn oldest_ms(&self) -> Option<u64> {
         self.flights.front().map(|flight| flight.sent_ms)
     }
 
     /// Forgets the batches that will not arrive.
-    pub(crate) fn clear(&mut self) {
+    pub(super) fn clear(&mut self) {
         self.flights.clear();
         self.len_bytes = 0;
     }

@@ -22,7 +22,7 @@ use super::window::Window;
 use crate::replica::message::Place;
 use crate::store::max_copied_bytes;
 use crate::types::{
-    BatchId, Command, CommandError, Entry, EntryBuilder, EntryKind, Index, NodeId, Term,
+    BatchId, Command, CommandError, Commands, Entry, EntryBuilder, EntryKind, Index, NodeId, Term,
     are_renewals, command_sizes, has_upgrade, inspect_commands,
 };
 
@@ -37,7 +37,7 @@ const MAX_QUEUED_BYTES: usize = 64 << 20;
 /// The same for renewals. It has room for a renewal of the most leases, each in a command of its own.
 const MAX_RENEWAL_BYTES: usize = 48 << 20;
 /// The most batches that a follower has in flight to the leader.
-pub(crate) const MAX_FORWARDED: usize = 8;
+pub(super) const MAX_FORWARDED: usize = 8;
 /// The most uncommitted entries that the leader has in flight.
 const MAX_PROPOSED: usize = 4;
 /// The number of batches in flight from which the open batch waits for further writes. Each batch costs
@@ -84,7 +84,7 @@ pub(crate) enum Placement {
 
 impl<R> Waiter<R> {
     /// Returns the number of its commands.
-    pub(crate) fn count(&self) -> u32 {
+    pub(super) fn count(&self) -> u32 {
         match self {
             Waiter::Local(_) | Waiter::Delegated { .. } | Waiter::Upkeep => 1,
             Waiter::Forwarded { count, .. } => *count,
@@ -94,7 +94,7 @@ impl<R> Waiter<R> {
 
 /// The limit that a batch counts against while it is in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Class {
+pub(super) enum Class {
     Writes,
     /// It was cut off the front of a batch of writes, and only the last part of that counts.
     Part,
@@ -104,16 +104,16 @@ pub(crate) enum Class {
 /// Commands that are proposed or forwarded together.
 #[derive(Debug)]
 pub(crate) struct Batch<R> {
-    pub(crate) builder: EntryBuilder,
+    pub(super) builder: EntryBuilder,
     /// In the order of their commands. Their counts add up to the builder's.
-    pub(crate) waiters: Vec<Waiter<R>>,
+    pub(super) waiters: Vec<Waiter<R>>,
     /// The time when the first command arrived.
-    pub(crate) since_ms: u64,
-    pub(crate) class: Class,
+    pub(super) since_ms: u64,
+    pub(super) class: Class,
     /// The [most bytes](max_copied_bytes) that its commands copy. The last part of a cut batch has all.
-    pub(crate) copied_bytes: usize,
+    pub(super) copied_bytes: usize,
     /// The term of its [`Proposal`](crate::replica::message::Proposal), if it was forwarded as one.
-    pub(crate) term: Option<Term>,
+    pub(super) term: Option<Term>,
 }
 
 impl<R> Batch<R> {
@@ -125,8 +125,28 @@ impl<R> Batch<R> {
         Batch { builder, waiters, since_ms, class, copied_bytes, term: None }
     }
 
+    /// Returns a copy of its encoded commands.
+    pub(crate) fn commands(&self) -> Bytes {
+        Bytes::copy_from_slice(self.builder.body())
+    }
+
+    pub(crate) fn into_waiters(self) -> Vec<Waiter<R>> {
+        self.waiters
+    }
+
+    /// Returns each waiter with its last command. A client of this server has only one.
+    pub(crate) fn into_commands(
+        self,
+    ) -> impl Iterator<Item = (Waiter<R>, Result<Command, CommandError>)> {
+        let mut commands = Commands::decode(self.commands());
+        self.waiters.into_iter().map(move |waiter| {
+            let command = commands.nth(waiter.count() as usize - 1).expect("each has a command");
+            (waiter, command)
+        })
+    }
+
     /// Returns the batch as one that has `place` in the log.
-    pub(crate) fn at(self, place: Place) -> Proposed<R> {
+    pub(super) fn at(self, place: Place) -> Proposed<R> {
         let Batch { builder, waiters, since_ms, class, copied_bytes, .. } = self;
         Proposed { place, len_bytes: builder.len_bytes(), waiters, since_ms, class, copied_bytes }
     }
@@ -159,26 +179,26 @@ impl<R> Batch<R> {
 
 /// A batch that has a place in the log. This server proposed it, or the leader did.
 #[derive(Debug)]
-pub(crate) struct Proposed<R> {
-    pub(crate) place: Place,
-    pub(crate) len_bytes: usize,
-    pub(crate) waiters: Vec<Waiter<R>>,
-    pub(crate) since_ms: u64,
-    pub(crate) class: Class,
-    pub(crate) copied_bytes: usize,
+pub(super) struct Proposed<R> {
+    pub(super) place: Place,
+    pub(super) len_bytes: usize,
+    pub(super) waiters: Vec<Waiter<R>>,
+    pub(super) since_ms: u64,
+    pub(super) class: Class,
+    pub(super) copied_bytes: usize,
 }
 
 /// All writes that this server has accepted and not answered.
 #[derive(Debug)]
-pub(crate) struct Writes<R> {
+pub(super) struct Writes<R> {
     /// Writes join the last batch, unless it is closed.
-    pub(crate) queue: VecDeque<Batch<R>>,
+    pub(super) queue: VecDeque<Batch<R>>,
     /// The same for the commands that renew leases.
     renewals: VecDeque<Batch<R>>,
     /// In ascending order of their places.
     proposed: Vec<Proposed<R>>,
     /// Batches without a known place, by that leader and their number.
-    pub(crate) forwarded: BTreeMap<(NodeId, u64), Batch<R>>,
+    pub(super) forwarded: BTreeMap<(NodeId, u64), Batch<R>>,
     /// The name of the next forwarded batch.
     next: BatchId,
     /// The entries that this server has proposed, by their index, until they are committed.
@@ -186,15 +206,17 @@ pub(crate) struct Writes<R> {
     /// The forwarded batches, by their number, until the leader has them.
     unreceived: Window,
     /// After the leader refused forwarded renewals, none are sent before this time.
-    pub(crate) renew_after_ms: u64,
+    pub(super) renew_after_ms: u64,
     /// The size of the last batch that left the queue.
     last_bytes: usize,
+    /// The time at which a write was forwarded that was given up, if the leader has received none since.
+    given_up_ms: Option<u64>,
 }
 
 impl<R> Writes<R> {
     /// Returns an empty queue. `origin` must be random in each process: the leader may still answer
     /// or commit a batch of an earlier process, which must match no batch of this one.
-    pub(crate) fn new(origin: u64) -> Writes<R> {
+    pub(super) fn new(origin: u64) -> Writes<R> {
         Writes {
             queue: VecDeque::new(),
             proposed: Vec::new(),
@@ -205,11 +227,12 @@ impl<R> Writes<R> {
             unreceived: Window::new(),
             renew_after_ms: 0,
             last_bytes: 0,
+            given_up_ms: None,
         }
     }
 
     /// Returns whether new renewals, or other new writes, are refused as overload.
-    pub(crate) fn is_full(&self, is_renewal: bool) -> bool {
+    pub(super) fn is_full(&self, is_renewal: bool) -> bool {
         match is_renewal {
             true => queued_bytes(&self.renewals) >= MAX_RENEWAL_BYTES,
             false => queued_bytes(&self.queue) >= MAX_QUEUED_BYTES,
@@ -217,7 +240,7 @@ impl<R> Writes<R> {
     }
 
     /// Returns the size of all writes.
-    pub(crate) fn len_bytes(&self) -> usize {
+    pub(super) fn len_bytes(&self) -> usize {
         let forwarded = self.forwarded.values().map(|batch| batch.builder.len_bytes());
         let proposed = self.proposed.iter().map(|proposed| proposed.len_bytes);
         queued_bytes(&self.queue)
@@ -226,20 +249,20 @@ impl<R> Writes<R> {
     }
 
     /// Returns the most bytes that all writes copy from present values.
-    pub(crate) fn copied_bytes(&self) -> usize {
+    pub(super) fn copied_bytes(&self) -> usize {
         let batches = self.queue.iter().chain(self.forwarded.values());
         let proposed = self.proposed.iter().map(|proposed| proposed.copied_bytes);
         batches.map(|batch| batch.copied_bytes).chain(proposed).sum()
     }
 
     /// Adds a command of this server before all others.
-    pub(crate) fn push_first(&mut self, command: &Command, now_ms: u64) {
+    pub(super) fn push_first(&mut self, command: &Command, now_ms: u64) {
         let since_ms = self.queue.front().map_or(now_ms, |first| first.since_ms);
         self.queue.push_front(Batch::of(Waiter::Upkeep, command, since_ms));
     }
 
     /// Adds the command of a client or of this server.
-    pub(crate) fn push(&mut self, waiter: Waiter<R>, command: &Command, now_ms: u64) {
+    pub(super) fn push(&mut self, waiter: Waiter<R>, command: &Command, now_ms: u64) {
         let batch = self.open_batch(command.is_renewal(), command.len_bytes(), now_ms);
         batch.builder.push(command);
         batch.copied_bytes += command.txn().map_or(0, max_copied_bytes);
@@ -247,7 +270,7 @@ impl<R> Writes<R> {
     }
 
     /// Adds a batch that a follower forwarded. If it has an `origin`, its name goes before it.
-    pub(crate) fn push_forwarded(
+    pub(super) fn push_forwarded(
         &mut self,
         from: NodeId,
         id: u64,
@@ -277,7 +300,7 @@ impl<R> Writes<R> {
     }
 
     /// Puts a batch that the leader refused back into the queue, which is in the order of age.
-    pub(crate) fn push_refused(&mut self, batch: Batch<R>) {
+    pub(super) fn push_refused(&mut self, batch: Batch<R>) {
         let queue =
             if batch.class == Class::Renewals { &mut self.renewals } else { &mut self.queue };
         let place = queue.partition_point(|queued| queued.since_ms <= batch.since_ms);
@@ -285,12 +308,12 @@ impl<R> Writes<R> {
     }
 
     /// Takes all batches that were neither proposed nor forwarded.
-    pub(crate) fn take_queued(&mut self) -> Vec<Batch<R>> {
+    pub(super) fn take_queued(&mut self) -> Vec<Batch<R>> {
         self.renewals.drain(..).chain(self.queue.drain(..)).collect()
     }
 
     /// Takes the next batch of renewals. Unless all must go, the open one may wait for further ones.
-    pub(crate) fn next_renewals(&mut self, takes_all: bool, now_ms: u64) -> Option<Batch<R>> {
+    pub(super) fn next_renewals(&mut self, takes_all: bool, now_ms: u64) -> Option<Batch<R>> {
         let is_closed =
             now_ms >= self.renewals.front()?.since_ms + MAX_BATCH_AGE_MS || self.renewals.len() > 1;
         let is_due = takes_all || is_closed || self.in_flight(Class::Renewals) < ENOUGH_IN_FLIGHT;
@@ -298,7 +321,7 @@ impl<R> Writes<R> {
     }
 
     /// Takes the next other batch to propose, unless too much is in flight.
-    pub(crate) fn next_to_propose(&mut self) -> Option<Batch<R>> {
+    pub(super) fn next_to_propose(&mut self) -> Option<Batch<R>> {
         if self.proposed.is_empty() {
             self.uncommitted.clear();
         }
@@ -306,7 +329,7 @@ impl<R> Writes<R> {
     }
 
     /// Takes the next other batch to forward, unless too much is in flight.
-    pub(crate) fn next_to_forward(&mut self, max_forwarded: usize) -> Option<Batch<R>> {
+    pub(super) fn next_to_forward(&mut self, max_forwarded: usize) -> Option<Batch<R>> {
         if self.forwarded.is_empty() {
             self.unreceived.clear();
         }
@@ -331,49 +354,60 @@ impl<R> Writes<R> {
     }
 
     /// Records an entry that this server has proposed.
-    pub(crate) fn appended(&mut self, proposed: Proposed<R>, now_ms: u64) {
+    pub(super) fn appended(&mut self, proposed: Proposed<R>, now_ms: u64) {
         let Proposed { place, len_bytes, waiters, .. } = &proposed;
         self.uncommitted.sent(place.index.0, *len_bytes, waiters.len() > 1, now_ms);
         self.proposed(proposed);
     }
 
     /// Notes that the entries up to `index` are committed.
-    pub(crate) fn notice_commit(&mut self, index: Index, now_ms: u64) {
+    pub(super) fn notice_commit(&mut self, index: Index, now_ms: u64) {
         self.uncommitted.arrived(index.0, now_ms);
     }
 
     /// Notes that a leader has received a forwarded batch.
-    pub(crate) fn received(&mut self, from: NodeId, id: u64, now_ms: u64) {
+    pub(super) fn received(&mut self, from: NodeId, id: u64, now_ms: u64) {
+        self.given_up_ms = None;
         if self.forwarded.contains_key(&(from, id)) {
             self.unreceived.arrived(id, now_ms);
         }
     }
 
     /// Returns the time at which the oldest batch was forwarded that the leader has not received.
-    pub(crate) fn unreceived_since_ms(&self) -> Option<u64> {
+    fn unreceived_since_ms(&self) -> Option<u64> {
         self.unreceived.oldest_ms().filter(|_| !self.forwarded.is_empty())
     }
 
+    /// Returns the same time, but also counts the batches that were given up, and forgets those.
+    pub(super) fn take_undelivered_ms(&mut self) -> Option<u64> {
+        self.given_up_ms.take().or(self.unreceived_since_ms())
+    }
+
+    /// Forgets the batches that were given up under an earlier leader.
+    pub(super) fn term_changed(&mut self) {
+        self.given_up_ms = None;
+    }
+
     /// Records the place of a batch.
-    pub(crate) fn proposed(&mut self, proposed: Proposed<R>) {
+    pub(super) fn proposed(&mut self, proposed: Proposed<R>) {
         let position = self.proposed.partition_point(|other| other.place <= proposed.place);
         self.proposed.insert(position, proposed);
     }
 
     /// Takes a forwarded batch that its receiver has answered.
-    pub(crate) fn answered(&mut self, from: NodeId, id: u64) -> Option<Batch<R>> {
+    pub(super) fn answered(&mut self, from: NodeId, id: u64) -> Option<Batch<R>> {
         self.forwarded.remove(&(from, id))
     }
 
     /// Records a batch that is sent to the leader. Returns its name and commands.
-    pub(crate) fn forward(&mut self, to: NodeId, batch: Batch<R>, now_ms: u64) -> (BatchId, Bytes) {
+    pub(super) fn forward(&mut self, to: NodeId, batch: Batch<R>, now_ms: u64) -> (BatchId, Bytes) {
         let (len_bytes, is_divisible) = (batch.builder.len_bytes(), batch.waiters.len() > 1);
         self.unreceived.sent(self.next.number, len_bytes, is_divisible, now_ms);
         self.number(to, batch)
     }
 
     /// Records a command that the leader will answer. Returns its number and its encoding.
-    pub(crate) fn delegate(
+    pub(super) fn delegate(
         &mut self,
         to: NodeId,
         reply: R,
@@ -385,21 +419,21 @@ impl<R> Writes<R> {
     }
 
     /// Returns a new name for a forwarded batch.
-    pub(crate) fn take_name(&mut self) -> BatchId {
+    pub(super) fn take_name(&mut self) -> BatchId {
         let next = BatchId { number: self.next.number + 1, ..self.next };
         std::mem::replace(&mut self.next, next)
     }
 
     fn number(&mut self, to: NodeId, batch: Batch<R>) -> (BatchId, Bytes) {
         let id = self.take_name();
-        let commands = Bytes::copy_from_slice(batch.builder.body());
+        let commands = batch.commands();
         self.forwarded.insert((to, id.number), batch);
         (id, commands)
     }
 
     /// Places the proposals of this process that a committed entry names. Takes the waiters of those
     /// that can never be committed: they are of an earlier term, or a later proposal has passed them.
-    pub(crate) fn find_proposals(&mut self, entry: &Entry) -> Vec<Waiter<R>> {
+    pub(super) fn find_proposals(&mut self, entry: &Entry) -> Vec<Waiter<R>> {
         let (index, term, origin) = (entry.index(), entry.term(), self.next.origin);
         let mut passed = 0;
         if self.forwarded.is_empty() {
@@ -422,7 +456,7 @@ impl<R> Writes<R> {
     }
 
     /// Takes the waiters of the placed batches that can never be committed, now that this entry is.
-    pub(crate) fn superseded(&mut self, index: Index, term: Term) -> Vec<Waiter<R>> {
+    pub(super) fn superseded(&mut self, index: Index, term: Term) -> Vec<Waiter<R>> {
         let is_superseded = |Proposed { place, .. }: &mut Proposed<R>| {
             place.term < term || place.index == index && place.term != term
         };
@@ -431,7 +465,7 @@ impl<R> Writes<R> {
 
     /// Takes the waiters of the committed entry at `index`, each with the number of its first
     /// command in the entry.
-    pub(crate) fn committed(
+    pub(super) fn committed(
         &mut self,
         index: Index,
         term: Term,
@@ -452,14 +486,15 @@ impl<R> Writes<R> {
     }
 
     /// Takes the waiters of all writes in flight. Their outcome stays unknown.
-    pub(crate) fn give_up(&mut self) -> Vec<Waiter<R>> {
+    pub(super) fn give_up(&mut self) -> Vec<Waiter<R>> {
+        self.given_up_ms = self.given_up_ms.or(self.unreceived_since_ms());
         let proposed = self.proposed.drain(..).flat_map(|proposed| proposed.waiters);
         let forwarded = std::mem::take(&mut self.forwarded).into_values();
         proposed.chain(forwarded.flat_map(|batch| batch.waiters)).collect()
     }
 
     /// Takes the waiters of the batches that need an answer from their receiver, if that is lost.
-    pub(crate) fn give_up_forwarded(
+    pub(super) fn give_up_forwarded(
         &mut self,
         is_lost: impl Fn(NodeId, &Batch<R>) -> bool,
     ) -> Vec<Waiter<R>> {
@@ -471,7 +506,7 @@ impl<R> Writes<R> {
     }
 
     /// Takes the waiters since before `cutoff_ms` whose commands were neither proposed nor forwarded.
-    pub(crate) fn expire_queued(&mut self, cutoff_ms: u64) -> Vec<Waiter<R>> {
+    pub(super) fn expire_queued(&mut self, cutoff_ms: u64) -> Vec<Waiter<R>> {
         let mut not_done = Vec::new();
         for queue in [&mut self.renewals, &mut self.queue] {
             while let Some(batch) = queue.pop_front_if(|batch| batch.since_ms < cutoff_ms) {
@@ -482,7 +517,7 @@ impl<R> Writes<R> {
     }
 
     /// Takes the waiters since before `cutoff_ms` whose commands are in flight.
-    pub(crate) fn expire_in_flight(&mut self, cutoff_ms: u64) -> Vec<Waiter<R>> {
+    pub(super) fn expire_in_flight(&mut self, cutoff_ms: u64) -> Vec<Waiter<R>> {
         let mut unknown = Vec::new();
         for proposed in self.proposed.iter_mut().filter(|entry| entry.since_ms < cutoff_ms) {
             unknown.append(&mut proposed.waiters);
@@ -493,7 +528,7 @@ impl<R> Writes<R> {
     }
 
     /// Returns whether all writes are answered.
-    pub(crate) fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.queue.is_empty()
             && self.renewals.is_empty()
             && self.proposed.is_empty()

@@ -5,31 +5,8 @@ use std::io;
 use super::files::{Durable, Files};
 use super::layout::{self, Founded, Home};
 use super::switch::{free_archive, set_aside};
-use crate::types::{ClusterId, Configuration, NodeId};
-
-/// The reason why a replica ends by itself.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ending {
-    /// It was removed from its cluster. Its log may have entries that the cluster lacks, so it may only
-    /// return as a new server.
-    Removed {
-        /// No server may start in its directory again.
-        is_final: bool,
-    },
-    /// A forced cluster has replaced its own. The text is for the operator.
-    Superseded(String),
-    /// It is restored, and knows its cluster now. Its process starts again.
-    Founded {
-        /// The cluster.
-        cluster: ClusterId,
-        /// The first configuration, if this copy is the cluster's first state.
-        first: Option<Configuration>,
-        /// The address of a member.
-        seed: Option<String>,
-    },
-    /// It has no entry, snapshot or vote, and gives its cluster up. Its process starts again.
-    Blank,
-}
+use crate::replica::action::Ending;
+use crate::types::NodeId;
 
 /// Records the ending of the server `node`, which writes no more. Returns the archive with its data, if it
 /// gets one.

@@ -17,7 +17,6 @@
 //! ```
 
 use bytes::BytesMut;
-use serde::{Deserialize, Serialize};
 
 use super::files::join;
 use crate::storage::FileName;
@@ -26,7 +25,7 @@ use crate::types::{ClusterId, Configuration, NodeId};
 /// The home has belonged to a cluster, so its server founds no other. This is no archive, because
 /// operators delete those to free space.
 pub(super) const FORMER_MEMBER: &str = "former-member";
-/// The data is restored, and belongs to no cluster yet: [`Restored`].
+/// The data is restored, and belongs to no cluster yet: [`Restored`](crate::replica::config::Restored).
 pub(super) const RESTORED: &str = "restored";
 /// The restored server knows its cluster: [`Founded`].
 pub(super) const FOUNDED: &str = "founded";
@@ -122,23 +121,6 @@ pub(super) fn is_of_storage(name: &str) -> bool {
 pub(super) fn is_data(name: &str) -> bool {
     use FileName::{HardState, Identity, Segment, Snapshot};
     matches!(FileName::parse(name), Some(Identity | HardState | Segment(_) | Snapshot(_)))
-}
-
-/// Describes a restored copy. The keys are a format on disk.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
-pub struct Restored {
-    /// The server whose data it describes.
-    pub node: u64,
-    /// A hash of what was restored.
-    pub origin: u64,
-    /// The size of the backup.
-    pub bytes: u64,
-    /// The number of members that the restore has named, or 0.
-    pub listed: usize,
-    /// The peer addresses of the others of these.
-    pub others: Vec<String>,
-    /// The candidate that release 0.3.0 has chosen, and the checksum of its name.
-    pub pledge: Option<(u64, u64)>,
 }
 
 /// The cluster of a restored server.

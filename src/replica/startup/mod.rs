@@ -35,9 +35,11 @@ mod switch;
 mod table;
 mod watching;
 
-pub use ending::{Ending, end, enforce_quota, resume};
+pub use super::action::Ending;
+pub use super::config::Restored;
+pub use ending::{end, enforce_quota, resume};
 pub use files::{Backup, BoxedError, EtcdFiles, FileOp, Files, Folder, Parts};
-pub use layout::{GUARD, Home, Restored};
+pub use layout::{GUARD, Home};
 pub use rebuilt::Rebuilt;
 pub use refusal::{Refusal, Remedy};
 pub use sequence::{Launch, Note, Startup, restore};

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::files::{Backup, BoxedError, Durable, Files, Folder};
 use super::healing::HealRequester;
-use super::layout::{self, Archive, Founded, Home, Restored};
+use super::layout::{self, Archive, Founded, Home};
 use super::rebuilt::Rebuilt;
 use super::refusal::{Refusal, Remedy};
 use super::stage::{Source, Successor, guard};
@@ -17,6 +17,7 @@ use super::table::{Intent, Step, next};
 use super::watching::Watching;
 use crate::prng::Prng;
 use crate::raft;
+use crate::replica::config::Restored;
 use crate::replica::seeds::Seeds;
 use crate::storage::{DiskOp, FileName, Identity, Recovered, RecoveryError, Storage, remains};
 use crate::types::{ClusterId, Index, NodeId, Predecessor, Revision, Roster, StoredLog};

@@ -3,7 +3,8 @@
 use std::io;
 
 use super::files::{Backup, BoxedError, Durable, FileOp, Files, Parts, join};
-use super::layout::{self, Archive, Home, Restored};
+use super::layout::{self, Archive, Home};
+use crate::replica::config::Restored;
 use crate::storage::{
     BLOCK_BYTES, DiskOp, Identity, SnapshotDecoder, SnapshotEncoder, SnapshotPart, SnapshotSource,
     Storage,

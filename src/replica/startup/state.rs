@@ -4,7 +4,8 @@ use std::fmt;
 use std::io;
 
 use super::files::{Durable, EtcdFiles, Files, Folder, join};
-use super::layout::{self, Archive, Founded, Home, Restored};
+use super::layout::{self, Archive, Founded, Home};
+use crate::replica::config::Restored;
 use crate::storage::{Identity, read_identity, remains};
 
 /// The facts from which [`next`](super::next) chooses.

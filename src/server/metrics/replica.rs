@@ -37,7 +37,7 @@ impl Metrics {
         match answer {
             Answer::Written(it) => self.mokv_raft_proposals_committed_total.inc_by(it.len() as u64),
             Answer::Serve(it) => self.mokv_raft_reads_served_total.inc_by(it.len() as u64),
-            Answer::Failed(..) => {}
+            Answer::Failed(..) | Answer::SentAway(..) => {}
         }
     }
 

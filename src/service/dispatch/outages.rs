@@ -1,8 +1,9 @@
 //! Refuses and ends calls while there is no leader, or while other servers can serve them and this one cannot.
 
-use super::Service;
+use super::{Action, Service};
 use crate::replica::{Failure, Unready};
 use crate::service::call::{Call, Head, Wait};
+use crate::service::context::CallId;
 use crate::service::error::Error;
 use crate::service::methods::{Method, Mode, Right};
 
@@ -21,15 +22,22 @@ impl Service {
         }
     }
 
-    /// Returns the error of a request that the replica did not serve.
-    pub(super) fn error_of(&self, failure: Failure) -> Error {
-        match (failure, self.replica.unready()) {
-            (Failure::DiskFull, Some(reason @ Unready::DiskFull)) => reason.into(),
-            (Failure::NoLeader | Failure::Superseded, _) => {
-                self.replica.sends_away().map_or(Error::NoLeader, Error::from)
-            }
-            _ => failure.into(),
+    /// Ends calls that the replica has sent to other servers.
+    pub(super) fn sent_away(&mut self, calls: Vec<CallId>, reason: Unready, now_ms: u64) {
+        for id in calls {
+            self.fail(id, reason.failure(), reason.into(), now_ms);
         }
+    }
+
+    /// Ends a call that the replica did not serve, and counts its failure.
+    pub(super) fn fail(&mut self, id: CallId, failure: Failure, error: Error, now_ms: u64) {
+        let Some(call) = self.calls.get(id) else {
+            return self.shared.claims.get_mut().failed(id, now_ms);
+        };
+        call.progress.is_in_doubt = failure == Failure::OutcomeUnknown;
+        let mode = if call.wait == Wait::Commit { Mode::Write } else { Mode::Read };
+        self.actions.push_back(Action::Failed(mode, failure));
+        self.end(id, Err(error), now_ms);
     }
 
     /// Ends the streams of a server that sends its clients away. One with a write in flight ends after that,

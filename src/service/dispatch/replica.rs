@@ -31,6 +31,7 @@ impl Service {
                 Answer::Serve(reads) => self.serve(reads, now_ms),
                 Answer::Written(writes) => self.written(writes, now_ms),
                 Answer::Failed(calls, failure) => self.failed(calls, failure, now_ms),
+                Answer::SentAway(calls, reason) => self.sent_away(calls, reason, now_ms),
             }
         }
         has_more

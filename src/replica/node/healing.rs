@@ -19,28 +19,10 @@
 
 use bytes::Bytes;
 
-use super::membership::admission::{Refusal, Request, admit};
-use super::{Event, Replica};
+use super::Replica;
 use crate::raft::ImpossibleMessage;
-use crate::storage::FileName;
-use crate::types::{ClusterId, Corruption, HealAnswer, HealReply, HealRequest, Index, NodeId};
-
-/// An event of the checks for damage.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Integrity {
-    /// A file of this server is damaged, and will be repaired.
-    FileDamaged(FileName),
-    /// All damage in the files is repaired.
-    FilesRepaired,
-    /// A version in this server's store has a wrong checksum.
-    MemoryDamaged,
-    /// This leader found that a majority has the same store at this index.
-    Agreed(Index),
-    /// This leader found that the store of a member differs from that of a majority.
-    Differs(NodeId),
-    /// The alarm `CORRUPT` was raised or cleared.
-    Alarm(Corruption),
-}
+use crate::replica::membership::admission::{Refusal, Request, admit};
+use crate::types::{ClusterId, HealAnswer, HealReply, HealRequest, Index, NodeId};
 
 impl<R> Replica<R> {
     /// Returns the reply to a server with damaged data, or `None` if this one has no cluster.
@@ -90,12 +72,12 @@ impl<R> Replica<R> {
         let view = self.policy_view(&status, cluster, now_ms);
         match admit(&view, &Request::Heal(request, self.copy_bytes())) {
             Err(refusal @ Refusal::Expelled) => return refusal.to_heal_answer(),
-            _ if self.applied.configuration.learners.contains(&id) => {
+            _ if self.applier.applied().configuration.learners.contains(&id) => {
                 return (HealAnswer::Granted, String::new());
             }
             _ if !self.is_current() || self.raft.configuration().contains(id) => {}
             Err(refusal) => return refusal.to_heal_answer(),
-            Ok(_) if !self.confirm_agreement(now_ms) => {
+            Ok(_) if !self.applier.confirm_agreement(now_ms) => {
                 return pending("the hashes of a majority have not been compared");
             }
             Ok(change) => self.propose_change(change),
@@ -105,9 +87,10 @@ impl<R> Replica<R> {
 
     /// Estimates the disk space of a new member: the log, a spare segment and a snapshot.
     fn copy_bytes(&self) -> u64 {
-        let (log_bytes, segments) = (self.storage.log_bytes(), self.storage.log_segments() as u64);
-        let has_snapshot = self.storage.snapshot_index() > Index(0);
-        let snapshot_bytes = if has_snapshot { self.store.memory_bytes() as u64 } else { 0 };
+        let (log_bytes, segments) =
+            (self.storage().log_bytes(), self.storage().log_segments() as u64);
+        let has_snapshot = self.storage().snapshot_index() > Index(0);
+        let snapshot_bytes = if has_snapshot { self.store().memory_bytes() as u64 } else { 0 };
         log_bytes + log_bytes / segments + snapshot_bytes
     }
 
@@ -122,23 +105,10 @@ impl<R> Replica<R> {
         let members = &self.raft.configuration().members;
         let is_member = members.is_empty() || members.contains_key(&from);
         match error {
-            ImpossibleMessage::Commit { commit, .. } if is_member => self.mark_loss(commit),
-            _ => self.refuse_message(from, &error, now_ms),
+            ImpossibleMessage::Commit { commit, .. } if is_member => {
+                self.persistence.mark_loss(commit)
+            }
+            _ => self.output.refuse_message(from, &error, now_ms),
         }
-    }
-
-    /// Runs the checks for damage.
-    pub(super) fn check_integrity(&mut self, now_ms: u64) {
-        self.scrub_files(now_ms);
-        self.compare_stores(now_ms);
-    }
-
-    /// Returns whether a periodic check that last began at `began_ms` is due.
-    pub(super) fn is_check_due(&self, began_ms: u64, now_ms: u64) -> bool {
-        (1..=now_ms.saturating_sub(began_ms)).contains(&self.config.check_interval_ms)
-    }
-
-    pub(super) fn integrity(&mut self, event: Integrity) {
-        self.event(Event::Integrity(event));
     }
 }

@@ -6,17 +6,12 @@ use std::collections::BTreeSet;
 
 use crate::types::{Configuration, NodeId, Timing};
 
-/// The advice for a cluster that has lost its majority. `mokv` recognizes that state by this text.
-pub const LOST_MAJORITY_REMEDY: &str = "start the missing members, or repair the network; if they \
-    are lost for good, recover with --force-new-cluster (\"Recover from a lost majority\" in \
-    docs/backup.md)";
-
 /// The interval at which a lost majority is logged again.
 const REPEAT_MS: u64 = 60_000;
 
 /// Tracks whether this server reaches a majority of the voters.
 #[derive(Debug, Default)]
-pub(crate) struct Majority {
+pub(super) struct Majority {
     was_reached: bool,
     /// The time since which too few voters are reachable.
     missing_since_ms: Option<u64>,
@@ -26,12 +21,12 @@ pub(crate) struct Majority {
 
 impl Majority {
     /// Returns whether too few voters have been reachable for longer than it takes to dial them.
-    pub(crate) fn is_lost(&self) -> bool {
+    pub(super) fn is_lost(&self) -> bool {
         self.is_lost
     }
 
     /// Notes which voters are reachable. Returns the names of the others when they are to be logged.
-    pub(crate) fn observe(
+    pub(super) fn observe(
         &mut self,
         configuration: &Configuration,
         is_reachable: impl Fn(NodeId) -> bool,

@@ -1,0 +1,348 @@
+//! Applies committed entries to the store, and keeps the store in order.
+//!
+//! ```text
+//!   raft ──> backlog ── a budget of work each millisecond ──> store ──> Changed, Written, Serve
+//! ```
+//!
+//! Apply pauses when its budget is spent, within an entry or a command if need be, so that Raft and
+//! reads run in between. The applied index and snapshots cover only whole entries.
+
+mod comparison;
+mod lease_clock;
+mod upgrade;
+mod upkeep;
+
+use std::collections::VecDeque;
+
+pub use upgrade::Finishing;
+pub(crate) use upgrade::refuses_format;
+
+use super::action::{Action, Event, Step};
+use super::config::Config;
+use super::context::Context;
+use super::failure::Failure;
+use super::output::Output;
+use super::requests::{Requests, Waiter};
+use crate::storage::{SnapshotEncoder, SnapshotPart};
+use crate::store::{Applied, PREFETCH_KEYS, Reader, Store, View};
+use crate::types::{
+    ClusterId, Commands, Configuration, Entry, EntryKind, Format, HistoryStart, Index, SnapshotMeta,
+};
+use comparison::Comparison;
+use lease_clock::LeaseClock;
+use upgrade::Upgrade;
+use upkeep::Upkeep;
+
+/// The length of the backlog at which further committed entries stay in the log.
+const MAX_BACKLOG: usize = 16;
+/// The number of entries between two hashes of the store. Each hash takes the whole store.
+const HASH_INTERVAL: u64 = 16;
+/// At most one key is reserved for this many bytes of the memory limit: the replaced store may still take
+/// most of the memory.
+const RESERVED_KEY_BYTES: usize = 256;
+
+/// The store, and the work on it.
+#[derive(Debug)]
+pub(crate) struct Applier<R> {
+    store: Store,
+    /// The last entry that was applied to the store, which never exceeds the commit index, and the
+    /// configuration as of that entry. The revision is that of the last snapshot.
+    applied: SnapshotMeta,
+    backlog: Backlog<R>,
+    upkeep: Upkeep,
+    upgrade: Upgrade,
+    lease_clock: LeaseClock,
+    comparison: Comparison,
+}
+
+/// The committed entries that are not completely applied.
+#[derive(Debug)]
+struct Backlog<R> {
+    entries: VecDeque<Committed<R>>,
+    /// The size of the entries.
+    len_bytes: usize,
+    /// The work that is left of the budget.
+    left: u64,
+    /// The time at which apply gets its next budget.
+    resume_at_ms: u64,
+}
+
+#[derive(Debug)]
+struct Committed<R> {
+    entry: Entry,
+    /// The commands that have not begun.
+    commands: Commands,
+    /// The number of commands that are applied.
+    done: u32,
+    /// The most bytes that the commands which this server has admitted copy from present values.
+    copied_bytes: usize,
+    /// The requesters, each with the number of its first command.
+    waiters: VecDeque<(u32, Waiter<R>)>,
+}
+
+impl<R> Backlog<R> {
+    fn new() -> Backlog<R> {
+        Backlog { entries: VecDeque::new(), len_bytes: 0, left: 0, resume_at_ms: 0 }
+    }
+}
+
+/// The result of applying an entry, or a part of it.
+#[derive(Debug)]
+pub(crate) struct Progress {
+    /// The number of commands that were completed.
+    pub(crate) commands: u32,
+    /// The [work](Store::work) of the store.
+    pub(crate) work: u64,
+    /// The entry, if it is complete.
+    pub(crate) entry: Option<Entry>,
+}
+
+impl<R> Applier<R> {
+    /// Returns an empty store, which is to be loaded from the snapshot `applied`.
+    pub(crate) fn new(config: &Config, applied: SnapshotMeta, now_ms: u64) -> Applier<R> {
+        Applier {
+            store: Store::new(config.hash_seed, config.publishes_changes, config.trim_steps),
+            applied,
+            backlog: Backlog::new(),
+            upkeep: Upkeep::new(now_ms),
+            upgrade: Upgrade::new(config.raft.seed),
+            lease_clock: LeaseClock::default(),
+            comparison: Comparison::new(now_ms),
+        }
+    }
+
+    pub(crate) fn store(&self) -> &Store {
+        &self.store
+    }
+
+    /// Returns the store, for its views. Only the applier changes its keys.
+    pub(crate) fn reader(&mut self) -> &mut Store {
+        &mut self.store
+    }
+
+    /// Returns the last applied entry, and the configuration as of that entry.
+    pub(crate) fn applied(&self) -> &SnapshotMeta {
+        &self.applied
+    }
+
+    /// Returns the last entry that is applied or in the backlog.
+    pub(crate) fn delivered(&self) -> Index {
+        self.backlog.entries.back().map_or(self.applied.index, |last| last.entry.index())
+    }
+
+    /// Returns whether the store has a part of an entry.
+    pub(crate) fn is_within_entry(&self) -> bool {
+        self.store.is_paused() || self.backlog.entries.front().is_some_and(|first| first.done > 0)
+    }
+
+    pub(crate) fn has_backlog(&self) -> bool {
+        !self.backlog.entries.is_empty()
+    }
+
+    /// Returns whether further committed entries must stay in the log.
+    pub(crate) fn is_full(&self) -> bool {
+        self.backlog.entries.len() >= MAX_BACKLOG
+    }
+
+    /// Returns the size of the backlog.
+    pub(crate) fn len_bytes(&self) -> usize {
+        self.backlog.len_bytes
+    }
+
+    /// Returns the most bytes that this server's writes in the backlog copy from present values.
+    pub(crate) fn copied_bytes(&self) -> usize {
+        self.backlog.entries.iter().map(|committed| committed.copied_bytes).sum()
+    }
+
+    /// Returns whether a request waits for an entry of the backlog.
+    pub(crate) fn has_waiters(&self) -> bool {
+        self.backlog.entries.iter().any(|committed| !committed.waiters.is_empty())
+    }
+
+    /// Returns the time at which apply or hashing continues.
+    pub(crate) fn deadline_ms(&self) -> u64 {
+        let apply_ms = if self.has_backlog() { self.backlog.resume_at_ms } else { u64::MAX };
+        apply_ms.min(self.comparison.deadline_ms())
+    }
+
+    /// Adds the next committed entry to the backlog.
+    pub(crate) fn deliver(
+        &mut self,
+        entry: Entry,
+        requests: &mut Requests<R>,
+        output: &mut Output<R>,
+    ) {
+        output.trace(|| Step::Applied(entry.clone()));
+        let (waiters, copied_bytes) = requests.committed(&entry, output);
+        self.backlog.len_bytes += entry.len_bytes();
+        let commands = entry.commands();
+        self.backlog.entries.push_back(Committed {
+            entry,
+            commands,
+            done: 0,
+            copied_bytes,
+            waiters,
+        });
+    }
+
+    /// Renews the `budget` of work each millisecond. Returns whether there is an entry to spend it on.
+    pub(crate) fn may_apply(&mut self, budget: u64, now_ms: u64) -> bool {
+        if now_ms >= self.backlog.resume_at_ms {
+            self.backlog.resume_at_ms = now_ms + 1;
+            self.backlog.left = budget;
+        }
+        // A backup can begin only between two entries, so apply prefers to pause there.
+        self.backlog.left > budget / 4 && self.has_backlog()
+    }
+
+    /// Applies the first entry of the backlog as far as the budget goes, and answers its requests.
+    pub(crate) fn apply_next(
+        &mut self,
+        requests: &mut Requests<R>,
+        cx: &mut Context<'_, R>,
+    ) -> Progress {
+        let mut committed = self.backlog.entries.pop_front().expect("the backlog has an entry");
+        let (began, done_before) = (self.store.work(), committed.done);
+        let written = self.apply(&mut committed, requests, cx.output);
+        let (commands, work) = (committed.done - done_before, self.store.work() - began);
+        self.publish_changes(cx.output);
+        cx.output.written(written);
+        if committed.done < committed.entry.count() {
+            self.backlog.entries.push_front(committed);
+            return Progress { commands, work, entry: None };
+        }
+        assert!(committed.commands.next().is_none(), "an entry has more commands than it says");
+        // Only a faulty leader names a place that its entry does not have.
+        let misplaced = committed.waiters.into_iter().map(|(_, waiter)| waiter).collect();
+        requests.fail(misplaced, Failure::OutcomeUnknown, cx.output);
+        self.entry_applied(&committed.entry, cx);
+        self.hash_if_applied(requests, cx);
+        Progress { commands, work, entry: Some(committed.entry) }
+    }
+
+    fn entry_applied(&mut self, entry: &Entry, cx: &mut Context<'_, R>) {
+        self.backlog.len_bytes -= entry.len_bytes();
+        assert!(entry.index() == self.applied.index.next(), "committed entries come without a gap");
+        assert!(entry.term() >= self.applied.term, "terms in the log never decrease");
+        self.applied.index = entry.index();
+        self.applied.term = entry.term();
+        if entry.kind() == EntryKind::Configuration {
+            let configuration = Configuration::decode(entry.body())
+                .expect("an entry that passed its checksum was written by this code");
+            self.applied.configuration = configuration.clone();
+            // A restart applies the log again. Only the latest configuration is reported.
+            if cx.raft.configuration_place().0 == entry.index() {
+                cx.output.event(Event::Configured(configuration));
+            }
+        }
+        if entry.index().0.is_multiple_of(HASH_INTERVAL) {
+            self.trace_hash(cx.output);
+        }
+    }
+
+    /// Applies further commands of an entry. Returns the results that clients of this server wait for.
+    fn apply(
+        &mut self,
+        committed: &mut Committed<R>,
+        requests: &mut Requests<R>,
+        output: &mut Output<R>,
+    ) -> Vec<(R, Applied)> {
+        let Committed { entry, commands, done, waiters, .. } = committed;
+        let until = self.store.work().saturating_add(self.backlog.left);
+        let mut written = Vec::with_capacity(waiters.len());
+        while *done < entry.count() && self.store.work() < until {
+            let applied = if self.store.is_paused() {
+                self.store.resume(until)
+            } else {
+                if (*done as usize).is_multiple_of(PREFETCH_KEYS) {
+                    self.store.prefetch_writes(commands.keys(PREFETCH_KEYS));
+                }
+                let command = commands.next().and_then(Result::ok);
+                let command =
+                    command.expect("an entry's commands were checked before it was proposed");
+                let responds = waiters.front().is_some_and(|(at, waiter)| {
+                    at == done && matches!(waiter, Waiter::Local(_) | Waiter::Delegated { .. })
+                });
+                self.store.begin(command, responds, until)
+            };
+            let Some(applied) = applied else { break };
+            if let Some((_, waiter)) = waiters.pop_front_if(|(at, _)| at == done) {
+                written.extend(requests.applied(waiter, applied, self.store.format(), output));
+            }
+            *done += 1;
+        }
+        self.backlog.left = until.saturating_sub(self.store.work());
+        written
+    }
+
+    fn publish_changes(&mut self, output: &mut Output<R>) {
+        let changes = self.store.take_changes();
+        if !changes.is_empty() {
+            output.push(Action::Changed(changes));
+        }
+    }
+
+    /// Publishes the hashes of the store, if the simulator checks them.
+    pub(crate) fn trace_hash(&self, output: &mut Output<R>) {
+        let Applier { applied, store, .. } = self;
+        output.trace(|| Step::Hashed(applied.index, store.state_hash(), store.history_hash()));
+    }
+
+    /// Opens a view of the store, which must be between two entries, and an encoder for its pages in the
+    /// store's format, or in `latest` if that is earlier.
+    pub(crate) fn open_snapshot(
+        &mut self,
+        cluster: ClusterId,
+        reader: Reader,
+        latest: Format,
+    ) -> (View, SnapshotEncoder) {
+        self.applied.revision = self.store.revision();
+        let (start, keys) = (self.store.history_start(), self.store.len());
+        // Formats from 3 on have the same parts. One that adds a part must leave it out here.
+        let start = start.map(|start| HistoryStart { format: start.format.min(latest), ..start });
+        let encoder = SnapshotEncoder::with_keys(cluster, &self.applied, start, keys);
+        (self.store.open_snapshot(reader), encoder)
+    }
+
+    /// Discards the backlog, because a snapshot replaces the store.
+    pub(crate) fn discard_backlog(&mut self, requests: &mut Requests<R>, output: &mut Output<R>) {
+        let entries = std::mem::replace(&mut self.backlog, Backlog::new()).entries;
+        let waiters = entries.into_iter().flat_map(|committed| committed.waiters);
+        requests.fail(waiters.map(|(_, waiter)| waiter).collect(), Failure::OutcomeUnknown, output);
+    }
+
+    /// Loads the next part of that snapshot. Its header empties the store.
+    pub(crate) fn load(&mut self, part: SnapshotPart, config: &Config, output: &mut Output<R>) {
+        match part {
+            SnapshotPart::Header { meta, compacted, keys, .. } => {
+                output.push(Action::Free(self.store.clear()));
+                if config.publishes_changes {
+                    output.push(Action::Cleared);
+                }
+                self.store.restore(meta.revision, compacted);
+                self.store.reserve(keys.min(config.max_memory_bytes / RESERVED_KEY_BYTES));
+            }
+            SnapshotPart::Items(items) => {
+                self.store.load(&items);
+                self.publish_changes(output);
+            }
+            SnapshotPart::Leases(leases) => self.store.load_leases(&leases),
+            SnapshotPart::Auth(part) => self.store.load_auth(part),
+            SnapshotPart::Claims(part) => self.store.load_claims(&part),
+            SnapshotPart::Footer => {}
+        }
+    }
+
+    /// Notes that the store has all parts of the snapshot.
+    pub(crate) fn loaded(&mut self) {
+        self.store.loaded();
+    }
+
+    /// Notes that a snapshot from the leader is durable and loaded.
+    pub(crate) fn snapshot_installed(&mut self, meta: &SnapshotMeta, output: &mut Output<R>) {
+        assert!(meta.index >= self.applied.index, "a snapshot never takes the store back");
+        self.applied = meta.clone();
+        output.event(Event::SnapshotInstalled(meta.clone()));
+        self.trace_hash(output);
+    }
+}

@@ -1,0 +1,95 @@
+//! Decides whether the memory and the disks have room for new values, and raises alarms if they have none.
+//!
+//! The leader tells the followers of its alarms, so that every member reports them. An alarm clears by itself.
+
+mod memory;
+mod quota;
+mod room;
+
+pub(crate) use memory::{Pressure, Usage};
+pub(crate) use room::{Rooms, needed_room, needed_room_of_batch, room_received};
+
+use super::action::Event;
+use super::config::Config;
+use super::context::{Context, Leadership};
+use super::message::PeerMessage;
+use super::status::Alarms;
+use crate::store::Store;
+use crate::types::{Format, LogRoom};
+use memory::Memory;
+
+/// The interval at which the leader repeats a raised alarm, and a member reports its full disk.
+const TELL_INTERVAL_MS: u64 = 500;
+/// The time for which the receiver relies on either.
+const RELY_MS: u64 = 4 * TELL_INTERVAL_MS;
+
+/// The state of the memory and the disk of this server, and its alarms.
+#[derive(Debug)]
+pub(crate) struct Capacity {
+    memory: Memory,
+    quota: quota::Quota,
+    /// The room in this server's log at the last event.
+    logged_room: LogRoom,
+    tell_room_at_ms: u64,
+    logged_alarms: Alarms,
+    tell_alarms_at_ms: u64,
+    /// The alarms of the leader, and the time at which its report expires.
+    heard_alarms: Option<(Alarms, u64)>,
+}
+
+impl Capacity {
+    pub(crate) fn new(config: &Config) -> Capacity {
+        Capacity {
+            memory: Memory::new(config.max_memory_bytes),
+            quota: quota::Quota::new(config.quota_bytes, config.was_quota_enforced),
+            logged_room: LogRoom::default(),
+            tell_room_at_ms: 0,
+            logged_alarms: Alarms::default(),
+            tell_alarms_at_ms: 0,
+            heard_alarms: None,
+        }
+    }
+
+    /// Returns why new values that are sent to this member are refused.
+    pub(crate) fn alarms(&self, store: &Store, rooms: &Rooms<'_>) -> Alarms {
+        let leader = self.leader_alarms(rooms.leadership);
+        Alarms {
+            memory: leader.memory || self.is_exhausted(store),
+            quota: leader.quota || self.exceeds_quota(store, 0),
+            disk: leader.disk || rooms.lack(LogRoom::Short),
+        }
+    }
+
+    /// Returns the alarms that the leader has reported to this follower.
+    fn leader_alarms(&self, leadership: &Leadership) -> Alarms {
+        self.heard_alarms.filter(|_| !leadership.is_local()).unwrap_or_default().0
+    }
+
+    /// Notes the alarms of the leader.
+    pub(crate) fn alarms_received(&mut self, alarms: Alarms, now_ms: u64) {
+        self.heard_alarms = Some((alarms, now_ms + RELY_MS));
+    }
+
+    /// Logs a change of the alarms. The leader tells the followers. `room` is that of this server's log.
+    pub(crate) fn report_alarms<R>(
+        &mut self,
+        store: &Store,
+        room: LogRoom,
+        cx: &mut Context<'_, R>,
+        now_ms: u64,
+    ) {
+        self.heard_alarms.take_if(|(_, until_ms)| now_ms >= *until_ms);
+        let alarms = self.alarms(store, &Rooms::new(room, cx.leadership, cx.raft, cx.peers));
+        if std::mem::replace(&mut self.logged_alarms, alarms) != alarms {
+            cx.output.event(Event::Alarms { alarms, max_memory_bytes: cx.config.max_memory_bytes });
+        } else if !alarms.any() || now_ms < self.tell_alarms_at_ms {
+            return;
+        }
+        self.tell_alarms_at_ms = now_ms + TELL_INTERVAL_MS;
+        if cx.leadership.is_local() && store.format() >= Format::METERED {
+            for to in cx.peers.connected() {
+                cx.output.send(to, PeerMessage::Alarms(alarms));
+            }
+        }
+    }
+}

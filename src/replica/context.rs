@@ -1,0 +1,51 @@
+//! Lends a part of the replica what all parts use: the settings, Raft, the peers and the output.
+
+use super::config::Config;
+use super::output::Output;
+use super::peers::Peers;
+use crate::raft::Raft;
+use crate::types::{NodeId, Term};
+
+/// A term, and its leader if that is known.
+pub(crate) type Epoch = (Term, Option<NodeId>);
+
+/// The term and the leader that the replica last saw. Raft may be ahead until the next `advance`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Leadership {
+    /// This server.
+    pub(crate) local: NodeId,
+    pub(crate) term: Term,
+    pub(crate) leader: Option<NodeId>,
+    /// The time of the last change of either.
+    pub(crate) since_ms: u64,
+}
+
+impl Leadership {
+    pub(crate) fn new(local: NodeId) -> Leadership {
+        Leadership { local, term: Term::default(), leader: None, since_ms: 0 }
+    }
+
+    /// Returns whether this server leads.
+    pub(crate) fn is_local(&self) -> bool {
+        self.leader == Some(self.local)
+    }
+
+    pub(crate) fn epoch(&self) -> Epoch {
+        (self.term, self.leader)
+    }
+
+    /// Returns the leader, if it is another server and the link to it is up.
+    pub(crate) fn connected_leader(&self, peers: &Peers) -> Option<NodeId> {
+        self.leader.filter(|leader| peers.is_connected(*leader))
+    }
+}
+
+/// The fields of the replica that belong to no part. A function that needs few of them takes those instead.
+#[derive(Debug)]
+pub(crate) struct Context<'a, R> {
+    pub(crate) config: &'a Config,
+    pub(crate) leadership: &'a Leadership,
+    pub(crate) raft: &'a mut Raft,
+    pub(crate) peers: &'a Peers,
+    pub(crate) output: &'a mut Output<R>,
+}

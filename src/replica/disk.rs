@@ -1,0 +1,219 @@
+//! Makes the log and the snapshots durable, and reads them again.
+//!
+//! ```text
+//!   Ready ──> log writer ──> storage ──> queues ──> Action::Write ──> DiskDone ──> raft, messages
+//!   store ──> snapshot writer ──┘
+//! ```
+
+mod log_reader;
+mod marking;
+mod queues;
+mod scrub;
+mod snapshot_reader;
+mod snapshot_schedule;
+mod snapshot_writer;
+
+use std::collections::VecDeque;
+
+pub(crate) use snapshot_reader::Piece;
+
+use super::action::{DiskQueue, Step};
+use super::config::SnapshotPolicy;
+use super::log::{LogRequest, LogStep, LogWriter, Persist};
+use super::output::Output;
+use super::pace::Pace;
+use super::report::DiskUse;
+use crate::raft::{self, ReadyNumber};
+use crate::storage::{DiskOp, Storage};
+use crate::store::Store;
+use crate::types::{Entry, NodeId};
+use marking::Marking;
+use queues::Queues;
+use scrub::Scrubbing;
+use snapshot_reader::SnapshotReader;
+use snapshot_schedule::SnapshotSchedule;
+use snapshot_writer::SnapshotWriter;
+
+/// The files of a replica, and the reads and writes in flight.
+#[derive(Debug)]
+pub(crate) struct Persistence {
+    storage: Storage,
+    log: LogWriter,
+    queues: Queues,
+    marking: Marking,
+    /// Messages to send once a `Ready` is durable, in the order of their numbers.
+    after_persist: VecDeque<(ReadyNumber, Vec<(NodeId, raft::Message)>)>,
+    schedule: SnapshotSchedule,
+    writer: Option<SnapshotWriter>,
+    reader: Option<SnapshotReader>,
+    scrubbing: Scrubbing,
+    /// The driver's last measurement.
+    disk_use: DiskUse,
+}
+
+impl Persistence {
+    pub(crate) fn new(
+        storage: Storage,
+        policy: SnapshotPolicy,
+        id: NodeId,
+        now_ms: u64,
+    ) -> Persistence {
+        Persistence {
+            storage,
+            log: LogWriter::default(),
+            queues: Queues::default(),
+            marking: Marking::default(),
+            after_persist: VecDeque::new(),
+            schedule: SnapshotSchedule::new(policy, id),
+            writer: None,
+            reader: None,
+            scrubbing: Scrubbing::new(now_ms),
+            disk_use: DiskUse::default(),
+        }
+    }
+
+    pub(crate) fn storage(&self) -> &Storage {
+        &self.storage
+    }
+
+    pub(crate) fn disk_use(&self) -> DiskUse {
+        self.disk_use
+    }
+
+    pub(crate) fn set_disk_use(&mut self, disk_use: DiskUse) {
+        (self.disk_use, self.schedule.free_bytes) = (disk_use, disk_use.free_bytes);
+    }
+
+    /// Queues a change of the log.
+    pub(crate) fn request(&mut self, request: LogRequest) {
+        self.log.queue.push_back(request);
+    }
+
+    /// Queues the writes of a `Ready`, and the `messages` that must wait for them and for all earlier ones.
+    pub(crate) fn persist<R>(
+        &mut self,
+        persist: Persist,
+        must_sync: bool,
+        messages: Vec<(NodeId, raft::Message)>,
+        output: &mut Output<R>,
+    ) {
+        // A leader repeats a message while this server's disk is full. One answer is enough.
+        let last = || self.after_persist.back().map(|(_, messages)| messages);
+        if must_sync || !messages.is_empty() && last() != Some(&messages) {
+            self.after_persist.push_back((persist.number, messages));
+            output.trace(|| Step::Persist(persist.clone()));
+            self.request(LogRequest::Persist(persist));
+        }
+    }
+
+    /// Returns the next step of the log writer, or `None` if it must wait.
+    pub(crate) fn next_step(&mut self, is_stopping: bool) -> Option<LogStep> {
+        let is_busy = self.reader.is_some() || self.queues.is_busy(DiskQueue::Log);
+        if is_busy || self.awaits_mark(is_stopping) {
+            None
+        } else {
+            self.log.next(&mut self.storage)
+        }
+    }
+
+    /// Begins the writes of [`LogStep::Write`].
+    pub(crate) fn write_log<R>(
+        &mut self,
+        ops: Vec<DiskOp>,
+        pace: &mut Pace,
+        output: &mut Output<R>,
+    ) {
+        self.queues.write(DiskQueue::Log, ops, output);
+        self.time_flush(pace);
+    }
+
+    /// Begins the writes of [`LogStep::PrepareSpare`].
+    pub(crate) fn prepare_spare<R>(&mut self, ops: Vec<DiskOp>, output: &mut Output<R>) {
+        self.queues.write(DiskQueue::Spare, ops, output);
+    }
+
+    fn time_flush(&self, pace: &mut Pace) {
+        if self.queues.is_flushing(DiskQueue::Log) {
+            pace.flush_began();
+        }
+    }
+
+    /// Sends the messages that waited for the Persists up to `number`, which are durable.
+    pub(crate) fn persisted<R>(&mut self, number: ReadyNumber, output: &mut Output<R>) {
+        output.trace(|| Step::Persisted(number));
+        let is_durable = |(waiting, _): &mut (ReadyNumber, _)| *waiting <= number;
+        while let Some((_, messages)) = self.after_persist.pop_front_if(is_durable) {
+            output.send_raft(messages);
+        }
+    }
+
+    /// Notes that the write in flight of `queue` is done, and begins the next. Returns true if it was the last.
+    pub(crate) fn write_done<R>(
+        &mut self,
+        queue: DiskQueue,
+        pace: &mut Pace,
+        output: &mut Output<R>,
+    ) -> bool {
+        self.queues.write_next(queue, output);
+        if queue == DiskQueue::Log {
+            self.time_flush(pace);
+        }
+        if self.queues.is_busy(queue) {
+            return false;
+        }
+        match queue {
+            DiskQueue::Log => self.storage.log_written(),
+            DiskQueue::Spare => self.storage.spare_ready(),
+            DiskQueue::Mark => self.storage.marked(),
+            DiskQueue::Snapshot => {}
+        }
+        true
+    }
+
+    /// Takes back a write that found the disk full. Nothing depends on it yet.
+    ///
+    /// # Panics
+    /// When the write [cannot wait](DiskOp::can_wait_for_room).
+    pub(crate) fn write_refused<R>(
+        &mut self,
+        queue: DiskQueue,
+        op: DiskOp,
+        store: &mut Store,
+        output: &mut Output<R>,
+        now_ms: u64,
+    ) {
+        assert!(op.can_wait_for_room(), "the log relies on {op:?}");
+        match (queue, &op) {
+            (DiskQueue::Snapshot, DiskOp::Write(_)) => {
+                self.queues.drop_all(queue);
+                return self.abandon_snapshot(store, output);
+            }
+            (DiskQueue::Log, DiskOp::Write(_)) => {
+                self.queues.drop_write(queue);
+                return self.log.snapshot_refused();
+            }
+            (DiskQueue::Spare, _) => self.storage.spare_refused(),
+            (DiskQueue::Log | DiskQueue::Snapshot | DiskQueue::Mark, _) => {}
+        }
+        self.queues.retry_later(queue, op, now_ms);
+    }
+
+    /// Requests the reads and writes again that have waited for memory or for room on the disk.
+    pub(crate) fn resume<R>(&mut self, output: &mut Output<R>, now_ms: u64) {
+        self.continue_loading(output);
+        self.queues.retry(output, now_ms);
+    }
+
+    /// Counts applied commands, the store's work and the `entry` that they complete towards the next snapshot.
+    pub(crate) fn applied(&mut self, commands: u32, work: u64, entry: Option<&Entry>) {
+        self.schedule.worked(commands, work);
+        if let Some(entry) = entry {
+            self.schedule.applied(entry.index(), entry.log_bytes());
+        }
+    }
+
+    /// Notes that a snapshot from the leader has replaced the log and the store.
+    pub(crate) fn snapshot_installed(&mut self) {
+        self.schedule.installed();
+    }
+}

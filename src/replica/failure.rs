@@ -1,0 +1,73 @@
+//! Defines the reasons why a replica fails a request, or is not ready for any.
+
+use strum::{IntoStaticStr, VariantArray};
+use thiserror::Error;
+
+/// The advice for a cluster that has lost its majority. `mokv` recognizes that state by this text.
+pub const LOST_MAJORITY_REMEDY: &str = "start the missing members, or repair the network; if they \
+    are lost for good, recover with --force-new-cluster (\"Recover from a lost majority\" in \
+    docs/backup.md)";
+
+/// The reason why a request failed. The metrics have its name in snake case. Peers send its place
+/// in this list.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "snake_case")]
+pub enum Failure {
+    /// No leader answered in time. The request had no effect.
+    NoLeader,
+    /// The write was proposed or forwarded, and its outcome was not learned.
+    OutcomeUnknown,
+    /// The leader's disk, or the disks of a majority, are full. The write had no effect.
+    DiskFull,
+    /// Too many requests are queued. The request had no effect.
+    Overloaded,
+    /// This server has not joined a cluster. The request had no effect.
+    NotJoined,
+    /// This server is shutting down. The request had no effect.
+    ShuttingDown,
+    /// Not all members know this request yet. It had no effect.
+    NotUpgraded,
+    /// The store needs as much memory as it may have. The write had no effect.
+    MemoryFull,
+    /// The log has gone on without the write, which had no effect. Peers never send this.
+    Superseded,
+}
+
+/// The reason why a server is not ready. Peers send its place in this list.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error, VariantArray)]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum Unready {
+    #[error("it is shutting down")]
+    Stopping,
+    #[error("no cluster has admitted it yet")]
+    NotAdmitted,
+    #[error("it knows no leader")]
+    NoLeader,
+    #[error("its disk is full")]
+    DiskFull,
+    #[error("committed entries do not reach its disk")]
+    Stalled,
+    #[error("its writes do not reach the leader")]
+    Undelivered,
+    #[error("it has not caught up with the leader")]
+    CatchingUp,
+    #[error("it does not vote yet")]
+    NotVoting,
+    #[error("it knows no leader, and reaches no majority of the voters; {LOST_MAJORITY_REMEDY}")]
+    NoMajority,
+    #[error(
+        "it is restored and lacks a majority (start the other members, empty or with the same backup)"
+    )]
+    Restored,
+}
+
+impl Unready {
+    /// Returns the failure of the requests that are sent away for this reason.
+    pub(crate) fn failure(self) -> Failure {
+        match self {
+            Unready::NotAdmitted => Failure::NotJoined,
+            Unready::DiskFull => Failure::DiskFull,
+            _ => Failure::NoLeader,
+        }
+    }
+}

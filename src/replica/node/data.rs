@@ -1,0 +1,252 @@
+//! Moves data between the log, the store and snapshots, as far as the memory allows.
+
+use std::io;
+
+use bytes::Bytes;
+
+use super::Replica;
+use crate::raft::{self, SnapshotRead};
+use crate::replica::action::{Action, DiskQueue, Event};
+use crate::replica::capacity::{Pressure, Usage, needed_room_of_batch};
+use crate::replica::disk::Piece;
+use crate::replica::file_read::{FileRead, Purpose};
+use crate::replica::log::LogStep;
+use crate::storage::{DiskOp, SnapshotEncoder};
+use crate::store::{Reader, View};
+use crate::types::{Entry, EntryKind, Format, HashVerdict, Index, LogRoom, SnapshotMeta};
+
+/// The pause after a snapshot from the leader was rejected. A disk without room for it would soon
+/// refuse it again.
+const REJECTED_PAUSE_MS: u64 = 5_000;
+
+impl<R> Replica<R> {
+    /// Runs the log writer until it must wait. Returns whether Raft may have new output.
+    pub(super) fn continue_log(&mut self, now_ms: u64) -> bool {
+        let mut has_news = false;
+        while let Some(step) = self.persistence.next_step(self.is_stopping()) {
+            has_news |= !matches!(step, LogStep::Write(_) | LogStep::PrepareSpare(_));
+            match step {
+                LogStep::Write(ops) => {
+                    self.persistence.write_log(ops, &mut self.pace, &mut self.output)
+                }
+                LogStep::PrepareSpare(ops) => self.persistence.prepare_spare(ops, &mut self.output),
+                LogStep::Check(meta) => self.persistence.check_snapshot(meta, &mut self.output),
+                LogStep::Load(index) => self.load_snapshot(index),
+                LogStep::Persisted(number) => {
+                    self.persistence.persisted(number, &mut self.output);
+                    self.raft.persisted(number, now_ms);
+                }
+                LogStep::SnapshotRejected(index, rejection) => {
+                    self.event(Event::SnapshotRejected(rejection));
+                    self.raft.snapshot_rejected(index, now_ms + REJECTED_PAUSE_MS);
+                }
+                LogStep::SnapshotInstalled(meta) => self.snapshot_installed(meta, now_ms),
+                LogStep::BallotStored => self.membership.stored(now_ms),
+                LogStep::Entered(cluster, first) => self.cluster_entered(cluster, first, now_ms),
+            }
+        }
+        has_news
+    }
+
+    /// Notes that the last [`Action::Write`] of `queue` is done.
+    pub(super) fn disk_done(&mut self, queue: DiskQueue, now_ms: u64) {
+        self.notice_pause(now_ms);
+        if queue == DiskQueue::Log {
+            self.pace.flushed(self.raft.timing_mut(), now_ms);
+            self.requests.log_progressed(now_ms);
+        }
+        if self.persistence.write_done(queue, &mut self.pace, &mut self.output) {
+            if queue == DiskQueue::Snapshot {
+                self.persistence.snapshot_written(self.is_memory_scarce(), now_ms);
+                self.continue_snapshot(now_ms);
+            }
+            self.continue_log(now_ms);
+        }
+    }
+
+    /// Takes back a write that found the disk full.
+    pub(super) fn disk_full(&mut self, queue: DiskQueue, op: DiskOp, now_ms: u64) {
+        if self.membership.is_healing() && !self.has_caught_up() {
+            self.output.push(Action::NoRoomToHeal);
+        }
+        self.persistence.write_refused(queue, op, self.applier.reader(), &mut self.output, now_ms);
+    }
+
+    /// Handles the result of an [`Action::Read`].
+    pub(super) fn file_read(&mut self, read: FileRead, result: io::Result<Bytes>, now_ms: u64) {
+        match read.purpose {
+            Purpose::Chunk(request) => self.persistence.chunk_read(
+                &request,
+                read.max_bytes,
+                result,
+                &mut self.raft,
+                now_ms,
+            ),
+            Purpose::Whole => self.piece_read(result, now_ms),
+            Purpose::Scrub => self.persistence.scrub_read(result, &mut self.output, now_ms),
+            Purpose::Log(read, extent) => {
+                self.persistence.entries_read(read, &extent, result, context!(self), now_ms)
+            }
+        }
+    }
+
+    /// Applies the backlog as far as the budget goes, and answers the requests that waited for it.
+    pub(super) fn apply_backlog(&mut self, now_ms: u64) {
+        while self.applier.may_apply(self.config.apply_work, now_ms) && !self.waits_for_snapshot() {
+            let progress = self.applier.apply_next(&mut self.requests, context!(self));
+            self.persistence.applied(progress.commands, progress.work, progress.entry.as_ref());
+            if progress.entry.is_none() {
+                return;
+            }
+            self.check_quota();
+            self.cut_snapshot(now_ms);
+        }
+    }
+
+    /// Returns whether apply waits: the view of a snapshot keeps all that is overwritten.
+    fn waits_for_snapshot(&self) -> bool {
+        self.persistence.is_snapshotting() && self.pressure() == Pressure::Exceeded
+    }
+
+    /// Begins to write the store as of the last applied entry to a snapshot, if one is due.
+    pub(super) fn cut_snapshot(&mut self, now_ms: u64) {
+        if !self.persistence.is_snapshot_due(self.applier.store(), self.applier.applied().index) {
+            return;
+        }
+        self.applier.shed_deletes(self.storage().log_room(), &self.capacity, &self.config);
+        if let Some((view, encoder)) = self.open_snapshot(Reader::Server, Format::LATEST) {
+            self.applier.trace_hash(&mut self.output);
+            let meta = self.applier.applied().clone();
+            self.persistence.begin_snapshot(meta, view, encoder, &mut self.output, now_ms);
+        }
+    }
+
+    /// Opens a view of the store as of the last applied entry, and an encoder for its pages in the
+    /// store's format, or in `latest` if that is earlier. Returns `None` if that is not possible in this moment.
+    pub fn open_snapshot(
+        &mut self,
+        reader: Reader,
+        latest: Format,
+    ) -> Option<(View, SnapshotEncoder)> {
+        if self.raft.is_installing() || self.applier.is_within_entry() {
+            return None;
+        }
+        Some(self.applier.open_snapshot(self.membership.cluster()?, reader, latest))
+    }
+
+    pub(super) fn continue_snapshot(&mut self, now_ms: u64) {
+        let store = self.applier.reader();
+        self.persistence.continue_snapshot(store, &mut self.raft, &mut self.output, now_ms);
+    }
+
+    /// Reads a chunk of a snapshot for a follower, unless the stores are in dispute.
+    pub(super) fn read_chunk(&mut self, request: SnapshotRead) {
+        if let Some(request) = self.applier.admit_chunk(request) {
+            self.persistence.read_chunk(request, &self.config.snapshots, &mut self.output);
+        }
+    }
+
+    /// Handles the leader's result of a comparison.
+    pub(super) fn take_verdict(&mut self, verdict: HashVerdict) {
+        self.applier.adopt_alarm(verdict).for_each(|request| self.read_chunk(request));
+        self.applier.check_own_hash(verdict, &mut self.output);
+    }
+
+    /// Looks for damage in the files, and for differences between the stores.
+    pub(super) fn look_for_damage(&mut self, now_ms: u64) {
+        self.persistence.scrub_files(&self.config, &mut self.output, now_ms);
+        let verdict = self.applier.compare_stores(&self.requests, context!(self), now_ms);
+        if let Some(verdict) = verdict.filter(|_| self.raft.leadership().1 == Some(self.id)) {
+            self.take_verdict(verdict);
+        }
+    }
+
+    /// Begins to replace the store with the durable snapshot at `index`.
+    pub(super) fn load_snapshot(&mut self, index: Index) {
+        self.applier.discard_backlog(&mut self.requests, &mut self.output);
+        self.persistence.load_snapshot(index, &mut self.output);
+    }
+
+    fn piece_read(&mut self, result: io::Result<Bytes>, now_ms: u64) {
+        let load = |part| self.applier.load(part, &self.config, &mut self.output);
+        match self.persistence.piece_read(result, load) {
+            Piece::More if self.is_load_ahead() => return,
+            Piece::More => return self.persistence.continue_loading(&mut self.output),
+            Piece::NotLoaded(error) => return self.output.push(Action::Fail(error)),
+            Piece::Loaded => self.applier.loaded(),
+            Piece::Checked(Err(error)) => self.event(Event::DamagedSnapshot(error.to_string())),
+            Piece::Checked(Ok(())) => {}
+        }
+        self.continue_log(now_ms);
+    }
+
+    /// Returns whether loading outruns the freeing of the replaced store. A small store goes on loading.
+    fn is_load_ahead(&self) -> bool {
+        let pressure = self.capacity.pressure(Usage::of(self.store(), &self.raft, false));
+        self.is_loading() && self.raft.is_installing() && pressure >= Pressure::Full
+    }
+
+    /// Notes that a snapshot from the leader is durable and loaded into the store.
+    fn snapshot_installed(&mut self, meta: SnapshotMeta, now_ms: u64) {
+        // The snapshot may include the entries that this server's clients wait for.
+        self.requests.give_up_writes(&mut self.output);
+        self.persistence.snapshot_installed();
+        self.applier.snapshot_installed(&meta, &mut self.output);
+        self.raft.snapshot_installed(meta, now_ms);
+    }
+
+    /// Returns whether a message is dropped because its new values must wait for memory. The leader
+    /// sends them again.
+    pub(super) fn defers(&self, message: &raft::Message) -> bool {
+        let raft::Message::Append { entries, .. } = message else { return false };
+        let has_values = |entry: &Entry| {
+            entry.kind() == EntryKind::Commands
+                && needed_room_of_batch(self.store(), &entry.body()) >= LogRoom::Short
+        };
+        self.pressure() == Pressure::Exceeded && self.is_freeing() && entries.iter().any(has_values)
+    }
+
+    /// Returns whether work is under way that ends by itself and may free memory.
+    fn is_freeing(&self) -> bool {
+        self.persistence.is_snapshotting()
+            || self.applier.is_trimming()
+            || self.applier.has_backlog()
+            || self.is_loading()
+    }
+
+    /// Makes room on the disk and in memory, by the steps that need no entry in the log.
+    pub(super) fn make_room(&mut self, now_ms: u64) {
+        self.peers.expire_rooms(now_ms);
+        let room = self.storage().log_room();
+        if room < LogRoom::Enough {
+            self.persistence.drop_retained_log(&mut self.raft);
+        }
+        self.capacity.report_room(
+            room,
+            self.leaving_members.keys().copied(),
+            context!(self),
+            now_ms,
+        );
+        self.check_quota();
+        let (pressure, is_freeing) = (self.pressure(), self.is_freeing());
+        let (is_trimming, store) = (self.applier.is_trimming(), self.applier.reader());
+        if self.capacity.relieve_memory(store, pressure, is_freeing, is_trimming, now_ms) {
+            self.applier.begin_defragmentation();
+        }
+    }
+
+    fn check_quota(&mut self) {
+        // A store that replays its log passes through sizes that it has long outgrown.
+        let is_current = self.has_caught_up()
+            || self.is_leader() && self.applier.applied().term == self.leadership.term;
+        if is_current && !self.applier.is_within_entry() {
+            self.capacity.check_quota(self.applier.store(), &self.leadership);
+        }
+    }
+
+    /// Leaves only the recent entries of the log in memory.
+    pub(super) fn evict_entries(&mut self) {
+        let parts = if self.is_memory_scarce() { 4 } else { 1 };
+        self.raft.evict(self.config.snapshots.retained_bytes as usize / parts);
+    }
+}

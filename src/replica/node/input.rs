@@ -1,0 +1,186 @@
+//! Passes each input and each message of a peer to the parts that it concerns.
+
+use super::Replica;
+use crate::raft;
+use crate::replica::apply::refuses_format;
+use crate::replica::capacity::room_received;
+use crate::replica::input::Input;
+use crate::replica::message::PeerMessage;
+use crate::types::{ClusterId, Index, NodeId, Standing};
+
+impl<R> Replica<R> {
+    /// Handles an event. [`advance`](Replica::advance) works out what follows from it.
+    pub fn input(&mut self, input: Input, now_ms: u64) {
+        match input {
+            Input::Message(from, body) => {
+                self.notice_pause(now_ms);
+                match PeerMessage::decode(body) {
+                    Ok(message) => self.message(from, message, now_ms),
+                    Err(error) => self.output.refuse_message(from, &error, now_ms),
+                }
+            }
+            Input::Receiving(peer, since_ms) => self.receiving(peer, since_ms, now_ms),
+            Input::DialRefused(peer) => {
+                self.succession.dialed(peer, &mut self.raft);
+                self.notice_pause(now_ms);
+                self.raft.dial_refused(peer, now_ms);
+            }
+            Input::DialFailed(peer) => self.succession.dialed(peer, &mut self.raft),
+            Input::Superseded(peer, successor) => self.superseded(peer, successor),
+            Input::ForeignDial(dial) => self.foreign_dial(dial, now_ms),
+            Input::LinkUp(peer) => {
+                self.succession.dialed(peer, &mut self.raft);
+                self.peers.set_connected(peer, true);
+                self.introduce(peer);
+            }
+            Input::LinkDown(peer) => {
+                self.peers.set_connected(peer, false);
+                if self.requests.link_ended(peer, &self.leadership, &self.raft, now_ms) {
+                    self.judge_serving(now_ms);
+                }
+                self.applier.forget_reply(peer);
+                self.messages_lost(peer);
+            }
+            Input::PeerLinked(peer, latest) => {
+                self.peers.linked(peer, latest, now_ms);
+                self.applier.format_received(peer, latest, context!(self));
+                self.introduce(peer);
+                self.messages_lost(peer);
+            }
+            Input::NamedBy(cluster) => self.membership.named_by(cluster),
+            Input::OtherCluster(from, NodeId(node), ClusterId(cluster)) => {
+                let answer = Standing { node, cluster, ..Standing::default() };
+                self.membership.answered(&from, Some(answer), now_ms);
+            }
+            Input::Packet(from, bytes) => self.packet(from, &bytes, now_ms),
+            Input::PushPullReply(from, reply) => self.push_pull_reply(from, reply, now_ms),
+            Input::Seeds(seeds) => self.membership.resolved(seeds, &mut self.gossip, now_ms),
+            Input::DiskDone(queue) => self.disk_done(queue, now_ms),
+            Input::DiskFull(queue, op) => self.disk_full(queue, op, now_ms),
+            Input::FileRead(read, result) => self.file_read(*read, result, now_ms),
+            Input::ResidentMemory(bytes) => self.capacity.resident_memory(bytes, self.usage()),
+            Input::DiskUse(disk) => self.persistence.set_disk_use(disk),
+            Input::Traffic(traffic) => self.pace.set_traffic(traffic),
+            Input::Stop => self.stop(now_ms),
+        }
+    }
+
+    /// Handles a message of Raft, or one about writes.
+    fn message(&mut self, from: NodeId, message: PeerMessage, now_ms: u64) {
+        match message {
+            PeerMessage::Raft(message) => self.raft_message(from, message, now_ms),
+            PeerMessage::Patient(is_patient) => self.raft.set_patient(from, is_patient),
+            PeerMessage::Forward { id, commands } => {
+                self.forward_received(from, id, None, &commands, now_ms)
+            }
+            PeerMessage::Propose(it) => {
+                if self.requests.takes_proposal(&it, &self.leadership) {
+                    self.forward_received(from, it.number, Some(it.origin), &it.commands, now_ms);
+                }
+            }
+            PeerMessage::ForwardReply { id, outcome } => {
+                self.forward_answered(from, id, outcome, now_ms)
+            }
+            PeerMessage::Placed { id, place } => {
+                let delivered = self.applier.delivered();
+                self.requests.forward_placed(from, id, place, delivered, &mut self.output, now_ms);
+            }
+            PeerMessage::Received(id) => self.requests.proposal_queued(from, id, now_ms),
+            PeerMessage::Delegate { id, command } => {
+                self.delegate_received(from, id, command, now_ms)
+            }
+            PeerMessage::Outcome { id, applied } => {
+                self.requests.outcome_received(from, id, applied, &mut self.output)
+            }
+            message => self.control_message(from, message, now_ms),
+        }
+    }
+
+    /// Handles any other message. Some count only from the leader, from a member, or at the leader.
+    fn control_message(&mut self, from: NodeId, message: PeerMessage, now_ms: u64) {
+        let (is_from_leader, is_leader) = (self.leadership.leader == Some(from), self.is_leader());
+        let is_member = self.raft.configuration().contains(from);
+        match message {
+            PeerMessage::Leave { is_forced } => self.leave_received(from, is_forced, now_ms),
+            PeerMessage::Remove { term, id, is_forced } => {
+                self.remove_received(from, term, id, is_forced, now_ms);
+            }
+            PeerMessage::Transfer { term, to } => self.transfer_received(from, term, to, now_ms),
+            PeerMessage::Stay => _ = self.leaving_members.remove(&from),
+            PeerMessage::Removed => self.removal_received(from, false, now_ms),
+            PeerMessage::Expelled => self.removal_received(from, true, now_ms),
+            PeerMessage::Profile(profile) => self.peers.profile_received(from, profile),
+            PeerMessage::Change(change) => self.change_received(from, change, now_ms),
+            PeerMessage::LogRoom(room) => room_received(&mut self.peers, from, room, now_ms),
+            PeerMessage::Alarms(alarms) if is_from_leader => {
+                self.capacity.alarms_received(alarms, now_ms)
+            }
+            PeerMessage::AskProgress if is_leader => {
+                let members = self.peers.led_progress(&self.raft, now_ms);
+                self.output.send(from, PeerMessage::Progress(members));
+            }
+            PeerMessage::Progress(members) if is_from_leader => {
+                self.peers.progress_received(members, now_ms)
+            }
+            PeerMessage::AskReport => self.report_asked(from),
+            PeerMessage::Report(it) if is_member => self.peers.report_received(from, *it, now_ms),
+            PeerMessage::Condition(it) if is_member => self.peers.condition_received(from, *it),
+            PeerMessage::AskHash(index) => {
+                self.applier.hash_asked(from, Index(index), &self.requests, context!(self), now_ms)
+            }
+            PeerMessage::Hash(hash) => self.applier.hash_received(from, hash, context!(self)),
+            PeerMessage::Verdict(verdict) if self.raft.leadership().1 == Some(from) => {
+                self.take_verdict(verdict)
+            }
+            PeerMessage::Poll(number) => self.output.send(from, PeerMessage::PollReply(number)),
+            PeerMessage::PollReply(number) if is_member => self.applier.poll_replied(from, number),
+            PeerMessage::Finish(term)
+                if is_leader && is_member && self.leadership.term.0 == term =>
+            {
+                _ = self.finish_upgrade(now_ms)
+            }
+            PeerMessage::Alarms(_)
+            | PeerMessage::AskProgress
+            | PeerMessage::Progress(_)
+            | PeerMessage::Report(_)
+            | PeerMessage::Condition(_)
+            | PeerMessage::Verdict(_)
+            | PeerMessage::PollReply(_)
+            | PeerMessage::Finish(_) => {}
+            PeerMessage::Raft(_)
+            | PeerMessage::Patient(_)
+            | PeerMessage::Forward { .. }
+            | PeerMessage::Propose(_)
+            | PeerMessage::ForwardReply { .. }
+            | PeerMessage::Placed { .. }
+            | PeerMessage::Received(_)
+            | PeerMessage::Delegate { .. }
+            | PeerMessage::Outcome { .. } => unreachable!("`message` handles it"),
+        }
+    }
+
+    fn raft_message(&mut self, from: NodeId, message: raft::Message, now_ms: u64) {
+        if !refuses_format(from, &message, context!(self))
+            && !self.defers(&message)
+            && let Err(error) = self.raft.step(from, message, now_ms)
+        {
+            self.impossible_message(from, error, now_ms);
+        }
+    }
+
+    /// Notes a further part of a message from `peer`, whose first part came `since_ms` ago.
+    fn receiving(&mut self, peer: NodeId, since_ms: u64, now_ms: u64) {
+        if !self.notice_pause(now_ms) {
+            self.pace.link_took(since_ms, peer, now_ms);
+        }
+        self.raft.receiving(peer, now_ms);
+        if self.leadership.leader == Some(peer) {
+            self.requests.log_progressed(now_ms);
+        }
+    }
+
+    fn messages_lost(&mut self, peer: NodeId) {
+        self.raft.link_broke(peer);
+        self.requests.messages_lost(peer, &self.leadership, &mut self.output);
+    }
+}

@@ -1,0 +1,137 @@
+//! Says whether this server can serve, and why not. Probes, the status and calls all ask here.
+//!
+//! ```text
+//!   ready ──────── calls are served
+//!   not ready ──┬─ calls wait, and fail after a while     no other server is known to do better
+//!               └─ calls and streams are sent away        the others may serve them
+//! ```
+
+use super::Replica;
+use crate::gossip::State;
+use crate::replica::config::Bootstrap;
+use crate::replica::failure::Unready;
+use crate::types::{LogRoom, NodeId};
+
+impl<R> Replica<R> {
+    /// Returns the reason why clients should not be sent to this server, if there is one.
+    #[must_use]
+    pub fn unready(&self) -> Option<Unready> {
+        let (applied, is_leader) = (&self.applier.applied().configuration, self.is_leader());
+        // The end of a joint change needs the votes of the outgoing voters, not those of the incoming ones.
+        let votes = || {
+            applied.voters.contains(&self.id)
+                && (!applied.is_joint() || applied.outgoing.contains(&self.id))
+        };
+        Some(if self.is_stopping() {
+            Unready::Stopping
+        } else if self.membership.is_restored() {
+            Unready::Restored
+        } else if !self.is_admitted() {
+            Unready::NotAdmitted
+        } else if self.leadership.leader.is_none() {
+            if self.requests.lacks_majority() { Unready::NoMajority } else { Unready::NoLeader }
+        } else if !is_leader && self.capacity.is_full_alone(&self.rooms()) {
+            Unready::DiskFull
+        } else if !is_leader && self.requests.is_stalled() {
+            Unready::Stalled
+        } else if self.requests.is_undelivered() {
+            Unready::Undelivered
+        } else if !self.is_current() || self.raft.awaits_snapshot() {
+            Unready::CatchingUp
+        } else if !votes() && !applied.roster.holds(self.id) {
+            Unready::NotVoting
+        } else {
+            return None;
+        })
+    }
+
+    /// Returns whether clients should be sent to this server.
+    #[must_use]
+    pub fn is_serving(&self) -> bool {
+        self.unready().is_none()
+    }
+
+    /// Returns whether readiness probes pass. A lone restored server passes them without serving, because the
+    /// operator waits for that before starting the members that it needs.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.unready().is_none_or(|it| it == Unready::Restored && self.membership.is_outnumbered())
+    }
+
+    /// Returns the reason why streams and new requests are sent to other servers, if they are.
+    #[must_use]
+    pub fn sends_away(&self) -> Option<Unready> {
+        // Each request asks. Every reason below needs one of these.
+        let has_outage = self.requests.is_stalled()
+            || self.requests.is_undelivered()
+            || self.storage().log_room() < LogRoom::Deletes
+            || self.membership.is_restored()
+            || !self.is_admitted();
+        has_outage.then(|| self.unready())?.filter(|reason| match reason {
+            Unready::NotAdmitted => !self.requests.awaits_first_entry(),
+            Unready::Stalled | Unready::Undelivered | Unready::Restored => true,
+            // A log with room for deletes still follows the leader, and only new values are refused.
+            Unready::DiskFull => {
+                self.storage().log_room() < LogRoom::Deletes || self.requests.is_stalled()
+            }
+            Unready::Stopping
+            | Unready::NoLeader
+            | Unready::NoMajority
+            | Unready::CatchingUp
+            | Unready::NotVoting => false,
+        })
+    }
+
+    fn is_admitted(&self) -> bool {
+        self.is_leader() || self.raft.configuration().contains(self.id)
+    }
+
+    /// Returns whether a living majority has begun to elect a leader. Its disks may be slower than any that
+    /// this server has measured.
+    #[must_use]
+    pub fn is_electing(&self, now_ms: u64) -> bool {
+        let voters = &self.raft.configuration().voters;
+        let is_alive = |id: &&NodeId| {
+            let state = self.gossip().member(**id).map(|member| member.state);
+            **id == self.id || self.peers.is_connected(**id) && state == Some(State::Alive)
+        };
+        self.requests.awaits_election(&self.leadership, now_ms)
+            && voters.iter().filter(is_alive).count() > voters.len() / 2
+    }
+
+    /// Notes that this server has entered a cluster, of which it may be a founder.
+    pub(super) fn await_founding(&mut self, now_ms: u64) {
+        let founds =
+            matches!(self.config.bootstrap, Bootstrap::Together(_) | Bootstrap::Majority(_));
+        if founds && !self.config.is_former_member {
+            self.requests.await_first_entry(self.raft.timing(), now_ms);
+        }
+    }
+
+    /// Updates the evidence, and sends the clients of waiting requests away if this server cannot serve them.
+    pub(super) fn judge_serving(&mut self, now_ms: u64) {
+        let is_dead = |id| self.gossip.member(id).is_some_and(|it| it.state == State::Dead);
+        self.requests.update_evidence(is_dead, context!(self), now_ms);
+        let reason = self.sends_away();
+        if let Some(reason) = reason {
+            self.requests.send_waiting_away(reason, &mut self.output);
+        }
+        if reason == Some(Unready::Undelivered) {
+            self.ask_for_another_leader(now_ms);
+        }
+        self.requests.report_outage(reason, &mut self.output);
+    }
+
+    /// Asks a leader that gets no writes of this server to hand over to a third voter. The fault may be
+    /// at either end, so this server neither takes over nor asks often.
+    fn ask_for_another_leader(&mut self, now_ms: u64) {
+        let Some(leader) = self.leadership.connected_leader(&self.peers) else { return };
+        let is_third = |id: &&NodeId| **id != leader && self.peers.is_connected(**id);
+        if self.requests.may_ask_for_leader(now_ms)
+            && let Some(&third) = self.raft.configuration().voters.iter().find(is_third)
+            && self.request_transfer(Some(third), now_ms).is_ok()
+        {
+            self.requests.asked_for_leader(self.raft.timing(), now_ms);
+        }
+    }
+}

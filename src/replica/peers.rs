@@ -1,0 +1,239 @@
+//! Keeps one record for each other server: its link, and what it has said about itself.
+//!
+//! A peer names its format once, when it connects. That may be before gossip knows the peer, and its
+//! connection may outlast gossip's memory of it. So the record of a *stranger*, which has no link and
+//! is unknown to gossip, is dropped only when there are too many.
+
+mod reports;
+
+use std::collections::BTreeMap;
+
+use super::action::Action;
+use super::config::MAX_MEMBERS;
+use super::message::Condition;
+use super::output::Output;
+use super::report::Report;
+use crate::types::{Configuration, Format, LogRoom, NodeId, Profile};
+use reports::Questions;
+
+/// The most strangers that keep their records.
+const MAX_STRANGERS: usize = MAX_MEMBERS;
+
+/// The knowledge about one peer.
+#[derive(Debug, Default)]
+struct Peer {
+    /// The address at which the driver keeps a link to it.
+    addr: Option<String>,
+    /// That link is up.
+    is_connected: bool,
+    /// The latest format that it knows.
+    format: Option<Format>,
+    /// The time at which it last made a link to this server.
+    linked_ms: u64,
+    profile: Option<Profile>,
+    /// The room in its log, if that is not enough, and the time at which this report expires. A
+    /// follower knows only that of the leader, by its refusals.
+    room: Option<(LogRoom, u64)>,
+    /// Its last report, and the time of arrival.
+    report: Option<(Report, u64)>,
+    condition: Option<Condition>,
+}
+
+/// The records of all peers.
+#[derive(Debug)]
+pub(crate) struct Peers {
+    local: NodeId,
+    /// The latest format that this server knows.
+    latest_format: Format,
+    records: BTreeMap<NodeId, Peer>,
+    /// A record may have a `room`. Otherwise the admission of a write looks up none.
+    has_full_logs: bool,
+    questions: Questions,
+}
+
+impl Peers {
+    pub(crate) fn new(local: NodeId, latest_format: Format) -> Peers {
+        let (records, questions) = (BTreeMap::new(), Questions::default());
+        Peers { local, latest_format, records, has_full_logs: false, questions }
+    }
+
+    fn record(&mut self, id: NodeId) -> &mut Peer {
+        self.records.entry(id).or_default()
+    }
+
+    fn ids(&self, is_wanted: fn(&Peer) -> bool) -> impl Iterator<Item = NodeId> {
+        self.records.iter().filter(move |(_, peer)| is_wanted(peer)).map(|(id, _)| *id)
+    }
+
+    /// Makes the driver keep links to exactly these peers, at these addresses.
+    pub(crate) fn set_links<R>(
+        &mut self,
+        wanted: &BTreeMap<&NodeId, &String>,
+        output: &mut Output<R>,
+    ) {
+        for (id, peer) in &mut self.records {
+            if peer.addr.take_if(|_| !wanted.contains_key(id)).is_some() {
+                output.push(Action::RemovePeer { id: *id });
+                (peer.is_connected, peer.profile) = (false, None);
+            }
+        }
+        for (&&id, &addr) in wanted {
+            let peer = self.record(id);
+            if peer.addr.as_ref() != Some(addr) {
+                peer.addr = Some(addr.clone());
+                output.push(Action::SetPeer { id, addr: addr.clone() });
+            }
+        }
+    }
+
+    /// Drops the records of the strangers that connected first, if there are too many.
+    pub(crate) fn forget_strangers(&mut self, is_in_gossip: impl Fn(NodeId) -> bool) {
+        if self.records.len() <= MAX_STRANGERS {
+            return;
+        }
+        let unlinked = self.ids(|peer| peer.addr.is_none());
+        let mut strangers = Vec::from_iter(unlinked.filter(|id| !is_in_gossip(*id)));
+        strangers.sort_by_key(|id| self.records[id].linked_ms);
+        for id in strangers.iter().rev().skip(MAX_STRANGERS) {
+            self.records.remove(id);
+        }
+    }
+
+    /// Returns whether the driver keeps a link to a peer. It may be down.
+    pub(crate) fn has_link(&self, id: NodeId) -> bool {
+        self.records.get(&id).is_some_and(|peer| peer.addr.is_some())
+    }
+
+    /// Returns the peers to which the driver keeps a link.
+    pub(crate) fn links(&self) -> impl Iterator<Item = NodeId> {
+        self.ids(|peer| peer.addr.is_some())
+    }
+
+    /// Notes that the link to a peer is up, or down.
+    pub(crate) fn set_connected(&mut self, id: NodeId, is_connected: bool) {
+        self.record(id).is_connected = is_connected;
+    }
+
+    pub(crate) fn is_connected(&self, id: NodeId) -> bool {
+        self.records.get(&id).is_some_and(|peer| peer.is_connected)
+    }
+
+    /// Returns the peers whose link is up.
+    pub(crate) fn connected(&self) -> impl Iterator<Item = NodeId> {
+        self.ids(|peer| peer.is_connected)
+    }
+
+    /// Notes that a peer has made a link to this server. It may be a new process, with other settings.
+    pub(crate) fn linked(&mut self, id: NodeId, latest: Format, now_ms: u64) {
+        let peer = self.record(id);
+        (peer.format, peer.linked_ms, peer.profile) = (Some(latest), now_ms, None);
+    }
+
+    /// Returns the latest format that a peer has said that it knows.
+    pub(crate) fn format_of(&self, id: NodeId) -> Option<Format> {
+        self.records.get(&id)?.format
+    }
+
+    /// Returns the same for all peers that have said it.
+    pub(crate) fn formats(&self) -> impl Iterator<Item = (NodeId, Format)> {
+        self.records.iter().filter_map(|(id, peer)| Some((*id, peer.format?)))
+    }
+
+    /// Returns whether a peer has said that it knows a format, and this server knows it too.
+    pub(crate) fn knows(&self, id: NodeId, format: Format) -> bool {
+        self.format_of(id).unwrap_or(Format::FIRST).min(self.latest_format) >= format
+    }
+
+    /// Returns the latest format that all members know. Those that have not said count as `silent`.
+    pub(crate) fn common_format(&self, configuration: &Configuration, silent: Format) -> Format {
+        let known =
+            self.other_members(configuration).map(|id| self.format_of(id).unwrap_or(silent));
+        known.fold(self.latest_format, Format::min)
+    }
+
+    /// Returns the members of a configuration, without this server.
+    pub(crate) fn other_members(
+        &self,
+        configuration: &Configuration,
+    ) -> impl Iterator<Item = NodeId> {
+        configuration.members.keys().copied().filter(|id| *id != self.local)
+    }
+
+    pub(crate) fn profile_received(&mut self, from: NodeId, profile: Profile) {
+        self.record(from).profile = Some(profile);
+    }
+
+    /// Returns the profile that a peer has sent over its present link.
+    pub(crate) fn profile_of(&self, id: NodeId) -> Option<&Profile> {
+        self.records.get(&id)?.profile.as_ref()
+    }
+
+    /// Returns the same for all peers that have sent one.
+    pub(crate) fn profiles(&self) -> impl Iterator<Item = (NodeId, &Profile)> {
+        self.records.iter().filter_map(|(id, peer)| Some((*id, peer.profile.as_ref()?)))
+    }
+
+    /// Records that the log of a peer has less than enough room, until `until_ms`.
+    pub(crate) fn set_room(&mut self, id: NodeId, room: LogRoom, until_ms: u64) {
+        if let Some(peer) = self.records.get_mut(&id).filter(|peer| peer.addr.is_some()) {
+            (peer.room, self.has_full_logs) = (Some((room, until_ms)), true);
+        }
+    }
+
+    /// Returns the room in the log of a peer.
+    pub(crate) fn room_of(&self, id: NodeId) -> LogRoom {
+        let told = if self.has_full_logs { self.records.get(&id) } else { None };
+        told.and_then(|peer| peer.room).map_or(LogRoom::Enough, |(room, _)| room)
+    }
+
+    /// Returns the peers that have reported a full disk.
+    pub(crate) fn full_logs(&self) -> impl Iterator<Item = NodeId> {
+        self.ids(|peer| peer.room.is_some())
+    }
+
+    /// Drops the reports of full disks that were not repeated.
+    pub(crate) fn expire_rooms(&mut self, now_ms: u64) {
+        self.has_full_logs = false;
+        for peer in self.records.values_mut() {
+            peer.room.take_if(|(_, until_ms)| now_ms >= *until_ms);
+            self.has_full_logs |= peer.room.is_some();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn set_links(peers: &mut Peers, ids: &[NodeId]) {
+        let addr = "peer:8401".to_owned();
+        peers.set_links(&ids.iter().map(|id| (id, &addr)).collect(), &mut Output::<()>::new(false));
+    }
+
+    #[test]
+    fn a_format_that_precedes_gossip_is_kept_across_links() {
+        let (mut peers, id) = (Peers::new(NodeId(1), Format::LATEST), NodeId(2));
+        peers.linked(id, Format::SEATED, 0);
+        for links in [&[][..], &[id], &[]] {
+            set_links(&mut peers, links);
+            peers.forget_strangers(|_| false);
+            assert_eq!(peers.format_of(id), Some(Format::SEATED));
+        }
+    }
+
+    #[test]
+    fn only_the_latest_strangers_keep_their_records() {
+        let mut peers = Peers::new(NodeId(1), Format::LATEST);
+        let (member, gossiping) = (NodeId(2), NodeId(3));
+        [member, gossiping].into_iter().for_each(|id| peers.linked(id, Format::LATEST, 0));
+        set_links(&mut peers, &[member]);
+        // Later strangers have lower ids.
+        let strangers = Vec::from_iter((10..1_000).rev().map(NodeId));
+        for (now_ms, id) in (1..).zip(&strangers) {
+            peers.linked(*id, Format::LATEST, now_ms);
+            peers.forget_strangers(|id| id == gossiping);
+        }
+        let latest = strangers.iter().rev().take(MAX_STRANGERS);
+        assert!(peers.records.keys().eq([&member, &gossiping].into_iter().chain(latest)));
+    }
+}

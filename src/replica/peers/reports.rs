@@ -1,0 +1,129 @@
+//! Collects the state of every member, so that any one of them can show the whole cluster.
+//!
+//! ```text
+//!   client ──> member ── AskReport ───────────> each other member
+//!                     <── Condition, Report ──
+//!                     ── AskProgress ─────────> the leader
+//!                     <── Progress ───────────
+//! ```
+//!
+//! Nothing is sent unless a client asks.
+
+use super::Peers;
+use crate::raft::Raft;
+use crate::replica::message::{Condition, PeerMessage};
+use crate::replica::output::Output;
+use crate::replica::report::{MemberProgress, Report};
+use crate::types::{Configuration, Format, NodeId};
+
+/// The time for which an answer counts as new. A question is asked at most once in this time.
+const FRESH_MS: u64 = 100;
+/// The time for which the last report of a slow member is still shown.
+const KEEP_MS: u64 = 3_000;
+
+/// The questions of this server.
+#[derive(Debug, Default)]
+pub(super) struct Questions {
+    ask_reports_at_ms: u64,
+    ask_progress_at_ms: u64,
+    /// The leader's last answer, and the time of its arrival.
+    progress: Option<(Vec<MemberProgress>, u64)>,
+}
+
+impl Peers {
+    /// Asks the other members for their reports, unless that was just done. `format` is the store's.
+    pub(crate) fn ask_for_reports<R>(
+        &mut self,
+        configuration: &Configuration,
+        format: Format,
+        output: &mut Output<R>,
+        now_ms: u64,
+    ) {
+        if now_ms < self.questions.ask_reports_at_ms {
+            return;
+        }
+        self.questions.ask_reports_at_ms = now_ms + FRESH_MS;
+        for (id, peer) in &mut self.records {
+            if peer.is_connected && can_report(*id, configuration, format) {
+                output.send(*id, PeerMessage::AskReport);
+            } else {
+                (peer.report, peer.condition) = (None, None);
+            }
+        }
+    }
+
+    /// Returns whether all members that can answer have done so since the question at `asked_ms`.
+    pub(crate) fn has_reports(
+        &self,
+        configuration: &Configuration,
+        format: Format,
+        asked_ms: u64,
+    ) -> bool {
+        let is_new = |(_, at_ms): &(Report, u64)| at_ms + FRESH_MS > asked_ms;
+        let mut asked = self.connected().filter(|id| can_report(*id, configuration, format));
+        asked.all(|id| self.records[&id].report.as_ref().is_some_and(is_new))
+    }
+
+    pub(crate) fn report_received(&mut self, from: NodeId, report: Report, now_ms: u64) {
+        self.record(from).report = Some((report, now_ms));
+    }
+
+    /// Returns the report of a peer, or `None` if it has not answered recently.
+    pub(crate) fn report_of(&self, id: NodeId, now_ms: u64) -> Option<Report> {
+        let (report, at_ms) = self.records.get(&id)?.report.as_ref()?;
+        (now_ms < at_ms + KEEP_MS).then(|| report.clone())
+    }
+
+    pub(crate) fn condition_received(&mut self, from: NodeId, condition: Condition) {
+        self.record(from).condition = Some(condition);
+    }
+
+    /// Returns the condition that came with a peer's last report.
+    pub(crate) fn condition_of(&self, id: NodeId) -> Option<Condition> {
+        self.records.get(&id)?.condition
+    }
+
+    /// Returns the progress of all members, as this leader knows it.
+    pub(crate) fn led_progress(&self, raft: &Raft, now_ms: u64) -> Vec<MemberProgress> {
+        let status = raft.status();
+        let own = MemberProgress { id: self.local, match_index: status.commit, silent_ms: 0 };
+        let others = status.progress.iter().map(|(id, peer)| MemberProgress {
+            id: *id,
+            match_index: peer.match_index,
+            silent_ms: now_ms.saturating_sub(peer.last_contact_ms),
+        });
+        others.chain([own]).collect()
+    }
+
+    /// Returns the leader's answer if it is new. Otherwise asks `leader`.
+    pub(crate) fn ask_for_progress<R>(
+        &mut self,
+        leader: Option<NodeId>,
+        output: &mut Output<R>,
+        now_ms: u64,
+    ) -> Option<Vec<MemberProgress>> {
+        if let Some((members, at_ms)) = &self.questions.progress
+            && let age_ms @ ..FRESH_MS = now_ms.saturating_sub(*at_ms)
+        {
+            let aged = |it: &MemberProgress| MemberProgress {
+                silent_ms: it.silent_ms.saturating_add(age_ms),
+                ..*it
+            };
+            return Some(members.iter().map(aged).collect());
+        }
+        if now_ms >= self.questions.ask_progress_at_ms {
+            output.send(leader?, PeerMessage::AskProgress);
+            self.questions.ask_progress_at_ms = now_ms + FRESH_MS;
+        }
+        None
+    }
+
+    pub(crate) fn progress_received(&mut self, members: Vec<MemberProgress>, now_ms: u64) {
+        self.questions.progress = Some((members, now_ms));
+    }
+}
+
+/// Returns whether a peer is a member that knows the question.
+fn can_report(id: NodeId, configuration: &Configuration, format: Format) -> bool {
+    format >= Format::METERED && configuration.contains(id)
+}

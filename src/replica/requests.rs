@@ -1,0 +1,435 @@
+//! Holds the requests of clients from their admission to their answer: proposes writes, starts read
+//! rounds, and expires both.
+
+mod delegate;
+mod forwarding;
+mod majority;
+mod reads;
+mod serving;
+mod window;
+mod writes;
+
+use std::collections::VecDeque;
+
+pub(crate) use forwarding::REFUSED_PAUSE_MS;
+pub(crate) use writes::{Batch, Waiter};
+
+use super::context::{Context, Epoch, Leadership};
+use super::failure::{Failure, Unready};
+use super::message::{PeerMessage, Place};
+use super::output::Output;
+use crate::raft::{MAX_UNSETTLED_BYTES, Raft};
+use crate::store::{Applied, Store};
+use crate::types::{Command, Entry, Format, Index, NodeId, Term};
+use forwarding::Forwarding;
+use reads::Reads;
+use serving::Serving;
+use writes::{Class, Placement, Proposed, Writes};
+
+/// The further time for which a request waits while the cluster works, but is behind.
+const MAX_BACKLOG_MS: u64 = 55_000;
+/// The longest election on the slowest disks and links.
+const MAX_ELECTION_MS: u64 = 20_000;
+/// The part of Raft's limit for unsettled bytes that only renewals and ticks may use.
+const RENEWAL_RESERVE_BYTES: usize = 8 << 20;
+/// The number under which Raft reports the result of a read round. Only one runs at a time.
+const READ_ROUND: u64 = 0;
+
+/// The requests that this server has admitted and not answered. Each `format` is that of the store.
+#[derive(Debug)]
+pub(crate) struct Requests<R> {
+    writes: Writes<R>,
+    reads: Reads<R>,
+    forwarding: Forwarding,
+    serving: Serving,
+    /// Requests wait for the first upgrade of a new cluster.
+    awaits_upgrade: bool,
+    /// A command of this server itself is queued or in flight.
+    has_own_command: bool,
+    /// The epoch in which this replica last applied an index that a ReadIndex round returned.
+    caught_up_in: Option<Epoch>,
+    /// The last time when this replica had a leader and a working disk, or saw an election.
+    served_at_ms: u64,
+    /// The last term with a known leader, and the time when that leader was lost.
+    last_led: (Term, u64),
+    /// This server has just ceased to lead, so forwarded writes may be on their way to it.
+    is_handing_over: bool,
+    /// The epoch in which the leader was told that commit notices may wait.
+    patient_in: Option<Epoch>,
+}
+
+impl<R> Requests<R> {
+    /// Returns the state of a process that begins in `term`. `seed` must be random in each process.
+    pub(crate) fn new(seed: u64, term: Term, now_ms: u64) -> Requests<R> {
+        Requests {
+            writes: Writes::new(seed),
+            reads: Reads::default(),
+            forwarding: Forwarding::default(),
+            serving: Serving::default(),
+            awaits_upgrade: false,
+            has_own_command: false,
+            caught_up_in: None,
+            served_at_ms: now_ms,
+            last_led: (term, now_ms),
+            is_handing_over: false,
+            patient_in: None,
+        }
+    }
+
+    /// Returns whether no request is queued or in flight.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.writes.is_empty() && self.reads.is_empty()
+    }
+
+    /// Returns whether no request is queued or in flight, and no follower may be about to forward one.
+    pub(crate) fn is_drained(&self) -> bool {
+        self.is_empty() && !self.is_handing_over
+    }
+
+    /// Returns the size of the writes that are not committed.
+    pub(crate) fn len_bytes(&self) -> usize {
+        self.writes.len_bytes()
+    }
+
+    /// Returns the most bytes that those writes copy from present values.
+    pub(crate) fn copied_bytes(&self) -> usize {
+        self.writes.copied_bytes()
+    }
+
+    /// Returns whether new renewals, or other new writes, are refused as overload.
+    pub(crate) fn is_overloaded(&self, is_renewal: bool) -> bool {
+        self.writes.is_full(is_renewal)
+    }
+
+    /// Returns whether this replica has caught up with the current leader.
+    pub(crate) fn is_current(&self, leadership: &Leadership) -> bool {
+        self.caught_up_in == Some(leadership.epoch())
+    }
+
+    /// Returns whether this replica has caught up with any leader, and is not installing a snapshot.
+    pub(crate) fn has_caught_up(&self, raft: &Raft) -> bool {
+        self.caught_up_in.is_some() && !raft.is_installing()
+    }
+
+    pub(crate) fn awaits_upgrade(&self) -> bool {
+        self.awaits_upgrade
+    }
+
+    /// Holds all requests back until the first upgrade, or ceases to. Returns true if that ends a wait.
+    pub(crate) fn await_upgrade(&mut self, awaits: bool) -> bool {
+        std::mem::replace(&mut self.awaits_upgrade, awaits) && !awaits
+    }
+
+    pub(crate) fn has_own_command(&self) -> bool {
+        self.has_own_command
+    }
+
+    /// Queues a command of this server itself, before all others.
+    pub(crate) fn write_own(&mut self, command: &Command, now_ms: u64) {
+        self.has_own_command = true;
+        self.writes.push_first(command, now_ms);
+    }
+
+    /// Queues the admitted write of a client.
+    pub(crate) fn write(&mut self, reply: R, command: &Command, now_ms: u64) {
+        self.writes.push(Waiter::Local(reply), command, now_ms);
+    }
+
+    /// Queues the read of a client, unless too many wait.
+    pub(crate) fn read(&mut self, reply: R, output: &mut Output<R>, now_ms: u64) {
+        match self.reads.is_full() {
+            true => output.fail(vec![reply], Failure::Overloaded),
+            false => self.reads.push(reply, now_ms),
+        }
+    }
+
+    /// Proposes the queued writes, or forwards them to the leader. The entries up to `delivered` are committed.
+    pub(crate) fn start_writes(
+        &mut self,
+        delivered: Index,
+        format: Format,
+        cx: &mut Context<'_, R>,
+        now_ms: u64,
+    ) {
+        self.writes.notice_commit(delivered, now_ms);
+        self.propose_renewals(false, format, cx, now_ms);
+        let is_upkeep = |batch: &Batch<R>| matches!(batch.waiters[..], [Waiter::Upkeep]);
+        while cx.raft.accepts_proposals()
+            && cx.raft.unsettled_bytes() < MAX_UNSETTLED_BYTES - RENEWAL_RESERVE_BYTES
+            && (!self.awaits_upgrade || self.writes.queue.front().is_some_and(is_upkeep))
+            && let Some(batch) = self.writes.next_to_propose()
+        {
+            self.propose(batch, format, cx, now_ms);
+        }
+        self.forward_writes(format, cx, now_ms);
+    }
+
+    /// Proposes all queued renewals, or those that are due. Returns false if Raft refused some.
+    pub(crate) fn propose_renewals(
+        &mut self,
+        takes_all: bool,
+        format: Format,
+        cx: &mut Context<'_, R>,
+        now_ms: u64,
+    ) -> bool {
+        let mut is_accepted = true;
+        while cx.raft.accepts_proposals()
+            && !self.awaits_upgrade
+            && let Some(batch) = self.writes.next_renewals(takes_all, now_ms)
+        {
+            is_accepted &= self.propose(batch, format, cx, now_ms);
+        }
+        is_accepted
+    }
+
+    /// Returns false if the batch has failed.
+    fn propose(
+        &mut self,
+        Batch { builder, mut waiters, since_ms, class, copied_bytes, .. }: Batch<R>,
+        format: Format,
+        cx: &mut Context<'_, R>,
+        now_ms: u64,
+    ) -> bool {
+        let (term, len_bytes) = (cx.raft.leadership().0, builder.len_bytes());
+        let Ok(index) = cx.raft.propose(builder) else {
+            // The leader accepts proposals, so too many bytes are uncommitted.
+            self.fail(waiters, Failure::Overloaded, cx.output);
+            return false;
+        };
+        let place = Place { index, term, position: 0 };
+        forwarding::tell_places(&mut waiters, place, format, cx);
+        self.writes.appended(
+            Proposed { place, len_bytes, waiters, since_ms, class, copied_bytes },
+            now_ms,
+        );
+        true
+    }
+
+    /// Takes the waiters of the next committed entry, each with the number of its first command, and
+    /// returns the most bytes that their commands copy. Fails the writes that can no longer be committed.
+    pub(crate) fn committed(
+        &mut self,
+        entry: &Entry,
+        output: &mut Output<R>,
+    ) -> (VecDeque<(u32, Waiter<R>)>, usize) {
+        let mut superseded = self.writes.find_proposals(entry);
+        superseded.extend(self.writes.superseded(entry.index(), entry.term()));
+        self.fail(superseded, Failure::Superseded, output);
+        let uncommitted_bytes = self.writes.copied_bytes();
+        let waiters = self.writes.committed(entry.index(), entry.term()).collect();
+        (waiters, uncommitted_bytes - self.writes.copied_bytes())
+    }
+
+    /// Handles the result of a waiter's first command. Returns it if a client of this server waits for it.
+    pub(crate) fn applied(
+        &mut self,
+        waiter: Waiter<R>,
+        applied: Applied,
+        format: Format,
+        output: &mut Output<R>,
+    ) -> Option<(R, Applied)> {
+        match waiter {
+            Waiter::Local(reply) => return Some((reply, applied)),
+            Waiter::Forwarded { from, id, placement: Placement::Untold, .. } => {
+                // The follower numbers the commands from this revision on. That is wrong after
+                // the upgrade, which does not wait for a member that was removed.
+                let outcome = match format {
+                    Format::FIRST => Ok(applied.revision),
+                    _ => Err(Failure::OutcomeUnknown),
+                };
+                output.send(from, PeerMessage::ForwardReply { id, outcome });
+            }
+            Waiter::Delegated { from, id } => self.send_outcome(from, id, applied, output),
+            Waiter::Upkeep => self.has_own_command = false,
+            Waiter::Forwarded { .. } => {}
+        }
+        None
+    }
+
+    /// Starts a ReadIndex round, if one is needed.
+    pub(crate) fn start_reads(&mut self, leadership: &Leadership, raft: &mut Raft, now_ms: u64) {
+        if leadership.leader.is_some()
+            && self.reads.begin_round(
+                self.is_current(leadership) && !self.is_uninformed(leadership, raft, now_ms),
+            )
+            && raft.read_index(READ_ROUND, now_ms).is_err()
+        {
+            self.reads.round_ended(None);
+        }
+    }
+
+    /// Notes the index that the round has confirmed, or `None` if it was lost.
+    pub(crate) fn round_ended(&mut self, index: Option<Index>, now_ms: u64) {
+        self.reads.round_ended(index);
+        index.into_iter().for_each(|index| self.serving.confirmed(index, now_ms));
+    }
+
+    /// Serves the reads whose index is at most `applied`.
+    pub(crate) fn serve_reads(&mut self, applied: Index, cx: &mut Context<'_, R>) {
+        // While a snapshot is being installed, the store holds only a part of it.
+        if !cx.raft.is_installing()
+            && !self.awaits_upgrade
+            && let Some(replies) = self.reads.ready(applied)
+        {
+            self.caught_up_in = Some(cx.leadership.epoch());
+            cx.output.serve(replies);
+        }
+    }
+
+    /// Tells the leader whether entries and commit notices may wait, if that has changed. Watchers need them at once.
+    pub(crate) fn report_patience(&mut self, store: &Store, cx: &mut Context<'_, R>) {
+        let is_patient = store.format() >= Format::METERED && !store.is_watched();
+        if is_patient != (self.patient_in == Some(cx.leadership.epoch()))
+            && let Some(leader) = cx.leadership.connected_leader(cx.peers)
+        {
+            self.patient_in = is_patient.then_some(cx.leadership.epoch());
+            cx.output.send(leader, PeerMessage::Patient(is_patient));
+        }
+    }
+
+    /// Handles a new `term`, or a new leader.
+    pub(crate) fn leader_changed(&mut self, before: &Leadership, term: Term, now_ms: u64) {
+        self.is_handing_over |= before.is_local();
+        if before.term != term {
+            self.serving.term_changed();
+            self.writes.term_changed();
+        }
+        self.reads.leader_changed();
+        self.forwarding = Forwarding::default();
+        if before.leader.is_some() {
+            self.last_led = (before.term, now_ms);
+        }
+    }
+
+    /// Handles a broken link to or from `peer`.
+    pub(crate) fn messages_lost(
+        &mut self,
+        peer: NodeId,
+        leadership: &Leadership,
+        output: &mut Output<R>,
+    ) {
+        self.patient_in.take_if(|(_, leader)| *leader == Some(peer));
+        self.forwards_lost(peer, leadership, output);
+    }
+
+    /// Leaves a pause of the process out of all waits.
+    pub(crate) fn postpone(&mut self, by_ms: u64) {
+        self.served_at_ms += by_ms;
+        self.serving.postpone(by_ms);
+    }
+
+    /// Returns whether an election has begun since the last leader, and may still succeed.
+    pub(crate) fn awaits_election(&self, leadership: &Leadership, now_ms: u64) -> bool {
+        let (led_term, lost_ms) = self.last_led;
+        leadership.leader.is_none()
+            && leadership.term > led_term
+            && now_ms < lost_ms + MAX_ELECTION_MS
+    }
+
+    /// Fails the requests that have waited too long. They wait for as long as the cluster shows signs
+    /// of life, and the service ends their calls at their deadlines.
+    pub(crate) fn expire(
+        &mut self,
+        is_electing: bool,
+        is_stopping: bool,
+        cx: &mut Context<'_, R>,
+        now_ms: u64,
+    ) {
+        let timing = *cx.raft.timing();
+        let (leader, since_ms) = (cx.leadership.leader, cx.leadership.since_ms);
+        let is_reachable = |leader| leader == cx.leadership.local || cx.peers.is_connected(leader);
+        let is_led = leader.is_some_and(is_reachable);
+        if is_led && !cx.raft.is_stalled_for(timing.election_ms()) || is_electing {
+            self.served_at_ms = now_ms;
+        }
+        let cutoff_ms = now_ms.saturating_sub(timing.call_ms());
+        let is_handed_over = now_ms >= since_ms + timing.reply_ms() * 2 / 3;
+        self.is_handing_over &= !is_handed_over;
+        let unanswered = self.writes.give_up_forwarded(|to, batch| {
+            batch.class == Class::Renewals && batch.since_ms < cutoff_ms
+                || is_handed_over && Some(to) != leader
+        });
+        self.fail(unanswered, Failure::OutcomeUnknown, cx.output);
+        if is_stopping && leader.is_none() && now_ms >= since_ms + timing.settle_ms() {
+            self.give_up_writes(cx.output);
+        }
+        let is_stranded = self.served_at_ms < cutoff_ms;
+        if is_stranded || is_led {
+            // The service repeats an overloaded write only if its client still waits.
+            let failure = if is_stranded { Failure::NoLeader } else { Failure::Overloaded };
+            let not_done = self.writes.expire_queued(cutoff_ms);
+            self.fail(not_done, failure, cx.output);
+        }
+        let cutoff_ms = cutoff_ms.saturating_sub(if is_stranded { 0 } else { MAX_BACKLOG_MS });
+        let unknown = self.writes.expire_in_flight(cutoff_ms);
+        self.fail(unknown, Failure::OutcomeUnknown, cx.output);
+        let reads = self.reads.expire(cutoff_ms);
+        cx.output.fail(reads, Failure::NoLeader);
+    }
+
+    /// Fails the writes in flight. Their outcome stays unknown.
+    pub(crate) fn give_up_writes(&mut self, output: &mut Output<R>) {
+        let lost = self.writes.give_up();
+        self.fail(lost, Failure::OutcomeUnknown, output);
+    }
+
+    /// Takes all batches that were neither proposed nor forwarded.
+    pub(crate) fn take_queued(&mut self) -> Vec<Batch<R>> {
+        self.writes.take_queued()
+    }
+
+    /// Fails all reads, and the writes that were neither proposed nor forwarded.
+    pub(crate) fn fail_waiting(&mut self, failure: Failure, output: &mut Output<R>) {
+        for replies in self.take_waiting(failure, output) {
+            output.fail(replies, failure);
+        }
+    }
+
+    /// Sends the clients of the same requests to other servers.
+    pub(crate) fn send_waiting_away(&mut self, reason: Unready, output: &mut Output<R>) {
+        for replies in self.take_waiting(reason.failure(), output) {
+            output.send_away(replies, reason);
+        }
+    }
+
+    fn take_waiting(&mut self, failure: Failure, output: &mut Output<R>) -> [Vec<R>; 2] {
+        let writes =
+            self.writes.take_queued().into_iter().flat_map(|batch| batch.waiters).collect();
+        [self.fail_others(writes, failure, output), self.reads.expire(u64::MAX)]
+    }
+
+    /// Answers the waiters of failed commands.
+    pub(crate) fn fail(
+        &mut self,
+        waiters: Vec<Waiter<R>>,
+        failure: Failure,
+        output: &mut Output<R>,
+    ) {
+        let replies = self.fail_others(waiters, failure, output);
+        output.fail(replies, failure);
+    }
+
+    /// Answers those waiters that are no clients of this server, and returns the clients.
+    fn fail_others(
+        &mut self,
+        waiters: Vec<Waiter<R>>,
+        failure: Failure,
+        output: &mut Output<R>,
+    ) -> Vec<R> {
+        let mut replies: Vec<R> = Vec::new();
+        for waiter in waiters {
+            match waiter {
+                Waiter::Local(reply) => replies.push(reply),
+                // The follower sees the outcome in its own log.
+                Waiter::Forwarded { placement: Placement::Known, .. } => {}
+                Waiter::Forwarded { from, id, .. } | Waiter::Delegated { from, id } => {
+                    let failure =
+                        if failure == Failure::Superseded { Failure::NoLeader } else { failure };
+                    output.send(from, PeerMessage::ForwardReply { id, outcome: Err(failure) });
+                }
+                Waiter::Upkeep => self.has_own_command = false,
+            }
+        }
+        replies
+    }
+}
