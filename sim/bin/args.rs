@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use std::thread;
 
 use clap::Parser;
-use mokv_sim::plan::{Fault, Founding, MAX_USERS, Plan, Request};
+use mokv_sim::plan::{Fault, Founding, MAX_USERS, Plan, Procedure, Request};
 use mokv_sim::speeds::Speeds;
 
 const DEFAULT_MINUTES: f64 = 10.0;
 const MS_PER_MINUTE: f64 = 60_000.0;
-/// The command line name of an empty set of faults.
+/// The command line name of an empty set of faults or procedures.
 const NONE: &str = "none";
 
 /// Simulate whole clusters, one thread and one seed each, and check their invariants
@@ -130,6 +130,9 @@ struct Overrides {
     /// The slow machines as bits, their flush and round trip in µs, Mbit/s, and parts of a core
     #[arg(long, value_parser = parse_speeds)]
     speeds: Option<Speeds>,
+    /// The procedures of the operator, such as Force,Restore; or none
+    #[arg(long, value_parser = parse_procedures)]
+    procedures: Option<Box<[Procedure]>>,
 }
 
 impl Args {
@@ -180,6 +183,7 @@ impl Overrides {
             work_us: self.work_us.unwrap_or(drawn.work_us),
             check_interval_ms: drawn.check_interval_ms,
             speeds: self.speeds.unwrap_or(drawn.speeds),
+            procedures: self.procedures.clone().map_or(drawn.procedures, Vec::from),
         }
     }
 }
@@ -223,6 +227,7 @@ pub(crate) fn options_for(plan: &Plan) -> String {
     differs("latency-us", range(drawn.latency_us), range(plan.latency_us));
     differs("minutes", minutes(drawn.duration_ms), minutes(plan.duration_ms));
     differs("requests", names(&drawn.requests), names(&plan.requests));
+    differs("procedures", names(&drawn.procedures), names(&plan.procedures));
     differs("faults", names(&drawn.faults), names(&plan.faults));
     options
 }
@@ -235,11 +240,14 @@ fn minutes(duration_ms: u64) -> String {
     (duration_ms as f64 / MS_PER_MINUTE).to_string()
 }
 
-fn names<T: Debug>(set: &BTreeSet<T>) -> String {
-    if set.is_empty() {
-        return NONE.to_owned();
-    }
-    set.iter().map(|one| format!("{one:?}")).collect::<Vec<_>>().join(",")
+fn names(all: impl IntoIterator<Item: Debug>) -> String {
+    let names = Vec::from_iter(all.into_iter().map(|one| format!("{one:?}")));
+    if names.is_empty() { NONE.to_owned() } else { names.join(",") }
+}
+
+fn parse_procedures(text: &str) -> Result<Box<[Procedure]>, String> {
+    let names = text.split(',').filter(|_| text != NONE);
+    names.map(|name| parse_one(name, &Procedure::ALL)).collect()
 }
 
 fn parse_faults(text: &str) -> Result<BTreeSet<Fault>, String> {

@@ -20,6 +20,7 @@ mod serving;
 mod upgrade;
 mod whole;
 
+pub(super) use self::core::{decides, sound_server};
 use super::checker;
 use super::history::{Call, Key, Operation, OperationId, Return};
 use super::sessions::Phase;
@@ -100,7 +101,7 @@ fn read_all(world: &mut World) -> Result<(), Violation> {
 }
 
 /// Waits until all these requests have an answer that `is_success`. Returns false after `limit_us`.
-fn all_succeed(
+pub(super) fn all_succeed(
     world: &mut World,
     mut asked: Vec<OperationId>,
     is_success: impl Fn(&Return) -> bool,

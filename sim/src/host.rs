@@ -129,7 +129,7 @@ impl Host {
             clock,
             process: Process::Down,
             life: 0,
-            may_bootstrap: number == 0 || plan.is_managed() && number < plan.servers,
+            may_bootstrap: plan.is_founder(number),
             latest_format: Format::LATEST,
             pinned_format: None,
             quota_bytes: None,

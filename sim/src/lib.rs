@@ -19,11 +19,14 @@
 //!            liveness phase: a core commits, all agree, all keys are read      closing
 //!              v
 //!            checker: is the history linearizable?                             checker
+//!              v
+//!            operator: restores, forces and rolls back, under faults again     operator
 //! ```
 //!
 //! A run begins with a safety phase, with any faults that a store can survive: the
 //! [atlas](disk::Atlas) preserves a good copy of all data that a majority acknowledged. A liveness
-//! phase follows, in which the cluster must recover. The run ends with the first violation.
+//! phase follows, in which the cluster must recover. In half of the runs, an operator then replaces the
+//! cluster by another. The run ends with the first violation.
 //!
 //! # Not simulated
 //! The simulator executes actions in the simplest way. Tests with real processes cover glommio,
@@ -40,6 +43,7 @@ mod invariants;
 mod model;
 mod nemesis;
 mod network;
+mod operator;
 pub mod plan;
 mod queue;
 mod requests;

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use super::plan::{Fault, Plan};
 use super::server::Input;
+use super::sessions::Phase;
 use super::world::World;
 use mokv::prng::Prng;
 use mokv::replica::startup::Home;
@@ -145,6 +146,7 @@ impl Nemesis {
             }
             Fault::Wipe => self.take_volume(host, world),
             Fault::Skew => world.hosts[host].clock.set_wall(&mut self.prng),
+            Fault::Join if world.is_fragile => {}
             Fault::Join => self.join(host, world),
             Fault::Leave => self.leave(host, world),
             Fault::Transfer => {
@@ -253,7 +255,8 @@ impl Nemesis {
         } else {
             world.wipe(host);
         }
-        if host == 0 && world.can_hear_of_cluster(host) {
+        // The operator may stop the others at any time.
+        if host == 0 && world.sessions.phase == Phase::Active && world.can_hear_of_cluster(host) {
             self.end_all(world);
             self.next_us = world.now_us + QUIET_US;
             world.hosts[host].may_bootstrap = true;

@@ -76,6 +76,11 @@ impl Network {
         self.is_calm = true;
     }
 
+    /// Brings the faults of the plan back.
+    pub(super) fn stir(&mut self) {
+        self.is_calm = false;
+    }
+
     pub(super) fn block(&mut self, path: Path) {
         self.blocked.insert(path);
     }

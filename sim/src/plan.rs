@@ -122,6 +122,40 @@ pub enum Founding {
     Majority,
 }
 
+/// A procedure of the operator, after the cluster has recovered from the faults.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Procedure {
+    /// Restore a backup on one, some or all machines.
+    Restore,
+    /// Force a new cluster on the only machine that is left.
+    Force,
+    /// Force one although the other members work, and go back to those.
+    ForceByMistake,
+    /// Copy all directories, and put the copies back later.
+    RollBack,
+    /// Empty all machines, and found a new cluster.
+    Found,
+}
+
+impl Procedure {
+    /// Every procedure.
+    pub const ALL: [Procedure; 5] = [
+        Procedure::Restore,
+        Procedure::Force,
+        Procedure::ForceByMistake,
+        Procedure::RollBack,
+        Procedure::Found,
+    ];
+
+    /// Draws none for half of the seeds, and two for some. The first two have the most variants.
+    fn draw(seed: u64) -> Vec<Procedure> {
+        let mut prng = Prng::new(seed ^ 0x7072_6f63);
+        let count = [0, 0, 0, 0, 1, 1, 1, 2][prng.below(8) as usize];
+        let weighted = [0, 0, 0, 0, 1, 1, 1, 1, 2, 2, 3, 4];
+        (0..count).map(|_| Procedure::ALL[weighted[prng.below(12) as usize]]).collect()
+    }
+}
+
 /// All parameters that a seed determines before a run begins.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
@@ -188,6 +222,8 @@ pub struct Plan {
     pub finish_after_ms: Option<u64>,
     /// The slow machines.
     pub speeds: Speeds,
+    /// The procedures of the operator, in order.
+    pub procedures: Vec<Procedure>,
 }
 
 impl Fault {
@@ -337,6 +373,7 @@ impl Plan {
             old_format: Format([1, 0, 3, 2, 3][(seed % 5) as usize]),
             finish_after_ms: [None, None, Some(0), Some(5_000)][(seed / 5 % 4) as usize],
             speeds,
+            procedures: Procedure::draw(seed),
         }
     }
 
@@ -356,6 +393,12 @@ impl Plan {
     #[must_use]
     pub fn expected(&self) -> usize {
         if self.founding == Founding::Together { self.servers } else { 0 }
+    }
+
+    /// Returns whether the settings of a machine let it found a cluster without `bootstrap-expect`.
+    #[must_use]
+    pub fn is_founder(&self, at: usize) -> bool {
+        at == 0 || self.is_managed() && at < self.servers
     }
 
     /// Returns whether a tool adds, promotes and removes the members.
@@ -415,6 +458,7 @@ impl fmt::Display for Plan {
             "bootstrap: {:?}; dead voters are removed after {dead_after_ms} ms (0: never)",
             self.founding
         )?;
+        writeln!(f, "the operator then: {:?}", self.procedures)?;
         write!(f, "a fault every {} ms: {}", self.fault_interval_ms, faults.join(" "))
     }
 }

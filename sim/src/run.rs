@@ -5,6 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use super::closing;
 use super::history::History;
 use super::nemesis::Nemesis;
+use super::operator;
 use super::plan::Plan;
 use super::trace::Trace;
 use super::violation::{Property, Violation};
@@ -42,7 +43,7 @@ pub fn run(plan: Plan, trace: Trace) -> Outcome {
         }
     };
     world.say_states();
-    world.tally.entries = world.watch.entries();
+    world.tally.entries = world.watch.all_entries();
     world.tally.seen = world.watch.counts;
     let history = world.workload.history().clone();
     world.tally.unknown =
@@ -67,7 +68,8 @@ fn live(world: &mut World) -> Result<(), Violation> {
         nemesis.act(world);
     }
     nemesis.end_all(world);
-    closing::close(world)
+    closing::close(world)?;
+    operator::act(world)
 }
 
 fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {

@@ -31,8 +31,16 @@ const MIN_SERVERS: usize = 3;
 type Cut = fn(&Plan) -> Vec<Plan>;
 
 /// Duration comes first, because a shorter run makes all further tries cheaper.
-const CUTS: [Cut; 7] =
-    [shorter, fewer_faults, fewer_kinds, fewer_servers, fewer_clients, fewer_keys, fewer_requests];
+const CUTS: [Cut; 8] = [
+    shorter,
+    fewer_procedures,
+    fewer_faults,
+    fewer_kinds,
+    fewer_servers,
+    fewer_clients,
+    fewer_keys,
+    fewer_requests,
+];
 
 /// The result of a search.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,6 +98,15 @@ fn shorter(plan: &Plan) -> Vec<Plan> {
     let steps = plan.duration_ms / DURATION_STEP_MS;
     let cuts = smaller_numbers(steps, 0).into_iter();
     cuts.map(|steps| Plan { duration_ms: steps * DURATION_STEP_MS, ..plan.clone() }).collect()
+}
+
+fn fewer_procedures(plan: &Plan) -> Vec<Plan> {
+    let without = |at| {
+        let mut plan = plan.clone();
+        plan.procedures.remove(at);
+        plan
+    };
+    (0..plan.procedures.len()).map(without).collect()
 }
 
 fn fewer_faults(plan: &Plan) -> Vec<Plan> {

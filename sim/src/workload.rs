@@ -25,12 +25,17 @@ const IDLE_PAUSE_US: u64 = 20_000_000;
 const BURST_US: u64 = 1_500_000;
 /// The number of requests that may be sent ahead of the even distribution over time.
 const HEAD_START: u64 = 60;
+/// The number of requests during a procedure of the operator, and the time over which they are spread, in µs.
+const RESUMED_REQUESTS: usize = 200;
+const RESUMED_US: u64 = 20_000_000;
 
 /// All clients of a run.
 #[derive(Debug)]
 pub(super) struct Workload {
     prng: Prng,
     history: History,
+    /// The history from before the operator's first procedure. Later ones span several clusters.
+    checked: Option<History>,
     clients: Vec<Client>,
     kinds: Vec<Request>,
     keys: u16,
@@ -91,6 +96,7 @@ impl Workload {
         Workload {
             prng: Prng::new(plan.seed ^ 0x776f_726b),
             history: History::new(),
+            checked: None,
             clients: (0..plan.clients as u32).map(client).collect(),
             kinds: plan.requests.iter().copied().collect(),
             keys: plan.keys,
@@ -107,9 +113,9 @@ impl Workload {
         }
     }
 
-    /// Returns the history of all clients.
+    /// Returns the history of all clients in the first cluster.
     pub(super) fn history(&self) -> &History {
-        &self.history
+        self.checked.as_ref().unwrap_or(&self.history)
     }
 
     /// Plans the next step of a client, which replaces the planned one.
@@ -138,7 +144,7 @@ impl Workload {
         now_us: u64,
     ) -> Option<(u64, Step, Option<Sent>)> {
         let client = step.client;
-        if self.clients[client].plans != step.plan {
+        if self.clients.get(client)?.plans != step.plan {
             return None;
         }
         if let Some(request) = self.clients[client].waits_for.take() {
@@ -206,6 +212,15 @@ impl Workload {
             }
             self.clients[client].plans += 1;
         }
+    }
+
+    /// Lets the first `clients` send requests again, in a new history.
+    pub(super) fn resume(&mut self, clients: usize, now_us: u64) {
+        self.stop(now_us);
+        self.checked.get_or_insert(std::mem::replace(&mut self.history, History::new()));
+        self.clients.truncate(clients);
+        (self.began_us, self.duration_us) = (now_us, RESUMED_US);
+        self.max_requests = RESUMED_REQUESTS;
     }
 
     /// Adds a client, which sends only the requests that it is given.

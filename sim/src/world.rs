@@ -196,6 +196,8 @@ pub(super) struct World {
     /// Machines whose processes must not be started.
     pub(super) kept_down: BTreeSet<usize>,
     pub(super) rollout: Rollout,
+    /// True while the operator replaces the cluster. The nemesis then destroys no data, and adds no server.
+    pub(super) is_fragile: bool,
 }
 
 impl World {
@@ -216,6 +218,7 @@ impl World {
             queue: Queue::default(),
             links: BTreeMap::new(),
             kept_down: BTreeSet::new(),
+            is_fragile: false,
             rollout: plan.finish_after_ms.map_or(Rollout::Open, |_| Rollout::MayFinish),
             plan,
         };

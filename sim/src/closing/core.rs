@@ -80,7 +80,7 @@ fn heal(world: &mut World) -> Result<Vec<usize>, Violation> {
 }
 
 /// Returns the server of a machine, unless its data is damaged or it has left.
-fn sound_server(host: &Host) -> Option<NodeId> {
+pub(crate) fn sound_server(host: &Host) -> Option<NodeId> {
     host.identity.filter(|_| matches!(host.lied, None | Some(Answer::Repair)) && !host.is_retired)
 }
 
@@ -118,7 +118,7 @@ fn leave_broken(world: &mut World, at: usize, core: &[usize]) {
 }
 
 /// Returns whether these servers are a majority of the voters, and of any outgoing voters.
-pub(super) fn decides(configuration: &Configuration, ids: &BTreeSet<NodeId>) -> bool {
+pub(crate) fn decides(configuration: &Configuration, ids: &BTreeSet<NodeId>) -> bool {
     let majority = |voters: &BTreeSet<NodeId>| {
         voters.is_empty() || voters.intersection(ids).count() > voters.len() / 2
     };

@@ -27,7 +27,7 @@ pub(crate) type Directory = (usize, u32);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Point {
     pub(super) cluster: usize,
-    pub(super) index: Index,
+    pub(crate) index: Index,
     pub(super) term: Term,
 }
 
@@ -62,6 +62,51 @@ impl Watch {
         if self.find(cluster).is_none() {
             self.discover(id, cluster, self.records(self.home_of(id)).genesis);
         }
+    }
+
+    /// Returns the number of the last founding, restore or force.
+    pub(crate) fn newest_genesis(&self) -> usize {
+        self.geneses.len() - 1
+    }
+
+    /// Returns the genesis of the cluster of server `id`.
+    pub(crate) fn genesis_for(&self, id: NodeId) -> usize {
+        self.records(self.home_of(id)).genesis
+    }
+
+    /// Returns the genesis of the cluster that the clients use.
+    pub(crate) fn followed_genesis(&self) -> usize {
+        self.current().genesis
+    }
+
+    /// Returns whether server `id` is in the cluster that the clients use.
+    pub(crate) fn is_followed(&self, id: NodeId) -> bool {
+        self.home_of(id) == self.followed
+    }
+
+    /// Lets the clients use the cluster of a genesis. Returns false if none has committed an entry.
+    pub(crate) fn follow(&mut self, genesis: usize) -> bool {
+        let first = u64::from(self.geneses[genesis].source.is_some());
+        let is_meant = |it: &Records| it.genesis == genesis && it.state_machine.last().0 > first;
+        let found = (0..self.clusters.len()).rfind(|number| is_meant(self.records(*number)));
+        self.followed = found.unwrap_or(self.followed);
+        found.is_some()
+    }
+
+    /// Returns the number of committed entries in all clusters.
+    pub(crate) fn all_entries(&self) -> u64 {
+        (0..self.clusters.len()).map(|number| self.records(number).state_machine.last().0).sum()
+    }
+
+    /// Returns a copy of the records of the cluster that the clients use.
+    pub(crate) fn copy(&self) -> Records {
+        self.current().clone()
+    }
+
+    /// Notes that all servers have the directories again that they had at this copy.
+    pub(crate) fn roll_back(&mut self, copy: Records) {
+        self.clusters.push(copy);
+        self.followed = self.clusters.len() - 1;
     }
 
     /// Returns whether the cluster of the clients exists.

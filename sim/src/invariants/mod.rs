@@ -96,7 +96,7 @@ pub(super) struct Watch {
 
 /// The records of one cluster.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Records {
+pub(crate) struct Records {
     /// Its id, once a server has entered it.
     id: Option<ClusterId>,
     /// The number of its genesis.

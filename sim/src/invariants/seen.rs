@@ -53,6 +53,12 @@ situations! {
     Superseded "superseded members stopped",
     Resumed "superseded members resumed",
     Blank "empty servers that gave their cluster up",
+    ForceWhileHealing "majorities lost while a member heals",
+    Salvage "salvages restored",
+    CopiedDirectory "directories copied",
+    ReturnedMachine "old machines back during a recovery",
+    Remedy "remedies followed",
+    Recovery "procedures that ended in one cluster",
 }
 
 /// The number of times that each situation occurred.

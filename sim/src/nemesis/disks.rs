@@ -1,8 +1,7 @@
 //! Slow, hanging, full and corrupted disks.
 
 use super::{LASTING_US, Nemesis, Sequel};
-use crate::disk::{Answer, Lie};
-use crate::invariants::Seen;
+use crate::disk::Lie;
 use crate::plan::Fault;
 use crate::world::World;
 
@@ -45,21 +44,13 @@ impl Nemesis {
         if is_done {
             return;
         }
-        world.kill(host);
         let kinds: &[Lie] = match fault {
             Fault::LostWrite => &[Lie::LostWrite, Lie::LostEnd, Lie::LostFile],
             Fault::MisdirectedWrite => &[Lie::MisdirectedWrite],
             _ => &[Lie::BitRot],
         };
         let kind = kinds[self.prng.below(kinds.len() as u64) as usize];
-        if let Some(told) = world.hosts[host].disk.lie(kind) {
-            world.say(|| format!("n{}: {told:?}", host + 1));
-            if told.needs_mark {
-                world.watch.counts.add(Seen::DamagedEnd);
-            }
-            world.is_damaged(host, told.answer != Answer::Repair);
-            world.hosts[host].lied = Some(told.answer);
-        }
+        world.corrupt(host, kind);
         world.start_in(host, self.prng.below(super::DOWN_US / 5));
     }
 }

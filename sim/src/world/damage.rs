@@ -1,11 +1,24 @@
 //! Damages running servers, and tracks the damage that they have yet to find.
 
 use super::World;
-use crate::disk::Answer;
+use crate::disk::{Answer, Lie};
 use crate::host::Process;
+use crate::invariants::Seen;
 use mokv::types::Format;
 
 impl World {
+    /// Kills the process of a machine, and corrupts its disk.
+    pub(crate) fn corrupt(&mut self, at: usize, lie: Lie) {
+        self.kill(at);
+        let Some(told) = self.hosts[at].disk.lie(lie) else { return };
+        self.say(|| format!("n{}: {told:?}", at + 1));
+        if told.needs_mark {
+            self.watch.counts.add(Seen::DamagedEnd);
+        }
+        self.is_damaged(at, told.answer != Answer::Repair);
+        self.hosts[at].lied = Some(told.answer);
+    }
+
     /// Flips a bit in the store of a running server. Its answers may be wrong from now on, so it gets
     /// no more calls. Returns false if it has no value, or if the members compare no stores yet.
     pub(crate) fn flip_memory(&mut self, at: usize) -> bool {

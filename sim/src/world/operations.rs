@@ -1,11 +1,11 @@
 //! The commands with which an operator changes the directory of a machine that is down.
 
 use super::World;
-use crate::disk::{Holding, Saved};
-use crate::invariants::{Point, Seen};
+use crate::disk::{Atlas, Holding, Image, Saved};
+use crate::invariants::{Point, Records, Seen};
 use mokv::replica::startup::{self, Home, Rebuilt};
 use mokv::storage::{FileName, SnapshotPart, Storage, read_intact_parts, salvage};
-use mokv::types::{ClusterId, Command, Entry, Index, Revision, Seat, UserId};
+use mokv::types::{ClusterId, Command, Entry, Index, NodeId, Revision, Seat, UserId};
 
 /// A backup, and the state that it was taken from.
 #[derive(Clone, Debug)]
@@ -24,7 +24,21 @@ pub(crate) struct Restore {
     listed: Vec<usize>,
 }
 
+/// The directories of all machines at one moment.
+#[derive(Debug)]
+pub(crate) struct Copies {
+    /// The files of each machine, and its server.
+    hosts: Vec<(Image, Option<NodeId>)>,
+    records: Records,
+    atlas: Atlas,
+}
+
 impl Backup {
+    /// Returns the index of its last entry.
+    pub(crate) fn index(&self) -> Index {
+        self.source.index
+    }
+
     fn new(state: Rebuilt, source: Point) -> Backup {
         let origin = (state.cluster.0 ^ state.meta.index.0) | 1;
         Backup { parts: parts_of(state), source, origin }
@@ -154,6 +168,27 @@ impl World {
             self.watch.counts.add(Seen::Resumed);
         }
         self.hosts[at].refusal = None;
+    }
+
+    /// Copies the directories of all machines, which have no damage. Their servers may run.
+    pub(crate) fn copy_all(&self) -> Copies {
+        let hosts = self.hosts.iter().map(|host| (host.disk.copy(), host.identity)).collect();
+        Copies { hosts, records: self.watch.copy(), atlas: self.atlas.clone() }
+    }
+
+    /// Empties all machines, and puts the copies back. kubeadm deletes only `member` before.
+    pub(crate) fn roll_back(&mut self, copies: Copies) {
+        for at in 0..self.hosts.len() {
+            let is_in_member = self.hosts[at].disk.home() == Home::Member;
+            self.empty(at, if is_in_member { "member" } else { "" });
+        }
+        for (host, (image, identity)) in self.hosts.iter_mut().zip(copies.hosts) {
+            host.disk.paste(&image);
+            (host.identity, host.is_retired) = (identity, false);
+            self.watch.counts.add(Seen::CopiedDirectory);
+        }
+        self.watch.roll_back(copies.records);
+        self.atlas = copies.atlas;
     }
 
     /// Notes that the server of a machine will not run again.

@@ -114,10 +114,22 @@ impl World {
         }
     }
 
+    /// Brings the constant faults of the plan back, and the clients.
+    pub(crate) fn resume_faults(&mut self) {
+        self.network.stir();
+        for host in &mut self.hosts {
+            host.disk.set_plan(disk_plan(&self.plan, host.number));
+        }
+        self.workload.resume(self.plan.clients, self.now_us);
+        self.burst(0);
+    }
+
     /// Returns whether the data of a machine may be lost, with a good copy of everything remaining.
     pub(crate) fn may_damage(&self, at: usize) -> bool {
         let Some(id) = self.hosts[at].identity else { return false };
         self.hosts[at].lied.is_none()
+            && !self.is_fragile
+            && self.watch.is_followed(id)
             && self.watch.is_founded()
             && self.atlas.permits(&self.watch.configurations_in_play(), id)
     }

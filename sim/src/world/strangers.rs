@@ -9,7 +9,8 @@ use mokv::replica;
 impl World {
     pub(super) fn stranger_acts(&mut self) {
         // Before a cluster exists, contact with another one rightly prevents bootstrapping.
-        let is_met = |host: &&Host| self.watch.has_cluster() && host.server().is_some();
+        let is_founded = self.watch.has_cluster() && !self.is_fragile;
+        let is_met = |host: &&Host| is_founded && host.server().is_some();
         let met = self.hosts.iter().filter(is_met);
         let hosts: Vec<String> = met.map(|host| host.addr().to_string()).collect();
         let (sent, again_us) = self.stranger.act(&hosts, self.now_us);

@@ -15,7 +15,8 @@ impl World {
         let after_us = 1 + self.prng.below(PAUSE_US);
         self.plan_event(after_us, Event::Tool);
         let [via, subject] = [(); 2].map(|()| self.prng.below(self.hosts.len() as u64) as usize);
-        let Some(server) = self.hosts[via].server() else { return };
+        let server = self.hosts[via].server().filter(|it| self.watch.is_followed(it.id));
+        let Some(server) = server else { return };
         if let Some((kind, id, peer_urls)) =
             self.change_for(subject, &server.service.replica().seats())
         {

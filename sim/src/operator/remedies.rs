@@ -1,0 +1,260 @@
+//! Ends the faults, and does what the servers say until all serve one cluster.
+//!
+//! | a server | the operator |
+//! |---|---|
+//! | is refused | follows its `Remedy` |
+//! | reaches no majority, and the cluster has indeed lost that | forces it |
+//! | waits for a cluster | follows its `Waiting`, if starting all machines has not helped |
+//! | has data of a cluster that the operator has replaced | empties it |
+
+use std::collections::BTreeSet;
+
+use super::{LOOK_US, Operator};
+use crate::closing;
+use crate::history::{Call, Key, Return};
+use crate::host::Host;
+use crate::invariants::Seen;
+use crate::server::Server;
+use crate::violation::{Property, Violation};
+use crate::world::{Backup, World};
+use mokv::replica::startup::Remedy;
+use mokv::replica::{Unready, Waiting};
+use mokv::types::{Index, NodeId};
+
+/// The limit for a member to stop once it can reach its successor, in µs.
+const SUCCESSION_US: u64 = 15_000_000;
+/// The time for which a server may wait before the operator acts on its reason, in µs.
+const PATIENCE_US: u64 = 15_000_000;
+/// The limit for all servers to serve, in µs.
+const RECOVERY_US: u64 = 120_000_000;
+/// The limit for one write, in µs.
+const WRITE_US: u64 = 10_000_000;
+
+impl Operator<'_> {
+    /// Ends all faults, and starts all machines. No superseded member may keep running.
+    pub(super) fn end_faults(&mut self) -> Result<(), Violation> {
+        if let Some(mut nemesis) = self.nemesis.take() {
+            nemesis.end_all(self.world);
+        }
+        self.world.say(|| "=== the faults end".to_owned());
+        self.world.workload.stop(self.world.now_us);
+        self.world.network.calm();
+        self.world.network.heal();
+        self.world.kept_down.clear();
+        for at in 0..self.world.hosts.len() {
+            (self.world.hosts[at].is_retired, self.world.hosts[at].refusal) = (false, None);
+            self.world.heal(at);
+        }
+        let limit_us = SUCCESSION_US * self.world.plan.speeds.patience();
+        let has_started = |host: &Host| host.server().is_some() || host.refusal.is_some();
+        let is_forcing = |host: &Host| host.is_forced && !has_started(host);
+        self.wait(limit_us, |world| !world.hosts.iter().any(is_forcing))?;
+        self.wait(LOOK_US, |_| false)?;
+        self.wait(limit_us, |world| superseded(world).is_none())?;
+        superseded(self.world).map_or(Ok(()), |at| {
+            let detail = format!("n{} reaches the cluster that was forced from its own", at + 1);
+            Err(Violation { property: Property::Succession, detail })
+        })
+    }
+
+    /// Follows the remedies until all servers serve the wanted cluster, which must have the right data.
+    pub(crate) fn recover(&mut self) -> Result<(), Violation> {
+        self.end_faults()?;
+        let (end_us, mut due_us) =
+            (self.world.deadline_us(RECOVERY_US), self.world.deadline_us(PATIENCE_US));
+        while let Some(why) = self.unserved()? {
+            if self.world.now_us >= end_us {
+                return Err(Violation { property: Property::Remedy, detail: why });
+            }
+            self.retire_replaced();
+            (0..self.world.hosts.len()).try_for_each(|at| self.follow_refusal(at))?;
+            self.regain_majority()?;
+            if self.world.now_us >= due_us {
+                self.follow_waiting()?;
+                due_us = self.world.deadline_us(PATIENCE_US);
+            }
+            self.wait(2 * LOOK_US, |_| false)?;
+            self.world.note_replaced();
+        }
+        self.world.is_fragile = false;
+        self.world.hosts.iter_mut().for_each(|host| host.is_forced = false);
+        self.world.watch.counts.add(Seen::Recovery);
+        Ok(())
+    }
+
+    /// Returns the state of a server that does not serve the wanted cluster.
+    fn unserved(&mut self) -> Result<Option<String>, Violation> {
+        for host in &self.world.hosts {
+            let Some(server) = host.server() else {
+                return Ok(Some(format!("{} does not run: {:?}", host.name(), host.refusal)));
+            };
+            let replica = server.service.replica();
+            let unready = replica.status().unready.filter(|it| *it != Unready::NotVoting);
+            let is_followed = self.is_wanted(server.id) && self.world.watch.is_followed(server.id);
+            if unready.is_some() || server.is_healing || host.lied.is_some() || !is_followed {
+                let (name, waiting) = (host.name(), replica.waiting());
+                return Ok(Some(format!("{name} does not serve: {unready:?}, {waiting:?}")));
+            }
+        }
+        let world = &mut *self.world;
+        let asked = Vec::from_iter((0..world.hosts.len()).map(|at| {
+            let (client, value) = (world.workload.add_client(), world.workload.value());
+            // A full cluster commits only deletes.
+            let call = match world.plan.limits_memory() {
+                true => Call::Delete { key: Key(0) },
+                false => Call::Set { key: Key(0), value },
+            };
+            world.ask(client, call, at)
+        }));
+        let is_done = |it: &Return| matches!(it, Return::Written(_) | Return::Read(None));
+        if !closing::all_succeed(world, asked, is_done, WRITE_US)? {
+            return Ok(Some("a server is ready, and takes no write".to_owned()));
+        }
+        for replica in world.hosts.iter().filter_map(Host::server).map(|it| it.service.replica()) {
+            let status = replica.status();
+            if status.applied.0 == world.watch.entries()
+                && !world.watch.model().is_in(replica.store())
+            {
+                let detail = format!("{} serves other data than its cluster has", status.name);
+                return Err(Violation { property: Property::Restore, detail });
+            }
+        }
+        Ok(None)
+    }
+
+    fn is_wanted(&self, id: NodeId) -> bool {
+        self.world.watch.genesis_for(id) == self.wanted
+    }
+
+    /// Empties the members of other clusters. One without any data must leave its cluster by itself.
+    fn retire_replaced(&mut self) {
+        for at in 0..self.world.hosts.len() {
+            let is_replaced = |server: &Server| {
+                let outline = server.service.replica().raft().outline();
+                let has_data = outline.last.index > Index(0) || outline.hard_state.vote.is_some();
+                has_data && !self.is_wanted(server.id)
+            };
+            if self.world.hosts[at].server().is_some_and(is_replaced) {
+                self.replace(at);
+            }
+        }
+    }
+
+    fn replace(&mut self, at: usize) {
+        self.empty(at);
+        self.start(at);
+    }
+
+    fn follow_refusal(&mut self, at: usize) -> Result<(), Violation> {
+        let Some(refusal) = self.world.hosts[at].refusal.clone() else { return Ok(()) };
+        let is_wanted = self.world.hosts[at].identity.is_some_and(|id| self.is_wanted(id));
+        let serves = |it: &Server| self.is_wanted(it.id) && it.service.replica().is_serving();
+        let others_serve = self.world.hosts.iter().filter_map(Host::server).any(serves);
+        match &refusal.remedy {
+            Remedy::Retry => return Ok(()),
+            Remedy::Unforce => {
+                let host = &mut self.world.hosts[at];
+                (host.is_forced, host.refusal) = (false, None);
+                // A copy of a member's directory must not run beside that member.
+                if host.identity.is_none() {
+                    self.replace(at);
+                }
+            }
+            Remedy::RejoinOrResume if is_wanted => {
+                self.stop(at);
+                self.world.resume(at);
+                self.start(at);
+            }
+            Remedy::Rejoin | Remedy::RejoinOrResume => self.replace(at),
+            Remedy::Salvage(_) if others_serve => self.replace(at),
+            Remedy::Salvage(dir) if self.has_lost_majority() => {
+                let home = self.world.hosts[at].disk.home().dir();
+                let saved = [dir, home].into_iter().filter_map(|dir| self.world.salvage(at, dir));
+                self.restore_on(at, saved.max_by_key(Backup::index))?;
+                self.world.watch.counts.add(Seen::Salvage);
+            }
+            Remedy::Salvage(_) => return Ok(()),
+            Remedy::Upgrade | Remedy::Import | Remedy::KeepOne | Remedy::RestoreAgain => {
+                let detail = format!("n{} is refused without cause: {refusal}", at + 1);
+                return Err(Violation { property: Property::Remedy, detail });
+            }
+        }
+        self.world.say(|| format!("n{}: the operator follows {:?}", at + 1, refusal.remedy));
+        self.world.watch.counts.add(Seen::Remedy);
+        Ok(())
+    }
+
+    /// Returns whether the sound servers of the wanted cluster are too few.
+    fn has_lost_majority(&self) -> bool {
+        let sound =
+            self.world.hosts.iter().filter(|host| !host.is_forced || host.refusal.is_none());
+        let ids: BTreeSet<NodeId> = sound.filter_map(closing::sound_server).collect();
+        let in_play = self.world.watch.configurations_in_play();
+        self.world.watch.followed_genesis() == self.wanted
+            && self.world.watch.is_founded()
+            && !in_play.iter().all(|configuration| closing::decides(configuration, &ids))
+    }
+
+    /// Forces the member with the longest log of those that report a lost majority.
+    fn regain_majority(&mut self) -> Result<(), Violation> {
+        let reports = self.world.hosts.iter().filter_map(|host| {
+            let status = host.server()?.service.replica().status();
+            let is_lost = status.unready == Some(Unready::NoMajority) && self.is_wanted(status.id);
+            is_lost.then_some((status.last_index, host.number))
+        });
+        let is_forcing = self.world.hosts.iter().any(|it| it.is_forced && it.server().is_none());
+        if let Some((_, at)) = reports.max().filter(|_| !is_forcing && self.has_lost_majority()) {
+            self.world.watch.counts.add(Seen::Remedy);
+            // The setting acts again only after a start without it.
+            if std::mem::take(&mut self.world.hosts[at].is_forced) {
+                self.stop(at);
+                self.start(at);
+            } else {
+                self.force_on(at)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Acts on the reasons for which servers wait although all machines run.
+    fn follow_waiting(&mut self) -> Result<(), Violation> {
+        let waiting = |host: &Host| host.server()?.service.replica().waiting().cloned();
+        let reasons = Vec::from_iter(self.world.hosts.iter().map(waiting));
+        let has = |is_meant: fn(&Waiting) -> bool| reasons.iter().flatten().any(is_meant);
+        let lacks_data = has(|it| matches!(it, Waiting::NoData | Waiting::FormerMember));
+        if lacks_data && self.has_lost_majority() {
+            self.world.watch.counts.add(Seen::Remedy);
+            return self.restore_on(0, None);
+        }
+        Ok(())
+    }
+
+    /// Restores a backup, or else the operator's own, on one machine, and empties the others.
+    fn restore_on(&mut self, at: usize, backup: Option<Backup>) -> Result<(), Violation> {
+        let Some(backup) = backup.or(self.backup.clone()) else { return Ok(()) };
+        let restore = self.world.order_restore(backup, &[]);
+        (0..self.world.hosts.len()).for_each(|at| self.empty(at));
+        self.use_mokv(at, &restore)?;
+        (0..self.world.hosts.len()).for_each(|at| self.start(at));
+        self.look();
+        Ok(())
+    }
+}
+
+/// Returns a member whose configuration has the address of a server that was forced out of its cluster.
+fn superseded(world: &World) -> Option<usize> {
+    let replicas = world.hosts.iter().filter_map(|it| Some((it, it.server()?.service.replica())));
+    let is_superseded = |old: &Server| {
+        let (cluster, members) =
+            (old.cluster(), &old.service.replica().raft().configuration().members);
+        replicas.clone().any(|(host, new)| {
+            new.raft().configuration().roster.predecessors.iter().any(|it| {
+                let addr = members.get(&NodeId(it.node)).map(|member| &member.peer_addr);
+                cluster.is_some_and(|own| own.0 == it.cluster)
+                    && it.node != old.id.0
+                    && addr == Some(&host.peer_addr())
+            })
+        })
+    };
+    world.hosts.iter().position(|host| host.server().is_some_and(is_superseded))
+}
