@@ -1,10 +1,12 @@
 //! Scenarios with whole clusters: requests, leadership, membership, full disks, snapshots.
 
 mod cluster;
+mod crashes;
 mod founding;
 mod healing;
 mod log_end;
 mod reads;
+mod recovery;
 mod room;
 mod service;
 mod serving;

@@ -1,0 +1,114 @@
+//! Scenarios with a crash after each file operation in turn, in both homes of a member.
+
+use super::cluster::Cluster;
+use super::recovery::SAVED;
+use crate::disk::{Crash, Lie};
+use crate::invariants::Seen;
+use crate::plan::Founding;
+
+/// Runs `scenario` on new clusters of this size, until machine 0 does all its ops without the crash. The
+/// first crash at each op is a kill after it, and the second a power loss within it.
+fn with_each_crash(size: usize, scenario: impl Fn(&mut Cluster)) {
+    for founding in [Founding::Together, Founding::Majority] {
+        let crashes = (0..).flat_map(|ops| {
+            [false, true].map(|is_torn| Crash { ops, is_torn, loses_power: is_torn })
+        });
+        let strikes = |crash: &Crash| {
+            println!("{founding:?}: {crash:?}");
+            let mut cluster = Cluster::with_key(size, founding, 2 * crash.ops);
+            cluster.world.hosts[0].disk.planned_crash = Some(*crash);
+            scenario(&mut cluster);
+            cluster.world.watch.counts[Seen::CrashInDirectory] > 0
+        };
+        assert!(crashes.take_while(strikes).count() > 10, "the scenario changes the directory");
+    }
+}
+
+#[test]
+fn a_force_acts_once_and_keeps_the_old_files() {
+    with_each_crash(1, |cluster| {
+        let old = cluster.id(0);
+        cluster.force(0);
+        assert_eq!(cluster.served(0), SAVED);
+        let roster = &cluster.replica(0).raft().configuration().roster;
+        assert_eq!(Vec::from_iter(roster.predecessors.iter().map(|it| it.node)), [old.0]);
+        assert!(cluster.has_file(0, &format!("left-{old}/wal-")));
+    });
+}
+
+#[test]
+fn a_takeover_serves_the_backup_and_is_not_repeated() {
+    with_each_crash(1, |cluster| {
+        let backup = cluster.save_and_spoil();
+        let restore = cluster.world.order_restore(backup, &[0]);
+        cluster.world.restore_as_etcdutl(0, &restore);
+        cluster.switch_on(0);
+        assert_eq!(cluster.served(0), SAVED);
+        let later = cluster.write(0, 0);
+        cluster.stop(0);
+        cluster.switch_on(0);
+        assert_eq!(cluster.served(0), Some(later));
+    });
+}
+
+#[test]
+fn a_restore_is_repeated_or_complete() {
+    with_each_crash(1, |cluster| {
+        let backup = cluster.save_and_spoil();
+        let restore = cluster.world.order_restore(backup, &[]);
+        cluster.world.wipe(0);
+        // A second try is refused if the first has left all files.
+        _ = cluster.world.restore(0, &restore) || cluster.world.restore(0, &restore);
+        cluster.switch_on(0);
+        assert_eq!(cluster.served(0), SAVED);
+    });
+}
+
+#[test]
+fn a_restored_copy_becomes_a_founder() {
+    with_each_crash(2, |cluster| {
+        let crash = cluster.world.hosts[0].disk.planned_crash.take();
+        let backup = cluster.save_and_spoil();
+        let restore = cluster.world.order_restore(backup, &[0, 1]);
+        // One of the copies replaces the other, if they differ.
+        let differs = crash.is_some_and(|crash| crash.is_torn);
+        let other = if differs { restore.without_history() } else { restore.clone() };
+        cluster.world.restore_as_etcdutl(0, &restore);
+        cluster.world.restore_as_etcdutl(1, &other);
+        cluster.start(0);
+        cluster.world.hosts[0].disk.planned_crash = crash;
+        cluster.switch_on(1);
+        assert_eq!([0, 1].map(|at| cluster.served(at)), [SAVED; 2]);
+    });
+}
+
+#[test]
+fn a_removed_server_returns_under_a_new_id() {
+    with_each_crash(3, |cluster| {
+        let old = cluster.id(0);
+        cluster.world.watch.may_go(old);
+        while !cluster.world.hosts[0].is_retired {
+            match cluster.world.plan.is_managed() {
+                true => cluster.world.expel(old),
+                false => cluster.world.tell(0, crate::server::Input::Leave),
+            }
+            cluster.run_for(200);
+        }
+        cluster.world.return_after_removal(0);
+        cluster.run_until("it is new", |it| it.runs(0) && it.id(0) != old);
+        assert_eq!(cluster.served(0), SAVED);
+    });
+}
+
+#[test]
+fn a_damaged_member_heals_and_deletes_its_old_files() {
+    with_each_crash(3, |cluster| {
+        let old = cluster.id(0);
+        cluster.world.corrupt(0, Lie::LostEnd);
+        cluster.switch_on(0);
+        cluster.run_until("it has healed", |it| {
+            it.world.hosts[0].server().is_some_and(|it| it.id != old && !it.is_healing)
+        });
+        assert_eq!(cluster.served(0), SAVED);
+    });
+}
