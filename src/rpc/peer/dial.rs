@@ -81,7 +81,13 @@ async fn connect(
     let answer = within(timeout, shake_hands(&connection, hello)).await;
     let answer = answer.unwrap_or(Err(Broken::TimedOut(timeout)))?;
     connection.latest.set(answer.latest);
-    match (answer.refusal, tls) {
+    let other = answer.cluster.filter(|theirs| hello.cluster.is_some_and(|ours| ours != *theirs));
+    // The acceptor compares the nodes first, but another cluster matters more.
+    let refusal = match answer.refusal {
+        Some(Refusal::Node) if other.is_some() => Some(Refusal::Cluster),
+        refusal => refusal,
+    };
+    match (refusal, tls) {
         (Some(Refusal::Certificate), Some((tls, _))) => {
             Err(Broken::Untrusted(tls.peer_rule().requirement()))
         }

@@ -470,10 +470,12 @@ impl PeerEvents for Driver {
     }
 
     fn dial_refused(&self, peer: NodeId) {
+        self.contact.borrow_mut().dial_failed(peer, None, self.now_ms());
         self.tell(Input::DialRefused(peer));
     }
 
-    fn dial_failed(&self, peer: NodeId) {
+    fn dial_failed(&self, peer: NodeId, by: Option<ClusterId>) {
+        self.contact.borrow_mut().dial_failed(peer, by, self.now_ms());
         self.tell(Input::DialFailed(peer));
     }
 
@@ -497,6 +499,7 @@ impl PeerEvents for Driver {
     }
 
     fn peer_linked(&self, peer: NodeId, latest: Format) {
+        self.contact.borrow_mut().linked(peer, self.now_ms());
         self.tell(Input::PeerLinked(peer, latest));
     }
 

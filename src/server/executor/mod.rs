@@ -129,8 +129,9 @@ async fn run_replica(driver: Rc<Driver>) -> Result<(), ServeError> {
         publisher.common.metrics.observe(&publisher.service.borrow(), publisher.now_ms());
         publisher.peer_tally.publish(&publisher.common.metrics, &publisher.replica());
         if !publisher.common.shared.has_reached(Phase::Draining) {
-            let is_serving = publisher.replica().is_serving();
-            let finding = publisher.contact.borrow_mut().poll(is_serving, publisher.now_ms());
+            let (replica, mut contact) = (publisher.replica(), publisher.contact.borrow_mut());
+            let is_majority = |test: &dyn Fn(_) -> bool| replica.raft().is_majority(test);
+            let finding = contact.poll(replica.is_serving(), is_majority, publisher.now_ms());
             finding.into_iter().for_each(contact::Finding::log);
         }
         let traffic = publisher.common.metrics.traffic(publisher.now_ms());
