@@ -13,7 +13,7 @@
 
 use super::message::Message;
 use super::progress::Progress;
-use super::{Raft, Role, quorum};
+use super::{Raft, Role};
 
 /// The number of election timeouts for which bytes may stay undelivered. TCP needs about half of that to
 /// repeat a segment three times.
@@ -47,7 +47,7 @@ impl Raft {
         };
         let is_reached =
             |voter| voter == self.config.id || leader.progress.get(&voter).is_some_and(receives);
-        quorum::agreed(self.log.configuration(), is_reached) == Some(true)
+        self.is_majority(is_reached)
     }
 
     /// Steps down, and leaves the election to the others. This server has the longest log and would win it.

@@ -123,7 +123,7 @@ pub(super) enum Outgoing {
     /// A request to read entries from this index on.
     Read(Index),
     /// A request to read a snapshot chunk and then send it.
-    Snapshot { meta: SnapshotMeta, offset: u64, max_bytes: usize },
+    Snapshot { meta: Box<SnapshotMeta>, offset: u64, max_bytes: usize },
 }
 
 /// The replication mode of a follower.
@@ -557,7 +557,7 @@ impl Transfer {
     fn read(&mut self) -> Outgoing {
         self.waits_for = Wait::Disk;
         let (meta, offset, max_bytes) = (self.meta.clone(), self.offset, self.chunk_bytes);
-        Outgoing::Snapshot { meta, offset, max_bytes }
+        Outgoing::Snapshot { meta: Box::new(meta), offset, max_bytes }
     }
 
     /// Returns when a heartbeat sent after the chunk was first answered, or `None` if none was.

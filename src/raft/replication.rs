@@ -250,7 +250,7 @@ fn dispatch(outbox: &mut Ready, to: NodeId, term: Term, commit: Index, outgoing:
         Outgoing::Commit(commit) => outbox.send(to, Message::Commit { term, commit }),
         Outgoing::Read(first) => outbox.log_reads.push(LogRead { to, first }),
         Outgoing::Snapshot { meta, offset, max_bytes } => {
-            outbox.snapshot_reads.push(SnapshotRead { to, meta, offset, max_bytes });
+            outbox.snapshot_reads.push(SnapshotRead { to, meta: *meta, offset, max_bytes });
         }
     }
 }

@@ -142,7 +142,7 @@ pub enum Ending {
         /// The cluster.
         cluster: ClusterId,
         /// The first configuration, if this copy is the cluster's first state.
-        first: Option<Configuration>,
+        first: Option<Box<Configuration>>,
         /// The address of a member.
         seed: Option<String>,
     },

@@ -4,7 +4,13 @@
 /// Borrows the [`Context`](super::context::Context) of a replica, and leaves its parts free to be borrowed beside it.
 macro_rules! context {
     ($replica:ident) => {
-        &mut $crate::replica::context::Context {
+        &mut context!(new $replica)
+    };
+    (&$replica:ident) => {
+        &context!(new $replica)
+    };
+    (new $replica:ident) => {
+        $crate::replica::context::Context {
             config: &$replica.config,
             leadership: &$replica.leadership,
             raft: &mut $replica.raft,
@@ -26,8 +32,6 @@ mod serving;
 mod status;
 mod succession;
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 
 use super::action::{Action, Answer, Event};
@@ -37,8 +41,9 @@ use super::config::Config;
 use super::context::Leadership;
 use super::disk::Persistence;
 use super::log::Persist;
-use super::membership::departure::LeaveRequest;
+use super::membership::departure::Departures;
 use super::membership::lifecycle::Membership;
+use super::membership::seating::Seating;
 use super::membership::succession::Succession;
 use super::output::Output;
 use super::pace::Pace;
@@ -62,14 +67,9 @@ pub struct Replica<R> {
     raft: Raft,
     gossip: Gossip,
     membership: Membership,
-    seating: seating::Seating,
+    seating: Seating,
     succession: Succession,
-    /// Members with a recent request to be removed, including this server.
-    leaving_members: BTreeMap<NodeId, LeaveRequest>,
-    /// As the leader: the next time to notify removed servers.
-    notify_removed_at_ms: u64,
-    departure: departure::Departure,
-
+    departures: Departures,
     leadership: Leadership,
     peers: Peers,
     requests: Requests<R>,
@@ -102,12 +102,10 @@ impl<R> Replica<R> {
             succession: Succession::new(id, &mut raft),
             raft,
             gossip: Gossip::new(config.to_gossip(), now_ms),
-            seating: seating::Seating::new(config.raft.seed),
+            seating: Seating::new(config.raft.seed),
             requests,
             applier,
-            leaving_members: BTreeMap::new(),
-            notify_removed_at_ms: now_ms,
-            departure: departure::Departure::Staying,
+            departures: Departures::default(),
             leadership: Leadership::new(id),
             peers: Peers::new(id, config.latest_format),
             persistence: Persistence::new(storage, config.snapshots, id, now_ms),
@@ -147,7 +145,7 @@ impl<R> Replica<R> {
             && self.storage().is_marked()
             && self.requests.is_empty()
             && self.store().leases().len() == 0
-            && self.leaving_members.is_empty()
+            && self.departures.leaving().is_empty()
             && !self.is_memory_scarce()
             && self.storage().log_room() == LogRoom::Enough;
         at_ms + if is_idle { IDLE_INTERVAL_MS } else { HOUSEKEEPING_INTERVAL_MS }
@@ -358,7 +356,7 @@ impl<R> Replica<R> {
 
     /// Returns whether this server stops, or was removed.
     fn is_stopping(&self) -> bool {
-        self.departure != departure::Departure::Staying
+        self.departures.is_stopping()
     }
 
     /// Queues an event for the log.

@@ -59,7 +59,7 @@ impl SnapshotReader {
         let damaged = |source| RecoveryError::Snapshot { file, source };
         let piece = result.map_err(|source| RecoveryError::Read { file, source })?;
         if piece.is_empty() {
-            let decoder = std::mem::replace(&mut self.decoder, SnapshotDecoder::new());
+            let decoder = std::mem::take(&mut self.decoder);
             return decoder.finish().map(|summary| Some(summary.meta)).map_err(damaged);
         }
         self.offset += piece.len() as u64;

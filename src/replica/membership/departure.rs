@@ -1,6 +1,66 @@
-//! Defines the requests to remove a member.
+//! Tracks the stop of this server, and the requests to remove a member.
+
+use std::collections::BTreeMap;
 
 use thiserror::Error;
+
+use crate::types::{NodeId, Timing};
+
+/// A request to leave expires after this time unless it is repeated. Its server may have crashed or
+/// lost its connections.
+const LEAVE_REQUEST_MS: u64 = 1_000;
+/// The interval at which the leader notifies living servers that they were removed.
+const NOTIFY_REMOVED_INTERVAL_MS: u64 = 1_000;
+
+/// The servers that are about to go.
+#[derive(Debug, Default)]
+pub(crate) struct Departures {
+    /// This server stops. It stays a member, unless it was removed.
+    is_stopping: bool,
+    /// The members with a recent request to be removed, including this server.
+    leaving: BTreeMap<NodeId, LeaveRequest>,
+    /// As the leader: the next time to notify removed servers.
+    notify_at_ms: u64,
+}
+
+impl Departures {
+    pub(crate) fn stop(&mut self) {
+        self.is_stopping = true;
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.is_stopping
+    }
+
+    pub(crate) fn leaving(&self) -> &BTreeMap<NodeId, LeaveRequest> {
+        &self.leaving
+    }
+
+    /// Notes or renews the request to remove `id`.
+    pub(crate) fn request(&mut self, id: NodeId, is_forced: bool, timing: &Timing, now_ms: u64) {
+        let expires_ms = now_ms + LEAVE_REQUEST_MS + timing.round_trip_ms();
+        self.leaving.insert(id, LeaveRequest { is_forced, expires_ms });
+    }
+
+    /// Drops the request to remove `id`. Returns whether there was one.
+    pub(crate) fn withdraw(&mut self, id: NodeId) -> bool {
+        self.leaving.remove(&id).is_some()
+    }
+
+    /// Drops the requests that were not repeated in time.
+    pub(crate) fn expire(&mut self, now_ms: u64) {
+        self.leaving.retain(|_, request| now_ms < request.expires_ms);
+    }
+
+    /// Returns true once per interval, when the leader is to notify removed servers.
+    pub(crate) fn take_notice_turn(&mut self, now_ms: u64) -> bool {
+        let is_due = now_ms >= self.notify_at_ms;
+        if is_due {
+            self.notify_at_ms = now_ms + NOTIFY_REMOVED_INTERVAL_MS;
+        }
+        is_due
+    }
+}
 
 /// A request to remove a member.
 #[derive(Clone, Copy, Debug)]

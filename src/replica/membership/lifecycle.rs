@@ -300,7 +300,7 @@ impl Membership {
 
     fn enter(&self, Found { cluster, first, seed }: Found) -> Effect {
         match self.is_restored {
-            true => Effect::End(Ending::Founded { cluster, first, seed }),
+            true => Effect::End(Ending::Founded { cluster, first: first.map(Box::new), seed }),
             false => Effect::Enter(cluster, first),
         }
     }

@@ -13,6 +13,7 @@ mod policy;
 mod poll;
 #[cfg(test)]
 mod random;
+pub(super) mod seating;
 pub(super) mod succession;
 #[cfg(test)]
 mod tests;

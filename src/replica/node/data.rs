@@ -223,7 +223,7 @@ impl<R> Replica<R> {
         }
         self.capacity.report_room(
             room,
-            self.leaving_members.keys().copied(),
+            self.departures.leaving().keys().copied(),
             context!(self),
             now_ms,
         );

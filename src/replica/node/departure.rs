@@ -11,23 +11,10 @@ use crate::raft::TransferError;
 use crate::replica::action::{Action, Ending, Event};
 use crate::replica::failure::Failure;
 use crate::replica::membership::admission::{Cause, Request, admit};
-use crate::replica::membership::departure::{LeaveError, LeaveRequest};
+use crate::replica::membership::departure::LeaveError;
 use crate::replica::membership::view::follows;
 use crate::replica::message::PeerMessage;
 use crate::types::{Format, NodeId, Term};
-
-/// A request to leave expires after this time unless it is repeated. Its server may have crashed or
-/// lost its connections.
-const LEAVE_REQUEST_MS: u64 = 1_000;
-
-/// The state of this server's stop or removal.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Departure {
-    /// The server keeps running.
-    Staying,
-    /// The server stops. It stays a member, unless it was removed.
-    Stopping,
-}
 
 impl<R> Replica<R> {
     /// Transfers leadership to `to`, or to the most up-to-date voter if `None`. Returns the target.
@@ -39,7 +26,7 @@ impl<R> Replica<R> {
         to: Option<NodeId>,
         now_ms: u64,
     ) -> Result<NodeId, TransferError> {
-        let leaving: BTreeSet<NodeId> = self.leaving_members.keys().copied().collect();
+        let leaving: BTreeSet<NodeId> = self.departures.leaving().keys().copied().collect();
         self.raft.transfer_leadership(to, &leaving, now_ms)
     }
 
@@ -62,7 +49,7 @@ impl<R> Replica<R> {
             Some(to) if !self.raft.configuration().voters.contains(&to) => {
                 return Err(TransferError::NotAVoter(to));
             }
-            Some(to) if self.leaving_members.contains_key(&to) => {
+            Some(to) if self.departures.leaving().contains_key(&to) => {
                 return Err(TransferError::Leaving(to));
             }
             _ => self.output.send(leader, PeerMessage::Transfer { term: self.leadership.term, to }),
@@ -79,7 +66,7 @@ impl<R> Replica<R> {
     /// Refuses new requests and transfers leadership. [`Replica::is_drained`] reports the end.
     pub(crate) fn stop(&mut self, now_ms: u64) {
         self.stay(None);
-        self.departure = Departure::Stopping;
+        self.departures.stop();
         self.hand_over(now_ms);
     }
 
@@ -101,12 +88,13 @@ impl<R> Replica<R> {
     /// When there is no cluster to leave, or too few voters would remain. With `is_forced`, one is
     /// enough.
     pub fn leave(&mut self, is_forced: bool, now_ms: u64) -> Result<bool, LeaveError> {
-        match self.departure {
-            _ if self.has_left() => return Ok(true),
-            Departure::Stopping => return Err(LeaveError::ShuttingDown),
-            Departure::Staying => self.check_removal(self.id, is_forced, now_ms)?,
+        if self.has_left() {
+            return Ok(true);
+        } else if self.is_stopping() {
+            return Err(LeaveError::ShuttingDown);
         }
-        self.note_leaving(self.id, is_forced, now_ms);
+        self.check_removal(self.id, is_forced, now_ms)?;
+        self.departures.request(self.id, is_forced, self.raft.timing(), now_ms);
         // The leader removes this server, and no other peer transfers leadership to it.
         self.send_to_peers(&PeerMessage::Leave { is_forced });
         self.hand_over(now_ms);
@@ -116,7 +104,7 @@ impl<R> Replica<R> {
     /// Withdraws the request to remove `member`, or this server. A removal that has begun goes on.
     pub fn stay(&mut self, member: Option<NodeId>) {
         let id = member.unwrap_or(self.id);
-        if self.leaving_members.remove(&id).is_some() && id == self.id {
+        if self.departures.withdraw(id) && id == self.id {
             self.send_to_peers(&PeerMessage::Stay);
         }
     }
@@ -136,7 +124,7 @@ impl<R> Replica<R> {
         }
         self.check_removal(id, is_forced, now_ms)?;
         if self.is_leader() {
-            self.note_leaving(id, is_forced, now_ms);
+            self.departures.request(id, is_forced, self.raft.timing(), now_ms);
         } else {
             self.output
                 .send(leader, PeerMessage::Remove { term: self.leadership.term, id, is_forced });
@@ -214,7 +202,7 @@ impl<R> Replica<R> {
                 self.applier.applied().configuration.roster.expelled.contains(&self.id.0),
                 now_ms,
             );
-        } else if self.departure == Departure::Stopping && !self.has_left() {
+        } else if self.is_stopping() && !self.has_left() {
             if self.leadership.leader.is_none() {
                 self.requests.fail_waiting(Failure::ShuttingDown, &mut self.output);
             }
@@ -238,7 +226,7 @@ impl<R> Replica<R> {
     /// Handles a member's request to be removed. The reply follows once the removal is committed.
     pub(crate) fn leave_received(&mut self, from: NodeId, is_forced: bool, now_ms: u64) {
         if self.peers.has_link(from) {
-            self.note_leaving(from, is_forced, now_ms);
+            self.departures.request(from, is_forced, self.raft.timing(), now_ms);
             if self.is_leader() && self.is_gone(from) {
                 self.output.send(from, self.removal_notice(from));
             }
@@ -249,14 +237,6 @@ impl<R> Replica<R> {
     fn is_gone(&self, id: NodeId) -> bool {
         let status = self.raft.status();
         !status.has_pending_change && !status.configuration.contains(id)
-    }
-
-    fn note_leaving(&mut self, id: NodeId, is_forced: bool, now_ms: u64) {
-        let request = LeaveRequest {
-            is_forced,
-            expires_ms: now_ms + LEAVE_REQUEST_MS + self.timing().round_trip_ms(),
-        };
-        self.leaving_members.insert(id, request);
     }
 
     /// Handles a notice that this server was removed. It counts only from the leader that this
@@ -294,10 +274,10 @@ impl<R> Replica<R> {
             return;
         }
         let is_final = is_expelled && self.config.profile.is_managed;
-        if !is_final && !self.leaving_members.contains_key(&self.id) {
+        if !is_final && !self.departures.leaving().contains_key(&self.id) {
             self.event(Event::Removed);
         }
-        self.departure = Departure::Stopping;
+        self.departures.stop();
         self.membership.remove();
         self.gossip.leave(now_ms);
         self.requests.fail_waiting(Failure::ShuttingDown, &mut self.output);

@@ -43,7 +43,7 @@ impl<R> Replica<R> {
             }
             Input::PeerLinked(peer, latest) => {
                 self.peers.linked(peer, latest, now_ms);
-                self.applier.format_received(peer, latest, context!(self));
+                self.applier.format_received(peer, latest, context!(&self));
                 self.introduce(peer);
                 self.messages_lost(peer);
             }
@@ -83,7 +83,13 @@ impl<R> Replica<R> {
             }
             PeerMessage::Placed { id, place } => {
                 let delivered = self.applier.delivered();
-                self.requests.forward_placed(from, id, place, delivered, &mut self.output, now_ms);
+                self.requests.forward_placed(
+                    (from, id),
+                    place,
+                    delivered,
+                    &mut self.output,
+                    now_ms,
+                );
             }
             PeerMessage::Received(id) => self.requests.proposal_queued(from, id, now_ms),
             PeerMessage::Delegate { id, command } => {
@@ -106,7 +112,7 @@ impl<R> Replica<R> {
                 self.remove_received(from, term, id, is_forced, now_ms);
             }
             PeerMessage::Transfer { term, to } => self.transfer_received(from, term, to, now_ms),
-            PeerMessage::Stay => _ = self.leaving_members.remove(&from),
+            PeerMessage::Stay => _ = self.departures.withdraw(from),
             PeerMessage::Removed => self.removal_received(from, false, now_ms),
             PeerMessage::Expelled => self.removal_received(from, true, now_ms),
             PeerMessage::Profile(profile) => self.peers.profile_received(from, profile),
@@ -128,7 +134,7 @@ impl<R> Replica<R> {
             PeerMessage::AskHash(index) => {
                 self.applier.hash_asked(from, Index(index), &self.requests, context!(self), now_ms)
             }
-            PeerMessage::Hash(hash) => self.applier.hash_received(from, hash, context!(self)),
+            PeerMessage::Hash(hash) => self.applier.hash_received(from, hash, context!(&self)),
             PeerMessage::Verdict(verdict) if self.raft.leadership().1 == Some(from) => {
                 self.take_verdict(verdict)
             }

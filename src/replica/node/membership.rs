@@ -10,9 +10,6 @@ use crate::replica::membership::admission::Change;
 use crate::replica::membership::view::View;
 use crate::types::{ClusterId, NodeId};
 
-/// The interval at which the leader notifies living servers that they were removed.
-const NOTIFY_REMOVED_INTERVAL_MS: u64 = 1_000;
-
 impl<R> Replica<R> {
     /// Executes the effects of gossip, and refreshes the peer links if a member changed.
     pub(crate) fn drain_gossip(&mut self) {
@@ -51,7 +48,7 @@ impl<R> Replica<R> {
     /// next change of the members, if one is due.
     pub(crate) fn update_membership(&mut self, now_ms: u64) {
         self.refresh_links();
-        self.leaving_members.retain(|_, request| now_ms < request.expires_ms);
+        self.departures.expire(now_ms);
         let status = self.raft.status();
         if !self.is_leader() || status.has_pending_change || status.configuration.is_joint() {
             return;
@@ -59,8 +56,7 @@ impl<R> Replica<R> {
         let Some(cluster) = self.membership.cluster() else { return };
         let view = self.policy_view(&status, cluster, now_ms);
         let (obstacles, change) = (view.obstacles(), view.next_change());
-        let reported = std::mem::replace(&mut self.seating.reported, obstacles.clone());
-        obstacles.into_iter().filter(|it| !reported.contains(it)).for_each(|it| self.event(it));
+        self.seating.report(obstacles, &mut self.output);
         if let Some(change) = change {
             self.propose_change(change);
         }
@@ -83,7 +79,7 @@ impl<R> Replica<R> {
             last_index: status.last_index,
             followers: &status.progress,
             gossip: self.gossip.members().map(|member| (member.id, member)).collect(),
-            leaving: &self.leaving_members,
+            leaving: self.departures.leaving(),
             format: self.store().format(),
             reachable_format: self.reachable_format(),
             formats: self.peers.formats().collect(),
@@ -102,10 +98,9 @@ impl<R> Replica<R> {
     /// Notifies living servers that they were removed, if this server leads. No other server
     /// contacts one that crashed before it learned of its removal.
     pub(crate) fn notify_removed(&mut self, now_ms: u64) {
-        if !self.is_leader() || now_ms < self.notify_removed_at_ms {
+        if !self.is_leader() || !self.departures.take_notice_turn(now_ms) {
             return;
         }
-        self.notify_removed_at_ms = now_ms + NOTIFY_REMOVED_INTERVAL_MS;
         let is_removed = |member: &&gossip::Member| {
             member.state == State::Alive
                 && self.applier.applied().configuration.has_removed(member.id)

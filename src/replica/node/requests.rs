@@ -94,16 +94,20 @@ impl<R> Replica<R> {
             Some(failure) => {
                 self.output.send(from, PeerMessage::ForwardReply { id, outcome: Err(failure) })
             }
-            None => {
-                self.requests.write_forwarded(from, id, origin, commands, &mut self.output, now_ms)
-            }
+            None => self.requests.write_forwarded(
+                (from, id),
+                origin,
+                commands,
+                &mut self.output,
+                now_ms,
+            ),
         }
     }
 
     /// Queues a command that a follower delegates, or refuses it.
     pub(super) fn delegate_received(&mut self, from: NodeId, id: u64, command: Bytes, now_ms: u64) {
         let failure = self.refuses_batch(false, &command, now_ms);
-        self.requests.write_delegated(from, id, command, failure, &mut self.output, now_ms);
+        self.requests.write_delegated((from, id), command, failure, &mut self.output, now_ms);
     }
 
     /// Handles the answer to a forwarded batch. A full leader may still accept those of its writes that
@@ -134,7 +138,7 @@ impl<R> Replica<R> {
 
     /// Decides whether requests wait for the first upgrade.
     pub(super) fn notice_first_upgrade(&mut self, now_ms: u64) {
-        let awaits = self.applier.awaits_first_upgrade(context!(self), now_ms);
+        let awaits = self.applier.awaits_first_upgrade(context!(&self), now_ms);
         if self.requests.await_upgrade(awaits) && self.store().format() < Format::LATEST {
             // These were admitted without a check of the format.
             self.request_queued_again(now_ms);

@@ -8,33 +8,11 @@
 //! Each server sends its [`Profile`] over every new link, so all know the URLs of the living ones. The
 //! leader logs those that do not follow from a member's addresses.
 
-use std::collections::VecDeque;
-
 use super::Replica;
-use crate::prng::Prng;
-use crate::replica::action::Event;
 use crate::replica::membership::admission::{Refusal, Request, admit};
 use crate::replica::membership::view::derived;
 use crate::replica::message::PeerMessage;
 use crate::types::{ChangeKind, ChangeRefusal, Format, MemberChange, NodeId, Profile, Seat};
-
-/// The most refusals that wait for their calls.
-const MAX_REFUSALS: usize = 64;
-
-/// The state of a server for the members of etcd's API.
-#[derive(Debug)]
-pub(crate) struct Seating {
-    refusals: VecDeque<MemberChange>,
-    /// The obstacles to joining that this leader has logged, and that still exist.
-    pub(super) reported: Vec<Event>,
-    prng: Prng,
-}
-
-impl Seating {
-    pub(crate) fn new(seed: u64) -> Seating {
-        Seating { refusals: VecDeque::new(), reported: Vec::new(), prng: Prng::new(!seed) }
-    }
-}
 
 impl<R> Replica<R> {
     /// Returns the members and the reservations of the latest configuration, by member id.
@@ -79,13 +57,13 @@ impl<R> Replica<R> {
 
     /// Returns an id for a new member.
     pub fn new_member_id(&mut self) -> u64 {
-        self.seating.prng.next_u64().max(1)
+        self.seating.draw().max(1)
     }
 
     /// Asks the leader, if there is one, for a change. It gives no answer while it is busy with another,
     /// so the caller repeats this until there is an [outcome](Replica::outcome_of).
     pub fn ask_for_change(&mut self, change: &mut MemberChange, now_ms: u64) {
-        change.number = self.seating.prng.next_u64();
+        change.number = self.seating.draw();
         match self.leadership.leader.filter(|_| self.store().format() >= Format::SEATED) {
             Some(leader) if leader == self.id => {
                 self.change_received(leader, change.clone(), now_ms)
@@ -106,18 +84,13 @@ impl<R> Replica<R> {
         if applied.has_done(change) || has_left && change.kind() == ChangeKind::Remove {
             return Some(Ok(()));
         }
-        let refused = self.seating.refusals.iter().find(|it| it.number == change.number)?;
-        Some(Err(refused.refusal()))
+        self.seating.refusal_of(change).map(Err)
     }
 
     /// Handles a request for a change, or its refusal.
     pub(crate) fn change_received(&mut self, from: NodeId, change: MemberChange, now_ms: u64) {
         if change.refusal.is_some() {
-            self.seating.refusals.truncate(MAX_REFUSALS - 1);
-            return self
-                .seating
-                .refusals
-                .push_front(MemberChange { peer_urls: Vec::new(), ..change });
+            return self.seating.refused(&change);
         }
         let status = self.raft.status();
         let is_free = self.is_leader() && self.is_current() && !status.has_pending_change;

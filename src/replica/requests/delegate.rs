@@ -64,8 +64,7 @@ impl<R> Requests<R> {
     /// Queues a command that a follower delegates, unless its admission has ended in a `failure`.
     pub(crate) fn write_delegated(
         &mut self,
-        from: NodeId,
-        id: u64,
+        (from, id): (NodeId, u64),
         command: Bytes,
         failure: Option<Failure>,
         output: &mut Output<R>,

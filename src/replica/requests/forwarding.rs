@@ -140,8 +140,7 @@ impl<R> Requests<R> {
     /// Handles the place of a forwarded batch in the log. The entries up to `delivered` have found their waiters.
     pub(crate) fn forward_placed(
         &mut self,
-        from: NodeId,
-        id: u64,
+        (from, id): (NodeId, u64),
         place: Place,
         delivered: Index,
         output: &mut Output<R>,
@@ -226,8 +225,7 @@ impl<R> Requests<R> {
     /// Queues an admitted batch of writes that a follower forwarded.
     pub(crate) fn write_forwarded(
         &mut self,
-        from: NodeId,
-        id: u64,
+        (from, id): (NodeId, u64),
         origin: Option<u64>,
         commands: &Bytes,
         output: &mut Output<R>,

@@ -29,8 +29,8 @@ pub fn end(
         }
         Ending::Superseded(text) => files.replace(&home.path(layout::SUPERSEDED), text)?,
         Ending::Founded { cluster, first, seed } => {
-            files
-                .replace(&home.path(layout::FOUNDED), Founded { cluster, first, seed }.encode())?;
+            let founded = Founded { cluster, first: first.map(|it| *it), seed };
+            files.replace(&home.path(layout::FOUNDED), founded.encode())?;
         }
         Ending::Blank => {
             let archive = free_archive(files, node)?;

@@ -40,7 +40,7 @@ pub struct Startup {
 
 #[derive(Debug)]
 enum Inquiry {
-    Leader(Watching),
+    Leader(Box<Watching>),
     /// The request, and the refusal if it fails.
     Heal(Box<HealRequester>, Refusal),
 }
@@ -231,7 +231,8 @@ impl Startup {
         let copy = state.restored.clone().and_then(Result::ok).unwrap_or_default();
         let others = found.configuration.members.into_iter().filter(|(id, _)| *id != node);
         let members = others.map(|(_, member)| member.peer_addr).chain(copy.others).collect();
-        self.inquiry = Some(Inquiry::Leader(Watching::new(node, cluster, copy.origin, members)));
+        let watching = Watching::new(node, cluster, copy.origin, members);
+        self.inquiry = Some(Inquiry::Leader(Box::new(watching)));
         Ok(())
     }
 
