@@ -136,7 +136,7 @@ impl Dir<'_> {
             }
             FileOp::Rename { from, to } => {
                 self.disk.forget_blocks(from);
-                self.note_deletion(to, &[to.clone()]);
+                self.note_deletion(to, std::slice::from_ref(to));
                 self.disk.bytes.rename(from, to)
             }
             FileOp::Remove(path) => self.remove(path, is_torn),

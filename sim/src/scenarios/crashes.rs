@@ -8,6 +8,7 @@ use crate::plan::Founding;
 
 /// Runs `scenario` on new clusters of this size, until machine 0 does all its ops without the crash. The
 /// first crash at each op is a kill after it, and the second a power loss within it.
+#[expect(clippy::print_stdout, reason = "a failed test shows which crash it had")]
 fn with_each_crash(size: usize, scenario: impl Fn(&mut Cluster)) {
     for founding in [Founding::Together, Founding::Majority] {
         let crashes = (0..).flat_map(|ops| {

@@ -132,7 +132,10 @@ fn cluster_of(cluster: &Cluster, at: usize) -> Option<ClusterId> {
 }
 
 fn acceptor(cluster: &Cluster, at: usize) -> Acceptor {
-    cluster.runs(at).then(|| cluster.replica(at).storage().acceptor().clone()).unwrap_or_default()
+    match cluster.runs(at) {
+        true => cluster.replica(at).storage().acceptor().clone(),
+        false => Acceptor::default(),
+    }
 }
 
 /// Runs in short steps until one of the first `count` servers passes `test`, and returns that server.
