@@ -253,7 +253,7 @@ impl Host {
             panic!("only what is starting begins to run");
         };
         let config = self.config(&start.launch, plan, now_us);
-        let Launch { storage, recovered, seeds, is_healing, .. } = start.launch;
+        let Launch { storage, recovered, seeds, is_healing, restored, .. } = start.launch;
         let (id, snapshot) = (storage.identity().node, recovered.snapshot.clone());
         self.seeds = seeds;
         let now_ms = self.clock.steady_ms(now_us);
@@ -282,7 +282,7 @@ impl Host {
             }
         }
         let mut server = Server::new(id, replica, copy, limits(plan));
-        server.is_healing = is_healing;
+        (server.is_healing, server.is_restored) = (is_healing, restored.is_some());
         self.process = Process::Running(Box::new(server));
         Ok(snapshot)
     }

@@ -218,6 +218,8 @@ pub(super) struct Server {
     is_dismissed: bool,
     /// True until it has deleted the archives that stand for its data.
     pub(super) is_healing: bool,
+    /// Its data is a restored copy, which belongs to no cluster.
+    pub(super) is_restored: bool,
     /// True if its disk failed: it handles nothing more.
     is_fenced: bool,
     /// The version in its store that faulty memory has left.
@@ -257,6 +259,7 @@ impl Server {
             why: Exit::Drained,
             is_dismissed: false,
             is_healing: false,
+            is_restored: false,
             is_fenced: false,
             flipped: None,
             acknowledged: None,
@@ -270,7 +273,7 @@ impl Server {
 
     /// Returns the cluster that it is a member of.
     pub(super) fn cluster(&self) -> Option<ClusterId> {
-        self.service.replica().storage().identity().cluster
+        self.service.replica().storage().identity().cluster.filter(|_| !self.is_restored)
     }
 
     /// Returns whether it was told to stop, or is about to exit because it was removed.

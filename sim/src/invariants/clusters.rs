@@ -31,6 +31,11 @@ pub(crate) struct Point {
     pub(super) term: Term,
 }
 
+/// Returns the id under which a restored copy has its records. The cluster that it founds may take its own.
+pub(crate) fn of_copy(cluster: ClusterId) -> ClusterId {
+    ClusterId(!cluster.0)
+}
+
 /// A founding, a restore or a force.
 #[derive(Debug, Default)]
 pub(super) struct Genesis {

@@ -3,7 +3,7 @@
 //! A server cannot know what other disks will hold. So it may delete a log only if another folder of its
 //! own disk durably has all committed entries of that log.
 
-use super::{Point, Records, Seen, Watch};
+use super::{Point, Records, Seen, Watch, of_copy};
 use crate::disk::{Deletion, Holding};
 use crate::violation::Property;
 use mokv::storage::Identity;
@@ -12,7 +12,7 @@ use mokv::types::{Index, NodeId};
 impl Watch {
     /// Returns the state of a log, unless no server of its cluster has run.
     pub(crate) fn point(&self, Holding { cluster, index, term }: Holding) -> Option<Point> {
-        Some(Point { cluster: self.find(cluster)?, index, term })
+        Some(Point { cluster: self.find(cluster).or(self.find(of_copy(cluster)))?, index, term })
     }
 
     /// Checks a deletion by a program on a machine.

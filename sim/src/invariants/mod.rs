@@ -33,8 +33,8 @@ use super::stranger::STRANGER;
 use super::violation::{Property, Violation};
 use access::Access;
 use answers::Answers;
-pub(crate) use clusters::Point;
 use clusters::{Directory, Genesis};
+pub(crate) use clusters::{Point, of_copy};
 use durability::Durability;
 use election::Elections;
 use floor::Floor;
@@ -149,6 +149,7 @@ impl Watch {
     /// Notes that the repairs of server `id` are durable, and that it begins to send messages.
     pub(super) fn runs(&mut self, id: NodeId) {
         self.founding.remove(&id);
+        self.select(self.home_of(id));
         self.own.durability.repaired(id);
     }
 

@@ -4,7 +4,7 @@
 use super::{Event, HUNG_LOOK_US, World};
 use crate::disk::{Answer, Dir, Submitted};
 use crate::host::{Asking, Process, Start};
-use crate::invariants::Seen;
+use crate::invariants::{Seen, of_copy};
 use crate::server::Input;
 use crate::sessions::Phase;
 use crate::violation::Property;
@@ -166,7 +166,10 @@ impl World {
 
     /// Checks what a start has recovered, and begins its first ops.
     fn launch(&mut self, at: usize, launch: Launch) {
-        let identity = launch.storage.identity();
+        let mut identity = launch.storage.identity();
+        if launch.restored.is_some() {
+            identity.cluster = identity.cluster.map(of_copy);
+        }
         let (id, is_new) = (identity.node, self.hosts[at].identity != Some(identity.node));
         if is_new {
             self.forget_server(at);
