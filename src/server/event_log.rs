@@ -18,10 +18,7 @@ pub(super) fn record(event: &Event, flags: &FlagNames) {
             let members = describe(configuration);
             info!(members, joint = configuration.is_joint(), "the members changed");
         }
-        Event::Removed => warn!(
-            "this server was removed from its cluster without a pending request to leave; its data \
-             is set aside, and it joins as a new member when it is started again"
-        ),
+        Event::Removed => record_removal(),
         Event::BadMessage { from, cause } => {
             warn!(%from, cause, "refused a peer's message")
         }
@@ -48,11 +45,7 @@ pub(super) fn record(event: &Event, flags: &FlagNames) {
             name,
             "a server wants to join at the URL of a removed member; stop it, or run `etcdctl member add`"
         ),
-        Event::FormerMember { id, host } => warn!(
-            %id,
-            host,
-            "a member of the cluster that this one has replaced still runs, and may serve clients; stop it"
-        ),
+        Event::FormerMember { id, host } => record_former_member(*id, host),
         Event::RemovalUnfinished => info!("removal not finished in time; it may still complete"),
         Event::DamagedSnapshot(error) => warn!(error, "a received snapshot is damaged"),
         Event::Alarms { alarms, max_memory_bytes } => record_alarms(*alarms, *max_memory_bytes),
@@ -81,6 +74,21 @@ pub(super) fn record(event: &Event, flags: &FlagNames) {
             flags.name
         ),
     }
+}
+
+fn record_removal() {
+    warn!(
+        "this server was removed from its cluster without a pending request to leave; its data \
+         is set aside, and it joins as a new member when it is started again"
+    );
+}
+
+fn record_former_member(id: NodeId, host: &str) {
+    warn!(
+        %id,
+        host,
+        "a member of the cluster that this one has replaced still runs, and may serve clients; stop it"
+    );
 }
 
 fn record_room(room: LogRoom) {

@@ -14,7 +14,6 @@
 //! ignores it, may run in between.
 
 use bytes::{Buf, BufMut};
-use prost::Message;
 
 use super::Storage;
 use super::identity::Promise;
@@ -98,10 +97,10 @@ pub(super) fn recover(
 }
 
 fn encode(node: NodeId, acceptor: &Acceptor) -> Vec<u8> {
-    let mut covered = Vec::new();
-    covered.put_u32_le(acceptor.encoded_len() as u32);
+    let (mut covered, body) = (Vec::new(), acceptor.to_bytes());
+    covered.put_u32_le(body.len() as u32);
     covered.put_u64_le(node.0);
-    covered.extend(acceptor.encode_to_vec());
+    covered.extend(body);
     [&crc32fast::hash(&covered).to_le_bytes(), &covered[..]].concat()
 }
 
@@ -111,6 +110,6 @@ fn decode(mut bytes: &[u8]) -> Option<(NodeId, Acceptor)> {
     let (len_bytes, node) = (bytes.try_get_u32_le().ok()? as usize, bytes.try_get_u64_le().ok()?);
     let body = bytes.get(..len_bytes)?;
     let is_sound = crc32fast::hash(&covered[..covered.len() - bytes.len() + len_bytes]) == crc;
-    let acceptor = Acceptor::decode(body).ok().filter(|it| is_sound && it.is_valid())?;
+    let acceptor = Acceptor::from_bytes(body).filter(|_| is_sound)?;
     Some((NodeId(node), acceptor))
 }

@@ -149,6 +149,18 @@ impl FirstEntry {
 }
 
 impl Acceptor {
+    /// Returns the encoding for the disk.
+    #[must_use]
+    pub fn to_bytes(&self) -> Vec<u8> {
+        self.encode_to_vec()
+    }
+
+    /// Decodes the result of [`Acceptor::to_bytes`], if it is valid.
+    #[must_use]
+    pub fn from_bytes(bytes: &[u8]) -> Option<Acceptor> {
+        Acceptor::decode(bytes).ok().filter(Acceptor::is_valid)
+    }
+
     /// Returns whether a correct server can have this state.
     #[must_use]
     pub fn is_valid(&self) -> bool {

@@ -63,6 +63,20 @@ pub struct Predecessor {
     pub revision: u64,
 }
 
+impl Predecessor {
+    /// Returns the encoding for a handshake.
+    #[must_use]
+    pub fn to_bytes(&self) -> Vec<u8> {
+        self.encode_to_vec()
+    }
+
+    /// Decodes the result of [`Predecessor::to_bytes`].
+    #[must_use]
+    pub fn from_bytes(bytes: &[u8]) -> Option<Predecessor> {
+        Predecessor::decode(bytes).ok()
+    }
+}
+
 /// A member as etcd's API shows it.
 #[derive(Clone, PartialEq, Eq, Hash, Message)]
 pub struct Seat {

@@ -21,7 +21,6 @@
 //! [`Superseded`](Refusal::Superseded) is longer: a [`Predecessor`] follows it.
 
 use bytes::{Buf, BufMut, BytesMut};
-use prost::Message;
 use strum::VariantArray;
 use thiserror::Error;
 
@@ -193,7 +192,7 @@ impl Answer {
         out.put_u8(self.latest.0);
         out.put_u64_le(self.cluster.map_or(0, |cluster| cluster.0));
         out.put_u64_le(self.node.0);
-        self.predecessor.inspect(|it| it.encode(out).expect("the buffer grows"));
+        self.predecessor.inspect(|it| out.put_slice(&it.to_bytes()));
     }
 
     /// Decodes the body of the acceptor's first frame, which may be of any version.
@@ -214,7 +213,7 @@ impl Answer {
         let cluster = some_unless_zero(bytes.get_u64_le()).map(ClusterId);
         let node = NodeId(bytes.get_u64_le());
         let predecessor = match (refusal == Some(Refusal::Superseded), bytes.is_empty()) {
-            (true, false) => Some(Predecessor::decode(bytes).map_err(|_| HelloError::Foreign)?),
+            (true, false) => Some(Predecessor::from_bytes(bytes).ok_or(HelloError::Foreign)?),
             (false, true) => None,
             (true, true) | (false, false) => return Err(HelloError::Foreign),
         };
