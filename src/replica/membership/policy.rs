@@ -128,6 +128,7 @@ mod tests {
     use crate::replica::config::{MAX_MEMBERS, MembershipPolicy};
     use crate::replica::membership::admission::Refusal;
     use crate::replica::membership::departure::LeaveRequest;
+    use crate::replica::membership::view::derived;
     use crate::types::{
         ChangeKind, ChangeRefusal, ClusterId, HealRequest, Index, Member, MemberChange, Seat,
         Timing,
@@ -159,7 +160,7 @@ mod tests {
                 policy: MembershipPolicy { dead_after_ms: 5_000, min_voters: 3 },
                 format: Format::LATEST,
                 formats: BTreeMap::new(),
-                profiles: [(NodeId(1), Profile::default())].into(),
+                profiles: BTreeMap::new(),
             };
             for id in ids {
                 let member = scene.hear_of(*id, &format!("n{id}"), gossip::State::Alive);
@@ -183,6 +184,10 @@ mod tests {
                 since_ms: 0,
             };
             let labels = to_member(&member);
+            if id == 1 {
+                // The leader's URLs follow from its addresses, so it has none to publish.
+                self.profiles.insert(member.id, derived(&labels, &Profile::default()));
+            }
             self.gossip.retain(|known| known.id != member.id);
             self.formats.insert(member.id, Format::LATEST);
             self.gossip.push(member);
