@@ -273,7 +273,7 @@ impl Server {
 
     /// Returns the cluster that it is a member of.
     pub(super) fn cluster(&self) -> Option<ClusterId> {
-        self.service.replica().storage().identity().cluster.filter(|_| !self.is_restored)
+        self.service.replica().gossip().member(self.id)?.cluster.filter(|_| !self.is_restored)
     }
 
     /// Returns whether it was told to stop, or is about to exit because it was removed.

@@ -183,6 +183,8 @@ impl Watch {
             self.moves_in(id, home, (HardState::default(), &SnapshotMeta::default(), &[]));
             self.own.durability.repaired(id);
         }
+        // It drops the members of other clusters, and may hear of them again from before they had one.
+        self.own.monotonic.forgets_members(id);
         if let Some((hard_state, entry)) = self.founding.remove(&id) {
             let entries = std::slice::from_ref(&entry);
             self.own.durability.founds(id, hard_state, &entry);

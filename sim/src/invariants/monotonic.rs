@@ -23,6 +23,11 @@ impl Monotonic {
     pub(super) fn restarts(&mut self, id: NodeId) {
         self.commits.remove(&id);
         self.votes.remove(&id);
+        self.forgets_members(id);
+    }
+
+    /// Forgets the members that `id` knew.
+    pub(super) fn forgets_members(&mut self, id: NodeId) {
         self.members.retain(|(server, _), _| *server != id);
     }
 

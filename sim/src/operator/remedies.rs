@@ -19,7 +19,7 @@ use crate::violation::{Property, Violation};
 use crate::world::{Backup, World};
 use mokv::replica::startup::Remedy;
 use mokv::replica::{Unready, Waiting};
-use mokv::types::{Index, NodeId};
+use mokv::types::{Format, Index, NodeId};
 
 /// The limit for a member to stop once it can reach its successor, in µs.
 const SUCCESSION_US: u64 = 15_000_000;
@@ -190,9 +190,10 @@ impl Operator<'_> {
             self.world.hosts.iter().filter(|host| !host.is_forced || host.refusal.is_none());
         let ids: BTreeSet<NodeId> = sound.filter_map(closing::sound_server).collect();
         let in_play = self.world.watch.configurations_in_play();
+        let decides = |configuration| closing::decides(configuration, &ids);
         self.world.watch.followed_genesis() == self.wanted
             && self.world.watch.is_founded()
-            && !in_play.iter().all(|configuration| closing::decides(configuration, &ids))
+            && (in_play.is_empty() || !in_play.iter().all(decides))
     }
 
     /// Forces the member with the longest log of those that report a lost majority.
@@ -226,6 +227,13 @@ impl Operator<'_> {
             self.world.watch.counts.add(Seen::Remedy);
             return self.restore_on(0, None);
         }
+        if has(|it| matches!(it, Waiting::RestoredMinority { .. })) {
+            self.world.watch.counts.add(Seen::Remedy);
+            let absent = self.world.hosts.iter().filter(|host| host.server().is_none());
+            Vec::from_iter(absent.map(|host| host.number))
+                .into_iter()
+                .for_each(|at| self.replace(at));
+        }
         Ok(())
     }
 
@@ -242,6 +250,7 @@ impl Operator<'_> {
 }
 
 /// Returns a member whose configuration has the address of a server that was forced out of its cluster.
+/// Earlier releases do not stop.
 fn superseded(world: &World) -> Option<usize> {
     let replicas = world.hosts.iter().filter_map(|it| Some((it, it.server()?.service.replica())));
     let is_superseded = |old: &Server| {
@@ -256,5 +265,6 @@ fn superseded(world: &World) -> Option<usize> {
             })
         })
     };
-    world.hosts.iter().position(|host| host.server().is_some_and(is_superseded))
+    let can_stop = |host: &Host| host.latest_format >= Format::SUCCEEDED;
+    world.hosts.iter().position(|host| can_stop(host) && host.server().is_some_and(is_superseded))
 }
