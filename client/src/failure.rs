@@ -219,6 +219,11 @@ impl Failure {
         self.code == code && self.outcome == Outcome::NotDone
     }
 
+    /// Returns whether users or roles have changed since the login of the try.
+    pub(crate) fn is_outdated_token(&self) -> bool {
+        self.message.ends_with("revision of auth store is old")
+    }
+
     /// Notes the failure of the call's previous try.
     pub(crate) fn after(self, previous: Option<Failure>) -> Failure {
         let is_unknown = |it: Failure| it.follows_unknown || it.outcome == Outcome::Unknown;

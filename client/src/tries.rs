@@ -27,6 +27,9 @@ pub(crate) const LONGEST_PAUSE: Duration = Duration::from_millis(100);
 /// The time limit of a request for the members during another call.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(250);
 
+/// The most logins of one try. Each change of users or roles outdates a JWT, and scripts make several.
+const MAX_LOGINS: u32 = 8;
+
 /// The metadata with the token of a user, as in etcd.
 const TOKEN_KEY: &str = "token";
 
@@ -127,7 +130,7 @@ impl Client {
         tried.await?.map_err(|failure| failure.into_error(Intent::Read))
     }
 
-    /// Makes one try of at most `limit`, and another one if the member refuses the token. Logins
+    /// Makes one try of at most `limit`, and another whenever the member refuses the token. Logins
     /// count only towards `deadline`. The outer error means that `addr` is not a valid address.
     async fn try_as_user<T, F, Fut>(
         &self,
@@ -141,7 +144,7 @@ impl Client {
         F: Fn(Try) -> Fut,
         Fut: Future<Output = Result<T, tonic::Status>>,
     {
-        let mut ended = None;
+        let (mut ended, mut logins) = (None, 0);
         loop {
             let session = match &self.login {
                 Some(login) => {
@@ -156,8 +159,11 @@ impl Client {
             let with_token = |this| send(Try { token: token.clone(), ..this });
             let budget = limit.min(deadline.saturating_duration_since(Instant::now()));
             match (self.try_once(addr, target, budget, with_token).await?, session) {
-                (Err(failure), Some(it)) if ended.is_none() && it.is_ended_by(&failure) => {
-                    ended = Some(it);
+                (Err(failure), Some(it))
+                    if it.is_ended_by(&failure)
+                        && (logins == 0 || failure.is_outdated_token() && logins < MAX_LOGINS) =>
+                {
+                    (ended, logins) = (Some(it), logins + 1);
                 }
                 (answer, _) => return Ok(answer),
             }

@@ -46,6 +46,20 @@ async fn a_restore_on_every_member_gives_one_cluster_however_late_they_start() {
 }
 
 #[tokio::test]
+async fn a_restored_member_serves_alone_if_it_expects_no_other() {
+    let mut site = Site::found("d", "").await;
+    site.put('d', "saved", "yes");
+    site.save('d', "etcd.db");
+    restore(&mut site, 'a', "etcd.db", "").await;
+    site.start('a', "a", "--restore-expect 2");
+    until_logged(&site.servers[&'a'], "waiting for a majority").await;
+    site.start('a', "a", "--restore-expect 1");
+    site.until_ready("a").await;
+    site.put('a', "alone", "yes");
+    assert_eq!(site.get('a', "saved", 0), "yes");
+}
+
+#[tokio::test]
 async fn what_etcdutl_has_restored_is_taken_over_by_a_majority_and_stays() {
     let mut site = Site::new();
     site.unpack_etcdutl();

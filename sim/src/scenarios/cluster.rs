@@ -21,6 +21,15 @@ const LIMIT_MS: u64 = 60_000;
 /// The time that suffices to establish a broken link again, in ms.
 const LINK_MS: u64 = 3_000;
 
+/// Returns a trace that prints all events if the variable `SIM_TRACE` is set.
+#[expect(clippy::print_stdout, reason = "a failed test shows its output")]
+fn trace() -> Trace {
+    match std::env::var_os("SIM_TRACE") {
+        Some(_) => Trace::readable(Some(|line| println!("{line}"))),
+        None => Trace::silent(),
+    }
+}
+
 /// A cluster of machines 0, 1 and so on. Its clients send only the requests of the test.
 pub(super) struct Cluster {
     pub(super) world: World,
@@ -56,7 +65,7 @@ impl Cluster {
             ..Plan::draw(0, 60_000)
         };
         change(&mut plan);
-        let mut world = World::new(plan, Trace::silent());
+        let mut world = World::new(plan, trace());
         world.network.calm();
         Cluster { world }
     }
