@@ -136,6 +136,9 @@ pub struct Restored {
     pub others: Vec<String>,
     /// The candidate that release 0.3.0 has chosen, and the checksum of its name.
     pub pledge: Option<(u64, u64)>,
+    /// `force-new-cluster` is set, so it needs no majority.
+    #[serde(skip)]
+    pub is_forced: bool,
 }
 
 /// The amount of log between snapshots, and the amount retained before one.

@@ -37,6 +37,9 @@ pub enum Waiting {
     BesideRestored(String),
     /// It is restored, and the server with this name has another backup. Restore the same one on both, or stop one.
     OtherBackup(String),
+    /// It is restored, and the cluster of the server with this name has begun with the same backup and with this
+    /// server's name. Restore or empty its members too, or empty this server's directory.
+    RestoredAgain(String),
     /// It is restored, and lacks a majority. Start the other members, empty or with the same backup.
     RestoredMinority {
         /// The members that answer, including this server.

@@ -242,10 +242,14 @@ fn waiting_advice(waiting: &Waiting, flags: &FlagNames) -> String {
         Waiting::OtherBackup(other) => {
             format!("{other:?} has the data of another backup; restore the same one on all, or stop that server")
         }
+        Waiting::RestoredAgain(other) => format!(
+            "{other:?} is in the cluster of an earlier restore of this backup. To replace that cluster, stop its \
+             members, and restore or empty them; to join it, give this server an empty --data-dir"
+        ),
         Waiting::RestoredMinority { found, needed } => format!(
             "the restored data takes no write while it is waiting for a majority: {needed} members, of which \
-             {found} have met. Start the others, with the same backup or an empty --data-dir. For a smaller \
-             cluster, restore the backup for fewer members, or set MOKV_RESTORE_EXPECT and correct {seeds}"
+             {found} have met. Start the others, with the same backup or an empty --data-dir, and stop \
+             the members of the old cluster. To begin with fewer, start this server with --force-new-cluster"
         ),
         Waiting::Ballot => {
             "enough servers have met, but have not agreed yet; if this lasts, check their disks and links".to_owned()

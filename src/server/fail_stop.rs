@@ -66,7 +66,8 @@ pub(super) fn duplicate(at: &str) -> ! {
     tracing::error!(
         %at,
         "another server runs with a copy of this data directory; stopping. \
-         Start this one with an empty data directory: it joins as a new member"
+         Stop the server that got the copy, and start it with an empty data directory: it joins as a new \
+         member. Then start the original"
     );
     logging::exit(EXIT_DUPLICATE);
 }

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use prost::Message;
 
-use super::{Configuration, Member, NodeId};
+use super::{Configuration, Member, NodeId, Predecessor};
 
 /// Tells these messages from the gossip that shares their connections. Servers before release 0.3.0
 /// close the connection.
@@ -127,6 +127,12 @@ pub struct Standing {
     /// The clusters from which its cluster was forced.
     #[prost(fixed64, repeated, tag = "19")]
     pub replaces: Vec<u64>,
+    /// In an answer: its cluster has another server with the name of the asker.
+    #[prost(bool, tag = "20")]
+    pub has_namesake: bool,
+    /// The log from which it is about to force a cluster.
+    #[prost(message, optional, tag = "21")]
+    pub forces: Option<Predecessor>,
 }
 
 impl Pledge {

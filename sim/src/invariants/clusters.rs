@@ -62,6 +62,12 @@ impl Watch {
         self.ordered
     }
 
+    /// Notes that the operator lets a restore begin with any number of members.
+    #[cfg(test)]
+    pub(crate) fn expect_no_majority(&mut self, genesis: usize) {
+        self.geneses[genesis].members = 0;
+    }
+
     /// Notes that the restored server `id` has chosen its cluster.
     pub(crate) fn adopts(&mut self, id: NodeId, cluster: ClusterId) {
         if self.find(cluster).is_none() {

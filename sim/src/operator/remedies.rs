@@ -227,7 +227,7 @@ impl Operator<'_> {
             self.world.watch.counts.add(Seen::Remedy);
             return self.restore_on(0, None);
         }
-        if has(|it| matches!(it, Waiting::RestoredMinority { .. })) {
+        if has(|it| matches!(it, Waiting::RestoredMinority { .. } | Waiting::RestoredAgain(_))) {
             self.world.watch.counts.add(Seen::Remedy);
             let absent = self.world.hosts.iter().filter(|host| host.server().is_none());
             Vec::from_iter(absent.map(|host| host.number))

@@ -95,8 +95,13 @@ fn a_removed_server_returns_under_a_new_id() {
             }
             cluster.run_for(200);
         }
-        cluster.world.return_after_removal(0);
-        cluster.run_until("it is new", |it| it.runs(0) && it.id(0) != old);
+        // After a crash it may learn of its removal again.
+        while !cluster.runs(0) || cluster.id(0) == old {
+            cluster.world.return_after_removal(0);
+            cluster.run_until("it is new, or has left", |it| {
+                it.runs(0) && it.id(0) != old || it.world.hosts[0].is_retired
+            });
+        }
         assert_eq!(cluster.served(0), SAVED);
     });
 }

@@ -203,7 +203,7 @@ fn a_chosen_entry_outlasts_the_restart_of_its_founders() {
     cluster.cut_off(first, true);
     cluster.restart(1 - first);
     cluster.start(2);
-    cluster.run_for(3 * FOUNDING_US / 1_000);
+    cluster.run_for(2 * FOUNDING_US / 1_000);
     let name = cluster.world.hosts[first].name();
     assert_eq!(cluster.replica(2).waiting(), Some(&Waiting::AbsentFounders(vec![name])));
     cluster.cut_off(first, false);

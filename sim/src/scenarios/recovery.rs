@@ -198,6 +198,83 @@ fn each_restore_of_etcdutl_is_used_once_also_of_the_same_backup() {
 }
 
 #[test]
+fn a_restore_is_used_if_only_the_folders_of_etcd_are_replaced() {
+    for founding in [Founding::Together, Founding::Majority] {
+        let mut cluster = Cluster::with_key(1, founding, 0);
+        let backup = cluster.save_and_spoil();
+        for _ in 0..3 {
+            let restore = cluster.world.order_restore(backup.clone(), &[0]);
+            ["member/snap", "member/wal"].map(|dir| cluster.world.hosts[0].disk.delete(dir));
+            cluster.world.add_etcdutl_files(0, &restore, "member");
+            cluster.switch_on(0);
+            assert_eq!(cluster.served(0), SAVED, "{founding:?}");
+            cluster.save_and_spoil();
+        }
+    }
+}
+
+#[test]
+fn a_second_restore_of_a_backup_does_not_join_the_cluster_of_the_first() {
+    for founding in [Founding::Together, Founding::Majority] {
+        let mut cluster = Cluster::with_key(3, founding, 0);
+        let backup = cluster.save_and_spoil();
+        let first = cluster.world.order_restore(backup.clone(), &ALL);
+        cluster.restore_all(&first);
+        assert_eq!(ALL.map(|at| cluster.served(at)), [SAVED; 3]);
+        cluster.write(0, 0);
+        let second = cluster.world.order_restore(backup, &ALL);
+        for at in ALL {
+            cluster.stop(at);
+            cluster.world.restore_as_etcdutl(at, &second);
+            cluster.switch_on(at);
+            cluster.run_for(8_000);
+            let waiting = cluster.replica(at).waiting();
+            assert_eq!(matches!(waiting, Some(Waiting::RestoredAgain(_))), at == 0, "{waiting:?}");
+        }
+        assert_eq!(ALL.map(|at| cluster.served(at)), [SAVED; 3], "{founding:?}");
+    }
+}
+
+#[test]
+fn other_copies_join_a_forced_one_whenever_they_start() {
+    for (founding, delay_ms) in [Founding::Together, Founding::Majority]
+        .into_iter()
+        .flat_map(|founding| [0, 3_000, 5_000, 8_000].map(|delay_ms| (founding, delay_ms)))
+    {
+        let mut cluster = Cluster::with_key(3, founding, 0);
+        let backup = cluster.save_and_spoil();
+        let restore = cluster.world.order_restore(backup, &ALL);
+        cluster.world.watch.expect_no_majority(restore.genesis);
+        ALL.into_iter().for_each(|at| cluster.world.restore_as_etcdutl(at, &restore));
+        cluster.force(0);
+        cluster.run_for(delay_ms);
+        assert!(delay_ms < 8_000 || cluster.replica(0).is_serving(), "it needs no other");
+        (1..3).for_each(|at| cluster.switch_on(at));
+        assert_eq!(cluster.served(0), SAVED);
+        let later = cluster.write(0, 0);
+        cluster.restart(0);
+        assert_eq!(ALL.map(|at| cluster.served(at)), [Some(later); 3], "{founding:?} {delay_ms}");
+    }
+}
+
+#[test]
+fn of_members_that_are_forced_together_the_one_with_the_latest_log_goes_on() {
+    for (behind, delay_ms) in [(0, 0), (1, 0), (0, 2_000), (1, 2_000)] {
+        let mut cluster = Cluster::with_key(3, Founding::Together, 0);
+        cluster.stop(behind);
+        let later = cluster.write(2, 0);
+        ALL.into_iter().for_each(|at| cluster.stop(at));
+        cluster.force(0);
+        cluster.run_for(delay_ms);
+        cluster.force(1);
+        assert_eq!(cluster.refused(behind), Remedy::Unforce);
+        assert_eq!(cluster.served(1 - behind), Some(later));
+        cluster.run_for(20_000);
+        assert_eq!(cluster.world.watch.counts[Seen::Force], 1);
+    }
+}
+
+#[test]
 fn a_restore_in_the_wrong_folder_is_refused() {
     let mut cluster = Cluster::with_key(1, Founding::Majority, 0);
     let backup = cluster.save_and_spoil();

@@ -106,6 +106,8 @@ fn a_leader_stays_while_its_entries_wait_for_disks_or_slow_links() {
     let thin = Speeds { hosts: u64::MAX, mbits: 10, ..Speeds::default() };
     for (speeds, hung_ms) in [(Speeds::default(), 20_000), (thin, 0)] {
         let mut cluster = Cluster::planned(3, |plan| plan.speeds = speeds).settle();
+        // The followers get all that is committed.
+        cluster.run_for(1_000);
         let (leader, until_us) = (cluster.leader(), cluster.world.now_us + hung_ms * 1_000);
         let term = cluster.replica(leader).status().term;
         cluster.followers().iter().for_each(|at| cluster.world.hosts[*at].hung_until_us = until_us);

@@ -15,7 +15,7 @@ fn settled(size: usize, speeds: Speeds) -> Cluster {
         (plan.speeds, plan.founding) = (speeds, Founding::Together);
         (plan.append_bytes, plan.appends) = (256 << 10, 256);
     });
-    cluster.run_for(40_000);
+    cluster.run_for(80_000);
     cluster.settle()
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::{Event, World};
-use crate::host::Host;
+use crate::host::{Host, Process};
 use crate::invariants::Seen;
 use crate::server::{Input, Kind, Origin};
 use crate::sessions::Phase;
@@ -305,7 +305,10 @@ impl World {
         let member =
             |at: usize| self.hosts[at].server().and_then(|it| Some((it.id, it.cluster()?)));
         let refuser = reached.and_then(member).zip(member(host)).filter(|(it, own)| it.1 != own.1);
-        match reached.filter(|to| self.hosts[*to].server().is_some()) {
+        let listens = |at: &usize| {
+            matches!(self.hosts[*at].process, Process::Running(_) | Process::Asking(_))
+        };
+        match reached.filter(listens) {
             Some(to) if let Some(((node, cluster), _)) = refuser => {
                 let (after_us, life) =
                     (2 * self.network.round_trip_us((host, to)), Some(origin.life));

@@ -111,6 +111,10 @@ impl World {
             Input::Replica(replica::Input::PushPullReply(from, reply)) => {
                 asking.startup.replied(&from, reply, now_ms);
             }
+            Input::PushPull { origin, bytes, .. } => {
+                let reply = asking.startup.asked(&bytes);
+                self.push_pull_reply(at, origin, reply);
+            }
             Input::Replica(replica::Input::Packet(from, _)) => asking.startup.heard_from(from),
             other => self.refuse(at, other),
         }

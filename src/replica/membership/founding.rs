@@ -374,8 +374,12 @@ impl Founding {
         let mut copies =
             self.poll.answers().filter(|it| it.origin != 0 && (it.cluster == 0 || !is_enough));
         let mut names = BTreeSet::new();
-        if let Some(other) = copies.find(|it| own.origin != 0 && it.origin != own.origin) {
-            return Some(Waiting::OtherBackup(other.name.clone()));
+        let is_foreign = |it: &&Standing| it.origin != own.origin || it.has_namesake;
+        if let Some(other) = copies.find(is_foreign).filter(|_| own.origin != 0) {
+            return Some(match other.origin == own.origin {
+                true => Waiting::RestoredAgain(other.name.clone()),
+                false => Waiting::OtherBackup(other.name.clone()),
+            });
         } else if let Some(other) = earlier {
             return Some(Waiting::EarlierRelease(other.name.clone()));
         } else if let Some(twin) = present.values().find(|it| !names.insert(&it.name)) {

@@ -19,8 +19,9 @@
 //! A server whose data directory has belonged to a cluster founds no empty one: its clients would take that
 //! for the old one. Gossip hides it from servers without a cluster.
 //!
-//! A restored server does not gossip, and enters only a cluster of its own backup. An empty server prefers it to
-//! a cluster without a leader, which the restore is about to replace.
+//! A restored server does not gossip, and enters only a cluster of its own backup that has no server of its name.
+//! Otherwise the backup was restored for the second time. An empty server prefers it to a cluster without a
+//! leader, which the restore is about to replace.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
@@ -185,7 +186,7 @@ impl Joining {
             return Some(Ok(chosen(founding, entry)));
         } else if own.origin != 0 {
             // A restore replaces the cluster that it was taken from, even if that still runs.
-            let member = members.find(|it| it.origin == own.origin)?;
+            let member = members.find(|it| it.origin == own.origin && !it.has_namesake)?;
             let seed = Some(member.peer_addr.clone());
             return Some(Ok(Found { cluster: ClusterId(member.cluster), first: None, seed }));
         }

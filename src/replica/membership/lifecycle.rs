@@ -94,6 +94,8 @@ impl Membership {
                 let marked = config.restored.as_ref().and_then(|it| it.pledge);
                 let marked = marked.map(|(node, name)| Pledge { node: NodeId(node), name });
                 let (acceptor, pledge) = (storage.acceptor().clone(), storage.pledge().or(marked));
+                let pledge =
+                    pledge.filter(|_| !config.restored.as_ref().is_some_and(|it| it.is_forced));
                 let founding = Founding::new(founder(&own, config, raft), acceptor, pledge);
                 Lifecycle::Searching(
                     Search { joining: Joining::new(now_ms), founding, hash: None }.into(),
@@ -217,7 +219,10 @@ impl Membership {
             Lifecycle::Searching(search) => search.founding.answer(asker, &self.discovery, now_ms),
             Lifecycle::Entering(last) => (Standing::clone(last), None),
             Lifecycle::Member { cluster, .. } | Lifecycle::Removed(cluster) => {
-                (member_standing(&self.own, *cluster, raft), None)
+                let mut members = raft.configuration().members.iter();
+                let has_namesake =
+                    members.any(|(id, it)| it.name == asker.name && id.0 != asker.node);
+                (Standing { has_namesake, ..member_standing(&self.own, *cluster, raft) }, None)
             }
         }
     }
@@ -317,16 +322,20 @@ fn founder(own: &Standing, config: &Config, raft: &Raft) -> Founder {
     let mut prng = Prng::new(config.fresh_cluster.0);
     let restored = config.restored.clone().unwrap_or_default();
     let reserve = |seat: &Seat| Seat { id: prng.next_u64().max(1), ..seat.clone() };
-    let seats = match (restored.listed, config.bootstrap) {
+    let (listed, bootstrap) = match restored.is_forced {
+        true => (0, Bootstrap::Alone),
+        false => (restored.listed, config.bootstrap),
+    };
+    let seats = match (listed, bootstrap) {
         (0, Bootstrap::Majority(_)) => config.listed.iter().map(reserve).collect(),
         (0, _) => Vec::new(),
         _ => raft.configuration().roster.reservations().cloned().collect(),
     };
     Founder {
         own: Standing { origin: restored.origin, ..own.clone() },
-        bootstrap: config.bootstrap,
+        bootstrap,
         is_former_member: config.is_former_member,
-        listed: restored.listed,
+        listed,
         seats,
         // A restored copy has a cluster of its own on disk, which no other server knows.
         cluster: config.gossip.identity.cluster.unwrap_or(config.fresh_cluster),
@@ -336,7 +345,7 @@ fn founder(own: &Standing, config: &Config, raft: &Raft) -> Founder {
 }
 
 /// Returns whether a server has no entry, snapshot or vote.
-fn is_blank(raft: &Raft) -> bool {
+pub(super) fn is_blank(raft: &Raft) -> bool {
     let outline = raft.outline();
     outline.last.index == Index(0) && outline.hard_state.vote.is_none() && !raft.is_installing()
 }

@@ -15,6 +15,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::lifecycle::is_blank;
 use crate::raft::{Position, Raft};
 use crate::replica::action::Event;
 use crate::types::{ForeignDial, Format, Index, NodeId, Predecessor, Roster, Successor, Term};
@@ -77,10 +78,8 @@ impl Succession {
     /// Handles the answer that this server's cluster was replaced. Returns the text for the operator if
     /// the server must stop now.
     pub(crate) fn supersede(&mut self, successor: Successor, raft: &Raft) -> Option<String> {
-        let outline = raft.outline();
         // A blank server loses nothing if it enters the new cluster.
-        let is_blank = outline.last.index == Index(0) && outline.hard_state.vote.is_none();
-        if is_blank || std::mem::replace(&mut self.is_superseded, true) {
+        if is_blank(raft) || std::mem::replace(&mut self.is_superseded, true) {
             return None;
         }
         Some(explain(successor, raft))

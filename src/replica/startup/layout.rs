@@ -3,8 +3,8 @@
 //! ```text
 //!  DATA_DIR
 //!  +-- member/             etcd's folder, which its tools delete, copy and replace
-//!  |   +-- snap/, wal/     etcd's files, and the guard
-//!  |   +-- imported        the restore in this folder was taken over into DATA_DIR
+//!  |   +-- snap/, wal/     etcd's files, the guard, and the mark of a restore that was taken over
+//!  |   +-- imported        for release 0.3.0: the restore in this folder was taken over
 //!  |   +-- removed         a tool has removed the member
 //!  |   +-- mokv/           the home of a member that began under etcd's flags
 //!  +-- ...                 the home of any other member
@@ -42,8 +42,10 @@ pub(super) const QUOTA_ENFORCED: &str = "quota-enforced";
 
 /// A tool has removed the member, so no server starts.
 pub(super) const EXPELLED: &str = "member/removed";
-/// Tells a restore that [`Home::Top`] has taken over from a second one of the same backup.
-pub(super) const TAKEN_OVER: &str = "member/imported";
+/// Tells a restore that was taken over from a second one of the same backup, which replaces this folder.
+pub(super) const TAKEN_OVER: &str = "member/snap/imported";
+/// Does the same for release 0.3.0, which leaves this file empty.
+pub(super) const TAKEN_OVER_EARLIER: &str = "member/imported";
 /// A file with the name of a log of etcd. It makes etcd and releases up to 0.3.0 refuse a directory
 /// whose data they would not find.
 pub const GUARD: &str = "member/wal/ffffffffffffffff-0000000000000000.wal";

@@ -2,7 +2,7 @@
 
 use std::{fmt, io};
 
-use super::layout::{self, Home};
+use super::layout::Home;
 use crate::storage::RecoveryError;
 use crate::types::Member;
 
@@ -105,9 +105,9 @@ impl Refusal {
         Refusal { cause: text.to_owned(), fix: None, remedy: Remedy::RejoinOrResume }
     }
 
-    pub(super) fn damaged_mark(dir: &str, home: Home, cause: &str) -> Refusal {
+    pub(super) fn damaged_restore(what: &str, cause: impl fmt::Display) -> Refusal {
         Refusal::new(
-            format!("{dir}/{} is damaged: {cause}", home.path(layout::RESTORED)),
+            format!("{what} is damaged: {cause}"),
             "restore the backup again, in an empty directory",
             Remedy::RestoreAgain,
         )
@@ -153,6 +153,16 @@ impl Refusal {
                 "force-new-cluster: the member {name:?} belongs to a cluster that was forced from this one"
             ),
             "remove the setting; to force this member instead, first stop that cluster",
+            Remedy::Unforce,
+        )
+    }
+
+    pub(super) fn forced_too(name: &str) -> Refusal {
+        Refusal::new(
+            format!(
+                "force-new-cluster: the member {name:?} is being forced too, and has all that this one has"
+            ),
+            "remove the setting, and start this server with an empty data directory once that member serves",
             Remedy::Unforce,
         )
     }

@@ -20,7 +20,7 @@ use crate::raft;
 use crate::replica::config::Restored;
 use crate::replica::seeds::Seeds;
 use crate::storage::{DiskOp, FileName, Identity, Recovered, RecoveryError, Storage, remains};
-use crate::types::{ClusterId, Index, NodeId, Predecessor, Revision, Roster, StoredLog};
+use crate::types::{ClusterId, Index, NodeId, Predecessor, Revision, Roster, StoredLog, Term};
 
 /// One start of a server. The driver calls [`advance`](Startup::advance). While that returns `None`, it
 /// resolves the seeds and the [names](Startup::names), sends the [requests](Startup::requests) as
@@ -197,6 +197,12 @@ impl Startup {
         }
     }
 
+    /// Returns the reply to a push-pull, if it gets one.
+    pub fn asked(&mut self, request: &[u8]) -> Option<Bytes> {
+        let Some(Inquiry::Leader(watching)) = &mut self.inquiry else { return None };
+        watching.asked(request)
+    }
+
     /// Notes the sender of a gossip packet.
     pub fn heard_from(&mut self, addr: String) {
         if let Some(Inquiry::Heal(requester, _)) = &mut self.inquiry {
@@ -228,10 +234,15 @@ impl Startup {
             self.has_forced = true;
             return Ok(());
         };
-        let copy = state.restored.clone().and_then(Result::ok).unwrap_or_default();
+        let log = Storage::open(&Folder(files, dir), self.intent.segment_bytes);
+        let log = log.map_err(|it| Refusal::unrecovered(&it, dir))?;
+        let last =
+            log.and_then(|it| it.entries.last().or(it.snapshot.map(|it| (it.index, it.term))));
+        let (Index(index), Term(term)) = last.ok_or_else(Refusal::nothing_to_force)?;
+        let own = Predecessor { cluster: cluster.0, node: node.0, index, term, revision: 0 };
         let others = found.configuration.members.into_iter().filter(|(id, _)| *id != node);
-        let members = others.map(|(_, member)| member.peer_addr).chain(copy.others).collect();
-        let watching = Watching::new(node, cluster, copy.origin, members);
+        let members = others.map(|(_, member)| member.peer_addr).collect();
+        let watching = Watching::new(own, self.intent.server.name.clone(), members);
         self.inquiry = Some(Inquiry::Leader(Box::new(watching)));
         Ok(())
     }
@@ -243,7 +254,6 @@ impl Startup {
         let (disk, dir) = (Folder(&*files, home.dir()), home.dir());
         let unrecovered = |error: RecoveryError| Refusal::unrecovered(&error, dir);
         let found = Storage::open(&disk, self.intent.segment_bytes).map_err(unrecovered)?;
-        let found = found.filter(|it| it.snapshot.is_some() || it.entries.count() > 0);
         let found = found.ok_or_else(Refusal::nothing_to_force)?;
         let state = Rebuilt::of(&disk, &found, self.prng.next_u64());
         let state = state
@@ -295,6 +305,10 @@ impl Startup {
             if state.is_beside_etcd() || old == Home::Member { old } else { self.intent.home };
         let Founded { cluster, first, seed } = state.founded.unwrap_or_else(|| alone.clone());
         self.notes.push_back(Note::Adopted(cluster, first.is_some()));
+        if self.intent.is_forced {
+            files.set(&old.path(layout::FORCED))?;
+            self.has_forced = true;
+        }
         if (home, cluster, &first) == (old, alone.cluster, &alone.first) {
             return Ok(files.clear(&home.path(layout::RESTORED))?);
         }
@@ -308,12 +322,10 @@ impl Startup {
             marks: Vec::new(),
         };
         member.stage(files, home, self.intent.segment_bytes).map(drop).map_err(|cause| {
-            if cause.is::<io::Error>() {
-                return Refusal::failed(cause);
+            match cause.is::<io::Error>() {
+                true => Refusal::failed(cause),
+                false => Refusal::damaged_restore("the restored data", cause),
             }
-            let fix = Some("restore the backup again, in an empty directory".to_owned());
-            let cause = format!("the restored data is damaged: {cause}");
-            Refusal { cause, fix, remedy: Remedy::RestoreAgain }
         })
     }
 
@@ -380,7 +392,8 @@ impl Startup {
         let remembered = remember_etcd(files, &state, self.intent.home);
         self.notes.extend(remembered.err().map(|error| Note::Unmarked(error.to_string())));
         let (storage, first_ops, recovered) = self.recover(found);
-        let restored = state.restored.and_then(Result::ok);
+        let is_forced = self.intent.is_forced;
+        let restored = state.restored.and_then(Result::ok).map(|it| Restored { is_forced, ..it });
         self.seeds.extend(restored.iter().flat_map(|copy| copy.others.clone()));
         Ok(Launch {
             home: state.home,
@@ -475,9 +488,10 @@ fn remember_etcd(files: &mut impl Files, state: &DirState, preferred: Home) -> i
     }
     // A `member` that seems empty may be one that this user cannot read.
     let is_known = state.etcd.is_some() || preferred == Home::Member && !files.has("member")?;
-    if is_known && !files.has(layout::IMPORTED)? {
+    if state.is_imported_earlier || is_known && !files.has(layout::IMPORTED)? {
         let record = import_record(state).map_or(b"0\n".into(), |(_, record)| record);
         files.replace(layout::IMPORTED, record)?;
+        switch::mark_taken_over(files, Home::Top)?;
     }
     Ok(())
 }

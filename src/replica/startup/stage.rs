@@ -88,7 +88,14 @@ impl Successor {
     pub(super) fn restored(identity: Identity, server: &Member, backup: Backup) -> Successor {
         let Backup { parts, origin, bytes, listed, others: seats } = backup;
         let others = seats.iter().filter_map(Seat::moved_to).collect();
-        let mark = Restored { node: identity.node.0, origin, bytes, listed, others, pledge: None };
+        let mark = Restored {
+            node: identity.node.0,
+            origin,
+            bytes,
+            listed,
+            others,
+            ..Restored::default()
+        };
         let mark = serde_json::to_vec(&mark).expect("these are plain values");
         let roster = Roster { seats, origin, ..Roster::default() };
         let alone = Successor::alone(identity, server, Source::Parts(parts), roster);

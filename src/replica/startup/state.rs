@@ -30,6 +30,8 @@ pub struct DirState {
     pub(super) etcd: Option<EtcdFiles>,
     /// The member has their data.
     pub(super) is_imported: bool,
+    /// Release 0.3.0 has taken them over.
+    pub(super) is_imported_earlier: bool,
     pub(super) is_misplaced: bool,
     pub(super) is_expelled: bool,
     pub(super) superseded: Option<String>,
@@ -74,14 +76,13 @@ impl DirState {
         let record = mark(layout::IMPORTED)?
             .and_then(|text| u64::from_str_radix(String::from_utf8_lossy(&text).trim(), 16).ok());
         let is_taken_over = files.has(layout::TAKEN_OVER)?;
-        let is_imported = etcd.is_some_and(|etcd| match (record, home) {
-            (Some(record), Home::Member) => etcd.is_unchanged(record),
-            (Some(record), Home::Top) => {
-                etcd.is_unchanged(record) && (is_taken_over || !etcd.is_restored)
-            }
+        let is_imported_earlier = etcd.is_some_and(|etcd| etcd.is_restored)
+            && files.read_mark(layout::TAKEN_OVER_EARLIER)?.is_some_and(|text| text.is_empty());
+        let is_imported = etcd.is_some_and(|etcd| match record {
             // Release 0.3.0 keeps no fingerprint.
-            (None, _) if etcd.is_restored => is_taken_over,
-            (None, _) => home == Home::Top && (has_data || is_former_member),
+            _ if is_imported_earlier => true,
+            None => !etcd.is_restored && home == Home::Top && (has_data || is_former_member),
+            Some(record) => etcd.is_unchanged(record) && (is_taken_over || !etcd.is_restored),
         });
         Ok(DirState {
             home,
@@ -96,6 +97,7 @@ impl DirState {
             awaited: awaited_archives(files, home, identity)?,
             etcd,
             is_imported,
+            is_imported_earlier,
             is_misplaced: files.has(layout::MISPLACED)?,
             is_expelled: files.has(layout::EXPELLED)?,
             superseded: mark(layout::SUPERSEDED)?.map(|it| String::from_utf8_lossy(&it).into()),

@@ -62,10 +62,9 @@ pub(super) fn switch(files: &mut impl Files, home: Home) -> io::Result<Option<St
             let is_kept = |name: &str| marks.contains(&name) || Archive::parse(name).is_some();
             files.move_all("", home.dir(), is_kept)?;
             files.clear(layout::IMPORTED)?;
-        } else if files.has(&join(&staged, layout::IMPORTED))?
-            && files.etcd()?.is_some_and(|etcd| etcd.is_restored)
-        {
-            files.set(layout::TAKEN_OVER)?;
+        }
+        if files.has(&join(&staged, layout::IMPORTED))? {
+            mark_taken_over(files, home)?;
         }
         files.clear(layout::EXPELLED)?;
         files.execute(&FileOp::Rename { from: ready, to: moving })?;
@@ -74,6 +73,17 @@ pub(super) fn switch(files: &mut impl Files, home: Home) -> io::Result<Option<St
     files.move_all(&staged, home.dir(), |name| name != layout::MOVING)?;
     files.clear(&staged)?;
     Ok(archived)
+}
+
+/// Notes that the member in `home` has what `etcdutl` has restored, if there is such a restore.
+pub(super) fn mark_taken_over(files: &mut impl Files, home: Home) -> io::Result<()> {
+    if files.etcd()?.is_some_and(|etcd| etcd.is_restored) {
+        files.set(layout::TAKEN_OVER)?;
+        if home == Home::Top {
+            files.replace(layout::TAKEN_OVER_EARLIER, "see snap/imported\n")?;
+        }
+    }
+    Ok(())
 }
 
 /// Empties a home of its server's files and marks. Returns the archive, if it got any.
@@ -96,6 +106,7 @@ fn retire(
 /// Makes all names durable that a killed process may have changed. The next steps rely on them.
 pub(super) fn settle(files: &mut impl Files) -> io::Result<()> {
     let mut dirs = vec!["member".to_owned()];
+    dirs.extend(files.has(layout::TAKEN_OVER)?.then(|| "member/snap".to_owned()));
     for home in [Home::Top, Home::Member] {
         let is_folder = |name: &String| name == layout::STAGED || Archive::parse(name).is_some();
         dirs.extend(

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::SocketAddr;
 
-use super::layout::Home;
+use super::layout::{self, Home};
 use super::refusal::Refusal;
 use super::state::{DirState, Staged};
 use crate::types::Member;
@@ -76,14 +76,19 @@ pub fn next(state: &DirState, intent: &Intent) -> Step {
         _ if state.is_expelled => Refusal::expelled(&intent.dir),
         (_, Some(text), _) => Refusal::superseded(text),
         _ if state.has_forced_backup => return Step::FinishForce,
-        (.., Some(Err(cause))) => Refusal::damaged_mark(&intent.dir, state.home, cause),
+        (.., Some(Err(cause))) => {
+            let mark = format!("{}/{}", intent.dir, state.home.path(layout::RESTORED));
+            Refusal::damaged_restore(&mark, cause)
+        }
         // The other founders rely on this server's id.
         (.., Some(Ok(_))) if state.founded.is_some() => return Step::Adopt,
+        (.., Some(Ok(copy))) if copy.listed <= 1 && !intent.has_others => return Step::Adopt,
+        // A forced copy takes part in the ballots too, or other copies would found a second cluster.
+        (.., Some(Ok(_))) => return Step::Open,
         _ if forces && !state.awaited.is_empty() => {
             Refusal::still_healing(&intent.dir, &state.awaited)
         }
         _ if forces && state.has_data => return Step::Force,
-        (.., Some(Ok(copy))) if copy.listed <= 1 && !intent.has_others => return Step::Adopt,
         _ => return Step::Open,
     };
     Step::Refuse(refusal)
@@ -94,6 +99,9 @@ impl DirState {
     #[must_use]
     pub fn outlook(&self, intent: &Intent) -> &'static str {
         match self.identity.and_then(|identity| identity.cluster) {
+            _ if self.restored.is_some() && intent.is_forced => {
+                "founds a cluster with the servers that answer, or joins theirs"
+            }
             _ if self.restored.is_some() => {
                 "founds a cluster with a majority of the servers, or joins theirs"
             }
@@ -101,7 +109,7 @@ impl DirState {
                 "copies the data from the others, and then deletes the archive"
             }
             Some(_) if intent.is_forced => {
-                "runs as that member; force-new-cluster has acted, and is ignored"
+                "runs as that member; force-new-cluster has acted, and is ignored until the file `forced` is deleted"
             }
             Some(_) => "runs as that member",
             None if self.is_former_member => {

@@ -69,9 +69,12 @@ pub fn knows_members(settings: &Settings) -> bool {
 /// Lets a member start again that a forced cluster has stopped. Returns false if `dir` has none.
 ///
 /// # Errors
-/// When a server uses `dir`, or it cannot be written.
+/// When `dir` has no member, a server uses it, or it cannot be written.
 pub fn resume(dir: &Path) -> Result<bool, ServeError> {
     let (mut files, _lock) = (StdFiles::at(dir), lock_to_read(dir)?);
-    let home = find_home(&files, Home::Top).map_err(cannot_open)?;
-    Ok(startup::resume(&mut files, home).map_err(cannot_open)?)
+    let state = DirState::read(&files, Home::Top).map_err(cannot_open)?;
+    if !state.has_data {
+        return Err("this is not the data directory of a member".into());
+    }
+    Ok(startup::resume(&mut files, state.home).map_err(cannot_open)?)
 }

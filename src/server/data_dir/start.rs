@@ -115,8 +115,8 @@ impl PeerEvents for Starting {
         self.startup.borrow_mut().heard_from(from.to_owned());
     }
 
-    fn push_pull_request(&self, _: &str, _: Bytes) -> Option<Bytes> {
-        None
+    fn push_pull_request(&self, _: &str, request: Bytes) -> Option<Bytes> {
+        self.startup.borrow_mut().asked(&request)
     }
 
     fn push_pull_reply(&self, to: &str, result: Result<Bytes, String>) {
@@ -137,7 +137,10 @@ fn log(note: Note, files: &StdFiles) {
             "forced a new cluster; add the other members again, with empty data directories"
         ),
         Note::ForceIgnored => {
-            warn!("force-new-cluster has acted at an earlier start, and is ignored; remove it");
+            warn!(
+                "force-new-cluster has acted at an earlier start, and is ignored; remove it. To force this \
+                 member again, first start it once without the setting, or delete its file `forced`"
+            );
         }
         Note::Adopted(cluster, true) => {
             info!(%cluster, "the restored data is that of a new cluster")

@@ -48,6 +48,11 @@ pub fn check_data(settings: &Settings) -> Vec<Check> {
             }),
             "keep the directory until the data is safe elsewhere",
         ),
+        Step::Force if formats.outcome == Outcome::Fail => Check::warn(
+            NAME,
+            say("is refused"),
+            "force another member, or salvage: `mokv snapshot save FILE --salvage --data-dir DIR`",
+        ),
         Step::Open => Check::ok(NAME, say(state.outlook(&intent))),
         step => Check { outcome: Outcome::Warn, ..Check::ok(NAME, say(&step.to_string())) },
     };
