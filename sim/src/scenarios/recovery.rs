@@ -204,7 +204,8 @@ fn a_restore_is_used_if_only_the_folders_of_etcd_are_replaced() {
         let backup = cluster.save_and_spoil();
         for _ in 0..3 {
             let restore = cluster.world.order_restore(backup.clone(), &[0]);
-            ["member/snap", "member/wal"].map(|dir| cluster.world.hosts[0].disk.delete(dir));
+            cluster.world.hosts[0].disk.delete("member/snap");
+            cluster.world.hosts[0].disk.delete("member/wal");
             cluster.world.add_etcdutl_files(0, &restore, "member");
             cluster.switch_on(0);
             assert_eq!(cluster.served(0), SAVED, "{founding:?}");
