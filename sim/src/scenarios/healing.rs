@@ -4,6 +4,7 @@ use super::cluster::Cluster;
 use crate::disk::Answer;
 use crate::host::Process;
 use mokv::replica::Role;
+use mokv::replica::startup::Remedy;
 use mokv::storage::{BLOCK_BYTES, FileName, SegmentId};
 use mokv::types::NodeId;
 
@@ -75,6 +76,8 @@ fn a_member_without_room_for_a_copy_keeps_its_files() {
     let old = damage_log(&mut cluster, full);
     cluster.run_for(LONG_MS / 2);
     assert_eq!(cluster.id(full), old);
+    let remedy = cluster.world.hosts[full].refusal.as_ref().map(|it| &it.remedy);
+    assert!(matches!(remedy, Some(Remedy::Salvage(_))), "it gets no permission: {remedy:?}");
     cluster.world.hosts[full].disk.set_full(false);
     heals(&mut cluster, full, old);
 }
