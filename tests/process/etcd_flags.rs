@@ -50,7 +50,10 @@ impl Machine {
     /// Starts a server with the flags of etcd.
     pub(crate) fn start(&self, name: &str, flags: &str) -> Process {
         let mut command = Command::new(self.path().join("etcd"));
-        command.args(flags.split_whitespace());
+        // The settings of mökv are variables here.
+        let (variables, flags): (Vec<_>, Vec<_>) =
+            flags.split_whitespace().partition(|word| word.starts_with("MOKV_"));
+        command.args(flags).envs(variables.iter().filter_map(|word| word.split_once('=')));
         self.spawn(command.env("ETCD_NAME", name).env("NOTIFY_SOCKET", self.path().join("notify")))
     }
 

@@ -51,9 +51,9 @@ async fn a_restored_member_serves_alone_if_it_expects_no_other() {
     site.put('d', "saved", "yes");
     site.save('d', "etcd.db");
     restore(&mut site, 'a', "etcd.db", "").await;
-    site.start('a', "a", "--restore-expect 2");
+    site.start('a', "a", "MOKV_RESTORE_EXPECT=2");
     until_logged(&site.servers[&'a'], "waiting for a majority").await;
-    site.start('a', "a", "--restore-expect 1");
+    site.start('a', "a", "MOKV_RESTORE_EXPECT=1");
     site.until_ready("a").await;
     site.put('a', "alone", "yes");
     assert_eq!(site.get('a', "saved", 0), "yes");
