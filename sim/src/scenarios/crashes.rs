@@ -95,13 +95,15 @@ fn a_removed_server_returns_under_a_new_id() {
             }
             cluster.run_for(200);
         }
-        // After a crash it may learn of its removal again.
-        while !cluster.runs(0) || cluster.id(0) == old {
+        let is_new = |it: &Cluster| it.runs(0) && it.id(0) != old;
+        cluster.world.return_after_removal(0);
+        cluster
+            .run_until("it is new, or has left", |it| is_new(it) || it.world.hosts[0].is_retired);
+        // After a crash it may learn of its removal once more.
+        if cluster.world.hosts[0].is_retired {
             cluster.world.return_after_removal(0);
-            cluster.run_until("it is new, or has left", |it| {
-                it.runs(0) && it.id(0) != old || it.world.hosts[0].is_retired
-            });
         }
+        cluster.run_until("it is new", is_new);
         assert_eq!(cluster.served(0), SAVED);
     });
 }
