@@ -91,11 +91,11 @@ impl Membership {
         let lifecycle = match config.cluster() {
             Some(cluster) => Lifecycle::member(cluster, config.is_healing, now_ms),
             None => {
-                let marked = config.restored.as_ref().and_then(|it| it.pledge);
+                let (marked, is_forced) =
+                    config.restored.as_ref().map_or((None, false), |it| (it.pledge, it.is_forced));
                 let marked = marked.map(|(node, name)| Pledge { node: NodeId(node), name });
-                let (acceptor, pledge) = (storage.acceptor().clone(), storage.pledge().or(marked));
-                let pledge =
-                    pledge.filter(|_| !config.restored.as_ref().is_some_and(|it| it.is_forced));
+                let pledge = storage.pledge().or(marked).filter(|_| !is_forced);
+                let acceptor = storage.acceptor().clone();
                 let founding = Founding::new(founder(&own, config, raft), acceptor, pledge);
                 Lifecycle::Searching(
                     Search { joining: Joining::new(now_ms), founding, hash: None }.into(),

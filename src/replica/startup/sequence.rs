@@ -40,9 +40,20 @@ pub struct Startup {
 
 #[derive(Debug)]
 enum Inquiry {
-    Leader(Box<Watching>),
+    Leader(Box<Watching>, Box<Survivor>),
     /// The request, and the refusal if it fails.
     Heal(Box<HealRequester>, Refusal),
+}
+
+/// The member that is forced, unless the others object.
+#[derive(Debug)]
+struct Survivor {
+    home: Home,
+    log: Recovered<StoredLog>,
+    /// Its ids and the end of its log. The revision is known only once the log is applied.
+    own: Predecessor,
+    /// The predecessors of its cluster.
+    earlier: Vec<Predecessor>,
 }
 
 /// All that the replica of a start needs.
@@ -119,22 +130,21 @@ impl Startup {
         files: &mut impl Files,
         now_ms: u64,
     ) -> Result<Option<Launch>, Refusal> {
-        match &self.inquiry {
+        match self.inquiry.take() {
             None => switch::settle(files)?,
-            Some(Inquiry::Leader(watching)) => match watching.outcome(now_ms) {
-                None => return Ok(None),
-                Some(verdict) => verdict.and_then(|()| self.force(files))?,
+            Some(Inquiry::Leader(watching, survivor)) => match watching.outcome(now_ms) {
+                None => self.inquiry = Some(Inquiry::Leader(watching, survivor)),
+                Some(verdict) => verdict.and_then(|()| self.force(files, *survivor))?,
             },
             Some(Inquiry::Heal(requester, refusal)) => match requester.outcome(now_ms) {
-                None => return Ok(None),
+                None => self.inquiry = Some(Inquiry::Heal(requester, refusal)),
                 Some(Ok(identity)) => self.heal(files, identity, requester.members())?,
                 Some(Err(reason)) => {
                     self.notes.push_back(Note::CannotHeal(reason));
-                    return Err(refusal.clone());
+                    return Err(refusal);
                 }
             },
         }
-        self.inquiry = None;
         while self.inquiry.is_none() {
             let state = DirState::read(files, self.intent.home)?;
             let is_forced = self.intent.is_forced && !self.has_forced;
@@ -173,7 +183,7 @@ impl Startup {
     #[must_use]
     pub fn names(&self) -> Vec<String> {
         match &self.inquiry {
-            Some(Inquiry::Leader(watching)) => watching.members.clone(),
+            Some(Inquiry::Leader(watching, _)) => watching.members.clone(),
             Some(Inquiry::Heal(requester, _)) => requester.members(),
             None => Vec::new(),
         }
@@ -182,7 +192,7 @@ impl Startup {
     /// Returns the push-pulls to send, given the addresses of the seeds and the names.
     pub fn requests(&mut self, found: &Seeds, now_ms: u64) -> Vec<(String, Bytes)> {
         match &mut self.inquiry {
-            Some(Inquiry::Leader(watching)) => watching.requests(found, now_ms),
+            Some(Inquiry::Leader(watching, _)) => watching.requests(found, now_ms),
             Some(Inquiry::Heal(requester, _)) => requester.requests(found, now_ms),
             None => Vec::new(),
         }
@@ -191,7 +201,7 @@ impl Startup {
     /// Handles the reply of the server at `from`, or `None` if it gave none.
     pub fn replied(&mut self, from: &str, reply: Option<Bytes>, now_ms: u64) {
         match &mut self.inquiry {
-            Some(Inquiry::Leader(watching)) => watching.replied(from, reply),
+            Some(Inquiry::Leader(watching, _)) => watching.replied(from, reply),
             Some(Inquiry::Heal(requester, _)) => requester.replied(from, reply, now_ms),
             None => {}
         }
@@ -199,7 +209,7 @@ impl Startup {
 
     /// Returns the reply to a push-pull, if it gets one.
     pub fn asked(&mut self, request: &[u8]) -> Option<Bytes> {
-        let Some(Inquiry::Leader(watching)) = &mut self.inquiry else { return None };
+        let Some(Inquiry::Leader(watching, _)) = &mut self.inquiry else { return None };
         watching.asked(request)
     }
 
@@ -236,38 +246,29 @@ impl Startup {
         };
         let log = Storage::open(&Folder(files, dir), self.intent.segment_bytes);
         let log = log.map_err(|it| Refusal::unrecovered(&it, dir))?;
-        let last =
-            log.and_then(|it| it.entries.last().or(it.snapshot.map(|it| (it.index, it.term))));
+        let log = log.ok_or_else(Refusal::nothing_to_force)?;
+        let last = log.entries.last().or(log.snapshot.as_ref().map(|it| (it.index, it.term)));
         let (Index(index), Term(term)) = last.ok_or_else(Refusal::nothing_to_force)?;
         let own = Predecessor { cluster: cluster.0, node: node.0, index, term, revision: 0 };
         let others = found.configuration.members.into_iter().filter(|(id, _)| *id != node);
         let members = others.map(|(_, member)| member.peer_addr).collect();
         let watching = Watching::new(own, self.intent.server.name.clone(), members);
-        self.inquiry = Some(Inquiry::Leader(Box::new(watching)));
+        let earlier = found.configuration.roster.predecessors;
+        let survivor = Survivor { home: state.home, log, own, earlier };
+        self.inquiry = Some(Inquiry::Leader(watching.into(), survivor.into()));
         Ok(())
     }
 
     /// Stages all that the member has in its log as the first state of a new cluster. That gets new ids,
     /// so the former members cannot join it with their logs.
-    fn force(&mut self, files: &mut impl Files) -> Result<(), Refusal> {
-        let home = DirState::read(files, self.intent.home)?.home;
-        let (disk, dir) = (Folder(&*files, home.dir()), home.dir());
-        let unrecovered = |error: RecoveryError| Refusal::unrecovered(&error, dir);
-        let found = Storage::open(&disk, self.intent.segment_bytes).map_err(unrecovered)?;
-        let found = found.ok_or_else(Refusal::nothing_to_force)?;
-        let state = Rebuilt::of(&disk, &found, self.prng.next_u64());
+    fn force(&mut self, files: &mut impl Files, survivor: Survivor) -> Result<(), Refusal> {
+        let Survivor { home, log, own, earlier } = survivor;
+        let unrecovered = |error: RecoveryError| Refusal::unrecovered(&error, home.dir());
+        let state = Rebuilt::of(&Folder(&*files, home.dir()), &log, self.prng.next_u64());
         let state = state
             .map_err(|it| it.downcast().map_or_else(Refusal::failed, |it| unrecovered(*it)))?;
-        let (index, term) = found.entries.last().unwrap_or((state.meta.index, state.meta.term));
-        let former = remains(&disk).map_err(unrecovered)?.configuration.roster;
-        let mut roster = Roster { predecessors: former.predecessors, ..Roster::default() };
-        roster.succeed(Predecessor {
-            cluster: state.cluster.0,
-            node: found.identity.node.0,
-            index: index.0,
-            term: term.0,
-            revision: state.store.revision().0,
-        });
+        let mut roster = Roster { predecessors: earlier, ..Roster::default() };
+        roster.succeed(Predecessor { revision: state.store.revision().0, ..own });
         self.stage_forced(files, home, Source::Parts(state.into_parts()), roster)
     }
 

@@ -31,7 +31,7 @@ const PAGE_BYTES: usize = 1 << 20;
 pub fn copy_stopped(dir: &Path, out: &mut impl Write) -> Result<(), ServeError> {
     let (_lock, disk) = (data_dir::lock_to_read(dir)?, StdDisk::new(&data_dir::home_of(dir)));
     let found = Storage::open(&disk, SEGMENT_BYTES)?;
-    let found = found.ok_or(match data_dir::was_member(dir) {
+    let found = found.ok_or_else(|| match data_dir::was_member(dir) {
         true => {
             "the member has set its data aside; name its folder `left-ID` or `damaged-ID` instead"
         }
