@@ -5,9 +5,7 @@
 use std::env;
 use std::time::Duration;
 
-use mokv_client::etcdserverpb::request_op::Request;
-use mokv_client::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
-use mokv_client::{Candidate, Client, Error, Options};
+use mokv_client::{Candidate, Client, Error, Options, PutRequest, TxnRequest};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Error> {
@@ -25,8 +23,6 @@ async fn main() -> Result<(), Error> {
 
 /// The fence refuses the write if another client has the lock by the time that it arrives.
 async fn write_report(client: &Client, lock: &Candidate) -> Result<bool, Error> {
-    let put = PutRequest { key: "report".into(), value: "done".into(), ..Default::default() };
-    let success = vec![RequestOp { request: Some(Request::RequestPut(put)) }];
-    let request = TxnRequest { compare: vec![lock.fence()], success, failure: Vec::new() };
+    let request = TxnRequest::new().when(lock.fence()).then(PutRequest::new("report", "done"));
     Ok(client.txn(request).await?.succeeded)
 }

@@ -29,8 +29,8 @@ const HEAD_START: Duration = Duration::from_millis(50);
 /// A backup of the store, as the bytes of a file.
 #[derive(Debug)]
 pub struct Backup {
-    messages: Messages<SnapshotResponse>,
-    is_current: bool,
+    pub(crate) messages: Messages<SnapshotResponse>,
+    pub(crate) is_current: bool,
 }
 
 impl Backup {
@@ -146,7 +146,10 @@ impl Client {
         self.call(Intent::Read, |this| self.open_backup(this)).await
     }
 
-    async fn open_backup(&self, this: Try) -> Result<Messages<SnapshotResponse>, tonic::Status> {
+    pub(crate) async fn open_backup(
+        &self,
+        this: Try,
+    ) -> Result<Messages<SnapshotResponse>, tonic::Status> {
         let mut request = this.stream_request(SnapshotRequest {});
         let metadata = request.metadata_mut();
         metadata.insert("mokv-backup-format", AsciiMetadataValue::from_static("mokv"));

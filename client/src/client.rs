@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::failure::{Error, Intent};
+use crate::failure::{Error, Intent, Missing};
 use crate::list::{List, Messages};
 use crate::login::{Credentials, Login};
 use crate::options::Options;
@@ -29,6 +29,7 @@ pub const MAX_VALUE_BYTES: usize = 1 << 20;
 pub struct Client {
     pub(crate) pool: Arc<Pool>,
     pub(crate) login: Option<Arc<Login>>,
+    has_specific_errors: bool,
 }
 
 /// The result of a delete.
@@ -58,7 +59,8 @@ impl Client {
         S: Into<String>,
     {
         let endpoints = endpoints.into_iter().map(Into::into).collect();
-        Ok(Client { pool: Arc::new(Pool::new(endpoints, options)?), login: None })
+        let pool = Arc::new(Pool::new(endpoints, options)?);
+        Ok(Client { pool, login: None, has_specific_errors: false })
     }
 
     /// Creates a client as [`Client::new`] does, whose `verifier` checks the certificates of servers.
@@ -73,7 +75,7 @@ impl Client {
     ) -> Result<Client, Error> {
         let mut pool = Pool::new(endpoints, options)?;
         pool.verifier = Some(verifier);
-        Ok(Client { pool: Arc::new(pool), login: None })
+        Ok(Client { pool: Arc::new(pool), login: None, has_specific_errors: false })
     }
 
     /// Creates a client as [`Client::new`] does, and learns the members of the cluster.
@@ -105,7 +107,28 @@ impl Client {
     /// [`Client::servers`], [`Client::status`] and [`Client::health`] never need a user.
     #[must_use]
     pub fn with_credentials(&self, credentials: Credentials) -> Client {
-        Client { pool: Arc::clone(&self.pool), login: Some(Arc::new(Login::new(credentials))) }
+        Client { login: Some(Arc::new(Login::new(credentials))), ..self.clone() }
+    }
+
+    /// Returns a client that shares these connections, and returns [`Error::NotFound`] only for a key. For a
+    /// missing lease, lock or member it returns an [`Error::Other`] whose message names it.
+    /// [`Error::is_not_found`] is true for both.
+    #[must_use]
+    pub fn with_specific_errors(&self) -> Client {
+        Client { has_specific_errors: true, ..self.clone() }
+    }
+
+    /// Returns the error for something that is missing.
+    pub(crate) fn not_found(&self, missing: Missing<'_>) -> Error {
+        match self.has_specific_errors {
+            true => Error::Other { code: "NOT_FOUND".to_owned(), message: missing.to_string() },
+            false => Error::NotFound,
+        }
+    }
+
+    /// Returns the conversion of errors for a call that can miss only this.
+    pub(crate) fn naming(&self, missing: Missing<'_>) -> impl Fn(Error) -> Error {
+        move |error| if error.is_not_found() { self.not_found(missing) } else { error }
     }
 
     /// Logs in now instead of at the first call, unless the client has done so or has no credentials.
@@ -123,7 +146,7 @@ impl Client {
     /// Returns a client without credentials, for public calls. Their address may lead to another
     /// cluster, which must get no password.
     fn anonymous(&self) -> Client {
-        Client { pool: Arc::clone(&self.pool), login: None }
+        Client { login: None, ..self.clone() }
     }
 
     /// Reads one key linearizably: the result reflects every write acknowledged before the call.
@@ -291,6 +314,7 @@ impl Client {
             Ok(())
         })
         .await
+        .map_err(self.naming(Missing::Member(name)))
     }
 
     /// Transfers leadership to the voter `to`, or to the most advanced one if `to` is empty.
@@ -308,6 +332,7 @@ impl Client {
             Ok(())
         })
         .await
+        .map_err(self.naming(Missing::Member(to)))
     }
 
     /// Finishes an upgrade, which closes the way back to the previous release. Returns the format of the

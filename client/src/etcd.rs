@@ -3,21 +3,22 @@
 use bytes::Bytes;
 use tonic::transport::Channel;
 
+use crate::builders::signed;
 use crate::client::Client;
-use crate::failure::{Error, Intent};
-use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use crate::failure::{Error, Intent, Missing};
+use crate::keys::Keys;
 use crate::proto::etcdserverpb::kv_client::KvClient;
-use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
-    TxnResponse,
+    CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse,
+    RequestOp, TxnRequest, TxnResponse,
 };
 
 /// The longest response that a server sends.
 pub(crate) const MAX_RESPONSE_BYTES: usize = i32::MAX as usize;
 
 impl Client {
-    /// Reads keys, as they are now or were at a revision.
+    /// Reads keys in one response, as they are now or were at a revision. [`RangeRequest::new`] builds the
+    /// request.
     ///
     /// # Errors
     /// [`Error::Invalid`] when the revision was compacted or does not exist yet.
@@ -30,12 +31,12 @@ impl Client {
     }
 
     /// Executes a transaction: if all comparisons are true, one list of operations, or else the
-    /// other.
+    /// other. [`TxnRequest::new`] builds the request.
     ///
     /// # Errors
     /// [`Error::OutcomeUnknown`] when it may have been executed. Any other error means it was not.
     pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Error> {
-        self.txn_as(Intent::Write, request).await
+        self.txn_as(Intent::Write, request).await.map_err(self.naming(Missing::LeaseOfPut))
     }
 
     pub(crate) async fn txn_as(
@@ -76,11 +77,9 @@ impl Client {
         value: impl Into<Bytes>,
         lease: i64,
     ) -> Result<u64, Error> {
-        let put =
-            PutRequest { key: key.into().into(), value: value.into(), lease, ..Default::default() };
-        let success = vec![RequestOp { request: Some(Request::RequestPut(put)) }];
-        let response = self.txn(TxnRequest { success, ..TxnRequest::default() }).await?;
-        Ok(response.header.unwrap_or_default().revision.cast_unsigned())
+        let put = PutRequest::new(key.into(), value).lease(lease);
+        let response = self.txn(TxnRequest::new().then(put)).await;
+        Ok(response.map_err(self.naming(Missing::Lease(lease)))?.revision())
     }
 
     /// Writes one key as [`Client::set_if_revision`] does, and attaches it to `lease` unless that is 0.
@@ -94,9 +93,11 @@ impl Client {
         lease: i64,
         revision: u64,
     ) -> Result<Option<u64>, Error> {
-        let (key, value) = (Bytes::from(key.into()), value.into());
-        let put = PutRequest { key: key.clone(), value, lease, ..PutRequest::default() };
-        self.write_if_revision(key, revision, Request::RequestPut(put)).await
+        let key = key.into();
+        let put = PutRequest::new(&key, value).lease(lease);
+        self.write_if_revision(&key, revision, put)
+            .await
+            .map_err(self.naming(Missing::Lease(lease)))
     }
 
     /// Removes one key if `revision` is that of its last write, or 0 and the key has no value.
@@ -110,59 +111,47 @@ impl Client {
         key: impl Into<String>,
         revision: u64,
     ) -> Result<Option<u64>, Error> {
-        let key = Bytes::from(key.into());
-        let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
-        self.write_if_revision(key, revision, Request::RequestDeleteRange(delete)).await
+        let key = key.into();
+        self.write_if_revision(&key, revision, DeleteRangeRequest::new(&key)).await
+    }
+
+    /// Removes all keys that begin with `prefix`, at one revision. Returns their number. An empty prefix
+    /// removes all keys.
+    ///
+    /// # Errors
+    /// [`Error::OutcomeUnknown`] when the write may have happened. Any other error means it did
+    /// not.
+    pub async fn delete_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<u64, Error> {
+        let delete = DeleteRangeRequest::new(Keys::prefix(prefix));
+        Ok(self.txn(TxnRequest::new().then(delete)).await?.deleted())
+    }
+
+    /// Drops the history before `revision`. Reads and watches can no longer start there.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] when the revision [was compacted](Error::is_compacted) or does not exist yet;
+    /// [`Error::OutcomeUnknown`] when the history may have been dropped.
+    pub async fn compact(&self, revision: u64) -> Result<(), Error> {
+        let request = CompactionRequest { revision: signed(revision), physical: false };
+        self.call(Intent::Write, |this| {
+            let request = this.request(request);
+            async move { connect(this.channel).compact(request).await.map(drop) }
+        })
+        .await
     }
 
     async fn write_if_revision(
         &self,
-        key: Bytes,
+        key: &str,
         revision: u64,
-        write: Request,
+        write: impl Into<RequestOp>,
     ) -> Result<Option<u64>, Error> {
-        let is_unchanged = Compare {
-            result: CompareResult::Equal.into(),
-            target: CompareTarget::Mod.into(),
-            key,
-            target_union: Some(TargetUnion::ModRevision(revision.cast_signed())),
-            ..Compare::default()
-        };
-        let request = TxnRequest {
-            compare: vec![is_unchanged],
-            success: vec![RequestOp { request: Some(write) }],
-            failure: Vec::new(),
-        };
+        let request = TxnRequest::new().when(Compare::revision(key).equals(revision)).then(write);
         let response = self.txn(request).await?;
-        let written = response.header.filter(|_| response.succeeded);
-        Ok(written.map(|header| header.revision.cast_unsigned()))
+        Ok(response.succeeded.then(|| response.revision()))
     }
 }
 
 pub(crate) fn connect(channel: Channel) -> KvClient<Channel> {
     KvClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
-}
-
-/// Returns the end of the range of all keys that begin with `prefix`.
-#[must_use]
-pub fn prefix_end(prefix: &[u8]) -> Bytes {
-    let Some(last) = prefix.iter().rposition(|byte| *byte < u8::MAX) else {
-        // The range has no end.
-        return Bytes::from_static(&[0]);
-    };
-    let mut end = prefix[..=last].to_vec();
-    end[last] += 1;
-    end.into()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_range_of_a_prefix_ends_before_the_next_one() {
-        assert_eq!(prefix_end(b"ab"), "ac");
-        assert_eq!(prefix_end(b"a\xff\xff"), "b");
-        assert_eq!(prefix_end(b"\xff"), "\0");
-    }
 }

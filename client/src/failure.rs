@@ -61,7 +61,8 @@ const UNAUTHENTICATED_REASONS: [&str; 3] = ["AUTH_FAILED", "OLD_AUTH_REVISION", 
 /// The reason why a call failed, and whether the data may have changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The key has no value or, for a call that names a member or a lease, there is no such one.
+    /// The key has no value or, for a call that names a member, a lease or a lock, there is no such one.
+    /// [`Client::with_specific_errors`](crate::Client::with_specific_errors) gives those their own messages.
     #[error("the key has no value")]
     NotFound,
     /// The request is invalid. Nothing was changed, and a retry does not help.
@@ -113,10 +114,35 @@ impl Error {
         matches!(self, Error::Other { code, .. } if code == "PERMISSION_DENIED")
     }
 
+    /// Returns whether a key, lease, lock or member is missing. Nothing was changed.
+    #[must_use]
+    pub fn is_not_found(&self) -> bool {
+        *self == Error::NotFound || matches!(self, Error::Other { code, .. } if code == "NOT_FOUND")
+    }
+
+    /// Returns whether the call named a revision that was compacted.
+    #[must_use]
+    pub fn is_compacted(&self) -> bool {
+        matches!(self, Error::Invalid { message } if message.ends_with("has been compacted"))
+    }
+
     /// Returns whether a read may succeed later.
     pub(crate) fn is_transient(&self) -> bool {
         matches!(self, Error::Unavailable { .. } | Error::DeadlineExceeded { .. })
     }
+}
+
+/// The things other than a key that a call can miss.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+pub(crate) enum Missing<'a> {
+    #[error("there is no lease {0:016x}; it may have expired")]
+    Lease(i64),
+    #[error("a put names a lease that does not exist; it may have expired")]
+    LeaseOfPut,
+    #[error("the lock {0:?} is lost: the candidate's key was removed, or its lease has ended")]
+    Lock(&'a str),
+    #[error("the cluster has no member named {0:?}")]
+    Member(&'a str),
 }
 
 /// The effect of a call on the data. It decides where the call goes and whether it is retried.

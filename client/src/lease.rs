@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::client::Client;
 use crate::etcd::MAX_RESPONSE_BYTES;
-use crate::failure::{Error, Intent};
+use crate::failure::{Error, Intent, Missing};
 use crate::proto::etcdserverpb as pb;
 use crate::proto::etcdserverpb::lease_client::LeaseClient;
 use crate::tries::{LONGEST_PAUSE, Try};
@@ -74,6 +74,7 @@ impl Client {
             connect(this).lease_revoke(request).await.map(drop)
         })
         .await
+        .map_err(self.naming(Missing::Lease(id)))
     }
 
     /// Restarts the time to live of a lease.
@@ -89,7 +90,7 @@ impl Client {
             Ok(Lease::new(id, responses.message().await?.ok_or_else(unanswered)?.ttl, sent_at))
         };
         let lease = self.call(Intent::Repeatable, renew).await?;
-        if lease.ttl.is_zero() { Err(Error::NotFound) } else { Ok(lease) }
+        if lease.ttl.is_zero() { Err(self.not_found(Missing::Lease(id))) } else { Ok(lease) }
     }
 
     /// Renews a lease in the background, four times in its time to live.
@@ -105,7 +106,7 @@ impl Client {
                             lease = renewed;
                             sender.send_replace(lease);
                         }
-                        Err(Error::NotFound) => return,
+                        Err(error) if error.is_not_found() => return,
                         Err(error)
                             if error.is_unauthenticated() || error.is_permission_denied() =>
                         {
@@ -140,7 +141,7 @@ impl Client {
             Ok(connect(this).lease_time_to_live(request).await?.into_inner())
         };
         let found = self.call(Intent::Read, ask).await?;
-        if found.ttl < 0 { Err(Error::NotFound) } else { Ok(found) }
+        if found.ttl < 0 { Err(self.not_found(Missing::Lease(id))) } else { Ok(found) }
     }
 
     /// Returns the ids of all leases.

@@ -15,8 +15,16 @@
 //! A client stays with the first cluster that answers. It changes to another one only if all its
 //! endpoints lead there and no known member of the old one answers, as after a restore.
 //!
-//! [`Client::watch`], [`Client::keep_alive`], [`Client::lock`] and [`Client::observe`] continue on
-//! another member when theirs fails.
+//! | task | calls |
+//! |---|---|
+//! | one key | [`Client::get`], [`Client::set`], [`Client::delete`], [`Client::update`] |
+//! | many keys | [`Client::get_prefix`], [`Client::delete_prefix`], [`Client::pages`], [`Client::range`] |
+//! | transactions | [`Client::txn`] with [`TxnRequest::new`] |
+//! | changes | [`Client::watch_prefix`], [`Client::watch`], [`Client::cache`], [`Client::history`] |
+//! | leases | [`Client::grant`], [`Client::set_with_lease`], [`Client::keep_alive`] |
+//! | locks and elections | [`Client::lock`], [`Client::try_lock`], [`Client::campaign`], [`Client::observe`] |
+//!
+//! Watches, caches, renewals, locks and observers continue on another member when theirs fails.
 //!
 //! With access control on, [`Client::with_credentials`] makes the calls as a user.
 //!
@@ -42,40 +50,59 @@
 //! ```
 
 mod backup;
+mod builders;
+mod cache;
 mod client;
 mod connection;
 mod details;
 mod etcd;
 mod failure;
+mod keys;
 mod lease;
 mod list;
 mod lock;
 mod login;
 mod options;
+mod pages;
 mod pool;
 mod proto;
 mod tries;
+mod update;
 mod watch;
 
 #[cfg(test)]
 mod fake;
 
 pub use backup::Backup;
+pub use builders::Operand;
+pub use cache::Cache;
 pub use client::{Client, Deleted, MAX_VALUE_BYTES, Value};
-pub use etcd::prefix_end;
 pub use failure::Error;
+pub use keys::{Keys, prefix_end};
 pub use lease::{KeepAlive, Lease};
 pub use list::{Item, List};
 pub use lock::{Candidate, Observer};
 pub use login::Credentials;
 pub use options::Options;
+pub use pages::Pages;
 pub use proto::api::Server;
 pub use proto::authpb;
 pub use proto::etcdserverpb;
+pub use proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+pub use proto::etcdserverpb::{
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest, WatchCreateRequest,
+};
 pub use proto::mvccpb;
+pub use proto::mvccpb::{Event, KeyValue};
 pub use proto::v1::{DetailedStatus, MemberProgress, StatusResponse as Status};
 pub use tonic::transport::{Certificate, ClientTlsConfig, Identity};
-pub use watch::{Watch, WatchError};
+pub use watch::feed::{Feed, FeedSource};
+pub use watch::{History, Watch, WatchError};
+
+/// Compiles the code in the README.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;
 
 /// Fails to compile if `Status` gains a field, which would break programs that construct or match it.
 #[cfg(test)]

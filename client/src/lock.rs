@@ -10,18 +10,16 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::{Instant, sleep};
+use tokio::runtime::Handle;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::client::Client;
-use crate::etcd::prefix_end;
-use crate::failure::{Error, Intent};
+use crate::failure::{Error, Intent, Missing};
+use crate::keys::Keys;
 use crate::lease::{KeepAlive, Lease};
-use crate::proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use crate::proto::etcdserverpb::request_op::Request;
-use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{
-    Compare, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse, WatchCreateRequest,
+    Compare, PutRequest, RangeRequest, TxnRequest, WatchCreateRequest,
 };
 use crate::proto::mvccpb::KeyValue;
 use crate::tries::LONGEST_PAUSE;
@@ -42,27 +40,80 @@ pub struct Candidate {
 #[derive(Debug)]
 pub struct Observer {
     client: Client,
-    request: RangeRequest,
+    queue: Keys,
     /// The last result of [`Observer::next`].
     reported: Option<Option<KeyValue>>,
+}
+
+/// Revokes a candidate's lease in the background when the call that would return the candidate is dropped,
+/// or fails.
+struct Withdrawal<'a> {
+    client: &'a Client,
+    lease: Option<i64>,
+}
+
+impl Withdrawal<'_> {
+    fn new(client: &Client, lease: Lease) -> Withdrawal<'_> {
+        Withdrawal { client, lease: Some(lease.id) }
+    }
+
+    fn cancel(mut self) {
+        self.lease = None;
+    }
+}
+
+impl Drop for Withdrawal<'_> {
+    fn drop(&mut self) {
+        if let (Some(id), Ok(runtime)) = (self.lease, Handle::try_current()) {
+            let client = self.client.clone();
+            // If this fails, the lease expires.
+            runtime.spawn(async move { client.revoke_as(Intent::Repeatable, id).await });
+        }
+    }
 }
 
 impl Client {
     /// Waits until this client holds the lock `name`, with a lease of `ttl`.
     ///
+    /// If the call fails or is dropped, as by [`tokio::time::timeout`], a task of the runtime takes it out
+    /// of the queue at once.
+    ///
     /// # Errors
     /// Those of [`Client::campaign`] and [`Candidate::elected`].
     pub async fn lock(&self, name: &str, ttl: Duration) -> Result<Candidate, Error> {
         let candidate = self.campaign(name, Bytes::new(), ttl).await?;
+        let withdrawal = Withdrawal::new(self, candidate.lease());
         candidate.elected().await?;
+        withdrawal.cancel();
         Ok(candidate)
+    }
+
+    /// Takes the lock `name` as [`Client::lock`] does, unless another candidate is in its queue. It then
+    /// leaves the queue, and returns `None`.
+    ///
+    /// # Errors
+    /// Those of [`Client::lock`], and when no member answered in time.
+    pub async fn try_lock(&self, name: &str, ttl: Duration) -> Result<Option<Candidate>, Error> {
+        let candidate = self.campaign(name, Bytes::new(), ttl).await?;
+        let withdrawal = Withdrawal::new(self, candidate.lease());
+        let is_first = async {
+            let is_first = candidate.position().await?.1.is_none();
+            if is_first { candidate.elected().await.map(|_| true) } else { Ok(false) }
+        };
+        let late =
+            |_| Error::DeadlineExceeded { message: format!("cannot read the lock {name:?}") };
+        let is_first = timeout(self.pool.options().timeout, is_first).await.map_err(late)??;
+        let holder =
+            if is_first { Some(candidate) } else { candidate.release().await.map(|()| None)? };
+        withdrawal.cancel();
+        Ok(holder)
     }
 
     /// Joins the queue of `name` with a value for observers, and with a lease of `ttl` that is
     /// renewed in the background. [`Candidate::elected`] then waits for the candidate's turn.
     ///
     /// # Errors
-    /// When no member answered in time. A key that was created expires with its lease.
+    /// When no member answered in time. A key that was created is removed in the background, or expires.
     pub async fn campaign(
         &self,
         name: &str,
@@ -70,6 +121,7 @@ impl Client {
         ttl: Duration,
     ) -> Result<Candidate, Error> {
         let lease = self.grant(ttl).await?;
+        let withdrawal = Withdrawal::new(self, lease);
         let mut candidate = Candidate {
             client: self.clone(),
             name: name.to_owned(),
@@ -77,36 +129,26 @@ impl Client {
             created: 0,
             keep_alive: self.keep_alive(lease),
         };
-        let get =
-            read(RangeRequest { key: candidate.key.clone().into(), ..RangeRequest::default() });
-        let request = TxnRequest {
-            compare: vec![candidate.fence()],
-            success: vec![candidate.put(value.into()), get.clone()],
-            failure: vec![get],
-        };
-        let own = last_read(self.txn_as(Intent::Repeatable, request).await?);
-        candidate.created = own.ok_or(Error::NotFound)?.create_revision;
+        let get = RangeRequest::new(&candidate.key).keys_only();
+        let request =
+            candidate.fenced().then(candidate.put(value.into())).then(get.clone()).otherwise(get);
+        let response = self.txn_as(Intent::Repeatable, request).await;
+        let response = response.map_err(self.naming(Missing::Lock(name)))?;
+        let own = response.pairs().next().ok_or_else(|| candidate.missing())?;
+        candidate.created = own.create_revision;
+        withdrawal.cancel();
         Ok(candidate)
     }
 
     /// Returns an observer of the election or lock `name`.
     #[must_use]
     pub fn observe(&self, name: &str) -> Observer {
-        Observer {
-            client: self.clone(),
-            request: first_of(name, SortOrder::Ascend),
-            reported: None,
-        }
+        Observer { client: self.clone(), queue: queue_of(name), reported: None }
     }
 
-    /// Waits until a range may have changed after `revision`.
-    async fn changed(&self, key: Bytes, range_end: Bytes, revision: i64) -> Result<(), Error> {
-        let request = WatchCreateRequest {
-            key,
-            range_end,
-            start_revision: revision + 1,
-            ..Default::default()
-        };
+    /// Waits until the keys may have changed after `revision`.
+    async fn changed(&self, keys: Keys, revision: u64) -> Result<(), Error> {
+        let request = WatchCreateRequest::new(keys).start_revision(revision + 1);
         match patiently(|| self.watch(request.clone())).await?.next().await {
             Err(WatchError::Refused(error)) => Err(error),
             Ok(_) | Err(WatchError::Compacted { .. } | WatchError::Interrupted(_)) => Ok(()),
@@ -137,12 +179,7 @@ impl Candidate {
     /// long as the candidate holds the lock.
     #[must_use]
     pub fn fence(&self) -> Compare {
-        Compare {
-            key: self.key.clone().into(),
-            target: CompareTarget::Create.into(),
-            target_union: Some(TargetUnion::CreateRevision(self.created)),
-            ..Compare::default()
-        }
+        Compare::create_revision(&self.key).equals(self.revision())
     }
 
     /// Waits, through any outage, until the candidate holds the lock and half of its time to live is
@@ -156,13 +193,11 @@ impl Candidate {
             let lease = self.lease();
             match ahead {
                 Some(ahead) => tokio::select! {
-                    result = self.client.changed(ahead.key, Bytes::new(), revision) => result?,
+                    result = self.client.changed(ahead.key.into(), revision) => result?,
                     result = self.changed(revision) => result?,
                 },
-                None if lease.valid_until > Instant::now() + lease.ttl / 2 => {
-                    return Ok(revision.cast_unsigned());
-                }
-                None => _ = self.keep_alive.renewed().await.ok_or(Error::NotFound)?,
+                None if lease.valid_until > Instant::now() + lease.ttl / 2 => return Ok(revision),
+                None => _ = self.keep_alive.renewed().await.ok_or_else(|| self.missing())?,
             }
         }
     }
@@ -190,8 +225,8 @@ impl Candidate {
     /// [`Error::NotFound`] when its key is gone; [`Error::OutcomeUnknown`] when the value may have
     /// changed.
     pub async fn proclaim(&self, value: impl Into<Bytes>) -> Result<(), Error> {
-        let response = self.client.txn(self.fenced(self.put(value.into()))).await?;
-        if response.succeeded { Ok(()) } else { Err(Error::NotFound) }
+        let response = self.client.txn(self.fenced().then(self.put(value.into()))).await?;
+        if response.succeeded { Ok(()) } else { Err(self.missing()) }
     }
 
     /// Releases the lock, or leaves its queue.
@@ -200,39 +235,39 @@ impl Candidate {
     /// When no member answered in time. The key then expires with its lease.
     pub async fn release(self) -> Result<(), Error> {
         match self.client.revoke_as(Intent::Repeatable, self.lease().id).await {
-            Err(Error::NotFound) => Ok(()),
+            Err(error) if error.is_not_found() => Ok(()),
             result => result,
         }
     }
 
     /// Returns the present revision, and the key just ahead of the candidate's.
-    async fn position(&self) -> Result<(i64, Option<KeyValue>), Error> {
+    async fn position(&self) -> Result<(u64, Option<KeyValue>), Error> {
         let ahead = RangeRequest {
             max_create_revision: self.created - 1,
-            ..first_of(&self.name, SortOrder::Descend)
+            ..first_of(queue_of(&self.name), SortOrder::Descend).keys_only()
         };
-        let request = self.fenced(read(ahead));
+        let request = self.fenced().then(ahead);
         let response = patiently(|| self.client.txn_as(Intent::Read, request.clone())).await?;
-        let header = response.header.filter(|_| response.succeeded).ok_or(Error::NotFound)?;
-        Ok((header.revision, last_read(response)))
+        if !response.succeeded {
+            return Err(self.missing());
+        }
+        Ok((response.revision(), response.pairs().next().cloned()))
     }
 
-    async fn changed(&self, revision: i64) -> Result<(), Error> {
-        self.client.changed(self.key.clone().into(), Bytes::new(), revision).await
+    async fn changed(&self, revision: u64) -> Result<(), Error> {
+        self.client.changed(self.key().into(), revision).await
     }
 
-    fn fenced(&self, operation: RequestOp) -> TxnRequest {
-        TxnRequest { compare: vec![self.fence()], success: vec![operation], failure: Vec::new() }
+    fn fenced(&self) -> TxnRequest {
+        TxnRequest::new().when(self.fence())
     }
 
-    fn put(&self, value: Bytes) -> RequestOp {
-        let put = PutRequest {
-            key: self.key.clone().into(),
-            value,
-            lease: self.lease().id,
-            ..Default::default()
-        };
-        RequestOp { request: Some(Request::RequestPut(put)) }
+    fn put(&self, value: Bytes) -> PutRequest {
+        PutRequest::new(&self.key, value).lease(self.lease().id)
+    }
+
+    fn missing(&self) -> Error {
+        self.client.not_found(Missing::Lock(&self.name))
     }
 }
 
@@ -244,18 +279,15 @@ impl Observer {
     /// When no member answers the first call in time, or the cluster refuses a call.
     pub async fn next(&mut self) -> Result<Option<KeyValue>, Error> {
         loop {
-            let read = || self.client.range(self.request.clone());
+            let read = || self.client.range(first_of(self.queue.clone(), SortOrder::Ascend));
             let mut found =
                 if self.reported.is_some() { patiently(read).await? } else { read().await? };
             let leader = found.kvs.pop();
             if self.reported.as_ref() != Some(&leader) {
                 return Ok(self.reported.insert(leader).clone());
             }
-            let (key, end) = match leader {
-                Some(leader) => (leader.key, Bytes::new()),
-                None => (self.request.key.clone(), self.request.range_end.clone()),
-            };
-            self.client.changed(key, end, found.header.unwrap_or_default().revision).await?;
+            let keys = leader.map_or_else(|| self.queue.clone(), |leader| leader.key.into());
+            self.client.changed(keys, found.revision()).await?;
         }
     }
 }
@@ -272,26 +304,11 @@ async fn patiently<T, F: Future<Output = Result<T, Error>>>(
     }
 }
 
+fn queue_of(name: &str) -> Keys {
+    Keys::prefix(format!("{name}/"))
+}
+
 /// Returns the request for the oldest or the newest key of a queue.
-fn first_of(name: &str, order: SortOrder) -> RangeRequest {
-    let key = Bytes::from(format!("{name}/"));
-    RangeRequest {
-        range_end: prefix_end(&key),
-        key,
-        limit: 1,
-        sort_target: SortTarget::Create.into(),
-        sort_order: order.into(),
-        ..RangeRequest::default()
-    }
-}
-
-fn read(request: RangeRequest) -> RequestOp {
-    RequestOp { request: Some(Request::RequestRange(RangeRequest { keys_only: true, ..request })) }
-}
-
-fn last_read(mut response: TxnResponse) -> Option<KeyValue> {
-    let Response::ResponseRange(mut range) = response.responses.pop()?.response? else {
-        return None;
-    };
-    range.kvs.pop()
+fn first_of(queue: Keys, order: SortOrder) -> RangeRequest {
+    RangeRequest::new(queue).sort(SortTarget::Create, order).limit(1)
 }

@@ -345,6 +345,7 @@ impl Client {
 }
 
 /// The parameters of one try.
+#[derive(Clone)]
 pub(crate) struct Try {
     pub(crate) addr: String,
     pub(crate) channel: Channel,

@@ -9,9 +9,12 @@
 //!
 //! A stream whose token has ended fails its probe, or is cancelled. The next one logs in again.
 
+pub(crate) mod feed;
+
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::{StreamExt, stream};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -20,6 +23,7 @@ use tonic::{Code, Status, Streaming};
 use crate::client::Client;
 use crate::etcd::{self, MAX_RESPONSE_BYTES};
 use crate::failure::{Error, Failure, Intent};
+use crate::keys::Keys;
 use crate::proto::etcdserverpb::watch_client::WatchClient;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{
@@ -32,12 +36,23 @@ use crate::tries::{LONGEST_PAUSE, Try};
 /// The time without a response after which a member is probed.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
+const PROGRESS_REQUEST: WatchRequest =
+    WatchRequest { request_union: Some(RequestUnion::ProgressRequest(WatchProgressRequest {})) };
+
+/// Empty at the end of a [`History`].
 type Batch = Result<Vec<Event>, WatchError>;
 
 /// The changes of a range of keys. Dropping it ends the watch.
 #[derive(Debug)]
 pub struct Watch {
     batches: mpsc::Receiver<Batch>,
+}
+
+/// The past changes of a range of keys, up to the revision at which the read began.
+#[derive(Debug)]
+pub struct History {
+    watch: Watch,
+    revision: u64,
 }
 
 /// The reason why a watch has no next events.
@@ -60,26 +75,33 @@ pub enum WatchError {
 
 impl Client {
     /// Watches keys from `start_revision` on, or from now on if that is 0. Ignores `fragment`.
+    /// [`WatchCreateRequest::new`] builds the request.
     ///
     /// # Errors
     /// When no member created the watch in time, or the request is invalid.
     pub async fn watch(&self, request: WatchCreateRequest) -> Result<Watch, Error> {
-        let key = if request.key.is_empty() { Bytes::from_static(&[0]) } else { request.key };
-        let request = WatchCreateRequest { key, fragment: false, ..request };
-        let mut reader = Reader { client: self.clone(), request };
-        let stream = reader.open().await?;
-        reader.request.start_revision = stream.start_revision;
-        let (client, (sender, batches)) = (self.clone(), mpsc::channel(1));
-        tokio::spawn(async move {
-            tokio::select! {
-                () = sender.closed() => {}
-                () = client.keep_members_current() => {}
-                end = reader.run(stream, &sender) => {
-                    while sender.send(Err(end.clone())).await.is_ok() {}
-                }
-            }
-        });
-        Ok(Watch { batches })
+        let (reader, stream) = Reader::start(self, request).await?;
+        Ok(reader.spawn(stream))
+    }
+
+    /// Watches all keys that begin with `prefix`, from now on.
+    ///
+    /// # Errors
+    /// Those of [`Client::watch`].
+    pub async fn watch_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<Watch, Error> {
+        self.watch(WatchCreateRequest::new(Keys::prefix(prefix))).await
+    }
+
+    /// Reads the changes from the request's `start_revision` up to now. They include every write that was
+    /// acknowledged before the call.
+    ///
+    /// # Errors
+    /// Those of [`Client::watch`].
+    pub async fn history(&self, request: WatchCreateRequest) -> Result<History, Error> {
+        let (reader, stream) = Reader::start(self, request).await?;
+        let last = stream.header.revision;
+        let watch = Reader { last: Some(last), ..reader }.spawn(stream);
+        Ok(History { watch, revision: last.cast_unsigned() })
     }
 }
 
@@ -94,25 +116,86 @@ impl Watch {
             Err(WatchError::Refused(Error::Invalid { message }))
         })
     }
+
+    /// Returns the events one by one. The stream goes on after [`WatchError::Interrupted`], and ends after
+    /// any other error.
+    pub fn into_stream(
+        self,
+    ) -> impl futures_util::Stream<Item = Result<Event, WatchError>> + Send + Unpin {
+        let batches = stream::unfold(Some(self), |watch| async move {
+            let mut watch = watch?;
+            Some(match watch.next().await {
+                Ok(events) => (events.into_iter().map(Ok).collect(), Some(watch)),
+                Err(error @ WatchError::Interrupted(_)) => (vec![Err(error)], Some(watch)),
+                Err(end) => (vec![Err(end)], None),
+            })
+        });
+        Box::pin(batches.flat_map(stream::iter))
+    }
+}
+
+impl History {
+    /// Returns the events of one or more whole revisions, or `None` after the last.
+    ///
+    /// # Errors
+    /// Those of [`Watch::next`].
+    pub async fn next(&mut self) -> Result<Option<Vec<Event>>, WatchError> {
+        Ok(Some(self.watch.next().await?).filter(|events| !events.is_empty()))
+    }
+
+    /// Returns the revision at which the history ends.
+    #[must_use]
+    pub fn revision(&self) -> u64 {
+        self.revision
+    }
 }
 
 struct Reader {
     client: Client,
     /// Starts at the first revision that was not seen.
     request: WatchCreateRequest,
+    /// The last revision of a [`History`].
+    last: Option<i64>,
 }
 
 impl Reader {
+    async fn start(
+        client: &Client,
+        request: WatchCreateRequest,
+    ) -> Result<(Reader, Stream), Error> {
+        let key = if request.key.is_empty() { Bytes::from_static(&[0]) } else { request.key };
+        let request = WatchCreateRequest { key, fragment: false, ..request };
+        let mut reader = Reader { client: client.clone(), request, last: None };
+        let stream = reader.open().await?;
+        reader.request.start_revision = stream.start_revision;
+        Ok((reader, stream))
+    }
+
+    fn spawn(mut self, stream: Stream) -> Watch {
+        let (client, (sender, batches)) = (self.client.clone(), mpsc::channel(1));
+        tokio::spawn(async move {
+            tokio::select! {
+                () = sender.closed() => {}
+                () = client.keep_members_current() => {}
+                end = self.run(stream, &sender) => {
+                    while sender.send(end.clone()).await.is_ok() {}
+                }
+            }
+        });
+        Watch { batches }
+    }
+
     async fn open(&self) -> Result<Stream, Error> {
         self.client.call(Intent::Read, |this| Stream::open(this, self.request.clone())).await
     }
 
-    /// Passes on the events of one stream after another. Returns the reason for the watch's end.
-    async fn run(&mut self, mut stream: Stream, sender: &mpsc::Sender<Batch>) -> WatchError {
+    /// Passes on the events of one stream after another. Returns the batch that ends the watch.
+    async fn run(&mut self, mut stream: Stream, sender: &mpsc::Sender<Batch>) -> Batch {
         let cluster = stream.header.cluster_id;
         while stream.header.cluster_id == cluster {
-            if let Err(end) = self.read(stream, sender).await {
-                return end;
+            self.read(stream, sender).await?;
+            if self.is_complete() {
+                return Ok(Vec::new());
             }
             stream = loop {
                 sleep(LONGEST_PAUSE).await;
@@ -121,21 +204,32 @@ impl Reader {
                     Err(error) if error.is_transient() => {
                         let _ = sender.try_send(Err(WatchError::Interrupted(error)));
                     }
-                    Err(error) => return WatchError::Refused(error),
+                    Err(error) => return Err(WatchError::Refused(error)),
                 }
             };
         }
-        WatchError::Compacted { revision: stream.header.revision.cast_unsigned() + 1 }
+        Err(WatchError::Compacted { revision: stream.header.revision.cast_unsigned() + 1 })
     }
 
-    /// Passes on events until the member fails.
+    fn is_complete(&self) -> bool {
+        self.last.is_some_and(|last| self.request.start_revision > last)
+    }
+
+    /// Passes on events until the member fails, or a history is complete.
     async fn read(
         &mut self,
         mut stream: Stream,
         sender: &mpsc::Sender<Batch>,
     ) -> Result<(), WatchError> {
         let limit = self.client.pool.options().keepalive_timeout;
-        while let Some(response) = stream.next(&self.request.key, limit).await? {
+        if self.last.is_some() {
+            let _ = stream.requests.try_send(PROGRESS_REQUEST);
+        }
+        while !self.is_complete() {
+            let Some(mut response) = stream.next(&self.request.key, limit).await? else {
+                self.client.pool.cool(&stream.member.addr);
+                break;
+            };
             if response.compact_revision > 0 {
                 return Err(WatchError::Compacted {
                     revision: response.compact_revision.cast_unsigned(),
@@ -155,11 +249,13 @@ impl Reader {
             let seen =
                 last.map_or(response.header.unwrap_or_default().revision, |kv| kv.mod_revision);
             self.request.start_revision = self.request.start_revision.max(seen + 1);
+            if let Some(last) = self.last {
+                response.events.retain(|event| event.revision() <= last.cast_unsigned());
+            }
             if !response.events.is_empty() {
                 let _ = sender.send(Ok(response.events)).await;
             }
         }
-        self.client.pool.cool(&stream.member.addr);
         Ok(())
     }
 }
@@ -206,8 +302,7 @@ impl Stream {
                 sleep(PROBE_INTERVAL).await;
                 let answer = timeout(limit, probe(&self.member, key.clone())).await;
                 let Ok(Ok(_)) = answer else { return };
-                let request_union = Some(RequestUnion::ProgressRequest(WatchProgressRequest {}));
-                let _ = self.requests.try_send(WatchRequest { request_union });
+                let _ = self.requests.try_send(PROGRESS_REQUEST);
             }
         };
         let message = tokio::select! {
@@ -228,7 +323,7 @@ impl Stream {
 
 /// Succeeds once the member has applied all that is committed.
 async fn probe(member: &Try, key: Bytes) -> Result<ResponseHeader, Status> {
-    let request = RangeRequest { key, count_only: true, ..RangeRequest::default() };
+    let request = RangeRequest::new(key).count_only();
     let mut client = etcd::connect(member.channel.clone());
     Ok(client.range(member.stream_request(request)).await?.into_inner().header.unwrap_or_default())
 }

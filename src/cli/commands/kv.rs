@@ -3,16 +3,15 @@
 use std::io::{self, IsTerminal, Read, Write};
 use std::time::Duration;
 
-use mokv_client::etcdserverpb::request_op::Request;
-use mokv_client::etcdserverpb::response_op::Response;
-use mokv_client::etcdserverpb::{DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest};
-use mokv_client::{Client, Error, Item, MAX_VALUE_BYTES, Value};
+use mokv_client::{
+    Client, DeleteRangeRequest, Error, Item, Keys, MAX_VALUE_BYTES, RangeRequest, TxnRequest, Value,
+};
 use serde::Serialize;
 
 use super::{lease, list};
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, tell};
-use crate::cli::input::values::{self, range_of};
+use crate::cli::input::values;
 use crate::cli::output::{
     Format, PAIR_HEADER, Printer, escape, for_terminal, pair_row, print_json_pair,
 };
@@ -137,9 +136,9 @@ pub(crate) fn get(mut args: GetArgs) -> Result<(), CliError> {
 }
 
 fn get_prefix(args: &GetArgs) -> Result<(), CliError> {
-    let revision = args.revision.unwrap_or(0).cast_signed();
     let request =
-        RangeRequest { revision, serializable: args.stale, ..list::with_prefix(&args.key) };
+        RangeRequest::new(Keys::prefix(&args.key)).at_revision(args.revision.unwrap_or(0));
+    let request = if args.stale { request.stale() } else { request };
     let print = |client| async move {
         let count = list::print(&client, request, u64::MAX, args.client.output).await?;
         if count == 0 { Err(Error::NotFound.into()) } else { Ok(()) }
@@ -213,10 +212,9 @@ pub(crate) fn delete(args: DeleteArgs) -> Result<(), CliError> {
 
 /// Reads the value that a key had at a revision.
 async fn read_at(client: &Client, key: &str, revision: u64) -> Result<Value, CliError> {
-    let (key, revision) = (key.to_owned().into(), revision.cast_signed());
-    let request = RangeRequest { key, revision, ..RangeRequest::default() };
+    let request = RangeRequest::new(key).at_revision(revision);
     let found = client.range(request).await?.kvs.pop().ok_or(Error::NotFound)?;
-    Ok(Value { value: found.value, revision: found.mod_revision.cast_unsigned() })
+    Ok(Value { revision: found.revision(), value: found.value })
 }
 
 fn changed(key: &str, expected: u64) -> CliError {
@@ -230,26 +228,17 @@ fn changed(key: &str, expected: u64) -> CliError {
 
 /// Removes keys, or all that begin with them, in one transaction. Returns its revision.
 async fn delete_all(client: &Client, keys: &[String], prefix: bool) -> Result<u64, CliError> {
-    let operation = |key: &String| {
-        let (key, range_end) = range_of(key.as_bytes(), prefix);
-        let delete = DeleteRangeRequest { key, range_end, prev_kv: false };
-        RequestOp { request: Some(Request::RequestDeleteRange(delete)) }
-    };
-    let success = keys.iter().map(operation).collect();
-    let response = client.txn(TxnRequest { success, ..TxnRequest::default() }).await?;
+    let deletes = keys.iter().map(|key| DeleteRangeRequest::new(values::keys(key, prefix)));
+    let response = client.txn(deletes.fold(TxnRequest::new(), TxnRequest::then)).await?;
     if prefix {
-        let counts = response.responses.iter().map(|it| match &it.response {
-            Some(Response::ResponseDeleteRange(range)) => range.deleted,
-            _ => 0,
-        });
         let note = if keys.iter().any(String::is_empty) {
             "; the empty prefix matches all keys"
         } else {
             ""
         };
-        tell(&format!("mokv: removed {} keys{note}", counts.sum::<i64>()));
+        tell(&format!("mokv: removed {} keys{note}", response.deleted()));
     }
-    Ok(response.header.unwrap_or_default().revision.cast_unsigned())
+    Ok(response.revision())
 }
 
 /// Reads stdin. Refuses more than `max_bytes`.

@@ -1,25 +1,15 @@
-//! Reads many keys at one revision, a page at a time: `mokv list`, `get --prefix` and `export`.
+//! Prints many keys at one revision: `mokv list` and `get --prefix`.
 
-use bytes::Bytes;
-use mokv_client::etcdserverpb::RangeRequest;
-use mokv_client::mvccpb::KeyValue;
-use mokv_client::{Client, Error, Item};
+use mokv_client::{Client, Item, KeyValue, Keys, RangeRequest};
 
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::CliError;
-use crate::cli::input::values::range_of;
 use crate::cli::output::{
     Format, PAIR_HEADER, Printer, escape, pair_row, print_json_pair, print_plain_pair,
 };
 
 /// The most rows of a table. All rows are held in memory to align the columns.
 const MAX_TABLE_ROWS: usize = 10_000;
-/// The keys of the first page, and of a page of the largest values.
-const MIN_PAGE_KEYS: i64 = 4;
-/// The keys of a page of small values. The largest values would still fit into one response.
-const MAX_PAGE_KEYS: i64 = 128;
-/// The intended size of a page. A try of a read has one second.
-const PAGE_BYTES: usize = 2 << 20;
 
 const LIST_HELP: &str = "\
 All keys are shown as they were at one moment, in their order. Keys that are not UTF-8 are left \
@@ -47,67 +37,15 @@ pub(crate) struct ListArgs {
     client: ClientArgs,
 }
 
-/// A range that is being read.
-pub(super) struct Pages<'a> {
-    client: &'a Client,
-    request: RangeRequest,
-    /// The last key that was returned. The next page begins with it, because the key after it may be
-    /// longer than a server accepts.
-    last_key: Option<Bytes>,
-    has_more: bool,
-    /// The number of keys in the range, known after the first page.
-    pub(super) count: u64,
-}
-
-impl Pages<'_> {
-    pub(super) fn new(client: &Client, request: RangeRequest) -> Pages<'_> {
-        let request = RangeRequest { limit: MIN_PAGE_KEYS, ..request };
-        Pages { client, request, last_key: None, has_more: true, count: 0 }
-    }
-
-    /// Returns the next keys, or `None` after the last.
-    pub(super) async fn next(&mut self) -> Result<Option<Vec<KeyValue>>, Error> {
-        if !self.has_more {
-            return Ok(None);
-        }
-        let request = &mut self.request;
-        let mut page = match self.client.range(request.clone()).await {
-            // The values may have become much larger.
-            Err(_) if request.limit > MIN_PAGE_KEYS => {
-                self.client.range(RangeRequest { limit: MIN_PAGE_KEYS, ..request.clone() }).await?
-            }
-            page => page?,
-        };
-        if request.revision == 0 {
-            request.revision = page.header.unwrap_or_default().revision;
-        }
-        let largest = page.kvs.iter().map(|pair| pair.value.len()).max().unwrap_or(0);
-        request.limit = ((PAGE_BYTES / (largest + 1)) as i64).clamp(MIN_PAGE_KEYS, MAX_PAGE_KEYS);
-        page.kvs.retain(|pair| Some(&pair.key) != self.last_key.as_ref());
-        if let Some(last) = page.kvs.last() {
-            request.key = last.key.clone();
-            self.last_key = Some(last.key.clone());
-        }
-        self.has_more = page.more;
-        self.count = self.count.max(page.count.cast_unsigned());
-        Ok(Some(page.kvs))
-    }
-}
-
 pub(crate) fn run(mut args: ListArgs) -> Result<(), CliError> {
     args.client.or_of_etcd_if_no_default();
     let args = &args;
-    let request = RangeRequest { keys_only: args.keys_only, ..with_prefix(&args.prefix) };
+    let request =
+        RangeRequest { keys_only: args.keys_only, ..RangeRequest::new(Keys::prefix(&args.prefix)) };
     let limit = if args.limit == 0 { u64::MAX } else { args.limit };
     args.client.run(|client| async move {
         print(&client, request, limit, args.client.output).await.map(drop)
     })
-}
-
-/// Returns the request for all keys that begin with `prefix`.
-pub(super) fn with_prefix(prefix: &str) -> RangeRequest {
-    let (key, range_end) = range_of(prefix.as_bytes(), true);
-    RangeRequest { key, range_end, ..RangeRequest::default() }
 }
 
 /// Prints up to `limit` keys of a range. Returns their number.
@@ -153,14 +91,14 @@ async fn each_item(
     request: RangeRequest,
     mut show: impl FnMut(Item) -> Result<bool, CliError>,
 ) -> Result<(), CliError> {
-    if request == with_prefix("") {
+    if request == RangeRequest::new(Keys::all()) {
         let mut list = client.list().await?;
         while let Some(item) = list.next().await?
             && show(item)?
         {}
         return Ok(());
     }
-    let mut pages = Pages::new(client, request);
+    let mut pages = client.pages(request);
     while let Some(page) = pages.next().await? {
         for KeyValue { key, value, mod_revision, .. } in page {
             if let Ok(key) = String::from_utf8(key.into())

@@ -3,18 +3,15 @@
 use std::io::{self, Write};
 
 use bytes::Bytes;
+use mokv_client::etcdserverpb::RequestOp;
 use mokv_client::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use mokv_client::etcdserverpb::request_op::Request;
 use mokv_client::etcdserverpb::response_op::Response;
-use mokv_client::etcdserverpb::{
-    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
-};
+use mokv_client::{Compare, DeleteRangeRequest, Keys, PutRequest, RangeRequest, TxnRequest};
 
 use super::kv::read_stdin;
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, tell};
 use crate::cli::input::marks::{self, Mark};
-use crate::cli::input::values::range_of;
 use crate::cli::input::words::{split, unquote};
 use crate::cli::output::{Format, Pair, Printer, escape, json_value};
 
@@ -193,43 +190,30 @@ fn operation(line: &str) -> Result<RequestOp, String> {
     let lease = lease.map_or(Ok(0), |flag| u64::from_str_radix(&flag[LEASE.len()..], 16));
     let lease = lease.map_err(|_| "the id of a lease is hexadecimal")?.cast_signed();
     let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
-    let bytes = Bytes::copy_from_slice;
-    let range = || match (&words[1..], &flags[..]) {
-        ([key], [] | ["--prefix"]) => Ok(range_of(key, !flags.is_empty())),
-        ([key], ["--from-key"]) => Ok((range_of(key, true).0, bytes(b"\0"))),
+    let keys = || match (&words[1..], &flags[..]) {
+        ([key], []) => Ok(Keys::from(key)),
+        ([key], ["--prefix"]) => Ok(Keys::prefix(key)),
+        // As in etcdctl, the end "" means one key, and a zero byte means no end. Servers refuse the key "".
+        ([key, []] | [key @ [], _], []) => Ok(Keys::from(key)),
+        ([key], ["--from-key"]) | ([key, [0]], []) => Ok(Keys::starting_at(key)),
         // An unknown flag must not become the end of a range.
-        ([key, end], []) if !end.starts_with(b"-") => Ok((bytes(key), bytes(end))),
+        ([key, end], []) if !end.starts_with(b"-") => Ok(Keys::between(key, end)),
         _ => Err("after get or del, write KEY, KEY --prefix, KEY --from-key or KEY END"),
     };
-    let request = match (&words[..], &flags[..]) {
-        ([b"put", key, value], []) => Request::RequestPut(PutRequest {
-            key: bytes(key),
-            value: bytes(value),
-            lease,
-            ..PutRequest::default()
-        }),
-        ([b"put", key], ["--ignore-value"]) => Request::RequestPut(PutRequest {
-            key: bytes(key),
-            ignore_value: true,
-            lease,
-            ..PutRequest::default()
-        }),
+    Ok(match (&words[..], &flags[..]) {
+        ([b"put", key, value], []) => PutRequest::new(key, value.to_vec()).lease(lease).into(),
+        ([b"put", key], ["--ignore-value"]) => {
+            PutRequest { ignore_value: true, ..PutRequest::new(key, "").lease(lease) }.into()
+        }
         ([b"put", ..], _) => {
             return Err(
                 "write put KEY VALUE [--lease=ID], and a value with spaces in quotes".into()
             );
         }
-        ([b"get", ..], _) => {
-            let (key, range_end) = range()?;
-            Request::RequestRange(RangeRequest { key, range_end, keys_only, ..Default::default() })
-        }
-        ([b"del", ..], _) => {
-            let (key, range_end) = range()?;
-            Request::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false })
-        }
+        ([b"get", ..], _) => RangeRequest { keys_only, ..RangeRequest::new(keys()?) }.into(),
+        ([b"del", ..], _) => DeleteRangeRequest::new(keys()?).into(),
         _ => return Err("write put KEY VALUE, get KEY [--prefix] or del KEY [--prefix]".into()),
-    };
-    Ok(RequestOp { request: Some(request) })
+    })
 }
 
 /// Returns the verb and operands of an operation, and its flags. No flag follows `--`.
@@ -300,6 +284,8 @@ fn json_result(response: &Response) -> serde_json::Value {
 
 #[cfg(test)]
 mod tests {
+    use mokv_client::etcdserverpb::request_op::Request;
+
     use super::*;
 
     #[test]

@@ -2,15 +2,12 @@
 
 use std::io::Write;
 
-use mokv_client::WatchError;
-use mokv_client::etcdserverpb::WatchCreateRequest;
-use mokv_client::mvccpb::event::EventType;
-use mokv_client::mvccpb::{Event, KeyValue};
+use mokv_client::{Event, KeyValue, WatchCreateRequest, WatchError};
 use serde_json::json;
 
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, tell};
-use crate::cli::input::values::range_of;
+use crate::cli::input::values;
 use crate::cli::output::{Printer, escape, json_value};
 
 const HELP: &str = "\
@@ -48,13 +45,12 @@ pub(crate) fn run(mut args: WatchArgs) -> Result<(), CliError> {
     args.client.or_of_etcd_if_no_default();
     let args = &args;
     let is_json = args.client.streams_json()?;
-    let (key, range_end) = range_of(args.key.as_bytes(), args.prefix);
-    if key.is_empty() {
+    if args.key.is_empty() && !args.prefix {
         return Err(CliError::Usage("the key is empty; add --prefix to watch all keys".to_owned()));
     }
-    let (start_revision, prev_kv) = (args.revision.unwrap_or(0), args.prev_kv);
-    let request =
-        WatchCreateRequest { key, range_end, start_revision, prev_kv, ..Default::default() };
+    let request = WatchCreateRequest::new(values::keys(&args.key, args.prefix))
+        .start_revision(args.revision.unwrap_or(0).cast_unsigned());
+    let request = if args.prev_kv { request.with_previous() } else { request };
     args.client.run(|client| async move {
         let mut watch = client.watch(request).await?;
         let mut left = if args.limit == 0 { usize::MAX } else { args.limit };
@@ -63,7 +59,7 @@ pub(crate) fn run(mut args: WatchArgs) -> Result<(), CliError> {
                 Ok(events) => {
                     let mut printer = Printer::stdout();
                     for event in events.into_iter().take(left) {
-                        print(&mut printer, event, is_json, prev_kv)?;
+                        print(&mut printer, event, is_json, args.prev_kv)?;
                         left -= 1;
                     }
                     printer.finish()?;
@@ -83,7 +79,7 @@ fn print(
     is_json: bool,
     with_previous: bool,
 ) -> Result<(), CliError> {
-    let kind = if event.r#type() == EventType::Put { "PUT" } else { "DELETE" };
+    let kind = if event.is_delete() { "DELETE" } else { "PUT" };
     let pair = event.kv.unwrap_or_default();
     if is_json {
         let mut line = json_pair(&pair);

@@ -1,0 +1,365 @@
+//! Builds the requests of etcd's API, and reads its responses.
+//!
+//! The builders are methods of the generated messages, so a program can mix them with the fields.
+
+use bytes::Bytes;
+
+use crate::keys::Keys;
+use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::etcdserverpb::response_op::Response;
+use crate::proto::etcdserverpb::watch_create_request::FilterType;
+use crate::proto::etcdserverpb::{
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
+    TxnResponse, WatchCreateRequest,
+};
+use crate::proto::mvccpb::event::EventType;
+use crate::proto::mvccpb::{Event, KeyValue};
+
+/// Converts a number for a message. A negative revision or limit would mean "none".
+pub(crate) fn signed(number: u64) -> i64 {
+    number.try_into().unwrap_or(i64::MAX)
+}
+
+impl RangeRequest {
+    /// Returns a linearizable read of the present values, in the order of their keys.
+    ///
+    /// ```
+    /// use mokv_client::{Keys, RangeRequest, SortOrder, SortTarget};
+    ///
+    /// let newest_jobs = RangeRequest::new(Keys::prefix("jobs/"))
+    ///     .sort(SortTarget::Create, SortOrder::Descend)
+    ///     .limit(10);
+    /// ```
+    pub fn new(keys: impl Into<Keys>) -> RangeRequest {
+        let Keys { key, range_end } = keys.into();
+        RangeRequest { key, range_end, ..RangeRequest::default() }
+    }
+
+    /// Reads the keys as they were at a revision. 0 is the present.
+    #[must_use]
+    pub fn at_revision(self, revision: u64) -> RangeRequest {
+        RangeRequest { revision: signed(revision), ..self }
+    }
+
+    /// Reads at most this many keys. 0 is no limit.
+    #[must_use]
+    pub fn limit(self, keys: u64) -> RangeRequest {
+        RangeRequest { limit: signed(keys), ..self }
+    }
+
+    /// Sorts the keys, before the limit applies.
+    #[must_use]
+    pub fn sort(self, target: SortTarget, order: SortOrder) -> RangeRequest {
+        RangeRequest { sort_target: target.into(), sort_order: order.into(), ..self }
+    }
+
+    /// Leaves the values out.
+    #[must_use]
+    pub fn keys_only(self) -> RangeRequest {
+        RangeRequest { keys_only: true, ..self }
+    }
+
+    /// Only counts the keys.
+    #[must_use]
+    pub fn count_only(self) -> RangeRequest {
+        RangeRequest { count_only: true, ..self }
+    }
+
+    /// Reads from the memory of any member, however old its data is. That needs no quorum.
+    #[must_use]
+    pub fn stale(self) -> RangeRequest {
+        RangeRequest { serializable: true, ..self }
+    }
+}
+
+impl PutRequest {
+    /// Returns a write of one key, without a lease.
+    pub fn new(key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> PutRequest {
+        let key = Bytes::copy_from_slice(key.as_ref());
+        PutRequest { key, value: value.into(), ..PutRequest::default() }
+    }
+
+    /// Removes the key when this lease ends. 0 is no lease.
+    #[must_use]
+    pub fn lease(self, id: i64) -> PutRequest {
+        PutRequest { lease: id, ..self }
+    }
+
+    /// Asks for the version that the write replaces.
+    #[must_use]
+    pub fn with_previous(self) -> PutRequest {
+        PutRequest { prev_kv: true, ..self }
+    }
+}
+
+impl DeleteRangeRequest {
+    /// Returns a delete of keys.
+    pub fn new(keys: impl Into<Keys>) -> DeleteRangeRequest {
+        let Keys { key, range_end } = keys.into();
+        DeleteRangeRequest { key, range_end, prev_kv: false }
+    }
+
+    /// Asks for the versions that the delete removes.
+    #[must_use]
+    pub fn with_previous(self) -> DeleteRangeRequest {
+        DeleteRangeRequest { prev_kv: true, ..self }
+    }
+}
+
+impl WatchCreateRequest {
+    /// Returns a watch of all changes of keys from now on.
+    pub fn new(keys: impl Into<Keys>) -> WatchCreateRequest {
+        let Keys { key, range_end } = keys.into();
+        WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() }
+    }
+
+    /// Begins with the changes of this revision. 0 is the next one.
+    #[must_use]
+    pub fn start_revision(self, revision: u64) -> WatchCreateRequest {
+        WatchCreateRequest { start_revision: signed(revision), ..self }
+    }
+
+    /// Asks for the version that each change replaces.
+    #[must_use]
+    pub fn with_previous(self) -> WatchCreateRequest {
+        WatchCreateRequest { prev_kv: true, ..self }
+    }
+
+    /// Leaves the deletes out.
+    #[must_use]
+    pub fn puts_only(self) -> WatchCreateRequest {
+        WatchCreateRequest { filters: vec![FilterType::Nodelete.into()], ..self }
+    }
+
+    /// Leaves the puts out.
+    #[must_use]
+    pub fn deletes_only(self) -> WatchCreateRequest {
+        WatchCreateRequest { filters: vec![FilterType::Noput.into()], ..self }
+    }
+}
+
+impl TxnRequest {
+    /// Returns an empty transaction.
+    ///
+    /// ```
+    /// use mokv_client::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
+    ///
+    /// let sale = TxnRequest::new()
+    ///     .when(Compare::value("stock/7").equals("reserved"))
+    ///     .when(Compare::absent("orders/7"))
+    ///     .then(PutRequest::new("orders/7", "ann"))
+    ///     .then(DeleteRangeRequest::new("stock/7"))
+    ///     .otherwise(RangeRequest::new("orders/7"));
+    /// ```
+    #[must_use]
+    pub fn new() -> TxnRequest {
+        TxnRequest::default()
+    }
+
+    /// Adds a comparison.
+    #[must_use]
+    pub fn when(mut self, comparison: Compare) -> TxnRequest {
+        self.compare.push(comparison);
+        self
+    }
+
+    /// Adds a put, delete, read or transaction that runs if all comparisons are true.
+    #[must_use]
+    pub fn then(mut self, operation: impl Into<RequestOp>) -> TxnRequest {
+        self.success.push(operation.into());
+        self
+    }
+
+    /// Adds an operation that runs if a comparison is false.
+    #[must_use]
+    pub fn otherwise(mut self, operation: impl Into<RequestOp>) -> TxnRequest {
+        self.failure.push(operation.into());
+        self
+    }
+}
+
+macro_rules! operations {
+    ($($variant:ident($request:ty)),+) => {$(
+        impl From<$request> for RequestOp {
+            fn from(request: $request) -> RequestOp {
+                RequestOp { request: Some(Request::$variant(request)) }
+            }
+        }
+    )+};
+}
+
+operations!(
+    RequestRange(RangeRequest),
+    RequestPut(PutRequest),
+    RequestDeleteRange(DeleteRangeRequest),
+    RequestTxn(TxnRequest)
+);
+
+/// The left side of a [`Compare`]. For a range, the comparison must hold for every key. The numbers of a
+/// missing key are 0, and every comparison of its value is false.
+#[derive(Clone, Debug)]
+#[must_use]
+pub struct Operand<T> {
+    keys: Keys,
+    target: CompareTarget,
+    encode: fn(T) -> TargetUnion,
+}
+
+impl Compare {
+    /// Compares the value, byte by byte.
+    pub fn value<V: Into<Bytes>>(keys: impl Into<Keys>) -> Operand<V> {
+        let encode = |value: V| TargetUnion::Value(value.into());
+        Operand { keys: keys.into(), target: CompareTarget::Value, encode }
+    }
+
+    /// Compares the revision of the last write.
+    pub fn revision(keys: impl Into<Keys>) -> Operand<u64> {
+        let encode = |revision| TargetUnion::ModRevision(signed(revision));
+        Operand { keys: keys.into(), target: CompareTarget::Mod, encode }
+    }
+
+    /// Compares the revision of the write that created the key.
+    pub fn create_revision(keys: impl Into<Keys>) -> Operand<u64> {
+        let encode = |revision| TargetUnion::CreateRevision(signed(revision));
+        Operand { keys: keys.into(), target: CompareTarget::Create, encode }
+    }
+
+    /// Compares the number of writes since the creation.
+    pub fn version(keys: impl Into<Keys>) -> Operand<u64> {
+        let encode = |version| TargetUnion::Version(signed(version));
+        Operand { keys: keys.into(), target: CompareTarget::Version, encode }
+    }
+
+    /// Compares the id of the lease.
+    pub fn lease(keys: impl Into<Keys>) -> Operand<i64> {
+        Operand { keys: keys.into(), target: CompareTarget::Lease, encode: TargetUnion::Lease }
+    }
+
+    /// Returns a comparison that is true if one of the keys has a value.
+    pub fn exists(keys: impl Into<Keys>) -> Compare {
+        Compare::create_revision(keys).greater_than(0)
+    }
+
+    /// Returns a comparison that is true if none of the keys has a value.
+    pub fn absent(keys: impl Into<Keys>) -> Compare {
+        Compare::create_revision(keys).equals(0)
+    }
+}
+
+impl<T> Operand<T> {
+    /// Returns the comparison `self == other`.
+    pub fn equals(self, other: T) -> Compare {
+        self.compare(CompareResult::Equal, other)
+    }
+
+    /// Returns the comparison `self != other`.
+    pub fn differs_from(self, other: T) -> Compare {
+        self.compare(CompareResult::NotEqual, other)
+    }
+
+    /// Returns the comparison `self < other`.
+    pub fn less_than(self, other: T) -> Compare {
+        self.compare(CompareResult::Less, other)
+    }
+
+    /// Returns the comparison `self > other`.
+    pub fn greater_than(self, other: T) -> Compare {
+        self.compare(CompareResult::Greater, other)
+    }
+
+    fn compare(self, result: CompareResult, other: T) -> Compare {
+        Compare {
+            result: result.into(),
+            target: self.target.into(),
+            key: self.keys.key,
+            range_end: self.keys.range_end,
+            target_union: Some((self.encode)(other)),
+        }
+    }
+}
+
+impl RangeResponse {
+    /// Returns the revision of the store at the time of the read.
+    #[must_use]
+    pub fn revision(&self) -> u64 {
+        self.header.unwrap_or_default().revision.cast_unsigned()
+    }
+}
+
+impl TxnResponse {
+    /// Returns the revision of the transaction's writes, or the latest one if it changed nothing.
+    #[must_use]
+    pub fn revision(&self) -> u64 {
+        self.header.unwrap_or_default().revision.cast_unsigned()
+    }
+
+    /// Returns the keys that the transaction has read, in the order of its operations.
+    pub fn pairs(&self) -> impl Iterator<Item = &KeyValue> {
+        self.results().flat_map(|result| match result {
+            Response::ResponseRange(range) => &range.kvs[..],
+            _ => &[],
+        })
+    }
+
+    /// Returns the number of keys that the transaction has removed.
+    #[must_use]
+    pub fn deleted(&self) -> u64 {
+        let count = |result: &Response| match result {
+            Response::ResponseDeleteRange(range) => range.deleted.cast_unsigned(),
+            _ => 0,
+        };
+        self.results().map(count).sum()
+    }
+
+    /// Returns the responses to the inner transactions that ran, in their order.
+    pub fn inner(&self) -> impl Iterator<Item = &TxnResponse> {
+        self.responses.iter().filter_map(|it| match &it.response {
+            Some(Response::ResponseTxn(inner)) => Some(inner),
+            _ => None,
+        })
+    }
+
+    /// Returns the results of all reads and writes, also of those in inner transactions.
+    fn results(&self) -> Box<dyn Iterator<Item = &Response> + Send + '_> {
+        Box::new(self.responses.iter().flat_map(|it| match &it.response {
+            Some(Response::ResponseTxn(inner)) => inner.results(),
+            result => Box::new(result.iter()),
+        }))
+    }
+}
+
+impl KeyValue {
+    /// Returns the revision of the last write.
+    #[must_use]
+    pub fn revision(&self) -> u64 {
+        self.mod_revision.cast_unsigned()
+    }
+}
+
+impl Event {
+    /// Returns whether the event has removed its key.
+    #[must_use]
+    pub fn is_delete(&self) -> bool {
+        self.r#type() == EventType::Delete
+    }
+
+    /// Returns the key.
+    #[must_use]
+    pub fn key(&self) -> &[u8] {
+        self.kv.as_ref().map_or(&[], |pair| &pair.key)
+    }
+
+    /// Returns the new value, or `None` for a delete.
+    #[must_use]
+    pub fn value(&self) -> Option<&Bytes> {
+        self.kv.as_ref().filter(|_| !self.is_delete()).map(|pair| &pair.value)
+    }
+
+    /// Returns the revision of the change.
+    #[must_use]
+    pub fn revision(&self) -> u64 {
+        self.kv.as_ref().map_or(0, KeyValue::revision)
+    }
+}

@@ -1,0 +1,163 @@
+//! Keeps a copy of the keys with a prefix in memory.
+//!
+//! ```text
+//!   list at revision R ──► watch from R + 1 ──► apply whole revisions
+//!         ▲                                           │
+//!         └──── compacted, restored, or no member ────┘
+//! ```
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::watch::{Receiver, Sender, channel};
+use tokio::time::sleep;
+
+use crate::client::Client;
+use crate::failure::Error;
+use crate::keys::Keys;
+use crate::proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
+use crate::proto::mvccpb::{Event, KeyValue};
+use crate::tries::LONGEST_PAUSE;
+use crate::watch::{Watch, WatchError};
+
+/// The pause before the next list after an error.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// A copy of the keys with a prefix, which a task keeps current. Reads make no call. Each sees the keys as
+/// they were at one revision, which may be a little old.
+///
+/// Clones share the copy. The task ends when the last one is dropped.
+#[derive(Clone, Debug)]
+pub struct Cache {
+    state: Receiver<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    pairs: BTreeMap<Bytes, KeyValue>,
+    revision: u64,
+    error: Option<Error>,
+}
+
+impl Client {
+    /// Reads the keys that begin with `prefix`, and follows their changes. After a compaction, a restore or
+    /// an outage, the cache reads them again. It keeps its old keys until then.
+    ///
+    /// # Errors
+    /// When the first read fails. [`Cache::error`] has later errors.
+    pub async fn cache(&self, prefix: impl AsRef<[u8]>) -> Result<Cache, Error> {
+        let (client, keys) = (self.clone(), Keys::prefix(prefix));
+        let (first, watch) = list_and_watch(&client, &keys).await?;
+        let (sender, state) = channel(first);
+        tokio::spawn(async move {
+            tokio::select! {
+                () = sender.closed() => {}
+                () = follow(&client, &keys, watch, &sender) => {}
+            }
+        });
+        Ok(Cache { state })
+    }
+}
+
+impl Cache {
+    /// Returns a key with its value. The key includes the prefix.
+    pub fn get(&self, key: impl AsRef<[u8]>) -> Option<KeyValue> {
+        self.state.borrow().pairs.get(key.as_ref()).cloned()
+    }
+
+    /// Returns all keys with their values, in their order. It copies no value.
+    #[must_use]
+    pub fn pairs(&self) -> Vec<KeyValue> {
+        self.state.borrow().pairs.values().cloned().collect()
+    }
+
+    /// Returns the revision of the last change or list. Writes of other keys do not raise it.
+    #[must_use]
+    pub fn revision(&self) -> u64 {
+        self.state.borrow().revision
+    }
+
+    /// Returns the reason why the cache does not follow the cluster now, if there is one. An outage shows
+    /// here after [`Options::timeout`](crate::Options::timeout) and a few seconds.
+    #[must_use]
+    pub fn error(&self) -> Option<Error> {
+        self.state.borrow().error.clone()
+    }
+
+    /// Waits until the keys or [`Cache::error`] may have changed since the last call on this handle.
+    /// Cancelling the call misses no change.
+    pub async fn changed(&mut self) {
+        if self.state.changed().await.is_err() {
+            // The runtime of the task has shut down.
+            std::future::pending().await
+        }
+    }
+
+    /// Waits until the cache has the write with this revision, which must have changed a key with the
+    /// prefix. A program can then read its own write.
+    pub async fn reached(&self, revision: u64) {
+        let mut cache = self.clone();
+        while cache.revision() < revision {
+            cache.changed().await;
+        }
+    }
+}
+
+impl State {
+    fn apply(&mut self, events: Vec<Event>) {
+        for event in events {
+            self.revision = event.revision();
+            if event.is_delete() {
+                self.pairs.remove(event.key());
+            } else if let Some(pair) = event.kv {
+                self.insert(&pair);
+            }
+        }
+    }
+
+    /// Copies a pair, which would otherwise keep the buffer of its whole response in memory.
+    fn insert(&mut self, pair: &KeyValue) {
+        let [key, value] = [&pair.key, &pair.value].map(|bytes| Bytes::copy_from_slice(bytes));
+        self.pairs.insert(key.clone(), KeyValue { key, value, ..pair.clone() });
+    }
+}
+
+async fn list_and_watch(client: &Client, keys: &Keys) -> Result<(State, Watch), Error> {
+    let (mut state, mut pages) = (State::default(), client.pages(RangeRequest::new(keys.clone())));
+    while let Some(page) = pages.next().await? {
+        page.iter().for_each(|pair| state.insert(pair));
+    }
+    state.revision = pages.revision();
+    let request = WatchCreateRequest::new(keys.clone()).start_revision(state.revision + 1);
+    Ok((state, client.watch(request).await?))
+}
+
+async fn follow(client: &Client, keys: &Keys, mut watch: Watch, sender: &Sender<State>) {
+    let report = |error: Error| {
+        sender.send_if_modified(|state| state.error.replace(error).is_none());
+        sleep(RETRY_PAUSE)
+    };
+    loop {
+        let end = loop {
+            match watch.next().await {
+                Ok(events) => sender.send_modify(|state| state.apply(events)),
+                Err(end) => break end,
+            }
+        };
+        drop(watch);
+        match end {
+            WatchError::Compacted { .. } => sleep(LONGEST_PAUSE).await,
+            WatchError::Interrupted(error) | WatchError::Refused(error) => report(error).await,
+        }
+        watch = loop {
+            match list_and_watch(client, keys).await {
+                Ok((state, watch)) => {
+                    sender.send_replace(state);
+                    break watch;
+                }
+                Err(error) => report(error).await,
+            }
+        };
+    }
+}

@@ -1,0 +1,86 @@
+//! Ranges of keys, in the form that etcd's requests have.
+
+use bytes::Bytes;
+
+/// The least key. As the end of a range, it means that the range has no end.
+const LEAST: Bytes = Bytes::from_static(&[0]);
+
+/// One key, or a range of keys. Strings and bytes convert to one key.
+///
+/// ```
+/// use mokv_client::{Keys, RangeRequest};
+///
+/// let one = RangeRequest::new("config/port");
+/// let many = RangeRequest::new(Keys::prefix("config/"));
+/// assert!(one.range_end.is_empty() && many.range_end == "config0");
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Keys {
+    pub(crate) key: Bytes,
+    /// Empty for one key.
+    pub(crate) range_end: Bytes,
+}
+
+impl Keys {
+    /// Returns the range of all keys.
+    #[must_use]
+    pub fn all() -> Keys {
+        Keys::starting_at("")
+    }
+
+    /// Returns the range of the keys that begin with `prefix`. An empty one matches all keys.
+    pub fn prefix(prefix: impl AsRef<[u8]>) -> Keys {
+        Keys { range_end: prefix_end(prefix.as_ref()), ..Keys::starting_at(prefix) }
+    }
+
+    /// Returns the range of the keys from `start` on.
+    pub fn starting_at(start: impl AsRef<[u8]>) -> Keys {
+        let key = Bytes::copy_from_slice(start.as_ref());
+        Keys { key: if key.is_empty() { LEAST } else { key }, range_end: LEAST }
+    }
+
+    /// Returns the range from `start` to just before `end`. It is empty unless `end` is the greater one.
+    pub fn between(start: impl AsRef<[u8]>, end: impl AsRef<[u8]>) -> Keys {
+        match end.as_ref() {
+            // In a request, these two ends have other meanings.
+            [] | [0] => Keys::between([1], [1]),
+            end => Keys { range_end: Bytes::copy_from_slice(end), ..Keys::starting_at(start) },
+        }
+    }
+}
+
+impl<K: AsRef<[u8]>> From<K> for Keys {
+    fn from(key: K) -> Keys {
+        Keys { key: Bytes::copy_from_slice(key.as_ref()), range_end: Bytes::new() }
+    }
+}
+
+/// Returns the end of the range of all keys that begin with `prefix`.
+#[must_use]
+pub fn prefix_end(prefix: &[u8]) -> Bytes {
+    let Some(last) = prefix.iter().rposition(|byte| *byte < u8::MAX) else { return LEAST };
+    let mut end = prefix[..=last].to_vec();
+    end[last] += 1;
+    end.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_range_of_a_prefix_ends_before_the_next_one() {
+        assert_eq!(prefix_end(b"ab"), "ac");
+        assert_eq!(prefix_end(b"a\xff\xff"), "b");
+        assert_eq!(prefix_end(b"\xff"), "\0");
+        assert_eq!(Keys::prefix(""), Keys::all());
+    }
+
+    #[test]
+    fn a_range_with_the_least_end_is_empty() {
+        for end in ["", "\0"] {
+            let Keys { key, range_end } = Keys::between("a", end);
+            assert!(range_end > LEAST && range_end <= key);
+        }
+    }
+}

@@ -1,0 +1,295 @@
+//! Tests the calls of the client crate, and runs its examples.
+
+#[allow(dead_code, reason = "an example has a `main`")]
+#[path = "../../client/examples/configuration.rs"]
+mod configuration;
+#[allow(dead_code, reason = "an example has a `main`")]
+#[path = "../../client/examples/discovery.rs"]
+mod discovery;
+#[allow(dead_code, reason = "an example has a `main`")]
+#[path = "../../client/examples/election.rs"]
+mod election;
+
+use std::time::Duration;
+
+use futures_lite::StreamExt;
+use mokv_client::{
+    Cache, Client, Compare, DeleteRangeRequest, Error, Event, KeyValue, Keys, Options, PutRequest,
+    RangeRequest, SortOrder, SortTarget, TxnRequest, WatchCreateRequest, WatchError,
+};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use crate::cli::at;
+use crate::cluster::{Cluster, READY_LIMIT};
+use crate::poll::{self, ensure};
+
+type Outcome = Result<(), Box<dyn std::error::Error>>;
+
+/// No lease with this time to live expires during a test.
+const HOUR: Duration = Duration::from_secs(3600);
+
+fn text<'a>(pairs: impl IntoIterator<Item = &'a KeyValue>) -> String {
+    let pair = |it: &KeyValue| format!("{}={}", it.key.escape_ascii(), it.value.escape_ascii());
+    Vec::from_iter(pairs.into_iter().map(pair)).join(" ")
+}
+
+async fn until_cached(cache: &Cache, expected: &str) {
+    poll::until("the cache is current", READY_LIMIT, async || {
+        let found = text(&cache.pairs());
+        ensure(found == expected && cache.error().is_none(), (found, cache.error()))
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_examples_run_and_leave_no_key() -> Outcome {
+    let cluster = Cluster::start(1).await;
+    let client = &cluster.client().with_specific_errors();
+    let all = async {
+        tokio::try_join!(configuration::run(client), discovery::run(client), election::run(client))
+    };
+    timeout(READY_LIMIT, all).await??;
+    assert_eq!(client.get_prefix("").await?, []);
+    Ok(())
+}
+
+#[tokio::test]
+async fn built_requests_mean_what_their_methods_say() -> Outcome {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    let lease = client.grant(HOUR).await?.id;
+    let created = client.set("a/2", "x").await?;
+    let written = client.set_with_lease("a/2", "m", lease).await?;
+    client.set("a/1", "z").await?;
+    client.set("b", "y").await?;
+    for (comparison, expected) in [
+        (Compare::value("a/2").equals("m"), true),
+        (Compare::value("a/2").differs_from("m"), false),
+        (Compare::value("a/2").less_than(vec![b'n']), true),
+        (Compare::value("c").differs_from("m"), false),
+        (Compare::revision("a/2").equals(written), true),
+        (Compare::revision("a/2").less_than(u64::MAX), true),
+        (Compare::create_revision("a/2").equals(created), true),
+        (Compare::version("a/2").greater_than(1), true),
+        (Compare::version(Keys::prefix("a/")).greater_than(1), false),
+        (Compare::lease("a/2").equals(lease), true),
+        (Compare::exists(Keys::prefix("a/")), true),
+        (Compare::exists(Keys::prefix("c")), false),
+        (Compare::absent("a/"), true),
+        (Compare::absent(Keys::all()), false),
+    ] {
+        let (one, other) = (RangeRequest::new("a/1"), RangeRequest::new("b"));
+        let request = TxnRequest::new().when(comparison.clone()).then(one).otherwise(other);
+        let read = text(client.txn(request).await?.pairs());
+        assert_eq!(read, if expected { "a/1=z" } else { "b=y" }, "{comparison:?}");
+    }
+    let all = || RangeRequest::new(Keys::all());
+    for (request, expected) in [
+        (RangeRequest::new(Keys::between("a/1", "b")), "a/1=z a/2=m"),
+        (RangeRequest::new(Keys::between("a", "")), ""),
+        (RangeRequest::new(Keys::starting_at("a/2")).keys_only().stale(), "a/2= b="),
+        (all().sort(SortTarget::Value, SortOrder::Descend).limit(2), "a/1=z b=y"),
+        (all().at_revision(created), "a/2=x"),
+        (all().count_only(), ""),
+    ] {
+        assert_eq!(text(&client.range(request).await?.kvs), expected);
+    }
+    let inner = TxnRequest::new().then(RangeRequest::new("b")).then(DeleteRangeRequest::new("b"));
+    let response = client.txn(TxnRequest::new().then(inner)).await?;
+    assert_eq!((text(response.pairs()), response.deleted()), ("b=y".to_owned(), 1));
+    assert_eq!(client.delete_prefix("a/").await?, 2);
+    client.compact(written).await?;
+    assert!(client.range(all().at_revision(created)).await.is_err_and(|it| it.is_compacted()));
+    Ok(())
+}
+
+#[tokio::test]
+async fn pages_have_one_revision_and_a_history_ends_at_the_present() -> Outcome {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    for hundred in 0..3 {
+        let puts = (0..100).map(|n| PutRequest::new(format!("p/{hundred}{n:02}"), "old"));
+        client.txn(puts.fold(TxnRequest::new(), TxnRequest::then)).await?;
+    }
+    let prefix = || RangeRequest::new(Keys::prefix("p/"));
+    let all = client.get_prefix("p/").await?;
+    assert!(all.len() == 300 && all == client.range(prefix()).await?.kvs);
+    let limited: Vec<_> = client.pages(prefix().limit(133)).into_stream().try_collect().await?;
+    assert_eq!(limited, all[..133]);
+    let sorted = prefix().sort(SortTarget::Key, SortOrder::Descend);
+    assert!(matches!(client.pages(sorted).next().await, Err(Error::Invalid { .. })));
+
+    let mut events = client.watch_prefix("p/").await?.into_stream();
+    let mut pairs = client.pages(prefix()).into_stream();
+    pairs.try_next().await?;
+    let put = client.set("p/299", "new").await?;
+    client.delete("p/298").await?;
+    let last = client.set("q", "").await?;
+    assert_eq!(pairs.try_collect::<_, _, Vec<_>>().await?, all[1..]);
+    let seen: Vec<Event> = (&mut events).take(2).try_collect().await?;
+    let values = Vec::from_iter(seen.iter().map(|it| (it.key(), it.value().cloned())));
+    assert_eq!(values, [(&b"p/299"[..], Some("new".into())), (b"p/298", None)]);
+
+    let since = || WatchCreateRequest::new(Keys::prefix("p/")).start_revision(put);
+    for (request, expected) in [
+        (since(), &seen[..]),
+        (since().puts_only(), &seen[..1]),
+        (since().deletes_only(), &seen[1..]),
+    ] {
+        let (mut history, mut found) = (client.history(request).await?, Vec::new());
+        while let Some(events) = timeout(READY_LIMIT, history.next()).await?? {
+            found.extend(events);
+        }
+        assert_eq!((&found[..], history.revision()), (expected, last));
+    }
+    client.compact(last).await?;
+    let ended: Vec<_> = client.watch(since()).await?.into_stream().collect().await;
+    assert_eq!(ended, [Err(WatchError::Compacted { revision: last })]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn concurrent_updates_lose_nothing_and_keep_the_lease() -> Outcome {
+    let cluster = Cluster::start(1).await.patient();
+    let client = cluster.client();
+    let lease = client.grant(HOUR).await?.id;
+    client.set_with_lease("k", "", lease).await?;
+    let append = |client: Client| async move {
+        let mut runs = 0;
+        let change = |old: Option<&[u8]>| {
+            runs += 1;
+            Some([old?, b"x"].concat())
+        };
+        client.update("k", change).await.expect("the server serves");
+        runs
+    };
+    let runs = JoinSet::from_iter((0..16).map(|_| append(client.clone()))).join_all().await;
+    assert!(runs.iter().sum::<usize>() > 16, "no update met a conflict");
+    let found = client.get_prefix("k").await?.remove(0);
+    assert_eq!((found.value.len(), found.lease), (16, lease));
+
+    let same = client.update("k", |old| old.map(<[u8]>::to_vec)).await?;
+    assert_eq!(same.map(|it| it.revision), Some(found.revision()));
+    let refuse = |_: Option<&[u8]>| Err::<Option<String>, _>(Error::NotFound);
+    assert_eq!(client.try_update("k", refuse).await, Err(Error::NotFound));
+    assert_eq!(client.update("k", |_| None::<String>).await?, None);
+    client.update("k", |old| old.is_none().then_some("new")).await?;
+    assert_eq!(client.get("k").await?.value, "new");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_cache_lists_again_after_a_compaction_and_reports_an_outage() -> Outcome {
+    let mut cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    client.set("c/gone", "1").await?;
+    // This runtime runs only when the test drives it, so its cache misses the compaction.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let (addr, options) = (
+        cluster.nodes[0].rpc_addr.clone(),
+        Options { timeout: Duration::from_secs(1), ..Options::default() },
+    );
+    let open = async move { Client::connect([addr], options).await?.cache("c/").await };
+    let start = move || (runtime.block_on(open), runtime);
+    let (cache, runtime) = tokio::task::spawn_blocking(start).await?;
+    let (drive, driven) = std::sync::mpsc::channel();
+    std::thread::spawn(move || driven.recv().map(|end| runtime.block_on(end)));
+    let cache = cache?;
+    assert_eq!(text(&cache.pairs()), "c/gone=1");
+
+    cluster.kill(0);
+    cluster.start_node(0);
+    cluster.wait_until_ready().await;
+    let client = cluster.client();
+    client.delete("c/gone").await?;
+    client.set("c/new", "2").await?;
+    client.compact(client.set("other", "").await?).await?;
+    let (_stop, end) = tokio::sync::oneshot::channel::<()>();
+    drive.send(end)?;
+    until_cached(&cache, "c/new=2").await;
+
+    cluster.kill(0);
+    poll::until("the outage shows", READY_LIMIT, async || cache.error().ok_or("no error")).await;
+    assert_eq!(text(&cache.get("c/new")), "c/new=2");
+    cluster.start_node(0);
+    cluster.wait_until_ready().await;
+    until_cached(&cache, "c/new=2").await;
+    let revision = cluster.client().delete("c/new").await?.revision;
+    timeout(READY_LIMIT, cache.reached(revision)).await?;
+    assert_eq!(cache.get("c/new"), None);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_lock_that_is_not_taken_leaves_the_queue_at_once() -> Outcome {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    let until_queued = async |count: usize| {
+        poll::until("the queue has its length", READY_LIMIT, async || {
+            let keys = at(&cluster.nodes[0].rpc_addr, "list --prefix l/").await.ok();
+            ensure(keys.lines().count() == count, keys)
+        })
+        .await;
+    };
+    let holder = client.try_lock("l", HOUR).await?.ok_or("the lock is free")?;
+    assert!(client.try_lock("l", HOUR).await?.is_none());
+    assert_eq!(client.leases().await?, [holder.lease().id]);
+    tokio::select! {
+        taken = client.lock("l", HOUR) => panic!("the lock is held: {taken:?}"),
+        () = until_queued(2) => {}
+    }
+    until_queued(1).await;
+    // The call is dropped at each of its steps.
+    for polls in 1..12 {
+        let (mut lock, mut left) = (Box::pin(client.lock("l", HOUR)), polls);
+        let some_steps = std::future::poll_fn(|cx| {
+            assert!(lock.as_mut().poll(cx).is_pending());
+            left -= 1;
+            if left == 0 { std::task::Poll::Ready(()) } else { std::task::Poll::Pending }
+        });
+        let _ = timeout(Duration::from_millis(50), some_steps).await;
+    }
+    holder.release().await?;
+    let next = timeout(READY_LIMIT, client.lock("l", HOUR)).await??;
+    // A holder may still act, so its key stays.
+    let key = next.key().to_owned();
+    drop(next);
+    until_queued(1).await;
+    client.get(key).await?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_missing_key_lease_and_lock_have_their_own_messages_on_request() -> Outcome {
+    let cluster = Cluster::start(1).await;
+    for (client, is_specific) in
+        [(cluster.client(), false), (cluster.client().with_specific_errors(), true)]
+    {
+        let lock = client.lock("l", HOUR).await?;
+        client.revoke(lock.lease().id).await?;
+        let put = TxnRequest::new().then(PutRequest::new("k", "v").lease(31));
+        let errors = [
+            (client.revoke(31).await.err(), "no lease 000000000000001f"),
+            (client.renew(31).await.err(), "no lease 000000000000001f"),
+            (client.time_to_live(31, false).await.err(), "no lease 000000000000001f"),
+            (client.set_with_lease("k", "v", 31).await.err(), "no lease 000000000000001f"),
+            (client.txn(put).await.err(), "a put names a lease that does not exist"),
+            (lock.elected().await.err(), "the lock \"l\" is lost"),
+            (lock.proclaim("v").await.err(), "the lock \"l\" is lost"),
+            (client.remove("n", false).await.err(), "no member named \"n\""),
+        ];
+        for (error, message) in errors {
+            let error = error.ok_or(message)?;
+            let is_right = if is_specific {
+                error.to_string().contains(message)
+            } else {
+                error == Error::NotFound
+            };
+            assert!(error.is_not_found() && is_right, "{error:?} is not {message:?}");
+        }
+        assert_eq!(client.get("k").await, Err(Error::NotFound));
+        lock.release().await?;
+    }
+    Ok(())
+}
