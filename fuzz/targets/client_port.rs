@@ -37,7 +37,7 @@ async fn run(started: Sender<SocketAddr>) {
     let solo = RefCell::new(Solo::new(limits, MEMORY_BYTES).ready());
     let member = Rc::new(Member { solo, router: Router::new(0) });
     let listeners = vec![(listener, Services::api(Scheme::Plaintext))];
-    serve(listeners, member, Rc::new(Ignored), PortConfig::default(), limits, port::tick()).await;
+    serve(listeners, member, Rc::new(Ignored), PortConfig::default(), limits, std::future::pending()).await;
 }
 
 /// The real service, on a cluster of one without a disk.

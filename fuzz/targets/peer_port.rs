@@ -29,7 +29,7 @@ async fn run(started: Sender<SocketAddr>) {
     let transport = PeerTransport::start(config, Rc::new(Ignored)).expect("a free port");
     transport.set_cluster(ClusterId(7));
     started.send(transport.local_addr().expect("it has a port")).expect("the fuzzer waits");
-    port::tick().await;
+    std::future::pending::<()>().await;
 }
 
 /// Ignores the events of the transport, and succeeds every other cluster.

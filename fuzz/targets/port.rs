@@ -5,7 +5,7 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::sync::mpsc::{self, Sender};
 use std::time::Duration;
 
-use mokv::runtime::{self, Io, Timer};
+use mokv::runtime::{self, Io};
 
 /// Runs `server` on an executor of its own. Returns the address that it sends.
 pub fn start<F: Future<Output = ()> + 'static>(
@@ -25,12 +25,4 @@ pub fn send(addr: SocketAddr, input: &[u8]) {
     let ended = connection.read_to_end(&mut Vec::new());
     let is_open = ended.is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
     assert!(!is_open, "the server keeps a connection that the other end has ended");
-}
-
-/// Wakes the executor again and again, for ever. glommio can miss other wakes while it falls
-/// asleep.
-pub async fn tick() {
-    loop {
-        Timer::new(Duration::from_millis(10)).await;
-    }
 }

@@ -2,6 +2,8 @@
 //!
 //! Frames have checksums, so such a message was not damaged in transit. Its sender is faulty or not
 //! a member, or this server lost a part of its log. Raft's state stays as it was.
+//!
+//! These checks stop faults and stray packets. They do not replace authentication (`rpc/tls`).
 
 use thiserror::Error;
 

@@ -5,6 +5,9 @@
 //!   the leader's next message restores it.
 //! - A part of a long message counts as contact.
 //! - Silence during a pause of this server counts against no peer.
+//!
+//! After a refused dial, all followers start a pre-vote at once, and all but the best give way. That
+//! takes one round trip. A fixed order would make the others wait for a follower that lags or is down.
 
 use super::message::Message;
 use super::{Raft, Role};

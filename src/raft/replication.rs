@@ -6,7 +6,7 @@
 //!
 //! An append costs a follower a wake-up and a disk write, whatever its size. So new entries go at once
 //! only to the followers whose clients need them, and to as many others as a majority needs. The quick
-//! ones take turns at that, and the rest gets them a few milliseconds later.
+//! ones take turns at that, and the rest gets them up to 10 ms later.
 
 use std::collections::BTreeMap;
 

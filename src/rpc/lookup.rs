@@ -1,7 +1,6 @@
 //! Runs name lookups, which block for seconds when the name servers are down.
 //!
-//! Each lookup has its own thread. glommio's blocking threads are not usable: one panics if its
-//! executor ends before the lookup.
+//! Each lookup has its own thread. On the few threads for the disk, lookups would delay writes.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 

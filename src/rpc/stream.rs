@@ -1,6 +1,8 @@
 //! A connection with or without TLS.
 //!
 //! The TLS handshake needs no call of its own: the first reads and writes perform it.
+//!
+//! So the limits and timeouts for silent and hostile connections cover the handshake too.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr};

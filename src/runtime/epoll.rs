@@ -16,7 +16,7 @@ use std::{io, panic};
 use async_task::{Runnable, Task};
 use futures_lite::future::or;
 
-use super::{DISK_THREADS, Priority};
+use super::{Priority, with_disk_threads};
 
 /// The time slice of a run queue, for each of its CPU shares.
 const SLICE_PER_SHARE: Duration = Duration::from_micros(15);
@@ -41,11 +41,7 @@ struct Queues {
 }
 
 pub(super) fn run<T>(main: impl Future<Output = T>) -> io::Result<T> {
-    let tokio = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .max_blocking_threads(DISK_THREADS)
-        .thread_name("mokv-disk")
-        .build()?;
+    let tokio = with_disk_threads().enable_all().build()?;
     let scheduler = Arc::new(Scheduler::default());
     SCHEDULER.set(Some(Arc::clone(&scheduler)));
     // The time slices replace tokio's budget of operations.

@@ -6,10 +6,10 @@ use std::sync::{Arc, Once};
 use std::{fs, io};
 
 use bytes::{Buf, Bytes, BytesMut};
-use glommio::io::DmaFile;
 use rustix::fs::{Advice, AtFlags, OFlags, StatxFlags, fadvise, fcntl_setfl, statx};
 
-use super::{epoll, unblock, uring};
+use super::ring::Request;
+use super::{unblock, uring};
 
 /// The alignment of the address, offset and length of every transfer.
 const ALIGN_BYTES: usize = 4096;
@@ -19,8 +19,6 @@ pub(crate) struct File {
     file: Arc<fs::File>,
     /// The device and the inode.
     pub(crate) id: (u64, u64),
-    /// Takes the writes if the executor has a ring. Otherwise a disk thread does.
-    ring: Option<DmaFile>,
 }
 
 impl File {
@@ -39,8 +37,7 @@ impl File {
             io::Result::Ok((file.metadata()?, file))
         };
         let (metadata, file) = unblock(open).await?;
-        let ring = if epoll::is_current() { None } else { uring::adopt(&file).await.ok() };
-        Ok(File { file: Arc::new(file), id: (metadata.dev(), metadata.ino()), ring })
+        Ok(File { file: Arc::new(file), id: (metadata.dev(), metadata.ino()) })
     }
 
     /// Writes `parts`, then zeros up to `padded_bytes`. `offset` and `padded_bytes` must be
@@ -51,17 +48,13 @@ impl File {
         parts: &[Bytes],
         padded_bytes: usize,
     ) -> io::Result<()> {
-        let written = match &self.ring {
-            Some(ring) => {
-                let mut buffer = ring.alloc_dma_buffer(padded_bytes);
-                gather(parts, buffer.as_bytes_mut()).fill(0);
-                ring.write_at(buffer, offset).await?
-            }
-            None => {
-                let (file, mut buffer) = (Arc::clone(&self.file), aligned_zeros(padded_bytes));
-                gather(parts, &mut buffer);
-                unblock(move || file.write_at(&buffer, offset)).await?
-            }
+        let (file, mut buffer) = (Arc::clone(&self.file), aligned(padded_bytes));
+        parts.iter().for_each(|part| buffer.extend_from_slice(part));
+        assert!(buffer.len() <= padded_bytes, "the parts fit");
+        buffer.resize(padded_bytes, 0);
+        let written = match uring::is_current() {
+            true => Request::write(file, buffer, offset).await?,
+            false => unblock(move || file.write_at(&buffer, offset)).await?,
         };
         if written == padded_bytes {
             return Ok(());
@@ -96,11 +89,6 @@ impl File {
         })
         .await
     }
-
-    #[cfg(test)]
-    pub(super) fn uses_ring(&self) -> bool {
-        self.ring.is_some()
-    }
 }
 
 /// Sets `O_DIRECT`, unless the kernel refuses it or reports sectors above [`ALIGN_BYTES`].
@@ -113,7 +101,10 @@ fn enable_direct_io(file: &fs::File) -> bool {
 
 fn read_buffer(offset: u64, len_bytes: usize) -> BytesMut {
     let skipped = (offset % ALIGN_BYTES as u64) as usize;
-    aligned_zeros((skipped + len_bytes).next_multiple_of(ALIGN_BYTES))
+    let len_bytes = (skipped + len_bytes).next_multiple_of(ALIGN_BYTES);
+    let mut buffer = aligned(len_bytes);
+    buffer.resize(len_bytes, 0);
+    buffer
 }
 
 /// Reads whole blocks into a [`read_buffer`], and returns the requested part of them.
@@ -128,18 +119,10 @@ fn read_into(
     Ok(buffer.freeze().slice(skipped.min(read)..read.min(skipped + len_bytes)))
 }
 
-fn aligned_zeros(len_bytes: usize) -> BytesMut {
-    let mut buffer = BytesMut::zeroed(len_bytes + ALIGN_BYTES);
-    buffer.advance(buffer.as_ptr().align_offset(ALIGN_BYTES));
-    buffer.truncate(len_bytes);
+/// Returns an empty buffer with room for `len_bytes`, whose address is aligned.
+fn aligned(len_bytes: usize) -> BytesMut {
+    let mut buffer = BytesMut::with_capacity(len_bytes + ALIGN_BYTES);
+    buffer.resize(buffer.as_ptr().align_offset(ALIGN_BYTES), 0);
+    buffer.advance(buffer.len());
     buffer
-}
-
-/// Copies `parts` to the front of `buffer`, and returns the rest of it.
-fn gather<'a>(parts: &[Bytes], buffer: &'a mut [u8]) -> &'a mut [u8] {
-    parts.iter().fold(buffer, |rest, part| {
-        let (now, later) = rest.split_at_mut(part.len());
-        now.copy_from_slice(part);
-        later
-    })
 }

@@ -1,8 +1,8 @@
 //! Tasks, timers, sockets and files of one thread, on io_uring or on epoll.
 //!
 //! ```text
-//!              io_uring (glommio)                epoll (tokio)
-//!   tasks      task queues with CPU shares       run queues with time slices
+//!              io_uring                          epoll (tokio)
+//!   tasks      glommio's queues, by CPU share    run queues with time slices
 //!   sockets    readiness through the ring        readiness through epoll
 //!   files      direct writes through the ring    direct writes on a disk thread
 //! ```
@@ -11,17 +11,20 @@
 //! one, and uses its back end. io_uring is the tuned path. epoll serves where io_uring is denied,
 //! as in a default container.
 
-mod coop_taskrun;
 mod epoll;
 mod file;
 mod net;
-mod sleep;
+mod readiness;
+mod ring;
 mod task;
 mod uring;
 pub(crate) mod wait;
 
 use std::io;
 use std::sync::Once;
+
+use nix::sched::{sched_getaffinity, sched_setaffinity};
+use nix::unistd::Pid;
 
 pub(crate) use file::File;
 pub use net::{Address, Listener, Socket, UdpSocket, bound};
@@ -53,8 +56,12 @@ pub enum Io {
 pub fn block_on<T>(io: Io, main: impl Future<Output = T>) -> io::Result<T> {
     tracing::trace!(%io, "starting an executor");
     if io != Io::Epoll {
-        match uring::executor() {
-            Ok(executor) => return Ok(uring::run(&executor, main)),
+        match uring::Executor::new() {
+            Ok(executor) => {
+                let disk_threads = with_disk_threads().build()?;
+                let _entered = disk_threads.enter();
+                return Ok(executor.run(main));
+            }
             Err(error) if io == Io::Uring => return Err(error),
             Err(error) => {
                 static REPORTED: Once = Once::new();
@@ -63,6 +70,19 @@ pub fn block_on<T>(io: Io, main: impl Future<Output = T>) -> io::Result<T> {
         }
     }
     epoll::run(main)
+}
+
+/// Returns a builder of tokio's pool for blocking calls, which both back ends use.
+fn with_disk_threads() -> tokio::runtime::Builder {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    builder.max_blocking_threads(DISK_THREADS).thread_name("mokv-disk");
+    builder.on_thread_start(unpin);
+    builder
+}
+
+/// Gives this thread the cores of the process. It has inherited those of its parent, which may be pinned.
+pub(crate) fn unpin() {
+    let _ = sched_getaffinity(Pid::this()).and_then(|it| sched_setaffinity(Pid::from_raw(0), &it));
 }
 
 #[cfg(test)]

@@ -1,22 +1,23 @@
 //! TCP, Unix and UDP sockets. Bound IP sockets have `SO_REUSEPORT`, so that executors can share a port.
 
+use std::io::ErrorKind;
 use std::net::{Ipv6Addr, Shutdown, SocketAddr};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, IntoRawFd};
 use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use std::pin::{Pin, pin};
-use std::task::{Context, Poll, Waker};
+use std::pin::Pin;
+use std::task::{Context, Poll};
 use std::time::Duration;
 use std::{fmt, fs, io};
 
 use futures_lite::{AsyncRead, AsyncWrite};
+use nix::libc::{EINPROGRESS, MSG_NOSIGNAL};
 use nix::poll::{PollFd, PollFlags, poll};
-use socket2::{Domain, SockAddr, SockRef, TcpKeepalive, Type};
-use tokio::io::unix::AsyncFd;
-use tokio::io::{AsyncRead as _, AsyncWrite as _, Interest, ReadBuf};
+use rustix::net::{RecvFlags, recv, recvfrom};
+use socket2::{Domain, SockAddr, TcpKeepalive, Type};
 
-use super::epoll;
+use super::readiness::{Direction, Watched};
+use super::wait::within;
 
 /// The most connections that wait to be accepted. Linux allows no more by default.
 const BACKLOG: i32 = 4096;
@@ -32,22 +33,17 @@ pub enum Address {
 
 /// A listening socket. Dropping it removes the file of a Unix socket.
 pub struct Listener {
-    backend: Backend<glommio::net::TcpListener, AsyncFd<socket2::Socket>>,
+    watched: Watched,
     addr: Address,
 }
 
-/// A connection. Both back ends read and write a Unix socket as they do one of TCP.
-pub struct Socket(Backend<glommio::net::TcpStream, tokio::net::TcpStream>);
+/// A connection of TCP or of a Unix socket.
+pub struct Socket(Watched);
 
 /// A UDP socket.
 pub struct UdpSocket {
-    backend: Backend<glommio::net::UdpSocket, tokio::net::UdpSocket>,
-    local: SocketAddr,
-}
-
-enum Backend<U, E> {
-    Uring(U),
-    Epoll(E),
+    watched: Watched,
+    pub(super) local: SocketAddr,
 }
 
 impl From<SocketAddr> for Address {
@@ -76,19 +72,8 @@ impl Address {
     }
 }
 
-/// Makes a call that both back ends spell alike.
-macro_rules! on_either {
-    ($backend:expr, |$socket:ident| $call:expr) => {
-        match $backend {
-            Backend::Uring($socket) => $call.map_err(io::Error::from),
-            Backend::Epoll($socket) => $call,
-        }
-    };
-}
-
 impl Listener {
     /// Listens on `addr`. Replaces the file of a Unix socket on which no process listens.
-    #[allow(unsafe_code, reason = "glommio adopts a socket only by the number of its descriptor")]
     pub fn bind(addr: &Address) -> io::Result<Listener> {
         let socket = match addr {
             Address::Ip(addr) => bound(*addr, Type::STREAM, true)?,
@@ -106,15 +91,7 @@ impl Listener {
             addr.set_port(local.port());
         }
         socket.listen(BACKLOG)?;
-        // glommio's own listeners block.
-        socket.set_nonblocking(epoll::is_current())?;
-        let backend = match epoll::is_current() {
-            // SAFETY: the socket owns its descriptor, and nothing replaces it.
-            true => Backend::Epoll(unsafe { AsyncFd::register(socket) }?),
-            // SAFETY: the descriptor is that of a listening socket, and has no other owner.
-            false => Backend::Uring(unsafe { FromRawFd::from_raw_fd(socket.into_raw_fd()) }),
-        };
-        Ok(Listener { backend, addr })
+        Ok(Listener { watched: Watched::new(socket)?, addr })
     }
 
     /// Returns the address, with the port that was bound.
@@ -123,15 +100,10 @@ impl Listener {
         &self.addr
     }
 
-    /// Waits for a connection. Needs a task of its own: glommio keeps a waker for each poll, and
-    /// panics at 32,768.
+    /// Waits for a connection.
     pub(crate) async fn accept(&self) -> io::Result<Socket> {
-        match &self.backend {
-            Backend::Uring(listener) => Ok(Socket(Backend::Uring(listener.accept().await?))),
-            Backend::Epoll(listener) => {
-                Socket::adopt(listener.async_io(Interest::READABLE, |it| it.accept()).await?.0)
-            }
-        }
+        let (socket, _) = self.watched.call(Direction::Read, socket2::Socket::accept).await?;
+        Ok(Socket(Watched::new(socket)?))
     }
 }
 
@@ -146,39 +118,31 @@ impl Drop for Listener {
 
 impl Socket {
     pub(crate) async fn connect(addr: &Address, timeout: Duration) -> io::Result<Socket> {
-        match addr {
-            Address::Unix(path) => {
-                // This does not wait: it fails if the listener's backlog is full.
-                let socket = socket2::Socket::new(Domain::UNIX, Type::STREAM, None)?;
-                socket.set_nonblocking(true)?;
-                socket.connect(&SockAddr::unix(path)?)?;
-                Socket::adopt(socket)
-            }
-            Address::Ip(addr) if epoll::is_current() => {
-                let stream = tokio::time::timeout(timeout, tokio::net::TcpStream::connect(addr));
-                Ok(Socket(Backend::Epoll(stream.await??)))
-            }
-            Address::Ip(addr) => {
-                let stream = glommio::net::TcpStream::connect_timeout(addr, timeout);
-                Ok(Socket(Backend::Uring(stream.await?)))
-            }
+        let addr = match addr {
+            Address::Ip(addr) => SockAddr::from(*addr),
+            Address::Unix(path) => SockAddr::unix(path)?,
+        };
+        let socket = socket2::Socket::new(addr.domain(), Type::STREAM.nonblocking(), None)?;
+        // A Unix socket does not wait: it fails if the listener's backlog is full.
+        match socket.connect(&addr) {
+            Err(error) if error.raw_os_error() != Some(EINPROGRESS) => return Err(error),
+            _ => {}
         }
-    }
-
-    #[allow(unsafe_code, reason = "glommio adopts a socket only by the number of its descriptor")]
-    fn adopt(socket: socket2::Socket) -> io::Result<Socket> {
-        socket.set_nonblocking(epoll::is_current())?;
-        Ok(Socket(match epoll::is_current() {
-            true => Backend::Epoll(tokio::net::TcpStream::from_std(socket.into())?),
-            // SAFETY: the descriptor is that of a connected socket, and has no other owner.
-            false => Backend::Uring(unsafe { FromRawFd::from_raw_fd(socket.into_raw_fd()) }),
-        }))
+        let watched = Watched::new(socket)?;
+        let connected = watched.call(Direction::Write, |socket| match socket.take_error()? {
+            Some(error) => Err(error),
+            None => socket.peer_addr().map_err(|error| match error.kind() {
+                ErrorKind::NotConnected if !is_closed(socket) => ErrorKind::WouldBlock.into(),
+                _ => socket.take_error().ok().flatten().unwrap_or(error),
+            }),
+        });
+        within(timeout, connected).await.ok_or(ErrorKind::TimedOut)??;
+        Ok(Socket(watched))
     }
 
     /// Turns Nagle's algorithm off, and returns the address of the other end. A Unix socket has neither.
     pub(crate) fn prepare(&self) -> io::Result<Option<SocketAddr>> {
-        let fd = self.fd();
-        let socket = SockRef::from(&fd);
+        let socket = self.0.socket();
         let remote = socket.peer_addr()?.as_socket().map(canonical);
         remote.map_or(Ok(()), |_| socket.set_tcp_nodelay(true)).map(|()| remote)
     }
@@ -186,60 +150,48 @@ impl Socket {
     /// Makes TCP probe the other end after `silence`, and then at `interval` until it gives up.
     pub(crate) fn set_keepalive(&self, silence: Duration, interval: Duration) -> io::Result<()> {
         let keepalive = TcpKeepalive::new().with_time(silence).with_interval(interval);
-        SockRef::from(&self.fd()).set_tcp_keepalive(&keepalive)
+        self.0.socket().set_tcp_keepalive(&keepalive)
     }
 
     /// Returns whether the connection has failed or the other end has closed it. Reads nothing.
     pub(crate) fn is_closed_by_peer(&self) -> bool {
-        let closed = PollFlags::from_bits_retain(nix::libc::POLLRDHUP);
-        poll(&mut [PollFd::new(&self.fd(), closed)], 0) == Ok(1)
-    }
-
-    #[allow(unsafe_code, reason = "glommio's sockets lack `AsFd`")]
-    fn fd(&self) -> BorrowedFd<'_> {
-        match &self.0 {
-            // SAFETY: the stream owns the descriptor, and closes it only when it is dropped.
-            Backend::Uring(stream) => unsafe { BorrowedFd::borrow_raw(stream.as_raw_fd()) },
-            Backend::Epoll(stream) => stream.as_fd(),
-        }
+        is_closed(self.0.socket())
     }
 
     pub(crate) fn shutdown(&self, how: Shutdown) -> io::Result<()> {
-        match &self.0 {
-            Backend::Uring(stream) => {
-                match pin!(stream.shutdown(how)).poll(&mut Context::from_waker(Waker::noop())) {
-                    Poll::Ready(result) => Ok(result?),
-                    Poll::Pending => unreachable!("a shutdown is one system call"),
-                }
-            }
-            Backend::Epoll(stream) => SockRef::from(stream).shutdown(how),
-        }
+        self.0.socket().shutdown(how)
     }
+}
+
+fn is_closed(socket: &socket2::Socket) -> bool {
+    let closed = PollFlags::from_bits_retain(nix::libc::POLLRDHUP);
+    poll(&mut [PollFd::new(socket, closed)], 0) == Ok(1)
 }
 
 impl AsyncRead for Socket {
     fn poll_read(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         out: &mut [u8],
     ) -> Poll<io::Result<usize>> {
-        match &mut self.0 {
-            Backend::Uring(stream) => Pin::new(stream).poll_read(cx, out),
-            Backend::Epoll(stream) => {
-                let mut out = ReadBuf::new(out);
-                Pin::new(stream).poll_read(cx, &mut out).map_ok(|()| out.filled().len())
-            }
-        }
+        let short = 1..out.len();
+        self.0.poll_call(
+            cx,
+            Direction::Read,
+            |it| Ok(recv(it, &mut *out, RecvFlags::empty())?.0),
+            |len| short.contains(len),
+        )
     }
 }
 
 impl AsyncWrite for Socket {
     fn poll_write(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        on_either!(&mut self.0, |stream| Pin::new(stream).poll_write(cx, bytes))
+        let send = |socket: &socket2::Socket| socket.send_with_flags(bytes, MSG_NOSIGNAL);
+        self.0.poll_call(cx, Direction::Write, send, |_| false)
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -252,17 +204,10 @@ impl AsyncWrite for Socket {
 }
 
 impl UdpSocket {
-    #[allow(unsafe_code, reason = "glommio adopts a socket only by the number of its descriptor")]
     pub(crate) fn bind(addr: SocketAddr) -> io::Result<UdpSocket> {
         let socket = bound(addr, Type::DGRAM, true)?;
         let local = socket.local_addr()?.as_socket().unwrap_or(addr);
-        socket.set_nonblocking(epoll::is_current())?;
-        let backend = match epoll::is_current() {
-            true => Backend::Epoll(tokio::net::UdpSocket::from_std(socket.into())?),
-            // SAFETY: the descriptor is that of a bound socket, and has no other owner.
-            false => Backend::Uring(unsafe { FromRawFd::from_raw_fd(socket.into_raw_fd()) }),
-        };
-        Ok(UdpSocket { backend, local })
+        Ok(UdpSocket { watched: Watched::new(socket)?, local })
     }
 
     /// Returns whether the socket has an address of the family of `to`.
@@ -277,12 +222,14 @@ impl UdpSocket {
             }
             to => to,
         };
-        on_either!(&self.backend, |socket| socket.send_to(bytes, to).await)
+        self.watched.call(Direction::Write, |socket| socket.send_to(bytes, &to.into())).await
     }
 
     pub(crate) async fn recv_from(&self, out: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
-        let received = on_either!(&self.backend, |socket| socket.recv_from(out).await);
-        received.map(|(len, from)| (len, canonical(from)))
+        let receive =
+            |socket: &socket2::Socket| Ok(recvfrom(socket, &mut *out, RecvFlags::empty())?);
+        let (len, _, from) = self.watched.call(Direction::Read, receive).await?;
+        Ok((len, canonical(from.ok_or(ErrorKind::AddrNotAvailable)?.try_into()?)))
     }
 }
 

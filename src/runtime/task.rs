@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_lite::FutureExt;
 use futures_lite::future::yield_now;
 
-use super::{epoll, uring};
+use super::{epoll, ring, uring};
 
 /// A class of tasks. A busy executor divides its time among the classes, so that no load of clients
 /// delays heartbeats, votes and the disk for long.
@@ -37,7 +37,7 @@ impl Priority {
 /// A running task. Awaiting it returns its output.
 #[must_use = "dropping a task cancels it"]
 pub(crate) enum Task<T> {
-    Uring(glommio::Task<T>),
+    Uring((glommio::Task<T>, uring::Cancellation)),
     Epoll(async_task::Task<T>),
 }
 
@@ -45,7 +45,7 @@ pub(crate) enum Task<T> {
 pub(crate) fn spawn<T: 'static>(future: impl Future<Output = T> + 'static) -> Task<T> {
     match epoll::is_current() {
         true => Task::Epoll(epoll::spawn(epoll::priority(), future)),
-        false => Task::Uring(glommio::spawn_local(future)),
+        false => Task::Uring(uring::spawn(None, future)),
     }
 }
 
@@ -54,26 +54,20 @@ pub(crate) fn spawn_at<T: 'static>(
     priority: Priority,
     future: impl Future<Output = T> + 'static,
 ) -> Task<T> {
-    if epoll::is_current() {
-        return Task::Epoll(epoll::spawn(priority, future));
+    match epoll::is_current() {
+        true => Task::Epoll(epoll::spawn(priority, future)),
+        false => Task::Uring(uring::spawn(Some(priority), future)),
     }
-    let task = glommio::spawn_local_into(future, uring::queue(priority));
-    Task::Uring(task.expect("a queue exists as long as its executor"))
 }
 
 /// Runs a blocking call on a disk thread.
 pub(crate) async fn unblock<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> T {
-    match epoll::is_current() {
-        true => tokio::task::spawn_blocking(call).await.expect("the call does not panic"),
-        false => uring::unblock(call).await,
-    }
+    tokio::task::spawn_blocking(call).await.expect("the call does not panic")
 }
 
 /// Lets other tasks run if the caller has used its time slice.
 pub(crate) async fn yield_if_needed() {
-    if !epoll::is_current() {
-        glommio::yield_if_needed().await;
-    } else if epoll::is_slice_over() {
+    if epoll::is_slice_over() || uring::is_slice_over() {
         yield_now().await;
     }
 }
@@ -82,8 +76,7 @@ pub(crate) async fn yield_if_needed() {
 pub(crate) async fn yield_to_io() {
     match epoll::is_current() {
         true => yield_now().await,
-        // glommio looks for I/O only when no task can run, or after many milliseconds.
-        false => Timer::new(Duration::from_micros(20)).await,
+        false => Timer::new(Duration::ZERO).await,
     }
 }
 
@@ -91,7 +84,10 @@ impl<T> Task<T> {
     /// Lets the task run on without this handle.
     pub(crate) fn detach(self) {
         match self {
-            Task::Uring(task) => drop(task.detach()),
+            Task::Uring((task, cancellation)) => {
+                std::mem::forget(cancellation);
+                drop(task.detach());
+            }
             Task::Epoll(task) => task.detach(),
         }
     }
@@ -99,7 +95,10 @@ impl<T> Task<T> {
     /// Stops the task, and waits until its future is dropped.
     pub(crate) async fn cancel(self) {
         match self {
-            Task::Uring(task) => task.cancel().await,
+            Task::Uring((task, cancellation)) => {
+                drop(cancellation);
+                task.cancel().await
+            }
             Task::Epoll(task) => task.cancel().await,
         };
     }
@@ -110,7 +109,7 @@ impl<T> Future for Task<T> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
         match self.get_mut() {
-            Task::Uring(task) => task.poll(cx),
+            Task::Uring((task, _)) => task.poll(cx),
             Task::Epoll(task) => task.poll(cx),
         }
     }
@@ -120,7 +119,7 @@ impl<T> Future for Task<T> {
 #[must_use = "a timer does nothing unless it is awaited"]
 pub enum Timer {
     /// Has a resolution of microseconds.
-    Uring(glommio::timer::Timer),
+    Uring(ring::Timer),
     /// Rounds up to a millisecond.
     Epoll(Pin<Box<tokio::time::Sleep>>),
 }
@@ -128,9 +127,18 @@ pub enum Timer {
 impl Timer {
     /// Starts a timer.
     pub fn new(after: Duration) -> Timer {
+        Timer::start(after, false)
+    }
+
+    /// Starts a timer that may end some tens of milliseconds late, to share a wake-up with other work.
+    pub(crate) fn lazy(after: Duration) -> Timer {
+        Timer::start(after, true)
+    }
+
+    fn start(after: Duration, is_lazy: bool) -> Timer {
         match epoll::is_current() {
             true => Timer::Epoll(Box::pin(tokio::time::sleep(after))),
-            false => Timer::Uring(glommio::timer::Timer::new(after)),
+            false => Timer::Uring(ring::Timer::new(after, is_lazy)),
         }
     }
 }
@@ -140,7 +148,7 @@ impl Future for Timer {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         match self.get_mut() {
-            Timer::Uring(timer) => timer.poll(cx).map(drop),
+            Timer::Uring(timer) => timer.poll(cx),
             Timer::Epoll(timer) => timer.poll(cx),
         }
     }

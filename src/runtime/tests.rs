@@ -33,7 +33,6 @@ fn a_file_is_read_at_any_offset() {
     on_both(async || {
         let dir = tempfile::tempdir().unwrap();
         let file = File::open(&dir.path().join("file"), OFlags::CREATE).await.unwrap();
-        assert_eq!(file.uses_ring(), !epoll::is_current());
         let data: Bytes = (0..5000).map(|at| (at % 251) as u8).collect();
         file.write(0, &[data.slice(..7), data.slice(7..)], 8192).await.unwrap();
         file.sync().await.unwrap();
@@ -123,4 +122,69 @@ fn a_unix_socket_replaces_a_stale_file_but_not_one_in_use() {
         drop(listener);
         assert!(!path.exists());
     });
+}
+
+#[test]
+fn no_wake_by_another_thread_is_missed() {
+    on_both(async || {
+        for number in 0..5000 {
+            assert_eq!(unblock(move || number).await, number);
+        }
+    });
+}
+
+#[test]
+fn a_dropped_task_closes_its_socket_while_the_executor_sleeps() {
+    on_both(async || {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let addr = listener.local_addr().unwrap().into();
+        let mut socket = Socket::connect(&addr, Duration::from_secs(30)).await.unwrap();
+        let reading = spawn(async move { socket.read(&mut [0]).await });
+        yield_to_io().await;
+        drop(reading);
+        let end = move || std::io::Read::read(&mut listener.accept().unwrap().0, &mut [0]);
+        assert_eq!(unblock(end).await.unwrap(), 0);
+        let refused = Socket::connect(&addr, Duration::from_secs(30)).await.err().unwrap();
+        assert_eq!(refused.kind(), std::io::ErrorKind::ConnectionRefused);
+    });
+}
+
+#[test]
+fn a_timer_ends_only_after_all_ready_sockets_were_noticed() {
+    on_both(async || {
+        let noticed = Rc::new(Cell::new(0));
+        let reader = |_| {
+            let socket = UdpSocket::bind(([127, 0, 0, 1], 0).into()).unwrap();
+            let (addr, noticed) = (socket.local, Rc::clone(&noticed));
+            let task = spawn(async move {
+                socket.recv_from(&mut [0]).await.unwrap();
+                noticed.update(|count| count + 1);
+            });
+            (addr, task)
+        };
+        // More than fit in the ring at once.
+        let readers: Vec<_> = (0..300).map(reader).collect();
+        Timer::new(Duration::from_millis(1)).await;
+        let sender = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        let ports: std::collections::BTreeSet<_> = readers.iter().map(|(addr, _)| addr).collect();
+        ports.iter().for_each(|addr| assert_eq!(sender.send_to(b"x", addr).unwrap(), 1));
+        spawn(Timer::new(Duration::from_micros(1))).await;
+        spawn(yield_now()).await;
+        assert_eq!(noticed.get(), ports.len());
+    });
+}
+
+#[test]
+fn timers_end_on_kernels_that_take_the_timeout_as_a_request() {
+    crate::skip::unless!(crate::skip::io_uring());
+    let test = async {
+        uring::with_ring(|ring| ring.takes_timeout = false);
+        for after in [0, 1, 20].map(Duration::from_millis) {
+            let began = std::time::Instant::now();
+            futures_lite::future::zip(Timer::lazy(after), unblock(|| ())).await;
+            Timer::new(after).await;
+            assert!(began.elapsed() >= 2 * after);
+        }
+    };
+    block_on(Io::Uring, test).unwrap();
 }

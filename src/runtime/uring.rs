@@ -1,32 +1,72 @@
-//! The io_uring back end: a glommio executor.
+//! The io_uring back end: glommio's tasks and queues, over one [`Ring`].
+//!
+//! glommio's own reactor takes ten system calls and a barrier for each sleep, so it gets no I/O, no
+//! timer and no wake by another thread. Tasks get wakers of this module instead, which count the tasks
+//! that can run. When none can, or a time slice is over, a further task turns the ring. Some task of
+//! glommio can thus always run, and the thread sleeps only in the ring.
 
-use std::cell::Cell;
-use std::mem::ManuallyDrop;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
-use std::time::Duration;
-use std::{fs, io};
+use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
+use std::os::fd::{AsFd, OwnedFd};
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::{Context, Poll, Wake, Waker};
+use std::time::{Duration, Instant};
+use std::{io, mem};
 
-use glommio::io::DmaFile;
-use glommio::{
-    Latency, LocalExecutor, LocalExecutorBuilder, PoolPlacement, Shares, TaskQueueHandle,
-};
+use futures_lite::FutureExt;
+use glommio::{Latency, LocalExecutor, LocalExecutorBuilder, Shares, TaskQueueHandle};
 use io_uring::{IoUring, Probe};
-use rustix::fs::{MemfdFlags, memfd_create};
-use rustix::io::{DupFlags, dup3};
+use nix::poll::PollFlags;
+use nix::sys::eventfd::{EfdFlags, eventfd};
+use slab::Slab;
 
-use super::{DISK_THREADS, Priority, Timer, sleep};
+use super::Priority;
+use super::ring::{Request, Ring};
 
-/// The longest time for which an executor runs tasks before it looks for new I/O.
-const IO_INTERVAL: Duration = Duration::from_millis(15);
-/// The I/O buffers of an executor. glommio pins them three times, and its default is 10 MiB.
-const IO_MEMORY_BYTES: usize = 2 << 20;
-/// The longest sleep of an executor that waits for a disk thread.
-const WAKE_INTERVAL: Duration = Duration::from_millis(10);
+/// The time after which a busy executor looks for new I/O, and glommio chooses a queue again.
+const SLICE: Duration = Duration::from_millis(2);
+/// glommio's own time slice, at whose end it would run its reactor: 68 years.
+const UNUSED_SLICE: Duration = Duration::from_secs(i32::MAX as u64);
 
 thread_local! {
+    static TASKS: RefCell<Option<Tasks>> = const { RefCell::new(None) };
+    static RING: RefCell<Option<Ring>> = const { RefCell::new(None) };
     /// The task queues of this thread's executor, by priority.
     static QUEUES: Cell<[TaskQueueHandle; Priority::ALL.len()]> = Cell::default();
 }
+
+/// An executor that has not run yet.
+pub(super) struct Executor(LocalExecutor, Ring, Arc<Inbox>);
+
+struct Tasks {
+    /// Whether each task can run, and its waker of glommio.
+    all: Slab<(bool, Waker)>,
+    /// The number of those that can.
+    runnable: usize,
+    /// Wakes the task that turns the ring.
+    reactor: Option<Waker>,
+    slice_end: Instant,
+    /// The first task has ended, so no other runs again.
+    is_over: bool,
+    inbox: Arc<Inbox>,
+}
+
+/// Takes the wakes by other threads.
+struct Inbox {
+    /// The woken tasks, and whether the executor needs the bell to notice them.
+    state: Mutex<(Vec<usize>, bool)>,
+    bell: OwnedFd,
+}
+
+/// Wakes a task from any thread. After the task's end it may wake another, which does no harm.
+struct TaskWaker(usize, Arc<Inbox>);
+
+/// The entry of a task among [`Tasks`], which lasts as long as its future.
+struct Entry(usize);
+
+/// Counts a task as runnable when its handle is dropped: glommio must run it to drop its future.
+pub(crate) struct Cancellation(usize);
 
 /// Makes each of the three system calls of io_uring once. glommio panics if one is denied.
 ///
@@ -38,59 +78,223 @@ pub(crate) fn probe() -> io::Result<()> {
     ring.submit().map(drop)
 }
 
-pub(super) fn executor() -> io::Result<LocalExecutor> {
-    probe()?;
-    let builder = LocalExecutorBuilder::default()
-        .blocking_thread_pool_placement(PoolPlacement::Unbound(DISK_THREADS))
-        .preempt_timer(IO_INTERVAL)
-        .io_memory(IO_MEMORY_BYTES);
-    builder.make().map_err(|error| io::Error::other(error.to_string()))
-}
+impl Executor {
+    pub(super) fn new() -> io::Result<Executor> {
+        probe()?;
+        let builder = LocalExecutorBuilder::default().preempt_timer(UNUSED_SLICE).io_memory(0);
+        let executor = builder.make().map_err(|error| io::Error::other(error.to_string()))?;
+        let bell = eventfd(0, EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?;
+        Ok(Executor(executor, Ring::new()?, Arc::new(Inbox { state: Mutex::default(), bell })))
+    }
 
-pub(super) fn run<T>(executor: &LocalExecutor, main: impl Future<Output = T>) -> T {
-    sleep::run_bounded(executor, async {
-        QUEUES.set(Priority::ALL.map(|priority| match priority {
-            // glommio gives its default queue 1000 shares.
-            Priority::Consensus => TaskQueueHandle::default(),
-            Priority::Clients | Priority::Handshakes => glommio::executor().create_task_queue(
-                Shares::Static(priority.shares().into()),
-                Latency::NotImportant,
-                &format!("{priority:?}"),
-            ),
+    pub(super) fn run<T>(self, main: impl Future<Output = T>) -> T {
+        let Executor(executor, ring, inbox) = self;
+        RING.set(Some(ring));
+        TASKS.set(Some(Tasks {
+            all: Slab::new(),
+            runnable: 0,
+            reactor: None,
+            slice_end: Instant::now() + SLICE,
+            is_over: false,
+            inbox: Arc::clone(&inbox),
         }));
-        main.await
-    })
+        let output = executor.run(async {
+            let queue = |shares: u16, name: &str| {
+                let shares = Shares::Static(shares.into());
+                glommio::executor().create_task_queue(shares, Latency::NotImportant, name)
+            };
+            QUEUES.set(Priority::ALL.map(|priority| match priority {
+                // glommio gives its default queue 1000 shares.
+                Priority::Consensus => TaskQueueHandle::default(),
+                _ => queue(priority.shares(), &format!("{priority:?}")),
+            }));
+            let reactor = glommio::spawn_local_into(react(inbox), queue(1000, "reactor"));
+            let output = counted(main).0.await;
+            with_tasks(|tasks| tasks.is_over = true);
+            drop(reactor);
+            output
+        });
+        // The kernel closes a dropped socket only once its request is cancelled.
+        with_ring(Ring::flush);
+        // glommio's wakers work only while it runs.
+        mem::forget(TASKS.take().map(|tasks| (tasks.all, tasks.reactor)));
+        RING.set(None);
+        output
+    }
 }
 
-pub(super) fn queue(priority: Priority) -> TaskQueueHandle {
-    QUEUES.get()[priority as usize]
+/// Returns whether this thread's executor has this back end.
+pub(super) fn is_current() -> bool {
+    TASKS.with_borrow(Option::is_some)
 }
 
-pub(super) async fn unblock<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> T {
-    // glommio can miss a wake by another thread while the executor falls asleep. The timer has a
-    // task of its own, because glommio keeps a waker for each poll of the call.
-    let _waking = glommio::spawn_local(async {
-        loop {
-            Timer::new(WAKE_INTERVAL).await;
-        }
+pub(super) fn is_slice_over() -> bool {
+    try_with_tasks(|tasks| Instant::now() >= tasks.slice_end).unwrap_or(false)
+}
+
+/// Starts a task. Without a `priority` it has the caller's, and runs at once.
+pub(super) fn spawn<T: 'static>(
+    priority: Option<Priority>,
+    future: impl Future<Output = T> + 'static,
+) -> (glommio::Task<T>, Cancellation) {
+    let (future, key) = counted(future);
+    let task = match priority {
+        None => glommio::spawn_local(future),
+        Some(priority) => glommio::spawn_local_into(future, QUEUES.get()[priority as usize])
+            .expect("a queue exists as long as its executor"),
+    };
+    (task, Cancellation(key))
+}
+
+pub(super) fn with_ring<T>(act: impl FnOnce(&mut Ring) -> T) -> T {
+    RING.with_borrow_mut(|ring| act(ring.as_mut().expect("this thread is an executor")))
+}
+
+/// Does nothing after the executor's end.
+pub(super) fn try_with_ring(act: impl FnOnce(&mut Ring)) {
+    let _ = RING.try_with(|ring| ring.borrow_mut().as_mut().map(act));
+}
+
+fn with_tasks<T>(act: impl FnOnce(&mut Tasks) -> T) -> T {
+    try_with_tasks(act).expect("this thread is an executor")
+}
+
+fn try_with_tasks<T>(act: impl FnOnce(&mut Tasks) -> T) -> Option<T> {
+    TASKS.try_with(|tasks| tasks.borrow_mut().as_mut().map(act)).ok().flatten()
+}
+
+/// Enters a new task, which can run. Returns what glommio is to poll for it, and its key.
+fn counted<T>(future: impl Future<Output = T>) -> (impl Future<Output = T>, usize) {
+    let (key, inbox) = with_tasks(|tasks| {
+        tasks.runnable += 1;
+        (tasks.all.insert((true, Waker::noop().clone())), Arc::clone(&tasks.inbox))
     });
-    glommio::executor().spawn_blocking(call).await
+    // The future is dropped before the entry, because it may wake other tasks then.
+    let mut task = (Box::pin(future), Entry(key), Waker::from(Arc::new(TaskWaker(key, inbox))));
+    let poll = move |cx: &mut Context<'_>| {
+        let (future, entry, waker) = &mut task;
+        if !with_tasks(|tasks| tasks.begin_poll(entry.0, cx.waker())) {
+            return Poll::Pending;
+        }
+        let poll = future.as_mut().poll(&mut Context::from_waker(waker));
+        with_tasks(Tasks::end_poll);
+        poll
+    };
+    (poll_fn(poll), key)
 }
 
-/// Returns a handle that writes `file` through the ring.
-///
-/// glommio cannot adopt a descriptor. When it opens a file itself, it inspects minor 0 of the
-/// device's major number, which may be another disk or a partition: it then takes a wrong sector
-/// size, polls a device that cannot be polled, or panics. So glommio opens a file in memory, for
-/// which it inspects no device, and `file` replaces that descriptor.
-#[allow(unsafe_code, reason = "glommio exposes only the number of its descriptor")]
-pub(super) async fn adopt(file: &fs::File) -> io::Result<DmaFile> {
-    // glommio looks this path up, and panics on any error but its absence.
-    fs::exists("/sys/dev/block/0:0")?;
-    let placeholder = memfd_create("placeholder", MemfdFlags::CLOEXEC)?;
-    let handle = DmaFile::open(format!("/proc/self/fd/{}", placeholder.as_raw_fd())).await?;
-    // SAFETY: `handle` keeps the descriptor open, has no request in flight, and alone closes it.
-    let mut descriptor = ManuallyDrop::new(unsafe { OwnedFd::from_raw_fd(handle.as_raw_fd()) });
-    dup3(file, &mut descriptor, DupFlags::CLOEXEC)?;
-    Ok(handle)
+/// Turns the ring whenever no task can run, or a time slice is over.
+async fn react(inbox: Arc<Inbox>) {
+    let mut woken = Vec::new();
+    let mut bell = Request::readiness(inbox.bell.as_fd(), PollFlags::POLLIN);
+    poll_fn(|cx| {
+        let mut is_due = with_tasks(|tasks| {
+            tasks.reactor.get_or_insert_with(|| cx.waker().clone());
+            !tasks.is_over && (tasks.runnable == 0 || Instant::now() >= tasks.slice_end)
+        });
+        while is_due {
+            with_ring(Ring::make_room);
+            if bell.poll(&mut Context::from_waker(Waker::noop())).is_ready() {
+                // This fails only if the bell has not rung.
+                let _ = rustix::io::read(&inbox.bell, &mut [0; 8]);
+                bell = Request::readiness(inbox.bell.as_fd(), PollFlags::POLLIN);
+            }
+            let may_sleep = with_tasks(|tasks| tasks.take_wakes(true));
+            with_ring(|ring| ring.turn(may_sleep, &mut woken));
+            woken.drain(..).for_each(Waker::wake);
+            is_due = with_tasks(|tasks| {
+                tasks.slice_end = Instant::now() + SLICE;
+                tasks.take_wakes(false)
+            });
+        }
+        Poll::Pending
+    })
+    .await
+}
+
+impl Tasks {
+    fn wake(&mut self, key: usize) {
+        if let Some((is_runnable @ false, waker)) = self.all.get_mut(key)
+            && !self.is_over
+        {
+            *is_runnable = true;
+            self.runnable += 1;
+            waker.wake_by_ref();
+        }
+    }
+
+    /// Wakes the tasks that other threads have woken, and returns whether none can run. If so, and the
+    /// executor `will_sleep`, the next such wake rings the bell.
+    fn take_wakes(&mut self, will_sleep: bool) -> bool {
+        let mut state = self.inbox.state();
+        let keys = mem::take(&mut state.0);
+        state.1 = will_sleep && self.runnable == 0;
+        drop(state);
+        keys.into_iter().for_each(|key| self.wake(key));
+        self.runnable == 0
+    }
+
+    /// Returns whether the task may run.
+    fn begin_poll(&mut self, key: usize, waker: &Waker) -> bool {
+        let (is_runnable, known) = &mut self.all[key];
+        known.clone_from(waker);
+        self.runnable -= usize::from(mem::take(is_runnable));
+        !self.is_over
+    }
+
+    fn end_poll(&mut self) {
+        if self.runnable > 0 {
+            if Instant::now() < self.slice_end {
+                return;
+            }
+            // Its first poll makes glommio leave this queue.
+            let glommio = glommio::executor();
+            let _ =
+                pin!(glommio.yield_task_queue_now()).poll(&mut Context::from_waker(Waker::noop()));
+        }
+        self.reactor.iter().filter(|_| !self.is_over).for_each(Waker::wake_by_ref);
+    }
+}
+
+impl Inbox {
+    fn state(&self) -> MutexGuard<'_, (Vec<usize>, bool)> {
+        self.state.lock().expect("no task runs under this lock")
+    }
+}
+
+impl Wake for TaskWaker {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        let TaskWaker(key, inbox) = &**self;
+        let here = |tasks: &mut Tasks| Arc::ptr_eq(&tasks.inbox, inbox).then(|| tasks.wake(*key));
+        if try_with_tasks(here).flatten().is_some() {
+            return;
+        }
+        let mut state = inbox.state();
+        state.0.push(*key);
+        if mem::take(&mut state.1) {
+            drop(state);
+            rustix::io::write(&inbox.bell, &1u64.to_ne_bytes()).expect("the bell is read");
+        }
+    }
+}
+
+impl Drop for Entry {
+    fn drop(&mut self) {
+        try_with_tasks(|tasks| {
+            let (was_runnable, waker) = tasks.all.remove(self.0);
+            tasks.runnable -= usize::from(was_runnable);
+            tasks.end_poll();
+            waker
+        });
+    }
+}
+
+impl Drop for Cancellation {
+    fn drop(&mut self) {
+        try_with_tasks(|tasks| tasks.wake(self.0));
+    }
 }

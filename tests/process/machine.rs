@@ -137,7 +137,7 @@ async fn too_little_locked_memory_falls_back_to_epoll() {
 
 #[tokio::test]
 async fn executors_share_the_connections_that_1024_descriptors_allow() {
-    const CONNECTIONS: usize = 860;
+    const CONNECTIONS: usize = 850;
     skip::unless!(skip::open_files(2 * CONNECTIONS as u64));
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("up to the maximum");

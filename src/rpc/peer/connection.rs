@@ -216,7 +216,7 @@ impl PeerConnection {
     ) -> Broken {
         let mut silent_intervals = 0;
         loop {
-            Timer::new(KEEPALIVE_INTERVAL).await;
+            Timer::lazy(KEEPALIVE_INTERVAL).await;
             silent_intervals = if self.heard.take() { 0 } else { silent_intervals + 1 };
             if KEEPALIVE_INTERVAL * silent_intervals >= timeout.get() {
                 return Broken::Silent(timeout.get());

@@ -20,7 +20,9 @@
 //! message, because Raft and gossip tolerate loss. A link delivers messages whole and in order.
 //! While it is up, only messages that `send` reported as dropped are lost.
 //!
-//! While a link carries many bytes, urgent messages take a second connection and overtake them.
+//! While a link carries many bytes, urgent messages take a second connection, because nothing
+//! overtakes bytes in the kernel's buffer. Until that is up, and with older members, the parts of a
+//! long message count as contact.
 //!
 //! With TLS, connections are mutually authenticated, and packets are encrypted with a shared key
 //! (`seal`). Without it there is no encryption and no authentication: only members may reach the

@@ -13,7 +13,6 @@ use std::mem;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BufMut, BytesMut};
-use futures_lite::future::yield_now;
 
 use super::connection::{Broken, PeerConnection};
 use super::frame::{self, KEEPALIVE};
@@ -127,8 +126,6 @@ impl Outbox {
     pub(super) async fn write_to(&self, connection: &PeerConnection) -> Broken {
         loop {
             self.filled.wait().await;
-            // Let all ready tasks queue their messages, so that they leave in one write.
-            yield_now().await;
             if let Err(broken) = self.flush(connection).await {
                 return broken;
             }

@@ -22,7 +22,7 @@ use crate::runtime::wait::Signal;
 use crate::runtime::{self, Task, Timer};
 use crate::server::data_dir::quota::QuotaRecord;
 use crate::server::data_dir::{Damage, StdFiles, restart};
-use crate::server::disk::{DataDir, disk_use, may_retry};
+use crate::server::disk::{DataDir, may_retry};
 use crate::server::host::memory::Resident;
 use crate::server::metrics::PeerTally;
 use crate::server::plan::Plan;
@@ -174,12 +174,8 @@ impl Driver {
     /// server would acknowledge data that no restart finds. Also reports the use of the disk.
     pub(super) async fn guard_files(self: Rc<Self>) {
         loop {
-            Timer::new(VERIFY_INTERVAL).await;
-            if let Err(error) = self.disk.verify_files().await {
-                fail_stop::disk_failed(&error);
-            }
-            let dir = self.disk.dir().to_owned();
-            let used = runtime::unblock(move || disk_use(&dir)).await;
+            Timer::lazy(VERIFY_INTERVAL).await;
+            let used = self.disk.inspect().await.unwrap_or_else(|it| fail_stop::disk_failed(&it));
             self.service.borrow_mut().tell(Input::DiskUse(used), self.now_ms());
         }
     }
@@ -397,6 +393,9 @@ impl Driver {
         runtime::spawn(async move {
             let result = match read.is_sequential() {
                 true => driver.read_in_sequence(&read).await,
+                false if read.log_reader() == Some(driver.replica().storage().identity().node) => {
+                    driver.disk.load(read.file, read.offset, read.max_bytes).await
+                }
                 false if read.may_change() => {
                     driver.disk.read_once(read.file, read.offset, read.max_bytes).await
                 }
@@ -418,11 +417,11 @@ impl Driver {
         let FileRead { file, offset, max_bytes, .. } = *read;
         let piece = match self.read_ahead.take().filter(|_| offset > 0) {
             Some(begun) => begun.await?,
-            None => self.disk.read_at(file, offset, max_bytes).await?,
+            None => self.disk.load(file, offset, max_bytes).await?,
         };
         if !piece.is_empty() {
             let (driver, offset) = (Rc::clone(self), offset + piece.len() as u64);
-            let next = async move { driver.disk.read_at(file, offset, max_bytes).await };
+            let next = async move { driver.disk.load(file, offset, max_bytes).await };
             self.read_ahead.set(Some(runtime::spawn(next)));
             yield_now().await;
         }

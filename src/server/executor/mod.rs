@@ -199,6 +199,6 @@ async fn drain_on_stop(driver: Rc<Driver>) {
 async fn every(interval: Duration, act: impl Fn()) {
     loop {
         act();
-        Timer::new(interval).await;
+        Timer::lazy(interval).await;
     }
 }

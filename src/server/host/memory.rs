@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::fs::File;
+use std::ops::RangeInclusive;
 use std::os::unix::fs::FileExt;
 use std::ptr::null_mut;
 
@@ -11,8 +12,10 @@ use tikv_jemalloc_sys::mallctl;
 use crate::replica::Input;
 use crate::service::Service;
 
-/// The least interval between two measurements of the resident memory.
-const MEASURE_INTERVAL_MS: u64 = 10;
+/// The interval between two measurements of the resident memory, near the limit and far from it.
+const MEASURE_INTERVAL_MS: RangeInclusive<u64> = 10..=250;
+/// More than the memory of a process can grow in a millisecond.
+const GROWTH_BYTES_PER_MS: usize = 2 << 20;
 /// The memory of a busy server without keys. No more than an eighth of the limit is charged for it,
 /// so that a small limit leaves room for keys.
 const BASE_BYTES: usize = 32 << 20;
@@ -37,11 +40,15 @@ impl Resident {
         if now_ms < self.measure_at_ms.get() {
             return;
         }
-        self.measure_at_ms.set(now_ms + MEASURE_INTERVAL_MS);
         let eighth_bytes = service.replica().max_memory_bytes() / 8;
         let uncharged_bytes = BASE_BYTES.saturating_sub(eighth_bytes);
         let charged = || self.bytes().unwrap_or(0).saturating_sub(uncharged_bytes);
-        service.tell(Input::ResidentMemory(charged()), now_ms);
+        let bytes = charged();
+        service.tell(Input::ResidentMemory(bytes), now_ms);
+        let room_bytes = (6 * eighth_bytes).saturating_sub(bytes);
+        let (least_ms, most_ms) = MEASURE_INTERVAL_MS.into_inner();
+        let interval_ms = ((room_bytes / GROWTH_BYTES_PER_MS) as u64).clamp(least_ms, most_ms);
+        self.measure_at_ms.set(now_ms + interval_ms);
         if service.replica().is_memory_scarce() {
             purge();
             service.tell(Input::ResidentMemory(charged()), now_ms);

@@ -8,7 +8,7 @@ use crate::service::Limits;
 /// the listeners, lookups and scrapes.
 const SERVER_FILES: usize = 102;
 /// The descriptors of an executor: its rings, a listener, and one connection beyond the limit.
-const EXECUTOR_FILES: usize = 6;
+const EXECUTOR_FILES: usize = 8;
 /// The most executors by default. Fewer get the same reserve, so that more cores cost no connection.
 const USUAL_EXECUTORS: usize = 8;
 /// The reserve that also covers 32 members, and floods of the peer port and the metrics port. It takes
@@ -46,8 +46,8 @@ mod tests {
     fn clients_get_what_the_server_does_not_need_with_any_usual_number_of_executors() {
         for executors in 1..=USUAL_EXECUTORS {
             let connections = [100, 1024, 2048, 65_536].map(|it| connections_within(it, executors));
-            assert_eq!(connections, [1, 874, 1792, 65_024]);
+            assert_eq!(connections, [1, 858, 1792, 65_024]);
         }
-        assert_eq!(connections_within(1024, 64), 538);
+        assert_eq!(connections_within(1024, 64), 410);
     }
 }

@@ -53,7 +53,7 @@ async fn exercise(dir: &Path) -> io::Result<Duration> {
     if disk.read_at(file, offset + 600, 1000).await? != block[600..1600] {
         return Err(io::Error::other("the disk returned other bytes than were written"));
     }
-    disk.verify_files().await?;
+    disk.inspect().await?;
     disk.execute(&DiskOp::Remove { file }).await?;
     Ok(took)
 }

@@ -48,9 +48,3 @@ fn a_call_that_outlasts_the_drain_is_cut_off() {
     });
     executor.join().unwrap();
 }
-
-/// glommio keeps a waker for each poll of a pending `accept`, and panics at 32,768 wakers.
-#[test]
-fn waking_the_server_does_not_poll_its_listener() {
-    Server::start_with(Limits::default(), 100_000, None).stop();
-}

@@ -22,7 +22,6 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use futures_lite::future::yield_now;
 use tokio::sync::oneshot;
 
 use super::{ALPN, PortConfig, Services, serve};
@@ -47,15 +46,10 @@ pub(crate) struct Server {
 
 impl Server {
     pub(crate) fn start(limits: Limits) -> Server {
-        Server::start_with(limits, 0, None)
+        Server::start_with(limits, None)
     }
 
-    /// Starts a server whose task is woken `wakes` times before it waits for [`Server::stop`].
-    pub(crate) fn start_with(
-        limits: Limits,
-        wakes: usize,
-        tls: Option<(TlsConfig, Scheme)>,
-    ) -> Server {
+    pub(crate) fn start_with(limits: Limits, tls: Option<(TlsConfig, Scheme)>) -> Server {
         let (stop, stopped) = oneshot::channel();
         let (bound, addr) = std::sync::mpsc::channel();
         let main = async move || {
@@ -63,9 +57,6 @@ impl Server {
                 Listener::bind(&Address::Ip(([127, 0, 0, 1], 0).into())).expect("a free port");
             bound.send(listener.addr().as_ip().unwrap()).unwrap();
             let stopped = async {
-                for _ in 0..wakes {
-                    yield_now().await;
-                }
                 let _ = stopped.await;
             };
             let (backend, census) = (TestBackend::start(limits), Rc::new(Census::default()));

@@ -23,7 +23,7 @@ fn with_tls<S: Future<Output = ()>>(
     let config = TlsConfig { allows_anonymous: true, admin_names: Some(Vec::new()), ..settings };
     let mut tls = (config, Scheme::Tls);
     change(&mut tls);
-    let server = Server::start_with(Limits::default(), 0, Some(tls));
+    let server = Server::start_with(Limits::default(), Some(tls));
     run(story(server.addr, dir.path(), &authority));
     server.stop();
 }

@@ -43,7 +43,6 @@ fn with_tls_the_certificate_decides_and_the_host_does_not() {
         .map(|file| fs::read(file).unwrap());
     let server = Server::start_with(
         Limits::default(),
-        0,
         Some((
             TlsConfig { allows_anonymous: true, admin_names: Some(Vec::new()), ..settings },
             Scheme::Tls,

@@ -1,0 +1,270 @@
+//! The ring and the timers of an executor. One system call submits all requests of a turn and sleeps.
+
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::os::fd::{AsRawFd, BorrowedFd};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant};
+use std::{fs, io, mem};
+
+use bytes::BytesMut;
+use io_uring::types::{Fd, SubmitArgs, Timespec};
+use io_uring::{IoUring, opcode, squeue};
+use nix::poll::PollFlags;
+use rustix::io::Errno;
+use slab::Slab;
+
+use super::uring::{try_with_ring, with_ring};
+
+/// The requests that one system call submits. The kernel keeps completions that do not fit.
+const ENTRIES: u32 = 256;
+/// The tag of requests whose completions do not matter.
+const IGNORED: u64 = u64::MAX;
+/// The time for which a lazy timer waits for the executor to wake. Heartbeats come more often.
+const LAZINESS: Duration = Duration::from_millis(60);
+
+pub(super) struct Ring {
+    ring: IoUring,
+    /// Linux takes a timeout with the system call since 5.11. Before, the timeout is a request.
+    pub(super) takes_timeout: bool,
+    requests: Slab<State>,
+    /// The punctual timers, and the lazy ones.
+    timers: [BTreeMap<(Instant, u64), Waker>; 2],
+    started_timers: u64,
+}
+
+struct State {
+    /// `None` once the request was dropped.
+    waker: Option<Waker>,
+    result: Option<i32>,
+    /// What the kernel uses until the request completes.
+    _lent: Option<Box<dyn Any>>,
+}
+
+/// A request to the kernel. Dropping it cancels it.
+pub(super) struct Request(usize);
+
+/// A timer with a resolution of microseconds. It ends only after the executor has looked for I/O.
+pub struct Timer {
+    at: Instant,
+    is_lazy: bool,
+    /// Set by the first poll.
+    number: Option<u64>,
+}
+
+impl Ring {
+    pub(super) fn new() -> io::Result<Ring> {
+        let (mut deferred, mut cooperative) = (IoUring::builder(), IoUring::builder());
+        // With these flags of Linux 6.1 and 5.19, a completion does not interrupt the thread.
+        deferred.setup_single_issuer().setup_defer_taskrun().setup_taskrun_flag();
+        cooperative.setup_coop_taskrun();
+        let ring = deferred.build(ENTRIES).or_else(|_| cooperative.build(ENTRIES));
+        let ring = ring.or_else(|_| IoUring::new(ENTRIES))?;
+        let takes_timeout = ring.params().is_feature_ext_arg();
+        let (requests, timers) = Default::default();
+        Ok(Ring { ring, takes_timeout, requests, timers, started_timers: 0 })
+    }
+
+    /// Submits the requests. If it `may_sleep`, waits for a completion or the next timer. Adds the
+    /// wakers of all that have ended to `woken`.
+    pub(super) fn turn(&mut self, may_sleep: bool, woken: &mut Vec<Waker>) {
+        let [punctual, lazy] = self.timers.each_ref().map(|it| Some(it.first_key_value()?.0.0));
+        let next = punctual.into_iter().chain(lazy.map(|at| at + LAZINESS)).min();
+        match next.map(|at| at.saturating_duration_since(Instant::now())) {
+            _ if !may_sleep => expect_entered(self.ring.submit()),
+            Some(Duration::ZERO) => expect_entered(self.ring.submit()),
+            Some(timeout) => self.sleep(&timeout.into()),
+            None => expect_entered(self.ring.submit_and_wait(1)),
+        }
+        // A timer that ends later must wait for another look at the completions.
+        let now = Instant::now();
+        self.complete(woken);
+        // The kernel posts only some completions at a time, and a heartbeat may be among the others.
+        while self.has_more() {
+            expect_entered(self.ring.submit());
+            self.complete(woken);
+        }
+        for timers in &mut self.timers {
+            while let Some(timer) = timers.first_entry().filter(|timer| timer.key().0 <= now) {
+                woken.push(timer.remove());
+            }
+        }
+    }
+
+    #[allow(unsafe_code, reason = "the kernel reads the timeout")]
+    fn sleep(&mut self, timeout: &Timespec) {
+        if self.takes_timeout {
+            let args = SubmitArgs::new().timespec(timeout);
+            return expect_entered(self.ring.submitter().submit_with_args(1, &args));
+        }
+        let entry = opcode::Timeout::new(timeout).count(1).build().user_data(IGNORED);
+        // SAFETY: the kernel copies the timeout when it takes the request, at the latest in `flush`.
+        unsafe { self.push(&entry) };
+        expect_entered(self.ring.submit_and_wait(1));
+        self.flush();
+    }
+
+    fn has_more(&mut self) -> bool {
+        let queue = self.ring.submission();
+        queue.taskrun() || queue.cq_overflow()
+    }
+
+    fn complete(&mut self, woken: &mut Vec<Waker>) {
+        for completion in self.ring.completion().filter(|it| it.user_data() != IGNORED) {
+            let key = completion.user_data() as usize;
+            let request = &mut self.requests[key];
+            request.result = Some(completion.result());
+            match request.waker.take() {
+                Some(waker) => woken.push(waker),
+                None => drop(self.requests.remove(key)),
+            }
+        }
+    }
+
+    /// Makes room for the two requests that the executor adds before it sleeps, so that adding them wakes no task.
+    pub(super) fn make_room(&mut self) {
+        if self.ring.submission().len() + 2 > ENTRIES as usize {
+            self.flush();
+        }
+    }
+
+    /// Submits all requests now. Completions may wake tasks meanwhile.
+    pub(super) fn flush(&mut self) {
+        while !self.ring.submission().is_empty() {
+            expect_entered(self.ring.submit());
+            // Old kernels take no request while completions wait for room.
+            let mut woken = Vec::new();
+            self.complete(&mut woken);
+            woken.into_iter().for_each(Waker::wake);
+        }
+    }
+
+    /// # Safety
+    /// The memory that `entry` names must stay valid as long as the kernel uses it.
+    #[allow(unsafe_code, reason = "the kernel uses memory of the caller")]
+    unsafe fn push(&mut self, entry: &squeue::Entry) {
+        // SAFETY: the caller's condition.
+        while unsafe { self.ring.submission().push(entry) }.is_err() {
+            self.flush();
+        }
+    }
+
+    /// # Safety
+    /// `entry` must name only memory that `lent` owns.
+    #[allow(unsafe_code, reason = "the kernel uses memory of the caller")]
+    unsafe fn start(&mut self, entry: squeue::Entry, lent: Option<Box<dyn Any>>) -> Request {
+        let state = State { waker: Some(Waker::noop().clone()), result: None, _lent: lent };
+        let key = self.requests.insert(state);
+        // SAFETY: `lent` is dropped only after the completion.
+        unsafe { self.push(&entry.user_data(key as u64)) };
+        Request(key)
+    }
+}
+
+impl Drop for Ring {
+    fn drop(&mut self) {
+        // The kernel ends the requests of a closed ring later.
+        self.requests.drain().filter(|it| it.result.is_none()).for_each(mem::forget);
+    }
+}
+
+/// Panics unless the system call succeeded, or the next turn can repeat it.
+fn expect_entered(result: io::Result<usize>) {
+    let Err(error) = result else { return };
+    let is_passing = matches!(
+        Errno::from_io_error(&error),
+        Some(Errno::TIME | Errno::INTR | Errno::BUSY | Errno::AGAIN)
+    );
+    assert!(is_passing, "io_uring_enter failed: {error}");
+}
+
+#[allow(unsafe_code, reason = "requests to the kernel")]
+impl Request {
+    /// Completes once `fd` has one of `events`, or has failed.
+    pub(super) fn readiness(fd: BorrowedFd<'_>, events: PollFlags) -> Request {
+        let entry = opcode::PollAdd::new(Fd(fd.as_raw_fd()), events.bits() as u32).build();
+        // SAFETY: the request names no memory.
+        with_ring(|ring| unsafe { ring.start(entry, None) })
+    }
+
+    /// Writes `buffer`, and completes with the number of written bytes.
+    pub(super) fn write(file: Arc<fs::File>, buffer: BytesMut, offset: u64) -> Request {
+        let len = u32::try_from(buffer.len()).expect("a write has less than 4 GiB");
+        let entry = opcode::Write::new(Fd(file.as_raw_fd()), buffer.as_ptr(), len).offset(offset);
+        // SAFETY: the bytes of `buffer` do not move with it.
+        with_ring(|ring| unsafe { ring.start(entry.build(), Some(Box::new((file, buffer)))) })
+    }
+}
+
+impl Future for Request {
+    type Output = io::Result<usize>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        with_ring(|ring| match &mut ring.requests[self.0] {
+            State { result: Some(result), .. } => {
+                let error = |_| io::Error::from_raw_os_error(-*result);
+                Poll::Ready(usize::try_from(*result).map_err(error))
+            }
+            State { waker, .. } => {
+                waker.as_mut().expect("the request exists").clone_from(cx.waker());
+                Poll::Pending
+            }
+        })
+    }
+}
+
+impl Drop for Request {
+    #[allow(unsafe_code, reason = "a request to the kernel")]
+    fn drop(&mut self) {
+        try_with_ring(|ring| {
+            if ring.requests[self.0].result.is_some() {
+                return drop(ring.requests.remove(self.0));
+            }
+            ring.requests[self.0].waker = None;
+            let cancel = opcode::AsyncCancel::new(self.0 as u64).build().user_data(IGNORED);
+            // SAFETY: the request names no memory.
+            unsafe { ring.push(&cancel) };
+        });
+    }
+}
+
+impl Timer {
+    pub(super) fn new(after: Duration, is_lazy: bool) -> Timer {
+        // A longer time could overflow the clock.
+        let at = Instant::now() + after.min(Duration::from_secs(u32::MAX.into()));
+        Timer { at, is_lazy, number: None }
+    }
+}
+
+impl Future for Timer {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        with_ring(|ring| {
+            let timers = &mut ring.timers[usize::from(self.is_lazy)];
+            if let Some(number) = self.number {
+                let Some(waker) = timers.get_mut(&(self.at, number)) else {
+                    return Poll::Ready(());
+                };
+                waker.clone_from(cx.waker());
+            } else {
+                ring.started_timers += 1;
+                self.number = Some(ring.started_timers);
+                timers.insert((self.at, ring.started_timers), cx.waker().clone());
+            }
+            Poll::Pending
+        })
+    }
+}
+
+impl Drop for Timer {
+    fn drop(&mut self) {
+        if let Some(number) = self.number {
+            try_with_ring(|ring| {
+                drop(ring.timers[usize::from(self.is_lazy)].remove(&(self.at, number)))
+            });
+        }
+    }
+}
