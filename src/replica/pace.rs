@@ -5,6 +5,8 @@
 //!   round trips of gossip ──────┤
 //!   messages that arrive slowly ┴──> Slowness: the log, the status and the metrics
 //! ```
+//!
+//! A late timer shows a pause of this process, which counts against no peer.
 
 use super::action::Event;
 use super::output::Output;

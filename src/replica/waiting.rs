@@ -5,7 +5,8 @@
 pub enum Waiting {
     /// Its seeds belong to several clusters. Name only members of one.
     SeveralClusters,
-    /// A cluster contacts it that none of its seeds belongs to. Correct the addresses.
+    /// A cluster contacts it that none of its seeds belongs to. Correct the addresses, and restart all such
+    /// servers together: they tell each other of that cluster.
     Uninvited,
     /// The only servers with a cluster that answer it have none of its data. Start a member that has the
     /// data, or recover the cluster.

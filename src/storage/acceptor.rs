@@ -12,6 +12,9 @@
 //!
 //! The file counts only while the identity has a promise and the same node. So release 0.3.0, which
 //! ignores it, may run in between.
+//!
+//! That release reads the promise as its pledge. A pledge that it wrote keeps a server out of all
+//! ballots until its candidate answers.
 
 use bytes::{Buf, BufMut};
 

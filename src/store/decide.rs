@@ -9,6 +9,8 @@
 //! Every member refuses alike, so the [charge](Deciding::charge) depends on replicated state alone, and
 //! the way of counting it is a part of the format. The real work is on the store's meter. Each loop
 //! over keys pauses by that, and leaves a [`Task`] to continue with.
+//!
+//! Only the member with the client builds the response.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;

@@ -4,6 +4,9 @@
 //!
 //! Apply limits each transaction by a charge that replicated state determines (`decide`). The charge of
 //! a released format cannot change, so the work that it misses is limited here ([`Store::check_work`]).
+//!
+//! A put with `ignore_value` copies a value that the log does not have. So it counts as the largest
+//! value until it is applied.
 
 use bytes::Bytes;
 

@@ -11,6 +11,10 @@
 //!
 //! The time to live runs from the tick after a renewal, which the leader measured after the client
 //! had sent its request. So a lease never expires early.
+//!
+//! Because renewals are in the log, no member needs to ask the leader about a lease, and an election
+//! neither shortens nor restarts one. The price is a disk write for each batch of renewals, and one
+//! every five seconds while any lease exists.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};

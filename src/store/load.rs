@@ -1,4 +1,6 @@
 //! Fills an empty store with the parts of a snapshot.
+//!
+//! A snapshot announces its number of keys, so the table does not grow while it loads.
 
 use smallvec::SmallVec;
 

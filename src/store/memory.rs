@@ -2,8 +2,7 @@
 
 use super::meter::VISIT_BYTES;
 use super::order::Place;
-use super::version::LARGE_BYTES;
-use super::{Store, Version};
+use super::{Store, Version, pool};
 
 /// The memory of a key in the table and the order.
 const INDEX_BYTES: usize = 24;
@@ -94,7 +93,7 @@ impl Store {
                 next = Some(old.key().to_vec());
                 break;
             }
-            if !old.is_deleted() && old.memory_bytes() < LARGE_BYTES {
+            if !old.is_deleted() && old.memory_bytes() <= pool::MAX_BYTES {
                 bytes += old.memory_bytes();
                 moves.push((old.clone(), old.moved()));
             }

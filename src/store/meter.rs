@@ -2,6 +2,15 @@
 //!
 //! The count differs between members, because each frees old versions at its own pace. It decides
 //! when a command or a read pauses, and never what they return.
+//!
+//! The log has requests, so a costly one would stall all members at once, and again at each replay.
+//! Iterators and comparisons therefore charge the meter. Apply pauses by it, also within the compares,
+//! reads and deletes of a transaction, and readers see the last whole revision meanwhile. Calls outside
+//! the log pause in the same way, and a stream frees a large state over several turns.
+//! `service/tests/cost.rs` compares the meter with the real steps.
+//!
+//! A few steps are bounded by a limit instead: decoding a request, encoding the response to a
+//! transaction or a list of leases, and the check of rights (`auth/rights.rs`).
 
 use std::cell::Cell;
 use std::cmp::Ordering;

@@ -21,6 +21,7 @@
 //! (`query`) pause after some [work](Store::work), which never changes their outcome (`meter`).
 
 mod auth;
+mod block;
 mod check;
 mod claim;
 mod compare;
@@ -37,6 +38,7 @@ mod load;
 mod memory;
 mod meter;
 mod order;
+mod pool;
 mod query;
 mod queue;
 mod range;

@@ -5,6 +5,9 @@
 //! ```
 //!
 //! A single table of seven million keys would block the executor for seconds when it grows.
+//!
+//! A look-up is a chain of cache misses. So apply, reads and the load of a snapshot first prefetch a
+//! batch of keys.
 
 use std::hash::BuildHasher;
 use std::hint::black_box;

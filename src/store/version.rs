@@ -15,9 +15,8 @@ use std::mem::size_of;
 
 use bytes::{Bytes, BytesMut};
 use foldhash::quality::FixedState;
-use smallvec::SmallVec;
-use triomphe::ThinArc;
 
+use super::block::Block;
 use crate::proto::mvccpb::KeyValue;
 use crate::types::{MAX_KEY_BYTES, Revision};
 
@@ -29,20 +28,14 @@ const HAS_PAST: u64 = 2 << KEY_BITS;
 const HAS_LEASE: u64 = 4 << KEY_BITS;
 const _: () = assert!(MAX_KEY_BYTES < 1 << KEY_BITS);
 
-/// The size of the reference count, the length and the header of an allocation.
-const OVERHEAD_BYTES: usize = 3 * size_of::<u64>();
 const CHECKSUM_BYTES: usize = size_of::<u16>();
 
-/// The allocator gives whole pages to allocations of this size. Smaller ones share pages.
-pub(super) const LARGE_BYTES: usize = 16 << 10;
-/// The size of a page of memory.
-const PAGE_BYTES: usize = 4 << 10;
 /// Messages share values of this size with the store, and copy smaller ones.
 const SHARED_BYTES: usize = 512;
 
 /// A version of a key: a value, or the fact that a write deleted the key. Clones share it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Version(ThinArc<u64, u8>);
+pub struct Version(Block);
 
 /// The fields of a [`Version`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,47 +77,41 @@ impl Version {
         assert!(key.len() <= MAX_KEY_BYTES, "a key of {} bytes is in the store", key.len());
         assert!(revision.0 < 1 << (u64::BITS - REVISION_SHIFT), "revision {revision} is too large");
         let mut header = revision.0 << REVISION_SHIFT | key.len() as u64;
-        // Most versions fit on the stack, so that only the shared allocation is made.
-        let length = size_of::<[u64; 3]>() + key.len() + value.map_or(0, <[u8]>::len);
-        let mut bytes = SmallVec::<[u8; 256]>::with_capacity(length + CHECKSUM_BYTES);
+        let (mut numbers, mut count) = ([[0; size_of::<u64>()]; 3], 0);
         if value.is_none() {
             header |= DELETED;
         } else if (created, writes) != (revision, 1) {
             header |= HAS_PAST;
-            bytes.extend_from_slice(&created.0.to_le_bytes());
-            bytes.extend_from_slice(&writes.to_le_bytes());
+            (numbers[0], numbers[1], count) = (created.0.to_le_bytes(), writes.to_le_bytes(), 2);
         }
         if lease != 0 {
             header |= HAS_LEASE;
-            bytes.extend_from_slice(&lease.to_le_bytes());
+            (numbers[count], count) = (lease.to_le_bytes(), count + 1);
         }
-        bytes.extend_from_slice(key);
-        bytes.extend_from_slice(value.unwrap_or_default());
-        let checksum = checksum(header, &bytes);
-        bytes.extend_from_slice(&checksum);
-        Version(ThinArc::from_header_and_slice(header, &bytes))
+        let parts = [numbers[..count].as_flattened(), key, value.unwrap_or_default()];
+        Version(Block::new(header, &parts, |fields| checksum(header, fields)))
     }
 
     /// Copies the version to a new allocation, with its checksum: a new one would hide damage.
     pub(super) fn moved(&self) -> Version {
-        Version(ThinArc::from_header_and_slice(self.header(), &self.0.slice))
+        Version(Block::new(self.header(), &[self.0.bytes()], |_| []))
     }
 
     /// Returns a copy with the last bit of its value flipped, as faulty memory would leave it.
     pub(super) fn flipped(&self) -> Version {
-        let mut bytes = self.0.slice.to_vec();
+        let mut bytes = self.0.bytes().to_vec();
         bytes[self.fields().len() - 1] ^= 1;
-        Version(ThinArc::from_header_and_slice(self.header(), &bytes))
+        Version(Block::new(self.header(), &[&bytes], |_| []))
     }
 
     /// Returns whether the version is as it was written. Reads every byte.
     pub(super) fn is_intact(&self) -> bool {
-        self.0.slice.ends_with(&checksum(self.0.header.header, self.fields()))
+        self.0.bytes().ends_with(&checksum(self.0.header(), self.fields()))
     }
 
     /// Returns whether both are the same allocation.
     pub(super) fn is(&self, other: &Version) -> bool {
-        std::ptr::eq(self.0.heap_ptr(), other.0.heap_ptr())
+        self.0.address() == other.0.address()
     }
 
     /// Returns the revision of the write that made this version.
@@ -143,7 +130,7 @@ impl Version {
     #[must_use]
     pub fn key(&self) -> &[u8] {
         let start = self.key_start();
-        &self.0.slice[start..start + self.key_bytes()]
+        &self.0.bytes()[start..start + self.key_bytes()]
     }
 
     /// Returns the value, which is empty after a delete.
@@ -204,12 +191,10 @@ impl Version {
         self.fields().len() - self.key_start()
     }
 
-    /// Returns the size of the allocation. The allocator has four sizes between two powers of two.
+    /// Returns the size of the allocation.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
-        let bytes = OVERHEAD_BYTES + self.0.slice.len();
-        let mask = (bytes.next_power_of_two() / 8).clamp(16, PAGE_BYTES) - 1;
-        (bytes + mask) & !mask
+        self.0.memory_bytes()
     }
 
     /// Returns the memory that its event needs until it is trimmed.
@@ -228,13 +213,13 @@ impl Version {
 
     /// Returns the bytes between the header and the checksum.
     fn fields(&self) -> &[u8] {
-        &self.0.slice[..self.0.slice.len() - CHECKSUM_BYTES]
+        &self.0.bytes()[..self.0.bytes().len() - CHECKSUM_BYTES]
     }
 
     fn header(&self) -> u64 {
         #[cfg(test)]
-        super::steps::load(self.0.heap_ptr().addr());
-        self.0.header.header
+        super::steps::load(self.0.address());
+        self.0.header()
     }
 
     fn has(&self, flag: u64) -> bool {
@@ -384,6 +369,11 @@ mod tests {
     fn a_small_version_has_26_bytes_of_overhead() {
         let version = Version::new(&first(&[1; 16], &[2; 70], 1));
         assert_eq!((version.memory_bytes(), version.payload_bytes()), (112, 86));
+    }
+
+    #[test]
+    fn a_value_of_4_kib_takes_a_sixteenth_more() {
+        assert_eq!(Version::new(&first(&[1; 16], &[2; 4096], 1)).memory_bytes(), 4352);
     }
 
     proptest! {

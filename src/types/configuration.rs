@@ -5,6 +5,8 @@
 //! log and do not vote.
 //!
 //! The leader refuses removed ids, and notifies their servers of the removal.
+//!
+//! Only the last 256 removed ids are kept. An older one can join only as a learner.
 
 use std::collections::{BTreeMap, BTreeSet};
 

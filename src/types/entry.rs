@@ -286,8 +286,17 @@ mod tests {
         }
 
         #[test]
-        fn garbage_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..128)) {
-            let _ = Entry::decode(&mut Bytes::from(bytes));
+        fn garbage_with_a_valid_checksum_needs_a_known_kind(
+            mut record in proptest::collection::vec(any::<u8>(), HEADER_BYTES..128),
+            kind in 0u8..8,
+        ) {
+            let len = record.len() as u32;
+            record[4..8].copy_from_slice(&len.to_le_bytes());
+            record[28] = kind;
+            let checksum = crc32fast::hash(&record[4..]);
+            record[..4].copy_from_slice(&checksum.to_le_bytes());
+            let decoded = Entry::decode(&mut Bytes::from(record)).map(|entry| entry.kind());
+            prop_assert_eq!(decoded, EntryKind::from_byte(kind).ok_or(EntryError::Kind(kind)));
         }
     }
 }

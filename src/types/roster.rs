@@ -7,6 +7,9 @@
 //! A member id is separate from the node id, which stays the random id of a data directory. So a
 //! tool can name a member before it exists, and an empty disk never inherits a vote. A member needs
 //! no seat while its id and its URLs follow from its node id and its addresses.
+//!
+//! A reservation is taken once, and does not vote. Its server joins as a learner like any other, so
+//! `MemberAdd` cannot cost the quorum.
 
 use std::net::SocketAddr;
 

@@ -9,6 +9,9 @@
 //!
 //! No promise of safety depends on these times. The settings are their floor. They grow at once, and
 //! shrink by half in about 20 seconds.
+//!
+//! Slow flushes lengthen the wait for an election, but not the detection of a lost leader, because
+//! heartbeats need no disk. `replica/pace.rs` takes the measurements.
 
 /// The default interval between heartbeats. Several may be late without an election.
 pub const HEARTBEAT_INTERVAL_MS: u64 = 50;

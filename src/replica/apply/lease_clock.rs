@@ -3,6 +3,9 @@
 //! Every member measures the time since it applied the last tick, so a new leader continues where the
 //! old one stopped. The clock never runs faster than real time. It stops while clients cannot renew:
 //! without a leader, while the log accepts no tick or applies it late, and while the process is paused.
+//!
+//! The queue of renewals is emptied before each tick, so no lease expires while its renewal waits at
+//! the leader.
 
 use super::Applier;
 use crate::replica::context::Context;

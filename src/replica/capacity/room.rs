@@ -10,6 +10,9 @@
 //! (`serving`), and the leader answers its deletes (`delegate`). A leader whose disk alone fills up transfers
 //! leadership before it has to refuse values.
 //!
+//! Without a spare segment, the leader refuses new values once half of the last segment is used, and
+//! deletes once a sixteenth is left.
+//!
 //! Deletes of single keys can use up the room for deletes. The delete of a large range may then use
 //! the reserve, so that a full cluster can always be emptied.
 

@@ -1,4 +1,8 @@
 //! Reads entries from the segments: for a follower that is behind, and for the store after a restart.
+//!
+//! Only the recent log is in memory; Raft knows the terms of the rest (`types/stored_log.rs`). Each
+//! read is verified, and dropped if its segment was retired meanwhile. If it finds damage, the follower
+//! gets a snapshot instead.
 
 use std::io;
 

@@ -29,8 +29,10 @@ const WRITE_PAUSE_FACTOR: u64 = 2;
 const MAX_WRITE_PAUSE_MS: u64 = 100;
 /// The delay before the next snapshot after one was dropped because the disk is full.
 const ABANDONED_PAUSE_MS: u64 = 5_000;
-/// After this much log since the cut, or while memory is scarce, the writer does not pause.
-const MAX_PACED_LOG_BYTES: u64 = 1 << 30;
+/// The view keeps what is overwritten. So the writer pauses only while the log since the cut is within
+/// this size and a share of what it has written, and memory is not scarce.
+const PACED_LOG_BYTES: u64 = 32 << 20;
+const PACED_LOG_SHARE: u64 = 16;
 
 /// A snapshot that is being written.
 #[derive(Debug)]
@@ -39,6 +41,7 @@ pub(super) struct SnapshotWriter {
     view: View,
     stage: Stage,
     len_bytes: u64,
+    is_paced: bool,
     began_ms: u64,
     /// The time when the last write began.
     write_began_ms: u64,
@@ -87,6 +90,7 @@ impl Persistence {
             stage: Stage::Writing(encoder),
             meta,
             len_bytes: 0,
+            is_paced: true,
             began_ms: now_ms,
             write_began_ms: now_ms,
             continue_at_ms: u64::MAX,
@@ -102,8 +106,10 @@ impl Persistence {
 
     /// Notes that the last writes of the snapshot are done.
     pub(crate) fn snapshot_written(&mut self, is_memory_scarce: bool, now_ms: u64) {
-        let is_paced = self.schedule.uncut_bytes() <= MAX_PACED_LOG_BYTES && !is_memory_scarce;
         let Some(writer) = &mut self.writer else { return };
+        let paced_bytes = PACED_LOG_BYTES + writer.len_bytes / PACED_LOG_SHARE;
+        let is_paced = self.schedule.uncut_bytes() <= paced_bytes && !is_memory_scarce;
+        writer.is_paced = is_paced;
         let took_ms = now_ms.saturating_sub(writer.write_began_ms);
         let pause_ms = match writer.stage {
             Stage::Abandoned { pause_ms } => pause_ms,
@@ -133,7 +139,8 @@ impl Persistence {
         };
         writer.stage = stage;
         writer.write_began_ms = now_ms;
-        writer.continue_at_ms = if ops.is_empty() { now_ms + PAGE_PAUSE_MS } else { u64::MAX };
+        let pause_ms = if writer.is_paced { PAGE_PAUSE_MS } else { 0 };
+        writer.continue_at_ms = if ops.is_empty() { now_ms + pause_ms } else { u64::MAX };
         self.writer = Some(writer);
         self.queues.write(DiskQueue::Snapshot, ops, output);
     }

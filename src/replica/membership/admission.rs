@@ -11,6 +11,9 @@
 //! - A server with damaged data becomes a learner at its request, while no other member heals.
 //! - A voter is removed only if a majority is healthy before and after, and `min-voters` remain.
 //!   Force and `MemberRemove` ignore `min-voters`.
+//!
+//! A living voter is removed only at its own request, or by `MemberRemove`. A dead one is removed at an
+//! operator's request, or after `dead-server-timeout-ms`.
 
 use thiserror::Error;
 

@@ -3,6 +3,8 @@
 //! An empty server stores the id as soon as a seed reports it. If that cluster has lost its majority, it never
 //! admits the server, and a recovery gives it another id. Without an entry, a snapshot or a vote, the server
 //! owes the old cluster nothing, so it may start again as a new server.
+//!
+//! It does so only while no seed has the data of that cluster.
 
 use bytes::Bytes;
 

@@ -19,6 +19,9 @@
 //! candidate's copy. It is chosen only once a voter with that state has accepted it, so the data reaches the
 //! cluster. Entries of different origins do not compete: a restore replaces any other cluster.
 //!
+//! Restored founders vote from the first entry. One with another state, or none, gets the snapshot from
+//! the leader before it acknowledges anything.
+//!
 //! # Lost disks
 //! A server that lost its disk has a new id, and has forgotten its promises. It does not count for an entry that
 //! names its predecessor, unless the whole electorate is present. An entry that has lost too many voters for a

@@ -1,4 +1,7 @@
 //! Answers the questions of the service and the driver about a replica.
+//!
+//! No answer reports a store that is being recovered. The commit index is not on disk, so a restarted
+//! member names a revision only once it has caught up with a leader.
 
 use super::Replica;
 use crate::proto::etcdserverpb::ResponseHeader;

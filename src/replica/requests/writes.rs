@@ -8,8 +8,8 @@
 //! Batches are not timed. Writes that arrive while earlier batches are in flight form the next one,
 //! so batches are small when the store is idle and large when it is busy. A batch with an unknown
 //! outcome is never sent again: its writes fail as
-//! [`Failure::OutcomeUnknown`](crate::replica::Failure::OutcomeUnknown). A change of the leader leaves no
-//! outcome unknown: the committed entries show it (`forwarding`).
+//! [`Failure::OutcomeUnknown`](crate::replica::Failure::OutcomeUnknown). A change of the leader alone leaves
+//! no outcome unknown: the committed entries show it (`forwarding`).
 //!
 //! Renewals of leases have a queue of their own, which goes first. Other writes wait for a [`Window`], so
 //! that little is ahead of a renewal on the links and disks.

@@ -1,4 +1,7 @@
 //! Reads the state of a data directory. Only names and contents count, never the time of a file.
+//!
+//! Data that was set aside may be the last copy. So only the operator deletes it, or a voter of the
+//! same cluster that has caught up.
 
 use std::fmt;
 use std::io;

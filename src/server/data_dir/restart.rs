@@ -8,9 +8,6 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{self, Command};
 
-use nix::sched::{sched_getaffinity, sched_setaffinity};
-use nix::unistd::Pid;
-
 use crate::server::{fail_stop, logging};
 
 /// The variable with the process id, the kind and the text of the damage.
@@ -46,8 +43,7 @@ impl Damage {
 /// that fails.
 pub(in crate::server) fn restart(damage: Option<&Damage>) {
     logging::flush();
-    // The new program inherits the cores of this thread, which may be pinned.
-    let _ = sched_getaffinity(Pid::this()).and_then(|it| sched_setaffinity(Pid::from_raw(0), &it));
+    crate::runtime::unpin();
     let mut args = env::args_os();
     let name = args.next().unwrap_or_default();
     // An upgrade may have replaced the file.

@@ -1,6 +1,9 @@
 //! Executes [`DiskOp`]s on an executor.
+//!
+//! Writes to a deleted file would succeed. So a server checks twice a second that its files still
+//! exist, and stops if one is gone.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind};
@@ -15,7 +18,7 @@ use bytes::Bytes;
 use rustix::fs::{OFlags, statvfs};
 
 use super::StdDisk;
-use super::std_disk::classify_read;
+use super::std_disk::{classify_read, consume_range, read_range};
 use crate::replica::DiskUse;
 use crate::runtime;
 use crate::storage::{BlockWrite, Disk, DiskOp, FileName};
@@ -40,6 +43,8 @@ pub(crate) struct DataDir {
     /// The files that a restart needs, except those that an op is changing.
     needed: RefCell<BTreeSet<FileName>>,
     open: RefCell<BTreeMap<FileName, Rc<runtime::File>>>,
+    /// The size of the files, unless an op has ended since they were measured.
+    data_bytes: Cell<Option<u64>>,
     /// Passes removed files to the thread that frees their blocks.
     removed: Sender<File>,
 }
@@ -54,21 +59,31 @@ impl DataDir {
         let needed = names.iter().filter_map(|name| FileName::parse(name)).filter(is_needed);
         let needed = RefCell::new(needed.collect());
         let removed = start_freeing().map_err(failed("start a thread for", dir))?;
-        Ok(DataDir { dir: dir.to_owned(), needed, open: RefCell::default(), removed })
+        let (open, data_bytes) = Default::default();
+        Ok(DataDir { dir: dir.to_owned(), needed, open, data_bytes, removed })
     }
 
-    /// Checks that a restart would find the files that this server has written.
+    /// Checks that a restart would find the files that this server has written, and measures the
+    /// use of the disk.
     ///
     /// # Errors
     /// When another program has deleted, emptied, moved or replaced one.
-    pub(crate) async fn verify_files(&self) -> io::Result<()> {
+    pub(crate) async fn inspect(&self) -> io::Result<DiskUse> {
         let expected = |file: &FileName| (*file, self.path(*file), self.id(*file));
         let files: Vec<_> = self.needed.borrow().iter().map(expected).collect();
-        let find = || files.into_iter().find(|(_, path, id)| is_gone(path, *id));
-        let Some((file, path, id)) = runtime::unblock(find).await else { return Ok(()) };
+        let (dir, known_bytes) = (self.dir.clone(), self.data_bytes.replace(Some(0)));
+        let look = move || {
+            let data_bytes = known_bytes.unwrap_or_else(|| data_bytes(&dir));
+            let [free_bytes, disk_bytes] = space_bytes(&dir).unwrap_or_default();
+            let gone = files.into_iter().find(|(_, path, id)| is_gone(path, *id));
+            (DiskUse { data_bytes, disk_bytes, free_bytes }, gone)
+        };
+        let (used, gone) = runtime::unblock(look).await;
+        self.data_bytes.update(|unchanged| unchanged.and(Some(used.data_bytes)));
+        let Some((file, path, id)) = gone else { return Ok(used) };
         // An op may have changed the file meanwhile. None can during this second look.
         if !self.needed.borrow().contains(&file) || id != self.id(file) || !is_gone(&path, id) {
-            return Ok(());
+            return Ok(used);
         }
         let path = path.display();
         Err(io::Error::other(format!("{path} was deleted, moved or replaced while the server ran")))
@@ -82,7 +97,7 @@ impl DataDir {
     /// When the op fails. The caller must then end the process, unless the op
     /// [may be retried](may_retry).
     pub(crate) async fn execute(&self, op: &DiskOp) -> io::Result<()> {
-        match op {
+        let result = match op {
             DiskOp::Create { file, len_bytes } => self.create(*file, *len_bytes).await,
             DiskOp::Write(write) => self.write(write).await,
             DiskOp::WriteDurable(write) => {
@@ -94,7 +109,9 @@ impl DataDir {
             DiskOp::Rename { from, to } => self.rename(*from, *to).await,
             DiskOp::Remove { file } => self.remove(*file).await,
             DiskOp::SyncDir => self.sync_dir().await,
-        }
+        };
+        self.data_bytes.set(None);
+        result
     }
 
     /// Reads up to `len_bytes` at `offset`, fewer only at the end of the file.
@@ -127,9 +144,21 @@ impl DataDir {
         read.map_err(classify_read).map_err(failed("read", &path))
     }
 
-    /// Returns the path of the directory.
-    pub(crate) fn dir(&self) -> &Path {
-        &self.dir
+    /// Reads for this server's store, through the page cache: that reads ahead, and still has the log that
+    /// the start has verified. Only a received snapshot stays there, because it is loaded after its check.
+    ///
+    /// # Errors
+    /// When the file does not exist or cannot be read.
+    pub(crate) async fn load(
+        &self,
+        file: FileName,
+        offset: u64,
+        len_bytes: usize,
+    ) -> io::Result<Bytes> {
+        let path = self.path(file);
+        let read = if let FileName::SnapshotTemp(..) = file { read_range } else { consume_range };
+        let load = move || read(&path, offset, len_bytes).map_err(failed("read", &path));
+        runtime::unblock(load).await.map(Bytes::from)
     }
 
     /// Removes directories of files. Their blocks are freed in the background.
@@ -274,12 +303,10 @@ fn space_bytes(dir: &Path) -> Option<[u64; 2]> {
     Some([disk.f_bavail, disk.f_blocks].map(|blocks| blocks.saturating_mul(disk.f_frsize)))
 }
 
-/// Measures the files in `dir` and their filesystem. What cannot be read counts as 0.
-pub(crate) fn disk_use(dir: &Path) -> DiskUse {
+/// Returns the size of the files in `dir`. What cannot be read counts as 0.
+fn data_bytes(dir: &Path) -> u64 {
     let files = fs::read_dir(dir).into_iter().flatten().filter_map(|it| it.ok()?.metadata().ok());
-    let data_bytes = files.filter(fs::Metadata::is_file).map(|file| file.len()).sum();
-    let [free_bytes, disk_bytes] = space_bytes(dir).unwrap_or_default();
-    DiskUse { data_bytes, disk_bytes, free_bytes }
+    files.filter(fs::Metadata::is_file).map(|file| file.len()).sum()
 }
 
 /// Writes zeros from the start of the file to `len_bytes`.

@@ -18,6 +18,11 @@
 //! core that started it, and 4 KiB then took 287-3970 us in the median against 127-171. mökv is not
 //! tuned for that case.
 //!
+//! Segments are zeroed before their use, so such a write changes no metadata and needs no new space. A
+//! copy-on-write filesystem gives neither guarantee.
+//!
+//! A start reads through the page cache, because it reads the log twice: to verify it, and to apply it.
+//!
 //! # Failures
 //! Every result is checked, also for short writes: on a full disk a direct write may be short while
 //! a later sync reports success. After a failed op the server stops, unless the disk is full and
@@ -27,7 +32,7 @@
 mod data_dir;
 mod std_disk;
 
-pub(super) use data_dir::{DataDir, disk_use, failed, free_bytes, may_retry};
+pub(super) use data_dir::{DataDir, failed, free_bytes, may_retry};
 pub(super) use std_disk::{StdDisk, read_range};
 
 #[cfg(test)]

@@ -2,14 +2,18 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{FallocateFlags, fallocate};
-use rustix::io::Errno;
+use rustix::buffer::spare_capacity;
+use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
+use rustix::io::{Errno, pread};
 
 use super::data_dir::is_durable;
 use crate::storage::{Disk, FileName, UNREADABLE};
+
+/// The largest unit of the page cache.
+const CACHE_UNIT_BYTES: u64 = 2 << 20;
 
 /// A data directory, read with blocking calls.
 #[derive(Clone, Debug)]
@@ -67,11 +71,36 @@ impl Disk for StdDisk {
 
 /// Reads `len_bytes` at `offset`, or fewer if the file ends before.
 pub(crate) fn read_range(path: &Path, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>> {
+    read_from(&File::open(path)?, offset, len_bytes)
+}
+
+/// Does the same for the last reader of these bytes: the page cache drops them afterwards.
+pub(super) fn consume_range(path: &Path, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>> {
     let file = File::open(path)?;
+    let bytes = read_from(&file, offset, len_bytes)?;
+    // The cache drops only whole units, so one that began in the last read goes with this one.
+    let start = offset.saturating_sub(CACHE_UNIT_BYTES);
+    if let Some(len) = NonZeroU64::new(offset + bytes.len() as u64 - start) {
+        // Otherwise the kernel drops them when it needs the memory.
+        let _ = fadvise(&file, start, Some(len), Advice::DontNeed);
+    }
+    Ok(bytes)
+}
+
+fn read_from(file: &File, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>> {
     // Allocate no more than the file has: `len_bytes` may be a caller's limit.
     let rest = file.metadata()?.len().saturating_sub(offset);
-    let mut bytes = vec![0; len_bytes.min(usize::try_from(rest).unwrap_or(len_bytes))];
-    file.read_exact_at(&mut bytes, offset).map_err(classify_read)?;
+    let len_bytes = len_bytes.min(usize::try_from(rest).unwrap_or(len_bytes));
+    let mut bytes = Vec::with_capacity(len_bytes);
+    while bytes.len() < len_bytes {
+        let at = offset + bytes.len() as u64;
+        match pread(file, spare_capacity(&mut bytes), at) {
+            Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
+            Ok(_) | Err(Errno::INTR) => {}
+            Err(error) => return Err(classify_read(error.into())),
+        }
+    }
+    bytes.truncate(len_bytes);
     Ok(bytes)
 }
 

@@ -44,7 +44,7 @@ fn entries(range: std::ops::Range<u64>, term: u64) -> Vec<Entry> {
 async fn run(disk: &DataDir, ops: Vec<DiskOp>) {
     for op in &ops {
         disk.execute(op).await.expect("the disk works");
-        disk.verify_files().await.expect("the server's own changes are no loss");
+        disk.inspect().await.expect("the server's own changes are no loss");
     }
 }
 
@@ -137,7 +137,7 @@ fn a_file_that_is_deleted_emptied_or_replaced_is_noticed() {
             run(&disk, ops).await;
             run(&disk, storage.append(Some(HardState { term: Term(1), vote: None }), &[])).await;
             damage(&dir.path().join("hard-state")).expect("the file exists");
-            let error = disk.verify_files().await.expect_err("the file is gone").to_string();
+            let error = disk.inspect().await.expect_err("the file is gone").to_string();
             assert!(error.contains("hard-state was deleted, moved or replaced"), "{error}");
         });
     }

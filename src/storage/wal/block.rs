@@ -19,6 +19,8 @@
 //!
 //! A *restart* block holds no records. It says that the log continues after `base index`, because a
 //! snapshot covers everything before.
+//!
+//! Header and alignment add at most 39 bytes to the records of a block.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
