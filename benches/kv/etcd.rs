@@ -5,9 +5,12 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::Command;
 
-use ::mokv::proto::etcdserverpb::{RangeResponse, StatusResponse};
+use ::mokv::proto::etcdserverpb::{
+    MemberAddRequest, MemberListResponse, MemberRemoveRequest, RangeResponse, StatusResponse,
+};
 use ::mokv::rpc::tls::TlsConfig;
 use ::mokv::rpc::tls::certificates;
+use prost::Message;
 
 use crate::Result;
 use crate::grpc::Answer;
@@ -78,6 +81,23 @@ pub(crate) fn start(data: &Path, tls: bool) -> Result<Store> {
         ask_leader: leader,
         value,
     })
+}
+
+/// Removes a stopped member and adds it again, so that it can start with an empty directory.
+pub(crate) fn add_again(store: &mut Store, at: usize) -> Result<()> {
+    // etcd refuses changes until its members have been connected for five seconds.
+    let call = |method: &str, request: Vec<u8>| {
+        let path = format!("/etcdserverpb.Cluster/{method}");
+        store::retry(|| store::call(&store.leader, &path, &request))
+    };
+    let list: MemberListResponse = store::decode(&call("MemberList", Vec::new())?)?;
+    let member = list.members.into_iter().find(|it| it.name == format!("e{at}"));
+    let member = member.ok_or("etcd does not list a member")?;
+    call("MemberRemove", MemberRemoveRequest { id: member.id }.encode_to_vec())?;
+    let request = MemberAddRequest { peer_urls: member.peer_urls, is_learner: false };
+    call("MemberAdd", request.encode_to_vec())?;
+    store.servers[at].command.args(["--initial-cluster-state", "existing"]);
+    Ok(())
 }
 
 fn leader(member: &str) -> Result<Option<String>> {

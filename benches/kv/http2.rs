@@ -1,7 +1,7 @@
 //! Makes gRPC calls with little CPU, because the load shares the machine with the servers.
 //!
-//! It speaks only the HTTP/2 that they answer with. A request must fit in one frame, and in the
-//! window of its stream. All requests of a connection have the same headers, which HPACK shortens
+//! It speaks only the HTTP/2 that they answer with. A request must fit in the window of its
+//! stream. All requests of a connection have the same headers, which HPACK shortens
 //! to a byte each after the first request.
 
 use std::collections::VecDeque;
@@ -16,7 +16,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::Result;
 
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// The window of a connection before any update.
 const FIRST_WINDOW_BYTES: u32 = (1 << 16) - 1;
 /// The largest window that flow control allows.
@@ -27,17 +27,19 @@ const RENEWAL_BYTES: usize = 1 << 30;
 const STREAM_WINDOW: u16 = 4;
 /// The least room for a read.
 const INPUT_BYTES: usize = 64 << 10;
+/// The largest payload of a frame that every server accepts.
+const FRAME_BYTES: usize = 16 << 10;
 /// The bytes before the payload of a frame, and before a message of gRPC.
-const FRAME_PREFIX: usize = 9;
-const MESSAGE_PREFIX: usize = 5;
+pub(crate) const FRAME_PREFIX: usize = 9;
+pub(crate) const MESSAGE_PREFIX: usize = 5;
 
 // The frames and flags of RFC 9113.
-const DATA: u8 = 0;
+pub(crate) const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const SETTINGS: u8 = 4;
 const PING: u8 = 6;
 const WINDOW_UPDATE: u8 = 8;
-const END_STREAM: u8 = 1;
+pub(crate) const END_STREAM: u8 = 1;
 const ACK: u8 = 1;
 const END_HEADERS: u8 = 4;
 
@@ -111,20 +113,7 @@ impl Connection {
             None => Box::new(socket),
         };
         let mut output = PREFACE.to_vec();
-        write(
-            &mut output,
-            SETTINGS,
-            0,
-            0,
-            &[&STREAM_WINDOW.to_be_bytes(), &WINDOW_BYTES.to_be_bytes()],
-        );
-        write(
-            &mut output,
-            WINDOW_UPDATE,
-            0,
-            0,
-            &[&(WINDOW_BYTES - FIRST_WINDOW_BYTES).to_be_bytes()],
-        );
+        open_windows(&mut output);
         let mut connection = Connection {
             socket,
             name: format!("{path} on {}", endpoint.addr),
@@ -275,17 +264,27 @@ impl Connection {
         stream
     }
 
-    /// Queues a message in a frame of its own, as Go's gRPC does.
+    /// Queues a message in frames of its own, as Go's gRPC does.
     fn data(&mut self, stream: u32, flags: u8, message: &[u8]) {
-        let parts = [&[0][..], &(message.len() as u32).to_be_bytes(), message];
-        match self.window.checked_sub(MESSAGE_PREFIX + message.len()) {
+        let (first, rest) = message.split_at(message.len().min(FRAME_BYTES - MESSAGE_PREFIX));
+        let mut rest = rest.chunks(FRAME_BYTES);
+        let flags = |remaining: usize| if remaining == 0 { flags } else { 0 };
+        let length = (message.len() as u32).to_be_bytes();
+        self.data_frame(stream, flags(rest.len()), &[&[0], &length, first]);
+        while let Some(part) = rest.next() {
+            self.data_frame(stream, flags(rest.len()), &[part]);
+        }
+    }
+
+    fn data_frame(&mut self, stream: u32, flags: u8, parts: &[&[u8]]) {
+        match self.window.checked_sub(parts.iter().map(|part| part.len()).sum()) {
             Some(rest) if self.held.is_empty() => {
                 self.window = rest;
-                write(&mut self.output, DATA, flags, stream, &parts);
+                write(&mut self.output, DATA, flags, stream, parts);
             }
             _ => {
                 let mut frame = Vec::new();
-                write(&mut frame, DATA, flags, stream, &parts);
+                write(&mut frame, DATA, flags, stream, parts);
                 self.held.push_back(frame);
             }
         }
@@ -405,7 +404,13 @@ fn headers(endpoint: &Endpoint, path: &str) -> [Vec<u8>; 2] {
     [[fixed.clone(), added.concat()].concat(), [fixed, numbers].concat()]
 }
 
-fn write(output: &mut Vec<u8>, kind: u8, flags: u8, stream: u32, payload: &[&[u8]]) {
+/// Writes the first frames of a connection, which give the other side the largest windows.
+pub(crate) fn open_windows(output: &mut Vec<u8>) {
+    write(output, SETTINGS, 0, 0, &[&STREAM_WINDOW.to_be_bytes(), &WINDOW_BYTES.to_be_bytes()]);
+    write(output, WINDOW_UPDATE, 0, 0, &[&(WINDOW_BYTES - FIRST_WINDOW_BYTES).to_be_bytes()]);
+}
+
+pub(crate) fn write(output: &mut Vec<u8>, kind: u8, flags: u8, stream: u32, payload: &[&[u8]]) {
     let length: usize = payload.iter().map(|part| part.len()).sum();
     output.extend_from_slice(&(length as u32).to_be_bytes()[1..]);
     output.extend_from_slice(&[kind, flags]);

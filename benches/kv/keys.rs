@@ -1,11 +1,12 @@
 //! The keys of the measurements, and the calls that are made for them.
 //!
-//! A key is its number in 16 digits, and a value has 64 bytes.
+//! A key is its number in 16 digits, and a value has 64 bytes unless the workload says otherwise.
 
 use std::cell::Cell;
 use std::time::Duration;
 
 use bytes::Bytes;
+use mokv::prng::Prng;
 use mokv::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use mokv::proto::etcdserverpb::request_op::Request;
 use mokv::proto::etcdserverpb::{
@@ -21,7 +22,8 @@ use crate::{Result, load};
 /// The keys of a store, unless a part says otherwise.
 pub(crate) const KEYS: usize = 100_000;
 pub(crate) const VALUE: [u8; 64] = [b'v'; 64];
-const LARGE_VALUE: [u8; 4096] = [b'v'; 4096];
+static LARGEST_VALUE: [u8; 20 << 10] = [b'v'; 20 << 10];
+const SMALLEST_MIXED_BYTES: f64 = 300.0;
 /// The bytes of a key and its value.
 pub(crate) const PAYLOAD_BYTES: usize = 16 + VALUE.len();
 const PAGE_KEYS: usize = 100;
@@ -49,14 +51,17 @@ pub(crate) enum Workload {
     ApiSet,
     /// The transaction with which Kubernetes changes an object.
     Update,
+    /// A put of 4 KiB.
     LargePut,
+    /// A put of 300 bytes to 20 KiB, depending on the key. The logarithms of the sizes are uniform.
+    MixedPut,
 }
 
 impl Workload {
     pub(crate) fn path(self) -> &'static str {
         match self {
             Workload::Get | Workload::File | Workload::Page => RANGE,
-            Workload::Put | Workload::LargePut => PUT,
+            Workload::Put | Workload::LargePut | Workload::MixedPut => PUT,
             Workload::Update => TXN,
             Workload::ApiGet => "/api.KV/Get",
             Workload::ApiSet => "/api.KV/Set",
@@ -67,14 +72,28 @@ impl Workload {
         self >= Workload::Put
     }
 
+    /// Returns the value that is put for a key.
+    pub(crate) fn value(self, key: usize) -> &'static [u8] {
+        match self {
+            Workload::LargePut => &LARGEST_VALUE[..4096],
+            Workload::MixedPut => {
+                let share = Prng::new(key as u64).next_u64() as f64 / u64::MAX as f64;
+                let range = LARGEST_VALUE.len() as f64 / SMALLEST_MIXED_BYTES;
+                &LARGEST_VALUE[..(SMALLEST_MIXED_BYTES * range.powf(share)) as usize]
+            }
+            _ => &VALUE,
+        }
+    }
+
     /// Replaces `message` by the request for a key. Only an update needs the keys' `revisions`.
     /// Both APIs have the key in field 1, and the value or the end of the range in field 2.
     pub(crate) fn request(self, key: usize, revisions: &[Cell<i64>], message: &mut Vec<u8>) {
         message.clear();
         match self {
             Workload::Get | Workload::ApiGet | Workload::File => fields(&[&digits(key)], message),
-            Workload::Put | Workload::ApiSet => fields(&[&digits(key), &VALUE], message),
-            Workload::LargePut => fields(&[&digits(key), &LARGE_VALUE], message),
+            Workload::Put | Workload::ApiSet | Workload::LargePut | Workload::MixedPut => {
+                fields(&[&digits(key), self.value(key)], message);
+            }
             Workload::Page => {
                 let first = key - key % PAGE_KEYS;
                 fields(&[&digits(first), &digits(first + PAGE_KEYS)], message);
@@ -88,7 +107,7 @@ impl Workload {
     /// Checks the response for a key. The revision of the store confirms the writes.
     pub(crate) fn check(self, key: usize, revisions: &[Cell<i64>], response: &[u8]) -> Result<()> {
         let is_right = match self {
-            Workload::Put | Workload::ApiSet | Workload::LargePut => true,
+            Workload::Put | Workload::ApiSet | Workload::LargePut | Workload::MixedPut => true,
             Workload::Get => response.len() > PAYLOAD_BYTES,
             Workload::ApiGet => response.len() > VALUE.len(),
             Workload::File => VALUE.ends_with(response),

@@ -94,6 +94,25 @@ impl Load {
         })
     }
 
+    /// Measures the CPU time of all servers and the median latency at a fixed rate, for twice the
+    /// `duration`. The calls go to the members in turn, the leader first.
+    pub(crate) fn measure_at(
+        self,
+        store: &Store,
+        per_second: u32,
+        duration: Duration,
+    ) -> Result<[(&'static str, f64); 2]> {
+        store.settle()?;
+        let end = async {
+            tokio::time::sleep(2 * duration).await;
+            Ok(())
+        };
+        let (endpoints, before) = (store.endpoints()?, store.cpu()?);
+        let mut times = block_on(2 * duration, self.open_loop(&endpoints, per_second.into(), end))?;
+        let cpu_us = micros_each(store.cpu()? - before, times.len());
+        Ok([("cpu_us", cpu_us), ("p50_ms", quantile_ms(&mut times, 0.5))])
+    }
+
     /// Measures other `clocks` under a closed loop on open connections.
     pub(crate) async fn measure_on<const CLOCKS: usize>(
         self,
@@ -229,7 +248,8 @@ impl Client {
                 () = tokio::time::sleep_until(planned(next).into()), if has_next => {}
             }
             let now = Instant::now();
-            while let Some((call, _)) = self.connection.response()? {
+            while let Some((call, response)) = self.connection.response()? {
+                self.load.workload.check(call as usize, &self.revisions, response)?;
                 self.latencies.push(now - planned(call));
             }
         }

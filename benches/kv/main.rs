@@ -14,6 +14,7 @@
 
 mod etcd;
 mod failover;
+mod floor;
 mod http2;
 mod keys;
 mod load;
@@ -49,7 +50,7 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 #[derive(Parser)]
 #[command(bin_name = "make bench", after_help = parts::help())]
 struct Options {
-    /// Parts and rows to measure [default: all but restart, cores, large and kubernetes]
+    /// Parts and rows to measure [default: all but restart, cores, large, recovery, kubernetes and archive]
     names: Vec<String>,
     /// Number of rounds [default: 5; watch: 3; failover: 200]
     #[arg(long, env = "MOKV_BENCH_ROUNDS")]
@@ -60,12 +61,21 @@ struct Options {
     /// Another binary of mökv, which takes the place of etcd
     #[arg(long, env = "MOKV_BASELINE")]
     baseline: Option<PathBuf>,
-    /// Measures mökv only
+    /// Measures etcd as well as the baseline
+    #[arg(long, conflicts_with = "alone")]
+    with_etcd: bool,
+    /// Measures neither etcd nor the baseline
     #[arg(long)]
     alone: bool,
-    /// Number of keys of memory and tail [default: 1000000], of restart [10000000] and of large [250000]; first size of kubernetes [130000]
+    /// Number of keys of memory and tail [default: 1000000] and of restart [10000000]; first size of kubernetes [130000] and of archive [100000]
     #[arg(long)]
     keys: Option<NonZeroUsize>,
+    /// Sizes of the values with their history, comma separated [default: 3GB; recovery: 300MB,1GB,3GB]
+    #[arg(long, value_delimiter = ',', value_parser = size)]
+    sizes: Vec<u64>,
+    /// Gives large and recovery values from 300 bytes to 20 KiB, instead of 4 KiB
+    #[arg(long)]
+    mixed: bool,
     /// Directory for the results [default: target/bench]
     #[arg(long)]
     output: Option<PathBuf>,
@@ -79,7 +89,12 @@ fn main() -> ExitCode {
     if env::args().any(|argument| argument == "--list" || argument == "--test") {
         return ExitCode::SUCCESS;
     }
-    let result = run(&Options::parse()).inspect_err(|error| eprintln!("error: {error}"));
+    let result = if env::args().nth(1).is_some_and(|first| first == floor::MEMBER) {
+        floor::member(&Vec::from_iter(env::args().skip(2)))
+    } else {
+        run(&Options::parse())
+    };
+    let result = result.inspect_err(|error| eprintln!("error: {error}"));
     if result.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
@@ -104,6 +119,11 @@ fn run(options: &Options) -> Result<()> {
             parts::Bench::new(options, data, output, rounds(5), duration(1)).run(&machine)
         }
     }
+}
+
+fn size(text: &str) -> std::result::Result<u64, &'static str> {
+    let bytes = parse_size::parse_size(text).ok().filter(|it| *it >= 1_000_000);
+    bytes.ok_or("give a size of at least 1MB, such as 300MB or 3GB")
 }
 
 fn seconds(text: &str) -> std::result::Result<Duration, &'static str> {

@@ -100,8 +100,8 @@ pub(crate) fn number(value: f64) -> String {
     }
 }
 
-/// Formats the figures of two stores for one cell.
-pub(crate) fn pair(values: [f64; 2]) -> String {
+/// Formats the figures of several stores for one cell, without those that were not measured.
+pub(crate) fn cell<const N: usize>(values: [f64; N]) -> String {
     let measured = values.into_iter().filter(|it| !it.is_nan());
     measured.map(number).collect::<Vec<_>>().join(" / ")
 }

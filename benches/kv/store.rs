@@ -22,14 +22,14 @@ use tokio_rustls::TlsConnector;
 use crate::grpc::{self, Answer, Call};
 use crate::http2::Endpoint;
 use crate::process::Process;
-use crate::{Result, keys};
+use crate::{Result, floor, keys};
 
 /// The time limit for the start of a member, with all its keys.
 const START_LIMIT: Duration = Duration::from_secs(120);
 /// The longest wait for servers to become idle.
 const SETTLE_LIMIT: Duration = Duration::from_secs(3);
 /// The interval between two checks of a condition.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Three servers, their leader, and the functions that call them. Dropping it ends the servers.
 pub(crate) struct Store {
@@ -52,7 +52,7 @@ pub(crate) struct Store {
 
 /// A server that can be killed and started again.
 pub(crate) struct Server {
-    command: Command,
+    pub(crate) command: Command,
     log: PathBuf,
     pub(crate) process: Process,
 }
@@ -64,7 +64,7 @@ impl Server {
     }
 
     /// Returns the data directory, which is named like the log.
-    fn directory(&self) -> PathBuf {
+    pub(crate) fn directory(&self) -> PathBuf {
         self.log.with_extension("")
     }
 
@@ -111,7 +111,7 @@ impl Store {
     pub(crate) fn resume(&mut self) -> Result<()> {
         self.servers.iter_mut().for_each(|server| server.process.signal(Signal::CONT));
         self.settle()?;
-        for member in &self.members {
+        for member in self.members.iter().filter(|_| self.name != floor::NAME) {
             retry(|| call(member, keys::RANGE, &request(&["any"])))?;
         }
         self.leader = self.wait_for_leader()?;
@@ -196,7 +196,7 @@ impl Drop for Store {
 }
 
 /// Repeats `attempt` while a server starts.
-fn retry<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
+pub(crate) fn retry<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
     let end = Instant::now() + START_LIMIT;
     loop {
         match attempt() {

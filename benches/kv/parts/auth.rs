@@ -11,7 +11,7 @@ use crate::Result;
 use crate::http2::{Connection, Endpoint};
 use crate::keys::{self, Workload};
 use crate::load::{self, Load};
-use crate::report::{number, pair};
+use crate::report::{cell, number};
 use crate::store::request;
 
 pub(super) const PART: Part =
@@ -45,7 +45,7 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
     let line = |(row, title, _): &(String, String, Load)| {
         let cells = ["per_second", "cpu_us"].map(|figure| {
             let values = SIDES.map(|side| bench.report.median(row, side, figure));
-            vec![pair(values), number(values[1] / values[0])]
+            vec![cell(values), number(values[1] / values[0])]
         });
         [vec![title.clone()], cells.concat()].concat()
     };

@@ -1,9 +1,9 @@
 //! Measures the time from the sending of a put to the leader until one watcher has its event.
 
-use super::{Bench, ETCD, Part};
+use super::{Bench, Part};
 use crate::Result;
 use crate::load::{self, quantile_ms};
-use crate::report::{Target, number, pair};
+use crate::report::{Target, cell};
 use crate::watch::watchers::{self, Watchers, watch};
 
 pub(super) const PART: Part =
@@ -38,9 +38,9 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
     )?;
     let line = |(_, (row, member)): (usize, &(&str, &str))| {
         let delay = bench.medians(row, "p50_ms");
-        let ratio = delay[0] / delay[1];
-        let verdict = bench.judge(ETCD, Target::AtMost(0.5), ratio);
-        vec![(*member).to_owned(), pair(delay), number(ratio), verdict]
+        let ratios = [delay[0] / delay[1], delay[0] / delay[2]];
+        let verdict = Target::AtMost(0.5).judge(ratios[1]);
+        vec![(*member).to_owned(), cell(delay), cell(ratios), verdict]
     };
     let lines: Vec<_> = rows().map(line).collect();
     let title = format!("From a put to its event, {}:", bench.legend());

@@ -23,7 +23,7 @@ use crate::Result;
 use crate::http2::{self, Connection, Endpoint, Stream};
 use crate::keys::{self, COMPACT, RANGE, TXN};
 use crate::load::{self, quantile_ms};
-use crate::report::{Target, number, pair};
+use crate::report::{Target, cell, number};
 use crate::watch::watchers::WATCH;
 
 pub(super) const PART: Part = Part { name: "kubernetes", rows: || vec!["kubernetes".into()], run };
@@ -87,13 +87,13 @@ fn run(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
         bench.report.record(PART.name, name, &[("nodes", nodes(step) as f64)]);
     }
     let nodes = bench.medians(PART.name, "nodes");
-    let (size, ratio) = (Target::AtLeast(130_000.0).judge(nodes[0]), nodes[0] / nodes[1]);
+    let ratios = [nodes[0] / nodes[1], nodes[0] / nodes[2]];
     let line = vec![
         "nodes".into(),
-        pair(nodes),
-        size,
-        number(ratio),
-        bench.judge(ETCD, Target::AtLeast(5.0), ratio),
+        cell(nodes),
+        Target::AtLeast(130_000.0).judge(nodes[0]),
+        cell(ratios),
+        Target::AtLeast(5.0).judge(ratios[1]),
     ];
     let header = format!("largest cluster | {} | target | ratio | target", bench.legend());
     bench.report.table("The traffic of Kubernetes:", &header, &[line]);

@@ -11,7 +11,7 @@ use crate::keys::{RANGE, VALUE, Workload};
 use crate::load::{self, Load};
 use crate::ports::free_ports;
 use crate::process::Process;
-use crate::report::{Target, number, pair};
+use crate::report::{Target, cell, number};
 use crate::store;
 
 pub(super) const PART: Part = Part { name: "limit", rows: || LOADS.map(name).into(), run };
@@ -27,7 +27,7 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
     let loads: Vec<_> = LOADS.into_iter().filter(|load| names.contains(&name(*load))).collect();
     let store = bench.start_filled(MOKV, &[], false)?;
     let nghttpd = (!bench.options.alone).then(|| start(bench)).transpose()?;
-    for side in bench.turns(&[None, nghttpd.as_ref()][..bench.measured().len()]) {
+    for side in bench.turns(&[None, nghttpd.as_ref()][..1 + usize::from(nghttpd.is_some())]) {
         for &load in &loads {
             let (server, it) = match side {
                 None => (MOKV, load.measure(&store, &store.endpoints()?[..1], bench.duration)?),
@@ -49,7 +49,7 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
             .map(|figure| [MOKV, NGHTTPD].map(|it| bench.report.median(&name(*load), it, figure)));
         let ratio = rate[0] / rate[1];
         let verdict = Target::AtLeast(0.75).judge(ratio);
-        vec![format!("get {load}"), pair(cpu), pair(rate), number(ratio), verdict]
+        vec![format!("get {load}"), cell(cpu), cell(rate), number(ratio), verdict]
     };
     let lines: Vec<_> = loads.iter().map(line).collect();
     let header = "connections x calls | CPU a call, µs | calls/s | ratio | target";

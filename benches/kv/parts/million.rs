@@ -5,13 +5,13 @@ use std::io::{BufRead, BufReader, Write};
 use std::process::Command;
 use std::time::Duration;
 
-use super::{Bench, ETCD, Part};
+use super::{Bench, Part, STORES};
 use crate::Result;
 use crate::keys::{self, PAYLOAD_BYTES, VALUE, Workload};
 use crate::load::{self, Load, quantile_ms};
 use crate::ports::free_ports;
 use crate::process::Process;
-use crate::report::{Target, number, pair};
+use crate::report::{Target, cell, number};
 use crate::store::{self, Store};
 
 pub(super) const PART: Part =
@@ -57,27 +57,31 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
             }
             None => {}
         }
-        let [ours, theirs] = bench.stores;
-        let bytes =
-            [ours, theirs, REDIS].map(|it| number(bench.report.median(MEMORY, it, "bytes_a_key")));
+        let [ours, baseline, etcd] = STORES;
+        let bytes = [ours, baseline, etcd, REDIS]
+            .map(|it| number(bench.report.median(MEMORY, it, "bytes_a_key")));
         let title = format!("Memory of the leader with {count_text} keys:");
         let line = [vec![format!("bytes for an item of {PAYLOAD_BYTES}")], bytes.into()].concat();
-        bench.report.table(&title, &format!("memory | {ours} | {theirs} | {REDIS}"), &[line]);
+        bench.report.table(
+            &title,
+            &format!("memory | {ours} | {baseline} | {etcd} | {REDIS}"),
+            &[line],
+        );
     }
     if tail {
         let [rate, snapshots, p50, p99, p999] =
             ["per_second", "snapshots", "p50_ms", "p99_ms", "p999_ms"]
                 .map(|it| bench.medians(TAIL, it));
-        let ratio = p999[0] / p999[1];
-        let verdict = bench.judge(ETCD, Target::AtMost(0.2), ratio);
-        let figures = [rate, snapshots, p50, p99, p999].map(pair).into();
+        let ratios = [p999[0] / p999[1], p999[0] / p999[2]];
+        let verdict = Target::AtMost(0.2).judge(ratios[1]);
+        let figures = [rate, snapshots, p50, p99, p999].map(cell).into();
         bench.report.table(
             &format!(
                 "Open loop at half of the saturated rate, {count_text} keys, {}:",
                 bench.legend()
             ),
             "call | calls/s | snapshots | p50, ms | p99, ms | p99.9, ms | ratio | target",
-            &[[vec!["put".to_owned()], figures, vec![number(ratio), verdict]].concat()],
+            &[[vec!["put".to_owned()], figures, vec![cell(ratios), verdict]].concat()],
         );
     }
     Ok(())

@@ -1,8 +1,11 @@
 //! Runs the parts of `make bench`, and writes their results.
 
+mod archive;
 mod auth;
 mod event;
+mod io;
 mod kubernetes;
+mod large;
 mod limit;
 mod million;
 mod plot;
@@ -18,13 +21,16 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 
 use crate::keys::{self, KEYS};
-use crate::report::{Report, Target};
+use crate::report::Report;
 use crate::store::{self, Store};
-use crate::{Options, Result, binary, etcd, machine, mokv};
+use crate::{Options, Result, binary, etcd, floor, machine, mokv};
 
 const MOKV: &str = "mökv";
 const ETCD: &str = "etcd";
 const BASELINE: &str = "baseline";
+const FLOOR: &str = floor::NAME;
+/// The order of the figures of a cell.
+const STORES: [&str; 3] = [MOKV, BASELINE, ETCD];
 
 /// A group of rows that share their servers.
 struct Part {
@@ -37,6 +43,7 @@ struct Part {
 const PARTS: &[Part] = &[
     table::PART,
     rates::EVERYDAY,
+    io::PART,
     limit::PART,
     event::PART,
     shards::PART,
@@ -45,12 +52,14 @@ const PARTS: &[Part] = &[
     million::PART,
     rest::RESTART,
     shards::CORES,
-    rates::LARGE,
+    large::LARGE,
+    large::RECOVERY,
     kubernetes::PART,
+    archive::PART,
 ];
 
 /// The parts that run only if they are named.
-const OPTIONAL: [&str; 4] = ["restart", "cores", "large", "kubernetes"];
+const OPTIONAL: [&str; 6] = ["restart", "cores", "large", "recovery", "kubernetes", "archive"];
 
 /// The settings and the results of a run.
 pub(crate) struct Bench<'a> {
@@ -60,8 +69,6 @@ pub(crate) struct Bench<'a> {
     rounds: usize,
     /// The length of a measurement.
     duration: Duration,
-    /// mökv, and the store that it is compared with.
-    stores: [&'static str; 2],
     report: Report,
 }
 
@@ -79,8 +86,7 @@ impl<'a> Bench<'a> {
         rounds: usize,
         duration: Duration,
     ) -> Bench<'a> {
-        let stores = [MOKV, if options.baseline.is_some() { BASELINE } else { ETCD }];
-        Bench { options, data, output, rounds, duration, stores, report: Report::default() }
+        Bench { options, data, output, rounds, duration, report: Report::default() }
     }
 
     /// Runs the selected parts. A part that fails does not stop the others.
@@ -91,10 +97,11 @@ impl<'a> Bench<'a> {
             return Err(format!("unknown part or row {name}\n{}", help()).into());
         }
         let mut programs = vec![machine::version(&binary::mokv())?];
-        match &self.options.baseline {
-            _ if self.options.alone => {}
-            Some(path) => programs.push(format!("baseline {}", machine::version(path.as_ref())?)),
-            None => programs.push(machine::version(&etcd::program())?),
+        if let Some(path) = self.options.baseline.as_ref().filter(|_| !self.options.alone) {
+            programs.push(format!("baseline {}", machine::version(path.as_ref())?));
+        }
+        if self.measured().contains(&ETCD) {
+            programs.push(machine::version(&etcd::program())?);
         }
         let (rounds, seconds) = (self.rounds, self.duration.as_secs_f64());
         let method = format!("{}; medians of {rounds} rounds of {seconds} s", programs.join("; "));
@@ -140,7 +147,12 @@ impl<'a> Bench<'a> {
 
     /// Returns the stores that are measured.
     fn measured(&self) -> Vec<&'static str> {
-        self.stores[..if self.options.alone { 1 } else { 2 }].to_vec()
+        match self.options {
+            Options { alone: true, .. } => vec![MOKV],
+            Options { baseline: None, .. } => vec![MOKV, ETCD],
+            Options { with_etcd: false, .. } => vec![MOKV, BASELINE],
+            _ => STORES.into(),
+        }
     }
 
     /// Returns each of `sides` once a round. Every other round has the reverse order.
@@ -154,6 +166,7 @@ impl<'a> Bench<'a> {
         let data = self.data.join(if name == MOKV { "mokv" } else { name });
         let store = match (name, &self.options.baseline) {
             (ETCD, _) => etcd::start(&data, tls)?,
+            (FLOOR, _) => floor::start(&data)?,
             (BASELINE, Some(path)) => mokv::start_with(name, path.as_ref(), flags, &data, tls)?,
             _ => mokv::start_with(name, &binary::mokv(), flags, &data, tls)?,
         };
@@ -192,18 +205,13 @@ impl<'a> Bench<'a> {
         Ok(())
     }
 
-    /// Returns a figure of both stores.
-    fn medians(&self, row: &str, figure: &str) -> [f64; 2] {
-        self.stores.map(|store| self.report.median(row, store, figure))
+    /// Returns a figure of mökv, the baseline and etcd. It is NaN for a store that was not measured.
+    fn medians(&self, row: &str, figure: &str) -> [f64; 3] {
+        STORES.map(|store| self.report.median(row, store, figure))
     }
 
     /// Returns the stores in the order of the figures of a cell.
     fn legend(&self) -> String {
         self.measured().join(" / ")
-    }
-
-    /// Judges a ratio, if the other store is the one for which the target is set.
-    fn judge(&self, other: &str, target: Target, ratio: f64) -> String {
-        if self.stores[1] == other { target.judge(ratio) } else { String::new() }
     }
 }

@@ -3,9 +3,9 @@
 use std::thread;
 use std::time::Instant;
 
-use super::{BASELINE, Bench, ETCD, Part};
+use super::{Bench, ETCD, Part};
 use crate::keys::{self, VALUE};
-use crate::report::{Target, number, pair};
+use crate::report::{Target, cell, number};
 use crate::store::Store;
 use crate::{Result, store};
 
@@ -25,7 +25,7 @@ fn idle(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
             bench.report.record(IDLE.name, name, &[("percent_of_a_core", share * 100.0)]);
         }
     }
-    let line = line(bench, IDLE.name, "percent_of_a_core", "CPU, % of a core", 1.1);
+    let line = line(bench, IDLE.name, "percent_of_a_core", "CPU, % of a core", 0.5);
     let header = format!("three idle members | {} | ratio | target", bench.legend());
     bench.report.table("Without load:", &header, &[line]);
     Ok(())
@@ -77,7 +77,6 @@ pub(super) fn time_restart(store: &mut Store, at: usize, key: usize) -> Result<(
 /// Returns the cells of a figure. The `target` holds for the last release as the baseline.
 fn line(bench: &Bench<'_>, row: &str, figure: &str, title: &str, target: f64) -> Vec<String> {
     let values = bench.medians(row, figure);
-    let ratio = values[0] / values[1];
-    let verdict = bench.judge(BASELINE, Target::AtMost(target), ratio);
-    vec![title.to_owned(), pair(values), number(ratio), verdict]
+    let ratios = [values[0] / values[1], values[0] / values[2]];
+    vec![title.to_owned(), cell(values), cell(ratios), Target::AtMost(target).judge(ratios[0])]
 }

@@ -16,7 +16,7 @@ use crate::Result;
 use crate::http2::{Connection, Endpoint, Stream};
 use crate::keys::{KEYS, Workload};
 use crate::load::{self, Load, micros_each};
-use crate::report::{Target, number, pair};
+use crate::report::{Target, cell, number};
 use crate::store::Store;
 use crate::watch::watchers::{self, WATCH, Watchers, watch};
 
@@ -82,7 +82,7 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
             FIGURES.map(|figure| SIDES.map(|side| bench.report.median(row.name, side, figure)));
         let judged = |cpu: [f64; 2], target| {
             let ratio = cpu[1] / cpu[0];
-            vec![pair(cpu), number(ratio), Target::AtMost(target).judge(ratio)]
+            vec![cell(cpu), number(ratio), Target::AtMost(target).judge(ratio)]
         };
         let title = vec![row.title.to_owned()];
         let (share, sum) = (judged(replica, row.target), judged(total, 1.25));
@@ -115,7 +115,7 @@ fn cores(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
     let line = |row: &str| {
         let rates = SIDES.map(|side| bench.report.median(CORES.name, side, row));
         let ratio = rates[1] / rates[0];
-        vec![row.to_owned(), pair(rates), number(ratio), Target::AtLeast(1.6).judge(ratio)]
+        vec![row.to_owned(), cell(rates), number(ratio), Target::AtLeast(1.6).judge(ratio)]
     };
     let (title, lines) =
         ("With TLS and access control, and 40% of a core for each executor:", rows.map(line));

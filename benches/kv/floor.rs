@@ -1,0 +1,229 @@
+//! The least that a replicated, durable put costs on this machine: three processes that only
+//! exchange its messages and make its disk writes.
+//!
+//! ```text
+//! client --put--> follower --PUT--> leader --APPEND--> follower --ACK--> leader --COMMIT--> follower
+//!                                   (write)            (write)
+//! ```
+//!
+//! The leader appends at the follower that forwarded the put, and its own puts at either. The
+//! other follower would get the entry with its next one. A write is a blocking one of 4 KiB, with
+//! `O_DIRECT` and `O_DSYNC`, and covers all that arrived since the last.
+//!
+//! There is no store and no timer. A member only counts the frames of HTTP/2 that end a request, so
+//! that it can take the load of the same generator as the stores.
+
+use std::fs::{self, File};
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::os::fd::AsFd;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
+use std::process::Command;
+
+use nix::fcntl::OFlag;
+use nix::poll::{PollFd, PollFlags, poll};
+
+use crate::http2::{self, DATA, END_STREAM, FRAME_PREFIX, MESSAGE_PREFIX, PREFACE};
+use crate::ports::free_ports;
+use crate::store::{self, Server, Store};
+use crate::{Result, keys};
+
+pub(crate) const NAME: &str = "floor";
+/// The first argument with which this program runs as a member.
+pub(crate) const MEMBER: &str = "floor-member";
+
+const BLOCK_BYTES: usize = 4096;
+/// The size of the log, which is written once at the start and then overwritten in a circle.
+const BLOCKS: usize = 4096;
+const INPUT_BYTES: usize = 64 << 10;
+/// A message between members has its kind, three counts of puts, and padding to the size of an entry.
+const MESSAGE_BYTES: usize = 128;
+const PUT: u32 = 0;
+const APPEND: u32 = 1;
+const ACK: u32 = 2;
+const COMMIT: u32 = 3;
+
+/// Numbers of puts, by the member whose client sent them.
+type Puts = [u32; 3];
+
+#[repr(align(4096))]
+struct Block([u8; BLOCK_BYTES]);
+
+/// A socket, and its input that is not yet handled.
+struct Link {
+    socket: TcpStream,
+    input: Vec<u8>,
+}
+
+/// The only client of a member.
+struct Client {
+    link: Link,
+    /// The position of the next frame in the input.
+    next_frame: usize,
+    /// The stream of the oldest call without a response.
+    next_stream: u32,
+}
+
+/// Starts three members in `data`. The first one leads.
+pub(crate) fn start(data: &Path) -> Result<Store> {
+    store::empty_directory(data)?;
+    let members = Vec::from_iter(free_ports(3).iter().map(|port| format!("127.0.0.1:{port}")));
+    let mut servers = Vec::new();
+    for i in 0..members.len() {
+        let mut command = Command::new("/proc/self/exe");
+        command.args([MEMBER, &i.to_string()]).arg(data.join(format!("f{i}"))).args(&members);
+        servers.push(Server::spawn(command, data.join(format!("f{i}.log")))?);
+    }
+    let ask_leader = |member: &str| Ok(TcpStream::connect(member).map(|_| Some(member.into()))?);
+    let leader = store::wait_for_leader(&mut servers, &members[..1], ask_leader)?;
+    Ok(Store {
+        name: NAME,
+        servers,
+        members,
+        encrypted: None,
+        data: data.to_owned(),
+        leader,
+        get_path: keys::RANGE,
+        ask_leader,
+        value: |_| Err("the floor keeps no values".into()),
+    })
+}
+
+/// Runs a member until it is killed, or another member ends.
+pub(crate) fn member(arguments: &[String]) -> Result<()> {
+    let [me, directory, members @ ..] = arguments else { return Err("too few arguments".into()) };
+    let (me, mut persist) = (me.parse::<usize>()?, log(directory.as_ref())?);
+    // The leader listens last, so a follower's first connection is that of the leader.
+    let followers = members.iter().skip(1).filter(|_| me == 0);
+    let followers = followers.map(|addr| Link::new(store::wait_for_port(addr)?));
+    let mut peers = followers.collect::<Result<Vec<_>>>()?;
+    let listener = TcpListener::bind(members.get(me).ok_or("too few members")?)?;
+    if me > 0 {
+        peers.push(Link::new(listener.accept()?.0)?);
+    }
+    let (mut client, mut buffer) = (None::<Client>, vec![0; INPUT_BYTES]);
+    loop {
+        let first = client.as_ref().map_or(listener.as_fd(), |it| it.link.socket.as_fd());
+        let sockets = [first, peers[0].socket.as_fd(), peers[peers.len() - 1].socket.as_fd()];
+        let mut polled = sockets.each_ref().map(|it| PollFd::new(it, PollFlags::POLLIN));
+        poll(&mut polled[..=peers.len()], -1)?;
+        let is_ready = polled.map(|it| it.any() == Some(true));
+        let (mut new, mut appended, mut committed) = (Puts::default(), Puts::default(), 0);
+        match &mut client {
+            _ if !is_ready[0] => {}
+            None => client = Client::greet(listener.accept()?.0).ok(),
+            Some(it) => match it.link.read(&mut buffer) {
+                Ok(()) => new[me] = it.requests(),
+                Err(_) => client = None,
+            },
+        }
+        for (number, peer) in (1..).zip(&mut peers).filter(|it| is_ready[it.0]) {
+            peer.read(&mut buffer)?;
+            while let Some((kind, puts)) = peer.message() {
+                match kind {
+                    PUT => new[number] += puts[number],
+                    APPEND => appended = std::array::from_fn(|i| appended[i] + puts[i]),
+                    _ => committed += puts[me],
+                }
+                if kind == ACK && puts[number] > 0 {
+                    peer.send(COMMIT, puts)?;
+                }
+            }
+        }
+        if let Some(client) = &mut client {
+            client.respond(committed)?;
+        }
+        if me > 0 {
+            peers[0].send(PUT, new)?;
+        } else if new != Puts::default() {
+            let (first, second) = if new[2] > 0 { (0, new[0]) } else { (new[0], 0) };
+            peers[1].send(APPEND, [second, 0, new[2]])?;
+            peers[0].send(APPEND, [first, new[1], 0])?;
+            persist()?;
+        }
+        if appended != Puts::default() {
+            persist()?;
+            peers[0].send(ACK, appended)?;
+        }
+    }
+}
+
+/// Creates a log in `directory`. Returns a function that writes its next block durably.
+fn log(directory: &Path) -> Result<impl FnMut() -> Result<()> + use<>> {
+    fs::create_dir_all(directory)?;
+    let path = directory.join("log");
+    fs::write(&path, vec![1; BLOCKS * BLOCK_BYTES])?;
+    let flags = OFlag::O_DIRECT | OFlag::O_DSYNC;
+    let file = File::options().write(true).custom_flags(flags.bits()).open(path)?;
+    file.sync_all()?;
+    // Direct writes would otherwise pay for dropping the cached pages.
+    rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
+    let (block, mut next) = (Box::new(Block([1; BLOCK_BYTES])), 0);
+    Ok(move || {
+        next = (next + 1) % BLOCKS;
+        Ok(file.write_all_at(&block.0, (next * BLOCK_BYTES) as u64)?)
+    })
+}
+
+impl Link {
+    fn new(socket: TcpStream) -> Result<Link> {
+        socket.set_nodelay(true)?;
+        Ok(Link { socket, input: Vec::new() })
+    }
+
+    fn read(&mut self, buffer: &mut [u8]) -> Result<()> {
+        let bytes = self.socket.read(buffer)?;
+        self.input.extend_from_slice(&buffer[..bytes]);
+        if bytes > 0 { Ok(()) } else { Err("the connection was closed".into()) }
+    }
+
+    /// Takes the next message of a member from the input.
+    fn message(&mut self) -> Option<(u32, Puts)> {
+        let words = self.input.first_chunk::<MESSAGE_BYTES>()?.as_chunks().0;
+        let [kind, puts @ ..] = [0, 1, 2, 3].map(|i| u32::from_le_bytes(words[i]));
+        self.input.drain(..MESSAGE_BYTES);
+        Some((kind, puts))
+    }
+
+    /// Sends a message to a member, unless it counts no put.
+    fn send(&mut self, kind: u32, puts: Puts) -> Result<()> {
+        if puts == Puts::default() {
+            return Ok(());
+        }
+        let mut message = [0; MESSAGE_BYTES];
+        let words = [kind, puts[0], puts[1], puts[2]].map(u32::to_le_bytes);
+        message[..size_of_val(&words)].copy_from_slice(words.as_flattened());
+        Ok(self.socket.write_all(&message)?)
+    }
+}
+
+impl Client {
+    fn greet(mut socket: TcpStream) -> Result<Client> {
+        let mut output = Vec::new();
+        http2::open_windows(&mut output);
+        socket.write_all(&output)?;
+        Ok(Client { link: Link::new(socket)?, next_frame: PREFACE.len(), next_stream: 1 })
+    }
+
+    /// Drops the input, and returns the number of requests that end in it.
+    fn requests(&mut self) -> u32 {
+        let (input, mut requests) = (&mut self.link.input, 0);
+        while let Some(&[high, middle, low, kind, flags, ..]) = input.get(self.next_frame..) {
+            self.next_frame += FRAME_PREFIX + u32::from_be_bytes([0, high, middle, low]) as usize;
+            requests += u32::from(kind == DATA && flags == END_STREAM);
+        }
+        self.next_frame -= input.drain(..self.next_frame.min(input.len())).len();
+        requests
+    }
+
+    /// Answers the oldest calls with empty messages.
+    fn respond(&mut self, calls: u32) -> Result<()> {
+        let mut output = Vec::new();
+        for _ in 0..calls {
+            http2::write(&mut output, DATA, END_STREAM, self.next_stream, &[&[0; MESSAGE_PREFIX]]);
+            self.next_stream += 2;
+        }
+        Ok(self.link.socket.write_all(&output)?)
+    }
+}

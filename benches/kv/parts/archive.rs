@@ -1,0 +1,227 @@
+//! Measures `mokv archive run` into a directory: its lag and memory under load, an outage of the
+//! directory, and the speed of a restore.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::PathBuf;
+use std::process::Command;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use ::mokv::prng::Prng;
+use prost::Message;
+
+use super::{Bench, MOKV, Part};
+use crate::http2::{self, Endpoint};
+use crate::keys::{self, Workload};
+use crate::load::{self, Load, quantile_ms};
+use crate::ports::free_ports;
+use crate::process::Process;
+use crate::report::number;
+use crate::store::{self, Store};
+use crate::{Result, binary};
+
+pub(super) const PART: Part =
+    Part { name: "archive", rows: || [SMALL, LARGE, OUTAGE, REPLAY].map(Into::into).into(), run };
+
+const SMALL: &str = "archive-small";
+const LARGE: &str = "archive-large";
+const OUTAGE: &str = "archive-outage";
+const REPLAY: &str = "archive-replay";
+const PUTS_PER_SECOND: f64 = 10_000.0;
+/// The size of the values that make up the data. They are random, so they do not compress.
+const VALUE_BYTES: usize = 1000;
+/// The least length of a load, and the length of the outage, in measurements.
+const LOAD: u32 = 30;
+const DOWN: u32 = 300;
+/// The longest wait for a base, or for an archiver to catch up.
+const LIMIT: Duration = Duration::from_secs(600);
+/// The least that `mokv archive run` takes.
+const MIN_RETENTION: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// An archiver, whose directory lies behind a link that an outage removes.
+struct Archiver {
+    process: Process,
+    metrics: String,
+    link: PathBuf,
+}
+
+impl Archiver {
+    /// Starts an archiver, and waits until it is current.
+    fn start(store: &Store, retention: Duration) -> Result<Archiver> {
+        let (link, addr) = (store.data.join("mount"), format!("127.0.0.1:{}", free_ports(1)[0]));
+        store::empty_directory(&store.data.join("volume"))?;
+        symlink("volume", &link)?;
+        let mut command = Command::new(binary::mokv());
+        command.args([
+            "archive",
+            "run",
+            "--metrics-addr",
+            &addr,
+            "--endpoints",
+            &store.members.join(","),
+        ]);
+        command.arg(format!("--retention={}ms", retention.as_millis())).arg(link.join("archive"));
+        let process =
+            Process::spawn(command.env("TMPDIR", &store.data), &store.data.join("archiver.log"))?;
+        store::wait_for_port(&addr)?;
+        let archiver = Archiver { process, metrics: format!("http://{addr}/metrics"), link };
+        archiver.catch_up(store)?;
+        Ok(archiver)
+    }
+
+    fn read<const N: usize>(&self, names: [&str; N]) -> Result<[f64; N]> {
+        let agent = ureq::Agent::config_builder().proxy(None).build().new_agent();
+        let text = agent.get(&self.metrics).call()?.body_mut().read_to_string()?;
+        let value = |name: &str| {
+            let start = format!("mokv_archive_{name} ");
+            text.lines().find_map(|line| line.strip_prefix(&start)?.parse().ok())
+        };
+        let values: Option<Vec<f64>> = names.into_iter().map(value).collect();
+        Ok(values.and_then(|it| it.try_into().ok()).ok_or("a metric is missing")?)
+    }
+
+    /// Waits until the present revision can be restored, and returns it.
+    fn catch_up(&self, store: &Store) -> Result<i64> {
+        let leader = Endpoint::plain(&store.leader);
+        let (revision, _) = load::block_on(Duration::ZERO, keys::revisions(&leader, 0))?;
+        let end = Instant::now() + LIMIT;
+        while Instant::now() < end {
+            let [stored, bases] = self.read(["revision", "bases_total"])?;
+            if stored >= revision as f64 && bases > 0.0 {
+                return Ok(revision);
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
+        Err(format!("the archiver does not catch up:\n{}", self.process.output()).into())
+    }
+
+    /// Puts for at least `duration`, and until `bases` more are stored. Returns the figures of `HEADER`.
+    fn measure(&self, store: &Store, duration: Duration, bases: f64) -> Result<[f64; 7]> {
+        let (endpoints, [bases_before]) = (store.endpoints()?, self.read(["bases_total"])?);
+        let cpu = || Result::Ok([store.cpu()?, store::cpu_of(self.process.id())?]);
+        let (before, began, mut most_lag) = (cpu()?, Instant::now(), 0.0_f64);
+        let end = async {
+            loop {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                let [lag, stored] = self.read(["lag_seconds", "bases_total"])?;
+                most_lag = most_lag.max(lag);
+                if began.elapsed() >= duration && stored >= bases_before + bases {
+                    return Ok(());
+                }
+            }
+        };
+        let puts = Load::new(Workload::Put, 24, 1).open_loop(&endpoints, PUTS_PER_SECOND, end);
+        let mut latencies = load::block_on(duration + LIMIT, puts)?;
+        let (after, elapsed) = (cpu()?, began.elapsed());
+        let [members, own] =
+            [0, 1].map(|at| (after[at] - before[at]).div_duration_f64(elapsed) * 100.0);
+        let peak_mib = (store::memory_of(self.process.id(), "VmHWM")? >> 20) as f64;
+        let rate = latencies.len() as f64 / elapsed.as_secs_f64();
+        let members_mib = (store.memory()? >> 20) as f64;
+        Ok([rate, most_lag, peak_mib, own, quantile_ms(&mut latencies, 0.99), members, members_mib])
+    }
+}
+
+const HEADER: &str = "archive | puts/s | greatest lag, s | peak memory, MiB | CPU, % of a core | put p99, ms \
+                      | members' CPU, % | members' memory, MiB";
+const FIGURES: [&str; 7] = [
+    "per_second",
+    "lag_s",
+    "peak_mib",
+    "cpu_percent",
+    "p99_ms",
+    "members_cpu_percent",
+    "members_mib",
+];
+
+fn run(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
+    let (count, mut lines) = (bench.options.keys.map_or(100_000, usize::from), Vec::new());
+    for row in rows.iter().filter(|row| *row != REPLAY) {
+        let (store, length) = (bench.start(MOKV, &[], false)?, LOAD * bench.duration);
+        let count = if row == LARGE { 10 * count } else { count };
+        fill(&store, count)?;
+        // A base is due after half of the retention, so each load includes one.
+        let archiver = Archiver::start(
+            &store,
+            if row == OUTAGE { LIMIT * 100 } else { length.max(MIN_RETENTION) },
+        )?;
+        let mut add = |title: String, figures: [f64; 7]| {
+            bench.report.record(row, &title, &Vec::from_iter(FIGURES.into_iter().zip(figures)));
+            lines.push([vec![title], figures.map(number).into()].concat());
+        };
+        let size = format!("{} MB", number((count * VALUE_BYTES) as f64 / 1e6));
+        if row == OUTAGE {
+            // The members' history must have its full size before the comparison.
+            add(format!("{size}, up"), archiver.measure(&store, DOWN * bench.duration, 0.0)?);
+            fs::remove_file(&archiver.link)?;
+            add(format!("{size}, down"), archiver.measure(&store, DOWN * bench.duration, 0.0)?);
+            symlink("volume", &archiver.link)?;
+        } else {
+            add(size, archiver.measure(&store, length, 1.0)?);
+        }
+        let began = Instant::now();
+        archiver.catch_up(&store)?;
+        bench.report.record(row, MOKV, &[("catch_up_s", began.elapsed().as_secs_f64())]);
+        eprintln!("{row}: current {:.1?} after the last put", began.elapsed());
+        if archiver.read(["holes_total"])? != [0.0] {
+            return Err(format!("{row}: the archive has a hole").into());
+        }
+        drop(archiver);
+        fs::remove_dir_all(store.data.join("volume"))?;
+    }
+    if !lines.is_empty() {
+        bench.report.table("One archiver, while a directory is up or down:", HEADER, &lines);
+    }
+    if rows.iter().any(|row| row == REPLAY) { replay(bench, 10 * count) } else { Ok(()) }
+}
+
+/// Writes `count` keys with random values, apart from those of the load.
+fn fill(store: &Store, count: usize) -> Result<()> {
+    let (mut keys, mut prng) = (0..count, Prng::new(1));
+    let next = |_, _: Option<&[u8]>| {
+        let value = (0..VALUE_BYTES / 8).flat_map(|_| prng.next_u64().to_le_bytes()).collect();
+        let put = keys::put(keys::KEYS + keys.next()?);
+        Some(::mokv::proto::etcdserverpb::PutRequest { value, ..put }.encode_to_vec())
+    };
+    load::block_on(LIMIT, http2::call(&store.leader, keys::PUT, 256, next))?;
+    store.settle()
+}
+
+/// Archives at least `count` puts, and restores a quarter, half and all of them from the empty base.
+fn replay(bench: &mut Bench<'_>, count: usize) -> Result<()> {
+    let (store, rate) = (bench.start(MOKV, &[], false)?, 4.0 * PUTS_PER_SECOND);
+    let archiver = Archiver::start(&store, LIMIT * 100)?;
+    let (length, endpoints) = (Duration::from_secs_f64(count as f64 / rate), store.endpoints()?);
+    let end = async {
+        tokio::time::sleep(length).await;
+        Ok(())
+    };
+    load::block_on(length, Load::new(Workload::Put, 24, 1).open_loop(&endpoints, rate, end))?;
+    let (last, archive) = (archiver.catch_up(&store)?, archiver.link.join("archive"));
+    let (data, restored) = (store.data.clone(), store.data.join("restored"));
+    drop((archiver, store));
+    let mut bases = Vec::from_iter(fs::read_dir(archive.join("timeline-1/base"))?.flatten());
+    bases.sort_by_key(fs::DirEntry::file_name);
+    bases[1..].iter().try_for_each(|base| fs::remove_file(base.path()))?;
+    let mut lines = Vec::new();
+    for revision in [last / 4, last / 2, last] {
+        let name = format!("{revision} revisions");
+        for _ in 0..bench.rounds {
+            let mut command = Command::new(binary::mokv());
+            command.args(["snapshot", "restore", "--at", &revision.to_string()]).arg(&archive);
+            let began = Instant::now();
+            let output = command.arg("--data-dir").arg(&restored).env("TMPDIR", &data).output()?;
+            if !output.status.success() {
+                return Err(String::from_utf8_lossy(&output.stderr).into());
+            }
+            bench.report.record(REPLAY, &name, &[("seconds", began.elapsed().as_secs_f64())]);
+            fs::remove_dir_all(&restored)?;
+        }
+        let seconds = bench.report.median(REPLAY, &name, "seconds");
+        lines.push([revision as f64, seconds, revision as f64 / seconds].map(number).into());
+    }
+    bench.report.table("A restore from an archive:", "revisions | seconds | revisions/s", &lines);
+    Ok(fs::remove_dir_all(data.join("volume"))?)
+}

@@ -1,0 +1,266 @@
+//! Measures stores with gigabytes of values and history: the cost of overwriting them, the restart
+//! of a member, and the time in which an empty member catches up.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use mokv::proto::etcdserverpb::CompactionRequest;
+use prost::Message;
+
+use super::rest::time_restart;
+use super::{Bench, ETCD, Part};
+use crate::http2::{self, Connection, Endpoint};
+use crate::keys::{self, PUT, RANGE, Workload};
+use crate::load::{self, Load, micros_each};
+use crate::report::{Target, cell, number};
+use crate::store::{self, POLL_INTERVAL, Store};
+use crate::{Result, etcd};
+
+pub(super) const LARGE: Part = Part { name: "large", rows: || vec!["large".into()], run: large };
+pub(super) const RECOVERY: Part =
+    Part { name: "recovery", rows: || vec!["recovery".into()], run: recovery };
+
+/// The size for which the targets are set.
+const FULL_BYTES: u64 = 3_000_000_000;
+const RECOVERY_BYTES: [u64; 3] = [300_000_000, 1_000_000_000, FULL_BYTES];
+/// The overwritten values that a compaction leaves, for each key.
+const HISTORY: f64 = 0.6;
+const COMPACT_INTERVAL: Duration = Duration::from_secs(5);
+const OVERWRITE_RATE: f64 = 2500.0;
+/// The puts a second while a member catches up. etcd is saturated at about five times as many.
+const CATCH_UP_RATE: f64 = 500.0;
+const CATCH_UP_LIMIT: Duration = Duration::from_secs(600);
+const GET_LIMIT: Duration = Duration::from_secs(5);
+/// The puts in flight while a store is filled, and the time limit for each.
+const FILLERS: usize = 256;
+const FILL_LIMIT: Duration = Duration::from_millis(2);
+/// The disk space for each byte of data: three members, each with two snapshots and a log.
+const DISK_FACTOR: u64 = 9;
+const SPARE_DISK_BYTES: u64 = 1_000_000_000;
+
+/// The values of a store.
+struct Data {
+    /// The name in the report.
+    row: String,
+    /// The puts that overwrite them.
+    load: Load,
+    /// The number of overwritten values.
+    history: usize,
+    /// The size of all values, with the overwritten ones.
+    bytes: f64,
+}
+
+impl Data {
+    /// Returns the data of each selected size. Fails unless the disk has room for the largest.
+    fn select(bench: &Bench<'_>, part: &str, default: &[u64]) -> Result<Vec<Data>> {
+        let options = bench.options;
+        let sizes = if options.sizes.is_empty() { default } else { &options.sizes };
+        let largest = sizes.iter().max().unwrap_or(&0);
+        let needed = largest.saturating_mul(DISK_FACTOR).saturating_add(SPARE_DISK_BYTES);
+        let disk = rustix::fs::statvfs(&bench.data)?;
+        if disk.f_bavail * disk.f_frsize < needed {
+            let [needed, free] = [needed, disk.f_bavail * disk.f_frsize].map(|it| it as f64 / 1e9);
+            let (needed, free, path) = (number(needed), number(free), bench.data.display());
+            return Err(
+                format!("{path} needs {needed} GB, and has {free}; give smaller --sizes").into()
+            );
+        }
+        let workload = if options.mixed { Workload::MixedPut } else { Workload::LargePut };
+        let mean = (0..keys::KEYS).map(|key| workload.value(key).len()).sum::<usize>() / keys::KEYS;
+        let data = |bytes: &u64| {
+            let values = *bytes as usize / mean;
+            let keys = (values as f64 / (1.0 + HISTORY)) as usize;
+            let row = format!("{part}-{}mb", bytes / 1_000_000);
+            let load = Load { keys, ..Load::new(workload, 3, 0) };
+            Data { row, load, history: values - keys, bytes: *bytes as f64 }
+        };
+        Ok(sizes.iter().map(data).collect())
+    }
+
+    fn values(&self) -> usize {
+        self.load.keys + self.history
+    }
+
+    fn kind(&self) -> &'static str {
+        if self.load.workload == Workload::MixedPut { "300 bytes to 20 KiB" } else { "4 KiB" }
+    }
+
+    /// Starts a store, and puts the values as fast as it takes them.
+    fn start(&self, bench: &mut Bench<'_>, name: &'static str) -> Result<Store> {
+        let (store, began) = (bench.start(name, &[], false)?, Instant::now());
+        let mut keys = (0..self.load.keys).chain(0..self.history);
+        let next = |_, _: Option<&[u8]>| {
+            let mut message = Vec::new();
+            self.load.workload.request(keys.next()?, &[], &mut message);
+            Some(message)
+        };
+        let limit = FILL_LIMIT * self.values() as u32;
+        load::block_on(limit, http2::call(&store.leader, PUT, FILLERS, next))?;
+        bench.report.record(&self.row, name, &[("fill_s", began.elapsed().as_secs_f64())]);
+        Ok(store)
+    }
+
+    /// Measures the memory of the members, the restart of each, and the catch-up of an empty one.
+    fn recover(&self, bench: &mut Bench<'_>, mut store: Store) -> Result<()> {
+        let (name, members) = (store.name, store.servers.len());
+        let resident = store.memory()? as f64 / members as f64 / self.bytes;
+        bench.report.record(&self.row, name, &[("resident_bytes_a_byte", resident)]);
+        // Each member is at another point between two snapshots.
+        for member in 0..members {
+            let seconds = time_restart(&mut store, member, 0)?.0;
+            bench.report.record(&self.row, name, &[("restart_s", seconds)]);
+        }
+        let seconds = self.time_catch_up(&mut store)?;
+        bench.report.record(&self.row, name, &[("catch_up_s", seconds)]);
+        Ok(())
+    }
+
+    /// Replaces a follower by an empty member while the others take puts. Returns the seconds from
+    /// its start until it has answered a linearizable get.
+    fn time_catch_up(&self, store: &mut Store) -> Result<f64> {
+        store.settle()?;
+        store.leader = store.wait_for_leader()?;
+        // Without its data, the first member of mökv would create a cluster.
+        let at = if store.leader_index()? == 1 { 2 } else { 1 };
+        let (member, mut others) = (Endpoint::plain(&store.members[at]), store.endpoints()?);
+        others.retain(|it| it.addr != member.addr);
+        store.servers[at].kill();
+        fs::remove_dir_all(store.servers[at].directory())?;
+        if store.name == ETCD {
+            etcd::add_again(store, at)?;
+        }
+        let (server, began, mut seconds) = (&mut store.servers[at], Instant::now(), 0.0);
+        server.start()?;
+        let (request, bytes) =
+            (store::request(&[&keys::name(0)]), self.load.workload.value(0).len());
+        let get = async || Connection::open(&member, RANGE).await?.call(&request).await;
+        let end = async {
+            loop {
+                match tokio::time::timeout(GET_LIMIT, get()).await {
+                    Ok(Ok(response)) if response.len() > bytes => break,
+                    Ok(Ok(_)) => return Err("a member that has caught up lacks a value".into()),
+                    _ if server.process.exit_status().is_some() => {
+                        return Err("the empty member ended".into());
+                    }
+                    _ => tokio::time::sleep(POLL_INTERVAL).await,
+                }
+            }
+            seconds = began.elapsed().as_secs_f64();
+            Ok(())
+        };
+        load::block_on(CATCH_UP_LIMIT, self.load.open_loop(&others, CATCH_UP_RATE, end))?;
+        Ok(seconds)
+    }
+}
+
+/// Has one round, in which as many bytes are put as the store has with its history.
+fn large(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
+    for data in Data::select(bench, LARGE.name, &[FULL_BYTES])? {
+        for name in bench.measured() {
+            let store = data.start(bench, name)?;
+            let planned = Duration::from_secs_f64(data.values() as f64 / OVERWRITE_RATE);
+            let endpoints = store.endpoints()?;
+            let overwrite = |is_done: &dyn Fn() -> Result<bool>| {
+                let end = compact(&endpoints[0], data.history, is_done);
+                load::block_on(2 * planned, data.load.open_loop(&endpoints, OVERWRITE_RATE, end))
+            };
+            // The first snapshot of the full size may be still to come.
+            let snapshots = store.newest_snapshots()?;
+            overwrite(&|| {
+                Ok(name == ETCD
+                    || std::iter::zip(store.newest_snapshots()?, &snapshots).all(|it| it.0 > *it.1))
+            })?;
+            let (cpu, disk, began) = (store.cpu()?, store.written_bytes()?, Instant::now());
+            let puts = overwrite(&|| Ok(began.elapsed() >= planned))?.len();
+            let written = (store.written_bytes()? - disk) as f64 / store.servers.len() as f64;
+            let figures = [
+                ("disk_bytes_a_byte", written / (data.bytes * puts as f64 / data.values() as f64)),
+                ("cpu_us", micros_each(store.cpu()? - cpu, puts)),
+            ];
+            bench.report.record(&data.row, name, &figures);
+            data.recover(bench, store)?;
+        }
+        show_large(bench, &data);
+    }
+    Ok(())
+}
+
+fn show_large(bench: &mut Bench<'_>, data: &Data) {
+    let [disk, memory, cpu, restart, catch_up] =
+        ["disk_bytes_a_byte", "resident_bytes_a_byte", "cpu_us", "restart_s", "catch_up_s"]
+            .map(|it| bench.medians(&data.row, it));
+    // A smaller store may exceed the target by the memory that does not depend on the data.
+    let most_memory = if data.bytes < FULL_BYTES as f64 { 1.15 + 210e6 / data.bytes } else { 1.2 };
+    let line = |title: &str, values: [f64; 3], verdict: String| {
+        vec![title.to_owned(), cell(values), number(values[0] / values[1]), verdict]
+    };
+    let lines = [
+        line("bytes written to a disk for each byte put", disk, Target::AtMost(3.0).judge(disk[0])),
+        line("resident bytes for each byte", memory, Target::AtMost(most_memory).judge(memory[0])),
+        line("CPU a put, µs", cpu, Target::AtLeast(3.0).judge(cpu[2] / cpu[0])),
+        line("restart, s", restart, Target::AtMost(0.5).judge(restart[0] / restart[1])),
+        line("catch-up of an empty member, s", catch_up, String::new()),
+    ];
+    let (keys, mb) = (number(data.load.keys as f64), number(data.bytes / 1e6));
+    let title = format!(
+        "{keys} values of {}, {mb} MB with their history, overwritten at 2,500/s:",
+        data.kind()
+    );
+    let header = format!("measure | {} | of the baseline | target", bench.legend());
+    bench.report.table(&title, &header, &lines);
+}
+
+/// Measures as `large` does, but right after the fill.
+fn recovery(bench: &mut Bench<'_>, _: &[String]) -> Result<()> {
+    let sizes = Data::select(bench, RECOVERY.name, &RECOVERY_BYTES)?;
+    for data in &sizes {
+        for name in bench.measured() {
+            let store = data.start(bench, name)?;
+            store.settle()?;
+            data.recover(bench, store)?;
+        }
+    }
+    for (figure, title, target) in [
+        ("restart_s", "Restart of a member", Some(Target::AtMost(0.5))),
+        ("catch_up_s", "Catch-up of an empty member under 500 puts/s", None),
+    ] {
+        let each_gb =
+            |data: &Data| bench.medians(&data.row, figure).map(|it| it * 1e9 / data.bytes);
+        let line = |(number_of_size, data): (usize, &Data)| {
+            let seconds = bench.medians(&data.row, figure);
+            let ratio = seconds[0] / seconds[1];
+            let growth = each_gb(data)[0] / each_gb(&sizes[0])[0];
+            let growth = if number_of_size > 0 { growth } else { f64::NAN };
+            vec![
+                number(data.bytes / 1e6),
+                cell(seconds),
+                number(ratio),
+                target.map(|it| it.judge(ratio)).unwrap_or_default(),
+                cell(each_gb(data)),
+                number(growth),
+                Target::AtMost(1.1).judge(growth),
+            ]
+        };
+        let lines = Vec::from_iter(sizes.iter().enumerate().map(line));
+        let title = format!("{title}, values of {}, {}:", sizes[0].kind(), bench.legend());
+        let header = "values and history, MB | s | of the baseline | target | s a GB \
+                      | of the first size | target";
+        bench.report.table(&title, header, &lines);
+    }
+    Ok(())
+}
+
+/// Compacts all but the last `history` revisions at intervals, until `is_done`.
+async fn compact(
+    member: &Endpoint,
+    history: usize,
+    is_done: impl Fn() -> Result<bool>,
+) -> Result<()> {
+    let mut connection = Connection::open(member, keys::COMPACT).await?;
+    while !is_done()? {
+        tokio::time::sleep(COMPACT_INTERVAL).await;
+        let revision = keys::revisions(member, 0).await?.0 - history as i64;
+        connection.call(&CompactionRequest { revision, physical: false }.encode_to_vec()).await?;
+    }
+    Ok(())
+}
