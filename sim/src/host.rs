@@ -110,6 +110,8 @@ pub(super) struct Asking {
     pub(super) has_asked: bool,
     /// The number of committed entries when it began to ask for permission to heal.
     pub(super) committed: u64,
+    /// True if a majority without it held a later entry when a member answered it.
+    pub(super) is_dispensable: bool,
 }
 
 /// A process that has read its disk. It sends nothing before its repairs are durable.
@@ -222,7 +224,8 @@ impl Host {
         self.life += 1;
         let has_damage = damage.is_some();
         let startup = Startup::new(self.intent(plan, has_others, damage), self.prng.next_u64());
-        let asking = Asking { startup, has_damage, has_asked: false, committed: 0 };
+        let asking =
+            Asking { startup, has_damage, has_asked: false, committed: 0, is_dispensable: false };
         self.process = Process::Asking(Box::new(asking));
     }
 

@@ -349,18 +349,14 @@ impl Watch {
         self.records(self.home_of(id)).state_machine.last().0
     }
 
-    /// Checks that a majority without server `id` has stored an entry since it asked to set its data
-    /// aside. `committed` entries were committed then.
-    pub(super) fn discards(&mut self, id: NodeId, committed: u64) {
+    /// Returns whether a majority without server `id` holds an entry after the first `committed` ones.
+    pub(super) fn has_advanced_without(&self, id: NodeId, committed: u64) -> bool {
         let own = self.records(self.home_of(id));
         let last = own.state_machine.last_before(mokv::types::Term(u64::MAX));
-        let is_held = last.is_some_and(|(index, stamp)| {
+        last.is_some_and(|(index, stamp)| {
             let in_play = own.configurations_in_play();
             index.0 > committed && own.durability.is_held_without(id, index, stamp, &in_play)
-        });
-        if !is_held {
-            self.report(Property::Healing, format!("{id} discards its data without a majority"));
-        }
+        })
     }
 
     /// Notes that a client may rely on a lease until this time.

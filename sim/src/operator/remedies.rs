@@ -25,6 +25,8 @@ use mokv::types::{Format, Index, NodeId};
 const SUCCESSION_US: u64 = 15_000_000;
 /// The time for which a server may wait before the operator acts on its reason, in µs.
 const PATIENCE_US: u64 = 15_000_000;
+/// The time in which the messages of stopped servers leave the network, in µs.
+const SILENCE_US: u64 = 1_000_000;
 /// The limit for all servers to serve, in µs.
 const RECOVERY_US: u64 = 120_000_000;
 /// The limit for one write, in µs.
@@ -226,6 +228,13 @@ impl Operator<'_> {
         if lacks_data && self.has_lost_majority() {
             self.world.watch.counts.add(Seen::Remedy);
             return self.restore_on(0, None);
+        }
+        if has(|it| *it == Waiting::Uninvited) {
+            let uninvited =
+                (0..reasons.len()).filter(|at| reasons[*at] == Some(Waiting::Uninvited));
+            uninvited.clone().for_each(|at| self.stop(at));
+            self.wait(SILENCE_US * self.world.plan.speeds.patience(), |_| false)?;
+            uninvited.for_each(|at| self.start(at));
         }
         if has(|it| matches!(it, Waiting::RestoredMinority { .. } | Waiting::RestoredAgain(_))) {
             self.world.watch.counts.add(Seen::Remedy);

@@ -337,6 +337,7 @@ impl World {
         if to == Origin::NOWHERE {
             return;
         }
+        self.answers_asking(to.host);
         let after_us = self.network.delay_us() + self.network.distance_us((host, to.host));
         let reply = reply.filter(|_| self.network.is_open((host, to.host)));
         let input = Input::Replica(replica::Input::PushPullReply(

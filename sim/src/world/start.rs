@@ -120,18 +120,31 @@ impl World {
         }
     }
 
+    /// Notes whether the cluster can do without the data of a damaged server, as a member answers it. The
+    /// majority may be lost while that answer travels.
+    pub(super) fn answers_asking(&mut self, at: usize) {
+        let host = &mut self.hosts[at];
+        if let (Process::Asking(asking), Some(id)) = (&mut host.process, host.identity) {
+            asking.is_dispensable |= self.watch.has_advanced_without(id, asking.committed);
+        }
+    }
+
     fn check_note(&mut self, at: usize, note: &Note, asking: &mut Asking) {
         self.say(|| format!("n{}: {note:?}", at + 1));
         let id = self.hosts[at].identity;
         match note {
             Note::Damaged(cause) => {
                 asking.committed = id.map_or(0, |id| self.watch.entries_for(id));
+                asking.is_dispensable = false;
                 if !asking.has_damage {
                     self.finds_damage(at, cause);
                 }
             }
             Note::Healing(_) => {
-                self.watch.discards(id.expect("it had data"), asking.committed);
+                if !asking.is_dispensable {
+                    let detail = format!("n{} discards its data without a majority", at + 1);
+                    self.report(Property::Healing, detail);
+                }
                 self.forget_server(at);
             }
             Note::Imported(..) if !self.hosts[at].owes_restore => {
