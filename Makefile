@@ -85,7 +85,7 @@ interop: tool-checks clients ## The checks and suites that need other programs, 
 
 interop-full: interop package lower-bounds sim-more process-matrix monitoring install-test upgrade porcupine chart-units chart-both \
 	control-plane-slice kubernetes-storage etcd-auto-tls etcd-e2e envtest import-kubernetes import-keys import-histories \
-	mixin-alerts patroni traefik console
+	undo-kubernetes mixin-alerts patroni traefik console archive
 interop-full: ## The same, and the suites that take too long for CI
 	$(call step,interop-full passed)
 
@@ -148,9 +148,9 @@ sim: binaries ## Run SEEDS (200) seeds of the simulated cluster, with a minute o
 
 PROCESS := $(CARGO) test $(CHECKED) --test process --
 # These modules mostly wait, so their tests share the machine. The others measure time or need all cores.
-CONCURRENT := auth:: backup:: bad_input:: bad_start:: chaos:: check:: commands:: config_files:: dev:: logs:: \
+CONCURRENT := archive:: auth:: backup:: bad_input:: bad_start:: chaos:: check:: client_crate:: commands:: config_files:: dev:: logs:: \
 	coordination:: credentials:: etcd_flags:: executors:: failover:: healing:: import:: membership:: namespaces:: networks:: \
-	recovery:: releases::states:: same_flags:: settings:: tls:: tools::
+	recovery:: releases::states:: same_flags:: settings:: tls:: tools:: undo::
 # Of those, these give each server two executors. `make process-matrix` runs the other combinations.
 SHARDED := backup:: bad_input:: check:: commands:: coordination:: credentials:: failover:: recovery:: tls::
 TOGETHER := CONCURRENT_CLUSTERS=1 $(PROCESS) --test-threads 4
@@ -254,11 +254,20 @@ envtest: binaries ## Start controller-runtime's envtest with mökv as its etcd; 
 import-kubernetes: binaries ## Move a real Kubernetes control plane from etcd to three members and back, by snapshots
 	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
 
+undo-kubernetes: binaries ## Delete objects in the store of a real Kubernetes control plane, and undo that while it runs
+	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
+
 import-keys: binaries ## Import 0, 100,000 and 1,000,000 keys, compare them with etcd's, and export them for etcdutl
 	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
 
 import-histories: binaries ## Move random histories from etcd and back, and compare with an etcd that restored the same files
 	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
+
+MINIO_VERSION := 2025.01.20.14.49.07
+archive: binaries ## Kill archivers, leaders of mökv and etcd, and MinIO, and compare restores with the source
+	$(call step,$@)
+	$(with_tools) install_etcd; install_etcd_tool etcdutl; install_conda minio-server $(MINIO_VERSION); \
+		MINIO=$$(command -v minio) $(PROCESS) archive:: --ignored
 
 mixin-alerts: binaries ## Check the alerts of etcd's mixin with promtool, on a healthy and on a failing cluster
 	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
@@ -349,9 +358,9 @@ jepsen: build ## Run the Jepsen tests on five nodes on this machine; needs root,
 # MOKV_BINARY names another binary than that of `make build`, such as that of `make dist`.
 BENCH := MOKV_BINARY=$(or $(MOKV_BINARY),$(CURDIR)/target/release/mokv) $(CARGO) bench $(CHECKED) --bench kv
 BENCH_ARGS ?=
-bench: $(if $(MOKV_BINARY),,build) ## Measure mökv beside etcd or MOKV_BASELINE=/path/to/mokv (12 minutes); PARTS selects, BENCH_ARGS=--help explains
+bench: $(if $(MOKV_BINARY),,build) ## Measure mökv beside etcd or MOKV_BASELINE=/path/to/mokv; PARTS selects, BENCH_ARGS=--help explains
 	@$(with_tools) install_programs nghttpd:nghttp2-server
-	$(with_tools) [[ -n $${MOKV_BASELINE:-} ]] || install_etcd; $(BENCH) -- $(PARTS) $(BENCH_ARGS)
+	$(with_tools) [[ -n $${MOKV_BASELINE:-} && -z "$(filter --with-etcd,$(BENCH_ARGS))" ]] || install_etcd; $(BENCH) -- $(PARTS) $(BENCH_ARGS)
 
 bench-keys: bench
 

@@ -1,5 +1,5 @@
 //! Compiles `proto/` without protoc: Rust types for the server, and the descriptors for gRPC
-//! reflection and JSON. Also makes the linker wrap functions of liburing and glibc, and finds the
+//! reflection and JSON. Also makes the linker wrap a function of glibc, and finds the
 //! commit of a packaged crate.
 
 use std::error::Error;
@@ -39,9 +39,6 @@ const SECRET_MESSAGES: [&str; 5] = [
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=build.rs");
     println!("cargo:rerun-if-changed={PROTO_ROOT}");
-    // src/runtime/coop_taskrun.rs and sleep.rs have the replacements and the reasons.
-    println!("cargo:rustc-link-arg=-Wl,--wrap=io_uring_wait_cqes");
-    println!("cargo:rustc-link-arg=-Wl,--wrap=io_uring_queue_init_params");
     // src/rpc/nss.rs has the replacement and the reason.
     let is_static = env::var("CARGO_CFG_TARGET_FEATURE").is_ok_and(|it| it.contains("crt-static"));
     if is_static && env::var("CARGO_CFG_TARGET_ENV")? == "gnu" {

@@ -1,9 +1,10 @@
 //! mökv: a replicated in-memory key-value store.
 //!
-//! The modules `types`, `raft`, `gossip`, `storage`, `store`, `replica` and `service` do no I/O:
-//! inputs and the time go in, actions come out. The modules `runtime`, `rpc`, `server` and `cli` do
+//! The modules `types`, `raft`, `gossip`, `storage`, `store`, `replica`, `service` and `archive` do no
+//! I/O: inputs and the time go in, actions come out. The modules `runtime`, `rpc`, `server` and `cli` do
 //! all I/O. ARCHITECTURE.md describes the layers.
 
+pub mod archive;
 pub mod cli;
 pub mod gossip;
 pub mod prng;

@@ -11,7 +11,18 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        targets: [interop-full, control-plane, nodes kubeadm, containers, chaos, soak, mutations, fuzz FUZZ_SECONDS=120]
+        targets:
+          - interop-full
+          - control-plane
+          - nodes kubeadm
+          - containers
+          - chaos
+          - chaos-mutations
+          - jepsen
+          - model
+          - soak
+          - mutations
+          - fuzz FUZZ_SECONDS=120
     runs-on: ubuntu-24.04
     timeout-minutes: 300
     steps:
@@ -23,5 +34,5 @@ jobs:
         with:
           components: llvm-tools
       - uses: mamba-org/setup-micromamba@v2
-      - run: sudo apt-get install --yes ipset
+      - run: sudo apt-get install --yes ipset leiningen
       - run: sudo --preserve-env=HOME,PATH make setup ${{ matrix.targets }}

@@ -151,6 +151,27 @@ backup:
   # The volume for the backups, as in a pod: {persistentVolumeClaim: {claimName: backups}}.
   volume: {}
 
+archive:
+  # Whether to keep a continuous archive, from which any moment can be restored.
+  enabled: false
+  # The bucket, as s3://BUCKET/PATH. Set either this or volume.
+  url: ""
+  # The volume for the archive, as in a pod: {persistentVolumeClaim: {claimName: archive}}.
+  volume: {}
+  # An existing secret with the variables for the bucket: AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, AWS_ENDPOINT_URL.
+  existingSecret: ""
+  # An existing service account with a role for the bucket, in place of keys.
+  serviceAccountName: ""
+  # How long each moment can be restored.
+  retention: 7d
+  # The number of archivers. A second one avoids a hole while the first is down.
+  replicas: 1
+  # Requests and limits of an archiver.
+  resources:
+    requests:
+      cpu: 100m
+      memory: 200Mi
+
 # Whether members keep off each other's nodes: preferred, required or none.
 antiAffinity: preferred
 # More affinity of the pods; a podAntiAffinity here replaces antiAffinity.

@@ -7,10 +7,12 @@
 //!   mokv dev                runs a local cluster            dev/
 //!   mokv get|set|...        makes one call to a cluster     kv.rs, members.rs, with mokv-client
 //!   mokv list|export|import reads or writes many keys       list.rs, export.rs
+//!   mokv undo               puts keys back after a mistake  undo/
 //!   mokv watch|lease        follows keys, or expires them   watch.rs, lease.rs
 //!   mokv lock|elect         runs a command under a lock     lock.rs
 //!   mokv status             judges the health of a cluster  status.rs
 //!   mokv snapshot           saves and restores backups      snapshot.rs
+//!   mokv archive            keeps and reads an archive      archive.rs
 //!   mokv resume             undoes the stop by a force      resume.rs
 //!   mokv upgrade finish     closes the way back             upgrade.rs
 //!   mokv check              checks each endpoint            check.rs
@@ -19,11 +21,13 @@
 //! ```
 //!
 //! These files are in `commands/`. They share `config/` for the settings of a server, `client/` for
-//! the options of a client, `input/` for what people type, and `process/` for signals and children.
+//! the options of a client, `input/` for what people type, `archive/` for archives, and `process/` for
+//! signals and children.
 //!
 //! Verbs and flags follow etcdctl where it has them. Results go to stdout. Everything else goes to
 //! stderr, one line per error. `exit.rs` defines the exit codes.
 
+mod archive;
 mod client;
 mod commands;
 mod config;
@@ -46,7 +50,7 @@ pub use exit::Exit;
 
 use commands::{
     check, dev, doctor, etcd, export, kv, lease, list, lock, members, pre_stop, resume, seccomp,
-    serve, snapshot, status, txn, upgrade, watch,
+    serve, snapshot, status, txn, undo, upgrade, watch,
 };
 use input::arguments::{self, Syntax};
 use output::print;
@@ -120,9 +124,14 @@ enum Command {
     Export(export::ExportArgs),
     /// Set the keys and values of an export
     Import(export::ImportArgs),
+    /// Put keys back to what they were before a mistake
+    Undo(undo::UndoArgs),
     /// Save the store to a file, or restore it in a new cluster
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
+    /// Keep a continuous archive, from which any moment can be restored
+    #[command(subcommand)]
+    Archive(commands::archive::ArchiveCommand),
     /// Let a member start again that a forced cluster has stopped
     Resume(resume::ResumeArgs),
     /// Write and read a key through every endpoint
@@ -213,6 +222,7 @@ fn run(cli: Cli, commit: &str) -> Result<(), exit::CliError> {
         Some(Command::List(args)) => list::run(args),
         Some(Command::Export(args)) => export::export(&args),
         Some(Command::Import(args)) => export::import(&args),
+        Some(Command::Undo(args)) => undo::run(&args),
         Some(Command::Txn(args)) => txn::txn(&args),
         Some(Command::Watch(args)) => watch::run(args),
         Some(Command::Lease(command)) => lease::run(&command),
@@ -220,6 +230,7 @@ fn run(cli: Cli, commit: &str) -> Result<(), exit::CliError> {
         Some(Command::Elect(args)) => lock::elect(&args),
         Some(Command::Guard) => job::guard(),
         Some(Command::Snapshot(command)) => snapshot::run(command),
+        Some(Command::Archive(command)) => commands::archive::run(&command),
         Some(Command::Resume(args)) => resume::run(&args),
         Some(Command::Check(args)) => check::run(args),
         Some(Command::Servers(args)) => members::servers(args),

@@ -7,10 +7,12 @@ use std::io::{self, BufWriter, StdoutLock, Write};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use comfy_table::{Table, presets};
+use indicatif::{ProgressBar, ProgressStyle};
 use mokv_client::Item;
 use serde::Serialize;
 
 use super::exit::CliError;
+use crate::server::backup::Progress;
 
 /// The output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -101,6 +103,20 @@ pub(crate) fn print(text: &[u8]) -> Result<(), CliError> {
     let mut printer = Printer::stdout();
     printer.bytes(text)?;
     printer.finish()
+}
+
+/// Returns a bar on stderr, which is only visible in a terminal.
+pub(crate) fn progress() -> impl Progress {
+    let style = ProgressStyle::with_template("{msg} {bar:40} {bytes} of {total_bytes}, {eta} left");
+    let bar = ProgressBar::new(0).with_style(style.expect("the template is valid"));
+    move |stage, done, total| {
+        if bar.message() != stage {
+            bar.reset();
+            bar.set_message(stage);
+        }
+        bar.set_length(total);
+        bar.set_position(done);
+    }
 }
 
 /// A key and its value in JSON.

@@ -1,10 +1,10 @@
-// Shows one key: its value, and its past revisions.
+// Shows one key: its value and its past revisions, also after it was deleted.
 
 import { keyText, toArray } from "./bytes.js";
 import { button, describe, fact, h, keyLabel, numberCell, onAction, rowLink, saveFile, setTabStops, show } from "./dom.js";
 import { edit } from "./editor.js";
 import { count, int, leaseId, size } from "./format.js";
-import { call, Code, hasCode } from "./gateway.js";
+import { call, Code, deletesOf, hasCode } from "./gateway.js";
 import { isStale } from "./listing.js";
 import { address, here } from "./place.js";
 import { changesPart, objectPart, valuePart } from "./value.js";
@@ -18,12 +18,11 @@ import { changesPart, objectPart, valuePart } from "./value.js";
  * @typedef {{ key: Bytes, revision: string, at: string, versus: string }} Selection
  * @typedef {object} Detail
  * @property {Selection} selection
- * @property {{ kv: KeyValue, at: string }[]} history  Newest first, without values. `at` can be read.
+ * @property {{ kv: KeyValue, at: string }[]} history  Newest first, without values. `at` can be read. A delete has version "0".
  * @property {"created" | "compacted" | "more"} end  What comes after the history.
  * @property {string} newestAt  A revision at which the first version of the history can be read.
  * @property {KeyValue | undefined} shown
  * @property {KeyValue | undefined} [compared]
- * @property {string} [lastSeen]  A revision at which a deleted key existed.
  */
 
 /** The revisions that are read at once. Each takes a call. */
@@ -42,15 +41,30 @@ let reload = () => {};
 /** @type {(key: Bytes, revision: string, keys_only: boolean, signal: AbortSignal) => Promise<import("./gateway.js").RangeResponse>} */
 const readKey = (key, revision, keys_only, signal) => call("kv/range", { key: btoa(key), revision, keys_only, serializable: isStale() }, signal);
 
+/** @param {KeyValue | undefined} kv */
+const isDelete = (kv) => kv?.version === "0";
+
 /**
- * Walks back from a version: the previous one is the key just before its revision.
- * @type {(key: Bytes, newest: KeyValue, signal: AbortSignal) => Promise<Pick<Detail, "history" | "end">>}
+ * Walks back from the key at revision `last`. The previous version is the key just before a revision, and
+ * a creation follows the last delete before it.
+ * @type {(key: Bytes, newest: KeyValue | undefined, last: bigint, signal: AbortSignal) => Promise<Pick<Detail, "history" | "end">>}
  */
-async function readHistory(key, newest, signal) {
-  const history = [{ kv: newest, at: "0" }];
-  for (let kv = newest; kv.version !== "1"; ) {
+async function readHistory(key, newest, last, signal) {
+  const history = newest ? [{ kv: newest, at: "0" }] : [];
+  /** @type {string[] | undefined} */
+  let deletes;
+  for (;;) {
+    const kv = history.at(-1)?.kv;
+    const at = kv ? String(int(kv.mod_revision) - 1n) : String(last);
+    const isFirst = !kv || kv.version === "1";
+    if (isFirst) deletes ??= isStale() ? [] : await deletesOf(key, int(at), signal);
+    const deletedAt = isFirst && deletes?.pop();
+    if (isFirst && !deletedAt) return { history, end: "created" };
     if (history.length >= depth) return { history, end: "more" };
-    const at = String(int(kv.mod_revision) - 1n);
+    if (deletedAt) {
+      history.push({ kv: { key: btoa(key), create_revision: "0", mod_revision: deletedAt, version: "0" }, at: "" });
+      continue;
+    }
     let earlier = detail?.history.find((it) => it.at === at)?.kv;
     try {
       earlier ??= (await readKey(key, at, true, signal)).kvs?.[0];
@@ -58,9 +72,8 @@ async function readHistory(key, newest, signal) {
       if (!hasCode(error, Code.OUT_OF_RANGE)) throw error;
     }
     if (!earlier) return { history, end: "compacted" };
-    history.push({ kv: (kv = earlier), at });
+    history.push({ kv: earlier, at });
   }
-  return { history, end: "created" };
 }
 
 /** @param {Detail} it */
@@ -70,15 +83,15 @@ function historyPart({ history, end, shown, compared, newestAt }) {
     const isPressed = kv.mod_revision === compared?.mod_revision;
     return button("Compare", `versus ${isPressed ? "" : at === "0" ? newestAt : at}`, { class: "quiet", "aria-pressed": String(isPressed) });
   };
-  const rows = history.map(({ kv, at }) =>
-    h(
-      "tr",
-      {},
-      rowLink(kv.mod_revision, here({ at: at === "0" ? "" : at }), kv.mod_revision === shown?.mod_revision, `Revision ${count(kv.mod_revision)}`),
-      numberCell(kv.version === "1" ? "created" : `version ${count(kv.version)}`, "muted"),
-      numberCell(kv.mod_revision !== shown?.mod_revision && compare(kv, at), "medium"),
-    ),
-  );
+  /** @type {(kv: KeyValue, at: string) => Element[]} */
+  const cells = (kv, at) => [
+    rowLink(kv.mod_revision, here({ at: at === "0" ? "" : at }), kv.mod_revision === shown?.mod_revision, `Revision ${count(kv.mod_revision)}`),
+    numberCell(kv.version === "1" ? "created" : `version ${count(kv.version)}`, "muted"),
+    numberCell(kv.mod_revision !== shown?.mod_revision && compare(kv, at), "medium"),
+  ];
+  /** @param {KeyValue} kv */
+  const deleteCells = (kv) => [h("td", { class: "muted" }, `Revision ${count(kv.mod_revision)}`), numberCell("deleted", "muted"), numberCell(false, "medium")];
+  const rows = history.map(({ kv, at }) => h("tr", {}, ...(isDelete(kv) ? deleteCells(kv) : cells(kv, at))));
   return [
     h("div", { class: "part" }, h("h3", {}, "History"), end === "more" && button("Show older", "older", { class: "quiet" })),
     h("table", { class: "list", "aria-label": "History" }, h("tbody", {}, ...rows)),
@@ -91,12 +104,11 @@ const titleBar = (key, ...buttons) => h("div", { class: "bar" }, h("h2", { class
 
 function render() {
   if (!detail) return;
-  const { selection, history, shown, compared, lastSeen } = detail;
+  const { selection, history, shown, compared } = detail;
   const mayEdit = selection.revision === "0" && !isStale();
   if (!shown) {
-    const past = lastSeen && h("a", { href: here({ revision: lastSeen, at: "" }) }, `Show it at revision ${count(lastSeen)}`);
-    const text = selection.revision === "0" ? "This key does not exist. " : "This key did not exist at this revision. ";
-    return show("key-detail", titleBar(selection.key, mayEdit && button("Create", "create")), h("p", { class: "empty" }, text, past));
+    const text = selection.revision === "0" ? "This key does not exist." : "This key did not exist at this revision.";
+    return show("key-detail", titleBar(selection.key, mayEdit && button("Create", "create")), h("p", { class: "empty" }, text));
   }
   const value = atob(shown.value ?? "");
   const isNewest = shown.mod_revision === history[0]?.kv.mod_revision;
@@ -110,9 +122,11 @@ function render() {
   ];
   const content = compared && compared.mod_revision !== shown.mod_revision ? changesPart(compared, shown) : valuePart(value, chosenFormat);
   const absent = selection.versus !== "0" && !compared && h("p", { class: "remark" }, `The key did not exist at revision ${count(selection.versus)}.`);
+  const tag = isStale() ? "stale" : isDelete(history[0]?.kv) && "deleted";
+  const change = isNewest ? button("Edit", "edit") : button("Restore", "restore");
   show(
     "key-detail",
-    titleBar(selection.key, isStale() && h("span", { class: "tag warn" }, "stale"), mayEdit && button(isNewest ? "Edit" : "Restore", "edit"), mayEdit && isNewest && button("Delete", "delete")),
+    titleBar(selection.key, tag !== false && h("span", { class: "tag warn" }, tag), mayEdit && change, mayEdit && isNewest && button("Delete", "delete")),
     h("div", { class: "scroll" }, h("dl", { class: "facts" }, ...facts), h("div", {}, objectPart(value), ...content, absent), h("div", {}, ...historyPart(detail))),
   );
   setTabStops(document);
@@ -130,14 +144,14 @@ export async function showDetail(selection, signal) {
   if (!key) return void show("key-detail", h("p", { class: "empty" }, "Select a key to see its value and history."));
   try {
     const { header, kvs: [newest] = [] } = await readKey(key, revision, true, signal);
-    const lastSeen = detail?.history[0]?.kv.mod_revision ?? detail?.lastSeen;
     const newestAt = revision !== "0" ? revision : header.revision;
     /** @type {Detail} */
-    const next = { selection, history: [], end: "created", newestAt, shown: undefined, lastSeen };
-    if (newest) {
-      Object.assign(next, await readHistory(key, newest, signal));
-      const wanted = next.history.find((it) => it.at === at)?.kv.mod_revision;
-      const valueAt = at !== "0" ? at : newestAt;
+    const next = { selection, newestAt, shown: undefined, ...(await readHistory(key, newest, int(newestAt), signal)) };
+    const lastValue = next.history.find((it) => !isDelete(it.kv));
+    if (lastValue) {
+      const wantedAt = at !== "0" ? at : lastValue.at;
+      const wanted = next.history.find((it) => it.at === wantedAt)?.kv.mod_revision;
+      const valueAt = wantedAt !== "0" ? wantedAt : newestAt;
       const isKnown = wanted && wanted === detail?.shown?.mod_revision;
       next.shown = isKnown ? detail?.shown : (await readKey(key, valueAt, false, signal)).kvs?.[0];
       const known = versus === detail?.selection.versus ? detail.compared : undefined;
@@ -164,8 +178,9 @@ onAction("key-detail", (action) => {
   if (!detail) return;
   const { selection, history, shown } = detail;
   const value = atob(shown?.value ?? "");
-  if (action === "create" || action === "edit" || action === "delete") {
-    edit({ action, keyText: keyText(selection.key), value, base: history[0]?.kv });
+  if (action === "create" || action === "edit" || action === "restore" || action === "delete") {
+    const base = isDelete(history[0]?.kv) ? undefined : history[0]?.kv;
+    edit({ action, keyText: keyText(selection.key), value, base, losesLease: !base && Boolean(shown?.lease) });
   } else if (action === "download") {
     saveFile(`${selection.key.replace(/[^\w-]+/g, "_").slice(-64)}.bin`, [toArray(value)]);
   } else if (action.startsWith("versus")) {

@@ -10,9 +10,9 @@ import { MAX_SHOWN_BYTES } from "./value.js";
 
 /** @import { Bytes, Notation } from "./bytes.js" */
 /** @import { KeyValue } from "./gateway.js" */
-/** @typedef {"create" | "edit" | "delete"} Action */
+/** @typedef {"create" | "edit" | "restore" | "delete"} Action */
 
-const TITLES = { create: "New key", edit: "Edit key", delete: "Delete key" };
+const TITLES = { create: "New key", edit: "Edit key", restore: "Restore version", delete: "Delete key" };
 
 const dialog = byId("editor", HTMLDialogElement);
 const form = byId("editor-form", HTMLFormElement);
@@ -47,9 +47,9 @@ function setValue(value, notation) {
 
 /**
  * Opens the editor.
- * @param {{ action: Action, keyText: string, value?: Bytes, base?: KeyValue | undefined }} start
+ * @param {{ action: Action, keyText: string, value?: Bytes, base?: KeyValue | undefined, losesLease?: boolean }} start
  */
-export function edit({ action, keyText, value = "", base }) {
+export function edit({ action, keyText, value = "", base, losesLease }) {
   Object.assign(draft, { action, isChanged: false });
   show("editor-title", TITLES[action]);
   show("editor-error");
@@ -60,8 +60,9 @@ export function edit({ action, keyText, value = "", base }) {
   saveButton.classList.toggle("bad", action === "delete");
   setValue(action === "delete" ? "" : value, isText(value) ? "text" : "escaped");
   setGuard(base, action === "delete" ? "Delete" : "Save");
+  if (losesLease) byId("editor-guard", Element).append(" It gets no lease, so it will not expire.");
   dialog.showModal();
-  ({ create: keyInput, edit: valueInput, delete: cancelButton })[action].focus();
+  ({ create: keyInput, edit: valueInput, restore: valueInput, delete: cancelButton })[action].focus();
 }
 
 /**

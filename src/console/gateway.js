@@ -38,6 +38,7 @@ import { toFields } from "./ranges.js";
  *   "mokv/browse": { entries?: Entry[], next?: string, revision?: Int64 },
  *   "mokv/leases": { leases?: Lease[], next?: Int64, count?: Int64 },
  *   "mokv/overview": Overview,
+ *   "watch": { watch_id?: Int64, canceled?: boolean, compact_revision?: string, events?: { kv: KeyValue }[] },
  * }} Responses
  */
 
@@ -50,6 +51,8 @@ const TIMEOUT_MS = 20_000;
 const WATCH_MS = 30_000;
 /** The time between two attempts after an error. */
 const RETRY_MS = 1_000;
+/** The deletes of one key that its history goes back through. */
+const MAX_DELETES = 1_000;
 
 export class CallError extends Error {
   /**
@@ -122,16 +125,17 @@ export async function call(path, request, signal) {
 }
 
 /**
- * Yields the messages of a stream whose request is empty. It holds one line at a time.
+ * Yields the messages of a stream. It holds one line at a time.
  * @template {keyof Responses} P
  * @param {P} path
  * @param {object} headers
  * @param {AbortSignal} signal
+ * @param {object[]} requests
  * @returns {AsyncGenerator<Responses[P]>}
  */
-export async function* stream(path, headers, signal) {
+export async function* stream(path, headers, signal, requests = []) {
   try {
-    const response = await post(path, "", credentials.token, signal, headers);
+    const response = await post(path, requests.map((it) => JSON.stringify(it)).join("\n"), credentials.token, signal, headers);
     const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();
     for (let [rest, isDone] = ["", false]; reader && !isDone; ) {
       const { done, value = "\n" } = await reader.read();
@@ -146,6 +150,32 @@ export async function* stream(path, headers, signal) {
     }
   } catch (error) {
     throw error instanceof CallError ? error : new CallError(Code.UNAVAILABLE, "the connection to the member failed");
+  }
+}
+
+/**
+ * Returns the revisions of a key's last deletes up to a revision, oldest first, and without compacted ones.
+ * @param {import("./bytes.js").Bytes} key
+ * @param {bigint} last
+ * @param {AbortSignal} signal
+ * @returns {Promise<string[]>}
+ */
+export async function deletesOf(key, last, signal, first = 1n) {
+  const end = new AbortController();
+  const limit = AbortSignal.any([signal, end.signal, AbortSignal.timeout(TIMEOUT_MS)]);
+  // The answer to the progress request follows all past events.
+  const requests = [{ create_request: { key: btoa(key), start_revision: String(first), filters: ["NOPUT"] } }, { progress_request: {} }];
+  /** @type {string[]} */
+  let found = [];
+  try {
+    for await (const { events = [], compact_revision, canceled, watch_id } of stream("watch", {}, limit, requests)) {
+      if (compact_revision) return deletesOf(key, last, signal, BigInt(compact_revision) + 1n);
+      if (canceled || watch_id === "-1") break;
+      found = [...found, ...events.map((it) => it.kv.mod_revision).filter((it) => BigInt(it) <= last)].slice(-MAX_DELETES);
+    }
+    return found;
+  } finally {
+    end.abort();
   }
 }
 

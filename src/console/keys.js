@@ -96,8 +96,10 @@ async function showList(query, selected, signal) {
   show(rows, ...(entries.length ? entries.map((it) => entryRow(it, query, selected)) : [emptyRow(4, nothing)]));
   showPath(prefix);
   showStaleness("keys-stale", listing.readAt);
+  const mayBeDeleted = !entries.length && ranges.length > 0 && prefix !== "" && !search && !from && revision === "0" && !selected;
   show(
     "keys-note",
+    mayBeDeleted && h("span", {}, "If this is a deleted key, you can ", h("a", { href: here({ key: keyText(prefix), at: "", versus: "" }) }, "show its history"), "."),
     listing.isCut && `Only the first ${MAX_RANGES} ranges of your roles are listed. Type a longer prefix. `,
     revision !== "0" && h("span", {}, `These are the keys at revision ${count(revision)}. `, h("a", { href: here({ revision: "", at: "" }) }, "Show the present")),
   );

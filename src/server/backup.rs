@@ -7,16 +7,23 @@
 //!   etcd ────────────────────────────────────┘     └── convert ──> file in the other format
 //! ```
 //!
-//! `service/backup.rs` writes both formats, and `etcd` reads that of etcd.
+//! `service/backup.rs` writes both formats, and `etcd` reads that of etcd. `replay` adds the log of an archive.
+//!
+//! A backup in mökv's format is a snapshot as on disk. Restored, it is the first snapshot of a new
+//! cluster (`replica/startup/stage.rs`). A snapshot of etcd is converted to the same parts as it is
+//! read.
 
 mod bolt;
 pub mod etcd;
 mod history;
+mod replay;
 mod restore;
 mod stopped;
 mod verifier;
+mod versions;
 
 pub use bolt::BoltError;
+pub use replay::Changes;
 pub(super) use restore::import;
 pub use restore::restore;
 pub use stopped::{convert, copy_stopped, salvage};
@@ -65,6 +72,7 @@ enum Source {
         stored_bytes: usize,
     },
     Etcd(Box<Import<File>>),
+    Replay(Box<replay::Replay>),
 }
 
 /// Reads a whole backup, or a snapshot of etcd. With `skips_hash`, the latter needs no valid SHA-256.
@@ -81,9 +89,34 @@ pub fn verify(
         let hint = if path.join("member").is_dir() { ", such as member/snap/db in it" } else { "" };
         return Err(format!("this is not a regular file; name one{hint}").into());
     }
-    let mut file = File::open(path)?;
+    verify_file(File::open(path)?, skips_hash, progress)
+}
+
+/// Verifies a backup of either kind with little memory, and returns its revision. Checks no limits.
+///
+/// # Errors
+/// When the file is damaged, incomplete, or neither of these kinds.
+pub fn revision_of(file: &File) -> Result<u64, ServeError> {
+    let mut file = file.try_clone()?;
+    file.rewind()?;
+    match bolt::is_bolt(&mut file) {
+        true => Ok(etcd::revision_of(file.metadata()?.len(), file)?),
+        false => Ok(Backup::new(file)?.verify(&|_, _, _| {})?.summary.revision),
+    }
+}
+
+/// Does what [`verify`] does, for an open file.
+///
+/// # Errors
+/// As for [`verify`].
+pub fn verify_file(
+    mut file: File,
+    skips_hash: bool,
+    progress: &impl Progress,
+) -> Result<Verified, ServeError> {
+    file.rewind()?;
     if !bolt::is_bolt(&mut file) {
-        return Backup::open(path)?.verify(progress);
+        return Backup::new(file)?.verify(progress);
     }
     // etcd locks its database, and overwrites its pages while it runs.
     if let Err(TryLockError::WouldBlock) = file.try_lock_shared() {
@@ -119,6 +152,7 @@ impl Verified {
         let progress = move |read_bytes| progress("restoring", read_bytes, bytes);
         match self.source {
             Source::Etcd(import) => import.select(limit_bytes, bump, progress),
+            Source::Replay(replay) => replay.select(limit_bytes, bump, progress),
             Source::Backup { mut file, compacted, stored_bytes } => {
                 let first = match bump {
                     0 if stored_bytes <= history::share(limit_bytes) => compacted,
@@ -162,8 +196,8 @@ struct Backup {
 
 impl Backup {
     /// Opens a backup, or a snapshot in a data directory, which has no SHA-256.
-    fn open(path: &Path) -> Result<Backup, ServeError> {
-        let file = File::open(path)?;
+    fn new(mut file: File) -> Result<Backup, ServeError> {
+        file.rewind()?;
         let len_bytes = file.metadata()?.len();
         let rest = len_bytes % BLOCK_BYTES as u64;
         let has_digest = rest == SHA256_OUTPUT_LEN as u64;
@@ -236,7 +270,7 @@ impl PartReader for Backup {
 /// Returns the cluster in the header of a backup, or `None` for any other file.
 #[must_use]
 pub fn cluster_of(path: &Path) -> Option<String> {
-    match Backup::open(path).ok().filter(|backup| backup.has_digest)?.next_part() {
+    match Backup::new(File::open(path).ok()?).ok().filter(|backup| backup.has_digest)?.next_part() {
         Ok(Some(SnapshotPart::Header { cluster, .. })) => Some(cluster.to_string()),
         _ => None,
     }

@@ -206,7 +206,8 @@ fn waiting_advice(waiting: &Waiting, flags: &FlagNames) -> String {
         }
         Waiting::Uninvited => format!(
             "members of a cluster contact this server, but none of {seeds} belongs to it. One address now \
-             belongs to another server: correct it, here or on those members, and restart this server"
+             belongs to another server: correct it, here or on those members, unless they are gone. Then stop all \
+             servers that report this, since they tell each other of that cluster, and start them again"
         ),
         Waiting::NoData => format!(
             "the servers in {seeds} have a cluster, but none of its data; start a member that has the data, or \

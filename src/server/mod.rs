@@ -40,7 +40,9 @@ pub use crate::rpc::tls::{NamedFile, PeerRule, TlsConfig, certificates, pem, ser
 pub use crate::runtime::{Address, Io};
 pub use crate::service::ETCD_VERSION;
 pub use crate::types::MAX_KEY_BYTES;
+pub(crate) use host::machine::memory_limit_bytes;
 pub use jwt::JwtConfig;
+pub use metrics::serve_metrics;
 pub use network::{ListenAddr, Network};
 pub use settings::{
     FlagNames, LogFormat, MAX_NODE_NAME_BYTES, Retention, Settings, SettingsError, host_and_port,

@@ -327,10 +327,9 @@ impl Settings {
 
     /// Returns the log filter, in the syntax of `tracing_subscriber::EnvFilter`.
     pub fn log_directives(&self) -> String {
-        // glommio tries polled I/O on each disk and logs an error on most, which do not support it.
-        // Its warnings about buffers that cannot be registered need no action. Anyone can cause
+        // glommio's warnings about buffers that cannot be registered need no action. Anyone can cause
         // those of rustls, with long texts.
-        let libraries = "glommio::reactor=off,glommio::sys=error,rustls=error";
+        let libraries = "glommio::sys=error,rustls=error";
         format!("{},{libraries},{}", self.log_level, client::LOG_FILTER)
     }
 }
@@ -448,9 +447,6 @@ mod tests {
     #[test]
     fn log_lines_of_glommio_are_filtered_at_every_level() {
         let debug = with(|s| s.log_level = Level::DEBUG);
-        assert_eq!(
-            debug.log_directives(),
-            "DEBUG,glommio::reactor=off,glommio::sys=error,rustls=error,h2=error"
-        );
+        assert_eq!(debug.log_directives(), "DEBUG,glommio::sys=error,rustls=error,h2=error");
     }
 }

@@ -9,6 +9,10 @@
 //!
 //! Executors can [share](Budget::shared) a budget. Each has its own accounts and queue, and may use what
 //! the others leave. So a client on one executor gets as much as on a server that has no other.
+//!
+//! Requests, the keys of transactions, events and responses have separate budgets, which a call takes
+//! in that order. With a single one, calls that hold a request could wait for ever for their response.
+//! The transport holds the budget for requests, because only it can withhold a client's window.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

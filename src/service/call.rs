@@ -12,6 +12,8 @@
 //!      Cancel ─────────────>                   instead of Close, if the last response was not sent
 //!            <───────────── End                exactly once; the slot is free again
 //! ```
+//!
+//! A call is a small id, and its state is in a slab of the service.
 
 use std::net::IpAddr;
 

@@ -13,6 +13,9 @@
 //!
 //! So a handler needs no state besides its request, and must have no effect before its last wait.
 //! A call that needs state returns a [`Stream`].
+//!
+//! As a result, a read or put of one key through etcd's API allocates nothing in the service, and a
+//! write that found no memory is simply run again.
 
 use std::cell::RefCell;
 use std::net::IpAddr;

@@ -3,6 +3,8 @@
 //! The check runs before the handler, and again before any later run if users or roles have changed
 //! meanwhile. So a linearizable read is checked as of its read index, and a stream ends with its
 //! permission. Each member checks a write again when it applies it (`store/auth`).
+//!
+//! Every method has a right in its row (`methods.rs`), and `identify` alone judges credentials.
 
 use super::browse;
 use super::context::{Caller, Context, Halt, Handled};

@@ -1,4 +1,6 @@
 //! `api.KV`: the five calls of the Go program that mökv replaces.
+//!
+//! `Get` can be stale. `List` cannot, because its request stays `google.protobuf.Empty`.
 
 use bytes::Bytes;
 

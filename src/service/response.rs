@@ -2,6 +2,8 @@
 //!
 //! The connection's executor encodes them straight into its buffer, so a value is copied once, and
 //! a large range only as fast as its client reads.
+//!
+//! The responses of transactions are copies.
 
 use std::collections::VecDeque;
 

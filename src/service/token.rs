@@ -11,6 +11,8 @@
 //! The version is that of the users and roles at the login: a member with an older one catches up
 //! first. A member remembers the tokens that it has verified, and each use extends their life on
 //! that member. Clients that log in only once rely on this, because etcd does the same.
+//!
+//! Backups omit the key. A token names its user with one password, so a new password ends it.
 
 use std::collections::BTreeMap;
 use std::fmt;

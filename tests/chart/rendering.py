@@ -26,6 +26,7 @@ EVERYTHING = {
         "metrics": [{"namespaceSelector": {}}],
     },
     "auth": {"existingSecret": "root"},
+    "archive": {"enabled": True, "url": "s3://backups/kv", "existingSecret": "s3", "serviceAccountName": "s3"},
     "antiAffinity": "required",
     "nodeSelector": {"disk": "fast"},
     "tolerations": [{"key": "store", "operator": "Exists"}],

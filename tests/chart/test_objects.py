@@ -73,9 +73,9 @@ class Objects(unittest.TestCase):
         kinds = [kind for kind, _ in render(EVERYTHING)]
         self.assertEqual(
             sorted(kinds),
-            ["ConfigMap", "ConfigMap", "DaemonSet", "NetworkPolicy", "Pod", "PodDisruptionBudget"]
-            + ["PrometheusRule", "Role", "RoleBinding", "Service", "Service", "ServiceAccount"]
-            + ["ServiceMonitor", "StatefulSet"],
+            ["ConfigMap", "ConfigMap", "DaemonSet", "Deployment", "NetworkPolicy", "Pod", "PodDisruptionBudget"]
+            + ["PrometheusRule", "Role", "RoleBinding", "Service", "Service", "Service", "ServiceAccount"]
+            + ["ServiceMonitor", "ServiceMonitor", "StatefulSet"],
         )
 
     def test_all_are_in_the_releases_namespace_and_carry_its_labels(self):

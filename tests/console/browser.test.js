@@ -165,6 +165,43 @@ test("past revisions are shown and restored until they are compacted", async (t)
   await shows(page, "#keys-error", /has been compacted/);
 });
 
+test("a deleted key has a history, from which a version is restored", async (t) => {
+  const remove = () => call("kv/deleterange", { key: btoa("gone/a") });
+  await put("gone/a", "compacted");
+  await remove();
+  await call("kv/compaction", { revision: (await put("gone/b", "")).header.revision });
+  await put("gone/a", "first \xff");
+  await remove();
+  await put("gone/a", "second");
+  await put("gone/a", "third", LEASE.id);
+  await remove();
+  const page = await open(t, "keys?prefix=gone/a");
+  await page.getByRole("link", { name: "show its history" }).click();
+  const kinds = "[aria-label=History] td:nth-child(2)";
+  await shows(page, kinds, ["deleted", "version 2", "created", "deleted", "created"]);
+  await shows(page, "#key-detail :is(.tag, #value)", ["deleted", "third"]);
+  await shoot(page, "deleted");
+  await shootNarrow(page, "deleted");
+
+  await press(page, "Restore");
+  await shows(page, "#editor-guard", /does not exist. It gets no lease/);
+  await put("gone/a", "theirs");
+  await press(page, "Save");
+  await shows(page, "#editor-error", /already exists/);
+  assert.equal(await valueOf("gone/a"), "theirs");
+  await press(page, "Cancel");
+
+  await remove();
+  await shows(page, "#key-detail :is(.tag, #value)", ["deleted", "theirs"]);
+  await page.getByRole("row", { name: "created" }).last().getByRole("link").click();
+  await shows(page, "#value", /first/);
+  await press(page, "Restore");
+  await press(page, "Save");
+  await shows(page, "#key-rows a", ["a"]);
+  assert.equal(await valueOf("gone/a"), "first \xff");
+  await shows(page, kinds, ["created", "deleted", "created", "deleted", "version 2", "created", "deleted", "created"]);
+});
+
 test("a conflicting edit writes nothing, and keeps the draft", async (t) => {
   await put("edit/a", "first", LEASE.id);
   const page = await open(t, "keys?prefix=edit/&key=edit/a");

@@ -162,6 +162,8 @@ test("a stale read keeps to the user's rights", async (t) => {
   try {
     for (const member of others) await member.kill();
     await page.getByRole("link", { name: "which may be stale" }).click();
+    // Until then, the links of the rows lead to reads with a quorum.
+    await shows(page, "#keys-stale", /at revision/);
     await page.getByRole("link", { name: "team/a/mine" }).click();
     await shows(page, "#value", ["team/a/mine"]);
     assert.doesNotMatch((await page.locator("#key-rows").textContent()) ?? "", /secret/);

@@ -194,3 +194,32 @@ tests:
         expr: 'ALERTS{alertname="MokvLeaderFlapping", alertstate="firing"}'
         exp_samples:
           - {labels: 'ALERTS{alertname="MokvLeaderFlapping", alertstate="firing", severity="warning", job="bad"}', value: 1}
+
+  - name: an archive is behind when all its archivers lag or are gone
+    interval: 1m
+    input_series:
+      - {series: 'mokv_archive_lag_seconds{job="lags", instance="0"}', values: '1 60+60x20'}
+      - {series: 'mokv_archive_lag_seconds{job="gone", instance="0"}', values: '1 1 stale'}
+      - {series: 'mokv_archive_lag_seconds{job="two", instance="0"}', values: '1 60+60x20'}
+      - {series: 'mokv_archive_lag_seconds{job="two", instance="1"}', values: '1x21'}
+    promql_expr_test:
+      - {eval_time: 5m, expr: 'ALERTS{alertname="MokvArchiveBehind", alertstate="firing"}', exp_samples: []}
+      - eval_time: 10m
+        expr: 'ALERTS{alertname="MokvArchiveBehind", alertstate="firing"}'
+        exp_samples:
+          - {labels: 'ALERTS{alertname="MokvArchiveBehind", alertstate="firing", severity="warning", job="gone"}', value: 1}
+          - {labels: 'ALERTS{alertname="MokvArchiveBehind", alertstate="firing", severity="warning", job="lags"}', value: 1}
+
+  - name: a hole is reported for an hour, also by an archiver that has just started
+    interval: 10m
+    input_series:
+      - {series: 'mokv_archive_holes_total{job="runs", instance="0"}', values: '0x8 1x12'}
+      - {series: 'mokv_archive_holes_total{job="starts", instance="0"}', values: '_x9 1x12'}
+      - {series: 'mokv_archive_holes_total{job="whole", instance="0"}', values: '0x21'}
+    promql_expr_test:
+      - eval_time: 1h41m
+        expr: 'ALERTS{alertname="MokvArchiveHole", alertstate="firing"}'
+        exp_samples:
+          - {labels: 'ALERTS{alertname="MokvArchiveHole", alertstate="firing", severity="warning", job="runs"}', value: 1}
+          - {labels: 'ALERTS{alertname="MokvArchiveHole", alertstate="firing", severity="warning", job="starts"}', value: 1}
+      - {eval_time: 3h1m, expr: 'ALERTS{alertname="MokvArchiveHole", alertstate="firing"}', exp_samples: []}

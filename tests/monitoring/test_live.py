@@ -12,7 +12,7 @@ import contract_pb2_grpc
 import grpc
 
 import dashboard
-from cluster import Cluster
+from cluster import Cluster, free_ports
 from test_files import ALERTS
 
 METRICS_DOC = dashboard.ROOT / "docs/metrics.md"
@@ -43,6 +43,7 @@ class Live(unittest.TestCase):
             cls.cluster.wait_until_ready()
             cls.load()
             cls.wait_until_published()
+            cls.all_scrapes = [*cls.scrapes, cls.scrape_an_archiver()]
         except BaseException:
             cls.cluster.stop()
             raise
@@ -77,15 +78,28 @@ class Live(unittest.TestCase):
             if time.monotonic() > deadline:
                 raise AssertionError(f"no reads are counted: {done}")
 
+    @classmethod
+    def scrape_an_archiver(cls):
+        address = f"127.0.0.1:{free_ports(1)[0]}"
+        command = [cls.cluster.binary, "archive", "run", cls.cluster.directory / "archive"]
+        command += [f"--metrics-addr={address}", f"--endpoints={cls.cluster.addresses[0]}"]
+        with subprocess.Popen(command, stderr=subprocess.PIPE) as archiver:
+            try:
+                # It listens before it prints its first line.
+                archiver.stderr.readline()
+                return scrape(f"http://{address}/metrics")
+            finally:
+                archiver.kill()
+
     def test_promtool_finds_no_fault_with_a_scrape(self):
-        for text in self.scrapes:
+        for text in self.all_scrapes:
             check = [os.environ["PROMTOOL"], "check", "metrics"]
             done = subprocess.run(check, input=text, capture_output=True, text=True)
             self.assertEqual((done.returncode, done.stdout + done.stderr), (0, ""))
 
     def test_everything_that_the_dashboard_and_the_alerts_ask_for_is_there(self):
         exported = set()
-        for text in self.scrapes:
+        for text in self.all_scrapes:
             exported |= {sample.split("{")[0] for sample in samples(text)}
         asked = names(ALERTS.read_text())
         for panel in dashboard.panels(dashboard.load()):
@@ -95,7 +109,7 @@ class Live(unittest.TestCase):
 
     def test_the_docs_list_every_metric_and_no_other(self):
         exported = set()
-        for text in self.scrapes:
+        for text in self.all_scrapes:
             exported |= set(re.findall(r"^# HELP (\S+)", text, re.M))
         listed = set(re.findall(r"^\| `(\w+)`", METRICS_DOC.read_text(), re.M))
         self.assertEqual(listed, exported)

@@ -12,6 +12,7 @@ use tokio::time::timeout;
 
 use crate::cluster::Cluster;
 use crate::grpc::{self, Answer, Call};
+use crate::room::status_bytes;
 use crate::wire::{self, GetRequest, SetRequest};
 
 const MAX_KEY_BYTES: usize = 4 << 10;
@@ -68,7 +69,13 @@ async fn servers_survive_half_open_connections_on_every_port() {
 async fn a_scrape_that_announces_gigabytes_costs_no_memory() {
     let cluster = Cluster::start(1).await;
     let head = b"POST /metrics HTTP/1.1\r\nHost: a\r\nContent-Length: 99999999999\r\n\r\n";
-    send_tcp(&cluster.nodes[0].metrics_addr, head).await;
+    let node = &cluster.nodes[0];
+    let peaks = || ["VmHWM:", "VmPeak:"].map(|field| status_bytes(node.id(), field));
+    let before = peaks();
+    send_tcp(&node.metrics_addr, &[&head[..], &vec![b'x'; 128 << 20]].concat()).await;
+    let after = peaks();
+    let is_level = after[0] < before[0] + (64 << 20) && after[1] < before[1] + (1 << 30);
+    assert!(is_level, "resident and mapped bytes grew from {before:?} to {after:?}");
     serves_on(cluster).await;
 }
 

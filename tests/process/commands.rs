@@ -141,6 +141,31 @@ async fn an_import_of_an_export_has_the_same_bytes() {
     assert!(contents().await == before);
 }
 
+#[tokio::test]
+async fn an_export_of_a_revision_fills_only_the_gaps_with_if_absent() {
+    let cluster = Cluster::start(1).await;
+    let addr = &cluster.nodes[0].rpc_addr;
+    let import = async |flags: &str, input: &str| {
+        cli::run(&mut command(&format!("import {flags} --endpoints {addr}")), input.as_bytes())
+            .await
+    };
+    let line = |n: usize| format!("{{\"key\":\"{:03}\",\"value\":\"{n}\"}}\n", n / 2);
+    let first = import("--if-absent", &(0..600).map(line).collect::<String>()).await;
+    first.says(0, "skipped 300 keys");
+    assert_eq!(first.stdout, "300\n");
+    let (client, before) = (cluster.client(), run(&cluster, "list").await.1);
+    assert!(before.ends_with("299\t598\n"), "the first line of a key counts");
+    let revision = client.get("299").await.expect("it was written").revision;
+    client.delete_prefix("").await.expect("the server serves");
+    let last = client.set("299", "later").await.expect("the server serves");
+    let export = format!("export --revision {revision}");
+    let second = import("--if-absent -o json", &at(addr, &export).await.ok()).await.ok();
+    assert_eq!(second, "{\"keys\":299,\"skipped\":1}\n");
+    assert_eq!(run(&cluster, "list").await.1, before.replace("598", "later"));
+    client.compact(last).await.expect("the server serves");
+    at(addr, &export).await.says(FAILED, "compacted");
+}
+
 /// Runs a command. Returns its exit code and what it prints.
 async fn run(cluster: &Cluster, args: &str) -> (Option<i32>, String) {
     let ran = at(&cluster.nodes[0].rpc_addr, args).await;

@@ -19,6 +19,7 @@
 //! | `networks`     | odd names, late DNS, IPv6, Unix sockets, self-signed certificates       |
 //! | `settings`     | each setting has its effect                                             |
 //! | `coordination` | `mokv watch`, `lease`, `lock` and `elect`, also while members fail      |
+//! | `client_crate` | the calls and the examples of the client crate                          |
 //! | `namespaces`   | commands as PID 1, and with a process group outside their namespace     |
 //! | `credentials`  | commands and the client crate log in, and renew their tokens            |
 //! | `crash`        | `kill -9` loses no acknowledged write and applies none twice            |
@@ -30,6 +31,8 @@
 //! | `large`        | snapshots of ten million keys delay no write; only with `make large`    |
 //! | `snapshot`     | a million keys: snapshot, truncation, catching up, restart              |
 //! | `backup`       | a backup under load holds one revision; a lost cluster is recovered     |
+//! | `undo`         | a mistake is undone from the history, a backup or an archive            |
+//! | `archive`      | any moment of an archive is restored, also after faults and damage      |
 //! | `import`       | a restored snapshot of etcd answers as that etcd; bad ones are refused  |
 //! | `releases`     | the data and the interfaces of each release keep working                |
 //! | `healing`      | damage in files and memory heals, but never without a majority          |
@@ -46,6 +49,7 @@
 //! | `bad_input`    | a server survives invalid input on every port                           |
 #![allow(clippy::print_stdout, reason = "tests print what they measured")]
 
+mod archive;
 mod auth;
 mod back_end;
 mod backup;
@@ -54,6 +58,7 @@ mod bad_start;
 mod chaos;
 mod check;
 mod cli;
+mod client_crate;
 mod cluster;
 mod commands;
 mod config_files;
@@ -93,6 +98,7 @@ mod snapshot;
 mod tls;
 mod tools;
 mod typed_input;
+mod undo;
 mod wire;
 mod workload;
 

@@ -33,6 +33,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         "sim/src",
         &["service", "replica", "store", "storage", "raft", "gossip", "types", "proto", "prng"],
     ),
+    ("src/archive", &["archive", "proto", "prng"]),
     ("src/runtime", &["runtime"]),
     ("src/rpc", &["rpc", "text", "runtime", "service", "types", "proto", "prng"]),
     (
@@ -42,7 +43,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "types", "proto",
         ],
     ),
-    ("src/cli", &["cli", "text", "server"]),
+    ("src/cli", &["cli", "text", "server", "archive"]),
 ];
 
 /// The paths of pure state machines: inputs and `now` go in, actions come out.
@@ -55,6 +56,7 @@ const PURE: &[&str] = &[
     "src/store",
     "src/replica",
     "src/service",
+    "src/archive",
     "sim/src",
 ];
 
@@ -96,7 +98,8 @@ const BANS: &[Ban] = &[
     Ban {
         names: &["std::thread", "Mutex", "RwLock", "Condvar", "thread_local", "std::process"],
         within: PURE,
-        except: &[],
+        // Like the allocator, it decides only addresses.
+        except: &["src/store/pool.rs"],
         why: "a pure module is one machine driven by one caller",
     },
     Ban {
@@ -137,8 +140,9 @@ const BANS: &[Ban] = &[
             "src/types",
             "src/storage/snapshot",
             "src/server/backup/etcd",
+            "src/archive/segment.rs",
         ],
-        why: "only the log, snapshots, peer messages, the service and its transports encode messages",
+        why: "only the log, snapshots, archives, peer messages, the service and its transports encode messages",
     },
     Ban {
         names: &["etcdserverpb", "proto::api", "proto::mokv", "proto::grpc"],

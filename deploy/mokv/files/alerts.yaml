@@ -221,3 +221,38 @@ groups:
             Look at: MokvSlowFsync, CPU throttling, lost packets between members, restarts.
             Do: remove the cause; more CPU or a faster disk most often.
           runbook: docs/runbook.md#mokvleaderflapping
+
+      - alert: MokvArchiveBehind
+        expr: |
+          min by (namespace, job) (mokv_archive_lag_seconds) > 60
+          or (
+            max by (namespace, job) (max_over_time(mokv_archive_lag_seconds[1d]))
+            unless on (namespace, job) mokv_archive_lag_seconds
+          )
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: the archive of mökv {{ $labels.job }}{{ with $labels.namespace }} in {{ . }}{{ end }} is behind
+          description: >-
+            Means: no archiver is within a minute of the cluster, so a lost site would lose the latest writes.
+            Look at: whether the archiver runs, its log, and mokv_archive_failures_total.
+            Do: repair what its log names: the bucket, the credentials, or the way to the cluster.
+          runbook: docs/runbook.md#mokvarchivebehind
+
+      - alert: MokvArchiveHole
+        # An archiver finds most holes at its start, before its first scrape.
+        expr: |
+          max by (namespace, job) (
+            increase(mokv_archive_holes_total[1h]) > 0
+            or (mokv_archive_holes_total > 0 unless mokv_archive_holes_total offset 1h)
+          )
+        labels:
+          severity: warning
+        annotations:
+          summary: the archive of mökv {{ $labels.job }}{{ with $labels.namespace }} in {{ . }}{{ end }} has a new hole
+          description: >-
+            Means: the cluster compacted revisions before an archiver read them. They cannot be restored.
+            Look at: `mokv archive status`, and why no archiver was watching.
+            Do: keep more history in the cluster, or run a second archiver.
+          runbook: docs/runbook.md#mokvarchivehole

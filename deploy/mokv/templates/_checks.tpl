@@ -14,6 +14,9 @@ statefulset.yaml, which every release renders.
 {{- if and (.Values.backup).enabled (empty .Values.backup.volume) }}
 {{- fail "backup.volume: name a volume for the backups, such as {persistentVolumeClaim: {claimName: backups}}." }}
 {{- end }}
+{{- if and (.Values.archive).enabled (eq (empty .Values.archive.url) (empty .Values.archive.volume)) }}
+{{- fail "archive.enabled: the archive needs one place. Set either archive.url or archive.volume." }}
+{{- end }}
 {{- $grace := .Values.terminationGracePeriodSeconds }}
 {{- if le (mul $grace 1000) (int64 .Values.drainTimeoutMs) }}
 {{- fail (printf "terminationGracePeriodSeconds: %v s is not longer than drainTimeoutMs, %v ms, so a member that stops could be killed while it drains. Raise the former or lower the latter." $grace .Values.drainTimeoutMs) }}

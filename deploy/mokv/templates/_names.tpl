@@ -54,6 +54,12 @@ app.kubernetes.io/component: test
 app.kubernetes.io/component: backup
 {{- end }}
 
+{{/* The pods that keep the archive. */}}
+{{- define "mokv.archiveLabels" -}}
+{{ include "mokv.releaseLabels" . }}
+app.kubernetes.io/component: archive
+{{- end }}
+
 {{/* The pods that install the seccomp profile. */}}
 {{- define "mokv.seccompLabels" -}}
 {{ include "mokv.releaseLabels" . }}

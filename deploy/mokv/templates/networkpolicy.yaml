@@ -38,6 +38,11 @@ spec:
         - podSelector:
             matchLabels:
               {{- include "mokv.backupLabels" $ | nindent 14 }}
+        {{- if ($.Values.archive).enabled }}
+        - podSelector:
+            matchLabels:
+              {{- include "mokv.archiveLabels" $ | nindent 14 }}
+        {{- end }}
       {{- end }}
     - ports:
         - port: {{ .Values.metricsPort }}

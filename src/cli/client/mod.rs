@@ -167,6 +167,23 @@ impl ClientArgs {
         })
     }
 
+    /// Returns the contents of the files with certificates and the password, or `None` if they cannot be
+    /// read a second time.
+    pub(crate) fn files(&self) -> Option<Vec<Vec<u8>>> {
+        let paths = [&self.cacert, &self.cert, &self.key_file].map(Option::as_deref);
+        let paths = paths.into_iter().chain([self.user.password_file().ok()?]).flatten();
+        let read = |path: &Path| {
+            let path = values::expand_home(path.to_owned()).ok().filter(|it| it.is_file())?;
+            std::fs::read(path).ok()
+        };
+        paths.map(read).collect()
+    }
+
+    /// Returns a further client within [`ClientArgs::run`], with the present [`files`](ClientArgs::files).
+    pub(crate) fn renewed(&self) -> Result<Client, CliError> {
+        client(self.endpoints(), self.options()?, self.cacert.as_deref(), self.credentials()?)
+    }
+
     fn credentials(&self) -> Result<Option<Credentials>, CliError> {
         self.user.credentials(&self.endpoints().join(","))
     }

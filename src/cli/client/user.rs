@@ -68,6 +68,15 @@ impl UserArgs {
         Ok(Some(Credentials::new(name, password.map_err(CliError::Usage)?)))
     }
 
+    /// Returns the file from which the password is read again, or else `Err` if that needs a prompt.
+    pub(super) fn password_file(&self) -> Result<Option<&Path>, ()> {
+        match self.choose(is_variable).map_err(drop)? {
+            Some((_, Password::File(path))) => Ok(Some(path)),
+            Some((_, Password::Prompt)) => Err(()),
+            Some((_, Password::Given(_))) | None => Ok(None),
+        }
+    }
+
     /// Sets the user and the password, unless any is given. Returns whether it did.
     pub(super) fn set_if_missing(&mut self, user: String, password: Option<String>) -> bool {
         let is_missing =

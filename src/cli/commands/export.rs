@@ -9,12 +9,9 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use indicatif::{ProgressBar, ProgressStyle};
-use mokv_client::etcdserverpb::request_op::Request;
-use mokv_client::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
-use mokv_client::{Client, MAX_VALUE_BYTES};
+use mokv_client::{Client, Compare, Keys, MAX_VALUE_BYTES, PutRequest, RangeRequest, TxnRequest};
 use serde::{Deserialize, Serialize};
 
-use super::list::{Pages, with_prefix};
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, tell};
 use crate::cli::file::{self, about};
@@ -23,10 +20,11 @@ use crate::server::MAX_KEY_BYTES;
 
 /// More than the longest key and value, with each byte escaped as `\u0000`.
 const MAX_LINE_BYTES: usize = 8 << 20;
-/// The most operations that a server accepts in a transaction.
-const BATCH_KEYS: usize = 128;
-/// A batch is sent once it has this size. With one more value it still fits into a transaction.
-const BATCH_BYTES: usize = 256 << 10;
+/// A server accepts 128 operations in a transaction. etcd counts those of an inner one too.
+pub(super) const BATCH_KEYS: usize = 127;
+/// A batch is sent once it has this size. With its keys twice and one more value it still fits into a
+/// transaction.
+pub(super) const BATCH_BYTES: usize = 192 << 10;
 
 const EXPORT_HELP: &str = "\
 All keys are written as they were at one moment, a line each, whatever --output says:
@@ -47,21 +45,24 @@ pub(crate) struct ExportArgs {
     /// Only keys that begin with this
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     prefix: String,
+    /// Write the keys as they were at this revision, unless it was compacted
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=i64::MAX as u64))]
+    revision: Option<u64>,
     #[command(flatten)]
     client: ClientArgs,
 }
 
 const IMPORT_HELP: &str = "\
 Reads the lines of `mokv export` or `mokv list -o json`; only key and value are required. Empty lines \
-and those that begin with # are skipped. Existing keys are overwritten, and all get new revisions.
+and those that begin with # are skipped. Existing keys are overwritten unless --if-absent is given. Written keys get new revisions.
 
 A file is checked before the first write; a pipe is not. An import is not atomic, and may be repeated \
 after a failure.
 
 Output:
-  plain  the number of keys (the default)
+  plain  the number of keys, without the skipped ones (the default)
   table  KEYS
-  json   {\"keys\"}";
+  json   {\"keys\"}, and with --if-absent \"skipped\"";
 
 /// Sets the keys and values of an export.
 #[derive(Debug, clap::Args)]
@@ -70,6 +71,9 @@ pub(crate) struct ImportArgs {
     /// The file to read, or - for stdin
     #[arg(default_value = "-")]
     file: PathBuf,
+    /// Skip the keys that have a value; of several lines with one key, the first counts
+    #[arg(long)]
+    if_absent: bool,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -116,9 +120,11 @@ fn write_lines(
     let bar = if is_on_screen { ProgressBar::hidden() } else { progress(Some(0)) };
     let mut out = BufWriter::new(out);
     args.client.run(|client| async move {
-        let (mut pages, mut leased) = (Pages::new(&client, with_prefix(&args.prefix)), 0);
+        let request = RangeRequest::new(Keys::prefix(&args.prefix));
+        let (mut pages, mut leased) =
+            (client.pages(request.at_revision(args.revision.unwrap_or(0))), 0);
         while let Some(page) = pages.next().await? {
-            bar.set_length(pages.count);
+            bar.set_length(pages.total());
             bar.inc(page.len() as u64);
             leased += page.iter().filter(|pair| pair.lease != 0).count();
             for pair in page {
@@ -164,25 +170,27 @@ pub(crate) fn import(args: &ImportArgs) -> Result<(), CliError> {
         }
         Box::new(file)
     };
-    let bar = &progress(count);
-    let stored = args.client.run(|client| store(client, pairs(path, input), bar));
-    let keys = bar.position();
+    let (bar, mut skipped) = (&progress(count), args.if_absent.then_some(0));
+    let stored = args.client.run(|client| store(client, pairs(path, input), skipped.as_mut(), bar));
+    let keys = bar.position() - skipped.unwrap_or(0);
     bar.finish_and_clear();
     stored.inspect_err(|_| tell(&format!("mokv: the import stopped after {keys} keys")))?;
     let (mut printer, format) = (Printer::stdout(), args.client.output.unwrap_or(Format::Plain));
-    printer.rows(
-        format,
-        &["KEYS"],
-        [[keys.to_string()]].into_iter(),
-        &serde_json::json!({"keys": keys}),
-    )?;
+    let mut json = serde_json::json!({"keys": keys});
+    if let Some(skipped) = skipped {
+        tell(&format!("mokv: skipped {skipped} keys that have a value"));
+        json["skipped"] = skipped.into();
+    }
+    printer.rows(format, &["KEYS"], [[keys.to_string()]].into_iter(), &json)?;
     printer.finish()
 }
 
-/// Writes the pairs in batches, one after the other, so that the last value of a key wins.
+/// Writes the pairs in batches, one after the other, so that the last value of a key wins. With `skipped`,
+/// it writes only keys without a value, and counts the others there.
 async fn store(
     client: Client,
     pairs: impl Iterator<Item = Result<(Bytes, Bytes), CliError>>,
+    mut skipped: Option<&mut u64>,
     bar: &ProgressBar,
 ) -> Result<(), CliError> {
     let mut pairs = pairs.peekable();
@@ -195,13 +203,20 @@ async fn store(
         {
             let (key, value) = pair?;
             (count, bytes) = (count + 1, bytes + key.len() + value.len());
-            batch.insert(key, value);
+            if skipped.is_none() || !batch.contains_key(&key) {
+                batch.insert(key, value);
+            }
         }
-        let put = |(key, value)| RequestOp {
-            request: Some(Request::RequestPut(PutRequest { key, value, ..PutRequest::default() })),
-        };
-        let success = batch.into_iter().map(put).collect();
-        client.txn(TxnRequest { success, ..TxnRequest::default() }).await?;
+        let puts = batch.into_iter().map(|(key, value)| PutRequest::new(key, value));
+        if let Some(skipped) = &mut skipped {
+            let guard =
+                |put: PutRequest| TxnRequest::new().when(Compare::absent(&put.key)).then(put);
+            let response =
+                client.txn(puts.map(guard).fold(TxnRequest::new(), TxnRequest::then)).await?;
+            **skipped += (count - response.inner().filter(|it| it.succeeded).count()) as u64;
+        } else {
+            client.txn(puts.fold(TxnRequest::new(), TxnRequest::then)).await?;
+        }
         bar.inc(count as u64);
     }
     Ok(())
@@ -265,7 +280,7 @@ fn decode(text: String, encoding: Option<Encoding>) -> Result<Bytes, String> {
 }
 
 /// Returns a count of keys on stderr, which is only visible in a terminal.
-fn progress(total: Option<u64>) -> ProgressBar {
+pub(super) fn progress(total: Option<u64>) -> ProgressBar {
     let (bar, template) = match total {
         Some(total) => {
             (ProgressBar::new(total), "{bar:40} {human_pos} of {human_len} keys, {eta} left")
@@ -309,7 +324,7 @@ mod tests {
     fn a_batch_fits_into_a_transaction() {
         const {
             assert!(
-                BATCH_BYTES + MAX_KEY_BYTES + MAX_VALUE_BYTES
+                2 * (BATCH_BYTES + MAX_KEY_BYTES) + MAX_VALUE_BYTES
                     < crate::store::TxnLimits::DEFAULT.bytes
             )
         };

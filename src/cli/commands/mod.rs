@@ -1,5 +1,6 @@
 //! The commands of the program. `cli/mod.rs` says which file has which.
 
+pub(super) mod archive;
 pub(super) mod check;
 pub(super) mod dev;
 pub(super) mod doctor;
@@ -18,5 +19,6 @@ pub(super) mod serve;
 pub(super) mod snapshot;
 pub(super) mod status;
 pub(super) mod txn;
+pub(super) mod undo;
 pub(super) mod upgrade;
 pub(super) mod watch;

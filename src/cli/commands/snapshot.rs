@@ -7,15 +7,16 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use flate2::bufread::MultiGzDecoder;
-use indicatif::{ProgressBar, ProgressStyle};
 use tempfile::NamedTempFile;
 
+use crate::cli::archive::{Archive, is_archive};
 use crate::cli::client::ClientArgs;
 use crate::cli::config::{self, ServeArgs};
 use crate::cli::exit::{CliError, tell};
 use crate::cli::file::{self, about, directory_of};
-use crate::cli::output::{Format, Printer};
-use crate::server::backup::{self, Progress, Summary, Verified, Verifier};
+use crate::cli::input::moment::{self, Moment};
+use crate::cli::output::{Format, Printer, progress};
+use crate::server::backup::{self, Summary, Verified, Verifier};
 
 /// The commands for backups.
 #[derive(Debug, Subcommand)]
@@ -32,10 +33,12 @@ pub(crate) enum SnapshotCommand {
         #[command(flatten)]
         client: Box<ClientArgs>,
     },
-    /// Restore a backup in an empty data directory, for a member of a new cluster
+    /// Restore a backup, or a moment of an archive, in an empty data directory, for a member of a new cluster
     Restore {
         #[command(flatten)]
         input: Input,
+        #[command(flatten)]
+        at: At,
         /// Add this to the revision, so that none repeats: more than the writes since the backup
         #[arg(long, value_name = "N", default_value_t = 0)]
         bump_revision: u64,
@@ -49,27 +52,52 @@ pub(crate) enum SnapshotCommand {
     Status {
         #[command(flatten)]
         input: Input,
+        #[command(flatten)]
+        at: At,
         /// plain, table or json [default: plain]
         #[arg(short, long, value_name = "FORMAT", value_enum, hide_possible_values = true)]
         output: Option<Format>,
     },
-    /// Convert a backup to a snapshot of etcd, or the reverse, with its history, leases and users
+    /// Convert a backup or an archive to a snapshot of etcd, or the reverse, with its history, leases and users
     Convert {
         #[command(flatten)]
         input: Input,
-        /// The new file, in the other format
+        /// The new file
         converted: PathBuf,
+        #[command(flatten)]
+        at: At,
+        /// The format of the new file [default: the other one than that of the source]
+        #[arg(long, value_name = "FORMAT", value_enum)]
+        to: Option<Kind>,
     },
 }
 
 // A file to verify or restore.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Input {
-    /// The backup, or a snapshot of etcd 3.4 to 3.7; it may be gzipped, and - is standard input
-    file: PathBuf,
+    /// A backup or a snapshot of etcd 3.4 to 3.7, which may be gzipped; - for standard input; or an
+    /// archive: s3://BUCKET/PATH or a directory
+    pub(super) file: PathBuf,
     /// Accept a file of etcd without a valid SHA-256, such as member/snap/db of a stopped member
     #[arg(long)]
-    skip_hash_check: bool,
+    pub(super) skip_hash_check: bool,
+}
+
+// A moment of an archive.
+#[derive(Debug, clap::Args)]
+pub(crate) struct At {
+    /// The revision or time in an archive: 1234, '20m ago', '2026-12-27 14:05' [default: the latest]
+    #[arg(long = "at", value_name = "MOMENT", value_parser = moment::parse)]
+    moment: Option<Moment>,
+    /// The timeline of the archive [default: the newest, or that of the time]
+    #[arg(long, value_name = "N")]
+    timeline: Option<u32>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Kind {
+    Mokv,
+    Etcd,
 }
 
 // The origin of a backup, if it is not a running member.
@@ -122,26 +150,27 @@ pub(crate) fn run(command: SnapshotCommand) -> Result<(), CliError> {
             }
             Ok(())
         }
-        SnapshotCommand::Restore { input, bump_revision, mark_compacted, serve } => {
+        SnapshotCommand::Restore { input, at, bump_revision, mark_compacted, serve } => {
             if mark_compacted != (bump_revision > 0) {
                 let why = "--bump-revision above 0 and --mark-compacted need each other; give both";
                 return Err(CliError::Usage(why.to_owned()));
             }
-            restore(&input, bump_revision, &serve)
+            restore(&input, &at, bump_revision, &serve)
         }
-        SnapshotCommand::Status { input, output } => {
-            print(Printer::stdout(), &input.verify()?.0.summary, output)
+        SnapshotCommand::Status { input, at, output } => {
+            print(Printer::stdout(), &input.read(&at)?.0.summary, output)
         }
-        SnapshotCommand::Convert { input, converted } => {
+        SnapshotCommand::Convert { input, converted, at, to } => {
             if converted.as_os_str() == "-" || converted == input.file {
                 return Err(CliError::Usage(
                     "give the converted backup a file name of its own".into(),
                 ));
             }
             check_target(&converted)?;
-            let (backup, _copy) = input.verify()?;
+            let (backup, _copy) = input.read(&at)?;
+            let is_for_etcd = to.map_or(backup.summary.etcd.is_none(), |to| to == Kind::Etcd);
             let summary = file::replace(&converted, |part| {
-                backup::convert(backup, &mut part.as_file(), progress())
+                backup::convert(backup, is_for_etcd, &mut part.as_file(), progress())
                     .map_err(|error| about(&converted, error))?;
                 Ok(verify(part.path(), false)?.summary)
             })?;
@@ -151,8 +180,22 @@ pub(crate) fn run(command: SnapshotCommand) -> Result<(), CliError> {
 }
 
 impl Input {
+    /// Verifies the backup, or puts one together from an archive.
+    fn read(&self, at: &At) -> Result<(Verified, Option<NamedTempFile>), CliError> {
+        let has_moment = at.moment.is_some() || at.timeline.is_some();
+        if !(is_archive(&self.file) || has_moment && self.file.is_dir()) {
+            let why =
+                format!("{} is no archive; --at and --timeline need one", self.file.display());
+            return if has_moment { Err(CliError::Usage(why)) } else { self.verify() };
+        }
+        let archive = Archive::open(&self.file)?;
+        let backup = archive.backup(&archive.locate(at.moment, at.timeline)?)?;
+        backup.warnings.iter().for_each(|warning| tell(&format!("mokv: warning: {warning}")));
+        Ok((backup, None))
+    }
+
     /// Verifies the backup. It is read several times, so a stream or a gzipped file is copied first.
-    fn verify(&self) -> Result<(Verified, Option<NamedTempFile>), CliError> {
+    pub(super) fn verify(&self) -> Result<(Verified, Option<NamedTempFile>), CliError> {
         let failed = |error: io::Error| about(&self.file, error);
         let open = || fs::File::open(&self.file).map(BufReader::new);
         let mut stream: Box<dyn BufRead> = if self.file.as_os_str() == "-" {
@@ -280,11 +323,11 @@ fn remove_older(path: &Path, cluster: &str, keep: usize) -> Result<(), CliError>
     backups[..older].iter().try_for_each(|(_, backup)| fs::remove_file(backup)).map_err(failed)
 }
 
-fn restore(input: &Input, bump: u64, serve: &ServeArgs) -> Result<(), CliError> {
+fn restore(input: &Input, at: &At, bump: u64, serve: &ServeArgs) -> Result<(), CliError> {
     let settings = config::resolve(serve)?.settings;
     config::etcd::unread_variables().inspect(|it| tell(&format!("mokv: warning: {it}")));
     // A damaged backup must leave the data directory empty.
-    let (backup, _copy) = input.verify()?;
+    let (backup, _copy) = input.read(at)?;
     let max_bump = backup::MAX_BUMPED_REVISION.saturating_sub(backup.summary.revision);
     if bump > max_bump {
         return Err(CliError::Usage(format!(
@@ -339,18 +382,4 @@ fn print(
         Format::Json => printer.json(summary)?,
     }
     printer.finish()
-}
-
-/// Returns a bar on stderr, which is only visible in a terminal.
-fn progress() -> impl Progress {
-    let style = ProgressStyle::with_template("{msg} {bar:40} {bytes} of {total_bytes}, {eta} left");
-    let bar = ProgressBar::new(0).with_style(style.expect("the template is valid"));
-    move |stage, done, total| {
-        if bar.message() != stage {
-            bar.reset();
-            bar.set_message(stage);
-        }
-        bar.set_length(total);
-        bar.set_position(done);
-    }
 }

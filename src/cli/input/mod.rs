@@ -3,5 +3,6 @@
 pub(super) mod arguments;
 pub(super) mod environment;
 pub(super) mod marks;
+pub(super) mod moment;
 pub(super) mod values;
 pub(super) mod words;

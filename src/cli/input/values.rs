@@ -3,9 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use bytes::Bytes;
 use clap::builder::{PathBufValueParser, TypedValueParser};
-use mokv_client::prefix_end;
+use mokv_client::Keys;
 
 use crate::server::data_dir::has_data;
 use crate::server::data_dir::was_member;
@@ -65,12 +64,9 @@ pub(crate) fn list(text: &str) -> Vec<String> {
     text.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect()
 }
 
-/// Returns the range of one key, or of all that begin with it.
-pub(crate) fn range_of(key: &[u8], is_prefix: bool) -> (Bytes, Bytes) {
-    let end = if is_prefix { prefix_end(key) } else { Bytes::new() };
-    // An empty prefix means all keys, from the least one on.
-    let start = if is_prefix && key.is_empty() { b"\0" } else { key };
-    (Bytes::from(start.to_owned()), end)
+/// Returns one key, or all that begin with it.
+pub(crate) fn keys(key: &str, is_prefix: bool) -> Keys {
+    if is_prefix { Keys::prefix(key) } else { key.into() }
 }
 
 /// Returns whether `text` names the data of a server: as its directory, as its name under etcd's

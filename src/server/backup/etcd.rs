@@ -258,7 +258,7 @@ impl<R: Read + Seek> Import<R> {
     /// # Errors
     /// When they do not.
     pub fn check_memory(&self, limit_bytes: usize) -> Result<(), ImportError> {
-        let needed_bytes = self.survey.present_bytes().div_ceil(7) * 8;
+        let needed_bytes = self.survey.needed_bytes();
         if needed_bytes <= limit_bytes {
             return Ok(());
         }
@@ -353,6 +353,15 @@ impl History {
         };
         Ok(Some(item))
     }
+}
+
+/// Checks the SHA-256 of a file of `len_bytes`, and returns its revision. Keeps no key in memory.
+pub(super) fn revision_of(len_bytes: u64, file: impl Read + Seek) -> Result<u64, ImportError> {
+    let mut bolt = Bolt::open(file, len_bytes)?;
+    check_hash(bolt.file(), len_bytes, &|_, _, _| {})?;
+    let (compacted, mut history) = (read_meta(&mut bolt)?, History::open(&mut bolt)?);
+    while history.next(&mut bolt)?.is_some() {}
+    Ok(history.revision.max(compacted).max(1))
 }
 
 /// Opens a bucket. etcd creates all of them at its first start.
@@ -489,7 +498,7 @@ fn read_named<T: Message + Default>(
 }
 
 /// Returns the start of a key as text that is safe in a terminal.
-fn shown(key: &[u8]) -> String {
+pub(super) fn shown(key: &[u8]) -> String {
     let start = &key[..key.len().min(SHOWN_KEY_BYTES)];
     format!("\"{}\"{}", start.escape_ascii(), if start.len() < key.len() { "..." } else { "" })
 }

@@ -127,6 +127,11 @@ impl Survey {
         self.keys.values().map(|present| present.memory_bytes as usize + INDEXED_KEY_BYTES).sum()
     }
 
+    /// Returns the least memory limit of a member with these keys.
+    pub(super) fn needed_bytes(&self) -> usize {
+        self.present_bytes().div_ceil(7) * 8
+    }
+
     /// Returns the first revision from which on keys and history take [their share](share) of the memory.
     pub(super) fn first_kept(&self, limit_bytes: usize) -> u64 {
         let excess = self

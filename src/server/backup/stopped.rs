@@ -72,16 +72,16 @@ pub fn salvage(
     write(state.into_parts(), false, out)
 }
 
-/// Writes a backup of mökv as a snapshot of etcd, for which it holds all versions in memory, or the reverse.
+/// Writes a backup in mökv's format or in etcd's, for which it holds all versions in memory.
 ///
 /// # Errors
 /// When a file cannot be read or written.
 pub fn convert(
     backup: Verified,
+    is_for_etcd: bool,
     out: &mut impl Write,
     progress: impl Progress,
 ) -> Result<(), ServeError> {
-    let is_for_etcd = backup.summary.etcd.is_none();
     let parts =
         backup.select(usize::MAX, 0, move |_, done, total| progress("converting", done, total))?;
     write(parts, is_for_etcd, out)

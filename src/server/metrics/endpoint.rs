@@ -39,22 +39,40 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause after a failed accept. The usual cause is a lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
+/// Returns the response for a path.
+type Responder = Arc<dyn Fn(&str) -> prometheus::Result<Response<String>> + Send + Sync>;
+
 /// Serves the metrics at `addr` on a separate thread, until the process ends.
 pub(in crate::server) fn serve(
     metrics: Arc<Metrics>,
     shared: Arc<Shared>,
     addr: SocketAddr,
 ) -> io::Result<()> {
+    listen(addr, Arc::new(move |path| respond(&metrics, &shared, path)))
+}
+
+/// Serves the result of `text` at every path, for a process that is no server.
+///
+/// # Errors
+/// When the address cannot be bound.
+pub fn serve_metrics(
+    addr: SocketAddr,
+    text: impl Fn() -> prometheus::Result<String> + Send + Sync + 'static,
+) -> io::Result<()> {
+    listen(addr, Arc::new(move |_| text().map(metrics_response)))
+}
+
+fn listen(addr: SocketAddr, respond: Responder) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let socket = crate::runtime::bound(addr, socket2::Type::STREAM, false)?;
     socket.listen(1024).and_then(|()| socket.set_nonblocking(true))?;
     let listener = runtime.block_on(async { TcpListener::from_std(socket.into()) })?;
-    let accept = move || runtime.block_on(accept_all(listener, metrics, shared));
+    let accept = move || runtime.block_on(accept_all(listener, respond));
     std::thread::Builder::new().name("mokv-metrics".to_owned()).spawn(accept)?;
     Ok(())
 }
 
-async fn accept_all(listener: TcpListener, metrics: Arc<Metrics>, shared: Arc<Shared>) {
+async fn accept_all(listener: TcpListener, respond: Responder) {
     let mut connections: VecDeque<JoinHandle<()>> = VecDeque::new();
     loop {
         match listener.accept().await {
@@ -65,8 +83,7 @@ async fn accept_all(listener: TcpListener, metrics: Arc<Metrics>, shared: Arc<Sh
                 {
                     oldest.abort();
                 }
-                let (metrics, shared) = (Arc::clone(&metrics), Arc::clone(&shared));
-                connections.push_back(tokio::spawn(serve_connection(stream, metrics, shared)));
+                connections.push_back(tokio::spawn(serve_connection(stream, Arc::clone(&respond))));
                 // During a flood, the connection begins before others can take its place.
                 yield_now().await;
             }
@@ -78,7 +95,7 @@ async fn accept_all(listener: TcpListener, metrics: Arc<Metrics>, shared: Arc<Sh
     }
 }
 
-async fn serve_connection(stream: TcpStream, metrics: Arc<Metrics>, shared: Arc<Shared>) {
+async fn serve_connection(stream: TcpStream, respond: Responder) {
     let connection = http1::Builder::new()
         .keep_alive(false)
         .max_buf_size(MAX_HEAD_BYTES)
@@ -86,7 +103,7 @@ async fn serve_connection(stream: TcpStream, metrics: Arc<Metrics>, shared: Arc<
         .header_read_timeout(HEAD_TIMEOUT)
         .serve_connection(
             TokioIo::new(stream),
-            service_fn(|request| ready(respond(&metrics, &shared, request.uri().path()))),
+            service_fn(|request| ready(respond(request.uri().path()))),
         );
     match timeout(CONNECTION_TIMEOUT, connection).await {
         Ok(Ok(())) => {}
@@ -114,7 +131,11 @@ fn respond(
         *hint.status_mut() = StatusCode::NOT_FOUND;
         return Ok(hint);
     }
-    let mut response = Response::new(metrics.text()?);
+    metrics.text().map(metrics_response)
+}
+
+fn metrics_response(text: String) -> Response<String> {
+    let mut response = Response::new(text);
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(TEXT_FORMAT));
-    Ok(response)
+    response
 }

@@ -25,6 +25,7 @@ use prometheus::TextEncoder;
 use strum::VariantArray;
 
 pub(super) use endpoint::serve;
+pub use endpoint::serve_metrics;
 pub(super) use etcd::PeerTally;
 pub(super) use rpc::RpcTally;
 pub(super) use table::Metrics;

@@ -1,0 +1,151 @@
+//! Keeps the objects of an archive as files that only their owner can read.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, BufWriter, ErrorKind, Read};
+use std::ops::Range;
+use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tempfile::NamedTempFile;
+
+use crate::archive::{Bucket, MARKER};
+use crate::cli::file::directory_of;
+
+/// The start of the name of a file that is being written.
+const PART_PREFIX: &str = ".mokv-part-";
+/// The time without a write after which such a file counts as left by a killed archiver.
+const PART_LIFETIME: Duration = Duration::from_secs(3600);
+
+pub(super) struct Directory {
+    root: PathBuf,
+    /// True once this process has written the marker. An empty mount point is no place for objects.
+    is_marked: AtomicBool,
+}
+
+impl Directory {
+    pub(super) fn new(root: PathBuf) -> Directory {
+        Directory { root, is_marked: AtomicBool::new(false) }
+    }
+
+    fn check_presence(&self) -> io::Result<()> {
+        if !self.root.is_dir() {
+            return Err(io::Error::other("no such directory"));
+        } else if self.is_marked.load(Ordering::Relaxed) && !self.root.join(MARKER).exists() {
+            return Err(io::Error::other(
+                "the archive is gone; mount it, or restart for a new one",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Creates the directory if it is missing, and removes abandoned parts.
+    pub(super) fn prepare(&self) -> io::Result<()> {
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.root)?;
+        // A directory may be writable and not readable.
+        File::open(directory_of(&self.root)).map_or(Ok(()), |dir| dir.sync_all())?;
+        for entry in fs::read_dir(&self.root)?.flatten() {
+            let age = entry.metadata().and_then(|it| it.modified()).map(|it| it.elapsed());
+            if entry.file_name().to_string_lossy().starts_with(PART_PREFIX)
+                && age.is_ok_and(|age| age.is_ok_and(|age| age > PART_LIFETIME))
+            {
+                let _ = fs::remove_file(entry.path());
+            }
+        }
+        Ok(())
+    }
+
+    /// Tells a missing object from a missing directory, such as one that is no longer mounted.
+    fn judge(&self, error: io::Error) -> io::Error {
+        match error.kind() {
+            ErrorKind::NotFound => self.check_presence().err().unwrap_or(error),
+            _ => error,
+        }
+    }
+
+    /// Writes a durable file, and creates the folders of its name, but never the root.
+    fn stage(&self, name: &str, content: &mut dyn Read) -> io::Result<(NamedTempFile, u64)> {
+        self.check_presence()?;
+        let part = tempfile::Builder::new().prefix(PART_PREFIX).tempfile_in(&self.root);
+        let part = part.map_err(|error| self.judge(error.kind().into()))?;
+        let mut out = BufWriter::with_capacity(1 << 20, part.as_file());
+        let bytes = io::copy(content, &mut out)?;
+        out.into_inner()?.sync_data()?;
+        for (end, _) in name.match_indices('/') {
+            let folder = self.root.join(&name[..end]);
+            match DirBuilder::new().mode(0o700).create(&folder) {
+                Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+                created => created.and_then(|()| sync_parent(&folder))?,
+            }
+        }
+        Ok((part, bytes))
+    }
+}
+
+fn sync_parent(path: &Path) -> io::Result<()> {
+    File::open(directory_of(path))?.sync_all()
+}
+
+impl Bucket for Directory {
+    fn folders(&self) -> io::Result<Vec<String>> {
+        let entries = fs::read_dir(&self.root).map_err(|error| self.judge(error))?;
+        entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
+    }
+
+    fn list(&self, folder: &str, after: &str, each: &mut dyn FnMut(&str, u64)) -> io::Result<()> {
+        let entries = match fs::read_dir(self.root.join(folder)).map_err(|it| self.judge(it)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+            entries => entries?,
+        };
+        for entry in entries {
+            let entry = entry?;
+            let name = entry.file_name();
+            let Some(name) = name.to_str().filter(|name| *name > after) else { continue };
+            match fs::metadata(entry.path()).map_err(|error| self.judge(error)) {
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                metadata => each(name, metadata?.len()),
+            }
+        }
+        Ok(())
+    }
+
+    fn read(&self, name: &str, range: Option<Range<u64>>) -> io::Result<Bytes> {
+        let path = self.root.join(name);
+        let read = range.map_or_else(
+            || fs::read(&path),
+            |Range { start, end }| {
+                let file = File::open(&path)?;
+                let mut bytes =
+                    vec![0; end.min(file.metadata()?.len()).saturating_sub(start) as usize];
+                file.read_exact_at(&mut bytes, start).map(|()| bytes)
+            },
+        );
+        read.map(Bytes::from).map_err(|error| self.judge(error))
+    }
+
+    fn create(&self, name: &str, bytes: Bytes) -> io::Result<bool> {
+        let path = self.root.join(name);
+        let is_new = match self.stage(name, &mut &bytes[..])?.0.persist_noclobber(&path) {
+            Err(failed) if failed.error.kind() == ErrorKind::AlreadyExists => false,
+            persisted => persisted.map(|_| true)?,
+        };
+        self.is_marked.fetch_or(name == MARKER, Ordering::Relaxed);
+        // The creator of an existing file may have died before this step.
+        sync_parent(&path).map(|()| is_new)
+    }
+
+    fn upload(&self, name: &str, content: &mut dyn Read) -> io::Result<u64> {
+        let (path, (part, bytes)) = (self.root.join(name), self.stage(name, content)?);
+        part.persist(&path)?;
+        sync_parent(&path).map(|()| bytes)
+    }
+
+    fn delete(&self, name: &str) -> io::Result<()> {
+        match fs::remove_file(self.root.join(name)).map_err(|error| self.judge(error)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! The metrics of `mokv archive run`.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use prometheus::core::Collector;
+use prometheus::{Gauge, IntCounter, IntCounterVec, IntGauge, Opts, Registry, TextEncoder};
+
+use crate::cli::input::moment::now_ms;
+
+pub(super) struct Metrics {
+    registry: Registry,
+    /// The time from which the lag counts. It is not exported.
+    pub(super) current_ms: IntGauge,
+    lag: Gauge,
+    pub(super) revision: IntGauge,
+    pub(super) source_revision: IntGauge,
+    pub(super) timeline: IntGauge,
+    pub(super) spool_bytes: IntGauge,
+    pub(super) holes: IntCounter,
+    pub(super) bases: IntCounter,
+    pub(super) failures: IntCounterVec,
+}
+
+/// The work that can fail, as the label `task` names it.
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr, strum::VariantArray,
+)]
+#[strum(serialize_all = "lowercase")]
+pub(super) enum Task {
+    Watch,
+    Log,
+    Base,
+    Prune,
+}
+
+impl Metrics {
+    pub(super) fn new() -> Metrics {
+        fn add<T: Collector + Clone + 'static>(to: &Registry, metric: prometheus::Result<T>) -> T {
+            let metric = metric.expect("the name is valid");
+            to.register(Box::new(metric.clone())).expect("the name is new");
+            metric
+        }
+        let registry = Registry::new();
+        let opts = |name, help| Opts::new(name, help).namespace("mokv_archive");
+        let gauge = |name, help| add(&registry, IntGauge::with_opts(opts(name, help)));
+        let counter = |name, help| add(&registry, IntCounter::with_opts(opts(name, help)));
+        let lag = opts("lag_seconds", "The age of the newest state that can be restored");
+        let failures = opts("failures_total", "Failed attempts, which are repeated");
+        let metrics = Metrics {
+            current_ms: IntGauge::new("current_ms", "Not exported").expect("the name is valid"),
+            lag: add(&registry, Gauge::with_opts(lag)),
+            revision: gauge("revision", "The last revision in the archive"),
+            source_revision: gauge("source_revision", "The last revision that the source reported"),
+            timeline: gauge("timeline", "The number of the timeline that is written"),
+            spool_bytes: gauge(
+                "spool_bytes",
+                "The temporary file for changes that wait for the bucket",
+            ),
+            holes: counter("holes_total", "Holes that were recorded in the log"),
+            bases: counter("bases_total", "Bases that were stored"),
+            failures: add(&registry, IntCounterVec::new(failures, &["task"])),
+            registry,
+        };
+        metrics.current_ms.set(now_ms().cast_signed());
+        for task in <Task as strum::VariantArray>::VARIANTS {
+            metrics.failures.with_label_values(&[<&str>::from(task)]);
+        }
+        metrics
+    }
+
+    /// Serves the metrics on a thread of their own, so that the lag also grows if the archiver hangs.
+    pub(super) fn serve(self: Arc<Self>, addr: SocketAddr) -> io::Result<()> {
+        crate::server::serve_metrics(addr, move || {
+            let lag_ms = now_ms().saturating_sub(self.current_ms.get().cast_unsigned());
+            self.lag.set(lag_ms as f64 / 1000.0);
+            TextEncoder::new().encode_to_string(&self.registry.gather())
+        })
+    }
+}

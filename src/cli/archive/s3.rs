@@ -1,0 +1,327 @@
+//! Keeps the objects of an archive in a bucket of S3, or of a server with its API.
+//!
+//! `object_store` signs and retries the requests, and renews the credentials of roles. ureq sends them,
+//! which spares the program a second HTTP client. Errors are built from the status and the code alone:
+//! the body of a refusal can repeat the request's credentials.
+
+use std::error::Error;
+use std::io::{self, ErrorKind, Read};
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_lite::StreamExt;
+use http_body_util::BodyExt;
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Key};
+use object_store::client::{
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
+};
+use object_store::path::Path;
+use object_store::{
+    BackoffConfig, ClientOptions, GetOptions, MultipartUpload, ObjectStore, ObjectStoreExt,
+    PutMode, RetryConfig, RetryError,
+};
+use tokio::runtime::Handle;
+use ureq::tls::{PemItem, RootCerts, TlsConfig};
+
+use crate::archive::Bucket;
+use crate::cli::output::escape;
+
+/// The size of the parts of a large object. S3 takes 10,000 of them.
+const PART_BYTES: u64 = 16 << 20;
+/// The most requests at a time.
+const MAX_REQUESTS: usize = 16;
+/// The longest wait for a connection, and for the next bytes on one.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// The longest body of a response: that of the largest segment.
+const MAX_BODY_BYTES: u64 = 3 << 30;
+/// The variable whose value `false` allows requests to the metadata service of a virtual machine.
+const METADATA_ENV: &str = "AWS_EC2_METADATA_DISABLED";
+/// The lists of CAs of Debian and of Red Hat.
+const SYSTEM_CAS: [&str; 2] =
+    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"];
+
+pub(super) struct S3 {
+    store: AmazonS3,
+    prefix: Path,
+    /// The runtime of a thread of its own, so that calls can block wherever they are made.
+    runtime: Handle,
+}
+
+impl S3 {
+    /// Takes the endpoint and the credentials from the variables of AWS's tools. Sends no request.
+    pub(super) fn new(bucket: &str, prefix: &str) -> Result<S3, String> {
+        let prefix = Path::parse(prefix).map_err(|_| "the path has an empty or invalid part")?;
+        let mut builder = AmazonS3Builder::new();
+        for (name, value) in std::env::vars_os() {
+            let name = name.to_string_lossy().to_ascii_lowercase();
+            // A secret that was saved in an editor ends with a line break.
+            let value = value.to_str().unwrap_or_default().trim();
+            if let Ok(key) = name.parse::<Key>()
+                && name.starts_with("aws_")
+                && !value.is_empty()
+            {
+                if !value.chars().all(|it| it.is_ascii_graphic() || it == ' ') {
+                    return Err(format!("{} has an invalid character", name.to_uppercase()));
+                }
+                builder = builder.with_config(key, value);
+            }
+        }
+        check_settings(&builder)?;
+        let backoff = BackoffConfig { max_backoff: Duration::from_secs(1), ..Default::default() };
+        let retry = RetryConfig { backoff, max_retries: 4, retry_timeout: STALL_TIMEOUT };
+        let builder = builder.with_bucket_name(bucket).with_retry(retry);
+        let store =
+            builder.with_http_connector(Agent::new()?).build().map_err(|it| it.to_string())?;
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        let runtime = runtime.enable_time().max_blocking_threads(MAX_REQUESTS).build();
+        let runtime = runtime.map_err(|error| error.to_string())?;
+        let handle = runtime.handle().clone();
+        let thread = std::thread::Builder::new().name("mokv-s3".to_owned());
+        let started = thread.spawn(move || runtime.block_on(std::future::pending::<()>()));
+        started.map_err(|error| error.to_string())?;
+        Ok(S3 { store, prefix, runtime: handle })
+    }
+
+    fn path(&self, name: &str) -> Path {
+        self.prefix.parts().chain(Path::from(name).parts()).collect()
+    }
+
+    /// Begins a request. The returned function waits for its result.
+    fn begin<T: Send + 'static, F: Future<Output = object_store::Result<T>> + Send + 'static>(
+        &self,
+        name: &str,
+        request: impl FnOnce(AmazonS3, Path) -> F,
+    ) -> impl FnOnce() -> io::Result<T> + 'static {
+        let (request, (sender, result)) =
+            (request(self.store.clone(), self.path(name)), mpsc::channel());
+        self.runtime.spawn(async move { drop(sender.send(request.await)) });
+        move || result.recv().map_err(io::Error::other)?.map_err(|error| explain(&error))
+    }
+
+    fn begin_read(
+        &self,
+        name: &str,
+        range: Option<Range<u64>>,
+    ) -> impl FnOnce() -> io::Result<Bytes> + 'static {
+        let options = GetOptions { range: range.map(Into::into), ..GetOptions::default() };
+        self.begin(name, |store, path| async move {
+            store.get_opts(&path, options).await?.bytes().await
+        })
+    }
+
+    fn upload_parts(
+        &self,
+        upload: &mut Box<dyn MultipartUpload>,
+        mut part: Vec<u8>,
+        content: &mut dyn Read,
+    ) -> io::Result<u64> {
+        let mut bytes = 0;
+        while !part.is_empty() {
+            bytes += part.len() as u64;
+            let sent = self.begin("", |_, _| upload.put_part(part.into()));
+            part = read_part(content)?;
+            sent()?;
+        }
+        Ok(bytes)
+    }
+}
+
+/// Refuses an endpoint that would show a password, and settings without credentials, for which
+/// `object_store` would ask the metadata service.
+fn check_settings(builder: &AmazonS3Builder) -> Result<(), String> {
+    for endpoint in
+        [Key::Endpoint, Key::S3Endpoint].iter().flat_map(|it| builder.get_config_value(it))
+    {
+        let uri = endpoint.parse::<http::Uri>().ok().filter(|_| !endpoint.contains(['@', '?']));
+        if !uri.is_some_and(|uri| matches!(uri.scheme_str(), Some("http" | "https"))) {
+            return Err("AWS_ENDPOINT_URL is invalid; write https://HOST:PORT, without keys".into());
+        }
+    }
+    let has = |keys: &[Key]| keys.iter().all(|key| builder.get_config_value(key).is_some());
+    let has_credentials = has(&[Key::AccessKeyId, Key::SecretAccessKey])
+        || has(&[Key::WebIdentityTokenFile, Key::RoleArn])
+        || has(&[Key::ContainerCredentialsRelativeUri])
+        || has(&[Key::ContainerCredentialsFullUri, Key::ContainerAuthorizationTokenFile])
+        || std::env::var(METADATA_ENV).is_ok_and(|it| it.trim().eq_ignore_ascii_case("false"));
+    has_credentials.then_some(()).ok_or_else(|| {
+        format!(
+            "no credentials; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or {METADATA_ENV}=false \
+             for the role of this virtual machine"
+        )
+    })
+}
+
+fn read_part(content: &mut dyn Read) -> io::Result<Vec<u8>> {
+    let mut part = Vec::with_capacity(PART_BYTES as usize);
+    content.take(PART_BYTES).read_to_end(&mut part).map(|_| part)
+}
+
+fn explain(error: &object_store::Error) -> io::Error {
+    let causes = || std::iter::successors(Some::<&dyn Error>(error), |it| (*it).source());
+    let request = causes().find_map(|cause| cause.downcast_ref::<RetryError>());
+    let Some((status, request)) = request.and_then(|it| Some((it.status()?, it))) else {
+        let cause = causes().last().map(ToString::to_string).unwrap_or_default();
+        return io::Error::other(format!("the request failed: {}", escape(cause.as_bytes())));
+    };
+    let code = request.body().and_then(|it| it.split_once("<Code>")?.1.split_once('<'));
+    let code = code.map_or("", |it| it.0);
+    let (kind, advice) = match (status.as_u16(), code) {
+        (_, "NoSuchBucket") => (ErrorKind::Other, "; create the bucket, or correct its name"),
+        (404, _) => (ErrorKind::NotFound, ""),
+        (304 | 412, _) => (ErrorKind::AlreadyExists, ""),
+        (_, "RequestTimeTooSkewed") => (ErrorKind::Other, "; set the clock of this machine"),
+        (401 | 403, _) => (ErrorKind::PermissionDenied, "; check the credentials and their rights"),
+        (300..=400, _) => (ErrorKind::Other, "; check AWS_REGION and AWS_ENDPOINT_URL"),
+        _ => (ErrorKind::Other, ""),
+    };
+    let code = String::from_iter(code.chars().take_while(char::is_ascii_alphanumeric).take(64));
+    io::Error::new(kind, format!("S3 answers {}{advice}", format!("{status} {code}").trim_end()))
+}
+
+impl Bucket for S3 {
+    fn folders(&self) -> io::Result<Vec<String>> {
+        let list =
+            |store: AmazonS3, path| async move { store.list_with_delimiter(Some(&path)).await };
+        let folders = self.begin("", list)()?.common_prefixes;
+        Ok(folders.iter().filter_map(|it| it.filename().map(str::to_owned)).collect())
+    }
+
+    fn list(&self, folder: &str, after: &str, each: &mut dyn FnMut(&str, u64)) -> io::Result<()> {
+        let mut objects = match (self.path(folder), self.path(&format!("{folder}/{after}"))) {
+            (folder, _) if after.is_empty() => self.store.list(Some(&folder)),
+            (folder, offset) => self.store.list_with_offset(Some(&folder), &offset),
+        };
+        loop {
+            let page;
+            (page, objects) = self.begin("", |_, _| async move {
+                let page: Vec<_> = (&mut objects).take(1000).try_collect().await?;
+                Ok((page, objects))
+            })()?;
+            page.iter().for_each(|it| each(it.location.filename().unwrap_or_default(), it.size));
+            if page.len() < 1000 {
+                return Ok(());
+            }
+        }
+    }
+
+    fn read(&self, name: &str, range: Option<Range<u64>>) -> io::Result<Bytes> {
+        self.begin_read(name, range)()
+    }
+
+    fn read_each(&self, names: &[String]) -> Vec<io::Result<Bytes>> {
+        let begun: Vec<_> = names.iter().map(|name| self.begin_read(name, None)).collect();
+        begun.into_iter().map(|wait| wait()).collect()
+    }
+
+    fn create(&self, name: &str, bytes: Bytes) -> io::Result<bool> {
+        let created = self.begin(name, |store, path| async move {
+            store.put_opts(&path, bytes.into(), PutMode::Create.into()).await
+        });
+        match created() {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(false),
+            created => created.map(|_| true),
+        }
+    }
+
+    fn upload(&self, name: &str, content: &mut dyn Read) -> io::Result<u64> {
+        let part = read_part(content)?;
+        if let bytes @ ..PART_BYTES = part.len() as u64 {
+            self.begin(name, |store, path| async move { store.put(&path, part.into()).await })()?;
+            return Ok(bytes);
+        }
+        let mut upload =
+            self.begin(name, |store, path| async move { store.put_multipart(&path).await })()?;
+        let sent = self.upload_parts(&mut upload, part, content);
+        let is_whole = sent.is_ok();
+        let ended = self.begin(name, |_, _| async move {
+            if is_whole { upload.complete().await.map(drop) } else { upload.abort().await }
+        })();
+        sent.and_then(|bytes| ended.map(|()| bytes))
+    }
+
+    fn delete(&self, name: &str) -> io::Result<()> {
+        match self.begin(name, |store, path| async move { store.delete(&path).await })() {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            deleted => deleted,
+        }
+    }
+}
+
+/// Sends the requests of `object_store`.
+#[derive(Clone, Debug)]
+struct Agent(ureq::Agent);
+
+impl Agent {
+    fn new() -> Result<Agent, String> {
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let tls = TlsConfig::builder().root_certs(trusted()?);
+        let config = ureq::Agent::config_builder()
+            .tls_config(tls.unversioned_rustls_crypto_provider(provider).build())
+            .http_status_as_error(false)
+            .max_redirects(0)
+            .max_idle_connections(MAX_REQUESTS)
+            .max_idle_connections_per_host(MAX_REQUESTS)
+            .timeout_connect(Some(CONNECT_TIMEOUT))
+            .timeout_per_read(Some(STALL_TIMEOUT))
+            .timeout_per_write(Some(STALL_TIMEOUT));
+        Ok(Agent(config.build().new_agent()))
+    }
+
+    fn send(&self, request: http::Request<Bytes>) -> Result<HttpResponse, ureq::Error> {
+        let (head, body) = request.into_parts();
+        let response = match head.method {
+            http::Method::PUT | http::Method::POST => {
+                self.0.run(http::Request::from_parts(head, &body[..]))
+            }
+            _ => self.0.run(http::Request::from_parts(head, ())),
+        };
+        let (head, mut body) = response?.into_parts();
+        let body = body.with_config().limit(MAX_BODY_BYTES).read_to_vec()?;
+        Ok(HttpResponse::from_parts(head, body.into()))
+    }
+}
+
+/// Returns the CAs of a variable or of the system, or else the built-in ones, as the image needs.
+fn trusted() -> Result<RootCerts, String> {
+    let given = ["AWS_CA_BUNDLE", "SSL_CERT_FILE"].into_iter().filter_map(std::env::var_os);
+    let system = SYSTEM_CAS.into_iter().map(PathBuf::from).filter(|path| path.exists());
+    let mut paths = given.filter(|it| !it.is_empty()).map(PathBuf::from).chain(system);
+    let Some(path) = paths.next() else { return Ok(RootCerts::WebPki) };
+    let pem = crate::server::pem::read(&path).map_err(|it| format!("{}: {it}", path.display()))?;
+    let certificates = Vec::from_iter(ureq::tls::parse_pem(&pem).filter_map(|item| match item {
+        Ok(PemItem::Certificate(certificate)) => Some(certificate),
+        _ => None,
+    }));
+    match certificates.is_empty() {
+        true => Err(format!("{} has no certificate in PEM", path.display())),
+        false => Ok(certificates.into()),
+    }
+}
+
+impl HttpConnector for Agent {
+    fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
+        Ok(HttpClient::new(self.clone()))
+    }
+}
+
+#[async_trait::async_trait]
+impl HttpService for Agent {
+    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let ((head, body), agent) = (request.into_parts(), self.clone());
+        let request = http::Request::from_parts(head, body.collect().await?.to_bytes());
+        let sent = tokio::task::spawn_blocking(move || agent.send(request)).await;
+        // Each request of an archive can be repeated, which this kind of error allows.
+        let sent = sent.map_err(|error| HttpError::new(HttpErrorKind::Unknown, error))?;
+        sent.map_err(|error| match error {
+            // The text would have the query, with the token of a role.
+            ureq::Error::BadUri(_) => {
+                HttpError::new(HttpErrorKind::InvalidRequest, io::Error::other("invalid URL"))
+            }
+            error => HttpError::new(HttpErrorKind::Request, error),
+        })
+    }
+}

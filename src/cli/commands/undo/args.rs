@@ -1,0 +1,109 @@
+//! The options of `mokv undo`, and the mistake that they name.
+
+use std::path::PathBuf;
+
+use clap::ArgGroup;
+
+use super::plan::{Mistake, Policy};
+use crate::cli::client::ClientArgs;
+use crate::cli::exit::CliError;
+use crate::cli::input::moment::{self, Moment};
+use crate::cli::output::Format;
+
+const HELP: &str = "\
+Name the mistake in one of these ways:
+
+  mokv undo --revision 812                       all that one revision did
+  mokv undo --prefix app/ --to 800               the deletes since then
+  mokv undo --prefix app/ --to 800 --until 812   the puts and deletes between the two
+  mokv undo --prefix app/ --from monday.mokv     the deletes since the backup
+
+Prints the changes, and asks before it writes. Skips and lists the keys that were written after the \
+mistake, and those whose lease has ended. An undo is not atomic; after a failure, repeat it.
+
+Output, a line a key:
+  plain  create, update, delete or skip, KEY, and the start of the value or the reason (the default)
+  table  ACTION, KEY, DETAIL
+  json   {\"action\", \"key\", \"value\", \"encoding\", \"revision\"} of the old version, and for skip \"reason\"
+
+With --list, a line a revision: REVISION, PUTS, DELETES and the first KEY.";
+
+/// Undoes a mistake.
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+#[command(group = ArgGroup::new("mistake").args(["revision", "to", "from", "list"]).required(true).multiple(true))]
+#[command(group = ArgGroup::new("scope").args(["revision", "prefix", "list"]).required(true).multiple(true))]
+pub(crate) struct UndoArgs {
+    /// Only keys that begin with this; '' is all keys
+    #[arg(long, value_name = "TEXT")]
+    prefix: Option<String>,
+    /// Revert this one revision
+    #[arg(long, value_name = "N", conflicts_with_all = ["to", "until"])]
+    #[arg(value_parser = clap::value_parser!(u64).range(2..=i64::MAX as u64))]
+    pub(super) revision: Option<u64>,
+    /// Put the keys back to this revision or, with an archive, this time: 2026-12-27 14:05, 20m ago
+    #[arg(long, value_name = "TIME|REVISION", value_parser = moment::parse)]
+    to: Option<Moment>,
+    /// The end of the mistake; without it, only deletes are undone
+    #[arg(long, value_name = "TIME|REVISION", value_parser = moment::parse)]
+    until: Option<Moment>,
+    #[command(flatten)]
+    pub(super) source: Source,
+    #[command(flatten)]
+    pub(super) policy: Policy,
+    /// Do not ask
+    #[arg(short, long)]
+    pub(super) yes: bool,
+    /// Print all changes, and write nothing
+    #[arg(long)]
+    pub(super) dry_run: bool,
+    /// Only print the revisions in the cluster's history that changed the keys
+    #[arg(long, conflicts_with_all = ["revision", "to", "until", "from", "yes"])]
+    pub(super) list: bool,
+    #[command(flatten)]
+    pub(super) client: ClientArgs,
+}
+
+// The origin of the old versions, if it is not the cluster.
+#[derive(Debug, clap::Args)]
+pub(super) struct Source {
+    /// Read this archive, backup or snapshot of etcd instead of the cluster's history
+    #[arg(long, value_name = "URL|FILE")]
+    pub(super) from: Option<PathBuf>,
+    /// The timeline of the archive, if it has several
+    #[arg(long, value_name = "N", requires = "from")]
+    pub(super) timeline: Option<u32>,
+    /// Accept a file of etcd without a valid SHA-256
+    #[arg(long, requires = "from")]
+    pub(super) skip_hash_check: bool,
+}
+
+impl UndoArgs {
+    pub(super) fn prefix(&self) -> &[u8] {
+        self.prefix.as_deref().unwrap_or_default().as_bytes()
+    }
+
+    /// Returns the revisions of the mistake. `resolve` gets the base first.
+    pub(super) fn mistake(
+        &self,
+        default_base: Option<u64>,
+        mut resolve: impl FnMut(Moment) -> Result<u64, CliError>,
+    ) -> Result<Mistake, CliError> {
+        let base = self.revision.map(|it| it - 1).map(Moment::Revision).or(self.to);
+        let base = base.or(default_base.map(Moment::Revision));
+        let missing =
+            || CliError::Usage("an archive has many moments; give --to or --revision".into());
+        let base = resolve(base.ok_or_else(missing)?)?;
+        let until = self.revision.map(Moment::Revision).or(self.until).map(resolve).transpose()?;
+        if let Some(until) = until.filter(|until| *until < base) {
+            let problem =
+                format!("--until is revision {until}, which is before {base}; give a later one");
+            return Err(CliError::Usage(problem));
+        }
+        Ok(Mistake { base, until })
+    }
+
+    pub(super) fn format(&self) -> Format {
+        self.client.output.unwrap_or(Format::Plain)
+    }
+}

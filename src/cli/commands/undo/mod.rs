@@ -1,0 +1,277 @@
+//! Puts keys back to what they were before a mistake, in a running cluster: `mokv undo`.
+//!
+//! ```text
+//!   history, backup or archive ──┐
+//!                                ├─► survey ─► plan ─► print, ask ─► writes that compare
+//!   present keys and leases ─────┘
+//!          sources.rs                     plan.rs                 this file
+//! ```
+
+mod args;
+mod plan;
+mod sources;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, BufRead, IsTerminal, Read, Write};
+
+use mokv_client::{Client, Event, KeyValue, Keys, TxnRequest, WatchCreateRequest};
+use serde_json::json;
+
+use super::export::{BATCH_BYTES, BATCH_KEYS, progress};
+use super::watch::json_pair;
+use crate::cli::exit::{CliError, tell};
+use crate::cli::output::{Format, Printer, escape};
+pub(crate) use args::UndoArgs;
+use plan::{Action, Mistake, Policy, Step};
+
+/// The most keys with one action that a terminal shows before the question.
+const MAX_SHOWN_KEYS: usize = 20;
+/// The part of a value that a line shows.
+const MAX_SHOWN_BYTES: usize = 60;
+const MAX_ANSWER_BYTES: u64 = 64;
+
+pub(crate) fn run(args: &UndoArgs) -> Result<(), CliError> {
+    args.client.run(
+        async |client| {
+            if args.list { list(&client, args).await } else { undo(&client, args).await }
+        },
+    )
+}
+
+async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
+    let survey = sources::survey(client, args).await?;
+    let (mistake, ended) = (survey.mistake, ended(client, survey.leases()).await?);
+    let mut steps = survey.plan(&ended, args.policy);
+    let is_cut = !args.dry_run && args.format() != Format::Json && io::stdout().is_terminal();
+    match print(&steps, args.format(), if is_cut { MAX_SHOWN_KEYS } else { usize::MAX }) {
+        // A closed pipe would count as success.
+        Err(error) if !args.dry_run => {
+            return Err(CliError::Failed(format!("{error}; nothing was written")));
+        }
+        printed => printed?,
+    }
+    summarize(&steps, mistake);
+    steps.retain(|step| step.action.is_write());
+    if steps.is_empty() || args.dry_run {
+        tell("mokv: nothing was written");
+        return Ok(());
+    }
+    if !args.yes {
+        confirm(steps.len()).await?;
+    }
+    let (mut done, bar) = (Done::default(), progress(Some(steps.len() as u64)));
+    let mut result = Ok(());
+    while done.steps < steps.len() && result.is_ok() {
+        result = write_batch(client, &mut steps, &mut done, args.policy).await;
+        bar.set_position(done.steps as u64);
+    }
+    bar.finish_and_clear();
+    steps.retain(|step| !step.action.is_write());
+    let printed = if steps.is_empty() { Ok(()) } else { print(&steps, args.format(), usize::MAX) };
+    let revisions =
+        done.revisions.map(|(first, last)| format!(" in the revisions {first} to {last}"));
+    tell(&format!("mokv: put back {} keys{}", done.written, revisions.unwrap_or_default()));
+    if !steps.is_empty() {
+        tell(&format!("mokv: skipped {} more that changed meanwhile", steps.len()));
+    }
+    let flags = flags(mistake);
+    result
+        .inspect_err(|_| tell(&format!("mokv: the undo is incomplete; repeat it with {flags}")))?;
+    printed
+}
+
+/// The progress of the writes.
+#[derive(Default)]
+struct Done {
+    steps: usize,
+    written: usize,
+    /// The first and the last revision of the writes.
+    revisions: Option<(u64, u64)>,
+}
+
+/// Writes the next steps in one transaction. A step whose key or lease has changed becomes a skip.
+async fn write_batch(
+    client: &Client,
+    steps: &mut [Step],
+    done: &mut Done,
+    policy: Policy,
+) -> Result<(), CliError> {
+    let (mut count, mut bytes) = (0, 0);
+    for step in steps[done.steps..].iter().take(BATCH_KEYS) {
+        bytes += step.bytes();
+        // A large value may fit only into a transaction of its own.
+        if count > 0 && bytes > BATCH_BYTES {
+            break;
+        }
+        count += 1;
+    }
+    let batch = steps[done.steps..][..count].iter_mut();
+    let mut batch: Vec<_> = batch.filter(|step| step.action.is_write()).collect();
+    let request = batch.iter().map(|step| step.write()).fold(TxnRequest::new(), TxnRequest::then);
+    let response = match client.txn(request).await {
+        Err(error) if error.is_not_found() => {
+            let ended =
+                ended(client, batch.iter().filter_map(|step| step.lease()).collect()).await?;
+            batch.iter_mut().for_each(|step| step.note_ended(&ended, policy));
+            let problem = || CliError::Failed("a lease was revoked and granted again".to_owned());
+            return if ended.is_empty() { Err(problem()) } else { Ok(()) };
+        }
+        response => response?,
+    };
+    for (step, inner) in batch.into_iter().zip(response.inner()) {
+        if inner.succeeded {
+            let last = response.revision();
+            done.revisions = Some((done.revisions.map_or(last, |(first, _)| first), last));
+            done.written += 1;
+        } else {
+            step.action = Action::SkipWritten;
+        }
+    }
+    done.steps += count;
+    Ok(())
+}
+
+/// Returns those of the leases that have ended.
+async fn ended(client: &Client, leases: BTreeSet<i64>) -> Result<BTreeSet<i64>, CliError> {
+    let (mut ended, bar) = (BTreeSet::new(), progress(Some(leases.len() as u64)));
+    for id in bar.wrap_iter(leases.into_iter()) {
+        match client.time_to_live(id, false).await {
+            Err(error) if error.is_not_found() => _ = ended.insert(id),
+            found => _ = found?,
+        }
+    }
+    bar.finish_and_clear();
+    Ok(ended)
+}
+
+/// Returns the flags that name a mistake by its revisions. A time such as `20m ago` moves.
+fn flags(Mistake { base, until }: Mistake) -> String {
+    match until {
+        Some(until) if until == base + 1 => format!("--revision {until}"),
+        Some(until) => format!("--to {base} --until {until}"),
+        None => format!("--to {base}"),
+    }
+}
+
+fn summarize(steps: &[Step], mistake: Mistake) {
+    let [create, update, delete, written, ended] =
+        [Action::Create, Action::Update, Action::Delete, Action::SkipWritten, Action::SkipEnded]
+            .map(|action| steps.iter().filter(|step| step.action == action).count());
+    let flags = flags(mistake);
+    tell(&format!(
+        "mokv: undo {flags}: {create} keys to create, {update} to update, {delete} to delete"
+    ));
+    if written > 0 {
+        let remedy = if mistake.until.is_some() { "--overwrite" } else { "--until or --overwrite" };
+        tell(&format!(
+            "mokv: skipping {written} keys that were written later; {remedy} includes them"
+        ));
+    }
+    if ended > 0 {
+        tell(&format!(
+            "mokv: skipping {ended} keys whose lease has ended; --drop-ended-leases includes them"
+        ));
+    }
+}
+
+/// Asks on stderr, and fails unless stdin agrees. The connections stay alive meanwhile.
+async fn confirm(count: usize) -> Result<(), CliError> {
+    let _unread = write!(io::stderr(), "Write these {count} changes? [y/N] ");
+    let read = || {
+        let mut answer = Vec::new();
+        io::stdin().lock().take(MAX_ANSWER_BYTES).read_until(b'\n', &mut answer).map(|_| answer)
+    };
+    let answer = tokio::task::spawn_blocking(read).await.expect("the read does not panic");
+    let answer = answer.map_err(|source| CliError::Stream { stream: "stdin", source })?;
+    if !io::stdin().is_terminal() || !answer.ends_with(b"\n") {
+        tell("");
+    }
+    match &answer.trim_ascii().to_ascii_lowercase()[..] {
+        b"y" | b"yes" => Ok(()),
+        _ => Err(CliError::Failed("nothing was written; answer y, or give --yes".to_owned())),
+    }
+}
+
+/// Prints up to `limit` steps of each action.
+fn print(steps: &[Step], format: Format, limit: usize) -> Result<(), CliError> {
+    let (mut printer, mut counts) = (Printer::stdout(), BTreeMap::<_, usize>::new());
+    let mut shown = steps.iter().filter(|step| {
+        *counts.entry(step.action).and_modify(|count| *count += 1).or_insert(1) <= limit
+    });
+    match format {
+        Format::Json => shown.try_for_each(|step| printer.json(&json_step(step)))?,
+        _ => printer.rows(format, &["ACTION", "KEY", "DETAIL"], shown.map(row), &())?,
+    }
+    printer.finish()?;
+    let hidden: usize = counts.values().map(|count| count.saturating_sub(limit)).sum();
+    if hidden > 0 {
+        tell(&format!("mokv: and {hidden} more keys; --dry-run prints all"));
+    }
+    Ok(())
+}
+
+/// Returns the name of an action, and the reason for a skip.
+fn words(action: Action) -> (&'static str, Option<&'static str>) {
+    match action {
+        Action::Create => ("create", None),
+        Action::Update => ("update", None),
+        Action::Delete => ("delete", None),
+        Action::SkipWritten => ("skip", Some("written later")),
+        Action::SkipEnded => ("skip", Some("lease ended")),
+    }
+}
+
+fn row(step: &Step) -> [String; 3] {
+    let (action, reason) = words(step.action);
+    let value = step.before.as_ref().map_or(&[][..], |before| &before.value);
+    let detail = match reason {
+        Some(reason) => reason.to_owned(),
+        None if value.len() <= MAX_SHOWN_BYTES => escape(value).into_owned(),
+        None => {
+            let cut = str::from_utf8(value)
+                .map_or(MAX_SHOWN_BYTES, |it| it.floor_char_boundary(MAX_SHOWN_BYTES));
+            format!("{}... ({} bytes)", escape(&value[..cut]), value.len())
+        }
+    };
+    [action.to_owned(), escape(&step.key).into_owned(), detail]
+}
+
+fn json_step(step: &Step) -> serde_json::Value {
+    let (action, reason) = words(step.action);
+    let mut line =
+        json_pair(&KeyValue { key: step.key.clone(), ..step.before.clone().unwrap_or_default() });
+    line["action"] = action.into();
+    if let Some(reason) = reason {
+        line["reason"] = reason.into();
+    }
+    line
+}
+
+/// Prints a line for each revision in the history that changed the keys.
+async fn list(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
+    let (is_json, mut printer) = (args.client.streams_json()?, Printer::stdout());
+    let mut print = |(first, puts, deletes): (Event, u64, u64)| {
+        let (revision, key) = (first.revision(), escape(first.key()));
+        match is_json {
+            true => printer
+                .json(&json!({"revision": revision, "puts": puts, "deletes": deletes, "key": key})),
+            false => {
+                printer.line(format_args!("{revision}\t{puts} puts\t{deletes} deletes\t{key}"))
+            }
+        }
+    };
+    let mut open: Option<(Event, u64, u64)> = None;
+    let count = |event: Event| {
+        open.take_if(|(first, ..)| first.revision() != event.revision())
+            .map(&mut print)
+            .transpose()?;
+        let is_delete = event.is_delete();
+        let (_, puts, deletes) = open.get_or_insert((event, 0, 0));
+        *(if is_delete { deletes } else { puts }) += 1;
+        Ok(())
+    };
+    let request = WatchCreateRequest::new(Keys::prefix(args.prefix())).start_revision(1);
+    sources::each_kept_event(client, request, count).await?;
+    open.map(print).transpose()?;
+    printer.finish()
+}

@@ -1,0 +1,324 @@
+//! Decides what an undo does with each key. It does no I/O.
+//!
+//! ```text
+//!               base                  until                  now
+//!   revisions ───┼───── the mistake ────┼──── later writes ───┼──►
+//!             `before`               `left`               `present`
+//! ```
+//!
+//! A key gets its version `before` again, unless it was written later. Without `until`, only deletes are
+//! the mistake. A key that is as it was needs no step, so a repeated undo does only what is left.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use mokv_client::{Compare, DeleteRangeRequest, KeyValue, Keys, PutRequest, TxnRequest};
+
+/// The memory of a key in a survey and in its plan, beside its bytes and its value.
+const KEY_OVERHEAD_BYTES: usize = 512;
+
+/// The revisions to undo.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Mistake {
+    /// The last revision before the mistake.
+    pub(super) base: u64,
+    /// The last revision of the mistake.
+    pub(super) until: Option<u64>,
+}
+
+// The exceptions that the user allows.
+#[derive(Clone, Copy, Debug, Default, clap::Args)]
+pub(super) struct Policy {
+    /// Also put back the keys that were written after the mistake
+    #[arg(long)]
+    overwrite: bool,
+    /// Also put back the keys whose lease has ended; they then never expire
+    #[arg(long)]
+    drop_ended_leases: bool,
+}
+
+/// Collects the versions of the keys that a mistake may have changed. For each key, the source gives the
+/// changes of the mistake first, then the version before it, and then the present one.
+pub(super) struct Survey {
+    pub(super) mistake: Mistake,
+    /// The source has all changes of the mistake, so no other key needs an entry.
+    has_changes: bool,
+    keys: BTreeMap<Bytes, Key>,
+    bytes: usize,
+    limit_bytes: usize,
+}
+
+#[derive(Default)]
+struct Key {
+    before: Option<KeyValue>,
+    /// The revision of the version that the mistake left, or 0 after a delete.
+    left: u64,
+    is_changed_later: bool,
+    present: Option<Present>,
+}
+
+#[derive(Clone, Copy)]
+struct Present {
+    revision: u64,
+    lease: i64,
+    has_old_value: bool,
+}
+
+/// The survey has outgrown its memory.
+#[derive(Debug, thiserror::Error)]
+#[error("the keys need more than {} MiB of memory; undo a longer --prefix at a time", .0 >> 20)]
+pub(super) struct TooLarge(usize);
+
+/// The effect of an undo on one key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Action {
+    Create,
+    Update,
+    Delete,
+    SkipWritten,
+    SkipEnded,
+}
+
+/// A key that is not as it was before the mistake.
+#[derive(Debug)]
+pub(super) struct Step {
+    pub(super) action: Action,
+    pub(super) key: Bytes,
+    /// The version to write, or `None` for a delete.
+    pub(super) before: Option<KeyValue>,
+    /// The revision of the present version, or 0 without one.
+    expected: u64,
+}
+
+impl Survey {
+    pub(super) fn new(mistake: Mistake, has_changes: bool, limit_bytes: usize) -> Survey {
+        Survey { mistake, has_changes, keys: BTreeMap::new(), bytes: 0, limit_bytes }
+    }
+
+    /// Adds a change after the base. Version 0 is a delete.
+    pub(super) fn add_change(&mut self, change: &KeyValue) -> Result<(), TooLarge> {
+        if self.mistake.until.is_none_or(|until| change.revision() <= until) {
+            self.entry(&change.key)?.left = if change.version == 0 { 0 } else { change.revision() };
+        } else if let Some(key) = self.keys.get_mut(&change.key) {
+            key.is_changed_later = true;
+        }
+        Ok(())
+    }
+
+    /// Adds a version up to the base. It replaces an earlier one.
+    pub(super) fn add_before(&mut self, version: &KeyValue) -> Result<(), TooLarge> {
+        if !self.needs(&version.key) {
+            return Ok(());
+        }
+        // A value that is not copied keeps the buffer of its whole response.
+        let copy = || KeyValue {
+            key: Bytes::new(),
+            value: Bytes::copy_from_slice(&version.value),
+            ..version.clone()
+        };
+        let before = (version.version != 0).then(copy);
+        self.bytes += before.as_ref().map_or(0, |it| it.value.len());
+        let replaced = std::mem::replace(&mut self.entry(&version.key)?.before, before);
+        self.bytes -= replaced.map_or(0, |it| it.value.len());
+        Ok(())
+    }
+
+    /// Adds the latest version in the cluster. It replaces an earlier one.
+    pub(super) fn add_present(&mut self, version: &KeyValue) -> Result<(), TooLarge> {
+        if self.needs(&version.key) {
+            let key = self.entry(&version.key)?;
+            key.present = (version.version != 0).then(|| Present {
+                revision: version.revision(),
+                lease: version.lease,
+                has_old_value: key.before.as_ref().is_some_and(|it| it.value == version.value),
+            });
+        }
+        Ok(())
+    }
+
+    /// Returns a range with all keys that matter, or `None` if there is none.
+    pub(super) fn range(&self, prefix: &[u8]) -> Option<Keys> {
+        if !self.has_changes {
+            return Some(Keys::prefix(prefix));
+        }
+        let (first, last) = (self.keys.keys().next()?, self.keys.keys().next_back()?);
+        Some(Keys::between(first, [&last[..], &[0]].concat()))
+    }
+
+    /// Returns the leases that the plan depends on.
+    pub(super) fn leases(&self) -> BTreeSet<i64> {
+        let changed = self.keys.values().filter(|key| !key.is_as_before(false));
+        changed.filter_map(|key| Some(key.before.as_ref()?.lease)).filter(|id| *id != 0).collect()
+    }
+
+    /// Returns the steps in the order of their keys.
+    pub(super) fn plan(self, ended: &BTreeSet<i64>, policy: Policy) -> Vec<Step> {
+        let step = |(name, key): (Bytes, Key)| {
+            if key.is_as_before(key.before.as_ref().is_some_and(|it| ended.contains(&it.lease))) {
+                return None;
+            }
+            let expected = key.present.map_or(0, |present| present.revision);
+            let is_written_later = match self.mistake.until {
+                None => key.present.is_some(),
+                // This also holds for a source from before a restore, whose revisions differ.
+                Some(_) if self.has_changes => key.is_changed_later || expected != key.left,
+                Some(until) => key.is_changed_later || expected > until,
+            };
+            let action = match (&key.before, key.present) {
+                _ if is_written_later && !policy.overwrite => Action::SkipWritten,
+                (None, _) => Action::Delete,
+                (Some(_), None) => Action::Create,
+                (Some(_), Some(_)) => Action::Update,
+            };
+            let mut step = Step { action, key: name, before: key.before, expected };
+            step.note_ended(ended, policy);
+            Some(step)
+        };
+        self.keys.into_iter().filter_map(step).collect()
+    }
+
+    fn needs(&self, key: &[u8]) -> bool {
+        !self.has_changes || self.keys.contains_key(key)
+    }
+
+    fn entry(&mut self, key: &[u8]) -> Result<&mut Key, TooLarge> {
+        if !self.keys.contains_key(key) {
+            self.bytes += key.len() + KEY_OVERHEAD_BYTES;
+            self.keys.insert(Bytes::copy_from_slice(key), Key::default());
+        }
+        self.keys
+            .get_mut(key)
+            .filter(|_| self.bytes <= self.limit_bytes)
+            .ok_or(TooLarge(self.limit_bytes))
+    }
+}
+
+impl Key {
+    fn is_as_before(&self, has_lease_ended: bool) -> bool {
+        match (&self.before, self.present) {
+            (Some(before), Some(it)) => {
+                it.has_old_value && (it.lease == before.lease || has_lease_ended)
+            }
+            (before, present) => before.is_none() && present.is_none(),
+        }
+    }
+}
+
+impl Action {
+    pub(super) fn is_write(self) -> bool {
+        matches!(self, Action::Create | Action::Update | Action::Delete)
+    }
+}
+
+impl Step {
+    /// Returns the lease that the write needs, if any.
+    pub(super) fn lease(&self) -> Option<i64> {
+        self.before.as_ref().map(|it| it.lease).filter(|id| *id != 0 && self.action.is_write())
+    }
+
+    /// Skips the key or drops its lease, if that has ended.
+    pub(super) fn note_ended(&mut self, ended: &BTreeSet<i64>, policy: Policy) {
+        if self.lease().is_some_and(|id| ended.contains(&id)) {
+            match &mut self.before {
+                Some(before) if policy.drop_ended_leases => before.lease = 0,
+                _ => self.action = Action::SkipEnded,
+            }
+        }
+    }
+
+    /// Returns the size of the key and the value.
+    pub(super) fn bytes(&self) -> usize {
+        self.key.len() + self.before.as_ref().map_or(0, |it| it.value.len())
+    }
+
+    /// Returns the write, which happens only if the key is still as the survey found it.
+    pub(super) fn write(&self) -> TxnRequest {
+        let guarded = TxnRequest::new().when(Compare::revision(&self.key).equals(self.expected));
+        match &self.before {
+            Some(it) => guarded.then(PutRequest::new(&self.key, it.value.clone()).lease(it.lease)),
+            None => guarded.then(DeleteRangeRequest::new(&self.key)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Action::*;
+    use super::*;
+
+    const ENDED: i64 = 9;
+    const OVERWRITE: Policy = Policy { overwrite: true, drop_ended_leases: false };
+
+    /// Parses `REVISION=VALUE`, with `!` for the ended lease and `+` for another. No value is a delete.
+    fn version(text: &str) -> KeyValue {
+        let (revision, value) = text.split_once('=').expect("it has a revision");
+        KeyValue {
+            key: "k".into(),
+            value: value.trim_end_matches(['!', '+']).to_owned().into(),
+            mod_revision: revision.parse().expect("a number"),
+            version: (!value.is_empty()).into(),
+            lease: if value.ends_with('!') { ENDED } else { value.ends_with('+').into() },
+            ..KeyValue::default()
+        }
+    }
+
+    /// Returns the step for a key with this history. The base is 10.
+    fn step(history: &str, until: Option<u64>, has_changes: bool, policy: Policy) -> Option<Step> {
+        let mut survey = Survey::new(Mistake { base: 10, until }, has_changes, usize::MAX);
+        let versions = Vec::from_iter(history.split(' ').map(version));
+        let (old, new) = versions.split_at(versions.partition_point(|it| it.revision() <= 10));
+        new.iter().filter(|_| has_changes).for_each(|it| survey.add_change(it).expect("it fits"));
+        old.iter().for_each(|it| survey.add_before(it).expect("it fits"));
+        survey.add_present(versions.last().expect("not empty")).expect("it fits");
+        let ended = &survey.leases() & &BTreeSet::from([ENDED]);
+        survey.plan(&ended, policy).pop()
+    }
+
+    #[test]
+    fn a_key_goes_back_unless_it_was_written_later() {
+        // history -> without `until`, until 20, the same from an older backup, until 20 and --overwrite
+        let (skip, ended) = (Some(SkipWritten), Some(SkipEnded));
+        for (history, expected) in [
+            ("5=a", [None; 4]),
+            ("5=a 15=", [Some(Create); 4]),
+            ("5=a 7= 15=b 16=", [None; 4]),
+            ("5=a 20=b", [skip, Some(Update), Some(Update), Some(Update)]),
+            ("5=a+ 15=a", [skip, Some(Update), Some(Update), Some(Update)]),
+            ("15=b", [skip, Some(Delete), Some(Delete), Some(Delete)]),
+            ("5=a 15= 21=b", [skip, skip, skip, Some(Update)]),
+            ("5=a 21=b", [skip, None, skip, None]),
+            ("5=a 15= 21=b 22=", [Some(Create), skip, Some(Create), Some(Create)]),
+            ("5=a 15= 21=a", [None; 4]),
+            ("5=a+ 15=", [Some(Create); 4]),
+            ("5=a! 15=", [ended; 4]),
+            ("5=a! 15= 21=a", [None; 4]),
+        ] {
+            let found = [
+                step(history, None, true, Policy::default()),
+                step(history, Some(20), true, Policy::default()),
+                step(history, Some(20), false, Policy::default()),
+                step(history, Some(20), true, OVERWRITE),
+            ];
+            assert_eq!(found.map(|step| Some(step?.action)), expected, "{history}");
+        }
+    }
+
+    #[test]
+    fn a_write_compares_the_present_revision_and_keeps_a_living_lease() {
+        let policy = Policy { drop_ended_leases: true, ..OVERWRITE };
+        for (history, revision, lease) in [("5=a+ 15=b", 15, 1), ("5=a! 15=", 0, 0)] {
+            let expected = TxnRequest::new()
+                .when(Compare::revision("k").equals(revision))
+                .then(PutRequest::new("k", "a").lease(lease));
+            assert_eq!(step(history, None, true, policy).expect("it differs").write(), expected);
+        }
+    }
+
+    #[test]
+    fn a_survey_counts_only_the_values_that_it_holds() {
+        let mut survey =
+            Survey::new(Mistake { base: 10, until: None }, false, KEY_OVERHEAD_BYTES + 9);
+        (0..100).for_each(|_| survey.add_before(&version("5=four")).expect("it replaces one"));
+        assert!(survey.add_before(&version("6=too-long")).is_err());
+    }
+}

@@ -1,0 +1,390 @@
+//! Kills two archivers, the leader and the bucket under random writes. Then compares restores at random
+//! revisions with what the source answered there. `make archive` runs the tests that need MinIO and etcd.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use mokv::prng::Prng;
+use mokv::storage::{BLOCK_BYTES, SnapshotDecoder, SnapshotPart};
+use mokv_client::{Client, Compare, DeleteRangeRequest, KeyValue, Keys, PutRequest, TxnRequest};
+
+use super::{Archive, state, stop};
+use crate::cluster::{Cluster, READY_LIMIT};
+use crate::poll::{self, ensure};
+use crate::ports::free_ports;
+use crate::process::Process;
+
+const RESTORES: usize = 100;
+const SECRET: &str = "the-secret-of-the-bucket";
+
+/// A program that can be killed and started again.
+struct Service {
+    command: Command,
+    log: PathBuf,
+    process: Option<Process>,
+}
+
+impl Service {
+    /// Prepares the program that `make archive` names in `variable`.
+    fn new(variable: &str, line: &str, dir: &Path, log: &str) -> Service {
+        let mut command = Command::new(std::env::var_os(variable).expect("`make archive` sets it"));
+        command.args(line.split(' ')).env_clear().env("HOME", dir).current_dir(dir);
+        Service { command, log: dir.join(log), process: None }
+    }
+
+    fn set_running(&mut self, runs: bool) {
+        self.process =
+            runs.then(|| Process::spawn(&mut self.command, &self.log).expect("it starts"));
+    }
+}
+
+/// Returns an etcd for the member `number` of those with these client and peer ports.
+fn etcd(dir: &Path, name: &str, ports: &[u16], number: usize) -> Service {
+    let url = |at: usize| format!("http://127.0.0.1:{}", ports[at]);
+    let members = (0..ports.len() / 2).map(|it| format!("{name}{it}={}", url(2 * it + 1)));
+    let (client, peer) = (url(2 * number), url(2 * number + 1));
+    let line = format!(
+        "--name {name}{number} --data-dir {name}{number} --listen-client-urls {client} \
+         --advertise-client-urls {client} --listen-peer-urls {peer} --initial-advertise-peer-urls {peer} \
+         --initial-cluster {}",
+        Vec::from_iter(members).join(",")
+    );
+    Service::new("ETCD", &line, dir, &format!("{name}{number}.log"))
+}
+
+/// The source, the bucket and the archivers.
+struct Site {
+    /// Has the directory, and is the source unless there are members of etcd.
+    cluster: Cluster,
+    etcd: Vec<Service>,
+    endpoints: Vec<String>,
+    minio: Option<Service>,
+    archive: Archive,
+    archivers: [Option<Process>; 2],
+}
+
+impl Site {
+    async fn start(has_etcd: bool, has_minio: bool) -> Site {
+        let cluster = if has_etcd { Cluster::empty() } else { Cluster::start(3).await };
+        let (dir, ports) = (cluster.directory().to_owned(), free_ports(7));
+        let members = (0..3).filter(|_| has_etcd).map(|it| etcd(&dir, "m", &ports[..6], it));
+        let mut etcd = Vec::from_iter(members);
+        etcd.iter_mut().for_each(|member| member.set_running(true));
+        let endpoint = |at: usize| match has_etcd {
+            true => format!("127.0.0.1:{}", ports[2 * at]),
+            false => cluster.nodes[at].rpc_addr.clone(),
+        };
+        let endpoints = (0..3).map(endpoint).collect();
+        fs::create_dir_all(dir.join("volume/bucket")).expect("it is writable");
+        let mut archive = Archive::at(&dir.join("mount/bucket"), &dir);
+        let minio = has_minio.then(|| {
+            let addr = format!("127.0.0.1:{}", ports[6]);
+            let mut minio = Service::new(
+                "MINIO",
+                &format!("server volume --address {addr}"),
+                &dir,
+                "minio.log",
+            );
+            minio.command.envs([("MINIO_ROOT_USER", "user"), ("MINIO_ROOT_PASSWORD", SECRET)]);
+            minio.command.envs([("MINIO_UPDATE", "off"), ("MINIO_BROWSER", "off")]);
+            archive.url = "s3://bucket/some/path".to_owned();
+            archive.env = vec![("AWS_ENDPOINT_URL", format!("http://{addr}"))];
+            archive.env.extend([
+                ("AWS_ACCESS_KEY_ID", "user".into()),
+                ("AWS_SECRET_ACCESS_KEY", format!("{SECRET}\n")),
+            ]);
+            minio
+        });
+        let mut site = Site { cluster, etcd, endpoints, minio, archive, archivers: [None, None] };
+        site.set_bucket(true).await;
+        site.start_archivers();
+        site
+    }
+
+    fn client(&self) -> Client {
+        Client::new(&self.endpoints, self.cluster.options.clone()).expect("they are well formed")
+    }
+
+    fn start_archivers(&mut self) {
+        let flags = format!("--endpoints {}", self.endpoints.join(","));
+        for (number, archiver) in self.archivers.iter_mut().enumerate() {
+            archiver.get_or_insert_with(|| {
+                self.archive.start(&format!("archiver-{number}.log"), &flags)
+            });
+        }
+    }
+
+    /// Kills or starts MinIO, or else removes or restores the link to the directory.
+    async fn set_bucket(&mut self, is_up: bool) {
+        let link = self.cluster.directory().join("mount");
+        match &mut self.minio {
+            Some(minio) => minio.set_running(is_up),
+            None if is_up => return symlink("volume", link).expect("it is writable"),
+            None => return fs::remove_file(link).expect("it exists"),
+        }
+        poll::until("MinIO serves", READY_LIMIT, async || {
+            let ran = self.archive.run("archive status URL").await;
+            ensure(!is_up || ran.code == Some(0) || ran.stderr.contains("there is no archive"), ran)
+        })
+        .await;
+    }
+
+    async fn leader(&self) -> usize {
+        if self.etcd.is_empty() {
+            return self.cluster.leader().await;
+        }
+        let agent = ureq::Agent::config_builder().proxy(None).build().new_agent();
+        let leads = |addr: &String| {
+            let metrics = agent.get(format!("http://{addr}/metrics")).call();
+            let metrics = metrics.and_then(|mut it| it.body_mut().read_to_string());
+            metrics.is_ok_and(|text| text.contains("\netcd_server_is_leader 1"))
+        };
+        let find = async || self.endpoints.iter().position(leads).ok_or("none");
+        poll::until("etcd has a leader", READY_LIMIT, find).await
+    }
+
+    fn set_member(&mut self, number: usize, runs: bool) {
+        match self.etcd.get_mut(number) {
+            Some(member) => member.set_running(runs),
+            None if runs => self.cluster.start_node(number),
+            None => self.cluster.kill(number),
+        }
+    }
+}
+
+/// The writer's knowledge.
+#[derive(Default)]
+struct Observed {
+    /// The answers of the source at random revisions.
+    states: RefCell<BTreeMap<u64, Vec<KeyValue>>>,
+    /// A revision that is in the archive, so that a compaction up to it leaves no hole.
+    archived: Cell<u64>,
+}
+
+impl Observed {
+    /// Waits for further states, and returns the revision of the last.
+    async fn further(&self, count: usize) -> u64 {
+        let wanted = self.states.borrow().len() + count;
+        let has_them = async || ensure(self.states.borrow().len() >= wanted, "too few");
+        poll::until("the source takes writes", READY_LIMIT, has_them).await;
+        *self.states.borrow().keys().next_back().expect("there are some")
+    }
+
+    /// Makes random calls for ever. They may fail.
+    async fn write(&self, client: Client, mut prng: Prng) {
+        let (mut leases, mut pace) = ([0; 4], tokio::time::interval(Duration::from_millis(4)));
+        loop {
+            pace.tick().await;
+            let [key, other] = [(); 2].map(|()| format!("{}/{}", prng.below(8), prng.below(16)));
+            let (value, slot) = (prng.next_u64().to_le_bytes(), prng.below(4) as usize);
+            let put = PutRequest::new(&key, value.repeat(prng.below(40) as usize));
+            let txn = match prng.below(40) {
+                0 => TxnRequest::new().then(DeleteRangeRequest::new(Keys::prefix(&key[..2]))),
+                1..=8 => TxnRequest::new().then(put.lease(leases[slot])),
+                9..=16 => TxnRequest::new()
+                    .when(Compare::exists(&other))
+                    .then(DeleteRangeRequest::new(&other))
+                    .then(PutRequest::new(format!("{key}+"), value.to_vec()))
+                    .otherwise(put),
+                17 => {
+                    let granted =
+                        client.grant(Duration::from_secs(600)).await.map_or(0, |it| it.id);
+                    // Some keep their keys to the end.
+                    let old = std::mem::replace(&mut leases[slot], granted);
+                    let _ = client.revoke(if slot > 0 { old } else { -1 }).await;
+                    continue;
+                }
+                18 => {
+                    let _ = client.compact(self.archived.get().saturating_sub(prng.below(3))).await;
+                    continue;
+                }
+                19..=26 => {
+                    let state = state(&client).await;
+                    self.states.borrow_mut().extend(state);
+                    continue;
+                }
+                _ => TxnRequest::new().then(put),
+            };
+            let _ = client.txn(txn).await;
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    Archiver(usize),
+    BothArchivers,
+    Leader,
+    Bucket,
+    /// Both archivers are down while the source is compacted.
+    Hole,
+}
+
+/// Injects each fault once a round. Returns the spans of the archive.
+async fn disturb(
+    site: &mut Site,
+    observed: &Observed,
+    rounds: usize,
+    prng: &mut Prng,
+) -> Vec<(u64, u64)> {
+    use Fault::{Archiver, BothArchivers, Bucket, Hole, Leader};
+    let mut faults = [Archiver(0), Archiver(1), BothArchivers, Leader, Bucket, Hole].repeat(rounds);
+    prng.shuffle(&mut faults);
+    for fault in faults {
+        let (leader, last) =
+            (site.leader().await, observed.further(1 + prng.below(20) as usize).await);
+        println!("{fault:?} after revision {last}");
+        match fault {
+            Archiver(number) => site.archivers[number] = None,
+            BothArchivers | Hole => site.archivers = [None, None],
+            Leader => site.set_member(leader, false),
+            Bucket => site.set_bucket(false).await,
+        }
+        let last = observed.further(if matches!(fault, Bucket) { 70 } else { 20 }).await;
+        match fault {
+            Archiver(_) | BothArchivers => {}
+            Leader => site.set_member(leader, true),
+            Bucket => site.set_bucket(true).await,
+            Hole => site.client().compact(last).await.expect("it serves"),
+        }
+        site.start_archivers();
+        site.archive.until_has(1, last).await;
+        observed.archived.set(last);
+    }
+    let spans = site.archive.until_has(1, observed.further(20).await).await;
+    assert_eq!(spans.len(), 1 + rounds, "each hole was made on purpose: {spans:?}");
+    spans
+}
+
+/// Returns the revision and the keys in a backup, whose leases must all exist.
+fn read_backup(path: &Path) -> (u64, Vec<KeyValue>) {
+    let (bytes, mut decoder) = (fs::read(path).expect("it exists"), SnapshotDecoder::new());
+    decoder.feed(&bytes[..bytes.len() / BLOCK_BYTES * BLOCK_BYTES]);
+    let (mut keys, mut leases) = (BTreeMap::new(), vec![0]);
+    while let Some(part) = decoder.next_part().expect("it is intact") {
+        match part {
+            SnapshotPart::Leases(part) => leases.extend(part.iter().map(|lease| lease.id)),
+            SnapshotPart::Items(items) => {
+                keys.extend(items.into_iter().map(|it| (it.key.clone(), it)))
+            }
+            _ => {}
+        }
+    }
+    let present = keys.into_values().filter(|it| it.version > 0).map(|it| {
+        assert!(leases.contains(&it.lease), "{it:?} has no lease");
+        prost::Message::decode(&prost::Message::encode_to_vec(&it)[..])
+            .expect("it is the same message")
+    });
+    (decoder.finish().expect("it is whole").meta.revision.0, present.collect())
+}
+
+/// Returns what an etcd answers that has restored a converted moment.
+async fn served_by_etcd(site: &Site, revision: u64) -> (u64, Vec<KeyValue>) {
+    let (dir, ports) = (site.cluster.directory(), free_ports(2));
+    site.archive.run(&format!("snapshot convert URL etcd.db --to etcd --at {revision}")).await.ok();
+    let peer = format!("http://127.0.0.1:{}", ports[1]);
+    let line =
+        format!("snapshot restore etcd.db --name r0 --data-dir r0 --initial-cluster r0={peer}");
+    let mut etcdutl = Service::new("ETCDUTL", &line, dir, "etcdutl.log").command;
+    let restored =
+        etcdutl.args(["--initial-advertise-peer-urls", &peer]).output().expect("it starts");
+    assert!(restored.status.success(), "{restored:?}");
+    let mut server = etcd(dir, "r", &ports, 0);
+    server.set_running(true);
+    let client = Client::new([format!("127.0.0.1:{}", ports[0])], site.cluster.options.clone());
+    let client = client.expect("it is well formed");
+    let served = poll::until("etcd serves", READY_LIMIT, async || state(&client).await).await;
+    server.set_running(false);
+    fs::remove_dir_all(dir.join("r0")).expect("it exists");
+    served
+}
+
+/// Runs the faults, and checks the restores: all in a converted file, and some in a server of each kind.
+async fn check(mut site: Site, rounds: usize, served: usize) -> Site {
+    let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().expect("a number"));
+    let (observed, mut prng, client) = (Observed::default(), Prng::new(seed), site.client());
+    site.archive.until_has(1, 1).await;
+    let spans = tokio::select! {
+        spans = disturb(&mut site, &observed, rounds, &mut prng) => spans,
+        () = observed.write(client, Prng::new(!seed)) => unreachable!("it has no end"),
+    };
+    for archiver in site.archivers.iter_mut().flatten() {
+        stop(archiver).await;
+        assert!(!archiver.output().contains(SECRET), "{}", archiver.output());
+    }
+    site.archive.run("archive verify URL").await.ok();
+    site.etcd.clear();
+    if site.cluster.nodes.is_empty() {
+        site.cluster.add_node();
+    }
+    let mut states = Vec::from_iter(observed.states.take());
+    states.retain(|(revision, _)| spans.iter().any(|span| (span.0..=span.1).contains(revision)));
+    prng.shuffle(&mut states);
+    let archive = &site.archive;
+    archive
+        .run(&format!("snapshot status URL --at {}", spans[0].1 + 1))
+        .await
+        .says(1, "is in a hole");
+    for (number, expected) in states[..RESTORES].iter().enumerate() {
+        let at = format!("--at {}", expected.0);
+        archive.run(&format!("snapshot convert URL moment.mokv --to mokv {at}")).await.ok();
+        assert!(read_backup(&archive.scratch.join("moment.mokv")) == *expected, "{at} differs");
+        if number < served {
+            archive.restore(&mut site.cluster, &at).await;
+            assert!(state(&site.cluster.client()).await.as_ref() == Ok(expected), "{at} differs");
+        }
+        if number < served && site.minio.is_some() {
+            assert!(served_by_etcd(&site, expected.0).await == *expected, "{at} differs in etcd");
+        }
+    }
+    site
+}
+
+#[tokio::test]
+async fn restores_from_a_directory_equal_the_source() {
+    check(Site::start(false, false).await, 1, 2).await;
+}
+
+#[tokio::test]
+#[ignore = "needs MinIO and etcd; `make archive` runs it"]
+async fn restores_from_a_bucket_equal_mokv() {
+    check(Site::start(false, true).await, 3, 10).await;
+}
+
+#[tokio::test]
+#[ignore = "needs MinIO and etcd; `make archive` runs it"]
+async fn restores_from_a_bucket_equal_etcd() {
+    check(Site::start(true, true).await, 3, 10).await;
+}
+
+#[tokio::test]
+#[ignore = "needs MinIO; `make archive` runs it"]
+async fn a_bucket_takes_a_base_of_several_parts_and_names_wrong_settings() {
+    let mut site = Site::start(false, true).await;
+    let (client, mut prng, mut last) = (site.client(), Prng::new(1), 0);
+    for key in 0..40 {
+        let value = Vec::from_iter((0..1 << 17).flat_map(|_| prng.next_u64().to_le_bytes()));
+        last = client.set(key.to_string(), value).await.expect("it serves");
+    }
+    site.archive.url += "/large";
+    site.archivers = [None, None];
+    site.start_archivers();
+    assert_eq!(site.archive.until_has(1, last).await, [(last, last)]);
+    site.archivers = [None, None];
+    let expected = state(&client).await;
+    site.archive.restore(&mut site.cluster, "").await;
+    assert!(state(&site.cluster.client()).await == expected);
+
+    site.archive.run("archive status s3://absent").await.says(1, "404 Not Found NoSuchBucket");
+    site.archive.run("archive status s3://bucket/other").await.says(1, "there is no archive");
+    site.archive.env.push(("AWS_SECRET_ACCESS_KEY", "another-secret".to_owned()));
+    let refused =
+        site.archive.run(&format!("archive run URL --endpoints {}", site.endpoints[0])).await;
+    refused.says(1, "SignatureDoesNotMatch; check the credentials");
+    assert!(!refused.stderr.contains("another-secret"), "{refused:?}");
+}

@@ -1,0 +1,315 @@
+//! Tests `mokv archive`, and restores from an archive, as an operator uses them. `faults` kills its parts.
+
+mod faults;
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use mokv::rpc::tls::certificates::Authority;
+use mokv_client::{Client, Credentials, KeyValue, Keys, PutRequest, RangeRequest, TxnRequest};
+use rustix::process::Signal;
+use serde_json::Value;
+
+use crate::auth;
+use crate::cli::{self, Ran};
+use crate::cluster::{Cluster, READY_LIMIT};
+use crate::poll::{self, ensure};
+use crate::ports::free_ports;
+use crate::process::Process;
+use crate::tls::{Files, trusting};
+
+/// The location of an archive, and the variables that lead to it.
+struct Archive {
+    url: String,
+    env: Vec<(&'static str, String)>,
+    scratch: PathBuf,
+}
+
+impl Archive {
+    fn at(url: &Path, scratch: &Path) -> Archive {
+        Archive { url: url.display().to_string(), env: Vec::new(), scratch: scratch.to_owned() }
+    }
+
+    /// Returns a command with `URL` in `line` replaced. A `~` stands for a space within a word.
+    fn command(&self, line: &str) -> tokio::process::Command {
+        let words = line.split(' ').map(|it| it.replace('~', " ").replace("URL", &self.url));
+        let words = Vec::from_iter(words);
+        let mut command = cli::command(&words[0]);
+        command.args(&words[1..]).envs(self.env.clone()).env("TZ", "XYZ-2");
+        command.env("TMPDIR", &self.scratch).current_dir(&self.scratch);
+        command
+    }
+
+    async fn run(&self, line: &str) -> Ran {
+        cli::run(&mut self.command(line), b"").await
+    }
+
+    /// Starts an archiver, whose output is appended to the file `log`.
+    fn start(&self, log: &str, flags: &str) -> Process {
+        let mut command = self.command(&format!("archive run URL {flags}"));
+        Process::spawn(command.as_std_mut(), &self.scratch.join(log)).expect("mokv can be started")
+    }
+
+    /// Waits until `revision` can be restored from the newest timeline, which has this number. Returns
+    /// the restorable spans of that timeline.
+    async fn until_has(&self, timeline: u64, revision: u64) -> Vec<(u64, u64)> {
+        let what = format!("timeline {timeline} has revision {revision}");
+        poll::until(&what, READY_LIMIT, async || {
+            let ran = self.run("archive status URL -o json").await;
+            let status: Value = ran.stdout.parse().unwrap_or_default();
+            let newest = status["timelines"].as_array().and_then(|all| all.last());
+            let spans = newest.filter(|it| it["timeline"] == timeline).map(|it| &it["spans"]);
+            let spans = spans.and_then(Value::as_array).into_iter().flatten();
+            let spans = spans.filter(|span| span["state"] == "restorable");
+            let spans = spans.filter_map(|it| it["first"].as_u64().zip(it["last"].as_u64()));
+            let spans = Vec::from_iter(spans);
+            tokio::time::sleep(Duration::from_millis(50)).await;
+            ensure(spans.last().is_some_and(|span| span.1 >= revision), ran).map(|()| spans)
+        })
+        .await
+    }
+
+    /// Replaces the first member of `cluster` by a restore with these flags. Returns the command's result.
+    async fn restore(&self, cluster: &mut Cluster, flags: &str) -> Ran {
+        cluster.kill_all();
+        let _ = fs::remove_dir_all(&cluster.nodes[0].data_dir);
+        let config = cluster.nodes[0].config.display();
+        let line = format!("snapshot restore URL --config-file={config} {flags}");
+        let ran = self.run(line.trim_end()).await;
+        assert_eq!(ran.code, Some(0), "{ran:?}");
+        cluster.start_node(0);
+        cluster.wait_until_ready().await;
+        ran
+    }
+
+    /// Returns the objects in a folder of the first timeline, in order.
+    fn objects(&self, folder: &str) -> Vec<PathBuf> {
+        let entries = fs::read_dir(Path::new(&self.url).join("timeline-1").join(folder));
+        let mut paths = Vec::from_iter(entries.expect("it exists").flatten().map(|it| it.path()));
+        paths.sort_unstable();
+        paths
+    }
+}
+
+/// Returns the revision of a cluster, and all its keys.
+async fn state(client: &Client) -> Result<(u64, Vec<KeyValue>), mokv_client::Error> {
+    client.range(RangeRequest::new(Keys::all())).await.map(|found| (found.revision(), found.kvs))
+}
+
+async fn stop(archiver: &mut Process) {
+    archiver.signal(Signal::TERM);
+    assert!(poll::until_exit(archiver, READY_LIMIT).await.success(), "{}", archiver.output());
+}
+
+#[tokio::test]
+async fn a_wrong_delete_is_found_in_the_log_and_the_moment_before_it_is_restored() {
+    let mut cluster = Cluster::start(1).await;
+    let archive = Archive::at(&cluster.directory().join("off/site"), cluster.directory());
+    let (client, port) = (cluster.client(), free_ports(1)[0]);
+    let endpoints = format!("--endpoints {}", cluster.nodes[0].rpc_addr);
+    let mut archiver =
+        archive.start("a.log", &format!("{endpoints} --metrics-addr 127.0.0.1:{port}"));
+    archive.until_has(1, 1).await;
+    let lease = client.grant(Duration::from_secs(900)).await.expect("it serves").id;
+    let put = |txn: TxnRequest, n| {
+        txn.then(PutRequest::new(format!("app/{n:02}"), "\x1b[2J").lease(lease))
+    };
+    let filled =
+        client.txn((0..40).fold(TxnRequest::new(), put)).await.expect("it serves").revision();
+    let before = state(&client).await.expect("it serves");
+    archive.until_has(1, filled).await;
+    client.delete_prefix("app/").await.expect("it serves");
+    let last = client.set("later", "v").await.expect("it serves");
+    let metrics = crate::bad_input::http_get(&format!("127.0.0.1:{port}"), "/metrics").await;
+    assert!(metrics.contains("mokv_archive_bases_total 1") && metrics.contains("_lag_seconds "));
+    stop(&mut archiver).await;
+
+    let log = archive.run("archive log URL app/ --prefix --since 1h~ago").await.ok();
+    let lines = Vec::from_iter(log.lines().map(|line| line.split_once('\t').expect("a time")));
+    assert_eq!((lines.len(), lines[0].1), (41, "2\tPUT\tapp/00\t\\x1b[2J"), "{log}");
+    assert_eq!(lines[40].1, "3\tDELETE\tapp/00 ... app/39\t40 keys");
+    let time = lines[0].0.replace(' ', "~");
+    assert!(time.ends_with("+02:00"), "{time}");
+    assert_eq!(archive.run("archive verify URL").await.ok(), "intact: 1 bases, 3 revisions\n");
+    let mode = |path: &PathBuf| path.metadata().expect("it exists").permissions().mode() & 0o777;
+    assert_eq!(["base", "log"].map(|it| mode(&archive.objects(it)[0])), [0o600; 2]);
+    let converted = archive.run("snapshot convert URL etcd.db").await.ok();
+    assert!(converted.starts_with(&format!("revision {last},")), "{converted}");
+    assert!(archive.run("snapshot status etcd.db").await.ok().contains("from etcd: 1 keys"));
+
+    let flags =
+        format!("--at {} --bump-revision 100 --mark-compacted", time.trim_end_matches("~+02:00"));
+    archive.restore(&mut cluster, &flags).await.says(0, &format!("{} is revision 2,", lines[0].0));
+    let client = cluster.client();
+    assert_eq!(state(&client).await, Ok((before.0 + 100, before.1)));
+    assert_eq!(client.time_to_live(lease, false).await.map(|it| it.granted_ttl), Ok(900));
+
+    let archiver = archive.start("a.log", &endpoints);
+    archive.until_has(2, client.set("new", "v").await.expect("it serves")).await;
+    assert!(archiver.output().contains("is another cluster; leaving timeline 1"));
+    archive.run("snapshot status URL --at 3").await.says(1, "before the start of the archive");
+    assert!(
+        archive
+            .run("snapshot status URL --at 3 --timeline 1")
+            .await
+            .ok()
+            .starts_with("revision 3,")
+    );
+    archive.run(&format!("snapshot status URL --at {time}")).await.says(0, "2 of timeline 1");
+}
+
+#[tokio::test]
+async fn a_change_of_users_is_archived_and_old_bases_are_pruned() {
+    let (mut cluster, addr) = auth::start(1, "").await;
+    let archive = Archive::at(&cluster.directory().join("archive"), cluster.directory());
+    let as_user = |name| format!("--endpoints {addr} --user {name}:{}", auth::PASSWORD);
+    let mut archiver = archive.start("a.log", &as_user("root"));
+    archive.until_has(1, 1).await;
+    auth::enable(&addr).await;
+    let bases = async || ensure(archive.objects("base").len() == 2, archiver.output());
+    poll::until("there is a base with access control", READY_LIMIT, bases).await;
+    archive.run(&format!("archive run URL --endpoints {addr}")).await.says(5, "--user");
+    archive
+        .run(&format!("archive run URL {}", as_user("alice")))
+        .await
+        .says(6, "permission denied");
+    stop(&mut archiver).await;
+    assert!(!archiver.output().contains(auth::PASSWORD));
+
+    let old = archive.objects("base");
+    let mut archiver = archive.start("a.log", &format!("{} --retention 2s", as_user("root")));
+    let root = Credentials::new("root", auth::PASSWORD);
+    let last =
+        cluster.client().with_credentials(root.clone()).set("k", "v").await.expect("it serves");
+    let pruned = async || ensure(old.iter().all(|base| !base.exists()), archiver.output());
+    poll::until("the old bases are pruned", READY_LIMIT, pruned).await;
+    stop(&mut archiver).await;
+    archive.restore(&mut cluster, "").await;
+    assert!(state(&cluster.client()).await.is_err_and(|error| error.is_unauthenticated()));
+    assert_eq!(state(&cluster.client().with_credentials(root)).await.map(|it| it.0), Ok(last));
+}
+
+#[tokio::test]
+async fn an_archiver_follows_a_change_of_certificates() {
+    let mut cluster = Cluster::empty();
+    let [old, new] = ["old", "new"].map(|name| Authority::new(name).expect("an authority"));
+    cluster.settings = Files::new(&cluster, &old).settings();
+    cluster.options.tls = Some(trusting(&[&old, &new]));
+    let mut cluster = cluster.grow(1).await;
+    let archive = Archive::at(&cluster.directory().join("archive"), cluster.directory());
+    let flags = "--timeout 1s --cacert tls/ca.crt --cert tls/tls.crt --key tls/tls.key --endpoints";
+    let _archiver = archive.start("a.log", &format!("{flags} {}", cluster.nodes[0].rpc_addr));
+    archive.until_has(1, 1).await;
+    cluster.kill(0);
+    Files::new(&cluster, &new);
+    cluster.start_node(0);
+    cluster.wait_until_ready().await;
+    archive.until_has(1, cluster.client().set("k", "v").await.expect("it serves")).await;
+}
+
+/// Returns a copy of `tests/archives/1`, an archive of format 1. Its revisions:
+///
+/// | revision | change |
+/// |---|---|
+/// | 2 | `a` = 1, before the first base |
+/// | 3, 4, 5 | `b` = 2 with a lease of 600 s, `a` = 3, and `b` is deleted; a segment each |
+/// | 6 to 8 | a hole: `c` = 6, 7 and 8; then the second base |
+/// | 9 | `d` = 9 |
+fn released(cluster: &Cluster) -> Archive {
+    let copy = cluster.directory().join("archive");
+    let _ = fs::remove_dir_all(&copy);
+    let mut command = std::process::Command::new("cp");
+    command
+        .arg("-r")
+        .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/archives/1"))
+        .arg(&copy);
+    assert!(command.status().expect("cp exists").success());
+    Archive::at(&copy, cluster.directory())
+}
+
+#[tokio::test]
+async fn an_archive_of_format_1_is_restored() {
+    let mut cluster = Cluster::empty();
+    cluster.add_node();
+    let archive = released(&cluster);
+    assert_eq!(archive.until_has(1, 9).await, [(2, 5), (8, 9)]);
+    for (revision, expected) in [(4, "a=3@2/4/2 b=2@3/3/1"), (9, "a=3@2/4/2 c=8@6/8/3 d=9@9/9/1")] {
+        archive.restore(&mut cluster, &format!("--at {revision}")).await;
+        let (found, keys) = state(&cluster.client()).await.expect("it serves");
+        let show = |KeyValue { key, value, create_revision, mod_revision, version, .. }: &_| {
+            let [key, value] = [key, value].map(|it| it.escape_ascii());
+            format!("{key}={value}@{create_revision}/{mod_revision}/{version}")
+        };
+        assert_eq!(
+            (found, &*Vec::from_iter(keys.iter().map(show)).join(" ")),
+            (revision, expected)
+        );
+        if revision == 4 {
+            let lease = cluster.client().time_to_live(keys[1].lease, false).await;
+            assert_eq!(lease.map(|it| it.granted_ttl), Ok(600));
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_moment_that_cannot_be_restored_is_refused_with_the_nearest_ones() {
+    let cluster = Cluster::empty();
+    let refused = async |archive: &Archive, at: &str, texts: &[&str]| {
+        let ran = archive.run(&format!("snapshot restore URL --data-dir new --at {at}")).await;
+        texts.iter().for_each(|text| ran.says(1, text));
+        assert!(!cluster.directory().join("new").exists());
+    };
+    let archive = released(&cluster);
+    refused(&archive, "7", &["is in a hole", "is revision 5 (", "or revision 8 ("]).await;
+    refused(&archive, "10", &["after the end", "is revision 9 ("]).await;
+    refused(&archive, "2001-01-01", &["2001-01-01 00:00:00.000 +02:00 is before", "revision 2 ("])
+        .await;
+    let status: Value = archive.run("archive status URL -o json").await.ok().parse().expect("JSON");
+    let hole = &status["timelines"][0]["spans"][1];
+    let second = hole["to"].as_str().and_then(|it| it.split_once('.')).expect("a time").0;
+    refused(&archive, &format!("{second}Z"), &["is in a hole"]).await;
+
+    let (logs, bases) = (archive.objects("log"), archive.objects("base"));
+    fs::write(&logs[2], "MOKVARCH\x01\0\0\0 and something else").expect("it is writable");
+    let nearest = ["is revision 3 (", "or revision 8 ("];
+    refused(&archive, "5", &[&["0004 is damaged: its checksum"], &nearest[..]].concat()).await;
+    fs::remove_file(&logs[2]).expect("it exists");
+    refused(&archive, "4", &[&["0004 is missing"], &nearest[..]].concat()).await;
+    fs::write(&bases[1], "").expect("it is writable");
+    refused(&archive, "9", &[".gz is damaged", "is revision"]).await;
+    let verified = archive.run("archive verify URL").await;
+    verified.says(1, "damaged or missing objects: 2");
+    assert!(verified.stdout.ends_with("intact: 1 bases, 3 revisions\n"), "{verified:?}");
+    archive.run("snapshot status URL --at 3").await.ok();
+    fs::write(&logs[5], "MOKVARCH\x02\0\0\0 of a later release").expect("it is writable");
+    archive.run("archive status URL").await.says(1, "has format 2");
+}
+
+#[tokio::test]
+async fn a_wrong_location_or_option_is_named() {
+    let cluster = Cluster::empty();
+    let mut archive = released(&cluster);
+    let closed = format!("http://127.0.0.1:{}", free_ports(1)[0]);
+    archive.env =
+        vec![("AWS_ACCESS_KEY_ID", "user".into()), ("AWS_SECRET_ACCESS_KEY", "hush".into())];
+    archive.env.push(("AWS_ENDPOINT_URL", closed));
+    fs::write(cluster.directory().join("file"), "").expect("it is writable");
+    for (line, code, text) in [
+        ("archive status nowhere", 1, "nowhere: no such directory"),
+        ("archive verify .", 1, "there is no archive"),
+        ("archive log URL --timeline 2", 1, "there is no timeline 2"),
+        ("archive status s3://user:hush@bucket", 2, "belong in the AWS_* variables"),
+        ("archive status s3:/bucket", 2, "lacks a slash"),
+        ("snapshot status ftp://user:hush@127.0.0.1", 2, "ftp:// is not supported"),
+        ("archive status s3://bucket/path", 1, "s3://bucket/path: the request failed"),
+        ("archive run URL --retention 1M --endpoints 127.0.0.1:1", 2, "not a retention time"),
+        ("snapshot status URL --at 20m", 2, "20m ago"),
+        ("snapshot status file --at 3", 2, "is no archive"),
+    ] {
+        let ran = archive.run(line).await;
+        ran.says(code, text);
+        assert!(!ran.stderr.contains("hush"), "{ran:?}");
+    }
+}
