@@ -55,8 +55,12 @@ const TLS_CAUSES: &[(&[&str], &str)] = &[
     ),
 ];
 
-/// The reasons for which a server refuses the caller's identity with INVALID_ARGUMENT, as etcd does.
-const UNAUTHENTICATED_REASONS: [&str; 3] = ["AUTH_FAILED", "OLD_AUTH_REVISION", "USER_EMPTY"];
+/// The reasons for which a server refuses the caller's identity with INVALID_ARGUMENT, and etcd's texts for them.
+const UNAUTHENTICATED: [(&str, &str); 3] = [
+    ("AUTH_FAILED", "etcdserver: authentication failed, invalid user ID or password"),
+    ("OLD_AUTH_REVISION", "etcdserver: revision of auth store is old"),
+    ("USER_EMPTY", "etcdserver: user name is empty"),
+];
 
 /// The reason why a call failed, and whether the data may have changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -200,7 +204,9 @@ impl Failure {
         } else {
             format!("{addr}: {}", status.message())
         };
-        let is_unauthenticated = UNAUTHENTICATED_REASONS.contains(&details.reason.as_str());
+        let is_unauthenticated = UNAUTHENTICATED
+            .iter()
+            .any(|(reason, text)| details.reason == *reason || status.message() == *text);
         Failure {
             code: if is_unauthenticated { Code::Unauthenticated } else { status.code() },
             message,

@@ -151,6 +151,13 @@ mod tests {
     use crate::fake::status;
     use crate::{Client, Options};
 
+    #[test]
+    fn a_wrong_password_is_known_by_the_text_of_etcd() {
+        let text = "etcdserver: authentication failed, invalid user ID or password";
+        let failure = Failure::judge("a:1", &Status::invalid_argument(text));
+        assert!(failure.into_error(Intent::Read).is_unauthenticated());
+    }
+
     /// Counts the logins, which end with `code`.
     async fn session(
         login: &Login,

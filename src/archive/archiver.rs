@@ -128,7 +128,7 @@ pub enum Action {
     Download,
     /// Stores that backup. Answer with [`uploaded`](Archiver::uploaded).
     Upload(Base),
-    /// Calls [`prune`](super::prune) with this time. Answer with [`pruned`](Archiver::pruned).
+    /// Calls [`prune`](super::prune()) with this time. Answer with [`pruned`](Archiver::pruned).
     Prune(u64),
     /// Tells the operator that the revisions from the first to the second are missing.
     ReportHole(u64, u64),

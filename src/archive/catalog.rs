@@ -50,6 +50,8 @@ pub struct Point {
     pub time_ms: u64,
     /// The arrival of the next revision, if that was late: it may precede the time that was asked for.
     pub late_ms: Option<u64>,
+    /// The last revision of the log, if no moment after this one can be restored.
+    pub end: Option<u64>,
     /// Later bases may have later users.
     asked_ms: u64,
 }
@@ -92,6 +94,8 @@ pub struct Catalog {
     pub spans: Vec<Span>,
     /// The lost objects that were met at the ends of spans, with their first revisions.
     pub losses: Vec<(u64, Error)>,
+    /// The end of the log, if it lies beyond a hole that no base follows.
+    pub stranded: Option<Mark>,
     logs: Vec<Listed>,
 }
 
@@ -109,9 +113,18 @@ impl Catalog {
         };
         let logs = timeline.logs_from(oldest.map_or(0, |at| bases[at].revision), &bases)?;
         bases.drain(..oldest.unwrap_or(0));
-        let (spans, losses) = Default::default();
-        let mut catalog =
-            Catalog { timeline, cluster: 0, first: 0, last: 0, bases, spans, losses, logs };
+        let (spans, losses, stranded) = Default::default();
+        let mut catalog = Catalog {
+            timeline,
+            cluster: 0,
+            first: 0,
+            last: 0,
+            bases,
+            spans,
+            losses,
+            stranded,
+            logs,
+        };
         let runs = catalog.find_runs()?;
         let oldest = catalog.position(catalog.bases.first().map_or(0, |base| base.revision));
         // Without a log, the range is empty.
@@ -129,6 +142,9 @@ impl Catalog {
                 None => catalog.spans.push(Span { first, last }),
             }
         }
+        let is_stranded =
+            |end: &Mark| catalog.spans.last().is_some_and(|it| it.last.revision < end.revision);
+        catalog.stranded = runs.first().map(|run| run.1).filter(is_stranded);
         Ok(catalog)
     }
 
@@ -171,6 +187,7 @@ impl Catalog {
     /// # Errors
     /// When it is in no span, or an object that decides it cannot be read.
     pub fn locate(&self, moment: Option<Moment>) -> Result<Point, Unrestorable> {
+        let may_pass_end = moment.is_none() || self.stranded.is_none();
         let moment = moment.unwrap_or(Moment::Time(u64::MAX));
         let begun = self.spans.partition_point(|span| match moment {
             Moment::Revision(revision) => span.first.revision <= revision,
@@ -188,7 +205,9 @@ impl Catalog {
             Moment::Time(time_ms) if time_ms <= span.last.time_ms => {
                 (self.revision_at(span, time_ms)?, time_ms)
             }
-            Moment::Time(time_ms) if next.is_none() && outside().cause.is_none() => {
+            Moment::Time(time_ms)
+                if may_pass_end && next.is_none() && outside().cause.is_none() =>
+            {
                 (span.last.revision, time_ms)
             }
             _ => return Err(outside()),
@@ -204,11 +223,13 @@ impl Catalog {
                 span.first.time_ms
             }
         };
+        let is_last = next.is_none() && revision == span.last.revision;
+        let end = is_last.then(|| self.stranded.map_or(revision, |end| end.revision));
         let is_open = asked_ms < u64::MAX && revision < span.last.revision;
         let next = is_open.then(|| self.arrival(revision + 1).ok().flatten()).flatten();
         let late_ms = next.and_then(|(time_ms, is_late)| is_late.then_some(time_ms));
         let (timeline, cluster) = (self.timeline.number, self.cluster);
-        Ok(Point { timeline, cluster, revision, time_ms, late_ms, asked_ms })
+        Ok(Point { timeline, cluster, revision, time_ms, late_ms, end, asked_ms })
     }
 
     fn loss_at(&self, revision: u64) -> Option<Error> {

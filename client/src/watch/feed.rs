@@ -35,14 +35,20 @@ pub struct FeedSource {
 }
 
 impl Client {
-    /// Watches all keys on one member, from `start_revision` on, or from now on if that is 0.
+    /// Watches all keys on one member, from `start_revision` on, or from now on if that is 0. Each feed
+    /// has a login of its own.
     ///
     /// # Errors
     /// When no member created the watch in time, or the user may not read all keys.
     pub async fn feed(&self, start_revision: u64) -> Result<Feed, Error> {
         let request = WatchCreateRequest::new(Keys::all()).start_revision(start_revision);
-        let stream = self.call(Intent::Read, |this| Stream::open(this, request.clone())).await?;
-        let source = FeedSource { client: self.clone(), member: stream.member.clone() };
+        // A restored etcd does not refuse an earlier token, but waits for the index in it.
+        let client = self
+            .login
+            .as_ref()
+            .map_or(self.clone(), |it| self.with_credentials(it.credentials.clone()));
+        let stream = client.call(Intent::Read, |this| Stream::open(this, request.clone())).await?;
+        let source = FeedSource { client, member: stream.member.clone() };
         Ok(Feed { stream, source })
     }
 }

@@ -184,6 +184,15 @@ impl Archive {
                 "mokv: the source was replaced earlier; `mokv archive status` lists all timelines",
             );
         }
+        match (at, point.end) {
+            (None, Some(end)) if end > revision => tell(&format!(
+                "mokv: warning: the log goes on to revision {end}, but after a hole that no base follows"
+            )),
+            (Some(Moment::Time(asked_ms)), Some(_)) if asked_ms > time_ms => tell(
+                "mokv: warning: the archive ends there; if no archiver was running at that time, it lacks the last writes before it",
+            ),
+            _ => {}
+        }
         if let Some(late_ms) = point.late_ms {
             tell(&format!(
                 "mokv: warning: no archiver was watching until {}, so later revisions may also precede \
@@ -210,6 +219,9 @@ impl Archive {
         };
         let mut text = match (cause, before, after) {
             (Some(cause), ..) => format!("cannot read {moment}: {cause}"),
+            (None, Some(_), None) if catalog.stranded.is_some() => {
+                format!("{moment} is after a hole that no base follows")
+            }
             (None, Some(_), Some(_)) => format!("{moment} is in a hole"),
             (None, Some(_), None) => format!("{moment} is after the end of the archive"),
             (None, None, _) => format!("{moment} is before the start of the archive"),

@@ -8,7 +8,7 @@ use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
 use super::watch::json_pair;
-use crate::archive::{Catalog, Change, KeyValue, Mark, Moment, Segment};
+use crate::archive::{Catalog, Change, Error, KeyValue, Mark, Moment, Segment, Timeline};
 use crate::cli::archive::run::{self, RunArgs};
 use crate::cli::archive::{Archive, for_client};
 use crate::cli::exit::{CliError, tell};
@@ -74,7 +74,7 @@ pub(crate) struct LogArgs {
     /// End at this revision or time
     #[arg(long, value_name = "MOMENT", value_parser = moment::parse)]
     until: Option<Moment>,
-    /// Read this timeline [default: the newest]
+    /// Read this timeline [default: the one that had begun at --until, or the newest]
     #[arg(long, value_name = "N")]
     timeline: Option<u32>,
     /// plain or json
@@ -118,6 +118,9 @@ fn status(archive: &Archive, format: Format) -> Result<(), CliError> {
                 add("hole", first, Mark { revision: span.first.revision - 1, ..span.first });
             }
             add("restorable", span.first, span.last);
+        }
+        if let Some((span, end)) = catalog.spans.last().zip(catalog.stranded) {
+            add("hole", Mark { revision: span.last.revision + 1, ..span.last }, end);
         }
         timelines.push(json!({
             "timeline": number, "cluster": format!("{:016x}", catalog.cluster), "spans": spans,
@@ -176,6 +179,10 @@ fn verify(archive: &Archive) -> Result<(), CliError> {
             let kept = now.bases.first().map_or(u64::MAX, |base| base.revision);
             losses.retain(|(revision, _)| !is_pruned || *revision >= kept);
         }
+        let base_after = |end: Mark| {
+            Error::Missing(format!("a base for the log up to revision {}", end.revision))
+        };
+        losses.extend(catalog.stranded.map(|end| (end.revision, base_after(end))));
         lost += losses.len();
         losses.iter().try_for_each(|(_, loss)| printer.line(format_args!("{loss}")))?;
     }
@@ -196,9 +203,16 @@ fn log(args: &LogArgs) -> Result<(), CliError> {
     }
     let archive = Archive::open(&args.url)?;
     let timelines = archive.timelines(args.timeline)?;
-    let number = timelines.last().ok_or_else(|| archive.failed("the archive is empty"))?.number;
+    let had_begun = |timeline: &&Timeline| match args.until {
+        Some(Moment::Time(until_ms)) => {
+            timeline.bases().map_or(true, |it| it.iter().any(|base| base.time_ms <= until_ms))
+        }
+        _ => true,
+    };
+    let timeline = timelines.iter().rfind(had_begun).or(timelines.first());
+    let number = timeline.ok_or_else(|| archive.failed("the archive is empty"))?.number;
     if timelines.len() > 1 {
-        tell(&format!("mokv: this is timeline {number}; --timeline takes an earlier one"));
+        tell(&format!("mokv: this is timeline {number}; --timeline takes another"));
     }
     for (flag, moment) in [("since", args.since), ("until", args.until)] {
         if let Some(Moment::Time(time_ms)) = moment {

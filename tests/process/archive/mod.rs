@@ -288,6 +288,24 @@ async fn a_moment_that_cannot_be_restored_is_refused_with_the_nearest_ones() {
 }
 
 #[tokio::test]
+async fn a_log_that_no_base_precedes_is_reported_and_so_is_a_time_after_the_end() {
+    let cluster = Cluster::empty();
+    let (archive, now) =
+        (released(&cluster), humantime::format_rfc3339_seconds(std::time::SystemTime::now()));
+    archive
+        .run(&format!("snapshot status URL --at {now}"))
+        .await
+        .says(0, "warning: the archive ends there");
+    fs::remove_file(&archive.objects("base")[1]).expect("it exists");
+    let verified = archive.run("archive verify URL").await;
+    verified.says(1, "damaged or missing objects: 1");
+    assert!(verified.stdout.contains("a base for the log up to revision 9"), "{verified:?}");
+    assert!(archive.run("archive status URL -o plain").await.ok().contains("\thole\t6\t9\t"));
+    archive.run("snapshot status URL").await.says(0, "the log goes on to revision 9");
+    archive.run("snapshot status URL --at 9").await.says(1, "after a hole that no base follows");
+}
+
+#[tokio::test]
 async fn a_wrong_location_or_option_is_named() {
     let cluster = Cluster::empty();
     let mut archive = released(&cluster);

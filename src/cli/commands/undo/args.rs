@@ -14,9 +14,9 @@ const HELP: &str = "\
 Name the mistake in one of these ways:
 
   mokv undo --revision 812                       all that one revision did
-  mokv undo --prefix app/ --to 800               the deletes since then
+  mokv undo --prefix app/ --to 800               the keys of then that are missing now
   mokv undo --prefix app/ --to 800 --until 812   the puts and deletes between the two
-  mokv undo --prefix app/ --from monday.mokv     the deletes since the backup
+  mokv undo --prefix app/ --from monday.mokv     the keys of the backup that are missing now
 
 Prints the changes, and asks before it writes. Skips and lists the keys that were written after the \
 mistake, and those whose lease has ended. An undo is not atomic; after a failure, repeat it.
@@ -44,7 +44,7 @@ pub(crate) struct UndoArgs {
     /// Put the keys back to this revision or, with an archive, this time: 2026-12-27 14:05, 20m ago
     #[arg(long, value_name = "TIME|REVISION", value_parser = moment::parse)]
     to: Option<Moment>,
-    /// The end of the mistake; without it, only deletes are undone
+    /// The end of the mistake; without it, only missing keys are put back
     #[arg(long, value_name = "TIME|REVISION", value_parser = moment::parse)]
     until: Option<Moment>,
     #[command(flatten)]

@@ -161,6 +161,12 @@ fn summarize(steps: &[Step], mistake: Mistake) {
     tell(&format!(
         "mokv: undo {flags}: {create} keys to create, {update} to update, {delete} to delete"
     ));
+    if mistake.until.is_none() {
+        let base = mistake.base;
+        tell(&format!(
+            "mokv: these are the keys and values of revision {base}; to undo a later delete exactly, give its --revision"
+        ));
+    }
     if written > 0 {
         let remedy = if mistake.until.is_some() { "--overwrite" } else { "--until or --overwrite" };
         tell(&format!(

@@ -27,10 +27,11 @@ impl From<TooLarge> for CliError {
 pub(super) async fn survey(client: &Client, args: &UndoArgs) -> Result<Survey, CliError> {
     let prefix = args.prefix();
     // A wrong endpoint or user shows before a large file is read.
-    let now = client.range(RangeRequest::new(Keys::prefix(prefix)).count_only()).await?.revision();
+    let present = client.range(RangeRequest::new(Keys::prefix(prefix)).count_only()).await?;
+    let (now, cluster) = (present.revision(), present.header.unwrap_or_default().cluster_id);
     let (mut survey, known) = match &args.source {
         Source { from: None, .. } => return of_history(client, args, now).await,
-        Source { from: Some(from), .. } if is_archive(from) => of_archive(from, args)?,
+        Source { from: Some(from), .. } if is_archive(from) => of_archive(from, args, cluster)?,
         Source { from: Some(from), timeline: None, skip_hash_check } => {
             of_backup(&Input { file: from.clone(), skip_hash_check: *skip_hash_check }, args, now)?
         }
@@ -172,7 +173,7 @@ fn each_version(
 }
 
 /// Does the same for an archive.
-fn of_archive(location: &Path, args: &UndoArgs) -> Result<(Survey, u64), CliError> {
+fn of_archive(location: &Path, args: &UndoArgs, cluster: u64) -> Result<(Survey, u64), CliError> {
     let (archive, mut timeline, mut base) = (Archive::open(location)?, args.source.timeline, None);
     let mistake = args.mistake(None, |moment| {
         let point = archive.locate(Some(moment), timeline)?;
@@ -180,6 +181,9 @@ fn of_archive(location: &Path, args: &UndoArgs) -> Result<(Survey, u64), CliErro
         Ok(point.revision)
     })?;
     let base = base.expect("a mistake has a base");
+    if base.cluster != cluster {
+        tell("mokv: warning: that moment is of another cluster, or of this one before a restore");
+    }
     let (mut survey, mut known) = (new_survey(mistake, mistake.until.is_some()), 0);
     if let Some(until) = mistake.until {
         let mut add = |_, changes: Vec<KeyValue>| {
@@ -192,9 +196,9 @@ fn of_archive(location: &Path, args: &UndoArgs) -> Result<(Survey, u64), CliErro
             false => archive.changes(base.timeline, revisions, &mut add),
         };
         read(base.revision + 1..=until)?;
-        let last = archive.locate(None, timeline)?.revision;
+        let last = archive.catalog(base.timeline, Some(Moment::Time(u64::MAX))).map(|it| it.last);
         // The comparison with the present keys still protects every later value.
-        if let Err(error) = read(until + 1..=last) {
+        if let Err(error) = last.and_then(|last| read(until + 1..=last)) {
             tell(&format!("mokv: warning: keys that were deleted again later may return: {error}"));
         }
     }
