@@ -72,7 +72,7 @@ check: format-check lint unit ## After an edit: format, clippy, unit and tidy te
 	$(BUILT)/sim --seeds 20 --minutes 1
 	$(call step,check passed)
 
-test: clear-skipped binaries unit doc-tests sim process process-epoll ## All Rust tests, with real processes; needs only Rust, git, make and cc
+test: clear-skipped binaries unit doc-tests sim process process-epoll ## The Rust tests, with real processes; needs only Rust, git, make and cc
 	$(call step,test passed)
 	@echo "$$(sort -u $(SKIPPED_TESTS) | wc -l) tests were skipped on this machine"
 	@sort -u $(SKIPPED_TESTS) | sed 's/^/  /'
@@ -83,7 +83,7 @@ clear-skipped:
 interop: tool-checks clients ## The checks and suites that need other programs, which they install
 	$(call step,interop passed)
 
-interop-full: interop package lower-bounds sim-more process-matrix monitoring install-test upgrade porcupine chart-units chart-both \
+interop-full: interop package lower-bounds sim-more process-long process-matrix monitoring install-test upgrade porcupine chart-units chart-both \
 	control-plane-slice kubernetes-storage etcd-auto-tls etcd-e2e envtest import-kubernetes import-keys import-histories \
 	undo-kubernetes mixin-alerts patroni traefik console archive
 interop-full: ## The same, and the suites that take too long for CI
@@ -150,9 +150,12 @@ PROCESS := $(CARGO) test $(CHECKED) --test process --
 # These modules mostly wait, so their tests share the machine. The others measure time or need all cores.
 CONCURRENT := archive:: auth:: backup:: bad_input:: bad_start:: chaos:: check:: client_crate:: commands:: config_files:: dev:: logs:: \
 	coordination:: credentials:: etcd_flags:: executors:: failover:: healing:: import:: membership:: namespaces:: networks:: \
-	recovery:: releases::states:: same_flags:: settings:: tls:: tools:: undo::
+	on_call::a_full on_call::slow on_call::the_audit recovery:: releases::states:: same_flags:: settings:: tls:: tools:: undo::
 # Of those, these give each server two executors. `make process-matrix` runs the other combinations.
 SHARDED := backup:: bad_input:: check:: commands:: coordination:: credentials:: failover:: recovery:: tls::
+# These need the machine for half a minute or more each, and have a quicker sibling. `make process-long` runs them.
+LONG := flood::no_number_of_large large::a_delete_of_a_million memory::a_store_that_is_full memory::the_gaps \
+	memory::the_limit_holds_through_large_reads
 TOGETHER := CONCURRENT_CLUSTERS=1 $(PROCESS) --test-threads 4
 ONE_BY_ONE := $(PROCESS) $(addprefix --skip ,$(CONCURRENT))
 
@@ -162,7 +165,7 @@ process: ## Run the tests of real server processes: on io_uring where it is allo
 	$(call step,$@: two executors)
 	MOKV_SHARDS=2 $(TOGETHER) $(SHARDED)
 	$(call step,$@: one by one)
-	$(ONE_BY_ONE)
+	$(ONE_BY_ONE) $(addprefix --skip ,$(LONG))
 
 process-epoll: ## Run the crash tests on epoll
 	$(call step,$@)
@@ -201,6 +204,10 @@ chart: binaries ## Test the Helm chart: lint, bad values, and Kubernetes' schema
 	tests/chart/run $(TOOLS) $(BUILT)/mokv
 
 ##@ Further parts of `make interop-full`
+
+process-long: ## Run the long tests of memory and of large requests that `make test` leaves out
+	$(call step,$@)
+	$(PROCESS) $(LONG)
 
 LONGEST := $(addprefix --skip ,snapshot:: chaos:: healing:: memory:: releases:: machine:: salvage:: typed_input::)
 process-matrix: ## Run the process tests with the executors and the back end that `make test` does not give them
