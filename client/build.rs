@@ -25,6 +25,19 @@ const SECRETS: [&str; 5] = [
     ".etcdserverpb.AuthUserChangePasswordRequest",
 ];
 
+/// The public messages that may gain fields.
+const GROWING: [&str; 9] = [
+    "DetailedStatus",
+    "BrowseRequest",
+    "BrowseResponse",
+    "BrowseEntry",
+    "TopResponse",
+    "TopRow",
+    "TopWatch",
+    "TopCall",
+    "Rates",
+];
+
 /// The last field of the struct `Status`.
 const LAST_STATUS_FIELD: i32 = 13;
 
@@ -62,7 +75,9 @@ fn main() -> Result<(), Box<dyn Error>> {
         method.output_type = Some(".mokv.v1.DetailedStatus".to_owned());
     }
     let mut config = Config::new();
-    config.type_attribute(".mokv.v1.DetailedStatus", "#[non_exhaustive]");
+    for name in GROWING {
+        config.message_attribute(format!(".mokv.v1.{name}"), "#[non_exhaustive]");
+    }
     config.enable_type_names().skip_debug(SECRETS);
     tonic_prost_build::configure()
         .bytes(".")

@@ -6,6 +6,7 @@
 
 pub mod archive;
 pub mod cli;
+mod escape;
 pub mod gossip;
 pub mod prng;
 pub mod proto;

@@ -16,8 +16,9 @@ use crate::proto::health::health_check_response::ServingStatus;
 use crate::proto::health::health_client::HealthClient;
 use crate::proto::v1::admin_client::AdminClient;
 use crate::proto::v1::{
-    DetailedStatus, FinishUpgradeRequest, LeaveRequest, MemberProgress, ProgressRequest,
-    RemoveRequest, StatusRequest, StatusResponse, TransferLeadershipRequest,
+    BrowseRequest, BrowseResponse, DetailedStatus, FinishUpgradeRequest, LeaveRequest,
+    MemberProgress, ProgressRequest, RemoveRequest, StatusRequest, StatusResponse, TopRequest,
+    TopResponse, TransferLeadershipRequest,
 };
 use crate::tries::Try;
 
@@ -243,6 +244,35 @@ impl Client {
         .await
     }
 
+    /// Returns the clients and keys with the most load on all members, and the watches that are furthest
+    /// behind. Members count only while somebody asks, so call it about once a second.
+    ///
+    /// # Errors
+    /// When no member answered in time, or the user lacks the role `root`. [`Error::Invalid`] when the
+    /// member runs release 0.3.0 or an earlier one.
+    pub async fn top(&self) -> Result<TopResponse, Error> {
+        self.call(Intent::Read, |this| async move {
+            let request = this.request(TopRequest {});
+            let response = AdminClient::new(this.channel).top(request).await;
+            Ok(response
+                .map_err(if_older("this member runs an older release; upgrade it"))?
+                .into_inner())
+        })
+        .await
+    }
+
+    /// Returns a page of the folders and keys below a prefix, with their sizes.
+    ///
+    /// # Errors
+    /// When no member answered in time, or the user may not read these keys.
+    pub async fn browse(&self, request: BrowseRequest) -> Result<BrowseResponse, Error> {
+        self.call(Intent::Read, |this| {
+            let request = this.request(request.clone());
+            async move { Ok(AdminClient::new(this.channel).browse(request).await?.into_inner()) }
+        })
+        .await
+    }
+
     /// Returns the status of the member at `endpoint`.
     ///
     /// # Errors
@@ -347,11 +377,7 @@ impl Client {
             let request = this.request(FinishUpgradeRequest {});
             let response = AdminClient::new(this.channel).finish_upgrade(request).await;
             let advice = "cannot finish the upgrade: this member runs an older release; upgrade it";
-            let explain = |status: tonic::Status| match status.code() {
-                tonic::Code::Unimplemented => tonic::Status::failed_precondition(advice),
-                _ => status,
-            };
-            Ok(response.map_err(explain)?.into_inner().store_format)
+            Ok(response.map_err(if_older(advice))?.into_inner().store_format)
         };
         self.try_until_answered(Intent::Write, finish).await
     }
@@ -378,6 +404,14 @@ impl Client {
             })
             .await?;
         Ok(Value { value: reply.value, revision: reply.revision })
+    }
+}
+
+/// Returns the conversion of errors for a method that older members lack.
+fn if_older(advice: &'static str) -> impl Fn(tonic::Status) -> tonic::Status {
+    move |status| match status.code() {
+        tonic::Code::Unimplemented => tonic::Status::failed_precondition(advice),
+        _ => status,
     }
 }
 

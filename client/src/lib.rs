@@ -94,7 +94,11 @@ pub use proto::etcdserverpb::{
 };
 pub use proto::mvccpb;
 pub use proto::mvccpb::{Event, KeyValue};
-pub use proto::v1::{DetailedStatus, MemberProgress, StatusResponse as Status};
+pub use proto::v1::browse_request::Grouping;
+pub use proto::v1::{
+    BrowseEntry, BrowseRequest, BrowseResponse, DetailedStatus, MemberProgress, Rates,
+    StatusResponse as Status, TopCall, TopResponse as Top, TopRow, TopWatch,
+};
 pub use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 pub use watch::feed::{Feed, FeedSource};
 pub use watch::{History, Watch, WatchError};

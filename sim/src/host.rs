@@ -391,6 +391,7 @@ fn limits(plan: &Plan) -> Limits {
         max_unread_contended_ms: 1_000,
         bcrypt_cost: 4,
         token_ttl_ms: u64::MAX,
+        audits: plan.seed % 8 == 5,
         ..Limits::default()
     }
 }

@@ -208,6 +208,8 @@ pub(super) struct Server {
     /// True until [`Input::Work`] arrives.
     is_work_paused: bool,
     is_listening: bool,
+    /// It has an audit log, and from time to time an operator who looks at `mokv top`.
+    is_observed: bool,
     /// True once the replica takes no more requests.
     is_stopped: bool,
     inbox: VecDeque<Input>,
@@ -252,6 +254,7 @@ impl Server {
             delayed: Vec::new(),
             calls: BTreeMap::new(),
             is_work_paused: false,
+            is_observed: limits.audits,
             is_listening: true,
             is_stopped: false,
             inbox: VecDeque::new(),
@@ -321,6 +324,9 @@ impl Server {
             }
             self.handle(input, turn);
             self.execute_shard(turn);
+        }
+        if self.is_observed && turn.now_ms % 30_000 < 5_000 {
+            self.service.tamper().ask_for_usage(turn.now_ms);
         }
         self.service.tick(turn.now_ms);
         let mut has_more = true;

@@ -11,6 +11,7 @@
 //!   mokv watch|lease        follows keys, or expires them   watch.rs, lease.rs
 //!   mokv lock|elect         runs a command under a lock     lock.rs
 //!   mokv status             judges the health of a cluster  status.rs
+//!   mokv top|du             finds the load and the memory   top.rs, du.rs
 //!   mokv snapshot           saves and restores backups      snapshot.rs
 //!   mokv archive            keeps and reads an archive      archive.rs
 //!   mokv resume             undoes the stop by a force      resume.rs
@@ -49,8 +50,8 @@ pub use config::etcd::check as check_etcd_flags;
 pub use exit::Exit;
 
 use commands::{
-    check, dev, doctor, etcd, export, kv, lease, list, lock, members, pre_stop, resume, seccomp,
-    serve, snapshot, status, txn, undo, upgrade, watch,
+    check, dev, doctor, du, etcd, export, kv, lease, list, lock, members, pre_stop, resume,
+    seccomp, serve, snapshot, status, top, txn, undo, upgrade, watch,
 };
 use input::arguments::{self, Syntax};
 use output::print;
@@ -140,6 +141,10 @@ enum Command {
     Servers(members::ServersArgs),
     /// Print the status of every member, and check that they are one healthy cluster
     Status(status::StatusArgs),
+    /// Show the clients and keys that cause the load, and the watches that are behind
+    Top(top::TopArgs),
+    /// Show which keys take the memory, largest first
+    Du(du::DuArgs),
     /// Remove one member from its cluster for good
     Leave(members::LeaveArgs),
     /// Remove a dead member from its cluster for good
@@ -235,6 +240,8 @@ fn run(cli: Cli, commit: &str) -> Result<(), exit::CliError> {
         Some(Command::Check(args)) => check::run(args),
         Some(Command::Servers(args)) => members::servers(args),
         Some(Command::Status(args)) => status::run(args),
+        Some(Command::Top(args)) => top::run(args),
+        Some(Command::Du(args)) => du::run(args),
         Some(Command::Leave(args)) => members::leave(args),
         Some(Command::Remove(args)) => members::remove(args),
         Some(Command::PreStop(args)) => pre_stop::run(args),

@@ -1,7 +1,7 @@
 //! Prints results to stdout: plain for pipes, tables for people, JSON for programs.
 
 use std::borrow::Cow;
-use std::fmt::{self, Write as _};
+use std::fmt;
 use std::io::{self, BufWriter, StdoutLock, Write};
 
 use base64::Engine;
@@ -12,6 +12,8 @@ use mokv_client::Item;
 use serde::Serialize;
 
 use super::exit::CliError;
+use crate::escape::escape_except;
+pub(crate) use crate::escape::{escape, write_json};
 use crate::server::backup::Progress;
 
 /// The output format.
@@ -162,51 +164,9 @@ pub(crate) fn printed(
     String::from_utf8(bytes).expect("the answer is text")
 }
 
-/// Writes one JSON value on a line of its own, without any control character.
-pub(crate) fn write_json(out: &mut impl Write, value: &impl Serialize) -> io::Result<()> {
-    let text = serde_json::to_string(value)?;
-    // serde escapes only the controls of ASCII. The others can only be within strings.
-    let mut written = 0;
-    for (at, control) in text.char_indices().filter(|(_, c)| is_control(*c)) {
-        write!(out, "{}\\u{:04x}", &text[written..at], u32::from(control))?;
-        written = at + control.len_utf8();
-    }
-    writeln!(out, "{}", &text[written..])
-}
-
 /// [Escapes](escape) a value but for its line feeds, tabs and backslashes, and ends its last line.
 pub(crate) fn for_terminal(value: &[u8]) -> String {
     format!("{}\n", escape_except(value.strip_suffix(b"\n").unwrap_or(value), "\n\t\\"))
-}
-
-/// Escapes bytes for a terminal or a field between tabs: control characters, backslashes and
-/// invalid UTF-8 become `\n`, `\t`, `\\` or `\xNN`. So no value can move the cursor or add a line.
-pub(crate) fn escape(bytes: &[u8]) -> Cow<'_, str> {
-    escape_except(bytes, "")
-}
-
-fn escape_except<'a>(bytes: &'a [u8], kept: &str) -> Cow<'a, str> {
-    let is_plain = |text: &str| text.chars().all(|c| !is_control(c) && c != '\\');
-    if let Ok(text) = std::str::from_utf8(bytes)
-        && is_plain(text)
-    {
-        return Cow::Borrowed(text);
-    }
-    let mut escaped = String::with_capacity(bytes.len() + 8);
-    for chunk in bytes.utf8_chunks() {
-        for c in chunk.valid().chars() {
-            match c {
-                c if kept.contains(c) => escaped.push(c),
-                '\n' => escaped.push_str("\\n"),
-                '\t' => escaped.push_str("\\t"),
-                '\\' => escaped.push_str("\\\\"),
-                c if is_control(c) => c.to_string().bytes().for_each(|b| push_hex(&mut escaped, b)),
-                c => escaped.push(c),
-            }
-        }
-        chunk.invalid().iter().for_each(|b| push_hex(&mut escaped, *b));
-    }
-    Cow::Owned(escaped)
 }
 
 /// Returns a value as text, and its encoding: `utf8`, or `base64` if it is not valid UTF-8.
@@ -215,16 +175,6 @@ pub(crate) fn json_value(bytes: &[u8]) -> (Cow<'_, str>, &'static str) {
         Ok(text) => (Cow::Borrowed(text), "utf8"),
         Err(_) => (Cow::Owned(STANDARD.encode(bytes)), "base64"),
     }
-}
-
-/// Returns whether a character controls a terminal, or the direction of the text around it.
-fn is_control(c: char) -> bool {
-    c.is_control()
-        || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
-}
-
-fn push_hex(text: &mut String, byte: u8) {
-    write!(text, "\\x{byte:02x}").expect("writing to a String does not fail");
 }
 
 #[cfg(test)]
@@ -255,15 +205,6 @@ mod tests {
         assert_eq!(printed(|printer| printer.json(&text)), "\"ö\\u009b2J\\u202e\\u007f\"\n");
         assert_eq!(for_terminal(b"a\\\tb\n\r\x1b[2J\xff\n"), "a\\\tb\n\\x0d\\x1b[2J\\xff\n");
         assert_eq!(for_terminal(b""), "\n");
-    }
-
-    #[test]
-    fn no_value_can_move_the_cursor_or_fake_a_line() {
-        assert_eq!(escape("grüße, 世界".as_bytes()), "grüße, 世界");
-        assert_eq!(escape(b"a\nb\tc\\d"), "a\\nb\\tc\\\\d");
-        assert_eq!(escape(b"\x1b[2J"), "\\x1b[2J");
-        assert_eq!(escape(b"ok\xff\xfe"), "ok\\xff\\xfe");
-        assert_eq!(escape("\u{85}".as_bytes()), "\\xc2\\x85");
     }
 
     #[test]

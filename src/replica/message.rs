@@ -38,6 +38,8 @@
 //!   28     a `google.protobuf.UInt64Value`    Poll, to members that know format 4
 //!   29     a `google.protobuf.UInt64Value`    PollReply
 //!   30     a `google.protobuf.UInt64Value`    Finish, to members that know format 4
+//!   31                                        AskUsage, to members that know format 4
+//!   32     a `mokv.v1.TopResponse`            Usage
 //! ```
 //!
 //! Tags 8 and 9 are not sent to members of release 0.1.
@@ -218,6 +220,10 @@ pub enum PeerMessage {
     PollReply(u64),
     /// A follower forwards an operator's request to finish the upgrade, to the leader of this term.
     Finish(u64),
+    /// A member asks another one to count its clients' calls, and for [`PeerMessage::Usage`].
+    AskUsage,
+    /// The sender's last count.
+    Usage(Bytes),
 }
 
 /// The reason why bytes are not a message.
@@ -276,6 +282,8 @@ const CONDITION: u8 = 27;
 const POLL: u8 = 28;
 const POLL_REPLY: u8 = 29;
 const FINISH: u8 = 30;
+const ASK_USAGE: u8 = 31;
+const USAGE: u8 = 32;
 
 /// The other results of a checked command without puts, by their code from 1 on.
 const RESULTS: [Result<Effect, StoreError>; 10] = [
@@ -361,6 +369,8 @@ impl PeerMessage {
             PeerMessage::Poll(number) => encode_protobuf(POLL, number, out),
             PeerMessage::PollReply(number) => encode_protobuf(POLL_REPLY, number, out),
             PeerMessage::Finish(term) => encode_protobuf(FINISH, term, out),
+            PeerMessage::AskUsage => out.put_u8(ASK_USAGE),
+            PeerMessage::Usage(report) => out.put([USAGE].chain(&report[..])),
         }
     }
 
@@ -432,6 +442,8 @@ impl PeerMessage {
             POLL => PeerMessage::Poll(Message::decode(&mut bytes)?),
             POLL_REPLY => PeerMessage::PollReply(Message::decode(&mut bytes)?),
             FINISH => PeerMessage::Finish(Message::decode(&mut bytes)?),
+            ASK_USAGE => PeerMessage::AskUsage,
+            USAGE => return Ok(PeerMessage::Usage(bytes)),
             other => return Err(PeerMessageError::Tag(other)),
         };
         if bytes.is_empty() { Ok(message) } else { Err(PeerMessageError::Long(bytes.len())) }
@@ -589,6 +601,8 @@ mod tests {
             Just(PeerMessage::AskProgress),
             any::<bool>().prop_map(PeerMessage::Patient),
             Just(PeerMessage::AskReport),
+            Just(PeerMessage::AskUsage),
+            Just(PeerMessage::Usage("report".into())),
             any_report(),
             any::<(u64, Option<u64>)>().prop_map(|(data_bytes, slow_peer)| {
                 let condition = Condition { data_bytes, slow_peer, ..Condition::default() };

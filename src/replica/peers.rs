@@ -5,8 +5,11 @@
 //! is unknown to gossip, is dropped only when there are too many.
 
 mod reports;
+mod usage;
 
 use std::collections::BTreeMap;
+
+use bytes::Bytes;
 
 use super::action::Action;
 use super::config::MAX_MEMBERS;
@@ -15,6 +18,7 @@ use super::output::Output;
 use super::report::Report;
 use crate::types::{Configuration, Format, LogRoom, NodeId, Profile};
 use reports::Questions;
+use usage::Usage;
 
 /// The most strangers that keep their records.
 const MAX_STRANGERS: usize = MAX_MEMBERS;
@@ -37,6 +41,8 @@ struct Peer {
     /// Its last report, and the time of arrival.
     report: Option<(Report, u64)>,
     condition: Option<Condition>,
+    /// Its last count of calls, and the time of arrival.
+    usage: Option<(Bytes, u64)>,
 }
 
 /// The records of all peers.
@@ -49,12 +55,13 @@ pub(crate) struct Peers {
     /// A record may have a `room`. Otherwise the admission of a write looks up none.
     has_full_logs: bool,
     questions: Questions,
+    usage: Usage,
 }
 
 impl Peers {
     pub(crate) fn new(local: NodeId, latest_format: Format) -> Peers {
-        let (records, questions) = (BTreeMap::new(), Questions::default());
-        Peers { local, latest_format, records, has_full_logs: false, questions }
+        let (records, questions, usage) = Default::default();
+        Peers { local, latest_format, records, has_full_logs: false, questions, usage }
     }
 
     fn record(&mut self, id: NodeId) -> &mut Peer {

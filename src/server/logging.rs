@@ -1,49 +1,27 @@
 //! Writes the log to stderr on a thread of its own.
-//!
-//! The destination may be closed, full, slow or stuck. None of that may end or delay the server, so
-//! lines wait in a bounded queue. Lines that do not fit or cannot be written are dropped and
-//! counted.
 
-use std::collections::VecDeque;
 use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
-use std::thread;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use nix::sys::signal::{SigSet, Signal};
-use rustix::io::Errno;
 use tracing_subscriber::EnvFilter;
 
-use super::{LogFormat, ServeError, Settings};
+use super::spool::{self, Spool};
+use super::{LogFormat, ServeError, Settings, audit};
 
-/// The most bytes of lines that wait for the destination.
-const MAX_QUEUED_BYTES: usize = 1 << 20;
-/// The longest wait for the destination when the process ends.
-const FLUSH_TIMEOUT: Duration = Duration::from_millis(250);
-/// The pause before a non-blocking destination that was full is tried again.
-const RETRY_PAUSE: Duration = Duration::from_millis(10);
 /// The target of the event with which a server stops after an error.
 const FATAL: &str = "mokv::fatal";
 
-static QUEUE: Mutex<Queue> = Mutex::new(Queue { lines: VecDeque::new(), unwritten_bytes: 0 });
-static CHANGED: Condvar = Condvar::new();
-static DROPPED_LINES: AtomicU64 = AtomicU64::new(0);
+pub(super) static LINES: Spool = Spool::new(1 << 20);
 static LOGS_FATAL: AtomicBool = AtomicBool::new(false);
-
-struct Queue {
-    lines: VecDeque<Vec<u8>>,
-    /// Includes the line that is being written.
-    unwritten_bytes: usize,
-}
 
 /// Starts logging to stderr. Stdout is for the results of commands.
 ///
 /// # Errors
 /// When the thread cannot be started, or logging was started before.
 pub fn start(settings: &Settings) -> Result<(), ServeError> {
-    thread::Builder::new().name("mokv-log".to_owned()).spawn(write_lines)?;
+    spool::spawn("mokv-log", write_lines)?;
     let has_etcd_fields = settings.etcd_monitoring && settings.log_format == LogFormat::Json;
     // Bitnami's start script deletes the directory after such a line, and etcd's files may await an import.
     let has_etcd_files = settings.data_dir.join("member/snap/db").exists();
@@ -59,21 +37,10 @@ pub fn start(settings: &Settings) -> Result<(), ServeError> {
     }
 }
 
-/// Queues a line, which includes its line break.
-fn push(line: &[u8]) {
-    let mut queue = queue();
-    if queue.unwritten_bytes + line.len() > MAX_QUEUED_BYTES {
-        DROPPED_LINES.fetch_add(1, Ordering::Relaxed);
-        return;
-    }
-    queue.unwritten_bytes += line.len();
-    queue.lines.push_back(line.to_vec());
-    CHANGED.notify_all();
-}
-
-/// Waits until the queued lines are written, for a quarter of a second at most.
+/// Waits until the queued lines of the log and the audit log are written, for half a second at most.
 pub fn flush() {
-    drop(CHANGED.wait_timeout_while(queue(), FLUSH_TIMEOUT, |queue| queue.unwritten_bytes > 0));
+    audit::LINES.flush();
+    LINES.flush();
 }
 
 /// Flushes the log and ends the process. A code from 1 to 127 means that an error was logged.
@@ -89,7 +56,7 @@ pub fn exit(code: i32) -> ! {
 pub fn fail(code: i32, error: &dyn Display) -> ! {
     log_fatal(error);
     // Stderr may be stuck, so this line goes through the queue, too.
-    push(format!("mokv: {error}\n").as_bytes());
+    LINES.push(format!("mokv: {error}\n").into_bytes());
     flush();
     std::process::exit(code);
 }
@@ -101,43 +68,14 @@ fn log_fatal(error: &dyn Display) {
     }
 }
 
-/// Returns the number of lines that were dropped since the last call.
-pub(super) fn take_dropped_lines() -> u64 {
-    DROPPED_LINES.swap(0, Ordering::Relaxed)
-}
-
-fn queue() -> MutexGuard<'static, Queue> {
-    QUEUE.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 fn write_lines() {
-    // A write past the file size limit would end the process, and one from the background of a
-    // terminal could stop it.
-    let _ = SigSet::from_iter([Signal::SIGXFSZ, Signal::SIGTTOU]).thread_block();
     loop {
-        let filled = CHANGED.wait_while(queue(), |queue| queue.lines.is_empty());
-        let lines = std::mem::take(&mut filled.unwrap_or_else(PoisonError::into_inner).lines);
-        for line in lines {
-            if !write_line(&line) {
-                DROPPED_LINES.fetch_add(1, Ordering::Relaxed);
-            }
-            queue().unwritten_bytes -= line.len();
-        }
-        CHANGED.notify_all();
-    }
-}
-
-/// Writes without the lock of [`io::Stderr`], which a stuck write would hold for ever. Returns
-/// whether the whole line was written.
-fn write_line(mut line: &[u8]) -> bool {
-    while !line.is_empty() {
-        match rustix::io::write(io::stderr(), line) {
-            Err(Errno::AGAIN | Errno::INTR) => thread::sleep(RETRY_PAUSE),
-            Ok(0) | Err(_) => return false,
-            Ok(written) => line = &line[written..],
+        LINES.wait(Duration::MAX);
+        for line in LINES.take() {
+            LINES.count_dropped(spool::write_all(io::stderr(), &mut &line[..]).is_err().into());
+            LINES.release(line.len());
         }
     }
-    true
 }
 
 /// Returns a line of JSON that also has its time, source and message under the names of etcd's log.
@@ -158,7 +96,7 @@ struct Writer {
 impl Write for Writer {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let longer = self.has_etcd_fields.then(|| with_etcd_fields(line)).flatten();
-        push(longer.as_deref().unwrap_or(line));
+        LINES.push(longer.unwrap_or_else(|| line.to_vec()));
         Ok(line.len())
     }
 

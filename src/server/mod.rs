@@ -10,8 +10,10 @@
 //!
 //! With one executor, no request crosses cores.
 
+mod audit;
 mod auth;
 pub mod backup;
+mod call_log;
 pub mod data_dir;
 mod disk;
 mod event_log;
@@ -28,6 +30,7 @@ pub mod preflight;
 mod readiness;
 mod settings;
 mod shared;
+mod spool;
 
 use std::error::Error;
 use std::fmt::Display;
@@ -94,6 +97,7 @@ pub fn run(mut settings: Settings) -> Result<(), ServeError> {
     let jwt = settings.jwt.as_ref().map(JwtConfig::load).transpose();
     let jwt = jwt.map_err(|problem| format!("auth-token: {problem}"))?.map(Arc::new);
     warn_of_plaintext(&settings, &listeners);
+    settings.audits().then(|| audit::start(&settings.audit_log)).transpose()?;
     let metrics = Arc::new(Metrics::new(&settings.data_dir, settings.etcd_monitoring));
     if let Some(addr) = listeners.metrics {
         metrics::serve(Arc::clone(&metrics), Arc::clone(&shared), addr)
@@ -113,6 +117,7 @@ pub fn run(mut settings: Settings) -> Result<(), ServeError> {
         peers_are_open: settings.network.are_peers_open(),
         shared: Arc::clone(&shared),
         metrics,
+        call_log: call_log::CallLog::new(&settings),
         listeners: listeners.clients,
         port: PortConfig {
             tls: tls.clients,
@@ -157,6 +162,7 @@ fn limits(settings: &Settings, memory_bytes: usize) -> Limits {
         }
         given.min(ceiling)
     };
+    let or_never = |ms| if ms == 0 { u64::MAX } else { ms };
     Limits {
         txn: TxnLimits {
             bytes: within(
@@ -172,6 +178,9 @@ fn limits(settings: &Settings, memory_bytes: usize) -> Limits {
         bcrypt_cost: settings.bcrypt_cost,
         token_ttl_ms: settings.auth_token_ttl_s.saturating_mul(1000),
         drain_ms: settings.drain_timeout_ms,
+        slow_call_ms: or_never(settings.slow_call_ms),
+        slow_store_ms: or_never(settings.slow_store_ms),
+        audits: settings.audits(),
         ..limits
     }
 }

@@ -25,6 +25,9 @@ const MAX_SHARDS: usize = 256;
 /// The memory limit that allows one executor by default. Each has budgets of its own.
 const EXECUTOR_BYTES: usize = 256 << 20;
 
+/// The target of the lines about changes of users and members, which are logged at any level.
+pub(super) const CHANGES_TARGET: &str = "mokv::changes";
+
 /// The format of the log on stderr.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::Display, strum::VariantArray)]
 #[strum(serialize_all = "lowercase")]
@@ -167,6 +170,14 @@ pub struct Settings {
     pub log_level: Level,
     /// The format of the log.
     pub log_format: LogFormat,
+    /// The log may have the keys of slow calls and of permissions.
+    pub log_keys: bool,
+    /// A call that takes longer is logged, in milliseconds; 0 means never.
+    pub slow_call_ms: u64,
+    /// The same for its time in the store.
+    pub slow_store_ms: u64,
+    /// The file of the audit log, or an empty path.
+    pub audit_log: PathBuf,
     /// The time that open calls have when the server stops, in milliseconds. Writes that are still in
     /// flight, and the handover of leadership, then have as long again.
     pub drain_timeout_ms: u64,
@@ -233,6 +244,10 @@ impl Default for Settings {
             io: Io::Auto,
             log_level: Level::INFO,
             log_format: LogFormat::Text,
+            log_keys: false,
+            slow_call_ms: crate::service::Limits::default().slow_call_ms,
+            slow_store_ms: crate::service::Limits::default().slow_store_ms,
+            audit_log: PathBuf::new(),
             drain_timeout_ms: crate::service::Limits::default().drain_ms,
             heartbeat_interval_ms: crate::types::HEARTBEAT_INTERVAL_MS,
             election_timeout_ms: crate::types::ELECTION_TIMEOUT_MS,
@@ -246,6 +261,11 @@ impl Settings {
     pub(super) fn browser_hosts(&self) -> Vec<String> {
         let own = [&self.node_name, &self.bind_addr, &self.advertise_rpc_addr];
         own.into_iter().chain(&self.host_whitelist).cloned().collect()
+    }
+
+    /// Returns whether the server has an audit log.
+    pub(super) fn audits(&self) -> bool {
+        !self.audit_log.as_os_str().is_empty()
     }
 
     /// Checks everything that can be checked without system calls.
@@ -330,7 +350,7 @@ impl Settings {
         // glommio's warnings about buffers that cannot be registered need no action. Anyone can cause
         // those of rustls, with long texts.
         let libraries = "glommio::sys=error,rustls=error";
-        format!("{},{libraries},{}", self.log_level, client::LOG_FILTER)
+        format!("{},{CHANGES_TARGET}=info,{libraries},{}", self.log_level, client::LOG_FILTER)
     }
 }
 
@@ -447,6 +467,9 @@ mod tests {
     #[test]
     fn log_lines_of_glommio_are_filtered_at_every_level() {
         let debug = with(|s| s.log_level = Level::DEBUG);
-        assert_eq!(debug.log_directives(), "DEBUG,glommio::sys=error,rustls=error,h2=error");
+        assert_eq!(
+            debug.log_directives(),
+            "DEBUG,mokv::changes=info,glommio::sys=error,rustls=error,h2=error"
+        );
     }
 }

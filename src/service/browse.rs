@@ -10,7 +10,7 @@ use super::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
 use super::error::Error;
 use crate::proto::mokv::v1::browse_request::Grouping;
 use crate::proto::mokv::v1::{BrowseEntry, BrowseRequest, BrowseResponse};
-use crate::store::{Item, Scan, Version};
+use crate::store::{INDEX_BYTES, Item, Scan, Version};
 use crate::types::{MAX_KEY_BYTES, Revision};
 
 /// The most entries of a response.
@@ -24,6 +24,8 @@ const MAX_RESPONSE_BYTES: usize =
     MAX_TEXT_BYTES + 2 * MAX_KEY_BYTES + MAX_ENTRIES * (size_of::<BrowseEntry>() + MAX_VALUE_BYTES);
 /// The longest text of a search. It bounds the work for one key.
 const MAX_SEARCH_BYTES: usize = 256;
+/// The longest separator.
+const MAX_SEPARATOR_BYTES: usize = 16;
 /// The most turns of a call.
 const MAX_TURNS: usize = 256;
 
@@ -46,6 +48,9 @@ pub(super) fn browse(
     if request.search.len() > MAX_SEARCH_BYTES {
         return Err(malformed(format!("a search has at most {MAX_SEARCH_BYTES} bytes")));
     }
+    if request.separator.len() > MAX_SEPARATOR_BYTES {
+        return Err(malformed(format!("a separator has at most {MAX_SEPARATOR_BYTES} bytes")));
+    }
     cx.read(request.stale)?;
     cx.reserve(Resource::ResponseBytes, MAX_RESPONSE_BYTES)?;
     let [next, range_end] = bounds(request);
@@ -59,6 +64,9 @@ pub(super) fn browse(
             grouping,
             prefix_bytes: request.prefix.len(),
             search: request.search.clone(),
+            separator: Some(request.separator.clone())
+                .filter(|it| !it.is_empty())
+                .unwrap_or("/".into()),
             limit: limit.unwrap_or(MAX_ENTRIES).min(MAX_ENTRIES),
             entries: Vec::new(),
             text_bytes: 0,
@@ -88,6 +96,7 @@ impl Stream<BrowseRequest, BrowseResponse> for Browsing {
             entries: std::mem::take(&mut self.listing.entries),
             next: if is_complete { Bytes::new() } else { Bytes::copy_from_slice(&self.scan.next) },
             revision: self.begun_at.0,
+            history_bytes: store.history_bytes() as u64,
         };
         // This amount is within the one that the call holds, so it does not wait.
         cx.reserve(Resource::ResponseBytes, response.encoded_len())?;
@@ -100,6 +109,7 @@ struct Listing {
     grouping: Grouping,
     prefix_bytes: usize,
     search: Bytes,
+    separator: Bytes,
     limit: usize,
     entries: Vec<BrowseEntry>,
     text_bytes: usize,
@@ -132,7 +142,15 @@ impl Listing {
         }
         entry.keys += 1;
         entry.size_bytes += version.payload_bytes() as u64;
+        entry.memory_bytes += (version.memory_bytes() + INDEX_BYTES) as u64;
         true
+    }
+
+    /// Returns the length of a name up to the end of its first separator.
+    fn folder_bytes(&self, name: &[u8]) -> Option<usize> {
+        let separator = &self.separator[..];
+        let is_separator = |part: &[u8]| part[0] == separator[0] && part == separator;
+        Some(name.windows(separator.len()).position(is_separator)? + separator.len())
     }
 
     /// Returns the name of a key's entry, and whether that is a folder. `None` omits the key.
@@ -145,8 +163,8 @@ impl Listing {
         }
         let is_slash = |byte: &u8| *byte == b'/';
         match self.grouping {
-            Grouping::Folders => Some(match rest.iter().position(is_slash) {
-                Some(at) => (&key[..=self.prefix_bytes + at], true),
+            Grouping::Folders => Some(match self.folder_bytes(rest) {
+                Some(len) => (&key[..self.prefix_bytes + len], true),
                 None => (key, false),
             }),
             Grouping::Keys => Some((key, false)),

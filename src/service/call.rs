@@ -16,11 +16,13 @@
 //! A call is a small id, and its state is in a slab of the service.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use super::context::{CallId, Caller, Progress, Stream};
 use super::error::Error;
 use super::limits::Limits;
-use super::methods::{Access, Request, Response};
+use super::methods::{Access, Method, Request, Response};
+use super::record::{Source, Times, Trace};
 use super::token::Credential;
 use crate::types::Format;
 
@@ -45,6 +47,12 @@ pub struct Head {
     pub copies_values: bool,
     /// The latest store format of mökv's backups that the client reads. Without one, it gets etcd's format.
     pub backup_format: Option<Format>,
+    /// The client, as records name it.
+    pub source: Option<Arc<Source>>,
+    /// The size of the request.
+    pub request_bytes: u32,
+    /// The time from the head of the call until its request was admitted and read.
+    pub request_ms: u32,
 }
 
 /// An event of a call, for the service. Those of ended calls are ignored.
@@ -56,6 +64,8 @@ pub struct Head {
 pub enum Input {
     /// A call begins.
     Open(Head, Request),
+    /// The transport has refused a request. The service only records that, and ends the call.
+    Refused(Box<(Head, Method, Error)>),
     /// The client's next messages, or none after its last one.
     Messages(Vec<Request>),
     /// The client has taken the response of [`Output::More`].
@@ -96,6 +106,7 @@ pub(super) struct Call {
     /// [`Output::Receive`] is unanswered, or the client has sent its last message.
     pub(super) is_receiving: bool,
     pub(super) opened_ms: u64,
+    pub(super) trace: Trace,
 }
 
 impl Call {
@@ -124,6 +135,7 @@ impl Call {
             caller: Caller::UNCHECKED,
             permits: None,
         };
+        let times = Times { request_ms: head.request_ms, ..Times::default() };
         Call {
             generation: id.generation,
             head,
@@ -136,6 +148,7 @@ impl Call {
             result: None,
             is_receiving: false,
             opened_ms: now_ms,
+            trace: Trace { times, since_ms: now_ms, ..Trace::default() },
         }
     }
 }

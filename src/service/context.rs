@@ -33,7 +33,7 @@ use super::token::Tokens;
 use super::watchers::Watchers;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::replica::{Replica, Unready};
-use crate::store::{Applied, AuthError, Effect, Rights};
+use crate::store::{Applied, AuthError, Effect, Filter, Rights};
 use crate::types::{Command, Format, Revision, UserId};
 
 /// The interval at which a waiting call checks the state of the replica.
@@ -144,6 +144,8 @@ pub(super) struct Shared {
     pub(super) tokens: RefCell<Tokens>,
     pub(super) claims: RefCell<Claims>,
     pub(super) loans: RefCell<Loans>,
+    /// The watches that the running stream has refused for lack of a right.
+    pub(super) refused_watches: RefCell<Vec<(Filter, AuthError)>>,
 }
 
 /// The result of the last check of a call's credential.
@@ -213,6 +215,7 @@ impl Shared {
             tokens: RefCell::new(Tokens::new(limits.token_ttl_ms)),
             claims: RefCell::default(),
             loans: RefCell::default(),
+            refused_watches: RefCell::default(),
         }
     }
 

@@ -4,6 +4,7 @@
 //! wait it runs in a turn ([`Service::work`]), which the driver gives the priority of clients.
 
 mod outages;
+mod records;
 mod replica;
 mod shards;
 
@@ -21,6 +22,7 @@ use super::limits::Limits;
 use super::mesh::Message;
 use super::methods::{Mode, Request, Response, Shape};
 use super::password::{Job, JobResult};
+use super::record::{Occasion, Record};
 use super::response::Encode;
 use super::shard::point_key;
 use super::turns::Turns;
@@ -28,6 +30,7 @@ use super::watchers::{WatchCounts, Watchers};
 use super::{auth, guard};
 use crate::replica::{Failure, Replica};
 use crate::store::{Applied, PREFETCH_KEYS};
+use records::Recorder;
 
 /// The keys or watchers that a call frees outside a turn. A connection ends all its calls at once.
 const FEW_ITEMS: usize = 8;
@@ -54,6 +57,8 @@ pub enum Action {
     Run(CallId, Job),
     /// Count a read or a write that the replica did not serve.
     Failed(Mode, Failure),
+    /// Log an ended call.
+    Log(Occasion, Box<Record>),
 }
 
 /// One server with its clients' calls. See the [module](super).
@@ -72,6 +77,7 @@ pub struct Service {
     watchers: Watchers<CallId>,
     /// The version of the users and roles that idle streams were last checked against.
     auth_version: u64,
+    recorder: Recorder,
     actions: VecDeque<Action>,
 }
 
@@ -93,6 +99,7 @@ impl Service {
             pending_writes: 0,
             watchers: Watchers::new(),
             auth_version: 0,
+            recorder: Recorder::default(),
             actions: VecDeque::new(),
         }
     }
@@ -101,6 +108,7 @@ impl Service {
     pub fn input(&mut self, id: CallId, input: Input, now_ms: u64) {
         match (input, self.calls.get(id)) {
             (Input::Open(head, request), _) => self.open(id, head, request, false, now_ms),
+            (Input::Refused(refused), _) => self.refuse(id, *refused, now_ms),
             (Input::Messages(messages), Some(call)) if call.is_receiving => {
                 call.is_receiving = messages.is_empty();
                 call.stream.as_mut().expect("only a stream receives").receive(messages);
@@ -125,7 +133,7 @@ impl Service {
 
     /// Continues reads whose read index the store has reached.
     pub(super) fn serve(&mut self, mut reads: Vec<CallId>, now_ms: u64) {
-        reads.retain(|id| !self.delegate(*id));
+        reads.retain(|id| !self.delegate(*id, now_ms));
         for reads in reads.chunks(PREFETCH_KEYS) {
             let keys = reads.iter().filter_map(|id| point_key(self.calls.request(*id)?));
             self.replica.store().prefetch_reads(keys);
@@ -144,6 +152,9 @@ impl Service {
                 self.shared.claims.get_mut().written(id);
                 continue;
             };
+            if let Some(record) = &mut call.trace.draft {
+                record.subject.amend(&call.request, &applied, self.replica.store());
+            }
             (call.progress.applied, call.progress.is_in_doubt) = (Some(applied), false);
             self.run(id, false, now_ms);
         }
@@ -186,9 +197,14 @@ impl Service {
                 // A delete may need these budgets to make the room.
                 call.progress.permits = None;
                 match failure {
-                    Failure::MemoryFull => self.wait(id, Wait::Memory, Some(give_up_ms)),
-                    Failure::Superseded => self.wait(id, Wait::Turn, None),
-                    _ => self.wait(id, Wait::Sleep, Some((now_ms + 1).next_multiple_of(POLL_MS))),
+                    Failure::MemoryFull => self.wait(id, Wait::Memory, Some(give_up_ms), now_ms),
+                    Failure::Superseded => self.wait(id, Wait::Turn, None, now_ms),
+                    _ => self.wait(
+                        id,
+                        Wait::Sleep,
+                        Some((now_ms + 1).next_multiple_of(POLL_MS)),
+                        now_ms,
+                    ),
                 }
             } else {
                 // A write that has outlived its leader is repeated elsewhere, if that helps.
@@ -221,7 +237,7 @@ impl Service {
             }
         }
         if self.must_relay() {
-            self.relay_events();
+            self.relay_events(now_ms);
         }
         let next = self.turns.borrow_mut().pop();
         // A call may end between the grant of its budget and its turn.
@@ -236,7 +252,10 @@ impl Service {
     pub fn next_deadline_ms(&self) -> u64 {
         let timer_ms = self.timers.first().map_or(u64::MAX, |(at_ms, _)| *at_ms);
         let retry_ms = self.shared.claims.borrow().next_deadline_ms();
-        timer_ms.min(retry_ms).min(self.replica.next_deadline_ms())
+        timer_ms
+            .min(retry_ms)
+            .min(self.recorder.next_deadline_ms())
+            .min(self.replica.next_deadline_ms())
     }
 
     /// Runs the timers that are due, also those of the replica.
@@ -250,6 +269,7 @@ impl Service {
             self.shared.hand_over(&mut self.replica, now_ms);
         }
         self.shared.claims.get_mut().tick(&mut self.replica, now_ms);
+        self.tick_records(now_ms);
         while let Some((at_ms, id)) = self.timers.first().copied()
             && at_ms <= now_ms
         {
@@ -326,16 +346,17 @@ impl Service {
         has_read_index: bool,
         now_ms: u64,
     ) {
-        if head.access < request.method().row().access {
-            return self.output(id, Output::End(Err(Error::NotAdmin)));
-        }
-        if let Some(error) = self.refusal(&head, request.method(), now_ms) {
-            return self.output(id, Output::End(Err(error)));
-        }
+        let refusal = match head.access < request.method().row().access {
+            true => Some(Error::NotAdmin),
+            false => self.refusal(&head, request.method(), now_ms),
+        };
         let mut call = Call::new(id, head, request, &self.shared.limits, now_ms);
         call.progress.has_read_index = has_read_index;
         self.calls.insert(id, call);
-        self.run(id, false, now_ms);
+        match refusal {
+            Some(error) => self.end(id, Err(error), now_ms),
+            None => self.run(id, false, now_ms),
+        }
     }
 
     /// Runs the handler or the stream of a call until it responds or waits.
@@ -363,8 +384,12 @@ impl Service {
         {
             self.output(id, Output::Receive);
         }
+        if !self.shared.refused_watches.get_mut().is_empty() {
+            self.record_refused_watches(id);
+        }
         match next {
             Ok(Next::More(response)) => {
+                self.recorder.sent(self.calls.open(id), response.len_bytes());
                 self.output(id, Output::More(response));
                 self.wait_for_client(id, Wait::Credit, now_ms);
             }
@@ -378,16 +403,17 @@ impl Service {
         match halt {
             Halt::Fail(error) => self.end(id, Err(error), now_ms),
             Halt::ReadIndex => {
-                self.wait(id, Wait::ReadIndex, None);
+                self.wait(id, Wait::ReadIndex, None, now_ms);
                 self.replica.request_read(id, now_ms);
             }
             Halt::Commit(command) => {
                 self.calls.open(id).progress.is_in_doubt = true;
-                self.wait(id, Wait::Commit, None);
+                self.record_proposal(id);
+                self.wait(id, Wait::Commit, None, now_ms);
                 self.replica.request_write(id, command, now_ms);
             }
             Halt::Job(job) => {
-                self.wait(id, Wait::Job, None);
+                self.wait(id, Wait::Job, None, now_ms);
                 self.actions.push_back(Action::Run(id, job));
             }
             Halt::Budget(resource, amount) => {
@@ -398,14 +424,14 @@ impl Service {
                 let turns = Rc::clone(&self.turns);
                 let granted = move || turns.borrow_mut().push(client, id);
                 progress.permit(resource, &self.shared).enqueue(amount, granted);
-                self.wait(id, Wait::Budget, Some(give_up_ms));
+                self.wait(id, Wait::Budget, Some(give_up_ms), now_ms);
             }
-            Halt::Turn => self.wait(id, Wait::Turn, None),
-            Halt::Lend(loan, until_ms) => self.lend(id, loan, until_ms),
-            Halt::Sleep(for_ms) => self.wait(id, Wait::Sleep, Some(now_ms + for_ms)),
+            Halt::Turn => self.wait(id, Wait::Turn, None, now_ms),
+            Halt::Lend(loan, until_ms) => self.lend(id, loan, until_ms, now_ms),
+            Halt::Sleep(for_ms) => self.wait(id, Wait::Sleep, Some(now_ms + for_ms), now_ms),
             Halt::Idle(until_ms) => {
                 self.calls.open(id).progress.permits = None;
-                self.wait(id, Wait::Idle, until_ms);
+                self.wait(id, Wait::Idle, until_ms, now_ms);
             }
         }
     }
@@ -425,6 +451,9 @@ impl Service {
         if *wait == Wait::Commit && held > 2 * limits.response_bytes {
             return self.end(id, Err(Error::Unsent), now_ms);
         }
+        let call = self.calls.open(id);
+        call.trace.has_responded = true;
+        self.recorder.sent(call, bytes);
         self.output(id, Output::Last(response));
         self.wait_for_client(id, Wait::Close, now_ms);
     }
@@ -443,7 +472,7 @@ impl Service {
             Wait::Budget if call.request.method().is_endless() => {
                 self.end(id, Err(Error::Stalled), now_ms)
             }
-            Wait::Sleep => self.wait(id, Wait::Turn, None),
+            Wait::Sleep => self.wait(id, Wait::Turn, None, now_ms),
             Wait::Budget => {
                 self.end(id, Err(Error::Overloaded("timed out waiting for admission")), now_ms)
             }
@@ -462,6 +491,7 @@ impl Service {
             id,
             wait,
             has_budget.then_some(now_ms + self.shared.limits.max_unread_contended_ms),
+            now_ms,
         );
     }
 
@@ -477,9 +507,9 @@ impl Service {
     /// Gives a stream its next turn if it has this wait. A lent one counts as idle, and must return first.
     fn wake(&mut self, id: CallId, from: Wait, now_ms: u64) {
         if self.ends_wait(id, from, now_ms) {
-            self.wait(id, Wait::Turn, None);
+            self.wait(id, Wait::Turn, None, now_ms);
         } else if from == Wait::Idle && self.calls.open(id).wait == Wait::Lent {
-            self.wait(id, Wait::Return, None);
+            self.wait(id, Wait::Return, None, now_ms);
         }
     }
 
@@ -493,8 +523,9 @@ impl Service {
     }
 
     /// Replaces the wait and the timer of a call.
-    fn wait(&mut self, id: CallId, wait: Wait, timer_ms: Option<u64>) {
+    fn wait(&mut self, id: CallId, wait: Wait, timer_ms: Option<u64>, now_ms: u64) {
         let call = self.calls.open(id);
+        self.recorder.end_wait(call, now_ms);
         let before = std::mem::replace(&mut call.wait, wait);
         self.pending_writes += usize::from(wait == Wait::Commit);
         if let Some(at_ms) = std::mem::replace(&mut call.timer_ms, timer_ms) {
@@ -526,7 +557,7 @@ impl Service {
         max_items: usize,
         now_ms: u64,
     ) {
-        self.wait(id, Wait::Close, None);
+        self.wait(id, Wait::Close, None, now_ms);
         if let Call { stream: Some(stream), progress, is_closed, result: first, .. } =
             self.calls.open(id)
         {
@@ -536,10 +567,11 @@ impl Service {
                 &mut Context { replica, watchers, shared, id, progress, has_turn: false, now_ms };
             if !stream.shed(max_items, cx) {
                 (*is_closed, *first) = (true, Some(Box::new(result)));
-                return self.wait(id, Wait::Turn, None);
+                return self.wait(id, Wait::Turn, None, now_ms);
             }
             stream.close(cx);
         }
+        self.record_end(id, &result, now_ms);
         self.calls.remove(id);
         self.output(id, Output::End(result));
     }

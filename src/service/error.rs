@@ -278,18 +278,29 @@ impl Error {
         self.row().1
     }
 
+    /// Returns the class of the failure.
+    #[must_use]
+    pub fn code(&self) -> Code {
+        self.row().0
+    }
+
+    /// Returns the cause, for programs. It has no text of the client.
+    #[must_use]
+    pub fn reason(&self) -> &'static str {
+        match self {
+            Error::Store(StoreError::Auth(error)) => error.into(),
+            Error::Store(error) => error.into(),
+            Error::Change(refusal) => refusal.into(),
+            _ => self.into(),
+        }
+    }
+
     /// Returns the error as a client of `api` gets it.
     #[must_use]
     pub fn status(&self, api: Api) -> Status {
         let (code, outcome, retry_after_ms, etcd_text) = self.row();
         let etcd_text = etcd_text.filter(|_| api == Api::Etcd);
         let message = etcd_text.map_or_else(|| self.to_string(), str::to_owned);
-        let reason = match self {
-            Error::Store(StoreError::Auth(error)) => error.into(),
-            Error::Store(error) => error.into(),
-            Error::Change(refusal) => refusal.into(),
-            _ => self.into(),
-        };
         let metadata = match self {
             Error::InvalidKey(_) => Some(("max_key_bytes", MAX_KEY_BYTES.to_string())),
             Error::ValueTooLarge(_) => Some(("max_value_bytes", MAX_VALUE_BYTES.to_string())),
@@ -297,7 +308,7 @@ impl Error {
             Error::NotLeader(addr) => Some(("leader_rpc_addr", addr.clone())),
             _ => None,
         };
-        Status { code, message, reason, outcome, retry_after_ms, metadata }
+        Status { code, message, reason: self.reason(), outcome, retry_after_ms, metadata }
     }
 }
 

@@ -65,6 +65,7 @@ pub(super) fn admit(
         }
         // As in etcd, the stream of watches stays open, and refuses each watch.
         if !matches!(request, Request::Watch(_)) {
+            cx.progress.caller.user = user;
             return Err(refusal.into());
         }
     }

@@ -90,6 +90,13 @@ pub struct Limits {
     pub tick_ms: u64,
     /// The time that open calls have to finish after a shutdown begins.
     pub drain_ms: u64,
+
+    /// A call that takes longer is slow.
+    pub slow_call_ms: u64,
+    /// So is one that spends longer in the store.
+    pub slow_store_ms: u64,
+    /// Each write, administrative call and refusal is logged.
+    pub audits: bool,
 }
 
 impl Limits {
@@ -162,6 +169,9 @@ impl Limits {
             max_unread_contended_ms: 10_000,
             tick_ms: 5_000,
             drain_ms: 10_000,
+            slow_call_ms: 300,
+            slow_store_ms: 100,
+            audits: false,
         }
     }
 }

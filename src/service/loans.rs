@@ -36,6 +36,8 @@ pub struct Returned {
     pub(super) watchers: Vec<(Revision, bool)>,
     /// The client has not taken the last response.
     pub(super) awaits_credit: bool,
+    /// The size of the responses during the loan.
+    pub(super) sent_bytes: usize,
 }
 
 /// A progress report from an executor that relays watch events.
@@ -126,6 +128,12 @@ impl Loans {
     /// Returns the first revision that the executors have yet to get, if any has streams.
     pub(super) fn next(&self) -> Option<Revision> {
         (!self.borrowers.is_empty()).then_some(self.next)
+    }
+
+    /// Returns the first revision that a stream needs, if it has returned and its client does not read.
+    pub(super) fn needed_by(&self, id: CallId) -> Option<Revision> {
+        let (needed, returned) = self.returning.get(&id)?;
+        returned.as_ref().is_some_and(|it| it.awaits_credit).then_some(*needed)
     }
 
     /// Returns the first revision that a stream may need once it is back.

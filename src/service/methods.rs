@@ -12,7 +12,7 @@ use super::error::{Api, Error, Outcome};
 use super::response::{Encode, Prefix, RangePart, Several, Values, WatchPart};
 use super::{
     admin, auth, backup, browse, cluster, election, health, kv, lease, lock, maintenance, native,
-    overview, range, range_stream, reflection, watch,
+    overview, range, range_stream, reflection, top, watch,
 };
 use crate::proto::grpc::health::v1::{HealthCheckRequest, HealthCheckResponse};
 use crate::proto::grpc::reflection::v1::{ServerReflectionRequest, ServerReflectionResponse};
@@ -267,6 +267,8 @@ methods! {
         => overview::leases, v1::LeasesRequest, v1::LeasesResponse;
     Browse:             Native Client Keys   Read  Unary  "/mokv.v1.Admin/Browse" ["mokv/browse"]
         => browse::browse, v1::BrowseRequest, v1::BrowseResponse;
+    Top:                Native Client Root   Read  Unary  "/mokv.v1.Admin/Top" ["mokv/top"]
+        => top::top, v1::TopRequest, Box<v1::TopResponse>;
     Leave:              Native Admin  Root   Write Unary  "/mokv.v1.Admin/Leave" []
         => admin::leave, v1::LeaveRequest, v1::LeaveResponse;
     Remove:             Native Admin  Root   Write Unary  "/mokv.v1.Admin/Remove" []

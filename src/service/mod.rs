@@ -7,9 +7,10 @@
 //!   dispatch    runs the calls and their waits                 call, turns, guard
 //!   shard       the other executors: reads and events          relay, loans, mesh
 //!   pages       the checks of /health and the like
+//!   record      describes ended calls, for the logs and for `top`
 //!   methods     one row for each method                        decoding
 //!   handlers    native, kv, range, range_stream, watch, lease, lock, election, queue, cluster,
-//!               maintenance, backup, etcd_backup, auth, admin, overview, browse, health, reflection
+//!               maintenance, backup, etcd_backup, auth, admin, overview, top, browse, health, reflection
 //!   context     the waits of a handler, and streams            response, watchers, claims, token, jwt, password
 //!   budget, limits, error
 //! ```
@@ -50,11 +51,13 @@ mod password;
 mod queue;
 mod range;
 mod range_stream;
+mod record;
 mod reflection;
 mod relay;
 mod response;
 mod shard;
 mod token;
+mod top;
 mod turns;
 mod watch;
 mod watchers;
@@ -76,6 +79,7 @@ pub use mesh::{Message, ShardRead};
 pub use methods::{Access, Method, Mode, Request, Response, Right, Row, Shape};
 pub use pages::Page;
 pub use password::{Job, JobResult};
+pub use record::{Occasion, Operation, Record, Source, Span, Subject, Times, Verdict};
 pub use response::{Encode, Prefix, RangePart, Several, Values, WatchPart};
 pub use shard::{Shard, ShardAction};
 pub use token::{Credential, Token};

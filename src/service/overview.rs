@@ -23,6 +23,11 @@ pub(super) fn overview(
     Ok(Reply::Stream(Box::new(Collecting { asked_ms: cx.now_ms, progress: None })))
 }
 
+/// Returns the longest wait for the reports of the other members.
+pub(super) fn max_wait_ms(cx: &Context<'_>) -> u64 {
+    MAX_WAIT_MS + cx.replica.timing().round_trip_ms()
+}
+
 /// Waits for the reports of the members, and for the leader's view of their logs.
 struct Collecting {
     asked_ms: u64,
@@ -33,8 +38,7 @@ impl Stream<v1::OverviewRequest, v1::OverviewResponse> for Collecting {
     fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<v1::OverviewResponse>> {
         self.progress = self.progress.take().or_else(|| cx.replica.member_progress(cx.now_ms));
         let is_complete = self.progress.is_some() && cx.replica.has_reports(self.asked_ms);
-        let wait_ms = MAX_WAIT_MS + cx.replica.timing().round_trip_ms();
-        if !is_complete && cx.now_ms < self.asked_ms + wait_ms {
+        if !is_complete && cx.now_ms < self.asked_ms + max_wait_ms(cx) {
             return Err(Halt::Sleep(POLL_MS));
         }
         let status = cx.replica.status();

@@ -202,6 +202,9 @@ mod tests {
             requires_leader,
             copies_values: true,
             backup_format: None,
+            source: None,
+            request_bytes: 0,
+            request_ms: 0,
         };
         let id = CallId { executor: 0, slot: 0, generation: 0 };
         solo.service.input(id, Input::Open(head, request), solo.now_ms);

@@ -41,6 +41,7 @@ struct Queue {
     len_bytes: usize,
     /// It has stopped taking events, so its last revision may lack some.
     is_full: bool,
+    sent_bytes: usize,
 }
 
 impl Relay {
@@ -115,6 +116,7 @@ impl Relay {
         }
         taken.first()?;
         queue.len_bytes -= bytes;
+        queue.sent_bytes += bytes;
         self.queued_bytes -= bytes;
         self.watchers.sent_events += taken.len() as u64;
         let mut header = self.header;
@@ -146,7 +148,8 @@ impl Relay {
             self.watchers.remove(*slot);
             state
         };
-        Some(Returned { watchers: queue.slots.iter().map(remove).collect(), awaits_credit })
+        let watchers = queue.slots.iter().map(remove).collect();
+        Some(Returned { watchers, awaits_credit, sent_bytes: queue.sent_bytes })
     }
 
     /// Returns the progress since the last call, if there is any.

@@ -1,7 +1,7 @@
 //! A cluster of one member whose disk completes every write at once, for tests and the fuzzer.
 
 use crate::replica::{self, Action, Bootstrap, Input, Replica};
-use crate::service::{self, CallId, Limits, Output, Service};
+use crate::service::{self, CallId, Limits, Occasion, Output, Record, Service};
 use crate::storage::{Identity, SEGMENT_BYTES, Storage};
 use crate::types::{ClusterId, Format, NodeId, Profile};
 use crate::{gossip, raft};
@@ -9,6 +9,7 @@ use crate::{gossip, raft};
 pub(crate) struct Solo {
     pub(crate) service: Service,
     pub(crate) now_ms: u64,
+    pub(crate) logged: Vec<(Occasion, Record)>,
 }
 
 impl Solo {
@@ -69,7 +70,7 @@ impl Solo {
         let replica =
             Replica::new(config.scaled_to_memory(), storage, raft::Recovered::default(), 0);
         let config = service::Config { limits, executors: 1, jwt: None };
-        Solo { service: Service::new(replica, config), now_ms: 0 }
+        Solo { service: Service::new(replica, config), now_ms: 0, logged: Vec::new() }
     }
 
     /// Runs until the server leads its cluster.
@@ -121,6 +122,7 @@ impl Solo {
                 service::Action::Run(call, job) => {
                     service.job_done(call, job.run([now_ms as u8; 48]), now_ms)
                 }
+                service::Action::Log(occasion, record) => self.logged.push((occasion, *record)),
                 service::Action::Send(..) | service::Action::Failed(..) => {}
             }
         }

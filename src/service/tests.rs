@@ -6,6 +6,7 @@ mod browse;
 mod cost;
 mod leases;
 mod locks;
+mod records;
 mod watches;
 
 use bytes::{Bytes, BytesMut};
@@ -27,6 +28,9 @@ const HEAD: Head = Head {
     requires_leader: false,
     copies_values: false,
     backup_format: Some(crate::types::Format::LATEST),
+    source: None,
+    request_bytes: 0,
+    request_ms: 0,
 };
 
 /// A slot that [`Solo::call_all`] does not use.

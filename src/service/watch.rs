@@ -490,6 +490,7 @@ fn response(watch_id: i64, revision: Revision, cx: &Context<'_>) -> WatchRespons
 fn check_rights(filter: &Filter, cx: &Context<'_>) -> Result<(), String> {
     let checked = cx.rights().and_then(|it| it.check(Use::Read, &filter.key, &filter.range_end));
     checked.map_err(|error| {
+        cx.shared.refused_watches.borrow_mut().push((filter.clone(), error));
         let status = Error::from(error).status(Api::Etcd);
         format!("rpc error: code = {:?} desc = {}", status.code, status.message)
     })

@@ -11,6 +11,7 @@
 //! The index has each range under the longest prefix of all its keys. An event looks up its key, and
 //! those prefixes of it whose length is in use.
 
+use std::cmp::Reverse;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Index, IndexMut};
@@ -24,6 +25,10 @@ use crate::types::Revision;
 
 /// The next revision of a watcher while another executor has its stream.
 const LENT: Revision = Revision(u64::MAX);
+/// The most watchers that one survey visits.
+const SURVEY_VISITS: usize = 64 << 10;
+/// The most watchers that it finds.
+const SURVEY_FINDS: usize = 40;
 
 /// All watchers of an executor. `C` names a call.
 pub(super) struct Watchers<C> {
@@ -72,6 +77,13 @@ pub struct WatchCounts {
     pub events: u64,
     /// The watches that have ended as compacted since the start.
     pub compacted: u64,
+}
+
+/// The state of the search for the watchers that are furthest behind.
+#[derive(Default)]
+pub(super) struct Survey {
+    next: usize,
+    found: Vec<Slot>,
 }
 
 /// Names a watcher.
@@ -142,7 +154,7 @@ impl<C: Copy + Ord> Watchers<C> {
         if self.all.is_empty() {
             (self.scan, self.waking) = (Cursor::at(last.next()), None);
         }
-        let prefix = range_prefix(&filter);
+        let prefix = range_prefix(&filter.key, &filter.range_end);
         prefix.inspect(|prefix| count_up(&mut self.prefix_lengths, prefix.len()));
         let (prefix_hash, options) =
             (crc32fast::hash(prefix.unwrap_or(&filter.key)), Options::default());
@@ -215,7 +227,8 @@ impl<C: Copy + Ord> Watchers<C> {
         self.unpark(slot);
         let Watcher { filter, next, .. } = self.all.remove(slot as usize);
         count_down(&mut self.behind, next);
-        range_prefix(&filter).inspect(|prefix| count_down(&mut self.prefix_lengths, prefix.len()));
+        range_prefix(&filter.key, &filter.range_end)
+            .inspect(|prefix| count_down(&mut self.prefix_lengths, prefix.len()));
         if self.all.is_empty() {
             self.all = Slab::new();
         }
@@ -283,6 +296,39 @@ impl<C: Copy + Ord> Watchers<C> {
             self.behind.range(store.first_kept_event()..).next().map_or(needed, |(next, _)| *next);
         let wanted = wanted.min(loans.first_needed().unwrap_or(wanted)).min(needed);
         (!self.all.is_empty()).then_some(Watched { needed, wanted, max_bytes })
+    }
+
+    /// Visits further watchers and those found before. Returns the ones that are furthest behind revision
+    /// `last`, with that distance. `needed_by` knows the progress of a lent stream.
+    pub(super) fn survey(
+        &self,
+        survey: &mut Survey,
+        last: Revision,
+        needed_by: impl Fn(C) -> Option<Revision>,
+    ) -> Vec<(&Watcher<C>, u64)> {
+        let part = survey.next..self.all.capacity().min(survey.next + SURVEY_VISITS);
+        survey.next = if part.end < self.all.capacity() { part.end } else { 0 };
+        let earlier =
+            survey.found.iter().map(|slot| *slot as usize).filter(|it| !part.contains(it));
+        let measure = |slot: usize| {
+            let watcher = self.all.get(slot).filter(|it| !it.options.is_cancelled)?;
+            let next = match watcher.next {
+                _ if watcher.parked_at.is_some() => None,
+                LENT => needed_by(watcher.call),
+                next => Some(next),
+            };
+            Some((
+                Reverse(next.map_or(0, |next| last.next().0.saturating_sub(next.0))),
+                slot as Slot,
+            ))
+        };
+        let mut found = Vec::from_iter(earlier.chain(part.clone()).filter_map(measure));
+        if found.len() > SURVEY_FINDS {
+            found.select_nth_unstable(SURVEY_FINDS);
+            found.truncate(SURVEY_FINDS);
+        }
+        survey.found = found.iter().map(|(_, slot)| *slot).collect();
+        found.into_iter().map(|(Reverse(behind), slot)| (&self[slot], behind)).collect()
     }
 
     /// Returns the keys of the index that have watchers that may want the events of a key.
@@ -366,7 +412,7 @@ impl<C> IndexMut<Slot> for Watchers<C> {
 }
 
 /// Returns a prefix of all keys of a range, or `None` for a single key.
-fn range_prefix(Filter { key, range_end, .. }: &Filter) -> Option<&[u8]> {
+pub(super) fn range_prefix<'a>(key: &'a [u8], range_end: &[u8]) -> Option<&'a [u8]> {
     let (last, front) = range_end.split_last()?;
     // Every key before "ac" that is not before "ab" begins with "ab".
     let below_end = front.iter().copied().chain(last.checked_sub(1));

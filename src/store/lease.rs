@@ -204,19 +204,21 @@ impl Store {
                 Ok(Effect::Unchanged)
             }
             LeaseCommand::Revoke(id) => match self.leases.reschedule(id, REVOKED) {
-                true => return self.sweep(false, until),
+                true => return self.sweep(Some(self.revision), until),
                 false => Err(StoreError::LeaseNotFound),
             },
             LeaseCommand::Tick(elapsed_ms) => {
                 self.leases.time_ms = self.leases.after(elapsed_ms);
-                return self.sweep(true, until);
+                return self.sweep(None, until);
             }
         };
         Some(self.finish(result))
     }
 
-    /// Removes the leases that have ended. A tick also starts the time of the renewed ones.
-    pub(super) fn sweep(&mut self, is_tick: bool, until: u64) -> Option<Applied> {
+    /// Removes the leases that have ended. A revoke has the revision before it. A tick has none, and also
+    /// starts the time of the renewed leases.
+    pub(super) fn sweep(&mut self, revoked_at: Option<Revision>, until: u64) -> Option<Applied> {
+        let is_tick = revoked_at.is_none();
         while self.work() < until {
             let leases = &mut self.leases;
             if let Some(&(expires_ms, id)) = leases.by_expiry.first()
@@ -226,11 +228,16 @@ impl Store {
             } else if is_tick && let Some(&(RENEWED, id)) = leases.by_expiry.last() {
                 leases.reschedule(id, leases.after(leases.by_id[&id].ttl_s.saturating_mul(1000)));
             } else {
-                return Some(self.finish(Ok(Effect::Changed)));
+                let had_no_keys = revoked_at == Some(self.revision);
+                return Some(self.finish(Ok(if had_no_keys {
+                    Effect::Unchanged
+                } else {
+                    Effect::Changed
+                })));
             }
             self.work.charge(1);
         }
-        self.paused = Some(Paused::Sweep { is_tick });
+        self.paused = Some(Paused::Sweep { revoked_at });
         None
     }
 

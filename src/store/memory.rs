@@ -5,7 +5,7 @@ use super::order::Place;
 use super::{Store, Version, pool};
 
 /// The memory of a key in the table and the order.
-const INDEX_BYTES: usize = 24;
+pub const INDEX_BYTES: usize = 24;
 /// The memory of a delete beside its key: the version, the event, and an entry among older versions.
 const DELETE_BYTES: usize = 72;
 /// The keys that one step of defragmentation visits. The allocator reuses the last 200 freed

@@ -80,6 +80,7 @@ use crate::types::{Command, Format, HistoryStart, MAX_KEY_BYTES, Revision};
 use event_index::EventIndex;
 use history::Older;
 use lease::Leases;
+pub use memory::INDEX_BYTES;
 use memory::Sizes;
 use meter::{Meter, VISIT_BYTES};
 use order::{Order, Place};
@@ -147,7 +148,7 @@ pub struct Store {
 #[derive(Debug)]
 enum Paused {
     Txn(Box<Transaction>),
-    Sweep { is_tick: bool },
+    Sweep { revoked_at: Option<Revision> },
 }
 
 /// The result of a command.
@@ -165,7 +166,7 @@ pub struct Applied {
 pub enum Effect {
     /// It changed a key or a lease.
     Changed,
-    /// It changed no key: it deleted a missing one, or was no write.
+    /// It changed no key: it deleted a missing one, revoked a lease without keys, or was no write.
     Unchanged,
     /// It was a transaction, with this response.
     Txn(Box<TxnResponse>),
@@ -339,7 +340,7 @@ impl Store {
     pub fn resume(&mut self, until: u64) -> Option<Applied> {
         match self.paused.take().expect("a command is paused") {
             Paused::Txn(txn) => self.continue_txn(*txn, until),
-            Paused::Sweep { is_tick } => self.sweep(is_tick, until),
+            Paused::Sweep { revoked_at } => self.sweep(revoked_at, until),
         }
     }
 

@@ -83,6 +83,32 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="MokvSlowMember", alertstate="firing", severity="warning", job="kv", instance="0", part="link"}', value: 1}
 
+  - name: calls are slow when reads or writes of keys are, and not when others are
+    interval: 15s
+    input_series:
+      - {series: 'mokv_rpc_request_duration_seconds_bucket{job="slow", method="Range", le="1"}', values: '0+90x80'}
+      - {series: 'mokv_rpc_request_duration_seconds_bucket{job="slow", method="Range", le="5"}', values: '0+100x80'}
+      - {series: 'mokv_rpc_request_duration_seconds_bucket{job="slow", method="Range", le="+Inf"}', values: '0+100x80'}
+      - {series: 'mokv_rpc_request_duration_seconds_bucket{job="good", method="Snapshot", le="1"}', values: '0x80'}
+      - {series: 'mokv_rpc_request_duration_seconds_bucket{job="good", method="Snapshot", le="5"}', values: '0+100x80'}
+      - {series: 'mokv_rpc_request_duration_seconds_bucket{job="good", method="Snapshot", le="+Inf"}', values: '0+100x80'}
+    promql_expr_test:
+      - eval_time: 16m
+        expr: 'ALERTS{alertname="MokvSlowCalls", alertstate="firing"}'
+        exp_samples:
+          - {labels: 'ALERTS{alertname="MokvSlowCalls", alertstate="firing", severity="warning", job="slow"}', value: 1}
+
+  - name: dropped lines of the audit log are reported for a quarter of an hour
+    interval: 15s
+    input_series:
+      - {series: 'mokv_audit_lines_dropped_total{job="kv", instance="0"}', values: '0x8 5x100'}
+    promql_expr_test:
+      - eval_time: 5m
+        expr: 'ALERTS{alertname="MokvAuditLinesDropped", alertstate="firing"}'
+        exp_samples:
+          - {labels: 'ALERTS{alertname="MokvAuditLinesDropped", alertstate="firing", severity="warning", job="kv", instance="0"}', value: 1}
+      - {eval_time: 20m, expr: 'ALERTS{alertname="MokvAuditLinesDropped", alertstate="firing"}', exp_samples: []}
+
   - name: writes fail when more than one in twenty does, over all servers and reasons
     interval: 15s
     input_series:

@@ -43,6 +43,7 @@
 //! | `shutdown`     | SIGTERM transfers leadership and drains                                 |
 //! | `tls`          | a cluster changes to TLS and rotates certificates; strangers stay out   |
 //! | `auth`         | each method needs its right; users and tokens reach every member        |
+//! | `on_call`      | `mokv top` and `du`, slow calls in the log, and the audit log           |
 //! | `forged`       | messages of members that others send have no effect with TLS            |
 //! | `back_end`     | a server uses io_uring, or falls back to epoll where that is denied     |
 //! | `bad_start`    | a server that cannot start reports the reason                           |
@@ -83,6 +84,7 @@ mod membership;
 mod memory;
 mod namespaces;
 mod networks;
+mod on_call;
 mod pause;
 mod poll;
 mod recovery;

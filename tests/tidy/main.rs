@@ -23,6 +23,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("src/prng.rs", &[]),
     ("src/proto.rs", &[]),
     ("src/text.rs", &[]),
+    ("src/escape.rs", &[]),
     ("src/raft", &["raft", "types", "prng"]),
     ("src/gossip", &["gossip", "types", "prng"]),
     ("src/storage", &["storage", "types", "proto", "prng"]),
@@ -40,10 +41,10 @@ const LAYERS: &[(&str, &[&str])] = &[
         "src/server",
         &[
             "server", "rpc", "runtime", "service", "replica", "store", "storage", "raft", "gossip",
-            "types", "proto",
+            "types", "proto", "escape",
         ],
     ),
-    ("src/cli", &["cli", "text", "server", "archive"]),
+    ("src/cli", &["cli", "text", "escape", "server", "archive"]),
 ];
 
 /// The paths of pure state machines: inputs and `now` go in, actions come out.

@@ -8,6 +8,7 @@ mod kubernetes;
 mod large;
 mod limit;
 mod million;
+mod observed;
 mod plot;
 mod rates;
 mod rest;
@@ -48,6 +49,7 @@ const PARTS: &[Part] = &[
     event::PART,
     shards::PART,
     auth::PART,
+    observed::PART,
     rest::IDLE,
     million::PART,
     rest::RESTART,

@@ -92,6 +92,22 @@ groups:
             Do: give the server a faster disk or link, or move it closer to the others.
           runbook: docs/runbook.md#mokvslowmember
 
+      - alert: MokvSlowCalls
+        expr: |
+          histogram_quantile(0.99, sum by (namespace, job, le) (
+            rate(mokv_rpc_request_duration_seconds_bucket{method=~"Get|Set|Delete|Range|Put|DeleteRange|Txn"}[5m])
+          )) > 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: calls to mökv {{ $labels.job }}{{ with $labels.namespace }} in {{ . }}{{ end }} take {{ $value | humanizeDuration }} (p99)
+          description: >-
+            Means: clients wait long for reads or writes of keys.
+            Look at: `mokv top`, and the lines "slow call" in the log: docs/runbook.md#it-is-slow.
+            Do: have the client that causes the load ask for less, or give the servers what they wait for.
+          runbook: docs/runbook.md#mokvslowcalls
+
       - alert: MokvWritesFailing
         expr: |
           sum by (namespace, job) (rate(mokv_raft_proposals_failed_total[5m]))
@@ -150,7 +166,7 @@ groups:
           summary: the data of mökv {{ $labels.instance }} needs {{ $value | humanizePercentage }} of the memory it may have
           description: >-
             Means: at 100% the cluster refuses new values. Reads and deletes go on.
-            Look at: mokv_store_keys and mokv_store_payload_bytes, and what writes the new keys.
+            Look at: `mokv du`, for the keys that take the memory: docs/runbook.md#memory-is-full.
             Do: delete keys, or give every member more memory.
           runbook: docs/runbook.md#mokvmemoryfilling
 
@@ -221,6 +237,18 @@ groups:
             Look at: MokvSlowFsync, CPU throttling, lost packets between members, restarts.
             Do: remove the cause; more CPU or a faster disk most often.
           runbook: docs/runbook.md#mokvleaderflapping
+
+      - alert: MokvAuditLinesDropped
+        expr: increase(mokv_audit_lines_dropped_total[15m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: mökv {{ $labels.instance }} has dropped lines of its audit log
+          description: >-
+            Means: some changes are not on record, so docs/runbook.md#who-changed-this-key may miss them.
+            Look at: the server's log, and the free space and the speed of that file's disk.
+            Do: make room, rotate the file more often, or move it to a faster disk.
+          runbook: docs/runbook.md#mokvauditlinesdropped
 
       - alert: MokvArchiveBehind
         expr: |

@@ -32,7 +32,13 @@ impl Model {
             LeaseCommand::Revoke(id) if !self.leases.contains_key(&id) => {
                 return Err(StoreError::LeaseNotFound);
             }
-            LeaseCommand::Revoke(id) => self.revoke(id),
+            LeaseCommand::Revoke(id) => {
+                let before = self.revision;
+                self.revoke(id);
+                if self.revision == before {
+                    return Ok(Effect::Unchanged);
+                }
+            }
             LeaseCommand::Tick(elapsed_ms) => self.tick(elapsed_ms),
         }
         Ok(Effect::Changed)

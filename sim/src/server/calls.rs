@@ -12,8 +12,8 @@ use crate::violation::Property;
 use crate::workload::RequestId;
 use mokv::prng::Prng;
 use mokv::service::{
-    self, Access, CallId, Credential, Encode, Error, Head, Message, Output, Request, Response,
-    SERVICE_EXECUTOR, Shape,
+    self, Access, CallId, Credential, Encode, Error, Head, Message, Method, Occasion, Output,
+    Record, Request, Response, SERVICE_EXECUTOR, Shape, Source, Verdict,
 };
 use mokv::store::ROOT;
 use mokv::types::{ClusterId, Format, LogRoom, NameHash};
@@ -100,6 +100,9 @@ impl Rpc {
             requires_leader: false,
             copies_values,
             backup_format: Some(Format::LATEST),
+            source: Some(Source { addr: Some((client, 1).into()), ..Source::default() }.into()),
+            request_bytes: 0,
+            request_ms: 0,
         };
         Rpc { head, caller: Caller::Nobody, request, pace: Pace::Fast, recorded: None }
             .by(Caller::ROOT)
@@ -300,7 +303,10 @@ impl Server {
                     let after_us = turn.prng.below(JOB_US);
                     turn.actions.push(Action::Later { after_us, input: Input::Job(id, job) });
                 }
-                service::Action::Failed(..) => {}
+                service::Action::Log(Occasion::Audit, record) if !is_consistent(&record) => {
+                    turn.watch.report(Property::Answers, format!("{} audits {record:?}", self.id));
+                }
+                service::Action::Failed(..) | service::Action::Log(..) => {}
             }
         }
         if had_any
@@ -393,4 +399,13 @@ impl Server {
 /// Returns the request of a call, whose number is its generation.
 pub(super) fn request_of(id: CallId) -> RequestId {
     RequestId(id.generation.into())
+}
+
+/// Returns whether a record has a revision if its put was executed, and none if its write was not.
+fn is_consistent(Record { method, subject, verdict, .. }: &Record) -> bool {
+    match verdict {
+        Verdict::Ok => subject.revision.is_some() || !matches!(method, Method::Put | Method::Set),
+        // These fail after their write.
+        _ => subject.revision.is_none() || method.is_endless(),
+    }
 }

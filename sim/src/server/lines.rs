@@ -52,6 +52,7 @@ pub(super) fn message_line(message: &PeerMessage) -> String {
         PeerMessage::Propose(it) => {
             format!("batch {} for term {}, {} bytes", it.number, it.term, it.commands.len())
         }
+        PeerMessage::Usage(report) => format!("usage, {} bytes", report.len()),
         PeerMessage::ForwardReply { .. }
         | PeerMessage::Placed { .. }
         | PeerMessage::Received(_)
@@ -63,6 +64,7 @@ pub(super) fn message_line(message: &PeerMessage) -> String {
         | PeerMessage::Progress(_)
         | PeerMessage::Patient(_)
         | PeerMessage::AskReport
+        | PeerMessage::AskUsage
         | PeerMessage::Report(_)
         | PeerMessage::Condition(_)
         | PeerMessage::AskHash(_)

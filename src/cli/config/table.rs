@@ -119,6 +119,14 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
     "io" => server.io: choice::<Io>("KIND"), "uring, epoll, or auto: io_uring where it is allowed";
     "log-level" => server.log_level: LEVEL, "error, warn, info, debug or trace";
     "log-format" => server.log_format: choice::<LogFormat>("FORMAT"), "text or json";
+    "log-keys" => server.log_keys: SWITCH, "Let the log have the keys of slow calls and of permissions";
+    "warning-unary-request-duration" => server.slow_call_ms: TIME_WITH_UNIT,
+        "Log calls that take longer; 0 is never";
+    "warning-apply-duration" => server.slow_store_ms: TIME_WITH_UNIT,
+        "Log calls that spend longer in the store; 0 is never";
+    "audit-log" => server.audit_log: path("FILE"),
+        "Append a line of JSON to this file for each write, administrative call and refusal",
+        default "none";
     "drain-timeout-ms" => server.drain_timeout_ms: MILLISECONDS,
         "Give open calls this long to finish when stopping";
     "heartbeat-interval" => server.heartbeat_interval_ms: RAFT_TIME,

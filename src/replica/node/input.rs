@@ -131,6 +131,10 @@ impl<R> Replica<R> {
             PeerMessage::AskReport => self.report_asked(from),
             PeerMessage::Report(it) if is_member => self.peers.report_received(from, *it, now_ms),
             PeerMessage::Condition(it) if is_member => self.peers.condition_received(from, *it),
+            PeerMessage::AskUsage if is_member => {
+                self.output.send(from, PeerMessage::Usage(self.peers.want_usage(now_ms)))
+            }
+            PeerMessage::Usage(it) if is_member => self.peers.usage_received(from, &it, now_ms),
             PeerMessage::AskHash(index) => {
                 self.applier.hash_asked(from, Index(index), &self.requests, context!(self), now_ms)
             }
@@ -150,6 +154,8 @@ impl<R> Replica<R> {
             | PeerMessage::Progress(_)
             | PeerMessage::Report(_)
             | PeerMessage::Condition(_)
+            | PeerMessage::AskUsage
+            | PeerMessage::Usage(_)
             | PeerMessage::Verdict(_)
             | PeerMessage::PollReply(_)
             | PeerMessage::Finish(_) => {}

@@ -3,6 +3,8 @@
 //! No answer reports a store that is being recovered. The commit index is not on disk, so a restarted
 //! member names a revision only once it has caught up with a leader.
 
+use bytes::Bytes;
+
 use super::Replica;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::replica::apply::Finishing;
@@ -259,6 +261,12 @@ impl<R> Replica<R> {
         self.applier.is_full() || self.pending_bytes() > FEW_PENDING_BYTES
     }
 
+    /// Returns whether committed entries wait for the store.
+    #[must_use]
+    pub fn is_applying(&self) -> bool {
+        self.applier.has_backlog()
+    }
+
     /// Returns whether the memory is near its limit.
     #[must_use]
     pub fn is_memory_scarce(&self) -> bool {
@@ -348,6 +356,34 @@ impl<R> Replica<R> {
             disk_bytes: disk.disk_bytes,
             free_disk_bytes: disk.free_bytes,
         }
+    }
+
+    /// Asks all members to count their clients' calls, and for their last counts.
+    pub fn ask_for_usage(&mut self, now_ms: u64) {
+        self.peers.ask_for_usage(self.raft.configuration(), &mut self.output, now_ms);
+    }
+
+    /// Returns whether all members that can answer have done so since the question at `asked_ms`.
+    #[must_use]
+    pub fn has_usages(&self, asked_ms: u64) -> bool {
+        self.peers.has_usages(self.raft.configuration(), asked_ms)
+    }
+
+    /// Returns the last count of a member, or `None` if it has not answered recently.
+    #[must_use]
+    pub fn usage_of(&self, id: NodeId, now_ms: u64) -> Option<Bytes> {
+        self.peers.usage_of(id, now_ms)
+    }
+
+    /// Returns whether a member has recently asked this one to count.
+    #[must_use]
+    pub fn is_usage_wanted(&self, now_ms: u64) -> bool {
+        self.peers.is_usage_wanted(now_ms)
+    }
+
+    /// Sets this member's count.
+    pub fn set_usage(&mut self, report: Bytes) {
+        self.peers.set_usage(report);
     }
 
     pub(super) fn report_asked(&mut self, from: NodeId) {

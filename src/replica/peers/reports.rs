@@ -19,7 +19,7 @@ use crate::types::{Configuration, Format, NodeId};
 /// The time for which an answer counts as new. A question is asked at most once in this time.
 const FRESH_MS: u64 = 100;
 /// The time for which the last report of a slow member is still shown.
-const KEEP_MS: u64 = 3_000;
+pub(super) const KEEP_MS: u64 = 3_000;
 
 /// The questions of this server.
 #[derive(Debug, Default)]

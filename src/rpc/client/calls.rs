@@ -41,7 +41,7 @@ use super::slots::Usage;
 use super::streaming::{NextStep, Streaming};
 use super::{grpc, reply};
 use crate::service::{
-    Code, Encode, Error, Head, Input, Mode, Outcome, Output, Page, Permit, Request, Response, Shape,
+    Code, Encode, Error, Input, Mode, Outcome, Output, Page, Permit, Request, Response, Shape,
 };
 
 /// The size of the buffer that small responses are written into.
@@ -80,7 +80,6 @@ pub(super) struct Calls<B: Backend, R: Responder> {
 impl<B: Backend, R: Responder> Calls<B, R> {
     pub(super) fn new(port: Rc<Port<B>>, remote: Remote, accepted: Instant, waker: Waker) -> Self {
         Calls {
-            remote,
             credentials: CredentialReader::new(remote.user, port.config.jwt.clone()),
             ready: ReadyStreams::new(waker.clone()),
             inbox: Inbox::new(waker),
@@ -105,6 +104,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
             unread_ms: 0,
             now: accepted,
             last_used: accepted,
+            remote,
             port,
         }
     }
@@ -188,8 +188,9 @@ impl<B: Backend, R: Responder> Calls<B, R> {
             }
         };
         let CallOptions { method, codec, .. } = options;
+        let (source, began) = (self.remote.source(&head.headers), self.now);
         let mut call =
-            Call { token: 0, options, began: self.now, deadline: None, id: None, page: None };
+            Call { token: 0, options, source, began, deadline: None, id: None, page: None };
         self.begin(&mut call);
         self.port.observer.call_began(method);
         let row = method.row();
@@ -324,19 +325,33 @@ impl<B: Backend, R: Responder> Calls<B, R> {
             return;
         };
         let Receiving { mut call, body, responder } = receiving;
+        let bytes = message.as_ref().map_or(0, Bytes::len);
         match message.and_then(|message| self.decode(&call, message)) {
             Ok(request) => {
-                self.submit(&mut call, request, body.admission);
+                self.submit(&mut call, request, bytes, body.admission);
                 self.waiting.insert(call.token, Waiting { call, responder });
             }
-            Err(abort) => self.fail(call, responder, abort),
+            Err(abort) => {
+                if let Abort::Failed(error) = &abort {
+                    self.report_refusal(&call, bytes, error.clone());
+                }
+                self.fail(call, responder, abort);
+            }
         }
+    }
+
+    /// Has the service record a refused request. That counts as an open call until it is done.
+    fn report_refusal(&self, call: &Call, bytes: usize, error: Error) {
+        let (backend, head) = (&self.port.backend, call.head(&self.remote, bytes, self.now));
+        let id = backend.router().open(&self.inbox, call.token, None);
+        backend.router().close(id);
+        backend.send(id, Input::Refused(Box::new((head, call.options.method, error))));
     }
 
     fn open_duplex(&mut self, Receiving { mut call, body, responder }: Receiving<R>) {
         match self.decode(&call, Bytes::new()) {
             Ok(request) => {
-                self.submit(&mut call, request, None);
+                self.submit(&mut call, request, 0, None);
                 self.sending.insert(call.token, self.begin_sending(call, responder, Some(body)));
             }
             Err(abort) => self.fail(call, responder, abort),
@@ -350,16 +365,8 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         Ok(call.options.method.decode(message, self.budgets.txn)?)
     }
 
-    fn submit(&self, call: &mut Call, request: Request, permit: Option<Permit>) {
-        let head = Head {
-            client: self.remote.origin,
-            access: self.remote.access,
-            credential: call.options.credential.clone(),
-            timeout_ms: call.deadline.map(|deadline| (deadline - self.now).as_millis() as u64),
-            requires_leader: call.options.requires_leader,
-            copies_values: call.options.codec == Codec::Json,
-            backup_format: call.options.backup_format,
-        };
+    fn submit(&self, call: &mut Call, request: Request, bytes: usize, permit: Option<Permit>) {
+        let head = call.head(&self.remote, bytes, self.now);
         let id = *call.id.insert(self.port.backend.router().open(&self.inbox, call.token, permit));
         self.port.backend.send(id, Input::Open(head, request));
     }
@@ -380,7 +387,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         (call.page, call.options) =
             (Some(page), CallOptions { timeout, requires_leader, ..CallOptions::PAGE });
         self.begin(&mut call);
-        self.submit(&mut call, request, None);
+        self.submit(&mut call, request, 0, None);
         self.waiting.insert(call.token, Waiting { call, responder });
     }
 

@@ -124,7 +124,7 @@ impl<B: Backend> Connections<B> {
         let this = Rc::clone(self);
         runtime::spawn(async move {
             let stream = Stream::accepted(socket, services.scheme, this.port.config.tls.as_deref());
-            match serve_connection(stream, services, &slot, &this.port).await {
+            match serve_connection(stream, addr, services, &slot, &this.port).await {
                 Ok(()) => {}
                 Err(end) if end.is_notable() => {
                     this.warn(|| format!("the connection of {} was closed: {end}", name(addr)));
@@ -155,6 +155,7 @@ fn name(addr: Option<SocketAddr>) -> String {
 /// Serves one client until it disconnects, violates the protocol, or has been drained.
 async fn serve_connection<B: Backend>(
     mut stream: Stream,
+    addr: Option<SocketAddr>,
     services: Services,
     slot: &Rc<Slot>,
     port: &Rc<Port<B>>,
@@ -169,7 +170,7 @@ async fn serve_connection<B: Backend>(
         }
         first => first?,
     };
-    let remote = Remote::new(slot.origin, services, &stream, port.config.tls.as_deref());
+    let remote = Remote::new(addr, services, &stream, port.config.tls.as_deref());
     if is_http1 {
         // A Unix socket needs no probes, and refuses them.
         let _ = stream.socket().set_keepalive(PROBES.0, PROBES.1);

@@ -1,16 +1,18 @@
 //! The state that the connections of an executor share, and what each knows of its client.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
+use http::header::USER_AGENT;
+use http::{HeaderMap, HeaderValue};
 use tokio_util::sync::CancellationToken;
 
 use super::observe::Observer;
-use crate::rpc::stream::{Scheme, Stream};
+use crate::rpc::stream::{Scheme, Stream, origin_of};
 use crate::rpc::tls::Tls;
-use crate::service::{Access, Budget, Jwt, Limits};
+use crate::service::{Access, Budget, Jwt, Limits, Source};
 use crate::types::NameHash;
 
 /// The settings that all listeners share.
@@ -71,7 +73,6 @@ pub(super) struct Port<B> {
 }
 
 /// The client of one connection.
-#[derive(Clone, Copy)]
 pub(super) struct Remote {
     /// The address of the client's accounts.
     pub(super) origin: IpAddr,
@@ -80,12 +81,14 @@ pub(super) struct Remote {
     /// The common name of the client's certificate.
     pub(super) user: Option<NameHash>,
     pub(super) is_encrypted: bool,
+    /// It has the user agent of the last call.
+    pub(super) source: Arc<Source>,
 }
 
 impl Remote {
     /// Describes the client of a stream whose TLS handshake is finished.
     pub(super) fn new(
-        origin: IpAddr,
+        addr: Option<SocketAddr>,
         services: Services,
         stream: &Stream,
         tls: Option<&Tls>,
@@ -94,13 +97,27 @@ impl Remote {
         // A listener that accepts plaintext cannot ask a client for proof.
         let is_open = shown.is_none() && services.scheme != Scheme::Tls;
         let is_admin = is_open || tls.is_none_or(|tls| tls.is_admin(shown));
-        let user = tls.zip(shown).and_then(|(tls, shown)| tls.user_name(shown));
+        let name = tls.zip(shown).and_then(|(tls, shown)| tls.common_name(shown));
+        let user =
+            name.as_ref().filter(|(_, is_user)| *is_user).map(|(name, _)| NameHash::of(name));
+        let addr = addr.map(|addr| SocketAddr::new(addr.ip().to_canonical(), addr.port()));
         Remote {
-            origin,
+            origin: origin_of(addr),
             services,
             access: if is_admin { Access::Admin } else { Access::Client },
-            user: user.map(|name| NameHash::of(&name)),
+            user,
             is_encrypted: stream.is_encrypted(),
+            source: Arc::new(Source { addr, certificate: name.map(|it| it.0), agent: Vec::new() }),
         }
+    }
+
+    /// Returns the source of a call with these headers.
+    pub(super) fn source(&mut self, headers: &HeaderMap) -> Arc<Source> {
+        let agent = headers.get(USER_AGENT).map_or(&[][..], HeaderValue::as_bytes);
+        let agent = &agent[..agent.len().min(Source::MAX_AGENT_BYTES)];
+        if self.source.agent != agent {
+            Arc::make_mut(&mut self.source).agent = agent.to_vec();
+        }
+        Arc::clone(&self.source)
     }
 }

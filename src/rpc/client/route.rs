@@ -221,7 +221,8 @@ mod tests {
         let request = http::Request::builder().version(Version::HTTP_2).method(verb).uri(path);
         let request = headers.iter().fold(request, |it, (name, value)| it.header(*name, *value));
         let (origin, services) = ([127, 0, 0, 1].into(), Services::api(Scheme::Either));
-        let remote = Remote { origin, services, access: Access::Client, user: None, is_encrypted };
+        let (access, source) = (Access::Client, Default::default());
+        let remote = Remote { origin, services, access, user: None, is_encrypted, source };
         let config = PortConfig { hosts: vec!["*".to_owned()], ..PortConfig::default() };
         let head = request.body(()).unwrap().into_parts().0;
         match route(&head, &remote, &config, &mut CredentialReader::new(None, None)) {

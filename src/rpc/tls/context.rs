@@ -160,9 +160,9 @@ impl Tls {
         })
     }
 
-    /// Returns the user that a verified certificate names.
-    pub(crate) fn user_name(&self, shown: &CertificateDer<'_>) -> Option<String> {
-        Certificate::parse(shown).ok().filter(|_| self.config.names_users)?.common_name()
+    /// Returns the common name of a verified certificate, and whether that names a user.
+    pub(crate) fn common_name(&self, shown: &CertificateDer<'_>) -> Option<(String, bool)> {
+        Some((Certificate::parse(shown).ok()?.common_name()?, self.config.names_users))
     }
 
     /// Reads the files again. Returns whether they have changed.

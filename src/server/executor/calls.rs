@@ -80,6 +80,7 @@ impl Driver {
                 Action::Failed(mode, failure) => {
                     self.common.metrics.count_failure(mode == Mode::Write, failure);
                 }
+                Action::Log(occasion, record) => self.common.call_log.write(occasion, &record),
             }
         }
         if self.service.borrow().has_work() {

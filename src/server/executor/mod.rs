@@ -13,6 +13,7 @@ use std::thread;
 use std::time::Duration;
 
 use super::auth::{Hashers, Monitor};
+use super::call_log::CallLog;
 use super::host::machine;
 use super::metrics::{Metrics, PUBLISH_INTERVAL, RpcTally};
 use super::plan::Plan;
@@ -31,6 +32,7 @@ use shards::ShardDriver;
 pub(super) struct Common {
     pub(super) shared: Arc<Shared>,
     pub(super) metrics: Arc<Metrics>,
+    pub(super) call_log: CallLog,
     pub(super) listeners: Vec<(Address, Services)>,
     pub(super) port: PortConfig,
     pub(super) limits: Limits,

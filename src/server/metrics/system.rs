@@ -10,7 +10,7 @@ use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
 
 use super::Metrics;
-use crate::server::logging;
+use crate::server::{audit, logging};
 
 impl Metrics {
     pub(super) fn set_start_time(&self) {
@@ -20,7 +20,12 @@ impl Metrics {
 
     /// Updates the metrics of the system. If a measurement fails, the last value remains.
     pub(super) fn measure_system(&self) {
-        self.mokv_log_lines_dropped_total.inc_by(logging::take_dropped_lines());
+        for (counter, spool) in [
+            (&self.mokv_log_lines_dropped_total, &logging::LINES),
+            (&self.mokv_audit_lines_dropped_total, &audit::LINES),
+        ] {
+            counter.inc_by(spool.dropped_lines().saturating_sub(counter.get()));
+        }
         let cpu = clock_gettime(ClockId::ProcessCPUTime);
         let cpu_seconds = cpu.tv_sec as f64 + cpu.tv_nsec as f64 / 1e9;
         let counted = &self.process_cpu_seconds_total;

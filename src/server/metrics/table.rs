@@ -181,6 +181,8 @@ metrics! {
     mokv_disk_available_bytes: IntGauge,
     /// Log lines that were dropped because stderr was closed, full or too slow.
     mokv_log_lines_dropped_total: IntCounter,
+    /// Lines of the audit log that were dropped because its file was full, too slow or out of reach
+    mokv_audit_lines_dropped_total: IntCounter,
 
     /// Known servers, this one included, by state
     mokv_gossip_members: IntGaugeVec["state"],

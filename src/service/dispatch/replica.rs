@@ -25,6 +25,7 @@ impl Service {
         mut observe: impl FnMut(&Answer<CallId>, &Replica<CallId>),
     ) -> bool {
         let has_more = self.replica.advance(now_ms);
+        self.recorder.set_behind(self.replica.is_applying(), now_ms);
         while let Some(answer) = self.replica.poll_answer() {
             observe(&answer, &self.replica);
             match answer {

@@ -27,21 +27,25 @@ impl Service {
         }
     }
 
-    /// Returns whether shards may answer stale reads by themselves. They know no users.
+    /// Returns whether shards may answer stale reads by themselves. They know no users, and count nothing.
     #[must_use]
     pub fn may_shards_answer(&self) -> bool {
         self.replica.has_caught_up()
             && self.replica.sends_away().is_none()
             && !self.replica.store().auth().is_enabled()
+            && !self.recorder.is_counting()
     }
 
     /// Passes a read of another executor's connection to a shard. Returns false if none may answer it.
-    pub(super) fn delegate(&mut self, id: CallId) -> bool {
+    pub(super) fn delegate(&mut self, id: CallId, now_ms: u64) -> bool {
         if usize::from(id.executor) != SERVICE_EXECUTOR
+            && !self.recorder.is_counting()
             && let Some(call) = self.calls.get(id)
             && call.progress.caller.checked == Some(self.replica.store().auth().version())
             && let Some(owner) = Shard::serving(&call.head, &call.request, true, self.executors)
         {
+            self.recorder.end_wait(call, now_ms);
+            self.record_end(id, &Ok(None), now_ms);
             let Call { head, request, .. } = self.calls.remove(id);
             let read = ShardRead { id, head, request, header: Some(self.replica.header()) };
             self.actions.push_back(Action::Send(owner, Message::Read(read)));
@@ -50,9 +54,9 @@ impl Service {
         false
     }
 
-    pub(super) fn lend(&mut self, id: CallId, loan: Loan, until_ms: u64) {
+    pub(super) fn lend(&mut self, id: CallId, loan: Loan, until_ms: u64, now_ms: u64) {
         self.calls.open(id).progress.permits = None;
-        self.wait(id, Wait::Lent, Some(until_ms));
+        self.wait(id, Wait::Lent, Some(until_ms), now_ms);
         self.shared.loans.get_mut().lend(id, self.watchers.scanned());
         self.actions.push_back(Action::Send(id.executor.into(), Message::Lend(id, loan)));
     }
@@ -63,9 +67,16 @@ impl Service {
         self.actions.push_back(Action::Send(id.executor.into(), Message::Recall(id)));
     }
 
+    pub(super) fn recall_all(&mut self, now_ms: u64) {
+        for id in self.shared.loans.get_mut().lent() {
+            self.wait(id, Wait::Return, None, now_ms);
+        }
+    }
+
     fn take_back(&mut self, id: CallId, returned: Returned, now_ms: u64) {
         if self.calls.get(id).is_some_and(|call| matches!(call.wait, Wait::Lent | Wait::Return)) {
-            self.wait(id, Wait::Credit, None);
+            self.recorder.sent(self.calls.open(id), returned.sent_bytes);
+            self.wait(id, Wait::Credit, None, now_ms);
             if !returned.awaits_credit {
                 self.wake(id, Wait::Credit, now_ms);
             }
@@ -79,11 +90,11 @@ impl Service {
     }
 
     /// Passes the next scanned events to the executors that have streams, or else recalls all streams.
-    pub(super) fn relay_events(&mut self) {
+    pub(super) fn relay_events(&mut self, now_ms: u64) {
         let loans = self.shared.loans.get_mut();
         let read = loans.read(self.replica.store(), self.watchers.scanned(), &self.shared.limits);
         let Some((events, last)) = read else {
-            return loans.lent().into_iter().for_each(|id| self.wait(id, Wait::Return, None));
+            return self.recall_all(now_ms);
         };
         let header = ResponseHeader { revision: last.0.cast_signed(), ..self.replica.header() };
         let batch = Arc::new(Batch { header, events });

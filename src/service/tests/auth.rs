@@ -14,7 +14,7 @@ use crate::store::AuthError::{
 use crate::types::NameHash;
 
 const TTL_MS: u64 = 5_000;
-const ROOT: Credential = Credential::Server;
+pub(super) const ROOT: Credential = Credential::Server;
 
 fn head(credential: Credential) -> Head {
     Head { credential, ..HEAD }
@@ -30,7 +30,7 @@ fn revoke(key: &'static str, end: &'static str) -> Request {
     Request::RoleRevokePermission(pb::AuthRoleRevokePermissionRequest { role, key, range_end })
 }
 
-fn login(name: &str, password: &str) -> Request {
+pub(super) fn login(name: &str, password: &str) -> Request {
     Request::Authenticate(pb::AuthenticateRequest { name: name.into(), password: password.into() })
 }
 
@@ -49,7 +49,11 @@ fn refused(error: AuthError) -> Result<(), Error> {
 
 /// Returns a server with access control, and the token of alice, who may use all keys from k to l.
 fn guarded() -> (Solo, Credential) {
-    let mut solo = ready(Limits { bcrypt_cost: 4, token_ttl_ms: TTL_MS, ..Limits::default() });
+    guarded_with(Limits::default())
+}
+
+pub(super) fn guarded_with(limits: Limits) -> (Solo, Credential) {
+    let mut solo = ready(Limits { bcrypt_cost: 4, token_ttl_ms: TTL_MS, ..limits });
     solo.root(Request::RoleAdd(pb::AuthRoleAddRequest { name: "app".into() }));
     solo.root(grant(Type::Readwrite, "k", "l"));
     for (name, role) in [("root", "root"), ("alice", "app")] {
@@ -64,7 +68,11 @@ fn guarded() -> (Solo, Credential) {
 }
 
 impl Solo {
-    fn call_as(&mut self, credential: Credential, request: Request) -> Result<(), Error> {
+    pub(super) fn call_as(
+        &mut self,
+        credential: Credential,
+        request: Request,
+    ) -> Result<(), Error> {
         self.call_all(head(credential), vec![request]).remove(0).map(drop)
     }
 
@@ -72,7 +80,7 @@ impl Solo {
         self.call_as(ROOT, request).unwrap();
     }
 
-    fn login(&mut self, name: &str, password: &str) -> Result<Credential, Error> {
+    pub(super) fn login(&mut self, name: &str, password: &str) -> Result<Credential, Error> {
         let response: pb::AuthenticateResponse = self.call(login(name, password))?;
         Ok(Credential::of_header(response.token.as_bytes(), None))
     }

@@ -51,7 +51,12 @@ fn expected(keys: &BTreeMap<Bytes, u64>, request: &BrowseRequest) -> Sums {
         if is_inside
             && (0..=rest.len()).any(|at| rest[at..].to_ascii_lowercase().starts_with(&search))
         {
-            let first = rest.split_inclusive(|byte| *byte == b'/').next().unwrap_or_default();
+            let separator =
+                if request.separator.is_empty() { &b"/"[..] } else { &request.separator };
+            let first = (0..=rest.len())
+                .map(|len| &rest[..len])
+                .find(|it| it.ends_with(separator))
+                .unwrap_or(rest);
             let name = if request.grouping() == Grouping::Keys { rest } else { first };
             let sum = sums.entry([&request.prefix, name].concat().into()).or_default();
             *sum = (sum.0 + 1, sum.1 + size_bytes);
@@ -89,6 +94,7 @@ fn folders_and_searches_match_a_model_now_and_in_the_past() {
             limit: round % 11,
             revision,
             stale: false,
+            separator: any_text(prng, u64::from(round % 13 % 3)),
         };
         assert_eq!(solo.browse_all(request.clone()).0, expected(keys, &request), "{request:?}");
     }
@@ -140,6 +146,7 @@ fn missing_revisions_and_malformed_requests_are_refused() {
     }
     for request in [
         BrowseRequest { search: vec![b'a'; 257].into(), ..Default::default() },
+        BrowseRequest { separator: vec![b'a'; 17].into(), ..Default::default() },
         BrowseRequest { grouping: 3, ..Default::default() },
     ] {
         assert!(matches!(solo.browse(&request), Err(Error::MalformedMessage(_))));

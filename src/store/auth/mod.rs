@@ -248,6 +248,12 @@ impl Auth {
         self.ids.get(&name).copied()
     }
 
+    /// Returns the name of the user with this id.
+    #[must_use]
+    pub fn name_of(&self, id: UserId) -> Option<&str> {
+        self.users.get(&id).map(|user| user.name.as_str())
+    }
+
     /// Returns all users, in the order of their ids.
     pub fn users(&self) -> impl Iterator<Item = &User> {
         self.users.values()

@@ -15,7 +15,12 @@ use crate::cli::input::values;
 /// The most edits between an unknown flag and the flag that is suggested for it.
 const MAX_TYPO_EDITS: usize = 3;
 /// The durations that a file may give as a number of nanoseconds.
-const NANOSECONDS: [&str; 2] = ["watch-progress-notify-interval", "corrupt-check-time"];
+const NANOSECONDS: [&str; 4] = [
+    "watch-progress-notify-interval",
+    "corrupt-check-time",
+    "warning-unary-request-duration",
+    "warning-apply-duration",
+];
 /// The flags with an effect whose value in a file is a number, in any notation of YAML.
 const NUMBERS: [&str; 7] = [
     "auto-compaction-retention",

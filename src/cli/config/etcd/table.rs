@@ -58,12 +58,17 @@ pub(super) const MAPPED: Rows = &[
     ("corrupt-check-time", "the interval of the checks of files and hashes; `0s` means `10m`"),
     ("heal-timeout", "not a flag of etcd; as for `mokv serve`, and `0` turns healing off"),
     (
-        "max-memory-bytes min-voters shards io drain-timeout-ms etcd-monitoring?",
+        "max-memory-bytes min-voters shards io drain-timeout-ms etcd-monitoring? audit-log",
         "not flags of etcd; as for `mokv serve`",
     ),
     ("log-level debug?", "the level; `panic` and `fatal` mean `error`"),
     ("log-format", "`json`, the default, or `console`"),
     ("log-outputs", "the first of `stderr`, `stdout` or a file"),
+    (
+        "warning-unary-request-duration warning-apply-duration",
+        "log calls that take longer, in all or in the store; `0s` means `300ms` and `100ms`",
+    ),
+    ("log-keys?", "not a flag of etcd; `false` leaves the keys of slow calls out of the log"),
     ("version?", "print the version of etcd's API and that of mökv"),
 ];
 
@@ -126,7 +131,7 @@ pub(super) const IGNORED: &str = "\
     proxy-write-timeout raft-read-timeout raft-write-timeout \
     snapshot-catchup-entries snapshot-count socket-reuse-address? socket-reuse-port? \
     stop-grpc-service-on-defrag? strict-reconfig-check? txn-mode-write-with-shared-buffer? \
-    unsafe-no-fsync? v2-deprecation warning-apply-duration warning-unary-request-duration";
+    unsafe-no-fsync? v2-deprecation";
 
 /// The defaults of etcd for the flags of security and the refused ones, other than `false` for a switch.
 const DEFAULTS: [(&str, &str); 9] = [

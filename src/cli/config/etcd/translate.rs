@@ -23,7 +23,7 @@ const QUOTA_BYTES: usize = 2 << 30;
 const DEFAULT_CLUSTER: &str = "default=http://localhost:2380";
 
 /// The flags that mean the same as a setting with their name.
-const SAME: [&str; 15] = [
+const SAME: [&str; 17] = [
     "force-new-cluster",
     "max-txn-ops",
     "max-request-bytes",
@@ -39,6 +39,8 @@ const SAME: [&str; 15] = [
     "shards",
     "io",
     "drain-timeout-ms",
+    "audit-log",
+    "log-keys",
 ];
 
 const FLAG_NAMES: FlagNames = FlagNames {
@@ -109,6 +111,7 @@ pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<P
         etcd_monitoring: true,
         flag_names: FLAG_NAMES,
         log_format: LogFormat::Json,
+        log_keys: true,
         network: std::mem::take(&mut it.network),
         ..Settings::default()
     };
@@ -288,6 +291,8 @@ impl Translation<'_> {
         for (name, unit) in [
             ("watch-progress-notify-interval", ""),
             ("corrupt-check-time", ""),
+            ("warning-unary-request-duration", ""),
+            ("warning-apply-duration", ""),
             ("heartbeat-interval", "ms"),
             ("election-timeout", "ms"),
         ] {

@@ -14,7 +14,7 @@ use std::fmt::Write;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use prost::encoding::decode_varint;
+use prost::encoding::{WireType, decode_varint};
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use serde_json::Value;
 
@@ -132,8 +132,12 @@ impl JsonEncoder {
     }
 
     fn put_field(&mut self, out: &mut String) {
-        // The second number is the value, or its length.
-        let [key, number] = [(); 2].map(|()| decode_varint(&mut self.input).expect("it is valid"));
+        let key = decode_varint(&mut self.input).expect("it is valid");
+        // The value, or its length.
+        let number = match key & 7 == WireType::SixtyFourBit as u64 {
+            true => self.input.get_u64_le(),
+            false => decode_varint(&mut self.input).expect("it is valid"),
+        };
         let object = self.open.last_mut().expect("a message is open");
         let written = match object.put_name((key >> 3) as u32, out) {
             Kind::Message(message) => return self.begin_object(message, number, out),
@@ -149,6 +153,7 @@ impl JsonEncoder {
             Kind::Int64 => write!(out, "\"{}\"", number.cast_signed()),
             Kind::Uint64 => write!(out, "\"{number}\""),
             Kind::Uint32 => write!(out, "{number}"),
+            Kind::Double => write!(out, "{}", Value::from(f64::from_bits(number))),
             Kind::Bool => write!(out, "{}", number != 0),
             Kind::Enum(values) => match values.get_value(number as i32) {
                 Some(value) => write!(out, "\"{}\"", value.name()),
@@ -212,6 +217,7 @@ mod tests {
                 Kind::Int64 => Value::I64(prng.next_u64().cast_signed()),
                 Kind::Uint64 => Value::U64(prng.next_u64()),
                 Kind::Uint32 => Value::U32(prng.next_u64() as u32),
+                Kind::Double => Value::F64(prng.below(1 << 20) as f64 / 1e3),
                 Kind::Bool => Value::Bool(prng.below(2) == 0),
                 Kind::Enum(_) => Value::EnumNumber(prng.below(4) as i32),
                 kind => panic!("the encoder lacks {kind:?}"),
@@ -229,10 +235,8 @@ mod tests {
     fn every_response_has_the_json_of_the_library() {
         let (mut prng, options) =
             (Prng::new(1), SerializeOptions::new().use_proto_field_name(true));
-        let has_json = |method: &&Method| {
-            method.row().api == Api::Etcd
-                || matches!(method, Method::Overview | Method::Leases | Method::Browse)
-        };
+        let has_json =
+            |method: &&Method| method.row().api == Api::Etcd || !method.http_paths().is_empty();
         for method in Method::VARIANTS.iter().filter(has_json) {
             let descriptor = describe(*method).output();
             let mut encoder = JsonEncoder { is_stream: false, ..JsonEncoder::new(*method, 0) };

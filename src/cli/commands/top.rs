@@ -1,0 +1,304 @@
+//! Shows the clients and keys that cause the load of a cluster: `mokv top`.
+
+use std::io::{self, IsTerminal};
+use std::time::Duration;
+
+use indicatif::HumanBytes;
+use mokv_client::{Client, Rates, Top, TopCall, TopRow, prefix_end};
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+use crate::cli::client::ClientArgs;
+use crate::cli::exit::{CliError, tell};
+use crate::cli::output::{self, Format, Printer, escape, json_value};
+
+/// The pause between two questions. The members report at that interval.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The time that a single report covers at least.
+const COUNTED_MS: u64 = 5_000;
+/// The longest wait for that.
+const MAX_WAIT: Duration = Duration::from_secs(7);
+/// The rows of each table in a single report.
+const ROWS: usize = 10;
+/// The lines of a screen that are no rows.
+const FRAME_LINES: usize = 12;
+/// The most characters of a name in a table.
+const CELL_CHARS: usize = 48;
+
+const HELP: &str = "\
+In a terminal, the tables follow the cluster until Ctrl-C. Otherwise the command counts for five seconds \
+and prints them once. Members count only while somebody looks. With access control, it needs the role root.
+
+Rates are for each second, averaged over about five seconds. TIME is the summed duration of the calls. A \
+client is an IP address with a user and a user agent; its row shows the call that causes most of its load. \
+The row of a prefix or a key shows its main client. BEHIND is the number of revisions since a watch's first \
+unsent event.
+
+Output:
+  table  clients, prefixes, keys and watches (the default)
+  json   {\"counted_ms\", \"total\", \"clients\", \"prefixes\", \"keys\", \"watches\", \"watch_count\", \"missing_members\"}";
+
+/// Shows who causes the load.
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct TopArgs {
+    /// The order of the rows; share is a row's largest share of any of the four totals
+    #[arg(long, value_name = "RATE", value_enum, default_value = "share")]
+    sort: Sort,
+    /// Show this many rows of each table [default: 10, or what fits the terminal]
+    #[arg(long, value_name = "N")]
+    limit: Option<usize>,
+    /// Print one report, also in a terminal
+    #[arg(long)]
+    once: bool,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+// In the order of `amounts`.
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum Sort {
+    Calls,
+    Bytes,
+    Time,
+    Errors,
+    Share,
+}
+
+pub(crate) fn run(mut args: TopArgs) -> Result<(), CliError> {
+    args.client.or_of_etcd_if_no_default();
+    let args = &args;
+    let is_json = args.client.output == Some(Format::Json);
+    args.client.run(|client| async move {
+        if !args.once && !is_json && io::stdout().is_terminal() {
+            return follow(&client, args).await;
+        }
+        let (began, mut top) = (Instant::now(), client.top().await?);
+        while top.counted_ms < COUNTED_MS && began.elapsed() < MAX_WAIT {
+            sleep(INTERVAL / 2).await;
+            top = client.top().await?;
+        }
+        arrange(&mut top, args.sort, args.limit.unwrap_or(ROWS));
+        let mut printer = Printer::stdout();
+        match is_json {
+            true => printer.json(&as_json(&top))?,
+            false => print(&top, &mut printer)?,
+        }
+        printer.finish()
+    })
+}
+
+/// Draws the tables until a signal ends the process. A cluster in trouble may leave questions unanswered.
+async fn follow(client: &Client, args: &TopArgs) -> Result<(), CliError> {
+    let mut answer = Ok(client.top().await?);
+    loop {
+        match answer {
+            Ok(mut top) => {
+                let lines =
+                    rustix::termios::tcgetwinsize(io::stdout()).map_or(0, |it| it.ws_row.into());
+                let fitting =
+                    if lines == 0 { ROWS } else { usize::saturating_sub(lines, FRAME_LINES) / 4 };
+                arrange(&mut top, args.sort, args.limit.unwrap_or(fitting.max(1)));
+                // The screen is cleared, and long lines do not wrap.
+                let mut screen = b"\x1b[H\x1b[J\x1b[?7l".to_vec();
+                print(&top, &mut Printer::new(&mut screen))?;
+                screen.extend_from_slice(b"\x1b[?7h");
+                output::print(&screen)?;
+            }
+            Err(mokv_client::Error::Unavailable { message }) => tell(&format!("mokv: {message}")),
+            Err(error) => return Err(error.into()),
+        }
+        sleep(INTERVAL).await;
+        answer = client.top().await;
+    }
+}
+
+/// Sorts the tables, and keeps their first rows.
+fn arrange(top: &mut Top, sort: Sort, limit: usize) {
+    let totals = amounts(top.total);
+    // `max` skips the share of a total of zero.
+    let share = |row: &TopRow| {
+        amounts(row.rates).iter().zip(totals).map(|(own, total)| own / total).fold(0.0, f64::max)
+    };
+    let rate = |row: &TopRow| amounts(row.rates).get(sort as usize).copied().unwrap_or(0.0);
+    for rows in [&mut top.clients, &mut top.prefixes, &mut top.keys] {
+        rows.sort_by(|a, b| rate(b).total_cmp(&rate(a)).then(share(b).total_cmp(&share(a))));
+        rows.truncate(limit);
+    }
+    top.watches.truncate(limit);
+}
+
+fn amounts(rates: Option<Rates>) -> [f64; 4] {
+    let Rates { calls, bytes, seconds, errors, .. } = rates.unwrap_or_default();
+    [calls, bytes, seconds, errors]
+}
+
+fn print(top: &Top, printer: &mut Printer<impl io::Write>) -> Result<(), CliError> {
+    let [calls, bytes, time, errors] = rate_cells(top.total);
+    let state = if top.counted_ms == 0 { "; counting" } else { "" };
+    let watches = top.watch_count;
+    printer.line(format_args!(
+        "each second: {calls} calls, {bytes}, {time}, {errors} errors; {watches} watches{state}"
+    ))?;
+    if !top.missing_members.is_empty() {
+        let names = top.missing_members.join(", ");
+        printer.line(format_args!("no answer from: {}", escape(names.as_bytes())))?;
+    }
+    let client = |row: &TopRow| {
+        let (call, [calls, bytes, time, errors]) = (example(row), rate_cells(row.rates));
+        let [address, user, agent] = caller(&call);
+        [
+            address,
+            user,
+            calls,
+            bytes,
+            time,
+            errors,
+            format!("{} {}", cell(&call.method), keys(&call)),
+            agent,
+        ]
+    };
+    printer.line(format_args!(""))?;
+    let header = ["CLIENT", "USER", "CALLS", "BYTES", "TIME", "ERRORS", "MAIN CALL", "AGENT"];
+    printer.table(&header, top.clients.iter().map(client))?;
+    for (title, rows) in [("PREFIX", &top.prefixes), ("KEY", &top.keys)] {
+        let cells = |row: &TopRow| {
+            let (call, [calls, bytes, time, errors]) = (example(row), rate_cells(row.rates));
+            let [address, user, agent] = caller(&call);
+            let name = if row.name.is_empty() { "(all keys)".to_owned() } else { cell(&row.name) };
+            [name, calls, bytes, time, errors, cell(&call.method), address, user, agent]
+        };
+        printer.line(format_args!(""))?;
+        let header =
+            [title, "CALLS", "BYTES", "TIME", "ERRORS", "METHOD", "MAIN CLIENT", "USER", "AGENT"];
+        printer.table(&header, rows.iter().map(cells))?;
+    }
+    let watches = top.watches.iter().map(|watch| {
+        let call = watch.call.clone().unwrap_or_default();
+        let [address, user, agent] = caller(&call);
+        [keys(&call), watch.behind_revisions.to_string(), address, user, cell(&call.member), agent]
+    });
+    printer.line(format_args!(""))?;
+    printer.table(&["WATCH", "BEHIND", "CLIENT", "USER", "MEMBER", "AGENT"], watches)
+}
+
+fn example(row: &TopRow) -> TopCall {
+    row.example.clone().unwrap_or_default()
+}
+
+fn caller(call: &TopCall) -> [String; 3] {
+    [&call.address, &call.user, &call.agent]
+        .map(|it| if it.is_empty() { "-".to_owned() } else { cell(it) })
+}
+
+/// Returns the key of a call, its prefix with a star, or both ends of its range.
+fn keys(TopCall { key, range_end, .. }: &TopCall) -> String {
+    match (&key[..], &range_end[..]) {
+        (_, []) => cell(key),
+        ([0], [0]) => "*".to_owned(),
+        (_, [0]) => format!("{}..", cell(key)),
+        _ if *range_end == prefix_end(key) => format!("{}*", cell(key)),
+        _ => format!("{}..{}", cell(key), cell(range_end)),
+    }
+}
+
+/// Returns a name as text. A long one keeps both its ends.
+fn cell(name: &impl AsRef<[u8]>) -> String {
+    let chars = Vec::from_iter(escape(name.as_ref()).chars());
+    if chars.len() <= CELL_CHARS {
+        return String::from_iter(chars);
+    }
+    let (start, end) = (&chars[..CELL_CHARS / 2], &chars[chars.len() + 1 - CELL_CHARS / 2..]);
+    start.iter().chain(&['…']).chain(end).collect()
+}
+
+fn rate_cells(rates: Option<Rates>) -> [String; 4] {
+    let number =
+        |it: f64| if it == 0.0 || it >= 9.95 { format!("{it:.0}") } else { format!("{it:.1}") };
+    let [calls, bytes, seconds, errors] = amounts(rates);
+    [
+        number(calls),
+        HumanBytes(bytes as u64).to_string(),
+        number(seconds * 1e3) + " ms",
+        number(errors),
+    ]
+}
+
+fn as_json(top: &Top) -> Value {
+    let with = |mut object: Value, name: &str, bytes: &[u8]| {
+        let (text, encoding) = json_value(bytes);
+        object[name] = text.into();
+        if encoding != "utf8" {
+            object[format!("{name}_encoding")] = encoding.into();
+        }
+        object
+    };
+    let rates = |rates| {
+        let [calls, bytes, seconds, errors] = amounts(rates).map(|it| (it * 1e4).round() / 1e4);
+        json!({"calls": calls, "bytes": bytes, "seconds": seconds, "errors": errors})
+    };
+    let call = |call: TopCall| {
+        let TopCall { member, address, user, agent, method, key, range_end, .. } = call;
+        let object = json!({"member": member, "address": address, "user": user, "agent": agent, "method": method});
+        if key.is_empty() {
+            object
+        } else {
+            with(with(object, "key", &key), "range_end", &range_end)
+        }
+    };
+    let rows = |rows: &[TopRow]| {
+        let row = |row: &TopRow| {
+            let mut object = with(rates(row.rates), "name", &row.name);
+            object["example"] = call(example(row));
+            object
+        };
+        Value::from_iter(rows.iter().map(row))
+    };
+    let watches = top.watches.iter().map(|watch| {
+        let mut object = call(watch.call.clone().unwrap_or_default());
+        object["behind_revisions"] = watch.behind_revisions.into();
+        object
+    });
+    json!({
+        "counted_ms": top.counted_ms,
+        "total": rates(top.total),
+        "clients": rows(&top.clients),
+        "prefixes": rows(&top.prefixes),
+        "keys": rows(&top.keys),
+        "watches": Value::from_iter(watches),
+        "watch_count": top.watch_count,
+        "missing_members": top.missing_members,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::output::printed;
+
+    fn rates(calls: f64, bytes: f64) -> Option<Rates> {
+        let mut rates = Rates::default();
+        (rates.calls, rates.bytes) = (calls, bytes);
+        Some(rates)
+    }
+
+    #[test]
+    fn the_leader_of_any_rate_comes_first_and_names_stay_text() {
+        let mut top = Top::default();
+        top.total = rates(1000.0, 1e6);
+        for (name, calls, bytes) in
+            [("usual", 300.0, 1e4), ("hot\x1b[2J", 699.0, 1e4), ("large", 1.0, 9e5)]
+        {
+            let mut row = TopRow::default();
+            (row.name, row.rates) = (name.into(), rates(calls, bytes));
+            top.keys.push(row);
+        }
+        arrange(&mut top, Sort::Share, 2);
+        let text = printed(|printer| print(&top, printer));
+        let names = text.lines().skip_while(|it| !it.starts_with("KEY")).skip(1);
+        let names = Vec::from_iter(names.map_while(|line| line.split_whitespace().next()));
+        assert_eq!(names, ["large", r"hot\x1b[2J"], "{text}");
+        arrange(&mut top, Sort::Calls, 1);
+        assert_eq!(as_json(&top)["keys"][0]["name"], "hot\x1b[2J");
+    }
+}

@@ -1,0 +1,158 @@
+//! Writes the records of ended calls to the log and to the audit log.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde::Serialize;
+
+use super::settings::CHANGES_TARGET;
+use super::{Settings, audit};
+use crate::escape::{escape, write_json};
+use crate::service::{Occasion, Record, Source, Span, Times};
+
+/// The most bytes of a key in the log.
+const MAX_KEY_BYTES: usize = 256;
+
+/// The settings of these lines.
+#[derive(Clone)]
+pub(super) struct CallLog {
+    member: String,
+    /// The log may have keys.
+    has_keys: bool,
+}
+
+/// A line of the audit log. Fields may be added, but never renamed or removed.
+#[derive(Serialize)]
+struct Line<'a> {
+    time: String,
+    member: &'a str,
+    client: String,
+    user: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    certificate: Option<&'a str>,
+    agent: Cow<'a, str>,
+    method: &'a str,
+    keys: Vec<Keys<'a>>,
+    #[serde(skip_serializing_if = "is_zero")]
+    omitted_keys: u64,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    about: BTreeMap<&'a str, &'a str>,
+    outcome: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<&'static str>,
+    #[serde(skip_serializing_if = "is_zero")]
+    revision: u64,
+    #[serde(skip_serializing_if = "is_zero")]
+    deleted: u64,
+}
+
+#[derive(Serialize)]
+struct Keys<'a> {
+    op: &'static str,
+    key: Cow<'a, str>,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    range_end: Cow<'a, str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_encoding: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    range_end_encoding: Option<&'static str>,
+}
+
+impl CallLog {
+    pub(super) fn new(settings: &Settings) -> CallLog {
+        CallLog { member: settings.node_name.clone(), has_keys: settings.log_keys }
+    }
+
+    pub(super) fn write(&self, occasion: Occasion, record: &Record) {
+        if occasion == Occasion::Audit {
+            return audit::LINES.push(self.audit_line(record));
+        }
+        let Record { source, subject, verdict, request_bytes, response_bytes, times, .. } = record;
+        let text = |text: &str| escape(text.as_bytes()).into_owned();
+        let client = source.as_deref().map(Source::address);
+        let (user, certificate) = (record.user.as_deref().map(text), certificate(record).map(text));
+        let agent =
+            source.as_ref().map(|it| escape(&it.agent).into_owned()).filter(|it| !it.is_empty());
+        let facts = subject.facts.iter().map(|(name, value)| format!("{name} {}", text(value)));
+        let about = Some(Vec::from_iter(facts).join(", ")).filter(|it| !it.is_empty());
+        let span = subject.spans.first().filter(|_| self.has_keys);
+        let cut = |key: &[u8]| escape(&key[..key.len().min(MAX_KEY_BYTES)]).into_owned();
+        let key = span.map(|it| cut(&it.key));
+        let range_end = span.map(|it| cut(&it.range_end)).filter(|it| !it.is_empty());
+        let (method, outcome, reason) =
+            (record.method.as_ref(), <&str>::from(verdict), verdict.reason());
+        macro_rules! log {
+            ($level:ident in $target:expr, $($rest:tt)+) => {
+                tracing::$level!(
+                    target: $target,
+                    method, client, user, certificate, agent, about, key, range_end, outcome, reason, $($rest)+
+                )
+            };
+        }
+        let Times { request_ms, budget_ms, quorum_ms, store_ms, password_ms, client_ms } = times;
+        match occasion {
+            Occasion::Slow(suppressed) => log!(
+                warn in module_path!(),
+                request_bytes,
+                response_bytes,
+                took_ms = times.total_ms(),
+                request_ms,
+                budget_ms,
+                quorum_ms,
+                store_ms,
+                password_ms,
+                client_ms,
+                suppressed,
+                "slow call"
+            ),
+            Occasion::FailedLogin => log!(warn in CHANGES_TARGET, "a login has failed"),
+            Occasion::Change | Occasion::Audit => {
+                log!(info in CHANGES_TARGET, "administrative change")
+            }
+        }
+    }
+
+    fn audit_line(&self, record: &Record) -> Vec<u8> {
+        let Record { source, subject, verdict, .. } = record;
+        let line = Line {
+            time: audit::now(),
+            member: &self.member,
+            client: source.as_deref().map(Source::address).unwrap_or_default(),
+            user: record.user.as_deref(),
+            certificate: certificate(record),
+            agent: String::from_utf8_lossy(source.as_ref().map_or(&[], |it| &it.agent)),
+            method: record.method.as_ref(),
+            keys: subject.spans.iter().map(Keys::of).collect(),
+            omitted_keys: subject.omitted,
+            about: subject.facts.iter().map(|(name, value)| (*name, &**value)).collect(),
+            outcome: verdict.into(),
+            reason: verdict.reason(),
+            revision: subject.revision.map_or(0, |revision| revision.0),
+            deleted: subject.deleted,
+        };
+        let mut text = Vec::new();
+        write_json(&mut text, &line).expect("memory does not fail");
+        text
+    }
+}
+
+impl<'a> Keys<'a> {
+    fn of(Span { operation, key, range_end }: &'a Span<'_>) -> Keys<'a> {
+        let text = |bytes: &'a [u8]| match str::from_utf8(bytes) {
+            Ok(text) => (text.into(), None),
+            Err(_) => (STANDARD.encode(bytes).into(), Some("base64")),
+        };
+        let ((key, key_encoding), (range_end, range_end_encoding)) = (text(key), text(range_end));
+        Keys { op: operation.into(), key, range_end, key_encoding, range_end_encoding }
+    }
+}
+
+fn certificate(record: &Record) -> Option<&str> {
+    record.source.as_ref()?.certificate.as_deref()
+}
+
+fn is_zero(number: &u64) -> bool {
+    *number == 0
+}

@@ -1,0 +1,286 @@
+//! Follows each call for its [record](crate::service::record), and passes that to those who want it.
+
+use bytes::Bytes;
+use prost::Message;
+
+use super::{Action, Service};
+use crate::proto::mokv::v1;
+use crate::service::call::{Call, Head, Wait};
+use crate::service::call_id::CallId;
+use crate::service::error::Error;
+use crate::service::methods::{Method, Mode, Response};
+use crate::service::record::{
+    Occasion, Operation, Record, Sample, SlowCalls, Span, Subject, Tally, Usage, Verdict,
+    is_administrative, is_change, is_write,
+};
+use crate::service::response::Encode;
+use crate::service::watchers::{Survey, Watcher};
+use crate::store::{Applied, Auth, AuthError, StoreError};
+use crate::types::UserId;
+
+/// The most failed logins of a second that are logged. bcrypt allows fewer, at its default cost.
+const MAX_FAILED_LOGINS: u32 = 100;
+
+/// The state beside that of the calls.
+#[derive(Default)]
+pub(super) struct Recorder {
+    /// It exists while somebody asks.
+    tally: Option<Box<Tally>>,
+    survey: Survey,
+    slow: SlowCalls,
+    /// The time for which the store has been behind the log, up to `behind_since_ms`.
+    behind_ms: u64,
+    behind_since_ms: Option<u64>,
+    /// A second, and its failed logins.
+    failed_logins: (u64, u32),
+}
+
+impl Recorder {
+    /// Returns whether calls are counted. The service must then see all of them.
+    pub(super) fn is_counting(&self) -> bool {
+        self.tally.is_some()
+    }
+
+    pub(super) fn next_deadline_ms(&self) -> u64 {
+        self.tally.as_ref().map_or(u64::MAX, |tally| tally.next_report_ms())
+    }
+
+    /// Notes whether committed entries wait for the store.
+    pub(super) fn set_behind(&mut self, is_behind: bool, now_ms: u64) {
+        self.behind_ms = self.behind_ms(now_ms);
+        self.behind_since_ms = is_behind.then_some(now_ms);
+    }
+
+    /// Adds the present wait of a call to its times.
+    pub(super) fn end_wait(&self, Call { trace, wait, .. }: &mut Call, now_ms: u64) {
+        let behind_ms = self.behind_ms(now_ms);
+        let store_ms =
+            behind_ms - std::mem::replace(&mut trace.behind_ms, behind_ms).min(behind_ms);
+        let waited_ms = now_ms.saturating_sub(std::mem::replace(&mut trace.since_ms, now_ms));
+        if waited_ms == 0 {
+            return;
+        }
+        let add = |part: &mut u32, ms: u64| {
+            *part = part.saturating_add(ms.try_into().unwrap_or(u32::MAX))
+        };
+        let times = &mut trace.times;
+        match wait {
+            Wait::ReadIndex | Wait::Commit => {
+                add(&mut times.store_ms, store_ms.min(waited_ms));
+                add(&mut times.quorum_ms, waited_ms.saturating_sub(store_ms));
+            }
+            Wait::Sleep => add(&mut times.quorum_ms, waited_ms),
+            Wait::Budget | Wait::Memory => add(&mut times.budget_ms, waited_ms),
+            Wait::Turn => add(&mut times.store_ms, waited_ms),
+            Wait::Job => add(&mut times.password_ms, waited_ms),
+            Wait::Credit | Wait::Close => add(&mut times.client_ms, waited_ms),
+            Wait::Idle | Wait::Lent | Wait::Return => {}
+        }
+    }
+
+    /// Counts a response of a call that goes on.
+    pub(super) fn sent(&mut self, call: &mut Call, bytes: usize) {
+        call.trace.response_bytes += bytes as u64;
+        self.count(call, [0.0, bytes as f64, 0.0, 0.0]);
+    }
+
+    fn count(&mut self, call: &Call, usage: [f64; 4]) {
+        if let Some(tally) = &mut self.tally
+            && call.request.method() != Method::Top
+            && let Some(sample) = sample(call)
+        {
+            tally.add(sample, &call.request, Usage(usage));
+        }
+    }
+
+    fn behind_ms(&self, now_ms: u64) -> u64 {
+        self.behind_ms + self.behind_since_ms.map_or(0, |since_ms| now_ms.saturating_sub(since_ms))
+    }
+
+    fn may_log_failed_login(&mut self, now_ms: u64) -> bool {
+        let (second, count) = &mut self.failed_logins;
+        *count = if std::mem::replace(second, now_ms / 1000) == *second { *count + 1 } else { 1 };
+        *count <= MAX_FAILED_LOGINS
+    }
+}
+
+impl Service {
+    /// Begins the record of a call that proposes a write, if it will be logged.
+    pub(super) fn record_proposal(&mut self, id: CallId) {
+        let call = self.calls.open(id);
+        let method = call.request.method();
+        let is_logged =
+            is_change(method) || self.shared.limits.audits && method.row().mode == Mode::Write;
+        if is_logged && call.trace.draft.is_none() {
+            call.trace.draft = Some(draft(call, self.replica.store().auth()).into());
+        }
+    }
+
+    /// Records and ends a call that the transport has refused.
+    pub(super) fn refuse(
+        &mut self,
+        id: CallId,
+        (head, method, error): (Head, Method, Error),
+        now_ms: u64,
+    ) {
+        let request =
+            method.decode(Bytes::new(), self.shared.limits.txn).expect("all fields are optional");
+        let mut call = Call::new(id, head, request, &self.shared.limits, now_ms);
+        call.trace.draft = self.shared.limits.audits.then(|| {
+            Box::new(Record {
+                subject: Subject::default(),
+                ..draft(&call, self.replica.store().auth())
+            })
+        });
+        self.calls.insert(id, call);
+        self.end(id, Err(error), now_ms);
+    }
+
+    /// Logs the watches that a stream has just refused for lack of a right.
+    pub(super) fn record_refused_watches(&mut self, id: CallId) {
+        for (filter, error) in std::mem::take(self.shared.refused_watches.get_mut()) {
+            let call = self.calls.open(id);
+            self.recorder.count(call, [1.0, 0.0, 0.0, 1.0]);
+            if self.shared.limits.audits {
+                let mut record = draft(call, self.replica.store().auth());
+                record.verdict = Verdict::of(&error.into());
+                record
+                    .subject
+                    .add_unless(false, Span::new(Operation::Read, &filter.key, &filter.range_end));
+                self.actions.push_back(Action::Log(Occasion::Audit, record.into()));
+            }
+        }
+    }
+
+    /// Records a call that ends with this result.
+    pub(super) fn record_end(
+        &mut self,
+        id: CallId,
+        result: &Result<Option<Response>, Error>,
+        now_ms: u64,
+    ) {
+        let (call, limits) = (self.calls.open(id), &self.shared.limits);
+        let (method, times) = (call.request.method(), call.trace.times);
+        let is_slow = (times.total_ms() > limits.slow_call_ms
+            || u64::from(times.store_ms) > limits.slow_store_ms)
+            && has_latency(method);
+        let is_noted = is_change(method) || method == Method::Authenticate;
+        if !(is_slow || is_noted || limits.audits || self.recorder.is_counting()) {
+            return;
+        }
+        let verdict = verdict(call, result);
+        let last_bytes = result.iter().flatten().map(Encode::len_bytes).sum::<usize>() as u64;
+        let is_error =
+            verdict != Verdict::Ok && (verdict != Verdict::Cancelled || !method.is_endless());
+        let took_ms = if has_latency(method) { times.total_ms() } else { 0 };
+        let bytes = u64::from(call.head.request_bytes) + last_bytes;
+        self.recorder.count(call, [1, bytes, took_ms, is_error.into()].map(|it| it as f64));
+
+        let (mut begun, auth) = (call.trace.draft.take(), self.replica.store().auth());
+        let finish = |begun: Option<Box<Record>>| {
+            let mut record = begun.unwrap_or_else(|| draft(call, auth).into());
+            (record.verdict, record.times) = (verdict, times);
+            record.response_bytes = call.trace.response_bytes + last_bytes;
+            record
+        };
+        if is_slow {
+            self.recorder.slow.add(method, took_ms, || *finish(begun.clone()));
+        }
+        let occasion = match verdict {
+            Verdict::Ok | Verdict::Unknown(_) if is_change(method) => Some(Occasion::Change),
+            _ if matches!(result, Err(Error::Store(StoreError::Auth(AuthError::AuthFailed)))) => {
+                self.recorder.may_log_failed_login(now_ms).then_some(Occasion::FailedLogin)
+            }
+            _ => None,
+        };
+        self.actions.extend(occasion.map(|it| Action::Log(it, finish(begun.clone()))));
+        let is_refusal = matches!(verdict, Verdict::Refused(_));
+        if limits.audits
+            && (is_write(&call.request) || is_administrative(&call.request) || is_refusal)
+        {
+            self.actions.push_back(Action::Log(Occasion::Audit, finish(begun.take())));
+        }
+    }
+
+    /// Logs slow calls, begins and ends the count, and gives the replica this member's report.
+    pub(super) fn tick_records(&mut self, now_ms: u64) {
+        if self.recorder.slow.is_due(now_ms) {
+            let lines = self.recorder.slow.take(now_ms).into_iter();
+            self.actions.extend(lines.map(|(occasion, it)| Action::Log(occasion, it.into())));
+        }
+        if !self.replica.is_usage_wanted(now_ms) {
+            self.recorder.tally = None;
+            return;
+        }
+        let tally = self.recorder.tally.get_or_insert_with(|| Tally::new(now_ms).into());
+        if now_ms >= tally.next_report_ms() {
+            let report = tally.report(self.replica.store().auth(), now_ms);
+            let (watches, watch_count) =
+                (self.watches_behind(), self.watchers.counts().open as u64);
+            self.replica.set_usage(
+                v1::TopResponse { watches, watch_count, ..report }.encode_to_vec().into(),
+            );
+            // They return with their progress and the bytes that they have sent.
+            self.recall_all(now_ms);
+        }
+    }
+
+    fn watches_behind(&mut self) -> Vec<v1::TopWatch> {
+        let (store, loans) = (self.replica.store(), self.shared.loans.get_mut());
+        let found = self
+            .watchers
+            .survey(&mut self.recorder.survey, store.revision(), |id| loans.needed_by(id));
+        let describe = |(watcher, behind_revisions): (&Watcher<CallId>, u64)| {
+            let (key, range_end) = (&watcher.filter.key, &watcher.filter.range_end);
+            let sample = Sample { key, range_end, ..sample(self.calls.get(watcher.call)?)? };
+            Some(v1::TopWatch { call: Some(sample.describe(store.auth())), behind_revisions })
+        };
+        found.into_iter().filter_map(describe).collect()
+    }
+}
+
+/// Returns whether the duration of a method says how fast the server is. The others last as long as their
+/// client wants, or wait for members that may be down.
+fn has_latency(method: Method) -> bool {
+    !method.is_endless() && !matches!(method, Method::Snapshot | Method::Overview | Method::Top)
+}
+
+fn sample(call: &Call) -> Option<Sample<'_>> {
+    let (source, user) =
+        (call.head.source.as_ref()?, call.progress.caller.user.unwrap_or(UserId::NOBODY));
+    Some(Sample { source, user, method: call.request.method(), key: &[], range_end: &[] })
+}
+
+/// Returns the record of a call without its end.
+fn draft(Call { head, request, progress, .. }: &Call, auth: &Auth) -> Record {
+    Record {
+        method: request.method(),
+        source: head.source.clone(),
+        user: progress.caller.user.ok().and_then(|id| auth.name_of(id)).map(str::to_owned),
+        subject: Subject::of(request),
+        verdict: Verdict::Ok,
+        request_bytes: head.request_bytes.into(),
+        response_bytes: 0,
+        times: <_>::default(),
+    }
+}
+
+/// Returns the result of a call. A write counts as executed whether or not its client has waited.
+fn verdict(call: &Call, result: &Result<Option<Response>, Error>) -> Verdict {
+    let (progress, method) = (&call.progress, call.request.method());
+    let is_write = method.row().mode == Mode::Write;
+    match (result, &progress.applied) {
+        (Err(error), _) => Verdict::of(error),
+        _ if !progress.is_cancelled => Verdict::Ok,
+        // A lock is released again.
+        _ if !is_write || method.is_endless() => Verdict::Cancelled,
+        (_, Some(Applied { result: Err(error), .. })) => Verdict::of(&Error::Store(*error)),
+        (_, Some(_)) => Verdict::Ok,
+        _ if call.trace.has_responded => Verdict::Ok,
+        // The leader may have the request for a change of the members.
+        _ if progress.is_in_doubt || call.stream.is_some() && is_change(method) => {
+            Verdict::Unknown("CANCELLED")
+        }
+        _ => Verdict::Cancelled,
+    }
+}

@@ -1,0 +1,289 @@
+//! Finds what a request names: its keys, and its users, roles, members and leases.
+
+use std::borrow::Cow;
+
+use strum::IntoStaticStr;
+
+use crate::proto::etcdserverpb::alarm_request::AlarmAction;
+use crate::proto::etcdserverpb::request_op::Request as Step;
+use crate::proto::etcdserverpb::response_op::Response as Answer;
+use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
+use crate::proto::v3electionpb::{CampaignRequest, LeaderRequest};
+use crate::proto::v3lockpb::LockRequest;
+use crate::service::browse;
+use crate::service::methods::{Method, Mode, Request, Right};
+use crate::store::{Applied, Cursor, Effect, Store, is_read_only};
+use crate::types::{MAX_KEY_BYTES, Revision};
+
+/// The most keys and ranges of a record.
+const MAX_SPANS: usize = 1024;
+/// The longest name in a record. No user or role has a longer one.
+const MAX_NAME_BYTES: usize = 512;
+
+/// What a call has named and changed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Subject {
+    /// Its keys. A transaction that writes has only its writes; once it is executed, those of its branch.
+    pub spans: Vec<Span<'static>>,
+    /// The number of further ones.
+    pub omitted: u64,
+    /// All else, such as the user and the role of a grant.
+    pub facts: Vec<(&'static str, String)>,
+    /// The revision that it has made. `None` unless it is known to have changed a key.
+    pub revision: Option<Revision>,
+    /// The number of keys that it has deleted.
+    pub deleted: u64,
+}
+
+/// A key or a range.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Span<'a> {
+    /// Its use.
+    pub operation: Operation,
+    /// The key, or the first one.
+    pub key: Cow<'a, [u8]>,
+    /// As in etcd's API.
+    pub range_end: Cow<'a, [u8]>,
+}
+
+/// The use of a [`Span`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub enum Operation {
+    /// A read, a compare or a watch.
+    Read,
+    /// A put. That of a lock or a campaign has the name of its queue.
+    Put,
+    /// A delete.
+    Delete,
+    /// The range of a role's permission.
+    Permit,
+}
+
+impl<'a> Span<'a> {
+    pub(in crate::service) fn new(
+        operation: Operation,
+        key: &'a [u8],
+        range_end: &'a [u8],
+    ) -> Span<'a> {
+        Span { operation, key: key.into(), range_end: range_end.into() }
+    }
+}
+
+impl Subject {
+    pub(in crate::service) fn of(request: &Request) -> Subject {
+        let mut subject = Subject::default();
+        let is_write = matches!(request, Request::Txn(txn) if !is_read_only(txn));
+        visit_spans(request, &mut |span| subject.add_unless(is_write, span));
+        subject.facts = facts(request);
+        for (_, text) in &mut subject.facts {
+            text.truncate(text.floor_char_boundary(MAX_NAME_BYTES));
+        }
+        subject
+    }
+
+    /// Adds a span, unless it is a read and only writes count.
+    pub(in crate::service) fn add_unless(&mut self, only_writes: bool, span: Span<'_>) {
+        // A refused request may have longer keys than the store.
+        let cut = |bytes: &[u8]| Cow::Owned(bytes[..bytes.len().min(MAX_KEY_BYTES + 1)].to_vec());
+        if only_writes && span.operation == Operation::Read {
+            return;
+        }
+        if self.spans.len() == MAX_SPANS {
+            self.omitted += 1;
+        } else {
+            let (key, range_end) = (cut(&span.key), cut(&span.range_end));
+            self.spans.push(Span { operation: span.operation, key, range_end });
+        }
+    }
+
+    /// Notes the effect of the call's command, which `store` has just applied.
+    pub(in crate::service) fn amend(
+        &mut self,
+        request: &Request,
+        applied: &Applied,
+        store: &Store,
+    ) {
+        let Ok(effect) = &applied.result else { return };
+        let has_changed_keys = match (effect, request) {
+            (Effect::Unchanged, _) => false,
+            (Effect::Granted(id), _) => {
+                self.facts.retain(|(name, _)| *name != "lease");
+                self.facts.push(("lease", format!("{id:x}")));
+                false
+            }
+            (Effect::Txn(response), _) => {
+                if let Request::Txn(txn) = request {
+                    (self.spans, self.omitted) = Default::default();
+                    visit_txn(txn, Some(response), &mut |span| self.add_unless(true, span));
+                }
+                let (puts, deleted) = count_changes(response);
+                self.deleted = deleted;
+                puts + deleted > 0
+            }
+            (Effect::Changed, Request::LeaseRevoke(_)) => {
+                let from = |revision| store.events_from(Cursor::at(revision));
+                let count = from(applied.revision).len() - from(applied.revision.next()).len();
+                for event in from(applied.revision).take(count.min(MAX_SPANS)) {
+                    self.add_unless(true, Span::new(Operation::Delete, event.key(), &[]));
+                }
+                (self.deleted, self.omitted) = (count as u64, (count - self.spans.len()) as u64);
+                true
+            }
+            (Effect::Changed, _) => {
+                let operation = self.spans.first().map(|span| span.operation);
+                self.deleted = u64::from(operation == Some(Operation::Delete));
+                matches!(operation, Some(Operation::Put | Operation::Delete))
+            }
+        };
+        self.revision = has_changed_keys.then_some(applied.revision);
+    }
+}
+
+/// Returns whether a request may change anything.
+pub(in crate::service) fn is_write(request: &Request) -> bool {
+    match request {
+        Request::Txn(txn) => !is_read_only(txn),
+        _ => request.method().row().mode == Mode::Write,
+    }
+}
+
+/// Returns whether a request is a login, or needs the role `root`.
+pub(in crate::service) fn is_administrative(request: &Request) -> bool {
+    match request {
+        Request::Authenticate(_) => true,
+        // It is repeated each second.
+        Request::Top(_) => false,
+        Request::Alarm(alarm) => alarm.action() != AlarmAction::Get,
+        _ => request.method().row().right == Right::Root,
+    }
+}
+
+/// Returns whether a method changes users, roles, members or the leader.
+pub(in crate::service) fn is_change(method: Method) -> bool {
+    let row = method.row();
+    row.right == Right::Root && row.mode == Mode::Write && method != Method::Compact
+}
+
+/// Passes the keys and ranges of a request to `visit`.
+pub(super) fn visit_spans<'a>(request: &'a Request, visit: &mut impl FnMut(Span<'a>)) {
+    use Operation::{Delete, Permit, Put, Read};
+    let (operation, key, range_end): (_, &[u8], &[u8]) = match request {
+        Request::Get(it) => (Read, it.key.as_bytes(), &[]),
+        Request::Set(it) => (Put, it.key.as_bytes(), &[]),
+        Request::Delete(it) => (Delete, it.key.as_bytes(), &[]),
+        Request::List(()) => (Read, &[0], &[0]),
+        Request::Range(it) | Request::RangeStream(it) => (Read, &it.key, &it.range_end),
+        Request::Put(it) => (Put, &it.key, &[]),
+        Request::DeleteRange(it) => (Delete, &it.key, &it.range_end),
+        Request::Txn(txn) => return visit_txn(txn, None, visit),
+        Request::Browse(it) => {
+            let [key, range_end] = browse::bounds(it).map(Cow::Owned);
+            return visit(Span { operation: Read, key, range_end });
+        }
+        Request::Lock(LockRequest { name, .. })
+        | Request::Campaign(CampaignRequest { name, .. }) => (Put, name, &[]),
+        Request::Leader(LeaderRequest { name }) | Request::Observe(LeaderRequest { name }) => {
+            (Read, name, &[])
+        }
+        Request::Unlock(it) => (Delete, &it.key, &[]),
+        Request::Proclaim(it) if let Some(own) = &it.leader => (Put, &own.key, &[]),
+        Request::Resign(it) if let Some(own) = &it.leader => (Delete, &own.key, &[]),
+        Request::RoleGrantPermission(it) if let Some(permission) = &it.perm => {
+            (Permit, &permission.key, &permission.range_end)
+        }
+        Request::RoleRevokePermission(it) => (Permit, &it.key, &it.range_end),
+        _ => return,
+    };
+    visit(Span::new(operation, key, range_end));
+}
+
+/// Visits the operations of both branches, or those that a `response` shows were executed. The compares
+/// come last.
+fn visit_txn<'a>(
+    txn: &'a TxnRequest,
+    response: Option<&TxnResponse>,
+    visit: &mut impl FnMut(Span<'a>),
+) {
+    for (branch, succeeded) in [(&txn.success, true), (&txn.failure, false)] {
+        if response.is_some_and(|it| it.succeeded != succeeded) {
+            continue;
+        }
+        for (at, step) in branch.iter().enumerate() {
+            match &step.request {
+                Some(Step::RequestRange(it)) => {
+                    visit(Span::new(Operation::Read, &it.key, &it.range_end))
+                }
+                Some(Step::RequestPut(it)) => visit(Span::new(Operation::Put, &it.key, &[])),
+                Some(Step::RequestDeleteRange(it)) => {
+                    visit(Span::new(Operation::Delete, &it.key, &it.range_end));
+                }
+                Some(Step::RequestTxn(inner)) => {
+                    let answer = response.and_then(|it| match &it.responses.get(at)?.response {
+                        Some(Answer::ResponseTxn(answer)) => Some(answer),
+                        _ => None,
+                    });
+                    visit_txn(inner, answer, visit);
+                }
+                None => {}
+            }
+        }
+    }
+    txn.compare.iter().for_each(|it| visit(Span::new(Operation::Read, &it.key, &it.range_end)));
+}
+
+/// Returns the number of keys that a transaction has put, and deleted.
+fn count_changes(response: &TxnResponse) -> (u64, u64) {
+    let counts = response.responses.iter().map(|it| match &it.response {
+        Some(Answer::ResponsePut(_)) => (1, 0),
+        Some(Answer::ResponseDeleteRange(delete)) => (0, delete.deleted.cast_unsigned()),
+        Some(Answer::ResponseTxn(inner)) => count_changes(inner),
+        Some(Answer::ResponseRange(_)) | None => (0, 0),
+    });
+    counts.fold((0, 0), |sum, it| (sum.0 + it.0, sum.1 + it.1))
+}
+
+fn facts(request: &Request) -> Vec<(&'static str, String)> {
+    let user = |name: &String| ("user", name.clone());
+    let role = |name: &String| ("role", name.clone());
+    let member = |id: u64| ("member", format!("{id:x}"));
+    let lease = |id: i64| ("lease", format!("{id:x}"));
+    let urls = |urls: &[String]| {
+        // What precedes an `@` may be a password.
+        let hosts = urls.iter().filter_map(|url| url.rsplit('@').next());
+        ("peer_urls", Vec::from_iter(hosts).join(","))
+    };
+    match request {
+        Request::Authenticate(it) => vec![user(&it.name)],
+        Request::UserAdd(it) => vec![user(&it.name)],
+        Request::UserGet(it) => vec![user(&it.name)],
+        Request::UserDelete(it) => vec![user(&it.name)],
+        Request::UserChangePassword(it) => vec![user(&it.name)],
+        Request::UserGrantRole(it) => vec![user(&it.user), role(&it.role)],
+        Request::UserRevokeRole(it) => vec![user(&it.name), role(&it.role)],
+        Request::RoleAdd(it) => vec![role(&it.name)],
+        Request::RoleGet(it) => vec![role(&it.role)],
+        Request::RoleDelete(it) => vec![role(&it.role)],
+        Request::RoleGrantPermission(it) => {
+            let kind =
+                it.perm.as_ref().map(|it| ("permission", it.perm_type().as_str_name().into()));
+            [role(&it.name)].into_iter().chain(kind).collect()
+        }
+        Request::RoleRevokePermission(it) => vec![role(&it.role)],
+        Request::MemberAdd(it) => vec![urls(&it.peer_urls), ("learner", it.is_learner.to_string())],
+        Request::MemberUpdate(it) => vec![member(it.id), urls(&it.peer_urls)],
+        Request::MemberPromote(it) => vec![member(it.id)],
+        Request::MemberRemove(it) => vec![member(it.id)],
+        Request::MoveLeader(it) => vec![member(it.target_id)],
+        Request::Remove(it) => vec![("member", it.name.clone())],
+        Request::TransferLeadership(it) if !it.to.is_empty() => vec![("member", it.to.clone())],
+        Request::LeaseGrant(it) => vec![("ttl", it.ttl.to_string()), lease(it.id)],
+        Request::LeaseRevoke(it) => vec![lease(it.id)],
+        Request::Put(it) if it.lease != 0 => vec![lease(it.lease)],
+        Request::Lock(LockRequest { lease: id, .. })
+        | Request::Campaign(CampaignRequest { lease: id, .. }) => vec![lease(*id)],
+        Request::Compact(it) => vec![("revision", it.revision.to_string())],
+        Request::Alarm(it) => vec![("action", it.action().as_str_name().to_owned())],
+        _ => Vec::new(),
+    }
+}

@@ -1,0 +1,190 @@
+//! Ranks any number of names by their load, in a table of fixed size.
+//!
+//! A full table keeps only the rows that lead in one of the amounts. Hundreds of new names lie between
+//! two such cuts, so a name with a hundredth of any amount stays.
+
+use std::hash::BuildHasher;
+use std::sync::Arc;
+
+use foldhash::fast::FixedState;
+use hashbrown::HashTable;
+use smallvec::SmallVec;
+
+use super::ended::Source;
+use crate::service::methods::Method;
+use crate::types::UserId;
+
+/// The most rows.
+const MAX_ROWS: usize = 1024;
+/// The rows for each amount that outlast a cut.
+const KEPT_ROWS: usize = 64;
+/// The bytes that weigh as much as a call in the choice of an example.
+const CALL_BYTES: f64 = 1024.0;
+/// The amount below which one that fades is gone. Otherwise the last error would for ever be all errors.
+const MIN_AMOUNT: f64 = 0.05;
+
+/// Calls, bytes, milliseconds and errors.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(in crate::service) struct Usage(pub(in crate::service) [f64; 4]);
+
+/// A call, as a row counts it.
+#[derive(Clone, Copy)]
+pub(in crate::service) struct Sample<'a> {
+    pub(in crate::service) source: &'a Arc<Source>,
+    pub(in crate::service) user: UserId,
+    pub(in crate::service) method: Method,
+    pub(in crate::service) key: &'a [u8],
+    pub(in crate::service) range_end: &'a [u8],
+}
+
+#[derive(Default)]
+pub(super) struct Table(HashTable<Row>);
+
+pub(super) struct Row {
+    pub(super) name: SmallVec<[u8; 32]>,
+    pub(super) usage: Usage,
+    source: Arc<Source>,
+    user: UserId,
+    method: Method,
+    key: Vec<u8>,
+    range_end: Vec<u8>,
+    /// The weight by which that example leads, as in the majority vote of Boyer and Moore.
+    lead: f64,
+}
+
+impl Usage {
+    pub(super) fn add(&mut self, other: Usage) {
+        self.0.iter_mut().zip(other.0).for_each(|(own, other)| *own += other);
+    }
+
+    pub(super) fn times(self, factor: f64) -> Usage {
+        Usage(self.0.map(|amount| amount * factor))
+    }
+
+    pub(super) fn faded(self, factor: f64) -> Usage {
+        Usage(self.times(factor).0.map(|amount| if amount < MIN_AMOUNT { 0.0 } else { amount }))
+    }
+
+    fn weight(self) -> f64 {
+        self.0[0] + self.0[1] / CALL_BYTES
+    }
+}
+
+impl Table {
+    pub(super) fn add(&mut self, name: &[u8], usage: Usage, sample: Sample<'_>) {
+        if let Some(row) = self.0.find_mut(hash(name), |row| *row.name == *name) {
+            return row.add(usage, sample);
+        }
+        if self.0.len() == MAX_ROWS {
+            let mut rows = Vec::from_iter(self.0.drain());
+            keep_leaders(&mut rows, KEPT_ROWS, |row| row.usage);
+            rows.into_iter().for_each(|row| self.insert(row));
+        }
+        let Sample { source, user, method, key, range_end } = sample;
+        let (source, key, range_end) = (Arc::clone(source), key.to_vec(), range_end.to_vec());
+        let (name, lead) = (SmallVec::from_slice(name), usage.weight());
+        self.insert(Row { name, usage, source, user, method, key, range_end, lead });
+    }
+
+    /// Multiplies all amounts by a factor below 1.
+    pub(super) fn fade(&mut self, factor: f64) {
+        self.0.retain(|row| {
+            (row.usage, row.lead) = (row.usage.faded(factor), row.lead * factor);
+            row.usage.weight() >= MIN_AMOUNT
+        });
+    }
+
+    /// Returns at least the first `count` rows by each amount.
+    pub(super) fn leaders(&self, count: usize) -> Vec<&Row> {
+        let mut rows = Vec::from_iter(&self.0);
+        keep_leaders(&mut rows, count, |row| row.usage);
+        rows
+    }
+
+    fn insert(&mut self, row: Row) {
+        self.0.insert_unique(hash(&row.name), row, |row| hash(&row.name));
+    }
+}
+
+impl Row {
+    pub(super) fn example(&self) -> Sample<'_> {
+        let Row { source, user, method, key, range_end, .. } = self;
+        Sample { source, user: *user, method: *method, key, range_end }
+    }
+
+    fn add(&mut self, usage: Usage, sample: Sample<'_>) {
+        self.usage.add(usage);
+        let is_alike = Arc::ptr_eq(&self.source, sample.source)
+            && (self.user, self.method) == (sample.user, sample.method)
+            && self.key == sample.key;
+        self.lead += if is_alike { usage.weight() } else { -usage.weight() };
+        if self.lead < 0.0 {
+            (self.source, self.user) = (Arc::clone(sample.source), sample.user);
+            (self.method, self.lead) = (sample.method, -self.lead);
+            sample.key.clone_into(&mut self.key);
+            sample.range_end.clone_into(&mut self.range_end);
+        }
+    }
+}
+
+/// Collisions cost little in a table of this size, so the hash needs no secret.
+fn hash(name: &[u8]) -> u64 {
+    FixedState::default().hash_one(name)
+}
+
+fn keep_leaders<T>(rows: &mut Vec<T>, count: usize, usage: impl Fn(&T) -> Usage) {
+    let mut kept = 0;
+    for amount in 0..Usage::default().0.len() {
+        let rest = &mut rows[kept..];
+        if rest.len() > count {
+            rest.select_nth_unstable_by(count, |a, b| {
+                usage(b).0[amount].total_cmp(&usage(a).0[amount])
+            });
+        }
+        kept += count.min(rest.len());
+    }
+    rows.truncate(kept);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sample<'a>(source: &'a Arc<Source>, key: &'a [u8]) -> Sample<'a> {
+        Sample { source, user: UserId::NOBODY, method: Method::Range, key, range_end: &[] }
+    }
+
+    #[test]
+    fn the_leader_of_each_amount_outlasts_any_number_of_other_names() {
+        let (mut table, source) = (Table::default(), Arc::default());
+        let mut add = |name: &[u8], usage| table.add(name, Usage(usage), sample(&source, &[]));
+        add(b"large", [1.0, 1e6, 1.0, 0.0]);
+        add(b"slow", [1.0, 10.0, 900.0, 0.0]);
+        add(b"failing", [1.0, 10.0, 1.0, 1.0]);
+        for number in 0..100_000u32 {
+            add(&number.to_le_bytes(), [1.0, 10.0, 1.0, 0.0]);
+            if number % 100 == 0 {
+                add(b"hot", [1.0, 10.0, 1.0, 0.0]);
+            }
+        }
+        assert!(table.0.len() <= MAX_ROWS);
+        let leaders = table.leaders(1);
+        let names = Vec::from_iter(leaders.iter().map(|row| &row.name[..]));
+        assert_eq!(names, [&b"hot"[..], b"large", b"slow", b"failing"]);
+        assert_eq!(leaders[0].usage.0[0], 1000.0);
+    }
+
+    #[test]
+    fn the_example_is_the_call_with_most_of_the_load_and_an_idle_row_fades() {
+        let (mut table, source) = (Table::default(), Arc::default());
+        for number in 0..1000u32 {
+            if number % 100 == 0 {
+                table.add(b"row", Usage([1.0, 1e6, 0.0, 0.0]), sample(&source, b"large"));
+            }
+            table.add(b"row", Usage([1.0, 10.0, 0.0, 0.0]), sample(&source, &number.to_le_bytes()));
+        }
+        assert_eq!(table.leaders(1)[0].example().key, b"large");
+        table.fade(1e-9);
+        assert!(table.leaders(1).is_empty());
+    }
+}

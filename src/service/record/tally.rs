@@ -1,0 +1,147 @@
+//! Counts this member's calls by client, prefix and key, while somebody asks for them.
+//!
+//! All amounts fade each second, and so does the time that they cover. Their quotient is a moving average
+//! that is right from the first second on.
+
+use smallvec::SmallVec;
+
+use super::subject::{Span, visit_spans};
+use super::table::{Row, Sample, Table, Usage};
+use crate::proto::mokv::v1;
+use crate::service::methods::Request;
+use crate::service::watchers::range_prefix;
+use crate::store::Auth;
+
+/// The interval of the reports.
+const INTERVAL_MS: u64 = 1_000;
+/// The share of all amounts that outlasts an interval.
+const FADING: f64 = 0.8;
+/// The rows of a report, for each table and amount.
+const REPORTED_ROWS: usize = 20;
+/// The most keys of a transaction that share its load.
+const MAX_SPANS: usize = 8;
+/// The levels of a key that count as prefixes.
+const LEVELS: usize = 3;
+/// The longest key in a row.
+const MAX_KEY_BYTES: usize = 256;
+
+/// The tables of one member.
+#[derive(Default)]
+pub(in crate::service) struct Tally {
+    clients: Table,
+    prefixes: Table,
+    keys: Table,
+    total: Usage,
+    began_ms: u64,
+    reported_ms: u64,
+    /// The faded time before that.
+    covered_ms: f64,
+    /// The buffer for the name of a client.
+    name: Vec<u8>,
+}
+
+impl Tally {
+    pub(in crate::service) fn new(now_ms: u64) -> Tally {
+        Tally { began_ms: now_ms, reported_ms: now_ms, ..Tally::default() }
+    }
+
+    /// Counts a call, or a part of it. The keys of `sample` are taken from `request`.
+    pub(in crate::service) fn add(&mut self, sample: Sample<'_>, request: &Request, usage: Usage) {
+        let mut spans = SmallVec::<[Span<'_>; 2]>::new();
+        visit_spans(request, &mut |span| {
+            if spans.len() < MAX_SPANS && spans.iter().all(|it| it.key != span.key) {
+                spans.push(span);
+            }
+        });
+        self.total.add(usage);
+        self.name_client(sample);
+        let example = match spans.first() {
+            Some(it) => Sample { key: cut(&it.key), range_end: cut(&it.range_end), ..sample },
+            None => sample,
+        };
+        self.clients.add(&self.name, usage, example);
+        let share = usage.times(1.0 / spans.len().max(1) as f64);
+        for Span { key, range_end, .. } in &spans {
+            let prefix = range_prefix(key, range_end).map(cut);
+            let name = prefix.unwrap_or(cut(key));
+            let table = if prefix.is_some() { &mut self.prefixes } else { &mut self.keys };
+            table.add(name, share, sample);
+            // A separator at the start ends no level.
+            let ends = (2..name.len()).filter(|end| matches!(name[end - 1], b'/' | b':'));
+            ends.take(LEVELS).for_each(|end| self.prefixes.add(&name[..end], share, sample));
+        }
+    }
+
+    pub(in crate::service) fn next_report_ms(&self) -> u64 {
+        self.reported_ms + INTERVAL_MS
+    }
+
+    /// Returns the leading rows, and lets all amounts fade.
+    pub(in crate::service) fn report(&mut self, auth: &Auth, now_ms: u64) -> v1::TopResponse {
+        self.covered_ms += (now_ms - std::mem::replace(&mut self.reported_ms, now_ms)) as f64;
+        let rates = |usage: Usage| {
+            let [calls, bytes, ms, errors] = usage.times(1000.0 / self.covered_ms).0;
+            Some(v1::Rates { calls, bytes, seconds: ms / 1000.0, errors })
+        };
+        let rows = |table: &Table, name: fn(&Row) -> Vec<u8>| {
+            let row = |row: &Row| v1::TopRow {
+                name: name(row).into(),
+                rates: rates(row.usage),
+                example: Some(row.example().describe(auth)),
+            };
+            table.leaders(REPORTED_ROWS).into_iter().map(row).collect()
+        };
+        let host = |row: &Row| {
+            let source = row.example().source;
+            source.addr.map_or_else(|| source.address(), |addr| addr.ip().to_string()).into_bytes()
+        };
+        let report = v1::TopResponse {
+            counted_ms: now_ms - self.began_ms,
+            total: rates(self.total),
+            clients: rows(&self.clients, host),
+            prefixes: rows(&self.prefixes, |row| row.name.to_vec()),
+            keys: rows(&self.keys, |row| row.name.to_vec()),
+            ..v1::TopResponse::default()
+        };
+        (self.total, self.covered_ms) = (self.total.faded(FADING), self.covered_ms * FADING);
+        for table in [&mut self.clients, &mut self.prefixes, &mut self.keys] {
+            table.fade(FADING);
+        }
+        report
+    }
+
+    /// Writes the name of a client's row. It has no port: many programs connect for each call.
+    fn name_client(&mut self, Sample { source, user, .. }: Sample<'_>) {
+        let ip = source.addr.map_or(0, |addr| match addr.ip() {
+            std::net::IpAddr::V4(ip) => ip.to_bits().into(),
+            std::net::IpAddr::V6(ip) => ip.to_bits(),
+        });
+        self.name.clear();
+        self.name.extend_from_slice(&ip.to_le_bytes());
+        self.name.extend_from_slice(&user.0.to_le_bytes());
+        self.name.extend_from_slice(&source.agent);
+        // No header has this byte.
+        self.name.push(0);
+        self.name.extend_from_slice(source.certificate.as_deref().unwrap_or_default().as_bytes());
+    }
+}
+
+impl Sample<'_> {
+    /// Returns the call as a report shows it.
+    pub(in crate::service) fn describe(self, auth: &Auth) -> v1::TopCall {
+        let user = auth.name_of(self.user).or(self.source.certificate.as_deref());
+        v1::TopCall {
+            member: String::new(),
+            address: self.source.address(),
+            user: user.unwrap_or_default().to_owned(),
+            agent: String::from_utf8_lossy(&self.source.agent).into_owned(),
+            method: self.method.as_ref().to_owned(),
+            key: cut(self.key).to_vec().into(),
+            range_end: cut(self.range_end).to_vec().into(),
+        }
+    }
+}
+
+fn cut(key: &[u8]) -> &[u8] {
+    &key[..key.len().min(MAX_KEY_BYTES)]
+}

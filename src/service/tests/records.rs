@@ -1,0 +1,243 @@
+//! Tests of the records of ended calls. `tests/process/on_call.rs` has their way to the files and to `mokv top`.
+
+use super::auth::{ROOT, guarded_with, login};
+use super::*;
+use crate::proto::mokv::v1;
+use crate::types::Revision;
+
+fn audited() -> Limits {
+    Limits { audits: true, ..Limits::default() }
+}
+
+fn from(agent: &str) -> Head {
+    let source =
+        Source { addr: Some(([10, 0, 0, 1], 7).into()), agent: agent.into(), certificate: None };
+    Head { source: Some(source.into()), ..HEAD }
+}
+
+fn delete(key: &'static str, range_end: &'static str) -> pb::DeleteRangeRequest {
+    pb::DeleteRangeRequest { key: key.into(), range_end: range_end.into(), prev_kv: false }
+}
+
+impl Solo {
+    /// Returns the records since the last call that have this occasion, as text.
+    fn lines(&mut self, occasion: Occasion) -> Vec<String> {
+        let line = |(_, record): (Occasion, Record)| {
+            let Record { method, user, subject, verdict, .. } = record;
+            let span = |it: &Span<'_>| format!(" {:?} {}", it.operation, it.key.escape_ascii());
+            let facts = subject.facts.iter().map(|(name, value)| format!(" {name}={value}"));
+            let named = String::from_iter(subject.spans.iter().map(span).chain(facts));
+            let revision = subject
+                .revision
+                .map(|Revision(at)| format!(" at {at}, {} deleted", subject.deleted));
+            format!(
+                "{} {method:?}{named}: {verdict:?}{}",
+                user.unwrap_or("-".into()),
+                revision.unwrap_or_default()
+            )
+        };
+        self.logged.drain(..).filter(|it| it.0 == occasion).map(line).collect()
+    }
+
+    fn top(&mut self) -> v1::TopResponse {
+        self.input(STREAM - 1, Input::Open(HEAD, Request::Top(v1::TopRequest {})));
+        let mut outputs = self.run(0).into_iter();
+        match outputs.rfind(|(call, _)| *call == id(STREAM - 1)) {
+            Some((_, Output::End(Ok(Some(Response::Top(top)))))) => *top,
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+#[test]
+fn a_write_has_a_revision_only_if_it_changed_a_key() {
+    let mut solo = ready(audited());
+    let step = |operation| vec![pb::RequestOp { request: Some(operation) }];
+    let failing = pb::TxnRequest {
+        compare: vec![pb::Compare { key: "k00001".into(), ..Default::default() }],
+        success: step(Operation::RequestPut(put(8, 1))),
+        failure: [
+            step(Operation::RequestRange(all_keys())),
+            step(Operation::RequestPut(put(9, 1))),
+        ]
+        .concat(),
+    };
+    let grant = |id| Request::LeaseGrant(pb::LeaseGrantRequest { id, ttl: 60 });
+    let revoke = |id| Request::LeaseRevoke(pb::LeaseRevokeRequest { id });
+    for request in [
+        Request::Put(put(1, 1)),
+        Request::Range(all_keys()),
+        txn(Operation::RequestRange(all_keys())),
+        Request::Txn(failing),
+        Request::DeleteRange(delete("missing", "")),
+        Request::DeleteRange(delete("k", "l")),
+        Request::Put(pb::PutRequest { lease: 10, ..put(2, 1) }),
+        grant(10),
+        grant(11),
+        Request::Put(pb::PutRequest { lease: 10, ..put(2, 1) }),
+        revoke(10),
+        revoke(11),
+    ] {
+        let _ = solo.call::<()>(request);
+    }
+    assert_eq!(
+        solo.lines(Occasion::Audit),
+        [
+            "- Put Put k00001: Ok at 2, 0 deleted",
+            "- Txn Put k00009: Ok at 3, 0 deleted",
+            "- DeleteRange Delete missing: Ok",
+            "- DeleteRange Delete k: Ok at 4, 2 deleted",
+            "- Put Put k00002 lease=a: Failed(\"LEASE_NOT_FOUND\")",
+            "- LeaseGrant ttl=60 lease=a: Ok",
+            "- LeaseGrant ttl=60 lease=b: Ok",
+            "- Put Put k00002 lease=a: Ok at 5, 0 deleted",
+            "- LeaseRevoke Delete k00002 lease=a: Ok at 6, 1 deleted",
+            "- LeaseRevoke lease=b: Ok",
+        ]
+    );
+}
+
+#[test]
+fn a_write_is_logged_although_its_client_has_gone() {
+    let mut solo = ready(audited());
+    solo.input(0, Input::Open(HEAD, Request::Put(put(1, 1))));
+    solo.input(0, Input::Cancel);
+    solo.input(1, Input::Refused(Box::new((HEAD, Method::Put, Error::MessageTooLarge(9, 8)))));
+    solo.run(1);
+    let expected =
+        ["- Put: Refused(\"MESSAGE_TOO_LARGE\")", "- Put Put k00001: Ok at 2, 0 deleted"];
+    assert_eq!(solo.lines(Occasion::Audit), expected);
+    assert!(solo.service.is_at_rest());
+}
+
+#[test]
+fn refusals_and_changes_name_their_user() {
+    let (mut solo, alice) = guarded_with(audited());
+    let root = solo.login("root", "secret").unwrap();
+    solo.logged.clear();
+    let _ =
+        solo.call_as(alice.clone(), Request::Range(RangeRequest { key: "x".into(), ..all_keys() }));
+    let _ = solo.call_as(alice.clone(), Request::Range(all_keys()));
+    let _ = solo.call_as(Credential::None, Request::Put(put(1, 1)));
+    let create = pb::WatchCreateRequest { key: "x".into(), ..Default::default() };
+    let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
+    solo.input(
+        STREAM,
+        Input::Open(Head { credential: alice, ..HEAD }, Request::Watch(Default::default())),
+    );
+    solo.run(0);
+    solo.input(STREAM, Input::Messages(vec![Request::Watch(pb::WatchRequest { request_union })]));
+    solo.run(0);
+    solo.input(STREAM, Input::Cancel);
+    solo.run(0);
+    assert_eq!(
+        solo.lines(Occasion::Audit),
+        [
+            "alice Range Read x: Refused(\"PERMISSION_DENIED\")",
+            "- Put Put k00001: Refused(\"USER_EMPTY\")",
+            "alice Watch Read x: Refused(\"PERMISSION_DENIED\")",
+        ]
+    );
+    // The new password gives root another id.
+    let (name, password) = ("root".to_owned(), "new".to_owned());
+    let change = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
+    solo.call_as(root, Request::UserChangePassword(change)).unwrap();
+    let _ = solo.call_as(ROOT, Request::RoleAdd(pb::AuthRoleAddRequest { name: "app".into() }));
+    assert_eq!(solo.lines(Occasion::Change), ["root UserChangePassword user=root: Ok"]);
+    let _ = solo.call::<()>(login("alice", "guess"));
+    assert_eq!(
+        solo.lines(Occasion::FailedLogin),
+        ["- Authenticate user=alice: Refused(\"AUTH_FAILED\")"]
+    );
+}
+
+#[test]
+fn slow_calls_are_logged_at_a_bounded_rate_with_the_cause_of_their_wait() {
+    let mut solo = ready(Limits { response_bytes: 30_000, part_bytes: 9000, ..Limits::default() });
+    solo.fill(600, 100);
+    solo.input(0, Input::Open(HEAD, Request::List(())));
+    solo.run(0);
+    solo.input(1, Input::Open(Head { timeout_ms: Some(1000), ..HEAD }, Request::Range(all_keys())));
+    solo.run(0);
+    solo.run(800);
+    (2..100).for_each(|slot| solo.input(slot, Input::Open(HEAD, Request::Put(put(1, 1)))));
+    solo.run(400);
+    solo.input(0, Input::Cancel);
+    solo.run(0);
+    solo.run(1_000);
+    let lines =
+        Vec::from_iter(solo.logged.iter().map(|(occasion, it)| (*occasion, it.method, it.times)));
+    let none = Times::default();
+    assert_eq!(
+        lines,
+        [
+            (Occasion::Slow(0), Method::Range, Times { budget_ms: 800, ..none }),
+            (Occasion::Slow(97), Method::List, Times { client_ms: 1_200, ..none }),
+            (Occasion::Slow(0), Method::Put, Times { quorum_ms: 400, ..none }),
+        ]
+    );
+}
+
+#[test]
+fn calls_are_counted_while_somebody_asks() {
+    let mut solo = ready(Limits::default());
+    solo.fill(100, 1_000);
+    assert_eq!(solo.top(), v1::TopResponse { total: Some(<_>::default()), ..<_>::default() });
+    let hot = pb::PutRequest { key: "app:users/7".into(), ..put(0, 1) };
+    for _ in 0..3 {
+        solo.call_all(from("writer"), vec![Request::Put(hot.clone()); 50]);
+        solo.call_all(from("lister"), vec![Request::Range(all_keys())]);
+        solo.run(1_000);
+    }
+    let top = solo.top();
+    let rows = |rows: &[v1::TopRow]| {
+        let row = |it: &v1::TopRow| {
+            let (example, rates) = (it.example.as_ref().unwrap(), it.rates.unwrap());
+            format!(
+                "{} {} {:.0} {:.0} kB",
+                it.name.escape_ascii(),
+                example.agent,
+                rates.calls,
+                rates.bytes / 1e3
+            )
+        };
+        Vec::from_iter(rows.iter().map(row))
+    };
+    assert_eq!(rows(&top.clients), ["10.0.0.1 lister 1 102 kB", "10.0.0.1 writer 50 1 kB"]);
+    assert_eq!(rows(&top.prefixes), ["app:users/ writer 50 1 kB", "k lister 1 102 kB"]);
+    assert_eq!(rows(&top.keys), ["app:users/7 writer 50 1 kB"]);
+    assert!(!solo.service.may_shards_answer());
+    solo.run(15_000);
+    assert!(solo.service.may_shards_answer() && solo.top().clients.is_empty());
+}
+
+#[test]
+fn a_watch_whose_client_does_not_read_is_found_among_many() {
+    let mut solo = ready(Limits::default());
+    for (slot, key, count) in [(200, "idle", 100_000), (201, "k00001", 1)] {
+        let create = pb::WatchCreateRequest { key: key.into(), ..Default::default() };
+        let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
+        solo.input(slot, Input::Open(from(key), Request::Watch(Default::default())));
+        solo.run(0);
+        solo.input(
+            slot,
+            Input::Messages(vec![Request::Watch(pb::WatchRequest { request_union }); count]),
+        );
+        while !solo.run(0).is_empty() {
+            solo.input(slot, Input::Credit);
+        }
+    }
+    solo.top();
+    for _ in 0..4 {
+        solo.input(0, Input::Open(HEAD, Request::Put(put(1, 1))));
+        solo.run(0);
+        solo.run(1_000);
+    }
+    let top = solo.top();
+    let watches =
+        top.watches.iter().map(|it| (&it.call.as_ref().unwrap().agent[..], it.behind_revisions));
+    assert_eq!(
+        (top.watch_count, Vec::from_iter(watches.take(2))),
+        (100_001, vec![("k00001", 3), ("idle", 0)])
+    );
+}
