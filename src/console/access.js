@@ -1,13 +1,11 @@
 // Lists users and roles. A user without the role root sees only that user and those roles.
 
-import { byId, describe, emptyRow, h, keyLabel, nameLabel, show } from "./dom.js";
+import { byId, describe, emptyRow, h, nameLabel, rangeLabel, show } from "./dom.js";
 import { count, counted } from "./format.js";
 import { call, Code, hasCode, repeat } from "./gateway.js";
 import { Pager, place } from "./place.js";
-import { below, END, fromFields } from "./ranges.js";
 import { userName } from "./session.js";
 
-/** @import { Child } from "./dom.js" */
 /** @import { Permission } from "./gateway.js" */
 
 /** The users or roles of a page. Each takes a call. */
@@ -21,15 +19,7 @@ const USES = { READ: "read", WRITE: "write", READWRITE: "read, write" };
 const pagers = { user: new Pager("user-pager", "user"), role: new Pager("role-pager", "role") };
 
 /** @param {Permission} permission */
-function permissionLine(permission) {
-  const { start, end } = fromFields(permission);
-  /** @type {Child[]} */
-  let keys = ["from ", keyLabel(start), end !== END && " to before ", end !== END && keyLabel(end)];
-  if (!permission.range_end) keys = ["key ", keyLabel(start)];
-  else if (start <= "\0" && end === END) keys = ["all keys"];
-  else if (end === below(start).end) keys = ["prefix ", keyLabel(start)];
-  return h("div", {}, h("span", { class: "tag use" }, USES[permission.permType ?? "READ"]), " ", ...keys);
-}
+const permissionLine = (permission) => h("div", {}, h("span", { class: "tag use" }, USES[permission.permType ?? "READ"]), " ", ...rangeLabel(permission));
 
 /**
  * Shows a page of users or roles.

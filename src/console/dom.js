@@ -1,6 +1,7 @@
 // Builds and updates the page. Strings only ever become text nodes.
 
 import { keyPieces, utf8, visible } from "./bytes.js";
+import { below, END, fromFields } from "./ranges.js";
 
 /** @import { Bytes, Piece } from "./bytes.js" */
 /** @typedef {Node | string | false | undefined} Child */
@@ -112,6 +113,19 @@ export function marked(pieces, found = "") {
 export const keyLabel = (key, found) => h("span", { class: "bytes" }, marked(keyPieces(key), found));
 
 /**
+ * Names the keys of a request or a permission.
+ * @param {{ key?: string, range_end?: string }} fields
+ * @returns {Child[]}
+ */
+export function rangeLabel(fields) {
+  const { start, end } = fromFields(fields);
+  if (!fields.range_end) return ["key ", keyLabel(start)];
+  if (start <= "\0" && end === END) return ["all keys"];
+  if (end === below(start).end) return ["prefix ", keyLabel(start)];
+  return ["from ", keyLabel(start), end !== END && " to before ", end !== END && keyLabel(end)];
+}
+
+/**
  * Shows a name that a member or a user has chosen.
  * @param {string} name
  */
@@ -122,6 +136,12 @@ export const fact = (term, value, tone) => h("div", {}, h("dt", {}, term), h("dd
 
 /** @type {(text: Child, kind?: string) => Element} */
 export const numberCell = (text, kind = "") => h("td", { class: `number ${kind}` }, text);
+
+/**
+ * Creates the header of a column, with a button that sorts by it.
+ * @type {(label: string, action: string, order: "ascending" | "descending" | false, attributes?: Attributes) => Element}
+ */
+export const sortHeader = (label, action, order, attributes) => h("th", { ...attributes, "aria-sort": order }, button(label, action));
 
 /** @type {(columns: number, text: string) => Element} */
 export const emptyRow = (columns, text) => h("tr", {}, h("td", { class: "empty", colspan: columns }, text));

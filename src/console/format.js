@@ -25,6 +25,12 @@ export function rate(perSecond) {
   return perSecond >= 1e4 ? `${rounded.format(perSecond / 1e3)}k` : count(Math.round(perSecond));
 }
 
+/**
+ * Returns a rate like `rate`, but with a decimal if it is below 10.
+ * @param {number} perSecond
+ */
+export const fine = (perSecond) => (perSecond < 10 ? String(Math.round(perSecond * 10) / 10) : rate(perSecond));
+
 /** @param {number} us */
 export function latency(us) {
   if (us === 0) return "0";

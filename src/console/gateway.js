@@ -19,7 +19,14 @@ import { toFields } from "./ranges.js";
  *   compacted_revision?: Int64, keys?: Int64, leases?: Int64, members?: Member[], recovering?: boolean,
  *   size_bytes?: Int64 }} Overview
  * @typedef {{ name: string, is_folder?: boolean, keys: string, size_bytes: string, create_revision?: Int64,
- *   mod_revision?: Int64, lease?: Int64, value?: string }} Entry
+ *   mod_revision?: Int64, lease?: Int64, value?: string, memory_bytes?: Int64 }} Entry
+ * @typedef {{ calls?: number, bytes?: number, seconds?: number, errors?: number }} Load
+ * @typedef {{ member?: string, address?: string, user?: string, agent?: string, method?: string, key?: string,
+ *   range_end?: string }} TopCall
+ * @typedef {{ name?: string, rates?: Load, example?: TopCall }} TopRow
+ * @typedef {{ call?: TopCall, behind_revisions?: Int64 }} TopWatch
+ * @typedef {{ counted_ms?: Int64, total?: Load, clients?: TopRow[], prefixes?: TopRow[], keys?: TopRow[],
+ *   watches?: TopWatch[], watch_count?: Int64, missing_members?: string[] }} Top
  * @typedef {{ permType?: string, key?: string, range_end?: string }} Permission
  * @typedef {{ id: string, granted_ttl?: Int64, left_ms?: Int64, keys?: number }} Lease
  * @typedef {{ TTL?: Int64, grantedTTL?: Int64, keys?: string[] }} TimeToLive
@@ -38,12 +45,13 @@ import { toFields } from "./ranges.js";
  *   "mokv/browse": { entries?: Entry[], next?: string, revision?: Int64 },
  *   "mokv/leases": { leases?: Lease[], next?: Int64, count?: Int64 },
  *   "mokv/overview": Overview,
+ *   "mokv/top": Top,
  *   "watch": { watch_id?: Int64, canceled?: boolean, compact_revision?: string, events?: { kv: KeyValue }[] },
  * }} Responses
  */
 
 /** The gRPC codes that the console tells apart. */
-export const Code = { UNKNOWN: 2, DEADLINE: 4, NOT_FOUND: 5, DENIED: 7, PRECONDITION: 9, OUT_OF_RANGE: 11, UNAVAILABLE: 14, NO_LOGIN: 16 };
+export const Code = { UNKNOWN: 2, DEADLINE: 4, NOT_FOUND: 5, DENIED: 7, PRECONDITION: 9, OUT_OF_RANGE: 11, UNIMPLEMENTED: 12, UNAVAILABLE: 14, NO_LOGIN: 16 };
 
 /** The time for a response. A member waits 5 s for a leader. */
 const TIMEOUT_MS = 20_000;

@@ -2,21 +2,22 @@
 
 import { keyText, read, visible } from "./bytes.js";
 import { showDetail } from "./detail.js";
-import { byId, describe, emptyRow, h, keyLabel, numberCell, rowLink, setTabStops, show } from "./dom.js";
+import { button, byId, describe, emptyRow, h, keyLabel, numberCell, onAction, rowLink, setTabStops, show, sortHeader } from "./dom.js";
 import { edit } from "./editor.js";
 import { count, counted, int, leaseId, size } from "./format.js";
-import { call } from "./gateway.js";
-import { follow, isStale, MAX_RANGES, readListing, showStaleness } from "./listing.js";
+import { forgetLargest, readLargest } from "./largest.js";
+import { countKeys, follow, isStale, MAX_RANGES, readListing, showStaleness } from "./listing.js";
 import { address, here, Pager, place } from "./place.js";
-import { below, clip, only, toFields } from "./ranges.js";
+import { below, clip, only } from "./ranges.js";
 
 /** @import { Bytes } from "./bytes.js" */
 /** @import { Entry } from "./gateway.js" */
 /** @import { Listing, Query } from "./listing.js" */
-/** @import { KeyRange } from "./ranges.js" */
 
 /** The pause in typing after which the search begins. */
 const TYPING_MS = 150;
+/** The time after which sorting shows its progress. */
+const PROGRESS_MS = 300;
 /** The server's limit. */
 const MAX_SEARCH_BYTES = 256;
 
@@ -34,6 +35,8 @@ let typing;
 const folderOf = (prefix) => prefix.slice(0, prefix.lastIndexOf("/") + 1);
 /** @type {(folder: Bytes) => string} */
 const folderAddress = (folder) => here({ prefix: keyText(folder), search: "", from: "" });
+/** Returns the field by which the address sorts the list, unless that is the name. */
+const sortField = () => /** @type {const} */ (["size_bytes", "memory_bytes"]).find((it) => it === `${place().settings.sort}_bytes`);
 
 /** @type {(entry: Entry, query: Query, selected: Bytes) => Element} */
 function entryRow(entry, { prefix, search }, selected) {
@@ -46,8 +49,27 @@ function entryRow(entry, { prefix, search }, selected) {
     rowLink(entry.name, href, !entry.is_folder && name === selected, label),
     numberCell(entry.is_folder ? count(entry.keys) : entry.lease && h("span", { class: "tag", title: leaseId(entry.lease) }, "leased")),
     numberCell(size(Number(entry.size_bytes)), entry.is_folder ? "" : "muted"),
-    numberCell(!entry.is_folder && count(entry.mod_revision), "muted wide"),
+    numberCell(sortField() ? size(Number(entry.memory_bytes ?? 0)) : !entry.is_folder && count(entry.mod_revision), "muted wide"),
   );
+}
+
+function showHead() {
+  const field = sortField();
+  const memory = sortHeader("Memory", "memory", field === "memory_bytes" && "descending", { class: "number medium wide", title: "Without earlier versions" });
+  show(
+    "key-head",
+    sortHeader("Name", "name", !field && "ascending"),
+    h("th", { class: "number short" }, "Keys"),
+    sortHeader("Size", "size", field === "size_bytes" && "descending", { class: "number short", title: "Keys and values" }),
+    field ? memory : h("th", { class: "number medium wide" }, "Revision"),
+  );
+}
+
+/** @type {(keys: bigint, total: bigint | undefined) => void} */
+function showProgress(keys, total) {
+  const bar = total ? h("progress", { value: Number(keys), max: Number(total), "aria-hidden": "true" }) : undefined;
+  const text = h("span", {}, `Sorting: read ${count(keys)}${total ? ` of ${count(total)}` : ""} keys. `);
+  show("keys-progress", h("a", { href: here({ sort: "" }) }, "Cancel"), bar, text);
 }
 
 /** @param {Bytes} prefix */
@@ -65,42 +87,44 @@ function readRevision(text = "") {
 }
 
 /**
- * Returns the text below the list. The store counts a range without visiting its keys.
- * @type {(query: Query, listing: Listing, signal: AbortSignal) => Promise<string>}
+ * Returns the text below the list.
+ * @type {(query: Query, listing: Listing & { names?: number }, signal: AbortSignal) => Promise<string>}
  */
-async function summarize({ prefix, from, search, revision }, { entries, next, ranges }, signal) {
-  /** @param {KeyRange[]} parts */
-  const countKeys = async (parts) => {
-    const counts = parts.map((it) => call("kv/range", { ...toFields(it), revision, count_only: true, serializable: isStale() }, signal));
-    return (await Promise.all(counts)).reduce((sum, it) => sum + int(it.count), 0n);
-  };
-  const [all, before] = await Promise.all([countKeys(ranges), countKeys(search ? [] : clip(ranges, { start: "", end: from }))]);
+async function summarize({ prefix, from, search, revision }, { entries, next, ranges, names = 0 }, signal) {
+  const [all, before = 0n] = await Promise.all([ranges, search ? [] : clip(ranges, { start: "", end: from })].map((it) => countKeys(it, revision, signal)));
   const isLimited = ranges[0]?.start !== below(prefix).start || ranges[0]?.end !== below(prefix).end;
   const total = `${counted(all, "key")}${isLimited ? " that you may read" : ""}`;
+  if (names > entries.length) return `The ${entries.length} largest of ${count(names)} ${search ? "found" : "entries"}, among ${total}`;
   if (search) return `${count(entries.length)} found${next || from ? " on this page" : ""}, among ${total}`;
   const shown = entries.reduce((sum, it) => sum + int(it.keys), 0n);
   return shown && (next || from) ? `${count(before + 1n)}–${count(before + shown)} of ${total}` : total;
 }
 
-/** @type {(query: Query, selected: Bytes, signal: AbortSignal) => Promise<Listing>} */
+/** @type {(query: Query, selected: Bytes, signal: AbortSignal) => Promise<Pick<Listing, "ranges" | "readAt">>} */
 async function showList(query, selected, signal) {
   const { prefix, from, search, revision } = query;
-  const wanted = JSON.stringify([query, isStale()]);
+  const [field, beganMs] = [sortField(), performance.now()];
+  const wanted = JSON.stringify([query, field, isStale()]);
   rows.classList.toggle("busy", listed !== wanted);
-  const listing = await readListing(query, signal);
+  const isAwaited = () => listed !== wanted && performance.now() > beganMs + PROGRESS_MS;
+  const largest = field && (await readLargest(query, field, signal, (keys, total) => isAwaited() && showProgress(keys, total)));
+  const listing = largest ?? (await readListing(query, signal));
   const { entries, ranges } = listing;
   pager.show(await summarize(query, listing, signal), keyText(listing.next));
   const absent = search ? "No name has this text." : prefix ? "No key has this prefix." : "There are no keys.";
   const nothing = !ranges.length ? "This user may not read these keys." : from ? "There are no further keys." : absent;
   const hadFocus = rows.contains(document.activeElement);
   show(rows, ...(entries.length ? entries.map((it) => entryRow(it, query, selected)) : [emptyRow(4, nothing)]));
+  showHead();
   showPath(prefix);
+  show("keys-progress");
   showStaleness("keys-stale", listing.readAt);
   const mayBeDeleted = !entries.length && ranges.length > 0 && prefix !== "" && !search && !from && revision === "0" && !selected;
   show(
     "keys-note",
     mayBeDeleted && h("span", {}, "If this is a deleted key, you can ", h("a", { href: here({ key: keyText(prefix), at: "", versus: "" }) }, "show its history"), "."),
     listing.isCut && `Only the first ${MAX_RANGES} ranges of your roles are listed. Type a longer prefix. `,
+    largest?.isKept && revision === "0" && h("span", {}, "This list is too long to follow changes while it is sorted. ", button("Read again", "read")),
     revision !== "0" && h("span", {}, `These are the keys at revision ${count(revision)}. `, h("a", { href: here({ revision: "", at: "" }) }, "Show the present")),
   );
   if (listed !== wanted) {
@@ -110,12 +134,13 @@ async function showList(query, selected, signal) {
   listed = wanted;
   rows.classList.remove("busy");
   setTabStops(document);
-  return listing;
+  return largest?.isKept ? { ranges: [], readAt: undefined } : listing;
 }
 
 /** @param {unknown} error */
 function showFailure(error) {
   show("keys-error", describe(error));
+  show("keys-progress");
   rows.classList.add("stale");
 }
 
@@ -128,12 +153,15 @@ export function showKeys(signal) {
   if (typing === undefined) for (const [name, input] of Object.entries(inputs)) input.value = visible(settings[name] ?? "");
   newKey.hidden = isStale();
   showStaleness("keys-stale");
+  show("keys-progress");
+  if (!listed) showHead();
+  signal.addEventListener("abort", () => (place().view === "keys" && sortField()) || forgetLargest());
   const step = async () => {
     const [prefix = "", from = "", search = "", key = ""] = ["prefix", "from", "search", "key"].map((name) => read(settings[name] ?? "", "escaped"));
     if (search.length > MAX_SEARCH_BYTES) throw new SyntaxError(`a search has at most ${MAX_SEARCH_BYTES} bytes`);
     const revision = readRevision(settings.revision);
     const [{ ranges, readAt }, detailAt] = await Promise.all([
-      showList({ prefix, from, search, grouping: search ? "KEYS" : "FOLDERS", revision }, key, signal),
+      showList({ prefix, from: sortField() ? "" : from, search, grouping: search ? "KEYS" : "FOLDERS", revision }, key, signal),
       showDetail({ key, revision, at: readRevision(settings.at), versus: readRevision(settings.versus) }, signal),
     ]);
     show("keys-error");
@@ -170,5 +198,11 @@ form.addEventListener("keydown", (event) => {
   if (event.key !== "ArrowDown") return;
   event.preventDefault();
   rows.querySelector("a")?.focus();
+});
+onAction("key-head", (sort) => (location.hash = here({ sort: sort === "name" ? "" : sort, from: "" })));
+onAction("keys-note", () => {
+  forgetLargest();
+  listed = "";
+  dispatchEvent(new HashChangeEvent("hashchange"));
 });
 newKey.addEventListener("click", () => edit({ action: "create", keyText: inputs.prefix.value }));

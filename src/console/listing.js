@@ -4,7 +4,7 @@ import { h, show } from "./dom.js";
 import { count, int } from "./format.js";
 import { call, changed, Code, hasCode, repeat, sleep } from "./gateway.js";
 import { here, place } from "./place.js";
-import { below, clip, END } from "./ranges.js";
+import { below, clip, END, toFields } from "./ranges.js";
 import { readableRanges } from "./session.js";
 
 /** @import { Bytes } from "./bytes.js" */
@@ -19,8 +19,9 @@ import { readableRanges } from "./session.js";
  * @property {KeyRange[]} ranges  The keys with the prefix that the user may read.
  * @property {boolean} isCut  The user's roles have further ranges.
  */
+/** @typedef {{ pageEntries?: number, onCall?: (entries: Entry[]) => void }} Options  `onCall` gets the page so far. */
 
-const PAGE_ENTRIES = 50;
+export const PAGE_ENTRIES = 50;
 /** The most ranges of a user's roles that one list covers. Each takes a call. */
 export const MAX_RANGES = 100;
 /** The least time between two reads of keys that keep changing. */
@@ -40,11 +41,12 @@ export const isStale = () => Boolean(place().settings.stale);
  */
 function merge(one, other) {
   const oldest = int(other.create_revision) < int(one.create_revision) ? other : one;
-  return { ...oldest, keys: String(int(one.keys) + int(other.keys)), size_bytes: String(int(one.size_bytes) + int(other.size_bytes)) };
+  const sum = (/** @type {"keys" | "size_bytes" | "memory_bytes"} */ field) => String(int(one[field]) + int(other[field]));
+  return { ...oldest, keys: sum("keys"), size_bytes: sum("size_bytes"), memory_bytes: sum("memory_bytes") };
 }
 
-/** @type {(query: Query, ranges: KeyRange[], signal: AbortSignal) => Promise<Pick<Listing, "entries" | "next" | "readAt">>} */
-async function readPage({ prefix, from, search, grouping, revision }, ranges, signal) {
+/** @type {(query: Query, ranges: KeyRange[], signal: AbortSignal, options: Options) => Promise<Pick<Listing, "entries" | "next" | "readAt">>} */
+async function readPage({ prefix, from, search, grouping, revision }, ranges, signal, { pageEntries = PAGE_ENTRIES, onCall }) {
   /** @type {Map<string, Entry>} */
   const entries = new Map();
   let [folder, readAt] = ["", /** @type {bigint | undefined} */ (undefined)];
@@ -52,8 +54,8 @@ async function readPage({ prefix, from, search, grouping, revision }, ranges, si
     for (let next = start; next; ) {
       // A folder may go on in the next call, or in the next range.
       const isInFolder = folder !== "" && next.startsWith(folder);
-      if (entries.size >= PAGE_ENTRIES && !isInFolder) return { entries: [...entries.values()], next, readAt };
-      const limit = Math.max(PAGE_ENTRIES - entries.size + Number(isInFolder), 1);
+      if (entries.size >= pageEntries && !isInFolder) return { entries: [...entries.values()], next, readAt };
+      const limit = Math.max(pageEntries - entries.size + Number(isInFolder), 1);
       const bounds = { prefix: btoa(prefix), from: btoa(next), end: end === END ? "" : btoa(end) };
       const response = await call("mokv/browse", { ...bounds, search: btoa(search), grouping, limit, revision, stale: isStale() }, signal);
       for (const entry of response.entries ?? []) {
@@ -62,6 +64,7 @@ async function readPage({ prefix, from, search, grouping, revision }, ranges, si
         folder = entry.is_folder ? atob(entry.name) : "";
       }
       [next, readAt] = [atob(response.next ?? ""), readAt ?? int(response.revision)];
+      onCall?.([...entries.values()]);
     }
   }
   return { entries: [...entries.values()], next: "", readAt };
@@ -71,17 +74,27 @@ async function readPage({ prefix, from, search, grouping, revision }, ranges, si
  * Reads a page of the keys that the user may read.
  * @param {Query} query
  * @param {AbortSignal} signal
+ * @param {Options} options
  * @returns {Promise<Listing>}
  */
-export async function readListing(query, signal, isRetry = false) {
+export async function readListing(query, signal, options = {}, isRetry = false) {
   const readable = clip(await readableRanges({ isOutdated: isRetry, isStale: isStale() }, signal), below(query.prefix));
   const ranges = readable.slice(0, MAX_RANGES);
   try {
-    return { ...(await readPage(query, ranges, signal)), ranges, isCut: readable.length > ranges.length };
+    return { ...(await readPage(query, ranges, signal, options)), ranges, isCut: readable.length > ranges.length };
   } catch (error) {
-    if (hasCode(error, Code.DENIED) && !isRetry) return readListing(query, signal, true);
+    if (hasCode(error, Code.DENIED) && !isRetry) return readListing(query, signal, options, true);
     throw error;
   }
+}
+
+/**
+ * Counts the keys of ranges. The store does not visit them for that.
+ * @type {(ranges: KeyRange[], revision: string, signal: AbortSignal) => Promise<bigint>}
+ */
+export async function countKeys(ranges, revision, signal) {
+  const counts = ranges.map((it) => call("kv/range", { ...toFields(it), revision, count_only: true, serializable: isStale() }, signal));
+  return (await Promise.all(counts)).reduce((sum, it) => sum + int(it.count), 0n);
 }
 
 /**

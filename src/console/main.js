@@ -10,9 +10,10 @@ import { showLeases } from "./leases.js";
 import { showLocks } from "./locks.js";
 import { place } from "./place.js";
 import { startSession } from "./session.js";
+import { showTop } from "./top.js";
 
 /** @type {Map<string, (signal: AbortSignal) => void>} */
-const VIEWS = new Map([["cluster", () => {}], ["keys", showKeys], ["locks", showLocks], ["leases", showLeases], ["access", showAccess], ["help", showRemedies]]);
+const VIEWS = new Map([["cluster", () => {}], ["top", showTop], ["keys", showKeys], ["locks", showLocks], ["leases", showLeases], ["access", showAccess], ["help", showRemedies]]);
 const THEMES = ["auto", "light", "dark"];
 
 let visit = new AbortController();

@@ -1,6 +1,6 @@
-// Derives rates and percentiles from the counts of calls that the members report.
+// Derives rates and percentiles from the counts of calls that the members report, and ranks their causes.
 
-/** @import { Member, Report } from "./gateway.js" */
+/** @import { Load, Member, Report, TopRow } from "./gateway.js" */
 /** @typedef {{ maxUs: number, reads: number, writes: number }} Rates  Calls per second in one bucket. */
 /** @typedef {"reads" | "writes"} Kind */
 
@@ -8,6 +8,8 @@
 export const WINDOW_MS = 120_000;
 /** Reports that are further apart give no rate, and no line in a plot. */
 export const MAX_GAP_MS = 5_000;
+/** A smaller amount counts as none. Otherwise the fading average of one old error would be a share of 100%. */
+const MIN_AMOUNT = 0.05;
 
 /** @type {(buckets: Rates[], kind: Kind) => number} */
 export const total = (buckets, kind) => buckets.reduce((sum, bucket) => sum + bucket[kind], 0);
@@ -40,6 +42,34 @@ function between(before, after) {
     return { maxUs: Number(bucket.max_us), reads: rate("reads"), writes: rate("writes") };
   });
   return rates?.every((it) => it.reads >= 0 && it.writes >= 0) ? rates : undefined;
+}
+
+/**
+ * Returns one rate of a load, with times in milliseconds.
+ * @type {(load: Load | undefined, name: keyof Load) => number}
+ */
+export function amount(load, name) {
+  const value = (load?.[name] ?? 0) * (name === "seconds" ? 1000 : 1);
+  return value < MIN_AMOUNT ? 0 : value;
+}
+
+/**
+ * Returns rows with their greatest share of a total, and the rate that leads to it. They are in descending
+ * order of the rate `order`, and then of that share.
+ * @param {TopRow[]} rows
+ * @param {Load | undefined} totals
+ * @param {keyof Load} [order]
+ */
+export function rank(rows, totals, order) {
+  const names = /** @type {const} */ (["calls", "bytes", "seconds", "errors"]);
+  const ranked = rows.map((row) => {
+    const shares = names.map((name) => amount(row.rates, name) / Math.max(amount(totals, name), amount(row.rates, name), MIN_AMOUNT));
+    const share = Math.max(...shares);
+    return { row, share, leading: share ? names[shares.indexOf(share)] : undefined };
+  });
+  // Rows arrive in any order, and equal ones must not swap with each response.
+  const byName = (/** @type {TopRow} */ a, /** @type {TopRow} */ b) => (atob(a.name ?? "") < atob(b.name ?? "") ? -1 : 1);
+  return ranked.sort((a, b) => (order && amount(b.row.rates, order) - amount(a.row.rates, order)) || b.share - a.share || byName(a.row, b.row));
 }
 
 export class Traffic {

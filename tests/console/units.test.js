@@ -6,11 +6,11 @@ import { test } from "node:test";
 
 import { indentJson, isText, keyText, read, utf8, visible, write } from "../../src/console/bytes.js";
 import { diff } from "../../src/console/diff.js";
-import { count, leaseId } from "../../src/console/format.js";
+import { count, fine, leaseId } from "../../src/console/format.js";
 import { findings } from "../../src/console/health.js";
 import { kubernetesObject } from "../../src/console/kubernetes.js";
 import { below, clip, END, fromFields, only, toFields } from "../../src/console/ranges.js";
-import { percentile, total, Traffic } from "../../src/console/traffic.js";
+import { percentile, rank, total, Traffic } from "../../src/console/traffic.js";
 
 const ROUNDS = 5_000;
 let seed = Number(process.env.SEED ?? 1);
@@ -82,6 +82,18 @@ test("rates come from two reports of one process", () => {
   assert.equal(traffic.samples.length, 1);
   const buckets = traffic.samples[0]?.buckets ?? [];
   assert.deepEqual([total(buckets, "reads"), percentile(buckets, "reads", 0.625), percentile(buckets, "writes", 0.5)], [40, 200, undefined]);
+});
+
+test("rows are ranked by their greatest share of a total, or by one rate", () => {
+  const loads = { idle: undefined, busy: { calls: 80, bytes: 100 }, large: { calls: 1, bytes: 900 }, slow: { calls: 2, seconds: 0.002 }, faded: { errors: 0.001 } };
+  const rows = Object.entries(loads).map(([name, rates]) => ({ name: btoa(name), rates }));
+  const totals = { calls: 100, bytes: 1000, seconds: 0.004, errors: 0.001 };
+  /** @param {ReturnType<typeof rank>} ranked */
+  const texts = (ranked) => ranked.map(({ row, share, leading }) => `${atob(row.name ?? "")} ${share} ${leading ?? "none"}`);
+  assert.deepEqual(texts(rank(rows, totals)), ["large 0.9 bytes", "busy 0.8 calls", "slow 0.5 seconds", "faded 0 none", "idle 0 none"]);
+  assert.deepEqual(texts(rank(rows, totals, "calls")).slice(0, 3), ["busy 0.8 calls", "slow 0.5 seconds", "large 0.9 bytes"]);
+  assert.ok(rank(rows, undefined).every(({ share }) => share === 0 || share === 1));
+  assert.deepEqual([0, 0.26, 9.99, 1234.5, 56_789].map(fine), ["0", "0.3", "10", "1,235", "56.8k"]);
 });
 
 test("names and messages have no control characters", () => {

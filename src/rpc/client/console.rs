@@ -39,6 +39,7 @@ pub(super) const FILES: &[(&str, &str)] = files![
     "health.js",
     "keys.js",
     "kubernetes.js",
+    "largest.js",
     "leases.js",
     "listing.js",
     "locks.js",
@@ -47,6 +48,7 @@ pub(super) const FILES: &[(&str, &str)] = files![
     "plot.js",
     "ranges.js",
     "session.js",
+    "top.js",
     "traffic.js",
     "value.js",
 ];
