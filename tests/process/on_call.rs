@@ -219,7 +219,7 @@ async fn slow_calls_have_keys_only_under_the_flags_of_etcd_and_changes_of_users_
         let (addr, peer) = (format!("127.0.0.1:{}", ports[0]), ports[1]);
         let flags = format!(
             "--listen-client-urls http://{addr} --listen-peer-urls http://127.0.0.1:{peer} --bcrypt-cost 4 \
-             --warning-unary-request-duration 1ms --experimental-warning-apply-duration=1h {more}"
+             --warning-unary-request-duration 1ms --warning-apply-duration=1h {more}"
         );
         let server = machine.start("one", &flags);
         let client = etcd_flags::client(ports[0], None);
