@@ -84,6 +84,11 @@ impl Ring {
         // The kernel posts only some completions at a time, and a heartbeat may be among the others.
         while self.has_more() {
             expect_entered(self.ring.submit());
+            // Another core sets the flag after it has queued the work, which may be done by then. The
+            // flag then stays until the next completion.
+            if self.ring.completion().is_empty() {
+                break;
+            }
             self.complete(woken);
         }
         for timers in &mut self.timers {
@@ -266,5 +271,45 @@ impl Drop for Timer {
                 drop(ring.timers[usize::from(self.is_lazy)].remove(&(self.at, number)))
             });
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU32, Ordering};
+    use std::sync::mpsc;
+    use std::{ptr, thread};
+
+    use nix::libc;
+
+    use super::*;
+    use crate::skip;
+
+    /// Sets `IORING_SQ_TASKRUN`, although the kernel has no work.
+    #[allow(unsafe_code, reason = "only the kernel is meant to set the flag")]
+    fn set_stale_flag(ring: &IoUring) {
+        // SAFETY: the parameters are an `io_uring_params`, whose 15th word is `sq_off.flags`.
+        let offset = unsafe { ptr::from_ref(ring.params()).cast::<u32>().add(14).read() } as usize;
+        let (access, fd) = (libc::PROT_READ | libc::PROT_WRITE, ring.as_raw_fd());
+        // SAFETY: a new mapping of the submission ring, which is never removed.
+        let queue =
+            unsafe { libc::mmap(ptr::null_mut(), offset + 4, access, libc::MAP_SHARED, fd, 0) };
+        assert_ne!(queue, libc::MAP_FAILED);
+        // SAFETY: the flags are an aligned word of that mapping, which all others access atomically.
+        unsafe { AtomicU32::from_ptr(queue.byte_add(offset).cast()) }.fetch_or(4, Ordering::SeqCst);
+    }
+
+    #[test]
+    fn a_turn_ends_although_the_kernel_has_left_its_flag_for_more_work() {
+        skip::unless!(skip::io_uring());
+        let (ended, end) = mpsc::channel();
+        thread::spawn(move || {
+            let mut ring = Ring::new().unwrap();
+            set_stale_flag(&ring.ring);
+            assert!(ring.has_more());
+            ring.turn(false, &mut Vec::new());
+            ended.send(())
+        });
+        end.recv_timeout(Duration::from_secs(30)).expect("the turn ends");
     }
 }
