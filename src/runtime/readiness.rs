@@ -4,20 +4,47 @@ use std::cell::RefCell;
 use std::io::{self, ErrorKind};
 use std::os::fd::AsFd;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use futures_lite::FutureExt;
+use nix::libc::POLLRDHUP;
 use nix::poll::PollFlags;
 use socket2::Socket;
 use tokio::io::unix::AsyncFd;
 
-use super::ring::Request;
+use super::ring::{Request, Timer};
 use super::uring;
+
+/// The time between two writes to a full socket whose peer has shut down its own direction. Most kernels
+/// end each request for such a socket at once, with `POLLRDHUP` alone.
+const HALF_CLOSED_PAUSE: Duration = Duration::from_millis(10);
 
 /// A socket that the executor watches. One task at a time may wait for each direction.
 pub(super) enum Watched {
-    /// Has a request for each direction in which the socket was not ready.
-    Uring([RefCell<Option<Request>>; 2], Socket),
+    /// Has a wait for each direction in which the socket was not ready.
+    Uring([RefCell<Option<Wait>>; 2], Socket),
     Epoll(AsyncFd<Socket>),
+}
+
+pub(super) enum Wait {
+    Request(Request),
+    Pause(Timer),
+}
+
+impl Wait {
+    /// Ends when another call is worth making. That call has the socket's error, if there is one.
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        match self {
+            Wait::Pause(timer) => timer.poll(cx),
+            Wait::Request(request) => match ready!(request.poll(cx)) {
+                Ok(events) if events == POLLRDHUP as usize => {
+                    *self = Wait::Pause(Timer::new(HALF_CLOSED_PAUSE, false));
+                    self.poll(cx)
+                }
+                _ => Poll::Ready(()),
+            },
+        }
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -57,16 +84,15 @@ impl Watched {
         let must_wait = |result: &io::Result<T>| result.as_ref().map_or_else(would_block, &is_last);
         loop {
             let result = match self {
-                Watched::Uring(requests, socket) => {
-                    let mut request = requests[direction as usize].borrow_mut();
-                    if let Some(request) = &mut *request {
-                        // The call has the socket's error, if there is one.
-                        let _ = ready!(request.poll(cx));
+                Watched::Uring(waits, socket) => {
+                    let mut wait = waits[direction as usize].borrow_mut();
+                    if let Some(wait) = &mut *wait {
+                        ready!(wait.poll(cx));
                     }
                     let result = call(socket);
                     let events = [PollFlags::POLLIN, PollFlags::POLLOUT][direction as usize];
-                    *request =
-                        must_wait(&result).then(|| Request::readiness(socket.as_fd(), events));
+                    let request = || Wait::Request(Request::readiness(socket.as_fd(), events));
+                    *wait = must_wait(&result).then(request);
                     result
                 }
                 Watched::Epoll(socket) => {
@@ -94,5 +120,35 @@ impl Watched {
         mut call: impl FnMut(&Socket) -> io::Result<T>,
     ) -> io::Result<T> {
         std::future::poll_fn(|cx| self.poll_call(cx, direction, &mut call, |_| false)).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Shutdown;
+    use std::time::Instant;
+
+    use socket2::{Domain, Type};
+
+    use super::*;
+    use crate::runtime::{Io, block_on};
+    use crate::skip;
+
+    #[test]
+    fn a_wait_to_write_pauses_if_the_peer_has_only_shut_down() {
+        skip::unless!(skip::io_uring());
+        let test = async {
+            let (socket, peer) = Socket::pair(Domain::UNIX, Type::STREAM, None).unwrap();
+            let watched = Watched::new(socket).unwrap();
+            while watched.socket().send(&[0; 4096]).is_ok() {}
+            peer.shutdown(Shutdown::Write).unwrap();
+            // Not every kernel reports the shutdown unasked.
+            let events = PollFlags::from_bits_retain(POLLRDHUP) | PollFlags::POLLOUT;
+            let mut wait = Wait::Request(Request::readiness(watched.socket().as_fd(), events));
+            let began = Instant::now();
+            std::future::poll_fn(|cx| wait.poll(cx)).await;
+            assert!(began.elapsed() >= HALF_CLOSED_PAUSE);
+        };
+        block_on(Io::Auto, test).expect("an executor");
     }
 }
