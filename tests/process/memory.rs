@@ -77,17 +77,27 @@ async fn the_limit_holds_through_large_reads_of_a_full_store() {
 #[tokio::test]
 async fn the_gaps_that_deletes_leave_are_used_for_values_of_another_size() {
     let cluster = limited(1).await;
-    let client = cluster.client();
     let keys = fill(&cluster, 0, 600).await;
-    for first in (0..keys).step_by(10 * BATCH as usize) {
-        let nine_of_ten = (0..BATCH).map(|number| {
-            let [key, range_end] = [1, 10].map(|at| key(first + 10 * number + at).into());
-            Request::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false })
-        });
-        client.txn(txn(nine_of_ten)).await.expect("deletes always get through");
-    }
+    delete_nine_of_ten(&cluster.client(), keys).await;
     write(&cluster, keys..keys + limit_bytes() / 2 / 3_000, 3_000).await;
     check_peaks(&cluster, "refilled");
+}
+
+#[tokio::test]
+async fn scattered_deletes_return_their_memory_far_below_the_limit() {
+    let cluster = Cluster::empty().patient().grow(1).await;
+    let (client, keys) = (cluster.client(), 32_000);
+    write(&cluster, 0..keys, 4 * KIB).await;
+    let resident = || status_bytes(cluster.nodes[0].id(), "VmRSS:");
+    let before = resident();
+    delete_nine_of_ten(&client, keys).await;
+    client.compact(client.set("last", "").await.expect("it serves")).await.expect("it serves");
+    poll::until("half of the values' memory is returned", LIMIT, async || {
+        // The allocator returns memory only while it is used.
+        client.set("last", "").await.expect("it serves");
+        ensure(resident() < before - keys * 2 * KIB, format!("{} of {before} bytes", resident()))
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -185,6 +195,16 @@ async fn send(client: &Client, request: TxnRequest, may_fill: bool) -> bool {
             // On a busy machine the leader may change, and a snapshot may take long.
             Err(error) => assert!(began.elapsed() < LIMIT, "{error}"),
         }
+    }
+}
+
+async fn delete_nine_of_ten(client: &Client, keys: u64) {
+    for first in (0..keys).step_by(10 * BATCH as usize) {
+        let nine_of_ten = (0..BATCH).map(|number| {
+            let [key, range_end] = [1, 10].map(|at| key(first + 10 * number + at).into());
+            Request::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false })
+        });
+        client.txn(txn(nine_of_ten)).await.expect("deletes always get through");
     }
 }
 

@@ -5,6 +5,7 @@
 //!
 //! | of the limit | step |
 //! |---|---|
+//! | any | defragments a store that deletes have left smaller than its gaps |
 //! | 7/8, scarce | writes a snapshot without pauses, and keeps less of the log |
 //! | 1, full | makes new values wait |
 //! | 1, and nothing is being freed | defragments the store; the leader compacts all history |
@@ -27,6 +28,8 @@ const MAX_PENDING_BYTES: usize = 56 << 20;
 const LAST_RESORT_MS: u64 = 500;
 /// The time after which new values then fail instead of waiting.
 const EXHAUSTED_MS: u64 = 2_000;
+/// The memory of a busy server without any key.
+const BASE_BYTES: usize = 32 << 20;
 
 /// The used memory in relation to its limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -200,16 +203,18 @@ impl Capacity {
             memory.relieved_at_ms = now_ms;
         }
         memory.stuck_ms = now_ms.saturating_sub(memory.relieved_at_ms);
-        if pressure < Pressure::Scarce {
-            return false;
-        }
         // Slow readers lose their views before all clients lose the history.
         if memory.stuck_ms >= LAST_RESORT_MS / 2 || pressure == Pressure::Exceeded {
             store.end_views(Reader::Backup, memory.sixteenths(1) / 8);
         }
-        let has_gaps = memory.other_bytes > memory.sixteenths(if is_stuck { 1 } else { 4 });
+        let (gap_bytes, due_bytes) = if pressure == Pressure::Low {
+            // Defragmentation then copies fewer bytes than were freed.
+            (store.memory_bytes() + BASE_BYTES, store.memory_bytes().max(BASE_BYTES))
+        } else {
+            (memory.sixteenths(if is_stuck { 1 } else { 4 }), memory.sixteenths(1) / 2)
+        };
         let freed_bytes = store.freed_bytes() - memory.defragmented_bytes;
-        let defragments = has_gaps && freed_bytes > memory.sixteenths(1) / 2 && !is_trimming;
+        let defragments = memory.other_bytes > gap_bytes && freed_bytes > due_bytes && !is_trimming;
         if defragments {
             memory.defragmented_bytes += freed_bytes;
         }
