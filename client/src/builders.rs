@@ -321,6 +321,16 @@ impl TxnResponse {
         })
     }
 
+    /// Gives the inner transactions this header. Servers leave theirs empty, as etcd does.
+    pub(crate) fn share_header(&mut self) {
+        for result in &mut self.responses {
+            if let Some(Response::ResponseTxn(inner)) = &mut result.response {
+                inner.header = self.header;
+                inner.share_header();
+            }
+        }
+    }
+
     /// Returns the results of all reads and writes, also of those in inner transactions.
     fn results(&self) -> Box<dyn Iterator<Item = &Response> + Send + '_> {
         Box::new(self.responses.iter().flat_map(|it| match &it.response {

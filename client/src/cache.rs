@@ -95,7 +95,8 @@ impl Cache {
     }
 
     /// Waits until the cache has the write with this revision, which must have changed a key with the
-    /// prefix. A program can then read its own write.
+    /// prefix. A program can then read its own write. For another revision, such as that of a delete that
+    /// removed nothing, the wait lasts until the next change.
     pub async fn reached(&self, revision: u64) {
         let mut cache = self.clone();
         while cache.revision() < revision {

@@ -46,7 +46,11 @@ impl Client {
     ) -> Result<TxnResponse, Error> {
         self.call(intent, |this| {
             let request = this.request(request.clone());
-            async move { Ok(connect(this.channel).txn(request).await?.into_inner()) }
+            async move {
+                let mut response = connect(this.channel).txn(request).await?.into_inner();
+                response.share_header();
+                Ok(response)
+            }
         })
         .await
     }

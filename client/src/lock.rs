@@ -89,10 +89,11 @@ impl Client {
     }
 
     /// Takes the lock `name` as [`Client::lock`] does, unless another candidate is in its queue. It then
-    /// leaves the queue, and returns `None`.
+    /// leaves the queue, and returns `None`. The queue is all keys below `name/`, so `jobs` is taken while
+    /// `jobs/1` is.
     ///
     /// # Errors
-    /// Those of [`Client::lock`], and when no member answered in time.
+    /// Those of [`Client::lock`]. After [`Error::OutcomeUnknown`] the caller does not hold the lock.
     pub async fn try_lock(&self, name: &str, ttl: Duration) -> Result<Option<Candidate>, Error> {
         let candidate = self.campaign(name, Bytes::new(), ttl).await?;
         let withdrawal = Withdrawal::new(self, candidate.lease());

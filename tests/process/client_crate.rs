@@ -97,6 +97,7 @@ async fn built_requests_mean_what_their_methods_say() -> Outcome {
     }
     let inner = TxnRequest::new().then(RangeRequest::new("b")).then(DeleteRangeRequest::new("b"));
     let response = client.txn(TxnRequest::new().then(inner)).await?;
+    assert_eq!(Vec::from_iter(response.inner().map(|it| it.revision())), [response.revision()]);
     assert_eq!((text(response.pairs()), response.deleted()), ("b=y".to_owned(), 1));
     assert_eq!(client.delete_prefix("a/").await?, 2);
     client.compact(written).await?;
