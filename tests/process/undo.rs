@@ -216,6 +216,7 @@ async fn an_archive_undoes_a_mistake_by_its_time() -> Outcome {
         async |flags: String| site.run(&format!("undo --prefix a/ --from archive {flags}")).await;
     undo("--yes".to_owned()).await.says(2, "give --to or --revision");
     assert_eq!(undo(format!("--revision {mistake} --dry-run")).await.ok(), PLAN);
+    undo(format!("--to {time} --dry-run")).await.says(0, " --timeline 1: 3 keys to create");
     assert_eq!(undo(format!("--to {time} --dry-run")).await.ok().matches("create\t").count(), 3);
     assert_eq!(undo(format!("--to {time} --until {mistake} --yes")).await.ok(), PLAN);
     assert_eq!(site.keys().await, UNDONE);

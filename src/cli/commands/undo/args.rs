@@ -100,7 +100,7 @@ impl UndoArgs {
                 format!("--until is revision {until}, which is before {base}; give a later one");
             return Err(CliError::Usage(problem));
         }
-        Ok(Mistake { base, until })
+        Ok(Mistake { base, until, timeline: None })
     }
 
     pub(super) fn format(&self) -> Format {

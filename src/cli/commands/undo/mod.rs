@@ -145,12 +145,13 @@ async fn ended(client: &Client, leases: BTreeSet<i64>) -> Result<BTreeSet<i64>, 
 }
 
 /// Returns the flags that name a mistake by its revisions. A time such as `20m ago` moves.
-fn flags(Mistake { base, until }: Mistake) -> String {
-    match until {
+fn flags(Mistake { base, until, timeline }: Mistake) -> String {
+    let revisions = match until {
         Some(until) if until == base + 1 => format!("--revision {until}"),
         Some(until) => format!("--to {base} --until {until}"),
         None => format!("--to {base}"),
-    }
+    };
+    revisions + &timeline.map(|number| format!(" --timeline {number}")).unwrap_or_default()
 }
 
 fn summarize(steps: &[Step], mistake: Mistake) {

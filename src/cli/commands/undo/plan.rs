@@ -24,6 +24,8 @@ pub(super) struct Mistake {
     pub(super) base: u64,
     /// The last revision of the mistake.
     pub(super) until: Option<u64>,
+    /// The timeline of an archive, to which these revisions belong.
+    pub(super) timeline: Option<u32>,
 }
 
 // The exceptions that the user allows.
@@ -264,7 +266,8 @@ mod tests {
 
     /// Returns the step for a key with this history. The base is 10.
     fn step(history: &str, until: Option<u64>, has_changes: bool, policy: Policy) -> Option<Step> {
-        let mut survey = Survey::new(Mistake { base: 10, until }, has_changes, usize::MAX);
+        let mut survey =
+            Survey::new(Mistake { base: 10, until, timeline: None }, has_changes, usize::MAX);
         let versions = Vec::from_iter(history.split(' ').map(version));
         let (old, new) = versions.split_at(versions.partition_point(|it| it.revision() <= 10));
         new.iter().filter(|_| has_changes).for_each(|it| survey.add_change(it).expect("it fits"));
@@ -316,8 +319,11 @@ mod tests {
 
     #[test]
     fn a_survey_counts_only_the_values_that_it_holds() {
-        let mut survey =
-            Survey::new(Mistake { base: 10, until: None }, false, KEY_OVERHEAD_BYTES + 9);
+        let mut survey = Survey::new(
+            Mistake { base: 10, until: None, timeline: None },
+            false,
+            KEY_OVERHEAD_BYTES + 9,
+        );
         (0..100).for_each(|_| survey.add_before(&version("5=four")).expect("it replaces one"));
         assert!(survey.add_before(&version("6=too-long")).is_err());
     }

@@ -180,7 +180,7 @@ fn of_archive(location: &Path, args: &UndoArgs, cluster: u64) -> Result<(Survey,
         (timeline, base) = (Some(point.timeline), base.or(Some(point)));
         Ok(point.revision)
     })?;
-    let base = base.expect("a mistake has a base");
+    let (mistake, base) = (Mistake { timeline, ..mistake }, base.expect("a mistake has a base"));
     if base.cluster != cluster {
         tell("mokv: warning: that moment is of another cluster, or of this one before a restore");
     }
