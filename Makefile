@@ -366,7 +366,7 @@ jepsen: build ## Run the Jepsen tests on five nodes on this machine; needs root,
 BENCH := MOKV_BINARY=$(or $(MOKV_BINARY),$(CURDIR)/target/release/mokv) $(CARGO) bench $(CHECKED) --bench kv
 BENCH_ARGS ?=
 bench: $(if $(MOKV_BINARY),,build) ## Measure mökv beside etcd or MOKV_BASELINE=/path/to/mokv; PARTS selects, BENCH_ARGS=--help explains
-	@$(with_tools) install_programs nghttpd:nghttp2-server
+	@$(with_tools) install_programs nghttpd:nghttp2-server $(if $(filter instructions,$(PARTS)),valgrind:valgrind)
 	$(with_tools) [[ -n $${MOKV_BASELINE:-} && -z "$(filter --with-etcd,$(BENCH_ARGS))" ]] || install_etcd; $(BENCH) -- $(PARTS) $(BENCH_ARGS)
 
 bench-keys: bench

@@ -33,6 +33,8 @@ mod grpc;
 mod ports;
 #[path = "../../tests/support/process.rs"]
 mod process;
+#[path = "../../tests/support/seccomp.rs"]
+mod seccomp;
 
 use std::env;
 use std::error::Error;
@@ -50,7 +52,7 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 #[derive(Parser)]
 #[command(bin_name = "make bench", after_help = parts::help())]
 struct Options {
-    /// Parts and rows to measure [default: all but restart, cores, large, recovery, kubernetes and archive]
+    /// Parts and rows to measure [default: all but restart, cores, large, recovery, kubernetes, archive and instructions]
     names: Vec<String>,
     /// Number of rounds [default: 5; watch: 3; failover: 200]
     #[arg(long, env = "MOKV_BENCH_ROUNDS")]

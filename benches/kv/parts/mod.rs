@@ -3,6 +3,7 @@
 mod archive;
 mod auth;
 mod event;
+mod instructions;
 mod io;
 mod kubernetes;
 mod large;
@@ -58,10 +59,12 @@ const PARTS: &[Part] = &[
     large::RECOVERY,
     kubernetes::PART,
     archive::PART,
+    instructions::PART,
 ];
 
 /// The parts that run only if they are named.
-const OPTIONAL: [&str; 6] = ["restart", "cores", "large", "recovery", "kubernetes", "archive"];
+const OPTIONAL: [&str; 7] =
+    ["restart", "cores", "large", "recovery", "kubernetes", "archive", "instructions"];
 
 /// The settings and the results of a run.
 pub(crate) struct Bench<'a> {
@@ -76,7 +79,7 @@ pub(crate) struct Bench<'a> {
 
 /// Lists the parts and their rows.
 pub(crate) fn help() -> String {
-    let parts = PARTS.iter().map(|part| format!("\n  {:11}{}", part.name, (part.rows)().join(" ")));
+    let parts = PARTS.iter().map(|part| format!("\n  {:13}{}", part.name, (part.rows)().join(" ")));
     format!("Parts and their rows:{}", String::from_iter(parts))
 }
 
