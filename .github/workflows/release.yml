@@ -18,7 +18,13 @@ jobs:
           components: llvm-tools
       - name: Check that the tag is the version
         run: test "$GITHUB_REF_NAME" = "v$(cargo pkgid mokv | sed 's/.*[#@]//')"
+      - run: sudo apt-get update && sudo apt-get install --yes dnsmasq-base
       - run: make dist install-test
+      # Ubuntu lets only root create the namespaces of this check, so the last step has skipped it.
+      - name: Check that the static binary resolves names
+        run: |
+          tar -xzf target/dist/mokv-*-linux.tar.gz -C "$RUNNER_TEMP" --strip-components 1
+          sudo tests/install/names target/tools "$RUNNER_TEMP/mokv"
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.runner }}
