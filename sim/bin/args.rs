@@ -42,9 +42,9 @@ pub(crate) struct Args {
     /// Stop after this many failed seeds
     #[arg(long, value_name = "N", default_value_t = 10)]
     pub(crate) max_failures: u64,
-    /// Run seeds in turn until one fails, and print the result as JSON; for `make mutations`
-    #[arg(long, conflicts_with_all = ["soak", "seed"])]
-    pub(crate) first_failure: bool,
+    /// Run seeds in turn until one violates this property, and print the result as JSON; for `make mutations`
+    #[arg(long, value_name = "PROPERTY", conflicts_with_all = ["soak", "seed"])]
+    pub(crate) first_failure: Option<String>,
     #[command(flatten, next_help_heading = "Override values that the seed draws")]
     overrides: Overrides,
 }

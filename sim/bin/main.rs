@@ -4,7 +4,7 @@
 //!   sim --seeds N [--start S]   many seeds        sweep.rs runs, progress.rs and report.rs print
 //!   sim --soak MINUTES          seeds by time     the same
 //!   sim --seed S                one, with trace   replay.rs
-//!   sim --first-failure         until one fails   sweep.rs, for `make mutations`
+//!   sim --first-failure P       until one fails   sweep.rs, for `make mutations`
 //! ```
 //!
 //! Each run has one thread and one seed, and shares no state with other runs. This program only
@@ -42,10 +42,10 @@ fn main() -> ExitCode {
 
 /// Runs what the command line asks for. Returns whether no seed failed.
 fn run(args: &Args) -> io::Result<bool> {
-    match args.seed {
-        Some(seed) => replay::replay(args, seed),
-        None if args.first_failure => Ok(sweep::first_failure(args)),
-        None => Ok(sweep::sweep(args)),
+    match (args.seed, &args.first_failure) {
+        (Some(seed), _) => replay::replay(args, seed),
+        (None, Some(property)) => Ok(sweep::first_failure(args, property)),
+        (None, None) => Ok(sweep::sweep(args)),
     }
 }
 

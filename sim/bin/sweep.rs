@@ -95,22 +95,21 @@ pub(crate) fn sweep(args: &Args) -> bool {
     totals.failures == 0
 }
 
-/// Runs seeds one after the other until one fails, and prints the result as a line of JSON. Returns
-/// whether no seed failed.
-pub(crate) fn first_failure(args: &Args) -> bool {
-    let (mut seeds, mut violation) = (0, None);
-    while violation.is_none() && seeds < args.seeds {
-        let outcome = run(args.plan(args.start + seeds), Trace::silent());
+/// Runs seeds one after the other until one violates `property`, or until too many have violated
+/// others. Prints the result as a line of JSON, and returns whether no seed failed.
+pub(crate) fn first_failure(args: &Args, property: &str) -> bool {
+    let (mut seeds, mut detail, mut others) = (0, None, Vec::new());
+    while detail.is_none() && seeds < args.seeds && (others.len() as u64) < args.max_failures {
+        match run(args.plan(args.start + seeds), Trace::silent()).violation {
+            Some(violation) if violation.property.name() == property => {
+                detail = Some(violation.detail);
+            }
+            other => others.extend(other.map(|violation| violation.property.name())),
+        }
         seeds += 1;
-        violation = outcome.violation;
     }
-    let result = json!({
-        "seeds": seeds,
-        "property": violation.as_ref().map(|violation| violation.property.name()),
-        "detail": violation.as_ref().map_or("", |violation| &violation.detail),
-    });
-    println!("{result}");
-    violation.is_none()
+    println!("{}", json!({ "seeds": seeds, "detail": detail, "others": others }));
+    detail.is_none() && others.is_empty()
 }
 
 /// Passes every result to `take`, until that breaks or no seed is left.

@@ -10,9 +10,11 @@
 //! ```
 //!
 //! The environment variable `MOKV_MUTATION` then selects one by its name. The simulator runs with
-//! each, from seed 0 on, until a seed fails. Random faults rarely reach some mistakes; for these
-//! the list names a scripted scenario of the simulator, which must fail. Everything also runs
-//! without a mutation: a check that rejects correct code would find every mistake.
+//! each, from seed 0 on, until a seed violates the property that the list names as its catcher.
+//! Another violation does not count, as it would hide a check that cannot fail. Random faults
+//! rarely reach some mistakes; for these the list names a scripted scenario of the simulator, which
+//! must fail. Everything also runs without a mutation: a check that rejects correct code would find
+//! every mistake.
 
 #![allow(clippy::print_stdout, reason = "printing is what this program does")]
 
@@ -32,6 +34,8 @@ use serde::Deserialize;
 
 /// The most seeds that run with each mutation. If none of them fails, the mutation is missed.
 const MAX_SEEDS: u64 = 1_000;
+/// A mutation is also missed once this many seeds have violated other properties than its catcher.
+const MAX_OTHER_FAILURES: u64 = 20;
 /// The least number of seeds that run without a mutation.
 const MIN_CONTROL_SEEDS: u64 = 200;
 /// The length of the fault phase of each seed, in simulated minutes.
@@ -75,7 +79,8 @@ struct List {
 struct Mutation {
     name: String,
     class: String,
-    catcher: String,
+    /// The name of the property that must be violated. A scenario may go without.
+    catcher: Option<String>,
     /// The test in `sim/src/scenarios` that finds the mutation, instead of random seeds.
     scenario: Option<String>,
     change: Vec<Change>,
@@ -93,9 +98,24 @@ struct Change {
 #[derive(Deserialize)]
 struct Hunt {
     seeds: u64,
-    /// The violated property, if a seed failed.
-    property: Option<String>,
-    detail: String,
+    /// What the catcher saw, if it found the mutation.
+    detail: Option<String>,
+    /// The other failures until then.
+    others: Vec<String>,
+}
+
+impl Mutation {
+    fn catcher(&self) -> &str {
+        self.catcher.as_deref().unwrap_or("a scenario")
+    }
+}
+
+impl Hunt {
+    /// Returns what the catcher saw, or else what was seen in its place.
+    fn outcome(&self) -> String {
+        let missed = || format!("MISSED; other failures: {:?}", self.others);
+        self.detail.as_deref().map_or_else(missed, shortened)
+    }
 }
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -124,7 +144,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         fs::write(TABLE, page(&mutations, &hunts, control_seeds))?;
         println!("written: {TABLE}");
     }
-    match hunts.iter().filter(|hunt| hunt.property.is_none()).count() {
+    match hunts.iter().filter(|hunt| hunt.detail.is_none()).count() {
         0 => Ok(()),
         missed => Err(format!("{missed} mutations were missed").into()),
     }
@@ -230,8 +250,8 @@ fn hunt_all(mutations: &[Mutation]) -> Vec<Hunt> {
                     let number = next.fetch_add(1, Ordering::Relaxed);
                     let Some(mutation) = mutations.get(number) else { return };
                     let hunt = hunt(mutation);
-                    let found = hunt.property.as_deref().unwrap_or("MISSED");
-                    println!("{:<32} {:>4} seeds  {found}", mutation.name, hunt.seeds);
+                    let (name, catcher) = (&mutation.name, mutation.catcher());
+                    println!("{name:<32} {:>4} seeds  {catcher}: {}", hunt.seeds, hunt.outcome());
                     hunts.lock().expect("no thread panics").insert(number, hunt);
                 }
             });
@@ -245,7 +265,9 @@ fn hunt(mutation: &Mutation) -> Hunt {
         return play(mutation, scenario);
     }
     let mut sim = sim(MAX_SEEDS);
-    let output = sim.arg("--first-failure").env("MOKV_MUTATION", &mutation.name).output();
+    sim.args(["--first-failure", mutation.catcher()]);
+    sim.arg(format!("--max-failures={MAX_OTHER_FAILURES}"));
+    let output = sim.env("MOKV_MUTATION", &mutation.name).output();
     let output = output.expect("the simulator was built");
     serde_json::from_slice(&output.stdout)
         .unwrap_or_else(|error| panic!("{}: {error}: {output:?}", mutation.name))
@@ -262,11 +284,15 @@ fn play(mutation: &Mutation, scenario: &str) -> Hunt {
         "{}: there is no scenario {scenario}",
         mutation.name
     );
-    let is_found = output.contains("test result: FAILED. 0 passed; 1 failed");
     // The line after that of the panic has its message.
     let mut lines = output.lines().skip_while(|line| !line.contains("panicked at"));
-    let detail = lines.nth(1).unwrap_or("").to_owned();
-    Hunt { seeds: 0, property: is_found.then(|| "a scenario".to_owned()), detail }
+    let has_failed = output.contains("test result: FAILED. 0 passed; 1 failed");
+    let failure = lines.nth(1).filter(|_| has_failed).map(str::to_owned);
+    let is_caught = |failure: &String| {
+        mutation.catcher.as_ref().is_none_or(|catcher| failure.contains(&format!("{catcher}: ")))
+    };
+    let (mut caught, others): (Vec<_>, _) = failure.into_iter().partition(is_caught);
+    Hunt { seeds: 0, detail: caught.pop(), others }
 }
 
 /// Returns the command that runs the scenarios with the mutated simulator.
@@ -285,7 +311,7 @@ fn sim(seeds: u64) -> Command {
 
 /// Returns the text of target/mutations.md.
 fn page(mutations: &[Mutation], hunts: &[Hunt], control_seeds: u64) -> String {
-    let found = hunts.iter().filter(|hunt| hunt.property.is_some()).count();
+    let found = hunts.iter().filter(|hunt| hunt.detail.is_some()).count();
     let most = hunts.iter().map(|hunt| hunt.seeds).max().unwrap_or(0);
     let mut page = format!(
         "<!-- Generated by `make mutations`; do not edit. -->
@@ -295,36 +321,33 @@ fn page(mutations: &[Mutation], hunts: &[Hunt], control_seeds: u64) -> String {
 The simulator finds {found} of {} mistakes that were made on purpose, one at a time. The hardest takes {most} seeds.
 
 [sim/mutations.toml](../sim/mutations.toml) says what each mutation breaks and how. The simulator runs the seeds 0, 1, 2, ... with
-each mutation until one fails, with {MINUTES} simulated minutes of faults a seed. Where the table has no seeds, a scripted scenario fails
+each mutation until its check fails, with {MINUTES} simulated minutes of faults a seed. Where the table has no seeds, a scripted scenario fails
 instead: random faults reach it rarely. Without a mutation, the scenarios and the first {control_seeds} seeds pass.
 
-| room | mutation | class | seeds | caught by | what it saw |
+| module | mutation | class | seeds | check | what it saw |
 |---|---|---|---:|---|---|
 ",
         mutations.len()
     );
     for (mutation, hunt) in mutations.iter().zip(hunts) {
-        let Mutation { name, class, catcher, change, .. } = mutation;
-        let Hunt { seeds, property, detail } = hunt;
-        let room = change[0].file.split('/').nth(1).expect("the file is in src/");
-        let (caught_by, detail) = match property {
-            Some(property) => (property.as_str(), shortened(detail)),
-            None => ("**missed**", format!("expected: {catcher}")),
-        };
-        let seeds = if *seeds == 0 { String::new() } else { seeds.to_string() };
-        page += &format!("| {room} | `{name}` | {class} | {seeds} | {caught_by} | {detail} |\n");
+        let Mutation { name, class, change, .. } = mutation;
+        let module = change[0].file.split('/').nth(1).expect("the file is in src/");
+        let seeds = if hunt.seeds == 0 { String::new() } else { hunt.seeds.to_string() };
+        let catcher = mutation.catcher();
+        let seen = hunt.outcome().replace('|', "\\|").replace('<', "&lt;");
+        page += &format!("| {module} | `{name}` | {class} | {seeds} | {catcher} | {seen} |\n");
     }
     page
 }
 
-/// Returns the start of a detail, escaped for a table cell.
+/// Returns the start of a detail.
 fn shortened(detail: &str) -> String {
     let line = detail.lines().next().unwrap_or("");
     let mut text: String = line.chars().take(MAX_DETAIL_CHARS).collect();
     if text.len() < line.len() {
         text.push('…');
     }
-    text.replace('|', "\\|").replace('<', "&lt;")
+    text
 }
 
 #[cfg(test)]
@@ -339,6 +362,8 @@ mod tests {
         let mutations = read_mutations().expect("the list can be read");
         let names: BTreeSet<_> = mutations.iter().map(|mutation| &mutation.name).collect();
         assert_eq!(names.len(), mutations.len(), "two mutations have the same name");
+        let has_check = |it: &Mutation| it.catcher.is_some() || it.scenario.is_some();
+        assert!(mutations.iter().all(has_check), "a mutation has no catcher and no scenario");
         mutate(&mutations).expect("the sources can be read");
     }
 }

@@ -248,7 +248,7 @@ impl Cluster {
     }
 
     pub(super) fn run_for(&mut self, duration_ms: u64) {
-        self.world.run_for(duration_ms * 1_000).expect("all invariants hold");
+        self.world.run_for(duration_ms * 1_000).unwrap_or_else(|violation| panic!("{violation}"));
     }
 
     /// Delivers a forged gossip message to a server.
