@@ -1,14 +1,44 @@
-//! Writes the files of `export` and `snapshot save`, so that a failure leaves the old ones intact.
+//! Writes the large files of commands, so that a failure leaves the old ones intact, and others can use the disk.
 
+use std::borrow::Borrow;
 use std::fmt::Display;
 use std::fs::File;
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{PROC_SUPER_MAGIC, statfs};
 use tempfile::NamedTempFile;
 
 use super::exit::CliError;
+
+/// The bytes between two flushes of a [`Paced`] file.
+const FLUSH_BYTES: usize = 8 << 20;
+
+/// A file that is flushed in steps. The flush of a gigabyte holds up all other writes to the disk for seconds.
+pub(super) struct Paced<F> {
+    pub(super) file: F,
+    unflushed_bytes: usize,
+}
+
+impl<F> Paced<F> {
+    pub(super) fn new(file: F) -> Paced<F> {
+        Paced { file, unflushed_bytes: 0 }
+    }
+}
+
+impl<F: Borrow<File>> Write for Paced<F> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.unflushed_bytes >= FLUSH_BYTES {
+            self.flush()?;
+        }
+        self.file.borrow().write(bytes).inspect(|written| self.unflushed_bytes += written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.unflushed_bytes = 0;
+        self.file.borrow().sync_data()
+    }
+}
 
 /// Returns the regular file that `path` leads to, or would create. Returns `None` for anything that a
 /// rename must not replace: a device, a pipe, or an open file such as `/dev/stdout`.

@@ -153,7 +153,7 @@ fn run(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
         };
         let size = format!("{} MB", number((count * VALUE_BYTES) as f64 / 1e6));
         if row == OUTAGE {
-            // The members' history must have its full size before the comparison.
+            // The members keep ten minutes of history, so their memory grows in both rows.
             add(format!("{size}, up"), archiver.measure(&store, DOWN * bench.duration, 0.0)?);
             fs::remove_file(&archiver.link)?;
             add(format!("{size}, down"), archiver.measure(&store, DOWN * bench.duration, 0.0)?);

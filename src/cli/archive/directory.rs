@@ -1,7 +1,7 @@
 //! Keeps the objects of an archive as files that only their owner can read.
 
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, BufWriter, ErrorKind, Read, Write};
+use std::io::{self, BufWriter, ErrorKind, Read};
 use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
@@ -12,14 +12,12 @@ use bytes::Bytes;
 use tempfile::NamedTempFile;
 
 use crate::archive::{Bucket, MARKER};
-use crate::cli::file::directory_of;
+use crate::cli::file::{Paced, directory_of};
 
 /// The start of the name of a file that is being written.
 const PART_PREFIX: &str = ".mokv-part-";
 /// The time without a write after which such a file counts as left by a killed archiver.
 const PART_LIFETIME: Duration = Duration::from_secs(3600);
-/// The most bytes between two flushes. The flush of a whole base would hold up those of the log.
-const FLUSH_BYTES: u64 = 8 << 20;
 
 pub(super) struct Directory {
     root: PathBuf,
@@ -72,15 +70,9 @@ impl Directory {
         self.check_presence()?;
         let part = tempfile::Builder::new().prefix(PART_PREFIX).tempfile_in(&self.root);
         let part = part.map_err(|error| self.judge(error.kind().into()))?;
-        let mut out = BufWriter::with_capacity(1 << 20, part.as_file());
-        let (mut bytes, mut copied) = (0, FLUSH_BYTES);
-        while copied == FLUSH_BYTES {
-            copied = io::copy(&mut content.take(FLUSH_BYTES), &mut out)?;
-            out.flush()?;
-            part.as_file().sync_data()?;
-            bytes += copied;
-        }
-        drop(out);
+        let mut out = BufWriter::with_capacity(1 << 20, Paced::new(part.as_file()));
+        let bytes = io::copy(content, &mut out)?;
+        out.into_inner().map_err(io::IntoInnerError::into_error)?.file.sync_data()?;
         for (end, _) in name.match_indices('/') {
             let folder = self.root.join(&name[..end]);
             match DirBuilder::new().mode(0o700).create(&folder) {

@@ -16,6 +16,7 @@ use tokio::time::sleep;
 use super::spool::{in_temporary_directory, temporary_file};
 use crate::archive::{Base, KeyValue};
 use crate::cli::exit::CliError;
+use crate::cli::file::Paced;
 use crate::cli::input::moment::now_ms;
 use crate::server::backup;
 
@@ -123,7 +124,8 @@ async fn users(source: &FeedSource) -> Result<u64, Error> {
 /// Saves a backup in a temporary file, and verifies it.
 pub(super) async fn download(source: FeedSource) -> Result<(Base, File), CliError> {
     let unwritable = |error| CliError::Failed(in_temporary_directory(error).to_string());
-    let mut file = temporary_file().map_err(|error| CliError::Failed(error.to_string()))?;
+    let mut file =
+        temporary_file().map(Paced::new).map_err(|error| CliError::Failed(error.to_string()))?;
     let (users, mut backup) = (users(&source).await?, source.backup().await?);
     let time_ms = now_ms();
     while let Some((bytes, _)) = backup.next().await? {
@@ -131,6 +133,7 @@ pub(super) async fn download(source: FeedSource) -> Result<(Base, File), CliErro
         let write = move || file.write_all(&bytes).map(|()| file);
         file = spawn_blocking(write).await.expect("a write does not panic").map_err(unwritable)?;
     }
+    let file = file.file;
     let verify = move || backup::revision_of(&file).map(|revision| (revision, file));
     let verified = spawn_blocking(verify).await.expect("a verification does not panic");
     let (revision, file) = verified.map_err(|error| CliError::Failed(error.to_string()))?;
