@@ -294,7 +294,7 @@ chart-both: binaries ## Test the chart, and that another Helm renders the same; 
 
 ##@ Longer searches for bugs
 
-SIM := $(CARGO) run --release --locked --quiet --package mokv-sim --
+SIM := $(CARGO) run --profile checked --locked --quiet --package mokv-sim --
 SOAK_MINUTES ?= 60
 soak: ## Run seeds that no soak has run before for SOAK_MINUTES (60), with 10 minutes of faults each
 	$(SIM) --soak $(SOAK_MINUTES)

@@ -49,11 +49,12 @@ fn run(args: &Args) -> io::Result<bool> {
     }
 }
 
-/// Suppresses the output of panics in workers: each is reported as a violation instead.
+/// Suppresses the output of panics in workers: each is reported as a violation instead. The profile
+/// `release` aborts at a panic, so there the output is all that is left.
 fn silence_workers() {
     let print = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
-        if thread::current().name() != Some(sweep::WORKER) {
+        if cfg!(panic = "abort") || thread::current().name() != Some(sweep::WORKER) {
             print(info);
         }
     }));

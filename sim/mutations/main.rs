@@ -230,6 +230,8 @@ fn cargo(command: &str) -> Command {
     let mut cargo = Command::new("cargo");
     cargo.args([command, "--release", "--locked", "--target-dir=.."]).current_dir(COPY);
     cargo.env("CARGO_PROFILE_RELEASE_LTO", "off").env("RUSTFLAGS", "-Awarnings");
+    // The simulator catches a failed assertion, and goes on with the next seed.
+    cargo.env("CARGO_PROFILE_RELEASE_PANIC", "unwind");
     cargo
 }
 
