@@ -98,7 +98,7 @@ struct Change {
 #[derive(Deserialize)]
 struct Hunt {
     seeds: u64,
-    /// What the catcher saw, if it found the mutation.
+    /// The details of the violation, if the named check found the mutation.
     detail: Option<String>,
     /// The other failures until then.
     others: Vec<String>,
@@ -111,7 +111,7 @@ impl Mutation {
 }
 
 impl Hunt {
-    /// Returns what the catcher saw, or else what was seen in its place.
+    /// Returns the details of the violation, or the other failures if the mutation was missed.
     fn outcome(&self) -> String {
         let missed = || format!("MISSED; other failures: {:?}", self.others);
         self.detail.as_deref().map_or_else(missed, shortened)
