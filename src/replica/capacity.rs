@@ -6,7 +6,7 @@ mod memory;
 mod quota;
 mod room;
 
-pub(crate) use memory::{Pressure, Usage};
+pub(crate) use memory::{BASE_BYTES, Pressure, Usage};
 pub(crate) use room::{Rooms, needed_room, needed_room_of_batch, room_received};
 
 use super::action::Event;

@@ -60,6 +60,7 @@ mod waiting;
 
 pub use action::{Action, Answer, DiskQueue, Event, Integrity, Step};
 pub use apply::Finishing;
+pub(crate) use capacity::BASE_BYTES;
 pub use config::{Bootstrap, Config, MAX_MEMBERS, MembershipPolicy, SnapshotPolicy};
 pub use failure::{Failure, LOST_MAJORITY_REMEDY, Unready};
 pub use file_read::FileRead;

@@ -29,7 +29,7 @@ const LAST_RESORT_MS: u64 = 500;
 /// The time after which new values then fail instead of waiting.
 const EXHAUSTED_MS: u64 = 2_000;
 /// The memory of a busy server without any key.
-const BASE_BYTES: usize = 32 << 20;
+pub(crate) const BASE_BYTES: usize = 32 << 20;
 
 /// The used memory in relation to its limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

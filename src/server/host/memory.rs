@@ -9,16 +9,13 @@ use std::ptr::null_mut;
 use rustix::param::page_size;
 use tikv_jemalloc_sys::mallctl;
 
-use crate::replica::Input;
+use crate::replica::{BASE_BYTES, Input};
 use crate::service::Service;
 
 /// The interval between two measurements of the resident memory, near the limit and far from it.
 const MEASURE_INTERVAL_MS: RangeInclusive<u64> = 10..=250;
 /// More than the memory of a process can grow in a millisecond.
 const GROWTH_BYTES_PER_MS: usize = 2 << 20;
-/// The memory of a busy server without keys. No more than an eighth of the limit is charged for it,
-/// so that a small limit leaves room for keys.
-const BASE_BYTES: usize = 32 << 20;
 
 /// The source of the measurements, and the time of the next one.
 pub(crate) struct Resident {
@@ -40,6 +37,7 @@ impl Resident {
         if now_ms < self.measure_at_ms.get() {
             return;
         }
+        // No more than an eighth of the limit is charged for the base, so that a small limit leaves room for keys.
         let eighth_bytes = service.replica().max_memory_bytes() / 8;
         let uncharged_bytes = BASE_BYTES.saturating_sub(eighth_bytes);
         let charged = || self.bytes().unwrap_or(0).saturating_sub(uncharged_bytes);
