@@ -15,7 +15,7 @@ use std::time::{Duration, Instant, SystemTime};
 use mokv_sim::plan::{Fault, Plan};
 use mokv_sim::shrink::{Shrunk, shrink};
 use mokv_sim::trace::Trace;
-use mokv_sim::{Outcome, Tally, run};
+use mokv_sim::{Outcome, Tally, hunt, run};
 use rustix::time::{ClockId, clock_gettime};
 use serde_json::json;
 
@@ -100,7 +100,7 @@ pub(crate) fn sweep(args: &Args) -> bool {
 pub(crate) fn first_failure(args: &Args, property: &str) -> bool {
     let (mut seeds, mut detail, mut others) = (0, None, Vec::new());
     while detail.is_none() && seeds < args.seeds && (others.len() as u64) < args.max_failures {
-        match run(args.plan(args.start + seeds), Trace::silent()).violation {
+        match hunt(args.plan(args.start + seeds), property).violation {
             Some(violation) if violation.property.name() == property => {
                 detail = Some(violation.detail);
             }

@@ -11,10 +11,10 @@
 //!
 //! The environment variable `MOKV_MUTATION` then selects one by its name. The simulator runs with
 //! each, from seed 0 on, until a seed violates the property that the list names as its catcher.
-//! Another violation does not count, as it would hide a check that cannot fail. Random faults
-//! rarely reach some mistakes; for these the list names a scripted scenario of the simulator, which
-//! must fail. Everything also runs without a mutation: a check that rejects correct code would find
-//! every mistake.
+//! Another violation does not count, as it would hide a check that cannot fail; the seed goes on
+//! after it where it can. Random faults rarely reach some mistakes; for these the list names a
+//! scripted scenario of the simulator, which must fail. Everything also runs without a mutation: a
+//! check that rejects correct code would find every mistake.
 
 #![allow(clippy::print_stdout, reason = "printing is what this program does")]
 

@@ -60,7 +60,7 @@ mod workload;
 mod world;
 
 pub use invariants::{Counts, Seen};
-pub use run::{Outcome, run};
+pub use run::{Outcome, hunt, run};
 pub use violation::{Property, Violation};
 pub use world::Tally;
 

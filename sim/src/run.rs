@@ -16,7 +16,7 @@ use super::world::{Tally, World};
 pub struct Outcome {
     /// The plan of the run.
     pub plan: Plan,
-    /// The first violation, if any.
+    /// The first violation, if any. [`hunt`] prefers one of its property.
     pub violation: Option<Violation>,
     /// The hash of all events.
     pub trace_hash: u64,
@@ -33,7 +33,19 @@ pub struct Outcome {
 /// Runs a plan. A failed assertion in the code under test is reported as a violation.
 #[must_use]
 pub fn run(plan: Plan, trace: Trace) -> Outcome {
-    let mut world = World::new(plan, trace);
+    finish(World::new(plan, trace))
+}
+
+/// Runs a plan until the property of this name is violated. Other invariants do not end the run,
+/// so that an early check cannot hide whether a later one works.
+#[must_use]
+pub fn hunt(plan: Plan, property: &str) -> Outcome {
+    let mut world = World::new(plan, Trace::silent());
+    world.watch.hunted = Some(property.to_owned());
+    finish(world)
+}
+
+fn finish(mut world: World) -> Outcome {
     let began_us = world.now_us;
     let result = catch_unwind(AssertUnwindSafe(|| live(&mut world)));
     let violation = match result {
@@ -41,6 +53,11 @@ pub fn run(plan: Plan, trace: Trace) -> Outcome {
         Err(panic) => {
             Some(Violation { property: Property::Assertion, detail: panic_text(panic.as_ref()) })
         }
+    };
+    let is_hunted = |it: &Violation| world.watch.hunted.as_deref() == Some(it.property.name());
+    let violation = match violation {
+        Some(hunted) if is_hunted(&hunted) => Some(hunted),
+        other => world.watch.passed.take().or(other),
     };
     world.say_states();
     world.tally.entries = world.watch.all_entries();

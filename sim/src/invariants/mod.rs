@@ -66,6 +66,10 @@ pub(super) struct Stamp {
 #[derive(Debug, Default)]
 pub(super) struct Watch {
     violation: Option<Violation>,
+    /// The name of the only property whose violation ends the run, if there is one.
+    pub(super) hunted: Option<String>,
+    /// The first violation that did not end the run.
+    pub(super) passed: Option<Violation>,
     pub(super) counts: Counts,
     /// The number of snapshots that servers have installed.
     pub(super) installed: u64,
@@ -136,14 +140,16 @@ impl Watch {
         watch
     }
 
-    /// Returns the first violation.
+    /// Returns the violation that ends the run.
     pub(super) fn violation(&self) -> Option<&Violation> {
         self.violation.as_ref()
     }
 
     /// Records a violation, unless there is one already.
     pub(super) fn report(&mut self, property: Property, detail: String) {
-        self.violation.get_or_insert(Violation { property, detail });
+        let ends_run = self.hunted.as_ref().is_none_or(|name| name == property.name());
+        let first = if ends_run { &mut self.violation } else { &mut self.passed };
+        first.get_or_insert(Violation { property, detail });
     }
 
     /// Notes that the repairs of server `id` are durable, and that it begins to send messages.
