@@ -165,11 +165,11 @@ impl SimDisk {
         self.has_rotted = true;
     }
 
-    /// Flips a bit in the last durable block of the log.
+    /// Flips a bit in a block of the log: in its header, or else in its last record.
     #[cfg(test)]
-    pub(crate) fn flip_last_block(&mut self) {
-        let block = self.last_durable_block().expect("the log has a block");
-        self.flip(FileName::Segment(block.segment), block.end as usize - 1);
+    pub(crate) fn flip_block(&mut self, block: Block, in_header: bool) {
+        let offset = if in_header { block.start } else { block.end - 1 };
+        self.flip(FileName::Segment(block.segment), offset as usize);
     }
 
     /// Removes a file.

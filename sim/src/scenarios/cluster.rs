@@ -5,11 +5,12 @@ use bytes::Bytes;
 use crate::history::{Call, Key, OperationId, Return, Value};
 use crate::host::Process;
 use crate::plan::{Founding, Plan};
-use crate::server::Input;
+use crate::server::{Input, Rpc};
 use crate::trace::Trace;
+use crate::workload::RequestId;
 use crate::world::World;
 use mokv::replica::{PeerMessage, Replica, Role};
-use mokv::service::CallId;
+use mokv::service::{CallId, Error, Request};
 use mokv::types::{NodeId, Revision};
 
 /// The time after which dead voters are removed, if enough voters remain.
@@ -234,6 +235,17 @@ impl Cluster {
         let request = self.ask(at, Call::Get { key: Key(key) });
         let Return::Read(found) = self.answer(request) else { panic!("it is not read") };
         found
+    }
+
+    /// Runs until a scripted call ends, and returns its result.
+    pub(super) fn finish(&mut self, call: RequestId) -> Result<(), Error> {
+        self.world.finish(call).unwrap_or_else(|violation| panic!("{violation}")).map(drop)
+    }
+
+    /// Makes a call that must succeed.
+    pub(super) fn call(&mut self, at: usize, request: Request) {
+        let call = self.world.open(at, Rpc::new(0, request));
+        self.finish(call).expect("the call succeeds");
     }
 
     /// Runs until `holds` returns true. Panics after a simulated minute.

@@ -70,6 +70,17 @@ fn assert_founds_without_marks(mut cluster: Cluster, count: usize) {
 }
 
 #[test]
+fn a_new_server_waits_for_seeds_that_answer_late() {
+    let mut cluster = Cluster::settled(3);
+    let added = cluster.world.add_host().expect("there is room for a machine");
+    cluster.world.hosts[added].may_bootstrap = true;
+    cluster.cut_off(added, true);
+    cluster.run_for(1_000);
+    cluster.cut_off(added, false);
+    cluster.run_until("it is a voter", |cluster| cluster.voters().contains(&added));
+}
+
+#[test]
 fn a_first_member_that_left_founds_no_cluster_and_joins_again() {
     let mut cluster = Cluster::settled(3);
     cluster.write(0, 0);

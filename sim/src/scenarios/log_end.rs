@@ -1,13 +1,26 @@
 //! Scenarios with damage at the end of the log, and with the mark that reveals it.
 
 use super::cluster::Cluster;
-use crate::disk::Answer;
+use crate::disk::{Answer, Block};
 use crate::speeds::Speeds;
 use mokv::storage::FileName;
 
 fn is_marked(cluster: &Cluster, at: usize) -> bool {
     let disk = &cluster.world.hosts[at].disk;
     disk.is_marked(disk.last_durable_block())
+}
+
+fn last_block(cluster: &Cluster, at: usize) -> Block {
+    cluster.world.hosts[at].disk.last_durable_block().expect("the log has a block")
+}
+
+/// Damages a block of a stopped server and starts it. Its recovery must find the damage.
+fn start_damaged(cluster: &mut Cluster, at: usize, block: Block, in_header: bool) {
+    cluster.world.hosts[at].disk.flip_block(block, in_header);
+    cluster.world.hosts[at].lied = Some(Answer::Detect);
+    cluster.world.is_damaged(at, true);
+    cluster.world.kept_down.remove(&at);
+    cluster.world.start(at);
 }
 
 #[test]
@@ -19,17 +32,31 @@ fn a_damaged_end_does_not_erase_a_write_that_one_other_member_has() {
     cluster.run_for(100);
     cluster.stop(damaged);
     cluster.stop(intact);
-    cluster.world.hosts[damaged].disk.flip_last_block();
-    cluster.world.hosts[damaged].lied = Some(Answer::Detect);
-    cluster.world.is_damaged(damaged, true);
-    cluster.world.kept_down.remove(&damaged);
-    cluster.world.start(damaged);
+    let block = last_block(&cluster, damaged);
+    start_damaged(&mut cluster, damaged, block, false);
     cluster.start(behind);
     cluster.run_for(20_000);
     assert_eq!(cluster.world.leader(), None);
     cluster.start(intact);
     cluster.run_until("it has healed", |cluster| cluster.world.tally.healed == 1);
     assert_eq!(cluster.read(damaged, 0).map(|(_, at)| at), Some(revision));
+}
+
+#[test]
+fn damage_before_a_sound_block_is_found_without_a_mark() {
+    for in_header in [false, true] {
+        let mut cluster = Cluster::settled(3);
+        let damaged = cluster.followers()[0];
+        let blocks = [(); 3].map(|()| {
+            cluster.write(damaged, 0);
+            cluster.run_for(100);
+            last_block(&cluster, damaged)
+        });
+        cluster.stop(damaged);
+        cluster.world.hosts[damaged].disk.lose(FileName::LogEnd);
+        start_damaged(&mut cluster, damaged, blocks[0], in_header);
+        cluster.run_until("it has healed", |cluster| cluster.world.tally.healed == 1);
+    }
 }
 
 #[test]

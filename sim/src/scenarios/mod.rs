@@ -2,8 +2,10 @@
 
 mod cluster;
 mod crashes;
+mod forwarding;
 mod founding;
 mod healing;
+mod locks;
 mod log_end;
 mod reads;
 mod recovery;
@@ -113,12 +115,25 @@ fn all_servers_restart_and_keep_what_was_written() {
 #[test]
 fn a_new_server_joins_as_a_learner_and_becomes_a_voter() {
     let mut cluster = Cluster::settled(3);
-    // It may create a cluster alone, but finds the existing one.
     let added = cluster.add();
     cluster.run_until("it is a learner", |cluster| {
         cluster.replica(added).status().role == Role::Learner
     });
     cluster.run_until("it is a voter", |cluster| cluster.voters() == [0, 1, 2, 3]);
+}
+
+#[test]
+fn gossip_follows_a_member_to_its_new_address() {
+    // Under this seed, the name of a machine resolves to its address, and not to a loopback one.
+    let mut cluster = Cluster::planned(3, |plan| plan.seed = 2).settle();
+    let (leader, moved) = (cluster.leader(), cluster.followers()[0]);
+    cluster.stop(moved);
+    cluster.world.hosts[moved].move_away();
+    cluster.start(moved);
+    cluster.run_until("the leader has the new address", |cluster| {
+        let known = cluster.replica(leader).gossip().member(cluster.id(moved));
+        known.is_some_and(|member| member.addr == cluster.world.hosts[moved].addr())
+    });
 }
 
 #[test]

@@ -4,15 +4,16 @@ use super::cluster::Cluster;
 use crate::history::{Call, Key, Return};
 use mokv::replica::Role;
 
-/// Deposes the leader of five servers, unknown to it and to one follower, and overwrites a key. Then
-/// `reader` chooses between these two, and the chosen one must not answer with the old value.
-fn read_in_a_minority(reader: fn(usize, usize) -> usize) {
+/// Deposes the leader of five servers and overwrites a key, while it and one follower do not hear
+/// `unheard` of the others, the new leader first. Then `reader` chooses between these two, and the
+/// chosen one must not answer with the old value.
+fn read_in_a_minority(unheard: usize, reader: fn(usize, usize) -> usize) {
     let mut cluster = Cluster::settled(5);
     let (old, followers) = (cluster.leader(), cluster.followers());
     let (follower, new) = (followers[0], followers[1]);
     cluster.write(old, 0);
     cluster.run_for(100);
-    for from in &followers[1..] {
+    for from in &followers[1..=unheard] {
         cluster.world.network.block((*from, old));
         cluster.world.network.block((*from, follower));
     }
@@ -32,10 +33,24 @@ fn read_in_a_minority(reader: fn(usize, usize) -> usize) {
 
 #[test]
 fn a_deposed_leader_reads_no_old_value() {
-    read_in_a_minority(|leader, _| leader);
+    read_in_a_minority(3, |leader, _| leader);
 }
 
 #[test]
 fn a_follower_of_a_deposed_leader_reads_no_old_value() {
-    read_in_a_minority(|_, follower| follower);
+    read_in_a_minority(3, |_, follower| follower);
+}
+
+#[test]
+fn followers_of_a_new_leader_confirm_no_read_of_the_old_one() {
+    read_in_a_minority(1, |leader, _| leader);
+}
+
+#[test]
+fn a_leader_that_hears_no_majority_steps_down() {
+    let mut cluster = Cluster::settled(3);
+    let leader = cluster.leader();
+    cluster.cut_off(leader, true);
+    cluster.run_for(5_000);
+    assert_ne!(cluster.replica(leader).status().role, Role::Leader, "it still leads");
 }

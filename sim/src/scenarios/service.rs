@@ -18,14 +18,6 @@ fn put(key: &'static str, len_bytes: usize) -> Request {
     })
 }
 
-fn finish(cluster: &mut Cluster, call: RequestId) -> Result<(), Error> {
-    cluster.world.finish(call).expect("all invariants hold").map(drop)
-}
-
-fn call(cluster: &mut Cluster, at: usize, request: Request) {
-    cluster.world.call(at, request).expect("all invariants hold").expect("the call succeeds");
-}
-
 /// Opens a stream with a watch of one key.
 fn watch(cluster: &mut Cluster, at: usize, key: &'static str, change: fn(&mut Rpc)) -> RequestId {
     let mut rpc = Rpc::new(0, Request::Watch(WatchRequest::default()));
@@ -82,13 +74,26 @@ fn a_transfer_under_load_fails_no_write() {
 #[test]
 fn a_stalled_reader_gives_way_to_other_calls() {
     let mut cluster = Cluster::planned(1, |plan| plan.part_bytes = 256).settle();
-    call(&mut cluster, 0, put("large", 4 << 10));
+    cluster.call(0, put("large", 4 << 10));
     let get = || Request::Range(pb::RangeRequest { key: "large".into(), ..Default::default() });
     let stalled = cluster.world.open(0, Rpc { pace: Pace::Stalled, ..Rpc::new(0, get()) });
     cluster.run_for(10_000);
     assert_eq!(cluster.world.sessions.scripted[&stalled].len(), 1, "no call needs its budget yet");
-    call(&mut cluster, 0, get());
-    assert_eq!(finish(&mut cluster, stalled), Err(Error::Unread));
+    cluster.call(0, get());
+    assert_eq!(cluster.finish(stalled), Err(Error::Unread));
+}
+
+#[test]
+fn a_write_whose_response_is_dropped_is_not_reported_as_refused() {
+    let mut cluster = Cluster::planned(1, |plan| plan.part_bytes = 256).settle();
+    cluster.call(0, put("large", 4 << 10));
+    let swap = pb::PutRequest { key: "large".into(), prev_kv: true, ..Default::default() };
+    let stalled =
+        cluster.world.open(0, Rpc { pace: Pace::Stalled, ..Rpc::new(0, Request::Put(swap)) });
+    cluster.run_for(10_000);
+    cluster.call(0, put("large", 4 << 10));
+    cluster.call(0, Request::Range(pb::RangeRequest { key: "large".into(), ..Default::default() }));
+    assert_eq!(cluster.finish(stalled), Err(Error::Unsent));
 }
 
 #[test]
@@ -98,7 +103,7 @@ fn writes_wait_for_memory() {
     let writes: Vec<_> =
         (0..36).map(|at| cluster.world.open(at % 3, Rpc::new(0, put("large", 8 << 10)))).collect();
     for write in writes {
-        finish(&mut cluster, write).expect("the write gets its turn");
+        cluster.finish(write).expect("the write gets its turn");
     }
 }
 
@@ -107,13 +112,9 @@ fn a_quiet_watch_outlasts_compactions() {
     let mut cluster = Cluster::settled(3);
     let stream = watch(&mut cluster, 1, "quiet", |_| {});
     for key in ["other", "other", "other", "quiet"] {
-        call(&mut cluster, 0, put(key, 1));
+        cluster.call(0, put(key, 1));
         let revision = cluster.world.watch.model().revision();
-        call(
-            &mut cluster,
-            0,
-            Request::Compact(pb::CompactionRequest { revision, physical: false }),
-        );
+        cluster.call(0, Request::Compact(pb::CompactionRequest { revision, physical: false }));
         cluster.run_for(100);
     }
     let [_, Reply::Message(message)] = &cluster.world.sessions.scripted[&stream][..] else {
@@ -141,7 +142,7 @@ fn slow_watchers_on_either_executor_get_every_event() {
     for burst in [1, 1, 1, 97].repeat(4) {
         let open = |_| cluster.world.open(0, Rpc::new(0, put("busy", 100)));
         for write in Vec::from_iter((0..burst).map(open)) {
-            finish(&mut cluster, write).expect("the write gets its turn");
+            cluster.finish(write).expect("the write gets its turn");
         }
         cluster.run_for(5_000);
     }
@@ -163,7 +164,7 @@ fn a_watch_ends_as_compacted_if_a_snapshot_skips_its_event() {
     let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
     let stream = watch(&mut cluster, follower, "quiet", |_| {});
     cluster.cut_off(follower, true);
-    call(&mut cluster, leader, put("quiet", 1));
+    cluster.call(leader, put("quiet", 1));
     for _ in 0..20 {
         cluster.write(leader, 0);
         cluster.run_for(200);
@@ -184,13 +185,13 @@ fn a_stream_that_requires_a_leader_outlasts_an_election_but_no_partition() {
     cluster.run_for(5_000);
     assert_eq!(cluster.world.sessions.scripted[&stream].len(), 1, "the stream is open");
     cluster.cut_off(follower, true);
-    assert_eq!(finish(&mut cluster, stream), Err(Error::NoLeader));
+    assert_eq!(cluster.finish(stream), Err(Error::NoLeader));
 }
 
 #[test]
 fn a_new_leader_neither_restarts_a_ttl_nor_ends_it_at_once() {
     let mut cluster = Cluster::settled(3);
-    call(&mut cluster, 0, Request::LeaseGrant(pb::LeaseGrantRequest { id: 1, ttl: 10 }));
+    cluster.call(0, Request::LeaseGrant(pb::LeaseGrantRequest { id: 1, ttl: 10 }));
     cluster.run_for(9_800);
     cluster.stop(cluster.leader());
     cluster.run_until("another leads", |cluster| cluster.world.leader().is_some());
@@ -204,19 +205,19 @@ fn a_new_leader_neither_restarts_a_ttl_nor_ends_it_at_once() {
 fn leases_expire_under_a_leader_whose_earlier_tick_was_lost() {
     let mut cluster = Cluster::settled(3);
     let old = cluster.leader();
-    call(&mut cluster, old, Request::LeaseGrant(pb::LeaseGrantRequest { id: 1, ttl: 2 }));
+    cluster.call(old, Request::LeaseGrant(pb::LeaseGrantRequest { id: 1, ttl: 2 }));
     cluster.run_for(1_900);
     cluster.cut_off(old, true);
     // The new leader has no lease, so it logs no tick.
     cluster
         .run_until("another leads", |cluster| cluster.world.leader().is_some_and(|at| at != old));
     let (new, id) = (cluster.leader(), cluster.id(old));
-    call(&mut cluster, new, Request::LeaseRevoke(pb::LeaseRevokeRequest { id: 1 }));
+    cluster.call(new, Request::LeaseRevoke(pb::LeaseRevokeRequest { id: 1 }));
     cluster.cut_off(old, false);
     cluster
         .tell(new, |replica, now_ms| replica.request_transfer(Some(id), now_ms))
         .expect("it leads");
     cluster.run_until("the first leads again", |cluster| cluster.world.leader() == Some(old));
-    call(&mut cluster, old, Request::LeaseGrant(pb::LeaseGrantRequest { id: 2, ttl: 2 }));
+    cluster.call(old, Request::LeaseGrant(pb::LeaseGrantRequest { id: 2, ttl: 2 }));
     cluster.run_until("the lease expires", |cluster| cluster.world.watch.model().leases.is_empty());
 }

@@ -113,6 +113,38 @@ fn writes_resume_at_once_after_the_death_of_the_leader() {
 }
 
 #[test]
+fn followers_that_notice_a_death_together_do_not_split_their_votes() {
+    for seed in 0..16 {
+        let mut cluster = Cluster::planned(3, |plan| plan.seed = seed).settle();
+        cluster.run_for(1_000);
+        let (before, leader) = (term(&cluster), cluster.leader());
+        cluster.world.sessions.phase = Phase::Closed;
+        cluster.stop(leader);
+        cluster.run_until("another leads", |cluster| cluster.world.leader().is_some());
+        assert_eq!(term(&cluster), before + 1, "seed {seed}");
+    }
+}
+
+#[test]
+fn a_vote_that_waits_for_a_slow_disk_is_replaced_by_a_later_one() {
+    let mut cluster = Cluster::settled(3);
+    let (first, [second, slow]) = (cluster.leader(), [0, 1].map(|n| cluster.followers()[n]));
+    cluster.world.hosts[slow].hung_until_us = cluster.world.now_us + 900_000;
+    cluster.write(first, 0);
+    for (from, to) in [(first, second), (second, first), (first, second)] {
+        let id = Some(cluster.id(to));
+        cluster
+            .tell(from, |replica, now_ms| replica.request_transfer(id, now_ms))
+            .expect("it leads");
+        cluster.run_until("the other leads", |cluster| cluster.world.leader() == Some(to));
+        cluster.write(to, 0);
+    }
+    cluster.write(slow, 0);
+    cluster.restart(slow);
+    cluster.write(slow, 0);
+}
+
+#[test]
 fn a_pause_of_all_members_causes_no_election() {
     let mut cluster = Cluster::settled(3);
     let before = term(&cluster);
