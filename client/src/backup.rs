@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -124,19 +125,16 @@ impl Client {
     /// Returns the backup of the member that has applied the most. Needs no quorum.
     async fn newest_backup(&self) -> Result<Messages<SnapshotResponse>, Error> {
         let deadline = || Instant::now() + self.pool.options().try_timeout;
-        let ask = |addr: String| {
-            let (client, deadline) = (self.clone(), deadline());
-            async move {
-                let status = client.try_at(&addr, deadline, |this| async move {
-                    let request = this.request(StatusRequest {});
-                    Ok(MaintenanceClient::new(this.channel).status(request).await?.into_inner())
-                });
-                let status = status.await.ok()?;
-                Some((status.header?.revision, status.raft_applied_index, addr))
-            }
+        let ask = |addr: String| async move {
+            let status = self.try_at(&addr, deadline(), |this| async move {
+                let request = this.request(StatusRequest {});
+                Ok(MaintenanceClient::new(this.channel).status(request).await?.into_inner())
+            });
+            let status = status.await.ok()?;
+            Some((status.header?.revision, status.raft_applied_index, addr))
         };
-        let asked: JoinSet<_> = self.pool.addresses().into_iter().map(ask).collect();
-        let mut members = Vec::from_iter(asked.join_all().await.into_iter().flatten());
+        let answers = join_all(self.pool.addresses().into_iter().map(ask)).await;
+        let mut members = Vec::from_iter(answers.into_iter().flatten());
         members.sort_unstable();
         for (.., addr) in members.iter().rev() {
             if let Ok(opened) = self.try_at(addr, deadline(), |this| self.open_backup(this)).await {
