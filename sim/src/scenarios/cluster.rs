@@ -5,7 +5,7 @@ use bytes::Bytes;
 use crate::history::{Call, Key, OperationId, Return, Value};
 use crate::host::Process;
 use crate::plan::{Founding, Plan};
-use crate::server::{Input, Rpc};
+use crate::server::Input;
 use crate::trace::Trace;
 use crate::workload::RequestId;
 use crate::world::World;
@@ -190,6 +190,13 @@ impl Cluster {
         }
     }
 
+    /// Asks the leader `from` to hand over, and waits until `to` leads.
+    pub(super) fn transfer(&mut self, from: usize, to: usize) {
+        let id = Some(self.id(to));
+        self.tell(from, |replica, now_ms| replica.request_transfer(id, now_ms)).expect("it leads");
+        self.run_until("the successor leads", |cluster| cluster.world.leader() == Some(to));
+    }
+
     /// Sends a server the message that it was removed, in the name of `from`.
     pub(super) fn notify_removed(&mut self, from: NodeId, to: usize) {
         let mut body = bytes::BytesMut::new();
@@ -244,8 +251,8 @@ impl Cluster {
 
     /// Makes a call that must succeed.
     pub(super) fn call(&mut self, at: usize, request: Request) {
-        let call = self.world.open(at, Rpc::new(0, request));
-        self.finish(call).expect("the call succeeds");
+        let result = self.world.call(at, request).unwrap_or_else(|violation| panic!("{violation}"));
+        result.expect("the call succeeds");
     }
 
     /// Runs until `holds` returns true. Panics after a simulated minute.

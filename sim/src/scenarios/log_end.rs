@@ -19,8 +19,7 @@ fn start_damaged(cluster: &mut Cluster, at: usize, block: Block, in_header: bool
     cluster.world.hosts[at].disk.flip_block(block, in_header);
     cluster.world.hosts[at].lied = Some(Answer::Detect);
     cluster.world.is_damaged(at, true);
-    cluster.world.kept_down.remove(&at);
-    cluster.world.start(at);
+    cluster.switch_on(at);
 }
 
 #[test]

@@ -18,9 +18,7 @@ fn read_in_a_minority(unheard: usize, reader: fn(usize, usize) -> usize) {
         cluster.world.network.block((*from, follower));
     }
     // An election by timeout would take as long as the old leader needs to step down.
-    let to = Some(cluster.id(new));
-    cluster.tell(old, |replica, now_ms| replica.request_transfer(to, now_ms)).expect("it leads");
-    cluster.run_until("another one leads", |cluster| cluster.leader() == new);
+    cluster.transfer(old, new);
     let revision = cluster.write(new, 0);
     assert_eq!(cluster.replica(old).status().role, Role::Leader);
 

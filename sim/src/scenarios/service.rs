@@ -211,13 +211,10 @@ fn leases_expire_under_a_leader_whose_earlier_tick_was_lost() {
     // The new leader has no lease, so it logs no tick.
     cluster
         .run_until("another leads", |cluster| cluster.world.leader().is_some_and(|at| at != old));
-    let (new, id) = (cluster.leader(), cluster.id(old));
+    let new = cluster.leader();
     cluster.call(new, Request::LeaseRevoke(pb::LeaseRevokeRequest { id: 1 }));
     cluster.cut_off(old, false);
-    cluster
-        .tell(new, |replica, now_ms| replica.request_transfer(Some(id), now_ms))
-        .expect("it leads");
-    cluster.run_until("the first leads again", |cluster| cluster.world.leader() == Some(old));
+    cluster.transfer(new, old);
     cluster.call(old, Request::LeaseGrant(pb::LeaseGrantRequest { id: 2, ttl: 2 }));
     cluster.run_until("the lease expires", |cluster| cluster.world.watch.model().leases.is_empty());
 }

@@ -162,7 +162,7 @@ fn a_follower_whose_large_writes_are_dropped_sends_its_clients_away() {
     let (next, stream) = (cluster.leader(), watch(&mut cluster, at));
     let write = open(&mut cluster, at, put(LARGE_BYTES));
     sends_away(&mut cluster, at, stream, Unready::Undelivered);
-    let result = cluster.world.finish(write).expect("it ends");
+    let result = cluster.finish(write);
     assert_eq!(result, Err(Error::NotServing(Unready::Undelivered)), "it was never committed");
     assert_eq!(cluster.leader(), next, "it asks for another leader only once");
     serves_again(&mut cluster, at);

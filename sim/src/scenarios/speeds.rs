@@ -90,7 +90,7 @@ fn reads_and_heartbeats_overtake_a_large_value() {
         (cluster.ask(leader, Call::Get { key: Key(0) }), cluster.world.now_us);
     assert_eq!(cluster.answer(reading), Return::Read(None));
     assert!(cluster.world.now_us - began_us < 50_000);
-    cluster.world.finish(writing).expect("all invariants hold").expect("it is written");
+    cluster.finish(writing).expect("it is written");
     assert!(cluster.world.now_us - began_us > 2_000_000, "the value takes its time");
     assert_eq!(term(&cluster), before);
 }
@@ -132,11 +132,7 @@ fn a_vote_that_waits_for_a_slow_disk_is_replaced_by_a_later_one() {
     cluster.world.hosts[slow].hung_until_us = cluster.world.now_us + 900_000;
     cluster.write(first, 0);
     for (from, to) in [(first, second), (second, first), (first, second)] {
-        let id = Some(cluster.id(to));
-        cluster
-            .tell(from, |replica, now_ms| replica.request_transfer(id, now_ms))
-            .expect("it leads");
-        cluster.run_until("the other leads", |cluster| cluster.world.leader() == Some(to));
+        cluster.transfer(from, to);
         cluster.write(to, 0);
     }
     cluster.write(slow, 0);
@@ -181,8 +177,7 @@ fn a_large_value_deposes_no_leader_of_an_earlier_format() {
     .settle();
     let (leader, before) = (cluster.leader(), term(&cluster));
     let set = mokv::proto::api::SetRequest { key: "large".into(), value: vec![0; 30_000].into() };
-    let written = cluster.world.call(leader, mokv::service::Request::Set(set));
-    written.expect("all invariants hold").expect("it is written");
+    cluster.call(leader, mokv::service::Request::Set(set));
     assert_eq!(term(&cluster), before);
 }
 

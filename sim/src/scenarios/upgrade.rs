@@ -53,11 +53,7 @@ fn the_reply_of_a_member_that_has_died_since_does_not_count() {
 #[test]
 fn the_day_begins_anew_with_a_leader_a_rollback_and_a_long_silence() {
     let interruptions: [fn(&mut Cluster, usize); 3] = [
-        |cluster, at| {
-            let (leader, to) = (cluster.leader(), Some(cluster.id(at)));
-            cluster.tell(leader, |it, now_ms| it.request_transfer(to, now_ms)).expect("it leads");
-            cluster.run_until("it leads", |cluster| cluster.world.leader() == Some(at));
-        },
+        |cluster, at| cluster.transfer(cluster.leader(), at),
         |cluster, at| [OLD, NEW].into_iter().for_each(|format| install(cluster, at, format)),
         |cluster, at| {
             cluster.stop(at);
