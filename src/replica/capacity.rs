@@ -79,14 +79,19 @@ impl Capacity {
         now_ms: u64,
     ) {
         self.heard_alarms.take_if(|(_, until_ms)| now_ms >= *until_ms);
-        let alarms = self.alarms(store, &Rooms::new(room, cx.leadership, cx.raft, cx.peers));
+        let rooms = Rooms::new(room, cx.leadership, cx.raft, cx.peers);
+        let alarms = self.alarms(store, &rooms);
         if std::mem::replace(&mut self.logged_alarms, alarms) != alarms {
             cx.output.event(Event::Alarms { alarms, max_memory_bytes: cx.config.max_memory_bytes });
         } else if !alarms.any() || now_ms < self.tell_alarms_at_ms {
             return;
         }
         self.tell_alarms_at_ms = now_ms + TELL_INTERVAL_MS;
-        if cx.leadership.is_local() && store.format() >= Format::METERED {
+        // A leader that is full alone hands over, and its alarm would outlast its term.
+        if cx.leadership.is_local()
+            && store.format() >= Format::METERED
+            && !self.is_full_alone(&rooms)
+        {
             for to in cx.peers.connected() {
                 cx.output.send(to, PeerMessage::Alarms(alarms));
             }

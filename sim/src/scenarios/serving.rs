@@ -6,7 +6,7 @@ use crate::server::{Reply, Rpc};
 use crate::speeds::Speeds;
 use crate::workload::RequestId;
 use mokv::proto::etcdserverpb::{PutRequest, RangeRequest, WatchRequest};
-use mokv::replica::Unready;
+use mokv::replica::{Alarms, Unready};
 use mokv::service::{Error, Request};
 
 /// More than a packet.
@@ -227,4 +227,68 @@ fn a_leader_whose_disk_alone_fills_up_refuses_no_value() {
     cluster.world.hosts[leader].disk.set_full(true);
     (0..100).for_each(|_| assert_eq!(error_of(&mut cluster, other, put(LARGE_BYTES)), None));
     assert_eq!(cluster.replica(leader).sends_away(), Some(Unready::DiskFull));
+}
+
+/// Hands the leadership to a follower, and fills its disk before it has led for a second.
+fn young_full_leader(cluster: &mut Cluster) -> (usize, usize) {
+    let (before, leader) = (cluster.leader(), cluster.followers()[0]);
+    cluster.transfer(before, leader);
+    cluster.world.hosts[leader].disk.set_full(true);
+    (leader, before)
+}
+
+#[test]
+fn a_full_leader_keeps_the_values_of_followers_for_its_successor() {
+    let mut cluster = Cluster::settled(3);
+    let (full, other) = young_full_leader(&mut cluster);
+    for _ in 0..100 {
+        assert_eq!(error_of(&mut cluster, other, put(LARGE_BYTES)), None);
+        assert_eq!(cluster.replica(other).alarms(), Alarms::default());
+    }
+    assert_ne!(cluster.leader(), full);
+}
+
+#[test]
+fn a_full_leader_sends_the_values_of_its_clients_away_before_it_has_handed_over() {
+    let mut cluster = Cluster::settled(3);
+    let (full, _) = young_full_leader(&mut cluster);
+    let error = (0..100).find_map(|_| error_of(&mut cluster, full, put(LARGE_BYTES)));
+    assert_eq!((error, cluster.leader()), (Some(Error::NotServing(Unready::DiskFull)), full));
+}
+
+#[test]
+fn a_full_member_sends_values_away_during_an_election() {
+    let mut cluster = Cluster::settled(3);
+    let (leader, full) = (cluster.leader(), cluster.followers()[0]);
+    cluster.world.hosts[full].disk.set_full(true);
+    while cluster.replica(full).is_serving() {
+        assert_eq!(error_of(&mut cluster, leader, put(LARGE_BYTES)), None);
+    }
+    cluster.cut_off(full, true);
+    cluster.run_until("it knows no leader", |it| it.replica(full).raft().leadership().1.is_none());
+    assert_eq!(error_of(&mut cluster, full, put(1)), Some(Error::NotServing(Unready::DiskFull)));
+}
+
+#[test]
+fn equally_full_members_keep_their_new_leader_and_refuse_values() {
+    for phase_ms in (0..500).step_by(50) {
+        let mut cluster = Cluster::settled(3);
+        cluster.world.hosts.iter_mut().for_each(|host| host.disk.set_full(true));
+        while error_of(&mut cluster, 0, put(LARGE_BYTES)).is_none() {
+            cluster.run_for(50);
+        }
+        cluster.run_for(3_000 + phase_ms);
+        // After this restart, the two followers report their room at different times.
+        let (leader, at) = (cluster.leader(), cluster.followers()[0]);
+        cluster.restart(at);
+        cluster.run_for(3_000);
+        cluster.stop(leader);
+        cluster.run_for(3_000);
+        let leadership = cluster.replica(at).raft().leadership();
+        for _ in 0..20 {
+            assert_eq!(error_of(&mut cluster, at, put(1)), Some(Error::DiskFull));
+            cluster.run_for(100);
+        }
+        assert_eq!(cluster.replica(at).raft().leadership(), leadership);
+    }
 }

@@ -7,8 +7,10 @@
 //! All members append the same entries, so equal disks fill up together. The leader accepts only
 //! writes that fit on its own disk and on those of a majority. One full member does not block the
 //! others: its log waits for room, and catches up later. Until then it sends its clients away
-//! (`serving`), and the leader answers its deletes (`delegate`). A leader whose disk alone fills up transfers
-//! leadership before it has to refuse values.
+//! (`serving`), and the leader answers its deletes (`delegate`).
+//!
+//! A leader whose disk alone fills up transfers leadership. If its room ends first, it sends the values
+//! of its own clients away, and the followers keep theirs for the next leader.
 //!
 //! Without a spare segment, the leader refuses new values once half of the last segment is used, and
 //! deletes once a sixteenth is left.
@@ -81,17 +83,30 @@ impl<'a> Rooms<'a> {
             && 2 * voters.iter().filter(|id| is_full(id) || is_away(id)).count() >= voters.len()
     }
 
+    /// Returns whether a reachable voter has enough room to lead, and a majority has room for new values.
+    fn has_successor(&self) -> bool {
+        let may_lead =
+            |id: &NodeId| self.peers.is_connected(*id) && self.of(*id) == LogRoom::Enough;
+        self.raft.configuration().voters.iter().any(may_lead) && !self.quorum_lacks(LogRoom::Short)
+    }
+
     fn of(&self, id: NodeId) -> LogRoom {
         if id == self.leadership.local { self.own } else { self.peers.room_of(id) }
     }
 }
 
 impl Capacity {
-    /// Returns whether this follower has no room for new values, while the leader accepts them.
+    /// Returns whether this server has no room for new values, while the others may accept them.
     pub(crate) fn is_full_alone(&self, rooms: &Rooms<'_>) -> bool {
         rooms.own < LogRoom::Short
-            && rooms.leadership.leader.is_some_and(|leader| rooms.of(leader) >= LogRoom::Short)
-            && !self.leader_alarms(rooms.leadership).disk
+            && match rooms.leadership.leader {
+                Some(_) if rooms.leadership.is_local() => rooms.has_successor(),
+                Some(leader) => {
+                    rooms.of(leader) >= LogRoom::Short && !self.leader_alarms(rooms.leadership).disk
+                }
+                // Only a leader learns the room of the others.
+                None => true,
+            }
     }
 
     /// Reports a full disk to the leader. A full leader transfers leadership to a voter that has room,
@@ -103,9 +118,12 @@ impl Capacity {
         cx: &mut Context<'_, R>,
         now_ms: u64,
     ) {
+        // A new leader must get the reports before it chooses a successor.
+        let is_untold = !cx.leadership.is_local()
+            && self.tell_room_at_ms <= cx.leadership.since_ms + TELL_INTERVAL_MS;
         if std::mem::replace(&mut self.logged_room, room) != room {
             cx.output.event(Event::LogRoom(room));
-        } else if now_ms < self.tell_room_at_ms {
+        } else if now_ms < self.tell_room_at_ms && !is_untold {
             return;
         }
         self.tell_room_at_ms = now_ms + TELL_INTERVAL_MS;

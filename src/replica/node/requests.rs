@@ -25,7 +25,7 @@ impl<R> Replica<R> {
         match self.refuses_write(command.is_renewal(), needed, now_ms).or_else(is_old) {
             None => self.requests.write(reply, &command, now_ms),
             // This server still takes deletes, and the others take new values.
-            Some(Failure::DiskFull) if self.unready() == Some(Unready::DiskFull) => {
+            Some(Failure::DiskFull) if self.capacity.is_full_alone(&self.rooms()) => {
                 self.output.send_away(vec![reply], Unready::DiskFull);
             }
             Some(failure) => self.output.fail(vec![reply], failure),
@@ -72,13 +72,17 @@ impl<R> Replica<R> {
         }
     }
 
-    /// Returns the same for the commands of a follower. A leader sends no client away.
+    /// Returns the same for the commands of a follower.
     fn refuses_batch(&self, is_renewal: bool, commands: &Bytes, now_ms: u64) -> Option<Failure> {
         let needed = || needed_room_of_batch(self.store(), commands);
-        match self.is_leader() {
-            true => self.refuses_write(is_renewal, needed, now_ms),
-            false => Some(Failure::NoLeader),
+        if !self.is_leader() {
+            return Some(Failure::NoLeader);
         }
+        self.refuses_write(is_renewal, needed, now_ms).map(|failure| match failure {
+            // The follower sends the batch again, until the next leader takes it.
+            Failure::DiskFull if self.capacity.is_full_alone(&self.rooms()) => Failure::NoLeader,
+            failure => failure,
+        })
     }
 
     /// Queues a batch of writes that a follower forwarded, or refuses it.
