@@ -9,6 +9,7 @@
 //! Salvage only reads. Its result is never a member's state: a
 //! server that lost acknowledged entries must not vote.
 
+use std::cell::OnceCell;
 use std::io;
 
 use bytes::Bytes;
@@ -75,8 +76,42 @@ pub struct Remains {
 /// Reads what a server needs to find its cluster from a damaged directory.
 ///
 /// # Errors
-/// When the directory cannot be listed, or a later release wrote any of its files.
+/// When the directory cannot be listed, a read fails for another cause than damage, or a later release
+/// wrote any of its files.
 pub fn remains(disk: &impl Disk) -> Result<Remains, RecoveryError> {
+    let disk = Observed { disk, failure: OnceCell::new() };
+    let found = intact_remains(&disk);
+    disk.failure.into_inner().map_or(found, Err)
+}
+
+/// A disk that records the first read that fails without damage. Code that skips damage also skips
+/// such a read, although its data may be intact.
+struct Observed<'a, D> {
+    disk: &'a D,
+    failure: OnceCell<RecoveryError>,
+}
+
+impl<D: Disk> Disk for Observed<'_, D> {
+    fn list(&self) -> io::Result<Vec<String>> {
+        self.disk.list()
+    }
+
+    fn len_bytes(&self, file: FileName) -> io::Result<u64> {
+        self.disk.len_bytes(file)
+    }
+
+    fn read_at(&self, file: FileName, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>> {
+        self.disk.read_at(file, offset, len_bytes).map_err(|source| {
+            let kind = source.kind();
+            if ![io::ErrorKind::NotFound, UNREADABLE].contains(&kind) {
+                self.failure.get_or_init(|| RecoveryError::Read { file, source });
+            }
+            kind.into()
+        })
+    }
+}
+
+fn intact_remains(disk: &impl Disk) -> Result<Remains, RecoveryError> {
     for (file, version) in recovery::file_versions(disk)? {
         let is_log = matches!(file, FileName::Segment(_));
         if version > if is_log { WAL_VERSION } else { snapshot::VERSION } {

@@ -5,8 +5,8 @@ use std::io;
 use super::{CLUSTER, IDENTITY, SEGMENT_BYTES, entry, meta};
 use crate::proto::mvccpb::KeyValue;
 use crate::storage::{
-    CrashDisk, Disk, DiskOp, FileName, Finding, SegmentId, SnapshotEncoder, SnapshotSource,
-    Storage, salvage,
+    CrashDisk, Disk, DiskOp, FileName, Finding, Identity, SegmentId, SnapshotEncoder,
+    SnapshotSource, Storage, UNREADABLE, remains, salvage,
 };
 use crate::types::Index;
 
@@ -101,23 +101,39 @@ fn entries_that_a_leader_replaced_are_not_saved() {
     assert_eq!(saved(&disk, true).1, []);
 }
 
+/// A disk that fails each read of one byte of a file.
+struct Failing(CrashDisk, FileName, u64, io::ErrorKind);
+
+impl Disk for Failing {
+    fn list(&self) -> io::Result<Vec<String>> {
+        self.0.list()
+    }
+
+    fn len_bytes(&self, file: FileName) -> io::Result<u64> {
+        self.0.len_bytes(file)
+    }
+
+    fn read_at(&self, file: FileName, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>> {
+        let Failing(disk, bad, at, kind) = self;
+        if file == *bad && (offset..offset + len_bytes as u64).contains(at) {
+            return Err((*kind).into());
+        }
+        disk.read_at(file, offset, len_bytes)
+    }
+}
+
 #[test]
 fn an_unreadable_sector_costs_only_its_entries() {
-    struct BadSector(CrashDisk);
-    impl Disk for BadSector {
-        fn list(&self) -> io::Result<Vec<String>> {
-            self.0.list()
-        }
-        fn len_bytes(&self, file: FileName) -> io::Result<u64> {
-            self.0.len_bytes(file)
-        }
-        fn read_at(&self, file: FileName, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>> {
-            if file == MIDDLE && (offset..offset + len_bytes as u64).contains(&5000) {
-                return Err(io::Error::other("bad sector"));
-            }
-            self.0.read_at(file, offset, len_bytes)
-        }
-    }
-    let disk = BadSector(directory(&[2]).0);
+    let disk = Failing(directory(&[2]).0, MIDDLE, 5000, io::ErrorKind::Other);
     assert_eq!(saved(&disk, true), (vec![2, 3, 5, 6, 7, 8, 9], vec![missing(4, 4)]));
+}
+
+#[test]
+fn the_remains_skip_damage_but_no_other_failed_read() {
+    for file in [Identity::FILE, FileName::Snapshot(Index(2)), MIDDLE] {
+        let found = |kind| remains(&Failing(directory(&[2]).0, file, 0, kind));
+        assert_eq!(found(UNREADABLE).expect("it is damage").cluster, Some(Some(CLUSTER)));
+        let error = found(io::ErrorKind::TimedOut).expect_err("a later read may succeed");
+        assert!(!error.is_damage(), "{error}");
+    }
 }
