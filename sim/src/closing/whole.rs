@@ -38,6 +38,10 @@ pub(super) fn agrees(world: &mut World) -> Result<(), Violation> {
 
 fn agree(world: &World) -> Result<(), Violation> {
     let lacks = |property, detail| Err(Violation { property, detail });
+    // A link that got stuck before the healing ends after it, and its member then sends clients away.
+    if world.has_stuck_link() {
+        return lacks(Property::Liveness, "a link stays stuck".to_owned());
+    }
     let members = world.hosts.iter().filter(|host| !host.is_retired);
     let mut first = None;
     for host in members.clone() {

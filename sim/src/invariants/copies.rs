@@ -45,9 +45,15 @@ impl Watch {
         }
     }
 
+    /// Notes that the directory of server `id` is copied, to be forced on another machine.
+    pub(crate) fn copies(&mut self, id: NodeId) {
+        self.copied.insert(id, self.records(self.home_of(id)).durability.last_of(id));
+    }
+
     /// Checks that a cluster which was forced from `point` has all entries that server `id` had stored.
     pub(super) fn check_forced(&mut self, id: NodeId, point: Point) {
         let stored = self.records(point.cluster).durability.last_of(id);
+        let stored = self.copied.get(&id).map_or(stored, |copied| stored.min(*copied));
         if point.index < stored {
             let detail = format!("{id} had {stored} entries, and is forced with {}", point.index);
             self.report(Property::Durability, detail);

@@ -92,6 +92,8 @@ pub(super) struct Watch {
     may_go: BTreeSet<NodeId>,
     /// Clusters that are being created: their first entry and its hard state.
     founding: BTreeMap<NodeId, (HardState, Entry)>,
+    /// The last durable entry of each server when the operator copied its directory. The original may go on.
+    copied: BTreeMap<NodeId, Index>,
     /// The data directory of each server.
     directories: BTreeMap<NodeId, Directory>,
     /// The directories of all servers that have joined a cluster.

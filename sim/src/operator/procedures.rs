@@ -185,6 +185,7 @@ impl Operator<'_> {
     /// Copies a directory to another machine, to force it there.
     fn move_data(&mut self, from: usize, to: usize) {
         let (image, restore) = (self.world.hosts[from].disk.copy(), self.world.hosts[from].restore);
+        self.world.hosts[from].identity.into_iter().for_each(|id| self.world.watch.copies(id));
         self.stop(to);
         self.world.wipe(to);
         self.world.hosts[to].disk.paste(&image);
