@@ -69,6 +69,7 @@ impl Operator<'_> {
                 return Err(Violation { property: Property::Remedy, detail: why });
             }
             self.retire_replaced();
+            self.start_departed();
             (0..self.world.hosts.len()).try_for_each(|at| self.follow_refusal(at))?;
             self.regain_majority()?;
             if self.world.now_us >= due_us {
@@ -138,6 +139,15 @@ impl Operator<'_> {
             };
             if self.world.hosts[at].server().is_some_and(is_replaced) {
                 self.replace(at);
+            }
+        }
+    }
+
+    /// Starts the machines whose members have finished leaving only after the faults ended.
+    fn start_departed(&mut self) {
+        for at in 0..self.world.hosts.len() {
+            if self.world.hosts[at].is_retired {
+                self.start(at);
             }
         }
     }
