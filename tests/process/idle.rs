@@ -1,5 +1,7 @@
 //! Runs a cluster with millions of keys for half an hour, once without clients and once under load.
 
+use std::fs;
+use std::path::Path;
 use std::time::Duration;
 
 use crate::cluster::Cluster;
@@ -11,6 +13,8 @@ use crate::snapshot::write_all;
 const KEYS: u64 = 3_000_000;
 /// The length of each test in minutes, unless `MOKV_IDLE_MINUTES` is set.
 const MINUTES: u64 = 30;
+/// The store grows until it has its ten minutes of history.
+const GROWING_MINUTES: usize = 10;
 const MINUTE: Duration = Duration::from_secs(60);
 
 #[tokio::test]
@@ -26,25 +30,34 @@ async fn an_idle_cluster_has_no_election() {
 #[tokio::test]
 #[ignore = "takes half an hour and 4 GB of memory: make idle"]
 async fn a_cluster_under_steady_load_has_no_election_and_does_not_grow() {
+    let (keys, minutes) = (setting("MOKV_IDLE_KEYS", KEYS), setting("MOKV_IDLE_MINUTES", MINUTES));
+    assert!(minutes as usize >= GROWING_MINUTES + 2, "too short to tell a leak from the history");
     let (cluster, term) = cluster_with_keys().await;
-    let keys = setting("MOKV_IDLE_KEYS", KEYS);
     let mut seen = Vec::new();
-    for minute in 1..=setting("MOKV_IDLE_MINUTES", MINUTES) {
+    for minute in 1..=minutes {
         overwrite(&cluster.client(), keys, MINUTE).await;
         seen.push(observe(&cluster, term, minute).await);
     }
-    // The first snapshots end the growth of the log.
-    let settled = &seen[seen.len() / 3..];
+    let settled = &seen[GROWING_MINUTES..];
     let (first, second) = settled.split_at(settled.len() / 2);
-    for i in 0..seen[0].len() {
+    for (i, node) in cluster.nodes.iter().enumerate() {
         let (before, after) = (least(first, i), least(second, i));
-        assert!(10 * after <= 11 * before, "a size grew from {before} to {after} MiB: {seen:?}");
+        assert!(10 * after <= 11 * before, "memory grew from {before} to {after} MiB: {seen:?}");
+        // Two snapshots, one that is being written, and a log that is smaller than a snapshot.
+        let (used, snapshot) = (disk_bytes(&node.data_dir), largest_file_bytes(&node.data_dir));
+        assert!(used <= 4 * snapshot, "{used} bytes on disk, with snapshots of {snapshot}");
     }
 }
 
-/// Returns the least `i`th size. All rise and fall, because snapshots shorten the log.
+/// Returns the least memory of member `i`. It rises and falls with snapshots.
 fn least(seen: &[Vec<u64>], i: usize) -> u64 {
     seen.iter().map(|sizes| sizes[i]).min().expect("there were minutes")
+}
+
+fn largest_file_bytes(directory: &Path) -> u64 {
+    let files = fs::read_dir(directory).expect("the directory exists");
+    let sizes = files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len()));
+    sizes.max().expect("it has files")
 }
 
 /// Starts a cluster with millions of keys, and returns it with its term.
@@ -55,7 +68,7 @@ async fn cluster_with_keys() -> (Cluster, u64) {
     (cluster, term)
 }
 
-/// Checks that there was no election since `term`. Returns each member's memory and disk in MiB.
+/// Checks that there was no election since `term`. Returns each member's memory in MiB.
 async fn observe(cluster: &Cluster, term: u64, minute: u64) -> Vec<u64> {
     for number in 0..cluster.nodes.len() {
         let status = cluster.status(number).await.expect("every member lives");
@@ -65,5 +78,5 @@ async fn observe(cluster: &Cluster, term: u64, minute: u64) -> Vec<u64> {
     let disk: Vec<u64> =
         cluster.nodes.iter().map(|node| disk_bytes(&node.data_dir) >> 20).collect();
     println!("minute {minute}: {memory:?} MiB of memory, {disk:?} MiB on disk");
-    [memory, disk].concat()
+    memory
 }
