@@ -178,16 +178,21 @@ fn a_leader_that_receives_no_large_writes_is_asked_to_hand_over() {
     assert_eq!(error_of(&mut cluster, at, put(LARGE_BYTES)), None, "after {errors:?}");
 }
 
+/// Fills the disk of the follower `at`, and writes through the leader until that follower is not ready.
+fn fill_follower(cluster: &mut Cluster, leader: usize, at: usize) {
+    cluster.world.hosts[at].disk.set_full(true);
+    while cluster.replica(at).is_serving() {
+        assert_eq!(error_of(cluster, leader, put(LARGE_BYTES)), None);
+    }
+}
+
 #[test]
 fn a_follower_whose_disk_alone_is_full_sends_its_clients_away() {
     let mut cluster = Cluster::settled(3);
     let (leader, at) = (cluster.leader(), cluster.followers()[0]);
     cluster.write(leader, 0);
     let stream = watch(&mut cluster, at);
-    cluster.world.hosts[at].disk.set_full(true);
-    while cluster.replica(at).is_serving() {
-        assert_eq!(error_of(&mut cluster, leader, put(LARGE_BYTES)), None);
-    }
+    fill_follower(&mut cluster, leader, at);
     assert_eq!(error_of(&mut cluster, at, put(1)), Some(Error::NotServing(Unready::DiskFull)));
     assert_eq!(error_of(&mut cluster, at, range(false)), None, "it still follows the leader");
     (0..60).for_each(|_| assert_eq!(error_of(&mut cluster, leader, put(LARGE_BYTES)), None));
@@ -260,10 +265,7 @@ fn a_full_leader_sends_the_values_of_its_clients_away_before_it_has_handed_over(
 fn a_full_member_sends_values_away_during_an_election() {
     let mut cluster = Cluster::settled(3);
     let (leader, full) = (cluster.leader(), cluster.followers()[0]);
-    cluster.world.hosts[full].disk.set_full(true);
-    while cluster.replica(full).is_serving() {
-        assert_eq!(error_of(&mut cluster, leader, put(LARGE_BYTES)), None);
-    }
+    fill_follower(&mut cluster, leader, full);
     cluster.cut_off(full, true);
     cluster.run_until("it knows no leader", |it| it.replica(full).raft().leadership().1.is_none());
     assert_eq!(error_of(&mut cluster, full, put(1)), Some(Error::NotServing(Unready::DiskFull)));
