@@ -1,10 +1,11 @@
 //! mökv: a replicated in-memory key-value store.
 //!
-//! The modules `types`, `raft`, `gossip`, `storage`, `store`, `replica`, `service` and `archive` do no
+//! The modules `types`, `raft`, `gossip`, `storage`, `store`, `replica`, `service` and `backup` do no
 //! I/O: inputs and the time go in, actions come out. The modules `runtime`, `rpc`, `server` and `cli` do
 //! all I/O. ARCHITECTURE.md describes the layers.
 
 pub mod archive;
+pub mod backup;
 pub mod cli;
 mod escape;
 pub mod gossip;

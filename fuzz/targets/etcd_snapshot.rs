@@ -7,10 +7,8 @@ use std::sync::LazyLock;
 
 use flate2::read::GzDecoder;
 use libfuzzer_sys::fuzz_target;
-use mokv::server::backup::etcd::Import;
-use mokv::server::backup::etcd::directory::restored_member;
-use mokv::storage::SnapshotPart;
-use mokv::store::Store;
+use mokv::backup::{Backup, Kind, Target, load};
+use mokv::server::backup::directory::restored_member;
 
 /// The snapshot without its SHA-256, which would only take time.
 static INTACT: LazyLock<Vec<u8>> = LazyLock::new(|| {
@@ -28,23 +26,12 @@ fuzz_target!(|input: (u16, Vec<(u32, &[u8])>)| {
         rest.iter_mut().zip(bytes).for_each(|(old, new)| *old = *new);
     }
     file.truncate(file.len().saturating_sub(cut_bytes.into()));
-    let len_bytes = file.len() as u64;
-    let scanned = Import::scan(Cursor::new(file), len_bytes, true, 1 << 20, &|_, _, _| {});
-    let Ok(import) = scanned else { return };
-    let keys = import.contents.keys;
+    let Ok(backup) = Backup::open(Cursor::new(file), true, 1 << 20, &|_, _, _| {}) else { return };
+    let Some(keys) = backup.summary.etcd.as_ref().map(|it| it.keys) else { return };
     // The limit leaves room for some of the history.
-    let Ok(parts) = import.select((24 << 10) + usize::from(cut_bytes), 0, |_| {}) else { return };
-    let mut store = Store::new(0, false, usize::MAX);
-    for part in parts {
-        match part.expect("the first pass has accepted the file") {
-            SnapshotPart::Header { meta, compacted, .. } => store.restore(meta.revision, compacted),
-            SnapshotPart::Items(items) => store.load(&items),
-            SnapshotPart::Leases(leases) => store.load_leases(&leases),
-            SnapshotPart::Auth(part) => store.load_auth(part),
-            SnapshotPart::Claims(part) => store.load_claims(&part),
-            SnapshotPart::Footer => {}
-        }
-    }
-    store.loaded();
+    let memory_bytes = (24 << 10) + usize::from(cut_bytes);
+    let target = Target { memory_bytes, ..Target::unlimited(Kind::Mokv) };
+    let Ok((_, parts)) = backup.restore(&target, |_, _, _| {}) else { return };
+    let store = load(parts).expect("the first pass has accepted the file");
     assert_eq!(store.len() as u64, keys);
 });

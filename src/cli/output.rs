@@ -12,9 +12,9 @@ use mokv_client::Item;
 use serde::Serialize;
 
 use super::exit::CliError;
+use crate::backup::Progress;
 use crate::escape::escape_except;
 pub(crate) use crate::escape::{escape, write_json};
-use crate::server::backup::Progress;
 
 /// The output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]

@@ -1,24 +1,15 @@
 //! `etcdserverpb.Maintenance/Snapshot`: sends the store as a file, and then its SHA-256.
 //!
 //! mökv's client gets a snapshot as members write it to their disks (`storage/snapshot`), in the latest
-//! format that both know. All others get the database of etcd (`etcd_backup`).
-
-use std::collections::VecDeque;
-
-use bytes::Bytes;
-use ring::digest::{self, SHA256};
+//! format that both know. All others get the database of etcd (`backup/etcd`).
 
 use super::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
 use super::error::Error;
-use super::etcd_backup::EtcdEncoder;
-use super::maintenance::ETCD_VERSION;
+use crate::backup::etcd::EtcdEncoder;
+use crate::backup::{ETCD_VERSION, Encoder, Writer};
 use crate::proto::etcdserverpb::{ResponseHeader, SnapshotRequest, SnapshotResponse};
-use crate::storage::SnapshotEncoder;
-use crate::store::{Page, Reader, View, messages};
-use crate::types::{AuthPart, Format, SnapshotMeta};
-
-/// The most bytes of the file in one message. Most clients refuse messages above 4 MiB.
-const MAX_BLOB_BYTES: usize = 1 << 20;
+use crate::store::{Reader, View};
+use crate::types::{Format, SnapshotMeta};
 
 /// Works without a leader, so that the data of a lost cluster can be saved.
 pub(super) fn snapshot(
@@ -40,13 +31,13 @@ pub(super) fn snapshot(
     let (status, store) = (cx.replica.status(), cx.replica.store());
     let meta = SnapshotMeta { index: status.applied, term: status.term, ..SnapshotMeta::default() };
     let encoder = match is_own {
-        true => BackupEncoder::Own(Some(Box::new(snapshot))),
-        false => BackupEncoder::Etcd(Box::new(EtcdEncoder::new(&meta, view.revision()))),
+        true => Encoder::Native(Some(Box::new(snapshot))),
+        false => Encoder::Etcd(Box::new(EtcdEncoder::new(&meta, view.revision()))),
     };
     Ok(Reply::Stream(Box::new(Sending {
         view,
         has_pages: true,
-        file: BackupFile::new(encoder),
+        file: Writer::new(encoder),
         header: cx.replica.header(),
         payload_bytes: store.payload_bytes() as u64,
         sent_bytes: 0,
@@ -56,7 +47,7 @@ pub(super) fn snapshot(
 struct Sending {
     view: View,
     has_pages: bool,
-    file: BackupFile,
+    file: Writer,
     header: ResponseHeader,
     /// An estimate of the file's size, for progress bars.
     payload_bytes: u64,
@@ -68,8 +59,8 @@ impl Stream<SnapshotRequest, SnapshotResponse> for Sending {
         let (store, part_bytes) = (cx.replica.store(), cx.shared.limits.part_bytes);
         if let Some(blob) = self.file.take() {
             let (len_bytes, version) = match &self.file.encoder {
-                BackupEncoder::Own(_) => (None, ""),
-                BackupEncoder::Etcd(encoder) => (encoder.len_bytes(), ETCD_VERSION),
+                Encoder::Native(_) => (None, ""),
+                Encoder::Etcd(encoder) => (encoder.len_bytes(), ETCD_VERSION),
             };
             self.sent_bytes += blob.len() as u64;
             let remaining_bytes =
@@ -84,8 +75,7 @@ impl Stream<SnapshotRequest, SnapshotResponse> for Sending {
             }
             self.has_pages = !page.is_last;
             self.file.push(page);
-        } else if matches!(self.file.encoder, BackupEncoder::Etcd(_)) && !store.is_open(&self.view)
-        {
+        } else if matches!(self.file.encoder, Encoder::Etcd(_)) && !store.is_open(&self.view) {
             // The store no longer counts the versions that the encoder holds.
             return Err(Error::BackupEnded.into());
         } else if !self.file.finish_some(part_bytes) {
@@ -96,73 +86,12 @@ impl Stream<SnapshotRequest, SnapshotResponse> for Sending {
 
     fn shed(&mut self, max_items: usize, _: &mut Context<'_>) -> bool {
         match &mut self.file.encoder {
-            BackupEncoder::Own(_) => true,
-            BackupEncoder::Etcd(encoder) => encoder.shed(max_items),
+            Encoder::Native(_) => true,
+            Encoder::Etcd(encoder) => encoder.shed(max_items),
         }
     }
 
     fn close(&mut self, cx: &mut Context<'_>) {
         cx.replica.reader().close(&self.view);
-    }
-}
-
-/// The format of a backup.
-pub(crate) enum BackupEncoder {
-    /// `None` after the footer.
-    Own(Option<Box<SnapshotEncoder>>),
-    Etcd(Box<EtcdEncoder>),
-}
-
-/// Turns the pages of a view into the bytes of a backup.
-pub(crate) struct BackupFile {
-    encoder: BackupEncoder,
-    pieces: VecDeque<Bytes>,
-    /// Covers the bytes that were taken. `None` once it is among the pieces.
-    digest: Option<digest::Context>,
-}
-
-impl BackupFile {
-    pub(crate) fn new(encoder: BackupEncoder) -> BackupFile {
-        BackupFile { encoder, pieces: VecDeque::new(), digest: Some(digest::Context::new(&SHA256)) }
-    }
-
-    /// Adds a page.
-    pub(crate) fn push(&mut self, page: Page) {
-        let snapshot = match &mut self.encoder {
-            BackupEncoder::Own(snapshot) => snapshot.as_mut().expect("no page follows the footer"),
-            BackupEncoder::Etcd(encoder) => return encoder.push(page),
-        };
-        self.pieces.extend(snapshot.push_leases(&page.leases));
-        if let Some(part) = page.auth {
-            // With the key, the reader of a backup could make tokens for the running cluster.
-            self.pieces
-                .push_back(snapshot.push_auth(&AuthPart { token_key: Bytes::new(), ..*part }));
-        }
-        let items = messages(&page.versions, true);
-        self.pieces.extend(items.iter().filter_map(|item| snapshot.push(item)));
-        self.pieces.extend(page.claims.iter().map(|part| snapshot.push_claims(part)));
-    }
-
-    /// Does about `max_bytes` of the work after the last page, once all bytes so far are taken. Returns
-    /// false if none was left.
-    pub(crate) fn finish_some(&mut self, max_bytes: usize) -> bool {
-        let piece = match &mut self.encoder {
-            BackupEncoder::Own(snapshot) => snapshot.take().map(|it| it.finish()),
-            BackupEncoder::Etcd(encoder) => encoder.next(max_bytes),
-        };
-        let hash = || Some(Bytes::copy_from_slice(self.digest.take()?.finish().as_ref()));
-        let Some(piece) = piece.or_else(hash) else { return false };
-        self.pieces.extend(Some(piece).filter(|piece| !piece.is_empty()));
-        true
-    }
-
-    /// Returns the next bytes of the file, if there are any yet.
-    pub(crate) fn take(&mut self) -> Option<Bytes> {
-        let mut piece = self.pieces.pop_front()?;
-        if piece.len() > MAX_BLOB_BYTES {
-            self.pieces.push_front(piece.split_off(MAX_BLOB_BYTES));
-        }
-        self.digest.iter_mut().for_each(|digest| digest.update(&piece));
-        Some(piece)
     }
 }

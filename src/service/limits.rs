@@ -113,11 +113,11 @@ impl Limits {
     /// The least interval of progress notifications, as in etcd.
     pub const MIN_PROGRESS_INTERVAL_MS: u64 = 100;
     /// The least time to live of a lease, in seconds, as in etcd. A shorter one is raised to it.
-    pub const MIN_TTL_S: i64 = 2;
+    pub const MIN_TTL_S: i64 = crate::types::Lease::MIN_TTL_S;
     /// The longest time to live of a lease, in seconds, as in etcd.
-    pub const MAX_TTL_S: i64 = 9_000_000_000;
+    pub const MAX_TTL_S: i64 = crate::types::Lease::MAX_TTL_S;
     /// The most leases. A snapshot copies all of them without a pause.
-    pub const MAX_LEASES: usize = 2_000_000;
+    pub const MAX_LEASES: usize = crate::types::Lease::MAX_COUNT;
     /// The most memory of a list of the keys of a lease, which is one response.
     pub const MAX_LISTED_BYTES: usize = 32 * MIB;
 

@@ -3,14 +3,12 @@
 use super::admin::{not_leader, transfer};
 use super::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
 use super::error::Error;
+use crate::backup::ETCD_VERSION;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::{self as pb, AlarmType};
 use crate::replica::Role;
 use crate::store::{StateHash, Version, View};
 use crate::types::Revision;
-
-/// The version of etcd whose API this is. Kubernetes asks for at least 3.5.13.
-pub const ETCD_VERSION: &str = "3.6.0";
 
 /// Lists the alarms. They cannot be set or disarmed, and clear by themselves.
 pub(super) fn alarm(

@@ -10,7 +10,7 @@
 //!   record      describes ended calls, for the logs and for `top`
 //!   methods     one row for each method                        decoding
 //!   handlers    native, kv, range, range_stream, watch, lease, lock, election, queue, cluster,
-//!               maintenance, backup, etcd_backup, auth, admin, overview, top, browse, health, reflection
+//!               maintenance, backup, auth, admin, overview, top, browse, health, reflection
 //!   context     the waits of a handler, and streams            response, watchers, claims, token, jwt, password
 //!   budget, limits, error
 //! ```
@@ -32,7 +32,6 @@ mod decoding;
 mod dispatch;
 mod election;
 mod error;
-mod etcd_backup;
 mod guard;
 mod health;
 mod jwt;
@@ -62,19 +61,17 @@ mod turns;
 mod watch;
 mod watchers;
 
-pub(crate) use backup::{BackupEncoder, BackupFile};
+pub use crate::backup::ETCD_VERSION;
 pub use budget::{Budget, Permit};
 pub use call::{Head, Input, Output};
 pub use call_id::SERVICE_EXECUTOR;
 pub use context::CallId;
 pub use dispatch::{Action, Config, Service};
 pub use error::{Api, Code, Error, Outcome, Status};
-pub(crate) use etcd_backup::{EtcdEncoder, LeaseRecord};
 pub use health::Probe;
 pub use jwt::{Bearer, Jwt};
 pub use limits::Limits;
 pub use loans::{Batch, Loan, Relayed, Returned};
-pub use maintenance::ETCD_VERSION;
 pub use mesh::{Message, ShardRead};
 pub use methods::{Access, Method, Mode, Request, Response, Right, Row, Shape};
 pub use pages::Page;

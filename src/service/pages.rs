@@ -5,8 +5,8 @@
 use serde_json::json;
 
 use super::error::{Api, Error};
-use super::maintenance::ETCD_VERSION;
 use super::methods::{Method, Request, Response};
+use crate::backup::ETCD_VERSION;
 use crate::proto::etcdserverpb::{self as pb, AlarmType};
 use crate::proto::mokv::v1;
 use crate::replica::Role;

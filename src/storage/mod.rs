@@ -34,7 +34,6 @@
 //! from its peers. Without peers, an operator can [`salvage()`] what is intact.
 
 mod acceptor;
-pub mod bolt;
 mod crash_disk;
 mod data_dir;
 mod dual_record;

@@ -93,6 +93,15 @@ pub struct Lease {
     pub left_ms: Option<u64>,
 }
 
+impl Lease {
+    /// The least time to live, in seconds.
+    pub const MIN_TTL_S: i64 = 2;
+    /// The longest time to live, in seconds.
+    pub const MAX_TTL_S: i64 = 9_000_000_000;
+    /// The most leases of a store.
+    pub const MAX_COUNT: usize = 2_000_000;
+}
+
 /// The start of the history in a snapshot. The first format has none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistoryStart {

@@ -5,8 +5,7 @@ use std::io::{Cursor, Read};
 use std::path::Path;
 
 use flate2::read::GzDecoder;
-use mokv::server::ServeError;
-use mokv::server::backup::etcd::Import;
+use mokv::backup::{Backup, Error, Kind, Target};
 use mokv::storage::SnapshotPart;
 use mokv_client::etcdserverpb::WatchCreateRequest;
 use serde_json::{Value, json};
@@ -119,8 +118,7 @@ fn a_damaged_meta_page_gives_the_commit_of_the_other_and_a_warning() {
         let mut file = file.clone();
         file[page * PAGE_BYTES..][..PAGE_BYTES].fill(0);
         assert!(convert(&file, usize::MAX).expect("one page is enough") == intact);
-        let import =
-            Import::scan(Cursor::new(&file), file.len() as u64, true, 1 << 20, &|_, _, _| {});
+        let import = Backup::open(Cursor::new(file), true, 1 << 20, &|_, _, _| {});
         assert!(import.expect("it was converted").warnings.concat().contains("the last commit"));
     }
 }
@@ -201,12 +199,29 @@ async fn a_bad_file_is_refused_with_its_cause_and_leaves_nothing() {
         (renamed(b"authEnabled"), skip, "bucket `auth` has an invalid record"),
         (renamed(b"authUsers"), skip, "no bucket `authUsers`"),
         (replaced(b"storageVersion3.7", b'8'), skip, "from etcd 3.8"),
-        (fixture("long-key.db"), "", r#"key "x\x1b[2Jkkk"#),
-        (fixture("long-key.db"), "", "it has 4097 bytes, and the limit is 4096"),
-        (fixture("large-value.db"), "", r#"the value of "x-large" is too large"#),
     ] {
         fs::write(dir.path().join("db"), file).expect("the directory is writable");
         refused(dir.path(), flags, cause).await;
+    }
+}
+
+#[tokio::test]
+async fn an_oversized_key_stops_only_a_restore_for_mokv() {
+    for (file, cause) in [
+        (fixture("long-key.db"), r#"key "x\x1b[2Jkkk"#),
+        (fixture("long-key.db"), "it has 4097 bytes, and the limit is 4096"),
+        (fixture("large-value.db"), r#"the value of "x-large" is too large"#),
+    ] {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let run = async |line| snapshot(dir.path(), line).await;
+        fs::write(dir.path().join("db"), file).expect("the directory is writable");
+        run("restore db --data-dir data").await.says(1, cause);
+        run("convert db new.mokv").await.says(1, cause);
+        assert_eq!(fs::read_dir(dir.path()).expect("it exists").count(), 1, "{cause}");
+        run("convert db new.db --to etcd").await.ok();
+        run("status new.db").await.says(0, cause);
+        run("convert db new.mokv --skip-oversized-keys").await.says(0, cause);
+        run("restore db --data-dir data --skip-oversized-keys").await.says(0, "are skipped");
     }
 }
 
@@ -248,11 +263,12 @@ fn keys_beyond_the_memory_are_refused() {
     let error = convert(&fixture("member.db"), 10 << 10).expect_err("there are 117 keys");
     assert!(error.to_string().contains("the file is too large"), "{error}");
     let file = fixture("member.db");
-    let import = Import::scan(Cursor::new(&file), file.len() as u64, true, 1 << 20, &|_, _, _| {});
-    let import = import.expect("it is intact");
-    let error = import.check_memory(16 << 10).expect_err("one value and its key have 13 KB");
+    let import = Backup::open(Cursor::new(file), true, 1 << 20, &|_, _, _| {});
+    let mut import = import.expect("it is intact");
+    let target = |memory_bytes| Target { memory_bytes, ..Target::unlimited(Kind::Mokv) };
+    let error = import.plan(&target(16 << 10)).expect_err("one value and its key have 13 KB");
     assert!(error.to_string().contains("raise --max-memory-bytes"), "{error}");
-    import.check_memory(32 << 10).expect("the keys fit");
+    import.plan(&target(32 << 10)).expect("the keys fit");
 }
 
 #[test]
@@ -275,11 +291,9 @@ fn no_damage_to_the_start_of_a_page_panics_or_loses_a_key_silently() {
     assert!(refusals > 100, "{refusals}");
 }
 
-fn convert(file: &[u8], max_memory_bytes: usize) -> Result<Vec<SnapshotPart>, ServeError> {
-    let len_bytes = file.len() as u64;
-    let import =
-        Import::scan(Cursor::new(file.to_vec()), len_bytes, true, max_memory_bytes, &|_, _, _| {})?;
-    import.select(usize::MAX, 0, |_| {})?.collect()
+fn convert(file: &[u8], max_memory_bytes: usize) -> Result<Vec<SnapshotPart>, Error> {
+    let backup = Backup::open(Cursor::new(file.to_vec()), true, max_memory_bytes, &|_, _, _| {})?;
+    backup.restore(&Target::unlimited(Kind::Mokv), |_, _, _| {})?.1.collect()
 }
 
 pub(crate) fn fixture(name: &str) -> Vec<u8> {

@@ -29,10 +29,17 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("src/storage", &["storage", "types", "proto", "prng"]),
     ("src/store", &["store", "types", "proto"]),
     ("src/replica", &["replica", "store", "storage", "raft", "gossip", "types", "proto", "prng"]),
-    ("src/service", &["service", "replica", "store", "storage", "raft", "types", "proto"]),
+    ("src/backup", &["backup", "store", "storage", "types", "proto", "prng"]),
+    (
+        "src/service",
+        &["service", "backup", "replica", "store", "storage", "raft", "types", "proto"],
+    ),
     (
         "sim/src",
-        &["service", "replica", "store", "storage", "raft", "gossip", "types", "proto", "prng"],
+        &[
+            "service", "backup", "replica", "store", "storage", "raft", "gossip", "types", "proto",
+            "prng",
+        ],
     ),
     ("src/archive", &["archive", "proto", "prng"]),
     ("src/runtime", &["runtime"]),
@@ -41,10 +48,10 @@ const LAYERS: &[(&str, &[&str])] = &[
         "src/server",
         &[
             "server", "rpc", "runtime", "service", "replica", "store", "storage", "raft", "gossip",
-            "types", "proto", "escape",
+            "types", "proto", "escape", "backup",
         ],
     ),
-    ("src/cli", &["cli", "text", "escape", "server", "archive"]),
+    ("src/cli", &["cli", "text", "escape", "server", "archive", "backup"]),
 ];
 
 /// The paths of pure state machines: inputs and `now` go in, actions come out.
@@ -56,6 +63,7 @@ const PURE: &[&str] = &[
     "src/storage",
     "src/store",
     "src/replica",
+    "src/backup",
     "src/service",
     "src/archive",
     "sim/src",
@@ -140,7 +148,8 @@ const BANS: &[Ban] = &[
             "src/replica/message.rs",
             "src/types",
             "src/storage/snapshot",
-            "src/server/backup/etcd",
+            "src/server/backup/directory.rs",
+            "src/backup/etcd",
             "src/archive/segment.rs",
         ],
         why: "only the log, snapshots, archives, peer messages, the service and its transports encode messages",

@@ -16,11 +16,12 @@ use crate::archive::{
     Base, Bucket, Catalog, Error, KeyValue, MARKER, Moment, Point, Segment, Timeline, Unrestorable,
     VERSION,
 };
+use crate::backup::Backup;
 use crate::cli::exit::{CliError, tell};
 use crate::cli::input::moment::show_time;
 use crate::cli::input::values;
 use crate::cli::output::{escape, progress};
-use crate::server::backup::{self, Verified};
+use crate::server::memory_limit_bytes;
 
 const MARKER_TEXT: &str = "mokv archive, format ";
 
@@ -246,16 +247,15 @@ impl Archive {
     }
 
     /// Downloads and verifies a base.
-    pub(crate) fn base(&self, timeline: &Timeline, base: &Base) -> Result<Verified, Error> {
+    pub(crate) fn base(&self, timeline: &Timeline, base: &Base) -> Result<Backup, Error> {
         let (file, progress) = (temporary_file()?, progress());
         let out = BufWriter::with_capacity(1 << 20, &file);
         timeline.read_base(base, out, |bytes| progress("downloading", bytes, base.bytes))?;
         let damaged = |why: String| Error::Damaged(timeline.base_name(base), why);
-        let backup = backup::verify_file(file, false, &progress).map_err(|error| match error
-            .downcast::<io::Error>(
-        ) {
-            Ok(error) => Error::Io(*error),
-            Err(error) => damaged(error.to_string()),
+        let backup = Backup::open(file, false, memory_limit_bytes(0), &progress);
+        let backup = backup.map_err(|error| match error.is_damage() {
+            true => damaged(error.to_string()),
+            false => Error::Io(io::Error::other(error)),
         })?;
         match backup.summary.revision {
             revision if revision == base.revision => Ok(backup),
@@ -264,7 +264,7 @@ impl Archive {
     }
 
     /// Returns the state at a point, with its history. Uses an earlier base in place of a lost one.
-    pub(crate) fn backup(&self, point: &Point) -> Result<Verified, CliError> {
+    pub(crate) fn backup(&self, point: &Point) -> Result<Backup, CliError> {
         let mut catalog = self.catalog(point.timeline, Some(point.moment()))?;
         let (mut lost, mut loss) = (Vec::new(), None);
         let at = Some(Moment::Revision(point.revision));
@@ -285,7 +285,6 @@ impl Archive {
                 ));
             }
             match self.base(&catalog.timeline, &base) {
-                Ok(backup) if base.revision == point.revision => return Ok(backup),
                 Ok(backup) => return self.replay(&catalog, backup, point.revision),
                 Err(error) if error.is_loss() => {
                     (catalog, loss) = (self.catalog(point.timeline, None)?, Some(error));
@@ -296,7 +295,7 @@ impl Archive {
         }
     }
 
-    fn replay(&self, catalog: &Catalog, base: Verified, last: u64) -> Result<Verified, CliError> {
+    fn replay(&self, catalog: &Catalog, base: Backup, last: u64) -> Result<Backup, CliError> {
         let (revisions, mut ttls) = (base.summary.revision + 1..=last, BTreeMap::new());
         let mut changes = Replayed::new(revisions.clone()).map_err(|error| self.failed(error))?;
         self.segments(catalog, revisions, |segment, bytes| {
@@ -316,6 +315,9 @@ impl Archive {
         revisions: RangeInclusive<u64>,
         mut each: impl FnMut(Segment, &[u8]) -> Result<(), CliError>,
     ) -> Result<(), CliError> {
+        if revisions.is_empty() {
+            return Ok(());
+        }
         let (mut segments, progress) =
             (catalog.segments(*revisions.start(), *revisions.end()), progress());
         let (total, at) = (segments.left_bytes(), Some(Moment::Revision(*revisions.end())));

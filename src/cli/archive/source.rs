@@ -15,10 +15,10 @@ use tokio::time::sleep;
 
 use super::spool::{in_temporary_directory, temporary_file};
 use crate::archive::{Base, KeyValue};
+use crate::backup;
 use crate::cli::exit::CliError;
 use crate::cli::file::Paced;
 use crate::cli::input::moment::now_ms;
-use crate::server::backup;
 
 /// The pause between two reads of the source's revision, which show the lag and a member that is cut off.
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
@@ -134,7 +134,7 @@ pub(super) async fn download(source: FeedSource) -> Result<(Base, File), CliErro
         file = spawn_blocking(write).await.expect("a write does not panic").map_err(unwritable)?;
     }
     let file = file.file;
-    let verify = move || backup::revision_of(&file).map(|revision| (revision, file));
+    let verify = move || backup::inspect(&file).map(|it| (it.revision, file));
     let verified = spawn_blocking(verify).await.expect("a verification does not panic");
     let (revision, file) = verified.map_err(|error| CliError::Failed(error.to_string()))?;
     Ok((Base { revision, time_ms, users, bytes: 0 }, file))

@@ -9,9 +9,8 @@ use std::os::unix::fs::FileExt;
 use bytes::Bytes;
 
 use crate::archive::{KeyValue, Segment, Spool};
+use crate::backup::Changes;
 use crate::cli::exit::tell;
-use crate::server::ServeError;
-use crate::server::backup::Changes;
 
 pub(super) fn temporary_file() -> io::Result<File> {
     tempfile::tempfile().map_err(in_temporary_directory)
@@ -110,14 +109,14 @@ impl Replayed {
 }
 
 impl Changes for Replayed {
-    fn rewind(&mut self) -> Result<(), ServeError> {
+    fn rewind(&mut self) -> io::Result<()> {
         self.next = 0;
         Ok(())
     }
 
-    fn next(&mut self) -> Result<Option<Vec<KeyValue>>, ServeError> {
+    fn next(&mut self) -> io::Result<Option<Vec<KeyValue>>> {
         let Some(range) = self.items.ranges.get(self.next) else { return Ok(None) };
-        let segment = Segment::decode(&self.items.read(range)?)?;
+        let segment = Segment::decode(&self.items.read(range)?).map_err(io::Error::other)?;
         self.next += 1;
         let changes = (segment.first..).zip(segment.changes);
         let wanted = changes.filter(|(revision, _)| self.revisions.contains(revision));

@@ -9,6 +9,7 @@ use clap::Subcommand;
 use flate2::bufread::MultiGzDecoder;
 use tempfile::NamedTempFile;
 
+use crate::backup::{self, Backup, Kind, Summary, Target, native};
 use crate::cli::archive::{Archive, is_archive};
 use crate::cli::client::ClientArgs;
 use crate::cli::config::{self, ServeArgs};
@@ -16,7 +17,8 @@ use crate::cli::exit::{CliError, tell};
 use crate::cli::file::{self, about, directory_of};
 use crate::cli::input::moment::{self, Moment};
 use crate::cli::output::{Format, Printer, progress};
-use crate::server::backup::{self, Summary, Verified, Verifier};
+use crate::server::backup::{self as files, Verifier};
+use crate::server::memory_limit_bytes;
 
 /// The commands for backups.
 #[derive(Debug, Subcommand)]
@@ -45,6 +47,9 @@ pub(crate) enum SnapshotCommand {
         /// Drop the history, so that watchers read the keys again; goes with --bump-revision
         #[arg(long)]
         mark_compacted: bool,
+        /// Leave out the keys of etcd that are too large for mokv, instead of failing
+        #[arg(long)]
+        skip_oversized_keys: bool,
         #[command(flatten)]
         serve: Box<ServeArgs>,
     },
@@ -68,7 +73,10 @@ pub(crate) enum SnapshotCommand {
         at: At,
         /// The format of the new file [default: the other one than that of the source]
         #[arg(long, value_name = "FORMAT", value_enum)]
-        to: Option<Kind>,
+        to: Option<To>,
+        /// Leave out the keys of etcd that are too large for mokv, instead of failing
+        #[arg(long)]
+        skip_oversized_keys: bool,
     },
 }
 
@@ -95,7 +103,7 @@ pub(crate) struct At {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Kind {
+pub(crate) enum To {
     Mokv,
     Etcd,
 }
@@ -127,50 +135,45 @@ pub(crate) fn run(command: SnapshotCommand) -> Result<(), CliError> {
             }
             save_to_stdout(&source, &client)
         }
-        SnapshotCommand::Save { file, source, keep, client } => {
-            if source.salvage.is_some() && file.exists() {
-                let why =
-                    format!("{} exists, and may have more data; give a new name", file.display());
-                return Err(CliError::Usage(why));
-            }
-            check_target(&file)?;
-            if keep.is_some() && file.extension().is_none() {
-                let why = "--keep finds other backups by their extension; give the file one";
-                return Err(CliError::Usage(why.to_owned()));
-            }
-            let (may_be_old, summary) = file::replace(&file, |part| {
-                let may_be_old = copy(&source, &client, &mut part.as_file(), &file)?;
-                Ok((may_be_old, verify(part.path(), false)?.summary))
-            })?;
-            print(Printer::stdout(), &summary, client.output)?;
-            match keep {
-                Some(_) if may_be_old => tell("mokv: --keep removes nothing: others may have more"),
-                Some(keep) => remove_older(&file, &summary.cluster, keep as usize)?,
-                None => {}
-            }
-            Ok(())
-        }
-        SnapshotCommand::Restore { input, at, bump_revision, mark_compacted, serve } => {
+        SnapshotCommand::Save { file, source, keep, client } => save(&file, &source, keep, &client),
+        SnapshotCommand::Restore {
+            input,
+            at,
+            bump_revision,
+            mark_compacted,
+            skip_oversized_keys,
+            serve,
+        } => {
             if mark_compacted != (bump_revision > 0) {
                 let why = "--bump-revision above 0 and --mark-compacted need each other; give both";
                 return Err(CliError::Usage(why.to_owned()));
             }
-            restore(&input, &at, bump_revision, &serve)
+            restore(&input, &at, bump_revision, skip_oversized_keys, &serve)
         }
         SnapshotCommand::Status { input, at, output } => {
-            print(Printer::stdout(), &input.read(&at)?.0.summary, output)
+            let (mut backup, _copy) = input.read(&at)?;
+            if let Err(refusal) = backup.plan(&Target::unlimited(Kind::Mokv)) {
+                tell(&format!("mokv: warning: a restore for mokv would fail: {refusal}"));
+            }
+            print(Printer::stdout(), &backup.summary, output)
         }
-        SnapshotCommand::Convert { input, converted, at, to } => {
+        SnapshotCommand::Convert { input, converted, at, to, skip_oversized_keys } => {
             if converted.as_os_str() == "-" || converted == input.file {
                 return Err(CliError::Usage(
                     "give the converted backup a file name of its own".into(),
                 ));
             }
             check_target(&converted)?;
-            let (backup, _copy) = input.read(&at)?;
-            let is_for_etcd = to.map_or(backup.summary.etcd.is_none(), |to| to == Kind::Etcd);
+            let (mut backup, _copy) = input.read(&at)?;
+            let is_for_etcd = to.map_or(backup.summary.etcd.is_none(), |to| to == To::Etcd);
+            let kind = if is_for_etcd { Kind::Etcd } else { Kind::Mokv };
+            let target = Target { skips_oversized: skip_oversized_keys, ..Target::unlimited(kind) };
+            input.check_plan(&mut backup, &target)?;
             let summary = file::replace(&converted, |part| {
-                backup::convert(backup, is_for_etcd, &mut part.as_file(), progress())
+                let progress = progress();
+                backup
+                    .restore(&target, move |_, done, total| progress("converting", done, total))
+                    .and_then(|(_, parts)| backup::write(parts, kind, &mut part.as_file()))
                     .map_err(|error| about(&converted, error))?;
                 Ok(verify(part.path(), false)?.summary)
             })?;
@@ -181,7 +184,7 @@ pub(crate) fn run(command: SnapshotCommand) -> Result<(), CliError> {
 
 impl Input {
     /// Verifies the backup, or puts one together from an archive.
-    fn read(&self, at: &At) -> Result<(Verified, Option<NamedTempFile>), CliError> {
+    fn read(&self, at: &At) -> Result<(Backup, Option<NamedTempFile>), CliError> {
         let has_moment = at.moment.is_some() || at.timeline.is_some();
         if !(is_archive(&self.file) || has_moment && self.file.is_dir()) {
             let why =
@@ -194,8 +197,18 @@ impl Input {
         Ok((backup, None))
     }
 
+    /// Prints the warnings of the plan, or returns its refusal.
+    fn check_plan(&self, backup: &mut Backup, target: &Target) -> Result<(), CliError> {
+        let plan = backup.plan(target).map_err(|error| match error {
+            backup::Error::Bump(..) => CliError::Usage(error.to_string()),
+            _ => about(&self.file, error),
+        })?;
+        plan.warnings.iter().for_each(|warning| tell(&format!("mokv: warning: {warning}")));
+        Ok(())
+    }
+
     /// Verifies the backup. It is read several times, so a stream or a gzipped file is copied first.
-    pub(super) fn verify(&self) -> Result<(Verified, Option<NamedTempFile>), CliError> {
+    pub(super) fn verify(&self) -> Result<(Backup, Option<NamedTempFile>), CliError> {
         let failed = |error: io::Error| about(&self.file, error);
         let open = || fs::File::open(&self.file).map(BufReader::new);
         let mut stream: Box<dyn BufRead> = if self.file.as_os_str() == "-" {
@@ -248,6 +261,38 @@ fn check_target(path: &Path) -> Result<(), CliError> {
     target.map(drop).ok_or_else(refusal)
 }
 
+fn save(
+    file: &Path,
+    source: &Source,
+    keep: Option<u32>,
+    client: &ClientArgs,
+) -> Result<(), CliError> {
+    if source.salvage.is_some() && file.exists() {
+        let why = format!("{} exists, and may have more data; give a new name", file.display());
+        return Err(CliError::Usage(why));
+    }
+    check_target(file)?;
+    if keep.is_some() && file.extension().is_none() {
+        let why = "--keep finds other backups by their extension; give the file one";
+        return Err(CliError::Usage(why.to_owned()));
+    }
+    let (may_be_old, summary) = file::replace(file, |part| {
+        let may_be_old = copy(source, client, &mut part.as_file(), file)?;
+        Ok((may_be_old, verify(part.path(), false)?.summary))
+    })?;
+    print(Printer::stdout(), &summary, client.output)?;
+    match keep {
+        Some(_) if summary.etcd.is_some() => tell(
+            "mokv: warning: --keep removes nothing: snapshots of etcd name no cluster, so the others \
+             may be of another one; remove old ones yourself",
+        ),
+        Some(_) if may_be_old => tell("mokv: --keep removes nothing: others may have more"),
+        Some(keep) => remove_older(file, &summary.cluster, keep as usize)?,
+        None => {}
+    }
+    Ok(())
+}
+
 fn save_to_stdout(source: &Source, client: &ClientArgs) -> Result<(), CliError> {
     if io::stdout().is_terminal() {
         let why = "a backup is binary; redirect standard output, or name a file";
@@ -269,8 +314,8 @@ fn copy(
 ) -> Result<bool, CliError> {
     let Some(dir) = &source.data_dir else { return download(client, out, name) };
     let copied = match source.salvage {
-        None => backup::copy_stopped(dir, out),
-        Some(extent) => backup::salvage(dir, extent == Extent::All, out, |finding| {
+        None => files::copy_stopped(dir, out),
+        Some(extent) => files::salvage(dir, extent == Extent::All, out, |finding| {
             // A closed stderr must not end the salvage.
             let _ = writeln!(io::stderr(), "{finding}");
         }),
@@ -313,7 +358,10 @@ fn remove_older(path: &Path, cluster: &str, keep: usize) -> Result<(), CliError>
         if metadata.is_file()
             && !is_new
             && other.extension() == path.extension()
-            && backup::cluster_of(&other).is_some_and(|id| id == cluster)
+            && fs::File::open(&other)
+                .ok()
+                .and_then(native::cluster_of)
+                .is_some_and(|id| id == cluster)
         {
             backups.push((metadata.modified().map_err(failed)?, other));
         }
@@ -323,19 +371,22 @@ fn remove_older(path: &Path, cluster: &str, keep: usize) -> Result<(), CliError>
     backups[..older].iter().try_for_each(|(_, backup)| fs::remove_file(backup)).map_err(failed)
 }
 
-fn restore(input: &Input, at: &At, bump: u64, serve: &ServeArgs) -> Result<(), CliError> {
+fn restore(
+    input: &Input,
+    at: &At,
+    bump: u64,
+    skips_oversized: bool,
+    serve: &ServeArgs,
+) -> Result<(), CliError> {
     let settings = config::resolve(serve)?.settings;
     config::etcd::unread_variables().inspect(|it| tell(&format!("mokv: warning: {it}")));
     // A damaged backup must leave the data directory empty.
-    let (backup, _copy) = input.read(at)?;
-    let max_bump = backup::MAX_BUMPED_REVISION.saturating_sub(backup.summary.revision);
-    if bump > max_bump {
-        return Err(CliError::Usage(format!(
-            "--bump-revision {bump} is too large; give at most {max_bump}"
-        )));
-    }
+    let (mut backup, _copy) = input.read(at)?;
+    let memory_bytes = memory_limit_bytes(settings.max_memory_bytes);
+    let target = Target { kind: Kind::Mokv, memory_bytes, bump, skips_oversized };
+    input.check_plan(&mut backup, &target)?;
     let etcd = backup.summary.etcd.clone();
-    let identity = backup::restore(&settings, backup, bump, progress())
+    let identity = files::restore(&settings, backup, &target, progress())
         .map_err(|error| about(&input.file, error))?;
     let mut printer = Printer::stdout();
     etcd.iter().try_for_each(|contents| printer.line(format_args!("{contents}")))?;
@@ -349,14 +400,14 @@ fn restore(input: &Input, at: &At, bump: u64, serve: &ServeArgs) -> Result<(), C
     printer.finish()
 }
 
-fn verify(path: &Path, skips_hash: bool) -> Result<Verified, CliError> {
+fn verify(path: &Path, skips_hash: bool) -> Result<Backup, CliError> {
     verify_as(path, path, skips_hash)
 }
 
 /// Verifies a file that messages call `name`.
-fn verify_as(name: &Path, path: &Path, skips_hash: bool) -> Result<Verified, CliError> {
+fn verify_as(name: &Path, path: &Path, skips_hash: bool) -> Result<Backup, CliError> {
     let backup =
-        backup::verify(path, skips_hash, &progress()).map_err(|error| about(name, error))?;
+        files::verify(path, skips_hash, &progress()).map_err(|error| about(name, error))?;
     for warning in &backup.warnings {
         tell(&format!("mokv: warning: {}: {warning}", name.display()));
     }

@@ -4,8 +4,9 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 
-use super::etcd::directory::{self, DATABASE};
-use super::{Progress, Verified, verify};
+use super::directory::{self, DATABASE};
+use super::verify;
+use crate::backup::{self, Kind, Progress, Target};
 use crate::replica::startup::{self, Backup, Files, Home, find_home};
 use crate::server::data_dir::{self, LOCK_FILE, StdFiles};
 use crate::server::host::machine;
@@ -13,21 +14,20 @@ use crate::server::plan::{listable, random_u64};
 use crate::server::{ServeError, Settings, cannot_open};
 use crate::storage::{FileName, Identity};
 
-/// Restores a backup in an empty data directory, with the newest history that fits in the member's memory.
-/// With a `bump` above 0, the store advances by that many revisions without a change, and is then
-/// compacted. The servers that are restored from one backup form one cluster, which others can join.
+/// Restores a backup in an empty data directory. The servers that are restored from one backup form one
+/// cluster, which others can join.
 ///
 /// # Errors
-/// When the data directory has data or cannot be written, or the keys do not fit in the member's
-/// memory. Then nothing is left of the attempt.
+/// When the data directory has data or cannot be written, or the target cannot hold the backup.
+/// Then nothing is left of the attempt.
 pub fn restore(
     settings: &Settings,
-    backup: Verified,
-    bump: u64,
+    backup: backup::Backup,
+    target: &Target,
     progress: impl Progress,
 ) -> Result<Identity, ServeError> {
     let (dir, mut files) = (&std::path::absolute(&settings.data_dir)?, StdFiles::new(settings));
-    let backup = select(backup, settings.max_memory_bytes, bump, progress)?;
+    let backup = select(backup, target, progress)?;
     let new_dirs: Vec<_> = dir.ancestors().take_while(|dir| !dir.exists()).collect();
     let owner = dir.ancestors().find_map(|dir| dir.metadata().ok());
     let home = find_home(&files, Home::Top).map_err(cannot_open)?;
@@ -64,16 +64,17 @@ pub(in crate::server) fn import(
     let listed = others.len();
     others.retain(|seat| Some(seat.id) != own);
     others.iter_mut().for_each(|seat| seat.peer_urls = listable(&seat.peer_urls));
-    Ok(Backup { listed, others, ..select(verified, max_memory_bytes, 0, |_, _, _| {})? })
+    let memory_bytes = machine::memory_limit_bytes(max_memory_bytes);
+    let target = Target { memory_bytes, ..Target::unlimited(Kind::Mokv) };
+    Ok(Backup { listed, others, ..select(verified, &target, |_, _, _| {})? })
 }
 
 fn select(
-    backup: Verified,
-    max_memory_bytes: usize,
-    bump: u64,
+    backup: backup::Backup,
+    target: &Target,
     progress: impl Progress,
 ) -> Result<Backup, ServeError> {
-    let (origin, bytes) = (backup.origin.wrapping_add(bump).max(1), backup.summary.bytes);
-    let parts = backup.select(machine::memory_limit_bytes(max_memory_bytes), bump, progress)?;
+    let (origin, bytes) = (backup.origin(target), backup.summary.bytes);
+    let parts = Box::new(backup.restore(target, progress)?.1.map(|part| Ok(part?)));
     Ok(Backup { parts, origin, bytes, listed: 0, others: Vec::new() })
 }

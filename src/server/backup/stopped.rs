@@ -1,27 +1,18 @@
-//! Makes a backup without a running server: from a data directory, which it only reads, or from a backup
-//! in the other format.
+//! Makes a backup from the data directory of a stopped server, which it only reads.
 
 use std::io::Write;
 use std::path::Path;
 
 use bytes::Bytes;
 
-use super::{Progress, Verified};
-use crate::replica::startup::{Parts, Rebuilt};
+use crate::backup::{self, Kind};
+use crate::replica::startup::Rebuilt;
 use crate::server::disk::StdDisk;
 use crate::server::host::memory;
 use crate::server::plan::random_u64;
 use crate::server::{ServeError, data_dir};
-use crate::service::{BackupEncoder, BackupFile, EtcdEncoder};
-use crate::storage::{
-    self, FileName, Finding, SEGMENT_BYTES, SnapshotEncoder, SnapshotPart, Storage,
-    read_intact_parts,
-};
-use crate::store::{Page, Version};
+use crate::storage::{self, FileName, Finding, SEGMENT_BYTES, Storage, read_intact_parts};
 use crate::types::{ClusterId, Entry, Index};
-
-/// The payload of one page of a view.
-const PAGE_BYTES: usize = 1 << 20;
 
 /// Writes the store of a stopped server to `out`: its newest snapshot, with all entries of its log.
 /// The last ones may not have been acknowledged.
@@ -37,7 +28,7 @@ pub fn copy_stopped(dir: &Path, out: &mut impl Write) -> Result<(), ServeError> 
         }
         false => "no server has run in this data directory",
     })?;
-    write(Rebuilt::of(&disk, &found, random_u64())?.into_parts(), false, out)
+    write(Rebuilt::of(&disk, &found, random_u64())?, out)
 }
 
 /// Writes the last state before any damage to `out`, or with `skips_damage` all intact data.
@@ -69,67 +60,11 @@ pub fn salvage(
         }
     }
     entries.into_iter().try_for_each(|entry| state.apply(&entry))?;
-    write(state.into_parts(), false, out)
+    write(state, out)
 }
 
-/// Writes a backup in mökv's format or in etcd's, for which it holds all versions in memory.
-///
-/// # Errors
-/// When a file cannot be read or written.
-pub fn convert(
-    backup: Verified,
-    is_for_etcd: bool,
-    out: &mut impl Write,
-    progress: impl Progress,
-) -> Result<(), ServeError> {
-    let parts =
-        backup.select(usize::MAX, 0, move |_, done, total| progress("converting", done, total))?;
-    write(parts, is_for_etcd, out)
-}
-
-/// Writes a backup in one of the two formats.
-fn write(mut parts: Parts, is_for_etcd: bool, out: &mut impl Write) -> Result<(), ServeError> {
-    let Some(SnapshotPart::Header { cluster, meta, compacted, keys }) = parts.next().transpose()?
-    else {
-        unreachable!("a snapshot begins with its header");
-    };
-    let mut file = BackupFile::new(match is_for_etcd {
-        true => BackupEncoder::Etcd(
-            EtcdEncoder::new(&meta, compacted.map_or(meta.revision, |it| it.revision)).into(),
-        ),
-        false => BackupEncoder::Own(Some(
-            SnapshotEncoder::with_keys(cluster, &meta, compacted, keys).into(),
-        )),
-    });
-    for part in parts {
-        let mut page = Page::default();
-        match part? {
-            SnapshotPart::Items(items) => page.versions = items.iter().map(Version::from).collect(),
-            SnapshotPart::Leases(leases) => page.leases = leases,
-            SnapshotPart::Auth(part) => page.auth = Some(part.into()),
-            SnapshotPart::Claims(part) => page.claims = Some(part),
-            SnapshotPart::Header { .. } => {}
-            SnapshotPart::Footer => page.is_last = true,
-        }
-        write_page(&mut file, page, out)?;
-    }
-    Ok(())
-}
-
-/// Adds a page to a file, and writes the bytes that follow from it.
-pub(super) fn write_page(
-    file: &mut BackupFile,
-    page: Page,
-    out: &mut impl Write,
-) -> Result<(), ServeError> {
-    let is_last = page.is_last;
-    file.push(page);
-    loop {
-        std::iter::from_fn(|| file.take()).try_for_each(|piece| out.write_all(&piece))?;
-        if !is_last || !file.finish_some(PAGE_BYTES) {
-            return Ok(());
-        }
-    }
+fn write(mut state: Rebuilt, out: &mut impl Write) -> Result<(), ServeError> {
+    Ok(backup::save(&mut state.store, state.cluster, state.meta, Kind::Mokv, out)?)
 }
 
 /// Copies recovered entries, which would keep whole segments in memory.

@@ -2,30 +2,52 @@
 
 use std::io::{self, Write};
 
-use ring::digest::{Context, SHA256};
 use tempfile::NamedTempFile;
 
-use super::Summary;
+use crate::backup::{Error, Kind, Summary, kind_of, native};
 use crate::server::ServeError;
-use crate::storage::{BLOCK_BYTES, SnapshotDecoder, SnapshotSummary, snapshot_format};
+use crate::storage::BLOCK_BYTES;
 
 /// Passes the bytes of a backup on, and verifies them.
 pub struct Verifier<W> {
     out: W,
-    /// The bytes after the last whole block. At the end, they are the SHA-256.
-    rest: Vec<u8>,
-    bytes: u64,
-    digest: Context,
-    decoder: SnapshotDecoder,
-    /// A copy of a backup that does not begin as mökv's. A database of etcd cannot be verified in order.
-    copy: Option<NamedTempFile>,
+    check: Check,
+}
+
+enum Check {
+    /// The first bytes, until they show the format.
+    Front(Vec<u8>),
+    Native(Box<native::Decoder>),
+    /// A copy, because a database of etcd cannot be verified in order.
+    Etcd(NamedTempFile),
+}
+
+impl Check {
+    fn feed(&mut self, bytes: &[u8]) -> io::Result<()> {
+        match self {
+            Check::Front(front) if front.len() + bytes.len() < BLOCK_BYTES => front.extend(bytes),
+            Check::Front(front) => {
+                let front = [&front[..], bytes].concat();
+                *self = match kind_of(&mut io::Cursor::new(&front)) {
+                    Kind::Mokv => Check::Native(Box::default()),
+                    Kind::Etcd => Check::Etcd(NamedTempFile::new()?),
+                };
+                self.feed(&front)?;
+            }
+            Check::Native(decoder) => {
+                decoder.feed(bytes);
+                while decoder.next_part().map_err(io::Error::other)?.is_some() {}
+            }
+            Check::Etcd(copy) => copy.write_all(bytes)?,
+        }
+        Ok(())
+    }
 }
 
 impl<W: Write> Verifier<W> {
     /// Begins a backup that goes to `out`.
     pub fn new(out: W) -> Verifier<W> {
-        let (digest, decoder) = (Context::new(&SHA256), SnapshotDecoder::new());
-        Verifier { out, rest: Vec::new(), bytes: 0, digest, decoder, copy: None }
+        Verifier { out, check: Check::Front(Vec::new()) }
     }
 
     /// Flushes the stream, and returns what the backup contains.
@@ -34,34 +56,18 @@ impl<W: Write> Verifier<W> {
     /// When the backup is incomplete, or the stream fails.
     pub fn finish(mut self) -> Result<Summary, ServeError> {
         self.flush()?;
-        if let Some(mut copy) = self.copy {
-            copy.write_all(&self.rest)?;
-            return Ok(super::verify(copy.path(), false, &|_, _, _| {})?.summary);
+        match self.check {
+            Check::Front(_) => Err(Error::NoBackup.into()),
+            Check::Native(decoder) => Ok(decoder.finish(true)?.0),
+            Check::Etcd(copy) => Ok(super::verify(copy.path(), false, &|_, _, _| {})?.summary),
         }
-        let SnapshotSummary { cluster, meta, items: versions } = self.decoder.finish()?;
-        if self.digest.finish().as_ref() != self.rest {
-            return Err("the backup does not have the SHA-256 at its end".into());
-        }
-        let (revision, cluster) = (meta.revision.0, cluster.to_string());
-        Ok(Summary { revision, versions, bytes: self.bytes, cluster, etcd: None })
     }
 }
 
 impl<W: Write> Write for Verifier<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.out.write_all(bytes)?;
-        self.rest.extend_from_slice(bytes);
-        let blocks = self.rest.drain(..self.rest.len() / BLOCK_BYTES * BLOCK_BYTES);
-        if self.bytes == 0 && blocks.len() > 0 && snapshot_format(blocks.as_slice()).is_none() {
-            self.copy = Some(NamedTempFile::new()?);
-        }
-        self.bytes += blocks.len() as u64;
-        if let Some(copy) = &mut self.copy {
-            return copy.write_all(blocks.as_slice()).map(|()| bytes.len());
-        }
-        self.digest.update(blocks.as_slice());
-        self.decoder.feed(blocks.as_slice());
-        while self.decoder.next_part().map_err(io::Error::other)?.is_some() {}
+        self.check.feed(bytes)?;
         Ok(bytes.len())
     }
 
@@ -73,24 +79,23 @@ impl<W: Write> Write for Verifier<W> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::service::{BackupEncoder, BackupFile, EtcdEncoder};
-    use crate::store::Page;
-    use crate::types::{Revision, SnapshotMeta};
+    use crate::backup::save;
+    use crate::store::Store;
+    use crate::types::{ClusterId, SnapshotMeta};
 
     #[test]
-    fn a_database_of_etcd_is_passed_on_and_verified() {
-        let meta = SnapshotMeta { revision: Revision(1), ..SnapshotMeta::default() };
-        let encoder = BackupEncoder::Etcd(EtcdEncoder::new(&meta, Revision(0)).into());
-        let (page, mut bytes) = (Page { is_last: true, ..Page::default() }, Vec::new());
-        super::super::stopped::write_page(&mut BackupFile::new(encoder), page, &mut bytes)
-            .expect("it is written");
-        for sent in [&bytes[..], &bytes[..bytes.len() - 1]] {
-            let mut out = Vec::new();
-            let mut verifier = Verifier::new(&mut out);
-            sent.chunks(1000).try_for_each(|it| verifier.write_all(it)).expect("it is written");
-            let cluster = verifier.finish().ok().map(|summary| summary.cluster);
-            assert_eq!(cluster.as_deref(), (sent == bytes).then_some("etcd"));
-            assert!(out == sent);
+    fn a_backup_of_either_kind_is_passed_on_and_verified() {
+        for (kind, name) in [(Kind::Etcd, "etcd"), (Kind::Mokv, "0000000000000007")] {
+            let (mut store, mut bytes) = (Store::new(0, false, 1), Vec::new());
+            save(&mut store, ClusterId(7), SnapshotMeta::default(), kind, &mut bytes).unwrap();
+            for cut_bytes in [0, 1, 32, bytes.len()] {
+                let (sent, mut out) = (&bytes[..bytes.len() - cut_bytes], Vec::new());
+                let mut verifier = Verifier::new(&mut out);
+                sent.chunks(1000).try_for_each(|it| verifier.write_all(it)).expect("it is written");
+                let cluster = verifier.finish().ok().map(|summary| summary.cluster);
+                assert_eq!(cluster.as_deref(), (cut_bytes == 0).then_some(name));
+                assert!(out == sent);
+            }
         }
     }
 }

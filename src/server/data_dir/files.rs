@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use super::lock::LOCK_FILE;
 use crate::replica::startup::{Backup, BoxedError, EtcdFiles, FileOp, Files};
 use crate::server::Settings;
-use crate::server::backup::{self, etcd::directory};
+use crate::server::backup::{self, directory};
 use crate::server::disk::{StdDisk, failed, free_bytes, read_range};
 use crate::storage::{BlockWrite, Disk, DiskOp, FileName};
 

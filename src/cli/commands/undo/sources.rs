@@ -7,6 +7,7 @@ use mokv_client::{Client, Event, KeyValue, Keys, RangeRequest, WatchCreateReques
 
 use super::args::{Source, UndoArgs};
 use super::plan::{Mistake, Survey, TooLarge};
+use crate::backup::Backup;
 use crate::cli::archive::{Archive, for_client, is_archive};
 use crate::cli::commands::export::progress;
 use crate::cli::commands::snapshot::Input;
@@ -14,7 +15,6 @@ use crate::cli::exit::{CliError, tell};
 use crate::cli::file::about;
 use crate::cli::input::moment::Moment;
 use crate::cli::output;
-use crate::server::backup::Verified;
 use crate::server::memory_limit_bytes;
 
 impl From<TooLarge> for CliError {
@@ -131,9 +131,9 @@ async fn of_history(client: &Client, args: &UndoArgs, now: u64) -> Result<Survey
 /// Returns the survey without the present keys, and the last revision whose changes it has.
 fn of_backup(input: &Input, args: &UndoArgs, now: u64) -> Result<(Survey, u64), CliError> {
     let (mut backup, _copy) = input.verify()?;
-    let (last, failed) = (backup.summary.revision, |error| about(&input.file, error));
+    let last = backup.summary.revision;
     let mistake = args.mistake(Some(last), revision_of)?;
-    let first = backup.compacted().map_err(failed)?;
+    let first = backup.compacted();
     for revision in [mistake.base].into_iter().chain(args.revision) {
         if !(first..=last).contains(&revision) {
             let problem =
@@ -157,7 +157,7 @@ fn of_backup(input: &Input, args: &UndoArgs, now: u64) -> Result<(Survey, u64), 
 
 /// Passes on the versions in a backup that have the prefix and one of the revisions.
 fn each_version(
-    backup: &mut Verified,
+    backup: &mut Backup,
     name: &Path,
     args: &UndoArgs,
     revisions: RangeInclusive<u64>,

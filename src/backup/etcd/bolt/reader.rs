@@ -1,7 +1,5 @@
 //! Reads the buckets of a bbolt file, the database of etcd.
 //!
-//! `storage/bolt.rs` draws its layout.
-//!
 //! Only the first two pages have a checksum, so every number is checked before it is used. A cursor
 //! holds one path of its tree, and reads no more pages than the file has.
 //!
@@ -11,9 +9,9 @@
 use std::io::{self, Read, Seek, SeekFrom};
 
 use bytes::{Buf, Bytes};
-use thiserror::Error;
 
-use crate::storage::bolt::{BRANCH, BUCKET, HEADER_BYTES, LEAF, MAGIC, META_BYTES, VERSION, fnv1a};
+use super::{BRANCH, BUCKET, HEADER_BYTES, LEAF, MAGIC, META_BYTES, VERSION, fnv1a};
+use crate::backup::error::Error;
 
 /// etcd uses the page size of its machine.
 const PAGE_SIZES: [u64; 5] = [4 << 10, 8 << 10, 16 << 10, 32 << 10, 64 << 10];
@@ -22,37 +20,8 @@ const MAX_NODE_BYTES: u64 = 256 << 20;
 /// The most levels of a tree. A branch has at least two children.
 const MAX_DEPTH: usize = 40;
 
-/// The reason why a bbolt file cannot be read.
-#[derive(Debug, Error)]
-pub enum BoltError {
-    /// The operating system failed.
-    #[error(transparent)]
-    Io(#[from] io::Error),
-    /// The file ends before its last page.
-    #[error(
-        "the file is truncated: it has {found} bytes, and needs at least {needed}; copy or save it again"
-    )]
-    Truncated {
-        /// The size of the file.
-        found: u64,
-        /// The size that it states.
-        needed: u64,
-    },
-    /// A page has invalid content.
-    #[error("the file is damaged: page {0} {1}; copy or save it again")]
-    Page(u64, &'static str),
-    /// The format version is unknown.
-    #[error("the file has version {0} of bbolt's format, and mokv reads version {VERSION}")]
-    Version(u32),
-    /// A node is too large to be read.
-    #[error(
-        "page {0} is too large: its values exceed {MAX_NODE_BYTES} bytes; delete them, and compact etcd"
-    )]
-    LargeNode(u64),
-}
-
 /// Returns whether one of the first two pages has bbolt's magic number.
-pub(super) fn is_bolt(file: &mut (impl Read + Seek)) -> bool {
+pub(crate) fn is_bolt(file: &mut (impl Read + Seek)) -> bool {
     let mut has = |offset: u64, expected: [u8; 4]| {
         let mut found = [0; 4];
         read_at(file, offset, &mut found).is_ok() && found == expected
@@ -63,11 +32,11 @@ pub(super) fn is_bolt(file: &mut (impl Read + Seek)) -> bool {
 }
 
 /// The last commit of a bbolt file.
-pub(super) struct Bolt<R> {
+pub(crate) struct Bolt<R> {
     file: R,
     meta: Meta,
     /// One of the first two pages is damaged, so `meta` may describe the commit before the last.
-    pub(super) lacks_meta: bool,
+    pub(crate) lacks_meta: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -79,7 +48,7 @@ struct Meta {
 }
 
 /// A position in a bucket.
-pub(super) struct Cursor {
+pub(crate) struct Cursor {
     /// The remaining elements of each node on the path from the root.
     path: Vec<Node>,
     /// The key of the last element of a leaf.
@@ -101,7 +70,7 @@ enum Target {
 
 impl<R: Read + Seek> Bolt<R> {
     /// Opens a file of `len_bytes`.
-    pub(super) fn open(mut file: R, len_bytes: u64) -> Result<Bolt<R>, BoltError> {
+    pub(crate) fn open(mut file: R, len_bytes: u64) -> Result<Bolt<R>, Error> {
         let first = read_meta(&mut file, 0, 0, len_bytes);
         let may_be_size = |size: &u64| first.as_ref().ok().is_none_or(|it| it.page_bytes == *size);
         let offsets = PAGE_SIZES.into_iter().filter(may_be_size);
@@ -110,29 +79,27 @@ impl<R: Read + Seek> Bolt<R> {
             (Ok(first), Ok(second)) if second.transaction > first.transaction => (second, false),
             (Ok(first), Ok(_)) => (first, false),
             // A crash can tear one of them. bbolt then uses the other.
-            (Ok(meta), Err(BoltError::Page(..))) | (Err(BoltError::Page(..)), Ok(meta)) => {
-                (meta, true)
-            }
+            (Ok(meta), Err(Error::Page(..))) | (Err(Error::Page(..)), Ok(meta)) => (meta, true),
             (Err(error), _) | (_, Err(error)) => return Err(error),
         };
         let needed = meta.pages.saturating_mul(meta.page_bytes);
         if len_bytes < needed {
-            return Err(BoltError::Truncated { found: len_bytes, needed });
+            return Err(Error::Truncated { found: len_bytes, needed });
         }
         Ok(Bolt { file, meta, lacks_meta })
     }
 
-    pub(super) fn file(&mut self) -> &mut R {
+    pub(crate) fn file(&mut self) -> &mut R {
         &mut self.file
     }
 
     /// Returns the size of the pages that a cursor has read.
-    pub(super) fn read_bytes(&self, cursor: &Cursor) -> u64 {
+    pub(crate) fn read_bytes(&self, cursor: &Cursor) -> u64 {
         cursor.pages * self.meta.page_bytes
     }
 
     /// Returns a cursor before the first key of a top-level bucket, if that exists.
-    pub(super) fn bucket(&mut self, name: &str) -> Result<Option<Cursor>, BoltError> {
+    pub(crate) fn bucket(&mut self, name: &str) -> Result<Option<Cursor>, Error> {
         let mut root = Cursor::new();
         self.descend(&mut root, self.meta.root)?;
         while let Some((page, key, target)) = self.next_element(&mut root)? {
@@ -141,7 +108,7 @@ impl<R: Read + Seek> Bolt<R> {
             }
             let mut header = match target {
                 Target::Bucket(header) if header.len() >= HEADER_BYTES => header,
-                _ => return Err(BoltError::Page(page, "has an invalid bucket")),
+                _ => return Err(Error::Page(page, "has an invalid bucket")),
             };
             let (inline, mut cursor) = (header.split_off(HEADER_BYTES), Cursor::new());
             match header.get_u64_le() {
@@ -154,19 +121,16 @@ impl<R: Read + Seek> Bolt<R> {
     }
 
     /// Returns the next key of a bucket and its value. Both share the memory of their node.
-    pub(super) fn next(
-        &mut self,
-        cursor: &mut Cursor,
-    ) -> Result<Option<(Bytes, Bytes)>, BoltError> {
+    pub(crate) fn next(&mut self, cursor: &mut Cursor) -> Result<Option<(Bytes, Bytes)>, Error> {
         match self.next_element(cursor)? {
             None => Ok(None),
             Some((_, key, Target::Value(value))) => Ok(Some((key, value))),
-            Some((page, ..)) => Err(BoltError::Page(page, "has a bucket in place of a value")),
+            Some((page, ..)) => Err(Error::Page(page, "has a bucket in place of a value")),
         }
     }
 
     /// Returns the last key of a bucket and its value.
-    pub(super) fn last(&mut self, mut cursor: Cursor) -> Result<Option<(Bytes, Bytes)>, BoltError> {
+    pub(crate) fn last(&mut self, mut cursor: Cursor) -> Result<Option<(Bytes, Bytes)>, Error> {
         loop {
             match cursor.path.last_mut().and_then(|node| node.elements.next_back()) {
                 Some((_, Target::Child(child))) => self.descend(&mut cursor, child)?,
@@ -177,10 +141,7 @@ impl<R: Read + Seek> Bolt<R> {
     }
 
     /// Returns the next element of a leaf, and its page.
-    fn next_element(
-        &mut self,
-        cursor: &mut Cursor,
-    ) -> Result<Option<(u64, Bytes, Target)>, BoltError> {
+    fn next_element(&mut self, cursor: &mut Cursor) -> Result<Option<(u64, Bytes, Target)>, Error> {
         while let Some(node) = cursor.path.last_mut() {
             let Some((key, target)) = node.elements.next() else {
                 cursor.path.pop();
@@ -188,7 +149,7 @@ impl<R: Read + Seek> Bolt<R> {
             };
             let page = node.page;
             if key <= cursor.last_key {
-                return Err(BoltError::Page(page, "has keys out of order"));
+                return Err(Error::Page(page, "has keys out of order"));
             }
             if let Target::Child(child) = target {
                 self.descend(cursor, child)?;
@@ -201,27 +162,29 @@ impl<R: Read + Seek> Bolt<R> {
     }
 
     /// Reads the node at `page`, and adds it to the path of a cursor.
-    fn descend(&mut self, cursor: &mut Cursor, page: u64) -> Result<(), BoltError> {
+    fn descend(&mut self, cursor: &mut Cursor, page: u64) -> Result<(), Error> {
         let Meta { page_bytes, pages, .. } = self.meta;
         if !(2..pages).contains(&page) {
-            return Err(BoltError::Page(page, "is in a tree, but not among the data pages"));
+            return Err(Error::Page(page, "is in a tree, but not among the data pages"));
         }
         let mut bytes = vec![0; page_bytes as usize];
         read_at(&mut self.file, page * page_bytes, &mut bytes)?;
         let (id, node_pages) = ((&bytes[..]).get_u64_le(), (&bytes[12..]).get_u32_le());
         let node_pages = u64::from(node_pages) + 1;
         if id != page || node_pages > pages - page {
-            return Err(BoltError::Page(page, "has an invalid header"));
+            return Err(Error::Page(page, "has an invalid header"));
         }
         if node_pages * page_bytes > MAX_NODE_BYTES {
-            return Err(BoltError::LargeNode(page));
+            return Err(Error::Limit(format!(
+                "page {page} is too large: its values exceed {MAX_NODE_BYTES} bytes; delete them, and compact etcd"
+            )));
         }
         cursor.pages += node_pages;
         if cursor.pages > pages
             || cursor.path.len() == MAX_DEPTH
             || cursor.path.iter().any(|node| node.page == page)
         {
-            return Err(BoltError::Page(page, "is in a tree that repeats pages"));
+            return Err(Error::Page(page, "is in a tree that repeats pages"));
         }
         bytes.resize((node_pages * page_bytes) as usize, 0);
         self.file.read_exact(&mut bytes[page_bytes as usize..])?;
@@ -237,8 +200,8 @@ impl Cursor {
 }
 
 impl Node {
-    fn parse(page: u64, bytes: &Bytes) -> Result<Node, BoltError> {
-        let elements = elements(bytes).ok_or(BoltError::Page(page, "is no valid node"))?;
+    fn parse(page: u64, bytes: &Bytes) -> Result<Node, Error> {
+        let elements = elements(bytes).ok_or(Error::Page(page, "is no valid node"))?;
         Ok(Node { page, elements: elements.into_iter() })
     }
 }
@@ -279,24 +242,26 @@ fn read_meta(
     page: u64,
     offset: u64,
     len_bytes: u64,
-) -> Result<Meta, BoltError> {
+) -> Result<Meta, Error> {
     let needed = offset + PAGE_SIZES[0];
     if len_bytes < needed {
-        return Err(BoltError::Truncated { found: len_bytes, needed });
+        return Err(Error::Truncated { found: len_bytes, needed });
     }
     let mut bytes = [0; META_BYTES + size_of::<u64>()];
     read_at(file, offset + HEADER_BYTES as u64, &mut bytes)?;
     let (mut fields, checksum) = bytes.split_at(META_BYTES);
     if fnv1a(fields).to_le_bytes() != checksum || fields.get_u32_le() != MAGIC {
-        return Err(BoltError::Page(page, "has a wrong checksum"));
+        return Err(Error::Page(page, "has a wrong checksum"));
     }
     let [version, page_bytes, _flags] = [(); 3].map(|()| fields.get_u32_le());
     let [root, _sequence, _free_list, pages, transaction] = [(); 5].map(|()| fields.get_u64_le());
     if version != VERSION {
-        return Err(BoltError::Version(version));
+        return Err(Error::Limit(format!(
+            "the file has version {version} of bbolt's format, and mokv reads version {VERSION}"
+        )));
     }
     if !PAGE_SIZES.contains(&page_bytes.into()) {
-        return Err(BoltError::Page(page, "states an invalid page size"));
+        return Err(Error::Page(page, "states an invalid page size"));
     }
     Ok(Meta { page_bytes: page_bytes.into(), root, pages, transaction })
 }
@@ -334,7 +299,7 @@ mod tests {
     }
 
     /// Returns the keys of a bucket whose nodes begin at page 3. Page 1 has the last commit.
-    fn keys(page_bytes: u32, nodes: &[Vec<u8>]) -> Result<Vec<Bytes>, BoltError> {
+    fn keys(page_bytes: u32, nodes: &[Vec<u8>]) -> Result<Vec<Bytes>, Error> {
         let meta = |id: u64, root: u64| {
             let mut fields = [MAGIC, VERSION, page_bytes, 0].map(u32::to_le_bytes).concat();
             fields.extend([root, 0, 0, 3 + nodes.len() as u64, id].map(u64::to_le_bytes).concat());

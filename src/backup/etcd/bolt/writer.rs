@@ -1,35 +1,13 @@
 //! Writes a bbolt file, the database of etcd, from front to back.
 //!
-//! The file is an array of pages. The first two describe the last two commits. A bucket is a B+ tree,
-//! and the values of the root bucket describe the others. Numbers are little-endian.
-//!
-//! ```text
-//!  page     id u64, kind u16, count u16, further pages u32, then one of:
-//!  meta     magic u32, version u32, page size u32, flags u32, root u64, sequence u64,
-//!           free list u64, pages u64, transaction u64, FNV-1a of these fields u64
-//!  branch   `count` times: offset u32, key length u32, child u64;                   the keys
-//!  leaf     `count` times: flags u32, offset u32, key length u32, value length u32; keys and values
-//!
-//!  bucket   root u64, sequence u64; if the root is 0, its only page follows
-//! ```
-//!
 //! The first two pages state the number of pages, and a stream cannot return to them. So the caller
 //! passes the records twice: to a writer that only counts, and then to one that knows the count. Each
 //! node follows its children, and the root is the last page.
 
 use bytes::{BufMut, Bytes};
 
-pub(crate) const MAGIC: u32 = 0xed0c_daed;
-pub(crate) const VERSION: u32 = 2;
-pub(crate) const BRANCH: u16 = 1;
-pub(crate) const LEAF: u16 = 2;
-/// The flag of a leaf's element whose value is a bucket.
-pub(crate) const BUCKET: u32 = 1;
+use super::{BRANCH, BUCKET, HEADER_BYTES, LEAF, MAGIC, META_BYTES, VERSION, fnv1a};
 
-/// The size of the header of a page, of an element, and of the header of a bucket.
-pub(crate) const HEADER_BYTES: usize = 16;
-/// The size of the fields of a meta page that its checksum covers.
-pub(crate) const META_BYTES: usize = 56;
 const META: u16 = 4;
 const FREE_LIST: u16 = 16;
 const PAGE_BYTES: usize = 4 << 10;
@@ -42,7 +20,7 @@ const FIRST_PAGES: u64 = 3;
 
 /// Takes the buckets in the order of their names, and the records of each in the order of their keys.
 #[derive(Debug)]
-pub struct BoltWriter {
+pub(crate) struct BoltWriter {
     /// The bytes that were not taken. `None` if the writer only counts.
     out: Option<Vec<u8>>,
     pages: u64,
@@ -67,7 +45,7 @@ struct Node {
 impl BoltWriter {
     /// Begins a file of this size. Without the size, the writer only counts.
     #[must_use]
-    pub fn new(len_bytes: Option<u64>) -> BoltWriter {
+    pub(crate) fn new(len_bytes: Option<u64>) -> BoltWriter {
         let (leaf, root) = Default::default();
         BoltWriter {
             out: len_bytes.map(|len| first_pages(len / PAGE_BYTES as u64)),
@@ -79,7 +57,12 @@ impl BoltWriter {
     }
 
     /// Adds a record to the open bucket. `put_value` must append `value_bytes`.
-    pub fn push(&mut self, key: &[u8], value_bytes: usize, put_value: impl FnOnce(&mut Vec<u8>)) {
+    pub(crate) fn push(
+        &mut self,
+        key: &[u8],
+        value_bytes: usize,
+        put_value: impl FnOnce(&mut Vec<u8>),
+    ) {
         self.leaf.note(key, value_bytes, 0);
         if self.out.is_some() {
             self.leaf.data.put_slice(key);
@@ -91,7 +74,7 @@ impl BoltWriter {
     }
 
     /// Closes the open bucket, and gives it its name.
-    pub fn end_bucket(&mut self, name: &str) {
+    pub(crate) fn end_bucket(&mut self, name: &str) {
         if self.leaves.is_empty() || !self.leaf.elements.is_empty() {
             self.close_leaf();
         }
@@ -108,7 +91,7 @@ impl BoltWriter {
     }
 
     /// Ends the file, and returns its size.
-    pub fn finish(&mut self) -> u64 {
+    pub(crate) fn finish(&mut self) -> u64 {
         let root = std::mem::take(&mut self.root);
         assert!(root.len_bytes() <= PAGE_BYTES, "the names of the buckets fit into the last page");
         self.write(LEAF, root);
@@ -116,7 +99,7 @@ impl BoltWriter {
     }
 
     /// Returns the next bytes of the file.
-    pub fn take(&mut self) -> Bytes {
+    pub(crate) fn take(&mut self) -> Bytes {
         self.out.as_mut().map(std::mem::take).unwrap_or_default().into()
     }
 
@@ -193,9 +176,4 @@ fn put_header(out: &mut Vec<u8>, page: u64, kind: u16, count: usize, pages: usiz
     out.put_u16_le(kind);
     out.put_u16_le(count as u16);
     out.put_u32_le(pages as u32 - 1);
-}
-
-pub(crate) fn fnv1a(bytes: &[u8]) -> u64 {
-    let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, step)
 }

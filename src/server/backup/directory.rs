@@ -16,7 +16,9 @@ use bytes::Buf;
 use prost::Message;
 use serde::Deserialize;
 
-use super::{Bolt, BoltError, ImportError, bucket};
+use crate::backup::Error;
+use crate::backup::etcd::bolt::Bolt;
+use crate::backup::etcd::bucket;
 use crate::replica::MAX_MEMBERS;
 use crate::replica::startup::{EtcdFiles, GUARD};
 use crate::server::disk::{failed, read_range};
@@ -83,7 +85,7 @@ fn last_change(path: &Path) -> io::Result<u64> {
     });
     match last {
         Ok(Some((key, value))) => Ok(crc32fast::hash(&[key, value].concat()).max(1).into()),
-        Err(BoltError::Io(error)) => Err(failed("read", path)(error)),
+        Err(Error::Io(error)) => Err(failed("read", path)(error)),
         Err(_) if len_bytes > 0 => checksum(path),
         Ok(None) | Err(_) => Ok(0),
     }
@@ -151,7 +153,7 @@ pub(in crate::server) fn members(database: &Path) -> Result<Vec<Seat>, ServeErro
     let mut bolt = Bolt::open(file, len_bytes)?;
     let (mut cursor, mut seats) = (bucket(&mut bolt, "members")?, Vec::new());
     while let Some((_, value)) = bolt.next(&mut cursor)? {
-        let member = serde_json::from_slice(&value).map_err(|_| ImportError::Record("members"));
+        let member = serde_json::from_slice(&value).map_err(|_| Error::Record("members"));
         let Member { id, mut name, peer_urls } = member?;
         if seats.len() == MAX_MEMBERS {
             return Err(

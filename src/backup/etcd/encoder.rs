@@ -1,4 +1,4 @@
-//! Encodes a store as the database of etcd, whose buckets `server/backup/etcd.rs` lists.
+//! Encodes a store as the database of etcd.
 //!
 //! ```text
 //!   push ... ──> runs of versions ── merge by revision ──> count the pages
@@ -10,14 +10,14 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
-use std::slice;
 
 use bytes::{BufMut, Bytes};
 use prost::Message;
 
-use super::maintenance::ETCD_VERSION;
+use super::bolt::BoltWriter;
+use super::{ETCD_VERSION, LeaseRecord};
 use crate::proto::authpb;
-use crate::storage::bolt::BoltWriter;
+use crate::proto::mvccpb::KeyValue;
 use crate::store::{Page, Store, Version, messages};
 use crate::types::{AuthPart, Revision, SnapshotMeta};
 
@@ -40,21 +40,39 @@ const RECORD_BYTES: usize = 160;
 /// The keys and values of the small buckets, by bucket.
 type Records = BTreeMap<(&'static str, Vec<u8>), Vec<u8>>;
 
-/// A lease, as etcd stores it.
-#[derive(Message)]
-pub(crate) struct LeaseRecord {
-    #[prost(int64, tag = "1")]
-    pub(crate) id: i64,
-    #[prost(int64, tag = "2")]
-    pub(crate) ttl_s: i64,
-    /// The time that was left at the last checkpoint, or 0. Without checkpoints, etcd never resets it.
-    #[prost(int64, tag = "3")]
-    pub(crate) left_s: i64,
+/// Versions in the order of their revisions.
+enum Run {
+    Stored(Vec<Version>),
+    /// A [`Version`] takes less memory, but cannot hold every key of etcd.
+    Oversized(Vec<KeyValue>),
+}
+
+impl Run {
+    fn len(&self) -> usize {
+        match self {
+            Run::Stored(versions) => versions.len(),
+            Run::Oversized(items) => items.len(),
+        }
+    }
+
+    fn revision(&self, position: usize) -> Option<Revision> {
+        Some(match self {
+            Run::Stored(versions) => versions.get(position)?.revision(),
+            Run::Oversized(items) => Revision(items.get(position)?.mod_revision.cast_unsigned()),
+        })
+    }
+
+    fn item(&self, position: usize) -> Option<KeyValue> {
+        match self {
+            Run::Stored(versions) => messages(&versions[position..=position], true).pop(),
+            Run::Oversized(items) => items.get(position).cloned(),
+        }
+    }
 }
 
 /// Takes all pages of a view, and then returns the file in steps.
 pub(crate) struct EtcdEncoder {
-    runs: Vec<Vec<Version>>,
+    runs: Vec<Run>,
     /// The next version of each run in this pass: its revision, the run and the position.
     heads: BinaryHeap<Reverse<(Revision, usize, usize)>>,
     /// The revision of the last version, and its number within that revision.
@@ -70,7 +88,7 @@ pub(crate) struct EtcdEncoder {
 
 impl EtcdEncoder {
     /// Returns the most memory that the encoding of a store takes.
-    pub(super) fn memory_bytes(store: &Store) -> usize {
+    pub(crate) fn memory_bytes(store: &Store) -> usize {
         size_of::<Version>() * store.max_versions()
             + RECORD_BYTES * store.leases().len()
             + 2 * store.auth().memory_bytes()
@@ -106,7 +124,14 @@ impl EtcdEncoder {
         auth.into_iter().for_each(|part| self.push_auth(*part));
         versions.sort_by_key(Version::revision);
         versions.shrink_to_fit();
-        self.runs.push(versions);
+        self.runs.push(Run::Stored(versions));
+        self.advance(self.runs.len() - 1, 0);
+    }
+
+    /// Adds versions of which some exceed mökv's limits.
+    pub(crate) fn push_oversized(&mut self, mut items: Vec<KeyValue>) {
+        items.sort_by_key(|item| item.mod_revision);
+        self.runs.push(Run::Oversized(items));
         self.advance(self.runs.len() - 1, 0);
     }
 
@@ -132,7 +157,7 @@ impl EtcdEncoder {
     }
 
     /// Returns the size of the file, once it is known.
-    pub(super) fn len_bytes(&self) -> Option<u64> {
+    pub(crate) fn len_bytes(&self) -> Option<u64> {
         self.len_bytes
     }
 
@@ -158,7 +183,7 @@ impl EtcdEncoder {
     }
 
     /// Frees about `max_items` versions or records. Returns whether none is left.
-    pub(super) fn shed(&mut self, mut max_items: usize) -> bool {
+    pub(crate) fn shed(&mut self, mut max_items: usize) -> bool {
         while max_items > 0 {
             let record = || self.records.iter_mut().find_map(Records::pop_last).map(|_| 1);
             let Some(freed) = self.runs.pop().map(|run| run.len()).or_else(record) else {
@@ -183,10 +208,8 @@ impl EtcdEncoder {
     fn visit_version(&mut self) -> Option<usize> {
         let Reverse((revision, run, position)) = self.heads.pop()?;
         self.last = (revision, if revision == self.last.0 { self.last.1 + 1 } else { 0 });
-        let version = &self.runs[run][position];
-        let (mut key, mut item) =
-            (place(revision, self.last.1), messages(slice::from_ref(version), true).pop()?);
-        if version.is_deleted() {
+        let (mut key, mut item) = (place(revision, self.last.1), self.runs[run].item(position)?);
+        if item.version == 0 {
             key.push(b't');
             item.mod_revision = 0;
         }
@@ -209,9 +232,9 @@ impl EtcdEncoder {
 
     /// Makes the version at `position` the head of its run. The last pass frees a run at its end.
     fn advance(&mut self, run: usize, position: usize) {
-        match self.runs[run].get(position) {
-            Some(version) => self.heads.push(Reverse((version.revision(), run, position))),
-            None if self.len_bytes.is_some() => self.runs[run] = Vec::new(),
+        match self.runs[run].revision(position) {
+            Some(revision) => self.heads.push(Reverse((revision, run, position))),
+            None if self.len_bytes.is_some() => self.runs[run] = Run::Stored(Vec::new()),
             None => {}
         }
     }

@@ -1,0 +1,83 @@
+//! Lists the reasons why a backup cannot be read or restored.
+
+use std::io;
+
+use crate::storage::SnapshotError;
+
+/// The reason why a backup cannot be read or restored.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The operating system failed.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// The data is intact, but beyond a limit of the target, of this machine or of this release.
+    #[error("{0}")]
+    Limit(String),
+    /// The bump would leave too few revisions.
+    #[error("--bump-revision {0} is too large; give at most {1}")]
+    Bump(u64, u64),
+    /// The history of a base begins after this revision.
+    #[error("the base has compacted revision {0}; restore a later one")]
+    Compacted(u64),
+    /// The file has neither format.
+    #[error("this is no backup, or only a part of one")]
+    NoBackup,
+    /// Two passes gave different versions.
+    #[error("the file changed while it was read; stop the program that writes it")]
+    Changed,
+    /// A frame of mökv's format is invalid.
+    #[error(transparent)]
+    Snapshot(#[from] SnapshotError),
+    /// The file has whole pages, and nothing else.
+    #[error(
+        "the file does not end with a SHA-256; if it is the db file of a stopped etcd member, add --skip-hash-check"
+    )]
+    NoHash,
+    /// The file has a part of a page or of a SHA-256 at its end.
+    #[error("the file is truncated, or has extra bytes at its end; copy or save it again")]
+    Length,
+    /// The SHA-256 is wrong.
+    #[error("the file is damaged: it does not match the SHA-256 at its end; copy or save it again")]
+    Hash,
+    /// The buckets of etcd are missing.
+    #[error("this bbolt file has no bucket `{0}`, so it is damaged or not from etcd")]
+    Foreign(&'static str),
+    /// A key or value of a bucket is not what etcd writes.
+    #[error("the file is damaged: bucket `{0}` has an invalid record; copy or save it again")]
+    Record(&'static str),
+    /// The file ends before its last page.
+    #[error(
+        "the file is truncated: it has {found} bytes, and needs at least {needed}; copy or save it again"
+    )]
+    Truncated {
+        /// The size of the file.
+        found: u64,
+        /// The size that it states.
+        needed: u64,
+    },
+    /// A page has invalid content.
+    #[error("the file is damaged: page {0} {1}; copy or save it again")]
+    Page(u64, &'static str),
+}
+
+impl Error {
+    /// Returns true if the bytes of the file are at fault, so that another copy may help.
+    #[must_use]
+    pub fn is_damage(&self) -> bool {
+        !matches!(
+            self,
+            Error::Io(_)
+                | Error::Limit(_)
+                | Error::Bump(..)
+                | Error::Compacted(_)
+                | Error::Snapshot(SnapshotError::Version(_))
+        )
+    }
+
+    pub(super) fn beyond_memory(what: &str, max_bytes: usize) -> Error {
+        Error::Limit(format!(
+            "the file is too large: its {what} need more than {} MiB of memory; use a machine with more",
+            max_bytes >> 20
+        ))
+    }
+}

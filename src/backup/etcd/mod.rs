@@ -1,0 +1,36 @@
+//! Reads and writes the snapshots of etcd.
+//!
+//! The snapshot is a bbolt file (`bolt`) and its SHA-256. A member's own `db` file has no SHA-256.
+//!
+//! ```text
+//!  bucket     key                                           value
+//!  key        revision u64, `_`, step u64, `t` if a delete  mvccpb.KeyValue; a delete has only the key
+//!             the same, from `etcdutl --bump-revision`      nothing
+//!  lease      id                                            leasepb.Lease
+//!  meta       finishedCompactRev, scheduledCompactRev       a revision, as in `key`
+//!  auth       authEnabled, authRevision                     u8, u64
+//!  authUsers  name                                          authpb.User
+//!  authRoles  name                                          authpb.Role
+//! ```
+
+pub(crate) mod bolt;
+mod encoder;
+mod reader;
+
+pub(crate) use encoder::EtcdEncoder;
+pub(crate) use reader::{Head, Reader, bucket, inspect};
+
+/// The version of etcd whose API this is. Kubernetes asks for at least 3.5.13.
+pub const ETCD_VERSION: &str = "3.6.0";
+
+/// A lease, as etcd stores it.
+#[derive(prost::Message)]
+struct LeaseRecord {
+    #[prost(int64, tag = "1")]
+    id: i64,
+    #[prost(int64, tag = "2")]
+    ttl_s: i64,
+    /// The time that was left at the last checkpoint, or 0. Without checkpoints, etcd never resets it.
+    #[prost(int64, tag = "3")]
+    left_s: i64,
+}

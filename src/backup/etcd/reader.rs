@@ -1,0 +1,339 @@
+//! Converts a snapshot of etcd 3.4 to 3.7 to the parts of a backup.
+//!
+//! The bucket `key` is the history, in order. It may still have what a compaction was to remove, and versions
+//! beyond mökv's limits. The plan decides on those.
+
+use std::io::{Read, Seek, SeekFrom};
+
+use bytes::{Buf, Bytes};
+use prost::Message;
+use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
+
+use super::LeaseRecord;
+use super::bolt::{Bolt, Cursor};
+use crate::backup::error::Error;
+use crate::backup::limits::{MAX_BUMPED_REVISION, OversizedKeys};
+use crate::backup::source::{
+    Contents, Inspected, Kind, PART_LEASES, PIECE_BYTES, PartReader, Progress,
+};
+use crate::proto::authpb;
+use crate::proto::mvccpb::KeyValue;
+use crate::storage::SnapshotPart;
+use crate::store::Auth;
+use crate::types::{AuthPart, ClusterId, Lease, Role, SnapshotMeta, User};
+
+/// The newest version of etcd whose files are known.
+const NEWEST: (u32, u32) = (3, 7);
+/// The size of a database is a multiple of this.
+const SECTOR_BYTES: u64 = 512;
+
+/// The facts about a file that are not in its history.
+#[derive(Default)]
+pub(crate) struct Head {
+    /// All counts but that of the keys.
+    pub(crate) contents: Contents,
+    pub(crate) warnings: Vec<String>,
+    /// The size of the file without its SHA-256.
+    pub(crate) bytes: u64,
+    pub(crate) compacted: u64,
+    pub(crate) auth_revision: u64,
+    /// The reason why a store cannot hold the users and roles.
+    pub(crate) auth_excess: Option<String>,
+}
+
+/// Returns the parts of a file. Their header is blank: the plan fills it in.
+pub(crate) struct Reader<R> {
+    bolt: Bolt<R>,
+    bytes: u64,
+    revision: u64,
+    /// The parts that come before the items, and the number of those that were returned.
+    front: (Vec<SnapshotPart>, usize),
+    /// `None` after the footer.
+    history: Option<History>,
+}
+
+/// A position in the bucket `key`.
+struct History {
+    cursor: Cursor,
+    /// The revision of the last record that was read.
+    revision: u64,
+}
+
+impl<R: Read + Seek> Reader<R> {
+    /// Reads all but the history, within `max_memory_bytes`. With `skips_hash`, a missing or wrong
+    /// SHA-256 is only a warning.
+    pub(crate) fn open(
+        mut file: R,
+        skips_hash: bool,
+        max_memory_bytes: usize,
+        progress: &impl Progress,
+    ) -> Result<(Reader<R>, Head), Error> {
+        let len_bytes = file.seek(SeekFrom::End(0))?;
+        let mut bolt = Bolt::open(file, len_bytes)?;
+        let warning = match check_hash(bolt.file(), len_bytes, progress) {
+            Err(Error::NoHash) if skips_hash => Some(
+                "the file has no SHA-256, so damaged values are not detected; a member's db file \
+                 may also lack the last writes, which `etcdctl snapshot save` includes",
+            ),
+            Err(Error::Hash) if skips_hash => {
+                Some("the file does not match its SHA-256; keys or values may be wrong")
+            }
+            checked => checked.map(|()| None)?,
+        };
+        let lost_commit = bolt.lacks_meta.then_some(
+            "one of the two meta pages is damaged; as in etcd, the other one is used, which may \
+             lack the last commit",
+        );
+        let warnings = warning.into_iter().chain(lost_commit).map(str::to_owned).collect();
+        let (bytes, compacted) = (len_bytes - len_bytes % SECTOR_BYTES, read_meta(&mut bolt)?);
+        let mut head = Head { warnings, bytes, compacted, ..Head::default() };
+        let leases = read_leases(&mut bolt, max_memory_bytes)?;
+        head.contents.leases = leases.len() as u64;
+        let auth = read_auth(&mut bolt, &mut head, max_memory_bytes)?;
+        let (cluster, meta) = (ClusterId(0), SnapshotMeta::default());
+        let mut front = vec![SnapshotPart::Header { cluster, meta, compacted: None, keys: 0 }];
+        front.extend(auth.into_iter().map(SnapshotPart::Auth));
+        front.extend(leases.chunks(PART_LEASES).map(|part| SnapshotPart::Leases(part.to_vec())));
+        // A compaction may have removed the last change.
+        let revision = compacted.max(1);
+        Ok((Reader { bolt, bytes, revision, front: (front, 0), history: None }, head))
+    }
+
+    /// Returns the revision of the file, once a pass has ended.
+    pub(crate) fn revision(&self) -> u64 {
+        self.revision
+    }
+}
+
+impl<R: Read + Seek> PartReader for Reader<R> {
+    fn rewind(&mut self) -> Result<(), Error> {
+        (self.front.1, self.history) = (0, Some(History::open(&mut self.bolt)?));
+        Ok(())
+    }
+
+    fn next_part(&mut self) -> Result<Option<SnapshotPart>, Error> {
+        if let Some(part) = self.front.0.get(self.front.1) {
+            self.front.1 += 1;
+            return Ok(Some(part.clone()));
+        }
+        let Some(history) = &mut self.history else { return Ok(None) };
+        let (mut items, start) = (Vec::new(), self.bolt.read_bytes(&history.cursor));
+        while self.bolt.read_bytes(&history.cursor) < start + PIECE_BYTES
+            && let Some(item) = history.next(&mut self.bolt)?
+        {
+            items.push(item);
+        }
+        self.revision = self.revision.max(history.revision);
+        self.history.take_if(|_| items.is_empty());
+        Ok(Some(if items.is_empty() { SnapshotPart::Footer } else { SnapshotPart::Items(items) }))
+    }
+
+    fn read_bytes(&self) -> u64 {
+        self.history.as_ref().map_or(self.bytes, |history| self.bolt.read_bytes(&history.cursor))
+    }
+}
+
+impl History {
+    fn open(bolt: &mut Bolt<impl Read + Seek>) -> Result<History, Error> {
+        Ok(History { cursor: bucket(bolt, "key")?, revision: 0 })
+    }
+
+    /// Returns the next change. A delete has version 0.
+    fn next(&mut self, bolt: &mut Bolt<impl Read + Seek>) -> Result<Option<KeyValue>, Error> {
+        let (revision, is_delete, value) = loop {
+            let Some((at, value)) = bolt.next(&mut self.cursor)? else { return Ok(None) };
+            let (revision, is_delete) = read_revision(&at, "key")?;
+            // A restore raises the revision with an empty record, the first of its revision.
+            let is_bump = value.is_empty() && !is_delete && revision > self.revision;
+            self.revision = revision;
+            if !is_bump {
+                break (revision, is_delete, value);
+            }
+        };
+        let mod_revision = revision.cast_signed();
+        let item = KeyValue::decode(value).ok().filter(|item| !item.key.is_empty());
+        let item = match item.ok_or(Error::Record("key"))? {
+            KeyValue { key, version: 0, .. } if is_delete && revision > 0 => {
+                KeyValue { key, mod_revision, ..KeyValue::default() }
+            }
+            put if !is_delete
+                && put.mod_revision == mod_revision
+                && (1..=mod_revision).contains(&put.create_revision)
+                && put.version > 0 =>
+            {
+                put
+            }
+            _ => return Err(Error::Record("key")),
+        };
+        Ok(Some(item))
+    }
+}
+
+/// Checks the SHA-256 of a file, and reads its history.
+pub(crate) fn inspect(mut file: impl Read + Seek) -> Result<Inspected, Error> {
+    let (len_bytes, mut oversized) = (file.seek(SeekFrom::End(0))?, OversizedKeys::default());
+    let mut bolt = Bolt::open(file, len_bytes)?;
+    check_hash(bolt.file(), len_bytes, &|_, _, _| {})?;
+    let (compacted, mut history) = (read_meta(&mut bolt)?, History::open(&mut bolt)?);
+    while let Some(item) = history.next(&mut bolt)? {
+        oversized.add(&item);
+    }
+    let (revision, oversized) =
+        (history.revision.max(compacted).max(1), oversized.example().map(|it| it.0.clone()));
+    Ok(Inspected { revision, compacted, kind: Kind::Etcd, oversized })
+}
+
+/// Opens a bucket. etcd creates all of them at its first start.
+pub(crate) fn bucket(
+    bolt: &mut Bolt<impl Read + Seek>,
+    name: &'static str,
+) -> Result<Cursor, Error> {
+    bolt.bucket(name)?.ok_or(Error::Foreign(name))
+}
+
+fn check_hash(
+    file: &mut (impl Read + Seek),
+    len_bytes: u64,
+    progress: &impl Progress,
+) -> Result<(), Error> {
+    let mut expected = [0; SHA256_OUTPUT_LEN];
+    let total = match (len_bytes % SECTOR_BYTES) as usize {
+        0 => return Err(Error::NoHash),
+        SHA256_OUTPUT_LEN => len_bytes - SHA256_OUTPUT_LEN as u64,
+        _ => return Err(Error::Length),
+    };
+    let (mut digest, mut piece) = (Context::new(&SHA256), vec![0; PIECE_BYTES.min(total) as usize]);
+    file.rewind()?;
+    for done in (0..total).step_by(piece.len()) {
+        piece.truncate((total - done) as usize);
+        file.read_exact(&mut piece)?;
+        digest.update(&piece);
+        progress("verifying", done, total);
+    }
+    file.read_exact(&mut expected)?;
+    if digest.finish().as_ref() == expected { Ok(()) } else { Err(Error::Hash) }
+}
+
+/// Checks the version of the schema. Returns the revision of the last compaction that was begun.
+fn read_meta(bolt: &mut Bolt<impl Read + Seek>) -> Result<u64, Error> {
+    let mut cursor = bucket(bolt, "meta")?;
+    let mut compacted = 0;
+    while let Some((key, value)) = bolt.next(&mut cursor)? {
+        match &key[..] {
+            b"finishedCompactRev" | b"scheduledCompactRev" => {
+                compacted = compacted.max(read_revision(&value, "meta")?.0);
+            }
+            b"storageVersion" => {
+                let text = String::from_utf8_lossy(&value);
+                let mut numbers = text.split('.').map(|number| number.parse().ok());
+                match numbers.next().flatten().zip(numbers.next().flatten()) {
+                    Some(found) if found <= NEWEST => {}
+                    Some((major, minor)) => {
+                        return Err(Error::Limit(format!(
+                            "the file is from etcd {major}.{minor}, and mokv reads up to {}.{}; \
+                             downgrade etcd, or use etcdctl make-mirror",
+                            NEWEST.0, NEWEST.1
+                        )));
+                    }
+                    None => return Err(Error::Record("meta")),
+                }
+            }
+            _ => {}
+        }
+    }
+    Ok(compacted)
+}
+
+/// Returns the revision of a change, and whether that is a delete.
+fn read_revision(mut bytes: &[u8], bucket: &'static str) -> Result<(u64, bool), Error> {
+    let is_delete = match (bytes.get(8), bytes.get(17..)) {
+        (Some(b'_'), Some(mark @ (b"" | b"t"))) => !mark.is_empty(),
+        _ => return Err(Error::Record(bucket)),
+    };
+    match bytes.get_u64() {
+        revision @ ..=MAX_BUMPED_REVISION => Ok((revision, is_delete)),
+        revision => Err(Error::Limit(format!(
+            "revision {revision} is too large: the limit is {MAX_BUMPED_REVISION}; use etcdctl \
+             make-mirror, which copies keys without their revisions"
+        ))),
+    }
+}
+
+/// Returns the leases by id. As at a start of etcd, each has its whole time to live again, or what
+/// was left at its last checkpoint.
+fn read_leases(bolt: &mut Bolt<impl Read + Seek>, max_bytes: usize) -> Result<Vec<Lease>, Error> {
+    let mut cursor = bucket(bolt, "lease")?;
+    let mut leases = Vec::new();
+    while let Some((key, value)) = bolt.next(&mut cursor)? {
+        let record = LeaseRecord::decode(value).ok();
+        let record = record.filter(|it| it.id != 0 && key[..] == it.id.to_be_bytes());
+        let LeaseRecord { id, ttl_s, left_s } = record.ok_or(Error::Record("lease"))?;
+        if size_of_val(&leases[..]) > max_bytes {
+            return Err(Error::beyond_memory("leases", max_bytes));
+        }
+        let ttl_s = ttl_s.clamp(Lease::MIN_TTL_S, Lease::MAX_TTL_S).cast_unsigned();
+        let left_ms = (left_s > 0).then(|| left_s.cast_unsigned().min(ttl_s) * 1000);
+        leases.push(Lease { id, ttl_s, left_ms });
+    }
+    leases.sort_unstable_by_key(|lease| lease.id);
+    Ok(leases)
+}
+
+/// Returns the users and roles, and notes them in `head`.
+fn read_auth(
+    bolt: &mut Bolt<impl Read + Seek>,
+    head: &mut Head,
+    max_bytes: usize,
+) -> Result<Vec<AuthPart>, Error> {
+    let contents = &mut head.contents;
+    let (mut cursor, mut revision) = (bucket(bolt, "auth")?, 1);
+    while let Some((key, mut value)) = bolt.next(&mut cursor)? {
+        match (&key[..], &value[..]) {
+            (b"authEnabled", [flag @ (0 | 1)]) => contents.auth_enabled = *flag == 1,
+            (b"authRevision", [0, _, _, _, _, _, _, _]) => revision = value.get_u64(),
+            // Damage must not turn access control off.
+            _ => return Err(Error::Record("auth")),
+        }
+    }
+    let users = read_named(bolt, "authUsers", max_bytes, |user: &authpb::User| &user.name)?;
+    let roles = read_named(bolt, "authRoles", max_bytes, |role: &authpb::Role| &role.name)?;
+    (contents.users, contents.roles) = (users.len() as u64, roles.len() as u64);
+    let is_enabled = contents.auth_enabled;
+    head.auth_revision = revision;
+    let cause = match Auth::import(is_enabled, revision, users.clone(), roles.clone()) {
+        Ok(auth) => return Ok(auth.parts()),
+        Err(cause) => head.auth_excess.insert(cause),
+    };
+    // Only a file for etcd gets this part.
+    let mut part = AuthPart { is_enabled, revision, ..AuthPart::default() };
+    let invalid =
+        |_| Error::Limit(format!("{cause}; change this in etcd, and save a new snapshot"));
+    let text = |name: Bytes| String::from_utf8(name.into()).map_err(invalid);
+    for authpb::User { name, password, roles, options } in users {
+        let no_password = options.is_some_and(|options| options.no_password);
+        part.users.push(User { name: text(name)?, password, roles, no_password, id: 0 });
+    }
+    for authpb::Role { name, key_permission: permissions } in roles {
+        part.roles.push(Role { name: text(name)?, permissions });
+    }
+    Ok(vec![part])
+}
+
+/// Returns the records of a bucket whose keys are their names.
+fn read_named<T: Message + Default>(
+    bolt: &mut Bolt<impl Read + Seek>,
+    name: &'static str,
+    max_bytes: usize,
+    name_of: impl Fn(&T) -> &Bytes,
+) -> Result<Vec<T>, Error> {
+    let (mut cursor, mut records, mut bytes) = (bucket(bolt, name)?, Vec::new(), 0);
+    while let Some((key, value)) = bolt.next(&mut cursor)? {
+        bytes += size_of::<T>() + value.len();
+        if bytes > max_bytes {
+            return Err(Error::beyond_memory("users and roles", max_bytes));
+        }
+        let record = T::decode(&value[..]).ok().filter(|record| *name_of(record) == key);
+        records.push(record.ok_or(Error::Record(name))?);
+    }
+    Ok(records)
+}

@@ -1,0 +1,91 @@
+//! Finds the keys that etcd accepts and a store of mökv cannot hold.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::hash::BuildHasher;
+
+use foldhash::quality::FixedState;
+
+use crate::proto::mvccpb::KeyValue;
+use crate::types::{MAX_KEY_BYTES, MAX_TXN_BYTES};
+
+/// The highest revision after a bump. Revisions have 48 bits, and half of them are left for writes.
+pub const MAX_BUMPED_REVISION: u64 = 1 << 47;
+/// The most bytes of a key that a message shows.
+const SHOWN_KEY_BYTES: usize = 80;
+
+/// A key or a value beyond mökv's limits.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Oversized {
+    shown_key: String,
+    key_bytes: usize,
+    value_bytes: usize,
+}
+
+impl Oversized {
+    /// Returns `None` if a store can hold this key and value.
+    #[must_use]
+    pub fn of(key: &[u8], value: &[u8]) -> Option<Oversized> {
+        let (key_bytes, value_bytes) = (key.len(), value.len());
+        let is_oversized = key_bytes > MAX_KEY_BYTES || value_bytes > MAX_TXN_BYTES;
+        is_oversized.then(|| Oversized { shown_key: shown(key), key_bytes, value_bytes })
+    }
+
+    /// Returns the warning for a user who archives this key.
+    #[must_use]
+    pub fn warning(&self) -> String {
+        format!("{self}; etcd can be restored with it, but mokv only with --skip-oversized-keys")
+    }
+}
+
+impl fmt::Display for Oversized {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (what, bytes, limit) = match self.key_bytes > MAX_KEY_BYTES {
+            true => ("key", self.key_bytes, MAX_KEY_BYTES),
+            false => ("the value of", self.value_bytes, MAX_TXN_BYTES),
+        };
+        let key = &self.shown_key;
+        write!(f, "{what} {key} is too large: it has {bytes} bytes, and the limit is {limit}")
+    }
+}
+
+/// The live keys of a history that are oversized, and their revisions. A key may have megabytes, so only
+/// its hash is kept.
+#[derive(Default)]
+pub(super) struct OversizedKeys(BTreeMap<u64, (Oversized, u64)>);
+
+impl OversizedKeys {
+    /// Adds the next version of the history.
+    pub(super) fn add(&mut self, item: &KeyValue) {
+        match Oversized::of(&item.key, &item.value).filter(|_| item.version > 0) {
+            Some(it) => _ = self.0.insert(hash(&item.key), (it, item.mod_revision.cast_unsigned())),
+            None if self.0.is_empty() => {}
+            None => _ = self.0.remove(&hash(&item.key)),
+        }
+    }
+
+    /// Returns one of the keys, and the number of all.
+    pub(super) fn example(&self) -> Option<(&Oversized, usize)> {
+        Some((&self.0.values().min()?.0, self.0.len()))
+    }
+
+    /// Returns the last revision that wrote one of the keys, or 0.
+    pub(super) fn last_revision(&self) -> u64 {
+        self.0.values().map(|(_, revision)| *revision).max().unwrap_or(0)
+    }
+}
+
+/// Returns true if a store can hold this version.
+pub(super) fn fits(item: &KeyValue) -> bool {
+    Oversized::of(&item.key, &item.value).is_none()
+}
+
+pub(super) fn hash(key: &[u8]) -> u64 {
+    FixedState::default().hash_one(key)
+}
+
+/// Returns the start of a key as text that is safe in a terminal.
+pub(super) fn shown(key: &[u8]) -> String {
+    let start = &key[..key.len().min(SHOWN_KEY_BYTES)];
+    format!("\"{}\"{}", start.escape_ascii(), if start.len() < key.len() { "..." } else { "" })
+}

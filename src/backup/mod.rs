@@ -1,0 +1,38 @@
+//! Reads and writes backups, and decides what a restore keeps.
+//!
+//! ```text
+//!   mökv's file (native) ─┐                                    ┌─► the first snapshot of a member
+//!   etcd's file (etcd) ───┼─► survey ─► plan ─► selected parts ─┤
+//!   either, and a log ────┘              ▲                     └─► a file of either kind (writer)
+//!     (replay)                         target
+//! ```
+//!
+//! Each source is read as the parts of a snapshot, in several passes, so that no value stays in memory.
+//! Readers only verify. `plan` alone decides on limits, memory, history, format and leases.
+//!
+//! A file is any `Read + Seek`. `server::backup` and `cli` have the paths, buckets and clocks.
+
+mod error;
+pub(crate) mod etcd;
+mod limits;
+pub(crate) mod native;
+mod plan;
+mod replay;
+mod select;
+mod source;
+mod survey;
+#[cfg(test)]
+mod tests;
+mod verified;
+mod writer;
+
+pub use error::Error;
+pub use etcd::ETCD_VERSION;
+pub use limits::{MAX_BUMPED_REVISION, Oversized};
+pub use plan::{Plan, Target};
+pub use replay::Changes;
+pub use select::{Parts, load};
+pub use source::{Contents, Inspected, Kind, Progress, Summary};
+pub use verified::{Backup, inspect, kind_of};
+pub(crate) use writer::{Encoder, Writer};
+pub use writer::{save, write};

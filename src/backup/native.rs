@@ -1,0 +1,145 @@
+//! Reads a backup in mökv's format: a snapshot as on disk (`storage/snapshot`), and then its SHA-256.
+//!
+//! A snapshot in a data directory has no SHA-256, and can be restored too.
+
+use std::io::{Read, Seek, SeekFrom};
+
+use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
+
+use super::error::Error;
+use super::source::{PIECE_BYTES, PartReader, Summary};
+use super::survey::Survey;
+use crate::storage::{BLOCK_BYTES, SnapshotDecoder, SnapshotPart, SnapshotSummary};
+use crate::types::Format;
+
+/// Verifies a backup that arrives in pieces of any size.
+pub(crate) struct Decoder {
+    /// The bytes after the last whole block. At the end, they are the SHA-256.
+    rest: Vec<u8>,
+    bytes: u64,
+    digest: Context,
+    snapshot: SnapshotDecoder,
+}
+
+impl Default for Decoder {
+    fn default() -> Decoder {
+        let (digest, snapshot) = (Context::new(&SHA256), SnapshotDecoder::new());
+        Decoder { rest: Vec::new(), bytes: 0, digest, snapshot }
+    }
+}
+
+impl Decoder {
+    /// Adds the next bytes. The parts of earlier ones must have been taken.
+    pub(crate) fn feed(&mut self, bytes: &[u8]) {
+        self.rest.extend_from_slice(bytes);
+        let blocks = self.rest.drain(..self.rest.len() / BLOCK_BYTES * BLOCK_BYTES);
+        self.bytes += blocks.len() as u64;
+        self.digest.update(blocks.as_slice());
+        self.snapshot.feed(blocks.as_slice());
+    }
+
+    /// Returns the next part, or `None` if more bytes are needed.
+    pub(crate) fn next_part(&mut self) -> Result<Option<SnapshotPart>, Error> {
+        Ok(self.snapshot.next_part()?)
+    }
+
+    /// Checks the end of the backup. Returns its contents and a hash of them.
+    pub(crate) fn finish(self, has_digest: bool) -> Result<(Summary, u64), Error> {
+        let SnapshotSummary { cluster, meta, items: versions } = self.snapshot.finish()?;
+        let digest = self.digest.finish();
+        if has_digest && digest.as_ref() != self.rest {
+            return Err(Error::Hash);
+        }
+        let (revision, cluster) = (meta.revision.0, cluster.to_string());
+        let hash = u64::from_le_bytes(*digest.as_ref().first_chunk().expect("32 bytes"));
+        Ok((Summary { revision, versions, bytes: self.bytes, cluster, etcd: None }, hash))
+    }
+}
+
+pub(super) struct Reader<R> {
+    file: R,
+    len_bytes: u64,
+    read_bytes: u64,
+    decoder: Decoder,
+}
+
+impl<R: Read + Seek> Reader<R> {
+    pub(super) fn open(mut file: R) -> Result<Reader<R>, Error> {
+        let len_bytes = file.seek(SeekFrom::End(0))?;
+        if len_bytes == 0 || ![0, SHA256_OUTPUT_LEN].contains(&(len_bytes as usize % BLOCK_BYTES)) {
+            return Err(Error::NoBackup);
+        }
+        file.rewind()?;
+        Ok(Reader { file, len_bytes, read_bytes: 0, decoder: Decoder::default() })
+    }
+
+    /// Verifies a file that was just opened, with constant memory. Returns its contents, a hash of them,
+    /// and a survey with estimated sizes.
+    pub(super) fn verify(
+        &mut self,
+        progress: impl Fn(u64, u64),
+    ) -> Result<(Summary, u64, Survey), Error> {
+        let mut survey = Survey::default();
+        while let Some(part) = self.decode()? {
+            match part {
+                SnapshotPart::Header { meta, compacted, .. } => {
+                    survey.format = Some(compacted.map_or(Format::FIRST, |it| it.format));
+                    survey.compacted = compacted.map_or(meta.revision, |it| it.revision).0;
+                    survey.revision = meta.revision.0;
+                }
+                SnapshotPart::Items(items) => items.iter().for_each(|it| survey.sizes.estimate(it)),
+                SnapshotPart::Leases(leases) => survey.leases += leases.len(),
+                _ => {}
+            }
+            progress(self.read_bytes, self.len_bytes);
+        }
+        self.finish().map(|(summary, hash)| (summary, hash, survey))
+    }
+
+    fn decode(&mut self) -> Result<Option<SnapshotPart>, Error> {
+        loop {
+            let (part, left_bytes) = (self.decoder.next_part()?, self.len_bytes - self.read_bytes);
+            if part.is_some() || left_bytes == 0 {
+                return Ok(part);
+            }
+            let mut piece = vec![0; left_bytes.min(PIECE_BYTES) as usize];
+            self.file.read_exact(&mut piece)?;
+            self.read_bytes += piece.len() as u64;
+            self.decoder.feed(&piece);
+        }
+    }
+
+    fn finish(&mut self) -> Result<(Summary, u64), Error> {
+        std::mem::take(&mut self.decoder).finish(self.has_digest())
+    }
+
+    fn has_digest(&self) -> bool {
+        !self.len_bytes.is_multiple_of(BLOCK_BYTES as u64)
+    }
+}
+
+impl<R: Read + Seek> PartReader for Reader<R> {
+    fn rewind(&mut self) -> Result<(), Error> {
+        (self.read_bytes, self.decoder) = (0, Decoder::default());
+        Ok(self.file.rewind()?)
+    }
+
+    fn next_part(&mut self) -> Result<Option<SnapshotPart>, Error> {
+        match self.decode()? {
+            None => self.finish().map(|_| None),
+            part => Ok(part),
+        }
+    }
+
+    fn read_bytes(&self) -> u64 {
+        self.read_bytes
+    }
+}
+
+/// Returns the cluster in the header of a backup, or `None` for any other file.
+pub(crate) fn cluster_of(file: impl Read + Seek) -> Option<String> {
+    match Reader::open(file).ok().filter(Reader::has_digest)?.decode() {
+        Ok(Some(SnapshotPart::Header { cluster, .. })) => Some(cluster.to_string()),
+        _ => None,
+    }
+}

@@ -1,0 +1,141 @@
+//! Decides what a restore or a conversion keeps, for every source.
+//!
+//! | | data of mökv | data of etcd |
+//! |---|---|---|
+//! | keys beyond the memory limit | a warning: only a server can delete them | refused |
+//! | store format | that of the file, unless a log needs a later one | the latest |
+//!
+//! The newest history that fits is kept. None of mökv's limits applies to a file for etcd.
+
+use super::error::Error;
+use super::limits::MAX_BUMPED_REVISION;
+use super::source::Kind;
+use super::survey::Survey;
+use crate::store::TxnLimits;
+use crate::types::{Format, Lease};
+
+/// The member or the file that a backup becomes.
+#[derive(Clone, Copy, Debug)]
+pub struct Target {
+    /// The program that will read the data.
+    pub kind: Kind,
+    /// The memory limit of a member of mökv.
+    pub memory_bytes: usize,
+    /// If above 0, the revision is raised by this, and the history is dropped.
+    pub bump: u64,
+    /// Leaves out the keys that mökv cannot hold, instead of refusing the backup.
+    pub skips_oversized: bool,
+}
+
+impl Target {
+    /// Returns a target with any amount of memory, such as a file.
+    #[must_use]
+    pub fn unlimited(kind: Kind) -> Target {
+        Target { kind, memory_bytes: usize::MAX, bump: 0, skips_oversized: false }
+    }
+
+    /// Returns the memory that keys and history may take together.
+    pub(super) fn share_bytes(&self) -> usize {
+        self.memory_bytes / 4 * 3
+    }
+}
+
+/// The state that a restore writes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Plan {
+    /// Warnings for the user.
+    pub warnings: Vec<String>,
+    /// The first revision that can be read, and the last one.
+    pub(super) first: u64,
+    pub(super) last: u64,
+    pub(super) format: Format,
+    /// The number of keys to prepare for, if the survey has counted them.
+    pub(super) keys: Option<usize>,
+    /// The source may have versions that are to be left out.
+    pub(super) compacts: bool,
+    pub(super) keeps_oversized: bool,
+    /// Leases get their whole TTL, and locks lose their claims. A log shows neither renewals nor claims.
+    pub(super) restarts_leases: bool,
+}
+
+/// Plans a restore, or refuses it.
+pub(super) fn plan(survey: &Survey, target: &Target) -> Result<Plan, Error> {
+    let Survey { compacted, revision, ref sizes, .. } = *survey;
+    let (bump, max_bump) = (target.bump, MAX_BUMPED_REVISION.saturating_sub(revision));
+    if bump > max_bump {
+        return Err(Error::Bump(bump, max_bump));
+    }
+    let warnings = if target.kind == Kind::Mokv { check_limits(survey, target)? } else { vec![] };
+    let first = match target.kind {
+        _ if bump > 0 => revision + bump,
+        Kind::Etcd => compacted,
+        // Otherwise an earlier value of a skipped key would become its live one.
+        Kind::Mokv => sizes.first_within(target.share_bytes()).max(sizes.oversized.last_revision()),
+    };
+    Ok(Plan {
+        warnings,
+        first: first.max(compacted),
+        last: revision + bump,
+        format: format(survey),
+        keys: sizes.keys,
+        // etcd removes compacted versions in the background.
+        compacts: first > compacted || survey.format.is_none(),
+        keeps_oversized: target.kind == Kind::Etcd,
+        restarts_leases: survey.is_replayed,
+    })
+}
+
+/// Returns the warnings about data beyond mökv's limits, or refuses it.
+fn check_limits(survey: &Survey, target: &Target) -> Result<Vec<String>, Error> {
+    let (is_from_etcd, mut warnings) = (survey.format.is_none(), Vec::new());
+    let refuse = |why: String| Err(Error::Limit(why));
+    if let Some(cause) = &survey.auth_excess {
+        return refuse(format!("{cause}; change this in etcd, and save a new snapshot"));
+    }
+    if is_from_etcd && survey.leases > Lease::MAX_COUNT {
+        return refuse(format!(
+            "the file is too large: it has more than {} leases; revoke some in etcd",
+            Lease::MAX_COUNT
+        ));
+    }
+    if let Some((example, count)) = survey.sizes.oversized.example() {
+        let cause = format!("{example} (keys beyond the limits: {count})");
+        if !target.skips_oversized {
+            return refuse(format!(
+                "{cause}; change or delete them in etcd, or restore with --skip-oversized-keys"
+            ));
+        }
+        warnings.push(format!("{cause}; they are skipped, with all history before their writes"));
+    }
+    let needed_bytes = survey.sizes.live_bytes.div_ceil(7) * 8;
+    if needed_bytes > target.memory_bytes {
+        let cause = format!(
+            "keys need a memory limit of at least {} MiB, and this member has {} MiB",
+            needed_bytes.div_ceil(1 << 20),
+            target.memory_bytes >> 20
+        );
+        if is_from_etcd {
+            return refuse(format!(
+                "the file is too large: its {cause}; raise --max-memory-bytes, or delete keys in etcd"
+            ));
+        }
+        warnings.push(format!(
+            "the {cause}; it loads all of them, and refuses puts until you delete keys or raise \
+             --max-memory-bytes"
+        ));
+    }
+    Ok(warnings)
+}
+
+/// Returns the store format. A restore never finishes an upgrade, which would prevent a downgrade.
+fn format(survey: &Survey) -> Format {
+    let Some(base) = survey.format else { return Format::LATEST };
+    // The cluster may have raised its format after the base.
+    let needs = [
+        (Format::VERSIONED, true),
+        (Format::LEASED, survey.leases > 0),
+        (Format::LARGE, survey.sizes.max_value_bytes > TxnLimits::DEFAULT.bytes),
+    ];
+    let needed = needs.into_iter().filter(|(_, is_needed)| *is_needed && survey.is_replayed);
+    needed.map(|(format, _)| format).fold(base, Format::max)
+}

@@ -1,0 +1,108 @@
+//! Executes a plan: returns the parts of a source, compacted to the plan's first revision F.
+//!
+//! ```text
+//!   one pass up to F   finds the version of each key that is live at F
+//!   the last pass      returns those, and all changes from F on
+//! ```
+//!
+//! A store takes the versions from before F for live keys and never trims them, so earlier deletes and
+//! overwritten versions must not reach it.
+
+use super::error::Error;
+use super::limits::fits;
+use super::plan::Plan;
+use super::source::PartReader;
+use super::survey::LiveKeys;
+use crate::proto::mvccpb::KeyValue;
+use crate::storage::SnapshotPart;
+use crate::store::Store;
+use crate::types::{Format, HistoryStart, Revision};
+
+/// The parts of a snapshot, from its header to its footer. An error may still follow the footer.
+pub type Parts = Box<dyn Iterator<Item = Result<SnapshotPart, Error>> + Send>;
+
+struct Selection {
+    source: Box<dyn PartReader + Send>,
+    plan: Plan,
+    /// The positions of the versions that are live at F and have not come yet, last first.
+    live: Vec<u64>,
+    position: u64,
+}
+
+/// Returns the parts that a plan keeps. `progress` gets the bytes that were read.
+pub(super) fn select(
+    mut source: Box<dyn PartReader + Send>,
+    plan: Plan,
+    progress: impl Fn(u64) + Send + 'static,
+) -> Result<Parts, Error> {
+    let mut live = Vec::new();
+    if plan.compacts {
+        live.extend(LiveKeys::at(&mut *source, plan.first)?.iter().map(|key| key.position));
+        live.sort_unstable_by(|one, other| other.cmp(one));
+    }
+    source.rewind()?;
+    let mut selection = Selection { source, plan, live, position: 0 };
+    let parts = std::iter::from_fn(move || {
+        progress(selection.source.read_bytes());
+        selection.next_part().transpose()
+    });
+    Ok(Box::new(parts.fuse()))
+}
+
+impl Selection {
+    fn next_part(&mut self) -> Result<Option<SnapshotPart>, Error> {
+        let Plan { first, last, format, compacts, restarts_leases, .. } = self.plan;
+        while let Some(mut part) = self.source.next_part()? {
+            match &mut part {
+                SnapshotPart::Header { meta, compacted, keys, .. } => {
+                    let start = HistoryStart { format, revision: Revision(first) };
+                    // The first format is always compacted to its revision.
+                    *compacted = (format > Format::FIRST).then_some(start);
+                    (meta.revision, *keys) = (Revision(last), self.plan.keys.unwrap_or(*keys));
+                }
+                SnapshotPart::Items(items) if compacts => self.compact(items)?,
+                SnapshotPart::Leases(leases) if restarts_leases => {
+                    leases.iter_mut().for_each(|lease| lease.left_ms = None);
+                }
+                SnapshotPart::Claims(_) if restarts_leases => continue,
+                SnapshotPart::Footer if !self.live.is_empty() => return Err(Error::Changed),
+                _ => {}
+            }
+            return Ok(Some(part));
+        }
+        Ok(None)
+    }
+
+    fn compact(&mut self, items: &mut Vec<KeyValue>) -> Result<(), Error> {
+        let Plan { first, last, keeps_oversized, .. } = self.plan;
+        let mut is_as_surveyed = true;
+        items.retain(|item| {
+            self.position += 1;
+            let revision = item.mod_revision.cast_unsigned();
+            let is_live = self.live.pop_if(|next| *next == self.position).is_some();
+            let is_allowed = keeps_oversized || fits(item);
+            is_as_surveyed &= revision <= last && (is_allowed || revision <= first);
+            is_allowed && (is_live || revision >= first)
+        });
+        is_as_surveyed.then_some(()).ok_or(Error::Changed)
+    }
+}
+
+/// Returns the store of a member that is restored with these parts.
+///
+/// # Errors
+/// When the source cannot be read again.
+pub fn load(parts: Parts) -> Result<Store, Error> {
+    let mut store = Store::new(0, false, usize::MAX);
+    for part in parts {
+        match part? {
+            SnapshotPart::Header { meta, compacted, .. } => store.restore(meta.revision, compacted),
+            SnapshotPart::Items(items) => store.load(&items),
+            SnapshotPart::Leases(leases) => store.load_leases(&leases),
+            SnapshotPart::Auth(part) => store.load_auth(part),
+            SnapshotPart::Claims(part) => store.load_claims(&part),
+            SnapshotPart::Footer => store.loaded(),
+        }
+    }
+    Ok(store)
+}

@@ -1,0 +1,217 @@
+//! Pins the outcome of a restore for each kind of source, from real bytes to a store.
+
+use std::collections::BTreeMap;
+use std::io::Cursor;
+
+use super::*;
+use crate::proto::mvccpb::KeyValue;
+use crate::storage::SnapshotPart;
+use crate::store::Store;
+use crate::types::{
+    AuthPart, ClusterId, Format, HistoryStart, Lease, MAX_KEY_BYTES, MAX_TXN_BYTES, Revision, Role,
+    SnapshotMeta,
+};
+
+const LEASE: Lease = Lease { id: 7, ttl_s: 600, left_ms: Some(20_000) };
+
+/// The number of last versions that are in an archive's log, or `None` for a file.
+type Logged = Option<usize>;
+const FILE_BASE_LOG: [Logged; 3] = [None, Some(0), Some(2)];
+
+fn quiet(_: &'static str, _: u64, _: u64) {}
+
+/// Returns a history from revision 2 on, of keys and the sizes of their values. Size 0 is a delete.
+fn history(writes: &[(&str, usize)]) -> Vec<KeyValue> {
+    let version = |(mod_revision, (key, bytes)): (i64, &(&str, usize))| KeyValue {
+        key: key.to_string().into(),
+        value: vec![1; *bytes].into(),
+        mod_revision,
+        create_revision: if *bytes > 0 { 2 } else { 0 },
+        version: (*bytes > 0).into(),
+        lease: 0,
+    };
+    (2..).zip(writes).map(version).collect()
+}
+
+fn file(kind: Kind, format: u8, other: SnapshotPart, items: &[KeyValue]) -> Cursor<Vec<u8>> {
+    let meta = SnapshotMeta { revision: Revision(items.len() as u64 + 1), ..Default::default() };
+    let start = HistoryStart { format: Format(format), revision: Revision(0) };
+    let compacted = (format > 0).then_some(start);
+    let header = SnapshotPart::Header { cluster: ClusterId(1), meta, compacted, keys: 0 };
+    let parts = [header, other, SnapshotPart::Items(items.to_vec()), SnapshotPart::Footer];
+    bytes_of(Box::new(parts.into_iter().map(Ok)), kind)
+}
+
+fn bytes_of(parts: Parts, kind: Kind) -> Cursor<Vec<u8>> {
+    let mut bytes = Vec::new();
+    write(parts, kind, &mut bytes).expect("it is written");
+    Cursor::new(bytes)
+}
+
+fn open(file: Cursor<Vec<u8>>) -> Backup {
+    Backup::open(file, false, usize::MAX, &quiet).expect("it is intact")
+}
+
+fn replay(base: Backup, log: &[KeyValue], ttls: &[(i64, u64)]) -> Backup {
+    let revision = base.summary.revision + log.len() as u64;
+    let ttls = BTreeMap::from_iter(ttls.iter().copied());
+    base.replay(Cursor::new(log.to_vec()), revision, &ttls, &quiet).expect("it is intact")
+}
+
+/// Returns a source with [`LEASE`], during an upgrade from store format 3.
+fn source(kind: Kind, logged: Logged, items: &[KeyValue]) -> Backup {
+    let (base, log) = items.split_at(items.len() - logged.unwrap_or(0));
+    let base = open(file(kind, 3, SnapshotPart::Leases(vec![LEASE]), base));
+    if logged.is_some() { replay(base, log, &[]) } else { base }
+}
+
+fn member(memory_bytes: usize) -> Target {
+    Target { memory_bytes, ..Target::unlimited(Kind::Mokv) }
+}
+
+fn store_of(backup: Backup) -> Store {
+    load(backup.restore(&member(usize::MAX), quiet).expect("it fits").1).expect("it is intact")
+}
+
+fn for_etcd(backup: Backup) -> Cursor<Vec<u8>> {
+    let (plan, parts) = backup.restore(&Target::unlimited(Kind::Etcd), quiet).expect("no limit");
+    assert!(plan.warnings.is_empty(), "{plan:?}");
+    bytes_of(parts, Kind::Etcd)
+}
+
+/// Describes the restored store: its keys and its readable revisions.
+fn outcome(backup: Backup, target: &Target) -> String {
+    let (plan, parts) = match backup.restore(target, quiet) {
+        Err(Error::Limit(_) | Error::Bump(..)) => return "refused".to_owned(),
+        restored => restored.expect("it is intact"),
+    };
+    let (store, warned) =
+        (load(parts).expect("it is intact"), ", warned".repeat(plan.warnings.len()));
+    format!("{} keys, {}-{}{warned}", store.len(), store.compacted(), store.revision())
+}
+
+#[test]
+fn files_bases_and_logs_follow_one_plan() {
+    let items = history(&["a", "b", "a", "b", "a", "b"].map(|key| (key, 60_000)));
+    let bumped = |bump, memory_bytes| Target { bump, ..member(memory_bytes) };
+    for (target, from_mokv, from_etcd) in [
+        (member(usize::MAX), "2 keys, 0-7", "2 keys, 0-7"),
+        (member(550_000), "2 keys, 0-7", "2 keys, 0-7"),
+        (member(370_000), "2 keys, 5-7", "2 keys, 5-7"),
+        (member(160_000), "2 keys, 7-7", "2 keys, 7-7"),
+        (member(130_000), "2 keys, 7-7, warned", "refused"),
+        (bumped(100, 160_000), "2 keys, 107-107", "2 keys, 107-107"),
+        (bumped(100, 130_000), "2 keys, 107-107, warned", "refused"),
+        (bumped(MAX_BUMPED_REVISION, usize::MAX), "refused", "refused"),
+    ] {
+        for logged in FILE_BASE_LOG {
+            let found =
+                [Kind::Mokv, Kind::Etcd].map(|it| outcome(source(it, logged, &items), &target));
+            assert_eq!(found, [from_mokv, from_etcd], "{target:?} {logged:?}");
+        }
+    }
+}
+
+#[test]
+fn the_source_decides_the_format_and_the_time_of_leases() {
+    let items = history(&[("a", 1), ("b", 1), ("a", 2), ("b", 0)]);
+    let expected = store_of(source(Kind::Mokv, None, &items)).state_hash();
+    for (kind, logged, format, left_ms) in [
+        (Kind::Mokv, None, Format(3), LEASE.left_ms),
+        (Kind::Mokv, Some(0), Format(3), None),
+        (Kind::Mokv, Some(2), Format(3), None),
+        (Kind::Etcd, None, Format::LATEST, None),
+        (Kind::Etcd, Some(0), Format::LATEST, None),
+        (Kind::Etcd, Some(2), Format::LATEST, None),
+    ] {
+        let store = store_of(source(kind, logged, &items));
+        let found = (store.format(), Vec::from_iter(store.leases()), store.state_hash());
+        assert_eq!(
+            found,
+            (format, vec![Lease { left_ms, ..LEASE }], expected),
+            "{kind:?} {logged:?}"
+        );
+    }
+}
+
+#[test]
+fn a_log_raises_the_format_only_as_far_as_its_events_need() {
+    for (base, lease, value_bytes, expected) in
+        [(0, 0, 1, 1), (1, 0, 1, 1), (1, 9, 1, 2), (2, 0, 2 << 20, 3), (4, 9, 1, 4)]
+    {
+        let mut items = history(&[("a", 1), ("b", value_bytes)]);
+        items[1].lease = lease;
+        let file = file(Kind::Mokv, base, SnapshotPart::Leases(Vec::new()), &items[..1]);
+        assert_eq!(store_of(open(file.clone())).format(), Format(base));
+        assert_eq!(store_of(replay(open(file), &items[1..], &[])).format(), Format(expected));
+    }
+}
+
+#[test]
+fn a_replayed_key_has_a_lease_with_the_last_known_ttl() {
+    for (lease, ttls, expected) in [
+        (7, &[(7, 0)][..], &[(7, 600)][..]),
+        (7, &[(7, 30), (8, 30)], &[(7, 30)]),
+        (8, &[(8, 30)], &[(7, 600), (8, 30)]),
+        (8, &[], &[(7, 600), (8, 2)]),
+    ] {
+        let mut log = history(&[("a", 1), ("b", 1)]);
+        log.iter_mut().for_each(|item| item.lease = lease);
+        let backup = replay(source(Kind::Etcd, None, &[]), &log, ttls);
+        assert_eq!(backup.summary.etcd.as_ref().map(|it| it.leases), Some(expected.len() as u64));
+        assert_eq!(Vec::from_iter(store_of(backup).leases().map(|it| (it.id, it.ttl_s))), expected);
+    }
+}
+
+#[test]
+fn a_revision_in_the_history_of_a_base_has_its_keys_and_leases_for_them() {
+    let mut items = history(&[("a", 1), ("b", 1), ("a", 0), ("c", 1)]);
+    items[0].lease = 8;
+    let at_3 = |base: Backup| base.replay(Cursor::new(Vec::new()), 3, &BTreeMap::new(), &quiet);
+    let expected = store_of(source(Kind::Mokv, None, &items[..2])).state_hash();
+    for kind in [Kind::Mokv, Kind::Etcd] {
+        let store = store_of(at_3(source(kind, None, &items)).expect("it is kept"));
+        assert_eq!(
+            (store.revision().0, store.state_hash(), store.leases().len()),
+            (3, expected, 2)
+        );
+        let target = Target { bump: 1, ..Target::unlimited(kind) };
+        let mut bumped =
+            bytes_of(source(kind, None, &items).restore(&target, quiet).unwrap().1, kind);
+        assert_eq!(inspect(&mut bumped).expect("it is intact").compacted, 6);
+        assert!(matches!(at_3(open(bumped)), Err(Error::Compacted(3))));
+    }
+}
+
+#[test]
+fn oversized_keys_matter_only_to_mokv() {
+    let (long, large) = (&*"k".repeat(MAX_KEY_BYTES + 1), MAX_TXN_BYTES + 1);
+    let skipping = Target { skips_oversized: true, ..member(usize::MAX) };
+    for (writes, strict, skipped) in [
+        ([("a", 1), (&long[1..], 1), ("b", 1)], "3 keys, 0-4", "3 keys, 0-4"),
+        ([("a", 1), (long, 1), ("b", 1)], "refused", "2 keys, 3-4, warned"),
+        ([("a", 1), ("a", large), ("b", 1)], "refused", "1 keys, 3-4, warned"),
+        ([(long, 1), (long, 0), ("b", 1)], "1 keys, 3-4", "1 keys, 3-4"),
+        ([("a", large), ("a", 1), ("b", 1)], "2 keys, 3-4", "2 keys, 3-4"),
+    ] {
+        let items = history(&writes);
+        for logged in FILE_BASE_LOG {
+            let source = || source(Kind::Etcd, logged, &items);
+            assert_eq!(outcome(source(), &member(usize::MAX)), strict);
+            assert_eq!(outcome(source(), &skipping), skipped);
+            let mut copy = for_etcd(source());
+            let found = inspect(&mut copy).expect("it is intact");
+            assert_eq!((found.revision, found.oversized.is_some()), (4, strict == "refused"));
+            assert!(open(copy).versions(quiet).unwrap().map(Result::unwrap).eq(items.clone()));
+        }
+    }
+}
+
+#[test]
+fn the_limits_of_roles_matter_only_to_mokv() {
+    let roles = vec![Role { name: "r".repeat(1000), permissions: Vec::new() }];
+    let auth = SnapshotPart::Auth(AuthPart { roles, revision: 2, ..AuthPart::default() });
+    let file = file(Kind::Etcd, 3, auth, &history(&[("a", 1)]));
+    assert_eq!(outcome(open(file.clone()), &member(usize::MAX)), "refused");
+    assert!(for_etcd(open(file.clone())) == file);
+}

@@ -1,0 +1,190 @@
+//! Verifies a backup of either kind, and takes it through survey, plan and selection.
+
+use std::collections::BTreeMap;
+use std::io::{Read, Seek};
+
+use super::error::Error;
+use super::limits::shown;
+use super::plan::{Plan, Target, plan};
+use super::replay::{Changes, Replay};
+use super::select::{Parts, select};
+use super::source::{Contents, Inspected, Kind, PartReader, Progress, Summary};
+use super::survey::{Sizes, Survey};
+use super::{etcd, native};
+use crate::proto::mvccpb::KeyValue;
+use crate::storage::SnapshotPart;
+
+/// A verified source of a restore.
+pub struct Backup {
+    /// The contents.
+    pub summary: Summary,
+    /// Warnings about the data, for the user.
+    pub warnings: Vec<String>,
+    /// A hash of the contents.
+    hash: u64,
+    source: Box<dyn PartReader + Send>,
+    survey: Survey,
+    /// The most memory of a survey's keys. A backup of mökv is never refused for its size.
+    max_table_bytes: usize,
+}
+
+impl Backup {
+    /// Reads a whole file. One of etcd may take `max_memory_bytes`, and with `skips_hash` needs no valid
+    /// SHA-256.
+    ///
+    /// # Errors
+    /// When the file is damaged, incomplete or no backup, or needs more memory.
+    pub fn open(
+        mut file: impl Read + Seek + Send + 'static,
+        skips_hash: bool,
+        max_memory_bytes: usize,
+        progress: &impl Progress,
+    ) -> Result<Backup, Error> {
+        if kind_of(&mut file) == Kind::Etcd {
+            let reader = etcd::Reader::open(file, skips_hash, max_memory_bytes, progress)?;
+            return Backup::of_etcd(reader, max_memory_bytes, progress);
+        }
+        let mut source = Box::new(native::Reader::open(file)?);
+        let (summary, hash, survey) =
+            source.verify(|done, all| progress("verifying", done, all))?;
+        Ok(Backup { summary, warnings: vec![], hash, source, survey, max_table_bytes: usize::MAX })
+    }
+
+    fn of_etcd(
+        (mut reader, head): (etcd::Reader<impl Read + Seek + Send + 'static>, etcd::Head),
+        max_table_bytes: usize,
+        progress: &impl Progress,
+    ) -> Result<Backup, Error> {
+        let etcd::Head { contents, mut warnings, bytes, compacted, auth_revision, auth_excess } =
+            head;
+        let progress = |done| progress("reading", done, bytes);
+        let (sizes, keys) = Sizes::measure(&mut reader, compacted, max_table_bytes, progress)?;
+        let orphans = keys.iter().filter(|it| keys.is_orphan(it)).map(|it| &it.key);
+        warnings.extend(orphans.clone().min().map(|key| {
+            format!(
+                "key {} has a lease that does not exist, so it never expires, as in etcd (such keys: {})",
+                shown(key),
+                orphans.count()
+            )
+        }));
+        let (revision, versions, leases) = (reader.revision(), sizes.versions, keys.leases.len());
+        // Unlike the hash of the file, this is the same after each restore by `etcdutl`.
+        let numbers = [revision, compacted, auth_revision, contents.leases];
+        let hash = numbers.iter().fold(sizes.hash.0, |hash, it| hash.rotate_left(16) ^ it);
+        let etcd = Some(Contents { keys: keys.iter().count() as u64, ..contents });
+        let summary = Summary { revision, versions, bytes, cluster: "etcd".to_owned(), etcd };
+        let survey =
+            Survey { auth_excess, compacted, revision, leases, sizes, ..Survey::default() };
+        Ok(Backup { summary, warnings, hash, source: Box::new(reader), survey, max_table_bytes })
+    }
+
+    /// Returns the state of an archive at `revision`: one in the history of this base, or the later one
+    /// that `changes` lead to. `ttls` has the time to live of the log's leases, as far as it is known.
+    ///
+    /// # Errors
+    /// When the revision is compacted, a file cannot be read, or the keys need too much memory.
+    pub fn replay(
+        self,
+        changes: impl Changes,
+        revision: u64,
+        ttls: &BTreeMap<i64, u64>,
+        progress: &impl Progress,
+    ) -> Result<Backup, Error> {
+        if revision < self.compacted() {
+            return Err(Error::Compacted(revision));
+        }
+        let bytes = self.summary.bytes + changes.position().1;
+        let mut source = Box::new(Replay::new(self.source, changes, revision));
+        let progress = |done| progress("replaying", done, bytes);
+        let (sizes, keys) =
+            Sizes::measure(&mut *source, self.survey.compacted, self.max_table_bytes, progress)?;
+        // The base has the leases of its last revision only.
+        let covered = if revision < self.summary.revision { 0 } else { self.summary.versions };
+        let leases = source.add_leases(&keys, covered, ttls);
+        let keys = keys.iter().count() as u64;
+        let etcd = self.summary.etcd.map(|it| Contents { keys, leases: leases as u64, ..it });
+        Ok(Backup {
+            summary: Summary { revision, versions: sizes.versions, bytes, etcd, ..self.summary },
+            hash: self.hash ^ sizes.hash.0,
+            source,
+            survey: Survey { is_replayed: true, revision, leases, sizes, ..self.survey },
+            ..self
+        })
+    }
+
+    /// Returns the id that all members share which restore this backup with the same bump. It is never 0.
+    #[must_use]
+    pub fn origin(&self, target: &Target) -> u64 {
+        self.hash.wrapping_add(target.bump).max(1)
+    }
+
+    /// Returns the first revision at which the backup has all keys.
+    #[must_use]
+    pub fn compacted(&self) -> u64 {
+        self.survey.compacted
+    }
+
+    /// Returns what a restore would keep.
+    ///
+    /// # Errors
+    /// When the target cannot hold the data, or the file cannot be read again.
+    pub fn plan(&mut self, target: &Target) -> Result<Plan, Error> {
+        let Survey { sizes, compacted, .. } = &mut self.survey;
+        // An estimate that fits gives the same plan, without a pass and a table of all keys.
+        if sizes.keys.is_none() && sizes.live_bytes > target.share_bytes() {
+            *sizes = Sizes::measure(&mut *self.source, *compacted, self.max_table_bytes, |_| {})?.0;
+        }
+        plan(&self.survey, target)
+    }
+
+    /// Returns the plan for a target, and the parts that it keeps.
+    ///
+    /// # Errors
+    /// As for [`plan`](Backup::plan).
+    pub fn restore(
+        mut self,
+        target: &Target,
+        progress: impl Progress,
+    ) -> Result<(Plan, Parts), Error> {
+        let (plan, bytes) = (self.plan(target)?, self.summary.bytes);
+        let progress = move |done| progress("restoring", done, bytes);
+        Ok((plan.clone(), select(self.source, plan, progress)?))
+    }
+
+    /// Returns all versions, those of each key in the order of their revisions. Version 0 is a delete.
+    ///
+    /// # Errors
+    /// When the file cannot be read again.
+    pub fn versions(
+        &mut self,
+        progress: impl Progress,
+    ) -> Result<impl Iterator<Item = Result<KeyValue, Error>>, Error> {
+        self.source.rewind()?;
+        let parts = std::iter::from_fn(move || {
+            progress("reading", self.source.read_bytes(), self.summary.bytes);
+            self.source.next_part().transpose()
+        });
+        Ok(parts.flat_map(|part| match part {
+            Ok(SnapshotPart::Items(items)) => items.into_iter().map(Ok).collect(),
+            Ok(_) => Vec::new(),
+            Err(error) => vec![Err(error)],
+        }))
+    }
+}
+
+/// Verifies a backup without a table of its keys.
+///
+/// # Errors
+/// When the file is damaged, incomplete or no backup.
+pub fn inspect(mut file: impl Read + Seek) -> Result<Inspected, Error> {
+    if kind_of(&mut file) == Kind::Etcd {
+        return etcd::inspect(file);
+    }
+    let Survey { revision, compacted, .. } = native::Reader::open(file)?.verify(|_, _| {})?.2;
+    Ok(Inspected { revision, compacted, kind: Kind::Mokv, oversized: None })
+}
+
+/// Returns the format that a file has, if it is a backup.
+pub fn kind_of(file: &mut (impl Read + Seek)) -> Kind {
+    if etcd::bolt::is_bolt(file) { Kind::Etcd } else { Kind::Mokv }
+}
