@@ -94,8 +94,8 @@ pub fn local(dir: &Path) -> io::Result<TlsConfig> {
 /// Writes the certificate and the key of a port that signs its own, unless they exist. Returns the
 /// configuration with the files to use.
 ///
-/// Scripts read these files at etcd's paths, so a preferred pair is copied there. Files that etcd
-/// has left there stay. Their key is on the curve P-521, so the server then needs a preferred pair.
+/// Scripts read these files at etcd's paths and at those of the preferred pair, so either is copied to the
+/// other. Files that etcd has left stay. Their key is on the curve P-521, so the server then needs another pair.
 ///
 /// # Errors
 /// When a file cannot be written.
@@ -103,14 +103,17 @@ pub fn self_sign(tls: &TlsConfig) -> io::Result<TlsConfig> {
     let Some(years) = tls.self_signed_years else { return Ok(tls.clone()) };
     let own = [tls.cert.path.clone(), tls.key.path.clone()];
     match (exists(&own), &tls.preferred_pair) {
-        (false, Some(pair @ [cert, key])) if exists(pair) => {
-            write_pair(&own, &fs::read_to_string(cert)?, &fs::read_to_string(key)?)?;
-        }
+        (false, Some(pair)) if exists(pair) => copy_pair(pair, &own)?,
         (false, _) => generate(&own, &tls.hosts, years)?,
         (true, Some(pair)) if !exists(pair) && pem::private_key(&fs::read(&own[1])?).is_err() => {
             generate(pair, &tls.hosts, years)?;
         }
         (true, _) => {}
+    }
+    let missing = tls.preferred_pair.as_ref().filter(|pair| !exists(pair));
+    // A full disk must not keep a member from running.
+    if let Some(Err(error)) = missing.map(|pair| copy_pair(&own, pair)) {
+        tracing::warn!(%error, "cannot copy the certificate to `auto-tls`");
     }
     Ok(in_use(tls))
 }
@@ -140,6 +143,10 @@ fn generate(pair: &[PathBuf; 2], hosts: &[String], years: u16) -> io::Result<()>
     write_pair(pair, &cert.pem(), &key.serialize_pem())
 }
 
+fn copy_pair([cert, key]: &[PathBuf; 2], to: &[PathBuf; 2]) -> io::Result<()> {
+    write_pair(to, &fs::read_to_string(cert)?, &fs::read_to_string(key)?)
+}
+
 fn write_pair([cert_file, key_file]: &[PathBuf; 2], cert: &str, key: &str) -> io::Result<()> {
     fs::create_dir_all(cert_file.parent().unwrap_or(cert_file))?;
     // The certificate appears last and whole, so a crash leaves no broken pair.
@@ -161,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_self_signed_certificate_is_kept_and_scripts_find_one_at_the_path_of_etcd() {
+    fn a_self_signed_certificate_is_kept_and_scripts_find_it_at_both_paths() {
         let dir = tempfile::tempdir().unwrap();
         let files = |name: &str| ["crt", "key"].map(|it| dir.path().join(name).join(it));
         let read = |pair: [PathBuf; 2]| pair.map(|file| fs::read_to_string(file).unwrap());
@@ -173,9 +180,10 @@ mod tests {
             let used = self_sign(&tls).unwrap();
             read([used.cert.path, used.key.path])
         };
-        let first = start("new", "none");
-        assert_eq!([start("new", "none"), read(files("new"))], [first.clone(), first.clone()]);
-        assert!(!exists(&files("none")));
+        let first = start("new", "copy");
+        assert_eq!([start("new", "copy"), read(files("new"))], [first.clone(), first.clone()]);
+        assert_eq!(read(files("copy")), first);
+        assert_eq!([start("new", "lost"), read(files("lost"))], [first.clone(), first.clone()]);
 
         assert_eq!([start("upgraded", "new"), read(files("upgraded"))], [first.clone(), first]);
 
