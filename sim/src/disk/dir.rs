@@ -242,7 +242,10 @@ impl Files for Dir<'_> {
             self.disk.bytes.bytes_of(path).map_or(0, |bytes| origin_in(bytes) as u32 | 1)
         });
         let fingerprint = u64::from(database) << 32 | u64::from(log);
-        Ok((fingerprint != 0).then_some(EtcdFiles { is_restored: database != 0, fingerprint }))
+        let (is_restored, may_be_ignored) = (database != 0, self.disk.has_ignored_restore);
+        let etcd =
+            EtcdFiles { is_restored, fingerprint, is_newer: !may_be_ignored, may_be_ignored };
+        Ok((fingerprint != 0).then_some(etcd))
     }
 
     fn import(&self) -> Result<Backup, BoxedError> {

@@ -80,6 +80,8 @@ pub struct SimDisk {
     pub(crate) planned_crash: Option<Crash>,
     /// The backups that `etcdutl` has restored here, by their origin.
     imports: BTreeMap<u64, Saved>,
+    /// True if the times of the files say that release 0.3.0 has started after the last of these.
+    pub(crate) has_ignored_restore: bool,
 }
 
 /// The time at which an op completes.
@@ -132,6 +134,7 @@ impl SimDisk {
             is_changing: false,
             planned_crash: None,
             imports: BTreeMap::new(),
+            has_ignored_restore: false,
         }
     }
 

@@ -186,6 +186,12 @@ impl Operator<'_> {
                 self.world.watch.counts.add(Seen::Salvage);
             }
             Remedy::Salvage(_) => return Ok(()),
+            // A member that has not marked its log yet looks like one of release 0.3.0.
+            Remedy::KeepOne if self.world.hosts[at].owes_restore => {
+                self.stop(at);
+                self.world.keep_only_restore(at);
+                self.start(at);
+            }
             Remedy::Upgrade | Remedy::Import | Remedy::KeepOne | Remedy::RestoreAgain => {
                 let detail = format!("n{} is refused without cause: {refusal}", at + 1);
                 return Err(Violation { property: Property::Remedy, detail });

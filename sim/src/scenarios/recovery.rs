@@ -1,7 +1,7 @@
 //! Scenarios in which an operator restores, forces, empties and copies directories.
 
 use super::cluster::Cluster;
-use crate::disk::Lie;
+use crate::disk::{Crash, Lie};
 use crate::history::Return;
 use crate::invariants::Seen;
 use crate::operator::Operator;
@@ -35,6 +35,20 @@ impl Cluster {
         self.write(0, 0);
         (0..self.world.hosts.len()).for_each(|at| self.stop(at));
         backup
+    }
+
+    /// Returns a stopped member of release 0.3.0, with a restore of earlier data in `member`.
+    fn beside_restore(was_downgraded: bool, is_restore_older: bool) -> Cluster {
+        let mut cluster = Cluster::with_key(1, Founding::Together, 0);
+        let backup = cluster.save_and_spoil();
+        let restore = cluster.world.order_restore(backup, &[0]);
+        cluster.world.restore_as_etcdutl(0, &restore);
+        let disk = &mut cluster.world.hosts[0].disk;
+        disk.has_ignored_restore = is_restore_older;
+        if !was_downgraded {
+            disk.delete("log-end");
+        }
+        cluster
     }
 
     /// Starts a process, and does not wait for it.
@@ -272,6 +286,40 @@ fn of_members_that_are_forced_together_the_one_with_the_latest_log_goes_on() {
         assert_eq!(cluster.served(1 - behind), Some(later));
         cluster.run_for(20_000);
         assert_eq!(cluster.world.watch.counts[Seen::Force], 1);
+    }
+}
+
+#[test]
+fn a_restore_that_an_earlier_release_has_ignored_replaces_nothing_after_any_crash() {
+    let crashes = (0..)
+        .flat_map(|ops| [false, true].map(|is_torn| Crash { ops, is_torn, loses_power: is_torn }));
+    let strikes = |crash: &Crash| {
+        let mut cluster = Cluster::beside_restore(false, true);
+        let host = &mut cluster.world.hosts[0];
+        (host.restore, host.owes_restore, host.disk.planned_crash) = (None, false, Some(*crash));
+        cluster.switch_on(0);
+        assert!(cluster.served(0) > SAVED, "{crash:?}");
+        cluster.stop(0);
+        // A copy changes the times.
+        let disk = &mut cluster.world.hosts[0].disk;
+        (disk.has_ignored_restore, disk.planned_crash) = (false, None);
+        cluster.switch_on(0);
+        assert!(cluster.served(0) > SAVED, "{crash:?}");
+        cluster.world.watch.counts[Seen::CrashInDirectory] > 0
+    };
+    assert!(crashes.take_while(strikes).count() > 10, "the start changes the directory");
+}
+
+#[test]
+fn the_operator_decides_about_a_restore_that_an_earlier_release_may_have_ignored() {
+    for was_downgraded in [false, true] {
+        let mut cluster = Cluster::beside_restore(was_downgraded, was_downgraded);
+        cluster.switch_on(0);
+        assert_eq!(cluster.refused(0), Remedy::KeepOne);
+        cluster.stop(0);
+        cluster.world.keep_only_restore(0);
+        cluster.switch_on(0);
+        assert_eq!(cluster.served(0), SAVED);
     }
 }
 

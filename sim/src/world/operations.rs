@@ -136,6 +136,15 @@ impl World {
         (host.restore, host.owes_restore, host.refusal) = (Some(restore.genesis), true, None);
     }
 
+    /// Moves all but `member` out of the data directory.
+    pub(crate) fn keep_only_restore(&mut self, at: usize) {
+        let host = &mut self.hosts[at];
+        for path in host.disk.paths().iter().filter(|path| !path.starts_with("member")) {
+            host.disk.delete(path);
+        }
+        host.refusal = None;
+    }
+
     /// Gives a machine an empty disk. Its old identity may lose its vote.
     pub(crate) fn wipe(&mut self, at: usize) {
         self.tally.wipes += 1;

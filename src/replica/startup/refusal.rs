@@ -54,6 +54,16 @@ impl Refusal {
         )
     }
 
+    pub(super) fn ambiguous_restore(dir: &str) -> Refusal {
+        Refusal::new(
+            format!(
+                "cannot tell whether the restore in {dir}/member should replace the data in {dir}"
+            ),
+            "to keep the data, move `member` out of it; to use the restore, move all but `member` out of it",
+            Remedy::KeepOne,
+        )
+    }
+
     pub(super) fn misplaced(dir: &str) -> Refusal {
         Refusal::new(
             format!("{dir}/member/member has the files of etcd, one folder too deep"),

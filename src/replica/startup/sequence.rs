@@ -84,6 +84,8 @@ pub struct Launch {
 pub enum Note {
     /// It has staged what `etcdutl` has restored, at this revision and for this many members.
     Imported(Revision, usize),
+    /// It keeps the data of release 0.3.0 beside an older restore.
+    RestoreIgnored,
     /// It has staged a forced cluster at this revision.
     Forced(Revision),
     /// `force-new-cluster` has acted at an earlier start.
@@ -155,6 +157,10 @@ impl Startup {
                     self.notes.extend(switch::switch(files, home)?.map(Note::SetAside));
                 }
                 Step::Import => self.import(files, &state)?,
+                Step::IgnoreRestore => {
+                    files.set(layout::TAKEN_OVER_EARLIER)?;
+                    self.notes.push_back(Note::RestoreIgnored);
+                }
                 Step::FinishForce => {
                     let backup = Source::stored(state.home.path(layout::FORCED_BACKUP));
                     self.stage_forced(files, state.home, backup, Roster::default())?;

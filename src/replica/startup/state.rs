@@ -1,4 +1,5 @@
-//! Reads the state of a data directory. Only names and contents count, never the time of a file.
+//! Reads the state of a data directory. Times of files count only where release 0.3.0 may have run
+//! last: it ignores files of etcd that are older than its last start, and records nothing.
 //!
 //! Data that was set aside may be the last copy. So only the operator deletes it, or a voter of the
 //! same cluster that has caught up.
@@ -9,7 +10,7 @@ use std::io;
 use super::files::{Durable, EtcdFiles, Files, Folder, join};
 use super::layout::{self, Archive, Founded, Home};
 use crate::replica::config::Restored;
-use crate::storage::{Identity, read_identity, remains};
+use crate::storage::{FileName, Identity, read_identity, remains};
 
 /// The facts from which [`next`](super::next) chooses.
 #[derive(Clone, Debug)]
@@ -33,8 +34,10 @@ pub struct DirState {
     pub(super) etcd: Option<EtcdFiles>,
     /// The member has their data.
     pub(super) is_imported: bool,
-    /// Release 0.3.0 has taken them over.
+    /// Release 0.3.0 has taken them over, or ignored them.
     pub(super) is_imported_earlier: bool,
+    /// A later release has left a file in the home.
+    pub(super) is_upgraded: bool,
     pub(super) is_misplaced: bool,
     pub(super) is_expelled: bool,
     pub(super) superseded: Option<String>,
@@ -84,7 +87,8 @@ impl DirState {
         let is_imported = etcd.is_some_and(|etcd| match record {
             // Release 0.3.0 keeps no fingerprint.
             _ if is_imported_earlier => true,
-            None => !etcd.is_restored && home == Home::Top && (has_data || is_former_member),
+            None if etcd.is_restored => is_taken_over && has_data,
+            None => !etcd.is_newer && home == Home::Top && (has_data || is_former_member),
             Some(record) => etcd.is_unchanged(record) && (is_taken_over || !etcd.is_restored),
         });
         Ok(DirState {
@@ -101,6 +105,7 @@ impl DirState {
             etcd,
             is_imported,
             is_imported_earlier,
+            is_upgraded: record.is_some() || has(&FileName::LogEnd.to_string()),
             is_misplaced: files.has(layout::MISPLACED)?,
             is_expelled: files.has(layout::EXPELLED)?,
             superseded: mark(layout::SUPERSEDED)?.map(|it| String::from_utf8_lossy(&it).into()),

@@ -42,6 +42,8 @@ pub enum Step {
     Switch(Home),
     /// Stage what `etcdutl` has restored.
     Import,
+    /// Record that release 0.3.0 has ignored that restore.
+    IgnoreRestore,
     /// Stage the backup with which release 0.3.0 has begun to force a cluster.
     FinishForce,
     /// Ask whether the cluster has a leader. If not, stage the data as that of a new one.
@@ -70,7 +72,13 @@ pub fn next(state: &DirState, intent: &Intent) -> Step {
     let refusal = match (new_etcd, &state.superseded, &state.restored) {
         _ if state.has_rival => Refusal::two_members(&intent.dir),
         _ if state.is_misplaced => Refusal::misplaced(&intent.dir),
-        (Some(etcd), ..) if etcd.is_restored => return Step::Import,
+        (Some(etcd), ..) if etcd.is_restored => match (state.is_upgraded, etcd.is_newer) {
+            _ if !state.has_data || state.home == Home::Member => return Step::Import,
+            (true, is_newer) if is_newer || !etcd.may_be_ignored => return Step::Import,
+            (false, false) => return Step::IgnoreRestore,
+            // A copy may have changed the times, or a downgrade may have ignored the restore.
+            _ => Refusal::ambiguous_restore(&intent.dir),
+        },
         (Some(_), ..) if state.has_data => Refusal::used_by_both(&intent.dir, state.home),
         (Some(_), ..) => Refusal::used_by_etcd(&intent.dir, &intent.server),
         _ if state.is_expelled => Refusal::expelled(&intent.dir),
@@ -128,6 +136,7 @@ impl fmt::Display for Step {
             Step::DropStaged(_) => "deletes the files of an unfinished restore or force",
             Step::Switch(_) | Step::FinishForce => "finishes replacing its data",
             Step::Import => "takes the restored data over, and sets any other data aside",
+            Step::IgnoreRestore => "keeps its data and ignores the older restore, as 0.3.0 does",
             Step::Force => "forces a new cluster of this data, unless another member has a leader",
             Step::Adopt => "makes the restored data that of its new cluster",
             Step::Open => "runs",

@@ -11,6 +11,7 @@
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use bytes::Buf;
 use prost::Message;
@@ -23,6 +24,7 @@ use crate::replica::MAX_MEMBERS;
 use crate::replica::startup::{EtcdFiles, GUARD};
 use crate::server::disk::{failed, read_range};
 use crate::server::{MAX_NODE_NAME_BYTES, ServeError};
+use crate::storage::FileName;
 use crate::types::Seat;
 
 /// The database, below the data directory.
@@ -71,7 +73,16 @@ pub(in crate::server) fn inspect(
     let (is_restored, fingerprint) = (restored_for(dir, wal_dir).is_some(), data << 32 | log);
     // etcd creates an empty database before it meets the guard.
     let is_empty = fingerprint == 0 && !is_restored && dir.join(GUARD).exists();
-    Ok((!is_empty).then_some(EtcdFiles { is_restored, fingerprint }))
+    let [started, marked] =
+        [FileName::Identity, FileName::LogEnd].map(|file| modified(dir.join(file.to_string())));
+    let logs = logs.into_iter().chain(wal_dir.into_iter().flat_map(self::logs));
+    let is_newer = started.is_some() && logs.filter_map(modified).max() > started;
+    let may_be_ignored = marked < started;
+    Ok((!is_empty).then_some(EtcdFiles { is_restored, fingerprint, is_newer, may_be_ignored }))
+}
+
+fn modified(path: PathBuf) -> Option<SystemTime> {
+    path.metadata().and_then(|it| it.modified()).ok()
 }
 
 /// Returns a checksum of the newest version in a database, or 0 if it has none. Other pages change

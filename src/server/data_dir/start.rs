@@ -132,6 +132,10 @@ fn log(note: Note, files: &StdFiles) {
             revision = revision.0,
             listed, "took the restored data over; the files of etcd stay in `member`"
         ),
+        Note::RestoreIgnored => warn!(
+            "ignoring the restore in `member`, which is older than the last start; to use it, restore \
+             it again"
+        ),
         Note::Forced(revision) => warn!(
             revision = revision.0,
             "forced a new cluster; add the other members again, with empty data directories"
