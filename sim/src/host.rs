@@ -355,6 +355,7 @@ impl Host {
             max_memory_bytes: plan.max_memory_bytes,
             quota_bytes: self.quota_bytes,
             was_quota_enforced: launch.was_quota_enforced,
+            is_in_member_dir: launch.home == Home::Member,
             history_bytes: plan.snapshot_log_bytes as usize / 8,
             history_ms: plan.history_ms,
             history_revisions: None,

@@ -88,9 +88,9 @@ impl Encoder {
         let compacted = start.map_or(meta.revision, |it| it.revision);
         match kind {
             Kind::Etcd => Encoder::Etcd(EtcdEncoder::new(meta, compacted).into()),
-            Kind::Mokv => {
-                Encoder::Native(Some(SnapshotEncoder::with_keys(cluster, meta, start, keys).into()))
-            }
+            Kind::Mokv => Encoder::Native(Some(
+                SnapshotEncoder::with_keys(cluster, &meta.for_backup(), start, keys).into(),
+            )),
         }
     }
 }

@@ -136,6 +136,12 @@ impl Raft {
         self.log.configuration()
     }
 
+    /// Returns the configuration of the newest snapshot.
+    #[must_use]
+    pub fn snapshot_configuration(&self) -> &Configuration {
+        &self.log.snapshot().configuration
+    }
+
     /// Returns the term of the entry at `index`, or `None` if the log does not hold it.
     #[must_use]
     pub fn term_at(&self, index: Index) -> Option<Term> {

@@ -300,7 +300,9 @@ impl<R> Applier<R> {
         let (start, keys) = (self.store.history_start(), self.store.len());
         // Formats from 3 on have the same parts. One that adds a part must leave it out here.
         let start = start.map(|start| HistoryStart { format: start.format.min(latest), ..start });
-        let encoder = SnapshotEncoder::with_keys(cluster, &self.applied, start, keys);
+        let meta =
+            if reader == Reader::Backup { &self.applied.for_backup() } else { &self.applied };
+        let encoder = SnapshotEncoder::with_keys(cluster, meta, start, keys);
         (self.store.open_snapshot(reader), encoder)
     }
 

@@ -64,6 +64,8 @@ pub struct Config {
     pub quota_bytes: Option<usize>,
     /// An earlier process has enforced a quota, so it applies whatever the size of the store.
     pub was_quota_enforced: bool,
+    /// The files are in `member/mokv`, where release 0.3.0 does not find them.
+    pub is_in_member_dir: bool,
     /// The memory of overwritten versions that is kept at any age.
     pub history_bytes: usize,
     /// The time for which more history is kept, up to a quarter of the memory.

@@ -155,6 +155,7 @@ fn config(settings: &Settings, launch: &Launch, addr: SocketAddr) -> replica::Co
         max_memory_bytes,
         quota_bytes: Some(settings.quota_bytes).filter(|bytes| *bytes > 0),
         was_quota_enforced: launch.was_quota_enforced,
+        is_in_member_dir: launch.home == Home::Member,
         history_bytes: settings.history_bytes.unwrap_or(retention.min_bytes),
         history_ms: if settings.history_bytes.is_some() { 0 } else { retention.ms },
         history_revisions: retention.revisions,

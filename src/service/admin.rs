@@ -44,6 +44,7 @@ pub(super) fn status(
         former_members: former_members.map(|(id, host)| format!("{id} at {host}")).collect(),
         store_format: cx.replica.stored_format().0.into(),
         latest_store_format: cx.replica.latest_format().0.into(),
+        oldest_release: cx.replica.oldest_release().to_owned(),
     }))
 }
 

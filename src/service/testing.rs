@@ -54,6 +54,7 @@ impl Solo {
             max_memory_bytes,
             quota_bytes: None,
             was_quota_enforced: false,
+            is_in_member_dir: false,
             history_bytes,
             history_ms: 0,
             history_revisions: None,

@@ -123,3 +123,13 @@ pub struct SnapshotMeta {
     /// The configuration at `index`. Without it, a restored server would not know its peers.
     pub configuration: Configuration,
 }
+
+impl SnapshotMeta {
+    /// Returns the header of a backup. No restore needs the predecessors, and release 0.3.0 may refuse them.
+    #[must_use]
+    pub fn for_backup(&self) -> SnapshotMeta {
+        let mut meta = self.clone();
+        meta.configuration.roster.predecessors.clear();
+        meta
+    }
+}

@@ -25,6 +25,9 @@ const MAX_ADDRESS_BYTES: usize = 248;
 const MAX_EXPELLED: usize = 256;
 /// The most predecessors that are kept.
 const MAX_PREDECESSORS: usize = 8;
+/// The id of no node. A forced cluster lists it as expelled, because release 0.3.0 refuses a roster that
+/// has only fields which it does not know.
+const PADDING: u64 = 0;
 
 /// The seats of a cluster, and who may not return to it. Field numbers are a format on disk.
 #[derive(Clone, PartialEq, Eq, Hash, Message)]
@@ -243,6 +246,14 @@ impl Roster {
     pub fn succeed(&mut self, predecessor: Predecessor) {
         self.predecessors.push(predecessor);
         self.predecessors.drain(..self.predecessors.len().saturating_sub(MAX_PREDECESSORS));
+        self.expel(NodeId(PADDING), &[]);
+    }
+
+    /// Returns whether release 0.3.0 decodes this roster, whatever seats it has had. That is false in a
+    /// cluster that 0.4.0 has forced.
+    #[must_use]
+    pub fn allows_downgrade(&self) -> bool {
+        self.predecessors.is_empty() || self.expelled.contains(&PADDING)
     }
 
     /// Returns whether one of these URLs stays out.

@@ -31,7 +31,8 @@ Output:
          can_go_back; revision and keys are null while the member recovers its data, the next two
          unless it is slow, and the last two if it does not know them
 
-WAY BACK is open while the previous release can run on a member's data; `mokv upgrade finish` closes it.
+WAY BACK is open while release 0.3.0 can run on a member's data directory; `mokv upgrade finish` closes it.
+Release 0.4.0 can run on it in either case.
 
 A slow disk or link is also named on stderr, and so is a restored member that waits for the others. \
 Neither changes the exit code.
@@ -334,10 +335,20 @@ fn print_status(
     }
 }
 
-/// Returns whether the previous release opens a member's data, if the member knows that.
+/// Returns the format of a member's store, if the member knows it.
+fn store_format(status: &Status) -> Option<u32> {
+    let may_be_higher = status.recovering && status.store_format < status.latest_store_format;
+    (status.latest_store_format > 0 && !may_be_higher).then_some(status.store_format)
+}
+
+/// Returns whether release 0.3.0 opens a member's data directory, if the member knows that.
 fn can_go_back(status: &Status) -> Option<bool> {
-    let is_open = status.store_format < status.latest_store_format;
-    (status.latest_store_format > 0 && !(is_open && status.recovering)).then_some(is_open)
+    let is_finished = store_format(status)? == status.latest_store_format;
+    match &*status.oldest_release {
+        // A member of 0.4.0 reports only its format.
+        "" => is_finished.then_some(false),
+        oldest => Some(oldest == "0.3.0"),
+    }
 }
 
 const STATUS_HEADER: [&str; 10] = [
@@ -390,7 +401,7 @@ fn status_line((endpoint, answer): &Answer) -> StatusLine<'_> {
                 version: &s.version,
                 slow_disk_ms: Some(s.slow_disk_ms).filter(|ms| *ms > 0),
                 slow_link_ms: Some(s.slow_link_ms).filter(|ms| *ms > 0),
-                store_format: can_go_back(s).map(|_| s.store_format),
+                store_format: store_format(s),
                 can_go_back: can_go_back(s),
             };
             StatusLine { endpoint, error: None, status: Some(fields) }
@@ -477,14 +488,17 @@ mod tests {
 
     #[test]
     fn the_table_says_whether_the_way_back_is_open() {
-        for (formats, recovering, expected) in [
-            ((3, 4), false, "open"),
-            ((4, 4), false, "closed"),
-            ((4, 4), true, "closed"),
-            ((0, 4), true, "-"),
-            ((0, 0), false, "-"),
+        for (formats, oldest, recovering, expected) in [
+            ((3, 4), "0.3.0", false, "open"),
+            ((3, 4), "0.4.0", false, "closed"),
+            ((4, 4), "0.4.0", true, "closed"),
+            ((0, 4), "0.3.0", true, "-"),
+            ((4, 4), "", false, "closed"),
+            ((3, 4), "", false, "-"),
+            ((0, 0), "", false, "-"),
         ] {
             let status = status(|it| {
+                it.oldest_release = oldest.to_owned();
                 ((it.store_format, it.latest_store_format), it.recovering) = (formats, recovering);
             });
             assert_eq!(status_row(&("a:1".to_owned(), Ok(status)))[9], expected);

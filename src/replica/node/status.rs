@@ -203,6 +203,15 @@ impl<R> Replica<R> {
         self.store().format().max(self.storage().log_format().unwrap_or(Format::FIRST))
     }
 
+    /// Returns the oldest release, from 0.3.0 on, that is sure to open this server's data directory.
+    #[must_use]
+    pub fn oldest_release(&self) -> &'static str {
+        let configurations = [self.raft.snapshot_configuration(), self.raft.configuration()];
+        let is_readable = self.stored_format() <= Format::AUTOMATIC
+            && configurations.iter().all(|it| it.roster.allows_downgrade());
+        if is_readable && !self.config.is_in_member_dir { "0.3.0" } else { "0.4.0" }
+    }
+
     /// Returns the latest format that this server knows.
     #[must_use]
     pub fn latest_format(&self) -> Format {
