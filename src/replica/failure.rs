@@ -8,57 +8,56 @@ pub const LOST_MAJORITY_REMEDY: &str = "start the missing members, or repair the
     are lost for good, recover with --force-new-cluster (\"Recover from a lost majority\" in \
     docs/backup.md)";
 
-/// The reason why a request failed. The metrics have its name in snake case. Peers send its place
-/// in this list.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr, VariantArray)]
+/// The reason why a request failed. The metrics have its name in snake case. Peers send its number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr, VariantArray, strum::FromRepr)]
 #[strum(serialize_all = "snake_case")]
 pub enum Failure {
     /// No leader answered in time. The request had no effect.
-    NoLeader,
+    NoLeader = 1,
     /// The write was proposed or forwarded, and its outcome was not learned.
-    OutcomeUnknown,
+    OutcomeUnknown = 2,
     /// The leader's disk, or the disks of a majority, are full. The write had no effect.
-    DiskFull,
+    DiskFull = 3,
     /// Too many requests are queued. The request had no effect.
-    Overloaded,
+    Overloaded = 4,
     /// This server has not joined a cluster. The request had no effect.
-    NotJoined,
+    NotJoined = 5,
     /// This server is shutting down. The request had no effect.
-    ShuttingDown,
+    ShuttingDown = 6,
     /// Not all members know this request yet. It had no effect.
-    NotUpgraded,
+    NotUpgraded = 7,
     /// The store needs as much memory as it may have. The write had no effect.
-    MemoryFull,
+    MemoryFull = 8,
     /// The log has gone on without the write, which had no effect. Peers never send this.
-    Superseded,
+    Superseded = 9,
 }
 
-/// The reason why a server is not ready. Peers send its place in this list.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Error, VariantArray)]
+/// The reason why a server is not ready. Peers send its number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error, strum::FromRepr)]
 #[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum Unready {
     #[error("it is shutting down")]
-    Stopping,
+    Stopping = 0,
     #[error("no cluster has admitted it yet")]
-    NotAdmitted,
+    NotAdmitted = 1,
     #[error("it knows no leader")]
-    NoLeader,
+    NoLeader = 2,
     #[error("its disk is full")]
-    DiskFull,
+    DiskFull = 3,
     #[error("committed entries do not reach its disk")]
-    Stalled,
+    Stalled = 4,
     #[error("its writes do not reach the leader")]
-    Undelivered,
+    Undelivered = 5,
     #[error("it has not caught up with the leader")]
-    CatchingUp,
+    CatchingUp = 6,
     #[error("it does not vote yet")]
-    NotVoting,
+    NotVoting = 7,
     #[error("it knows no leader, and reaches no majority of the voters; {LOST_MAJORITY_REMEDY}")]
-    NoMajority,
+    NoMajority = 8,
     #[error(
         "it is restored and lacks a majority (start the other members, empty or with the same backup)"
     )]
-    Restored,
+    Restored = 9,
 }
 
 impl Unready {

@@ -46,7 +46,6 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
 use prost::Message;
-use strum::VariantArray;
 use thiserror::Error;
 
 use super::config::MAX_MEMBERS;
@@ -112,7 +111,7 @@ pub struct Condition {
     /// The free space of the disk.
     #[prost(uint64, tag = "7")]
     pub free_disk_bytes: u64,
-    /// The place of the [reason](super::Unready) why the member is not ready, if there is one.
+    /// The number of the [reason](super::Unready) why the member is not ready, if there is one.
     #[prost(uint32, optional, tag = "8")]
     pub unready: Option<u32>,
 }
@@ -285,24 +284,22 @@ const FINISH: u8 = 30;
 const ASK_USAGE: u8 = 31;
 const USAGE: u8 = 32;
 
-/// The other results of a checked command without puts, by their code from 1 on.
-const RESULTS: [Result<Effect, StoreError>; 10] = [
-    Ok(Effect::Changed),
-    Ok(Effect::Unchanged),
-    Err(StoreError::Compacted),
-    Err(StoreError::FutureRevision),
-    Err(StoreError::LargeTxn),
-    Err(StoreError::LargeResponse),
-    Err(StoreError::LeaseNotFound),
-    Err(StoreError::Auth(AuthError::UserEmpty)),
-    Err(StoreError::Auth(AuthError::InvalidAuthToken)),
-    Err(StoreError::Auth(AuthError::PermissionDenied)),
+/// The other results of a checked command without puts, with their codes.
+const RESULTS: [(u8, Result<Effect, StoreError>); 10] = [
+    (1, Ok(Effect::Changed)),
+    (2, Ok(Effect::Unchanged)),
+    (3, Err(StoreError::Compacted)),
+    (4, Err(StoreError::FutureRevision)),
+    (5, Err(StoreError::LargeTxn)),
+    (6, Err(StoreError::LargeResponse)),
+    (7, Err(StoreError::LeaseNotFound)),
+    (8, Err(StoreError::Auth(AuthError::UserEmpty))),
+    (9, Err(StoreError::Auth(AuthError::InvalidAuthToken))),
+    (10, Err(StoreError::Auth(AuthError::PermissionDenied))),
 ];
 
 /// The largest batch that a follower may forward.
 const MAX_FORWARDED_BYTES: usize = MAX_TXN_BYTES + (4 << 10);
-
-const ROOMS: [LogRoom; 4] = [LogRoom::Reserved, LogRoom::Deletes, LogRoom::Short, LogRoom::Enough];
 
 impl PeerMessage {
     /// Appends the message to `out`.
@@ -320,7 +317,7 @@ impl PeerMessage {
             PeerMessage::ForwardReply { id, outcome } => {
                 out.put_u8(FORWARD_REPLY);
                 out.put_u64_le(*id);
-                out.put_u8(outcome.map_or_else(|failure| 1 + failure as u8, |_| 0));
+                out.put_u8(outcome.map_or_else(|failure| failure as u8, |_| 0));
                 out.put_u64_le(outcome.map_or(0, |revision| revision.0));
             }
             PeerMessage::Placed { id, place } => encode_place(*id, place, out),
@@ -390,11 +387,9 @@ impl PeerMessage {
             FORWARD_REPLY => {
                 let (id, code) = (bytes.try_get_u64_le()?, bytes.try_get_u8()?);
                 let revision = Revision(bytes.try_get_u64_le()?);
-                let outcome = match usize::from(code).checked_sub(1) {
-                    None => Ok(revision),
-                    Some(at) => {
-                        Err(*Failure::VARIANTS.get(at).ok_or(PeerMessageError::Tag(code))?)
-                    }
+                let outcome = match code {
+                    0 => Ok(revision),
+                    _ => Err(Failure::from_repr(code.into()).ok_or(PeerMessageError::Tag(code))?),
                 };
                 PeerMessage::ForwardReply { id, outcome }
             }
@@ -433,8 +428,8 @@ impl PeerMessage {
             ALARMS => PeerMessage::Alarms(Alarms::from_bytes(bytes.try_get_u16()?.to_be_bytes())),
             LOG_ROOM => {
                 let room = bytes.try_get_u8()?;
-                let known = ROOMS.get(usize::from(room)).ok_or(PeerMessageError::Tag(room))?;
-                PeerMessage::LogRoom(*known)
+                let known = LogRoom::from_repr(room.into()).ok_or(PeerMessageError::Tag(room))?;
+                PeerMessage::LogRoom(known)
             }
             ASK_HASH => PeerMessage::AskHash(Message::decode(&mut bytes)?),
             HASH => PeerMessage::Hash(Message::decode(&mut bytes)?),
@@ -512,7 +507,7 @@ fn decode_report(bytes: &mut Bytes) -> Result<PeerMessage, PeerMessageError> {
     }
     let version = bytes.split_to(bytes.len().min(u8::MAX.into()));
     Ok(PeerMessage::Report(Box::new(Report {
-        role: *Role::VARIANTS.get(usize::from(role)).ok_or(PeerMessageError::Tag(role))?,
+        role: Role::from_repr(role.into()).ok_or(PeerMessageError::Tag(role))?,
         alarms: Alarms::from_bytes([memory, disk]),
         applied,
         memory_bytes,
@@ -531,8 +526,8 @@ fn encode_outcome(id: u64, Applied { revision, result }: &Applied, out: &mut Byt
         out.put_slice(&encode_response(response));
     } else {
         // Only the command of a faulty peer has a result without a code.
-        let known = RESULTS.iter().position(|known| known == result);
-        out.put_u8(known.map_or(u8::MAX, |at| 1 + at as u8));
+        let known = RESULTS.iter().find(|(_, known)| known == result);
+        out.put_u8(known.map_or(u8::MAX, |(code, _)| *code));
     }
 }
 
@@ -540,14 +535,18 @@ fn decode_outcome(bytes: &mut Bytes) -> Result<PeerMessage, PeerMessageError> {
     let (id, revision) = (bytes.try_get_u64_le()?, Revision(bytes.try_get_u64_le()?));
     let result = match bytes.try_get_u8()? {
         0 => Ok(Effect::Txn(decode_response(bytes)?)),
-        code => RESULTS.get(usize::from(code - 1)).cloned().ok_or(PeerMessageError::Tag(code))?,
+        code => RESULTS.into_iter().find(|it| it.0 == code).ok_or(PeerMessageError::Tag(code))?.1,
     };
     Ok(PeerMessage::Outcome { id, applied: Applied { revision, result } })
 }
 
 #[cfg(test)]
+mod released_tests;
+
+#[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use strum::VariantArray;
 
     use super::*;
 
@@ -614,11 +613,12 @@ mod tests {
             }),
             any::<u64>().prop_map(|id| PeerMessage::Delegate { id, command: "command".into() }),
             (any::<u64>(), 0..=RESULTS.len()).prop_map(|(id, at)| {
-                let result = RESULTS.get(at).cloned().unwrap_or(Ok(Effect::Txn(Box::default())));
+                let result =
+                    RESULTS.get(at).map_or(Ok(Effect::Txn(Box::default())), |it| it.1.clone());
                 PeerMessage::Outcome { id, applied: Applied { revision: Revision(7), result } }
             }),
             [0..3u8, 0..2].prop_map(|bytes| PeerMessage::Alarms(Alarms::from_bytes(bytes))),
-            proptest::sample::select(&ROOMS[..]).prop_map(PeerMessage::LogRoom),
+            (0..4usize).prop_map(|room| PeerMessage::LogRoom(LogRoom::from_repr(room).unwrap())),
         ]
     }
 

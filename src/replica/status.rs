@@ -6,24 +6,24 @@ use super::failure::Unready;
 use crate::types::{ClusterId, Index, NodeId, Revision, Term};
 
 /// The role of a server in its cluster. `mokv.v1.StatusResponse` and the metrics have its name in
-/// lower case. A [`Report`](super::Report) has its position.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, AsRefStr, VariantArray)]
+/// lower case. A [`Report`](super::Report) has its number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, AsRefStr, VariantArray, strum::FromRepr)]
 #[strum(serialize_all = "snake_case")]
 pub enum Role {
     /// Searches for a cluster, or is not a member yet.
-    Joining,
+    Joining = 0,
     /// Receives the log and has no vote.
-    Learner,
+    Learner = 1,
     /// Votes and follows a leader.
-    Follower,
+    Follower = 2,
     /// Requests votes.
-    Candidate,
+    Candidate = 3,
     /// Leads.
-    Leader,
+    Leader = 4,
     /// Was removed from its cluster.
-    Removed,
+    Removed = 5,
     /// Has a restored copy, and waits for a majority of the servers that its settings expect.
-    Restored,
+    Restored = 6,
 }
 
 /// The state of a replica at one moment.

@@ -1,7 +1,5 @@
 //! `mokv.v1.Admin/Overview` and `Leases`: the data of the console that etcd's API lacks.
 
-use strum::VariantArray;
-
 use super::admin::alarm_names;
 use super::context::{Context, Halt, Handled, Next, POLL_MS, Reply, Stream};
 use crate::proto::mokv::v1;
@@ -83,7 +81,7 @@ impl Collecting {
 }
 
 fn member_report(report: Report, condition: Condition) -> v1::MemberReport {
-    let unready = condition.unready.and_then(|at| Unready::VARIANTS.get(at as usize));
+    let unready = condition.unready.and_then(|number| Unready::from_repr(number as usize));
     let buckets = report.traffic.buckets.iter();
     v1::MemberReport {
         version: report.version,
@@ -102,7 +100,7 @@ fn member_report(report: Report, condition: Condition) -> v1::MemberReport {
         data_bytes: condition.data_bytes,
         disk_bytes: condition.disk_bytes,
         free_disk_bytes: condition.free_disk_bytes,
-        unready: unready.map(Unready::to_string).unwrap_or_default(),
+        unready: unready.as_ref().map(Unready::to_string).unwrap_or_default(),
     }
 }
 

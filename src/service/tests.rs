@@ -7,6 +7,7 @@ mod cost;
 mod leases;
 mod locks;
 mod records;
+mod released_texts;
 mod watches;
 
 use bytes::{Bytes, BytesMut};

@@ -68,17 +68,17 @@ pub enum QuotaState {
 
 /// The free space for a server's log, from least to most. It is less than `Enough` only while the
 /// disk has no space for another segment.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, strum::FromRepr)]
 pub enum LogRoom {
     /// Only for entries that keep the cluster available: elections and configuration changes.
-    Reserved,
+    Reserved = 0,
     /// Also for deletes, with which clients free space.
-    Deletes,
+    Deletes = 1,
     /// For all writes, but a snapshot is due so that the log can be truncated.
-    Short,
+    Short = 2,
     /// For all writes.
     #[default]
-    Enough,
+    Enough = 3,
 }
 
 /// A lease at one position of the log.

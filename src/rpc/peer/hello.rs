@@ -81,23 +81,23 @@ pub(super) struct Answer {
     pub(super) predecessor: Option<Predecessor>,
 }
 
-/// The reason why an acceptor refuses a dialer. The answer has its place in this list.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, VariantArray)]
+/// The reason why an acceptor refuses a dialer. The answer has its number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, VariantArray, strum::FromRepr)]
 pub(super) enum Refusal {
     /// The versions differ.
-    Version,
+    Version = 1,
     /// The clusters differ.
-    Cluster,
+    Cluster = 2,
     /// The dialer wants another server than the one at this address.
-    Node,
+    Node = 3,
     /// The acceptor has not joined a cluster, so it cannot check the dialer's.
-    NotMember,
+    NotMember = 4,
     /// The acceptor has reached its limit of connections for this purpose.
-    Busy,
+    Busy = 5,
     /// The dialer has the certificate of a client.
-    Certificate,
+    Certificate = 6,
     /// The acceptor's cluster was forced from the member that the dialer wants. From format 4 on.
-    Superseded,
+    Superseded = 7,
 }
 
 /// The reason why a hello or an answer is invalid.
@@ -188,7 +188,7 @@ impl Answer {
     pub(super) fn encode(&self, out: &mut BytesMut) {
         out.put_u32_le(MAGIC);
         out.put_u16_le(self.version);
-        out.put_u8(self.refusal.map_or(0, |refusal| 1 + refusal as u8));
+        out.put_u8(self.refusal.map_or(0, |refusal| refusal as u8));
         out.put_u8(self.latest.0);
         out.put_u64_le(self.cluster.map_or(0, |cluster| cluster.0));
         out.put_u64_le(self.node.0);
@@ -205,9 +205,9 @@ impl Answer {
             return Err(HelloError::Foreign);
         }
         let code = bytes.get_u8();
-        let refusal = match usize::from(code).checked_sub(1) {
-            None => None,
-            Some(at) => Some(*Refusal::VARIANTS.get(at).ok_or(HelloError::Code(code))?),
+        let refusal = match code {
+            0 => None,
+            _ => Some(Refusal::from_repr(code.into()).ok_or(HelloError::Code(code))?),
         };
         let latest = Format(bytes.get_u8());
         let cluster = some_unless_zero(bytes.get_u64_le()).map(ClusterId);
@@ -259,6 +259,9 @@ fn decode_preamble(bytes: &mut &[u8]) -> Result<u16, HelloError> {
 fn some_unless_zero(id: u64) -> Option<u64> {
     (id != 0).then_some(id)
 }
+
+#[cfg(test)]
+mod released_tests;
 
 #[cfg(test)]
 mod tests {

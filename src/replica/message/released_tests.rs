@@ -1,0 +1,297 @@
+//! Pins the bytes that released servers exchange. A round trip would pass if encoder and decoder changed together.
+//!
+//! Never change a row. A new variant does not compile without one, and a new field gets its default here.
+//! A word is hexadecimal bytes, `#N` for a little-endian u64, or `'TEXT`.
+
+use std::fmt::Debug;
+
+use super::*;
+use crate::proto::etcdserverpb::TxnResponse;
+use crate::raft::Position;
+use crate::replica::Unready;
+use crate::types::{
+    Acceptor, Ballot, ChangeKind, ChangeRefusal, Configuration, CopyState, Corruption, Entry,
+    FirstEntry, HealAnswer, HealReply, HealRequest, Member, Predecessor, Roster, Seat,
+    SnapshotMeta, Standing,
+};
+
+/// Returns pairs of a value and its pin. Compiles only if they cover all variants.
+macro_rules! each_variant {
+    ($type:ident: $($variant:ident $(($($values:tt)*))? $({$($fields:tt)*})? => $pin:expr,)*) => {{
+        #[allow(unreachable_patterns, reason = "a variant may have several rows")]
+        let _ = |value: $type| match value { $($type::$variant { .. })|* => () };
+        [$(($type::$variant $(($($values)*))? $({$($fields)*})?, $pin)),*]
+    }};
+}
+
+const SOLE_VOTER: &str = "0100 #1 01 01 'n 01 'p 01 'c 0000";
+const PREDECESSOR: Predecessor =
+    Predecessor { cluster: 1, node: 2, index: 3, term: 4, revision: 5 };
+
+fn bytes(pin: &str) -> Bytes {
+    let word = |word: &str| match word.split_at(1) {
+        ("#", number) => number.parse::<u64>().unwrap().to_le_bytes().to_vec(),
+        ("'", text) => text.into(),
+        _ => (0..word.len())
+            .step_by(2)
+            .map(|at| u8::from_str_radix(&word[at..at + 2], 16).unwrap())
+            .collect(),
+    };
+    pin.split_whitespace().flat_map(word).collect()
+}
+
+fn check<T: Debug + PartialEq>(
+    value: T,
+    pin: &str,
+    encode: fn(&T) -> Bytes,
+    decode: fn(&[u8]) -> Option<T>,
+) {
+    assert_eq!(format!("{:x}", encode(&value)), format!("{:x}", bytes(pin)), "{value:?}");
+    assert_eq!(decode(&bytes(pin)), Some(value));
+}
+
+fn check_message(message: PeerMessage, pin: &str) {
+    let encode = |message: &PeerMessage| {
+        let mut out = BytesMut::new();
+        message.encode(&mut out);
+        out.freeze()
+    };
+    check(message, pin, encode, |bytes| PeerMessage::decode(bytes.to_vec().into()).ok());
+}
+
+fn member() -> Member {
+    Member { name: "n".into(), peer_addr: "p".into(), rpc_addr: "c".into() }
+}
+
+fn texts(text: &str) -> Vec<String> {
+    vec![text.to_owned()]
+}
+
+#[test]
+fn each_peer_message_has_its_released_bytes() {
+    let (id, term, index, revision) = (1, Term(2), Index(3), Revision(4));
+    let txn = Effect::Txn(Box::new(TxnResponse { succeeded: true, ..TxnResponse::default() }));
+    let report = Report {
+        role: Role::Leader,
+        alarms: Alarms { memory: true, quota: false, disk: false },
+        applied: index,
+        memory_bytes: 4,
+        max_memory_bytes: 5,
+        traffic: Traffic { at_ms: 6, buckets: vec![Bucket { max_us: 7, reads: 8, writes: 9 }] },
+        version: "0.4.0".into(),
+    };
+    let condition = Condition {
+        slow_disk_ms: 1,
+        slow_link_ms: 2,
+        slow_peer: Some(3),
+        is_corrupt: true,
+        data_bytes: 5,
+        disk_bytes: 6,
+        free_disk_bytes: 7,
+        unready: Some(8),
+    };
+    let profile =
+        Profile { peer_urls: texts("unix://p"), client_urls: texts("unix://c"), is_managed: true };
+    let change = MemberChange { kind: 2, id, peer_urls: texts("p"), number: 4, refusal: Some(5) };
+    let rows = each_variant! { PeerMessage:
+        Raft(raft::Message::TimeoutNow { term }) => "00 0d #2",
+        Forward { id, commands: "c".into() } => "01 #1 'c",
+        ForwardReply { id, outcome: Ok(revision) } => "02 #1 00 #4",
+        ForwardReply { id, outcome: Err(Failure::DiskFull) } => "02 #1 03 #0",
+        Leave { is_forced: true } => "03 01",
+        Removed => "04",
+        Stay => "05",
+        LogRoom(LogRoom::Short) => "06 02",
+        Placed { id, place: Place { index, term, position: 4 } } => "07 #1 #3 #2 04000000",
+        Remove { term, id: NodeId(1), is_forced: true } => "08 #2 #1 01",
+        Transfer { term, to: Some(NodeId(1)) } => "09 #2 #1",
+        Transfer { term, to: None } => "09 #2 #0",
+        Alarms(Alarms { memory: true, quota: true, disk: true }) => "0a 02 01",
+        Delegate { id, command: "c".into() } => "0b #1 'c",
+        Outcome { id, applied: Applied { revision, result: Ok(txn) } } => "0c #1 #4 00 1001",
+        AskProgress => "0d",
+        Progress(vec![MemberProgress { id: NodeId(1), match_index: index, silent_ms: 4 }]) => "0e #1 #3 #4",
+        Patient(true) => "0f 01",
+        AskReport => "10",
+        Report(report.into()) => "11 04 01 00 01 #3 #4 #5 #6 #7 #8 #9 '0.4.0",
+        Received(1) => "12 0801",
+        Propose(Proposal { term: 1, origin: 2, number: 3, commands: "c".into() }) => "13 0801 11 #2 19 #3 2201 'c",
+        Profile(profile) => "14 0a08 'unix://p 1208 'unix://c 1801",
+        Change(change) => "15 0802 11 #1 1a01 'p 21 #4 2805",
+        Expelled => "16",
+        AskHash(1) => "18 0801",
+        Hash(StoreHash { index: 1, hash: Some(2), is_damaged: true }) => "19 0801 11 #2 1801",
+        Verdict(HashVerdict { index: 1, agreed: Some(3), alarm: 2 }) => "1a 0801 11 #3 1802",
+        Condition(condition.into()) => "1b 0801 1002 19 #3 2001 2805 3006 3807 4008",
+        Poll(1) => "1c 0801",
+        PollReply(1) => "1d 0801",
+        Finish(1) => "1e 0801",
+        AskUsage => "1f",
+        Usage("u".into()) => "20 'u",
+    };
+    rows.into_iter().for_each(|(message, pin)| check_message(message, pin));
+}
+
+#[test]
+fn each_raft_message_has_its_released_bytes() {
+    use raft::Message;
+    let (term, index, at) = (Term(9), Index(1), Position { index: Index(2), term: Term(3) });
+    let (voters, members) = ([NodeId(1)].into(), [(NodeId(1), member())].into());
+    let configuration = Configuration { voters, members, ..Configuration::default() };
+    let meta = SnapshotMeta { index, term: Term(2), revision: Revision(3), configuration };
+    let chunk = format!("0e #9 #1 #2 #3 13000000 {SOLE_VOTER} #4 01 'data");
+    let rows = each_variant! { Message:
+        PreVote { term, last: at } => "01 #9 #2 #3",
+        PreVoteReply { term, granted: true } => "02 #9 01",
+        Vote { term, last: at, transfer: true } => "03 #9 #2 #3 01",
+        VoteReply { term, granted: true } => "04 #9 01",
+        Append { term, prev: at, commit: index, entries: vec![Entry::noop(Index(3), Term(4))] } =>
+            "05 #9 #2 #3 #1 e631e03a 20000000 #3 #4 00000000 00000000",
+        Appended { term, match_index: index } => "06 #9 #1",
+        Rejected { term, prev_index: index, hint: at } => "07 #9 #1 #2 #3",
+        Heartbeat { term, commit: index, round: 2 } => "08 #9 #1 #2",
+        HeartbeatReply { term, round: 2 } => "09 #9 #2",
+        Commit { term, commit: index } => "0a #9 #1",
+        ReadIndex { term, batch: 2 } => "0b #9 #2",
+        ReadIndexReply { term, batch: 2, index } => "0c #9 #2 #1",
+        TimeoutNow { term } => "0d #9",
+        SnapshotChunk { term, meta: meta.into(), offset: 4, data: "data".into(), last: true } => &*chunk,
+        SnapshotAck { term, index, offset: 2 } => "0f #9 #1 #2",
+        NewerTerm { term } => "10 #9",
+    };
+    for (message, pin) in rows {
+        check_message(PeerMessage::Raft(message), &format!("00 {pin}"));
+    }
+}
+
+#[test]
+fn each_enum_has_its_released_numbers() {
+    macro_rules! check_numbers {
+        ($($rows:tt)*) => {
+            for (value, number) in each_variant!($($rows)*) {
+                assert_eq!(value as i32, number, "{value:?}");
+            }
+        };
+    }
+    check_numbers! { Failure:
+        NoLeader => 1, OutcomeUnknown => 2, DiskFull => 3, Overloaded => 4, NotJoined => 5,
+        ShuttingDown => 6, NotUpgraded => 7, MemoryFull => 8, Superseded => 9,
+    }
+    check_numbers! { Unready:
+        Stopping => 0, NotAdmitted => 1, NoLeader => 2, DiskFull => 3, Stalled => 4, Undelivered => 5,
+        CatchingUp => 6, NotVoting => 7, NoMajority => 8, Restored => 9,
+    }
+    check_numbers! { Role:
+        Joining => 0, Learner => 1, Follower => 2, Candidate => 3, Leader => 4, Removed => 5, Restored => 6,
+    }
+    check_numbers! { LogRoom: Reserved => 0, Deletes => 1, Short => 2, Enough => 3, }
+    check_numbers! { ChangeKind: Update => 0, AddVoter => 1, AddLearner => 2, Promote => 3, Remove => 4, }
+    check_numbers! { ChangeRefusal:
+        Unhealthy => 0, NoSuchMember => 1, InvalidUrls => 2, UrlExists => 3, NotLearner => 4,
+        LearnerNotReady => 5, LastVoter => 6, TooManyMembers => 7,
+    }
+    check_numbers! { HealAnswer: Unconfirmed => 0, Pending => 1, Granted => 2, Refused => 3, }
+    check_numbers! { Corruption: None => 0, Damaged => 1, Disputed => 2, }
+}
+
+#[test]
+fn each_result_of_a_delegated_command_has_its_released_code() {
+    let rows: [(u8, _); RESULTS.len()] = [
+        (1, Ok(Effect::Changed)),
+        (2, Ok(Effect::Unchanged)),
+        (3, Err(StoreError::Compacted)),
+        (4, Err(StoreError::FutureRevision)),
+        (5, Err(StoreError::LargeTxn)),
+        (6, Err(StoreError::LargeResponse)),
+        (7, Err(StoreError::LeaseNotFound)),
+        (8, Err(StoreError::Auth(AuthError::UserEmpty))),
+        (9, Err(StoreError::Auth(AuthError::InvalidAuthToken))),
+        (10, Err(StoreError::Auth(AuthError::PermissionDenied))),
+    ];
+    for (code, result) in rows {
+        let applied = Applied { revision: Revision(2), result };
+        check_message(PeerMessage::Outcome { id: 1, applied }, &format!("0c #1 #2 {code:02x}"));
+    }
+}
+
+#[test]
+fn a_configuration_has_its_released_bytes() {
+    let seat = Seat {
+        id: 1,
+        node: 2,
+        name: "n".into(),
+        peer_urls: texts("p"),
+        advertised: texts("a"),
+        client_urls: texts("c"),
+        is_learner: true,
+    };
+    let configuration = Configuration {
+        voters: [NodeId(1)].into(),
+        outgoing: [NodeId(2)].into(),
+        learners: [NodeId(3)].into(),
+        members: [1, 2, 3].map(|id| (NodeId(id), member())).into(),
+        removed: vec![NodeId(4)],
+        roster: Roster {
+            seats: vec![seat],
+            expelled: vec![5],
+            barred: texts("b"),
+            origin: 6,
+            predecessors: vec![PREDECESSOR],
+        },
+    };
+    let pin = "0300 #1 01 01 'n 01 'p 01 'c #2 02 01 'n 01 'p 01 'c #3 04 01 'n 01 'p 01 'c 0100 #4
+        52 0a20 09 #1 11 #2 1a01 'n 2201 'p 2a01 'a 3201 'c 3801
+        1208 #5 1a01 'b 21 #6 2a18 09 #1 11 #2 1803 2004 2805";
+    let encode = |it: &Configuration| it.to_entry().seal(Index(1), Term(1)).body();
+    check(configuration, pin, encode, |bytes| Configuration::decode(bytes.to_vec().into()).ok());
+}
+
+#[test]
+fn a_standing_has_its_released_bytes() {
+    let Member { name, peer_addr, rpc_addr } = member();
+    let state = Some(CopyState { hash: 1, compacted: 2, format: 3 });
+    let acceptor = Acceptor {
+        promised: Ballot { round: 3, node: 4 },
+        accepted: Ballot { round: 1, node: 2 },
+        entry: Some(FirstEntry { cluster: 5, configuration: bytes(SOLE_VOTER), origin: 6, state }),
+    };
+    let least = || Standing { node: 1, ..Standing::default() };
+    let founder = format!(
+        "1201 'n 1a01 'p 6201 'c 6a52 0a0b 0803 11 #4 120b 0801 11 #2
+         1a36 09 #5 1213 {SOLE_VOTER} 19 #6 220d 09 #1 1002 1803"
+    );
+    for (standing, pin) in [
+        (Standing { name, peer_addr, rpc_addr, acceptor: Some(acceptor), ..least() }, &*founder),
+        (Standing { origin: 2, cluster: 3, has_leader: true, ..least() }, "29 #2 31 #3 3801"),
+        (Standing { wants_pledges: true, ..least() }, "4801"),
+        (Standing { sees_all: true, ..least() }, "5001"),
+        (Standing { state, is_candidate: true, ..least() }, "720d 09 #1 1002 1803 7801"),
+        (Standing { consents: true, ..least() }, "800101"),
+        (Standing { asks_seed: true, ..least() }, "880101"),
+        (Standing { is_blank: true, ..least() }, "900101"),
+        (Standing { replaces: vec![2], has_namesake: true, ..least() }, "9a0108 #2 a00101"),
+        (Standing { forces: Some(PREDECESSOR), ..least() }, "aa0118 09 #1 11 #2 1803 2004 2805"),
+    ] {
+        let pin = format!("'mokv-found 09 #1 {pin}");
+        check(standing, &pin, Standing::to_bytes, Standing::from_bytes);
+    }
+}
+
+#[test]
+fn a_request_to_heal_and_its_reply_have_their_released_bytes() {
+    let Member { name, peer_addr, rpc_addr } = member();
+    let request = HealRequest {
+        node: 1,
+        name,
+        peer_addr,
+        rpc_addr,
+        format: 5,
+        free_bytes: 6,
+        cluster: Some(7),
+        old_node: Some(8),
+    };
+    let pin = "'mokv-heal 09 #1 1201 'n 1a01 'p 2201 'c 2805 3006 39 #7 41 #8";
+    check(request, pin, HealRequest::to_bytes, HealRequest::from_bytes);
+    let reply = HealReply { answer: 1, reason: "r".into(), cluster: 3, members: texts("m") };
+    check(reply, "0801 1201 'r 19 #3 2201 'm", HealReply::to_bytes, HealReply::from_bytes);
+}

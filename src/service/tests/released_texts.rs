@@ -1,0 +1,46 @@
+//! Pins the error texts that released clients, commands and consoles match. Never change one.
+
+use crate::replica::Unready;
+use crate::service::{Api, Code, Error};
+use crate::store::{AuthError, StoreError};
+
+#[test]
+fn errors_of_access_control_have_their_released_texts_and_reasons() {
+    use AuthError::*;
+    let failed = "authentication failed, invalid user ID or password";
+    for (error, reason, text) in [
+        (AuthFailed.into(), "AUTH_FAILED", failed),
+        (OldAuthRevision.into(), "OLD_AUTH_REVISION", "revision of auth store is old"),
+        (UserEmpty.into(), "USER_EMPTY", "user name is empty"),
+        (InvalidAuthToken.into(), "INVALID_AUTH_TOKEN", "invalid auth token"),
+        (PermissionDenied.into(), "PERMISSION_DENIED", "permission denied"),
+        (Error::AuthNotEnabled, "AUTH_NOT_ENABLED", "authentication is not enabled"),
+    ] {
+        for status in [Api::Native, Api::Etcd].map(|api| Error::status(&error, api)) {
+            assert_eq!((status.reason, status.message), (reason, format!("etcdserver: {text}")));
+        }
+    }
+}
+
+#[test]
+fn released_clients_recognize_a_compacted_revision() {
+    for status in [Api::Native, Api::Etcd].map(|api| Error::from(StoreError::Compacted).status(api))
+    {
+        assert_eq!(status.code, Code::OutOfRange);
+        assert!(status.message.ends_with("has been compacted"), "{status:?}");
+    }
+}
+
+#[test]
+fn released_commands_recognize_a_certificate_of_no_administrator() {
+    let status = Error::NotAdmin.status(Api::Native);
+    assert_eq!(status.code, Code::PermissionDenied);
+    assert!(status.message.contains("--tls-admin-names"), "{status:?}");
+}
+
+#[test]
+fn released_commands_recognize_a_lost_majority() {
+    let end = "start the missing members, or repair the network; if they are lost for good, recover with \
+               --force-new-cluster (\"Recover from a lost majority\" in docs/backup.md)";
+    assert!(Unready::NoMajority.to_string().ends_with(end));
+}
