@@ -73,7 +73,7 @@ pub struct EtcdFiles {
     /// A checksum of the keys in the high half, and one of the log in the low half. A missing
     /// part has 0.
     pub fingerprint: u64,
-    /// Their log is newer than the `identity` in [`Home::Top`](super::Home::Top), which each start writes.
+    /// Their log is newer than the `identity` in [`Home::Top`](super::Home::Top), which each start of 0.3.0 touches.
     pub is_newer: bool,
     /// That home has no `log-end` as new as its `identity`, so release 0.3.0 may have started last.
     pub may_be_ignored: bool,

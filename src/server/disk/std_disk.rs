@@ -37,11 +37,14 @@ impl StdDisk {
         let names = self.list()?;
         for file_name in names.iter().filter_map(|name| FileName::parse(name)).filter(is_durable) {
             let file = OpenOptions::new().write(true).open(self.path(file_name))?;
+            let modified = file.metadata()?.modified()?;
             // `fallocate` waits for direct writes in flight before it looks at the file. Its errors
             // do not matter, because the first byte is already allocated.
             if let Err(error) = fallocate(&file, FallocateFlags::KEEP_SIZE, 0, 1) {
                 tracing::debug!(%file_name, %error, "cannot wait for the writes of an earlier process");
             }
+            // A start judges a directory of 0.3.0 by these times. Only a file's owner can keep them.
+            let _ = file.set_modified(modified);
         }
         Ok(())
     }
