@@ -176,6 +176,8 @@ pub(crate) struct Failure {
     transient: bool,
     /// The outcome of an earlier try of the call is unknown.
     follows_unknown: bool,
+    /// The last error with which a member answered an earlier try.
+    earlier_answer: Option<String>,
     /// The member could not be reached, or the connection to it broke.
     pub(crate) connection_lost: bool,
 }
@@ -213,6 +215,7 @@ impl Failure {
             outcome,
             transient,
             follows_unknown: false,
+            earlier_answer: None,
             connection_lost: local,
         }
     }
@@ -258,8 +261,11 @@ impl Failure {
 
     /// Notes the failure of the call's previous try.
     pub(crate) fn after(self, previous: Option<Failure>) -> Failure {
-        let is_unknown = |it: Failure| it.follows_unknown || it.outcome == Outcome::Unknown;
-        Failure { follows_unknown: previous.is_some_and(is_unknown), ..self }
+        let Some(previous) = previous else { return self };
+        let follows_unknown = previous.follows_unknown || previous.outcome == Outcome::Unknown;
+        let earlier_answer =
+            if previous.connection_lost { previous.earlier_answer } else { Some(previous.message) };
+        Failure { follows_unknown, earlier_answer, ..self }
     }
 
     /// Notes that the try ended before its request was sent.
@@ -275,6 +281,7 @@ impl Failure {
             outcome: Outcome::Unknown,
             transient: true,
             follows_unknown: false,
+            earlier_answer: None,
             connection_lost: true,
         }
     }
@@ -289,7 +296,11 @@ impl Failure {
 
     /// Returns the error for the caller after the last try.
     pub(crate) fn into_error(self, intent: Intent) -> Error {
-        let message = self.message;
+        // A member that is down cannot name the cause of an outage.
+        let message = match self.earlier_answer.filter(|_| self.connection_lost) {
+            Some(answer) => format!("{}; {answer}", self.message),
+            None => self.message,
+        };
         // An earlier try of a repeatable write may have had an effect.
         let was_repeated = intent == Intent::Repeatable && self.follows_unknown && self.transient;
         if intent != Intent::Read && self.outcome == Outcome::Unknown || was_repeated {
@@ -432,6 +443,14 @@ mod tests {
         let error = |first| refused(Some(refused(first))).into_error(Intent::Repeatable);
         assert!(matches!(error(None), Error::Unavailable { .. }));
         assert!(matches!(error(Some(Failure::timed_out("b:1"))), Error::OutcomeUnknown { .. }));
+    }
+
+    #[test]
+    fn a_silent_member_does_not_hide_the_answer_of_another() {
+        let answer = Failure::judge("a:1", &tonic::Status::unavailable("no majority"));
+        let silent = |previous| Failure::timed_out("b:1").after(Some(previous));
+        let text = silent(silent(answer)).into_error(Intent::Read).to_string();
+        assert!(text.ends_with("b:1 did not answer; a:1: no majority"), "{text}");
     }
 
     #[test]

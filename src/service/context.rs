@@ -271,8 +271,7 @@ impl Context<'_> {
     /// Waits until the store may be read. A stale read does not wait, and needs no quorum.
     pub(super) fn read(&mut self, is_stale: bool) -> Handled<()> {
         if is_stale {
-            // No other server has later data than a restored one.
-            let reason = self.replica.sends_away().filter(|it| *it != Unready::Restored);
+            let reason = self.replica.sends_readers_away();
             return reason.map_or_else(|| self.inspect(), |it| Err(it.into()));
         }
         if !self.progress.has_read_index {

@@ -59,6 +59,13 @@ pub enum Error {
     NotAMember,
     #[error("this member cannot serve, because {0}; nothing was done. Ask another member")]
     NotServing(Unready),
+    /// A case of `NotServing` that keeps its text in etcd's API.
+    #[error(
+        "this member knows no leader, and reaches no majority of the voters; nothing was done. Ask \
+         another member, or see `mokv status`"
+    )]
+    #[strum(serialize = "NOT_SERVING")]
+    NoMajority,
     #[error("some members run an older version; nothing was done. Finish the upgrade, and retry")]
     NotUpgraded,
     #[error(
@@ -237,6 +244,7 @@ impl Error {
             Error::ShuttingDown            => (Unavailable,        NotDone, LATER, Some("etcdserver: server stopped")),
             Error::NotAMember              => (Unavailable,        NotDone, LATER, Some(ELSEWHERE)),
             Error::NotServing(_)           => (Unavailable,        NotDone, LATER, Some(ELSEWHERE)),
+            Error::NoMajority              => (Unavailable,        NotDone, LATER, None),
             Error::NotUpgraded             => (FailedPrecondition, NotDone, LATER, Some("etcdserver: not capable")),
             Error::NotCaughtUp             => (Unavailable,        NotDone, LATER, Some("etcdserver: no leader")),
             Error::BackupEnded             => (Unavailable,        NotDone, None,  None),

@@ -150,6 +150,10 @@ async fn commands_follow_the_variables_of_etcd_and_name_a_lost_majority() {
     for line in ["check --timeout 200ms", "set k v --timeout 200ms"] {
         cli::at(&addr, line).await.says(4, remedy);
     }
+    // Released clients show the server's text, in either API.
+    for line in ["get k --timeout 500ms", "lease grant 10s --timeout 500ms"] {
+        cli::at(&addr, line).await.says(4, "reaches no majority of the voters; nothing was done");
+    }
     until_logged(&site.servers[&'a'], remedy).await;
     let ready = http_get(&addr, "/readyz").await;
     assert!(ready.contains("etcdserver: no leader") && ready.contains(remedy), "{ready}");

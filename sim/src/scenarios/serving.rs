@@ -75,6 +75,31 @@ fn a_member_names_a_lost_majority_but_not_during_an_election() {
 }
 
 #[test]
+fn a_member_that_is_cut_off_fails_new_calls_at_once_and_serves_stale_reads() {
+    for is_leader in [false, true] {
+        let mut cluster = Cluster::settled(3);
+        let at = if is_leader { cluster.leader() } else { cluster.followers()[0] };
+        cluster.write(at, 0);
+        let stream = watch(&mut cluster, at);
+        cluster.cut_off(at, true);
+        let reason = Unready::NoMajority;
+        cluster.run_until("it names the cause", |it| it.replica(at).unready() == Some(reason));
+        let began_us = cluster.world.now_us;
+        for request in [put(1), range(false), Request::Watch(WatchRequest::default())] {
+            assert_eq!(error_of(&mut cluster, at, request.clone()), Some(reason.into()));
+            let mut rpc = Rpc::new(0, request);
+            rpc.head.requires_leader = true;
+            let call = cluster.world.open(at, rpc);
+            assert_eq!(cluster.finish(call), Err(Error::NoLeader));
+        }
+        assert_eq!(error_of(&mut cluster, at, range(true)), None);
+        assert!(cluster.world.now_us - began_us < 100_000);
+        serves_again(&mut cluster, at);
+        assert!(!cluster.world.has_ended(stream));
+    }
+}
+
+#[test]
 fn a_leader_whose_large_messages_are_dropped_gives_way() {
     for size in [3, 5] {
         let mut cluster = Cluster::settled(size);

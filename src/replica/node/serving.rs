@@ -58,28 +58,36 @@ impl<R> Replica<R> {
         self.unready().is_none_or(|it| it == Unready::Restored && self.membership.is_outnumbered())
     }
 
-    /// Returns the reason why streams and new requests are sent to other servers, if they are.
+    /// Returns the reason why new requests are sent to other servers, if they are.
     #[must_use]
     pub fn sends_away(&self) -> Option<Unready> {
         // Each request asks. Every reason below needs one of these.
         let has_outage = self.requests.is_stalled()
             || self.requests.is_undelivered()
+            || self.requests.lacks_majority()
             || self.storage().log_room() < LogRoom::Deletes
             || self.membership.is_restored()
             || !self.is_admitted();
         has_outage.then(|| self.unready())?.filter(|reason| match reason {
             Unready::NotAdmitted => !self.requests.awaits_first_entry(),
-            Unready::Stalled | Unready::Undelivered | Unready::Restored => true,
+            Unready::Stalled | Unready::Undelivered | Unready::Restored | Unready::NoMajority => {
+                true
+            }
             // A log with room for deletes still follows the leader, and only new values are refused.
             Unready::DiskFull => {
                 self.storage().log_room() < LogRoom::Deletes || self.requests.is_stalled()
             }
-            Unready::Stopping
-            | Unready::NoLeader
-            | Unready::NoMajority
-            | Unready::CatchingUp
-            | Unready::NotVoting => false,
+            Unready::Stopping | Unready::NoLeader | Unready::CatchingUp | Unready::NotVoting => {
+                false
+            }
         })
+    }
+
+    /// Returns the same for stale reads and open streams. Without a majority they stay, because no other
+    /// server is known to have later data.
+    #[must_use]
+    pub fn sends_readers_away(&self) -> Option<Unready> {
+        self.sends_away().filter(|it| ![Unready::Restored, Unready::NoMajority].contains(it))
     }
 
     fn is_admitted(&self) -> bool {

@@ -1,6 +1,5 @@
-//! Tells a lost majority from an election, so that only the former gets the advice to recover.
-//!
-//! The result goes only to people: no request and no vote depends on it.
+//! Tells a lost majority from an election, so that only the former sends clients away and gets the advice to
+//! recover. No vote depends on the result.
 
 use std::collections::BTreeSet;
 

@@ -147,8 +147,9 @@ impl<R> Requests<R> {
 
     /// Logs a change of the reason for which clients are sent away.
     pub(crate) fn report_outage(&mut self, reason: Option<Unready>, output: &mut Output<R>) {
-        // Every new server begins as one that is not admitted, or is restored.
-        let reason = reason.filter(|it| ![Unready::NotAdmitted, Unready::Restored].contains(it));
+        // Every new server begins as one that is not admitted, or is restored. A lost majority has its own event.
+        let unlogged = [Unready::NotAdmitted, Unready::Restored, Unready::NoMajority];
+        let reason = reason.filter(|it| !unlogged.contains(it));
         if std::mem::replace(&mut self.serving.logged, reason) != reason {
             output.event(Event::SendsAway(reason));
         }

@@ -17,7 +17,7 @@ impl Service {
         self.notice_leader(now_ms);
         let lacks_leader = head.requires_leader && self.shared.led_at_ms.is_none();
         match self.replica.sends_away() {
-            Some(reason) if is_stream || lacks_leader => Some(reason.into()),
+            Some(reason) if is_stream || lacks_leader => Some(error_for(head, reason.into())),
             _ => lacks_leader.then_some(Error::NoLeader),
         }
     }
@@ -37,13 +37,14 @@ impl Service {
         call.progress.is_in_doubt = failure == Failure::OutcomeUnknown;
         let mode = if call.wait == Wait::Commit { Mode::Write } else { Mode::Read };
         self.actions.push_back(Action::Failed(mode, failure));
+        let error = error_for(&call.head, error);
         self.end(id, Err(error), now_ms);
     }
 
     /// Ends the streams of a server that sends its clients away. One with a write in flight ends after that,
     /// because its client would repeat the write.
     pub(super) fn send_streams_away(&mut self, now_ms: u64) {
-        let Some(reason) = self.replica.sends_away() else { return };
+        let Some(reason) = self.replica.sends_readers_away() else { return };
         let must_end = |call: &Call| {
             let (method, progress) = (call.request.method(), &call.progress);
             let is_writing = method.row().mode == Mode::Write && progress.is_in_doubt;
@@ -68,6 +69,17 @@ impl Service {
         let ids: Vec<_> =
             self.calls.iter().filter_map(|(id, call)| must_end(call).then_some(id)).collect();
         ids.into_iter().for_each(|id| self.end(id, Err(error.clone()), now_ms));
+    }
+}
+
+/// Returns the form of `error` that this caller understands. Only a lost majority has several: etcd's Go
+/// client needs a text without the cause to go elsewhere, while mökv's clients go by the details.
+fn error_for(head: &Head, error: Error) -> Error {
+    let is_tonic = || head.source.as_ref().is_some_and(|it| it.agent.starts_with(b"tonic/"));
+    match error {
+        Error::NotServing(Unready::NoMajority) if head.requires_leader => Error::NoLeader,
+        Error::NotServing(Unready::NoMajority) if is_tonic() => Error::NoMajority,
+        error => error,
     }
 }
 
