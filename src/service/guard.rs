@@ -6,16 +6,15 @@
 //!
 //! Every method has a right in its row (`methods.rs`), and `identify` alone judges credentials.
 
-use super::browse;
 use super::context::{Caller, Context, Halt, Handled};
-use super::error::Error;
-use super::methods::{Access, Request, Right};
+use super::methods::{Method, Request, Right};
 use super::queue::Queue;
 use super::token::Credential;
+use super::{browse, kv};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest};
 use crate::proto::v3lockpb::LockRequest;
-use crate::store::{Applied, AuthError, Rights, StoreError, Use};
+use crate::store::{Applied, AuthError, Rights, StoreError, Use, is_read_only};
 use crate::types::UserId;
 
 /// Waits until the caller is known to have the right for a request. `has_begun` is true once the
@@ -42,16 +41,11 @@ pub(super) fn admit(
     if may_catch_up && credential.is_newer_than(auth) {
         return Err(Halt::ReadIndex);
     }
-    // A member that has just started does not know whether access control is on. Reads and writes
-    // wait for that by themselves. Without a leader, only a member's own leave can take effect.
-    let is_unsure = row.access == Access::Admin && !cx.replica.has_caught_up();
-    let may_leave = || {
-        matches!(request, Request::Leave(_) | Request::MemberRemove(_))
-            && cx.replica.header().cluster_id != 0
-    };
-    if is_unsure && (cx.has_leader() || may_leave()) {
-        return Err(cx.poll_or(Error::NotCaughtUp));
+    let is_unsure = !cx.replica.has_caught_up();
+    if is_unsure {
+        admit_unsure(request, has_begun, cx)?;
     }
+    let auth = cx.replica.store().auth();
     let user = identify(request, credential, has_begun, cx);
     if auth.is_enabled()
         && let Err(refusal) = user.and_then(|user| check(request, row.right, auth.rights(user)?))
@@ -72,6 +66,37 @@ pub(super) fn admit(
     let was_valid = cx.progress.caller.was_valid || auth.is_enabled() && user.is_ok();
     cx.progress.caller = Caller { user, was_valid, checked: (!is_unsure).then(|| auth.version()) };
     Ok(())
+}
+
+/// Passes the few requests that a member may handle before it has caught up, and thus knows whether
+/// access control is on. All others wait or fail, whatever their handlers would do.
+fn admit_unsure(request: &Request, has_begun: bool, cx: &mut Context<'_>) -> Handled<()> {
+    use Method::*;
+    match request.method() {
+        // These tell only the members, their alarms and their status.
+        MemberList | Alarm | EtcdStatus | MemberProgress | Overview => Ok(()),
+        // Apply checks these and decides their answers. A member with a full disk may never catch up.
+        Set | Put | Delete | DeleteRange | LeaseRevoke => Ok(()),
+        // These fail and name the cause.
+        Leave | MemberRemove if cx.replica.header().cluster_id == 0 => Ok(()),
+        Remove | TransferLeadership | MoveLeader if !cx.has_leader() => Ok(()),
+        // A server that is still joining may leave, although it sends reads away.
+        Leave | MemberRemove => cx.whole_store(),
+        _ if has_begun => cx.whole_store(),
+        _ => cx.read(is_stale(request)),
+    }
+}
+
+/// Returns whether a request asks for the data of this member, and must not wait for a leader.
+fn is_stale(request: &Request) -> bool {
+    match request {
+        Request::Get(get) => get.stale,
+        Request::Browse(browse) => browse.stale,
+        Request::Range(range) | Request::RangeStream(range) => range.serializable,
+        Request::Txn(txn) => is_read_only(txn) && kv::is_serializable(txn),
+        Request::Hash(_) | Request::HashKv(_) | Request::Snapshot(_) => true,
+        _ => false,
+    }
 }
 
 /// Returns the user that a credential proves. No other function judges one.

@@ -164,7 +164,7 @@ fn admit(request: &TxnRequest, is_logged: bool, cx: &mut Context<'_>) -> Handled
 
 /// Returns whether all operations are serializable ranges. etcd answers those without a quorum.
 /// Compares alone stay linearizable here.
-fn is_serializable(request: &TxnRequest) -> bool {
+pub(super) fn is_serializable(request: &TxnRequest) -> bool {
     let mut operations = request.success.iter().chain(&request.failure).peekable();
     operations.peek().is_some()
         && operations.all(|operation| {

@@ -10,6 +10,8 @@ pub(crate) struct Solo {
     pub(crate) service: Service,
     pub(crate) now_ms: u64,
     pub(crate) logged: Vec<(Occasion, Record)>,
+    /// No further write completes.
+    pub(crate) is_disk_hung: bool,
 }
 
 impl Solo {
@@ -71,7 +73,12 @@ impl Solo {
         let replica =
             Replica::new(config.scaled_to_memory(), storage, raft::Recovered::default(), 0);
         let config = service::Config { limits, executors: 1, jwt: None };
-        Solo { service: Service::new(replica, config), now_ms: 0, logged: Vec::new() }
+        Solo {
+            service: Service::new(replica, config),
+            now_ms: 0,
+            logged: Vec::new(),
+            is_disk_hung: false,
+        }
     }
 
     /// Runs until the server leads its cluster.
@@ -107,6 +114,7 @@ impl Solo {
             while let Some(action) = service.poll_replica() {
                 is_busy = true;
                 match action {
+                    Action::Write { .. } if self.is_disk_hung => {}
                     Action::Write { queue, .. } => service.tell(Input::DiskDone(queue), now_ms),
                     Action::ResolveSeeds { .. } => {
                         service.tell(Input::Seeds(Default::default()), now_ms)

@@ -8,6 +8,7 @@ use crate::proto::authpb::{Permission, UserAddOptions};
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::v3electionpb::{CampaignRequest, LeaderRequest};
 use crate::proto::v3lockpb::LockRequest;
+use crate::service::methods::Right;
 use crate::store::AuthError::{
     self, AuthFailed, InvalidAuthToken, OldAuthRevision, PermissionDenied, UserEmpty,
 };
@@ -538,4 +539,28 @@ fn a_forbidden_lease_ends_a_stream_of_renewals_after_those_before_it() {
         let renewed = solo.service.replica.store().leases().filter(|it| it.left_ms.is_none());
         assert!(renewed.map(|it| it.id).eq([1]));
     }
+}
+
+#[test]
+fn only_listed_methods_are_answered_while_it_is_unknown_whether_access_control_is_on() {
+    let mut solo = Solo::new(Limits::default(), 1 << 30);
+    while solo.service.replica.status().cluster.is_none() {
+        solo.run(1);
+    }
+    solo.is_disk_hung = true;
+    let methods = Method::VARIANTS.iter().filter(|it| it.row().right != Right::Public);
+    let empty = methods.map(|it| it.decode(Bytes::new(), Limits::default().txn).unwrap());
+    let stale = RangeRequest { serializable: true, ..all_keys() };
+    let valid = [
+        Request::Range(stale.clone()),
+        txn(Operation::RequestRange(stale)),
+        Request::Put(pb::PutRequest { prev_kv: true, ..put(0, 1) }),
+        Request::Delete(api::DeleteRequest { key: "k".into() }),
+    ];
+    let requests = Vec::from_iter(empty.chain(valid));
+    let results = solo.call_all(Head { access: Access::Admin, ..HEAD }, requests.clone());
+    assert!(!solo.service.replica.has_caught_up());
+    let answered = requests.iter().zip(results).filter(|(_, result)| result.is_ok());
+    let answered = Vec::from_iter(answered.map(|(request, _)| request.method()));
+    assert_eq!(answered, [Method::MemberList, Method::Overview]);
 }
