@@ -29,8 +29,8 @@ struct Pending {
     handed_ms: u64,
     /// The time when the disk began with it.
     since_ms: u64,
-    /// The time when a majority had stored its entries without this server.
-    overtaken_ms: Option<u64>,
+    /// The time that a majority needed to store its entries without this server.
+    majority_ms: Option<u64>,
 }
 
 impl Durability {
@@ -57,17 +57,17 @@ impl Durability {
     /// Returns whether a majority stored the oldest write in less than a third of the time for which this
     /// disk has had it, apart from `slack_ms`. An equally slow disk needs at most twice their time.
     pub(super) fn is_outpaced(&self, now_ms: u64, slack_ms: u64) -> bool {
-        self.queue.front().is_some_and(|Pending { handed_ms, overtaken_ms, .. }| {
-            overtaken_ms.is_some_and(|at_ms| {
-                now_ms >= handed_ms + 3 * at_ms.saturating_sub(*handed_ms) + slack_ms
-            })
+        self.queue.front().is_some_and(|Pending { handed_ms, majority_ms, .. }| {
+            majority_ms.is_some_and(|took_ms| now_ms >= handed_ms + 3 * took_ms + slack_ms)
         })
     }
 
-    /// Records that the leader has committed the entries up to `index`.
-    pub(super) fn committed(&mut self, index: Index, now_ms: u64) {
+    /// Records that the leader has committed the entries up to `index`, with followers that have been linked
+    /// since `linked_ms`. Their absence before that is no measure of their disks.
+    pub(super) fn committed(&mut self, index: Index, linked_ms: u64, now_ms: u64) {
         for pending in self.queue.iter_mut().take_while(|pending| pending.last <= index) {
-            pending.overtaken_ms.get_or_insert(now_ms);
+            let offered_ms = pending.handed_ms.max(linked_ms);
+            pending.majority_ms.get_or_insert(now_ms.saturating_sub(offered_ms));
         }
     }
 
@@ -76,7 +76,6 @@ impl Durability {
         for pending in &mut self.queue {
             pending.handed_ms += by_ms;
             pending.since_ms += by_ms;
-            pending.overtaken_ms = pending.overtaken_ms.map(|at_ms| at_ms + by_ms);
         }
     }
 
@@ -88,14 +87,14 @@ impl Durability {
         last: Index,
         now_ms: u64,
     ) {
-        let (handed_ms, since_ms, overtaken_ms) = (now_ms, now_ms, None);
+        let (handed_ms, since_ms, majority_ms) = (now_ms, now_ms, None);
         self.queue.push_back(Pending {
             number,
             hard_state,
             last,
             handed_ms,
             since_ms,
-            overtaken_ms,
+            majority_ms,
         });
     }
 
@@ -153,6 +152,16 @@ mod tests {
         durability.hand_over(ReadyNumber(2), None, Index(2), 0);
         durability.confirm(ReadyNumber(2), 1);
         assert!(durability.has(voted) && durability.index() == Index(2));
+    }
+
+    #[test]
+    fn the_absence_of_a_follower_does_not_count_as_a_slow_disk() {
+        for (linked_ms, is_outpaced) in [(0, false), (4_990, true)] {
+            let mut durability = Durability::recovered(HardState::default(), Index(0));
+            durability.hand_over(ReadyNumber(1), None, Index(1), 0);
+            durability.committed(Index(1), linked_ms, 5_000);
+            assert_eq!(durability.is_outpaced(5_000, 1_200), is_outpaced);
+        }
     }
 
     #[test]

@@ -8,7 +8,8 @@
 //! - *Check-quorum* (thesis §6.2): a leader steps down after an election timeout without contact
 //!   with a majority. Otherwise stickiness could preserve a leader that cannot commit.
 //! - *Stalled disks*: a server with a stalled disk does not campaign, and a leader gives way to a
-//!   majority with much faster disks. If all disks are slow, it stays.
+//!   majority with much faster disks. If all disks are slow, it stays. Once its disk hangs, it gives way to
+//!   any majority that can commit.
 //!
 //! Three rules let an election succeed however long it takes, and whatever the timeouts are:
 //! - A server takes part in no further pre-vote until its term and vote are durable. After a vote, it
@@ -160,7 +161,9 @@ impl Raft {
             self.step_down();
             return;
         }
-        if self.durability.is_outpaced(self.now_ms, self.stall_ms()) {
+        if self.durability.is_outpaced(self.now_ms, self.stall_ms())
+            || self.is_hung_and_replaceable()
+        {
             self.outbox.step_down = Some(StepDown::StalledDisk);
             self.hand_over_and_step_down();
             return;

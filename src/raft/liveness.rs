@@ -10,8 +10,9 @@
 //! takes one round trip. A fixed order would make the others wait for a follower that lags or is down.
 
 use super::message::Message;
+use super::progress::Progress;
 use super::{Raft, Role};
-use crate::types::{NodeId, Timing};
+use crate::types::{HUNG_DISK_MS, NodeId, Timing};
 
 impl Raft {
     /// Returns the present timeouts.
@@ -29,6 +30,23 @@ impl Raft {
     #[must_use]
     pub fn is_stalled_for(&self, limit_ms: u64) -> bool {
         self.durability.is_stalled(self.now_ms, limit_ms)
+    }
+
+    /// Returns whether the disk hangs. Writes also wait while a snapshot is installed, which does not count.
+    #[must_use]
+    pub fn is_hung(&self) -> bool {
+        self.is_stalled_for(HUNG_DISK_MS) && !self.is_installing()
+    }
+
+    /// Returns whether this leader's disk hangs, and the other voters can commit without it: a majority
+    /// has stored more than it has, or waits only for reads of that disk.
+    pub(super) fn is_hung_and_replaceable(&self) -> bool {
+        let Role::Leader(leader) = &self.role else { return false };
+        let works = |it: &Progress| {
+            self.now_ms - it.contact_ms() < self.config.timing.election_ms()
+                && (it.match_index() > self.durability.index() || it.needs_disk(&self.log))
+        };
+        self.is_hung() && self.is_majority(|voter| leader.progress.get(&voter).is_some_and(works))
     }
 
     /// Handles a dial that the machine of `peer` refused: no process listens there.

@@ -378,6 +378,7 @@ impl Raft {
             && let Some(progress) = leader.progress.get_mut(&peer)
         {
             progress.lost(&self.log, self.now_ms);
+            progress.linked_ms = self.now_ms;
             leader.reads.forget_quickest();
         }
     }

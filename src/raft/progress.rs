@@ -46,6 +46,8 @@ pub(super) struct Progress {
     pub(super) append_us: u64,
     /// The time for which bytes have been in flight since any were known to arrive. It outlasts a link.
     pub(super) undelivered_ms: u64,
+    /// The time at which a link to or from the follower last broke or was replaced.
+    pub(super) linked_ms: u64,
     fetched: Fetched,
     /// The latest heartbeat that the follower answered.
     round: u64,
@@ -151,6 +153,7 @@ impl Progress {
             held_ms: None,
             append_us: 0,
             undelivered_ms: 0,
+            linked_ms: 0,
             fetched: Fetched::default(),
             round: 0,
             contact_ms: now_ms,
@@ -190,6 +193,15 @@ impl Progress {
             State::Snapshot(transfer) => {
                 matches!(transfer.waits_for, Wait::Follower { passed_ms, .. } if passed_ms != Some(0))
             }
+        }
+    }
+
+    /// Returns whether the follower needs data that only the leader's disk has.
+    pub(super) fn needs_disk(&self, log: &Log) -> bool {
+        match &self.state {
+            State::Probe { .. } => false,
+            State::Replicate(it) => it.flights.is_empty() && log.is_stored(self.next_index),
+            State::Snapshot(transfer) => transfer.waits_for == Wait::Disk,
         }
     }
 

@@ -225,7 +225,11 @@ impl Raft {
             return;
         }
         self.log.commit_to(agreed);
-        self.durability.committed(agreed, self.now_ms);
+        let holders = leader.progress.iter().filter(|(peer, progress)| {
+            progress.match_index() >= agreed && self.log.configuration().is_voter(**peer)
+        });
+        let linked_ms = holders.map(|(_, progress)| progress.linked_ms).max().unwrap_or(0);
+        self.durability.committed(agreed, linked_ms, self.now_ms);
         self.settle();
         self.advance_membership();
     }

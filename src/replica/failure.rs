@@ -3,6 +3,8 @@
 use strum::{IntoStaticStr, VariantArray};
 use thiserror::Error;
 
+use crate::types::HUNG_DISK_MS;
+
 /// The advice for a cluster that has lost its majority. `mokv` recognizes that state by this text.
 pub const LOST_MAJORITY_REMEDY: &str = "start the missing members, or repair the network; if they \
     are lost for good, recover with --force-new-cluster (\"Recover from a lost majority\" in \
@@ -58,6 +60,8 @@ pub enum Unready {
         "it is restored and lacks a majority (start the other members, empty or with the same backup)"
     )]
     Restored = 9,
+    #[error("its disk has not completed a write for {} s", HUNG_DISK_MS / 1_000)]
+    DiskHung = 10,
 }
 
 impl Unready {

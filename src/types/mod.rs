@@ -37,7 +37,7 @@ pub use roster::{
 };
 pub use stored_log::StoredLog;
 pub use succession::{ForeignDial, Successor};
-pub use timing::{ELECTION_TIMEOUT_MS, HEARTBEAT_INTERVAL_MS, Timing};
+pub use timing::{ELECTION_TIMEOUT_MS, HEARTBEAT_INTERVAL_MS, HUNG_DISK_MS, Timing};
 
 /// Returns the CRC-32 of the encoding of a message.
 #[must_use]

@@ -17,6 +17,8 @@
 pub const HEARTBEAT_INTERVAL_MS: u64 = 50;
 /// The default of the least election timeout.
 pub const ELECTION_TIMEOUT_MS: u64 = 300;
+/// A disk counts as hung once a write of the log has been outstanding for this long.
+pub const HUNG_DISK_MS: u64 = 12_000;
 
 /// Silences and failed campaigns stretch the election timeout up to this time.
 const MAX_STRETCHED_MS: u64 = 4_000;

@@ -15,10 +15,7 @@ const ELECTIONS: u64 = 5;
 /// The most cores that may lose their majority to a change of the voters, one after the other.
 const MOST_CORES: u32 = 5;
 /// The time for the processes of the core to start and to find each other, in µs.
-const START_US: u64 = 3_000_000;
-/// The further time if a link is still stuck, in µs. It breaks within 5 s, and a leader whose disk hangs
-/// stays for three times as long as its majority has taken.
-const STUCK_US: u64 = 15_000_000;
+pub(super) const START_US: u64 = 3_000_000;
 /// The interval between two writes to the core, in µs.
 const PROBE_US: u64 = 300_000;
 /// The limit for declaring a failed member dead, in µs: a probe of each member and the longest
@@ -126,14 +123,14 @@ pub(crate) fn decides(configuration: &Configuration, ids: &BTreeSet<NodeId>) -> 
 }
 
 /// Returns whether the core is a majority in the configuration of each of its servers.
-fn still_decides(world: &World, core: &[usize]) -> bool {
+pub(super) fn still_decides(world: &World, core: &[usize]) -> bool {
     let servers = || core.iter().filter_map(|at| world.hosts[*at].server());
     let ids: BTreeSet<NodeId> = servers().map(|server| server.id).collect();
     servers().all(|server| decides(server.service.replica().raft().configuration(), &ids))
 }
 
 /// Returns whether the core commits a write within the limit for elections.
-fn commits(world: &mut World, core: &[usize]) -> Result<bool, Violation> {
+pub(super) fn commits(world: &mut World, core: &[usize]) -> Result<bool, Violation> {
     if core.is_empty() {
         return Ok(true);
     }
@@ -142,9 +139,7 @@ fn commits(world: &mut World, core: &[usize]) -> Result<bool, Violation> {
     let timer_us = 2_000 * timeouts_ms.fold(2 * ELECTION_TIMEOUT_MS, u64::max);
     // In some plans, the leader sends a single entry per round trip.
     let round_trip_us = 2 * world.plan.latency_us.1;
-    let stuck_us = if world.has_stuck_link() { STUCK_US } else { 0 };
-    let end_us =
-        world.deadline_us(stuck_us + ELECTIONS * timer_us + backlog(world, core) * round_trip_us);
+    let end_us = world.deadline_us(ELECTIONS * timer_us + backlog(world, core) * round_trip_us);
     let mut asked: Vec<OperationId> = Vec::new();
     for host in core.iter().cycle() {
         if world.now_us >= end_us {

@@ -5,9 +5,10 @@ use crate::history::{Call, Key, Return};
 use crate::server::{Reply, Rpc};
 use crate::speeds::Speeds;
 use crate::workload::RequestId;
-use mokv::proto::etcdserverpb::{PutRequest, RangeRequest, WatchRequest};
+use mokv::proto::etcdserverpb::{LeaseGrantRequest, PutRequest, RangeRequest, WatchRequest};
 use mokv::replica::{Alarms, Unready};
 use mokv::service::{Error, Request};
+use mokv::types::HUNG_DISK_MS;
 
 /// More than a packet.
 const LARGE_BYTES: usize = 20_000;
@@ -155,6 +156,50 @@ fn a_follower_that_gets_or_stores_no_entries_sends_its_clients_away() {
         assert_eq!(error_of(&mut cluster, leader, put(LARGE_BYTES)), None);
         sends_away(&mut cluster, at, stream, Unready::Stalled);
         serves_again(&mut cluster, at);
+    }
+}
+
+#[test]
+fn a_leader_whose_disk_hangs_gives_way_as_soon_as_the_others_can_commit() {
+    for is_down in [true, false] {
+        let mut cluster = Cluster::settled(3);
+        let (leader, away) = (cluster.leader(), cluster.followers()[0]);
+        match is_down {
+            true => cluster.stop(away),
+            false => cluster.world.hosts[away].hung_until_us = u64::MAX,
+        }
+        cluster.world.hosts[leader].hung_until_us = u64::MAX;
+        open(&mut cluster, leader, put(1));
+        cluster.run_for(2 * HUNG_DISK_MS);
+        assert_eq!(cluster.leader(), leader);
+        assert!(is_down || !cluster.replica(away).is_serving());
+        cluster.world.kept_down.clear();
+        cluster.world.heal(away);
+        cluster.run_for(3_000);
+        assert_ne!(cluster.leader(), leader);
+        cluster.write(away, 0);
+        assert_eq!(cluster.replica(leader).sends_away(), Some(Unready::Stalled));
+    }
+}
+
+#[test]
+fn a_hung_member_that_none_can_replace_is_unready_and_keeps_its_clients_and_leases() {
+    for size in [1, 2] {
+        let mut cluster = Cluster::settled(size);
+        let at = cluster.leader();
+        cluster.call(at, Request::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 10 }));
+        let stream = watch(&mut cluster, at);
+        cluster.world.hosts[at].hung_until_us = u64::MAX;
+        open(&mut cluster, at, put(1));
+        cluster.run_for(HUNG_DISK_MS - 500);
+        assert_eq!(cluster.replica(at).unready(), None);
+        cluster.run_for(1_000);
+        assert_eq!(cluster.replica(at).unready(), Some(Unready::DiskHung));
+        cluster.run_for(HUNG_DISK_MS);
+        assert_eq!(error_of(&mut cluster, at, range(false)), None);
+        serves_again(&mut cluster, at);
+        cluster.run_for(2_000);
+        assert!(!cluster.world.has_ended(stream) && cluster.replica(at).store().lease(1).is_some());
     }
 }
 

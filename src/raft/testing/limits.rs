@@ -8,7 +8,7 @@ use crate::raft::{
     MAX_UNSETTLED_BYTES, Message, Position, ProposeError, Raft, ReadError, ReadyNumber, Recovered,
     RoleName,
 };
-use crate::types::{Entry, HardState, Index, NodeId, SnapshotMeta, Term};
+use crate::types::{Entry, HUNG_DISK_MS, HardState, Index, NodeId, SnapshotMeta, Term};
 
 const ENTRY_BYTES: usize = 1 << 20;
 
@@ -258,4 +258,30 @@ fn a_ready_that_was_never_taken_cannot_be_durable() {
 fn a_snapshot_of_what_was_not_applied_is_never_accepted() {
     let meta = SnapshotMeta { index: Index(9), ..SnapshotMeta::default() };
     sole_leader().compact(meta, Index(1));
+}
+
+#[test]
+fn a_hung_leader_gives_way_to_a_follower_that_waits_for_a_read_of_its_disk() {
+    let (index, configuration) = (Index(5), configuration(&[1, 2, 3], &[]));
+    let snapshot = SnapshotMeta { index, term: Term(1), configuration, ..SnapshotMeta::default() };
+    let hard_state = HardState { term: Term(1), vote: None };
+    let recovered = Recovered { hard_state, snapshot, ..Recovered::default() };
+    let mut raft = Raft::new(Config { id: NodeId(1), ..default_config() }, recovered, 0);
+    let (began_ms, term) = (raft.next_deadline_ms(), Term(2));
+    let step = |raft: &mut Raft, from, message, now_ms| {
+        raft.step(NodeId(from), message, now_ms).expect("a possible message");
+        raft.ready()
+    };
+    raft.tick(began_ms);
+    let campaign = step(&mut raft, 2, Message::PreVoteReply { term, granted: true }, began_ms);
+    raft.persisted(campaign.expect("it campaigns").number, began_ms);
+    step(&mut raft, 2, Message::VoteReply { term, granted: true }, began_ms);
+    let roles = [HUNG_DISK_MS - 1, HUNG_DISK_MS].map(|after_ms| {
+        let (now_ms, hint) = (began_ms + after_ms, Position::default());
+        step(&mut raft, 2, Message::Appended { term, match_index: index.next() }, now_ms);
+        step(&mut raft, 3, Message::Rejected { term, prev_index: index, hint }, now_ms);
+        raft.tick(now_ms);
+        raft.status().role
+    });
+    assert_eq!(roles, [RoleName::Leader, RoleName::Follower]);
 }

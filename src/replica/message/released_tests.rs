@@ -179,7 +179,7 @@ fn each_enum_has_its_released_numbers() {
     }
     check_numbers! { Unready:
         Stopping => 0, NotAdmitted => 1, NoLeader => 2, DiskFull => 3, Stalled => 4, Undelivered => 5,
-        CatchingUp => 6, NotVoting => 7, NoMajority => 8, Restored => 9,
+        CatchingUp => 6, NotVoting => 7, NoMajority => 8, Restored => 9, DiskHung => 10,
     }
     check_numbers! { Role:
         Joining => 0, Learner => 1, Follower => 2, Candidate => 3, Leader => 4, Removed => 5, Restored => 6,

@@ -36,6 +36,8 @@ impl<R> Replica<R> {
             Unready::Stalled
         } else if self.requests.is_undelivered() {
             Unready::Undelivered
+        } else if self.raft.is_hung() {
+            Unready::DiskHung
         } else if !self.is_current() || self.raft.awaits_snapshot() {
             Unready::CatchingUp
         } else if !votes() && !applied.roster.holds(self.id) {
@@ -77,6 +79,8 @@ impl<R> Replica<R> {
             Unready::DiskFull => {
                 self.storage().log_room() < LogRoom::Deletes || self.requests.is_stalled()
             }
+            // Once the others commit without this server, the reason is `Stalled`.
+            Unready::DiskHung => false,
             Unready::Stopping | Unready::NoLeader | Unready::CatchingUp | Unready::NotVoting => {
                 false
             }

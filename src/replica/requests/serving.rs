@@ -140,7 +140,8 @@ impl<R> Requests<R> {
         if leadership.leader.is_none() && !serving.is_stalled || !raft.lacks(serving.committed) {
             serving.progress_ms = now_ms;
         }
-        serving.is_stalled = now_ms >= serving.progress_ms + raft.timing().call_ms();
+        serving.is_stalled = now_ms >= serving.progress_ms + raft.timing().call_ms()
+            || raft.is_hung() && raft.lacks(serving.committed);
         serving.undelivered_until_ms.take_if(|until_ms| now_ms >= *until_ms);
         serving.founding_until_ms.take_if(|until_ms| now_ms >= *until_ms);
     }
