@@ -49,6 +49,8 @@ pub(super) struct Host {
     pub(super) pinned_format: Option<Format>,
     /// The quota that a scenario has set.
     pub(super) quota_bytes: Option<usize>,
+    /// Its memory limit, if that is not the plan's.
+    pub(super) max_memory_bytes: Option<usize>,
     /// True if its process has `force-new-cluster`.
     pub(super) is_forced: bool,
     /// The reason why its last start was refused, until its directory changes or a replica runs.
@@ -135,6 +137,7 @@ impl Host {
             latest_format: Format::LATEST,
             pinned_format: None,
             quota_bytes: None,
+            max_memory_bytes: None,
             is_forced: false,
             refusal: None,
             seeds: Vec::new(),
@@ -352,7 +355,7 @@ impl Host {
                 dead_after_ms: plan.dead_after_ms,
                 min_voters: MIN_VOTERS,
             },
-            max_memory_bytes: plan.max_memory_bytes,
+            max_memory_bytes: self.max_memory_bytes.unwrap_or(plan.max_memory_bytes),
             quota_bytes: self.quota_bytes,
             was_quota_enforced: launch.was_quota_enforced,
             is_in_member_dir: launch.home == Home::Member,

@@ -177,6 +177,8 @@ impl<R> Replica<R> {
         self.update_membership(now_ms);
         self.notify_removed(now_ms);
         self.peers.forget_strangers(|id| self.gossip.member(id).is_some());
+        let (configuration, format) = (self.raft.configuration(), self.store().format());
+        self.peers.poll_reports(configuration, format, &mut self.output, now_ms);
         self.make_room(now_ms);
         let room = self.storage().log_room();
         self.applier.maintain(room, &self.capacity, &mut self.requests, context!(self), now_ms);

@@ -41,6 +41,10 @@ struct Peer {
     /// Its last report, and the time of arrival.
     report: Option<(Report, u64)>,
     condition: Option<Condition>,
+    /// The time at which it is asked for a report, even if no client wants one.
+    poll_at_ms: u64,
+    /// The memory limit in its last report. A member that is down will have to load the history, too.
+    max_memory_bytes: Option<usize>,
     /// Its last count of calls, and the time of arrival.
     usage: Option<(Bytes, u64)>,
 }
@@ -134,6 +138,7 @@ impl Peers {
     pub(crate) fn linked(&mut self, id: NodeId, latest: Format, now_ms: u64) {
         let peer = self.record(id);
         (peer.format, peer.linked_ms, peer.profile) = (Some(latest), now_ms, None);
+        peer.poll_at_ms = now_ms;
     }
 
     /// Returns the latest format that a peer has said that it knows.

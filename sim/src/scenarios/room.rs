@@ -135,6 +135,22 @@ fn a_half_full_store_keeps_a_quarter_of_its_memory_as_history() {
 }
 
 #[test]
+fn the_history_fits_the_smallest_voter() {
+    let mut cluster = limited(16 * MEMORY_BYTES);
+    let small = cluster.followers()[0];
+    for (limit, expected) in
+        [(Some(MEMORY_BYTES), 0..MEMORY_BYTES / 3), (None, MEMORY_BYTES / 2..usize::MAX)]
+    {
+        cluster.world.hosts[small].max_memory_bytes = limit;
+        cluster.restart(small);
+        cluster.run_for(2 * REPORT_MS);
+        (0..250).for_each(|_| _ = cluster.write(small, 0));
+        let bytes = cluster.replica(small).store().readable_history_bytes();
+        assert!(expected.contains(&bytes), "{bytes} bytes");
+    }
+}
+
+#[test]
 fn one_full_disk_costs_the_others_no_history() {
     let mut cluster = limited(usize::MAX);
     let full = cluster.followers()[0];

@@ -6,6 +6,8 @@
 //! memory limit, [or more](crate::replica::Config::spare_history_bytes), or the room that the keys leave. Up to `history_bytes` stay longer. None is kept
 //! while the disks of a quorum are full: snapshots contain it, and only a snapshot frees space.
 //!
+//! The memory limit is that of the smallest voter, because a follower cannot compact.
+//!
 //! A new cluster answers no request before its first [upgrade](super::upgrade).
 
 use std::collections::VecDeque;
@@ -82,7 +84,10 @@ impl<R> Applier<R> {
         }
         self.finish_upgrade_if_due(requests, cx, now_ms);
         let rooms = Rooms::new(room, cx.leadership, cx.raft, cx.peers);
-        let target = self.compaction_target(&rooms, capacity, cx.config);
+        let limits = cx.peers.memory_limits(cx.raft.configuration());
+        let limit_bytes = limits.fold(cx.config.max_memory_bytes, usize::min);
+        let max_bytes = self.max_history_bytes(limit_bytes, capacity, cx.config);
+        let target = self.compaction_target(&rooms, max_bytes, cx.config);
         if target > self.store.compacted() && !requests.has_own_command() {
             requests.write_own(&Command::Compact(target), now_ms);
         }
@@ -106,24 +111,19 @@ impl<R> Applier<R> {
     /// Gives up the events of a compacted delete if their room is needed.
     pub(crate) fn shed_deletes(&mut self, room: LogRoom, capacity: &Capacity, config: &Config) {
         if room < LogRoom::Enough
-            || self.store.history_bytes() > self.max_history_bytes(capacity, config)
+            || self.store.history_bytes()
+                > self.max_history_bytes(config.max_memory_bytes, capacity, config)
         {
             self.store.forget_deletes();
         }
     }
 
     /// Returns the first revision that should be readable.
-    fn compaction_target(
-        &self,
-        rooms: &Rooms<'_>,
-        capacity: &Capacity,
-        config: &Config,
-    ) -> Revision {
+    fn compaction_target(&self, rooms: &Rooms<'_>, max_bytes: usize, config: &Config) -> Revision {
         if rooms.quorum_lacks(LogRoom::Enough) {
             return self.store.revision();
         }
-        let (bytes, max_bytes) =
-            (self.store.readable_history_bytes(), self.max_history_bytes(capacity, config));
+        let bytes = self.store.readable_history_bytes();
         if bytes > max_bytes {
             let eighths = if config.history_ms == 0 { 4 } else { 7 };
             self.store.revision_keeping(max_bytes / 8 * eighths)
@@ -134,14 +134,20 @@ impl<R> Applier<R> {
         }
     }
 
-    fn max_history_bytes(&self, capacity: &Capacity, config: &Config) -> usize {
-        let quarter_bytes = config.max_memory_bytes / 4;
+    /// Returns the most history that a member with this memory limit keeps.
+    pub(super) fn max_history_bytes(
+        &self,
+        limit_bytes: usize,
+        capacity: &Capacity,
+        config: &Config,
+    ) -> usize {
+        let quarter_bytes = limit_bytes / 4;
         let spare_bytes = (3 * quarter_bytes).saturating_sub(self.store.present_bytes());
         let max_bytes = match config.history_ms {
-            0 => config.history_bytes,
+            0 => config.history_bytes.min(quarter_bytes),
             _ => quarter_bytes.max(spare_bytes.min(config.spare_history_bytes)),
         };
-        max_bytes.min(capacity.history_room_bytes(&self.store))
+        max_bytes.min(capacity.history_room_bytes(&self.store, limit_bytes))
     }
 
     /// Notes the present revision, and which one has expired. After a restart, all count as new.

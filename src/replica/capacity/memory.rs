@@ -177,9 +177,9 @@ impl Capacity {
         self.memory.used_bytes(usage).saturating_add(bytes) <= self.memory.exceeded_bytes()
     }
 
-    /// Returns the memory that the keys leave for the history.
-    pub(crate) fn history_room_bytes(&self, store: &Store) -> usize {
-        let memory = &self.memory;
+    /// Returns the memory that the keys leave for the history, under a limit of `max_bytes`.
+    pub(crate) fn history_room_bytes(&self, store: &Store, max_bytes: usize) -> usize {
+        let memory = Memory { max_bytes, ..self.memory };
         if memory.stuck_ms >= LAST_RESORT_MS {
             return 0;
         }

@@ -7,7 +7,8 @@
 //!                     <── Progress ───────────
 //! ```
 //!
-//! Nothing is sent unless a client asks.
+//! Without a client, a member asks for a report after each new link and then every few seconds, to learn
+//! the memory limits of the others.
 
 use super::Peers;
 use crate::raft::Raft;
@@ -20,6 +21,10 @@ use crate::types::{Configuration, Format, NodeId};
 const FRESH_MS: u64 = 100;
 /// The time for which the last report of a slow member is still shown.
 pub(super) const KEEP_MS: u64 = 3_000;
+/// The interval between two reports that no client has asked for.
+const POLL_MS: u64 = 5_000;
+/// The time after which such a question is repeated, if it has no answer.
+const POLL_RETRY_MS: u64 = 1_000;
 
 /// The questions of this server.
 #[derive(Debug, Default)]
@@ -52,6 +57,32 @@ impl Peers {
         }
     }
 
+    /// Asks the members whose next report is due.
+    pub(crate) fn poll_reports<R>(
+        &mut self,
+        configuration: &Configuration,
+        format: Format,
+        output: &mut Output<R>,
+        now_ms: u64,
+    ) {
+        for (id, peer) in &mut self.records {
+            let is_due = peer.is_connected && now_ms >= peer.poll_at_ms;
+            if is_due && can_report(*id, configuration, format) {
+                peer.poll_at_ms = now_ms + POLL_RETRY_MS;
+                output.send(*id, PeerMessage::AskReport);
+            }
+        }
+    }
+
+    /// Returns the memory limits that the other voters have reported.
+    pub(crate) fn memory_limits(
+        &self,
+        configuration: &Configuration,
+    ) -> impl Iterator<Item = usize> {
+        let voters = self.records.iter().filter(|(id, _)| configuration.is_voter(**id));
+        voters.filter_map(|(_, peer)| peer.max_memory_bytes)
+    }
+
     /// Returns whether all members that can answer have done so since the question at `asked_ms`.
     pub(crate) fn has_reports(
         &self,
@@ -65,7 +96,9 @@ impl Peers {
     }
 
     pub(crate) fn report_received(&mut self, from: NodeId, report: Report, now_ms: u64) {
-        self.record(from).report = Some((report, now_ms));
+        let peer = self.record(from);
+        peer.max_memory_bytes = usize::try_from(report.max_memory_bytes).ok();
+        (peer.report, peer.poll_at_ms) = (Some((report, now_ms)), now_ms + POLL_MS);
     }
 
     /// Returns the report of a peer, or `None` if it has not answered recently.
