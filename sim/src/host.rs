@@ -283,6 +283,7 @@ impl Host {
                 }
                 Action::Cleared => drop(copy.clear()),
                 Action::Free(garbage) => drop(garbage),
+                Action::Event(replica::Event::Oversized { .. }) => {}
                 Action::Fail(error) => return Err(error),
                 other => panic!("a server that starts only fills its store: {other:?}"),
             }

@@ -128,7 +128,8 @@ impl Raft {
     }
 
     /// Returns whether this server is the only voter and can elect itself without waiting.
-    pub(super) fn is_sole_voter(&self) -> bool {
+    #[must_use]
+    pub fn is_sole_voter(&self) -> bool {
         let id = self.config.id;
         let configuration = self.log.configuration();
         !configuration.is_joint() && configuration.voters.iter().eq([&id])

@@ -13,7 +13,7 @@ use crate::storage::{DiskOp, FileName, RecoveryError};
 use crate::store::{Applied, Garbage, StateHash, Version};
 use crate::types::{
     ChangeKind, ClusterId, Configuration, Corruption, Entry, Format, HardState, Index, LogRoom,
-    NodeId, SnapshotMeta,
+    NodeId, Revision, SnapshotMeta,
 };
 
 /// The outcome of requests. `R` is the service's handle for the reply to a client.
@@ -256,6 +256,17 @@ pub enum Event {
         /// The memory limit of this server.
         max_memory_bytes: usize,
     },
+    /// The data that this server is loading has passed its memory limit.
+    Oversized {
+        /// The memory of the keys so far.
+        key_bytes: usize,
+        /// The memory of their history so far.
+        history_bytes: usize,
+        /// The limit.
+        max_memory_bytes: usize,
+    },
+    /// This sole voter has dropped the history before this revision, to start within its memory limit.
+    HistoryDropped(Revision),
     /// This server has begun to send its clients away, for this reason; or it has ceased to.
     SendsAway(Option<Unready>),
     /// This server has no leader, and has reached no majority for long. These voters are missing.

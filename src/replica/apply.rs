@@ -9,6 +9,7 @@
 
 mod comparison;
 mod lease_clock;
+mod replay;
 mod upgrade;
 mod upkeep;
 
@@ -30,6 +31,7 @@ use crate::types::{
 };
 use comparison::Comparison;
 use lease_clock::LeaseClock;
+use replay::Replay;
 use upgrade::Upgrade;
 use upkeep::Upkeep;
 
@@ -53,6 +55,9 @@ pub(crate) struct Applier<R> {
     upgrade: Upgrade,
     lease_clock: LeaseClock,
     comparison: Comparison,
+    replay: Option<Replay>,
+    /// The data in this server's files needs more memory than it may take.
+    is_oversized: bool,
 }
 
 /// The committed entries that are not completely applied.
@@ -108,6 +113,8 @@ impl<R> Applier<R> {
             upgrade: Upgrade::new(config.raft.seed),
             lease_clock: LeaseClock::default(),
             comparison: Comparison::new(now_ms),
+            replay: None,
+            is_oversized: false,
         }
     }
 
@@ -192,7 +199,7 @@ impl<R> Applier<R> {
             self.backlog.left = budget;
         }
         // A backup can begin only between two entries, so apply prefers to pause there.
-        self.backlog.left > budget / 4 && self.has_backlog()
+        self.backlog.left > budget / 4 && self.has_backlog() && !self.is_surveying()
     }
 
     /// Applies the first entry of the backlog as far as the budget goes, and answers its requests.
@@ -235,7 +242,7 @@ impl<R> Applier<R> {
                 cx.output.event(Event::Configured(configuration));
             }
         }
-        if entry.index().0.is_multiple_of(HASH_INTERVAL) {
+        if entry.index().0.is_multiple_of(HASH_INTERVAL) && !self.is_ahead_of_log() {
             self.trace_hash(cx.output);
         }
     }

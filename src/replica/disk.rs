@@ -212,6 +212,11 @@ impl Persistence {
         }
     }
 
+    /// Makes the next snapshot due, however short the log is.
+    pub(crate) fn want_snapshot(&mut self) {
+        self.schedule.is_wanted = true;
+    }
+
     /// Notes that a snapshot from the leader has replaced the log and the store.
     pub(crate) fn snapshot_installed(&mut self) {
         self.schedule.installed();

@@ -26,6 +26,8 @@ pub(super) enum Purpose {
     Scrub,
     /// Raft needs entries.
     Log(LogRead, Extent),
+    /// A starting server looks ahead in its log.
+    Survey(Extent),
 }
 
 impl FileRead {
@@ -38,7 +40,7 @@ impl FileRead {
     /// Returns whether the file may be renamed or replaced during this read.
     #[must_use]
     pub fn may_change(&self) -> bool {
-        matches!(self.purpose, Purpose::Scrub | Purpose::Log(..))
+        matches!(self.purpose, Purpose::Scrub | Purpose::Log(..) | Purpose::Survey(_))
     }
 
     /// Returns whether this read begins the transfer of a snapshot to a follower.

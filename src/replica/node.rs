@@ -119,6 +119,7 @@ impl<R> Replica<R> {
     }
 
     fn started(mut self, now_ms: u64) -> Replica<R> {
+        self.applier.begin_replay(&self.raft, &self.config);
         if self.applier.applied().index > Index(0) {
             self.load_snapshot(self.applier.applied().index);
         }
@@ -274,8 +275,13 @@ impl<R> Replica<R> {
         self.notice_first_upgrade(now_ms);
         self.requests.serve_reads(self.applier.applied().index, context!(self));
         let (delivered, format) = (self.applier.delivered(), self.store().format());
-        self.requests.start_writes(delivered, format, context!(self), now_ms);
-        self.requests.start_reads(&self.leadership, &mut self.raft, now_ms);
+        if !self.is_loading() {
+            self.applier.end_replay(context!(self));
+        }
+        if !self.applier.is_replaying() {
+            self.requests.start_writes(delivered, format, context!(self), now_ms);
+            self.requests.start_reads(&self.leadership, &mut self.raft, now_ms);
+        }
         self.requests.report_patience(self.applier.store(), context!(self));
         let has_more = self.take_readies(now_ms);
         self.evict_entries();

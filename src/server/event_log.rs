@@ -5,7 +5,7 @@ use tracing::{debug, error, info, warn};
 use super::FlagNames;
 use crate::raft::StepDown;
 use crate::replica::{Alarms, Event, Integrity, LOST_MAJORITY_REMEDY, Rejection, Unready, Waiting};
-use crate::types::{Configuration, Corruption, LogRoom, NodeId};
+use crate::types::{Configuration, Corruption, Format, LogRoom, NodeId, Revision};
 
 /// Logs `event` as one line.
 pub(super) fn record(event: &Event, flags: &FlagNames) {
@@ -49,18 +49,17 @@ pub(super) fn record(event: &Event, flags: &FlagNames) {
         Event::RemovalUnfinished => info!("removal not finished in time; it may still complete"),
         Event::DamagedSnapshot(error) => warn!(error, "a received snapshot is damaged"),
         Event::Alarms { alarms, max_memory_bytes } => record_alarms(*alarms, *max_memory_bytes),
+        Event::Oversized { key_bytes, history_bytes, max_memory_bytes } => {
+            record_oversized(*key_bytes, *history_bytes, *max_memory_bytes)
+        }
+        Event::HistoryDropped(before) => record_dropped_history(*before),
         Event::SendsAway(reason) => record_serving(*reason),
         Event::NoMajority(missing) => record_lost_majority(missing),
         Event::SlowDisk(took_ms) => record_disk(*took_ms),
         Event::SlowLink(link) => record_link(*link),
         Event::Integrity(event) => record_integrity(*event),
         Event::LogRoom(room) => record_room(*room),
-        Event::TooOld { name, known, required } => error!(
-            name,
-            known_format = known.0,
-            required_format = required.0,
-            "refused a server that is too old for this cluster; upgrade it to the members' version"
-        ),
+        Event::TooOld { name, known, required } => record_too_old(name, *known, *required),
         Event::UnfinishedUpgrade { after_ms } => record_unfinished_upgrade(*after_ms),
         Event::FinishingUpgrade(to) => info!(format = to.0, "finishing the upgrade"),
         Event::Namesake { name, at } => warn!(
@@ -169,6 +168,29 @@ fn record_alarms(alarms: Alarms, max_memory_bytes: usize) {
     if !alarms.any() {
         info!("accepting new values again");
     }
+}
+
+fn record_too_old(name: &str, known: Format, required: Format) {
+    error!(
+        name,
+        known_format = known.0,
+        required_format = required.0,
+        "refused a server that is too old for this cluster; upgrade it to the members' version"
+    );
+}
+
+fn record_oversized(key_bytes: usize, history_bytes: usize, max_memory_bytes: usize) {
+    warn!(
+        key_bytes,
+        history_bytes,
+        max_memory_bytes,
+        "the data exceeds the memory limit, and loading goes on; the leader compacts the history \
+         afterwards. If the keys alone are too large, delete some or raise max-memory-bytes"
+    );
+}
+
+fn record_dropped_history(before: Revision) {
+    warn!(revision = before.0, "compacted the history while loading, to keep max-memory-bytes");
 }
 
 fn record_integrity(event: Integrity) {

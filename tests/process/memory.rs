@@ -132,6 +132,38 @@ async fn a_short_log_that_makes_much_history_is_replayed_within_the_limit() {
     check_peaks(&cluster, "restarted");
 }
 
+#[tokio::test]
+async fn a_sole_voter_keeps_a_lowered_limit_at_its_start_and_another_member_warns() {
+    for (size, line) in
+        [(1, "compacted the history while loading"), (2, "exceeds the memory limit")]
+    {
+        let mut cluster = Cluster::empty();
+        let [high, low] = [8, 1].map(|it| format!("max-memory-bytes: {}\n", it * limit_bytes()));
+        cluster.settings.clone_from(&high);
+        let mut cluster = cluster.patient().grow(size).await;
+        let client = cluster.client();
+        client.set("k", vec![0; 1 << 20]).await.expect("there is room");
+        let again = PutRequest { key: "k".into(), ignore_value: true, ..PutRequest::default() };
+        for _ in 0..3 * (limit_bytes() >> 20) / 2 {
+            send(&client, txn([Request::RequestPut(again.clone())]), false).await;
+        }
+        cluster.kill(0);
+        let settings = std::fs::read_to_string(&cluster.nodes[0].config).expect("it has a file");
+        std::fs::write(&cluster.nodes[0].config, settings.replace(&high, &low))
+            .expect("it is ours");
+        cluster.start_node(0);
+        cluster.wait_until_ready().await;
+        poll::until(line, LIMIT, async || {
+            let output = cluster.nodes[0].output();
+            ensure(output.contains(line), output)
+        })
+        .await;
+        if size == 1 {
+            check_peaks(&cluster, "lowered");
+        }
+    }
+}
+
 fn limit_bytes() -> u64 {
     setting("MOKV_MEMORY_MIB", 192u64) << 20
 }

@@ -2,7 +2,10 @@
 
 use super::cluster::Cluster;
 use crate::history::{Call, Key, Return};
+use mokv::proto::etcdserverpb as pb;
+use mokv::proto::etcdserverpb::request_op::Request as Operation;
 use mokv::replica::Alarms;
+use mokv::service::Request;
 use mokv::types::{LogRoom, QuotaState, Revision};
 
 const MEMORY_BYTES: usize = 4 << 20;
@@ -148,6 +151,69 @@ fn the_history_fits_the_smallest_voter() {
         let bytes = cluster.replica(small).store().readable_history_bytes();
         assert!(expected.contains(&bytes), "{bytes} bytes");
     }
+}
+
+/// Returns a cluster with more than [`MEMORY_BYTES`] of history, and a snapshot after each `log_bytes`.
+fn with_long_history(size: usize, log_bytes: usize) -> Cluster {
+    let mut cluster = Cluster::planned(size, |plan| {
+        (plan.history_ms, plan.snapshot_log_bytes) = (100 * HISTORY_MS, log_bytes as u64);
+    })
+    .settle();
+    cluster.world.workload.set_value_bytes(5 * VALUE_BYTES);
+    (0..125).for_each(|number| _ = cluster.write(0, number % 3));
+    cluster.run_for(5 * REPORT_MS);
+    cluster
+}
+
+/// Restarts a member with this memory limit. Returns the largest size of its store until it serves.
+fn peak_of_restart(cluster: &mut Cluster, at: usize, limit: Option<usize>) -> usize {
+    cluster.world.hosts[at].max_memory_bytes = limit;
+    cluster.restart(at);
+    let peak = std::cell::Cell::new(0);
+    cluster.run_until("it serves", |it| {
+        peak.update(|peak| it.replica(at).store().memory_bytes().max(peak));
+        it.replica(at).is_serving()
+    });
+    peak.get()
+}
+
+#[test]
+fn a_sole_voter_keeps_a_lowered_limit_while_it_loads_a_snapshot_or_a_log() {
+    for log_bytes in [2 * MEMORY_BYTES, 8 * MEMORY_BYTES] {
+        let mut cluster = with_long_history(1, log_bytes);
+        let hash = cluster.replica(0).store().state_hash();
+        assert!(peak_of_restart(&mut cluster, 0, Some(MEMORY_BYTES)) <= MEMORY_BYTES);
+        let compacted = cluster.replica(0).store().compacted();
+        peak_of_restart(&mut cluster, 0, None);
+        let store = cluster.replica(0).store();
+        assert!(store.compacted() >= compacted && store.state_hash() == hash);
+    }
+}
+
+#[test]
+fn a_sole_voter_drops_no_history_that_a_logged_transaction_reads() {
+    for (revision, fits) in [(5, false), (120, true)] {
+        let mut cluster = with_long_history(1, 2 * MEMORY_BYTES);
+        let read = pb::RangeRequest { key: "f".into(), revision, ..Default::default() };
+        let put = pb::PutRequest { key: "f".into(), ..Default::default() };
+        let success = [Operation::RequestRange(read), Operation::RequestPut(put)]
+            .map(|it| pb::RequestOp { request: Some(it) });
+        cluster.call(
+            0,
+            Request::Txn(pb::TxnRequest { success: success.into(), ..Default::default() }),
+        );
+        let peak = peak_of_restart(&mut cluster, 0, Some(MEMORY_BYTES));
+        assert_eq!((cluster.replica(0).get(b"f").is_some(), peak <= MEMORY_BYTES), (true, fits));
+    }
+}
+
+#[test]
+fn a_follower_exceeds_a_lowered_limit_only_at_its_first_start() {
+    let mut cluster = with_long_history(3, 2 * MEMORY_BYTES);
+    let at = cluster.followers()[0];
+    assert!(peak_of_restart(&mut cluster, at, Some(MEMORY_BYTES)) > MEMORY_BYTES);
+    cluster.run_for(10 * REPORT_MS);
+    assert!(peak_of_restart(&mut cluster, at, Some(MEMORY_BYTES)) < MEMORY_BYTES / 2);
 }
 
 #[test]

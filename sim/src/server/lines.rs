@@ -29,6 +29,8 @@ pub(super) fn event_line(event: &Event) -> String {
         | Event::DamagedSnapshot(_)
         | Event::Integrity(_)
         | Event::LogRoom(_)
+        | Event::Oversized { .. }
+        | Event::HistoryDropped(_)
         | Event::SendsAway(_)
         | Event::NoMajority(_)
         | Event::SlowDisk(_)

@@ -13,7 +13,9 @@ use crate::raft::LogRead;
 use crate::replica::action::Action;
 use crate::replica::context::Context;
 use crate::replica::file_read::{FileRead, Purpose};
+use crate::replica::output::Output;
 use crate::storage::{Extent, entries_in};
+use crate::types::Index;
 
 impl Persistence {
     /// Begins to read the entries that Raft has asked for.
@@ -26,6 +28,14 @@ impl Persistence {
         let (file, offset, max_bytes) = (extent.file(), extent.offset(), extent.len_bytes());
         let purpose = Purpose::Log(read, extent);
         cx.output.push(Action::Read(FileRead { file, offset, max_bytes, purpose }));
+    }
+
+    /// Begins to read recovered entries from `first` on, before they are applied.
+    pub(crate) fn survey_entries<R>(&self, first: Index, output: &mut Output<R>) {
+        let extent = self.storage.find_entries(first).expect("no snapshot covers the entry");
+        let (file, offset, max_bytes) = (extent.file(), extent.offset(), extent.len_bytes());
+        let purpose = Purpose::Survey(extent);
+        output.push(Action::Read(FileRead { file, offset, max_bytes, purpose }));
     }
 
     /// Passes the result to Raft.

@@ -45,6 +45,8 @@ pub(super) struct SnapshotSchedule {
     work_bytes: u64,
     /// The commands since the last cut.
     commands: u64,
+    /// A start from the present files would exceed the memory limit.
+    pub(super) is_wanted: bool,
     /// The free space of the disk, at the last report.
     pub(super) free_bytes: u64,
     /// The largest size of the store since the last snapshot was saved, and its present size.
@@ -71,6 +73,7 @@ impl SnapshotSchedule {
             last_bytes: 0,
             work_bytes: 0,
             commands: 0,
+            is_wanted: false,
             free_bytes: 0,
             store_bytes: (0, 0),
             cut_store_bytes: 0,
@@ -116,6 +119,7 @@ impl SnapshotSchedule {
         if room == LogRoom::Enough {
             let small_bytes = self.uncut_bytes().min(self.commands * COMMAND_BYTES);
             return self.uncut_bytes() >= self.enough_bytes()
+                || self.is_wanted && self.uncut_bytes() > 0
                 || self.work_bytes.max(small_bytes) >= self.staggered(self.short_bytes());
         }
         // A store that has shrunk has a smaller snapshot.
@@ -141,6 +145,7 @@ impl SnapshotSchedule {
 
     /// Notes that a snapshot is cut here.
     pub(super) fn cut(&mut self) {
+        self.is_wanted = false;
         (self.work_bytes, self.commands, self.cut_store_bytes) = (0, 0, self.store_bytes.1);
         self.previous_cut_bytes = std::mem::replace(&mut self.cut_bytes, self.applied_bytes);
     }

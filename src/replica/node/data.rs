@@ -11,7 +11,7 @@ use crate::replica::capacity::{Pressure, Usage, needed_room_of_batch};
 use crate::replica::disk::Piece;
 use crate::replica::file_read::{FileRead, Purpose};
 use crate::replica::log::LogStep;
-use crate::storage::{DiskOp, SnapshotEncoder};
+use crate::storage::{DiskOp, SnapshotEncoder, entries_in};
 use crate::store::{Reader, View};
 use crate::types::{Entry, EntryKind, Format, HashVerdict, Index, LogRoom, SnapshotMeta};
 
@@ -83,6 +83,13 @@ impl<R> Replica<R> {
                 now_ms,
             ),
             Purpose::Whole => self.piece_read(result, now_ms),
+            Purpose::Survey(extent) => {
+                match entries_in(&extent, result).map(|entries| self.applier.survey(&entries)) {
+                    Ok(Some(next)) => self.persistence.survey_entries(next, &mut self.output),
+                    Ok(None) => self.persistence.continue_loading(&mut self.output),
+                    Err(error) => self.output.push(Action::Fail(error)),
+                }
+            }
             Purpose::Scrub => self.persistence.scrub_read(result, &mut self.output, now_ms),
             Purpose::Log(read, extent) => {
                 self.persistence.entries_read(read, &extent, result, context!(self), now_ms)
@@ -98,8 +105,18 @@ impl<R> Replica<R> {
             if progress.entry.is_none() {
                 return;
             }
+            self.fit_history();
             self.check_quota();
             self.cut_snapshot(now_ms);
+        }
+    }
+
+    /// Keeps a store that is being recovered within the memory limit, or warns.
+    fn fit_history(&mut self) {
+        if !self.has_caught_up()
+            && let Some(first) = self.applier.fit_history(&self.capacity, context!(self))
+        {
+            self.persistence.survey_entries(first, &mut self.output);
         }
     }
 
@@ -128,7 +145,8 @@ impl<R> Replica<R> {
         reader: Reader,
         latest: Format,
     ) -> Option<(View, SnapshotEncoder)> {
-        if self.raft.is_installing() || self.applier.is_within_entry() {
+        let is_partial = self.raft.is_installing() || self.applier.is_within_entry();
+        if is_partial || self.applier.is_replaying() {
             return None;
         }
         Some(self.applier.open_snapshot(self.membership.cluster()?, reader, latest))
@@ -170,8 +188,13 @@ impl<R> Replica<R> {
     fn piece_read(&mut self, result: io::Result<Bytes>, now_ms: u64) {
         let load = |part| self.applier.load(part, &self.config, &mut self.output);
         match self.persistence.piece_read(result, load) {
-            Piece::More if self.is_load_ahead() => return,
-            Piece::More => return self.persistence.continue_loading(&mut self.output),
+            Piece::More => {
+                self.fit_history();
+                if !self.is_load_ahead() && !self.applier.is_surveying() {
+                    self.persistence.continue_loading(&mut self.output);
+                }
+                return;
+            }
             Piece::NotLoaded(error) => return self.output.push(Action::Fail(error)),
             Piece::Loaded => self.applier.loaded(),
             Piece::Checked(Err(error)) => self.event(Event::DamagedSnapshot(error.to_string())),
@@ -228,6 +251,9 @@ impl<R> Replica<R> {
             now_ms,
         );
         self.check_quota();
+        if self.applier.has_shrunk(&self.capacity, &self.config) {
+            self.persistence.want_snapshot();
+        }
         let (pressure, is_freeing) = (self.pressure(), self.is_freeing());
         let (is_trimming, store) = (self.applier.is_trimming(), self.applier.reader());
         if self.capacity.relieve_memory(store, pressure, is_freeing, is_trimming, now_ms) {

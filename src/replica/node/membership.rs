@@ -90,7 +90,7 @@ impl<R> Replica<R> {
     /// Proposes a change of the members. Raft refuses it during another one, and until the term's first
     /// entry is committed, so the caller must try again.
     pub(crate) fn propose_change(&mut self, Change { target, reason }: Change) {
-        if self.raft.propose_configuration(target.clone()).is_ok() {
+        if !self.applier.is_replaying() && self.raft.propose_configuration(target.clone()).is_ok() {
             self.event(Event::Proposed { target, reason });
         }
     }

@@ -1,0 +1,100 @@
+//! Drops history ahead of the log, without changing the outcome of an entry that is yet to be replayed.
+//!
+//! Only a transaction that reads at a named revision depends on the history (`decide`). It fails if that
+//! revision is compacted. A range is also charged for the keys that were deleted since the compaction.
+
+use super::{Store, Version};
+use crate::proto::etcdserverpb::TxnRequest;
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::types::{Entry, Index, Revision};
+
+/// The history that the entries of a log depend on.
+#[derive(Debug, Default)]
+pub struct PastReads {
+    /// The reads of an earlier revision than any later read has. Both parts ascend.
+    floors: Vec<(Index, Revision)>,
+    /// The last entry that reads a range at a named revision.
+    last_range: Index,
+}
+
+impl PastReads {
+    /// Adds the next entry of the log.
+    pub fn push(&mut self, entry: &Entry) {
+        for command in entry.commands().map_while(Result::ok) {
+            command.txn().into_iter().for_each(|txn| self.add(entry.index(), txn));
+        }
+    }
+
+    fn add(&mut self, index: Index, txn: &TxnRequest) {
+        for operation in txn.success.iter().chain(&txn.failure) {
+            match &operation.request {
+                Some(Request::RequestTxn(txn)) => self.add(index, txn),
+                Some(Request::RequestRange(range)) if range.revision > 0 => {
+                    let revision = Revision(range.revision.cast_unsigned());
+                    self.floors.truncate(self.floors.partition_point(|(_, it)| *it < revision));
+                    if self.floors.last().is_none_or(|(last, _)| *last < index) {
+                        self.floors.push((index, revision));
+                    }
+                    if !range.range_end.is_empty() {
+                        self.last_range = index;
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+}
+
+impl Store {
+    /// Compacts and frees all but about `bytes` of the history, as far as the `reads` after entry `applied`
+    /// allow. A snapshot may be partly loaded. Returns true if there is a compaction, which the caller must log.
+    pub fn drop_history(&mut self, bytes: usize, reads: &PastReads, applied: Index) -> bool {
+        let loaded = self.events.back().map_or(self.compacted, Version::revision);
+        let floor = reads.floors.get(reads.floors.partition_point(|(index, _)| *index <= applied));
+        let mut target = self.revision_keeping(bytes).min(loaded.prev());
+        target = floor.map_or(target, |(_, revision)| target.min(*revision));
+        if reads.last_range > applied {
+            let mut dropped =
+                self.events_after(self.compacted).take_while(|it| it.revision() <= target);
+            target = dropped.find(|it| it.is_deleted()).map_or(target, |it| it.revision().prev());
+        }
+        let is_compacted = self.compact(target).is_ok();
+        while self.trim() {}
+        is_compacted
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::etcdserverpb::{RangeRequest, RequestOp};
+    use crate::types::{Command, Format};
+
+    fn txn(request: Request) -> TxnRequest {
+        TxnRequest { failure: vec![RequestOp { request: Some(request) }], ..TxnRequest::default() }
+    }
+
+    #[test]
+    fn history_stays_until_the_last_entry_that_depends_on_it_is_applied() {
+        let mut store = Store::new(0, false, 1);
+        store.apply(&Command::Upgrade(Format::LATEST));
+        for revision in 2..=20 {
+            store.apply(&match revision {
+                8 => Command::Delete { key: "k".into() },
+                _ => Command::Set { key: "k".into(), value: "v".into() },
+            });
+        }
+        let mut reads = PastReads::default();
+        for (index, revision, end) in
+            [(1, 6, ""), (2, 4, ""), (3, 15, "l"), (4, 12, ""), (5, 0, "l")]
+        {
+            let range = RangeRequest { revision, range_end: end.into(), ..RangeRequest::default() };
+            reads.add(Index(index), &txn(Request::RequestTxn(txn(Request::RequestRange(range)))));
+        }
+        let compacted = [0, 1, 2, 3, 4].map(|applied| {
+            store.drop_history(0, &reads, Index(applied));
+            store.compacted().0
+        });
+        assert_eq!(compacted, [4, 4, 7, 12, 19]);
+    }
+}
