@@ -181,7 +181,8 @@ async fn serve_connection<B: Backend>(
         linger(poll_fn(|cx| stream.borrow_mut().poll_linger(cx)), REQUEST_LINGER, slot, port).await;
         return result;
     }
-    let socket = Rc::new(RefCell::new(CorkedSocket::new(stream, received)));
+    let socket =
+        Rc::new(RefCell::new(CorkedSocket::new(stream, received, port.limits.max_streams)));
     let shaking = handshake(Http2::handshake(&socket, &port.limits), slot, port).await;
     match shaking.map(|http2| ClientConnection::new(http2, port, slot, remote)) {
         Ok(mut connection) => poll_fn(|_| connection.poll()).await,

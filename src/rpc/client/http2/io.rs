@@ -73,6 +73,9 @@ pub(in crate::rpc::client) struct CorkedSocket {
     has_settled: bool,
     /// The cost of received frames that sent bytes have not paid for since the last tick.
     unpaid_bytes: usize,
+    /// The resets that cost nothing: one for each opened stream, however long ago, up to `max_streams`.
+    free_resets: u32,
+    max_streams: u32,
     /// The SETTINGS frames since the last tick.
     settings: usize,
     /// The activity since the last tick.
@@ -93,7 +96,11 @@ pub(super) struct CorkedIo(pub(super) Rc<RefCell<CorkedSocket>>);
 
 impl CorkedSocket {
     /// Creates the socket of a client that has sent `received` so far.
-    pub(in crate::rpc::client) fn new(stream: Stream, mut received: Vec<u8>) -> CorkedSocket {
+    pub(in crate::rpc::client) fn new(
+        stream: Stream,
+        mut received: Vec<u8>,
+        max_streams: u32,
+    ) -> CorkedSocket {
         let unread = 0..received.len();
         received.resize(FIRST_READ_BYTES.max(unread.end), 0);
         let mut socket = CorkedSocket {
@@ -110,6 +117,8 @@ impl CorkedSocket {
             has_reset: false,
             has_settled: false,
             unpaid_bytes: 0,
+            free_resets: 0,
+            max_streams,
             settings: 0,
             activity: Activity { has_received: true, has_read: false },
         };
@@ -232,7 +241,12 @@ impl CorkedSocket {
             self.has_settled |= matches!(part, FramePart::Head { kind: SETTINGS, flags: ACK, .. });
             self.unpaid_bytes = match part {
                 FramePart::Payload(_) | FramePart::Head { kind: DATA, .. } => self.unpaid_bytes,
+                FramePart::Head { kind: RST_STREAM, .. } if self.free_resets > 0 => {
+                    self.free_resets -= 1;
+                    self.unpaid_bytes
+                }
                 FramePart::Head { kind: HEADERS, .. } => {
+                    self.free_resets = self.max_streams.min(self.free_resets + 1);
                     self.unpaid_bytes.saturating_sub(FRAMES_PER_CALL * FRAME_COST_BYTES)
                 }
                 FramePart::Head { .. } => self.unpaid_bytes + FRAME_COST_BYTES,

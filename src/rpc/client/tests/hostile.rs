@@ -253,3 +253,29 @@ fn a_client_that_reads_nothing_holds_its_lists_for_a_limited_time() {
         drop((unread, socket));
     });
 }
+
+#[test]
+fn a_connection_may_cancel_all_streams_that_it_may_open_and_no_others() {
+    let limits = Limits::new(4 << 30, 1);
+    let to_all = move |kind: u8, flags: u8, payload: &[u8]| {
+        let head = [0, 0, payload.len() as u8, kind, flags];
+        let frame = |number: u32| [&head[..], &(2 * number + 1).to_be_bytes(), payload].concat();
+        Vec::from_iter((0..limits.max_streams).flat_map(frame))
+    };
+    // POST, http, the path and the content type, in HPACK.
+    let opens = to_all(1, 4, b"\x83\x86\x04\x0b/api.KV/Get\x0f\x10\x10application/grpc");
+    let cancels = to_all(3, 0, &[0, 0, 0, 8]);
+    with_limits(limits, |addr| async move {
+        let mut socket = establish(addr).await;
+        for frames in [&opens, &cancels] {
+            socket.write_all(frames).await.unwrap();
+            socket.write_all(b"\0\0\x08\x06\0\0\0\0\0mokvmokv").await.unwrap();
+            let mut received = Vec::new();
+            while !received.windows(8).any(|it| it == b"mokvmokv") {
+                assert!(socket.read_buf(&mut received).await.unwrap() > 0, "it was closed");
+            }
+        }
+        let _ = socket.write_all(&cancels.repeat(2)).await;
+        see_it_close(socket).await;
+    });
+}
