@@ -55,6 +55,14 @@ pub struct Head {
     pub request_ms: u32,
 }
 
+impl Head {
+    /// Returns whether a product in the client's user agent begins with `library`.
+    pub(super) fn is_from(&self, library: &str) -> bool {
+        let mut products = self.source.iter().flat_map(|it| it.agent.split(|byte| *byte == b' '));
+        products.any(|product| product.starts_with(library.as_bytes()))
+    }
+}
+
 /// An event of a call, for the service. Those of ended calls are ignored.
 #[derive(Debug)]
 #[allow(
@@ -126,6 +134,7 @@ impl Call {
             client: head.client,
             give_up_ms: now_ms.saturating_add(patience_ms),
             has_read_index: false,
+            drops_cancel_reasons: request.method() == Method::Watch && head.is_from("grpc-go/"),
             copies_values: head.copies_values,
             backup_format: head.backup_format,
             applied: None,

@@ -171,6 +171,8 @@ pub(super) struct Progress {
     pub(super) give_up_ms: u64,
     pub(super) has_read_index: bool,
     pub(super) copies_values: bool,
+    /// The caller is etcd's Go client, which closes an established watch without the server's reason.
+    pub(super) drops_cancel_reasons: bool,
     pub(super) backup_format: Option<Format>,
     pub(super) applied: Option<Applied>,
     /// The call's last command is in flight, or its outcome is unknown.

@@ -86,6 +86,8 @@ pub enum Error {
 
     #[error("responses to this client were not read for too long; resume the stream")]
     Stalled,
+    #[error("permission denied for a watch of this stream; create the watches again")]
+    WatchRevoked,
     #[error("RangeStream does not support {0}")]
     NotStreamable(&'static str),
     #[error("etcdserver: too large lease TTL")]
@@ -250,6 +252,7 @@ impl Error {
             Error::BackupEnded             => (Unavailable,        NotDone, None,  None),
             Error::ReadEnded               => (Unavailable,        NotDone, SOON,  None),
             Error::Stalled                 => (Unavailable,        NotDone, SOON,  None),
+            Error::WatchRevoked            => (Unavailable,        NotDone, SOON,  None),
             Error::NotStreamable(_)        => (Unimplemented,      NotDone, None,  None),
             Error::TtlTooLarge             => (OutOfRange,         NotDone, None,  None),
             Error::TooManyLeases           => (ResourceExhausted,  NotDone, None,  None),

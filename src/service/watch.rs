@@ -57,6 +57,7 @@ pub(super) fn watch(
         sent_parts: 0,
         auth_version: cx.replica.store().auth().version(),
         checking_from: None,
+        has_revoked: false,
         out: Several(Vec::new()),
     })))
 }
@@ -87,6 +88,8 @@ struct Watches {
     auth_version: u64,
     /// The id of the next watch to check. Until the last one, each is also checked before it reads.
     checking_from: Option<i64>,
+    /// A watch has lost its permission.
+    has_revoked: bool,
     /// The responses that wait for their budget.
     out: Several<WatchPart>,
 }
@@ -110,6 +113,10 @@ impl Stream<WatchRequest, Several<WatchPart>> for Watches {
             cx.whole_store()?;
             self.take_back(cx);
             self.turn(cx)?;
+            if self.has_revoked && cx.progress.drops_cancel_reasons {
+                // The client resumes all its watches, and does report a refused creation.
+                return Err(Error::WatchRevoked.into());
+            }
         }
         if !self.out.0.is_empty() {
             let bytes = self.out.len_bytes();
@@ -321,6 +328,7 @@ impl Watches {
         if !options.is_cancelled
             && let Err(reason) = check_rights(filter, cx)
         {
+            self.has_revoked = true;
             self.cancel(options.id, Revision(0), reason, cx);
         }
     }

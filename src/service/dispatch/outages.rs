@@ -75,10 +75,9 @@ impl Service {
 /// Returns the form of `error` that this caller understands. Only a lost majority has several: etcd's Go
 /// client needs a text without the cause to go elsewhere, while mökv's clients go by the details.
 fn error_for(head: &Head, error: Error) -> Error {
-    let is_tonic = || head.source.as_ref().is_some_and(|it| it.agent.starts_with(b"tonic/"));
     match error {
         Error::NotServing(Unready::NoMajority) if head.requires_leader => Error::NoLeader,
-        Error::NotServing(Unready::NoMajority) if is_tonic() => Error::NoMajority,
+        Error::NotServing(Unready::NoMajority) if head.is_from("tonic/") => Error::NoMajority,
         error => error,
     }
 }

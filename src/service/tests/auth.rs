@@ -464,6 +464,28 @@ fn a_write_behind_a_revocation_in_the_log_has_no_effect() {
 }
 
 #[test]
+fn the_go_client_must_resume_a_revoked_watch_and_is_then_told_why() {
+    for (change, reason) in
+        [(revoke("k", "l"), PermissionDenied), (delete_alice(), InvalidAuthToken)]
+    {
+        let (mut solo, alice) = guarded();
+        let source = Source { agent: b"app grpc-go/1.71.0".into(), ..Source::default() };
+        let go = Head { source: Some(source.into()), ..head(alice) };
+        let open = |solo: &mut Solo| {
+            solo.input(STREAM, Input::Open(go.clone(), Request::Watch(Default::default())));
+            assert_eq!(solo.refusal(), None);
+            solo.input(STREAM, Input::Messages(vec![create_watch()]));
+            solo.refusal()
+        };
+        assert_eq!(open(&mut solo), None);
+        solo.input(0, Input::Open(head(ROOT), change));
+        assert_eq!(solo.refusal(), Some(Error::WatchRevoked.to_string()));
+        assert!(solo.service.is_at_rest());
+        assert_eq!(open(&mut solo), Some(reason.to_string()));
+    }
+}
+
+#[test]
 fn a_watch_outlives_the_time_of_its_token_but_not_its_permission() {
     let (mut solo, alice) = guarded();
     solo.root(grant(Type::Read, "r", ""));
