@@ -275,6 +275,8 @@ pub enum Event {
     SlowDisk(Option<u64>),
     /// The link of this peer has become slow, and took this many ms; or all are fast again.
     SlowLink(Option<(u64, NodeId)>),
+    /// The clock of the member with this name is ahead by this many ms, or behind; or it agrees again.
+    ClockSkew(String, Option<i64>),
     /// The room left in the log changed.
     LogRoom(LogRoom),
     /// A server cannot join, because it does not know the cluster's format.

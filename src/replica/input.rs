@@ -55,6 +55,8 @@ pub enum Input {
     DiskUse(DiskUse),
     /// The calls that this server has answered.
     Traffic(Traffic),
+    /// The Unix time, in ms.
+    WallClock(u64),
     /// The process stops. The replica takes no more requests.
     Stop,
 }

@@ -114,6 +114,12 @@ pub struct Condition {
     /// The number of the [reason](super::Unready) why the member is not ready, if there is one.
     #[prost(uint32, optional, tag = "8")]
     pub unready: Option<u32>,
+    /// The member's Unix time when it sent this. Release 0.4.0 and earlier ones set neither this nor the next.
+    #[prost(uint64, optional, tag = "9")]
+    pub unix_ms: Option<u64>,
+    /// The least time by which the member has found the receiver's clock ahead of its own.
+    #[prost(uint64, tag = "10")]
+    pub receiver_ahead_ms: u64,
 }
 
 /// A message on a peer link.

@@ -69,6 +69,7 @@ pub use log::{Persist, Rejection};
 pub use membership::departure::LeaveError;
 pub use message::{Condition, PeerMessage, PeerMessageError, Proposal};
 pub use node::Replica;
+pub use peers::MAX_SKEW_MS;
 pub use report::{Bucket, DiskUse, MemberProgress, Report, Traffic};
 pub use seeds::Seeds;
 pub use status::{Alarms, Contents, Role, ServerView, Slowness, Status};

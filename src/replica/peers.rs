@@ -4,12 +4,15 @@
 //! connection may outlast gossip's memory of it. So the record of a *stranger*, which has no link and
 //! is unknown to gossip, is dropped only when there are too many.
 
+mod clocks;
 mod reports;
 mod usage;
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+
+pub use clocks::MAX_SKEW_MS;
 
 use super::action::Action;
 use super::config::MAX_MEMBERS;
@@ -45,6 +48,10 @@ struct Peer {
     poll_at_ms: u64,
     /// The memory limit in its last report. A member that is down will have to load the history, too.
     max_memory_bytes: Option<usize>,
+    /// The least times by which its clock is ahead of this server's, and behind it.
+    clock: Option<(u64, u64)>,
+    /// The log has reported its clock.
+    is_skewed: bool,
     /// Its last count of calls, and the time of arrival.
     usage: Option<(Bytes, u64)>,
 }
@@ -58,6 +65,8 @@ pub(crate) struct Peers {
     records: BTreeMap<NodeId, Peer>,
     /// A record may have a `room`. Otherwise the admission of a write looks up none.
     has_full_logs: bool,
+    /// The Unix time at which this server's monotonic clock was 0.
+    epoch_ms: Option<u64>,
     questions: Questions,
     usage: Usage,
 }
@@ -65,7 +74,15 @@ pub(crate) struct Peers {
 impl Peers {
     pub(crate) fn new(local: NodeId, latest_format: Format) -> Peers {
         let (records, questions, usage) = Default::default();
-        Peers { local, latest_format, records, has_full_logs: false, questions, usage }
+        Peers {
+            local,
+            latest_format,
+            records,
+            has_full_logs: false,
+            epoch_ms: None,
+            questions,
+            usage,
+        }
     }
 
     fn record(&mut self, id: NodeId) -> &mut Peer {
@@ -138,7 +155,7 @@ impl Peers {
     pub(crate) fn linked(&mut self, id: NodeId, latest: Format, now_ms: u64) {
         let peer = self.record(id);
         (peer.format, peer.linked_ms, peer.profile) = (Some(latest), now_ms, None);
-        peer.poll_at_ms = now_ms;
+        (peer.poll_at_ms, peer.clock) = (now_ms, None);
     }
 
     /// Returns the latest format that a peer has said that it knows.

@@ -57,6 +57,7 @@ pub(super) fn record(event: &Event, flags: &FlagNames) {
         Event::NoMajority(missing) => record_lost_majority(missing),
         Event::SlowDisk(took_ms) => record_disk(*took_ms),
         Event::SlowLink(link) => record_link(*link),
+        Event::ClockSkew(peer, ahead_ms) => record_clock(peer, *ahead_ms),
         Event::Integrity(event) => record_integrity(*event),
         Event::LogRoom(room) => record_room(*room),
         Event::TooOld { name, known, required } => record_too_old(name, *known, *required),
@@ -151,6 +152,11 @@ fn record_link(link: Option<(u64, NodeId)>) {
         Some((took_ms, peer)) => warn!(%peer, took_ms, "slow link to a peer; check the network"),
         None => info!("the links to the peers are fast again"),
     }
+}
+
+fn record_clock(peer: &str, ahead_ms: Option<i64>) {
+    let Some(ahead_ms) = ahead_ms else { return info!(peer, "the clock of a peer agrees again") };
+    warn!(peer, ahead_ms, "clock skew: tokens may expire early or late; synchronize the clocks");
 }
 
 fn record_alarms(alarms: Alarms, max_memory_bytes: usize) {

@@ -4,7 +4,7 @@ use super::context::{Context, Halt, Handled, Next, POLL_MS, Reply, Stream};
 use super::error::Error;
 use crate::proto::mokv::v1;
 use crate::raft::TransferError;
-use crate::replica::{Alarms, Event, Finishing, LeaveError};
+use crate::replica::{Alarms, Event, Finishing, LeaveError, MAX_SKEW_MS};
 use crate::types::NodeId;
 
 /// The interval at which the request for a removal is repeated.
@@ -19,6 +19,8 @@ pub(super) fn status(
     let (slow_link_ms, slow_peer) = status.slowness.link.unzip();
     let slow_peer =
         slow_peer.and_then(|id| cx.replica.servers().into_iter().find(|it| it.id == id));
+    let skews = cx.replica.clock_skews().filter(|(.., ms)| ms.unsigned_abs() >= MAX_SKEW_MS);
+    let skew = skews.max_by_key(|(.., ms)| ms.unsigned_abs());
     let former_members = cx.replica.former_members(cx.now_ms);
     Ok(Box::new(v1::StatusResponse {
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -38,6 +40,8 @@ pub(super) fn status(
         slow_disk_ms: status.slowness.disk_ms.unwrap_or(0),
         slow_link_ms: slow_link_ms.unwrap_or(0),
         slow_peer: slow_peer.map(|server| server.name).unwrap_or_default(),
+        clock_skew_ms: skew.map_or(0, |(.., ms)| ms),
+        clock_skew_peer: skew.map(|(_, name, _)| name.to_owned()).unwrap_or_default(),
         settle_ms: cx.replica.timing().settle_ms(),
         unready: cx.shared.unready(cx.replica).map(|it| it.to_string()).unwrap_or_default(),
         alarms: alarm_names(cx.replica.alarms(), cx.replica.is_corrupt()),

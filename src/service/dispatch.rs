@@ -175,6 +175,7 @@ impl Service {
     /// Notes the Unix time at `now_ms`. Tokens expire by it.
     pub fn set_wall_clock(&mut self, unix_ms: u64, now_ms: u64) {
         self.shared.tokens.get_mut().epoch_ms = unix_ms.saturating_sub(now_ms);
+        self.replica.input(crate::replica::Input::WallClock(unix_ms), now_ms);
     }
 
     /// Handles calls that the replica did not serve. Those that may succeed soon try again.

@@ -60,6 +60,7 @@ mod chaos;
 mod check;
 mod cli;
 mod client_crate;
+mod clocks;
 mod cluster;
 mod commands;
 mod config_files;

@@ -35,6 +35,7 @@ pub(super) fn event_line(event: &Event) -> String {
         | Event::NoMajority(_)
         | Event::SlowDisk(_)
         | Event::SlowLink(_)
+        | Event::ClockSkew(..)
         | Event::TooOld { .. }
         | Event::UnfinishedUpgrade { .. }
         | Event::FinishingUpgrade(_)

@@ -27,15 +27,16 @@ Output:
   plain  the same without the header and the last column, with tabs between the fields
   json   a list of {\"endpoint\", \"error\", \"status\"}, where either error or status is null; status
          has name, node_id, cluster_id, role, leader, term, commit_index, applied_index, last_index,
-         snapshot_index, revision, keys, version, slow_disk_ms, slow_link_ms, store_format and
-         can_go_back; revision and keys are null while the member recovers its data, the next two
-         unless it is slow, and the last two if it does not know them
+         snapshot_index, revision, keys, version, slow_disk_ms, slow_link_ms, store_format,
+         can_go_back and clock_skew_ms; revision and keys are null while the member recovers its data,
+         the next two unless it is slow, the next two if it does not know them, and the last
+         unless another member's clock is a second or more ahead of its own, or behind (negative)
 
 WAY BACK is open while release 0.3.0 can run on a member's data directory; `mokv upgrade finish` closes it.
 Release 0.4.0 can run on it in either case.
 
-A slow disk or link is also named on stderr, and so is a restored member that waits for the others. \
-Neither changes the exit code.
+A slow disk or link is also named on stderr, and so are clock skew and a restored member that waits for the others. \
+None changes the exit code.
 
 Exits with 4 when no member answers. Exits with 1, and names the cause, when a member does not answer, \
 belongs to another cluster or to none, has no leader or another one, does not serve, has the alarm \
@@ -77,6 +78,7 @@ struct StatusFields<'a> {
     slow_link_ms: Option<u64>,
     store_format: Option<u32>,
     can_go_back: Option<bool>,
+    clock_skew_ms: Option<i64>,
 }
 
 /// The address of a member and its response.
@@ -130,6 +132,12 @@ fn tell_remarks(status: &Status) {
     if *slow_link_ms > 0 {
         let peer = if peer.is_empty() { "a server outside the cluster" } else { &peer };
         tell(&format!("mokv: {name} has a slow link to {peer}: it took {slow_link_ms} ms"));
+    }
+    if status.clock_skew_ms != 0 {
+        let (peer, ms) =
+            (escape(status.clock_skew_peer.as_bytes()), status.clock_skew_ms.unsigned_abs());
+        let side = if status.clock_skew_ms > 0 { "behind" } else { "ahead of" };
+        tell(&format!("mokv: clock skew: {name} is {ms} ms {side} {peer}; synchronize the clocks"));
     }
 }
 
@@ -400,6 +408,7 @@ fn status_line((endpoint, answer): &Answer) -> StatusLine<'_> {
                 keys: (!s.recovering).then_some(s.keys),
                 version: &s.version,
                 slow_disk_ms: Some(s.slow_disk_ms).filter(|ms| *ms > 0),
+                clock_skew_ms: Some(s.clock_skew_ms).filter(|ms| *ms != 0),
                 slow_link_ms: Some(s.slow_link_ms).filter(|ms| *ms > 0),
                 store_format: store_format(s),
                 can_go_back: can_go_back(s),
@@ -518,7 +527,7 @@ mod tests {
              \"cluster_id\":\"c1\",\"role\":\"candidate\",\"leader\":\"\",\"term\":3,\"commit_index\":10,\
              \"applied_index\":9,\"last_index\":12,\"snapshot_index\":4,\"revision\":8,\"keys\":5,\
              \"version\":\"0.1.0\",\"slow_disk_ms\":null,\"slow_link_ms\":null,\
-             \"store_format\":null,\"can_go_back\":null}},\
+             \"store_format\":null,\"can_go_back\":null,\"clock_skew_ms\":null}},\
              {\"endpoint\":\"b:1\",\
              \"error\":\"unavailable, nothing was changed: it is down\",\"status\":null}]\n"
         );

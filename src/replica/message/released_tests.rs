@@ -89,6 +89,7 @@ fn each_peer_message_has_its_released_bytes() {
         disk_bytes: 6,
         free_disk_bytes: 7,
         unready: Some(8),
+        ..Condition::default()
     };
     let profile =
         Profile { peer_urls: texts("unix://p"), client_urls: texts("unix://c"), is_managed: true };

@@ -61,6 +61,7 @@ impl<R> Replica<R> {
             Input::ResidentMemory(bytes) => self.capacity.resident_memory(bytes, self.usage()),
             Input::DiskUse(disk) => self.persistence.set_disk_use(disk),
             Input::Traffic(traffic) => self.pace.set_traffic(traffic),
+            Input::WallClock(unix_ms) => self.peers.set_wall_clock(unix_ms, now_ms),
             Input::Stop => self.stop(now_ms),
         }
     }
@@ -128,9 +129,11 @@ impl<R> Replica<R> {
             PeerMessage::Progress(members) if is_from_leader => {
                 self.peers.progress_received(members, now_ms)
             }
-            PeerMessage::AskReport => self.report_asked(from),
+            PeerMessage::AskReport => self.report_asked(from, now_ms),
             PeerMessage::Report(it) if is_member => self.peers.report_received(from, *it, now_ms),
-            PeerMessage::Condition(it) if is_member => self.peers.condition_received(from, *it),
+            PeerMessage::Condition(it) if is_member => {
+                self.peers.condition_received(from, *it, now_ms)
+            }
             PeerMessage::AskUsage if is_member => {
                 self.output.send(from, PeerMessage::Usage(self.peers.want_usage(now_ms)))
             }

@@ -364,7 +364,15 @@ impl<R> Replica<R> {
             data_bytes: disk.data_bytes,
             disk_bytes: disk.disk_bytes,
             free_disk_bytes: disk.free_bytes,
+            ..Condition::default()
         }
+    }
+
+    /// Returns the ids and names of the members that tell their time, and the least ms by which each clock
+    /// is ahead of this server's; negative if it is behind.
+    pub fn clock_skews(&self) -> impl Iterator<Item = (NodeId, &str, i64)> {
+        let members = self.raft.configuration().members.iter();
+        members.filter_map(|(id, it)| Some((*id, it.name.as_str(), self.peers.skew_ms(*id)?)))
     }
 
     /// Asks all members to count their clients' calls, and for their last counts.
@@ -395,9 +403,9 @@ impl<R> Replica<R> {
         self.peers.set_usage(report);
     }
 
-    pub(super) fn report_asked(&mut self, from: NodeId) {
+    pub(super) fn report_asked(&mut self, from: NodeId, now_ms: u64) {
         if self.store().format() >= Format::CLAIMED {
-            let condition = Box::new(self.condition_of(self.id));
+            let condition = Box::new(self.peers.stamp(self.condition_of(self.id), from, now_ms));
             self.output.send(from, PeerMessage::Condition(condition));
         }
         self.output.send(from, PeerMessage::Report(Box::new(self.report())));

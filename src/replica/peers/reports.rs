@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Without a client, a member asks for a report after each new link and then every few seconds, to learn
-//! the memory limits of the others.
+//! the memory limits and the clocks of the others.
 
 use super::Peers;
 use crate::raft::Raft;
@@ -107,7 +107,8 @@ impl Peers {
         (now_ms < at_ms + KEEP_MS).then(|| report.clone())
     }
 
-    pub(crate) fn condition_received(&mut self, from: NodeId, condition: Condition) {
+    pub(crate) fn condition_received(&mut self, from: NodeId, condition: Condition, now_ms: u64) {
+        self.compare_clocks(from, &condition, now_ms);
         self.record(from).condition = Some(condition);
     }
 

@@ -105,6 +105,13 @@ impl Metrics {
         self.observe_members(&replica.raft().status(), status.role == Role::Leader, now_ms);
 
         self.observe_pace(replica.timing(), status.slowness);
+        self.mokv_peer_clock_skew_seconds.reset();
+        for (id, name, skew_ms) in replica.clock_skews() {
+            let labels = [name, &id.to_string()];
+            self.mokv_peer_clock_skew_seconds
+                .with_label_values(&labels)
+                .set(skew_ms as f64 / 1000.0);
+        }
 
         let gossip = replica.gossip();
         for state in State::VARIANTS {

@@ -1,0 +1,114 @@
+//! Compares the wall clocks of the members, because tokens expire by them.
+//!
+//! Each [`Condition`] has the time of its sending. If that is in the receiver's future, the sender's clock is
+//! ahead by at least the difference. The receiver returns that finding in its own conditions. A delay can only
+//! lower the result, so no slow link and no pause looks like skew.
+
+use super::{Peer, Peers};
+use crate::replica::action::Event;
+use crate::replica::message::Condition;
+use crate::replica::output::Output;
+use crate::types::{Configuration, NodeId};
+
+/// The difference between two clocks from which on it is reported, as in etcd.
+pub const MAX_SKEW_MS: u64 = 1_000;
+
+impl Peer {
+    /// Returns the least time by which its clock is ahead of this server's; negative if it is behind.
+    fn skew_ms(&self) -> Option<i64> {
+        let (ahead_ms, behind_ms) = self.clock.filter(|_| self.is_connected)?;
+        let signed = |ms| i64::try_from(ms).unwrap_or(i64::MAX);
+        Some(if ahead_ms > 0 { signed(ahead_ms) } else { -signed(behind_ms) })
+    }
+}
+
+impl Peers {
+    /// Notes this server's Unix time at `now_ms`.
+    pub(crate) fn set_wall_clock(&mut self, unix_ms: u64, now_ms: u64) {
+        self.epoch_ms = Some(unix_ms.saturating_sub(now_ms));
+    }
+
+    /// Adds the times to this server's condition, for the peer `to`.
+    pub(crate) fn stamp(&self, condition: Condition, to: NodeId, now_ms: u64) -> Condition {
+        let (receiver_ahead_ms, _) =
+            self.records.get(&to).and_then(|it| it.clock).unwrap_or_default();
+        Condition { unix_ms: self.epoch_ms.map(|it| it + now_ms), receiver_ahead_ms, ..condition }
+    }
+
+    pub(super) fn compare_clocks(&mut self, from: NodeId, condition: &Condition, now_ms: u64) {
+        self.record(from).clock =
+            condition.unix_ms.zip(self.epoch_ms).map(|(unix_ms, epoch_ms)| {
+                (unix_ms.saturating_sub(epoch_ms + now_ms), condition.receiver_ahead_ms)
+            });
+    }
+
+    /// Returns the skew of a peer, if it is connected and tells its time.
+    pub(crate) fn skew_ms(&self, id: NodeId) -> Option<i64> {
+        self.records.get(&id)?.skew_ms()
+    }
+
+    /// Logs the members whose clocks have begun or ceased to differ from this server's.
+    pub(crate) fn report_skews<R>(
+        &mut self,
+        configuration: &Configuration,
+        output: &mut Output<R>,
+    ) {
+        for (id, member) in &configuration.members {
+            let Some(peer) = self.records.get_mut(id) else { continue };
+            let Some(skew_ms) = peer.skew_ms() else { continue };
+            // A skew near the limit is logged only once.
+            let limit_ms = if peer.is_skewed { MAX_SKEW_MS / 2 } else { MAX_SKEW_MS };
+            let is_skewed = skew_ms.unsigned_abs() >= limit_ms;
+            if std::mem::replace(&mut peer.is_skewed, is_skewed) != is_skewed {
+                output.event(Event::ClockSkew(member.name.clone(), is_skewed.then_some(skew_ms)));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::action::Action;
+    use crate::types::{Format, Member};
+
+    const OTHER: NodeId = NodeId(2);
+
+    fn peers(unix_ms: u64) -> Peers {
+        let mut peers = Peers::new(NodeId(1), Format::LATEST);
+        peers.set_connected(OTHER, true);
+        peers.set_wall_clock(unix_ms, 0);
+        peers
+    }
+
+    #[test]
+    fn both_members_learn_of_a_skew_and_a_delay_is_none() {
+        for (ahead_ms, delay_ms, found_ms) in [(600_000, 10, 599_990), (0, 30_000, 0)] {
+            let (mut early, mut late) = (peers(ahead_ms), peers(0));
+            late.condition_received(OTHER, early.stamp(Condition::default(), OTHER, 0), delay_ms);
+            let answer = late.stamp(Condition::default(), OTHER, delay_ms);
+            early.condition_received(OTHER, answer, 2 * delay_ms);
+            assert_eq!(
+                [late, early].map(|it| it.skew_ms(OTHER)),
+                [Some(found_ms), Some(-found_ms)]
+            );
+        }
+    }
+
+    #[test]
+    fn a_skew_and_its_end_are_logged_once_and_an_older_release_has_none() {
+        let (mut peers, mut output) = (peers(0), Output::<()>::new(false));
+        let member = Member { name: "b".into(), peer_addr: "b:1".into(), rpc_addr: "b:2".into() };
+        let configuration =
+            Configuration { members: [(OTHER, member)].into(), ..Configuration::default() };
+        for unix_ms in [Some(999), Some(1_000), Some(990), Some(u64::MAX), Some(0), None] {
+            peers.condition_received(OTHER, Condition { unix_ms, ..Condition::default() }, 0);
+            peers.report_skews(&configuration, &mut output);
+        }
+        let logged = std::iter::from_fn(|| match output.next_action()? {
+            Action::Event(Event::ClockSkew(_, skew_ms)) => Some(skew_ms),
+            _ => None,
+        });
+        assert_eq!((Vec::from_iter(logged), peers.skew_ms(OTHER)), (vec![Some(1_000), None], None));
+    }
+}
