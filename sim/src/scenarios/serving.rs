@@ -7,7 +7,7 @@ use crate::speeds::Speeds;
 use crate::workload::RequestId;
 use mokv::proto::etcdserverpb::{LeaseGrantRequest, PutRequest, RangeRequest, WatchRequest};
 use mokv::replica::{Alarms, Unready};
-use mokv::service::{Error, Request};
+use mokv::service::{Error, Request, Source};
 use mokv::types::HUNG_DISK_MS;
 
 /// More than a packet.
@@ -87,14 +87,21 @@ fn a_member_that_is_cut_off_fails_new_calls_at_once_and_serves_stale_reads() {
         cluster.run_until("it names the cause", |it| it.replica(at).unready() == Some(reason));
         let began_us = cluster.world.now_us;
         for request in [put(1), range(false), Request::Watch(WatchRequest::default())] {
-            assert_eq!(error_of(&mut cluster, at, request.clone()), Some(reason.into()));
-            let mut rpc = Rpc::new(0, request);
-            rpc.head.requires_leader = true;
-            let call = cluster.world.open(at, rpc);
-            assert_eq!(cluster.finish(call), Err(Error::NoLeader));
+            for (agent, requires_leader, error) in [
+                ("grpc-go/1.71.0", false, reason.into()),
+                ("grpc-go/1.71.0", true, Error::NoLeader),
+                ("tonic/0.14.2", false, Error::NoMajority),
+                ("curl/8.5.0", false, Error::NoLeader),
+            ] {
+                let mut rpc = Rpc::new(0, request.clone());
+                rpc.head.source = Some(Source { agent: agent.into(), ..Source::default() }.into());
+                rpc.head.requires_leader = requires_leader;
+                let call = cluster.world.open(at, rpc);
+                assert_eq!(cluster.finish(call), Err(error));
+            }
         }
         assert_eq!(error_of(&mut cluster, at, range(true)), None);
-        assert!(cluster.world.now_us - began_us < 100_000);
+        assert!(cluster.world.now_us - began_us < 200_000);
         serves_again(&mut cluster, at);
         assert!(!cluster.world.has_ended(stream));
     }

@@ -73,12 +73,15 @@ impl Service {
 }
 
 /// Returns the form of `error` that this caller understands. Only a lost majority has several: etcd's Go
-/// client needs a text without the cause to go elsewhere, while mökv's clients go by the details.
+/// client needs a text without the cause to go elsewhere, mökv's clients show the text, and others match etcd's.
 fn error_for(head: &Head, error: Error) -> Error {
-    match error {
-        Error::NotServing(Unready::NoMajority) if head.requires_leader => Error::NoLeader,
-        Error::NotServing(Unready::NoMajority) if head.is_from("tonic/") => Error::NoMajority,
-        error => error,
+    if error != Error::NotServing(Unready::NoMajority) {
+        return error;
+    }
+    match head.requires_leader {
+        false if head.is_from("grpc-go/") => error,
+        false if head.is_from("tonic/") => Error::NoMajority,
+        _ => Error::NoLeader,
     }
 }
 
