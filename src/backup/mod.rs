@@ -23,6 +23,7 @@ mod source;
 mod survey;
 #[cfg(test)]
 mod tests;
+pub(crate) mod undo;
 mod verified;
 mod writer;
 

@@ -260,3 +260,24 @@ async fn each_write_compares_and_a_failed_undo_is_repeated() -> Outcome {
     );
     Ok(())
 }
+
+#[tokio::test]
+async fn a_revision_without_a_change_is_an_error_unless_a_prefix_explains_it() {
+    use mokv::backup::{Kind, save};
+    use mokv::types::{ClusterId, Format, HistoryStart, Revision, SnapshotMeta};
+
+    let cluster = Cluster::start(1).await;
+    let (addr, path) = (&cluster.nodes[0].rpc_addr, cluster.directory().join("gap.mokv"));
+    let mut store = mokv::store::Store::new(0, false, 1);
+    store
+        .restore(Revision(5), Some(HistoryStart { format: Format::LATEST, revision: Revision(0) }));
+    store.loaded();
+    let mut file = std::fs::File::create(&path).expect("it is writable");
+    save(&mut store, ClusterId(1), SnapshotMeta::default(), Kind::Mokv, &mut file)
+        .expect("it fits");
+    let undo =
+        async |flags: &str| crate::cli::at(addr, &format!("undo --yes --revision {flags}")).await;
+    undo(&format!("3 --from {}", path.display())).await.says(1, "found no change in revision 3");
+    let revision = cluster.client().set("a", "v").await.expect("it serves");
+    undo(&format!("{revision} --prefix b")).await.says(0, "changed no key with this prefix");
+}

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::ArgGroup;
 
-use super::plan::{Mistake, Policy};
+use crate::backup::undo::{Mistake, Policy};
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::CliError;
 use crate::cli::input::moment::{self, Moment};
@@ -50,7 +50,7 @@ pub(crate) struct UndoArgs {
     #[command(flatten)]
     pub(super) source: Source,
     #[command(flatten)]
-    pub(super) policy: Policy,
+    exceptions: Exceptions,
     /// Do not ask
     #[arg(short, long)]
     pub(super) yes: bool,
@@ -78,7 +78,23 @@ pub(super) struct Source {
     pub(super) skip_hash_check: bool,
 }
 
+// The exceptions that the user allows.
+#[derive(Debug, clap::Args)]
+struct Exceptions {
+    /// Also put back the keys that were written after the mistake
+    #[arg(long)]
+    overwrite: bool,
+    /// Also put back the keys whose lease has ended; they then never expire
+    #[arg(long)]
+    drop_ended_leases: bool,
+}
+
 impl UndoArgs {
+    pub(super) fn policy(&self) -> Policy {
+        let Exceptions { overwrite, drop_ended_leases } = self.exceptions;
+        Policy { overwrite, drop_ended_leases }
+    }
+
     pub(super) fn prefix(&self) -> &[u8] {
         self.prefix.as_deref().unwrap_or_default().as_bytes()
     }

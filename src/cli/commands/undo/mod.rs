@@ -4,31 +4,40 @@
 //!   history, backup or archive ──┐
 //!                                ├─► survey ─► plan ─► print, ask ─► writes that compare
 //!   present keys and leases ─────┘
-//!          sources.rs                     plan.rs                 this file
+//!          sources.rs                  backup/undo.rs             this file
 //! ```
 
 mod args;
-mod plan;
 mod sources;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead, IsTerminal, Read, Write};
 
-use mokv_client::{Client, Event, KeyValue, Keys, TxnRequest, WatchCreateRequest};
+use mokv_client::{
+    Client, Compare, DeleteRangeRequest, Event, KeyValue, Keys, PutRequest, TxnRequest,
+    WatchCreateRequest,
+};
 use serde_json::json;
 
 use super::export::{BATCH_BYTES, BATCH_KEYS, progress};
 use super::watch::json_pair;
+use crate::backup::undo::{Action, Before, Change, Mistake, Policy, Step};
 use crate::cli::exit::{CliError, tell};
 use crate::cli::output::{Format, Printer, escape};
 pub(crate) use args::UndoArgs;
-use plan::{Action, Mistake, Policy, Step};
 
 /// The most keys with one action that a terminal shows before the question.
 const MAX_SHOWN_KEYS: usize = 20;
 /// The part of a value that a line shows.
 const MAX_SHOWN_BYTES: usize = 60;
 const MAX_ANSWER_BYTES: u64 = 64;
+
+impl<'a> From<&'a KeyValue> for Change<'a> {
+    fn from(pair: &'a KeyValue) -> Change<'a> {
+        let value = (pair.version != 0).then_some(&pair.value[..]);
+        Change { key: &pair.key, value, revision: pair.revision(), lease: pair.lease }
+    }
+}
 
 pub(crate) fn run(args: &UndoArgs) -> Result<(), CliError> {
     args.client.run(
@@ -40,8 +49,18 @@ pub(crate) fn run(args: &UndoArgs) -> Result<(), CliError> {
 
 async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
     let survey = sources::survey(client, args).await?;
+    if let Some(revision) = args.revision.filter(|_| survey.is_empty()) {
+        // Each revision changes a key, so the source lacks its events.
+        if args.prefix().is_empty() {
+            return Err(CliError::Failed(format!(
+                "found no change in revision {revision}, so nothing was written; check it with `mokv undo \
+                 --list`, or give an archive or a backup that has it in --from"
+            )));
+        }
+        tell(&format!("mokv: warning: revision {revision} changed no key with this prefix"));
+    }
     let (mistake, ended) = (survey.mistake, ended(client, survey.leases()).await?);
-    let mut steps = survey.plan(&ended, args.policy);
+    let mut steps = survey.plan(&ended, args.policy());
     let is_cut = !args.dry_run && args.format() != Format::Json && io::stdout().is_terminal();
     match print(&steps, args.format(), if is_cut { MAX_SHOWN_KEYS } else { usize::MAX }) {
         // A closed pipe would count as success.
@@ -62,7 +81,7 @@ async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
     let (mut done, bar) = (Done::default(), progress(Some(steps.len() as u64)));
     let mut result = Ok(());
     while done.steps < steps.len() && result.is_ok() {
-        result = write_batch(client, &mut steps, &mut done, args.policy).await;
+        result = write_batch(client, &mut steps, &mut done, args.policy()).await;
         bar.set_position(done.steps as u64);
     }
     bar.finish_and_clear();
@@ -107,7 +126,7 @@ async fn write_batch(
     }
     let batch = steps[done.steps..][..count].iter_mut();
     let mut batch: Vec<_> = batch.filter(|step| step.action.is_write()).collect();
-    let request = batch.iter().map(|step| step.write()).fold(TxnRequest::new(), TxnRequest::then);
+    let request = batch.iter().map(|step| write(step)).fold(TxnRequest::new(), TxnRequest::then);
     let response = match client.txn(request).await {
         Err(error) if error.is_not_found() => {
             let ended =
@@ -129,6 +148,15 @@ async fn write_batch(
     }
     done.steps += count;
     Ok(())
+}
+
+/// Returns the write, which happens only if the key is still as the survey found it.
+fn write(step: &Step) -> TxnRequest {
+    let guarded = TxnRequest::new().when(Compare::revision(&step.key).equals(step.expected));
+    match &step.before {
+        Some(it) => guarded.then(PutRequest::new(&step.key, it.value.clone()).lease(it.lease)),
+        None => guarded.then(DeleteRangeRequest::new(&step.key)),
+    }
 }
 
 /// Returns those of the leases that have ended.
@@ -245,8 +273,9 @@ fn row(step: &Step) -> [String; 3] {
 
 fn json_step(step: &Step) -> serde_json::Value {
     let (action, reason) = words(step.action);
-    let mut line =
-        json_pair(&KeyValue { key: step.key.clone(), ..step.before.clone().unwrap_or_default() });
+    let Before { value, revision, lease } = step.before.clone().unwrap_or_default();
+    let (key, mod_revision) = (step.key.clone(), revision.cast_signed());
+    let mut line = json_pair(&KeyValue { key, value, mod_revision, lease, ..KeyValue::default() });
     line["action"] = action.into();
     if let Some(reason) = reason {
         line["reason"] = reason.into();

@@ -6,8 +6,8 @@ use std::path::Path;
 use mokv_client::{Client, Event, KeyValue, Keys, RangeRequest, WatchCreateRequest, WatchError};
 
 use super::args::{Source, UndoArgs};
-use super::plan::{Mistake, Survey, TooLarge};
 use crate::backup::Backup;
+use crate::backup::undo::{Mistake, Survey, TooLarge};
 use crate::cli::archive::{Archive, for_client, is_archive};
 use crate::cli::commands::export::progress;
 use crate::cli::commands::snapshot::Input;
@@ -39,7 +39,11 @@ pub(super) async fn survey(client: &Client, args: &UndoArgs) -> Result<Survey, C
             return Err(about(from, "this is no archive, so it has no --timeline"));
         }
     };
-    let Some(keys) = survey.range(prefix) else { return Ok(survey) };
+    let keys = match survey.bounds() {
+        Some((first, last)) => Keys::between(first, [&last[..], &[0]].concat()),
+        None if survey.is_empty() => return Ok(survey),
+        None => Keys::prefix(prefix),
+    };
     let (mut pages, bar) = (client.pages(RangeRequest::new(keys.clone())), progress(Some(0)));
     while let Some(page) = pages.next().await? {
         bar.set_length(pages.total());

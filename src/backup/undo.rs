@@ -1,4 +1,4 @@
-//! Decides what an undo does with each key. It does no I/O.
+//! Decides what an undo does with each key.
 //!
 //! ```text
 //!               base                  until                  now
@@ -12,37 +12,52 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use mokv_client::{Compare, DeleteRangeRequest, KeyValue, Keys, PutRequest, TxnRequest};
 
 /// The memory of a key in a survey and in its plan, beside its bytes and its value.
 const KEY_OVERHEAD_BYTES: usize = 512;
 
 /// The revisions to undo.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Mistake {
+pub(crate) struct Mistake {
     /// The last revision before the mistake.
-    pub(super) base: u64,
+    pub(crate) base: u64,
     /// The last revision of the mistake.
-    pub(super) until: Option<u64>,
+    pub(crate) until: Option<u64>,
     /// The timeline of an archive, to which these revisions belong.
-    pub(super) timeline: Option<u32>,
+    pub(crate) timeline: Option<u32>,
 }
 
-// The exceptions that the user allows.
-#[derive(Clone, Copy, Debug, Default, clap::Args)]
-pub(super) struct Policy {
-    /// Also put back the keys that were written after the mistake
-    #[arg(long)]
-    overwrite: bool,
-    /// Also put back the keys whose lease has ended; they then never expire
-    #[arg(long)]
-    drop_ended_leases: bool,
+/// The exceptions that the user allows.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Policy {
+    /// Puts back the keys that were written after the mistake.
+    pub(crate) overwrite: bool,
+    /// Puts back the keys whose lease has ended, without a lease.
+    pub(crate) drop_ended_leases: bool,
+}
+
+/// A put or a delete, from any source.
+#[derive(Clone, Copy)]
+pub(crate) struct Change<'a> {
+    pub(crate) key: &'a [u8],
+    /// `None` for a delete.
+    pub(crate) value: Option<&'a [u8]>,
+    pub(crate) revision: u64,
+    pub(crate) lease: i64,
+}
+
+/// The version of a key before the mistake.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Before {
+    pub(crate) value: Bytes,
+    pub(crate) revision: u64,
+    pub(crate) lease: i64,
 }
 
 /// Collects the versions of the keys that a mistake may have changed. For each key, the source gives the
 /// changes of the mistake first, then the version before it, and then the present one.
-pub(super) struct Survey {
-    pub(super) mistake: Mistake,
+pub(crate) struct Survey {
+    pub(crate) mistake: Mistake,
     /// The source has all changes of the mistake, so no other key needs an entry.
     has_changes: bool,
     keys: BTreeMap<Bytes, Key>,
@@ -52,7 +67,7 @@ pub(super) struct Survey {
 
 #[derive(Default)]
 struct Key {
-    before: Option<KeyValue>,
+    before: Option<Before>,
     /// The revision of the version that the mistake left, or 0 after a delete.
     left: u64,
     is_changed_later: bool,
@@ -69,11 +84,11 @@ struct Present {
 /// The survey has outgrown its memory.
 #[derive(Debug, thiserror::Error)]
 #[error("the keys need more than {} MiB of memory; undo a longer --prefix at a time", .0 >> 20)]
-pub(super) struct TooLarge(usize);
+pub(crate) struct TooLarge(usize);
 
 /// The effect of an undo on one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Action {
+pub(crate) enum Action {
     Create,
     Update,
     Delete,
@@ -83,78 +98,85 @@ pub(super) enum Action {
 
 /// A key that is not as it was before the mistake.
 #[derive(Debug)]
-pub(super) struct Step {
-    pub(super) action: Action,
-    pub(super) key: Bytes,
+pub(crate) struct Step {
+    pub(crate) action: Action,
+    pub(crate) key: Bytes,
     /// The version to write, or `None` for a delete.
-    pub(super) before: Option<KeyValue>,
+    pub(crate) before: Option<Before>,
     /// The revision of the present version, or 0 without one.
-    expected: u64,
+    pub(crate) expected: u64,
 }
 
 impl Survey {
-    pub(super) fn new(mistake: Mistake, has_changes: bool, limit_bytes: usize) -> Survey {
+    pub(crate) fn new(mistake: Mistake, has_changes: bool, limit_bytes: usize) -> Survey {
         Survey { mistake, has_changes, keys: BTreeMap::new(), bytes: 0, limit_bytes }
     }
 
-    /// Adds a change after the base. Version 0 is a delete.
-    pub(super) fn add_change(&mut self, change: &KeyValue) -> Result<(), TooLarge> {
-        if self.mistake.until.is_none_or(|until| change.revision() <= until) {
-            self.entry(&change.key)?.left = if change.version == 0 { 0 } else { change.revision() };
-        } else if let Some(key) = self.keys.get_mut(&change.key) {
+    /// Adds a change after the base.
+    pub(crate) fn add_change<'a>(&mut self, change: impl Into<Change<'a>>) -> Result<(), TooLarge> {
+        let change = change.into();
+        if self.mistake.until.is_none_or(|until| change.revision <= until) {
+            self.entry(change.key)?.left = if change.value.is_none() { 0 } else { change.revision };
+        } else if let Some(key) = self.keys.get_mut(change.key) {
             key.is_changed_later = true;
         }
         Ok(())
     }
 
     /// Adds a version up to the base. It replaces an earlier one.
-    pub(super) fn add_before(&mut self, version: &KeyValue) -> Result<(), TooLarge> {
-        if !self.needs(&version.key) {
+    pub(crate) fn add_before<'a>(
+        &mut self,
+        version: impl Into<Change<'a>>,
+    ) -> Result<(), TooLarge> {
+        let version = version.into();
+        if !self.needs(version.key) {
             return Ok(());
         }
         // A value that is not copied keeps the buffer of its whole response.
-        let copy = || KeyValue {
-            key: Bytes::new(),
-            value: Bytes::copy_from_slice(&version.value),
-            ..version.clone()
-        };
-        let before = (version.version != 0).then(copy);
+        let Change { revision, lease, .. } = version;
+        let before =
+            version.value.map(|it| Before { value: Bytes::copy_from_slice(it), revision, lease });
         self.bytes += before.as_ref().map_or(0, |it| it.value.len());
-        let replaced = std::mem::replace(&mut self.entry(&version.key)?.before, before);
+        let replaced = std::mem::replace(&mut self.entry(version.key)?.before, before);
         self.bytes -= replaced.map_or(0, |it| it.value.len());
         Ok(())
     }
 
     /// Adds the latest version in the cluster. It replaces an earlier one.
-    pub(super) fn add_present(&mut self, version: &KeyValue) -> Result<(), TooLarge> {
-        if self.needs(&version.key) {
-            let key = self.entry(&version.key)?;
-            key.present = (version.version != 0).then(|| Present {
-                revision: version.revision(),
+    pub(crate) fn add_present<'a>(
+        &mut self,
+        version: impl Into<Change<'a>>,
+    ) -> Result<(), TooLarge> {
+        let version = version.into();
+        if self.needs(version.key) {
+            let key = self.entry(version.key)?;
+            key.present = version.value.map(|value| Present {
+                revision: version.revision,
                 lease: version.lease,
-                has_old_value: key.before.as_ref().is_some_and(|it| it.value == version.value),
+                has_old_value: key.before.as_ref().is_some_and(|it| it.value == value),
             });
         }
         Ok(())
     }
 
-    /// Returns a range with all keys that matter, or `None` if there is none.
-    pub(super) fn range(&self, prefix: &[u8]) -> Option<Keys> {
-        if !self.has_changes {
-            return Some(Keys::prefix(prefix));
-        }
-        let (first, last) = (self.keys.keys().next()?, self.keys.keys().next_back()?);
-        Some(Keys::between(first, [&last[..], &[0]].concat()))
+    /// Returns true if the source shows that the mistake changed no key.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.has_changes && self.keys.is_empty()
+    }
+
+    /// Returns the first and the last key that the mistake changed, if the source shows them.
+    pub(crate) fn bounds(&self) -> Option<(&Bytes, &Bytes)> {
+        self.keys.keys().next().zip(self.keys.keys().next_back()).filter(|_| self.has_changes)
     }
 
     /// Returns the leases that the plan depends on.
-    pub(super) fn leases(&self) -> BTreeSet<i64> {
+    pub(crate) fn leases(&self) -> BTreeSet<i64> {
         let changed = self.keys.values().filter(|key| !key.is_as_before(false));
         changed.filter_map(|key| Some(key.before.as_ref()?.lease)).filter(|id| *id != 0).collect()
     }
 
     /// Returns the steps in the order of their keys.
-    pub(super) fn plan(self, ended: &BTreeSet<i64>, policy: Policy) -> Vec<Step> {
+    pub(crate) fn plan(self, ended: &BTreeSet<i64>, policy: Policy) -> Vec<Step> {
         let step = |(name, key): (Bytes, Key)| {
             if key.is_as_before(key.before.as_ref().is_some_and(|it| ended.contains(&it.lease))) {
                 return None;
@@ -207,19 +229,19 @@ impl Key {
 }
 
 impl Action {
-    pub(super) fn is_write(self) -> bool {
+    pub(crate) fn is_write(self) -> bool {
         matches!(self, Action::Create | Action::Update | Action::Delete)
     }
 }
 
 impl Step {
     /// Returns the lease that the write needs, if any.
-    pub(super) fn lease(&self) -> Option<i64> {
+    pub(crate) fn lease(&self) -> Option<i64> {
         self.before.as_ref().map(|it| it.lease).filter(|id| *id != 0 && self.action.is_write())
     }
 
     /// Skips the key or drops its lease, if that has ended.
-    pub(super) fn note_ended(&mut self, ended: &BTreeSet<i64>, policy: Policy) {
+    pub(crate) fn note_ended(&mut self, ended: &BTreeSet<i64>, policy: Policy) {
         if self.lease().is_some_and(|id| ended.contains(&id)) {
             match &mut self.before {
                 Some(before) if policy.drop_ended_leases => before.lease = 0,
@@ -229,17 +251,8 @@ impl Step {
     }
 
     /// Returns the size of the key and the value.
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.key.len() + self.before.as_ref().map_or(0, |it| it.value.len())
-    }
-
-    /// Returns the write, which happens only if the key is still as the survey found it.
-    pub(super) fn write(&self) -> TxnRequest {
-        let guarded = TxnRequest::new().when(Compare::revision(&self.key).equals(self.expected));
-        match &self.before {
-            Some(it) => guarded.then(PutRequest::new(&self.key, it.value.clone()).lease(it.lease)),
-            None => guarded.then(DeleteRangeRequest::new(&self.key)),
-        }
     }
 }
 
@@ -252,15 +265,13 @@ mod tests {
     const OVERWRITE: Policy = Policy { overwrite: true, drop_ended_leases: false };
 
     /// Parses `REVISION=VALUE`, with `!` for the ended lease and `+` for another. No value is a delete.
-    fn version(text: &str) -> KeyValue {
+    fn version(text: &str) -> Change<'_> {
         let (revision, value) = text.split_once('=').expect("it has a revision");
-        KeyValue {
-            key: "k".into(),
-            value: value.trim_end_matches(['!', '+']).to_owned().into(),
-            mod_revision: revision.parse().expect("a number"),
-            version: (!value.is_empty()).into(),
+        Change {
+            key: b"k",
+            value: (!value.is_empty()).then(|| value.trim_end_matches(['!', '+']).as_bytes()),
+            revision: revision.parse().expect("a number"),
             lease: if value.ends_with('!') { ENDED } else { value.ends_with('+').into() },
-            ..KeyValue::default()
         }
     }
 
@@ -269,10 +280,10 @@ mod tests {
         let mut survey =
             Survey::new(Mistake { base: 10, until, timeline: None }, has_changes, usize::MAX);
         let versions = Vec::from_iter(history.split(' ').map(version));
-        let (old, new) = versions.split_at(versions.partition_point(|it| it.revision() <= 10));
-        new.iter().filter(|_| has_changes).for_each(|it| survey.add_change(it).expect("it fits"));
-        old.iter().for_each(|it| survey.add_before(it).expect("it fits"));
-        survey.add_present(versions.last().expect("not empty")).expect("it fits");
+        let (old, new) = versions.split_at(versions.partition_point(|it| it.revision <= 10));
+        new.iter().filter(|_| has_changes).for_each(|it| survey.add_change(*it).expect("it fits"));
+        old.iter().for_each(|it| survey.add_before(*it).expect("it fits"));
+        survey.add_present(*versions.last().expect("not empty")).expect("it fits");
         let ended = &survey.leases() & &BTreeSet::from([ENDED]);
         survey.plan(&ended, policy).pop()
     }
@@ -310,10 +321,9 @@ mod tests {
     fn a_write_compares_the_present_revision_and_keeps_a_living_lease() {
         let policy = Policy { drop_ended_leases: true, ..OVERWRITE };
         for (history, revision, lease) in [("5=a+ 15=b", 15, 1), ("5=a! 15=", 0, 0)] {
-            let expected = TxnRequest::new()
-                .when(Compare::revision("k").equals(revision))
-                .then(PutRequest::new("k", "a").lease(lease));
-            assert_eq!(step(history, None, true, policy).expect("it differs").write(), expected);
+            let step = step(history, None, true, policy).expect("it differs");
+            let before = step.before.expect("it is a put");
+            assert_eq!((step.expected, before.value, before.lease), (revision, "a".into(), lease));
         }
     }
 
@@ -324,7 +334,7 @@ mod tests {
             false,
             KEY_OVERHEAD_BYTES + 9,
         );
-        (0..100).for_each(|_| survey.add_before(&version("5=four")).expect("it replaces one"));
-        assert!(survey.add_before(&version("6=too-long")).is_err());
+        (0..100).for_each(|_| survey.add_before(version("5=four")).expect("it replaces one"));
+        assert!(survey.add_before(version("6=too-long")).is_err());
     }
 }
