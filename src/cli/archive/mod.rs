@@ -4,6 +4,8 @@
 //! together. `directory` and `s3` are the buckets.
 
 mod directory;
+mod https;
+mod location;
 mod metrics;
 mod reader;
 pub(super) mod run;

@@ -99,6 +99,9 @@ impl Archive {
             }
         };
         let root = values::expand_home(root).map_err(CliError::Usage)?;
+        if creates {
+            super::location::check_new(&root)?;
+        }
         let name = escape(root.as_os_str().as_encoded_bytes()).into_owned();
         let directory = Directory::new(root);
         let prepared = if creates { directory.prepare() } else { Ok(()) };

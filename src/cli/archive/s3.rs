@@ -7,14 +7,13 @@
 use std::error::Error;
 use std::io::{self, ErrorKind, Read};
 use std::ops::Range;
-use std::path::PathBuf;
-use std::sync::{Arc, mpsc};
+use std::sync::mpsc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_lite::StreamExt;
 use http_body_util::BodyExt;
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Key};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Key, Checksum};
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
 };
@@ -24,7 +23,6 @@ use object_store::{
     PutMode, RetryConfig, RetryError,
 };
 use tokio::runtime::Handle;
-use ureq::tls::{PemItem, RootCerts, TlsConfig};
 
 use crate::archive::Bucket;
 use crate::cli::output::escape;
@@ -40,9 +38,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_BODY_BYTES: u64 = 3 << 30;
 /// The variable whose value `false` allows requests to the metadata service of a virtual machine.
 const METADATA_ENV: &str = "AWS_EC2_METADATA_DISABLED";
-/// The lists of CAs of Debian and of Red Hat.
-const SYSTEM_CAS: [&str; 2] =
-    ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"];
+/// The variable whose value `when_required` turns the checksums of uploads off, as in AWS's tools.
+const CHECKSUM_ENV: &str = "AWS_REQUEST_CHECKSUM_CALCULATION";
 
 pub(super) struct S3 {
     store: AmazonS3,
@@ -56,6 +53,12 @@ impl S3 {
     pub(super) fn new(bucket: &str, prefix: &str) -> Result<S3, String> {
         let prefix = Path::parse(prefix).map_err(|_| "the path has an empty or invalid part")?;
         let mut builder = AmazonS3Builder::new();
+        if !std::env::var(CHECKSUM_ENV)
+            .is_ok_and(|it| it.trim().eq_ignore_ascii_case("when_required"))
+        {
+            // Amazon S3 demands one in a bucket with object lock.
+            builder = builder.with_checksum_algorithm(Checksum::SHA256);
+        }
         for (name, value) in std::env::vars_os() {
             let name = name.to_string_lossy().to_ascii_lowercase();
             // A secret that was saved in an editor ends with a line break.
@@ -169,12 +172,20 @@ fn explain(error: &object_store::Error) -> io::Error {
     };
     let code = request.body().and_then(|it| it.split_once("<Code>")?.1.split_once('<'));
     let code = code.map_or("", |it| it.0);
+    let mentions = |word| request.body().is_some_and(|it| it.to_ascii_lowercase().contains(word));
     let (kind, advice) = match (status.as_u16(), code) {
         (_, "NoSuchBucket") => (ErrorKind::Other, "; create the bucket, or correct its name"),
         (404, _) => (ErrorKind::NotFound, ""),
         (304 | 412, _) => (ErrorKind::AlreadyExists, ""),
         (_, "RequestTimeTooSkewed") => (ErrorKind::Other, "; set the clock of this machine"),
         (401 | 403, _) => (ErrorKind::PermissionDenied, "; check the credentials and their rights"),
+        (400 | 501, _) if mentions("checksum") => (
+            ErrorKind::Other,
+            "; if it takes no checksums, set AWS_REQUEST_CHECKSUM_CALCULATION=when_required",
+        ),
+        (400 | 501, _) if mentions("kms") || mentions("encryption") => {
+            (ErrorKind::Other, "; check AWS_SERVER_SIDE_ENCRYPTION and AWS_SSE_KMS_KEY_ID")
+        }
         (300..=400, _) => (ErrorKind::Other, "; check AWS_REGION and AWS_ENDPOINT_URL"),
         _ => (ErrorKind::Other, ""),
     };
@@ -257,10 +268,7 @@ struct Agent(ureq::Agent);
 
 impl Agent {
     fn new() -> Result<Agent, String> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let tls = TlsConfig::builder().root_certs(trusted()?);
         let config = ureq::Agent::config_builder()
-            .tls_config(tls.unversioned_rustls_crypto_provider(provider).build())
             .http_status_as_error(false)
             .max_redirects(0)
             .max_idle_connections(MAX_REQUESTS)
@@ -268,7 +276,7 @@ impl Agent {
             .timeout_connect(Some(CONNECT_TIMEOUT))
             .timeout_per_read(Some(STALL_TIMEOUT))
             .timeout_per_write(Some(STALL_TIMEOUT));
-        Ok(Agent(config.build().new_agent()))
+        Ok(Agent(super::https::agent(config)?))
     }
 
     fn send(&self, request: http::Request<Bytes>) -> Result<HttpResponse, ureq::Error> {
@@ -282,23 +290,6 @@ impl Agent {
         let (head, mut body) = response?.into_parts();
         let body = body.with_config().limit(MAX_BODY_BYTES).read_to_vec()?;
         Ok(HttpResponse::from_parts(head, body.into()))
-    }
-}
-
-/// Returns the CAs of a variable or of the system, or else the built-in ones, as the image needs.
-fn trusted() -> Result<RootCerts, String> {
-    let given = ["AWS_CA_BUNDLE", "SSL_CERT_FILE"].into_iter().filter_map(std::env::var_os);
-    let system = SYSTEM_CAS.into_iter().map(PathBuf::from).filter(|path| path.exists());
-    let mut paths = given.filter(|it| !it.is_empty()).map(PathBuf::from).chain(system);
-    let Some(path) = paths.next() else { return Ok(RootCerts::WebPki) };
-    let pem = crate::server::pem::read(&path).map_err(|it| format!("{}: {it}", path.display()))?;
-    let certificates = Vec::from_iter(ureq::tls::parse_pem(&pem).filter_map(|item| match item {
-        Ok(PemItem::Certificate(certificate)) => Some(certificate),
-        _ => None,
-    }));
-    match certificates.is_empty() {
-        true => Err(format!("{} has no certificate in PEM", path.display())),
-        false => Ok(certificates.into()),
     }
 }
 

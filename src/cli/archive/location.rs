@@ -1,0 +1,82 @@
+//! Refuses a new directory whose name is a mistyped URL or an unexpanded variable.
+//!
+//! An archive there would look healthy, and be lost with the archiver's machine.
+
+use std::path::Path;
+
+use crate::cli::exit::CliError;
+
+/// The words with which the addresses of storage begin.
+const SCHEMES: [&str; 10] = ["s3", "s3a", "s3n", "gs", "gcs", "az", "arn", "http", "https", "file"];
+
+/// Checks the path of an archive before it is created. An existing directory may have any name.
+pub(super) fn check_new(path: &Path) -> Result<(), CliError> {
+    let missing = path.ancestors().take_while(|it| !it.exists()).filter_map(Path::file_name);
+    let missing = Vec::from_iter(missing.map(|name| name.to_string_lossy()));
+    let mistake = if missing.iter().any(|name| is_unexpanded(name)) {
+        "has an unexpanded variable, a placeholder or quotes"
+    } else if !missing.is_empty() && is_like_url(path.to_string_lossy().to_lowercase().trim()) {
+        "looks like a mistyped URL"
+    } else {
+        return Ok(());
+    };
+    // A URL may have a key, so the error does not show it.
+    Err(CliError::Usage(format!(
+        "the location {mistake}; write s3://BUCKET/PATH or a directory, or create the directory first \
+         if this is its name"
+    )))
+}
+
+fn is_unexpanded(name: &str) -> bool {
+    let begins_variable = |it: char| it.is_ascii_alphabetic() || "{(_".contains(it);
+    let is_within = |(first, last)| name.starts_with(first) && name.ends_with(last);
+    name.split('$').skip(1).any(|rest| rest.starts_with(begins_variable))
+        || name.contains("{{")
+        || name.starts_with(['"', '\'', '`', '“', '‘'])
+        || [('%', '%'), ('<', '>'), ('{', '}')].into_iter().any(is_within)
+}
+
+fn is_like_url(text: &str) -> bool {
+    let first = text.split(['/', '\\']).next().unwrap_or_default();
+    let is_separator = |rest: &str| {
+        let marks = rest.split(char::is_alphanumeric).next().unwrap_or_default();
+        marks.contains([':', ';', '\\']) || marks.contains("//")
+    };
+    let has_port = |(_, port): (&str, &str)| port.parse::<u16>().is_ok_and(|port| port >= 80);
+    text.contains("://")
+        || SCHEMES.iter().filter_map(|scheme| text.strip_prefix(scheme)).any(is_separator)
+        || first.starts_with('=')
+        || first.ends_with([':', ';'])
+        || first.ends_with(".amazonaws.com")
+        || first.split_once(':').is_some_and(has_port)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_location_is_a_plain_path() {
+        let mistakes = r#"S3:/b/hush s3//b s3;//b s3:://b s3:b s3.//b s3:\\b 3s:/b "s3://b" '/mnt/a' =s3://b
+            =/mnt/a URL=s3://b /s3://b https//host/b minio:9000/b user@host:/a b.s3.amazonaws.com/a
+            arn:aws:s3:::b ${URL} $URL $(URL) /mnt/$NAME/a a-${N} %URL% {{.Values.url}} <bucket>/a"#;
+        for location in mistakes.split_whitespace() {
+            let error = check_new(Path::new(location)).expect_err(location).to_string();
+            assert!(error.contains("write s3://") && !error.contains("hush"), "{error}");
+        }
+        let plain = "archive ./a ../a/b a//b s3 s3/a s3-copy/a files//a /mnt/s3//a 2026-12-27T14:05 \
+                     /mnt/c$/a bob's env=prod/a 100% größe";
+        for location in plain.split(' ') {
+            assert!(check_new(Path::new(location)).is_ok(), "{location}");
+        }
+    }
+
+    #[test]
+    fn an_existing_directory_may_have_any_name() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let odd = dir.path().join("${URL}");
+        assert!(check_new(&odd).is_err());
+        std::fs::create_dir(&odd).expect("it is writable");
+        assert!(check_new(&odd).is_ok() && check_new(&odd.join("new")).is_ok());
+    }
+}
