@@ -274,7 +274,7 @@ MINIO_VERSION := 2025.01.20.14.49.07
 archive: binaries ## Kill archivers, leaders of mökv and etcd, and MinIO, and compare restores with the source
 	$(call step,$@)
 	$(with_tools) install_etcd; install_etcd_tool etcdutl; install_conda minio-server $(MINIO_VERSION); \
-		MINIO=$$(command -v minio) $(PROCESS) archive:: --ignored
+		install_etcd_3_4; install_programs curl:curl; MINIO=$$(command -v minio) $(PROCESS) archive:: --ignored
 
 mixin-alerts: binaries ## Check the alerts of etcd's mixin with promtool, on a healthy and on a failing cluster
 	tests/programs/run $(TOOLS) $(BUILT)/mokv $@

@@ -210,14 +210,27 @@ install_prometheus() {
         export PROMETHEUS PROMTOOL
         return
     fi
-    local unpacked=$tools/prometheus download
+    local unpacked=$tools/prometheus
     export PROMETHEUS=$unpacked/usr/bin/prometheus PROMTOOL=$unpacked/usr/bin/promtool
-    if [[ -x $PROMTOOL ]]; then return; fi
+    [[ -x $PROMTOOL ]] || unpack_package prometheus
+}
+
+# Sets ETCD_3_4, unless it is set, to the etcd of Debian 12.
+install_etcd_3_4() {
+    export ETCD_3_4=${ETCD_3_4:-$tools/etcd-server/usr/bin/etcd}
+    [[ -x $ETCD_3_4 ]] || unpack_package etcd-server || return
+    [[ $("$ETCD_3_4" --version) == *"etcd Version: 3.4."* ]] ||
+        { echo "$ETCD_3_4 is not etcd 3.4; set ETCD_3_4 to one" >&2; return 1; }
+}
+
+# Unpacks a Debian package in $tools/PACKAGE: unpack_package PACKAGE
+unpack_package() {
+    local download
     if ((EUID == 0)); then quietly apt-get update || return; fi
     download=$(mktemp -d)
-    (cd "$download" && quietly apt-get download prometheus) && dpkg -x "$download"/prometheus_*.deb "$unpacked"
+    (cd "$download" && quietly apt-get download "$1") && dpkg -x "$download/$1"_*.deb "$tools/$1"
     rm -r "$download"
-    [[ -x $PROMTOOL ]]
+    [[ -d $tools/$1/usr ]]
 }
 
 # The Python client of tests/python/contract.proto, in $generated. It needs install_python python.

@@ -1,6 +1,8 @@
 //! Kills two archivers, the leader and the bucket under random writes. Then compares restores at random
 //! revisions with what the source answered there. `make archive` runs the tests that need MinIO and etcd.
 
+mod recipes;
+
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::fs;
@@ -44,7 +46,7 @@ impl Service {
 }
 
 /// Returns an etcd for the member `number` of those with these client and peer ports.
-fn etcd(dir: &Path, name: &str, ports: &[u16], number: usize) -> Service {
+fn etcd(variable: &str, dir: &Path, name: &str, ports: &[u16], number: usize) -> Service {
     let url = |at: usize| format!("http://127.0.0.1:{}", ports[at]);
     let members = (0..ports.len() / 2).map(|it| format!("{name}{it}={}", url(2 * it + 1)));
     let (client, peer) = (url(2 * number), url(2 * number + 1));
@@ -54,7 +56,19 @@ fn etcd(dir: &Path, name: &str, ports: &[u16], number: usize) -> Service {
          --initial-cluster {}",
         Vec::from_iter(members).join(",")
     );
-    Service::new("ETCD", &line, dir, &format!("{name}{number}.log"))
+    Service::new(variable, &line, dir, &format!("{name}{number}.log"))
+}
+
+/// Gives MinIO a self-signed certificate, as `openssl req -x509` makes it. Returns its path.
+fn certify(home: &Path) -> String {
+    let (dir, key) = (home.join(".minio/certs"), rcgen::KeyPair::generate().expect("a key"));
+    let mut params = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).expect("a name");
+    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    let certificate = params.self_signed(&key).expect("it is valid");
+    fs::create_dir_all(&dir).expect("it is writable");
+    fs::write(dir.join("private.key"), key.serialize_pem()).expect("it is writable");
+    fs::write(dir.join("public.crt"), certificate.pem()).expect("it is writable");
+    dir.join("public.crt").display().to_string()
 }
 
 /// The source, the bucket and the archivers.
@@ -69,10 +83,12 @@ struct Site {
 }
 
 impl Site {
-    async fn start(has_etcd: bool, has_minio: bool) -> Site {
+    /// Starts the etcd in the variable `program` or else mökv, and MinIO with this scheme or else a directory.
+    async fn start(program: Option<&str>, scheme: Option<&str>) -> Site {
+        let has_etcd = program.is_some();
         let cluster = if has_etcd { Cluster::empty() } else { Cluster::start(3).await };
         let (dir, ports) = (cluster.directory().to_owned(), free_ports(7));
-        let members = (0..3).filter(|_| has_etcd).map(|it| etcd(&dir, "m", &ports[..6], it));
+        let members = (0..3).filter_map(|it| Some(etcd(program?, &dir, "m", &ports[..6], it)));
         let mut etcd = Vec::from_iter(members);
         etcd.iter_mut().for_each(|member| member.set_running(true));
         let endpoint = |at: usize| match has_etcd {
@@ -82,7 +98,7 @@ impl Site {
         let endpoints = (0..3).map(endpoint).collect();
         fs::create_dir_all(dir.join("volume/bucket")).expect("it is writable");
         let mut archive = Archive::at(&dir.join("mount/bucket"), &dir);
-        let minio = has_minio.then(|| {
+        let minio = scheme.map(|scheme| {
             let addr = format!("127.0.0.1:{}", ports[6]);
             let mut minio = Service::new(
                 "MINIO",
@@ -93,7 +109,9 @@ impl Site {
             minio.command.envs([("MINIO_ROOT_USER", "user"), ("MINIO_ROOT_PASSWORD", SECRET)]);
             minio.command.envs([("MINIO_UPDATE", "off"), ("MINIO_BROWSER", "off")]);
             archive.url = "s3://bucket/some/path".to_owned();
-            archive.env = vec![("AWS_ENDPOINT_URL", format!("http://{addr}"))];
+            archive.env = vec![("AWS_ENDPOINT_URL", format!("{scheme}://{addr}"))];
+            minio.command.env("MINIO_KMS_SECRET_KEY", format!("archive-key:{}=", "A".repeat(43)));
+            archive.env.extend((scheme == "https").then(|| ("AWS_CA_BUNDLE", certify(&dir))));
             archive.env.extend([
                 ("AWS_ACCESS_KEY_ID", "user".into()),
                 ("AWS_SECRET_ACCESS_KEY", format!("{SECRET}\n")),
@@ -294,7 +312,7 @@ async fn served_by_etcd(site: &Site, revision: u64) -> (u64, Vec<KeyValue>) {
     let restored =
         etcdutl.args(["--initial-advertise-peer-urls", &peer]).output().expect("it starts");
     assert!(restored.status.success(), "{restored:?}");
-    let mut server = etcd(dir, "r", &ports, 0);
+    let mut server = etcd("ETCD", dir, "r", &ports, 0);
     server.set_running(true);
     let client = Client::new([format!("127.0.0.1:{}", ports[0])], site.cluster.options.clone());
     let client = client.expect("it is well formed");
@@ -347,44 +365,23 @@ async fn check(mut site: Site, rounds: usize, served: usize) -> Site {
 
 #[tokio::test]
 async fn restores_from_a_directory_equal_the_source() {
-    check(Site::start(false, false).await, 1, 2).await;
+    check(Site::start(None, None).await, 1, 2).await;
 }
 
 #[tokio::test]
 #[ignore = "needs MinIO and etcd; `make archive` runs it"]
 async fn restores_from_a_bucket_equal_mokv() {
-    check(Site::start(false, true).await, 3, 10).await;
+    check(Site::start(None, Some("https")).await, 3, 10).await;
 }
 
 #[tokio::test]
 #[ignore = "needs MinIO and etcd; `make archive` runs it"]
 async fn restores_from_a_bucket_equal_etcd() {
-    check(Site::start(true, true).await, 3, 10).await;
+    check(Site::start(Some("ETCD"), Some("http")).await, 3, 10).await;
 }
 
 #[tokio::test]
-#[ignore = "needs MinIO; `make archive` runs it"]
-async fn a_bucket_takes_a_base_of_several_parts_and_names_wrong_settings() {
-    let mut site = Site::start(false, true).await;
-    let (client, mut prng, mut last) = (site.client(), Prng::new(1), 0);
-    for key in 0..40 {
-        let value = Vec::from_iter((0..1 << 17).flat_map(|_| prng.next_u64().to_le_bytes()));
-        last = client.set(key.to_string(), value).await.expect("it serves");
-    }
-    site.archive.url += "/large";
-    site.archivers = [None, None];
-    site.start_archivers();
-    assert_eq!(site.archive.until_has(1, last).await, [(last, last)]);
-    site.archivers = [None, None];
-    let expected = state(&client).await;
-    site.archive.restore(&mut site.cluster, "").await;
-    assert!(state(&site.cluster.client()).await == expected);
-
-    site.archive.run("archive status s3://absent").await.says(1, "404 Not Found NoSuchBucket");
-    site.archive.run("archive status s3://bucket/other").await.says(1, "there is no archive");
-    site.archive.env.push(("AWS_SECRET_ACCESS_KEY", "another-secret".to_owned()));
-    let refused =
-        site.archive.run(&format!("archive run URL --endpoints {}", site.endpoints[0])).await;
-    refused.says(1, "SignatureDoesNotMatch; check the credentials");
-    assert!(!refused.stderr.contains("another-secret"), "{refused:?}");
+#[ignore = "needs MinIO and etcd; `make archive` runs it"]
+async fn restores_from_a_bucket_equal_etcd_3_4() {
+    check(Site::start(Some("ETCD_3_4"), Some("https")).await, 3, 10).await;
 }

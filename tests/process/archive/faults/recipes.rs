@@ -1,0 +1,139 @@
+//! Follows the manual's recipes for buckets and for etcd, with MinIO and real etcds.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use mokv::prng::Prng;
+use mokv_client::{PutRequest, TxnRequest};
+
+use super::{SECRET, Site, served_by_etcd, state, stop};
+
+const KMS: [(&str, &str); 2] =
+    [("AWS_SERVER_SIDE_ENCRYPTION", "aws:kms"), ("AWS_SSE_KMS_KEY_ID", "archive-key")];
+
+/// Creates the bucket `locked`, which keeps every version for a day.
+fn create_locked_bucket(site: &Site) {
+    let rule = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule><DefaultRetention>\
+                <Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention></Rule></ObjectLockConfiguration>";
+    let variable = |name| &site.archive.env.iter().find(|it| it.0 == name).expect(name).1;
+    for (query, body) in [("", ""), ("?object-lock=", rule)] {
+        let digest = ring::digest::digest(&ring::digest::SHA256, body.as_bytes());
+        let digest = String::from_iter(digest.as_ref().iter().map(|it| format!("{it:02x}")));
+        let flags = format!(
+            "--fail-with-body --noproxy * --aws-sigv4 aws:amz:us-east-1:s3 --user user:{SECRET} -X PUT \
+             -H x-amz-bucket-object-lock-enabled:true -H x-amz-content-sha256:{digest} -H content-type:text/xml"
+        );
+        let mut curl = Command::new("curl");
+        curl.args(flags.split(' ')).args(["--cacert", variable("AWS_CA_BUNDLE"), "--data", body]);
+        let ran = curl.arg(format!("{}/locked{query}", variable("AWS_ENDPOINT_URL"))).output();
+        assert!(ran.as_ref().is_ok_and(|it| it.status.success()), "{ran:?}");
+    }
+}
+
+/// Returns MinIO's files below a path, as text. A small object and its metadata share one.
+fn stored(path: &Path) -> Vec<String> {
+    match fs::read_dir(path) {
+        Ok(entries) => entries.flatten().flat_map(|entry| stored(&entry.path())).collect(),
+        Err(_) => vec![String::from_utf8_lossy(&fs::read(path).expect("it exists")).into_owned()],
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs MinIO; `make archive` runs it"]
+async fn each_upload_has_a_checksum_and_is_encrypted_as_the_variables_say() {
+    let mut site = Site::start(None, Some("https")).await;
+    let (client, plain) = (site.client(), site.archive.env.clone());
+    for (path, variables, has_checksum, is_encrypted) in [
+        ("default", &[][..], true, false),
+        ("bare", &[("AWS_REQUEST_CHECKSUM_CALCULATION", "when_required")], false, false),
+        ("kms", &KMS, true, true),
+        ("managed", &[("AWS_SERVER_SIDE_ENCRYPTION", "AES256")], true, true),
+    ] {
+        (site.archive.url, site.archivers) = (format!("s3://bucket/{path}"), [None, None]);
+        site.archive.env.extend(variables.iter().map(|(name, it)| (*name, (*it).to_owned())));
+        site.start_archivers();
+        site.archive.env = plain.clone();
+        site.archive.until_has(1, 1).await;
+        site.archive.until_has(1, client.set(path, "v").await.expect("it serves")).await;
+        for archiver in site.archivers.iter_mut().flatten() {
+            stop(archiver).await;
+        }
+        site.archive.run("archive verify URL").await.ok();
+        let files = stored(&site.cluster.directory().join("volume/bucket").join(path));
+        assert!(files.len() >= 3, "a marker, a base and a log");
+        assert_eq!(files.concat().contains("mokv archive, format"), !is_encrypted, "{path}");
+        for file in files {
+            let found = ["x-minio-internal-crc", "Sealed-Key"].map(|it| file.contains(it));
+            assert_eq!(found, [has_checksum, is_encrypted], "{path}: {file:?}");
+        }
+    }
+    let expected = state(&client).await;
+    site.archive.restore(&mut site.cluster, "").await;
+    assert!(state(&site.cluster.client()).await == expected);
+}
+
+#[tokio::test]
+#[ignore = "needs MinIO; `make archive` runs it"]
+async fn a_locked_bucket_takes_a_base_of_several_parts_and_names_wrong_settings() {
+    let mut site = Site::start(None, Some("https")).await;
+    let (client, mut prng, mut last) = (site.client(), Prng::new(1), 0);
+    for key in 0..40 {
+        let value = Vec::from_iter((0..1 << 17).flat_map(|_| prng.next_u64().to_le_bytes()));
+        last = client.set(key.to_string(), value).await.expect("it serves");
+    }
+    create_locked_bucket(&site);
+    site.archive.url = "s3://locked/large".to_owned();
+    site.archive.env.extend(KMS.map(|(name, value)| (name, value.to_owned())));
+    site.archivers = [None, None];
+    site.start_archivers();
+    assert_eq!(site.archive.until_has(1, last).await, [(last, last)]);
+    site.archivers = [None, None];
+    let expected = state(&client).await;
+    site.archive.restore(&mut site.cluster, "").await;
+    assert!(state(&site.cluster.client()).await == expected);
+
+    site.archive.run("archive status s3://absent").await.says(1, "404 Not Found NoSuchBucket");
+    site.archive.run("archive status s3://bucket/other").await.says(1, "there is no archive");
+    site.archive.env.push(("AWS_SECRET_ACCESS_KEY", "another-secret".to_owned()));
+    let refused =
+        site.archive.run(&format!("archive run URL --endpoints {}", site.endpoints[0])).await;
+    refused.says(1, "SignatureDoesNotMatch; check the credentials");
+    assert!(!refused.stderr.contains("another-secret"), "{refused:?}");
+}
+
+#[tokio::test]
+#[ignore = "needs MinIO and etcd; `make archive` runs it"]
+async fn an_etcd_with_an_oversized_key_is_saved_rebuilt_and_has_its_mistakes_undone() {
+    for program in ["ETCD", "ETCD_3_4"] {
+        let site = Site::start(Some(program), Some("https")).await;
+        let (client, archive, endpoint) = (site.client(), &site.archive, &site.endpoints[0]);
+        let run = async |line: &str| archive.run(&format!("{line} --endpoints {endpoint}")).await;
+        let values = async || {
+            Vec::from_iter(
+                state(&client).await.expect("it serves").1.into_iter().map(|it| (it.key, it.value)),
+            )
+        };
+        archive.until_has(1, 1).await;
+        let puts = ["app/a", "app/b", &"x".repeat(5000)].map(|key| PutRequest::new(key, "v"));
+        client
+            .txn(puts.into_iter().fold(TxnRequest::new(), TxnRequest::then))
+            .await
+            .expect("it serves");
+        let (whole, before) = (state(&client).await.expect("it serves"), values().await);
+        run("snapshot save old.db").await.ok();
+        for from in [" --from URL", " --from new.db", ""] {
+            client.delete_prefix("app/").await.expect("it serves");
+            let mistake = state(&client).await.expect("it serves").0;
+            archive.until_has(1, mistake).await;
+            run("snapshot save new.db --keep 1").await.says(0, "--keep removes nothing");
+            run(&format!("undo --yes --revision {mistake}{from}")).await.says(0, "put back 2 keys");
+            assert!(values().await == before, "{program}{from}");
+        }
+        assert!(archive.scratch.join("old.db").exists());
+        assert_eq!(run("undo --list --prefix app/").await.ok().lines().count(), 7, "{program}");
+        archive.run("archive verify URL").await.ok();
+        archive.run("snapshot restore URL --data-dir new").await.says(1, "--skip-oversized-keys");
+        assert!(served_by_etcd(&site, whole.0).await == whole, "{program}");
+    }
+}
