@@ -3,7 +3,8 @@
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::{Arc, Once};
-use std::{fs, io};
+use std::time::Duration;
+use std::{fs, io, thread};
 
 use bytes::{Buf, Bytes, BytesMut};
 use rustix::fs::{Advice, AtFlags, OFlags, StatxFlags, fadvise, fcntl_setfl, statx};
@@ -13,8 +14,13 @@ use super::{unblock, uring};
 
 /// The alignment of the address, offset and length of every transfer.
 const ALIGN_BYTES: usize = 4096;
+/// The pause before a transfer is repeated after `EAGAIN` or `EINTR`.
+const RETRY_PAUSE: Duration = Duration::from_millis(1);
 
 /// An open file. Both back ends open it with the same flags, so its writes are equally durable.
+///
+/// It has a shared lock (flock). A write in the ring can outlast a killed process, but keeps its file open.
+/// So the lock is free only once all writes have ended.
 pub(crate) struct File {
     file: Arc<fs::File>,
     /// The device and the inode.
@@ -22,6 +28,9 @@ pub(crate) struct File {
 }
 
 impl File {
+    /// `O_DSYNC`. rustix's `OFlags::DSYNC` is `O_SYNC`, with which each write also commits the journal.
+    pub(crate) const DSYNC: OFlags = OFlags::from_bits_retain(nix::libc::O_DSYNC.cast_unsigned());
+
     /// Opens a file for reading and writing. `flags` are added to those of `open`.
     pub(crate) async fn open(path: &Path, flags: OFlags) -> io::Result<File> {
         let path = path.to_owned();
@@ -29,6 +38,7 @@ impl File {
             let mut options = fs::File::options();
             options.read(true).write(true).mode(0o600).custom_flags(flags.bits().cast_signed());
             let file = options.open(&path)?;
+            retry(|| file.lock_shared())?;
             if !enable_direct_io(&file) {
                 static REPORTED: Once = Once::new();
                 let file = path.display();
@@ -41,27 +51,31 @@ impl File {
     }
 
     /// Writes `parts`, then zeros up to `padded_bytes`. `offset` and `padded_bytes` must be
-    /// multiples of 4096. A short write is an error.
+    /// multiples of 4096.
     pub(crate) async fn write(
         &self,
         offset: u64,
         parts: &[Bytes],
         padded_bytes: usize,
     ) -> io::Result<()> {
-        let (file, mut buffer) = (Arc::clone(&self.file), aligned(padded_bytes));
-        parts.iter().for_each(|part| buffer.extend_from_slice(part));
-        assert!(buffer.len() <= padded_bytes, "the parts fit");
-        buffer.resize(padded_bytes, 0);
-        let written = match uring::is_current() {
-            true => Request::write(file, buffer, offset).await?,
-            false => unblock(move || file.write_at(&buffer, offset)).await?,
+        let lend = || {
+            let mut buffer = aligned(padded_bytes);
+            parts.iter().for_each(|part| buffer.extend_from_slice(part));
+            assert!(buffer.len() <= padded_bytes, "the parts fit");
+            buffer.resize(padded_bytes, 0);
+            (Arc::clone(&self.file), buffer)
         };
-        if written == padded_bytes {
-            return Ok(());
+        if uring::is_current() {
+            let (file, buffer) = lend();
+            match Request::write(file, buffer, offset).await {
+                Ok(written) if written == padded_bytes => return Ok(()),
+                Err(error) if !is_transient(&error) => return Err(error),
+                // A blocking call completes the write, or names the cause, such as a full disk.
+                _ => {}
+            }
         }
-        // A full disk cuts a write short without an error.
-        let message = format!("only {written} of {padded_bytes} bytes at {offset} were written");
-        Err(io::Error::new(io::ErrorKind::WriteZero, message))
+        let (file, buffer) = lend();
+        unblock(move || write_whole(&*file, &buffer, offset)).await
     }
 
     /// Makes the file's data and length durable.
@@ -91,6 +105,31 @@ impl File {
     }
 }
 
+fn write_whole(file: &impl FileExt, bytes: &[u8], offset: u64) -> io::Result<()> {
+    let mut done = 0;
+    while done < bytes.len() {
+        match retry(|| file.write_at(&bytes[done..], offset + done as u64))? {
+            0 => return Err(io::ErrorKind::WriteZero.into()),
+            written => done += written,
+        }
+    }
+    Ok(())
+}
+
+/// Repeats a blocking call while its error is transient. If that never ends, the disk counts as hung.
+fn retry<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    loop {
+        match call() {
+            Err(error) if is_transient(&error) => thread::sleep(RETRY_PAUSE),
+            result => return result,
+        }
+    }
+}
+
+fn is_transient(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted)
+}
+
 /// Sets `O_DIRECT`, unless the kernel refuses it or reports sectors above [`ALIGN_BYTES`].
 fn enable_direct_io(file: &fs::File) -> bool {
     // The alignments are 0 before Linux 6.1, whose sectors are never larger than a page.
@@ -115,7 +154,7 @@ fn read_into(
     len_bytes: usize,
 ) -> io::Result<Bytes> {
     let skipped = (offset % ALIGN_BYTES as u64) as usize;
-    let read = file.read_at(&mut buffer, offset - skipped as u64)?;
+    let read = retry(|| file.read_at(&mut buffer, offset - skipped as u64))?;
     Ok(buffer.freeze().slice(skipped.min(read)..read.min(skipped + len_bytes)))
 }
 
@@ -125,4 +164,77 @@ fn aligned(len_bytes: usize) -> BytesMut {
     buffer.resize(buffer.as_ptr().align_offset(ALIGN_BYTES), 0);
     buffer.advance(buffer.len());
     buffer
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use rustix::fs::{MemfdFlags, memfd_create};
+    use rustix::io::Errno;
+
+    use super::*;
+    use crate::runtime::{Io, block_on};
+    use crate::skip;
+
+    /// The results of the next writes, and the bytes so far.
+    struct Scripted(RefCell<(Vec<rustix::io::Result<usize>>, String)>);
+
+    impl FileExt for Scripted {
+        fn read_at(&self, _: &mut [u8], _: u64) -> io::Result<usize> {
+            unreachable!("a write reads nothing")
+        }
+
+        fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<usize> {
+            let (results, text) = &mut *self.0.borrow_mut();
+            assert_eq!(offset, text.len() as u64);
+            let written = results.remove(0)?;
+            text.push_str(str::from_utf8(&bytes[..written]).unwrap());
+            Ok(written)
+        }
+    }
+
+    #[test]
+    fn short_and_interrupted_writes_are_continued_and_failed_ones_are_not() {
+        for (results, error, text) in [
+            (vec![Ok(1), Err(Errno::AGAIN), Ok(2), Err(Errno::INTR), Ok(1)], None, ">abcd"),
+            (vec![Ok(1), Err(Errno::IO), Ok(3)], Some(Some(Errno::IO)), ">a"),
+            (vec![Ok(2), Err(Errno::NOSPC), Ok(2)], Some(Some(Errno::NOSPC)), ">ab"),
+            (vec![Ok(0), Ok(4)], Some(None), ">"),
+        ] {
+            let file = Scripted(RefCell::new((results, ">".to_owned())));
+            let found = write_whole(&file, b"abcd", 1).err().map(|it| Errno::from_io_error(&it));
+            assert_eq!((found, &file.0.into_inner().1[..]), (error, text));
+        }
+    }
+
+    #[test]
+    fn a_write_that_the_ring_ends_with_eagain_is_completed() {
+        skip::unless!(skip::io_uring());
+        // The ring does not wait for such a file, but `pwrite` does.
+        let memory = fs::File::from(memfd_create("test", MemfdFlags::CLOEXEC).unwrap());
+        fcntl_setfl(&memory, OFlags::NONBLOCK).unwrap();
+        let file = File { file: Arc::new(memory), id: (0, 0) };
+        let test = async {
+            file.write(4096, &["data".into()], 4096).await.unwrap();
+            assert_eq!(file.read_at(4096, 4).await.unwrap(), "data");
+        };
+        block_on(Io::Uring, test).unwrap();
+    }
+
+    #[test]
+    fn a_write_that_a_full_disk_cuts_short_fails_with_that_cause() {
+        skip::unless!(skip::mounts());
+        let volume = skip::Volume::new(64 << 10);
+        for io in [Io::Auto, Io::Epoll] {
+            let write = async {
+                let file = File::open(&volume.path("file"), OFlags::CREATE | OFlags::TRUNC).await?;
+                file.write(0, &[], 128 << 10).await
+            };
+            assert_eq!(
+                block_on(io, write).unwrap().unwrap_err().kind(),
+                io::ErrorKind::StorageFull
+            );
+        }
+    }
 }

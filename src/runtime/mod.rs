@@ -56,7 +56,7 @@ pub enum Io {
 pub fn block_on<T>(io: Io, main: impl Future<Output = T>) -> io::Result<T> {
     tracing::trace!(%io, "starting an executor");
     if io != Io::Epoll {
-        match uring::Executor::new() {
+        match ring::Features::detect().and_then(uring::Executor::new) {
             Ok(executor) => {
                 let disk_threads = with_disk_threads().build()?;
                 let _entered = disk_threads.enter();

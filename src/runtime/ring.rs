@@ -1,4 +1,8 @@
 //! The ring and the timers of an executor. One system call submits all requests of a turn and sleeps.
+//!
+//! The kernel counts a sleep in the ring as iowait and I/O pressure while any request is pending, and the
+//! polls of sockets always are. Only the wait for a write should count. Other sleeps have the flag
+//! `NO_IOWAIT`, or use `ppoll` on a kernel without it.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -11,8 +15,8 @@ use std::{fs, io, mem};
 
 use bytes::BytesMut;
 use io_uring::types::{Fd, SubmitArgs, Timespec};
-use io_uring::{IoUring, opcode, squeue};
-use nix::poll::PollFlags;
+use io_uring::{EnterFlags, IoUring, opcode, squeue};
+use nix::poll::{PollFd, PollFlags, ppoll};
 use rustix::io::Errno;
 use slab::Slab;
 
@@ -27,20 +31,30 @@ const LAZINESS: Duration = Duration::from_millis(60);
 
 pub(super) struct Ring {
     ring: IoUring,
-    /// Linux takes a timeout with the system call since 5.11. Before, the timeout is a request.
-    pub(super) takes_timeout: bool,
+    features: Features,
     requests: Slab<State>,
+    /// The number of writes in flight.
+    writes: usize,
     /// The punctual timers, and the lazy ones.
     timers: [BTreeMap<(Instant, u64), Waker>; 2],
     started_timers: u64,
+}
+
+/// The optional features of `io_uring_enter`. Distributions backport them, so versions prove nothing.
+#[derive(Clone, Copy)]
+pub(super) struct Features {
+    /// It takes a timeout, as from Linux 5.11.
+    pub(super) timeout: bool,
+    /// It takes `NO_IOWAIT`, as from Linux 6.15.
+    pub(super) no_iowait: bool,
 }
 
 struct State {
     /// `None` once the request was dropped.
     waker: Option<Waker>,
     result: Option<i32>,
-    /// What the kernel uses until the request completes.
-    _lent: Option<Box<dyn Any>>,
+    /// The file and the buffer of a write, which the kernel uses until it completes.
+    lent: Option<Box<dyn Any>>,
 }
 
 /// A request to the kernel. Dropping it cancels it.
@@ -54,17 +68,29 @@ pub struct Timer {
     number: Option<u64>,
 }
 
+impl Features {
+    pub(super) fn detect() -> io::Result<Features> {
+        let ring = IoUring::new(1)?;
+        let params = ring.params();
+        Ok(Features {
+            timeout: params.is_feature_ext_arg(),
+            no_iowait: params.is_feature_no_iowait(),
+        })
+    }
+}
+
 impl Ring {
-    pub(super) fn new() -> io::Result<Ring> {
-        let (mut deferred, mut cooperative) = (IoUring::builder(), IoUring::builder());
-        // With these flags of Linux 6.1 and 5.19, a completion does not interrupt the thread.
-        deferred.setup_single_issuer().setup_defer_taskrun().setup_taskrun_flag();
-        cooperative.setup_coop_taskrun();
-        let ring = deferred.build(ENTRIES).or_else(|_| cooperative.build(ENTRIES));
-        let ring = ring.or_else(|_| IoUring::new(ENTRIES))?;
-        let takes_timeout = ring.params().is_feature_ext_arg();
+    pub(super) fn new(features: Features) -> io::Result<Ring> {
+        let mut builder = IoUring::builder();
+        // With these flags, a completion does not interrupt the thread. Deferred work runs only within
+        // `io_uring_enter`, so it does not suit a thread that sleeps in `ppoll`.
+        match features.no_iowait {
+            true => builder.setup_single_issuer().setup_defer_taskrun().setup_taskrun_flag(),
+            false => builder.setup_coop_taskrun(),
+        };
+        let ring = builder.build(ENTRIES).or_else(|_| IoUring::new(ENTRIES))?;
         let (requests, timers) = Default::default();
-        Ok(Ring { ring, takes_timeout, requests, timers, started_timers: 0 })
+        Ok(Ring { ring, features, requests, writes: 0, timers, started_timers: 0 })
     }
 
     /// Submits the requests. If it `may_sleep`, waits for a completion or the next timer. Adds the
@@ -75,8 +101,8 @@ impl Ring {
         match next.map(|at| at.saturating_duration_since(Instant::now())) {
             _ if !may_sleep => expect_entered(self.ring.submit()),
             Some(Duration::ZERO) => expect_entered(self.ring.submit()),
-            Some(timeout) => self.sleep(&timeout.into()),
-            None => expect_entered(self.ring.submit_and_wait(1)),
+            timeout if self.can_sleep_in_ring() => self.sleep_in_ring(timeout),
+            timeout => self.sleep_in_poll(timeout),
         }
         // A timer that ends later must wait for another look at the completions.
         let now = Instant::now();
@@ -98,17 +124,32 @@ impl Ring {
         }
     }
 
-    #[allow(unsafe_code, reason = "the kernel reads the timeout")]
-    fn sleep(&mut self, timeout: &Timespec) {
-        if self.takes_timeout {
-            let args = SubmitArgs::new().timespec(timeout);
-            return expect_entered(self.ring.submitter().submit_with_args(1, &args));
+    fn can_sleep_in_ring(&self) -> bool {
+        self.features.timeout && (self.features.no_iowait || self.writes > 0)
+    }
+
+    #[allow(unsafe_code, reason = "the safe calls take no flags")]
+    fn sleep_in_ring(&mut self, timeout: Option<Duration>) {
+        let mut flags = EnterFlags::GETEVENTS | EnterFlags::EXT_ARG;
+        flags.set(EnterFlags::NO_IOWAIT, self.writes == 0);
+        let (timeout, count) = (timeout.map(Timespec::from), self.ring.submission().len() as u32);
+        let args = timeout.as_ref().map_or(SubmitArgs::new(), |it| SubmitArgs::new().timespec(it));
+        // SAFETY: `SubmitArgs` has the layout that `EXT_ARG` announces, and its timeout outlives the call.
+        expect_entered(unsafe { self.ring.submitter().enter(count, 1, flags.bits(), Some(&args)) });
+    }
+
+    #[allow(unsafe_code, reason = "the ring has only a raw descriptor")]
+    fn sleep_in_poll(&mut self, timeout: Option<Duration>) {
+        if !self.ring.submission().is_empty() {
+            expect_entered(self.ring.submit());
         }
-        let entry = opcode::Timeout::new(timeout).count(1).build().user_data(IGNORED);
-        // SAFETY: the kernel copies the timeout when it takes the request, at the latest in `flush`.
-        unsafe { self.push(&entry) };
-        expect_entered(self.ring.submit_and_wait(1));
-        self.flush();
+        if self.ring.submission().is_empty() && self.ring.completion().is_empty() {
+            // SAFETY: the ring outlives this call.
+            let fd = unsafe { BorrowedFd::borrow_raw(self.ring.as_raw_fd()) };
+            let polled =
+                ppoll(&mut [PollFd::new(&fd, PollFlags::POLLIN)], timeout.map(Into::into), None);
+            expect_entered(polled.map(|_| 0).map_err(Into::into));
+        }
     }
 
     fn has_more(&mut self) -> bool {
@@ -121,6 +162,7 @@ impl Ring {
             let key = completion.user_data() as usize;
             let request = &mut self.requests[key];
             request.result = Some(completion.result());
+            self.writes -= usize::from(request.lent.is_some());
             match request.waker.take() {
                 Some(waker) => woken.push(waker),
                 None => drop(self.requests.remove(key)),
@@ -128,9 +170,9 @@ impl Ring {
         }
     }
 
-    /// Makes room for the two requests that the executor adds before it sleeps, so that adding them wakes no task.
+    /// Makes room for the request that the executor adds before it sleeps, so that adding it wakes no task.
     pub(super) fn make_room(&mut self) {
-        if self.ring.submission().len() + 2 > ENTRIES as usize {
+        if self.ring.submission().is_full() {
             self.flush();
         }
     }
@@ -160,7 +202,8 @@ impl Ring {
     /// `entry` must name only memory that `lent` owns.
     #[allow(unsafe_code, reason = "the kernel uses memory of the caller")]
     unsafe fn start(&mut self, entry: squeue::Entry, lent: Option<Box<dyn Any>>) -> Request {
-        let state = State { waker: Some(Waker::noop().clone()), result: None, _lent: lent };
+        self.writes += usize::from(lent.is_some());
+        let state = State { waker: Some(Waker::noop().clone()), result: None, lent };
         let key = self.requests.insert(state);
         // SAFETY: `lent` is dropped only after the completion.
         unsafe { self.push(&entry.user_data(key as u64)) };
@@ -182,7 +225,7 @@ fn expect_entered(result: io::Result<usize>) {
         Errno::from_io_error(&error),
         Some(Errno::TIME | Errno::INTR | Errno::BUSY | Errno::AGAIN)
     );
-    assert!(is_passing, "io_uring_enter failed: {error}");
+    assert!(is_passing, "a system call on the ring failed: {error}");
 }
 
 #[allow(unsafe_code, reason = "requests to the kernel")]
@@ -304,7 +347,7 @@ mod tests {
         skip::unless!(skip::io_uring());
         let (ended, end) = mpsc::channel();
         thread::spawn(move || {
-            let mut ring = Ring::new().unwrap();
+            let mut ring = Ring::new(Features::detect().unwrap()).unwrap();
             set_stale_flag(&ring.ring);
             assert!(ring.has_more());
             ring.turn(false, &mut Vec::new());

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_lite::future::{pending, yield_now};
@@ -14,6 +14,16 @@ use super::*;
 fn on_both(test: impl AsyncFn()) {
     for io in [Io::Auto, Io::Epoll] {
         block_on(io, test()).expect("an executor");
+    }
+    // io_uring also runs as on older kernels.
+    let Ok(found) = ring::Features::detect() else { return };
+    for timeout in [found.timeout, false] {
+        let disk_threads = with_disk_threads().build().unwrap();
+        let _entered = disk_threads.enter();
+        match uring::Executor::new(ring::Features { timeout, no_iowait: false }) {
+            Ok(executor) => executor.run(test()),
+            Err(error) => crate::skip::report(&format!("needs io_uring ({error})")),
+        }
     }
 }
 
@@ -175,16 +185,43 @@ fn a_timer_ends_only_after_all_ready_sockets_were_noticed() {
 }
 
 #[test]
-fn timers_end_on_kernels_that_take_the_timeout_as_a_request() {
-    crate::skip::unless!(crate::skip::io_uring());
-    let test = async {
-        uring::with_ring(|ring| ring.takes_timeout = false);
+fn timers_end_after_their_time() {
+    on_both(async || {
         for after in [0, 1, 20].map(Duration::from_millis) {
-            let began = std::time::Instant::now();
+            let began = Instant::now();
             futures_lite::future::zip(Timer::lazy(after), unblock(|| ())).await;
             Timer::new(after).await;
             assert!(began.elapsed() >= 2 * after);
         }
-    };
-    block_on(Io::Uring, test).unwrap();
+    });
+}
+
+#[test]
+fn an_executor_without_a_write_in_flight_does_not_sleep_as_iowait() {
+    use nix::libc::{SYS_io_uring_enter, SYS_ppoll};
+    crate::skip::unless!(crate::skip::io_uring());
+    on_both(async || {
+        if !uring::is_current() {
+            return;
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let file = File::open(&dir.path().join("file"), OFlags::CREATE).await.unwrap();
+        file.write(0, &[], 4096).await.unwrap();
+        let path = format!("/proc/self/task/{}/syscall", nix::unistd::gettid());
+        let deadline = Instant::now() + Duration::from_secs(30);
+        let is_iowait = move || loop {
+            let call = std::fs::read_to_string(&path).unwrap();
+            let words = Vec::from_iter(call.split(' '));
+            if words[0] == SYS_ppoll.to_string() {
+                return false;
+            }
+            // The third argument is the number of completions to wait for.
+            if words[0] == SYS_io_uring_enter.to_string() && words[3] == "0x1" {
+                let flags = u32::from_str_radix(&words[4][2..], 16).unwrap();
+                return flags & io_uring::EnterFlags::NO_IOWAIT.bits() == 0;
+            }
+            assert!(Instant::now() < deadline, "the executor does not sleep: {call}");
+        };
+        assert!(!unblock(is_iowait).await);
+    });
 }

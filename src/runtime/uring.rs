@@ -3,7 +3,9 @@
 //! glommio's own reactor takes ten system calls and a barrier for each sleep, so it gets no I/O, no
 //! timer and no wake by another thread. Tasks get wakers of this module instead, which count the tasks
 //! that can run. When none can, or a time slice is over, a further task turns the ring. Some task of
-//! glommio can thus always run, and the thread sleeps only in the ring.
+//! glommio can thus always run, and the thread sleeps only for the ring.
+//!
+//! This relies on undocumented behaviour of glommio's scheduler, so `Cargo.toml` pins its version.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -22,7 +24,7 @@ use nix::sys::eventfd::{EfdFlags, eventfd};
 use slab::Slab;
 
 use super::Priority;
-use super::ring::{Request, Ring};
+use super::ring::{Features, Request, Ring};
 
 /// The time after which a busy executor looks for new I/O, and glommio chooses a queue again.
 const SLICE: Duration = Duration::from_millis(2);
@@ -79,12 +81,16 @@ pub(crate) fn probe() -> io::Result<()> {
 }
 
 impl Executor {
-    pub(super) fn new() -> io::Result<Executor> {
+    pub(super) fn new(features: Features) -> io::Result<Executor> {
         probe()?;
         let builder = LocalExecutorBuilder::default().preempt_timer(UNUSED_SLICE).io_memory(0);
         let executor = builder.make().map_err(|error| io::Error::other(error.to_string()))?;
         let bell = eventfd(0, EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?;
-        Ok(Executor(executor, Ring::new()?, Arc::new(Inbox { state: Mutex::default(), bell })))
+        Ok(Executor(
+            executor,
+            Ring::new(features)?,
+            Arc::new(Inbox { state: Mutex::default(), bell }),
+        ))
     }
 
     pub(super) fn run<T>(self, main: impl Future<Output = T>) -> T {

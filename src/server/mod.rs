@@ -88,7 +88,7 @@ pub fn run(mut settings: Settings) -> Result<(), ServeError> {
     let Some(own) = own.map_or(Some(None), |found| found.map(Some)) else { return Ok(()) };
     let checks = preflight::run_at(&settings, own.clone());
     report(&checks)?;
-    let mut lock = plan::lock(&settings)?;
+    let Some(mut lock) = plan::lock(&settings, &shared)? else { return Ok(()) };
     let own = own.transpose()?;
     let mut listeners = settings.network.listeners(own);
     let _ports = listeners.choose_ports().map_err(|error| cannot_listen("port 0", error))?;

@@ -9,7 +9,7 @@ use rustix::rand::{GetRandomFlags, getrandom};
 use super::data_dir::{self, Damage, Lock, StdFiles};
 use super::disk::StdDisk;
 use super::host::machine;
-use super::shared::Shared;
+use super::shared::{Phase, Shared};
 use super::{ServeError, Settings, cannot_open};
 use crate::replica::Bootstrap;
 use crate::replica::startup::{DirState, Home, Intent, Launch, Refusal, Remedy, Startup};
@@ -42,14 +42,15 @@ pub(super) struct Plan {
     pub(super) peers: PeerConfig,
 }
 
-/// Locks the data directory, and waits for the writes of a process that was just killed there.
-pub(super) fn lock(settings: &Settings) -> Result<Lock, ServeError> {
+/// Locks the data directory, and waits for the writes of a process that was just killed there. Returns `None`
+/// if a signal ends the wait.
+pub(super) fn lock(settings: &Settings, shared: &Shared) -> Result<Option<Lock>, ServeError> {
     let files = StdFiles::new(settings);
     let state = DirState::read(&files, data_dir::intent(settings).home).map_err(cannot_open)?;
     let home = files.path(state.home.dir());
     let lock = data_dir::lock(&settings.data_dir, &home)?;
-    StdDisk::new(&home).settle().map_err(cannot_open)?;
-    Ok(lock)
+    let settled = StdDisk::new(&home).settle(|| shared.has_reached(Phase::Draining));
+    Ok(settled.map_err(cannot_open)?.then_some(lock))
 }
 
 /// Runs the start in a locked directory, and returns its result. `addr` is the hint for gossip.

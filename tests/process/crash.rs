@@ -1,11 +1,15 @@
 //! Kills members with `kill -9` under load: no acknowledged write may be lost or applied twice.
 
+use std::fs;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use mokv::prng::Prng;
+use nix::libc::{O_DSYNC, O_SYNC};
+use rustix::process::Signal;
 
-use crate::cluster::{Cluster, READY_LIMIT};
+use crate::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
+use crate::etcd_flags::until_logged;
 use crate::poll::{self, ensure};
 use crate::wire::{self, StaleGetRequest};
 use crate::workload::{Ledger, Writers, verify};
@@ -17,6 +21,44 @@ const WRITERS: usize = 64;
 const ACKS: usize = 500;
 /// The time limit for writes to resume after the leader was killed.
 const RESUME_LIMIT: Duration = Duration::from_secs(1);
+
+#[tokio::test]
+async fn the_log_is_open_with_o_dsync_and_without_o_sync() {
+    let cluster = Cluster::start(1).await;
+    cluster.client().set("key", "value").await.expect("it serves");
+    let process = format!("/proc/{}", cluster.nodes[0].id());
+    let sync_flags = |fd: fs::DirEntry| {
+        let path = fs::read_link(fd.path()).ok()?;
+        let name = path.file_name()?.to_str()?;
+        let info =
+            fs::read_to_string(format!("{process}/fdinfo/{}", fd.file_name().display())).ok()?;
+        let flags = i32::from_str_radix(info.split_whitespace().nth(3)?, 8).ok()?;
+        let is_written = flags & nix::libc::O_RDWR != 0;
+        (is_written && (name.starts_with("wal-") || name == "hard-state")).then_some(flags & O_SYNC)
+    };
+    let open = fs::read_dir(format!("{process}/fd")).expect("the process runs");
+    assert_eq!(Vec::from_iter(open.flatten().filter_map(sync_flags)), [O_DSYNC; 2]);
+}
+
+#[tokio::test]
+async fn a_server_starts_only_after_the_writes_of_its_predecessor_and_can_be_stopped_before() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.client().set("key", "value").await.expect("it serves");
+    // A write in flight holds this lock.
+    let written = fs::File::open(cluster.nodes[0].data_dir.join("log-end")).expect("it exists");
+    written.lock_shared().expect("the server's lock is shared");
+    cluster.kill(0);
+    cluster.start_node(0);
+    let mut waiting = cluster.take_process(0);
+    until_logged(&waiting, "waiting for a write of an earlier process").await;
+    assert!(std::net::TcpStream::connect(&cluster.nodes[0].rpc_addr).is_err());
+    waiting.signal(Signal::TERM);
+    assert!(poll::until_exit(&mut waiting, STOP_LIMIT).await.success());
+    cluster.start_node(0);
+    drop(written);
+    cluster.wait_until_ready().await;
+    assert_eq!(cluster.client().get("key").await.expect("it serves").value, "value");
+}
 
 #[tokio::test]
 async fn no_acknowledged_write_is_lost_or_applied_twice_when_leaders_are_killed() {

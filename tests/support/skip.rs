@@ -10,8 +10,9 @@
 #![allow(dead_code, reason = "each test program uses only some of the requirements")]
 
 use std::fs::File;
-use std::io::{self, Write};
-use std::process::Command;
+use std::io::{self, Read, Write};
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
 use std::{env, thread};
 
 use rustix::process::{Resource, getrlimit};
@@ -64,6 +65,33 @@ pub(crate) fn root() -> Requirement {
 /// Requires that `unshare --map-root-user --mount` can mount file systems.
 pub(crate) fn mounts() -> Requirement {
     succeeds("user namespaces", "unshare --map-root-user --mount mount -t tmpfs tmpfs /tmp")
+}
+
+/// A small filesystem, in the mount namespace of a child. It requires [`mounts`].
+pub(crate) struct Volume(Child);
+
+impl Volume {
+    pub(crate) fn new(size_bytes: usize) -> Volume {
+        let script =
+            format!("mount -t tmpfs -o size={size_bytes} tmpfs /tmp; cd /tmp; echo; read end");
+        let mut command = Command::new("unshare");
+        command.args(["--map-root-user", "--mount", "sh", "-ec", &script]);
+        let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
+        let mut volume = Volume(child.expect("unshare can be started"));
+        volume.0.stdout.take().expect("it is piped").read_exact(&mut [0]).expect("it mounts");
+        volume
+    }
+
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        format!("/proc/{}/cwd/{name}", self.0.id()).into()
+    }
+}
+
+impl Drop for Volume {
+    fn drop(&mut self) {
+        // This closes the child's input first.
+        let _ = self.0.wait();
+    }
 }
 
 /// Requires io_uring, with enough locked memory.

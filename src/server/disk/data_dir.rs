@@ -252,7 +252,7 @@ impl DataDir {
         }
         let path = self.path(file);
         // With `O_DSYNC`, a write completes when it is durable.
-        let flags = if is_durable(&file) { OFlags::DSYNC } else { OFlags::empty() };
+        let flags = if is_durable(&file) { runtime::File::DSYNC } else { OFlags::empty() };
         let open = runtime::File::open(&path, flags).await;
         let open = Rc::new(open.map_err(failed("open", &path))?);
         self.keep_open(file, Rc::clone(&open));
@@ -383,7 +383,7 @@ pub(crate) fn failed(action: &str, path: &Path) -> impl FnOnce(io::Error) -> io:
     move |source| {
         let cause = format!("cannot {action} {}: {source}", path.display());
         match source.kind() {
-            // On a full disk a direct write is short.
+            // A full disk may also take no byte without an error.
             ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::WriteZero => {
                 io::Error::new(ErrorKind::StorageFull, format!("disk full: {cause}"))
             }

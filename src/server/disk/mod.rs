@@ -24,10 +24,9 @@
 //! A start reads through the page cache, because it reads the log twice: to verify it, and to apply it.
 //!
 //! # Failures
-//! Every result is checked, also for short writes: on a full disk a direct write may be short while
-//! a later sync reports success. After a failed op the server stops, unless the disk is full and
-//! the op can wait for room. Nothing else is retried: the effect of the failed op is unknown, so
-//! the server recovers from the disk.
+//! A write is continued after `EAGAIN`, `EINTR` or a short count. After any other error the server
+//! stops, unless the disk is full and the op can wait for room. The effect of the failed op is unknown,
+//! so the server recovers from the disk.
 
 mod data_dir;
 mod std_disk;

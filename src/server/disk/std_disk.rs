@@ -1,9 +1,11 @@
 //! Reads a data directory before any executor runs.
 
-use std::fs::{self, File, OpenOptions};
-use std::io;
+use std::collections::BTreeSet;
+use std::fs::{self, File, OpenOptions, TryLockError};
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{io, thread};
 
 use rustix::buffer::spare_capacity;
 use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
@@ -14,6 +16,8 @@ use crate::storage::{Disk, FileName, UNREADABLE};
 
 /// The largest unit of the page cache.
 const CACHE_UNIT_BYTES: u64 = 2 << 20;
+/// The interval at which a start looks whether an earlier process still writes a file.
+const SETTLE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A data directory, read with blocking calls.
 #[derive(Clone, Debug)]
@@ -28,25 +32,41 @@ impl StdDisk {
         StdDisk { dir: dir.to_owned() }
     }
 
-    /// Waits for the writes of a process that was just killed. The kernel may still execute them,
-    /// and data that was read before could change.
+    /// Waits for the writes of a process that was just killed. The kernel may still execute them, and they
+    /// would overwrite newer data. Returns false if `is_stopping` ends the wait.
     ///
     /// # Errors
-    /// When a file cannot be opened.
-    pub(crate) fn settle(&self) -> io::Result<()> {
-        let names = self.list()?;
-        for file_name in names.iter().filter_map(|name| FileName::parse(name)).filter(is_durable) {
-            let file = OpenOptions::new().write(true).open(self.path(file_name))?;
-            let modified = file.metadata()?.modified()?;
-            // `fallocate` waits for direct writes in flight before it looks at the file. Its errors
-            // do not matter, because the first byte is already allocated.
-            if let Err(error) = fallocate(&file, FallocateFlags::KEEP_SIZE, 0, 1) {
-                tracing::debug!(%file_name, %error, "cannot wait for the writes of an earlier process");
+    /// When a file cannot be opened or locked.
+    pub(crate) fn settle(&self, is_stopping: impl Fn() -> bool) -> io::Result<bool> {
+        let names = BTreeSet::from_iter(self.list()?.iter().filter_map(|it| FileName::parse(it)));
+        for name in names {
+            let file = match OpenOptions::new().write(true).open(self.path(name)) {
+                // A snapshot may be read-only.
+                Err(error)
+                    if error.kind() == io::ErrorKind::PermissionDenied && !is_durable(&name) =>
+                {
+                    continue;
+                }
+                file => file?,
+            };
+            let mut is_reported = false;
+            while is_open_for_writes(&file)? {
+                if is_stopping() {
+                    return Ok(false);
+                }
+                if !std::mem::replace(&mut is_reported, true) {
+                    tracing::warn!(
+                        file = %self.path(name).display(),
+                        "waiting for a write of an earlier process; if this lasts, check the disk"
+                    );
+                }
+                thread::sleep(SETTLE_INTERVAL);
             }
-            // A start judges a directory of 0.3.0 by these times. Only a file's owner can keep them.
-            let _ = file.set_modified(modified);
+            if let Err(error) = wait_for_direct_writes(&file) {
+                tracing::debug!(%name, %error, "cannot wait for the writes of an earlier release");
+            }
         }
-        Ok(())
+        Ok(true)
     }
 
     fn path(&self, file: FileName) -> PathBuf {
@@ -70,6 +90,25 @@ impl Disk for StdDisk {
     fn read_at(&self, file: FileName, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>> {
         read_range(&self.path(file), offset, len_bytes)
     }
+}
+
+/// Returns whether a [`runtime::File`](crate::runtime::File), or one of its writes, has its lock on `file`.
+fn is_open_for_writes(file: &File) -> io::Result<bool> {
+    match file.try_lock() {
+        Ok(()) => file.unlock().map(|()| false),
+        Err(TryLockError::WouldBlock) => Ok(true),
+        Err(TryLockError::Error(error)) => Err(error),
+    }
+}
+
+/// Covers releases up to 0.4.0, which take no such lock: `fallocate` waits for direct writes in flight.
+/// Keeps the time of the file, by which a start judges a directory of 0.3.0.
+fn wait_for_direct_writes(file: &File) -> io::Result<()> {
+    let modified = file.metadata()?.modified()?;
+    // Only the owner of a file can put its time back.
+    file.set_modified(modified)?;
+    let waited = fallocate(file, FallocateFlags::KEEP_SIZE, 0, 1);
+    file.set_modified(modified).and(waited.map_err(Into::into))
 }
 
 /// Reads `len_bytes` at `offset`, or fewer if the file ends before.

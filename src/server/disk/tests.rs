@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use bytes::Bytes;
 
@@ -26,7 +27,6 @@ fn on_executor<F: Future<Output = ()>>(test: impl FnOnce() -> F) {
 
 fn recover(dir: &Path) -> Recovered {
     let disk = StdDisk::new(dir);
-    disk.settle().expect("no write is in flight");
     let recovered = Storage::recover(&disk, SEGMENT_BYTES);
     recovered.expect("a sound directory").expect("a used directory")
 }
@@ -196,4 +196,22 @@ fn a_failed_read_does_not_poison_the_disk() {
         assert_eq!(gone.expect_err("there is no such file").kind(), ErrorKind::NotFound);
         run(&disk, vec![DiskOp::SyncDir]).await;
     });
+}
+
+#[test]
+fn a_start_waits_for_each_file_that_is_open_for_writes_and_keeps_its_time() {
+    let temporary = FileName::SnapshotTemp(SnapshotSource::Local, Index(1));
+    for file in [FileName::Identity, FileName::LogEnd, FileName::Spare(1), temporary] {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, next) = (dir.path().join(file.to_string()), StdDisk::new(dir.path()));
+        on_executor(async || {
+            let disk = DataDir::open(dir.path()).unwrap();
+            run(&disk, vec![DiskOp::Create { file, len_bytes: 4096 }, DiskOp::Sync { file }]).await;
+            assert!(!next.settle(|| true).unwrap(), "{file}");
+        });
+        fs::File::open(&path).unwrap().set_modified(UNIX_EPOCH).unwrap();
+        let deadline = Instant::now() + Duration::from_secs(30);
+        assert!(next.settle(|| Instant::now() > deadline).unwrap(), "{file}");
+        assert_eq!(path.metadata().unwrap().modified().unwrap(), UNIX_EPOCH);
+    }
 }
