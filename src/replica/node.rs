@@ -359,7 +359,7 @@ impl<R> Replica<R> {
         }
     }
 
-    fn is_leader(&self) -> bool {
+    pub(crate) fn is_leader(&self) -> bool {
         self.leadership.is_local()
     }
 

@@ -2,17 +2,21 @@
 //!
 //! The thread looks at the path before each write, so it follows a rotation without a signal. Lines that
 //! are dropped leave a line with their number.
+//!
+//! A file ends with a whole line. Space is reserved before each write, and the start of a line that a failed
+//! write or a crash has left is cut off. Where that is impossible, as in a pipe, the line is completed later.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Seek, SeekFrom, Write};
 use std::os::fd::AsFd;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, SystemTime};
 
-use rustix::fs::OFlags;
+use rustix::fs::{FallocateFlags, OFlags, fallocate};
+use rustix::io::Errno;
 use signal_hook::consts::SIGHUP;
 
 use super::spool::{self, Spool};
@@ -21,6 +25,12 @@ use super::spool::{self, Spool};
 const BATCH_PAUSE: Duration = Duration::from_millis(50);
 /// The interval at which an idle thread closes a rotated file, and tries to report dropped lines.
 const IDLE_PAUSE: Duration = Duration::from_secs(5);
+/// The space that is kept for a count of dropped lines, so that a file on a full disk still shows the gap.
+const COUNT_BYTES: usize = 80;
+/// The longest torn line that is cut off. Release 0.4.0 writes lines of several MB.
+const MAX_TORN_BYTES: u64 = 16 << 20;
+/// The start of every line.
+const LINE_START: &[u8] = b"{\"time\":\"";
 
 /// Holds about 60,000 puts.
 pub(super) static LINES: Spool = Spool::new(16 << 20);
@@ -29,7 +39,7 @@ pub(super) static LINES: Spool = Spool::new(16 << 20);
 struct AuditFile {
     path: PathBuf,
     file: Option<File>,
-    /// The rest of a line of which a full disk has taken only the start.
+    /// The rest of a line whose start was written, and could not be cut off.
     torn: Vec<u8>,
     /// The dropped lines that the file has a count of.
     reported: u64,
@@ -43,7 +53,7 @@ pub(super) fn start(path: &Path) -> Result<(), String> {
     use ErrorKind::{IsADirectory, NotADirectory, NotFound, PermissionDenied, ReadOnlyFilesystem};
     let fault =
         |error| format!("audit-log: {}: {error}; give a file that can be written", path.display());
-    let file = match open(path).map_err(|error| (error.kind(), error)) {
+    let file = match open(path, &LINES).map_err(|error| (error.kind(), error)) {
         Err((
             NotFound | PermissionDenied | IsADirectory | NotADirectory | ReadOnlyFilesystem,
             error,
@@ -83,9 +93,21 @@ impl AuditFile {
 
     /// Appends whole lines, after the count of those that `spool` has dropped. Adds its own losses to that.
     fn write(&mut self, mut text: &[u8], spool: &Spool) -> io::Result<()> {
-        let result = self.prepare(spool).and_then(|()| self.append(&mut text));
+        let ready = self.prepare(spool).and_then(|()| self.reserve(text.len()));
+        let result = ready.and_then(|()| self.append(&mut text));
         spool.count_dropped(text.iter().filter(|byte| **byte == b'\n').count() as u64);
-        result
+        // The process may end before the next write.
+        result.inspect_err(|_| drop(self.prepare(spool)))
+    }
+
+    /// Fails if the disk is known to lack room for `len_bytes` and a count of dropped lines.
+    fn reserve(&self, len_bytes: usize) -> io::Result<()> {
+        let Some(file) = self.file.as_ref().filter(|_| len_bytes > 0) else { return Ok(()) };
+        let (end, len_bytes) = (file.metadata()?.len(), (len_bytes + COUNT_BYTES) as u64);
+        match fallocate(file, FallocateFlags::KEEP_SIZE, end, len_bytes) {
+            Err(full @ (Errno::NOSPC | Errno::DQUOT)) => Err(full.into()),
+            _ => Ok(()),
+        }
     }
 
     /// Opens the file that is at the path now, and brings it up to date with earlier failures.
@@ -97,9 +119,9 @@ impl AuditFile {
             .as_ref()
             .is_some_and(|it| Some(identity(it)) == at_path.as_ref().map(identity));
         let is_linked = open_one.as_ref().is_some_and(|it| it.nlink() > 0);
-        let mut is_new = open_one.is_some_and(|it| it.len() == 0);
+        let mut is_new = open_one.is_some_and(|it| it.is_file() && it.len() == 0);
         if !is_same {
-            match open(&self.path) {
+            match open(&self.path, spool) {
                 Ok(file) => (self.file, is_new) = (Some(file), true),
                 // The renamed file is better than none.
                 Err(_) if is_linked => {}
@@ -126,11 +148,15 @@ impl AuditFile {
         result
     }
 
-    /// Appends lines, and leaves in `text` those of which nothing was written.
+    /// Appends lines, and leaves in `text` those of which the file has nothing.
     fn append(&mut self, text: &mut &[u8]) -> io::Result<()> {
         let (whole, file) = (*text, self.file.as_ref().ok_or(ErrorKind::NotFound)?);
         let result = spool::write_all(file, text);
-        if whole[..whole.len() - text.len()].last().is_some_and(|byte| *byte != b'\n') {
+        let written = &whole[..whole.len() - text.len()];
+        let torn_bytes = last_line(written).len();
+        if torn_bytes == 0 || cut_off(file, torn_bytes).is_ok() {
+            *text = &whole[written.len() - torn_bytes..];
+        } else {
             let end = text.iter().position(|byte| *byte == b'\n').map_or(text.len(), |at| at + 1);
             self.torn = text[..end].to_vec();
             *text = &text[end..];
@@ -139,7 +165,40 @@ impl AuditFile {
     }
 }
 
-fn open(path: &Path) -> io::Result<File> {
+/// Returns what follows the last line break.
+fn last_line(text: &[u8]) -> &[u8] {
+    text.rsplit(|byte| *byte == b'\n').next().unwrap_or_default()
+}
+
+/// Removes the bytes before the file's offset, unless another writer has appended to them.
+fn cut_off(mut file: &File, len_bytes: usize) -> io::Result<()> {
+    let end = file.stream_position()?;
+    let is_last = end == file.metadata()?.len();
+    let start = end.checked_sub(len_bytes as u64).filter(|_| is_last).ok_or(ErrorKind::Other)?;
+    file.set_len(start)?;
+    file.seek(SeekFrom::Start(start)).map(drop)
+}
+
+/// Drops a line that an earlier process has torn. Other text stays, and gets its line break.
+fn mend(mut file: &File, path: &Path, spool: &Spool) -> io::Result<()> {
+    // Pipes fail here, and devices are empty.
+    let end = file.seek(SeekFrom::End(0))?;
+    let read_last = |len_bytes: u64| {
+        let mut bytes = vec![0; len_bytes as usize];
+        File::open(path)?.read_exact_at(&mut bytes, end - len_bytes).map(|()| bytes)
+    };
+    if end == 0 || read_last(1)? == b"\n" {
+        return Ok(());
+    }
+    let tail = read_last(end.min(MAX_TORN_BYTES))?;
+    let line = last_line(&tail);
+    // A power loss may leave zeros.
+    let is_own = line.iter().zip(LINE_START).all(|(byte, own)| byte == own || *byte == 0);
+    spool.count_dropped(is_own.into());
+    if is_own && cut_off(file, line.len()).is_ok() { Ok(()) } else { file.write_all(b"\n") }
+}
+
+fn open(path: &Path, spool: &Spool) -> io::Result<File> {
     // A second descriptor of a redirected stream would have an offset of its own, and a socket has none.
     match path.to_str() {
         Some("/dev/stdout") => return Ok(io::stdout().as_fd().try_clone_to_owned()?.into()),
@@ -148,12 +207,17 @@ fn open(path: &Path) -> io::Result<File> {
     }
     // Without that flag, a pipe would not open until it has a reader.
     let flags = OFlags::NONBLOCK.bits().cast_signed();
-    File::options().append(true).create(true).mode(0o600).custom_flags(flags).open(path)
+    let file =
+        File::options().append(true).create(true).mode(0o600).custom_flags(flags).open(path)?;
+    // The server may lack the right to read the file.
+    let _ = mend(&file, path, spool);
+    Ok(file)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::skip;
 
     fn at(path: &Path) -> AuditFile {
         AuditFile { path: path.to_owned(), file: None, torn: Vec::new(), reported: 0 }
@@ -186,7 +250,8 @@ mod tests {
         let (directory, spool) = (tempfile::tempdir().unwrap(), Spool::new(0));
         let path = directory.path().join("audit");
         let mut file = at(&path);
-        file.write(b"sta", &spool).unwrap();
+        file.write(b"", &spool).unwrap();
+        fs::write(&path, "sta").unwrap();
         file.torn = b"rt\n".to_vec();
         file.write(b"next\n", &spool).unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), "start\nnext\n");
@@ -194,5 +259,46 @@ mod tests {
         fs::write(&path, "").unwrap();
         file.write(b"", &spool).unwrap();
         assert!(fs::read_to_string(&path).unwrap().ends_with("\"dropped\":1}\n"));
+    }
+
+    /// Returns the lines of a file, with `-N` for a count of dropped ones.
+    fn lines(path: &Path) -> String {
+        let brief = |line: &str| match line.parse::<serde_json::Value>() {
+            Ok(count) if count.is_object() => format!("-{}\n", count["dropped"]),
+            _ => line.to_owned(),
+        };
+        fs::read_to_string(path).unwrap().split_inclusive('\n').map(brief).collect()
+    }
+
+    #[test]
+    fn a_line_that_an_earlier_process_has_torn_is_dropped_and_other_text_stays() {
+        let long = format!("1\n{{\"time\":\"{}", "x".repeat(1 << 20));
+        for (before, after) in [
+            ("1\n", "1\n2\n"),
+            ("{\"ti", "-1\n2\n"),
+            (&long, "1\n-1\n2\n"),
+            ("1\n\0\0\0", "1\n-1\n2\n"),
+            ("1\na note", "1\na note\n2\n"),
+        ] {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            fs::write(&file, before).unwrap();
+            at(file.path()).write(b"2\n", &Spool::new(0)).unwrap();
+            assert_eq!(lines(file.path()), after);
+        }
+    }
+
+    #[test]
+    fn a_full_disk_leaves_whole_lines_and_a_count_of_the_others() {
+        skip::unless!(skip::mounts());
+        let (volume, spool) = (skip::Volume::new(64 << 10), Spool::new(0));
+        let (path, line) = (volume.path("audit"), "x".repeat(1023) + "\n");
+        let mut file = at(&path);
+        while file.write(line.as_bytes(), &spool).is_ok() {}
+        assert_eq!(lines(&path), line.repeat(63) + "-1\n");
+        // Some filesystems reserve nothing.
+        let text = format!("1\n{line}2\n");
+        let mut rest = text.as_bytes();
+        assert_eq!(file.append(&mut rest).unwrap_err().kind(), ErrorKind::StorageFull);
+        assert_eq!((lines(&path), rest), (line.repeat(63) + "-1\n1\n", &text.as_bytes()[2..]));
     }
 }

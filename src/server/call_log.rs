@@ -10,10 +10,16 @@ use serde::Serialize;
 use super::settings::CHANGES_TARGET;
 use super::{Settings, audit};
 use crate::escape::{escape, write_json};
-use crate::service::{Occasion, Record, Source, Span, Times};
+use crate::service::{Occasion, Record, Source, Span, Times, Verdict};
 
 /// The most bytes of a key in the log.
 const MAX_KEY_BYTES: usize = 256;
+/// The longest name of a certificate in a line.
+const MAX_NAME_BYTES: usize = 512;
+/// The most JSON for the keys of an audit line. Its other fields take less than 24 KiB.
+const MAX_KEYS_JSON_BYTES: usize = 232 << 10;
+/// The same for a call without effect, which needs no right.
+const MAX_FAILED_KEYS_JSON_BYTES: usize = 8 << 10;
 
 /// The settings of these lines.
 #[derive(Clone)]
@@ -66,8 +72,8 @@ impl CallLog {
     }
 
     pub(super) fn write(&self, occasion: Occasion, record: &Record) {
-        if occasion == Occasion::Audit {
-            return audit::LINES.push(self.audit_line(record));
+        if matches!(occasion, Occasion::Audit | Occasion::Expiry) {
+            return audit::LINES.push(self.audit_line(occasion, record));
         }
         let Record { source, subject, verdict, request_bytes, response_bytes, times, .. } = record;
         let text = |text: &str| escape(text.as_bytes()).into_owned();
@@ -108,14 +114,21 @@ impl CallLog {
                 "slow call"
             ),
             Occasion::FailedLogin => log!(warn in CHANGES_TARGET, "a login has failed"),
-            Occasion::Change | Occasion::Audit => {
+            Occasion::Change | Occasion::Audit | Occasion::Expiry => {
                 log!(info in CHANGES_TARGET, "administrative change")
             }
         }
     }
 
-    fn audit_line(&self, record: &Record) -> Vec<u8> {
+    fn audit_line(&self, occasion: Occasion, record: &Record) -> Vec<u8> {
         let Record { source, subject, verdict, .. } = record;
+        let max_bytes = match verdict {
+            Verdict::Ok | Verdict::Unknown(_) => MAX_KEYS_JSON_BYTES,
+            _ => MAX_FAILED_KEYS_JSON_BYTES,
+        };
+        let mut json = Vec::new();
+        let fits = |keys: &Keys<'_>| write_json(&mut json, keys).is_ok() && json.len() <= max_bytes;
+        let keys = Vec::from_iter(subject.spans.iter().map(Keys::of).take_while(fits));
         let line = Line {
             time: audit::now(),
             member: &self.member,
@@ -123,9 +136,13 @@ impl CallLog {
             user: record.user.as_deref(),
             certificate: certificate(record),
             agent: String::from_utf8_lossy(source.as_ref().map_or(&[], |it| &it.agent)),
-            method: record.method.as_ref(),
-            keys: subject.spans.iter().map(Keys::of).collect(),
-            omitted_keys: subject.omitted,
+            method: if occasion == Occasion::Expiry {
+                "LeaseExpiry"
+            } else {
+                record.method.as_ref()
+            },
+            omitted_keys: subject.omitted + (subject.spans.len() - keys.len()) as u64,
+            keys,
             about: subject.facts.iter().map(|(name, value)| (*name, &**value)).collect(),
             outcome: verdict.into(),
             reason: verdict.reason(),
@@ -150,9 +167,56 @@ impl<'a> Keys<'a> {
 }
 
 fn certificate(record: &Record) -> Option<&str> {
-    record.source.as_ref()?.certificate.as_deref()
+    let name = record.source.as_ref()?.certificate.as_deref()?;
+    Some(&name[..name.floor_char_boundary(MAX_NAME_BYTES)])
 }
 
 fn is_zero(number: &u64) -> bool {
     *number == 0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::service::{Method, Operation, Subject};
+
+    #[test]
+    fn an_audit_line_is_bounded_and_counts_the_keys_that_it_omits() {
+        let log = CallLog { member: "node".to_owned(), has_keys: false };
+        let controls = |len_bytes| "\x01".repeat(len_bytes);
+        for (verdict, key, max_bytes, listed) in [
+            (Verdict::Ok, "k".repeat(80), 256 << 10, 1024),
+            (Verdict::Ok, controls(4096), 256 << 10, 4),
+            (Verdict::Unknown("TIMEOUT"), "\x7f".repeat(4096), 256 << 10, 4),
+            (Verdict::Refused("USER_EMPTY"), "k".repeat(4000), 32 << 10, 1),
+            (Verdict::Failed("DUPLICATE_KEY"), controls(4096), 32 << 10, 0),
+        ] {
+            let key = Cow::from(key.into_bytes());
+            let span = Span { operation: Operation::Delete, key: key.clone(), range_end: key };
+            let facts = vec![("user", controls(512)), ("role", controls(512))];
+            let agent = controls(Source::MAX_AGENT_BYTES).into();
+            let record = Record {
+                method: Method::Txn,
+                source: Some(
+                    Source { addr: None, certificate: Some(controls(60_000)), agent }.into(),
+                ),
+                user: Some(controls(512)),
+                subject: Subject {
+                    spans: vec![span; 1024],
+                    omitted: 6,
+                    facts,
+                    ..Subject::default()
+                },
+                verdict,
+                request_bytes: 0,
+                response_bytes: 0,
+                times: Times::default(),
+            };
+            let text = log.audit_line(Occasion::Audit, &record);
+            assert!(text.len() <= max_bytes, "{verdict:?}: {}", text.len());
+            let line: serde_json::Value = serde_json::from_slice(&text).unwrap();
+            assert_eq!(line["keys"].as_array().unwrap().len(), listed, "{verdict:?}");
+            assert_eq!(line["omitted_keys"], 1030 - listed);
+        }
+    }
 }

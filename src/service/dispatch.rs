@@ -111,6 +111,7 @@ impl Service {
             (Input::Refused(refused), _) => self.refuse(id, *refused, now_ms),
             (Input::Messages(messages), Some(call)) if call.is_receiving => {
                 call.is_receiving = messages.is_empty();
+                self.recorder.received(call, &messages);
                 call.stream.as_mut().expect("only a stream receives").receive(messages);
                 self.continue_stream(id, Wait::Idle, now_ms);
             }

@@ -103,6 +103,10 @@ macro_rules! methods {
                 match self { $(Request::$name(_) => Method::$name),+ }
             }
 
+            pub(super) fn len_bytes(&self) -> usize {
+                match self { $(Request::$name(request) => request.encoded_len()),+ }
+            }
+
             pub(super) fn handle(&self, cx: &mut Context<'_>) -> Handled<Reply<Request, Response>> {
                 Ok(match self {
                     $(Request::$name(request) => {

@@ -44,7 +44,20 @@ pub(super) struct Leases {
     keys: BTreeSet<(i64, ByKey)>,
     /// The number of leases that this process has expired.
     expired: u64,
+    /// The latest ones, while they are [collected](Store::take_expiries).
+    expiries: Option<Vec<Expiry>>,
     pub(super) claims: Claims,
+}
+
+/// A lease that has expired.
+#[derive(Clone, Copy, Debug)]
+pub struct Expiry {
+    /// Its id.
+    pub id: i64,
+    /// The revision at which its keys were deleted, if it had any.
+    pub revision: Revision,
+    /// The number of those keys.
+    pub deleted: usize,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -173,6 +186,11 @@ impl Store {
         self.leases.expired
     }
 
+    /// Returns the expiries that were collected since the last call, and sets whether the next ones are.
+    pub fn take_expiries(&mut self, collects: bool) -> Vec<Expiry> {
+        std::mem::replace(&mut self.leases.expiries, collects.then(Vec::new)).unwrap_or_default()
+    }
+
     /// Adds leases of a snapshot.
     pub fn load_leases(&mut self, leases: &[Lease]) {
         leases.iter().for_each(|lease| self.leases.insert(*lease));
@@ -250,9 +268,14 @@ impl Store {
         deletes.into_iter().for_each(|delete| self.record(delete));
         if is_last {
             self.leases.by_id.remove(&id);
-            self.leases.expired +=
-                u64::from(self.leases.by_expiry.pop_first() != Some((REVOKED, id)));
-            if self.events_after(self.revision).len() > 0 {
+            let deleted = self.events_after(self.revision).len();
+            if self.leases.by_expiry.pop_first() != Some((REVOKED, id)) {
+                self.leases.expired += 1;
+                if let Some(expiries) = &mut self.leases.expiries {
+                    expiries.push(Expiry { id, revision: at, deleted });
+                }
+            }
+            if deleted > 0 {
                 self.revision = at;
                 self.mark(at);
             }

@@ -67,6 +67,7 @@ pub use decide::MAX_TXN_VISITS;
 pub use estimate::{Estimate, max_copied_bytes};
 pub use events::{Allowance, Cursor, Event, Events, Filter, Watched};
 pub use found::{has_filters, is_by_key};
+pub use lease::Expiry;
 pub use leased_keys::LeasedKeys;
 pub use past_reads::PastReads;
 pub use query::Query;

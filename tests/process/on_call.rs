@@ -184,6 +184,38 @@ async fn the_audit_log_names_who_deleted_a_prefix_and_follows_a_rotation() {
 }
 
 #[tokio::test]
+async fn the_audit_logs_have_one_line_for_an_expired_lease_also_after_a_restart() {
+    let mut cluster = Cluster::empty().patient();
+    let path = cluster.directory().join("audit.log");
+    cluster.settings = format!("audit-log: {}\n", path.display());
+    let mut cluster = cluster.grow(3).await;
+    let expiries_until = async |text: &str| {
+        let read = async || {
+            fs::read_to_string(&path)
+                .ok()
+                .filter(|it| it.contains(text) && it.ends_with('\n'))
+                .ok_or("no such line")
+        };
+        let all = poll::until(text, READY_LIMIT, read).await;
+        let lines = all.lines().map(|line| line.parse::<Value>().expect("it is JSON"));
+        Vec::from_iter(lines.filter(|line| line["method"] == "LeaseExpiry"))
+    };
+    let client = cluster.client();
+    let lease = client.grant(Duration::from_secs(2)).await.expect("it serves");
+    let renewals = client.keep_alive(lease);
+    let put = client.set_with_lease("session", "", lease.id).await.expect("the lease exists");
+    drop(renewals);
+    let line = expiries_until("LeaseExpiry").await.remove(0);
+    assert_eq!(line["about"]["lease"], format!("{:x}", lease.id));
+    assert!(line["keys"][0]["key"] == "session" && line["revision"] == put + 1, "{line}");
+    cluster.kill_all();
+    (0..3).for_each(|number| cluster.start_node(number));
+    cluster.wait_until_ready().await;
+    cluster.client().set("restarted", "").await.expect("it serves");
+    assert_eq!(expiries_until("restarted").await, [line]);
+}
+
+#[tokio::test]
 async fn a_full_or_stalled_audit_log_delays_no_call_and_a_wrong_path_is_refused() {
     let directory = tempfile::tempdir().expect("a directory");
     let pipe = directory.path().join("pipe");

@@ -8,7 +8,7 @@ use crate::proto::mokv::v1;
 use crate::service::call::{Call, Head, Wait};
 use crate::service::call_id::CallId;
 use crate::service::error::Error;
-use crate::service::methods::{Method, Mode, Response};
+use crate::service::methods::{Method, Mode, Request, Response};
 use crate::service::record::{
     Occasion, Operation, Record, Sample, SlowCalls, Span, Subject, Tally, Usage, Verdict,
     is_administrative, is_change, is_write,
@@ -84,6 +84,15 @@ impl Recorder {
         self.count(call, [0.0, bytes as f64, 0.0, 0.0]);
     }
 
+    /// Counts each request on a stream as a call.
+    pub(super) fn received(&mut self, call: &mut Call, requests: &[Request]) {
+        call.trace.has_requests |= !requests.is_empty();
+        let (Some(tally), Some(sample)) = (&mut self.tally, sample(call)) else { return };
+        for request in requests {
+            tally.add(sample, request, Usage([1.0, request.len_bytes() as f64, 0.0, 0.0]));
+        }
+    }
+
     fn count(&mut self, call: &Call, usage: [f64; 4]) {
         if let Some(tally) = &mut self.tally
             && call.request.method() != Method::Top
@@ -140,7 +149,7 @@ impl Service {
     pub(super) fn record_refused_watches(&mut self, id: CallId) {
         for (filter, error) in std::mem::take(self.shared.refused_watches.get_mut()) {
             let call = self.calls.open(id);
-            self.recorder.count(call, [1.0, 0.0, 0.0, 1.0]);
+            self.recorder.count(call, [0.0, 0.0, 0.0, 1.0]);
             if self.shared.limits.audits {
                 let mut record = draft(call, self.replica.store().auth());
                 record.verdict = Verdict::of(&error.into());
@@ -149,6 +158,25 @@ impl Service {
                     .add_unless(false, Span::new(Operation::Read, &filter.key, &filter.range_end));
                 self.actions.push_back(Action::Log(Occasion::Audit, record.into()));
             }
+        }
+    }
+
+    /// Logs the leases that have just expired. Only the leader does, and not while it replays its log.
+    pub(super) fn record_expiries(&mut self) {
+        let replica = &mut self.replica;
+        let collects = self.shared.limits.audits && replica.is_leader() && replica.has_caught_up();
+        for expiry in replica.reader().take_expiries(collects) {
+            let record = Record {
+                method: Method::LeaseRevoke,
+                source: None,
+                user: None,
+                subject: Subject::of_expiry(expiry, replica.store()),
+                verdict: Verdict::Ok,
+                request_bytes: 0,
+                response_bytes: 0,
+                times: <_>::default(),
+            };
+            self.actions.push_back(Action::Log(Occasion::Expiry, record.into()));
         }
     }
 
@@ -174,7 +202,8 @@ impl Service {
             verdict != Verdict::Ok && (verdict != Verdict::Cancelled || !method.is_endless());
         let took_ms = if has_latency(method) { times.total_ms() } else { 0 };
         let bytes = u64::from(call.head.request_bytes) + last_bytes;
-        self.recorder.count(call, [1, bytes, took_ms, is_error.into()].map(|it| it as f64));
+        let calls = u64::from(!call.trace.has_requests);
+        self.recorder.count(call, [calls, bytes, took_ms, is_error.into()].map(|it| it as f64));
 
         let (mut begun, auth) = (call.trace.draft.take(), self.replica.store().auth());
         let finish = |begun: Option<Box<Record>>| {

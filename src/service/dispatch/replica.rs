@@ -35,6 +35,7 @@ impl Service {
                 Answer::SentAway(calls, reason) => self.sent_away(calls, reason, now_ms),
             }
         }
+        self.record_expiries();
         has_more
     }
 

@@ -53,6 +53,8 @@ pub enum Occasion {
     FailedLogin,
     /// It belongs in the audit log.
     Audit,
+    /// A lease has expired. The record is that of a revoke without a client, and belongs in the audit log.
+    Expiry,
 }
 
 /// The result of a call, with the `reason` of its error.
@@ -97,6 +99,8 @@ pub(in crate::service) struct Trace {
     /// The time for which the store had been behind the log by then.
     pub(in crate::service) behind_ms: u64,
     pub(in crate::service) response_bytes: u64,
+    /// The client has sent a request on its stream.
+    pub(in crate::service) has_requests: bool,
     /// The last response is with the transport.
     pub(in crate::service) has_responded: bool,
     /// The record of a write, from its proposal on. The write may change the name of its own user.

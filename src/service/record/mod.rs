@@ -4,7 +4,7 @@
 //!                     +── while somebody asks ──────────> tally ──> Admin/Top
 //!   a call ends ──────+── if it was slow ── slow ───────> the log
 //!                     +── a change of users or members ─> the log
-//!                     +── a write, or a refusal ────────> the audit log
+//!                     +── a write, or a refusal ────────> the audit log <── a lease expires
 //! ```
 //!
 //! A call that none of these wants costs a few comparisons. No record has a value, a password or a token.

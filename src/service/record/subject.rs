@@ -7,12 +7,13 @@ use strum::IntoStaticStr;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::request_op::Request as Step;
 use crate::proto::etcdserverpb::response_op::Response as Answer;
+use crate::proto::etcdserverpb::watch_request::RequestUnion::CreateRequest;
 use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
 use crate::proto::v3electionpb::{CampaignRequest, LeaderRequest};
 use crate::proto::v3lockpb::LockRequest;
 use crate::service::browse;
 use crate::service::methods::{Method, Mode, Request, Right};
-use crate::store::{Applied, Cursor, Effect, Store, is_read_only};
+use crate::store::{Applied, Cursor, Effect, Expiry, Store, is_read_only};
 use crate::types::{MAX_KEY_BYTES, Revision};
 
 /// The most keys and ranges of a record.
@@ -82,6 +83,24 @@ impl Subject {
         subject
     }
 
+    pub(in crate::service) fn of_expiry(expiry: Expiry, store: &Store) -> Subject {
+        let Expiry { id, revision, deleted } = expiry;
+        let facts = vec![("lease", format!("{id:x}"))];
+        let mut subject =
+            Subject { facts, revision: (deleted > 0).then_some(revision), ..Subject::default() };
+        subject.add_deletes(revision, deleted, store);
+        subject
+    }
+
+    /// Adds the `count` keys that the end of a lease has deleted at `revision`.
+    fn add_deletes(&mut self, revision: Revision, count: usize, store: &Store) {
+        let events = store.events_from(Cursor::at(revision)).take(count.min(MAX_SPANS));
+        for event in events.take_while(|event| event.revision() == revision) {
+            self.add_unless(true, Span::new(Operation::Delete, event.key(), &[]));
+        }
+        (self.deleted, self.omitted) = (count as u64, (count - self.spans.len()) as u64);
+    }
+
     /// Adds a span, unless it is a read and only writes count.
     pub(in crate::service) fn add_unless(&mut self, only_writes: bool, span: Span<'_>) {
         // A refused request may have longer keys than the store.
@@ -124,10 +143,7 @@ impl Subject {
             (Effect::Changed, Request::LeaseRevoke(_)) => {
                 let from = |revision| store.events_from(Cursor::at(revision));
                 let count = from(applied.revision).len() - from(applied.revision.next()).len();
-                for event in from(applied.revision).take(count.min(MAX_SPANS)) {
-                    self.add_unless(true, Span::new(Operation::Delete, event.key(), &[]));
-                }
-                (self.deleted, self.omitted) = (count as u64, (count - self.spans.len()) as u64);
+                self.add_deletes(applied.revision, count, store);
                 true
             }
             (Effect::Changed, _) => {
@@ -185,6 +201,9 @@ pub(super) fn visit_spans<'a>(request: &'a Request, visit: &mut impl FnMut(Span<
         | Request::Campaign(CampaignRequest { name, .. }) => (Put, name, &[]),
         Request::Leader(LeaderRequest { name }) | Request::Observe(LeaderRequest { name }) => {
             (Read, name, &[])
+        }
+        Request::Watch(it) if let Some(CreateRequest(it)) = &it.request_union => {
+            (Read, &it.key, &it.range_end)
         }
         Request::Unlock(it) => (Delete, &it.key, &[]),
         Request::Proclaim(it) if let Some(own) = &it.leader => (Put, &own.key, &[]),

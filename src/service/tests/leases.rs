@@ -11,7 +11,7 @@ impl Solo {
     }
 
     /// Lets time pass until there is no lease. Returns how long that took.
-    fn expire_all(&mut self) -> u64 {
+    pub(super) fn expire_all(&mut self) -> u64 {
         let began_ms = self.now_ms;
         while self.service.replica.store().leases().len() > 0 && self.now_ms < began_ms + 60_000 {
             self.run(25);

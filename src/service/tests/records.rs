@@ -241,3 +241,47 @@ fn a_watch_whose_client_does_not_read_is_found_among_many() {
         (100_001, vec![("k00001", 3), ("idle", 0)])
     );
 }
+
+#[test]
+fn each_expired_lease_has_a_record_with_its_keys() {
+    let mut solo = ready(audited());
+    (1..=4).for_each(|id| solo.grant(id, 5));
+    for (key, lease) in [(1, 1), (2, 1), (3, 3), (4, 4)] {
+        solo.call::<()>(Request::Put(pb::PutRequest { lease, ..put(key, 1) })).unwrap();
+    }
+    solo.call::<()>(Request::LeaseRevoke(pb::LeaseRevokeRequest { id: 4 })).unwrap();
+    solo.expire_all();
+    assert_eq!(
+        solo.lines(Occasion::Expiry),
+        [
+            "- LeaseRevoke Delete k00001 Delete k00002 lease=1: Ok at 7, 2 deleted",
+            "- LeaseRevoke lease=2: Ok",
+            "- LeaseRevoke Delete k00003 lease=3: Ok at 8, 1 deleted",
+        ]
+    );
+}
+
+#[test]
+fn each_request_on_a_stream_counts_as_one_call() {
+    let create = pb::WatchCreateRequest { key: "watched".into(), ..Default::default() };
+    let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
+    for (request, key) in [
+        (Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: 1 }), None),
+        (Request::Watch(pb::WatchRequest { request_union }), Some("watched".into())),
+    ] {
+        let mut solo = ready(Limits::default());
+        solo.top();
+        solo.run(0);
+        let empty = request.method().decode(Bytes::new(), Limits::default().txn).unwrap();
+        for input in
+            [Input::Open(from("client"), empty), Input::Messages(vec![request; 30]), Input::Cancel]
+        {
+            solo.input(STREAM, input);
+            solo.run(0);
+        }
+        solo.run(1_000);
+        let top = solo.top();
+        assert_eq!(top.clients[0].rates.unwrap().calls, 30.0);
+        assert_eq!(top.keys.first().map(|row| row.name.clone()), key);
+    }
+}
