@@ -19,7 +19,7 @@ use crate::keys::Keys;
 use crate::proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use crate::proto::mvccpb::{Event, KeyValue};
 use crate::tries::LONGEST_PAUSE;
-use crate::watch::{Watch, WatchError};
+use crate::watch::{Lineage, Watch, WatchError};
 
 /// The pause before the next list after an error.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -41,8 +41,8 @@ struct State {
 }
 
 impl Client {
-    /// Reads the keys that begin with `prefix`, and follows their changes. After a compaction, a restore or
-    /// an outage, the cache reads them again. It keeps its old keys until then.
+    /// Reads the keys that begin with `prefix`, and follows their changes. After a compaction, an outage, or
+    /// the cluster's return to an earlier state, the cache reads them again. It keeps its old keys until then.
     ///
     /// # Errors
     /// When the first read fails. [`Cache::error`] has later errors.
@@ -131,7 +131,9 @@ async fn list_and_watch(client: &Client, keys: &Keys) -> Result<(State, Watch), 
     }
     state.revision = pages.revision();
     let request = WatchCreateRequest::new(keys.clone()).start_revision(state.revision + 1);
-    Ok((state, client.watch(request).await?))
+    let newest = state.pairs.values().max_by_key(|pair| pair.mod_revision);
+    let watch = client.watch_after(Lineage::of_list(state.revision, newest), request).await?;
+    Ok((state, watch))
 }
 
 async fn follow(client: &Client, keys: &Keys, mut watch: Watch, sender: &Sender<State>) {

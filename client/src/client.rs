@@ -248,27 +248,34 @@ impl Client {
     /// behind. Members count only while somebody asks, so call it about once a second.
     ///
     /// # Errors
-    /// When no member answered in time, or the user lacks the role `root`. [`Error::Invalid`] when the
-    /// member runs release 0.3.0 or an earlier one.
+    /// When no member answered in time, or the user lacks the role `root`. [`Error::Invalid`] when all
+    /// members that answer run release 0.3.0 or an earlier one.
     pub async fn top(&self) -> Result<TopResponse, Error> {
-        self.call(Intent::Read, |this| async move {
+        let send = |this: Try| async move {
             let request = this.request(TopRequest {});
             let response = AdminClient::new(this.channel).top(request).await;
             Ok(response
                 .map_err(if_older("this member runs an older release; upgrade it"))?
                 .into_inner())
-        })
-        .await
+        };
+        self.read_from_upgraded(send, |answer| matches!(answer, Err(Error::Invalid { .. }))).await
     }
 
-    /// Returns a page of the folders and keys below a prefix, with their sizes.
+    /// Returns a page of the folders and keys below a prefix, with their sizes. Their memory is 0 if all
+    /// members that answer run release 0.3.0.
     ///
     /// # Errors
     /// When no member answered in time, or the user may not read these keys.
     pub async fn browse(&self, request: BrowseRequest) -> Result<BrowseResponse, Error> {
-        self.call(Intent::Read, |this| {
+        let send = |this: Try| {
             let request = this.request(request.clone());
             async move { Ok(AdminClient::new(this.channel).browse(request).await?.into_inner()) }
+        };
+        self.read_from_upgraded(send, |answer| match answer {
+            Ok(page) => {
+                page.history_bytes == 0 && page.entries.iter().all(|it| it.memory_bytes == 0)
+            }
+            Err(error) => matches!(error, Error::Other { code, .. } if code == "UNIMPLEMENTED"),
         })
         .await
     }
@@ -423,7 +430,7 @@ mod tests {
     use tonic::Code;
 
     use super::*;
-    use crate::fake::{Answer, Fake};
+    use crate::fake::{self, Answer, Fake};
 
     fn options() -> Options {
         Options { timeout: Duration::from_secs(10), ..Options::default() }
@@ -632,5 +639,41 @@ mod tests {
         }
         assert_eq!(count, 100);
         assert_eq!(list.next().await, Ok(None));
+    }
+
+    #[tokio::test]
+    async fn top_and_browse_pass_over_members_of_an_older_release() {
+        let member = |memory_bytes: u64| {
+            fake::serve(move |call| async move {
+                match call.uri().path() {
+                    "/mokv.v1.Admin/Top" if memory_bytes > 0 => {
+                        fake::unary(call, |()| TopResponse::default()).await
+                    }
+                    "/mokv.v1.Admin/Browse" => {
+                        let entries = vec![crate::BrowseEntry { memory_bytes, ..<_>::default() }];
+                        fake::unary(call, |()| BrowseResponse {
+                            entries: entries.clone(),
+                            ..<_>::default()
+                        })
+                        .await
+                    }
+                    _ => fake::unimplemented(),
+                }
+            })
+        };
+        let addrs = [member(0).await, member(0).await, member(7).await];
+        let memory = async |client: &Client| {
+            client.browse(BrowseRequest::default()).await.expect("served").entries[0].memory_bytes
+        };
+        let client = Client::new(&addrs, options()).expect("valid addresses");
+        for _ in 0..6 {
+            client.top().await.expect("one member is upgraded");
+        }
+        for _ in 0..6 {
+            assert_eq!(memory(&client).await, 7);
+        }
+        let client = Client::new(&addrs[..2], options()).expect("valid addresses");
+        assert!(matches!(client.top().await, Err(Error::Invalid { .. })));
+        assert_eq!(memory(&client).await, 0);
     }
 }

@@ -23,9 +23,19 @@ impl Client {
     /// # Errors
     /// [`Error::Invalid`] when the revision was compacted or does not exist yet.
     pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Error> {
+        self.range_within(MAX_RESPONSE_BYTES, request).await
+    }
+
+    /// Does the same, but fails at the start of a response above `max_bytes`.
+    pub(crate) async fn range_within(
+        &self,
+        max_bytes: usize,
+        request: RangeRequest,
+    ) -> Result<RangeResponse, Error> {
         self.call(Intent::Read, |this| {
             let request = this.request(request.clone());
-            async move { Ok(connect(this.channel).range(request).await?.into_inner()) }
+            let mut client = connect(this.channel).max_decoding_message_size(max_bytes);
+            async move { Ok(client.range(request).await?.into_inner()) }
         })
         .await
     }

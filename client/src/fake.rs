@@ -2,16 +2,23 @@
 //! sets.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::convert::Infallible;
+use std::future::ready;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use prost::Message;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_stream::Stream;
 use tokio_stream::wrappers::TcpListenerStream;
+use tonic::body::Body;
+use tonic::server::Grpc;
 use tonic::{Code, Request, Response, Status};
+use tonic_prost::ProstCodec;
+use tower::service_fn;
 
 use crate::proto::api::kv_server::{Kv, KvServer};
 use crate::proto::api::{
@@ -117,6 +124,35 @@ impl Fake {
         let _cancelled = self.task.await;
         self.addr
     }
+}
+
+/// Starts a server of any services, and returns its address.
+pub(crate) async fn serve<F>(
+    handle: impl Fn(http::Request<Body>) -> F + Clone + Send + Sync + 'static,
+) -> String
+where
+    F: Future<Output = http::Response<Body>> + Send + 'static,
+{
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a loopback port");
+    let addr = listener.local_addr().expect("bound").to_string();
+    let service = service_fn(move |call| handle(call).map(Ok::<_, Infallible>));
+    let incoming = tonic::transport::server::TcpIncoming::from(listener).with_nodelay(Some(true));
+    tokio::spawn(tonic::transport::Server::builder().serve_with_incoming(service, incoming));
+    addr
+}
+
+/// Answers a unary call.
+pub(crate) async fn unary<Q: Message + Default + 'static, R: Message + 'static>(
+    call: http::Request<Body>,
+    answer: impl Fn(Q) -> R,
+) -> http::Response<Body> {
+    let answer = |it: Request<Q>| ready(Ok::<_, Status>(Response::new(answer(it.into_inner()))));
+    Grpc::new(ProstCodec::<R, Q>::default()).unary(service_fn(answer), call).await
+}
+
+/// Answers a call of an unknown method.
+pub(crate) fn unimplemented() -> http::Response<Body> {
+    Status::unimplemented("").into_http()
 }
 
 struct Service {

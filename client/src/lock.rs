@@ -89,23 +89,24 @@ impl Client {
     }
 
     /// Takes the lock `name` as [`Client::lock`] does, unless another candidate is in its queue. It then
-    /// leaves the queue, and returns `None`. The queue is all keys below `name/`, so `jobs` is taken while
+    /// returns `None` without joining it. The queue is all keys below `name/`, so `jobs` is taken while
     /// `jobs/1` is.
     ///
     /// # Errors
     /// Those of [`Client::lock`]. After [`Error::OutcomeUnknown`] the caller does not hold the lock.
     pub async fn try_lock(&self, name: &str, ttl: Duration) -> Result<Option<Candidate>, Error> {
-        let candidate = self.campaign(name, Bytes::new(), ttl).await?;
-        let withdrawal = Withdrawal::new(self, candidate.lease());
-        let is_first = async {
-            let is_first = candidate.position().await?.1.is_none();
-            if is_first { candidate.elected().await.map(|_| true) } else { Ok(false) }
-        };
+        // A loser that joined the queue would make others lose while the lock is free.
+        let is_empty = Compare::absent(queue_of(name));
+        let (candidate, withdrawal) = self.join(name, Bytes::new(), ttl, Some(is_empty)).await?;
         let late =
             |_| Error::DeadlineExceeded { message: format!("cannot read the lock {name:?}") };
-        let is_first = timeout(self.pool.options().timeout, is_first).await.map_err(late)??;
-        let holder =
-            if is_first { Some(candidate) } else { candidate.release().await.map(|()| None)? };
+        let holder = if candidate.created == 0 {
+            candidate.release().await?;
+            None
+        } else {
+            timeout(self.pool.options().timeout, candidate.elected()).await.map_err(late)??;
+            Some(candidate)
+        };
         withdrawal.cancel();
         Ok(holder)
     }
@@ -121,6 +122,22 @@ impl Client {
         value: impl Into<Bytes>,
         ttl: Duration,
     ) -> Result<Candidate, Error> {
+        let (candidate, withdrawal) = self.join(name, value.into(), ttl, None).await?;
+        if candidate.created == 0 {
+            return Err(candidate.missing());
+        }
+        withdrawal.cancel();
+        Ok(candidate)
+    }
+
+    /// Creates a candidate, and its key unless `condition` is false. Without a key its revision is 0.
+    async fn join(
+        &self,
+        name: &str,
+        value: Bytes,
+        ttl: Duration,
+        condition: Option<Compare>,
+    ) -> Result<(Candidate, Withdrawal<'_>), Error> {
         let lease = self.grant(ttl).await?;
         let withdrawal = Withdrawal::new(self, lease);
         let mut candidate = Candidate {
@@ -131,14 +148,14 @@ impl Client {
             keep_alive: self.keep_alive(lease),
         };
         let get = RangeRequest::new(&candidate.key).keys_only();
-        let request =
-            candidate.fenced().then(candidate.put(value.into())).then(get.clone()).otherwise(get);
+        // A repeated try finds the key that the first one has created.
+        let mut request =
+            candidate.fenced().then(candidate.put(value)).then(get.clone()).otherwise(get);
+        request.compare.extend(condition);
         let response = self.txn_as(Intent::Repeatable, request).await;
         let response = response.map_err(self.naming(Missing::Lock(name)))?;
-        let own = response.pairs().next().ok_or_else(|| candidate.missing())?;
-        candidate.created = own.create_revision;
-        withdrawal.cancel();
-        Ok(candidate)
+        candidate.created = response.pairs().next().map_or(0, |own| own.create_revision);
+        Ok((candidate, withdrawal))
     }
 
     /// Returns an observer of the election or lock `name`.

@@ -2,8 +2,11 @@
 
 use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt, stream};
+use prost::Message;
+use tokio::time::Instant;
 
 use crate::client::Client;
+use crate::etcd::MAX_RESPONSE_BYTES;
 use crate::failure::Error;
 use crate::keys::Keys;
 use crate::proto::etcdserverpb::RangeRequest;
@@ -12,8 +15,12 @@ use crate::proto::mvccpb::KeyValue;
 
 /// The keys of the first page, and of a page of the largest values.
 const MIN_PAGE_KEYS: i64 = 4;
-/// The keys of a page of small values. The largest values would still fit into one response.
-const MAX_PAGE_KEYS: i64 = 128;
+/// The keys of the second page of small values. The largest values would still fit into one response.
+const SAFE_PAGE_KEYS: i64 = 128;
+/// The keys up to which further pages double, while they arrive quickly.
+const MAX_PAGE_KEYS: i64 = 8192;
+/// The size above which such a page is refused, and read in smaller ones.
+const MAX_PAGE_BYTES: usize = 16 << 20;
 /// The intended size of a page. A try of a read has one second by default.
 const PAGE_BYTES: usize = 2 << 20;
 
@@ -65,7 +72,10 @@ impl Pages {
             let message = "pages are in the order of their keys; sort with `range`".to_owned();
             return Err(Error::Invalid { message });
         }
-        let mut page = match self.client.range(request.clone()).await {
+        let max_bytes =
+            if request.limit > SAFE_PAGE_KEYS { MAX_PAGE_BYTES } else { MAX_RESPONSE_BYTES };
+        let began = Instant::now();
+        let mut page = match self.client.range_within(max_bytes, request.clone()).await {
             // The values may have become much larger.
             Err(_) if request.limit > MIN_PAGE_KEYS => {
                 self.client.range(RangeRequest { limit: MIN_PAGE_KEYS, ..request.clone() }).await?
@@ -75,8 +85,11 @@ impl Pages {
         if request.revision <= 0 {
             request.revision = page.revision().cast_signed();
         }
-        let largest = page.kvs.iter().map(|pair| pair.value.len()).max().unwrap_or(0);
-        request.limit = ((PAGE_BYTES / (largest + 1)) as i64).clamp(MIN_PAGE_KEYS, MAX_PAGE_KEYS);
+        let largest = page.kvs.iter().map(Message::encoded_len).max().unwrap_or(0);
+        let is_quick = began.elapsed() < self.client.pool.options().try_timeout / 4;
+        let grown = page.kvs.len() as i64 * if is_quick { 2 } else { 1 };
+        let wanted = (PAGE_BYTES / (largest + 1)).min(self.left) as i64;
+        request.limit = wanted.clamp(MIN_PAGE_KEYS, grown.clamp(SAFE_PAGE_KEYS, MAX_PAGE_KEYS));
         page.kvs.retain(|pair| Some(&pair.key) != self.last_key.as_ref());
         page.kvs.truncate(self.left);
         self.total = self.total.max(page.count.cast_unsigned());

@@ -1,7 +1,10 @@
 //! Changes a key by a function of its value, with a comparison instead of a lock.
 
+use std::hash::{BuildHasher, RandomState};
+use std::time::Duration;
+
 use bytes::Bytes;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::client::{Client, Value};
 use crate::failure::Error;
@@ -10,11 +13,17 @@ use crate::proto::etcdserverpb::{
 };
 use crate::proto::mvccpb::KeyValue;
 
+/// The factor by which the limit of the pauses grows, from the duration of a try.
+const BACKOFF_FACTOR: u32 = 4;
+/// The longest pause between two tries.
+const MAX_BACKOFF: Duration = Duration::from_millis(500);
+
 impl Client {
     /// Replaces the value of a key by the result of `change`, atomically. `None` stands for no value, in
     /// the argument and in both results. The key keeps its lease, and an equal value is not written.
     ///
-    /// If another client writes the key meanwhile, `change` runs again with the new value.
+    /// If another client writes the key meanwhile, `change` runs again with the new value. After repeated
+    /// conflicts, the call pauses for a random and growing time.
     ///
     /// ```no_run
     /// # async fn example(client: mokv_client::Client) -> Result<(), mokv_client::Error> {
@@ -45,6 +54,7 @@ impl Client {
     ) -> Result<Option<Value>, E> {
         let (key, deadline) = (key.as_ref(), Instant::now() + self.pool.options().timeout);
         let mut old = self.range(RangeRequest::new(key)).await?.kvs.pop();
+        let (mut conflicts, mut backoff) = (0, Duration::ZERO);
         loop {
             let new: Option<Bytes> = change(old.as_ref().map(|old| &old.value[..]))?.map(V::into);
             let revision = old.as_ref().map_or(0, KeyValue::revision);
@@ -61,6 +71,7 @@ impl Client {
                 .when(Compare::revision(key).equals(revision))
                 .then(write)
                 .otherwise(RangeRequest::new(key));
+            let began = Instant::now();
             let response = self.txn(request).await?;
             if response.succeeded {
                 return Ok(new.map(|value| Value { value, revision: response.revision() }));
@@ -69,7 +80,47 @@ impl Client {
                 let message = format!("other clients kept writing {}", key.escape_ascii());
                 return Err(Error::DeadlineExceeded { message }.into());
             }
-            old = response.pairs().next().cloned();
+            conflicts += 1;
+            // Every other retry is immediate, or a client that updates without a pause would always win.
+            old = if conflicts % 2 == 1 {
+                response.pairs().next().cloned()
+            } else {
+                let limit = MAX_BACKOFF.min(deadline.saturating_duration_since(Instant::now()) / 8);
+                backoff = (backoff.max(began.elapsed()) * BACKOFF_FACTOR).min(limit);
+                sleep(jitter(backoff)).await;
+                self.range(RangeRequest::new(key)).await?.kvs.pop()
+            };
         }
+    }
+}
+
+/// Returns a random time up to `limit`.
+fn jitter(limit: Duration) -> Duration {
+    limit.mul_f64(RandomState::new().hash_one(()) as f64 / u64::MAX as f64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Options, fake};
+
+    #[tokio::test]
+    async fn an_update_that_keeps_losing_backs_off() {
+        // An empty response to a transaction is a conflict.
+        let addr = fake::serve(|call| async move {
+            match call.uri().path().starts_with("/etcdserverpb.KV/") {
+                true => fake::unary(call, |()| ()).await,
+                false => fake::unimplemented(),
+            }
+        });
+        let options = Options { timeout: Duration::from_secs(600), ..Options::default() };
+        let client = Client::new([addr.await], options).unwrap();
+        let mut tries = 0;
+        let update = client.update("key", |_| {
+            tries += 1;
+            Some("value")
+        });
+        tokio::time::timeout(Duration::from_secs(1), update).await.unwrap_err();
+        assert!(tries < 60, "{tries}");
     }
 }

@@ -10,6 +10,8 @@
 //! A stream whose token has ended fails its probe, or is cancelled. The next one logs in again.
 
 pub(crate) mod feed;
+mod lineage;
+mod old_etcd;
 
 use std::time::Duration;
 
@@ -32,6 +34,7 @@ use crate::proto::etcdserverpb::{
 };
 use crate::proto::mvccpb::Event;
 use crate::tries::{LONGEST_PAUSE, Try};
+pub(crate) use lineage::Lineage;
 
 /// The time without a response after which a member is probed.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
@@ -62,7 +65,8 @@ pub enum WatchError {
     /// continues, and misses nothing.
     #[error(transparent)]
     Interrupted(Error),
-    /// The watch has ended, because its next events were compacted, or the cluster was restored.
+    /// The watch has ended, because its next events were compacted, or the cluster has gone back to a
+    /// backup or a copy of its data.
     #[error("the changes before revision {revision} were compacted; read the keys again")]
     Compacted {
         /// The first revision at which a watch can start.
@@ -80,7 +84,18 @@ impl Client {
     /// # Errors
     /// When no member created the watch in time, or the request is invalid.
     pub async fn watch(&self, request: WatchCreateRequest) -> Result<Watch, Error> {
-        let (reader, stream) = Reader::start(self, request).await?;
+        self.watch_after(Lineage::default(), request).await
+    }
+
+    /// Does the same for a caller that has already read from the cluster.
+    pub(crate) async fn watch_after(
+        &self,
+        lineage: Lineage,
+        request: WatchCreateRequest,
+    ) -> Result<Watch, Error> {
+        let mut reader = Reader { lineage, ..Reader::new(self, request) };
+        let stream = reader.open().await?;
+        reader.request.start_revision = stream.start_revision;
         Ok(reader.spawn(stream))
     }
 
@@ -93,12 +108,16 @@ impl Client {
     }
 
     /// Reads the changes from the request's `start_revision` up to now. They include every write that was
-    /// acknowledged before the call.
+    /// acknowledged before the call. Without a start, they begin at the oldest kept revision, whose deletes a
+    /// compaction may have dropped.
     ///
     /// # Errors
-    /// Those of [`Client::watch`].
-    pub async fn history(&self, request: WatchCreateRequest) -> Result<History, Error> {
-        let (reader, stream) = Reader::start(self, request).await?;
+    /// Those of [`Client::watch`]. On etcd before 3.4.31 and 3.5.13, the user must be allowed to read all keys.
+    pub async fn history(&self, mut request: WatchCreateRequest) -> Result<History, Error> {
+        let seeks_oldest = request.start_revision == 0;
+        request.start_revision += i64::from(seeks_oldest);
+        let reader = Reader { last: Some(i64::MAX), seeks_oldest, ..Reader::new(self, request) };
+        let stream = reader.open().await?;
         let last = stream.header.revision;
         let watch = Reader { last: Some(last), ..reader }.spawn(stream);
         Ok(History { watch, revision: last.cast_unsigned() })
@@ -156,19 +175,22 @@ struct Reader {
     request: WatchCreateRequest,
     /// The last revision of a [`History`].
     last: Option<i64>,
+    /// A history without a start has had no event yet, so a compaction only moves its start.
+    seeks_oldest: bool,
+    lineage: Lineage,
 }
 
 impl Reader {
-    async fn start(
-        client: &Client,
-        request: WatchCreateRequest,
-    ) -> Result<(Reader, Stream), Error> {
+    fn new(client: &Client, request: WatchCreateRequest) -> Reader {
         let key = if request.key.is_empty() { Bytes::from_static(&[0]) } else { request.key };
         let request = WatchCreateRequest { key, fragment: false, ..request };
-        let mut reader = Reader { client: client.clone(), request, last: None };
-        let stream = reader.open().await?;
-        reader.request.start_revision = stream.start_revision;
-        Ok((reader, stream))
+        Reader {
+            client: client.clone(),
+            request,
+            last: None,
+            seeks_oldest: false,
+            lineage: Lineage::default(),
+        }
     }
 
     fn spawn(mut self, stream: Stream) -> Watch {
@@ -186,19 +208,38 @@ impl Reader {
     }
 
     async fn open(&self) -> Result<Stream, Error> {
-        self.client.call(Intent::Read, |this| Stream::open(this, self.request.clone())).await
+        let open = |member: Try| async move {
+            let header = probe(&member, self.request.key.clone()).await?;
+            let has_gone_back = !self.lineage.is_continued_by(&member, header.revision).await?;
+            let stream = match self.last {
+                Some(last) if old_etcd::is_old(&member).await? => {
+                    old_etcd::open(member, header, &self.request, last.min(header.revision)).await?
+                }
+                _ => Stream::create(member, header, self.request.clone()).await?,
+            };
+            Ok(Stream { has_gone_back, ..stream })
+        };
+        self.client.call(Intent::Read, open).await
     }
 
     /// Passes on the events of one stream after another. Returns the batch that ends the watch.
     async fn run(&mut self, mut stream: Stream, sender: &mpsc::Sender<Batch>) -> Batch {
         let cluster = stream.header.cluster_id;
-        while stream.header.cluster_id == cluster {
-            self.read(stream, sender).await?;
+        while stream.header.cluster_id == cluster && !stream.has_gone_back {
+            self.lineage.reach(stream.header.revision);
+            let mut pause = match self.read(stream, sender).await {
+                Err(WatchError::Compacted { revision }) if self.seeks_oldest => {
+                    let start = &mut self.request.start_revision;
+                    *start = revision.cast_signed().max(*start + 1);
+                    Duration::ZERO
+                }
+                ended => ended.map(|()| LONGEST_PAUSE)?,
+            };
             if self.is_complete() {
                 return Ok(Vec::new());
             }
             stream = loop {
-                sleep(LONGEST_PAUSE).await;
+                sleep(std::mem::replace(&mut pause, LONGEST_PAUSE)).await;
                 match self.open().await {
                     Ok(stream) => break stream,
                     Err(error) if error.is_transient() => {
@@ -222,18 +263,21 @@ impl Reader {
         sender: &mpsc::Sender<Batch>,
     ) -> Result<(), WatchError> {
         let limit = self.client.pool.options().keepalive_timeout;
-        if self.last.is_some() {
+        if stream.is_unfiltered {
+            // Revision 1 has no event.
+            self.request.start_revision += i64::from(self.request.start_revision == 1);
+        } else if self.last.is_some() {
             let _ = stream.requests.try_send(PROGRESS_REQUEST);
         }
         while !self.is_complete() {
-            let Some(mut response) = stream.next(&self.request.key, limit).await? else {
+            let Some(response) = stream.next(&self.request.key, limit).await? else {
                 self.client.pool.cool(&stream.member.addr);
                 break;
             };
             if response.compact_revision > 0 {
-                return Err(WatchError::Compacted {
-                    revision: response.compact_revision.cast_unsigned(),
-                });
+                let least = if stream.is_unfiltered { self.request.start_revision + 1 } else { 0 };
+                let revision = response.compact_revision.max(least).cast_unsigned();
+                return Err(WatchError::Compacted { revision });
             }
             if response.canceled {
                 let refusal = refusal(&response.cancel_reason);
@@ -245,18 +289,35 @@ impl Reader {
                     message: response.cancel_reason,
                 }));
             }
-            let last = response.events.last().and_then(|event| event.kv.as_ref());
-            let seen =
-                last.map_or(response.header.unwrap_or_default().revision, |kv| kv.mod_revision);
-            self.request.start_revision = self.request.start_revision.max(seen + 1);
-            if let Some(last) = self.last {
-                response.events.retain(|event| event.revision() <= last.cast_unsigned());
-            }
-            if !response.events.is_empty() {
-                let _ = sender.send(Ok(response.events)).await;
+            let events = self.advance(response, stream.is_unfiltered);
+            if let Some(last) = events.last() {
+                self.seeks_oldest = false;
+                self.lineage.note(last);
+                let _ = sender.send(Ok(events)).await;
             }
         }
         Ok(())
+    }
+
+    /// Moves the start behind a response, and returns the events that the caller has asked for.
+    fn advance(&mut self, response: WatchResponse, is_unfiltered: bool) -> Vec<Event> {
+        let WatchResponse { header, mut events, .. } = response;
+        let (start, progress) = (self.request.start_revision, header.unwrap_or_default().revision);
+        let seen = match events.last() {
+            // This also takes back a progress that an old etcd has sent too early.
+            Some(last) => last.revision().cast_signed(),
+            None if is_unfiltered || progress < start => return events,
+            None => progress,
+        };
+        if let Some(last) = self.last {
+            events.retain(|event| (start..=last).contains(&event.revision().cast_signed()));
+        }
+        if is_unfiltered {
+            events.retain(|event| old_etcd::matches(&self.request, event));
+        }
+        self.lineage.reach(seen);
+        self.request.start_revision = seen + 1;
+        events
     }
 }
 
@@ -266,13 +327,25 @@ struct Stream {
     /// The header of a linearizable read just before the creation.
     header: ResponseHeader,
     start_revision: i64,
+    /// The cluster lacks changes that the reader has seen.
+    has_gone_back: bool,
+    /// It has the events of all keys, and its progress is unreliable: see [`old_etcd`].
+    is_unfiltered: bool,
     requests: mpsc::Sender<WatchRequest>,
     responses: Streaming<WatchResponse>,
 }
 
 impl Stream {
-    async fn open(member: Try, mut request: WatchCreateRequest) -> Result<Stream, Status> {
+    async fn open(member: Try, request: WatchCreateRequest) -> Result<Stream, Status> {
         let header = probe(&member, request.key.clone()).await?;
+        Stream::create(member, header, request).await
+    }
+
+    async fn create(
+        member: Try,
+        header: ResponseHeader,
+        mut request: WatchCreateRequest,
+    ) -> Result<Stream, Status> {
         if request.start_revision == 0 {
             request.start_revision = header.revision + 1;
         }
@@ -286,7 +359,15 @@ impl Stream {
         let mut responses = client.watch(request).await?.into_inner();
         match responses.message().await? {
             Some(response) if response.canceled => Err(refusal(&response.cancel_reason)),
-            Some(_created) => Ok(Stream { member, header, start_revision, requests, responses }),
+            Some(_created) => Ok(Stream {
+                member,
+                header,
+                start_revision,
+                has_gone_back: false,
+                is_unfiltered: false,
+                requests,
+                responses,
+            }),
             None => Err(Status::unavailable("the watch ended before it was created")),
         }
     }

@@ -10,6 +10,7 @@ mod discovery;
 #[path = "../../client/examples/election.rs"]
 mod election;
 
+use std::process::Command;
 use std::time::Duration;
 
 use futures_lite::StreamExt;
@@ -291,6 +292,100 @@ async fn a_missing_key_lease_and_lock_have_their_own_messages_on_request() -> Ou
         }
         assert_eq!(client.get("k").await, Err(Error::NotFound));
         lock.release().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn of_concurrent_tries_of_a_free_lock_one_wins_and_no_other_joins_the_queue() -> Outcome {
+    let cluster = Cluster::start(1).await.patient();
+    let client = cluster.client();
+    let before = client.set("other", "").await?;
+    let attempt = |client: Client| async move { client.try_lock("l", HOUR).await };
+    let tries = JoinSet::from_iter((0..32).map(|_| attempt(client.clone()))).join_all().await;
+    assert_eq!(Result::<Vec<_>, _>::from_iter(tries)?.iter().flatten().count(), 1);
+    assert_eq!((client.set("other", "").await?, client.leases().await?.len()), (before + 2, 1));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_history_without_a_start_has_all_kept_changes() -> Outcome {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client();
+    let puts =
+        [client.set("k", "a").await?, client.set("k", "b").await?, client.set("k", "c").await?];
+    for first in 0..3 {
+        if first > 0 {
+            client.compact(puts[first]).await?;
+        }
+        let (mut history, mut found) =
+            (client.history(WatchCreateRequest::new("k")).await?, Vec::new());
+        while let Some(events) = timeout(READY_LIMIT, history.next()).await?? {
+            found.extend(events.iter().map(Event::revision));
+        }
+        assert_eq!(found, puts[first..]);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn pages_grow_for_small_values_and_shrink_again_for_large_ones() -> Outcome {
+    let mut cluster = Cluster::start(1).await.patient();
+    cluster.options.try_timeout = READY_LIMIT;
+    let client = cluster.client();
+    for hundred in 0..20 {
+        let puts = (0..100).map(|n| PutRequest::new(format!("a/{hundred}/{n}"), "small"));
+        client.txn(puts.fold(TxnRequest::new(), TxnRequest::then)).await?;
+    }
+    for number in 0..17 {
+        client.set(format!("b/{number}"), vec![0; 1 << 20]).await?;
+    }
+    let (mut pages, mut sizes) = (client.pages(RangeRequest::new(Keys::all())), Vec::new());
+    while let Some(page) = pages.next().await? {
+        sizes.push(page.len());
+    }
+    assert_eq!(sizes[..6], [4, 127, 255, 511, 1023, 3]);
+    assert_eq!(sizes.iter().sum::<usize>(), 2017);
+    Ok(())
+}
+
+#[tokio::test]
+async fn watches_and_caches_notice_a_return_to_a_copy_of_the_directory() -> Outcome {
+    let mut cluster = Cluster::start(1).await.patient();
+    let dir = cluster.nodes[0].data_dir.clone();
+    let copy = async |cluster: &mut Cluster, from: &str, to: &str| {
+        cluster.kill(0);
+        let [from, to] = [from, to].map(|name| dir.with_extension(name));
+        let _ = std::fs::remove_dir_all(&to);
+        assert!(
+            Command::new("cp").arg("-a").args([from, to]).status().is_ok_and(|it| it.success())
+        );
+        cluster.start_node(0);
+        cluster.wait_until_ready().await;
+        cluster.client()
+    };
+    cluster.client().set("k", "behind").await?;
+    let client = copy(&mut cluster, "", "behind").await;
+    for key in ["k", "other", "other", "other"] {
+        client.set(key, "ahead").await?;
+    }
+    copy(&mut cluster, "", "ahead").await;
+    let client = copy(&mut cluster, "behind", "").await;
+    for name in ["behind", "ahead"] {
+        let (mut watch, early) = (client.watch_prefix("k").await?, client.cache("k").await?);
+        cluster.client().set("k", "undone").await?;
+        timeout(READY_LIMIT, watch.next()).await??;
+        until_cached(&early, "k=undone").await;
+        let late = client.cache("k").await?;
+        copy(&mut cluster, name, "").await;
+        poll::until("the watch ends", READY_LIMIT, async || {
+            let next = timeout(READY_LIMIT, watch.next()).await;
+            ensure(matches!(next, Ok(Err(WatchError::Compacted { .. }))), next)
+        })
+        .await;
+        for cache in [early, late] {
+            until_cached(&cache, &format!("k={name}")).await;
+        }
     }
     Ok(())
 }

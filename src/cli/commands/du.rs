@@ -80,7 +80,7 @@ async fn measure(
     loop {
         let page = client.browse(request.clone()).await?;
         if page.entries.iter().any(|entry| entry.memory_bytes == 0) {
-            let problem = "a member runs an older release, which reports no memory; upgrade it";
+            let problem = "the members that answer run an older release, which reports no memory; upgrade them";
             return Err(CliError::Failed(problem.to_owned()));
         }
         page.entries.into_iter().for_each(|entry| folder.add(entry, limit));
