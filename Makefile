@@ -356,6 +356,10 @@ chaos-mutations: setup ## Check that the faults and checks of `make chaos` find 
 	MOKV_BINARY=$(CURDIR)/target/mutations/release/mokv $(CARGO) test $(CHECKED) --test process \
 		chaos::mutations:: -- --ignored --nocapture
 
+POWER_LOSS_ARGS ?=
+power-loss: build ## Cut the power of a member's disk under concurrent writes, on ext4 and XFS; needs root
+	tests/power-loss/run $(TOOLS) target/release/mokv $(POWER_LOSS_ARGS)
+
 JEPSEN_ARGS ?=
 jepsen: build ## Run the Jepsen tests on five nodes on this machine; needs root, Java and Leiningen (50 minutes)
 	jepsen/run target/release/mokv target/jepsen $(JEPSEN_ARGS)

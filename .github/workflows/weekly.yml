@@ -18,6 +18,7 @@ jobs:
           - containers
           - chaos
           - chaos-mutations
+          - power-loss
           - jepsen
           - model
           - soak
