@@ -386,9 +386,7 @@ impl Service {
         {
             self.output(id, Output::Receive);
         }
-        if !self.shared.refused_watches.get_mut().is_empty() {
-            self.record_refused_watches(id);
-        }
+        self.record_refused_watches(id);
         match next {
             Ok(Next::More(response)) => {
                 self.recorder.sent(self.calls.open(id), response.len_bytes());
