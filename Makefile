@@ -236,8 +236,8 @@ chart-units: ## Run the unit tests of the chart's templates; builds helm-unittes
 install-test: dist ## Install from the archive, the packaged crates and a git URL, and run `mokv dev` of each
 	tests/install/run $(TOOLS) target/dist
 
-upgrade: ## Upgrade running clusters of each release under load; builds them the first time (some minutes)
-	tests/releases/run $(TOOLS) $(CARGO) test $(CHECKED) --test process releases::rolling -- --ignored --nocapture
+upgrade: ## Upgrade clusters of each release, or of RELEASES='COMMIT...'; builds them the first time (some minutes)
+	tests/releases/run $(TOOLS) $(CARGO) test $(CHECKED) --test process releases:: -- --ignored --skip record --nocapture
 
 HISTORIES := $(CURDIR)/target/porcupine
 porcupine: ## Have the Go checker porcupine judge 2,000 histories that ours has judged

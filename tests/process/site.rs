@@ -1,6 +1,7 @@
 //! Servers with etcd's flags on one machine, which a test manages as etcd's tools do.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::path::PathBuf;
 
 use base64::Engine as _;
@@ -40,6 +41,15 @@ impl Site {
         names.chars().for_each(|name| site.start(name, names, flags));
         site.until_ready(names).await;
         site
+    }
+
+    /// Makes an executable that of the next starts, and links it as `mokv` in the directory of the servers.
+    pub(crate) fn install(&self, executable: &OsStr) {
+        let target = std::fs::canonicalize(executable).expect("it exists");
+        for link in ["etcd", "mokv"].map(|name| self.machine.path().join(name)) {
+            let _ = std::fs::remove_file(&link);
+            std::os::unix::fs::symlink(&target, link).expect("a link");
+        }
     }
 
     /// Starts a server whose `--initial-cluster` has `members`. Kills its earlier process.

@@ -6,12 +6,14 @@
 pub(crate) mod data;
 mod finishing;
 mod interfaces;
+mod life_cycle;
 mod locks;
 mod members;
 mod rolling;
 mod states;
 
 use std::env;
+use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -27,8 +29,11 @@ const FIRST: &str = "45b0ea4";
 /// The release whose import could write a delete and a put of one key, and then lost that key.
 const FIRST_IMPORT: &str = "576a86a";
 
-/// The release to which an upgrade can be undone.
+/// Release 0.3.0, to which an unfinished upgrade can be undone.
 const PREVIOUS: &str = "b2ae629";
+
+/// Release 0.4.0, which has the formats of this build.
+const LATEST: &str = "c201b82";
 
 /// The fixtures of formats that no release has yet. They have data, but no interfaces.
 const UNRELEASED: &str = "unreleased";
@@ -46,13 +51,6 @@ async fn record() {
     if release == FIRST_IMPORT {
         data::record_import().await;
     }
-}
-
-#[tokio::test]
-#[ignore = "writes the states of a data directory of the previous release, whose executable is MOKV_BINARY"]
-async fn record_states() {
-    assert!(env::var_os("MOKV_BINARY").is_some(), "MOKV_BINARY names the released executable");
-    states::record().await;
 }
 
 #[test]
@@ -77,6 +75,12 @@ fn root() -> &'static Path {
 
 fn fixtures() -> PathBuf {
     root().join("tests/releases")
+}
+
+/// Returns the executable that `tests/releases/run` has built of a commit.
+fn executable(release: &str) -> OsString {
+    let dir = env::var_os("RELEASES_DIR").expect("RELEASES_DIR has the released executables");
+    Path::new(&dir).join(format!("mokv-{release}")).into()
 }
 
 /// Returns the commits that have fixtures.

@@ -1,5 +1,5 @@
 //! Upgrades running clusters of a release under load. `make upgrade` runs these tests for each
-//! release, with its executable in `RELEASED_BINARY`.
+//! release, with its commit in `RELEASE`.
 
 mod way_back;
 
@@ -21,7 +21,7 @@ use mokv_client::{Client, Credentials, Error, KeepAlive, prefix_end};
 use rustix::process::Signal;
 
 use super::data::{count_snapshots, fill_log, write_leases};
-use super::{client_of, locks, run};
+use super::{LATEST, client_of, executable, locks, run};
 use crate::auth;
 use crate::binary::mokv;
 use crate::cluster::{Cluster, READY_LIMIT, STOP_LIMIT};
@@ -100,6 +100,9 @@ async fn members_are_upgraded_one_at_a_time() {
 #[tokio::test]
 #[ignore = "needs a released executable; run `make upgrade`"]
 async fn a_server_that_is_too_old_joins_once_it_is_upgraded() {
+    if release() == LATEST {
+        return println!("this release is not too old");
+    }
     let mut cluster = Cluster::start(1).await;
     cluster.binary = released();
     let old = cluster.add_node();
@@ -180,7 +183,7 @@ async fn upgrade(load: &Load, cluster: &mut Cluster, signal: Signal, writers: &W
     }
     poll::until("the leader raises the format", READY_LIMIT, async || {
         let format = store_format(&load.root).await;
-        ensure(format == Format::AUTOMATIC, format)
+        ensure(format == released.max(Format::AUTOMATIC), format)
     })
     .await;
     assert_eq!(load.root.finish_upgrade().await, Ok(Format::LATEST.0.into()));
@@ -371,10 +374,10 @@ fn has_leases_and_users() -> bool {
     run(Command::new(released()).arg("--version")) != "mokv 0.1.0\n"
 }
 
-fn is_previous_release() -> bool {
-    run(Command::new(released()).arg("--version")) == "mokv 0.3.0\n"
+fn release() -> String {
+    env::var("RELEASE").expect("RELEASE names a commit")
 }
 
 fn released() -> OsString {
-    env::var_os("RELEASED_BINARY").expect("RELEASED_BINARY names a released executable")
+    executable(&release())
 }

@@ -10,8 +10,6 @@ use serde_json::json;
 
 use super::{PREVIOUS, fixtures, run};
 use crate::cluster::READY_LIMIT;
-use crate::etcd_flags::until_logged;
-use crate::healing::flip;
 use crate::poll::{self, ensure};
 use crate::ports::free_ports;
 use crate::site::{Site, url};
@@ -112,78 +110,10 @@ fn unpack(state: &str) -> Site {
     site
 }
 
-async fn doctor(site: &Site) -> String {
+pub(super) async fn doctor(site: &Site) -> String {
     let [peer, metrics] = free_ports(2)[..] else { panic!("two ports") };
     let client = site.addr('a').replace("127.0.0.1:", "");
     let ports =
         format!("--rpc-port {client} --metrics-port {metrics} --bind-addr 127.0.0.1:{peer}");
     site.run(&format!("doctor --data-dir a.etcd {ports}")).await.stdout
-}
-
-/// Brings the released server into each state.
-pub(super) async fn record() {
-    let all = tempfile::tempdir().expect("a directory");
-    let keep = |site: &mut Site, state: &str| {
-        site.servers.clear();
-        let script = "mkdir \"$0\" && cp -a --sparse=always ?.etcd \"$0\"";
-        let mut copy = Command::new("sh");
-        run(copy.args(["-c", script]).arg(all.path().join(state)).current_dir(site.machine.path()));
-    };
-    let mut site = Site::found("a", "").await;
-    site.put('a', "kept", "v");
-    site.servers.clear();
-    site.run("snapshot save kept.mokv --data-dir a.etcd").await.ok();
-    fs::copy(site.machine.path().join("kept.mokv"), site.dir('a').join("forced.mokv"))
-        .expect("a copy");
-    keep(&mut site, "forcing");
-    site.start('a', "a", FORCE);
-    site.until_ready("a").await;
-    keep(&mut site, "forced");
-    fs::remove_dir_all(site.dir('a')).expect("it exists");
-    site.run("snapshot restore kept.mokv --data-dir a.etcd --node-name a").await.ok();
-    keep(&mut site, "restored");
-    fs::create_dir_all(site.dir('a').join("member/snap")).expect("a directory");
-    fs::write(site.dir('a').join("member/snap/db"), "data").expect("a file");
-    site.start('a', "a", "");
-    site.until_ready("a").await;
-    keep(&mut site, "beside-etcd");
-
-    for state in ["taken-over", "healing", "left", "removed"] {
-        let mut site = Site::new();
-        site.unpack_etcdutl();
-        "abc".chars().for_each(|name| site.start(name, "abc", ""));
-        site.until_voters("abc").await;
-        change(&mut site, state).await;
-        keep(&mut site, state);
-    }
-    let mut tar = Command::new("tar");
-    tar.arg("-Sczf").arg(fixtures().join(PREVIOUS).join("states.tar.gz"));
-    run(tar.args(STATES.map(|it| it.0)).arg("removed").current_dir(all.path()));
-}
-
-/// Brings the member `a` of a running cluster into a state.
-async fn change(site: &mut Site, state: &str) {
-    match state {
-        "healing" => {
-            site.servers.remove(&'a');
-            flip(&site.dir('a').join("wal-0000000000000001"), 20);
-            site.start('a', "abc", "");
-            let is_damaged = |entry: fs::DirEntry| entry.path().join("identity").exists();
-            let dir = site.dir('a');
-            let is_healing = || dir.read_dir().expect("it exists").flatten().any(is_damaged);
-            // It would heal within milliseconds.
-            while !is_healing() || !dir.join("identity").exists() {}
-            site.servers.clear();
-            assert!(is_healing(), "it has healed too soon");
-        }
-        "left" => drop(site.run(&format!("leave --yes --endpoints {}", site.addr('a'))).await.ok()),
-        "removed" => {
-            let id = site.member('b', 'a')["ID"].take();
-            site.ok('b', "cluster/member/remove", &json!({ "ID": id }));
-        }
-        _ => return,
-    }
-    if let Some(server) = site.servers.get(&'a') {
-        until_logged(server, "set this server's data aside").await;
-    }
 }

@@ -1,4 +1,4 @@
-//! Undoes an upgrade from the previous release under load, and then finishes it.
+//! Undoes an upgrade from 0.3.0 or 0.4.0 under load, and then finishes the one from 0.3.0.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -10,7 +10,7 @@ use mokv::types::Format;
 use rustix::process::Signal;
 use tokio::process::Command;
 
-use super::{Load, is_previous_release, released, restart, store_format, under_load};
+use super::{Load, release, released, restart, store_format, under_load};
 use crate::auth::PASSWORD;
 use crate::binary::mokv;
 use crate::cli::{self, Ran};
@@ -19,18 +19,21 @@ use crate::healing::flip;
 use crate::poll::{self, ensure};
 use crate::releases::data::fill_log;
 use crate::releases::finishing::wait_for_way_back;
+use crate::releases::{LATEST, PREVIOUS};
 use crate::workload::{Writers, verify};
 
 #[tokio::test]
 #[ignore = "needs a released executable; run `make upgrade`"]
 async fn an_upgrade_is_undone_and_then_finished() {
-    if !is_previous_release() {
+    if ![PREVIOUS, LATEST].contains(&&*release()) {
         return println!("there is no way back to this release");
     }
     for signal in [Signal::TERM, Signal::KILL] {
         let (mut cluster, ledger) = under_load(async |load, cluster, writers| {
             undo(load, cluster, signal, writers).await;
-            finish(load, cluster, signal, writers).await;
+            if release() == PREVIOUS {
+                finish(load, cluster, signal, writers).await;
+            }
         })
         .await;
         run(&released(), &cluster, "snapshot save last.mokv").await.ok();
@@ -61,7 +64,7 @@ async fn restore_in_release(cluster: &mut Cluster, file: &str) {
 /// Upgrades all members, has them write snapshots, heals one, and goes back.
 async fn undo(load: &Load, cluster: &mut Cluster, signal: Signal, writers: &Writers) {
     install(&mokv(), load, cluster, signal, writers).await;
-    wait_for_way_back(cluster, true).await;
+    wait_for_way_back(cluster, release() == PREVIOUS).await;
     let before = [0, 1, 2].map(|at| newest_snapshot(cluster, at));
     while (0..3).any(|at| newest_snapshot(cluster, at) == before[at]) {
         fill_log(&load.root, true).await;
@@ -76,7 +79,7 @@ async fn undo(load: &Load, cluster: &mut Cluster, signal: Signal, writers: &Writ
     })
     .await;
     cluster.wait_for_voters(&[0, 1, 2]).await;
-    wait_for_way_back(cluster, true).await;
+    wait_for_way_back(cluster, release() == PREVIOUS).await;
     for number in 0..3 {
         load.add_user(number).await;
     }

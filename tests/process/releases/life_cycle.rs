@@ -1,0 +1,291 @@
+//! Upgrades a data directory in each state of docs/life-cycle.md. This build must keep the data, or refuse.
+//!
+//! `make upgrade` has a release produce each [`State`] from each [`Origin`], and also downgrades again.
+//! `make test` opens those that `life-cycle.tar.gz` has recorded.
+
+mod produce;
+
+use std::env;
+use std::process::Command;
+
+use serde_json::{Value, json};
+use strum::VariantArray;
+
+use super::states::doctor;
+use super::{LATEST, PREVIOUS, executable, fixtures, run};
+use crate::binary::mokv;
+use crate::cli;
+use crate::cluster::READY_LIMIT;
+use crate::poll;
+use crate::site::{Site, base64, url};
+
+const FILE: &str = "life-cycle.tar.gz";
+const FORCE: &str = "--force-new-cluster";
+/// The value that the release has written to the key `kept`. The restore of `etcdutl` has `v`.
+const VALUE: &str = "released";
+
+/// The way in which a cluster of three began, under etcd's flags.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, VariantArray)]
+enum Origin {
+    Empty,
+    /// It has adopted a restore of `etcdutl`.
+    Adopted,
+    /// It was imported beside the files of a used etcd.
+    Imported,
+    /// Release 0.3.0 has ignored a restore of `etcdutl` beside its data.
+    Ignored,
+    /// Release 0.3.0 has adopted a restore, and the upgrade is unfinished.
+    Upgraded,
+}
+
+/// The state of the server `a`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, VariantArray)]
+enum State {
+    /// It has no cluster.
+    Searching,
+    /// It has stored a pledge or a first entry.
+    Founding,
+    /// It has the id of a cluster, and no data.
+    Blank,
+    Member,
+    Healing,
+    Left,
+    Removed,
+    Forced,
+    /// A force has not replaced its files yet.
+    Interrupted,
+    Superseded,
+    Restored,
+    RestoredByEtcdutl,
+    UsedByEtcd,
+}
+
+/// Returns the states that a release can have after this origin.
+fn states(release: &str, origin: Origin) -> Vec<State> {
+    let is_known = |state: &State| match (origin, state) {
+        _ if ![PREVIOUS, LATEST].contains(&release) => false,
+        (Origin::Upgraded, _) | (_, State::Superseded) if release == PREVIOUS => false,
+        (_, State::Searching | State::Founding | State::Blank) => origin == Origin::Empty,
+        // Without other data, each release adopts the restore.
+        (Origin::Ignored, State::Left | State::Removed) => false,
+        (Origin::Ignored, _) => release == PREVIOUS,
+        _ => true,
+    };
+    State::VARIANTS.iter().copied().filter(is_known).collect()
+}
+
+/// Returns those that have a fixture. `states.tar.gz` has further ones of release 0.3.0.
+fn recorded(release: &str, origin: Origin) -> Vec<State> {
+    match (release, origin) {
+        (PREVIOUS, Origin::Empty) => vec![State::Founding, State::RestoredByEtcdutl],
+        (PREVIOUS, Origin::Imported) => vec![State::UsedByEtcd],
+        (PREVIOUS, Origin::Ignored) => vec![State::Member],
+        (PREVIOUS, _) | (_, Origin::Ignored) => Vec::new(),
+        (_, Origin::Empty) => states(release, origin),
+        (_, Origin::Adopted | Origin::Imported) => vec![State::Member],
+        (_, Origin::Upgraded) => vec![State::Forced],
+    }
+}
+
+#[tokio::test]
+async fn recorded_states_of_the_latest_release_keep_their_data() {
+    upgrade_recorded(LATEST).await;
+}
+
+#[tokio::test]
+async fn recorded_states_of_the_previous_release_keep_their_data() {
+    upgrade_recorded(PREVIOUS).await;
+}
+
+#[tokio::test]
+async fn the_way_back_is_closed_in_a_directory_that_the_previous_release_refuses() {
+    let mut site = unpack(LATEST, Origin::Upgraded, State::Forced);
+    start(&mut site, "a", "").await;
+    assert!(!can_go_back(&site).await, "0.4.0 has forced it");
+    start(&mut site, "a", FORCE).await;
+    assert!(can_go_back(&site).await, "this build has forced it");
+    site.servers.clear();
+    shell(&site, "mkdir a.etcd/member/mokv; mv a.etcd/[!m]* a.etcd/member/mokv");
+    start(&mut site, "a", "").await;
+    assert!(!can_go_back(&site).await, "it is in member/mokv");
+}
+
+#[tokio::test]
+#[ignore = "needs a released executable; run `make upgrade`"]
+async fn each_state_of_a_release_is_upgraded_and_downgraded() {
+    let release = &env::var("RELEASE").expect("RELEASE names a commit");
+    let only = env::var("ONLY").unwrap_or_default();
+    for &origin in Origin::VARIANTS {
+        let mut states = states(release, origin);
+        states.retain(|state| name(origin, *state).contains(&only));
+        if states.is_empty() {
+            continue;
+        }
+        let cluster = produce::cluster(release, origin).await;
+        for state in states {
+            println!("{} of {release}", name(origin, state));
+            let mut site = produce::state(release, &cluster, state).await;
+            let names = upgrade(&mut site, release, state).await;
+            downgrade(&mut site, release, names).await;
+            if state == State::Member {
+                site.servers.clear();
+                start(&mut site, "a", FORCE).await;
+                downgrade(&mut site, release, "a").await;
+            }
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "writes the states of the commit RELEASE, whose executable is in RELEASES_DIR"]
+async fn record_states() {
+    let (release, all) = (&env::var("RELEASE").expect("RELEASE names a commit"), Site::new());
+    for &origin in Origin::VARIANTS.iter().filter(|it| !recorded(release, **it).is_empty()) {
+        let cluster = produce::cluster(release, origin).await;
+        for state in recorded(release, origin) {
+            let site = produce::state(release, &cluster, state).await;
+            let (from, to) = (site.machine.path().display(), name(origin, state));
+            shell(&all, &format!("mkdir {to}; cp -a --sparse=always '{from}'/?.etcd {to}"));
+        }
+    }
+    // Other formats round the times of files to seconds.
+    let file = fixtures().join(release).join(FILE);
+    shell(&all, &format!("tar --format=posix -Sczf '{}' *-*", file.display()));
+}
+
+async fn upgrade_recorded(release: &str) {
+    for &origin in Origin::VARIANTS {
+        for state in recorded(release, origin) {
+            upgrade(&mut unpack(release, origin, state), release, state).await;
+        }
+    }
+}
+
+/// Starts this build, follows the advice of a refusal, and checks the data. Returns the servers that run.
+async fn upgrade(site: &mut Site, release: &str, state: State) -> &'static str {
+    site.install(&mokv());
+    let (named, names, flags, value) = match state {
+        State::Searching => ("in no cluster yet", "abc", "", VALUE),
+        State::Founding => ("in no cluster yet", "abc", "", ""),
+        State::Blank | State::Member => ("", "abc", "", VALUE),
+        State::Healing => ("healing", "abc", "", VALUE),
+        State::Left => ("former member", "abc", "", VALUE),
+        State::Removed => ("removed", "abc", "", VALUE),
+        State::Forced => ("member of the forced cluster", "a", FORCE, VALUE),
+        State::Interrupted => ("interrupted", "a", FORCE, VALUE),
+        State::Superseded => ("superseded", "ac", "", VALUE),
+        State::Restored => ("restored, and in no cluster", "a", "", VALUE),
+        State::RestoredByEtcdutl if release == PREVIOUS => {
+            ("restored by etcdutl", "abc", "", VALUE)
+        }
+        State::RestoredByEtcdutl => ("restored by etcdutl", "abc", "", "v"),
+        State::UsedByEtcd => ("used by etcd", "abc", "", VALUE),
+    };
+    let said = doctor(site).await;
+    assert!(
+        said.contains(&format!("life cycle: {named}"))
+            || said.contains("ignores the older restore"),
+        "{said}"
+    );
+    match state {
+        State::Removed => {
+            refused(site, "permanently removed", "rm -r a.etcd").await;
+            start(site, "bc", "").await;
+            site.ok('b', "cluster/member/add", &json!({ "peerURLs": [url('a')] }));
+        }
+        State::Superseded => refused(site, "mokv resume", "./mokv resume --data-dir a.etcd").await,
+        State::RestoredByEtcdutl if release == PREVIOUS => {
+            refused(site, "to keep the data, move `member` out", "rm -r ?.etcd/member").await
+        }
+        State::UsedByEtcd => {
+            refused(site, "since the import", "rm -rf a.etcd/member/snap a.etcd/member/wal").await
+        }
+        _ => {}
+    }
+    start(site, names, flags).await;
+    read(site, value).await;
+    names
+}
+
+/// Restarts `a` with the release, and with 0.3.0, which must serve exactly if the status says so.
+async fn downgrade(site: &mut Site, release: &str, names: &str) {
+    let is_open = can_go_back(site).await;
+    println!("  0.3.0 opens it: {is_open}");
+    site.install(&executable(PREVIOUS));
+    shell(
+        site,
+        &format!("rm -rf old*; ./mokv snapshot save old.mokv --endpoints {}", site.addr('a')),
+    );
+    shell(site, "./mokv snapshot restore old.mokv --data-dir old");
+    for old in [PREVIOUS].into_iter().chain((release != PREVIOUS).then_some(release)) {
+        write(site, old).await;
+        site.install(&executable(old));
+        site.start('a', names, "MOKV_HEAL_TIMEOUT=0");
+        if old == PREVIOUS && !is_open {
+            assert_eq!(site.until_exit('a').await.0, Some(1));
+        } else {
+            read(site, old).await;
+        }
+        site.install(&mokv());
+        site.start('a', names, "");
+        read(site, old).await;
+    }
+}
+
+/// Checks that `a` does not start, and then runs a script.
+async fn refused(site: &mut Site, text: &str, remedy: &str) {
+    site.start('a', "abc", "");
+    let (code, log) = site.until_exit('a').await;
+    assert!(code == Some(1) && log.contains(text), "{log}");
+    shell(site, remedy);
+}
+
+async fn can_go_back(site: &Site) -> bool {
+    poll::until("the member knows its format", READY_LIMIT, async || {
+        let ran = cli::at(&site.addr('a'), "status -o json").await;
+        let lines: Vec<Value> = serde_json::from_str(&ran.stdout).unwrap_or_default();
+        let own = lines.iter().find(|line| line["status"]["name"] == "a");
+        own.and_then(|line| line["status"]["can_go_back"].as_bool()).ok_or(ran)
+    })
+    .await
+}
+
+async fn start(site: &mut Site, names: &str, flags: &str) {
+    names.chars().for_each(|name| site.start(name, names, flags));
+    site.until_ready(names).await;
+}
+
+async fn write(site: &Site, value: &str) {
+    call(site, "kv/put", &json!({ "key": base64("kept"), "value": base64(value) })).await;
+}
+
+async fn read(site: &Site, value: &str) {
+    site.until_ready("a").await;
+    let found = call(site, "kv/range", &json!({ "key": base64("kept") })).await;
+    assert_eq!(found["kvs"][0]["value"].as_str().unwrap_or_default(), base64(value), "{value}");
+}
+
+/// Repeats a call of `a` until it succeeds.
+async fn call(site: &Site, path: &str, request: &Value) -> Value {
+    poll::until(path, READY_LIMIT, async || {
+        let response = site.call('a', path, request);
+        if response["header"].is_object() { Ok(response) } else { Err(response) }
+    })
+    .await
+}
+
+fn name(origin: Origin, state: State) -> String {
+    format!("{origin:?}-{state:?}")
+}
+
+fn unpack(release: &str, origin: Origin, state: State) -> Site {
+    let (site, file, name) =
+        (Site::new(), fixtures().join(release).join(FILE), name(origin, state));
+    println!("{name} of {release}");
+    shell(&site, &format!("tar --strip-components=1 -xozf '{}' {name}", file.display()));
+    site
+}
+
+fn shell(site: &Site, script: &str) {
+    run(Command::new("sh").args(["-ec", script]).current_dir(site.machine.path()));
+}

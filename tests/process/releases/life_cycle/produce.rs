@@ -1,0 +1,182 @@
+//! Has a released executable bring the server `a` into each state of docs/life-cycle.md.
+
+use std::fs::{self, File};
+use std::io::{self, Read, Seek, SeekFrom};
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use mokv::storage::{Disk, FileName, SEGMENT_BYTES, Storage, read_identity};
+use serde_json::json;
+
+use super::{FORCE, Origin, State, VALUE, shell, start, write};
+use crate::cluster::READY_LIMIT;
+use crate::etcd_flags::until_logged;
+use crate::healing::flip;
+use crate::poll::{self, ensure};
+use crate::releases::{PREVIOUS, executable};
+use crate::site::Site;
+
+/// The most tries to kill a server in a state that lasts for milliseconds.
+const MAX_TRIES: usize = 20;
+
+/// Returns the stopped members `a`, `b` and `c` of a release.
+pub(super) async fn cluster(release: &str, origin: Origin) -> Site {
+    let mut site = Site::new();
+    site.install(&executable(if origin == Origin::Upgraded { PREVIOUS } else { release }));
+    if matches!(origin, Origin::Adopted | Origin::Imported | Origin::Upgraded) {
+        site.unpack_etcdutl();
+    }
+    if origin == Origin::Imported {
+        // A second log shows that an etcd has served the files.
+        shell(&site, "for it in ?.etcd; do echo used >$it/member/wal/1.wal; done");
+        let mut source = Site::new();
+        source.install(&executable(release));
+        start(&mut source, "a", "").await;
+        source.save('a', &site.machine.path().join("etcd.db").to_string_lossy());
+        shell(
+            &site,
+            "for it in a b c; do ./mokv snapshot restore etcd.db --data-dir $it.etcd --node-name $it; done",
+        );
+    }
+    start(&mut site, "abc", "").await;
+    site.until_voters("abc").await;
+    site.servers.clear();
+    if origin == Origin::Ignored {
+        site.unpack_etcdutl();
+    }
+    site.install(&executable(release));
+    start(&mut site, "abc", "").await;
+    write(&site, VALUE).await;
+    "abc".chars().for_each(|name| assert_eq!(site.get(name, "kept", 0), VALUE));
+    site.servers.clear();
+    site
+}
+
+/// Returns a stopped copy of `cluster` in which `a` has this state.
+pub(super) async fn state(release: &str, cluster: &Site, state: State) -> Site {
+    for _ in 0..MAX_TRIES {
+        let mut site = Site::new();
+        site.install(&executable(release));
+        shell(
+            &site,
+            &format!("cp -a --sparse=always '{}'/?.etcd .", cluster.machine.path().display()),
+        );
+        if enter(&mut site, release, state).await {
+            site.servers.clear();
+            return site;
+        }
+    }
+    panic!("{release} always leaves the state {state:?} too soon");
+}
+
+/// Returns false if the state has passed before the kill.
+async fn enter(site: &mut Site, release: &str, state: State) -> bool {
+    match state {
+        State::Member => {}
+        State::Searching | State::Blank => {
+            shell(site, "rm -r a.etcd");
+            let has_seed = state == State::Blank;
+            let names = if has_seed { "ab" } else { "a" };
+            names.chars().for_each(|name| site.start(name, "abc", ""));
+            poll::until("the ids are stored", READY_LIMIT, async || {
+                let found = read_identity(&Folder(site.home('a'))).ok().flatten();
+                ensure(found.is_some_and(|it| it.cluster.is_some() == has_seed), found)
+            })
+            .await;
+        }
+        State::Founding => return found(site, release),
+        State::Healing => {
+            let home = site.home('a');
+            flip(&home.join("wal-0000000000000001"), 20);
+            "abc".chars().for_each(|name| site.start(name, "abc", ""));
+            return kill_when(site, |site| {
+                let has_ids = |dir: &Path| dir.join("identity").exists();
+                site.archive('a', "damaged-").is_some_and(|it| has_ids(&home.join(it)))
+                    && has_ids(&home)
+            });
+        }
+        State::Left | State::Removed => {
+            start(site, "abc", "").await;
+            let id = site.member('b', 'a')["ID"].take();
+            match state {
+                State::Left => {
+                    shell(site, &format!("./mokv leave --yes --endpoints {}", site.addr('a')))
+                }
+                _ => drop(site.ok('b', "cluster/member/remove", &json!({ "ID": id }))),
+            }
+            until_logged(&site.servers[&'a'], "set this server's data aside").await;
+        }
+        State::Forced => start(site, "a", FORCE).await,
+        State::Interrupted => {
+            // A folder in the place of this mark ends the force after its new files are complete.
+            let mark = site.home('a').join("former-member");
+            shell(site, &format!("rm -f '{0}'; mkdir '{0}'", mark.display()));
+            site.start('a', "a", FORCE);
+            assert_eq!(site.until_exit('a').await.0, Some(1));
+            fs::remove_dir(mark).expect("it is empty");
+        }
+        State::Superseded => {
+            start(site, "b", FORCE).await;
+            site.start('a', "abc", "");
+            site.until_exit('a').await;
+        }
+        State::Restored => shell(
+            site,
+            "./mokv snapshot save a.mokv --data-dir a.etcd
+             rm -rf a.etcd/[!m]* a.etcd/member/mokv
+             ./mokv snapshot restore a.mokv --data-dir a.etcd --node-name a",
+        ),
+        State::RestoredByEtcdutl => {
+            shell(site, "rm -rf ?.etcd/member");
+            site.unpack_etcdutl();
+            shell(site, "touch ?.etcd/member/wal/*");
+        }
+        State::UsedByEtcd => {
+            shell(site, "mkdir -p a.etcd/member/wal; echo later >a.etcd/member/wal/2.wal")
+        }
+    }
+    true
+}
+
+/// Kills two of three founders once `a` has stored a pledge or a first entry.
+fn found(site: &mut Site, release: &str) -> bool {
+    shell(site, "rm -r ?.etcd");
+    "ab".chars().for_each(|name| site.start(name, "abc", ""));
+    let has_promised = |site: &Site, name| {
+        let found = Storage::open(&Folder(site.home(name)), SEGMENT_BYTES).ok().flatten();
+        found.is_some_and(|it| {
+            it.storage.pledge().is_some() || it.storage.acceptor().entry.is_some()
+        })
+    };
+    match release {
+        PREVIOUS => kill_when(site, |site| has_promised(site, 'a') || has_promised(site, 'b')),
+        _ => kill_when(site, |site| site.dir('a').join("member/mokv/founding").exists()),
+    };
+    has_promised(site, 'a')
+}
+
+/// Kills all servers as soon as a condition holds. Returns whether it still does.
+fn kill_when(site: &mut Site, holds: impl Fn(&Site) -> bool) -> bool {
+    let deadline = Instant::now() + READY_LIMIT;
+    while !holds(site) && Instant::now() < deadline {}
+    site.servers.clear();
+    holds(site)
+}
+
+struct Folder(PathBuf);
+
+impl Disk for Folder {
+    fn list(&self) -> io::Result<Vec<String>> {
+        self.0.read_dir()?.map(|entry| Ok(entry?.file_name().display().to_string())).collect()
+    }
+
+    fn len_bytes(&self, file: FileName) -> io::Result<u64> {
+        Ok(self.0.join(file.to_string()).metadata()?.len())
+    }
+
+    fn read_at(&self, file: FileName, offset: u64, len_bytes: usize) -> io::Result<Vec<u8>> {
+        let (mut file, mut bytes) = (File::open(self.0.join(file.to_string()))?, Vec::new());
+        file.seek(SeekFrom::Start(offset))?;
+        file.take(len_bytes as u64).read_to_end(&mut bytes).map(|_| bytes)
+    }
+}
