@@ -80,6 +80,9 @@ pub(super) fn prepare(
         settings.bind_addr = moved;
     }
     let (files, config) = (StdFiles::new(&settings), config(&settings, &launch, addr));
+    if let Err(error) = files.keep_downgrade_open() {
+        tracing::warn!(%error, "cannot touch `identity`; do that before a downgrade to 0.3.0");
+    }
     let Launch { home, storage, first_ops, recovered, seeds, .. } = launch;
     let seeds = [settings.start_join_addrs, seeds].concat();
     Ok(Plan { files, home, storage, first_ops, config, recovered, seeds, peers })

@@ -1,9 +1,10 @@
 //! Executes the ops of a start with blocking calls.
 
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use super::lock::LOCK_FILE;
 use crate::replica::startup::{Backup, BoxedError, EtcdFiles, FileOp, Files};
@@ -34,6 +35,16 @@ impl StdFiles {
 
     pub(in crate::server) fn path(&self, path: &str) -> PathBuf {
         if path.is_empty() { self.dir.clone() } else { self.dir.join(path) }
+    }
+
+    /// Makes a member that has the data of the etcd beside it newer than those files. A copy may have changed
+    /// their times, and release 0.3.0 would then refuse the directory or replace its data.
+    pub(in crate::server) fn keep_downgrade_open(&self) -> io::Result<()> {
+        let identity = self.path(&FileName::Identity.to_string());
+        if identity.exists() && self.etcd()?.is_some_and(|etcd| etcd.is_newer) {
+            File::open(identity)?.set_modified(SystemTime::now())?;
+        }
+        Ok(())
     }
 
     /// Returns whether an error in `member` only shows that etcd ran as another user, beside an import.
@@ -107,8 +118,9 @@ fn execute_in(dir: &Path, op: &DiskOp) -> io::Result<()> {
     };
     match op {
         DiskOp::Create { file, len_bytes } => {
-            let mut file = io::BufWriter::with_capacity(1 << 20, File::create(path(file))?);
-            io::copy(&mut io::repeat(0).take(*len_bytes), &mut file).and_then(|_| file.flush())
+            let (mut file, zeros) = (File::create(path(file))?, vec![0; 1 << 20]);
+            let piece = |at: u64| &zeros[..zeros.len().min((len_bytes - at) as usize)];
+            (0..*len_bytes).step_by(zeros.len()).try_for_each(|at| file.write_all(piece(at)))
         }
         DiskOp::Write(block) => write(block),
         DiskOp::WriteDurable(block) => write(block).and_then(|()| sync(&path(&block.file))),
