@@ -128,6 +128,11 @@ async fn each_state_of_a_release_is_upgraded_and_downgraded() {
             let names = upgrade(&mut site, release, state).await;
             downgrade(&mut site, release, names).await;
             if state == State::Member {
+                // A copy changes the times of etcd's files.
+                site.servers.remove(&'a');
+                shell(&site, "touch -c a.etcd/member/wal/*");
+                site.start('a', names, "");
+                downgrade(&mut site, release, names).await;
                 site.servers.clear();
                 start(&mut site, "a", FORCE).await;
                 downgrade(&mut site, release, "a").await;
@@ -167,7 +172,8 @@ async fn upgrade(site: &mut Site, release: &str, state: State) -> &'static str {
     let (named, names, flags, value) = match state {
         State::Searching => ("in no cluster yet", "abc", "", VALUE),
         State::Founding => ("in no cluster yet", "abc", "", ""),
-        State::Blank | State::Member => ("", "abc", "", VALUE),
+        State::Blank => ("", "abc", "", VALUE),
+        State::Member => ("member of cluster", "abc", "", VALUE),
         State::Healing => ("healing", "abc", "", VALUE),
         State::Left => ("former member", "abc", "", VALUE),
         State::Removed => ("removed", "abc", "", VALUE),
@@ -209,6 +215,7 @@ async fn upgrade(site: &mut Site, release: &str, state: State) -> &'static str {
 
 /// Restarts `a` with the release, and with 0.3.0, which must serve exactly if the status says so.
 async fn downgrade(site: &mut Site, release: &str, names: &str) {
+    site.until_ready("a").await;
     let is_open = can_go_back(site).await;
     println!("  0.3.0 opens it: {is_open}");
     site.install(&executable(PREVIOUS));
