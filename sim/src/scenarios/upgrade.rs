@@ -46,6 +46,8 @@ fn the_reply_of_a_member_that_has_died_since_does_not_count() {
     assert!(matches!(ask(&mut cluster, leader), Finishing::Silent(_)));
     cluster.run_for(100);
     cluster.stop(dead);
+    // A machine may also go silent, which the leader cannot notice this soon.
+    cluster.world.break_link(leader, cluster.id(dead), 0);
     cluster.run_for(200);
     assert_eq!(ask(&mut cluster, leader), Finishing::Silent(vec![cluster.id(dead)]));
 }
