@@ -237,7 +237,7 @@ install-test: dist ## Install from the archive, the packaged crates and a git UR
 	tests/install/run $(TOOLS) target/dist
 
 upgrade: ## Upgrade clusters of each release, or of RELEASES='COMMIT...'; builds them the first time (some minutes)
-	tests/releases/run $(TOOLS) $(CARGO) test $(CHECKED) --test process releases:: -- --ignored --skip record --nocapture
+	tests/releases/run $(TOOLS) $(CARGO) test $(CHECKED) --test process releases:: -- archive::released --ignored --skip record --nocapture
 
 HISTORIES := $(CURDIR)/target/porcupine
 porcupine: ## Have the Go checker porcupine judge 2,000 histories that ours has judged
@@ -274,7 +274,7 @@ MINIO_VERSION := 2025.01.20.14.49.07
 archive: binaries ## Kill archivers, leaders of mökv and etcd, and MinIO, and compare restores with the source
 	$(call step,$@)
 	$(with_tools) install_etcd; install_etcd_tool etcdutl; install_conda minio-server $(MINIO_VERSION); \
-		install_etcd_3_4; install_programs curl:curl; MINIO=$$(command -v minio) $(PROCESS) archive:: --ignored
+		install_etcd_3_4; install_programs curl:curl; MINIO=$$(command -v minio) $(PROCESS) archive:: --skip archive::released --ignored
 
 mixin-alerts: binaries ## Check the alerts of etcd's mixin with promtool, on a healthy and on a failing cluster
 	tests/programs/run $(TOOLS) $(BUILT)/mokv $@

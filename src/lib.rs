@@ -4,7 +4,6 @@
 //! I/O: inputs and the time go in, actions come out. The modules `runtime`, `rpc`, `server` and `cli` do
 //! all I/O. ARCHITECTURE.md describes the layers.
 
-pub mod archive;
 pub mod backup;
 pub mod cli;
 mod escape;

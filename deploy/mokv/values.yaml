@@ -162,8 +162,8 @@ archive:
   existingSecret: ""
   # An existing service account with a role for the bucket, in place of keys.
   serviceAccountName: ""
-  # How long each moment can be restored.
-  retention: 7d
+  # How long each moment can be restored. If empty, as the archive stores it; a new archive has 7d.
+  retention: ""
   # The number of archivers. A second one avoids a hole while the first is down.
   replicas: 1
   # Requests and limits of an archiver.

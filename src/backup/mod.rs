@@ -12,6 +12,7 @@
 //!
 //! A file is any `Read + Seek`. `server::backup` and `cli` have the paths, buckets and clocks.
 
+pub mod archive;
 mod error;
 pub(crate) mod etcd;
 mod limits;

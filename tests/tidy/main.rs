@@ -41,7 +41,6 @@ const LAYERS: &[(&str, &[&str])] = &[
             "prng",
         ],
     ),
-    ("src/archive", &["archive", "proto", "prng"]),
     ("src/runtime", &["runtime"]),
     ("src/rpc", &["rpc", "text", "runtime", "service", "types", "proto", "prng"]),
     (
@@ -51,7 +50,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "types", "proto", "escape", "backup",
         ],
     ),
-    ("src/cli", &["cli", "text", "escape", "server", "archive", "backup"]),
+    ("src/cli", &["cli", "text", "escape", "server", "backup"]),
 ];
 
 /// The paths of pure state machines: inputs and `now` go in, actions come out.
@@ -65,7 +64,6 @@ const PURE: &[&str] = &[
     "src/replica",
     "src/backup",
     "src/service",
-    "src/archive",
     "sim/src",
 ];
 
@@ -150,7 +148,8 @@ const BANS: &[Ban] = &[
             "src/storage/snapshot",
             "src/server/backup/directory.rs",
             "src/backup/etcd",
-            "src/archive/segment.rs",
+            "src/backup/archive/events.rs",
+            "src/backup/archive/segment.rs",
         ],
         why: "only the log, snapshots, archives, peer messages, the service and its transports encode messages",
     },

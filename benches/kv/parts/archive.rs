@@ -1,6 +1,9 @@
 //! Measures `mokv archive run` into a directory: its lag and memory under load, an outage of the
 //! directory, and the speed of a restore.
 
+mod limits;
+mod week;
+
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
@@ -21,13 +24,19 @@ use crate::report::number;
 use crate::store::{self, Store};
 use crate::{Result, binary};
 
-pub(super) const PART: Part =
-    Part { name: "archive", rows: || [SMALL, LARGE, OUTAGE, REPLAY].map(Into::into).into(), run };
+pub(super) const PART: Part = Part {
+    name: "archive",
+    rows: || [SMALL, LARGE, OUTAGE, REPLAY, WEEK, LEASES, MEMORY].map(Into::into).into(),
+    run,
+};
 
 const SMALL: &str = "archive-small";
 const LARGE: &str = "archive-large";
 const OUTAGE: &str = "archive-outage";
 const REPLAY: &str = "archive-replay";
+const WEEK: &str = "archive-week";
+const LEASES: &str = "archive-leases";
+const MEMORY: &str = "archive-memory";
 const PUTS_PER_SECOND: f64 = 10_000.0;
 /// The size of the values that make up the data. They are random, so they do not compress.
 const VALUE_BYTES: usize = 1000;
@@ -49,19 +58,17 @@ struct Archiver {
 
 impl Archiver {
     /// Starts an archiver, and waits until it is current.
-    fn start(store: &Store, retention: Duration) -> Result<Archiver> {
-        let (link, addr) = (store.data.join("mount"), format!("127.0.0.1:{}", free_ports(1)[0]));
+    fn start(store: &Store, endpoints: &str, retention: Duration) -> Result<Archiver> {
         store::empty_directory(&store.data.join("volume"))?;
-        symlink("volume", &link)?;
+        symlink("volume", store.data.join("mount"))?;
+        Archiver::resume(store, endpoints, retention)
+    }
+
+    /// Does the same for an existing directory.
+    fn resume(store: &Store, endpoints: &str, retention: Duration) -> Result<Archiver> {
+        let (link, addr) = (store.data.join("mount"), format!("127.0.0.1:{}", free_ports(1)[0]));
         let mut command = Command::new(binary::mokv());
-        command.args([
-            "archive",
-            "run",
-            "--metrics-addr",
-            &addr,
-            "--endpoints",
-            &store.members.join(","),
-        ]);
+        command.args(["archive", "run", "--metrics-addr", &addr, "--endpoints", endpoints]);
         command.arg(format!("--retention={}ms", retention.as_millis())).arg(link.join("archive"));
         let process =
             Process::spawn(command.env("TMPDIR", &store.data), &store.data.join("archiver.log"))?;
@@ -69,6 +76,10 @@ impl Archiver {
         let archiver = Archiver { process, metrics: format!("http://{addr}/metrics"), link };
         archiver.catch_up(store)?;
         Ok(archiver)
+    }
+
+    fn peak_mib(&self) -> Result<f64> {
+        Ok((store::memory_of(self.process.id(), "VmHWM")? >> 20) as f64)
     }
 
     fn read<const N: usize>(&self, names: [&str; N]) -> Result<[f64; N]> {
@@ -117,7 +128,7 @@ impl Archiver {
         let (after, elapsed) = (cpu()?, began.elapsed());
         let [members, own] =
             [0, 1].map(|at| (after[at] - before[at]).div_duration_f64(elapsed) * 100.0);
-        let peak_mib = (store::memory_of(self.process.id(), "VmHWM")? >> 20) as f64;
+        let peak_mib = self.peak_mib()?;
         let rate = latencies.len() as f64 / elapsed.as_secs_f64();
         let members_mib = (store.memory()? >> 20) as f64;
         Ok([rate, most_lag, peak_mib, own, quantile_ms(&mut latencies, 0.99), members, members_mib])
@@ -138,13 +149,14 @@ const FIGURES: [&str; 7] = [
 
 fn run(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
     let (count, mut lines) = (bench.options.keys.map_or(100_000, usize::from), Vec::new());
-    for row in rows.iter().filter(|row| *row != REPLAY) {
+    for row in rows.iter().filter(|row| [SMALL, LARGE, OUTAGE].contains(&row.as_str())) {
         let (store, length) = (bench.start(MOKV, &[], false)?, LOAD * bench.duration);
         let count = if row == LARGE { 10 * count } else { count };
         fill(&store, count)?;
         // A base is due after half of the retention, so each load includes one.
         let archiver = Archiver::start(
             &store,
+            &store.members.join(","),
             if row == OUTAGE { LIMIT * 100 } else { length.max(MIN_RETENTION) },
         )?;
         let mut add = |title: String, figures: [f64; 7]| {
@@ -174,7 +186,13 @@ fn run(bench: &mut Bench<'_>, rows: &[String]) -> Result<()> {
     if !lines.is_empty() {
         bench.report.table("One archiver, while a directory is up or down:", HEADER, &lines);
     }
-    if rows.iter().any(|row| row == REPLAY) { replay(bench, 10 * count) } else { Ok(()) }
+    rows.iter().try_for_each(|row| match row.as_str() {
+        REPLAY => replay(bench, 10 * count),
+        WEEK => week::run(bench),
+        LEASES => limits::leases(bench),
+        MEMORY => limits::memory(bench),
+        _ => Ok(()),
+    })
 }
 
 /// Writes `count` keys with random values, apart from those of the load.
@@ -192,7 +210,7 @@ fn fill(store: &Store, count: usize) -> Result<()> {
 /// Archives at least `count` puts, and restores a quarter, half and all of them from the empty base.
 fn replay(bench: &mut Bench<'_>, count: usize) -> Result<()> {
     let (store, rate) = (bench.start(MOKV, &[], false)?, 4.0 * PUTS_PER_SECOND);
-    let archiver = Archiver::start(&store, LIMIT * 100)?;
+    let archiver = Archiver::start(&store, &store.members.join(","), LIMIT * 100)?;
     let (length, endpoints) = (Duration::from_secs_f64(count as f64 / rate), store.endpoints()?);
     let end = async {
         tokio::time::sleep(length).await;

@@ -3,28 +3,86 @@
 //! Unlike a [`Watch`](super::Watch), a feed ends with its connection. So its events, its reads and its
 //! backups all belong to one history, even if the cluster is restored meanwhile.
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
+use prost::Message;
 use tokio::time::timeout;
-use tonic::{Code, Status};
+use tokio_stream::StreamExt;
+use tonic::client::Grpc;
+use tonic::codec::{Codec, DecodeBuf, Decoder};
+use tonic::codegen::http::uri::PathAndQuery;
+use tonic::{Code, Status, Streaming};
+use tonic_prost::ProstEncoder;
 
-use super::{Stream, WatchError, probe, refusal};
+use super::{WatchError, probe, refusal};
 use crate::backup::Backup;
 use crate::client::Client;
+use crate::etcd::MAX_RESPONSE_BYTES;
 use crate::failure::{Error, Failure, Intent};
 use crate::keys::Keys;
+use crate::proto::api::kv_client::KvClient;
 use crate::proto::etcdserverpb::auth_client::AuthClient;
 use crate::proto::etcdserverpb::lease_client::LeaseClient;
+use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{
     AuthStatusRequest, AuthStatusResponse, LeaseTimeToLiveRequest, ResponseHeader,
-    WatchCreateRequest,
+    WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use crate::proto::mvccpb::Event;
 use crate::tries::Try;
 
 /// The changes of all keys, from one member. Dropping it ends the watch.
 pub struct Feed {
-    stream: Stream,
+    header: ResponseHeader,
+    responses: Streaming<Bytes>,
     source: FeedSource,
+}
+
+/// The fields of a `WatchResponse` that end a watch.
+#[derive(Message)]
+struct Ending {
+    #[prost(bool, tag = "4")]
+    canceled: bool,
+    #[prost(uint64, tag = "5")]
+    compact_revision: u64,
+    #[prost(string, tag = "6")]
+    cancel_reason: String,
+}
+
+/// Leaves the responses of a watch encoded.
+struct Encoded;
+
+impl Codec for Encoded {
+    type Encode = WatchRequest;
+    type Decode = Bytes;
+    type Encoder = ProstEncoder<WatchRequest>;
+    type Decoder = Encoded;
+
+    fn encoder(&mut self) -> Self::Encoder {
+        ProstEncoder::default()
+    }
+
+    fn decoder(&mut self) -> Encoded {
+        Encoded
+    }
+}
+
+impl Decoder for Encoded {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, bytes: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(bytes.copy_to_bytes(bytes.remaining())))
+    }
+}
+
+fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
+    M::decode(bytes).map_err(|error| Status::internal(error.to_string()))
+}
+
+async fn receive(responses: &mut Streaming<Bytes>) -> Result<(Ending, Bytes), Status> {
+    let bytes =
+        responses.message().await?.ok_or_else(|| Status::unavailable("the watch has ended"))?;
+    Ok((decode(bytes.clone())?, bytes))
 }
 
 /// Makes calls on the connection of a [`Feed`]. It retries none.
@@ -41,23 +99,43 @@ impl Client {
     /// # Errors
     /// When no member created the watch in time, or the user may not read all keys.
     pub async fn feed(&self, start_revision: u64) -> Result<Feed, Error> {
-        let request = WatchCreateRequest::new(Keys::all()).start_revision(start_revision);
         // A restored etcd does not refuse an earlier token, but waits for the index in it.
         let client = self
             .login
             .as_ref()
             .map_or(self.clone(), |it| self.with_credentials(it.credentials.clone()));
-        let stream = client.call(Intent::Read, |this| Stream::open(this, request.clone())).await?;
-        let source = FeedSource { client, member: stream.member.clone() };
-        Ok(Feed { stream, source })
+        let open =
+            |member| Feed::open(FeedSource { client: client.clone(), member }, start_revision);
+        client.call(Intent::Read, open).await
     }
 }
 
 impl Feed {
+    async fn open(source: FeedSource, start_revision: u64) -> Result<Feed, Status> {
+        let mut request = WatchCreateRequest::new(Keys::all()).start_revision(start_revision);
+        let header = probe(&source.member, request.key.clone()).await?;
+        if start_revision == 0 {
+            request.start_revision = header.revision + 1;
+        }
+        let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) };
+        let requests = source
+            .member
+            .stream_request(tokio_stream::once(request).chain(tokio_stream::pending()));
+        let mut client =
+            Grpc::new(source.member.channel.clone()).max_decoding_message_size(MAX_RESPONSE_BYTES);
+        client.ready().await.map_err(|_| Status::unavailable("the connection has ended"))?;
+        let path = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
+        let mut responses = client.streaming(requests, path, Encoded).await?.into_inner();
+        match receive(&mut responses).await?.0 {
+            Ending { canceled: true, cancel_reason, .. } => Err(refusal(&cancel_reason)),
+            _ => Ok(Feed { header, responses, source }),
+        }
+    }
+
     /// Returns the header of a linearizable read that came just before the watch.
     #[must_use]
     pub fn header(&self) -> ResponseHeader {
-        self.stream.header
+        self.header
     }
 
     /// Returns the member.
@@ -72,18 +150,28 @@ impl Feed {
     /// # Errors
     /// When the feed has ended. After [`WatchError::Interrupted`], a new one can resume.
     pub async fn next(&mut self) -> Result<Vec<Event>, WatchError> {
-        let status = loop {
-            match self.stream.responses.message().await {
-                Ok(Some(response)) if response.compact_revision > 0 => {
-                    let revision = response.compact_revision.cast_unsigned();
-                    return Err(WatchError::Compacted { revision });
-                }
-                Ok(Some(response)) if response.canceled => break refusal(&response.cancel_reason),
-                Ok(Some(response)) if response.events.is_empty() => {}
-                Ok(Some(response)) => return Ok(response.events),
-                Ok(None) => break Status::unavailable("the watch has ended"),
-                Err(status) => break status,
+        loop {
+            match decode::<WatchResponse>(self.next_encoded().await?) {
+                Ok(response) if response.events.is_empty() => {}
+                Ok(response) => return Ok(response.events),
+                Err(status) => return Err(WatchError::Interrupted(self.source.failed(&status))),
             }
+        }
+    }
+
+    /// Waits for the bytes of the next `WatchResponse`, which has whole revisions or none. The decoded events
+    /// of a large delete need five times as much memory.
+    ///
+    /// # Errors
+    /// As for [`next`](Feed::next).
+    pub async fn next_encoded(&mut self) -> Result<Bytes, WatchError> {
+        let status = match receive(&mut self.responses).await {
+            Ok((Ending { compact_revision: revision @ 1.., .. }, _)) => {
+                return Err(WatchError::Compacted { revision });
+            }
+            Ok((Ending { canceled: true, cancel_reason, .. }, _)) => refusal(&cancel_reason),
+            Ok((_, bytes)) => return Ok(bytes),
+            Err(status) => status,
         };
         Err(WatchError::Interrupted(self.source.failed(&status)))
     }
@@ -100,6 +188,13 @@ impl FeedSource {
             .await?
             .revision
             .cast_unsigned())
+    }
+
+    /// Returns true if the member answers as mökv, and false for etcd or after a failure.
+    pub async fn is_mokv(&self) -> bool {
+        let mut client = KvClient::new(self.member.channel.clone());
+        let call = client.get_servers(self.member.stream_request(()));
+        matches!(timeout(self.client.pool.options().timeout, call).await, Ok(Ok(_)))
     }
 
     /// Returns the state of access control, or `None` if the server lacks this call, as etcd 3.4 does.

@@ -37,7 +37,9 @@ spec:
             - archive
             - run
             - {{ $archive.url | default (printf "/archive/%s" (include "mokv.fullname" .)) | replace "$" "$$" | quote }}
-            - --retention={{ $archive.retention | default "7d" }}
+            {{- with $archive.retention }}
+            - --retention={{ . }}
+            {{- end }}
             - --metrics-addr={{ ternary "[::]" "0.0.0.0" (contains ":" .Values.listenIP) }}:{{ .Values.metricsPort }}
             - --endpoints
             - {{ include "mokv.podEndpoints" . }}

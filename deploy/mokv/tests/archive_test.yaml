@@ -31,6 +31,7 @@ tests:
     documentIndex: 0
     asserts:
       - equal: {path: "spec.template.spec.containers[0].command[3]", value: /archive/kv-mokv}
+      - equal: {path: "spec.template.spec.containers[0].command[4]", value: "--metrics-addr=0.0.0.0:4000"}
       - equal: {path: spec.strategy.type, value: Recreate}
       - contains:
           path: spec.template.spec.volumes

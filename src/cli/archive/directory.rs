@@ -11,8 +11,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use tempfile::NamedTempFile;
 
-use crate::archive::{Bucket, MARKER};
+use crate::backup::archive::{Bucket, MARKER};
 use crate::cli::file::{Paced, directory_of};
+use crate::cli::input::moment::now_ms;
 
 /// The start of the name of a file that is being written.
 const PART_PREFIX: &str = ".mokv-part-";
@@ -89,6 +90,10 @@ fn sync_parent(path: &Path) -> io::Result<()> {
 }
 
 impl Bucket for Directory {
+    fn now_ms(&self) -> u64 {
+        now_ms()
+    }
+
     fn folders(&self) -> io::Result<Vec<String>> {
         let entries = fs::read_dir(&self.root).map_err(|error| self.judge(error))?;
         entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
@@ -127,10 +132,12 @@ impl Bucket for Directory {
 
     fn create(&self, name: &str, bytes: Bytes) -> io::Result<bool> {
         let path = self.root.join(name);
-        let is_new = match self.stage(name, &mut &bytes[..])?.0.persist_noclobber(&path) {
-            Err(failed) if failed.error.kind() == ErrorKind::AlreadyExists => false,
-            persisted => persisted.map(|_| true)?,
-        };
+        // An archiver must be able to start on a full volume.
+        let is_new = !path.exists()
+            && match self.stage(name, &mut &bytes[..])?.0.persist_noclobber(&path) {
+                Err(failed) if failed.error.kind() == ErrorKind::AlreadyExists => false,
+                persisted => persisted.map(|_| true)?,
+            };
         self.is_marked.fetch_or(name == MARKER, Ordering::Relaxed);
         // The creator of an existing file may have died before this step.
         sync_parent(&path).map(|()| is_new)
@@ -142,10 +149,12 @@ impl Bucket for Directory {
         sync_parent(&path).map(|()| bytes)
     }
 
-    fn delete(&self, name: &str) -> io::Result<()> {
-        match fs::remove_file(self.root.join(name)).map_err(|error| self.judge(error)) {
+    fn delete(&self, names: &[String]) -> io::Result<()> {
+        let remove =
+            |name| fs::remove_file(self.root.join(name)).map_err(|error| self.judge(error));
+        names.iter().try_for_each(|name| match remove(name) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             removed => removed,
-        }
+        })
     }
 }

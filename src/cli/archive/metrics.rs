@@ -7,11 +7,11 @@ use std::sync::Arc;
 use prometheus::core::Collector;
 use prometheus::{Gauge, IntCounter, IntCounterVec, IntGauge, Opts, Registry, TextEncoder};
 
-use crate::cli::input::moment::now_ms;
+use super::clock::mono_ms;
 
 pub(super) struct Metrics {
     registry: Registry,
-    /// The time from which the lag counts. It is not exported.
+    /// The monotonic time from which the lag counts. It is not exported.
     pub(super) current_ms: IntGauge,
     lag: Gauge,
     pub(super) revision: IntGauge,
@@ -33,6 +33,8 @@ pub(super) enum Task {
     Log,
     Base,
     Prune,
+    Merge,
+    Check,
 }
 
 impl Metrics {
@@ -63,7 +65,7 @@ impl Metrics {
             failures: add(&registry, IntCounterVec::new(failures, &["task"])),
             registry,
         };
-        metrics.current_ms.set(now_ms().cast_signed());
+        metrics.current_ms.set(mono_ms().cast_signed());
         for task in <Task as strum::VariantArray>::VARIANTS {
             metrics.failures.with_label_values(&[<&str>::from(task)]);
         }
@@ -73,8 +75,8 @@ impl Metrics {
     /// Serves the metrics on a thread of their own, so that the lag also grows if the archiver hangs.
     pub(super) fn serve(self: Arc<Self>, addr: SocketAddr) -> io::Result<()> {
         crate::server::serve_metrics(addr, move || {
-            let lag_ms = now_ms().saturating_sub(self.current_ms.get().cast_unsigned());
-            self.lag.set(lag_ms as f64 / 1000.0);
+            let lag_ms = mono_ms().cast_signed() - self.current_ms.get();
+            self.lag.set(lag_ms.max(0) as f64 / 1000.0);
             TextEncoder::new().encode_to_string(&self.registry.gather())
         })
     }

@@ -1,11 +1,13 @@
-//! Writes and reads archives. `crate::archive` has their rules.
+//! Writes and reads archives. `crate::backup::archive` has their rules.
 //!
-//! `run` drives an archiver, with `source` for the cluster. `reader` finds moments, and puts their backups
-//! together. `directory` and `s3` are the buckets.
+//! `run` drives an archiver, with `source` for the cluster. `reader` opens a location for the other
+//! commands. `directory` and `s3` are the buckets.
 
+mod clock;
 mod directory;
 mod https;
 mod location;
+pub(super) mod messages;
 mod metrics;
 mod reader;
 pub(super) mod run;
@@ -13,4 +15,4 @@ mod s3;
 mod source;
 mod spool;
 
-pub(crate) use reader::{Archive, for_client, is_archive};
+pub(crate) use reader::{Archive, Listing, ThisMachine, for_client, is_archive};

@@ -1,31 +1,33 @@
 //! Drives an [`Archiver`]: executes its actions, and reports failures. All failures are retried once the
 //! archive has been current.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::fs::File;
-use std::io::{self, Seek};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mokv_client::{Client, FeedSource, WatchError};
+use mokv_client::{Client, FeedSource};
 use rustix::process::Signal;
 use tokio::sync::mpsc;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep};
 
+use super::clock::{mono_ms, now};
+use super::messages;
 use super::metrics::{Metrics, Task};
 use super::reader::Archive;
-use super::source::{self, News};
+use super::source::{self, Closed, Download, News};
 use super::spool::FileSpool;
-use crate::archive::{
-    Action, Archiver, Base, End, Error, Known, Pruned, Start, Stored, Timeline, prune,
+use crate::backup::Oversized;
+use crate::backup::archive::{
+    Action, Archiver, Base, Done, End, Error, Known, Notice, Now, Pruned, Start, Timeline,
 };
 use crate::cli::client::ClientArgs;
 use crate::cli::exit::{CliError, Exit, tell};
-use crate::cli::input::moment::{now_ms, show_time};
+use crate::cli::input::moment::show_time;
 use crate::cli::input::values;
 use crate::cli::process::signals::Signals;
 
@@ -35,6 +37,8 @@ const TICK: Duration = Duration::from_millis(50);
 const START_PAUSE: Duration = Duration::from_secs(1);
 /// The least time between two messages about failures of one task.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
+/// The least time between two warnings of keys beyond the limits.
+const OVERSIZED_INTERVAL: Duration = Duration::from_secs(3600);
 /// The shortest retention. Half of it lies between two bases.
 const MIN_RETENTION: Duration = Duration::from_secs(2);
 
@@ -43,9 +47,9 @@ const MIN_RETENTION: Duration = Duration::from_secs(2);
 pub(crate) struct RunArgs {
     /// s3://BUCKET/PATH or a directory
     url: PathBuf,
-    /// Keep each moment restorable for this time
-    #[arg(long, value_name = "TIME", default_value = "7d", value_parser = retention)]
-    retention: Duration,
+    /// Keep each moment restorable for this time [default: as stored in the archive; 7d in a new one]
+    #[arg(long, value_name = "TIME", value_parser = optional_retention)]
+    retention: Option<Retention>,
     /// Serve Prometheus metrics at this address
     #[arg(long, value_name = "IP:PORT")]
     metrics_addr: Option<SocketAddr>,
@@ -56,36 +60,44 @@ pub(crate) struct RunArgs {
     client: ClientArgs,
 }
 
-fn retention(text: &str) -> Result<Duration, String> {
-    // `1M` is read as a minute, which would delete the archive of someone who means a month.
-    let time = values::duration(text).filter(|it| *it >= MIN_RETENTION && !text.contains('M'));
-    time.ok_or_else(|| format!("{text:?} is not a retention time; write 36h, 7d or 3months"))
+/// An empty value counts as no flag, since a unit of systemd cannot omit one.
+type Retention = Option<u64>;
+
+fn optional_retention(text: &str) -> Result<Retention, String> {
+    (!text.is_empty()).then(|| retention(text)).transpose()
 }
 
-/// The result of an action that runs beside the watch.
-enum Done {
-    Stored(Result<Stored, Error>),
-    Downloaded(Result<(Base, File), CliError>),
-    Uploaded(Base, io::Result<u64>),
-    Pruned(Result<Pruned, Error>),
+/// Parses a retention, in milliseconds.
+pub(crate) fn retention(text: &str) -> Result<u64, String> {
+    // `1M` is read as a minute, which would delete the archive of someone who means a month.
+    let time = values::duration(text).filter(|it| *it >= MIN_RETENTION && !text.contains('M'));
+    let time = time.and_then(|it| it.as_millis().try_into().ok());
+    time.ok_or_else(|| format!("{text:?} is not a retention time; write 36h, 7d or 3months"))
 }
 
 /// Archives until a signal arrives.
 pub(crate) fn run(args: &RunArgs) -> Result<(), CliError> {
     let metrics = Arc::new(Metrics::new());
-    if let Some(addr) = args.metrics_addr {
-        let failed = |error| CliError::Failed(format!("cannot listen at {addr}: {error}"));
-        Arc::clone(&metrics).serve(addr).map_err(failed)?;
-    }
     let files = args.client.files();
     args.client.run(async |client| {
         FileSpool::new(0).map_err(|error| CliError::Failed(error.to_string()))?;
         let archive = Archive::prepare(&args.url)?;
         let signals = Signals::new(&[Signal::INT, Signal::TERM])?;
-        let (failing, stop, was_current) = Default::default();
-        Driver { args, archive, client, files, metrics, signals, failing, stop, was_current }
-            .run()
-            .await
+        let (failing, stop, was_current, unpruned, oversized) = Default::default();
+        let driver = Driver {
+            args,
+            archive,
+            client,
+            files,
+            metrics,
+            signals,
+            failing,
+            stop,
+            was_current,
+            unpruned,
+            oversized,
+        };
+        driver.run().await
     })
 }
 
@@ -99,9 +111,13 @@ struct Driver<'a> {
     signals: Signals,
     /// The tasks whose last attempt failed, and when that was last reported.
     failing: BTreeMap<Task, Instant>,
-    /// The time of a signal, and the deadline for the last writes.
+    /// The monotonic time of a signal, and the deadline for the last writes.
     stop: Option<(u64, Instant)>,
     was_current: bool,
+    /// The timelines that were reported to have no retention.
+    unpruned: BTreeSet<u32>,
+    /// The last warning of a key beyond the limits.
+    oversized: Option<Instant>,
 }
 
 /// The work of one archiver. Dropping it ends the watch and a download.
@@ -112,15 +128,16 @@ struct Work {
     news: Option<mpsc::Receiver<News>>,
     source: Option<FeedSource>,
     jobs: JoinSet<Done>,
+    download: JoinSet<Result<Download, CliError>>,
     backup: Option<Arc<File>>,
 }
 
 impl Driver<'_> {
     async fn run(mut self) -> Result<(), CliError> {
-        let mut known = Known::default();
+        let (mut known, mut metrics_addr) = (Known::default(), self.args.metrics_addr);
         while self.stop.is_none() {
-            let bucket = Arc::clone(&self.archive.bucket);
-            let read = spawn_blocking(move || Start::read(&bucket, known));
+            let (bucket, findings) = (Arc::clone(&self.archive.bucket), known.clone());
+            let read = spawn_blocking(move || Start::read(&bucket, findings));
             let spool = FileSpool::new(self.args.max_spool_bytes as u64);
             let start = tokio::select! {
                 start = read => start.expect("a read does not panic"),
@@ -129,53 +146,68 @@ impl Driver<'_> {
             let (start, spool) = match start.and_then(|start| Ok((start, spool?))) {
                 Ok(both) => both,
                 Err(error) => {
-                    self.log_failed(&error, !self.was_current)?;
+                    self.bucket_failed(Task::Log, &error, !self.was_current)?;
                     sleep(START_PAUSE).await;
                     continue;
                 }
             };
-            let timeline = start.timeline.clone();
-            if let Some(damage) = &start.damage {
-                tell(&format!("mokv: warning: {damage}; beginning timeline {}", timeline.number));
+            let (timeline, damage) = (start.timeline.clone(), start.damage.clone());
+            let archiver = Archiver::new(self.now(), start, self.args.retention.flatten(), spool);
+            let (number, (watch, news, source, jobs, download, backup)) =
+                (timeline.number, Default::default());
+            let mut work = Work { archiver, timeline, watch, news, source, jobs, download, backup };
+            self.measure(&work);
+            // The lag is unknown until the archive was read.
+            if let Some(addr) = metrics_addr.take() {
+                let failed = |error| CliError::Failed(format!("cannot listen at {addr}: {error}"));
+                let metrics = Arc::clone(&self.metrics);
+                let served = spawn_blocking(move || metrics.serve(addr)).await;
+                served.expect("listening does not panic").map_err(failed)?;
             }
-            self.metrics.timeline.set(timeline.number.into());
-            let archiver = Archiver::new(start, self.args.retention.as_millis() as u64, spool);
-            let (watch, news, source, jobs, backup) = Default::default();
-            let mut work = Work { archiver, timeline, watch, news, source, jobs, backup };
-            let Some(end) = self.drive(&mut work).await? else { break };
-            let number = work.timeline.number;
-            known.learn(number, &end);
+            damage.inspect(|it| tell(&format!("mokv: warning: {it}; beginning timeline {number}")));
+            let Some((end, findings)) = self.drive(&mut work).await? else { break };
+            known = findings;
             if let End::Leave(why) = end {
-                tell(&format!("mokv: warning: {why}; leaving timeline {number} for a new one"));
+                tell(&format!("mokv: warning: {why}; leaving timeline {number} for another"));
             }
         }
         Ok(())
     }
 
+    fn now(&self) -> Now {
+        now(&*self.archive.bucket)
+    }
+
+    fn measure(&self, Work { archiver, timeline, .. }: &Work) {
+        let progress = archiver.progress();
+        self.metrics.timeline.set(timeline.number.into());
+        self.metrics.revision.set(progress.stored.cast_signed());
+        self.metrics.spool_bytes.set(archiver.spool().len_bytes().cast_signed());
+        progress.lag_from_ms.into_iter().for_each(|it| self.metrics.current_ms.set(it));
+    }
+
     /// Runs an archiver until it ends. Returns `None` after a signal.
-    async fn drive(&mut self, work: &mut Work) -> Result<Option<End>, CliError> {
-        let mut is_announced = false;
+    async fn drive(&mut self, work: &mut Work) -> Result<Option<(End, Known)>, CliError> {
+        let mut is_current = false;
         loop {
-            while let Some(action) = work.archiver.poll(now_ms()) {
+            self.stop.into_iter().for_each(|it| work.archiver.store_probe_after(it.0));
+            while let Some(action) = work.archiver.poll(self.now()) {
                 if let Some(end) = self.execute(work, action) {
                     return Ok(Some(end));
                 }
             }
+            self.measure(work);
             let progress = work.archiver.progress();
-            let (stored, number) = (progress.stored, work.timeline.number);
-            self.metrics.revision.set(stored.cast_signed());
-            self.metrics.spool_bytes.set(work.archiver.spool().len_bytes().cast_signed());
-            if progress.current_ms > 0 {
-                self.metrics.current_ms.set(progress.current_ms.cast_signed());
+            let (name, stored, number) =
+                (&self.archive.name, progress.stored, work.timeline.number);
+            if !std::mem::replace(&mut is_current, progress.current_ms.is_some()) && is_current {
                 self.was_current = true;
-                if !std::mem::replace(&mut is_announced, true) {
-                    let name = &self.archive.name;
-                    tell(&format!("mokv: {name} is current: timeline {number}, revision {stored}"));
-                }
+                tell(&format!("mokv: {name} is current: timeline {number}, revision {stored}"));
             }
             if let Some((signal_ms, deadline)) = self.stop {
-                let is_idle = progress.received <= stored && work.source.is_none();
-                if progress.current_ms >= signal_ms || is_idle {
+                if progress.current_ms >= Some(signal_ms)
+                    || progress.is_flushed && work.source.is_none()
+                {
                     tell(&format!("mokv: stopped at revision {stored}"));
                     return Ok(None);
                 } else if Instant::now() >= deadline {
@@ -186,78 +218,67 @@ impl Driver<'_> {
             let news = async { work.news.as_mut()?.recv().await };
             tokio::select! {
                 Some(news) = news => self.take_news(work, news)?,
-                Some(done) = work.jobs.join_next() => {
-                    self.take_result(work, done.expect("no job panics"))?;
-                }
+                Some(done) = work.jobs.join_next() => self.take_result(work, done.expect("no job panics"))?,
+                Some(done) = work.download.join_next() => self.take_download(work, done.expect("no job panics"))?,
                 _ = self.signals.next() => {
                     // A second signal ends the wait.
                     let wait = self.stop.map_or(self.args.client.timeout, |_| Duration::ZERO);
-                    self.stop = Some((now_ms(), Instant::now() + wait));
+                    self.stop = Some((mono_ms() + 1, Instant::now() + wait));
                 }
                 () = sleep(TICK) => {}
             }
         }
     }
 
-    fn execute(&self, work: &mut Work, action: Action) -> Option<End> {
+    fn execute(&self, work: &mut Work, action: Action) -> Option<(End, Known)> {
         let (timeline, bucket) = (work.timeline.clone(), Arc::clone(&self.archive.bucket));
         match action {
             Action::Watch(from) => {
                 let (sender, news) = mpsc::channel(2);
                 (work.watch, work.news) = (JoinSet::new(), Some(news));
-                work.watch.spawn(source::follow(self.client.clone(), from, sender));
+                work.watch.spawn(source::follow(self.client.clone(), from, bucket, sender));
             }
             Action::Unwatch => (work.watch, work.news, work.source) = Default::default(),
-            Action::Store(segment, previous) => {
-                work.jobs.spawn_blocking(move || Done::Stored(timeline.store(&segment, previous)));
-            }
             Action::Download => {
                 let source = work.source.clone().expect("a download needs an open watch");
-                work.jobs.spawn(async { Done::Downloaded(source::download(source).await) });
+                work.backup = None;
+                work.download.spawn(source::download(source, bucket));
             }
-            Action::Upload(base) => {
-                let file = work.backup.clone().expect("an upload follows a download");
-                work.jobs.spawn_blocking(move || {
-                    let rewound = (&*file).rewind();
-                    Done::Uploaded(base, rewound.and_then(|()| timeline.write_base(&base, &*file)))
-                });
+            Action::Run(job) => {
+                let backup = work.backup.clone();
+                work.jobs.spawn_blocking(move || job.run(&timeline, backup));
             }
-            Action::Prune(cutoff_ms) => {
-                let prune = move || Done::Pruned(prune(&bucket, timeline.number, cutoff_ms));
-                work.jobs.spawn_blocking(prune);
+            Action::Report(notice) => {
+                self.metrics.holes.inc_by(matches!(notice, Notice::Hole(..)).into());
+                tell(&format!("mokv: {}", messages::notice(&notice, timeline.number)));
             }
-            Action::ReportHole(first, last) => {
-                self.metrics.holes.inc();
-                tell(&format!(
-                    "mokv: warning: the archive has a hole: the source compacted revisions {first} \
-                     to {last} before they were read; keep more history there"
-                ));
-            }
-            Action::End(end) => return Some(end),
+            Action::End(end, known) => return Some((end, known)),
         }
         None
     }
 
     fn take_news(&mut self, work: &mut Work, news: News) -> Result<(), CliError> {
         match news {
-            News::Opened { source, cluster, revision } => {
-                work.source = Some(source);
-                work.archiver.opened(now_ms(), cluster, revision);
+            News::Opened(member, source) => {
+                work.source = Some(member);
+                work.archiver.opened(self.now(), source);
             }
-            News::Received { time_ms, events, leases } => {
-                work.archiver.received(time_ms, &events, &leases);
+            News::Received(all, leases) => {
+                all.into_iter()
+                    .for_each(|it| work.archiver.received(it.time, it.revision, &leases));
             }
-            News::Probed { sent_ms, revision } => {
+            News::Probed { sent, answered, revision } => {
                 self.succeeded(Task::Watch);
                 self.metrics.source_revision.set(revision.cast_signed());
-                work.archiver.probed(sent_ms, revision);
+                work.archiver.probed(sent, answered, revision);
             }
             News::Users(users) => work.archiver.users(users),
+            News::Oversized(key) => self.warn_of(&key),
             News::Closed(end) => {
                 work.source = None;
-                work.archiver.closed(now_ms(), matches!(end, WatchError::Compacted { .. }));
-                if let WatchError::Interrupted(error) | WatchError::Refused(error) = end {
-                    self.source_failed(Task::Watch, error.into())?;
+                work.archiver.closed(self.now(), matches!(end, Closed::Compacted));
+                if let Closed::Failed(error) = end {
+                    self.source_failed(Task::Watch, error)?;
                     self.renew_client();
                 }
             }
@@ -265,47 +286,65 @@ impl Driver<'_> {
         Ok(())
     }
 
-    fn take_result(&mut self, work: &mut Work, done: Done) -> Result<(), CliError> {
-        let archiver = &mut work.archiver;
-        match done {
-            Done::Stored(result) => {
-                match &result {
-                    Ok(_) => self.succeeded(Task::Log),
-                    Err(error) => self.log_failed(error, false)?,
-                }
-                archiver.stored(now_ms(), result.ok());
-            }
-            Done::Downloaded(Ok((base, file))) => {
+    fn take_download(
+        &mut self,
+        work: &mut Work,
+        result: Result<Download, CliError>,
+    ) -> Result<(), CliError> {
+        work.archiver.downloaded(self.now(), result.as_ref().ok().map(|it| it.0));
+        match result {
+            Ok((_, file, oversized)) => {
                 work.backup = Some(Arc::new(file));
-                archiver.downloaded(now_ms(), Some(base));
+                oversized.iter().for_each(|key| self.warn_of(key));
+                Ok(())
             }
-            Done::Downloaded(Err(error)) => {
-                archiver.downloaded(now_ms(), None);
-                self.source_failed(Task::Base, error)?;
-            }
-            Done::Uploaded(Base { revision, time_ms, .. }, Ok(bytes)) => {
-                work.backup = None;
-                archiver.uploaded(now_ms(), Some(bytes));
-                self.metrics.bases.inc();
-                self.succeeded(Task::Base);
-                let time = show_time(time_ms);
-                tell(&format!("mokv: stored a base: revision {revision} of {time}, {bytes} bytes"));
-            }
-            Done::Uploaded(_, Err(error)) => {
-                archiver.uploaded(now_ms(), None);
-                self.failed(Task::Base, self.archive.failed(error));
-            }
-            Done::Pruned(result) => {
-                archiver.pruned(now_ms());
-                match result.map(|pruned| pruned.losses.into_iter().next()) {
-                    Ok(None) => self.succeeded(Task::Prune),
-                    Ok(Some(error)) | Err(error) => {
-                        self.failed(Task::Prune, self.archive.failed(error))
-                    }
-                }
-            }
+            Err(error) => self.source_failed(Task::Base, error),
         }
+    }
+
+    fn take_result(&mut self, work: &mut Work, done: Done) -> Result<(), CliError> {
+        let (task, error) = match &done {
+            Done::Stored(result) => (Task::Log, result.as_ref().err()),
+            Done::Checked(result) => (Task::Check, result.as_ref().err()),
+            Done::Merged(result) => {
+                (Task::Merge, result.as_ref().map_or_else(Some, |it| it.damage.as_ref()))
+            }
+            Done::Uploaded(Ok(Base { revision, time_ms, bytes, .. })) => {
+                work.backup = None;
+                self.metrics.bases.inc();
+                let time = show_time(*time_ms);
+                tell(&format!("mokv: stored a base: revision {revision} of {time}, {bytes} bytes"));
+                (Task::Base, None)
+            }
+            Done::Uploaded(Err(error)) => (Task::Base, Some(error)),
+            Done::Pruned(Ok(all)) => {
+                all.iter().for_each(|it| self.report_pruned(it, work.timeline.number));
+                (Task::Prune, all.iter().find_map(|it| it.damage.as_ref()))
+            }
+            Done::Pruned(Err(error)) => (Task::Prune, Some(error)),
+        };
+        match error {
+            Some(error) => self.bucket_failed(task, error, false)?,
+            None => self.succeeded(task),
+        }
+        work.archiver.finished(self.now(), done);
         Ok(())
+    }
+
+    fn report_pruned(&mut self, pruned: &Pruned, own: u32) {
+        let flag = self.args.retention.flatten().filter(|_| pruned.timeline == own);
+        if pruned.objects > 0 {
+            tell(&format!("mokv: {}", messages::pruned(pruned, false)));
+        } else if pruned.retention_ms.or(flag).is_none() && self.unpruned.insert(pruned.timeline) {
+            tell(&format!("mokv: warning: {}", messages::pruned(pruned, false)));
+        }
+    }
+
+    fn warn_of(&mut self, key: &Oversized) {
+        if self.oversized.is_none_or(|warned| warned.elapsed() >= OVERSIZED_INTERVAL) {
+            self.oversized = Some(Instant::now());
+            tell(&format!("mokv: warning: {}", key.warning()));
+        }
     }
 
     fn renew_client(&mut self) {
@@ -328,11 +367,11 @@ impl Driver<'_> {
         Ok(())
     }
 
-    fn log_failed(&mut self, error: &Error, is_fatal: bool) -> Result<(), CliError> {
+    fn bucket_failed(&mut self, task: Task, error: &Error, is_fatal: bool) -> Result<(), CliError> {
         if is_fatal || matches!(error, Error::Newer(..)) {
             return Err(self.archive.failed(error));
         }
-        self.failed(Task::Log, self.archive.failed(error));
+        self.failed(task, self.archive.failed(error));
         Ok(())
     }
 
@@ -357,5 +396,7 @@ fn doing(task: Task) -> &'static str {
         Task::Log => "store the log",
         Task::Base => "store a base",
         Task::Prune => "prune the archive",
+        Task::Merge => "merge the log",
+        Task::Check => "read the archive back",
     }
 }

@@ -7,7 +7,7 @@
 use std::error::Error;
 use std::io::{self, ErrorKind, Read};
 use std::ops::Range;
-use std::sync::mpsc;
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,7 +24,9 @@ use object_store::{
 };
 use tokio::runtime::Handle;
 
-use crate::archive::Bucket;
+use super::clock::mono_ms;
+use crate::backup::archive::{Bucket, Now, RemoteClock};
+use crate::cli::input::moment::now_ms;
 use crate::cli::output::escape;
 
 /// The size of the parts of a large object. S3 takes 10,000 of them.
@@ -46,6 +48,7 @@ pub(super) struct S3 {
     prefix: Path,
     /// The runtime of a thread of its own, so that calls can block wherever they are made.
     runtime: Handle,
+    clock: Arc<Mutex<RemoteClock>>,
 }
 
 impl S3 {
@@ -77,8 +80,9 @@ impl S3 {
         let backoff = BackoffConfig { max_backoff: Duration::from_secs(1), ..Default::default() };
         let retry = RetryConfig { backoff, max_retries: 4, retry_timeout: STALL_TIMEOUT };
         let builder = builder.with_bucket_name(bucket).with_retry(retry);
-        let store =
-            builder.with_http_connector(Agent::new()?).build().map_err(|it| it.to_string())?;
+        let agent = Agent::new()?;
+        let clock = Arc::clone(&agent.1);
+        let store = builder.with_http_connector(agent).build().map_err(|it| it.to_string())?;
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_time().max_blocking_threads(MAX_REQUESTS).build();
         let runtime = runtime.map_err(|error| error.to_string())?;
@@ -86,7 +90,7 @@ impl S3 {
         let thread = std::thread::Builder::new().name("mokv-s3".to_owned());
         let started = thread.spawn(move || runtime.block_on(std::future::pending::<()>()));
         started.map_err(|error| error.to_string())?;
-        Ok(S3 { store, prefix, runtime: handle })
+        Ok(S3 { store, prefix, runtime: handle, clock })
     }
 
     fn path(&self, name: &str) -> Path {
@@ -175,6 +179,9 @@ fn explain(error: &object_store::Error) -> io::Error {
     let mentions = |word| request.body().is_some_and(|it| it.to_ascii_lowercase().contains(word));
     let (kind, advice) = match (status.as_u16(), code) {
         (_, "NoSuchBucket") => (ErrorKind::Other, "; create the bucket, or correct its name"),
+        (507, _) | (_, "QuotaExceeded" | "XMinioAdminBucketQuotaExceeded") => {
+            (ErrorKind::StorageFull, "; the bucket is full")
+        }
         (404, _) => (ErrorKind::NotFound, ""),
         (304 | 412, _) => (ErrorKind::AlreadyExists, ""),
         (_, "RequestTimeTooSkewed") => (ErrorKind::Other, "; set the clock of this machine"),
@@ -194,6 +201,10 @@ fn explain(error: &object_store::Error) -> io::Error {
 }
 
 impl Bucket for S3 {
+    fn now_ms(&self) -> u64 {
+        self.clock.lock().expect("no panic").wall_ms(Now { wall_ms: now_ms(), mono_ms: mono_ms() })
+    }
+
     fn folders(&self) -> io::Result<Vec<String>> {
         let list =
             |store: AmazonS3, path| async move { store.list_with_delimiter(Some(&path)).await };
@@ -223,8 +234,9 @@ impl Bucket for S3 {
         self.begin_read(name, range)()
     }
 
-    fn read_each(&self, names: &[String]) -> Vec<io::Result<Bytes>> {
-        let begun: Vec<_> = names.iter().map(|name| self.begin_read(name, None)).collect();
+    fn read_each(&self, wanted: &[(String, Option<Range<u64>>)]) -> Vec<io::Result<Bytes>> {
+        let begun: Vec<_> =
+            wanted.iter().map(|(name, range)| self.begin_read(name, range.clone())).collect();
         begun.into_iter().map(|wait| wait()).collect()
     }
 
@@ -254,17 +266,20 @@ impl Bucket for S3 {
         sent.and_then(|bytes| ended.map(|()| bytes))
     }
 
-    fn delete(&self, name: &str) -> io::Result<()> {
-        match self.begin(name, |store, path| async move { store.delete(&path).await })() {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            deleted => deleted,
-        }
+    fn delete(&self, names: &[String]) -> io::Result<()> {
+        let paths = Vec::from_iter(names.iter().map(|name| Ok(self.path(name))));
+        let mut deleted = self.store.delete_stream(futures_lite::stream::iter(paths).boxed());
+        self.begin("", |_, _| async move {
+            let is_fault =
+                |it: &_| !matches!(it, Ok(_) | Err(object_store::Error::NotFound { .. }));
+            deleted.find(is_fault).await.transpose().map(drop)
+        })()
     }
 }
 
-/// Sends the requests of `object_store`.
+/// Sends the requests of `object_store`, and reads the server's clock from the responses.
 #[derive(Clone, Debug)]
-struct Agent(ureq::Agent);
+struct Agent(ureq::Agent, Arc<Mutex<RemoteClock>>);
 
 impl Agent {
     fn new() -> Result<Agent, String> {
@@ -276,11 +291,13 @@ impl Agent {
             .timeout_connect(Some(CONNECT_TIMEOUT))
             .timeout_per_read(Some(STALL_TIMEOUT))
             .timeout_per_write(Some(STALL_TIMEOUT));
-        Ok(Agent(super::https::agent(config)?))
+        Ok(Agent(super::https::agent(config)?, Arc::default()))
     }
 
     fn send(&self, request: http::Request<Bytes>) -> Result<HttpResponse, ureq::Error> {
-        let (head, body) = request.into_parts();
+        let ((head, body), sent_ms) = (request.into_parts(), mono_ms());
+        // The services for credentials have other clocks.
+        let is_for_bucket = head.headers.contains_key("x-amz-date");
         let response = match head.method {
             http::Method::PUT | http::Method::POST => {
                 self.0.run(http::Request::from_parts(head, &body[..]))
@@ -288,6 +305,12 @@ impl Agent {
             _ => self.0.run(http::Request::from_parts(head, ())),
         };
         let (head, mut body) = response?.into_parts();
+        let date = head.headers.get(http::header::DATE).filter(|_| is_for_bucket);
+        if let Some(date) =
+            date.and_then(|it| chrono::DateTime::parse_from_rfc2822(it.to_str().ok()?).ok())
+        {
+            self.1.lock().expect("no panic").observe(date.timestamp_millis(), sent_ms, mono_ms());
+        }
         let body = body.with_config().limit(MAX_BODY_BYTES).read_to_vec()?;
         Ok(HttpResponse::from_parts(head, body.into()))
     }

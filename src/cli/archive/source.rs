@@ -1,24 +1,30 @@
 //! Reads the cluster for an archiver: one watch with its probes, and backups on its connection.
+//!
+//! ```text
+//!   watch ──> queue ──> look up the leases of all that waits ──┐
+//!   probes, users ─────────────────────────────────────────────┴──> news
+//! ```
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::fs::File;
 use std::io::Write;
+use std::sync::Arc;
 use std::time::Duration;
 
-use mokv_client::mvccpb::event::EventType;
-use mokv_client::mvccpb::{self, Event};
+use bytes::Bytes;
 use mokv_client::{Client, Error, Feed, FeedSource, WatchError};
-use tokio::sync::mpsc::Sender;
+use tokio::sync::mpsc::{Sender, UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::sleep;
 
+use super::clock::{mono_ms, now};
 use super::spool::{in_temporary_directory, temporary_file};
-use crate::archive::{Base, KeyValue};
-use crate::backup;
+use crate::backup::archive::{Base, Bucket, Events, Now, Source};
+use crate::backup::{self, Inspected, Oversized};
 use crate::cli::exit::CliError;
 use crate::cli::file::Paced;
-use crate::cli::input::moment::now_ms;
 
 /// The pause between two reads of the source's revision, which show the lag and a member that is cut off.
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
@@ -29,78 +35,153 @@ const USERS_INTERVAL: Duration = Duration::from_secs(5);
 /// The most leases whose time to live is remembered, and for how long: an id can be granted again.
 const KNOWN_LEASES: (usize, u64) = (1 << 16, 60_000);
 /// The most questions about leases at a time.
-const MAX_LEASE_CALLS: usize = 64;
+const MAX_LEASE_CALLS: usize = 128;
+/// The memory of the revisions that the archiver has not taken yet. A larger one waits alone.
+const QUEUE_BYTES: usize = 8 << 20;
+/// The most revisions whose leases are looked up together.
+const MAX_BATCH: usize = 1024;
+
+/// A revision on its way to the archiver.
+pub(super) struct Arrival {
+    pub(super) time: Now,
+    pub(super) revision: (u64, Events),
+    _memory: OwnedSemaphorePermit,
+}
 
 /// An input of the archiver.
 pub(super) enum News {
-    Opened { source: FeedSource, cluster: u64, revision: u64 },
-    Received { time_ms: u64, events: Vec<KeyValue>, leases: BTreeMap<i64, u64> },
-    Probed { sent_ms: u64, revision: u64 },
+    Opened(FeedSource, Source),
+    /// Revisions, and the times to live of their leases.
+    Received(Vec<Arrival>, BTreeMap<i64, u64>),
+    Probed {
+        sent: Now,
+        answered: Now,
+        revision: u64,
+    },
     Users(u64),
-    Closed(WatchError),
+    Oversized(Oversized),
+    Closed(Closed),
+}
+
+/// The end of a watch.
+pub(super) enum Closed {
+    Compacted,
+    Failed(CliError),
+}
+
+impl From<Error> for Closed {
+    fn from(error: Error) -> Closed {
+        Closed::Failed(error.into())
+    }
 }
 
 /// Reports one watch, from its start to its end.
-pub(super) async fn follow(client: Client, from: Option<u64>, news: Sender<News>) {
+pub(super) async fn follow(
+    client: Client,
+    from: Option<u64>,
+    clock: Arc<dyn Bucket>,
+    news: Sender<News>,
+) {
     let Err(end) = async {
         let feed = client.feed(from.unwrap_or(0)).await;
         if feed.is_err() {
             sleep(REFUSAL_PAUSE).await;
         }
-        let mut feed = feed.map_err(WatchError::Interrupted)?;
+        let feed = feed?;
         let (source, header) = (feed.source(), feed.header());
         let (cluster, revision) = (header.cluster_id, header.revision.cast_unsigned());
-        let _ = news.send(News::Opened { source: source.clone(), cluster, revision }).await;
-        tokio::select! {
-            end = pass_events(&mut feed, &news) => end,
-            end = probe(&source, &news) => end.map_err(WatchError::Interrupted),
-            never = ask_for_users(&source, &news) => Ok(never),
-        }
+        let opened = Source { cluster, revision, has_random_id: source.is_mokv().await };
+        let _ = news.send(News::Opened(source.clone(), opened)).await;
+        let (queue, waiting) = unbounded_channel();
+        let read = async {
+            let Err(end) = tokio::select! {
+                end = read_events(feed, &*clock, queue) => end,
+                end = probe(&source, &*clock, &news) => end.map_err(Closed::from),
+                never = ask_for_users(&source, &news) => Ok(never),
+            };
+            Ok(end)
+        };
+        // The queue may have the last writes of a lost cluster, so it is emptied first.
+        Err::<Infallible, _>(tokio::try_join!(read, add_leases(&source, waiting, &news))?.0)
     }
     .await;
     let _ = news.send(News::Closed(end)).await;
 }
 
-async fn pass_events(feed: &mut Feed, news: &Sender<News>) -> Result<Infallible, WatchError> {
-    let (mut known, mut known_since_ms) = (BTreeMap::new(), 0);
+async fn read_events(
+    mut feed: Feed,
+    clock: &dyn Bucket,
+    queue: UnboundedSender<Arrival>,
+) -> Result<Infallible, Closed> {
+    let memory = Arc::new(Semaphore::new(QUEUE_BYTES));
+    let reserve = async |bytes: usize| {
+        let permits = (bytes + size_of::<Arrival>()).min(QUEUE_BYTES) as u32;
+        Arc::clone(&memory).acquire_many_owned(permits).await.expect("it is never closed")
+    };
     loop {
-        let events = Vec::from_iter(feed.next().await?.into_iter().map(version_of));
-        let time_ms = now_ms();
-        if known.len() > KNOWN_LEASES.0 || time_ms.abs_diff(known_since_ms) > KNOWN_LEASES.1 {
-            (known, known_since_ms) = (BTreeMap::new(), time_ms);
+        // The buffer of a response is used again only if no revision refers to it.
+        drop(reserve(0).await);
+        let mut response = Events(feed.next_encoded().await.map_err(|end| match end {
+            WatchError::Compacted { .. } => Closed::Compacted,
+            WatchError::Interrupted(error) | WatchError::Refused(error) => error.into(),
+        })?);
+        let time = now(clock);
+        while let Some((revision, Events(bytes))) = response.take_revision() {
+            let _memory = reserve(bytes.len()).await;
+            let bytes =
+                if bytes.len() < QUEUE_BYTES { Bytes::copy_from_slice(&bytes) } else { bytes };
+            let _ = queue.send(Arrival { time, revision: (revision, Events(bytes)), _memory });
         }
-        let ids = BTreeSet::from_iter(events.iter().map(|it| it.lease).filter(|id| *id != 0));
-        let new = Vec::from_iter(
-            ids.iter().copied().filter(|id| known.get(id).is_none_or(|it| *it == 0)),
-        );
-        for ids in new.chunks(MAX_LEASE_CALLS) {
-            let ask = |&id: &i64| {
-                let source = feed.source();
-                async move { Ok((id, source.granted_ttl(id).await?)) }
-            };
-            let answers = ids.iter().map(ask).collect::<JoinSet<_>>().join_all().await;
-            let answers: Result<Vec<_>, Error> = answers.into_iter().collect();
-            known.extend(answers.map_err(WatchError::Interrupted)?);
+        if !response.0.is_empty() {
+            return Err(Closed::Failed(CliError::Failed("it has sent an invalid event".into())));
+        }
+    }
+}
+
+/// Passes on the revisions with their leases, until the queue is closed and empty.
+async fn add_leases(
+    source: &FeedSource,
+    mut queue: UnboundedReceiver<Arrival>,
+    news: &Sender<News>,
+) -> Result<(), Error> {
+    let (mut known, mut known_since_ms, mut batch) = (BTreeMap::new(), 0, Vec::new());
+    while queue.recv_many(&mut batch, MAX_BATCH).await > 0 {
+        if known.len() > KNOWN_LEASES.0 || mono_ms() > known_since_ms + KNOWN_LEASES.1 {
+            (known, known_since_ms) = (BTreeMap::new(), mono_ms());
+        }
+        let (mut ids, mut oversized) = (BTreeSet::new(), None);
+        for put in batch.iter().flat_map(|it| it.revision.1.iter()).filter(|it| it.version > 0) {
+            ids.extend((put.lease != 0).then_some(put.lease));
+            oversized = oversized.or_else(|| Oversized::of(&put.key, &put.value));
+        }
+        let is_new = |id: &i64| known.get(id).is_none_or(|it| *it == 0);
+        let (mut new, mut calls) =
+            (Vec::from_iter(ids.iter().copied().filter(is_new)), JoinSet::new());
+        loop {
+            while let Some(id) = new.pop_if(|_| calls.len() < MAX_LEASE_CALLS) {
+                let source = source.clone();
+                calls.spawn(async move { source.granted_ttl(id).await.map(|ttl_s| (id, ttl_s)) });
+            }
+            let Some(answer) = calls.join_next().await else { break };
+            known.extend([answer.expect("a call does not panic")?]);
+        }
+        if let Some(oversized) = oversized {
+            let _ = news.send(News::Oversized(oversized)).await;
         }
         let leases = ids.into_iter().map(|id| (id, known[&id])).collect();
-        let _ = news.send(News::Received { time_ms, events, leases }).await;
+        let _ = news.send(News::Received(std::mem::take(&mut batch), leases)).await;
     }
+    Ok(())
 }
 
-fn version_of(event: Event) -> KeyValue {
-    let is_put = event.r#type() == EventType::Put;
-    let mvccpb::KeyValue { key, create_revision, mod_revision, version, value, lease } =
-        event.kv.unwrap_or_default();
-    match is_put {
-        true => KeyValue { key, create_revision, mod_revision, version, value, lease },
-        false => KeyValue { key, mod_revision, ..KeyValue::default() },
-    }
-}
-
-async fn probe(source: &FeedSource, news: &Sender<News>) -> Result<Infallible, Error> {
+async fn probe(
+    source: &FeedSource,
+    clock: &dyn Bucket,
+    news: &Sender<News>,
+) -> Result<Infallible, Error> {
     loop {
-        let (sent_ms, revision) = (now_ms(), source.revision().await?);
-        let _ = news.send(News::Probed { sent_ms, revision }).await;
+        let (sent, revision) = (now(clock), source.revision().await?);
+        let _ = news.send(News::Probed { sent, answered: now(clock), revision }).await;
         sleep(PROBE_INTERVAL).await;
     }
 }
@@ -121,21 +202,28 @@ async fn users(source: &FeedSource) -> Result<u64, Error> {
     Ok(status.map_or(0, |it| it.auth_revision << 1 | u64::from(it.enabled)))
 }
 
+/// A backup in a temporary file, and a key in it that mökv cannot hold.
+pub(super) type Download = (Base, File, Option<Oversized>);
+
 /// Saves a backup in a temporary file, and verifies it.
-pub(super) async fn download(source: FeedSource) -> Result<(Base, File), CliError> {
+pub(super) async fn download(
+    source: FeedSource,
+    clock: Arc<dyn Bucket>,
+) -> Result<Download, CliError> {
     let unwritable = |error| CliError::Failed(in_temporary_directory(error).to_string());
     let mut file =
         temporary_file().map(Paced::new).map_err(|error| CliError::Failed(error.to_string()))?;
     let (users, mut backup) = (users(&source).await?, source.backup().await?);
-    let time_ms = now_ms();
+    let time_ms = clock.now_ms();
     while let Some((bytes, _)) = backup.next().await? {
         // A slow disk must not delay the log.
         let write = move || file.write_all(&bytes).map(|()| file);
         file = spawn_blocking(write).await.expect("a write does not panic").map_err(unwritable)?;
     }
     let file = file.file;
-    let verify = move || backup::inspect(&file).map(|it| (it.revision, file));
+    let verify = move || backup::inspect(&file).map(|it| (it, file));
     let verified = spawn_blocking(verify).await.expect("a verification does not panic");
-    let (revision, file) = verified.map_err(|error| CliError::Failed(error.to_string()))?;
-    Ok((Base { revision, time_ms, users, bytes: 0 }, file))
+    let (Inspected { revision, compacted, oversized, .. }, file) =
+        verified.map_err(|error| CliError::Failed(error.to_string()))?;
+    Ok((Base { revision, time_ms, users, compacted, ..Base::default() }, file, oversized))
 }

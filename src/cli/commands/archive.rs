@@ -1,24 +1,30 @@
-//! Keeps and inspects a continuous archive: `mokv archive run`, `status`, `verify` and `log`.
+//! Keeps and inspects a continuous archive: `mokv archive run`, `status`, `verify`, `log` and `prune`.
 
 use std::io::Write;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Subcommand;
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
 
 use super::watch::json_pair;
-use crate::archive::{Catalog, Change, Error, KeyValue, Mark, Moment, Segment, Timeline};
+use crate::backup::archive::{
+    Catalog, Change, KeyValue, Mark, Moment, Part, Policy, Pruner, Reader, Verified,
+};
 use crate::cli::archive::run::{self, RunArgs};
-use crate::cli::archive::{Archive, for_client};
+use crate::cli::archive::{Archive, ThisMachine, for_client, messages};
 use crate::cli::exit::{CliError, tell};
 use crate::cli::input::moment::{self, rfc_3339, show_time};
-use crate::cli::output::{Format, Printer, escape, progress};
+use crate::cli::input::values;
+use crate::cli::output::{Format, Printer, escape};
 
 /// The most deletes of one revision that get a line each.
 const MAX_LISTED_DELETES: usize = 10;
 /// The most bytes of a value in a line.
 const SHOWN_VALUE_BYTES: usize = 100;
+
+const NO_BASE: &str = "the archive has no base yet";
 
 const RUN_HELP: &str = "\
 The source is mökv or etcd. With access control, the user needs the role root. Several archivers may \
@@ -34,6 +40,10 @@ Output, a line a change:
   json   {\"time\", \"late\", \"type\", \"key\", \"value\", \"encoding\", \"revision\", \"lease\"}
 A time is that of the arrival at the archiver. It is late, and marked with <, if none was watching.";
 
+const PRUNE_HELP: &str = "\
+The retention counts back from the last time in the archive, so the newest moment always stays. An archiver \
+prunes by itself, and may run meanwhile.";
+
 /// The commands for archives.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ArchiveCommand {
@@ -41,13 +51,7 @@ pub(crate) enum ArchiveCommand {
     #[command(after_help = RUN_HELP)]
     Run(Box<RunArgs>),
     /// Print the revisions and times that can be restored, and the holes
-    Status {
-        /// s3://BUCKET/PATH or a directory
-        url: PathBuf,
-        /// plain, table or json [default: table]
-        #[arg(short, long, value_name = "FORMAT", value_enum, hide_possible_values = true)]
-        output: Option<Format>,
-    },
+    Status(StatusArgs),
     /// Read every object, and report those that are damaged or missing
     Verify {
         /// s3://BUCKET/PATH or a directory
@@ -56,6 +60,45 @@ pub(crate) enum ArchiveCommand {
     /// Print the changes of keys, with their times
     #[command(after_help = LOG_HELP)]
     Log(LogArgs),
+    /// Delete what is older than the retention, without a cluster
+    #[command(after_help = PRUNE_HELP)]
+    Prune(PruneArgs),
+}
+
+/// The options of `mokv archive status`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct StatusArgs {
+    /// s3://BUCKET/PATH or a directory
+    url: PathBuf,
+    /// Exit with 1 if the newest moment that can be restored is older than this; give at least 1m
+    #[arg(long, value_name = "TIME", value_parser = age)]
+    max_age: Option<Duration>,
+    /// Read only this timeline
+    #[arg(long, value_name = "N")]
+    timeline: Option<u32>,
+    /// plain, table or json [default: table]
+    #[arg(short, long, value_name = "FORMAT", value_enum, hide_possible_values = true)]
+    output: Option<Format>,
+}
+
+fn age(text: &str) -> Result<Duration, String> {
+    values::duration(text).ok_or_else(|| format!("{text:?} is not a time; write 90s, 5m or 1h"))
+}
+
+/// The options of `mokv archive prune`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct PruneArgs {
+    /// s3://BUCKET/PATH or a directory
+    url: PathBuf,
+    /// Use this retention once [default: the one that each timeline stores]
+    #[arg(long, value_name = "TIME", value_parser = run::retention)]
+    retention: Option<u64>,
+    /// Prune only this timeline
+    #[arg(long, value_name = "N")]
+    timeline: Option<u32>,
+    /// Print what would be deleted, and delete nothing
+    #[arg(long)]
+    dry_run: bool,
 }
 
 /// The options of `mokv archive log`.
@@ -85,21 +128,47 @@ pub(crate) struct LogArgs {
 pub(crate) fn run(command: &ArchiveCommand) -> Result<(), CliError> {
     match command {
         ArchiveCommand::Run(args) => run::run(args),
-        ArchiveCommand::Status { url, output } => {
-            status(&Archive::open(url)?, output.unwrap_or(Format::Table))
-        }
+        ArchiveCommand::Status(args) => status(args),
+        ArchiveCommand::Prune(args) => prune(args),
         ArchiveCommand::Verify { url } => verify(&Archive::open(url)?),
         ArchiveCommand::Log(args) => log(args),
     }
 }
 
-fn catalogs(archive: &Archive) -> Result<Vec<Catalog>, CliError> {
-    archive.timelines(None)?.iter().map(|it| archive.catalog(it.number, None)).collect()
+fn status(args: &StatusArgs) -> Result<(), CliError> {
+    let archive = Archive::open(&args.url)?;
+    let reader = archive.list(args.timeline, None)?.reader;
+    print_status(&reader.catalogs, args.output.unwrap_or(Format::Table))?;
+    if let Some(newest) = reader.choose(None)
+        && let Some(other) = reader.overlapping(newest)
+    {
+        let (other, newest) = (other.timeline.number, newest.timeline.number);
+        tell(&format!(
+            "mokv: warning: the timelines {other} and {newest} overlap in time, so a restore needs --timeline"
+        ));
+    }
+    let loss = reader.catalogs.iter().flat_map(|it| it.losses.values()).next();
+    let loss = loss.map(|loss| archive.failed(format!("{loss}; run `mokv archive verify`")));
+    let Some(max_age) = args.max_age else { return loss.map_or(has_base(&archive, &reader), Err) };
+    loss.inspect(|loss| tell(&format!("mokv: warning: {loss}")));
+    let (timeline, time_ms, age_ms) = reader.age().ok_or_else(|| archive.failed(NO_BASE))?;
+    let problem = match age_ms {
+        Some(age_ms) if Duration::from_millis(age_ms) <= max_age => return Ok(()),
+        Some(age_ms) => {
+            format!("{} ago; check its archiver", messages::duration(age_ms.next_multiple_of(1000)))
+        }
+        None => "in the future; check the clocks of its archiver and of this machine".to_owned(),
+    };
+    let time = show_time(time_ms);
+    Err(archive.failed(format!(
+        "the newest restorable moment of timeline {timeline} is {time}, {problem}"
+    )))
 }
 
-fn status(archive: &Archive, format: Format) -> Result<(), CliError> {
-    let (catalogs, mut rows, mut timelines) = (catalogs(archive)?, Vec::new(), Vec::new());
-    for catalog in &catalogs {
+fn print_status(catalogs: &[Catalog], format: Format) -> Result<(), CliError> {
+    let retention_ms = |catalog: &Catalog| catalog.tip?.retention_ms;
+    let (mut rows, mut timelines) = (Vec::new(), Vec::new());
+    for catalog in catalogs {
         let (number, (objects, bytes), mut spans) =
             (catalog.timeline.number, catalog.size(), vec![]);
         let mut add = |state: &str, first: Mark, last: Mark| {
@@ -119,78 +188,68 @@ fn status(archive: &Archive, format: Format) -> Result<(), CliError> {
             }
             add("restorable", span.first, span.last);
         }
-        if let Some((span, end)) = catalog.spans.last().zip(catalog.stranded) {
+        if let Some((span, end)) = catalog.spans.last().zip(catalog.stranded()) {
             add("hole", Mark { revision: span.last.revision + 1, ..span.last }, end);
         }
         timelines.push(json!({
-            "timeline": number, "cluster": format!("{:016x}", catalog.cluster), "spans": spans,
+            "timeline": number, "cluster": format!("{:016x}", catalog.cluster()), "spans": spans,
             "bases": catalog.bases.len(), "objects": objects, "bytes": bytes,
+            "retention_seconds": retention_ms(catalog).map(|ms| ms / 1000),
+            "current": catalog.spans.last().map(|span| rfc_3339(span.current_ms)),
         }));
     }
     let mut printer = Printer::stdout();
     let header = ["TIMELINE", "STATE", "FIRST", "LAST", "FROM", "TO"];
     printer.rows(format, &header, rows.into_iter(), &json!({"timelines": timelines}))?;
     for catalog in catalogs.iter().filter(|_| format == Format::Table) {
-        let (Catalog { timeline, cluster, bases, .. }, (objects, bytes)) =
-            (catalog, catalog.size());
-        let (number, bases, size) = (timeline.number, bases.len(), HumanBytes(bytes));
+        let (number, cluster, (objects, bytes)) =
+            (catalog.timeline.number, catalog.cluster(), catalog.size());
+        let (bases, size) = (catalog.bases.len(), HumanBytes(bytes));
+        let retention = retention_ms(catalog).map_or("none".to_owned(), messages::duration);
         printer.line(format_args!(
-            "timeline {number}: cluster {cluster:016x}, bases: {bases}, objects: {objects}, {size}"
+            "timeline {number}: cluster {cluster:016x}, bases: {bases}, objects: {objects}, {size}, \
+             retention: {retention}"
         ))?;
     }
-    printer.finish()?;
-    match catalogs.iter().flat_map(|it| &it.losses).next() {
-        Some((_, loss)) => Err(archive.failed(format!("{loss}; run `mokv archive verify`"))),
-        None => has_base(archive, &catalogs),
-    }
+    printer.finish()
 }
 
-fn has_base(archive: &Archive, catalogs: &[Catalog]) -> Result<(), CliError> {
-    let has_base = catalogs.iter().any(|catalog| !catalog.bases.is_empty());
-    has_base.then_some(()).ok_or_else(|| archive.failed("the archive has no base yet"))
+fn has_base(archive: &Archive, reader: &Reader) -> Result<(), CliError> {
+    let has_base = reader.catalogs.iter().any(|catalog| !catalog.bases.is_empty());
+    has_base.then_some(()).ok_or_else(|| archive.failed(NO_BASE))
+}
+
+fn prune(args: &PruneArgs) -> Result<(), CliError> {
+    let (archive, mut printer) = (Archive::open(&args.url)?, Printer::stdout());
+    archive.timelines(args.timeline)?;
+    let by = Pruner::Operator(args.timeline);
+    let policy = Policy { by, retention_ms: args.retention, is_dry: args.dry_run };
+    let all =
+        crate::backup::archive::prune(&archive.bucket, policy).map_err(|it| archive.failed(it))?;
+    for pruned in &all {
+        let line = messages::pruned(pruned, args.dry_run);
+        match pruned.retention_ms {
+            Some(_) => printer.line(format_args!("{line}"))?,
+            None => tell(&format!("mokv: warning: {line}")),
+        }
+    }
+    printer.finish()?;
+    let damage = all.into_iter().find_map(|it| it.damage);
+    damage.map_or(Ok(()), |it| Err(archive.failed(format!("{it}; earlier objects were kept"))))
 }
 
 fn verify(archive: &Archive) -> Result<(), CliError> {
-    let (catalogs, mut printer) = (catalogs(archive)?, Printer::stdout());
-    let (mut bases, mut revisions, mut lost) = (0, 0, 0);
-    for catalog in &catalogs {
-        let (mut segments, mut losses) = (catalog.segments(catalog.first, catalog.last), vec![]);
-        let (total, progress) = (segments.left_bytes(), progress());
-        while let Some(read) = segments.next() {
-            progress("verifying the log", total - segments.left_bytes(), total);
-            match read {
-                Ok((segment, _)) => revisions += segment.changes.len(),
-                Err((first, loss)) if loss.is_loss() => losses.push((first, loss)),
-                Err((_, error)) => return Err(archive.failed(error)),
-            }
-        }
-        drop(progress);
-        for base in &catalog.bases {
-            match archive.base(&catalog.timeline, base) {
-                Ok(_) => bases += 1,
-                Err(loss) if loss.is_loss() => losses.push((base.revision, loss)),
-                Err(error) => return Err(archive.failed(error)),
-            }
-        }
-        if !losses.is_empty() {
-            // An archiver may have pruned them meanwhile.
-            let now = archive.catalog(catalog.timeline.number, None)?;
-            let is_pruned = now.bases.first() != catalog.bases.first();
-            let kept = now.bases.first().map_or(u64::MAX, |base| base.revision);
-            losses.retain(|(revision, _)| !is_pruned || *revision >= kept);
-        }
-        let base_after = |end: Mark| {
-            Error::Missing(format!("a base for the log up to revision {}", end.revision))
-        };
-        losses.extend(catalog.stranded.map(|end| (end.revision, base_after(end))));
-        lost += losses.len();
-        losses.iter().try_for_each(|(_, loss)| printer.line(format_args!("{loss}")))?;
+    let (reader, mut verified) = (archive.list(None, None)?.reader, Verified::default());
+    for catalog in &reader.catalogs {
+        catalog.verify(&ThisMachine, &mut verified).map_err(|error| archive.failed(error))?;
     }
+    let (Verified { bases, revisions, losses }, mut printer) = (verified, Printer::stdout());
+    losses.iter().try_for_each(|loss| printer.line(format_args!("{loss}")))?;
     printer.line(format_args!("intact: {bases} bases, {revisions} revisions"))?;
     printer.finish()?;
-    match lost {
-        0 => has_base(archive, &catalogs),
-        _ => Err(archive.failed(format!(
+    match losses.len() {
+        0 => has_base(archive, &reader),
+        lost => Err(archive.failed(format!(
             "damaged or missing objects: {lost}; a restore that needs one names the nearest intact moment"
         ))),
     }
@@ -202,16 +261,11 @@ fn log(args: &LogArgs) -> Result<(), CliError> {
         return Err(CliError::Usage(why.to_owned()));
     }
     let archive = Archive::open(&args.url)?;
-    let timelines = archive.timelines(args.timeline)?;
-    let had_begun = |timeline: &&Timeline| match args.until {
-        Some(Moment::Time(until_ms)) => {
-            timeline.bases().map_or(true, |it| it.iter().any(|base| base.time_ms <= until_ms))
-        }
-        _ => true,
-    };
-    let timeline = timelines.iter().rfind(had_begun).or(timelines.first());
-    let number = timeline.ok_or_else(|| archive.failed("the archive is empty"))?.number;
-    if timelines.len() > 1 {
+    let reader = archive.list(args.timeline, args.since)?.reader;
+    let catalog =
+        reader.choose(args.until).ok_or_else(|| archive.failed("the archive is empty"))?;
+    if reader.catalogs.len() > 1 {
+        let number = catalog.timeline.number;
         tell(&format!("mokv: this is timeline {number}; --timeline takes another"));
     }
     for (flag, moment) in [("since", args.since), ("until", args.until)] {
@@ -219,20 +273,20 @@ fn log(args: &LogArgs) -> Result<(), CliError> {
             tell(&format!("mokv: {flag} {}", show_time(time_ms)));
         }
     }
-    let catalog = archive.catalog(number, args.since)?;
     let first = match args.since {
         Some(Moment::Revision(revision)) => revision,
         Some(Moment::Time(time_ms)) => {
             let before = catalog.locate(Some(Moment::Time(time_ms.saturating_sub(1))));
-            before.map_or_else(|why| why.before.unwrap_or(0), |point| point.revision)
+            before.map_or_else(|why| why.nearest[0].unwrap_or(0), |point| point.revision)
         }
         None => 0,
     };
     let (mut printer, mut loss) = (Printer::stdout(), None);
-    for read in catalog.segments(first.max(catalog.first), catalog.last) {
+    let (oldest, last) = catalog.revisions();
+    for read in catalog.log(first.max(oldest), last) {
         match read {
-            Ok((segment, _)) => {
-                if !print_segment(&mut printer, args, segment)? {
+            Ok(part) => {
+                if !print_part(&mut printer, args, part)? {
                     break;
                 }
             }
@@ -247,10 +301,10 @@ fn log(args: &LogArgs) -> Result<(), CliError> {
 }
 
 /// Prints the wanted changes. Returns false once `--until` is passed.
-fn print_segment(
+fn print_part(
     printer: &mut Printer<impl Write>,
     args: &LogArgs,
-    segment: Segment,
+    Part { segment, first, changes, .. }: Part,
 ) -> Result<bool, CliError> {
     let compare = |revision: u64, time_ms: u64, moment: Option<Moment>| {
         moment.map_or(std::cmp::Ordering::Equal, |moment| match moment {
@@ -258,8 +312,8 @@ fn print_segment(
             Moment::Time(other) => time_ms.cmp(&other),
         })
     };
-    let Segment { first, last, .. } = segment;
-    if segment.is_hole() && first > 0 {
+    let (extent, last) = (segment.head.extent, segment.head.extent.last());
+    if extent.is_hole() && extent.start.revision > 0 {
         tell(&format!("mokv: warning: revisions {first} to {last} are in a hole"));
     }
     let is_wanted = |event: &KeyValue| match &args.key {
@@ -267,13 +321,13 @@ fn print_segment(
         Some(key) => event.key == key.as_bytes(),
         None => true,
     };
-    for (revision, mut change) in (first..).zip(segment.changes) {
+    for (revision, change) in (first..).zip(changes) {
         if compare(revision, change.time_ms, args.until).is_gt() {
             return Ok(false);
         }
-        change.events.retain(is_wanted);
-        if compare(revision, change.time_ms, args.since).is_ge() && !change.events.is_empty() {
-            print_change(printer, change, args.output == Some(Format::Json))?;
+        let events = Vec::from_iter(change.events().filter(is_wanted));
+        if compare(revision, change.time_ms, args.since).is_ge() && !events.is_empty() {
+            print_change(printer, change, events, args.output == Some(Format::Json))?;
         }
     }
     Ok(compare(last + 1, 0, args.until).is_le())
@@ -281,7 +335,8 @@ fn print_segment(
 
 fn print_change(
     printer: &mut Printer<impl Write>,
-    Change { time_ms, is_late, mut events }: Change,
+    Change { time_ms, is_late, .. }: Change,
+    mut events: Vec<KeyValue>,
     is_json: bool,
 ) -> Result<(), CliError> {
     let kind = |event: &KeyValue| if event.version == 0 { "DELETE" } else { "PUT" };

@@ -192,7 +192,7 @@ impl Input {
             return if has_moment { Err(CliError::Usage(why)) } else { self.verify() };
         }
         let archive = Archive::open(&self.file)?;
-        let backup = archive.backup(&archive.locate(at.moment, at.timeline)?)?;
+        let backup = archive.backup(at.moment, at.timeline)?;
         backup.warnings.iter().for_each(|warning| tell(&format!("mokv: warning: {warning}")));
         Ok((backup, None))
     }

@@ -5,7 +5,7 @@ use chrono::{
 };
 
 use super::values;
-pub(crate) use crate::archive::Moment;
+pub(crate) use crate::backup::archive::Moment;
 
 const EXAMPLES: &str = "write a revision, `20m ago`, `14:05`, `2026-12-27 14:05` or RFC 3339";
 

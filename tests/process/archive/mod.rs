@@ -1,6 +1,8 @@
 //! Tests `mokv archive`, and restores from an archive, as an operator uses them. `faults` kills its parts.
 
 mod faults;
+mod released;
+mod upkeep;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -218,12 +220,16 @@ async fn an_archiver_follows_a_change_of_certificates() {
 /// | 6 to 8 | a hole: `c` = 6, 7 and 8; then the second base |
 /// | 9 | `d` = 9 |
 fn released(cluster: &Cluster) -> Archive {
+    fixture(cluster, 1)
+}
+
+fn fixture(cluster: &Cluster, format: u32) -> Archive {
     let copy = cluster.directory().join("archive");
     let _ = fs::remove_dir_all(&copy);
     let mut command = std::process::Command::new("cp");
     command
         .arg("-r")
-        .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/archives/1"))
+        .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/archives/{format}")))
         .arg(&copy);
     assert!(command.status().expect("cp exists").success());
     Archive::at(&copy, cluster.directory())
@@ -283,8 +289,8 @@ async fn a_moment_that_cannot_be_restored_is_refused_with_the_nearest_ones() {
     verified.says(1, "damaged or missing objects: 2");
     assert!(verified.stdout.ends_with("intact: 1 bases, 3 revisions\n"), "{verified:?}");
     archive.run("snapshot status URL --at 3").await.ok();
-    fs::write(&logs[5], "MOKVARCH\x02\0\0\0 of a later release").expect("it is writable");
-    archive.run("archive status URL").await.says(1, "has format 2");
+    fs::write(&logs[5], "MOKVARCH\x03\0\0\0 of a later release").expect("it is writable");
+    archive.run("archive status URL").await.says(1, "has format 3");
 }
 
 #[tokio::test]

@@ -8,7 +8,7 @@ use mokv_client::{Client, Event, KeyValue, Keys, RangeRequest, WatchCreateReques
 use super::args::{Source, UndoArgs};
 use crate::backup::Backup;
 use crate::backup::undo::{Mistake, Survey, TooLarge};
-use crate::cli::archive::{Archive, for_client, is_archive};
+use crate::cli::archive::{Archive, Listing, for_client, is_archive};
 use crate::cli::commands::export::progress;
 use crate::cli::commands::snapshot::Input;
 use crate::cli::exit::{CliError, tell};
@@ -178,37 +178,47 @@ fn each_version(
 
 /// Does the same for an archive.
 fn of_archive(location: &Path, args: &UndoArgs, cluster: u64) -> Result<(Survey, u64), CliError> {
-    let (archive, mut timeline, mut base) = (Archive::open(location)?, args.source.timeline, None);
+    let archive = Archive::open(location)?;
+    let mut found = None::<(Listing<'_>, _)>;
     let mistake = args.mistake(None, |moment| {
-        let point = archive.locate(Some(moment), timeline)?;
-        (timeline, base) = (Some(point.timeline), base.or(Some(point)));
-        Ok(point.revision)
+        if let Some((listing, _)) = &found {
+            return Ok(listing.locate(Some(moment))?.revision);
+        }
+        let mut listing = archive.list(args.source.timeline, Some(moment))?;
+        let base = listing.locate(Some(moment))?;
+        listing.reader.catalogs.retain(|it| it.timeline.number == base.timeline);
+        Ok(found.insert((listing, base)).1.revision)
     })?;
-    let (mistake, base) = (Mistake { timeline, ..mistake }, base.expect("a mistake has a base"));
+    let (listing, base) = found.expect("a mistake has a base");
+    let (mistake, catalog) =
+        (Mistake { timeline: Some(base.timeline), ..mistake }, listing.catalog(&base));
     if base.cluster != cluster {
         tell("mokv: warning: that moment is of another cluster, or of this one before a restore");
     }
     let (mut survey, mut known) = (new_survey(mistake, mistake.until.is_some()), 0);
     if let Some(until) = mistake.until {
-        let mut add = |_, changes: Vec<KeyValue>| {
-            known = changes.first().map_or(known, KeyValue::revision);
-            let mut wanted = changes.iter().filter(|it| it.key.starts_with(args.prefix()));
-            Ok(wanted.try_for_each(|change| survey.add_change(change))?)
+        let mut read = |first, last: u64| {
+            let bar = progress(Some((last + 1).saturating_sub(first)));
+            for part in catalog.changes(first, last) {
+                let part =
+                    part.map_err(|why| listing.refused(Some(Moment::Revision(last)), why))?;
+                let events = part.changes.iter().flat_map(|change| change.events());
+                let mut wanted = events.filter(|it| it.key.starts_with(args.prefix()));
+                wanted.try_for_each(|change| survey.add_change(&for_client(change)))?;
+                known = part.segment.head.extent.last().min(last);
+                bar.inc(part.changes.len() as u64);
+            }
+            Ok::<(), CliError>(())
         };
-        let mut read = |revisions: RangeInclusive<u64>| match revisions.is_empty() {
-            true => Ok(()),
-            false => archive.changes(base.timeline, revisions, &mut add),
-        };
-        read(base.revision + 1..=until)?;
-        let last = archive.catalog(base.timeline, Some(Moment::Time(u64::MAX))).map(|it| it.last);
+        read(base.revision + 1, until)?;
         // The comparison with the present keys still protects every later value.
-        if let Err(error) = last.and_then(|last| read(until + 1..=last)) {
+        if let Err(error) = read(until + 1, catalog.revisions().1) {
             tell(&format!("mokv: warning: keys that were deleted again later may return: {error}"));
         }
     }
-    each_version(&mut archive.backup(&base)?, location, args, 0..=base.revision, |it| {
-        survey.add_before(it)
-    })?;
+    let mut backup = listing.backup(&base)?;
+    backup.warnings.iter().for_each(|warning| tell(&format!("mokv: warning: {warning}")));
+    each_version(&mut backup, location, args, 0..=base.revision, |it| survey.add_before(it))?;
     Ok((survey, known))
 }
 

@@ -130,6 +130,7 @@ async fn an_etcd_with_an_oversized_key_is_saved_rebuilt_and_has_its_mistakes_und
             run(&format!("undo --yes --revision {mistake}{from}")).await.says(0, "put back 2 keys");
             assert!(values().await == before, "{program}{from}");
         }
+        assert!(site.archivers.iter().flatten().any(|it| it.output().contains("is too large")));
         assert!(archive.scratch.join("old.db").exists());
         assert_eq!(run("undo --list --prefix app/").await.ok().lines().count(), 7, "{program}");
         archive.run("archive verify URL").await.ok();

@@ -1,0 +1,48 @@
+//! Reads the input as the response of a watch, as an object of the log, and as the message in one.
+
+#![no_main]
+
+use bytes::Bytes;
+use libfuzzer_sys::fuzz_target;
+use mokv::backup::archive::{Change, Content, Events, Head, Segment};
+
+/// Checks that each revision that the archiver accepts can be read back.
+fn response(mut rest: Events) {
+    while let Some((revision, events)) = rest.take_revision() {
+        let mut head = Head::default();
+        (head.extent.start.revision, head.extent.end.revision) = (revision, revision + 1);
+        let changes = vec![Change { time_ms: 1, is_late: false, encoded: events.0 }];
+        let content = Content { changes, ..Content::default() };
+        assert_eq!(Segment::new(head, &content).content(), Ok(content));
+    }
+}
+
+fn object(mut rest: Bytes) {
+    while let Ok(segment) = Segment::take(&mut rest) {
+        assert_eq!(Segment::take(&mut segment.encode()).as_ref(), Ok(&segment));
+        if let Ok(content) = segment.content() {
+            assert_eq!(Segment::new(segment.head, &content).content(), Ok(content));
+        }
+    }
+}
+
+fuzz_target!(|bytes: &[u8]| {
+    response(Events(Bytes::copy_from_slice(bytes)));
+    // Checksums are constant here.
+    let empty = Segment::new(Head::default(), &Content::default()).encode();
+    let crc = &empty[12..16];
+    object([&empty[..16], bytes].concat().into());
+
+    // A block of DEFLATE that holds the input unchanged.
+    let len = bytes.len().min(0x3000) as u16;
+    let block =
+        [&[1][..], &len.to_le_bytes(), &(!len).to_le_bytes(), &bytes[..usize::from(len)]].concat();
+    object(
+        [&b"MOKVARCH\x01\0\0\0"[..], crc, &u64::from(len).to_le_bytes(), &block].concat().into(),
+    );
+    // The head of revision 2 with that block as its content.
+    let size = |tag: u8, len: u16| [tag << 3, len as u8 | 0x80, (len >> 7) as u8];
+    let extent = b"\x0a\x08\x0a\x02\x08\x02\x12\x02\x08\x03";
+    let head = [&extent[..], &size(6, len), &size(7, len + 5), b"\x45", crc].concat();
+    object([&empty[..16], &(head.len() as u32).to_le_bytes(), &head, &block].concat().into());
+});

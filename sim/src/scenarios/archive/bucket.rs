@@ -1,0 +1,134 @@
+//! A bucket whose calls fail before or after their effect, and during which the rest of the world goes on.
+
+use std::io::{self, ErrorKind, Read};
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use mokv::backup::archive::Bucket;
+
+use super::{Model, World, checks};
+
+/// The owner of a connection.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum User {
+    /// Its calls take time, and can fail.
+    Archiver(usize),
+    /// Its calls take time.
+    Operator,
+    Checker,
+}
+
+pub(super) struct Connection(World, User);
+
+impl Connection {
+    pub(super) fn open(world: &World, user: User) -> Arc<dyn Bucket> {
+        Arc::new(Connection(world.clone(), user))
+    }
+
+    /// Lets time pass, and may fail.
+    fn wait(&self) -> io::Result<()> {
+        let Connection(world, user) = self;
+        if *user == User::Checker || world.model().is_calm {
+            return Ok(());
+        } else if world.below(40) == 0 {
+            let steps = if world.below(60) == 0 { 700 } else { 6 };
+            (0..world.below(steps)).for_each(|_| world.step());
+        }
+        let model = &mut *world.model();
+        let fails = model.prng.below(300) == 0 || model.now_ms < model.down_until_ms;
+        if fails && *user != User::Operator { Err(io::Error::other("it is down")) } else { Ok(()) }
+    }
+
+    fn call<T>(&self, effect: impl FnOnce(&mut Model) -> io::Result<T>) -> io::Result<T> {
+        self.wait()?;
+        let result = effect(&mut self.0.model());
+        self.wait().and(result)
+    }
+
+    fn put(&self, model: &mut Model, name: &str, bytes: Bytes) -> io::Result<()> {
+        if model
+            .capacity
+            .is_some_and(|it| model.now_ms < it.0 && model.used_bytes() + bytes.len() > it.1)
+        {
+            return Err(ErrorKind::StorageFull.into());
+        }
+        model.trace(format_args!("put {name}"));
+        model.objects.insert(name.to_owned(), bytes);
+        Ok(())
+    }
+}
+
+impl Bucket for Connection {
+    fn now_ms(&self) -> u64 {
+        match self.1 {
+            User::Archiver(number) => self.0.model().now(number).wall_ms,
+            User::Operator | User::Checker => self.0.model().now_ms,
+        }
+    }
+
+    fn folders(&self) -> io::Result<Vec<String>> {
+        let folder = |name: &String| Some(name.split_once('/')?.0.to_owned());
+        let mut folders: Vec<_> =
+            self.call(|it| Ok(it.objects.keys().filter_map(folder).collect()))?;
+        folders.dedup();
+        Ok(folders)
+    }
+
+    fn list(&self, folder: &str, after: &str, each: &mut dyn FnMut(&str, u64)) -> io::Result<()> {
+        let (prefix, mut after) = (format!("{folder}/"), Some(format!("{folder}/{after}")));
+        while let Some(last) = after.take() {
+            self.call(|model| {
+                let rest = model.objects.range(last + "\0"..);
+                for (at, (name, bytes)) in
+                    rest.take_while(|it| it.0.starts_with(&prefix)).take(16).enumerate()
+                {
+                    each(&name[prefix.len()..], bytes.len() as u64);
+                    after = (at == 15).then(|| name.clone());
+                }
+                Ok(())
+            })?;
+        }
+        Ok(())
+    }
+
+    fn read(&self, name: &str, range: Option<Range<u64>>) -> io::Result<Bytes> {
+        self.read_each(&[(name.to_owned(), range)]).remove(0)
+    }
+
+    fn read_each(&self, wanted: &[(String, Option<Range<u64>>)]) -> Vec<io::Result<Bytes>> {
+        let (is_up, model) = (self.wait().is_ok(), self.0.model());
+        let read = |(name, range): &(String, Option<Range<u64>>)| {
+            is_up.then_some(()).ok_or(ErrorKind::TimedOut)?;
+            let bytes = model.objects.get(name).ok_or(ErrorKind::NotFound)?;
+            let Range { start, end } = range.clone().unwrap_or(0..u64::MAX);
+            Ok(bytes.slice(start as usize..bytes.len().min(end as usize)))
+        };
+        wanted.iter().map(read).collect()
+    }
+
+    fn create(&self, name: &str, bytes: Bytes) -> io::Result<bool> {
+        self.call(|model| match model.objects.contains_key(name) {
+            true => Ok(false),
+            false => self.put(model, name, bytes).map(|()| true),
+        })
+    }
+
+    fn upload(&self, name: &str, content: &mut dyn Read) -> io::Result<u64> {
+        let mut bytes = Vec::new();
+        let len = content.read_to_end(&mut bytes)?;
+        self.call(|model| self.put(model, name, bytes.into())).map(|()| len as u64)
+    }
+
+    fn delete(&self, names: &[String]) -> io::Result<()> {
+        self.wait()?;
+        let is_partial = !self.0.model().is_calm && self.0.below(20) == 0;
+        checks::deletion(&self.0, || {
+            for name in names.iter().filter(|_| !is_partial || self.0.below(2) == 0) {
+                self.0.model().trace(format_args!("delete {name}"));
+                self.0.model().objects.remove(name);
+            }
+        });
+        if is_partial { Err(ErrorKind::TimedOut.into()) } else { self.wait() }
+    }
+}

@@ -1,0 +1,177 @@
+//! Compares what an archive offers with the model.
+
+use std::collections::BTreeSet;
+use std::io::{self, Cursor};
+
+use mokv::backup::archive::{
+    Catalog, Host, Moment, Point, Reader, Reason, Refusal, Span, Timeline,
+};
+use mokv::backup::{Kind, Progress, Target, load};
+use mokv::store::messages;
+
+use super::bucket::{Connection, User};
+use super::source::{History, LEASES, State};
+use super::{RETENTION_MS, World, YEAR_MS};
+
+/// The error of a time for which a restore does not warn.
+const TOLERANCE_MS: u64 = 2000;
+
+struct Memory;
+
+impl Host for Memory {
+    type Scratch = Cursor<Vec<u8>>;
+
+    fn scratch(&self) -> io::Result<Self::Scratch> {
+        Ok(Cursor::default())
+    }
+
+    fn memory_bytes(&self) -> usize {
+        usize::MAX
+    }
+
+    fn progress(&self) -> impl Progress {
+        |_, _, _| {}
+    }
+}
+
+pub(super) fn status(world: &World, user: User) -> Reader {
+    let timelines = Timeline::all(&Connection::open(world, user)).expect("it is up");
+    Reader::open(&timelines, None).expect("it is up")
+}
+
+/// Restores a point in a store, and returns its keys.
+pub(super) fn restore(catalog: &Catalog, point: &Point) -> Result<State, Refusal> {
+    let parts =
+        catalog.backup(point, &Memory)?.restore(&Target::unlimited(Kind::Mokv), |_, _, _| {});
+    let store = parts.and_then(|it| load(it.1)).unwrap_or_else(|it| panic!("exact restore: {it}"));
+    let keys = ["origin", "k0", "k1", "k2", "k3", "k4", "k5"];
+    let versions = Vec::from_iter(keys.iter().filter_map(|key| store.get(key.as_bytes())).cloned());
+    let leases = Vec::from_iter(store.leases().map(|it| (it.id, it.ttl_s)));
+    let found = (store.revision().0, store.len(), &leases[..]);
+    assert!(
+        found == (point.revision, versions.len(), &LEASES[..]),
+        "exact restore: {found:?} at {point:?}"
+    );
+    Ok(messages(&versions, true).into_iter().map(|it| (it.key.clone(), it)).collect())
+}
+
+/// Restores a point, and checks that one of the histories had these keys at its revision.
+fn compare(
+    world: &World,
+    catalog: &Catalog,
+    point: &Point,
+    is_meant: impl Fn(&History) -> bool,
+) -> Result<(), Refusal> {
+    let (state, model) = (Some(restore(catalog, point)?), world.model());
+    let is_real =
+        model.histories.iter().any(|it| is_meant(it) && it.state(point.revision) == state);
+    assert!(is_real, "exact restore: the source never had the keys of {point:?}");
+    Ok(())
+}
+
+/// Restores the ends of each span, and one in `step` of its revisions and seconds.
+pub(super) fn moments(world: &World, step: usize) {
+    let reader = status(world, User::Checker);
+    let (plan, now_ms) = {
+        let model = world.model();
+        (model.plan, model.now_ms)
+    };
+    for catalog in &reader.catalogs {
+        for Span { first, last, .. } in &catalog.spans {
+            let some = (first.revision + 1 + world.below(step as u64)..last.revision).step_by(step);
+            for revision in some.chain([first.revision, last.revision]) {
+                let point = catalog.locate(Some(Moment::Revision(revision)));
+                let restored = point.and_then(|point| compare(world, catalog, &point, |_| true));
+                restored
+                    .unwrap_or_else(|why| panic!("exact restore: revision {revision}: {why:?}"));
+            }
+        }
+    }
+    for time_ms in (now_ms - 2 * RETENTION_MS..now_ms).step_by(1000 * step) {
+        let point = match reader.locate(Some(Moment::Time(time_ms))) {
+            Ok(point) => point,
+            Err(Refusal { reason: Reason::Overlap(_), .. }) if plan.replaces || plan.loses => {
+                world.model().seen.insert("overlap");
+                continue;
+            }
+            Err(why) => {
+                let has_it = |it: &Span| (it.first.time_ms..=it.last.time_ms).contains(&time_ms);
+                let is_offered =
+                    reader.catalog(why.timeline).is_some_and(|it| it.spans.iter().any(has_it));
+                assert!(!is_offered || plan.shift_ms > 0, "exact restore: time {time_ms}: {why:?}");
+                continue;
+            }
+        };
+        // No reader can notice a clock that is wrong by seconds.
+        let is_exact = point.doubt.is_none() && plan.shift_ms.is_multiple_of(YEAR_MS);
+        let (from_ms, to_ms) = (time_ms - TOLERANCE_MS, time_ms + TOLERANCE_MS);
+        let had_it = |it: &History| {
+            let revisions = it.revision_at(from_ms)..=it.revision_at(time_ms);
+            it.began_ms <= to_ms && from_ms <= it.ended_ms && revisions.contains(&point.revision)
+        };
+        world.model().seen.insert(if is_exact { "exact time" } else { "warning" });
+        let catalog = reader.catalog(point.timeline).expect("it is listed");
+        let restored = compare(world, catalog, &point, |it| !is_exact || had_it(it));
+        restored.unwrap_or_else(|why| panic!("exact restore: time {time_ms}: {why:?}"));
+    }
+}
+
+/// Restores the latest moment while the archivers merge and prune.
+pub(super) fn concurrent_restore(world: &World) {
+    let Some(catalog) = status(world, User::Operator).catalogs.pop() else { return };
+    let Some(Span { last, .. }) = catalog.spans.last() else { return };
+    if let Err(why) =
+        catalog.locate(None).and_then(|point| compare(world, &catalog, &point, |_| true))
+    {
+        let is_left = offered(world)
+            .iter()
+            .any(|it| (it.0, it.1) == (catalog.timeline.number, last.revision));
+        let plan = world.model().plan;
+        assert!(!is_left || plan.loses, "exact restore: beside the archivers: {why:?}");
+    }
+}
+
+/// Returns each timeline and revision that can be restored.
+pub(super) fn offered(world: &World) -> BTreeSet<(u32, u64)> {
+    revisions(&status(world, User::Checker))
+}
+
+fn revisions(reader: &Reader) -> BTreeSet<(u32, u64)> {
+    let spans = reader
+        .catalogs
+        .iter()
+        .flat_map(|it| it.spans.iter().map(|span| (it.timeline.number, span)));
+    spans
+        .flat_map(|(number, it)| (it.first.revision..=it.last.revision).map(move |it| (number, it)))
+        .collect()
+}
+
+/// Checks that `delete` costs no revision that the source still had within the retention, by the true time.
+pub(super) fn deletion(world: &World, delete: impl FnOnce()) {
+    let reader = status(world, User::Checker);
+    delete();
+    let (before, after, model) = (revisions(&reader), offered(world), &mut *world.model());
+    // An object that was read back can be lost before its parts or its predecessors are deleted.
+    if model.lost_ms >= model.step_began_ms {
+        return;
+    }
+    assert!(before.is_empty() || !after.is_empty(), "retention: nothing is left");
+    // An error of seconds in the wall clock can coincide with that of the steady clock after a restart.
+    let error_ms = model.plan.shift_ms % YEAR_MS;
+    for &(timeline, revision) in before.difference(&after) {
+        let cluster = reader.catalog(timeline).map_or(0, Catalog::cluster);
+        let until = revision + u64::from(before.contains(&(timeline, revision + 1)));
+        let has_expired = |it: &History| {
+            let is_old = it
+                .revisions
+                .get(until as usize)
+                .is_some_and(|it| it.0 + RETENTION_MS <= model.now_ms + error_ms);
+            [0, it.cluster].contains(&cluster) && (is_old || it.is_drill)
+        };
+        assert!(
+            model.histories.iter().any(has_expired),
+            "retention: revision {revision} of timeline {timeline} is deleted"
+        );
+        model.seen.insert("pruning");
+    }
+}

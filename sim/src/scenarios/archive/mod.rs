@@ -1,0 +1,306 @@
+//! Runs two archivers by seed, with merging, pruning and restores on real bytes.
+//!
+//! In each seed the archivers crash, pause and lose their watches, and the bucket fails. The bits of the
+//! seed add the faults of [`Plan`]. These properties must hold:
+//!
+//! - **exact restore**: each moment that is offered has the keys and metadata of the model.
+//! - **retention**: no deletion costs a moment within the retention.
+//! - **lag**: what an archiver calls current can be restored, and it becomes current once the faults end.
+//!
+//! `SEED=N` runs one seed and prints its events. `SEEDS=N` runs more.
+
+mod bucket;
+mod checks;
+mod process;
+mod source;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use bytes::Bytes;
+use mokv::backup::Kind;
+use mokv::backup::archive::{Now, Policy, Pruner, Timeline, merge, prune};
+use mokv::prng::Prng;
+
+use self::bucket::{Connection, User};
+use self::process::Process;
+use self::source::History;
+
+const SEEDS: u64 = 64;
+const START_MS: u64 = 1_800_000_000_000;
+const FAULTS_MS: u64 = 200_000;
+const RETENTION_MS: u64 = 40_000;
+const YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
+const FAN_IN: usize = 5;
+
+/// The faults of a seed.
+#[derive(Clone, Copy, Debug)]
+struct Plan {
+    kind: Kind,
+    compacts: bool,
+    /// The source is restored or rebuilt, and drills write to its archive.
+    replaces: bool,
+    /// The bucket loses objects.
+    loses: bool,
+    /// The error of a wrong clock.
+    shift_ms: u64,
+    /// The volume is full for a while.
+    fills: bool,
+}
+
+struct Model {
+    plan: Plan,
+    prng: Prng,
+    is_traced: bool,
+    is_calm: bool,
+    /// The true time, and the errors of the archivers' clocks.
+    now_ms: u64,
+    shifts_ms: [i64; 2],
+    /// The start of the outermost step. Others run within its calls of the bucket.
+    step_began_ms: u64,
+    histories: Vec<History>,
+    production: usize,
+    idle_until_ms: u64,
+    objects: BTreeMap<String, Bytes>,
+    down_until_ms: u64,
+    /// The end of a limit on the size of the objects, and that limit.
+    capacity: Option<(u64, usize)>,
+    /// The time at which an object was last lost.
+    lost_ms: u64,
+    seen: BTreeSet<&'static str>,
+}
+
+impl Model {
+    fn now(&self, number: usize) -> Now {
+        let wall_ms = self.now_ms.saturating_add_signed(self.shifts_ms[number]);
+        Now { wall_ms, mono_ms: self.now_ms - START_MS }
+    }
+
+    fn used_bytes(&self) -> usize {
+        self.objects.values().map(Bytes::len).sum()
+    }
+
+    fn trace(&self, event: std::fmt::Arguments<'_>) {
+        if self.is_traced {
+            eprintln!("{} {event}", self.now_ms - START_MS);
+        }
+    }
+
+    /// Lets the source or the bucket do something.
+    fn disturb(&mut self) {
+        let Model { plan, now_ms, production, .. } = *self;
+        let (source, prng) = (&mut self.histories[production], &mut self.prng);
+        match prng.below(3000) {
+            0 => self.idle_until_ms = now_ms + prng.below(2 * RETENTION_MS),
+            1 => self.down_until_ms = now_ms + prng.below(RETENTION_MS / 2),
+            2 if plan.fills => self.capacity = Some((now_ms + 2 * RETENTION_MS, self.used_bytes())),
+            3..=4 if plan.replaces => {
+                let next =
+                    source.replaced(now_ms, plan.kind == Kind::Etcd && prng.below(4) > 0, prng);
+                source.ended_ms = now_ms;
+                self.production = self.histories.len();
+                self.trace(format_args!(
+                    "the source is cluster {} at {}",
+                    next.cluster,
+                    next.last()
+                ));
+                self.histories.push(next);
+            }
+            5..=10 if plan.loses && !self.objects.is_empty() => {
+                let among = if prng.below(3) == 0 { 2 } else { self.objects.len() as u64 };
+                let name = self.objects.keys().nth_back(prng.below(among) as usize).cloned();
+                self.trace(format_args!("lose {name:?}"));
+                self.objects.remove(&name.unwrap_or_default());
+                self.lost_ms = now_ms;
+            }
+            11..=40 if plan.compacts => {
+                source.compacted =
+                    source.compacted.max(source.last().saturating_sub(prng.below(4)));
+            }
+            41..=200 if now_ms >= self.idle_until_ms => {
+                let value_bytes = if prng.below(1000) == 0 { 200_000 } else { 8 };
+                let alive = self.histories.iter_mut().filter(|it| it.ended_ms == u64::MAX);
+                alive.for_each(|it| it.write(now_ms, value_bytes, prng));
+            }
+            _ => {}
+        }
+    }
+
+    fn disturb_process(&mut self, process: &mut Process, number: usize) {
+        let Model { plan, now_ms, .. } = *self;
+        match self.prng.below(2000) {
+            0..=3 => {
+                process.drill.into_iter().for_each(|it| self.histories[it].ended_ms = now_ms);
+                self.trace(format_args!("{number}: crash"));
+                // A new timeline could inherit the retention of a drill.
+                let has_flag = self.prng.below(2) == 0 || plan.replaces;
+                *process = Process::new(has_flag.then_some(RETENTION_MS), None);
+            }
+            4 => process.paused_until_ms = now_ms + self.prng.below(2 * RETENTION_MS),
+            5..=6 => process.stalled_until_ms = now_ms + self.prng.below(20_000),
+            7..=12 if process.watch.take().is_some() => {
+                process.archiver.as_mut().expect("it watches").0.closed(self.now(number), false);
+            }
+            13..=16 if plan.shift_ms > 0 && number == 0 => {
+                self.shifts_ms[0] = (self.prng.below(3) as i64 - 1) * plan.shift_ms as i64;
+                self.trace(format_args!("0: the clock is wrong by {}", self.shifts_ms[0]));
+            }
+            17 if plan.replaces && number == 1 && process.drill.is_none() => {
+                let copy = self.histories[self.production].replaced(now_ms, false, &mut self.prng);
+                *process = Process::new(Some(RETENTION_MS / 8), Some(self.histories.len()));
+                self.trace(format_args!("1: a drill with cluster {}", copy.cluster));
+                self.histories.push(History { is_drill: true, ..copy });
+            }
+            _ => {}
+        }
+    }
+}
+
+/// A process is locked while it waits for the bucket.
+#[derive(Clone)]
+struct World(Arc<(Mutex<Model>, [Mutex<Process>; 2])>);
+
+impl World {
+    fn new(seed: u64, is_traced: bool) -> World {
+        let [is_etcd, compacts, replaces, loses, shifts, fills] =
+            [0, 1, 2, 3, 4, 5].map(|bit| seed >> bit & 1 == 1);
+        let kind = if is_etcd { Kind::Etcd } else { Kind::Mokv };
+        let shift_ms = u64::from(shifts) * if seed.is_multiple_of(3) { 10_000 } else { YEAR_MS };
+        let model = Model {
+            plan: Plan { kind, compacts, replaces, loses, shift_ms, fills },
+            prng: Prng::new(seed),
+            is_traced,
+            is_calm: false,
+            now_ms: START_MS,
+            shifts_ms: [0; 2],
+            step_began_ms: START_MS,
+            histories: vec![History::new(START_MS)],
+            production: 0,
+            idle_until_ms: 0,
+            objects: BTreeMap::new(),
+            down_until_ms: 0,
+            capacity: None,
+            lost_ms: 0,
+            seen: BTreeSet::new(),
+        };
+        model.trace(format_args!("{:?}", model.plan));
+        World(Arc::new((
+            model.into(),
+            [(); 2].map(|()| Process::new(Some(RETENTION_MS), None).into()),
+        )))
+    }
+
+    fn model(&self) -> MutexGuard<'_, Model> {
+        self.0.0.try_lock().expect("the model is free")
+    }
+
+    fn processes(&self) -> impl Iterator<Item = MutexGuard<'_, Process>> {
+        self.0.1.iter().map(|it| it.try_lock().expect("no step runs"))
+    }
+
+    fn below(&self, bound: u64) -> u64 {
+        self.model().prng.below(bound)
+    }
+
+    fn step(&self) {
+        let (number, elapsed_ms) = (self.below(2) as usize, 1 + self.below(100));
+        let (mut process, mut model) = (self.0.1[number].try_lock().ok(), self.model());
+        model.now_ms += elapsed_ms;
+        if !model.is_calm {
+            model.disturb();
+            process.iter_mut().for_each(|it| model.disturb_process(it, number));
+        }
+        let process = process.filter(|it| it.paused_until_ms <= model.now_ms || model.is_calm);
+        drop(model);
+        process.into_iter().for_each(|mut it| it.step(self, number));
+    }
+
+    /// Runs until a time, with commands of an operator and checks in between.
+    fn run_until(&self, end_ms: u64) {
+        while let now_ms = { self.model().now_ms }
+            && now_ms < end_ms
+        {
+            self.model().step_began_ms = now_ms;
+            let bucket = Connection::open(self, User::Operator);
+            match self.below(1000) {
+                0 | 17..=18 => checks::moments(self, 20),
+                1 => checks::concurrent_restore(self),
+                2 if self.model().plan.shift_ms == 0 => {
+                    let _ = prune(
+                        &bucket,
+                        Policy { by: Pruner::Operator(None), retention_ms: None, is_dry: false },
+                    );
+                }
+                // A merge of an archiver's earlier start may still run.
+                3..=6 => {
+                    Timeline::all(&bucket).iter().flatten().for_each(|it| drop(merge(it, FAN_IN)))
+                }
+                7..=16 => self.check_lags(),
+                _ => self.step(),
+            }
+        }
+    }
+
+    /// Checks the claims of the last second, if the bucket has lost nothing.
+    fn check_lags(&self) {
+        let offered = checks::offered(self);
+        for process in self.processes() {
+            let (model, Some((archiver, timeline))) = (self.model(), &process.archiver) else {
+                continue;
+            };
+            let source = &model.histories[process.drill.unwrap_or(model.production)];
+            let time_ms = START_MS + archiver.progress().current_ms.unwrap_or(0);
+            if model.lost_ms == 0 && time_ms > source.began_ms.max(model.now_ms - 1000) {
+                let claimed = (timeline.number, source.revision_at(time_ms));
+                assert!(offered.contains(&claimed), "lag: {claimed:?} cannot be restored");
+            }
+        }
+    }
+
+    fn run(&self) {
+        self.run_until(START_MS + FAULTS_MS);
+        checks::moments(self, 3);
+        let mut model = self.model();
+        (model.is_calm, model.capacity, model.shifts_ms) = (true, None, [0; 2]);
+        let (plan, end_ms) = (model.plan, model.now_ms + 100_000);
+        model.trace(format_args!("the faults end"));
+        drop(model);
+        self.run_until(end_ms);
+        let reader = checks::status(self, User::Checker);
+        for process in self.processes() {
+            let Some((archiver, timeline)) = &process.archiver else { continue };
+            let catalog = reader.catalog(timeline.number).expect("lag: the timeline is empty");
+            let state = catalog.locate(None).and_then(|point| checks::restore(catalog, &point));
+            let model = self.model();
+            let source = &model.histories[process.drill.unwrap_or(model.production)];
+            assert!(state.ok() == source.state(source.last()), "lag: the archive is outdated");
+            let lag_ms = (end_ms - START_MS) as i64 - archiver.progress().lag_from_ms.unwrap_or(0);
+            assert!(lag_ms < 35_000, "lag: it stays at {lag_ms} ms");
+            assert!(plan.loses || catalog.losses.is_empty(), "retention: {:?}", catalog.losses);
+        }
+    }
+}
+
+#[test]
+fn offered_moments_restore_exactly_and_the_retention_holds() {
+    let [one, count] = ["SEED", "SEEDS"].map(|name| std::env::var(name).ok()?.parse::<u64>().ok());
+    let (mut seen, mut failed) = (BTreeSet::new(), Vec::new());
+    for seed in one.map_or(0..count.unwrap_or(SEEDS), |seed| seed..seed + 1) {
+        let world = World::new(seed, one.is_some());
+        match std::panic::catch_unwind(|| world.run()) {
+            Ok(()) => {
+                seen.append(&mut world.model().seen);
+                // Their connections refer to the world.
+                world.processes().for_each(|mut it| *it = Process::default());
+            }
+            Err(_) => {
+                eprintln!("SEED={seed} fails");
+                failed.push(seed);
+                assert!(count.is_some(), "SEED={seed}");
+            }
+        }
+    }
+    assert!(failed.is_empty(), "SEED={failed:?}");
+    let all = ["exact time", "full volume", "hole", "loss", "overlap", "pruning", "warning"];
+    assert!(one.is_some() || seen == all.into(), "the seeds reach only {seen:?}");
+}

@@ -1,0 +1,160 @@
+//! Drives an archiver as `mokv archive run` does.
+
+use std::collections::VecDeque;
+use std::io::Cursor;
+
+use bytes::Bytes;
+use mokv::backup::archive::{
+    Action, Archiver, Base, End, Events, Job, Known, Notice, Source, Spool, Start, Timeline,
+};
+use mokv::backup::{Kind, inspect};
+
+use super::bucket::{Connection, User};
+use super::source::LEASES;
+use super::{FAN_IN, Model, World};
+
+/// A spool for two segments.
+#[derive(Default)]
+pub(super) struct Queue(VecDeque<Bytes>);
+
+impl Spool for Queue {
+    fn push(&mut self, bytes: &[u8]) -> bool {
+        let has_room = self.0.len() < 2;
+        self.0.extend(has_room.then(|| Bytes::copy_from_slice(bytes)));
+        has_room
+    }
+
+    fn pop(&mut self) -> Option<Bytes> {
+        self.0.pop_front()
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Process {
+    pub(super) archiver: Option<(Archiver<Queue>, Timeline)>,
+    known: Known,
+    retention_ms: Option<u64>,
+    /// The history of a drill, if that is the source.
+    pub(super) drill: Option<usize>,
+    /// The history and the next revision of the open watch.
+    pub(super) watch: Option<(usize, u64)>,
+    /// The actions that were begun, and the history that was watched then.
+    work: Vec<(Action, Option<usize>)>,
+    backup: Option<Bytes>,
+    /// The revision at which the watch has resumed.
+    resumed: Option<u64>,
+    pub(super) paused_until_ms: u64,
+    /// Until this time, the watch sends no events.
+    pub(super) stalled_until_ms: u64,
+}
+
+impl Process {
+    pub(super) fn new(retention_ms: Option<u64>, drill: Option<usize>) -> Process {
+        Process { retention_ms, drill, ..Process::default() }
+    }
+
+    /// Takes the archiver's actions, and finishes one of them or reads its watch.
+    pub(super) fn step(&mut self, world: &World, number: usize) {
+        let now = || world.model().now(number);
+        let Some((archiver, timeline)) = &mut self.archiver else {
+            let bucket = Connection::open(world, User::Archiver(number));
+            let Ok(start) = Start::read(&bucket, self.known.clone()) else { return };
+            let timeline = start.timeline.clone();
+            self.archiver =
+                Some((Archiver::new(now(), start, self.retention_ms, Queue::default()), timeline));
+            return;
+        };
+        while let Some(action) = archiver.poll(now()) {
+            let model = &mut *world.model();
+            match &action {
+                Action::Run(Job::Store(it, _)) => {
+                    model.trace(format_args!("{number}: {:?}", it.head.extent))
+                }
+                action => model.trace(format_args!("{number}: {action:?}")),
+            }
+            let plan = model.plan;
+            match action {
+                Action::Unwatch => {
+                    self.watch = None;
+                    self.work.retain(|it| !matches!(it.0, Action::Watch(_)));
+                }
+                Action::Report(Notice::Hole(..)) => {
+                    assert!(plan.compacts || plan.fills, "a hole without a cause");
+                    model.seen.insert("hole");
+                }
+                Action::Report(Notice::Lost(_)) => drop(model.seen.insert("loss")),
+                Action::Report(Notice::Replaced) => drop(model.seen.insert("full volume")),
+                Action::Report(Notice::Retention(..)) => {}
+                Action::End(end, known) => {
+                    assert!(
+                        !matches!(end, End::Leave(_)) || plan.replaces || plan.loses,
+                        "{end:?}"
+                    );
+                    return *self =
+                        Process { known, ..Process::new(self.retention_ms, self.drill) };
+                }
+                action => self.work.push((action, self.watch.map(|watch| watch.0))),
+            }
+        }
+        let chosen = (world.below(self.work.len() as u64 + 1) as usize).checked_sub(1);
+        match chosen.map(|at| self.work.remove(at)) {
+            Some((Action::Run(job), _)) => {
+                let job = if let Job::Merge(_) = job { Job::Merge(FAN_IN) } else { job };
+                let done = job.run(timeline, self.backup.clone().map(Cursor::new));
+                archiver.finished(now(), done);
+            }
+            action => self.ask_source(&mut world.model(), number, action),
+        }
+    }
+
+    fn ask_source(
+        &mut self,
+        model: &mut Model,
+        number: usize,
+        action: Option<(Action, Option<usize>)>,
+    ) {
+        let (archiver, _) = self.archiver.as_mut().expect("it runs");
+        let (now, present) = (model.now(number), self.drill.unwrap_or(model.production));
+        let (source, kind) = (&model.histories[present], model.plan.kind);
+        match (action, &mut self.watch) {
+            (Some((Action::Watch(from), _)), _) => {
+                let (cluster, revision) = (source.cluster, source.last());
+                archiver
+                    .opened(now, Source { cluster, revision, has_random_id: kind == Kind::Mokv });
+                self.watch = Some((present, from.unwrap_or(revision + 1)));
+                self.resumed = from;
+            }
+            (Some((_download, watched)), _) => {
+                self.backup = (watched == Some(present)).then(|| source.backup(kind));
+                let base = self.backup.as_ref().map(|bytes| {
+                    let found = inspect(Cursor::new(bytes)).expect("it is intact");
+                    let (revision, compacted) = (found.revision, found.compacted);
+                    Base { revision, compacted, time_ms: now.wall_ms, ..Base::default() }
+                });
+                archiver.downloaded(now, base);
+            }
+            (None, &mut Some((watched, next))) if watched != present || next < source.compacted => {
+                self.watch = None;
+                archiver.closed(now, watched == present);
+            }
+            (None, Some((_, next))) => {
+                archiver.probed(now, now, source.last());
+                let count =
+                    if model.now_ms < self.stalled_until_ms { 0 } else { 1 + model.prng.below(20) };
+                let revisions = source.revisions.iter().skip(*next as usize).take(count as usize);
+                // As etcd 3.4 does, the source drops the deletes of the compacted revision at the start.
+                let dropped =
+                    self.resumed.filter(|it| *it == source.compacted).map(u64::cast_signed);
+                *next += revisions.len() as u64;
+                let events = revisions.flat_map(|it| it.1.clone());
+                let mut response = Events::from_iter(
+                    events.filter(|it| it.version > 0 || Some(it.mod_revision) != dropped),
+                );
+                while let Some(revision) = response.take_revision() {
+                    archiver.received(now, revision, &LEASES.into());
+                }
+            }
+            (None, None) => {}
+        }
+    }
+}

@@ -1,0 +1,565 @@
+//! Decides what an archiver does next, for one timeline.
+//!
+//! ```text
+//!   watch, probes ──> follower ──> appender ──> log ──┐
+//!   snapshot, on the watch's connection ──────> base ─┴─> check, as a reader ──> lag
+//! ```
+//!
+//! The driver calls [`Archiver::poll`] after each input and several times a second, and reports the
+//! result of each action. After [`Action::End`] it drops all work, and begins with a new [`Start`].
+//!
+//! A base is stored only once the log has its revision. Otherwise a source that is restored in between
+//! could continue the log below a base of another history. The name of a base has its time and the
+//! count of changes of users, because those have no revision.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::appender::{Appender, Continuity, Spool, leave};
+use super::clock::{Now, is_before};
+use super::events::Events;
+use super::follower::{Follower, Fork, Source};
+use super::job::{Checked, Done, Job};
+use super::layout::{Base, Error, Stored};
+use super::merge::FAN_IN;
+use super::prune::{Policy, Pruner};
+use super::segment::{Head, Position};
+use super::start::{End, Known, Start};
+
+const WATCH_PAUSE_MS: u64 = 100;
+/// The pause after a failed base doubles between these.
+const BASE_PAUSES_MS: (u64, u64) = (1000, 60_000);
+const MAX_BASE_INTERVAL_MS: u64 = 24 * 3600 * 1000;
+const MAX_PRUNE_INTERVAL_MS: u64 = 3600 * 1000;
+const CHECK_INTERVAL_MS: u64 = 30_000;
+/// The pause between merges, and between prunings that fail or leave the volume full.
+const TIDY_INTERVAL_MS: u64 = 60_000;
+const RETRY_PAUSE_MS: u64 = 1000;
+/// The least log that makes a base due.
+const MIN_LOG_BYTES: u64 = 16 << 20;
+
+/// Work for the driver.
+#[derive(Debug)]
+pub enum Action {
+    /// Watches all keys from this revision, or from the one after the source's. Answer with
+    /// [`opened`](Archiver::opened), and at its end with [`closed`](Archiver::closed).
+    Watch(Option<u64>),
+    /// Ends the watch. No input of it may follow.
+    Unwatch,
+    /// Saves a backup from the member of the watch. Answer with [`downloaded`](Archiver::downloaded).
+    Download,
+    /// Runs a job. Answer with [`finished`](Archiver::finished).
+    Run(Job),
+    /// Tells the operator.
+    Report(Notice),
+    /// Drops this archiver. The next [`Start`] gets the findings.
+    End(End, Known),
+}
+
+/// An event that the operator should know.
+#[derive(Debug)]
+pub enum Notice {
+    /// The revisions from the first to the second are missing.
+    Hole(u64, u64),
+    /// The flag replaces the first retention of the timeline by the second.
+    Retention(Option<u64>, u64),
+    /// The latest moment can no longer be restored, so a base follows.
+    Lost(Error),
+    /// A base has replaced the expired objects on a full volume.
+    Replaced,
+}
+
+/// The state of an archiver, for its operator. The times are monotonic.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Progress {
+    /// The last revision in the bucket.
+    pub stored: u64,
+    /// True if the bucket has all that was received.
+    pub is_flushed: bool,
+    /// Every write that was acknowledged before this time can be restored, as a probe of this archiver shows.
+    pub current_ms: Option<u64>,
+    /// The time from which the lag counts, unless it is unknown. It may precede the start of the clock.
+    pub lag_from_ms: Option<i64>,
+}
+
+/// A job that repeats, one at a time.
+#[derive(Default)]
+struct Timer {
+    due_ms: u64,
+    is_running: bool,
+}
+
+impl Timer {
+    /// Returns true if the job starts now.
+    fn starts(&mut self, now: Now) -> bool {
+        let starts = !self.is_running && now.mono_ms >= self.due_ms;
+        if starts {
+            *self = Timer { due_ms: u64::MAX, is_running: true };
+        }
+        starts
+    }
+
+    /// Keeps a time that was set while the job ran.
+    fn end(&mut self, now: Now, pause_ms: u64) {
+        *self = Timer { due_ms: self.due_ms.min(now.mono_ms + pause_ms), is_running: false };
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Watch {
+    /// The next watch opens at this time.
+    Closed(u64),
+    Opening,
+    Open,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Stage {
+    #[default]
+    Idle,
+    Downloading,
+    Downloaded(Base),
+    Uploading(Base),
+    /// The base counts once a reader finds it.
+    Uploaded,
+    Checking,
+}
+
+/// The base on its way.
+#[derive(Default)]
+struct NextBase {
+    stage: Stage,
+    due_ms: u64,
+    pause_ms: u64,
+    /// The lineage of the watch beside which it was downloaded, and that watch's last revision once it has
+    /// ended. A later watch may follow another history.
+    lineage: u64,
+    watched_until: u64,
+    /// True if it is for a full volume whose objects have all expired.
+    replaces: bool,
+}
+
+impl NextBase {
+    fn retry(&mut self, now: Now, stage: Stage) {
+        self.pause_ms = (self.pause_ms * 2).clamp(BASE_PAUSES_MS.0, BASE_PAUSES_MS.1);
+        (self.stage, self.due_ms) = (stage, now.mono_ms + self.pause_ms);
+    }
+}
+
+/// The state machine of an archiver.
+pub struct Archiver<S> {
+    timeline: u32,
+    known: Known,
+    flag_ms: Option<u64>,
+    inherited_ms: Option<u64>,
+    actions: VecDeque<Action>,
+    /// The end that follows once all segments are stored.
+    ending: Option<End>,
+    has_ended: bool,
+
+    watch: Watch,
+    follower: Follower,
+    spool: S,
+    appender: Appender,
+    /// True if the last store failed for lack of space.
+    is_full: bool,
+    /// True once the source has matched the timeline, so that the flag applies to it.
+    is_own: bool,
+    progress: Progress,
+
+    next_base: NextBase,
+    users: Option<u64>,
+    /// The result of the last check that had one, with the log that was stored since.
+    checked: Checked,
+    has_check_failed: bool,
+    /// The end of the log when the running check began.
+    checked_end: Option<Position>,
+    check: Timer,
+    prune: Timer,
+    merge: Timer,
+}
+
+impl<S: Spool> Archiver<S> {
+    /// Creates an archiver. `retention_ms` is that of the flag, and `spool` must be empty.
+    pub fn new(now: Now, start: Start, retention_ms: Option<u64>, spool: S) -> Archiver<S> {
+        let Start { timeline, mut known, checked, needs_match, steady_ms, inherited_ms, .. } =
+            start;
+        steady_ms.into_iter().for_each(|it| known.steady.reach(now, it));
+        let end = checked.tip.map(|tip| (timeline.number, tip.extent.last()));
+        let mut archiver = Archiver {
+            timeline: timeline.number,
+            follower: Follower::after(checked.tip, known.compacted == end, needs_match),
+            known,
+            flag_ms: retention_ms,
+            inherited_ms,
+            actions: VecDeque::new(),
+            ending: None,
+            has_ended: false,
+            watch: Watch::Closed(0),
+            spool,
+            appender: Appender::after(checked.tip),
+            is_full: false,
+            is_own: false,
+            progress: Progress::default(),
+            next_base: NextBase::default(),
+            users: None,
+            checked: Checked::default(),
+            has_check_failed: false,
+            checked_end: None,
+            check: Timer { due_ms: now.mono_ms + CHECK_INTERVAL_MS, is_running: false },
+            prune: Timer { due_ms: now.mono_ms + RETRY_PAUSE_MS, is_running: false },
+            merge: Timer::default(),
+        };
+        archiver.take_check(now, checked);
+        archiver
+    }
+
+    /// Returns how far the archive is.
+    pub fn progress(&self) -> Progress {
+        let stored = self.appender.tip.map_or(0, |tip| tip.extent.last());
+        let is_flushed = self.follower.last <= stored && self.appender.is_idle();
+        Progress { stored, is_flushed, ..self.progress }
+    }
+
+    /// Returns the spool.
+    pub fn spool(&self) -> &S {
+        &self.spool
+    }
+
+    /// Stores the next probe. Call it before each poll while the archiver stops.
+    pub fn store_probe_after(&mut self, mono_ms: u64) {
+        let held_ms = self.follower.claims.back().map(|it| it.1).max(self.progress.current_ms);
+        if held_ms < Some(mono_ms) {
+            self.follower.probe_due_ms = self.follower.probe_due_ms.min(mono_ms);
+        }
+    }
+
+    /// Notes that the watch is open.
+    pub fn opened(&mut self, now: Now, source: Source) {
+        self.watch = Watch::Open;
+        let opened = self.follower.opened(now, source);
+        self.leave_after(opened);
+    }
+
+    /// Takes a revision of the watch. `leases` has the time to live of each lease that it names.
+    pub fn received(&mut self, arrival: Now, revision: (u64, Events), leases: &BTreeMap<i64, u64>) {
+        if self.watch == Watch::Open {
+            match self.follower.received(arrival, revision, leases) {
+                Ok(false) => self.end_when_stored(End::Compacted(self.follower.last)),
+                received => self.leave_after(received.map(drop)),
+            }
+        }
+    }
+
+    /// Takes the revision of a linearizable read on the watch's connection.
+    pub fn probed(&mut self, sent: Now, answered: Now, revision: u64) {
+        if self.watch == Watch::Open {
+            let lineage = self.follower.lineage + u64::from(self.follower.is_comparing());
+            let probed = self.appender.probed(sent.mono_ms, revision, lineage);
+            let probed = probed.and_then(|()| self.follower.probed(sent, answered, revision));
+            self.leave_after(probed);
+        }
+    }
+
+    /// Takes the source's present value of [`Base::users`].
+    pub fn users(&mut self, users: u64) {
+        self.users = Some(users);
+    }
+
+    /// Notes that the watch has ended, or could not be opened.
+    pub fn closed(&mut self, now: Now, is_compacted: bool) {
+        if is_compacted {
+            self.ending.get_or_insert(End::Compacted(self.follower.last));
+        }
+        self.watch = Watch::Closed(now.mono_ms + WATCH_PAUSE_MS);
+        self.follower.interrupted();
+        self.next_base.watched_until = self.next_base.watched_until.min(self.follower.last);
+    }
+
+    /// Takes the description of a saved backup, or `None` after a failure.
+    pub fn downloaded(&mut self, now: Now, base: Option<Base>) {
+        match base {
+            Some(base) => {
+                (self.users, self.next_base.stage) = (Some(base.users), Stage::Downloaded(base))
+            }
+            None => self.next_base.retry(now, Stage::Idle),
+        }
+    }
+
+    /// Takes the result of a job.
+    pub fn finished(&mut self, now: Now, done: Done) {
+        match done {
+            Done::Stored(result) => self.stored(now, result),
+            Done::Uploaded(result) => match (result, self.next_base.stage) {
+                (Ok(_), _) if self.next_base.replaces => {
+                    self.actions.push_back(Action::Report(Notice::Replaced));
+                    self.end(End::Compacted(self.progress().stored));
+                }
+                (Ok(_), _) => (self.next_base.stage, self.check.due_ms) = (Stage::Uploaded, 0),
+                (Err(error), Stage::Uploading(base))
+                    if !error.is_full() && !self.next_base.replaces =>
+                {
+                    self.next_base.retry(now, Stage::Downloaded(base));
+                }
+                // A later backup may be smaller.
+                (Err(_), _) => self.next_base.retry(now, Stage::Idle),
+            },
+            Done::Checked(result) => {
+                self.has_check_failed = result.is_err();
+                self.check
+                    .end(now, if result.is_ok() { CHECK_INTERVAL_MS } else { RETRY_PAUSE_MS });
+                result.into_iter().for_each(|checked| self.take_check(now, *checked));
+            }
+            Done::Pruned(result) => {
+                let is_urgent = result.is_err() || self.is_full;
+                let most_ms = if is_urgent { TIDY_INTERVAL_MS } else { MAX_PRUNE_INTERVAL_MS };
+                self.prune.end(now, self.retention_ms().map_or(most_ms, |it| most_ms.min(it / 4)));
+            }
+            Done::Merged(result) => {
+                let has_more = result.is_ok_and(|it| it.packs > 1 && it.damage.is_none());
+                self.merge.end(now, if has_more { 0 } else { TIDY_INTERVAL_MS });
+            }
+        }
+    }
+
+    fn stored(&mut self, now: Now, result: Result<Stored, Error>) {
+        let is_full = result.as_ref().is_err_and(Error::is_full);
+        if !std::mem::replace(&mut self.is_full, is_full) && is_full {
+            self.prune.due_ms = 0;
+        }
+        let previous = self.appender.tip;
+        match self.appender.stored(now, result.ok()) {
+            Ok(bytes) => self.checked.log_bytes += bytes,
+            Err(end) => return self.end(end),
+        }
+        let Some(tip) = self.appender.tip.filter(|tip| Some(*tip) != previous) else { return };
+        self.known.steady.reach(now, tip.steady_ms);
+        if tip.extent.is_hole() && previous.is_some() {
+            let hole = Notice::Hole(tip.extent.start.revision, tip.extent.last());
+            self.actions.push_back(Action::Report(hole));
+        }
+    }
+
+    fn take_check(&mut self, now: Now, checked: Checked) {
+        let is_cut = checked.tip.map(|tip| tip.extent.end) < self.checked_end;
+        let era = checked.tip.map_or(0, |tip| tip.extent.era);
+        if self.base().is_some_and(|it| is_cut || checked.base.is_none() && it.era == era) {
+            let lost = if is_cut { "the end of the log" } else { "the base" };
+            let loss = checked.loss.clone().unwrap_or(Error::Missing(lost.to_owned()));
+            self.actions.push_back(Action::Report(Notice::Lost(loss)));
+        }
+        if is_cut || checked.base.is_none() || self.progress.lag_from_ms.is_none() {
+            let age_ms = checked.current_ms.and_then(|it| now.wall_ms.checked_sub(it));
+            let lag_from_ms = age_ms.map(|it| now.mono_ms.cast_signed() - it.cast_signed());
+            self.progress = Progress { lag_from_ms, ..Progress::default() };
+        }
+        self.appender.base_era = checked.newest.map_or(0, |base| base.era);
+        if self.appender.base_era > era {
+            self.appender.continuity = Continuity::Unproven;
+        } else if self.appender.tip.is_some_and(|tip| tip.extent.era < era) {
+            // A store reads what another archiver has added.
+            self.follower.probe_due_ms = 0;
+        }
+        match (self.next_base.stage, checked.base) {
+            (Stage::Checking, Some(_)) => self.next_base = NextBase::default(),
+            (Stage::Checking, None) => self.next_base.retry(now, Stage::Idle),
+            _ => {}
+        }
+        self.checked = checked;
+        if is_cut {
+            self.end(End::Reopen);
+        }
+    }
+
+    /// Returns the next action, if there is one now.
+    pub fn poll(&mut self, now: Now) -> Option<Action> {
+        if self.actions.is_empty() && !self.has_ended {
+            self.advance_watch(now);
+            self.advance_log(now);
+            if self.ending.is_none() {
+                self.advance_progress();
+                self.advance_bases(now);
+            }
+            self.advance_timers(now);
+        }
+        self.actions.pop_front()
+    }
+
+    fn retention_ms(&self) -> Option<u64> {
+        self.flag_ms.or(self.appender.tip.map_or(self.inherited_ms, |tip| tip.retention_ms))
+    }
+
+    /// Returns the base from which a reader gets to the tip.
+    fn base(&self) -> Option<Base> {
+        let tip = self.appender.tip?.extent;
+        self.checked.base.filter(|base| base.era == tip.era && base.revision >= tip.since)
+    }
+
+    /// Returns true if the volume is full, and the whole timeline has expired.
+    fn is_stuck(&self, now: Now) -> bool {
+        let has_expired = |time_ms: u64, stamp_ms: u64| {
+            let horizon =
+                |it| [now.wall_ms, self.known.steady.at(now)].map(|now| now.saturating_sub(it));
+            self.retention_ms().is_some_and(|it| is_before([time_ms, stamp_ms], horizon(it)))
+        };
+        self.is_full
+            && self.appender.tip.is_some_and(|it| has_expired(it.extent.to_ms, it.stamp_ms()))
+            && self.checked.newest.is_none_or(|it| has_expired(it.time_ms, it.stamp_ms()))
+    }
+
+    fn advance_log(&mut self, now: Now) {
+        // The first segment of an archive sets the steady clock.
+        let steady_ms = Some(self.known.steady.at(now)).filter(|it| *it > 0);
+        let stamps = (steady_ms.unwrap_or(now.wall_ms.max(1)), self.retention_ms());
+        let stamp = |head: &mut Head| (head.steady_ms, head.retention_ms) = stamps;
+        let is_watching = self.watch == Watch::Open;
+        let next = self.appender.next(now, &mut self.follower, &mut self.spool, is_watching, stamp);
+        match (next, self.ending.clone()) {
+            (Ok(Some(segment)), _) => {
+                let previous = self.appender.tip.map(|tip| tip.extent.start);
+                self.actions.push_back(Action::Run(Job::Store(segment.into(), previous)));
+            }
+            (Err(end), _) => self.end(end),
+            (_, Some(end)) if self.appender.is_idle() || self.is_stuck(now) => self.end(end),
+            _ => {}
+        }
+        self.appender.spool(&mut self.follower, &mut self.spool);
+        // A watcher that does not read would cost the source memory.
+        if !self.follower.closed.is_empty() {
+            self.unwatch();
+        }
+    }
+
+    fn advance_watch(&mut self, now: Now) {
+        let has_room = self.ending.is_none() && self.follower.closed.is_empty();
+        if matches!(self.watch, Watch::Closed(due_ms) if has_room && now.mono_ms >= due_ms) {
+            self.watch = Watch::Opening;
+            self.actions.push_back(Action::Watch(self.follower.resume_at()));
+        }
+    }
+
+    fn advance_progress(&mut self) {
+        let Appender { passed, continuity, .. } = self.appender;
+        let is_safe =
+            self.base().is_some() && continuity == Continuity::Same && !self.has_check_failed;
+        while let Some((_, sent_ms)) =
+            self.follower.claims.pop_front_if(|it| is_safe && it.0 <= passed)
+        {
+            self.progress.current_ms = Some(sent_ms);
+            self.progress.lag_from_ms = Some(sent_ms.cast_signed());
+            // The next source may be that of any timeline.
+            self.known.left.clear();
+        }
+    }
+
+    fn advance_bases(&mut self, now: Now) {
+        let Some(tip) = self.appender.tip.filter(|_| now.mono_ms >= self.next_base.due_ms) else {
+            return;
+        };
+        let (steady_ms, is_stuck) = (self.known.steady.at(now), self.is_stuck(now));
+        let interval_ms = MAX_BASE_INTERVAL_MS.min(self.retention_ms().unwrap_or(u64::MAX) / 2);
+        let is_due = self.base().is_none_or(|base| {
+            self.checked.log_bytes >= base.bytes.max(MIN_LOG_BYTES)
+                || self.users.is_some_and(|users| users != base.users)
+                // This holds for a base of format 1, whose log a check does not read.
+                || steady_ms >= base.steady_ms + interval_ms
+        });
+        let (Appender { lineage, continuity, first_state, .. }, next) =
+            (&self.appender, &mut self.next_base);
+        let is_watching = self.watch == Watch::Open && !self.follower.is_comparing();
+        let is_joined = *continuity == Continuity::Same;
+        let is_ready =
+            is_due && is_joined && *lineage == self.follower.lineage && !tip.is_format_1();
+        // The newest base is in an era that this archiver has yet to read.
+        let is_ready = is_ready && self.appender.base_era <= tip.extent.era;
+        match next.stage {
+            Stage::Idle if is_watching && (is_ready || is_stuck) => {
+                (next.stage, next.replaces) = (Stage::Downloading, is_stuck);
+                (next.lineage, next.watched_until) = (self.follower.lineage, u64::MAX);
+                self.actions.push_back(Action::Download);
+            }
+            // The spool is full too, and a download needs a watch.
+            Stage::Idle if is_stuck && !self.follower.closed.is_empty() => self.end(End::Reopen),
+            Stage::Downloaded(_) if is_stuck != next.replaces => next.stage = Stage::Idle,
+            Stage::Downloaded(base) if is_stuck => {
+                let base = Base { era: tip.extent.era + 1, steady_ms, ..base };
+                next.stage = Stage::Uploading(base);
+                let expired = (tip, self.checked.newest).into();
+                self.actions.push_back(Action::Run(Job::Replace(base, expired)));
+            }
+            Stage::Downloaded(base)
+                if *lineage != next.lineage
+                    || !(*first_state..=next.watched_until).contains(&base.revision) =>
+            {
+                next.retry(now, Stage::Idle);
+            }
+            Stage::Downloaded(base)
+                if is_joined && base.revision <= self.appender.passed_revision =>
+            {
+                let base = Base { era: tip.extent.era, steady_ms, ..base };
+                next.stage = Stage::Uploading(base);
+                self.actions.push_back(Action::Run(Job::Upload(base)));
+            }
+            _ => {}
+        }
+    }
+
+    fn advance_timers(&mut self, now: Now) {
+        let tip = self.appender.tip;
+        if let Some(tip) = tip.filter(|_| self.follower.has_matched && !self.is_own) {
+            (self.is_own, self.prune.due_ms) = (true, 0);
+            let changed = self.flag_ms.filter(|it| Some(*it) != tip.retention_ms);
+            self.actions
+                .extend(changed.map(|it| Action::Report(Notice::Retention(tip.retention_ms, it))));
+        }
+        if self.check.starts(now) {
+            self.checked_end = tip.map(|tip| tip.extent.end);
+            if self.next_base.stage == Stage::Uploaded {
+                self.next_base.stage = Stage::Checking;
+            }
+            self.actions.push_back(Action::Run(Job::Check));
+        }
+        if self.prune.starts(now) {
+            let own = self.is_own.then_some(self.timeline);
+            let by = Pruner::Archiver { own, steady_ms: self.known.steady.at(now) };
+            let policy = Policy { by, retention_ms: self.flag_ms, is_dry: false };
+            self.actions.push_back(Action::Run(Job::Prune(policy)));
+        }
+        if self.is_own
+            && !self.is_full
+            && tip.is_some_and(|it| !it.is_format_1())
+            && self.merge.starts(now)
+        {
+            self.actions.push_back(Action::Run(Job::Merge(FAN_IN)));
+        }
+    }
+
+    fn unwatch(&mut self) {
+        if !matches!(self.watch, Watch::Closed(_)) {
+            self.closed(Now::default(), false);
+            self.actions.push_back(Action::Unwatch);
+        }
+    }
+
+    fn leave_after(&mut self, result: Result<(), Fork>) {
+        if let Err(fork) = result {
+            self.end_when_stored(leave(fork));
+        }
+    }
+
+    /// The segments that wait may have the last writes of a lost cluster.
+    fn end_when_stored(&mut self, end: End) {
+        self.ending = Some(end);
+        self.unwatch();
+    }
+
+    fn end(&mut self, end: End) {
+        let mut known = self.known.clone();
+        match end {
+            End::Reopen => {}
+            End::Compacted(revision) => known.compacted = Some((self.timeline, revision)),
+            End::Leave(_) => drop(known.left.insert(self.timeline)),
+        }
+        (self.ending, self.has_ended) = (Some(end.clone()), true);
+        self.actions.push_back(Action::End(end, known));
+    }
+}

@@ -1,0 +1,465 @@
+//! Finds the moments of a timeline that can be restored.
+//!
+//! Restores, `status` and the archiver's lag all rely on this one listing. It shows every missing object,
+//! because it has the names of the packs and the heads of the segments. Format 1 has no packs, and a week
+//! can have 600,000 segments, so all but its newest are assumed to be complete.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::layout::{Base, Error, Link, Timeline};
+use super::segment::{Extent, FRONT_BYTES, Head, Position};
+use super::times::{self, Doubt};
+
+/// The most listings of a log that changes meanwhile.
+pub(super) const MAX_LISTINGS: usize = 8;
+/// The most heads that are read at once.
+const HEADS_AHEAD: usize = 32;
+/// The number of small segments of format 1 that are read, and what a larger one counts for.
+const FORMAT_1_BUDGET: (usize, usize) = (96, 16);
+
+/// A position in the history of a cluster, as a user names it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Moment {
+    /// The state after this revision.
+    Revision(u64),
+    /// The state at this time, in milliseconds since 1970.
+    Time(u64),
+}
+
+impl Moment {
+    /// A moment after all others.
+    pub const END: Moment = Moment::Revision(u64::MAX);
+}
+
+/// A revision, and a time at which the source had reached it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Mark {
+    /// The revision.
+    pub revision: u64,
+    /// The time.
+    pub time_ms: u64,
+}
+
+/// Revisions that can be restored, unless an object is damaged inside.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Span {
+    /// The oldest base.
+    pub first: Mark,
+    /// The last revision before a hole, a lost object or the end of the log.
+    pub last: Mark,
+    /// The last revision has every write from before this time.
+    pub current_ms: u64,
+    /// The first era and the last.
+    eras: (u64, u64),
+    /// The index of the last run, or `None` for a base without a log.
+    run: Option<usize>,
+}
+
+/// A moment that was found.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Point {
+    /// The number of its timeline.
+    pub timeline: u32,
+    /// The id of the source, or 0 if the log is lost.
+    pub cluster: u64,
+    /// The revision.
+    pub revision: u64,
+    /// The arrival of that revision, or the time of a base that has it.
+    pub time_ms: u64,
+    /// The reason why the state may not be the one that was asked for.
+    pub doubt: Option<Doubt>,
+    pub(super) era: u64,
+    /// Later bases may have later users.
+    asked_ms: u64,
+}
+
+/// The reason why a moment cannot be restored.
+#[derive(Debug)]
+pub enum Reason {
+    /// There is no base.
+    NoBase,
+    /// It precedes the oldest base.
+    Before,
+    /// It lies between two spans.
+    Hole,
+    /// The log has it, but no base leads there.
+    Stranded,
+    /// It follows the end of the log.
+    After,
+    /// An object that it needs cannot be read.
+    Unreadable(Error),
+    /// A clock was set back, so both nearest revisions have this time.
+    Ambiguous,
+    /// This other timeline was written at the same time.
+    Overlap(u32),
+}
+
+/// A moment that cannot be restored.
+#[derive(Debug)]
+pub struct Refusal {
+    /// The number of the timeline that was searched.
+    pub timeline: u32,
+    /// The reason.
+    pub reason: Reason,
+    /// The nearest earlier and later revisions that can be restored.
+    pub nearest: [Option<u64>; 2],
+}
+
+/// The listing of a timeline.
+pub struct Catalog {
+    /// The timeline.
+    pub timeline: Timeline,
+    /// The bases, oldest first.
+    pub bases: Vec<Base>,
+    /// The spans, oldest first.
+    pub spans: Vec<Span>,
+    /// The lost parts of the log, by their first revisions.
+    pub losses: BTreeMap<u64, Error>,
+    /// The head of the last segment that can be read.
+    pub tip: Option<Head>,
+    /// The earliest time in the timeline, or `u64::MAX` if it has none.
+    pub(super) begin_ms: u64,
+    /// The damage of an object after the tip.
+    pub(super) blocked: Option<Error>,
+    /// The chain, from the object with the oldest base's revision on.
+    pub(super) links: Vec<Link>,
+    /// The parts of the chain between holes, seams and losses.
+    runs: Vec<Extent>,
+}
+
+impl Catalog {
+    /// Lists a timeline: all of it, or enough for the moments from `since` on.
+    ///
+    /// # Errors
+    /// When the bucket fails, or a later release has written to it.
+    pub fn read(timeline: &Timeline, since: Option<Moment>) -> Result<Catalog, Error> {
+        let mut lost = Vec::new();
+        for _ in 1..MAX_LISTINGS {
+            // An object that is merged or pruned during a listing looks lost in that one alone.
+            let catalog = Catalog::list(timeline, since)?;
+            if catalog.losses.keys().all(|it| lost.contains(it)) {
+                return Ok(catalog);
+            }
+            lost = catalog.losses.into_keys().collect();
+        }
+        Catalog::list(timeline, since)
+    }
+
+    /// Lists all timelines that have an object, the oldest first.
+    pub(super) fn read_all(
+        timelines: &[Timeline],
+        since: Option<Moment>,
+    ) -> Result<Vec<Catalog>, Error> {
+        let is_empty = |it: &Catalog| it.size().0 == 0 && it.losses.is_empty();
+        let all = timelines.iter().map(|it| Catalog::read(it, since));
+        all.filter(|it| !it.as_ref().is_ok_and(is_empty)).collect()
+    }
+
+    fn list(timeline: &Timeline, since: Option<Moment>) -> Result<Catalog, Error> {
+        let mut bases = timeline.bases()?;
+        let begin_ms = bases.iter().map(|it| it.time_ms).min().unwrap_or(u64::MAX);
+        let needed = match since {
+            Some(Moment::END) => bases.len().checked_sub(1),
+            // Only the listing of format 1 is long.
+            _ if bases.iter().any(|it| it.steady_ms > 0) => None,
+            Some(Moment::Revision(it)) => bases.iter().rposition(|base| base.revision <= it),
+            Some(Moment::Time(it)) => bases.iter().rposition(|base| base.time_ms <= it),
+            None => None,
+        };
+        let earlier = Vec::from_iter(bases.drain(..needed.unwrap_or(0)).map(|it| it.revision));
+        let oldest = bases.iter().map(|it| it.revision).min().unwrap_or(0);
+        let revision = earlier.into_iter().rfind(|it| *it < oldest).unwrap_or(0);
+        let mut links = timeline.list(Position { revision, idle: 0 })?;
+        if revision > 0 && links.first().is_none_or(|it| it.extent.start.revision > oldest) {
+            links = timeline.list(Position::default())?;
+        }
+        links.dedup_by(|later, earlier| earlier.covers(later));
+        let (timeline, (spans, losses, tip, blocked, runs)) =
+            (timeline.clone(), Default::default());
+        let mut catalog =
+            Catalog { timeline, bases, spans, losses, tip, begin_ms, blocked, links, runs };
+        catalog.read_heads(oldest)?;
+        catalog.find_runs(oldest);
+        catalog.find_spans();
+        Ok(catalog)
+    }
+
+    /// Completes the extents from the end back to the revision `oldest`. Drops the other links, and those
+    /// that are lost or do not fit.
+    fn read_heads(&mut self, oldest: u64) -> Result<(), Error> {
+        let (mut kept, mut budget, mut fronts) =
+            (self.links.len(), FORMAT_1_BUDGET.0, BTreeMap::new());
+        let mut last_kept = 0;
+        for at in (0..self.links.len()).rev() {
+            let (mut link, next) = (self.links[at], self.links.get(kept).map(|it| it.extent));
+            let (start, is_adjacent) = (link.extent.start, last_kept == at + 1);
+            match next {
+                Some(next) if next.start.revision <= oldest => break,
+                Some(_) if link.is_known => {}
+                Some(next) if budget == 0 && is_adjacent && start.revision > next.since => {
+                    link.extent = Extent { start, end: next.start, ..next };
+                }
+                _ => {
+                    if !link.is_known && !fronts.contains_key(&start) {
+                        let batch =
+                            self.links[..=at].iter().rev().take(HEADS_AHEAD.min(budget + 1));
+                        let batch = Vec::from_iter(batch.filter(|it| !it.is_known).copied());
+                        let read = self.timeline.fetch(&batch, FRONT_BYTES);
+                        fronts = batch.iter().map(|it| it.extent.start).zip(read).collect();
+                    }
+                    let Some(head) = self.head(&link, fronts.remove(&start))? else { continue };
+                    let cost = if link.bytes > FRONT_BYTES { FORMAT_1_BUDGET.1 } else { 1 };
+                    budget = budget.saturating_sub(if head.is_format_1() { cost } else { 0 });
+                    (link.extent, link.is_known) =
+                        (if link.is_known { link.extent } else { head.extent }, true);
+                    self.tip.get_or_insert(head);
+                }
+            }
+            // Two archivers can make packs that overlap. A late writer leaves segments that do.
+            let Extent { end, since, era, .. } = link.extent;
+            let fits = |next: Extent| {
+                end <= next.start || end < next.end && (since, era) == (next.since, next.era)
+            };
+            if next.is_some() && link.extent.last() < oldest {
+                break;
+            } else if next.is_none_or(fits) {
+                (kept, last_kept) = (kept - 1, at);
+                self.links[kept] = link;
+            }
+        }
+        self.links.drain(..kept);
+        Ok(())
+    }
+
+    /// Returns the last head in an object, or notes its loss.
+    fn head(
+        &mut self,
+        link: &Link,
+        front: Option<Result<Bytes, Error>>,
+    ) -> Result<Option<Head>, Error> {
+        let last = |all: Vec<super::Segment>| all[all.len() - 1].head;
+        let read = front.transpose().and_then(|front| match front {
+            Some(whole) if link.bytes <= FRONT_BYTES => self.timeline.split(link, whole).map(last),
+            front => match front.map(|mut front| Head::take(&mut front)) {
+                Some(Ok(Some(head))) if head.extent.start == link.extent.start => Ok(head),
+                _ => self.timeline.segments(link).map(last),
+            },
+        });
+        match read {
+            Err(loss) if loss.is_loss() => {
+                if self.tip.is_none() && matches!(loss, Error::Damaged(..)) {
+                    self.blocked = Some(loss.clone());
+                }
+                self.losses.insert(link.extent.start.revision, loss);
+                Ok(None)
+            }
+            read => read.map(Some),
+        }
+    }
+
+    fn find_runs(&mut self, oldest: u64) {
+        let mut expected = if self.bases.is_empty() { u64::MAX } else { oldest + 1 };
+        for &Link { extent, .. } in &self.links {
+            let has_gap = expected < extent.start.revision;
+            if has_gap {
+                self.losses.entry(expected).or_insert_with(|| self.timeline.missing(expected));
+            }
+            let continues = |run: &&mut Extent| (run.since, run.era) == (extent.since, extent.era);
+            match self.runs.last_mut().filter(|run| continues(run) && !has_gap) {
+                Some(run) => *run = Extent { start: run.start, ..extent },
+                None => self.runs.push(extent),
+            }
+            (expected, self.begin_ms) = (extent.end.revision, self.begin_ms.min(extent.from_ms));
+        }
+    }
+
+    /// Returns the index of the run that continues a base.
+    fn run_of(&self, base: &Base) -> Option<usize> {
+        self.runs.iter().rposition(|run| run.era == base.era && has_state(run, base.revision))
+    }
+
+    fn find_spans(&mut self) {
+        for base @ &Base { era, revision, time_ms, compacted, .. } in &self.bases {
+            let (first, run) = (Mark { revision, time_ms }, self.run_of(base));
+            let current_ms = run.map_or(time_ms, |at| self.runs[at].current_ms);
+            let span = Span { first, last: self.reach(base), current_ms, eras: (era, era), run };
+            let continues = |earlier: &&mut Span| match run {
+                _ if earlier.run == run => earlier.last.revision == span.last.revision,
+                Some(run) => {
+                    compacted <= earlier.last.revision && follows(&self.runs[..=run], earlier)
+                }
+                None => false,
+            };
+            match self.spans.last_mut().filter(continues) {
+                Some(it) => *it = Span { first: it.first, eras: (it.eras.0, era), ..span },
+                None => self.spans.push(span),
+            }
+        }
+    }
+
+    /// Returns the id of the source, or 0 if the log is lost.
+    #[must_use]
+    pub fn cluster(&self) -> u64 {
+        self.tip.map_or(0, |tip| tip.cluster)
+    }
+
+    /// Returns the first and the last revision of the log, with its lost parts.
+    #[must_use]
+    pub fn revisions(&self) -> (u64, u64) {
+        let lost = self.losses.keys().copied();
+        let first = lost.clone().chain(self.links.first().map(|it| it.extent.start.revision)).min();
+        (first.unwrap_or(1), lost.chain(self.tip.map(|it| it.extent.last())).max().unwrap_or(0))
+    }
+
+    /// Returns the newest base, if an unbroken log leads from it to the tip.
+    pub(super) fn current_base(&self) -> Option<Base> {
+        let is_current = self.spans.last()?.run? + 1 == self.runs.len() && self.blocked.is_none();
+        self.bases.last().copied().filter(|_| is_current)
+    }
+
+    /// Returns the end of the log, if it lies beyond the last span.
+    #[must_use]
+    pub fn stranded(&self) -> Option<Mark> {
+        let (span, run) = self.spans.last().zip(self.runs.last())?;
+        (span.last.revision < run.last()).then(|| Mark { revision: run.last(), time_ms: run.to_ms })
+    }
+
+    /// Returns the number of objects, and their size.
+    #[must_use]
+    pub fn size(&self) -> (usize, u64) {
+        let sizes =
+            self.bases.iter().map(|it| it.bytes).chain(self.links.iter().map(|it| it.bytes));
+        (self.bases.len() + self.links.len(), sizes.sum())
+    }
+
+    /// Finds a moment, or without one the end of the timeline.
+    ///
+    /// # Errors
+    /// When it is in no span, or an object that decides it cannot be read.
+    pub fn locate(&self, moment: Option<Moment>) -> Result<Point, Refusal> {
+        let newest = self.spans.last().ok_or_else(|| self.outside(0))?;
+        let (revision, era, doubt) = match moment {
+            None => {
+                let lost =
+                    self.losses.range(newest.last.revision + 1..).next_back().map(|it| *it.0);
+                let end = self.stranded().map(|end| end.revision).or(lost);
+                (newest.last.revision, newest.eras.1, end.map(Doubt::Stranded))
+            }
+            Some(Moment::Revision(revision)) => (revision, self.era_of(revision), None),
+            Some(Moment::Time(time_ms)) => match times::find(self, time_ms)? {
+                (revision, era, doubt) if self.span_of(revision, era).is_none() => {
+                    let doubt = doubt.filter(|it| !it.is_brief()).or(Some(Doubt::OtherEra));
+                    (revision, self.era_of(revision), doubt)
+                }
+                found => found,
+            },
+        };
+        let span = self.span_of(revision, era).ok_or_else(|| self.outside(revision))?;
+        let asked_ms = if let Some(Moment::Time(it)) = moment { it } else { u64::MAX };
+        let is_end = span == newest && self.revisions().1 <= revision;
+        let is_beyond = revision == span.last.revision && asked_ms > span.last.time_ms;
+        if moment.is_some() && doubt.is_some() && is_beyond && !is_end {
+            return Err(self.outside(revision + 1));
+        }
+        let base = self.bases.iter().find(|base| base.revision == revision);
+        let arrival = self.log(revision, revision).next().transpose();
+        let time_ms = match (arrival.map(|it| Some(it?.changes.first()?.time_ms)), base) {
+            (Ok(Some(time_ms)), _) => time_ms,
+            (_, Some(base)) => base.time_ms,
+            (Ok(None), None) => span.first.time_ms,
+            (Err((first, error)), None) => return Err(self.broken(first, error)),
+        };
+        let (timeline, cluster) = (self.timeline.number, self.cluster());
+        let doubt = doubt.filter(|it| !it.is_brief());
+        let mut point = Point { timeline, cluster, revision, time_ms, doubt, era, asked_ms };
+        if asked_ms < u64::MAX && self.bases_of(&point).iter().all(|it| it.era != era) {
+            point.doubt.get_or_insert(Doubt::OtherEra);
+        }
+        Ok(point)
+    }
+
+    /// Returns the newest era in which a revision can be restored.
+    fn era_of(&self, revision: u64) -> u64 {
+        let base = self.bases.iter().rfind(|it| self.leads(it, revision));
+        let runs = self.runs.iter().filter(|it| has_state(it, revision)).map(|it| it.era);
+        let run = { runs }.rfind(|era| self.span_of(revision, *era).is_some());
+        base.map(|it| it.era).or(run).unwrap_or(0)
+    }
+
+    /// Returns the last revision to which the log of its era leads from a base.
+    pub(super) fn reach(&self, base: &Base) -> Mark {
+        let run = self.run_of(base).map(|at| self.runs[at]);
+        let (revision, time_ms) = run.map_or((base.revision, 0), |run| (run.last(), run.to_ms));
+        Mark { revision, time_ms: time_ms.max(base.time_ms) }
+    }
+
+    fn span_of(&self, revision: u64, era: u64) -> Option<&Span> {
+        self.spans.iter().rfind(|Span { first, last, eras, .. }| {
+            (first.revision..=last.revision).contains(&revision) && (eras.0..=eras.1).contains(&era)
+        })
+    }
+
+    /// Returns true if a base has the state at `revision`, or the log of its era leads there.
+    fn leads(&self, base: &Base, revision: u64) -> bool {
+        (base.revision..=self.reach(base).revision).contains(&revision)
+    }
+
+    /// Returns the bases that a point can be restored from, the best first.
+    pub(super) fn bases_of(&self, &Point { revision, era, asked_ms, .. }: &Point) -> Vec<Base> {
+        let earlier =
+            self.bases.iter().rev().filter(|it| it.era == era && self.leads(it, revision));
+        let mut bases = Vec::from_iter(earlier.copied());
+        bases.sort_by_key(|base| base.time_ms > asked_ms);
+        let span = self.span_of(revision, era).filter(|_| bases.is_empty());
+        let eras = era..=span.map_or(era, |span| span.eras.1);
+        let has_it = |it: &&Base| (it.compacted..=it.revision).contains(&revision);
+        bases.extend(self.bases.iter().filter(has_it).find(|it| eras.contains(&it.era)));
+        bases
+    }
+
+    pub(super) fn refusal(&self, reason: Reason, nearest: [Option<u64>; 2]) -> Refusal {
+        Refusal { timeline: self.timeline.number, reason, nearest }
+    }
+
+    /// Returns the refusal of a revision that is in no span.
+    pub(super) fn outside(&self, revision: u64) -> Refusal {
+        let before =
+            self.spans.iter().map(|it| it.last.revision).filter(|it| *it <= revision).max();
+        let after =
+            self.spans.iter().map(|it| it.first.revision).filter(|it| *it >= revision).min();
+        let reason = match (before.and_then(|it| self.losses.get(&(it + 1))), before, after) {
+            (Some(loss), ..) => Reason::Unreadable(loss.clone()),
+            _ if self.spans.is_empty() => Reason::NoBase,
+            (_, Some(_), None) if self.current_base().is_none() => Reason::Stranded,
+            (_, Some(_), None) => Reason::After,
+            (_, None, Some(_)) => Reason::Before,
+            _ => Reason::Hole,
+        };
+        self.refusal(reason, [before, after])
+    }
+
+    /// Returns the refusal of a moment that needs the revisions from `first` on, which are not readable.
+    pub(super) fn broken(&self, first: u64, cause: Error) -> Refusal {
+        let spans = self.spans.iter().filter(|it| it.first.revision < first);
+        let before = spans.map(|span| span.last.revision.min(first - 1)).max();
+        let after = self.bases.iter().map(|base| base.revision).filter(|it| *it >= first).min();
+        let nearest = if cause.is_loss() { [before, after] } else { [None; 2] };
+        self.refusal(Reason::Unreadable(cause), nearest)
+    }
+}
+
+/// Returns true if only seams lie between the end of `span` and the last of `runs`.
+fn follows(runs: &[Extent], span: &Span) -> bool {
+    let is_seam = |one: &Extent, next: &Extent| {
+        (one.end.revision, one.since) == (next.start.revision, next.since)
+    };
+    let joined = runs.chunk_by(is_seam).next_back().unwrap_or_default();
+    joined.iter().any(|run| run.era > span.eras.1 && has_state(run, span.last.revision))
+}
+
+/// Returns true if a run begins with, passes or ends with the state after `revision`.
+fn has_state(run: &Extent, revision: u64) -> bool {
+    (run.since.max(run.start.revision.saturating_sub(1))..=run.last()).contains(&revision)
+}

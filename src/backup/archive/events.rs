@@ -1,0 +1,123 @@
+//! Holds the events of a revision as a watch encodes them. Decoded, a large delete needs five times the memory.
+
+use std::collections::BTreeMap;
+
+use bytes::{Buf, Bytes};
+use prost::Message;
+use prost::encoding::{DecodeContext, decode_key, message, skip_field};
+
+use crate::proto::mvccpb::event::EventType;
+use crate::proto::mvccpb::{Event, KeyValue};
+
+/// The number of the field `WatchResponse.events`.
+const FIELD: u32 = 11;
+
+/// A `WatchResponse`, or some of its fields.
+#[derive(Clone, Debug, Default)]
+pub struct Events(pub Bytes);
+
+/// Identifies a revision, also after a compaction at it. A sum is 0 if it has no terms.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub(super) struct Digest {
+    /// The sum of the checksums of the puts that are the last event of their key.
+    #[prost(uint64, tag = "1")]
+    puts: u64,
+    /// The same for all deletes.
+    #[prost(uint64, tag = "2")]
+    deletes: u64,
+}
+
+impl Digest {
+    /// Returns true if `resent` is this revision. etcd 3.4 drops the deletes of the compacted revision.
+    pub(super) fn matches(self, resent: Digest) -> bool {
+        self.puts == resent.puts && (self.puts > 0 || self.deletes == resent.deletes)
+    }
+}
+
+/// Returns the next event as a version, where 0 is a delete. Consumes nothing of a malformed field.
+fn take(bytes: &mut Bytes) -> Option<KeyValue> {
+    let mut rest = bytes.clone();
+    while rest.has_remaining() {
+        let ((field, kind), context) = (decode_key(&mut rest).ok()?, DecodeContext::default());
+        if field != FIELD {
+            skip_field(kind, field, &mut rest, context).ok()?;
+            bytes.clone_from(&rest);
+            continue;
+        }
+        let mut event = Event::default();
+        message::merge(kind, &mut event, &mut rest, context).ok()?;
+        let (is_put, pair) = (event.r#type() == EventType::Put, event.kv?);
+        *bytes = rest;
+        return Some(match is_put {
+            true => pair,
+            false => {
+                KeyValue { key: pair.key, mod_revision: pair.mod_revision, ..KeyValue::default() }
+            }
+        });
+    }
+    None
+}
+
+impl Events {
+    /// Returns the new versions, in order. A delete has version 0.
+    pub fn iter(&self) -> impl Iterator<Item = KeyValue> + use<> {
+        let mut rest = self.0.clone();
+        std::iter::from_fn(move || take(&mut rest))
+    }
+
+    /// Removes the first revision, and returns it without a copy. Returns `None` at the end, and at an
+    /// invalid event, which stays.
+    pub fn take_revision(&mut self) -> Option<(u64, Events)> {
+        let (mut rest, mut found, mut len) = (self.0.clone(), None, 0);
+        loop {
+            let Some(event) = take(&mut rest) else {
+                len = rest.is_empty().then_some(self.0.len())?;
+                break;
+            };
+            let revision = *found.get_or_insert(event.mod_revision);
+            if revision != event.mod_revision {
+                break;
+            }
+            let is_put = event.version > 0 && (1..=revision).contains(&event.create_revision);
+            let is_delete = event.version == 0 && event.value.is_empty() && event.lease == 0;
+            let is_valid = revision > 0 && !event.key.is_empty() && (is_put || is_delete);
+            len = is_valid.then_some(self.0.len() - rest.len())?;
+        }
+        let mut events = self.0.split_to(len);
+        // The header of a response is no part of the history.
+        let mut rest = events.clone();
+        while let Ok((field, kind)) = decode_key(&mut rest)
+            && field != FIELD
+            && skip_field(kind, field, &mut rest, DecodeContext::default()).is_ok()
+        {
+            events.clone_from(&rest);
+        }
+        Some((found?.cast_unsigned(), Events(events)))
+    }
+
+    pub(super) fn digest(&self) -> Digest {
+        let (mut puts, mut deletes) = (BTreeMap::new(), 0);
+        for event in self.iter() {
+            let checksum = u64::from(crc32fast::hash(&event.encode_to_vec())) + 1;
+            if event.version > 0 {
+                puts.insert(event.key, checksum);
+            } else {
+                puts.remove(&event.key);
+                deletes += checksum;
+            }
+        }
+        Digest { puts: puts.values().sum(), deletes }
+    }
+}
+
+impl FromIterator<KeyValue> for Events {
+    fn from_iter<T: IntoIterator<Item = KeyValue>>(versions: T) -> Events {
+        let mut bytes = Vec::new();
+        for version in versions {
+            let kind = if version.version == 0 { EventType::Delete } else { EventType::Put };
+            let event = Event { r#type: kind.into(), kv: Some(version), prev_kv: None };
+            message::encode(FIELD, &event, &mut bytes);
+        }
+        Events(bytes.into())
+    }
+}

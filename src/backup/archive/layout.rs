@@ -1,0 +1,435 @@
+//! Names, lists and reads the objects of an archive, through a [`Bucket`].
+//!
+//! ```text
+//!   mokv-archive                                                   marks the location
+//!   timeline-1/base/REVISION-TIME-USERS-ERA-COMPACTED-STEADY.gz    a backup as the source sent it
+//!   timeline-1/base/REVISION-TIME-USERS.gz                         the same in format 1
+//!   timeline-1/log/START                                           a segment
+//!   timeline-1/log/END-START-SINCE-ERA-FROM-TO-CURRENT-LEVEL.pack  merged segments
+//! ```
+//!
+//! A position is `REVISION.IDLE`. The name of a segment omits `.0`, which gives the names of format 1.
+//! A pack's name has its whole extent, so a listing shows what can be restored. It sorts after its parts,
+//! so a listing in order that misses a deleted part has the pack.
+
+use std::cmp::Reverse;
+use std::io::{self, BufReader, ErrorKind, Read, Write};
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use flate2::Compression;
+use flate2::bufread::GzEncoder;
+use flate2::write::GzDecoder;
+use thiserror::Error;
+
+use super::segment::{DecodeError, Extent, MAX_NUMBER, Position, Segment, VERSION};
+
+/// The name of the object that marks a location as an archive.
+pub const MARKER: &str = "mokv-archive";
+const MARKER_TEXT: &str = "mokv archive, format ";
+
+/// The number of bytes of a base that are read at once.
+const PIECE_BYTES: u64 = 8 << 20;
+/// The most objects that are deleted at once.
+const MAX_DELETES: usize = 64;
+
+/// A directory or a bucket. An object appears whole or not at all, and is durable once it appears.
+///
+/// Only a missing object gives [`ErrorKind::NotFound`]; a missing bucket does not.
+pub trait Bucket: Send + Sync {
+    /// Returns the wall clock, in milliseconds since 1970. Sends no request.
+    fn now_ms(&self) -> u64;
+
+    /// Returns the names of the folders at the top.
+    fn folders(&self) -> io::Result<Vec<String>>;
+
+    /// Passes the name and size of each object in `folder` whose name sorts after `after`, in any order.
+    fn list(&self, folder: &str, after: &str, each: &mut dyn FnMut(&str, u64)) -> io::Result<()>;
+
+    /// Returns an object, or a part of it.
+    fn read(&self, name: &str, range: Option<Range<u64>>) -> io::Result<Bytes>;
+
+    /// Reads several objects, possibly at the same time.
+    fn read_each(&self, wanted: &[(String, Option<Range<u64>>)]) -> Vec<io::Result<Bytes>> {
+        wanted.iter().map(|(name, range)| self.read(name, range.clone())).collect()
+    }
+
+    /// Creates an object unless it exists. Returns false if it does.
+    fn create(&self, name: &str, bytes: Bytes) -> io::Result<bool>;
+
+    /// Creates or replaces an object of any size. Returns the size.
+    fn upload(&self, name: &str, content: &mut dyn Read) -> io::Result<u64>;
+
+    /// Deletes those of the objects that exist, possibly at the same time.
+    fn delete(&self, names: &[String]) -> io::Result<()>;
+}
+
+/// Returns the content of the marker.
+#[must_use]
+pub fn marker() -> Bytes {
+    format!("{MARKER_TEXT}{VERSION}\n").into()
+}
+
+/// Returns the format in the marker, if there is one, or 0 if it names none.
+///
+/// # Errors
+/// When the bucket fails, or the format is that of a later release.
+pub fn marked_format(bucket: &dyn Bucket) -> Result<Option<u32>, Error> {
+    let text = match bucket.read(MARKER, None) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        read => String::from_utf8_lossy(&read?).into_owned(),
+    };
+    match text.trim().strip_prefix(MARKER_TEXT).and_then(|it| it.parse().ok()).unwrap_or(0) {
+        format @ ..=VERSION => Ok(Some(format)),
+        format => Err(Error::Newer("the archive".to_owned(), DecodeError::Newer(format))),
+    }
+}
+
+/// The reason why an object cannot be used.
+#[derive(Clone, Debug, Error)]
+pub enum Error {
+    /// The bucket or a local file failed.
+    #[error(transparent)]
+    Io(Arc<io::Error>),
+    /// The object does not exist.
+    #[error("{0} is missing")]
+    Missing(String),
+    /// The object has the wrong bytes.
+    #[error("{0} is damaged: {1}")]
+    Damaged(String, String),
+    /// A later release wrote the object.
+    #[error("{0} cannot be read: {1}")]
+    Newer(String, DecodeError),
+}
+
+impl From<io::Error> for Error {
+    fn from(error: io::Error) -> Error {
+        Error::Io(error.into())
+    }
+}
+
+impl Error {
+    /// Returns true if the object is lost, so that a retry is useless.
+    #[must_use]
+    pub fn is_loss(&self) -> bool {
+        matches!(self, Error::Missing(_) | Error::Damaged(..))
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        let kinds = [ErrorKind::StorageFull, ErrorKind::QuotaExceeded];
+        matches!(self, Error::Io(error) if kinds.contains(&error.kind()))
+    }
+
+    pub(super) fn of_decoding(name: String, cause: DecodeError) -> Error {
+        match cause {
+            DecodeError::Damaged(why) => Error::Damaged(name, why.to_owned()),
+            DecodeError::Newer(_) => Error::Newer(name, cause),
+        }
+    }
+
+    fn of_read(name: String, error: io::Error) -> Error {
+        if error.kind() == ErrorKind::NotFound { Error::Missing(name) } else { error.into() }
+    }
+}
+
+/// A backup in an archive. The order is that of the history.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Base {
+    /// The era of the log that continues it.
+    pub era: u64,
+    /// The revision inside the backup.
+    pub revision: u64,
+    /// The steady clock when it was stored, or 0 in format 1.
+    pub steady_ms: u64,
+    /// The first revision whose state it has. It is `revision` in format 1.
+    pub compacted: u64,
+    /// The time at which the source began to send it, in milliseconds since 1970.
+    pub time_ms: u64,
+    /// A number that changes with the users and roles, or 0 if the source reports none.
+    pub users: u64,
+    /// The size of the object.
+    pub bytes: u64,
+}
+
+impl Base {
+    /// Returns the steady clock, which continues the times of format 1.
+    pub(super) fn stamp_ms(&self) -> u64 {
+        if self.steady_ms == 0 { self.time_ms } else { self.steady_ms }
+    }
+}
+
+/// An object of the log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Link {
+    /// In a listing, a segment has only its start, and ends there.
+    pub(super) extent: Extent,
+    /// True if the extent is from the object's head or name.
+    pub(super) is_known: bool,
+    /// 0 for a segment, 1 for a pack of segments, 2 for a pack of those.
+    pub(super) level: u8,
+    pub(super) bytes: u64,
+}
+
+impl Link {
+    pub(super) fn segment(start: Position) -> Link {
+        Link { extent: Extent { start, end: start, ..Extent::default() }, ..Link::default() }
+    }
+
+    fn name(&self) -> String {
+        let Link {
+            extent: Extent { start, end, since, era, from_ms, to_ms, current_ms },
+            level,
+            ..
+        } = *self;
+        let show = |Position { revision, idle }| format!("{revision:016}.{idle:010}");
+        match (level, start.idle) {
+            (0, 0) => format!("{:016}", start.revision),
+            (0, _) => show(start),
+            _ => {
+                let (end, start) = (show(end), show(start));
+                format!("{end}-{start}-{since}-{era}-{from_ms}-{to_ms}-{current_ms}-{level}.pack")
+            }
+        }
+    }
+
+    fn parse(name: &str, bytes: u64) -> Option<Link> {
+        let [a, b, c, d, since, era, from_ms, to_ms, current_ms, level] = numbers(name);
+        let [end, start] = [(a, b), (c, d)].map(|(revision, idle)| Position { revision, idle });
+        let extent = Extent { start, end, since, era, from_ms, to_ms, current_ms };
+        let link = match level.try_into().ok()? {
+            0 => Link { bytes, ..Link::segment(end) },
+            level => extent.is_valid().then_some(Link { extent, is_known: true, level, bytes })?,
+        };
+        (link.name() == name).then_some(link)
+    }
+
+    /// Returns true if this is a pack with all of `other`.
+    pub(super) fn covers(&self, other: &Link) -> bool {
+        let (Extent { start, end, .. }, other) = (self.extent, other.extent);
+        self.level > 0 && (start..end).contains(&other.start) && other.end <= end
+    }
+}
+
+/// Returns the numbers in a name, and 0 for each that is absent or invalid.
+fn numbers<const N: usize>(name: &str) -> [u64; N] {
+    let mut parts = name.split(['-', '.']).map(|it| it.parse().ok().filter(|it| *it <= MAX_NUMBER));
+    [(); N].map(|()| parts.next().flatten().unwrap_or(0))
+}
+
+/// Returns the segment of a listing that must stay: the newest whose name an archiver of format 1 reads.
+/// Such an archiver stops at a segment of format 2, but without one it would begin again, and prune.
+pub(super) fn fence(listing: &[Link]) -> Option<Position> {
+    listing.iter().rfind(|it| it.level == 0 && it.extent.start.idle == 0).map(|it| it.extent.start)
+}
+
+/// The result of an attempt to extend the log.
+#[derive(Debug)]
+pub enum Stored {
+    /// The object was created, with this size.
+    Created(u64),
+    /// The name was taken by this segment, of this size.
+    Existing(Box<Segment>, u64),
+    /// The position is not the end of the chain: it was merged or pruned, or its predecessor is lost.
+    Detached,
+    /// The name is taken by a damaged object.
+    Blocked(Error),
+}
+
+/// The objects of one history.
+#[derive(Clone)]
+pub struct Timeline {
+    pub(super) bucket: Arc<dyn Bucket>,
+    /// Counts from 1.
+    pub number: u32,
+}
+
+impl Timeline {
+    /// Returns a timeline, which need not exist.
+    #[must_use]
+    pub fn new(bucket: &Arc<dyn Bucket>, number: u32) -> Timeline {
+        Timeline { bucket: Arc::clone(bucket), number }
+    }
+
+    /// Returns all timelines, the oldest first.
+    ///
+    /// # Errors
+    /// When the bucket fails.
+    pub fn all(bucket: &Arc<dyn Bucket>) -> io::Result<Vec<Timeline>> {
+        let parse = |name: &String| {
+            let number: u32 = name.strip_prefix("timeline-")?.parse().ok()?;
+            (*name == format!("timeline-{number}") && number < u32::MAX).then_some(number)
+        };
+        let mut numbers: Vec<_> = bucket.folders()?.iter().filter_map(parse).collect();
+        numbers.sort_unstable();
+        Ok(numbers.into_iter().map(|number| Timeline::new(bucket, number)).collect())
+    }
+
+    /// Returns the name of a base's object.
+    #[must_use]
+    pub fn base_name(&self, base: &Base) -> String {
+        let Base { revision, time_ms, users, era, compacted, steady_ms, .. } = base;
+        let front = format!("timeline-{}/base/{revision:016}-{time_ms}-{users}", self.number);
+        match steady_ms {
+            0 => format!("{front}.gz"),
+            _ => format!("{front}-{era}-{compacted}-{steady_ms}.gz"),
+        }
+    }
+
+    pub(super) fn name(&self, link: &Link) -> String {
+        format!("timeline-{}/log/{}", self.number, link.name())
+    }
+
+    /// Returns the loss of the segment that begins with `revision`.
+    pub(super) fn missing(&self, revision: u64) -> Error {
+        Error::Missing(self.name(&Link::segment(Position { revision, idle: 0 })))
+    }
+
+    /// Returns the bases, the oldest first.
+    ///
+    /// # Errors
+    /// When the bucket fails.
+    pub fn bases(&self) -> io::Result<Vec<Base>> {
+        let (folder, mut bases) = (format!("timeline-{}/base", self.number), Vec::new());
+        self.bucket.list(&folder, "", &mut |name, bytes| {
+            let [revision, time_ms, users, era, compacted, steady_ms] = numbers(name);
+            let compacted = if steady_ms == 0 { revision } else { compacted };
+            let base = Base { era, revision, steady_ms, compacted, time_ms, users, bytes };
+            bases.extend((self.base_name(&base) == format!("{folder}/{name}")).then_some(base));
+        })?;
+        bases.sort_unstable();
+        Ok(bases)
+    }
+
+    /// Lists at least the segments that begin at `from` or later, and the packs that end there or later.
+    /// They are in the order of their starts, and a pack precedes what it covers.
+    pub(super) fn list(&self, from: Position) -> io::Result<Vec<Link>> {
+        let after = match (from.revision, from.idle) {
+            (0, _) => String::new(),
+            (revision, 0) => format!("{:016}z", revision - 1),
+            (revision, idle) => Link::segment(Position { revision, idle: idle - 1 }).name(),
+        };
+        let (folder, mut links) = (format!("timeline-{}/log", self.number), Vec::new());
+        self.bucket
+            .list(&folder, &after, &mut |name, bytes| links.extend(Link::parse(name, bytes)))?;
+        links.sort_unstable_by_key(|it| {
+            (it.extent.start, Reverse((it.extent.end, it.level)), it.extent)
+        });
+        Ok(links)
+    }
+
+    /// Reads up to `max_bytes` of each object.
+    pub(super) fn fetch(&self, links: &[Link], max_bytes: u64) -> Vec<Result<Bytes, Error>> {
+        let want = |it: &Link| (self.name(it), (it.bytes > max_bytes).then_some(0..max_bytes));
+        let wanted = Vec::from_iter(links.iter().map(want));
+        let read = self.bucket.read_each(&wanted).into_iter().zip(wanted);
+        read.map(|(bytes, (name, _))| bytes.map_err(|error| Error::of_read(name, error))).collect()
+    }
+
+    /// Returns the segments in the bytes of an object, at least one. Verifies their heads.
+    pub(super) fn split(&self, link: &Link, mut bytes: Bytes) -> Result<Vec<Segment>, Error> {
+        let mut segments = Vec::new();
+        while segments.is_empty() || !bytes.is_empty() {
+            segments.push(Segment::take(&mut bytes).map_err(|it| self.damaged(link, it))?);
+        }
+        let mut extents = segments[1..].iter().map(|it| it.head.extent);
+        let join =
+            |all: Extent, next| (link.level > 0 && all.leads_to(&next)).then(|| all.join(next));
+        match extents.try_fold(segments[0].head.extent, join) {
+            Some(all) if all == link.extent => Ok(segments),
+            Some(all) if link.level == 0 && all.start == link.extent.start => match link.is_known {
+                // A late writer has used the name of a merged segment again.
+                true => Err(Error::Missing(self.name(link))),
+                false => Ok(segments),
+            },
+            _ => Err(self.damaged(link, DecodeError::Damaged("it does not match its name"))),
+        }
+    }
+
+    pub(super) fn damaged(&self, link: &Link, cause: DecodeError) -> Error {
+        Error::of_decoding(self.name(link), cause)
+    }
+
+    pub(super) fn segments(&self, link: &Link) -> Result<Vec<Segment>, Error> {
+        self.split(link, self.fetch(&[*link], u64::MAX).remove(0)?)
+    }
+
+    /// Adds a segment after the one that begins at `previous`. It can be repeated after any error.
+    ///
+    /// # Errors
+    /// When the bucket fails, or has an object of a later release at this name.
+    pub fn store(&self, segment: &Segment, previous: Option<Position>) -> Result<Stored, Error> {
+        let Extent { start, mut end, .. } = segment.head.extent;
+        let (link, bytes) = (Link::segment(start), segment.encode());
+        let mut stored = Stored::Created(bytes.len() as u64);
+        if !self.bucket.create(&self.name(&link), bytes)? {
+            let bytes = self.fetch(&[link], u64::MAX).remove(0)?;
+            match self.split(&link, bytes.clone()).map(|mut it| it.remove(0)) {
+                Ok(existing) if existing == *segment => {}
+                Ok(existing) => {
+                    end = existing.head.extent.end;
+                    stored = Stored::Existing(existing.into(), bytes.len() as u64);
+                }
+                Err(error @ Error::Damaged(..)) => return Ok(Stored::Blocked(error)),
+                Err(error) => return Err(error),
+            }
+        }
+        // Merging and pruning free names. An archiver that was away must not begin a second chain there.
+        let around = self.list(previous.unwrap_or(start))?;
+        let precedes = |it: &Link| match it.level {
+            0 => Some(it.extent.start) == previous,
+            _ => it.extent.end == start,
+        };
+        let next = around.iter().map(|it| it.extent.start).find(|it| *it > start);
+        let is_attached = (previous.is_none() || around.iter().any(precedes))
+            && !around.iter().any(|it| it.covers(&link))
+            && next.is_none_or(|next| next == end);
+        Ok(if is_attached { stored } else { Stored::Detached })
+    }
+
+    /// Stores a backup. Returns the size of the object.
+    ///
+    /// # Errors
+    /// When the bucket or `backup` fails.
+    pub fn write_base(&self, base: &Base, backup: impl Read) -> io::Result<u64> {
+        self.bucket.upload(&self.base_name(base), &mut gzipped(backup))
+    }
+
+    /// Writes a backup to `out`, and verifies gzip's checksum. `progress` gets the bytes that were read.
+    ///
+    /// # Errors
+    /// When the object is lost, or the bucket or `out` fails.
+    pub fn read_base(
+        &self,
+        base: &Base,
+        out: impl Write,
+        progress: impl Fn(u64),
+    ) -> Result<(), Error> {
+        let (name, mut decoder) = (self.base_name(base), GzDecoder::new(out));
+        let judge = |error: io::Error| match error.kind() {
+            ErrorKind::InvalidInput | ErrorKind::UnexpectedEof | ErrorKind::WriteZero => {
+                Error::Damaged(name.clone(), error.to_string())
+            }
+            _ => error.into(),
+        };
+        for start in (0..base.bytes).step_by(PIECE_BYTES as usize) {
+            let end = base.bytes.min(start + PIECE_BYTES);
+            let piece = self.bucket.read(&name, Some(start..end));
+            let piece = piece.map_err(|error| Error::of_read(name.clone(), error))?;
+            decoder.write_all(&piece).map_err(judge)?;
+            progress(end);
+        }
+        Ok(decoder.finish().map_err(judge)?.flush()?)
+    }
+
+    /// Deletes objects, the bases first, so that none is offered without its log.
+    pub(super) fn delete(&self, bases: &[Base], links: &[Link]) -> io::Result<()> {
+        bases.iter().try_for_each(|base| self.bucket.delete(&[self.base_name(base)]))?;
+        let names = |links: &[Link]| Vec::from_iter(links.iter().map(|it| self.name(it)));
+        links.chunks(MAX_DELETES).try_for_each(|links| self.bucket.delete(&names(links)))
+    }
+}
+
+pub(super) fn gzipped(backup: impl Read) -> impl Read {
+    GzEncoder::new(BufReader::with_capacity(1 << 20, backup), Compression::fast())
+}

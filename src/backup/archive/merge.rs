@@ -1,0 +1,202 @@
+//! Merges the objects of the log, so that a week has hundreds and not 600,000.
+//!
+//! [`FAN_IN`] segments become a pack, and as many packs a larger one: a minute and an hour of a busy
+//! source. The groups depend on the log and on no clock, so two archivers make the same packs. A pack is
+//! created conditionally and read back, and only then are its parts deleted.
+
+use bytes::Bytes;
+
+use super::catalog::Catalog;
+use super::layout::{Error, Link, MARKER, Timeline, fence, marked_format, marker};
+use super::segment::{Content, Extent, Head, Position, Segment, VERSION};
+
+/// The number of objects that become one.
+pub const FAN_IN: usize = 60;
+/// The greatest size of the parts of a pack. They are in memory three times.
+const MAX_PACK_BYTES: u64 = 16 << 20;
+/// Smaller segments are joined up to this size, which compresses better. Damage loses a whole one.
+const JOINED_BYTES: u64 = 256 << 10;
+/// The most groups of one call.
+const MAX_GROUPS: usize = 256;
+
+/// The result of a merge.
+#[derive(Debug, Default)]
+pub struct Merged {
+    /// The number of new packs. If there are any, another call may find more work.
+    pub packs: usize,
+    /// A damaged object, which was left as it is.
+    pub damage: Option<Error>,
+}
+
+struct Merge<'a> {
+    timeline: &'a Timeline,
+    fence: Option<Position>,
+    merged: Merged,
+}
+
+/// Merges the finished groups of `fan_in` objects in a timeline that ends in format 2.
+///
+/// # Errors
+/// When the bucket fails. The next call continues the work.
+pub fn merge(timeline: &Timeline, fan_in: usize) -> Result<Merged, Error> {
+    let mut merge = Merge { timeline, fence: None, merged: Merged::default() };
+    merge.delete_covered()?;
+    let Catalog { links, tip, .. } = Catalog::read(timeline, None)?;
+    if tip.is_none_or(|tip| tip.is_format_1()) {
+        return Ok(merge.merged);
+    } else if marked_format(&*timeline.bucket)? != Some(VERSION) {
+        timeline.bucket.upload(MARKER, &mut &marker()[..])?;
+    }
+    merge.fence = merge.fence.max(fence(&links));
+    // A second archiver may still compare the newest segments with its own.
+    let links = &links[..links.len().saturating_sub(fan_in.div_ceil(4))];
+    let (mut rest, mut count) = (links, 0);
+    while let Some(first) = rest.first().filter(|_| count < MAX_GROUPS) {
+        let mut bytes = first.bytes;
+        let further = rest.windows(2).take(fan_in - 1).take_while(|pair| {
+            bytes += pair[1].bytes;
+            pair[1].level == first.level
+                && pair[0].extent.leads_to(&pair[1].extent)
+                && bytes <= MAX_PACK_BYTES
+        });
+        let group;
+        (group, rest) = rest.split_at(1 + further.count());
+        let is_finished = group.len() == fan_in || rest.iter().any(|it| it.level >= first.level);
+        // The name of a pack spares readers the head, even of a single segment.
+        let is_useful = group.len() > 1
+            || first.level == 0 && first.bytes <= MAX_PACK_BYTES && !merge.is_fence(first);
+        if first.level < 2 && is_finished && is_useful {
+            merge.group(group)?;
+            count += 1;
+        }
+    }
+    Ok(merge.merged)
+}
+
+impl Merge<'_> {
+    fn is_fence(&self, link: &Link) -> bool {
+        link.level == 0 && Some(link.extent.start) == self.fence
+    }
+
+    /// Deletes what an interrupted merge or a late writer has left.
+    fn delete_covered(&mut self) -> Result<(), Error> {
+        let listing = self.timeline.list(Position::default())?;
+        self.fence = fence(&listing);
+        let mut rest = &listing[..];
+        while let Some((pack, later)) = rest.split_first() {
+            let parts;
+            (parts, rest) = later.split_at(later.iter().take_while(|it| pack.covers(it)).count());
+            self.replace(parts, pack)?;
+        }
+        Ok(())
+    }
+
+    /// Deletes `parts` if `pack` is intact. Deletes a damaged pack if its parts are all there.
+    fn replace(&mut self, parts: &[Link], pack: &Link) -> Result<(), Error> {
+        let deleted = Vec::from_iter(parts.iter().filter(|it| !self.is_fence(it)).copied());
+        if deleted.is_empty() {
+            return Ok(());
+        }
+        let bytes = self.timeline.fetch(&[*pack], u64::MAX).remove(0);
+        if self.verified(pack, bytes)?.is_some() {
+            return Ok(self.timeline.delete(&[], &deleted)?);
+        }
+        let mut end = pack.extent.start;
+        for part in parts {
+            let bytes = self.timeline.fetch(&[*part], u64::MAX).remove(0);
+            let read = self.verified(part, bytes)?.filter(|_| part.extent.start == end);
+            end = read.map_or(end, |segments| extent_of(&segments).end);
+        }
+        if end == pack.extent.end && self.is_damaged(pack)? {
+            self.timeline.delete(&[], &[*pack])?;
+        }
+        Ok(())
+    }
+
+    /// Returns true if a pack exists, and is damaged.
+    fn is_damaged(&mut self, pack: &Link) -> Result<bool, Error> {
+        let bytes = self.timeline.fetch(&[*pack], u64::MAX).remove(0);
+        Ok(bytes.is_ok() && self.verified(pack, bytes)?.is_none())
+    }
+
+    /// Returns the segments of an object, or `None` if it is damaged, or another archiver has merged it.
+    fn verified(
+        &mut self,
+        link: &Link,
+        bytes: Result<Bytes, Error>,
+    ) -> Result<Option<Vec<Segment>>, Error> {
+        let read = bytes.and_then(|bytes| self.timeline.split(link, bytes)).and_then(|segments| {
+            let checked = segments.iter().try_for_each(Segment::check);
+            checked.map(|()| segments).map_err(|it| self.timeline.damaged(link, it))
+        });
+        match read {
+            Err(Error::Missing(_)) => {}
+            Err(damage @ Error::Damaged(..)) => self.merged.damage = Some(damage),
+            read => return read.map(Some),
+        }
+        Ok(None)
+    }
+
+    /// Makes a pack of each unbroken part of a group.
+    fn group(&mut self, group: &[Link]) -> Result<(), Error> {
+        let (objects, mut parts) = (self.timeline.fetch(group, u64::MAX), Vec::new());
+        if objects.iter().any(|it| matches!(it, Err(Error::Missing(_)))) {
+            return Ok(());
+        }
+        for (link, bytes) in group.iter().zip(objects) {
+            let read = self.verified(link, bytes)?;
+            parts.extend(read.map(|it| (Link { extent: extent_of(&it), ..*link }, it)));
+        }
+        for parts in parts.chunk_by(|one, next| one.0.extent.leads_to(&next.0.extent)) {
+            let segments = join(parts.iter().flat_map(|it| &it.1));
+            let pack = Link {
+                extent: extent_of(&segments),
+                is_known: true,
+                level: group[0].level + 1,
+                bytes: 0,
+            };
+            let mut bytes = Vec::new();
+            segments.into_iter().for_each(|it| bytes.extend_from_slice(&it.encode()));
+            let is_new = self.timeline.bucket.create(&self.timeline.name(&pack), bytes.into())?;
+            self.replace(&Vec::from_iter(parts.iter().map(|it| it.0)), &pack)?;
+            self.merged.packs += usize::from(is_new);
+        }
+        Ok(())
+    }
+}
+
+fn extent_of(segments: &[Segment]) -> Extent {
+    segments.iter().map(|it| it.head.extent).reduce(Extent::join).unwrap_or_default()
+}
+
+/// Returns consecutive segments with the small ones joined.
+fn join<'a>(segments: impl Iterator<Item = &'a Segment>) -> Vec<Segment> {
+    let (mut joined, mut open) = (Vec::new(), None::<(Head, Content)>);
+    let close = |(head, content)| Segment::new(head, &content);
+    for segment @ Segment { head: next, .. } in segments {
+        let is_small = next.content_bytes < JOINED_BYTES / 2 && !next.extent.is_hole();
+        let Some(content) = is_small.then(|| segment.content().ok()).flatten() else {
+            joined.extend(open.take().map(close).into_iter().chain([segment.clone()]));
+            continue;
+        };
+        let fits = |(head, all): &&mut (Head, Content)| {
+            let agrees =
+                |(id, ttl_s): (&i64, &u64)| all.leases.get(id).is_none_or(|it| it == ttl_s);
+            head.content_bytes + next.content_bytes <= JOINED_BYTES
+                && head.is_format_1() == next.is_format_1()
+                && content.leases.iter().all(agrees)
+        };
+        let Some((head, all)) = open.as_mut().filter(fits) else {
+            joined.extend(open.replace((*next, content)).map(close));
+            continue;
+        };
+        let earlier = std::mem::replace(head, *next);
+        head.extent = earlier.extent.join(next.extent);
+        head.content_bytes += earlier.content_bytes;
+        all.changes.extend(content.changes);
+        all.leases.extend(content.leases);
+        all.probes.extend(content.probes);
+    }
+    joined.extend(open.map(close));
+    joined
+}

@@ -1,0 +1,61 @@
+//! The rules of an archive: snapshots of a cluster, and every change since, in a directory or a bucket.
+//!
+//! ```text
+//!   revisions   0 ──── 100 ───────────── 250 ─── 260 ──── 900 ─────── 990
+//!   log         | hole  | pack | segment  ‖ segment ‖ hole |  segment  | probes |
+//!   bases                 ^ 102              ^ 255           ^ 905
+//!   spans                 102 ────────────────── 260         905 ──── 990
+//! ```
+//!
+//! The segments of a timeline form one chain: each begins where its predecessor ends, and is created only
+//! if its name is absent. So any number of archivers agree on one chain without a lease. A hole is a
+//! link of the chain, which tells it from a lost object.
+//!
+//! A source that shows another history gets a new timeline. One that cannot prove the same history gets a
+//! *seam* (‖), which begins a new *era*. A base belongs to one era, and no restore replays across a seam.
+//! The revisions from a seam to the next base come from that base's own history.
+//!
+//! | to | read |
+//! |---|---|
+//! | know the format | `layout`, `segment`, `events` |
+//! | write | `start`, `archiver`, `follower`, `appender`, `clock` |
+//! | read | `reader`, `catalog`, `times`, `log` |
+//! | delete | `merge`, `prune` |
+//!
+//! `cli::archive` has the clocks, the client and the buckets. `sim/src/scenarios/archive` injects faults.
+
+mod appender;
+mod archiver;
+mod catalog;
+mod clock;
+mod events;
+mod follower;
+mod job;
+mod layout;
+mod log;
+mod merge;
+mod prune;
+mod reader;
+mod segment;
+mod start;
+#[cfg(test)]
+mod tests;
+mod times;
+
+pub use appender::Spool;
+pub use archiver::{Action, Archiver, Notice, Progress};
+pub use catalog::{Catalog, Mark, Moment, Point, Reason, Refusal, Span};
+pub use clock::{Now, RemoteClock};
+pub use events::Events;
+pub use follower::Source;
+pub use job::{Done, Job};
+pub use layout::{Base, Bucket, Error, MARKER, Timeline, marked_format, marker};
+pub use log::{Log, Part};
+pub use merge::{FAN_IN, Merged, merge};
+pub use prune::{Policy, Pruned, Pruner, prune};
+pub use reader::{Host, Reader, Verified};
+pub use segment::{Change, Content, DecodeError, Head, Position, Probe, Segment, VERSION};
+pub use start::{End, Known, Start};
+pub use times::Doubt;
+
+pub use crate::proto::mvccpb::KeyValue;

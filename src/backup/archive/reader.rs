@@ -1,0 +1,298 @@
+//! Chooses the timeline of a moment, and puts its backup together from a base and the log.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, BufWriter, Read, Seek, Write};
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::catalog::{Catalog, MAX_LISTINGS, Moment, Point, Reason, Refusal};
+use super::layout::{Base, Error, Timeline};
+use super::log::Part;
+use super::segment::Segment;
+use super::times::TOLERANCE_MS;
+use crate::backup::{self, Backup, Changes, Progress};
+use crate::proto::mvccpb::KeyValue;
+
+/// The machine on which an archive is read.
+pub trait Host {
+    /// A temporary file.
+    type Scratch: Read + Write + Seek + Send + 'static;
+
+    /// Creates a temporary file.
+    fn scratch(&self) -> io::Result<Self::Scratch>;
+
+    /// Returns the memory that the index of a base may take.
+    fn memory_bytes(&self) -> usize;
+
+    /// Returns the observer of a long step.
+    fn progress(&self) -> impl Progress;
+}
+
+/// The result of reading every object.
+#[derive(Debug, Default)]
+pub struct Verified {
+    /// The number of intact bases.
+    pub bases: usize,
+    /// The number of intact revisions.
+    pub revisions: u64,
+    /// The damaged or missing objects.
+    pub losses: Vec<Error>,
+}
+
+/// The listings of some timelines.
+pub struct Reader {
+    /// The timelines that have an object, the oldest first.
+    pub catalogs: Vec<Catalog>,
+}
+
+impl Reader {
+    /// Lists timelines: all of each, or enough for the moments from `since` on.
+    ///
+    /// # Errors
+    /// When the bucket fails, or a later release has written to it.
+    pub fn open(timelines: &[Timeline], since: Option<Moment>) -> Result<Reader, Error> {
+        Ok(Reader { catalogs: Catalog::read_all(timelines, since)? })
+    }
+
+    /// Returns the listing of a timeline.
+    #[must_use]
+    pub fn catalog(&self, timeline: u32) -> Option<&Catalog> {
+        self.catalogs.iter().find(|it| it.timeline.number == timeline)
+    }
+
+    /// Returns the newest timeline with a base, or for a time the newest that had begun then.
+    #[must_use]
+    pub fn choose(&self, at: Option<Moment>) -> Option<&Catalog> {
+        let time_ms = if let Some(Moment::Time(it)) = at { it } else { u64::MAX };
+        let mut all = self.catalogs.iter().filter(|it| !it.bases.is_empty());
+        let begun = all.clone().rfind(|it| it.begin_ms <= time_ms);
+        begun.or(all.next()).or(self.catalogs.last())
+    }
+
+    /// Returns the oldest timeline that was still written after `chosen` began.
+    #[must_use]
+    pub fn overlapping(&self, chosen: &Catalog) -> Option<&Catalog> {
+        let mut earlier =
+            self.catalogs.iter().filter(|it| it.timeline.number < chosen.timeline.number);
+        earlier.find(|it| it.tip.is_some_and(|tip| tip.extent.current_ms > chosen.begin_ms))
+    }
+
+    /// Returns a timeline, the time of its newest restorable moment, and the age of that unless it lies in
+    /// the future. Among timelines that overlap, the oldest counts: a drill must not hide a dead archiver.
+    #[must_use]
+    pub fn age(&self) -> Option<(u32, u64, Option<u64>)> {
+        let chosen = self.choose(None)?;
+        let Catalog { timeline, spans, .. } = self.overlapping(chosen).unwrap_or(chosen);
+        let (time_ms, now_ms) = (spans.last()?.current_ms, timeline.bucket.now_ms());
+        let age_ms = (time_ms <= now_ms + TOLERANCE_MS).then(|| now_ms.saturating_sub(time_ms));
+        Some((timeline.number, time_ms, age_ms))
+    }
+
+    /// Finds a moment, or the latest one.
+    ///
+    /// # Errors
+    /// When it cannot be restored, or could mean several states.
+    pub fn locate(&self, at: Option<Moment>) -> Result<Point, Refusal> {
+        let empty = Refusal { timeline: 0, reason: Reason::NoBase, nearest: [None; 2] };
+        let catalog = self.choose(at).ok_or(empty)?;
+        if let Some(other) = self.overlapping(catalog) {
+            return Err(catalog.refusal(Reason::Overlap(other.timeline.number), [None; 2]));
+        }
+        let (mut found, mut missed) = (catalog.locate(at), String::new());
+        for _ in 0..MAX_LISTINGS {
+            match &found {
+                Err(Refusal { reason: Reason::Unreadable(Error::Missing(name)), .. })
+                    if *name != missed =>
+                {
+                    missed.clone_from(name);
+                    found = catalog.listed_again()?.locate(at);
+                }
+                _ => break,
+            }
+        }
+        found
+    }
+}
+
+impl Catalog {
+    fn listed_again(&self) -> Result<Catalog, Refusal> {
+        Catalog::read(&self.timeline, None).map_err(|error| self.broken(0, error))
+    }
+
+    /// Returns the state at a point, with its history. Uses another base in place of a lost one.
+    ///
+    /// # Errors
+    /// When no base and log that lead there can be read.
+    pub fn backup(&self, point: &Point, host: &impl Host) -> Result<Backup, Refusal> {
+        let (mut lost, mut whole) = (BTreeMap::<Base, Error>::new(), None);
+        loop {
+            let catalog = whole.as_ref().unwrap_or(self);
+            // The state of another era is no replacement.
+            let is_usable = |it: &Base| lost.keys().all(|lost| lost != it && lost.era == it.era);
+            let Some(base) = catalog.bases_of(point).into_iter().find(is_usable) else {
+                let later = catalog.bases.iter().filter(|it| !lost.contains_key(it));
+                let after = later.map(|it| it.revision).find(|it| *it > point.revision);
+                let (base, loss) =
+                    lost.pop_first().ok_or_else(|| catalog.outside(point.revision))?;
+                let mut refusal = catalog.broken(base.revision.min(point.revision), loss);
+                refusal.nearest[1] = after;
+                return Err(refusal);
+            };
+            match self.open_base(&base, host) {
+                Ok(mut backup) => {
+                    let warn =
+                        |loss| format!("{loss}; using the base at revision {}", base.revision);
+                    backup.warnings.extend(lost.values().map(warn));
+                    return catalog.replay(&base, backup, point.revision, host);
+                }
+                Err(loss) if loss.is_loss() => drop(lost.insert(base, loss)),
+                Err(error) => return Err(self.broken(0, error)),
+            }
+            whole = Some(self.listed_again()?);
+        }
+    }
+
+    /// Downloads and verifies a base.
+    fn open_base(&self, base: &Base, host: &impl Host) -> Result<Backup, Error> {
+        let (mut file, progress) = (host.scratch()?, host.progress());
+        let out = BufWriter::with_capacity(1 << 20, &mut file);
+        self.timeline.read_base(base, out, |bytes| progress("downloading", bytes, base.bytes))?;
+        let backup = Backup::open(file, false, host.memory_bytes(), &progress);
+        let backup = backup.map_err(|error| self.base_failed(base, error))?;
+        match backup.summary.revision {
+            revision if revision == base.revision => Ok(backup),
+            other => Err(Error::Damaged(
+                self.timeline.base_name(base),
+                format!("it has revision {other}"),
+            )),
+        }
+    }
+
+    fn base_failed(&self, base: &Base, error: backup::Error) -> Error {
+        match error.is_damage() {
+            true => Error::Damaged(self.timeline.base_name(base), error.to_string()),
+            false => io::Error::other(error.to_string()).into(),
+        }
+    }
+
+    fn replay(
+        &self,
+        base: &Base,
+        backup: Backup,
+        last: u64,
+        host: &impl Host,
+    ) -> Result<Backup, Refusal> {
+        let failed = |error: io::Error| self.broken(0, error.into());
+        let (file, progress) = (host.scratch().map_err(failed)?, host.progress());
+        let mut replayed = Replayed { file, parts: Vec::new(), next: 0, read_bytes: 0, bytes: 0 };
+        let mut ttls = BTreeMap::new();
+        let total = self.log(base.revision + 1, last).left_bytes;
+        for part in self.changes(base.revision + 1, last) {
+            let Part { segment, first, changes, leases } = part?;
+            if segment.head.extent.era != base.era {
+                return Err(self.broken(first, self.timeline.missing(first)));
+            }
+            // A lease of a later revision in the segment may have the id of an earlier one.
+            let is_whole = segment.head.extent.last() <= last;
+            let named = changes.iter().filter(|_| !is_whole).flat_map(|it| it.events());
+            let named = BTreeSet::from_iter(named.map(|it| it.lease));
+            ttls.extend(
+                leases
+                    .into_iter()
+                    .filter(|(id, ttl_s)| *ttl_s > 0 && (is_whole || named.contains(id))),
+            );
+            let (bytes, skipped) =
+                (segment.encode(), (first - segment.head.extent.start.revision) as usize);
+            replayed.file.write_all(&bytes).map_err(failed)?;
+            replayed.parts.push((bytes.len(), skipped..skipped + changes.len()));
+            replayed.bytes += bytes.len() as u64;
+            progress("reading the log", replayed.bytes.min(total), total);
+        }
+        let replayed = backup.replay(replayed, last, &ttls, &progress);
+        replayed.map_err(|error| self.broken(base.revision, self.base_failed(base, error)))
+    }
+
+    /// Returns the revisions from `first` to `last`. A hole is an error.
+    pub fn changes(&self, first: u64, last: u64) -> impl Iterator<Item = Result<Part, Refusal>> {
+        self.log(first, last).map(|read| {
+            let (first, cause) = match read {
+                Ok(Part { segment, first, .. }) if segment.head.extent.is_hole() => {
+                    let last = segment.head.extent.last();
+                    (first, Error::Missing(format!("the log from revision {first} to {last}")))
+                }
+                Ok(part) => return Ok(part),
+                Err(failure) => failure,
+            };
+            Err(self.listed_again()?.broken(first, cause))
+        })
+    }
+
+    /// Reads every object, and adds the findings to `verified`.
+    ///
+    /// # Errors
+    /// When the bucket fails.
+    pub fn verify(&self, host: &impl Host, verified: &mut Verified) -> Result<(), Error> {
+        let progress = host.progress();
+        let (mut losses, mut log) = (self.losses.clone(), self.whole_log());
+        let total = log.left_bytes;
+        while let Some(read) = log.next() {
+            progress("verifying the log", total.saturating_sub(log.left_bytes), total);
+            match read {
+                Ok(part) => verified.revisions += part.changes.len() as u64,
+                Err((first, loss)) if loss.is_loss() => drop(losses.insert(first, loss)),
+                Err((_, error)) => return Err(error),
+            }
+        }
+        drop(progress);
+        let mut lost_bases = Vec::new();
+        for base in &self.bases {
+            match self.open_base(base, host) {
+                Ok(_) => verified.bases += 1,
+                Err(loss) if loss.is_loss() => lost_bases.push((base, loss)),
+                Err(error) => return Err(error),
+            }
+        }
+        // An archiver may have pruned them meanwhile.
+        let kept = self.timeline.bases()?.first().copied();
+        if kept.as_ref() != self.bases.first() {
+            losses.retain(|revision, _| kept.is_some_and(|kept| *revision > kept.revision));
+            lost_bases.retain(|(base, _)| kept.is_some_and(|kept| **base >= kept));
+        }
+        verified.losses.extend(losses.into_values().chain(lost_bases.into_iter().map(|it| it.1)));
+        let base_for = |revision| format!("a base for the log up to revision {revision}");
+        verified.losses.extend(self.stranded().map(|end| Error::Missing(base_for(end.revision))));
+        Ok(())
+    }
+}
+
+/// The segments of a restore, which reads them several times.
+struct Replayed<F> {
+    file: F,
+    /// The size of each segment, and its wanted changes.
+    parts: Vec<(usize, Range<usize>)>,
+    next: usize,
+    read_bytes: u64,
+    bytes: u64,
+}
+
+impl<F: Read + Seek + Send + 'static> Changes for Replayed<F> {
+    fn rewind(&mut self) -> io::Result<()> {
+        (self.next, self.read_bytes) = (0, 0);
+        self.file.rewind()
+    }
+
+    fn next(&mut self) -> io::Result<Option<Vec<KeyValue>>> {
+        let Some((len, wanted)) = self.parts.get(self.next).cloned() else { return Ok(None) };
+        let mut bytes = vec![0; len];
+        self.file.read_exact(&mut bytes)?;
+        (self.next, self.read_bytes) = (self.next + 1, self.read_bytes + len as u64);
+        let content = Segment::take(&mut Bytes::from(bytes)).and_then(|it| it.known_content());
+        let changes = content.map_err(io::Error::other)?.changes;
+        Ok(Some(changes[wanted].iter().flat_map(|it| it.events()).collect()))
+    }
+
+    fn position(&self) -> (u64, u64) {
+        (self.read_bytes, self.bytes)
+    }
+}

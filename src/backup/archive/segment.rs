@@ -1,0 +1,394 @@
+//! Encodes the segments of the log. An object has one segment, or as a pack several in a row.
+//!
+//! ```text
+//!             0          8   12      16
+//!             +----------+---+-------+-------------+----------+---------------------------+
+//!   format 2  | MOKVARCH | 2 | crc32 | length, u32 | a `Head` | a `Content` (DEFLATE)     |
+//!             +----------+---+-------+-------------+----------+---------------------------+
+//!   format 1  | MOKVARCH | 1 | crc32 | length, u64 | a `Format1` (DEFLATE)                |
+//!             +----------+---+-------+-------------+--------------------------------------+
+//! ```
+//!
+//! `length` is that of the next message, uncompressed, and `crc32` covers both. A head has the size and the
+//! checksum of its content, so the heads are the index of a pack. Numbers are little-endian, and times are
+//! milliseconds since 1970. The field numbers are a format on disk.
+
+use std::collections::BTreeMap;
+use std::io::{self, BufWriter, Read, Write};
+
+use bytes::{Buf, BufMut, Bytes};
+use flate2::Compression;
+use flate2::bufread::DeflateDecoder;
+use flate2::write::DeflateEncoder;
+use prost::Message;
+use prost::encoding::{WireType, encode_key, encode_varint};
+use thiserror::Error;
+
+use self::DecodeError::Damaged;
+use super::events::{Digest, Events};
+use crate::proto::mvccpb::KeyValue;
+
+/// The format that this release writes, and the latest that it reads.
+pub const VERSION: u32 = 2;
+/// The size of the front of an object that has a whole head.
+pub(super) const FRONT_BYTES: u64 = 4096;
+/// Revisions have 48 bits in a store. Times and counts have the same bound, so that no sum overflows.
+pub(super) const MAX_NUMBER: u64 = 1 << 48;
+
+const MAGIC: &[u8; 8] = b"MOKVARCH";
+/// The longest message: a full segment, and one revision as large as a response of gRPC can be.
+const MAX_MESSAGE_BYTES: u64 = 3 << 30;
+const WRONG_CHECKSUM: DecodeError = Damaged("its checksum is wrong");
+const INVALID: DecodeError = Damaged("its content is invalid");
+
+/// A position between two segments.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
+pub struct Position {
+    /// The next revision.
+    #[prost(uint64, tag = "1")]
+    pub revision: u64,
+    /// The number of segments since the last one with a revision.
+    #[prost(uint64, tag = "2")]
+    pub idle: u64,
+}
+
+/// The part of the log that a segment or a pack has.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
+pub struct Extent {
+    /// The end of the predecessor.
+    #[prost(message, required, tag = "1")]
+    pub start: Position,
+    /// The start of the successor.
+    #[prost(message, required, tag = "2")]
+    pub end: Position,
+    /// The last revision of the newest hole so far.
+    #[prost(uint64, tag = "3")]
+    pub since: u64,
+    /// A number that rises at each seam.
+    #[prost(uint64, tag = "4")]
+    pub era: u64,
+    /// The least time in the content, or the discovery of a hole.
+    #[prost(uint64, tag = "5")]
+    pub from_ms: u64,
+    /// The greatest such time.
+    #[prost(uint64, tag = "6")]
+    pub to_ms: u64,
+    /// The sending of the last probe so far. The log has every write from before it.
+    #[prost(uint64, tag = "7")]
+    pub current_ms: u64,
+}
+
+impl Extent {
+    /// Returns the last revision so far.
+    #[must_use]
+    pub fn last(&self) -> u64 {
+        self.end.revision.saturating_sub(1)
+    }
+
+    /// Returns true if the first revisions are missing. In a segment, all are then.
+    #[must_use]
+    pub fn is_hole(&self) -> bool {
+        self.since >= self.start.revision
+    }
+
+    /// Returns true if `next` follows directly, without a hole or a seam.
+    pub(super) fn leads_to(&self, next: &Extent) -> bool {
+        (self.end, self.since, self.era) == (next.start, next.since, next.era)
+    }
+
+    /// Returns the extent that also has `next`.
+    pub(super) fn join(self, next: Extent) -> Extent {
+        let (from_ms, to_ms) = (self.from_ms.min(next.from_ms), self.to_ms.max(next.to_ms));
+        Extent { start: self.start, from_ms, to_ms, ..next }
+    }
+
+    /// Moves the start, and keeps the last revision.
+    pub(super) fn begin_at(&mut self, start: Position) {
+        self.start = start;
+        self.end.idle = if self.end.revision == start.revision { start.idle + 1 } else { 0 };
+    }
+
+    pub(super) fn is_valid(&self) -> bool {
+        let Extent { start, end, since, era, from_ms, to_ms, current_ms } = *self;
+        let numbers = [start.idle, end.revision, end.idle, era, to_ms, current_ms];
+        start < end
+            && since < end.revision
+            && from_ms <= to_ms
+            && numbers.iter().all(|it| *it <= MAX_NUMBER)
+    }
+}
+
+/// The description of a segment. The last one of a timeline has all that an archiver needs to go on.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Head {
+    /// The revisions and times.
+    #[prost(message, required, tag = "1")]
+    pub extent: Extent,
+    /// The id of the source, as in the headers of its responses.
+    #[prost(uint64, tag = "2")]
+    pub cluster: u64,
+    /// The steady clock (see `clock`) when the segment was stored, or 0 if it was written in format 1.
+    #[prost(uint64, tag = "3")]
+    pub steady_ms: u64,
+    /// The retention of the timeline.
+    #[prost(uint64, optional, tag = "4")]
+    pub retention_ms: Option<u64>,
+    /// The digest of the last revision so far, unless that is in a hole.
+    #[prost(message, optional, tag = "5")]
+    pub(super) digest: Option<Digest>,
+    #[prost(uint64, tag = "6")]
+    pub(super) content_bytes: u64,
+    #[prost(uint64, tag = "7")]
+    deflated_bytes: u64,
+    #[prost(fixed32, tag = "8")]
+    deflated_crc: u32,
+}
+
+/// The revisions of a segment. A hole has none, and neither has a segment of an idle source.
+#[derive(Clone, PartialEq, Message)]
+pub struct Content {
+    /// One for each revision.
+    #[prost(message, repeated, tag = "1")]
+    pub changes: Vec<Change>,
+    /// The time to live of each lease that the events name, in seconds. It is 0 if the lease was gone.
+    #[prost(btree_map = "int64, uint64", tag = "2")]
+    pub leases: BTreeMap<i64, u64>,
+    /// Probes of these revisions or earlier ones.
+    #[prost(message, repeated, tag = "3")]
+    pub probes: Vec<Probe>,
+}
+
+/// One revision.
+#[derive(Clone, PartialEq, Message)]
+pub struct Change {
+    /// The arrival at the archiver, or the answer of an earlier probe that had the revision.
+    #[prost(uint64, tag = "1")]
+    pub time_ms: u64,
+    /// True if the archiver had no watch when the revision was committed. It may be much older then.
+    #[prost(bool, tag = "2")]
+    pub is_late: bool,
+    /// The bytes of [`Events`].
+    #[prost(bytes = "bytes", tag = "3")]
+    pub encoded: Bytes,
+}
+
+impl Change {
+    /// Returns the new versions, in order. A delete has version 0.
+    pub fn events(&self) -> impl Iterator<Item = KeyValue> + use<> {
+        Events(self.encoded.clone()).iter()
+    }
+}
+
+/// A linearizable read of the source's revision.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Probe {
+    /// The revision in the answer.
+    #[prost(uint64, tag = "1")]
+    pub revision: u64,
+    /// The source had no later revision at this time.
+    #[prost(uint64, tag = "2")]
+    pub sent_ms: u64,
+    /// The source had reached the revision at this time.
+    #[prost(uint64, tag = "3")]
+    pub answered_ms: u64,
+}
+
+#[derive(Message)]
+struct Format1 {
+    #[prost(uint64, tag = "1")]
+    cluster: u64,
+    #[prost(uint64, tag = "2")]
+    first: u64,
+    #[prost(uint64, tag = "3")]
+    last: u64,
+    #[prost(uint64, tag = "4")]
+    since: u64,
+    #[prost(uint64, tag = "5")]
+    time_ms: u64,
+    #[prost(message, repeated, tag = "6")]
+    changes: Vec<Format1Change>,
+    #[prost(btree_map = "int64, uint64", tag = "7")]
+    leases: BTreeMap<i64, u64>,
+}
+
+#[derive(Message)]
+struct Format1Change {
+    #[prost(uint64, tag = "1")]
+    time_ms: u64,
+    #[prost(bool, tag = "2")]
+    is_late: bool,
+    #[prost(message, repeated, tag = "3")]
+    events: Vec<KeyValue>,
+}
+
+/// The reason why bytes are not a segment.
+#[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
+pub enum DecodeError {
+    /// The bytes are cut, changed, or something else.
+    #[error("{0}")]
+    Damaged(&'static str),
+    /// A later release wrote the segment.
+    #[error("it has format {0}, and this mokv reads up to {VERSION}; use a later release")]
+    Newer(u32),
+}
+
+impl Head {
+    /// Returns true if the segment was written in format 1, which has no probes.
+    pub(super) fn is_format_1(&self) -> bool {
+        self.steady_ms == 0
+    }
+
+    /// Returns the steady clock, which continues the times of format 1.
+    pub(super) fn stamp_ms(&self) -> u64 {
+        if self.is_format_1() { self.extent.to_ms } else { self.steady_ms }
+    }
+
+    /// Removes the head from the front of an object. Returns `None` for format 1, which has none.
+    pub(super) fn take(bytes: &mut Bytes) -> Result<Option<Head>, DecodeError> {
+        let rest = bytes.strip_prefix(MAGIC).filter(|rest| rest.len() >= 16);
+        let mut rest = rest.ok_or(Damaged("it does not begin as a segment"))?;
+        let (version, crc, len) = (rest.get_u32_le(), rest.get_u32_le(), { rest }.get_u32_le());
+        match version {
+            0 => return Err(WRONG_CHECKSUM),
+            1 => return Ok(None),
+            VERSION => {}
+            _ => return Err(DecodeError::Newer(version)),
+        }
+        let checked = rest.get(..4 + len as usize).filter(|it| crc32fast::hash(it) == crc);
+        let head = Head::decode(&checked.ok_or(WRONG_CHECKSUM)?[4..]).map_err(|_| INVALID)?;
+        bytes.advance(20 + len as usize);
+        let is_valid = head.extent.is_valid() && head.steady_ms <= MAX_NUMBER;
+        is_valid.then_some(Some(head)).ok_or(INVALID)
+    }
+}
+
+/// A link of the chain. Its content stays compressed until it is needed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Segment {
+    /// The description.
+    pub head: Head,
+    deflated: Bytes,
+}
+
+impl Segment {
+    /// Compresses `content`. Sets the times and the digest of `head` as far as the content has them.
+    #[must_use]
+    pub fn new(mut head: Head, content: &Content) -> Segment {
+        let Content { changes, probes, .. } = content;
+        let times = probes.iter().flat_map(|it| [it.sent_ms, it.answered_ms]);
+        let (times, extent) = (times.chain(changes.iter().map(|it| it.time_ms)), &mut head.extent);
+        extent.from_ms = times.clone().min().unwrap_or(extent.from_ms);
+        extent.to_ms = times.max().unwrap_or(extent.to_ms);
+        extent.current_ms = probes.last().map_or(extent.current_ms, |it| it.sent_ms);
+        head.digest = changes.last().map(|it| Events(it.encoded.clone()).digest()).or(head.digest);
+        let deflated = Bytes::from(deflate(content).expect("a vector grows"));
+        head.content_bytes = content.encoded_len() as u64;
+        head.deflated_bytes = deflated.len() as u64;
+        head.deflated_crc = crc32fast::hash(&deflated);
+        Segment { head, deflated }
+    }
+
+    /// Returns the bytes of the segment.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        let mut head = Vec::new();
+        head.put_u32_le(self.head.encoded_len() as u32);
+        head.extend(self.head.encode_to_vec());
+        let (version, crc) = (VERSION.to_le_bytes(), crc32fast::hash(&head).to_le_bytes());
+        [&MAGIC[..], &version, &crc, &head, &self.deflated].concat().into()
+    }
+
+    /// Removes the first segment from the bytes of an object, and verifies its head.
+    ///
+    /// # Errors
+    /// When the bytes are damaged, or have a later format.
+    pub fn take(bytes: &mut Bytes) -> Result<Segment, DecodeError> {
+        match Head::take(bytes)? {
+            Some(head) if head.deflated_bytes <= bytes.len() as u64 => {
+                Ok(Segment { head, deflated: bytes.split_to(head.deflated_bytes as usize) })
+            }
+            Some(_) => Err(Damaged("it is cut short")),
+            None => Segment::of_format_1(&std::mem::take(bytes)[12..]),
+        }
+    }
+
+    fn of_format_1(mut bytes: &[u8]) -> Result<Segment, DecodeError> {
+        if bytes.get_u32_le() != crc32fast::hash(bytes) {
+            return Err(WRONG_CHECKSUM);
+        }
+        let Format1 { cluster, first, last, since, time_ms, changes, leases } =
+            inflate(bytes.get_u64_le(), bytes)?;
+        let change = |Format1Change { time_ms, is_late, events }| Change {
+            time_ms,
+            is_late,
+            encoded: Events::from_iter(events).0,
+        };
+        let changes = changes.into_iter().map(change).collect();
+        let [start, end] =
+            [first, last.wrapping_add(1)].map(|it| Position { revision: it, idle: 0 });
+        let [from_ms, to_ms, current_ms] = [time_ms; 3];
+        let extent = Extent { start, end, since, era: 0, from_ms, to_ms, current_ms };
+        let head = Head { extent, cluster, ..Head::default() };
+        let segment = Segment::new(head, &Content { changes, leases, probes: Vec::new() });
+        segment.head.extent.is_valid().then_some(segment).ok_or(INVALID)
+    }
+
+    /// Verifies the checksum of the content.
+    pub(super) fn check(&self) -> Result<(), DecodeError> {
+        (crc32fast::hash(&self.deflated) == self.head.deflated_crc)
+            .then_some(())
+            .ok_or(WRONG_CHECKSUM)
+    }
+
+    /// Returns a content whose events were verified before.
+    pub(super) fn known_content(&self) -> Result<Content, DecodeError> {
+        self.check().and_then(|()| inflate(self.head.content_bytes, &self.deflated))
+    }
+
+    /// Verifies the content, and returns it.
+    ///
+    /// # Errors
+    /// When it is damaged.
+    pub fn content(&self) -> Result<Content, DecodeError> {
+        let content = self.known_content()?;
+        let extent @ Extent { start, end, since, .. } = self.head.extent;
+        let is_revision = |(revision, change): (u64, &Change)| {
+            let mut events = Events(change.encoded.clone());
+            events.take_revision().is_some_and(|it| it.0 == revision) && events.0.is_empty()
+        };
+        let is_complete = match extent.is_hole() {
+            true => content.changes.is_empty() && since == extent.last(),
+            false => content.changes.len() as u64 == end.revision - start.revision,
+        };
+        let is_valid = is_complete
+            && content.probes.iter().all(|it| it.revision < end.revision)
+            && (start.revision..).zip(&content.changes).all(is_revision);
+        is_valid.then_some(content).ok_or(INVALID)
+    }
+}
+
+/// Encodes and compresses `content` without a copy of its events, which can be very large.
+fn deflate(Content { changes, leases, probes }: &Content) -> io::Result<Vec<u8>> {
+    let mut out = BufWriter::new(DeflateEncoder::new(Vec::new(), Compression::fast()));
+    let mut front = Vec::new();
+    for change in changes {
+        front.clear();
+        encode_key(1, WireType::LengthDelimited, &mut front);
+        encode_varint(change.encoded_len() as u64, &mut front);
+        Change { encoded: Bytes::new(), ..*change }.encode(&mut front)?;
+        encode_key(3, WireType::LengthDelimited, &mut front);
+        encode_varint(change.encoded.len() as u64, &mut front);
+        out.write_all(&front)?;
+        out.write_all(&change.encoded)?;
+    }
+    let rest = Content { changes: Vec::new(), leases: leases.clone(), probes: probes.clone() };
+    out.write_all(&rest.encode_to_vec())?;
+    out.into_inner()?.finish()
+}
+
+fn inflate<M: Message + Default>(len_bytes: u64, deflated: &[u8]) -> Result<M, DecodeError> {
+    let mut inflated = DeflateDecoder::new(deflated).take(len_bytes.min(MAX_MESSAGE_BYTES));
+    let mut message = Vec::new();
+    let is_whole = inflated.read_to_end(&mut message).is_ok_and(|it| it as u64 == len_bytes);
+    is_whole.then(|| M::decode(Bytes::from(message)).ok()).flatten().ok_or(INVALID)
+}

@@ -1,0 +1,218 @@
+//! Finds the revision that the source had at a time.
+//!
+//! An arrival or the answer of a probe shows that the source had *reached* a revision. Only the sending of a
+//! probe shows that it had *not passed* one. A time selects the last revision that was reached, and the
+//! first probe after it tells whether that is exact.
+//!
+//! Times need not rise with revisions, since a clock can be wrong. So only the evidence near the time
+//! counts, and a wrong date costs no moment outside of the period that it labelled.
+
+use super::catalog::{Catalog, Reason, Refusal};
+use super::layout::{Error, Link};
+use super::segment::{Extent, Segment};
+
+/// The greatest uncertainty of a time that is accepted in silence.
+pub(super) const TOLERANCE_MS: u64 = 2000;
+/// The distance within which evidence counts. A running archiver stores a probe in half of it.
+const NEAR_MS: u64 = 60_000;
+
+/// The reason why a restored state may not be the one that was asked for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Doubt {
+    /// The probes around the time differ.
+    Unwatched {
+        /// The revision of the next probe. The source may have had any revision up to it.
+        revision: u64,
+        /// The time of that probe.
+        until_ms: u64,
+        /// True if the probes are close together.
+        is_brief: bool,
+    },
+    /// No probe follows the time. The log ends with this revision.
+    Unprobed(u64),
+    /// The log goes on to this revision, but no base leads there.
+    Stranded(u64),
+    /// The revision is restored from the other side of a seam.
+    OtherEra,
+}
+
+impl Doubt {
+    pub(super) fn is_brief(self) -> bool {
+        matches!(self, Doubt::Unwatched { is_brief: true, .. })
+    }
+}
+
+/// An observation, or the bounds of those in a part of the log that was not read yet.
+struct Evidence {
+    /// The first and the last revision that it may name.
+    revisions: (u64, u64),
+    era: u64,
+    from_ms: u64,
+    to_ms: u64,
+    kind: Kind,
+}
+
+enum Kind {
+    Object(usize),
+    Segment(usize, Box<Segment>),
+    Reached,
+    NotPassed,
+}
+
+impl Evidence {
+    fn of_extent(extent: &Extent, kind: Kind) -> Evidence {
+        let Extent { start, era, from_ms, to_ms, .. } = *extent;
+        let revisions = (start.revision.saturating_sub(1), extent.last());
+        Evidence { revisions, era, from_ms, to_ms, kind }
+    }
+
+    fn new(kind: Kind, revision: u64, era: u64, time_ms: u64) -> Evidence {
+        Evidence { revisions: (revision, revision), era, from_ms: time_ms, to_ms: time_ms, kind }
+    }
+
+    fn state(&self) -> (u64, u64) {
+        (self.revisions.1, self.era)
+    }
+}
+
+struct Search<'a> {
+    catalog: &'a Catalog,
+    time_ms: u64,
+    now_ms: u64,
+    evidence: Vec<Evidence>,
+    /// An object that could not be read, and its first revision.
+    loss: Option<(u64, Error)>,
+}
+
+/// Returns the revision and the era at a time.
+pub(super) fn find(catalog: &Catalog, time_ms: u64) -> Result<(u64, u64, Option<Doubt>), Refusal> {
+    let links = catalog.links.iter().enumerate().filter(|(_, link)| link.is_known);
+    let links = links.map(|(at, link)| Evidence::of_extent(&link.extent, Kind::Object(at)));
+    let bases = catalog
+        .bases
+        .iter()
+        .map(|it| Evidence::new(Kind::Reached, it.revision, it.era, it.time_ms));
+    let (evidence, now_ms) = (links.chain(bases).collect(), catalog.timeline.bucket.now_ms());
+    let mut search = Search { catalog, time_ms, now_ms, evidence, loss: None };
+    search.bisect()?;
+    let [nearest, reached, conflict, before, after] = loop {
+        let decisive = search.decisive();
+        let is_unread =
+            |at: &usize| matches!(search.evidence[*at].kind, Kind::Object(_) | Kind::Segment(..));
+        let Some(at) = decisive.into_iter().flatten().find(is_unread) else {
+            break decisive.map(|at| Some(&search.evidence[at?]).map(|it| (it.state(), it.to_ms)));
+        };
+        let unread = search.evidence.swap_remove(at);
+        search.read(unread.kind)?;
+    };
+    // Beyond the retention, the evidence against a clock that was behind may have been pruned.
+    let retention_ms = catalog.tip.and_then(|tip| tip.retention_ms).unwrap_or(u64::MAX);
+    let is_exact = reached.zip(after).is_some_and(|(reached, after)| reached.0 == after.0)
+        && nearest.is_some_and(|(_, nearest_ms)| time_ms - nearest_ms <= retention_ms.max(NEAR_MS));
+    if let Some((first, loss)) = search.loss.filter(|_| !is_exact) {
+        return Err(catalog.broken(first, loss));
+    }
+    let ((revision, era), _) = reached.ok_or_else(|| catalog.outside(0))?;
+    if let Some(((earlier, _), _)) = conflict {
+        return Err(catalog.refusal(Reason::Ambiguous, [Some(earlier), Some(revision)]));
+    }
+    let doubt =
+        after.map_or(Doubt::Unprobed(catalog.revisions().1), |((revision, _), until_ms)| {
+            let is_brief = before.is_some_and(|(_, sent_ms)| until_ms - sent_ms <= TOLERANCE_MS);
+            Doubt::Unwatched { revision, until_ms, is_brief }
+        });
+    Ok((revision, era, Some(doubt).filter(|_| !is_exact)))
+}
+
+impl Search<'_> {
+    /// Adds the segments of format 1 around the time. The catalog lacks their times, which are taken to rise.
+    fn bisect(&mut self) -> Result<(), Refusal> {
+        let links = &self.catalog.links;
+        let mut unknown = Vec::from_iter((0..links.len()).filter(|at| !links[*at].is_known));
+        while !unknown.is_empty() {
+            let (middle, count) = (unknown.len() / 2, self.evidence.len());
+            self.read(Kind::Object(unknown.remove(middle)))?;
+            match self.evidence.get(count) {
+                Some(read) if read.from_ms <= self.time_ms => drop(unknown.drain(..middle)),
+                Some(_) => unknown.truncate(middle),
+                None => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the indexes of the evidence that has, or may have: the nearest time before, the last revision
+    /// that was reached, a later probe that contradicts it, and the probes before and after.
+    fn decisive(&self) -> [Option<usize>; 5] {
+        let (time_ms, all) = (self.time_ms, self.evidence.iter().zip(0..));
+        let reached = all
+            .clone()
+            .filter(|(it, _)| !matches!(it.kind, Kind::NotPassed) && it.from_ms <= time_ms);
+        let Some(nearest) = reached.clone().max_by_key(|(it, _)| it.to_ms) else {
+            return [None; 5];
+        };
+        let near_ms = nearest.0.to_ms.min(time_ms).saturating_sub(NEAR_MS);
+        let last = reached.filter(|(it, _)| it.to_ms >= near_ms).max_by_key(|(it, _)| it.state());
+        let revision = last.map_or(0, |(it, _)| it.revisions.1);
+
+        let probes = |from_ms: u64, to_ms: u64| {
+            let probes = all.clone().filter(|(it, _)| !matches!(it.kind, Kind::Reached));
+            probes.filter(move |(it, _)| it.to_ms >= from_ms && it.from_ms <= to_ms)
+        };
+        let before =
+            probes(time_ms.saturating_sub(TOLERANCE_MS), time_ms).max_by_key(|(it, _)| it.to_ms);
+        let after = probes(time_ms, self.now_ms.saturating_add(TOLERANCE_MS));
+        let after =
+            after.filter(|(it, _)| it.revisions.1 >= revision).min_by_key(|(it, _)| it.from_ms);
+        let until_ms = after.map_or(0, |(it, _)| it.from_ms).max(time_ms.saturating_add(NEAR_MS));
+        let later = probes(time_ms.saturating_add(TOLERANCE_MS), until_ms);
+        let conflict =
+            later.filter(|(it, _)| it.revisions.0 < revision).min_by_key(|(it, _)| it.from_ms);
+        [Some(nearest), last, conflict, before, after].map(|it| Some(it?.1))
+    }
+
+    /// Adds the evidence in an object or a segment.
+    fn read(&mut self, unread: Kind) -> Result<(), Refusal> {
+        let Catalog { timeline, links, .. } = self.catalog;
+        let (extent, read) = match unread {
+            Kind::Object(at) => {
+                let of = |it: Segment| {
+                    Evidence::of_extent(&{ it.head.extent }, Kind::Segment(at, it.into()))
+                };
+                let add = |all: Vec<Segment>| self.evidence.extend(all.into_iter().map(of));
+                (links[at].extent, timeline.segments(&links[at]).map(add))
+            }
+            Kind::Segment(at, segment) => (segment.head.extent, self.add(&links[at], &segment)),
+            Kind::Reached | Kind::NotPassed => return Ok(()),
+        };
+        match read {
+            Err(loss) if loss.is_loss() => {
+                self.loss = self.loss.take().or(Some((extent.start.revision, loss)))
+            }
+            read => read.map_err(|error| self.catalog.broken(0, error))?,
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, link: &Link, segment: &Segment) -> Result<(), Error> {
+        let content = segment.content().map_err(|it| self.catalog.timeline.damaged(link, it))?;
+        let extent = segment.head.extent;
+        let mut add = |kind, revision, time_ms| {
+            self.evidence.push(Evidence::new(kind, revision, extent.era, time_ms));
+        };
+        let mut next = extent.start.revision;
+        for together in content.changes.chunk_by(|one, other| one.time_ms == other.time_ms) {
+            // Format 1 takes an arrival during a watch for the time of the write.
+            if segment.head.is_format_1() && !together[0].is_late {
+                add(Kind::NotPassed, next - 1, together[0].time_ms);
+            }
+            next += together.len() as u64;
+            add(Kind::Reached, next - 1, together[0].time_ms);
+        }
+        for probe in content.probes {
+            add(Kind::NotPassed, probe.revision, probe.sent_ms);
+            add(Kind::Reached, probe.revision, probe.answered_ms);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,15 @@
+//! Reads the clocks of this machine.
+
+use rustix::time::{ClockId, clock_gettime};
+
+use crate::backup::archive::{Bucket, Now};
+
+/// Returns the monotonic clock. It includes the time in which the machine was suspended.
+pub(super) fn mono_ms() -> u64 {
+    let now = clock_gettime(ClockId::Boottime);
+    (now.tv_sec * 1000 + now.tv_nsec / 1_000_000).cast_unsigned()
+}
+
+pub(super) fn now(bucket: &dyn Bucket) -> Now {
+    Now { wall_ms: bucket.now_ms(), mono_ms: mono_ms() }
+}

@@ -1,0 +1,145 @@
+//! Words the results of an archive's rules for the operator.
+
+use std::time::Duration;
+
+use indicatif::HumanBytes;
+
+use crate::backup::archive::{Doubt, Moment, Notice, Point, Pruned, Reader, Reason, Refusal};
+use crate::cli::input::moment::show_time;
+
+pub(crate) fn duration(ms: u64) -> String {
+    const DAY_MS: u64 = 24 * 3600 * 1000;
+    let rest = humantime::format_duration(Duration::from_millis(ms % DAY_MS));
+    match (ms / DAY_MS, ms % DAY_MS) {
+        (0, _) => rest.to_string(),
+        (days, 0) => format!("{days}d"),
+        (days, _) => format!("{days}d {rest}"),
+    }
+}
+
+/// Returns the lines that say which state a moment has selected.
+pub(super) fn point(at: Option<Moment>, point: &Point, timelines: usize) -> Vec<String> {
+    let Point { timeline, revision, time_ms, doubt, .. } = *point;
+    let asked = match at {
+        Some(Moment::Time(time_ms)) => format!("{} is ", show_time(time_ms)),
+        Some(Moment::Revision(_)) => "using ".to_owned(),
+        None => "the archive ends with ".to_owned(),
+    };
+    let of = if timelines > 1 { format!(" of timeline {timeline}") } else { String::new() };
+    let mut lines =
+        vec![format!("{asked}revision {revision}{of}, archived at {}", show_time(time_ms))];
+    if timelines > 1 && at.is_none() {
+        lines.push(
+            "the source was replaced earlier; `mokv archive status` lists all timelines".into(),
+        );
+    }
+    let any_up_to = |last| {
+        format!(
+            "so the source had one of the revisions {revision} to {last} at that time; `mokv archive log \
+             --since {}` lists them",
+            revision + 1
+        )
+    };
+    let warning = doubt.map(|doubt| match doubt {
+        Doubt::Unwatched { revision: last, until_ms, .. } if last > revision => {
+            format!("no archiver was watching until {}, {}", show_time(until_ms), any_up_to(last))
+        }
+        Doubt::Unwatched { .. } | Doubt::OtherEra => {
+            "an archiver had to reconnect around that time; if the source was replaced then, or a clock \
+             was wrong, this may be another state"
+                .to_owned()
+        }
+        Doubt::Unprobed(last) if last > revision => {
+            format!("no archiver has read the source's revision since, {}", any_up_to(last))
+        }
+        Doubt::Unprobed(_) => {
+            "the archive ends there; if no archiver was running at that time, it \
+                               lacks the last writes before it"
+                .to_owned()
+        }
+        Doubt::Stranded(end) => {
+            format!("the log goes on to revision {end}, but after a hole that no base follows")
+        }
+    });
+    lines.extend(warning.map(|it| format!("warning: {it}")));
+    lines
+}
+
+/// Says why a moment cannot be restored, and names the nearest ones that can.
+pub(super) fn refusal(reader: &Reader, at: Option<Moment>, refusal: Refusal) -> String {
+    let Refusal { timeline, reason, nearest } = refusal;
+    let moment = match at {
+        Some(Moment::Revision(revision)) => format!("revision {revision}"),
+        Some(Moment::Time(time_ms)) => show_time(time_ms),
+        None => "the latest moment".to_owned(),
+    };
+    let mut text = match reason {
+        Reason::NoBase => return "the archive has no base yet".to_owned(),
+        Reason::Overlap(other) => {
+            return format!(
+                "two clusters were archived at the same time, in the timelines {other} and {timeline}; \
+                 choose one with --timeline, after a look at `mokv archive status`"
+            );
+        }
+        Reason::Unreadable(cause) => format!("cannot read {moment}: {cause}"),
+        Reason::Ambiguous => {
+            format!("{moment} occurs twice, because a clock was set back; give a revision")
+        }
+        Reason::Stranded => format!("{moment} is after a hole that no base follows"),
+        Reason::Hole => format!("{moment} is in a hole"),
+        Reason::After => format!("{moment} is after the end of the archive"),
+        Reason::Before => format!("{moment} is before the start of the archive"),
+    };
+    let nearest = nearest.into_iter().flatten().map(|revision| {
+        match reader.catalog(timeline).map(|it| it.locate(Some(Moment::Revision(revision)))) {
+            Some(Ok(point)) => format!("revision {revision} ({})", show_time(point.time_ms)),
+            _ => format!("revision {revision}"),
+        }
+    });
+    let nearest = Vec::from_iter(nearest).join(" or ");
+    if !nearest.is_empty() {
+        text += &format!("; the nearest that can be restored is {nearest}");
+    }
+    if reader.catalogs.len() > 1 {
+        text += &format!("; this is timeline {timeline}, and --timeline takes another");
+    }
+    text
+}
+
+pub(crate) fn pruned(pruned: &Pruned, is_dry: bool) -> String {
+    let Pruned { timeline, retention_ms, objects, bytes, kept, .. } = *pruned;
+    let Some(retention) = retention_ms.map(duration) else {
+        return format!(
+            "timeline {timeline} stores no retention, so it is not pruned; give --retention to its \
+             archiver, or to `mokv archive prune`"
+        );
+    };
+    let verb = if is_dry { "would delete" } else { "deleted" };
+    let rest = kept.map_or("no base is left".to_owned(), |base| {
+        format!("the oldest base left is revision {} of {}", base.revision, show_time(base.time_ms))
+    });
+    let size = HumanBytes(bytes);
+    format!(
+        "timeline {timeline}: {verb} {objects} objects ({size}) beyond the retention of {retention}; {rest}"
+    )
+}
+
+pub(super) fn notice(notice: &Notice, timeline: u32) -> String {
+    match notice {
+        Notice::Hole(first, last) => format!(
+            "warning: the archive has a hole: the source compacted revisions {first} to {last} before \
+             they were read; keep more history there"
+        ),
+        Notice::Retention(old, new) => {
+            let (old, new) = (old.map_or("none".to_owned(), duration), duration(*new));
+            format!("--retention changes the retention of timeline {timeline} from {old} to {new}")
+        }
+        Notice::Lost(loss) => format!(
+            "warning: the latest moment cannot be restored: {loss}; archiving it again, but check what \
+             else deletes objects"
+        ),
+        Notice::Replaced => "warning: the volume was full for the whole retention, so a new base has \
+                             replaced the log, and a hole follows; enlarge the volume, or shorten --retention"
+            .to_owned(),
+    }
+}

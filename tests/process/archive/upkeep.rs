@@ -1,0 +1,108 @@
+//! Tests what keeps an archive trustworthy: its age, its retention, and drills.
+
+use std::fs;
+
+use super::{Archive, fixture, state, stop};
+use crate::bad_input::http_get;
+use crate::cluster::{Cluster, READY_LIMIT};
+use crate::poll::{self, ensure};
+use crate::ports::free_ports;
+
+/// `tests/archives/2` has a retention of 90 days, and these revisions:
+///
+/// | revision | change |
+/// |---|---|
+/// | 2, 3 | `k` = v and `a` = 1, before the first base; then a pack, and a seam |
+/// | 4, 5 | `b` = 2 with a lease of 600 s, and `a` = 3, before the second base |
+/// | 6 | `b` is deleted |
+/// | 7 to 9 | a hole: `c` = 6, 7 and 8; then the third base |
+/// | 10 to 21 | `d` = 9 to 20, a segment each; then segments with probes alone |
+#[tokio::test]
+async fn an_archive_of_format_2_is_restored_and_pruned() {
+    let mut cluster = Cluster::empty();
+    cluster.add_node();
+    let archive = fixture(&cluster, 2);
+    assert_eq!(archive.until_has(1, 21).await, [(3, 6), (9, 21)]);
+    assert_eq!(archive.run("archive verify URL").await.ok(), "intact: 3 bases, 15 revisions\n");
+    for (revision, expected) in [(4, "a=1 b=2 k=v"), (6, "a=3 k=v"), (21, "a=3 c=8 d=20 k=v")] {
+        archive.restore(&mut cluster, &format!("--at {revision}")).await;
+        let (found, keys) = state(&cluster.client()).await.expect("it serves");
+        let keys =
+            keys.iter().map(|it| format!("{}={}", it.key.escape_ascii(), it.value.escape_ascii()));
+        assert_eq!((found, &*Vec::from_iter(keys).join(" ")), (revision, expected));
+    }
+    let unwatched = archive.run("snapshot status URL --at 2026-12-29T22:16:19.584Z").await;
+    unwatched.says(0, "one of the revisions 3 to 5");
+    let idle = archive.run("snapshot status URL --at 2026-12-29T22:16:47.233Z").await;
+    assert!(
+        idle.stdout.starts_with("revision 21,") && !idle.stderr.contains("warning"),
+        "{idle:?}"
+    );
+
+    for (flags, text, first) in [
+        ("--timeline 1", "deleted 0 objects (0 B) beyond the retention of 90d", 3),
+        ("--retention 2s --dry-run", "would delete 7 objects", 3),
+        ("--retention 2s", "the oldest base left is revision 9", 9),
+    ] {
+        let said = archive.run(&format!("archive prune URL {flags}")).await.ok();
+        assert!(said.contains(text), "{said}");
+        assert_eq!(archive.until_has(1, 21).await[0].0, first);
+    }
+}
+
+#[tokio::test]
+async fn the_age_of_an_archive_shows_without_a_cluster() {
+    let (cluster, ports) = (Cluster::empty(), free_ports(2));
+    let (archive, addr) = (fixture(&cluster, 1), format!("127.0.0.1:{}", ports[0]));
+    archive.run("archive status URL --max-age 5m").await.says(1, "ago; check its archiver");
+    archive.run("archive prune URL").await.says(0, "stores no retention");
+    let flags = format!("--retention= --metrics-addr {addr} --endpoints 127.0.0.1:{}", ports[1]);
+    let archiver = archive.start("a.log", &flags);
+    let warns =
+        async || ensure(archiver.output().contains("stores no retention"), archiver.output());
+    poll::until("the archiver warns", READY_LIMIT, warns).await;
+    let metrics = http_get(&addr, "/metrics").await;
+    let lag =
+        metrics.lines().find_map(|it| it.strip_prefix("mokv_archive_lag_seconds ")?.parse().ok());
+    assert!(lag > Some(86_400.0), "{metrics}");
+}
+
+#[tokio::test]
+async fn a_drill_takes_over_neither_the_restores_nor_the_retention() {
+    let mut cluster = Cluster::empty();
+    cluster.add_node();
+    let archive = Archive::at(&cluster.directory().join("archive"), cluster.directory());
+    let runs = [(" --retention 90d", 1), (" --retention 1h", 2), ("", 1)];
+    for (number, (flag, timeline)) in runs.into_iter().enumerate() {
+        // The member serves production, an empty drill, and production again.
+        cluster.kill_all();
+        let (data, aside) = (&cluster.nodes[0].data_dir, cluster.directory().join("aside"));
+        let moved = match number {
+            0 => Ok(()),
+            1 => fs::rename(data, aside),
+            _ => fs::remove_dir_all(data).and_then(|()| fs::rename(aside, data)),
+        };
+        moved.expect("it is writable");
+        cluster.start_node(0);
+        cluster.wait_until_ready().await;
+        cluster.client().set("k", "v").await.expect("it serves");
+        let flags = format!("--endpoints {}{flag}", cluster.nodes[0].rpc_addr);
+        let mut archiver = archive.start(&format!("{number}.log"), &flags);
+        let text = format!("is current: timeline {timeline}");
+        poll::until(&text, READY_LIMIT, async || {
+            ensure(archiver.output().contains(&text), archiver.output())
+        })
+        .await;
+        stop(&mut archiver).await;
+    }
+    let status = archive.run("archive status URL --max-age 5m").await.ok();
+    assert!(status.contains("retention: 90d\n") && status.ends_with("retention: 1h\n"), "{status}");
+    let undo = format!("undo --revision 3 --from URL --endpoints {}", cluster.nodes[0].rpc_addr);
+    for line in ["snapshot status URL", "snapshot status URL --at now", &undo] {
+        archive.run(line).await.says(1, "choose one with --timeline");
+    }
+    assert!(archive.run("snapshot status URL --timeline 1").await.ok().starts_with("revision 3,"));
+
+    archive.objects("base").iter().for_each(|base| fs::remove_file(base).expect("it exists"));
+    archive.run("archive status URL --max-age 5m").await.says(1, "has no base");
+}
