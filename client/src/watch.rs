@@ -336,11 +336,6 @@ struct Stream {
 }
 
 impl Stream {
-    async fn open(member: Try, request: WatchCreateRequest) -> Result<Stream, Status> {
-        let header = probe(&member, request.key.clone()).await?;
-        Stream::create(member, header, request).await
-    }
-
     async fn create(
         member: Try,
         header: ResponseHeader,
