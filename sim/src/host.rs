@@ -15,7 +15,7 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 
 use super::clock::Clock;
-use super::disk::{Answer, SimDisk};
+use super::disk::{Answer, Holding, SimDisk};
 use super::plan::{Founding, MIN_VOTERS, Plan};
 use super::server::Server;
 use super::workload::RequestId;
@@ -43,6 +43,8 @@ pub(super) struct Host {
     pub(super) life: u32,
     /// True if the process may create a cluster, alone or with a majority, when no seed belongs to one.
     pub(super) may_bootstrap: bool,
+    /// The number of machines in its list under etcd's flags.
+    pub(super) listed: usize,
     /// The latest format that the release of its process knows.
     pub(super) latest_format: Format,
     /// The format of the release that a scenario has installed.
@@ -53,6 +55,10 @@ pub(super) struct Host {
     pub(super) max_memory_bytes: Option<usize>,
     /// True if its process has `force-new-cluster`.
     pub(super) is_forced: bool,
+    /// True once an unattended start with that flag was refused.
+    pub(super) is_force_refused: bool,
+    /// True while it stands for a machine at another address, which has a copy of its directory and no seeds.
+    pub(super) is_rehearsal: bool,
     /// The reason why its last start was refused, until its directory changes or a replica runs.
     pub(super) refusal: Option<Refusal>,
     /// The seeds that its start has found.
@@ -134,11 +140,14 @@ impl Host {
             process: Process::Down,
             life: 0,
             may_bootstrap: plan.is_founder(number),
+            listed: plan.servers,
             latest_format: Format::LATEST,
             pinned_format: None,
             quota_bytes: None,
             max_memory_bytes: None,
             is_forced: false,
+            is_force_refused: false,
+            is_rehearsal: false,
             refusal: None,
             seeds: Vec::new(),
             restore: None,
@@ -169,17 +178,18 @@ impl Host {
 
     /// Returns its current address. Every other machine has an IPv6 address.
     pub(super) fn addr(&self) -> SocketAddr {
-        let at = self.number as u8 + 1;
+        let (net, at) = (u8::from(self.is_rehearsal), self.number as u8 + 1);
         if self.number.is_multiple_of(2) {
-            ([10, 0, self.moves, at], 8401).into()
+            ([10, net, self.moves, at], 8401).into()
         } else {
-            ([0xfd00, 0, 0, 0, 0, 0, self.moves.into(), at.into()], 8401).into()
+            ([0xfd00, net.into(), 0, 0, 0, 0, self.moves.into(), at.into()], 8401).into()
         }
     }
 
     /// Returns the address that it announces to peers. Every other move changes the host name too.
     pub(super) fn peer_addr(&self) -> String {
-        format!("{}.v{}:8401", self.name(), self.moves / 2)
+        let port = 8401 + u16::from(self.is_rehearsal);
+        format!("{}.v{}:{port}", self.name(), self.moves / 2)
     }
 
     pub(super) fn peer_url(&self) -> String {
@@ -206,6 +216,11 @@ impl Host {
             Process::Running(server) => Some(server),
             Process::Down | Process::Asking(_) | Process::Starting(_) => None,
         }
+    }
+
+    /// Returns the log of its member, unless that has no data.
+    pub(super) fn holding(&self) -> Option<Holding> {
+        self.disk.holding(self.disk.home().dir())
     }
 
     pub(super) fn is_down(&self) -> bool {
@@ -317,7 +332,7 @@ impl Host {
         let identity = launch.storage.identity();
         let bootstrap = match plan.founding {
             Founding::One if self.may_bootstrap => replica::Bootstrap::Alone,
-            Founding::Majority if self.may_bootstrap => replica::Bootstrap::Majority(plan.servers),
+            Founding::Majority if self.may_bootstrap => replica::Bootstrap::Majority(self.listed),
             Founding::One | Founding::Majority => replica::Bootstrap::Never,
             Founding::Together => replica::Bootstrap::Together(plan.servers),
         };
@@ -335,7 +350,10 @@ impl Host {
             },
             gossip: gossip::Config::lan(member, self.prng.next_u64()),
             bootstrap,
-            listed: (1..=plan.servers).filter(|_| plan.is_managed()).map(seat).collect(),
+            listed: (1..=self.listed)
+                .filter(|n| plan.is_managed() && *n != self.number + 1)
+                .map(seat)
+                .collect(),
             profile: Profile {
                 peer_urls: vec![self.peer_url()],
                 client_urls: vec![format!("http://{}:8400", self.name())],

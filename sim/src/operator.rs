@@ -7,12 +7,16 @@
 //!
 //! A procedure leaves things half done, or does them in the wrong order. Afterwards all machines run, and
 //! the operator does only what the servers say, besides retiring the clusters that it has replaced.
+//! A run may end with a procedure that gets no such help (`unattended`).
 
 mod procedures;
 mod remedies;
+mod unattended;
+
+use std::collections::BTreeMap;
 
 use crate::nemesis::Nemesis;
-use crate::plan::Plan;
+use crate::plan::{Plan, Procedure};
 use crate::violation::Violation;
 use crate::world::{Backup, World};
 use mokv::prng::Prng;
@@ -35,13 +39,20 @@ pub(crate) struct Operator<'a> {
     newest: usize,
     /// The backup for the case that no data is left.
     backup: Option<Backup>,
+    /// The time from which each serving process must be known to all, by machine and process.
+    known_us: BTreeMap<(usize, u32), u64>,
 }
 
 /// Runs the procedures of the plan, each on a healthy cluster.
 pub(crate) fn act(world: &mut World) -> Result<(), Violation> {
     for procedure in world.plan.procedures.clone() {
         world.say(|| format!("=== the operator begins: {procedure:?}"));
+        let machines = world.hosts.len();
+        world.hosts.iter_mut().for_each(|host| host.listed = machines);
         let mut operator = Operator::new(world);
+        if procedure >= Procedure::UnattendedFound {
+            return operator.leave_unattended(procedure);
+        }
         operator.begin_faults();
         operator.carry_out(procedure)?;
         operator.recover()?;
@@ -61,6 +72,7 @@ impl Operator<'_> {
             wanted,
             newest,
             backup,
+            known_us: BTreeMap::new(),
         }
     }
 
@@ -100,7 +112,7 @@ impl Operator<'_> {
             (self.wanted, *is_fragile) = (self.newest, true);
         }
         let is_new = watch.followed_genesis() != self.wanted;
-        if watch.follow(self.wanted) && is_new {
+        if watch.follow(self.wanted) && is_new && !watch.is_unattended {
             *is_fragile = hosts.iter().any(|host| host.owes_restore);
         }
     }

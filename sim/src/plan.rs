@@ -135,24 +135,39 @@ pub enum Procedure {
     RollBack,
     /// Empty all machines, and found a new cluster.
     Found,
+    /// Empty all machines, one at a time. From here on, no remedy and no other procedure follows.
+    UnattendedFound,
+    /// Set the force flag on some machines, and leave it there.
+    UnattendedForce,
+    /// Restore or empty each machine, one at a time.
+    UnattendedRestore,
+    /// Start a copy of a member's directory at another address.
+    Rehearsal,
 }
 
 impl Procedure {
     /// Every procedure.
-    pub const ALL: [Procedure; 5] = [
+    pub const ALL: [Procedure; 9] = [
         Procedure::Restore,
         Procedure::Force,
         Procedure::ForceByMistake,
         Procedure::RollBack,
         Procedure::Found,
+        Procedure::UnattendedFound,
+        Procedure::UnattendedForce,
+        Procedure::UnattendedRestore,
+        Procedure::Rehearsal,
     ];
 
-    /// Draws none for half of the seeds, and two for some. The first two have the most variants.
+    /// Draws no attended one for half of the seeds, and two for some. The first two have the most variants.
+    /// Half of the seeds end with an unattended one.
     fn draw(seed: u64) -> Vec<Procedure> {
         let mut prng = Prng::new(seed ^ 0x7072_6f63);
         let count = [0, 0, 0, 0, 1, 1, 1, 2][prng.below(8) as usize];
         let weighted = [0, 0, 0, 0, 1, 1, 1, 1, 2, 2, 3, 4];
-        (0..count).map(|_| Procedure::ALL[weighted[prng.below(12) as usize]]).collect()
+        let mut drawn = Vec::from_iter((0..count).map(|_| weighted[prng.below(12) as usize]));
+        drawn.extend([5, 5, 6, 6, 6, 6, 6, 7, 7, 8].get(prng.below(20) as usize));
+        drawn.into_iter().map(|at| Procedure::ALL[at]).collect()
     }
 }
 

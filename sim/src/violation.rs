@@ -37,6 +37,10 @@ pub enum Property {
     Restore,
     /// A server that does not serve names a remedy, and that remedy works.
     Remedy,
+    /// A force flag that was refused does not act at a later start.
+    Verdict,
+    /// A completed procedure ends in a serving cluster without a remedy.
+    Completion,
     /// Recovery succeeds if the data directory is undamaged, and reports damage otherwise.
     Recovery,
     /// Servers find the damage that exists, and no other. None discards data without a majority.
@@ -100,6 +104,8 @@ impl Property {
             Property::LastCopy => "last copy",
             Property::Restore => "restores are used",
             Property::Remedy => "remedies work",
+            Property::Verdict => "a refused force stays refused",
+            Property::Completion => "completed procedures serve",
             Property::Recovery => "recovery",
             Property::Healing => "healing",
             Property::Answers => "true answers",

@@ -44,6 +44,7 @@ pub(super) struct Genesis {
     model: Model,
     /// The number of members that a restore is meant for, or 0.
     members: usize,
+    is_unattended: bool,
     /// The cluster that has acknowledged a write.
     acknowledger: Option<ClusterId>,
 }
@@ -59,6 +60,7 @@ impl Watch {
     pub(crate) fn expect_restore(&mut self, source: Point, members: usize) -> usize {
         self.ordered = self.begin(Some(source));
         self.geneses[self.ordered].members = members;
+        self.geneses[self.ordered].is_unattended = self.is_unattended;
         self.ordered
     }
 
@@ -83,6 +85,11 @@ impl Watch {
     /// Returns the genesis of the cluster of server `id`.
     pub(crate) fn genesis_for(&self, id: NodeId) -> usize {
         self.records(self.home_of(id)).genesis
+    }
+
+    /// Returns whether the cluster of server `id` has begun with an unattended restore.
+    pub(crate) fn is_of_last_restore(&self, id: NodeId) -> bool {
+        self.genesis_for(id) == self.ordered && self.geneses[self.ordered].is_unattended
     }
 
     /// Returns the genesis of the cluster that the clients use.
@@ -136,7 +143,10 @@ impl Watch {
         let home = match cluster {
             None => self.followed,
             Some(cluster) => self.find(cluster).unwrap_or_else(|| {
-                let genesis = self.genesis_of(&snapshot.configuration.roster.predecessors, restore);
+                let genesis = match snapshot.index {
+                    Index(0) => self.founding_genesis(),
+                    _ => self.genesis_of(&snapshot.configuration.roster.predecessors, restore),
+                };
                 self.discover(id, cluster, genesis)
             }),
         };
@@ -183,7 +193,10 @@ impl Watch {
     /// Notes that server `id` joined `cluster`. Returns whether other records had its calls so far.
     pub(crate) fn enters(&mut self, id: NodeId, cluster: ClusterId) -> bool {
         self.used.extend(self.directories.get(&id));
-        let home = self.find(cluster).unwrap_or_else(|| self.discover(id, cluster, self.ordered));
+        let home = self.find(cluster).unwrap_or_else(|| {
+            let genesis = self.founding_genesis();
+            self.discover(id, cluster, genesis)
+        });
         let has_moved = home != self.home_of(id);
         if has_moved {
             self.moves_in(id, home, (HardState::default(), &SnapshotMeta::default(), &[]));
@@ -266,6 +279,16 @@ impl Watch {
         self.hold(Property::LogMatching, matching);
     }
 
+    /// Returns the genesis of an unknown cluster that begins empty.
+    fn founding_genesis(&mut self) -> usize {
+        if !self.is_unattended {
+            return self.ordered;
+        }
+        let genesis = self.begin(None);
+        self.add(None, genesis);
+        genesis
+    }
+
     /// Returns the genesis of an unknown cluster. The predecessor of a forced one may never have run.
     fn genesis_of(&mut self, predecessors: &[Predecessor], restore: Option<usize>) -> usize {
         let restore = restore.unwrap_or(self.ordered);
@@ -304,7 +327,7 @@ impl Watch {
             model.replay(&records.log_matching.up_to(index, term));
             model
         });
-        self.geneses.push(Genesis { source, model, members: 0, acknowledger: None });
+        self.geneses.push(Genesis { source, model, ..Genesis::default() });
         self.geneses.len() - 1
     }
 

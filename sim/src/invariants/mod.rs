@@ -71,6 +71,8 @@ pub(super) struct Watch {
     /// The first violation that did not end the run.
     pub(super) passed: Option<Violation>,
     pub(super) counts: Counts,
+    /// Emptied machines keep their flags. They found a cluster if they reach no member.
+    pub(super) is_unattended: bool,
     /// The number of snapshots that servers have installed.
     pub(super) installed: u64,
     /// Dead voters may be removed while more than this many are left.

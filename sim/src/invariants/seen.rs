@@ -59,6 +59,7 @@ situations! {
     ReturnedMachine "old machines back during a recovery",
     Remedy "remedies followed",
     Recovery "procedures that ended in one cluster",
+    Unattended "procedures left to a supervisor",
 }
 
 /// The number of times that each situation occurred.

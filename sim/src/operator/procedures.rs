@@ -22,6 +22,7 @@ impl Operator<'_> {
             Procedure::Force => self.force()?,
             Procedure::ForceByMistake => return self.force_by_mistake(),
             Procedure::RollBack => self.roll_back()?,
+            _ => unreachable!("{procedure:?} is unattended"),
         }
         self.pause(2 * STEP_US)
     }
@@ -183,7 +184,7 @@ impl Operator<'_> {
     }
 
     /// Copies a directory to another machine, to force it there.
-    fn move_data(&mut self, from: usize, to: usize) {
+    pub(super) fn move_data(&mut self, from: usize, to: usize) {
         let (image, restore) = (self.world.hosts[from].disk.copy(), self.world.hosts[from].restore);
         self.world.hosts[from].identity.into_iter().for_each(|id| self.world.watch.copies(id));
         self.stop(to);

@@ -25,8 +25,6 @@ use mokv::types::{Format, Index, NodeId};
 const SUCCESSION_US: u64 = 15_000_000;
 /// The time for which a server may wait before the operator acts on its reason, in µs.
 const PATIENCE_US: u64 = 15_000_000;
-/// The time in which the messages of stopped servers leave the network, in µs.
-const SILENCE_US: u64 = 1_000_000;
 /// The limit for all servers to serve, in µs.
 const RECOVERY_US: u64 = 120_000_000;
 /// The limit for one write, in µs.
@@ -64,7 +62,8 @@ impl Operator<'_> {
         self.end_faults()?;
         let (end_us, mut due_us) =
             (self.world.deadline_us(RECOVERY_US), self.world.deadline_us(PATIENCE_US));
-        while let Some(why) = self.unserved()? {
+        let all = Vec::from_iter(0..self.world.hosts.len());
+        while let Some(why) = self.unserved(&all)? {
             if self.world.now_us >= end_us {
                 return Err(Violation { property: Property::Remedy, detail: why });
             }
@@ -85,9 +84,9 @@ impl Operator<'_> {
         Ok(())
     }
 
-    /// Returns the state of a server that does not serve the wanted cluster.
-    fn unserved(&mut self) -> Result<Option<String>, Violation> {
-        for host in &self.world.hosts {
+    /// Returns the state of a server on these machines that does not serve the wanted cluster.
+    pub(super) fn unserved(&mut self, machines: &[usize]) -> Result<Option<String>, Violation> {
+        for host in machines.iter().map(|at| &self.world.hosts[*at]) {
             let Some(server) = host.server() else {
                 return Ok(Some(format!("{} does not run: {:?}", host.name(), host.refusal)));
             };
@@ -100,7 +99,7 @@ impl Operator<'_> {
             }
         }
         let world = &mut *self.world;
-        let asked = Vec::from_iter((0..world.hosts.len()).map(|at| {
+        let asked = Vec::from_iter(machines.iter().map(|&at| {
             let (client, value) = (world.workload.add_client(), world.workload.value());
             // A full cluster commits only deletes.
             let call = match world.plan.limits_memory() {
@@ -113,7 +112,8 @@ impl Operator<'_> {
         if !closing::all_succeed(world, asked, is_done, WRITE_US)? {
             return Ok(Some("a server is ready, and takes no write".to_owned()));
         }
-        for replica in world.hosts.iter().filter_map(Host::server).map(|it| it.service.replica()) {
+        let servers = machines.iter().filter_map(|at| world.hosts[*at].server());
+        for replica in servers.map(|it| it.service.replica()) {
             let status = replica.status();
             if status.applied.0 == world.watch.entries()
                 && !world.watch.model().is_in(replica.store())
@@ -244,13 +244,6 @@ impl Operator<'_> {
         if lacks_data && self.has_lost_majority() {
             self.world.watch.counts.add(Seen::Remedy);
             return self.restore_on(0, None);
-        }
-        if has(|it| *it == Waiting::Uninvited) {
-            let uninvited =
-                (0..reasons.len()).filter(|at| reasons[*at] == Some(Waiting::Uninvited));
-            uninvited.clone().for_each(|at| self.stop(at));
-            self.wait(SILENCE_US * self.world.plan.speeds.patience(), |_| false)?;
-            uninvited.for_each(|at| self.start(at));
         }
         if has(|it| matches!(it, Waiting::RestoredMinority { .. } | Waiting::RestoredAgain(_))) {
             self.world.watch.counts.add(Seen::Remedy);

@@ -354,7 +354,8 @@ impl World {
         let knows_few = self.plan.seed % 2 == 1 && is_first_life && !self.plan.is_managed();
         let seeds = if knows_few { FEW_SEEDS } else { self.hosts.len() };
         let is_known = |it: &&Host| !it.is_retired && it.unresolved_until_us <= self.now_us;
-        let machines = self.hosts.iter().filter(is_known);
+        let is_listed = |it: &&Host| !it.is_rehearsal && !self.hosts[host].is_rehearsal;
+        let machines = self.hosts.iter().filter(is_known).filter(is_listed);
         let mut addrs: BTreeSet<_> = machines.take(seeds).map(Host::addr).collect();
         let names = members.iter().chain(&self.hosts[host].seeds);
         let named = names.filter_map(|name| self.host_named(name));
@@ -378,7 +379,8 @@ impl World {
     fn host_named(&self, target: &str) -> Option<usize> {
         let name = target.split('.').next()?;
         let number: usize = name.strip_prefix('n')?.parse().ok()?;
-        number.checked_sub(1).filter(|at| *at < self.hosts.len())
+        let host = self.hosts.get(number.checked_sub(1)?)?;
+        (!host.is_rehearsal || host.peer_addr() == target).then_some(host.number)
     }
 
     /// Returns the machine that has an address or a name now.

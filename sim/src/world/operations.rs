@@ -162,7 +162,7 @@ impl World {
             host.lost_disks += 1;
             (host.owes_restore, host.unresolved_until_us) = (false, 0);
             // If it could bootstrap while the others are unreachable, it would create a second cluster.
-            host.may_bootstrap &= !self.watch.has_cluster();
+            host.may_bootstrap &= !self.watch.has_cluster() || self.watch.is_unattended;
             if !path.is_empty() {
                 self.watch.counts.add(Seen::EmptiedMember);
             }

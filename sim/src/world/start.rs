@@ -152,6 +152,10 @@ impl World {
                 self.report(Property::Restore, detail);
             }
             Note::Imported(..) => self.watch.counts.add(Seen::Import),
+            Note::Forced(_) if self.hosts[at].is_force_refused => {
+                let detail = format!("n{} is forced by a flag that was refused", at + 1);
+                self.report(Property::Verdict, detail);
+            }
             Note::Forced(_) => self.watch.counts.add(Seen::Force),
             Note::Adopted(_, false) => self.watch.counts.add(Seen::ReplacedCopy),
             _ => {}
@@ -170,6 +174,9 @@ impl World {
     fn is_refused(&mut self, at: usize, refusal: Refusal) {
         self.say(|| format!("n{} is refused: {refusal}", at + 1));
         self.dies(at);
+        let host = &mut self.hosts[at];
+        host.is_force_refused |=
+            self.watch.is_unattended && host.is_forced && refusal.remedy != Remedy::Retry;
         let is_expelled = self.hosts[at].identity.is_some_and(|id| self.watch.is_expelled(id));
         // The tool that has removed a member empties it.
         match refusal.remedy {

@@ -12,6 +12,9 @@ const PAUSE_US: u64 = 300_000;
 
 impl World {
     pub(super) fn tool_acts(&mut self) {
+        if self.watch.is_unattended {
+            return;
+        }
         let after_us = 1 + self.prng.below(PAUSE_US);
         self.plan_event(after_us, Event::Tool);
         let [via, subject] = [(); 2].map(|()| self.prng.below(self.hosts.len() as u64) as usize);

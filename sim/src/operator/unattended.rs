@@ -1,0 +1,262 @@
+//! Procedures that the operator begins and does not watch. Only a supervisor acts afterwards: it restarts
+//! what has exited, with unchanged flags.
+//!
+//! Each machine gets one step. The steps come in any order, seconds or minutes apart, and machines reboot
+//! between them. In some runs the last steps never come.
+//!
+//! | check | property |
+//! |---|---|
+//! | a flag that was refused never forces a cluster later (`world/start.rs`) | `Verdict` |
+//! | no server forgets a cluster whose data a machine still has (`world/start.rs`) | `OneCluster` |
+//! | without faults, no cluster is founded or forced beside one that serves | `OneCluster` |
+//! | once all machines reach each other, at most one cluster serves | `OneCluster` |
+//! | a copy of a directory never takes the place of its member | `Membership` |
+//! | after all steps, a cluster serves, and every server without other data is in it | `Completion` |
+//!
+//! A restored cluster may serve beside another: no server can know which of them is meant.
+
+use std::collections::BTreeMap;
+
+use super::{LOOK_US, Operator};
+use crate::host::Host;
+use crate::invariants::Seen;
+use crate::plan::Procedure;
+use crate::violation::{Property, Violation};
+use crate::world::{Restore, World};
+use mokv::types::{ClusterId, NodeId};
+
+/// The longest pauses between two steps, in µs. Each is equally likely.
+const GAPS_US: [u64; 8] =
+    [100_000, 1_000_000, 1_000_000, 4_000_000, 4_000_000, 12_000_000, 12_000_000, 120_000_000];
+/// The longest downtime in a reboot, in µs.
+const REBOOT_US: u64 = 15_000_000;
+/// The time after which every server that starts must have heard of a cluster that serves, in µs.
+const NOTICE_US: u64 = 8_000_000;
+/// The time in which every start has come to its verdict, in µs.
+const VERDICT_US: u64 = 12_000_000;
+/// The limit for the servers to settle once the faults have ended, in µs.
+const SETTLE_US: u64 = 60_000_000;
+
+/// The step on one machine. It ends with a start.
+#[derive(Clone, Debug)]
+enum Step {
+    /// The machine returns as it is.
+    Return,
+    Wipe,
+    Force,
+    /// Force a copy of the directory of this other machine.
+    ForceCopy(usize),
+    /// Restore with `etcdutl`, or else with `mokv`.
+    Restore(Restore, bool),
+}
+
+impl Operator<'_> {
+    pub(super) fn leave_unattended(&mut self, procedure: Procedure) -> Result<(), Violation> {
+        self.recover()?;
+        (self.world.is_fragile, self.world.watch.is_unattended) = (true, true);
+        let is_existing = procedure != Procedure::UnattendedFound && self.one_in(3);
+        for host in &mut self.world.hosts {
+            host.may_bootstrap = self.world.plan.is_founder(host.number) && !is_existing;
+        }
+        let mut steps = match procedure {
+            Procedure::Rehearsal => return self.rehearse(),
+            Procedure::UnattendedForce => self.plan_force()?,
+            Procedure::UnattendedRestore => self.plan_restore(),
+            _ => self.lose_majority().into_iter().map(|at| (at, Step::Wipe)).collect(),
+        };
+        self.prng.shuffle(&mut steps);
+        let is_completed = !self.one_in(4);
+        if !is_completed {
+            steps.truncate(1 + self.prng.below(steps.len() as u64) as usize);
+        }
+        if self.one_in(2) {
+            self.begin_faults();
+        } else {
+            self.world.workload.resume(self.world.plan.clients, self.world.now_us);
+        }
+        for (at, step) in steps {
+            self.take(at, step)?;
+            self.idle()?;
+            if self.one_in(3) {
+                self.reboot_some()?;
+            }
+        }
+        self.end_faults()?;
+        self.judge(is_completed)
+    }
+
+    /// Stops so many machines that the others elect no leader. Returns all machines.
+    fn lose_majority(&mut self) -> Vec<usize> {
+        let machines = self.machines();
+        let in_play = self.world.watch.configurations_in_play();
+        let sizes = in_play.iter().map(|it| it.voters.len().div_ceil(2));
+        let survivors = self.prng.below(sizes.min().unwrap_or(1) as u64) as usize;
+        machines[survivors..].iter().for_each(|at| self.stop(*at));
+        machines
+    }
+
+    /// Gives the flag to one, some or all members, of a cluster that is down or that works.
+    fn plan_force(&mut self) -> Result<Vec<(usize, Step)>, Violation> {
+        let machines = self.machines();
+        let some = 1 + self.prng.below(machines.len() as u64) as usize;
+        let count = [1, 1, some, machines.len()][self.prng.below(4) as usize];
+        let (forced, others) = machines.split_at(count);
+        for at in forced {
+            // An earlier procedure may have spent the flag.
+            self.stop(*at);
+            let disk = &mut self.world.hosts[*at].disk;
+            disk.paths().iter().filter(|it| it.ends_with("forced")).for_each(|it| disk.delete(it));
+            self.start(*at);
+        }
+        self.wait(SETTLE_US, |world| world.hosts.iter().all(|host| served(host).is_some()))?;
+        let mut steps = Vec::from_iter(forced.iter().map(|at| (*at, Step::Force)));
+        if self.one_in(3) {
+            return Ok(steps);
+        }
+        machines.iter().for_each(|at| self.stop(*at));
+        let returns = self.one_in(2);
+        for at in others {
+            steps.push((*at, if returns && self.one_in(2) { Step::Return } else { Step::Wipe }));
+        }
+        if count == 1 && self.one_in(4) {
+            (steps[0].1, steps[1].1) = (Step::Return, Step::ForceCopy(forced[0]));
+        }
+        Ok(steps)
+    }
+
+    /// Restores one, some or all machines, and empties the others.
+    fn plan_restore(&mut self) -> Vec<(usize, Step)> {
+        let backup = self.machines().into_iter().find_map(|at| self.world.save(at));
+        let (machines, is_etcdutl) = (self.lose_majority(), self.one_in(2));
+        let listed = if is_etcdutl { &machines[..] } else { &[] };
+        let restore = self.world.order_restore(backup.expect("the cluster serves"), listed);
+        let some = 1 + self.prng.below(machines.len() as u64) as usize;
+        let copies = if self.one_in(2) { machines.len() } else { some };
+        let step = |(place, at)| match place < copies {
+            true => (at, Step::Restore(restore.clone(), is_etcdutl)),
+            false => (at, Step::Wipe),
+        };
+        self.machines().into_iter().enumerate().map(step).collect()
+    }
+
+    fn take(&mut self, at: usize, step: Step) -> Result<(), Violation> {
+        self.stop(at);
+        match step {
+            Step::Return => {}
+            Step::Wipe => self.empty(at),
+            Step::Force => self.world.hosts[at].is_forced = true,
+            Step::ForceCopy(from) => {
+                self.move_data(from, at);
+                self.world.hosts[at].is_forced = true;
+            }
+            Step::Restore(restore, true) => self.world.restore_as_etcdutl(at, &restore),
+            Step::Restore(restore, false) => self.use_mokv(at, &restore)?,
+        }
+        self.start(at);
+        Ok(())
+    }
+
+    /// Cuts the power of some or all running machines, which return one by one.
+    fn reboot_some(&mut self) -> Result<(), Violation> {
+        let (mut machines, are_all) = (self.machines(), self.one_in(3));
+        machines.retain(|at| !self.world.kept_down.contains(at) && (are_all || self.one_in(2)));
+        for at in machines {
+            self.world.lose_power(at);
+            self.world.start_in(at, self.prng.below(REBOOT_US));
+        }
+        self.idle()
+    }
+
+    /// Lets some time pass.
+    fn idle(&mut self) -> Result<(), Violation> {
+        let most_us = GAPS_US[self.prng.below(GAPS_US.len() as u64) as usize];
+        let end_us = self.world.now_us + self.prng.below(most_us);
+        while self.world.now_us < end_us {
+            let newest = self.newest;
+            self.wait(LOOK_US, |_| false)?;
+            let world = &*self.world;
+            let known_us = |host: &Host| self.known_us.get(&(host.number, host.life)).copied();
+            let serving = world.hosts.iter().filter(|host| served(host).is_some());
+            let since = |it| known_us(it).unwrap_or(world.deadline_us(NOTICE_US));
+            self.known_us = serving.map(|host| ((host.number, host.life), since(host))).collect();
+            let is_known = self.known_us.values().any(|at_us| *at_us <= world.now_us);
+            if self.newest != newest && is_known && self.nemesis.is_none() {
+                let detail = "a cluster begins beside one that serves".to_owned();
+                return Err(Violation { property: Property::OneCluster, detail });
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until the servers have settled, and checks the result.
+    fn judge(&mut self, is_completed: bool) -> Result<(), Violation> {
+        self.wait(VERDICT_US, |_| false)?;
+        let end_us = self.world.deadline_us(SETTLE_US);
+        while let Some(violation) = self.unsettled(is_completed)? {
+            if self.world.now_us >= end_us {
+                return Err(violation);
+            }
+            self.wait(2 * LOOK_US, |_| false)?;
+        }
+        self.world.watch.counts.add(Seen::Unattended);
+        Ok(())
+    }
+
+    fn unsettled(&mut self, is_completed: bool) -> Result<Option<Violation>, Violation> {
+        let World { hosts, watch, .. } = &mut *self.world;
+        let clusters = BTreeMap::from_iter(hosts.iter().filter_map(served));
+        let restored = clusters.values().filter(|id| watch.is_of_last_restore(**id)).count();
+        if restored.max(clusters.len() - restored) > 1 {
+            let detail = format!("{:?} serve, and reach each other", clusters.keys());
+            return Ok(Some(Violation { property: Property::OneCluster, detail }));
+        } else if !is_completed || clusters.len() > 1 {
+            return Ok(None);
+        }
+        let blocked = |detail| Some(Violation { property: Property::Completion, detail });
+        let Some((&cluster, &id)) = clusters.first_key_value() else {
+            return Ok(blocked("no cluster serves".to_owned()));
+        };
+        self.wanted = watch.genesis_for(id);
+        watch.follow(self.wanted);
+        let has_other = |host: &Host| host.holding().is_some_and(|it| it.cluster != cluster);
+        // An empty server cannot choose between two clusters that answer it.
+        let is_ambiguous = hosts.iter().any(|host| has_other(host) && host.server().is_some());
+        let is_due = |host: &&Host| match host.holding() {
+            Some(held) => held.cluster == cluster && host.refusal.is_none(),
+            None => !is_ambiguous,
+        };
+        let due = Vec::from_iter(hosts.iter().filter(is_due).map(|host| host.number));
+        Ok(self.unserved(&due)?.and_then(blocked))
+    }
+
+    /// Stops a member, and runs a copy of its directory at another address, with only itself in its list.
+    fn rehearse(&mut self) -> Result<(), Violation> {
+        // Under mökv's flags, that is how a member moves.
+        if !self.world.plan.is_managed() {
+            return Ok(());
+        }
+        let at = self.machines()[0];
+        self.stop(at);
+        self.world.hosts[at].is_rehearsal = true;
+        self.start(at);
+        let addr = self.world.hosts[at].peer_addr();
+        let is_listed = |world: &World| {
+            let in_play = world.watch.configurations_in_play();
+            in_play.iter().any(|it| it.members.values().any(|member| member.peer_addr == addr))
+        };
+        if self.wait(VERDICT_US, is_listed)? {
+            let detail = format!("the copy at {addr} takes the place of its member");
+            return Err(Violation { property: Property::Membership, detail });
+        }
+        self.stop(at);
+        self.world.hosts[at].is_rehearsal = false;
+        self.start(at);
+        self.judge(true)
+    }
+}
+
+/// Returns the cluster and the id of a server that serves.
+fn served(host: &Host) -> Option<(ClusterId, NodeId)> {
+    let server = host.server().filter(|it| it.service.replica().is_serving())?;
+    Some((server.cluster()?, server.id))
+}
