@@ -61,6 +61,8 @@ pub(super) struct Host {
     pub(super) is_rehearsal: bool,
     /// The reason why its last start was refused, until its directory changes or a replica runs.
     pub(super) refusal: Option<Refusal>,
+    /// Its answer to other servers from the decision on a force until its replica runs.
+    pub(super) announcement: Option<Bytes>,
     /// The seeds that its start has found.
     pub(super) seeds: Vec<String>,
     /// The genesis of the last restore on this machine.
@@ -149,6 +151,7 @@ impl Host {
             is_force_refused: false,
             is_rehearsal: false,
             refusal: None,
+            announcement: None,
             seeds: Vec::new(),
             restore: None,
             owes_restore: false,
@@ -231,6 +234,7 @@ impl Host {
     pub(super) fn end(&mut self) {
         self.process = Process::Down;
         self.life += 1;
+        self.announcement = None;
         self.is_turn_planned = false;
         self.timer_at_us = u64::MAX;
         self.busy_until_us = 0;
@@ -259,6 +263,7 @@ impl Host {
             addr: self.own_addr(),
             has_others: has_others || plan.expected() > 1,
             is_forced: self.is_forced,
+            confirms_moves: plan.is_managed(),
             heal_timeout_ms: HEAL_TIMEOUT_MS,
             damage,
             segment_bytes: plan.segment_bytes,
@@ -360,6 +365,7 @@ impl Host {
                 is_managed: plan.is_managed(),
             },
             is_former_member: launch.is_former_member,
+            is_force_spent: self.is_forced,
             is_healing: launch.is_healing,
             restored: launch.restored.clone(),
             check_interval_ms: plan.check_interval_ms,
@@ -373,6 +379,7 @@ impl Host {
             membership: replica::MembershipPolicy {
                 dead_after_ms: plan.dead_after_ms,
                 min_voters: MIN_VOTERS,
+                confirms_moves: plan.is_managed(),
             },
             max_memory_bytes: self.max_memory_bytes.unwrap_or(plan.max_memory_bytes),
             quota_bytes: self.quota_bytes,

@@ -46,7 +46,7 @@ use super::workload::{self, RequestId, Workload};
 use crate::history::Return;
 use mokv::prng::Prng;
 use mokv::raft::RoleName;
-use mokv::types::NodeId;
+use mokv::types::{NodeId, Standing};
 
 /// The interval at which a hung disk is checked, in µs.
 const HUNG_LOOK_US: u64 = 20_000;
@@ -317,6 +317,10 @@ impl World {
             Process::Asking(_) => self.tell_asking(host, input),
             Process::Starting(_) => match input {
                 Input::Written(..) => self.start_goes_on(host),
+                Input::PushPull { origin, bytes, .. } => {
+                    let reply = self.hosts[host].announcement.clone();
+                    self.push_pull_reply(host, origin, reply.filter(|_| Standing::is_in(&bytes)));
+                }
                 other => self.refuse(host, other),
             },
             Process::Running(server) => {

@@ -135,7 +135,7 @@ pub enum Ending {
         /// No server may start in its directory again.
         is_final: bool,
     },
-    /// A forced cluster has replaced its own. The text is for the operator.
+    /// Another cluster has replaced its own. The text is for the operator.
     Superseded(String),
     /// It is restored, and knows its cluster now. Its process starts again.
     Founded {
@@ -146,8 +146,9 @@ pub enum Ending {
         /// The address of a member.
         seed: Option<String>,
     },
-    /// It has no entry, snapshot or vote, and gives its cluster up. Its process starts again.
-    Blank,
+    /// It has no entry, snapshot or vote, and gives its cluster up. Its process starts again as a new server,
+    /// of this cluster if there is one.
+    Blank(Option<ClusterId>),
 }
 
 /// A queue of writes. They are executed one after another.
@@ -271,6 +272,8 @@ pub enum Event {
     SendsAway(Option<Unready>),
     /// This server has no leader, and has reached no majority for long. These voters are missing.
     NoMajority(Vec<String>),
+    /// The usual advice for that leaves this out.
+    Caveat(&'static str),
     /// The disk has become slow, and a durable write took this many ms; or it is fast again.
     SlowDisk(Option<u64>),
     /// The link of this peer has become slow, and took this many ms; or all are fast again.

@@ -22,13 +22,15 @@ pub enum Bootstrap {
 /// The most members of a cluster, with learners and reservations.
 pub const MAX_MEMBERS: usize = 32;
 
-/// The rules for removing dead members.
+/// The rules for removing and moving members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MembershipPolicy {
     /// A member that is dead, and silent towards the leader, for this long is removed; 0: never.
     pub dead_after_ms: u64,
     /// Without force, a voter is removed only if at least this many remain.
     pub min_voters: usize,
+    /// A member's directory at an unlisted address may be a copy, so it takes no step towards the members.
+    pub confirms_moves: bool,
 }
 
 /// The settings of a replica.
@@ -40,7 +42,7 @@ pub struct Config {
     pub gossip: gossip::Config,
     /// Whether to create a cluster if no seed has one.
     pub bootstrap: Bootstrap,
-    /// The other servers of [`Bootstrap::Majority`], as reservations without an id.
+    /// The other listed servers, as reservations without an id.
     pub listed: Vec<Seat>,
     /// The URLs of this server, and whether a tool manages it.
     pub profile: Profile,
@@ -48,6 +50,8 @@ pub struct Config {
     pub is_former_member: bool,
     /// The data directory holds the damaged files of an earlier server, until [`Healed`](super::Action::Healed).
     pub is_healing: bool,
+    /// `force-new-cluster` is set, and has had its verdict.
+    pub is_force_spent: bool,
     /// The data is a restored copy, which belongs to no cluster yet.
     pub restored: Option<Restored>,
     /// The interval at which files are verified and stores are compared; 0: only when needed.
@@ -136,8 +140,6 @@ pub struct Restored {
     pub listed: usize,
     /// The peer addresses of the others of these.
     pub others: Vec<String>,
-    /// The candidate that release 0.3.0 has chosen, and the checksum of its name.
-    pub pledge: Option<(u64, u64)>,
     /// `force-new-cluster` is set, so it needs no majority.
     #[serde(skip)]
     pub is_forced: bool,

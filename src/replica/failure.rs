@@ -10,6 +10,20 @@ pub const LOST_MAJORITY_REMEDY: &str = "start the missing members, or repair the
     are lost for good, recover with --force-new-cluster (\"Recover from a lost majority\" in \
     docs/backup.md)";
 
+/// The advice for a server whose `force-new-cluster` has acted, or was refused.
+pub const SPENT_FORCE_REMEDY: &str = "force-new-cluster is spent, and is ignored; to use it again, \
+    first start this server once without it, or delete its file `forced`";
+
+/// The advice for a server that may be a copy.
+pub const DISPLACED_REMEDY: &str = "it has a new address, and contacts only its seeds until a \
+    member dials it; if it has moved, run `etcdctl member update`, or set MOKV_CONFIRM_MOVES=false";
+
+/// The advice for a member whose cluster was replaced.
+pub(crate) const SUPERSEDED_REMEDY: &str = "To join the new cluster, move this member's data \
+    directory aside and start it with an empty one; under etcd's flags, run `etcdctl member add` \
+    first. If that cluster is a mistake, stop all its members, run `mokv resume --data-dir DIR` here, \
+    and start this member again";
+
 /// The reason why a request failed. The metrics have its name in snake case. Peers send its number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr, VariantArray, strum::FromRepr)]
 #[strum(serialize_all = "snake_case")]

@@ -35,8 +35,6 @@ pub enum Input {
     PeerLinked(NodeId, Format),
     /// A member of this cluster has dialed this server, so its configuration has this server's id.
     NamedBy(ClusterId),
-    /// The server at an address has refused a push-pull, because it belongs to this other cluster.
-    OtherCluster(String, NodeId, ClusterId),
     /// A gossip packet has come from an address.
     Packet(String, Bytes),
     /// The reply to [`Action::PushPull`](super::Action::PushPull), or `None` if it failed.

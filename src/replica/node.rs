@@ -67,6 +67,8 @@ pub struct Replica<R> {
     raft: Raft,
     gossip: Gossip,
     membership: Membership,
+    /// It has started at an address that its log does not list for it, so it may be a copy.
+    is_displaced: bool,
     seating: Seating,
     succession: Succession,
     departures: Departures,
@@ -99,6 +101,8 @@ impl<R> Replica<R> {
         let replica = Replica {
             id,
             membership: Membership::new(&config, &storage, &raft, now_ms),
+            is_displaced: config.membership.confirms_moves
+                && raft.configuration().has_elsewhere(id, &config.gossip.identity.peer_addr),
             succession: Succession::new(id, &mut raft),
             raft,
             gossip: Gossip::new(config.to_gossip(), now_ms),
@@ -241,8 +245,9 @@ impl<R> Replica<R> {
             self.gossip.push_pull_failed(now_ms);
             return self.membership.answered(&from, None, now_ms);
         };
-        if let answer @ Some(_) = Standing::from_bytes(&bytes) {
-            return self.membership.answered(&from, answer, now_ms);
+        if let Some(answer) = Standing::from_bytes(&bytes) {
+            self.compare_clusters(&answer);
+            return self.membership.answered(&from, Some(answer), now_ms);
         }
         match self.gossip.push_pull_reply(&bytes, now_ms) {
             Ok((node, cluster)) => self.membership.gossiped(&from, node, cluster),

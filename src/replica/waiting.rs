@@ -5,12 +5,8 @@
 pub enum Waiting {
     /// Its seeds belong to several clusters. Name only members of one.
     SeveralClusters,
-    /// A cluster contacts it that none of its seeds belongs to. Correct the addresses, and restart all such
-    /// servers together: they tell each other of that cluster.
+    /// A cluster contacts it that none of its seeds belongs to. Correct the addresses, or stop that cluster.
     Uninvited,
-    /// The only servers with a cluster that answer it have none of its data. Start a member that has the
-    /// data, or recover the cluster.
-    NoData,
     /// Its data directory has belonged to a cluster. Start a member that is its seed, or empty the directory.
     FormerMember,
     /// Its settings let it found no cluster. Start a member that is its seed, or change the settings.
@@ -28,9 +24,6 @@ pub enum Waiting {
     Namesakes(String),
     /// The server with this name runs an earlier release. Upgrade it.
     EarlierRelease(String),
-    /// Under release 0.3.0 it has pledged itself to a server that does not answer. Start that server, or empty
-    /// this one's directory.
-    Pledged,
     /// The servers with these names may have founded a cluster with it. Start them, or empty the directories of
     /// all founders.
     AbsentFounders(Vec<String>),
@@ -38,6 +31,8 @@ pub enum Waiting {
     BesideRestored(String),
     /// It is restored, and the server with this name has another backup. Restore the same one on both, or stop one.
     OtherBackup(String),
+    /// It is restored, and the server with this name was restored for other members. Give both the same list.
+    OtherList(String),
     /// It is restored, and the cluster of the server with this name has begun with the same backup and with this
     /// server's name. Restore or empty its members too, or empty this server's directory.
     RestoredAgain(String),

@@ -55,6 +55,7 @@ pub(super) fn record(event: &Event, flags: &FlagNames) {
         Event::HistoryDropped(before) => record_dropped_history(*before),
         Event::SendsAway(reason) => record_serving(*reason),
         Event::NoMajority(missing) => record_lost_majority(missing),
+        Event::Caveat(text) => warn!("on this server: {text}"),
         Event::SlowDisk(took_ms) => record_disk(*took_ms),
         Event::SlowLink(link) => record_link(*link),
         Event::ClockSkew(peer, ahead_ms) => record_clock(peer, *ahead_ms),
@@ -234,12 +235,7 @@ fn waiting_advice(waiting: &Waiting, flags: &FlagNames) -> String {
         }
         Waiting::Uninvited => format!(
             "members of a cluster contact this server, but none of {seeds} belongs to it. One address now \
-             belongs to another server: correct it, here or on those members, unless they are gone. Then stop all \
-             servers that report this, since they tell each other of that cluster, and start them again"
-        ),
-        Waiting::NoData => format!(
-            "the servers in {seeds} have a cluster, but none of its data; start a member that has the data, or \
-             restore a backup"
+             belongs to another server: correct it, here or on those members, or stop them"
         ),
         Waiting::FormerMember => format!(
             "the data directory has belonged to a cluster, so this server creates no other. To join again, \
@@ -258,8 +254,6 @@ fn waiting_advice(waiting: &Waiting, flags: &FlagNames) -> String {
         Waiting::EarlierRelease(other) => {
             format!("{other:?} runs an earlier release; found a cluster with one release on all servers")
         }
-        Waiting::Pledged => "under an earlier release, this server has agreed to a cluster of a server that does not \
-            answer; start that server, or begin again with a new --data-dir".to_owned(),
         Waiting::AbsentFounders(names) => format!(
             "a cluster may have been founded with {names:?}; start them, or begin again with a new --data-dir on \
              all servers"
@@ -271,6 +265,10 @@ fn waiting_advice(waiting: &Waiting, flags: &FlagNames) -> String {
         Waiting::OtherBackup(other) => {
             format!("{other:?} has the data of another backup; restore the same one on all, or stop that server")
         }
+        Waiting::OtherList(other) => format!(
+            "{other:?} was restored for other members; restore and start all with the same list in \
+             --initial-cluster, or stop that server"
+        ),
         Waiting::RestoredAgain(other) => format!(
             "{other:?} is in the cluster of an earlier restore of this backup. To replace that cluster, stop its \
              members, and restore or empty them; to join it, give this server an empty --data-dir"

@@ -36,7 +36,7 @@ use std::error::Error;
 use std::fmt::Display;
 use std::sync::Arc;
 
-pub use crate::replica::LOST_MAJORITY_REMEDY;
+pub use crate::replica::{DISPLACED_REMEDY, LOST_MAJORITY_REMEDY, SPENT_FORCE_REMEDY};
 pub use crate::rpc::Scheme;
 pub use crate::rpc::client::Services;
 pub use crate::rpc::tls::{NamedFile, PeerRule, TlsConfig, certificates, pem, server_verifier};
@@ -60,6 +60,7 @@ pub(crate) use {
 use crate::replica::startup;
 use crate::rpc::client::{PortConfig, Totals};
 use crate::service::{Limits, TxnLimits};
+use crate::storage::SEGMENT_BYTES;
 use executor::Common;
 use host::{open_files, signals};
 use metrics::Metrics;
@@ -135,7 +136,8 @@ pub fn run(mut settings: Settings) -> Result<(), ServeError> {
     let result =
         executor::run_all(&settings, preflight::usable_io(settings.io, &checks), &common, plan);
     if let Some(ending) = shared.ending.get()
-        && let Some(archive) = startup::end(&mut files, home, node, ending).map_err(cannot_open)?
+        && let Some(archive) =
+            startup::end(&mut files, home, node, ending, SEGMENT_BYTES).map_err(cannot_open)?
     {
         tracing::info!(archive = %files.path(&archive).display(), "set this server's data aside");
     }

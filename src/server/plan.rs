@@ -6,7 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustix::rand::{GetRandomFlags, getrandom};
 
-use super::data_dir::{self, Damage, Lock, StdFiles};
+use super::data_dir::{self, Announcer, Damage, Lock, StdFiles};
 use super::disk::StdDisk;
 use super::host::machine;
 use super::shared::{Phase, Shared};
@@ -40,6 +40,8 @@ pub(super) struct Plan {
     pub(super) recovered: raft::Recovered,
     pub(super) seeds: Vec<String>,
     pub(super) peers: PeerConfig,
+    /// Has the peer port of a forced server, until its data is loaded.
+    pub(super) announcer: Option<Announcer>,
 }
 
 /// Locks the data directory, and waits for the writes of a process that was just killed there. Returns `None`
@@ -68,11 +70,12 @@ pub(super) fn prepare(
     let tunnel_from = settings.network.tunnels_gossip.then(|| (settings.bind_addr.clone(), addr));
     let mut peers =
         PeerConfig { listeners, node: startup.asker(), seed: random_u64(), tls, tunnel_from };
-    let launch = data_dir::start(startup, &settings, &peers, shared).inspect_err(|error| {
-        if let Some(Refusal { remedy: Remedy::Salvage(_), .. }) = error.downcast_ref() {
-            damage.inspect(|damage| damage.stop());
-        }
-    })?;
+    let (launch, announcer) =
+        data_dir::start(startup, &settings, &peers, shared).inspect_err(|error| {
+            if let Some(Refusal { remedy: Remedy::Salvage(_), .. }) = error.downcast_ref() {
+                damage.inspect(|damage| damage.stop());
+            }
+        })?;
     peers.node = launch.storage.identity().node;
     if let Some(moved) = moved_to(&launch.recovered, peers.node, &profile(&settings)) {
         tracing::info!(addr = moved, "advertising the address that `member update` has set");
@@ -83,9 +86,14 @@ pub(super) fn prepare(
     if let Err(error) = files.keep_downgrade_open() {
         tracing::warn!(%error, "cannot touch `identity`; do that before a downgrade to 0.3.0");
     }
+    if launch.home == Home::Member
+        && let Err(error) = files.guard_wal_dir()
+    {
+        tracing::warn!(%error, "cannot keep etcd from starting with this --wal-dir");
+    }
     let Launch { home, storage, first_ops, recovered, seeds, .. } = launch;
     let seeds = [settings.start_join_addrs, seeds].concat();
-    Ok(Plan { files, home, storage, first_ops, config, recovered, seeds, peers })
+    Ok(Plan { files, home, storage, first_ops, config, recovered, seeds, peers, announcer })
 }
 
 /// Returns the address that a tool has given this member, unless its settings have changed since.
@@ -147,6 +155,8 @@ fn config(settings: &Settings, launch: &Launch, addr: SocketAddr) -> replica::Co
         listed: settings.listed.iter().map(seat).collect(),
         profile: profile(settings),
         is_former_member: launch.is_former_member,
+        is_force_spent: settings.force_new_cluster
+            && !launch.restored.as_ref().is_some_and(|it| it.is_forced),
         is_healing: launch.is_healing,
         restored: launch.restored.clone(),
         check_interval_ms: settings.corrupt_check_ms,
@@ -155,6 +165,7 @@ fn config(settings: &Settings, launch: &Launch, addr: SocketAddr) -> replica::Co
         membership: replica::MembershipPolicy {
             dead_after_ms: settings.dead_server_timeout_ms,
             min_voters: settings.min_voters,
+            confirms_moves: settings.confirm_moves,
         },
         max_memory_bytes,
         quota_bytes: Some(settings.quota_bytes).filter(|bytes| *bytes > 0),

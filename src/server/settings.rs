@@ -123,6 +123,8 @@ pub struct Settings {
     pub is_managed: bool,
     /// Makes the data of this member that of a new cluster, without the other members.
     pub force_new_cluster: bool,
+    /// A data directory at a new address contacts only its seeds, until a member dials it.
+    pub confirm_moves: bool,
     /// The user's flags. Only etcd's flags change it.
     pub flag_names: FlagNames,
     /// The time after which a dead member is removed, in milliseconds; 0 disables removal.
@@ -217,6 +219,7 @@ impl Default for Settings {
             listed: Vec::new(),
             is_managed: false,
             force_new_cluster: false,
+            confirm_moves: false,
             flag_names: FlagNames::default(),
             dead_server_timeout_ms: 600_000,
             min_voters: 3,

@@ -21,6 +21,8 @@ pub(super) fn status(
         slow_peer.and_then(|id| cx.replica.servers().into_iter().find(|it| it.id == id));
     let skews = cx.replica.clock_skews().filter(|(.., ms)| ms.unsigned_abs() >= MAX_SKEW_MS);
     let skew = skews.max_by_key(|(.., ms)| ms.unsigned_abs());
+    // Released clients match the end of the reason.
+    let caveat = cx.replica.caveat().map(|text| format!("{text}; ")).unwrap_or_default();
     let former_members = cx.replica.former_members(cx.now_ms);
     Ok(Box::new(v1::StatusResponse {
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -43,7 +45,11 @@ pub(super) fn status(
         clock_skew_ms: skew.map_or(0, |(.., ms)| ms),
         clock_skew_peer: skew.map(|(_, name, _)| name.to_owned()).unwrap_or_default(),
         settle_ms: cx.replica.timing().settle_ms(),
-        unready: cx.shared.unready(cx.replica).map(|it| it.to_string()).unwrap_or_default(),
+        unready: cx
+            .shared
+            .unready(cx.replica)
+            .map(|it| format!("{caveat}{it}"))
+            .unwrap_or_default(),
         alarms: alarm_names(cx.replica.alarms(), cx.replica.is_corrupt()),
         former_members: former_members.map(|(id, host)| format!("{id} at {host}")).collect(),
         store_format: cx.replica.stored_format().0.into(),

@@ -12,9 +12,6 @@
 //!
 //! The file counts only while the identity has a promise and the same node. So release 0.3.0, which
 //! ignores it, may run in between.
-//!
-//! That release reads the promise as its pledge. A pledge that it wrote keeps a server out of all
-//! ballots until its candidate answers.
 
 use bytes::{Buf, BufMut};
 
@@ -22,7 +19,7 @@ use super::Storage;
 use super::identity::Promise;
 use super::op::{BlockWrite, Disk, DiskOp, FileName};
 use super::recovery::{Damage, RecoveryError};
-use crate::types::{Acceptor, NodeId, Pledge};
+use crate::types::{Acceptor, NodeId};
 
 const FILE: FileName = FileName::Founding;
 /// The most bytes that are read. No push-pull carries more.
@@ -35,10 +32,10 @@ impl Storage {
         &self.acceptor
     }
 
-    /// Returns the pledge that release 0.3.0 has stored, if no ballot has replaced it.
+    /// Returns whether release 0.3.0 has stored a pledge, which no ballot has replaced. It has no effect.
     #[must_use]
-    pub fn pledge(&self) -> Option<Pledge> {
-        if let Some(Promise::Pledge(pledge)) = self.promise { Some(pledge) } else { None }
+    pub fn has_pledge(&self) -> bool {
+        matches!(self.promise, Some(Promise::Pledge(_)))
     }
 
     /// Replaces the state. A crash may keep the new promise without the new entry.

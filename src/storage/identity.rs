@@ -2,12 +2,12 @@
 //!
 //! The payload is the node id, then the cluster id or 0, both u64 little-endian. An id is never
 //! zero, so 0 means that the server has not joined a cluster yet. Until it has, two numbers may follow:
-//! a candidate's id, and the round of its ballot with the highest bit set. Release 0.3.0 wrote a [`Pledge`]
+//! a candidate's id, and the round of its ballot with the highest bit set. Release 0.3.0 wrote a pledge
 //! there, and takes a ballot for one.
 
 use super::dual_record::RecordKind;
 use super::op::FileName;
-use crate::types::{Ballot, ClusterId, NodeId, Pledge};
+use crate::types::{Ballot, ClusterId, NodeId};
 
 /// Marks the round of a ballot. The checksum in a pledge has 32 bits.
 const BALLOT_BIT: u64 = 1 << 63;
@@ -16,7 +16,8 @@ const BALLOT_BIT: u64 = 1 << 63;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Promise {
     Ballot(Ballot),
-    Pledge(Pledge),
+    /// It is kept as it was stored, and binds no server.
+    Pledge([u64; 2]),
 }
 
 /// The ids of a server and its cluster.
@@ -54,7 +55,7 @@ impl Identity {
     pub(super) fn encode_with(&self, promise: Option<Promise>) -> Vec<u8> {
         let numbers = promise.into_iter().flat_map(|promise| match promise {
             Promise::Ballot(ballot) => [ballot.node, BALLOT_BIT | u64::from(ballot.round)],
-            Promise::Pledge(pledge) => [pledge.node.0, pledge.name],
+            Promise::Pledge(numbers) => numbers,
         });
         self.encode().into_iter().chain(numbers.flat_map(u64::to_le_bytes)).collect()
     }
@@ -63,7 +64,7 @@ impl Identity {
         let number = |at: usize| Some(u64::from_le_bytes(*payload.get(at..)?.first_chunk()?));
         let (node, second) = (number(16)?, number(24)?);
         Some(match second & BALLOT_BIT {
-            0 => Promise::Pledge(Pledge { node: NodeId(node), name: second }),
+            0 => Promise::Pledge([node, second]),
             _ => Promise::Ballot(Ballot { round: second as u32, node }),
         })
     }
@@ -84,7 +85,7 @@ mod tests {
     #[test]
     fn a_ballot_is_told_from_a_pledge_of_the_previous_release() {
         let identity = Identity { node: NodeId(3), cluster: None };
-        let pledge = Promise::Pledge(Pledge { node: NodeId(4), name: u32::MAX.into() });
+        let pledge = Promise::Pledge([4, u32::MAX.into()]);
         for promise in [None, Some(pledge), Some(Promise::Ballot(Ballot { round: 9, node: 4 }))] {
             let payload = identity.encode_with(promise);
             assert_eq!(Identity::decode(&payload), Some(identity));

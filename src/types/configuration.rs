@@ -89,6 +89,20 @@ const OUTGOING: u8 = 2;
 const LEARNER: u8 = 4;
 
 impl Configuration {
+    /// Returns whether a member or a reservation has this address for peers.
+    #[must_use]
+    pub fn lists(&self, addr: &str) -> bool {
+        self.members.values().any(|member| member.peer_addr == addr)
+            || self.roster.seats.iter().any(|seat| seat.is_at(addr))
+    }
+
+    /// Returns whether `id` is a member, and has only other addresses than `addr`.
+    #[must_use]
+    pub fn has_elsewhere(&self, id: NodeId, addr: &str) -> bool {
+        self.members.get(&id).is_some_and(|member| member.peer_addr != addr)
+            && !self.roster.seat_of(id).is_some_and(|seat| seat.is_at(addr))
+    }
+
     /// Returns true during a change of voters.
     #[must_use]
     pub fn is_joint(&self) -> bool {

@@ -4,20 +4,11 @@
 use bytes::Bytes;
 use prost::Message;
 
-use super::{Configuration, Member, NodeId, Predecessor};
+use super::{Configuration, Member, Predecessor};
 
 /// Tells these messages from the gossip that shares their connections. Servers before release 0.3.0
 /// close the connection.
 const PREFIX: &[u8] = b"mokv-found";
-
-/// A promise that a server of release 0.3.0 has stored: it helps only this candidate to create a cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Pledge {
-    /// The candidate.
-    pub node: NodeId,
-    /// The checksum of its name, by which its successor is known if it loses its disk.
-    pub name: u64,
-}
 
 /// One attempt to choose a first entry. The default precedes all attempts.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
@@ -75,7 +66,7 @@ pub struct Acceptor {
     pub entry: Option<FirstEntry>,
 }
 
-/// The state of a server, as a question or as the answer to one. Release 0.3.0 also uses the fields 4, 8
+/// The state of a server, as a question or as the answer to one. Release 0.3.0 also uses the fields 4, 8, 9
 /// and 11.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Standing {
@@ -97,9 +88,6 @@ pub struct Standing {
     /// That cluster has a leader.
     #[prost(bool, tag = "7")]
     pub has_leader: bool,
-    /// It runs release 0.3.0, and asks for pledges.
-    #[prost(bool, tag = "9")]
-    pub wants_pledges: bool,
     /// All its seeds answer it.
     #[prost(bool, tag = "10")]
     pub sees_all: bool,
@@ -130,17 +118,19 @@ pub struct Standing {
     /// In an answer: its cluster has another server with the name of the asker.
     #[prost(bool, tag = "20")]
     pub has_namesake: bool,
-    /// The log from which it is about to force a cluster.
+    /// The log from which it is about to force a cluster. In an answer, also the log of the asker's cluster from
+    /// which its own was forced.
     #[prost(message, optional, tag = "21")]
     pub forces: Option<Predecessor>,
-}
-
-impl Pledge {
-    /// Returns whether `server` has the candidate's name.
-    #[must_use]
-    pub fn names(&self, server: &Standing) -> bool {
-        self.name == u64::from(crc32fast::hash(server.name.as_bytes()))
-    }
+    /// The number of voters in its cluster.
+    #[prost(uint32, tag = "22")]
+    pub voters: u32,
+    /// In an answer: its seeds or its members have the address that the asker advertises.
+    #[prost(bool, tag = "23")]
+    pub lists_asker: bool,
+    /// The names of the members that it was restored for, if it has a list.
+    #[prost(string, repeated, tag = "24")]
+    pub list: Vec<String>,
 }
 
 impl FirstEntry {
@@ -189,6 +179,18 @@ impl Standing {
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
         [PREFIX, &self.encode_to_vec()].concat().into()
+    }
+
+    /// Returns whether a push-pull has such a message. Servers of any two clusters may exchange it.
+    #[must_use]
+    pub fn is_in(bytes: &[u8]) -> bool {
+        bytes.starts_with(PREFIX)
+    }
+
+    /// Returns the order of clusters that serve side by side. The greatest goes on.
+    #[must_use]
+    pub fn rank(&self) -> (u32, u64) {
+        (self.voters, self.cluster)
     }
 
     /// Decodes the body of a push-pull. Returns `None` if it is anything else.

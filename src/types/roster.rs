@@ -264,6 +264,12 @@ impl Roster {
 }
 
 impl Seat {
+    /// Returns whether the member list or the node's settings have this address.
+    #[must_use]
+    pub fn is_at(&self, addr: &str) -> bool {
+        addresses(&self.peer_urls).chain(addresses(&self.advertised)).any(|it| it == addr)
+    }
+
     /// Returns the address of the seat if a tool has given it none of the node's own.
     #[must_use]
     pub fn moved_to(&self) -> Option<String> {

@@ -5,6 +5,7 @@ use std::process::Command;
 
 use serde_json::json;
 
+use crate::cli;
 use crate::cluster::READY_LIMIT;
 use crate::etcd_flags::until_logged;
 use crate::poll::{self, ensure};
@@ -34,7 +35,9 @@ async fn a_restore_on_every_member_gives_one_cluster_however_late_they_start() {
     for name in "abc".chars() {
         restore(&mut site, name, if name == 'b' { "other.db" } else { "etcd.db" }, "").await;
     }
-    "ab".chars().for_each(|name| site.start(name, "abc", ""));
+    site.start('a', "abc", "--initial-cluster-state existing");
+    until_logged(&site.servers[&'a'], "waiting for a majority").await;
+    site.start('b', "abc", "");
     until_logged(&site.servers[&'a'], "the data of another backup").await;
     restore(&mut site, 'b', "etcd.db", "").await;
     site.start('b', "abc", "");
@@ -74,9 +77,9 @@ async fn what_etcdutl_has_restored_is_taken_over_by_a_majority_and_stays() {
     site.put('a', "kept", "changed");
     "abc".chars().for_each(|name| site.start(name, "abc", ""));
     site.until_ready("abc").await;
-    assert!(
-        site.get('a', "kept", 0) == "changed" && fs::read(&database).expect("it stays") == before
-    );
+    assert_eq!(site.get('a', "kept", 0), "changed");
+    let outdated = fs::read(database.with_extension("outdated")).expect("it stays");
+    assert!(outdated == before && !database.exists(), "no backup script finds it");
 
     // An operator of etcd replaces only `member`.
     site.servers.clear();
@@ -99,6 +102,7 @@ async fn a_restore_with_its_log_elsewhere_is_taken_over_once() {
         site.start(name, "abc", &format!("--wal-dir {name}.wal"));
     }
     site.until_ready("ab").await;
+    assert!(site.machine.path().join("a.wal/ffffffffffffffff-0000000000000000.wal").exists());
     site.put('a', "kept", "changed");
     "ab".chars().for_each(|name| site.start(name, "abc", ""));
     site.until_ready("ab").await;
@@ -143,9 +147,13 @@ async fn a_new_cluster_is_forced_once_and_never_beside_a_working_one() {
     let former = cluster_id(&site, 'a');
     site.start('a', "a", FORCE);
     let (code, log) = site.until_exit('a').await;
-    assert!(code == Some(1) && log.contains("has a leader"), "{log}");
+    assert!(code == Some(1) && log.contains("has a leader") && log.contains("is spent"), "{log}");
 
     site.servers.clear();
+    site.start('a', "a", FORCE);
+    until_logged(&site.servers[&'a'], "on this server: force-new-cluster is spent").await;
+    cli::at(&site.addr('a'), "status").await.says(1, "force-new-cluster is spent");
+    fs::remove_file(site.home('a').join("forced")).expect("the refusal has written it");
     site.start('a', "a", FORCE);
     site.until_voters("a").await;
     let forced = cluster_id(&site, 'a');
@@ -176,9 +184,10 @@ async fn a_forced_cluster_stops_the_former_members_until_they_are_resumed() {
     site.start('b', "abc", "--force-new-cluster");
     assert!(site.until_exit('b').await.1.contains("was forced from this one"));
     "bc".chars().for_each(|name| site.start(name, "abc", ""));
-    for name in "bc".chars() {
+    for (name, cause) in [('b', "was forced from this one"), ('c', "This member has later writes")]
+    {
         let (code, log) = site.until_exit(name).await;
-        assert!(code != Some(0) && log.contains("has later writes"), "{log}");
+        assert!(code != Some(0) && log.contains(cause), "{log}");
     }
     let log = site.servers.remove(&'a').expect("it runs").output();
     assert!(!log.contains("needs an empty"), "{log}");
@@ -192,6 +201,18 @@ async fn a_forced_cluster_stops_the_former_members_until_they_are_resumed() {
     }
     site.until_ready("bc").await;
     assert_eq!(site.get('c', "later", 0), "yes");
+}
+
+#[tokio::test]
+async fn a_directory_at_a_new_address_stays_apart_until_member_update_names_it() {
+    let mut site = Site::found("abc", "").await;
+    let id = site.member('a', 'c')["ID"].take();
+    site.servers.remove(&'c');
+    site.start('d', "d", "--data-dir c.etcd");
+    until_logged(&site.servers[&'d'], "etcdctl member update").await;
+    assert_eq!(site.member('a', 'c')["ID"], id);
+    site.ok('a', "cluster/member/update", &json!({ "ID": id, "peerURLs": [url('d')] }));
+    site.until_voters("abd").await;
 }
 
 #[tokio::test]

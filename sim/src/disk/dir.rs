@@ -243,8 +243,13 @@ impl Files for Dir<'_> {
         });
         let fingerprint = u64::from(database) << 32 | u64::from(log);
         let (is_restored, may_be_ignored) = (database != 0, self.disk.has_ignored_restore);
-        let etcd =
-            EtcdFiles { is_restored, fingerprint, is_newer: !may_be_ignored, may_be_ignored };
+        let etcd = EtcdFiles {
+            is_restored,
+            fingerprint,
+            has_outer_log: false,
+            is_newer: !may_be_ignored,
+            may_be_ignored,
+        };
         Ok((fingerprint != 0).then_some(etcd))
     }
 

@@ -190,6 +190,11 @@ impl Watch {
         self.directories.insert(id, directory);
     }
 
+    /// Notes that a directory has never had any data of the cluster that it has given up.
+    pub(crate) fn is_unused(&mut self, directory: Directory) {
+        self.used.remove(&directory);
+    }
+
     /// Notes that server `id` joined `cluster`. Returns whether other records had its calls so far.
     pub(crate) fn enters(&mut self, id: NodeId, cluster: ClusterId) -> bool {
         self.used.extend(self.directories.get(&id));

@@ -240,7 +240,7 @@ impl Operator<'_> {
         let waiting = |host: &Host| host.server()?.service.replica().waiting().cloned();
         let reasons = Vec::from_iter(self.world.hosts.iter().map(waiting));
         let has = |is_meant: fn(&Waiting) -> bool| reasons.iter().flatten().any(is_meant);
-        let lacks_data = has(|it| matches!(it, Waiting::NoData | Waiting::FormerMember));
+        let lacks_data = has(|it| matches!(it, Waiting::NoBootstrap | Waiting::FormerMember));
         if lacks_data && self.has_lost_majority() {
             self.world.watch.counts.add(Seen::Remedy);
             return self.restore_on(0, None);

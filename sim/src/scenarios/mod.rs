@@ -15,6 +15,7 @@ mod service;
 mod serving;
 mod snapshots;
 mod speeds;
+mod supervised;
 mod upgrade;
 mod work;
 

@@ -11,7 +11,7 @@ use mokv::replica::Waiting;
 use mokv::replica::startup::Remedy;
 use mokv::types::{Configuration, Revision};
 
-const ALL: [usize; 3] = [0, 1, 2];
+pub(super) const ALL: [usize; 3] = [0, 1, 2];
 
 impl Cluster {
     /// Returns a cluster in which each member has key 0, at revision 2. With `Founding::Majority`, the
@@ -69,7 +69,7 @@ impl Cluster {
         self.switch_on(at);
     }
 
-    fn refused(&mut self, at: usize) -> Remedy {
+    pub(super) fn refused(&mut self, at: usize) -> Remedy {
         self.run_until("it is refused", |it| it.world.hosts[at].refusal.is_some());
         self.world.hosts[at].refusal.clone().expect("it is refused").remedy
     }
@@ -282,7 +282,7 @@ fn of_members_that_are_forced_together_the_one_with_the_latest_log_goes_on() {
         cluster.force(0);
         cluster.run_for(delay_ms);
         cluster.force(1);
-        assert_eq!(cluster.refused(behind), Remedy::Unforce);
+        assert_eq!(cluster.refused(behind), Remedy::RejoinOrResume);
         assert_eq!(cluster.served(1 - behind), Some(later));
         cluster.run_for(20_000);
         assert_eq!(cluster.world.watch.counts[Seen::Force], 1);

@@ -32,6 +32,7 @@ pub(super) fn event_line(event: &Event) -> String {
         | Event::Oversized { .. }
         | Event::HistoryDropped(_)
         | Event::SendsAway(_)
+        | Event::Caveat(_)
         | Event::NoMajority(_)
         | Event::SlowDisk(_)
         | Event::SlowLink(_)

@@ -10,7 +10,7 @@ use crate::invariants::Seen;
 use crate::server::{Input, Kind, Origin};
 use crate::sessions::Phase;
 use mokv::replica::{self, Seeds};
-use mokv::types::{ForeignDial, NodeId, Successor};
+use mokv::types::{ForeignDial, NodeId, Standing, Successor};
 
 /// The first process of a machine.
 const FIRST_LIFE: u32 = 1;
@@ -302,22 +302,18 @@ impl World {
         let origin = Origin { host, life: self.hosts[host].life };
         let reached = self.host_at(&addr).filter(|to| self.network.connects((host, *to)));
         let from = self.hosts[host].addr().to_string();
-        let member =
-            |at: usize| self.hosts[at].server().and_then(|it| Some((it.id, it.cluster()?)));
-        let refuser = reached.and_then(member).zip(member(host)).filter(|(it, own)| it.1 != own.1);
+        let cluster = |at: usize| self.hosts[at].server()?.cluster();
+        let is_foreign =
+            reached.and_then(cluster).zip(cluster(host)).is_some_and(|it| it.0 != it.1);
         let listens = |at: &usize| {
-            matches!(self.hosts[*at].process, Process::Running(_) | Process::Asking(_))
+            let Host { process, announcement, .. } = &self.hosts[*at];
+            matches!(process, Process::Running(_) | Process::Asking(_)) || announcement.is_some()
         };
         match reached.filter(listens) {
-            Some(to) if let Some(((node, cluster), _)) = refuser => {
-                let (after_us, life) =
-                    (2 * self.network.round_trip_us((host, to)), Some(origin.life));
-                let refusal = replica::Input::OtherCluster(addr.clone(), node, cluster);
-                for input in
-                    [refusal, replica::Input::PushPullReply(addr, None)].map(Input::Replica)
-                {
-                    self.plan_event(after_us, Event::Arrive { host, life, input });
-                }
+            Some(to) if is_foreign && !Standing::is_in(&bytes) => {
+                let after_us = 2 * self.network.round_trip_us((host, to));
+                let input = Input::Replica(replica::Input::PushPullReply(addr, None));
+                self.plan_event(after_us, Event::Arrive { host, life: Some(origin.life), input });
             }
             Some(to) => {
                 // The connection and the handshake take two round trips.
@@ -356,10 +352,11 @@ impl World {
         let is_known = |it: &&Host| !it.is_retired && it.unresolved_until_us <= self.now_us;
         let is_listed = |it: &&Host| !it.is_rehearsal && !self.hosts[host].is_rehearsal;
         let machines = self.hosts.iter().filter(is_known).filter(is_listed);
-        let mut addrs: BTreeSet<_> = machines.take(seeds).map(Host::addr).collect();
+        let mut addrs: BTreeSet<_> = machines.clone().take(seeds).map(Host::addr).collect();
         let names = members.iter().chain(&self.hosts[host].seeds);
-        let named = names.filter_map(|name| self.host_named(name));
+        let named = names.clone().filter_map(|name| self.host_named(name));
         addrs.extend(named.map(|member| self.hosts[member].addr()));
+        let names = machines.take(seeds).map(Host::peer_addr).chain(names.cloned()).collect();
         // A server finds itself among its seeds only if they have another name for it.
         if self.hosts[host].sees_own_address {
             addrs.remove(&self.hosts[host].addr());
@@ -367,8 +364,8 @@ impl World {
         let resolved = addrs.iter().map(|addr| vec![addr.to_string()]).collect();
         let input = Input::Replica(replica::Input::Seeds(
             match self.now_us < self.hosts[host].unresolved_until_us {
-                true => Seeds { resolved: Vec::new(), unresolved: 1 },
-                false => Seeds { resolved, unresolved: 0 },
+                true => Seeds { names, resolved: Vec::new(), unresolved: 1 },
+                false => Seeds { names, resolved, unresolved: 0 },
             },
         ));
         let life = Some(self.hosts[host].life);

@@ -3,7 +3,7 @@
 
 use super::{Event, HUNG_LOOK_US, World};
 use crate::disk::{Answer, Dir, Submitted};
-use crate::host::{Asking, Process, Start};
+use crate::host::{Asking, Host, Process, Start};
 use crate::invariants::{Seen, of_copy};
 use crate::server::Input;
 use crate::sessions::Phase;
@@ -11,7 +11,7 @@ use crate::violation::Property;
 use mokv::replica::startup::{self, Ending, FileOp, Files, Launch, Note, Refusal, Remedy, Startup};
 use mokv::replica::{self, DiskQueue};
 use mokv::storage::Storage;
-use mokv::types::Index;
+use mokv::types::{ClusterId, Index};
 
 /// The longest time for which a former member cannot resolve its seeds after a start, in µs. A
 /// server that bootstraps waits less for them.
@@ -58,6 +58,7 @@ impl World {
             Some(Ok(None)) => {
                 self.resolve(at, &asking.startup.names());
                 asking.has_asked = true;
+                self.hosts[at].announcement = asking.startup.announcement();
                 self.hosts[at].process = Process::Asking(asking);
                 self.plan_event(Startup::INTERVAL_MS * 1_000, Event::Advance { host: at, life });
             }
@@ -277,25 +278,42 @@ impl World {
     /// Records how a replica has ended. `is_wanted` is true if it has asked for its removal.
     pub(super) fn ends(&mut self, at: usize, ending: &Ending, is_wanted: bool) {
         let id = self.hosts[at].identity.expect("it has run");
+        let cluster = self.hosts[at].server().and_then(|server| server.cluster());
         self.kill(at);
         if let Ending::Founded { cluster, .. } = ending {
             self.watch.adopts(id, *cluster);
         }
-        let home = self.hosts[at].disk.home();
-        let result = self.in_dir(at, |dir| startup::end(dir, home, id, ending));
+        if let Ending::Blank(None) = ending {
+            self.forgets_cluster(at, cluster);
+        }
+        let (home, segment_bytes) = (self.hosts[at].disk.home(), self.plan.segment_bytes);
+        let result = self.in_dir(at, |dir| startup::end(dir, home, id, ending, segment_bytes));
         let is_recorded = result.is_some_and(|it| it.is_ok());
-        if is_recorded && matches!(ending, Ending::Removed { .. } | Ending::Blank) {
+        if is_recorded && matches!(ending, Ending::Removed { .. } | Ending::Blank(_)) {
             self.forget_server(at);
         }
         match ending {
             Ending::Removed { .. } if is_wanted => return self.hosts[at].is_retired = true,
             Ending::Superseded(_) => self.watch.counts.add(Seen::Superseded),
-            Ending::Blank => self.watch.counts.add(Seen::Blank),
+            Ending::Blank(_) => self.watch.counts.add(Seen::Blank),
             Ending::Removed { .. } | Ending::Founded { .. } => {}
         }
         match ending {
-            Ending::Founded { .. } | Ending::Blank if is_recorded => self.restart(at, None),
+            Ending::Founded { .. } | Ending::Blank(_) if is_recorded => self.restart(at, None),
             _ => self.start_later(at),
+        }
+    }
+
+    /// Checks a server without data that may found a cluster again.
+    fn forgets_cluster(&mut self, at: usize, cluster: Option<ClusterId>) {
+        let has_data = |host: &&Host| host.holding().map(|it| it.cluster) == cluster;
+        let is_seed = |host: &&Host| !host.is_retired && host.unresolved_until_us <= self.now_us;
+        if let Some(host) = self.hosts.iter().filter(is_seed).find(has_data) {
+            let detail = format!("n{} forgets a cluster whose data {} has", at + 1, host.name());
+            self.report(Property::OneCluster, detail);
+        }
+        if !self.hosts[at].disk.paths().iter().any(|path| path.ends_with("former-member")) {
+            self.watch.is_unused((at, self.hosts[at].lost_disks));
         }
     }
 

@@ -44,6 +44,9 @@ impl World {
             (Some(seat), _) if seat.is_learner && (!is_active || is_time(4)) => {
                 Some((ChangeKind::Promote, seat.id, Vec::new()))
             }
+            (Some(seat), None) if host.server().is_none() && (!is_active || is_time(4)) => {
+                Some((ChangeKind::Update, seat.id, vec![url]))
+            }
             (Some(seat), _) if is_time(32) => {
                 let alias = format!("https://{}.alias:{}", host.name(), seat.peer_urls.len());
                 Some((ChangeKind::Update, seat.id, vec![url, alias]))

@@ -21,7 +21,7 @@ use crate::cli::input::environment::{
 };
 use crate::cli::input::values;
 use crate::cli::output::{Format, escape};
-use crate::server::{LOST_MAJORITY_REMEDY, pem};
+use crate::server::{DISPLACED_REMEDY, LOST_MAJORITY_REMEDY, SPENT_FORCE_REMEDY, pem};
 use user::UserArgs;
 
 /// The heading of these flags in the help.
@@ -264,7 +264,7 @@ impl ClientArgs {
             statuses.extend(others.into_iter().filter(|it| it.cluster_id == cluster));
         }
         Err(match has_lost_majority(&statuses) {
-            true => CliError::Unreachable(format!("{error}; {}", lost_majority())),
+            true => CliError::Unreachable(format!("{error}; {}", lost_majority(&statuses))),
             false => error.into(),
         })
     }
@@ -296,8 +296,12 @@ pub(crate) fn has_lost_majority<'a>(
 }
 
 /// Returns the cause and the remedy for a cluster that [`has_lost_majority`].
-pub(crate) fn lost_majority() -> String {
-    format!("a majority of the voters is out of reach; {LOST_MAJORITY_REMEDY}")
+pub(crate) fn lost_majority<'a>(statuses: impl IntoIterator<Item = &'a DetailedStatus>) -> String {
+    let caveats = String::from_iter(statuses.into_iter().filter_map(|it| {
+        let mut known = [SPENT_FORCE_REMEDY, DISPLACED_REMEDY].into_iter();
+        Some(format!("; on {:?}: {}", it.name, known.find(|text| it.unready.starts_with(text))?))
+    }));
+    format!("a majority of the voters is out of reach; {LOST_MAJORITY_REMEDY}{caveats}")
 }
 
 /// Returns a client that trusts the file `cacert` as a member would.

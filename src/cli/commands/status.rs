@@ -299,7 +299,8 @@ fn faults(answers: &[Answer], committed: u64) -> Vec<String> {
             format!("alarm NOSPACE on {names}: {cause}, so new values are refused; {remedy}")
         })
     });
-    let remedy = has_lost_majority(answered(answers).map(|(_, status)| status)).then(lost_majority);
+    let statuses = answered(answers).map(|(_, status)| status);
+    let remedy = has_lost_majority(statuses.clone()).then(|| lost_majority(statuses));
     let dialed = answered(answers).filter(|(_, status)| !status.former_members.is_empty());
     let former = dialed.map(|(_, status)| {
         let (name, servers) = (&status.name, status.former_members.join(", "));

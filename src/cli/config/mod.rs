@@ -100,6 +100,7 @@ mod tests {
         ("bootstrap-expect", "5"),
         ("restore-expect", "3"),
         ("force-new-cluster", "true"),
+        ("confirm-moves", "true"),
         ("dead-server-timeout-ms", "1m30s"),
         ("min-voters", "2"),
         ("heal-timeout", "0"),
@@ -165,6 +166,7 @@ mod tests {
             listed: Vec::new(),
             is_managed: false,
             force_new_cluster: true,
+            confirm_moves: true,
             max_txn_ops: 1000,
             max_request_bytes: 4 << 20,
             jwt: Some(crate::server::JwtConfig {

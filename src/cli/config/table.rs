@@ -78,6 +78,8 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
         "After a restore, wait for a majority of this many servers; 0 is the number of --bootstrap-expect";
     "force-new-cluster" => server.force_new_cluster: SWITCH,
         "Create a cluster from this member's data, after the loss of a majority; acts once";
+    "confirm-moves" => server.confirm_moves: SWITCH,
+        "At a new address, contact only the seeds until a member dials this server; on by default under etcd's flags";
     "dead-server-timeout-ms" => server.dead_server_timeout_ms: MILLISECONDS,
         "Remove a member that is dead for this long; 0 is never";
     "min-voters" => server.min_voters: COUNT, "Remove no voter if fewer would remain, unless forced";

@@ -74,6 +74,8 @@ pub(crate) enum Refusal {
     NameTaken(String),
     #[error("a tool has removed the member at this address; add it again")]
     Barred,
+    #[error("no member has this server's address; if it has moved, run `etcdctl member update`")]
+    Unlisted,
     #[error("{0} heals first")]
     OtherHeals(String),
     #[error("the cluster cannot admit this server")]
@@ -174,6 +176,8 @@ fn heal(view: &View<'_>, request: &HealRequest, copy_bytes: u64) -> Admitted {
         return Err(Refusal::Expelled);
     } else if free_mib < needed_mib {
         return Err(Refusal::NoRoom { needed_mib, free_mib });
+    } else if view.policy.confirms_moves && !view.configuration.lists(&request.peer_addr) {
+        return Err(Refusal::Unlisted);
     }
     let (name, urls) = (&request.name, [format!("http://{}", request.peer_addr)]);
     let known = Format(request.format.try_into().unwrap_or(u8::MAX));

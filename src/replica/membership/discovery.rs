@@ -1,7 +1,8 @@
 //! Keeps what a server knows of its seeds: their addresses, and the servers that have answered there.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
+use super::poll::Poll;
 use crate::gossip::{Gossip, State};
 use crate::replica::seeds::Seeds;
 use crate::types::{ClusterId, NodeId, Standing};
@@ -13,11 +14,11 @@ pub(super) struct Discovery {
     /// The address that this server advertises.
     local_addr: String,
     /// The last result of resolving the seeds. Before the first, one counts as unresolved.
-    seeds: Seeds,
-    /// The last answer at the address of each seed.
+    pub(super) seeds: Seeds,
+    /// The last server that has answered at the address of each seed. Its silence does not change that.
     reported: BTreeMap<String, Report>,
-    /// The seeds with which an exchange has ended, with an answer or without.
-    tried: BTreeSet<String>,
+    /// The present answers of the seeds, and of other founders.
+    pub(super) poll: Poll,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -30,25 +31,15 @@ struct Report {
 
 impl Discovery {
     pub(super) fn new(local: NodeId, local_addr: String) -> Discovery {
-        let seeds = Seeds { resolved: Vec::new(), unresolved: 1 };
-        Discovery { local, local_addr, seeds, reported: BTreeMap::new(), tried: BTreeSet::new() }
-    }
-
-    pub(super) fn seeds(&self) -> &Seeds {
-        &self.seeds
+        let seeds = Seeds { unresolved: 1, ..Seeds::default() };
+        Discovery { local, local_addr, seeds, reported: BTreeMap::new(), poll: Poll::default() }
     }
 
     /// Records the result of resolving the seeds.
     pub(super) fn resolved(&mut self, seeds: Seeds) {
         let addrs = seeds.addrs();
         self.reported.retain(|addr, _| addrs.contains(addr));
-        self.tried.retain(|addr| addrs.contains(addr));
         self.seeds = seeds;
-    }
-
-    /// Records that the server at `addr` did not answer.
-    pub(super) fn failed(&mut self, addr: &str) {
-        self.tried.extend(self.seeds.resolved.iter().flatten().find(|it| *it == addr).cloned());
     }
 
     /// Records that the server `node` at `addr` has gossiped as a member of `cluster`, or of none.
@@ -57,15 +48,16 @@ impl Discovery {
         self.record(addr, Report { node, cluster, is_blank });
     }
 
-    /// Records the answer of the server at `addr`.
-    pub(super) fn answered(&mut self, addr: &str, answer: &Standing) {
+    /// Records the answer of the server at `addr`, or `None` if an exchange with it has failed.
+    pub(super) fn answered(&mut self, addr: &str, answer: Option<Standing>, now_ms: u64) {
+        let Some(answer) = answer else { return self.poll.failed(addr) };
         let cluster = Some(ClusterId(answer.cluster)).filter(|_| answer.cluster != 0);
         self.record(addr, Report { node: NodeId(answer.node), cluster, is_blank: answer.is_blank });
+        self.poll.answered(addr, answer, now_ms);
     }
 
     fn record(&mut self, addr: &str, report: Report) {
         if self.seeds.resolved.iter().flatten().any(|it| it == addr) {
-            self.tried.insert(addr.to_owned());
             self.reported.insert(addr.to_owned(), report);
         }
     }
@@ -92,7 +84,12 @@ impl Discovery {
 
     /// Returns whether an exchange with each resolved seed has ended.
     pub(super) fn has_tried_all(&self) -> bool {
-        self.others().all(|addr| self.tried.contains(addr))
+        self.others().all(|addr| self.poll.has_tried(addr))
+    }
+
+    /// Returns whether every seed answers now, and passes `test`.
+    pub(super) fn all_answer(&self, test: impl Fn(&Standing) -> bool) -> bool {
+        self.seeds.are_all(|addr| self.is_local(addr) || self.poll.at(addr).is_some_and(&test))
     }
 
     /// Returns whether the server that last answered at the address of a seed is alive.

@@ -13,7 +13,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::discovery::Discovery;
-use super::poll::Poll;
 use crate::types::Standing;
 
 /// Servers by id.
@@ -24,9 +23,9 @@ pub(super) type Servers<'a> = BTreeMap<u64, &'a Standing>;
 pub(super) enum Electorate {
     /// The members of a list of this length: this server and its seeds.
     Listed(usize),
-    /// This many servers.
+    /// This many servers. With 0, this server and its seeds, resolved or not.
     Expected(usize),
-    /// The restored copies that answer.
+    /// The restored copies that answer a forced one.
     Answering,
 }
 
@@ -37,7 +36,6 @@ pub(super) struct Census<'a> {
     /// Another server has this one as a seed.
     pub(super) is_seed: bool,
     pub(super) discovery: &'a Discovery,
-    pub(super) poll: &'a Poll,
 }
 
 impl Census<'_> {
@@ -59,7 +57,7 @@ impl Census<'_> {
                 servers.len() > count / 2 && (seeds.is_empty() || present > seeds.len() / 2)
             }
             Electorate::Answering => {
-                let mut copies = self.poll.answers().filter(|it| it.is_restored());
+                let mut copies = self.discovery.poll.answers().filter(|it| it.is_restored());
                 copies.all(|copy| servers.contains_key(&copy.node))
             }
         }
@@ -67,16 +65,13 @@ impl Census<'_> {
 
     /// Returns whether no server of the electorate is missing from `servers`.
     pub(super) fn is_complete(&self, servers: &Servers<'_>) -> bool {
-        let are_seeds = |test: &dyn Fn(&Standing) -> bool| {
-            let passes = |addr: &str| self.poll.at(addr).is_some_and(test);
-            self.discovery.seeds().are_all(|addr| self.discovery.is_local(addr) || passes(addr))
-        };
         match self.electorate {
             Electorate::Listed(count) => servers.len() >= count,
             Electorate::Expected(count) => {
-                servers.len() >= count && are_seeds(&|seed| servers.contains_key(&seed.node))
+                servers.len() >= count
+                    && self.discovery.all_answer(|it| servers.contains_key(&it.node))
             }
-            Electorate::Answering => self.is_quorum(servers) && are_seeds(&|_| true),
+            Electorate::Answering => self.is_quorum(servers) && self.discovery.all_answer(|_| true),
         }
     }
 
@@ -84,10 +79,10 @@ impl Census<'_> {
     fn seeds(&self) -> Vec<Option<u64>> {
         let node_at = |addr: &String| match self.discovery.is_local(addr) {
             true => Some(self.own.node),
-            false => self.poll.at(addr).map(|answer| answer.node),
+            false => self.discovery.poll.at(addr).map(|answer| answer.node),
         };
         let mut addrs = BTreeSet::new();
-        for of_name in &self.discovery.seeds().resolved {
+        for of_name in &self.discovery.seeds.resolved {
             // A name may have each server in both families.
             let (v6, v4): (Vec<_>, Vec<_>) = of_name.iter().partition(|addr| addr.starts_with('['));
             let rank = |family: &Vec<&String>| {
@@ -96,9 +91,11 @@ impl Census<'_> {
             addrs.extend(if rank(&v6) > rank(&v4) { v6 } else { v4 });
         }
         // The driver omits this server's own name. Without it, a quorum is larger than it must be.
-        let own = self.is_seed.then_some(self.own.node);
+        let has_no_number = self.electorate == Electorate::Expected(0);
+        let own = (self.is_seed || has_no_number).then_some(self.own.node);
         let known: BTreeSet<_> = addrs.iter().filter_map(|addr| node_at(addr)).chain(own).collect();
-        let silent = addrs.iter().filter(|addr| node_at(addr).is_none()).map(|_| None);
-        known.into_iter().map(Some).chain(silent).collect()
+        let silent = addrs.iter().filter(|addr| node_at(addr).is_none()).count();
+        let unresolved = if has_no_number { self.discovery.seeds.unresolved } else { 0 };
+        known.into_iter().map(Some).chain(vec![None; silent + unresolved]).collect()
     }
 }

@@ -34,14 +34,11 @@ use bytes::{Bytes, BytesMut};
 
 use super::discovery::Discovery;
 use super::electorate::{Census, Electorate, Servers};
-use super::poll::Poll;
 use crate::prng::Prng;
-use crate::replica::config::Bootstrap;
-use crate::replica::config::MAX_MEMBERS;
+use crate::replica::config::{Bootstrap, MAX_MEMBERS};
 use crate::replica::waiting::Waiting;
 use crate::types::{
-    Acceptor, Ballot, ClusterId, Configuration, CopyState, FirstEntry, NodeId, Pledge, Roster,
-    Seat, Standing, addresses,
+    Acceptor, Ballot, ClusterId, Configuration, FirstEntry, NodeId, Roster, Seat, Standing,
 };
 
 /// The time for which a candidate waits for absent servers, unless they have much to load.
@@ -62,8 +59,8 @@ pub(super) struct Founder {
     pub(super) bootstrap: Bootstrap,
     /// Its data directory has belonged to a cluster, so it founds no empty one.
     pub(super) is_former_member: bool,
-    /// The number of members that a restore has named, or 0.
-    pub(super) listed: usize,
+    /// The electorate of a restored copy.
+    pub(super) restores: Option<Electorate>,
     /// The other listed members. Those that are no founders keep these reservations.
     pub(super) seats: Vec<Seat>,
     /// The cluster id of its first proposal.
@@ -87,14 +84,11 @@ pub(super) enum Step {
 /// One server's part in the ballots.
 #[derive(Debug)]
 pub(super) struct Founding {
-    founder: Founder,
+    pub(super) founder: Founder,
     /// The durable state.
     acceptor: Acceptor,
     /// The state that is being stored, and the time when that began.
     storing: Option<(Acceptor, u64)>,
-    /// A pledge of release 0.3.0. It keeps this server out of all ballots.
-    pledge: Option<Pledge>,
-    poll: Poll,
     /// The addresses of the servers that have asked this one, by id.
     learned: BTreeMap<u64, String>,
     /// Another server has this one as a seed.
@@ -112,18 +106,16 @@ pub(super) struct Founding {
 }
 
 impl Founding {
-    /// Continues from the stored `acceptor` and `pledge`.
-    pub(super) fn new(founder: Founder, acceptor: Acceptor, pledge: Option<Pledge>) -> Founding {
+    /// Continues from the stored `acceptor`.
+    pub(super) fn new(founder: Founder, acceptor: Acceptor) -> Founding {
         let restored = acceptor.entry.as_ref().filter(|entry| entry.origin != 0).map(|entry| {
             let mut members = entry.configuration().members;
             let candidate = members.remove(&NodeId(acceptor.accepted.node));
             candidate.map(|member| member.name).unwrap_or_default()
         });
         Founding {
-            pledge: pledge.filter(|_| acceptor.promised == Ballot::default()),
             acceptor,
             storing: None,
-            poll: Poll::default(),
             learned: BTreeMap::new(),
             is_seed: false,
             restored,
@@ -136,48 +128,34 @@ impl Founding {
         }
     }
 
-    pub(super) fn founder(&self) -> &Founder {
-        &self.founder
-    }
-
-    pub(super) fn poll(&self) -> &Poll {
-        &self.poll
-    }
-
     /// Returns the entry that this server has accepted last.
     pub(super) fn accepted(&self) -> Option<&FirstEntry> {
         self.acceptor.entry.as_ref()
     }
 
-    /// Notes the state of this server's restored copy.
-    pub(super) fn hashed(&mut self, state: CopyState) {
-        self.founder.own.state = Some(state);
-    }
-
     /// Returns the state of this server for others.
     pub(super) fn standing(&self, discovery: &Discovery) -> Standing {
-        let answers = |addr: &str| discovery.is_local(addr) || self.poll.at(addr).is_some();
         Standing {
             acceptor: Some(self.acceptor.clone()),
             is_candidate: self.is_candidate,
-            sees_all: discovery.seeds().are_all(answers),
+            sees_all: discovery.all_answer(|_| true),
             ..self.founder.own.clone()
         }
     }
 
     /// Returns the push-pulls that are due. `gossiped` has the addresses of further servers without a cluster.
     pub(super) fn questions(
-        &mut self,
-        discovery: &Discovery,
+        &self,
+        discovery: &mut Discovery,
         gossiped: &BTreeMap<u64, String>,
         now_ms: u64,
     ) -> Vec<(String, Bytes)> {
-        let seeds: BTreeSet<_> = discovery.others().collect();
-        let seeded = seeds.iter().filter_map(|addr| Some(self.poll.at(addr)?.node));
+        let seeds: BTreeSet<_> = discovery.others().cloned().collect();
+        let seeded = seeds.iter().filter_map(|addr| Some(discovery.poll.at(addr)?.node));
         let seeded: BTreeSet<_> = seeded.chain([self.founder.own.node]).collect();
         let others = self.learned.iter().chain(gossiped).filter(|(id, _)| !seeded.contains(id));
-        let addrs = others.map(|(_, addr)| addr).chain(seeds.iter().copied()).collect();
-        let (due, own) = (self.poll.due(&addrs, now_ms), self.standing(discovery));
+        let addrs = others.map(|(_, addr)| addr).chain(&seeds).collect();
+        let (due, own) = (discovery.poll.due(&addrs, now_ms), self.standing(discovery));
         let ask = |addr: String| {
             let question = Standing { asks_seed: seeds.contains(&addr), ..own.clone() };
             (addr, question.to_bytes())
@@ -189,22 +167,22 @@ impl Founding {
     pub(super) fn answer(
         &mut self,
         asker: &Standing,
-        discovery: &Discovery,
+        discovery: &mut Discovery,
         now_ms: u64,
     ) -> (Standing, Option<Acceptor>) {
         let is_other = asker.node != self.founder.own.node;
         if is_other && asker.cluster == 0 {
             self.heard(asker);
-            self.poll.overheard(asker);
+            discovery.poll.overheard(asker);
             self.is_seed |= asker.asks_seed;
             self.learned.retain(|id, addr| *id == asker.node || *addr != asker.peer_addr);
             if self.learned.len() < MAX_LEARNED
                 && self.learned.insert(asker.node, asker.peer_addr.clone()).is_none()
             {
-                self.poll.hurry(now_ms);
+                discovery.poll.hurry(now_ms);
             }
         }
-        let consents = is_other && self.consents(asker, now_ms);
+        let consents = is_other && self.consents(asker, discovery, now_ms);
         let asked = asker.acceptor.as_ref().filter(|it| consents && it.promised.node == asker.node);
         let next =
             asked.filter(|it| it.promised >= self.acceptor.promised).map(|asked| {
@@ -222,30 +200,18 @@ impl Founding {
     }
 
     /// Handles the answer of the server at `from`, or `None` if an exchange with it has failed.
-    pub(super) fn answered(&mut self, from: &str, answer: Option<Standing>, now_ms: u64) {
-        let Some(answer) = answer else {
+    pub(super) fn answered(&mut self, from: &str, answer: Option<&Standing>, known: &Discovery) {
+        match answer {
+            Some(answer) => self.heard(answer),
             // A server that still runs asks again.
-            if self.poll.at(from).is_none() {
-                self.learned.retain(|_, addr| addr != from);
-            }
-            return self.poll.failed(from);
-        };
-        self.heard(&answer);
-        // The candidate of a pledge has withdrawn, or has lost its disk.
-        self.pledge.take_if(|pledge| {
-            let is_over = match answer.node == pledge.node.0 {
-                true => !answer.wants_pledges,
-                false => pledge.names(&answer),
-            };
-            is_over && answer.cluster == 0
-        });
-        self.poll.answered(from, answer, now_ms);
+            None => self.learned.retain(|_, addr| addr != from || known.poll.at(from).is_some()),
+        }
     }
 
     /// Notes that the last state that was to be stored is durable.
-    pub(super) fn stored(&mut self, now_ms: u64) {
+    pub(super) fn stored(&mut self, discovery: &mut Discovery, now_ms: u64) {
         (self.acceptor, _) = self.storing.take().expect("a state is being stored");
-        self.poll.hurry(now_ms);
+        discovery.poll.hurry(now_ms);
     }
 
     fn heard(&mut self, other: &Standing) {
@@ -255,20 +221,17 @@ impl Founding {
     }
 
     /// Returns whether this server takes part in the ballots of `asker`.
-    fn consents(&self, asker: &Standing, now_ms: u64) -> bool {
+    fn consents(&self, asker: &Standing, discovery: &Discovery, now_ms: u64) -> bool {
         let Founder { own, bootstrap, is_former_member, .. } = &self.founder;
         let may_found = *bootstrap != Bootstrap::Never && !is_former_member;
         let is_welcome = if asker.origin == 0 {
             own.origin == 0 && self.restored.is_none() && !is_former_member
         } else {
-            let mut copies = self.poll.answers().chain([own]).filter(|it| it.is_restored());
+            let mut copies = discovery.poll.answers().chain([own]).filter(|it| it.is_restored());
             copies.all(|copy| copy.origin == asker.origin)
         };
         // A server that was told to join may have lost its disk. It helps only if no seed can have a cluster.
-        is_welcome
-            && (own.origin != 0 || may_found || asker.sees_all)
-            && self.pledge.is_none()
-            && !self.is_stalled(now_ms)
+        is_welcome && (own.origin != 0 || may_found || asker.sees_all) && !self.is_stalled(now_ms)
     }
 
     fn is_stalled(&self, now_ms: u64) -> bool {
@@ -290,8 +253,7 @@ impl Founding {
             Ok(None) => return Step::Chosen(self.new_entry(&[(own.node, &own)].into())),
             Err(reason) => return Step::Wait(reason),
         };
-        let census =
-            Census { electorate, own: &own, is_seed: self.is_seed, discovery, poll: &self.poll };
+        let census = Census { electorate, own: &own, is_seed: self.is_seed, discovery };
         if let Some(entry) = self.chosen(&census) {
             return Step::Chosen(entry.clone());
         }
@@ -320,17 +282,9 @@ impl Founding {
 
     /// Returns the electorate of this server, or `None` if it founds a cluster alone now.
     fn electorate(&self, may_go_alone: bool) -> Result<Option<Electorate>, Waiting> {
-        let Founder { own, bootstrap, is_former_member, listed, .. } = &self.founder;
-        if self.pledge.is_some() {
-            return Err(Waiting::Pledged);
-        } else if own.origin != 0 {
-            return Ok(Some(match (*listed, *bootstrap) {
-                (0, Bootstrap::Never | Bootstrap::Alone) => Electorate::Answering,
-                (0, Bootstrap::Together(count)) => Electorate::Expected(count),
-                (0, Bootstrap::Majority(count)) | (count, _) => Electorate::Listed(count),
-            }));
-        }
+        let Founder { own, bootstrap, is_former_member, restores, .. } = &self.founder;
         match (&self.restored, *bootstrap) {
+            _ if restores.is_some() => Ok(*restores),
             (Some(name), _) => Err(Waiting::BesideRestored(name.clone())),
             _ if *is_former_member => Err(Waiting::FormerMember),
             (None, Bootstrap::Never) => Err(Waiting::NoBootstrap),
@@ -347,13 +301,14 @@ impl Founding {
 
     /// Returns this server, and the others of its electorate that answer, have no cluster and pass `test`.
     fn electors<'a>(&self, census: &Census<'a>, test: impl Fn(&Standing) -> bool) -> Servers<'a> {
-        let Founder { listed, seats, .. } = &self.founder;
-        let is_listed =
-            |it: &&Standing| *listed == 0 || seats.iter().any(|seat| is_seat_of(seat, it));
-        let seeds = census.discovery.others().filter_map(|addr| census.poll.at(addr));
+        let (seats, poll) = (&self.founder.seats, &census.discovery.poll);
+        let is_listed = |it: &&Standing| {
+            census.own.list.is_empty() || seats.iter().any(|seat| is_seat_of(seat, it))
+        };
+        let seeds = census.discovery.others().filter_map(|addr| poll.at(addr));
         let all: Vec<_> = match census.electorate {
             Electorate::Listed(_) => seeds.filter(is_listed).collect(),
-            Electorate::Expected(_) | Electorate::Answering => census.poll.answers().collect(),
+            Electorate::Expected(_) | Electorate::Answering => poll.answers().collect(),
         };
         let others = all.into_iter().filter(|it| it.acceptor.is_some() && test(it));
         others.chain([census.own]).map(|it| (it.node, it)).collect()
@@ -368,14 +323,14 @@ impl Founding {
 
     /// Returns the reason why a ballot with the servers that are `present` cannot succeed.
     fn obstacle(&self, census: &Census<'_>, present: &Servers<'_>, now_ms: u64) -> Option<Waiting> {
-        let own = census.own;
+        let (own, answers) = (census.own, census.discovery.poll.answers());
         let is_counted = census.electorate != Electorate::Answering;
-        let mut searching = self.poll.answers().filter(|it| it.cluster == 0);
+        let mut searching = answers.clone().filter(|it| it.cluster == 0);
         let earlier = searching.find(|it| it.acceptor.is_none() && (is_counted || it.origin != 0));
         // A restore replaces a running cluster. Without a count, nothing else keeps two backups apart.
         let is_enough = census.is_quorum(present) && is_counted;
         let mut copies =
-            self.poll.answers().filter(|it| it.origin != 0 && (it.cluster == 0 || !is_enough));
+            answers.clone().filter(|it| it.origin != 0 && (it.cluster == 0 || !is_enough));
         let mut names = BTreeSet::new();
         let is_foreign = |it: &&Standing| it.origin != own.origin || it.has_namesake;
         if let Some(other) = copies.find(is_foreign).filter(|_| own.origin != 0) {
@@ -383,6 +338,8 @@ impl Founding {
                 true => Waiting::RestoredAgain(other.name.clone()),
                 false => Waiting::OtherBackup(other.name.clone()),
             });
+        } else if let Some(other) = answers.clone().find(|it| self.has_other_list(it)) {
+            return Some(Waiting::OtherList(other.name.clone()));
         } else if let Some(other) = earlier {
             return Some(Waiting::EarlierRelease(other.name.clone()));
         } else if let Some(twin) = present.values().find(|it| !names.insert(&it.name)) {
@@ -410,6 +367,16 @@ impl Founding {
         }
     }
 
+    /// Returns whether another copy was restored for other members. Its majority may exclude this one's.
+    fn has_other_list(&self, other: &Standing) -> bool {
+        let Founder { own, seats, .. } = &self.founder;
+        // A server's own name need not be the one in its list.
+        let is_same = own.list.len() == other.list.len()
+            && seats.iter().any(|it| is_seat_of(it, other))
+            && seats.iter().all(|it| is_seat_of(it, other) || other.list.contains(&it.name));
+        !(is_same || own.list.is_empty() || other.list.is_empty() || own.node == other.node)
+    }
+
     /// Returns the next step of the least candidate, if one is due.
     fn lead(
         &self,
@@ -426,7 +393,10 @@ impl Founding {
         };
         if present.len() == 1 && self.accepted().is_none() {
             // No other server takes part, so a ballot would decide nothing.
-            return may_begin(present).then(|| Step::Chosen(self.new_entry(present)));
+            let has_asked = has_waited
+                || census.discovery.has_tried_all() && census.discovery.seeds.unresolved == 0;
+            return (has_asked && may_begin(present))
+                .then(|| Step::Chosen(self.new_entry(present)));
         }
         let latest = present.values().map(|it| state(it).promised).max()?;
         let is_spent = accepted == promised && pending(census, present) != self.accepted();
@@ -482,7 +452,7 @@ fn state(elector: &Standing) -> &Acceptor {
 }
 
 fn is_seat_of(seat: &Seat, server: &Standing) -> bool {
-    seat.name == server.name || addresses(&seat.peer_urls).any(|addr| addr == server.peer_addr)
+    seat.name == server.name || seat.is_at(&server.peer_addr)
 }
 
 /// Returns the entry of the latest ballot among `servers`, unless no cluster can run with it.

@@ -22,6 +22,9 @@
 //! A restored server does not gossip, and enters only a cluster of its own backup that has no server of its name.
 //! Otherwise the backup was restored for the second time. An empty server prefers it to a cluster without a
 //! leader, which the restore is about to replace.
+//!
+//! Only data binds a server. One without an entry, a snapshot or a vote keeps asking its seeds. The id that it
+//! has stored keeps it from founding a cluster until [`is_lost`] says otherwise.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
@@ -29,7 +32,7 @@ use std::mem::discriminant;
 use super::discovery::Discovery;
 use super::founding::{Founding, Step};
 use crate::replica::waiting::Waiting;
-use crate::types::{Acceptor, ClusterId, Configuration, FirstEntry, NodeId};
+use crate::types::{Acceptor, ClusterId, Configuration, FirstEntry, NodeId, Standing};
 
 /// The least time for which a server that bootstraps alone waits for silent seeds.
 const SEED_TIMEOUT_MS: u64 = 3_000;
@@ -43,7 +46,7 @@ const WAITING_INTERVAL_MS: u64 = 60_000;
 /// The part of gossip's state that a server without a cluster needs.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DiscoveryView {
-    /// The clusters of all servers that gossip knows.
+    /// The clusters of the living servers that gossip knows.
     pub(super) clusters: BTreeSet<ClusterId>,
     /// The addresses of the living servers without a cluster, by id.
     pub(super) searching: BTreeMap<u64, String>,
@@ -72,42 +75,23 @@ pub(super) enum Progress {
 }
 
 /// The search for a cluster.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Joining {
     started_ms: u64,
     /// A cluster whose configuration has this server's id.
-    named_by: Option<ClusterId>,
+    pub(super) named_by: Option<ClusterId>,
     /// The time since when this server may enter exactly one cluster.
     invited_ms: Option<u64>,
-    waiting: Option<Waiting>,
+    pub(super) waiting: Option<Waiting>,
     /// The last reason that was reported, and the time of that.
     reported: Option<(Waiting, u64)>,
     /// This server is restored, and has waited in vain for a majority.
-    is_outnumbered: bool,
+    pub(super) is_outnumbered: bool,
 }
 
 impl Joining {
     pub(super) fn new(now_ms: u64) -> Joining {
-        Joining {
-            started_ms: now_ms,
-            named_by: None,
-            invited_ms: None,
-            waiting: None,
-            reported: None,
-            is_outnumbered: false,
-        }
-    }
-
-    pub(super) fn named_by(&mut self, cluster: ClusterId) {
-        self.named_by = Some(cluster);
-    }
-
-    pub(super) fn waiting(&self) -> Option<&Waiting> {
-        self.waiting.as_ref()
-    }
-
-    pub(super) fn is_outnumbered(&self) -> bool {
-        self.is_outnumbered
+        Joining { started_ms: now_ms, ..Joining::default() }
     }
 
     /// Returns the next step, if one is due.
@@ -136,7 +120,7 @@ impl Joining {
             }
         };
         self.is_outnumbered = matches!(reason, Waiting::RestoredMinority { .. })
-            && now_ms >= self.started_ms + founding.founder().wait_ms;
+            && now_ms >= self.started_ms + founding.founder.wait_ms;
         let due_ms = match &self.reported {
             Some((last, at_ms)) if discriminant(last) == discriminant(&reason) => {
                 at_ms + WAITING_INTERVAL_MS
@@ -146,7 +130,7 @@ impl Joining {
             None if reason == Waiting::FormerMember && !discovery.has_seeds() => self.started_ms,
             // A candidate may wait that long for absent servers.
             None if reason == Waiting::Ballot => {
-                self.started_ms + founding.founder().wait_ms + WAITING_DELAY_MS
+                self.started_ms + founding.founder.wait_ms + WAITING_DELAY_MS
             }
             None => self.started_ms + WAITING_DELAY_MS,
         };
@@ -166,7 +150,7 @@ impl Joining {
         view: &DiscoveryView,
         now_ms: u64,
     ) -> Option<Result<Found, Waiting>> {
-        let (own, answers) = (&founding.founder().own, founding.poll().answers());
+        let (own, answers) = (&founding.founder.own, discovery.poll.answers());
         if own.origin != 0 && own.state.is_none() {
             return None;
         }
@@ -199,16 +183,17 @@ impl Joining {
                 (false, _) => Waiting::SeveralClusters,
                 _ if known.is_empty() => return None,
                 (true, Some(restored)) => Waiting::BesideRestored(restored.name.clone()),
-                _ if discovery.clusters().next().is_some() => Waiting::NoData,
+                _ if discovery.clusters().next().is_some() => Waiting::SilentSeeds,
                 (true, None) => Waiting::Uninvited,
             }));
         };
         let is_needed = self.named_by == Some(cluster)
             || members.any(|it| it.cluster == cluster.0 && it.has_leader);
-        let has_asked = now_ms >= since_ms + LEADERLESS_MS
-            || discovery.others().all(|addr| founding.poll().has_tried(addr));
+        let has_asked = now_ms >= since_ms + LEADERLESS_MS || discovery.has_tried_all();
         Some(match restored {
             Some(restored) if !is_needed => Err(Waiting::BesideRestored(restored.name.clone())),
+            // Its entry may be chosen, and that cluster needs its vote.
+            _ if !is_needed && founding.accepted().is_some() => Err(Waiting::SeveralClusters),
             _ if is_needed || has_asked => Ok(Found { cluster, first: None, seed: None }),
             _ => Err(Waiting::SilentSeeds),
         })
@@ -226,9 +211,23 @@ impl Joining {
     }
 }
 
+/// Returns whether a server without data may give `cluster` up: no seed has its data, and either all seeds
+/// answer, or another cluster serves in its place.
+pub(super) fn is_lost(ClusterId(cluster): ClusterId, discovery: &Discovery) -> bool {
+    let has_data = |it: &Standing| {
+        it.cluster == cluster && (!it.is_blank || it.has_leader)
+            || it.entry().is_some_and(|it| it.cluster == cluster)
+    };
+    let is_successor = |it: &Standing| it.has_leader || it.is_restored() && it.sees_all;
+    let are_all_heard = discovery.has_seeds() && discovery.all_answer(|_| true);
+    discovery.has_tried_all()
+        && !discovery.poll.answers().any(has_data)
+        && (are_all_heard || discovery.poll.answers().any(is_successor))
+}
+
 /// Returns the way into the cluster that begins with `entry`.
 fn chosen(founding: &Founding, entry: &FirstEntry) -> Found {
-    let (own, configuration) = (&founding.founder().own, entry.configuration());
+    let (own, configuration) = (&founding.founder.own, entry.configuration());
     let mut others = configuration.members.iter().filter(|(id, _)| id.0 != own.node);
     let seed = others.next().map(|(_, member)| member.peer_addr.clone());
     // An empty founder of a restored cluster gets the snapshot from the leader.

@@ -4,18 +4,18 @@
 //!   Searching ──found──> Entering ──id is durable──> Member{healing} ──> Removed
 //!                           |                           |
 //!              a restored server restarts    without entry, snapshot or vote, it may
-//!              as a member                   give the cluster up, and restart (`blank`)
+//!              as a member                   give the cluster up, and restart
 //! ```
 //!
 //! Any state can stop, so that is no state. Raft knows whether a member votes.
 
 use bytes::Bytes;
 
-use super::blank::Blank;
 use super::copy::CopyHash;
 use super::discovery::Discovery;
+use super::electorate::Electorate;
 use super::founding::{Founder, Founding, WAIT_MS};
-use super::joining::{DiscoveryView, Found, Joining, Progress};
+use super::joining::{DiscoveryView, Found, Joining, Progress, is_lost};
 use crate::gossip::{self, Gossip, State};
 use crate::prng::Prng;
 use crate::raft::Raft;
@@ -25,12 +25,14 @@ use crate::replica::seeds::Seeds;
 use crate::replica::waiting::Waiting;
 use crate::storage::Storage;
 use crate::store::Store;
-use crate::types::{Acceptor, ClusterId, Configuration, Index, NodeId, Pledge, Seat, Standing};
+use crate::types::{Acceptor, ClusterId, Configuration, Index, NodeId, Seat, Standing};
 
 /// The interval at which a server without a cluster's data, or that knows no living server, asks its seeds.
 const ASK_INTERVAL_MS: u64 = 500;
 /// The interval at which a member asks the seeds that it does not know to be alive.
 const REJOIN_INTERVAL_MS: u64 = 10_000;
+/// The time for which the answers must show that a cluster is lost. Its members may be restarting.
+const CONFIRM_MS: u64 = 3_000;
 /// The bytes of a backup that a slow server loads in a millisecond. It does not answer meanwhile.
 const LOADED_BYTES_PER_MS: u64 = 20 << 10;
 
@@ -69,8 +71,8 @@ enum Lifecycle {
         cluster: ClusterId,
         /// Data of an earlier server is set aside.
         is_healing: bool,
-        /// `None` once the server has an entry, a snapshot or a vote.
-        blank: Option<Box<Blank>>,
+        /// The time since when its cluster seems lost, if it has no entry, snapshot or vote.
+        doubted_ms: Option<u64>,
     },
     Removed(ClusterId),
 }
@@ -88,27 +90,18 @@ impl Membership {
         let gossip::Identity { id, name, peer_addr, rpc_addr, .. } = config.gossip.identity.clone();
         let discovery = Discovery::new(id, peer_addr.clone());
         let own = Standing { node: id.0, name, peer_addr, rpc_addr, ..Standing::default() };
+        let (is_healing, is_restored) = (config.is_healing, config.restored.is_some());
         let lifecycle = match config.cluster() {
-            Some(cluster) => Lifecycle::member(cluster, config.is_healing, now_ms),
+            Some(cluster) => Lifecycle::Member { cluster, is_healing, doubted_ms: None },
             None => {
-                let (marked, is_forced) =
-                    config.restored.as_ref().map_or((None, false), |it| (it.pledge, it.is_forced));
-                let marked = marked.map(|(node, name)| Pledge { node: NodeId(node), name });
-                let pledge = storage.pledge().or(marked).filter(|_| !is_forced);
                 let acceptor = storage.acceptor().clone();
-                let founding = Founding::new(founder(&own, config, raft), acceptor, pledge);
+                let founding = Founding::new(founder(&own, config, raft), acceptor);
                 Lifecycle::Searching(
                     Search { joining: Joining::new(now_ms), founding, hash: None }.into(),
                 )
             }
         };
-        Membership {
-            own,
-            lifecycle,
-            discovery,
-            asked_ms: None,
-            is_restored: config.restored.is_some(),
-        }
+        Membership { own, lifecycle, discovery, asked_ms: None, is_restored }
     }
 
     /// Returns the cluster that this server has entered.
@@ -124,10 +117,9 @@ impl Membership {
         self.is_restored
     }
 
-    /// Returns whether this restored server has waited in vain for a majority that only its settings name.
+    /// Returns whether this restored server has waited in vain for a majority.
     pub(crate) fn is_outnumbered(&self) -> bool {
-        let is_unlisted = |search: &Search| search.founding.founder().listed == 0;
-        matches!(&self.lifecycle, Lifecycle::Searching(it) if it.joining.is_outnumbered() && is_unlisted(it))
+        matches!(&self.lifecycle, Lifecycle::Searching(it) if it.joining.is_outnumbered)
     }
 
     pub(crate) fn is_healing(&self) -> bool {
@@ -140,24 +132,15 @@ impl Membership {
 
     /// Returns the reason why the search has not ended.
     pub(crate) fn waiting(&self) -> Option<&Waiting> {
-        if let Lifecycle::Searching(search) = &self.lifecycle {
-            search.joining.waiting()
-        } else {
-            None
-        }
-    }
-
-    /// Returns whether the server that last answered at the address of a seed is alive.
-    pub(crate) fn is_alive_seed(&self, addr: &str, gossip: &Gossip) -> bool {
-        self.discovery.is_alive(addr, gossip)
+        let Lifecycle::Searching(search) = &self.lifecycle else { return None };
+        search.joining.waiting.as_ref()
     }
 
     /// Returns true if the seeds are to be resolved now: often without a cluster or while gossip knows no living
     /// server, and rarely otherwise. If all servers restart during a partition, each side finds only its own
     /// servers, and must go on to find the other side.
-    pub(crate) fn resolves_seeds(&mut self, gossip: &Gossip, now_ms: u64) -> bool {
-        let has_data =
-            matches!(self.lifecycle, Lifecycle::Member { blank: None, .. } | Lifecycle::Removed(_));
+    pub(crate) fn resolves_seeds(&mut self, gossip: &Gossip, raft: &Raft, now_ms: u64) -> bool {
+        let has_data = self.cluster().is_some() && !is_blank(raft);
         let interval_ms =
             if has_data && !gossip.is_alone() { REJOIN_INTERVAL_MS } else { ASK_INTERVAL_MS };
         let is_due = self.asked_ms.is_none_or(|asked_ms| now_ms >= asked_ms + interval_ms);
@@ -167,21 +150,30 @@ impl Membership {
         is_due
     }
 
-    /// Takes the addresses of the seeds, and gossips with those that may know further servers.
-    pub(crate) fn resolved(&mut self, seeds: Seeds, gossip: &mut Gossip, now_ms: u64) {
+    /// Takes the addresses of the seeds, and gossips with those that may know further servers. Returns the
+    /// seeds that a member asks for their [`Standing`]: the same, or all while it has no data.
+    pub(crate) fn resolved(
+        &mut self,
+        seeds: Seeds,
+        gossip: &mut Gossip,
+        raft: &Raft,
+        now_ms: u64,
+    ) -> Vec<String> {
         self.discovery.resolved(seeds);
-        let is_known =
-            |addr: &&String| self.cluster().is_some() && self.is_alive_seed(addr, gossip);
-        let unknown = Vec::from_iter(self.discovery.others().filter(|it| !is_known(it)).cloned());
+        let others = Vec::from_iter(self.discovery.others().cloned());
+        let mut unknown = others.clone();
+        unknown.retain(|addr| self.cluster().is_none() || !self.discovery.is_alive(addr, gossip));
         if !self.is_restored {
             gossip.join(&unknown, now_ms);
         }
+        let asked = if is_blank(raft) { &others } else { &unknown }.iter().collect();
+        self.cluster().map(|_| self.discovery.poll.due(&asked, now_ms)).unwrap_or_default()
     }
 
     /// Notes that a member of `cluster` has dialed this server by its id.
     pub(crate) fn named_by(&mut self, cluster: ClusterId) {
         if let Lifecycle::Searching(search) = &mut self.lifecycle {
-            search.joining.named_by(cluster);
+            search.joining.named_by = Some(cluster);
         }
     }
 
@@ -192,20 +184,10 @@ impl Membership {
 
     /// Handles the answer of the server at `from`, or `None` if an exchange with it has failed.
     pub(crate) fn answered(&mut self, from: &str, answer: Option<Standing>, now_ms: u64) {
-        match &answer {
-            Some(answer) => self.discovery.answered(from, answer),
-            None => self.discovery.failed(from),
+        if let Lifecycle::Searching(search) = &mut self.lifecycle {
+            search.founding.answered(from, answer.as_ref(), &self.discovery);
         }
-        match (&mut self.lifecycle, answer) {
-            (Lifecycle::Searching(search), answer) => {
-                search.founding.answered(from, answer, now_ms)
-            }
-            (Lifecycle::Member { blank: Some(blank), .. }, Some(answer)) => {
-                blank.poll.answered(from, answer, now_ms)
-            }
-            (Lifecycle::Member { blank: Some(blank), .. }, None) => blank.poll.failed(from),
-            (Lifecycle::Entering(_) | Lifecycle::Member { .. } | Lifecycle::Removed(_), _) => {}
-        }
+        self.discovery.answered(from, answer, now_ms);
     }
 
     /// Returns the answer to the question of another server, and a state of the ballots that is to be stored.
@@ -216,31 +198,50 @@ impl Membership {
         now_ms: u64,
     ) -> (Standing, Option<Acceptor>) {
         match &mut self.lifecycle {
-            Lifecycle::Searching(search) => search.founding.answer(asker, &self.discovery, now_ms),
+            Lifecycle::Searching(search) => {
+                search.founding.answer(asker, &mut self.discovery, now_ms)
+            }
             Lifecycle::Entering(last) => (Standing::clone(last), None),
-            Lifecycle::Member { cluster, .. } | Lifecycle::Removed(cluster) => {
+            Lifecycle::Member { .. } | Lifecycle::Removed(_) => {
                 let mut members = raft.configuration().members.iter();
                 let has_namesake =
                     members.any(|(id, it)| it.name == asker.name && id.0 != asker.node);
-                (Standing { has_namesake, ..member_standing(&self.own, *cluster, raft) }, None)
+                let lists_asker = self.discovery.seeds.names.contains(&asker.peer_addr);
+                let mut predecessors = raft.configuration().roster.predecessors.iter().copied();
+                let forces = predecessors.find(|it| it.cluster == asker.cluster);
+                (Standing { has_namesake, lists_asker, forces, ..self.standing(raft) }, None)
             }
+        }
+    }
+
+    /// Returns the state of this member for others.
+    pub(crate) fn standing(&self, raft: &Raft) -> Standing {
+        let Configuration { voters, roster, .. } = raft.configuration();
+        Standing {
+            origin: roster.origin,
+            cluster: self.cluster().map_or(0, |it| it.0),
+            has_leader: raft.leadership().1.is_some(),
+            is_blank: is_blank(raft),
+            replaces: roster.predecessors.iter().map(|it| it.cluster).collect(),
+            voters: voters.len() as u32,
+            ..self.own.clone()
         }
     }
 
     /// Notes that the last [`Effect::Store`], or the state from [`asked`](Membership::asked), is durable.
     pub(crate) fn stored(&mut self, now_ms: u64) {
         if let Lifecycle::Searching(search) = &mut self.lifecycle {
-            search.founding.stored(now_ms);
+            search.founding.stored(&mut self.discovery, now_ms);
         }
     }
 
     /// Notes that the last [`Effect::Enter`] is durable.
-    pub(crate) fn entered(&mut self, cluster: ClusterId, is_healing: bool, now_ms: u64) {
+    pub(crate) fn entered(&mut self, cluster: ClusterId, is_healing: bool) {
         assert!(
             matches!(self.lifecycle, Lifecycle::Entering(_)),
             "a server enters only one cluster"
         );
-        self.lifecycle = Lifecycle::member(cluster, is_healing, now_ms);
+        self.lifecycle = Lifecycle::Member { cluster, is_healing, doubted_ms: None };
     }
 
     /// Ends the healing of this server. Returns false if there is none.
@@ -260,20 +261,19 @@ impl Membership {
     pub(crate) fn hash_copy(&mut self, store: &mut Store) {
         if let Lifecycle::Searching(search) = &mut self.lifecycle
             && self.is_restored
-            && search.founding.founder().own.state.is_none()
+            && search.founding.founder.own.state.is_none()
             && let Some(state) = search.hash.get_or_insert_with(|| CopyHash::new(store)).step(store)
         {
-            search.founding.hashed(state);
+            search.founding.founder.own.state = Some(state);
         }
     }
 
     /// Returns the steps that are due.
     pub(crate) fn advance(&mut self, gossip: &Gossip, raft: &Raft, now_ms: u64) -> Vec<Effect> {
-        let ask = |(to, bytes)| Effect::Ask(to, bytes);
+        let discovery = &mut self.discovery;
         match &mut self.lifecycle {
             Lifecycle::Searching(search) => {
-                let (Search { joining, founding, .. }, discovery) =
-                    (&mut **search, &self.discovery);
+                let Search { joining, founding, .. } = &mut **search;
                 let view = view(gossip, discovery);
                 let effect = match joining.advance(founding, discovery, &view, now_ms) {
                     Some(Progress::Found(found)) => {
@@ -286,18 +286,19 @@ impl Membership {
                     None => None,
                 };
                 let questions = founding.questions(discovery, &view.searching, now_ms);
-                questions.into_iter().map(ask).chain(effect).collect()
+                questions.into_iter().map(|(to, it)| Effect::Ask(to, it)).chain(effect).collect()
             }
-            Lifecycle::Member { cluster, blank, .. } => {
-                blank.take_if(|_| !is_blank(raft));
-                let Some(blank) = blank else { return Vec::new() };
-                let own = member_standing(&self.own, *cluster, raft);
-                let questions = blank.questions(&own, &self.discovery, now_ms);
-                if blank.gives_up(own.cluster, &self.discovery, now_ms) {
-                    self.lifecycle = Lifecycle::Entering(own.into());
-                    return vec![Effect::End(Ending::Blank)];
+            Lifecycle::Member { cluster, doubted_ms, .. } => {
+                let is_unbound = is_blank(raft) && raft.leadership().1.is_none();
+                let is_doubted = is_unbound && is_lost(*cluster, discovery);
+                *doubted_ms = is_doubted.then(|| doubted_ms.unwrap_or(now_ms));
+                if doubted_ms.is_none_or(|since_ms| now_ms < since_ms + CONFIRM_MS) {
+                    return Vec::new();
                 }
-                questions.into_iter().map(ask).collect()
+                let serving = discovery.poll.answers().filter(|it| it.has_leader);
+                let next = serving.max_by_key(|it| it.rank()).map(|it| ClusterId(it.cluster));
+                self.lifecycle = Lifecycle::Entering(self.standing(raft).into());
+                vec![Effect::End(Ending::Blank(next))]
             }
             Lifecycle::Entering(_) | Lifecycle::Removed(_) => Vec::new(),
         }
@@ -311,31 +312,32 @@ impl Membership {
     }
 }
 
-impl Lifecycle {
-    fn member(cluster: ClusterId, is_healing: bool, now_ms: u64) -> Lifecycle {
-        Lifecycle::Member { cluster, is_healing, blank: Some(Blank::new(now_ms).into()) }
-    }
-}
-
 /// Returns the settings of the server `own` for the ballots.
 fn founder(own: &Standing, config: &Config, raft: &Raft) -> Founder {
     let mut prng = Prng::new(config.fresh_cluster.0);
     let restored = config.restored.clone().unwrap_or_default();
     let reserve = |seat: &Seat| Seat { id: prng.next_u64().max(1), ..seat.clone() };
-    let (listed, bootstrap) = match restored.is_forced {
-        true => (0, Bootstrap::Alone),
-        false => (restored.listed, config.bootstrap),
+    let (restores, seats) = match (restored.listed, config.bootstrap) {
+        _ if restored.is_forced => (Electorate::Answering, Vec::new()),
+        (0, Bootstrap::Together(count)) => (Electorate::Expected(count), Vec::new()),
+        (0, _) if config.listed.is_empty() => (Electorate::Expected(0), Vec::new()),
+        (0, _) => (
+            Electorate::Listed(config.listed.len() + 1),
+            config.listed.iter().map(reserve).collect(),
+        ),
+        (count, _) => (
+            Electorate::Listed(count),
+            raft.configuration().roster.reservations().cloned().collect(),
+        ),
     };
-    let seats = match (listed, bootstrap) {
-        (0, Bootstrap::Majority(_)) => config.listed.iter().map(reserve).collect(),
-        (0, _) => Vec::new(),
-        _ => raft.configuration().roster.reservations().cloned().collect(),
-    };
+    let restores = config.restored.is_some().then_some(restores);
+    let names = seats.iter().map(|seat| &seat.name).chain([&own.name]).cloned();
+    let list = names.filter(|_| matches!(restores, Some(Electorate::Listed(_)))).collect();
     Founder {
-        own: Standing { origin: restored.origin, ..own.clone() },
-        bootstrap,
+        own: Standing { origin: restored.origin, list, ..own.clone() },
+        bootstrap: config.bootstrap,
         is_former_member: config.is_former_member,
-        listed,
+        restores,
         seats,
         // A restored copy has a cluster of its own on disk, which no other server knows.
         cluster: config.gossip.identity.cluster.unwrap_or(config.fresh_cluster),
@@ -350,22 +352,15 @@ pub(super) fn is_blank(raft: &Raft) -> bool {
     outline.last.index == Index(0) && outline.hard_state.vote.is_none() && !raft.is_installing()
 }
 
-fn member_standing(own: &Standing, cluster: ClusterId, raft: &Raft) -> Standing {
-    Standing {
-        origin: raft.configuration().roster.origin,
-        cluster: cluster.0,
-        has_leader: raft.leadership().1.is_some(),
-        is_blank: is_blank(raft),
-        replaces: raft.configuration().roster.predecessors.iter().map(|it| it.cluster).collect(),
-        ..own.clone()
-    }
-}
-
 fn view(gossip: &Gossip, discovery: &Discovery) -> DiscoveryView {
     let searching = gossip.members().filter(|it| it.state == State::Alive && it.cluster.is_none());
+    let is_living = |old: &&gossip::Member| {
+        let is_heir = |it: &Standing| it.peer_addr == old.peer_addr && it.node != old.id.0;
+        old.state.is_live() && !discovery.poll.answers().any(is_heir)
+    };
     DiscoveryView {
-        clusters: gossip.members().filter_map(|member| member.cluster).collect(),
+        clusters: gossip.members().filter(is_living).filter_map(|it| it.cluster).collect(),
         searching: searching.map(|member| (member.id.0, member.peer_addr.clone())).collect(),
-        seeds_answer: discovery.seeds().are_all(|addr| discovery.is_alive(addr, gossip)),
+        seeds_answer: discovery.seeds.are_all(|addr| discovery.is_alive(addr, gossip)),
     }
 }

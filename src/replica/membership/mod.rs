@@ -1,7 +1,6 @@
 //! Finds or creates a cluster, and decides on its members.
 
 pub(super) mod admission;
-mod blank;
 mod copy;
 pub(super) mod departure;
 mod discovery;

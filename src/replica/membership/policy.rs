@@ -157,7 +157,11 @@ mod tests {
                 gossip: Vec::new(),
                 followers: BTreeMap::new(),
                 leaving: BTreeMap::new(),
-                policy: MembershipPolicy { dead_after_ms: 5_000, min_voters: 3 },
+                policy: MembershipPolicy {
+                    dead_after_ms: 5_000,
+                    min_voters: 3,
+                    confirms_moves: false,
+                },
                 format: Format::LATEST,
                 formats: BTreeMap::new(),
                 profiles: BTreeMap::new(),

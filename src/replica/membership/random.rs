@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::discovery::Discovery;
+use super::electorate::Electorate;
 use super::founding::{Founder, Founding, WAIT_MS};
 use super::joining::{DiscoveryView, Found, Joining, Progress};
 use crate::prng::Prng;
@@ -138,7 +139,7 @@ impl Run {
     /// Asserts that all servers enter one cluster, in which some voter has the first state.
     fn assert_agrees(mut self, seed: u64) {
         let viable = self.run();
-        let waiting = self.servers.iter().map(|it| it.search.as_ref().map(|it| it.0.waiting()));
+        let waiting = self.servers.iter().map(|it| it.search.as_ref().map(|it| &it.0.waiting));
         let clusters =
             Vec::from_iter(self.servers.iter().map(|it| it.found.as_ref().map(|it| it.cluster)));
         let agree = clusters.iter().all(|it| it.as_ref() == viable.first());
@@ -159,8 +160,8 @@ impl Run {
             Event::Start(at) => self.start(at),
             Event::Tick(process) => self.tick(process),
             Event::Stored(process @ (at, _), acceptor) => {
-                if let Some((_, founding, _)) = self.search(process) {
-                    founding.stored(now_ms);
+                if let Some((_, founding, discovery)) = self.search(process) {
+                    founding.stored(discovery, now_ms);
                     self.servers[at].disk = acceptor;
                 }
             }
@@ -173,8 +174,8 @@ impl Run {
                 let bytes = bytes.filter(|_| self.reaches(from, process.0));
                 let answer = bytes.map(|it| Standing::from_bytes(&it).expect("it is an answer"));
                 if let Some((_, founding, discovery)) = self.search(process) {
-                    answer.iter().for_each(|it| discovery.answered(&from.to_string(), it));
-                    founding.answered(&from.to_string(), answer, now_ms);
+                    founding.answered(&from.to_string(), answer.as_ref(), discovery);
+                    discovery.answered(&from.to_string(), answer, now_ms);
                 }
             }
             Event::Fault => self.strike(),
@@ -188,7 +189,15 @@ impl Run {
             own: server.own.clone(),
             bootstrap: self.bootstrap,
             is_former_member: false,
-            listed: 0,
+            restores: match self.bootstrap {
+                Bootstrap::Majority(count) if server.own.origin != 0 => {
+                    Some(Electorate::Listed(count))
+                }
+                Bootstrap::Together(count) if server.own.origin != 0 => {
+                    Some(Electorate::Expected(count))
+                }
+                _ => None,
+            },
             seats: Vec::new(),
             cluster,
             wait_ms: WAIT_MS,
@@ -198,9 +207,9 @@ impl Run {
         let others = (0..self.seeds).filter(|seed| *seed != at);
         discovery.resolved(Seeds {
             resolved: others.map(|it| vec![it.to_string()]).collect(),
-            unresolved: 0,
+            ..Seeds::default()
         });
-        let founding = Founding::new(founder, server.disk.clone(), None);
+        let founding = Founding::new(founder, server.disk.clone());
         server.search = Some((Joining::new(self.now_ms), founding, discovery).into());
         server.life += 1;
         let process = (at, server.life);
@@ -215,7 +224,7 @@ impl Run {
         let named = founded.find(|it| it.first.as_ref().is_some_and(|it| it.contains(node)));
         let named = named.map(|it| it.cluster).filter(|_| now_ms >= FAULTS_MS);
         let Some((joining, founding, discovery)) = self.search(process) else { return };
-        named.into_iter().for_each(|cluster| joining.named_by(cluster));
+        joining.named_by = named;
         let progress = joining.advance(founding, discovery, &DiscoveryView::default(), now_ms);
         for (to, bytes) in founding.questions(discovery, &BTreeMap::new(), now_ms) {
             self.send(Event::Question(process, to.parse().expect("it is an address"), bytes));

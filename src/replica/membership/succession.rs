@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Only a dial to that address gets the answer, so a forced copy elsewhere stops no member. A restore
-//! has no predecessor. Former members that cannot reach the address still serve if they are a majority.
+//! has no predecessor. Members also ask their seeds, and stop for a cluster there that [`outranks`] theirs.
 //!
 //! Former members often return together. So after its start, a server takes no part in elections until
 //! it has dialed each member once, or for an election timeout.
@@ -18,7 +18,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::lifecycle::is_blank;
 use crate::raft::{Position, Raft};
 use crate::replica::action::Event;
-use crate::types::{ForeignDial, Format, Index, NodeId, Predecessor, Roster, Successor, Term};
+use crate::types::{
+    ForeignDial, Format, Index, NodeId, Predecessor, Roster, Standing, Successor, Term,
+};
 
 /// A former member that dials for this long has not stopped.
 const STOP_MS: u64 = 2_000;
@@ -75,14 +77,10 @@ impl Succession {
         }
     }
 
-    /// Handles the answer that this server's cluster was replaced. Returns the text for the operator if
-    /// the server must stop now.
-    pub(crate) fn supersede(&mut self, successor: Successor, raft: &Raft) -> Option<String> {
+    /// Notes that this server's cluster was replaced. Returns true if the server must stop now.
+    pub(crate) fn supersede(&mut self, raft: &Raft) -> bool {
         // A blank server loses nothing if it enters the new cluster.
-        if is_blank(raft) || std::mem::replace(&mut self.is_superseded, true) {
-            return None;
-        }
-        Some(explain(successor, raft))
+        !is_blank(raft) && !std::mem::replace(&mut self.is_superseded, true)
     }
 
     /// Returns whether this server knows that its cluster was replaced.
@@ -131,8 +129,23 @@ pub(crate) fn predecessor_for(dial: &ForeignDial, roster: &Roster) -> Option<Pre
     roster.predecessors.iter().copied().find(is_wanted).filter(|_| dial.latest >= Format::SUCCEEDED)
 }
 
-/// Returns the reason for the stop, and the operator's choices.
-fn explain(Successor { cluster, predecessor }: Successor, raft: &Raft) -> String {
+/// Returns whether the member `own` must stop for the cluster of its seed `other`.
+///
+/// Clusters that began while they could not reach each other meet here. A stranger may get the IP address of a
+/// seed, so `other` must name `own` too, or share a predecessor. A restore may be meant to replace the other, so it goes on.
+pub(crate) fn outranks(other: &Standing, own: &Standing, raft: &Raft) -> bool {
+    if other.replaces.contains(&own.cluster) {
+        return raft.configuration().lists(&other.peer_addr);
+    }
+    let is_restore = own.origin != 0 && (other.origin != own.origin || other.has_namesake);
+    let is_rival = other.cluster != own.cluster && !own.replaces.contains(&other.cluster);
+    let both_serve = own.has_leader && other.has_leader;
+    let is_related = other.lists_asker || other.replaces.iter().any(|it| own.replaces.contains(it));
+    is_rival && both_serve && is_related && !is_restore && other.rank() > own.rank()
+}
+
+/// Returns the reason for the stop at a successor.
+pub(crate) fn explain(Successor { cluster, predecessor }: Successor, raft: &Raft) -> String {
     let Predecessor { node, index, term, revision, .. } = predecessor;
     let forced = match raft.configuration().members.get(&NodeId(node)) {
         Some(member) => format!("{} at {}", member.name, member.peer_addr),
@@ -150,10 +163,7 @@ fn explain(Successor { cluster, predecessor }: Successor, raft: &Raft) -> String
     };
     format!(
         "force-new-cluster on the member {forced} has replaced this member's cluster with the cluster \
-         {cluster}, at revision {revision}. {writes}. To join the new cluster, move this member's data \
-         directory aside and start it with an empty one; under etcd's flags, run `etcdctl member add` first. \
-         If the force was a mistake, stop all members of the new cluster, run `mokv resume --data-dir DIR` \
-         here, and start this member again"
+         {cluster}, at revision {revision}. {writes}"
     )
 }
 
@@ -263,17 +273,43 @@ mod tests {
             (&[(Commands, 3)], true),
         ] {
             let (mut succession, raft) = start(log);
-            let text = succession.supersede(SUCCESSOR, &raft).expect("it stops");
-            assert!(text.contains("n3 at n3:1") && text.contains("mokv resume"), "{text}");
+            let text = explain(SUCCESSOR, &raft);
+            assert!(text.contains("n3 at n3:1"), "{text}");
             assert_eq!(text.contains("has later writes"), has_later, "{log:?}");
-            assert_eq!(succession.supersede(SUCCESSOR, &raft), None, "it stops once");
+            assert!(succession.supersede(&raft) && !succession.supersede(&raft), "it stops once");
+        }
+    }
+
+    #[test]
+    fn a_member_stops_for_a_successor_and_for_a_larger_cluster_that_names_it() {
+        type Change = fn(&mut Standing, &mut Standing);
+        let cases: [(Change, bool); 11] = [
+            (|_, _| {}, true),
+            (|_, other| other.lists_asker = false, false),
+            (|_, other| other.has_leader = false, false),
+            (|_, other| other.voters = 1, false),
+            (|_, other| other.cluster = 7, false),
+            (|own, _| own.has_leader = false, false),
+            (|own, _| own.replaces = vec![8], false),
+            (|own, _| own.origin = 1, false),
+            (|own, other| (own.origin, other.origin) = (1, 1), true),
+            (|_, other| (other.replaces, other.voters) = (vec![7], 1), true),
+            (|_, other| (other.replaces, other.peer_addr) = (vec![7], "drill:1".into()), false),
+        ];
+        for (number, (change, stops)) in cases.into_iter().enumerate() {
+            let mut own = Standing { cluster: 7, voters: 2, has_leader: true, ..<_>::default() };
+            let peer_addr = "n2:1".to_owned();
+            let mut other =
+                Standing { cluster: 8, voters: 3, lists_asker: true, peer_addr, ..own.clone() };
+            change(&mut own, &mut other);
+            assert_eq!(outranks(&other, &own, &start(&[]).1), stops, "case {number}");
         }
     }
 
     #[test]
     fn a_blank_server_does_not_stop() {
         let (mut succession, raft) = start_with(Vec::new());
-        assert_eq!(succession.supersede(SUCCESSOR, &raft), None);
+        assert!(!succession.supersede(&raft));
         assert!(!succession.is_superseded());
     }
 

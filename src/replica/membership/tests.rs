@@ -1,15 +1,13 @@
 //! Checks single decisions of a search. `random.rs` runs whole ballots.
 
-use std::collections::BTreeMap;
-
-use super::blank::Blank;
 use super::discovery::Discovery;
+use super::electorate::Electorate;
 use super::founding::{Founder, Founding, WAIT_MS};
-use super::joining::{DiscoveryView, Found, Joining, Progress};
+use super::joining::{DiscoveryView, Found, Joining, Progress, is_lost};
 use crate::replica::config::{Bootstrap, MAX_MEMBERS};
 use crate::replica::seeds::Seeds;
 use crate::replica::waiting::Waiting;
-use crate::types::{Acceptor, ClusterId, CopyState, NodeId, Pledge, Seat, Standing};
+use crate::types::{Acceptor, ClusterId, CopyState, NodeId, Seat, Standing};
 
 /// Server 1, whose disk is instant.
 struct Search {
@@ -51,7 +49,7 @@ fn founder(bootstrap: Bootstrap) -> Founder {
         own,
         bootstrap,
         is_former_member: false,
-        listed: 0,
+        restores: None,
         seats,
         cluster,
         wait_ms: WAIT_MS,
@@ -59,22 +57,32 @@ fn founder(bootstrap: Bootstrap) -> Founder {
     }
 }
 
-fn copy(bootstrap: Bootstrap) -> Founder {
-    Founder { own: restored(1, 7), ..founder(bootstrap) }
+fn copy(electorate: Electorate) -> Founder {
+    Founder { own: restored(1, 7), restores: Some(electorate), ..founder(Bootstrap::Never) }
+}
+
+/// Returns a copy that was restored for the servers 1 to 3.
+fn listed_copy() -> Founder {
+    let seats = Vec::from([2, 3].map(|id| Seat { id, name: format!("n{id}"), ..Seat::default() }));
+    Founder { own: with_list(1, &[1, 2, 3]), seats, ..copy(Electorate::Listed(3)) }
+}
+
+fn with_list(node: u64, list: &[u64]) -> Standing {
+    Standing { list: list.iter().map(|id| format!("n{id}")).collect(), ..restored(node, 7) }
 }
 
 fn discovery(seeds: &[u64]) -> Discovery {
     let mut discovery = Discovery::new(NodeId(1), addr(1));
     discovery.resolved(Seeds {
         resolved: seeds.iter().map(|id| vec![addr(*id)]).collect(),
-        unresolved: 0,
+        ..Seeds::default()
     });
     discovery
 }
 
 impl Search {
     fn new(founder: Founder, seeds: &[u64]) -> Search {
-        let founding = Founding::new(founder, Acceptor::default(), None);
+        let founding = Founding::new(founder, Acceptor::default());
         let (joining, view) = (Joining::new(0), DiscoveryView::default());
         Search { joining, founding, discovery: discovery(seeds), view, now_ms: 0 }
     }
@@ -86,24 +94,20 @@ impl Search {
             for (to, bytes) in founding.questions(discovery, &view.searching, *now_ms) {
                 let asked = Standing::from_bytes(&bytes).expect("it is a question").acceptor;
                 let mut answer = others.iter().find(|it| it.peer_addr == to).cloned();
-                match &mut answer {
-                    Some(answer) => {
-                        answer.acceptor =
-                            if answer.consents { asked } else { answer.acceptor.take() };
-                        discovery.answered(&to, answer);
-                    }
-                    None => discovery.failed(&to),
+                if let Some(answer) = answer.as_mut().filter(|it| it.consents) {
+                    answer.acceptor = asked;
                 }
-                founding.answered(&to, answer, *now_ms);
+                founding.answered(&to, answer.as_ref(), discovery);
+                discovery.answered(&to, answer, *now_ms);
             }
             match joining.advance(founding, discovery, view, *now_ms) {
                 Some(Progress::Found(found)) => return Ok(found),
-                Some(Progress::Store(_)) => founding.stored(*now_ms),
+                Some(Progress::Store(_)) => founding.stored(discovery, *now_ms),
                 Some(Progress::Report(_)) | None => {}
             }
             *now_ms += 100;
         }
-        Err(self.joining.waiting().expect("it waits").clone())
+        Err(self.joining.waiting.clone().expect("it waits"))
     }
 
     fn voters(&mut self, duration_ms: u64, others: &[Standing]) -> Result<Vec<u64>, Waiting> {
@@ -170,30 +174,17 @@ fn founders_wait_for_a_server_of_an_earlier_release() {
 }
 
 #[test]
-fn a_stored_pledge_holds_until_its_candidate_has_withdrawn_or_is_replaced() {
-    for ending in [empty(3), Standing { node: 9, ..empty(3) }] {
-        let pledge = Pledge { node: NodeId(3), name: crc32fast::hash(b"n3").into() };
-        let mut search = Search::new(founder(Bootstrap::Never), &[2, 3]);
-        search.founding =
-            Founding::new(founder(Bootstrap::Majority(3)), Acceptor::default(), Some(pledge));
-        assert_eq!(search.run(20_000, &[empty(2)]), Err(Waiting::Pledged));
-        assert!(!search.founding.answer(&empty(2), &search.discovery, 0).0.consents);
-        let candidate =
-            Standing { wants_pledges: true, acceptor: None, consents: false, ..empty(3) };
-        assert_eq!(search.run(20_000, &[empty(2), candidate]), Err(Waiting::Pledged));
-        assert!(search.run(2_000, &[empty(2), ending]).is_ok());
-    }
-}
-
-#[test]
 fn only_a_cluster_that_the_seeds_agree_on_is_entered() {
     let mut search = Search::new(founder(Bootstrap::Alone), &[2, 3]);
     search.view.clusters.insert(ClusterId(7));
     assert_eq!(search.enters(&[]), Err(Waiting::Uninvited));
-    assert_eq!(search.enters(&[Standing { is_blank: true, ..member(2, 7) }]), Err(Waiting::NoData));
+    assert_eq!(
+        search.enters(&[Standing { is_blank: true, ..member(2, 7) }]),
+        Err(Waiting::SilentSeeds)
+    );
     let mut search = Search::new(founder(Bootstrap::Alone), &[2, 3]);
     assert_eq!(search.enters(&[member(2, 7), member(3, 8)]), Err(Waiting::SeveralClusters));
-    search.discovery.resolved(Seeds { resolved: vec![vec![addr(3)]], unresolved: 0 });
+    search.discovery.resolved(Seeds { resolved: vec![vec![addr(3)]], ..Seeds::default() });
     assert_eq!(search.enters(&[member(3, 8)]), Ok(8));
 }
 
@@ -201,7 +192,7 @@ fn only_a_cluster_that_the_seeds_agree_on_is_entered() {
 fn a_server_enters_the_cluster_that_dials_it_or_without_seeds_any_that_contacts_it() {
     let mut search = Search::new(founder(Bootstrap::Never), &[2]);
     assert_eq!(search.enters(&[empty(2)]), Err(Waiting::NoBootstrap));
-    search.joining.named_by(ClusterId(7));
+    search.joining.named_by = Some(ClusterId(7));
     assert_eq!(search.enters(&[empty(2)]), Ok(7));
     // The seed turns out to be this server.
     let mut search = Search::new(founder(Bootstrap::Never), &[9]);
@@ -218,7 +209,7 @@ fn a_former_member_founds_no_empty_cluster_and_says_so_at_once_without_seeds() {
         let mut consents = |asker| {
             search
                 .founding
-                .answer(&Standing { sees_all: true, ..asker }, &search.discovery, 0)
+                .answer(&Standing { sees_all: true, ..asker }, &mut search.discovery, 0)
                 .0
                 .consents
         };
@@ -248,21 +239,19 @@ fn an_empty_server_waits_for_a_restored_one_unless_a_cluster_has_a_leader() {
 
 #[test]
 fn a_restore_needs_a_majority_of_the_expected_servers_and_of_the_seeds() {
-    let mut search = Search::new(copy(Bootstrap::Together(3)), &[1, 2, 3, 4, 5]);
+    let mut search = Search::new(copy(Electorate::Expected(3)), &[1, 2, 3, 4, 5]);
     assert_eq!(
         search.voters(10_000, &[empty(2)]),
         Err(Waiting::RestoredMinority { found: 2, needed: 3 })
     );
-    assert!(search.joining.is_outnumbered());
+    assert!(search.joining.is_outnumbered);
     // The old cluster still runs.
     assert_eq!(search.voters(7_000, &[empty(2), empty(3), member(4, 8)]), Ok(vec![1, 2, 3]));
 }
 
 #[test]
 fn a_restore_counts_only_the_members_that_it_has_listed() {
-    let seats = Vec::from([2, 3].map(|id| Seat { id, name: format!("n{id}"), ..Seat::default() }));
-    let mut search =
-        Search::new(Founder { listed: 3, seats, ..copy(Bootstrap::Alone) }, &[2, 3, 4]);
+    let mut search = Search::new(listed_copy(), &[2, 3, 4]);
     assert_eq!(
         search.voters(10_000, &[empty(4)]),
         Err(Waiting::RestoredMinority { found: 1, needed: 2 })
@@ -271,52 +260,64 @@ fn a_restore_counts_only_the_members_that_it_has_listed() {
 }
 
 #[test]
-fn a_copy_without_a_count_waits_for_silent_seeds_and_for_other_backups() {
-    let mut search = Search::new(copy(Bootstrap::Never), &[2, 3]);
+fn copies_with_different_lists_share_no_ballot() {
+    let mut search = Search::new(listed_copy(), &[2, 3]);
+    for list in [&[2][..], &[1, 2], &[1, 2, 4], &[1, 2, 3, 4]] {
+        let others = [with_list(2, list), empty(3)];
+        assert_eq!(search.voters(10_000, &others), Err(Waiting::OtherList("n2".to_owned())));
+    }
+    assert_eq!(search.voters(2_000, &[with_list(2, &[3, 2, 1]), empty(3)]), Ok(vec![1, 2, 3]));
+}
+
+#[test]
+fn a_copy_without_a_count_needs_a_majority_of_itself_and_its_seeds_resolved_or_not() {
+    let mut search = Search::new(copy(Electorate::Expected(0)), &[2]);
+    let minority = |found, needed| Err(Waiting::RestoredMinority { found, needed });
+    assert_eq!(search.voters(20_000, &[]), minority(1, 2));
+    search.discovery.seeds.unresolved = 2;
+    assert_eq!(search.voters(20_000, &[empty(2)]), minority(2, 3));
+    search.discovery.seeds.unresolved = 1;
+    assert_eq!(search.voters(7_000, &[empty(2)]), Ok(vec![1, 2]));
+}
+
+#[test]
+fn a_forced_copy_waits_for_silent_seeds_and_for_other_backups() {
+    let mut search = Search::new(copy(Electorate::Answering), &[2, 3]);
     assert_eq!(
         search.voters(10_000, &[restored(2, 8)]),
         Err(Waiting::OtherBackup("n2".to_owned()))
     );
     assert_eq!(search.voters(WAIT_MS, &[]), Err(Waiting::Ballot));
     assert_eq!(search.voters(2_000, &[]), Ok(vec![1]));
-    let late =
-        Search::new(copy(Bootstrap::Never), &[2]).enters(&[Standing { origin: 7, ..member(2, 8) }]);
+    let late = Search::new(copy(Electorate::Answering), &[2])
+        .enters(&[Standing { origin: 7, ..member(2, 8) }]);
     assert_eq!(late, Ok(8));
 }
 
 #[test]
 fn a_name_answers_with_all_its_addresses_of_one_family() {
     let addrs = [addr(2), addr(3), "[fd00::2]:1".to_owned(), "[fd00::3]:1".to_owned()];
-    let mut search = Search::new(copy(Bootstrap::Together(3)), &[]);
-    search.discovery.resolved(Seeds { resolved: vec![addrs.to_vec()], unresolved: 0 });
+    let mut search = Search::new(copy(Electorate::Expected(3)), &[]);
+    search.discovery.resolved(Seeds { resolved: vec![addrs.to_vec()], ..Seeds::default() });
     assert_eq!(search.voters(1_000, &[empty(2), empty(3)]), Ok(vec![1, 2, 3]));
 }
 
 #[test]
 fn a_blank_server_gives_its_cluster_up_only_if_no_seed_has_its_data() {
-    let blank = Standing { is_blank: true, has_leader: false, ..member(1, 7) };
-    let gives_up = |own: &Standing, others: &[Standing]| {
-        let (mut state, discovery) = (Blank::new(0), discovery(&[2, 3]));
-        let others = BTreeMap::from_iter(others.iter().map(|it| (addr(it.node), it)));
-        (0..10_000).step_by(100).any(|now_ms| {
-            for (to, _) in state.questions(own, &discovery, now_ms) {
-                match others.get(&to) {
-                    Some(answer) => state.poll.answered(&to, Standing::clone(answer), now_ms),
-                    None => state.poll.failed(&to),
-                }
-            }
-            state.gives_up(7, &discovery, now_ms)
-        })
+    let blank = Standing { is_blank: true, has_leader: false, ..member(3, 7) };
+    let gives_up = |others: &[Standing]| {
+        let mut discovery = discovery(&[2, 3]);
+        for to in discovery.poll.due(&[addr(2), addr(3)].iter().collect(), 0) {
+            assert!(!is_lost(ClusterId(7), &discovery), "an exchange has not ended");
+            discovery.answered(&to, others.iter().find(|it| it.peer_addr == to).cloned(), 0);
+        }
+        is_lost(ClusterId(7), &discovery)
     };
-    let other_blank = Standing { node: 3, ..blank.clone() };
-    assert!(
-        gives_up(&blank, &[member(2, 8)]) && gives_up(&blank, &[member(2, 8), other_blank.clone()])
-    );
-    assert!(gives_up(
-        &blank,
-        &[Standing { sees_all: true, ..restored(2, 9) }, other_blank.clone()]
-    ));
-    assert!(!gives_up(&blank, &[restored(2, 9)]) && !gives_up(&blank, &[empty(2), other_blank]));
-    assert!(!gives_up(&blank, &[member(2, 8), member(3, 7)]));
-    assert!(!gives_up(&Standing { has_leader: true, ..blank }, &[member(2, 8)]));
+    assert!(gives_up(&[member(2, 8)]) && gives_up(&[member(2, 8), blank.clone()]));
+    assert!(gives_up(&[Standing { sees_all: true, ..restored(2, 9) }]));
+    assert!(gives_up(&[empty(2), blank.clone()]), "all seeds answer");
+    assert!(!gives_up(&[restored(2, 9)]) && !gives_up(&[empty(2)]) && !gives_up(&[blank]));
+    assert!(!gives_up(&[member(2, 8), member(3, 7)]));
+    assert!(!gives_up(&[Standing { has_leader: false, ..member(2, 8) }]));
+    assert!(!is_lost(ClusterId(7), &discovery(&[])));
 }

@@ -6,7 +6,7 @@ use crate::replica::apply::refuses_format;
 use crate::replica::capacity::room_received;
 use crate::replica::input::Input;
 use crate::replica::message::PeerMessage;
-use crate::types::{ClusterId, Index, NodeId, Standing};
+use crate::types::{Index, NodeId};
 
 impl<R> Replica<R> {
     /// Handles an event. [`advance`](Replica::advance) works out what follows from it.
@@ -48,13 +48,9 @@ impl<R> Replica<R> {
                 self.messages_lost(peer);
             }
             Input::NamedBy(cluster) => self.membership.named_by(cluster),
-            Input::OtherCluster(from, NodeId(node), ClusterId(cluster)) => {
-                let answer = Standing { node, cluster, ..Standing::default() };
-                self.membership.answered(&from, Some(answer), now_ms);
-            }
             Input::Packet(from, bytes) => self.packet(from, &bytes, now_ms),
             Input::PushPullReply(from, reply) => self.push_pull_reply(from, reply, now_ms),
-            Input::Seeds(seeds) => self.membership.resolved(seeds, &mut self.gossip, now_ms),
+            Input::Seeds(seeds) => self.seeds_resolved(seeds, now_ms),
             Input::DiskDone(queue) => self.disk_done(queue, now_ms),
             Input::DiskFull(queue, op) => self.disk_full(queue, op, now_ms),
             Input::FileRead(read, result) => self.file_read(*read, result, now_ms),

@@ -5,8 +5,10 @@ use bytes::Bytes;
 use super::Replica;
 use crate::raft::{self, Raft};
 use crate::replica::action::{Action, Event, Step};
+use crate::replica::failure::{DISPLACED_REMEDY, SPENT_FORCE_REMEDY, Unready};
 use crate::replica::log::LogRequest;
 use crate::replica::membership::lifecycle::Effect;
+use crate::replica::seeds::Seeds;
 use crate::replica::waiting::Waiting;
 use crate::types::{ClusterId, Entry, HardState, Index, Standing, Term};
 
@@ -17,10 +19,27 @@ impl<R> Replica<R> {
         self.membership.waiting()
     }
 
+    /// Returns what the usual advice for a missing majority leaves out for this server.
+    #[must_use]
+    pub fn caveat(&self) -> Option<&'static str> {
+        match self.unready()? {
+            Unready::NoMajority | Unready::Restored if self.config.is_force_spent => {
+                Some(SPENT_FORCE_REMEDY)
+            }
+            Unready::NoMajority | Unready::NoLeader
+                if self.is_displaced && self.peers.links().next().is_none() =>
+            {
+                Some(DISPLACED_REMEDY)
+            }
+            _ => None,
+        }
+    }
+
     /// Continues the search for a cluster and for other servers, and ends the healing of this server.
     pub(crate) fn continue_lifecycle(&mut self, now_ms: u64) {
-        if self.membership.resolves_seeds(&self.gossip, now_ms) {
-            let others = self.raft.configuration().members.iter().filter(|(id, _)| **id != self.id);
+        if self.membership.resolves_seeds(&self.gossip, &self.raft, now_ms) {
+            let members = self.raft.configuration().members.iter();
+            let others = members.filter(|(id, _)| self.trusts_log(**id));
             let members = others.map(|(_, member)| member.peer_addr.clone()).collect();
             self.output.push(Action::ResolveSeeds { members });
         }
@@ -49,6 +68,20 @@ impl<R> Replica<R> {
         }
     }
 
+    /// Takes the addresses of the seeds. A member asks those that may belong to another cluster.
+    pub(crate) fn seeds_resolved(&mut self, seeds: Seeds, now_ms: u64) {
+        for to in self.membership.resolved(seeds, &mut self.gossip, &self.raft, now_ms) {
+            let bytes = self.membership.standing(&self.raft).to_bytes();
+            self.output.push(Action::PushPull { to, bytes });
+        }
+    }
+
+    /// Returns whether this restored server has waited in vain for a majority that only its settings name.
+    pub(crate) fn is_outnumbered(&self) -> bool {
+        self.membership.is_outnumbered()
+            && self.config.restored.as_ref().is_some_and(|it| it.listed == 0)
+    }
+
     /// Returns the answer to a server that asks for this one's [`Standing`].
     pub(crate) fn standing_asked(&mut self, asker: &Standing, now_ms: u64) -> Bytes {
         let (answer, acceptor) = self.membership.asked(asker, &self.raft, now_ms);
@@ -66,7 +99,7 @@ impl<R> Replica<R> {
         first: Option<(Entry, HardState)>,
         now_ms: u64,
     ) {
-        self.membership.entered(cluster, self.config.is_healing, now_ms);
+        self.membership.entered(cluster, self.config.is_healing);
         self.gossip.set_cluster(cluster);
         self.output.push(Action::EnterCluster { cluster });
         self.await_founding(now_ms);

@@ -112,6 +112,13 @@ impl<R> Replica<R> {
         }
     }
 
+    /// Returns whether this server contacts a member at its address in the log. A displaced server may be a
+    /// copy, which must not reach the members of its original. It only answers those that dial it.
+    pub(crate) fn trusts_log(&self, id: NodeId) -> bool {
+        let is_caller = || self.peers.format_of(id).is_some() && self.gossip.member(id).is_none();
+        id != self.id && (!self.is_displaced || is_caller())
+    }
+
     /// Keeps links to all members of the configuration, and to all living servers of the cluster in
     /// gossip: a new server must answer a leader that is not in its log yet.
     pub(crate) fn refresh_links(&mut self) {
@@ -123,8 +130,9 @@ impl<R> Replica<R> {
             Vec::from_iter(moved.filter_map(|seat| Some((NodeId(seat.node), seat.moved_to()?))));
         let mut wanted: BTreeMap<&NodeId, &String> =
             configuration.members.iter().map(|(id, member)| (id, &member.peer_addr)).collect();
+        wanted.retain(|id, _| self.trusts_log(**id));
         for member in self.gossip.members() {
-            let is_wanted = member.state.is_live() || wanted.contains_key(&member.id);
+            let is_wanted = member.state.is_live() || configuration.contains(member.id);
             if member.cluster == Some(cluster) && is_wanted {
                 wanted.insert(&member.id, &member.peer_addr);
             }
@@ -132,7 +140,7 @@ impl<R> Replica<R> {
         // `MemberUpdate` must not cut off a member that still answers at its old address.
         for (id, addr) in moved.iter().filter(|(id, _)| configuration.contains(*id)) {
             if !self.gossip.member(*id).is_some_and(|member| member.state.is_live()) {
-                wanted.insert(id, addr);
+                wanted.entry(id).and_modify(|known| *known = addr);
             }
         }
         wanted.remove(&self.id);

@@ -8,6 +8,7 @@
 
 use super::Replica;
 use crate::gossip::State;
+use crate::replica::action::Event;
 use crate::replica::config::Bootstrap;
 use crate::replica::failure::Unready;
 use crate::types::{LogRoom, NodeId};
@@ -57,7 +58,7 @@ impl<R> Replica<R> {
     /// operator waits for that before starting the members that it needs.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        self.unready().is_none_or(|it| it == Unready::Restored && self.membership.is_outnumbered())
+        self.unready().is_none_or(|it| it == Unready::Restored && self.is_outnumbered())
     }
 
     /// Returns the reason why new requests are sent to other servers, if they are.
@@ -123,7 +124,11 @@ impl<R> Replica<R> {
     /// Updates the evidence, and sends the clients of waiting requests away if this server cannot serve them.
     pub(super) fn judge_serving(&mut self, now_ms: u64) {
         let is_dead = |id| self.gossip.member(id).is_some_and(|it| it.state == State::Dead);
+        let had_majority = !self.requests.lacks_majority();
         self.requests.update_evidence(is_dead, context!(self), now_ms);
+        if had_majority && self.requests.lacks_majority() {
+            self.caveat().into_iter().for_each(|text| self.event(Event::Caveat(text)));
+        }
         let reason = self.sends_away();
         if let Some(reason) = reason {
             self.requests.send_waiting_away(reason, &mut self.output);

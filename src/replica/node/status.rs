@@ -111,7 +111,7 @@ impl<R> Replica<R> {
     /// and cannot serve even a stale read. A restored copy has no log.
     #[must_use]
     pub fn has_caught_up(&self) -> bool {
-        self.requests.has_caught_up(&self.raft) || self.membership.is_outnumbered()
+        self.requests.has_caught_up(&self.raft) || self.is_outnumbered()
     }
 
     /// Returns the members of the latest configuration, by id.
@@ -132,7 +132,7 @@ impl<R> Replica<R> {
     fn role(&self, raft: &raft::Status<'_>) -> Role {
         if self.membership.is_removed() {
             return Role::Removed;
-        } else if self.membership.is_outnumbered() {
+        } else if self.is_outnumbered() {
             return Role::Restored;
         }
         if self.membership.cluster().is_none() || !raft.configuration.contains(self.id) {

@@ -2,8 +2,9 @@
 
 use super::Replica;
 use crate::replica::action::{Action, Ending};
-use crate::replica::membership::succession::predecessor_for;
-use crate::types::{ForeignDial, NodeId, Predecessor, Successor};
+use crate::replica::failure::SUPERSEDED_REMEDY;
+use crate::replica::membership::succession::{explain, outranks, predecessor_for};
+use crate::types::{ClusterId, ForeignDial, NodeId, Predecessor, Standing, Successor};
 
 impl<R> Replica<R> {
     /// Returns the answer to a dial from another cluster, if this cluster has replaced that one.
@@ -28,14 +29,39 @@ impl<R> Replica<R> {
     pub(crate) fn superseded(&mut self, peer: NodeId, successor: Successor) {
         let Predecessor { cluster, node, .. } = successor.predecessor;
         let is_ours = self.membership.cluster().is_some_and(|it| it.0 == cluster) && node == peer.0;
-        if is_ours
-            && !self.has_left()
-            && let Some(text) = self.succession.supersede(successor, &self.raft)
-        {
-            // Messages and writes that wait would acknowledge something.
-            self.output.push_first(Action::End(Ending::Superseded(text)));
-        } else if !self.succession.is_superseded() {
+        if is_ours {
+            self.stop_superseded(&explain(successor, &self.raft));
+        }
+        if !self.succession.is_superseded() {
             self.succession.dialed(peer, &mut self.raft);
+        }
+    }
+
+    /// Stops this member if the cluster of a seed outranks its own.
+    pub(crate) fn compare_clusters(&mut self, seed: &Standing) {
+        let own = self.membership.standing(&self.raft);
+        if own.cluster == 0 || !outranks(seed, &own, &self.raft) {
+            return;
+        } else if let Some(predecessor) = seed.forces.filter(|it| it.cluster != seed.cluster) {
+            let successor = Successor { cluster: ClusterId(seed.cluster), predecessor };
+            return self.stop_superseded(&explain(successor, &self.raft));
+        }
+        let kind = match seed.replaces.contains(&own.cluster) {
+            true => "a cluster that was forced from this member's",
+            false => "a second cluster of the same servers, with at least as many voters",
+        };
+        self.stop_superseded(&format!(
+            "{:?} at {:?} belongs to {kind}. If this member has later writes, which that cluster lacks, \
+             `mokv snapshot save FILE --data-dir DIR` saves them",
+            seed.name, seed.peer_addr
+        ));
+    }
+
+    fn stop_superseded(&mut self, cause: &str) {
+        if !self.has_left() && self.succession.supersede(&self.raft) {
+            // Messages and writes that wait would acknowledge something.
+            let text = format!("{cause}. {SUPERSEDED_REMEDY}");
+            self.output.push_first(Action::End(Ending::Superseded(text)));
         }
     }
 }

@@ -4,8 +4,11 @@ use std::io;
 
 use super::files::{Durable, Files};
 use super::layout::{self, Founded, Home};
+use super::stage::Successor;
 use super::switch::{free_archive, set_aside};
+use crate::prng::Prng;
 use crate::replica::action::Ending;
+use crate::storage::Identity;
 use crate::types::NodeId;
 
 /// Records the ending of the server `node`, which writes no more. Returns the archive with its data, if it
@@ -18,6 +21,7 @@ pub fn end(
     home: Home,
     node: NodeId,
     ending: &Ending,
+    segment_bytes: u64,
 ) -> io::Result<Option<String>> {
     match ending.clone() {
         Ending::Removed { is_final } => {
@@ -27,18 +31,25 @@ pub fn end(
             let archive = free_archive(files, node)?;
             return set_aside(files, home, archive).map(Some);
         }
-        Ending::Superseded(text) => files.replace(&home.path(layout::SUPERSEDED), text)?,
+        Ending::Superseded(text) => supersede(files, home, text)?,
         Ending::Founded { cluster, first, seed } => {
             let founded = Founded { cluster, first: first.map(|it| *it), seed };
             files.replace(&home.path(layout::FOUNDED), founded.encode())?;
         }
-        Ending::Blank => {
-            let archive = free_archive(files, node)?;
-            let path = set_aside(files, home, archive)?;
-            files.clear(&path)?;
+        Ending::Blank(cluster) => {
+            // Archives and gossip rely on a node id never changing its cluster.
+            let identity = Identity { node: NodeId(Prng::new(node.0).next_u64().max(1)), cluster };
+            let empty = Successor { identity, first: None, marks: Vec::new(), archive: None };
+            empty.stage(files, home, segment_bytes).map_err(io::Error::other)?;
         }
     }
     Ok(None)
+}
+
+/// Refuses later starts with this text, or with none if the disk is full.
+pub(super) fn supersede(files: &mut impl Files, home: Home, text: String) -> io::Result<()> {
+    let path = home.path(layout::SUPERSEDED);
+    files.replace(&path, text).or_else(|_| files.set(&path))
 }
 
 /// Lets a superseded member start again. Returns false if the home has none.

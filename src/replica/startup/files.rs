@@ -77,6 +77,8 @@ pub struct EtcdFiles {
     pub is_newer: bool,
     /// That home has no `log-end` as new as its `identity`, so release 0.3.0 may have started last.
     pub may_be_ignored: bool,
+    /// The log is in `--wal-dir`, so a fingerprint of a restore or of release 0.4.0 lacks it.
+    pub has_outer_log: bool,
 }
 
 /// The parts of a snapshot, from its header to its footer.
@@ -100,7 +102,10 @@ impl EtcdFiles {
     /// Returns whether each part is as it was at `recorded`, or deleted.
     pub(super) fn is_unchanged(self, recorded: u64) -> bool {
         let halves = [u64::from(u32::MAX), !u64::from(u32::MAX)];
-        halves.iter().all(|half| [0, recorded & half].contains(&(self.fingerprint & half)))
+        let unrecorded = usize::from(self.has_outer_log && recorded as u32 == 0);
+        halves[unrecorded..]
+            .iter()
+            .all(|half| [0, recorded & half].contains(&(self.fingerprint & half)))
     }
 }
 

@@ -29,7 +29,7 @@ pub(super) const FORMER_MEMBER: &str = "former-member";
 pub(super) const RESTORED: &str = "restored";
 /// The restored server knows its cluster: [`Founded`].
 pub(super) const FOUNDED: &str = "founded";
-/// `force-new-cluster` has acted.
+/// `force-new-cluster` has acted, or was refused.
 pub(super) const FORCED: &str = "forced";
 /// The backup with which release 0.3.0 has begun to force a cluster.
 pub(super) const FORCED_BACKUP: &str = "forced.mokv";
@@ -50,8 +50,9 @@ pub(super) const TAKEN_OVER_EARLIER: &str = "member/imported";
 /// whose data they would not find.
 pub const GUARD: &str = "member/wal/ffffffffffffffff-0000000000000000.wal";
 /// One whole frame of 48 bytes that does not decode. etcd would repair a frame that is cut short.
-pub(super) const GUARD_TEXT: &str =
-    "0\0\0\0\0\0\0\0This is no log of etcd: the data is in ../mokv.\n";
+pub const GUARD_TEXT: &str = "0\0\0\0\0\0\0\0This is no log of etcd: the data is in ../mokv.\n";
+/// The database of etcd, and its name once it is outdated, so that no backup script copies it.
+pub(super) const DATABASE: [&str; 2] = ["member/snap/db", "member/snap/db.outdated"];
 /// `mv` puts a restored `member` here, if a server has created `member` again.
 pub(super) const MISPLACED: &str = "member/member/snap/db";
 

@@ -39,7 +39,7 @@ pub use super::action::Ending;
 pub use super::config::Restored;
 pub use ending::{end, enforce_quota, resume};
 pub use files::{Backup, BoxedError, EtcdFiles, FileOp, Files, Folder, Parts};
-pub use layout::{GUARD, Home};
+pub use layout::{GUARD, GUARD_TEXT, Home};
 pub use rebuilt::Rebuilt;
 pub use refusal::{Refusal, Remedy};
 pub use sequence::{Launch, Note, Startup, restore};

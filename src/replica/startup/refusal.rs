@@ -3,6 +3,7 @@
 use std::{fmt, io};
 
 use super::layout::Home;
+use crate::replica::failure::SUPERSEDED_REMEDY;
 use crate::storage::RecoveryError;
 use crate::types::Member;
 
@@ -34,7 +35,7 @@ pub enum Remedy {
     Rejoin,
     /// Do the same, or stop the forced cluster and resume.
     RejoinOrResume,
-    /// Remove `force-new-cluster`.
+    /// Start again: `force-new-cluster` is spent.
     Unforce,
     /// Empty the directory if the other members serve. Otherwise salvage this folder, and restore that.
     Salvage(String),
@@ -112,7 +113,9 @@ impl Refusal {
     }
 
     pub(super) fn superseded(text: &str) -> Refusal {
-        Refusal { cause: text.to_owned(), fix: None, remedy: Remedy::RejoinOrResume }
+        // A full disk leaves the mark empty.
+        let cause = if text.is_empty() { SUPERSEDED_REMEDY } else { text };
+        Refusal { cause: cause.to_owned(), fix: None, remedy: Remedy::RejoinOrResume }
     }
 
     pub(super) fn damaged_restore(what: &str, cause: impl fmt::Display) -> Refusal {
@@ -146,35 +149,20 @@ impl Refusal {
         )
     }
 
-    pub(super) fn has_leader(name: &str) -> Refusal {
-        Refusal::new(
-            format!(
-                "force-new-cluster: the member {name:?} has a leader, so the cluster works without \
-                 this server"
-            ),
-            "remove the setting, or stop the other members",
-            Remedy::Unforce,
-        )
+    pub(super) fn needless(name: &str, finding: &str) -> Refusal {
+        let cause = format!("force-new-cluster: the member {name:?} {finding}");
+        Refusal::new(cause, "remove the setting, or stop the other members", Remedy::Unforce)
     }
 
-    pub(super) fn already_forced(name: &str) -> Refusal {
-        Refusal::new(
-            format!(
-                "force-new-cluster: the member {name:?} belongs to a cluster that was forced from this one"
-            ),
-            "remove the setting; to force this member instead, first stop that cluster",
-            Remedy::Unforce,
-        )
+    pub(super) fn outranked(name: &str, finding: &str) -> Refusal {
+        let Refusal { cause, .. } = Refusal::needless(name, finding);
+        Refusal::superseded(&format!("{cause}. {SUPERSEDED_REMEDY}"))
     }
 
-    pub(super) fn forced_too(name: &str) -> Refusal {
-        Refusal::new(
-            format!(
-                "force-new-cluster: the member {name:?} is being forced too, and has all that this one has"
-            ),
-            "remove the setting, and start this server with an empty data directory once that member serves",
-            Remedy::Unforce,
-        )
+    /// Keeps a directory at a new address from running as a member. It could evict its original.
+    pub(super) fn of_copy(self) -> Refusal {
+        let fix = "This directory may be a copy; if the member has moved here, run `mokv resume`";
+        Refusal::superseded(&format!("{}. {fix}", self.cause))
     }
 
     pub(super) fn nothing_to_force() -> Refusal {
@@ -189,12 +177,12 @@ impl Refusal {
         Refusal { cause: cause.to_string(), fix: None, remedy: Remedy::Retry }
     }
 
-    /// Explains that the files in `folder` cannot be recovered.
-    pub(super) fn unrecovered(error: &RecoveryError, folder: &str) -> Refusal {
+    /// Explains that the files in `home` cannot be recovered.
+    pub(super) fn unrecovered(error: &RecoveryError, home: Home) -> Refusal {
         let remedy = match error {
             RecoveryError::Version { .. } | RecoveryError::Format { .. } => Remedy::Upgrade,
-            RecoveryError::Foreign { .. } => Remedy::Salvage(folder.to_owned()),
-            _ if error.is_damage() => Remedy::Salvage(folder.to_owned()),
+            RecoveryError::Foreign { .. } => Remedy::Salvage(home.dir().to_owned()),
+            _ if error.is_damage() => Remedy::Salvage(home.dir().to_owned()),
             _ => Remedy::Retry,
         };
         Refusal { remedy, ..Refusal::failed(error) }

@@ -5,22 +5,24 @@ use std::io;
 
 use bytes::Bytes;
 
-use super::files::{Backup, BoxedError, Durable, Files, Folder};
+use super::ending::supersede;
+use super::files::{Backup, BoxedError, Durable, FileOp, Files, Folder};
 use super::healing::HealRequester;
 use super::layout::{self, Archive, Founded, Home};
 use super::rebuilt::Rebuilt;
 use super::refusal::{Refusal, Remedy};
 use super::stage::{Source, Successor, guard};
-use super::state::{DirState, Staged};
+use super::state::{DirState, Staged, find_home};
 use super::switch::{self, free_archive};
 use super::table::{Intent, Step, next};
 use super::watching::Watching;
 use crate::prng::Prng;
 use crate::raft;
 use crate::replica::config::Restored;
+use crate::replica::failure::SPENT_FORCE_REMEDY;
 use crate::replica::seeds::Seeds;
 use crate::storage::{DiskOp, FileName, Identity, Recovered, RecoveryError, Storage, remains};
-use crate::types::{ClusterId, Index, NodeId, Predecessor, Revision, Roster, StoredLog, Term};
+use crate::types::{ClusterId, Index, NodeId, Predecessor, Revision, Roster, StoredLog};
 
 /// One start of a server. The driver calls [`advance`](Startup::advance). While that returns `None`, it
 /// resolves the seeds and the [names](Startup::names), sends the [requests](Startup::requests) as
@@ -40,20 +42,9 @@ pub struct Startup {
 
 #[derive(Debug)]
 enum Inquiry {
-    Leader(Box<Watching>, Box<Survivor>),
+    Leader(Box<Watching>),
     /// The request, and the refusal if it fails.
     Heal(Box<HealRequester>, Refusal),
-}
-
-/// The member that is forced, unless the others object.
-#[derive(Debug)]
-struct Survivor {
-    home: Home,
-    log: Recovered<StoredLog>,
-    /// Its ids and the end of its log. The revision is known only once the log is applied.
-    own: Predecessor,
-    /// The predecessors of its cluster.
-    earlier: Vec<Predecessor>,
 }
 
 /// All that the replica of a start needs.
@@ -88,7 +79,7 @@ pub enum Note {
     RestoreIgnored,
     /// It has staged a forced cluster at this revision.
     Forced(Revision),
-    /// `force-new-cluster` has acted at an earlier start.
+    /// `force-new-cluster` has had its verdict at an earlier start.
     ForceIgnored,
     /// A restored server belongs to this cluster. With `true`, its copy is the cluster's first state.
     Adopted(ClusterId, bool),
@@ -132,12 +123,35 @@ impl Startup {
         files: &mut impl Files,
         now_ms: u64,
     ) -> Result<Option<Launch>, Refusal> {
+        self.run(files, now_ms).or_else(|refusal| Err(self.spend_force(files, refusal)?))
+    }
+
+    /// Records a refusal as the verdict on `force-new-cluster`. A supervisor restarts with the same flags, and
+    /// the force would act as soon as the other members are silent.
+    fn spend_force(&self, files: &mut impl Files, refusal: Refusal) -> io::Result<Refusal> {
+        use Remedy::{RejoinOrResume, Salvage, Unforce};
+        if !self.intent.is_forced
+            || !matches!(refusal.remedy, Unforce | RejoinOrResume | Salvage(_))
+        {
+            return Ok(refusal);
+        }
+        let home = find_home(files, self.intent.home)?;
+        if refusal.remedy == RejoinOrResume && !files.has(&home.path(layout::SUPERSEDED))? {
+            supersede(files, home, refusal.cause.clone())?;
+        }
+        files.set(&home.path(layout::FORCED))?;
+        let fixes = Vec::from_iter(refusal.fix.into_iter().chain([SPENT_FORCE_REMEDY.to_owned()]));
+        Ok(Refusal { fix: Some(fixes.join(". ")), ..refusal })
+    }
+
+    fn run(&mut self, files: &mut impl Files, now_ms: u64) -> Result<Option<Launch>, Refusal> {
         match self.inquiry.take() {
             None => switch::settle(files)?,
-            Some(Inquiry::Leader(watching, survivor)) => match watching.outcome(now_ms) {
-                None => self.inquiry = Some(Inquiry::Leader(watching, survivor)),
-                Some(verdict) => verdict.and_then(|()| self.force(files, *survivor))?,
-            },
+            Some(Inquiry::Leader(it)) if it.is_decided() => self.force(files, *it)?,
+            Some(Inquiry::Leader(mut watching)) => {
+                watching.judge(now_ms)?;
+                self.inquiry = Some(Inquiry::Leader(watching));
+            }
             Some(Inquiry::Heal(requester, refusal)) => match requester.outcome(now_ms) {
                 None => self.inquiry = Some(Inquiry::Heal(requester, refusal)),
                 Some(Ok(identity)) => self.heal(files, identity, requester.members())?,
@@ -165,7 +179,10 @@ impl Startup {
                     let backup = Source::stored(state.home.path(layout::FORCED_BACKUP));
                     self.stage_forced(files, state.home, backup, Roster::default())?;
                 }
-                Step::Force => self.watch(files, &state)?,
+                Step::Force => match Watching::new(files, state.home, &self.intent)? {
+                    Some(watching) => self.inquiry = Some(Inquiry::Leader(watching.into())),
+                    None => self.has_forced = true,
+                },
                 Step::Adopt => self.adopt(files, state)?,
                 Step::Open => return self.open(files, state),
                 Step::Refuse(refusal) => return Err(refusal),
@@ -189,7 +206,7 @@ impl Startup {
     #[must_use]
     pub fn names(&self) -> Vec<String> {
         match &self.inquiry {
-            Some(Inquiry::Leader(watching, _)) => watching.members.clone(),
+            Some(Inquiry::Leader(watching)) => watching.members.clone(),
             Some(Inquiry::Heal(requester, _)) => requester.members(),
             None => Vec::new(),
         }
@@ -198,7 +215,7 @@ impl Startup {
     /// Returns the push-pulls to send, given the addresses of the seeds and the names.
     pub fn requests(&mut self, found: &Seeds, now_ms: u64) -> Vec<(String, Bytes)> {
         match &mut self.inquiry {
-            Some(Inquiry::Leader(watching, _)) => watching.requests(found, now_ms),
+            Some(Inquiry::Leader(watching)) => watching.requests(found, now_ms),
             Some(Inquiry::Heal(requester, _)) => requester.requests(found, now_ms),
             None => Vec::new(),
         }
@@ -207,7 +224,7 @@ impl Startup {
     /// Handles the reply of the server at `from`, or `None` if it gave none.
     pub fn replied(&mut self, from: &str, reply: Option<Bytes>, now_ms: u64) {
         match &mut self.inquiry {
-            Some(Inquiry::Leader(watching, _)) => watching.replied(from, reply),
+            Some(Inquiry::Leader(watching)) => drop(reply.map(|it| watching.meet(&it))),
             Some(Inquiry::Heal(requester, _)) => requester.replied(from, reply, now_ms),
             None => {}
         }
@@ -215,8 +232,16 @@ impl Startup {
 
     /// Returns the reply to a push-pull, if it gets one.
     pub fn asked(&mut self, request: &[u8]) -> Option<Bytes> {
-        let Some(Inquiry::Leader(watching, _)) = &mut self.inquiry else { return None };
-        watching.asked(request)
+        let Some(Inquiry::Leader(watching)) = &mut self.inquiry else { return None };
+        watching.meet(request)
+    }
+
+    /// Returns the reply to every `Standing` from now until the replica runs, once a force is decided. The
+    /// next call of [`advance`](Startup::advance) may take minutes.
+    #[must_use]
+    pub fn announcement(&self) -> Option<Bytes> {
+        let Some(Inquiry::Leader(watching)) = &self.inquiry else { return None };
+        watching.is_decided().then(|| watching.own.to_bytes())
     }
 
     /// Notes the sender of a gossip packet.
@@ -242,34 +267,12 @@ impl Startup {
         Ok(())
     }
 
-    /// Begins to ask the other members for their leader, unless this server has no cluster.
-    fn watch(&mut self, files: &impl Files, state: &DirState) -> Result<(), Refusal> {
-        let dir = state.home.dir();
-        let found = remains(&Folder(files, dir)).map_err(|it| Refusal::unrecovered(&it, dir))?;
-        let (Some(node), Some(Some(cluster))) = (found.node, found.cluster) else {
-            self.has_forced = true;
-            return Ok(());
-        };
-        let log = Storage::open(&Folder(files, dir), self.intent.segment_bytes);
-        let log = log.map_err(|it| Refusal::unrecovered(&it, dir))?;
-        let log = log.ok_or_else(Refusal::nothing_to_force)?;
-        let last = log.entries.last().or(log.snapshot.as_ref().map(|it| (it.index, it.term)));
-        let (Index(index), Term(term)) = last.ok_or_else(Refusal::nothing_to_force)?;
-        let own = Predecessor { cluster: cluster.0, node: node.0, index, term, revision: 0 };
-        let others = found.configuration.members.into_iter().filter(|(id, _)| *id != node);
-        let members = others.map(|(_, member)| member.peer_addr).collect();
-        let watching = Watching::new(own, self.intent.server.name.clone(), members);
-        let earlier = found.configuration.roster.predecessors;
-        let survivor = Survivor { home: state.home, log, own, earlier };
-        self.inquiry = Some(Inquiry::Leader(watching.into(), survivor.into()));
-        Ok(())
-    }
-
     /// Stages all that the member has in its log as the first state of a new cluster. That gets new ids,
     /// so the former members cannot join it with their logs.
-    fn force(&mut self, files: &mut impl Files, survivor: Survivor) -> Result<(), Refusal> {
-        let Survivor { home, log, own, earlier } = survivor;
-        let unrecovered = |error: RecoveryError| Refusal::unrecovered(&error, home.dir());
+    fn force(&mut self, files: &mut impl Files, survivor: Watching) -> Result<(), Refusal> {
+        let Watching { home, log, own, configuration, .. } = survivor;
+        let (own, earlier) = (own.forces.expect("it is forced"), configuration.roster.predecessors);
+        let unrecovered = |error: RecoveryError| Refusal::unrecovered(&error, home);
         let state = Rebuilt::of(&Folder(&*files, home.dir()), &log, self.prng.next_u64());
         let state = state
             .map_err(|it| it.downcast().map_or_else(Refusal::failed, |it| unrecovered(*it)))?;
@@ -305,7 +308,7 @@ impl Startup {
         let found = remains(&Folder(files, old.dir()));
         let alone = Founded {
             cluster: own.cluster.unwrap_or_else(|| draw_cluster(&mut self.prng)),
-            first: Some(found.map_err(|it| Refusal::unrecovered(&it, old.dir()))?.configuration),
+            first: Some(found.map_err(|it| Refusal::unrecovered(&it, old))?.configuration),
             seed: None,
         };
         let home =
@@ -343,8 +346,8 @@ impl Startup {
             Some(cause) => Refusal { cause, fix: None, remedy: Remedy::Salvage(dir.to_owned()) },
             None => match Storage::open(&disk, self.intent.segment_bytes) {
                 Ok(found) => return self.launch(files, state, found).map(Some),
-                Err(error) if error.is_damage() => Refusal::unrecovered(&error, dir),
-                Err(error) => return Err(Refusal::unrecovered(&error, dir)),
+                Err(error) if error.is_damage() => Refusal::unrecovered(&error, state.home),
+                Err(error) => return Err(Refusal::unrecovered(&error, state.home)),
             },
         };
         if self.intent.heal_timeout_ms == 0 {
@@ -353,7 +356,7 @@ impl Startup {
         // The advice that follows the first sentence is for a server that cannot heal.
         let finding = refusal.cause.split(". ").next().unwrap_or_default();
         self.notes.push_back(Note::Damaged(finding.to_owned()));
-        let remains = remains(&disk).map_err(|it| Refusal::unrecovered(&it, dir))?;
+        let remains = remains(&disk).map_err(|it| Refusal::unrecovered(&it, state.home))?;
         let requester =
             HealRequester::new(self.new.node, &self.intent, remains, files.free_bytes());
         self.inquiry = Some(Inquiry::Heal(requester.into(), refusal));
@@ -399,7 +402,7 @@ impl Startup {
         let remembered = remember_etcd(files, &state, self.intent.home);
         self.notes.extend(remembered.err().map(|error| Note::Unmarked(error.to_string())));
         let (storage, first_ops, recovered) = self.recover(found);
-        let is_forced = self.intent.is_forced;
+        let is_forced = self.intent.is_forced && !state.is_forced;
         let restored = state.restored.and_then(Result::ok).map(|it| Restored { is_forced, ..it });
         self.seeds.extend(restored.iter().flat_map(|copy| copy.others.clone()));
         Ok(Launch {
@@ -419,7 +422,7 @@ impl Startup {
     fn mark_state(&self, files: &mut impl Files, state: &DirState) -> io::Result<()> {
         let is_restored = state.restored.is_some();
         for (name, is_due) in [
-            (layout::FORCED, self.intent.is_forced),
+            (layout::FORCED, self.intent.is_forced && (state.is_forced || !is_restored)),
             // Releases up to 0.2.0 left only an archive.
             (layout::FORMER_MEMBER, state.is_former_member),
             (layout::RESTORED, is_restored),
@@ -488,14 +491,22 @@ fn import_record(state: &DirState) -> Option<(&'static str, Vec<u8>)> {
 }
 
 /// Lets later starts notice new files of etcd in a directory of release 0.3.0, and keeps etcd out of one
-/// whose guard was deleted.
+/// whose guard was deleted. Behind a guard, a member renames the database that it began with.
 fn remember_etcd(files: &mut impl Files, state: &DirState, preferred: Home) -> io::Result<()> {
     if state.home == Home::Member {
-        return guard(files);
+        guard(files)?;
+        let [from, to] = layout::DATABASE.map(String::from);
+        // etcd creates an empty database before it meets the guard.
+        let has_keys = state.etcd.is_some_and(|etcd| etcd.fingerprint >> 32 != 0);
+        if state.restored.is_none() && files.has(&from)? && (has_keys || !files.has(&to)?) {
+            files.execute(&FileOp::Rename { from, to }).and_then(|()| files.sync("member/snap"))?;
+        }
+        return Ok(());
     }
     // A `member` that seems empty may be one that this user cannot read.
     let is_known = state.etcd.is_some() || preferred == Home::Member && !files.has("member")?;
-    if state.is_imported_earlier || is_known && !files.has(layout::IMPORTED)? {
+    let has_outer_log = state.etcd.is_some_and(|etcd| etcd.has_outer_log);
+    if state.is_imported_earlier || has_outer_log || is_known && !files.has(layout::IMPORTED)? {
         let record = import_record(state).map_or(b"0\n".into(), |(_, record)| record);
         files.replace(layout::IMPORTED, record)?;
         switch::mark_taken_over(files, Home::Top)?;

@@ -146,7 +146,7 @@ impl fmt::Display for DirState {
             _ if self.superseded.is_some() => "superseded by a forced cluster",
             _ if self.restored.is_some() => "restored, and in no cluster yet",
             _ if !self.awaited.is_empty() => "healing",
-            (None, Some(cluster)) if self.is_forced => {
+            (None, Some(cluster)) if self.is_forced && self.is_former_member => {
                 return write!(f, "member of the forced cluster {cluster}");
             }
             (None, Some(cluster)) => return write!(f, "member of cluster {cluster}"),

@@ -23,6 +23,8 @@ pub struct Intent {
     pub has_others: bool,
     /// `force-new-cluster` is set.
     pub is_forced: bool,
+    /// At a new address, it asks only its seeds.
+    pub confirms_moves: bool,
     /// The time for which it asks to heal; 0: it does not.
     pub heal_timeout_ms: u64,
     /// The damage that it has found while it ran.
@@ -107,7 +109,7 @@ impl DirState {
     #[must_use]
     pub fn outlook(&self, intent: &Intent) -> &'static str {
         match self.identity.and_then(|identity| identity.cluster) {
-            _ if self.restored.is_some() && intent.is_forced => {
+            _ if self.restored.is_some() && intent.is_forced && !self.is_forced => {
                 "founds a cluster with the servers that answer, or joins theirs"
             }
             _ if self.restored.is_some() => {
@@ -117,7 +119,7 @@ impl DirState {
                 "copies the data from the others, and then deletes the archive"
             }
             Some(_) if intent.is_forced => {
-                "runs as that member; force-new-cluster has acted, and is ignored until the file `forced` is deleted"
+                "runs as that member; force-new-cluster is spent, and is ignored until the file `forced` is deleted"
             }
             Some(_) => "runs as that member",
             None if self.is_former_member => {

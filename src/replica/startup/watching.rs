@@ -1,77 +1,112 @@
 //! Asks the other members whether their cluster still works, before a new one is forced.
 //!
-//! A setting that all members share forces them together. They meet here, and the one with the latest log
-//! goes on.
+//! Every answer counts, and later silence undoes none. The server answers as a member meanwhile, so emptied
+//! servers found no cluster. Of members that are forced together, the one with the latest log goes on.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::refusal::Refusal;
+use super::files::{Files, Folder};
+use super::layout::Home;
+use super::refusal::{Refusal, Remedy};
+use super::table::Intent;
 use crate::replica::seeds::Seeds;
-use crate::types::{Predecessor, Standing};
+use crate::storage::{Recovered, Storage, remains};
+use crate::types::{Configuration, Index, NodeId, Predecessor, Standing, StoredLog, Term};
 
 /// The time for which the other members are watched. They may be starting, or electing a leader.
 const WATCH_MS: u64 = 3_000;
 
+/// A member that is forced, unless the others object.
 #[derive(Debug)]
 pub(super) struct Watching {
-    own: Standing,
+    pub(super) home: Home,
+    pub(super) log: Recovered<StoredLog>,
+    pub(super) configuration: Configuration,
+    pub(super) own: Standing,
+    /// The addresses to ask beside the seeds.
     pub(super) members: Vec<String>,
-    /// The last answer of a member, by address.
-    answers: BTreeMap<String, Option<Standing>>,
-    /// The name of a member that is forced in place of this one.
-    rival: Option<String>,
-    /// The time of the first requests.
-    began_ms: Option<u64>,
+    /// The members that have answered, and are not being forced.
+    running: BTreeSet<NodeId>,
+    refusal: Option<Refusal>,
+    end_ms: Option<u64>,
 }
 
 impl Watching {
-    pub(super) fn new(log: Predecessor, name: String, members: Vec<String>) -> Self {
-        let (node, cluster, forces) = (log.node, log.cluster, Some(log));
-        let own = Standing { node, cluster, name, forces, ..Standing::default() };
-        Watching { own, members, answers: BTreeMap::new(), rival: None, began_ms: None }
+    /// Reads the member in `home`. Returns `None` if the server has no cluster.
+    pub(super) fn new(
+        files: &impl Files,
+        home: Home,
+        intent: &Intent,
+    ) -> Result<Option<Self>, Refusal> {
+        let (disk, unrecovered) = (Folder(files, home.dir()), |it| Refusal::unrecovered(&it, home));
+        let found = remains(&disk).map_err(unrecovered)?;
+        let (Some(id), Some(Some(cluster))) = (found.node, found.cluster) else { return Ok(None) };
+        let log = Storage::open(&disk, intent.segment_bytes).map_err(unrecovered)?;
+        let log = log.ok_or_else(Refusal::nothing_to_force)?;
+        let last = log.entries.last().or(log.snapshot.as_ref().map(|it| (it.index, it.term)));
+        let (Index(index), Term(term)) = last.ok_or_else(Refusal::nothing_to_force)?;
+        let (node, cluster, configuration) = (id.0, cluster.0, found.configuration);
+        let (name, peer_addr) = (intent.server.name.clone(), intent.server.peer_addr.clone());
+        let is_apart = intent.confirms_moves && configuration.has_elsewhere(id, &peer_addr);
+        let others = configuration.members.iter().filter(|it| *it.0 != id && !is_apart);
+        let members = others.map(|(_, member)| member.peer_addr.clone()).collect();
+        // The revision is known only once the log is applied.
+        let forces = Some(Predecessor { cluster, node, index, term, revision: 0 });
+        let replaces = configuration.roster.predecessors.iter().map(|it| it.cluster).collect();
+        let own = Standing { node, cluster, name, peer_addr, forces, replaces, ..<_>::default() };
+        let (running, refusal, end_ms) = Default::default();
+        Ok(Some(Watching { home, log, configuration, own, members, running, refusal, end_ms }))
     }
 
     pub(super) fn requests(&mut self, found: &Seeds, now_ms: u64) -> Vec<(String, Bytes)> {
-        self.began_ms.get_or_insert(now_ms);
-        for addr in found.addrs() {
-            self.answers.entry(addr.clone()).or_default();
-        }
-        self.answers.keys().map(|addr| (addr.clone(), self.own.to_bytes())).collect()
+        let is_alone = found.unresolved == 0 && found.addrs().is_empty();
+        self.end_ms.get_or_insert(now_ms + if is_alone { 0 } else { WATCH_MS });
+        let asked = found.addrs().into_iter().filter(|_| !self.is_decided());
+        asked.map(|addr| (addr.clone(), self.own.to_bytes())).collect()
     }
 
-    /// Answers only a server that is being forced too. Others would take this one for a member.
-    pub(super) fn asked(&mut self, request: &[u8]) -> Option<Bytes> {
-        self.meet(&Standing::from_bytes(request).filter(|it| it.forces.is_some())?);
-        Some(self.own.to_bytes())
-    }
-
-    pub(super) fn replied(&mut self, from: &str, reply: Option<Bytes>) {
-        let answer = reply.and_then(|reply| Standing::from_bytes(&reply));
-        answer.iter().for_each(|it| self.meet(it));
-        let is_member = |it: &Standing| {
-            it.cluster == self.own.cluster || it.replaces.contains(&self.own.cluster)
-        };
-        self.answers.insert(from.to_owned(), answer.filter(is_member));
-    }
-
-    fn meet(&mut self, other: &Standing) {
+    /// Handles the question or the answer of another server, and returns this server's answer.
+    pub(super) fn meet(&mut self, message: &[u8]) -> Option<Bytes> {
+        let (other, own) = (Standing::from_bytes(message)?, &self.own);
+        let Configuration { members, voters, .. } = &self.configuration;
+        let (name, is_member) = (&other.name, other.cluster == own.cluster);
+        let is_peer =
+            members.values().any(|it| it.name == *name || it.peer_addr == other.peer_addr);
         let rank = |it: &Standing| it.forces.map(|log| (log.term, log.index, log.node));
-        if other.cluster == self.own.cluster && rank(other) > rank(&self.own) {
-            self.rival = Some(other.name.clone());
-        }
+        self.running.extend((is_member && other.forces.is_none()).then_some(NodeId(other.node)));
+        let has_majority = self.running.intersection(voters).count() > voters.len() / 2;
+        let refusal = if other.replaces.contains(&own.cluster) {
+            Refusal::outranked(name, "belongs to a cluster that was forced from this one")
+        } else if is_member && rank(&other) > rank(own) {
+            Refusal::outranked(name, "is being forced too, and has all that this one has")
+        } else if is_member && (other.has_leader || has_majority) {
+            Refusal::needless(name, "has a leader or can elect one, so the cluster works")
+        } else if is_peer && other.has_leader && !own.replaces.contains(&other.cluster) {
+            Refusal::needless(name, "serves another cluster, and this would be a second one")
+        } else {
+            return Some(own.to_bytes());
+        };
+        // A cluster that works refuses the other forced members too, so they supersede nothing.
+        self.refusal =
+            self.refusal.take().filter(|it| it.remedy == Remedy::Unforce).or(Some(refusal));
+        Some(own.to_bytes())
     }
 
-    /// Returns `Some` once the watch is over, with a refusal if the cluster works or has a successor.
-    pub(super) fn outcome(&self, now_ms: u64) -> Option<Result<(), Refusal>> {
-        let is_over = now_ms >= self.began_ms? + WATCH_MS || self.answers.is_empty();
-        let refusal = |answer: &Standing| match answer.replaces.contains(&self.own.cluster) {
-            true => Some(Refusal::already_forced(&answer.name)),
-            false => answer.has_leader.then(|| Refusal::has_leader(&answer.name)),
-        };
-        let refusal = self.answers.values().flatten().find_map(refusal);
-        is_over
-            .then(|| refusal.or(self.rival.as_deref().map(Refusal::forced_too)).map_or(Ok(()), Err))
+    /// Refuses the force or decides on it, if that is due.
+    pub(super) fn judge(&mut self, now_ms: u64) -> Result<(), Refusal> {
+        let is_over = self.end_ms.is_some_and(|end_ms| now_ms >= end_ms);
+        if let Some(refusal) = self.refusal.take_if(|it| is_over || it.remedy == Remedy::Unforce) {
+            let is_copy =
+                self.configuration.has_elsewhere(NodeId(self.own.node), &self.own.peer_addr);
+            return Err(if is_copy { refusal.of_copy() } else { refusal });
+        }
+        self.own.replaces.extend(is_over.then_some(self.own.cluster));
+        Ok(())
+    }
+
+    pub(super) fn is_decided(&self) -> bool {
+        self.own.replaces.contains(&self.own.cluster)
     }
 }

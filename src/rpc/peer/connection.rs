@@ -20,7 +20,7 @@ use super::hello::{HelloError, MAX_HELLO_BYTES};
 use crate::rpc::stream::{Stream, origin_of};
 use crate::rpc::tls::Tls;
 use crate::runtime::{self, Timer};
-use crate::types::{ClusterId, Format, NodeId, Successor};
+use crate::types::{ClusterId, Format, Successor};
 
 /// The interval between keepalives on an idle connection.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -60,7 +60,7 @@ pub(super) enum Broken {
     #[error("the peer refuses: it was forced into a new cluster, {}", .0.cluster)]
     Superseded(Successor),
     #[error("the peer refuses: {cause}")]
-    OtherCluster { cause: String, node: NodeId, cluster: ClusterId },
+    OtherCluster { cause: String, cluster: ClusterId },
 }
 
 impl Broken {

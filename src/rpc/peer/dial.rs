@@ -25,11 +25,22 @@ pub(super) async fn call(
     purpose: Purpose,
     to: Option<NodeId>,
 ) -> Result<Rc<PeerConnection>, Broken> {
-    let (cluster, from) = (local.cluster.get(), local.node);
-    let hello = Hello { purpose, cluster, from, to, latest: Format::LATEST };
+    call_with(local, target, &hello(local, purpose, to)).await
+}
+
+pub(super) fn hello(local: &LocalNode, purpose: Purpose, to: Option<NodeId>) -> Hello {
+    Hello { purpose, cluster: local.cluster.get(), from: local.node, to, latest: Format::LATEST }
+}
+
+/// Does the same as [`call`], with any hello.
+pub(super) async fn call_with(
+    local: &LocalNode,
+    target: &str,
+    hello: &Hello,
+) -> Result<Rc<PeerConnection>, Broken> {
     let mut last = None;
     for addr in local.names.resolve(target).await? {
-        match call_at(local, &addr, host_of(target), &hello).await {
+        match call_at(local, &addr, host_of(target), hello).await {
             Ok(connection) => {
                 local.names.prefer(target, &addr);
                 return Ok(connection);
@@ -98,7 +109,7 @@ async fn connect(
             Err(Broken::Certificate(tls.peer_rule().requirement()))
         }
         (Some(refusal @ Refusal::Cluster), _) if let Some(cluster) = answer.cluster => {
-            Err(Broken::OtherCluster { cause: answer.explain(refusal), node: answer.node, cluster })
+            Err(Broken::OtherCluster { cause: answer.explain(refusal), cluster })
         }
         (Some(refusal), _) => Err(match answer.successor() {
             Some(successor) => Broken::Superseded(successor),

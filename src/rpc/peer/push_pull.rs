@@ -9,11 +9,12 @@
 use bytes::{BufMut, Bytes};
 
 use super::connection::{Broken, PeerConnection};
-use super::dial::call;
+use super::dial::{call_with, hello};
 use super::frame;
 use super::hello::Purpose;
 use super::local::LocalNode;
 use crate::runtime::wait::within;
+use crate::types::Standing;
 
 /// The longest request or reply, in bytes.
 pub const MAX_PUSH_PULL_BYTES: usize = 1 << 20;
@@ -35,12 +36,7 @@ pub(super) async fn ask(local: &LocalNode, to: &str, request: Bytes) -> Result<B
     match exchange(local, to, &request).await {
         Ok(reply) => Ok(reply),
         Err(Broken::Closed) => Err("it declined: it closed without a reply".to_owned()),
-        Err(broken) => {
-            if let Broken::OtherCluster { node, cluster, .. } = broken {
-                local.events.other_cluster(to, node, cluster);
-            }
-            Err(broken.to_string())
-        }
+        Err(broken) => Err(broken.to_string()),
     }
 }
 
@@ -75,7 +71,9 @@ pub(super) async fn serve(local: &LocalNode, connection: &PeerConnection) -> Res
 }
 
 async fn exchange(local: &LocalNode, to: &str, request: &[u8]) -> Result<Bytes, Broken> {
-    let connection = call(local, to, Purpose::PushPull, None).await?;
+    let mut hello = hello(local, Purpose::PushPull, None);
+    hello.cluster.take_if(|_| Standing::is_in(request));
+    let connection = call_with(local, to, &hello).await?;
     connection.allow(MAX_PUSH_PULL_BYTES);
     let timeout = local.timeout.get();
     let asked = within(timeout, async {

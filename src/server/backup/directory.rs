@@ -69,8 +69,10 @@ pub(in crate::server) fn inspect(
     }
     let data = if database.exists() { last_change(&database)? } else { 0 };
     // Each start of etcd appends to its last log.
-    let log = logs.last().map(|log| checksum(log)).transpose()?.unwrap_or(0);
-    let (is_restored, fingerprint) = (restored_for(dir, wal_dir).is_some(), data << 32 | log);
+    let outer = wal_dir.filter(|_| logs.is_empty()).and_then(|dir| self::logs(dir).pop());
+    let log = logs.last().or(outer.as_ref()).map(|log| checksum(log)).transpose()?.unwrap_or(0);
+    let (is_restored, fingerprint) =
+        (database.exists() && restored_for(dir, wal_dir).is_some(), data << 32 | log);
     // etcd creates an empty database before it meets the guard.
     let is_empty = fingerprint == 0 && !is_restored && dir.join(GUARD).exists();
     let [started, marked] =
@@ -78,7 +80,13 @@ pub(in crate::server) fn inspect(
     let logs = logs.into_iter().chain(wal_dir.into_iter().flat_map(self::logs));
     let is_newer = started.is_some() && logs.filter_map(modified).max() > started;
     let may_be_ignored = marked < started;
-    Ok((!is_empty).then_some(EtcdFiles { is_restored, fingerprint, is_newer, may_be_ignored }))
+    Ok((!is_empty).then_some(EtcdFiles {
+        is_restored,
+        fingerprint,
+        has_outer_log: outer.is_some(),
+        is_newer,
+        may_be_ignored,
+    }))
 }
 
 fn modified(path: PathBuf) -> Option<SystemTime> {
@@ -113,7 +121,9 @@ pub(in crate::server) fn restored_for(dir: &Path, wal_dir: Option<&Path>) -> Opt
 fn logs(dir: &Path) -> Vec<PathBuf> {
     let paths = dir.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
     let is_log = |path: &PathBuf| path.extension().is_some_and(|it| it == "wal");
-    let mut logs = Vec::from_iter(paths.filter(|path| is_log(path) && !path.ends_with(GUARD)));
+    let mut logs = Vec::from_iter(
+        paths.filter(|path| is_log(path) && path.file_name() != Path::new(GUARD).file_name()),
+    );
     logs.sort();
     logs
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use super::lock::LOCK_FILE;
-use crate::replica::startup::{Backup, BoxedError, EtcdFiles, FileOp, Files};
+use crate::replica::startup::{Backup, BoxedError, EtcdFiles, FileOp, Files, GUARD, GUARD_TEXT};
 use crate::server::Settings;
 use crate::server::backup::{self, directory};
 use crate::server::disk::{StdDisk, failed, free_bytes, read_range};
@@ -45,6 +45,17 @@ impl StdFiles {
             File::open(identity)?.set_modified(SystemTime::now())?;
         }
         Ok(())
+    }
+
+    /// Writes the guard into `--wal-dir`, if that is set. etcd then looks for a log nowhere else.
+    pub(in crate::server) fn guard_wal_dir(&self) -> io::Result<()> {
+        let Some(dir) = &self.etcd_wal_dir else { return Ok(()) };
+        let path = dir.join(Path::new(GUARD).file_name().expect("the guard has a name"));
+        if fs::read(&path).is_ok_and(|text| text == GUARD_TEXT.as_bytes()) {
+            return Ok(());
+        }
+        let written = fs::create_dir_all(dir).and_then(|()| fs::write(&path, GUARD_TEXT));
+        written.and_then(|()| sync(&path)).and_then(|()| sync(dir)).map_err(failed("write", &path))
     }
 
     /// Returns whether an error in `member` only shows that etcd ran as another user, beside an import.

@@ -1,5 +1,6 @@
 //! Runs `replica::startup` on a real directory and network: before a replica runs, and when it ends.
 
+mod announcer;
 mod files;
 mod lock;
 pub(super) mod quota;
@@ -9,6 +10,7 @@ mod start;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
+pub(super) use announcer::Announcer;
 pub(super) use files::StdFiles;
 pub use lock::LOCK_FILE;
 pub(super) use lock::{Lock, LockError, lock, lock_to_read};
@@ -34,6 +36,7 @@ pub(super) fn intent(settings: &Settings) -> Intent {
         addr: SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
         has_others: has_seeds || settings.bootstrap_expect.max(settings.restore_expect) > 1,
         is_forced: settings.force_new_cluster,
+        confirms_moves: settings.confirm_moves,
         heal_timeout_ms: settings.heal_timeout_ms,
         damage: None,
         segment_bytes: SEGMENT_BYTES,

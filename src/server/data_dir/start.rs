@@ -7,15 +7,14 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::StdFiles;
-use crate::replica::Seeds;
+use super::{Announcer, StdFiles};
 use crate::replica::startup::{Launch, Note, Refusal, Startup};
+use crate::replica::{SPENT_FORCE_REMEDY, Seeds};
 use crate::rpc::lookup;
 use crate::rpc::peer::{PeerConfig, PeerEvents, PeerTransport};
 use crate::runtime::{self, Io, Timer, wait};
 use crate::server::shared::{Phase, Shared};
 use crate::server::{ServeError, Settings, names};
-use crate::types::{ClusterId, Format, NodeId};
 
 /// The longest wait for the addresses of the others.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,24 +25,33 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 pub(in crate::server) struct Stopped;
 
 /// Blocks until the replica can run. Opens the peer port meanwhile, if other servers must be asked.
+/// After a force, the announcer keeps that port.
 pub(in crate::server) fn start(
     startup: Startup,
     settings: &Settings,
     peers: &PeerConfig,
     shared: &Shared,
-) -> Result<Launch, ServeError> {
+) -> Result<(Launch, Option<Announcer>), ServeError> {
     let peers = PeerConfig { node: startup.asker(), ..peers.clone() };
     let starting = Rc::new(Starting { startup: RefCell::new(startup), began: Instant::now() });
     let mut files = StdFiles::new(settings);
-    if let Some(launch) = starting.advance(&mut files)? {
-        return Ok(launch);
+    loop {
+        let announcement = starting.startup.borrow().announcement();
+        let announcer = announcement.map(|it| Announcer::start(peers.clone(), it)).transpose()?;
+        if let Some(launch) = starting.advance(&mut files)? {
+            return Ok((launch, announcer));
+        }
+        drop(announcer);
+        let launch = runtime::block_on(Io::Epoll, async {
+            let transport = PeerTransport::start(peers.clone(), Rc::clone(&starting) as _)?;
+            let launch = starting.ask(&mut files, &transport, settings, shared).await;
+            transport.shutdown().await;
+            launch
+        })??;
+        if let Some(launch) = launch {
+            return Ok((launch, None));
+        }
     }
-    runtime::block_on(Io::Epoll, async {
-        let transport = PeerTransport::start(peers, Rc::clone(&starting) as _)?;
-        let launch = starting.ask(&mut files, &transport, settings, shared).await;
-        transport.shutdown().await;
-        launch
-    })?
 }
 
 /// Passes the events of the transport to a start.
@@ -60,13 +68,14 @@ impl Starting {
         launch
     }
 
+    /// Asks the others until the replica can run, or a force is decided.
     async fn ask(
         &self,
         files: &mut StdFiles,
         transport: &PeerTransport,
         settings: &Settings,
         shared: &Shared,
-    ) -> Result<Launch, ServeError> {
+    ) -> Result<Option<Launch>, ServeError> {
         let (mut found, mut unresolved) =
             (Seeds { unresolved: 1, ..Seeds::default() }, BTreeSet::new());
         while !shared.has_reached(Phase::Draining) {
@@ -83,7 +92,8 @@ impl Starting {
             let requests = self.startup.borrow_mut().requests(&found, self.now_ms());
             requests.into_iter().for_each(|(to, bytes)| transport.push_pull(to, bytes));
             Timer::new(Duration::from_millis(Startup::INTERVAL_MS)).await;
-            if let Some(launch) = self.advance(files)? {
+            let launch = self.advance(files)?;
+            if launch.is_some() || self.startup.borrow().announcement().is_some() {
                 return Ok(launch);
             }
         }
@@ -95,22 +105,7 @@ impl Starting {
     }
 }
 
-/// A server without a cluster has no links.
 impl PeerEvents for Starting {
-    fn message(&self, _: NodeId, _: Bytes) {}
-
-    fn receiving(&self, _: NodeId, _: Duration) {}
-
-    fn dial_refused(&self, _: NodeId) {}
-
-    fn link_up(&self, _: NodeId) {}
-
-    fn link_down(&self, _: NodeId) {}
-
-    fn peer_linked(&self, _: NodeId, _: Format) {}
-
-    fn named_by(&self, _: ClusterId) {}
-
     fn packet(&self, from: &str, _: &[u8]) {
         self.startup.borrow_mut().heard_from(from.to_owned());
     }
@@ -140,12 +135,7 @@ fn log(note: Note, files: &StdFiles) {
             revision = revision.0,
             "forced a new cluster; add the other members again, with empty data directories"
         ),
-        Note::ForceIgnored => {
-            warn!(
-                "force-new-cluster has acted at an earlier start, and is ignored; remove it. To force this \
-                 member again, first start it once without the setting, or delete its file `forced`"
-            );
-        }
+        Note::ForceIgnored => warn!("{SPENT_FORCE_REMEDY}"),
         Note::Adopted(cluster, true) => {
             info!(%cluster, "the restored data is that of a new cluster")
         }

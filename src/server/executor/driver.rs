@@ -21,7 +21,7 @@ use crate::rpc::peer::{PeerConfig, PeerEvents, PeerTransport};
 use crate::runtime::wait::Signal;
 use crate::runtime::{self, Task, Timer};
 use crate::server::data_dir::quota::QuotaRecord;
-use crate::server::data_dir::{Damage, StdFiles, restart};
+use crate::server::data_dir::{Announcer, Damage, StdFiles, restart};
 use crate::server::disk::{DataDir, may_retry};
 use crate::server::host::memory::Resident;
 use crate::server::metrics::PeerTally;
@@ -29,7 +29,7 @@ use crate::server::plan::Plan;
 use crate::server::shared::Phase;
 use crate::server::{ServeError, cannot_open, event_log, fail_stop, logging, names};
 use crate::service::{self, CallId, Job, Message, Service};
-use crate::storage::DiskOp;
+use crate::storage::{DiskOp, SEGMENT_BYTES};
 use crate::store::Garbage;
 use crate::types::{ClusterId, ForeignDial, Format, NodeId, Predecessor, Successor};
 
@@ -138,7 +138,11 @@ impl Driver {
     }
 
     /// Loads the store from the disk, then opens the peer links.
-    pub(super) async fn recover(self: &Rc<Self>, config: PeerConfig) -> Result<(), ServeError> {
+    pub(super) async fn recover(
+        self: &Rc<Self>,
+        config: PeerConfig,
+        announcer: Option<Announcer>,
+    ) -> Result<(), ServeError> {
         while self.replica().is_loading() {
             self.resident.report(&mut self.service.borrow_mut(), self.now_ms());
             self.execute_actions();
@@ -146,6 +150,7 @@ impl Driver {
             self.has_input.wait().await;
         }
         let cluster = self.replica().status().cluster;
+        drop(announcer);
         let transport = PeerTransport::start(config, Rc::clone(self) as _)?;
         transport.set_timing(self.replica().timing());
         if let Some(cluster) = cluster {
@@ -328,7 +333,8 @@ impl Driver {
             return shared.enter(Phase::Draining);
         }
         let node = self.replica().storage().identity().node;
-        let recorded = startup::end(&mut self.files.clone(), self.home, node, &ending);
+        let recorded =
+            startup::end(&mut self.files.clone(), self.home, node, &ending, SEGMENT_BYTES);
         match (&ending, recorded) {
             (Ending::Superseded(text), _) => fail_stop::superseded(text),
             (_, Err(error)) => fail_stop::disk_failed(&error),
@@ -514,10 +520,6 @@ impl PeerEvents for Driver {
     fn push_pull_request(&self, from: &str, body: Bytes) -> Option<Bytes> {
         self.has_input.raise();
         self.service.borrow_mut().push_pull(from.to_owned(), &body, self.now_ms())
-    }
-
-    fn other_cluster(&self, to: &str, node: NodeId, cluster: ClusterId) {
-        self.tell(Input::OtherCluster(to.to_owned(), node, cluster));
     }
 
     fn push_pull_reply(&self, to: &str, result: Result<Bytes, String>) {

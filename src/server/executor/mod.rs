@@ -88,12 +88,12 @@ async fn run_one(
     common: Common,
     plan: Option<Plan>,
 ) -> Result<(), ServeError> {
-    if let Some(plan) = plan {
-        let peers = plan.peers.clone();
+    if let Some(mut plan) = plan {
+        let (peers, announcer) = (plan.peers.clone(), plan.announcer.take());
         let driver = Driver::open(plan, &common, &mesh).await?;
         let receiver = Rc::clone(&driver);
         mesh.connect(channels, move |batch| receiver.receive(batch));
-        driver.recover(peers).await?;
+        driver.recover(peers, announcer).await?;
         return run_replica(driver).await;
     }
     let shard = ShardDriver::new(&mesh, common.limits, common.hash_seed);

@@ -106,6 +106,7 @@ pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<P
         min_voters: 1,
         listed,
         is_managed: true,
+        confirm_moves: true,
         retention: retention(flags)?,
         quota_bytes: given_quota(flags).unwrap_or(0),
         etcd_monitoring: true,

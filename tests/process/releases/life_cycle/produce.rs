@@ -144,9 +144,7 @@ fn found(site: &mut Site, release: &str) -> bool {
     "ab".chars().for_each(|name| site.start(name, "abc", ""));
     let has_promised = |site: &Site, name| {
         let found = Storage::open(&Folder(site.home(name)), SEGMENT_BYTES).ok().flatten();
-        found.is_some_and(|it| {
-            it.storage.pledge().is_some() || it.storage.acceptor().entry.is_some()
-        })
+        found.is_some_and(|it| it.storage.has_pledge() || it.storage.acceptor().entry.is_some())
     };
     match release {
         PREVIOUS => kill_when(site, |site| has_promised(site, 'a') || has_promised(site, 'b')),

@@ -1,0 +1,52 @@
+//! Tells other servers that this one is being forced, while it writes and loads its data.
+
+use std::io;
+use std::rc::Rc;
+use std::thread::{self, JoinHandle};
+
+use bytes::Bytes;
+use tokio::sync::oneshot;
+
+use crate::rpc::peer::{PeerConfig, PeerError, PeerEvents, PeerTransport};
+use crate::runtime::{self, Io};
+use crate::types::Standing;
+
+/// A thread that serves the peer port. Dropping it frees the port.
+pub(in crate::server) struct Announcer(Option<(oneshot::Sender<()>, JoinHandle<()>)>);
+
+struct Announcement(Bytes);
+
+impl Announcer {
+    pub(super) fn start(peers: PeerConfig, announcement: Bytes) -> io::Result<Announcer> {
+        let (stop, stopped) = oneshot::channel();
+        let serve = async move || {
+            let transport = PeerTransport::start(peers, Rc::new(Announcement(announcement)))?;
+            let _ = stopped.await;
+            transport.shutdown().await;
+            Ok::<_, PeerError>(())
+        };
+        let thread = thread::Builder::new().name("announcer".to_owned()).spawn(move || {
+            let served = runtime::block_on(Io::Epoll, serve());
+            if !matches!(served, Ok(Ok(()))) {
+                tracing::warn!(?served, "cannot tell the other servers of the force");
+            }
+        })?;
+        Ok(Announcer(Some((stop, thread))))
+    }
+}
+
+impl Drop for Announcer {
+    fn drop(&mut self) {
+        if let Some((stop, thread)) = self.0.take() {
+            drop(stop);
+            // A panic ends the process.
+            let _ = thread.join();
+        }
+    }
+}
+
+impl PeerEvents for Announcement {
+    fn push_pull_request(&self, _: &str, request: Bytes) -> Option<Bytes> {
+        Standing::is_in(&request).then(|| self.0.clone())
+    }
+}
