@@ -24,8 +24,17 @@ use std::fs::{File, TryLockError};
 use std::path::Path;
 
 use super::ServeError;
+use super::data_dir::has_data;
 use super::host::machine;
 use crate::backup::{Backup, Kind, Progress, kind_of};
+
+/// Returns whether `path` is a database of etcd in a data directory that has the data of a member too.
+#[must_use]
+pub fn is_outdated(path: &Path) -> bool {
+    let path = path.canonicalize().unwrap_or_default();
+    path.parent().is_some_and(|it| it.ends_with("member/snap"))
+        && path.ancestors().nth(3).is_some_and(has_data)
+}
 
 /// Reads a whole backup, or a snapshot of etcd. With `skips_hash`, the latter needs no valid SHA-256.
 ///
@@ -38,7 +47,13 @@ pub fn verify(
 ) -> Result<Backup, ServeError> {
     // Opening a pipe would wait for a writer.
     if !path.metadata()?.is_file() {
-        let hint = if path.join("member").is_dir() { ", such as member/snap/db in it" } else { "" };
+        let hint = match path.join("member").is_dir() {
+            true if has_data(path) => {
+                ". Any files of etcd in it are outdated; `mokv snapshot save FILE --data-dir DIR` saves its data"
+            }
+            true => ", such as member/snap/db in it",
+            false => "",
+        };
         return Err(format!("this is not a regular file; name one{hint}").into());
     }
     let mut file = File::open(path)?;

@@ -239,6 +239,8 @@ async fn a_restore_keeps_other_files_and_replaces_only_an_unfinished_one() {
     let line = "restore member/snap/db --skip-hash-check --data-dir .";
     snapshot(dir.path(), line).await.ok();
     snapshot(dir.path(), line).await.says(1, "has data");
+    snapshot(dir.path(), "status member/snap/db --skip-hash-check").await.says(0, "is outdated");
+    snapshot(dir.path(), "status .").await.says(1, "are outdated");
     let saved = snapshot(dir.path(), "save copy.mokv --data-dir .").await.ok();
     assert!(saved.starts_with("revision 17, 144 versions"), "{saved}");
     assert!(fs::read(path("member/snap/db")).expect("it stays") == fixture("member.db"));

@@ -401,6 +401,12 @@ fn restore(
 }
 
 fn verify(path: &Path, skips_hash: bool) -> Result<Backup, CliError> {
+    if files::is_outdated(path) {
+        tell(
+            "mokv: warning: this file of etcd is outdated: it lacks all that mokv has written in its data directory; \
+              `mokv snapshot save FILE --data-dir DIR` saves that",
+        );
+    }
     verify_as(path, path, skips_hash)
 }
 

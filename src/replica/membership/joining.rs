@@ -157,14 +157,8 @@ impl Joining {
         let mut members = answers.clone().filter(|it| it.cluster != 0);
         let answering = members.clone().map(|it| ClusterId(it.cluster));
         let reported = discovery.clusters().map(|(cluster, _)| cluster);
-        let known: BTreeSet<_> = view
-            .clusters
-            .iter()
-            .copied()
-            .chain(answering)
-            .chain(reported)
-            .chain(self.named_by)
-            .collect();
+        let mut known = view.clusters.clone();
+        known.extend(answering.chain(reported).chain(self.named_by));
         if let Some(entry) = founding.accepted().filter(|it| known.contains(&ClusterId(it.cluster)))
         {
             return Some(Ok(chosen(founding, entry)));
@@ -174,7 +168,11 @@ impl Joining {
             let seed = Some(member.peer_addr.clone());
             return Some(Ok(Found { cluster: ClusterId(member.cluster), first: None, seed }));
         }
-        let invitations = self.invitations(discovery, view);
+        let mut invitations = self.invitations(discovery, view);
+        if invitations.len() > 1 && discovery.has_seeds() && discovery.has_tried_all() {
+            // The members of a replaced cluster stop, and never take their answers back.
+            invitations.retain(|cluster| members.clone().any(|it| it.cluster == cluster.0));
+        }
         let cluster = invitations.first().copied().filter(|_| invitations.len() == 1);
         self.invited_ms = cluster.map(|_| self.invited_ms.unwrap_or(now_ms));
         let restored = answers.clone().find(|it| it.is_restored());

@@ -64,7 +64,9 @@ impl View<'_> {
             if let Some(name) = self.kept_name(known) {
                 moved.name.clone_from(name);
             }
-            (moved != *member).then_some((*id, moved))
+            // An outdated copy of its directory cannot follow the leader.
+            let is_confirmed = !self.policy.confirms_moves || self.keeps_up(*id);
+            (moved != *member && is_confirmed).then_some((*id, moved))
         })?;
         let reason = format!("{} has a new address", moved.name);
         let mut target = self.configuration.clone();
@@ -552,6 +554,20 @@ mod tests {
 
     fn tool(kind: ChangeKind, id: u64, name: &str) -> MemberChange {
         MemberChange { kind: kind.into(), id, peer_urls: urls(name), ..MemberChange::default() }
+    }
+
+    #[test]
+    fn a_copy_at_another_address_neither_moves_its_member_nor_heals() {
+        let mut scene = Scene::of_voters(&[1, 2, 3]);
+        scene.policy.confirms_moves = true;
+        scene.gossip[2].peer_addr = "drill:8401".to_owned();
+        assert!(scene.change().is_some(), "a member that follows the leader has moved");
+        scene.follower(3, 100, NOW_MS - CONTACT_MS);
+        assert_eq!(scene.change(), None);
+        scene.hear_of(3, "n3", gossip::State::Dead);
+        let copy = HealRequest { peer_addr: "drill:8401".to_owned(), ..heal("n3") };
+        assert_eq!(admit(&scene.view(), &Request::Heal(&copy, 0)), Err(Refusal::Unlisted));
+        assert!(admit(&scene.view(), &Request::Heal(&heal("n3"), 0)).is_ok());
     }
 
     #[test]

@@ -184,7 +184,6 @@ fn only_a_cluster_that_the_seeds_agree_on_is_entered() {
     );
     let mut search = Search::new(founder(Bootstrap::Alone), &[2, 3]);
     assert_eq!(search.enters(&[member(2, 7), member(3, 8)]), Err(Waiting::SeveralClusters));
-    search.discovery.resolved(Seeds { resolved: vec![vec![addr(3)]], ..Seeds::default() });
     assert_eq!(search.enters(&[member(3, 8)]), Ok(8));
 }
 

@@ -264,7 +264,6 @@ fn a_standing_has_its_released_bytes() {
     for (standing, pin) in [
         (Standing { name, peer_addr, rpc_addr, acceptor: Some(acceptor), ..least() }, &*founder),
         (Standing { origin: 2, cluster: 3, has_leader: true, ..least() }, "29 #2 31 #3 3801"),
-        (Standing { wants_pledges: true, ..least() }, "4801"),
         (Standing { sees_all: true, ..least() }, "5001"),
         (Standing { state, is_candidate: true, ..least() }, "720d 09 #1 1002 1803 7801"),
         (Standing { consents: true, ..least() }, "800101"),
@@ -272,10 +271,14 @@ fn a_standing_has_its_released_bytes() {
         (Standing { is_blank: true, ..least() }, "900101"),
         (Standing { replaces: vec![2], has_namesake: true, ..least() }, "9a0108 #2 a00101"),
         (Standing { forces: Some(PREDECESSOR), ..least() }, "aa0118 09 #1 11 #2 1803 2004 2805"),
+        (Standing { voters: 3, lists_asker: true, ..least() }, "b00103 b80101"),
+        (Standing { list: vec!["n".to_owned()], ..least() }, "c20101 'n"),
     ] {
         let pin = format!("'mokv-found 09 #1 {pin}");
         check(standing, &pin, Standing::to_bytes, Standing::from_bytes);
     }
+    let asks_for_pledges = bytes("'mokv-found 09 #1 4801");
+    assert_eq!(Standing::from_bytes(&asks_for_pledges), Some(least()));
 }
 
 #[test]
