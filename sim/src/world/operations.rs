@@ -1,24 +1,29 @@
 //! The commands with which an operator changes the directory of a machine that is down.
 
+use std::io::Cursor;
+
+use bytes::Bytes;
+
 use super::World;
 use crate::disk::{Atlas, Holding, Image, Saved};
 use crate::invariants::{Point, Records, Seen};
+use mokv::backup::{self, Kind, Target};
 use mokv::replica::startup::{self, Home, Rebuilt};
-use mokv::storage::{FileName, SnapshotPart, Storage, read_intact_parts, salvage};
-use mokv::types::{ClusterId, Command, Entry, Index, NodeId, Revision, Seat, UserId};
+use mokv::storage::{FileName, Storage, read_intact_parts, salvage};
+use mokv::types::{Entry, Index, NodeId, Seat};
 
 /// A backup, and the state that it was taken from.
 #[derive(Clone, Debug)]
 pub(crate) struct Backup {
-    parts: Vec<SnapshotPart>,
+    file: Bytes,
     source: Point,
-    origin: u64,
 }
 
 /// One restore of a backup, on any number of machines.
 #[derive(Clone, Debug)]
 pub(crate) struct Restore {
     backup: Backup,
+    target: Target,
     pub(crate) genesis: usize,
     /// The machines that `etcdutl` lists.
     listed: Vec<usize>,
@@ -39,27 +44,26 @@ impl Backup {
         self.source.index
     }
 
-    fn new(state: Rebuilt, source: Point) -> Backup {
-        let origin = (state.cluster.0 ^ state.meta.index.0) | 1;
-        Backup { parts: parts_of(state), source, origin }
+    fn new(mut state: Rebuilt, source: Point) -> Backup {
+        let mut file = Vec::new();
+        backup::save(&mut state.store, state.cluster, state.meta, Kind::Mokv, &mut file)
+            .expect("a vector grows");
+        Backup { file: file.into(), source }
     }
 }
 
 impl Restore {
     /// Returns the same restore for a member whose memory has no room for the history.
     pub(crate) fn without_history(&self) -> Restore {
-        let mut state = Rebuilt::new(ClusterId(0), 1);
-        self.backup.parts.iter().for_each(|part| state.load(part.clone()));
-        state.store.loaded();
-        let revision: Revision = state.store.revision();
-        state.store.replay(Command::Compact(revision).by(UserId::SERVER));
-        let mut restore = self.clone();
-        restore.backup.parts = parts_of(state);
-        restore
+        Restore { target: Target { memory_bytes: 0, ..self.target }, ..self.clone() }
     }
 
     fn saved(&self, listed: usize, others: Vec<Seat>) -> Saved {
-        Saved { parts: self.backup.parts.clone(), origin: self.backup.origin, listed, others }
+        let (file, quiet) = (Cursor::new(self.backup.file.clone()), |_, _, _| {});
+        let backup = backup::Backup::open(file, false, usize::MAX, &quiet).expect("it is intact");
+        let origin = backup.origin(&self.target);
+        let parts = backup.restore(&self.target, quiet).and_then(|(_, parts)| parts.collect());
+        Saved { parts: parts.expect("a backup of mökv is never refused"), origin, listed, others }
     }
 }
 
@@ -97,7 +101,7 @@ impl World {
     pub(crate) fn order_restore(&mut self, backup: Backup, listed: &[usize]) -> Restore {
         let members = if listed.is_empty() { self.plan.expected() } else { listed.len() };
         let genesis = self.watch.expect_restore(backup.source, members);
-        Restore { backup, genesis, listed: listed.to_vec() }
+        Restore { backup, target: Target::unlimited(Kind::Mokv), genesis, listed: listed.to_vec() }
     }
 
     /// Runs `mokv snapshot restore`, which may fail or crash. Returns whether it has succeeded.
@@ -208,8 +212,4 @@ impl World {
             self.atlas.damaged(id);
         }
     }
-}
-
-fn parts_of(state: Rebuilt) -> Vec<SnapshotPart> {
-    state.into_parts().map(|part| part.expect("a store has no damage")).collect()
 }
