@@ -129,6 +129,7 @@ const BANS: &[Ban] = &[
             "src/rpc/lookup.rs",
             "src/runtime",
             "src/server/auth.rs",
+            "src/server/data_dir/announcer.rs",
             "src/server/executor/mesh.rs",
             "src/server/metrics/endpoint.rs",
             "src/cli",

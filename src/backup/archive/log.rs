@@ -77,7 +77,7 @@ impl Catalog {
 
 impl Log {
     /// Returns the next segment and its object. Lists the log again if an object is gone.
-    fn next_segment(&mut self) -> Result<Option<(Link, Segment)>, (Link, Error)> {
+    fn next_segment(&mut self) -> Result<Option<(Link, Segment)>, (Box<Link>, Error)> {
         while self.segments.is_empty() {
             if self.objects.is_empty() {
                 let mut bytes = 0;
@@ -94,11 +94,12 @@ impl Log {
             match bytes.and_then(|bytes| self.timeline.split(&link, bytes)) {
                 Ok(segments) => self.segments = segments.into_iter().map(|it| (link, it)).collect(),
                 Err(Error::Missing(_)) if self.listings < MAX_LISTINGS => {
-                    let catalog = Catalog::read(&self.timeline, None).map_err(|it| (link, it))?;
+                    let catalog =
+                        Catalog::read(&self.timeline, None).map_err(|it| (Box::new(link), it))?;
                     let log = catalog.read_log(self.next, self.last, self.has_probes);
                     *self = Log { listings: self.listings + 1, ..log };
                 }
-                Err(error) => return Err((link, error)),
+                Err(error) => return Err((Box::new(link), error)),
             }
         }
         Ok(self.segments.pop_front())
@@ -120,9 +121,9 @@ impl Iterator for Log {
             let (link, segment) = match self.next_segment() {
                 Ok(Some(next)) => next,
                 Ok(None) => return (first <= self.last).then(|| Err(self.skip_to(self.last + 1))),
-                Err((Link { extent, .. }, error)) => {
-                    self.next = first.max(extent.end.revision);
-                    return Some(Err((first.min(extent.start.revision), error)));
+                Err((link, error)) => {
+                    self.next = first.max(link.extent.end.revision);
+                    return Some(Err((first.min(link.extent.start.revision), error)));
                 }
             };
             let (start, end) =
