@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use ::mokv::prng::Prng;
 use ::mokv::proto::etcdserverpb::{DeleteRangeRequest, LeaseGrantRequest, PutRequest};
+use mokv_client::{Client, Options, TxnRequest};
 use prost::Message;
 
 use super::{Archiver, Bench, LEASES, LIMIT, MEMORY, MOKV, POLL_INTERVAL};
@@ -115,11 +116,16 @@ pub(super) fn memory(bench: &mut Bench<'_>) -> Result<()> {
         let (delete_mib, mut prng) = (archiver.peak_mib()?, Prng::new(1));
         drop(archiver);
 
-        let put = |key| {
-            let value = (0..BACKLOG.1 / 8).flat_map(|_| prng.next_u64().to_le_bytes()).collect();
-            PutRequest { value, ..keys::put(key) }
-        };
-        send(&store, keys::PUT, 1, (0..BACKLOG.0).map(put))?;
+        // The load generator sends no request beyond the window of a stream.
+        load::block_on(LIMIT, async {
+            let client = Client::new([store.leader.clone()], Options::default())?;
+            for key in 0..BACKLOG.0 {
+                let value = (0..BACKLOG.1 / 8).flat_map(|_| prng.next_u64().to_le_bytes());
+                let put = mokv_client::PutRequest::new(keys::name(key), Vec::from_iter(value));
+                client.txn(TxnRequest::new().then(put)).await?;
+            }
+            Ok(())
+        })?;
         let backlog_mib = Archiver::resume(&store, &store.leader, LIMIT)?.peak_mib()?;
         store::empty_directory(&store.data.join("volume"))?;
         bench.report.record(
