@@ -127,12 +127,10 @@ impl Startup {
     }
 
     /// Records a refusal as the verdict on `force-new-cluster`. A supervisor restarts with the same flags, and
-    /// the force would act as soon as the other members are silent.
+    /// the force would act as soon as the other members are silent. A refusal for damage repeats by itself.
     fn spend_force(&self, files: &mut impl Files, refusal: Refusal) -> io::Result<Refusal> {
-        use Remedy::{RejoinOrResume, Salvage, Unforce};
-        if !self.intent.is_forced
-            || !matches!(refusal.remedy, Unforce | RejoinOrResume | Salvage(_))
-        {
+        use Remedy::{RejoinOrResume, Unforce};
+        if !self.intent.is_forced || !matches!(refusal.remedy, Unforce | RejoinOrResume) {
             return Ok(refusal);
         }
         let home = find_home(files, self.intent.home)?;
