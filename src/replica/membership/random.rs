@@ -124,6 +124,10 @@ impl Run {
             self.now_ms = at_ms;
             self.happen(event);
         }
+        self.viable()
+    }
+
+    fn viable(&self) -> BTreeSet<ClusterId> {
         let found = || self.servers.iter().filter_map(|it| Some((it.own.node, it.found.as_ref()?)));
         let mut viable = BTreeSet::new();
         for (_, Found { cluster, first, .. }) in found() {
@@ -275,6 +279,7 @@ impl Run {
             return Some(Standing {
                 cluster: found.cluster.0,
                 origin,
+                has_leader: now_ms >= FAULTS_MS && self.viable().contains(&found.cluster),
                 state: None,
                 ..server.own.clone()
             });
