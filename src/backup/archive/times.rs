@@ -179,7 +179,14 @@ impl Search<'_> {
                 let of = |it: Segment| {
                     Evidence::of_extent(&{ it.head.extent }, Kind::Segment(at, it.into()))
                 };
-                let add = |all: Vec<Segment>| self.evidence.extend(all.into_iter().map(of));
+                let add = |all: Vec<Segment>| {
+                    // The catalog takes an unread segment of format 1 to reach the next one.
+                    let end = all[all.len() - 1].head.extent.end.revision;
+                    if end < links[at].extent.end.revision {
+                        self.loss.get_or_insert_with(|| (end, timeline.missing(end)));
+                    }
+                    self.evidence.extend(all.into_iter().map(of));
+                };
                 (links[at].extent, timeline.segments(&links[at]).map(add))
             }
             Kind::Segment(at, segment) => (segment.head.extent, self.add(&links[at], &segment)),
