@@ -58,6 +58,7 @@ pub(super) fn watch(
         auth_version: cx.replica.store().auth().version(),
         checking_from: None,
         has_revoked: false,
+        first_compacted: cx.replica.store().compacted(),
         out: Several(Vec::new()),
     })))
 }
@@ -90,6 +91,8 @@ struct Watches {
     checking_from: Option<i64>,
     /// A watch has lost its permission.
     has_revoked: bool,
+    /// The compacted revision at the start. After a later compaction, a client may fail to resume a quiet watch.
+    first_compacted: Revision,
     /// The responses that wait for their budget.
     out: Several<WatchPart>,
 }
@@ -113,7 +116,10 @@ impl Stream<WatchRequest, Several<WatchPart>> for Watches {
             cx.whole_store()?;
             self.take_back(cx);
             self.turn(cx)?;
-            if self.has_revoked && cx.progress.drops_cancel_reasons {
+            if std::mem::take(&mut self.has_revoked)
+                && cx.progress.drops_cancel_reasons
+                && (self.slots.is_empty() || cx.replica.store().compacted() == self.first_compacted)
+            {
                 // The client resumes all its watches, and does report a refused creation.
                 return Err(Error::WatchRevoked.into());
             }

@@ -486,6 +486,26 @@ fn the_go_client_must_resume_a_revoked_watch_and_is_then_told_why() {
 }
 
 #[test]
+fn a_revoked_watch_ends_no_stream_whose_other_watches_could_not_resume() {
+    let (mut solo, alice) = guarded();
+    solo.root(grant(Type::Readwrite, "m", "n"));
+    let source = Source { agent: b"grpc-go/1.71.0".into(), ..Source::default() };
+    let go = Head { source: Some(source.into()), ..head(alice) };
+    let create = pb::WatchCreateRequest { key: "m".into(), ..Default::default() };
+    let other = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    solo.input(STREAM, Input::Open(go, Request::Watch(Default::default())));
+    assert_eq!(solo.refusal(), None);
+    solo.input(STREAM, Input::Messages(vec![create_watch(), Request::Watch(other)]));
+    assert_eq!(solo.refusal(), None);
+    let put = Request::Put(pb::PutRequest { key: "x".into(), ..Default::default() });
+    for request in [put, Request::Compact(pb::CompactionRequest { revision: 2, physical: false })] {
+        solo.root(request);
+    }
+    solo.input(0, Input::Open(head(ROOT), revoke("k", "l")));
+    assert_eq!(solo.refusal(), Some(PermissionDenied.to_string()));
+}
+
+#[test]
 fn a_watch_outlives_the_time_of_its_token_but_not_its_permission() {
     let (mut solo, alice) = guarded();
     solo.root(grant(Type::Read, "r", ""));
