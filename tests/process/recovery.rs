@@ -110,6 +110,17 @@ async fn a_restore_with_its_log_elsewhere_is_taken_over_once() {
 }
 
 #[tokio::test]
+async fn the_log_of_another_etcd_gets_no_guard() {
+    let mut site = Site::new();
+    let logs = site.machine.path().join("old.wal");
+    fs::create_dir(&logs).expect("it is new");
+    fs::write(logs.join("0000000000000000-0000000000000000.wal"), "log").expect("there is room");
+    site.start('a', "a", "--wal-dir old.wal");
+    site.until_ready("a").await;
+    assert_eq!(logs.read_dir().expect("it exists").count(), 1);
+}
+
+#[tokio::test]
 async fn the_tools_of_etcd_copy_roll_back_and_empty_a_member_by_its_folder() {
     let mut site = Site::found("a", "").await;
     let shell = |site: &mut Site, script: &str| {

@@ -89,6 +89,12 @@ pub(in crate::server) fn inspect(
     }))
 }
 
+/// Returns whether `wal_dir` has the log of an etcd with another data directory than `dir`.
+pub(in crate::server) fn is_foreign_log(dir: &Path, wal_dir: &Path) -> bool {
+    let lacks_log = dir.join("member/snap").exists() && logs(&dir.join(LOG)).is_empty();
+    !lacks_log && !logs(wal_dir).is_empty()
+}
+
 fn modified(path: PathBuf) -> Option<SystemTime> {
     path.metadata().and_then(|it| it.modified()).ok()
 }

@@ -49,7 +49,9 @@ impl StdFiles {
 
     /// Writes the guard into `--wal-dir`, if that is set. etcd then looks for a log nowhere else.
     pub(in crate::server) fn guard_wal_dir(&self) -> io::Result<()> {
-        let Some(dir) = &self.etcd_wal_dir else { return Ok(()) };
+        // The etcd that this member was migrated from is the way back.
+        let own = self.etcd_wal_dir.as_ref().filter(|it| !directory::is_foreign_log(&self.dir, it));
+        let Some(dir) = own else { return Ok(()) };
         let path = dir.join(Path::new(GUARD).file_name().expect("the guard has a name"));
         if fs::read(&path).is_ok_and(|text| text == GUARD_TEXT.as_bytes()) {
             return Ok(());
