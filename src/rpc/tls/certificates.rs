@@ -102,7 +102,12 @@ pub fn local(dir: &Path) -> io::Result<TlsConfig> {
 pub fn self_sign(tls: &TlsConfig) -> io::Result<TlsConfig> {
     let Some(years) = tls.self_signed_years else { return Ok(tls.clone()) };
     let own = [tls.cert.path.clone(), tls.key.path.clone()];
+    let copy_mark = |pair: &[PathBuf; 2]| pair[0].with_extension("is-copy");
     match (exists(&own), &tls.preferred_pair) {
+        // The original was deleted to renew it.
+        (false, Some(pair)) if copy_mark(pair).exists() => {
+            generate(pair, &tls.hosts, years).and_then(|()| copy_pair(pair, &own))?;
+        }
         (false, Some(pair)) if exists(pair) => copy_pair(pair, &own)?,
         (false, _) => generate(&own, &tls.hosts, years)?,
         (true, Some(pair)) if !exists(pair) && pem::private_key(&fs::read(&own[1])?).is_err() => {
@@ -111,8 +116,9 @@ pub fn self_sign(tls: &TlsConfig) -> io::Result<TlsConfig> {
         (true, _) => {}
     }
     let missing = tls.preferred_pair.as_ref().filter(|pair| !exists(pair));
+    let copy = |pair| copy_pair(&own, pair).and_then(|()| fs::write(copy_mark(pair), ""));
     // A full disk must not keep a member from running.
-    if let Some(Err(error)) = missing.map(|pair| copy_pair(&own, pair)) {
+    if let Some(Err(error)) = missing.map(copy) {
         tracing::warn!(%error, "cannot copy the certificate to `auto-tls`");
     }
     Ok(in_use(tls))
@@ -184,6 +190,9 @@ mod tests {
         assert_eq!([start("new", "copy"), read(files("new"))], [first.clone(), first.clone()]);
         assert_eq!(read(files("copy")), first);
         assert_eq!([start("new", "lost"), read(files("lost"))], [first.clone(), first.clone()]);
+
+        let renewed = start("deleted", "copy");
+        assert!(renewed != first && read(files("deleted")) == renewed);
 
         assert_eq!([start("upgraded", "new"), read(files("upgraded"))], [first.clone(), first]);
 
