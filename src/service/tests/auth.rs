@@ -498,8 +498,10 @@ fn a_revoked_watch_ends_no_stream_whose_other_watches_could_not_resume() {
     solo.input(STREAM, Input::Messages(vec![create_watch(), Request::Watch(other)]));
     assert_eq!(solo.refusal(), None);
     let put = Request::Put(pb::PutRequest { key: "x".into(), ..Default::default() });
-    for request in [put, Request::Compact(pb::CompactionRequest { revision: 2, physical: false })] {
-        solo.root(request);
+    let compact = Request::Compact(pb::CompactionRequest { revision: 2, physical: false });
+    for request in [put, compact] {
+        solo.input(0, Input::Open(head(ROOT), request));
+        assert_eq!(solo.refusal(), None);
     }
     solo.input(0, Input::Open(head(ROOT), revoke("k", "l")));
     assert_eq!(solo.refusal(), Some(PermissionDenied.to_string()));
