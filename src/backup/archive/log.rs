@@ -75,9 +75,12 @@ impl Catalog {
     }
 }
 
+/// An object that cannot be read, and the cause.
+type Unreadable = (Box<Link>, Error);
+
 impl Log {
     /// Returns the next segment and its object. Lists the log again if an object is gone.
-    fn next_segment(&mut self) -> Result<Option<(Link, Segment)>, (Box<Link>, Error)> {
+    fn next_segment(&mut self) -> Result<Option<(Link, Segment)>, Unreadable> {
         while self.segments.is_empty() {
             if self.objects.is_empty() {
                 let mut bytes = 0;
