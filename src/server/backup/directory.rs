@@ -91,7 +91,8 @@ pub(in crate::server) fn inspect(
 
 /// Returns whether `wal_dir` has the log of an etcd with another data directory than `dir`.
 pub(in crate::server) fn is_foreign_log(dir: &Path, wal_dir: &Path) -> bool {
-    let lacks_log = dir.join("member/snap").exists() && logs(&dir.join(LOG)).is_empty();
+    let has_database = dir.join("member/snap").read_dir().is_ok_and(|mut it| it.next().is_some());
+    let lacks_log = has_database && logs(&dir.join(LOG)).is_empty();
     !lacks_log && !logs(wal_dir).is_empty()
 }
 
