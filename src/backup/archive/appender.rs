@@ -142,6 +142,7 @@ impl Appender {
         } else {
             extent.current_ms = extent.from_ms;
         }
+        next.head.begin_ms = self.tip.map_or(extent.from_ms, |tip| tip.begin_ms);
         stamp(&mut next.head);
         self.is_storing = true;
         Ok(Some(self.attempt.get_or_insert(next).clone()))

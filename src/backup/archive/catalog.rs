@@ -181,6 +181,8 @@ impl Catalog {
         let mut catalog =
             Catalog { timeline, bases, spans, losses, tip, begin_ms, blocked, links, runs };
         catalog.read_heads(oldest)?;
+        let stored_ms = catalog.tip.map(|tip| tip.begin_ms).filter(|it| *it > 0);
+        catalog.begin_ms = begin_ms.min(stored_ms.unwrap_or(u64::MAX));
         catalog.find_runs(oldest);
         catalog.find_spans();
         Ok(catalog)
@@ -322,8 +324,15 @@ impl Catalog {
     /// Returns the end of the log, if it lies beyond the last span.
     #[must_use]
     pub fn stranded(&self) -> Option<Mark> {
-        let (span, run) = self.spans.last().zip(self.runs.last())?;
-        (span.last.revision < run.last()).then(|| Mark { revision: run.last(), time_ms: run.to_ms })
+        let run = self.runs.last()?;
+        let reached = self.spans.last().map_or(run.since, |span| span.last.revision);
+        (reached < run.last()).then(|| Mark { revision: run.last(), time_ms: run.to_ms })
+    }
+
+    /// Returns true if this is an older timeline than `other`, and was still written after that began.
+    pub(super) fn overlaps(&self, other: &Catalog) -> bool {
+        self.timeline.number < other.timeline.number
+            && self.tip.is_some_and(|tip| tip.extent.current_ms > other.begin_ms)
     }
 
     /// Returns the number of objects, and their size.

@@ -26,6 +26,8 @@ const COMPARE_TIMEOUT_MS: u64 = 5000;
 const PROBE_WAIT_MS: u64 = 500;
 /// The most probes that wait for their revision, or for their segment to be stored.
 const MAX_PROBES: usize = 16 << 10;
+/// More revisions than any etcd commits in a millisecond.
+const MAX_REVISIONS_PER_MS: u64 = 100;
 
 /// The evidence that the source has another history than the timeline.
 pub(super) type Fork = &'static str;
@@ -95,9 +97,17 @@ impl Follower {
     }
 
     pub(super) fn opened(&mut self, now: Now, source: Source) -> Result<(), Fork> {
+        // Nothing else tells the bump of a restore from the writes of a cluster.
+        let is_bumped = |known: Head| {
+            let unseen_ms = now.wall_ms.abs_diff(known.extent.current_ms) + PROBE_INTERVAL_MS;
+            !source.has_random_id && source.revision - self.last > unseen_ms * MAX_REVISIONS_PER_MS
+        };
         let has_hole = match self.previous {
             Some(known) if known.cluster != source.cluster => return Err(DIFFERENT_CLUSTER),
             Some(_) if source.revision < self.last => return Err(LOWER_REVISION),
+            Some(known) if self.is_compacted && is_bumped(known) => {
+                return Err("has a higher revision than its writes can explain");
+            }
             Some(_) => self.is_compacted && source.revision > self.last,
             None => true,
         };

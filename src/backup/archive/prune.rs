@@ -112,6 +112,8 @@ pub fn prune(bucket: &Arc<dyn Bucket>, policy: Policy) -> Result<Vec<Pruned>, Er
                 [bucket.now_ms(), steady_ms, manual_ms].map(|it| it.saturating_sub(retention_ms));
             let horizon = Horizon { wall_ms, steady_ms, manual_ms };
             let heir = heir.filter(|it| it.timeline.number != timeline);
+            // A drill does not replace the cluster beside which it ran.
+            let heir = heir.filter(|it| only.is_some() || !catalog.overlaps(it));
             let (bases, links) = expired(catalog, horizon, heir, &mut pruned)?;
             pruned.objects = bases.len() + links.len();
             pruned.bytes =

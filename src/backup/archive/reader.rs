@@ -61,11 +61,12 @@ impl Reader {
         self.catalogs.iter().find(|it| it.timeline.number == timeline)
     }
 
-    /// Returns the newest timeline with a base, or for a time the newest that had begun then.
+    /// Returns the newest timeline with a base or a change, or for a time the newest that had begun then.
     #[must_use]
     pub fn choose(&self, at: Option<Moment>) -> Option<&Catalog> {
         let time_ms = if let Some(Moment::Time(it)) = at { it } else { u64::MAX };
-        let mut all = self.catalogs.iter().filter(|it| !it.bases.is_empty());
+        let mut all =
+            self.catalogs.iter().filter(|it| !it.bases.is_empty() || it.stranded().is_some());
         let begun = all.clone().rfind(|it| it.begin_ms <= time_ms);
         begun.or(all.next()).or(self.catalogs.last())
     }
@@ -73,9 +74,7 @@ impl Reader {
     /// Returns the oldest timeline that was still written after `chosen` began.
     #[must_use]
     pub fn overlapping(&self, chosen: &Catalog) -> Option<&Catalog> {
-        let mut earlier =
-            self.catalogs.iter().filter(|it| it.timeline.number < chosen.timeline.number);
-        earlier.find(|it| it.tip.is_some_and(|tip| tip.extent.current_ms > chosen.begin_ms))
+        self.catalogs.iter().find(|it| it.overlaps(chosen))
     }
 
     /// Returns a timeline, the time of its newest restorable moment, and the age of that unless it lies in

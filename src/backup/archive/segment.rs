@@ -142,6 +142,9 @@ pub struct Head {
     deflated_bytes: u64,
     #[prost(fixed32, tag = "8")]
     deflated_crc: u32,
+    /// The time at which the timeline began, or 0 if it began in format 1. Pruning must not hide an overlap.
+    #[prost(uint64, tag = "9")]
+    pub(super) begin_ms: u64,
 }
 
 /// The revisions of a segment. A hole has none, and neither has a segment of an idle source.

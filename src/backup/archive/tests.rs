@@ -213,3 +213,36 @@ fn the_clock_of_a_server_replaces_a_wrong_local_one() {
         assert!(read(right_ms + 2000) < 100 && read(right_ms - 10_000) < 100);
     }
 }
+
+#[test]
+fn a_pruned_drill_still_overlaps_and_a_timeline_without_a_base_is_not_passed_over() {
+    let (_, production) = timeline(2..=10);
+    let drill = Timeline::new(&production.bucket, 2);
+    let locate = || {
+        let reader = Reader::open(&[production.clone(), drill.clone()], None).expect("it is up");
+        reader.locate(None).map(drop).map_err(|it| format!("{} {:?}", it.timeline, it.reason))
+    };
+    drill.store(&segment_of(event(101), 101_000), None).expect("it is up");
+    assert_eq!(locate(), Err("2 NoBase".to_owned()));
+    add_base(&drill, 100);
+    assert_eq!(locate(), Ok(()));
+
+    let mut tip = segment_of(event(102), 102_000);
+    tip.head.begin_ms = 5000;
+    drill.store(&tip, None).expect("it is up");
+    for (only, expected) in [(None, Err("2 Overlap(1)".to_owned())), (Some(1), Ok(()))] {
+        let policy = Policy { by: Pruner::Operator(only), retention_ms: Some(5000), is_dry: false };
+        prune(&drill.bucket, policy).expect("it is up");
+        assert_eq!(locate(), expected);
+    }
+}
+
+#[test]
+fn an_etcd_with_a_bumped_revision_does_not_continue_the_timeline() {
+    for (revision, continues) in [(1_000_000, true), (1_000_000_000, false)] {
+        let tip = segment_of(event(7), 1000).head;
+        let mut follower = follower::Follower::after(Some(tip), true, false);
+        let source = Source { cluster: 1, has_random_id: false, revision };
+        assert_eq!(follower.opened(Now { wall_ms: 60_000, mono_ms: 0 }, source).is_ok(), continues);
+    }
+}

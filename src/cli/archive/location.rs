@@ -27,7 +27,7 @@ pub(super) fn check_new(path: &Path) -> Result<(), CliError> {
     )))
 }
 
-fn is_unexpanded(name: &str) -> bool {
+pub(super) fn is_unexpanded(name: &str) -> bool {
     let begins_variable = |it: char| it.is_ascii_alphabetic() || "{(_".contains(it);
     let is_within = |(first, last)| name.starts_with(first) && name.ends_with(last);
     name.split('$').skip(1).any(|rest| rest.starts_with(begins_variable))

@@ -74,6 +74,11 @@ pub(super) fn refusal(reader: &Reader, at: Option<Moment>, refusal: Refusal) -> 
         None => "the latest moment".to_owned(),
     };
     let mut text = match reason {
+        Reason::NoBase if timeline > 1 => {
+            return format!(
+                "timeline {timeline} has no base; choose an earlier one with --timeline"
+            );
+        }
         Reason::NoBase => return "the archive has no base yet".to_owned(),
         Reason::Overlap(other) => {
             return format!(

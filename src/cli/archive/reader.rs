@@ -86,7 +86,12 @@ impl Archive {
                 let name = format!("s3://{}", escape(rest.as_bytes()));
                 let bucket = s3::S3::new(bucket, prefix);
                 let bucket = bucket.map_err(|why| CliError::Usage(format!("{name}: {why}")))?;
-                return Ok(Archive { name, bucket: Arc::new(bucket) });
+                let archive = Archive { name, bucket: Arc::new(bucket) };
+                let is_mistake = creates && prefix.split('/').any(super::location::is_unexpanded);
+                if is_mistake && !archive.has_marker()? {
+                    return Err(usage("the path has an unexpanded variable or a placeholder"));
+                }
+                return Ok(archive);
             }
             Some((scheme, _)) => {
                 let hint = "the address of an S3 server belongs in AWS_ENDPOINT_URL";
