@@ -276,7 +276,8 @@ fn waiting_advice(waiting: &Waiting, flags: &FlagNames) -> String {
         Waiting::RestoredMinority { found, needed } => format!(
             "the restored data takes no write while it is waiting for a majority: {needed} members, of which \
              {found} have met. Start the others, with the same backup or an empty --data-dir, and stop \
-             the members of the old cluster. To begin with fewer, start this server with --force-new-cluster"
+             the members of the old cluster. An empty server that may found no cluster counts only once all its \
+             seeds answer. To begin with fewer, start this server with --force-new-cluster"
         ),
         Waiting::Ballot => {
             "enough servers have met, but have not agreed yet; if this lasts, check their disks and links".to_owned()

@@ -131,6 +131,9 @@ pub struct Standing {
     /// The names of the members that it was restored for, if it has a list.
     #[prost(string, repeated, tag = "24")]
     pub list: Vec<String>,
+    /// Its cluster has logged a command.
+    #[prost(bool, tag = "25")]
+    pub has_writes: bool,
 }
 
 impl FirstEntry {
@@ -189,8 +192,8 @@ impl Standing {
 
     /// Returns the order of clusters that serve side by side. The greatest goes on.
     #[must_use]
-    pub fn rank(&self) -> (u32, u64) {
-        (self.voters, self.cluster)
+    pub fn rank(&self) -> (u32, bool, u64) {
+        (self.voters, self.has_writes, self.cluster)
     }
 
     /// Decodes the body of a push-pull. Returns `None` if it is anything else.

@@ -141,7 +141,12 @@ pub(crate) fn outranks(other: &Standing, own: &Standing, raft: &Raft) -> bool {
     let is_rival = other.cluster != own.cluster && !own.replaces.contains(&other.cluster);
     let both_serve = own.has_leader && other.has_leader;
     let is_related = other.lists_asker || other.replaces.iter().any(|it| own.replaces.contains(it));
-    is_rival && both_serve && is_related && !is_restore && other.rank() > own.rank()
+    // A forced cluster has the data that emptied members lack. Its survivor may list only itself.
+    let is_forced = |it: &Standing| own.origin | other.origin == 0 && !it.replaces.is_empty();
+    let mut awaited = raft.configuration().roster.reservations().filter(|_| is_forced(other));
+    let is_awaited = awaited.any(|it| it.name == other.name && it.is_at(&other.peer_addr));
+    let is_greater = (is_forced(other), other.rank()) > (is_forced(own), own.rank());
+    is_rival && both_serve && (is_related || is_awaited) && !is_restore && is_greater
 }
 
 /// Returns the reason for the stop at a successor.
@@ -283,7 +288,11 @@ mod tests {
     #[test]
     fn a_member_stops_for_a_successor_and_for_a_larger_cluster_that_names_it() {
         type Change = fn(&mut Standing, &mut Standing);
-        let cases: [(Change, bool); 11] = [
+        let cases: [(Change, bool); 15] = [
+            (|own, _| own.replaces = vec![6], false),
+            (|_, other| (other.replaces, other.voters) = (vec![6], 1), true),
+            (|own, other| (own.replaces, other.origin) = (vec![6], 1), true),
+            (|own, _| (own.voters, own.has_writes) = (3, true), false),
             (|_, _| {}, true),
             (|_, other| other.lists_asker = false, false),
             (|_, other| other.has_leader = false, false),

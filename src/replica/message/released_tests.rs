@@ -273,6 +273,7 @@ fn a_standing_has_its_released_bytes() {
         (Standing { forces: Some(PREDECESSOR), ..least() }, "aa0118 09 #1 11 #2 1803 2004 2805"),
         (Standing { voters: 3, lists_asker: true, ..least() }, "b00103 b80101"),
         (Standing { list: vec!["n".to_owned()], ..least() }, "c20101 'n"),
+        (Standing { has_writes: true, ..least() }, "c80101"),
     ] {
         let pin = format!("'mokv-found 09 #1 {pin}");
         check(standing, &pin, Standing::to_bytes, Standing::from_bytes);

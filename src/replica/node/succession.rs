@@ -48,7 +48,7 @@ impl<R> Replica<R> {
         }
         let kind = match seed.replaces.contains(&own.cluster) {
             true => "a cluster that was forced from this member's",
-            false => "a second cluster of the same servers, with at least as many voters",
+            false => "a second cluster of the same servers, forced or with at least as many voters",
         };
         self.stop_superseded(&format!(
             "{:?} at {:?} belongs to {kind}. If this member has later writes, which that cluster lacks, \

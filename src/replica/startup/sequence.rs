@@ -496,7 +496,10 @@ fn remember_etcd(files: &mut impl Files, state: &DirState, preferred: Home) -> i
         let [from, to] = layout::DATABASE.map(String::from);
         // etcd creates an empty database before it meets the guard.
         let has_keys = state.etcd.is_some_and(|etcd| etcd.fingerprint >> 32 != 0);
-        if state.restored.is_none() && files.has(&from)? && (has_keys || !files.has(&to)?) {
+        if state.restored.is_none() && files.has(&from)? {
+            if !has_keys && files.has(&to)? {
+                return files.clear(&from);
+            }
             files.execute(&FileOp::Rename { from, to }).and_then(|()| files.sync("member/snap"))?;
         }
         return Ok(());
