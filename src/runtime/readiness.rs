@@ -7,7 +7,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_lite::FutureExt;
-use nix::libc::POLLRDHUP;
+use nix::libc::{POLLERR, POLLHUP, POLLRDHUP};
 use nix::poll::PollFlags;
 use socket2::Socket;
 use tokio::io::unix::AsyncFd;
@@ -18,31 +18,57 @@ use super::uring;
 /// The time between two writes to a full socket whose peer has shut down its own direction. Most kernels
 /// end each request for such a socket at once, with `POLLRDHUP` alone.
 const HALF_CLOSED_PAUSE: Duration = Duration::from_millis(10);
+const ENDS: usize = (POLLRDHUP | POLLHUP | POLLERR) as usize;
 
 /// A socket that the executor watches. One task at a time may wait for each direction.
 pub(super) enum Watched {
-    /// Has a wait for each direction in which the socket was not ready.
-    Uring([RefCell<Option<Wait>>; 2], Socket),
+    /// Has a wait for each direction.
+    Uring([RefCell<Wait>; 2], Socket),
     Epoll(AsyncFd<Socket>),
 }
 
+#[derive(Default)]
 pub(super) enum Wait {
     Request(Request),
     Pause(Timer),
+    /// The request for reads goes on, and the socket may still have data.
+    Kept(Request),
+    #[default]
+    None,
 }
 
 impl Wait {
     /// Ends when another call is worth making. That call has the socket's error, if there is one.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         match self {
+            Wait::Kept(_) | Wait::None => Poll::Ready(()),
             Wait::Pause(timer) => timer.poll(cx),
             Wait::Request(request) => match ready!(request.poll(cx)) {
                 Ok(events) if events == POLLRDHUP as usize => {
                     *self = Wait::Pause(Timer::new(HALF_CLOSED_PAUSE, false));
                     self.poll(cx)
                 }
-                _ => Poll::Ready(()),
+                Ok(events) if events & ENDS == 0 => Poll::Ready(()),
+                // The end of a socket is reported once, and a short read may come before it.
+                _ => {
+                    *self = Wait::None;
+                    Poll::Ready(())
+                }
             },
+        }
+    }
+
+    /// Returns the wait after a call.
+    fn next(self, must_wait: bool, socket: &Socket, direction: Direction) -> Wait {
+        match (self, direction) {
+            (Wait::Request(it) | Wait::Kept(it), Direction::Read) if !it.has_ended() => {
+                if must_wait { Wait::Request(it) } else { Wait::Kept(it) }
+            }
+            _ if !must_wait => Wait::None,
+            (_, Direction::Read) => Wait::Request(Request::arrivals(socket.as_fd())),
+            (_, Direction::Write) => {
+                Wait::Request(Request::readiness(socket.as_fd(), PollFlags::POLLOUT))
+            }
         }
     }
 }
@@ -86,13 +112,9 @@ impl Watched {
             let result = match self {
                 Watched::Uring(waits, socket) => {
                     let mut wait = waits[direction as usize].borrow_mut();
-                    if let Some(wait) = &mut *wait {
-                        ready!(wait.poll(cx));
-                    }
+                    ready!(wait.poll(cx));
                     let result = call(socket);
-                    let events = [PollFlags::POLLIN, PollFlags::POLLOUT][direction as usize];
-                    let request = || Wait::Request(Request::readiness(socket.as_fd(), events));
-                    *wait = must_wait(&result).then(request);
+                    *wait = std::mem::take(&mut *wait).next(must_wait(&result), socket, direction);
                     result
                 }
                 Watched::Epoll(socket) => {

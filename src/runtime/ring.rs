@@ -15,7 +15,8 @@ use std::{fs, io, mem};
 
 use bytes::BytesMut;
 use io_uring::types::{Fd, SubmitArgs, Timespec};
-use io_uring::{EnterFlags, IoUring, opcode, squeue};
+use io_uring::{EnterFlags, IoUring, cqueue, opcode, squeue};
+use nix::libc::{POLLIN, POLLRDHUP};
 use nix::poll::{PollFd, PollFlags, ppoll};
 use rustix::io::Errno;
 use slab::Slab;
@@ -40,19 +41,23 @@ pub(super) struct Ring {
     started_timers: u64,
 }
 
-/// The optional features of `io_uring_enter`. Distributions backport them, so versions prove nothing.
+/// The optional features of the ring. Distributions backport them, so versions prove nothing.
 #[derive(Clone, Copy)]
 pub(super) struct Features {
     /// It takes a timeout, as from Linux 5.11.
     pub(super) timeout: bool,
     /// It takes `NO_IOWAIT`, as from Linux 6.15.
     pub(super) no_iowait: bool,
+    /// One request can report each readiness of a socket, reliably as from Linux 5.17.
+    pub(super) multishot: bool,
 }
 
 struct State {
     /// `None` once the request was dropped.
     waker: Option<Waker>,
     result: Option<i32>,
+    /// The events that a multishot request has reported since it was last ready.
+    events: i32,
     /// The file and the buffer of a write, which the kernel uses until it completes.
     lent: Option<Box<dyn Any>>,
 }
@@ -75,6 +80,7 @@ impl Features {
         Ok(Features {
             timeout: params.is_feature_ext_arg(),
             no_iowait: params.is_feature_no_iowait(),
+            multishot: params.is_feature_linked_file(),
         })
     }
 }
@@ -161,6 +167,11 @@ impl Ring {
         for completion in self.ring.completion().filter(|it| it.user_data() != IGNORED) {
             let key = completion.user_data() as usize;
             let request = &mut self.requests[key];
+            if cqueue::more(completion.flags()) {
+                woken.extend(request.waker.clone().filter(|_| request.events == 0));
+                request.events |= completion.result();
+                continue;
+            }
             request.result = Some(completion.result());
             self.writes -= usize::from(request.lent.is_some());
             match request.waker.take() {
@@ -203,7 +214,7 @@ impl Ring {
     #[allow(unsafe_code, reason = "the kernel uses memory of the caller")]
     unsafe fn start(&mut self, entry: squeue::Entry, lent: Option<Box<dyn Any>>) -> Request {
         self.writes += usize::from(lent.is_some());
-        let state = State { waker: Some(Waker::noop().clone()), result: None, lent };
+        let state = State { waker: Some(Waker::noop().clone()), result: None, events: 0, lent };
         let key = self.requests.insert(state);
         // SAFETY: `lent` is dropped only after the completion.
         unsafe { self.push(&entry.user_data(key as u64)) };
@@ -237,6 +248,17 @@ impl Request {
         with_ring(|ring| unsafe { ring.start(entry, None) })
     }
 
+    /// Is ready whenever `fd` gets more to read, until it [has ended](Request::has_ended).
+    pub(super) fn arrivals(fd: BorrowedFd<'_>) -> Request {
+        let entry = opcode::PollAdd::new(Fd(fd.as_raw_fd()), (POLLIN | POLLRDHUP) as u32);
+        // SAFETY: the request names no memory.
+        with_ring(|ring| unsafe { ring.start(entry.multi(ring.features.multishot).build(), None) })
+    }
+
+    pub(super) fn has_ended(&self) -> bool {
+        with_ring(|ring| ring.requests[self.0].result.is_some())
+    }
+
     /// Writes `buffer`, and completes with the number of written bytes.
     pub(super) fn write(file: Arc<fs::File>, buffer: BytesMut, offset: u64) -> Request {
         let len = u32::try_from(buffer.len()).expect("a write has less than 4 GiB");
@@ -255,6 +277,7 @@ impl Future for Request {
                 let error = |_| io::Error::from_raw_os_error(-*result);
                 Poll::Ready(usize::try_from(*result).map_err(error))
             }
+            State { events: events @ 1.., .. } => Poll::Ready(Ok(mem::take(events) as usize)),
             State { waker, .. } => {
                 waker.as_mut().expect("the request exists").clone_from(cx.waker());
                 Poll::Pending

@@ -20,7 +20,11 @@ fn on_both(test: impl AsyncFn()) {
     for timeout in [found.timeout, false] {
         let disk_threads = with_disk_threads().build().unwrap();
         let _entered = disk_threads.enter();
-        match uring::Executor::new(ring::Features { timeout, no_iowait: false }) {
+        match uring::Executor::new(ring::Features {
+            timeout,
+            no_iowait: false,
+            multishot: timeout && found.multishot,
+        }) {
             Ok(executor) => executor.run(test()),
             Err(error) => crate::skip::report(&format!("needs io_uring ({error})")),
         }
