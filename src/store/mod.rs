@@ -509,7 +509,7 @@ impl Store {
     /// Does the same for writes.
     pub fn prefetch_writes<'a>(&self, keys: impl Iterator<Item = &'a [u8]> + Clone) {
         self.newest.prefetch(keys.clone());
-        self.older.prefetch(keys);
+        self.order.prefetch(self.older.prefetch(keys).into_iter().map(Older::place));
     }
 
     /// Returns the version of a key at a revision, if it had a value then. `newest` is its newest

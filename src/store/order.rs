@@ -11,6 +11,7 @@
 //! keys are missing from a second index, so that such a read does not visit them at all.
 
 use std::collections::BTreeMap;
+use std::hint::black_box;
 use std::ops::{Bound, Range};
 
 use slab::Slab;
@@ -45,6 +46,12 @@ struct Chunk {
 /// The chunk and position at which a key was last seen. It may have moved since.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Place(u32);
+
+impl Place {
+    fn parts(self) -> (usize, usize) {
+        (self.0 as usize / MAX_CHUNK_KEYS, self.0 as usize % MAX_CHUNK_KEYS)
+    }
+}
 
 /// The newest versions of all keys, in the order of the keys.
 #[derive(Debug)]
@@ -147,11 +154,20 @@ impl Order {
         }
     }
 
+    /// Brings the versions at these places into the cache, so that the processor waits for their misses at once.
+    pub(super) fn prefetch(&self, places: impl Iterator<Item = Place>) {
+        black_box(places.filter_map(|it| self.at(it)).map(|it| it.key().len()).sum::<usize>());
+    }
+
+    fn at(&self, place: Place) -> Option<&Version> {
+        let (number, position) = place.parts();
+        self.chunks.get(number)?.versions.get(position)
+    }
+
     /// Returns the number of a version's chunk, and its position there.
-    fn find(&self, version: &Version, Place(seen): Place) -> (usize, usize) {
-        let (number, position) = (seen as usize / MAX_CHUNK_KEYS, seen as usize % MAX_CHUNK_KEYS);
-        let there = self.chunks.get(number).and_then(|chunk| chunk.versions.get(position));
-        if there.is_some_and(|other| other.is(version)) {
+    fn find(&self, version: &Version, seen: Place) -> (usize, usize) {
+        let (number, position) = seen.parts();
+        if self.at(seen).is_some_and(|other| other.is(version)) {
             return (number, position);
         }
         let (_, number) = self.chunk_of(version.key());

@@ -66,16 +66,21 @@ impl<T: Keyed> Table<T> {
         self.slots[slot_of(hash)].find_mut(hash, |element| element.key() == key)
     }
 
-    /// Brings the elements of the first [`PREFETCH_KEYS`] keys into the cache.
+    /// Brings the elements of the first [`PREFETCH_KEYS`] keys into the cache, and returns them. A few may be
+    /// those of other keys.
     ///
     /// A look-up is a chain of cache misses. Here each loop takes one step for all keys, so that the
     /// processor waits for their misses at once.
-    pub fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
+    pub fn prefetch<'a>(
+        &self,
+        keys: impl Iterator<Item = &'a [u8]>,
+    ) -> SmallVec<[&T; PREFETCH_KEYS]> {
         let hashes: SmallVec<[u64; PREFETCH_KEYS]> =
             keys.take(PREFETCH_KEYS).map(|key| self.hasher.hash_one(key)).collect();
         let candidate = |hash: &u64| self.slots[slot_of(*hash)].find(*hash, |_| true);
         let found: SmallVec<[&T; PREFETCH_KEYS]> = hashes.iter().filter_map(candidate).collect();
-        touch(found.into_iter());
+        touch(found.iter().copied());
+        found
     }
 
     /// Adds an element, and returns the one that its key had before.
