@@ -150,9 +150,9 @@ PROCESS := $(CARGO) test $(CHECKED) --test process --
 # These modules mostly wait, so their tests share the machine. The others measure time or need all cores.
 CONCURRENT := archive:: auth:: backup:: bad_input:: bad_start:: chaos:: check:: client_crate:: commands:: config_files:: dev:: logs:: \
 	coordination:: credentials:: etcd_flags:: executors:: failover:: healing:: import:: membership:: namespaces:: networks:: \
-	on_call::a_full on_call::slow on_call::the_audit recovery:: releases::states:: same_flags:: settings:: tls:: tools:: undo::
+	on_call::a_full on_call::slow on_call::the_audit pipelines:: recovery:: releases::states:: same_flags:: settings:: tls:: tools:: undo::
 # Of those, these give each server two executors. `make process-matrix` runs the other combinations.
-SHARDED := backup:: bad_input:: check:: commands:: coordination:: credentials:: failover:: recovery:: tls::
+SHARDED := backup:: bad_input:: check:: commands:: coordination:: credentials:: failover:: pipelines:: recovery:: tls::
 # These need the machine for half a minute or more each, and have a quicker sibling. `make process-long` runs them.
 LONG := flood::no_number_of_large large::a_delete_of_a_million memory::a_store_that_is_full memory::the_gaps \
 	memory::the_limit_holds_through_large_reads
@@ -368,10 +368,13 @@ jepsen: build ## Run the Jepsen tests on five nodes on this machine; needs root,
 
 # MOKV_BINARY names another binary than that of `make build`, such as that of `make dist`.
 BENCH := MOKV_BINARY=$(or $(MOKV_BINARY),$(CURDIR)/target/release/mokv) $(CARGO) bench $(CHECKED) --bench kv
+VALKEY_VERSION := 9.1.0
 BENCH_ARGS ?=
 bench: $(if $(MOKV_BINARY),,build) ## Measure mökv beside etcd or MOKV_BASELINE=/path/to/mokv; PARTS selects, BENCH_ARGS=--help explains
 	@$(with_tools) install_programs nghttpd:nghttp2-server $(if $(filter instructions,$(PARTS)),valgrind:valgrind)
-	$(with_tools) [[ -n $${MOKV_BASELINE:-} && -z "$(filter --with-etcd,$(BENCH_ARGS))" ]] || install_etcd; $(BENCH) -- $(PARTS) $(BENCH_ARGS)
+	@$(if $(filter slow-%,$(PARTS)),$(with_tools) install_packages python3-fusepy e2fsprogs xfsprogs)
+	$(with_tools) [[ -n $${MOKV_BASELINE:-} && -z "$(filter --with-etcd,$(BENCH_ARGS))" ]] || install_etcd; \
+		command -v valkey-server >/dev/null || install_conda valkey-server $(VALKEY_VERSION) || true; $(BENCH) -- $(PARTS) $(BENCH_ARGS)
 
 bench-keys: bench
 

@@ -13,13 +13,14 @@ use protox::prost::Message;
 const PROTO_ROOT: &str = "proto";
 
 /// The files whose services or messages the server uses. Their imports are compiled as well.
-const PROTO_FILES: [&str; 11] = [
+const PROTO_FILES: [&str; 12] = [
     "etcd/rpc.proto",
     "etcd/auth.proto",
     "etcd/lock.proto",
     "etcd/election.proto",
     "kv.proto",
     "mokv/v1/admin.proto",
+    "mokv/v1/pipeline.proto",
     "grpc/health/v1/health.proto",
     "grpc/reflection/v1/reflection.proto",
     "grpc/reflection/v1alpha/reflection.proto",

@@ -5,12 +5,13 @@ use std::error::Error;
 use tonic_prost_build::Config;
 
 const PROTO_ROOT: &str = "proto";
-const PROTO_FILES: [&str; 8] = [
+const PROTO_FILES: [&str; 9] = [
     "kv.proto",
     "etcd/auth.proto",
     "etcd/kv.proto",
     "etcd/rpc.proto",
     "mokv/v1/admin.proto",
+    "mokv/v1/pipeline.proto",
     "grpc/health/v1/health.proto",
     "google/rpc/status.proto",
     "google/rpc/error_details.proto",

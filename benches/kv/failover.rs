@@ -4,25 +4,36 @@
 //! never retry. Once per round, the leader gets SIGKILL or SIGSTOP. From then on, a further write begins
 //! every few milliseconds, and the first acknowledged one ends the pause. Then the leader restarts or
 //! continues, and every acknowledged key must exist in its first version.
+//!
+//! Half of mökv's clients use a pipeline. mökv also runs with TLS, a user and two executors.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use ::mokv::proto::etcdserverpb::RangeResponse;
+use ::mokv::proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
+use ::mokv::proto::mokv::v1::pipeline_call::Request;
+use ::mokv::proto::mokv::v1::pipeline_result::Response;
+use ::mokv::proto::mokv::v1::{PipelineCall, PipelineRequest, PipelineResponse};
+use prost::Message;
 use rustix::process::Signal;
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 
-use crate::grpc::{self, Answer, Call};
+use crate::http2::{Connection, Endpoint, Stream};
+use crate::parts::auth;
 use crate::store::{self, Store};
-use crate::{Result, binary, etcd, mokv};
+use crate::{Result, binary, etcd, load, mokv};
 
+const MOKV: &str = "mökv";
+const SECURE: &str = "mökv with TLS, a user and two executors";
+const PIPELINE: &str = "/mokv.v1.Pipeline/Run";
 const PUT: &str = "/etcdserverpb.KV/Put";
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const CLIENTS: usize = 16;
-/// The key of the writes that measure a pause.
-const PROBE: &str = "probe";
+/// The key of the writes that measure a pause. The user may write the keys that begin with 0.
+const PROBE: &str = "0-probe";
 /// The duration of the load before each signal.
 const LOAD: Duration = Duration::from_millis(500);
 /// The interval between new writes during a pause.
@@ -48,7 +59,9 @@ pub(crate) fn run(data: &Path, rounds: usize, baseline: Option<&Path>) -> Result
         [(Signal::KILL, "SIGKILL", rounds), (Signal::STOP, "SIGSTOP", few)]
     {
         println!("{name} to the leader:");
-        let ours = measure(mokv::start("mökv", &binary::mokv(), data, false)?, signal, rounds)?;
+        let ours = measure(mokv::start(MOKV, &binary::mokv(), data, false)?, signal, rounds)?;
+        let flags = ["--shards=2", "--auth-token-ttl=1h"];
+        measure(mokv::start_with(SECURE, &binary::mokv(), &flags, data, true)?, signal, few)?;
         let theirs = match baseline {
             Some(path) => {
                 measure(mokv::start("baseline", path.as_ref(), data, false)?, signal, rounds)?
@@ -62,25 +75,39 @@ pub(crate) fn run(data: &Path, rounds: usize, baseline: Option<&Path>) -> Result
 
 /// Signals the leader of a store once per round. Prints the results, and returns the median pause.
 fn measure(mut store: Store, signal: Signal, rounds: usize) -> Result<Duration> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let mut members = store.endpoints()?;
+    if store.name == SECURE {
+        load::block_on(CALL_LIMIT, auth::add_users(&members[0]))?;
+        load::block_on(CALL_LIMIT, auth::enable(&mut members))?;
+    }
+    members.rotate_right(store.leader_index()?);
+    let has_pipelines = [MOKV, SECURE].contains(&store.name);
     let (mut pauses, mut count, mut failed) = (Vec::new(), 0, 0);
     for round in 0..rounds {
         store.leader = store.wait_for_leader()?;
         let at = store.leader_index()?;
-        let mut others = store.members.clone();
+        let mut others = members.clone();
         others.remove(at);
-        let (pause, calls) = runtime.block_on(async {
+        let (pause, calls) = load::block_on(CALL_LIMIT, async {
             let stopping = Arc::new(AtomicBool::new(false));
             let clients = (0..CLIENTS).zip(others.iter().cycle()).map(|(client, member)| {
-                put_and_read(member.clone(), format!("{round}-{client}"), stopping.clone())
+                let is_piped = has_pipelines && client < CLIENTS / 2;
+                put_and_read(
+                    member.clone(),
+                    is_piped,
+                    format!("0-{round}-{client}"),
+                    stopping.clone(),
+                )
             });
-            let clients: JoinSet<_> = clients.collect();
-            tokio::time::sleep(LOAD).await;
-            store.servers[at].process.signal(signal);
-            let pause = first_acknowledged(&others).await;
-            stopping.store(true, Ordering::Relaxed);
-            (pause, clients.join_all().await)
-        });
+            let pause = async {
+                tokio::time::sleep(LOAD).await;
+                store.servers[at].process.signal(signal);
+                let pause = first_acknowledged(&others).await;
+                stopping.store(true, Ordering::Relaxed);
+                Ok(pause)
+            };
+            tokio::try_join!(pause, load::join(clients))
+        })?;
         pauses.push(pause);
         count += calls.iter().map(|it| it.count).sum::<usize>();
         failed += calls.iter().map(|it| it.failed).sum::<usize>();
@@ -91,10 +118,11 @@ fn measure(mut store: Store, signal: Signal, rounds: usize) -> Result<Duration> 
             store.servers[at].start()?;
         }
         // Otherwise the next round could cost the store its majority.
-        for member in &store.members {
-            store.wait_for_value(member, PROBE)?;
+        for member in &members {
+            store::retry(|| load::block_on(CALL_LIMIT, call(RANGE, member, &[PROBE])))?;
         }
-        runtime.block_on(verify(&store, calls))?;
+        let readers = calls.into_iter().map(|it| verify(members.clone(), it.keys));
+        load::block_on(CALL_LIMIT, load::join(readers))?;
     }
     pauses.sort_unstable();
     let at = |percent: usize| pauses[(pauses.len() - 1) * percent / 100];
@@ -110,46 +138,68 @@ fn measure(mut store: Store, signal: Signal, rounds: usize) -> Result<Duration> 
 }
 
 /// Puts and reads new keys until `stopping` is set.
-async fn put_and_read(member: String, prefix: String, stopping: Arc<AtomicBool>) -> Calls {
-    let mut calls = Calls::default();
+async fn put_and_read(
+    member: Endpoint,
+    is_piped: bool,
+    prefix: String,
+    stopping: Arc<AtomicBool>,
+) -> Result<Calls> {
+    let (mut calls, mut pipeline) = (Calls::default(), None);
+    if is_piped {
+        let stream = pipeline.insert(Stream::on(Connection::open(&member, PIPELINE).await?));
+        stream.receive::<PipelineResponse>().await?.limits.ok_or("a pipeline has no limits")?;
+    }
     while !stopping.load(Ordering::Relaxed) {
         let key = format!("{prefix}-{}", calls.count);
-        let put = call(PUT, &member, &store::request(&[&key, &key])).await;
-        let read = call(RANGE, &member, &store::request(&[&key])).await;
+        let (is_put, is_read) = if let Some(stream) = &mut pipeline {
+            let read = RangeRequest { key: key.clone().into(), ..<_>::default() };
+            let put =
+                PutRequest { key: read.key.clone(), value: read.key.clone(), ..<_>::default() };
+            (piped(stream, Request::Put(put)).await?, piped(stream, Request::Range(read)).await?)
+        } else {
+            (
+                call(PUT, &member, &[&key, &key]).await.is_ok(),
+                call(RANGE, &member, &[&key]).await.is_ok(),
+            )
+        };
         calls.count += 2;
-        calls.failed += usize::from(put.is_err()) + usize::from(read.is_err());
-        calls.keys.extend(put.ok().map(|_| key));
+        calls.failed += usize::from(!is_put) + usize::from(!is_read);
+        calls.keys.extend(is_put.then_some(key));
     }
-    calls
+    Ok(calls)
+}
+
+/// Makes one call in a pipeline, and returns whether it has succeeded.
+async fn piped(stream: &mut Stream, request: Request) -> Result<bool> {
+    let call =
+        PipelineCall { id: 0, timeout_ms: CALL_LIMIT.as_millis() as u32, request: Some(request) };
+    stream.send(&PipelineRequest { calls: vec![call] });
+    let result = stream.receive::<PipelineResponse>().await?.results.pop();
+    Ok(!matches!(result.and_then(|it| it.response), None | Some(Response::Status(_))))
 }
 
 /// Reads the keys through all members in turn. Fails unless each was put exactly once.
-async fn verify(store: &Store, calls: Vec<Calls>) -> Result<()> {
-    let readers = calls.into_iter().map(|Calls { keys, .. }| {
-        let members = store.members.clone();
-        async move {
-            for (key, member) in keys.iter().zip(members.iter().cycle()) {
-                let answer = call(RANGE, member, &store::request(&[key])).await?;
-                let found: RangeResponse = store::decode(&answer).map_err(|it| it.to_string())?;
-                if !found.kvs.iter().map(|it| it.version).eq([1]) {
-                    return Err(format!("{key} was put once, and {member} has {:?}", found.kvs));
-                }
+async fn verify(members: Vec<Endpoint>, keys: Vec<String>) -> Result<()> {
+    for (first, member) in members.iter().enumerate() {
+        let mut connection = Connection::open(member, RANGE).await?;
+        for key in keys.iter().skip(first).step_by(members.len()) {
+            let found =
+                RangeResponse::decode(&*connection.call(&store::request(&[key])).await?)?.kvs;
+            if !found.iter().map(|it| it.version).eq([1]) {
+                return Err(format!("{key} was put once, and {} has {found:?}", member.addr).into());
             }
-            Ok(())
         }
-    });
-    let results = readers.collect::<JoinSet<_>>().join_all().await;
-    Ok(results.into_iter().collect::<std::result::Result<(), String>>()?)
+    }
+    Ok(())
 }
 
 /// Writes to the members in turn until a write is acknowledged, and returns how long that took.
-async fn first_acknowledged(members: &[String]) -> Duration {
+async fn first_acknowledged(members: &[Endpoint]) -> Duration {
     let began = Instant::now();
     let mut writes = JoinSet::new();
     for member in members.iter().cycle() {
         let member = member.clone();
-        let probe = store::request(&[PROBE]);
-        writes.spawn(async move { call(PUT, &member, &probe).await });
+        writes.spawn_local(async move { call(PUT, &member, &[PROBE]).await });
         let pause = tokio::time::sleep(PROBE_INTERVAL);
         tokio::pin!(pause);
         loop {
@@ -166,10 +216,8 @@ async fn first_acknowledged(members: &[String]) -> Duration {
     unreachable!("there is always another member")
 }
 
-/// Makes one call. Returns an error for any status but OK.
-async fn call(path: &str, member: &str, message: &[u8]) -> std::result::Result<Answer, String> {
-    let call = Call { path, headers: &[], body: grpc::framed(message) };
-    let answer = tokio::time::timeout(CALL_LIMIT, grpc::call(member, &call)).await;
-    let answer = answer.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
-    if answer.status == Some(0) { Ok(answer) } else { Err(answer.message) }
+/// Makes one call on a new connection. Returns an error for any status but OK.
+async fn call(path: &str, member: &Endpoint, fields: &[&str]) -> Result<Vec<u8>> {
+    let call = async { Connection::open(member, path).await?.call(&store::request(fields)).await };
+    timeout(CALL_LIMIT, call).await?
 }

@@ -31,6 +31,7 @@ pub struct Client {
     pub(crate) pool: Arc<Pool>,
     pub(crate) login: Option<Arc<Login>>,
     has_specific_errors: bool,
+    pub(crate) pipelines: bool,
 }
 
 /// The result of a delete.
@@ -61,7 +62,7 @@ impl Client {
     {
         let endpoints = endpoints.into_iter().map(Into::into).collect();
         let pool = Arc::new(Pool::new(endpoints, options)?);
-        Ok(Client { pool, login: None, has_specific_errors: false })
+        Ok(Client { pool, login: None, has_specific_errors: false, pipelines: true })
     }
 
     /// Creates a client as [`Client::new`] does, whose `verifier` checks the certificates of servers.
@@ -76,7 +77,12 @@ impl Client {
     ) -> Result<Client, Error> {
         let mut pool = Pool::new(endpoints, options)?;
         pool.verifier = Some(verifier);
-        Ok(Client { pool: Arc::new(pool), login: None, has_specific_errors: false })
+        Ok(Client {
+            pool: Arc::new(pool),
+            login: None,
+            has_specific_errors: false,
+            pipelines: true,
+        })
     }
 
     /// Creates a client as [`Client::new`] does, and learns the members of the cluster.
@@ -117,6 +123,13 @@ impl Client {
     #[must_use]
     pub fn with_specific_errors(&self) -> Client {
         Client { has_specific_errors: true, ..self.clone() }
+    }
+
+    /// Returns a client that shares these connections, and gives each call a gRPC stream of its own. A proxy
+    /// that balances or inspects single calls needs that.
+    #[must_use]
+    pub fn without_pipelining(&self) -> Client {
+        Client { pipelines: false, ..self.clone() }
     }
 
     /// Returns the error for something that is missing.
@@ -178,12 +191,7 @@ impl Client {
             let message = format!("the value is longer than {MAX_VALUE_BYTES} bytes");
             return Err(Error::Invalid { message });
         }
-        let reply = self
-            .call(Intent::Write, |this| {
-                let request = this.request(request.clone());
-                async move { Ok(KvClient::new(this.channel).set(request).await?.into_inner()) }
-            })
-            .await?;
+        let reply = self.call(Intent::Write, |this| this.set(&request)).await?;
         Ok(reply.revision)
     }
 
@@ -194,12 +202,7 @@ impl Client {
     /// not.
     pub async fn delete(&self, key: impl Into<String>) -> Result<Deleted, Error> {
         let request = DeleteRequest { key: key.into() };
-        let reply = self
-            .call(Intent::Write, |this| {
-                let request = this.request(request.clone());
-                async move { Ok(KvClient::new(this.channel).delete(request).await?.into_inner()) }
-            })
-            .await?;
+        let reply = self.call(Intent::Write, |this| this.delete(&request)).await?;
         Ok(Deleted { revision: reply.revision, had_value: reply.deleted })
     }
 
@@ -404,12 +407,7 @@ impl Client {
 
     async fn read_key(&self, key: String, stale: bool) -> Result<Value, Error> {
         let request = GetRequest { key, stale };
-        let reply = self
-            .call(Intent::Read, |this| {
-                let request = this.request(request.clone());
-                async move { Ok(KvClient::new(this.channel).get(request).await?.into_inner()) }
-            })
-            .await?;
+        let reply = self.call(Intent::Read, |this| this.get(&request)).await?;
         Ok(Value { value: reply.value, revision: reply.revision })
     }
 }

@@ -18,6 +18,7 @@ use tower::{BoxError, ServiceExt};
 
 use crate::failure::{Error, innermost};
 use crate::options::Options;
+use crate::pipeline::Pipelines;
 use crate::proto::v1::StatusRequest;
 use crate::proto::v1::admin_client::AdminClient;
 
@@ -28,6 +29,7 @@ pub(crate) type Verifier = Arc<dyn rustls::client::danger::ServerCertVerifier>;
 #[derive(Clone, Debug)]
 pub(crate) struct Connection {
     pub(crate) channel: Channel,
+    pub(crate) pipelines: Arc<Pipelines>,
     state: Arc<State>,
 }
 
@@ -63,7 +65,11 @@ impl Connection {
                 Ok(tcp.oneshot(uri).await?)
             }
         });
-        Ok(Connection { channel: endpoint.connect_with_connector_lazy(dial), state })
+        Ok(Connection {
+            channel: endpoint.connect_with_connector_lazy(dial),
+            pipelines: Arc::default(),
+            state,
+        })
     }
 
     /// Asks the server for its cluster id, unless that is known. The id stays unknown if the server

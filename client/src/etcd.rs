@@ -9,8 +9,8 @@ use crate::failure::{Error, Intent, Missing};
 use crate::keys::Keys;
 use crate::proto::etcdserverpb::kv_client::KvClient;
 use crate::proto::etcdserverpb::{
-    CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse,
-    RequestOp, TxnRequest, TxnResponse,
+    CompactionRequest, Compare, DeleteRangeRequest, PutRequest, PutResponse, RangeRequest,
+    RangeResponse, RequestOp, TxnRequest, TxnResponse,
 };
 
 /// The longest response that a server sends.
@@ -23,7 +23,7 @@ impl Client {
     /// # Errors
     /// [`Error::Invalid`] when the revision was compacted or does not exist yet.
     pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Error> {
-        self.range_within(MAX_RESPONSE_BYTES, request).await
+        self.call(Intent::Read, |this| this.range(&request)).await
     }
 
     /// Does the same, but fails at the start of a response above `max_bytes`.
@@ -40,6 +40,16 @@ impl Client {
         .await
     }
 
+    /// Writes one key. Unlike [`Client::set`], it takes any bytes as the key, and works with etcd.
+    /// [`PutRequest::new`] builds the request.
+    ///
+    /// # Errors
+    /// [`Error::OutcomeUnknown`] when the write may have happened. Any other error means it did not.
+    pub async fn send_put(&self, request: PutRequest) -> Result<PutResponse, Error> {
+        let response = self.call(Intent::Write, |this| this.put(&request)).await;
+        response.map_err(self.naming(Missing::Lease(request.lease)))
+    }
+
     /// Executes a transaction: if all comparisons are true, one list of operations, or else the
     /// other. [`TxnRequest::new`] builds the request.
     ///
@@ -54,15 +64,9 @@ impl Client {
         intent: Intent,
         request: TxnRequest,
     ) -> Result<TxnResponse, Error> {
-        self.call(intent, |this| {
-            let request = this.request(request.clone());
-            async move {
-                let mut response = connect(this.channel).txn(request).await?.into_inner();
-                response.share_header();
-                Ok(response)
-            }
-        })
-        .await
+        let mut response = self.call(intent, |this| this.txn(&request)).await?;
+        response.share_header();
+        Ok(response)
     }
 
     /// Writes one key if `revision` is that of its last write, or 0 and the key has no value.

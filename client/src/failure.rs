@@ -5,6 +5,7 @@
 //!   ─────────────────────────────────────────────  ─────────  ─────────────────
 //!   could not connect, or the handshake failed     not done   yes
 //!   REFUSED_STREAM (HTTP/2 §8.7)                   not done   yes
+//!   a pipeline ended before the call began         not done   yes
 //!   ErrorInfo.metadata["outcome"]                  as stated  by code and RetryInfo
 //!   NOT_FOUND, INVALID_ARGUMENT, ... (a refusal)   not done   no, unless RetryInfo
 //!   UNAVAILABLE without details                    unknown    yes
@@ -167,6 +168,23 @@ enum Outcome {
     Unknown,
 }
 
+/// The fate of a call whose pipeline has ended before its result. The status of the stream never counts.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Interrupted {
+    #[error("the pipeline ended before the call began")]
+    NotBegun,
+    #[error("{0}")]
+    Unknown(String),
+}
+
+impl From<Interrupted> for tonic::Status {
+    fn from(cause: Interrupted) -> tonic::Status {
+        let mut status = tonic::Status::unavailable(cause.to_string());
+        status.set_source(std::sync::Arc::new(cause));
+        status
+    }
+}
+
 /// One failed try.
 #[derive(Clone, Debug)]
 pub(crate) struct Failure {
@@ -322,8 +340,11 @@ impl Failure {
 
 /// Returns whether the transport guarantees that the server did not process the request.
 pub(crate) fn never_sent(status: &tonic::Status) -> bool {
-    let could_not_connect = |source| chain(source).any(|cause| cause.is::<ConnectError>());
-    status.source().is_some_and(could_not_connect) || has_reason(status, h2::Reason::REFUSED_STREAM)
+    let is_unsent = |cause: &(dyn StdError + 'static)| {
+        cause.is::<ConnectError>() || cause.downcast_ref() == Some(&Interrupted::NotBegun)
+    };
+    status.source().is_some_and(|source| chain(source).any(is_unsent))
+        || has_reason(status, h2::Reason::REFUSED_STREAM)
 }
 
 /// Returns whether an HTTP/2 error with this reason caused the status.
@@ -341,7 +362,7 @@ fn chain<'a>(
     std::iter::successors(Some(error), |&cause| cause.source())
 }
 
-fn root_cause(status: &tonic::Status) -> String {
+pub(crate) fn root_cause(status: &tonic::Status) -> String {
     status.source().map_or_else(|| status.message().to_owned(), innermost)
 }
 

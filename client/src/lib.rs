@@ -26,6 +26,9 @@
 //!
 //! Watches, caches, renewals, locks and observers continue on another member when theirs fails.
 //!
+//! Concurrent calls for single keys share the messages of a pipeline, which takes a fraction of the CPU time.
+//! [`Client::without_pipelining`] turns that off.
+//!
 //! With access control on, [`Client::with_credentials`] makes the calls as a user.
 //!
 //! # Errors and retries
@@ -64,8 +67,11 @@ mod lock;
 mod login;
 mod options;
 mod pages;
+mod pipeline;
 mod pool;
 mod proto;
+mod send;
+mod space;
 mod tries;
 mod update;
 mod watch;

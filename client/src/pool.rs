@@ -1,5 +1,6 @@
 //! The known members, their connections, and the choice of the member for the next try.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
@@ -84,34 +85,38 @@ impl Pool {
 
     fn best(&self, intent: Intent, failed: Option<&str>, turns: usize) -> String {
         let mut state = self.lock();
-        let now = Instant::now();
-        state.cooling.retain(|_, until| *until > now);
-        let mut candidates = state.candidates(intent, &self.seeds);
+        state.cooling.retain(|_, until| *until > Instant::now());
+        let usable = state
+            .candidates(intent, &self.seeds)
+            .filter(|addr| self.seeds.contains(addr) || state.is_verified(addr));
+        let failures =
+            |it: &&String| (failed == Some(it.as_str()), state.cooling.contains_key(*it));
+        // Among equals, the first has the preference.
+        let best = usable.clone().find(|addr| failures(addr) == (false, false));
+        let best = best.or_else(|| usable.min_by_key(failures)).expect("a pool has a seed").clone();
         state.turn = state.turn.wrapping_add(turns);
-        candidates.retain(|addr| self.seeds.contains(addr) || state.is_verified(addr));
-        // The sort is stable: members without a recent failure stay in the order of preference.
-        candidates
-            .sort_by_key(|addr| (failed == Some(addr.as_str()), state.cooling.contains_key(addr)));
-        candidates.into_iter().next().expect("a pool has at least one seed")
+        best
     }
 
     /// Returns each known address once, in the order of preference for a read.
     pub(crate) fn addresses(&self) -> Vec<String> {
-        let (mut addrs, mut seen) =
-            (self.lock().candidates(Intent::Read, &self.seeds), BTreeSet::new());
-        addrs.retain(|addr| seen.insert(addr.clone()));
-        addrs
+        let (state, mut seen) = (self.lock(), BTreeSet::new());
+        state.candidates(Intent::Read, &self.seeds).filter(|it| seen.insert(*it)).cloned().collect()
     }
 
     /// Returns the connection to `addr`. Replaces one that is closed.
     pub(crate) fn connection(&self, addr: &str) -> Result<Connection, Error> {
-        let addr = normalize(addr)?;
         let mut state = self.lock();
-        if let Some(connection) = state.connections.get(&addr).filter(|it| !it.is_closed()) {
+        let addr: Cow<'_, str> = if state.connections.contains_key(addr) {
+            addr.into()
+        } else {
+            normalize(addr)?.into()
+        };
+        if let Some(connection) = state.connections.get(&*addr).filter(|it| !it.is_closed()) {
             return Ok(connection.clone());
         }
         let connection = Connection::new(&addr, &self.options, self.verifier.as_ref())?;
-        state.connections.insert(addr, connection.clone());
+        state.connections.insert(addr.into_owned(), connection.clone());
         Ok(connection)
     }
 
@@ -136,7 +141,7 @@ impl Pool {
     pub(crate) fn claim_survey(&self) -> Option<BTreeSet<String>> {
         let mut state = self.lock();
         let is_claimed = std::mem::replace(&mut state.is_surveying, true);
-        (!is_claimed).then(|| state.candidates(Intent::Read, &self.seeds).into_iter().collect())
+        (!is_claimed).then(|| state.candidates(Intent::Read, &self.seeds).cloned().collect())
     }
 
     /// Changes to another cluster if all seeds lead there, and no address leads to the present one.
@@ -242,24 +247,17 @@ impl State {
 
     /// Returns all addresses, the best first: for a write the leader, for a read the next follower.
     /// The seeds come last, because all known members may have been replaced.
-    fn candidates(&self, intent: Intent, seeds: &[String]) -> Vec<String> {
-        let mut order: Vec<String> = Vec::with_capacity(self.followers.len() + seeds.len() + 1);
-        let mut followers = self.followers.clone();
-        if !followers.is_empty() {
-            let turn = self.turn % followers.len();
-            followers.rotate_left(turn);
-        }
-        let mut seeds = seeds.to_vec();
-        let turn = self.turn % seeds.len();
-        seeds.rotate_left(turn);
-        match intent {
-            Intent::Write | Intent::Repeatable => order.extend(self.leader.clone()),
-            Intent::Read => {}
-        }
-        order.extend(followers);
-        order.extend(self.leader.clone());
-        order.extend(seeds);
-        order
+    fn candidates<'a>(
+        &'a self,
+        intent: Intent,
+        seeds: &'a [String],
+    ) -> impl Iterator<Item = &'a String> + Clone {
+        let rotated = |addrs: &'a [String]| {
+            let (earlier, later) = addrs.split_at(self.turn % addrs.len().max(1));
+            later.iter().chain(earlier)
+        };
+        let first = self.leader.iter().filter(move |_| intent != Intent::Read);
+        first.chain(rotated(&self.followers)).chain(&self.leader).chain(rotated(seeds))
     }
 }
 

@@ -17,14 +17,20 @@ pub mod mvccpb {
     tonic::include_proto!("mvccpb");
 }
 
-pub(crate) mod v1 {
-    tonic::include_proto!("mokv.v1");
+pub(crate) use {google::rpc, mokv::v1};
+
+mod mokv {
+    pub(crate) mod v1 {
+        tonic::include_proto!("mokv.v1");
+    }
 }
 
 pub(crate) mod health {
     tonic::include_proto!("grpc.health.v1");
 }
 
-pub(crate) mod rpc {
-    tonic::include_proto!("google.rpc");
+mod google {
+    pub(crate) mod rpc {
+        tonic::include_proto!("google.rpc");
+    }
 }

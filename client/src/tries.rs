@@ -15,6 +15,7 @@ use crate::connection::Connection;
 use crate::failure::{Error, Failure, Intent, never_sent};
 use crate::login::{Login, Session};
 use crate::options::Options;
+use crate::pipeline::Pipelines;
 use crate::pool::MEMBERS_FRESH_FOR;
 use crate::proto::api::GetServersResponse;
 use crate::proto::api::kv_client::KvClient;
@@ -89,7 +90,7 @@ impl Client {
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(LONGEST_PAUSE);
             if options.discover {
-                self.refresh(Some(&addr), remaining.min(REFRESH_TIMEOUT)).await;
+                Box::pin(self.refresh(Some(&addr), remaining.min(REFRESH_TIMEOUT))).await;
             }
             // A try without time would replace the cause with a timeout.
             if Instant::now() + pause >= deadline {
@@ -249,11 +250,14 @@ impl Client {
                 self.survey_in_background();
                 break Failure::foreign(addr);
             }
+            let may_pipeline =
+                self.pipelines && connection.cluster().is_some_and(|id| !id.is_empty());
             let this = Try {
                 addr: addr.to_owned(),
                 channel: connection.channel.clone(),
                 cluster: connection.cluster().map(str::to_owned),
-                budget: deadline.saturating_duration_since(Instant::now()),
+                deadline,
+                pipelines: may_pipeline.then(|| Arc::clone(&connection.pipelines)),
                 token: None,
             };
             match timeout_at(deadline, send(this)).await {
@@ -383,8 +387,10 @@ pub(crate) struct Try {
     pub(crate) addr: String,
     pub(crate) channel: Channel,
     cluster: Option<String>,
-    budget: Duration,
-    token: Option<AsciiMetadataValue>,
+    pub(crate) deadline: Instant,
+    /// `None` if calls must be unary.
+    pub(crate) pipelines: Option<Arc<Pipelines>>,
+    pub(crate) token: Option<AsciiMetadataValue>,
 }
 
 impl Try {
@@ -396,7 +402,7 @@ impl Try {
     /// Returns a request with a `grpc-timeout`, after which the client no longer waits.
     pub(crate) fn request<M>(&self, message: M) -> Request<M> {
         let mut request = self.stream_request(message);
-        request.set_timeout(self.budget);
+        request.set_timeout(self.deadline.saturating_duration_since(Instant::now()));
         request
     }
 

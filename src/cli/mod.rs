@@ -17,6 +17,7 @@
 //!   mokv resume             undoes the stop by a force      resume.rs
 //!   mokv upgrade finish     closes the way back             upgrade.rs
 //!   mokv check              checks each endpoint            check.rs
+//!   mokv bench              measures a cluster              bench/
 //!   mokv seccomp-profile    prints a profile for containers seccomp.rs
 //!   mokv pre-stop           is the preStop hook of a pod    pre_stop.rs, kubernetes.rs
 //! ```
@@ -50,7 +51,7 @@ pub use config::etcd::check as check_etcd_flags;
 pub use exit::Exit;
 
 use commands::{
-    check, dev, doctor, du, etcd, export, kv, lease, list, lock, members, pre_stop, resume,
+    bench, check, dev, doctor, du, etcd, export, kv, lease, list, lock, members, pre_stop, resume,
     seccomp, serve, snapshot, status, top, txn, undo, upgrade, watch,
 };
 use input::arguments::{self, Syntax};
@@ -137,6 +138,8 @@ enum Command {
     Resume(resume::ResumeArgs),
     /// Write and read a key through every endpoint
     Check(check::CheckArgs),
+    /// Measure the throughput and latency of a cluster of mökv or etcd
+    Bench(bench::BenchArgs),
     /// Print the members of the cluster
     Servers(members::ServersArgs),
     /// Print the status of every member, and check that they are one healthy cluster
@@ -238,6 +241,7 @@ fn run(cli: Cli, commit: &str) -> Result<(), exit::CliError> {
         Some(Command::Archive(command)) => commands::archive::run(&command),
         Some(Command::Resume(args)) => resume::run(&args),
         Some(Command::Check(args)) => check::run(args),
+        Some(Command::Bench(args)) => bench::run(&args),
         Some(Command::Servers(args)) => members::servers(args),
         Some(Command::Status(args)) => status::run(args),
         Some(Command::Top(args)) => top::run(args),

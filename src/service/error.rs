@@ -152,6 +152,8 @@ pub enum Error {
     UnsupportedEncoding(String),
     #[error("the message has {0} bytes or more, {1} are allowed. Nothing was done")]
     MessageTooLarge(usize, usize),
+    #[error("a pipeline reads ranges of up to {0} bytes; set a limit, or make a unary call")]
+    RangeTooLarge(usize),
     #[error("the message cannot be decoded: {0}. Nothing was done")]
     MalformedMessage(String),
     #[error("{0}")]
@@ -276,6 +278,7 @@ impl Error {
             Error::UnknownMethod(_)        => (Unimplemented,      NotDone, None,  None),
             Error::UnsupportedEncoding(_)  => (Unimplemented,      NotDone, None,  None),
             Error::MessageTooLarge(..)     => (ResourceExhausted,  NotDone, None,  Some("grpc: received message larger than max")),
+            Error::RangeTooLarge(_)        => (ResourceExhausted,  NotDone, None,  None),
             Error::MalformedMessage(_)     => (InvalidArgument,    NotDone, None,  None),
             Error::MalformedHeader(_)      => (InvalidArgument,    NotDone, None,  None),
             Error::ProtocolViolation(_)    => (Internal,           NotDone, None,  None),

@@ -110,6 +110,8 @@ impl Limits {
     pub const MIN_CONNECTIONS: usize = 4096;
     /// The most messages of one [`Input::Messages`](super::Input::Messages).
     pub const MAX_BATCHED_MESSAGES: usize = crate::types::MAX_RENEWALS;
+    /// Messages of a pipeline up to this size skip admission, so that its reads pass waiting values.
+    pub const SMALL_PIPELINE_BYTES: usize = 64 * KIB;
     /// The least interval of progress notifications, as in etcd.
     pub const MIN_PROGRESS_INTERVAL_MS: u64 = 100;
     /// The least time to live of a lease, in seconds, as in etcd. A shorter one is raised to it.
@@ -120,6 +122,12 @@ impl Limits {
     pub const MAX_LEASES: usize = crate::types::Lease::MAX_COUNT;
     /// The most memory of a list of the keys of a lease, which is one response.
     pub const MAX_LISTED_BYTES: usize = 32 * MIB;
+
+    /// Returns the most open calls of one pipeline. Eight pipelines have as many as the streams of a connection.
+    #[must_use]
+    pub fn pipeline_calls(&self) -> usize {
+        self.max_streams.div_ceil(8) as usize
+    }
 
     /// Returns the most events that wait for one stream on another executor. They need no fragments.
     pub(super) fn relayed_bytes(&self) -> usize {

@@ -282,6 +282,9 @@ methods! {
     FinishUpgrade:      Native Admin  Root   Write Unary  "/mokv.v1.Admin/FinishUpgrade" []
         => admin::finish_upgrade, v1::FinishUpgradeRequest, v1::FinishUpgradeResponse;
 
+    Pipeline:           Native Client Public Read  Duplex "/mokv.v1.Pipeline/Run" []
+        => native::pipeline_limits, (), v1::PipelineResponse;
+
     HealthCheck:        Native Client Public Read  Unary  "/grpc.health.v1.Health/Check" []
         => health::check, HealthCheckRequest, HealthCheckResponse;
     HealthWatch:        Native Client Public Read  Watch  "/grpc.health.v1.Health/Watch" []
@@ -387,8 +390,8 @@ impl Method {
     #[must_use]
     pub fn late(self) -> Error {
         Error::DeadlineExceeded(match self.row().mode {
-            Mode::Read => Outcome::NotDone,
-            Mode::Renew | Mode::Write => Outcome::Unknown,
+            Mode::Read if self != Method::Pipeline => Outcome::NotDone,
+            _ => Outcome::Unknown,
         })
     }
 
@@ -398,6 +401,7 @@ impl Method {
     pub fn unsent(self, cause: Error) -> Error {
         match self.row().mode {
             Mode::Write => Error::Unsent,
+            _ if self == Method::Pipeline => Error::Unsent,
             _ if self.is_endless() => Error::Stalled,
             _ => cause,
         }

@@ -8,6 +8,7 @@
 //!   shard       the other executors: reads and events          relay, loans, mesh
 //!   pages       the checks of /health and the like
 //!   record      describes ended calls, for the logs and for `top`
+//!   pipeline    splits and joins the messages of a pipeline, for its transport
 //!   methods     one row for each method                        decoding
 //!   handlers    native, kv, range, range_stream, watch, lease, lock, election, queue, cluster,
 //!               maintenance, backup, auth, admin, overview, top, browse, health, reflection
@@ -47,6 +48,7 @@ mod native;
 mod overview;
 mod pages;
 mod password;
+pub mod pipeline;
 mod queue;
 mod range;
 mod range_stream;

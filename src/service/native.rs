@@ -1,4 +1,4 @@
-//! `api.KV`: the five calls of the Go program that mökv replaces.
+//! `api.KV`: the five calls of the Go program that mökv replaces. Also the start of a pipeline.
 //!
 //! `Get` can be stale. `List` cannot, because its request stays `google.protobuf.Empty`.
 
@@ -8,6 +8,7 @@ use super::context::{Context, Handled, Next, Reply, Resource, Stream};
 use super::error::Error;
 use super::response::Values;
 use crate::proto::api;
+use crate::proto::mokv::v1::{PipelineLimits, PipelineResponse};
 use crate::replica::ServerView;
 use crate::store::{Effect, Page, Version, View};
 use crate::types::{Command, MAX_KEY_BYTES, MAX_VALUE_BYTES};
@@ -59,6 +60,18 @@ pub(super) fn get_servers((): &(), cx: &mut Context<'_>) -> Handled<api::GetServ
         is_voter: server.is_voter,
     };
     Ok(api::GetServersResponse { servers: cx.replica.servers().into_iter().map(server).collect() })
+}
+
+/// Returns the first message of a pipeline. Its calls are checked one by one.
+pub(super) fn pipeline_limits((): &(), cx: &mut Context<'_>) -> Handled<PipelineResponse> {
+    let limits = &cx.shared.limits;
+    let limits = PipelineLimits {
+        max_calls: limits.pipeline_calls() as u32,
+        max_message_bytes: limits.txn.message_bytes() as u32,
+        window_bytes: limits.stream_window_bytes,
+        max_range_bytes: limits.txn.message_bytes() as u32,
+    };
+    Ok(PipelineResponse { limits: Some(limits), ..PipelineResponse::default() })
 }
 
 fn checked_key(key: &str) -> Result<&[u8], Error> {

@@ -30,7 +30,8 @@ use crate::releases::data::count_snapshots;
 use crate::tls::{Files, trusting};
 
 /// The methods that need no credentials.
-const PUBLIC: [Method; 7] = [
+const PUBLIC: [Method; 8] = [
+    Method::Pipeline,
     Method::GetServers,
     Method::Authenticate,
     Method::AuthStatus,
@@ -83,7 +84,7 @@ async fn call(addr: &str, method: Method, token: &str, message: &[u8]) -> Result
 }
 
 /// Makes a call that must succeed. It is repeated only if it had no effect for lack of a leader.
-async fn send(addr: &str, method: Method, token: &str, request: impl Message) -> Bytes {
+pub(crate) async fn send(addr: &str, method: Method, token: &str, request: impl Message) -> Bytes {
     send_encoded(addr, method, token, &request.encode_to_vec()).await
 }
 

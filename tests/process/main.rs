@@ -87,6 +87,7 @@ mod namespaces;
 mod networks;
 mod on_call;
 mod pause;
+mod pipelines;
 mod poll;
 mod recovery;
 mod releases;

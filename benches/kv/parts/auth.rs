@@ -55,7 +55,7 @@ fn run(bench: &mut Bench<'_>, names: &[String]) -> Result<()> {
     Ok(())
 }
 
-pub(super) async fn add_users(leader: &Endpoint) -> Result<()> {
+pub(crate) async fn add_users(leader: &Endpoint) -> Result<()> {
     for name in [ROOT, USER] {
         call(leader, "UserAdd", &request(&[name, PASSWORD])).await?;
         call(leader, "RoleAdd", &request(&[name])).await?;
@@ -68,7 +68,7 @@ pub(super) async fn add_users(leader: &Endpoint) -> Result<()> {
 }
 
 /// Enables access control, and gives each of `endpoints` the user's token. Returns one for root.
-pub(super) async fn enable(endpoints: &mut [Endpoint]) -> Result<Endpoint> {
+pub(crate) async fn enable(endpoints: &mut [Endpoint]) -> Result<Endpoint> {
     let leader = endpoints[0].clone();
     call(&leader, "AuthEnable", &[]).await?;
     if keys::revisions(&leader, 0).await.is_ok() {

@@ -1,7 +1,7 @@
 //! Runs the parts of `make bench`, and writes their results.
 
 mod archive;
-mod auth;
+pub(crate) mod auth;
 mod event;
 mod instructions;
 mod io;
@@ -10,10 +10,12 @@ mod large;
 mod limit;
 mod million;
 mod observed;
+mod pipeline;
 mod plot;
 mod rates;
 mod rest;
 mod shards;
+mod sole;
 mod table;
 
 use std::fs;
@@ -44,6 +46,7 @@ struct Part {
 
 const PARTS: &[Part] = &[
     table::PART,
+    pipeline::PART,
     rates::EVERYDAY,
     io::PART,
     limit::PART,
@@ -60,11 +63,22 @@ const PARTS: &[Part] = &[
     kubernetes::PART,
     archive::PART,
     instructions::PART,
+    sole::SLOW_DISK,
+    sole::SCALE,
 ];
 
 /// The parts that run only if they are named.
-const OPTIONAL: [&str; 7] =
-    ["restart", "cores", "large", "recovery", "kubernetes", "archive", "instructions"];
+const OPTIONAL: [&str; 9] = [
+    "restart",
+    "cores",
+    "large",
+    "recovery",
+    "kubernetes",
+    "archive",
+    "instructions",
+    "slow-disk",
+    "scale",
+];
 
 /// The settings and the results of a run.
 pub(crate) struct Bench<'a> {

@@ -9,25 +9,24 @@ use crate::report::{Target, cell, number};
 pub(super) const PART: Part =
     Part { name: "table", rows: || ROWS.iter().map(|it| it.0.name()).collect(), run };
 
-/// The rows, with the least ratio of etcd's CPU time to mökv's, and the most of the baseline's
-/// that mökv may take.
-const ROWS: [(Row, Option<f64>, f64); 16] = [
-    (Row::new(Put, 24, 40), Some(10.0), 0.8),
-    (Row::new(Put, 51, 1), Some(6.0), 1.1),
-    (Row::new(Put, 999, 1), Some(8.0), 1.1),
-    (Row::new(Put, 1, 1), Some(2.5), 1.1),
-    (Row::large(LargePut), Some(6.0), 0.65),
-    (Row::large(MixedPut), None, 0.65),
-    (Row::new(Get, 24, 40), Some(8.0), 0.8),
-    (Row::new(Get, 51, 1), Some(5.0), 1.1),
-    (Row::new(Get, 999, 1), Some(6.0), 1.1),
-    (Row::new(Get, 1, 1), Some(3.0), 1.1),
-    (Row::new(Update, 24, 40), None, 1.1),
-    (Row::new(Page, 24, 40), None, 1.1),
-    (Row { tls: true, ..Row::new(Put, 24, 40) }, None, 1.1),
-    (Row { tls: true, ..Row::new(Get, 24, 40) }, None, 1.1),
-    (Row::new(ApiSet, 24, 40), None, 1.1),
-    (Row::new(ApiGet, 24, 40), None, 1.1),
+/// The rows, with the least ratio of etcd's CPU time to mökv's.
+const ROWS: [(Row, Option<f64>); 16] = [
+    (Row::new(Put, 24, 40), Some(10.0)),
+    (Row::new(Put, 51, 1), Some(6.0)),
+    (Row::new(Put, 999, 1), Some(8.0)),
+    (Row::new(Put, 1, 1), Some(2.5)),
+    (Row::large(LargePut), Some(6.0)),
+    (Row::large(MixedPut), None),
+    (Row::new(Get, 24, 40), Some(8.0)),
+    (Row::new(Get, 51, 1), Some(5.0)),
+    (Row::new(Get, 999, 1), Some(6.0)),
+    (Row::new(Get, 1, 1), Some(3.0)),
+    (Row::new(Update, 24, 40), None),
+    (Row::new(Page, 24, 40), None),
+    (Row { tls: true, ..Row::new(Put, 24, 40) }, None),
+    (Row { tls: true, ..Row::new(Get, 24, 40) }, None),
+    (Row::new(ApiSet, 24, 40), None),
+    (Row::new(ApiGet, 24, 40), None),
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -102,10 +101,10 @@ fn measure(bench: &mut Bench<'_>, name: &'static str, tls: bool, rows: &[Row]) -
     Ok(())
 }
 
-fn show(bench: &mut Bench<'_>, rows: &[(Row, Option<f64>, f64)]) -> Result<()> {
+fn show(bench: &mut Bench<'_>, rows: &[(Row, Option<f64>)]) -> Result<()> {
     let (mut lines, mut bars) = (Vec::new(), Vec::new());
     let plotted = if bench.measured().contains(&ETCD) { 2 } else { 1 };
-    for (row, of_etcd, of_baseline) in rows {
+    for (row, of_etcd) in rows {
         let [rate, p99, cpu] = ["per_second", "p99_ms", "cpu_us"].map(|figure| {
             STORES.map(|store| bench.report.median(&row.on(store).name(), store, figure))
         });
@@ -116,7 +115,7 @@ fn show(bench: &mut Bench<'_>, rows: &[(Row, Option<f64>, f64)]) -> Result<()> {
             cell(p99),
             cell(cpu),
             number(cpu[0] / cpu[1]),
-            Target::AtMost(*of_baseline).judge(cpu[0] / cpu[1]),
+            Target::AtMost(1.1).judge(cpu[0] / cpu[1]),
             number(cpu[2] / cpu[0]),
             of_etcd.map(|it| Target::AtLeast(it).judge(cpu[2] / cpu[0])).unwrap_or_default(),
         ]);

@@ -59,6 +59,28 @@ pub(crate) struct ClientArgs {
     pub(crate) output: Option<Format>,
 }
 
+/// The settings of a client.
+#[derive(Clone)]
+pub(crate) struct Connector {
+    endpoints: Vec<String>,
+    options: Options,
+    cacert: Option<PathBuf>,
+    credentials: Option<Credentials>,
+}
+
+impl Connector {
+    /// Runs `work` on this thread, with a client that has connections of its own.
+    pub(crate) fn run<T>(
+        self,
+        work: impl AsyncFnOnce(Client) -> Result<T, CliError>,
+    ) -> Result<T, CliError> {
+        let Connector { endpoints, options, cacert, credentials } = self;
+        on_this_thread(async {
+            work(client(endpoints, options, cacert.as_deref(), credentials)?).await
+        })
+    }
+}
+
 impl ClientArgs {
     /// Returns the given endpoints.
     pub(crate) fn endpoints(&self) -> Vec<String> {
@@ -159,11 +181,24 @@ impl ClientArgs {
         F: FnOnce(Client) -> Fut,
         Fut: Future<Output = Result<(), CliError>>,
     {
-        let options = self.options()?;
-        let credentials = self.credentials()?;
-        on_this_thread(async {
-            let client = client(self.endpoints(), options, self.cacert.as_deref(), credentials)?;
-            self.explained(work(client.clone()).await, &client).await
+        self.run_with_connector(|client, _| work(client))
+    }
+
+    /// Does the same, and lets `work` make further clients without asking for a password again.
+    pub(crate) fn run_with_connector<F, Fut>(&self, work: F) -> Result<(), CliError>
+    where
+        F: FnOnce(Client, Connector) -> Fut,
+        Fut: Future<Output = Result<(), CliError>>,
+    {
+        let (options, credentials) = (self.options()?, self.credentials()?);
+        let connector = Connector {
+            endpoints: self.endpoints(),
+            options,
+            cacert: self.cacert.clone(),
+            credentials,
+        };
+        connector.clone().run(async |client| {
+            self.explained(work(client.clone(), connector).await, &client).await
         })
     }
 
@@ -346,7 +381,7 @@ fn read(path: &Path) -> Result<Vec<u8>, CliError> {
     pem::read(&path).map_err(|error| CliError::Usage(format!("{}: {error}", path.display())))
 }
 
-fn on_this_thread(work: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
+fn on_this_thread<T>(work: impl Future<Output = Result<T, CliError>>) -> Result<T, CliError> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

@@ -1,6 +1,7 @@
 //! The commands of the program. `cli/mod.rs` says which file has which.
 
 pub(super) mod archive;
+pub(super) mod bench;
 pub(super) mod check;
 pub(super) mod dev;
 pub(super) mod doctor;

@@ -4,5 +4,8 @@ pub(super) mod arguments;
 pub(super) mod environment;
 pub(super) mod marks;
 pub(super) mod moment;
+mod question;
 pub(super) mod values;
 pub(super) mod words;
+
+pub(super) use question::confirm;

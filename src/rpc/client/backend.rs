@@ -23,6 +23,13 @@ pub trait Backend: 'static {
     /// Returns the router of this executor.
     fn router(&self) -> &Router;
 
+    /// Drops the further outputs of a call, and tells the service if that still has it.
+    fn close(&self, call: Option<CallId>, is_sent: bool) {
+        if let Some(id) = call.filter(|id| self.router().close(*id)) {
+            self.send(id, if is_sent { Input::Close } else { Input::Cancel });
+        }
+    }
+
     /// Delivers an output of the service to its connection.
     fn deliver(&self, call: CallId, output: Output) {
         if !self.router().deliver(call, output) {

@@ -4,7 +4,7 @@
 //! meanwhile. So a burst of large requests waits in its client.
 
 use std::net::IpAddr;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 
@@ -87,10 +87,7 @@ impl<S: RequestBody> Body<S> {
         budgets: &mut RequestBudgets,
         cx: &mut Context<'_>,
     ) -> Poll<Result<Vec<Bytes>, Abort>> {
-        if std::mem::take(&mut self.is_admission_used) {
-            self.admission = None;
-        }
-        self.delivered_bytes = 0;
+        self.finish_messages();
         let mut messages = Vec::new();
         while messages.len() < Limits::MAX_BATCHED_MESSAGES && !self.is_admission_used {
             let polled = self.poll_admitted(budgets, cx);
@@ -104,7 +101,7 @@ impl<S: RequestBody> Body<S> {
                 Poll::Ready(Some(message)) => {
                     self.is_admission_used = self.admission.is_some();
                     self.delivered_bytes +=
-                        MESSAGE_BYTES + message.len().min(budgets.small_request_bytes);
+                        MESSAGE_BYTES + message.len().min(self.small_bytes(budgets));
                     messages.push(message);
                 }
                 Poll::Pending if messages.is_empty() => {
@@ -115,6 +112,32 @@ impl<S: RequestBody> Body<S> {
             }
         }
         Poll::Ready(Ok(messages))
+    }
+
+    /// Returns the budgets of the last messages.
+    pub(super) fn finish_messages(&mut self) {
+        if std::mem::take(&mut self.is_admission_used) {
+            self.admission = None;
+        }
+        self.delivered_bytes = 0;
+    }
+
+    /// Drops the rest of the body. Ready at its end.
+    pub(super) fn poll_discarded(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Abort>> {
+        while !self.has_ended {
+            self.stream.release(std::mem::take(&mut self.withheld_bytes))?;
+            let data = ready!(self.stream.poll_data(cx)?);
+            (self.has_ended, self.withheld_bytes) = (data.is_none(), data.map_or(0, |it| it.len()));
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Returns the size up to which a message skips admission.
+    fn small_bytes(&self, budgets: &RequestBudgets) -> usize {
+        match self.method {
+            Method::Pipeline => Limits::SMALL_PIPELINE_BYTES,
+            _ => budgets.small_request_bytes,
+        }
     }
 
     /// Buffers the bytes of a two-way stream that come before the service asks for them. The client
@@ -167,7 +190,7 @@ impl<S: RequestBody> Body<S> {
         budgets: &mut RequestBudgets,
         cx: &mut Context<'_>,
     ) -> Poll<Result<Option<Bytes>, Abort>> {
-        let (small_bytes, work_bytes) = (budgets.small_request_bytes, &mut budgets.work_bytes);
+        let (small_bytes, work_bytes) = (self.small_bytes(budgets), &mut budgets.work_bytes);
         if *work_bytes >= Limits::MAX_MESSAGE_BYTES && self.decoder.translates() {
             cx.waker().wake_by_ref();
             return Poll::Pending;

@@ -66,3 +66,9 @@ pub(super) struct Sending<R: Responder> {
     pub(super) streaming: Streaming<R>,
     pub(super) waker: Waker,
 }
+
+impl<R: Responder> Sending<R> {
+    pub(super) fn requests(&mut self) -> &mut Body<R::Body> {
+        self.streaming.requests.as_mut().expect("it is a two-way stream")
+    }
+}

@@ -9,8 +9,9 @@
 //! ```
 //!
 //! A call also ends when it is cancelled, at its deadline, or with the connection.
-//!
-//! A health page is a call that waits once for each of its checks.
+
+mod pages;
+mod pipeline;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -21,7 +22,6 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use foldhash::fast::FixedState;
 use hashbrown::HashMap;
-use http::StatusCode;
 use http::request::Parts;
 
 use super::backend::{Backend, Inbox};
@@ -31,6 +31,7 @@ use super::call_memory::CallMemory;
 use super::codec::Codec;
 use super::credential::CredentialReader;
 use super::exchange::{Abort, Responder};
+use super::grpc;
 use super::grpc::framing::{PREFIX_BYTES, put_prefix};
 use super::observe::CallEnd;
 use super::outflow::Outflow;
@@ -39,15 +40,16 @@ use super::ready::ReadyStreams;
 use super::route::{CallOptions, Route, route};
 use super::slots::Usage;
 use super::streaming::{NextStep, Streaming};
-use super::{grpc, reply};
 use crate::service::{
-    Code, Encode, Error, Input, Mode, Outcome, Output, Page, Permit, Request, Response, Shape,
+    Encode, Error, Input, Method, Mode, Outcome, Output, Permit, Request, Response, Shape, Source,
 };
+use pipeline::{Piped, Pipeline};
 
 /// The size of the buffer that small responses are written into.
 const ANSWER_BLOCK_BYTES: usize = 4 << 10;
+const TOO_MANY_CALLS: Error = Error::Overloaded("too many calls of this client are open");
 
-/// All open calls of a connection. A token is in exactly one of the three tables.
+/// All open calls of a connection. A token is in exactly one of `receiving`, `waiting`, `sending` and `piped`.
 pub(super) struct Calls<B: Backend, R: Responder> {
     port: Rc<Port<B>>,
     remote: Remote,
@@ -61,6 +63,10 @@ pub(super) struct Calls<B: Backend, R: Responder> {
     receiving: BTreeMap<u64, Receiving<R>>,
     waiting: HashMap<u64, Waiting<R>, FixedState>,
     sending: HashMap<u64, Box<Sending<R>>, FixedState>,
+    /// The calls within pipelines.
+    piped: HashMap<u64, Piped, FixedState>,
+    /// Those of `sending` that are pipelines.
+    pipelines: HashMap<u64, Box<Pipeline>, FixedState>,
     /// Those of `sending` that can make progress.
     ready: Arc<ReadyStreams>,
     /// The deadlines of the calls that have one, earliest first.
@@ -98,6 +104,8 @@ impl<B: Backend, R: Responder> Calls<B, R> {
             receiving: BTreeMap::new(),
             waiting: HashMap::default(),
             sending: HashMap::default(),
+            piped: HashMap::default(),
+            pipelines: HashMap::default(),
             deadlines: BTreeSet::new(),
             is_draining: false,
             room_bytes: 0,
@@ -129,7 +137,10 @@ impl<B: Backend, R: Responder> Calls<B, R> {
             .chain(self.sending.values().map(|it| &it.call));
         let endless = calls.filter(|call| call.options.method.is_endless()).map(|call| call.token);
         for token in endless.collect::<Vec<_>>() {
-            self.abort(token, |_| Error::ShuttingDown.into());
+            match self.pipelines.get_mut(&token) {
+                Some(pipeline) => pipeline.stop(Ok(())),
+                None => self.abort(token, |_| Error::ShuttingDown.into()),
+            }
         }
     }
 
@@ -188,15 +199,11 @@ impl<B: Backend, R: Responder> Calls<B, R> {
             }
         };
         let CallOptions { method, codec, .. } = options;
-        let (source, began) = (self.remote.source(&head.headers), self.now);
-        let mut call =
-            Call { token: 0, options, source, began, deadline: None, id: None, page: None };
-        self.begin(&mut call);
-        self.port.observer.call_began(method);
+        let source = self.remote.source(&head.headers);
+        let call = self.new_call(options, source);
         let row = method.row();
         if !self.memory.admits(self.open_calls(), row.mode == Mode::Renew) {
-            let error = Error::Overloaded("too many calls of this client are open");
-            return self.fail(call, responder, error.into());
+            return self.fail(call, responder, TOO_MANY_CALLS.into());
         }
         match route {
             Route::Page(page) => return self.check(call, responder, page),
@@ -226,6 +233,8 @@ impl<B: Backend, R: Responder> Calls<B, R> {
                 self.answer(waiting, output);
             } else if let Some(sending) = self.sending.remove(&token) {
                 self.queue(sending, output);
+            } else {
+                self.answer_piped(token, output);
             }
         }
     }
@@ -281,6 +290,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
     /// none for too long.
     pub(super) fn tick(&mut self, has_read: bool) -> bool {
         self.memory.shrink(self.open_calls());
+        self.piped.shrink_to(4 * self.piped.len());
         let limits = self.port.limits;
         let max_receiving = Duration::from_millis(limits.max_receiving_ms);
         let unfinished = self.receiving.iter_mut().filter_map(|(token, it)| {
@@ -302,20 +312,41 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         self.unread_ms > limits.max_unread_ms
     }
 
-    /// Returns at least the number of open calls, with cancelled ones that the service works on.
+    /// Returns about the number of open calls, with cancelled ones that the service works on.
     fn open_calls(&self) -> usize {
-        self.receiving.len() + self.inbox.expected() + self.sending.len()
+        self.receiving.len() + self.inbox.expected().max(self.piped.len()) + self.sending.len()
     }
 }
 
 /// The transitions between the tables.
 impl<B: Backend, R: Responder> Calls<B, R> {
+    fn new_call(&mut self, options: CallOptions, source: Arc<Source>) -> Call {
+        self.port.observer.call_began(options.method);
+        let mut call = Call {
+            token: 0,
+            options,
+            source,
+            began: self.now,
+            deadline: None,
+            id: None,
+            page: None,
+        };
+        self.begin(&mut call);
+        call
+    }
+
     /// Gives a call a new token and its deadline.
     fn begin(&mut self, call: &mut Call) {
         call.token = self.next_token;
         self.next_token += 1;
-        call.deadline =
-            call.options.timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+        self.set_deadline(call, call.options.timeout);
+    }
+
+    fn set_deadline(&mut self, call: &mut Call, timeout: Option<Duration>) {
+        if let Some(deadline) = call.deadline {
+            self.deadlines.remove(&(deadline, call.token));
+        }
+        call.deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         self.deadlines.extend(call.deadline.map(|deadline| (deadline, call.token)));
     }
 
@@ -325,19 +356,29 @@ impl<B: Backend, R: Responder> Calls<B, R> {
             return;
         };
         let Receiving { mut call, body, responder } = receiving;
-        let bytes = message.as_ref().map_or(0, Bytes::len);
-        match message.and_then(|message| self.decode(&call, message)) {
-            Ok(request) => {
-                self.submit(&mut call, request, bytes, body.admission);
-                self.waiting.insert(call.token, Waiting { call, responder });
-            }
-            Err(abort) => {
-                if let Abort::Failed(error) = &abort {
-                    self.report_refusal(&call, bytes, error.clone());
-                }
-                self.fail(call, responder, abort);
-            }
+        let passed = match message {
+            Ok(message) => self.pass_on(&mut call, Ok(message), body.admission),
+            Err(Abort::Failed(error)) => self.pass_on(&mut call, Err(error), None),
+            Err(Abort::Gone) => return self.end(&call, CallEnd::Cancelled),
+        };
+        match passed {
+            Ok(()) => drop(self.waiting.insert(call.token, Waiting { call, responder })),
+            Err(error) => self.fail(call, responder, error.into()),
         }
+    }
+
+    /// Passes a request to the service, or has the service record its refusal.
+    fn pass_on(
+        &self,
+        call: &mut Call,
+        message: Result<Bytes, Error>,
+        permit: Option<Permit>,
+    ) -> Result<(), Error> {
+        let bytes = message.as_ref().map_or(0, Bytes::len);
+        let request = message.and_then(|message| self.decode(call, message));
+        let request = request.inspect_err(|it| self.report_refusal(call, bytes, it.clone()))?;
+        self.submit(call, request, bytes, permit);
+        Ok(())
     }
 
     /// Has the service record a refused request. That counts as an open call until it is done.
@@ -352,59 +393,27 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         match self.decode(&call, Bytes::new()) {
             Ok(request) => {
                 self.submit(&mut call, request, 0, None);
-                self.sending.insert(call.token, self.begin_sending(call, responder, Some(body)));
+                let sending = self.begin_sending(call, responder, Some(body));
+                if sending.call.options.method == Method::Pipeline {
+                    self.pipelines.insert(sending.call.token, Pipeline::new(sending.waker.clone()));
+                }
+                self.sending.insert(sending.call.token, sending);
             }
-            Err(abort) => self.fail(call, responder, abort),
+            Err(error) => self.fail(call, responder, error.into()),
         }
     }
 
-    fn decode(&self, call: &Call, message: Bytes) -> Result<Request, Abort> {
+    fn decode(&self, call: &Call, message: Bytes) -> Result<Request, Error> {
         if self.is_draining && call.options.method.is_endless() {
-            return Err(Error::ShuttingDown.into());
+            return Err(Error::ShuttingDown);
         }
-        Ok(call.options.method.decode(message, self.budgets.txn)?)
+        call.options.method.decode(message, self.budgets.txn)
     }
 
     fn submit(&self, call: &mut Call, request: Request, bytes: usize, permit: Option<Permit>) {
         let head = call.head(&self.remote, bytes, self.now);
         let id = *call.id.insert(self.port.backend.router().open(&self.inbox, call.token, permit));
         self.port.backend.send(id, Input::Open(head, request));
-    }
-
-    /// Makes the next check of a page, or sends the page after the last one.
-    fn check(&mut self, mut call: Call, responder: R, page: Box<Page>) {
-        let Some((request, requires_leader)) = page.next_request() else {
-            let (status, end) = match page.is_healthy() {
-                true => (StatusCode::OK, CallEnd::Succeeded),
-                false => (StatusCode::SERVICE_UNAVAILABLE, CallEnd::Failed(Code::Unavailable)),
-            };
-            let content_type = if page.is_json() { reply::JSON } else { reply::TEXT };
-            let sent = self.reply(responder, reply::whole(status, content_type, page.body()));
-            return self.end(&call, sent.map_or(CallEnd::Cancelled, |()| end));
-        };
-        self.close(&call, true);
-        let timeout = Some(Duration::from_millis(Page::TIMEOUT_MS));
-        (call.page, call.options) =
-            (Some(page), CallOptions { timeout, requires_leader, ..CallOptions::PAGE });
-        self.begin(&mut call);
-        self.submit(&mut call, request, 0, None);
-        self.waiting.insert(call.token, Waiting { call, responder });
-    }
-
-    fn send_metrics(&mut self, call: Call, mut responder: R) {
-        let text = Bytes::from(self.port.observer.metrics_text());
-        if responder
-            .begin(reply::head(StatusCode::OK, reply::METRICS, Some(text.len())), false)
-            .is_err()
-        {
-            return self.end(&call, CallEnd::Cancelled);
-        }
-        let mut sending = self.begin_sending(call, responder, None);
-        let Streaming { outflow, then, buffer, .. } = &mut sending.streaming;
-        buffer.charge(text.len());
-        outflow.waiting.extend(Some(text).filter(|text| !text.is_empty()));
-        (outflow.has_begun, *then) = (true, NextStep::Finish);
-        self.sending.insert(sending.call.token, sending);
     }
 
     /// Handles the first output of the service.
@@ -496,25 +505,28 @@ impl<B: Backend, R: Responder> Calls<B, R> {
     }
 
     fn send(&mut self, mut sending: Box<Sending<R>>) {
-        let Sending { call, streaming, waker } = &mut *sending;
-        let cx = &mut Context::from_waker(waker);
+        let waker = sending.waker.clone();
+        let cx = &mut Context::from_waker(&waker);
+        let Sending { call, streaming, .. } = &mut *sending;
         if streaming.outflow.responder.is_cancelled(cx) {
             return self.finish(*sending, Err(Abort::Gone));
         }
         let moved_before = streaming.outflow.moved_bytes;
-        let polled = loop {
-            match streaming.poll(call.options.method, &mut self.budgets, cx) {
-                Poll::Ready(Ok(Some(input))) => {
-                    self.port.backend.send(call.id.expect("the service has the call"), input)
+        let polled = match call.options.method {
+            Method::Pipeline => self.poll_pipeline(&mut sending, cx),
+            method => loop {
+                match streaming.poll(method, &mut self.budgets, cx) {
+                    Poll::Ready(Ok(Some(input))) => {
+                        self.port.backend.send(call.id.expect("the service has the call"), input)
+                    }
+                    polled => break polled.map_ok(drop),
                 }
-                polled => break polled,
-            }
+            },
         };
-        let moved_bytes = streaming.outflow.moved_bytes - moved_before;
-        self.count_moved(moved_bytes);
+        self.count_moved(sending.streaming.outflow.moved_bytes - moved_before);
         match polled {
-            Poll::Pending => drop(self.sending.insert(call.token, sending)),
-            Poll::Ready(end) => self.finish(*sending, end.map(drop)),
+            Poll::Pending => drop(self.sending.insert(sending.call.token, sending)),
+            Poll::Ready(end) => self.finish(*sending, end),
         }
     }
 
@@ -534,6 +546,11 @@ impl<B: Backend, R: Responder> Calls<B, R> {
                 Abort::Failed(error) => self.answer(waiting, Output::End(Err(error))),
                 Abort::Gone => self.end(&waiting.call, CallEnd::Cancelled),
             }
+        } else if let Some(piped) = self.piped.get(&token) {
+            let Abort::Failed(error) = cause(&piped.call) else {
+                unreachable!("a client cancels only whole pipelines")
+            };
+            self.answer_piped(token, Output::End(Err(error)));
         } else {
             let sending = self.sending.remove(&token).expect("the call is open");
             let abort = cause(&sending.call);
@@ -562,7 +579,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
     /// Ends a call of `sending`.
     fn finish(&mut self, Sending { call, streaming, .. }: Sending<R>, result: Result<(), Abort>) {
         let (outflow, &CallOptions { method, codec, .. }) = (streaming.outflow, &call.options);
-        let failure = match result {
+        let failure = match self.end_pipeline(call.token, result) {
             Ok(()) => None,
             Err(Abort::Failed(error)) if outflow.has_begun => Some(codec.status(method, &error)),
             Err(abort) => return self.fail(call, outflow.responder, abort),
@@ -584,9 +601,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         if let Some(deadline) = call.deadline {
             self.deadlines.remove(&(deadline, call.token));
         }
-        if let Some(id) = call.id.filter(|id| self.port.backend.router().close(*id)) {
-            self.port.backend.send(id, if is_sent { Input::Close } else { Input::Cancel });
-        }
+        self.port.backend.close(call.id, is_sent);
     }
 }
 

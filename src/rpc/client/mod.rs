@@ -8,7 +8,7 @@
 //!    /     \
 //!  http1  http2    carry requests and responses                 exchange
 //!    \     /
-//!    calls         admission, deadlines, stalls, metrics        route, body, streaming, outflow
+//!    calls         admission, deadlines, stalls, metrics        route, body, streaming, outflow, pipeline
 //!    /     \
 //!  grpc   json     turn bytes into requests, responses into bytes      codec
 //! ```

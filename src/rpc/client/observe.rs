@@ -20,6 +20,9 @@ pub trait Observer: 'static {
     /// Notes that a call was accepted.
     fn call_began(&self, method: Method);
 
+    /// Notes that the call came in a pipeline.
+    fn call_pipelined(&self) {}
+
     /// Notes the bytes of requests and of responses.
     fn moved(&self, _received_bytes: usize, _sent_bytes: usize) {}
 

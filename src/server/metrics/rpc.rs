@@ -36,6 +36,7 @@ pub(in crate::server) struct RpcTally {
     moved_bytes: Cell<(u64, u64)>,
     /// The change of the calls in flight since the last publication.
     in_flight: Cell<i64>,
+    pipelined: LocalIntCounter,
 }
 
 impl RpcTally {
@@ -70,11 +71,13 @@ impl RpcTally {
             requests: Method::VARIANTS.iter().map(requests).collect(),
             durations: Method::VARIANTS.iter().map(duration).collect(),
             in_flight: Cell::new(0),
+            pipelined: metrics.mokv_rpc_pipelined_total.local(),
         }
     }
 
     /// Adds the counts since the last call to the shared metrics.
     pub(in crate::server) fn publish(&self) {
+        self.pipelined.flush();
         self.requests.iter().flatten().for_each(|(_, counter)| counter.flush());
         self.durations.iter().flatten().for_each(LocalHistogram::flush);
         self.metrics.mokv_rpc_in_flight.add(self.in_flight.take());
@@ -139,6 +142,10 @@ impl Observer for RpcTally {
         if let Some(duration) = &self.durations[method as usize] {
             duration.observe(took.as_secs_f64());
         }
+    }
+
+    fn call_pipelined(&self) {
+        self.pipelined.inc();
     }
 
     fn call_refused(&self) {

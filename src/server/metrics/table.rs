@@ -128,6 +128,8 @@ metrics! {
     mokv_rpc_connections: IntGauge,
     /// Calls that are not gRPC, or use an unsupported method or encoding
     mokv_rpc_refused_total: IntCounter,
+    /// Calls that came in a pipeline; the other metrics count them under their own methods
+    mokv_rpc_pipelined_total: IntCounter,
 
     /// Duration of each durable write of the log or of the vote; a client's write waits for one
     mokv_wal_fsync_duration_seconds: Histogram in FSYNC_BOUNDS,

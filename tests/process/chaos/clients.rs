@@ -19,7 +19,9 @@ use super::security::{self, Endpoint};
 use super::watches::{self, Watches};
 use crate::poll;
 
-const CLIENTS_OF_A_MEMBER: usize = 4;
+/// The number of concurrent calls of each client of a member. Lists, large values and one call of each
+/// burst are unary, so about half of all calls go through a pipeline.
+const BURSTS: [u32; 3] = [1, 1, 6];
 const LEASE_HOLDERS: usize = 8;
 /// The time limit for the last leases to expire, and for the watchers to catch up. Only a busy
 /// machine needs any of it.
@@ -30,8 +32,8 @@ const LARGE_EVERY: u64 = 4;
 const LARGE_BYTES: usize = 32 << 10;
 /// The interval at which the leader is recorded.
 const LEADER_INTERVAL: Duration = Duration::from_millis(100);
-/// The pause between two calls of a client.
-const PAUSE: Duration = Duration::from_millis(10);
+/// The pause between two bursts of a client.
+const PAUSE: Duration = Duration::from_millis(20);
 
 /// One fault, and its effect or why it had none.
 #[derive(Clone, Debug)]
@@ -124,15 +126,18 @@ impl Clients {
         prng: &mut Prng,
     ) -> Clients {
         let stopping = Arc::new(AtomicBool::new(false));
-        let mut tasks = JoinSet::new();
+        let (mut tasks, mut callers) = (JoinSet::new(), 0);
         for endpoint in endpoints {
-            for _ in 0..CLIENTS_OF_A_MEMBER {
+            for calls in BURSTS {
                 let client = endpoint.client();
                 let (recording, stopping) = (recording.clone(), stopping.clone());
-                let (number, mut prng) = (tasks.len() as u32, Prng::new(prng.next_u64()));
+                let (first, mut prng) = (callers, Prng::new(prng.next_u64()));
+                callers += calls;
                 tasks.spawn(async move {
                     while !stopping.load(Ordering::Relaxed) {
-                        call_once(&recording, &client, number, &mut prng).await;
+                        let call =
+                            |it| call_once(recording.clone(), client.clone(), it, prng.next_u64());
+                        JoinSet::from_iter((first..first + calls).map(call)).join_all().await;
                         tokio::time::sleep(PAUSE).await;
                     }
                 });
@@ -143,7 +148,7 @@ impl Clients {
         let watchers = (0..watches::WATCHED.len())
             .map(|number| watches::run(number, recording.clone(), all(), prng.next_u64()))
             .collect();
-        let holders = (tasks.len() as u32..)
+        let holders = (callers..)
             .take(LEASE_HOLDERS)
             .map(|number| leases::run(number, recording.clone(), all(), prng.next_u64()))
             .collect();
@@ -202,7 +207,8 @@ async fn record_leaders(
     }
 }
 
-async fn call_once(recording: &Recording, client: &Client, number: u32, prng: &mut Prng) {
+async fn call_once(recording: Arc<Recording>, client: Client, number: u32, seed: u64) {
+    let mut prng = Prng::new(seed);
     let (id, call) = {
         let (now_us, mut recorded) = recording.now();
         let key = Key(prng.below(KEYS) as u16);
@@ -215,7 +221,7 @@ async fn call_once(recording: &Recording, client: &Client, number: u32, prng: &m
         };
         (recorded.history.begin(number, call, now_us), call)
     };
-    let answer = match ask(client, call).await.inspect_err(security::assert_admitted) {
+    let answer = match ask(&client, call).await.inspect_err(security::assert_admitted) {
         Ok(answer) => answer,
         Err(Error::NotFound) => Return::Read(None),
         Err(Error::OutcomeUnknown { .. }) => Return::Unknown,

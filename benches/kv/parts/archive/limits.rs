@@ -1,11 +1,8 @@
 //! Measures an archiver's lag far from a cluster with many leases, and its memory with large responses.
 
-use std::io::{Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::mpsc;
+use std::sync::atomic::Ordering;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use ::mokv::prng::Prng;
 use ::mokv::proto::etcdserverpb::{DeleteRangeRequest, LeaseGrantRequest, PutRequest};
@@ -13,51 +10,17 @@ use mokv_client::{Client, Options, TxnRequest};
 use prost::Message;
 
 use super::{Archiver, Bench, LEASES, LIMIT, MEMORY, MOKV, POLL_INTERVAL};
+use crate::link::{DELAYED_BYTES, distant};
 use crate::parts::ETCD;
 use crate::report::number;
 use crate::store::{self, Store};
 use crate::{Result, http2, keys, load};
 
-const ROUND_TRIP: Duration = Duration::from_millis(30);
 /// The number of new leases in each `POLL_INTERVAL`, and the number of those intervals.
 const BURSTS: (usize, usize) = (100, 200);
 const DELETED_KEYS: usize = 400_000;
 /// The number and the size of the values that an archiver catches up with. etcd sends them in one response.
 const BACKLOG: (usize, usize) = (1000, 250_000);
-
-static DELAYED_BYTES: AtomicUsize = AtomicUsize::new(0);
-
-/// Returns an address that leads to `target` with a delay.
-fn distant(target: String) -> Result<String> {
-    fn forward(mut from: TcpStream, mut to: TcpStream) {
-        let ((sender, line), mut buffer) = (mpsc::sync_channel(1 << 14), vec![0; 1 << 16]);
-        thread::spawn(move || {
-            while let Ok(len @ 1..) = from.read(&mut buffer)
-                && sender.send((Instant::now() + ROUND_TRIP / 2, buffer[..len].to_vec())).is_ok()
-            {
-            }
-        });
-        thread::spawn(move || {
-            to.set_nodelay(true)?;
-            for (due, bytes) in line {
-                thread::sleep(due.saturating_duration_since(Instant::now()));
-                to.write_all(&bytes)?;
-                DELAYED_BYTES.fetch_add(bytes.len(), Ordering::Relaxed);
-            }
-            to.shutdown(Shutdown::Both)
-        });
-    }
-    let listener = TcpListener::bind("127.0.0.1:0")?;
-    let addr = listener.local_addr()?.to_string();
-    thread::spawn(move || -> std::io::Result<()> {
-        loop {
-            let (near, far) = (listener.accept()?.0, TcpStream::connect(&target)?);
-            forward(near.try_clone()?, far.try_clone()?);
-            forward(far, near);
-        }
-    });
-    Ok(addr)
-}
 
 fn send(
     store: &Store,

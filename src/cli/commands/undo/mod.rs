@@ -11,7 +11,7 @@ mod args;
 mod sources;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, BufRead, IsTerminal, Read, Write};
+use std::io::{self, IsTerminal};
 
 use mokv_client::{
     Client, Compare, DeleteRangeRequest, Event, KeyValue, Keys, PutRequest, TxnRequest,
@@ -23,6 +23,7 @@ use super::export::{BATCH_BYTES, BATCH_KEYS, progress};
 use super::watch::json_pair;
 use crate::backup::undo::{Action, Before, Change, Mistake, Policy, Step};
 use crate::cli::exit::{CliError, tell};
+use crate::cli::input::confirm;
 use crate::cli::output::{Format, Printer, escape};
 pub(crate) use args::UndoArgs;
 
@@ -30,7 +31,6 @@ pub(crate) use args::UndoArgs;
 const MAX_SHOWN_KEYS: usize = 20;
 /// The part of a value that a line shows.
 const MAX_SHOWN_BYTES: usize = 60;
-const MAX_ANSWER_BYTES: u64 = 64;
 
 impl<'a> From<&'a KeyValue> for Change<'a> {
     fn from(pair: &'a KeyValue) -> Change<'a> {
@@ -76,7 +76,7 @@ async fn undo(client: &Client, args: &UndoArgs) -> Result<(), CliError> {
         return Ok(());
     }
     if !args.yes {
-        confirm(steps.len()).await?;
+        confirm(&format!("Write these {} changes?", steps.len())).await?;
     }
     let (mut done, bar) = (Done::default(), progress(Some(steps.len() as u64)));
     let mut result = Ok(());
@@ -206,24 +206,6 @@ fn summarize(steps: &[Step], mistake: Mistake) {
         tell(&format!(
             "mokv: skipping {ended} keys whose lease has ended; --drop-ended-leases includes them"
         ));
-    }
-}
-
-/// Asks on stderr, and fails unless stdin agrees. The connections stay alive meanwhile.
-async fn confirm(count: usize) -> Result<(), CliError> {
-    let _unread = write!(io::stderr(), "Write these {count} changes? [y/N] ");
-    let read = || {
-        let mut answer = Vec::new();
-        io::stdin().lock().take(MAX_ANSWER_BYTES).read_until(b'\n', &mut answer).map(|_| answer)
-    };
-    let answer = tokio::task::spawn_blocking(read).await.expect("the read does not panic");
-    let answer = answer.map_err(|source| CliError::Stream { stream: "stdin", source })?;
-    if !io::stdin().is_terminal() || !answer.ends_with(b"\n") {
-        tell("");
-    }
-    match &answer.trim_ascii().to_ascii_lowercase()[..] {
-        b"y" | b"yes" => Ok(()),
-        _ => Err(CliError::Failed("nothing was written; answer y, or give --yes".to_owned())),
     }
 }
 

@@ -144,6 +144,20 @@ pub(in crate::rpc::client) fn put_prefix(out: &mut BytesMut, length: usize) {
     out.put_u32(u32::try_from(length).expect("an answer is bounded far below 4 GiB"));
 }
 
+/// Appends what `put` writes as one message, unless that is nothing.
+pub(in crate::rpc::client) fn put_unless_empty(
+    out: &mut BytesMut,
+    put: impl FnOnce(&mut BytesMut),
+) {
+    let start = out.len();
+    put_prefix(out, 0);
+    put(out);
+    match u32::try_from(out.len() - start - PREFIX_BYTES).expect("it is far below 4 GiB") {
+        0 => out.truncate(start),
+        length => (&mut out[start + 1..]).put_u32(length),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::collection::vec;

@@ -10,4 +10,4 @@ mod trailers;
 
 pub(super) use decoder::GrpcDecoder;
 pub(super) use metadata::Metadata;
-pub(super) use trailers::{failure, head, trailers};
+pub(super) use trailers::{details, failure, head, trailers};

@@ -70,7 +70,7 @@ fn put_status(status: &Status, trailers: &mut HeaderMap) {
     let message = shortened(&status.message);
     trailers.insert(GRPC_STATUS, HeaderValue::from(status.code as u16));
     trailers.insert(GRPC_MESSAGE, header_value(percent_encoded(message)));
-    let details = STANDARD_NO_PAD.encode(details(status, message).encode_to_vec());
+    let details = STANDARD_NO_PAD.encode(details(status).encode_to_vec());
     trailers.insert(GRPC_STATUS_DETAILS, header_value(details));
 }
 
@@ -78,7 +78,8 @@ fn header_value(text: String) -> HeaderValue {
     HeaderValue::try_from(text).expect("percent-encoding and base64 give printable ASCII only")
 }
 
-fn details(status: &Status, message: &str) -> rpc::Status {
+/// Returns a failure as a message.
+pub(in crate::rpc::client) fn details(status: &Status) -> rpc::Status {
     let mut metadata: BTreeMap<String, String> =
         status.metadata.iter().map(|(key, value)| ((*key).to_owned(), value.clone())).collect();
     metadata.insert("outcome".to_owned(), <&str>::from(status.outcome).to_owned());
@@ -95,7 +96,11 @@ fn details(status: &Status, message: &str) -> rpc::Status {
         });
         details.push(packed("google.rpc.RetryInfo", &rpc::RetryInfo { retry_delay }));
     }
-    rpc::Status { code: status.code as i32, message: message.to_owned(), details }
+    rpc::Status {
+        code: status.code as i32,
+        message: shortened(&status.message).to_owned(),
+        details,
+    }
 }
 
 fn packed(name: &str, message: &impl Message) -> Any {

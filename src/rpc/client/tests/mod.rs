@@ -10,6 +10,7 @@ mod gateway;
 mod hostile;
 mod kv;
 mod observe;
+mod pipeline;
 mod renewals;
 mod rules;
 mod streams;

@@ -1,0 +1,119 @@
+//! Runs Valkey with two replicas, each of which syncs every write, and loads it with pipelined commands.
+
+use std::io::Write;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use mokv::prng::Prng;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+use crate::keys::{self, KEYS, VALUE, Workload};
+use crate::ports::free_ports;
+use crate::process::Process;
+use crate::{Result, load, store};
+
+/// The most commands in flight on a connection.
+const DEPTH: u64 = 40;
+const LIMIT: Duration = Duration::from_secs(60);
+
+pub(crate) struct Valkey {
+    servers: Vec<Process>,
+    primary: String,
+}
+
+impl Valkey {
+    /// Starts the servers, and waits until all have [`KEYS`] keys.
+    pub(crate) fn start(data: &Path) -> Result<Valkey> {
+        let (ports, mut servers) = (free_ports(3), Vec::new());
+        let primary = format!("127.0.0.1:{}", ports[0]);
+        store::empty_directory(data)?;
+        for port in ports.iter().map(u16::to_string) {
+            let (directory, mut command) = (data.join(&port), Command::new("valkey-server"));
+            store::empty_directory(&directory)?;
+            command.current_dir(&directory).args([
+                "--bind",
+                "127.0.0.1",
+                "--port",
+                &port,
+                "--save",
+                "",
+            ]);
+            command.args(
+                "--appendonly yes --appendfsync always --repl-diskless-sync-delay 0".split(' '),
+            );
+            if !servers.is_empty() {
+                command.args(["--replicaof", "127.0.0.1", &ports[0].to_string()]);
+            }
+            let server = Process::spawn(&mut command, &directory.join("log"));
+            servers.push(server.map_err(|error| format!("valkey-server: {error}"))?);
+            store::wait_for_port(&primary)?;
+        }
+        load::block_on(LIMIT, async {
+            let mut socket = TcpStream::connect(&primary).await?;
+            send(&mut socket, Workload::Put, 0..KEYS).await?;
+            exchange(&mut socket, b"WAITAOF 1 2 0\r\n", b"*2\r\n:1\r\n:2\r\n").await
+        })?;
+        Ok(Valkey { servers, primary })
+    }
+
+    /// Measures a closed loop at the primary, with `calls` commands in flight.
+    pub(crate) fn measure(
+        &self,
+        workload: Workload,
+        calls: u64,
+        duration: Duration,
+    ) -> Result<[(&'static str, f64); 2]> {
+        let cpu = || self.servers.iter().map(|it| store::cpu_of(it.id())).sum::<Result<Duration>>();
+        let (began, before, depth) = (Instant::now(), cpu()?, calls.min(DEPTH));
+        let connection = |seed| {
+            let (addr, mut prng, mut count) = (self.primary.clone(), Prng::new(seed), 0);
+            async move {
+                let mut socket = TcpStream::connect(addr).await?;
+                socket.set_nodelay(true)?;
+                while began.elapsed() < duration {
+                    send(
+                        &mut socket,
+                        workload,
+                        (0..depth).map(|_| prng.below(KEYS as u64) as usize),
+                    )
+                    .await?;
+                    count += depth as usize;
+                }
+                Ok(count)
+            }
+        };
+        let counts = load::block_on(duration, load::join((0..calls / depth).map(connection)))?;
+        let count: usize = counts.into_iter().sum();
+        let per_second = count as f64 / began.elapsed().as_secs_f64();
+        Ok([("per_second", per_second), ("cpu_us", load::micros_each(cpu()? - before, count))])
+    }
+}
+
+/// Sends a command for each key, and checks the replies.
+async fn send(
+    socket: &mut TcpStream,
+    workload: Workload,
+    keys: impl Iterator<Item = usize>,
+) -> Result<()> {
+    let value = format!("${}\r\n{}\r\n", VALUE.len(), str::from_utf8(&VALUE)?);
+    let (head, tail, reply) = match workload.writes() {
+        true => ("*3\r\n$3\r\nSET", &*value, "+OK\r\n"),
+        false => ("*2\r\n$3\r\nGET", "", &*value),
+    };
+    let (mut commands, mut replies) = (Vec::new(), String::new());
+    for key in keys.map(keys::name) {
+        write!(commands, "{head}\r\n${}\r\n{key}\r\n{tail}", key.len())?;
+        replies += reply;
+    }
+    exchange(socket, &commands, replies.as_bytes()).await
+}
+
+async fn exchange(socket: &mut TcpStream, commands: &[u8], expected: &[u8]) -> Result<()> {
+    let mut replies = vec![0; expected.len()];
+    socket.write_all(commands).await?;
+    socket.read_exact(&mut replies).await?;
+    let wrong = || format!("Valkey replied {:.100}", String::from_utf8_lossy(&replies)).into();
+    (replies == expected).then_some(()).ok_or_else(wrong)
+}

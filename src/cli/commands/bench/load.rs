@@ -1,0 +1,246 @@
+//! Makes the calls of `mokv bench`, and counts them.
+
+use std::cell::RefCell;
+use std::hash::{BuildHasher, RandomState};
+use std::rc::Rc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use mokv_client::{Client, Error, PutRequest, RangeRequest};
+use serde::Serialize;
+use sketches_ddsketch::{Config, DDSketch};
+use tokio::task::{JoinSet, LocalSet};
+use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::CancellationToken;
+
+/// The memory of a version in a store, beside its prefix and its value.
+const VERSION_BYTES: u64 = 200;
+/// The most calls and bytes in flight while the keys are written.
+const FILLERS: (u64, u64) = (256, 8 << 20);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Workload {
+    /// Only puts
+    Put,
+    /// Only gets
+    Get,
+    /// As many gets as puts
+    Mixed,
+}
+
+/// The reason why a load ends before its time.
+pub(super) enum Stop {
+    Memory,
+    Signal(i32),
+    /// A call has failed, and the next ones would.
+    Refusal(Error),
+}
+
+/// The state that all threads share.
+pub(super) struct Load {
+    prefix: String,
+    keys: u64,
+    value: Bytes,
+    random: RandomState,
+    /// The memory that further puts may take. A store's own figures come too late for large values.
+    left_bytes: AtomicU64,
+    began: OnceLock<Instant>,
+    begun_calls: AtomicU64,
+    answered: AtomicU64,
+    stop: OnceLock<Stop>,
+    stopping: CancellationToken,
+}
+
+/// The results of calls.
+pub(super) struct Tally {
+    /// The latencies of the successful calls, in microseconds and to about 1%.
+    latencies: DDSketch,
+    pub(super) errors: u64,
+    pub(super) error: Option<Error>,
+    pub(super) elapsed: Duration,
+}
+
+impl Workload {
+    pub(super) fn reads(self) -> bool {
+        self != Workload::Put
+    }
+}
+
+impl Load {
+    pub(super) fn new(prefix: String, keys: u64, value_bytes: usize, max_bytes: u64) -> Load {
+        let (random, began, begun_calls, answered, stop, stopping) = Default::default();
+        let (value, left_bytes) = (vec![b'v'; value_bytes].into(), max_bytes.into());
+        Load {
+            prefix,
+            keys,
+            value,
+            random,
+            left_bytes,
+            began,
+            begun_calls,
+            answered,
+            stop,
+            stopping,
+        }
+    }
+
+    /// Returns the memory that a put may take. etcd leaves a part of its pages empty.
+    pub(super) fn put_bytes(&self) -> u64 {
+        VERSION_BYTES + (self.prefix.len() + self.value.len()) as u64 * 3 / 2
+    }
+
+    /// Begins no further call. Those in flight finish, so that none follows the removal of the keys.
+    pub(super) fn stop(&self, reason: Stop) {
+        self.stop.get_or_init(|| reason);
+        self.stopping.cancel();
+    }
+
+    pub(super) fn stopped(&self) -> Option<&Stop> {
+        self.stop.get()
+    }
+
+    pub(super) fn answered(&self) -> u64 {
+        self.answered.load(Relaxed)
+    }
+
+    /// Writes each key once.
+    pub(super) async fn fill(self: &Arc<Self>, client: &Client) {
+        let tasks = (FILLERS.1 / self.put_bytes()).clamp(1, FILLERS.0);
+        let fill = |first| {
+            let (load, client) = (Arc::clone(self), client.clone());
+            async move {
+                for key in (first..load.keys).step_by(tasks as usize) {
+                    match load.call(&client, key, true).await {
+                        Some(Ok(())) => {}
+                        Some(Err(error)) => load.stop(Stop::Refusal(error)),
+                        None => break,
+                    }
+                }
+            }
+        };
+        (0..tasks).map(fill).collect::<JoinSet<_>>().join_all().await;
+    }
+
+    /// Makes calls in `tasks` tasks of this thread. The `rate` is that of all threads.
+    pub(super) async fn run(
+        self: Arc<Self>,
+        client: Client,
+        tasks: u64,
+        workload: Workload,
+        duration: Duration,
+        rate: Option<u32>,
+    ) -> Tally {
+        // Connecting and logging in are not measured. If they fail, the calls report that.
+        let _ = client.free_bytes().await;
+        let began = *self.began.get_or_init(Instant::now);
+        let (end, tally, all) =
+            (began + duration, Rc::<RefCell<Tally>>::default(), LocalSet::new());
+        for _ in 0..tasks {
+            let (load, client, tally) = (Arc::clone(&self), client.clone(), Rc::clone(&tally));
+            all.spawn_local(async move {
+                loop {
+                    let (number, now) = (load.begun_calls.fetch_add(1, Relaxed), Instant::now());
+                    let mut from = rate.map_or(now, |it| began + Duration::from_secs(number) / it);
+                    if from > now {
+                        load.stopping.run_until_cancelled(sleep_until(from.min(end))).await;
+                        from = Instant::now();
+                    }
+                    if from.max(now) >= end {
+                        return;
+                    }
+                    let puts =
+                        workload == Workload::Put || workload == Workload::Mixed && number % 2 == 1;
+                    let key = load.random.hash_one(number) % load.keys;
+                    let Some(result) = load.call(&client, key, puts).await else { return };
+                    tally.borrow_mut().count(result, from.elapsed());
+                }
+            });
+        }
+        all.await;
+        Tally { elapsed: began.elapsed(), ..tally.take() }
+    }
+
+    /// Makes one call, unless the load has stopped.
+    async fn call(&self, client: &Client, key: u64, puts: bool) -> Option<Result<(), Error>> {
+        let take = |left: u64| left.checked_sub(self.put_bytes());
+        if puts && self.left_bytes.fetch_update(Relaxed, Relaxed, take).is_err() {
+            self.stop(Stop::Memory);
+        }
+        let key = self.stopped().is_none().then(|| format!("{}{key}", self.prefix))?;
+        let result = match puts {
+            true => client.send_put(PutRequest::new(key, self.value.clone())).await.map(drop),
+            false => client.range(RangeRequest::new(&key)).await.and_then(|found| {
+                found
+                    .kvs
+                    .first()
+                    .filter(|it| it.value == self.value)
+                    .map(drop)
+                    .ok_or(Error::NotFound)
+            }),
+        };
+        match &result {
+            Ok(()) => _ = self.answered.fetch_add(1, Relaxed),
+            Err(it) if matches!(it, Error::Invalid { .. }) || it.is_permission_denied() => {
+                self.stop(Stop::Refusal(it.clone()));
+            }
+            // A failure without I/O must not keep the other tasks from running.
+            Err(_) => tokio::task::yield_now().await,
+        }
+        Some(result)
+    }
+}
+
+impl Default for Tally {
+    fn default() -> Tally {
+        let latencies = DDSketch::new(Config::defaults());
+        Tally { latencies, errors: 0, error: None, elapsed: Duration::ZERO }
+    }
+}
+
+impl Tally {
+    fn count(&mut self, result: Result<(), Error>, latency: Duration) {
+        match result {
+            Ok(()) => self.latencies.add(latency.as_secs_f64() * 1e6),
+            Err(error) => (self.errors, self.error) = (self.errors + 1, Some(error)),
+        }
+    }
+
+    pub(super) fn plus(mut self, other: Tally) -> Tally {
+        self.latencies.merge(&other.latencies).expect("all have one configuration");
+        let (errors, elapsed) = (self.errors + other.errors, self.elapsed.max(other.elapsed));
+        Tally { latencies: self.latencies, errors, error: self.error.or(other.error), elapsed }
+    }
+
+    pub(super) fn successes(&self) -> u64 {
+        self.latencies.count() as u64
+    }
+
+    /// Returns the latency that `share` of the successful calls do not exceed.
+    pub(super) fn latency_ms(&self, share: f64) -> Option<f64> {
+        Some(self.latencies.quantile(share).ok()??.min(self.latencies.max()?).round() / 1e3)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_percentiles_of_all_threads_are_within_two_percent() {
+        let tally = |all_ms: std::ops::Range<u64>| {
+            let mut tally = Tally::default();
+            all_ms.for_each(|ms| tally.count(Ok(()), Duration::from_millis(ms)));
+            tally
+        };
+        let parts = [500..990, 1..3, 0..0, 990..1001, 3..500].map(tally);
+        let sum = parts.into_iter().fold(Tally::default(), Tally::plus);
+        assert_eq!((sum.successes(), tally(0..0).latency_ms(0.5)), (1000, None));
+        for share in [0.1, 0.5, 0.9, 0.999, 1.0] {
+            let found_ms = sum.latency_ms(share).expect("there are calls");
+            assert!((found_ms / share - 1000.0).abs() < 20.0, "{share}: {found_ms}");
+        }
+    }
+}

@@ -1,0 +1,259 @@
+//! Measures a cluster of mökv or etcd: `mokv bench`.
+
+mod load;
+
+use std::hash::{BuildHasher, RandomState};
+use std::io::{self, IsTerminal};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use clap::value_parser;
+use indicatif::{HumanBytes, ProgressBar};
+use mokv_client::{Client, Keys, MAX_VALUE_BYTES, RangeRequest};
+use serde::Serialize;
+use tokio::task::JoinSet;
+
+use self::load::{Load, Stop, Tally, Workload};
+use crate::cli::client::{ClientArgs, Connector};
+use crate::cli::exit::{CliError, tell};
+use crate::cli::input::{confirm, values};
+use crate::cli::output::{Format, Printer};
+use crate::cli::process::signals::{Signals, killed_by};
+
+const HELP: &str = "\
+It writes only below a new prefix, and removes that at the end and on Ctrl-C. It stops when half of \
+the free memory or quota is used. It never compacts, so its writes stay in the history, and may push \
+older history out. On a cluster that has keys, it asks first.
+
+Gets are linearizable, and puts are durable on a majority. With --rate, the latency of a late call \
+counts from its planned time.
+
+Output:
+  table  CALLS, ERRORS, CALLS/S, P50, P90, P99, P99.9, MAX (the default)
+  plain  the same without a header, with tabs between the fields
+  json   {\"workload\", \"calls\", \"errors\", \"seconds\", \"calls_per_second\", \"p50_ms\", \"p90_ms\", \
+\"p99_ms\", \"p999_ms\", \"max_ms\", \"stopped_by\"}
+
+`calls` includes the failed ones; the other figures do not. Exits with 1 if a call has failed.";
+
+/// The interval of the progress, and of the check of the free memory.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The most tries to remove the keys. An overloaded cluster may need several.
+const REMOVALS: usize = 5;
+
+/// Measures throughput and latency.
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct BenchArgs {
+    /// The calls to make
+    workload: Workload,
+    /// The number of calls in flight
+    #[arg(long, value_name = "N", default_value_t = 100, value_parser = value_parser!(u64).range(1..=100_000))]
+    concurrency: u64,
+    /// The length of the measurement
+    #[arg(long, default_value = "10s", value_parser = duration)]
+    duration: Duration,
+    /// The number of keys, among which each call chooses at random
+    #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = value_parser!(u64).range(1..=1_000_000_000))]
+    keys: u64,
+    /// The size of a value, up to 1MiB
+    #[arg(long, value_name = "SIZE", default_value = "64", value_parser = value_size)]
+    value_size: usize,
+    /// The calls a second [default: as many as possible]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
+    rate: Option<u32>,
+    /// The threads of this program, each with its own connections [default: half of the cores, up to 8]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u64).range(1..=256))]
+    threads: Option<u64>,
+    /// The start of the new prefix, for a user who may write only some keys
+    #[arg(long, default_value = "mokv-bench/")]
+    prefix: String,
+    /// Do not ask, even if the cluster has keys
+    #[arg(short, long)]
+    yes: bool,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+#[derive(Serialize)]
+struct Report {
+    workload: Workload,
+    calls: u64,
+    errors: u64,
+    seconds: f64,
+    calls_per_second: f64,
+    p50_ms: Option<f64>,
+    p90_ms: Option<f64>,
+    p99_ms: Option<f64>,
+    p999_ms: Option<f64>,
+    max_ms: Option<f64>,
+    stopped_by: &'static str,
+}
+
+/// A run that may have written keys.
+struct Run<'a> {
+    args: &'a BenchArgs,
+    client: Client,
+    connector: Connector,
+    load: Arc<Load>,
+    /// The free memory or quota at the start.
+    free_bytes: u64,
+}
+
+fn duration(text: &str) -> Result<Duration, String> {
+    const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
+    Some(values::time_limit(text)?).filter(|it| *it <= YEAR).ok_or("give at most 365d".to_owned())
+}
+
+fn value_size(text: &str) -> Result<usize, String> {
+    let bytes = if text.trim() == "0" { 0 } else { values::size(text)? };
+    Some(bytes).filter(|it| *it <= MAX_VALUE_BYTES).ok_or("give at most 1MiB".to_owned())
+}
+
+pub(crate) fn run(args: &BenchArgs) -> Result<(), CliError> {
+    args.client.run_with_connector(|client, connector| async move {
+        let prefix = format!("{}{:016x}/", args.prefix, RandomState::new().hash_one(()));
+        let free_bytes = client.free_bytes().await?;
+        let load = Arc::new(Load::new(prefix.clone(), args.keys, args.value_size, free_bytes / 2));
+        let needed_bytes = load.put_bytes() * if args.workload.reads() { args.keys } else { 1 };
+        if needed_bytes > free_bytes / 2 {
+            let (needed, free) = (HumanBytes(needed_bytes), HumanBytes(free_bytes));
+            return Err(CliError::Failed(format!(
+                "the keys need {needed}, which is over half of the free {free}; lower --keys or --value-size"
+            )));
+        }
+        if !args.yes && has_keys(&client).await? {
+            confirm("This cluster has keys, and the load will slow its clients. Go on?").await?;
+        }
+        let mut signals = Signals::forwarded()?;
+        let run = Run { args, client, connector, load: Arc::clone(&load), free_bytes };
+        let interrupted = async {
+            load.stop(Stop::Signal(signals.next().await.as_raw()));
+            tell("mokv: stopping, and removing the keys");
+            signals.next().await;
+            "interrupted again".to_owned()
+        };
+        let left = |why| format!("{why}; remove the keys with `mokv delete --prefix {prefix:?}`");
+        let (measured, removed) = tokio::select! {
+            results = async { (run.measure().await, remove(&run.client, &prefix).await) } => results,
+            why = interrupted => return Err(CliError::Failed(left(why))),
+        };
+        let reported = measured.and_then(|tally| run.report(&tally));
+        match (removed, load.stopped()) {
+            // Such a user has written nothing.
+            (Err(error), _) if error.is_permission_denied() => reported,
+            (Err(error), _) => Err(CliError::Failed(left(error.to_string()))),
+            (Ok(()), Some(Stop::Signal(signal))) => std::process::exit(killed_by(*signal)),
+            (Ok(()), _) => reported,
+        }
+    })
+}
+
+/// Returns true also if the user may not find out.
+async fn has_keys(client: &Client) -> Result<bool, CliError> {
+    match client.range(RangeRequest::new(Keys::prefix("")).count_only()).await {
+        Err(error) if error.is_permission_denied() => Ok(true),
+        response => Ok(response?.count > 0),
+    }
+}
+
+async fn remove(client: &Client, prefix: &str) -> Result<(), mokv_client::Error> {
+    for _ in 1..REMOVALS {
+        if client.delete_prefix(prefix).await.is_ok() {
+            return Ok(());
+        }
+    }
+    client.delete_prefix(prefix).await.map(drop)
+}
+
+impl Run<'_> {
+    async fn measure(&self) -> Result<Tally, CliError> {
+        let BenchArgs { workload, concurrency, duration, rate, threads, keys, .. } = *self.args;
+        if workload.reads() {
+            self.watch(&format!("writing {keys} keys"), self.load.fill(&self.client)).await;
+        }
+        let cores = std::thread::available_parallelism().map_or(1, usize::from) as u64;
+        let threads = threads.unwrap_or((cores / 2).clamp(1, 8)).min(concurrency);
+        let mut running = JoinSet::new();
+        for thread in 0..threads {
+            let (load, connector) = (Arc::clone(&self.load), self.connector.clone());
+            let tasks = (concurrency + thread) / threads;
+            running.spawn_blocking(move || {
+                connector
+                    .run(async |client| Ok(load.run(client, tasks, workload, duration, rate).await))
+            });
+        }
+        let tallies = self.watch("measuring", running.join_all()).await;
+        tallies.into_iter().try_fold(Tally::default(), |sum, tally| Ok(sum.plus(tally?)))
+    }
+
+    /// Shows the progress of `work`, and stops the load once half of the free memory is used.
+    async fn watch<T>(&self, stage: &str, work: impl Future<Output = T>) -> T {
+        let (bar, began) = (ProgressBar::new_spinner(), Instant::now());
+        let show = async {
+            loop {
+                let before = self.load.answered();
+                tokio::time::sleep(INTERVAL).await;
+                let (seconds, calls) = (began.elapsed().as_secs(), self.load.answered() - before);
+                let line = format!("mokv: {stage}: {seconds} s, {calls} calls a second");
+                if io::stderr().is_terminal() { bar.set_message(line) } else { tell(&line) }
+            }
+        };
+        let guard = async {
+            loop {
+                tokio::time::sleep(INTERVAL).await;
+                if self.client.free_bytes().await.is_ok_and(|free| free < self.free_bytes / 2) {
+                    self.load.stop(Stop::Memory);
+                }
+            }
+        };
+        let output = tokio::select! { output = work => output, never = show => never, never = guard => never };
+        bar.finish_and_clear();
+        output
+    }
+
+    fn report(&self, tally: &Tally) -> Result<(), CliError> {
+        let stopped_by = match self.load.stopped() {
+            None => "duration",
+            Some(Stop::Refusal(error)) if tally.successes() == 0 => {
+                return Err(error.clone().into());
+            }
+            Some(Stop::Refusal(_)) => "error",
+            Some(Stop::Signal(_)) => "signal",
+            Some(Stop::Memory) => {
+                tell("mokv: stopped early, at half of the free memory or quota");
+                "memory"
+            }
+        };
+        let latencies = [0.5, 0.9, 0.99, 0.999, 1.0].map(|share| tally.latency_ms(share));
+        let [p50_ms, p90_ms, p99_ms, p999_ms, max_ms] = latencies;
+        let (errors, seconds) = (tally.errors, tally.elapsed.as_millis().max(1) as f64 / 1e3);
+        let report = Report {
+            workload: self.args.workload,
+            calls: tally.successes() + errors,
+            errors,
+            seconds,
+            calls_per_second: (tally.successes() as f64 / seconds).round(),
+            p50_ms,
+            p90_ms,
+            p99_ms,
+            p999_ms,
+            max_ms,
+            stopped_by,
+        };
+        let [p50, p90, p99, p999, max] =
+            latencies.map(|ms| ms.map_or("-".to_owned(), |ms| format!("{ms:.2} ms")));
+        let (calls, rate) = (report.calls.to_string(), report.calls_per_second.to_string());
+        let row = [calls, errors.to_string(), rate, p50, p90, p99, p999, max];
+        let header = ["CALLS", "ERRORS", "CALLS/S", "P50", "P90", "P99", "P99.9", "MAX"];
+        let (mut printer, format) = (Printer::stdout(), self.args.client.output);
+        printer.rows(format.unwrap_or(Format::Table), &header, [row].into_iter(), &report)?;
+        printer.finish()?;
+        match &tally.error {
+            Some(error) => {
+                Err(CliError::Failed(format!("{errors} calls failed, such as: {error}")))
+            }
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,25 @@
+//! Asks the user before a command writes.
+
+use std::io::{self, BufRead, IsTerminal, Read, Write};
+
+use crate::cli::exit::{CliError, tell};
+
+const MAX_ANSWER_BYTES: u64 = 64;
+
+/// Fails unless the answer is yes.
+pub(crate) async fn confirm(question: &str) -> Result<(), CliError> {
+    let _unread = write!(io::stderr(), "{question} [y/N] ");
+    let read = || {
+        let mut answer = Vec::new();
+        io::stdin().lock().take(MAX_ANSWER_BYTES).read_until(b'\n', &mut answer).map(|_| answer)
+    };
+    let answer = tokio::task::spawn_blocking(read).await.expect("the read does not panic");
+    let answer = answer.map_err(|source| CliError::Stream { stream: "stdin", source })?;
+    if !io::stdin().is_terminal() || !answer.ends_with(b"\n") {
+        tell("");
+    }
+    match &answer.trim_ascii().to_ascii_lowercase()[..] {
+        b"y" | b"yes" => Ok(()),
+        _ => Err(CliError::Failed("nothing was written; answer y, or give --yes".to_owned())),
+    }
+}

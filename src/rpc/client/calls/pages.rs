@@ -1,0 +1,54 @@
+//! Serves the health pages and the metrics. A health page is a call that waits once for each of its checks.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::StatusCode;
+
+use super::Calls;
+use crate::rpc::client::backend::Backend;
+use crate::rpc::client::call::{Call, Waiting};
+use crate::rpc::client::exchange::Responder;
+use crate::rpc::client::observe::CallEnd;
+use crate::rpc::client::reply;
+use crate::rpc::client::route::CallOptions;
+use crate::rpc::client::streaming::{NextStep, Streaming};
+use crate::service::{Code, Page};
+
+impl<B: Backend, R: Responder> Calls<B, R> {
+    /// Makes the next check of a page, or sends the page after the last one.
+    pub(super) fn check(&mut self, mut call: Call, responder: R, page: Box<Page>) {
+        let Some((request, requires_leader)) = page.next_request() else {
+            let (status, end) = match page.is_healthy() {
+                true => (StatusCode::OK, CallEnd::Succeeded),
+                false => (StatusCode::SERVICE_UNAVAILABLE, CallEnd::Failed(Code::Unavailable)),
+            };
+            let content_type = if page.is_json() { reply::JSON } else { reply::TEXT };
+            let sent = self.reply(responder, reply::whole(status, content_type, page.body()));
+            return self.end(&call, sent.map_or(CallEnd::Cancelled, |()| end));
+        };
+        self.close(&call, true);
+        let timeout = Some(Duration::from_millis(Page::TIMEOUT_MS));
+        (call.page, call.options) =
+            (Some(page), CallOptions { timeout, requires_leader, ..CallOptions::PAGE });
+        self.begin(&mut call);
+        self.submit(&mut call, request, 0, None);
+        self.waiting.insert(call.token, Waiting { call, responder });
+    }
+
+    pub(super) fn send_metrics(&mut self, call: Call, mut responder: R) {
+        let text = Bytes::from(self.port.observer.metrics_text());
+        if responder
+            .begin(reply::head(StatusCode::OK, reply::METRICS, Some(text.len())), false)
+            .is_err()
+        {
+            return self.end(&call, CallEnd::Cancelled);
+        }
+        let mut sending = self.begin_sending(call, responder, None);
+        let Streaming { outflow, then, buffer, .. } = &mut sending.streaming;
+        buffer.charge(text.len());
+        outflow.waiting.extend(Some(text).filter(|text| !text.is_empty()));
+        (outflow.has_begun, *then) = (true, NextStep::Finish);
+        self.sending.insert(sending.call.token, sending);
+    }
+}

@@ -1,0 +1,143 @@
+//! The messages of `mokv.v1.Pipeline`. The transport runs the stream, and opens each call as an ordinary one.
+//!
+//! prost would decode a message as a whole. Here each request stays encoded until its call begins, so a
+//! malformed one fails alone, and each gets the admission of a unary call.
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use prost::encoding::{
+    DecodeContext, WireType, decode_key, decode_varint, encode_key, encode_varint,
+    encoded_len_varint, skip_field,
+};
+
+use super::error::Error;
+use super::methods::{Method, Response};
+use super::response::Encode;
+use crate::proto::mokv::v1::PipelineResponse;
+
+/// The methods, in the order of their fields in a call and in a result.
+const METHODS: [Method; 7] = {
+    use Method::*;
+    [Get, Set, Delete, Range, Put, DeleteRange, Txn]
+};
+/// The numbers of fields.
+const ITEMS: u32 = 1;
+const ID: u32 = 1;
+const TIMEOUT: u32 = 2;
+const STATUS: u32 = 2;
+const FIRST_METHOD: u32 = 3;
+
+/// A `PipelineCall`.
+#[derive(Debug)]
+pub struct Envelope {
+    /// The client's number for the call.
+    pub id: u64,
+    /// 0 without a deadline.
+    pub timeout_ms: u32,
+    /// The method and its encoded request.
+    pub request: Result<(Method, Bytes), Error>,
+}
+
+enum Field<'a> {
+    Number(u64),
+    Message(&'a [u8]),
+    Other,
+}
+
+/// Removes the next call from the rest of a `PipelineRequest`.
+///
+/// # Errors
+/// When the rest cannot be divided into calls.
+pub fn take_call(message: &mut Bytes) -> Result<Option<Envelope>, Error> {
+    let (mut rest, mut call) = (&message[..], None);
+    while call.is_none() && !rest.is_empty() {
+        call = match take_field(&mut rest) {
+            Some((ITEMS, Field::Message(fields))) => Some(envelope(fields, message)),
+            Some((ITEMS, _)) | None => return Err(malformed("PipelineRequest")),
+            Some(_) => None,
+        };
+    }
+    message.advance(message.len() - rest.len());
+    Ok(call)
+}
+
+fn envelope(mut fields: &[u8], message: &Bytes) -> Envelope {
+    let (mut id, mut timeout_ms, mut request, mut is_valid) = (0, 0, None, true);
+    while !fields.is_empty() {
+        match take_field(&mut fields) {
+            Some((ID, Field::Number(number))) => id = number,
+            Some((TIMEOUT, Field::Number(number))) => timeout_ms = number as u32,
+            Some((number @ FIRST_METHOD.., field)) => {
+                match (METHODS.get((number - FIRST_METHOD) as usize), field) {
+                    (Some(method), Field::Message(it)) if request.is_none() => {
+                        request = Some((*method, it));
+                    }
+                    (method, _) => is_valid &= method.is_none(),
+                }
+            }
+            Some(_) => is_valid = false,
+            None => (fields, is_valid) = (&[], false),
+        }
+    }
+    let request = match request {
+        _ if !is_valid => Err(malformed("PipelineCall")),
+        None => Err(Error::UnknownMethod("for this call: its request is missing or new".into())),
+        // Decoding copies their keys. Another request that waits must not keep the whole message.
+        Some((method @ (Method::Get | Method::Delete), it)) => Ok((method, message.slice_ref(it))),
+        Some((method, it)) => Ok((method, Bytes::copy_from_slice(it))),
+    };
+    Envelope { id, timeout_ms, request }
+}
+
+fn take_field<'a>(rest: &mut &'a [u8]) -> Option<(u32, Field<'a>)> {
+    let (number, wire_type) = decode_key(rest).ok()?;
+    let field = match wire_type {
+        WireType::Varint => Field::Number(decode_varint(rest).ok()?),
+        WireType::LengthDelimited => {
+            let len_bytes = usize::try_from(decode_varint(rest).ok()?).ok()?;
+            Field::Message(rest.split_off(..len_bytes)?)
+        }
+        _ => {
+            skip_field(wire_type, number, rest, DecodeContext::default()).ok()?;
+            Field::Other
+        }
+    };
+    Some((number, field))
+}
+
+fn malformed(name: &str) -> Error {
+    Error::MalformedMessage(format!("it is no valid {name}"))
+}
+
+/// Appends a result to a `PipelineResponse`: the parts of a response of `method`, or without one a status.
+///
+/// # Panics
+/// When pipelines lack the method.
+pub fn put_result(id: u64, method: Option<Method>, parts: &[impl Encode], out: &mut BytesMut) {
+    let number = method.map_or(STATUS, |method| {
+        let at = METHODS.iter().position(|it| *it == method);
+        FIRST_METHOD + at.expect("it is from an envelope") as u32
+    });
+    let bytes = parts.iter().map(Encode::len_bytes).sum::<usize>() as u64;
+    let head_bytes = 2 + encoded_len_varint(id) + encoded_len_varint(bytes);
+    // A slice takes single bytes faster than `out` does.
+    let mut head = [0; 40];
+    let mut rest = &mut head[..];
+    for (number, wire_type, value) in [
+        (ITEMS, WireType::LengthDelimited, head_bytes as u64 + bytes),
+        (ID, WireType::Varint, id),
+        (number, WireType::LengthDelimited, bytes),
+    ] {
+        encode_key(number, wire_type, &mut rest);
+        encode_varint(value, &mut rest);
+    }
+    let unused_bytes = rest.len();
+    out.reserve(head.len() + bytes as usize);
+    out.put_slice(&head[..head.len() - unused_bytes]);
+    parts.iter().for_each(|part| part.put(out, |_, _| {}));
+}
+
+/// Returns the message which says that no further call has begun.
+#[must_use]
+pub fn last_message() -> Response {
+    Response::Pipeline(PipelineResponse { is_last: true, ..PipelineResponse::default() })
+}

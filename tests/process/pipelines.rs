@@ -1,0 +1,157 @@
+//! Tests the Rust client's pipelines, and `mokv bench`.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use mokv::proto::etcdserverpb::AuthUserRevokeRoleRequest;
+use mokv::service::Method;
+use mokv_client::{Client, Credentials, Error, Keys, RangeRequest};
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::task::JoinSet;
+
+use crate::auth::{self, PASSWORD};
+use crate::bad_input::http_get;
+use crate::cli::{self, at};
+use crate::cluster::{Cluster, READY_LIMIT};
+use crate::poll::{self, ensure};
+
+async fn metric(cluster: &Cluster, member: usize, name: &str) -> u64 {
+    let page = http_get(&cluster.nodes[member].metrics_addr, "/metrics").await;
+    page.lines().find_map(|it| it.strip_prefix(name)?.trim().parse().ok()).expect(name)
+}
+
+async fn pipelined(cluster: &Cluster, member: usize) -> u64 {
+    metric(cluster, member, "mokv_rpc_pipelined_total").await
+}
+
+/// Writes a key in concurrent calls, and returns their results without repeats.
+async fn burst(client: &Client, key: &'static str) -> Vec<&'static str> {
+    let set = |client: Client| async move {
+        match client.set(key, "v").await {
+            Ok(_) => "ok",
+            Err(error) if error.is_permission_denied() => "denied",
+            Err(error) if error.is_unauthenticated() => "no user",
+            Err(error) => panic!("{error}"),
+        }
+    };
+    let mut results =
+        JoinSet::from_iter(vec![client.clone(); 50].into_iter().map(set)).join_all().await;
+    results.dedup();
+    results
+}
+
+#[tokio::test]
+async fn clones_keep_their_own_rights_and_a_revoked_user_is_refused_on_an_open_stream() {
+    let (cluster, addr) = &auth::start(1, "").await;
+    auth::enable(addr).await;
+    let anonymous = cluster.client();
+    let [root, alice] =
+        ["root", "alice"].map(|it| anonymous.with_credentials(Credentials::new(it, PASSWORD)));
+    for _ in 0..20 {
+        let results = tokio::join!(
+            burst(&root, "k"),
+            burst(&alice, "k"),
+            burst(&alice, "app/k"),
+            burst(&anonymous, "app/k"),
+        );
+        assert_eq!(<[_; 4]>::from(results), [["ok"], ["denied"], ["ok"], ["no user"]]);
+    }
+    let revoke = AuthUserRevokeRoleRequest { name: "alice".into(), role: "app".into() };
+    auth::send(addr, Method::UserRevokeRole, &auth::login(addr, "root").await, revoke).await;
+    assert_eq!(burst(&alice, "app/k").await, ["denied"]);
+    let all_end = async |sets| {
+        poll::until("the idle pipelines close", READY_LIMIT, async || {
+            let done =
+                metric(cluster, 0, "mokv_rpc_request_duration_seconds_count{method=\"Set\"}").await;
+            let open = metric(cluster, 0, "mokv_rpc_in_flight").await;
+            ensure((done, open) == (sets, 0), (done, open))
+        })
+        .await;
+        pipelined(cluster, 0).await
+    };
+    let before = all_end(4050).await;
+    assert!(before > 3000, "{before}");
+    for _ in 0..10 {
+        assert_eq!(burst(&root.without_pipelining(), "k").await, ["ok"]);
+        root.set("k", "alone").await.expect("it serves");
+    }
+    assert_eq!(all_end(4560).await, before);
+}
+
+#[tokio::test]
+async fn a_rolling_restart_fails_no_call_and_a_kill_applies_none_twice() {
+    let mut cluster = Cluster::start(3).await.patient();
+    for (signal, restarts) in [(Signal::TERM, 3), (Signal::KILL, 1)] {
+        let (client, stopping) = (cluster.client(), Arc::<AtomicBool>::default());
+        let write = |task: usize| {
+            let client = if task % 2 == 1 { client.without_pipelining() } else { client.clone() };
+            let (key, stopping) = (format!("{restarts}/{task}"), Arc::clone(&stopping));
+            async move {
+                let (mut done, mut unknown) = (0, 0);
+                while !stopping.load(Ordering::Relaxed) {
+                    match client.set(&key, "v").await {
+                        Ok(_) => done += 1,
+                        Err(Error::OutcomeUnknown { .. }) if signal == Signal::KILL => unknown += 1,
+                        Err(error) => panic!("{key}: {error}"),
+                    }
+                    let read = client.range(RangeRequest::new(&key)).await.expect("it is retried");
+                    let writes = read.kvs.first().map_or(0, |it| it.version);
+                    assert!((done..=done + unknown).contains(&writes), "{key}: {writes} of {done}");
+                }
+            }
+        };
+        let (writers, first) = (JoinSet::from_iter((0..32).map(write)), cluster.leader().await);
+        for member in (first..first + restarts).map(|it| it % 3) {
+            let before = pipelined(&cluster, member).await;
+            poll::until("the member has pipelined calls", READY_LIMIT, async || {
+                ensure(pipelined(&cluster, member).await > before + 100, member)
+            })
+            .await;
+            cluster.signal(member, signal);
+            poll::until_exit(&mut cluster.take_process(member), READY_LIMIT).await;
+            cluster.start_node(member);
+            cluster.wait_until_ready().await;
+        }
+        stopping.store(true, Ordering::Relaxed);
+        writers.join_all().await;
+    }
+}
+
+#[tokio::test]
+async fn a_bench_counts_its_calls_asks_first_and_leaves_no_key() {
+    let mut cluster = Cluster::empty();
+    cluster.settings = "max-memory-bytes: 256MiB\n".to_owned();
+    let cluster = cluster.grow(1).await;
+    let (client, addr) = (cluster.client(), &cluster.nodes[0].rpc_addr);
+    let all = async || {
+        client.range(RangeRequest::new(Keys::prefix("")).count_only()).await.expect("it serves")
+    };
+    let bench = async |flags: &str| -> serde_json::Value {
+        let output = at(addr, &format!("bench {flags} --timeout 30s -o json")).await.ok();
+        serde_json::from_str(&output).expect("it is JSON")
+    };
+    let before = all().await.revision();
+    let report = bench("put --duration 300ms --threads 2").await;
+    assert!(
+        report["calls"] == all().await.revision() - before - 1 && report["errors"] == 0,
+        "{report}"
+    );
+
+    client.set("mokv-bench/mine", "v").await.expect("it serves");
+    at(addr, "bench get").await.says(1, "give --yes");
+    at(addr, "bench get --value-size 1MiB --yes").await.says(1, "over half of the free");
+    let report = bench("mixed --keys 10 --rate 20 --duration 1s --yes").await;
+    assert!(report["calls"].as_u64().is_some_and(|it| (1..=20).contains(&it)), "{report}");
+
+    let mut long =
+        cli::command(&format!("bench put --rate 1 --duration 1h --yes --endpoints {addr}"));
+    let mut long = long.spawn().expect("it starts");
+    poll::until("it writes", READY_LIMIT, async || ensure(all().await.count > 1, ())).await;
+    let pid = long.id().and_then(|id| Pid::from_raw(id.cast_signed())).expect("it runs");
+    kill_process(pid, Signal::INT).expect("it runs");
+    assert_eq!(long.wait().await.expect("it ends").code(), Some(130));
+
+    let report = bench("put --value-size 512KiB --concurrency 4 --duration 1h --yes").await;
+    assert!(report["stopped_by"] == "memory" && report["calls"].as_u64() <= Some(256), "{report}");
+    assert_eq!(all().await.count, 1);
+}
