@@ -140,6 +140,7 @@ impl Watch {
         (hard_state, snapshot, entries): (HardState, &SnapshotMeta, &[Entry]),
         restore: Option<usize>,
     ) {
+        self.entered.extend(cluster.map(|_| id));
         let home = match cluster {
             None => self.followed,
             Some(cluster) => self.find(cluster).unwrap_or_else(|| {
@@ -185,6 +186,11 @@ impl Watch {
         self.founding.insert(id, (hard_state, entry));
     }
 
+    /// Returns whether server `id` has ever had a cluster, and so may have data.
+    pub(crate) fn has_entered(&self, id: NodeId) -> bool {
+        self.entered.contains(&id)
+    }
+
     /// Notes the data directory of server `id`.
     pub(crate) fn uses(&mut self, id: NodeId, directory: Directory) {
         self.directories.insert(id, directory);
@@ -197,6 +203,7 @@ impl Watch {
 
     /// Notes that server `id` joined `cluster`. Returns whether other records had its calls so far.
     pub(crate) fn enters(&mut self, id: NodeId, cluster: ClusterId) -> bool {
+        self.entered.insert(id);
         self.used.extend(self.directories.get(&id));
         let home = self.find(cluster).unwrap_or_else(|| {
             let genesis = self.founding_genesis();

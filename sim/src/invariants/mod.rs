@@ -90,6 +90,8 @@ pub(super) struct Watch {
     ordered: usize,
     /// Every server that has ever started, and the number of its records.
     homes: BTreeMap<NodeId, usize>,
+    /// Those of them that have had a cluster.
+    entered: BTreeSet<NodeId>,
     /// The servers that have asked to leave, or lost their data.
     may_go: BTreeSet<NodeId>,
     /// Clusters that are being created: their first entry and its hard state.

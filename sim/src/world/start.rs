@@ -136,7 +136,7 @@ impl World {
         match note {
             Note::Damaged(cause) => {
                 asking.committed = id.map_or(0, |id| self.watch.entries_for(id));
-                asking.is_dispensable = false;
+                asking.is_dispensable = id.is_some_and(|id| !self.watch.has_entered(id));
                 if !asking.has_damage {
                     self.finds_damage(at, cause);
                 }
