@@ -131,7 +131,7 @@ pub struct Standing {
     /// The names of the members that it was restored for, if it has a list.
     #[prost(string, repeated, tag = "24")]
     pub list: Vec<String>,
-    /// Its cluster has logged a command.
+    /// Its cluster has changed a key since it began empty or was forced.
     #[prost(bool, tag = "25")]
     pub has_writes: bool,
 }

@@ -18,14 +18,14 @@ use super::founding::{Founder, Founding, WAIT_MS};
 use super::joining::{DiscoveryView, Found, Joining, Progress, is_lost};
 use crate::gossip::{self, Gossip, State};
 use crate::prng::Prng;
-use crate::raft::{Position, Raft};
+use crate::raft::Raft;
 use crate::replica::action::Ending;
 use crate::replica::config::{Bootstrap, Config};
 use crate::replica::seeds::Seeds;
 use crate::replica::waiting::Waiting;
 use crate::storage::Storage;
 use crate::store::Store;
-use crate::types::{Acceptor, ClusterId, Configuration, Index, NodeId, Seat, Standing, Term};
+use crate::types::{Acceptor, ClusterId, Configuration, Index, NodeId, Seat, Standing};
 
 /// The interval at which a server without a cluster's data, or that knows no living server, asks its seeds.
 const ASK_INTERVAL_MS: u64 = 500;
@@ -224,7 +224,6 @@ impl Membership {
             is_blank: is_blank(raft),
             replaces: roster.predecessors.iter().map(|it| it.cluster).collect(),
             voters: voters.len() as u32,
-            has_writes: raft.has_commands_after(Position { index: Index(1), term: Term(1) }),
             ..self.own.clone()
         }
     }

@@ -88,7 +88,7 @@ impl<R> Replica<R> {
         if let Some(acceptor) = acceptor {
             self.persistence.request(LogRequest::Ballot(acceptor));
         }
-        answer.to_bytes()
+        Standing { has_writes: self.has_writes(), ..answer }.to_bytes()
     }
 
     /// Notes that the cluster id is durable. This server has entered the cluster. If it is a founder, Raft

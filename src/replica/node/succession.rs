@@ -39,7 +39,8 @@ impl<R> Replica<R> {
 
     /// Stops this member if the cluster of a seed outranks its own.
     pub(crate) fn compare_clusters(&mut self, seed: &Standing) {
-        let own = self.membership.standing(&self.raft);
+        let own =
+            Standing { has_writes: self.has_writes(), ..self.membership.standing(&self.raft) };
         if own.cluster == 0 || !outranks(seed, &own, &self.raft) {
             return;
         } else if let Some(predecessor) = seed.forces.filter(|it| it.cluster != seed.cluster) {
@@ -55,6 +56,12 @@ impl<R> Replica<R> {
              `mokv snapshot save FILE --data-dir DIR` saves them",
             seed.name, seed.peer_addr
         ));
+    }
+
+    /// Returns the value of [`Standing::has_writes`].
+    pub(super) fn has_writes(&self) -> bool {
+        let forced_at = self.raft.configuration().roster.predecessors.iter().map(|it| it.revision);
+        self.store().revision().0 > forced_at.fold(1, u64::max)
     }
 
     fn stop_superseded(&mut self, cause: &str) {
