@@ -114,6 +114,11 @@ impl<S: RequestBody> Body<S> {
         Poll::Ready(Ok(messages))
     }
 
+    /// Returns the part of the budget for requests that the last messages hold.
+    pub(super) fn admitted_bytes(&self) -> usize {
+        self.admission.as_ref().filter(|_| self.is_admission_used).map_or(0, Permit::amount)
+    }
+
     /// Returns the budgets of the last messages.
     pub(super) fn finish_messages(&mut self) {
         if std::mem::take(&mut self.is_admission_used) {

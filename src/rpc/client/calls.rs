@@ -298,7 +298,8 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         });
         let unread = self.sending.iter_mut().filter_map(|(token, sending)| {
             let Streaming { outflow, requests, .. } = &mut sending.streaming;
-            let blocks_others = requests.as_mut().is_some_and(Body::blocks_others);
+            let blocks_others = requests.as_mut().is_some_and(Body::blocks_others)
+                && !self.pipelines.get(token).is_some_and(|it| it.awaits_service());
             (outflow.tick(limits.tick_ms) > limits.max_unread_stream_ms || blocks_others)
                 .then_some(*token)
         });
@@ -579,11 +580,16 @@ impl<B: Backend, R: Responder> Calls<B, R> {
     /// Ends a call of `sending`.
     fn finish(&mut self, Sending { call, streaming, .. }: Sending<R>, result: Result<(), Abort>) {
         let (outflow, &CallOptions { method, codec, .. }) = (streaming.outflow, &call.options);
-        let failure = match self.end_pipeline(call.token, result) {
+        let mut failure = match self.end_pipeline(call.token, result) {
             Ok(()) => None,
             Err(Abort::Failed(error)) if outflow.has_begun => Some(codec.status(method, &error)),
             Err(abort) => return self.fail(call, outflow.responder, abort),
         };
+        if let Some(status) = failure.as_mut().filter(|_| method == Method::Pipeline) {
+            status
+                .message
+                .insert_str(0, "the results so far stand; for the rest of the pipeline: ");
+        }
         let end =
             failure.as_ref().map_or(CallEnd::Succeeded, |status| CallEnd::Failed(status.code));
         self.end(&call, outflow.finish(failure.as_ref()).map_or(CallEnd::Cancelled, |()| end));

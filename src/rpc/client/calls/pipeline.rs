@@ -42,6 +42,10 @@ pub(super) struct Pipeline {
     waker: Waker,
     /// The messages, or their rests, whose calls have not begun.
     messages: VecDeque<Bytes>,
+    /// The part of the budget for requests that those messages hold. Their calls would wait in vain for it, so
+    /// they take up to as much again without waiting.
+    admitted_bytes: usize,
+    taken_bytes: usize,
     open_calls: usize,
     /// The tokens of the calls with a large request that waits, oldest first.
     admitting: VecDeque<u64>,
@@ -83,6 +87,8 @@ impl Pipeline {
         Box::new(Pipeline {
             waker,
             messages,
+            admitted_bytes: 0,
+            taken_bytes: 0,
             open_calls: 0,
             admitting,
             small,
@@ -92,6 +98,21 @@ impl Pipeline {
             ending: None,
             has_sent_last: false,
         })
+    }
+
+    /// Takes the budget of a large request. Returns false if that must wait.
+    fn acquire(&mut self, permit: &mut Permit, bytes: usize) -> bool {
+        let fits = permit.acquire(bytes);
+        if !fits && self.admitted_bytes > 0 {
+            permit.charge(bytes);
+            self.taken_bytes += bytes;
+        }
+        fits || self.admitted_bytes > 0
+    }
+
+    /// Returns true if the rest of a message waits for the service, and not for the client.
+    pub(super) fn awaits_service(&self) -> bool {
+        self.admitted_bytes > 0 && self.encoded.is_empty()
     }
 
     /// Begins no further call.
@@ -152,6 +173,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
             }
             let Some(message) = pipeline.messages.front_mut() else {
                 stream.requests().finish_messages();
+                (pipeline.admitted_bytes, pipeline.taken_bytes) = (0, 0);
                 let buffers = &self.port.buffer_bytes;
                 if !pipeline.admitting.is_empty() && buffers.used() > buffers.capacity() / 8 {
                     return Ok(());
@@ -162,8 +184,14 @@ impl<B: Backend, R: Responder> Calls<B, R> {
                     Poll::Ready(messages) => pipeline.messages = messages.into(),
                     Poll::Pending => return Ok(()),
                 }
+                pipeline.admitted_bytes = stream.requests().admitted_bytes();
                 continue;
             };
+            if pipeline.open_calls == 0 {
+                pipeline.taken_bytes = 0;
+            } else if pipeline.taken_bytes > pipeline.admitted_bytes {
+                return Ok(());
+            }
             match take_call(message)? {
                 Some(envelope) => {
                     pipeline.open_calls += 1;
@@ -201,7 +229,8 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         let bytes = method.decoded_bytes(message.len(), Some(&message), self.budgets.txn);
         let is_large = bytes > self.budgets.small_request_bytes;
         let mut permit = is_large.then(|| self.port.request_bytes.permit(self.remote.origin));
-        let Some(mut claim) = permit.take_if(|permit| !permit.acquire(bytes)) else {
+        let must_wait = |permit: &mut Permit| !self.pipeline(stream).acquire(permit, bytes);
+        let Some(mut claim) = permit.take_if(must_wait) else {
             return self.pass_on(call, Ok(message), permit).map(|()| PipedStage::Waiting);
         };
         // `begin_calls` takes no further message while too much waits.

@@ -207,3 +207,16 @@ fn a_drain_answers_the_begun_calls_and_says_that_no_other_began() {
     });
     executor.join().unwrap();
 }
+
+#[test]
+fn the_calls_of_a_large_message_do_not_wait_for_the_budget_that_it_holds() {
+    let limits = Limits { request_bytes: 600_000, max_streams: 64, ..Limits::default() };
+    with_limits(limits, async |addr| {
+        let client = Client::connect(addr).await;
+        let mut pipes = [Pipe::open(&client).await, Pipe::open(&client).await];
+        pipes.iter_mut().for_each(|it| it.send(0, 0, vec![set("k", 3000); 100]));
+        for mut pipe in pipes {
+            assert!(pipe.codes(100).await.into_iter().eq((0..100).map(|id| (id, 0))));
+        }
+    });
+}
