@@ -5,6 +5,7 @@
 //!   ─────────────────────────────────────────────  ─────────  ─────────────────
 //!   could not connect, or the handshake failed     not done   yes
 //!   REFUSED_STREAM (HTTP/2 §8.7)                   not done   yes
+//!   the connection closed before it took the call  not done   yes
 //!   a pipeline ended before the call began         not done   yes
 //!   ErrorInfo.metadata["outcome"]                  as stated  by code and RetryInfo
 //!   NOT_FOUND, INVALID_ARGUMENT, ... (a refusal)   not done   no, unless RetryInfo
@@ -341,7 +342,15 @@ impl Failure {
 /// Returns whether the transport guarantees that the server did not process the request.
 pub(crate) fn never_sent(status: &tonic::Status) -> bool {
     let is_unsent = |cause: &(dyn StdError + 'static)| {
-        cause.is::<ConnectError>() || cause.downcast_ref() == Some(&Interrupted::NotBegun)
+        // h2 reports a graceful GOAWAY only to the streams after the server's last one.
+        let is_after_last = |it: &h2::Error| {
+            it.is_go_away() && it.is_remote() && it.reason() == Some(h2::Reason::NO_ERROR)
+        };
+        // hyper cancels only requests that are still in its queue.
+        cause.downcast_ref().is_some_and(hyper::Error::is_canceled)
+            || cause.downcast_ref().is_some_and(is_after_last)
+            || cause.is::<ConnectError>()
+            || cause.downcast_ref() == Some(&Interrupted::NotBegun)
     };
     status.source().is_some_and(|source| chain(source).any(is_unsent))
         || has_reason(status, h2::Reason::REFUSED_STREAM)

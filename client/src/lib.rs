@@ -105,6 +105,7 @@ pub use proto::v1::{
     BrowseEntry, BrowseRequest, BrowseResponse, DetailedStatus, MemberProgress, Rates,
     StatusResponse as Status, TopCall, TopResponse as Top, TopRow, TopWatch,
 };
+pub use space::Space;
 pub use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 pub use watch::feed::{Feed, FeedSource};
 pub use watch::{History, Watch, WatchError};

@@ -9,21 +9,29 @@ use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::proto::v1::OverviewRequest;
 use crate::proto::v1::admin_client::AdminClient;
 
-/// The default quota of etcd.
-const DEFAULT_QUOTA_BYTES: i64 = 2 << 30;
+/// The size of a cluster's data, and the room for more.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Space {
+    /// The size that counts towards the quota.
+    pub used_bytes: u64,
+    /// The free part of the quota, or the free memory of the fullest member of mökv if that is less. `None` for
+    /// an etcd before 3.6, which does not tell its quota.
+    pub free_bytes: Option<u64>,
+}
 
 impl Client {
-    /// Returns the free part of the quota, or the free memory of the fullest member of mökv if that is less.
-    /// Before version 3.6, etcd does not tell its quota, so the default of 2 GiB counts.
+    /// Returns how full the cluster is.
     ///
     /// # Errors
     /// When no member answered in time.
-    pub async fn free_bytes(&self) -> Result<u64, Error> {
+    pub async fn space(&self) -> Result<Space, Error> {
         self.call(Intent::Read, |this| async move {
             let mut maintenance = MaintenanceClient::new(this.channel.clone());
             let status = maintenance.status(this.request(StatusRequest {})).await?.into_inner();
-            let quota = Some(status.db_size_quota).filter(|it| *it > 0);
-            let unused = quota.unwrap_or(DEFAULT_QUOTA_BYTES).saturating_sub(status.db_size);
+            let [used_bytes, quota] =
+                [status.db_size, status.db_size_quota].map(|it| it.max(0).cast_unsigned());
+            let unused = (quota > 0).then(|| quota.saturating_sub(used_bytes));
             let request = this.request(OverviewRequest::default());
             let members = match AdminClient::new(this.channel).overview(request).await {
                 Err(status) if status.code() == Code::Unimplemented => Vec::new(),
@@ -31,7 +39,7 @@ impl Client {
             };
             let reports = members.into_iter().filter_map(|member| member.report);
             let free = reports.map(|it| it.max_memory_bytes.saturating_sub(it.memory_bytes));
-            Ok(free.fold(unused.try_into().unwrap_or(0), u64::min))
+            Ok(Space { used_bytes, free_bytes: free.chain(unused).min() })
         })
         .await
     }

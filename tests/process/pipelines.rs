@@ -100,7 +100,7 @@ async fn a_rolling_restart_fails_no_call_and_a_kill_applies_none_twice() {
                 }
             }
         };
-        let (writers, first) = (JoinSet::from_iter((0..32).map(write)), cluster.leader().await);
+        let (writers, first) = (JoinSet::from_iter((0..128).map(write)), cluster.leader().await);
         for member in (first..first + restarts).map(|it| it % 3) {
             let before = pipelined(&cluster, member).await;
             poll::until("the member has pipelined calls", READY_LIMIT, async || {

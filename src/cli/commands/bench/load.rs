@@ -134,13 +134,13 @@ impl Load {
         rate: Option<u32>,
     ) -> Tally {
         // Connecting and logging in are not measured. If they fail, the calls report that.
-        let _ = client.free_bytes().await;
-        let began = *self.began.get_or_init(Instant::now);
-        let (end, tally, all) =
-            (began + duration, Rc::<RefCell<Tally>>::default(), LocalSet::new());
+        let _ = client.space().await;
+        let (tally, all) = (Rc::<RefCell<Tally>>::default(), LocalSet::new());
         for _ in 0..tasks {
             let (load, client, tally) = (Arc::clone(&self), client.clone(), Rc::clone(&tally));
             all.spawn_local(async move {
+                let began = *load.began.get_or_init(Instant::now);
+                let end = began + duration;
                 loop {
                     let (number, now) = (load.begun_calls.fetch_add(1, Relaxed), Instant::now());
                     let mut from = rate.map_or(now, |it| began + Duration::from_secs(number) / it);
@@ -160,7 +160,10 @@ impl Load {
             });
         }
         all.await;
-        Tally { elapsed: began.elapsed(), ..tally.take() }
+        Tally {
+            elapsed: self.began.get().map(Instant::elapsed).unwrap_or_default(),
+            ..tally.take()
+        }
     }
 
     /// Makes one call, unless the load has stopped.
@@ -183,7 +186,7 @@ impl Load {
         };
         match &result {
             Ok(()) => _ = self.answered.fetch_add(1, Relaxed),
-            Err(it) if matches!(it, Error::Invalid { .. }) || it.is_permission_denied() => {
+            Err(it @ (Error::Invalid { .. } | Error::Other { .. })) => {
                 self.stop(Stop::Refusal(it.clone()));
             }
             // A failure without I/O must not keep the other tasks from running.

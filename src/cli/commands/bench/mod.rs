@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use clap::value_parser;
 use indicatif::{HumanBytes, ProgressBar};
-use mokv_client::{Client, Keys, MAX_VALUE_BYTES, RangeRequest};
+use mokv_client::{Client, Keys, MAX_VALUE_BYTES, RangeRequest, Space};
 use serde::Serialize;
 use tokio::task::JoinSet;
 
@@ -40,6 +40,7 @@ Output:
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The most tries to remove the keys. An overloaded cluster may need several.
 const REMOVALS: usize = 5;
+const DEFAULT_QUOTA_BYTES: usize = 2 << 30;
 
 /// Measures throughput and latency.
 #[derive(Debug, clap::Args)]
@@ -68,6 +69,9 @@ pub(crate) struct BenchArgs {
     /// The start of the new prefix, for a user who may write only some keys
     #[arg(long, default_value = "mokv-bench/")]
     prefix: String,
+    /// The quota of an etcd before 3.6, which does not tell it [default: 2GiB]
+    #[arg(long, value_name = "SIZE", value_parser = values::size)]
+    quota: Option<usize>,
     /// Do not ask, even if the cluster has keys
     #[arg(short, long)]
     yes: bool,
@@ -100,6 +104,13 @@ struct Run<'a> {
     free_bytes: u64,
 }
 
+impl BenchArgs {
+    fn free_bytes(&self, space: Space) -> u64 {
+        let quota = self.quota.unwrap_or(DEFAULT_QUOTA_BYTES) as u64;
+        space.free_bytes.unwrap_or(quota.saturating_sub(space.used_bytes))
+    }
+}
+
 fn duration(text: &str) -> Result<Duration, String> {
     const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
     Some(values::time_limit(text)?).filter(|it| *it <= YEAR).ok_or("give at most 365d".to_owned())
@@ -113,7 +124,11 @@ fn value_size(text: &str) -> Result<usize, String> {
 pub(crate) fn run(args: &BenchArgs) -> Result<(), CliError> {
     args.client.run_with_connector(|client, connector| async move {
         let prefix = format!("{}{:016x}/", args.prefix, RandomState::new().hash_one(()));
-        let free_bytes = client.free_bytes().await?;
+        let space = client.space().await?;
+        if space.free_bytes.is_none() && args.quota.is_none() {
+            tell("mokv: warning: this etcd does not tell its quota; if that is below 2GiB, give --quota");
+        }
+        let free_bytes = args.free_bytes(space);
         let load = Arc::new(Load::new(prefix.clone(), args.keys, args.value_size, free_bytes / 2));
         let needed_bytes = load.put_bytes() * if args.workload.reads() { args.keys } else { 1 };
         if needed_bytes > free_bytes / 2 {
@@ -140,8 +155,7 @@ pub(crate) fn run(args: &BenchArgs) -> Result<(), CliError> {
         };
         let reported = measured.and_then(|tally| run.report(&tally));
         match (removed, load.stopped()) {
-            // Such a user has written nothing.
-            (Err(error), _) if error.is_permission_denied() => reported,
+            (Err(error), _) if error.is_permission_denied() && load.answered() == 0 => reported,
             (Err(error), _) => Err(CliError::Failed(left(error.to_string()))),
             (Ok(()), Some(Stop::Signal(signal))) => std::process::exit(killed_by(*signal)),
             (Ok(()), _) => reported,
@@ -202,7 +216,12 @@ impl Run<'_> {
         let guard = async {
             loop {
                 tokio::time::sleep(INTERVAL).await;
-                if self.client.free_bytes().await.is_ok_and(|free| free < self.free_bytes / 2) {
+                if self
+                    .client
+                    .space()
+                    .await
+                    .is_ok_and(|it| self.args.free_bytes(it) < self.free_bytes / 2)
+                {
                     self.load.stop(Stop::Memory);
                 }
             }
