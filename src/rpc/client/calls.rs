@@ -12,6 +12,7 @@
 
 mod pages;
 mod pipeline;
+mod requests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -41,7 +42,7 @@ use super::route::{CallOptions, Route, route};
 use super::slots::Usage;
 use super::streaming::{NextStep, Streaming};
 use crate::service::{
-    Encode, Error, Input, Method, Mode, Outcome, Output, Permit, Request, Response, Shape, Source,
+    Encode, Error, Method, Mode, Outcome, Output, Permit, Response, Shape, Source,
 };
 use pipeline::{Piped, Pipeline};
 
@@ -368,28 +369,6 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         }
     }
 
-    /// Passes a request to the service, or has the service record its refusal.
-    fn pass_on(
-        &self,
-        call: &mut Call,
-        message: Result<Bytes, Error>,
-        permit: Option<Permit>,
-    ) -> Result<(), Error> {
-        let bytes = message.as_ref().map_or(0, Bytes::len);
-        let request = message.and_then(|message| self.decode(call, message));
-        let request = request.inspect_err(|it| self.report_refusal(call, bytes, it.clone()))?;
-        self.submit(call, request, bytes, permit);
-        Ok(())
-    }
-
-    /// Has the service record a refused request. That counts as an open call until it is done.
-    fn report_refusal(&self, call: &Call, bytes: usize, error: Error) {
-        let (backend, head) = (&self.port.backend, call.head(&self.remote, bytes, self.now));
-        let id = backend.router().open(&self.inbox, call.token, None);
-        backend.router().close(id);
-        backend.send(id, Input::Refused(Box::new((head, call.options.method, error))));
-    }
-
     fn open_duplex(&mut self, Receiving { mut call, body, responder }: Receiving<R>) {
         match self.decode(&call, Bytes::new()) {
             Ok(request) => {
@@ -402,19 +381,6 @@ impl<B: Backend, R: Responder> Calls<B, R> {
             }
             Err(error) => self.fail(call, responder, error.into()),
         }
-    }
-
-    fn decode(&self, call: &Call, message: Bytes) -> Result<Request, Error> {
-        if self.is_draining && call.options.method.is_endless() {
-            return Err(Error::ShuttingDown);
-        }
-        call.options.method.decode(message, self.budgets.txn)
-    }
-
-    fn submit(&self, call: &mut Call, request: Request, bytes: usize, permit: Option<Permit>) {
-        let head = call.head(&self.remote, bytes, self.now);
-        let id = *call.id.insert(self.port.backend.router().open(&self.inbox, call.token, permit));
-        self.port.backend.send(id, Input::Open(head, request));
     }
 
     /// Handles the first output of the service.

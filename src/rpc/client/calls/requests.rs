@@ -1,0 +1,52 @@
+//! Decodes the request of a unary, streaming or pipelined call, and passes it to the service.
+
+use bytes::Bytes;
+
+use super::Calls;
+use crate::rpc::client::backend::Backend;
+use crate::rpc::client::call::Call;
+use crate::rpc::client::exchange::Responder;
+use crate::service::{Error, Input, Permit, Request};
+
+impl<B: Backend, R: Responder> Calls<B, R> {
+    /// Passes a request to the service, or has the service record its refusal.
+    pub(super) fn pass_on(
+        &self,
+        call: &mut Call,
+        message: Result<Bytes, Error>,
+        permit: Option<Permit>,
+    ) -> Result<(), Error> {
+        let bytes = message.as_ref().map_or(0, Bytes::len);
+        let request = message.and_then(|message| self.decode(call, message));
+        let request = request.inspect_err(|it| self.report_refusal(call, bytes, it.clone()))?;
+        self.submit(call, request, bytes, permit);
+        Ok(())
+    }
+
+    /// Has the service record a refused request. That counts as an open call until it is done.
+    fn report_refusal(&self, call: &Call, bytes: usize, error: Error) {
+        let (backend, head) = (&self.port.backend, call.head(&self.remote, bytes, self.now));
+        let id = backend.router().open(&self.inbox, call.token, None);
+        backend.router().close(id);
+        backend.send(id, Input::Refused(Box::new((head, call.options.method, error))));
+    }
+
+    pub(super) fn decode(&self, call: &Call, message: Bytes) -> Result<Request, Error> {
+        if self.is_draining && call.options.method.is_endless() {
+            return Err(Error::ShuttingDown);
+        }
+        call.options.method.decode(message, self.budgets.txn)
+    }
+
+    pub(super) fn submit(
+        &self,
+        call: &mut Call,
+        request: Request,
+        bytes: usize,
+        permit: Option<Permit>,
+    ) {
+        let head = call.head(&self.remote, bytes, self.now);
+        let id = *call.id.insert(self.port.backend.router().open(&self.inbox, call.token, permit));
+        self.port.backend.send(id, Input::Open(head, request));
+    }
+}
