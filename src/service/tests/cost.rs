@@ -482,7 +482,8 @@ fn only_the_requests_whose_elements_are_counted_have_repeated_fields() {
     for service in pool.services() {
         for declared in service.methods() {
             let method = Method::by_path(&format!("/{}/{}", service.full_name(), declared.name()));
-            if let Some(method) = method {
+            // The calls of a pipeline are decoded one at a time.
+            if let Some(method) = method.filter(|it| *it != Method::Pipeline) {
                 assert_eq!(
                     has_repeated(&declared.input()),
                     method.nesting().is_some(),
