@@ -55,7 +55,7 @@ fn emptied_members_join_a_survivor_that_is_being_forced_unless_they_serve_alread
 }
 
 #[test]
-fn the_smaller_of_two_clusters_stops_once_they_meet() {
+fn a_cluster_that_began_empty_stops_once_it_meets_the_forced_one() {
     let mut cluster = supervised();
     ALL.into_iter().for_each(|at| cluster.stop(at));
     cluster.force(0);
@@ -64,12 +64,9 @@ fn the_smaller_of_two_clusters_stops_once_they_meet() {
     wipe_and_start(&mut cluster, &[1, 2]);
     assert_eq!(cluster.served(1), None);
     cluster.switch_on(0);
-    assert_eq!(cluster.refused(0), Remedy::RejoinOrResume);
+    assert_eq!([1, 2].map(|at| cluster.refused(at)), [const { Remedy::RejoinOrResume }; 2]);
 
-    cluster.stop(0);
-    cluster.world.resume(0);
     wipe_and_start(&mut cluster, &[1, 2]);
-    cluster.switch_on(0);
     assert_eq!(ALL.map(|at| cluster.served(at)), [SAVED; 3]);
 }
 
