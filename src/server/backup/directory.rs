@@ -8,7 +8,7 @@
 //!   frame    length u56, 0x80 + padding u8, a `walpb.Record`, padding to 8 bytes
 //! ```
 
-use std::fs::File;
+use std::fs::{DirEntry, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -78,8 +78,9 @@ pub(in crate::server) fn inspect(
     let [started, marked] =
         [FileName::Identity, FileName::LogEnd].map(|file| modified(dir.join(file.to_string())));
     let logs = logs.into_iter().chain(wal_dir.into_iter().flat_map(self::logs));
-    let is_newer = started.is_some() && logs.filter_map(modified).max() > started;
-    let may_be_ignored = marked < started;
+    let is_undated = is_restored && marked.is_some() && has_lost_times(dir);
+    let is_newer = !is_undated && started.is_some() && logs.filter_map(modified).max() > started;
+    let may_be_ignored = is_undated || marked < started;
     Ok((!is_empty).then_some(EtcdFiles {
         is_restored,
         fingerprint,
@@ -94,6 +95,20 @@ pub(in crate::server) fn is_foreign_log(dir: &Path, wal_dir: &Path) -> bool {
     let has_database = dir.join("member/snap").read_dir().is_ok_and(|mut it| it.next().is_some());
     let lacks_log = has_database && logs(&dir.join(LOG)).is_empty();
     !lacks_log && !logs(wal_dir).is_empty()
+}
+
+/// Returns whether the files of a server in `dir` were copied without their times. A server changes its files
+/// side by side, whereas a copy finishes each before it creates the next.
+fn has_lost_times(dir: &Path) -> bool {
+    let span = |entry: io::Result<DirEntry>| {
+        let entry = entry.ok()?;
+        FileName::parse(entry.file_name().to_str()?)?;
+        let metadata = entry.metadata().ok()?;
+        Some([metadata.created().ok()?, metadata.modified().ok()?])
+    };
+    let mut spans = Vec::from_iter(dir.read_dir().into_iter().flatten().filter_map(span));
+    spans.sort_unstable();
+    spans.len() > 1 && spans.as_flattened().is_sorted()
 }
 
 fn modified(path: PathBuf) -> Option<SystemTime> {

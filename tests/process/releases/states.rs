@@ -89,6 +89,27 @@ async fn a_restore_replaces_a_released_member_whatever_the_times_of_the_files() 
 }
 
 #[tokio::test]
+async fn a_restore_beside_an_upgraded_member_is_refused_in_a_copy_without_times() {
+    let mut site = unpack("taken-over");
+    "abc".chars().for_each(|name| site.start(name, "abc", ""));
+    let (dir, original) = (site.dir('a'), site.machine.path().join("original"));
+    poll::until("the end of the log is marked", READY_LIMIT, async || {
+        ensure(dir.join("log-end").exists(), String::new())
+    })
+    .await;
+    site.servers.clear();
+    fs::remove_dir_all(dir.join("member")).expect("it exists");
+    site.unpack_etcdutl();
+    fs::rename(&dir, &original).expect("it exists");
+    for (flag, next) in [("-r", "cannot tell whether"), ("-a", "takes the restored data over")] {
+        run(Command::new("cp").arg(flag).args([&original, &dir]));
+        let said = doctor(&site).await;
+        assert!(said.contains(next), "cp {flag}: {said}");
+        fs::remove_dir_all(&dir).expect("it exists");
+    }
+}
+
+#[tokio::test]
 async fn a_write_of_etcd_beside_a_released_import_is_noticed_by_its_content() {
     let mut site = unpack("beside-etcd");
     let database = site.dir('a').join("member/snap/db");
