@@ -41,3 +41,18 @@ fn unnamed_batches_of_two_followers_in_one_entry_get_their_own_results() {
     let count = writes.len();
     assert_eq!(BTreeSet::from_iter(writes.into_iter().map(revision)).len(), count);
 }
+
+#[test]
+fn a_follower_does_not_fill_the_log_of_slow_disks_with_empty_batches() {
+    let mut cluster = Cluster::planned(3, |plan| plan.append_bytes = 1).settle();
+    let (leader, follower) = (cluster.leader(), cluster.followers()[0]);
+    let last = |it: &Cluster| it.replica(leader).raft().outline().last.index.0;
+    cluster.write(follower, 0);
+    let before = last(&cluster);
+    for at in (0..3).filter(|at| *at != follower) {
+        cluster.world.hosts[at].hung_until_us = cluster.world.now_us + 4_500_000;
+    }
+    cluster.set(follower, 0);
+    cluster.run_for(6_000);
+    assert_eq!(last(&cluster) - before, 4, "the write, and three empty batches");
+}

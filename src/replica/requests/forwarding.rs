@@ -34,6 +34,8 @@ use crate::types::{BatchId, Format, Index, NodeId, Revision};
 pub(crate) const REFUSED_PAUSE_MS: u64 = 50;
 /// The most origins that a leader remembers: many processes of each member.
 const MAX_ORIGINS: usize = 256;
+/// The pause between two empty batches doubles at most this often.
+const MAX_DOUBLINGS: u32 = 5;
 
 /// The state of forwarding under one leader.
 #[derive(Debug, Default)]
@@ -42,6 +44,9 @@ pub(super) struct Forwarding {
     resume_at_ms: u64,
     /// The time at which proposals without an outcome may be lost.
     overdue_at_ms: u64,
+    /// The number of empty batches that the leader has queued since the last other one. Each doubles the
+    /// pause, so that they do not fill the queue of a slow disk.
+    doublings: u32,
     /// As the leader: the last proposal of each origin, the most recent first.
     last_received: VecDeque<BatchId>,
 }
@@ -110,7 +115,11 @@ impl<R> Requests<R> {
         cx: &mut Context<'_, R>,
         now_ms: u64,
     ) {
-        self.forwarding.overdue_at_ms = now_ms + 2 * cx.raft.timing().settle_ms();
+        if !commands.is_empty() {
+            self.forwarding.doublings = 0;
+        }
+        let pause_ms = (2 * cx.raft.timing().settle_ms()) << self.forwarding.doublings;
+        self.forwarding.overdue_at_ms = now_ms + pause_ms;
         let (term, BatchId { origin, number }) = (cx.leadership.term.0, id);
         cx.output.send(leader, PeerMessage::Propose(Proposal { term, origin, number, commands }));
     }
@@ -134,6 +143,8 @@ impl<R> Requests<R> {
         self.writes.received(from, id, now_ms);
         if self.writes.forwarded.contains_key(&(from, id)) {
             self.forwarding.resume_at_ms = 0;
+        } else {
+            self.forwarding.doublings = MAX_DOUBLINGS.min(self.forwarding.doublings + 1);
         }
     }
 
