@@ -1,6 +1,8 @@
 //! Defines the messages and the durable state with which servers agree on a new cluster.
 //! `replica/membership/founding.rs` explains their use.
 
+use std::cmp::Ordering;
+
 use bytes::Bytes;
 use prost::Message;
 
@@ -88,7 +90,7 @@ pub struct Standing {
     /// That cluster has a leader.
     #[prost(bool, tag = "7")]
     pub has_leader: bool,
-    /// All its seeds answer it.
+    /// All its seeds answer it. Those of a member also lack the data of its cluster.
     #[prost(bool, tag = "10")]
     pub sees_all: bool,
     /// Its `host:port` for clients.
@@ -190,10 +192,26 @@ impl Standing {
         bytes.starts_with(PREFIX)
     }
 
-    /// Returns the order of clusters that serve side by side. The greatest goes on.
+    /// Orders two clusters that serve side by side. The greater goes on.
     #[must_use]
-    pub fn rank(&self) -> (u32, bool, u64) {
-        (self.voters, self.has_writes, self.cluster)
+    pub fn compare(&self, other: &Standing) -> Ordering {
+        let rank =
+            |it: &Standing, rival| (it.is_forced(rival), it.voters, it.has_writes, it.cluster);
+        rank(self, other).cmp(&rank(other, self))
+    }
+
+    /// Returns whether its cluster was forced, and so has the data that emptied members lack. That counts only
+    /// if neither it nor its `rival` comes from a backup.
+    #[must_use]
+    pub fn is_forced(&self, rival: &Standing) -> bool {
+        self.origin | rival.origin == 0 && !self.replaces.is_empty()
+    }
+
+    /// Returns whether it has more of `cluster` than the id, or is about to.
+    #[must_use]
+    pub fn has_data_of(&self, cluster: u64) -> bool {
+        self.cluster == cluster && (!self.is_blank || self.has_leader)
+            || self.entry().is_some_and(|it| it.cluster == cluster)
     }
 
     /// Decodes the body of a push-pull. Returns `None` if it is anything else.

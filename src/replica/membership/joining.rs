@@ -210,17 +210,13 @@ impl Joining {
 }
 
 /// Returns whether a server without data may give `cluster` up: no seed has its data, and either all seeds
-/// answer, or another cluster serves in its place.
+/// answer and say the same of theirs, or another cluster serves in its place.
 pub(super) fn is_lost(ClusterId(cluster): ClusterId, discovery: &Discovery) -> bool {
-    let has_data = |it: &Standing| {
-        it.cluster == cluster && (!it.is_blank || it.has_leader)
-            || it.entry().is_some_and(|it| it.cluster == cluster)
-    };
     let is_successor = |it: &Standing| it.has_leader || it.is_restored() && it.sees_all;
-    let are_all_heard = discovery.has_seeds() && discovery.all_answer(|_| true);
+    let are_all_heard = discovery.all_answer(|it| it.cluster != cluster || it.sees_all);
     discovery.has_tried_all()
-        && !discovery.poll.answers().any(has_data)
-        && (are_all_heard || discovery.poll.answers().any(is_successor))
+        && !discovery.poll.answers().any(|it| it.has_data_of(cluster))
+        && (are_all_heard && discovery.has_seeds() || discovery.poll.answers().any(is_successor))
 }
 
 /// Returns the way into the cluster that begins with `entry`.

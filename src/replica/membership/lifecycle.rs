@@ -217,9 +217,11 @@ impl Membership {
     /// Returns the state of this member for others.
     pub(crate) fn standing(&self, raft: &Raft) -> Standing {
         let Configuration { voters, roster, .. } = raft.configuration();
+        let cluster = self.cluster().map_or(0, |it| it.0);
         Standing {
             origin: roster.origin,
-            cluster: self.cluster().map_or(0, |it| it.0),
+            cluster,
+            sees_all: self.discovery.all_answer(|it| !it.has_data_of(cluster)),
             has_leader: raft.leadership().1.is_some(),
             is_blank: is_blank(raft),
             replaces: roster.predecessors.iter().map(|it| it.cluster).collect(),
@@ -292,11 +294,12 @@ impl Membership {
                 let is_unbound = is_blank(raft) && raft.leadership().1.is_none();
                 let is_doubted = is_unbound && is_lost(*cluster, discovery);
                 *doubted_ms = is_doubted.then(|| doubted_ms.unwrap_or(now_ms));
-                if doubted_ms.is_none_or(|since_ms| now_ms < since_ms + CONFIRM_MS) {
+                let is_sure = |ms| now_ms >= ms + CONFIRM_MS && discovery.poll.is_newer_than(ms);
+                if !doubted_ms.is_some_and(is_sure) {
                     return Vec::new();
                 }
                 let serving = discovery.poll.answers().filter(|it| it.has_leader);
-                let next = serving.max_by_key(|it| it.rank()).map(|it| ClusterId(it.cluster));
+                let next = serving.max_by(|a, b| a.compare(b)).map(|it| ClusterId(it.cluster));
                 self.lifecycle = Lifecycle::Entering(self.standing(raft).into());
                 vec![Effect::End(Ending::Blank(next))]
             }

@@ -27,8 +27,8 @@ struct Peer {
     has_ended: bool,
     /// An answer has come since the last question.
     has_answered: bool,
-    /// An exchange has ended at any time.
-    was_tried: bool,
+    /// The time of the question before the last. No answer is older.
+    earlier_ms: Option<u64>,
     answer: Option<Standing>,
 }
 
@@ -48,8 +48,8 @@ impl Poll {
             };
             if peer.asked_ms.is_none_or(|at_ms| now_ms >= at_ms + pause_ms) {
                 let answer = peer.answer.take().filter(|_| peer.has_answered);
-                let was_tried = peer.asked_ms.is_some();
-                *peer = Peer { asked_ms: Some(now_ms), was_tried, answer, ..Peer::default() };
+                let earlier_ms = peer.asked_ms;
+                *peer = Peer { asked_ms: Some(now_ms), earlier_ms, answer, ..Peer::default() };
                 due.push((*addr).clone());
             }
         }
@@ -68,14 +68,13 @@ impl Poll {
         if peer.answer.as_ref() != Some(&answer) {
             self.busy_until_ms = now_ms + BUSY_MS;
         }
-        (peer.has_ended, peer.has_answered, peer.was_tried) = (true, true, true);
-        peer.answer = Some(answer);
+        (peer.has_ended, peer.has_answered, peer.answer) = (true, true, Some(answer));
     }
 
     /// Notes that an exchange with the server at `from` has failed.
     pub(super) fn failed(&mut self, from: &str) {
         if let Some(peer) = self.peers.get_mut(from) {
-            (peer.has_ended, peer.was_tried) = (true, true);
+            peer.has_ended = true;
         }
     }
 
@@ -96,7 +95,12 @@ impl Poll {
 
     /// Returns whether an exchange with the server at `addr` has ended.
     pub(super) fn has_tried(&self, addr: &str) -> bool {
-        self.peers.get(addr).is_some_and(|peer| peer.was_tried)
+        self.peers.get(addr).is_some_and(|peer| peer.has_ended || peer.earlier_ms.is_some())
+    }
+
+    /// Returns whether all answers belong to questions from after `since_ms`.
+    pub(super) fn is_newer_than(&self, since_ms: u64) -> bool {
+        self.peers.values().all(|peer| peer.answer.is_none() || peer.earlier_ms > Some(since_ms))
     }
 
     /// Returns the last answer at each address. A server may have several.

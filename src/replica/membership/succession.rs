@@ -135,17 +135,17 @@ pub(crate) fn predecessor_for(dial: &ForeignDial, roster: &Roster) -> Option<Pre
 /// seed, so `other` must name `own` too, or share a predecessor. A restore may be meant to replace the other, so it goes on.
 pub(crate) fn outranks(other: &Standing, own: &Standing, raft: &Raft) -> bool {
     if other.replaces.contains(&own.cluster) {
-        return raft.configuration().lists(&other.peer_addr);
+        // The forced member may have been removed as dead meanwhile.
+        return other.lists_asker || raft.configuration().lists(&other.peer_addr);
     }
     let is_restore = own.origin != 0 && (other.origin != own.origin || other.has_namesake);
     let is_rival = other.cluster != own.cluster && !own.replaces.contains(&other.cluster);
     let both_serve = own.has_leader && other.has_leader;
     let is_related = other.lists_asker || other.replaces.iter().any(|it| own.replaces.contains(it));
-    // A forced cluster has the data that emptied members lack. Its survivor may list only itself.
-    let is_forced = |it: &Standing| own.origin | other.origin == 0 && !it.replaces.is_empty();
-    let mut awaited = raft.configuration().roster.reservations().filter(|_| is_forced(other));
+    // The survivor of a forced cluster may list only itself.
+    let mut awaited = raft.configuration().roster.reservations().filter(|_| other.is_forced(own));
     let is_awaited = awaited.any(|it| it.name == other.name && it.is_at(&other.peer_addr));
-    let is_greater = (is_forced(other), other.rank()) > (is_forced(own), own.rank());
+    let is_greater = other.compare(own).is_gt();
     is_rival && both_serve && (is_related || is_awaited) && !is_restore && is_greater
 }
 
@@ -288,7 +288,7 @@ mod tests {
     #[test]
     fn a_member_stops_for_a_successor_and_for_a_larger_cluster_that_names_it() {
         type Change = fn(&mut Standing, &mut Standing);
-        let cases: [(Change, bool); 15] = [
+        let cases: [(Change, bool); 17] = [
             (|own, _| own.replaces = vec![6], false),
             (|_, other| (other.replaces, other.voters) = (vec![6], 1), true),
             (|own, other| (own.replaces, other.origin) = (vec![6], 1), true),
@@ -303,7 +303,9 @@ mod tests {
             (|own, _| own.origin = 1, false),
             (|own, other| (own.origin, other.origin) = (1, 1), true),
             (|_, other| (other.replaces, other.voters) = (vec![7], 1), true),
-            (|_, other| (other.replaces, other.peer_addr) = (vec![7], "drill:1".into()), false),
+            (|_, other| (other.replaces, other.peer_addr) = (vec![7], "removed:1".into()), true),
+            (|_, other| (other.replaces, other.lists_asker) = (vec![7], false), true),
+            (|_, other| *other = Standing { replaces: vec![7], ..Standing::default() }, false),
         ];
         for (number, (change, stops)) in cases.into_iter().enumerate() {
             let mut own = Standing { cluster: 7, voters: 2, has_leader: true, ..<_>::default() };

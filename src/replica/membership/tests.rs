@@ -314,9 +314,23 @@ fn a_blank_server_gives_its_cluster_up_only_if_no_seed_has_its_data() {
     };
     assert!(gives_up(&[member(2, 8)]) && gives_up(&[member(2, 8), blank.clone()]));
     assert!(gives_up(&[Standing { sees_all: true, ..restored(2, 9) }]));
-    assert!(gives_up(&[empty(2), blank.clone()]), "all seeds answer");
+    assert!(
+        gives_up(&[empty(2), Standing { sees_all: true, ..blank.clone() }]),
+        "all seeds answer"
+    );
+    assert!(!gives_up(&[empty(2), blank.clone()]), "a seed of that seed may have the data");
     assert!(!gives_up(&[restored(2, 9)]) && !gives_up(&[empty(2)]) && !gives_up(&[blank]));
     assert!(!gives_up(&[member(2, 8), member(3, 7)]));
     assert!(!gives_up(&[Standing { has_leader: false, ..member(2, 8) }]));
     assert!(!is_lost(ClusterId(7), &discovery(&[])));
+}
+
+#[test]
+fn an_answer_is_as_old_as_its_question() {
+    let (mut poll, to) = (discovery(&[2]).poll, addr(2));
+    for (asked_ms, is_newer) in [(0, false), (3_000, false), (6_000, true)] {
+        assert_eq!(poll.due(&[&to].into(), asked_ms).len(), 1);
+        poll.answered(&to, empty(2), asked_ms + 2_900);
+        assert_eq!(poll.is_newer_than(1_000), is_newer, "{asked_ms}");
+    }
 }
