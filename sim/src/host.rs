@@ -223,7 +223,10 @@ impl Host {
 
     /// Returns the log of its member, unless that has no data.
     pub(super) fn holding(&self) -> Option<Holding> {
-        self.disk.holding(self.disk.home().dir())
+        // A directory that was copied here may have another home than the last server.
+        [self.disk.home(), Home::Member, Home::Top]
+            .iter()
+            .find_map(|it| self.disk.holding(it.dir()))
     }
 
     pub(super) fn is_down(&self) -> bool {

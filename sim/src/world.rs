@@ -302,7 +302,14 @@ impl World {
 
     /// Delivers an input to a host.
     fn arrive(&mut self, host: usize, life: Option<u32>, input: Input) {
-        if life.is_some_and(|life| life != self.hosts[host].life) {
+        // A rehearsal has another port than the one to which earlier packets were sent.
+        let is_packet = matches!(
+            input,
+            Input::Replica(mokv::replica::Input::Packet(..)) | Input::PushPull { .. }
+        );
+        if life.is_none() && is_packet && self.hosts[host].is_rehearsal {
+            return self.refuse(host, input);
+        } else if life.is_some_and(|life| life != self.hosts[host].life) {
             return;
         }
         if let Input::Written(..) = input

@@ -4,7 +4,7 @@
 //! Gossip is only a hint. A policy that removed every member that gossip declares dead would shrink
 //! the quorum until a partition or a rolling restart loses it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mokv::types::{Configuration, Index, NodeId};
 
@@ -14,6 +14,8 @@ pub(super) struct Floor {
     /// The voters of the last committed configuration, including outgoing ones, and its index.
     voters: BTreeSet<NodeId>,
     index: Index,
+    /// The id of each server's seat. A tool may remove a reservation that a server has just taken.
+    seats: BTreeMap<NodeId, NodeId>,
     /// Dead voters may be removed while at least this many remain; `None`: never.
     spares: Option<usize>,
 }
@@ -42,7 +44,10 @@ impl Floor {
         let voters = &configuration.voters | &configuration.outgoing;
         let before = std::mem::replace(&mut self.voters, voters);
         let is_spared = self.spares.is_some_and(|floor| configuration.voters.len() >= floor);
-        let lost = before.iter().find(|id| !configuration.is_voter(**id) && !may_go.contains(id));
+        self.seats
+            .extend(configuration.roster.seats.iter().map(|it| (NodeId(it.node), NodeId(it.id))));
+        let may_go = |id| self.seats.get(id).into_iter().chain([id]).any(|it| may_go.contains(it));
+        let lost = before.iter().find(|id| !configuration.is_voter(**id) && !may_go(*id));
         match lost {
             Some(id) if !is_spared => {
                 Err(format!("{id} lost its vote at {index} without asking to leave"))

@@ -294,7 +294,7 @@ impl World {
             let from = self.hosts[host].addr().to_string();
             let input = Input::Replica(replica::Input::Packet(from, delivery.bytes));
             let after_us = delivery.after_us + self.network.distance_us((host, to));
-            self.plan_event(after_us, Event::Arrive { host: to, life: None, input });
+            self.plan_event(after_us, Event::Arrive { host: to, life: self.addressee(to), input });
         }
     }
 
@@ -319,7 +319,10 @@ impl World {
                 // The connection and the handshake take two round trips.
                 let after_us = self.network.delay_us() + 5 * self.network.distance_us((host, to));
                 let input = Input::PushPull { from, origin, bytes };
-                self.plan_event(after_us, Event::Arrive { host: to, life: None, input });
+                self.plan_event(
+                    after_us,
+                    Event::Arrive { host: to, life: self.addressee(to), input },
+                );
             }
             None => {
                 let input = Input::Replica(replica::Input::PushPullReply(addr, None));
@@ -371,6 +374,11 @@ impl World {
         let life = Some(self.hosts[host].life);
         let after_us = self.network.delay_us();
         self.plan_event(after_us, Event::Arrive { host, life, input });
+    }
+
+    /// Returns the process that alone gets what is sent to a machine now. Any other shares its port with the next.
+    fn addressee(&self, at: usize) -> Option<u32> {
+        Some(self.hosts[at].life).filter(|_| self.hosts[at].is_rehearsal)
     }
 
     fn host_named(&self, target: &str) -> Option<usize> {

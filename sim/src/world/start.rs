@@ -65,6 +65,7 @@ impl World {
             Some(Ok(Some(launch))) => {
                 // The replica gets no replies to the requests of the start.
                 self.hosts[at].life += u32::from(asking.has_asked);
+                self.hosts[at].is_turn_planned &= !asking.has_asked;
                 self.launch(at, launch);
             }
             Some(Err(refusal)) => self.is_refused(at, refusal),

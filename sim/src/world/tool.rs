@@ -25,6 +25,8 @@ impl World {
         {
             if kind == ChangeKind::Promote {
                 self.watch.may_promote(id);
+            } else if kind == ChangeKind::Remove {
+                self.watch.may_go(NodeId(id));
             }
             let change =
                 MemberChange { kind: kind.into(), id, peer_urls, ..MemberChange::default() };
