@@ -59,7 +59,7 @@ terminationGracePeriodSeconds: 600
 minVoters: 3
 # After how many milliseconds a dead member is removed from the cluster; 0 is never.
 deadServerTimeoutMs: 600000
-# For how long all members run a new release before the way back to the previous one closes:
+# For how long all members run a new release before the upgrade is finalized:
 # a time such as 72h, 0 or never. Empty is a day.
 finishUpgradeAfter: ""
 # Whether a pod reads its StatefulSet before it stops: to leave the cluster after a scale-down, and else
@@ -152,7 +152,7 @@ backup:
   volume: {}
 
 archive:
-  # Whether to keep a continuous archive, from which any moment can be restored.
+  # Whether to keep a continuous archive for point-in-time recovery.
   enabled: false
   # The bucket, as s3://BUCKET/PATH. Set either this or volume.
   url: ""
@@ -162,9 +162,9 @@ archive:
   existingSecret: ""
   # An existing service account with a role for the bucket, in place of keys.
   serviceAccountName: ""
-  # How long each moment can be restored. If empty, as the archive stores it; a new archive has 7d.
+  # How far back a restore can go. If empty, as the archive stores it; a new archive has 7d.
   retention: ""
-  # The number of archivers. A second one avoids a hole while the first is down.
+  # The number of archivers. A second one avoids a gap while the first is down.
   replicas: 1
   # Requests and limits of an archiver.
   resources:

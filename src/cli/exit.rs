@@ -36,7 +36,7 @@ Exit codes:
   4  unavailable, or the outcome of a write is unknown; stderr says which
   5  the cluster needs a user, or the name or the password is wrong
   6  the user lacks the permission
- 74  a server's disk failed, its files are gone, or it found damage while it ran and cannot heal
+ 74  a server's disk failed, its files are gone, or it became corrupt while running and cannot rebuild
  75  the lock of `mokv lock` or `mokv elect` is or may be lost
  78  another server runs with a copy of this one's data directory
 126  `mokv lock` or `mokv elect` cannot start its command

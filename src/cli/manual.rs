@@ -159,7 +159,7 @@ fn table<'a>(args: impl Iterator<Item = &'a Arg>) -> String {
         {
             help += &format!(" [default: {}]", default.display());
         }
-        format!("| {short}`{arg}` | {} |\n", cell(&help))
+        format!("| {short}`{}` | {} |\n", cell(&arg.to_string()), cell(&help))
     };
     let rows: String = args.map(row).collect();
     if rows.is_empty() { rows } else { format!("\n| argument | meaning |\n|---|---|\n{rows}") }

@@ -47,13 +47,13 @@ const MIN_RETENTION: Duration = Duration::from_secs(2);
 pub(crate) struct RunArgs {
     /// s3://BUCKET/PATH or a directory
     url: PathBuf,
-    /// Keep each moment restorable for this time [default: as stored in the archive; 7d in a new one]
+    /// Keep point-in-time recovery possible for this long [default: as stored in the archive; 7d in a new one]
     #[arg(long, value_name = "TIME", value_parser = optional_retention)]
     retention: Option<Retention>,
     /// Serve Prometheus metrics at this address
     #[arg(long, value_name = "IP:PORT")]
     metrics_addr: Option<SocketAddr>,
-    /// Keep up to this much in TMPDIR while the bucket is down; after that, a hole may arise
+    /// Keep up to this much in TMPDIR while the bucket is down; after that, a gap may arise
     #[arg(long, value_name = "SIZE", default_value = "2Gi", value_parser = values::size)]
     max_spool_bytes: usize,
     #[command(flatten)]

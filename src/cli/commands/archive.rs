@@ -41,7 +41,7 @@ Output, a line a change:
 A time is that of the arrival at the archiver. It is late, and marked with <, if none was watching.";
 
 const PRUNE_HELP: &str = "\
-The retention counts back from the last time in the archive, so the newest moment always stays. An archiver \
+The retention counts back from the last time in the archive, so the latest state always stays. An archiver \
 prunes by itself, and may run meanwhile.";
 
 /// The commands for archives.
@@ -50,9 +50,9 @@ pub(crate) enum ArchiveCommand {
     /// Keep a directory or an S3 bucket within seconds of a cluster
     #[command(after_help = RUN_HELP)]
     Run(Box<RunArgs>),
-    /// Print the revisions and times that can be restored, and the holes
+    /// Print the revisions and times that can be restored, and the gaps
     Status(StatusArgs),
-    /// Read every object, and report those that are damaged or missing
+    /// Read every object, and report those that are corrupt or missing
     Verify {
         /// s3://BUCKET/PATH or a directory
         url: PathBuf,
@@ -70,7 +70,7 @@ pub(crate) enum ArchiveCommand {
 pub(crate) struct StatusArgs {
     /// s3://BUCKET/PATH or a directory
     url: PathBuf,
-    /// Exit with 1 if the newest moment that can be restored is older than this; give at least 1m
+    /// Exit with 1 if the latest restorable time is older than this; give at least 1m
     #[arg(long, value_name = "TIME", value_parser = age)]
     max_age: Option<Duration>,
     /// Read only this timeline
@@ -112,10 +112,10 @@ pub(crate) struct LogArgs {
     #[arg(long)]
     prefix: bool,
     /// Begin at this revision or time: 1234, '20m ago', '2026-12-27 14:05'
-    #[arg(long, value_name = "MOMENT", value_parser = moment::parse)]
+    #[arg(long, value_name = "TIME|REVISION", value_parser = moment::parse)]
     since: Option<Moment>,
     /// End at this revision or time
-    #[arg(long, value_name = "MOMENT", value_parser = moment::parse)]
+    #[arg(long, value_name = "TIME|REVISION", value_parser = moment::parse)]
     until: Option<Moment>,
     /// Read this timeline [default: the one that had begun at --until, or the newest]
     #[arg(long, value_name = "N")]

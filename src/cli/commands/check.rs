@@ -13,13 +13,13 @@ use crate::cli::exit::CliError;
 use crate::cli::output::{Format, Printer};
 
 const CHECK_HELP: &str = "\
-A value of its own is written to the key through each endpoint, and read back through all of them. \
-The key is removed at the end. A key with a value that this command did not write is refused. \
+Writes the key through each endpoint, reads it through all, and finally removes it. \
+Refuses a key with a value that it did not write. \
 Without --cert, --key KEY also names the key.
 
 Output:
   table  ENDPOINT, WRITTEN IN, READ IN; a line an endpoint (the default)
-  plain  the same without a header, with tabs between the fields
+  plain  the same, tab-separated, without a header
   json   a list of {\"endpoint\", \"written_in_ms\", \"read_in_ms\"}
 
 Exits with 4 when an endpoint does not serve, and with 1 when one reads anything but what was \

@@ -11,9 +11,8 @@ use crate::cli::exit::CliError;
 use crate::cli::output::{Format, Printer, escape, json_value};
 
 const HELP: &str = "\
-Keys that have the separator after the prefix form a folder. If one folder has all keys, its contents are \
-shown. MEMORY is what the keys and their present values need on each member, and SIZE is their length. \
-The history is the memory of the old versions of all keys, which a compaction frees.
+Groups keys by prefix, up to the next separator; a sole group is expanded. MEMORY is what live keys and \
+values need on each member, and SIZE their length. The history is the memory that a compaction frees.
 
 Output:
   table  MEMORY, SIZE, KEYS, NAME; then the other entries, the total and the history (the default)
@@ -24,10 +23,10 @@ Output:
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct DuArgs {
-    /// Only keys that begin with this
+    /// Only keys with this prefix
     #[arg(default_value = "", hide_default_value = true)]
     prefix: String,
-    /// The text that ends the name of a folder
+    /// The text that ends a key prefix
     #[arg(long, value_name = "TEXT", default_value = "/", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     separator: String,
     /// Show this many entries; 0 is all

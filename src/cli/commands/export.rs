@@ -27,12 +27,12 @@ pub(super) const BATCH_KEYS: usize = 127;
 pub(super) const BATCH_BYTES: usize = 192 << 10;
 
 const EXPORT_HELP: &str = "\
-All keys are written as they were at one moment, a line each, whatever --output says:
+All keys are written as of one revision, a line each, whatever --output says:
 
   {\"key\":\"greeting\",\"value\":\"hello\",\"encoding\":\"utf8\",\"revision\":2}
 
 A value that is not UTF-8 has the encoding base64, and such a key has \"key_encoding\":\"base64\". \
-The export fails if that moment is compacted before its end; FILE is replaced only by a complete one. \
+The export fails if that revision is compacted before its end; FILE is replaced only by a complete one. \
 `mokv snapshot save` also keeps history and revisions.";
 
 /// Writes keys and values as JSON Lines.
@@ -42,7 +42,7 @@ pub(crate) struct ExportArgs {
     /// The file to write, or - for stdout
     #[arg(default_value = "-")]
     file: PathBuf,
-    /// Only keys that begin with this
+    /// Only keys with this prefix
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     prefix: String,
     /// Write the keys as they were at this revision, unless it was compacted

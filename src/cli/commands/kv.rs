@@ -53,8 +53,7 @@ Output:
   table  KEY, REVISION
   json   {\"key\", \"revision\"}
 
-Exits with 4 when there is no quorum and nothing was written, and when it is unknown whether the \
-value was written; stderr says which.";
+Exits with 4 without a quorum, or if the outcome is unknown; stderr says which.";
 
 /// Sets the value of a key.
 #[derive(Debug, clap::Args)]
@@ -71,7 +70,7 @@ pub(crate) struct SetArgs {
     /// Remove the key after this time, at least 2 seconds, unless it is set again: 60, 90s, 1h
     #[arg(long, value_name = "TIME", value_parser = values::ttl)]
     ttl: Option<Duration>,
-    /// Remove the key when this lease ends
+    /// Remove the key when this lease expires or is revoked
     #[arg(long, value_name = "ID", value_parser = values::lease_id, conflicts_with = "ttl")]
     lease: Option<i64>,
     #[command(flatten)]
@@ -79,7 +78,7 @@ pub(crate) struct SetArgs {
 }
 
 const DELETE_HELP: &str = "\
-Removing a key that has no value succeeds. All keys, at most 128, are removed at one moment. \
+Removing a key that has no value succeeds. All keys, at most 128, are removed atomically. \
 With --prefix, stderr has the number of removed keys. An empty prefix removes all keys.
 
 Output, for each key:

@@ -40,7 +40,7 @@ pub(crate) enum LeaseCommand {
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// End a lease, and remove its keys
+    /// Revoke a lease, and remove its keys
     #[command(after_help = "Exits with 3 when there is no such lease.")]
     Revoke(Target),
     /// Renew a lease until Ctrl-C
@@ -69,7 +69,7 @@ pub(crate) enum LeaseCommand {
 // An existing lease.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Target {
-    /// The id of the lease, in hexadecimal
+    /// The hexadecimal lease id
     #[arg(value_parser = values::lease_id)]
     id: i64,
     #[command(flatten)]

@@ -12,7 +12,7 @@ use crate::cli::output::{
 const MAX_TABLE_ROWS: usize = 10_000;
 
 const LIST_HELP: &str = "\
-All keys are shown as they were at one moment, in their order. Keys that are not UTF-8 are left \
+All keys are shown in order, as of one revision. Keys that are not UTF-8 are left \
 out; `mokv export` has them.
 
 Output:
@@ -24,7 +24,7 @@ Output:
 #[derive(Debug, clap::Args)]
 #[command(after_help = LIST_HELP)]
 pub(crate) struct ListArgs {
-    /// Only keys that begin with this
+    /// Only keys with this prefix
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     prefix: String,
     /// Leave the values out

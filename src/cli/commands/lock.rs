@@ -80,7 +80,7 @@ struct Holder {
     /// The program to run meanwhile and its arguments, after two dashes
     #[arg(last = true)]
     command: Vec<OsString>,
-    /// The time for which others wait if this process dies
+    /// How long others wait if this process dies
     #[arg(long, value_name = "TIME", default_value = "10s", value_parser = values::ttl)]
     ttl: Duration,
     #[command(flatten)]

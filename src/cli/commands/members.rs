@@ -13,7 +13,7 @@ use crate::cli::output::{self, Format, Printer, escape};
 const SERVERS_HELP: &str = "\
 Output:
   table  NAME, ADDRESS, ROLE, NODE ID; the role is leader, voter or learner (the default)
-  plain  the same without a header, with tabs between the fields
+  plain  the same, tab-separated, without a header
   json   a list of {\"name\", \"rpc_addr\", \"role\", \"node_id\"}";
 
 /// Prints the members of the cluster.
@@ -26,7 +26,7 @@ pub(crate) struct ServersArgs {
 
 const LEAVE_HELP: &str = "\
 The member is the one at --endpoints, which must be one address. It stops when its removal is \
-committed, and sets its data aside. If that takes longer than --timeout, it stays a member. \
+committed, and quarantines its data. If that takes longer than --timeout, it stays a member. \
 To stop it for a while, send it SIGTERM instead: a restart needs no leave.";
 
 /// Removes one member from its cluster for good.
@@ -49,7 +49,7 @@ pub(crate) struct LeaveArgs {
 
 const REMOVE_HELP: &str = "\
 For a member that will not come back. It must be dead, and a majority of the other voters healthy. If its \
-server starts again, it sets its data aside and stops, and joins as a new member at the next start. \
+server starts again, it quarantines its data and stops, and joins as a new member at the next start. \
 `mokv leave` removes a member that runs.";
 
 /// Removes a dead member from its cluster for good.

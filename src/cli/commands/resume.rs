@@ -9,11 +9,10 @@ use crate::cli::output::Printer;
 use crate::server::data_dir;
 
 const HELP: &str = "\
-A member stops when it finds that --force-new-cluster has replaced its cluster, and then refuses to start. \
-If the force was a mistake, stop all members of the forced cluster, run this command for each member that has \
-stopped, and start those. A member that reaches the forced cluster stops again.
+A member is fenced once --force-new-cluster has replaced its cluster. If that was a mistake, stop the \
+forced cluster, then resume and start each fenced member. One that reaches the forced cluster is fenced again.
 
-The command changes no keys. It also succeeds if the member was not stopped.";
+Changes no keys, and also succeeds if the member is not fenced.";
 
 /// The arguments of `mokv resume`.
 #[derive(Debug, clap::Args)]

@@ -35,7 +35,7 @@ pub(crate) enum SnapshotCommand {
         #[command(flatten)]
         client: Box<ClientArgs>,
     },
-    /// Restore a backup, or a moment of an archive, in an empty data directory, for a member of a new cluster
+    /// Restore a backup, or an archive's point in time, into an empty data directory for a new cluster
     Restore {
         #[command(flatten)]
         input: Input,
@@ -47,7 +47,7 @@ pub(crate) enum SnapshotCommand {
         /// Drop the history, so that watchers read the keys again; goes with --bump-revision
         #[arg(long)]
         mark_compacted: bool,
-        /// Leave out the keys of etcd that are too large for mokv, instead of failing
+        /// Omit etcd's oversized keys instead of failing
         #[arg(long)]
         skip_oversized_keys: bool,
         #[command(flatten)]
@@ -74,7 +74,7 @@ pub(crate) enum SnapshotCommand {
         /// The format of the new file [default: the other one than that of the source]
         #[arg(long, value_name = "FORMAT", value_enum)]
         to: Option<To>,
-        /// Leave out the keys of etcd that are too large for mokv, instead of failing
+        /// Omit etcd's oversized keys instead of failing
         #[arg(long)]
         skip_oversized_keys: bool,
     },
@@ -83,10 +83,10 @@ pub(crate) enum SnapshotCommand {
 // A file to verify or restore.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Input {
-    /// A backup or a snapshot of etcd 3.4 to 3.7, which may be gzipped; - for standard input; or an
+    /// A backup or etcd 3.4 to 3.7 snapshot, optionally gzipped; - for stdin; or an
     /// archive: s3://BUCKET/PATH or a directory
     pub(super) file: PathBuf,
-    /// Accept a file of etcd without a valid SHA-256, such as member/snap/db of a stopped member
+    /// Accept an etcd file without a valid SHA-256, such as a stopped member's snap/db
     #[arg(long)]
     pub(super) skip_hash_check: bool,
 }
@@ -95,7 +95,7 @@ pub(crate) struct Input {
 #[derive(Debug, clap::Args)]
 pub(crate) struct At {
     /// The revision or time in an archive: 1234, '20m ago', '2026-12-27 14:05' [default: the latest]
-    #[arg(long = "at", value_name = "MOMENT", value_parser = moment::parse)]
+    #[arg(long = "at", value_name = "TIME|REVISION", value_parser = moment::parse)]
     moment: Option<Moment>,
     /// The timeline of the archive [default: the newest, or that of the time]
     #[arg(long, value_name = "N")]
@@ -114,8 +114,8 @@ pub(crate) struct Source {
     /// Read this data directory of a stopped server, instead of asking a member
     #[arg(long, value_name = "DIR", value_parser = crate::cli::input::values::data_dir())]
     data_dir: Option<PathBuf>,
-    /// Save what is intact in a damaged data directory, and report what is missing: the last state
-    /// before the damage (consistent, the default), or also the data behind it (all)
+    /// Save what is intact in a corrupt data directory, and report what is missing: the last state
+    /// before the corruption (consistent, the default), or also the data behind it (all)
     #[arg(long, value_name = "EXTENT", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "consistent", requires = "data_dir", conflicts_with = "keep")]
     salvage: Option<Extent>,

@@ -32,11 +32,10 @@ Output:
          the next two unless it is slow, the next two if it does not know them, and the last
          unless another member's clock is a second or more ahead of its own, or behind (negative)
 
-WAY BACK is open while release 0.3.0 can run on a member's data directory; `mokv upgrade finish` closes it.
-Release 0.4.0 can run on it in either case.
+WAY BACK is open while a member can be downgraded to 0.3.0; `mokv upgrade finish` closes it.
+A rollback to 0.4.0 is always possible.
 
-A slow disk or link is also named on stderr, and so are clock skew and a restored member that waits for the others. \
-None changes the exit code.
+Slow disks or links, clock skew and waiting restored members are only warnings on stderr.
 
 Exits with 4 when no member answers. Exits with 1, and names the cause, when a member does not answer, \
 belongs to another cluster or to none, has no leader or another one, does not serve, has the alarm \

@@ -30,10 +30,9 @@ const HELP: &str = "\
 In a terminal, the tables follow the cluster until Ctrl-C. Otherwise the command counts for five seconds \
 and prints them once. Members count only while somebody looks. With access control, it needs the role root.
 
-Rates are for each second, averaged over about five seconds. TIME is the summed duration of the calls. A \
-client is an IP address with a user and a user agent; its row shows the call that causes most of its load. \
-The row of a prefix or a key shows its main client. BEHIND is the number of revisions since a watch's first \
-unsent event.
+Rates are per second, over about five seconds. TIME sums the calls' durations. A client is an IP address, user and \
+user agent, shown with its heaviest call; a prefix or key is shown with its main client. BEHIND counts the \
+revisions since a watch's first unsent event.
 
 Output:
   table  clients, prefixes, keys and watches (the default)

@@ -9,14 +9,14 @@ use crate::cli::output;
 const FINISH_HELP: &str = "\
 Raises the store to the latest format of the members' release. The previous release then refuses their \
 data directories. Every member must run the new release, and answer. Without this command, the leader \
-finishes the upgrade after the members' --finish-upgrade-after.
+finalizes the upgrade after the members' --finish-upgrade-after.
 
-Prints OK, also if no upgrade is unfinished. `mokv status` shows whether the way back is open.";
+Prints OK, also if no upgrade is pending. `mokv status` shows whether a rollback is possible.";
 
 /// The commands for upgrades.
 #[derive(Debug, Subcommand)]
 pub(crate) enum UpgradeCommand {
-    /// Turn on the new release's format, and close the way back to the previous release for good
+    /// Finalize the upgrade; this rules out a rollback to the previous format
     #[command(after_help = FINISH_HELP)]
     Finish {
         #[command(flatten)]

@@ -12,7 +12,7 @@ use crate::cli::output::{Printer, escape, json_value};
 
 const HELP: &str = "\
 Prints each change once and in order, also when members fail. Once it runs, it waits through any \
-outage. Exits with 1 if the next changes were compacted, or the cluster has gone back to an earlier state.
+outage. Exits with 1 if the next changes were compacted, or the cluster was rolled back.
 
 Output, a line a change:
   plain  REVISION, PUT or DELETE, KEY, VALUE and with --prev-kv the old value, between tabs (the default)

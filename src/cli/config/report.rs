@@ -16,7 +16,7 @@ Takes the same flags, variables and file as a server, and starts nothing.
 
 Output:
   table  SETTING, VALUE, SOURCE; the source is the flag, the variable, the file, or default (the default)
-  plain  the same without a header, with tabs between the fields
+  plain  the same, tab-separated, without a header
   json   a list of {\"name\", \"value\", \"source\"}";
 
 /// Prints the effective settings.

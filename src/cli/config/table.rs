@@ -84,18 +84,17 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
         "Remove a member that is dead for this long; 0 is never";
     "min-voters" => server.min_voters: COUNT, "Remove no voter if fewer would remain, unless forced";
     "heal-timeout" => server.heal_timeout_ms: TIME_WITH_UNIT,
-        "With damaged data, wait this long for a leader that allows a copy from the others; 0 turns \
-         healing off";
+        "After corruption, wait this long for a leader to allow a rebuild from peers; 0 never rebuilds";
     "corrupt-check-time" => server.corrupt_check_ms: TIME_WITH_UNIT,
         "Verify the files and compare the members' hashes at this interval; 0 is never";
     "finish-upgrade-after" => server.finish_upgrade_after_ms: TIME_OR_NEVER,
-        "Close the way back to the previous release once all members have run this one for so long; 0 is \
+        "Finalize an upgrade, which rules out a rollback, once all members have run it this long; 0 is \
          at once, and never leaves it to `mokv upgrade finish`";
     "max-memory-bytes" => server.max_memory_bytes: SIZE,
-        "Refuse new values once the process needs this much memory, such as 2Gi; 0 is \
+        "Refuse puts once the process needs this much memory, such as 2Gi; 0 is \
          75% of the memory of the container or the machine";
     "quota-bytes" => server.quota_bytes: SIZE,
-        "Refuse new values while the present keys and values exceed this size; 0 is no limit";
+        "Refuse puts while live keys and values exceed this size; 0 is no limit";
     "history-bytes" => server.history_bytes: OPTIONAL_SIZE,
         "Compact the store once overwritten values need this much memory",
         default "ten minutes of history, up to a quarter of the memory limit";
@@ -106,7 +105,7 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
     "auth-token" => server.jwt: TOKEN,
         "simple, or jwt,sign-method=RS256,priv-key=FILE with the further options pub-key=FILE and ttl=5m";
     "auth-token-ttl" => server.auth_token_ttl_s: SECONDS,
-        "End a token that was not used for this long; a plain number is seconds";
+        "Expire a token that is unused for this long; a plain number is seconds";
     "bcrypt-cost" => server.bcrypt_cost: COST, "The bcrypt cost of new passwords, from 4 to 31";
     "host-whitelist" => server.host_whitelist: list("HOST"),
         "Let browsers also use these names for the client port without TLS; * allows all",
@@ -134,7 +133,7 @@ pub(in crate::cli) const SETTINGS: &[Setting] = settings! {
     "heartbeat-interval" => server.heartbeat_interval_ms: RAFT_TIME,
         "Interval of the leader's heartbeats; a plain number is milliseconds";
     "election-timeout" => server.election_timeout_ms: RAFT_TIME,
-        "Least silence of the leader before an election; it is raised to three heartbeats, and grows \
+        "Least time without heartbeats before an election; it is raised to three heartbeats, and grows \
          by itself on a slow network";
     "tls-cert-file" => ports.cert_file: path("FILE"),
         "Use TLS, with this certificate in PEM. This file and the next three are read again when \

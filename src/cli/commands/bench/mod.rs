@@ -30,7 +30,7 @@ counts from its planned time.
 
 Output:
   table  CALLS, ERRORS, CALLS/S, P50, P90, P99, P99.9, MAX (the default)
-  plain  the same without a header, with tabs between the fields
+  plain  the same, tab-separated, without a header
   json   {\"workload\", \"calls\", \"errors\", \"seconds\", \"calls_per_second\", \"p50_ms\", \"p90_ms\", \
 \"p99_ms\", \"p999_ms\", \"max_ms\", \"stopped_by\"}
 

@@ -31,9 +31,8 @@ const READY_PATIENCE: Duration = Duration::from_secs(60);
 const EVENT_QUEUE: usize = 64;
 
 const HELP: &str = "\
-Node 1 has the default ports, so that `mokv get` and the other commands find it without --endpoints. \
-Clients of node N are served on the base port + 10 * (N - 1), gossip and peers on the port after it, \
-metrics on the metrics base port + 10 * (N - 1).
+Node N serves clients and metrics at their base ports + 10 * (N - 1), and peers one above its client port. \
+By default, commands find node 1 without --endpoints.
 
 Ctrl-C stops the cluster and keeps its data; delete the data directory to begin anew. \
 A second Ctrl-C kills it.";

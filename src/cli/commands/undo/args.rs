@@ -19,7 +19,7 @@ Name the mistake in one of these ways:
   mokv undo --prefix app/ --from monday.mokv     the keys of the backup that are missing now
 
 Prints the changes, and asks before it writes. Skips and lists the keys that were written after the \
-mistake, and those whose lease has ended. An undo is not atomic; after a failure, repeat it.
+mistake, and those whose lease is gone. An undo is not atomic; after a failure, repeat it.
 
 Output, a line a key:
   plain  create, update, delete or skip, KEY, and the start of the value or the reason (the default)
@@ -34,7 +34,7 @@ With --list, a line a revision: REVISION, PUTS, DELETES and the first KEY.";
 #[command(group = ArgGroup::new("mistake").args(["revision", "to", "from", "list"]).required(true).multiple(true))]
 #[command(group = ArgGroup::new("scope").args(["revision", "prefix", "list"]).required(true).multiple(true))]
 pub(crate) struct UndoArgs {
-    /// Only keys that begin with this; '' is all keys
+    /// Only keys with this prefix; '' is all keys
     #[arg(long, value_name = "TEXT")]
     prefix: Option<String>,
     /// Revert this one revision
@@ -84,7 +84,7 @@ struct Exceptions {
     /// Also put back the keys that were written after the mistake
     #[arg(long)]
     overwrite: bool,
-    /// Also put back the keys whose lease has ended; they then never expire
+    /// Also put back the keys whose lease is expired or revoked; they then never expire
     #[arg(long)]
     drop_ended_leases: bool,
 }
