@@ -45,6 +45,8 @@ pub struct Head {
     /// The transport cannot [share](super::Encode::put_sharing) values with the store, and sends each
     /// message of a stream whole.
     pub copies_values: bool,
+    /// The call is one of a pipeline, which refuses large responses.
+    pub is_pipelined: bool,
     /// The latest store format of mökv's backups that the client reads. Without one, it gets etcd's format.
     pub backup_format: Option<Format>,
     /// The client, as records name it.
@@ -136,8 +138,10 @@ impl Call {
             has_read_index: false,
             drops_cancel_reasons: request.method() == Method::Watch && head.is_from("grpc-go/"),
             copies_values: head.copies_values,
+            is_pipelined: head.is_pipelined,
             backup_format: head.backup_format,
             applied: None,
+            executed_at: None,
             is_in_doubt: false,
             is_cancelled: false,
             job: None,

@@ -171,10 +171,13 @@ pub(super) struct Progress {
     pub(super) give_up_ms: u64,
     pub(super) has_read_index: bool,
     pub(super) copies_values: bool,
+    pub(super) is_pipelined: bool,
     /// The caller is etcd's Go client, which closes an established watch without the server's reason.
     pub(super) drops_cancel_reasons: bool,
     pub(super) backup_format: Option<Format>,
     pub(super) applied: Option<Applied>,
+    /// The revision after the call's write, if its response takes further turns.
+    pub(super) executed_at: Option<Revision>,
     /// The call's last command is in flight, or its outcome is unknown.
     pub(super) is_in_doubt: bool,
     /// The transport has reported that the client did not get the last response.
@@ -263,6 +266,14 @@ impl Shared {
 }
 
 impl Progress {
+    /// Returns the error of a stream that ends for `cause`. An executed write must not be reported as refused.
+    pub(super) fn failure(&self, cause: Error) -> Error {
+        match self.executed_at {
+            Some(at) if cause != Error::Unsent => Error::PrevKvsUnsent(at.0, cause.reason()),
+            _ => cause,
+        }
+    }
+
     pub(super) fn permit(&mut self, resource: Resource, shared: &Shared) -> &mut Permit {
         let empty = || Box::new(shared.budgets.each_ref().map(|budget| budget.permit(self.client)));
         &mut self.permits.get_or_insert_with(empty)[resource as usize]

@@ -570,6 +570,7 @@ impl Service {
                 return self.wait(id, Wait::Turn, None, now_ms);
             }
             stream.close(cx);
+            result = result.map_err(|cause| cx.progress.failure(cause));
         }
         self.record_end(id, &result, now_ms);
         self.calls.remove(id);

@@ -146,6 +146,11 @@ pub enum Error {
          for less"
     )]
     Unsent,
+    #[error(
+        "the request was executed at revision {0}, but the deleted keys cannot be returned ({1}); \
+         read them at the revision before it"
+    )]
+    PrevKvsUnsent(u64, &'static str),
     #[error("this server has no method {0}")]
     UnknownMethod(String),
     #[error("the grpc-encoding {0:?} is not supported; use gzip or identity")]
@@ -275,6 +280,7 @@ impl Error {
             Error::DeadlineExceeded(it)    => (DeadlineExceeded,   *it,     None,  Some("context deadline exceeded")),
             Error::Unread                  => (DeadlineExceeded,   NotDone, None,  None),
             Error::Unsent                  => (ResourceExhausted,  Unknown, None,  None),
+            Error::PrevKvsUnsent(..)       => (ResourceExhausted,  Unknown, None,  None),
             Error::UnknownMethod(_)        => (Unimplemented,      NotDone, None,  None),
             Error::UnsupportedEncoding(_)  => (Unimplemented,      NotDone, None,  None),
             Error::MessageTooLarge(..)     => (ResourceExhausted,  NotDone, None,  Some("grpc: received message larger than max")),

@@ -3,20 +3,17 @@
 //! Every write of this API is a transaction. Plain puts and deletes are logged as those of `api.KV`,
 //! which are smaller.
 
-use prost::Message;
-
-use super::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
+use super::assembly::max_memory_bytes;
+use super::context::{Context, Halt, Handled, Reply, Resource};
 use super::error::Error;
+use super::large_txn::{LargeDelete, LargeQuery};
+use super::response::Parted;
+use super::txn_admission::{check, command, estimate};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{self as pb, RequestOp, TxnRequest, TxnResponse};
-use crate::store::{
-    Effect, Estimate, MAX_TXN_VISITS, Query, StoreError, TxnLimits, check_txn, is_read_only,
-};
+use crate::store::{Effect, StoreError, is_read_only};
 use crate::types::{Command, Format, MAX_KEY_BYTES, MAX_VALUE_BYTES, Revision, UserId};
-
-/// The most transactions in flight whose cost the store could not tell at their admission.
-const UNCERTAIN_TXNS: usize = 64;
 
 pub(super) fn put(request: &pb::PutRequest, cx: &mut Context<'_>) -> Handled<pb::PutResponse> {
     let (header, effect) = cx.commit(|cx| {
@@ -25,7 +22,7 @@ pub(super) fn put(request: &pb::PutRequest, cx: &mut Context<'_>) -> Handled<pb:
         let is_large =
             value.len() > MAX_VALUE_BYTES || key.len() + value.len() > cx.shared.limits.txn.bytes;
         if has_options || !is_storable(key) || is_large {
-            return single(Request::RequestPut(request.clone()), cx);
+            return command(single(Request::RequestPut(request.clone())), cx);
         }
         Ok(Command::Set { key: key.clone(), value: value.clone() })
     })?;
@@ -39,10 +36,24 @@ pub(super) fn put(request: &pb::PutRequest, cx: &mut Context<'_>) -> Handled<pb:
 pub(super) fn delete_range(
     request: &pb::DeleteRangeRequest,
     cx: &mut Context<'_>,
+) -> Handled<Reply<pb::DeleteRangeRequest, Parted<pb::DeleteRangeResponse>>> {
+    match commit_delete(request, cx) {
+        Err(Halt::Fail(Error::Store(StoreError::LargeTxn))) => {
+            let request = single(Request::RequestDeleteRange(request.clone()));
+            Ok(Reply::Stream(Box::new(LargeDelete::new(request, true, cx)?)))
+        }
+        result => Ok(Parted::Whole(result?).into()),
+    }
+}
+
+/// Waits until a delete is applied.
+pub(super) fn commit_delete(
+    request: &pb::DeleteRangeRequest,
+    cx: &mut Context<'_>,
 ) -> Handled<pb::DeleteRangeResponse> {
     let (header, effect) = cx.commit(|cx| {
         if request.prev_kv || !request.range_end.is_empty() || !is_storable(&request.key) {
-            return single(Request::RequestDeleteRange(request.clone()), cx);
+            return command(single(Request::RequestDeleteRange(request.clone())), cx);
         }
         Ok(Command::Delete { key: request.key.clone() })
     })?;
@@ -57,18 +68,40 @@ pub(super) fn delete_range(
 pub(super) fn txn(
     request: &TxnRequest,
     cx: &mut Context<'_>,
-) -> Handled<Reply<TxnRequest, TxnResponse>> {
-    if !is_read_only(request) {
-        return commit_txn(request, cx).map(Reply::Done);
+) -> Handled<Reply<TxnRequest, Parted<TxnResponse>>> {
+    if is_read_only(request) {
+        return query(request, cx);
     }
-    check(request, cx.shared.limits.txn)?;
+    match commit_txn(request, cx) {
+        Err(Halt::Fail(Error::Store(StoreError::LargeTxn))) => {
+            Ok(Reply::Stream(Box::new(LargeDelete::new(request.clone(), false, cx)?)))
+        }
+        result => Ok(Parted::Whole(result?).into()),
+    }
+}
+
+/// Answers a transaction that only reads.
+fn query(
+    request: &TxnRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<TxnRequest, Parted<TxnResponse>>> {
+    let limits = &cx.shared.limits;
+    check(request, limits.txn)?;
     cx.read(is_serializable(request))?;
-    admit(request, false, cx)?;
-    let mut query = Query::new(request.clone());
-    Ok(match continue_query(&mut query, cx)? {
-        Some(response) => Reply::Done(response),
-        None => Reply::Stream(Box::new(query)),
-    })
+    let estimate = estimate(request, 4 * limits.turn_keys, cx)?;
+    cx.reserve(
+        Resource::ResponseBytes,
+        estimate.map_or_else(|| max_memory_bytes(cx), |it| it.bytes),
+    )?;
+    // A key costs a unit to find, and one to copy.
+    if estimate.is_some_and(|it| 2 * it.keys <= limits.turn_keys)
+        && let Some(response) =
+            cx.replica.reader().query_at_once(request.clone(), limits.turn_keys)?
+    {
+        let header = Some(cx.header_at(cx.replica.store().revision()));
+        return Ok(Parted::Whole(TxnResponse { header, ..response }).into());
+    }
+    Ok(Reply::Stream(Box::new(LargeQuery::new(request.clone(), cx))))
 }
 
 /// Waits until a transaction is applied.
@@ -97,69 +130,9 @@ pub(super) fn compact(
     Ok(pb::CompactionResponse { header: Some(header) })
 }
 
-impl Stream<TxnRequest, TxnResponse> for Query {
-    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<TxnResponse>> {
-        cx.whole_store()?;
-        continue_query(self, cx)?.map(Next::Last).ok_or(Halt::Turn)
-    }
-
-    fn close(&mut self, cx: &mut Context<'_>) {
-        cx.replica.reader().end_query(self);
-    }
-}
-
-fn continue_query(query: &mut Query, cx: &mut Context<'_>) -> Handled<Option<TxnResponse>> {
-    let end = cx.replica.reader().query_on(query, cx.shared.limits.turn_keys)?;
-    Ok(end.map(|(response, at)| TxnResponse { header: Some(cx.header_at(at)), ..response }))
-}
-
-/// Returns the command of a transaction with one operation.
-fn single(operation: Request, cx: &mut Context<'_>) -> Handled<Command> {
-    let success = vec![RequestOp { request: Some(operation) }];
-    command(TxnRequest { success, ..TxnRequest::default() }, cx)
-}
-
-pub(super) fn command(request: TxnRequest, cx: &mut Context<'_>) -> Handled<Command> {
-    check(&request, cx.shared.limits.txn)?;
-    if !cx.replica.has_caught_up() {
-        // The cost of a transaction depends on the data.
-        cx.read(false)?;
-    }
-    admit(&request, true, cx)?;
-    Ok(Command::Txn(Box::new(request)))
-}
-
-fn check(request: &TxnRequest, limits: TxnLimits) -> Result<(), Error> {
-    check_txn(request, limits)?;
-    // This may be more than the client sent: some numbers have several encodings.
-    if request.encoded_len() > limits.bytes { Err(Error::RequestTooLarge) } else { Ok(()) }
-}
-
-/// Waits until the budgets cover the keys that a transaction may visit, and its response.
-fn admit(request: &TxnRequest, is_logged: bool, cx: &mut Context<'_>) -> Handled<()> {
-    let (store, limits) = (cx.replica.store(), &cx.shared.limits);
-    let estimate = match store.estimate(request, limits.small_txn_keys) {
-        Some(estimate) => estimate,
-        // Members of that format neither limit a transaction nor pause within it.
-        None if store.format() < Format::METERED => {
-            cx.turn()?;
-            store.estimate(request, MAX_TXN_VISITS).ok_or(StoreError::LargeTxn)?
-        }
-        None => {
-            cx.turn()?;
-            store.estimate(request, 4 * limits.turn_keys).unwrap_or(Estimate::MOST)
-        }
-    };
-    let Estimate { mut keys, bytes, has_ranges } = estimate;
-    if is_logged && estimate == Estimate::MOST {
-        store.check_work(request)?;
-    }
-    if is_logged && has_ranges && cx.replica.is_store_behind() {
-        // The writes before it may fill its ranges.
-        keys = keys.max(limits.txn_keys / UNCERTAIN_TXNS);
-    }
-    cx.reserve(Resource::TxnKeys, keys)?;
-    cx.reserve(Resource::ResponseBytes, bytes)
+/// Returns a transaction with one operation.
+fn single(operation: Request) -> TxnRequest {
+    TxnRequest { success: vec![RequestOp { request: Some(operation) }], ..TxnRequest::default() }
 }
 
 /// Returns whether all operations are serializable ranges. etcd answers those without a quorum.

@@ -66,7 +66,7 @@ pub struct Limits {
     pub own_buffer_bytes: usize,
     /// The limits of one transaction. That of every request follows from them.
     pub txn: TxnLimits,
-    /// The key budget of transactions in flight. It bounds the delay of the writes behind them.
+    /// The key budget of logged transactions in flight. It bounds the delay of the writes behind them.
     pub txn_keys: usize,
     /// Transactions up to this many keys skip admission. Those of Kubernetes read one.
     pub small_txn_keys: usize,
@@ -127,6 +127,12 @@ impl Limits {
     #[must_use]
     pub fn pipeline_calls(&self) -> usize {
         self.max_streams.div_ceil(8) as usize
+    }
+
+    /// Returns the largest result of a read in a pipeline. A transaction may read as much as one with writes.
+    #[must_use]
+    pub fn pipelined_bytes(&self, is_range: bool) -> usize {
+        self.txn.message_bytes() + if is_range { 0 } else { crate::store::Estimate::MOST.bytes }
     }
 
     /// Returns the most events that wait for one stream on another executor. They need no fragments.

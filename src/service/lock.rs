@@ -18,5 +18,5 @@ pub(super) fn lock(
 
 pub(super) fn unlock(request: &UnlockRequest, cx: &mut Context<'_>) -> Handled<UnlockResponse> {
     let delete = DeleteRangeRequest { key: request.key.clone(), ..DeleteRangeRequest::default() };
-    Ok(UnlockResponse { header: kv::delete_range(&delete, cx)?.header })
+    Ok(UnlockResponse { header: kv::commit_delete(&delete, cx)?.header })
 }

@@ -9,7 +9,8 @@ use strum::{AsRefStr, VariantArray};
 use super::context::{Context, Handled, Next, Reply, Stream};
 use super::decoding::Nesting;
 use super::error::{Api, Error, Outcome};
-use super::response::{Encode, Prefix, RangePart, Several, Values, WatchPart};
+use super::range::RangePart;
+use super::response::{Encode, Parted, Prefix, Several, Values, WatchPart};
 use super::{
     admin, auth, backup, browse, cluster, election, health, kv, lease, lock, maintenance, native,
     overview, range, range_stream, reflection, top, watch,
@@ -163,9 +164,9 @@ methods! {
     Put:                Etcd   Client Keys   Write Unary  "/etcdserverpb.KV/Put" ["kv/put"]
         => kv::put, pb::PutRequest, pb::PutResponse;
     DeleteRange:        Etcd   Client Keys   Write Unary  "/etcdserverpb.KV/DeleteRange" ["kv/deleterange"]
-        => kv::delete_range, pb::DeleteRangeRequest, pb::DeleteRangeResponse;
+        => kv::delete_range, pb::DeleteRangeRequest, Parted<pb::DeleteRangeResponse>;
     Txn:                Etcd   Client Keys   Write Unary  "/etcdserverpb.KV/Txn" ["kv/txn"]
-        => kv::txn, pb::TxnRequest, pb::TxnResponse;
+        => kv::txn, pb::TxnRequest, Parted<pb::TxnResponse>;
     Compact:            Etcd   Client Root   Write Unary  "/etcdserverpb.KV/Compact" ["kv/compaction"]
         => kv::compact, pb::CompactionRequest, pb::CompactionResponse;
 

@@ -10,8 +10,10 @@
 //!   record      describes ended calls, for the logs and for `top`
 //!   pipeline    splits and joins the messages of a pipeline, for its transport
 //!   methods     one row for each method                        decoding
-//!   handlers    native, kv, range, range_stream, watch, lease, lock, election, queue, cluster,
+//!   handlers    native, kv, large_txn, range, range_stream, watch, lease, lock, election, queue, cluster,
 //!               maintenance, backup, auth, admin, overview, top, browse, health, reflection
+//!               (kv, large_txn and queue share txn_admission)
+//!   assembly    sends a large response in parts
 //!   context     the waits of a handler, and streams            response, watchers, claims, token, jwt, password
 //!   budget, limits, error
 //! ```
@@ -20,6 +22,7 @@
 //! transport must do.
 
 mod admin;
+mod assembly;
 mod auth;
 mod backup;
 mod browse;
@@ -37,6 +40,7 @@ mod guard;
 mod health;
 mod jwt;
 mod kv;
+mod large_txn;
 mod lease;
 mod limits;
 mod loans;
@@ -60,6 +64,7 @@ mod shard;
 mod token;
 mod top;
 mod turns;
+mod txn_admission;
 mod watch;
 mod watchers;
 
@@ -78,8 +83,11 @@ pub use mesh::{Message, ShardRead};
 pub use methods::{Access, Method, Mode, Request, Response, Right, Row, Shape};
 pub use pages::Page;
 pub use password::{Job, JobResult};
+pub use range::RangePart;
 pub use record::{Occasion, Operation, Record, Source, Span, Subject, Times, Verdict};
-pub use response::{Encode, Prefix, RangePart, Several, Values, WatchPart};
+pub use response::{
+    Encode, Fragment, KeyValues, Parted, Prefix, Several, SmallRange, Values, WatchPart,
+};
 pub use shard::{Shard, ShardAction};
 pub use token::{Credential, Token};
 pub use watchers::WatchCounts;

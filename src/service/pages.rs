@@ -201,6 +201,7 @@ mod tests {
             timeout_ms: None,
             requires_leader,
             copies_values: true,
+            is_pipelined: false,
             backup_format: None,
             source: None,
             request_bytes: 0,

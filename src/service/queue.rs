@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::context::{Context, Halt, Handled, Next, Progress, Stream};
 use super::error::Error;
 use super::watchers::Slot;
-use super::{kv, lease};
+use super::{lease, txn_admission};
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::request_op::Request;
@@ -166,7 +166,7 @@ impl<R> Candidate<R> {
     fn claim(&mut self, cx: &mut Context<'_>) -> Handled<Command> {
         let LeaderKey { key, lease, .. } = self.own.clone();
         let claim = Claim { key, lease, value: self.value.clone(), ..Claim::default() };
-        let txn = kv::command(claim.txn(), cx)?;
+        let txn = txn_admission::command(claim.txn(), cx)?;
         let mut claims = cx.shared.claims.borrow_mut();
         self.id = self.id.or_else(|| claims.open(cx.replica));
         let id = self.id.ok_or(Error::Overloaded("too many cancelled candidates wait to leave"))?;

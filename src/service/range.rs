@@ -1,18 +1,16 @@
 //! `etcdserverpb.KV/Range`.
 //!
-//! The response is one message, whose length comes first. So a large range has three phases, each
-//! of many turns: it collects its versions, divides them into parts of known size, and sends those.
+//! A large range collects its versions over many turns, and is then sent in parts (`assembly.rs`).
 
-use std::collections::VecDeque;
-
+use super::assembly::{Assembly, COLLECTED_BYTES};
 use super::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
 use super::error::Error;
-use super::response::{Encode, RangePart};
+use super::response::{Encode, Parted, SmallRange};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
-use crate::store::{MAX_RANGE_BYTES, Reading, StoreError, Version, check_range};
+use crate::store::{Hold, Reader, Reading, Version, check_range};
 
-/// The memory of a collected version in a sorted range, without its key and value.
-const COLLECTED_BYTES: usize = 48;
+/// A `RangeResponse`, or a part of one.
+pub type RangePart = Parted<SmallRange>;
 
 pub(super) fn range(
     request: &RangeRequest,
@@ -39,13 +37,16 @@ pub(super) fn range(
         return Err(wait);
     }
     if is_collected && bytes <= limits.part_bytes {
-        let part = RangePart::new(reading.take(usize::MAX).into(), request.keys_only);
-        return Ok(Reply::Done(part.first(reading.summary(cx.replica.header()), 0)));
+        let (summary, versions) = (reading.summary(cx.replica.header()), reading.take(usize::MAX));
+        return Ok(
+            Parted::Whole(SmallRange::new(summary, versions.into(), request.keys_only)).into()
+        );
     }
-    cx.replica.reader().hold(&mut reading);
-    let phase = if is_collected { Phase::Dividing } else { Phase::Collecting };
-    let (keys_only, parts) = (request.keys_only, VecDeque::new());
-    Ok(Reply::Stream(Box::new(LargeRange { reading, keys_only, phase, parts })))
+    let mut large = LargeRange { collecting: Some(reading), sending: None };
+    if is_collected {
+        large.begin_sending(cx);
+    }
+    Ok(Reply::Stream(Box::new(large)))
 }
 
 /// Returns the memory of a response that is sent in parts. The store counts its keys and values.
@@ -81,64 +82,47 @@ pub(super) fn point_response(
 ) -> RangePart {
     let (header, count) = (Some(header), i64::from(found.is_some()));
     let summary = RangeResponse { header, count, ..RangeResponse::default() };
-    RangePart::new(found.into_iter().collect(), request.keys_only).first(summary, 0)
+    Parted::Whole(SmallRange::new(summary, found.into_iter().collect(), request.keys_only))
 }
 
+/// A range in one of its two phases.
 struct LargeRange {
-    reading: Reading,
-    keys_only: bool,
-    phase: Phase,
-    parts: VecDeque<RangePart>,
+    collecting: Option<Reading>,
+    sending: Option<(Assembly, Hold)>,
 }
 
-enum Phase {
-    Collecting,
-    Dividing,
-    Sending,
+impl LargeRange {
+    fn begin_sending(&mut self, cx: &mut Context<'_>) {
+        self.sending = self.collecting.take().map(|reading| {
+            // The collected versions count as history, so that the call ends once their memory is needed.
+            let hold = cx.replica.reader().hold(reading.revision(), Reader::Client);
+            (Assembly::of_range(reading, cx.replica.header()), hold)
+        });
+    }
 }
 
 impl Stream<RangeRequest, RangePart> for LargeRange {
     fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<RangePart>> {
-        let part = match self.phase {
-            Phase::Collecting => {
-                cx.whole_store()?;
-                if cx.replica.reader().read_on(&mut self.reading, cx.shared.limits.turn_keys)? {
-                    self.phase = Phase::Dividing;
-                    cx.replica.reader().hold(&mut self.reading);
-                    cx.reserve(Resource::ResponseBytes, sending_bytes(&self.reading, cx))?;
-                }
-                return Err(Halt::Turn);
+        if let Some(reading) = &mut self.collecting {
+            cx.whole_store()?;
+            if cx.replica.reader().read_on(reading, cx.shared.limits.turn_keys)? {
+                self.begin_sending(cx);
             }
-            _ if !cx.replica.reader().hold(&mut self.reading) => {
-                return Err(Error::ReadEnded.into());
-            }
-            Phase::Dividing => {
-                let versions = self.reading.take(cx.shared.limits.part_bytes);
-                let part = RangePart::new(versions.into(), self.keys_only);
-                if part.len_bytes() > 0 {
-                    self.parts.push_back(part);
-                    return Err(Halt::Turn);
-                }
-                self.phase = Phase::Sending;
-                let first = self.parts.pop_front().unwrap_or(part);
-                let later_bytes = self.parts.iter().map(Encode::len_bytes).sum();
-                let first = first.first(self.reading.summary(cx.replica.header()), later_bytes);
-                if first.len_bytes() + later_bytes > MAX_RANGE_BYTES {
-                    return Err(StoreError::LargeResponse.into());
-                }
-                first
-            }
-            Phase::Sending => self.parts.pop_front().expect("the last part ends the stream"),
-        };
-        Ok(if self.parts.is_empty() { Next::Last(part) } else { Next::More(part) })
+            return Err(Halt::Turn);
+        }
+        match &mut self.sending {
+            Some((assembly, hold)) if cx.replica.store().is_held(hold) => assembly.next(cx),
+            _ => Err(Error::ReadEnded.into()),
+        }
     }
 
     fn shed(&mut self, max_items: usize, _: &mut Context<'_>) -> bool {
-        self.parts.pop_back();
-        self.reading.discard(max_items) && self.parts.is_empty()
+        self.collecting.as_mut().is_none_or(|reading| reading.discard(max_items))
+            && self.sending.as_mut().is_none_or(|(assembly, _)| assembly.shed(max_items))
     }
 
     fn close(&mut self, cx: &mut Context<'_>) {
-        cx.replica.reader().give_up(&mut self.reading);
+        self.collecting.iter_mut().for_each(|reading| cx.replica.reader().give_up(reading));
+        self.sending.iter().for_each(|(_, hold)| cx.replica.reader().release(hold));
     }
 }

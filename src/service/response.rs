@@ -3,7 +3,7 @@
 //! The connection's executor encodes them straight into its buffer, so a value is copied once, and
 //! a large range only as fast as its client reads.
 //!
-//! The responses of transactions are copies.
+//! The responses that apply builds, and those of small transactions, are copies.
 
 use std::collections::VecDeque;
 
@@ -17,6 +17,9 @@ use crate::store::{Event, Events, Version};
 
 /// The size from which the values of events are sent without a copy.
 const SHARED_VALUE_BYTES: usize = 4 << 10;
+
+/// The number of the field `kvs` in a `RangeResponse`.
+pub(super) const KVS: u8 = 2;
 
 /// Appends what the transport puts before a message of the given length.
 pub type Prefix = fn(&mut BytesMut, usize);
@@ -68,44 +71,118 @@ impl Encode for Values {
     }
 }
 
-/// A part of a `RangeResponse`. The encoded parts in a row are the encoded message.
+/// Elements of a repeated field of `mvccpb.KeyValue`.
 #[derive(Debug)]
-pub struct RangePart {
-    /// In the first part: the size of all parts, and the fields other than `kvs`.
-    head: Option<(usize, RangeResponse)>,
+pub struct KeyValues {
+    tag: u8,
     versions: SmallVec<[Version; 1]>,
     keys_only: bool,
     len_bytes: usize,
 }
 
-impl RangePart {
-    pub(super) fn new(versions: SmallVec<[Version; 1]>, keys_only: bool) -> RangePart {
+impl KeyValues {
+    pub(super) fn new(tag: u8, versions: SmallVec<[Version; 1]>, keys_only: bool) -> KeyValues {
         let field_bytes = |version| delimited_len(len_of(&key_value(version, keys_only)));
         let len_bytes = versions.iter().map(field_bytes).sum();
-        RangePart { head: None, versions, keys_only, len_bytes }
+        KeyValues { tag, versions, keys_only, len_bytes }
     }
 
-    /// Makes this the first part of a response whose other parts have `later_bytes`.
-    pub(super) fn first(mut self, summary: RangeResponse, later_bytes: usize) -> RangePart {
-        self.len_bytes += summary.encoded_len();
-        self.head = Some((self.len_bytes + later_bytes, summary));
-        self
+    pub(super) fn count(&self) -> usize {
+        self.versions.len()
+    }
+
+    fn put(&self, out: &mut BytesMut) {
+        for version in &self.versions {
+            put_message(self.tag, &key_value(version, self.keys_only), out);
+        }
     }
 }
 
-impl Encode for RangePart {
+/// A `RangeResponse` that needs no parts.
+#[derive(Debug)]
+pub struct SmallRange {
+    /// The fields other than `kvs`.
+    summary: RangeResponse,
+    kvs: KeyValues,
+    len_bytes: usize,
+}
+
+impl SmallRange {
+    pub(super) fn new(
+        summary: RangeResponse,
+        versions: SmallVec<[Version; 1]>,
+        keys_only: bool,
+    ) -> SmallRange {
+        let kvs = KeyValues::new(KVS, versions, keys_only);
+        SmallRange { len_bytes: summary.encoded_len() + kvs.len_bytes, summary, kvs }
+    }
+}
+
+impl Encode for SmallRange {
     fn len_bytes(&self) -> usize {
         self.len_bytes
     }
 
     fn put(&self, out: &mut BytesMut, prefix: Prefix) {
-        const KVS: u8 = 2;
-        if let Some((message_bytes, summary)) = &self.head {
-            prefix(out, *message_bytes);
-            summary.encode_raw(out);
+        prefix(out, self.len_bytes);
+        self.summary.encode_raw(out);
+        self.kvs.put(out);
+    }
+}
+
+/// A message, or a part of a large one. The encoded parts in a row are the encoded message.
+#[derive(Debug)]
+pub enum Parted<M> {
+    /// The whole message.
+    Whole(M),
+    /// The next fragments. The first part also has the size of the message.
+    Part(Option<usize>, Vec<Fragment>),
+}
+
+/// A stretch of an encoded message that ends between two fields.
+#[derive(Debug)]
+pub enum Fragment {
+    /// Encoded fields.
+    Fields(Vec<u8>),
+    /// The field number and the size of a nested message, whose fields follow.
+    Delimiter(u8, usize),
+    /// Keys of a range.
+    Keys(KeyValues),
+}
+
+impl Fragment {
+    pub(super) fn len_bytes(&self) -> usize {
+        match self {
+            Fragment::Fields(fields) => fields.len(),
+            Fragment::Delimiter(_, bytes) => delimited_len(*bytes) - bytes,
+            Fragment::Keys(keys) => keys.len_bytes,
         }
-        for version in &self.versions {
-            put_message(KVS, &key_value(version, self.keys_only), out);
+    }
+
+    fn put(&self, out: &mut BytesMut) {
+        match self {
+            Fragment::Fields(fields) => out.put_slice(fields),
+            Fragment::Delimiter(tag, bytes) => put_delimiter(*tag, *bytes, out),
+            Fragment::Keys(keys) => keys.put(out),
+        }
+    }
+}
+
+impl<M: Encode> Encode for Parted<M> {
+    fn len_bytes(&self) -> usize {
+        match self {
+            Parted::Whole(message) => message.len_bytes(),
+            Parted::Part(_, fragments) => fragments.iter().map(Fragment::len_bytes).sum(),
+        }
+    }
+
+    fn put(&self, out: &mut BytesMut, prefix: Prefix) {
+        match self {
+            Parted::Whole(message) => message.put(out, prefix),
+            Parted::Part(message_bytes, fragments) => {
+                message_bytes.iter().for_each(|bytes| prefix(out, *bytes));
+                fragments.iter().for_each(|fragment| fragment.put(out));
+            }
         }
     }
 }
@@ -327,8 +404,8 @@ mod tests {
             prop_assert_eq!(response, GetResponse { key, value: value.into(), revision });
 
             let summary = RangeResponse { count: 7, more: true, ..RangeResponse::default() };
-            let part = || RangePart::new([version.clone()].into(), keys_only);
-            let parts = [part().first(summary.clone(), part().len_bytes()), part()];
+            let versions = vec![version.clone(); 2].into();
+            let parts = [SmallRange::new(summary.clone(), versions, keys_only)];
             let kvs = messages(&[version.clone(), version], !keys_only);
             prop_assert_eq!(decoded::<RangeResponse>(&parts), RangeResponse { kvs, ..summary });
         }

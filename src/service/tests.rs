@@ -4,6 +4,7 @@ mod allocations;
 mod auth;
 mod browse;
 mod cost;
+mod large;
 mod leases;
 mod locks;
 mod records;
@@ -28,6 +29,7 @@ const HEAD: Head = Head {
     timeout_ms: None,
     requires_leader: false,
     copies_values: false,
+    is_pipelined: false,
     backup_format: Some(crate::types::Format::LATEST),
     source: None,
     request_bytes: 0,

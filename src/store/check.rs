@@ -153,6 +153,37 @@ fn check_operations(request: &TxnRequest, most: usize, left: &mut usize) -> Resu
     Ok(())
 }
 
+/// Returns the first key after the range of a delete.
+fn end_of(DeleteRangeRequest { key, range_end, .. }: &DeleteRangeRequest) -> Bytes {
+    match **range_end {
+        [] => [key, &[0][..]].concat().into(),
+        [0] => Bytes::from_static(&BEYOND),
+        _ => range_end.clone(),
+    }
+}
+
+/// The ranges that a checked transaction has deleted so far. It puts no key in them.
+#[derive(Default)]
+pub struct Deleted(Written);
+
+impl Deleted {
+    /// Adds the next delete. Returns the parts of its range that no earlier one covers, in ascending order.
+    pub fn add(&mut self, delete: &DeleteRangeRequest) -> Vec<RangeRequest> {
+        let (mut next, end, mut gaps) = (&delete.key, end_of(delete), Vec::new());
+        let before = self.0.deletes.range::<Bytes, _>(..next).next_back();
+        let within = self.0.deletes.range::<Bytes, _>(next..).take_while(|(it, _)| **it < end);
+        for (start, after) in before.into_iter().chain(within).chain([(&end, &end)]) {
+            if next < start {
+                let (key, range_end) = (next.clone(), start.clone());
+                gaps.push(RangeRequest { key, range_end, ..RangeRequest::default() });
+            }
+            next = next.max(after);
+        }
+        self.0.delete(delete.key.clone(), end);
+        gaps
+    }
+}
+
 /// The keys that operations write.
 #[derive(Default)]
 struct Written {
@@ -177,14 +208,8 @@ impl Written {
                 Some(Request::RequestPut(PutRequest { key, .. })) => {
                     !all.deletes(key) && all.puts.insert(key.clone())
                 }
-                Some(Request::RequestDeleteRange(DeleteRangeRequest {
-                    key, range_end, ..
-                })) => {
-                    let end = match **range_end {
-                        [] => [key, &[0][..]].concat().into(),
-                        [0] => Bytes::from_static(&BEYOND),
-                        _ => range_end.clone(),
-                    };
+                Some(Request::RequestDeleteRange(delete)) => {
+                    let (key, end) = (&delete.key, end_of(delete));
                     all.delete(key.clone(), end.clone());
                     !all.puts_within(key, &end)
                 }

@@ -23,7 +23,7 @@ use super::compare::{expected_value, matches};
 use super::found::{has_filters, needs_first};
 use super::meter::{TESTED_KEYS, VISIT_BYTES};
 use super::range::{Reading, contains, upper_bound};
-use super::txn::{Step, is_read_only};
+use super::txn::Step;
 use super::{Store, StoreError, Version};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
@@ -48,6 +48,8 @@ pub(super) struct Deciding {
     pub(super) revision: Revision,
     /// False if no client waits for the response on this member. The plan then has no reads.
     pub(super) responds: bool,
+    /// The plan has no keys of ranges, although it responds.
+    omits_reads: bool,
     pub(super) plan: VecDeque<Step>,
     /// The last one is next.
     tasks: SmallVec<[Task; 2]>,
@@ -110,10 +112,11 @@ impl Deciding {
     /// Begins to decide a [checked](super::check_txn) transaction, as of the store's revision.
     pub(super) fn new(request: TxnRequest, responds: bool, store: &Store) -> Deciding {
         // A transaction that only reads is not logged, so it delays no write.
-        let limits_sorts = store.format >= Format::SORTS_METERED && !is_read_only(&request);
+        let limits_sorts = store.format >= Format::SORTS_METERED && !has_only_ranges(&request);
         Deciding {
             revision: store.revision,
             responds,
+            omits_reads: false,
             plan: VecDeque::with_capacity(request.success.len() + 2),
             tasks: SmallVec::from_iter([Task::Compare { request, next: 0, has_keys: false }]),
             left: if store.format < Format::METERED { usize::MAX } else { MAX_TXN_VISITS },
@@ -124,6 +127,11 @@ impl Deciding {
             read_bytes: 0,
             put_bytes: 0,
         }
+    }
+
+    /// Begins to choose the branches of a transaction that is not logged. It is charged nothing.
+    pub(super) fn without_reads(request: TxnRequest, store: &Store) -> Deciding {
+        Deciding { omits_reads: true, left: usize::MAX, ..Deciding::new(request, true, store) }
     }
 
     /// Continues until the store's work reaches `until`. Returns true once the plan is complete.
@@ -226,6 +234,11 @@ impl Deciding {
 
     fn check(&mut self, operation: Request, store: &Store) -> Result<(), StoreError> {
         match operation {
+            Request::RequestRange(range) if self.omits_reads => {
+                store.work.charge(1);
+                store.read_as_of(range, self.revision)?;
+                self.plan.push_back(Step::OmittedRange);
+            }
             Request::RequestRange(range) => self.begin_read(range, None, store)?,
             Request::RequestPut(put) => self.check_put(put, store)?,
             // A delete can pause, so only the keys that it returns are limited.
@@ -389,6 +402,13 @@ impl Deciding {
             None => {}
         }
     }
+}
+
+/// Returns whether all operations are ranges. Earlier releases log a nested transaction even if it only
+/// reads, so its limit is a part of the format.
+fn has_only_ranges(request: &TxnRequest) -> bool {
+    let mut operations = request.success.iter().chain(&request.failure);
+    operations.all(|operation| matches!(operation.request, Some(Request::RequestRange(_))))
 }
 
 /// Returns the charge for the keys of a range at the present revision. It depends neither on chunks

@@ -62,7 +62,7 @@ use strum::IntoStaticStr;
 use thiserror::Error;
 
 pub use auth::{Auth, AuthError, MAX_AUTH_BYTES, ROOT, Rights, Use, check_change};
-pub use check::{TxnLimits, check_range, check_txn, is_known_in};
+pub use check::{Deleted, TxnLimits, check_range, check_txn, is_known_in};
 pub use decide::MAX_TXN_VISITS;
 pub use estimate::{Estimate, max_copied_bytes};
 pub use events::{Allowance, Cursor, Event, Events, Filter, Watched};
@@ -76,7 +76,7 @@ pub use scan::Scan;
 pub use table::{Keyed, PREFETCH_KEYS, Table};
 pub use txn::{has_puts, is_read_only};
 pub use version::{Item, StateHash, Version, messages};
-pub use view::{Page, Reader, View};
+pub use view::{Hold, Page, Reader, View};
 
 use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
 use crate::types::{Command, Format, HistoryStart, MAX_KEY_BYTES, Revision};

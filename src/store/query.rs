@@ -1,64 +1,64 @@
 //! Runs a transaction that only reads, outside the log. It sees one revision while writes go on.
+//!
+//! A small one runs at once. Of a large one, the store only chooses the branches, and the caller reads
+//! their ranges as plain ones. It delays no write, so it is charged nothing.
 
+use super::decide::Deciding;
 use super::txn::Transaction;
-use super::{Reader, Store, StoreError};
+use super::{Hold, Reader, Store, StoreError};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
 use crate::types::Revision;
 
-/// A transaction that only reads. Unless it is continued to its end, [`Store::end_query`] must end it.
+/// A large transaction that only reads, until its branches are chosen.
 #[derive(Debug)]
-pub struct Query {
-    request: TxnRequest,
-    /// While it pauses: its progress, and the pin that keeps its versions.
-    paused: Option<(Transaction, u64)>,
-}
+pub struct Query(Transaction);
 
-impl Query {
-    /// Creates the query of a [checked](super::check_txn) transaction that [only reads](super::is_read_only).
-    #[must_use]
-    pub fn new(request: TxnRequest) -> Query {
-        Query { request, paused: None }
-    }
-}
-
+/// Each request is [checked](super::check_txn) and [only reads](super::is_read_only).
 impl Store {
-    /// Continues a query for about `max_work`. At its end, it returns the response and the revision that
-    /// was read. The query starts over if its versions were freed or a snapshot replaced the store.
+    /// Returns the response to a transaction, or `None` if it needs a [`Query`].
     ///
     /// # Errors
-    /// When an operation cannot be executed.
+    /// When it reads a revision that is not kept or does not exist yet.
+    pub fn query_at_once(
+        &mut self,
+        request: TxnRequest,
+        max_work: usize,
+    ) -> Result<Option<TxnResponse>, StoreError> {
+        match Transaction::new(request, true, self).advance(self, self.work.after(max_work)) {
+            Err(StoreError::LargeTxn) => Ok(None),
+            result => Ok(result?.map(|(response, _)| response)),
+        }
+    }
+
+    /// Begins a query at the present revision, and holds all versions that it can read.
+    pub fn query(&mut self, request: TxnRequest) -> (Query, Hold) {
+        let hold = self.hold(self.first_read(&request), Reader::Client);
+        (Query(Transaction::Deciding(Deciding::without_reads(request, self))), hold)
+    }
+
+    /// Continues a query whose versions [are held](Store::is_held), for about `max_work`. At its end, it
+    /// returns the response with empty ranges, and the revision at which to read them.
+    ///
+    /// # Errors
+    /// When it reads a revision that is not kept or does not exist yet.
     pub fn query_on(
         &mut self,
         query: &mut Query,
         max_work: usize,
     ) -> Result<Option<(TxnResponse, Revision)>, StoreError> {
-        let (mut txn, pin) = match query.paused.take() {
-            Some((txn, pin)) if self.pins.contains_key(&pin) => (txn, Some(pin)),
-            _ => (Transaction::new(query.request.clone(), true, self), None),
-        };
-        let result = txn.advance(self, self.work.after(max_work));
-        if let Ok(None) = result {
-            let pin = pin.unwrap_or_else(|| self.pin(self.first_read(query), Reader::Client));
-            query.paused = Some((txn, pin));
-        } else if let Some(pin) = pin {
-            self.unpin(pin);
-        }
-        result
+        query.0.advance(self, self.work.after(max_work))
     }
 
-    /// Ends a query.
-    pub fn end_query(&mut self, query: &mut Query) {
-        if let Some((_, pin)) = query.paused.take() {
-            self.unpin(pin);
-        }
-    }
-
-    /// Returns the first revision that a query can read.
-    fn first_read(&self, Query { request, .. }: &Query) -> Revision {
-        let named = request.success.iter().chain(&request.failure).filter_map(|operation| {
-            let Some(Request::RequestRange(range)) = &operation.request else { return None };
-            (range.revision > 0).then_some(Revision(range.revision.cast_unsigned()))
+    /// Returns the first revision that a transaction can read.
+    fn first_read(&self, request: &TxnRequest) -> Revision {
+        let operations = request.success.iter().chain(&request.failure);
+        let named = operations.filter_map(|operation| match operation.request.as_ref()? {
+            Request::RequestRange(it) if it.revision > 0 => {
+                Some(Revision(it.revision.cast_unsigned()))
+            }
+            Request::RequestTxn(inner) => Some(self.first_read(inner)),
+            _ => None,
         });
         named.filter(|revision| *revision >= self.compacted).fold(self.revision, Revision::min)
     }

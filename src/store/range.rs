@@ -93,27 +93,30 @@ impl Store {
             }
             *reading = self.read(reading.request.clone())?;
         }
+        let is_complete = self.collect(reading, max_work);
+        if is_complete != Ok(false) {
+            self.give_up(reading);
+        } else if reading.pin.is_none() {
+            reading.pin = Some(self.pin(reading.revision, Reader::Client));
+        }
+        is_complete
+    }
+
+    /// Does the same for a read whose versions the caller [holds](Store::hold). That read needs no end.
+    ///
+    /// # Errors
+    /// When the keys and values alone exceed [`MAX_RANGE_BYTES`].
+    pub fn collect(&self, reading: &mut Reading, max_work: usize) -> Result<bool, StoreError> {
         let is_complete = self.visit(reading, self.work.after(max_work), usize::MAX, true);
         if is_complete {
-            self.give_up(reading);
             reading.finish();
-        } else {
-            self.hold(reading);
         }
         // Until a range with a limit is complete, smaller versions may replace the found ones.
         let is_certain = is_complete || reading.request.limit <= 0;
         if is_certain && reading.found.payload_bytes() > MAX_RANGE_BYTES {
-            self.give_up(reading);
             return Err(StoreError::LargeResponse);
         }
         Ok(is_complete)
-    }
-
-    /// Counts the versions of a complete read as history, until it is [given up](Store::give_up).
-    /// Returns false once their memory is needed.
-    pub fn hold(&mut self, reading: &mut Reading) -> bool {
-        let pin = *reading.pin.get_or_insert_with(|| self.pin(reading.revision, Reader::Client));
-        self.pins.contains_key(&pin)
     }
 
     /// Ends a read.
@@ -205,7 +208,8 @@ impl Store {
 
 impl Reading {
     /// Creates a read whose revision was checked.
-    pub(super) fn new(request: RangeRequest, present: Revision) -> Reading {
+    #[must_use]
+    pub fn new(request: RangeRequest, present: Revision) -> Reading {
         let revision = match request.revision {
             ..=0 => present,
             revision => Revision(revision.cast_unsigned()),
@@ -233,6 +237,12 @@ impl Reading {
     pub(crate) fn response(&mut self) -> RangeResponse {
         let kvs = super::messages(&self.take(usize::MAX), !self.request.keys_only);
         RangeResponse { kvs, ..self.summary(ResponseHeader::default()) }
+    }
+
+    /// Returns the request.
+    #[must_use]
+    pub fn request(&self) -> &RangeRequest {
+        &self.request
     }
 
     /// Returns the revision at which the keys are read.

@@ -59,6 +59,8 @@ pub(super) enum Step {
     /// Deletes the rest of a range, and adds to the response so far.
     Deleting(DeleteRangeRequest, Box<DeleteRangeResponse>),
     Range(RangeRequest),
+    /// Adds an empty response for a range that the caller reads itself.
+    OmittedRange,
     /// Visits the rest of a range.
     Reading(Box<Reading>),
     /// Adds the versions of a complete read to the keys of the response so far.
@@ -68,9 +70,11 @@ pub(super) enum Step {
 /// Returns whether a transaction only reads, whatever the result of its compares.
 #[must_use]
 pub fn is_read_only(request: &TxnRequest) -> bool {
-    let is_read =
-        |operation: &RequestOp| matches!(operation.request, Some(Request::RequestRange(_)));
-    request.success.iter().chain(&request.failure).all(is_read)
+    request.success.iter().chain(&request.failure).all(|operation| match &operation.request {
+        Some(Request::RequestRange(_)) => true,
+        Some(Request::RequestTxn(txn)) => is_read_only(txn),
+        Some(Request::RequestPut(_) | Request::RequestDeleteRange(_)) | None => false,
+    })
 }
 
 /// Returns whether a transaction may put a value.
@@ -170,6 +174,7 @@ impl Store {
             Step::Range(range) => {
                 plan.push_front(Step::Reading(Box::new(Reading::new(range, *revision))));
             }
+            Step::OmittedRange => return Some(Response::ResponseRange(RangeResponse::default())),
             Step::Reading(mut reading) => {
                 if self.visit(&mut reading, until, usize::MAX, true) {
                     reading.finish();

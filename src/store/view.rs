@@ -54,6 +54,8 @@ impl View {
 pub enum Reader {
     /// A client reads keys.
     Client,
+    /// A client reads the keys that it has deleted. It cannot start over.
+    Delete,
     /// A client saves a backup.
     Backup,
     /// This server takes a snapshot. Its view is never ended.
@@ -71,6 +73,11 @@ pub(super) struct Pin {
     /// The history that had been recorded up to `from`.
     since_bytes: usize,
 }
+
+/// Keeps the keys of a revision and of all later ones readable, until it is [released](Store::release) or
+/// [ended](Store::end_views).
+#[derive(Debug)]
+pub struct Hold(u64);
 
 /// The next versions of a view.
 #[derive(Debug, Default, PartialEq)]
@@ -165,8 +172,31 @@ impl Store {
         });
     }
 
+    /// Holds the keys from a revision on. Its versions must not be freed yet.
+    pub fn hold(&mut self, from: Revision, reader: Reader) -> Hold {
+        Hold(self.pin(from, reader))
+    }
+
+    /// Returns whether a hold was neither released nor ended.
+    #[must_use]
+    pub fn is_held(&self, hold: &Hold) -> bool {
+        self.pins.contains_key(&hold.0)
+    }
+
+    /// Counts only the history after `revision` against a hold. Otherwise the compaction that follows a
+    /// large delete would end the read of its keys.
+    pub fn exempt(&mut self, hold: &Hold, revision: Revision) {
+        let since_bytes = self.recorded_until(revision);
+        self.pins.entry(hold.0).and_modify(|pin| pin.since_bytes = since_bytes);
+    }
+
+    /// Releases a hold.
+    pub fn release(&mut self, hold: &Hold) {
+        self.unpin(hold.0);
+    }
+
     pub(super) fn pin(&mut self, from: Revision, reader: Reader) -> u64 {
-        let has_events = reader != Reader::Client && self.format > Format::FIRST;
+        let has_events = reader >= Reader::Backup && self.format > Format::FIRST;
         let first_event = if has_events { self.first_event() } else { Revision(from.0 + 1) };
         let pin = Pin { from, first_event, reader, since_bytes: self.recorded_until(from) };
         self.last_pin += 1;

@@ -99,6 +99,7 @@ impl Rpc {
             timeout_ms: None,
             requires_leader: false,
             copies_values,
+            is_pipelined: false,
             backup_format: Some(Format::LATEST),
             source: Some(Source { addr: Some((client, 1).into()), ..Source::default() }.into()),
             request_bytes: 0,

@@ -38,6 +38,7 @@ impl Call {
             timeout_ms: self.deadline.map(|deadline| ms(now, deadline)),
             requires_leader: self.options.requires_leader,
             copies_values: self.options.codec == Codec::Json,
+            is_pipelined: self.options.is_pipelined,
             backup_format: self.options.backup_format,
             source: Some(Arc::clone(&self.source)),
             request_bytes: request_bytes as u32,

@@ -32,6 +32,7 @@ pub(super) enum Route {
 pub(super) struct CallOptions {
     pub(super) method: Method,
     pub(super) codec: Codec,
+    pub(super) is_pipelined: bool,
     pub(super) timeout: Option<Duration>,
     pub(super) requires_leader: bool,
     pub(super) credential: Credential,
@@ -43,6 +44,7 @@ impl CallOptions {
     pub(super) const PAGE: CallOptions = CallOptions {
         method: Page::METHOD,
         codec: Codec::Json,
+        is_pipelined: false,
         timeout: None,
         requires_leader: false,
         credential: Credential::Server,
@@ -101,6 +103,7 @@ fn of_grpc(
     Ok(CallOptions {
         method,
         codec: Codec::Grpc { is_gzip },
+        is_pipelined: false,
         timeout: timeout(metadata.timeout)?,
         requires_leader: metadata.has_leader.is_some_and(|value| value == "true"),
         credential: credentials.read(metadata),
@@ -188,6 +191,7 @@ fn of_gateway(
     Ok(CallOptions {
         method,
         codec: Codec::Json,
+        is_pipelined: false,
         // In etcd's gateway, zero means no deadline.
         timeout: timeout.filter(|it| !it.is_zero()),
         requires_leader: head.headers.get("grpc-metadata-hasleader").is_some_and(|it| it == "true"),

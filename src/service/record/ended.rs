@@ -129,8 +129,8 @@ impl Verdict {
             _ => error.code() == Code::ResourceExhausted,
         };
         match error {
-            // The first is an answer, and the second was executed.
-            Error::KeyNotFound | Error::Unsent => Verdict::Ok,
+            // The first is an answer, and the others were executed.
+            Error::KeyNotFound | Error::Unsent | Error::PrevKvsUnsent(..) => Verdict::Ok,
             _ if error.outcome() == Outcome::Unknown => Verdict::Unknown(error.reason()),
             _ if is_refusal => Verdict::Refused(error.reason()),
             _ => Verdict::Failed(error.reason()),

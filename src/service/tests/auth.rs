@@ -21,7 +21,7 @@ fn head(credential: Credential) -> Head {
     Head { credential, ..HEAD }
 }
 
-fn grant(kind: Type, key: &'static str, end: &'static str) -> Request {
+pub(super) fn grant(kind: Type, key: &'static str, end: &'static str) -> Request {
     let perm = Some(Permission { perm_type: kind.into(), key: key.into(), range_end: end.into() });
     Request::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest { name: "app".into(), perm })
 }

@@ -161,7 +161,7 @@ fn keep_value(number: usize) -> Operation {
     Operation::RequestPut(put)
 }
 
-fn txn_of(operations: impl IntoIterator<Item = Operation>) -> pb::TxnRequest {
+pub(super) fn txn_of(operations: impl IntoIterator<Item = Operation>) -> pb::TxnRequest {
     let success = operations.into_iter().map(|it| pb::RequestOp { request: Some(it) }).collect();
     pb::TxnRequest { success, ..Default::default() }
 }

@@ -215,6 +215,9 @@ fn sorts_by_value_are_limited_at_admission_and_from_format_4_on_at_apply() {
     let mut only_reads = many;
     only_reads.success.pop();
     assert_eq!(outcome(&mut store, &only_reads, false), Ok(0));
+    let success = vec![RequestOp { request: Some(Request::RequestTxn(only_reads)) }];
+    let nested = TxnRequest { success, ..TxnRequest::default() };
+    assert_eq!(outcome(&mut store, &nested, false), Err(StoreError::LargeTxn), "0.4.0 logs it");
 }
 
 #[test]

@@ -206,7 +206,7 @@ impl<B: Backend, R: Responder> Calls<B, R> {
         let Envelope { id, timeout_ms, request } = envelope;
         let method = request.as_ref().map_or(Method::Pipeline, |(method, _)| *method);
         let timeout = (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms.into()));
-        let options = CallOptions { method, timeout, ..stream.options.clone() };
+        let options = CallOptions { method, timeout, is_pipelined: true, ..stream.options.clone() };
         let mut call = self.new_call(options, Arc::clone(&stream.source));
         self.port.observer.call_pipelined();
         let stage = match request {
@@ -280,8 +280,9 @@ impl<B: Backend, R: Responder> Calls<B, R> {
             _ => return,
         }
         let mut bytes: usize = result.iter().flatten().map(Encode::len_bytes).sum();
-        let max_bytes = limits.txn.message_bytes();
-        if bytes > max_bytes && (has_more || call.options.method == Method::Range) {
+        let is_range = call.options.method == Method::Range;
+        let max_bytes = limits.pipelined_bytes(is_range);
+        if bytes > max_bytes && (has_more || is_range) {
             (*result, bytes) = (Err(Error::RangeTooLarge(max_bytes)), 0);
         } else if has_more {
             return self.port.backend.send(call.id.expect("it has an output"), Input::Credit);

@@ -155,6 +155,31 @@ fn small_results_pass_large_ones_and_a_range_past_the_limit_fails_alone() {
 }
 
 #[test]
+fn a_transaction_or_delete_past_the_limit_fails_without_effect_and_passes_as_a_unary_call() {
+    with_server(async |addr| {
+        let client = Client::connect(addr).await;
+        for key in 0..40 {
+            client.set(&format!("k{key}"), vec![7; 1_000_000]).await;
+        }
+        let read = |limit| {
+            let request = Some(pb::request_op::Request::RequestRange(range(limit)));
+            Request::Txn(pb::TxnRequest {
+                success: vec![pb::RequestOp { request }],
+                ..<_>::default()
+            })
+        };
+        let delete =
+            pb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: true };
+        let mut pipe = Pipe::open(&client).await;
+        pipe.send(0, 0, [read(5), read(40), Request::DeleteRange(delete.clone())]);
+        assert_eq!(pipe.codes(3).await, [(0, 0), (1, 8), (2, 8)]);
+        let unary: pb::DeleteRangeResponse =
+            client.call("/etcdserverpb.KV/DeleteRange", &delete).await.only();
+        assert_eq!((unary.deleted, unary.prev_kvs.len()), (40, 40));
+    });
+}
+
+#[test]
 fn a_client_that_reads_nothing_gets_no_further_calls_begun() {
     with_limits(Limits { max_streams: 128, ..Limits::default() }, async |addr| {
         let client = Client::connect(addr).await;
