@@ -7,8 +7,7 @@ use std::sync::LazyLock;
 
 use flate2::read::GzDecoder;
 use libfuzzer_sys::fuzz_target;
-use mokv::backup::{Backup, Kind, Target, load};
-use mokv::server::backup::directory::restored_member;
+use mokv::backup::{Backup, EtcdLog, Kind, StoredCluster, Target, load};
 
 /// The snapshot without its SHA-256, which would only take time.
 static INTACT: LazyLock<Vec<u8>> = LazyLock::new(|| {
@@ -20,12 +19,14 @@ static INTACT: LazyLock<Vec<u8>> = LazyLock::new(|| {
 
 fuzz_target!(|input: (u16, Vec<(u32, &[u8])>)| {
     let ((cut_bytes, edits), mut file) = (input, INTACT.clone());
-    edits.iter().for_each(|(_, log)| _ = restored_member(log));
+    let mut log = EtcdLog::after(cut_bytes.into());
+    edits.iter().for_each(|(_, file)| log.read(*file).expect("it is in memory"));
     for (offset, bytes) in edits {
         let rest = &mut file[offset as usize % INTACT.len()..];
         rest.iter_mut().zip(bytes).for_each(|(old, new)| *old = *new);
     }
     file.truncate(file.len().saturating_sub(cut_bytes.into()));
+    _ = StoredCluster::read(Cursor::new(&file));
     let Ok(backup) = Backup::open(Cursor::new(file), true, 1 << 20, &|_, _, _| {}) else { return };
     let Some(keys) = backup.summary.etcd.as_ref().map(|it| it.keys) else { return };
     // The limit leaves room for some of the history.

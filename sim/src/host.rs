@@ -45,6 +45,8 @@ pub(super) struct Host {
     pub(super) may_bootstrap: bool,
     /// The number of machines in its list under etcd's flags.
     pub(super) listed: usize,
+    /// Its settings name only the machines before this number as seeds.
+    pub(super) seeded: usize,
     /// The latest format that the release of its process knows.
     pub(super) latest_format: Format,
     /// The format of the release that a scenario has installed.
@@ -143,6 +145,7 @@ impl Host {
             life: 0,
             may_bootstrap: plan.is_founder(number),
             listed: plan.servers,
+            seeded: usize::MAX,
             latest_format: Format::LATEST,
             pinned_format: None,
             quota_bytes: None,

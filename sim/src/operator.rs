@@ -9,6 +9,7 @@
 //! the operator does only what the servers say, besides retiring the clusters that it has replaced.
 //! A run may end with a procedure that gets no such help (`unattended`).
 
+mod migration;
 mod procedures;
 mod remedies;
 mod unattended;

@@ -143,11 +143,13 @@ pub enum Procedure {
     UnattendedRestore,
     /// Start a copy of a member's directory at another address.
     Rehearsal,
+    /// Replace the cluster by an etcd, and move from that in place.
+    Migration,
 }
 
 impl Procedure {
     /// Every procedure.
-    pub const ALL: [Procedure; 9] = [
+    pub const ALL: [Procedure; 10] = [
         Procedure::Restore,
         Procedure::Force,
         Procedure::ForceByMistake,
@@ -157,16 +159,17 @@ impl Procedure {
         Procedure::UnattendedForce,
         Procedure::UnattendedRestore,
         Procedure::Rehearsal,
+        Procedure::Migration,
     ];
 
     /// Draws no attended one for half of the seeds, and two for some. The first two have the most variants.
-    /// Half of the seeds end with an unattended one.
+    /// Most seeds end with an unattended one.
     fn draw(seed: u64) -> Vec<Procedure> {
         let mut prng = Prng::new(seed ^ 0x7072_6f63);
         let count = [0, 0, 0, 0, 1, 1, 1, 2][prng.below(8) as usize];
         let weighted = [0, 0, 0, 0, 1, 1, 1, 1, 2, 2, 3, 4];
         let mut drawn = Vec::from_iter((0..count).map(|_| weighted[prng.below(12) as usize]));
-        drawn.extend([5, 5, 6, 6, 6, 6, 6, 7, 7, 8].get(prng.below(20) as usize));
+        drawn.extend([5, 5, 6, 6, 6, 6, 6, 7, 7, 8, 9, 9, 9].get(prng.below(20) as usize));
         drawn.into_iter().map(|at| Procedure::ALL[at]).collect()
     }
 }

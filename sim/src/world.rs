@@ -15,6 +15,7 @@
 
 mod clients;
 mod damage;
+mod etcd;
 mod links;
 mod operations;
 mod processes;
@@ -28,6 +29,7 @@ mod tool;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::AddAssign;
 
+pub(super) use self::etcd::Etcd;
 use self::links::Link;
 pub(super) use self::operations::{Backup, Restore};
 pub(super) use self::releases::Rollout;

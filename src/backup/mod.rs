@@ -29,7 +29,7 @@ mod verified;
 mod writer;
 
 pub use error::Error;
-pub use etcd::ETCD_VERSION;
+pub use etcd::{ETCD_VERSION, EtcdLog, FREEZE_MEMBER_ID, StoredCluster, StoredMember};
 pub use limits::{MAX_BUMPED_REVISION, Oversized};
 pub use plan::{Plan, Target};
 pub use replay::Changes;

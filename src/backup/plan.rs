@@ -107,7 +107,7 @@ fn check_limits(survey: &Survey, target: &Target) -> Result<Vec<String>, Error> 
         }
         warnings.push(format!("{cause}; they are skipped, with all history before their writes"));
     }
-    let needed_bytes = survey.sizes.live_bytes.div_ceil(7) * 8;
+    let needed_bytes = min_memory_bytes(survey);
     if needed_bytes > target.memory_bytes {
         let cause = format!(
             "keys need a memory limit of at least {} MiB, and this member has {} MiB",
@@ -125,6 +125,11 @@ fn check_limits(survey: &Survey, target: &Target) -> Result<Vec<String>, Error> 
         ));
     }
     Ok(warnings)
+}
+
+/// Returns the lowest memory limit under which a member holds the live keys.
+pub(super) fn min_memory_bytes(survey: &Survey) -> usize {
+    survey.sizes.live_bytes.div_ceil(7) * 8
 }
 
 /// Returns the store format. A restore never finishes an upgrade, which would prevent a downgrade.

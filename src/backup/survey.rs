@@ -102,11 +102,12 @@ impl Sizes {
         }
         let version = fits(item).then(|| Version::from(item));
         let memory_bytes = version.as_ref().map_or(0, Version::memory_bytes);
-        self.hash = self.hash.plus(version.iter().map(Version::state_hash).sum());
+        let state = version.iter().map(Version::state_hash).sum();
+        self.hash = self.hash.plus(state);
         self.versions += 1;
         self.max_value_bytes = self.max_value_bytes.max(item.value.len());
         self.oversized.add(item);
-        let (is_delete, replaced_bytes) = (item.version == 0, keys.add(item, memory_bytes));
+        let (is_delete, replaced_bytes) = (item.version == 0, keys.add(item, memory_bytes, state));
         if replaced_bytes == Some(0) || is_delete && version.is_none() {
             self.first = self.first.max(revision);
         } else if revision > self.first {
@@ -138,6 +139,7 @@ pub(super) struct LiveKey {
     /// The number of its version in the source, from 1.
     pub(super) position: u64,
     pub(super) lease: i64,
+    pub(super) state: StateHash,
     /// The memory in a store, or 0 if the version is oversized.
     memory_bytes: usize,
 }
@@ -153,14 +155,14 @@ impl LiveKeys {
                 if item.mod_revision.cast_unsigned() > revision {
                     return Ok(keys);
                 }
-                keys.add(&item, 0);
+                keys.add(&item, 0, StateHash::default());
             }
         }
         Ok(keys)
     }
 
     /// Adds the next version. Returns the memory of the one that it replaces.
-    fn add(&mut self, item: &KeyValue, memory_bytes: usize) -> Option<usize> {
+    fn add(&mut self, item: &KeyValue, memory_bytes: usize, state: StateHash) -> Option<usize> {
         let (hashed, entry_bytes) = (hash(&item.key), item.key.len() + SURVEYED_KEY_BYTES);
         let old = self.table.find_entry(hashed, |it| *it.key == *item.key).ok();
         let (key, old_bytes) =
@@ -169,7 +171,8 @@ impl LiveKeys {
         self.versions += 1;
         if item.version != 0 {
             let key = key.unwrap_or_else(|| item.key[..].into());
-            let new = LiveKey { key, position: self.versions, lease: item.lease, memory_bytes };
+            let new =
+                LiveKey { key, position: self.versions, lease: item.lease, state, memory_bytes };
             self.table.insert_unique(hashed, new, |it| hash(&it.key));
             self.table_bytes += entry_bytes;
         }

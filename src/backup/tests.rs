@@ -215,3 +215,30 @@ fn the_limits_of_roles_matter_only_to_mokv() {
     assert_eq!(outcome(open(file.clone()), &member(usize::MAX)), "refused");
     assert!(for_etcd(open(file.clone())) == file);
 }
+
+#[test]
+fn frozen_databases_share_an_origin_however_far_their_compaction_has_come() {
+    let items = history(&[("a", 1), ("b", 1), ("c", 1), ("a", 2), ("b", 0), ("d", 1)]);
+    let origin = |kept: &[usize], is_enabled, lease, member| {
+        let meta = SnapshotMeta { revision: Revision(7), ..Default::default() };
+        let compacted = Some(HistoryStart { format: Format::LATEST, revision: Revision(6) });
+        let parts = [
+            SnapshotPart::Header { cluster: ClusterId(1), meta, compacted, keys: 0 },
+            SnapshotPart::Auth(AuthPart { is_enabled, revision: 1, ..AuthPart::default() }),
+            SnapshotPart::Leases(vec![Lease { id: lease, ..LEASE }]),
+            SnapshotPart::Items(kept.iter().map(|at| items[*at].clone()).collect()),
+            SnapshotPart::Footer,
+        ];
+        let backup = open(bytes_of(Box::new(parts.into_iter().map(Ok)), Kind::Etcd));
+        assert_eq!(backup.summary.versions, kept.len() as u64);
+        let members = vec![StoredMember { id: member, ..StoredMember::default() }];
+        backup.frozen_origin(&StoredCluster { members, ..StoredCluster::default() })
+    };
+    let compacted = origin(&[2, 3, 5], false, 7, 1);
+    assert_eq!(origin(&[0, 1, 2, 3, 4, 5], false, 7, 1), compacted);
+    assert_eq!(origin(&[2, 3, 4, 5], false, 7, 1), compacted);
+    assert_ne!(origin(&[3, 5], false, 7, 1), compacted);
+    assert_ne!(origin(&[2, 3, 5], true, 7, 1), compacted);
+    assert_ne!(origin(&[2, 3, 5], false, 8, 1), compacted);
+    assert_ne!(origin(&[2, 3, 5], false, 7, 2), compacted);
+}

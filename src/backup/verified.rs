@@ -5,14 +5,16 @@ use std::io::{Read, Seek};
 
 use super::error::Error;
 use super::limits::shown;
-use super::plan::{Plan, Target, plan};
+use super::plan::{Plan, Target, min_memory_bytes, plan};
 use super::replay::{Changes, Replay};
 use super::select::{Parts, select};
 use super::source::{Contents, Inspected, Kind, PartReader, Progress, Summary};
 use super::survey::{Sizes, Survey};
 use super::{etcd, native};
+use crate::prng::Prng;
 use crate::proto::mvccpb::KeyValue;
 use crate::storage::SnapshotPart;
+use crate::store::StateHash;
 
 /// A verified source of a restore.
 pub struct Backup {
@@ -22,6 +24,8 @@ pub struct Backup {
     pub warnings: Vec<String>,
     /// A hash of the contents.
     hash: u64,
+    /// A hash of all but the history, of which each member of etcd may have compacted another part.
+    live_hash: u64,
     source: Box<dyn PartReader + Send>,
     survey: Survey,
     /// The most memory of a survey's keys. A backup of mökv is never refused for its size.
@@ -47,7 +51,8 @@ impl Backup {
         let mut source = Box::new(native::Reader::open(file)?);
         let (summary, hash, survey) =
             source.verify(|done, all| progress("verifying", done, all))?;
-        Ok(Backup { summary, warnings: vec![], hash, source, survey, max_table_bytes: usize::MAX })
+        let (warnings, max_table_bytes) = (Vec::new(), usize::MAX);
+        Ok(Backup { summary, warnings, hash, live_hash: hash, source, survey, max_table_bytes })
     }
 
     fn of_etcd(
@@ -71,11 +76,16 @@ impl Backup {
         // Unlike the hash of the file, this is the same after each restore by `etcdutl`.
         let numbers = [revision, compacted, auth_revision, contents.leases];
         let hash = numbers.iter().fold(sizes.hash.0, |hash, it| hash.rotate_left(16) ^ it);
+        // Enabling access control raises no revision.
+        let numbers = numbers.into_iter().chain([contents.auth_enabled.into()]);
+        let numbers = numbers.chain(keys.leases.iter().map(|id| id.cast_unsigned()));
+        let live_hash = numbers.fold(keys.iter().map(|it| it.state).sum::<StateHash>().0, mix);
         let etcd = Some(Contents { keys: keys.iter().count() as u64, ..contents });
         let summary = Summary { revision, versions, bytes, cluster: "etcd".to_owned(), etcd };
         let survey =
             Survey { auth_excess, compacted, revision, leases, sizes, ..Survey::default() };
-        Ok(Backup { summary, warnings, hash, source: Box::new(reader), survey, max_table_bytes })
+        let source = Box::new(reader);
+        Ok(Backup { summary, warnings, hash, live_hash, source, survey, max_table_bytes })
     }
 
     /// Returns the state of an archive at `revision`: one in the history of this base, or the later one
@@ -118,10 +128,24 @@ impl Backup {
         self.hash.wrapping_add(target.bump).max(1)
     }
 
+    /// Returns the id that the frozen databases of one cluster share, if they have the same keys, leases, users
+    /// and members. It is never 0, and differs from the origin of a restore.
+    #[must_use]
+    pub fn frozen_origin(&self, cluster: &etcd::StoredCluster) -> u64 {
+        let members = cluster.members.iter().flat_map(|it| [it.id, it.is_learner.into()]);
+        members.fold(self.live_hash, mix).max(1)
+    }
+
     /// Returns the first revision at which the backup has all keys.
     #[must_use]
     pub fn compacted(&self) -> u64 {
         self.survey.compacted
+    }
+
+    /// Returns the lowest memory limit under which a member holds the live keys.
+    #[must_use]
+    pub fn min_memory_bytes(&self) -> usize {
+        min_memory_bytes(&self.survey)
     }
 
     /// Returns what a restore would keep.
@@ -170,6 +194,10 @@ impl Backup {
             Err(error) => vec![Err(error)],
         }))
     }
+}
+
+fn mix(hash: u64, number: u64) -> u64 {
+    Prng::new(hash ^ number).next_u64()
 }
 
 /// Verifies a backup without a table of its keys.

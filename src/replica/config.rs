@@ -140,6 +140,9 @@ pub struct Restored {
     pub listed: usize,
     /// The peer addresses of the others of these.
     pub others: Vec<String>,
+    /// The member id of the frozen etcd whose data it is, or 0.
+    #[serde(default)]
+    pub etcd_id: u64,
     /// `force-new-cluster` is set, so it needs no majority.
     #[serde(skip)]
     pub is_forced: bool,

@@ -43,6 +43,13 @@ pub enum Waiting {
         /// The least number of members.
         needed: usize,
     },
+    /// It has the data of a frozen etcd, and too few members have the same. Start the others, or freeze etcd again.
+    FrozenMinority {
+        /// The members that answer with that data, including this server.
+        found: usize,
+        /// The least number of members.
+        needed: usize,
+    },
     /// Enough servers answer, and no ballot has succeeded yet. Wait, or look for a disk that hangs.
     Ballot,
 }

@@ -10,7 +10,7 @@
 //! [`crate::backup`] has the formats and the rules, and this module the files. A restored backup is the
 //! first snapshot of a new cluster (`replica/startup/stage.rs`).
 
-pub mod directory;
+pub(super) mod directory;
 mod restore;
 mod stopped;
 mod verifier;

@@ -279,6 +279,10 @@ fn waiting_advice(waiting: &Waiting, flags: &FlagNames) -> String {
              the members of the old cluster. An empty server that may found no cluster counts only once all its \
              seeds answer. To begin with fewer, start this server with --force-new-cluster"
         ),
+        Waiting::FrozenMinority { found, needed } => format!(
+            "the move from etcd needs {needed} members that were frozen with the same data, and {found} have \
+             met; start mokv on the others. If too few were, start etcd on all, and run `mokv migrate freeze` again"
+        ),
         Waiting::Ballot => {
             "enough servers have met, but have not agreed yet; if this lasts, check their disks and links".to_owned()
         }

@@ -39,7 +39,9 @@ use std::sync::Arc;
 pub use crate::replica::{DISPLACED_REMEDY, LOST_MAJORITY_REMEDY, SPENT_FORCE_REMEDY};
 pub use crate::rpc::Scheme;
 pub use crate::rpc::client::Services;
-pub use crate::rpc::tls::{NamedFile, PeerRule, TlsConfig, certificates, pem, server_verifier};
+pub use crate::rpc::tls::{
+    NamedFile, PeerRule, TlsConfig, certificates, crypto_provider, pem, server_verifier,
+};
 pub use crate::runtime::{Address, Io};
 pub use crate::service::ETCD_VERSION;
 pub use crate::types::MAX_KEY_BYTES;
@@ -57,10 +59,12 @@ pub(crate) use {
     fail_stop::{EXIT_DISK_FAILED, EXIT_DUPLICATE},
 };
 
-use crate::replica::startup;
+use crate::replica::startup::{self, Ending, Home};
 use crate::rpc::client::{PortConfig, Totals};
 use crate::service::{Limits, TxnLimits};
 use crate::storage::SEGMENT_BYTES;
+use crate::types::NodeId;
+use data_dir::StdFiles;
 use executor::Common;
 use host::{open_files, signals};
 use metrics::Metrics;
@@ -107,6 +111,10 @@ pub fn run(mut settings: Settings) -> Result<(), ServeError> {
     let peer_addr = names::gossip_hint(&settings, own);
     let plan = match plan::prepare(&settings, peer_addr, listeners.peers, tls.peers, &shared) {
         Err(error) if error.is::<data_dir::Stopped>() => return Ok(()),
+        Err(error) if plan::is_left_to_etcd(&error) => {
+            lock.remove();
+            return Err(error);
+        }
         plan => plan?,
     };
     let (mut files, home, node) = (plan.files.clone(), plan.home, plan.config.raft.id);
@@ -135,15 +143,24 @@ pub fn run(mut settings: Settings) -> Result<(), ServeError> {
     tracing::info!(name = settings.node_name, %peer_addr, %rpc_addr, executors, "starting");
     let result =
         executor::run_all(&settings, preflight::usable_io(settings.io, &checks), &common, plan);
-    if let Some(ending) = shared.ending.get()
-        && let Some(archive) =
-            startup::end(&mut files, home, node, ending, SEGMENT_BYTES).map_err(cannot_open)?
-    {
-        tracing::info!(archive = %files.path(&archive).display(), "set this server's data aside");
-    }
+    shared.ending.get().map(|ending| record_ending(&mut files, home, node, ending)).transpose()?;
     drop(lock);
     tracing::info!("stopped");
     result
+}
+
+fn record_ending(
+    files: &mut StdFiles,
+    home: Home,
+    node: NodeId,
+    ending: &Ending,
+) -> Result<(), String> {
+    if let Some(archive) =
+        startup::end(files, home, node, ending, SEGMENT_BYTES).map_err(cannot_open)?
+    {
+        tracing::info!(archive = %files.path(&archive).display(), "set this server's data aside");
+    }
+    Ok(())
 }
 
 /// Logs the warnings among the checks, and returns their failures.

@@ -96,6 +96,11 @@ pub(super) fn prepare(
     Ok(Plan { files, home, storage, first_ops, config, recovered, seeds, peers, announcer })
 }
 
+/// Returns whether a start was refused because the directory still belongs to etcd.
+pub(super) fn is_left_to_etcd(error: &ServeError) -> bool {
+    matches!(error.downcast_ref(), Some(Refusal { remedy: Remedy::Import, .. }))
+}
+
 /// Returns the address that a tool has given this member, unless its settings have changed since.
 fn moved_to(recovered: &raft::Recovered, node: NodeId, profile: &Profile) -> Option<String> {
     let entry = recovered.stored.configurations().last();

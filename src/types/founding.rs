@@ -136,6 +136,10 @@ pub struct Standing {
     /// Its cluster has changed a key since it began empty or was forced.
     #[prost(bool, tag = "25")]
     pub has_writes: bool,
+    /// The member id of the etcd that it replaces in a move, or 0. A member with a leader answers with the asker's,
+    /// if its cluster reserves that seat.
+    #[prost(fixed64, tag = "26")]
+    pub etcd_id: u64,
 }
 
 impl FirstEntry {
@@ -190,6 +194,12 @@ impl Standing {
     #[must_use]
     pub fn is_in(bytes: &[u8]) -> bool {
         bytes.starts_with(PREFIX)
+    }
+
+    /// Returns whether this answer invites the member of etcd with this id into its cluster.
+    #[must_use]
+    pub fn reserves(&self, etcd_id: u64) -> bool {
+        self.cluster != 0 && etcd_id != 0 && self.etcd_id == etcd_id
     }
 
     /// Orders two clusters that serve side by side. The greater goes on.

@@ -147,7 +147,6 @@ const BANS: &[Ban] = &[
             "src/replica/message.rs",
             "src/types",
             "src/storage/snapshot",
-            "src/server/backup/directory.rs",
             "src/backup/etcd",
             "src/backup/archive/events.rs",
             "src/backup/archive/segment.rs",

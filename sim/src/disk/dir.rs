@@ -2,7 +2,8 @@
 //!
 //! Ops take no time here. After a crash all further ops fail, and the caller kills the process.
 //!
-//! The database of etcd holds only the number of a backup, and its log only that `etcdutl` wrote it.
+//! The database of etcd holds only the number of a backup, and its log only that `etcdutl` wrote it. Once
+//! etcd has run, each ends with the number of its last entry (`world/etcd.rs`).
 
 use std::cell::Cell;
 use std::io::{self, ErrorKind};
@@ -11,7 +12,9 @@ use super::image::{join, paths};
 use super::ledger::Ledger;
 use super::plan::one_in;
 use super::{SimDisk, unreadable};
-use mokv::replica::startup::{Backup, BoxedError, EtcdFiles, FileOp, Files};
+use mokv::replica::startup::{
+    Backup, BoxedError, EtcdFiles, EtcdMember, FileOp, Files, OUTDATED_DATABASE,
+};
 use mokv::storage::{CrashDisk, Disk, DiskOp, FileName, SnapshotPart, remains, salvage};
 use mokv::types::{ClusterId, Index, Seat, Term};
 
@@ -69,13 +72,16 @@ pub(crate) struct Saved {
     /// The number of members that `etcdutl` lists, and the others of these.
     pub(crate) listed: usize,
     pub(crate) others: Vec<Seat>,
+    /// The id of the member of etcd that has run with this data, or 0.
+    pub(crate) etcd_id: u64,
 }
 
 impl Saved {
     pub(crate) fn open(&self) -> Backup {
-        let Saved { parts, origin, listed, others } = self.clone();
+        let Saved { parts, origin, listed, others, etcd_id } = self.clone();
         let bytes = 4_096 * parts.len() as u64;
-        Backup { parts: Box::new(parts.into_iter().map(Ok)), origin, bytes, listed, others }
+        let parts = Box::new(parts.into_iter().map(Ok));
+        Backup { parts, origin, bytes, listed, others, etcd_id }
     }
 }
 
@@ -91,6 +97,19 @@ impl SimDisk {
             Crash { ops: prng.below(most), is_torn: prng.below(2) == 0, loses_power }
         });
         Dir { disk: self, fails_in, drawn, has_changed: false, crash: None, deletions: Vec::new() }
+    }
+
+    /// Returns the member of etcd that has run on this disk, while its files exist.
+    pub(crate) fn used_etcd(&self) -> Option<EtcdMember> {
+        let [current, outdated, log] =
+            [ETCD_DATABASE, OUTDATED_DATABASE, ETCD_LOG].map(|it| self.bytes.bytes_of(it).ok());
+        let (database, logged) = (current.or(outdated)?, log?.last()?);
+        let saved = self.imports.get(&origin_in(database)).filter(|it| it.etcd_id != 0)?;
+        Some(EtcdMember {
+            id: saved.etcd_id,
+            others: saved.others.iter().filter_map(Seat::moved_to).collect(),
+            is_frozen: current.is_some() && database.last() == Some(logged) && logged % 2 == 1,
+        })
     }
 
     /// Returns one folder, whose reads never fail.
@@ -182,6 +201,8 @@ impl Dir<'_> {
             (is_data && bytes.bytes_of(path).is_ok()).then_some(dir)
         }));
         dirs.dedup();
+        // The files of a frozen etcd have the data of its replaced copy.
+        dirs.retain(|dir| !dir.contains("replaced-") || self.disk.used_etcd().is_none());
         for lost in dirs.iter().filter_map(|dir| holding(bytes, dir)) {
             let mut durable = bytes.clone();
             durable.lose_names();
@@ -239,10 +260,12 @@ impl Files for Dir<'_> {
 
     fn etcd(&self) -> io::Result<Option<EtcdFiles>> {
         let [database, log] = [ETCD_DATABASE, ETCD_LOG].map(|path| {
-            self.disk.bytes.bytes_of(path).map_or(0, |bytes| origin_in(bytes) as u32 | 1)
+            let checksum = |bytes: &[u8]| (origin_in(bytes) ^ (bytes.len() as u64) << 8) as u32;
+            self.disk.bytes.bytes_of(path).map_or(0, |bytes| checksum(bytes) | 1)
         });
         let fingerprint = u64::from(database) << 32 | u64::from(log);
-        let (is_restored, may_be_ignored) = (database != 0, self.disk.has_ignored_restore);
+        let is_restored = database != 0 && self.disk.used_etcd().is_none();
+        let may_be_ignored = self.disk.has_ignored_restore;
         let etcd = EtcdFiles {
             is_restored,
             fingerprint,
@@ -251,6 +274,10 @@ impl Files for Dir<'_> {
             may_be_ignored,
         };
         Ok((fingerprint != 0).then_some(etcd))
+    }
+
+    fn etcd_member(&self) -> io::Result<Option<EtcdMember>> {
+        Ok(self.disk.used_etcd())
     }
 
     fn import(&self) -> Result<Backup, BoxedError> {

@@ -58,6 +58,22 @@ impl SimDisk {
         self.paste(&Image(folders.into_iter().chain(files).collect()));
     }
 
+    /// Writes the files of a member of etcd that has committed its database at this entry.
+    pub(crate) fn store_as_etcd(&mut self, entry: u8, data: Saved) {
+        let bytes = [&data.origin.to_le_bytes()[..], &[entry]].concat();
+        self.restore_as_etcdutl("member", data);
+        self.paste(&Image(
+            [ETCD_DATABASE, ETCD_LOG].map(|it| (it.into(), Some(bytes.clone()))).into(),
+        ));
+    }
+
+    /// Appends an entry to the log of etcd, or the record of a start.
+    pub(crate) fn log_as_etcd(&mut self, entry: Option<u8>) {
+        let mut log = self.bytes.bytes_of(ETCD_LOG).expect("etcd has run").to_vec();
+        log.extend(entry.or(log.last().copied()));
+        self.paste(&Image(vec![(ETCD_LOG.into(), Some(log))]));
+    }
+
     fn settle(&mut self) {
         assert!(self.in_flight.is_empty(), "the operator stops a server first");
         for path in paths(&self.bytes, "") {

@@ -59,6 +59,7 @@ situations! {
     ReturnedMachine "old machines back during a recovery",
     Remedy "remedies followed",
     Recovery "procedures that ended in one cluster",
+    Migration "moves from etcd",
     Unattended "procedures left to a supervisor",
 }
 

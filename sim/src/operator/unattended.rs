@@ -60,6 +60,7 @@ impl Operator<'_> {
         }
         let mut steps = match procedure {
             Procedure::Rehearsal => return self.rehearse(),
+            Procedure::Migration => return self.migrate(),
             Procedure::UnattendedForce => self.plan_force()?,
             Procedure::UnattendedRestore => self.plan_restore(),
             _ => self.lose_majority().into_iter().map(|at| (at, Step::Wipe)).collect(),
@@ -157,7 +158,7 @@ impl Operator<'_> {
     }
 
     /// Cuts the power of some or all running machines, which return one by one.
-    fn reboot_some(&mut self) -> Result<(), Violation> {
+    pub(super) fn reboot_some(&mut self) -> Result<(), Violation> {
         let (mut machines, are_all) = (self.machines(), self.one_in(3));
         machines.retain(|at| !self.world.kept_down.contains(at) && (are_all || self.one_in(2)));
         for at in machines {
@@ -168,7 +169,7 @@ impl Operator<'_> {
     }
 
     /// Lets some time pass.
-    fn idle(&mut self) -> Result<(), Violation> {
+    pub(super) fn idle(&mut self) -> Result<(), Violation> {
         let most_us = GAPS_US[self.prng.below(GAPS_US.len() as u64) as usize];
         let end_us = self.world.now_us + self.prng.below(most_us);
         while self.world.now_us < end_us {
@@ -189,7 +190,7 @@ impl Operator<'_> {
     }
 
     /// Waits until the servers have settled, and checks the result.
-    fn judge(&mut self, is_completed: bool) -> Result<(), Violation> {
+    pub(super) fn judge(&mut self, is_completed: bool) -> Result<(), Violation> {
         self.wait(VERDICT_US, |_| false)?;
         let end_us = self.world.deadline_us(SETTLE_US);
         while let Some(violation) = self.unsettled(is_completed)? {
@@ -199,6 +200,18 @@ impl Operator<'_> {
             self.wait(2 * LOOK_US, |_| false)?;
         }
         self.world.watch.counts.add(Seen::Unattended);
+        Ok(())
+    }
+
+    /// Waits until every machine serves the wanted cluster, whatever data it has had.
+    pub(super) fn await_all(&mut self) -> Result<(), Violation> {
+        let (machines, end_us) = (self.machines(), self.world.deadline_us(SETTLE_US));
+        while let Some(detail) = self.unserved(&machines)? {
+            if self.world.now_us >= end_us {
+                return Err(Violation { property: Property::Completion, detail });
+            }
+            self.wait(2 * LOOK_US, |_| false)?;
+        }
         Ok(())
     }
 

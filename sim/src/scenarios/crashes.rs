@@ -85,6 +85,31 @@ fn a_restored_copy_becomes_a_founder() {
 }
 
 #[test]
+fn a_frozen_member_of_etcd_becomes_a_founder() {
+    for members in [&[0][..], &[0, 1]] {
+        with_each_crash(members.len(), |cluster| {
+            let (mut etcd, _) = cluster.freeze(members);
+            members.iter().for_each(|at| cluster.switch_on(*at));
+            assert_eq!(cluster.served(0), SAVED);
+            assert!(!etcd.start(&mut cluster.world, 0));
+        });
+    }
+}
+
+#[test]
+fn a_member_that_missed_the_freeze_takes_its_seat() {
+    with_each_crash(3, |cluster| {
+        cluster.freeze(&[1, 2]);
+        (1..3).for_each(|at| cluster.switch_on(at));
+        cluster.served(1);
+        // Now the founders have no seeds either.
+        (1..3).for_each(|at| cluster.restart(at));
+        cluster.switch_on(0);
+        assert_eq!(cluster.served(0), SAVED);
+    });
+}
+
+#[test]
 fn a_removed_server_returns_under_a_new_id() {
     with_each_crash(3, |cluster| {
         let old = cluster.id(0);

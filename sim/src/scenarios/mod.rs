@@ -8,6 +8,7 @@ mod founding;
 mod healing;
 mod locks;
 mod log_end;
+mod migration;
 mod reads;
 mod recovery;
 mod room;

@@ -351,7 +351,7 @@ impl World {
     pub(super) fn resolve(&mut self, host: usize, members: &[String]) {
         let is_first_life = self.hosts[host].life == FIRST_LIFE;
         let knows_few = self.plan.seed % 2 == 1 && is_first_life && !self.plan.is_managed();
-        let seeds = if knows_few { FEW_SEEDS } else { self.hosts.len() };
+        let seeds = if knows_few { FEW_SEEDS } else { self.hosts[host].seeded };
         let is_known = |it: &&Host| !it.is_retired && it.unresolved_until_us <= self.now_us;
         let is_listed = |it: &&Host| !it.is_rehearsal && !self.hosts[host].is_rehearsal;
         let machines = self.hosts.iter().filter(is_known).filter(is_listed);

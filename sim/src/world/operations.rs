@@ -63,7 +63,8 @@ impl Restore {
         let backup = backup::Backup::open(file, false, usize::MAX, &quiet).expect("it is intact");
         let origin = backup.origin(&self.target);
         let parts = backup.restore(&self.target, quiet).and_then(|(_, parts)| parts.collect());
-        Saved { parts: parts.expect("a backup of mökv is never refused"), origin, listed, others }
+        let parts = parts.expect("a backup of mökv is never refused");
+        Saved { parts, origin, listed, others, etcd_id: 0 }
     }
 }
 
@@ -128,6 +129,13 @@ impl World {
     /// Moves what `etcdutl` has written to this folder.
     pub(crate) fn add_etcdutl_files(&mut self, at: usize, restore: &Restore, dir: &str) {
         self.say(|| format!("n{} has the files of etcdutl in {dir}", at + 1));
+        let (saved, host) = (self.listed_for(at, restore), &mut self.hosts[at]);
+        host.disk.restore_as_etcdutl(dir, saved);
+        (host.restore, host.owes_restore, host.refusal) = (Some(restore.genesis), true, None);
+    }
+
+    /// Returns the database of etcd on one machine.
+    pub(super) fn listed_for(&self, at: usize, restore: &Restore) -> Saved {
         let seat = |other: &usize| Seat {
             id: *other as u64 + 1,
             name: self.hosts[*other].name(),
@@ -135,9 +143,7 @@ impl World {
             ..Seat::default()
         };
         let others = restore.listed.iter().filter(|other| **other != at).map(seat).collect();
-        let host = &mut self.hosts[at];
-        host.disk.restore_as_etcdutl(dir, restore.saved(restore.listed.len(), others));
-        (host.restore, host.owes_restore, host.refusal) = (Some(restore.genesis), true, None);
+        restore.saved(restore.listed.len(), others)
     }
 
     /// Moves all but `member` out of the data directory.

@@ -31,7 +31,7 @@ impl World {
     pub(super) fn restart(&mut self, at: usize, damage: Option<String>) {
         self.kill(at);
         self.tally.starts += 1;
-        let has_others = self.hosts.len() > 1;
+        let has_others = self.hosts.len() > 1 && self.hosts[at].seeded > 0;
         self.hosts[at].start(&self.plan, has_others, damage);
         self.advance(at, self.hosts[at].life);
     }
@@ -149,6 +149,7 @@ impl World {
                 }
                 self.forget_server(at);
             }
+            Note::Imported(..) if self.hosts[at].disk.used_etcd().is_some() => {}
             Note::Imported(..) if !self.hosts[at].owes_restore => {
                 let detail = format!("n{} takes a restore over for the second time", at + 1);
                 self.report(Property::Restore, detail);

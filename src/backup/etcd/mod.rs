@@ -15,10 +15,14 @@
 
 pub(crate) mod bolt;
 mod encoder;
+mod frozen;
+mod log;
 mod reader;
 
 pub(crate) use encoder::EtcdEncoder;
-pub(crate) use reader::{Head, Reader, bucket, inspect};
+pub use frozen::{FREEZE_MEMBER_ID, StoredCluster, StoredMember};
+pub use log::EtcdLog;
+pub(crate) use reader::{Head, Reader, inspect};
 
 /// The version of etcd whose API this is. Kubernetes asks for at least 3.5.13.
 pub const ETCD_VERSION: &str = "3.6.0";

@@ -184,7 +184,7 @@ pub(crate) fn inspect(mut file: impl Read + Seek) -> Result<Inspected, Error> {
 }
 
 /// Opens a bucket. etcd creates all of them at its first start.
-pub(crate) fn bucket(
+pub(super) fn bucket(
     bolt: &mut Bolt<impl Read + Seek>,
     name: &'static str,
 ) -> Result<Cursor, Error> {

@@ -22,6 +22,9 @@
 //! Restored founders vote from the first entry. One with another state, or none, gets the snapshot from
 //! the leader before it acknowledges anything.
 //!
+//! The copy of a frozen etcd counts only copies of its origin. A majority of those proves that etcd has
+//! committed no thaw since. Other servers neither help nor block it, and take their reserved seats later.
+//!
 //! # Lost disks
 //! A server that lost its disk has a new id, and has forgotten its promises. It does not count for an entry that
 //! names its predecessor, unless the whole electorate is present. An entry that has lost too many voters for a
@@ -228,7 +231,7 @@ impl Founding {
             own.origin == 0 && self.restored.is_none() && !is_former_member
         } else {
             let mut copies = discovery.poll.answers().chain([own]).filter(|it| it.is_restored());
-            copies.all(|copy| copy.origin == asker.origin)
+            copies.all(|copy| copy.origin == asker.origin || !concerns(own, copy))
         };
         // A server that was told to join may have lost its disk. It helps only if no seed can have a cluster.
         is_welcome && (own.origin != 0 || may_found || asker.sees_all) && !self.is_stalled(now_ms)
@@ -311,6 +314,7 @@ impl Founding {
             Electorate::Expected(_) | Electorate::Answering => poll.answers().collect(),
         };
         let others = all.into_iter().filter(|it| it.acceptor.is_some() && test(it));
+        let others = others.filter(|it| concerns(census.own, it));
         others.chain([census.own]).map(|it| (it.node, it)).collect()
     }
 
@@ -323,7 +327,8 @@ impl Founding {
 
     /// Returns the reason why a ballot with the servers that are `present` cannot succeed.
     fn obstacle(&self, census: &Census<'_>, present: &Servers<'_>, now_ms: u64) -> Option<Waiting> {
-        let (own, answers) = (census.own, census.discovery.poll.answers());
+        let own = census.own;
+        let answers = census.discovery.poll.answers().filter(|it| concerns(own, it));
         let is_counted = census.electorate != Electorate::Answering;
         let mut searching = answers.clone().filter(|it| it.cluster == 0);
         let earlier = searching.find(|it| it.acceptor.is_none() && (is_counted || it.origin != 0));
@@ -363,6 +368,7 @@ impl Founding {
             }
             _ if census.is_quorum(present) => None,
             _ if own.origin == 0 => Some(Waiting::TooFew { found, needed }),
+            _ if own.etcd_id != 0 => Some(Waiting::FrozenMinority { found, needed }),
             _ => Some(Waiting::RestoredMinority { found, needed: needed.max(found + 1) }),
         }
     }
@@ -449,6 +455,11 @@ impl Founding {
 /// Returns the state in the ballots of an elector.
 fn state(elector: &Standing) -> &Acceptor {
     elector.acceptor.as_ref().expect("an elector takes part in ballots")
+}
+
+/// Returns whether `other` has any part in the ballots of `founder`.
+fn concerns(founder: &Standing, other: &Standing) -> bool {
+    founder.etcd_id == 0 || other.origin == founder.origin
 }
 
 fn is_seat_of(seat: &Seat, server: &Standing) -> bool {

@@ -164,7 +164,8 @@ impl Joining {
             return Some(Ok(chosen(founding, entry)));
         } else if own.origin != 0 {
             // A restore replaces the cluster that it was taken from, even if that still runs.
-            let member = members.find(|it| it.origin == own.origin && !it.has_namesake)?;
+            let is_own = |it: &Standing| it.origin == own.origin && !it.has_namesake;
+            let member = members.find(|it| is_own(it) || it.reserves(own.etcd_id))?;
             let seed = Some(member.peer_addr.clone());
             return Some(Ok(Found { cluster: ClusterId(member.cluster), first: None, seed }));
         }

@@ -209,7 +209,10 @@ impl Membership {
                 let lists_asker = self.discovery.seeds.names.contains(&asker.peer_addr);
                 let mut predecessors = raft.configuration().roster.predecessors.iter().copied();
                 let forces = predecessors.find(|it| it.cluster == asker.cluster);
-                (Standing { has_namesake, lists_asker, forces, ..self.standing(raft) }, None)
+                let (own, roster) = (self.standing(raft), &raft.configuration().roster);
+                let is_reserved = roster.reservations().any(|it| it.id == asker.etcd_id);
+                let etcd_id = if is_reserved && own.has_leader { asker.etcd_id } else { 0 };
+                (Standing { has_namesake, lists_asker, forces, etcd_id, ..own }, None)
             }
         }
     }
@@ -337,7 +340,7 @@ fn founder(own: &Standing, config: &Config, raft: &Raft) -> Founder {
     let names = seats.iter().map(|seat| &seat.name).chain([&own.name]).cloned();
     let list = names.filter(|_| matches!(restores, Some(Electorate::Listed(_)))).collect();
     Founder {
-        own: Standing { origin: restored.origin, list, ..own.clone() },
+        own: Standing { origin: restored.origin, list, etcd_id: restored.etcd_id, ..own.clone() },
         bootstrap: config.bootstrap,
         is_former_member: config.is_former_member,
         restores,

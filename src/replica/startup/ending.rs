@@ -4,7 +4,7 @@ use std::io;
 
 use super::files::{Durable, Files};
 use super::layout::{self, Founded, Home};
-use super::stage::Successor;
+use super::stage::{Successor, guard};
 use super::switch::{free_archive, set_aside};
 use crate::prng::Prng;
 use crate::replica::action::Ending;
@@ -33,14 +33,17 @@ pub fn end(
         }
         Ending::Superseded(text) => supersede(files, home, text)?,
         Ending::Founded { cluster, first, seed } => {
+            // A member that starts etcd again must not have entered a cluster.
+            guard(files, home)?;
             let founded = Founded { cluster, first: first.map(|it| *it), seed };
             files.replace(&home.path(layout::FOUNDED), founded.encode())?;
         }
         Ending::Blank(cluster) => {
             // Archives and gossip rely on a node id never changing its cluster.
             let identity = Identity { node: NodeId(Prng::new(node.0).next_u64().max(1)), cluster };
-            let empty = Successor { identity, first: None, marks: Vec::new(), archive: None };
-            empty.stage(files, home, segment_bytes).map_err(io::Error::other)?;
+            Successor::blank(identity)
+                .stage(files, home, segment_bytes)
+                .map_err(io::Error::other)?;
         }
     }
     Ok(None)

@@ -61,7 +61,10 @@ pub trait Files {
     /// Describes the files of etcd in `member`, if there are any.
     fn etcd(&self) -> io::Result<Option<EtcdFiles>>;
 
-    /// Reads what `etcdutl` has restored there.
+    /// Describes the etcd that has run there, unless its files are missing or damaged.
+    fn etcd_member(&self) -> io::Result<Option<EtcdMember>>;
+
+    /// Reads what `etcdutl` has restored there, or a frozen etcd has left.
     fn import(&self) -> Result<Backup, BoxedError>;
 }
 
@@ -81,6 +84,17 @@ pub struct EtcdFiles {
     pub has_outer_log: bool,
 }
 
+/// A stopped member of etcd.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EtcdMember {
+    /// Its member id.
+    pub id: u64,
+    /// The peer addresses of the other members in its database.
+    pub others: Vec<String>,
+    /// It votes, its database has the alarm of `mokv migrate freeze`, and its log does not lift that.
+    pub is_frozen: bool,
+}
+
 /// The parts of a snapshot, from its header to its footer.
 pub type Parts = Box<dyn Iterator<Item = Result<SnapshotPart, BoxedError>> + Send>;
 
@@ -92,10 +106,12 @@ pub struct Backup {
     pub origin: u64,
     /// The size of the backup.
     pub bytes: u64,
-    /// The number of members that `etcdutl` has listed, or 0.
+    /// The number of voters in the database of etcd, or 0.
     pub listed: usize,
-    /// The others of these, as reservations.
+    /// The other members, as reservations.
     pub others: Vec<Seat>,
+    /// The member id of the frozen etcd whose data this is, or 0.
+    pub etcd_id: u64,
 }
 
 impl EtcdFiles {

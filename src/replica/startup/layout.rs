@@ -51,8 +51,10 @@ pub(super) const TAKEN_OVER_EARLIER: &str = "member/imported";
 pub const GUARD: &str = "member/wal/ffffffffffffffff-0000000000000000.wal";
 /// One whole frame of 48 bytes that does not decode. etcd would repair a frame that is cut short.
 pub const GUARD_TEXT: &str = "0\0\0\0\0\0\0\0This is no log of etcd: the data is in ../mokv.\n";
-/// The database of etcd, and its name once it is outdated, so that no backup script copies it.
-pub(super) const DATABASE: [&str; 2] = ["member/snap/db", "member/snap/db.outdated"];
+/// The database of etcd.
+pub const DATABASE: &str = "member/snap/db";
+/// Its name once it is outdated, so that no backup script copies it.
+pub const OUTDATED_DATABASE: &str = "member/snap/db.outdated";
 /// `mv` puts a restored `member` here, if a server has created `member` again.
 pub(super) const MISPLACED: &str = "member/member/snap/db";
 

@@ -3,7 +3,7 @@
 //! ```text
 //!        +────────────────────────── execute <──────────────────────────+
 //!        v                                                              |
-//!   DirState::read ──> next(state, intent) ──> finish, import, force, adopt
+//!   DirState::read ──> next(state, intent) ──> finish, import, ask for a seat, force, adopt
 //!                                         ├──> open ──> Launch ──> the replica runs ──> Ending
 //!                                         |      └── damage ──> ask to heal ──> archive ──> Launch
 //!                                         └──> Refusal, with its remedy
@@ -38,8 +38,8 @@ mod watching;
 pub use super::action::Ending;
 pub use super::config::Restored;
 pub use ending::{end, enforce_quota, resume};
-pub use files::{Backup, BoxedError, EtcdFiles, FileOp, Files, Folder, Parts};
-pub use layout::{GUARD, GUARD_TEXT, Home};
+pub use files::{Backup, BoxedError, EtcdFiles, EtcdMember, FileOp, Files, Folder, Parts};
+pub use layout::{DATABASE, GUARD, GUARD_TEXT, Home, OUTDATED_DATABASE};
 pub use rebuilt::Rebuilt;
 pub use refusal::{Refusal, Remedy};
 pub use sequence::{Launch, Note, Startup, restore};

@@ -5,7 +5,6 @@ use std::{fmt, io};
 use super::layout::Home;
 use crate::replica::failure::SUPERSEDED_REMEDY;
 use crate::storage::RecoveryError;
-use crate::types::Member;
 
 /// The reason why a server does not start.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,7 +24,7 @@ pub enum Remedy {
     Retry,
     /// Run the release that wrote the files.
     Upgrade,
-    /// Import a snapshot of the etcd whose files these are.
+    /// Freeze the etcd whose files these are, or restore a snapshot of it.
     Import,
     /// Move one of two sets of files away.
     KeepOne,
@@ -87,21 +86,14 @@ impl Refusal {
         Refusal::new(format!("etcd has written to {dir} since the import"), fix, Remedy::KeepOne)
     }
 
-    pub(super) fn used_by_etcd(dir: &str, server: &Member) -> Refusal {
-        let options = [
-            ("data-dir", dir),
-            ("node-name", &server.name),
-            ("bind-addr", &server.peer_addr),
-            ("advertise-rpc-addr", &server.rpc_addr),
-        ]
-        .map(|(flag, value)| format!("--{flag} {}", quoted(value)));
-        let fix = format!(
-            "import it on one member, and start the others with empty directories: `etcdctl snapshot \
-             save etcd.db`, then `mokv snapshot restore etcd.db {}`; docs/migrate.md shows how to \
-             import without a running etcd",
-            options.join(" ")
-        );
-        Refusal::new(format!("{dir} has etcd's data"), fix, Remedy::Import)
+    pub(super) fn used_by_etcd(dir: &str) -> Refusal {
+        Refusal::new(
+            format!("{dir} has etcd's data, which is not frozen"),
+            "start etcd, run `mokv migrate freeze`, and then start mokv on every member; one that \
+             missed the freeze joins once the others serve. Or run `etcdutl snapshot restore` for \
+             every member, each with all members in --initial-cluster; see docs/migrate.md",
+            Remedy::Import,
+        )
     }
 
     pub(super) fn expelled(dir: &str) -> Refusal {

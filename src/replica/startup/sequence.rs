@@ -6,7 +6,7 @@ use std::io;
 use bytes::Bytes;
 
 use super::ending::supersede;
-use super::files::{Backup, BoxedError, Durable, FileOp, Files, Folder};
+use super::files::{Backup, BoxedError, Durable, EtcdMember, FileOp, Files, Folder};
 use super::healing::HealRequester;
 use super::layout::{self, Archive, Founded, Home};
 use super::rebuilt::Rebuilt;
@@ -15,14 +15,14 @@ use super::stage::{Source, Successor, guard};
 use super::state::{DirState, Staged, find_home};
 use super::switch::{self, free_archive};
 use super::table::{Intent, Step, next};
-use super::watching::Watching;
+use super::watching::{WATCH_MS, Watching};
 use crate::prng::Prng;
 use crate::raft;
 use crate::replica::config::Restored;
 use crate::replica::failure::SPENT_FORCE_REMEDY;
 use crate::replica::seeds::Seeds;
 use crate::storage::{DiskOp, FileName, Identity, Recovered, RecoveryError, Storage, remains};
-use crate::types::{ClusterId, Index, NodeId, Predecessor, Revision, Roster, StoredLog};
+use crate::types::{ClusterId, Index, NodeId, Predecessor, Revision, Roster, Standing, StoredLog};
 
 /// One start of a server. The driver calls [`advance`](Startup::advance). While that returns `None`, it
 /// resolves the seeds and the [names](Startup::names), sends the [requests](Startup::requests) as
@@ -45,6 +45,14 @@ enum Inquiry {
     Leader(Box<Watching>),
     /// The request, and the refusal if it fails.
     Heal(Box<HealRequester>, Refusal),
+    Seat(SeatRequest, Refusal),
+}
+
+/// The request of a member of etcd that has missed the freeze.
+#[derive(Debug)]
+struct SeatRequest {
+    member: EtcdMember,
+    end_ms: Option<u64>,
 }
 
 /// All that the replica of a start needs.
@@ -73,8 +81,10 @@ pub struct Launch {
 /// An event of a start, for the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Note {
-    /// It has staged what `etcdutl` has restored, at this revision and for this many members.
+    /// It has staged the data of etcd, at this revision and for this many members.
     Imported(Revision, usize),
+    /// It has missed the freeze of etcd, and this cluster reserves its seat.
+    Seated(ClusterId),
     /// It keeps the data of release 0.3.0 beside an older restore.
     RestoreIgnored,
     /// It has staged a forced cluster at this revision.
@@ -158,6 +168,11 @@ impl Startup {
                     return Err(refusal);
                 }
             },
+            Some(Inquiry::Seat(..)) if self.new.cluster.is_some() => self.take_seat(files)?,
+            Some(Inquiry::Seat(it, refusal)) if it.end_ms.is_some_and(|end| now_ms >= end) => {
+                return Err(refusal);
+            }
+            inquiry @ Some(Inquiry::Seat(..)) => self.inquiry = inquiry,
         }
         while self.inquiry.is_none() {
             let state = DirState::read(files, self.intent.home)?;
@@ -169,6 +184,11 @@ impl Startup {
                     self.notes.extend(switch::switch(files, home)?.map(Note::SetAside));
                 }
                 Step::Import => self.import(files, &state)?,
+                Step::AskForSeat(refusal) => {
+                    let member = state.etcd_member.expect("it has other members");
+                    self.inquiry =
+                        Some(Inquiry::Seat(SeatRequest { member, end_ms: None }, refusal));
+                }
                 Step::IgnoreRestore => {
                     files.set(layout::TAKEN_OVER_EARLIER)?;
                     self.notes.push_back(Note::RestoreIgnored);
@@ -206,6 +226,7 @@ impl Startup {
         match &self.inquiry {
             Some(Inquiry::Leader(watching)) => watching.members.clone(),
             Some(Inquiry::Heal(requester, _)) => requester.members(),
+            Some(Inquiry::Seat(request, _)) => request.member.others.clone(),
             None => Vec::new(),
         }
     }
@@ -215,6 +236,12 @@ impl Startup {
         match &mut self.inquiry {
             Some(Inquiry::Leader(watching)) => watching.requests(found, now_ms),
             Some(Inquiry::Heal(requester, _)) => requester.requests(found, now_ms),
+            Some(Inquiry::Seat(SeatRequest { member, end_ms }, _)) => {
+                end_ms.get_or_insert(now_ms + WATCH_MS);
+                let (node, peer_addr) = (self.new.node.0, self.intent.server.peer_addr.clone());
+                let own = Standing { node, peer_addr, etcd_id: member.id, ..Standing::default() };
+                found.addrs().into_iter().map(|addr| (addr.clone(), own.to_bytes())).collect()
+            }
             None => Vec::new(),
         }
     }
@@ -224,6 +251,11 @@ impl Startup {
         match &mut self.inquiry {
             Some(Inquiry::Leader(watching)) => drop(reply.map(|it| watching.meet(&it))),
             Some(Inquiry::Heal(requester, _)) => requester.replied(from, reply, now_ms),
+            Some(Inquiry::Seat(request, _)) => {
+                let answer = reply.and_then(|it| Standing::from_bytes(&it));
+                let host = answer.filter(|it| it.reserves(request.member.id));
+                self.new.cluster = host.map(|it| ClusterId(it.cluster)).or(self.new.cluster);
+            }
             None => {}
         }
     }
@@ -252,16 +284,37 @@ impl Startup {
     fn import(&mut self, files: &mut impl Files, state: &DirState) -> Result<(), Refusal> {
         let unreadable = |cause| Refusal::unreadable_restore(&self.intent.dir, cause);
         let backup = files.import().map_err(unreadable)?;
-        let (listed, identity) = (backup.listed, draw(&mut self.prng));
-        let mut copy = Successor::restored(identity, &self.intent.server, backup);
-        copy.marks.extend(import_record(state));
+        if state.frozen_copy().is_some_and(|copy| copy.origin == backup.origin) {
+            // etcd has run, and changed nothing. The other founders rely on this copy's id and ballots.
+            return Ok(files.replace(&state.home.path(layout::IMPORTED), import_record(state))?);
+        }
+        let (listed, is_move) = (backup.listed, backup.etcd_id != 0);
+        let is_in_member = is_move || self.intent.home == Home::Member;
+        let home = if is_in_member { Home::Member } else { state.home };
+        if !is_move {
+            guard(files, home)?;
+        }
+        let mut copy = Successor::restored(draw(&mut self.prng), &self.intent.server, backup);
+        copy.marks.push((layout::IMPORTED, import_record(state)));
         copy.archive = Some(free_archive(files, state.identity.unwrap_or(self.new).node)?);
-        let home = if self.intent.home == Home::Member { Home::Member } else { state.home };
         let revision = copy.stage(files, home, self.intent.segment_bytes).map_err(|cause| {
             if cause.is::<io::Error>() { Refusal::failed(cause) } else { unreadable(cause) }
         })?;
         self.intent.damage = None;
         self.notes.push_back(Note::Imported(revision, listed));
+        Ok(())
+    }
+
+    /// Stages a former member without data, in the cluster that reserves its seat.
+    fn take_seat(&mut self, files: &mut impl Files) -> Result<(), Refusal> {
+        let state = DirState::read(files, Home::Member)?;
+        let marks =
+            vec![(layout::IMPORTED, import_record(&state)), (layout::FORMER_MEMBER, vec![])];
+        let archive = Some(free_archive(files, state.identity.unwrap_or(self.new).node)?);
+        let member = Successor { marks, archive, ..Successor::blank(self.new) };
+        guard(files, Home::Member)?;
+        member.stage(files, Home::Member, self.intent.segment_bytes).map_err(Refusal::failed)?;
+        self.notes.extend(self.new.cluster.map(Note::Seated));
         Ok(())
     }
 
@@ -309,14 +362,14 @@ impl Startup {
             first: Some(found.map_err(|it| Refusal::unrecovered(&it, old))?.configuration),
             seed: None,
         };
-        let home =
-            if state.is_beside_etcd() || old == Home::Member { old } else { self.intent.home };
+        let home = if state.etcd.is_some() || old == Home::Member { old } else { self.intent.home };
         let Founded { cluster, first, seed } = state.founded.unwrap_or_else(|| alone.clone());
         self.notes.push_back(Note::Adopted(cluster, first.is_some()));
         if self.intent.is_forced {
             files.set(&old.path(layout::FORCED))?;
             self.has_forced = true;
         }
+        guard(files, home)?;
         if (home, cluster, &first) == (old, alone.cluster, &alone.first) {
             return Ok(files.clear(&home.path(layout::RESTORED))?);
         }
@@ -392,7 +445,7 @@ impl Startup {
             self.notes.push_back(Note::ForceIgnored);
         }
         if state.home == Home::Member && found.is_none() {
-            guard(files)?;
+            guard(files, state.home)?;
             files.make_dirs(state.home.dir())?;
         }
         self.mark_state(files, &state)?;
@@ -400,6 +453,11 @@ impl Startup {
         let remembered = remember_etcd(files, &state, self.intent.home);
         self.notes.extend(remembered.err().map(|error| Note::Unmarked(error.to_string())));
         let (storage, first_ops, recovered) = self.recover(found);
+        let is_blank = storage.identity().cluster.is_some() && recovered.snapshot.index == Index(0);
+        if is_blank && state.home == Home::Member {
+            // After a move, the flags may name none of the members that have the data.
+            self.seeds.extend(files.etcd_member()?.into_iter().flat_map(|it| it.others));
+        }
         let is_forced = self.intent.is_forced && !state.is_forced;
         let restored = state.restored.and_then(Result::ok).map(|it| Restored { is_forced, ..it });
         self.seeds.extend(restored.iter().flat_map(|copy| copy.others.clone()));
@@ -477,23 +535,26 @@ pub fn restore(
         .try_for_each(|(home, path)| switch::finish_archive(files, *home, path))?;
     let identity = draw(&mut Prng::new(seed));
     let mut copy = Successor::restored(identity, &intent.server, backup);
-    copy.marks.extend(import_record(&state));
+    copy.marks.extend(state.etcd.map(|_| (layout::IMPORTED, import_record(&state))));
+    guard(files, state.home)?;
     copy.stage(files, state.home, intent.segment_bytes)?;
     switch::switch(files, state.home)?;
     Ok((identity, state.home))
 }
 
 /// Returns the mark that says that a member has the data of the etcd beside it.
-fn import_record(state: &DirState) -> Option<(&'static str, Vec<u8>)> {
-    state.etcd.map(|etcd| (layout::IMPORTED, format!("{:016x}\n", etcd.fingerprint).into()))
+fn import_record(state: &DirState) -> Vec<u8> {
+    state.etcd.map_or("0\n".into(), |etcd| format!("{:016x}\n", etcd.fingerprint).into())
 }
 
 /// Lets later starts notice new files of etcd in a directory of release 0.3.0, and keeps etcd out of one
 /// whose guard was deleted. Behind a guard, a member renames the database that it began with.
 fn remember_etcd(files: &mut impl Files, state: &DirState, preferred: Home) -> io::Result<()> {
-    if state.home == Home::Member {
-        guard(files)?;
-        let [from, to] = layout::DATABASE.map(String::from);
+    if state.frozen_copy().is_some() {
+        return Ok(());
+    } else if state.home == Home::Member {
+        guard(files, state.home)?;
+        let [from, to] = [layout::DATABASE, layout::OUTDATED_DATABASE].map(String::from);
         // etcd creates an empty database before it meets the guard.
         let has_keys = state.etcd.is_some_and(|etcd| etcd.fingerprint >> 32 != 0);
         if state.restored.is_none() && files.has(&from)? {
@@ -508,8 +569,7 @@ fn remember_etcd(files: &mut impl Files, state: &DirState, preferred: Home) -> i
     let is_known = state.etcd.is_some() || preferred == Home::Member && !files.has("member")?;
     let has_outer_log = state.etcd.is_some_and(|etcd| etcd.has_outer_log);
     if state.is_imported_earlier || has_outer_log || is_known && !files.has(layout::IMPORTED)? {
-        let record = import_record(state).map_or(b"0\n".into(), |(_, record)| record);
-        files.replace(layout::IMPORTED, record)?;
+        files.replace(layout::IMPORTED, import_record(state))?;
         switch::mark_taken_over(files, Home::Top)?;
     }
     Ok(())

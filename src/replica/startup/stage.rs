@@ -63,6 +63,11 @@ impl Source {
 }
 
 impl Successor {
+    /// Returns a server without data.
+    pub(super) fn blank(identity: Identity) -> Self {
+        Successor { identity, first: None, marks: Vec::new(), archive: None }
+    }
+
     /// Returns the only member of a cluster with this state.
     pub(super) fn alone(
         identity: Identity,
@@ -76,26 +81,15 @@ impl Successor {
             roster,
             ..Configuration::default()
         };
-        Successor {
-            identity,
-            first: Some((state, configuration)),
-            marks: Vec::new(),
-            archive: None,
-        }
+        Successor { first: Some((state, configuration)), ..Successor::blank(identity) }
     }
 
     /// Returns a restored copy, which has yet to found its cluster.
     pub(super) fn restored(identity: Identity, server: &Member, backup: Backup) -> Successor {
-        let Backup { parts, origin, bytes, listed, others: seats } = backup;
+        let Backup { parts, origin, bytes, listed, others: seats, etcd_id } = backup;
         let others = seats.iter().filter_map(Seat::moved_to).collect();
-        let mark = Restored {
-            node: identity.node.0,
-            origin,
-            bytes,
-            listed,
-            others,
-            ..Restored::default()
-        };
+        let node = identity.node.0;
+        let mark = Restored { node, origin, bytes, listed, others, etcd_id, is_forced: false };
         let mark = serde_json::to_vec(&mark).expect("these are plain values");
         let roster = Roster { seats, origin, ..Roster::default() };
         let alone = Successor::alone(identity, server, Source::Parts(parts), roster);
@@ -113,9 +107,6 @@ impl Successor {
         let dir = home.path(layout::STAGED);
         let archive = self.archive.map(Archive::name).unwrap_or_default();
         files.clear(&dir)?;
-        if home == Home::Member {
-            guard(files)?;
-        }
         // The first error names the cause.
         let revision =
             self.write(files, &dir, segment_bytes).inspect_err(|_| drop(files.clear(&dir)))?;
@@ -142,9 +133,9 @@ impl Successor {
     }
 }
 
-/// Creates the guard of [`Home::Member`], if it is missing.
-pub(super) fn guard(files: &mut impl Files) -> io::Result<()> {
-    if !files.has(layout::GUARD)? {
+/// Creates the guard, if this home needs one and lacks it.
+pub(super) fn guard(files: &mut impl Files, home: Home) -> io::Result<()> {
+    if home == Home::Member && !files.has(layout::GUARD)? {
         // Start scripts of etcd empty a directory that lacks this folder.
         files.make_dirs("member/snap")?;
         files.make_dirs("member/wal")?;

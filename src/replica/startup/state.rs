@@ -7,7 +7,7 @@
 use std::fmt;
 use std::io;
 
-use super::files::{Durable, EtcdFiles, Files, Folder, join};
+use super::files::{Durable, EtcdFiles, EtcdMember, Files, Folder, join};
 use super::layout::{self, Archive, Founded, Home};
 use crate::replica::config::Restored;
 use crate::storage::{FileName, Identity, read_identity, remains};
@@ -32,6 +32,8 @@ pub struct DirState {
     pub awaited: Vec<String>,
     /// The files of etcd.
     pub(super) etcd: Option<EtcdFiles>,
+    /// The etcd that has run here, unless a member of mökv has data.
+    pub(super) etcd_member: Option<EtcdMember>,
     /// The member has their data.
     pub(super) is_imported: bool,
     /// Release 0.3.0 has taken them over, or ignored them.
@@ -84,7 +86,12 @@ impl DirState {
         let is_taken_over = files.has(layout::TAKEN_OVER)?;
         let is_imported_earlier = etcd.is_some_and(|etcd| etcd.is_restored)
             && files.read_mark(layout::TAKEN_OVER_EARLIER)?.is_some_and(|text| text.is_empty());
+        let may_move = etcd.is_some_and(|it| !it.is_restored) && (!has_data || restored.is_some());
+        let etcd_member = may_move.then(|| files.etcd_member()).transpose()?.flatten();
+        let is_frozen = etcd_member.as_ref().is_some_and(|it| it.is_frozen);
         let is_imported = etcd.is_some_and(|etcd| match record {
+            // A fingerprint covers only a part of the log.
+            _ if !is_frozen && matches!(restored, Some(Ok(Restored { etcd_id: 1.., .. }))) => false,
             // Release 0.3.0 keeps no fingerprint.
             _ if is_imported_earlier => true,
             None if etcd.is_restored => is_taken_over && has_data,
@@ -103,6 +110,7 @@ impl DirState {
             staged: staged(files)?,
             awaited: awaited_archives(files, home, identity)?,
             etcd,
+            etcd_member,
             is_imported,
             is_imported_earlier,
             is_upgraded: record.is_some() || has(&FileName::LogEnd.to_string()),
@@ -121,12 +129,12 @@ impl DirState {
     pub fn knows_members(&self) -> bool {
         let is_listed = |it: &Result<Restored, _>| it.as_ref().is_ok_and(|it| it.listed > 0);
         self.has_data && self.restored.as_ref().is_none_or(is_listed)
-            || self.etcd.is_some_and(|etcd| etcd.is_restored && !self.is_imported)
+            || self.etcd.is_some() && !self.is_imported
     }
 
-    /// Returns whether a new member in this directory would lie beside the files of a used etcd.
-    pub(super) fn is_beside_etcd(&self) -> bool {
-        self.home == Home::Top && self.etcd.is_some()
+    /// Returns the restored copy, if it has the data of a frozen etcd. That etcd can still start.
+    pub(super) fn frozen_copy(&self) -> Option<&Restored> {
+        self.restored.iter().flatten().find(|copy| copy.etcd_id != 0)
     }
 }
 
@@ -141,6 +149,9 @@ impl fmt::Display for DirState {
             }
             _ if self.has_rival => "two members",
             (Some(etcd), _) if etcd.is_restored => "restored by etcdutl",
+            (Some(_), _) if self.etcd_member.iter().any(|it| it.is_frozen) => {
+                "used by etcd, frozen"
+            }
             (Some(_), _) => "used by etcd",
             _ if self.is_expelled => "removed from its cluster",
             _ if self.superseded.is_some() => "superseded by a forced cluster",

@@ -42,8 +42,10 @@ pub enum Step {
     DropStaged(Home),
     /// Replace the files of this home by those of the next server.
     Switch(Home),
-    /// Stage what `etcdutl` has restored.
+    /// Stage what `etcdutl` has restored, or a frozen etcd has left.
     Import,
+    /// Ask whether the other members have moved from etcd, and join them. Otherwise this refusal follows.
+    AskForSeat(Refusal),
     /// Record that release 0.3.0 has ignored that restore.
     IgnoreRestore,
     /// Stage the backup with which release 0.3.0 has begun to force a cluster.
@@ -81,8 +83,14 @@ pub fn next(state: &DirState, intent: &Intent) -> Step {
             // A copy may have changed the times, or a downgrade may have ignored the restore.
             _ => Refusal::ambiguous_restore(&intent.dir),
         },
-        (Some(_), ..) if state.has_data => Refusal::used_by_both(&intent.dir, state.home),
-        (Some(_), ..) => Refusal::used_by_etcd(&intent.dir, &intent.server),
+        (Some(_), ..) => match &state.etcd_member {
+            Some(member) if member.is_frozen => return Step::Import,
+            Some(member) if !member.others.is_empty() => {
+                return Step::AskForSeat(Refusal::used_by_etcd(&intent.dir));
+            }
+            _ if state.has_data => Refusal::used_by_both(&intent.dir, state.home),
+            _ => Refusal::used_by_etcd(&intent.dir),
+        },
         _ if state.is_expelled => Refusal::expelled(&intent.dir),
         (_, Some(text), _) => Refusal::superseded(text),
         _ if state.has_forced_backup => return Step::FinishForce,
@@ -112,6 +120,9 @@ impl DirState {
             _ if self.restored.is_some() && intent.is_forced && !self.is_forced => {
                 "founds a cluster with the servers that answer, or joins theirs"
             }
+            _ if self.frozen_copy().is_some() => {
+                "founds a cluster with a majority of frozen members, or joins theirs"
+            }
             _ if self.restored.is_some() => {
                 "founds a cluster with a majority of the servers, or joins theirs"
             }
@@ -137,7 +148,8 @@ impl fmt::Display for Step {
             Step::FinishArchive(..) => "finishes setting its files aside",
             Step::DropStaged(_) => "deletes the files of an unfinished restore or force",
             Step::Switch(_) | Step::FinishForce => "finishes replacing its data",
-            Step::Import => "takes the restored data over, and sets any other data aside",
+            Step::Import => "takes that data over, and sets any other data aside",
+            Step::AskForSeat(_) => "is refused, unless the other members have moved and serve",
             Step::IgnoreRestore => "keeps its data and ignores the older restore, as 0.3.0 does",
             Step::Force => "forces a new cluster of this data, unless another member has a leader",
             Step::Adopt => "makes the restored data that of its new cluster",

@@ -16,7 +16,7 @@ use crate::storage::{Recovered, Storage, remains};
 use crate::types::{Configuration, Index, NodeId, Predecessor, Standing, StoredLog, Term};
 
 /// The time for which the other members are watched. They may be starting, or electing a leader.
-const WATCH_MS: u64 = 3_000;
+pub(super) const WATCH_MS: u64 = 3_000;
 
 /// A member that is forced, unless the others object.
 #[derive(Debug)]

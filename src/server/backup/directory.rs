@@ -1,62 +1,25 @@
 //! Tells what the files of etcd in a data directory are.
-//!
-//! `etcdutl snapshot restore` writes the database, and a log of one file. That has a snapshot of term 1,
-//! and etcd writes nothing to the database before it is elected in a later term.
-//!
-//! ```text
-//!   log      frames, then zeros
-//!   frame    length u56, 0x80 + padding u8, a `walpb.Record`, padding to 8 bytes
-//! ```
 
 use std::fs::{DirEntry, File};
-use std::io::{self, Read};
+use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use bytes::Buf;
-use prost::Message;
-use serde::Deserialize;
-
-use crate::backup::Error;
 use crate::backup::etcd::bolt::Bolt;
-use crate::backup::etcd::bucket;
-use crate::replica::MAX_MEMBERS;
-use crate::replica::startup::{EtcdFiles, GUARD};
+use crate::backup::{Error, EtcdLog, StoredCluster, StoredMember};
+use crate::replica::startup::{DATABASE, EtcdFiles, EtcdMember, GUARD, OUTDATED_DATABASE};
+use crate::server::MAX_NODE_NAME_BYTES;
 use crate::server::disk::{failed, read_range};
-use crate::server::{MAX_NODE_NAME_BYTES, ServeError};
+use crate::server::plan::listable;
 use crate::storage::FileName;
 use crate::types::Seat;
 
-/// The database, below the data directory.
-pub(in crate::server) const DATABASE: &str = "member/snap/db";
 const LOG: &str = "member/wal";
 /// The most bytes of the log of a restore. It has one small entry for each member.
 const MAX_LOG_BYTES: u64 = 1 << 20;
 
 /// Covers a log, which etcd ends soon after 64 MB.
 const MAX_CHECKED_BYTES: u64 = 128 << 20;
-
-/// The kinds of records whose first field is the member id, the term, and the index of a snapshot.
-const METADATA: i64 = 1;
-const STATE: i64 = 3;
-const SNAPSHOT: i64 = 5;
-
-#[derive(Message)]
-struct Record {
-    #[prost(int64, tag = "1")]
-    kind: i64,
-    #[prost(bytes = "vec", tag = "3")]
-    data: Vec<u8>,
-}
-
-#[derive(Deserialize)]
-struct Member {
-    id: u64,
-    #[serde(default)]
-    name: String,
-    #[serde(rename = "peerURLs")]
-    peer_urls: Vec<String>,
-}
 
 /// Describes the files of etcd in `dir`, if it has any. `wal_dir` is etcd's `--wal-dir`.
 pub(in crate::server) fn inspect(
@@ -134,9 +97,52 @@ fn last_change(path: &Path) -> io::Result<u64> {
 
 /// Returns the member id for which `etcdutl` has restored the files, unless an etcd has served them.
 pub(in crate::server) fn restored_for(dir: &Path, wal_dir: Option<&Path>) -> Option<u64> {
+    let [path] = &own_logs(dir, wal_dir)[..] else { return None };
+    let mut log = EtcdLog::default();
+    log.read(BufReader::new(File::open(path).ok()?).take(MAX_LOG_BYTES)).ok()?;
+    log.is_restored().then_some(log.member)
+}
+
+/// Returns the member of etcd that has run in `dir`, unless its files are missing or damaged.
+pub(in crate::server) fn member(
+    dir: &Path,
+    wal_dir: Option<&Path>,
+) -> io::Result<Option<EtcdMember>> {
+    let mut databases = [DATABASE, OUTDATED_DATABASE].into_iter().map(|name| dir.join(name));
+    let Some(database) = databases.find(|path| path.exists()) else { return Ok(None) };
+    let cluster = match File::open(&database).map_err(Error::Io).and_then(StoredCluster::read) {
+        Ok(cluster) => cluster,
+        Err(Error::Io(error)) => return Err(failed("read", &database)(error)),
+        Err(_) => return Ok(None),
+    };
+    let (paths, applied) = (own_logs(dir, wal_dir), cluster.consistent_index);
+    let first = paths
+        .iter()
+        .rposition(|path| first_index(path).is_some_and(|it| it <= applied.saturating_add(1)));
+    let first = first.filter(|_| cluster.is_frozen() && database.ends_with(DATABASE));
+    // Each file begins with the id.
+    let (mut log, max_bytes) = (EtcdLog::after(applied), first.map_or(MAX_LOG_BYTES, |_| u64::MAX));
+    for path in &paths[first.unwrap_or(paths.len().saturating_sub(1))..] {
+        let file = File::open(path).map(|file| BufReader::new(file).take(max_bytes));
+        file.and_then(|file| log.read(file)).map_err(failed("read", path))?;
+    }
+    let is_voter = cluster.members.iter().any(|it| it.id == log.member && !it.is_learner);
+    Ok((log.member != 0).then(|| EtcdMember {
+        id: log.member,
+        others: reservations(&cluster, log.member).iter().filter_map(Seat::moved_to).collect(),
+        is_frozen: is_voter && first.is_some() && log.keeps_freeze(),
+    }))
+}
+
+/// Returns the index at which a log begins. Its name is `SEQUENCE-INDEX.wal`.
+fn first_index(log: &Path) -> Option<u64> {
+    u64::from_str_radix(log.file_stem()?.to_str()?.split_once('-')?.1, 16).ok()
+}
+
+/// Returns the logs in `dir`, or else those in `wal_dir`.
+fn own_logs(dir: &Path, wal_dir: Option<&Path>) -> Vec<PathBuf> {
     let dirs = [dir.join(LOG)].into_iter().chain(wal_dir.map(Path::to_owned));
-    let [log] = &dirs.map(|dir| logs(&dir)).find(|logs| !logs.is_empty())?[..] else { return None };
-    restored_member(&read(log)?)
+    dirs.map(|dir| logs(&dir)).find(|logs| !logs.is_empty()).unwrap_or_default()
 }
 
 /// Returns the logs of etcd in a folder, oldest first.
@@ -165,46 +171,11 @@ fn checksum(path: &Path) -> io::Result<u64> {
     Ok(hasher.finalize().max(1).into())
 }
 
-fn read(path: &Path) -> Option<Vec<u8>> {
-    let mut log = Vec::new();
-    File::open(path).ok()?.take(MAX_LOG_BYTES).read_to_end(&mut log).ok().map(|_| log)
-}
-
-/// Returns the member id in the start of a log, if that has only what a restore writes.
-#[must_use]
-pub fn restored_member(mut log: &[u8]) -> Option<u64> {
-    let (mut member, mut term, mut index) = (None, 0, 0);
-    while let frame @ 1.. = log.try_get_u64_le().ok()? {
-        let (len_bytes, padding) = ((frame << 8 >> 8) as usize, (frame >> 56 & 7) as usize);
-        let record =
-            Record::decode(log.split_off(..len_bytes + padding)?.get(..len_bytes)?).ok()?;
-        let first_field = || u64::decode(&record.data[..]).ok();
-        match record.kind {
-            METADATA => member = first_field(),
-            STATE => term = first_field()?,
-            SNAPSHOT => index = first_field()?,
-            _ => {}
-        }
-    }
-    member.filter(|_| term == 1 && index > 0)
-}
-
-/// Returns the members in a database, as reservations.
-pub(in crate::server) fn members(database: &Path) -> Result<Vec<Seat>, ServeError> {
-    let file = File::open(database)?;
-    let len_bytes = file.metadata()?.len();
-    let mut bolt = Bolt::open(file, len_bytes)?;
-    let (mut cursor, mut seats) = (bucket(&mut bolt, "members")?, Vec::new());
-    while let Some((_, value)) = bolt.next(&mut cursor)? {
-        let member = serde_json::from_slice(&value).map_err(|_| Error::Record("members"));
-        let Member { id, mut name, peer_urls } = member?;
-        if seats.len() == MAX_MEMBERS {
-            return Err(
-                format!("it names more than {MAX_MEMBERS} members; restore it for fewer").into()
-            );
-        }
+/// Returns a seat for each member but the one with the id `own`.
+pub(super) fn reservations(cluster: &StoredCluster, own: u64) -> Vec<Seat> {
+    let seat = |StoredMember { id, mut name, peer_urls, is_learner }| {
         name.truncate(name.floor_char_boundary(MAX_NODE_NAME_BYTES));
-        seats.push(Seat { id, name, peer_urls, ..Seat::default() });
-    }
-    Ok(seats)
+        Seat { id, name, peer_urls: listable(&peer_urls), is_learner, ..Seat::default() }
+    };
+    cluster.members.iter().filter(|it| it.id != own).cloned().map(seat).collect()
 }

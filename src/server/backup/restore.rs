@@ -1,16 +1,16 @@
-//! Passes a backup, or the files that `etcdutl` has restored, to the code that writes a restored member.
+//! Passes a backup, or the files of etcd in a data directory, to the code that writes a restored member.
 
-use std::fs;
+use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 
-use super::directory::{self, DATABASE};
-use super::verify;
-use crate::backup::{self, Kind, Progress, Target};
-use crate::replica::startup::{self, Backup, Files, Home, find_home};
+use super::{directory, verify};
+use crate::backup::{self, Kind, Progress, StoredCluster, Target};
+use crate::replica::MAX_MEMBERS;
+use crate::replica::startup::{self, Backup, DATABASE, Files, Home, find_home};
 use crate::server::data_dir::{self, LOCK_FILE, StdFiles};
 use crate::server::host::machine;
-use crate::server::plan::{listable, random_u64};
+use crate::server::plan::random_u64;
 use crate::server::{ServeError, Settings, cannot_open};
 use crate::storage::{FileName, Identity};
 
@@ -52,21 +52,33 @@ pub fn restore(
     Ok(identity)
 }
 
-/// Reads what `etcdutl` has restored in `dir`, for a member with this setting of its memory.
+/// Reads what `etcdutl` has restored in `dir`, or a frozen etcd has left there, for a member with this setting of its memory.
 pub(in crate::server) fn import(
     dir: &Path,
     wal_dir: Option<&Path>,
     max_memory_bytes: usize,
 ) -> Result<Backup, ServeError> {
-    let (path, own) = (dir.join(DATABASE), directory::restored_for(dir, wal_dir));
+    let path = dir.join(DATABASE);
+    // The lock of this file keeps etcd from starting.
     let verified = verify(&path, true, &|_, _, _| {})?;
-    let mut others = directory::members(&path)?;
-    let listed = others.len();
-    others.retain(|seat| Some(seat.id) != own);
-    others.iter_mut().for_each(|seat| seat.peer_urls = listable(&seat.peer_urls));
+    let cluster = StoredCluster::read(File::open(&path)?)?;
+    if cluster.members.len() > MAX_MEMBERS {
+        return Err(
+            format!("it names more than {MAX_MEMBERS} members; restore it for fewer").into()
+        );
+    }
     let memory_bytes = machine::memory_limit_bytes(max_memory_bytes);
     let target = Target { memory_bytes, ..Target::unlimited(Kind::Mokv) };
-    Ok(Backup { listed, others, ..select(verified, &target, |_, _, _| {})? })
+    let (own, etcd_id, origin) = if let Some(own) = directory::restored_for(dir, wal_dir) {
+        (own, 0, verified.origin(&target))
+    } else {
+        let frozen = directory::member(dir, wal_dir)?.filter(|member| member.is_frozen);
+        let own = frozen.ok_or(backup::Error::Changed)?.id;
+        (own, own, verified.frozen_origin(&cluster))
+    };
+    let listed = cluster.members.iter().filter(|member| !member.is_learner).count();
+    let others = directory::reservations(&cluster, own);
+    Ok(Backup { origin, listed, others, etcd_id, ..select(verified, &target, |_, _, _| {})? })
 }
 
 fn select(
@@ -76,5 +88,5 @@ fn select(
 ) -> Result<Backup, ServeError> {
     let (origin, bytes) = (backup.origin(target), backup.summary.bytes);
     let parts = Box::new(backup.restore(target, progress)?.1.map(|part| Ok(part?)));
-    Ok(Backup { parts, origin, bytes, listed: 0, others: Vec::new() })
+    Ok(Backup { parts, origin, bytes, listed: 0, others: Vec::new(), etcd_id: 0 })
 }

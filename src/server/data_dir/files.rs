@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use super::lock::LOCK_FILE;
-use crate::replica::startup::{Backup, BoxedError, EtcdFiles, FileOp, Files, GUARD, GUARD_TEXT};
+use crate::replica::startup::{
+    Backup, BoxedError, EtcdFiles, EtcdMember, FileOp, Files, GUARD, GUARD_TEXT,
+};
 use crate::server::Settings;
 use crate::server::backup::{self, directory};
 use crate::server::disk::{StdDisk, failed, free_bytes, read_range};
@@ -47,11 +49,11 @@ impl StdFiles {
         Ok(())
     }
 
-    /// Writes the guard into `--wal-dir`, if that is set. etcd then looks for a log nowhere else.
+    /// Copies the guard into `--wal-dir`, if both exist. etcd then looks for a log nowhere else.
     pub(in crate::server) fn guard_wal_dir(&self) -> io::Result<()> {
         // The etcd that this member was migrated from is the way back.
         let own = self.etcd_wal_dir.as_ref().filter(|it| !directory::is_foreign_log(&self.dir, it));
-        let Some(dir) = own else { return Ok(()) };
+        let Some(dir) = own.filter(|_| self.path(GUARD).exists()) else { return Ok(()) };
         let path = dir.join(Path::new(GUARD).file_name().expect("the guard has a name"));
         if fs::read(&path).is_ok_and(|text| text == GUARD_TEXT.as_bytes()) {
             return Ok(());
@@ -115,9 +117,16 @@ impl Files for StdFiles {
         }
     }
 
+    fn etcd_member(&self) -> io::Result<Option<EtcdMember>> {
+        directory::member(&self.dir, self.etcd_wal_dir.as_deref())
+    }
+
     fn import(&self) -> Result<Backup, BoxedError> {
         // This may take minutes, and the events of a start come only after its steps.
-        tracing::info!("taking over the data that etcdutl has restored");
+        match directory::restored_for(&self.dir, self.etcd_wal_dir.as_deref()) {
+            Some(_) => tracing::info!("taking over the data that etcdutl has restored"),
+            None => tracing::info!("taking over the data of the frozen etcd"),
+        }
         backup::import(&self.dir, self.etcd_wal_dir.as_deref(), self.max_memory_bytes)
     }
 }

@@ -66,6 +66,13 @@ impl Lock {
         self.0.push((home.to_owned(), file));
         Ok(())
     }
+
+    /// Deletes the lock files, and the folders that have nothing else. That may fail without harm.
+    pub(in crate::server) fn remove(self) {
+        for (home, _locked) in self.0 {
+            let _ = fs::remove_file(home.join(LOCK_FILE)).and_then(|()| fs::remove_dir(&home));
+        }
+    }
 }
 
 /// Locks the data directory `dir`, whose member has its files in `home`.

@@ -18,7 +18,9 @@ pub(super) use restart::{Damage, restart};
 pub(super) use start::{Stopped, start};
 
 use super::{ServeError, Settings, cannot_open};
-use crate::replica::startup::{self, DirState, Home, Intent, find_home};
+use crate::replica::startup::{
+    self, DATABASE, DirState, Home, Intent, OUTDATED_DATABASE, find_home,
+};
 use crate::storage::SEGMENT_BYTES;
 use crate::types::Member;
 
@@ -67,6 +69,12 @@ pub fn was_member(dir: &Path) -> bool {
 pub fn knows_members(settings: &Settings) -> bool {
     let state = DirState::read(&StdFiles::new(settings), Home::Top);
     state.map_or(settings.data_dir.is_dir(), |state| state.knows_members())
+}
+
+/// Returns whether etcd or `etcdutl` has made the data directory.
+#[must_use]
+pub fn is_from_etcd(settings: &Settings) -> bool {
+    [DATABASE, OUTDATED_DATABASE].iter().any(|name| settings.data_dir.join(name).exists())
 }
 
 /// Lets a member start again that a forced cluster has stopped. Returns false if `dir` has none.

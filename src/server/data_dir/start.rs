@@ -127,6 +127,9 @@ fn log(note: Note, files: &StdFiles) {
             revision = revision.0,
             listed, "took the restored data over; the files of etcd stay in `member`"
         ),
+        Note::Seated(cluster) => {
+            info!(%cluster, "the other members have moved from etcd; copying their data");
+        }
         Note::RestoreIgnored => warn!(
             "ignoring the restore in `member`, which is older than the last start; to use it, restore \
              it again"
@@ -140,7 +143,7 @@ fn log(note: Note, files: &StdFiles) {
             info!(%cluster, "the restored data is that of a new cluster")
         }
         Note::Adopted(cluster, false) => {
-            info!(%cluster, "another server has restored the same backup; joining it");
+            info!(%cluster, "other servers have founded the restored cluster; joining it");
         }
         Note::SetAside(archive) => warn!(archive = path(archive), "set the earlier data aside"),
         Note::Damaged(finding) => warn!(

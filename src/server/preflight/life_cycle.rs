@@ -7,7 +7,7 @@ use crate::server::data_dir::{self, StdFiles};
 
 const NAME: &str = "life cycle";
 
-/// Fails if the directory has data of etcd that was not imported. It then gets no lock file.
+/// Fails if the directory has data of etcd that no start can use. It then gets no lock file.
 pub(super) fn check_for_etcd(settings: &Settings) -> Option<Check> {
     let intent = data_dir::intent(settings);
     match next(&DirState::read(&StdFiles::new(settings), intent.home).ok()?, &intent) {
@@ -37,6 +37,9 @@ pub fn check_data(settings: &Settings) -> Vec<Check> {
             let is_known = matches!(remedy, Remedy::Import | Remedy::KeepOne);
             let outcome = if is_known { Outcome::Warn } else { Outcome::Fail };
             Check { outcome, fix, ..Check::ok(NAME, say(&format!("is refused: {cause}"))) }
+        }
+        ref step @ Step::AskForSeat(Refusal { fix: Some(ref fix), .. }) => {
+            Check::fail(NAME, say(&step.to_string()), fix.clone())
         }
         Step::Open if formats.outcome == Outcome::Fail => Check::warn(
             NAME,

@@ -1,0 +1,123 @@
+//! Moves from etcd in place, and leaves the rest to a supervisor.
+//!
+//! ```text
+//!   freeze a majority ──> swap some ──> swap the others ──> all serve one cluster, with etcd's last data
+//!         ^                   │
+//!         └─── thaw, write <──┴── start etcd again, on enough of them
+//! ```
+//!
+//! Members miss a freeze or a thaw, and outdated copies keep running. The flags of a member name all
+//! others, only the earlier ones as under kubeadm, or none.
+
+use super::Operator;
+use crate::invariants::Seen;
+use crate::violation::{Property, Violation};
+use crate::world::{Backup, Etcd};
+
+impl Operator<'_> {
+    pub(super) fn migrate(&mut self) -> Result<(), Violation> {
+        let mut states = self.save_states()?.into_iter();
+        let mut etcd = Etcd::new(self.world, states.next().expect("there is one"));
+        let style = self.prng.below(3) as usize;
+        self.world.hosts.iter_mut().for_each(|it| it.seeded = [usize::MAX, it.number, 0][style]);
+        if !self.one_in(4) {
+            self.begin_faults();
+        }
+        let quorum = self.quorum(&etcd);
+        etcd.freeze(self.world, &quorum);
+        for data in states {
+            let count = 1 + self.prng.below(quorum.len() as u64) as usize;
+            self.swap(&mut etcd, count)?;
+            if !self.go_back(&mut etcd)? {
+                break;
+            }
+            self.thaw_and_freeze(&mut etcd, data)?;
+        }
+        self.swap(&mut etcd, usize::MAX)?;
+        self.end_faults()?;
+        let judged = self.judge(true);
+        etcd.check(self.world).and(judged)?;
+        self.await_all()?;
+        self.world.watch.counts.add(Seen::Migration);
+        Ok(())
+    }
+
+    /// Returns one to three backups, each with later writes.
+    fn save_states(&mut self) -> Result<Vec<Backup>, Violation> {
+        let mut states = Vec::new();
+        for _ in 0..=self.prng.below(3) {
+            let machines = self.machines();
+            self.unserved(&machines)?;
+            let saved = machines.into_iter().filter_map(|at| self.world.save(at));
+            states.push(saved.max_by_key(Backup::index).expect("the cluster serves"));
+        }
+        Ok(states)
+    }
+
+    /// Returns a majority of the machines, or all that run etcd.
+    fn quorum(&mut self, etcd: &Etcd) -> Vec<usize> {
+        let mut quorum = self.machines();
+        quorum.retain(|at| etcd.running.contains(at));
+        if self.one_in(2) {
+            quorum.truncate(self.world.hosts.len() / 2 + 1);
+        }
+        quorum
+    }
+
+    /// Starts mökv on up to `count` further machines, together or one by one.
+    fn swap(&mut self, etcd: &mut Etcd, count: usize) -> Result<(), Violation> {
+        let (mut machines, are_together) = (self.machines(), self.one_in(3));
+        machines.retain(|at| self.world.kept_down.contains(at));
+        for at in machines.into_iter().take(count) {
+            etcd.running.remove(&at);
+            self.start(at);
+            if !are_together {
+                self.idle()?;
+            }
+        }
+        self.idle()?;
+        if self.one_in(3) {
+            self.reboot_some()?;
+        }
+        etcd.check(self.world)
+    }
+
+    /// Starts etcd again: on all machines if a majority was swapped, or else on any. Returns false if one
+    /// refuses that.
+    fn go_back(&mut self, etcd: &mut Etcd) -> Result<bool, Violation> {
+        let is_minority = etcd.running.len() > self.world.hosts.len() / 2;
+        let mut all_start = true;
+        for at in self.machines() {
+            if !etcd.running.contains(&at) && (!is_minority || self.one_in(2)) {
+                all_start &= etcd.start(self.world, at);
+            }
+        }
+        if is_minority && !all_start {
+            let detail = "etcd refuses a directory, and no majority was swapped".to_owned();
+            return Err(Violation { property: Property::Remedy, detail });
+        }
+        Ok(all_start)
+    }
+
+    /// Lets etcd acknowledge further writes. Some databases still have the alarm from before those.
+    fn thaw_and_freeze(&mut self, etcd: &mut Etcd, data: Backup) -> Result<(), Violation> {
+        let quorum = self.quorum(etcd);
+        etcd.thaw(self.world, &quorum, data);
+        for at in quorum {
+            if self.one_in(2) {
+                etcd.store(self.world, at);
+            }
+        }
+        if self.one_in(3) {
+            // The operator forgets to freeze again.
+            self.swap(etcd, usize::MAX)?;
+            if !self.go_back(etcd)? {
+                let detail = "a cluster is founded after a thaw".to_owned();
+                return Err(Violation { property: Property::Restore, detail });
+            }
+        }
+        let quorum = self.quorum(etcd);
+        etcd.freeze(self.world, &quorum);
+        Ok(())
+    }
+}

@@ -1,0 +1,104 @@
+//! Scenarios of the move from etcd in place. No flags name another member, and those of machine 0 let it
+//! found a cluster alone.
+
+use super::cluster::Cluster;
+use super::recovery::{ALL, SAVED};
+use crate::plan::Founding;
+use crate::world::{Backup, Etcd};
+use mokv::replica::Waiting;
+use mokv::replica::startup::Remedy;
+use mokv::types::Revision;
+
+/// The revision of key 0 after a thaw.
+const LATER: Option<Revision> = Some(Revision(3));
+
+impl Cluster {
+    /// Replaces the members by an etcd that is frozen on `quorum`. Also returns its data after a thaw.
+    pub(super) fn freeze(&mut self, quorum: &[usize]) -> (Etcd, Backup) {
+        (self.world.is_fragile, self.world.watch.is_unattended) = (true, true);
+        let (data, later) = (self.save_and_spoil(), self.world.save(0).expect("it has data"));
+        let mut etcd = Etcd::new(&mut self.world, data);
+        self.world.hosts.iter_mut().for_each(|host| host.seeded = 0);
+        etcd.freeze(&mut self.world, quorum);
+        (etcd, later)
+    }
+
+    /// Checks that a frozen copy still counts only itself, after a founder's longest wait.
+    fn stays_alone(&mut self, at: usize) {
+        self.run_for(15_000);
+        let waiting = self.replica(at).waiting();
+        assert_eq!(waiting, Some(&Waiting::FrozenMinority { found: 1, needed: 2 }));
+    }
+}
+
+#[test]
+fn a_member_that_missed_the_freeze_changes_nothing_until_the_others_serve() {
+    let mut cluster = Cluster::with_key(3, Founding::One, 0);
+    cluster.freeze(&[1, 2]);
+    let paths = cluster.world.hosts[0].disk.paths();
+    (0..2).for_each(|at| cluster.switch_on(at));
+    cluster.stays_alone(1);
+    assert_eq!((cluster.refused(0), cluster.world.hosts[0].disk.paths()), (Remedy::Import, paths));
+    cluster.switch_on(2);
+    assert_eq!(ALL.map(|at| cluster.served(at)), [SAVED; 3]);
+    assert_eq!(cluster.replica(0).member_id(cluster.id(0)), 1, "it keeps the id of etcd");
+}
+
+#[test]
+fn a_removed_member_that_missed_the_freeze_stays_out() {
+    let mut cluster = Cluster::with_key(3, Founding::One, 0);
+    cluster.freeze(&[1, 2]);
+    (1..3).for_each(|at| cluster.switch_on(at));
+    cluster.served(1);
+    cluster.world.expel(mokv::types::NodeId(1));
+    cluster.run_until("its seat is gone", |it| it.replica(1).seats().len() == 2);
+    cluster.run_for(1_000);
+    cluster.switch_on(0);
+    assert_eq!(cluster.refused(0), Remedy::Import);
+}
+
+#[test]
+fn an_outdated_copy_founds_nothing_with_empty_servers() {
+    let mut cluster = Cluster::with_key(3, Founding::Together, 0);
+    let (mut etcd, later) = cluster.freeze(&ALL);
+    cluster.start(0);
+    etcd.thaw(&mut cluster.world, &[1, 2], later);
+    (1..3).for_each(|at| cluster.world.wipe(at));
+    (1..3).for_each(|at| cluster.switch_on(at));
+    cluster.stays_alone(0);
+}
+
+#[test]
+fn an_outdated_copy_blocks_no_majority_and_takes_its_seat() {
+    let mut cluster = Cluster::with_key(3, Founding::One, 0);
+    let (mut etcd, later) = cluster.freeze(&ALL);
+    cluster.start(0);
+    etcd.thaw(&mut cluster.world, &[1, 2], later);
+    etcd.freeze(&mut cluster.world, &[1, 2]);
+    cluster.start(1);
+    cluster.stays_alone(0);
+    cluster.start(2);
+    assert_eq!(ALL.map(|at| cluster.served(at)), [LATER; 3]);
+}
+
+#[test]
+fn etcd_starts_until_the_founding_and_only_its_writes_replace_a_copy() {
+    let mut cluster = Cluster::with_key(3, Founding::One, 0);
+    let (mut etcd, later) = cluster.freeze(&ALL);
+    cluster.start(0);
+    let first = cluster.id(0);
+    assert!(etcd.start(&mut cluster.world, 0));
+    cluster.start(0);
+    assert_eq!(cluster.id(0), first, "a ballot may name it");
+
+    assert!(etcd.start(&mut cluster.world, 0));
+    etcd.thaw(&mut cluster.world, &ALL, later);
+    cluster.switch_on(0);
+    assert_eq!(cluster.refused(0), Remedy::Import);
+
+    assert!(etcd.start(&mut cluster.world, 0));
+    etcd.freeze(&mut cluster.world, &ALL);
+    (0..2).for_each(|at| cluster.switch_on(at));
+    assert_eq!(cluster.served(0), LATER);
+    assert!(!etcd.start(&mut cluster.world, 0));
+}

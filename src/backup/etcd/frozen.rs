@@ -1,0 +1,98 @@
+//! Reads what a database of etcd says about its cluster, for a move in place.
+//!
+//! `mokv migrate freeze` raises the alarm CORRUPT for a member that does not exist. etcd applies no write
+//! after that entry, so each database with the alarm has all acknowledged writes.
+//!
+//! ```text
+//!  bucket   key                       value
+//!  members  id in hexadecimal         JSON
+//!  alarm    etcdserverpb.AlarmMember  nothing
+//!  meta     consistent_index          u64
+//! ```
+
+use std::io::{Read, Seek, SeekFrom};
+
+use bytes::{Buf, Bytes};
+use prost::Message;
+use serde::Deserialize;
+
+use super::bolt::Bolt;
+use super::reader::bucket;
+use crate::backup::error::Error;
+use crate::proto::etcdserverpb::{AlarmMember, AlarmType};
+
+/// The member id of the alarm that freezes etcd: "mokvmove" in ASCII.
+pub const FREEZE_MEMBER_ID: u64 = u64::from_be_bytes(*b"mokvmove");
+/// The most bytes of the records in one of these buckets.
+const MAX_BUCKET_BYTES: usize = 1 << 20;
+
+/// The state of a cluster of etcd, as one database has it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StoredCluster {
+    /// The members, by id.
+    pub members: Vec<StoredMember>,
+    /// The member id and the `AlarmType` of each alarm.
+    pub alarms: Vec<(u64, i32)>,
+    /// The index of the last entry of the log that the database has.
+    pub consistent_index: u64,
+}
+
+/// A member in a database of etcd.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+pub struct StoredMember {
+    /// The member id.
+    pub id: u64,
+    /// The name, which is empty until an added member starts.
+    #[serde(default)]
+    pub name: String,
+    /// The peer URLs.
+    #[serde(rename = "peerURLs")]
+    pub peer_urls: Vec<String>,
+    /// The member has no vote.
+    #[serde(default, rename = "isLearner")]
+    pub is_learner: bool,
+}
+
+impl StoredCluster {
+    /// Reads a few pages of a snapshot, or of a member's database. It checks no SHA-256.
+    ///
+    /// # Errors
+    /// When the file is damaged, or not from etcd.
+    pub fn read(mut file: impl Read + Seek) -> Result<StoredCluster, Error> {
+        let len_bytes = file.seek(SeekFrom::End(0))?;
+        let bolt = &mut Bolt::open(file, len_bytes)?;
+        let mut members: Vec<StoredMember> =
+            records(bolt, "members", |_, json| serde_json::from_slice(&json).ok())?;
+        members.sort_by_key(|member| member.id);
+        let alarms = records(bolt, "alarm", |key, _| {
+            AlarmMember::decode(key).ok().map(|it| (it.member_id, it.alarm))
+        })?;
+        let indexes = records(bolt, "meta", |key, mut value| match &key[..] {
+            b"consistent_index" => value.try_get_u64().ok(),
+            _ => Some(0),
+        })?;
+        let consistent_index = indexes.into_iter().max().unwrap_or(0);
+        Ok(StoredCluster { members, alarms, consistent_index })
+    }
+
+    /// Returns true if the database has the alarm of a freeze.
+    #[must_use]
+    pub fn is_frozen(&self) -> bool {
+        self.alarms.contains(&(FREEZE_MEMBER_ID, AlarmType::Corrupt.into()))
+    }
+}
+
+/// Decodes each key of a small bucket with its value.
+fn records<T>(
+    bolt: &mut Bolt<impl Read + Seek>,
+    name: &'static str,
+    decode: impl Fn(Bytes, Bytes) -> Option<T>,
+) -> Result<Vec<T>, Error> {
+    let (mut cursor, mut records, mut bytes) = (bucket(bolt, name)?, Vec::new(), 0);
+    while let Some((key, value)) = bolt.next(&mut cursor)? {
+        bytes += size_of::<T>() + key.len() + value.len();
+        let record = (bytes <= MAX_BUCKET_BYTES).then(|| decode(key, value)).flatten();
+        records.push(record.ok_or(Error::Record(name))?);
+    }
+    Ok(records)
+}
