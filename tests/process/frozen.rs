@@ -1,0 +1,80 @@
+//! Starts servers in the directories of a frozen etcd. `tests/import/record` describes those.
+
+use std::fs;
+use std::process::Command;
+
+use crate::cluster::READY_LIMIT;
+use crate::poll::{self, ensure};
+use crate::site::Site;
+
+const GUARD: &str = "ffffffffffffffff-0000000000000000.wal";
+
+/// Puts the directories of one recorded state over those of the site.
+fn unpack(site: &Site, state: &str) {
+    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/import/frozen.tar.gz");
+    let mut tar = Command::new("tar");
+    tar.args(["--strip-components=1", "-xozf", archive, state]).current_dir(site.machine.path());
+    assert!(tar.status().expect("tar is installed").success());
+}
+
+async fn doctor(site: &Site, name: char) -> String {
+    let urls =
+        format!("--listen-client-urls http://{} --listen-peer-urls unix://d:2", site.addr('d'));
+    site.run(&format!("doctor etcd --name {name} {urls}")).await.stdout
+}
+
+#[tokio::test]
+async fn frozen_members_found_one_cluster_whatever_their_flags_list() {
+    let mut site = Site::new();
+    unpack(&site, "frozen");
+    let logs = site.machine.path().join("b.wal");
+    fs::rename(site.dir('b').join("member/wal"), &logs).expect("it was unpacked");
+    site.start('b', "b", "--wal-dir b.wal");
+    poll::until("the copy runs", READY_LIMIT, async || {
+        let status = site.run(&format!("status --endpoints {}", site.addr('b'))).await;
+        ensure(status.stdout.contains("joining"), format!("{status:?}"))
+    })
+    .await;
+    assert!(!logs.join(GUARD).exists() && !site.dir('b').join("member/wal").exists());
+
+    site.start('a', "a", "");
+    let (code, log) = site.until_exit('a').await;
+    assert!(code == Some(1) && log.contains("`mokv migrate freeze`"), "{log}");
+    assert!(!site.dir('a').join("member/mokv").exists());
+
+    site.start('c', "c", "");
+    site.until_ready("bc").await;
+    site.start('a', "a", "");
+    site.until_voters("abc").await;
+    assert!(logs.join(GUARD).exists());
+    for name in "abc".chars() {
+        assert_eq!(site.get(name, "kept", 0), "frozen");
+        assert!(site.dir(name).join("member/wal").join(GUARD).exists());
+        assert!(site.dir(name).join("member/snap/db.outdated").exists());
+    }
+}
+
+#[tokio::test]
+async fn a_database_is_not_frozen_if_the_log_lifts_its_alarm() {
+    let site = Site::new();
+    for (state, expected) in [("frozen", "used by etcd, frozen"), ("thawed", "is refused, unless")]
+    {
+        unpack(&site, state);
+        let database = fs::File::open(site.dir('b').join("member/snap/db")).expect("it exists");
+        assert!(mokv::backup::StoredCluster::read(database).expect("it is intact").is_frozen());
+        let said = doctor(&site, 'b').await;
+        assert!(said.contains(expected), "{said}");
+    }
+}
+
+#[tokio::test]
+async fn a_sole_member_of_etcd_3_4_moves_after_a_second_freeze() {
+    let mut site = Site::new();
+    unpack(&site, "sole");
+    for value in ["frozen", "later"] {
+        site.start('a', "abc", "");
+        site.until_ready("a").await;
+        assert_eq!(site.get('a', "kept", 0), value);
+        site.put('a', "kept", "later");
+    }
+}
