@@ -65,6 +65,7 @@ mod lease;
 mod list;
 mod lock;
 mod login;
+mod maintenance;
 mod options;
 mod pages;
 mod pipeline;

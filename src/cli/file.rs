@@ -79,6 +79,11 @@ pub(super) fn directory_of(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
+pub(super) fn in_temporary_directory(error: io::Error) -> io::Error {
+    let dir = std::env::temp_dir();
+    io::Error::other(format!("cannot write in {} (TMPDIR): {error}", dir.display()))
+}
+
 /// Returns an error that names a file.
 pub(super) fn about(path: &Path, problem: impl Display) -> CliError {
     CliError::Failed(format!("{}: {problem}", path.display()))

@@ -14,6 +14,7 @@
 //!   mokv top|du             finds the load and the memory   top.rs, du.rs
 //!   mokv snapshot           saves and restores backups      snapshot.rs
 //!   mokv archive            keeps and reads an archive      archive.rs
+//!   mokv migrate            checks and freezes etcd         migrate/
 //!   mokv resume             undoes the stop by a force      resume.rs
 //!   mokv upgrade finish     closes the way back             upgrade.rs
 //!   mokv check              checks each endpoint            check.rs
@@ -51,8 +52,8 @@ pub use config::etcd::check as check_etcd_flags;
 pub use exit::Exit;
 
 use commands::{
-    bench, check, dev, doctor, du, etcd, export, kv, lease, list, lock, members, pre_stop, resume,
-    seccomp, serve, snapshot, status, top, txn, undo, upgrade, watch,
+    bench, check, dev, doctor, du, etcd, export, kv, lease, list, lock, members, migrate, pre_stop,
+    resume, seccomp, serve, snapshot, status, top, txn, undo, upgrade, watch,
 };
 use input::arguments::{self, Syntax};
 use output::print;
@@ -108,7 +109,7 @@ enum Command {
     /// Print all keys and values
     #[command(visible_alias = "ls")]
     List(list::ListArgs),
-    /// Compare keys, and write, read or remove others at the same moment
+    /// Compare keys, and atomically write, read or remove others
     Txn(txn::TxnArgs),
     /// Print the changes of keys as they happen
     Watch(watch::WatchArgs),
@@ -131,10 +132,13 @@ enum Command {
     /// Save the store to a file, or restore it in a new cluster
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
-    /// Keep a continuous archive, from which any moment can be restored
+    /// Keep a continuous archive for point-in-time recovery
     #[command(subcommand)]
     Archive(commands::archive::ArchiveCommand),
-    /// Let a member start again that a forced cluster has stopped
+    /// Migrate an etcd cluster in place: freeze it, then replace its image or binary
+    #[command(subcommand)]
+    Migrate(migrate::MigrateCommand),
+    /// Unfence a member that a forced recovery has stopped
     Resume(resume::ResumeArgs),
     /// Write and read a key through every endpoint
     Check(check::CheckArgs),
@@ -154,7 +158,7 @@ enum Command {
     Remove(members::RemoveArgs),
     /// Prepare the cluster for the end of this pod; for its preStop hook
     PreStop(pre_stop::PreStopArgs),
-    /// Hand leadership to another member
+    /// Transfer leadership to another member
     TransferLeadership(members::TransferLeadershipArgs),
     /// Manage an upgrade of the cluster
     #[command(subcommand)]
@@ -239,6 +243,7 @@ fn run(cli: Cli, commit: &str) -> Result<(), exit::CliError> {
         Some(Command::Guard) => job::guard(),
         Some(Command::Snapshot(command)) => snapshot::run(command),
         Some(Command::Archive(command)) => commands::archive::run(&command),
+        Some(Command::Migrate(command)) => migrate::run(&command),
         Some(Command::Resume(args)) => resume::run(&args),
         Some(Command::Check(args)) => check::run(args),
         Some(Command::Bench(args)) => bench::run(&args),

@@ -20,11 +20,11 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::sleep;
 
 use super::clock::{mono_ms, now};
-use super::spool::{in_temporary_directory, temporary_file};
+use super::spool::temporary_file;
 use crate::backup::archive::{Base, Bucket, Events, Now, Source};
 use crate::backup::{self, Inspected, Oversized};
 use crate::cli::exit::CliError;
-use crate::cli::file::Paced;
+use crate::cli::file::{Paced, in_temporary_directory};
 
 /// The pause between two reads of the source's revision, which show the lag and a member that is cut off.
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);

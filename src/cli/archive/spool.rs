@@ -10,14 +10,10 @@ use bytes::Bytes;
 
 use crate::backup::archive::Spool;
 use crate::cli::exit::tell;
+use crate::cli::file::in_temporary_directory;
 
 pub(super) fn temporary_file() -> io::Result<File> {
     tempfile::tempfile().map_err(in_temporary_directory)
-}
-
-pub(super) fn in_temporary_directory(error: io::Error) -> io::Error {
-    let dir = std::env::temp_dir();
-    io::Error::other(format!("cannot write in {} (TMPDIR): {error}", dir.display()))
 }
 
 /// The segments that wait for the bucket. The file is emptied whenever all are stored.

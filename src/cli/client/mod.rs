@@ -69,6 +69,15 @@ pub(crate) struct Connector {
 }
 
 impl Connector {
+    /// Returns a client that calls one member. With no other to try, each step may take the whole timeout.
+    pub(crate) fn only_at(&self, endpoint: &str) -> Result<Client, CliError> {
+        let mut options = Options { discover: false, ..self.options.clone() };
+        options.try_timeout = options.timeout;
+        options.connect_timeout = options.timeout;
+        options.keepalive_timeout = options.timeout;
+        client(vec![endpoint.to_owned()], options, self.cacert.as_deref(), self.credentials.clone())
+    }
+
     /// Runs `work` on this thread, with a client that has connections of its own.
     pub(crate) fn run<T>(
         self,
@@ -373,6 +382,8 @@ fn identity(cert_file: &Path, key_file: &Path) -> Result<Identity, CliError> {
     let (cert, key) = (read(cert_file)?, read(key_file)?);
     let parsed = pem::private_key(&key).map_err(|problem| about(key_file, &problem))?;
     pem::check_pair(&cert, parsed).map_err(|problem| about(cert_file, &problem))?;
+    // tonic loads the key with the provider of the process. An earlier call may have installed it.
+    let _ = crate::server::crypto_provider().install_default();
     Ok(Identity::from_pem(cert, key))
 }
 

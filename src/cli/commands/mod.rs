@@ -14,6 +14,7 @@ pub(super) mod lease;
 pub(super) mod list;
 pub(super) mod lock;
 pub(super) mod members;
+pub(super) mod migrate;
 pub(super) mod pre_stop;
 pub(super) mod resume;
 pub(super) mod seccomp;

@@ -1,0 +1,54 @@
+//! Calls of etcd's API for members and alarms. They also work with etcd.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::client::Client;
+use crate::failure::{Error, Intent};
+use crate::proto::etcdserverpb::alarm_request::AlarmAction;
+use crate::proto::etcdserverpb::cluster_client::ClusterClient;
+use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use crate::proto::etcdserverpb::{
+    AlarmMember, AlarmRequest, HashRequest, HashResponse, MemberListRequest, MemberListResponse,
+};
+
+impl Client {
+    /// Returns the members as one of them knows them. It needs no quorum, so the list may be stale.
+    ///
+    /// # Errors
+    /// When no member answered in time.
+    pub async fn member_list(&self) -> Result<MemberListResponse, Error> {
+        self.call(Intent::Read, |this| async move {
+            let request = this.request(MemberListRequest::default());
+            Ok(ClusterClient::new(this.channel).member_list(request).await?.into_inner())
+        })
+        .await
+    }
+
+    /// Lists, raises or disarms alarms. The default request lists all.
+    ///
+    /// # Errors
+    /// [`Error::OutcomeUnknown`] when the alarm may have changed. Any other error means it did not.
+    pub async fn alarm(&self, request: AlarmRequest) -> Result<Vec<AlarmMember>, Error> {
+        let is_read = request.action() == AlarmAction::Get;
+        self.call(if is_read { Intent::Read } else { Intent::Repeatable }, |this| async move {
+            let request = this.request(request);
+            Ok(MaintenanceClient::new(this.channel).alarm(request).await?.into_inner().alarms)
+        })
+        .await
+    }
+
+    /// Hashes the store of one member. That reads all its data, so `timeout` replaces the client's.
+    ///
+    /// # Errors
+    /// When that member does not answer in time. The client asks no other member.
+    pub async fn hash_store(&self, timeout: Duration) -> Result<HashResponse, Error> {
+        let addr = self.pool.choose(Intent::Read, None);
+        self.try_at(&addr, Instant::now() + timeout, |this| async move {
+            let request = this.request(HashRequest {});
+            Ok(MaintenanceClient::new(this.channel).hash(request).await?.into_inner())
+        })
+        .await
+    }
+}

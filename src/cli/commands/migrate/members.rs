@@ -1,0 +1,264 @@
+//! Finds the members of an etcd cluster, and connects to each.
+//!
+//! The given endpoints come first, and then the client URLs of the members that they did not reach. An
+//! address may lead to any server, so a member counts only if the ids in its responses are its own.
+
+use std::time::Duration;
+
+use mokv_client::etcdserverpb::{self as pb, MemberListResponse, ResponseHeader};
+use mokv_client::{Client, Error, RangeRequest};
+
+use crate::cli::client::Connector;
+use crate::cli::exit::CliError;
+use crate::cli::output::escape;
+
+/// The least time limit of `Hash`, which reads the whole database.
+const HASH_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The program that answers for a member.
+#[derive(Clone)]
+pub(super) enum State {
+    /// etcd has served a linearizable read. The client calls no other member.
+    Etcd(Client),
+    Mokv,
+    /// The member is down, unreachable, or without a quorum. The text has the cause.
+    Unavailable(String),
+}
+
+pub(super) struct Member {
+    pub(super) listed: pb::Member,
+    pub(super) endpoint: String,
+    pub(super) state: State,
+}
+
+pub(super) struct Cluster {
+    id: u64,
+    /// The members are sorted by name.
+    pub(super) members: Vec<Member>,
+}
+
+/// The response of the server at one address.
+enum Answer {
+    Etcd { list: MemberListResponse, state: State },
+    Mokv { name: String },
+}
+
+impl Answer {
+    async fn of(connector: &Connector, endpoint: &str) -> Result<Answer, CliError> {
+        let client = connector.only_at(endpoint)?;
+        match client.status(endpoint).await {
+            Ok(status) => return Ok(Answer::Mokv { name: status.name }),
+            Err(Error::Other { code, .. }) if code == "UNIMPLEMENTED" => {}
+            Err(error) => return Err(error.into()),
+        }
+        // etcd 3.4 has no linearizable member list, but the list is current after this read.
+        let state = match catch_up(&client).await {
+            Ok(_) => State::Etcd(client.clone()),
+            Err(error) if error.is_unauthenticated() || error.is_permission_denied() => {
+                return Err(error.into());
+            }
+            Err(error) => State::Unavailable(cause(&error.into())),
+        };
+        Ok(Answer::Etcd { list: client.member_list().await?, state })
+    }
+
+    /// Returns the state of `member`, if this is its answer.
+    fn state_of(&self, cluster: u64, member: &pb::Member) -> Option<State> {
+        match self {
+            Answer::Etcd { list, state } => {
+                (ids(list.header) == (cluster, member.id)).then(|| state.clone())
+            }
+            Answer::Mokv { name } => (*name == member.name).then_some(State::Mokv),
+        }
+    }
+}
+
+impl Cluster {
+    /// Asks all members at once. Fails unless an endpoint runs etcd.
+    pub(super) async fn find(
+        connector: &Connector,
+        endpoints: Vec<String>,
+    ) -> Result<Cluster, CliError> {
+        let (mut answers, mut failure) = (Vec::new(), None);
+        let ask = |endpoint: String| {
+            let connector = connector.clone();
+            async move { Answer::of(&connector, &endpoint).await.map(|it| (endpoint, it)) }
+        };
+        for answer in together(endpoints.into_iter().map(ask)).await {
+            match answer {
+                Ok(answer) => answers.push(answer),
+                Err(CliError::Client(error))
+                    if !error.is_unauthenticated() && !error.is_permission_denied() =>
+                {
+                    failure.get_or_insert(error);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        if let Some(error) = failure.filter(|_| answers.is_empty()) {
+            return Err(error.into());
+        }
+        let list = current_list(&answers)?;
+        let id = ids(list.header).0;
+        let locate = |listed: &pb::Member| {
+            let known = answers.iter().find_map(|(endpoint, answer)| {
+                Some((endpoint.clone(), answer.state_of(id, listed)?))
+            });
+            let (connector, listed) = (connector.clone(), listed.clone());
+            async move {
+                let (endpoint, state) = match known {
+                    Some(known) => known,
+                    None => dial(&connector, id, &listed).await,
+                };
+                Member { listed, endpoint, state }
+            }
+        };
+        let mut members = together(list.members.iter().map(locate)).await;
+        members.sort_by(|a, b| a.listed.name.cmp(&b.listed.name));
+        Ok(Cluster { id, members })
+    }
+
+    /// Returns the client of one member. Fails unless a majority of the voters serves as etcd.
+    pub(super) fn quorum(&self) -> Result<Client, CliError> {
+        let voters = self.members.iter().filter(|it| !it.listed.is_learner);
+        let clients = Vec::from_iter(voters.clone().filter_map(Member::client));
+        let (serving, all) = (clients.len(), voters.clone().count());
+        if serving > all / 2 {
+            return Ok(clients[0].clone());
+        }
+        let others = Vec::from_iter(voters.filter_map(Member::problem)).join("; ");
+        let remedy = match self.moved() {
+            Some(_) => "to finish the migration, switch the other members to mokv",
+            None => "start the others, or give their addresses in --endpoints",
+        };
+        Err(CliError::Unreachable(format!(
+            "{serving} of {all} members serve as etcd, which is no quorum ({others}); {remedy}"
+        )))
+    }
+
+    /// Returns a member that runs mökv.
+    pub(super) fn moved(&self) -> Option<&Member> {
+        self.members.iter().find(|it| matches!(it.state, State::Mokv))
+    }
+
+    /// Makes each member write all committed entries to its database, and marks those that fail as
+    /// unavailable. Returns the revision.
+    pub(super) async fn flush(&mut self, timeout: Duration) -> u64 {
+        let flush = |member: &Member| {
+            let (client, expected) = (member.client().cloned(), (self.id, member.listed.id));
+            async move { Some(flush(&client?, expected, timeout.max(HASH_TIMEOUT)).await) }
+        };
+        let (results, mut revision) = (together(self.members.iter().map(flush)).await, 0);
+        for (member, result) in self.members.iter_mut().zip(results) {
+            match result {
+                Some(Ok(flushed)) => revision = flushed.max(revision),
+                Some(Err(error)) => member.state = State::Unavailable(cause(&error)),
+                None => {}
+            }
+        }
+        revision
+    }
+}
+
+impl Member {
+    fn client(&self) -> Option<&Client> {
+        if let State::Etcd(client) = &self.state { Some(client) } else { None }
+    }
+
+    /// Names the member, and says why it does not serve as etcd.
+    pub(super) fn problem(&self) -> Option<String> {
+        let name = label(&self.listed);
+        match &self.state {
+            State::Etcd(_) => None,
+            State::Mokv => Some(format!("{name} runs mokv")),
+            State::Unavailable(cause) => Some(format!("{name} is unavailable: {cause}")),
+        }
+    }
+}
+
+/// Names a member in a message.
+pub(super) fn label(member: &pb::Member) -> String {
+    match member.name.as_str() {
+        "" => format!("member {:x}", member.id),
+        name => format!("member {name:?}"),
+    }
+}
+
+/// Returns the member list of the endpoints, if possible from one with a quorum. There is an answer.
+fn current_list(answers: &[(String, Answer)]) -> Result<&MemberListResponse, CliError> {
+    let lists = answers.iter().filter_map(|(endpoint, answer)| match answer {
+        Answer::Etcd { list, state } => Some((endpoint, list, matches!(state, State::Etcd(_)))),
+        Answer::Mokv { .. } => None,
+    });
+    let Some((endpoint, list, _)) = lists.clone().max_by_key(|(.., is_current)| *is_current) else {
+        return Err(CliError::Failed(format!(
+            "{} already runs mokv; give a member that runs etcd in --endpoints, or see `mokv status`",
+            answers[0].0
+        )));
+    };
+    let is_foreign = |(_, answer): &&(String, Answer)| match answer {
+        Answer::Etcd { list: other, .. } => ids(other.header).0 != ids(list.header).0,
+        Answer::Mokv { name } => list.members.iter().all(|it| it.name != *name),
+    };
+    match answers.iter().find(is_foreign) {
+        Some((other, _)) => Err(CliError::Usage(format!(
+            "{other} is not in the cluster of {endpoint}; give the members of one in --endpoints"
+        ))),
+        None => Ok(list),
+    }
+}
+
+/// Tries the client URLs of a member in turn.
+async fn dial(connector: &Connector, cluster: u64, member: &pb::Member) -> (String, State) {
+    let mut last = (String::new(), "it has no client URL".to_owned());
+    for url in &member.client_urls {
+        last = match Answer::of(connector, url).await.map(|it| it.state_of(cluster, member)) {
+            Ok(Some(state)) => return (url.clone(), state),
+            Ok(None) => (url.clone(), format!("another server answers at {url:?}")),
+            Err(error) => (url.clone(), cause(&error)),
+        };
+    }
+    (last.0, State::Unavailable(last.1))
+}
+
+/// Waits until the member has applied all committed entries.
+async fn catch_up(client: &Client) -> Result<Option<ResponseHeader>, Error> {
+    Ok(client.range(RangeRequest::new("\0").count_only()).await?.header)
+}
+
+/// Returns the revision once it is in the member's database. etcd commits that only periodically, and
+/// before a `Hash`.
+async fn flush(client: &Client, expected: (u64, u64), timeout: Duration) -> Result<u64, CliError> {
+    let (read, hashed) = (catch_up(client).await?, client.hash_store(timeout).await?.header);
+    if [read, hashed].map(ids) != [expected; 2] {
+        return Err(CliError::Failed("its address also leads to other members".to_owned()));
+    }
+    Ok(read.unwrap_or_default().revision.cast_unsigned())
+}
+
+/// Returns the ids of the cluster and of the member.
+fn ids(header: Option<ResponseHeader>) -> (u64, u64) {
+    header.map_or((0, 0), |it| (it.cluster_id, it.member_id))
+}
+
+/// Returns the text of an error, without the claim that nothing was changed.
+pub(super) fn cause(error: &CliError) -> String {
+    let text = match error {
+        CliError::Client(Error::Unavailable { message } | Error::DeadlineExceeded { message }) => {
+            message.clone()
+        }
+        other => other.to_string(),
+    };
+    escape(text.as_bytes()).into_owned()
+}
+
+/// Runs the calls concurrently, and returns their results in order.
+async fn together<T: Send + 'static>(
+    calls: impl Iterator<Item = impl Future<Output = T> + Send + 'static>,
+) -> Vec<T> {
+    let mut results = Vec::new();
+    for task in Vec::from_iter(calls.map(tokio::spawn)) {
+        results.push(task.await.expect("a call does not panic"));
+    }
+    results
+}

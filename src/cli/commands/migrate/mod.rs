@@ -1,0 +1,219 @@
+//! Prepares an etcd cluster for a migration in place: `mokv migrate check`, `freeze` and `thaw`.
+//!
+//! ```text
+//!   check    find the members ─► scan a snapshot
+//!   freeze   find the members ─► scan a snapshot ─► raise the alarm ──► flush each database
+//!   thaw     find the members ────────────────────► disarm the alarm ─► flush each database
+//! ```
+//!
+//! The alarm is the only state, so each command can be repeated. A server imports a database that has it
+//! (`backup/etcd/frozen.rs`).
+
+mod members;
+mod obstacles;
+
+use std::fs::File;
+use std::io::{self, IsTerminal, Write};
+
+use clap::Subcommand;
+use mokv_client::etcdserverpb::alarm_request::AlarmAction;
+use mokv_client::etcdserverpb::{AlarmRequest, AlarmType};
+use mokv_client::{Client, Error};
+use serde::Serialize;
+use tokio::task::spawn_blocking;
+
+use crate::backup::{self, Backup, Contents, FREEZE_MEMBER_ID, Kind, StoredCluster, Target};
+use crate::cli::client::ClientArgs;
+use crate::cli::exit::{CliError, tell};
+use crate::cli::file::{Paced, in_temporary_directory};
+use crate::cli::input::confirm;
+use crate::cli::output::{Format, Printer, escape, progress};
+use crate::server::memory_limit_bytes;
+use members::{Cluster, Member, State};
+
+const EFFECT: &str = "\
+A frozen etcd refuses puts, deletes, lease grants and compactions, expires no lease, and fails /health and /readyz.
+Reads, watches and lease renewals continue. Pause all tools that change members, users or roles, or disarm alarms.";
+const AFTER_CHECK: &str = "\
+No obstacle found. This check sees neither etcd's flags nor the certificates of its clients.
+Next: run `mokv doctor etcd FLAGS` on each member; only the ports in use and the unfrozen directory may fail.
+Then run `mokv migrate freeze`.";
+const AFTER_FREEZE: &str = "\
+Next: replace etcd's image or binary with mokv's on all members at once. Keep their flags and data directories.
+For kubeadm or a StatefulSet, follow docs/migrate.md.
+Writes resume when a majority runs mokv. To abort, run `mokv migrate thaw`.";
+
+/// The commands for a migration from etcd.
+#[derive(Debug, Subcommand)]
+pub(crate) enum MigrateCommand {
+    /// Check that the members and the data of etcd can be migrated; changes nothing
+    Check(ClientArgs),
+    /// Check, and stop all writes to etcd, so that mokv can start on its data directories
+    Freeze {
+        /// Do not ask on a terminal
+        #[arg(short, long)]
+        yes: bool,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+    /// Abort a migration: let etcd accept writes again
+    Thaw(ClientArgs),
+}
+
+/// The result of a command, beside the members.
+#[derive(Serialize)]
+struct Report {
+    frozen: bool,
+    revision: u64,
+    #[serde(flatten)]
+    data: Option<Data>,
+}
+
+#[derive(Serialize)]
+struct Data {
+    #[serde(flatten)]
+    contents: Contents,
+    /// A member with a lower memory limit refuses the import.
+    min_memory_bytes: usize,
+}
+
+pub(crate) fn run(command: &MigrateCommand) -> Result<(), CliError> {
+    use MigrateCommand::{Check, Freeze, Thaw};
+    let (Check(args) | Freeze { client: args, .. } | Thaw(args)) = command;
+    args.run_with_connector(async |_, connector| {
+        let mut cluster = Cluster::find(&connector, args.endpoints()).await?;
+        let report = match command {
+            Check(_) => check(&cluster).await?,
+            Freeze { yes, .. } => freeze(&mut cluster, args, *yes).await?,
+            Thaw(_) => thaw(&mut cluster, args).await?,
+        };
+        print(&cluster, &report, args.output)
+    })
+}
+
+async fn check(cluster: &Cluster) -> Result<Report, CliError> {
+    let file = download(&cluster.quorum()?).await?;
+    cluster.members.iter().filter_map(Member::problem).for_each(warn);
+    // The connections must answer pings meanwhile.
+    let scan = spawn_blocking(move || -> Result<_, backup::Error> {
+        let stored = StoredCluster::read(&file)?;
+        Ok((stored, Backup::open(file, false, memory_limit_bytes(0), &progress())?))
+    });
+    let (stored, mut backup) = (scan.await.expect("a scan does not panic"))
+        .map_err(|error| CliError::Failed(format!("etcd's snapshot: {error}")))?;
+    backup.warnings.drain(..).for_each(warn);
+    let listed = Vec::from_iter(cluster.members.iter().map(|it| it.listed.clone()));
+    let mut found = obstacles::find(&listed, &stored);
+    found.extend(backup.plan(&Target::unlimited(Kind::Mokv)).err().map(|it| it.to_string()));
+    if !found.is_empty() {
+        found.iter().for_each(|obstacle| tell(&format!("mokv: {obstacle}")));
+        return Err(CliError::Failed("etcd cannot be migrated yet; nothing was changed".into()));
+    }
+    let min_memory_bytes = backup.min_memory_bytes();
+    let data = backup.summary.etcd.map(|contents| Data { contents, min_memory_bytes });
+    Ok(Report { frozen: stored.is_frozen(), revision: backup.summary.revision, data })
+}
+
+/// Saves a snapshot in a file without a name, so that a killed process leaves no secrets behind.
+async fn download(client: &Client) -> Result<File, CliError> {
+    let unwritable = |error| CliError::Failed(in_temporary_directory(error).to_string());
+    let mut out = Paced::new(tempfile::tempfile().map_err(unwritable)?);
+    let (mut snapshot, progress, mut saved) = (client.backup().await?, progress(), 0);
+    while let Some((bytes, left)) = snapshot.next().await? {
+        out.write_all(&bytes).map_err(unwritable)?;
+        saved += bytes.len() as u64;
+        progress("saving", saved, saved + left);
+    }
+    Ok(out.file)
+}
+
+async fn freeze(cluster: &mut Cluster, args: &ClientArgs, yes: bool) -> Result<Report, CliError> {
+    let checked = check(cluster).await?;
+    tell(EFFECT);
+    if !yes && !checked.frozen && io::stdin().is_terminal() {
+        confirm("Stop all writes to this cluster?").await?;
+    }
+    let revision = set_frozen(cluster, args, true).await?;
+    Ok(Report { frozen: true, revision, ..checked })
+}
+
+async fn thaw(cluster: &mut Cluster, args: &ClientArgs) -> Result<Report, CliError> {
+    if let Some(moved) = cluster.moved().and_then(Member::problem) {
+        return Err(CliError::Failed(format!(
+            "{moved}; switch it back to etcd first. If a majority has run mokv, roll back as in \
+             docs/migrate.md"
+        )));
+    }
+    cluster.members.iter().filter_map(Member::problem).for_each(warn);
+    Ok(Report { frozen: false, revision: set_frozen(cluster, args, false).await?, data: None })
+}
+
+/// Raises or disarms the alarm. Returns the revision once the databases of a majority have the change.
+async fn set_frozen(
+    cluster: &mut Cluster,
+    args: &ClientArgs,
+    frozen: bool,
+) -> Result<u64, CliError> {
+    let action = if frozen { AlarmAction::Activate } else { AlarmAction::Deactivate };
+    let (member_id, alarm) = (FREEZE_MEMBER_ID, AlarmType::Corrupt.into());
+    let unfinished = |error: CliError| {
+        let abort = if frozen { ", or `mokv migrate thaw` to abort" } else { "" };
+        CliError::Unreachable(format!(
+            "{}; etcd may be refusing writes: switch no member, and run this command again{abort}",
+            members::cause(&error)
+        ))
+    };
+    match cluster.quorum()?.alarm(AlarmRequest { action: action.into(), member_id, alarm }).await {
+        Err(error @ Error::OutcomeUnknown { .. }) => return Err(unfinished(error.into())),
+        changed => changed?,
+    };
+    let known = Vec::from_iter(cluster.members.iter().filter_map(Member::problem));
+    let revision = cluster.flush(args.timeout).await;
+    let client = cluster.quorum().map_err(unfinished)?;
+    let problems = cluster.members.iter().filter_map(Member::problem);
+    problems.filter(|it| !known.contains(it)).for_each(warn);
+    let alarms = client.alarm(AlarmRequest::default()).await.map_err(|it| unfinished(it.into()))?;
+    let alarms = Vec::from_iter(alarms.iter().map(|it| (it.member_id, it.alarm)));
+    if alarms.contains(&(member_id, alarm)) != frozen {
+        let why = "another client has changed the alarm; stop it, and run this command again";
+        return Err(CliError::Failed(why.to_owned()));
+    }
+    alarms.into_iter().filter_map(obstacles::other_alarm).for_each(warn);
+    Ok(revision)
+}
+
+fn warn(text: String) {
+    tell(&format!("mokv: warning: {text}"));
+}
+
+/// Prints the members to stdout, and the state of the cluster and the next step to stderr.
+fn print(cluster: &Cluster, report: &Report, format: Option<Format>) -> Result<(), CliError> {
+    let rows = cluster.members.iter().map(|Member { listed, endpoint, state }| {
+        let state = match state {
+            State::Etcd(_) if report.frozen => "frozen",
+            State::Etcd(_) => "etcd",
+            State::Mokv => "mokv",
+            State::Unavailable(_) => "unavailable",
+        };
+        [listed.name.clone(), format!("{:x}", listed.id), endpoint.clone(), state.to_owned()]
+    });
+    let mut json = serde_json::json!(report);
+    json["members"] = serde_json::Value::from_iter(rows.clone().map(|[name, id, endpoint, state]| {
+        serde_json::json!({ "name": name, "id": id, "endpoint": endpoint, "state": state })
+    }));
+    let rows = rows.map(|row| row.map(|cell| escape(cell.as_bytes()).into_owned()));
+    let (mut printer, header) = (Printer::stdout(), ["NAME", "ID", "ENDPOINT", "STATE"]);
+    printer.rows(format.unwrap_or(Format::Table), &header, rows, &json)?;
+    printer.finish()?;
+    let Report { frozen, revision, data } = report;
+    if let Some(Data { contents, min_memory_bytes }) = data {
+        let mib = min_memory_bytes.div_ceil(1 << 20);
+        tell(&format!("Data {contents}. The keys need {mib} MiB of each member's memory limit."));
+    }
+    tell(&match (frozen, data) {
+        (true, _) => format!("etcd is frozen at revision {revision}.\n{AFTER_FREEZE}"),
+        (false, Some(_)) => AFTER_CHECK.to_owned(),
+        (false, None) => "etcd is not frozen.".to_owned(),
+    });
+    Ok(())
+}

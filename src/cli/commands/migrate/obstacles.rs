@@ -1,0 +1,108 @@
+//! Decides whether the members and alarms of an etcd cluster allow a migration in place.
+
+use std::collections::BTreeSet;
+
+use mokv_client::etcdserverpb::{AlarmType, Member};
+
+use super::members::label;
+use crate::backup::{FREEZE_MEMBER_ID, StoredCluster};
+
+/// Returns each obstacle with its remedy. `listed` is the response of `MemberList`.
+pub(super) fn find(listed: &[Member], stored: &StoredCluster) -> Vec<String> {
+    let mut found = Vec::from_iter(stored.alarms.iter().copied().filter_map(other_alarm));
+    for member in listed {
+        let (name, id) = (label(member), member.id);
+        let remove = format!("or run `etcdctl member remove {id:x}`");
+        if member.name.is_empty() {
+            found.push(format!("{name} was added and has not started; start it, {remove}"));
+        } else if member.is_learner {
+            found.push(format!("{name} is a learner; promote it, {remove}"));
+        }
+    }
+    // Up to 3.5, etcd lists the members of its v2 store, and the database may have others.
+    let seat = |id, urls: &[String], learns| (id, BTreeSet::from_iter(urls.to_vec()), learns);
+    let listed = listed.iter().map(|it| seat(it.id, &it.peer_urls, it.is_learner));
+    let stored = stored.members.iter().map(|it| seat(it.id, &it.peer_urls, it.is_learner));
+    let differing = &BTreeSet::from_iter(listed) ^ &BTreeSet::from_iter(stored);
+    found.extend(BTreeSet::from_iter(differing.iter().map(|it| it.0)).iter().map(|id| {
+        format!(
+            "etcd's database and its member list disagree on member {id:x}; if that lasts, migrate \
+             from a snapshot (docs/migrate.md)"
+        )
+    }));
+    found
+}
+
+/// Describes an alarm, unless it is that of a freeze.
+pub(super) fn other_alarm((member, kind): (u64, i32)) -> Option<String> {
+    let name = AlarmType::try_from(kind).map_or("of an unknown type", |it| it.as_str_name());
+    ((member, kind) != (FREEZE_MEMBER_ID, AlarmType::Corrupt.into())).then(|| {
+        format!(
+            "member {member:x} has the alarm {name}; fix its cause, then run `etcdctl alarm disarm`"
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::StoredMember;
+
+    type Change = fn(&mut Vec<Member>, &mut StoredCluster);
+
+    /// Returns the causes of the obstacles after a change to a healthy cluster.
+    fn causes(change: Change) -> Vec<String> {
+        let (mut listed, mut stored) = (Vec::new(), StoredCluster::default());
+        for id in [0xa, 0xb] {
+            let name = format!("m\n{id}");
+            let peer_urls = vec![format!("http://one:{id}"), format!("http://two:{id}")];
+            listed.push(Member { id, name, peer_urls: peer_urls.clone(), ..Member::default() });
+            stored.members.push(StoredMember { id, peer_urls, ..StoredMember::default() });
+        }
+        change(&mut listed, &mut stored);
+        let cause = |text: &String| text.split_once("; ").expect("it has a remedy").0.to_owned();
+        find(&listed, &stored).iter().map(cause).collect()
+    }
+
+    #[test]
+    fn a_freeze_and_the_order_of_members_and_urls_are_no_obstacles() {
+        let found = causes(|listed, stored| {
+            listed.reverse();
+            listed[0].peer_urls.reverse();
+            stored.alarms.push((FREEZE_MEMBER_ID, AlarmType::Corrupt.into()));
+        });
+        assert_eq!(found, [""; 0]);
+    }
+
+    #[test]
+    fn all_alarms_learners_and_unstarted_members_are_named() {
+        let found = causes(|listed, stored| {
+            stored.alarms = vec![(0xa, AlarmType::Corrupt.into()), (0xb, 9)];
+            (listed[0].is_learner, stored.members[0].is_learner) = (true, true);
+            listed[1].name.clear();
+        });
+        let expected = [
+            "member a has the alarm CORRUPT",
+            "member b has the alarm of an unknown type",
+            r#"member "m\n10" is a learner"#,
+            "member b was added and has not started",
+        ];
+        assert_eq!(found, expected);
+    }
+
+    #[test]
+    fn the_database_must_have_the_listed_members() {
+        let changes: [Change; 4] = [
+            |listed, _| listed.truncate(1),
+            |_, stored| stored.members.truncate(1),
+            |_, stored| stored.members[1].is_learner = true,
+            |_, stored| stored.members[1].peer_urls.truncate(1),
+        ];
+        for change in changes {
+            assert_eq!(
+                causes(change),
+                ["etcd's database and its member list disagree on member b"]
+            );
+        }
+    }
+}
