@@ -54,7 +54,7 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 #[derive(Parser)]
 #[command(bin_name = "make bench", after_help = parts::help())]
 struct Options {
-    /// Parts and rows to measure [default: all but restart, cores, large, recovery, kubernetes, archive, instructions, slow-disk and scale]
+    /// Parts and rows to measure [default: all but restart, cores, large, recovery, kubernetes, archive, instructions, slow-disk, scale and migrate]
     names: Vec<String>,
     /// Number of rounds [default: 5; watch: 3; failover: 200]
     #[arg(long, env = "MOKV_BENCH_ROUNDS")]
@@ -74,7 +74,7 @@ struct Options {
     /// Number of keys of memory and tail [default: 1000000] and of restart [10000000]; first size of kubernetes [130000] and of archive [100000]
     #[arg(long)]
     keys: Option<NonZeroUsize>,
-    /// Sizes of the values with their history, comma separated [default: 3GB; recovery: 300MB,1GB,3GB; scale: 1GB,10GB]
+    /// Sizes of the values with their history, comma separated [default: 3GB; recovery: 300MB,1GB,3GB; scale: 1GB,10GB; migrate: 100MB,1GB]
     #[arg(long, value_delimiter = ',', value_parser = size)]
     sizes: Vec<u64>,
     /// Gives large and recovery values from 300 bytes to 20 KiB, instead of 4 KiB

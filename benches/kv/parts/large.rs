@@ -39,20 +39,20 @@ const DISK_FACTOR: u64 = 9;
 const SPARE_DISK_BYTES: u64 = 1_000_000_000;
 
 /// The values of a store.
-struct Data {
+pub(super) struct Data {
     /// The name in the report.
-    row: String,
+    pub(super) row: String,
     /// The puts that overwrite them.
     load: Load,
     /// The number of overwritten values.
     history: usize,
     /// The size of all values, with the overwritten ones.
-    bytes: f64,
+    pub(super) bytes: f64,
 }
 
 impl Data {
     /// Returns the data of each selected size. Fails unless the disk has room for the largest.
-    fn select(bench: &Bench<'_>, part: &str, default: &[u64]) -> Result<Vec<Data>> {
+    pub(super) fn select(bench: &Bench<'_>, part: &str, default: &[u64]) -> Result<Vec<Data>> {
         let options = bench.options;
         let sizes = if options.sizes.is_empty() { default } else { &options.sizes };
         let largest = sizes.iter().max().unwrap_or(&0);
@@ -86,7 +86,7 @@ impl Data {
     }
 
     /// Starts a store, and puts the values as fast as it takes them.
-    fn start(&self, bench: &mut Bench<'_>, name: &'static str) -> Result<Store> {
+    pub(super) fn start(&self, bench: &mut Bench<'_>, name: &'static str) -> Result<Store> {
         let (store, began) = (bench.start(name, &[], false)?, Instant::now());
         let mut keys = (0..self.load.keys).chain(0..self.history);
         let next = |_, _: Option<&[u8]>| {

@@ -8,6 +8,7 @@ mod io;
 mod kubernetes;
 mod large;
 mod limit;
+mod migrate;
 mod million;
 mod observed;
 mod pipeline;
@@ -65,10 +66,11 @@ const PARTS: &[Part] = &[
     instructions::PART,
     sole::SLOW_DISK,
     sole::SCALE,
+    migrate::PART,
 ];
 
 /// The parts that run only if they are named.
-const OPTIONAL: [&str; 9] = [
+const OPTIONAL: [&str; 10] = [
     "restart",
     "cores",
     "large",
@@ -78,6 +80,7 @@ const OPTIONAL: [&str; 9] = [
     "instructions",
     "slow-disk",
     "scale",
+    "migrate",
 ];
 
 /// The settings and the results of a run.
