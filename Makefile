@@ -38,7 +38,7 @@ with_tools := tools=$(CURDIR)/$(TOOLS); source tests/tools.sh;
 FIRST_TARGETS := help-all dev build dist fmt clean check test interop interop-full bench image image-etcd kind kind-clean
 # Prints the targets whose names match a pattern, below their groups.
 list = @awk -F ':.*\#\# ' -v names='^($(1))$$' '/^\#\#@/ { group = "\n" substr($$0, 5) "\n" } \
-	/^[a-z-]+:.*\#\# / && $$1 ~ names { printf "%s  make %-19s %s\n", group, $$1, $$2; group = "" }' $(MAKEFILE_LIST)
+	/^[a-z0-9-]+:.*\#\# / && $$1 ~ names { printf "%s  make %-19s %s\n", group, $$1, $$2; group = "" }' $(MAKEFILE_LIST)
 
 help: ## List the targets that a newcomer needs
 	$(call list,$(subst $() ,|,$(FIRST_TARGETS)))
@@ -83,9 +83,9 @@ clear-skipped:
 interop: tool-checks clients ## The checks and suites that need other programs, which they install
 	$(call step,interop passed)
 
-interop-full: interop package lower-bounds sim-more process-long process-matrix monitoring install-test upgrade porcupine chart-units chart-both \
+interop-full: interop package lower-bounds sim-more process-long process-matrix monitoring install-test upgrade porcupine x509 chart-units chart-both \
 	control-plane-slice kubernetes-storage etcd-auto-tls etcd-e2e envtest import-kubernetes import-keys import-histories \
-	undo-kubernetes mixin-alerts patroni traefik console archive
+	migrate undo-kubernetes mixin-alerts patroni traefik console archive
 interop-full: ## The same, and the suites that take too long for CI
 	$(call step,interop-full passed)
 
@@ -149,7 +149,7 @@ sim: binaries ## Run SEEDS (200) seeds of the simulated cluster, with a minute o
 PROCESS := $(CARGO) test $(CHECKED) --test process --
 # These modules mostly wait, so their tests share the machine. The others measure time or need all cores.
 CONCURRENT := archive:: auth:: backup:: bad_input:: bad_start:: chaos:: check:: client_crate:: commands:: config_files:: dev:: logs:: \
-	coordination:: credentials:: etcd_flags:: executors:: failover:: healing:: import:: membership:: namespaces:: networks:: \
+	coordination:: credentials:: etcd_flags:: executors:: failover:: healing:: import:: membership:: migrate:: namespaces:: networks:: \
 	on_call::a_full on_call::slow on_call::the_audit pipelines:: recovery:: releases::states:: same_flags:: settings:: tls:: tools:: undo::
 # Of those, these give each server two executors. `make process-matrix` runs the other combinations.
 SHARDED := backup:: bad_input:: check:: commands:: coordination:: credentials:: failover:: pipelines:: recovery:: tls::
@@ -246,6 +246,13 @@ porcupine: ## Have the Go checker porcupine judge 2,000 histories that ours has 
 	$(with_tools) install_go; cd tests/porcupine && go run . -expect valid $(HISTORIES)/linearizable $(HISTORIES)/fault-across-keys
 	$(with_tools) install_go; cd tests/porcupine && go run . -expect invalid $(HISTORIES)/fault-of-a-key
 
+CHAINS := $(CURDIR)/target/chains.jsonl
+x509: ## Compare the verdicts on 30,000 certificate chains with those of Go's crypto/x509
+	mkdir -p $(dir $(CHAINS))
+	$(with_tools) install_go; go -C tests/x509 run . -seed $(or $(SEED),1) >$(CHAINS)
+	MOKV_CHAINS=$(CHAINS) $(CARGO) test $(CHECKED) --lib verdicts_agree_with_go -- --ignored --nocapture
+	rm $(CHAINS)
+
 kubernetes-storage: binaries ## Run the storage tests of Kubernetes against real servers; builds them the first time (some minutes)
 	tests/etcd/kubernetes/run $(TOOLS) $(BUILT)/mokv
 
@@ -257,6 +264,9 @@ etcd-e2e: binaries ## Run the member, snapshot, metrics and Unix socket tests of
 
 envtest: binaries ## Start controller-runtime's envtest with mökv as its etcd; builds it the first time (some minutes)
 	tests/etcd/envtest/run $(TOOLS) $(BUILT)/mokv
+
+migrate: binaries ## Migrate clusters of etcd 3.4 and 3.7 in place, with TLS and users, and roll back in each way
+	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
 
 import-kubernetes: binaries ## Move a real Kubernetes control plane from etcd to three members and back, by snapshots
 	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
@@ -373,7 +383,7 @@ BENCH_ARGS ?=
 bench: $(if $(MOKV_BINARY),,build) ## Measure mökv beside etcd or MOKV_BASELINE=/path/to/mokv; PARTS selects, BENCH_ARGS=--help explains
 	@$(with_tools) install_programs nghttpd:nghttp2-server $(if $(filter instructions,$(PARTS)),valgrind:valgrind)
 	@$(if $(filter slow-%,$(PARTS)),$(with_tools) install_packages python3-fusepy e2fsprogs xfsprogs)
-	$(with_tools) [[ -n $${MOKV_BASELINE:-} && -z "$(filter --with-etcd,$(BENCH_ARGS))" ]] || install_etcd; \
+	$(with_tools) [[ -n $${MOKV_BASELINE:-} && -z "$(filter --with-etcd migrate,$(BENCH_ARGS) $(PARTS))" ]] || install_etcd; \
 		command -v valkey-server >/dev/null || install_conda valkey-server $(VALKEY_VERSION) || true; $(BENCH) -- $(PARTS) $(BENCH_ARGS)
 
 bench-keys: bench
@@ -422,6 +432,12 @@ nodes: setup build ## Run the Helm chart on three real Kubernetes nodes, in name
 
 kubeadm: setup build ## Have kubeadm found, grow and shrink a control plane on three real nodes, with mökv as its etcd; needs root
 	tests/kubernetes/run $(TOOLS) target/release/mokv kubeadm
+
+migrate-kubeadm: setup build ## Migrate the etcd of a kubeadm control plane in place, during a rollout; needs root
+	tests/kubernetes/run $(TOOLS) target/release/mokv $@
+
+migrate-statefulset: setup build ## Migrate a StatefulSet of etcd on three real nodes, by the commands of the manual; needs root
+	tests/kubernetes/run $(TOOLS) target/release/mokv $@
 
 kind: ## Run mökv on a local Kubernetes: make the cluster if it is missing, build, load, install, wait
 	deploy/kind/local up

@@ -23,3 +23,6 @@ pub mod storage;
 pub mod store;
 mod text;
 pub mod types;
+#[cfg(test)]
+#[path = "../tests/support/version_1.rs"]
+mod version_1;

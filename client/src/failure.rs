@@ -52,8 +52,8 @@ const TLS_CAUSES: &[(&[&str], &str)] = &[
     (&["CertificateExpired"], "the client certificate is not valid now; renew it"),
     (
         &["UnsupportedCertificate", "BadCertificate", "CertificateUnknown"],
-        "the server refused the client certificate; it must be X.509 version 3, allow clientAuth \
-         and not be a CA, and its CA must be valid; the server's log has the cause",
+        "the server refused the client certificate; it must allow clientAuth, and its CA must be \
+         valid; the server's log has the cause",
     ),
 ];
 

@@ -10,6 +10,7 @@ use std::process::Command;
 
 use mokv::rpc::tls::certificates::Authority;
 use mokv_client::{Client, ClientTlsConfig, Identity, Options};
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
@@ -21,6 +22,7 @@ use crate::poll::{self, ensure};
 use crate::ports::free_ports;
 use crate::process::Process;
 use crate::tls::trusting;
+use crate::version_1;
 
 /// A working directory that has the program under the name `etcd`.
 pub(crate) struct Machine(TempDir);
@@ -195,7 +197,7 @@ async fn a_directory_of_etcd_is_refused_and_stays_as_it_is() {
         ),
     ] {
         let ran = cli::run(cli::command(&line).arg("--data-dir").arg(dir.path()), b"").await;
-        ran.says(1, &format!("mokv snapshot restore etcd.db --data-dir {}", dir.path().display()));
+        ran.says(1, "`mokv migrate freeze`");
         assert_eq!(dir.path().read_dir().expect("it exists").count(), 1);
     }
 }
@@ -206,4 +208,49 @@ async fn the_version_and_the_help_are_where_tools_look_for_them() {
     assert!(version.starts_with("etcd Version: 3."), "{version}");
     let help = cli::run(&mut cli::command("etcd --help"), b"").await.ok();
     assert!(help.contains("\n  --listen-client-urls\n"), "{help}");
+}
+
+#[tokio::test]
+async fn members_and_commands_take_certificates_of_version_1_and_with_ca_true() {
+    let machine = Machine::new();
+    let draft = |name: &str| {
+        let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).expect("an address");
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params
+    };
+    let [ca_key, key, other] = [(); 3].map(|()| KeyPair::generate().expect("a key"));
+    let ca = CertifiedIssuer::self_signed(draft("ca"), ca_key).expect("a CA");
+    let marked = draft("leaf").signed_by(&key, &ca).expect("a certificate");
+    for (file, text) in [
+        ("ca", ca.pem()),
+        ("marked", marked.pem()),
+        ("old", version_1::sign(&marked, version_1::FIELDS, ca.key())),
+        ("key", key.serialize_pem()),
+        ("other", other.serialize_pem()),
+    ] {
+        fs::write(machine.path().join(file), text).expect("a file");
+    }
+    let urls = Vec::from_iter(free_ports(4).iter().map(|it| format!("https://127.0.0.1:{it}")));
+    let [a, b, of_a, of_b] = &urls[..] else { panic!("four ports") };
+    let start = |name: &str, clients: &str, peers: &str, cert: &str| {
+        let flags = format!(
+            "--listen-client-urls {clients} --cert-file {cert} --key-file key --trusted-ca-file ca \
+             --listen-peer-urls {peers} --initial-cluster a={of_a},b={of_b} \
+             --peer-cert-file marked --peer-key-file key --peer-trusted-ca-file ca \
+             --peer-client-cert-file {cert} --peer-client-key-file key --peer-cert-allowed-cn leaf"
+        );
+        machine.start(name, &flags)
+    };
+    let servers = [start("a", a, of_a, "marked"), start("b", b, of_b, "old")];
+    for server in &servers {
+        until_ready(server).await;
+    }
+    let set = async |url: &str, flags: &str| {
+        let line = format!("set k v --endpoints {url} --cacert ca {flags}");
+        cli::run(cli::command(&line).current_dir(machine.path()), b"").await
+    };
+    set(a, "--cert old --key key").await.ok();
+    set(a, "--cert marked --key key").await.ok();
+    set(a, "--cert old --key other").await.says(1, "belongs to another key");
 }

@@ -75,6 +75,7 @@ mod executors;
 mod failover;
 mod flood;
 mod forged;
+mod frozen;
 mod healing;
 mod idle;
 mod import;
@@ -83,6 +84,7 @@ mod logs;
 mod machine;
 mod membership;
 mod memory;
+mod migrate;
 mod namespaces;
 mod networks;
 mod on_call;
@@ -103,6 +105,8 @@ mod tls;
 mod tools;
 mod typed_input;
 mod undo;
+#[path = "../support/version_1.rs"]
+mod version_1;
 mod wire;
 mod workload;
 

@@ -180,15 +180,14 @@ async fn one_self_signed_certificate_serves_members_and_clients() {
     cli::at(&format!("127.0.0.1:{}", ports[0]), &set).await.ok();
     drop(server);
 
-    machine.sign("other", "other");
+    machine.sign("other", "127.0.0.2");
     let mut refused = machine.start(
         "n0",
-        &flags(0, "127.0.0.1")
-            .replace("peer-trusted-ca-file c", "peer-trusted-ca-file other-ca.crt"),
+        &(flags(0, "127.0.0.1") + " --peer-cert-file other.crt --peer-key-file other.key"),
     );
     assert_eq!(poll::until_exit(&mut refused, STOP_LIMIT).await.code(), Some(1));
     assert!(
-        refused.output().contains("--peer-cert-file c: peers would refuse it"),
+        refused.output().contains("--peer-cert-file other.crt: peers would refuse it"),
         "{}",
         refused.output()
     );

@@ -22,6 +22,7 @@ use rustls::{
 use super::config::{NamedFile, PeerRule, TlsConfig};
 use super::key_ring::KeyRing;
 use super::pem;
+use super::provider::crypto_provider;
 use super::verifier::Verifier;
 use super::x509::{Certificate, KeyUsage};
 use crate::rpc::lookup;
@@ -364,7 +365,7 @@ fn identity(
 
 /// Returns the algorithms, with only the `allowed` cipher suites for TLS 1.2 if there are any.
 fn provider(allowed: &[String]) -> Result<CryptoProvider, String> {
-    let mut provider = rustls::crypto::ring::default_provider();
+    let mut provider = crypto_provider();
     if allowed.is_empty() {
         return Ok(provider);
     }

@@ -7,13 +7,10 @@ use std::net::IpAddr;
 use x509_parser::extensions::{
     DistributionPointName, GeneralName, NameConstraints, ParsedExtension, X509Extension,
 };
-use x509_parser::oid_registry::OID_PKIX_AUTHORITY_INFO_ACCESS;
 use x509_parser::public_key::PublicKey;
 
+use super::encoding::{self, is_read};
 use super::x509::{Certificate, text_of};
-
-/// The last numbers of the extensions below 2.5.29 that Go reads.
-const KNOWN_EXTENSIONS: [u8; 12] = [14, 15, 17, 19, 30, 31, 32, 33, 35, 36, 37, 54];
 
 /// Checks the fields of a certificate. The error has the problem and the remedy.
 pub(super) fn check(certificate: &Certificate<'_>) -> Result<(), String> {
@@ -24,6 +21,8 @@ pub(super) fn check(certificate: &Certificate<'_>) -> Result<(), String> {
         |it: &&X509Extension<'_>| !seen.insert(it.oid.as_bytes().to_vec()) || !is_valid(it);
     let problem = if matches!(fields.raw_serial(), [] | [0x80..=0xff, ..] | [0, 0..=0x7f, ..]) {
         "has a negative or malformed serial number; sign it again with a positive one".to_owned()
+    } else if !encoding::has_valid_fields(fields.tbs_certificate.as_ref()) {
+        "has a malformed name or date; sign it again".to_owned()
     } else if attributes.any(|it| text_of(it.attr_value()).is_none()) {
         "has a subject or an issuer that is no valid text; sign it again with UTF8String".to_owned()
     } else if matches!(fields.public_key().parsed(), Ok(PublicKey::RSA(key))
@@ -63,13 +62,9 @@ pub(super) fn is_comparable(name: &GeneralName<'_>) -> bool {
     }
 }
 
-fn is_read(extension: &X509Extension<'_>) -> bool {
-    matches!(extension.oid.as_bytes(), [0x55, 29, last] if KNOWN_EXTENSIONS.contains(last))
-        || extension.oid == OID_PKIX_AUTHORITY_INFO_ACCESS
-}
-
 fn is_valid(extension: &X509Extension<'_>) -> bool {
     match extension.parsed_extension() {
+        _ if !encoding::is_valid(extension) => false,
         ParsedExtension::ParseError { .. } => !is_read(extension),
         ParsedExtension::AuthorityKeyIdentifier(_)
         | ParsedExtension::SubjectKeyIdentifier(_)

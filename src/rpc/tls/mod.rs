@@ -6,6 +6,9 @@
 //!   verifier       checks the certificate of the other end, whichever end has dialed
 //!   rules          what Go refuses in a chain, and `webpki` does not
 //!   format         the same for the fields of one certificate
+//!   encoding       the same for their DER
+//!   leaf           what Go accepts in the first certificate, and `webpki` does not
+//!   provider       lets this end present such a certificate
 //!   x509           reads names, dates and revocations
 //!   pem            reads files as people save them, and explains refusals
 //!   key_ring       the keys of gossip packets
@@ -21,9 +24,12 @@
 pub mod certificates;
 mod config;
 mod context;
+mod encoding;
 mod format;
 mod key_ring;
+mod leaf;
 pub mod pem;
+mod provider;
 mod rules;
 #[cfg(test)]
 mod tests;
@@ -33,4 +39,5 @@ mod x509;
 pub use config::{NamedFile, PeerRule, TlsConfig};
 pub use context::{Tls, keep_current};
 pub(super) use key_ring::KeyRing;
+pub use provider::crypto_provider;
 pub use verifier::server_verifier;

@@ -8,6 +8,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 use rustls::{AlertDescription, CertificateError, Error, OtherError};
 
+use super::leaf::Leaf;
 use super::rules::Flaw;
 
 /// The names of errors of `webpki`, with their cause and remedy.
@@ -28,13 +29,8 @@ const CAUSES: &[(&str, &str)] = &[
     ),
     (
         "UnsupportedCertVersion",
-        "the certificate is X.509 version 1, and version 3 is required; sign it again with an \
-         extension, such as basicConstraints=CA:FALSE",
-    ),
-    (
-        "CaUsedAsEndEntity",
-        "the certificate is that of a CA; add it to the trusted file itself, or sign one with \
-         basicConstraints=CA:FALSE",
+        "only a leaf without extensions or a trusted CA may be X.509 version 1; sign it again as \
+         version 3, with the extension basicConstraints",
     ),
     (
         "UnsupportedSignatureAlgorithm",
@@ -114,7 +110,8 @@ pub fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
 /// When the certificate is invalid, or belongs to another key.
 pub fn check_pair(pem: &[u8], key: PrivateKeyDer<'static>) -> Result<(), String> {
     let provider = rustls::crypto::ring::default_provider();
-    CertifiedKey::from_der(certificates(pem)?, key, &provider).map(drop).map_err(|it| explain(&it))
+    let leaf = Leaf::new(&certificates(pem)?[0]).der.into_owned();
+    CertifiedKey::from_der(vec![leaf], key, &provider).map(drop).map_err(|it| explain(&it))
 }
 
 fn damaged(error: &pem::Error) -> String {

@@ -1,5 +1,7 @@
 //! Tests which chains are accepted, and which user a certificate names.
 
+mod leaves;
+
 use std::time::Duration;
 
 use rcgen::string::{BmpString, Ia5String, PrintableString, TeletexString, UniversalString};
@@ -98,7 +100,7 @@ fn assert_verdict(edits: &[Edit], expected: &str) {
 
 #[test]
 fn a_flaw_is_refused_at_every_place_of_a_chain() {
-    let flaws: [(Edit, &str); 12] = [
+    let flaws: [(Edit, &str); 15] = [
         (EXPIRED, "expired"),
         (|it| it.not_before = date_time_ymd(2026, 1, 1), "not valid yet"),
         (|it| it.extended_key_usages = vec![Purpose::CodeSigning], "extended key usage"),
@@ -106,6 +108,9 @@ fn a_flaw_is_refused_at_every_place_of_a_chain() {
         (|it| (0..2).for_each(|_| extend(it, &[1, 2, 3, 4], false, &[5, 0])), "repeated"),
         (|it| extend(it, &[2, 5, 29, 32], false, &[5, 0]), "invalid"),
         (|it| extend(it, &[1, 3, 6, 1, 5, 5, 7, 1, 1], true, &[0x30, 0]), "invalid"),
+        (|it| extend(it, &[1, 2, 1 << 31], false, &[5, 0]), "invalid"),
+        (|it| extend(it, &[2, 5, 29, 15], false, &[3, 2, 2, 0x85]), "invalid"),
+        (|it| extend(it, &[2, 5, 29, 32], false, &[0x30, 6, 0x30, 3, 6, 1, 42, 0]), "invalid"),
         (|it| add_uri(it, "spiffe://a..b/c"), "invalid"),
         (|it| add_uri(it, "https://a:port"), "invalid"),
         (|it| add_uri(it, "https://a/%zz"), "invalid"),
@@ -165,7 +170,6 @@ fn the_constraints_of_a_ca_bind_all_below_it() {
 
 #[test]
 fn a_refusal_of_what_go_accepts_says_how_to_sign_again() {
-    assert_verdict(&[SOUND, LAST_CA], "sign one with basicConstraints=CA:FALSE");
     assert_verdict(&[SOUND, |it| it.extended_key_usages = vec![Purpose::Any]], "with clientAuth");
 }
 

@@ -1,7 +1,6 @@
 //! Verifies the certificate of the other end, whichever end has dialed.
 //!
-//! A certificate that is itself in the trusted file needs no chain, as in Go. `openssl req -x509`
-//! marks its certificates as CAs, and `webpki` would refuse those.
+//! A certificate that is itself in the trusted file needs no chain, as in Go.
 
 use std::cell::Cell;
 use std::iter::once;
@@ -13,7 +12,7 @@ use rustls::client::verify_server_name;
 use rustls::crypto::{
     WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature,
 };
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, ServerName, SignatureVerificationAlgorithm, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{
@@ -23,6 +22,7 @@ use rustls::{
 use webpki::{EndEntityCert, VerifiedPath};
 
 use super::config::TlsConfig;
+use super::leaf::{Leaf, OverOriginal};
 use super::x509::{Certificate, KeyUsage, revoked_serials};
 use super::{pem, rules};
 
@@ -95,7 +95,9 @@ impl Verifier {
         shown.iter().try_for_each(rules::check_format)?;
         rules::check_key(&shown[0])?;
         if trusted.certificates.contains(first) {
-            return Ok(rules::check_path(&shown[..1], usage, now)?);
+            rules::check_path(&shown[..1], usage, now)?;
+            // `webpki` skips most fields of a trusted certificate of version 1.
+            return EndEntityCert::try_from(&Leaf::new(first).der).map(drop).map_err(convert);
         }
         let found = trusted.find_path(first, rest, usage, now, self.algorithms);
         if found == Err(CertificateError::BadSignature.into()) {
@@ -208,9 +210,13 @@ impl TrustStore {
             KeyUsage::Server => webpki::KeyUsage::server_auth(),
             KeyUsage::Client => webpki::KeyUsage::client_auth(),
         };
-        let first = EndEntityCert::try_from(first).map_err(convert)?;
+        let leaf = &Leaf::new(first);
+        let algorithms = Vec::from_iter(
+            algorithms.all.iter().map(|&algorithm| OverOriginal { leaf, algorithm }),
+        );
+        let first = EndEntityCert::try_from(&leaf.der).map_err(convert)?;
         let found = first.verify_for_usage(
-            algorithms.all,
+            &Vec::from_iter(algorithms.iter().map(|it| it as &dyn SignatureVerificationAlgorithm)),
             anchors,
             rest,
             now,
@@ -231,7 +237,7 @@ macro_rules! checks_signatures {
             cert: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            verify_tls12_signature(message, cert, signature, &self.algorithms)
+            verify_tls12_signature(message, &Leaf::new(cert).der, signature, &self.algorithms)
         }
 
         fn verify_tls13_signature(
@@ -240,7 +246,7 @@ macro_rules! checks_signatures {
             cert: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            verify_tls13_signature(message, cert, signature, &self.algorithms)
+            verify_tls13_signature(message, &Leaf::new(cert).der, signature, &self.algorithms)
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -287,7 +293,7 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<ServerCertVerified, Error> {
         self.verify_chain(first, rest, KeyUsage::Server, now)?;
         if self.checks_server_name {
-            verify_server_name(&ParsedCertificate::try_from(first)?, name)?;
+            verify_server_name(&ParsedCertificate::try_from(&Leaf::new(first).der)?, name)?;
         }
         self.check_rules(first, rest).map(|()| ServerCertVerified::assertion())
     }

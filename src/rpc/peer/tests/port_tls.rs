@@ -142,7 +142,7 @@ fn one_self_signed_certificate_serves_as_its_own_ca() {
         assert_eq!(refusal(own.clone()), None);
         assert!(refusal(elsewhere).unwrap().contains("add 127.0.0.1 to its subjectAltName"));
         let untrusted = refusal(TlsConfig { trusted_ca: own.cert, ..twin }).unwrap();
-        assert!(untrusted.contains("add it to the trusted file"), "{untrusted}");
+        assert!(untrusted.contains("add that CA to the trusted file"), "{untrusted}");
     });
 }
 

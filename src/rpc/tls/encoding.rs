@@ -1,0 +1,166 @@
+//! Checks the DER of the fields that Go reads, as far as Go reads them. `x509-parser` ignores the
+//! class of most tags, and ends a list at its first damaged item.
+//!
+//! The shapes are those of RFC 5280, appendix A. They bound the recursion; the input does not.
+
+use Shape::{Each, Items, One, Optional, Value};
+use x509_parser::extensions::X509Extension;
+use x509_parser::oid_registry::OID_PKIX_AUTHORITY_INFO_ACCESS;
+
+pub(super) const BOOLEAN: u8 = 1;
+pub(super) const INTEGER: u8 = 2;
+const BIT_STRING: u8 = 3;
+const OCTET_STRING: u8 = 4;
+const OBJECT_ID: u8 = 6;
+const UTC_TIME: u8 = 0x17;
+const GENERALIZED_TIME: u8 = 0x18;
+pub(super) const SEQUENCE: u8 = 0x30;
+const SET: u8 = 0x31;
+const URI: u8 = 0x86;
+
+/// The expectation for the next elements. The contents of an element may go on after its shapes.
+#[derive(Clone, Copy)]
+enum Shape {
+    /// An element with this tag, whose contents begin with these shapes.
+    One(u8, &'static [Shape]),
+    /// An element whose tag and contents pass this test.
+    Value(fn(u8, &[u8]) -> bool),
+    /// This shape, if the next element has this tag.
+    Optional(u8, &'static Shape),
+    /// An element with this tag, all of whose elements have this shape.
+    Items(u8, &'static Shape),
+    /// Elements with this tag, for as long as there are any.
+    Each(u8),
+}
+
+const ANY: Shape = Value(|_, _| true);
+const ID: Shape = Value(|tag, id| tag == OBJECT_ID && is_short_id(id));
+const NUMBER: Shape = Value(|_, bytes| !matches!(bytes, [] | [0x80..=0xff, ..] | [0, 0..0x80, ..]));
+const TIME: Shape = Value(is_time);
+const NAME: Shape = Items(SEQUENCE, &Items(SET, &One(SEQUENCE, &[ID, ANY])));
+const VALIDITY: Shape = One(SEQUENCE, &[TIME, TIME]);
+const FIELDS: Shape = One(SEQUENCE, &[Optional(0xa0, &ANY), ANY, ANY, NAME, VALIDITY, NAME]);
+
+const FLAG: Shape = Value(|_, bytes| matches!(bytes, [0 | 0xff]));
+const SUBTREE: Shape = One(SEQUENCE, &[ANY]);
+const POLICY: Shape = Value(|tag, id| tag == OBJECT_ID && is_id(id));
+const ACCESS: Shape = Items(SEQUENCE, &One(SEQUENCE, &[ID, Optional(URI, &ANY)]));
+const FULL_NAME: Shape = One(0xa0, &[One(0xa0, &[Each(URI)])]);
+
+/// The extensions below 2.5.29 that Go reads, by their last number.
+const EXTENSIONS: [(u8, Shape); 12] = [
+    (14, One(OCTET_STRING, &[])),
+    (15, Value(|tag, bytes| tag == BIT_STRING && is_bits(bytes))),
+    (17, Items(SEQUENCE, &ANY)),
+    (19, One(SEQUENCE, &[Optional(BOOLEAN, &FLAG), Optional(INTEGER, &NUMBER)])),
+    (30, Value(|tag, bytes| tag == SEQUENCE && is_name_constraints(bytes))),
+    (31, Items(SEQUENCE, &One(SEQUENCE, &[Optional(0xa0, &FULL_NAME)]))),
+    (32, Items(SEQUENCE, &One(SEQUENCE, &[POLICY]))),
+    (33, Items(SEQUENCE, &One(SEQUENCE, &[One(OBJECT_ID, &[]), One(OBJECT_ID, &[])]))),
+    (35, One(SEQUENCE, &[Optional(0x80, &ANY)])),
+    (36, One(SEQUENCE, &[Optional(0x80, &NUMBER), Optional(0x81, &NUMBER)])),
+    (37, Items(SEQUENCE, &ID)),
+    (54, One(INTEGER, &[])),
+];
+
+/// Checks the names and dates of a `TBSCertificate`.
+pub(super) fn has_valid_fields(mut der: &[u8]) -> bool {
+    FIELDS.skip(&mut der).is_some()
+}
+
+/// Checks the id of an extension, and its value if Go reads that.
+pub(super) fn is_valid(extension: &X509Extension<'_>) -> bool {
+    let mut value = extension.value;
+    is_short_id(extension.oid.as_bytes())
+        && shape_of(extension).is_none_or(|shape| shape.skip(&mut value).is_some())
+}
+
+/// Returns whether Go reads an extension.
+pub(super) fn is_read(extension: &X509Extension<'_>) -> bool {
+    shape_of(extension).is_some()
+}
+
+fn shape_of(extension: &X509Extension<'_>) -> Option<Shape> {
+    match extension.oid.as_bytes() {
+        [0x55, 29, last] => EXTENSIONS.iter().find(|it| it.0 == *last).map(|it| it.1),
+        _ => (extension.oid == OID_PKIX_AUTHORITY_INFO_ACCESS).then_some(ACCESS),
+    }
+}
+
+impl Shape {
+    /// Advances `der` past this shape. Returns `None` if it has another.
+    fn skip(self, der: &mut &[u8]) -> Option<()> {
+        match self {
+            One(tag, shapes) => {
+                let mut contents = contents(tag, der)?;
+                shapes.iter().try_for_each(|shape| shape.skip(&mut contents))?;
+            }
+            Value(test) => {
+                let tag = *der.first()?;
+                contents(tag, der).filter(|it| test(tag, it))?;
+            }
+            Optional(tag, shape) if der.starts_with(&[tag]) => shape.skip(der)?,
+            Optional(..) => {}
+            Items(tag, shape) => {
+                let mut items = contents(tag, der)?;
+                while !items.is_empty() {
+                    shape.skip(&mut items)?;
+                }
+            }
+            Each(tag) => {
+                while der.starts_with(&[tag]) {
+                    contents(tag, der)?;
+                }
+            }
+        }
+        Some(())
+    }
+}
+
+/// Advances `der` past an element with this tag, and returns its contents. The length must have its
+/// shortest form, and be below 64 KiB, as in `webpki`.
+pub(super) fn contents<'a>(tag: u8, der: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let has_one_byte = tag & 0x1f != 0x1f;
+    let (len, rest) = match der.strip_prefix(&[tag]).filter(|_| has_one_byte)? {
+        [len @ 0..=0x7f, rest @ ..] | [0x81, len @ 0x80..=0xff, rest @ ..] => {
+            (u16::from(*len), rest)
+        }
+        [0x82, high @ 1..=0xff, low, rest @ ..] => (u16::from_be_bytes([*high, *low]), rest),
+        _ => return None,
+    };
+    *der = rest;
+    der.split_off(..usize::from(len))
+}
+
+fn is_name_constraints(mut der: &[u8]) -> bool {
+    const LISTS: [Shape; 2] =
+        [Optional(0xa0, &Items(0xa0, &SUBTREE)), Optional(0xa1, &Items(0xa1, &SUBTREE))];
+    LISTS.iter().all(|list| list.skip(&mut der).is_some()) && der.is_empty()
+}
+
+fn arcs(id: &[u8]) -> impl Iterator<Item = &[u8]> {
+    id.split_inclusive(|byte| *byte < 0x80)
+}
+
+fn is_id(id: &[u8]) -> bool {
+    matches!(id, [.., 0..0x80]) && arcs(id).all(|arc| arc[0] != 0x80)
+}
+
+/// Accepts numbers of at most 31 bits.
+fn is_short_id(id: &[u8]) -> bool {
+    is_id(id) && arcs(id).all(|arc| (arc.len(), arc[0]) < (5, 0x88))
+}
+
+fn is_bits(bytes: &[u8]) -> bool {
+    match bytes {
+        [unused @ 0..8, .., last] => last.trailing_zeros() >= u32::from(*unused),
+        _ => bytes == [0],
+    }
+}
+
+/// Checks the syntax of a time. `x509-parser` checks its numbers.
+fn is_time(tag: u8, text: &[u8]) -> bool {
+    let ([digits @ .., b'Z'] | [digits @ .., b'+' | b'-', _, _, _, _]) = text else { return false };
+    matches!((tag, digits.len()), (UTC_TIME, 10 | 12) | (GENERALIZED_TIME, 14))
+        && digits.iter().all(u8::is_ascii_digit)
+}

@@ -1,0 +1,97 @@
+//! Adapts the leaf certificates that Go accepts and `webpki` refuses: those of X.509 version 1, and
+//! those with `CA:TRUE`.
+//!
+//! `webpki` gets a copy that differs in that one field, so it applies all its other checks:
+//!
+//! ```text
+//!   version 1, nothing after the key   ──>  version 3, no extensions
+//!   CA:TRUE                            ──>  CA:FALSE
+//! ```
+//!
+//! The issuer has signed the original, so [`OverOriginal`] verifies the signature over those bytes.
+//! A copy is no CA, so it is useless as an intermediate.
+
+use rustls::pki_types::{
+    AlgorithmIdentifier, CertificateDer, InvalidSignature, SignatureVerificationAlgorithm,
+};
+use x509_parser::asn1_rs::FromDer;
+use x509_parser::certificate::TbsCertificate;
+use x509_parser::oid_registry::OID_X509_EXT_BASIC_CONSTRAINTS;
+
+use super::encoding::{BOOLEAN, INTEGER, SEQUENCE, contents};
+
+const VERSION_3: [u8; 5] = [0xa0, 3, 2, 1, 2];
+
+/// The first certificate of a chain, in a form that `webpki` takes.
+#[derive(Debug)]
+pub(super) struct Leaf<'a> {
+    pub(super) der: CertificateDer<'a>,
+    /// The `TBSCertificate` of the copy and of the original, if `der` is a copy.
+    signed: Option<(Vec<u8>, &'a [u8])>,
+}
+
+/// A signature algorithm that takes the original of a leaf in place of its copy.
+#[derive(Debug)]
+pub(super) struct OverOriginal<'a> {
+    pub(super) leaf: &'a Leaf<'a>,
+    pub(super) algorithm: &'a dyn SignatureVerificationAlgorithm,
+}
+
+impl<'a> Leaf<'a> {
+    /// Adapts a certificate of these two kinds. Any other stays as it is, also a damaged one.
+    pub(super) fn new(der: &'a [u8]) -> Leaf<'a> {
+        Leaf::copy(der).unwrap_or(Leaf { der: der.into(), signed: None })
+    }
+
+    fn copy(mut der: &'a [u8]) -> Option<Leaf<'a>> {
+        let parts = contents(SEQUENCE, &mut der).filter(|_| der.is_empty())?;
+        let mut signature = parts;
+        let fields = contents(SEQUENCE, &mut signature)?;
+        let original = parts.strip_suffix(signature)?;
+        let (_, parsed) = TbsCertificate::from_der(original).ok()?;
+        let changed = with_version(fields, &parsed).or_else(|| without_ca(fields, &parsed))?;
+        let copy = sequence(&[&changed]);
+        Some(Leaf { der: sequence(&[&copy, signature]).into(), signed: Some((copy, original)) })
+    }
+}
+
+fn with_version(fields: &[u8], parsed: &TbsCertificate<'_>) -> Option<Vec<u8>> {
+    // Go ignores extensions in version 1, so their names must not count here.
+    let ends_with_key = parsed.public_key().raw.as_ptr_range().end == fields.as_ptr_range().end;
+    (fields.starts_with(&[INTEGER]) && ends_with_key).then(|| [&VERSION_3, fields].concat())
+}
+
+fn without_ca(fields: &[u8], parsed: &TbsCertificate<'_>) -> Option<Vec<u8>> {
+    let constraints = parsed.get_extension_unique(&OID_X509_EXT_BASIC_CONSTRAINTS).ok()??;
+    let [SEQUENCE, 0..0x80, BOOLEAN, 1, is_ca @ 0xff, ..] = constraints.value else { return None };
+    let mut changed = fields.to_vec();
+    changed[fields.element_offset(is_ca)?] = 0;
+    Some(changed)
+}
+
+fn sequence(parts: &[&[u8]]) -> Vec<u8> {
+    yasna::construct_der(|der| der.write_sequence(|it| it.next().write_der(&parts.concat())))
+}
+
+impl SignatureVerificationAlgorithm for OverOriginal<'_> {
+    fn verify_signature(
+        &self,
+        public_key: &[u8],
+        message: &[u8],
+        signature: &[u8],
+    ) -> Result<(), InvalidSignature> {
+        let message = match &self.leaf.signed {
+            Some((copy, original)) if copy == message => original,
+            _ => message,
+        };
+        self.algorithm.verify_signature(public_key, message, signature)
+    }
+
+    fn public_key_alg_id(&self) -> AlgorithmIdentifier {
+        self.algorithm.public_key_alg_id()
+    }
+
+    fn signature_alg_id(&self) -> AlgorithmIdentifier {
+        self.algorithm.signature_alg_id()
+    }
+}

@@ -1,0 +1,3 @@
+module mokv/x509
+
+go 1.26
