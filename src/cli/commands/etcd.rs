@@ -43,7 +43,7 @@ pub(crate) fn run(words: &[OsString], commit: &str) -> Result<(), CliError> {
         return print(text.as_bytes());
     }
     let env: Vec<_> = std::env::vars_os().collect();
-    let Plan { settings, warnings, log_output, ignored } =
+    let Plan { settings, warnings, log_output, ignored, .. } =
         plan(flags, &env, crate::text::read).map_err(CliError::Usage)?;
     if let Some(output) = log_output {
         redirect_log(&output).map_err(|error| {

@@ -4,7 +4,8 @@
 //!   words, ETCD_* variables, file ──sources──> flags ──translate, tls, url──> settings
 //! ```
 //!
-//! `table` says what becomes of each flag. A flag for security is honoured or refused.
+//! `table` says what becomes of each flag. A flag for security is honoured or refused. Only in
+//! a directory of etcd is one without an effect a warning, because a refusal would interrupt the move.
 
 mod sources;
 mod table;
@@ -21,7 +22,9 @@ use std::path::Path;
 pub(crate) use sources::Flags;
 pub(crate) use translate::Plan;
 
-use crate::server::data_dir::knows_members;
+use crate::server::Settings;
+use crate::server::data_dir::{is_from_etcd, knows_members};
+use crate::server::preflight::{Check, Outcome};
 use translate::translate;
 
 /// The width to which the help is wrapped.
@@ -50,13 +53,34 @@ pub(crate) fn plan(
         })?;
         flags = flags.replaced_by_file(&path, &yaml)?;
     }
-    translate(&flags, env).or_else(|fault| match translate(&flags.for_restart(), env) {
-        Ok(mut plan) if knows_members(&plan.settings) => {
-            plan.ignored.push(format!("the flags of the first start ({fault})"));
-            Ok(plan)
-        }
-        _ => Err(fault),
-    })
+    let mut of_first_start = Vec::from_iter(flags.refused().map(|(_, fault)| fault));
+    let mut plan = translate(&flags, env).or_else(|fault| {
+        of_first_start.push(fault.clone());
+        translate(&flags.for_restart(), env).map_err(|_| fault)
+    })?;
+    let unenforced = std::mem::take(&mut plan.unenforced);
+    waive(&mut plan, unenforced, is_from_etcd, "a flag for security protects nothing, as in etcd")?;
+    waive(&mut plan, of_first_start, knows_members, "ignored after the first start")?;
+    Ok(plan)
+}
+
+/// Turns `faults` into warnings if the data directory passes `test`. Otherwise returns the first.
+fn waive(
+    plan: &mut Plan,
+    faults: Vec<String>,
+    test: fn(&Settings) -> bool,
+    reason: &str,
+) -> Result<(), String> {
+    if let Some(fault) = faults.first().filter(|_| !test(&plan.settings)) {
+        return Err(fault.clone());
+    }
+    plan.warnings.extend(faults.iter().map(|fault| Check {
+        name: "flags",
+        outcome: Outcome::Warn,
+        detail: format!("{reason}: {fault}"),
+        fix: None,
+    }));
+    Ok(())
 }
 
 /// Returns the server that `mokv etcd` would start with `words` and the variables `env`.
@@ -102,7 +126,8 @@ pub(crate) fn help() -> String {
         [table::MAPPED, table::SECURITY, table::REFUSED].map(rows);
     format!(
         "Start a server with the flags of etcd. Each flag has a variable, such as ETCD_DATA_DIR.\n\n\
-         Usage: mokv etcd [FLAGS]\n\nMapped:\n{mapped}\nSecurity:\n{security}\nRefused:\n{refused}\n\
+         Usage: mokv etcd [FLAGS]\n\nMapped:\n{mapped}\nSecurity:\n{security}\n\
+         Refused at the first start:\n{refused}\n\
          Ignored, with a warning:\n{}",
         wrapped(table::IGNORED)
     )
@@ -119,6 +144,6 @@ pub(crate) fn manual() -> String {
     };
     section("Mapped", "meaning", table::MAPPED)
         + &section("Mapped, for security", "meaning", table::SECURITY)
-        + &section("Refused", "instead", table::REFUSED)
+        + &section("Refused at the first start", "instead", table::REFUSED)
         + &format!("\n## Ignored, with a warning\n\n{}.\n", names(table::IGNORED))
 }

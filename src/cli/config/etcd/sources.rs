@@ -38,6 +38,8 @@ pub(crate) struct Flags {
     values: BTreeMap<&'static str, Given>,
     /// The variables and keys that are no flags, and the flags that a file replaces.
     pub(super) unused: Vec<String>,
+    /// The errors about flags and keys for security that etcd ignores.
+    pub(super) unenforced: Vec<String>,
 }
 
 impl Flags {
@@ -121,23 +123,23 @@ impl Flags {
             }
         }
         file.unused.append(&mut self.unused);
+        file.unenforced.append(&mut self.unenforced);
         for (flag, given) in self.iter().filter(|(flag, _)| flag.name != "config-file") {
             let remedy = format!("has no effect beside {shown}; move it into the file");
-            file.drop_value(flag, given, &remedy)?;
+            file.drop_value(flag, given, &remedy);
         }
         Ok(file)
     }
 
-    /// Notes a value that has no effect, unless its flag has the same. Refuses one for security.
-    fn drop_value(&mut self, flag: Flag, dropped: &Given, remedy: &str) -> Result<(), String> {
+    /// Notes a value that has no effect, unless its flag has the same.
+    fn drop_value(&mut self, flag: Flag, dropped: &Given, remedy: &str) {
         if self.get(flag.name).is_some_and(|given| given.text == dropped.text) {
-            return Ok(());
+            return;
         }
-        if flag.is_binding(&dropped.text) {
-            return Err(format!("{} {remedy}", dropped.origin));
+        match flag.is_binding(&dropped.text) {
+            true => self.unenforced.push(format!("{} {remedy}", dropped.origin)),
+            false => self.unused.push(dropped.origin.clone()),
         }
-        self.unused.push(dropped.origin.clone());
-        Ok(())
     }
 
     /// Adds the keys of a file, or of a section whose flags begin with `prefix`. As in etcd, the case of
@@ -184,12 +186,12 @@ impl Flags {
                             flag,
                             &earlier,
                             "differs from the last one; remove one of them",
-                        )?;
+                        );
                     }
                 }
                 (None, None, _) if prefix.is_none() || is_off => self.unused.push(origin),
                 (None, None, _) => {
-                    return Err(format!("{origin}: unknown key; remove or correct it"));
+                    self.unenforced.push(format!("{origin}: unknown key; remove or correct it"));
                 }
             }
         }
@@ -217,6 +219,13 @@ impl Flags {
         let existing = Given::new("existing".to_owned(), self.origin("initial-cluster-state"));
         flags.values.insert("initial-cluster-state", existing);
         flags
+    }
+
+    /// Returns the flags that ask for a feature that mökv lacks, each with its error.
+    pub(super) fn refused(&self) -> impl Iterator<Item = (Flag, String)> {
+        self.iter().filter_map(|(flag, Given { text, origin, .. })| {
+            Some((flag, format!("{origin} is not supported: {}", flag.remedy(text)?)))
+        })
     }
 
     /// Returns the flags that have a value.

@@ -13,11 +13,11 @@ pub(super) struct Flag {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Effect {
     Mapped,
-    /// Mapped, and never dropped: a flag that cannot take effect is an error.
+    /// Mapped. A flag that cannot take effect is an error, unless the directory comes from etcd.
     Security,
     /// Named in a warning.
     Ignored,
-    /// An error with this remedy, unless the value is empty, `false` or `off`.
+    /// An error with this remedy at the first start, and a warning later.
     Refused(&'static str),
 }
 
@@ -50,13 +50,13 @@ pub(super) const MAPPED: Rows = &[
     ),
     (
         "quota-backend-bytes",
-        "if given, the limit of the present keys and values; also the most history, if that is above a quarter of the memory limit, with a default of 2 GiB",
+        "if given, the limit of live keys and values; also the most history, if that is above a quarter of the memory limit, with a default of 2 GiB",
     ),
     ("max-txn-ops max-request-bytes", "as for `mokv serve`"),
     ("watch-progress-notify-interval", "the interval of progress notifications"),
     ("heartbeat-interval election-timeout", "as for `mokv serve`, and with its defaults"),
     ("corrupt-check-time", "the interval of the checks of files and hashes; `0s` means `10m`"),
-    ("heal-timeout", "not a flag of etcd; as for `mokv serve`, and `0` turns healing off"),
+    ("heal-timeout", "not a flag of etcd; as for `mokv serve`, and `0` never rebuilds from peers"),
     (
         "max-memory-bytes min-voters shards io drain-timeout-ms etcd-monitoring? audit-log",
         "not flags of etcd; as for `mokv serve`",
@@ -100,25 +100,25 @@ pub(super) const SECURITY: Rows = &[
     ("auth-token auth-token-ttl bcrypt-cost", "as for `mokv serve`"),
 ];
 
+/// The flags that replace `--initial-cluster`.
+pub(super) const DISCOVERY: &str = "discovery discovery-srv discovery-endpoints discovery-token";
+
 pub(super) const REFUSED: Rows = &[
-    (
-        "discovery discovery-srv discovery-srv-name discovery-endpoints discovery-token \
-         discovery-proxy discovery-cert discovery-key discovery-cacert discovery-user \
-         discovery-password discovery-insecure-skip-tls-verify?",
-        "there is no discovery service; list the members in `--initial-cluster`",
-    ),
+    (DISCOVERY, "there is no discovery service; list the members in `--initial-cluster`"),
     ("proxy", "there is no proxy mode; let clients connect to the members"),
     ("cors", "web pages of other origins are always refused; serve them through one proxy"),
-    ("client-cert-file client-key-file", "the server never dials its client port; remove the flag"),
 ];
 
 /// The flags without a meaning here. Each may also begin with `experimental-`.
 pub(super) const IGNORED: &str = "\
     backend-batch-interval backend-batch-limit backend-bbolt-freelist-type \
-    bootstrap-defrag-threshold-megabytes compact-hash-check-enabled? compact-hash-check-time \
-    compaction-batch-limit compaction-sleep-interval discovery-dial-timeout \
-    discovery-fallback discovery-insecure-transport? discovery-keepalive-time \
-    discovery-keepalive-timeout discovery-request-timeout distributed-tracing-address \
+    bootstrap-defrag-threshold-megabytes client-cert-file client-key-file \
+    compact-hash-check-enabled? compact-hash-check-time \
+    compaction-batch-limit compaction-sleep-interval discovery-cacert discovery-cert \
+    discovery-dial-timeout discovery-fallback discovery-insecure-skip-tls-verify? \
+    discovery-insecure-transport? discovery-keepalive-time discovery-keepalive-timeout \
+    discovery-key discovery-password discovery-proxy discovery-request-timeout \
+    discovery-srv-name discovery-user distributed-tracing-address \
     distributed-tracing-instance-id distributed-tracing-sampling-rate \
     distributed-tracing-service-name downgrade-check-time \
     enable-distributed-tracing? enable-lease-checkpoint? enable-lease-checkpoint-persist? \
@@ -147,13 +147,21 @@ const DEFAULTS: [(&str, &str); 9] = [
 ];
 
 impl Flag {
-    /// Returns whether this value must not be dropped: it asks for a protection or a refused feature.
-    /// Start scripts export etcd's defaults, which ask for nothing.
+    /// Returns whether this value must not be dropped: it asks for a protection.
     pub(super) fn is_binding(self, text: &str) -> bool {
+        self.effect == Effect::Security && !self.is_default(text)
+    }
+
+    /// Returns the remedy if this value asks for a feature that mökv lacks.
+    pub(super) fn remedy(self, text: &str) -> Option<&'static str> {
+        let Effect::Refused(remedy) = self.effect else { return None };
+        (!self.is_default(text) && !matches!(text, "false" | "off")).then_some(remedy)
+    }
+
+    /// Recognises etcd's defaults, which start scripts export, and which ask for nothing.
+    fn is_default(self, text: &str) -> bool {
         let default = DEFAULTS.iter().find(|it| it.0 == self.name).map(|it| it.1);
-        matches!(self.effect, Effect::Security | Effect::Refused(_))
-            && !text.is_empty()
-            && Some(text) != default.or(self.is_switch.then_some("false"))
+        text.is_empty() || Some(text) == default.or(self.is_switch.then_some("false"))
     }
 }
 

@@ -324,7 +324,8 @@ fn no_flag_of_a_certificate_is_dropped_without_tls() {
     };
     let flags: Vec<_> = table::flags().filter(|flag| is_of_certificate(flag.name)).collect();
     assert_eq!(flags.len(), 19);
-    for flag in flags.into_iter().filter(|flag| flag.name != "peer-auto-tls") {
+    let accepted = ["peer-auto-tls", "client-cert-file", "client-key-file"];
+    for flag in flags.into_iter().filter(|flag| !accepted.contains(&flag.name)) {
         let error = with_file(&format!("--{}=true", flag.name), "").expect_err(flag.name);
         assert!(error.starts_with(&format!("--{} ", flag.name)), "{error}");
     }
@@ -389,5 +390,69 @@ fn an_error_names_the_flag_and_the_remedy() {
     ] {
         let error = with_file(line, "").expect_err(line);
         assert!(error.starts_with(expected), "{line}: {error}");
+    }
+}
+
+/// Translates a line for a data directory with these empty files.
+fn in_directory(files: &[&str], line: &str) -> Result<Plan, String> {
+    let dir = tempfile::tempdir().expect("a directory");
+    for path in files.iter().map(|file| dir.path().join(file)) {
+        std::fs::create_dir_all(path.parent().expect("a folder")).expect("writable");
+        std::fs::create_dir_all(dir.path().join("member/snap")).expect("writable");
+        std::fs::write(path, "").expect("writable");
+    }
+    let dir = dir.path().display();
+    with_file(&format!("{line} --data-dir {dir}"), &format!("data-dir: {dir}"))
+}
+
+const OF_MOKV: &[&str] = &["member/mokv/identity"];
+const OF_ETCD: &[&str] = &["member/snap/db", "member/wal/0000000000000000-0000000000000000.wal"];
+
+#[test]
+fn a_flag_without_an_effect_on_any_start_is_accepted() {
+    for line in [
+        "--client-cert-file c --client-key-file k",
+        "--discovery-srv-name a --discovery-proxy b --discovery-user c --discovery-cacert d",
+        "ETCD_CORS=* ETCD_PROXY=off --discovery=",
+        "ETCD_DISCOVERY_SRV=a --config-file f.yaml",
+    ] {
+        assert!(in_directory(&[], line).expect(line).settings.bootstrap, "{line}");
+    }
+}
+
+#[test]
+fn a_missing_feature_stops_only_the_first_start() {
+    for flag in table::REFUSED.iter().flat_map(|row| table::dashed(row.0)) {
+        let line = format!("{flag} on");
+        let fault = in_directory(&[], &line).expect_err(&line);
+        assert!(fault.starts_with(&format!("{flag} is not supported")), "{fault}");
+        for files in [OF_MOKV, OF_ETCD] {
+            let plan = in_directory(files, &line).expect(files[0]);
+            assert!(plan.warnings.iter().any(|it| it.detail.ends_with(&fault)), "{line}");
+            assert_eq!(plan.settings.bootstrap, !flag.starts_with("--discovery"), "{line}");
+        }
+    }
+}
+
+#[test]
+fn a_flag_for_security_that_etcd_ignores_is_a_warning_only_in_its_directory() {
+    let peers = "--listen-peer-urls https://127.0.0.1:2";
+    for line in [
+        "--cert-file c --key-file k --client-cert-auth",
+        "--peer-trusted-ca-file ca",
+        "--client-cert-auth --config-file f.yaml",
+        &format!("{peers} --peer-auto-tls --peer-client-cert-auth"),
+        &format!("{peers} --peer-auto-tls --peer-trusted-ca-file ca"),
+    ] {
+        let fault = in_directory(OF_MOKV, line).expect_err(line);
+        let plan = in_directory(OF_ETCD, line).expect(line);
+        assert!(plan.warnings.iter().any(|it| it.detail.ends_with(&fault)), "{line}");
+    }
+    // With these, etcd trusts the CAs of the system.
+    for line in [
+        "--listen-client-urls https://127.0.0.1:1 --cert-file c --key-file k --client-cert-auth",
+        &format!("{peers} --peer-auto-tls --peer-cert-file c --peer-key-file k"),
+    ] {
+        assert!(in_directory(OF_ETCD, line).expect_err(line).contains("trusted-ca-file"));
     }
 }

@@ -1,4 +1,4 @@
-//! Translates the TLS flags of one port. A flag that would have no effect is an error.
+//! Translates the TLS flags of one port.
 
 use super::sources::Flags;
 use crate::cli::config::layer::Given;
@@ -38,12 +38,14 @@ pub(super) const PEER: Port = Port {
 impl Port {
     /// Returns the TLS of this port if it has an `https` URL. Peers may have certificates before their
     /// URLs change, which is the first step of etcd's procedure. The paths of a self-signed
-    /// certificate are relative to the data directory.
+    /// certificate are relative to the data directory. `unenforced` gets the errors about flags that
+    /// have no effect in etcd either.
     pub(super) fn tls(
         &self,
         flags: &Flags,
         has_https: bool,
         hosts: Vec<String>,
+        unenforced: &mut Vec<String>,
     ) -> Result<Option<TlsConfig>, String> {
         let [cert, key, ca, auth, auto] =
             ["cert-file", "key-file", "trusted-ca-file", "client-cert-auth", "auto-tls"]
@@ -54,14 +56,14 @@ impl Port {
         let protocols = protocols(flags)?;
         let is_prepared = self.name == PEER.name && first_on(&[&cert, &auto]).is_some();
         if !has_https && !is_prepared {
-            return match first_on(&[&cert, &key, &ca, &auto]).or(first_on(&with_ca)) {
-                Some(given) => Err(format!(
+            if let Some(given) = first_on(&[&cert, &key, &ca, &auto]).or(first_on(&with_ca)) {
+                unenforced.push(format!(
                     "{} has no effect, because no URL of --listen-{port}-urls is https; change the \
                      URL, or remove the flag",
                     given.origin
-                )),
-                None => Ok(None),
-            };
+                ));
+            }
+            return Ok(None);
         }
         let needs = |given: Option<&Given>, name: &str| match given {
             Some(Given { origin, .. }) if flags.on(name).is_none() => {
@@ -71,28 +73,19 @@ impl Port {
         };
         needs(flags.on(&cert), &key)?;
         needs(flags.on(&key), &cert)?;
-        needs(first_on(&with_ca), &ca)?;
-        let mut tls = TlsConfig {
-            cert: file(flags, &cert)?,
-            key: file(flags, &key)?,
-            trusted_ca: file(flags, &ca)?,
-            crl: file(flags, self.crl)?,
-            allowed_hosts: flags.list(self.allowed_hosts),
-            names_users: flags.on("client-cert-auth").is_some(),
-            hosts,
-            ..protocols
-        };
+        let mut tls = TlsConfig { hosts, ..protocols };
+        let peer_ca = flags.on(&ca).filter(|_| self.name == PEER.name);
+        match needs(first_on(&with_ca), &ca).and(needs(peer_ca, &cert)) {
+            // An etcd that signs its own certificate drops the port's other flags.
+            Err(fault) if flags.on(&cert).is_none() && flags.on(&auto).is_some() => {
+                unenforced.push(fault);
+            }
+            complete => tls = complete.and_then(|()| self.with_files(flags, tls))?,
+        }
         if self.name == PEER.name {
             needs(flags.on(&cert), &ca)?;
-            needs(flags.on(&ca), &cert)?;
             needs(flags.on("peer-client-cert-file"), "peer-client-key-file")?;
             needs(flags.on("peer-client-key-file"), "peer-client-cert-file")?;
-            tls.dial_cert = file(flags, "peer-client-cert-file")?;
-            tls.dial_key = file(flags, "peer-client-key-file")?;
-            tls.allowed_common_names = flags.list("peer-cert-allowed-cn");
-            if flags.on("peer-skip-client-san-verification").is_some() {
-                tls.peer_rule = PeerRule::DialedAddress;
-            }
         }
         if !tls.cert.is_given() {
             if flags.on(&auto).is_none() {
@@ -103,6 +96,29 @@ impl Port {
             self.sign_itself(&mut tls, flags.origin(&auto), years(flags)?);
         }
         Ok(Some(tls))
+    }
+
+    /// Adds the files of this port, and its rules for the other end.
+    fn with_files(&self, flags: &Flags, tls: TlsConfig) -> Result<TlsConfig, String> {
+        let own = |name| file(flags, &format!("{}{name}", self.prefix));
+        let mut tls = TlsConfig {
+            cert: own("cert-file")?,
+            key: own("key-file")?,
+            trusted_ca: own("trusted-ca-file")?,
+            crl: file(flags, self.crl)?,
+            allowed_hosts: flags.list(self.allowed_hosts),
+            names_users: flags.on("client-cert-auth").is_some(),
+            ..tls
+        };
+        if self.name == PEER.name {
+            tls.dial_cert = file(flags, "peer-client-cert-file")?;
+            tls.dial_key = file(flags, "peer-client-key-file")?;
+            tls.allowed_common_names = flags.list("peer-cert-allowed-cn");
+            if flags.on("peer-skip-client-san-verification").is_some() {
+                tls.peer_rule = PeerRule::DialedAddress;
+            }
+        }
+        Ok(tls)
     }
 
     /// Sets the files of a self-signed certificate: at etcd's paths, and at those of release 0.3.0.

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 use super::sources::Flags;
-use super::table::Effect;
+use super::table::{DISCOVERY, Effect};
 use super::tls;
 use super::url::{MAX_URLS, Url};
 use crate::cli::config::layer::{Given, Layer};
@@ -64,6 +64,8 @@ pub(crate) struct Plan {
     pub(crate) log_output: Option<String>,
     /// The flags, variables and values without an effect.
     pub(crate) ignored: Vec<String>,
+    /// The errors about flags for security without an effect. etcd starts with these.
+    pub(super) unenforced: Vec<String>,
 }
 
 struct Translation<'a> {
@@ -72,13 +74,16 @@ struct Translation<'a> {
     layer: Layer,
     network: Network,
     ignored: Vec<String>,
+    unenforced: Vec<String>,
 }
 
 /// Returns the server that `flags` describe. `env` has the `MOKV_*` variables.
 pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<Plan, String> {
     let network = Network { tunnels_gossip: true, ..Network::default() };
-    let mut it = Translation { flags, layer: Layer::new(), network, ignored: flags.unused.clone() };
-    it.check_effects()?;
+    let (mut ignored, unenforced) = (flags.unused.clone(), flags.unenforced.clone());
+    let meaningless = flags.iter().filter(|(flag, _)| flag.effect == Effect::Ignored);
+    ignored.extend(meaningless.map(|(_, given)| given.origin.clone()));
+    let mut it = Translation { flags, layer: Layer::new(), network, ignored, unenforced };
     let (name, former) = name(flags);
     let named = |to_text: fn(&str) -> String| Given {
         text: to_text(name),
@@ -129,26 +134,13 @@ pub(super) fn translate(flags: &Flags, env: &[(OsString, OsString)]) -> Result<P
             *path = settings.data_dir.join(&*path);
         }
     }
-    Ok(Plan { settings, warnings, log_output, ignored: it.ignored })
+    Ok(Plan { settings, warnings, log_output, ignored: it.ignored, unenforced: it.unenforced })
 }
 
 impl Translation<'_> {
     /// Gives a setting a value. An error about it names `flag`.
     fn set(&mut self, setting: &'static str, flag: &str, text: impl ToString) {
         self.layer.insert(setting, Given::new(text.to_string(), self.flags.origin(flag)));
-    }
-
-    fn check_effects(&mut self) -> Result<(), String> {
-        for (flag, Given { text, origin, .. }) in self.flags.iter() {
-            match flag.effect {
-                Effect::Refused(remedy) if !matches!(&**text, "false" | "off") => {
-                    return Err(format!("{origin} is not supported: {remedy}"));
-                }
-                Effect::Ignored => self.ignored.push(origin.clone()),
-                Effect::Mapped | Effect::Security | Effect::Refused(_) => {}
-            }
-        }
-        Ok(())
     }
 
     /// Returns the addresses of the URLs of a flag. One with both schemes takes either.
@@ -200,7 +192,7 @@ impl Translation<'_> {
         self.network.client_urls = with_first(best, urls);
         let has_https = self.network.clients.iter().any(|(_, it)| it.scheme != Scheme::Plaintext);
         let hosts = hosts([&grpc[..], &http, &metrics, &advertised].concat());
-        self.network.client_tls = tls::CLIENT.tls(flags, has_https, hosts)?;
+        self.network.client_tls = tls::CLIENT.tls(flags, has_https, hosts, &mut self.unenforced)?;
         Ok(())
     }
 
@@ -256,7 +248,8 @@ impl Translation<'_> {
     fn listen_to_peers(&mut self, listening: &[Url], all: &[Url]) -> Result<(), String> {
         const LISTEN: &str = "listen-peer-urls";
         let has_https = listening.iter().any(|url| url.is_https);
-        let tls = tls::PEER.tls(self.flags, has_https, hosts(all.to_vec()))?;
+        let tls =
+            tls::PEER.tls(self.flags, has_https, hosts(all.to_vec()), &mut self.unenforced)?;
         if let Some(url) = all.iter().find(|url| url.is_https && tls.is_none()) {
             let problem =
                 format!("{} and {url} differ in their scheme; give --peer-cert-file", all[0]);
@@ -275,8 +268,11 @@ impl Translation<'_> {
 
     fn bootstrap(&mut self, members: usize) -> Result<(), String> {
         const STATE: &str = "initial-cluster-state";
+        // The members of a discovered cluster have no list, and none may found a cluster alone.
+        let is_discovered =
+            self.flags.refused().any(|(flag, _)| DISCOVERY.split(' ').any(|it| it == flag.name));
         let is_new = match self.flags.get(STATE).map(|given| &*given.text) {
-            None | Some("new") => true,
+            None | Some("new") => !is_discovered,
             Some("existing") => false,
             Some(text) => {
                 return Err(self.flags.fault(STATE, format!("{text:?} is not new or existing")));
