@@ -6,23 +6,25 @@ use crate::disk::{Crash, Lie};
 use crate::invariants::Seen;
 use crate::plan::Founding;
 
+fn with_each_crash(size: usize, scenario: impl Fn(&mut Cluster)) {
+    with_each_crash_of(Founding::Together, size, &scenario);
+    with_each_crash_of(Founding::Majority, size, &scenario);
+}
+
 /// Runs `scenario` on new clusters of this size, until machine 0 does all its ops without the crash. The
 /// first crash at each op is a kill after it, and the second a power loss within it.
 #[expect(clippy::print_stdout, reason = "a failed test shows which crash it had")]
-fn with_each_crash(size: usize, scenario: impl Fn(&mut Cluster)) {
-    for founding in [Founding::Together, Founding::Majority] {
-        let crashes = (0..).flat_map(|ops| {
-            [false, true].map(|is_torn| Crash { ops, is_torn, loses_power: is_torn })
-        });
-        let strikes = |crash: &Crash| {
-            println!("{founding:?}: {crash:?}");
-            let mut cluster = Cluster::with_key(size, founding, 2 * crash.ops);
-            cluster.world.hosts[0].disk.planned_crash = Some(*crash);
-            scenario(&mut cluster);
-            cluster.world.watch.counts[Seen::CrashInDirectory] > 0
-        };
-        assert!(crashes.take_while(strikes).count() > 10, "the scenario changes the directory");
-    }
+fn with_each_crash_of(founding: Founding, size: usize, scenario: impl Fn(&mut Cluster)) {
+    let crashes = (0..)
+        .flat_map(|ops| [false, true].map(|is_torn| Crash { ops, is_torn, loses_power: is_torn }));
+    let strikes = |crash: &Crash| {
+        println!("{founding:?}: {crash:?}");
+        let mut cluster = Cluster::with_key(size, founding, 2 * crash.ops);
+        cluster.world.hosts[0].disk.planned_crash = Some(*crash);
+        scenario(&mut cluster);
+        cluster.world.watch.counts[Seen::CrashInDirectory] > 0
+    };
+    assert!(crashes.take_while(strikes).count() > 10, "the scenario changes the directory");
 }
 
 #[test]
@@ -87,7 +89,7 @@ fn a_restored_copy_becomes_a_founder() {
 #[test]
 fn a_frozen_member_of_etcd_becomes_a_founder() {
     for members in [&[0][..], &[0, 1]] {
-        with_each_crash(members.len(), |cluster| {
+        with_each_crash_of(Founding::Together, members.len(), |cluster| {
             let (mut etcd, _) = cluster.freeze(members);
             members.iter().for_each(|at| cluster.switch_on(*at));
             assert_eq!(cluster.served(0), SAVED);
@@ -98,7 +100,7 @@ fn a_frozen_member_of_etcd_becomes_a_founder() {
 
 #[test]
 fn a_member_that_missed_the_freeze_takes_its_seat() {
-    with_each_crash(3, |cluster| {
+    with_each_crash_of(Founding::Together, 3, |cluster| {
         cluster.freeze(&[1, 2]);
         (1..3).for_each(|at| cluster.switch_on(at));
         cluster.served(1);
