@@ -14,7 +14,7 @@ jobs:
         targets:
           - interop-full
           - control-plane
-          - nodes kubeadm
+          - nodes kubeadm migrate-kubeadm migrate-statefulset
           - containers
           - chaos
           - chaos-mutations

@@ -89,14 +89,14 @@ def start_network() -> None:
         run(*command.split())
 
 
-def start() -> None:
+def start(*images: Image) -> None:
     """Starts the control plane and all nodes, and returns when the nodes are ready."""
     start_network()
     # This machine uses the DNS server of the cluster.
     (CONTROL / "resolv.conf").write_text(f"nameserver {HOST}\n")
     run("mount", "--bind", str(CONTROL / "resolv.conf"), "/etc/resolv.conf")
     _start_control_plane()
-    save_images([image(["mokv:one", "mokv:two"], {"/mokv": Path(os.environ["MOKV"])}, {"Entrypoint": ["/mokv"]})])
+    save_images([image(["mokv:one", "mokv:two"], {"/mokv": Path(os.environ["MOKV"])}, {"Entrypoint": ["/mokv"]}), *images])
     for node in NODES:
         start_node(node)
     ready = "--output=jsonpath={.items[*].status.conditions[?(@.type=='Ready')].status}"

@@ -56,7 +56,7 @@ def on(node: int, *command: str) -> str:
     return run(*enter, "env", "-i", path, f"WORK={WORK}", f"NODES_CGROUP={os.environ['NODES_CGROUP']}", *command)
 
 
-def start_nodes() -> None:
+def start_nodes(*more_images: cluster.Image) -> None:
     cluster.start_network()
     path = {"Env": ["PATH=/usr/local/bin"]}
     variables = {"etcd": "MOKV", "etcdctl": "ETCDCTL", "etcdutl": "ETCDUTL"}
@@ -64,7 +64,7 @@ def start_nodes() -> None:
     images = [cluster.image([f"{REPOSITORY}/etcd:{ETCD_TAG}"], programs, path | {"WorkingDir": "/var/lib/etcd"})]
     for name in ["kube-apiserver", "kube-controller-manager", "kube-scheduler"]:
         images += [cluster.image([f"{REPOSITORY}/{name}:{VERSION}"], {f"/usr/local/bin/{name}": PROGRAMS / name}, path)]
-    cluster.save_images(images)
+    cluster.save_images([*images, *more_images])
     for node in NODES:
         # kubeadm writes below /etc, so each node gets its own.
         etc = WORK / f"node-{node}" / "own-etc"
@@ -108,7 +108,7 @@ def kubeadm(node: int, command: str, *documents: dict[str, Any], options: tuple[
     return on(node, "kubeadm", command, f"--config={file}", "--ignore-preflight-errors=all", *options)
 
 
-def init(node: int) -> None:
+def init(node: int, etcd_tag: str = ETCD_TAG) -> None:
     own = document(
         "InitConfiguration",
         nodeRegistration={"imagePullPolicy": "Never"},
@@ -122,7 +122,7 @@ def init(node: int) -> None:
         kubernetesVersion=VERSION,
         controlPlaneEndpoint=f"{HOST}:{API_PORT}",
         imageRepository=REPOSITORY,
-        etcd={"local": {"imageRepository": REPOSITORY, "imageTag": ETCD_TAG}},
+        etcd={"local": {"imageRepository": REPOSITORY, "imageTag": etcd_tag}},
     )
     kubeadm(node, "init", own, shared, KUBELET, options=("--upload-certs",))
 
