@@ -3,6 +3,7 @@
 use prost::Message;
 use tonic::Status;
 
+use crate::details::Details;
 use crate::etcd::connect;
 use crate::pipeline::unexpected_result;
 use crate::proto::api::{self, kv_client::KvClient};
@@ -21,6 +22,7 @@ macro_rules! calls {
                     let wrap = || Request::$variant(request.clone());
                     match pipelines.call(&self, request.encoded_len(), wrap).await {
                         Ok(Ok(Response::$variant(response))) => return Ok(response),
+                        Ok(Err(status)) if is_too_large(&status) => {}
                         Ok(other) => return Err(other.err().unwrap_or_else(unexpected_result)),
                         Err(counted) => _in_flight = counted,
                     }
@@ -40,6 +42,11 @@ calls! {
     range, Range, connect: pb::RangeRequest => pb::RangeResponse, if reads_one_key;
     put, Put, connect: pb::PutRequest => pb::PutResponse, if always;
     txn, Txn, connect: pb::TxnRequest => pb::TxnResponse, if names_single_keys;
+}
+
+/// Returns whether a call had no effect, because its response fits only a unary call.
+fn is_too_large(status: &Status) -> bool {
+    Details::decode(status.details()).reason == "RANGE_TOO_LARGE"
 }
 
 fn always<T>(_: &T) -> bool {

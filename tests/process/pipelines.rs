@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use mokv::proto::etcdserverpb::AuthUserRevokeRoleRequest;
 use mokv::service::Method;
-use mokv_client::{Client, Credentials, Error, Keys, RangeRequest};
+use mokv_client::{Client, Credentials, Error, Keys, RangeRequest, TxnRequest};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::task::JoinSet;
 
@@ -76,6 +76,21 @@ async fn clones_keep_their_own_rights_and_a_revoked_user_is_refused_on_an_open_s
         root.set("k", "alone").await.expect("it serves");
     }
     assert_eq!(all_end(4560).await, before);
+}
+
+#[tokio::test]
+async fn a_response_that_is_too_large_for_a_pipeline_comes_in_a_unary_call() {
+    let cluster = Cluster::start(1).await.patient();
+    let client = cluster.client();
+    client.set("large", vec![0; 1 << 20]).await.expect("it serves");
+    poll::until("a pipeline is open", READY_LIMIT, async || {
+        burst(&client, "k").await;
+        ensure(pipelined(&cluster, 0).await > 0, ())
+    })
+    .await;
+    let request = (0..40).fold(TxnRequest::new(), |it, _| it.then(RangeRequest::new("large")));
+    let (_, response) = tokio::join!(client.set("k", "v"), client.txn(request));
+    assert_eq!(response.expect("it is served").pairs().count(), 40);
 }
 
 #[tokio::test]
