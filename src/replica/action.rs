@@ -138,17 +138,21 @@ pub enum Ending {
     /// Another cluster has replaced its own. The text is for the operator.
     Superseded(String),
     /// It is restored, and knows its cluster now. Its process starts again.
-    Founded {
-        /// The cluster.
-        cluster: ClusterId,
-        /// The first configuration, if this copy is the cluster's first state.
-        first: Option<Box<Configuration>>,
-        /// The address of a member.
-        seed: Option<String>,
-    },
+    Founded(Box<Founded>),
     /// It has no entry, snapshot or vote, and gives its cluster up. Its process starts again as a new server,
     /// of this cluster if there is one.
     Blank(Option<ClusterId>),
+}
+
+/// The cluster that a server has founded or found.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Founded {
+    /// Its id.
+    pub cluster: ClusterId,
+    /// The first configuration, if this server is one of its voters and has the state that it begins with.
+    pub first: Option<Configuration>,
+    /// The address of another member.
+    pub seed: Option<String>,
 }
 
 /// A queue of writes. They are executed one after another.

@@ -150,7 +150,7 @@ impl<R> Replica<R> {
             && self.storage().is_marked()
             && self.requests.is_empty()
             && self.store().leases().len() == 0
-            && self.departures.leaving().is_empty()
+            && self.departures.leaving.is_empty()
             && !self.is_memory_scarce()
             && self.storage().log_room() == LogRoom::Enough;
         at_ms + if is_idle { IDLE_INTERVAL_MS } else { HOUSEKEEPING_INTERVAL_MS }
@@ -370,7 +370,7 @@ impl<R> Replica<R> {
 
     /// Returns whether this server stops, or was removed.
     fn is_stopping(&self) -> bool {
-        self.departures.is_stopping()
+        self.departures.is_stopping
     }
 
     /// Queues an event for the log.

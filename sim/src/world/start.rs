@@ -282,8 +282,8 @@ impl World {
         let id = self.hosts[at].identity.expect("it has run");
         let cluster = self.hosts[at].server().and_then(|server| server.cluster());
         self.kill(at);
-        if let Ending::Founded { cluster, .. } = ending {
-            self.watch.adopts(id, *cluster);
+        if let Ending::Founded(founded) = ending {
+            self.watch.adopts(id, founded.cluster);
         }
         if let Ending::Blank(None) = ending {
             self.forgets_cluster(at, cluster);
@@ -298,10 +298,10 @@ impl World {
             Ending::Removed { .. } if is_wanted => return self.hosts[at].is_retired = true,
             Ending::Superseded(_) => self.watch.counts.add(Seen::Superseded),
             Ending::Blank(_) => self.watch.counts.add(Seen::Blank),
-            Ending::Removed { .. } | Ending::Founded { .. } => {}
+            Ending::Removed { .. } | Ending::Founded(_) => {}
         }
         match ending {
-            Ending::Founded { .. } | Ending::Blank(_) if is_recorded => self.restart(at, None),
+            Ending::Founded(_) | Ending::Blank(_) if is_recorded => self.restart(at, None),
             _ => self.start_later(at),
         }
     }

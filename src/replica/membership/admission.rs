@@ -265,12 +265,8 @@ fn promote(view: &View<'_>, id: NodeId) -> Admitted {
 
 fn remove(view: &View<'_>, id: NodeId, cause: Cause) -> Admitted {
     let (voters, name) = (&view.configuration.voters, view.name(id));
-    let min_voters = match cause {
-        Cause::Leaves { is_forced: true } | Cause::Expelled => 1,
-        Cause::Leaves { is_forced: false } | Cause::Dead | Cause::Returned => {
-            view.policy.min_voters
-        }
-    };
+    let is_forced = matches!(cause, Cause::Leaves { is_forced: true } | Cause::Expelled);
+    let min_voters = if is_forced { 1 } else { view.policy.min_voters };
     // A dead or abandoned learner goes even while the voters are unhealthy.
     let needs_health = voters.contains(&id) || !matches!(cause, Cause::Dead | Cause::Returned);
     if voters.iter().eq([&id]) {

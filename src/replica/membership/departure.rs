@@ -16,35 +16,18 @@ const NOTIFY_REMOVED_INTERVAL_MS: u64 = 1_000;
 #[derive(Debug, Default)]
 pub(crate) struct Departures {
     /// This server stops. It stays a member, unless it was removed.
-    is_stopping: bool,
+    pub(crate) is_stopping: bool,
     /// The members with a recent request to be removed, including this server.
-    leaving: BTreeMap<NodeId, LeaveRequest>,
+    pub(crate) leaving: BTreeMap<NodeId, LeaveRequest>,
     /// As the leader: the next time to notify removed servers.
     notify_at_ms: u64,
 }
 
 impl Departures {
-    pub(crate) fn stop(&mut self) {
-        self.is_stopping = true;
-    }
-
-    pub(crate) fn is_stopping(&self) -> bool {
-        self.is_stopping
-    }
-
-    pub(crate) fn leaving(&self) -> &BTreeMap<NodeId, LeaveRequest> {
-        &self.leaving
-    }
-
     /// Notes or renews the request to remove `id`.
     pub(crate) fn request(&mut self, id: NodeId, is_forced: bool, timing: &Timing, now_ms: u64) {
         let expires_ms = now_ms + LEAVE_REQUEST_MS + timing.round_trip_ms();
         self.leaving.insert(id, LeaveRequest { is_forced, expires_ms });
-    }
-
-    /// Drops the request to remove `id`. Returns whether there was one.
-    pub(crate) fn withdraw(&mut self, id: NodeId) -> bool {
-        self.leaving.remove(&id).is_some()
     }
 
     /// Drops the requests that were not repeated in time.

@@ -187,13 +187,11 @@ impl Founding {
         }
         let consents = is_other && self.consents(asker, discovery, now_ms);
         let asked = asker.acceptor.as_ref().filter(|it| consents && it.promised.node == asker.node);
-        let next =
-            asked.filter(|it| it.promised >= self.acceptor.promised).map(|asked| {
-                match asked.accepted == asked.promised {
-                    true => asked.clone(),
-                    false => Acceptor { promised: asked.promised, ..self.acceptor.clone() },
-                }
-            });
+        let asked = asked.filter(|it| it.promised >= self.acceptor.promised);
+        let next = asked.map(|asked| match asked.accepted == asked.promised {
+            true => asked.clone(),
+            false => Acceptor { promised: asked.promised, ..self.acceptor.clone() },
+        });
         let is_new = |next: &Acceptor| {
             (next.promised, next.accepted) != (self.acceptor.promised, self.acceptor.accepted)
         };

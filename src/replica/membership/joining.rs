@@ -29,10 +29,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
 
+use bytes::Bytes;
+
 use super::discovery::Discovery;
 use super::founding::{Founding, Step};
+use crate::replica::action::{Ending, Founded};
 use crate::replica::waiting::Waiting;
-use crate::types::{Acceptor, ClusterId, Configuration, FirstEntry, NodeId, Standing};
+use crate::types::{Acceptor, ClusterId, FirstEntry, NodeId, Standing};
 
 /// The least time for which a server that bootstraps alone waits for silent seeds.
 const SEED_TIMEOUT_MS: u64 = 3_000;
@@ -54,23 +57,16 @@ pub(super) struct DiscoveryView {
     pub(super) seeds_answer: bool,
 }
 
-/// The end of the search.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct Found {
-    pub(super) cluster: ClusterId,
-    /// The first configuration, if this server is one of its voters and has the state that it begins with.
-    pub(super) first: Option<Configuration>,
-    /// The address of another member.
-    pub(super) seed: Option<String>,
-}
-
-/// The next step of the search.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum Progress {
-    Found(Found),
-    /// Store this state of the ballots.
+/// A step that the replica executes for its `Membership`.
+#[derive(Debug)]
+pub(crate) enum Effect {
+    /// Send a push-pull to this address.
+    Ask(String, Bytes),
+    /// Store this state of the ballots, then call `Membership::stored`.
     Store(Acceptor),
-    /// Log this reason.
+    /// Store the id of this cluster and its first entry, then call `Membership::entered`.
+    Enter(Founded),
+    End(Ending),
     Report(Waiting),
 }
 
@@ -101,9 +97,9 @@ impl Joining {
         discovery: &Discovery,
         view: &DiscoveryView,
         now_ms: u64,
-    ) -> Option<Progress> {
+    ) -> Option<Effect> {
         let reason = match self.existing(founding, discovery, view, now_ms) {
-            Some(Ok(found)) => return Some(Progress::Found(found)),
+            Some(Ok(found)) => return Some(Effect::Enter(found)),
             Some(Err(reason)) => {
                 founding.withdraw();
                 reason
@@ -113,8 +109,8 @@ impl Joining {
                 let is_late =
                     now_ms >= self.started_ms + SEED_TIMEOUT_MS && discovery.has_tried_all();
                 match founding.step(discovery, view.seeds_answer || is_late, now_ms) {
-                    Step::Store(acceptor) => return Some(Progress::Store(acceptor)),
-                    Step::Chosen(entry) => return Some(Progress::Found(chosen(founding, &entry))),
+                    Step::Store(acceptor) => return Some(Effect::Store(acceptor)),
+                    Step::Chosen(entry) => return Some(Effect::Enter(chosen(founding, &entry))),
                     Step::Wait(reason) => reason,
                 }
             }
@@ -137,7 +133,7 @@ impl Joining {
         self.waiting = Some(reason.clone());
         (now_ms >= due_ms).then(|| {
             self.reported = Some((reason.clone(), now_ms));
-            Progress::Report(reason)
+            Effect::Report(reason)
         })
     }
 
@@ -149,7 +145,7 @@ impl Joining {
         discovery: &Discovery,
         view: &DiscoveryView,
         now_ms: u64,
-    ) -> Option<Result<Found, Waiting>> {
+    ) -> Option<Result<Founded, Waiting>> {
         let (own, answers) = (&founding.founder.own, discovery.poll.answers());
         if own.origin != 0 && own.state.is_none() {
             return None;
@@ -167,7 +163,7 @@ impl Joining {
             let is_own = |it: &Standing| it.origin == own.origin && !it.has_namesake;
             let member = members.find(|it| is_own(it) || it.reserves(own.etcd_id))?;
             let seed = Some(member.peer_addr.clone());
-            return Some(Ok(Found { cluster: ClusterId(member.cluster), first: None, seed }));
+            return Some(Ok(Founded { cluster: ClusterId(member.cluster), first: None, seed }));
         }
         let mut invitations = self.invitations(discovery, view);
         if invitations.len() > 1 && discovery.has_seeds() && discovery.has_tried_all() {
@@ -193,7 +189,7 @@ impl Joining {
             Some(restored) if !is_needed => Err(Waiting::BesideRestored(restored.name.clone())),
             // Its entry may be chosen, and that cluster needs its vote.
             _ if !is_needed && founding.accepted().is_some() => Err(Waiting::SeveralClusters),
-            _ if is_needed || has_asked => Ok(Found { cluster, first: None, seed: None }),
+            _ if is_needed || has_asked => Ok(Founded { cluster, first: None, seed: None }),
             _ => Err(Waiting::SilentSeeds),
         })
     }
@@ -221,12 +217,12 @@ pub(super) fn is_lost(ClusterId(cluster): ClusterId, discovery: &Discovery) -> b
 }
 
 /// Returns the way into the cluster that begins with `entry`.
-fn chosen(founding: &Founding, entry: &FirstEntry) -> Found {
+fn chosen(founding: &Founding, entry: &FirstEntry) -> Founded {
     let (own, configuration) = (&founding.founder.own, entry.configuration());
     let mut others = configuration.members.iter().filter(|(id, _)| id.0 != own.node);
     let seed = others.next().map(|(_, member)| member.peer_addr.clone());
     // An empty founder of a restored cluster gets the snapshot from the leader.
     let has_state = (own.origin, own.state) == (entry.origin, entry.state);
     let first = Some(configuration).filter(|it| has_state && it.contains(NodeId(own.node)));
-    Found { cluster: ClusterId(entry.cluster), first, seed }
+    Founded { cluster: ClusterId(entry.cluster), first, seed }
 }

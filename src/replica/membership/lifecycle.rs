@@ -9,13 +9,11 @@
 //!
 //! Any state can stop, so that is no state. Raft knows whether a member votes.
 
-use bytes::Bytes;
-
 use super::copy::CopyHash;
 use super::discovery::Discovery;
 use super::electorate::Electorate;
 use super::founding::{Founder, Founding, WAIT_MS};
-use super::joining::{DiscoveryView, Found, Joining, Progress, is_lost};
+use super::joining::{DiscoveryView, Effect, Joining, is_lost};
 use crate::gossip::{self, Gossip, State};
 use crate::prng::Prng;
 use crate::raft::Raft;
@@ -35,19 +33,6 @@ const REJOIN_INTERVAL_MS: u64 = 10_000;
 const CONFIRM_MS: u64 = 3_000;
 /// The bytes of a backup that a slow server loads in a millisecond. It does not answer meanwhile.
 const LOADED_BYTES_PER_MS: u64 = 20 << 10;
-
-/// A step that the replica executes for its [`Membership`].
-#[derive(Debug)]
-pub(crate) enum Effect {
-    /// Send a push-pull to this address.
-    Ask(String, Bytes),
-    /// Store this state of the ballots, then call [`Membership::stored`].
-    Store(Acceptor),
-    /// Store the id of this cluster and a first entry with this configuration, then call [`Membership::entered`].
-    Enter(ClusterId, Option<Configuration>),
-    End(Ending),
-    Report(Waiting),
-}
 
 /// The place of one server in the life cycle.
 #[derive(Debug)]
@@ -280,16 +265,15 @@ impl Membership {
             Lifecycle::Searching(search) => {
                 let Search { joining, founding, .. } = &mut **search;
                 let view = view(gossip, discovery);
-                let effect = match joining.advance(founding, discovery, &view, now_ms) {
-                    Some(Progress::Found(found)) => {
-                        let last = Standing { is_candidate: false, ..founding.standing(discovery) };
-                        self.lifecycle = Lifecycle::Entering(last.into());
-                        return vec![self.enter(found)];
-                    }
-                    Some(Progress::Store(acceptor)) => Some(Effect::Store(acceptor)),
-                    Some(Progress::Report(waiting)) => Some(Effect::Report(waiting)),
-                    None => None,
-                };
+                let effect = joining.advance(founding, discovery, &view, now_ms);
+                if let Some(Effect::Enter(found)) = effect {
+                    let last = Standing { is_candidate: false, ..founding.standing(discovery) };
+                    self.lifecycle = Lifecycle::Entering(last.into());
+                    return match self.is_restored {
+                        true => vec![Effect::End(Ending::Founded(Box::new(found)))],
+                        false => vec![Effect::Enter(found)],
+                    };
+                }
                 let questions = founding.questions(discovery, &view.searching, now_ms);
                 questions.into_iter().map(|(to, it)| Effect::Ask(to, it)).chain(effect).collect()
             }
@@ -307,13 +291,6 @@ impl Membership {
                 vec![Effect::End(Ending::Blank(next))]
             }
             Lifecycle::Entering(_) | Lifecycle::Removed(_) => Vec::new(),
-        }
-    }
-
-    fn enter(&self, Found { cluster, first, seed }: Found) -> Effect {
-        match self.is_restored {
-            true => Effect::End(Ending::Founded { cluster, first: first.map(Box::new), seed }),
-            false => Effect::Enter(cluster, first),
         }
     }
 }

@@ -6,7 +6,7 @@ pub(super) mod departure;
 mod discovery;
 mod electorate;
 mod founding;
-mod joining;
+pub(super) mod joining;
 pub(super) mod lifecycle;
 mod policy;
 mod poll;

@@ -95,23 +95,20 @@ impl View<'_> {
     fn publication(&self) -> Option<Change> {
         let Configuration { members, roster, .. } = self.configuration;
         let is_new = |node: &NodeId, profile: &Profile| {
-            let known = match roster.seat_of(*node) {
-                Some(seat) => (seat.advertised.clone(), seat.client_urls.clone()),
-                None => {
-                    let it = self.derived_profile(*node);
-                    (it.peer_urls, it.client_urls)
-                }
+            let urls = (&profile.peer_urls, &profile.client_urls);
+            let Some(seat) = roster.seat_of(*node) else {
+                let derived = self.derived_profile(*node);
+                return urls != (&derived.peer_urls, &derived.client_urls);
             };
-            known.0 != profile.peer_urls || known.1 != profile.client_urls
+            urls != (&seat.advertised, &seat.client_urls)
         };
         let mut target = None;
         for (node, profile) in self.profiles.iter().filter(|_| self.format >= Format::SEATED) {
             if members.contains_key(node) && self.keeps_up(*node) && is_new(node, profile) {
                 let target = target.get_or_insert_with(|| self.configuration.clone());
                 let seat = target.roster.seat_mut(roster.member_id(*node));
-                if std::mem::replace(&mut seat.advertised, profile.peer_urls.clone())
-                    != seat.advertised
-                {
+                if seat.advertised != profile.peer_urls {
+                    seat.advertised.clone_from(&profile.peer_urls);
                     seat.peer_urls.clone_from(&profile.peer_urls);
                 }
                 seat.client_urls.clone_from(&profile.client_urls);

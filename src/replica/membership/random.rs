@@ -9,8 +9,9 @@ use bytes::Bytes;
 use super::discovery::Discovery;
 use super::electorate::Electorate;
 use super::founding::{Founder, Founding, WAIT_MS};
-use super::joining::{DiscoveryView, Found, Joining, Progress};
+use super::joining::{DiscoveryView, Effect, Joining};
 use crate::prng::Prng;
+use crate::replica::action::Founded;
 use crate::replica::config::Bootstrap;
 use crate::replica::seeds::Seeds;
 use crate::types::{Acceptor, ClusterId, CopyState, NodeId, Standing};
@@ -29,7 +30,7 @@ struct Server {
     /// The number of its process.
     life: u32,
     search: Option<Box<(Joining, Founding, Discovery)>>,
-    found: Option<Found>,
+    found: Option<Founded>,
     /// Servers with the same number reach each other.
     side: u64,
 }
@@ -130,7 +131,7 @@ impl Run {
     fn viable(&self) -> BTreeSet<ClusterId> {
         let found = || self.servers.iter().filter_map(|it| Some((it.own.node, it.found.as_ref()?)));
         let mut viable = BTreeSet::new();
-        for (_, Found { cluster, first, .. }) in found() {
+        for (_, Founded { cluster, first, .. }) in found() {
             let Some(first) = first else { continue };
             let members = Vec::from_iter(found().filter(|(_, it)| it.cluster == *cluster));
             assert!(members.iter().all(|(_, it)| it.first.as_ref().is_none_or(|it| it == first)));
@@ -235,12 +236,12 @@ impl Run {
         }
         self.plan(TICK_MS, Event::Tick(process));
         match progress {
-            Some(Progress::Store(acceptor)) => self.store(process, acceptor),
-            Some(Progress::Found(found)) => {
+            Some(Effect::Store(acceptor)) => self.store(process, acceptor),
+            Some(Effect::Enter(found)) => {
                 (self.servers[at].search, self.servers[at].found) = (None, Some(found));
                 self.isolate(at);
             }
-            Some(Progress::Report(_)) | None => {}
+            _ => {}
         }
     }
 

@@ -32,7 +32,7 @@ const WARNING_INTERVAL_MS: u64 = 60_000;
 const MAX_FORMER_MEMBERS: usize = 64;
 
 /// The state of a server as a possible predecessor, and as a successor.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Succession {
     /// The members whose first dial has not ended.
     undialed: BTreeSet<NodeId>,
@@ -59,8 +59,7 @@ impl Succession {
         if !undialed.is_empty() {
             raft.abstain_until(u64::MAX);
         }
-        let former_members = BTreeMap::new();
-        Succession { undialed, is_dialing: false, is_superseded: false, former_members }
+        Succession { undialed, ..Succession::default() }
     }
 
     /// Limits the wait for the first dials. They begin at the first tick, which may be long after the start.

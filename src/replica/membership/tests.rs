@@ -3,7 +3,8 @@
 use super::discovery::Discovery;
 use super::electorate::Electorate;
 use super::founding::{Founder, Founding, WAIT_MS};
-use super::joining::{DiscoveryView, Found, Joining, Progress, is_lost};
+use super::joining::{DiscoveryView, Effect, Joining, is_lost};
+use crate::replica::action::Founded;
 use crate::replica::config::{Bootstrap, MAX_MEMBERS};
 use crate::replica::seeds::Seeds;
 use crate::replica::waiting::Waiting;
@@ -88,7 +89,7 @@ impl Search {
     }
 
     /// Runs for this long. `others` answer, and follow each ballot if they consent. All other seeds are down.
-    fn run(&mut self, duration_ms: u64, others: &[Standing]) -> Result<Found, Waiting> {
+    fn run(&mut self, duration_ms: u64, others: &[Standing]) -> Result<Founded, Waiting> {
         for _ in 0..duration_ms / 100 {
             let Search { joining, founding, discovery, view, now_ms } = self;
             for (to, bytes) in founding.questions(discovery, &view.searching, *now_ms) {
@@ -101,9 +102,9 @@ impl Search {
                 discovery.answered(&to, answer, *now_ms);
             }
             match joining.advance(founding, discovery, view, *now_ms) {
-                Some(Progress::Found(found)) => return Ok(found),
-                Some(Progress::Store(_)) => founding.stored(discovery, *now_ms),
-                Some(Progress::Report(_)) | None => {}
+                Some(Effect::Enter(found)) => return Ok(found),
+                Some(Effect::Store(_)) => founding.stored(discovery, *now_ms),
+                _ => {}
             }
             *now_ms += 100;
         }

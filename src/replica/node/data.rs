@@ -246,7 +246,7 @@ impl<R> Replica<R> {
         }
         self.capacity.report_room(
             room,
-            self.departures.leaving().keys().copied(),
+            self.departures.leaving.keys().copied(),
             context!(self),
             now_ms,
         );

@@ -26,7 +26,7 @@ impl<R> Replica<R> {
         to: Option<NodeId>,
         now_ms: u64,
     ) -> Result<NodeId, TransferError> {
-        let leaving: BTreeSet<NodeId> = self.departures.leaving().keys().copied().collect();
+        let leaving: BTreeSet<NodeId> = self.departures.leaving.keys().copied().collect();
         self.raft.transfer_leadership(to, &leaving, now_ms)
     }
 
@@ -49,7 +49,7 @@ impl<R> Replica<R> {
             Some(to) if !self.raft.configuration().voters.contains(&to) => {
                 return Err(TransferError::NotAVoter(to));
             }
-            Some(to) if self.departures.leaving().contains_key(&to) => {
+            Some(to) if self.departures.leaving.contains_key(&to) => {
                 return Err(TransferError::Leaving(to));
             }
             _ => self.output.send(leader, PeerMessage::Transfer { term: self.leadership.term, to }),
@@ -66,7 +66,7 @@ impl<R> Replica<R> {
     /// Refuses new requests and transfers leadership. [`Replica::is_drained`] reports the end.
     pub(crate) fn stop(&mut self, now_ms: u64) {
         self.stay(None);
-        self.departures.stop();
+        self.departures.is_stopping = true;
         self.hand_over(now_ms);
     }
 
@@ -104,7 +104,7 @@ impl<R> Replica<R> {
     /// Withdraws the request to remove `member`, or this server. A removal that has begun goes on.
     pub fn stay(&mut self, member: Option<NodeId>) {
         let id = member.unwrap_or(self.id);
-        if self.departures.withdraw(id) && id == self.id {
+        if self.departures.leaving.remove(&id).is_some() && id == self.id {
             self.send_to_peers(&PeerMessage::Stay);
         }
     }
@@ -274,10 +274,10 @@ impl<R> Replica<R> {
             return;
         }
         let is_final = is_expelled && self.config.profile.is_managed;
-        if !is_final && !self.departures.leaving().contains_key(&self.id) {
+        if !is_final && !self.departures.leaving.contains_key(&self.id) {
             self.event(Event::Removed);
         }
-        self.departures.stop();
+        self.departures.is_stopping = true;
         self.membership.remove();
         self.gossip.leave(now_ms);
         self.requests.fail_waiting(Failure::ShuttingDown, &mut self.output);

@@ -109,7 +109,7 @@ impl<R> Replica<R> {
                 self.remove_received(from, term, id, is_forced, now_ms);
             }
             PeerMessage::Transfer { term, to } => self.transfer_received(from, term, to, now_ms),
-            PeerMessage::Stay => _ = self.departures.withdraw(from),
+            PeerMessage::Stay => _ = self.departures.leaving.remove(&from),
             PeerMessage::Removed => self.removal_received(from, false, now_ms),
             PeerMessage::Expelled => self.removal_received(from, true, now_ms),
             PeerMessage::Profile(profile) => self.peers.profile_received(from, profile),

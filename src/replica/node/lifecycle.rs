@@ -4,10 +4,10 @@ use bytes::Bytes;
 
 use super::Replica;
 use crate::raft::{self, Raft};
-use crate::replica::action::{Action, Event, Step};
+use crate::replica::action::{Action, Event, Founded, Step};
 use crate::replica::failure::{DISPLACED_REMEDY, SPENT_FORCE_REMEDY, Unready};
 use crate::replica::log::LogRequest;
-use crate::replica::membership::lifecycle::Effect;
+use crate::replica::membership::joining::Effect;
 use crate::replica::seeds::Seeds;
 use crate::replica::waiting::Waiting;
 use crate::types::{ClusterId, Entry, HardState, Index, Standing, Term};
@@ -48,7 +48,7 @@ impl<R> Replica<R> {
             match effect {
                 Effect::Ask(to, bytes) => self.output.push(Action::PushPull { to, bytes }),
                 Effect::Store(acceptor) => self.persistence.request(LogRequest::Ballot(acceptor)),
-                Effect::Enter(cluster, first) => {
+                Effect::Enter(Founded { cluster, first, .. }) => {
                     let hard_state = HardState { term: Term(1), vote: None };
                     let first = first.map(|it| (it.to_entry().seal(Index(1), Term(1)), hard_state));
                     if let Some((entry, _)) = &first {

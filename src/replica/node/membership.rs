@@ -79,7 +79,7 @@ impl<R> Replica<R> {
             last_index: status.last_index,
             followers: &status.progress,
             gossip: self.gossip.members().map(|member| (member.id, member)).collect(),
-            leaving: self.departures.leaving(),
+            leaving: &self.departures.leaving,
             format: self.store().format(),
             reachable_format: self.reachable_format(),
             formats: self.peers.formats().collect(),

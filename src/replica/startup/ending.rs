@@ -3,7 +3,7 @@
 use std::io;
 
 use super::files::{Durable, Files};
-use super::layout::{self, Founded, Home};
+use super::layout::{self, Home};
 use super::stage::{Successor, guard};
 use super::switch::{free_archive, set_aside};
 use crate::prng::Prng;
@@ -32,10 +32,9 @@ pub fn end(
             return set_aside(files, home, archive).map(Some);
         }
         Ending::Superseded(text) => supersede(files, home, text)?,
-        Ending::Founded { cluster, first, seed } => {
+        Ending::Founded(founded) => {
             // A member that starts etcd again must not have entered a cluster.
             guard(files, home)?;
-            let founded = Founded { cluster, first: first.map(|it| *it), seed };
             files.replace(&home.path(layout::FOUNDED), founded.encode())?;
         }
         Ending::Blank(cluster) => {

@@ -18,7 +18,7 @@ const MAX_TIMEOUTS: u64 = 20;
 const MAX_LEARNED: usize = 2 * MAX_MEMBERS;
 
 /// The request of a damaged server.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct HealRequester {
     request: HealRequest,
     /// The addresses at which this server would ask itself.
@@ -59,14 +59,8 @@ impl HealRequester {
             },
             local: [server.peer_addr.clone(), intent.addr.to_string()],
             members: others.map(|(_, member)| member.peer_addr).collect(),
-            heard: BTreeSet::new(),
-            asked: BTreeSet::new(),
-            is_alone: false,
-            began_ms: None,
             timeout_ms: intent.heal_timeout_ms,
-            pending_ms: 0,
-            reason: None,
-            outcome: None,
+            ..HealRequester::default()
         }
     }
 

@@ -19,6 +19,7 @@
 use bytes::BytesMut;
 
 use super::files::join;
+use crate::replica::action::Founded;
 use crate::storage::FileName;
 use crate::types::{ClusterId, Configuration, NodeId};
 
@@ -126,15 +127,6 @@ pub(super) fn is_of_storage(name: &str) -> bool {
 pub(super) fn is_data(name: &str) -> bool {
     use FileName::{HardState, Identity, Segment, Snapshot};
     matches!(FileName::parse(name), Some(Identity | HardState | Segment(_) | Snapshot(_)))
-}
-
-/// The cluster of a restored server.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Founded {
-    pub(super) cluster: ClusterId,
-    /// The first configuration, if the copy is the cluster's first state.
-    pub(super) first: Option<Configuration>,
-    pub(super) seed: Option<String>,
 }
 
 impl Founded {

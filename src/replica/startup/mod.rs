@@ -35,7 +35,7 @@ mod switch;
 mod table;
 mod watching;
 
-pub use super::action::Ending;
+pub use super::action::{Ending, Founded};
 pub use super::config::Restored;
 pub use ending::{end, enforce_quota, resume};
 pub use files::{Backup, BoxedError, EtcdFiles, EtcdMember, FileOp, Files, Folder, Parts};

@@ -73,16 +73,14 @@ impl Refusal {
     }
 
     pub(super) fn used_by_both(dir: &str, home: Home) -> Refusal {
-        let fix = match home {
-            Home::Top => {
-                "to keep those writes, move all but `member` out of it and import again; to keep the \
-                 data of mokv, move `member` out of it"
-            }
-            Home::Member => {
-                "to keep those writes, move `member/mokv` out of it and import again; to keep the \
-                 data of mokv, move `member/snap` and `member/wal` out of it"
-            }
+        let (of_mokv, of_etcd) = match home {
+            Home::Top => ("all but `member`", "`member`"),
+            Home::Member => ("`member/mokv`", "`member/snap` and `member/wal`"),
         };
+        let fix = format!(
+            "to keep those writes, move {of_mokv} out of it and import again; to keep the data of \
+             mokv, move {of_etcd} out of it"
+        );
         Refusal::new(format!("etcd has written to {dir} since the import"), fix, Remedy::KeepOne)
     }
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::ending::supersede;
 use super::files::{Backup, BoxedError, Durable, EtcdMember, FileOp, Files, Folder};
 use super::healing::HealRequester;
-use super::layout::{self, Archive, Founded, Home};
+use super::layout::{self, Archive, Home};
 use super::rebuilt::Rebuilt;
 use super::refusal::{Refusal, Remedy};
 use super::stage::{Source, Successor, guard};
@@ -18,6 +18,7 @@ use super::table::{Intent, Step, next};
 use super::watching::{WATCH_MS, Watching};
 use crate::prng::Prng;
 use crate::raft;
+use crate::replica::action::Founded;
 use crate::replica::config::Restored;
 use crate::replica::failure::SPENT_FORCE_REMEDY;
 use crate::replica::seeds::Seeds;
@@ -45,14 +46,8 @@ enum Inquiry {
     Leader(Box<Watching>),
     /// The request, and the refusal if it fails.
     Heal(Box<HealRequester>, Refusal),
-    Seat(SeatRequest, Refusal),
-}
-
-/// The request of a member of etcd that has missed the freeze.
-#[derive(Debug)]
-struct SeatRequest {
-    member: EtcdMember,
-    end_ms: Option<u64>,
+    /// A member of etcd that has missed the freeze, the end of its wait, and the refusal after that.
+    Seat(EtcdMember, Option<u64>, Refusal),
 }
 
 /// All that the replica of a start needs.
@@ -169,7 +164,7 @@ impl Startup {
                 }
             },
             Some(Inquiry::Seat(..)) if self.new.cluster.is_some() => self.take_seat(files)?,
-            Some(Inquiry::Seat(it, refusal)) if it.end_ms.is_some_and(|end| now_ms >= end) => {
+            Some(Inquiry::Seat(_, Some(end_ms), refusal)) if now_ms >= end_ms => {
                 return Err(refusal);
             }
             inquiry @ Some(Inquiry::Seat(..)) => self.inquiry = inquiry,
@@ -186,8 +181,7 @@ impl Startup {
                 Step::Import => self.import(files, &state)?,
                 Step::AskForSeat(refusal) => {
                     let member = state.etcd_member.expect("it has other members");
-                    self.inquiry =
-                        Some(Inquiry::Seat(SeatRequest { member, end_ms: None }, refusal));
+                    self.inquiry = Some(Inquiry::Seat(member, None, refusal));
                 }
                 Step::IgnoreRestore => {
                     files.set(layout::TAKEN_OVER_EARLIER)?;
@@ -226,7 +220,7 @@ impl Startup {
         match &self.inquiry {
             Some(Inquiry::Leader(watching)) => watching.members.clone(),
             Some(Inquiry::Heal(requester, _)) => requester.members(),
-            Some(Inquiry::Seat(request, _)) => request.member.others.clone(),
+            Some(Inquiry::Seat(member, ..)) => member.others.clone(),
             None => Vec::new(),
         }
     }
@@ -236,7 +230,7 @@ impl Startup {
         match &mut self.inquiry {
             Some(Inquiry::Leader(watching)) => watching.requests(found, now_ms),
             Some(Inquiry::Heal(requester, _)) => requester.requests(found, now_ms),
-            Some(Inquiry::Seat(SeatRequest { member, end_ms }, _)) => {
+            Some(Inquiry::Seat(member, end_ms, _)) => {
                 end_ms.get_or_insert(now_ms + WATCH_MS);
                 let (node, peer_addr) = (self.new.node.0, self.intent.server.peer_addr.clone());
                 let own = Standing { node, peer_addr, etcd_id: member.id, ..Standing::default() };
@@ -251,9 +245,9 @@ impl Startup {
         match &mut self.inquiry {
             Some(Inquiry::Leader(watching)) => drop(reply.map(|it| watching.meet(&it))),
             Some(Inquiry::Heal(requester, _)) => requester.replied(from, reply, now_ms),
-            Some(Inquiry::Seat(request, _)) => {
+            Some(Inquiry::Seat(member, ..)) => {
                 let answer = reply.and_then(|it| Standing::from_bytes(&it));
-                let host = answer.filter(|it| it.reserves(request.member.id));
+                let host = answer.filter(|it| it.reserves(member.id));
                 self.new.cluster = host.map(|it| ClusterId(it.cluster)).or(self.new.cluster);
             }
             None => {}
@@ -529,10 +523,9 @@ pub fn restore(
         let dir = &intent.dir;
         return Err(format!("{dir} has data; move it aside, or choose another --data-dir").into());
     }
-    state
-        .unfinished
-        .iter()
-        .try_for_each(|(home, path)| switch::finish_archive(files, *home, path))?;
+    if let Some((home, path)) = &state.unfinished {
+        switch::finish_archive(files, *home, path)?;
+    }
     let identity = draw(&mut Prng::new(seed));
     let mut copy = Successor::restored(identity, &intent.server, backup);
     copy.marks.extend(state.etcd.map(|_| (layout::IMPORTED, import_record(&state))));

@@ -8,7 +8,8 @@ use std::fmt;
 use std::io;
 
 use super::files::{Durable, EtcdFiles, EtcdMember, Files, Folder, join};
-use super::layout::{self, Archive, Founded, Home};
+use super::layout::{self, Archive, Home};
+use crate::replica::action::Founded;
 use crate::replica::config::Restored;
 use crate::storage::{FileName, Identity, read_identity, remains};
 
