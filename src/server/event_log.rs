@@ -255,8 +255,8 @@ fn waiting_advice(waiting: &Waiting, flags: &FlagNames) -> String {
             format!("{other:?} runs an earlier release; found a cluster with one release on all servers")
         }
         Waiting::AbsentFounders(names) => format!(
-            "a cluster may have been founded with {names:?}; start them, or begin again with a new --data-dir on \
-             all servers"
+            "a cluster may have been founded with {names:?}; start them, or if they are lost, begin again with a \
+             new --data-dir on all servers"
         ),
         Waiting::BesideRestored(other) => format!(
             "{other:?} has restored a backup, so this server creates no empty cluster; see the log of that \

@@ -107,6 +107,10 @@ impl Files for StdFiles {
             FileOp::SyncDir(_) => sync(&path),
             FileOp::Storage(_, op) => execute_in(&path, op),
         };
+        if name == GUARD {
+            // The launch tries again, and reports a failure.
+            let _ = self.guard_wal_dir();
+        }
         done.map_err(failed("write", &path))
     }
 
