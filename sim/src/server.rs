@@ -31,7 +31,7 @@ use super::trace::Trace;
 use super::violation::Property;
 use super::workload::RequestId;
 use mokv::prng::Prng;
-use mokv::replica::startup::Ending;
+use mokv::replica::startup::{self, Ending};
 use mokv::replica::{self, Answer, DiskQueue, Event, FileRead, PeerMessage, Replica, Step};
 use mokv::service::{self, CallId, Job, Limits, Message, Request, Service, Shard};
 use mokv::storage::DiskOp;
@@ -445,6 +445,7 @@ impl Server {
             Do::Fail(error) if error.is_damage() => self.stop_to_heal(true, turn),
             Do::Differs(_) => self.stop_to_heal(false, turn),
             Do::LostEntries { .. } => self.stop_to_heal(true, turn),
+            Do::Guard => self.guard(turn),
             Do::Healed => turn.actions.push(Action::Healed),
             Do::UnknownFormat(format) => self.fence(format!("too old for {format:?}"), turn),
             Do::NoRoomToHeal => self.fence("no room to heal".to_owned(), turn),
@@ -540,6 +541,14 @@ impl Server {
         self.why = Exit::Ended { ending, is_wanted: !self.is_dismissed };
         (self.is_stopping, self.is_stopped, self.is_fenced) = (true, true, !drains);
         turn.actions.extend((!drains).then(|| Action::Exit(self.why.clone())));
+    }
+
+    fn guard(&mut self, turn: &mut Turn<'_>) {
+        let home = turn.disk.home();
+        match startup::guard(&mut turn.disk.dir(), home) {
+            Ok(()) => turn.disk.enter(home, false),
+            Err(error) => self.fence(error.to_string(), turn),
+        }
     }
 
     fn fence(&mut self, cause: String, turn: &mut Turn<'_>) {

@@ -116,6 +116,8 @@ pub enum Action {
     },
     /// Delete the damaged files that were set aside. This server has caught up.
     Healed,
+    /// Call [`guard`](super::startup::guard) before any later action.
+    Guard,
     /// End the process at once. The disk has no room for a copy beside the damaged files.
     NoRoomToHeal,
     /// End the process at once. The leader has sent data in this format, which only a later release knows.

@@ -28,7 +28,8 @@ impl Operator<'_> {
         for data in states {
             let count = 1 + self.prng.below(quorum.len() as u64) as usize;
             self.swap(&mut etcd, count)?;
-            if !self.go_back(&mut etcd)? {
+            let are_all = self.one_in(2);
+            if !self.go_back(&mut etcd, are_all)? {
                 break;
             }
             self.thaw_and_freeze(&mut etcd, data)?;
@@ -70,6 +71,7 @@ impl Operator<'_> {
         machines.retain(|at| self.world.kept_down.contains(at));
         for at in machines.into_iter().take(count) {
             etcd.running.remove(&at);
+            etcd.had_no_majority |= etcd.running.len() <= self.world.hosts.len() / 2;
             self.start(at);
             if !are_together {
                 self.idle()?;
@@ -82,21 +84,19 @@ impl Operator<'_> {
         etcd.check(self.world)
     }
 
-    /// Starts etcd again: on all machines if a majority was swapped, or else on any. Returns false if one
-    /// refuses that.
-    fn go_back(&mut self, etcd: &mut Etcd) -> Result<bool, Violation> {
-        let is_minority = etcd.running.len() > self.world.hosts.len() / 2;
+    /// Starts etcd again, on all machines or on some. Returns whether a majority runs it then.
+    fn go_back(&mut self, etcd: &mut Etcd, are_all: bool) -> Result<bool, Violation> {
         let mut all_start = true;
         for at in self.machines() {
-            if !etcd.running.contains(&at) && (!is_minority || self.one_in(2)) {
+            if !etcd.running.contains(&at) && (are_all || self.one_in(2)) {
                 all_start &= etcd.start(self.world, at);
             }
         }
-        if is_minority && !all_start {
+        if !etcd.had_no_majority && !all_start {
             let detail = "etcd refuses a directory, and no majority was swapped".to_owned();
             return Err(Violation { property: Property::Remedy, detail });
         }
-        Ok(all_start)
+        Ok(etcd.running.len() > self.world.hosts.len() / 2)
     }
 
     /// Lets etcd acknowledge further writes. Some databases still have the alarm from before those.
@@ -111,7 +111,7 @@ impl Operator<'_> {
         if self.one_in(3) {
             // The operator forgets to freeze again.
             self.swap(etcd, usize::MAX)?;
-            if !self.go_back(etcd)? {
+            if !self.go_back(etcd, true)? {
                 let detail = "a cluster is founded after a thaw".to_owned();
                 return Err(Violation { property: Property::Restore, detail });
             }

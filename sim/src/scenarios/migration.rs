@@ -102,3 +102,16 @@ fn etcd_starts_until_the_founding_and_only_its_writes_replace_a_copy() {
     assert_eq!(cluster.served(0), LATER);
     assert!(!etcd.start(&mut cluster.world, 0));
 }
+
+#[test]
+fn etcd_does_not_start_where_a_first_entry_was_accepted() {
+    let mut cluster = Cluster::with_key(3, Founding::One, 0);
+    let (mut etcd, _) = cluster.freeze(&ALL);
+    (0..2).for_each(|at| cluster.start(at));
+    let has_accepted = |it: &Cluster, at| it.replica(at).storage().acceptor().entry.is_some();
+    let first = (0..200_000).find_map(|_| {
+        cluster.world.run_for(100).expect("no invariant breaks");
+        (0..2).find(|at| has_accepted(&cluster, *at))
+    });
+    assert!(!etcd.start(&mut cluster.world, first.expect("a ballot succeeds")));
+}

@@ -20,6 +20,8 @@ use mokv::replica::startup::GUARD;
 pub(crate) struct Etcd {
     /// The machines that run it.
     pub(crate) running: BTreeSet<usize>,
+    /// At some time, no majority has run it.
+    pub(crate) had_no_majority: bool,
     /// The last committed entry.
     committed: u8,
     /// The data after each even entry.
@@ -31,7 +33,12 @@ impl Etcd {
     pub(crate) fn new(world: &mut World, data: Backup) -> Etcd {
         let all = Vec::from_iter(0..world.hosts.len());
         let states = vec![world.order_restore(data, &all)];
-        let etcd = Etcd { running: all.iter().copied().collect(), committed: 0, states };
+        let etcd = Etcd {
+            running: all.iter().copied().collect(),
+            had_no_majority: false,
+            committed: 0,
+            states,
+        };
         for at in all {
             world.kept_down.insert(at);
             world.kill(at);

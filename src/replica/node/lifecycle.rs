@@ -10,7 +10,7 @@ use crate::replica::log::LogRequest;
 use crate::replica::membership::joining::Effect;
 use crate::replica::seeds::Seeds;
 use crate::replica::waiting::Waiting;
-use crate::types::{ClusterId, Entry, HardState, Index, Standing, Term};
+use crate::types::{Acceptor, ClusterId, Entry, HardState, Index, Standing, Term};
 
 impl<R> Replica<R> {
     /// Returns the reason why this server has neither entered nor founded a cluster.
@@ -47,7 +47,7 @@ impl<R> Replica<R> {
         for effect in self.membership.advance(&self.gossip, &self.raft, now_ms) {
             match effect {
                 Effect::Ask(to, bytes) => self.output.push(Action::PushPull { to, bytes }),
-                Effect::Store(acceptor) => self.persistence.request(LogRequest::Ballot(acceptor)),
+                Effect::Store(acceptor) => self.store_ballot(acceptor),
                 Effect::Enter(Founded { cluster, first, .. }) => {
                     let hard_state = HardState { term: Term(1), vote: None };
                     let first = first.map(|it| (it.to_entry().seal(Index(1), Term(1)), hard_state));
@@ -86,9 +86,18 @@ impl<R> Replica<R> {
     pub(crate) fn standing_asked(&mut self, asker: &Standing, now_ms: u64) -> Bytes {
         let (answer, acceptor) = self.membership.asked(asker, &self.raft, now_ms);
         if let Some(acceptor) = acceptor {
-            self.persistence.request(LogRequest::Ballot(acceptor));
+            self.store_ballot(acceptor);
         }
         Standing { has_writes: self.has_writes(), ..answer }.to_bytes()
+    }
+
+    /// Stores a state of the ballots. Others may choose the entry that this server accepts without its knowing.
+    /// So from then on no etcd may start here, and help to thaw the cluster that the entry replaces.
+    fn store_ballot(&mut self, acceptor: Acceptor) {
+        if acceptor.entry.is_some() && self.config.restored.iter().any(|it| it.etcd_id != 0) {
+            self.output.push(Action::Guard);
+        }
+        self.persistence.request(LogRequest::Ballot(acceptor));
     }
 
     /// Notes that the cluster id is durable. This server has entered the cluster. If it is a founder, Raft

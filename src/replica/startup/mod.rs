@@ -43,5 +43,6 @@ pub use layout::{DATABASE, GUARD, GUARD_TEXT, Home, OUTDATED_DATABASE};
 pub use rebuilt::Rebuilt;
 pub use refusal::{Refusal, Remedy};
 pub use sequence::{Launch, Note, Startup, restore};
+pub use stage::guard;
 pub use state::{DirState, awaited_archives, find_home};
 pub use table::{Intent, Step, next};

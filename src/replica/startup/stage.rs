@@ -134,7 +134,7 @@ impl Successor {
 }
 
 /// Creates the guard, if this home needs one and lacks it.
-pub(super) fn guard(files: &mut impl Files, home: Home) -> io::Result<()> {
+pub fn guard(files: &mut impl Files, home: Home) -> io::Result<()> {
     if home == Home::Member && !files.has(layout::GUARD)? {
         // Start scripts of etcd empty a directory that lacks this folder.
         files.make_dirs("member/snap")?;

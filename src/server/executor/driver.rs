@@ -287,6 +287,8 @@ impl Driver {
             Action::LostEntries { commit, last } => {
                 self.heal(true, format!("the log ends at entry {last}, but it had entry {commit}"))
             }
+            Action::Guard => startup::guard(&mut self.files.clone(), self.home)
+                .unwrap_or_else(|error| fail_stop::disk_failed(&error)),
             Action::Healed => self.delete_damaged_files(),
             Action::UnknownFormat(format) => fail_stop::unknown_format(format),
             Action::NoRoomToHeal => fail_stop::no_room_to_heal(),
