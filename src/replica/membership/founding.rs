@@ -320,7 +320,9 @@ impl Founding {
     fn chosen(&self, census: &Census<'_>) -> Option<&FirstEntry> {
         let entry = self.accepted().filter(|entry| entry.origin == census.own.origin)?;
         let agrees = |it: &Standing| state(it).accepted == self.acceptor.accepted;
-        carries(census, entry, &self.electors(census, agrees)).then_some(entry)
+        // A copy that is not hashed yet would be set aside as different, and fetched again.
+        let is_hashed = census.own.origin == 0 || census.own.state.is_some();
+        (is_hashed && carries(census, entry, &self.electors(census, agrees))).then_some(entry)
     }
 
     /// Returns the reason why a ballot with the servers that are `present` cannot succeed.

@@ -335,3 +335,14 @@ fn an_answer_is_as_old_as_its_question() {
         assert_eq!(poll.is_newer_than(1_000), is_newer, "{asked_ms}");
     }
 }
+
+#[test]
+fn a_copy_that_accepts_an_entry_before_it_is_hashed_keeps_its_data() {
+    let others = [2, 3].map(|node| with_list(node, &[1, 2, 3]));
+    let mut search = Search::new(listed_copy(), &[2, 3]);
+    assert_eq!(search.voters(1_000, &others), Ok(vec![1, 2, 3]));
+    let state = search.founding.founder.own.state.take();
+    assert_eq!(search.voters(1_000, &others), Err(Waiting::Ballot));
+    search.founding.founder.own.state = state;
+    assert_eq!(search.voters(100, &others), Ok(vec![1, 2, 3]));
+}
