@@ -1,16 +1,12 @@
 //! Calls of etcd's API for members and alarms. They also work with etcd.
 
-use std::time::Duration;
-
-use tokio::time::Instant;
-
 use crate::client::Client;
 use crate::failure::{Error, Intent};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::cluster_client::ClusterClient;
 use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::proto::etcdserverpb::{
-    AlarmMember, AlarmRequest, HashRequest, HashResponse, MemberListRequest, MemberListResponse,
+    AlarmMember, AlarmRequest, MemberListRequest, MemberListResponse,
 };
 
 impl Client {
@@ -35,19 +31,6 @@ impl Client {
         self.call(if is_read { Intent::Read } else { Intent::Repeatable }, |this| async move {
             let request = this.request(request);
             Ok(MaintenanceClient::new(this.channel).alarm(request).await?.into_inner().alarms)
-        })
-        .await
-    }
-
-    /// Hashes the store of one member. That reads all its data, so `timeout` replaces the client's.
-    ///
-    /// # Errors
-    /// When that member does not answer in time. The client asks no other member.
-    pub async fn hash_store(&self, timeout: Duration) -> Result<HashResponse, Error> {
-        let addr = self.pool.choose(Intent::Read, None);
-        self.try_at(&addr, Instant::now() + timeout, |this| async move {
-            let request = this.request(HashRequest {});
-            Ok(MaintenanceClient::new(this.channel).hash(request).await?.into_inner())
         })
         .await
     }

@@ -3,17 +3,12 @@
 //! The given endpoints come first, and then the client URLs of the members that they did not reach. An
 //! address may lead to any server, so a member counts only if the ids in its responses are its own.
 
-use std::time::Duration;
-
 use mokv_client::etcdserverpb::{self as pb, MemberListResponse, ResponseHeader};
 use mokv_client::{Client, Error, RangeRequest};
 
 use crate::cli::client::Connector;
 use crate::cli::exit::CliError;
 use crate::cli::output::escape;
-
-/// The least time limit of `Hash`, which reads the whole database.
-const HASH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The program that answers for a member.
 #[derive(Clone)]
@@ -143,10 +138,10 @@ impl Cluster {
 
     /// Makes each member write all committed entries to its database, and marks those that fail as
     /// unavailable. Returns the revision.
-    pub(super) async fn flush(&mut self, timeout: Duration) -> u64 {
+    pub(super) async fn flush(&mut self) -> u64 {
         let flush = |member: &Member| {
             let (client, expected) = (member.client().cloned(), (self.id, member.listed.id));
-            async move { Some(flush(&client?, expected, timeout.max(HASH_TIMEOUT)).await) }
+            async move { Some(flush(&client?, expected).await) }
         };
         let (results, mut revision) = (together(self.members.iter().map(flush)).await, 0);
         for (member, result) in self.members.iter_mut().zip(results) {
@@ -227,10 +222,11 @@ async fn catch_up(client: &Client) -> Result<Option<ResponseHeader>, Error> {
 }
 
 /// Returns the revision once it is in the member's database. etcd commits that only periodically, and
-/// before a `Hash`.
-async fn flush(client: &Client, expected: (u64, u64), timeout: Duration) -> Result<u64, CliError> {
-    let (read, hashed) = (catch_up(client).await?, client.hash_store(timeout).await?.header);
-    if [read, hashed].map(ids) != [expected; 2] {
+/// before it sends a snapshot. `Hash` commits too, but then reads the whole database while writes pause.
+async fn flush(client: &Client, expected: (u64, u64)) -> Result<u64, CliError> {
+    let read = catch_up(client).await?;
+    client.backup().await?.next().await?;
+    if [read, catch_up(client).await?].map(ids) != [expected; 2] {
         return Err(CliError::Failed("its address also leads to other members".to_owned()));
     }
     Ok(read.unwrap_or_default().revision.cast_unsigned())

@@ -84,8 +84,8 @@ pub(crate) fn run(command: &MigrateCommand) -> Result<(), CliError> {
         let mut cluster = Cluster::find(&connector, args.endpoints()).await?;
         let report = match command {
             Check(_) => check(&cluster).await?,
-            Freeze { yes, .. } => freeze(&mut cluster, args, *yes).await?,
-            Thaw(_) => thaw(&mut cluster, args).await?,
+            Freeze { yes, .. } => freeze(&mut cluster, *yes).await?,
+            Thaw(_) => thaw(&mut cluster).await?,
         };
         print(&cluster, &report, args.output)
     })
@@ -127,17 +127,17 @@ async fn download(client: &Client) -> Result<File, CliError> {
     Ok(out.file)
 }
 
-async fn freeze(cluster: &mut Cluster, args: &ClientArgs, yes: bool) -> Result<Report, CliError> {
+async fn freeze(cluster: &mut Cluster, yes: bool) -> Result<Report, CliError> {
     let checked = check(cluster).await?;
     tell(EFFECT);
     if !yes && !checked.frozen && io::stdin().is_terminal() {
         confirm("Stop all writes to this cluster?").await?;
     }
-    let revision = set_frozen(cluster, args, true).await?;
+    let revision = set_frozen(cluster, true).await?;
     Ok(Report { frozen: true, revision, ..checked })
 }
 
-async fn thaw(cluster: &mut Cluster, args: &ClientArgs) -> Result<Report, CliError> {
+async fn thaw(cluster: &mut Cluster) -> Result<Report, CliError> {
     if let Some(moved) = cluster.moved().and_then(Member::problem) {
         return Err(CliError::Failed(format!(
             "{moved}; switch it back to etcd first. If a majority has run mokv, roll back as in \
@@ -145,15 +145,11 @@ async fn thaw(cluster: &mut Cluster, args: &ClientArgs) -> Result<Report, CliErr
         )));
     }
     cluster.members.iter().filter_map(Member::problem).for_each(warn);
-    Ok(Report { frozen: false, revision: set_frozen(cluster, args, false).await?, data: None })
+    Ok(Report { frozen: false, revision: set_frozen(cluster, false).await?, data: None })
 }
 
 /// Raises or disarms the alarm. Returns the revision once the databases of a majority have the change.
-async fn set_frozen(
-    cluster: &mut Cluster,
-    args: &ClientArgs,
-    frozen: bool,
-) -> Result<u64, CliError> {
+async fn set_frozen(cluster: &mut Cluster, frozen: bool) -> Result<u64, CliError> {
     let action = if frozen { AlarmAction::Activate } else { AlarmAction::Deactivate };
     let (member_id, alarm) = (FREEZE_MEMBER_ID, AlarmType::Corrupt.into());
     let unfinished = |error: CliError| {
@@ -168,7 +164,7 @@ async fn set_frozen(
         changed => changed?,
     };
     let known = Vec::from_iter(cluster.members.iter().filter_map(Member::problem));
-    let revision = cluster.flush(args.timeout).await;
+    let revision = cluster.flush().await;
     let client = cluster.quorum().map_err(unfinished)?;
     let problems = cluster.members.iter().filter_map(Member::problem);
     problems.filter(|it| !known.contains(it)).for_each(warn);
