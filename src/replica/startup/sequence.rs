@@ -231,7 +231,7 @@ impl Startup {
             Some(Inquiry::Leader(watching)) => watching.requests(found, now_ms),
             Some(Inquiry::Heal(requester, _)) => requester.requests(found, now_ms),
             Some(Inquiry::Seat(member, end_ms, _)) => {
-                end_ms.get_or_insert(now_ms + WATCH_MS);
+                end_ms.get_or_insert(now_ms + 3 * WATCH_MS);
                 let (node, peer_addr) = (self.new.node.0, self.intent.server.peer_addr.clone());
                 let own = Standing { node, peer_addr, etcd_id: member.id, ..Standing::default() };
                 found.addrs().into_iter().map(|addr| (addr.clone(), own.to_bytes())).collect()
@@ -245,7 +245,9 @@ impl Startup {
         match &mut self.inquiry {
             Some(Inquiry::Leader(watching)) => drop(reply.map(|it| watching.meet(&it))),
             Some(Inquiry::Heal(requester, _)) => requester.replied(from, reply, now_ms),
-            Some(Inquiry::Seat(member, ..)) => {
+            Some(Inquiry::Seat(member, end_ms, _)) => {
+                // Until an exchange has ended, the network may only be slow.
+                *end_ms = (*end_ms).min(Some(now_ms + WATCH_MS));
                 let answer = reply.and_then(|it| Standing::from_bytes(&it));
                 let host = answer.filter(|it| it.reserves(member.id));
                 self.new.cluster = host.map(|it| ClusterId(it.cluster)).or(self.new.cluster);
