@@ -449,7 +449,8 @@ impl Startup {
         let remembered = remember_etcd(files, &state, self.intent.home);
         self.notes.extend(remembered.err().map(|error| Note::Unmarked(error.to_string())));
         let (storage, first_ops, recovered) = self.recover(found);
-        let is_blank = storage.identity().cluster.is_some() && recovered.snapshot.index == Index(0);
+        let has_belonged = state.is_former_member || storage.identity().cluster.is_some();
+        let is_blank = has_belonged && recovered.snapshot.index == Index(0);
         if is_blank && state.home == Home::Member {
             // After a move, the flags may name none of the members that have the data.
             self.seeds.extend(files.etcd_member()?.into_iter().flat_map(|it| it.others));
