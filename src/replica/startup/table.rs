@@ -148,7 +148,7 @@ impl fmt::Display for Step {
             Step::FinishArchive(..) => "finishes setting its files aside",
             Step::DropStaged(_) => "deletes the files of an unfinished restore or force",
             Step::Switch(_) | Step::FinishForce => "finishes replacing its data",
-            Step::Import => "takes that data over, and sets any other data aside",
+            Step::Import => "takes the restored data over, and sets any other data aside",
             Step::AskForSeat(_) => "is refused, unless the other members have moved and serve",
             Step::IgnoreRestore => "keeps its data and ignores the older restore, as 0.3.0 does",
             Step::Force => "forces a new cluster of this data, unless another member has a leader",
