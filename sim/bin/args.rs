@@ -30,7 +30,7 @@ pub(crate) struct Args {
     /// Run only this seed and print its trace
     #[arg(long, value_name = "SEED", conflicts_with_all = ["seeds", "start", "soak"])]
     pub(crate) seed: Option<u64>,
-    /// Write the client history of that seed to FILE as JSON lines, and to FILE.edn as EDN
+    /// Write the client history of that seed to FILE as JSON lines
     #[arg(long, value_name = "FILE", requires = "seed")]
     pub(crate) history: Option<PathBuf>,
     /// The length of the fault phase of each seed, in simulated minutes [default: 10]

@@ -33,7 +33,6 @@ pub(crate) fn replay(args: &Args, seed: u64) -> io::Result<bool> {
 
 fn write_history(history: &History, path: &Path) -> io::Result<()> {
     fs::write(path, history.to_json_lines())?;
-    fs::write(path.with_added_extension("edn"), history.to_edn())?;
     println!("history: {} operations in {}", history.operations.len(), path.display());
     Ok(())
 }

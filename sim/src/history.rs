@@ -16,25 +16,22 @@
 //! [`NotDone`]: Return::NotDone
 //! [`Unknown`]: Return::Unknown
 
-mod edn;
 mod json;
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use mokv::types::Revision;
 
-pub use json::HistoryError;
-
 /// A key of the workload. The store receives its `Display`, such as `k12`.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(transparent)]
 pub struct Key(pub u16);
 
 /// A value of the workload. Every `Set` of a run has its own value, which thus identifies it.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(transparent)]
 pub struct Value(pub u64);
 

@@ -1,4 +1,4 @@
-//! Histories as JSON, one operation per line, for other checkers and for replays.
+//! Histories as JSON, one operation per line, for other checkers.
 //!
 //! ```text
 //! {"client":0,"call":"set","key":1,"value":7,"invoked_us":10,"returned_us":20,"return":"written","revision":3}
@@ -11,36 +11,12 @@
 //! `return` may also be `not_done` or `unknown`; an unanswered call has none. `value` is written by
 //! a `set` or found by a read. `listed` has the key, value and revision of each entry.
 
-use serde::{Deserialize, Serialize};
-
-use mokv::types::Revision;
+use serde::Serialize;
 
 use super::{Call, History, Key, Operation, Return, Value};
 
-/// The reason why a text is not a history.
-#[derive(Debug, thiserror::Error)]
-pub enum HistoryError {
-    /// A line is not an object of this format.
-    #[error("line {line}: {source}")]
-    Json {
-        /// The number of the line, from 1.
-        line: usize,
-        /// The error of the JSON parser.
-        source: serde_json::Error,
-    },
-    /// A line is well-formed, but not a valid operation.
-    #[error("line {line}: {what}")]
-    Meaning {
-        /// The number of the line, from 1.
-        line: usize,
-        /// The missing or invalid part.
-        what: &'static str,
-    },
-}
-
 /// The fields of a line.
-#[derive(Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Serialize)]
 struct Line {
     client: u32,
     call: CallName,
@@ -59,7 +35,7 @@ struct Line {
     listed: Option<Vec<(Key, Value, u64)>>,
 }
 
-#[derive(Clone, Copy, Serialize, Deserialize)]
+#[derive(Clone, Copy, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum CallName {
     Set,
@@ -71,7 +47,7 @@ enum CallName {
     Range,
 }
 
-#[derive(Clone, Copy, Serialize, Deserialize)]
+#[derive(Clone, Copy, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum ReturnName {
     Written,
@@ -90,25 +66,6 @@ impl History {
             line.expect("numbers and names have a JSON form") + "\n"
         });
         lines.collect()
-    }
-
-    /// Parses the output of [`History::to_json_lines`].
-    ///
-    /// # Errors
-    /// When a line is not an operation, or begins before the previous line.
-    pub fn from_json_lines(text: &str) -> Result<History, HistoryError> {
-        let mut operations: Vec<Operation> = Vec::new();
-        for (line, text) in (1..).zip(text.lines()) {
-            let parsed: Line =
-                serde_json::from_str(text).map_err(|source| HistoryError::Json { line, source })?;
-            let operation =
-                parsed.to_operation().map_err(|what| HistoryError::Meaning { line, what })?;
-            if operations.last().is_some_and(|last| operation.invoked_us < last.invoked_us) {
-                return Err(HistoryError::Meaning { line, what: "invoked before the line above" });
-            }
-            operations.push(operation);
-        }
-        Ok(History { operations, ..History::default() })
     }
 }
 
@@ -161,68 +118,18 @@ impl Line {
             Return::Unknown => ReturnName::Unknown,
         });
     }
-
-    fn to_operation(&self) -> Result<Operation, &'static str> {
-        let key = || self.key.ok_or("this call needs a key");
-        let call = match self.call {
-            CallName::Set => {
-                Call::Set { key: key()?, value: self.value.ok_or("a set needs a value")? }
-            }
-            CallName::Delete => Call::Delete { key: key()? },
-            CallName::Get => Call::Get { key: key()? },
-            CallName::StaleGet => Call::StaleGet { key: key()? },
-            CallName::List => Call::List,
-            CallName::Txn => Call::Txn,
-            CallName::Range => Call::Range,
-        };
-        let returned = match (self.answer, self.returned_us) {
-            (Some(name), Some(at_us)) => Some((at_us, self.to_answer(name)?)),
-            (None, None) => None,
-            (Some(_), None) | (None, Some(_)) => {
-                return Err("return and returned_us need each other");
-            }
-        };
-        if returned.as_ref().is_some_and(|(_, answer)| !call.may_return(answer)) {
-            return Err("this call cannot return this");
-        }
-        if returned.as_ref().is_some_and(|(at_us, _)| *at_us < self.invoked_us) {
-            return Err("returned before it was invoked");
-        }
-        Ok(Operation { client: self.client, call, invoked_us: self.invoked_us, returned })
-    }
-
-    fn to_answer(&self, name: ReturnName) -> Result<Return, &'static str> {
-        Ok(match name {
-            ReturnName::Written => {
-                Return::Written(Revision(self.revision.ok_or("a write needs its revision")?))
-            }
-            ReturnName::Read => Return::Read(match (self.value, self.revision) {
-                (Some(value), Some(revision)) => Some((value, Revision(revision))),
-                (None, None) => None,
-                (Some(_), None) | (None, Some(_)) => {
-                    return Err("a value and its revision need each other");
-                }
-            }),
-            ReturnName::Listed => {
-                let listed = self.listed.as_ref().ok_or("a list needs its entries")?.iter();
-                Return::Listed(
-                    listed.map(|(key, value, at)| (*key, (*value, Revision(*at)))).collect(),
-                )
-            }
-            ReturnName::NotDone => Return::NotDone,
-            ReturnName::Unknown => Return::Unknown,
-        })
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
 
+    use mokv::types::Revision;
+
     use super::*;
 
     /// Returns every kind of call with every kind of answer that it can have.
-    pub(crate) fn all_kinds() -> History {
+    fn all_kinds() -> History {
         let key = Key(12);
         let found = (Value(7), Revision(3));
         let calls = [
@@ -245,13 +152,6 @@ mod tests {
     }
 
     #[test]
-    fn a_history_survives_a_round_trip() {
-        let history = all_kinds();
-        let text = history.to_json_lines();
-        assert_eq!(History::from_json_lines(&text).expect("it was just written"), history);
-    }
-
-    #[test]
     fn lines_have_named_fields() {
         let text = all_kinds().to_json_lines();
         let lines: Vec<_> = text.lines().collect();
@@ -264,24 +164,5 @@ mod tests {
             r#"{"client":0,"call":"list","invoked_us":40,"returned_us":45,"return":"listed","listed":[[12,7,3]]}"#
         );
         assert_eq!(lines[6], r#"{"client":0,"call":"delete","key":12,"invoked_us":70}"#);
-    }
-
-    #[test]
-    fn errors_name_the_bad_line() {
-        let refused = |text: &str| match History::from_json_lines(text) {
-            Ok(history) => panic!("{history:?}"),
-            Err(error) => error.to_string(),
-        };
-        assert!(refused("\n").starts_with("line 1: EOF"));
-        let set = r#"{"client":0,"call":"set","key":1,"invoked_us":1}"#;
-        assert_eq!(refused(set), "line 1: a set needs a value");
-        let get =
-            r#"{"client":0,"call":"get","key":1,"invoked_us":9,"returned_us":8,"return":"read"}"#;
-        assert_eq!(refused(get), "line 1: returned before it was invoked");
-        let list = r#"{"client":0,"call":"list","invoked_us":1,"returned_us":8,"return":"read"}"#;
-        assert_eq!(refused(list), "line 1: this call cannot return this");
-        let late = r#"{"client":0,"call":"list","invoked_us":5}"#;
-        let early = r#"{"client":0,"call":"list","invoked_us":4}"#;
-        assert_eq!(refused(&format!("{late}\n{early}")), "line 2: invoked before the line above");
     }
 }
