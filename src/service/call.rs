@@ -18,12 +18,12 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use super::admission::limits::Limits;
+use super::auth::token::Credential;
 use super::context::{CallId, Caller, Progress, Stream};
 use super::error::Error;
-use super::limits::Limits;
 use super::methods::{Access, Method, Request, Response};
 use super::record::{Source, Times, Trace};
-use super::token::Credential;
 use crate::types::Format;
 
 /// The assumed time for an answer to reach its client.

@@ -6,7 +6,7 @@
 
 use strum::{IntoStaticStr, VariantArray};
 
-use super::limits::Limits;
+use super::admission::limits::Limits;
 use crate::replica::{Failure, Unready};
 use crate::store::{AuthError, StoreError};
 use crate::types::{ChangeRefusal, MAX_KEY_BYTES, MAX_VALUE_BYTES};

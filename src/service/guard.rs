@@ -6,11 +6,11 @@
 //!
 //! Every method has a right in its row (`methods.rs`), and `identify` alone judges credentials.
 
+use super::auth::token::Credential;
 use super::context::{Caller, Context, Halt, Handled};
+use super::handlers::queue::Queue;
+use super::handlers::{browse, kv};
 use super::methods::{Method, Request, Right};
-use super::queue::Queue;
-use super::token::Credential;
-use super::{browse, kv};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::v3electionpb::{CampaignRequest, LeaderRequest, ProclaimRequest, ResignRequest};
 use crate::proto::v3lockpb::LockRequest;

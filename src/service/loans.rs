@@ -1,4 +1,4 @@
-//! Keeps track of the streams of watches that other executors serve for a time (`relay.rs`).
+//! Keeps track of the streams of watches that other executors serve for a time (`shards/relay.rs`).
 //!
 //! ```text
 //!   busy, and up to date ── Lend ──> lent ── a request, a timer, a change of rights ── Recall ──+
@@ -6,13 +6,13 @@
 //!            +────────────────────────────── Return ────────────────────────────────────────────+
 //! ```
 //!
-//! A relay has only the common case, so the rules of watches stand once, in `watch.rs`. Each event
+//! A relay has only the common case, so the rules of watches stand once, in `handlers/watch.rs`. Each event
 //! crosses to an executor once, however many watchers it has there.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::admission::limits::Limits;
 use super::call_id::CallId;
-use super::limits::Limits;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::store::{Allowance, Cursor, Events, Filter, Store};
 use crate::types::Revision;

@@ -9,12 +9,12 @@ use strum::{AsRefStr, VariantArray};
 use super::context::{Context, Handled, Next, Reply, Stream};
 use super::decoding::Nesting;
 use super::error::{Api, Error, Outcome};
-use super::range::RangePart;
-use super::response::{Encode, Parted, Prefix, Several, Values, WatchPart};
-use super::{
+use super::handlers::range::RangePart;
+use super::handlers::{
     admin, auth, backup, browse, cluster, election, health, kv, lease, lock, maintenance, native,
     overview, range, range_stream, reflection, top, watch,
 };
+use super::response::{Encode, Parted, Prefix, Several, Values, WatchPart};
 use crate::proto::grpc::health::v1::{HealthCheckRequest, HealthCheckResponse};
 use crate::proto::grpc::reflection::v1::{ServerReflectionRequest, ServerReflectionResponse};
 use crate::proto::mokv::v1;

@@ -7,8 +7,8 @@ use crate::proto::etcdserverpb::ResponseHeader;
 use crate::service::call::{Call, Wait};
 use crate::service::call_id::{CallId, SERVICE_EXECUTOR};
 use crate::service::loans::{Batch, Loan, Returned};
-use crate::service::mesh::{Message, ShardRead};
-use crate::service::shard::Shard;
+use crate::service::shards::mesh::{Message, ShardRead};
+use crate::service::shards::shard::Shard;
 
 impl Service {
     /// Handles a message from another executor.

@@ -11,7 +11,7 @@ use crate::proto::etcdserverpb::watch_request::RequestUnion::CreateRequest;
 use crate::proto::etcdserverpb::{TxnRequest, TxnResponse};
 use crate::proto::v3electionpb::{CampaignRequest, LeaderRequest};
 use crate::proto::v3lockpb::LockRequest;
-use crate::service::browse;
+use crate::service::handlers::browse;
 use crate::service::methods::{Method, Mode, Request, Right};
 use crate::store::{Applied, Cursor, Effect, Expiry, Store, is_read_only};
 use crate::types::{MAX_KEY_BYTES, Revision};

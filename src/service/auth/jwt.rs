@@ -1,0 +1,102 @@
+//! Signs and verifies JSON Web Tokens with the claims of etcd, so that other programs can issue them.
+//!
+//! A token names a user, and the revision of the users and roles at the login. `guard.rs` judges it.
+
+use std::fmt;
+
+use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
+use serde::{Deserialize, Serialize};
+
+use crate::types::NameHash;
+
+/// The keys of a server.
+pub struct Jwt {
+    algorithm: Algorithm,
+    /// `None` if only others issue tokens.
+    signing: Option<EncodingKey>,
+    verifying: DecodingKey,
+    validation: Validation,
+    ttl_s: u64,
+}
+
+/// The claims of a token whose signature is right.
+#[derive(Clone, Copy, Debug)]
+pub struct Bearer {
+    pub(in crate::service) name: NameHash,
+    pub(in crate::service) revision: u64,
+    /// The Unix times between which it is valid.
+    valid_s: (u64, u64),
+}
+
+/// JSON has one type of number.
+#[derive(Deserialize, Serialize)]
+struct Payload<N> {
+    username: String,
+    revision: N,
+    exp: Option<N>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    nbf: Option<N>,
+}
+
+impl Jwt {
+    /// Returns keys whose tokens live for `ttl_s`.
+    ///
+    /// # Errors
+    /// When `signing` cannot sign, or is no pair with `verifying`.
+    pub fn new(
+        algorithm: Algorithm,
+        signing: Option<EncodingKey>,
+        verifying: DecodingKey,
+        ttl_s: u64,
+    ) -> Result<Jwt, String> {
+        // The service has the clock.
+        let mut validation = Validation::new(algorithm);
+        validation.required_spec_claims.clear();
+        (validation.validate_exp, validation.validate_aud) = (false, false);
+        let jwt = Jwt { algorithm, signing, verifying, validation, ttl_s };
+        match jwt.signing.is_some().then(|| jwt.sign("", 1, 0)).transpose()? {
+            Some(token) if jwt.read(token.as_bytes()).is_none() => {
+                Err("the public key does not belong to the private key".to_owned())
+            }
+            _ => Ok(jwt),
+        }
+    }
+
+    /// Returns the claims of a token, if its signature is right.
+    #[must_use]
+    pub fn read(&self, token: &[u8]) -> Option<Bearer> {
+        let token =
+            jsonwebtoken::decode(str::from_utf8(token).ok()?, &self.verifying, &self.validation);
+        let Payload::<f64> { username, revision, exp, nbf } = token.ok()?.claims;
+        let valid_s = (nbf.map_or(0, |it| it as u64), exp.map_or(u64::MAX, |it| it as u64));
+        Some(Bearer { name: NameHash::of(&username), revision: revision as u64, valid_s })
+    }
+
+    /// Returns a token. This may take milliseconds.
+    pub(in crate::service) fn sign(
+        &self,
+        name: &str,
+        revision: u64,
+        unix_ms: u64,
+    ) -> Result<String, String> {
+        let key =
+            self.signing.as_ref().ok_or("auth: token signing attempted with verify-only key")?;
+        let exp = Some(unix_ms.div_ceil(1000).saturating_add(self.ttl_s));
+        let payload = Payload { username: name.to_owned(), revision, exp, nbf: None };
+        jsonwebtoken::encode(&Header::new(self.algorithm), &payload, key)
+            .map_err(|error| format!("the private key cannot sign: {error}"))
+    }
+}
+
+impl Bearer {
+    /// Returns whether the token has begun and not expired.
+    pub(in crate::service) fn is_valid_at(self, unix_ms: u64) -> bool {
+        (self.valid_s.0..self.valid_s.1).contains(&(unix_ms / 1000))
+    }
+}
+
+impl fmt::Debug for Jwt {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_struct("Jwt").field("algorithm", &self.algorithm).finish_non_exhaustive()
+    }
+}

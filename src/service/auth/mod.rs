@@ -1,0 +1,5 @@
+//! Authenticates callers by passwords and tokens. `guard.rs` checks their permissions.
+
+pub(super) mod jwt;
+pub(super) mod password;
+pub(super) mod token;

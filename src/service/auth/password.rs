@@ -1,0 +1,87 @@
+//! Hashes and checks passwords with bcrypt, and signs JWTs. That takes milliseconds, so a handler returns
+//! a [`Job`], and the driver runs it on another thread.
+
+use std::fmt;
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use bcrypt::{HashParts, Version};
+use bytes::Bytes;
+
+use super::jwt::Jwt;
+use crate::store::AuthError;
+
+/// bcrypt ignores the bytes of a password after these.
+pub(crate) const MAX_PASSWORD_BYTES: usize = 72;
+/// The length of a bcrypt hash.
+const HASH_BYTES: usize = 60;
+
+/// Work that needs much time, or randomness.
+pub struct Job(pub(in crate::service) Box<Task>);
+
+pub(crate) enum Task {
+    Hash { password: Vec<u8>, cost: u32 },
+    Verify { password: Vec<u8>, hash: Bytes },
+    MakeKey,
+    Sign { jwt: Arc<Jwt>, name: String, revision: u64, unix_ms: u64 },
+}
+
+/// The result of a [`Job`].
+pub struct JobResult {
+    /// The hash that was made or compared.
+    pub(in crate::service) hash: Bytes,
+    /// True if the password matches the hash.
+    pub(in crate::service) matches: bool,
+    /// A new key for tokens. Every job makes one.
+    pub(in crate::service) key: Bytes,
+    /// The JWT that was to be signed.
+    pub(in crate::service) token: Option<Result<String, String>>,
+}
+
+impl Job {
+    /// Does the work. `random` must be secret, and new for each job.
+    ///
+    /// # Panics
+    /// When the cost in the limits is not from 4 to 31.
+    #[must_use]
+    pub fn run(self, random: [u8; 48]) -> JobResult {
+        let (salt, key) = random.split_first_chunk().expect("16 of 48 bytes");
+        let mut token = None;
+        let (hash, matches) = match *self.0 {
+            Task::Hash { password, cost } => {
+                let parts = bcrypt::hash_with_salt(password, cost, *salt).expect("a valid cost");
+                (parts.format_for_version(Version::TwoA).into(), true)
+            }
+            Task::Verify { password, hash } => {
+                let verify = |hash| bcrypt::verify(password, hash).unwrap_or(false);
+                let matches = as_text(&hash).is_some_and(verify);
+                (hash, matches)
+            }
+            Task::MakeKey => (Bytes::new(), false),
+            Task::Sign { jwt, name, revision, unix_ms } => {
+                token = Some(jwt.sign(&name, revision, unix_ms));
+                (Bytes::new(), false)
+            }
+        };
+        JobResult { hash, matches, key: Bytes::copy_from_slice(key), token }
+    }
+}
+
+impl fmt::Debug for Job {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_struct("Job").finish_non_exhaustive()
+    }
+}
+
+/// Decodes the `hashedPassword` of a request.
+pub(crate) fn decode_hash(text: &str) -> Result<Bytes, AuthError> {
+    let hash = BASE64.decode(text).ok().filter(|hash| as_text(hash).is_some());
+    hash.map(Bytes::from).ok_or(AuthError::InvalidPasswordHash)
+}
+
+/// Returns a hash as text, if it has the form of bcrypt's.
+fn as_text(hash: &[u8]) -> Option<&str> {
+    let text = str::from_utf8(hash).ok().filter(|text| text.is_ascii() && text.len() == HASH_BYTES);
+    text.filter(|text| text.parse::<HashParts>().is_ok())
+}

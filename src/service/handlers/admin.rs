@@ -1,0 +1,246 @@
+//! `mokv.v1.Admin`: the status of a member, removals, transfers of leadership, and the end of an upgrade.
+
+use crate::proto::mokv::v1;
+use crate::raft::TransferError;
+use crate::replica::{Alarms, Event, Finishing, LeaveError, MAX_SKEW_MS};
+use crate::service::context::{Context, Halt, Handled, Next, POLL_MS, Reply, Stream};
+use crate::service::error::Error;
+use crate::types::NodeId;
+
+/// The interval at which the request for a removal is repeated.
+const REMOVAL_INTERVAL_MS: u64 = 100;
+
+pub(crate) fn status(
+    _: &v1::StatusRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Box<v1::StatusResponse>> {
+    let status = cx.replica.status();
+    let contents = status.contents.unwrap_or_default();
+    let (slow_link_ms, slow_peer) = status.slowness.link.unzip();
+    let slow_peer =
+        slow_peer.and_then(|id| cx.replica.servers().into_iter().find(|it| it.id == id));
+    let skews = cx.replica.clock_skews().filter(|(.., ms)| ms.unsigned_abs() >= MAX_SKEW_MS);
+    let skew = skews.max_by_key(|(.., ms)| ms.unsigned_abs());
+    // Released clients match the end of the reason.
+    let caveat = cx.replica.caveat().map(|text| format!("{text}; ")).unwrap_or_default();
+    let former_members = cx.replica.former_members(cx.now_ms);
+    Ok(Box::new(v1::StatusResponse {
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        name: status.name,
+        node_id: status.id.to_string(),
+        cluster_id: status.cluster.map(|id| id.to_string()).unwrap_or_default(),
+        role: status.role.as_ref().to_owned(),
+        leader: status.leader_name,
+        term: status.term.0,
+        commit_index: status.commit.0,
+        applied_index: status.applied.0,
+        last_index: status.last_index.0,
+        snapshot_index: status.snapshot_index.0,
+        revision: contents.revision.0,
+        keys: contents.keys,
+        recovering: status.contents.is_none(),
+        slow_disk_ms: status.slowness.disk_ms.unwrap_or(0),
+        slow_link_ms: slow_link_ms.unwrap_or(0),
+        slow_peer: slow_peer.map(|server| server.name).unwrap_or_default(),
+        clock_skew_ms: skew.map_or(0, |(.., ms)| ms),
+        clock_skew_peer: skew.map(|(_, name, _)| name.to_owned()).unwrap_or_default(),
+        settle_ms: cx.replica.timing().settle_ms(),
+        unready: cx
+            .shared
+            .unready(cx.replica)
+            .map(|it| format!("{caveat}{it}"))
+            .unwrap_or_default(),
+        alarms: alarm_names(cx.replica.alarms(), cx.replica.is_corrupt()),
+        former_members: former_members.map(|(id, host)| format!("{id} at {host}")).collect(),
+        store_format: cx.replica.stored_format().0.into(),
+        latest_store_format: cx.replica.latest_format().0.into(),
+        oldest_release: cx.replica.oldest_release().to_owned(),
+    }))
+}
+
+/// Returns the names of the alarms that are raised.
+pub(crate) fn alarm_names(alarms: Alarms, is_corrupt: bool) -> Vec<String> {
+    let all = [("memory", alarms.memory), ("disk", alarms.disk), ("corrupt", is_corrupt)];
+    all.iter().filter(|(_, is_raised)| *is_raised).map(|(name, _)| (*name).to_owned()).collect()
+}
+
+pub(crate) fn progress(
+    _: &v1::ProgressRequest,
+    cx: &mut Context<'_>,
+) -> Handled<v1::ProgressResponse> {
+    let members =
+        cx.replica.member_progress(cx.now_ms).ok_or_else(|| cx.poll_or(Error::NoLeader))?;
+    let members = members.iter().map(|member| v1::MemberProgress {
+        node_id: member.id.to_string(),
+        match_index: member.match_index.0,
+        silent_ms: member.silent_ms,
+    });
+    Ok(v1::ProgressResponse { members: members.collect() })
+}
+
+pub(crate) fn leave(
+    request: &v1::LeaveRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<v1::LeaveRequest, v1::LeaveResponse>> {
+    removal(None, request.force, |_| v1::LeaveResponse {}, cx)
+}
+
+pub(crate) fn remove(
+    request: &v1::RemoveRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<v1::RemoveRequest, v1::RemoveResponse>> {
+    // A server that lost its disk has the name of its dead member.
+    let member = named(&request.name, cx).min_by_key(|id| cx.replica.is_alive(*id, cx.now_ms));
+    let member = Some(member.ok_or_else(|| Error::NoSuchMember(request.name.clone()))?);
+    removal(member, request.force, |_| v1::RemoveResponse {}, cx)
+}
+
+pub(crate) fn transfer_leadership(
+    request: &v1::TransferLeadershipRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<v1::TransferLeadershipRequest, v1::TransferLeadershipResponse>> {
+    let to = named(&request.to, cx).next();
+    if to.is_none() && !request.to.is_empty() {
+        return Err(Error::NoSuchMember(request.to.clone()).into());
+    }
+    transfer(to, cx)
+}
+
+pub(crate) fn finish_upgrade(
+    _: &v1::FinishUpgradeRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<v1::FinishUpgradeRequest, v1::FinishUpgradeResponse>> {
+    // The members and the format must be those of the cluster, also where this member is behind.
+    cx.read(false)?;
+    Ok(Reply::Stream(Box::new(Finish { was_asked: false })))
+}
+
+/// Waits until this member has applied the upgrade.
+struct Finish {
+    /// The leader may have logged it.
+    was_asked: bool,
+}
+
+impl Stream<v1::FinishUpgradeRequest, v1::FinishUpgradeResponse> for Finish {
+    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<v1::FinishUpgradeResponse>> {
+        let state = cx.replica.finish_upgrade(cx.now_ms);
+        let refusal = |ids: Vec<NodeId>, problem: &str| {
+            let members = cx.replica.servers().into_iter().filter(|it| ids.contains(&it.id));
+            let names = Vec::from_iter(members.map(|member| member.name)).join(", ");
+            Error::Refused(format!("cannot finish the upgrade: {problem}: {names}"))
+        };
+        self.was_asked |= state == Finishing::Asked;
+        let error = match state {
+            Finishing::Done => {
+                let store_format = cx.replica.store().format().0.into();
+                return Ok(Next::Last(v1::FinishUpgradeResponse { store_format }));
+            }
+            Finishing::Older(ids) if !self.was_asked => {
+                return Err(refusal(ids, "first upgrade the members of an older release").into());
+            }
+            Finishing::Silent(ids) if !self.was_asked => {
+                refusal(ids, "first start or remove the members that do not answer")
+            }
+            Finishing::Leaderless if !self.was_asked => Error::NoLeader,
+            _ => Error::OutcomeUnknown,
+        };
+        Err(cx.poll_or(error))
+    }
+}
+
+/// Returns the members with this name or id.
+fn named(name: &str, cx: &Context<'_>) -> impl Iterator<Item = NodeId> {
+    cx.replica.servers().into_iter().filter(|server| server.is_called(name)).map(|server| server.id)
+}
+
+/// Returns the error for a call that only the leader serves.
+pub(crate) fn not_leader(cx: &Context<'_>) -> Halt {
+    let leader = cx.replica.servers().into_iter().find(|server| server.is_leader);
+    Error::NotLeader(leader.map(|server| server.rpc_addr).unwrap_or_default()).into()
+}
+
+/// Asks for the removal of `member`, or of this server, for as long as the client waits. With
+/// `is_forced`, fewer than `min-voters` voters may remain.
+pub(crate) fn removal<Q, R: 'static>(
+    member: Option<NodeId>,
+    is_forced: bool,
+    respond: fn(&Context<'_>) -> R,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<Q, R>> {
+    cx.replica.event(Event::RemovalAsked(member));
+    let removal = Removal { member, is_forced, respond, is_finished: false };
+    match removal.ask(cx) {
+        Ok(_) => Ok(Reply::Stream(Box::new(removal))),
+        Err(LeaveError::NotLeader) => Err(not_leader(cx)),
+        Err(error) => Err(Error::Refused(error.to_string()).into()),
+    }
+}
+
+struct Removal<R> {
+    member: Option<NodeId>,
+    is_forced: bool,
+    respond: fn(&Context<'_>) -> R,
+    is_finished: bool,
+}
+
+impl<R> Removal<R> {
+    /// Returns whether the member is removed.
+    fn ask(&self, cx: &mut Context<'_>) -> Result<bool, LeaveError> {
+        match self.member {
+            Some(id) => cx.replica.remove(id, self.is_forced, cx.now_ms),
+            None => cx.replica.leave(self.is_forced, cx.now_ms),
+        }
+    }
+}
+
+impl<Q, R> Stream<Q, R> for Removal<R> {
+    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<R>> {
+        let may_wait = cx.now_ms < cx.progress.give_up_ms && cx.shared.draining_since_ms.is_none();
+        match self.ask(cx) {
+            Ok(true) => {
+                self.is_finished = true;
+                Ok(Next::Last((self.respond)(cx)))
+            }
+            Ok(false) if may_wait => Err(Halt::Sleep(REMOVAL_INTERVAL_MS)),
+            // The leader may have proposed the removal already.
+            Ok(false) | Err(_) => Err(Error::LeaveUnfinished.into()),
+        }
+    }
+
+    fn close(&mut self, cx: &mut Context<'_>) {
+        if !self.is_finished {
+            cx.replica.stay(self.member);
+            cx.replica.event(Event::RemovalUnfinished);
+        }
+    }
+}
+
+/// Transfers leadership to `to`, or to the most up-to-date voter. Responds once that member leads.
+pub(crate) fn transfer<Q, R: Default>(
+    to: Option<NodeId>,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<Q, R>> {
+    // The old leader gives a transfer up before.
+    let until_ms = cx.now_ms + 3 * cx.replica.timing().settle_ms();
+    match cx.replica.request_transfer(to, cx.now_ms) {
+        Ok(from) => Ok(Reply::Stream(Box::new(Transfer { from, to, until_ms }))),
+        Err(TransferError::NotLeader { .. }) => Err(not_leader(cx)),
+        Err(error) => Err(Error::Refused(error.to_string()).into()),
+    }
+}
+
+struct Transfer {
+    from: NodeId,
+    to: Option<NodeId>,
+    until_ms: u64,
+}
+
+impl<Q, R: Default> Stream<Q, R> for Transfer {
+    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<R>> {
+        match cx.replica.is_transferred(self.from, self.to) {
+            true => Ok(Next::Last(R::default())),
+            false if cx.now_ms < self.until_ms => Err(Halt::Sleep(POLL_MS)),
+            false => Err(Error::TransferUnfinished.into()),
+        }
+    }
+}

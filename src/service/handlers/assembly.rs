@@ -1,0 +1,244 @@
+//! Sends a response with large ranges in parts, over many turns.
+//!
+//! The length of a message precedes its fields, also that of a nested one. So the response is measured
+//! from its end to its start, and then sent:
+//!
+//! ```text
+//!   measure, last piece first:   collect a range ──> divide it into fragments ──> keep or drop them
+//!   send, first piece first:     read a dropped range again ──> join fragments into a part
+//! ```
+//!
+//! Only the first range and a few further keys are kept. So a transaction needs about the memory of its
+//! largest range, however many it has. The caller [holds](crate::store::Hold) the versions meanwhile.
+
+use std::collections::VecDeque;
+
+use prost::Message;
+
+use crate::proto::etcdserverpb::{RangeRequest, ResponseHeader};
+use crate::service::context::{Context, Halt, Handled, Next, Resource};
+use crate::service::response::{Fragment, KVS, KeyValues, Parted};
+use crate::store::{MAX_RANGE_BYTES, Reading, StoreError};
+use crate::types::Revision;
+
+/// The memory of a collected version in a sorted range, without its key and value.
+pub(super) const COLLECTED_BYTES: usize = 48;
+/// The keys of later ranges are kept up to the work of this many turns.
+const KEPT_TURNS: usize = 16;
+
+/// A piece of a response that is not measured yet.
+pub(super) enum Piece {
+    /// Encoded fields.
+    Fields(Vec<u8>),
+    /// The start of a nested message with this field number.
+    Open(u8),
+    Close,
+    Keys(Keys),
+}
+
+/// The keys of a range, as a repeated field. [`KVS`] also gets the other fields of a `RangeResponse`.
+pub(super) struct Keys {
+    pub(super) tag: u8,
+    pub(super) request: RangeRequest,
+}
+
+/// A piece whose size is known.
+enum Measured {
+    Kept(Fragment),
+    Dropped(Keys),
+}
+
+/// The range that is being collected or divided.
+struct Read {
+    tag: u8,
+    reading: Reading,
+    /// `None` until it is collected.
+    is_kept: Option<bool>,
+    fragments: Vec<Fragment>,
+    len_bytes: usize,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Phase {
+    #[default]
+    Measuring,
+    Measured,
+    Sending,
+}
+
+/// A response that is sent in parts.
+#[derive(Default)]
+pub(super) struct Assembly {
+    /// The revision of the ranges that name none.
+    revision: Revision,
+    /// The header of each `RangeResponse`, but for its revision.
+    header: ResponseHeader,
+    phase: Phase,
+    pieces: Vec<Piece>,
+    read: Option<Read>,
+    measured: VecDeque<Measured>,
+    /// The size of the measured pieces.
+    len_bytes: usize,
+    /// The value of `len_bytes` at the end of each message whose start is not measured.
+    ends: Vec<usize>,
+    /// The number of keys in the kept ranges, and in the largest dropped one.
+    kept_keys: usize,
+    dropped_keys: usize,
+    /// The size of the encoded fields.
+    copied_bytes: usize,
+}
+
+/// Returns the most memory of an assembly whose ranges are not known.
+pub(super) fn max_memory_bytes(cx: &Context<'_>) -> usize {
+    let limits = &cx.shared.limits;
+    limits.part_bytes + (cx.replica.store().len() + KEPT_TURNS * limits.turn_keys) * COLLECTED_BYTES
+}
+
+impl Read {
+    fn new(tag: u8, reading: Reading) -> Read {
+        Read { tag, reading, is_kept: None, fragments: Vec::new(), len_bytes: 0 }
+    }
+}
+
+impl Assembly {
+    pub(super) fn new(pieces: Vec<Piece>, revision: Revision) -> Assembly {
+        Assembly { pieces, revision, ..Assembly::default() }
+    }
+
+    /// Creates the `RangeResponse` of a complete read.
+    pub(super) fn of_range(reading: Reading, header: ResponseHeader) -> Assembly {
+        let kept_keys = reading.found();
+        let read = Some(Read { is_kept: Some(true), ..Read::new(KVS, reading) });
+        Assembly { header, read, kept_keys, ..Assembly::default() }
+    }
+
+    /// Returns whether the client has got a part.
+    pub(super) fn is_sending(&self) -> bool {
+        self.phase == Phase::Sending
+    }
+
+    /// Does one turn of work. The versions must be held.
+    pub(super) fn next<M>(&mut self, cx: &mut Context<'_>) -> Handled<Next<Parted<M>>> {
+        let limits = &cx.shared.limits;
+        let mut left = limits.turn_keys;
+        while let Some(work) = self.prepare(left, cx)? {
+            left = left.saturating_sub(work.max(1));
+            if left == 0 {
+                return Err(Halt::Turn);
+            }
+        }
+        let is_first = !self.is_sending();
+        if is_first {
+            let keys_bytes = (self.kept_keys + self.dropped_keys) * COLLECTED_BYTES;
+            let part_bytes = self.len_bytes.min(limits.part_bytes + limits.txn.bytes);
+            cx.reserve(Resource::ResponseBytes, self.copied_bytes + keys_bytes + part_bytes)?;
+            self.phase = Phase::Sending;
+        }
+        let (mut fragments, mut bytes) = (Vec::new(), 0);
+        while let Some(Measured::Kept(fragment)) = self
+            .measured
+            .pop_front_if(|it| matches!(it, Measured::Kept(_)) && bytes <= limits.part_bytes / 2)
+        {
+            bytes += fragment.len_bytes();
+            fragments.push(fragment);
+        }
+        let part = Parted::Part(is_first.then_some(self.len_bytes), fragments);
+        Ok(if self.measured.is_empty() { Next::Last(part) } else { Next::More(part) })
+    }
+
+    /// Frees about `max_keys` versions. Returns whether none are left.
+    pub(super) fn shed(&mut self, max_keys: usize) -> bool {
+        if let Some(Read { reading, fragments, .. }) = &mut self.read
+            && (!reading.discard(max_keys) || fragments.pop().is_some())
+        {
+            return false;
+        }
+        let mut freed = 0;
+        while let Some(piece) = self.measured.pop_back_if(|_| freed < max_keys) {
+            freed += if let Measured::Kept(Fragment::Keys(it)) = piece { it.count() } else { 1 };
+        }
+        self.measured.is_empty()
+    }
+
+    /// Takes a step, and returns its work. Returns `None` once a part can be sent.
+    fn prepare(&mut self, max_work: usize, cx: &Context<'_>) -> Handled<Option<usize>> {
+        if self.len_bytes > MAX_RANGE_BYTES {
+            return Err(StoreError::LargeResponse.into());
+        }
+        if self.read.is_some() {
+            return self.read_on(max_work, cx).map(Some);
+        }
+        match self.pieces.pop() {
+            Some(Piece::Fields(fields)) => self.prepend(Fragment::Fields(fields)),
+            Some(Piece::Close) => self.ends.push(self.len_bytes),
+            Some(Piece::Open(tag)) => {
+                let end = self.ends.pop().expect("each message is closed");
+                self.prepend(Fragment::Delimiter(tag, self.len_bytes - end));
+            }
+            Some(Piece::Keys(keys)) => self.begin_read(keys),
+            None if self.phase == Phase::Measuring => self.phase = Phase::Measured,
+            None => match self.measured.pop_front_if(|it| matches!(it, Measured::Dropped(_))) {
+                Some(Measured::Dropped(keys)) => self.begin_read(keys),
+                _ => return Ok(None),
+            },
+        }
+        Ok(Some(1))
+    }
+
+    fn prepend(&mut self, fragment: Fragment) {
+        self.len_bytes += fragment.len_bytes();
+        self.copied_bytes += fragment.len_bytes();
+        self.measured.push_front(Measured::Kept(fragment));
+    }
+
+    fn begin_read(&mut self, Keys { tag, request }: Keys) {
+        self.read = Some(Read::new(tag, Reading::new(request, self.revision)));
+    }
+
+    /// Takes a step of the read, and returns its work.
+    fn read_on(&mut self, max_work: usize, cx: &Context<'_>) -> Handled<usize> {
+        let (store, limits) = (cx.replica.store(), &cx.shared.limits);
+        let read = self.read.as_mut().expect("a range is being read");
+        let Some(is_kept) = read.is_kept else {
+            let began = store.work();
+            if store.collect(&mut read.reading, max_work)? {
+                let found = read.reading.found();
+                let is_next = !self.pieces.iter().rev().any(|it| matches!(it, Piece::Keys(_)));
+                let is_kept = is_next || self.kept_keys + found <= KEPT_TURNS * limits.turn_keys;
+                match is_kept {
+                    true => self.kept_keys += found,
+                    false => self.dropped_keys = self.dropped_keys.max(found),
+                }
+                read.is_kept = Some(is_kept);
+            }
+            return Ok((store.work() - began) as usize);
+        };
+        if read.reading.found() == 0 {
+            self.end_read();
+            return Ok(1);
+        }
+        let versions = read.reading.take(limits.part_bytes);
+        let keys = KeyValues::new(read.tag, versions.into(), read.reading.request().keys_only);
+        let work = if read.reading.found() == 0 { keys.count() } else { max_work };
+        let fragment = Fragment::Keys(keys);
+        read.len_bytes += fragment.len_bytes();
+        read.fragments.extend(is_kept.then_some(fragment));
+        Ok(work)
+    }
+
+    fn end_read(&mut self) {
+        let Read { tag, reading, is_kept, fragments, len_bytes } =
+            self.read.take().expect("a range is being read");
+        fragments.into_iter().rev().for_each(|it| self.measured.push_front(Measured::Kept(it)));
+        if is_kept == Some(false) {
+            let request = reading.request().clone();
+            self.measured.push_front(Measured::Dropped(Keys { tag, request }));
+        }
+        if self.phase == Phase::Measuring {
+            self.len_bytes += len_bytes;
+            if tag == KVS {
+                self.prepend(Fragment::Fields(reading.summary(self.header).encode_to_vec()));
+            }
+        }
+    }
+}

@@ -1,0 +1,242 @@
+//! `etcdserverpb.Auth`. `guard.rs` has checked the caller before a handler runs.
+
+use bytes::Bytes;
+
+use crate::proto::authpb::Permission;
+use crate::proto::authpb::permission::Type;
+use crate::proto::etcdserverpb as pb;
+use crate::service::auth::password::{Job, JobResult, MAX_PASSWORD_BYTES, Task, decode_hash};
+use crate::service::auth::token::Tokens;
+use crate::service::context::{Context, Halt, Handled, Resource};
+use crate::service::error::Error;
+use crate::store::{Auth, AuthError, ROOT, check_change};
+use crate::types::{AuthChange, Command, User, UserId};
+
+/// Defines handlers that log a change, and respond with a header.
+macro_rules! changes {
+    ($($name:ident($request:ident: $request_type:ident) -> $response:ident = $change:expr;)+) => {
+        $(pub(crate) fn $name($request: &pb::$request_type, cx: &mut Context<'_>) -> Handled<pb::$response> {
+            Ok(pb::$response { header: commit(cx, |_| Ok($change))? })
+        })+
+    };
+}
+
+changes! {
+    disable(_it: AuthDisableRequest) -> AuthDisableResponse = AuthChange::Disable(());
+    user_delete(it: AuthUserDeleteRequest) -> AuthUserDeleteResponse
+        = AuthChange::DeleteUser(it.name.clone());
+    user_grant_role(it: AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse
+        = AuthChange::GrantRole(it.clone());
+    user_revoke_role(it: AuthUserRevokeRoleRequest) -> AuthUserRevokeRoleResponse
+        = AuthChange::RevokeRole(it.clone());
+    role_add(it: AuthRoleAddRequest) -> AuthRoleAddResponse = AuthChange::AddRole(it.name.clone());
+    role_delete(it: AuthRoleDeleteRequest) -> AuthRoleDeleteResponse
+        = AuthChange::DeleteRole(it.role.clone());
+    role_grant(it: AuthRoleGrantPermissionRequest) -> AuthRoleGrantPermissionResponse
+        = AuthChange::GrantPermission(it.clone());
+    role_revoke(it: AuthRoleRevokePermissionRequest) -> AuthRoleRevokePermissionResponse
+        = AuthChange::RevokePermission(it.clone());
+}
+
+pub(crate) fn enable(
+    _: &pb::AuthEnableRequest,
+    cx: &mut Context<'_>,
+) -> Handled<pb::AuthEnableResponse> {
+    Ok(pb::AuthEnableResponse { header: commit(cx, |cx| new_key(cx).map(AuthChange::Enable))? })
+}
+
+pub(crate) fn status(
+    _: &pb::AuthStatusRequest,
+    cx: &mut Context<'_>,
+) -> Handled<pb::AuthStatusResponse> {
+    cx.read(false)?;
+    let (header, auth) = (Some(cx.replica.header()), cx.replica.store().auth());
+    Ok(pb::AuthStatusResponse {
+        header,
+        enabled: auth.is_enabled(),
+        auth_revision: auth.revision(),
+    })
+}
+
+/// Also works without a leader, so that the data of a lost cluster can be saved. If access control
+/// is off it fails, and a client that has a password goes on without it.
+pub(crate) fn authenticate(
+    request: &pb::AuthenticateRequest,
+    cx: &mut Context<'_>,
+) -> Handled<pb::AuthenticateResponse> {
+    if let Some(token) = cx.progress.job.as_mut().and_then(|result| result.token.take()) {
+        let token = token.map_err(Error::Refused)?;
+        return Ok(pb::AuthenticateResponse { header: Some(cx.replica.header()), token });
+    }
+    cx.outlast_election()?;
+    cx.read(!cx.has_leader() && cx.replica.has_caught_up())?;
+    if !cx.replica.store().auth().is_enabled() {
+        return Err(Error::AuthNotEnabled.into());
+    }
+    let user = verify(&request.name, password_of(request), cx)?;
+    if cx.replica.store().auth().token_key().is_none() {
+        commit(cx, |cx| new_key(cx).map(AuthChange::SetTokenKey))?;
+    }
+    if let Some(jwt) = cx.shared.jwt.clone() {
+        let (name, revision) = (request.name.clone(), cx.replica.store().auth().revision());
+        let unix_ms = cx.shared.tokens.borrow().epoch_ms + cx.now_ms;
+        return Err(start(Task::Sign { jwt, name, revision, unix_ms }, cx));
+    }
+    let (auth, tokens) = (cx.replica.store().auth(), cx.shared.tokens.borrow());
+    let token = tokens.issue(auth, user, cx.now_ms).ok_or(Error::AuthNotEnabled)?;
+    Ok(pb::AuthenticateResponse { header: Some(cx.replica.header()), token })
+}
+
+/// Remembers the password of a login if it was right, even if the client has given up. Otherwise a
+/// client whose deadline is shorter than a hash would never get in.
+pub(crate) fn remember(
+    request: &pb::AuthenticateRequest,
+    result: &JobResult,
+    auth: &Auth,
+    tokens: &mut Tokens,
+) {
+    let is_proven = |user: &&User| result.matches && user.password == result.hash;
+    if let Some(user) = auth.user(&request.name).filter(is_proven) {
+        tokens.remember_password(auth, UserId(user.id), password_of(request));
+    }
+}
+
+/// Returns the bytes of a login's password that bcrypt compares.
+fn password_of(request: &pb::AuthenticateRequest) -> &[u8] {
+    &request.password.as_bytes()[..request.password.len().min(MAX_PASSWORD_BYTES)]
+}
+
+pub(crate) fn user_add(
+    request: &pb::AuthUserAddRequest,
+    cx: &mut Context<'_>,
+) -> Handled<pb::AuthUserAddResponse> {
+    let header = commit(cx, |cx| {
+        let no_password = request.options.is_some_and(|options| options.no_password);
+        let password = match no_password {
+            true => Bytes::new(),
+            false => hash(&request.password, &request.hashed_password, cx)?,
+        };
+        let name = request.name.clone();
+        Ok(AuthChange::AddUser(User { name, password, no_password, ..User::default() }))
+    })?;
+    Ok(pb::AuthUserAddResponse { header })
+}
+
+pub(crate) fn user_change_password(
+    request: &pb::AuthUserChangePasswordRequest,
+    cx: &mut Context<'_>,
+) -> Handled<pb::AuthUserChangePasswordResponse> {
+    let header = commit(cx, |cx| {
+        let password = match (&request.password[..], &request.hashed_password[..]) {
+            // As in etcd, the user can then no longer log in.
+            ("", "") => Bytes::new(),
+            (password, hashed) => hash(password, hashed, cx)?,
+        };
+        Ok(AuthChange::SetPassword(User {
+            name: request.name.clone(),
+            password,
+            ..User::default()
+        }))
+    })?;
+    Ok(pb::AuthUserChangePasswordResponse { header })
+}
+
+pub(crate) fn user_get(
+    request: &pb::AuthUserGetRequest,
+    cx: &mut Context<'_>,
+) -> Handled<pb::AuthUserGetResponse> {
+    cx.read(false)?;
+    let user = cx.replica.store().auth().user(&request.name).ok_or(AuthError::UserNotFound)?;
+    Ok(pb::AuthUserGetResponse { header: Some(cx.replica.header()), roles: user.roles.clone() })
+}
+
+pub(crate) fn user_list(
+    _: &pb::AuthUserListRequest,
+    cx: &mut Context<'_>,
+) -> Handled<pb::AuthUserListResponse> {
+    admit_list(cx)?;
+    let mut users: Vec<_> = cx.replica.store().auth().users().map(|it| it.name.clone()).collect();
+    users.sort_unstable();
+    Ok(pb::AuthUserListResponse { header: Some(cx.replica.header()), users })
+}
+
+pub(crate) fn role_get(
+    request: &pb::AuthRoleGetRequest,
+    cx: &mut Context<'_>,
+) -> Handled<pb::AuthRoleGetResponse> {
+    admit_list(cx)?;
+    let role = cx.replica.store().auth().role(&request.role).ok_or(AuthError::RoleNotFound)?;
+    let (perm_type, range_end) = (Type::Readwrite.into(), Bytes::from_static(&[0]));
+    let all_keys = Permission { perm_type, key: Bytes::new(), range_end };
+    let perm = if role.name == ROOT { vec![all_keys] } else { role.permissions.clone() };
+    Ok(pb::AuthRoleGetResponse { header: Some(cx.replica.header()), perm })
+}
+
+pub(crate) fn role_list(
+    _: &pb::AuthRoleListRequest,
+    cx: &mut Context<'_>,
+) -> Handled<pb::AuthRoleListResponse> {
+    admit_list(cx)?;
+    let roles = cx.replica.store().auth().roles().map(|role| role.name.clone()).collect();
+    Ok(pb::AuthRoleListResponse { header: Some(cx.replica.header()), roles })
+}
+
+fn admit_list(cx: &mut Context<'_>) -> Handled<()> {
+    cx.read(false)?;
+    cx.turn()?;
+    cx.reserve(Resource::ResponseBytes, cx.replica.store().auth().memory_bytes())
+}
+
+/// Waits until a change is applied.
+fn commit(
+    cx: &mut Context<'_>,
+    change: impl FnOnce(&mut Context<'_>) -> Handled<AuthChange>,
+) -> Handled<Option<pb::ResponseHeader>> {
+    let (header, _) = cx.commit(|cx| {
+        let change = change(cx)?;
+        check_change(&change)?;
+        Ok(Command::Auth(Box::new(change)))
+    })?;
+    Ok(Some(header))
+}
+
+/// Waits until a password is known to be that of a user.
+fn verify(name: &str, password: &[u8], cx: &mut Context<'_>) -> Handled<UserId> {
+    let auth = cx.replica.store().auth();
+    let user = auth.user(name).filter(|user| !user.password.is_empty());
+    // An unknown name takes as long as a wrong password.
+    let hash = user.or(auth.user(ROOT)).map(|user| user.password.clone()).unwrap_or_default();
+    let user = user.map(|user| UserId(user.id));
+    if let Some(result) = cx.progress.job.as_ref().filter(|result| result.hash == hash) {
+        return user.filter(|_| result.matches).ok_or(AuthError::AuthFailed.into());
+    }
+    // A known password waits its turn too. Otherwise a quick answer would confirm guesses at any rate.
+    cx.reserve(Resource::PasswordJobs, 1)?;
+    let (auth, tokens) = (cx.replica.store().auth(), cx.shared.tokens.borrow());
+    let known = user.filter(|user| tokens.knows_password(auth, *user, password));
+    known.ok_or_else(|| Halt::Job(Job(Box::new(Task::Verify { password: password.into(), hash }))))
+}
+
+/// Waits for the hash of a new password, unless the client has sent the hash instead.
+fn hash(password: &str, hashed: &str, cx: &mut Context<'_>) -> Handled<Bytes> {
+    if password.is_empty() && !hashed.is_empty() {
+        return Ok(decode_hash(hashed)?);
+    }
+    if password.len() > MAX_PASSWORD_BYTES {
+        return Err(AuthError::LongPassword.into());
+    }
+    let (result, cost) = (cx.progress.job.as_ref(), cx.shared.limits.bcrypt_cost);
+    let hash = result.map(|result| result.hash.clone());
+    hash.ok_or_else(|| start(Task::Hash { password: password.into(), cost }, cx))
+}
+
+/// Waits for a new key for tokens.
+fn new_key(cx: &mut Context<'_>) -> Handled<Bytes> {
+    let key = cx.progress.job.as_ref().map(|result| result.key.clone());
+    key.ok_or_else(|| start(Task::MakeKey, cx))
+}
+
+/// Returns the wait for a job, or for its turn.
+fn start(task: Task, cx: &mut Context<'_>) -> Halt {
+    cx.reserve(Resource::PasswordJobs, 1).err().unwrap_or(Halt::Job(Job(Box::new(task))))
+}

@@ -1,0 +1,179 @@
+//! `mokv.v1.Admin/Browse`: lists keys as folders, searches their names, and finds the queues of locks.
+//!
+//! Sizes and searches need a visit of each key. A turn visits few keys, and a call has a limited number
+//! of turns. The client continues at `next`, and adds up the parts of a folder.
+
+use bytes::Bytes;
+use prost::Message;
+
+use crate::proto::mokv::v1::browse_request::Grouping;
+use crate::proto::mokv::v1::{BrowseEntry, BrowseRequest, BrowseResponse};
+use crate::service::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
+use crate::service::error::Error;
+use crate::store::{INDEX_BYTES, Item, Scan, Version};
+use crate::types::{MAX_KEY_BYTES, Revision};
+
+/// The most entries of a response.
+const MAX_ENTRIES: usize = 200;
+/// The size of the names after which a response takes no further entry.
+const MAX_TEXT_BYTES: usize = 32 << 10;
+/// The most bytes of a value in an entry.
+const MAX_VALUE_BYTES: usize = 128;
+/// The most memory of a response.
+const MAX_RESPONSE_BYTES: usize =
+    MAX_TEXT_BYTES + 2 * MAX_KEY_BYTES + MAX_ENTRIES * (size_of::<BrowseEntry>() + MAX_VALUE_BYTES);
+/// The longest text of a search. It bounds the work for one key.
+const MAX_SEARCH_BYTES: usize = 256;
+/// The longest separator.
+const MAX_SEPARATOR_BYTES: usize = 16;
+/// The most turns of a call.
+const MAX_TURNS: usize = 256;
+
+/// Returns the keys that a request reads, as the `key` and `range_end` of a range.
+pub(crate) fn bounds(request: &BrowseRequest) -> [Vec<u8>; 2] {
+    let BrowseRequest { prefix, from, end, .. } = request;
+    let start = (&prefix[..]).max(from).max(&[0]);
+    let after_prefix = prefix.iter().rposition(|byte| *byte < u8::MAX);
+    let after_prefix = after_prefix.map(|at| [&prefix[..at], &[prefix[at] + 1]].concat());
+    let end = Some(end.to_vec()).filter(|end| !matches!(end[..], [] | [0]));
+    [start.to_vec(), after_prefix.into_iter().chain(end).min().unwrap_or(vec![0])]
+}
+
+pub(crate) fn browse(
+    request: &BrowseRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<BrowseRequest, BrowseResponse>> {
+    let malformed = |text: String| Halt::from(Error::MalformedMessage(text));
+    let grouping = Grouping::try_from(request.grouping).map_err(|it| malformed(it.to_string()))?;
+    if request.search.len() > MAX_SEARCH_BYTES {
+        return Err(malformed(format!("a search has at most {MAX_SEARCH_BYTES} bytes")));
+    }
+    if request.separator.len() > MAX_SEPARATOR_BYTES {
+        return Err(malformed(format!("a separator has at most {MAX_SEPARATOR_BYTES} bytes")));
+    }
+    cx.read(request.stale)?;
+    cx.reserve(Resource::ResponseBytes, MAX_RESPONSE_BYTES)?;
+    let [next, range_end] = bounds(request);
+    let revision = (request.revision > 0).then(|| Revision(request.revision.cast_unsigned()));
+    let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
+    Ok(Reply::Stream(Box::new(Browsing {
+        scan: Scan { next, range_end, revision, passes: 1 + request.search.len() },
+        begun_at: cx.replica.store().revision(),
+        turns: 0,
+        listing: Listing {
+            grouping,
+            prefix_bytes: request.prefix.len(),
+            search: request.search.clone(),
+            separator: Some(request.separator.clone())
+                .filter(|it| !it.is_empty())
+                .unwrap_or("/".into()),
+            limit: limit.unwrap_or(MAX_ENTRIES).min(MAX_ENTRIES),
+            entries: Vec::new(),
+            text_bytes: 0,
+            is_full: false,
+        },
+    })))
+}
+
+struct Browsing {
+    scan: Scan,
+    begun_at: Revision,
+    turns: usize,
+    listing: Listing,
+}
+
+impl Stream<BrowseRequest, BrowseResponse> for Browsing {
+    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<BrowseResponse>> {
+        cx.turn()?;
+        cx.whole_store()?;
+        let (store, max_work) = (cx.replica.store(), cx.shared.limits.turn_keys);
+        let is_complete = store.scan(&mut self.scan, max_work, |it| self.listing.add(it))?;
+        self.turns += 1;
+        if !is_complete && !self.listing.is_full && self.turns < MAX_TURNS {
+            return Err(Halt::Turn);
+        }
+        let response = BrowseResponse {
+            entries: std::mem::take(&mut self.listing.entries),
+            next: if is_complete { Bytes::new() } else { Bytes::copy_from_slice(&self.scan.next) },
+            revision: self.begun_at.0,
+            history_bytes: store.history_bytes() as u64,
+        };
+        // This amount is within the one that the call holds, so it does not wait.
+        cx.reserve(Resource::ResponseBytes, response.encoded_len())?;
+        Ok(Next::Last(response))
+    }
+}
+
+/// The entries of a response, and the rules that make them.
+struct Listing {
+    grouping: Grouping,
+    prefix_bytes: usize,
+    search: Bytes,
+    separator: Bytes,
+    limit: usize,
+    entries: Vec<BrowseEntry>,
+    text_bytes: usize,
+    /// A key was declined for lack of room.
+    is_full: bool,
+}
+
+impl Listing {
+    /// Counts a key. Returns false if it needs a further entry, and the response has no room.
+    fn add(&mut self, version: &Version) -> bool {
+        let item = version.item();
+        let Some((name, is_folder)) = self.entry_of(&item) else { return true };
+        if self.entries.last().is_none_or(|last| last.name != name) {
+            self.is_full = self.entries.len() >= self.limit || self.text_bytes >= MAX_TEXT_BYTES;
+            if self.is_full {
+                return false;
+            }
+            self.text_bytes += name.len();
+            let name = Bytes::copy_from_slice(name);
+            self.entries.push(BrowseEntry { name, is_folder, ..BrowseEntry::default() });
+        }
+        let entry = self.entries.last_mut().expect("the key has an entry");
+        if entry.keys == 0 || item.created.0 < entry.create_revision {
+            (entry.create_revision, entry.mod_revision) = (item.created.0, item.revision.0);
+            (entry.version, entry.lease) = (item.writes, item.lease);
+            if self.grouping == Grouping::Queues {
+                let value = item.value.unwrap_or_default();
+                entry.value = Bytes::copy_from_slice(&value[..value.len().min(MAX_VALUE_BYTES)]);
+            }
+        }
+        entry.keys += 1;
+        entry.size_bytes += version.payload_bytes() as u64;
+        entry.memory_bytes += (version.memory_bytes() + INDEX_BYTES) as u64;
+        true
+    }
+
+    /// Returns the length of a name up to the end of its first separator.
+    fn folder_bytes(&self, name: &[u8]) -> Option<usize> {
+        let separator = &self.separator[..];
+        let is_separator = |part: &[u8]| part[0] == separator[0] && part == separator;
+        Some(name.windows(separator.len()).position(is_separator)? + separator.len())
+    }
+
+    /// Returns the name of a key's entry, and whether that is a folder. `None` omits the key.
+    fn entry_of<'a>(&self, item: &Item<'a>) -> Option<(&'a [u8], bool)> {
+        let (key, search) = (item.key, &self.search[..]);
+        let rest = &key[self.prefix_bytes..];
+        let is_match = |part: &[u8]| part.eq_ignore_ascii_case(search);
+        if !search.is_empty() && !rest.windows(search.len()).any(is_match) {
+            return None;
+        }
+        let is_slash = |byte: &u8| *byte == b'/';
+        match self.grouping {
+            Grouping::Folders => Some(match self.folder_bytes(rest) {
+                Some(len) => (&key[..self.prefix_bytes + len], true),
+                None => (key, false),
+            }),
+            Grouping::Keys => Some((key, false)),
+            Grouping::Queues if item.lease == 0 => None,
+            Grouping::Queues => {
+                let (name, id) = key.split_at(key.iter().rposition(is_slash)? + 1);
+                let id = i64::from_str_radix(str::from_utf8(id).ok()?, 16).ok()?;
+                (id == item.lease).then_some((name, true))
+            }
+        }
+    }
+}

@@ -1,0 +1,155 @@
+//! `etcdserverpb.Cluster`. `replica/node/seating.rs` explains how a change reaches the leader.
+
+use super::admin::removal;
+use crate::proto::etcdserverpb as pb;
+use crate::replica::Event;
+use crate::service::context::{Context, Halt, Handled, Next, POLL_MS, Reply, Stream};
+use crate::service::error::Error;
+use crate::types::{
+    ChangeKind, ChangeRefusal, Format, MemberChange, NodeId, Revision, Seat, are_urls,
+};
+
+/// The interval at which a change is asked for, beyond two round trips.
+const ASK_INTERVAL_MS: u64 = 100;
+/// The time for which a change is asked for again, if its refusal may pass.
+const PATIENCE_MS: u64 = 1_000;
+
+pub(crate) fn member_list(
+    request: &pb::MemberListRequest,
+    cx: &mut Context<'_>,
+) -> Handled<pb::MemberListResponse> {
+    if request.linearizable {
+        cx.read(false)?;
+    }
+    let members = members(cx);
+    if members.is_empty() {
+        // A client that follows the members would drop all its endpoints.
+        return Err(Error::NotAMember.into());
+    }
+    Ok(pb::MemberListResponse { header: header(cx), members })
+}
+
+pub(crate) fn member_add(
+    request: &pb::MemberAddRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<pb::MemberAddRequest, pb::MemberAddResponse>> {
+    check_urls(&request.peer_urls)?;
+    cx.read(false)?;
+    let kind = if request.is_learner { ChangeKind::AddLearner } else { ChangeKind::AddVoter };
+    begin(kind, cx.replica.new_member_id(), &request.peer_urls, cx, |change, cx| {
+        let (id, peer_urls) = (change.id, change.peer_urls.clone());
+        let is_learner = change.kind() == ChangeKind::AddLearner;
+        let member = Some(pb::Member { id, peer_urls, is_learner, ..pb::Member::default() });
+        pb::MemberAddResponse { header: header(cx), member, members: members(cx) }
+    })
+}
+
+pub(crate) fn member_update(
+    request: &pb::MemberUpdateRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<pb::MemberUpdateRequest, pb::MemberUpdateResponse>> {
+    check_urls(&request.peer_urls)?;
+    find(request.id, cx)?;
+    begin(ChangeKind::Update, request.id, &request.peer_urls, cx, |_, cx| {
+        pb::MemberUpdateResponse { header: header(cx), members: members(cx) }
+    })
+}
+
+pub(crate) fn member_promote(
+    request: &pb::MemberPromoteRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<pb::MemberPromoteRequest, pb::MemberPromoteResponse>> {
+    if !find(request.id, cx)?.is_learner {
+        return Err(ChangeRefusal::NotLearner.into());
+    }
+    begin(ChangeKind::Promote, request.id, &[], cx, |_, cx| pb::MemberPromoteResponse {
+        header: header(cx),
+        members: members(cx),
+    })
+}
+
+pub(crate) fn member_remove(
+    request: &pb::MemberRemoveRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<pb::MemberRemoveRequest, pb::MemberRemoveResponse>> {
+    fn respond(cx: &Context<'_>) -> pb::MemberRemoveResponse {
+        pb::MemberRemoveResponse { header: header(cx), members: members(cx) }
+    }
+    let seat = find(request.id, cx)?;
+    if cx.replica.store().format() < Format::SEATED {
+        // Members of that format remove a dead one. etcd has no `min-voters`, so this is forced.
+        return removal(Some(NodeId(seat.node)), true, respond, cx);
+    }
+    begin(ChangeKind::Remove, request.id, &[], cx, |_, cx| respond(cx))
+}
+
+fn check_urls(urls: &[String]) -> Result<(), ChangeRefusal> {
+    are_urls(urls).then_some(()).ok_or(ChangeRefusal::InvalidUrls)
+}
+
+/// Waits for the present members, and returns the one with this id.
+fn find(id: u64, cx: &mut Context<'_>) -> Handled<Seat> {
+    cx.read(false)?;
+    let seat = cx.replica.seats().into_iter().find(|seat| seat.id == id);
+    seat.ok_or(ChangeRefusal::NoSuchMember.into())
+}
+
+fn begin<Q, R: 'static>(
+    kind: ChangeKind,
+    id: u64,
+    urls: &[String],
+    cx: &mut Context<'_>,
+    respond: fn(&MemberChange, &Context<'_>) -> R,
+) -> Handled<Reply<Q, R>> {
+    if cx.replica.store().format() < Format::SEATED {
+        return Err(Error::NotUpgraded.into());
+    }
+    cx.replica.event(Event::ChangeAsked(kind, id));
+    let change =
+        MemberChange { kind: kind.into(), id, peer_urls: urls.to_vec(), ..MemberChange::default() };
+    Ok(Reply::Stream(Box::new(Changing { change, respond, began_ms: cx.now_ms, ask_at_ms: 0 })))
+}
+
+/// Asks for a change until it is committed or refused.
+struct Changing<R> {
+    change: MemberChange,
+    respond: fn(&MemberChange, &Context<'_>) -> R,
+    began_ms: u64,
+    ask_at_ms: u64,
+}
+
+impl<Q, R> Stream<Q, R> for Changing<R> {
+    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<R>> {
+        let is_patient = cx.now_ms < (self.began_ms + PATIENCE_MS).min(cx.progress.give_up_ms);
+        match cx.replica.outcome_of(&self.change) {
+            Some(Ok(())) => return Ok(Next::Last((self.respond)(&self.change, cx))),
+            Some(Err(ChangeRefusal::Unhealthy | ChangeRefusal::LearnerNotReady)) if is_patient => {}
+            Some(Err(refusal)) => return Err(refusal.into()),
+            None if cx.now_ms >= cx.progress.give_up_ms => {
+                return Err(Error::ChangeUnfinished.into());
+            }
+            None => {}
+        }
+        if cx.now_ms >= self.ask_at_ms {
+            self.ask_at_ms = cx.now_ms + ASK_INTERVAL_MS + 2 * cx.replica.timing().round_trip_ms();
+            cx.replica.ask_for_change(&mut self.change, cx.now_ms);
+        }
+        Err(Halt::Sleep(POLL_MS))
+    }
+}
+
+/// Returns a header without a revision, as etcd does. The members are known before the store is.
+fn header(cx: &Context<'_>) -> Option<pb::ResponseHeader> {
+    Some(cx.header_at(Revision(0)))
+}
+
+fn members(cx: &Context<'_>) -> Vec<pb::Member> {
+    let member = |Seat { id, name, peer_urls, client_urls, is_learner, .. }| pb::Member {
+        id,
+        name,
+        peer_urls,
+        client_urls,
+        is_learner,
+    };
+    cx.replica.seats().into_iter().map(member).collect()
+}

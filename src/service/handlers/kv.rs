@@ -1,0 +1,158 @@
+//! `etcdserverpb.KV`, except for `Range`.
+//!
+//! Every write of this API is a transaction. Plain puts and deletes are logged as those of `api.KV`,
+//! which are smaller.
+
+use super::assembly::max_memory_bytes;
+use super::large_txn::{LargeDelete, LargeQuery};
+use super::txn_admission::{check, command, estimate};
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::etcdserverpb::response_op::Response;
+use crate::proto::etcdserverpb::{self as pb, RequestOp, TxnRequest, TxnResponse};
+use crate::service::context::{Context, Halt, Handled, Reply, Resource};
+use crate::service::error::Error;
+use crate::service::response::Parted;
+use crate::store::{Effect, StoreError, is_read_only};
+use crate::types::{Command, Format, MAX_KEY_BYTES, MAX_VALUE_BYTES, Revision, UserId};
+
+pub(crate) fn put(request: &pb::PutRequest, cx: &mut Context<'_>) -> Handled<pb::PutResponse> {
+    let (header, effect) = cx.commit(|cx| {
+        let pb::PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease } = request;
+        let has_options = *lease != 0 || *prev_kv || *ignore_value || *ignore_lease;
+        let is_large =
+            value.len() > MAX_VALUE_BYTES || key.len() + value.len() > cx.shared.limits.txn.bytes;
+        if has_options || !is_storable(key) || is_large {
+            return command(single(Request::RequestPut(request.clone())), cx);
+        }
+        Ok(Command::Set { key: key.clone(), value: value.clone() })
+    })?;
+    let prev_kv = match only_response(effect) {
+        Some(Response::ResponsePut(response)) => response.prev_kv,
+        _ => None,
+    };
+    Ok(pb::PutResponse { header: Some(header), prev_kv })
+}
+
+pub(crate) fn delete_range(
+    request: &pb::DeleteRangeRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<pb::DeleteRangeRequest, Parted<pb::DeleteRangeResponse>>> {
+    match commit_delete(request, cx) {
+        Err(Halt::Fail(Error::Store(StoreError::LargeTxn))) => {
+            let request = single(Request::RequestDeleteRange(request.clone()));
+            Ok(Reply::Stream(Box::new(LargeDelete::new(request, true, cx)?)))
+        }
+        result => Ok(Parted::Whole(result?).into()),
+    }
+}
+
+/// Waits until a delete is applied.
+pub(crate) fn commit_delete(
+    request: &pb::DeleteRangeRequest,
+    cx: &mut Context<'_>,
+) -> Handled<pb::DeleteRangeResponse> {
+    let (header, effect) = cx.commit(|cx| {
+        if request.prev_kv || !request.range_end.is_empty() || !is_storable(&request.key) {
+            return command(single(Request::RequestDeleteRange(request.clone())), cx);
+        }
+        Ok(Command::Delete { key: request.key.clone() })
+    })?;
+    let deleted = i64::from(effect == Effect::Changed);
+    let response = match only_response(effect) {
+        Some(Response::ResponseDeleteRange(response)) => response,
+        _ => pb::DeleteRangeResponse { deleted, ..pb::DeleteRangeResponse::default() },
+    };
+    Ok(pb::DeleteRangeResponse { header: Some(header), ..response })
+}
+
+pub(crate) fn txn(
+    request: &TxnRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<TxnRequest, Parted<TxnResponse>>> {
+    if is_read_only(request) {
+        return query(request, cx);
+    }
+    match commit_txn(request, cx) {
+        Err(Halt::Fail(Error::Store(StoreError::LargeTxn))) => {
+            Ok(Reply::Stream(Box::new(LargeDelete::new(request.clone(), false, cx)?)))
+        }
+        result => Ok(Parted::Whole(result?).into()),
+    }
+}
+
+/// Answers a transaction that only reads.
+fn query(
+    request: &TxnRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<TxnRequest, Parted<TxnResponse>>> {
+    let limits = &cx.shared.limits;
+    check(request, limits.txn)?;
+    cx.read(is_serializable(request))?;
+    let estimate = estimate(request, 4 * limits.turn_keys, cx)?;
+    cx.reserve(
+        Resource::ResponseBytes,
+        estimate.map_or_else(|| max_memory_bytes(cx), |it| it.bytes),
+    )?;
+    // A key costs a unit to find, and one to copy.
+    if estimate.is_some_and(|it| 2 * it.keys <= limits.turn_keys)
+        && let Some(response) =
+            cx.replica.reader().query_at_once(request.clone(), limits.turn_keys)?
+    {
+        let header = Some(cx.header_at(cx.replica.store().revision()));
+        return Ok(Parted::Whole(TxnResponse { header, ..response }).into());
+    }
+    Ok(Reply::Stream(Box::new(LargeQuery::new(request.clone(), cx))))
+}
+
+/// Waits until a transaction is applied.
+pub(crate) fn commit_txn(request: &TxnRequest, cx: &mut Context<'_>) -> Handled<TxnResponse> {
+    let (header, Effect::Txn(response)) = cx.commit(|cx| command(request.clone(), cx))? else {
+        // Only a faulty leader reports a transaction as a write of the first format.
+        return Err(Error::OutcomeUnknown.into());
+    };
+    Ok(TxnResponse { header: Some(header), ..*response })
+}
+
+pub(crate) fn compact(
+    request: &pb::CompactionRequest,
+    cx: &mut Context<'_>,
+) -> Handled<pb::CompactionResponse> {
+    let revision = Revision(u64::try_from(request.revision).unwrap_or(0));
+    let (header, _) = cx.commit(|cx| {
+        if !cx.replica.has_caught_up() {
+            cx.read(false)?;
+        }
+        // Without a user, it would pass as the leader's own compaction, which needs no right.
+        let (command, has_users) =
+            (Command::Compact(revision), cx.replica.store().format() >= Format::GUARDED);
+        Ok(if has_users { command.by(UserId::NOBODY) } else { command })
+    })?;
+    Ok(pb::CompactionResponse { header: Some(header) })
+}
+
+/// Returns a transaction with one operation.
+fn single(operation: Request) -> TxnRequest {
+    TxnRequest { success: vec![RequestOp { request: Some(operation) }], ..TxnRequest::default() }
+}
+
+/// Returns whether all operations are serializable ranges. etcd answers those without a quorum.
+/// Compares alone stay linearizable here.
+pub(crate) fn is_serializable(request: &TxnRequest) -> bool {
+    let mut operations = request.success.iter().chain(&request.failure).peekable();
+    operations.peek().is_some()
+        && operations.all(|operation| {
+            matches!(&operation.request, Some(Request::RequestRange(range)) if range.serializable)
+        })
+}
+
+fn is_storable(key: &[u8]) -> bool {
+    (1..=MAX_KEY_BYTES).contains(&key.len())
+}
+
+/// Returns the response of a transaction with one operation.
+fn only_response(effect: Effect) -> Option<Response> {
+    match effect {
+        Effect::Txn(mut response) => response.responses.pop()?.response,
+        Effect::Changed | Effect::Unchanged | Effect::Granted(_) => None,
+    }
+}

@@ -1,0 +1,238 @@
+//! Serves transactions that return more keys than apply allows, under the limits of a plain range.
+//!
+//! Both kinds first get their response without those keys, and then read the keys at a held revision:
+//!
+//! ```text
+//!   only reads             the store chooses the branches     ──> the ranges at that revision
+//!   deletes with prev_kv   apply refuses it, without effect;
+//!                          it is logged again without prev_kv ──> the ranges at the revision before it
+//! ```
+//!
+//! Apply then checks no right to read. The guard checks the client's own request before each turn, and so
+//! before the proposal and before each part.
+
+use prost::Message;
+
+use super::assembly::{Assembly, Keys, Piece, max_memory_bytes};
+use super::txn_admission;
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::etcdserverpb::response_op::Response;
+use crate::proto::etcdserverpb::{
+    DeleteRangeRequest, DeleteRangeResponse, ResponseOp, TxnRequest, TxnResponse,
+};
+use crate::service::context::{Context, Halt, Handled, Next, Resource, Stream};
+use crate::service::error::Error;
+use crate::service::response::{KVS, Parted};
+use crate::store::{Deleted, Effect, Estimate, Hold, Query, Reader, StoreError};
+use crate::types::Revision;
+
+/// The numbers of fields in `TxnResponse`, `ResponseOp` and `DeleteRangeResponse`.
+const RESPONSES: u8 = 3;
+const RESPONSE_RANGE: u8 = 1;
+const RESPONSE_DELETE_RANGE: u8 = 3;
+const RESPONSE_TXN: u8 = 4;
+const PREV_KVS: u8 = 3;
+
+/// A transaction that only reads. It starts over if its versions are freed before its first part.
+pub(super) struct LargeQuery {
+    request: TxnRequest,
+    query: Query,
+    hold: Hold,
+    /// `None` until the branches are chosen.
+    assembly: Option<Assembly>,
+}
+
+impl LargeQuery {
+    pub(super) fn new(request: TxnRequest, cx: &mut Context<'_>) -> LargeQuery {
+        let (query, hold) = cx.replica.reader().query(request.clone());
+        LargeQuery { request, query, hold, assembly: None }
+    }
+}
+
+impl Stream<TxnRequest, Parted<TxnResponse>> for LargeQuery {
+    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<Parted<TxnResponse>>> {
+        let turn_keys = cx.shared.limits.turn_keys;
+        if !cx.replica.store().is_held(&self.hold) {
+            if self.assembly.as_ref().is_some_and(Assembly::is_sending) {
+                return Err(Error::ReadEnded.into());
+            }
+            if self.shed(turn_keys, cx) {
+                cx.whole_store()?;
+                *self = LargeQuery::new(std::mem::take(&mut self.request), cx);
+            }
+        } else if let Some(assembly) = &mut self.assembly {
+            return assembly.next(cx);
+        } else if let Some((response, at)) =
+            cx.replica.reader().query_on(&mut self.query, turn_keys)?
+        {
+            let mut outline = Outline { lacks_ranges: true, ..Outline::default() };
+            let header = Some(cx.header_at(at));
+            outline.add_txn(&self.request, TxnResponse { header, ..response });
+            self.assembly = Some(Assembly::new(outline.pieces, at));
+        }
+        Err(Halt::Turn)
+    }
+
+    fn shed(&mut self, max_items: usize, _: &mut Context<'_>) -> bool {
+        self.assembly.as_mut().is_none_or(|it| it.shed(max_items))
+    }
+
+    fn close(&mut self, cx: &mut Context<'_>) {
+        cx.replica.reader().release(&self.hold);
+    }
+}
+
+/// A transaction whose deletes return too many keys for apply.
+pub(super) struct LargeDelete {
+    request: TxnRequest,
+    /// The same without `prev_kv` in its deletes.
+    logged: TxnRequest,
+    /// The client sent only the delete, and gets a `DeleteRangeResponse`.
+    is_bare: bool,
+    /// It begins before the proposal, because a compaction may be applied together with the delete.
+    hold: Option<Hold>,
+    assembly: Assembly,
+}
+
+impl LargeDelete {
+    /// Takes over a transaction that has failed with [`StoreError::LargeTxn`], if that can help.
+    pub(super) fn new(
+        request: TxnRequest,
+        is_bare: bool,
+        cx: &Context<'_>,
+    ) -> Handled<LargeDelete> {
+        let mut logged = request.clone();
+        if !clear_prev_kv(&mut logged) {
+            return Err(StoreError::LargeTxn.into());
+        }
+        // The transport would refuse the response only after the delete.
+        if cx.progress.is_pipelined {
+            return Err(Error::RangeTooLarge(cx.shared.limits.txn.message_bytes()).into());
+        }
+        Ok(LargeDelete { request, logged, is_bare, hold: None, assembly: Assembly::default() })
+    }
+
+    fn commit(&mut self, cx: &mut Context<'_>) -> Handled<()> {
+        let (header, effect) = cx.commit(|cx| {
+            // A waiting call holds no versions.
+            self.hold.take().inspect(|hold| cx.replica.reader().release(hold));
+            let command = txn_admission::command(self.logged.clone(), cx)?;
+            cx.reserve(Resource::ResponseBytes, max_memory_bytes(cx).max(Estimate::MOST.bytes))?;
+            let store = cx.replica.reader();
+            self.hold = Some(store.hold(store.revision(), Reader::Delete));
+            Ok(command)
+        })?;
+        let Effect::Txn(mut response) = effect else { return Err(Error::OutcomeUnknown.into()) };
+        let (at, header) = (Revision(header.revision.cast_unsigned()), Some(header));
+        cx.progress.executed_at = Some(at);
+        cx.release(Resource::TxnKeys);
+        self.hold.iter().for_each(|hold| cx.replica.reader().exempt(hold, at));
+        let mut outline = Outline::default();
+        if self.is_bare
+            && let Some(Request::RequestDeleteRange(delete)) = &self.request.success[0].request
+            && let Some(Response::ResponseDeleteRange(deleted)) =
+                response.responses.pop().and_then(|it| it.response)
+        {
+            outline.add_delete(delete, &DeleteRangeResponse { header, ..deleted });
+        } else {
+            outline.add_txn(&self.request, TxnResponse { header, ..*response });
+        }
+        self.assembly = Assembly::new(outline.pieces, at.prev());
+        Ok(())
+    }
+}
+
+impl<Q, M> Stream<Q, Parted<M>> for LargeDelete {
+    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<Parted<M>>> {
+        let Some(at) = cx.progress.executed_at else {
+            self.commit(cx)?;
+            // The guard skips the run that has the result of a commit.
+            return Err(Halt::Turn);
+        };
+        let store = cx.replica.store();
+        if !self.hold.as_ref().is_some_and(|hold| store.is_held(hold)) {
+            return Err(Error::ReadEnded.into());
+        }
+        // In an earlier format, the leader reports the result before this member has applied it.
+        if store.revision() < at {
+            return Err(cx.poll_or(Error::NotCaughtUp));
+        }
+        self.assembly.next(cx)
+    }
+
+    fn shed(&mut self, max_items: usize, _: &mut Context<'_>) -> bool {
+        self.assembly.shed(max_items)
+    }
+
+    fn close(&mut self, cx: &mut Context<'_>) {
+        self.hold.iter().for_each(|hold| cx.replica.reader().release(hold));
+    }
+}
+
+/// Clears `prev_kv` in all deletes. Returns whether one had it.
+fn clear_prev_kv(request: &mut TxnRequest) -> bool {
+    let mut had_any = false;
+    for operation in request.success.iter_mut().chain(&mut request.failure) {
+        had_any |= match &mut operation.request {
+            Some(Request::RequestDeleteRange(delete)) => std::mem::take(&mut delete.prev_kv),
+            Some(Request::RequestTxn(inner)) => clear_prev_kv(inner),
+            _ => false,
+        };
+    }
+    had_any
+}
+
+/// The pieces of a response, with a read in each place where it lacks keys.
+#[derive(Default)]
+struct Outline {
+    lacks_ranges: bool,
+    pieces: Vec<Piece>,
+    deleted: Deleted,
+}
+
+impl Outline {
+    fn add_txn(&mut self, request: &TxnRequest, mut response: TxnResponse) {
+        let operations = if response.succeeded { &request.success } else { &request.failure };
+        let results = std::mem::take(&mut response.responses);
+        self.pieces.push(Piece::Fields(response.encode_to_vec()));
+        for (operation, result) in operations.iter().zip(results) {
+            self.nest(RESPONSES, |it| it.add_result(operation.request.as_ref(), result));
+        }
+    }
+
+    fn add_result(&mut self, operation: Option<&Request>, result: ResponseOp) {
+        match (operation, result.response) {
+            (Some(Request::RequestRange(range)), _) if self.lacks_ranges => {
+                let keys = Piece::Keys(Keys { tag: KVS, request: range.clone() });
+                self.nest(RESPONSE_RANGE, |it| it.pieces.push(keys));
+            }
+            (
+                Some(Request::RequestDeleteRange(delete)),
+                Some(Response::ResponseDeleteRange(done)),
+            ) => {
+                self.nest(RESPONSE_DELETE_RANGE, |it| it.add_delete(delete, &done));
+            }
+            (Some(Request::RequestTxn(inner)), Some(Response::ResponseTxn(done))) => {
+                self.nest(RESPONSE_TXN, |it| it.add_txn(inner, done));
+            }
+            (_, response) => {
+                self.pieces.push(Piece::Fields(ResponseOp { response }.encode_to_vec()))
+            }
+        }
+    }
+
+    fn add_delete(&mut self, request: &DeleteRangeRequest, response: &DeleteRangeResponse) {
+        self.pieces.push(Piece::Fields(response.encode_to_vec()));
+        let ranges = self.deleted.add(request).into_iter();
+        // A transaction without a change has no revision of its own, so the one before would be too old.
+        if request.prev_kv && response.deleted > 0 {
+            self.pieces.extend(ranges.map(|request| Piece::Keys(Keys { tag: PREV_KVS, request })));
+        }
+    }
+
+    fn nest(&mut self, tag: u8, add: impl FnOnce(&mut Outline)) {
+        self.pieces.push(Piece::Open(tag));
+        add(self);
+        self.pieces.push(Piece::Close);
+    }
+}

@@ -1,0 +1,274 @@
+//! `etcdserverpb.Lease`. Renewals are logged like writes, so every member serves all calls.
+
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, VecDeque};
+
+use bytes::Bytes;
+
+use crate::proto::etcdserverpb::{self as pb, LeaseKeepAliveRequest, LeaseKeepAliveResponse};
+use crate::service::admission::limits::Limits;
+use crate::service::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
+use crate::service::error::Error;
+use crate::service::response::Several;
+use crate::store::{AuthError, Effect, LeasedKeys, Use};
+use crate::types::{Command, LeaseCommand};
+
+/// The most responses of one turn. Together they are small.
+const TURN_RESPONSES: usize = 128;
+/// The memory of a lease or a key in a list, beside the bytes of the key.
+const LISTED_BYTES: usize = 48;
+/// Checking the rights for a lease counts as visiting this many keys.
+const CHECK_KEYS: usize = 16;
+
+pub(crate) fn grant(
+    request: &pb::LeaseGrantRequest,
+    cx: &mut Context<'_>,
+) -> Handled<pb::LeaseGrantResponse> {
+    let ttl = request.ttl.max(Limits::MIN_TTL_S);
+    let committed = cx.commit(|cx| {
+        if ttl > Limits::MAX_TTL_S {
+            return Err(Error::TtlTooLarge.into());
+        }
+        if cx.replica.store().leases().len() >= Limits::MAX_LEASES {
+            return Err(Error::TooManyLeases.into());
+        }
+        let id = if request.id == 0 { cx.replica.choose_id() } else { request.id };
+        Ok(Command::Lease(LeaseCommand::Grant { id, ttl_s: ttl.cast_unsigned() }))
+    });
+    let (header, Effect::Granted(id)) = committed? else {
+        return Err(Error::OutcomeUnknown.into());
+    };
+    Ok(pb::LeaseGrantResponse { header: Some(header), id, ttl, error: String::new() })
+}
+
+pub(crate) fn revoke(
+    request: &pb::LeaseRevokeRequest,
+    cx: &mut Context<'_>,
+) -> Handled<pb::LeaseRevokeResponse> {
+    let (header, _) = cx.commit(|_| Ok(Command::Lease(LeaseCommand::Revoke(request.id))))?;
+    Ok(pb::LeaseRevokeResponse { header: Some(header) })
+}
+
+pub(crate) fn time_to_live(
+    request: &pb::LeaseTimeToLiveRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<pb::LeaseTimeToLiveRequest, pb::LeaseTimeToLiveResponse>> {
+    cx.read(false)?;
+    Ok(match request.keys {
+        true => Reply::Stream(Box::new(KeyList { id: request.id, ..KeyList::default() })),
+        false => Reply::Done(describe(request.id, cx)),
+    })
+}
+
+pub(crate) fn leases(
+    _: &pb::LeaseLeasesRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<pb::LeaseLeasesRequest, pb::LeaseLeasesResponse>> {
+    cx.read(false)?;
+    Ok(Reply::Stream(Box::<LeaseList>::default()))
+}
+
+pub(crate) fn keep_alive(
+    _: &LeaseKeepAliveRequest,
+    _: &mut Context<'_>,
+) -> Handled<Reply<LeaseKeepAliveRequest, Several<LeaseKeepAliveResponse>>> {
+    Ok(Reply::Stream(Box::<Renewals>::default()))
+}
+
+fn describe(id: i64, cx: &Context<'_>) -> pb::LeaseTimeToLiveResponse {
+    let lease = cx.replica.store().lease(id);
+    pb::LeaseTimeToLiveResponse {
+        header: Some(cx.replica.header()),
+        id,
+        ttl: lease.map_or(-1, |lease| (cx.replica.lease_left_ms(lease) / 1000).cast_signed()),
+        granted_ttl: lease.map_or(0, |lease| lease.ttl_s.cast_signed()),
+        keys: Vec::new(),
+    }
+}
+
+/// Lists the keys that a lease has at the revision of the response.
+#[derive(Default)]
+struct KeyList {
+    id: i64,
+    /// The version of the users and roles at the start of the search.
+    auth_version: u64,
+    search: Option<LeasedKeys>,
+    response: pb::LeaseTimeToLiveResponse,
+}
+
+impl Stream<pb::LeaseTimeToLiveRequest, pb::LeaseTimeToLiveResponse> for KeyList {
+    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<pb::LeaseTimeToLiveResponse>> {
+        cx.turn()?;
+        cx.whole_store()?;
+        let (version, turn_keys) =
+            (cx.replica.store().auth().version(), cx.shared.limits.turn_keys);
+        if std::mem::replace(&mut self.auth_version, version) != version {
+            self.close(cx);
+        }
+        let search = match &mut self.search {
+            Some(search) => search,
+            none => {
+                cx.rights()?.check_lease(Use::Read, self.id, cx.replica.store())?;
+                self.response = describe(self.id, cx);
+                // An imported key may name a lease that is gone.
+                if self.response.ttl < 0 {
+                    return Ok(Next::Last(std::mem::take(&mut self.response)));
+                }
+                none.insert(cx.replica.reader().search_lease(self.id))
+            }
+        };
+        let Some(is_complete) = cx.replica.store().search_lease_on(search, turn_keys) else {
+            self.close(cx);
+            return Err(cx.poll_or(Error::Overloaded("the member has no memory for the list")));
+        };
+        let bytes = search.key_bytes() + (search.count() + self.response.keys.len()) * LISTED_BYTES;
+        if bytes > Limits::MAX_LISTED_BYTES {
+            return Err(Error::TooManyLeasedKeys.into());
+        }
+        if !is_complete {
+            cx.reserve(Resource::ResponseBytes, Limits::MAX_LISTED_BYTES)?;
+            return Err(Halt::Turn);
+        }
+        cx.reserve(Resource::ResponseBytes, bytes)?;
+        let rights = cx.rights()?;
+        self.response.keys.reserve_exact(search.count());
+        for version in std::iter::from_fn(|| search.pop()).take(turn_keys) {
+            // The first check may have missed the keys of a paused command.
+            rights.check(Use::Read, version.key(), &[])?;
+            self.response.keys.push(Bytes::copy_from_slice(version.key()));
+        }
+        if search.count() > 0 {
+            Err(Halt::Turn)
+        } else {
+            Ok(Next::Last(std::mem::take(&mut self.response)))
+        }
+    }
+
+    fn close(&mut self, cx: &mut Context<'_>) {
+        if let Some(search) = self.search.take() {
+            cx.replica.reader().close(search.view());
+        }
+    }
+}
+
+/// Lists the leases in the order of their expiry. Renewals change that order, so it visits them by
+/// their ids and sorts them. A lease that begins or ends meanwhile may be missing.
+#[derive(Default)]
+struct LeaseList {
+    /// The version of the users and roles at the start of the list.
+    auth_version: u64,
+    /// The id at which the next turn continues.
+    next_id: i64,
+    has_all: bool,
+    /// The expiry and the id of those that were visited and not sorted.
+    found: BinaryHeap<Reverse<(u64, i64)>>,
+    sorted: Vec<pb::LeaseStatus>,
+}
+
+impl LeaseList {
+    fn visit(&mut self, cx: &mut Context<'_>) -> Handled<()> {
+        let bytes = cx.replica.store().leases().len() * LISTED_BYTES;
+        cx.reserve(Resource::ResponseBytes, bytes)?;
+        let (rights, store) = (cx.rights()?, cx.replica.store());
+        let is_limited = rights.check(Use::Read, &[0], &[0]).is_err();
+        let count = cx.shared.limits.turn_keys.div_ceil(if is_limited { CHECK_KEYS } else { 1 });
+        let mut rest = store.leases_from(self.next_id);
+        for lease in rest.by_ref().take(count) {
+            if is_limited {
+                rights.check_lease(Use::Read, lease.id, store)?;
+            }
+            let expiry = lease.left_ms.map_or(u64::MAX, |left_ms| store.lease_time_ms() + left_ms);
+            self.found.push(Reverse((expiry, lease.id)));
+        }
+        (self.next_id, self.has_all) = rest.next().map_or((0, true), |lease| (lease.id, false));
+        if self.has_all { Ok(()) } else { Err(Halt::Turn) }
+    }
+}
+
+impl Stream<pb::LeaseLeasesRequest, pb::LeaseLeasesResponse> for LeaseList {
+    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<pb::LeaseLeasesResponse>> {
+        cx.turn()?;
+        cx.whole_store()?;
+        let auth_version = cx.replica.store().auth().version();
+        if self.auth_version != auth_version {
+            *self = LeaseList { auth_version, ..LeaseList::default() };
+        }
+        if !self.has_all {
+            self.visit(cx)?;
+        }
+        self.sorted.reserve_exact(self.found.len());
+        let next = std::iter::from_fn(|| self.found.pop()).take(cx.shared.limits.turn_keys);
+        self.sorted.extend(next.map(|Reverse((_, id))| pb::LeaseStatus { id }));
+        if !self.found.is_empty() {
+            return Err(Halt::Turn);
+        }
+        let leases = std::mem::take(&mut self.sorted);
+        Ok(Next::Last(pb::LeaseLeasesResponse { header: Some(cx.replica.header()), leases }))
+    }
+}
+
+/// Renews the leases of all requests that have arrived with one command.
+///
+/// As in etcd, a forbidden lease ends the stream after the requests before it are answered.
+#[derive(Default)]
+struct Renewals {
+    /// Those of the unanswered requests.
+    ids: VecDeque<i64>,
+    /// The number of first ones that the last command has.
+    logged: usize,
+    is_committed: bool,
+    has_ended: bool,
+}
+
+impl Renewals {
+    /// Returns the command for the leases before the first forbidden one. If there are none, it has
+    /// that one: only apply refuses, because this member may be behind.
+    fn command(&mut self, cx: &Context<'_>) -> Command {
+        let allowed = cx.rights().map_or(0, |rights| {
+            let mut check = rights.lease_check(cx.replica.store());
+            self.ids.iter().take_while(|id| check(**id).is_ok()).count()
+        });
+        self.logged = allowed.max(1);
+        Command::Lease(LeaseCommand::Renew(self.ids.range(..self.logged).copied().collect()))
+    }
+}
+
+impl Stream<LeaseKeepAliveRequest, Several<LeaseKeepAliveResponse>> for Renewals {
+    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<Several<LeaseKeepAliveResponse>>> {
+        if self.ids.is_empty() {
+            return if self.has_ended { Ok(Next::End) } else { Err(Halt::Idle(None)) };
+        }
+        if !self.is_committed {
+            match cx.commit(|cx| Ok(self.command(cx))) {
+                // A lease got a forbidden key before the command was applied.
+                Err(Halt::Fail(error))
+                    if error == AuthError::PermissionDenied.into() && self.logged > 1 =>
+                {
+                    self.logged = 0;
+                    return self.next(cx);
+                }
+                committed => drop(committed?),
+            }
+            self.is_committed = true;
+        }
+        cx.whole_store()?;
+        let header = Some(cx.replica.header());
+        let response = |id| {
+            let ttl = cx.replica.store().lease(id).map_or(0, |lease| lease.ttl_s.cast_signed());
+            LeaseKeepAliveResponse { header, id, ttl }
+        };
+        let count = self.logged.min(TURN_RESPONSES);
+        self.logged -= count;
+        self.is_committed = self.logged > 0;
+        Ok(Next::More(Several(self.ids.drain(..count).map(response).collect())))
+    }
+
+    fn is_receptive(&self) -> bool {
+        self.ids.is_empty()
+    }
+
+    fn receive(&mut self, messages: Vec<LeaseKeepAliveRequest>) {
+        let ids = messages.iter().map(|request| request.id).collect();
+        *self = Renewals { ids, has_ended: messages.is_empty(), ..Renewals::default() };
+    }
+}

@@ -1,0 +1,144 @@
+//! `etcdserverpb.Maintenance`, except for `Snapshot`.
+
+use super::admin::{not_leader, transfer};
+use crate::backup::ETCD_VERSION;
+use crate::proto::etcdserverpb::alarm_request::AlarmAction;
+use crate::proto::etcdserverpb::{self as pb, AlarmType};
+use crate::replica::Role;
+use crate::service::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
+use crate::service::error::Error;
+use crate::store::{StateHash, Version, View};
+use crate::types::Revision;
+
+/// Lists the alarms. They cannot be set or disarmed, and clear by themselves.
+pub(crate) fn alarm(
+    request: &pb::AlarmRequest,
+    cx: &mut Context<'_>,
+) -> Handled<pb::AlarmResponse> {
+    if request.action() == AlarmAction::Activate && request.alarm() != AlarmType::None {
+        return Err(Error::Refused("alarms cannot be raised by hand".to_owned()).into());
+    }
+    // Probes list the alarms, and must not wait for a leader.
+    cx.inspect()?;
+    let header = cx.replica.header();
+    let is_asked = |alarm: &AlarmType| {
+        request.action() == AlarmAction::Get && [AlarmType::None, *alarm].contains(&request.alarm())
+    };
+    let member = |it: AlarmType| pb::AlarmMember { member_id: header.member_id, alarm: it.into() };
+    let alarms = raised_alarms(cx).filter(is_asked).map(member).collect();
+    Ok(pb::AlarmResponse { header: Some(header), alarms })
+}
+
+fn raised_alarms(cx: &Context<'_>) -> impl Iterator<Item = AlarmType> + use<> {
+    let no_space = cx.replica.alarms().any().then_some(AlarmType::Nospace);
+    no_space.into_iter().chain(cx.replica.is_corrupt().then_some(AlarmType::Corrupt))
+}
+
+pub(crate) fn status(
+    _: &pb::StatusRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Box<pb::StatusResponse>> {
+    recovered(cx)?;
+    let status = cx.replica.status();
+    let no_leader = status.leader.is_none().then(|| "etcdserver: no leader".to_owned());
+    let header = cx.replica.header();
+    let alarm = |it: AlarmType| format!("memberID:{} alarm:{}", header.member_id, it.as_str_name());
+    // etcdctl divides by this size.
+    let db_size = cx.replica.store().payload_bytes().max(1) as i64;
+    Ok(Box::new(pb::StatusResponse {
+        header: Some(header),
+        version: ETCD_VERSION.to_owned(),
+        db_size,
+        leader: status.leader.map_or(0, |leader| cx.replica.member_id(leader)),
+        raft_index: status.commit.0,
+        raft_term: status.term.0,
+        raft_applied_index: status.applied.0,
+        errors: no_leader.into_iter().chain(raised_alarms(cx).map(alarm)).collect(),
+        db_size_in_use: db_size,
+        is_learner: status.role == Role::Learner,
+        storage_version: ETCD_VERSION.to_owned(),
+        db_size_quota: i64::try_from(cx.replica.quota_bytes()).unwrap_or(i64::MAX),
+    }))
+}
+
+/// Does nothing: there is no database file.
+pub(crate) fn defragment(
+    _: &pb::DefragmentRequest,
+    cx: &mut Context<'_>,
+) -> Handled<pb::DefragmentResponse> {
+    recovered(cx)?;
+    Ok(pb::DefragmentResponse { header: Some(cx.replica.header()) })
+}
+
+/// Waits as a linearizable read does while the store is being recovered. Needs no leader otherwise.
+fn recovered(cx: &mut Context<'_>) -> Handled<()> {
+    cx.inspect().or_else(|_| cx.read(false))
+}
+
+pub(crate) fn hash(
+    _: &pb::HashRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<pb::HashRequest, pb::HashResponse>> {
+    begin_hash(None, |it| pb::HashResponse { header: it.header, hash: it.hash }, cx)
+}
+
+pub(crate) fn hash_kv(
+    request: &pb::HashKvRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<pb::HashKvRequest, pb::HashKvResponse>> {
+    let revision = u64::try_from(request.revision).ok().filter(|revision| *revision > 0);
+    begin_hash(revision.map(Revision), |response| response, cx)
+}
+
+pub(crate) fn move_leader(
+    request: &pb::MoveLeaderRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<pb::MoveLeaderRequest, pb::MoveLeaderResponse>> {
+    if cx.replica.status().role != Role::Leader {
+        return Err(not_leader(cx));
+    }
+    let configuration = cx.replica.raft().configuration();
+    let to =
+        configuration.node_of(request.target_id).filter(|to| configuration.voters.contains(to));
+    transfer(Some(to.ok_or(Error::BadTransferee)?), cx)
+}
+
+fn begin_hash<Q, R: 'static>(
+    revision: Option<Revision>,
+    respond: fn(pb::HashKvResponse) -> R,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<Q, R>> {
+    cx.inspect()?;
+    cx.reserve(Resource::ResponseBytes, cx.shared.limits.part_bytes)?;
+    let view = cx.replica.reader().open_view(revision)?;
+    Ok(Reply::Stream(Box::new(Hashing { view, hash: StateHash::default(), respond })))
+}
+
+/// Hashes all keys of one revision, a page in each turn.
+struct Hashing<R> {
+    view: View,
+    hash: StateHash,
+    respond: fn(pb::HashKvResponse) -> R,
+}
+
+impl<Q, R> Stream<Q, R> for Hashing<R> {
+    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<R>> {
+        let store = cx.replica.store();
+        let page = store.next_page(&mut self.view, cx.shared.limits.part_bytes);
+        let page = page.ok_or(Error::ReadEnded)?;
+        self.hash = self.hash.plus(page.versions.iter().map(Version::state_hash).sum());
+        if !page.is_last {
+            return Err(Halt::Turn);
+        }
+        Ok(Next::Last((self.respond)(pb::HashKvResponse {
+            header: Some(cx.replica.header()),
+            hash: (self.hash.0 ^ self.hash.0 >> 32) as u32,
+            compact_revision: store.compacted().0.cast_signed(),
+            hash_revision: self.view.revision().0.cast_signed(),
+        })))
+    }
+
+    fn close(&mut self, cx: &mut Context<'_>) {
+        cx.replica.reader().close(&self.view);
+    }
+}

@@ -1,0 +1,26 @@
+//! The handlers of the methods, by gRPC service. `context.rs` explains how one is written.
+//!
+//! Handlers share `assembly` (responses in parts), `txn_admission` and `queue` (locks and elections).
+
+pub(super) mod admin;
+mod assembly;
+pub(super) mod auth;
+pub(super) mod backup;
+pub(super) mod browse;
+pub(super) mod cluster;
+pub(super) mod election;
+pub(super) mod health;
+pub(super) mod kv;
+mod large_txn;
+pub(super) mod lease;
+pub(super) mod lock;
+pub(super) mod maintenance;
+pub(super) mod native;
+pub(super) mod overview;
+pub(super) mod queue;
+pub(super) mod range;
+pub(super) mod range_stream;
+pub(super) mod reflection;
+pub(super) mod top;
+mod txn_admission;
+pub(super) mod watch;

@@ -1,0 +1,112 @@
+//! `api.KV`: the five calls of the Go program that mökv replaces. Also the start of a pipeline.
+//!
+//! `Get` can be stale. `List` cannot, because its request stays `google.protobuf.Empty`.
+
+use bytes::Bytes;
+
+use crate::proto::api;
+use crate::proto::mokv::v1::{PipelineLimits, PipelineResponse};
+use crate::replica::ServerView;
+use crate::service::context::{Context, Handled, Next, Reply, Resource, Stream};
+use crate::service::error::Error;
+use crate::service::response::Values;
+use crate::store::{Effect, Page, Version, View};
+use crate::types::{Command, MAX_KEY_BYTES, MAX_VALUE_BYTES};
+
+pub(crate) fn get(request: &api::GetRequest, cx: &mut Context<'_>) -> Handled<Values> {
+    let key = checked_key(&request.key)?;
+    cx.read(request.stale)?;
+    let version = cx.replica.get(key).ok_or(Error::KeyNotFound)?.clone();
+    cx.reserve(Resource::ResponseBytes, version.payload_bytes())?;
+    Ok(Values([version].into()))
+}
+
+pub(crate) fn set(request: &api::SetRequest, cx: &mut Context<'_>) -> Handled<api::SetResponse> {
+    let (header, _) = cx.commit(|_| {
+        if request.value.len() > MAX_VALUE_BYTES {
+            return Err(Error::ValueTooLarge(request.value.len()).into());
+        }
+        let key = Bytes::copy_from_slice(checked_key(&request.key)?);
+        Ok(Command::Set { key, value: request.value.clone() })
+    })?;
+    Ok(api::SetResponse { ok: true, revision: header.revision.cast_unsigned() })
+}
+
+pub(crate) fn delete(
+    request: &api::DeleteRequest,
+    cx: &mut Context<'_>,
+) -> Handled<api::DeleteResponse> {
+    let key = checked_key(&request.key)?;
+    let (header, effect) = cx.commit(|_| Ok(Command::Delete { key: key.to_vec().into() }))?;
+    let revision = header.revision.cast_unsigned();
+    Ok(api::DeleteResponse { ok: true, revision, deleted: effect == Effect::Changed })
+}
+
+pub(crate) fn list((): &(), cx: &mut Context<'_>) -> Handled<Reply<(), Values>> {
+    cx.read(false)?;
+
+    Ok(Reply::Stream(Box::new(Listing {
+        view: cx.replica.reader().open_view(None)?,
+        page: Page::default(),
+    })))
+}
+
+pub(crate) fn get_servers((): &(), cx: &mut Context<'_>) -> Handled<api::GetServersResponse> {
+    let server = |server: ServerView| api::Server {
+        id: server.name,
+        rpc_addr: server.rpc_addr,
+        is_leader: server.is_leader,
+        node_id: server.id.to_string(),
+        is_voter: server.is_voter,
+    };
+    Ok(api::GetServersResponse { servers: cx.replica.servers().into_iter().map(server).collect() })
+}
+
+/// Returns the first message of a pipeline. Its calls are checked one by one.
+pub(crate) fn pipeline_limits((): &(), cx: &mut Context<'_>) -> Handled<PipelineResponse> {
+    let limits = &cx.shared.limits;
+    let limits = PipelineLimits {
+        max_calls: limits.pipeline_calls() as u32,
+        max_message_bytes: limits.txn.message_bytes() as u32,
+        window_bytes: limits.stream_window_bytes,
+        max_range_bytes: limits.txn.message_bytes() as u32,
+    };
+    Ok(PipelineResponse { limits: Some(limits), ..PipelineResponse::default() })
+}
+
+fn checked_key(key: &str) -> Result<&[u8], Error> {
+    match key.len() {
+        1..=MAX_KEY_BYTES => Ok(key.as_bytes()),
+        len => Err(Error::InvalidKey(len)),
+    }
+}
+
+/// Sends all keys of one revision, a page in each turn.
+struct Listing {
+    view: View,
+    /// The page that waits for its budget.
+    page: Page,
+}
+
+impl Stream<(), Values> for Listing {
+    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<Values>> {
+        if self.page.versions.is_empty() {
+            cx.release(Resource::ResponseBytes);
+            let page = cx.replica.store().next_page(&mut self.view, cx.shared.limits.part_bytes);
+            self.page = page.ok_or(Error::ReadEnded)?;
+            // Keys are strings in this API. Only etcd's can write others.
+            self.page.versions.retain(|version| str::from_utf8(version.key()).is_ok());
+        }
+        cx.reserve(
+            Resource::ResponseBytes,
+            self.page.versions.iter().map(Version::memory_bytes).sum(),
+        )?;
+        let page = std::mem::take(&mut self.page);
+        let values = Values(page.versions.into());
+        Ok(if page.is_last { Next::Last(values) } else { Next::More(values) })
+    }
+
+    fn close(&mut self, cx: &mut Context<'_>) {
+        cx.replica.reader().close(&self.view);
+    }
+}

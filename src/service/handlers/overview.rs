@@ -1,0 +1,128 @@
+//! `mokv.v1.Admin/Overview` and `Leases`: the data of the console that etcd's API lacks.
+
+use super::admin::alarm_names;
+use crate::proto::mokv::v1;
+use crate::replica::{Condition, MemberProgress, Report, ServerView, Unready};
+use crate::service::context::{Context, Halt, Handled, Next, POLL_MS, Reply, Stream};
+use crate::types::{Lease, NodeId};
+
+/// The longest wait for the other members, beyond a round trip.
+const MAX_WAIT_MS: u64 = 500;
+/// The most leases of a response, which then needs no budget.
+const MAX_LEASES: usize = 100;
+/// The most keys of a lease that are counted.
+const MAX_COUNTED_KEYS: usize = 100;
+
+pub(crate) fn overview(
+    _: &v1::OverviewRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<v1::OverviewRequest, v1::OverviewResponse>> {
+    cx.replica.ask_for_reports(cx.now_ms);
+    Ok(Reply::Stream(Box::new(Collecting { asked_ms: cx.now_ms, progress: None })))
+}
+
+/// Returns the longest wait for the reports of the other members.
+pub(crate) fn max_wait_ms(cx: &Context<'_>) -> u64 {
+    MAX_WAIT_MS + cx.replica.timing().round_trip_ms()
+}
+
+/// Waits for the reports of the members, and for the leader's view of their logs.
+struct Collecting {
+    asked_ms: u64,
+    progress: Option<Vec<MemberProgress>>,
+}
+
+impl Stream<v1::OverviewRequest, v1::OverviewResponse> for Collecting {
+    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<v1::OverviewResponse>> {
+        self.progress = self.progress.take().or_else(|| cx.replica.member_progress(cx.now_ms));
+        let is_complete = self.progress.is_some() && cx.replica.has_reports(self.asked_ms);
+        if !is_complete && cx.now_ms < self.asked_ms + max_wait_ms(cx) {
+            return Err(Halt::Sleep(POLL_MS));
+        }
+        let status = cx.replica.status();
+        let contents = status.contents.unwrap_or_default();
+        let members = cx.replica.servers().into_iter().map(|server| self.member(server, cx));
+        Ok(Next::Last(v1::OverviewResponse {
+            cluster_id: status.cluster.map(|id| id.to_string()).unwrap_or_default(),
+            node_id: status.id.to_string(),
+            leader_id: status.leader.map(|id| id.to_string()).unwrap_or_default(),
+            term: status.term.0,
+            revision: contents.revision.0,
+            compacted_revision: contents.compacted.0,
+            keys: contents.keys,
+            leases: contents.leases,
+            members: members.collect(),
+            size_bytes: contents.payload_bytes,
+            recovering: status.contents.is_none(),
+        }))
+    }
+}
+
+impl Collecting {
+    fn member(&self, server: ServerView, cx: &Context<'_>) -> v1::MemberOverview {
+        let progress = self.progress.iter().flatten().find(|it| it.id == server.id);
+        let seat = cx.replica.seats().into_iter().find(|seat| seat.node == server.id.0);
+        let report = cx.replica.report_of(server.id, cx.now_ms);
+        v1::MemberOverview {
+            node_id: server.id.to_string(),
+            client_url: seat
+                .and_then(|seat| seat.client_urls.into_iter().next())
+                .unwrap_or_default(),
+            is_voter: server.is_voter,
+            progress: progress.map(|it| v1::MemberProgress {
+                node_id: it.id.to_string(),
+                match_index: it.match_index.0,
+                silent_ms: it.silent_ms,
+            }),
+            report: report.map(|it| member_report(it, cx.replica.condition_of(server.id))),
+            name: server.name,
+        }
+    }
+}
+
+fn member_report(report: Report, condition: Condition) -> v1::MemberReport {
+    let unready = condition.unready.and_then(|number| Unready::from_repr(number as usize));
+    let buckets = report.traffic.buckets.iter();
+    v1::MemberReport {
+        version: report.version,
+        role: report.role.as_ref().to_owned(),
+        alarms: alarm_names(report.alarms, condition.is_corrupt),
+        applied_index: report.applied.0,
+        memory_bytes: report.memory_bytes,
+        max_memory_bytes: report.max_memory_bytes,
+        uptime_ms: report.traffic.at_ms,
+        calls: buckets
+            .map(|it| v1::CallBucket { max_us: it.max_us, reads: it.reads, writes: it.writes })
+            .collect(),
+        slow_disk_ms: condition.slow_disk_ms,
+        slow_link_ms: condition.slow_link_ms,
+        slow_peer_id: condition.slow_peer.map(|id| NodeId(id).to_string()).unwrap_or_default(),
+        data_bytes: condition.data_bytes,
+        disk_bytes: condition.disk_bytes,
+        free_disk_bytes: condition.free_disk_bytes,
+        unready: unready.as_ref().map(Unready::to_string).unwrap_or_default(),
+    }
+}
+
+pub(crate) fn leases(
+    request: &v1::LeasesRequest,
+    cx: &mut Context<'_>,
+) -> Handled<v1::LeasesResponse> {
+    cx.read(false)?;
+    cx.turn()?;
+    let store = cx.replica.store();
+    let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
+    let describe = |lease: Lease| v1::Lease {
+        id: lease.id,
+        granted_ttl: lease.ttl_s,
+        left_ms: cx.replica.lease_left_ms(lease),
+        keys: store.leased_keys(lease.id).take(MAX_COUNTED_KEYS).count() as u32,
+    };
+    let mut rest = store.leases_from(request.from);
+    let page = rest.by_ref().take(limit.unwrap_or(MAX_LEASES).min(MAX_LEASES));
+    Ok(v1::LeasesResponse {
+        leases: page.map(describe).collect(),
+        next: rest.next().map_or(0, |lease| lease.id),
+        count: store.leases().len() as u64,
+    })
+}

@@ -1,0 +1,299 @@
+//! The queue of keys behind a lock or an election, in the layout of etcd's client libraries.
+//!
+//! Each candidate creates the key `NAME/LEASE`. The key that was created first holds the lock. Every
+//! other candidate waits for the delete of the key before its own, so a release wakes one.
+//!
+//! A call that ends without the lock withdraws its claim on the key (`store/claim.rs`).
+
+use bytes::Bytes;
+
+use super::{lease, txn_admission};
+use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::etcdserverpb::response_op::Response;
+use crate::proto::etcdserverpb::{self as pb, Compare, RangeRequest, RequestOp, TxnRequest};
+use crate::proto::v3electionpb::LeaderKey;
+use crate::service::context::{Context, Halt, Handled, Next, Progress, Stream};
+use crate::service::error::Error;
+use crate::service::watchers::Slot;
+use crate::store::{Effect, Filter, Reading, Version};
+use crate::types::{Claim, Command, Format, Withdrawal};
+
+/// The time to live of the lease that a candidate without one gets, in seconds.
+const DEFAULT_TTL_S: i64 = 60;
+
+/// Searches a queue, and waits for changes of it.
+pub(crate) struct Queue {
+    prefix: Bytes,
+    end: Bytes,
+    search: Option<Reading>,
+    watchers: Vec<Slot>,
+}
+
+impl Queue {
+    pub(crate) fn new(name: &[u8]) -> Queue {
+        let [prefix, end] = Queue::range(name);
+        Queue { prefix, end, search: None, watchers: Vec::new() }
+    }
+
+    /// Returns the start and the end of the keys of a queue.
+    pub(crate) fn range(name: &[u8]) -> [Bytes; 2] {
+        [b"/", b"0"].map(|last| [name, last].concat().into())
+    }
+
+    /// Finds the first key, or the last one that was created before revision `before`.
+    pub(crate) fn find(
+        &mut self,
+        before: Option<i64>,
+        cx: &mut Context<'_>,
+    ) -> Handled<Option<Version>> {
+        cx.turn()?;
+        cx.whole_store()?;
+        let search = match &mut self.search {
+            Some(search) => search,
+            none => none.insert(cx.replica.store().read(RangeRequest {
+                key: self.prefix.clone(),
+                range_end: self.end.clone(),
+                limit: 1,
+                sort_target: SortTarget::Create.into(),
+                sort_order: before.map_or(SortOrder::Ascend, |_| SortOrder::Descend).into(),
+                max_create_revision: before.map_or(0, |before| before - 1),
+                ..RangeRequest::default()
+            })?),
+        };
+        if !cx.replica.reader().read_on(search, cx.shared.limits.turn_keys)? {
+            return Err(Halt::Turn);
+        }
+        Ok(self.search.take().and_then(|mut search| search.take(1).pop()))
+    }
+
+    /// Wakes the call at the next change of a key, or of any key of the queue.
+    pub(crate) fn watch(&mut self, key: Option<&[u8]>, cx: &mut Context<'_>) {
+        let (key, end) = key.map_or((&self.prefix[..], &self.end[..]), |key| (key, &[]));
+        let (filter, store) = (
+            Filter { key: key.into(), range_end: end.into(), ..Filter::default() },
+            cx.replica.store(),
+        );
+        self.watchers.push(cx.watchers.add(
+            cx.id,
+            filter,
+            store.revision().next(),
+            store.revision(),
+        ));
+    }
+
+    pub(crate) fn is_searching(&self) -> bool {
+        self.search.is_some()
+    }
+
+    /// Ends the search and the watches.
+    pub(crate) fn reset(&mut self, cx: &mut Context<'_>) {
+        cx.watchers.remove_all(cx.id, self.watchers.drain(..));
+        if let Some(mut search) = self.search.take() {
+            cx.replica.reader().give_up(&mut search);
+        }
+    }
+}
+
+/// A call that joins a queue, and responds once it is the first.
+pub(crate) struct Candidate<R> {
+    queue: Queue,
+    own: LeaderKey,
+    /// `None` keeps the value of a key that is in the queue already.
+    value: Option<Bytes>,
+    stage: Stage,
+    /// The id of the call's claim, from its first attempt to join on.
+    id: Option<u64>,
+    /// The epoch of its last claim. `None` if the format has no claims.
+    epoch: Option<u64>,
+    /// An earlier call created the key. Without claims, its withdrawal may still delete it.
+    is_retry: bool,
+    respond: fn(pb::ResponseHeader, LeaderKey) -> R,
+}
+
+enum Stage {
+    Joining,
+    Searching { has_waited: bool },
+    Behind(Version),
+    First { has_waited: bool },
+    Granted,
+}
+
+impl<R> Candidate<R> {
+    pub(crate) fn new(
+        name: Bytes,
+        lease: i64,
+        value: Option<Bytes>,
+        respond: fn(pb::ResponseHeader, LeaderKey) -> R,
+    ) -> Candidate<R> {
+        let (queue, own) = (Queue::new(&name), LeaderKey { name, lease, ..LeaderKey::default() });
+        Candidate {
+            queue,
+            own,
+            value,
+            stage: Stage::Joining,
+            id: None,
+            epoch: None,
+            is_retry: false,
+            respond,
+        }
+    }
+
+    /// Creates the candidate's key. One that exists keeps its position.
+    fn join(&mut self, cx: &mut Context<'_>) -> Handled<()> {
+        let own = &mut self.own;
+        if own.lease == 0 {
+            own.lease = lease::grant(&pb::LeaseGrantRequest { ttl: DEFAULT_TTL_S, id: 0 }, cx)?.id;
+        }
+        let id = format!("{}{:x}", if own.lease < 0 { "-" } else { "" }, own.lease.unsigned_abs());
+        own.key = [&self.queue.prefix, id.as_bytes()].concat().into();
+        let (_, Effect::Txn(mut response)) = cx.commit(|cx| self.claim(cx))? else {
+            // Another call's withdrawal has begun a new epoch.
+            return Err(Halt::Turn);
+        };
+        if let Some(Response::ResponseRange(range)) =
+            response.responses.pop().and_then(|it| it.response)
+        {
+            self.own.rev = range.kvs.first().map_or(0, |own| own.create_revision);
+        }
+        self.stage = Stage::Searching { has_waited: false };
+        self.is_retry = response.succeeded;
+        Ok(())
+    }
+
+    /// Returns the command that adds the call to the queue.
+    fn claim(&mut self, cx: &mut Context<'_>) -> Handled<Command> {
+        let LeaderKey { key, lease, .. } = self.own.clone();
+        let claim = Claim { key, lease, value: self.value.clone(), ..Claim::default() };
+        let txn = txn_admission::command(claim.txn(), cx)?;
+        let mut claims = cx.shared.claims.borrow_mut();
+        self.id = self.id.or_else(|| claims.open(cx.replica));
+        let id = self.id.ok_or(Error::Overloaded("too many cancelled candidates wait to leave"))?;
+        let store = cx.replica.store();
+        self.epoch = (store.format() >= Format::CLAIMED).then(|| store.claim_epoch());
+        let Some(epoch) = self.epoch else { return Ok(txn) };
+        let granted = claims.granted(store.claims(&claim.key));
+        Ok(Command::Claim(Box::new(Claim { id, epoch, granted, ..claim })))
+    }
+
+    /// Returns the command that removes an ended call from the queue, if it needs one.
+    fn withdrawal(&self, id: u64, progress: &Progress) -> Option<Command> {
+        let is_queued = match self.stage {
+            Stage::Joining => false,
+            Stage::Granted => progress.is_cancelled,
+            Stage::Searching { .. } | Stage::Behind(_) | Stage::First { .. } => true,
+        };
+        let Some(epoch) = self.epoch else {
+            return is_queued.then(|| self.withdrawal_without_claim());
+        };
+        let min_epoch = if progress.is_in_doubt { epoch.saturating_add(1) } else { 0 };
+        let withdrawal = Withdrawal { key: self.own.key.clone(), id, min_epoch };
+        (is_queued || progress.is_in_doubt).then(|| Command::Withdraw(Box::new(withdrawal)))
+    }
+
+    /// Returns the command that deletes the candidate's key unless it is the first: a retry of the
+    /// call may hold the lock by then.
+    fn withdrawal_without_claim(&self) -> Command {
+        let is_first = Compare {
+            range_end: self.queue.end.clone(),
+            result: CompareResult::Greater.into(),
+            ..created_at(&self.queue.prefix, self.own.rev - 1)
+        };
+        let resign = RequestOp { request: Some(Request::RequestTxn(resignation(&self.own))) };
+        Command::Txn(Box::new(TxnRequest {
+            compare: vec![is_first],
+            success: Vec::new(),
+            failure: vec![resign],
+        }))
+    }
+}
+
+impl<Q, R> Stream<Q, R> for Candidate<R> {
+    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<R>> {
+        match self.stage {
+            Stage::Joining => self.join(cx)?,
+            // The lease may have expired while this member was cut off.
+            Stage::First { has_waited: true } => cx.read(false)?,
+            _ => {}
+        }
+        cx.whole_store()?;
+        let created = |key: &[u8]| cx.replica.get(key).map(|version| version.item().created);
+        if created(&self.own.key).is_none_or(|at| at.0.cast_signed() != self.own.rev) {
+            if !self.is_retry || cx.replica.store().lease(self.own.lease).is_none() {
+                return Err(Error::SessionExpired.into());
+            }
+            self.queue.reset(cx);
+            (self.stage, self.own.rev) = (Stage::Joining, 0);
+            return Err(Halt::Turn);
+        }
+        self.stage = match &self.stage {
+            Stage::First { .. } | Stage::Granted => {
+                self.queue.reset(cx);
+                self.stage = Stage::Granted;
+                return Ok(Next::Last((self.respond)(cx.replica.header(), self.own.clone())));
+            }
+            Stage::Behind(other) if created(other.key()) == Some(other.item().created) => {
+                self.queue.reset(cx);
+                self.queue.watch(Some(other.key()), cx);
+                self.queue.watch(Some(&self.own.key), cx);
+                cx.progress.has_read_index = false;
+                return Err(Halt::Idle(None));
+            }
+            Stage::Joining | Stage::Behind(_) => Stage::Searching { has_waited: true },
+            &Stage::Searching { has_waited } => self
+                .queue
+                .find(Some(self.own.rev), cx)?
+                .map_or(Stage::First { has_waited }, Stage::Behind),
+        };
+        Err(Halt::Turn)
+    }
+
+    fn close(&mut self, cx: &mut Context<'_>) {
+        self.queue.reset(cx);
+        let Some(id) = self.id else { return };
+        if cx.progress.applied.is_some() {
+            // The call was cancelled while it joined.
+            let _ = self.join(cx);
+        }
+        let withdrawal = self.withdrawal(id, cx.progress);
+        cx.shared.claims.borrow_mut().close(id, withdrawal, cx.replica, cx.now_ms);
+    }
+}
+
+/// Returns the transaction that deletes a candidate's key.
+pub(crate) fn resignation(own: &LeaderKey) -> TxnRequest {
+    let delete = pb::DeleteRangeRequest { key: own.key.clone(), ..Default::default() };
+    let success = vec![RequestOp { request: Some(Request::RequestDeleteRange(delete)) }];
+    TxnRequest { compare: vec![is_current(own)], success, failure: Vec::new() }
+}
+
+/// Returns the transaction that changes a candidate's value.
+pub(crate) fn proclamation(own: &LeaderKey, value: Bytes) -> TxnRequest {
+    TxnRequest {
+        compare: vec![is_current(own)],
+        success: vec![put(own, value)],
+        failure: Vec::new(),
+    }
+}
+
+/// Without a lease, the key keeps the one that it has.
+fn put(own: &LeaderKey, value: Bytes) -> RequestOp {
+    let (key, lease) = (own.key.clone(), own.lease);
+    let put = pb::PutRequest { key, value, lease, ignore_lease: lease == 0, ..Default::default() };
+    RequestOp { request: Some(Request::RequestPut(put)) }
+}
+
+fn is_current(own: &LeaderKey) -> Compare {
+    created_at(&own.key, own.rev)
+}
+
+fn created_at(key: &Bytes, revision: i64) -> Compare {
+    let target_union = Some(TargetUnion::CreateRevision(revision));
+    Compare {
+        key: key.clone(),
+        target: CompareTarget::Create.into(),
+        target_union,
+        ..Compare::default()
+    }
+}

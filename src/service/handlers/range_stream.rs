@@ -1,0 +1,94 @@
+//! `etcdserverpb.KV/RangeStream`: counts the keys of a range, and then sends them a page at a time.
+//! Unlike `Range`, it has no limit to its size.
+
+use prost::Message;
+
+use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse};
+use crate::service::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
+use crate::service::error::Error;
+use crate::store::{Reading, Version, View, check_range, has_filters, is_by_key, messages};
+use crate::types::Revision;
+
+pub(crate) fn range_stream(
+    request: &RangeRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<RangeRequest, RangeStreamResponse>> {
+    check_range(request)?;
+    if !is_by_key(request) {
+        return Err(Error::NotStreamable("custom sort orders").into());
+    }
+    if has_filters(request) {
+        return Err(Error::NotStreamable("revision filters").into());
+    }
+    cx.read(request.serializable)?;
+    let positive = |number: i64| u64::try_from(number).ok().filter(|number| *number > 0);
+    let counting = cx.replica.store().read(RangeRequest { count_only: true, ..request.clone() })?;
+    let view = cx.replica.reader().open_view(positive(request.revision).map(Revision))?;
+    let limit = if request.count_only { Some(0) } else { positive(request.limit) };
+    Ok(Reply::Stream(Box::new(Pages {
+        counting,
+        view: view.starting_at(&request.key),
+        keys_only: request.keys_only,
+        summary: None,
+        left: limit.map_or(usize::MAX, |limit| limit as usize),
+        page: Vec::new(),
+    })))
+}
+
+struct Pages {
+    counting: Reading,
+    view: View,
+    keys_only: bool,
+    /// The last response without its keys, once the range is counted.
+    summary: Option<RangeResponse>,
+    /// The most keys that are left to read.
+    left: usize,
+    /// The versions that wait for their budget.
+    page: Vec<Version>,
+}
+
+impl Pages {
+    fn count(&mut self, cx: &mut Context<'_>) -> Handled<()> {
+        if !cx.replica.reader().read_on(&mut self.counting, cx.shared.limits.turn_keys)? {
+            return Err(Halt::Turn);
+        }
+        // A read whose versions were freed has started over, at another revision.
+        if !cx.replica.store().is_open(&self.view)
+            || self.counting.revision() != self.view.revision()
+        {
+            return Err(Error::ReadEnded.into());
+        }
+        let summary = self.counting.summary(cx.replica.header());
+        let count = summary.count as usize;
+        self.summary = Some(RangeResponse { more: self.left > 0 && count > self.left, ..summary });
+        self.left = self.left.min(count);
+        Ok(())
+    }
+}
+
+impl Stream<RangeRequest, RangeStreamResponse> for Pages {
+    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<RangeStreamResponse>> {
+        if self.summary.is_none() {
+            self.count(cx)?;
+        }
+        if self.page.is_empty() && self.left > 0 {
+            cx.release(Resource::ResponseBytes);
+            let page = cx.replica.store().next_page(&mut self.view, cx.shared.limits.part_bytes);
+            self.page = page.ok_or(Error::ReadEnded)?.versions;
+            self.page.truncate(self.left);
+            self.left -= self.page.len();
+            return Err(Halt::Turn);
+        }
+        let summary = self.summary.clone().filter(|_| self.left == 0).unwrap_or_default();
+        let part = RangeResponse { kvs: messages(&self.page, !self.keys_only), ..summary };
+        cx.reserve(Resource::ResponseBytes, part.encoded_len())?;
+        self.page.clear();
+        let response = RangeStreamResponse { range_response: Some(part) };
+        Ok(if self.left == 0 { Next::Last(response) } else { Next::More(response) })
+    }
+
+    fn close(&mut self, cx: &mut Context<'_>) {
+        cx.replica.reader().give_up(&mut self.counting);
+        cx.replica.reader().close(&self.view);
+    }
+}

@@ -1,0 +1,338 @@
+//! Serves gRPC reflection: lists the services and returns the files that define them.
+//!
+//! The messages of v1 and v1alpha are the same on the wire, so one implementation serves both.
+//! `build.rs` embeds the descriptors of all files.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::LazyLock;
+
+use bytes::Bytes;
+use prost::Message;
+use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorProto, FileDescriptorSet};
+
+use crate::proto::DESCRIPTORS;
+use crate::proto::grpc::reflection::v1 as wire;
+use crate::service::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
+use crate::service::error::Code;
+use wire::server_reflection_request::MessageRequest;
+use wire::server_reflection_response::MessageResponse;
+
+static REGISTRY: LazyLock<Registry> = LazyLock::new(Registry::of_server);
+
+pub(crate) fn info(
+    _: &wire::ServerReflectionRequest,
+    _: &mut Context<'_>,
+) -> Handled<Reply<wire::ServerReflectionRequest, wire::ServerReflectionResponse>> {
+    Ok(Reply::Stream(Box::<Session>::default()))
+}
+
+/// Returns whether this server has a gRPC service with this full name.
+pub(crate) fn has_service(name: &str) -> bool {
+    REGISTRY.services.iter().any(|service| service == name)
+}
+
+/// Answers requests one by one.
+#[derive(Default)]
+struct Session {
+    requests: VecDeque<wire::ServerReflectionRequest>,
+    has_ended: bool,
+}
+
+impl Stream<wire::ServerReflectionRequest, wire::ServerReflectionResponse> for Session {
+    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<wire::ServerReflectionResponse>> {
+        let Some(request) = self.requests.front() else {
+            return if self.has_ended { Ok(Next::End) } else { Err(Halt::Idle(None)) };
+        };
+        let response = REGISTRY.answer(request.clone());
+        cx.reserve(Resource::ResponseBytes, response.encoded_len())?;
+        self.requests.pop_front();
+        Ok(Next::More(response))
+    }
+
+    fn is_receptive(&self) -> bool {
+        self.requests.is_empty()
+    }
+
+    fn receive(&mut self, messages: Vec<wire::ServerReflectionRequest>) {
+        *self = Session { has_ended: messages.is_empty(), requests: messages.into() };
+    }
+}
+
+/// The descriptors of all services of this server.
+struct Registry {
+    files: BTreeMap<String, ProtoFile>,
+    /// The file that defines each service, method, message, field and enum, by full name.
+    file_of_symbol: BTreeMap<String, String>,
+    /// The full names of all messages.
+    messages: BTreeSet<String>,
+    /// The full names of all services.
+    services: Vec<String>,
+}
+
+struct ProtoFile {
+    descriptor: Bytes,
+    imports: Vec<String>,
+}
+
+impl Registry {
+    /// Returns the registry of the embedded descriptors.
+    fn of_server() -> Registry {
+        let set = FileDescriptorSet::decode(DESCRIPTORS)
+            .expect("the build embedded what it had just encoded");
+        Registry::new(set)
+    }
+
+    fn new(set: FileDescriptorSet) -> Registry {
+        let mut registry = Registry {
+            files: BTreeMap::new(),
+            file_of_symbol: BTreeMap::new(),
+            messages: BTreeSet::new(),
+            services: Vec::new(),
+        };
+        for file in set.file {
+            registry.add_file(&file);
+        }
+        registry.services.sort_unstable();
+        registry
+    }
+
+    /// Returns the response to one request of a stream.
+    fn answer(&self, request: wire::ServerReflectionRequest) -> wire::ServerReflectionResponse {
+        let answer = match &request.message_request {
+            Some(MessageRequest::ListServices(_)) => Ok(self.list_services()),
+            Some(MessageRequest::FileByFilename(name)) => self.file(name),
+            Some(MessageRequest::FileContainingSymbol(symbol)) => self.file_of_symbol(symbol),
+            Some(MessageRequest::FileContainingExtension(asked)) => Err(not_found(format!(
+                "no file extends {} with field {}",
+                asked.containing_type, asked.extension_number
+            ))),
+            Some(MessageRequest::AllExtensionNumbersOfType(name)) => self.extensions(name),
+            None => Err(wire::ErrorResponse {
+                error_code: Code::InvalidArgument as i32,
+                error_message: "the request asks for nothing this server knows".to_owned(),
+            }),
+        };
+        wire::ServerReflectionResponse {
+            valid_host: request.host.clone(),
+            original_request: Some(request),
+            message_response: Some(answer.unwrap_or_else(MessageResponse::ErrorResponse)),
+        }
+    }
+
+    fn list_services(&self) -> MessageResponse {
+        let service =
+            self.services.iter().map(|name| wire::ServiceResponse { name: name.clone() }).collect();
+        MessageResponse::ListServicesResponse(wire::ListServiceResponse { service })
+    }
+
+    fn file_of_symbol(&self, symbol: &str) -> Result<MessageResponse, wire::ErrorResponse> {
+        match self.file_of_symbol.get(symbol) {
+            Some(file) => self.file(file),
+            None => Err(not_found(format!("no file defines {symbol}"))),
+        }
+    }
+
+    /// Returns a file with all its imports, so that the client needs no second request.
+    fn file(&self, name: &str) -> Result<MessageResponse, wire::ErrorResponse> {
+        if !self.files.contains_key(name) {
+            return Err(not_found(format!("there is no file {name}")));
+        }
+        let mut names = vec![name];
+        let mut next = 0;
+        while next < names.len() {
+            for import in &self.files[names[next]].imports {
+                if !names.contains(&import.as_str()) {
+                    names.push(import);
+                }
+            }
+            next += 1;
+        }
+        let file_descriptor_proto =
+            names.into_iter().map(|name| self.files[name].descriptor.clone()).collect();
+        Ok(MessageResponse::FileDescriptorResponse(wire::FileDescriptorResponse {
+            file_descriptor_proto,
+        }))
+    }
+
+    /// Returns no extensions: proto3 allows only those of options, and this server has none.
+    fn extensions(&self, name: &str) -> Result<MessageResponse, wire::ErrorResponse> {
+        if !self.messages.contains(name) {
+            return Err(not_found(format!("there is no message {name}")));
+        }
+        Ok(MessageResponse::AllExtensionNumbersResponse(wire::ExtensionNumberResponse {
+            base_type_name: name.to_owned(),
+            extension_number: Vec::new(),
+        }))
+    }
+
+    fn add_file(&mut self, file: &FileDescriptorProto) {
+        let (name, package) = (file.name(), file.package());
+        for message in &file.message_type {
+            self.add_message(name, package, message);
+        }
+        for enumeration in &file.enum_type {
+            self.add_enum(name, package, enumeration);
+        }
+        for service in &file.service {
+            let full_name = self.add_symbol(name, package, service.name());
+            for method in &service.method {
+                self.add_symbol(name, &full_name, method.name());
+            }
+            self.services.push(full_name);
+        }
+        let descriptor = Bytes::from(file.encode_to_vec());
+        self.files
+            .insert(name.to_owned(), ProtoFile { descriptor, imports: file.dependency.clone() });
+    }
+
+    /// Adds a message. The recursion is as deep as our own proto files nest messages.
+    fn add_message(&mut self, file: &str, scope: &str, message: &DescriptorProto) {
+        let full_name = self.add_symbol(file, scope, message.name());
+        for field in &message.field {
+            self.add_symbol(file, &full_name, field.name());
+        }
+        for nested in &message.nested_type {
+            self.add_message(file, &full_name, nested);
+        }
+        for enumeration in &message.enum_type {
+            self.add_enum(file, &full_name, enumeration);
+        }
+        self.messages.insert(full_name);
+    }
+
+    /// Adds an enum. Its values are in the enclosing scope, as in C++.
+    fn add_enum(&mut self, file: &str, scope: &str, enumeration: &EnumDescriptorProto) {
+        self.add_symbol(file, scope, enumeration.name());
+        for value in &enumeration.value {
+            self.add_symbol(file, scope, value.name());
+        }
+    }
+
+    fn add_symbol(&mut self, file: &str, scope: &str, name: &str) -> String {
+        let full_name = format!("{scope}.{name}");
+        self.file_of_symbol.insert(full_name.clone(), file.to_owned());
+        full_name
+    }
+}
+
+fn not_found(error_message: String) -> wire::ErrorResponse {
+    wire::ErrorResponse { error_code: Code::NotFound as i32, error_message }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ask(request: MessageRequest) -> MessageResponse {
+        let request = wire::ServerReflectionRequest {
+            host: "here".to_owned(),
+            message_request: Some(request),
+        };
+        let response = Registry::of_server().answer(request.clone());
+        assert_eq!(response.original_request, Some(request));
+        response.message_response.unwrap()
+    }
+
+    fn files(response: MessageResponse) -> Vec<String> {
+        let MessageResponse::FileDescriptorResponse(response) = response else {
+            panic!("{response:?} holds no files")
+        };
+        let name =
+            |bytes: &Bytes| FileDescriptorProto::decode(bytes.clone()).unwrap().name.unwrap();
+        response.file_descriptor_proto.iter().map(name).collect()
+    }
+
+    fn error_code(response: MessageResponse) -> i32 {
+        let MessageResponse::ErrorResponse(error) = response else { panic!("{response:?}") };
+        error.error_code
+    }
+
+    #[test]
+    fn every_service_is_listed() {
+        let MessageResponse::ListServicesResponse(list) =
+            ask(MessageRequest::ListServices("*".to_owned()))
+        else {
+            panic!("no list")
+        };
+        let names: Vec<_> = list.service.into_iter().map(|service| service.name).collect();
+        assert_eq!(
+            names,
+            [
+                "api.KV",
+                "etcdserverpb.Auth",
+                "etcdserverpb.Cluster",
+                "etcdserverpb.KV",
+                "etcdserverpb.Lease",
+                "etcdserverpb.Maintenance",
+                "etcdserverpb.Watch",
+                "grpc.health.v1.Health",
+                "grpc.reflection.v1.ServerReflection",
+                "grpc.reflection.v1alpha.ServerReflection",
+                "mokv.v1.Admin",
+                "mokv.v1.Pipeline",
+                "v3electionpb.Election",
+                "v3lockpb.Lock",
+            ]
+        );
+    }
+
+    #[test]
+    fn every_method_of_the_protos_has_a_row_of_its_shape() {
+        use crate::service::{Method, Shape};
+        for file in FileDescriptorSet::decode(DESCRIPTORS).unwrap().file {
+            for service in &file.service {
+                for method in &service.method {
+                    let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
+                    let shape = Method::by_path(&path).expect(&path).row().shape;
+                    assert_eq!(method.client_streaming(), shape == Shape::Duplex, "{path}");
+                    assert_eq!(
+                        method.server_streaming(),
+                        !matches!(shape, Shape::Unary | Shape::Wait),
+                        "{path}"
+                    );
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_symbol_gives_its_file_and_what_that_imports() {
+        for symbol in ["api.KV", "api.KV.Set", "api.SetRequest", "api.SetRequest.key"] {
+            let found = files(ask(MessageRequest::FileContainingSymbol(symbol.to_owned())));
+            assert_eq!(found, ["kv.proto", "google/protobuf/empty.proto"], "{symbol}");
+        }
+        let status = "grpc.health.v1.HealthCheckResponse.SERVING".to_owned();
+        let found = files(ask(MessageRequest::FileContainingSymbol(status)));
+        assert_eq!(found, ["grpc/health/v1/health.proto"]);
+    }
+
+    #[test]
+    fn a_file_is_found_by_its_path() {
+        let found = files(ask(MessageRequest::FileByFilename("mokv/v1/admin.proto".to_owned())));
+        assert_eq!(found, ["mokv/v1/admin.proto"]);
+    }
+
+    #[test]
+    fn unknown_files_and_symbols_are_not_found() {
+        let name = || "no.Such".to_owned();
+        let extension = wire::ExtensionRequest {
+            containing_type: "api.GetRequest".into(),
+            extension_number: 9,
+        };
+        for request in [
+            MessageRequest::FileByFilename(name()),
+            MessageRequest::FileContainingSymbol(name()),
+            MessageRequest::AllExtensionNumbersOfType(name()),
+            MessageRequest::FileContainingExtension(extension),
+        ] {
+            assert_eq!(error_code(ask(request)), 5);
+        }
+    }
+
+    #[test]
+    fn a_message_has_no_extensions() {
+        let asked = MessageRequest::AllExtensionNumbersOfType("api.GetRequest".to_owned());
+        let MessageResponse::AllExtensionNumbersResponse(answer) = ask(asked) else { panic!() };
+        assert!(answer.extension_number.is_empty());
+    }
+}

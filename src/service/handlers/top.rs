@@ -1,0 +1,135 @@
+//! `mokv.v1.Admin/Top`: adds up the reports of all members (`record/tally.rs`).
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+use prost::Message;
+
+use super::overview::max_wait_ms;
+use crate::proto::mokv::v1::{Rates, TopRequest, TopResponse, TopRow};
+use crate::service::context::{Context, Halt, Handled, Next, POLL_MS, Reply, Resource, Stream};
+
+pub(crate) fn top(
+    _: &TopRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<TopRequest, Box<TopResponse>>> {
+    cx.replica.ask_for_usage(cx.now_ms);
+    Ok(Reply::Stream(Box::new(Collecting { asked_ms: cx.now_ms })))
+}
+
+/// Waits for the reports of the members.
+struct Collecting {
+    asked_ms: u64,
+}
+
+impl Stream<TopRequest, Box<TopResponse>> for Collecting {
+    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<Box<TopResponse>>> {
+        if !cx.replica.has_usages(self.asked_ms) && cx.now_ms < self.asked_ms + max_wait_ms(cx) {
+            return Err(Halt::Sleep(POLL_MS));
+        }
+        let report = |id| TopResponse::decode(cx.replica.usage_of(id, cx.now_ms)?).ok();
+        let response = merge(cx.replica.servers().into_iter().map(|it| (it.name, report(it.id))));
+        cx.reserve(Resource::ResponseBytes, response.encoded_len())?;
+        Ok(Next::Last(Box::new(response)))
+    }
+}
+
+/// Adds up the reports of the members with these names.
+fn merge(members: impl Iterator<Item = (String, Option<TopResponse>)>) -> TopResponse {
+    let (mut all, mut counted_ms) = (TopResponse::default(), Vec::new());
+    for (name, report) in members {
+        let Some(mut report) = report else {
+            all.missing_members.push(name);
+            continue;
+        };
+        let rows = [&mut report.clients, &mut report.prefixes, &mut report.keys];
+        let examples = rows.into_iter().flatten().map(|row| &mut row.example);
+        let calls = examples.chain(report.watches.iter_mut().map(|watch| &mut watch.call));
+        calls.flatten().for_each(|call| call.member.clone_from(&name));
+        counted_ms.push(report.counted_ms);
+        add(&mut all.total, report.total);
+        all.clients.append(&mut report.clients);
+        all.prefixes.append(&mut report.prefixes);
+        all.keys.append(&mut report.keys);
+        all.watches.append(&mut report.watches);
+        all.watch_count = all.watch_count.saturating_add(report.watch_count);
+    }
+    all.watches.sort_by_key(|watch| Reverse(watch.behind_revisions));
+    let caller = |row: &TopRow| row.example.as_ref().map(|it| (it.user.clone(), it.agent.clone()));
+    TopResponse {
+        counted_ms: counted_ms.into_iter().min().unwrap_or(0),
+        clients: merge_rows(all.clients, caller),
+        prefixes: without_repeats(merge_rows(all.prefixes, |_| ())),
+        keys: merge_rows(all.keys, |_| ()),
+        ..all
+    }
+}
+
+/// Adds up the rows that have one name and one `kind`. The row with the most bytes gives the example.
+fn merge_rows<K: Ord>(mut rows: Vec<TopRow>, kind: impl Fn(&TopRow) -> K) -> Vec<TopRow> {
+    let bytes = |row: &TopRow| row.rates.unwrap_or_default().bytes;
+    rows.sort_by(|a, b| bytes(b).total_cmp(&bytes(a)));
+    let mut merged = BTreeMap::new();
+    for row in rows {
+        match merged.entry((row.name.clone(), kind(&row))) {
+            Entry::Vacant(entry) => _ = entry.insert(row),
+            Entry::Occupied(entry) => add(&mut entry.into_mut().rates, row.rates),
+        }
+    }
+    merged.into_values().collect()
+}
+
+/// Drops each prefix whose calls are all those of a longer one. The rows are in the order of their names.
+fn without_repeats(rows: Vec<TopRow>) -> Vec<TopRow> {
+    let calls = |row: &TopRow| row.rates.unwrap_or_default().calls;
+    let is_repeated = |at: usize| {
+        let mut longer = rows[at + 1..].iter().take_while(|it| it.name.starts_with(&rows[at].name));
+        longer.any(|it| (calls(it) - calls(&rows[at])).abs() < 1e-6 * calls(it))
+    };
+    (0..rows.len()).filter(|at| !is_repeated(*at)).map(|at| rows[at].clone()).collect()
+}
+
+fn add(sum: &mut Option<Rates>, rates: Option<Rates>) {
+    let (sum, rates) = (sum.get_or_insert_default(), rates.unwrap_or_default());
+    sum.calls += rates.calls;
+    sum.bytes += rates.bytes;
+    sum.seconds += rates.seconds;
+    sum.errors += rates.errors;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::mokv::v1::TopCall;
+
+    fn row(name: &'static str, user: &str, bytes: f64) -> TopRow {
+        let example = Some(TopCall { user: user.to_owned(), ..TopCall::default() });
+        TopRow {
+            name: name.into(),
+            rates: Some(Rates { calls: 1.0, bytes, ..Rates::default() }),
+            example,
+        }
+    }
+
+    #[test]
+    fn rows_of_several_members_add_up_and_a_silent_member_is_named() {
+        let report = |user, bytes, counted_ms| {
+            let (clients, keys) = (vec![row("10.0.0.1", user, bytes)], vec![row("k", user, bytes)]);
+            Some(TopResponse { counted_ms, clients, keys, ..TopResponse::default() })
+        };
+        let members = [("a", report("ann", 1.0, 9)), ("b", None), ("c", report("bob", 5.0, 7))];
+        let all = merge(members.into_iter().map(|(name, report)| (name.to_owned(), report)));
+        assert_eq!(
+            (all.counted_ms, all.missing_members, all.clients.len()),
+            (7, vec!["b".into()], 2)
+        );
+        let [TopRow { rates: Some(rates), example: Some(example), .. }] = &all.keys[..] else {
+            panic!("{:?}", all.keys)
+        };
+        assert_eq!(
+            (rates.calls, rates.bytes, &*example.user, &*example.member),
+            (2.0, 6.0, "bob", "c")
+        );
+    }
+}

@@ -1,0 +1,63 @@
+//! Checks a transaction, and admits it to the log.
+
+use prost::Message;
+
+use crate::proto::etcdserverpb::TxnRequest;
+use crate::service::context::{Context, Handled, Resource};
+use crate::service::error::Error;
+use crate::store::{Estimate, MAX_TXN_VISITS, StoreError, TxnLimits, check_txn};
+use crate::types::{Command, Format};
+
+/// The most transactions in flight whose cost the store could not tell at their admission.
+const UNCERTAIN_TXNS: usize = 64;
+
+/// Returns the command of a transaction, once it is admitted.
+pub(super) fn command(request: TxnRequest, cx: &mut Context<'_>) -> Handled<Command> {
+    check(&request, cx.shared.limits.txn)?;
+    if !cx.replica.has_caught_up() {
+        // The cost of a transaction depends on the data.
+        cx.read(false)?;
+    }
+    admit(&request, cx)?;
+    Ok(Command::Txn(Box::new(request)))
+}
+
+pub(super) fn check(request: &TxnRequest, limits: TxnLimits) -> Result<(), Error> {
+    check_txn(request, limits)?;
+    // This may be more than the client sent: some numbers have several encodings.
+    if request.encoded_len() > limits.bytes { Err(Error::RequestTooLarge) } else { Ok(()) }
+}
+
+/// Estimates the cost of a transaction within `max_work`. All but a small one wait for a turn.
+pub(super) fn estimate(
+    request: &TxnRequest,
+    max_work: usize,
+    cx: &Context<'_>,
+) -> Handled<Option<Estimate>> {
+    let store = cx.replica.store();
+    match store.estimate(request, cx.shared.limits.small_txn_keys) {
+        None => cx.turn().map(|()| store.estimate(request, max_work)),
+        small => Ok(small),
+    }
+}
+
+/// Waits until the budgets cover the keys that a logged transaction may visit, and its response.
+fn admit(request: &TxnRequest, cx: &mut Context<'_>) -> Handled<()> {
+    let (store, limits) = (cx.replica.store(), &cx.shared.limits);
+    let estimate = if store.format() < Format::METERED {
+        // Members of that format neither limit a transaction nor pause within it.
+        estimate(request, MAX_TXN_VISITS, cx)?.ok_or(StoreError::LargeTxn)?
+    } else {
+        estimate(request, 4 * limits.turn_keys, cx)?.unwrap_or(Estimate::MOST)
+    };
+    let Estimate { mut keys, bytes, has_ranges } = estimate;
+    if estimate == Estimate::MOST {
+        store.check_work(request)?;
+    }
+    if has_ranges && cx.replica.is_store_behind() {
+        // The writes before it may fill its ranges.
+        keys = keys.max(limits.txn_keys / UNCERTAIN_TXNS);
+    }
+    cx.reserve(Resource::TxnKeys, keys)?;
+    cx.reserve(Resource::ResponseBytes, bytes)
+}

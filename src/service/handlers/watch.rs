@@ -1,0 +1,515 @@
+//! `etcdserverpb.Watch`.
+//!
+//! In each turn, a stream answers its requests, and its woken watchers read their events up to the
+//! stream's horizon. The horizon follows the scan (`watchers.rs`). It is fixed while a progress
+//! request waits, so that the answer names a revision that all watchers have reached and none passed.
+//!
+//! The events of a revision are one message, whose length comes first. So a large revision is read
+//! twice: to measure it, and to send it as fast as the client reads.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use crate::proto::etcdserverpb::watch_create_request::FilterType;
+use crate::proto::etcdserverpb::watch_request::RequestUnion;
+use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
+use crate::service::admission::budget::Permit;
+use crate::service::call_id::SERVICE_EXECUTOR;
+use crate::service::context::{Context, Halt, Handled, Next, Reply, Resource, Stream};
+use crate::service::error::{Api, Error};
+use crate::service::loans::Loan;
+use crate::service::response::{Encode, Several, WatchPart};
+use crate::service::watchers::{Options, Slot, Watcher};
+use crate::store::{Allowance, Cursor, Events, Filter, StoreError, Use};
+use crate::types::{Format, Revision};
+
+/// The id of a response that belongs to no single watch.
+const NO_WATCH: i64 = -1;
+/// The memory of a watcher beside its keys.
+const WATCHER_BYTES: usize = 192;
+/// The most bytes of a response beside its events.
+pub(crate) const RESPONSE_BYTES: usize = 64;
+/// The size of events as text, as a multiple of their size in protobuf: less for values, more for deletes.
+const TEXT_FACTOR: usize = 2;
+/// The largest message that gRPC's libraries accept.
+const MAX_MESSAGE_BYTES: usize = i32::MAX as usize - RESPONSE_BYTES;
+
+pub(crate) fn watch(
+    _: &WatchRequest,
+    cx: &mut Context<'_>,
+) -> Handled<Reply<WatchRequest, Several<WatchPart>>> {
+    cx.whole_store()?;
+    if cx.replica.store().format() == Format::FIRST {
+        return Err(Error::NotUpgraded.into());
+    }
+    Ok(Reply::Stream(Box::new(Watches {
+        requests: VecDeque::new(),
+        slots: BTreeMap::new(),
+        next_id: 0,
+        future_starts: BTreeSet::new(),
+        memory: cx.shared.watcher_bytes.permit(cx.progress.client),
+        ready: VecDeque::new(),
+        horizon: Revision(0),
+        progress_asked: None,
+        notify_at_ms: cx.now_ms.saturating_add(cx.shared.limits.progress_interval_ms),
+        notifying_from: None,
+        large: None,
+        gathered_bytes: 0,
+        sent_parts: 0,
+        auth_version: cx.replica.store().auth().version(),
+        checking_from: None,
+        has_revoked: false,
+        first_compacted: cx.replica.store().compacted(),
+        out: Several(Vec::new()),
+    })))
+}
+
+/// The watches of one stream.
+struct Watches {
+    requests: VecDeque<RequestUnion>,
+    /// By their id.
+    slots: BTreeMap<i64, Slot>,
+    next_id: i64,
+    /// The start revisions that were beyond the horizon at the creation, with the ids of their watches.
+    future_starts: BTreeSet<(Revision, i64)>,
+    memory: Permit,
+    /// The watchers that have not read up to the horizon. They take turns.
+    ready: VecDeque<Slot>,
+    horizon: Revision,
+    /// The revision of the store at an unanswered progress request. Later requests wait.
+    progress_asked: Option<Revision>,
+    notify_at_ms: u64,
+    /// The id of the next watch that may be owed a progress notification.
+    notifying_from: Option<i64>,
+    large: Option<Box<LargeRevision>>,
+    /// The memory in which a transport that copies values gathers the parts of the current message.
+    gathered_bytes: usize,
+    /// The responses since the stream began or returned from a loan.
+    sent_parts: usize,
+    /// The version of the users and roles that the watches are checked against.
+    auth_version: u64,
+    /// The id of the next watch to check. Until the last one, each is also checked before it reads.
+    checking_from: Option<i64>,
+    /// A watch has lost its permission.
+    has_revoked: bool,
+    /// The compacted revision at the start. After a later compaction, a client may fail to resume a quiet watch.
+    first_compacted: Revision,
+    /// The responses that wait for their budget.
+    out: Several<WatchPart>,
+}
+
+/// A revision that the first ready watcher reads in several turns. Nothing else is sent meanwhile.
+struct LargeRevision {
+    cursor: Cursor,
+    /// The size of the watcher's events.
+    len_bytes: usize,
+    /// `None` while they are measured.
+    sent_bytes: Option<usize>,
+}
+
+impl Stream<WatchRequest, Several<WatchPart>> for Watches {
+    fn next(&mut self, cx: &mut Context<'_>) -> Handled<Next<Several<WatchPart>>> {
+        if self.out.0.is_empty() {
+            if self.large.is_none() || self.gathered_bytes == 0 {
+                self.gathered_bytes = 0;
+                cx.release(Resource::EventBytes);
+            }
+            cx.whole_store()?;
+            self.take_back(cx);
+            self.turn(cx)?;
+            if std::mem::take(&mut self.has_revoked)
+                && cx.progress.drops_cancel_reasons
+                && (self.slots.is_empty() || cx.replica.store().compacted() == self.first_compacted)
+            {
+                // The client resumes all its watches, and does report a refused creation.
+                return Err(Error::WatchRevoked.into());
+            }
+        }
+        if !self.out.0.is_empty() {
+            let bytes = self.out.len_bytes();
+            if cx.progress.copies_values {
+                cx.reserve(Resource::EventBytes, bytes.max(self.gathered_bytes))?;
+            } else if bytes > cx.shared.limits.small_response_bytes {
+                // The turn has kept the copied part within the budget, or small.
+                cx.progress
+                    .permit(Resource::EventBytes, cx.shared)
+                    .charge(bytes - self.out.shared_bytes());
+            }
+            cx.watchers.sent_events +=
+                self.out.0.iter().map(|part| part.events.len() as u64).sum::<u64>();
+            self.sent_parts += self.out.0.len();
+            return Ok(Next::More(Several(std::mem::take(&mut self.out.0))));
+        }
+        let is_idle = self.requests.is_empty()
+            && self.ready.is_empty()
+            && self.progress_asked.is_none()
+            && self.notifying_from.or(self.checking_from).is_none()
+            && !cx.watchers.has_woken(cx.id);
+        Err(if is_idle { self.rest(cx) } else { Halt::Turn })
+    }
+
+    fn is_receptive(&self) -> bool {
+        self.requests.is_empty()
+    }
+
+    /// The watches outlive the client's last message.
+    fn receive(&mut self, messages: Vec<WatchRequest>) {
+        self.requests = messages.into_iter().filter_map(|message| message.request_union).collect();
+    }
+
+    fn shed(&mut self, max_items: usize, cx: &mut Context<'_>) -> bool {
+        self.ready.extend(cx.watchers.take_woken(cx.id));
+        for _ in 0..max_items {
+            // The watchers that are not ready are parked.
+            let Some(slot) = self.ready.pop_front().or(self.slots.values().next().copied()) else {
+                return true;
+            };
+            let Options { id, is_cancelled, .. } = cx.watchers[slot].options;
+            if !is_cancelled {
+                self.slots.remove(&id);
+            }
+            cx.watchers.remove(slot);
+        }
+        false
+    }
+
+    fn close(&mut self, cx: &mut Context<'_>) {
+        cx.shared.loans.borrow_mut().take(cx.id);
+    }
+}
+
+impl Watches {
+    /// Waits for further events, on the executor of the connection if that pays. A loan visits every
+    /// watcher, so it comes only after more responses than their creation gave.
+    fn rest(&mut self, cx: &mut Context<'_>) -> Halt {
+        let is_worthwhile = (1..=cx.shared.limits.turn_keys).contains(&self.slots.len())
+            && self.sent_parts > self.slots.len();
+        if !is_worthwhile
+            || cx.progress.copies_values
+            || usize::from(cx.id.executor) == SERVICE_EXECUTOR
+        {
+            return Halt::Idle(Some(self.notify_at_ms));
+        }
+        self.sent_parts = 0;
+        let lend = |(id, slot): (&i64, &Slot)| {
+            (*id, cx.watchers[*slot].filter.clone(), cx.watchers.lend(*slot))
+        };
+        Halt::Lend(Loan(self.slots.iter().map(lend).collect()), self.notify_at_ms)
+    }
+
+    /// Continues where the executor of the connection has stopped, if it had the stream.
+    fn take_back(&self, cx: &mut Context<'_>) {
+        let Some(returned) = cx.shared.loans.borrow_mut().take(cx.id) else { return };
+        for (&slot, (next, was_active)) in self.slots.values().zip(returned.watchers) {
+            cx.watchers[slot].options.was_active |= was_active;
+            cx.watchers.advance(slot, next);
+            cx.watchers.release(slot);
+        }
+    }
+
+    /// Produces the responses of one turn.
+    fn turn(&mut self, cx: &mut Context<'_>) -> Result<(), Error> {
+        let limits = &cx.shared.limits;
+        // Small responses need no budget, so they pass the streams whose clients do not read.
+        let has_room =
+            cx.shared.budget(Resource::EventBytes).has_room(cx.progress.client, limits.part_bytes);
+        let bytes = if has_room { limits.part_bytes } else { limits.small_response_bytes } / 2;
+        let allowance = &mut Allowance { visits: 4 * limits.turn_keys, bytes };
+        if let Some(large) = self.large.take() {
+            return self.continue_large(large, allowance, cx);
+        }
+        self.cancel_forbidden(cx);
+        self.notify_idle(cx);
+        let is_frozen = self.progress_asked.is_some_and(|asked| self.horizon >= asked);
+        self.answer_requests(allowance, cx);
+        if !is_frozen {
+            self.horizon = cx.watchers.scanned();
+            self.ready.extend(cx.watchers.take_woken(cx.id));
+        }
+        self.out.0.reserve(self.ready.len().min(allowance.bytes / RESPONSE_BYTES));
+        while !allowance.is_spent()
+            && let Some(slot) = self.ready.pop_front()
+        {
+            self.read(slot, allowance, cx);
+        }
+        self.answer_progress(cx);
+        if self.out.0.is_empty() {
+            // An idle stream keeps no buffer.
+            self.out.0 = Vec::new();
+        }
+        Ok(())
+    }
+
+    fn answer_requests(&mut self, allowance: &mut Allowance, cx: &mut Context<'_>) {
+        while !allowance.is_spent() && self.progress_asked.is_none() {
+            let revision = cx.replica.store().revision();
+            match self.requests.pop_front() {
+                Some(RequestUnion::CreateRequest(request)) => {
+                    if let Err(cancel_reason) = self.create(&request, cx) {
+                        let refusal = response(NO_WATCH, revision, cx);
+                        self.send(WatchResponse {
+                            created: true,
+                            canceled: true,
+                            cancel_reason,
+                            ..refusal
+                        });
+                    }
+                }
+                Some(RequestUnion::CancelRequest(request)) => {
+                    self.cancel(request.watch_id, Revision(0), String::new(), cx)
+                }
+                Some(RequestUnion::ProgressRequest(_)) => self.progress_asked = Some(revision),
+                None => return self.requests.shrink_to_fit(),
+            }
+            allowance.spend(4, RESPONSE_BYTES);
+        }
+    }
+
+    /// Creates a watch, or returns the reason for its refusal.
+    fn create(&mut self, request: &WatchCreateRequest, cx: &mut Context<'_>) -> Result<(), String> {
+        let store = cx.replica.store();
+        let start = u64::try_from(request.start_revision)
+            .map(Revision)
+            .map_err(|_| StoreError::Compacted.to_string())?;
+        let filter = Filter {
+            key: if request.key.is_empty() { [0].into() } else { request.key[..].into() },
+            range_end: request.range_end[..].into(),
+            omits_puts: request.filters().any(|filter| filter == FilterType::Noput),
+            omits_deletes: request.filters().any(|filter| filter == FilterType::Nodelete),
+            previous_after: request.prev_kv.then_some(store.compacted()),
+        };
+        check_rights(&filter, cx)?;
+        if !matches!(*filter.range_end, [] | [0]) && filter.key >= filter.range_end {
+            return Err("mvcc: watcher range is empty".into());
+        }
+        let id = match request.watch_id {
+            0 => self.choose_id(),
+            id if !self.slots.contains_key(&id) => id,
+            _ => return Err("mvcc: duplicate watch ID provided on the WatchStream".into()),
+        };
+        if !self.memory.resize(self.memory.amount() + memory_bytes(&filter)) {
+            return Err("too many watches; cancel some, or raise max-memory-bytes".into());
+        }
+        let next = if start == Revision(0) { store.revision().next() } else { start };
+        let slot = cx.watchers.add(cx.id, filter, next, store.revision());
+        let (takes_fragments, takes_progress) = (request.fragment, request.progress_notify);
+        cx.watchers[slot].options =
+            Options { id, start, takes_fragments, takes_progress, ..Options::default() };
+        self.slots.insert(id, slot);
+        self.future_starts.extend((start > self.horizon).then_some((start, id)));
+        self.send(WatchResponse { created: true, ..response(id, store.revision(), cx) });
+        if next < store.first_event() {
+            self.cancel(id, store.first_event(), String::new(), cx);
+        }
+        Ok(())
+    }
+
+    fn choose_id(&mut self) -> i64 {
+        let taken = (self.next_id..).zip(self.slots.range(self.next_id..));
+        let id = self.next_id + taken.take_while(|(id, (taken, _))| id == *taken).count() as i64;
+        self.next_id = id + 1;
+        id
+    }
+
+    /// Returns the watches of one turn from an id on, and the id at which the next turn continues.
+    fn page(&self, from: Option<i64>, cx: &Context<'_>) -> (Vec<(i64, Slot)>, Option<i64>) {
+        let Some(from) = from else { return (Vec::new(), None) };
+        let mut rest = self.slots.range(from..).map(|(id, slot)| (*id, *slot));
+        let page = rest.by_ref().take(cx.shared.limits.turn_keys.div_ceil(4)).collect();
+        (page, rest.next().map(|(id, _)| id))
+    }
+
+    /// Ends further watches whose permission is gone.
+    fn cancel_forbidden(&mut self, cx: &mut Context<'_>) {
+        let version = cx.replica.store().auth().version();
+        if std::mem::replace(&mut self.auth_version, version) != version {
+            self.checking_from = Some(i64::MIN);
+        }
+        let page;
+        (page, self.checking_from) = self.page(self.checking_from, cx);
+        page.into_iter().for_each(|(_, slot)| self.cancel_if_forbidden(slot, cx));
+    }
+
+    fn cancel_if_forbidden(&mut self, slot: Slot, cx: &mut Context<'_>) {
+        let Watcher { filter, options, .. } = &cx.watchers[slot];
+        if !options.is_cancelled
+            && let Err(reason) = check_rights(filter, cx)
+        {
+            self.has_revoked = true;
+            self.cancel(options.id, Revision(0), reason, cx);
+        }
+    }
+
+    /// Ends a watch, which is removed in its next turn. `compacted` is 0 unless that is the cause.
+    fn cancel(
+        &mut self,
+        id: i64,
+        compacted: Revision,
+        cancel_reason: String,
+        cx: &mut Context<'_>,
+    ) {
+        let Some(slot) = self.slots.remove(&id) else { return };
+        self.future_starts.remove(&(cx.watchers[slot].options.start, id));
+        cx.watchers[slot].options.is_cancelled = true;
+        cx.watchers.wake(slot);
+        // As in etcd, the response to a compacted watch has no revision.
+        let revision =
+            if compacted == Revision(0) { cx.replica.store().revision() } else { Revision(0) };
+        cx.watchers.compacted += u64::from(compacted > Revision(0));
+        let compact_revision = compacted.0.cast_signed();
+        self.send(WatchResponse {
+            canceled: true,
+            compact_revision,
+            cancel_reason,
+            ..response(id, revision, cx)
+        });
+    }
+
+    /// Gives a ready watcher its turn.
+    fn read(&mut self, slot: Slot, allowance: &mut Allowance, cx: &mut Context<'_>) {
+        allowance.spend(4, 0);
+        if self.checking_from.is_some() {
+            self.cancel_if_forbidden(slot, cx);
+        }
+        let Options { id, start, is_cancelled, owes_progress, .. } = cx.watchers[slot].options;
+        if is_cancelled {
+            let freed_bytes = memory_bytes(&cx.watchers.remove(slot));
+            let _fits = self.memory.resize(self.memory.amount() - freed_bytes);
+            return;
+        }
+        let (store, mut cursor) = (cx.replica.store(), Cursor::at(cx.watchers.next(slot)));
+        let Ok(events) =
+            store.read_events(&cx.watchers[slot].filter, &mut cursor, self.horizon, allowance)
+        else {
+            self.ready.push_front(slot);
+            return self.cancel(id, store.first_event(), String::new(), cx);
+        };
+        if cursor.offset > 0 {
+            // The allowance is spent. The next turn may have enough, unless this one had all of it.
+            let large = LargeRevision {
+                cursor: Cursor::at(cursor.revision),
+                len_bytes: 0,
+                sent_bytes: None,
+            };
+            self.large = self.out.0.is_empty().then(|| Box::new(large));
+            return self.ready.push_front(slot);
+        }
+        let reached = cursor.revision.prev();
+        if !events.is_empty() || owes_progress && reached == self.horizon && start <= reached {
+            let options = &mut cx.watchers[slot].options;
+            (options.was_active, options.owes_progress) = (!events.is_empty(), false);
+            allowance.spend(0, RESPONSE_BYTES);
+            self.out.0.push(WatchPart::new(events).first(response(id, reached, cx), 0));
+        }
+        cx.watchers.advance(slot, cursor.revision);
+        if reached < self.horizon { self.ready.push_back(slot) } else { cx.watchers.release(slot) }
+    }
+
+    fn continue_large(
+        &mut self,
+        mut large: Box<LargeRevision>,
+        allowance: &mut Allowance,
+        cx: &mut Context<'_>,
+    ) -> Result<(), Error> {
+        let (slot, revision) = (self.ready[0], large.cursor.revision);
+        let watcher = &cx.watchers[slot];
+        let part = match cx.replica.store().read_events(
+            &watcher.filter,
+            &mut large.cursor,
+            revision,
+            allowance,
+        ) {
+            Ok(events) => WatchPart::new(events),
+            // Its next turn ends the watch as compacted.
+            Err(_) if large.sent_bytes.is_none() => return Ok(()),
+            Err(_) => return Err(Error::ReadEnded),
+        };
+        let Some(sent_bytes) = large.sent_bytes else {
+            large.len_bytes += part.len_bytes();
+            if large.cursor.revision > revision {
+                (large.cursor, large.sent_bytes) = (Cursor::at(revision), Some(0));
+            }
+            self.large = Some(large);
+            return Ok(());
+        };
+        let later_bytes = large.len_bytes - sent_bytes - part.len_bytes();
+        let head = response(watcher.options.id, revision, cx);
+        match part.len_bytes() {
+            0 => {}
+            _ if watcher.options.takes_fragments
+                && large.len_bytes > cx.shared.limits.txn.bytes =>
+            {
+                self.out.0.push(part.first(WatchResponse { fragment: later_bytes > 0, ..head }, 0));
+            }
+            _ if large.len_bytes > MAX_MESSAGE_BYTES => {
+                return Err(StoreError::LargeResponse.into());
+            }
+            _ if sent_bytes == 0 => {
+                self.gathered_bytes =
+                    if cx.progress.copies_values { TEXT_FACTOR * large.len_bytes } else { 0 };
+                self.out.0.push(part.first(head, later_bytes));
+            }
+            _ => self.out.0.push(part),
+        }
+        if later_bytes == 0 {
+            cx.watchers[slot].options.was_active |= large.len_bytes > 0;
+            cx.watchers.advance(slot, revision.next());
+            self.ready.rotate_left(1);
+        } else {
+            large.sent_bytes = Some(large.len_bytes - later_bytes);
+            self.large = Some(large);
+        }
+        Ok(())
+    }
+
+    /// Wakes further watchers that take progress notifications and have had no event since the last ones.
+    fn notify_idle(&mut self, cx: &mut Context<'_>) {
+        if cx.now_ms >= self.notify_at_ms && self.notifying_from.is_none() {
+            self.notify_at_ms = cx.now_ms.saturating_add(cx.shared.limits.progress_interval_ms);
+            self.notifying_from = Some(i64::MIN);
+        }
+        let page;
+        (page, self.notifying_from) = self.page(self.notifying_from, cx);
+        for (_, slot) in page {
+            let options = &mut cx.watchers[slot].options;
+            if options.takes_progress && !std::mem::take(&mut options.was_active) {
+                options.owes_progress = true;
+                cx.watchers.wake(slot);
+            }
+        }
+    }
+
+    /// As in etcd, a stream without watches, or with one of a future revision, gets no answer.
+    fn answer_progress(&mut self, cx: &Context<'_>) {
+        let is_due = |asked: &mut Revision| {
+            self.slots.is_empty() || self.ready.is_empty() && self.horizon >= *asked
+        };
+        if self.progress_asked.take_if(is_due).is_some()
+            && !self.slots.is_empty()
+            && self.future_starts.last().is_none_or(|(start, _)| *start <= self.horizon)
+        {
+            self.send(response(NO_WATCH, self.horizon, cx));
+        }
+    }
+
+    fn send(&mut self, response: WatchResponse) {
+        self.out.0.push(WatchPart::new(Events::new()).first(response, 0));
+    }
+}
+
+fn response(watch_id: i64, revision: Revision, cx: &Context<'_>) -> WatchResponse {
+    WatchResponse { header: Some(cx.header_at(revision)), watch_id, ..WatchResponse::default() }
+}
+
+/// Returns the reason why the caller may not watch a range, as etcd words it.
+fn check_rights(filter: &Filter, cx: &Context<'_>) -> Result<(), String> {
+    let checked = cx.rights().and_then(|it| it.check(Use::Read, &filter.key, &filter.range_end));
+    checked.map_err(|error| {
+        cx.shared.refused_watches.borrow_mut().push((filter.clone(), error));
+        let status = Error::from(error).status(Api::Etcd);
+        format!("rpc error: code = {:?} desc = {}", status.code, status.message)
+    })
+}
+
+fn memory_bytes(filter: &Filter) -> usize {
+    WATCHER_BYTES + filter.key.len() + filter.range_end.len()
+}

@@ -1,0 +1,5 @@
+//! The part of the service that runs on the other executors, and its messages.
+
+pub(super) mod mesh;
+mod relay;
+pub(super) mod shard;
