@@ -403,9 +403,6 @@ idle: build ## Leave a cluster with 3 million keys alone for half an hour, load 
 large: build ## Measure writes beside snapshots and lists of ten million keys, and deletes of a million (40 minutes, 12 GB)
 	MOKV_BINARY=$(CURDIR)/target/release/mokv $(CARGO) test $(CHECKED) --test process large -- --ignored --nocapture --test-threads 1
 
-picture: build ## Draw docs/dashboard.png: the dashboard's queries on a cluster under load (5 minutes)
-	tests/monitoring/picture/run $(TOOLS) target/release/mokv docs/dashboard.png
-
 ##@ Containers and Kubernetes
 
 image: ## Build the container image for this machine, or with ARCH=arm64 for another

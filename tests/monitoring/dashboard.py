@@ -1,4 +1,4 @@
-"""Reads the chart's Grafana dashboard, for its tests and for its picture."""
+"""Reads the chart's Grafana dashboard for its tests."""
 
 import json
 import pathlib
@@ -19,10 +19,10 @@ def panels(dashboard):
     return [panel for panel in dashboard["panels"] if panel["type"] != "row"]
 
 
-def queries(panel, rate_interval):
-    """The panel's expressions as Grafana sends them, each with its legend."""
+def queries(panel):
+    """The panel's expressions as Grafana sends them."""
     for target in panel["targets"]:
-        expression = target["expr"].replace("$__rate_interval", rate_interval)
+        expression = target["expr"].replace("$__rate_interval", "1m")
         for variable, value in VARIABLES.items():
             expression = expression.replace(variable, value)
-        yield expression, target["legendFormat"]
+        yield expression

@@ -54,7 +54,7 @@ class Dashboard(unittest.TestCase):
         rules = [
             {"record": f"panel:{panel['id']}:{number}", "expr": expression}
             for panel in self.panels
-            for number, (expression, _) in enumerate(dashboard.queries(panel, "1m"))
+            for number, expression in enumerate(dashboard.queries(panel))
         ]
         with tempfile.NamedTemporaryFile("w", suffix=".json") as file:
             json.dump({"groups": [{"name": "dashboard", "rules": rules}]}, file)

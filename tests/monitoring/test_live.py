@@ -103,7 +103,7 @@ class Live(unittest.TestCase):
             exported |= {sample.split("{")[0] for sample in samples(text)}
         asked = names(ALERTS.read_text())
         for panel in dashboard.panels(dashboard.load()):
-            for expression, _ in dashboard.queries(panel, "1m"):
+            for expression in dashboard.queries(panel):
                 asked |= names(expression)
         self.assertEqual(asked - exported, set())
 
