@@ -28,7 +28,7 @@ const CELL_CHARS: usize = 48;
 
 const HELP: &str = "\
 In a terminal, the tables follow the cluster until Ctrl-C. Otherwise the command counts for five seconds \
-and prints them once. Members count only while somebody looks. With access control, it needs the role root.
+and prints them once. Members count only while it runs. With access control, it needs the role root.
 
 Rates are per second, over about five seconds. TIME sums the calls' durations. A client is an IP address, user and \
 user agent, shown with its heaviest call; a prefix or key is shown with its main client. BEHIND counts the \

@@ -7,7 +7,7 @@ use crate::cli::exit::CliError;
 use crate::cli::output;
 
 const FINISH_HELP: &str = "\
-Raises the store to the latest format of the members' release. The previous release then refuses their \
+Raises the store to the latest format of the members' release. Releases up to 0.3.0 then refuse their \
 data directories. Every member must run the new release, and answer. Without this command, the leader \
 finalizes the upgrade after the members' --finish-upgrade-after.
 
@@ -16,7 +16,7 @@ Prints OK, also if no upgrade is pending. `mokv status` shows whether a rollback
 /// The commands for upgrades.
 #[derive(Debug, Subcommand)]
 pub(crate) enum UpgradeCommand {
-    /// Finalize the upgrade; this rules out a rollback to the previous format
+    /// Finalize the upgrade; this rules out a rollback to 0.3.0
     #[command(after_help = FINISH_HELP)]
     Finish {
         #[command(flatten)]
