@@ -127,7 +127,7 @@ class Cluster(Store):
 
     def discard_writes(self, frozen: Any) -> None:
         self.stop()
-        (script,) = manual.scripts("migrate.md", "To the moment of the freeze")
+        (script,) = manual.scripts("migrate.md", "To the time of the freeze")
         for name in MEMBERS:
             subprocess.run(script, cwd=self._box.directory / name, check=True)
         self.switch(self.etcd)
