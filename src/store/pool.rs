@@ -3,7 +3,11 @@
 //! The allocator has four sizes between two powers of two, so it rounds a value of 4 KiB and its key up
 //! by a quarter. The pool has sixteen. It cuts slabs of the allocator into slots of one size, fills the
 //! slabs with the lowest numbers first so that the others can empty, and returns an empty slab at once.
+//!
+//! Large sizes depend on the allocator's page: 4 KiB on x86-64, and 64 KiB on arm64, whatever the
+//! kernel has. Members may thus count different memory for the same data.
 #![allow(unsafe_code, reason = "the pool hands out raw memory")]
+#![allow(unexpected_cfgs, reason = "tests/sanitizer/run sets `asan`")]
 
 use std::alloc::{self, Layout};
 use std::collections::BTreeSet;
@@ -14,16 +18,18 @@ use slab::Slab;
 
 /// The pool has the sizes above this one.
 const MIN_BYTES: usize = 1 << 10;
-/// The pool has the sizes up to this one. The allocator gives whole pages to larger ones.
+/// The pool has the sizes up to this one.
 pub(super) const MAX_BYTES: usize = 32 << 10;
 /// The sizes between two powers of two.
 const STEPS: usize = 16;
-const PAGE_BYTES: usize = 4 << 10;
 /// The least size of a slab.
 const SLAB_BYTES: usize = 128 << 10;
+/// The slots of a slab leave at most this fraction of it unused.
+const UNUSED_SHARE: usize = 32;
+const MAX_SLOTS: usize = u128::BITS as usize;
 const ALIGN_BYTES: usize = align_of::<u64>();
 const CLASSES: usize = (MAX_BYTES / MIN_BYTES).ilog2() as usize * STEPS;
-const _: () = assert!(SLAB_BYTES / MIN_BYTES <= u128::BITS as usize);
+const _: () = assert!(SLAB_BYTES / MIN_BYTES <= MAX_SLOTS);
 
 /// Any thread may drop the last clone of a version.
 static POOL: [Mutex<Class>; CLASSES] =
@@ -37,6 +43,7 @@ struct Class {
 
 struct Slots {
     memory: NonNull<u8>,
+    bytes: usize,
     /// A bit for each slot.
     free: u128,
 }
@@ -46,8 +53,12 @@ unsafe impl Send for Slots {}
 
 /// Returns the memory that an allocation of `bytes` takes.
 pub(super) fn rounded(bytes: usize) -> usize {
+    if bytes > MAX_BYTES {
+        return allocated(bytes);
+    }
+    // Small sizes are the same with any page, which saves the call.
     let steps = if is_pooled(bytes) { STEPS } else { 4 };
-    let mask = (bytes.next_power_of_two() / 2 / steps).clamp(16, PAGE_BYTES) - 1;
+    let mask = (bytes.next_power_of_two() / 2 / steps).max(16) - 1;
     (bytes + mask) & !mask
 }
 
@@ -59,8 +70,10 @@ pub(super) fn allocate(bytes: usize) -> (NonNull<u8>, u32) {
     let (slot_bytes, mut class) = (rounded(bytes), class_of(bytes));
     let Class { slabs, with_room } = &mut *class;
     let number = with_room.first().copied().unwrap_or_else(|| {
-        let (slab_bytes, free) = slab_for(slot_bytes);
-        let number = slabs.insert(Slots { memory: from_allocator(slab_bytes), free });
+        let bytes = slab_for(slot_bytes, allocated);
+        let memory = from_allocator(bytes);
+        set_poisoned(memory, bytes, true);
+        let number = slabs.insert(Slots { memory, bytes, free: all_slots(bytes, slot_bytes) });
         with_room.insert(number);
         number
     });
@@ -72,6 +85,7 @@ pub(super) fn allocate(bytes: usize) -> (NonNull<u8>, u32) {
     }
     // SAFETY: `free` has bits only for slots within the slab.
     let memory = unsafe { slots.memory.add(slot * slot_bytes) };
+    set_poisoned(memory, bytes, false);
     (memory, number.try_into().expect("a class has less than 512 TiB"))
 }
 
@@ -85,14 +99,15 @@ pub(super) unsafe fn free(memory: NonNull<u8>, number: u32, bytes: usize) {
         return unsafe { alloc::dealloc(memory.as_ptr(), layout(bytes)) };
     }
     let (slot_bytes, number, mut class) = (rounded(bytes), number as usize, class_of(bytes));
-    let (slab_bytes, all) = slab_for(slot_bytes);
+    set_poisoned(memory, slot_bytes, true);
     let slots = &mut class.slabs[number];
     let was_full = slots.free == 0;
     slots.free |= 1 << ((memory.addr().get() - slots.memory.addr().get()) / slot_bytes);
-    if slots.free == all {
+    if slots.free == all_slots(slots.bytes, slot_bytes) {
+        let slots = class.slabs.remove(number);
         class.with_room.remove(&number);
         // SAFETY: the slab has this size, and none of its slots is in use.
-        unsafe { alloc::dealloc(class.slabs.remove(number).memory.as_ptr(), layout(slab_bytes)) };
+        unsafe { alloc::dealloc(slots.memory.as_ptr(), layout(slots.bytes)) };
     } else if was_full {
         class.with_room.insert(number);
     }
@@ -108,10 +123,40 @@ fn class_of(bytes: usize) -> MutexGuard<'static, Class> {
     POOL[doublings * STEPS + step].lock().expect("nothing panics under this lock")
 }
 
-/// Returns the size of a slab, and a bit for each of its slots.
-fn slab_for(slot_bytes: usize) -> (usize, u128) {
-    let slab_bytes = SLAB_BYTES.next_multiple_of(slot_bytes).next_multiple_of(PAGE_BYTES);
-    (slab_bytes, u128::MAX >> (u128::BITS as usize - slab_bytes / slot_bytes))
+/// Returns the size of a slab: the first of the allocator's sizes that the slots nearly fill.
+fn slab_for(slot_bytes: usize, allocated: impl Fn(usize) -> usize) -> usize {
+    (SLAB_BYTES.div_ceil(slot_bytes)..)
+        .map(|slots| allocated(slots * slot_bytes))
+        .take_while(|bytes| bytes / slot_bytes <= MAX_SLOTS)
+        .find(|bytes| bytes % slot_bytes <= bytes / UNUSED_SHARE)
+        .unwrap_or(SLAB_BYTES)
+}
+
+/// Returns a bit for each slot of a slab.
+fn all_slots(slab_bytes: usize, slot_bytes: usize) -> u128 {
+    u128::MAX >> (MAX_SLOTS - slab_bytes / slot_bytes)
+}
+
+/// Returns the size to which the allocator rounds `bytes` up.
+fn allocated(bytes: usize) -> usize {
+    // SAFETY: the size is not zero.
+    unsafe { tikv_jemalloc_sys::nallocx(bytes.max(1), 0) }
+}
+
+/// Marks unused memory for AddressSanitizer, to which a slab is one live allocation.
+#[allow(unused_variables, reason = "it does nothing without the sanitizer")]
+fn set_poisoned(memory: NonNull<u8>, bytes: usize, is_poisoned: bool) {
+    #[cfg(asan)]
+    {
+        unsafe extern "C" {
+            safe fn __asan_poison_memory_region(memory: NonNull<u8>, bytes: usize);
+            safe fn __asan_unpoison_memory_region(memory: NonNull<u8>, bytes: usize);
+        }
+        match is_poisoned {
+            true => __asan_poison_memory_region(memory, bytes),
+            false => __asan_unpoison_memory_region(memory, bytes),
+        }
+    }
 }
 
 fn from_allocator(bytes: usize) -> NonNull<u8> {
@@ -129,6 +174,21 @@ fn layout(bytes: usize) -> Layout {
 mod tests {
     use super::*;
 
+    const PAGES: [usize; 3] = [4 << 10, 16 << 10, 64 << 10];
+
+    /// Returns the rounding of a jemalloc that was built for this page size.
+    fn with_page(page_bytes: usize) -> impl Fn(usize) -> usize {
+        move |bytes| bytes.next_multiple_of((bytes.next_power_of_two() / 8).clamp(16, page_bytes))
+    }
+
+    #[test]
+    fn sizes_outside_the_pool_are_those_of_the_allocator() {
+        let sizes = || (16..=MIN_BYTES).chain((MAX_BYTES + 1..9 << 20).step_by(1023));
+        sizes().for_each(|bytes| assert_eq!(rounded(bytes), allocated(bytes), "{bytes}"));
+        let is_real = |page| sizes().all(|bytes| with_page(page)(bytes) == allocated(bytes));
+        assert!(PAGES.into_iter().any(is_real), "the allocator has other size classes");
+    }
+
     #[test]
     fn each_size_has_one_class_whose_slabs_waste_little() {
         let mut last = (std::ptr::null(), 0);
@@ -136,10 +196,13 @@ mod tests {
             let (class, slot_bytes) = (std::ptr::from_ref(&*class_of(bytes)), rounded(bytes));
             assert_eq!(class == last.0, slot_bytes == last.1, "{bytes}");
             last = (class, slot_bytes);
-            let (slab_bytes, slots) = slab_for(slot_bytes);
-            let slots = slots.count_ones() as usize;
-            assert!(bytes <= slot_bytes && slots * slot_bytes <= slab_bytes, "{bytes}");
-            assert!(slab_bytes / slots < bytes * 11 / 10, "{bytes}: {slots} in {slab_bytes}");
+            for allocated in PAGES.map(with_page) {
+                let slab_bytes = slab_for(slot_bytes, &allocated);
+                let slots = all_slots(slab_bytes, slot_bytes).count_ones() as usize;
+                assert!(allocated(slab_bytes) == slab_bytes && slab_bytes <= 4 * SLAB_BYTES);
+                assert!(bytes <= slot_bytes && slots * slot_bytes <= slab_bytes, "{bytes}");
+                assert!(slab_bytes / slots < bytes * 11 / 10, "{bytes}: {slots} in {slab_bytes}");
+            }
         }
     }
 }
