@@ -42,7 +42,7 @@ pub(super) struct Ring {
 }
 
 /// The optional features of the ring. Distributions backport them, so versions prove nothing.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Features {
     /// It takes a timeout, as from Linux 5.11.
     pub(super) timeout: bool,
@@ -50,6 +50,10 @@ pub(super) struct Features {
     pub(super) no_iowait: bool,
     /// One request can report each readiness of a socket, reliably as from Linux 5.17.
     pub(super) multishot: bool,
+    /// A completion need not interrupt the thread, as from Linux 5.19.
+    pub(super) coop_taskrun: bool,
+    /// A completion can wait until the thread enters the ring, as from Linux 6.1.
+    pub(super) defer_taskrun: bool,
 }
 
 struct State {
@@ -75,26 +79,26 @@ pub struct Timer {
 
 impl Features {
     pub(super) fn detect() -> io::Result<Features> {
-        let ring = IoUring::new(1)?;
+        // No feature bit announces the flags of the setup, but a kernel refuses unknown ones.
+        let with = |coop, defer| set_up(1, coop, defer).map(|ring| (ring, coop, defer));
+        let (ring, coop_taskrun, defer_taskrun) =
+            with(true, true).or_else(|_| with(true, false)).or_else(|_| with(false, false))?;
         let params = ring.params();
         Ok(Features {
             timeout: params.is_feature_ext_arg(),
             no_iowait: params.is_feature_no_iowait(),
             multishot: params.is_feature_linked_file(),
+            coop_taskrun,
+            defer_taskrun,
         })
     }
 }
 
 impl Ring {
     pub(super) fn new(features: Features) -> io::Result<Ring> {
-        let mut builder = IoUring::builder();
-        // With these flags, a completion does not interrupt the thread. Deferred work runs only within
-        // `io_uring_enter`, so it does not suit a thread that sleeps in `ppoll`.
-        match features.no_iowait {
-            true => builder.setup_single_issuer().setup_defer_taskrun().setup_taskrun_flag(),
-            false => builder.setup_coop_taskrun(),
-        };
-        let ring = builder.build(ENTRIES).or_else(|_| IoUring::new(ENTRIES))?;
+        // Deferred work runs only within `io_uring_enter`, so it does not suit a thread that sleeps in `ppoll`.
+        let defers = features.defer_taskrun && features.timeout && features.no_iowait;
+        let ring = set_up(ENTRIES, features.coop_taskrun, defers)?;
         let (requests, timers) = Default::default();
         Ok(Ring { ring, features, requests, writes: 0, timers, started_timers: 0 })
     }
@@ -229,6 +233,16 @@ impl Drop for Ring {
     }
 }
 
+fn set_up(entries: u32, coop_taskrun: bool, defer_taskrun: bool) -> io::Result<IoUring> {
+    let mut builder = IoUring::builder();
+    if defer_taskrun {
+        builder.setup_single_issuer().setup_defer_taskrun().setup_taskrun_flag();
+    } else if coop_taskrun {
+        builder.setup_coop_taskrun();
+    }
+    builder.build(entries)
+}
+
 /// Panics unless the system call succeeded, or the next turn can repeat it.
 fn expect_entered(result: io::Result<usize>) {
     let Err(error) = result else { return };
@@ -342,6 +356,8 @@ impl Drop for Timer {
 
 #[cfg(test)]
 mod tests {
+    use std::os::fd::AsFd;
+    use std::os::unix::net::UnixDatagram;
     use std::sync::atomic::{AtomicU32, Ordering};
     use std::sync::mpsc;
     use std::{ptr, thread};
@@ -349,6 +365,7 @@ mod tests {
     use nix::libc;
 
     use super::*;
+    use crate::runtime::tests::with_fewer_features;
     use crate::skip;
 
     /// Sets `IORING_SQ_TASKRUN`, although the kernel has no work.
@@ -363,6 +380,28 @@ mod tests {
         assert_ne!(queue, libc::MAP_FAILED);
         // SAFETY: the flags are an aligned word of that mapping, which all others access atomically.
         unsafe { AtomicU32::from_ptr(queue.byte_add(offset).cast()) }.fetch_or(4, Ordering::SeqCst);
+    }
+
+    #[test]
+    #[allow(unsafe_code, reason = "the parameters have no getter for these flags")]
+    fn a_feature_that_is_off_is_not_used() {
+        skip::unless!(skip::io_uring());
+        with_fewer_features(async |on| {
+            let (params, sleeps_in_ring) =
+                with_ring(|it| (it.ring.params().clone(), it.can_sleep_in_ring()));
+            assert_eq!(sleeps_in_ring, on.timeout && on.no_iowait);
+            // SAFETY: the parameters are an `io_uring_params`, whose third word is `flags`.
+            let flags = unsafe { ptr::from_ref(&params).cast::<u32>().add(2).read() };
+            let [cooperates, defers] = [8, 13].map(|bit| flags & (1 << bit) != 0);
+            assert_eq!(defers, on.defer_taskrun && sleeps_in_ring);
+            assert_eq!(cooperates, on.coop_taskrun && !defers);
+
+            let (socket, peer) = UnixDatagram::pair().unwrap();
+            let mut arrivals = Request::arrivals(socket.as_fd());
+            peer.send(b"x").unwrap();
+            (&mut arrivals).await.unwrap();
+            assert_eq!(arrivals.has_ended(), !on.multishot);
+        });
     }
 
     #[test]

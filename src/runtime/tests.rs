@@ -9,23 +9,33 @@ use futures_lite::future::{pending, yield_now};
 use futures_lite::{AsyncReadExt, AsyncWriteExt};
 use rustix::fs::OFlags;
 
+use super::ring::Features;
 use super::*;
 
 fn on_both(test: impl AsyncFn()) {
     for io in [Io::Auto, Io::Epoll] {
         block_on(io, test()).expect("an executor");
     }
-    // io_uring also runs as on older kernels.
-    let Ok(found) = ring::Features::detect() else { return };
-    for timeout in [found.timeout, false] {
+    with_fewer_features(async |_| test().await);
+}
+
+/// Runs `test` on io_uring as on older kernels: without each optional feature, and without all.
+pub(super) fn with_fewer_features(test: impl AsyncFn(Features)) {
+    let Ok(found) = Features::detect() else { return };
+    for features in [
+        Features { timeout: false, ..found },
+        Features { no_iowait: false, ..found },
+        Features { multishot: false, ..found },
+        Features { defer_taskrun: false, ..found },
+        Features { defer_taskrun: false, coop_taskrun: false, ..found },
+        Features { timeout: found.timeout, ..Features::default() },
+        Features::default(),
+    ] {
+        eprintln!("{features:?}");
         let disk_threads = with_disk_threads().build().unwrap();
         let _entered = disk_threads.enter();
-        match uring::Executor::new(ring::Features {
-            timeout,
-            no_iowait: false,
-            multishot: timeout && found.multishot,
-        }) {
-            Ok(executor) => executor.run(test()),
+        match uring::Executor::new(features) {
+            Ok(executor) => executor.run(test(features)),
             Err(error) => crate::skip::report(&format!("needs io_uring ({error})")),
         }
     }
