@@ -8,7 +8,7 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 use prost::Message;
-use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorProto, FileDescriptorSet};
+use prost_reflect::{DescriptorPool, FileDescriptor};
 
 use crate::proto::DESCRIPTORS;
 use crate::proto::grpc::reflection::v1 as wire;
@@ -28,7 +28,7 @@ pub(crate) fn info(
 
 /// Returns whether this server has a gRPC service with this full name.
 pub(crate) fn has_service(name: &str) -> bool {
-    REGISTRY.services.iter().any(|service| service == name)
+    REGISTRY.services.contains(name)
 }
 
 /// Answers requests one by one.
@@ -59,6 +59,7 @@ impl Stream<wire::ServerReflectionRequest, wire::ServerReflectionResponse> for S
 }
 
 /// The descriptors of all services of this server.
+#[derive(Default)]
 struct Registry {
     files: BTreeMap<String, ProtoFile>,
     /// The file that defines each service, method, message, field and enum, by full name.
@@ -66,7 +67,7 @@ struct Registry {
     /// The full names of all messages.
     messages: BTreeSet<String>,
     /// The full names of all services.
-    services: Vec<String>,
+    services: BTreeSet<String>,
 }
 
 struct ProtoFile {
@@ -77,22 +78,29 @@ struct ProtoFile {
 impl Registry {
     /// Returns the registry of the embedded descriptors.
     fn of_server() -> Registry {
-        let set = FileDescriptorSet::decode(DESCRIPTORS)
-            .expect("the build embedded what it had just encoded");
-        Registry::new(set)
-    }
-
-    fn new(set: FileDescriptorSet) -> Registry {
-        let mut registry = Registry {
-            files: BTreeMap::new(),
-            file_of_symbol: BTreeMap::new(),
-            messages: BTreeSet::new(),
-            services: Vec::new(),
+        let pool = DescriptorPool::decode(DESCRIPTORS).expect("the build has checked them");
+        let mut registry = Registry::default();
+        let mut define = |symbol: &str, file: FileDescriptor| {
+            registry.file_of_symbol.insert(symbol.to_owned(), file.name().to_owned());
         };
-        for file in set.file {
-            registry.add_file(&file);
+        for message in pool.all_messages() {
+            define(message.full_name(), message.parent_file());
+            message.fields().for_each(|it| define(it.full_name(), it.parent_file()));
+            registry.messages.insert(message.full_name().to_owned());
         }
-        registry.services.sort_unstable();
+        for enumeration in pool.all_enums() {
+            define(enumeration.full_name(), enumeration.parent_file());
+            enumeration.values().for_each(|it| define(it.full_name(), it.parent_file()));
+        }
+        for service in pool.services() {
+            define(service.full_name(), service.parent_file());
+            service.methods().for_each(|it| define(it.full_name(), it.parent_file()));
+            registry.services.insert(service.full_name().to_owned());
+        }
+        for file in pool.file_descriptor_protos() {
+            let (descriptor, imports) = (file.encode_to_vec().into(), file.dependency.clone());
+            registry.files.insert(file.name().to_owned(), ProtoFile { descriptor, imports });
+        }
         registry
     }
 
@@ -164,55 +172,6 @@ impl Registry {
             extension_number: Vec::new(),
         }))
     }
-
-    fn add_file(&mut self, file: &FileDescriptorProto) {
-        let (name, package) = (file.name(), file.package());
-        for message in &file.message_type {
-            self.add_message(name, package, message);
-        }
-        for enumeration in &file.enum_type {
-            self.add_enum(name, package, enumeration);
-        }
-        for service in &file.service {
-            let full_name = self.add_symbol(name, package, service.name());
-            for method in &service.method {
-                self.add_symbol(name, &full_name, method.name());
-            }
-            self.services.push(full_name);
-        }
-        let descriptor = Bytes::from(file.encode_to_vec());
-        self.files
-            .insert(name.to_owned(), ProtoFile { descriptor, imports: file.dependency.clone() });
-    }
-
-    /// Adds a message. The recursion is as deep as our own proto files nest messages.
-    fn add_message(&mut self, file: &str, scope: &str, message: &DescriptorProto) {
-        let full_name = self.add_symbol(file, scope, message.name());
-        for field in &message.field {
-            self.add_symbol(file, &full_name, field.name());
-        }
-        for nested in &message.nested_type {
-            self.add_message(file, &full_name, nested);
-        }
-        for enumeration in &message.enum_type {
-            self.add_enum(file, &full_name, enumeration);
-        }
-        self.messages.insert(full_name);
-    }
-
-    /// Adds an enum. Its values are in the enclosing scope, as in C++.
-    fn add_enum(&mut self, file: &str, scope: &str, enumeration: &EnumDescriptorProto) {
-        self.add_symbol(file, scope, enumeration.name());
-        for value in &enumeration.value {
-            self.add_symbol(file, scope, value.name());
-        }
-    }
-
-    fn add_symbol(&mut self, file: &str, scope: &str, name: &str) -> String {
-        let full_name = format!("{scope}.{name}");
-        self.file_of_symbol.insert(full_name.clone(), file.to_owned());
-        full_name
-    }
 }
 
 fn not_found(error_message: String) -> wire::ErrorResponse {
@@ -221,6 +180,8 @@ fn not_found(error_message: String) -> wire::ErrorResponse {
 
 #[cfg(test)]
 mod tests {
+    use prost_types::{FileDescriptorProto, FileDescriptorSet};
+
     use super::*;
 
     fn ask(request: MessageRequest) -> MessageResponse {
