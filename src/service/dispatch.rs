@@ -21,14 +21,13 @@ use super::auth::password::{Job, JobResult};
 use super::call::{Call, Calls, Head, Input, Output, Wait};
 use super::context::{CallId, Context, Halt, Next, POLL_MS, Progress, Reply, Resource, Shared};
 use super::error::Error;
-use super::guard;
-use super::handlers::auth;
 use super::methods::{Mode, Request, Response, Shape};
 use super::record::{Occasion, Record};
 use super::response::Encode;
 use super::shards::mesh::Message;
 use super::shards::shard::point_key;
 use super::watchers::{WatchCounts, Watchers};
+use super::{guard, handlers};
 use crate::replica::{Failure, Replica};
 use crate::store::{Applied, PREFETCH_KEYS};
 use records::Recorder;
@@ -168,7 +167,7 @@ impl Service {
         let Some(Call { request, progress, .. }) = self.calls.get(id) else { return };
         if let Request::Authenticate(login) = request {
             let tokens = self.shared.tokens.get_mut();
-            auth::remember(login, &result, self.replica.store().auth(), tokens);
+            handlers::auth::remember(login, &result, self.replica.store().auth(), tokens);
         }
         (progress.job, progress.permits) = (Some(Box::new(result)), None);
         self.run(id, false, now_ms);
