@@ -21,48 +21,8 @@ use std::error::Error as StdError;
 use tonic::{Code, ConnectError};
 
 use crate::details::Details;
-
-/// Parts of the texts of TLS errors, with their cause and remedy. h2 keeps only the text of an error.
-const TLS_CAUSES: &[(&[&str], &str)] = &[
-    (
-        &["UnknownIssuer", "BadSignature"],
-        "the server's certificate is from another CA; give that CA in Options::tls, or --cacert",
-    ),
-    (
-        &["not valid for name", "NotValidForName"],
-        "the server's certificate lacks this host; add it as a subjectAltName, or give a name \
-         that it has in Options::tls, or --tls-server-name",
-    ),
-    (
-        &["certificate expired", "not valid yet"],
-        "the server's certificate is not valid now; renew it, or correct the clock",
-    ),
-    (
-        &["InvalidContentType", "handshake eof"],
-        "the server does not answer in TLS; if it serves plaintext, omit Options::tls, or --cacert",
-    ),
-    (
-        &["CertificateRequired"],
-        "the server requires a client certificate; give one in Options::tls, or --cert and --key",
-    ),
-    (
-        &["UnknownCA", "DecryptError"],
-        "the server does not trust the client certificate; use one that its tls-trusted-ca-file signed",
-    ),
-    (&["CertificateExpired"], "the client certificate is not valid now; renew it"),
-    (
-        &["UnsupportedCertificate", "BadCertificate", "CertificateUnknown"],
-        "the server refused the client certificate; it must allow clientAuth, and its CA must be \
-         valid; the server's log has the cause",
-    ),
-];
-
-/// The reasons for which a server refuses the caller's identity with INVALID_ARGUMENT, and etcd's texts for them.
-const UNAUTHENTICATED: [(&str, &str); 3] = [
-    ("AUTH_FAILED", "etcdserver: authentication failed, invalid user ID or password"),
-    ("OLD_AUTH_REVISION", "etcdserver: revision of auth store is old"),
-    ("USER_EMPTY", "etcdserver: user name is empty"),
-];
+use crate::handshake;
+use crate::reason::Reason;
 
 /// The reason why a call failed, and whether the data may have changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -120,6 +80,13 @@ impl Error {
         matches!(self, Error::Other { code, .. } if code == "PERMISSION_DENIED")
     }
 
+    /// Returns whether the [permission was denied](Error::is_permission_denied) because the client's
+    /// certificate is not an administrator's. No role grants that.
+    #[must_use]
+    pub fn is_not_admin(&self) -> bool {
+        matches!(self, Error::Other { message, .. } if Reason::from_message(message) == Some(Reason::NotAdmin))
+    }
+
     /// Returns whether a key, lease, lock or member is missing. Nothing was changed.
     #[must_use]
     pub fn is_not_found(&self) -> bool {
@@ -129,7 +96,7 @@ impl Error {
     /// Returns whether the call named a revision that was compacted.
     #[must_use]
     pub fn is_compacted(&self) -> bool {
-        matches!(self, Error::Invalid { message } if message.ends_with("has been compacted"))
+        matches!(self, Error::Invalid { message } if Reason::from_message(message) == Some(Reason::Compacted))
     }
 
     /// Returns whether a read may succeed later.
@@ -190,6 +157,7 @@ impl From<Interrupted> for tonic::Status {
 #[derive(Clone, Debug)]
 pub(crate) struct Failure {
     code: Code,
+    reason: Option<Reason>,
     message: String,
     outcome: Outcome,
     transient: bool,
@@ -208,6 +176,7 @@ impl Failure {
         // Only a status that was created on the client has a source, the error of the transport.
         let local = status.source().is_some();
         let details = Details::decode(status.details());
+        let reason = Reason::find(&details.reason, status.message());
         let outcome = match details.outcome.as_deref() {
             _ if refused => Outcome::NotDone,
             Some("not_done") => Outcome::NotDone,
@@ -222,14 +191,15 @@ impl Failure {
             )
         } else if local {
             format!("{addr}: {}", root_cause(status))
+        } else if let Some(message) = reason.and_then(|it| it.to_message(addr)) {
+            message
         } else {
             format!("{addr}: {}", status.message())
         };
-        let is_unauthenticated = UNAUTHENTICATED
-            .iter()
-            .any(|(reason, text)| details.reason == *reason || status.message() == *text);
+        let is_unauthenticated = reason.is_some_and(Reason::is_unauthenticated);
         Failure {
             code: if is_unauthenticated { Code::Unauthenticated } else { status.code() },
+            reason,
             message,
             outcome,
             transient,
@@ -242,9 +212,8 @@ impl Failure {
     /// Returns the failure of a connection on which the request was not sent yet.
     pub(crate) fn cannot_connect(addr: &str, status: &tonic::Status, has_tls: bool) -> Failure {
         let mut failure = Failure::judge(addr, status).not_done();
-        let cause = root_cause(status);
-        let known = TLS_CAUSES.iter().find(|(parts, _)| parts.iter().any(|it| cause.contains(it)));
-        if let Some((_, advice)) = known {
+        if let Some(advice) = handshake::advice(chain(status)) {
+            let cause = root_cause(status);
             failure.message = format!("{addr}: TLS handshake failed: {advice} ({cause})");
         } else if !never_sent(status) && !has_reason(status, h2::Reason::FRAME_SIZE_ERROR) {
             // The connection may close before the server's alert is read.
@@ -275,7 +244,7 @@ impl Failure {
 
     /// Returns whether users or roles have changed since the login of the try.
     pub(crate) fn is_outdated_token(&self) -> bool {
-        self.message.ends_with("revision of auth store is old")
+        self.reason == Some(Reason::OldAuthRevision)
     }
 
     /// Notes the failure of the call's previous try.
@@ -296,6 +265,7 @@ impl Failure {
     pub(crate) fn timed_out(addr: &str) -> Failure {
         Failure {
             code: Code::DeadlineExceeded,
+            reason: None,
             message: format!("{addr} did not answer"),
             outcome: Outcome::Unknown,
             transient: true,

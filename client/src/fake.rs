@@ -181,14 +181,19 @@ impl Service {
 /// Returns a status with the details that mökv's servers add.
 pub(crate) fn status(code: Code, outcome: Option<&str>) -> Status {
     let Some(outcome) = outcome else { return Status::new(code, "as the test asked") };
+    detailed(code, "TEST", outcome, "as the test asked")
+}
+
+/// Returns a status with the details that mökv adds.
+pub(crate) fn detailed(code: Code, reason: &str, outcome: &str, message: &str) -> Status {
     let info = rpc::ErrorInfo {
-        reason: "TEST".to_owned(),
+        reason: reason.to_owned(),
         domain: "mokv".to_owned(),
         metadata: [("outcome".to_owned(), outcome.to_owned())].into(),
     };
     let info = prost_types::Any::from_msg(&info).expect("it has a type name");
     let details = rpc::Status { details: vec![info], ..rpc::Status::default() };
-    Status::with_details(code, "as the test asked", details.encode_to_vec().into())
+    Status::with_details(code, message, details.encode_to_vec().into())
 }
 
 #[tonic::async_trait]

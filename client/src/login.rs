@@ -22,11 +22,11 @@ use tonic::{Code, Status};
 use crate::failure::{Failure, Intent};
 use crate::proto::etcdserverpb::AuthenticateRequest;
 use crate::proto::etcdserverpb::auth_client::AuthClient;
+use crate::reason::Reason;
 use crate::tries::Try;
 
 /// For this time after a refused login, calls fail without another one. Each costs a password hash.
 const REFUSAL_KEPT_FOR: Duration = Duration::from_secs(1);
-const NOT_ENABLED: &str = "etcdserver: authentication is not enabled";
 
 /// The name and password of a user. `Debug` omits the password.
 #[derive(Clone)]
@@ -56,7 +56,8 @@ impl Credentials {
             }
             // Release 0.1 may lack the call.
             Err(status)
-                if status.message() == NOT_ENABLED || status.code() == Code::Unimplemented =>
+                if Reason::of(&status) == Some(Reason::AuthNotEnabled)
+                    || status.code() == Code::Unimplemented =>
             {
                 Ok(Session { token: None })
             }

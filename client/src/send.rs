@@ -3,13 +3,13 @@
 use prost::Message;
 use tonic::Status;
 
-use crate::details::Details;
 use crate::etcd::connect;
 use crate::pipeline::unexpected_result;
 use crate::proto::api::{self, kv_client::KvClient};
 use crate::proto::etcdserverpb::{self as pb, request_op};
 use crate::proto::v1::pipeline_call::Request;
 use crate::proto::v1::pipeline_result::Response;
+use crate::reason::Reason;
 use crate::tries::Try;
 
 /// Defines a method of [`Try`] for each call. Its condition keeps large responses out of pipelines.
@@ -46,7 +46,7 @@ calls! {
 
 /// Returns whether a call had no effect, because its response fits only a unary call.
 fn is_too_large(status: &Status) -> bool {
-    Details::decode(status.details()).reason == "RANGE_TOO_LARGE"
+    Reason::of(status) == Some(Reason::RangeTooLarge)
 }
 
 fn always<T>(_: &T) -> bool {

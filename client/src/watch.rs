@@ -33,6 +33,7 @@ use crate::proto::etcdserverpb::{
     WatchResponse,
 };
 use crate::proto::mvccpb::Event;
+use crate::reason::Reason;
 use crate::tries::{LONGEST_PAUSE, Try};
 pub(crate) use lineage::Lineage;
 
@@ -404,14 +405,11 @@ async fn probe(member: &Try, key: Bytes) -> Result<ResponseHeader, Status> {
     Ok(client.range(member.stream_request(request)).await?.into_inner().header.unwrap_or_default())
 }
 
-/// Returns the status that the reason for a cancelled watch stands for. For a refused caller, the
-/// reason is a status as Go prints it: `rpc error: code = NAME desc = TEXT`.
-fn refusal(reason: &str) -> Status {
-    match reason.split_once(" desc = ").map_or(reason, |(_, text)| text) {
-        text @ "etcdserver: permission denied" => Status::permission_denied(text),
-        text @ ("etcdserver: invalid auth token"
-        | "etcdserver: revision of auth store is old"
-        | "etcdserver: user name is empty") => Status::unauthenticated(text),
-        _ => Status::invalid_argument(reason),
+/// Returns the status that the reason for a cancelled watch stands for.
+fn refusal(text: &str) -> Status {
+    match Reason::find("", text) {
+        Some(Reason::PermissionDenied) => Status::permission_denied(text),
+        Some(reason) if reason.is_unauthenticated() => Status::unauthenticated(text),
+        _ => Status::invalid_argument(text),
     }
 }

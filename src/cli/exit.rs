@@ -131,7 +131,7 @@ fn hint(error: &ClientError) -> &'static str {
 
 /// Returns whether a role is missing. A certificate that is not an administrator's is a plain failure.
 fn is_denied_to_user(error: &ClientError) -> bool {
-    error.is_permission_denied() && !error.to_string().contains("--tls-admin-names")
+    error.is_permission_denied() && !error.is_not_admin()
 }
 
 impl From<&CliError> for Exit {
@@ -177,10 +177,13 @@ mod tests {
             code: code.to_owned(),
             message: message.to_owned(),
         };
+        let not_admin = "a:1: only members, and clients named in --tls-admin-names, may change the \
+                         members or the leader; use such a certificate";
         let cases = [
             (refusal("UNAUTHENTICATED", "no user"), Exit::Unauthenticated),
             (refusal("PERMISSION_DENIED", "no role"), Exit::Denied),
-            (refusal("PERMISSION_DENIED", "not in --tls-admin-names"), Exit::Failure),
+            (refusal("PERMISSION_DENIED", not_admin), Exit::Failure),
+            (refusal("PERMISSION_DENIED", "a--tls-admin-names:1: no role"), Exit::Denied),
             (ClientError::NotFound, Exit::NotFound),
             (ClientError::Unavailable { message: message() }, Exit::Unavailable),
             (ClientError::OutcomeUnknown { message: message() }, Exit::Unavailable),

@@ -52,6 +52,8 @@ import { toFields } from "./ranges.js";
 
 /** The gRPC codes that the console tells apart. */
 export const Code = { UNKNOWN: 2, DEADLINE: 4, NOT_FOUND: 5, DENIED: 7, PRECONDITION: 9, OUT_OF_RANGE: 11, UNIMPLEMENTED: 12, UNAVAILABLE: 14, NO_LOGIN: 16 };
+/** The other errors that a login cures. As in etcd, a JSON error has no reason code. */
+const NEEDS_LOGIN = ["etcdserver: user name is empty", "etcdserver: revision of auth store is old"];
 
 /** The time for a response. A member waits 5 s for a leader. */
 const TIMEOUT_MS = 20_000;
@@ -125,7 +127,7 @@ export async function call(path, request, signal) {
     try {
       return await callOnce(path, request, token, signal);
     } catch (error) {
-      const isAnonymous = error instanceof CallError && /user name is empty|auth store is old/.test(error.message);
+      const isAnonymous = error instanceof CallError && NEEDS_LOGIN.includes(error.message);
       if (!isAnonymous && !hasCode(error, Code.NO_LOGIN)) throw error;
       if (token === credentials.token) await credentials.renew();
     }

@@ -5,7 +5,7 @@ use thiserror::Error;
 
 use crate::types::HUNG_DISK_MS;
 
-/// The advice for a cluster that has lost its majority. `mokv` recognizes that state by this text.
+/// The advice for a cluster that has lost its majority. `mokv` 0.4.0 recognizes that state by this text.
 pub const LOST_MAJORITY_REMEDY: &str = "start the missing members, or repair the network; if they \
     are lost for good, recover with --force-new-cluster (\"Recover from a lost majority\" in \
     docs/backup.md)";
@@ -48,8 +48,9 @@ pub enum Failure {
     Superseded = 9,
 }
 
-/// The reason why a server is not ready. Peers send its number.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Error, strum::FromRepr)]
+/// The reason why a server is not ready. Peers send its number, and clients get its name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error, IntoStaticStr, strum::FromRepr)]
+#[strum(serialize_all = "SCREAMING_SNAKE_CASE")]
 #[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum Unready {
     #[error("it is shutting down")]

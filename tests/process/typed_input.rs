@@ -153,7 +153,7 @@ async fn tls_files_may_have_marks_and_comments_and_a_failed_handshake_names_its_
     for (flags, cause) in [
         ("-o plain", "requires TLS"),
         ("--cacert other.crt", "from another CA"),
-        ("--cacert ca.crt --tls-server-name elsewhere", "lacks this host"),
+        ("--cacert ca.crt --tls-server-name UnknownIssuer", "lacks this host"),
         ("--cacert ca.crt", "client certificate"),
         ("--cacert ca.crt --cert user.crt --key user.key", "client certificate"),
     ] {

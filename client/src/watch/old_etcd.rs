@@ -12,6 +12,7 @@ use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::etcdserverpb::{ResponseHeader, StatusRequest, WatchCreateRequest};
 use crate::proto::mvccpb::Event;
+use crate::reason::Reason;
 use crate::tries::Try;
 
 /// Returns whether the member runs such a release.
@@ -23,7 +24,7 @@ pub(super) async fn is_old(member: &Try) -> Result<bool, Status> {
     match MaintenanceClient::new(member.channel.clone()).status(request).await {
         Ok(status) => Ok(!has_both_fixes(&status.get_ref().version)),
         // The affected releases of 3.4 and 3.5 give their status to any user.
-        Err(status) if status.message().ends_with("permission denied") => Ok(false),
+        Err(status) if Reason::of(&status) == Some(Reason::PermissionDenied) => Ok(false),
         // A proxy hides the version.
         Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
             Ok(true)

@@ -21,7 +21,7 @@ use crate::cli::input::environment::{
 };
 use crate::cli::input::values;
 use crate::cli::output::{Format, escape};
-use crate::server::{DISPLACED_REMEDY, LOST_MAJORITY_REMEDY, SPENT_FORCE_REMEDY, pem};
+use crate::server::{LOST_MAJORITY_REMEDY, pem};
 use user::UserArgs;
 
 /// The heading of these flags in the help.
@@ -335,16 +335,19 @@ async fn statuses(client: &Client, addrs: Vec<String>) -> Vec<DetailedStatus> {
 pub(crate) fn has_lost_majority<'a>(
     statuses: impl IntoIterator<Item = &'a DetailedStatus> + Clone,
 ) -> bool {
-    statuses.clone().into_iter().any(|it| it.unready.ends_with(LOST_MAJORITY_REMEDY))
+    statuses.clone().into_iter().any(DetailedStatus::lacks_majority)
         && statuses.into_iter().all(|it| it.leader.is_empty())
 }
 
 /// Returns the cause and the remedy for a cluster that [`has_lost_majority`].
 pub(crate) fn lost_majority<'a>(statuses: impl IntoIterator<Item = &'a DetailedStatus>) -> String {
-    let caveats = String::from_iter(statuses.into_iter().filter_map(|it| {
-        let mut known = [SPENT_FORCE_REMEDY, DISPLACED_REMEDY].into_iter();
-        Some(format!("; on {:?}: {}", it.name, known.find(|text| it.unready.starts_with(text))?))
-    }));
+    let caveats: String = statuses
+        .into_iter()
+        .filter(|it| !it.unready_caveat.is_empty())
+        .flat_map(|it| {
+            [format!("; on {:?}: ", it.name), escape(it.unready_caveat.as_bytes()).into_owned()]
+        })
+        .collect();
     format!("a majority of the voters is out of reach; {LOST_MAJORITY_REMEDY}{caveats}")
 }
 

@@ -472,13 +472,17 @@ mod tests {
 
     #[test]
     fn only_a_cluster_without_a_majority_gets_its_remedy() {
-        let leaderless =
-            |unready: &str| status(|it| (it.leader, it.unready) = (String::new(), unready.into()));
-        let alone = || leaderless(crate::server::LOST_MAJORITY_REMEDY);
+        let leaderless = |reason: &str| {
+            status(|it| {
+                (it.leader, it.unready) = (String::new(), "any words".into());
+                it.unready_reason = reason.into();
+            })
+        };
+        let alone = || leaderless("NO_MAJORITY");
         for (statuses, expected) in [
             (vec![alone()], true),
-            (vec![alone(), leaderless("it knows no leader")], true),
-            (vec![leaderless("it knows no leader")], false),
+            (vec![alone(), leaderless("NO_LEADER")], true),
+            (vec![leaderless("NO_LEADER")], false),
             (vec![alone(), status(|_| {})], false),
         ] {
             let answers = Vec::from_iter(statuses.into_iter().map(|it| ("a:1".to_owned(), Ok(it))));

@@ -22,7 +22,8 @@ pub(crate) fn status(
     let skews = cx.replica.clock_skews().filter(|(.., ms)| ms.unsigned_abs() >= MAX_SKEW_MS);
     let skew = skews.max_by_key(|(.., ms)| ms.unsigned_abs());
     // Released clients match the end of the reason.
-    let caveat = cx.replica.caveat().map(|text| format!("{text}; ")).unwrap_or_default();
+    let (unready, caveat) = (cx.shared.unready(cx.replica), cx.replica.caveat());
+    let preface = caveat.map(|text| format!("{text}; ")).unwrap_or_default();
     let former_members = cx.replica.former_members(cx.now_ms);
     Ok(Box::new(v1::StatusResponse {
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -45,11 +46,9 @@ pub(crate) fn status(
         clock_skew_ms: skew.map_or(0, |(.., ms)| ms),
         clock_skew_peer: skew.map(|(_, name, _)| name.to_owned()).unwrap_or_default(),
         settle_ms: cx.replica.timing().settle_ms(),
-        unready: cx
-            .shared
-            .unready(cx.replica)
-            .map(|it| format!("{caveat}{it}"))
-            .unwrap_or_default(),
+        unready: unready.map(|it| format!("{preface}{it}")).unwrap_or_default(),
+        unready_reason: unready.map_or("", Into::into).to_owned(),
+        unready_caveat: caveat.unwrap_or_default().to_owned(),
         alarms: alarm_names(cx.replica.alarms(), cx.replica.is_corrupt()),
         former_members: former_members.map(|(id, host)| format!("{id} at {host}")).collect(),
         store_format: cx.replica.stored_format().0.into(),

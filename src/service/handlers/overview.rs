@@ -101,6 +101,7 @@ fn member_report(report: Report, condition: Condition) -> v1::MemberReport {
         disk_bytes: condition.disk_bytes,
         free_disk_bytes: condition.free_disk_bytes,
         unready: unready.as_ref().map(Unready::to_string).unwrap_or_default(),
+        unready_reason: unready.map_or("", Into::into).to_owned(),
     }
 }
 

@@ -26,15 +26,15 @@ fn errors_of_access_control_have_their_released_texts_and_reasons() {
 fn released_clients_recognize_a_compacted_revision() {
     for status in [Api::Native, Api::Etcd].map(|api| Error::from(StoreError::Compacted).status(api))
     {
-        assert_eq!(status.code, Code::OutOfRange);
-        assert!(status.message.ends_with("has been compacted"), "{status:?}");
+        assert_eq!((status.code, status.reason), (Code::OutOfRange, "COMPACTED"));
+        assert_eq!(status.message, "etcdserver: mvcc: required revision has been compacted");
     }
 }
 
 #[test]
 fn released_commands_recognize_a_certificate_of_no_administrator() {
     let status = Error::NotAdmin.status(Api::Native);
-    assert_eq!(status.code, Code::PermissionDenied);
+    assert_eq!((status.code, status.reason), (Code::PermissionDenied, "NOT_ADMIN"));
     assert!(status.message.contains("--tls-admin-names"), "{status:?}");
 }
 
@@ -43,4 +43,17 @@ fn released_commands_recognize_a_lost_majority() {
     let end = "start the missing members, or repair the network; if they are lost for good, recover with \
                --force-new-cluster (\"Recover from a lost majority\" in docs/backup.md)";
     assert!(Unready::NoMajority.to_string().ends_with(end));
+    // Release 0.4.0 sends this text without a code.
+    let mut status = mokv_client::DetailedStatus::default();
+    status.unready = format!("it knows no leader, and reaches no majority of the voters; {end}");
+    assert!(status.lacks_majority());
+}
+
+#[test]
+fn an_unready_member_and_a_pipeline_have_their_released_reasons() {
+    let names: Vec<&str> = (0..).map_while(Unready::from_repr).map(Into::into).collect();
+    let released = "STOPPING NOT_ADMITTED NO_LEADER DISK_FULL STALLED UNDELIVERED CATCHING_UP \
+                    NOT_VOTING NO_MAJORITY RESTORED DISK_HUNG";
+    assert_eq!(names.join(" "), released);
+    assert_eq!(Error::RangeTooLarge(1).reason(), "RANGE_TOO_LARGE");
 }

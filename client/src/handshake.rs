@@ -1,0 +1,97 @@
+//! Names the cause and the remedy of a failed TLS handshake.
+
+use std::error::Error as StdError;
+use std::io;
+
+use rustls::{AlertDescription as Alert, CertificateError, Error, InvalidMessage};
+use tonic::ConnectError;
+
+const NO_TLS: &str =
+    "the server does not answer in TLS; if it serves plaintext, omit Options::tls, or --cacert";
+
+/// The alerts with which a server refuses the client's certificate.
+const ALERTS: &[(&[Alert], &str)] = &[
+    (
+        &[Alert::CertificateRequired],
+        "the server requires a client certificate; give one in Options::tls, or --cert and --key",
+    ),
+    (
+        &[Alert::UnknownCA, Alert::DecryptError],
+        "the server does not trust the client certificate; use one that its tls-trusted-ca-file signed",
+    ),
+    (&[Alert::CertificateExpired], "the client certificate is not valid now; renew it"),
+    (
+        &[Alert::UnsupportedCertificate, Alert::BadCertificate, Alert::CertificateUnknown],
+        "the server refused the client certificate; it must allow clientAuth, and its CA must be \
+         valid; the server's log has the cause",
+    ),
+];
+
+/// Returns the advice for a failed connection with these causes, the outermost first.
+pub(crate) fn advice<'a>(
+    mut causes: impl Iterator<Item = &'a (dyn StdError + 'static)>,
+) -> Option<&'static str> {
+    let mut is_connecting = false;
+    causes.find_map(|cause| {
+        is_connecting |= cause.is::<ConnectError>();
+        let error: &io::Error =
+            cause.downcast_ref().or_else(|| cause.downcast_ref::<h2::Error>()?.get_io())?;
+        match error.get_ref()?.downcast_ref() {
+            Some(Error::InvalidCertificate(flaw)) => for_certificate(flaw),
+            Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) => Some(NO_TLS),
+            None if is_connecting && error.kind() == io::ErrorKind::UnexpectedEof => Some(NO_TLS),
+            _ => for_alert(&error.to_string()),
+        }
+    })
+}
+
+fn for_certificate(flaw: &CertificateError) -> Option<&'static str> {
+    use CertificateError::*;
+    Some(match flaw {
+        UnknownIssuer | BadSignature => {
+            "the server's certificate is from another CA; give that CA in Options::tls, or --cacert"
+        }
+        NotValidForName | NotValidForNameContext { .. } => {
+            "the server's certificate lacks this host; add it as a subjectAltName, or give a name \
+             that it has in Options::tls, or --tls-server-name"
+        }
+        Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. } => {
+            "the server's certificate is not valid now; renew it, or correct the clock"
+        }
+        _ => return None,
+    })
+}
+
+/// In TLS 1.3 the alert arrives through h2, which keeps only its text. So rustls prints each candidate.
+fn for_alert(text: &str) -> Option<&'static str> {
+    let is_it = |alert: &Alert| Error::AlertReceived(*alert).to_string() == text;
+    ALERTS.iter().find(|(alerts, _)| alerts.iter().any(is_it)).map(|(_, advice)| *advice)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_type_of_an_error_chooses_the_advice() {
+        let misleading = CertificateError::NotValidForNameContext {
+            expected: "UnknownIssuer".try_into().unwrap(),
+            presented: Vec::new(),
+        };
+        let alert = Error::AlertReceived(Alert::CertificateRequired);
+        for (error, expected) in [
+            (io::Error::other(Error::from(misleading)), "lacks this host"),
+            (io::Error::other(Error::from(CertificateError::Expired)), "not valid now"),
+            (io::Error::other(Error::from(InvalidMessage::InvalidContentType)), NO_TLS),
+            (io::Error::new(io::ErrorKind::UnexpectedEof, "closed"), NO_TLS),
+            (io::Error::other(alert.to_string()), "requires a client certificate"),
+            (io::Error::other(alert), "requires a client certificate"),
+            (io::Error::other("cannot resolve CertificateRequired"), "no advice"),
+        ] {
+            let error = ConnectError(error.into());
+            let causes: [&dyn StdError; 2] = [&error, error.source().unwrap()];
+            let found = advice(causes.into_iter()).unwrap_or("no advice");
+            assert!(found.contains(expected), "{error:?}: {found}");
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! The reasons of servers that the client acts on. No other module compares a server's text.
+//!
+//! A reason code decides wherever there is one. etcd sends none, nor does a cancelled watch, or
+//! the status of release 0.4.0. There the whole text must be in [`REASONS`], so that a key or a name
+//! in a message decides nothing.
+
+use tonic::Status;
+
+use crate::details::Details;
+use crate::proto::v1::DetailedStatus;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reason {
+    AuthFailed,
+    AuthNotEnabled,
+    Compacted,
+    InvalidAuthToken,
+    NoMajority,
+    NotAdmin,
+    OldAuthRevision,
+    PermissionDenied,
+    RangeTooLarge,
+    UserEmpty,
+}
+
+/// Each reason with its code and its texts. etcd and released servers send these, so they never change.
+#[rustfmt::skip]
+const REASONS: &[(Reason, &str, &[&str])] = &[
+    (Reason::AuthFailed,       "AUTH_FAILED",        &["etcdserver: authentication failed, invalid user ID or password"]),
+    (Reason::AuthNotEnabled,   "AUTH_NOT_ENABLED",   &["etcdserver: authentication is not enabled"]),
+    (Reason::Compacted,        "COMPACTED",          &["etcdserver: mvcc: required revision has been compacted"]),
+    (Reason::InvalidAuthToken, "INVALID_AUTH_TOKEN", &["etcdserver: invalid auth token"]),
+    (Reason::OldAuthRevision,  "OLD_AUTH_REVISION",  &["etcdserver: revision of auth store is old"]),
+    (Reason::PermissionDenied, "PERMISSION_DENIED",  &["etcdserver: permission denied", "auth: permission denied"]),
+    (Reason::RangeTooLarge,    "RANGE_TOO_LARGE",    &[]),
+    (Reason::UserEmpty,        "USER_EMPTY",         &["etcdserver: user name is empty"]),
+    (Reason::NotAdmin,         "NOT_ADMIN",          &[
+        "only members, and clients named in --tls-admin-names, may change the members or the leader; \
+         use such a certificate",
+    ]),
+    (Reason::NoMajority,       "NO_MAJORITY",        &[
+        "it knows no leader, and reaches no majority of the voters; start the missing members, or \
+         repair the network; if they are lost for good, recover with --force-new-cluster (\"Recover \
+         from a lost majority\" in docs/backup.md)",
+    ]),
+];
+
+impl Reason {
+    /// Returns the reason with this code or, if `code` is empty, with this text.
+    pub(crate) fn find(code: &str, text: &str) -> Option<Reason> {
+        // A cancelled watch has a status as Go prints it.
+        let printed =
+            text.strip_prefix("rpc error: code = ").and_then(|it| it.split_once(" desc = "));
+        let text = printed.map_or(text, |(_, text)| text);
+        let row = REASONS.iter().find(|(_, known, texts)| match code {
+            "" => texts.contains(&text),
+            _ => *known == code,
+        });
+        row.map(|(reason, ..)| *reason)
+    }
+
+    /// Returns the reason of a failed call.
+    pub(crate) fn of(status: &Status) -> Option<Reason> {
+        Reason::find(&Details::decode(status.details()).reason, status.message())
+    }
+
+    /// Returns the message of an [`Error`](crate::Error) with this reason, whatever the server's wording.
+    ///
+    /// A field for the reason would break programs that match `Error`, so the message carries it.
+    pub(crate) fn to_message(self, addr: &str) -> Option<String> {
+        let (.., texts) = REASONS.iter().find(|(reason, ..)| *reason == self)?;
+        Some(format!("{addr}: {}", texts.first()?))
+    }
+
+    /// Reverses [`Reason::to_message`]. The message of a cancelled watch has no address.
+    pub(crate) fn from_message(message: &str) -> Option<Reason> {
+        Reason::find("", message).or_else(|| Reason::find("", message.split_once(": ")?.1))
+    }
+
+    /// Returns whether the server refuses the caller's identity. Most of these come as `INVALID_ARGUMENT`.
+    pub(crate) fn is_unauthenticated(self) -> bool {
+        use Reason::{AuthFailed, InvalidAuthToken, OldAuthRevision, UserEmpty};
+        matches!(self, AuthFailed | InvalidAuthToken | OldAuthRevision | UserEmpty)
+    }
+}
+
+impl DetailedStatus {
+    /// Returns whether the member knows no leader, and reaches no majority of the voters.
+    #[must_use]
+    pub fn lacks_majority(&self) -> bool {
+        Reason::find(&self.unready_reason, &self.unready) == Some(Reason::NoMajority)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Code;
+
+    use super::*;
+    use crate::failure::{Error, Failure, Intent};
+    use crate::fake::detailed;
+
+    fn error(status: &Status) -> Error {
+        Failure::judge("[::1]:1", status).into_error(Intent::Write)
+    }
+
+    #[test]
+    fn a_code_reaches_the_caller_whatever_the_wording() {
+        let refused = |code, reason| error(&detailed(code, reason, "not_done", "new words"));
+        assert!(refused(Code::OutOfRange, "COMPACTED").is_compacted());
+        assert!(!refused(Code::OutOfRange, "FUTURE_REVISION").is_compacted());
+        assert!(refused(Code::PermissionDenied, "NOT_ADMIN").is_not_admin());
+        assert!(!refused(Code::PermissionDenied, "PERMISSION_DENIED").is_not_admin());
+        assert!(refused(Code::InvalidArgument, "USER_EMPTY").is_unauthenticated());
+    }
+
+    #[test]
+    fn a_text_counts_only_if_it_is_whole_and_has_no_code() {
+        for (reason, _, texts) in REASONS {
+            for text in *texts {
+                let printed = format!("rpc error: code = Unknown desc = {text}");
+                assert_eq!([*text, &printed].map(|it| Reason::find("", it)), [Some(*reason); 2]);
+                assert_eq!(Reason::find("REFUSED", text), None);
+                for before in ["no member ", "member: ", "member desc = "] {
+                    let quoted = format!("{before}{text}");
+                    assert_eq!(Reason::find("", &quoted), None, "{quoted}");
+                    assert!(!error(&Status::out_of_range(&quoted)).is_compacted(), "{quoted}");
+                    assert!(!error(&Status::permission_denied(&quoted)).is_not_admin(), "{quoted}");
+                }
+            }
+        }
+    }
+}
