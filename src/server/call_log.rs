@@ -7,8 +7,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 
-use super::settings::CHANGES_TARGET;
-use super::{Settings, audit};
+use super::audit;
+use super::settings::{CHANGES_TARGET, Settings};
 use crate::escape::{escape, write_json};
 use crate::service::{Occasion, Record, Source, Span, Times, Verdict};
 

@@ -2,7 +2,7 @@
 
 use tracing::{debug, error, info, warn};
 
-use super::FlagNames;
+use super::settings::FlagNames;
 use crate::raft::StepDown;
 use crate::replica::{Alarms, Event, Integrity, LOST_MAJORITY_REMEDY, Rejection, Unready, Waiting};
 use crate::types::{Configuration, Corruption, Format, LogRoom, NodeId, Revision};

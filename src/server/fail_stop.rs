@@ -9,9 +9,9 @@ use super::logging;
 use crate::types::Format;
 
 /// The exit code after a disk failure (EX_IOERR of sysexits.h).
-pub(crate) const EXIT_DISK_FAILED: i32 = 74;
+pub const EXIT_DISK_FAILED: i32 = 74;
 /// The exit code when the data directory is a copy (EX_CONFIG).
-pub(crate) const EXIT_DUPLICATE: i32 = 78;
+pub const EXIT_DUPLICATE: i32 = 78;
 /// The exit code when the next start would be refused, too.
 const EXIT_REFUSED: i32 = 1;
 

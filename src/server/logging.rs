@@ -7,8 +7,10 @@ use std::time::Duration;
 
 use tracing_subscriber::EnvFilter;
 
+use super::audit;
+use super::error::ServeError;
+use super::settings::{LogFormat, Settings};
 use super::spool::{self, Spool};
-use super::{LogFormat, ServeError, Settings, audit};
 
 /// The target of the event with which a server stops after an error.
 const FATAL: &str = "mokv::fatal";

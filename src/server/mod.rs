@@ -16,6 +16,7 @@ pub mod backup;
 mod call_log;
 pub mod data_dir;
 mod disk;
+mod error;
 mod event_log;
 mod executor;
 mod fail_stop;
@@ -28,15 +29,14 @@ mod network;
 mod plan;
 pub mod preflight;
 mod readiness;
+mod retry;
 mod settings;
 mod shared;
 mod spool;
 
-use std::error::Error;
-use std::fmt::Display;
 use std::sync::Arc;
 
-pub use crate::replica::{DISPLACED_REMEDY, LOST_MAJORITY_REMEDY, SPENT_FORCE_REMEDY};
+pub use crate::replica::LOST_MAJORITY_REMEDY;
 pub use crate::rpc::Scheme;
 pub use crate::rpc::client::Services;
 pub use crate::rpc::tls::{
@@ -45,7 +45,8 @@ pub use crate::rpc::tls::{
 pub use crate::runtime::{Address, Io};
 pub use crate::service::ETCD_VERSION;
 pub use crate::types::MAX_KEY_BYTES;
-pub(crate) use host::machine::memory_limit_bytes;
+pub use error::ServeError;
+pub use host::machine::memory_limit_bytes;
 pub use jwt::JwtConfig;
 pub use metrics::serve_metrics;
 pub use network::{ListenAddr, Network};
@@ -53,8 +54,7 @@ pub use settings::{
     FlagNames, LogFormat, MAX_NODE_NAME_BYTES, Retention, Settings, SettingsError, host_and_port,
 };
 // `cli::manual` generates the tables of docs/errors.md from these.
-#[cfg(test)]
-pub(crate) use {
+pub use {
     crate::service::Code,
     fail_stop::{EXIT_DISK_FAILED, EXIT_DUPLICATE},
 };
@@ -65,15 +65,13 @@ use crate::service::{Limits, TxnLimits};
 use crate::storage::SEGMENT_BYTES;
 use crate::types::NodeId;
 use data_dir::StdFiles;
+use error::{cannot_listen, cannot_open, runtime_failed};
 use executor::Common;
-use host::{open_files, signals};
+use host::{machine, open_files, signals};
 use metrics::Metrics;
 use network::Listeners;
 use preflight::{Check, Outcome};
 use shared::Shared;
-
-/// The reason why a server cannot start or had to stop. The message says what to do.
-pub type ServeError = Box<dyn Error + Send + Sync>;
 
 /// Runs a server until a signal stops it or it is removed from its cluster. Blocks.
 ///
@@ -85,7 +83,7 @@ pub fn run(mut settings: Settings) -> Result<(), ServeError> {
     settings.shards.get_or_insert(executors);
     let shared = Arc::new(Shared::new(executors));
     // Comes first: the kernel ignores signals to PID 1 of a container that have no handler.
-    signals::watch(Arc::clone(&shared)).map_err(runtime_failed)?;
+    signals::watch(Arc::clone(&shared), logging::exit).map_err(runtime_failed)?;
     let own = settings
         .network
         .needs_own_address()
@@ -138,7 +136,7 @@ pub fn run(mut settings: Settings) -> Result<(), ServeError> {
         limits,
         may_heal: settings.heal_timeout_ms > 0,
         flag_names: settings.flag_names,
-        hash_seed: plan::random_u64(),
+        hash_seed: machine::random_u64(),
     };
     tracing::info!(name = settings.node_name, %peer_addr, %rpc_addr, executors, "starting");
     let result =
@@ -228,19 +226,4 @@ fn warn_of_plaintext(settings: &Settings, listeners: &Listeners) {
             "peers may still use plaintext, and need no certificate; once all members have one, {to_require_tls}"
         );
     }
-}
-
-/// Explains that the client port or the metrics port cannot be used.
-fn cannot_listen(addr: impl Display, cause: impl Display) -> String {
-    format!("cannot listen on {addr}: {cause}; free the port, or choose another")
-}
-
-/// Explains that the data directory cannot be opened.
-fn cannot_open(cause: impl Display) -> String {
-    format!("cannot open the data directory: {cause}")
-}
-
-/// Explains that an executor could not be started.
-fn runtime_failed(cause: impl Display) -> String {
-    format!("the runtime failed: {cause}; `mokv doctor` checks what it needs")
 }

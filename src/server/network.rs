@@ -9,6 +9,7 @@ use crate::rpc::Scheme;
 use crate::rpc::client::{ALPN, Services};
 use crate::rpc::tls::{Tls, TlsConfig, certificates, keep_current};
 use crate::runtime::{Address, bound};
+use crate::types::{MAX_URLS, are_urls};
 
 /// What a server listens on, and how others are told to reach it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -129,4 +130,9 @@ impl Listeners {
         let open = all.filter(|(_, scheme)| **scheme != Scheme::Tls).filter_map(|it| it.0.as_ip());
         open.filter(|addr| !addr.ip().is_loopback()).map(|addr| addr.port().to_string()).collect()
     }
+}
+
+/// Returns those of the URLs that the member list can hold.
+pub(super) fn listable(urls: &[String]) -> Vec<String> {
+    urls.iter().filter(|url| are_urls(std::slice::from_ref(url))).take(MAX_URLS).cloned().collect()
 }

@@ -4,13 +4,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use rustix::rand::{GetRandomFlags, getrandom};
-
 use super::data_dir::{self, Announcer, Damage, Lock, StdFiles};
 use super::disk::StdDisk;
-use super::host::machine;
+use super::error::{ServeError, cannot_open};
+use super::host::machine::{self, random_u64};
+use super::network::listable;
+use super::settings::Settings;
 use super::shared::{Phase, Shared};
-use super::{ServeError, Settings, cannot_open};
 use crate::replica::Bootstrap;
 use crate::replica::startup::{DirState, Home, Intent, Launch, Refusal, Remedy, Startup};
 use crate::rpc::Scheme;
@@ -18,9 +18,7 @@ use crate::rpc::peer::PeerConfig;
 use crate::rpc::tls::Tls;
 use crate::runtime::Address;
 use crate::storage::{DiskOp, Identity, Storage};
-use crate::types::{
-    ClusterId, Configuration, Format, MAX_URLS, NodeId, Profile, Seat, Timing, are_urls,
-};
+use crate::types::{ClusterId, Configuration, Format, NodeId, Profile, Seat, Timing};
 use crate::{gossip, raft, replica};
 
 /// The least number of versions that the store frees at once. That takes a fraction of a
@@ -115,11 +113,6 @@ fn profile(settings: &Settings) -> Profile {
     Profile { peer_urls, client_urls, is_managed: settings.is_managed }
 }
 
-/// Returns those of the URLs that the member list can hold.
-pub(super) fn listable(urls: &[String]) -> Vec<String> {
-    urls.iter().filter(|url| are_urls(std::slice::from_ref(url))).take(MAX_URLS).cloned().collect()
-}
-
 fn member(settings: &Settings, identity: Identity, addr: SocketAddr) -> gossip::Identity {
     gossip::Identity {
         id: identity.node,
@@ -195,12 +188,4 @@ fn config(settings: &Settings, launch: &Launch, addr: SocketAddr) -> replica::Co
 fn unix_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
     since.map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(0))
-}
-
-/// Returns an unpredictable random number, never 0.
-pub(super) fn random_u64() -> u64 {
-    let mut bytes = [0; 8];
-    let read = getrandom(&mut bytes, GetRandomFlags::empty());
-    assert_eq!(read, Ok(8), "the system has no randomness");
-    u64::from_le_bytes(bytes).max(1)
 }

@@ -22,8 +22,6 @@ mod network;
 
 use std::fmt;
 use std::net::IpAddr;
-use std::thread::sleep;
-use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
@@ -34,9 +32,6 @@ use super::names;
 use super::settings::Settings;
 use crate::rpc::tls::{Tls, TlsConfig};
 use crate::runtime::Io;
-
-/// The most times that a failed attempt is repeated.
-const MAX_RETRIES: u32 = 40;
 
 /// One check and its result.
 #[derive(Clone, Debug, Serialize)]
@@ -165,17 +160,6 @@ impl fmt::Display for Check {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.detail)?;
         self.fix.iter().try_for_each(|fix| write!(f, "; {fix}"))
-    }
-}
-
-/// Repeats `attempt` until it succeeds, or still fails after `patience`.
-pub(super) fn retry<T, E>(patience: Duration, attempt: impl Fn() -> Result<T, E>) -> Result<T, E> {
-    let start = Instant::now();
-    loop {
-        match attempt() {
-            Err(_) if start.elapsed() < patience => sleep(patience / MAX_RETRIES),
-            settled => return settled,
-        }
     }
 }
 

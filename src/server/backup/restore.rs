@@ -1,17 +1,15 @@
-//! Passes a backup, or the files of etcd in a data directory, to the code that writes a restored member.
+//! Passes a backup to the code that writes a restored member.
 
-use std::fs::{self, File};
+use std::fs;
 use std::os::unix::fs::{MetadataExt, lchown};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use super::{directory, verify};
-use crate::backup::{self, Kind, Progress, StoredCluster, Target};
-use crate::replica::MAX_MEMBERS;
-use crate::replica::startup::{self, Backup, DATABASE, Files, Home, find_home};
-use crate::server::data_dir::{self, LOCK_FILE, StdFiles};
-use crate::server::host::machine;
-use crate::server::plan::random_u64;
-use crate::server::{ServeError, Settings, cannot_open};
+use crate::backup::{self, Progress, Target};
+use crate::replica::startup::{self, Files, Home, find_home};
+use crate::server::data_dir::{self, LOCK_FILE, StdFiles, source};
+use crate::server::error::{ServeError, cannot_open};
+use crate::server::host::machine::random_u64;
+use crate::server::settings::Settings;
 use crate::storage::{FileName, Identity};
 
 /// Restores a backup in an empty data directory. The servers that are restored from one backup form one
@@ -27,7 +25,7 @@ pub fn restore(
     progress: impl Progress,
 ) -> Result<Identity, ServeError> {
     let (dir, mut files) = (&std::path::absolute(&settings.data_dir)?, StdFiles::new(settings));
-    let backup = select(backup, target, progress)?;
+    let backup = source::select(backup, target, progress)?;
     let new_dirs: Vec<_> = dir.ancestors().take_while(|dir| !dir.exists()).collect();
     let owner = dir.ancestors().find_map(|dir| dir.metadata().ok());
     let home = find_home(&files, Home::Top).map_err(cannot_open)?;
@@ -50,43 +48,4 @@ pub fn restore(
         paths.try_for_each(|path| lchown(path, Some(owner.uid()), Some(owner.gid())))?;
     }
     Ok(identity)
-}
-
-/// Reads what `etcdutl` has restored in `dir`, or a frozen etcd has left there, for a member with this setting of its memory.
-pub(in crate::server) fn import(
-    dir: &Path,
-    wal_dir: Option<&Path>,
-    max_memory_bytes: usize,
-) -> Result<Backup, ServeError> {
-    let path = dir.join(DATABASE);
-    // The lock of this file keeps etcd from starting.
-    let verified = verify(&path, true, &|_, _, _| {})?;
-    let cluster = StoredCluster::read(File::open(&path)?)?;
-    if cluster.members.len() > MAX_MEMBERS {
-        return Err(
-            format!("it names more than {MAX_MEMBERS} members; restore it for fewer").into()
-        );
-    }
-    let memory_bytes = machine::memory_limit_bytes(max_memory_bytes);
-    let target = Target { memory_bytes, ..Target::unlimited(Kind::Mokv) };
-    let (own, etcd_id, origin) = if let Some(own) = directory::restored_for(dir, wal_dir) {
-        (own, 0, verified.origin(&target))
-    } else {
-        let frozen = directory::member(dir, wal_dir)?.filter(|member| member.is_frozen);
-        let own = frozen.ok_or(backup::Error::Changed)?.id;
-        (own, own, verified.frozen_origin(&cluster))
-    };
-    let listed = cluster.members.iter().filter(|member| !member.is_learner).count();
-    let others = directory::reservations(&cluster, own);
-    Ok(Backup { origin, listed, others, etcd_id, ..select(verified, &target, |_, _, _| {})? })
-}
-
-fn select(
-    backup: backup::Backup,
-    target: &Target,
-    progress: impl Progress,
-) -> Result<Backup, ServeError> {
-    let (origin, bytes) = (backup.origin(target), backup.summary.bytes);
-    let parts = Box::new(backup.restore(target, progress)?.1.map(|part| Ok(part?)));
-    Ok(Backup { parts, origin, bytes, listed: 0, others: Vec::new(), etcd_id: 0 })
 }

@@ -7,10 +7,11 @@ use bytes::Bytes;
 
 use crate::backup::{self, Kind};
 use crate::replica::startup::Rebuilt;
+use crate::server::data_dir;
 use crate::server::disk::StdDisk;
+use crate::server::error::ServeError;
+use crate::server::host::machine::random_u64;
 use crate::server::host::memory;
-use crate::server::plan::random_u64;
-use crate::server::{ServeError, data_dir};
 use crate::storage::{self, FileName, Finding, SEGMENT_BYTES, Storage, read_intact_parts};
 use crate::types::{ClusterId, Entry, Index};
 

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use tempfile::NamedTempFile;
 
 use crate::backup::{Error, Kind, Summary, kind_of, native};
-use crate::server::ServeError;
+use crate::server::error::ServeError;
 use crate::storage::BLOCK_BYTES;
 
 /// Passes the bytes of a backup on, and verifies them.

@@ -6,14 +6,16 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use super::lock::LOCK_FILE;
+use super::{etcd, source};
 use crate::replica::startup::{
-    Backup, BoxedError, EtcdFiles, EtcdMember, FileOp, Files, GUARD, GUARD_TEXT,
+    Backup, BoxedError, EtcdFiles, EtcdMember, FileOp, Files, GUARD, GUARD_TEXT, Home, find_home,
 };
-use crate::server::Settings;
-use crate::server::backup::{self, directory};
 use crate::server::disk::{StdDisk, failed, free_bytes, read_range};
+use crate::server::settings::Settings;
 use crate::storage::{BlockWrite, Disk, DiskOp, FileName};
+
+/// The file on which a server holds its lock.
+pub const LOCK_FILE: &str = "LOCK";
 
 /// A data directory.
 #[derive(Clone, Debug)]
@@ -52,7 +54,7 @@ impl StdFiles {
     /// Copies the guard into `--wal-dir`, if both exist. etcd then looks for a log nowhere else.
     pub(in crate::server) fn guard_wal_dir(&self) -> io::Result<()> {
         // The etcd that this member was migrated from is the way back.
-        let own = self.etcd_wal_dir.as_ref().filter(|it| !directory::is_foreign_log(&self.dir, it));
+        let own = self.etcd_wal_dir.as_ref().filter(|it| !etcd::is_foreign_log(&self.dir, it));
         let Some(dir) = own.filter(|_| self.path(GUARD).exists()) else { return Ok(()) };
         let path = dir.join(Path::new(GUARD).file_name().expect("the guard has a name"));
         if fs::read(&path).is_ok_and(|text| text == GUARD_TEXT.as_bytes()) {
@@ -115,24 +117,31 @@ impl Files for StdFiles {
     }
 
     fn etcd(&self) -> io::Result<Option<EtcdFiles>> {
-        match directory::inspect(&self.dir, self.etcd_wal_dir.as_deref()) {
+        match etcd::inspect(&self.dir, self.etcd_wal_dir.as_deref()) {
             Err(error) if self.is_foreign(&error) => Ok(None),
             found => found,
         }
     }
 
     fn etcd_member(&self) -> io::Result<Option<EtcdMember>> {
-        directory::member(&self.dir, self.etcd_wal_dir.as_deref())
+        etcd::member(&self.dir, self.etcd_wal_dir.as_deref())
     }
 
     fn import(&self) -> Result<Backup, BoxedError> {
         // This may take minutes, and the events of a start come only after its steps.
-        match directory::restored_for(&self.dir, self.etcd_wal_dir.as_deref()) {
+        match etcd::restored_for(&self.dir, self.etcd_wal_dir.as_deref()) {
             Some(_) => tracing::info!("taking over the data that etcdutl has restored"),
             None => tracing::info!("taking over the data of the frozen etcd"),
         }
-        backup::import(&self.dir, self.etcd_wal_dir.as_deref(), self.max_memory_bytes)
+        source::import(&self.dir, self.etcd_wal_dir.as_deref(), self.max_memory_bytes)
     }
+}
+
+/// Returns the folder of `dir` that has a member's files, or else `dir`.
+#[must_use]
+pub fn home_of(dir: &Path) -> PathBuf {
+    let files = StdFiles::at(dir);
+    files.path(find_home(&files, Home::Top).unwrap_or(Home::Top).dir())
 }
 
 fn execute_in(dir: &Path, op: &DiskOp) -> io::Result<()> {

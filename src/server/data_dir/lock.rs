@@ -9,10 +9,9 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::server::preflight::retry;
+use super::files::{LOCK_FILE, home_of};
+use crate::server::retry::retry;
 
-/// The file on which a server holds its lock.
-pub const LOCK_FILE: &str = "LOCK";
 /// The longest wait for the lock. A preflight check holds it for a moment, and the kernel releases
 /// the lock of a killed server only after it has torn down the process.
 const PATIENCE: Duration = Duration::from_millis(500);
@@ -87,7 +86,7 @@ pub(in crate::server) fn lock(dir: &Path, home: &Path) -> Result<Lock, LockError
 /// Locks `dir` without writing to it, because its disk may be full or read-only. A directory without a
 /// lock file has no server.
 pub(in crate::server) fn lock_to_read(dir: &Path) -> Result<Lock, LockError> {
-    let home = super::home_of(dir);
+    let home = home_of(dir);
     match File::open(home.join(LOCK_FILE)) {
         Ok(file) if file.try_lock_shared().is_ok() => Ok(Lock(vec![(home, file)])),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Lock::default()),

@@ -1,26 +1,27 @@
 //! Runs `replica::startup` on a real directory and network: before a replica runs, and when it ends.
 
 mod announcer;
+mod etcd;
 mod files;
 mod lock;
 pub(super) mod quota;
 mod restart;
+pub(super) mod source;
 mod start;
 
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 pub(super) use announcer::Announcer;
 pub(super) use files::StdFiles;
-pub use lock::LOCK_FILE;
+pub use files::{LOCK_FILE, home_of};
 pub(super) use lock::{Lock, LockError, lock, lock_to_read};
 pub(super) use restart::{Damage, restart};
 pub(super) use start::{Stopped, start};
 
-use super::{ServeError, Settings, cannot_open};
-use crate::replica::startup::{
-    self, DATABASE, DirState, Home, Intent, OUTDATED_DATABASE, find_home,
-};
+use super::error::{ServeError, cannot_open};
+use super::settings::Settings;
+use crate::replica::startup::{self, DATABASE, DirState, Home, Intent, OUTDATED_DATABASE};
 use crate::storage::SEGMENT_BYTES;
 use crate::types::Member;
 
@@ -43,13 +44,6 @@ pub(super) fn intent(settings: &Settings) -> Intent {
         damage: None,
         segment_bytes: SEGMENT_BYTES,
     }
-}
-
-/// Returns the folder of `dir` that has a member's files, or else `dir`.
-#[must_use]
-pub fn home_of(dir: &Path) -> PathBuf {
-    let files = StdFiles::at(dir);
-    files.path(find_home(&files, Home::Top).unwrap_or(Home::Top).dir())
 }
 
 /// Returns whether `dir` has a file that a server would recover, or may have one that cannot be read.

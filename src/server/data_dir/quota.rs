@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use super::StdFiles;
+use super::files::StdFiles;
 use crate::replica::Replica;
 use crate::replica::startup::{Home, enforce_quota};
 use crate::runtime;

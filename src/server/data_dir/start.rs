@@ -7,14 +7,17 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::{Announcer, StdFiles};
+use super::announcer::Announcer;
+use super::files::StdFiles;
 use crate::replica::startup::{Launch, Note, Refusal, Startup};
 use crate::replica::{SPENT_FORCE_REMEDY, Seeds};
 use crate::rpc::lookup;
 use crate::rpc::peer::{PeerConfig, PeerEvents, PeerTransport};
 use crate::runtime::{self, Io, Timer, wait};
+use crate::server::error::ServeError;
+use crate::server::names;
+use crate::server::settings::Settings;
 use crate::server::shared::{Phase, Shared};
-use crate::server::{ServeError, Settings, names};
 
 /// The longest wait for the addresses of the others.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);

@@ -17,8 +17,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use rustix::fs::{OFlags, statvfs};
 
-use super::StdDisk;
-use super::std_disk::{classify_read, consume_range, read_range};
+use super::std_disk::{StdDisk, classify_read, consume_range, is_durable, read_range};
 use crate::replica::DiskUse;
 use crate::runtime;
 use crate::storage::{BlockWrite, Disk, DiskOp, FileName};
@@ -355,21 +354,6 @@ fn start_freeing() -> io::Result<Sender<File>> {
     };
     thread::Builder::new().name("mokv-free".to_owned()).spawn(free)?;
     Ok(sender)
-}
-
-/// Returns whether each write to `file` is acknowledged separately, so that it is opened with
-/// `O_DSYNC`. Other files are written as a whole and synced once, or as the mark, only at times.
-pub(super) fn is_durable(file: &FileName) -> bool {
-    match file {
-        FileName::Identity | FileName::HardState | FileName::Segment(_) => true,
-        FileName::IdentityTemp
-        | FileName::LogEnd
-        | FileName::Founding
-        | FileName::FoundingTemp
-        | FileName::Spare(_)
-        | FileName::Snapshot(_)
-        | FileName::SnapshotTemp(..) => false,
-    }
 }
 
 /// Returns whether `op`, which failed with `error`, may be tried again: the disk is full, and the

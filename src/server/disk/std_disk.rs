@@ -11,7 +11,6 @@ use rustix::buffer::spare_capacity;
 use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
 use rustix::io::{Errno, pread};
 
-use super::data_dir::is_durable;
 use crate::storage::{Disk, FileName, UNREADABLE};
 
 /// The largest unit of the page cache.
@@ -153,6 +152,21 @@ pub(super) fn classify_read(error: io::Error) -> io::Error {
             io::Error::new(UNREADABLE, error)
         }
         _ => error,
+    }
+}
+
+/// Returns whether each write to `file` is acknowledged separately, so that it is opened with
+/// `O_DSYNC`. Other files are written as a whole and synced once, or as the mark, only at times.
+pub(super) fn is_durable(file: &FileName) -> bool {
+    match file {
+        FileName::Identity | FileName::HardState | FileName::Segment(_) => true,
+        FileName::IdentityTemp
+        | FileName::LogEnd
+        | FileName::Founding
+        | FileName::FoundingTemp
+        | FileName::Spare(_)
+        | FileName::Snapshot(_)
+        | FileName::SnapshotTemp(..) => false,
     }
 }
 

@@ -1,6 +1,7 @@
 //! Runs the executors. Each serves client connections, and the first one runs the replica.
 
 mod calls;
+mod common;
 mod contact;
 mod driver;
 mod mesh;
@@ -12,39 +13,22 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use super::auth::{Hashers, Monitor};
-use super::call_log::CallLog;
+use super::auth::Monitor;
+use super::error::{ServeError, cannot_listen, runtime_failed};
 use super::host::machine;
-use super::metrics::{Metrics, PUBLISH_INTERVAL, RpcTally};
+use super::metrics::{PUBLISH_INTERVAL, RpcTally};
 use super::plan::Plan;
-use super::shared::{POLL_INTERVAL, Phase, Shared};
-use super::{FlagNames, ServeError, Settings, cannot_listen, readiness, runtime_failed};
+use super::readiness;
+use super::settings::Settings;
+use super::shared::{POLL_INTERVAL, Phase};
 use crate::replica::Input;
-use crate::rpc::client::{self, Backend, PortConfig, Services};
+use crate::rpc::client::{self, Backend, Services};
 use crate::runtime::{self, Address, Io, Listener, Priority, Timer, wait};
-use crate::service::{Limits, SERVICE_EXECUTOR, Shard};
+use crate::service::{SERVICE_EXECUTOR, Shard};
+pub(super) use common::Common;
 use driver::Driver;
 use mesh::{Channels, Mesh};
 use shards::ShardDriver;
-
-/// The context of every executor.
-#[derive(Clone)]
-pub(super) struct Common {
-    pub(super) shared: Arc<Shared>,
-    pub(super) metrics: Arc<Metrics>,
-    pub(super) call_log: CallLog,
-    pub(super) listeners: Vec<(Address, Services)>,
-    pub(super) port: PortConfig,
-    pub(super) limits: Limits,
-    /// A server with damaged data asks to copy it from the others.
-    pub(super) may_heal: bool,
-    pub(super) flag_names: FlagNames,
-    /// Seeds the hash of the keys. It is secret, so that clients cannot cause collisions.
-    pub(super) hash_seed: u64,
-    pub(super) hashers: Hashers,
-    /// The peer port accepts plaintext.
-    pub(super) peers_are_open: bool,
-}
 
 /// Runs each executor on a thread, until all have ended. Returns early if one cannot start, because
 /// the others would run on without it.

@@ -1,4 +1,4 @@
-//! Finds the memory and the cores that this process may use.
+//! Finds the memory and the cores that this process may use, and reads the system's randomness.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
 use rustix::process::{Resource, getrlimit};
+use rustix::rand::{GetRandomFlags, getrandom};
 use rustix::system::sysinfo;
 
 /// Returns the least of the machine's memory, the process's resource limits and the limits of its
@@ -20,7 +21,7 @@ pub(crate) fn memory_bytes() -> usize {
 }
 
 /// Returns the limit that a value of `max-memory-bytes` stands for.
-pub(crate) fn memory_limit_bytes(setting: usize) -> usize {
+pub fn memory_limit_bytes(setting: usize) -> usize {
     if setting == 0 { memory_bytes() / 4 * 3 } else { setting }
 }
 
@@ -81,6 +82,14 @@ fn mounts_of<'a>(mounts: &'a str, filesystem: &str) -> impl Iterator<Item = (&'a
 fn directories(group: &str, root: &str, mount: &str) -> Vec<PathBuf> {
     let below = Path::new(group).strip_prefix(root).into_iter().flat_map(Path::ancestors);
     below.map(|group| Path::new(mount).join(group)).collect()
+}
+
+/// Returns an unpredictable random number, never 0.
+pub(crate) fn random_u64() -> u64 {
+    let mut bytes = [0; 8];
+    let read = getrandom(&mut bytes, GetRandomFlags::empty());
+    assert_eq!(read, Ok(8), "the system has no randomness");
+    u64::from_le_bytes(bytes).max(1)
 }
 
 #[cfg(test)]

@@ -6,11 +6,10 @@ use std::sync::Arc;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
-use crate::server::logging;
 use crate::server::shared::{Phase, Shared};
 
-/// Watches for SIGTERM and SIGINT on a separate thread.
-pub(crate) fn watch(shared: Arc<Shared>) -> io::Result<()> {
+/// Watches for SIGTERM and SIGINT on a separate thread. The second signal calls `exit`.
+pub(crate) fn watch(shared: Arc<Shared>, exit: fn(i32) -> !) -> io::Result<()> {
     let mut signals = Signals::new([SIGTERM, SIGINT])?;
     let watch = move || {
         let mut signals = signals.forever();
@@ -20,7 +19,7 @@ pub(crate) fn watch(shared: Arc<Shared>) -> io::Result<()> {
         if let Some(signal) = signals.next() {
             tracing::warn!("second signal: stopping at once");
             // Acknowledged writes are durable. The exit code follows the shells' convention.
-            logging::exit(128 + signal);
+            exit(128 + signal);
         }
     };
     std::thread::Builder::new().name("mokv-signals".to_owned()).spawn(watch)?;

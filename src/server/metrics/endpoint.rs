@@ -20,7 +20,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, yield_now};
 use tokio::time::{sleep, timeout};
 
-use super::Metrics;
+use super::table::Metrics;
 use crate::server::shared::Shared;
 use crate::service::Probe;
 

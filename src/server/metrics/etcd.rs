@@ -6,8 +6,7 @@ use std::collections::BTreeMap;
 use prometheus::proto::{LabelPair, Metric, MetricFamily};
 use strum::VariantArray;
 
-use super::Metrics;
-use super::table::EtcdMetrics;
+use super::table::{EtcdMetrics, Metrics};
 use crate::replica::{Replica, Role};
 use crate::service::{Api, CallId, ETCD_VERSION, Method, Service, Shape};
 use crate::types::NodeId;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use prometheus::{IntCounter, IntGaugeVec};
 use strum::VariantArray;
 
-use super::Metrics;
+use super::table::Metrics;
 use crate::gossip::State;
 use crate::raft::{PeerStatus, Status};
 use crate::replica::{Action, Answer, Contents, Event, Failure, Integrity, Role, Slowness};

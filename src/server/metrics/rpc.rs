@@ -11,9 +11,8 @@ use prometheus::core::Metric;
 use prometheus::local::{LocalHistogram, LocalIntCounter};
 use strum::VariantArray;
 
-use super::Metrics;
 use super::etcd::call_labels;
-use super::table::CALL_BOUNDS;
+use super::table::{CALL_BOUNDS, Metrics};
 use crate::replica::{Bucket, Traffic};
 use crate::rpc::client::{CallEnd, Observer};
 use crate::service::Method;

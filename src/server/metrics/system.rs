@@ -9,7 +9,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
 
-use super::Metrics;
+use super::table::Metrics;
 use crate::server::{audit, logging};
 
 impl Metrics {

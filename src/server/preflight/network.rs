@@ -5,11 +5,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-use super::{Check, Settings, retry};
+use super::{Check, Settings};
 use crate::rpc::peer;
 use crate::runtime::Address;
 use crate::server::names::is_placeholder;
 use crate::server::network::Listeners;
+use crate::server::retry::retry;
 
 /// The longest wait for a port. The kernel closes the sockets of a killed server some milliseconds
 /// after its process is gone.

@@ -8,9 +8,9 @@ use std::time::SystemTime;
 use crate::backup::etcd::bolt::Bolt;
 use crate::backup::{Error, EtcdLog, StoredCluster, StoredMember};
 use crate::replica::startup::{DATABASE, EtcdFiles, EtcdMember, GUARD, OUTDATED_DATABASE};
-use crate::server::MAX_NODE_NAME_BYTES;
 use crate::server::disk::{failed, read_range};
-use crate::server::plan::listable;
+use crate::server::network::listable;
+use crate::server::settings::MAX_NODE_NAME_BYTES;
 use crate::storage::FileName;
 use crate::types::Seat;
 
@@ -22,10 +22,7 @@ const MAX_LOG_BYTES: u64 = 1 << 20;
 const MAX_CHECKED_BYTES: u64 = 128 << 20;
 
 /// Describes the files of etcd in `dir`, if it has any. `wal_dir` is etcd's `--wal-dir`.
-pub(in crate::server) fn inspect(
-    dir: &Path,
-    wal_dir: Option<&Path>,
-) -> io::Result<Option<EtcdFiles>> {
+pub(super) fn inspect(dir: &Path, wal_dir: Option<&Path>) -> io::Result<Option<EtcdFiles>> {
     let (database, logs) = (dir.join(DATABASE), logs(&dir.join(LOG)));
     if !database.exists() && logs.is_empty() {
         return Ok(None);
@@ -54,7 +51,7 @@ pub(in crate::server) fn inspect(
 }
 
 /// Returns whether `wal_dir` has the log of an etcd with another data directory than `dir`.
-pub(in crate::server) fn is_foreign_log(dir: &Path, wal_dir: &Path) -> bool {
+pub(super) fn is_foreign_log(dir: &Path, wal_dir: &Path) -> bool {
     let has_database = dir.join("member/snap").read_dir().is_ok_and(|mut it| it.next().is_some());
     let lacks_log = has_database && logs(&dir.join(LOG)).is_empty();
     !lacks_log && !logs(wal_dir).is_empty()
@@ -96,7 +93,7 @@ fn last_change(path: &Path) -> io::Result<u64> {
 }
 
 /// Returns the member id for which `etcdutl` has restored the files, unless an etcd has served them.
-pub(in crate::server) fn restored_for(dir: &Path, wal_dir: Option<&Path>) -> Option<u64> {
+pub(super) fn restored_for(dir: &Path, wal_dir: Option<&Path>) -> Option<u64> {
     let [path] = &own_logs(dir, wal_dir)[..] else { return None };
     let mut log = EtcdLog::default();
     log.read(BufReader::new(File::open(path).ok()?).take(MAX_LOG_BYTES)).ok()?;
@@ -104,10 +101,7 @@ pub(in crate::server) fn restored_for(dir: &Path, wal_dir: Option<&Path>) -> Opt
 }
 
 /// Returns the member of etcd that has run in `dir`, unless its files are missing or damaged.
-pub(in crate::server) fn member(
-    dir: &Path,
-    wal_dir: Option<&Path>,
-) -> io::Result<Option<EtcdMember>> {
+pub(super) fn member(dir: &Path, wal_dir: Option<&Path>) -> io::Result<Option<EtcdMember>> {
     let mut databases = [DATABASE, OUTDATED_DATABASE].into_iter().map(|name| dir.join(name));
     let Some(database) = databases.find(|path| path.exists()) else { return Ok(None) };
     let cluster = match File::open(&database).map_err(Error::Io).and_then(StoredCluster::read) {

@@ -1,0 +1,31 @@
+//! The state and settings that all executors share.
+
+use std::sync::Arc;
+
+use crate::rpc::client::{PortConfig, Services};
+use crate::runtime::Address;
+use crate::server::auth::Hashers;
+use crate::server::call_log::CallLog;
+use crate::server::metrics::Metrics;
+use crate::server::settings::FlagNames;
+use crate::server::shared::Shared;
+use crate::service::Limits;
+
+/// The context of every executor.
+#[derive(Clone)]
+pub(in crate::server) struct Common {
+    pub(in crate::server) shared: Arc<Shared>,
+    pub(in crate::server) metrics: Arc<Metrics>,
+    pub(in crate::server) call_log: CallLog,
+    pub(in crate::server) listeners: Vec<(Address, Services)>,
+    pub(in crate::server) port: PortConfig,
+    pub(in crate::server) limits: Limits,
+    /// A server with damaged data asks to copy it from the others.
+    pub(in crate::server) may_heal: bool,
+    pub(in crate::server) flag_names: FlagNames,
+    /// Seeds the hash of the keys. It is secret, so that clients cannot cause collisions.
+    pub(in crate::server) hash_seed: u64,
+    pub(in crate::server) hashers: Hashers,
+    /// The peer port accepts plaintext.
+    pub(in crate::server) peers_are_open: bool,
+}
