@@ -24,9 +24,8 @@ mod whole;
 pub(super) use self::core::{decides, sound_server};
 use super::checker;
 use super::history::{Call, Key, Operation, OperationId, Return};
-use super::sessions::Phase;
 use super::violation::{Property, Violation};
-use super::world::World;
+use super::world::{Phase, World};
 use mokv::types::Revision;
 
 /// The limit for answers to the last reads, in µs.

@@ -11,8 +11,8 @@
 //!            world: executes events in the order of time                       world, queue, clock
 //!              |── machines: a process each, disks that fail and corrupt       host, server, disk
 //!              |── network: links that break, datagrams that get lost          network, stranger
-//!              |── clients: their requests and the answers                     workload, requests, history
-//!              |── sessions: watches, leases, locks, an administrator          sessions
+//!              |── clients: their requests and the answers                     workload, requests, rpc, history
+//!              |── sessions: watches, leases, locks, an administrator          sessions, keyring
 //!              |── faults: crashes, partitions, pauses, lost volumes, rollouts nemesis
 //!              |── invariants, after every turn of a process                   invariants, model
 //!              v
@@ -40,6 +40,7 @@ pub mod disk;
 pub mod history;
 mod host;
 mod invariants;
+mod keyring;
 mod model;
 mod nemesis;
 mod network;
@@ -47,6 +48,7 @@ mod operator;
 pub mod plan;
 mod queue;
 mod requests;
+mod rpc;
 mod run;
 mod server;
 mod sessions;

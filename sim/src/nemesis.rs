@@ -7,8 +7,7 @@ use std::collections::BTreeMap;
 
 use super::plan::{Fault, Plan};
 use super::server::Input;
-use super::sessions::Phase;
-use super::world::World;
+use super::world::{Phase, World};
 use mokv::prng::Prng;
 use mokv::replica::startup::Home;
 use mokv::types::NodeId;

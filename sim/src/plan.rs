@@ -8,13 +8,14 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use crate::sessions::USERS;
 use crate::speeds::Speeds;
 use mokv::prng::Prng;
 use mokv::types::Format;
 
 /// The most machines in a run, including those that join later.
 pub const MAX_HOSTS: usize = 9;
+/// The users besides root. A plan uses the first few.
+pub(crate) const USERS: [&str; 3] = ["ann", "bob", "cy"];
 /// The most users of a run, besides root.
 pub const MAX_USERS: usize = USERS.len();
 const MIN_SERVERS: u64 = 3;

@@ -7,6 +7,7 @@ use super::history::History;
 use super::nemesis::Nemesis;
 use super::operator;
 use super::plan::Plan;
+use super::sessions;
 use super::trace::Trace;
 use super::violation::{Property, Violation};
 use super::world::{Tally, World};
@@ -33,14 +34,14 @@ pub struct Outcome {
 /// Runs a plan. A failed assertion in the code under test is reported as a violation.
 #[must_use]
 pub fn run(plan: Plan, trace: Trace) -> Outcome {
-    finish(World::new(plan, trace))
+    finish(World::new(sessions::of(&plan), plan, trace))
 }
 
 /// Runs a plan until the property of this name is violated. Other invariants do not end the run,
 /// so that an early check cannot hide whether a later one works.
 #[must_use]
 pub fn hunt(plan: Plan, property: &str) -> Outcome {
-    let mut world = World::new(plan, Trace::silent());
+    let mut world = World::new(sessions::of(&plan), plan, Trace::silent());
     world.watch.hunted = Some(property.to_owned());
     finish(world)
 }

@@ -19,14 +19,12 @@ use std::fmt;
 
 use bytes::{Bytes, BytesMut};
 
-#[cfg(test)]
-pub(super) use self::calls::Pace;
-pub(super) use self::calls::{Caller, Reply, Rpc};
 use self::calls::{EXECUTORS, Open, request_of};
 use self::lines::{event_line, message_line};
 use super::disk::{Block, DiskFault, SimDisk, Submitted};
 use super::history::Return;
 use super::invariants::{Seen, Watch};
+use super::rpc::{Reply, Rpc};
 use super::trace::Trace;
 use super::violation::Property;
 use super::workload::RequestId;

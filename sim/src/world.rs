@@ -33,14 +33,16 @@ pub(super) use self::etcd::Etcd;
 use self::links::Link;
 pub(super) use self::operations::{Backup, Restore};
 pub(super) use self::releases::Rollout;
+use self::sessions::Sessions;
+pub(super) use self::sessions::{Phase, Session};
 use super::disk::Atlas;
 use super::host::{Host, Process};
 use super::invariants::{Counts, Watch};
 use super::network::Network;
 use super::plan::{Fault, Plan};
 use super::queue::Queue;
-use super::server::{Action, Exit, Input, Kind, Reply, Turn};
-use super::sessions::{Phase, Sessions};
+use super::rpc::Reply;
+use super::server::{Action, Exit, Input, Kind, Turn};
 use super::stranger::Stranger;
 use super::trace::Trace;
 use super::violation::{Property, Violation};
@@ -204,13 +206,13 @@ pub(super) struct World {
 
 impl World {
     /// Creates the machines, which are still down, and the clients.
-    pub(super) fn new(plan: Plan, trace: Trace) -> World {
+    pub(super) fn new(sessions: Vec<Box<dyn Session>>, plan: Plan, trace: Trace) -> World {
         let mut world = World {
             now_us: BEGIN_US,
             hosts: Vec::new(),
             network: Network::new(&plan),
             workload: Workload::new(&plan, BEGIN_US),
-            sessions: Sessions::new(&plan),
+            sessions: Sessions::new(sessions, plan.users),
             watch: Watch::new(plan.spares()),
             trace,
             tally: Tally::default(),

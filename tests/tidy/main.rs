@@ -8,7 +8,7 @@ mod source;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
-use source::{Source, first_word, functions, modules_named, names, root};
+use source::{Source, first_word, functions, in_crate, modules_named, names, root};
 
 /// The most lines of code in a file, without blank lines, comments and its tests.
 const MAX_FILE_LINES: usize = 500;
@@ -209,12 +209,13 @@ fn imports_point_down() {
 #[test]
 fn the_parts_of_a_module_import_each_other_in_no_circle() {
     let sources = Source::all();
-    let checked = ["src/cli", "src/replica", "src/rpc", "src/service"];
+    let checked = ["src/cli", "src/replica", "src/rpc", "src/server", "src/service"];
     let is_checked = |it: &&Source| !it.is_test && checked.iter().any(|path| it.is_within(path));
-    for directory in
-        sources.iter().filter(is_checked).filter_map(|it| it.path.strip_suffix("mod.rs"))
-    {
-        let prefix = directory.replacen("src", "crate", 1).replace('/', "::");
+    let directories =
+        sources.iter().filter(is_checked).filter_map(|it| it.path.strip_suffix("mod.rs"));
+    // A folder of the simulator spreads one type over several files, so only its top level is checked.
+    for directory in directories.chain(["sim/src/"]) {
+        let prefix = in_crate(directory).replace('/', "::");
         let mut parts: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
         for source in &sources {
             let Some(part) = source.path.strip_prefix(directory).map(first_word) else { continue };

@@ -65,7 +65,7 @@ impl Source {
 
     /// Returns [`Self::code`] with `crate::...` in place of each `super::`.
     pub(crate) fn with_absolute_paths(&self) -> String {
-        let path = self.path.replacen("src", "crate", 1);
+        let path = in_crate(&self.path);
         let modules: Vec<&str> =
             path.trim_end_matches(".rs").trim_end_matches("/mod").split('/').collect();
         (1..modules.len()).fold(self.code(), |code, kept| {
@@ -92,6 +92,11 @@ impl Source {
     pub(crate) fn fault(&self, line: usize, what: &str) -> String {
         format!("{}:{line}: {what}", self.path)
     }
+}
+
+/// Returns `path` with `crate` in place of everything up to `src`.
+pub(crate) fn in_crate(path: &str) -> String {
+    format!("crate{}", path.split_once("src").expect("a crate has its code in `src`").1)
 }
 
 fn collect_rust_files(path: &Path, found: &mut Vec<PathBuf>) {

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::{calm, core, service, whole};
-use crate::server::Rpc;
+use crate::rpc::Rpc;
 use crate::violation::{Property, Violation};
 use crate::world::World;
 use mokv::types::{HUNG_DISK_MS, NodeId};

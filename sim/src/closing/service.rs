@@ -4,10 +4,9 @@ use bytes::Bytes;
 
 use crate::history::{Call, Return};
 use crate::host::Host;
-use crate::sessions::Phase;
 use crate::values::decode_key;
 use crate::violation::{Property, Violation};
-use crate::world::World;
+use crate::world::{Phase, World};
 use mokv::proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest};
 use mokv::service::{Error, Request};
 

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{calm, core, service};
 use crate::history::{Call, Key, OperationId, Return};
 use crate::invariants::Seen;
-use crate::server::Rpc;
+use crate::rpc::Rpc;
 use crate::violation::{Property, Violation};
 use crate::workload::RequestId;
 use crate::world::World;

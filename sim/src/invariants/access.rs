@@ -22,7 +22,7 @@ use bytes::Bytes;
 use super::seen::{Counts, Seen};
 use crate::model::{Model, Need, Rights, user_of};
 use crate::requests::is_drawn;
-use crate::server::{Caller, Rpc};
+use crate::rpc::{Caller, Rpc};
 use crate::values::{decode, decode_key, lock_key};
 use crate::workload::RequestId;
 use mokv::proto::etcdserverpb::watch_request::RequestUnion;

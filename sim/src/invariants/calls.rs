@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{Records, Watch};
 use crate::history::{Call, Return};
-use crate::server::Rpc;
+use crate::rpc::Rpc;
 use crate::violation::Property;
 use crate::workload::RequestId;
 use mokv::replica::Replica;

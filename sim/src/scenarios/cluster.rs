@@ -66,7 +66,7 @@ impl Cluster {
             ..Plan::draw(0, 60_000)
         };
         change(&mut plan);
-        let mut world = World::new(plan, trace());
+        let mut world = World::new(crate::sessions::of(&plan), plan, trace());
         world.network.calm();
         Cluster { world }
     }

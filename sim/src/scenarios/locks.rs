@@ -1,7 +1,7 @@
 //! Scenarios with several candidates for one lock.
 
 use super::cluster::Cluster;
-use crate::server::Rpc;
+use crate::rpc::Rpc;
 use mokv::proto::etcdserverpb::{LeaseGrantRequest, LeaseRevokeRequest};
 use mokv::proto::v3lockpb::LockRequest;
 use mokv::service::Request;

@@ -2,10 +2,11 @@
 
 use super::cluster::Cluster;
 use crate::history::Return;
-use crate::server::{Input, Pace, Reply, Rpc};
-use crate::sessions::Phase;
+use crate::rpc::{Pace, Reply, Rpc};
+use crate::server::Input;
 use crate::values::decode;
 use crate::workload::RequestId;
+use crate::world::Phase;
 use mokv::proto::etcdserverpb::watch_request::RequestUnion;
 use mokv::proto::etcdserverpb::{self as pb, WatchRequest, WatchResponse};
 use mokv::service::{Error, Request};

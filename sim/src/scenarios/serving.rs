@@ -2,7 +2,7 @@
 
 use super::cluster::Cluster;
 use crate::history::{Call, Key, Return};
-use crate::server::{Reply, Rpc};
+use crate::rpc::{Reply, Rpc};
 use crate::speeds::Speeds;
 use crate::workload::RequestId;
 use mokv::proto::etcdserverpb::{LeaseGrantRequest, PutRequest, RangeRequest, WatchRequest};

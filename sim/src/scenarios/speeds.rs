@@ -3,8 +3,8 @@
 use super::cluster::Cluster;
 use crate::history::{Call, Key, Return};
 use crate::plan::Founding;
-use crate::sessions::Phase;
 use crate::speeds::Speeds;
+use crate::world::Phase;
 
 const SLOW_DISKS: Speeds = Speeds { round_trip_us: 0, mbits: 0, core_parts: 0, ..Speeds::SLOWEST };
 const THIN_LINKS: Speeds =
@@ -83,7 +83,7 @@ fn reads_and_heartbeats_overtake_a_large_value() {
         value: vec![0; 30_000].into(),
         ..Default::default()
     };
-    let rpc = crate::server::Rpc::new(0, mokv::service::Request::Put(put));
+    let rpc = crate::rpc::Rpc::new(0, mokv::service::Request::Put(put));
     let writing = cluster.world.open(leader, rpc);
     cluster.run_for(100);
     let (reading, began_us) =

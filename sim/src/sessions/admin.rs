@@ -5,13 +5,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::{Phase, Session};
 use crate::model::Rights;
-use crate::server::{Caller, Reply};
+use crate::plan::USERS;
+use crate::rpc::{Caller, Reply};
 use crate::values::decode;
 use crate::violation::{Property, Violation};
 use crate::workload::RequestId;
-use crate::world::World;
+use crate::world::{Phase, Session, World};
 use mokv::prng::Prng;
 use mokv::proto::authpb::Permission;
 use mokv::proto::authpb::permission::Type;
@@ -19,8 +19,6 @@ use mokv::proto::etcdserverpb as pb;
 use mokv::service::{Error, Request};
 use mokv::store::{ROOT, StoreError};
 
-/// The users besides root. A plan uses the first few.
-pub(crate) const USERS: [&str; 3] = ["ann", "bob", "cy"];
 const ROLES: [&str; 2] = ["one", "two"];
 /// The ranges of permissions. Some touch or overlap, so that only two together cover a request.
 const RANGES: [(&str, &str); 8] = [
@@ -49,40 +47,6 @@ pub(super) struct Admin {
     passwords: BTreeMap<String, String>,
     logins: VecDeque<pb::AuthenticateRequest>,
     calls: BTreeMap<RequestId, Request>,
-}
-
-/// The credentials of all clients.
-#[derive(Debug, Default)]
-pub(crate) struct Keyring {
-    users: &'static [&'static str],
-    /// The tokens of each user, oldest first.
-    tokens: BTreeMap<String, Vec<String>>,
-}
-
-impl Keyring {
-    pub(super) fn new(users: usize) -> Keyring {
-        Keyring { users: &USERS[..users], tokens: BTreeMap::new() }
-    }
-
-    /// Draws the caller of a request.
-    pub(crate) fn draw(&self, prng: &mut Prng) -> Caller {
-        if self.users.is_empty() {
-            return Caller::Nobody;
-        }
-        let name = if prng.below(4) == 0 { ROOT } else { pick(self.users, prng) };
-        match (self.tokens.get(name).map_or(&[][..], Vec::as_slice), prng.below(32)) {
-            (_, 0) => Caller::Nobody,
-            ([.., last], 1) => {
-                // This character is a part of the signature.
-                let (mut forged, at) = (last.clone(), last.len() - 4);
-                forged.replace_range(at..=at, if last[at..].starts_with('A') { "B" } else { "A" });
-                Caller::Token(forged)
-            }
-            ([.., old, _], 2..5) => Caller::Token(old.clone()),
-            ([.., last], 9..) => Caller::Token(last.clone()),
-            _ => Caller::Certificate(name),
-        }
-    }
 }
 
 impl Session for Admin {

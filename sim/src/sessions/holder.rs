@@ -11,15 +11,15 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
-use super::{Phase, Session};
 use crate::clock::shortest_us;
 use crate::model::Model;
 use crate::plan::Fault;
-use crate::server::{Input, Reply};
+use crate::rpc::Reply;
+use crate::server::Input;
 use crate::values::{decode, lock_key};
 use crate::violation::{Property, Violation};
 use crate::workload::RequestId;
-use crate::world::World;
+use crate::world::{Phase, Session, World};
 use mokv::prng::Prng;
 use mokv::proto::etcdserverpb::{self as pb, ResponseHeader};
 use mokv::proto::v3electionpb::{CampaignRequest, CampaignResponse};

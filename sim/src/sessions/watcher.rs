@@ -6,13 +6,13 @@
 
 use std::collections::BTreeMap;
 
-use super::{Phase, Session};
 use crate::model::Model;
-use crate::server::{Input, Reply};
+use crate::rpc::Reply;
+use crate::server::Input;
 use crate::values::decode;
 use crate::violation::{Property, Violation};
 use crate::workload::RequestId;
-use crate::world::World;
+use crate::world::{Phase, Session, World};
 use mokv::prng::Prng;
 use mokv::proto::etcdserverpb::watch_request::RequestUnion;
 use mokv::proto::etcdserverpb::{

@@ -3,7 +3,8 @@
 use super::{Event, World};
 use crate::history::{Call, OperationId, Return};
 use crate::requests::Requests;
-use crate::server::{Input, Reply, Rpc};
+use crate::rpc::{Reply, Rpc};
+use crate::server::Input;
 use crate::workload::{RequestId, Sent, Step};
 use mokv::service::Error;
 

@@ -4,11 +4,10 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
-use super::{Event, World};
+use super::{Event, Phase, World};
 use crate::host::{Host, Process};
 use crate::invariants::Seen;
 use crate::server::{Input, Kind, Origin};
-use crate::sessions::Phase;
 use mokv::replica::{self, Seeds};
 use mokv::types::{ForeignDial, NodeId, Standing, Successor};
 

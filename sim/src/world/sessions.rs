@@ -1,10 +1,14 @@
 //! Carries the calls that are not in the history: those of sessions, and scripted ones.
 
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+
 use bytes::Bytes;
 
 use super::{Event, World};
-use crate::server::{Caller, Input, Reply, Rpc};
-use crate::sessions::{Phase, Session};
+use crate::keyring::Keyring;
+use crate::rpc::{Caller, Reply, Rpc};
+use crate::server::Input;
 use crate::violation::{Property, Violation};
 use crate::workload::RequestId;
 use mokv::service::{Error, Request};
@@ -13,6 +17,56 @@ use mokv::service::{Error, Request};
 const CALL_US: u64 = 30_000_000;
 /// The interval between two checks for that, in µs.
 const LOOK_US: u64 = 2_000;
+
+/// One client. It reports violations to the world.
+pub(crate) trait Session: Debug {
+    /// Takes a step. Returns the time until the next one, in µs.
+    fn act(&mut self, world: &mut World) -> u64;
+
+    /// Handles an event of one of its calls.
+    fn receive(&mut self, request: RequestId, reply: Reply, world: &mut World);
+
+    /// Fails if the cluster still owes it a response.
+    fn is_served(&self, world: &World) -> Result<(), Violation>;
+}
+
+/// The part of a run, as sessions see it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Phase {
+    /// They take random steps.
+    Active,
+    /// They wait for their events and locks, and begin nothing new. All clients read fast.
+    Settling,
+    /// They cancel their calls.
+    Closed,
+}
+
+/// All sessions of a run.
+#[derive(Debug)]
+pub(crate) struct Sessions {
+    pub(crate) all: Vec<Box<dyn Session>>,
+    pub(crate) phase: Phase,
+    pub(crate) keyring: Keyring,
+    /// The session of each open call.
+    pub(crate) owners: BTreeMap<RequestId, usize>,
+    /// The machine of each open `Lock` and `Campaign`.
+    pub(crate) candidates: BTreeMap<RequestId, usize>,
+    /// The replies to the calls of scenarios and of the liveness phase.
+    pub(crate) scripted: BTreeMap<RequestId, Vec<Reply>>,
+}
+
+impl Sessions {
+    pub(super) fn new(all: Vec<Box<dyn Session>>, users: usize) -> Sessions {
+        Sessions {
+            all,
+            phase: Phase::Active,
+            keyring: Keyring::new(users),
+            owners: BTreeMap::new(),
+            candidates: BTreeMap::new(),
+            scripted: BTreeMap::new(),
+        }
+    }
+}
 
 impl World {
     /// Draws the credential of a call. Once the faults are over, no call may be refused.

@@ -1,12 +1,11 @@
 //! Runs `replica::startup` on the disk of a machine, as `server/data_dir/` does: before a replica runs, and
 //! when it ends. A process manager starts a process again that is refused or crashes.
 
-use super::{Event, HUNG_LOOK_US, World};
+use super::{Event, HUNG_LOOK_US, Phase, World};
 use crate::disk::{Answer, Dir, Submitted};
 use crate::host::{Asking, Host, Process, Start};
 use crate::invariants::{Seen, of_copy};
 use crate::server::Input;
-use crate::sessions::Phase;
 use crate::violation::Property;
 use mokv::replica::startup::{self, Ending, FileOp, Files, Launch, Note, Refusal, Remedy, Startup};
 use mokv::replica::{self, DiskQueue};

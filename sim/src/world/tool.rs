@@ -2,9 +2,8 @@
 //!
 //! Its list may be outdated, and its requests get lost. The nemesis decides on removals.
 
-use super::{Event, World};
+use super::{Event, Phase, World};
 use crate::server::Input;
-use crate::sessions::Phase;
 use mokv::types::{ChangeKind, MemberChange, NodeId, Seat};
 
 /// The longest pause between two requests, in µs.
