@@ -174,9 +174,15 @@ fn explain(error: &object_store::Error) -> io::Error {
         let cause = causes().last().map(ToString::to_string).unwrap_or_default();
         return io::Error::other(format!("the request failed: {}", escape(cause.as_bytes())));
     };
-    let code = request.body().and_then(|it| it.split_once("<Code>")?.1.split_once('<'));
-    let code = code.map_or("", |it| it.0);
-    let mentions = |word| request.body().is_some_and(|it| it.to_ascii_lowercase().contains(word));
+    refusal(status, request.body().unwrap_or_default())
+}
+
+fn refusal(status: http::StatusCode, body: &str) -> io::Error {
+    let element = |name: &str| Some(body.split_once(&format!("<{name}>"))?.1.split_once('<')?.0);
+    let code = element("Code").unwrap_or_default();
+    // Servers share no codes for unsupported features. The other elements repeat the user's names.
+    let cause = ["Code", "Message", "Details", "Header", "ArgumentName"].map(element);
+    let mentions = |word| cause.iter().flatten().any(|it| it.to_ascii_lowercase().contains(word));
     let (kind, advice) = match (status.as_u16(), code) {
         (_, "NoSuchBucket") => (ErrorKind::Other, "; create the bucket, or correct its name"),
         (507, _) | (_, "QuotaExceeded" | "XMinioAdminBucketQuotaExceeded") => {
@@ -337,5 +343,29 @@ impl HttpService for Agent {
             }
             error => HttpError::new(HttpErrorKind::Request, error),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_name_of_a_bucket_or_object_does_not_choose_the_advice() {
+        for (body, advice) in [
+            (
+                "<Message>Bad region</Message><Key>checksum</Key><BucketName>kms</BucketName>",
+                "AWS_REGION",
+            ),
+            (
+                "<Message>Not implemented</Message><Header>x-amz-checksum-sha256</Header>",
+                "checksums",
+            ),
+            ("<Code>KMS.NotFoundException</Code><Resource>/checksum</Resource>", "KMS_KEY_ID"),
+            ("<Message>Invalid encryption method</Message>", "KMS_KEY_ID"),
+        ] {
+            let error = refusal(http::StatusCode::BAD_REQUEST, body).to_string();
+            assert!(error.contains(advice), "{body}: {error}");
+        }
     }
 }

@@ -11,42 +11,9 @@ use rustls::{AlertDescription, CertificateError, Error, OtherError};
 use super::leaf::Leaf;
 use super::rules::Flaw;
 
-/// The names of errors of `webpki`, with their cause and remedy.
-const CAUSES: &[(&str, &str)] = &[
-    (
-        "EndEntityUsedAsCa",
-        "an intermediate certificate is no CA; sign it again with basicConstraints=CA:TRUE",
-    ),
-    (
-        "PathLenConstraintViolated",
-        "an intermediate certificate has more below it than its pathlen allows; use fewer",
-    ),
-    (
-        "NameConstraintViolation",
-        "the certificate has a name that its CA excludes, or the CA constrains URIs, e-mail \
-         addresses or subjects, which is not supported; sign it again with allowed DNS names \
-         and IP addresses",
-    ),
-    (
-        "UnsupportedCertVersion",
-        "only a leaf without extensions or a trusted CA may be X.509 version 1; sign it again as \
-         version 3, with the extension basicConstraints",
-    ),
-    (
-        "UnsupportedSignatureAlgorithm",
-        "the certificate has an unsupported signature, such as one with P-521, SHA-1, or ECDSA \
-         and SHA-512; sign it again with ECDSA P-256 or P-384, Ed25519 or RSA, and SHA-256 or \
-         SHA-384",
-    ),
-    (
-        "UnsupportedCriticalExtension",
-        "the certificate has an unknown critical extension; sign it again without it",
-    ),
-    (
-        "MalformedDnsIdentifier",
-        "the certificate has an invalid DNS name, such as one with a final dot; correct it",
-    ),
-];
+const UNSUPPORTED_SIGNATURE: &str = "the certificate has an unsupported signature, such as one with \
+    P-521, SHA-1, or ECDSA and SHA-512; sign it again with ECDSA P-256 or P-384, Ed25519 or RSA, and \
+    SHA-256 or SHA-384";
 
 /// Reads a file of PEM or base64, without byte order marks, indentation and `#` comments. Neither
 /// encoding uses these characters, and a PEM parser silently skips a block that follows them.
@@ -168,12 +135,46 @@ pub(crate) fn explain(error: &Error) -> String {
                 "the other end refused this certificate; check its CA and hosts ({text})"
             );
         }
-        _ => match CAUSES.iter().find(|(name, _)| text.contains(name)) {
-            Some((_, cause)) => cause,
-            None => return text,
-        },
+        Error::InvalidCertificate(
+            CertificateError::UnsupportedSignatureAlgorithmContext { .. }
+            | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. },
+        ) => UNSUPPORTED_SIGNATURE,
+        Error::InvalidCertificate(CertificateError::Other(OtherError(cause))) => {
+            cause.downcast_ref().and_then(explain_webpki).unwrap_or(&text)
+        }
+        _ => &text,
     };
     explained.to_owned()
+}
+
+fn explain_webpki(error: &webpki::Error) -> Option<&'static str> {
+    use webpki::Error as Pki;
+    Some(match error {
+        Pki::EndEntityUsedAsCa => {
+            "an intermediate certificate is no CA; sign it again with basicConstraints=CA:TRUE"
+        }
+        Pki::PathLenConstraintViolated => {
+            "an intermediate certificate has more below it than its pathlen allows; use fewer"
+        }
+        Pki::NameConstraintViolation => {
+            "the certificate has a name that its CA excludes, or the CA constrains URIs, e-mail \
+             addresses or subjects, which is not supported; sign it again with allowed DNS names \
+             and IP addresses"
+        }
+        Pki::UnsupportedCertVersion => {
+            "only a leaf without extensions or a trusted CA may be X.509 version 1; sign it again as \
+             version 3, with the extension basicConstraints"
+        }
+        Pki::UnsupportedCriticalExtension => {
+            "the certificate has an unknown critical extension; sign it again without it"
+        }
+        Pki::MalformedDnsIdentifier => {
+            "the certificate has an invalid DNS name, such as one with a final dot; correct it"
+        }
+        Pki::UnsupportedSignatureAlgorithmContext(_)
+        | Pki::UnsupportedSignatureAlgorithmForPublicKeyContext(_) => UNSUPPORTED_SIGNATURE,
+        _ => return None,
+    })
 }
 
 #[cfg(test)]
@@ -182,6 +183,15 @@ mod tests {
 
     use super::*;
     use crate::rpc::tls::certificates::Authority;
+
+    #[test]
+    fn a_name_in_a_certificate_does_not_choose_the_explanation() {
+        let error = Error::from(CertificateError::NotValidForNameContext {
+            expected: "a".try_into().expect("a name"),
+            presented: vec!["EndEntityUsedAsCa".into()],
+        });
+        assert_eq!(explain(&error), error.to_string());
+    }
 
     #[test]
     fn no_editor_or_concatenation_hides_a_certificate() {
