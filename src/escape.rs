@@ -7,7 +7,7 @@ use std::io::{self, Write};
 use serde::Serialize;
 
 /// Writes one JSON value on a line of its own, without any control character.
-pub(crate) fn write_json(out: &mut impl Write, value: &impl Serialize) -> io::Result<()> {
+pub fn write_json(out: &mut impl Write, value: &impl Serialize) -> io::Result<()> {
     let text = serde_json::to_string(value)?;
     if text.bytes().all(|byte| byte < 0x7f) {
         return out.write_all((text + "\n").as_bytes());
@@ -23,12 +23,12 @@ pub(crate) fn write_json(out: &mut impl Write, value: &impl Serialize) -> io::Re
 
 /// Escapes bytes for a terminal or a field between tabs: control characters, backslashes and
 /// invalid UTF-8 become `\n`, `\t`, `\\` or `\xNN`. So no value can move the cursor or add a line.
-pub(crate) fn escape(bytes: &[u8]) -> Cow<'_, str> {
+pub fn escape(bytes: &[u8]) -> Cow<'_, str> {
     escape_except(bytes, "")
 }
 
 /// Does the same, but leaves the characters of `kept` as they are.
-pub(crate) fn escape_except<'a>(bytes: &'a [u8], kept: &str) -> Cow<'a, str> {
+pub fn escape_except<'a>(bytes: &'a [u8], kept: &str) -> Cow<'a, str> {
     let is_plain = |text: &str| text.chars().all(|c| !is_control(c) && c != '\\');
     if let Ok(text) = std::str::from_utf8(bytes)
         && is_plain(text)

@@ -5,8 +5,10 @@
 //! all I/O. ARCHITECTURE.md describes the layers.
 
 pub mod backup;
+// It belongs to the binary, so that an edit in it compiles nothing else.
+#[cfg(feature = "fuzz")]
 pub mod cli;
-mod escape;
+pub mod escape;
 pub mod gossip;
 pub mod prng;
 pub mod proto;
@@ -21,7 +23,7 @@ pub mod service;
 mod skip;
 pub mod storage;
 pub mod store;
-mod text;
+pub mod text;
 pub mod types;
 #[cfg(test)]
 #[path = "../tests/support/version_1.rs"]

@@ -1,10 +1,14 @@
 //! The `mokv` program: a server, a local cluster, and the commands of a client.
 
+#[allow(unreachable_pub, reason = "the library exports it to the fuzz targets")]
+mod cli;
+
 use std::process::{self, ExitCode};
 use std::time::Duration;
 use std::{panic, thread};
 
 use git_version::git_version;
+use mokv::{backup, escape, server, text};
 use tikv_jemallocator::Jemalloc;
 
 /// The C library's allocator needs more time for large buffers, and more memory for small versions.
@@ -30,7 +34,7 @@ const COMMIT: &str = match option_env!("PACKAGED_COMMIT") {
 fn main() -> ExitCode {
     abort_on_panic();
     mokv::rpc::nss::use_built_in_services();
-    mokv::cli::main(COMMIT).into()
+    cli::main(COMMIT).into()
 }
 
 /// Aborts the process when any thread panics: a server must not run on with a broken invariant.
@@ -42,7 +46,7 @@ fn abort_on_panic() {
             thread::sleep(REPORT_TIMEOUT);
             process::abort();
         });
-        mokv::server::logging::flush();
+        server::logging::flush();
         report(info);
         process::abort();
     }));

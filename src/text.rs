@@ -12,12 +12,12 @@ const MAX_FILE_BYTES: usize = 16 << 20;
 
 /// Returns a reader of `input` in UTF-8, without the byte order mark. Invalid UTF-8 is passed on
 /// unchanged, for the caller to report.
-pub(crate) fn decoded(input: impl Read) -> impl Read {
+pub fn decoded(input: impl Read) -> impl Read {
     DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(input)
 }
 
 /// Reads and decodes a whole file.
-pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
+pub fn read(path: &Path) -> io::Result<Vec<u8>> {
     let mut text = Vec::new();
     decoded(File::open(path)?).take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut text)?;
     if text.len() > MAX_FILE_BYTES {

@@ -16,7 +16,7 @@ pub mod archive;
 mod error;
 pub(crate) mod etcd;
 mod limits;
-pub(crate) mod native;
+pub mod native;
 mod plan;
 mod replay;
 mod select;
@@ -24,7 +24,7 @@ mod source;
 mod survey;
 #[cfg(test)]
 mod tests;
-pub(crate) mod undo;
+pub mod undo;
 mod verified;
 mod writer;
 

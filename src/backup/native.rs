@@ -137,7 +137,7 @@ impl<R: Read + Seek> PartReader for Reader<R> {
 }
 
 /// Returns the cluster in the header of a backup, or `None` for any other file.
-pub(crate) fn cluster_of(file: impl Read + Seek) -> Option<String> {
+pub fn cluster_of(file: impl Read + Seek) -> Option<String> {
     match Reader::open(file).ok().filter(Reader::has_digest)?.decode() {
         Ok(Some(SnapshotPart::Header { cluster, .. })) => Some(cluster.to_string()),
         _ => None,

@@ -18,46 +18,53 @@ const KEY_OVERHEAD_BYTES: usize = 512;
 
 /// The revisions to undo.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Mistake {
+pub struct Mistake {
     /// The last revision before the mistake.
-    pub(crate) base: u64,
+    pub base: u64,
     /// The last revision of the mistake.
-    pub(crate) until: Option<u64>,
+    pub until: Option<u64>,
     /// The timeline of an archive, to which these revisions belong.
-    pub(crate) timeline: Option<u32>,
+    pub timeline: Option<u32>,
 }
 
 /// The exceptions that the user allows.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Policy {
+pub struct Policy {
     /// Puts back the keys that were written after the mistake.
-    pub(crate) overwrite: bool,
+    pub overwrite: bool,
     /// Puts back the keys whose lease has ended, without a lease.
-    pub(crate) drop_ended_leases: bool,
+    pub drop_ended_leases: bool,
 }
 
 /// A put or a delete, from any source.
 #[derive(Clone, Copy)]
-pub(crate) struct Change<'a> {
-    pub(crate) key: &'a [u8],
+pub struct Change<'a> {
+    /// The key that changed.
+    pub key: &'a [u8],
     /// `None` for a delete.
-    pub(crate) value: Option<&'a [u8]>,
-    pub(crate) revision: u64,
-    pub(crate) lease: i64,
+    pub value: Option<&'a [u8]>,
+    /// The revision of the change.
+    pub revision: u64,
+    /// The lease of a put, or 0.
+    pub lease: i64,
 }
 
 /// The version of a key before the mistake.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Before {
-    pub(crate) value: Bytes,
-    pub(crate) revision: u64,
-    pub(crate) lease: i64,
+pub struct Before {
+    /// Its value.
+    pub value: Bytes,
+    /// The revision that wrote it.
+    pub revision: u64,
+    /// Its lease, or 0.
+    pub lease: i64,
 }
 
 /// Collects the versions of the keys that a mistake may have changed. For each key, the source gives the
 /// changes of the mistake first, then the version before it, and then the present one.
-pub(crate) struct Survey {
-    pub(crate) mistake: Mistake,
+pub struct Survey {
+    /// The revisions to undo.
+    pub mistake: Mistake,
     /// The source has all changes of the mistake, so no other key needs an entry.
     has_changes: bool,
     keys: BTreeMap<Bytes, Key>,
@@ -84,37 +91,44 @@ struct Present {
 /// The survey has outgrown its memory.
 #[derive(Debug, thiserror::Error)]
 #[error("the keys need more than {} MiB of memory; undo a longer --prefix at a time", .0 >> 20)]
-pub(crate) struct TooLarge(usize);
+pub struct TooLarge(usize);
 
 /// The effect of an undo on one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Action {
+pub enum Action {
+    /// Puts a deleted key back.
     Create,
+    /// Puts the earlier value back.
     Update,
+    /// Deletes a key that the mistake created.
     Delete,
+    /// Leaves a key that was written after the mistake.
     SkipWritten,
+    /// Leaves a key whose lease has expired or was revoked.
     SkipEnded,
 }
 
 /// A key that is not as it was before the mistake.
 #[derive(Debug)]
-pub(crate) struct Step {
-    pub(crate) action: Action,
-    pub(crate) key: Bytes,
+pub struct Step {
+    /// What the undo does to it.
+    pub action: Action,
+    /// Its name.
+    pub key: Bytes,
     /// The version to write, or `None` for a delete.
-    pub(crate) before: Option<Before>,
+    pub before: Option<Before>,
     /// The revision of the present version, or 0 without one.
-    pub(crate) expected: u64,
+    pub expected: u64,
 }
 
 impl Survey {
-    pub(crate) fn new(mistake: Mistake, has_changes: bool, limit_bytes: usize) -> Survey {
+    /// Begins a survey. `has_changes` says whether the source shows the changes of the mistake.
+    pub fn new(mistake: Mistake, has_changes: bool, limit_bytes: usize) -> Survey {
         Survey { mistake, has_changes, keys: BTreeMap::new(), bytes: 0, limit_bytes }
     }
 
     /// Adds a change after the base.
-    pub(crate) fn add_change<'a>(&mut self, change: impl Into<Change<'a>>) -> Result<(), TooLarge> {
-        let change = change.into();
+    pub fn add_change(&mut self, change: Change<'_>) -> Result<(), TooLarge> {
         if self.mistake.until.is_none_or(|until| change.revision <= until) {
             self.entry(change.key)?.left = if change.value.is_none() { 0 } else { change.revision };
         } else if let Some(key) = self.keys.get_mut(change.key) {
@@ -124,11 +138,7 @@ impl Survey {
     }
 
     /// Adds a version up to the base. It replaces an earlier one.
-    pub(crate) fn add_before<'a>(
-        &mut self,
-        version: impl Into<Change<'a>>,
-    ) -> Result<(), TooLarge> {
-        let version = version.into();
+    pub fn add_before(&mut self, version: Change<'_>) -> Result<(), TooLarge> {
         if !self.needs(version.key) {
             return Ok(());
         }
@@ -143,11 +153,7 @@ impl Survey {
     }
 
     /// Adds the latest version in the cluster. It replaces an earlier one.
-    pub(crate) fn add_present<'a>(
-        &mut self,
-        version: impl Into<Change<'a>>,
-    ) -> Result<(), TooLarge> {
-        let version = version.into();
+    pub fn add_present(&mut self, version: Change<'_>) -> Result<(), TooLarge> {
         if self.needs(version.key) {
             let key = self.entry(version.key)?;
             key.present = version.value.map(|value| Present {
@@ -160,23 +166,23 @@ impl Survey {
     }
 
     /// Returns true if the source shows that the mistake changed no key.
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.has_changes && self.keys.is_empty()
     }
 
     /// Returns the first and the last key that the mistake changed, if the source shows them.
-    pub(crate) fn bounds(&self) -> Option<(&Bytes, &Bytes)> {
+    pub fn bounds(&self) -> Option<(&Bytes, &Bytes)> {
         self.keys.keys().next().zip(self.keys.keys().next_back()).filter(|_| self.has_changes)
     }
 
     /// Returns the leases that the plan depends on.
-    pub(crate) fn leases(&self) -> BTreeSet<i64> {
+    pub fn leases(&self) -> BTreeSet<i64> {
         let changed = self.keys.values().filter(|key| !key.is_as_before(false));
         changed.filter_map(|key| Some(key.before.as_ref()?.lease)).filter(|id| *id != 0).collect()
     }
 
     /// Returns the steps in the order of their keys.
-    pub(crate) fn plan(self, ended: &BTreeSet<i64>, policy: Policy) -> Vec<Step> {
+    pub fn plan(self, ended: &BTreeSet<i64>, policy: Policy) -> Vec<Step> {
         let step = |(name, key): (Bytes, Key)| {
             if key.is_as_before(key.before.as_ref().is_some_and(|it| ended.contains(&it.lease))) {
                 return None;
@@ -229,19 +235,20 @@ impl Key {
 }
 
 impl Action {
-    pub(crate) fn is_write(self) -> bool {
+    /// Returns whether the key changes.
+    pub fn is_write(self) -> bool {
         matches!(self, Action::Create | Action::Update | Action::Delete)
     }
 }
 
 impl Step {
     /// Returns the lease that the write needs, if any.
-    pub(crate) fn lease(&self) -> Option<i64> {
+    pub fn lease(&self) -> Option<i64> {
         self.before.as_ref().map(|it| it.lease).filter(|id| *id != 0 && self.action.is_write())
     }
 
     /// Skips the key or drops its lease, if that has ended.
-    pub(crate) fn note_ended(&mut self, ended: &BTreeSet<i64>, policy: Policy) {
+    pub fn note_ended(&mut self, ended: &BTreeSet<i64>, policy: Policy) {
         if self.lease().is_some_and(|id| ended.contains(&id)) {
             match &mut self.before {
                 Some(before) if policy.drop_ended_leases => before.lease = 0,
@@ -251,7 +258,7 @@ impl Step {
     }
 
     /// Returns the size of the key and the value.
-    pub(crate) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         self.key.len() + self.before.as_ref().map_or(0, |it| it.value.len())
     }
 }

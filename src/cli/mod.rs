@@ -47,9 +47,9 @@ use std::ffi::OsString;
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 
-pub use commands::txn::parse as parse_txn;
-pub use config::etcd::check as check_etcd_flags;
 pub use exit::Exit;
+#[cfg(feature = "fuzz")]
+pub use {commands::txn::parse as parse_txn, config::etcd::check as check_etcd_flags};
 
 use commands::{
     bench, check, dev, doctor, du, etcd, export, kv, lease, list, lock, members, migrate, pre_stop,

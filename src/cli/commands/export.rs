@@ -325,7 +325,7 @@ mod tests {
         const {
             assert!(
                 2 * (BATCH_BYTES + MAX_KEY_BYTES) + MAX_VALUE_BYTES
-                    < crate::store::TxnLimits::DEFAULT.bytes
+                    < mokv::store::TxnLimits::DEFAULT.bytes
             )
         };
     }

@@ -301,6 +301,6 @@ mod tests {
 
     #[test]
     fn the_client_and_the_server_agree_on_the_longest_value() {
-        assert_eq!(mokv_client::MAX_VALUE_BYTES, crate::types::MAX_VALUE_BYTES);
+        assert_eq!(mokv_client::MAX_VALUE_BYTES, mokv::types::MAX_VALUE_BYTES);
     }
 }

@@ -21,7 +21,7 @@ use serde_json::json;
 
 use super::export::{BATCH_BYTES, BATCH_KEYS, progress};
 use super::watch::json_pair;
-use crate::backup::undo::{Action, Before, Change, Mistake, Policy, Step};
+use crate::backup::undo::{Action, Before, Mistake, Policy, Step};
 use crate::cli::exit::{CliError, tell};
 use crate::cli::input::confirm;
 use crate::cli::output::{Format, Printer, escape};
@@ -31,13 +31,6 @@ pub(crate) use args::UndoArgs;
 const MAX_SHOWN_KEYS: usize = 20;
 /// The part of a value that a line shows.
 const MAX_SHOWN_BYTES: usize = 60;
-
-impl<'a> From<&'a KeyValue> for Change<'a> {
-    fn from(pair: &'a KeyValue) -> Change<'a> {
-        let value = (pair.version != 0).then_some(&pair.value[..]);
-        Change { key: &pair.key, value, revision: pair.revision(), lease: pair.lease }
-    }
-}
 
 pub(crate) fn run(args: &UndoArgs) -> Result<(), CliError> {
     args.client.run(

@@ -7,7 +7,7 @@ use mokv_client::{Client, Event, KeyValue, Keys, RangeRequest, WatchCreateReques
 
 use super::args::{Source, UndoArgs};
 use crate::backup::Backup;
-use crate::backup::undo::{Mistake, Survey, TooLarge};
+use crate::backup::undo::{self, Mistake, Survey, TooLarge};
 use crate::cli::archive::{Archive, Listing, for_client, is_archive};
 use crate::cli::commands::export::progress;
 use crate::cli::commands::snapshot::Input;
@@ -48,13 +48,13 @@ pub(super) async fn survey(client: &Client, args: &UndoArgs) -> Result<Survey, C
     while let Some(page) = pages.next().await? {
         bar.set_length(pages.total());
         bar.inc(page.len() as u64);
-        page.iter().try_for_each(|pair| survey.add_present(pair))?;
+        page.iter().try_for_each(|pair| survey.add_present(change_of(pair)))?;
     }
     bar.finish_and_clear();
     if let Some(until) = survey.mistake.until {
         // A key without a value may have been deleted again, on purpose.
         let request = WatchCreateRequest::new(keys).deletes_only();
-        let add = |event: Event| Ok(survey.add_change(&event.kv.unwrap_or_default())?);
+        let add = |event: Event| Ok(survey.add_change(change_of(&event.kv.unwrap_or_default()))?);
         each_kept_event(client, request.start_revision(known.max(until) + 1), add).await?;
     }
     Ok(survey)
@@ -106,17 +106,17 @@ async fn of_history(client: &Client, args: &UndoArgs, now: u64) -> Result<Survey
     };
     let add = |Event { kv, prev_kv, .. }| {
         let change = kv.unwrap_or_default();
-        survey.add_change(&change)?;
+        survey.add_change(change_of(&change))?;
         match prev_kv {
             Some(previous) if previous.revision() <= mistake.base => {
-                survey.add_before(&previous)?
+                survey.add_before(change_of(&previous))?
             }
             // Only a creation replaces nothing.
             None if change.version != 1 => return Err(gone(Some(change.revision()))),
             _ => {}
         }
         bar.inc(1);
-        Ok(survey.add_present(&change)?)
+        Ok(survey.add_present(change_of(&change))?)
     };
     let keys = Keys::prefix(args.prefix());
     let request = WatchCreateRequest::new(keys.clone()).start_revision(mistake.base + 1);
@@ -152,10 +152,12 @@ fn of_backup(input: &Input, args: &UndoArgs, now: u64) -> Result<(Survey, u64), 
     let mut survey = new_survey(mistake, has_changes);
     if has_changes {
         each_version(&mut backup, &input.file, args, mistake.base + 1..=last, |it| {
-            survey.add_change(it)
+            survey.add_change(change_of(it))
         })?;
     }
-    each_version(&mut backup, &input.file, args, 0..=mistake.base, |it| survey.add_before(it))?;
+    each_version(&mut backup, &input.file, args, 0..=mistake.base, |it| {
+        survey.add_before(change_of(it))
+    })?;
     Ok((survey, if has_changes { last } else { 0 }))
 }
 
@@ -204,7 +206,7 @@ fn of_archive(location: &Path, args: &UndoArgs, cluster: u64) -> Result<(Survey,
                     part.map_err(|why| listing.refused(Some(Moment::Revision(last)), why))?;
                 let events = part.changes.iter().flat_map(|change| change.events());
                 let mut wanted = events.filter(|it| it.key.starts_with(args.prefix()));
-                wanted.try_for_each(|change| survey.add_change(&for_client(change)))?;
+                wanted.try_for_each(|change| survey.add_change(change_of(&for_client(change))))?;
                 known = part.segment.head.extent.last().min(last);
                 bar.inc(part.changes.len() as u64);
             }
@@ -218,7 +220,9 @@ fn of_archive(location: &Path, args: &UndoArgs, cluster: u64) -> Result<(Survey,
     }
     let mut backup = listing.backup(&base)?;
     backup.warnings.iter().for_each(|warning| tell(&format!("mokv: warning: {warning}")));
-    each_version(&mut backup, location, args, 0..=base.revision, |it| survey.add_before(it))?;
+    each_version(&mut backup, location, args, 0..=base.revision, |it| {
+        survey.add_before(change_of(it))
+    })?;
     Ok((survey, known))
 }
 
@@ -243,4 +247,9 @@ fn check_past(revision: u64, now: u64) -> Result<(), CliError> {
         )));
     }
     Ok(())
+}
+
+fn change_of(pair: &KeyValue) -> undo::Change<'_> {
+    let value = (pair.version != 0).then_some(&pair.value[..]);
+    undo::Change { key: &pair.key, value, revision: pair.revision(), lease: pair.lease }
 }

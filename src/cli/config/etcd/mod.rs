@@ -35,6 +35,7 @@ const HELP_COLUMNS: usize = 110;
 ///
 /// # Errors
 /// When they are invalid.
+#[cfg(feature = "fuzz")]
 pub fn check(words: &[OsString], env: &[(OsString, OsString)], file: &[u8]) -> Result<(), String> {
     let Some(flags) = Flags::from_words(words)? else { return Ok(()) };
     plan(flags, env, |_| Ok(file.to_vec())).map(drop)
