@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+import cluster
 import grpc
 import kv_pb2
 import kv_pb2_grpc
@@ -26,6 +27,8 @@ PERIOD_S = 0.05
 CALL_LIMIT_S = 30
 ATTEMPT_LIMIT_S = 2
 BACK_OFF_S = 0.1
+# An attempt that takes longer, or fails, has a line in clients.log.
+SLOW_S = 0.2
 LOGIN_LIMIT_S = 10
 STATUS_LIMIT_S = 1
 LIST_LIMIT_S = 60
@@ -143,6 +146,7 @@ class Client:
             self._channel.close()
             self._connect()
         while True:
+            began, failure = time.monotonic(), ""
             try:
                 if self._token is None:
                     self._token = users.log_in(self._channel, users.CLIENT, LOGIN_LIMIT_S)
@@ -151,16 +155,25 @@ class Client:
             except grpc.RpcError as error:
                 if error.code() == grpc.StatusCode.NOT_FOUND:
                     return None
+                failure = f"{error.code().name}: {error.details()}"
                 if time.monotonic() > deadline:
                     raise
                 if users.needs_login(error):
                     self._token = None
                 elif error.code() not in RETRIED:
                     raise
+            finally:
+                log_attempt(method, time.monotonic() - began, failure)
             self._load.retries += 1
             self._channel.close()
             time.sleep(BACK_OFF_S)
             self._connect()
+
+
+def log_attempt(method: str, took_s: float, failure: str) -> None:
+    if failure or took_s > SLOW_S:
+        with open(cluster.LOGS / "clients.log", "a") as log:
+            print(time.strftime("%T"), method, f"{took_s:.2f} s", failure, file=log)
 
 
 def write_as(endpoint: str, user: str | None, key: str) -> str:
