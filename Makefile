@@ -28,10 +28,14 @@ BEGAN := $(shell date +%s)
 step = @echo; echo "== $(1) (at $$(( $$(date +%s) - $(BEGAN) )) s)"
 # Fails, saying what is missing: $(call need,command,where it comes from)
 need = @command -v $(1) >/dev/null || { echo 'make $@ needs $(1): $(2)' >&2; exit 1; }
+define need_compilers
+$(call need,cc,Debian package build-essential)
+$(call need,git,Debian package git)
+endef
 # Begins a command that calls the functions of tests/tools.sh.
 with_tools := tools=$(CURDIR)/$(TOOLS); source tests/tools.sh;
 
-.PHONY: $(shell sed -n 's/^\([a-z-]*\):.*/\1/p' Makefile)
+.PHONY: $(shell sed -n 's/^\([a-z0-9-]*\):.*/\1/p' Makefile)
 
 ##@ Build and run
 
@@ -46,12 +50,14 @@ help: ## List the targets that a newcomer needs
 help-all: ## List all targets
 	$(call list,.*)
 
-dev: build ## Build and run a three-node cluster on this machine
-	target/release/mokv dev
+# With an example, the dependencies get their features of `make test`, which reuses them. One of the client adds no crate.
+dev: ## Build target/checked/mokv, and run a three-node cluster on this machine
+	$(need_compilers)
+	$(CARGO) build $(CHECKED) --bin mokv --example quickstart
+	$(BUILT)/mokv dev
 
 build: ## Build target/release/mokv
-	$(call need,cc,Debian package build-essential)
-	$(call need,git,Debian package git)
+	$(need_compilers)
 	$(CARGO) build --release --locked --bin mokv
 
 dist: ## Write a release to target/dist: static binary, completions, systemd unit, chart, checksums; PGO=off is quicker
@@ -127,8 +133,7 @@ lower-bounds: ## Check that the client compiles with the oldest direct dependenc
 
 binaries: ## Build what the tests run, in target/checked
 	$(call step,$@)
-	$(call need,cc,Debian package build-essential)
-	$(call need,git,Debian package git)
+	$(need_compilers)
 	$(CARGO) build $(CHECKED) --bins --tests --examples
 
 # Every test program but that of real processes.
@@ -225,10 +230,6 @@ monitoring: binaries ## Check metrics, alerts and dashboard with promtool and a 
 	$(call step,$@)
 	tests/monitoring/run $(TOOLS) $(BUILT)/mokv
 
-control-plane-slice: binaries ## Roll 200 pods over on a real Kubernetes control plane, and kill the leader once
-	$(call step,$@)
-	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
-
 chart-units: ## Run the unit tests of the chart's templates; builds helm-unittest the first time (some minutes)
 	$(call step,$@)
 	$(with_tools) install_unittest; "$$UNITTEST" deploy/mokv
@@ -265,19 +266,18 @@ etcd-e2e: binaries ## Run the member, snapshot, metrics and Unix socket tests of
 envtest: binaries ## Start controller-runtime's envtest with mökv as its etcd; builds it the first time (some minutes)
 	tests/etcd/envtest/run $(TOOLS) $(BUILT)/mokv
 
-migrate: binaries ## Migrate clusters of etcd 3.4 and 3.7 in place, with TLS and users, and roll back in each way
-	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
-
-import-kubernetes: binaries ## Move a real Kubernetes control plane from etcd to three members and back, by snapshots
-	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
-
-undo-kubernetes: binaries ## Delete objects in the store of a real Kubernetes control plane, and undo that while it runs
-	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
-
-import-keys: binaries ## Import 0, 100,000 and 1,000,000 keys, compare them with etcd's, and export them for etcdutl
-	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
-
-import-histories: binaries ## Move random histories from etcd and back, and compare with an etcd that restored the same files
+control-plane-slice: ## Roll 200 pods over on a real Kubernetes control plane, and kill the leader once
+migrate: ## Migrate clusters of etcd 3.4 and 3.7 in place, with TLS and users, and roll back in each way
+import-kubernetes: ## Move a real Kubernetes control plane from etcd to three members and back, by snapshots
+undo-kubernetes: ## Delete objects in the store of a real Kubernetes control plane, and undo that while it runs
+import-keys: ## Import 0, 100,000 and 1,000,000 keys, compare them with etcd's, and export them for etcdutl
+import-histories: ## Move random histories from etcd and back, and compare with an etcd that restored the same files
+mixin-alerts: ## Check the alerts of etcd's mixin with promtool, on a healthy and on a failing cluster
+patroni: ## Check that Patroni fails PostgreSQL over, but not when only mökv's leader dies
+traefik: ## Check that Traefik follows a changed key, also while a member is down
+control-plane-slice migrate import-kubernetes undo-kubernetes import-keys \
+	import-histories mixin-alerts patroni traefik: binaries
+	$(call step,$@)
 	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
 
 MINIO_VERSION := 2025.01.20.14.49.07
@@ -285,15 +285,6 @@ archive: binaries ## Kill archivers, leaders of mökv and etcd, and MinIO, and c
 	$(call step,$@)
 	$(with_tools) install_etcd; install_etcd_tool etcdutl; install_conda minio-server $(MINIO_VERSION); \
 		install_etcd_3_4; install_programs curl:curl; MINIO=$$(command -v minio) $(PROCESS) archive:: --skip archive::released --ignored
-
-mixin-alerts: binaries ## Check the alerts of etcd's mixin with promtool, on a healthy and on a failing cluster
-	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
-
-patroni: binaries ## Check that Patroni fails PostgreSQL over, but not when only mökv's leader dies
-	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
-
-traefik: binaries ## Check that Traefik follows a changed key, also while a member is down
-	tests/programs/run $(TOOLS) $(BUILT)/mokv $@
 
 console: binaries ## Use the console in headless Chromium against three members; screenshots in target/console
 	tests/console/run $(TOOLS) $(BUILT)/mokv
@@ -317,7 +308,7 @@ COVERAGE := $(CURDIR)/target/coverage
 COVERAGE_SEEDS ?= 300
 # The tools of rustc's own LLVM; others may not read its profiles.
 LLVM = $(shell rustc --print sysroot 2>/dev/null)/lib/rustlib/$(shell rustc -vV 2>/dev/null | sed -n 's/^host: //p')/bin
-coverage: ## Write target/coverage/report.md: the lines of the deciding modules that the simulator runs (some minutes)
+coverage: ## Write target/coverage/report.md: the lines of the sans-I/O core that the simulator runs (some minutes)
 	$(call need,$(LLVM)/llvm-cov,rustup component add llvm-tools)
 	$(call need,python3,Debian package python3)
 	RUSTFLAGS='-C instrument-coverage' CARGO_PROFILE_RELEASE_LTO=off $(CARGO) build --release --locked \
@@ -369,6 +360,16 @@ chaos-mutations: setup ## Check that the faults and checks of `make chaos` find 
 POWER_LOSS_ARGS ?=
 power-loss: build ## Cut the power of a member's disk under concurrent writes, on ext4 and XFS; needs root
 	tests/power-loss/run $(TOOLS) target/release/mokv $(POWER_LOSS_ARGS)
+
+kernels: build ## Kill members under load on Debian's Linux 6.1 and 6.12, in qemu
+	tests/kernels/run $(TOOLS) target/release/mokv
+
+kernels-arm64: build ## The same, and on arm64 with the directories that x86-64 wrote; cross-compiles first
+	tests/kernels/build-arm64 $(TOOLS) target/arm64
+	tests/kernels/run $(TOOLS) target/release/mokv target/arm64/aarch64-unknown-linux-gnu/debug/mokv
+
+sanitizer: ## Run the tests of the store's unsafe code under AddressSanitizer
+	tests/sanitizer/run target/sanitizer
 
 JEPSEN_ARGS ?=
 jepsen: build ## Run the Jepsen tests on five nodes on this machine; needs root, Java and Leiningen (50 minutes)
@@ -427,7 +428,7 @@ NODES_ARGS ?=
 nodes: setup build ## Run the Helm chart on three real Kubernetes nodes, in namespaces; needs root
 	tests/kubernetes/run $(TOOLS) target/release/mokv $(NODES_ARGS)
 
-kubeadm: setup build ## Have kubeadm found, grow and shrink a control plane on three real nodes, with mökv as its etcd; needs root
+kubeadm: setup build ## Have kubeadm bootstrap, grow and shrink a control plane on three real nodes, with mökv as its etcd; needs root
 	tests/kubernetes/run $(TOOLS) target/release/mokv kubeadm
 
 migrate-kubeadm: setup build ## Migrate the etcd of a kubeadm control plane in place, during a rollout; needs root

@@ -233,6 +233,48 @@ unpack_package() {
     [[ -d $tools/$1/usr ]]
 }
 
+# Runs apt-get or apt-cache on Debian 12 for amd64 and arm64, whatever this machine has. Its lists are
+# below $tools: in_debian PROGRAM ARGUMENT...
+in_debian() {
+    local state=$tools/debian
+    "$1" -o "Dir::State=$state" -o Dir::State::status=/dev/null -o "Dir::Cache=$state" \
+        -o "Dir::Etc::SourceList=$state/sources.list" -o Dir::Etc::SourceParts=- \
+        -o APT::Architectures=amd64,arm64 "${@:2}"
+}
+
+# Fetches the lists of in_debian.
+update_debian() {
+    local keys=/usr/share/keyrings/debian-archive-keyring.gpg
+    [[ -e $keys ]] || install_packages debian-archive-keyring || return
+    mkdir -p "$tools/debian/lists/partial" &&
+        printf 'deb [signed-by=%s] http://deb.debian.org/%s main\n' \
+            "$keys" 'debian bookworm' "$keys" 'debian-security bookworm-security' >"$tools/debian/sources.list" &&
+        quietly in_debian apt-get update
+}
+
+# Unpacks packages of Debian 12 in $tools/NAME, with those of their dependencies whose names match a
+# pattern: unpack_debian NAME PATTERN PACKAGE...
+unpack_debian() {
+    local directory=$tools/$1 dependencies
+    if [[ -e $directory/complete ]]; then return; fi
+    update_debian && rm -rf "$directory" && mkdir -p "$directory" || return
+    mapfile -t dependencies < <(in_debian apt-cache depends --recurse --important "${@:3}" | grep -Ex "$2")
+    (cd "$directory" && quietly in_debian apt-get download "${@:3}" "${dependencies[@]}" &&
+        printf '%s\n' ./*.deb | xargs -I{} dpkg -x {} . && rm ./*.deb && touch complete)
+}
+
+# Lets cargo build for arm64: with the installed Rust if it has that target, or else with Debian's.
+install_rust_for_arm64() {
+    local usr=$tools/rust-arm64/usr
+    install_programs aarch64-linux-gnu-gcc:gcc-aarch64-linux-gnu || return
+    [[ -e /usr/aarch64-linux-gnu/lib/libc.a ]] || install_packages libc6-dev-arm64-cross || return
+    export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc
+    if [[ -d $(rustc --print target-libdir --target aarch64-unknown-linux-gnu) ]]; then return; fi
+    unpack_debian rust-arm64 'libstd-rust.*|lib(llvm|z3|edit|xml|icu)[0-9-]+' \
+        rustc-web libstd-rust-web-dev:arm64 || return
+    export RUSTC=$usr/bin/rustc LD_LIBRARY_PATH=$usr/lib/x86_64-linux-gnu
+}
+
 # The Python client of tests/python/contract.proto, in $generated. It needs install_python python.
 generate_client() {
     local contracts

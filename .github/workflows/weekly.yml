@@ -19,6 +19,8 @@ jobs:
           - chaos
           - chaos-mutations
           - power-loss
+          - kernels-arm64
+          - sanitizer
           - jepsen
           - model
           - soak
@@ -34,6 +36,7 @@ jobs:
       - uses: dtolnay/rust-toolchain@stable
         with:
           components: llvm-tools
+          targets: aarch64-unknown-linux-gnu
       - uses: mamba-org/setup-micromamba@v2
       - run: sudo apt-get install --yes ipset leiningen
       - run: sudo --preserve-env=HOME,PATH make setup ${{ matrix.targets }}

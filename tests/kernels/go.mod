@@ -1,0 +1,3 @@
+module mokv/kernels
+
+go 1.26
