@@ -141,7 +141,7 @@ func (m *member) fillUntilSnapshot() {
 	old := m.metric(index)
 	until(fmt.Sprint(m, " has a new snapshot"), func() error {
 		output, _ := exec.Command("mokv", "bench", "put", "--yes", "--endpoints="+m.address(clientPort), "--timeout=1m",
-			"--keys=4", "--concurrency=4", "--value-size=512KiB", "--duration=2s").CombinedOutput()
+			"--keys=4", "--concurrency=4", "--value-size=512KiB", "--duration=1s").CombinedOutput()
 		if m.metric(index) == old {
 			return fmt.Errorf("mokv bench printed: %s", output)
 		}

@@ -9,6 +9,7 @@ import (
 	"os"
 	"sync"
 	"sync/atomic"
+	"time"
 )
 
 const (
@@ -55,21 +56,25 @@ func (l *ledger) count() int {
 	return len(l.Revisions)
 }
 
-// load writes through each member until stop is called.
-func (l *ledger) load(all cluster) (stop func()) {
+// underLoad writes through each member, and runs the steps once writes are acknowledged.
+func (l *ledger) underLoad(all cluster, steps ...func()) {
 	var writers sync.WaitGroup
 	var isOver atomic.Bool
 	for number := range writersPerMember * len(all) {
 		writers.Go(func() {
 			for !isOver.Load() {
-				until("a put succeeds", func() error { return l.put(all[number%len(all)]) })
+				if l.put(all[number%len(all)]) != nil {
+					time.Sleep(retryPause)
+				}
 			}
 		})
 	}
-	return func() {
-		isOver.Store(true)
-		writers.Wait()
+	l.awaitMore()
+	for _, step := range steps {
+		step()
 	}
+	isOver.Store(true)
+	writers.Wait()
 }
 
 func (l *ledger) put(through *member) error {

@@ -6,13 +6,12 @@ import (
 	"errors"
 	"flag"
 	"log"
-	"maps"
 	"os"
 	"os/exec"
 	"time"
 )
 
-const waitLimit = 3 * time.Minute
+const waitLimit, retryPause = 3 * time.Minute, 200 * time.Millisecond
 
 func main() {
 	isFirst := flag.Bool("first", false, "bootstrap the cluster, and run the control")
@@ -20,62 +19,53 @@ func main() {
 	log.SetFlags(log.Ltime)
 	log.Printf("pages of %d KiB", os.Getpagesize()>>10)
 	writes := &ledger{Revisions: map[string]int64{}}
-	if *isFirst {
-		control(writes)
-	} else {
+	if !*isFirst {
 		writes.read()
 	}
-	for _, io := range []string{"uring", "epoll"} {
-		crash(newCluster(io), writes)
+	crash(newCluster("uring"), writes)
+	if *isFirst {
+		must(exec.Command("cp", "-a", "members", "outdated").Run())
 	}
+	crash(newCluster("epoll"), writes)
 	writes.save()
+	if *isFirst {
+		control(writes)
+	}
 }
 
-// control checks that verify fails once the members get older copies of their directories.
+// control checks that verify fails on outdated copies of the directories.
 func control(writes *ledger) {
+	must(os.Rename("members", "current"))
+	must(os.Rename("outdated", "members"))
 	all := newCluster("uring")
-	write := func() {
-		all.start()
-		stop := writes.load(all)
-		writes.awaitMore()
-		stop()
-		must(writes.verify(all))
-		all.kill()
-	}
-	write()
-	must(exec.Command("cp", "-a", "members", "older").Run())
-	older := maps.Clone(writes.Revisions)
-	write()
-	must(os.RemoveAll("members"))
-	must(os.Rename("older", "members"))
 	all.start()
 	err := writes.verify(all)
 	if !errors.Is(err, errLost) {
 		log.Fatalf("the check has missed the control's loss: %v", err)
 	}
-	log.Printf("control, with older directories: %v", err)
+	log.Printf("the control fails, as it must: %v", err)
 	all.kill()
-	writes.Revisions = older
+	must(os.RemoveAll("members"))
+	must(os.Rename("current", "members"))
 }
 
 // crash kills the leader, then a follower for the time of a snapshot, and then all members at once.
 func crash(all cluster, writes *ledger) {
 	all.start()
-	must(writes.verify(all))
 	inherited := writes.count()
-	stop := writes.load(all)
-	writes.awaitMore()
-	without := func(victims cluster, meanwhile func()) {
-		victims.kill()
-		meanwhile()
-		victims.start()
-		writes.awaitMore()
-	}
-	without(cluster{all.leader()}, writes.awaitMore)
+
+	victim := cluster{all.leader()}
+	writes.underLoad(all, victim.kill, writes.awaitMore)
+	victim.start()
+
 	leader := all.leader()
-	without(cluster{all[(leader.number+1)%len(all)]}, leader.fillUntilSnapshot)
-	without(all, func() {})
-	stop()
+	victim = cluster{all[(leader.number+1)%len(all)]}
+	writes.underLoad(all, victim.kill)
+	leader.fillUntilSnapshot()
+	victim.start()
+
+	writes.underLoad(all, all.kill)
+	all.start()
 	must(writes.verify(all))
 	for _, it := range all {
 		it.checkBackEnd()
@@ -92,7 +82,7 @@ func until(what string, try func() error) {
 		if time.Now().After(deadline) {
 			log.Fatalf("timed out waiting until %s: %v", what, err)
 		}
-		time.Sleep(250 * time.Millisecond)
+		time.Sleep(retryPause)
 	}
 }
 
