@@ -3,10 +3,11 @@
 
 use super::cluster::Cluster;
 use super::recovery::{ALL, SAVED};
+use crate::disk::{Crash, DiskPlan, SimDisk};
 use crate::plan::Founding;
 use crate::world::{Backup, Etcd};
 use mokv::replica::Waiting;
-use mokv::replica::startup::Remedy;
+use mokv::replica::startup::{Files, GUARD, GUARD_TEXT, Home, Remedy, guard};
 use mokv::types::Revision;
 
 /// The revision of key 0 after a thaw.
@@ -114,4 +115,18 @@ fn etcd_does_not_start_where_a_first_entry_was_accepted() {
         (0..2).find(|at| has_accepted(&cluster, *at))
     });
     assert!(!etcd.start(&mut cluster.world, first.expect("a ballot succeeds")));
+}
+
+#[test]
+fn a_guard_survives_a_power_loss_after_any_failed_attempt() {
+    for seed in 0..1_000 {
+        let mut disk = SimDisk::new(seed, DiskPlan::default());
+        disk.planned_crash = Some(Crash { ops: seed % 12, is_torn: true, loses_power: false });
+        let _ = guard(&mut disk.dir(), Home::Member);
+        disk.planned_crash = None;
+        guard(&mut disk.dir(), Home::Member).expect("the disk works");
+        disk.lose_power();
+        let text = disk.dir().read_at(GUARD, 0, usize::MAX).ok();
+        assert_eq!(text, Some(GUARD_TEXT.into()), "seed {seed}");
+    }
 }

@@ -133,16 +133,17 @@ impl Successor {
     }
 }
 
-/// Creates the guard, if this home needs one and lacks it.
+/// Makes the guard whole and durable, if this home needs one. A failed attempt may have left its name.
 pub fn guard(files: &mut impl Files, home: Home) -> io::Result<()> {
-    if home == Home::Member && !files.has(layout::GUARD)? {
-        // Start scripts of etcd empty a directory that lacks this folder.
-        files.make_dirs("member/snap")?;
-        files.make_dirs("member/wal")?;
-        files.execute(&FileOp::Put(layout::GUARD.to_owned(), layout::GUARD_TEXT.into()))?;
-        files.sync("member/wal")?;
+    if home == Home::Top {
+        return Ok(());
+    } else if files.len_bytes(layout::GUARD).is_ok_and(|it| it >= layout::GUARD_TEXT.len() as u64) {
+        return files.sync("member/wal");
     }
-    Ok(())
+    // Start scripts of etcd empty a directory that lacks this folder.
+    files.make_dirs("member/snap")?;
+    files.make_dirs("member/wal")?;
+    files.replace(layout::GUARD, layout::GUARD_TEXT)
 }
 
 /// Writes a state as the snapshot of a cluster that has one entry.

@@ -14,7 +14,7 @@ use crate::server::settings::MAX_NODE_NAME_BYTES;
 use crate::storage::FileName;
 use crate::types::Seat;
 
-const LOG: &str = "member/wal";
+pub(super) const LOG: &str = "member/wal";
 /// The most bytes of the log of a restore. It has one small entry for each member.
 const MAX_LOG_BYTES: u64 = 1 << 20;
 

@@ -57,10 +57,10 @@ impl StdFiles {
         let own = self.etcd_wal_dir.as_ref().filter(|it| !etcd::is_foreign_log(&self.dir, it));
         let Some(dir) = own.filter(|_| self.path(GUARD).exists()) else { return Ok(()) };
         let path = dir.join(Path::new(GUARD).file_name().expect("the guard has a name"));
-        if fs::read(&path).is_ok_and(|text| text == GUARD_TEXT.as_bytes()) {
-            return Ok(());
-        }
-        let written = fs::create_dir_all(dir).and_then(|()| fs::write(&path, GUARD_TEXT));
+        let written = match fs::read(&path) {
+            Ok(text) if text == GUARD_TEXT.as_bytes() => Ok(()),
+            _ => fs::create_dir_all(dir).and_then(|()| fs::write(&path, GUARD_TEXT)),
+        };
         written.and_then(|()| sync(&path)).and_then(|()| sync(dir)).map_err(failed("write", &path))
     }
 
@@ -109,9 +109,12 @@ impl Files for StdFiles {
             FileOp::SyncDir(_) => sync(&path),
             FileOp::Storage(_, op) => execute_in(&path, op),
         };
-        if name == GUARD {
-            // The launch tries again, and reports a failure.
-            let _ = self.guard_wal_dir();
+        // A `--wal-dir` that this user can never write must not stop a start; the launch reports it.
+        if matches!(op, FileOp::SyncDir(dir) if dir == etcd::LOG)
+            && let Err(error) = self.guard_wal_dir()
+            && error.kind() == io::ErrorKind::StorageFull
+        {
+            return Err(error);
         }
         done.map_err(failed("write", &path))
     }
