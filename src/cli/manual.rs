@@ -16,7 +16,8 @@ use super::exit::{self, Exit};
 use crate::server::{Code, EXIT_DISK_FAILED, EXIT_DUPLICATE};
 
 /// The line of a page after which everything is generated.
-const MARK: &str = "<!-- Generated from here on: UPDATE_DOCS=1 cargo test --bin mokv cli::manual -->\n";
+const MARK: &str =
+    "<!-- Generated from here on: UPDATE_DOCS=1 cargo test --bin mokv cli::manual -->\n";
 
 #[test]
 fn the_page_of_settings_is_current() {
