@@ -222,6 +222,8 @@ def until_image_is_missing(pod: str) -> None:
 def restart(release: Release) -> None:
     with release.step("rollout restart"):
         kubectl("rollout", "restart", f"statefulset/{SET}")
+    if release.load.retries:
+        raise Wrong("calls failed during the restart; see clients.log")
 
 
 def scale(release: Release) -> None:

@@ -35,6 +35,9 @@ const API_LIMIT: Duration = Duration::from_secs(60);
 /// from the highest ordinal to the lowest, so if two pods stop at once, a later rollout stopped the
 /// higher one. It also decides later, and finds the other one down.
 const STAGGER: Duration = Duration::from_secs(2);
+/// The time that each pod waits in addition. Its Service sends it new connections until each kube-proxy
+/// has synced, by default once a second.
+const ROUTING_DELAY: Duration = Duration::from_secs(2);
 /// If the majority is lost for this time, the pod may stop. An election takes less.
 const NO_MAJORITY_TIME: Duration = Duration::from_secs(10);
 /// The pause between two checks.
@@ -231,8 +234,8 @@ impl Hook {
             ));
             return false;
         }
-        let settled =
-            if others.have_majority() { self.pod.ordinal * STAGGER } else { NO_MAJORITY_TIME };
+        let staggered = ROUTING_DELAY + self.pod.ordinal * STAGGER;
+        let settled = if others.have_majority() { staggered } else { NO_MAJORITY_TIME };
         self.spared_since.get_or_insert_with(Instant::now).elapsed() >= settled
     }
 
