@@ -111,7 +111,7 @@ pub enum Action {
 /// A key that is not as it was before the mistake.
 #[derive(Debug)]
 pub struct Step {
-    /// What the undo does to it.
+    /// The action for this key.
     pub action: Action,
     /// Its name.
     pub key: Bytes,
