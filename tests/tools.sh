@@ -212,25 +212,15 @@ install_prometheus() {
     fi
     local unpacked=$tools/prometheus
     export PROMETHEUS=$unpacked/usr/bin/prometheus PROMTOOL=$unpacked/usr/bin/promtool
-    [[ -x $PROMTOOL ]] || unpack_package prometheus
+    unpack_debian prometheus '' prometheus
 }
 
 # Sets ETCD_3_4, unless it is set, to the etcd of Debian 12.
 install_etcd_3_4() {
     export ETCD_3_4=${ETCD_3_4:-$tools/etcd-server/usr/bin/etcd}
-    [[ -x $ETCD_3_4 ]] || unpack_package etcd-server || return
+    [[ -x $ETCD_3_4 ]] || unpack_debian etcd-server '' etcd-server || return
     [[ $("$ETCD_3_4" --version) == *"etcd Version: 3.4."* ]] ||
         { echo "$ETCD_3_4 is not etcd 3.4; set ETCD_3_4 to one" >&2; return 1; }
-}
-
-# Unpacks a Debian package in $tools/PACKAGE: unpack_package PACKAGE
-unpack_package() {
-    local download
-    if ((EUID == 0)); then quietly apt-get update || return; fi
-    download=$(mktemp -d)
-    (cd "$download" && quietly apt-get download "$1") && dpkg -x "$download/$1"_*.deb "$tools/$1"
-    rm -r "$download"
-    [[ -d $tools/$1/usr ]]
 }
 
 # Runs apt-get or apt-cache on Debian 12 for amd64 and arm64, whatever this machine has. Its lists are
