@@ -6,10 +6,11 @@ import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { utf8 } from "../../src/console/bytes.js";
+import { eventually } from "./cluster.js";
 import { call, enableAccessControl, members, open, press, put, shoot, shootNarrow, shows, signIn } from "./harness.js";
 
 /** @import { TestContext } from "node:test" */
-/** @import { Page } from "playwright-core" */
+/** @import { Locator, Page } from "playwright-core" */
 
 const MARKUP = `<img src=x onerror="document.title='run'">`;
 
@@ -54,6 +55,18 @@ async function callsTo(page, path) {
   return calls;
 }
 
+/**
+ * Follows a link in a table whose rows move. Until it has the focus, an update may reuse its element for another link.
+ * @param {Locator} link
+ */
+async function follow(link) {
+  await eventually(async () => {
+    await link.focus();
+    assert.equal(await link.and(link.page().locator(":focus")).count(), 1);
+  });
+  await link.page().keyboard.press("Enter");
+}
+
 test("top names a hot writer, a large lister and a watcher", async (t) => {
   await putAll(Array.from({ length: 250 }, (_, at) => [`/registry/pods/shop/web-${at}`, "p".repeat(2_000)]));
   const page = await open(t, "top", { height: 1400 });
@@ -92,7 +105,7 @@ test("top names a hot writer, a large lister and a watcher", async (t) => {
   for (const key of ["Home", "Enter"]) await page.keyboard.press(key);
   await shows(page, "#key-detail h2", ["jobs/queue/head"]);
   await page.goBack();
-  await page.locator("#top-prefixes").getByRole("link", { name: "/registry/pods/", exact: true }).press("Enter");
+  await follow(page.locator("#top-prefixes").getByRole("link", { name: "/registry/pods/", exact: true }));
   await shows(page, "#key-rows a", ["shop/"]);
 });
 
@@ -110,10 +123,10 @@ test("top keeps a hostile user agent and key as text", async (t) => {
   assert.equal(await page.title(), "Top · mökv");
   await shoot(page, "top-hostile");
   await shootNarrow(page, "top-hostile");
-  await page.locator("#top-keys a", { hasText: "odd/" }).press("Enter");
+  await follow(page.locator("#top-keys a", { hasText: "odd/" }));
   await shows(page, "#value", ["found"]);
   await page.goBack();
-  await page.locator("#top-keys a", { hasText: "kkk" }).press("Enter");
+  await follow(page.locator("#top-keys a", { hasText: "kkk" }));
   await shows(page, "#key-rows a", ["k".repeat(300)]);
 });
 
