@@ -116,7 +116,8 @@ def main() -> None:
 
         box.kill(MEMBERS[1])
         box.until("the last member has no leader", lambda: not cluster.has_leader(MEMBERS[2]))
-        failures = frozenset({"etcdHighNumberOfFailedGRPCRequests", "etcdGRPCRequestsSlow"})
+        # Without a majority, writes fail at once. How many do depends on the speed of this machine.
+        failures = frozenset({"etcdHighNumberOfFailedGRPCRequests", "etcdHighNumberOfFailedProposals", "etcdGRPCRequestsSlow"})
         cluster.expect("two members are down", {"etcdMembersDown", "etcdInsufficientMembers", "etcdNoLeader"}, failures)
 
 
