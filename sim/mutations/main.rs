@@ -55,6 +55,7 @@ const SOURCES: &[&str] = &[
     "tests",
 ];
 const SIMULATOR: &str = "target/mutations/release/sim";
+const SIMULATOR_TARGET: [&str; 2] = ["--package=mokv-sim", "--bin=sim"];
 const TABLE: &str = "target/mutations.md";
 /// The longest text of a failure in the table.
 const MAX_DETAIL_CHARS: usize = 120;
@@ -127,10 +128,11 @@ fn main() -> Result<(), Box<dyn Error>> {
         return Err(format!("sim/mutations.toml has no mutation {name}").into());
     }
     copy_workspace(&mutations)?;
-    build()?;
     if args.build {
-        return Ok(());
+        return run(cargo("build").args(["--package=mokv", "--bin=mokv"]).args(SIMULATOR_TARGET));
     }
+    // With the tests, dependencies get the features that the scenarios need, and compile once.
+    run(cargo("build").args(SIMULATOR_TARGET).arg("--tests"))?;
     if !args.names.is_empty() {
         mutations.retain(|mutation| args.names.contains(&mutation.name));
     }
@@ -219,10 +221,6 @@ pub(crate) fn mutated(number: usize) -> bool {{
 }}
 "#
     )
-}
-
-fn build() -> Result<(), Box<dyn Error>> {
-    run(cargo("build").args(["--package=mokv", "--package=mokv-sim", "--bin=mokv", "--bin=sim"]))
 }
 
 /// Returns a command of cargo for the copy.
