@@ -101,6 +101,8 @@ async fn status_counts_a_member_once_and_names_one_that_answers_but_is_stuck() {
     let follower = (leader + 1) % 3;
     cluster.kill(follower);
     at(&alias, "status").await.says(1, "1 of 3 members did not answer");
+    let both = format!("{alias},http://{}/", cluster.nodes[follower].rpc_addr);
+    at(&both, "status").await.says(1, "1 of 3 members did not answer");
     // Its peers dial an address on which it does not listen.
     start_with(&mut cluster, follower, "listen-ip: 127.0.0.2\n");
     let stuck = cluster.nodes[follower].rpc_addr.replace("127.0.0.1", "127.0.0.2");

@@ -95,10 +95,11 @@ pub(crate) fn run(mut args: StatusArgs) -> Result<(), CliError> {
             let (_, client) = clients.iter().find(|(endpoint, _)| endpoint == addr)?;
             Some((client, status.clone()))
         });
-        let beyond_tunnel = match newest {
-            Some((client, status)) => discover(client, &status, &mut answers).await?,
-            None => Vec::new(),
-        };
+        let (mut members, mut beyond_tunnel) = (Vec::new(), Vec::new());
+        if let Some((client, status)) = newest {
+            members = client.servers().await?;
+            beyond_tunnel = discover(client, &status, &members, &mut answers).await;
+        }
         let faults = settle(client, &mut answers).await;
         let mut shown = [&answers[..], &beyond_tunnel].concat();
         shown.sort_by(|a, b| a.0.cmp(&b.0));
@@ -106,14 +107,15 @@ pub(crate) fn run(mut args: StatusArgs) -> Result<(), CliError> {
         print_status(&mut printer, args.client.output.unwrap_or(Format::Table), &shown)?;
         printer.finish()?;
         if !beyond_tunnel.is_empty() {
-            let (count, total) = (beyond_tunnel.len(), shown.len());
+            let (count, total) = (beyond_tunnel.len(), members.len());
             tell(&format!(
                 "mokv: {count} of {total} members are alive but cannot be reached from here; \
                  the leader reports that they have stored its log"
             ));
         }
         answered(&answers).for_each(|(_, status)| tell_remarks(status));
-        judge(&answers, faults)?;
+        members.retain(|it| beyond_tunnel.iter().all(|(addr, _)| *addr != it.rpc_addr));
+        judge(&answers, &Vec::from_iter(members.iter().map(|it| &*it.node_id)), faults)?;
         check_credentials(client).await
     })
 }
@@ -160,9 +162,9 @@ fn answered(answers: &[Answer]) -> impl Iterator<Item = (&String, &Status)> + Cl
 async fn discover(
     client: &Client,
     source: &Status,
+    members: &[Server],
     answers: &mut Vec<Answer>,
-) -> Result<Vec<Answer>, CliError> {
-    let members = client.servers().await?;
+) -> Vec<Answer> {
     let is_asked = |member: &Server| {
         answers.iter().any(|(addr, answer)| match answer {
             Ok(status) => status.node_id == member.node_id,
@@ -190,7 +192,7 @@ async fn discover(
             false => answers.push((member.rpc_addr, answer)),
         }
     }
-    Ok(beyond_tunnel)
+    beyond_tunnel
 }
 
 /// Returns the node ids of the members that have stored `committed`, and answer the leader from now on.
@@ -309,8 +311,8 @@ fn faults(answers: &[Answer], committed: u64) -> Vec<String> {
 }
 
 /// Returns an error if a member did not respond or has a fault, so that scripts can check the exit
-/// code.
-fn judge(answers: &[Answer], mut faults: Vec<String>) -> Result<(), CliError> {
+/// code. Members are counted by their `node_ids`, because several endpoints may lead to one.
+fn judge(answers: &[Answer], node_ids: &[&str], mut faults: Vec<String>) -> Result<(), CliError> {
     let silent: Vec<_> = answers.iter().filter_map(|(_, answer)| answer.as_ref().err()).collect();
     if let Some(first) = silent.first() {
         let (count, total) = (silent.len(), answers.len());
@@ -319,7 +321,12 @@ fn judge(answers: &[Answer], mut faults: Vec<String>) -> Result<(), CliError> {
                 "no member answered ({first}); `mokv dev` starts a cluster on this machine"
             )));
         }
-        faults.insert(0, format!("{count} of {total} members did not answer ({first})"));
+        let is_silent = |id: &str| answered(answers).all(|(_, status)| status.node_id != id);
+        let who = match node_ids.iter().filter(|id| is_silent(id)).count() {
+            0 => format!("{count} of {total} endpoints"),
+            members => format!("{members} of {} members", node_ids.len()),
+        };
+        faults.insert(0, format!("{who} did not answer ({first})"));
     }
     if faults.is_empty() {
         return Ok(());
@@ -466,7 +473,7 @@ mod tests {
             let answers = [("a:1".to_owned(), Ok(healthy())), ("b:1".to_owned(), Ok(status))];
             let found = faults(&answers, 10);
             assert_eq!(found.concat(), expected);
-            assert_eq!(judge(&answers, found).is_ok(), expected.is_empty());
+            assert_eq!(judge(&answers, &[], found).is_ok(), expected.is_empty());
         }
     }
 
@@ -538,13 +545,26 @@ mod tests {
     }
 
     #[test]
+    fn a_silent_endpoint_is_not_counted_as_a_further_member() {
+        let [one, other] = answers();
+        let answers = [one, ("alias:1".to_owned(), other.1.clone()), other];
+        for (node_ids, expected) in
+            [(&["a1", "b1"][..], "1 of 2 members"), (&["a1"], "2 of 3 endpoints")]
+        {
+            let error = judge(&answers, node_ids, Vec::new()).expect_err("two are silent");
+            assert!(error.to_string().starts_with(expected), "{error}");
+        }
+    }
+
+    #[test]
     fn the_exit_code_tells_whether_some_or_all_members_are_unreachable() {
         use crate::cli::exit::Exit;
         let [one, other] = answers();
-        assert!(judge(std::slice::from_ref(&one), Vec::new()).is_ok());
-        let some = judge(&[one, other.clone()], Vec::new()).expect_err("one is silent");
+        assert!(judge(std::slice::from_ref(&one), &["a1"], Vec::new()).is_ok());
+        let some =
+            judge(&[one, other.clone()], &["a1", "b1"], Vec::new()).expect_err("one is silent");
         assert_eq!(Exit::from(&some), Exit::Failure);
-        let all = judge(&[other], Vec::new()).expect_err("all are silent");
+        let all = judge(&[other], &[], Vec::new()).expect_err("all are silent");
         assert_eq!(Exit::from(&all), Exit::Unavailable);
     }
 }
