@@ -119,7 +119,7 @@ async function showList(query, selected, signal) {
   showPath(prefix);
   show("keys-progress");
   showStaleness("keys-stale", listing.readAt);
-  const mayBeDeleted = !entries.length && ranges.length > 0 && prefix !== "" && !search && !from && revision === "0" && !selected;
+  const mayBeDeleted = !entries.length && ranges.length > 0 && prefix !== "" && !search && !from && revision === "0" && selected !== prefix;
   show(
     "keys-note",
     mayBeDeleted && h("span", {}, "If this is a deleted key, you can ", h("a", { href: here({ key: keyText(prefix), at: "", versus: "" }) }, "show its history"), "."),

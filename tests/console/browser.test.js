@@ -175,7 +175,7 @@ test("a deleted key has a history, from which a version is restored", async (t) 
   await put("gone/a", "second");
   await put("gone/a", "third", LEASE.id);
   await remove();
-  const page = await open(t, "keys?prefix=gone/a");
+  const page = await open(t, "keys?prefix=gone/a&key=gone/b");
   await page.getByRole("link", { name: "show its history" }).click();
   const kinds = "[aria-label=History] td:nth-child(2)";
   await shows(page, kinds, ["deleted", "version 2", "created", "deleted", "created"]);
